@@ -858,8 +858,10 @@ pub mod programs {
     pub const V6_SNAT_REPLY: u32 = 24;
     /// [`SNAT_ICMP`] for IPv6.
     pub const V6_SNAT_ICMP: u32 = 25;
+    /// [`TC_DNS`] for clients outside the node.
+    pub const DNS: u32 = 26;
     /// The XDP programs that others tail-call, with their indices in [`super::maps::PROGRAMS`].
-    pub const XDP_TAIL_CALLS: [(u32, &str); 26] = [
+    pub const XDP_TAIL_CALLS: [(u32, &str); 27] = [
         (ADMIT, "xdp_admit"),
         (DELIVER, "xdp_deliver"),
         (OPTIONS, "xdp_options"),
@@ -886,6 +888,7 @@ pub mod programs {
         (V6_SNAT_FORWARD, "xdp_v6_snat_forward"),
         (V6_SNAT_REPLY, "xdp_v6_snat_reply"),
         (V6_SNAT_ICMP, "xdp_v6_snat_icmp"),
+        (DNS, "xdp_dns"),
     ];
 
     /// [`TC_VETH`] for IPv6 packets.

@@ -155,4 +155,10 @@ reasons! {
     DnsPassed = 41, "dns_passed", Noted;
     /// The IPv6 client of a reply from an external backend is unknown until that client sends another packet.
     SnatClientUnknown = 42, "outside_client_forgotten", Dropped;
+    /// A DNS query from outside the node was answered in the kernel.
+    DnsXdpAnswered = 43, "dns_xdp_answered", Noted;
+    /// A DNS query from outside the node was passed to the network stack, because of its form, its name or its client.
+    DnsXdpPassed = 44, "dns_xdp_passed", Noted;
+    /// A DNS query from outside the node was passed to the network stack, because its client is over the rate limit.
+    DnsXdpRateLimited = 45, "dns_xdp_rate_limited", Noted;
 }

@@ -47,6 +47,24 @@ impl Checksum {
     }
 }
 
+/// What the checksum field of a TCP segment or UDP datagram of `len` bytes holds while a network card is yet to complete
+/// it: the sum of the pseudo header.
+#[inline(always)]
+pub const fn partial_checksum(src: Be32, dst: Be32, proto: u8, len: u16) -> Be16 {
+    pseudo_header(words((src.raw() as u64) << 32 | dst.raw() as u64), proto, len)
+}
+
+/// As [`partial_checksum`], behind an IPv6 header.
+#[inline(always)]
+pub const fn partial_checksum_v6(src: Ip6, dst: Ip6, proto: u8, len: u16) -> Be16 {
+    pseudo_header(words(src.high) + words(src.low) + words(dst.high) + words(dst.low), proto, len)
+}
+
+#[inline(always)]
+const fn pseudo_header(addresses: u32, proto: u8, len: u16) -> Be16 {
+    Be16::from_raw(folded(addresses + Be16::new(proto as u16).raw() as u32 + Be16::new(len).raw() as u32))
+}
+
 /// The sum of the four 16-bit words in `long`.
 #[inline(always)]
 pub(crate) const fn words(long: u64) -> u32 {

@@ -13,12 +13,13 @@ use core::hint::black_box;
 
 use abi::{
     Be16, Be32, DNS_ADDRESSES_MAX, DNS_IPV4, DNS_IPV6, DNS_NAME_MAX, DnsAnswer, DnsName, DnsZone, Ip6, barrier_var,
+    barrier_var_u64,
 };
 
 use crate::{
     Bytes, Checksum, IPV4, Ipv4, L3, UDP,
     bytes::{part, set},
-    checksum::{folded, words},
+    checksum::{self, folded, words},
     reset, swap_macs,
 };
 
@@ -210,6 +211,38 @@ impl Query {
         // Both words start at odd bytes of the record.
         Some(folded(change.sum()).swap_bytes() as u32)
     }
+}
+
+/// Whether the checksums of a UDP datagram and of its option-less header `ip` are right. False for one that is longer
+/// than [`DNS_QUERY_MAX`] allows.
+#[inline(always)]
+pub fn has_valid_checksums<B: Bytes + ?Sized>(frame: &B, ip: &Ipv4) -> bool {
+    let Some(headers) = frame.get::<{ IPV4 + UDP }>(L3) else { return false };
+    let is_absent = part(&headers, IPV4 + 6) == [0; 2];
+    folded(checksum::sum::<IPV4>(&part(&headers, 0))) == 0xffff && (is_absent || udp_sum(frame, ip) == Some(0xffff))
+}
+
+/// The sum of a datagram's words and its pseudo header (RFC 768).
+#[inline(always)]
+fn udp_sum<B: Bytes + ?Sized>(frame: &B, ip: &Ipv4) -> Option<u16> {
+    const LEN_MAX: usize = DNS_QUERY_MAX - L3 - IPV4;
+    // Hidden from the compiler, as in `Query::parse`.
+    let len = black_box((ip.total_len as usize).wrapping_sub(IPV4));
+    if len > LEN_MAX {
+        return None;
+    }
+    // The bytes behind the last whole word, at the start of a word of zeroes.
+    let last = u32::from_le_bytes(frame.get(L3 + IPV4 - 4 + len)?) as u64 >> (32 - 8 * (len & 3));
+    let pseudo_header = checksum::partial_checksum(ip.src, ip.dst, Ipv4::PROTO_UDP, len as u16);
+    let mut sum = (last as u32).to_le() as u64 + pseudo_header.raw() as u64;
+    let (whole, mut i) = (barrier_var(len as u32 / 4) as usize, 0);
+    while i < LEN_MAX / 4 && i < whole {
+        // Without the barrier, the compiler would compute the number of turns from the frame's end, which the verifier
+        // forbids.
+        sum += u32::from_ne_bytes(frame.get(barrier_var_u64((L3 + IPV4 + 4 * i) as u64) as usize)?) as u64;
+        i += 1;
+    }
+    Some(folded(words(sum)))
 }
 
 /// Reads `len` bytes of a name, four at a time: every name is followed by four more bytes.

@@ -105,10 +105,10 @@ pub fn eviction_victim(bucket: &FlowBucket, now: u32) -> usize {
     let mut best = 0;
     let mut way = 0;
     while way < WAYS {
-        best = max(best, rank(Stamp::from_word(bucket.stamps[way]), now) << 2 | way as u32);
+        best = max(best, FLOW_EVICTION.order(Stamp::from_word(bucket.stamps[way]), now) << 2 | way as u32);
         way += 1;
     }
-    let none = is_zero((best >> 2) as u64);
+    let none = is_zero((best >> 26) as u64);
     ((best & 3) as usize * (none ^ 1)) | (none * NONE)
 }
 
@@ -116,17 +116,70 @@ pub fn eviction_victim(bucket: &FlowBucket, now: u32) -> usize {
 /// unconfirmed ones, then those past their idle limit; within a class, the one that was idle longest.
 #[inline(always)]
 pub fn rank(stamp: Stamp, now: u32) -> u32 {
-    let (idle, state) = (stamp.idle(now), stamp.state() as u32);
-    let free = bit(state, FLOW_USED) ^ 1;
-    let closed =
-        (bit(state, FLOW_RST) | bit(state, FLOW_FIN_FORWARD) & bit(state, FLOW_FIN_REPLY)) & greater_than(idle, CLOSED);
-    let unconfirmed = bit(state, FLOW_CONFIRMED) ^ 1;
-    let class = free << 3
-        | (closed & !free) << 2
-        | (unconfirmed & !free) << 1
-        | greater_than(idle, idle_max(state)) & !unconfirmed;
-    let evictable = (class | class >> 1 | class >> 2 | class >> 3) & 1;
-    (class << 24) | (idle * evictable)
+    let order = FLOW_EVICTION.order(stamp, now);
+    if order >> 24 == 0 { 0 } else { order }
+}
+
+static FLOW_EVICTION: EvictionTable = EvictionTable::of(Table::Flows);
+static CACHE_EVICTION: EvictionTable = EvictionTable::of(Table::BackendCache);
+
+#[derive(Clone, Copy)]
+enum Table {
+    Flows,
+    BackendCache,
+}
+
+/// What decides the eviction class in each state. Every new flow ranks four slots in each of two tables, and computing
+/// this from the state's bits without branches takes three times the instructions.
+struct EvictionTable([Eviction; 256]);
+
+#[derive(Clone, Copy)]
+struct Eviction {
+    /// The bits of the class that do not depend on time: 8 for a free slot, 2 for an unconfirmed flow.
+    class: u32,
+    /// After this idle time, the flow has ended: 4.
+    ended_after: u32,
+    /// After this idle time, it is past its limit: 1.
+    idle_max: u32,
+}
+
+impl EvictionTable {
+    const fn of(table: Table) -> Self {
+        let mut rules = [Eviction { class: 0, ended_after: 0, idle_max: 0 }; 256];
+        let mut state = 0;
+        while state < rules.len() {
+            rules[state] = Eviction::of(table, state as u32);
+            state += 1;
+        }
+        Self(rules)
+    }
+
+    /// `class (4) | idle time (24)`. The slot with the highest number is taken first, unless its class is zero.
+    #[inline(always)]
+    fn order(&self, stamp: Stamp, now: u32) -> u32 {
+        let (rule, idle) = (&self.0[stamp.state() as usize], stamp.idle(now));
+        (rule.class | greater_than(idle, rule.ended_after) << 2 | greater_than(idle, rule.idle_max)) << 24 | idle
+    }
+}
+
+impl Eviction {
+    const fn of(table: Table, state: u32) -> Self {
+        const NEVER: u32 = i32::MAX as u32;
+        let (free, unconfirmed) = (bit(state, FLOW_USED) ^ 1, bit(state, FLOW_CONFIRMED) ^ 1);
+        let (class, ended, idle_max) = match table {
+            Table::Flows => {
+                let closed = bit(state, FLOW_RST) | bit(state, FLOW_FIN_FORWARD) & bit(state, FLOW_FIN_REPLY);
+                let idle_max = if unconfirmed == 0 { idle_max(state) } else { NEVER };
+                (free << 3 | (unconfirmed & !free) << 1, closed & !free, idle_max)
+            }
+            // A client acknowledges what the backend still sends, so a flow that it has ended is not idle meanwhile.
+            Table::BackendCache => {
+                let idle_max = (ENTRY_UDP_IDLE << ENTRY_IDLE_BITS) >> (bit(state, FLOW_UDP) * ENTRY_IDLE_BITS);
+                (free << 3 | unconfirmed << 1, bit(state, FLOW_ENDED), idle_max)
+            }
+        };
+        Self { class, ended_after: if ended == 0 { NEVER } else { CLOSED }, idle_max }
+    }
 }
 
 /// One bit of the state, as a number.
@@ -234,8 +287,7 @@ pub fn cache_way_for(keys: &[u64; WAYS], values: &[CachedBackend; WAYS], key: u6
     let (mut own, mut best) = (NONE, 0);
     let mut way = 0;
     while way < WAYS {
-        let (state, idle) = (values[way].stamp().state(), values[way].stamp().idle(now));
-        best = max(best, (class(state as u32, idle) << 26) | (idle << 2) | way as u32);
+        best = max(best, CACHE_EVICTION.order(values[way].stamp(), now) << 2 | way as u32);
         let mine = is_zero(keys[way] ^ key).wrapping_neg();
         own = own & !mine | way & mine;
         way += 1;
@@ -246,21 +298,11 @@ pub fn cache_way_for(keys: &[u64; WAYS], values: &[CachedBackend; WAYS], key: u6
     (best >> 26 != 0).then_some((best & 3) as usize)
 }
 
-/// Eviction class of a cache entry, highest first; zero: not to be evicted.
+/// Eviction class of a cache entry, highest first; zero: not to be evicted. Free slots rank highest, then entries whose
+/// client has closed the flow, then unconfirmed ones, then those past their idle limit.
 #[inline(always)]
 pub fn cache_eviction_class(stamp: Stamp, now: u32) -> u32 {
-    class(stamp.state() as u32, stamp.idle(now))
-}
-
-/// Free slots rank highest, then entries whose client has closed the flow, then unconfirmed ones, then those past their
-/// idle limit.
-#[inline(always)]
-fn class(state: u32, idle: u32) -> u32 {
-    let (free, unconfirmed) = (bit(state, FLOW_USED) ^ 1, bit(state, FLOW_CONFIRMED) ^ 1);
-    // A client acknowledges what the backend still sends, so such a flow is not idle.
-    let ended = bit(state, FLOW_ENDED) & greater_than(idle, CLOSED);
-    let idle_max = (ENTRY_UDP_IDLE << ENTRY_IDLE_BITS) >> (bit(state, FLOW_UDP) * ENTRY_IDLE_BITS);
-    free << 3 | ended << 2 | unconfirmed << 1 | greater_than(idle, idle_max)
+    CACHE_EVICTION.order(stamp, now) >> 24
 }
 
 /// Whether one of the keys is the flow's.

@@ -32,8 +32,8 @@ mod tests;
 mod tunnel;
 
 pub use bytes::Bytes;
-pub use checksum::Checksum;
-pub use dns::{DNS_PORT, DNS_QUERY_MAX, Query};
+pub use checksum::{Checksum, partial_checksum, partial_checksum_v6};
+pub use dns::{DNS_PORT, DNS_QUERY_MAX, Query, has_valid_checksums};
 pub use fast_path::{parse_fast_ipv4, parse_fast_ipv6};
 pub use fragment::{Fragmentation, has_more_fragments, may_fragment};
 pub use hash::FlowHash;

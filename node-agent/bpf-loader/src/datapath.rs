@@ -150,6 +150,11 @@ impl Datapath {
         self.adopted
     }
 
+    /// Whether an earlier agent's programs still serve packets, until the first [`Self::publish`].
+    pub fn is_migrating(&self) -> bool {
+        self.is_migrating
+    }
+
     pub fn uplink_mode(&self) -> &UplinkMode {
         &self.mode
     }
@@ -444,6 +449,10 @@ fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> R
         true,
     );
     loader.override_global("SNAT_PORT_MIN", &snat_port_min, true);
+    let [dns_addr, dns_port, dns_rate_limit] =
+        config.dns.map_or([0; 3], |dns| [dns.address.ip().to_bits(), dns.address.port().into(), dns.rate_limit]);
+    loader.override_global("DNS_LISTEN_ADDR", &dns_addr, true).override_global("DNS_LISTEN_PORT", &dns_port, true);
+    loader.override_global("DNS_RATE_LIMIT", &dns_rate_limit, true);
     for map in pins::persistent_maps() {
         loader.map_pin_path(map, pins.map(map));
     }

@@ -28,7 +28,7 @@ mod trace;
 
 pub use abi::http::Listener as HttpListener;
 pub use abi::{BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, Reason};
-pub use datapath::config::{Config, OLDEST_KERNEL, PreflightError, Sizes};
+pub use datapath::config::{Config, DnsListener, OLDEST_KERNEL, PreflightError, Sizes};
 pub use datapath::features::Features;
 pub use datapath::pins::{detach_all, process_using_maps, program_of, uses_generic_xdp};
 pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
@@ -41,7 +41,8 @@ pub use maps::flows::{FlowPhase, FlowPressure};
 pub use netdev::iptables_legacy::legacy_chain_needing_rule;
 pub use netdev::mtu::interface_mtu;
 pub use netdev::{
-    InterfaceError, enabled_features, netns_cookie, rss_hashes_udp_ports, set_feature, set_gro, set_tx_checksum_offload,
+    InterfaceError, enable_tx_offloads, enabled_features, netns_cookie, rss_hashes_udp_ports, set_feature, set_gro,
+    set_tx_checksum_offload,
 };
 pub use sock_diag::SocketTerminator;
 pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};

@@ -421,8 +421,12 @@ pub(crate) fn ethtool_feature_names(socket: impl AsFd + Copy, interface: &str) -
     Ok(found.names.iter().take(found.count as usize).map(text).collect())
 }
 
-/// Asks for a feature to be on or off. The kernel reports success even if the driver does not allow the change.
-pub(crate) fn ethtool_set_feature(socket: impl AsFd, interface: &str, bit: usize, on: bool) -> io::Result<()> {
+/// Asks for features to be on or off, by their bits. The kernel reports success even if the driver does not allow a change.
+pub(crate) fn ethtool_set_features(
+    socket: impl AsFd,
+    interface: &str,
+    changes: impl IntoIterator<Item = (usize, bool)>,
+) -> io::Result<()> {
     const SET_FEATURES: u32 = 0x3b;
     /// `struct ethtool_sfeatures`: for each block the bits to change and their new values.
     #[repr(C)]
@@ -432,9 +436,11 @@ pub(crate) fn ethtool_set_feature(socket: impl AsFd, interface: &str, bit: usize
         words: [[u32; 2]; WORDS],
     }
     let mut features = Features { command: SET_FEATURES, blocks: WORDS as u32, words: [[0; 2]; WORDS] };
-    let mask = 1 << (bit % 32);
-    let word = features.words.get_mut(bit / 32).ok_or(io::ErrorKind::Unsupported)?;
-    *word = [mask, if on { mask } else { 0 }];
+    for (bit, on) in changes {
+        let [changed, values] = features.words.get_mut(bit / 32).ok_or(io::ErrorKind::Unsupported)?;
+        *changed |= 1 << (bit % 32);
+        *values |= u32::from(on) << (bit % 32);
+    }
     ethtool(socket, interface, &mut features)
 }
 

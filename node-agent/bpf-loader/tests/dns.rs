@@ -4,6 +4,8 @@
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 mod common;
+#[path = "dns/outside.rs"]
+mod outside;
 
 use std::{
     cell::RefCell,
@@ -145,7 +147,11 @@ fn query(name: &str, kind: RecordType, edns: Option<u16>) -> Vec<u8> {
 
 /// A datagram from an allocation to its node's resolver.
 fn frame(message: &[u8]) -> Vec<u8> {
-    let mut frame = Segment::new((ALLOC, 40_000), (OVERLAY_ADDR, 53), 0).frame()[..42].to_vec();
+    datagram(ALLOC, (OVERLAY_ADDR, 53), message)
+}
+
+fn datagram(client: [u8; 4], to: ([u8; 4], u16), message: &[u8]) -> Vec<u8> {
+    let mut frame = Segment::new((client, 40_000), to, 0).frame()[..42].to_vec();
     frame.extend_from_slice(message);
     let len = 8 + message.len() as u16;
     frame[16..18].copy_from_slice(&(20 + len).to_be_bytes());
@@ -170,18 +176,24 @@ fn ask(datapath: &mut Datapath, zone: &Zone, message: &[u8]) -> Option<Message> 
         assert_eq!(answer, request, "a query that was passed on is changed");
         return None;
     }
+    Some(checked(zone, &request, &answer))
+}
+
+/// The message in the frame `answer`, which must say what the resolver's response to `request` does.
+fn checked(zone: &Zone, request: &[u8], answer: &[u8]) -> Message {
+    let message = &request[42..];
     assert_eq!((&answer[..6], &answer[6..12]), (&request[6..12], &request[..6]));
-    assert_eq!((&answer[26..30], &answer[30..34]), (&OVERLAY_ADDR[..], &ALLOC[..]));
+    assert_eq!((&answer[26..30], &answer[30..34]), (&request[30..34], &request[26..30]));
     assert_eq!((&answer[34..36], &answer[36..38]), (&request[36..38], &request[34..36]));
     assert_eq!(usize::from(u16::from_be_bytes([answer[16], answer[17]])), answer.len() - 14);
-    assert_eq!((sum(&answer[14..34], 0), udp_sum(&answer)), (0xffff, 0xffff), "checksums of {answer:02x?}");
+    assert_eq!((sum(&answer[14..34], 0), udp_sum(answer)), (0xffff, 0xffff), "checksums of {answer:02x?}");
     assert!(answer.len() <= 42 + 512);
     let resolvers = dns::respond(message, zone, Transport::Udp, 7).unwrap();
     let question = 12..message.len() - if message[11] == 1 { 11 } else { 0 };
     assert_eq!(answer[42..][question.clone()], message[question], "the question is repeated as it was asked");
     let (own, resolvers) = (Message::from_vec(&answer[42..]).unwrap(), Message::from_vec(&resolvers).unwrap());
     assert_eq!(content(&own), content(&resolvers));
-    Some(own)
+    own
 }
 
 /// Everything but the order of records.

@@ -2,7 +2,7 @@
 
 use super::sums::assert_sound;
 use abi::{Be32, DNS_ADDRESSES_MAX, DNS_IPV4, DNS_IPV6, DnsAnswer, DnsZone, Ip6};
-use packet::{IPV4, Ipv4, L3, Query, UDP};
+use packet::{DNS_QUERY_MAX, IPV4, Ipv4, L3, Query, UDP, has_valid_checksums};
 
 const MESSAGE: usize = L3 + IPV4 + UDP;
 const HEADER: usize = 12;
@@ -14,6 +14,7 @@ const SOA: [u8; 56] = *b"\0\0\0\x06\0\x01\0\0\0\x05\0\x26\x02ns\0\0\x0ahostmaste
 
 /// Turns a query into responses, each of which must be a complete message about the same question.
 pub fn check(frame: &[u8], ip: &Ipv4) {
+    let is_valid = has_valid_checksums(frame, ip);
     let Some(query) = Query::parse(frame, ip) else { return };
     let request = &frame[MESSAGE..L3 + ip.total_len as usize];
     let question = &request[HEADER..request.len() - EDNS * usize::from(request[HEADER - 1])];
@@ -31,6 +32,8 @@ pub fn check(frame: &[u8], ip: &Ipv4) {
         assert!(message[HEADER..].starts_with(question));
         assert_eq!(end_of_records(message, HEADER + question.len()), message.len(), "{message:02x?}");
         let ip = Ipv4::parse(&response[..], L3).expect("it stays a packet");
+        let is_short = response.len() <= DNS_QUERY_MAX;
+        assert!(!is_valid || !is_short || has_valid_checksums(&response[..], &ip), "{response:02x?}");
         assert!(Query::parse(&response[..], &ip).is_none(), "two nodes would answer each other forever");
     }
 }

@@ -102,3 +102,29 @@ proptest! {
         prop_assert_eq!([response[49], response[51]], found);
     }
 }
+
+#[test]
+fn checksums_are_verified_at_every_length() {
+    let is_valid = |f: &[u8]| has_valid_checksums(f, &Ipv4::parse(f, L3).expect("a packet"));
+    for len in 1..=abi::DNS_NAME_MAX {
+        // The last bytes are not zero, so that they count.
+        let request = query(&[b'x'; 64][..len], 1, &[0xa5; 11]);
+        assert!(is_valid(&request), "{len}");
+        for at in [L3 + 8].into_iter().chain(L3 + 12..request.len()) {
+            let mut damaged = request.clone();
+            damaged[at] ^= 0x10;
+            assert!(!is_valid(&damaged), "byte {at} of {}", request.len());
+        }
+    }
+    assert!(!is_valid(&query(&[b'x'; 65], 1, &EDNS)), "too long for a query");
+}
+
+#[test]
+fn a_partial_checksum_is_completed_by_summing_the_datagram() {
+    let mut f = query(b"\x03web\0", 1, &[]);
+    let (complete, ip) = ([f[40], f[41]], Ipv4::parse(&f[..], L3).expect("a packet"));
+    let partial = partial_checksum(ip.src, ip.dst, ip.proto, ip.total_len - IPV4 as u16);
+    f[40..42].copy_from_slice(&partial.to_bytes());
+    assert_eq!((!sum(&f[34..], 0)).to_be_bytes(), complete);
+    assert!(!has_valid_checksums(&f[..], &ip));
+}

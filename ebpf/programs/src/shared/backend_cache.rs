@@ -9,14 +9,14 @@
 
 use crate::shared::{
     barrier,
-    flow_table::{Admitted, now},
+    flow_table::{self, Admitted, Client, now},
     lookup,
     maps::{BACKENDS, ENTRY_FLOWS, RING_HEADS, RING_SLOTS},
     metrics,
 };
 use abi::{
     BACKEND_CRITICAL, BACKEND_DOWN, BACKEND_DRAINING, Backend, Be16, Be32, CacheBucket, CacheEntry, CachedBackend,
-    PROTO_UDP, Reason, RingHead, Slots, Stamp, TailCallState, Uplink, VipKey, VipValue, maps::POLICIES_MAX,
+    NODE_SELF, PROTO_UDP, Reason, RingHead, Slots, Stamp, TailCallState, Uplink, VipKey, VipValue, maps::POLICIES_MAX,
 };
 use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 use packet::{
@@ -97,7 +97,20 @@ fn put_port(bucket: u32, key: u64, port: Be16) {
 pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
     let hash = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
     let memory = CacheHandle::of(hash, CacheEntry::key_of(ip.src, l4.src_port, vip.frontend));
-    memory.select(l4, || from_ring(vip.ring, hash.slot()).map(|(id, _)| id))
+    memory.select(
+        l4,
+        #[inline(always)]
+        || {
+            // A new flow misses the CPU's cache in every table. These loads make it wait for all of them at once.
+            memory.prefetch();
+            let (id, backend) = from_ring(vip.ring, hash.slot())?;
+            if backend.node == NODE_SELF {
+                let key = ip.src.key(l4.src_port, backend.addr, backend.port_for(l4.dst_port), l4.proto);
+                flow_table::prefetch(&key, hash);
+            }
+            Ok(id)
+        },
+    )
 }
 
 /// A handle to a flow's entry in the cache. The entry is in the first of the flow's two buckets, or in the second if
@@ -140,6 +153,15 @@ impl CacheHandle {
             Stamp::new(self.now, flows::initial_cache_state(l4)),
         ));
         self.choice(picked, l4.is_syn() || !l4.is_tcp())
+    }
+
+    /// As [`flow_table::prefetch`].
+    #[inline(always)]
+    fn prefetch(&self) {
+        if let Some(bucket) = ENTRY_FLOWS.get_ptr(self.hash.buckets(mask()).0) {
+            // SAFETY: a checked lookup.
+            unsafe { (&raw const (*bucket).ways[0].key).read_volatile() };
+        }
     }
 
     #[inline(always)]

@@ -201,6 +201,27 @@ impl<C: Client> ClientFlow<C> {
         Ok(existing.filter(|flow| self.has_same_path(flow)).map(|flow| record_packet(&flow, port, l4)))
     }
 
+    /// Inserts the flow of a SYN in the usual case: it has no alias, no flow with the same ends can be in the table, and
+    /// its first bucket has a slot for it. `None`: nothing was changed, and [`Self::admit`] has to decide.
+    #[inline(always)]
+    pub fn open(&self, l4: &Transport) -> Option<Admitted> {
+        if self.may_have_alias() {
+            return None;
+        }
+        let key = self.key(self.client_port);
+        let lock = Lock::try_take(FLOWS.get_ptr_mut(flows::hash(&key).buckets(mask()).0)?)?;
+        // SAFETY: the lock is held, so no other CPU writes the bucket, and there is no other reference.
+        let bucket = unsafe { &mut *lock.bucket };
+        let now = now();
+        let is_new = bucket.overflowed == 0 && !flows::contains_key(&bucket.ends, key.ends());
+        let way = if is_new { flows::eviction_victim(bucket, now) } else { NONE };
+        if way != NONE {
+            self.write(bucket, way & 3, &key, l4, now);
+        }
+        lock.release();
+        (way != NONE).then_some(Admitted::of(self.client_port, 0))
+    }
+
     /// The flow as the table has it under this source port.
     #[inline(always)]
     fn entry_at(&self, port: Be16) -> Result<Option<FlowEntry>, Reason> {
@@ -343,8 +364,7 @@ impl<C: Client> ClientFlow<C> {
 
     #[inline(always)]
     fn hint_index(&self) -> u32 {
-        let hash = FlowHash::of(self.client.hint(), self.client_port, self.dialled, self.dialled_port);
-        hash.bucket() & (abi::maps::ALIAS_HINTS_MAX - 1)
+        hint_index(FlowHash::of(self.client.hint(), self.client_port, self.dialled, self.dialled_port))
     }
 
     #[inline(always)]
@@ -507,6 +527,26 @@ fn port_of_instance(key: &FlowKey, flow: &FlowEntry) -> Be16 {
     }
 }
 
+/// Starts to load what [`ClientFlow::open`] reads into the CPU's cache. BPF has no instruction for that, but the CPU goes
+/// on behind a load whose value nothing uses. `dialled` is the hash of the flow as its client sees it.
+#[inline(always)]
+pub fn prefetch(key: &FlowKey, dialled: FlowHash) {
+    if let Some(bucket) = FLOWS.get_ptr_mut(flows::hash(key).buckets(mask()).0) {
+        // SAFETY: a checked lookup.
+        unsafe { (&raw const (*bucket).stamps[0]).read_volatile() };
+        read_sequence(bucket); // in the other cache line
+    }
+    if let Some(hint) = ALIAS_HINTS.get_ptr(hint_index(dialled)) {
+        // SAFETY: a checked lookup.
+        unsafe { hint.read_volatile() };
+    }
+}
+
+#[inline(always)]
+const fn hint_index(dialled: FlowHash) -> u32 {
+    dialled.bucket() & (abi::maps::ALIAS_HINTS_MAX - 1)
+}
+
 /// A consistent copy of the flow with this key.
 #[inline(always)]
 pub fn lookup(key: &FlowKey) -> Result<Option<FlowEntry>, Reason> {
@@ -652,14 +692,20 @@ impl Lock {
         let bucket = FLOWS.get_ptr_mut(index)?;
         let mut attempt = 0;
         while attempt < LOCK_ATTEMPTS {
-            let sequence = read_sequence(bucket);
-            // SAFETY: a checked lookup; an aligned word.
-            if unsafe { exchange(&raw mut (*bucket).sequence, sequence & !1, sequence | 1) } {
-                return Some(Self { bucket, sequence: sequence | 1 });
+            if let Some(lock) = Self::try_take(bucket) {
+                return Some(lock);
             }
             attempt += 1;
         }
         None
+    }
+
+    #[inline(always)]
+    fn try_take(bucket: *mut FlowBucket) -> Option<Self> {
+        let sequence = read_sequence(bucket);
+        // SAFETY: a checked lookup; an aligned word.
+        let is_taken = unsafe { exchange(&raw mut (*bucket).sequence, sequence & !1, sequence | 1) };
+        is_taken.then_some(Self { bucket, sequence: sequence | 1 })
     }
 
     #[inline(always)]

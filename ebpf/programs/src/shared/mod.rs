@@ -3,6 +3,8 @@
 pub mod admission;
 pub mod backend_cache;
 mod barrier;
+pub mod dns_answers;
+pub mod dns_leases;
 pub mod events;
 pub mod external_addrs;
 pub mod flow_table;

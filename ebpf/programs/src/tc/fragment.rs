@@ -7,12 +7,11 @@
 //! an allocation, the node's own stack ─ tc_veth, tc_uplink ─ tc_icmp_frag ─────┴─ tc_fragment ─ tc_icmp_frag
 //! ```
 //!
-//! Unfragmented packets from the node's own stack also go through the host veth pair, which completes their checksum
-//! first.
+//! A packet whose checksum is [offloaded](offload) also goes through the host veth pair, which completes it first.
 
 use crate::{
-    shared::{admission::tail_call_state, metrics},
-    tc::{self, Skb},
+    shared::{admission::tail_call_state, ip::redirect, lookup, metrics},
+    tc::{self, Skb, offload},
 };
 use abi::{Reason, barrier_var, programs};
 use aya_ebpf::{
@@ -20,7 +19,7 @@ use aya_ebpf::{
     macros::classifier,
     programs::TcContext,
 };
-use packet::{Fragmentation, IPV4, Ipv4, L3, has_more_fragments, may_fragment};
+use packet::{Fragmentation, IPV4, Ipv4, L3, Transport, checksum_at, has_more_fragments, may_fragment};
 
 /// How many bytes are moved at a time. A power of two, so that the verifier can follow the bounds.
 const CHUNK: usize = 256;
@@ -39,6 +38,9 @@ fn try_tc_fragment(ctx: &TcContext) -> Result<i32, Reason> {
         return tc::tail_call(ctx, programs::TC_ICMP_ERROR);
     }
     let ip = Ipv4::parse_any(&Skb { ctx }, L3).map_err(|_| Reason::Truncated)?;
+    if has_partial_checksum(ctx) {
+        return complete_checksum(ctx);
+    }
     let cut = Fragmentation::of(&Skb { ctx }, L3, &ip, tail_call_state()?.mtu as u16).ok_or(Reason::TooBig)?;
     cut.put_first(&mut Skb { ctx }, L3).ok_or(Reason::Truncated)?;
     recirculate(ctx).map_err(|_| Reason::AdjustRoomFailed)?;
@@ -47,6 +49,25 @@ fn try_tc_fragment(ctx: &TcContext) -> Result<i32, Reason> {
     cut.put_rest(&mut Skb { ctx }, L3).ok_or(Reason::Truncated)?;
     metrics::reason(Reason::FragmentedForTunnel);
     tc::tail_call(ctx, programs::TC_ICMP_FRAG)
+}
+
+/// Packets with options are not fragmented, and fragments have no such checksum.
+#[inline(always)]
+fn has_partial_checksum(ctx: &TcContext) -> bool {
+    let skb = Skb { ctx };
+    let l4 = Ipv4::parse(&skb, L3).and_then(|ip| Transport::parse(&skb, L3, &ip));
+    l4.is_ok_and(|l4| offload::is_partial(ctx, PAYLOAD + checksum_at(&l4)))
+}
+
+/// Sends the packet through the host veth pair, which has no checksum offload, and so to `tc_veth` again.
+#[inline(always)]
+fn complete_checksum(ctx: &TcContext) -> Result<i32, Reason> {
+    let uplink = lookup::uplink().ok_or(Reason::TooBig)?;
+    // If it comes from there, somebody has enabled the offload, and it would go round forever.
+    if uplink.host_veth == 0 || uplink.host_veth_peer == 0 || uplink.host_veth_peer == tc::ifindex(ctx) {
+        return tc::tail_call(ctx, programs::TC_ICMP_ERROR);
+    }
+    Ok(redirect(uplink.host_veth) as i32)
 }
 
 /// Trims a first fragment to its length. It is recirculated as a copy of the whole datagram, because there is nowhere

@@ -16,6 +16,7 @@ mod icmp_error;
 mod icmp_frag;
 mod ip_options;
 mod ipv6;
+mod offload;
 pub mod pmtu;
 mod service;
 mod snat;
@@ -183,15 +184,20 @@ pub fn ifindex(ctx: &TcContext) -> u32 {
     unsafe { (&raw const (*ctx.skb.skb).ifindex).read_volatile() }
 }
 
+/// The interface that the packet came in by. Zero: the node's own stack has sent it.
+#[inline(always)]
+pub fn ingress_ifindex(ctx: &TcContext) -> u32 {
+    // SAFETY: as in [`ifindex`].
+    unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() }
+}
+
 /// The hook that the packet is at, as the interface and flags of a redirect. A packet redirected there runs through the
 /// first program again.
 #[inline(always)]
 pub fn hook(ctx: &TcContext) -> (u32, u64) {
-    // SAFETY: as in [`ifindex`].
-    let ingress_ifindex = unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() };
     let at = ifindex(ctx);
     // On egress, the stack's own packets have no ingress interface, and forwarded ones have a different one.
-    (at, if ingress_ifindex == at { BPF_F_INGRESS as u64 } else { 0 })
+    (at, if ingress_ifindex(ctx) == at { BPF_F_INGRESS as u64 } else { 0 })
 }
 
 /// Sends the packet back out of the interface that it came in by.

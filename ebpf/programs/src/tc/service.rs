@@ -24,7 +24,7 @@ use crate::{
     tc::{
         self, Payload, Skb,
         ipv6::{check_hop_limit, dec_hop_limit, payload_v6},
-        pmtu, veth,
+        offload, pmtu, veth,
     },
 };
 use abi::{
@@ -169,6 +169,7 @@ fn try_tc_v6_service(ctx: &TcContext) -> Result<i32, Reason> {
         if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
             let ports = [l4.src_port, l4.dst_port];
             ipv6::dnat(&mut skb, L3, &ip, &l4, uplink.ipv6_prefix.map_ipv4(dialled), ports).ok_or(Reason::Truncated)?;
+            offload::repair_v6(ctx, ip.transport_offset(), &l4)?;
         }
         dec_hop_limit(ctx, &ip)?;
         return to_node(ctx, payload_v6(&ip), uplink, &choice, backend, &l4);
@@ -218,6 +219,7 @@ fn to_node(
 fn reject(ctx: &TcContext, ip: &Ipv4, l4: &Transport, dialled: &VipKey, reason: Reason) -> Result<i32, Reason> {
     let counted = reset_reason(l4, reason).ok_or(reason)?;
     packet::reset(&mut Skb { ctx }, L3, ip, l4).ok_or(Reason::Truncated)?;
+    offload::repair(ctx, l4)?;
     send_reset(ctx, RESET_LEN, counted, dialled)
 }
 
@@ -225,6 +227,7 @@ fn reject(ctx: &TcContext, ip: &Ipv4, l4: &Transport, dialled: &VipKey, reason: 
 fn reject_v6(ctx: &TcContext, ip: &Ipv6, l4: &Transport, dialled: &VipKey, reason: Reason) -> Result<i32, Reason> {
     let counted = reset_reason(l4, reason).ok_or(reason)?;
     ipv6::reset(&mut Skb { ctx }, L3, ip, l4).ok_or(Reason::Truncated)?;
+    offload::repair_v6(ctx, ipv6::IPV6, l4)?;
     send_reset(ctx, ipv6::RESET_LEN, counted, dialled)
 }
 
@@ -326,17 +329,20 @@ fn try_tc_service_deliver(ctx: &TcContext) -> Result<i32, Reason> {
             let src = if ip.src == target { ip.dst } else { ip.src };
             let ends = Rewrite { src, dst: target, src_port: ports[0], dst_port: ports[1] };
             rewrite(&mut skb, L3, &ip, &l4, &ends).ok_or(Reason::Truncated)?;
+            offload::repair(ctx, &l4)?;
             ip.total_len
         }
         Err(_) => {
             let uplink = lookup::uplink_v6().ok_or(Reason::ProgramMissing)?;
             let header = Ipv6::parse(&skb, L3).map_err(|_| Reason::Truncated)?;
-            let (ip, l4) = header.parse_first_transport(&skb, L3).map_err(|_| Reason::Truncated)?;
+            let (ip, l4) =
+                header.parse_first_transport(&skb, L3).and_then(ip::launder_offset).map_err(|_| Reason::Truncated)?;
             let dst = uplink.ipv6_prefix.map_ipv4(target);
             if ip.src == dst {
                 ipv6::snat(&mut skb, L3, &ip, &l4, ip.dst).ok_or(Reason::Truncated)?;
             }
             ipv6::dnat(&mut skb, L3, &ip, &l4, dst, ports).ok_or(Reason::Truncated)?;
+            offload::repair_v6(ctx, ip.transport_offset(), &l4)?;
             dec_hop_limit(ctx, &ip)?;
             ip.total_len as u16
         }
@@ -408,11 +414,13 @@ fn try_tc_local_reply(ctx: &TcContext) -> Result<i32, Reason> {
         return deliver_to(ctx, header.dst.embedded_ipv4());
     }
     let dst = uplink.ipv6_prefix.map_ipv4(sender);
-    let rewritten = match header.parse_first_transport(&skb, L3) {
-        Ok((ip, l4)) => ipv6::dnat(&mut skb, L3, &ip, &l4, dst, [l4.src_port, l4.dst_port]),
-        Err(Skip::Fragment) => put_destination(&mut skb, L3, dst),
-        Err(_) => None,
-    };
-    rewritten.ok_or(Reason::Truncated)?;
+    match header.parse_first_transport(&skb, L3).and_then(ip::launder_offset) {
+        Ok((ip, l4)) => {
+            ipv6::dnat(&mut skb, L3, &ip, &l4, dst, [l4.src_port, l4.dst_port]).ok_or(Reason::Truncated)?;
+            offload::repair_v6(ctx, ip.transport_offset(), &l4)?;
+        }
+        Err(Skip::Fragment) => put_destination(&mut skb, L3, dst).ok_or(Reason::Truncated)?,
+        Err(_) => return Err(Reason::Truncated),
+    }
     deliver_to(ctx, sender)
 }

@@ -8,7 +8,7 @@ use crate::{
         metrics,
         snat::{select_port, snat_rewrite, translate_v6},
     },
-    tc::{self, Skb, veth::redirect_neigh},
+    tc::{self, Skb, offload, veth::redirect_neigh},
 };
 use abi::{Reason, programs};
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
@@ -34,6 +34,7 @@ fn try_tc_snat(ctx: &TcContext) -> Result<i32, Reason> {
     let l4 = Transport::parse(&skb, L3, &ip).map_err(|_| Reason::Truncated)?;
     metrics::backend(state.backend, ip.total_len, state.opens != 0);
     rewrite(&mut skb, L3, &ip, &l4, &snat_rewrite(state, uplink)).ok_or(Reason::Truncated)?;
+    offload::repair(ctx, &l4)?;
     Ok(redirect_neigh(uplink.ifindex))
 }
 
@@ -50,5 +51,6 @@ fn try_tc_v6_snat(ctx: &TcContext) -> Result<i32, Reason> {
     let header = Ipv6::parse(&skb, L3).map_err(|_| Reason::Truncated)?;
     let (ip, l4) = header.parse_first_transport(&skb, L3).and_then(launder_offset).map_err(|_| Reason::Truncated)?;
     translate_v6(&mut skb, &ip, &l4, state, uplink)?;
+    offload::repair_v6(ctx, ip.transport_offset(), &l4)?;
     Ok(redirect_neigh(uplink.ifindex))
 }

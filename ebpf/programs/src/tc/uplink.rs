@@ -5,17 +5,18 @@
 //! packets, and their link-layer header is already right for clients that reached this node directly.
 //!
 //! Everything else that leaves by the uplink passes here, too. What would reach another node's tunnel must come from
-//! this node's programs, from a node behind this one, or from another program's tunnel.
+//! this node's programs, from a node behind this one, or from another program's tunnel. The resolver's
+//! responses grant their clients a [lease](dns_leases).
 
 use crate::{
     shared::{
-        flow_table,
+        dns_leases, flow_table,
         ip::{AF_INET, redirect},
         lookup, mtu,
     },
     tc::{self, Payload, ReturnPath, Skb, pmtu},
 };
-use abi::{Be16, Be32, PROTO_ICMP, Reason, Uplink, programs};
+use abi::{Be16, Be32, PROTO_ICMP, PROTO_UDP, Reason, Uplink, programs};
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
 use packet::{
     Bytes, GENEVE_PORT, IPV4, Ipv4, L3, OUTER, Skip, TCP_SYN, Transport, ether_type, may_fragment, parse_tunnel,
@@ -42,6 +43,9 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
         && tc::is_for_tunnel(&ip, &l4)
     {
         return if is_spoofed(ctx, &ip, l4.src_port, uplink) { Err(Reason::SourceSpoofed) } else { Ok(TC_ACT_UNSPEC) };
+    }
+    if let Some(ip) = resolver_response(ctx, uplink) {
+        dns_leases::grant(ip.dst, ip.src);
     }
     if !Ipv4::parse_any(&skb, L3).is_ok_and(|ip| ip.src == uplink.addr) {
         return Ok(TC_ACT_UNSPEC);
@@ -78,14 +82,27 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
         .map(|()| TC_ACT_UNSPEC)
 }
 
+/// The packet's header, if the resolver's socket has sent it and it leaves by the uplink. A packet that the node only
+/// forwards may have the same source, after NAT for a container.
+#[inline(always)]
+fn resolver_response(ctx: &TcContext, uplink: &Uplink) -> Option<Ipv4> {
+    let (skb, port) = (Skb { ctx }, dns_leases::port()?);
+    if skb.get::<2>(tc::PORTS)? != port.to_bytes() {
+        return None;
+    }
+    let ip = Ipv4::parse(&skb, L3).ok()?;
+    let is_from_listener = ip.proto == PROTO_UDP && dns_leases::is_listener(ip.src, port);
+    let is_own = tc::ingress_ifindex(ctx) == 0 && is_sent_from(ctx, port);
+    (is_from_listener && is_own && tc::ifindex(ctx) == uplink.ifindex).then_some(ip)
+}
+
 /// Whether a packet to another node's tunnel port would be accepted there as this node's, although a process or a
 /// container in Docker's own network sent it.
 #[inline(always)]
 fn is_spoofed(ctx: &TcContext, ip: &Ipv4, src_port: Be16, uplink: &Uplink) -> bool {
-    let skb = ctx.skb.skb;
-    // SAFETY: the context is the one the program was called with. Separate loads, as in [`tc::ifindex`].
-    let (mark, ingress_ifindex) =
-        unsafe { ((&raw const (*skb).mark).read_volatile(), (&raw const (*skb).ingress_ifindex).read_volatile()) };
+    // SAFETY: the context is the one the program was called with. A separate load, as in [`tc::ifindex`].
+    let mark = unsafe { (&raw const (*ctx.skb.skb).mark).read_volatile() };
+    let ingress_ifindex = tc::ingress_ifindex(ctx);
     if mark == tc::TUNNELLED {
         ctx.set_mark(0);
         return false;

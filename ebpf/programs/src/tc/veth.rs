@@ -12,7 +12,7 @@ use crate::{
         maps::{BLOCKS, NODES},
         mtu,
     },
-    tc::{self, Payload, ReturnPath, Skb, pmtu, service},
+    tc::{self, Payload, ReturnPath, Skb, offload, pmtu, service},
 };
 use abi::{Be16, Be32, NODE_ROUTED, NODE_SELF, PROTO_ICMP, Reason, TailCallState, Uplink, VipKey, block_of, programs};
 use aya_ebpf::{
@@ -113,9 +113,7 @@ pub fn is_for_service(ip: &Ipv4, l4: &Transport) -> bool {
     lookup::frontend(&VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 }).is_some()
 }
 
-/// Rewrites a reply to come from the dialled address, and sends it back through its entry node. Its checksum is
-/// complete if it comes from an allocation, as their interfaces have checksum offload disabled. What the node's own
-/// stack sends may have been merged by GSO since.
+/// Rewrites a reply to come from the dialled address, and sends it back through its entry node.
 #[inline(always)]
 pub fn on_reply(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &FlowEntry, uplink: &Uplink) -> Result<i32, Reason> {
     check_ttl(ip)?;
@@ -125,6 +123,7 @@ pub fn on_reply(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &FlowEntry, up
         let (src_port, dst_port) = (flow.dialled_port(), flow.original_port());
         let restored = Rewrite { src: flow.dialled(), dst: ip.dst, src_port, dst_port };
         rewrite(&mut Skb { ctx }, L3, ip, l4, &restored).ok_or(Reason::AdjustRoomFailed)?;
+        offload::repair(ctx, l4)?;
     }
     send_reply(ctx, ip, &ReturnPath::of(ip, l4, flow, uplink), uplink)
 }

@@ -5,7 +5,7 @@
 
 use crate::{
     shared::{
-        backend_cache, events, external_addrs,
+        backend_cache, dns_leases, events, external_addrs,
         flow_table::now,
         ip::redirect,
         lookup::{self, cached_endpoint, uplink_v6},
@@ -87,7 +87,7 @@ fn transmit(wrapped: Option<()>) -> Verdict {
 #[inline(always)]
 fn is_for_stack(l4: &Transport) -> bool {
     let plain = UPLINK.get(0).is_some_and(|uplink| uplink.flags & (UPLINK_WILDCARD_PORTS | UPLINK_ROUTED) == 0);
-    plain && !snat::is_snat_port(l4.dst_port)
+    plain && !snat::is_snat_port(l4.dst_port) && (l4.is_tcp() || dns_leases::port() != Some(l4.dst_port))
 }
 
 /// A cached flow that was active a moment ago and whose backend is healthy.

@@ -67,6 +67,13 @@ impl<'a> Frame<'a> {
         (more <= 0 || unsafe { bpf_xdp_adjust_tail(self.ctx.ctx, -more) } == 0).then_some(())
     }
 
+    /// Truncates the frame to `len` bytes, or lengthens it. If its buffer has no room, it stays as it is.
+    #[inline(always)]
+    pub fn resize(&mut self, len: usize) -> Option<()> {
+        // SAFETY: as in `adjust_head`.
+        (unsafe { bpf_xdp_adjust_tail(self.ctx.ctx, len as i32 - self.len() as i32) } == 0).then_some(())
+    }
+
     /// Length of the frame's first buffer.
     #[inline(always)]
     fn linear_len(&self) -> usize {

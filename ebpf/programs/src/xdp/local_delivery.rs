@@ -1,6 +1,6 @@
 //! Delivery to backends on this node.
 //!
-//! Packets of flows in the flow table are delivered at once. For others, [`xdp_admit`] inserts the flow, then
+//! Packets of flows in the flow table are delivered at once, and so is the usual SYN. For others, [`xdp_admit`] inserts the flow, then
 //! [`xdp_deliver`] delivers the packet, or sends a reset if there is no backend. These are separate programs because
 //! they do not fit on one stack with the uplink's.
 
@@ -48,13 +48,15 @@ pub enum SelectedBy {
 }
 
 impl Delivery {
-    /// Delivers the packet at once if the flow table knows its flow; otherwise tail-calls the other programs.
+    /// Delivers the packet at once if the flow table knows its flow or takes it at the first attempt; otherwise
+    /// tail-calls the other programs.
     #[inline(always)]
     pub fn deliver(&self, frame: &mut Frame<'_>) -> Result<u32, Reason> {
         let Some(endpoint) = self.endpoint() else {
             return tail_call_with(frame, programs::DELIVER, &self.tail_call_state(Reason::NotOurEndpoint as u32 + 1));
         };
-        let Some(admitted) = self.lookup() else {
+        let admitted = if self.l4.is_syn() { self.open() } else { self.lookup() };
+        let Some(admitted) = admitted else {
             return tail_call_with(frame, programs::ADMIT, &self.tail_call_state(0));
         };
         if let SelectedBy::Choice(choice) = &self.from {
@@ -118,6 +120,15 @@ impl Delivery {
         let ends = Rewrite { src: ip.src, dst: target.addr, src_port, dst_port: target.port };
         rewrite(frame, L3, ip, l4, &ends).ok_or(Reason::Truncated)?;
         if self.to_host() { to_host(frame, uplink, self.tunnelled()) } else { to_endpoint(frame, endpoint) }
+    }
+
+    /// Inserts the flow of a SYN, unless that takes a search or the SYN's MSS has to be clamped.
+    #[inline(always)]
+    fn open(&self) -> Option<Admitted> {
+        if self.to_host() || self.tunnelled() && self.mss_max().is_some() {
+            return None;
+        }
+        self.forward().open(&self.l4)
     }
 
     /// The client's port as the backend sees it, if the flow table need not be changed. For flows whose backend this

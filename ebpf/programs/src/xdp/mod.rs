@@ -7,11 +7,13 @@
 //!   ├─ xdp_policy                     services with allow lists, affinity or DSR
 //!   ├─ xdp_admit ─ xdp_deliver        a local backend: the flow table, then the veth; also TCP resets
 //!   ├─ xdp_snat ─ xdp_snat_forward    an external backend; xdp_snat_reply and xdp_snat_icmp for the way back
+//!   ├─ xdp_dns                        queries to the node's name server
 //!   ├─ xdp_icmp_error                 ICMP errors for packets that were not forwarded
 //!   ├─ xdp_tunnel_icmp_frag, xdp_reply_icmp, xdp_routed    packets from other nodes
 //!   └─ xdp_v6*                        the same for IPv6
 //! ```
 
+mod dns;
 mod fast_path;
 mod forward;
 mod fragment;

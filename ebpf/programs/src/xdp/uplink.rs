@@ -3,7 +3,7 @@
 use crate::{
     shared::{
         backend_cache::{self, Choice},
-        events, host_sockets,
+        dns_leases, events, host_sockets,
         ip::redirect,
         lookup::{self, endpoint, uplink},
         maps::{BACKENDS, NODES},
@@ -127,6 +127,8 @@ fn on_client(frame: &mut Frame<'_>, ip: Ipv4, l4: Transport) -> Result<Next, Rea
             tail_call_or_pass(frame, programs::ROUTED)
         } else if snat::is_snat_port(l4.dst_port) {
             tail_call_or_pass(frame, programs::SNAT_REPLY)
+        } else if !l4.is_tcp() && dns_leases::is_listener(ip.dst, l4.dst_port) {
+            tail_call_or_pass(frame, programs::DNS)
         } else {
             Next::Done(XDP_PASS)
         });

@@ -1,6 +1,9 @@
 //! Configuration of the data path, and checks whether this machine supports it.
 
-use std::path::{Path, PathBuf};
+use std::{
+    net::SocketAddrV4,
+    path::{Path, PathBuf},
+};
 
 use nix::sys::{statfs::statfs, utsname::uname};
 
@@ -20,8 +23,19 @@ pub struct Config {
     pub sizes: Sizes,
     /// The lowest SNAT port for flows to external backends; the range extends to 65535.
     pub snat_port_min: u16,
+    /// Where the uplink's program answers DNS queries in the resolver's place. `None`: nowhere.
+    pub dns: Option<DnsListener>,
     /// Kernel features to use; by default, they are detected.
     pub features: Features,
+}
+
+/// The resolver's socket for clients outside the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DnsListener {
+    /// The unspecified address stands for all of the node's.
+    pub address: SocketAddrV4,
+    /// How many queries of one client the kernel answers in a second. The resolver gets the others.
+    pub rate_limit: u32,
 }
 
 /// Capacity of the flow tables, rounded up to powers of two. Existing tables can grow, keeping their
@@ -135,6 +149,7 @@ mod tests {
             cgroup_root: "/sys/fs/cgroup".into(),
             sizes: Sizes::default(),
             snat_port_min: crate::SNAT_PORT_MIN,
+            dns: None,
             features: Features { tcx: true, multi_buffer: true, set_retval: true },
         }
     }

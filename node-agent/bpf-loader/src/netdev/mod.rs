@@ -63,6 +63,28 @@ pub fn set_tx_checksum_offload(netns: &Path, interface: &str, on: bool) -> Resul
     set(netns, interface, "transmit checksum offload", ETHTOOL_SET_TX_CHECKSUM, on)
 }
 
+/// Lets an allocation's interface send TCP and UDP with offloaded checksums, and TCP in packets of many segments. The TC
+/// programs handle these. They cannot tunnel other offloaded packets, so the kernel must finish those first.
+pub fn enable_tx_offloads(netns: &Path, interface: &str) -> Result<(), InterfaceError> {
+    let change = |socket: &UdpSocket| {
+        let names = sys::ethtool_feature_names(socket, interface)?;
+        let changes = names.iter().enumerate().filter_map(|(bit, name)| Some((bit, wanted_tx_offload(name)?)));
+        sys::ethtool_set_features(socket, interface, changes)
+    };
+    in_netns(netns, || socket().and_then(|socket| change(&socket)))?.map_err(setting_error("offloads", interface))
+}
+
+/// Whether a feature has to be on or off for [`enable_tx_offloads`]. `None`: it stays as it is.
+fn wanted_tx_offload(feature: &str) -> Option<bool> {
+    match feature {
+        "tx-checksum-ip-generic" => Some(true),
+        "tx-generic-segmentation" => None,
+        "tx-checksum-sctp" | "tx-gso-list" => Some(false),
+        _ if feature.ends_with("-segmentation") && !feature.starts_with("tx-tcp") => Some(false),
+        _ => None,
+    }
+}
+
 /// The enabled offload features of an interface, by the kernel's names.
 pub fn enabled_features(interface: &str) -> Result<Vec<String>, InterfaceError> {
     let read = |socket: &UdpSocket| -> io::Result<Vec<String>> {
@@ -79,7 +101,7 @@ pub fn set_feature(interface: &str, feature: &str, on: bool) -> Result<(), Inter
     let write = |socket: &UdpSocket| -> io::Result<bool> {
         let names = sys::ethtool_feature_names(socket, interface)?;
         let bit = names.iter().position(|name| name == feature).ok_or(io::ErrorKind::Unsupported)?;
-        sys::ethtool_set_feature(socket, interface, bit, on)?;
+        sys::ethtool_set_features(socket, interface, [(bit, on)])?;
         Ok(sys::ethtool_offloads(socket, interface)?.has(bit) == on)
     };
     if socket().and_then(|socket| write(&socket)).map_err(setting_error("features", interface))? {

@@ -1,0 +1,60 @@
+//! Answers DNS queries of clients outside the node, from the same table as `tc_dns`, and only to those that hold a
+//! [lease](crate::shared::dns_leases). All other queries go to the network stack unchanged.
+
+use crate::{
+    shared::{
+        dns_answers,
+        dns_leases::{self, Lease},
+        events,
+        maps::DNS_ZONE,
+        metrics,
+    },
+    xdp::{
+        frame::{Frame, verdict},
+        vlan,
+    },
+};
+use abi::Reason;
+use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
+use packet::{Ipv4, L3, Query, Transport, has_valid_checksums};
+
+#[xdp(frags)]
+pub fn xdp_dns(ctx: XdpContext) -> u32 {
+    verdict(try_xdp_dns(&ctx))
+}
+
+#[inline(always)]
+fn try_xdp_dns(ctx: &XdpContext) -> Result<u32, Reason> {
+    if dns_leases::port().is_none() {
+        return Ok(XDP_PASS); // spares the verifier the rest
+    }
+    let mut frame = Frame::new(ctx);
+    let ip = Ipv4::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
+    if events::is_enabled() {
+        events::set_packet(ip.src, ip.dst, &Transport::parse(&frame, L3, &ip).map_err(|_| Reason::Truncated)?);
+    }
+    let Some(lease) = Lease::of(ip.src, ip.dst) else { return pass(Reason::DnsXdpPassed) };
+    // The response's checksum is derived from the query's, which a sender on a virtual link may have left incomplete.
+    if !has_valid_checksums(&frame, &ip) {
+        return pass(Reason::DnsXdpPassed);
+    }
+    let Some(query) = Query::parse(&frame, &ip) else { return pass(Reason::DnsXdpPassed) };
+    let Some(answer) = dns_answers::lookup(&query.name) else { return pass(Reason::DnsXdpPassed) };
+    let Some(zone) = DNS_ZONE.get(0) else { return pass(Reason::DnsXdpPassed) };
+    if !lease.take_answer() {
+        return pass(Reason::DnsXdpRateLimited);
+    }
+    if frame.resize(L3 + ip.total_len as usize + query.growth(&answer)).is_none() {
+        return pass(Reason::DnsXdpPassed);
+    }
+    let first = dns_answers::first_address(&answer);
+    query.respond(&mut frame, &ip, &answer, zone, first).ok_or(Reason::AdjustRoomFailed)?;
+    metrics::reason(Reason::DnsXdpAnswered);
+    vlan::transmit(&mut frame)
+}
+
+#[inline(always)]
+fn pass(reason: Reason) -> Result<u32, Reason> {
+    metrics::reason(reason);
+    Ok(XDP_PASS)
+}
