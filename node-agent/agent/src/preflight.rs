@@ -159,6 +159,7 @@ fn check_datapath(config: &AgentConfig) -> Result<(), PreflightError> {
         cgroup_root,
         sizes: bpf_loader::Sizes::default(),
         snat_port_min: config.external_ports_from,
+        dns: None,
         features: bpf_loader::Features::default(),
     })?)
 }

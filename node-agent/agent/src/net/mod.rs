@@ -89,6 +89,8 @@ pub struct NetConfig {
     /// Where Consul answers for names in its domain that the cluster does not have.
     pub dns_consul: Vec<SocketAddr>,
     pub dns_recursion: Recursion,
+    /// Queries per second that the kernel answers at `dns_bind` for each client outside the node. `None`: none.
+    pub dns_xdp_rate_limit: Option<u32>,
     pub has_ingress: bool,
     pub resolver: DaemonDir,
     /// Other addresses on which this agent listens.

@@ -5,7 +5,6 @@ use super::{Agent, AgentError, node_span, watchers};
 use crate::allocs::cni::Cni;
 use crate::allocs::csi::Csi;
 use crate::allocs::task_files::Sources;
-use crate::allocs::vault::VaultClient;
 use crate::allocs::{AllocContext, Allocs, Cores, LaunchLimiter};
 use crate::checks::CheckPool;
 use crate::cluster::client::ServerClient;
@@ -42,6 +41,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::Instrument;
+use vault::VaultClient;
 
 impl Agent {
     /// Starts an agent: checks the machine, joins the cluster if necessary, adopts running tasks, and then keeps a
@@ -310,6 +310,7 @@ fn net_config(
         dns_domain: config.dns_domain.clone(),
         dns_consul: config.dns_consul.clone(),
         dns_recursion: config.dns_recursion.clone(),
+        dns_xdp_rate_limit: config.dns_xdp_rate_limit,
         has_ingress: config.ingress.is_some(),
         resolver: daemon_dir(config, node_id, resolver::directory(&config.data_dir)),
         binds: config

@@ -1,10 +1,11 @@
-//! Keeps the map from which the kernel answers DNS queries in sync with the resolver's zone.
+//! Keeps the map from which the kernel answers DNS queries in sync with the resolver's zone, and says where the
+//! kernel answers clients outside the node.
 
-use bpf_loader::{DnsTable, KernelError, one_line};
+use bpf_loader::{DnsListener, DnsTable, KernelError, one_line};
 use dns::Zone;
 use hickory_proto::rr::Name;
 use model::RoutingSnapshot;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -95,6 +96,40 @@ impl DnsNameWriter {
     pub fn retry_skipped(&mut self) {
         if self.skipped > 0 {
             (self.pending, self.skipped) = (self.zone.names(), 0);
+        }
+    }
+}
+
+/// Where the uplink's program may answer for a resolver that is bound to `bind`. `None` if no IPv4 client outside the
+/// node reaches it there.
+pub fn xdp_listener(bind: SocketAddr, rate_limit: u32) -> Option<DnsListener> {
+    let address = match bind.ip().to_canonical() {
+        IpAddr::V4(address) if !address.is_loopback() => address,
+        IpAddr::V6(address) if address.is_unspecified() && is_dual_stack() => Ipv4Addr::UNSPECIFIED,
+        _ => return None,
+    };
+    Some(DnsListener { address: SocketAddrV4::new(address, bind.port()), rate_limit })
+}
+
+/// Whether a socket at `[::]` receives IPv4, too. If not, another program may have the same port for that.
+fn is_dual_stack() -> bool {
+    std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|value| value.trim() == "0")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kernel_answers_only_where_other_machines_reach_the_resolver_by_ipv4() {
+        let address = |bind: &str| xdp_listener(bind.parse().unwrap(), 5).map(|found| found.address.to_string());
+        for bind in ["10.77.0.11:8600", "0.0.0.0:53"] {
+            assert_eq!(address(bind).as_deref(), Some(bind));
+        }
+        assert_eq!(address("[::ffff:10.77.0.11]:53").as_deref(), Some("10.77.0.11:53"));
+        assert_eq!(address("[::]:53").as_deref(), is_dual_stack().then_some("0.0.0.0:53"));
+        for bind in ["127.0.0.1:8600", "127.0.0.53:53", "[::1]:53", "[2001:db8::1]:53"] {
+            assert_eq!(address(bind), None, "{bind}");
         }
     }
 }

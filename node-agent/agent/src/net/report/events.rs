@@ -14,7 +14,8 @@ use tokio::sync::mpsc;
 const EVENTS_MAX: usize = 4_096;
 const FORWARDED: &str = "led";
 /// Omitted unless requested: these packets are normal and frequent.
-const HIDDEN_BY_DEFAULT: [Reason; 2] = [Reason::DnsAnswered, Reason::DnsPassed];
+const HIDDEN_BY_DEFAULT: [Reason; 4] =
+    [Reason::DnsAnswered, Reason::DnsPassed, Reason::DnsXdpAnswered, Reason::DnsXdpPassed];
 
 #[derive(Default)]
 pub struct Subscribers {

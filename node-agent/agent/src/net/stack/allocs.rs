@@ -61,11 +61,15 @@ impl Stack {
         let address = self.address_for(id).await?;
         let attachment = self.overlay.attachment(id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
         let attached = self.network.attach(&attachment).await?;
-        // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO; and
-        // rewriting packets requires completed checksums.
+        // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO.
         bpf_loader::set_gro(&attached.netns, ALLOC_LINK, true)?;
-        bpf_loader::set_tx_checksum_offload(&attached.netns, ALLOC_LINK, false)?;
         self.datapath.attach_veth(attached.ifindex)?;
+        if self.datapath.is_migrating() {
+            // The programs of an older release may need complete checksums.
+            bpf_loader::set_tx_checksum_offload(&attached.netns, ALLOC_LINK, false)?;
+        } else {
+            bpf_loader::enable_tx_offloads(&attached.netns, ALLOC_LINK)?;
+        }
         let cookie = bpf_loader::netns_cookie(&attached.netns)?;
         // Without an uplink the programs on veths do nothing, so redirecting sockets is the only way to reach
         // services.

@@ -16,7 +16,7 @@ use super::connections::{self, Connections, NodeView};
 use super::host::firewall::Firewall;
 use super::host::networks::HostNetworkAddresses;
 use super::host::ports::NodePorts;
-use super::maps::dns_names::DnsNameWriter;
+use super::maps::dns_names::{DnsNameWriter, xdp_listener};
 use super::maps::publisher::Publisher;
 use super::maps::usage;
 use super::overlay::interface::OverlayInterface;
@@ -610,6 +610,7 @@ fn kernel_config(config: &NetConfig) -> Result<bpf_loader::Config, NetError> {
         cgroup_root: cgroup2_root().ok_or(NetError::NoCgroup2)?,
         sizes: config.flows.map(bpf_loader::Sizes::of).unwrap_or_default(),
         snat_port_min: config.external_port_min,
+        dns: config.dns_bind.zip(config.dns_xdp_rate_limit).and_then(|(bind, limit)| xdp_listener(bind, limit)),
         features: bpf_loader::Features::default(),
     })
 }
