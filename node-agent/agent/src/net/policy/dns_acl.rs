@@ -42,7 +42,9 @@ impl DnsAcl {
         let services = routing.services.iter().filter(|(name, _)| may(name));
         let may = |name: &str| rights.may(Permission::Resource { kind: Kind::Node, name, verb: Verb::Read });
         let nodes = routing.nodes.iter().filter(|node| may(&node.name));
+        let external_nodes = routing.external_nodes.iter().filter(|(name, _)| may(name));
         Cow::Owned(RoutingSnapshot {
+            external_nodes: external_nodes.map(|(name, node)| (name.clone(), Arc::clone(node))).collect(),
             services: services.map(|(name, service)| (name.clone(), Arc::clone(service))).collect(),
             nodes: nodes.cloned().collect(),
             ..routing.clone()
@@ -54,6 +56,23 @@ impl DnsAcl {
 mod tests {
     use super::*;
     use model::RoutedService;
+
+    #[test]
+    fn external_nodes_need_the_right_to_read_nodes() {
+        let node = |name: &str| model::ExternalNode {
+            name: name.to_owned(),
+            address: "192.0.2.1".to_owned(),
+            datacenter: "dc1".to_owned(),
+            meta: Default::default(),
+            tagged_addresses: Default::default(),
+            created_at_index: model::Index(1),
+            modified_at_index: model::Index(1),
+        };
+        let external_nodes = ["db", "web"].into_iter().map(|name| (name.to_owned(), Arc::new(node(name)))).collect();
+        let routing = RoutingSnapshot { external_nodes, ..RoutingSnapshot::default() };
+        let acl = DnsAcl::Policy(parse_policy(b"node_prefix \"w\" { policy = \"read\" }"));
+        assert_eq!(Vec::from_iter(acl.filter(&routing).external_nodes.keys().cloned()), ["web"]);
+    }
 
     #[test]
     fn only_names_that_the_policy_allows_are_served() {

@@ -36,6 +36,8 @@ pub fn report(
         drop_kinds: counters.drops.keys().map(kind).collect(),
         notices: Vec::new(),
         uplink_mode: String::new(),
+        certificates: Vec::new(),
+        ingress: Default::default(),
         tables,
     }
 }
