@@ -1,38 +1,31 @@
 //! Benchmark of the cost of a packet, with BPF_PROG_TEST_RUN.
 //!
-//! Prints a table and writes target/bench/datapath.json. A value is the program's time without the test
-//! harness but including the time of an empty program, as in the tables of other load balancers; the
-//! net value excludes that, too. Limits are ratios to the empty program of the same run, because
-//! absolute times depend on the machine. The ratios of other load balancers were measured in the same
-//! way on one machine. Arguments select rows by name.
+//! A value is the program's time beyond that of an empty program, which is shown beside it, because absolute times
+//! depend on the machine. Arguments select the rows whose names contain them.
 
 use std::{
     env,
     error::Error,
     fs,
     os::fd::{AsFd, AsRawFd},
-    path::Path,
     process::Command,
 };
 
 use abi::{
-    Backend, Be16, Be32, CacheBucket, CachedEndpoint, CachedNode, Ip6, Node, RingHead, UPLINK_READY, Uplink, VipBucket,
-    VipKey, VipValue, maps, programs,
+    Backend, Be16, Be32, CacheBucket, CachedEndpoint, CachedNode, DnsAnswer, DnsName, Ip6, Node, RingHead,
+    UPLINK_READY, Uplink, VipBucket, VipKey, VipValue, maps, programs,
 };
 use aya::{
     Ebpf, EbpfLoader, Pod, TestRun, TestRunOptions,
-    maps::{Array, Map, MapData, PerCpuArray, ProgramArray},
+    maps::{Array, HashMap, Map, MapData, PerCpuArray, ProgramArray},
     programs::{SchedClassifier, Xdp},
 };
-use nix::{
-    sched::{CloneFlags, CpuSet, sched_setaffinity, unshare},
-    unistd::Pid,
-};
+use bench_report::{Report, Row, Series};
+use nix::sched::{CloneFlags, unshare};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const OBJECT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/bpf/meshctl-bench.bpf.o");
-const REPORT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/bench/datapath.json");
 const REPEAT: u32 = 100_000;
 const ROUNDS: u32 = 60;
 const CPU: usize = 0;
@@ -47,6 +40,12 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 const ACK: u8 = 16;
 const SYN: u8 = 2;
+const DNS_PORT: u16 = 8600;
+const DNS_NAME: &[u8] = b"\x03web\x07service\x07cluster\0";
+const NEW_TO_TUNNEL: &str = "new TCP flow, to the tunnel";
+const NEW_TO_LOCAL: &str = "new TCP flow, to a local backend";
+/// The time for a new flow to a local backend, which is entered into two tables, as a multiple of that to the tunnel.
+const NEW_TO_LOCAL_RATIO_MAX: f64 = 1.7;
 
 /// Must match `programs/src/bench/mod.rs`.
 #[repr(C)]
@@ -77,9 +76,6 @@ struct Case {
     /// Whether the backend has answered these flows before, so that they are established connections in the
     /// table of its node.
     answered: bool,
-    bar: f64,
-    /// The best of the measured load balancers, relative to its empty program.
-    peer: Option<(&'static str, f64)>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -102,29 +98,17 @@ const PLAIN: Case = Case {
     action: PASS,
     program: Measured::Uplink,
     answered: false,
-    bar: 2.8,
-    peer: Some(("Cilium, DSR", 73.0 / 27.0)),
 };
 
 /// Measured with a table for 256K flows.
 const CASES: &[Case] = &[
     PLAIN,
-    Case {
-        name: "IPv6 established, 1 flow, to the tunnel",
-        headers: by_ipv6,
-        moves: WRAPS,
-        action: TX,
-        bar: 5.0,
-        peer: Some(("Katran, IPIP", 159.0 / 27.0)),
-        ..PLAIN
-    },
+    Case { name: "IPv6 established, 1 flow, to the tunnel", headers: by_ipv6, moves: WRAPS, action: TX, ..PLAIN },
     Case {
         name: "established, 1 flow, to the tunnel",
         headers: || to_vip(80, TCP, ACK),
         moves: WRAPS,
         action: TX,
-        bar: 4.2,
-        peer: Some(("Katran, IPIP", 159.0 / 27.0)),
         ..PLAIN
     },
     Case {
@@ -133,36 +117,15 @@ const CASES: &[Case] = &[
         flows: 1 << 16,
         moves: WRAPS,
         action: TX,
-        bar: 10.0,
-        peer: Some(("Katran, IPIP", 278.0 / 27.0)),
         ..PLAIN
     },
-    Case {
-        name: "new TCP flow, to the tunnel",
-        headers: || to_vip(80, TCP, SYN),
-        flows: 1 << 20,
-        moves: WRAPS,
-        action: TX,
-        bar: 12.0,
-        peer: Some(("Katran, IPIP", 758.0 / 27.0)),
-        ..PLAIN
-    },
-    Case {
-        name: "UDP, 1 flow, to the tunnel",
-        headers: || to_vip(80, UDP, 0),
-        moves: WRAPS,
-        action: TX,
-        bar: 4.5,
-        peer: Some(("Katran, IPIP", 188.0 / 27.0)),
-        ..PLAIN
-    },
+    Case { name: NEW_TO_TUNNEL, headers: || to_vip(80, TCP, SYN), flows: 1 << 20, moves: WRAPS, action: TX, ..PLAIN },
+    Case { name: "UDP, 1 flow, to the tunnel", headers: || to_vip(80, UDP, 0), moves: WRAPS, action: TX, ..PLAIN },
     Case {
         name: "established, 1 flow, to a local backend",
         headers: || to_vip(81, TCP, ACK),
         answered: true,
         action: REDIRECT,
-        bar: 4.5,
-        peer: None,
         ..PLAIN
     },
     Case {
@@ -171,26 +134,14 @@ const CASES: &[Case] = &[
         answered: true,
         flows: 1 << 16,
         action: REDIRECT,
-        bar: 10.0,
-        peer: None,
         ..PLAIN
     },
-    Case {
-        name: "new TCP flow, to a local backend",
-        headers: || to_vip(81, TCP, SYN),
-        flows: 1 << 20,
-        action: REDIRECT,
-        bar: 40.0,
-        peer: None,
-        ..PLAIN
-    },
+    Case { name: NEW_TO_LOCAL, headers: || to_vip(81, TCP, SYN), flows: 1 << 20, action: REDIRECT, ..PLAIN },
     Case {
         name: "reply at the entry, out of the tunnel",
         headers: reply_in_tunnel,
         moves: -WRAPS,
         action: TX,
-        bar: 4.0,
-        peer: None,
         ..PLAIN
     },
     Case {
@@ -199,10 +150,9 @@ const CASES: &[Case] = &[
         answered: true,
         action: TC_REDIRECT,
         program: Measured::Veth,
-        bar: 9.0,
-        peer: None,
         ..PLAIN
     },
+    Case { name: "DNS query from outside, three addresses", headers: dns_query, action: TX, ..PLAIN },
 ];
 
 /// Measured with a table for 4M flows.
@@ -212,26 +162,39 @@ const MANY: &[Case] = &[Case {
     flows: 1 << 20,
     moves: WRAPS,
     action: TX,
-    bar: 12.0,
-    peer: None,
     ..PLAIN
 }];
 
 fn main() -> Result<()> {
     let chosen: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
+    let is_known = |word: &&String| CASES.iter().chain(MANY).any(|case| case.name.contains(word.as_str()));
+    if let Some(word) = chosen.iter().find(|word| !is_known(word)) {
+        return Err(format!("no row has `{word}` in its name: try `new`, `established`, `reply` or `DNS`").into());
+    }
     let wanted = |case: &&Case| chosen.is_empty() || chosen.iter().any(|word| case.name.contains(word.as_str()));
-    stay_on_one_cpu()?;
+    bench_report::pin_thread(CPU)?;
     enter_lab()?;
-    let mut rows = Vec::new();
+    let (mut report, mut new_to_tunnel) = (Report::new("datapath"), None);
     for (entry_bits, cases) in [(16, CASES), (20, MANY)] {
+        if !cases.iter().any(|case| wanted(&case)) {
+            continue;
+        }
         let mut bench = Bench::load(entry_bits)?;
         for case in cases.iter().filter(wanted) {
-            rows.push(bench.measure(case)?);
+            let Cost { net, empty } = bench.measure(case)?;
+            let row = Row::cost(case.name, "ns beyond an empty program", Series::one("meshctl", net));
+            let row = row.reference(Series::one("empty program", empty));
+            if case.name == NEW_TO_TUNNEL {
+                new_to_tunnel = Some(Series::one("to the tunnel", net));
+            }
+            report.add(match new_to_tunnel.take_if(|_| case.name == NEW_TO_LOCAL) {
+                Some(baseline) => row.baseline(baseline).target_ratio(NEW_TO_LOCAL_RATIO_MAX),
+                None => row,
+            });
         }
-        rows.push(bench.memory(entry_bits)?);
+        report.add(bench.memory(entry_bits)?);
     }
-    print(&rows);
-    write(&rows)
+    Ok(report.finish()?)
 }
 
 /// Enters a new network namespace, whose first interface leads to the clients, so that replies can be
@@ -257,30 +220,11 @@ fn enter_lab() -> Result<()> {
     Ok(())
 }
 
-fn stay_on_one_cpu() -> Result<()> {
-    let mut cpus = CpuSet::new();
-    cpus.set(CPU)?;
-    Ok(sched_setaffinity(Pid::from_raw(0), &cpus)?)
-}
-
-struct Row {
-    name: &'static str,
-    unit: &'static str,
-    value: f64,
-    /// The time of the empty program; for memory, the configured table size.
+/// Nanoseconds per packet.
+struct Cost {
+    /// The program's time beyond `empty`.
+    net: f64,
     empty: f64,
-    bar: f64,
-    peer: Option<(&'static str, f64)>,
-}
-
-impl Row {
-    fn ratio(&self) -> f64 {
-        self.value / self.empty
-    }
-
-    fn holds(&self) -> bool {
-        self.ratio() <= self.bar
-    }
 }
 
 struct Bench {
@@ -295,6 +239,8 @@ impl Bench {
         loader.map_max_entries(maps::ENTRY_FLOWS, 1 << entry_bits);
         let mask = (1_u32 << entry_bits) - 1;
         loader.override_global("ENTRY_MASK", &mask, true);
+        let dns_port = u32::from(DNS_PORT);
+        loader.override_global("DNS_LISTEN_PORT", &dns_port, true).override_global("DNS_RATE_LIMIT", &u32::MAX, true);
         let mut bench = Self { object: loader.load(&bytes)? };
         for (index, name) in programs::XDP_TAIL_CALLS {
             let program = bench.program(name)?;
@@ -311,6 +257,7 @@ impl Bench {
             bench.classifier(name)?.load()?;
         }
         bench.fill()?;
+        bench.fill_dns()?;
         Ok(bench)
     }
 
@@ -366,6 +313,20 @@ impl Bench {
         Ok(())
     }
 
+    /// Adds a name, and a lease for the client that never expires (`programs/src/shared/dns_leases.rs`).
+    fn fill_dns(&mut self) -> Result<()> {
+        let mut words = [[0; 4]; 16];
+        words.as_flattened_mut()[..DNS_NAME.len()].copy_from_slice(DNS_NAME);
+        let addresses = [Be32::from_bytes(LOCAL); abi::DNS_ADDRESSES_MAX];
+        let answer = DnsAnswer { addresses, count: 3, families: abi::DNS_IPV4, ..DnsAnswer::default() };
+        let answers = self.object.map_mut(maps::DNS_ANSWERS).ok_or("a map is missing")?;
+        HashMap::try_from(answers)?.insert(DnsName { words: words.map(u32::from_ne_bytes) }, answer, 0)?;
+        let [client, node] = [CLIENT, NODE].map(Be32::from_bytes);
+        let mut leases = self.array::<[u64; 3]>("dns_leases")?;
+        let slot = packet::FlowHash::of_client(client).bucket() % leases.len();
+        Ok(leases.set(slot, [u64::from(client.raw()) << 32 | u64::from(node.raw()), u64::MAX, 0], 0)?)
+    }
+
     fn add_frontend(&mut self, key: VipKey, value: VipValue) -> Result<()> {
         let (first, _) = key.buckets();
         let mut vips: Array<_, VipBucket> = self.array(maps::VIPS)?;
@@ -375,7 +336,7 @@ impl Bench {
         Ok(vips.set(first, bucket, 0)?)
     }
 
-    fn measure(&mut self, case: &Case) -> Result<Row> {
+    fn measure(&mut self, case: &Case) -> Result<Cost> {
         let [empty, wrapper, whole] = match case.program {
             Measured::Uplink => ["bench_empty", "bench_wrapper", "bench_uplink"],
             Measured::Veth => ["bench_tc_empty", "bench_tc_wrapper", "bench_tc_veth"],
@@ -402,8 +363,7 @@ impl Bench {
             return Err(format!("{}: {} of {runs} packets took the path", case.name, right[3]).into());
         }
         let undo = (pair - alone) / 2.0;
-        let value = measured - alone - if case.moves == 0 { 0.0 } else { undo } + empty;
-        Ok(Row { name: case.name, unit: "ns", value, empty, bar: case.bar, peer: case.peer })
+        Ok(Cost { net: measured - alone - if case.moves == 0 { 0.0 } else { undo }, empty })
     }
 
     /// The memory that the kernel uses for the table of choices, independent of the number of flows.
@@ -412,10 +372,10 @@ impl Bench {
         let Some(Map::Array(table)) = self.object.map(maps::ENTRY_FLOWS) else { return Err("a map is missing".into()) };
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", table.fd().as_fd().as_raw_fd()))?;
         let held = info.lines().find_map(|line| line.strip_prefix("memlock:")).ok_or("the kernel does not say")?;
-        let (value, empty) =
-            (held.trim().parse::<f64>()?, ((1_u64 << entry_bits) * size_of::<CacheBucket>() as u64) as f64);
-        let (value, empty) = (value / MEBIBYTE, empty / MEBIBYTE);
-        Ok(Row { name: "memory of the entry's table", unit: "MiB", value, empty, bar: 1.1, peer: None })
+        let held = Series::one("meshctl", held.trim().parse::<f64>()? / MEBIBYTE);
+        let configured = Series::one("configured", (size_of::<CacheBucket>() << entry_bits) as f64 / MEBIBYTE);
+        let name = format!("memory of a backend cache for {}K flows", (packet::flows::WAYS << entry_bits) / 1024);
+        Ok(Row::cost(name, "MiB", held).baseline(configured).target_ratio(1.1))
     }
 
     /// Establishes flows to the local backend: a SYN, a response, and one more packet.
@@ -533,33 +493,22 @@ fn reply_in_tunnel() -> [u8; 116] {
     f
 }
 
-fn print(rows: &[Row]) {
-    println!("{:<44} {:>8} {:>8} {:>8} {:>7} {:>7} {:>7}", "packet", "ns, MiB", "empty", "net", "ratio", "bar", "peer");
-    for row in rows {
-        let peer = row.peer.map_or("-".to_owned(), |(_, ratio)| format!("{ratio:.1}"));
-        let missed = if row.holds() { "" } else { "  missed" };
-        let (value, empty, ratio, bar) = (row.value, row.empty, row.ratio(), row.bar);
-        let net = value - empty;
-        println!("{:<44} {value:>8.1} {empty:>8.1} {net:>8.1} {ratio:>7.1} {bar:>7.1} {peer:>7}{missed}", row.name);
-    }
+/// A query from the client of the wrappers' first flow, with valid checksums.
+fn dns_query() -> [u8; 116] {
+    let message = [&[7, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], DNS_NAME, &[0, 1, 0, 1]].concat();
+    let (mut f, len) = (segment([CLIENT, NODE], [0x4000, DNS_PORT], UDP, 0), 8 + message.len() as u8);
+    (f[17], f[39]) = (20 + len, len);
+    f[42..][..message.len()].copy_from_slice(&message);
+    let header = checksum(&f[14..34], 0);
+    // The addresses of the pseudo header are right in front of the datagram.
+    let datagram = checksum(&f[26..], u32::from(UDP) + u32::from(len));
+    f[24..26].copy_from_slice(&header);
+    f[40..42].copy_from_slice(&datagram);
+    f
 }
 
-fn write(rows: &[Row]) -> Result<()> {
-    let rows: Vec<_> = rows
-        .iter()
-        .map(|row| {
-            serde_json::json!({
-                "name": row.name, "value": row.value, "unit": row.unit,
-                "baseline": { "name": if row.unit == "ns" { "empty program, same run" } else { "configured" }, "value": row.empty },
-                "ratio": row.ratio(),
-                "bar": { "ratio_max": row.bar },
-                "peer": row.peer.map(|(name, ratio)| serde_json::json!({ "name": name, "ratio": ratio })),
-                "holds": row.holds(),
-            })
-        })
-        .collect();
-    fs::create_dir_all(Path::new(REPORT).parent().ok_or("no directory for the report")?)?;
-    fs::write(REPORT, serde_json::to_vec_pretty(&rows)?)?;
-    println!("written: target/bench/datapath.json");
-    Ok(())
+fn checksum(bytes: &[u8], start: u32) -> [u8; 2] {
+    let sum = bytes.chunks_exact(2).fold(start, |sum, pair| sum + u32::from(u16::from_be_bytes([pair[0], pair[1]])));
+    let sum = (sum & 0xffff) + (sum >> 16);
+    (!((sum + (sum >> 16)) as u16)).to_be_bytes()
 }

@@ -13,20 +13,23 @@
 //! reaches the highest rate. However, every virtual wire costs CPU time as well, which real wires do not: our
 //! packets cross five, those through a balancer four, and directly routed ones two. So there are two more
 //! ways with as many wires as ours: one through nftables, and one without a balancer, which is the upper
-//! bound.
+//! bound. The server of these two sends with checksum and segmentation offload, as an allocation does.
+//!
+//! Naming parts makes a quick run: it compares only the ways with equally many wires, in fewer rounds.
 //!
 //! Small datagrams are XDP frames that the far end of a machine's link sends again and again ([`netns::traffic::xdp_loop`]). So
 //! they cost little more than the machine in question: the entry node, nftables or a router in its place, or a machine
 //! that sends them straight back.
 
 use crate::progress::step;
+use crate::setup;
 use crate::setup::Package;
-use crate::{build, setup};
 use anyhow::{Context, Result};
+use bench_report::{Parts, Report, Row, Sample, Series, alternate, quantile};
 use netns::http::Connection;
 use netns::traffic::xdp_loop::{self, Forwarded};
 use netns::{Cluster, ClusterOptions, Lab, Machine, Process, enter, wait_for};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -55,9 +58,11 @@ http {
   server {
     listen 8080 backlog=4096;
     location / { return 200 "ok"; }
+    location = /large { sendfile on; alias LARGE_FILE; }
   }
 }
 "#;
+const LARGE_BYTES: usize = 1_000_000;
 const BALANCER: &str = "10.77.0.31";
 const BACKEND: &str = "10.77.0.32";
 const DISTANT: &str = "10.77.0.35";
@@ -74,18 +79,19 @@ const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 78, 0, 2), 20_0
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// How often each way is measured, in turns.
 const ROUNDS: usize = 48;
+/// The same in a quick run.
+const QUICK_ROUNDS: usize = 32;
 /// How often datagrams and connects of sockets are measured. The best result counts.
 const REPEATS: usize = 10;
 /// The place of the sample that counts among a way's samples, from the best. Not the median: other users of the
 /// processor slow samples down, some to a half, and never speed one up.
 const COUNTS: f64 = 0.25;
-/// Seconds of a sample. Many short ones, because such disturbances last for seconds.
-const SAMPLE: &str = "0.3";
-const CONNECTIONS: u32 = 64;
 /// Pause between requests when measuring latency, one request at a time.
 const PAUSE: Duration = Duration::from_millis(1);
 const REQUESTS: usize = 300;
 const CONNECTS: u32 = 200_000;
+
+const PARTS: [&str; 6] = ["keep-alive", "close", "large", "latency", "connect", "datagrams"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Route {
@@ -95,12 +101,15 @@ enum Route {
     Nftables,
     /// nftables over as many wires as ours.
     LongNftables,
+    /// The same, to a server that computes checksums and segments in software.
+    LongNftablesWithoutOffload,
     Haproxy,
     Routing,
     /// Plain routing over as many wires as ours.
     LongRouting,
 }
 
+/// Ours comes first.
 const ROUTES: [Route; 7] = [
     Route::Ours,
     Route::OursHttp,
@@ -110,66 +119,114 @@ const ROUTES: [Route; 7] = [
     Route::Routing,
     Route::LongRouting,
 ];
+const EQUAL_ROUTES: [Route; 3] = [Route::Ours, Route::LongNftables, Route::LongRouting];
+const LARGE_ROUTES: [Route; 4] =
+    [Route::Ours, Route::LongNftables, Route::LongNftablesWithoutOffload, Route::LongRouting];
 
 impl Route {
     fn name(self) -> &'static str {
         match self {
             Route::Ours => "meshctl",
-            Route::OursHttp => "as HTTP",
-            Route::Nftables => "nftables",
-            Route::LongNftables => "nft far",
-            Route::Haproxy => "HAProxy",
-            Route::Routing => "routing",
-            Route::LongRouting => "rout. far",
+            Route::OursHttp => "meshctl, declared as HTTP",
+            Route::Nftables => "nftables, shorter path",
+            Route::LongNftables => "nftables, equal path",
+            Route::LongNftablesWithoutOffload => "nftables, equal path, no offload",
+            Route::Haproxy => "HAProxy, shorter path",
+            Route::Routing => "routing, shorter path",
+            Route::LongRouting => "routing, equal path",
         }
     }
 }
 
-/// A measurement, and the ratio to the other ways that ours must reach.
-struct Measure {
+/// What wrk sends.
+struct Load {
+    part: &'static str,
     name: &'static str,
-    unit: &'static str,
-    /// For latencies, lower is better.
-    is_latency: bool,
-    bars: &'static [(Route, f64)],
+    path: &'static str,
+    arguments: &'static [&'static str],
+    /// Seconds of a sample. Many short ones, because disturbances by other users of the processor last for seconds.
+    seconds: &'static str,
+    targets: Targets,
 }
 
-const RATES: &[(Route, f64)] = &[
-    (Route::Nftables, 1.1),
+/// The ratios to other ways that ours must reach.
+type Targets = &'static [(Route, f64)];
+
+const RATES: Targets = &[
     (Route::LongNftables, 1.1),
-    (Route::Routing, 0.9),
     (Route::LongRouting, 0.9),
+    (Route::Nftables, 1.1),
+    (Route::Routing, 0.9),
     (Route::Haproxy, 1.3),
 ];
-const MEASURES: [Measure; 4] = [
-    Measure { name: "requests over kept connections", unit: "1/s", is_latency: false, bars: RATES },
-    Measure { name: "requests with a connection each", unit: "1/s", is_latency: false, bars: RATES },
-    Measure {
-        name: "latency, p50",
-        unit: "us",
-        is_latency: true,
-        bars: &[(Route::Nftables, 1.1), (Route::LongNftables, 1.1)],
-    },
-    Measure {
-        name: "latency, p99",
-        unit: "us",
-        is_latency: true,
-        bars: &[(Route::Nftables, 1.25), (Route::LongNftables, 1.25)],
-    },
+const KEEP_ALIVE: Load = Load {
+    part: "keep-alive",
+    name: "requests over kept connections",
+    path: "",
+    arguments: &["-c64"],
+    seconds: "0.3",
+    targets: RATES,
+};
+const CLOSE: Load = Load {
+    part: "close",
+    name: "requests with a connection each",
+    arguments: &["-c64", "-H", "Connection: close"],
+    ..KEEP_ALIVE
+};
+const LARGE: Load = Load {
+    part: "large",
+    name: "1 MB bodies",
+    path: "large",
+    arguments: &["-c8"],
+    seconds: "0.5",
+    targets: &[(Route::LongNftables, 1.0)],
+};
+/// Percentiles of the latency, and how many times that of nftables ours may be.
+const LATENCIES: [(&str, f64, Targets); 2] = [
+    ("latency, p50", 0.5, &[(Route::LongNftables, 1.1), (Route::Nftables, 1.1)]),
+    ("latency, p99", 0.99, &[(Route::LongNftables, 1.25), (Route::Nftables, 1.25)]),
 ];
 
-pub fn run() -> Result<()> {
+pub fn run(selected: &[String]) -> Result<()> {
+    let parts = Parts::new(selected, &PARTS)?;
+    let (routes, rounds) = if selected.is_empty() { (&ROUTES[..], ROUNDS) } else { (&EQUAL_ROUTES[..], QUICK_ROUNDS) };
     setup::ensure_installed(&PACKAGES)?;
     Lab::reap_dead()?;
-    let mut bench = None;
-    step("set up the ways", || Bench::set_up().map(|laid| bench = Some(laid)).map(|()| String::new()))?;
-    let mut bench = bench.context("the lab was not set up")?;
-    let samples = bench.rounds()?;
-    let connect = bench.connects()?;
-    let mut frames = None;
-    step("small datagrams", || bench.frames().map(|all| frames = Some(all)).map(|()| String::new()))?;
+    let mut bench = timed("set up the ways", || Bench::set_up(routes))?;
+    let mut report = Report::new("lab");
+    // Samples of large bodies are longer, so there are fewer.
+    for (load, routes, rounds) in
+        [(KEEP_ALIVE, routes, rounds), (CLOSE, routes, rounds), (LARGE, &LARGE_ROUTES, rounds / 2)]
+    {
+        if parts.has(load.part) {
+            let samples = timed(load.name, || alternate(rounds, routes, |route| bench.rate(*route, &load)))?;
+            let ways = ways(routes, samples, 1.0 - COUNTS);
+            add_rows(&mut report, |name, ours| Row::rate(name, "requests/s", ours), load.name, &ways, load.targets);
+        }
+    }
+    if parts.has("latency") {
+        let times = timed("latency", || alternate(rounds, routes, |route| bench.latencies(*route)))?;
+        for (name, share, targets) in LATENCIES {
+            let percentile = |times: &Vec<f64>| Sample::new(quantile(times.iter().copied(), share));
+            let ways = ways(routes, times.iter().map(|rounds| rounds.iter().map(percentile).collect()), COUNTS);
+            add_rows(&mut report, |name, ours| Row::cost(name, "us", ours), name, &ways, targets);
+        }
+    }
+    if parts.has("connect") {
+        report.add(connect_row(bench.connects()?));
+    }
+    if parts.has("datagrams") {
+        report.add(frames_row(&timed("small datagrams", || bench.frames())?));
+    }
     bench.cluster.lab.passed();
-    report(&samples, &connect, &frames.unwrap_or_default())
+    drop(bench);
+    Ok(report.finish()?)
+}
+
+fn timed<T>(title: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    let mut outcome = None;
+    step(title, || work().map(|value| outcome = Some(value)).map(|()| String::new()))?;
+    outcome.with_context(|| format!("no result of the step `{title}`"))
 }
 
 struct Bench {
@@ -178,20 +235,24 @@ struct Bench {
     /// What forwards small datagrams in place of the entry node: see [`Bench::frames`].
     mirror: Machine,
     hop: Machine,
+    /// The server's machine at the end of the long ways.
+    inner: Machine,
     /// The network namespace of the allocation that serves.
     namespace: PathBuf,
     _servers: Vec<Process>,
 }
 
 impl Bench {
-    fn set_up() -> Result<Bench> {
+    fn set_up(routes: &[Route]) -> Result<Bench> {
         let mut cluster = Cluster::create("bench", ClusterOptions { servers: 1, nodes: 2 })?;
         cluster.stop_captures();
         // With a new connection per request, tens of thousands of ports are in TIME-WAIT.
         cluster.client.run(&["sysctl", "-qw", "net.ipv4.ip_local_port_range=1024 65535"])?;
         let (balancer, backend) = (cluster.add_machine("bal", BALANCER)?, cluster.add_machine("back", BACKEND)?);
         let web = cluster.lab.dir().join("nginx.conf");
-        std::fs::write(&web, WEB_CONFIG)?;
+        let large = cluster.lab.dir().join("large");
+        std::fs::write(&large, vec![0; LARGE_BYTES])?;
+        std::fs::write(&web, WEB_CONFIG.replace("LARGE_FILE", &large.to_string_lossy()))?;
         let (hop, inner) = far_away(&cluster)?;
         let mirror = cluster.add_machine("mirror", MIRROR)?;
         xdp_loop::mount(&mirror, "eth0")?;
@@ -207,9 +268,9 @@ impl Bench {
         translate(&distant, DISTANT, INNER)?;
         cluster.start_servers()?;
         cluster.start_agents()?;
-        let namespace = run_job(&cluster)?;
-        let bench = Bench { cluster, balancers: [balancer, distant], mirror, hop, namespace, _servers };
-        for route in ROUTES {
+        let namespace = run_job(&cluster, routes)?;
+        let bench = Bench { cluster, balancers: [balancer, distant], mirror, hop, inner, namespace, _servers };
+        for &route in routes {
             wait_for(route.name(), TIMEOUT, || Ok(bench.request(route).is_ok().then_some(())))?;
         }
         Ok(bench)
@@ -220,7 +281,7 @@ impl Bench {
             Route::Ours => (self.cluster.nodes[0].address.as_str(), 80),
             Route::OursHttp => (self.cluster.nodes[0].address.as_str(), 81),
             Route::Nftables => (BALANCER, 80),
-            Route::LongNftables => (DISTANT, 80),
+            Route::LongNftables | Route::LongNftablesWithoutOffload => (DISTANT, 80),
             Route::Haproxy => (BALANCER, 81),
             Route::Routing => (BACKEND, WEB_PORT),
             Route::LongRouting => (INNER, WEB_PORT),
@@ -236,40 +297,35 @@ impl Bench {
         Ok(())
     }
 
-    /// The samples by measurement and way.
-    fn rounds(&self) -> Result<Vec<Vec<Vec<f64>>>> {
-        let mut samples = vec![vec![Vec::new(); ROUTES.len()]; MEASURES.len()];
-        for round in 0..ROUNDS {
-            step(&format!("round {} of {ROUNDS}", round + 1), || {
-                for turn in 0..ROUTES.len() {
-                    // The order changes each round, so that no way always comes first after a pause.
-                    let route = (turn + round) % ROUTES.len();
-                    for (measure, sample) in self.measure(ROUTES[route])?.into_iter().enumerate() {
-                        samples[measure][route].push(sample);
-                    }
-                }
-                Ok(String::new())
-            })?;
-        }
-        Ok(samples)
-    }
-
-    fn measure(&self, route: Route) -> Result<[f64; MEASURES.len()]> {
+    /// The latencies of single requests, in microseconds.
+    fn latencies(&self, route: Route) -> Result<Vec<f64>> {
         let target = self.target(route)?;
-        let kept = self.requests_per_second(target, &[])?;
-        let fresh = self.requests_per_second(target, &["-H", "Connection: close"])?;
-        let latencies = self.cluster.client.enter(move || latencies(target))?;
-        let latencies = latencies.join().ok().flatten().context("the client's thread panicked")??;
-        Ok([kept, fresh, percentile(&latencies, 0.5), percentile(&latencies, 0.99)])
+        let client = self.cluster.client.enter(move || latencies(target))?;
+        client.join().ok().flatten().context("the client's thread panicked")?
     }
 
-    fn requests_per_second(&self, target: SocketAddr, more: &[&str]) -> Result<f64> {
-        let (connections, url) = (format!("-c{CONNECTIONS}"), format!("http://{target}/"));
+    fn rate(&self, route: Route, load: &Load) -> Result<Sample> {
+        if route != Route::LongNftablesWithoutOffload {
+            return self.run_wrk(self.target(route)?, load);
+        }
+        self.inner.sh("ethtool -K eth0 tx off")?;
+        let sample = self.run_wrk(self.target(route)?, load);
+        self.inner.sh("ethtool -K eth0 tx on").and(sample)
+    }
+
+    /// The CPU time is the whole machine's: the kernel forwards packets in whichever process sends them.
+    fn run_wrk(&self, target: SocketAddr, load: &Load) -> Result<Sample> {
+        let url = format!("http://{target}/{}", load.path);
         // wrk itself counts in whole seconds. It reports when interrupted.
-        let load = ["timeout", "--preserve-status", "--signal=INT", SAMPLE, "wrk", "-t1", "-d9s", &connections];
-        let output = self.cluster.client.run(&[&load[..], more, &[&url]].concat())?;
-        let rate = output.lines().find_map(|line| line.strip_prefix("Requests/sec:"));
-        rate.and_then(|rate| rate.trim().parse().ok()).with_context(|| format!("unexpected output of wrk: {output}"))
+        let wrk = ["timeout", "--preserve-status", "--signal=INT", load.seconds, "wrk", "-t1", "-d9s"];
+        let before = busy_time()?;
+        let output = self.cluster.client.run(&[&wrk[..], load.arguments, &[&url]].concat())?;
+        let busy = busy_time()?.saturating_sub(before);
+        let rate = output.lines().find_map(|line| line.strip_prefix("Requests/sec:")?.trim().parse().ok());
+        let requests = output.lines().find_map(|line| line.split_once(" requests in ")?.0.trim().parse().ok());
+        let counted = rate.zip(requests).filter(|(_, requests)| *requests > 0 && !output.contains("Non-2xx"));
+        let (rate, requests) = counted.with_context(|| format!("unexpected output of wrk for {url}: {output}"))?;
+        Ok(Sample::new(rate).with_cpu(busy, requests))
     }
 
     /// How many small datagrams each of [`FORWARDERS`] passes on. The best of several runs counts: other load on the
@@ -348,6 +404,7 @@ fn far_away(cluster: &Cluster) -> Result<(Machine, Machine)> {
         machine.sh(&format!("ip addr add {address}/24 dev {interface}"))?;
         machine.sh(&format!("ip link set {interface} up"))?;
     }
+    inner.sh("ethtool -K eth0 tx on")?;
     for machine in [&hop, &far] {
         let quiet = "net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0";
         machine.sh(&format!("sysctl -qw net.ipv4.ip_forward=1 {quiet}"))?;
@@ -381,6 +438,7 @@ fn service(name: &str, port: &str, tag: &str) -> String {
 
 /// A job with the web server on the second node.
 fn job(name: &str, services: &str) -> String {
+    let config = WEB_CONFIG.replace("LARGE_FILE", "/local/large");
     format!(
         r#"
 job "{name}" {{
@@ -399,12 +457,12 @@ job "{name}" {{
     task "nginx" {{
       driver = "exec"
       config {{
-        command = "/usr/sbin/nginx"
-        args    = ["-e", "stderr", "-c", "/local/nginx.conf"]
+        command = "/bin/sh"
+        args    = ["-c", "head -c {LARGE_BYTES} /dev/zero > /local/large && exec /usr/sbin/nginx -e stderr -c /local/nginx.conf"]
       }}
       template {{
         destination = "local/nginx.conf"
-        data        = <<CONF{WEB_CONFIG}CONF
+        data        = <<CONF{config}CONF
       }}
       # As much weight as the other ways' servers, which run outside any cgroup.
       resources {{
@@ -418,16 +476,17 @@ job "{name}" {{
     )
 }
 
-/// Runs web servers for ports 80 and 81 of every node. The first also has services for UDP; returns its network
-/// namespace.
-fn run_job(cluster: &Cluster) -> Result<PathBuf> {
+/// Runs web servers for port 80 of every node, and for port 81 if that is among the routes. The first also has services
+/// for UDP; returns its network namespace.
+fn run_job(cluster: &Cluster, routes: &[Route]) -> Result<PathBuf> {
     let services = [
         service("flood", "flood", &format!("urlprefix-:{FLOOD_PORT} proto=udp")),
         service("web", "http", "urlprefix-:80 proto=tcp"),
         service("names", "names", "proto=udp"),
     ];
     let declared = service("declared", "http", "urlprefix-:81 proto=tcp app_protocol=http");
-    for (name, services) in [("bench", services.concat()), ("declared", declared)] {
+    let declared = routes.contains(&Route::OursHttp).then_some(("declared", declared));
+    for (name, services) in [("bench", services.concat())].into_iter().chain(declared) {
         let file = cluster.lab.dir().join(format!("{name}.nomad.hcl"));
         std::fs::write(&file, job(name, &services))?;
         cluster.meshctl(&["job", "run", &file.to_string_lossy()])?;
@@ -438,7 +497,7 @@ fn run_job(cluster: &Cluster) -> Result<PathBuf> {
     Ok(Path::new("/run/netns").join(format!("meshctl-{}-{}", &text("NodeID")?[..8], &text("ID")?[..8])))
 }
 
-/// Latencies in microseconds at a thousand requests per second, sorted.
+/// Latencies in microseconds at a thousand requests per second.
 fn latencies(target: SocketAddr) -> Result<Vec<f64>> {
     let mut connection = Connection::open(target, Duration::from_secs(1))?;
     let mut times = Vec::with_capacity(REQUESTS);
@@ -454,7 +513,6 @@ fn latencies(target: SocketAddr) -> Result<Vec<f64>> {
         }
         times.push(request.elapsed().as_secs_f64() * 1e6);
     }
-    times.sort_by(f64::total_cmp);
     Ok(times)
 }
 
@@ -467,16 +525,43 @@ fn connect_time(target: SocketAddr) -> std::io::Result<f64> {
     Ok(started.elapsed().as_nanos() as f64 / f64::from(CONNECTS))
 }
 
-fn percentile(ascending: &[f64], share: f64) -> f64 {
-    let last = ascending.len().saturating_sub(1);
-    ascending.get((last as f64 * share).round() as usize).copied().unwrap_or_default()
+/// The time that all CPUs have worked for this machine.
+fn busy_time() -> Result<Duration> {
+    /// The columns user, nice, system, irq and softirq.
+    const BUSY: [usize; 5] = [1, 2, 3, 6, 7];
+    const TICK: Duration = Duration::from_millis(10);
+    let stat = std::fs::read_to_string("/proc/stat").context("failed to read /proc/stat")?;
+    let columns: Vec<&str> = stat.split_whitespace().collect();
+    let ticks: Option<u64> = BUSY.iter().map(|column| columns.get(*column)?.parse::<u64>().ok()).sum();
+    Ok(TICK.mul_f64(ticks.context("unexpected format of /proc/stat")? as f64))
 }
 
-/// The sample that counts for a way: the better quartile.
-fn quartile(samples: &[f64], is_latency: bool) -> f64 {
-    let mut samples = samples.to_vec();
-    samples.sort_by(f64::total_cmp);
-    percentile(&samples, if is_latency { COUNTS } else { 1.0 - COUNTS })
+/// Each way's samples, of which the one at the quantile `counts` does.
+fn ways(routes: &[Route], samples: impl IntoIterator<Item = Vec<Sample>>, counts: f64) -> Vec<(Route, Series)> {
+    let series = |(route, samples): (&Route, Vec<Sample>)| {
+        let value = quantile(samples.iter().map(|sample| sample.value), counts);
+        (*route, Series::new(route.name(), &samples).with_statistic("better quartile", value))
+    };
+    routes.iter().zip(samples).map(series).collect()
+}
+
+/// Adds a row for each target whose way was measured. The first one also shows the ways without a target.
+fn add_rows(
+    report: &mut Report,
+    row: impl Fn(String, Series) -> Row,
+    name: &str,
+    ways: &[(Route, Series)],
+    targets: Targets,
+) {
+    let Some(((_, ours), others)) = ways.split_first() else { return };
+    let mut references = others.iter().filter(|(route, _)| targets.iter().all(|(judged, _)| judged != route));
+    for (route, ratio) in targets {
+        if let Some((_, baseline)) = others.iter().find(|(measured, _)| measured == route) {
+            let row = row(format!("{name}, against {}", route.name()), ours.clone());
+            let row = row.baseline(baseline.clone()).target_ratio(*ratio);
+            report.add(references.by_ref().fold(row, |row, (_, series)| row.reference(series.clone())));
+        }
+    }
 }
 
 /// What passes datagrams on in [`Bench::frames`]. The last one only sends them back.
@@ -485,59 +570,18 @@ const FRAMES_TARGET: f64 = 1.3;
 /// How many nanoseconds longer than to an instance a socket may take to connect to a virtual address.
 const CONNECT_MORE_MAX: f64 = 500.0;
 
-/// The cost of a forwarder is the difference to nobody in its place, who still costs two wires.
-fn report_frames(frames: &[Forwarded; FORWARDERS.len()]) -> Value {
-    let [ours, nftables, .., nobody] = frames;
-    print!("datagrams of 64 bytes as XDP frames, 1/s (CPU time each, without wires)");
-    for (name, one) in FORWARDERS.iter().zip(frames) {
-        print!("   {name} {:.0} ({:.0} ns)", one.per_second, one.cost - nobody.cost);
-    }
-    let ratio = ours.per_second / nftables.per_second;
-    let holds = ratio >= FRAMES_TARGET;
-    println!("   ours to nftables {ratio:.2} ({FRAMES_TARGET}{})", if holds { "" } else { ": missed" });
-    let ways = FORWARDERS.iter().zip(frames);
-    let ways = ways.map(|(name, one)| json!({ "way": name, "per_second": one.per_second, "cpu_ns": one.cost }));
-    let bars = [json!({ "baseline": "nftables", "ratio": ratio, "bar": FRAMES_TARGET, "holds": holds })];
-    json!({ "name": "datagrams of 64 bytes", "ways": ways.collect::<Vec<_>>(), "bars": bars })
+fn frames_row(frames: &[Forwarded; FORWARDERS.len()]) -> Row {
+    let [ours, nftables, routing, nobody] = std::array::from_fn(|n| {
+        let Forwarded { per_second, cost } = frames[n];
+        Series::new(FORWARDERS[n], &[Sample { value: per_second, cpu_us: Some(cost / 1e3) }])
+    });
+    let row = Row::rate("datagrams of 64 bytes, as XDP frames", "1/s", ours).baseline(nftables);
+    let row = row.reference(routing).reference(nobody).target_ratio(FRAMES_TARGET);
+    row.note("CPU times include two wires, which is all that `nobody` costs")
 }
 
-fn report(samples: &[Vec<Vec<f64>>], connect: &[f64; 2], frames: &[Forwarded; FORWARDERS.len()]) -> Result<()> {
-    print!("{:<34}", "better quartile of the rounds");
-    ROUTES.iter().for_each(|route| print!(" {:>9}", route.name()));
-    println!("   ours to theirs (target)");
-    let mut rows = Vec::new();
-    for (measure, samples) in MEASURES.iter().zip(samples) {
-        let ways: Vec<f64> = samples.iter().map(|samples| quartile(samples, measure.is_latency)).collect();
-        print!("{:<34}", format!("{}, {}", measure.name, measure.unit));
-        ways.iter().for_each(|value| print!(" {value:>9.0}"));
-        let mut ratios = Vec::new();
-        for (route, value) in ROUTES.iter().zip(&ways).skip(1) {
-            let (name, ratio) = (route.name(), ways[0] / value);
-            let Some((_, bar)) = measure.bars.iter().find(|(baseline, _)| baseline == route) else {
-                print!("   {name} {ratio:.2}");
-                ratios.push(json!({ "baseline": name, "ratio": ratio }));
-                continue;
-            };
-            let holds = if measure.is_latency { ratio <= *bar } else { ratio >= *bar };
-            print!("   {name} {ratio:.2} ({bar}{})", if holds { "" } else { ": missed" });
-            ratios.push(json!({ "baseline": name, "ratio": ratio, "bar": bar, "holds": holds }));
-        }
-        println!();
-        let by_way: serde_json::Map<String, Value> =
-            ROUTES.iter().zip(&ways).map(|(route, value)| (route.name().to_owned(), json!(value))).collect();
-        rows.push(json!({ "name": measure.name, "unit": measure.unit, "quartiles": by_way, "ratios": ratios }));
-    }
-    let [direct, vip] = connect;
-    let (more, holds) = (vip - direct, vip - direct <= CONNECT_MORE_MAX);
-    println!(
-        "connect of a socket: {direct:.0} ns to an instance, {more:+.0} ns to its service's VIP (target +{CONNECT_MORE_MAX}{})",
-        if holds { "" } else { ": missed" }
-    );
-    rows.push(json!({ "name": "connect", "unit": "ns", "instance": direct, "vip": vip, "holds": holds }));
-    rows.push(report_frames(frames));
-    let directory = build::root().join("target/bench");
-    std::fs::create_dir_all(&directory)?;
-    std::fs::write(directory.join("lab.json"), serde_json::to_vec_pretty(&rows)?)?;
-    println!("written: target/bench/lab.json");
-    Ok(())
+fn connect_row([instance, vip]: [f64; 2]) -> Row {
+    let row =
+        Row::cost("connecting a socket to a VIP, beyond an instance", "ns", Series::one("meshctl", vip - instance));
+    row.reference(Series::one("to an instance", instance)).target(CONNECT_MORE_MAX)
 }

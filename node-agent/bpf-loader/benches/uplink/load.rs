@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bench_report::Sample;
 use nix::time::ClockId;
 
 /// Connections with a request under way at the same time.
@@ -23,13 +24,6 @@ pub enum Load {
     ConnectionEach,
     Upload,
     Download,
-}
-
-/// Requests per second, and microseconds of CPU time for each. A bulk request has a megabyte.
-#[derive(Clone, Copy)]
-pub struct Sample {
-    pub rate: f64,
-    pub cpu: f64,
 }
 
 impl Load {
@@ -76,8 +70,8 @@ impl Load {
             round(&mut streams)?;
             requests += connections;
         }
-        let (elapsed, cpu, requests) = (started.elapsed(), cpu_time()? - cpu_before, requests as f64);
-        Ok(Sample { rate: requests / elapsed.as_secs_f64(), cpu: cpu.as_secs_f64() * 1e6 / requests })
+        let rate = requests as f64 / started.elapsed().as_secs_f64();
+        Ok(Sample::new(rate).with_cpu(cpu_time()? - cpu_before, requests as u64))
     }
 }
 

@@ -1,9 +1,9 @@
 //! Compares the two hooks that an uplink has if its driver refuses native XDP: generic XDP, which turns GRO off, and TC
 //! ingress, which keeps it (`ebpf/programs/src/bench/tc_ingress.rs`).
 //!
-//! Both run in turns on both nodes of the tests' lab. Prints a table and writes target/bench/uplink.json. Arguments
-//! select MTUs. The figures include client, router and server, which are the same for both hooks. The lab's links have
-//! no transmit offloads, so what TC forwards merged is segmented again in software.
+//! Both run in turns on both nodes of the tests' lab. Arguments select MTUs. The figures include client, router and
+//! server, which are the same for both hooks. The links between machines have no transmit offloads, so what TC forwards
+//! merged is segmented again in software.
 
 #![expect(clippy::unwrap_used, reason = "the tests' lab fails as tests do")]
 
@@ -16,10 +16,10 @@ use std::{
     error::Error,
     fs::{self, File},
     net::TcpListener,
-    path::Path,
     time::Duration,
 };
 
+use bench_report::{Report, Row, Sample, Series};
 use bpf_loader::Datapath;
 use common::{
     NODE, Rig, add_service, key,
@@ -27,13 +27,11 @@ use common::{
 };
 use dataplane::{MapImage, diff};
 use hooks::{Hook, Hooks};
-use load::{Load, Sample};
+use load::Load;
 use nix::sched::{CloneFlags, setns};
-use serde_json::{Value, json};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-const REPORT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/bench/uplink.json");
 /// Ethernet's, and the default on EC2.
 const MTUS: [u16; 2] = [1_500, 9_001];
 const HOOKS: [Hook; 2] = [Hook::GenericXdp, Hook::TcIngress];
@@ -47,14 +45,14 @@ fn main() -> Result<()> {
     let request = std::env::args().skip(1).filter(|argument| !argument.starts_with('-'));
     let mtu = |text: String| text.parse().map_err(|_| format!("invalid MTU `{text}`: expected a number such as 1500"));
     let request = request.map(mtu).collect::<std::result::Result<Vec<u16>, _>>()?;
-    let mut rows = Vec::new();
+    let mut report = Report::new("uplink");
     for &mtu in if request.is_empty() { &MTUS[..] } else { &request } {
-        rows.extend(report(mtu, &Bench::new(mtu)?.run()?));
+        for Case { target: (target, _), load, samples: [xdp, tc] } in Bench::new(mtu)?.run()? {
+            let name = format!("MTU {mtu}, {target}: {}", load.name());
+            report.add(Row::rate(name, "1/s", Series::new("generic XDP", &xdp)).reference(Series::new("TC", &tc)));
+        }
     }
-    fs::create_dir_all(Path::new(REPORT).parent().ok_or("the report has no directory")?)?;
-    fs::write(REPORT, serde_json::to_vec_pretty(&rows)?)?;
-    println!("written: target/bench/uplink.json");
-    Ok(())
+    Ok(report.finish()?)
 }
 
 struct Node {
@@ -148,32 +146,4 @@ impl Bench {
         let drops: Vec<_> = self.nodes.iter().map(|node| dropped(&node.datapath)).collect();
         format!("{} ({}) failed: {error}; the nodes dropped {drops:?}", case.load.name(), case.target.0)
     }
-}
-
-fn median(samples: &[Sample], of: fn(&Sample) -> f64) -> f64 {
-    let mut values: Vec<f64> = samples.iter().map(of).collect();
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or_default()
-}
-
-fn report(mtu: u16, cases: &[Case]) -> Vec<Value> {
-    let title = format!("MTU {mtu}, median of {ROUNDS} rounds");
-    println!("{title:<46}{:>27}{:>29}", "per second", "CPU time each, us");
-    println!("{:<46}{1:>10}{2:>10}{3:>7}  {1:>10}{2:>10}{3:>7}", "", "gen. XDP", "TC", "TC/XDP");
-    let row = |Case { target: (target, _), load, samples }: &Case| {
-        let [xdp_rate, tc_rate] = samples.each_ref().map(|samples| median(samples, |sample| sample.rate));
-        let [xdp_cpu, tc_cpu] = samples.each_ref().map(|samples| median(samples, |sample| sample.cpu));
-        let (name, rate_ratio, cpu_ratio) =
-            (format!("{target}: {}", load.name()), tc_rate / xdp_rate, tc_cpu / xdp_cpu);
-        println!(
-            "{name:<46}{xdp_rate:>10.0}{tc_rate:>10.0}{rate_ratio:>7.2}  {xdp_cpu:>10.1}{tc_cpu:>10.1}{cpu_ratio:>7.2}"
-        );
-        json!({
-            "name": name,
-            "mtu": mtu,
-            "generic_xdp": { "per_second": xdp_rate, "cpu_us": xdp_cpu },
-            "tc_ingress": { "per_second": tc_rate, "cpu_us": tc_cpu },
-        })
-    };
-    cases.iter().map(row).collect()
 }
