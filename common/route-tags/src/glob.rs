@@ -6,6 +6,59 @@ use regex::{Regex, RegexBuilder};
 /// Maximum size of a compiled pattern, which is kept as long as its route. Larger ones are refused.
 const BYTES_MAX: usize = 64 << 10;
 
+const SPECIAL: [char; 7] = ['*', '?', '[', ']', '{', '}', '\\'];
+
+/// A compiled pattern. One that is invalid matches only itself.
+#[derive(Debug)]
+pub(crate) struct Glob {
+    pub pattern: String,
+    middle: Middle,
+}
+
+/// What a pattern has between its [`literal_ends`].
+#[derive(Debug)]
+enum Middle {
+    Literal,
+    /// A single `*`, as nearly all patterns have.
+    Star,
+    Regex(Regex),
+}
+
+impl Glob {
+    pub fn new(pattern: &str) -> Self {
+        let middle = match pattern {
+            _ if !is_pattern(pattern) => Middle::Literal,
+            _ if has_only_a_star(pattern) => Middle::Star,
+            _ => compile(pattern).map_or(Middle::Literal, Middle::Regex),
+        };
+        Self { pattern: pattern.to_owned(), middle }
+    }
+
+    /// Whether the pattern matches a text that is known to have both of its [`literal_ends`].
+    #[inline]
+    pub fn matches_between_ends(&self, text: &str) -> bool {
+        match &self.middle {
+            Middle::Literal => text == self.pattern,
+            Middle::Star => text.len() + 1 >= self.pattern.len(),
+            Middle::Regex(regex) => regex.is_match(text),
+        }
+    }
+}
+
+/// How all texts that match the pattern begin and end.
+pub(crate) fn literal_ends(pattern: &str) -> (&str, &str) {
+    let Some((prefix, _)) = pattern.split_once(SPECIAL) else { return (pattern, "") };
+    (prefix, pattern.rsplit(SPECIAL).next().unwrap_or_default())
+}
+
+pub(crate) fn is_valid(pattern: &str) -> bool {
+    !is_pattern(pattern) || has_only_a_star(pattern) || compile(pattern).is_some()
+}
+
+fn has_only_a_star(pattern: &str) -> bool {
+    pattern.matches(SPECIAL).eq(["*"])
+}
+
 /// Compiles a pattern; `None` if it is invalid. Matching takes linear time, whatever the pattern.
 pub(crate) fn compile(pattern: &str) -> Option<Regex> {
     let mut builder = RegexBuilder::new(&translate(pattern)?);

@@ -7,13 +7,19 @@
 //! ```
 //!
 //! A pure library; the crate `ingress` handles connections. Successive tables share everything that has not changed. A
-//! problem with one tag affects only that tag.
+//! problem with one tag affects only that tag. fabio's other two languages, for [`Overrides`] and for the
+//! [access log](log_format), are parsed here too.
 
 mod access;
+mod conditions;
+mod filters;
 mod glob;
+pub mod header;
+pub mod log_format;
 mod overrides;
 mod path;
 pub mod proxy_protocol;
+mod redirect;
 mod route;
 mod service_tags;
 mod shares;
@@ -23,7 +29,10 @@ pub mod tag;
 mod tests;
 
 pub use access::{Access, forwarded_for};
+pub use conditions::{Condition, cookies};
+pub use filters::{Cors, Ejection, Filters, HeaderEdits, RateLimit, Sticky, Sts};
 pub use overrides::Overrides;
-pub use route::{FORMS, HostHeader, Redirect, Route, Rules, TagProblem, Upstream};
+pub use redirect::Redirect;
+pub use route::{FORMS, HostHeader, Route, Rules, TagProblem, Upstream};
 pub use service_tags::{Instance, ServiceTags};
 pub use table::{Matcher, RouteMatch, RouteNode, RouteRequest, Table, Target, host_conflicts};

@@ -4,13 +4,15 @@
 //! route add <service> <host/path> <url> [weight <w>] [tags "a,b"] [opts "strip=/x proto=https"]
 //! route del <service> [<host/path> [<url>]]            route del [<service>] tags "a,b"
 //! route weight <service> <host/path> weight <w> [tags "a,b"]
+//! route weight <host/path> weight <w> tags "a,b"
 //! ```
 //!
 //! Commands are applied in order, after the tags. An invalid command is reported and skipped.
 
-use crate::route::Route;
+use crate::redirect::Redirect;
+use crate::route::{Route, parse_weight};
 use crate::service_tags::{Entry, Instance};
-use crate::tag::Excerpt;
+use crate::tag::{Excerpt, Tag};
 use std::net::SocketAddr;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -23,8 +25,15 @@ pub struct Overrides {
 #[derive(Clone, Debug, PartialEq)]
 enum Command {
     Add { service: String, entry: Entry },
-    Remove { selector: Selector, to: Option<SocketAddr> },
+    Remove { selector: Selector, to: Option<Destination> },
     Weight { selector: Selector, weight: f64 },
+}
+
+#[derive(Clone, Debug, PartialEq)]
+enum Destination {
+    Instance(SocketAddr),
+    /// The URL of a redirect.
+    Redirect(String),
 }
 
 /// Selects routes; missing criteria match everything.
@@ -42,7 +51,7 @@ struct Selector {
 enum CommandError {
     #[error("unterminated quote")]
     UnterminatedQuote,
-    #[error("invalid weight: expected a number from 0 to 1")]
+    #[error("invalid weight: expected a share of all requests, such as 0.1")]
     Weight,
     #[error("invalid clause: expected `weight 0.5`, `tags \"a,b\"` or `opts \"strip=/x\"`")]
     Clause,
@@ -58,7 +67,7 @@ enum CommandError {
     #[error("invalid options for an HTTP route")]
     Options,
     #[error(
-        "invalid destination: expected an http, https or tcp URL with an IP address and a port, such as \
+        "invalid destination: expected an http, https or tcp URL with an IP address, such as \
          `http://10.0.0.1:8080/`"
     )]
     Destination,
@@ -93,30 +102,53 @@ impl Overrides {
     }
 
     pub(crate) fn apply(&self, service: &str, entries: &mut Vec<Entry>) {
-        for command in &self.commands {
+        for (number, command) in self.commands.iter().enumerate() {
             match command {
-                Command::Add { service: of, entry } if of == service => entries.push(entry.clone()),
-                Command::Add { .. } => {}
-                Command::Remove { selector, to } => {
-                    let has_target =
-                        |entry: &Entry| to.is_none() || entry.instance.as_ref().map(|instance| instance.address) == *to;
-                    entries.retain(|entry| !(selector.matches(service, entry) && has_target(entry)));
+                Command::Add { service: of, entry } if of == service && !entries.contains(entry) => {
+                    entries.push(entry.clone())
                 }
+                Command::Add { .. } => {}
+                Command::Remove { selector, to } => entries.retain(|entry| {
+                    !(selector.matches(service, entry) && to.as_ref().is_none_or(|to| to.matches(entry)))
+                }),
                 Command::Weight { selector, weight } => {
-                    set_weight(entries, |entry| selector.matches(service, entry), *weight)
+                    let fits = |entry: &Entry| selector.matches(service, entry);
+                    let count = entries.iter().filter(|entry| fits(entry) && entry.instance.is_some()).count();
+                    let value = match selector.service {
+                        Some(_) => (weight / count.max(1) as f64).to_string(),
+                        // Only the table knows how many instances of other services share the weight.
+                        None => format!("{weight},pool:{number}"),
+                    };
+                    entries.iter_mut().filter(|entry| fits(entry)).for_each(|entry| set_weight(entry, &value));
                 }
             }
         }
     }
 }
 
-/// Sets the total weight of all matching entries, divided equally.
-fn set_weight(entries: &mut [Entry], fits: impl Fn(&Entry) -> bool, weight: f64) {
-    let number = entries.iter().filter(|entry| fits(entry) && entry.instance.is_some()).count();
-    for entry in entries.iter_mut().filter(|entry| fits(entry)) {
-        let words = entry.tag.split_whitespace().filter(|word| !word.starts_with("weight="));
-        let words: Vec<&str> = words.collect();
-        entry.tag = format!("{} weight={}", words.join(" "), weight / number.max(1) as f64);
+fn set_weight(entry: &mut Entry, value: &str) {
+    let words: Vec<&str> = entry.tag.split_whitespace().filter(|word| !word.starts_with("weight=")).collect();
+    entry.tag = format!("{} weight={value}", words.join(" "));
+}
+
+impl Destination {
+    fn matches(&self, entry: &Entry) -> bool {
+        let options = || Tag::parse(&entry.tag).into_iter().flat_map(|tag| tag.options);
+        let redirect = options().filter_map(|option| option.strip_prefix("redirect=")?.split_once(',')).next_back();
+        match (self, redirect) {
+            (Self::Redirect(wanted), Some((_, url))) => wanted == url,
+            (Self::Instance(wanted), Some((_, url))) => target(url).is_ok_and(|(_, address)| address == *wanted),
+            (Self::Instance(wanted), None) => entry.instance.as_ref().is_some_and(|one| one.address == *wanted),
+            (Self::Redirect(_), None) => false,
+        }
+    }
+
+    fn parse(url: &str) -> Result<Self, CommandError> {
+        match target(url) {
+            Ok((_, address)) => Ok(Self::Instance(address)),
+            Err(_) if Redirect::parse(&format!("301,{url}")).is_some() => Ok(Self::Redirect(url.to_owned())),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -166,9 +198,9 @@ impl Clauses {
         for pair in rest.chunks(2) {
             match pair {
                 [key, value] if key == "weight" => {
-                    let weight = value.parse().ok().filter(|weight| (0.0..=1.0).contains(weight));
-                    clauses.weight = Some(weight.ok_or(CommandError::Weight)?);
+                    clauses.weight = Some(parse_weight(value).ok_or(CommandError::Weight)?);
                 }
+                [key, value] if key == "tags" && value.is_empty() => {}
                 [key, value] if key == "tags" => {
                     clauses.tags = value.split(',').map(|tag| tag.trim().to_owned()).collect()
                 }
@@ -192,12 +224,16 @@ fn command(line: &str) -> Result<Command, CommandError> {
     match args.as_slice() {
         ["route", "add", service, src, dst] => add(service, src, dst, &clauses),
         ["route", "del", args @ ..] if args.len() <= 3 && !(args.is_empty() && clauses.tags.is_empty()) => {
-            let to = args.get(2).map(|dst| target(dst).map(|(_, address)| address)).transpose()?;
+            let to = args.get(2).map(|dst| Destination::parse(dst)).transpose()?;
             Ok(Command::Remove { selector: selector(args.first(), args.get(1))?, to })
         }
         ["route", "weight", service, src] => {
             let weight = clauses.weight.ok_or(CommandError::MissingWeight)?;
             Ok(Command::Weight { selector: selector(Some(service), Some(src))?, weight })
+        }
+        ["route", "weight", src] if !clauses.tags.is_empty() => {
+            let weight = clauses.weight.ok_or(CommandError::MissingWeight)?;
+            Ok(Command::Weight { selector: selector(None, Some(src))?, weight })
         }
         _ => Err(CommandError::Command),
     }
@@ -234,9 +270,17 @@ fn add(service: &str, src: &str, dst: &str, clauses: &Clauses) -> Result<Command
     }
 }
 
+/// Scheme and address of a destination. As in fabio, its path has no meaning.
 fn target(url: &str) -> Result<(&str, SocketAddr), CommandError> {
     let invalid = CommandError::Destination;
-    let (scheme, rest) = url.split_once("://").ok_or(invalid)?;
-    let address = rest.strip_suffix('/').unwrap_or(rest).parse().map_err(|_| invalid)?;
-    if ["http", "https", "grpc", "grpcs", "tcp"].contains(&scheme) { Ok((scheme, address)) } else { Err(invalid) }
+    let (scheme, rest) = url.split_once("://").filter(|(_, rest)| !rest.contains(['?', '$'])).ok_or(invalid)?;
+    let authority = rest.split('/').next().unwrap_or_default();
+    let default_port = match scheme {
+        "http" => ":80",
+        "https" => ":443",
+        "grpc" | "grpcs" | "tcp" => "",
+        _ => return Err(invalid),
+    };
+    let address = authority.parse().or_else(|_| [authority, default_port].concat().parse());
+    Ok((scheme, address.map_err(|_| invalid)?))
 }

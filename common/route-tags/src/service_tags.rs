@@ -7,7 +7,8 @@ use crate::tag::{Excerpt, Tag};
 use ipnet::IpNet;
 use model::{NodeId, RoutedService, Steering};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +18,9 @@ pub struct ServiceTags {
     /// Clients that the service accepts, whatever the route; empty for all.
     #[serde(default, with = "as_text")]
     pub allow: Vec<IpNet>,
+    /// For each instance, a text that all nodes know and clients do not. Only if a tag asks for sticky cookies.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sticky_salts: BTreeMap<SocketAddr, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,7 +59,19 @@ impl ServiceTags {
         }
         let steering = service.into_iter().flat_map(|service| &service.instances).map(|one| one.steering.clone());
         let allow = steering.reduce(Steering::merge).unwrap_or_default().allow;
-        (!tags.is_empty()).then(|| Self { service: name.to_owned(), tags, allow })
+        let is_sticky = tags.keys().any(|tag| tag.contains("sticky="));
+        let salted = service.into_iter().filter(|_| is_sticky).flat_map(|service| &service.instances);
+        let salts = salted.filter(|one| one.is_active()).map(|one| ((one.address, one.port).into(), one.alloc_id));
+        let sticky_salts = salts.map(|(address, alloc_id)| (address, alloc_id.to_string())).collect();
+        (!tags.is_empty()).then(|| Self { service: name.to_owned(), tags, allow, sticky_salts })
+    }
+
+    /// The value of the sticky cookie for an instance, which is the same on all nodes. Without the salt, clients could
+    /// find the address by trying all private ones.
+    pub(crate) fn sticky_id(&self, address: SocketAddr) -> u64 {
+        let salt = self.sticky_salts.get(&address).map(String::as_str).unwrap_or_default();
+        let digest = Sha256::digest(format!("{salt}\0{}\0{address}", self.service));
+        digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
     }
 
     /// Problems of tags that need a port or an `auth` scheme that this node's settings lack.
@@ -100,8 +116,10 @@ fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl It
     let has_address = !instance.address.is_unspecified() && !is_foreign_loopback;
     let is_routable = instance.is_active() && instance.port != 0 && has_address;
     let tags = instance.tags.iter().filter(|tag| Tag::parse(tag).is_some_and(|tag| tag.is_for_ingress()));
-    tags.map(move |tag| Entry {
-        tag: expand_datacenter(tag.trim(), &instance.datacenter),
+    // A repeated tag does not increase the instance's share.
+    let tags: BTreeSet<String> = tags.map(|tag| expand_datacenter(tag.trim(), &instance.datacenter)).collect();
+    tags.into_iter().map(move |tag| Entry {
+        tag,
         instance: is_routable.then_some(Instance { address, weight: instance.weight }),
         labels: instance.tags.clone(),
     })

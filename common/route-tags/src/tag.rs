@@ -31,10 +31,16 @@ impl<'a> Tag<'a> {
     pub fn is_for_ingress(&self) -> bool {
         match self.proto() {
             None | Some("http" | "https" | "grpc" | "grpcs" | "tcp+sni") => true,
-            // fabio's tag for passthrough by server name; a port has no slash.
-            Some("tcp") => self.target.contains('/') || self.options.contains(&"pxyproto=true"),
+            // A port has no slash. With an unknown protocol, the route exists and answers 503.
+            _ if self.target.contains('/') => true,
+            Some("tcp") => self.is_bare_name() || self.options.contains(&"pxyproto=true"),
             Some(_) => false,
         }
+    }
+
+    /// Whether the target is a host name without a path, and neither a port nor an address.
+    fn is_bare_name(&self) -> bool {
+        !self.target.contains(':') && self.target.contains(|character: char| character.is_ascii_alphabetic())
     }
 }
 

@@ -15,7 +15,7 @@ const HEADERS: [&[u8]; 2] =
 
 /// One of the inputs, with a few ranges replaced.
 fn mutated(inputs: Vec<&'static [u8]>) -> impl Strategy<Value = Vec<u8>> {
-    let byte = prop_oneof![any::<u8>(), select(&b" =:/,.*[{019\r\n\x1b"[..])];
+    let byte = prop_oneof![any::<u8>(), select(&b" =:/,.*[{%019\r\n\x1b"[..])];
     let edit = (any::<Index>(), 0_usize..3, proptest::collection::vec(byte, 0..3));
     (select(inputs), proptest::collection::vec(edit, 0..4)).prop_map(|(input, edits)| {
         let mut bytes = input.to_vec();

@@ -1,10 +1,15 @@
 //! Tests fabio's matching rules with examples, and general properties with random tables.
 
+mod conditions;
+mod fabio;
+mod filters;
+
 use crate::tag::Tag;
 use crate::{
     Access, HostHeader, Instance, Matcher, Overrides, Route, RouteMatch, RouteRequest, ServiceTags, Table, TagProblem,
     Upstream, forwarded_for,
 };
+use http_codec::Headers;
 use model::{AllocId, Health, Index, InstanceNetwork, JobId, NodeId, RoutedService, Steering};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,14 +37,28 @@ fn table(matcher: Matcher, routes: &[&str]) -> Table {
 /// Who answers `http://host/path` or an https URL: the route as it was written, the location of a
 /// redirect, or nobody.
 fn answer(table: &Table, url: &str) -> String {
+    answer_with(table, url, &[])
+}
+
+fn answer_with(table: &Table, url: &str, headers: &[(&str, &str)]) -> String {
+    let headers = &headers.iter().copied().collect();
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
-    match table.find(&RouteRequest { host, path, query, is_secure: scheme == "https" }) {
+    match table.find(&RouteRequest { host, path, query, is_secure: scheme == "https", headers }) {
         RouteMatch::NotFound => "nobody".to_owned(),
         RouteMatch::Redirect { status, location, .. } => format!("{status} {location}"),
-        RouteMatch::Forward(route) => format!("{}{}", route.host, route.path),
+        RouteMatch::Forward(route) => route.name.to_string(),
     }
+}
+
+fn rules(options: &str) -> Result<crate::Rules, TagProblem> {
+    Route::parse(&format!("urlprefix-h/ {options}")).unwrap().unwrap().rules
+}
+
+/// The shares of the first route's targets.
+fn percentages(table: &Table) -> Vec<u32> {
+    table.routes().next().unwrap().targets.iter().map(|target| (target.share * 100.0).round() as u32).collect()
 }
 
 #[test]
@@ -138,7 +157,7 @@ fn a_bad_tag_is_named_and_harms_no_other_route() {
     type Check = fn(&TagProblem) -> bool;
     let wrong: [(&str, Check); 19] = [
         ("", |problem| matches!(problem, TagProblem::NoPath(_))),
-        ("example.com", |problem| matches!(problem, TagProblem::NoPath(_))),
+        ("example.com:65536/", |problem| matches!(problem, TagProblem::Port(_))),
         (":80", |problem| matches!(problem, TagProblem::NoPath(_))),
         ("[a/bad", |problem| matches!(problem, TagProblem::Pattern(_))),
         ("a\"b/", |problem| matches!(problem, TagProblem::Host(_))),
@@ -170,12 +189,23 @@ fn a_bad_tag_is_named_and_harms_no_other_route() {
         );
     }
     // A less specific route must not answer in place of one with an invalid option.
-    let RouteMatch::Forward(route) =
-        table.find(&RouteRequest { host: "h", path: "/8/x", query: None, is_secure: false })
-    else {
+    let RouteMatch::Forward(route) = table.find(&RouteRequest {
+        host: "h",
+        path: "/8/x",
+        query: None,
+        is_secure: false,
+        headers: &Headers::default(),
+    }) else {
         panic!("the route is removed")
     };
     assert!(route.path == "/8" && route.pick(0).is_none());
+}
+
+#[test]
+fn the_length_of_a_route_is_limited() {
+    let longest = format!("/{}", "a".repeat(2047));
+    assert_eq!(answer(&table(Matcher::Prefix, &[&longest]), &format!("h{longest}")), longest);
+    assert!(matches!(Route::parse(&format!("urlprefix-{longest}a")), Some(Err(TagProblem::TooLong(_)))));
 }
 
 #[test]
@@ -192,6 +222,7 @@ fn a_host_belongs_to_one_namespace() {
     let disputed = crate::host_conflicts(&offers);
     assert_eq!(disputed.keys().copied().collect::<Vec<_>>(), ["api@dev", "api@test"]);
     assert_eq!((disputed["api@dev"].len(), disputed["api@test"].len()), (1, 2), "{disputed:?}");
+    assert_eq!(["a.com", "b.com", "c.com"].map(|name| table.host_owner(name)), [Some("default"), Some("dev"), None]);
     table.remove("web");
     table.remove("api@dev");
     assert_eq!(answers(&table), ["/", "/", "b.com/", "b.com/"]);
@@ -215,14 +246,15 @@ fn requests_are_shared_out_by_weight() {
         for (number, weight) in weights.iter().enumerate() {
             table.update(&offer(&number.to_string(), number as u16, &[&format!("/ {weight}")]));
         }
-        let route = table.routes().next().unwrap().clone();
-        route.targets.iter().map(|target| (target.share * 100.0).round() as u32).collect::<Vec<_>>()
+        percentages(&table)
     };
     assert_eq!(shares(&["", "", "", ""]), [25, 25, 25, 25]);
     assert_eq!(shares(&["weight=0.2", "", ""]), [20, 40, 40]);
     assert_eq!(shares(&["weight=0.2", "weight=0.6"]), [25, 75]);
     assert_eq!(shares(&["weight=1", "weight=1", ""]), [50, 50, 0]);
     assert_eq!(shares(&["weight=0", ""]), [50, 50]);
+    assert_eq!(shares(&["weight=-1", ""]), [50, 50]);
+    assert_eq!(shares(&["weight=30", "weight=10", ""]), [75, 25, 0]);
 }
 
 #[test]
@@ -255,7 +287,7 @@ fn every_form_that_is_listed_works() {
 
 #[test]
 fn layer_4_tags_are_not_ingress_routes() {
-    for tag in ["urlprefix-:80 proto=tcp", "urlprefix-:53 proto=udp", "urlprefix-a/ proto=sctp", "v1", ""] {
+    for tag in ["urlprefix-:80 proto=tcp", "urlprefix-:53 proto=udp", "urlprefix-:9 proto=sctp", "v1", ""] {
         assert!(Route::parse(tag).is_none(), "{tag}");
     }
     assert!(Tag::parse(" urlprefix-/x ").is_some_and(|tag| tag.is_for_ingress()));
@@ -394,7 +426,8 @@ fn the_service_allowlist_applies_to_all_routes() {
         ("open.shop", "10.1.2.3", "10.1.0.9", true),
         ("open.shop", "10.2.2.3", "", false),
     ] {
-        let RouteMatch::Forward(route) = table.find(&RouteRequest { host, path: "/", query: None, is_secure: false })
+        let RouteMatch::Forward(route) =
+            table.find(&RouteRequest { host, path: "/", query: None, is_secure: false, headers: &Headers::default() })
         else {
             panic!("{host} has a route");
         };
@@ -443,7 +476,7 @@ fn operators_commands_change_what_tags_ask_for() {
 #[test]
 fn an_invalid_command_is_reported_and_the_others_apply() {
     let text = "route add shop / http://192.0.2.1:1/\nroute add shop / http://shop:80/\nroute del\nroute weight a / weight \
-         2\nrm -rf /\nroute add shop / http://192.0.2.1:1/ opts \"alow=x\"\nroute add shop \"/";
+         inf\nrm -rf /\nroute add shop / http://192.0.2.1:1/ opts \"alow=x\"\nroute add shop \"/";
     let overrides = Overrides::parse([("fabio/config/a", text)]);
     assert_eq!(overrides.problems.len(), 6, "{:#?}", overrides.problems);
     assert!(overrides.problems[0].starts_with("fabio/config/a, line 2: "), "{}", overrides.problems[0]);
@@ -456,9 +489,12 @@ fn some_path() -> impl Strategy<Value = String> {
 
 /// Services with tags from a small vocabulary, so that they often conflict.
 fn some_offers() -> impl Strategy<Value = Vec<ServiceTags>> {
-    let tag =
-        ("(|h|\\*|\\*h|g)", some_path(), "(| weight=0.3| weight=1| bad=1| proto=tcp| redirect=301,http://z\\$path)")
-            .prop_map(|(host, path, option)| format!("urlprefix-{host}{path}{option}"));
+    let tag = (
+        "(|h|\\*|\\*h|g|h:80)",
+        some_path(),
+        "(| weight=0.3| weight=1| bad=1| proto=tcp| proto=grpc| match_header=x| redirect=301,http://z\\$path)",
+    )
+        .prop_map(|(host, path, option)| format!("urlprefix-{host}{path}{option}"));
     let tags =
         proptest::collection::btree_map(tag, proptest::collection::vec((1_u16..9).prop_map(instance), 0..3), 0..4);
     let offer = ("[a-d]", tags).prop_map(|(service, tags)| ServiceTags { service, tags, ..ServiceTags::default() });
@@ -483,8 +519,25 @@ proptest! {
         }
         let routes = |table: &Table| table.routes().map(|route| (route.host.clone(), route.path.clone(), route.targets.len())).collect::<Vec<_>>();
         prop_assert_eq!(routes(&grown), routes(&fresh));
+        for address in (1..9).map(|port| instance(port).address) {
+            let is_used = grown.routes().flat_map(|route| &route.targets).any(|target| target.address == address);
+            prop_assert_eq!(grown.has_address(address), is_used);
+        }
+        let names: Vec<_> = grown.routes().map(|route| route.name.clone()).collect();
+        prop_assert!(names.iter().all(|name| grown.has_route(name)));
         last.keys().for_each(|service| grown.remove(service));
-        prop_assert!(grown.is_empty() && grown.routes().next().is_none());
+        prop_assert!(grown.is_empty() && grown.routes().next().is_none() && !names.iter().any(|name| grown.has_route(name)));
+    }
+
+    #[test]
+    fn indexed_patterns_match_as_if_each_were_tried(patterns in proptest::collection::btree_set("([ab]|\\*|\\?|\\{a,b\\}|\\[ab\\]|\\\\a){1,4}", 0..6), text in "[ab]{1,4}") {
+        let fitting = || patterns.iter().filter(|pattern| crate::glob::compile(pattern).unwrap().is_match(&text));
+        let build = |matcher, tags: Vec<String>| table(matcher, &tags.iter().map(String::as_str).collect::<Vec<_>>());
+        let hosts = build(Matcher::Prefix, patterns.iter().map(|pattern| format!("{pattern}/")).collect());
+        let host = fitting().max_by_key(|pattern| (**pattern == text, pattern.chars().rev().collect::<String>()));
+        prop_assert_eq!(answer(&hosts, &format!("{text}/")), host.map_or("nobody".to_owned(), |host| format!("{host}/")));
+        let paths = build(Matcher::Glob, patterns.iter().map(|pattern| format!("/{pattern}")).collect());
+        prop_assert_eq!(answer(&paths, &format!("h/{text}")), fitting().max().map_or("nobody".to_owned(), |path| format!("/{path}")));
     }
 
     #[test]
@@ -526,8 +579,8 @@ proptest! {
             for matcher in [Matcher::Prefix, Matcher::IPrefix, Matcher::Glob] {
                 let mut table = Table::new(matcher);
                 table.update(&offer);
-                table.find(&RouteRequest { host: &junk, path: &other, query: Some(&junk), is_secure: true });
-                table.find(&RouteRequest { host: &other, path: &format!("/{junk}"), query: None, is_secure: false });
+                table.find(&RouteRequest { host: &junk, path: &other, query: Some(&junk), is_secure: true, headers: &Headers::default() });
+                table.find(&RouteRequest { host: &other, path: &format!("/{junk}"), query: None, is_secure: false, headers: &Headers::default() });
             }
         }
     }

@@ -1,0 +1,227 @@
+//! One route: the instances and redirects that services have for a host and path.
+//!
+//! Tags with conditions form *groups*, which are routes of their own. A request goes to the most specific group whose
+//! conditions it meets and that has an instance, or else to the instances without conditions. So a canary that fails
+//! its checks loses its requests to the stable version.
+
+use super::{RouteMatch, RouteRequest};
+use crate::conditions::Condition;
+use crate::filters::Sticky;
+use crate::redirect::Redirect;
+use crate::route::Rules;
+use crate::service_tags::Instance;
+use crate::shares::{bounds, shares};
+use http_codec::Headers;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// A host and path, with the services behind it.
+#[derive(Clone, Debug)]
+pub struct RouteNode {
+    /// Host and path combined, as the label of its metrics; with `tls://` or `tcp://` for passthrough, and followed by
+    /// a group's conditions.
+    pub name: Arc<str>,
+    pub host: String,
+    pub path: String,
+    pub targets: Vec<Target>,
+    /// That of the first target with a sticky cookie.
+    pub sticky: Option<Sticky>,
+    /// Whether any target has filters.
+    pub has_filters: bool,
+    /// Whether any target can be ejected.
+    pub has_ejection: bool,
+    /// Whether it has neither groups nor redirects, and so forwards all requests.
+    is_plain: bool,
+    /// Whether any tag is for something else than a redirect. An invalid one counts, so that its route answers 503.
+    forwards: bool,
+    is_grpc: bool,
+    /// Upper bound of each target's range of numbers; empty if there is no target for requests.
+    bounds: Vec<u32>,
+    redirects: Vec<(Arc<str>, Arc<Rules>)>,
+    /// Empty if all tags belong to groups.
+    services: Vec<Arc<str>>,
+    conditions: Vec<Condition>,
+    /// In the order in which they are tried.
+    groups: Vec<Arc<RouteNode>>,
+    /// What the route and its groups were built from, sorted by service. Empty in a group.
+    members: Vec<Arc<Member>>,
+}
+
+/// An instance as seen by one route.
+#[derive(Clone, Debug)]
+pub struct Target {
+    pub service: Arc<str>,
+    pub address: SocketAddr,
+    pub rules: Arc<Rules>,
+    /// Share of the route's requests, 0 to 1.
+    pub share: f64,
+    /// The value of the sticky cookie that leads here; 0 unless the instance has a tag with `sticky=`.
+    pub sticky_id: u64,
+}
+
+/// A service's tags for one route.
+#[derive(Debug)]
+pub(super) struct Member {
+    pub service: Arc<str>,
+    /// The route's name, host and path, as this service spells them.
+    pub name: Arc<str>,
+    pub host: String,
+    pub path: String,
+    /// The rules and instances of each tag; `None` if its options are invalid.
+    pub tags: Vec<Option<(Arc<Rules>, Vec<Instance>)>>,
+    /// For the instances of tags with a sticky cookie.
+    pub sticky_ids: BTreeMap<SocketAddr, u64>,
+}
+
+/// A tag with its service.
+type MemberTag<'a> = (&'a Member, Option<&'a (Arc<Rules>, Vec<Instance>)>);
+
+impl RouteNode {
+    /// Selects a target for a random number, according to the shares. `None` if there is no target for
+    /// requests.
+    #[inline]
+    pub fn pick(&self, number: u32) -> Option<usize> {
+        let number = number.min(u32::MAX - 1);
+        Some(self.bounds.partition_point(|bound| *bound <= number)).filter(|found| *found < self.bounds.len())
+    }
+
+    pub fn services(&self) -> impl Iterator<Item = &str> {
+        self.services.iter().map(|service| &**service)
+    }
+
+    /// The redirects, with their services.
+    pub fn redirects(&self) -> impl Iterator<Item = (&str, &Redirect, &Rules)> {
+        self.redirects.iter().filter_map(|(service, rules)| Some((&**service, rules.redirect.as_ref()?, &**rules)))
+    }
+
+    /// The route after a change of one service; `None` if no service has a tag for it any more.
+    pub(super) fn rebuild(previous: Option<&Self>, service: &str, member: Option<Member>) -> Option<Self> {
+        let mut members = previous.map(|route| route.members.clone()).unwrap_or_default();
+        members.retain(|other| &*other.service != service);
+        let index = members.partition_point(|other| &*other.service < service);
+        members.splice(index..index, member.map(Arc::new));
+        let first = members.first()?;
+        let mut by_conditions: BTreeMap<&[Condition], Vec<MemberTag<'_>>> = BTreeMap::new();
+        for member in &members {
+            for tag in member.tags.iter().map(Option::as_ref) {
+                let conditions = tag.map(|(rules, _)| rules.conditions.as_slice()).unwrap_or_default();
+                by_conditions.entry(conditions).or_default().push((member, tag));
+            }
+        }
+        let route = Self::of(first, &[], &by_conditions.remove::<[Condition]>(&[]).unwrap_or_default());
+        let groups = by_conditions.iter().map(|(conditions, tags)| Arc::new(Self::of(first, conditions, tags)));
+        let mut groups: Vec<_> = groups.collect();
+        groups.sort_by_key(|group| Reverse(group.specificity()));
+        Some(Self { is_plain: route.is_plain && groups.is_empty(), groups, members, ..route })
+    }
+
+    /// The route itself, unless all of its tags have conditions, and its groups.
+    pub(super) fn with_groups(self: &Arc<Self>) -> impl Iterator<Item = &Arc<Self>> {
+        Some(self).filter(|route| !route.services.is_empty()).into_iter().chain(&self.groups)
+    }
+
+    pub(super) fn addresses(&self) -> BTreeSet<SocketAddr> {
+        let groups = self.groups.iter().flat_map(|group| &group.targets);
+        self.targets.iter().chain(groups).map(|target| target.address).collect()
+    }
+
+    /// Whether any of its tags, also in groups, has `proto=grpc` or `proto=grpcs`.
+    pub(super) fn is_grpc(&self) -> bool {
+        self.is_grpc || self.groups.iter().any(|group| group.is_grpc)
+    }
+
+    /// Whether the route has a tag whose conditions the request meets.
+    #[inline]
+    pub(super) fn applies_to(&self, headers: &Headers) -> bool {
+        self.is_plain || !self.services.is_empty() || self.groups.iter().any(|group| group.matches(headers))
+    }
+
+    /// What becomes of a request. `None` if there are only redirects to where it is already.
+    #[inline]
+    pub(super) fn resolve<'a>(self: &'a Arc<Self>, request: &RouteRequest<'_>) -> Option<RouteMatch<&'a Arc<Self>>> {
+        if self.is_plain { Some(RouteMatch::Forward(self)) } else { self.resolve_groups(request) }
+    }
+
+    fn resolve_groups<'a>(self: &'a Arc<Self>, request: &RouteRequest<'_>) -> Option<RouteMatch<&'a Arc<Self>>> {
+        let mut unavailable = None;
+        for route in self.groups.iter().filter(|group| group.matches(request.headers)).chain([self]) {
+            for (_, rules) in &route.redirects {
+                let Some(redirect) = &rules.redirect else { continue };
+                if let Some(location) = redirect.location(rules, request) {
+                    return Some(RouteMatch::Redirect {
+                        status: redirect.status,
+                        location,
+                        route,
+                        rules: rules.clone(),
+                    });
+                }
+            }
+            if !route.bounds.is_empty() {
+                return Some(RouteMatch::Forward(route));
+            }
+            unavailable = unavailable.or(route.forwards.then_some(route));
+        }
+        unavailable.map(RouteMatch::Forward)
+    }
+
+    fn matches(&self, headers: &Headers) -> bool {
+        self.conditions.iter().all(|condition| condition.holds(headers))
+    }
+
+    fn specificity(&self) -> (usize, usize) {
+        (self.conditions.len(), self.conditions.iter().filter(|condition| condition.has_value()).count())
+    }
+
+    fn of(spelling: &Member, conditions: &[Condition], tags: &[MemberTag<'_>]) -> Self {
+        let rules = || tags.iter().filter_map(|(member, tag)| Some((&member.service, &(*tag)?.0)));
+        let redirects = rules().filter(|(_, rules)| rules.redirect.is_some());
+        let redirects: Vec<_> = redirects.map(|(service, rules)| (service.clone(), rules.clone())).collect();
+        let (targets, bounds) = targets(tags);
+        let filters = || targets.iter().filter_map(|target| target.rules.filters.as_deref());
+        let mut services: Vec<_> = tags.iter().map(|(member, _)| Arc::clone(&member.service)).collect();
+        services.dedup();
+        Self {
+            name: conditions.iter().fold(spelling.name.clone(), |name, next| format!("{name} {next}").into()),
+            host: spelling.host.clone(),
+            path: spelling.path.clone(),
+            sticky: filters().find_map(|filters| filters.sticky.clone()),
+            has_filters: filters().next().is_some(),
+            has_ejection: filters().any(|filters| filters.ejection.is_some()),
+            is_plain: redirects.is_empty(),
+            forwards: redirects.len() < tags.len(),
+            is_grpc: rules().any(|(_, rules)| rules.upstream.is_http2()),
+            targets,
+            bounds,
+            redirects,
+            services,
+            conditions: conditions.to_vec(),
+            groups: Vec::new(),
+            members: Vec::new(),
+        }
+    }
+}
+
+/// The targets, and the bounds for picking one.
+fn targets(tags: &[MemberTag<'_>]) -> (Vec<Target>, Vec<u32>) {
+    let forwarding = tags.iter().filter_map(|(member, tag)| Some((*member, (*tag)?)));
+    let instances: Vec<_> = forwarding
+        .filter(|(_, (rules, _))| rules.redirect.is_none())
+        .flat_map(|(member, (rules, instances))| instances.iter().map(move |instance| (member, rules, instance)))
+        .collect();
+    let mut pool_sizes: BTreeMap<Option<u32>, f64> = BTreeMap::new();
+    for (_, rules, _) in instances.iter().filter(|(_, rules, _)| rules.weight_pool.is_some()) {
+        *pool_sizes.entry(rules.weight_pool).or_default() += 1.0;
+    }
+    let fixed = |rules: &Rules| Some(rules.weight? / pool_sizes.get(&rules.weight_pool).unwrap_or(&1.0));
+    let shares = shares(&instances.iter().map(|(_, rules, one)| (fixed(rules), one.weight)).collect::<Vec<_>>());
+    let targets = instances.iter().enumerate().map(|(index, (member, rules, instance))| Target {
+        service: Arc::clone(&member.service),
+        sticky_id: member.sticky_ids.get(&instance.address).copied().unwrap_or_default(),
+        address: instance.address,
+        rules: Arc::clone(rules),
+        share: shares.get(index).copied().unwrap_or_default(),
+    });
+    (targets.collect(), bounds(&shares))
+}
