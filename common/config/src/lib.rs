@@ -26,9 +26,10 @@ pub mod document {
 
 pub use address::{AddressError, HostPort, JoinAddress};
 pub use blocks::aws::Aws;
+pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPki};
 pub use blocks::client::{Client, ClientGc, ContainerEngine, DiskLimits, HostNetwork, HostVolume, Plugins, Reserved};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};
-pub use blocks::ingress::{AuthScheme, Ingress};
+pub use blocks::ingress::{AuthScheme, ExternalAuth, Ingress};
 pub use blocks::server::{Autopilot, Server, ServerGc};
 pub use blocks::snapshots::{SnapshotDestination, Snapshots};
 pub use blocks::tls::Tls;
@@ -86,6 +87,10 @@ pub struct Dns {
     pub recursors: Vec<SocketAddr>,
     /// Clients that may use recursion, besides allocations and the host itself.
     pub allow_recursion: Vec<IpNet>,
+    /// Whether the uplink's XDP program answers clients outside the node.
+    pub xdp: Option<bool>,
+    /// How many queries of one client it answers in a second.
+    pub xdp_rate_limit: Option<u32>,
 }
 
 /// Which optional metrics a node publishes, and with which labels for the machine.

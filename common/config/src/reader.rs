@@ -218,6 +218,19 @@ impl<'a> Reader<'a> {
         found
     }
 
+    /// A string that `read` can parse, whose error says what is wrong.
+    pub(crate) fn checked<T, E: std::fmt::Display>(
+        &mut self,
+        section: &mut Section,
+        key: &'static str,
+        read: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Option<T> {
+        let value = self.value(section, key)?;
+        let at = value.at;
+        let text = self.as_text(value, key)?;
+        read(&text).map_err(|reason| self.problem(at, format!("invalid value for `{key}`: {reason}"), None)).ok()
+    }
+
     /// A list of texts. The last file that has the key determines the whole list.
     pub fn texts(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<(Position, String)>> {
         let value = self.value(section, key)?;

@@ -56,6 +56,6 @@ pub use self::config::{
 pub use drivers::daemon::DaemonDir;
 pub use drivers::{DockerOptions, RegistryCredentials};
 pub use http::{ApiState, Reloader, router, with_metrics};
-pub use ingress::{Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy};
+pub use ingress::{ExternalAuth, Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy};
 pub use purge::{PurgeError, check_data, detach, kill_tasks, purge, purge_node};
 pub use runtime::{Agent, AgentError, hidden_main, run};

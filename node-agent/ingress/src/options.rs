@@ -1,8 +1,10 @@
 //! Settings of the ingress.
 
+pub use route_tags::log_format::{LogField, LogFormat, LogPart};
+
 use crate::auth::Scheme;
 use ipnet::IpNet;
-use route_tags::Matcher;
+use route_tags::{Matcher, Sts};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -38,6 +40,18 @@ pub struct Options {
     pub proxy_protocol_peers: Vec<IpNet>,
     /// Basic authentication schemes, by the names that tags use.
     pub auth: BTreeMap<String, Scheme>,
+    /// Forward authentication schemes. No name is also in `auth`.
+    #[serde(default)]
+    pub external_auth: BTreeMap<String, ExternalAuth>,
+    /// A regular expression for the content types that all routes compress.
+    #[serde(default)]
+    pub gzip_content_type: Option<String>,
+    /// Sent in responses over HTTPS, unless the route has its own.
+    #[serde(default)]
+    pub sts: Option<Sts>,
+    /// Status of the response when no route matches.
+    #[serde(default = "not_found")]
+    pub noroute_status: u16,
     /// Maximum idle time between requests. `None` uses a default that depends on the client.
     pub idle_timeout: Option<Duration>,
     /// Time limit for the instance to send the response's header; `None` for no limit.
@@ -46,6 +60,8 @@ pub struct Options {
     pub connections_max: u32,
     /// File for the access log.
     pub access_log: Option<PathBuf>,
+    #[serde(default)]
+    pub access_log_format: LogFormat,
     /// How long to continue serving, but report unhealthy, when the machine shuts down. Load balancers
     /// check only every few seconds.
     pub shutdown_delay: Duration,
@@ -61,6 +77,19 @@ pub struct Secure {
     pub listen: SocketAddr,
     /// Directory with the certificates for HTTPS. Without one, TLS connections can only be passed through.
     pub certificates: Option<PathBuf>,
+}
+
+/// Forward authentication: a service that decides about each request, as with fabio's type `external`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExternalAuth {
+    /// An `http://` or `https://` URL.
+    pub endpoint: String,
+    /// Headers of the service's answer that replace those of the request. The client's are always removed.
+    pub set_auth_headers: Vec<String>,
+    /// Headers of the service's answer that are added to those of the request.
+    pub append_auth_headers: Vec<String>,
+    /// Time limit for the service's answer.
+    pub timeout: Duration,
 }
 
 /// How to select the instance for a request.
@@ -100,11 +129,16 @@ impl Default for Options {
             is_health_only: false,
             proxy_protocol_peers: Vec::new(),
             auth: BTreeMap::new(),
+            external_auth: BTreeMap::new(),
+            gzip_content_type: None,
+            sts: None,
+            noroute_status: not_found(),
             idle_timeout: None,
             response_within: None,
             body_bytes_max: None,
             connections_max: 10_000,
             access_log: None,
+            access_log_format: LogFormat::Json,
             shutdown_delay: Duration::from_secs(20),
         }
     }
@@ -113,6 +147,27 @@ impl Default for Options {
 impl Options {
     pub fn trusts(&self, address: IpAddr) -> bool {
         contains(&self.trusted, address)
+    }
+
+    pub fn has_auth_scheme(&self, name: &str) -> bool {
+        self.auth.contains_key(name) || self.external_auth.contains_key(name)
+    }
+
+    /// The settings that add a feature to routes and are in use, by their keys in configuration files.
+    pub fn features(&self) -> BTreeMap<String, String> {
+        let texts = [
+            ("access_log_format", self.access_log.as_ref().map(|_| self.access_log_format.to_string())),
+            ("gzip_content_type", self.gzip_content_type.clone()),
+            ("noroute_status", (self.noroute_status != not_found()).then(|| self.noroute_status.to_string())),
+            ("response_timeout", self.response_within.map(|limit| humantime::format_duration(limit).to_string())),
+            ("sts", self.sts.as_ref().map(Sts::header_value)),
+        ];
+        let texts = texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), text?)));
+        let basic = self.auth.keys().map(|name| (name, "basic".to_owned()));
+        // A query may contain a secret.
+        let url = |scheme: &ExternalAuth| scheme.endpoint.split('?').next().unwrap_or_default().to_owned();
+        let external = self.external_auth.iter().map(|(name, scheme)| (name, format!("external {}", url(scheme))));
+        texts.chain(basic.chain(external).map(|(name, text)| (format!("auth.{name}"), text))).collect()
     }
 
     /// Whether connections from this address begin with a header of the PROXY protocol.
@@ -167,6 +222,10 @@ impl Options {
     }
 }
 
+fn not_found() -> u16 {
+    404
+}
+
 fn contains(ranges: &[IpNet], address: IpAddr) -> bool {
     let address = address.to_canonical();
     ranges.iter().any(|range| range.contains(&address))
@@ -189,5 +248,34 @@ pub mod ranges {
     pub fn deserialize<'de, D: Deserializer<'de>, C: FromIterator<IpNet>>(from: D) -> Result<C, D::Error> {
         let texts = Vec::<String>::deserialize(from)?;
         texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_without_the_newer_fields_get_their_defaults() {
+        let mut json = serde_json::to_value(Options::default()).unwrap();
+        for field in ["external_auth", "gzip_content_type", "sts", "noroute_status", "access_log_format"] {
+            json.as_object_mut().unwrap().remove(field).unwrap();
+        }
+        assert_eq!(serde_json::from_value::<Options>(json).unwrap(), Options::default());
+    }
+
+    #[test]
+    fn only_features_in_use_are_listed() {
+        assert!(Options::default().features().is_empty());
+        let scheme = ExternalAuth {
+            endpoint: "http://sso.test/check?key=secret".to_owned(),
+            set_auth_headers: Vec::new(),
+            append_auth_headers: Vec::new(),
+            timeout: Duration::from_secs(1),
+        };
+        let external_auth = [("sso".to_owned(), scheme)].into();
+        let features = Options { external_auth, noroute_status: 503, ..Options::default() }.features();
+        let lines: Vec<_> = features.iter().map(|(key, value)| format!("{key}: {value}")).collect();
+        assert_eq!(lines, ["auth.sso: external http://sso.test/check", "noroute_status: 503"]);
     }
 }

@@ -3,9 +3,13 @@
 use crate::reader::Reader;
 use crate::section::Section;
 use ipnet::IpNet;
+use route_tags::Sts;
+use route_tags::header::{is_reserved, is_token};
+use route_tags::log_format::LogFormat;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
+use url::Url;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ingress {
@@ -27,11 +31,18 @@ pub struct Ingress {
     pub proxy_protocol: Option<Vec<IpNet>>,
     /// Basic authentication schemes, by the names that route tags use.
     pub auth: BTreeMap<String, AuthScheme>,
+    /// Forward authentication schemes. No name is also in `auth`.
+    pub external_auth: BTreeMap<String, ExternalAuth>,
+    /// A valid regular expression.
+    pub gzip_content_type: Option<String>,
+    pub sts: Option<Sts>,
+    pub noroute_status: Option<u16>,
     pub idle_timeout: Option<Duration>,
     pub response_timeout: Option<Duration>,
     pub max_body_bytes: Option<u64>,
     pub max_connections: Option<u32>,
     pub access_log: Option<PathBuf>,
+    pub access_log_format: Option<LogFormat>,
     pub shutdown_delay: Option<Duration>,
 }
 
@@ -41,6 +52,27 @@ pub struct AuthScheme {
     pub file: PathBuf,
     pub realm: Option<String>,
 }
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExternalAuth {
+    /// An `http://` or `https://` URL.
+    pub endpoint: String,
+    pub set_auth_headers: Vec<String>,
+    pub append_auth_headers: Vec<String>,
+    pub timeout: Duration,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ExpressionError {
+    #[error("an empty expression matches every type; remove the key to compress nothing")]
+    Empty,
+    #[error("expected a regular expression: {0}")]
+    Syntax(String),
+}
+
+const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
+const BASIC_KEYS: [&str; 2] = ["file", "realm"];
+const EXTERNAL_KEYS: [&str; 4] = ["endpoint", "set_auth_headers", "append_auth_headers", "timeout"];
 
 /// The matchers, by fabio's names.
 const MATCHERS: [&str; 3] = ["prefix", "glob", "iprefix"];
@@ -52,6 +84,10 @@ const FORWARDED_HEADERS: [&str; 2] = ["trust", "derive"];
 pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
     let Some(mut section) = reader.section(top, "ingress") else { return Ingress::default() };
     let ports_hint = Some("for example \"5432,6432\"".to_owned());
+    let (auth, external_auth) = auth_schemes(&mut section, reader);
+    if section.has("access_log_format") && !section.has("access_log") {
+        reader.problem(section.at, "`access_log_format` requires `access_log`", None);
+    }
     let ingress = Ingress {
         enabled: reader.flag(&mut section, "enabled"),
         matcher: one_of(&mut section, reader, "matcher", MATCHERS),
@@ -62,38 +98,109 @@ pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
         trusted_proxies: reader.cidrs(&mut section, "trusted_proxies"),
         forwarded_headers: one_of(&mut section, reader, "forwarded_headers", FORWARDED_HEADERS),
         proxy_protocol: reader.cidrs(&mut section, "proxy_protocol"),
-        auth: auth(&mut section, reader),
+        auth,
+        external_auth,
+        gzip_content_type: reader.checked(&mut section, "gzip_content_type", regular_expression),
+        sts: sts(&mut section, reader),
+        noroute_status: noroute_status(&mut section, reader),
         idle_timeout: reader.duration(&mut section, "idle_timeout"),
         response_timeout: reader.duration(&mut section, "response_timeout"),
         max_body_bytes: reader.number(&mut section, "max_body_bytes", 1, u64::MAX),
         max_connections: reader.number(&mut section, "max_connections", 1, 1_000_000),
         access_log: reader.path(&mut section, "access_log"),
+        access_log_format: reader.checked(&mut section, "access_log_format", str::parse),
         shutdown_delay: reader.duration(&mut section, "shutdown_delay"),
     };
     reader.finish(section, &[]);
     ingress
 }
 
-/// Parses `auth "staff" { file = "/etc/…/staff.htpasswd" }`.
-fn auth(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<String, AuthScheme> {
-    let mut schemes = BTreeMap::new();
+/// Parses `auth "staff" { file = "/etc/…/staff.htpasswd" }`, and those with `type = "external"`.
+fn auth_schemes(
+    section: &mut Section,
+    reader: &mut Reader<'_>,
+) -> (BTreeMap<String, AuthScheme>, BTreeMap<String, ExternalAuth>) {
+    let (mut basic, mut external) = (BTreeMap::new(), BTreeMap::new());
     for (name, mut section) in reader.labelled(section, "auth") {
-        let (at, file) = (section.at, reader.path(&mut section, "file"));
-        let printable = |text: &str| (!text.contains(char::is_control)).then(|| text.to_owned());
-        let realm = reader.parsed(&mut section, "realm", "one line of text", None, printable);
-        reader.finish(
-            section,
-            &[
-                ("refresh", "the file is reloaded within a second of a change: remove it"),
-                ("type", "only `basic` is supported: remove it"),
-            ],
-        );
-        match file {
-            Some(file) => drop(schemes.insert(name, AuthScheme { file, realm })),
-            None => reader.problem(at, format!("auth \"{name}\" requires `file`, which `htpasswd` writes"), None),
+        let is_external = one_of(&mut section, reader, "type", ["basic", "external"]).as_deref() == Some("external");
+        let (required, foreign, other_type) =
+            if is_external { ("endpoint", &BASIC_KEYS[..], "basic") } else { ("file", &EXTERNAL_KEYS[..], "external") };
+        if let Some(key) = foreign.iter().find(|key| section.has(key)) {
+            reader.problem(section.at, format!("auth \"{name}\": `{key}` requires `type = \"{other_type}\"`"), None);
+        } else if !section.has(required) {
+            let what = if is_external { "the URL of the service that decides" } else { "which `htpasswd` writes" };
+            reader.problem(section.at, format!("auth \"{name}\" requires `{required}`, {what}"), None);
         }
+        basic.extend(basic_auth(&mut section, reader).map(|scheme| (name.clone(), scheme)));
+        external.extend(external_auth(&mut section, reader).map(|scheme| (name, scheme)));
+        reader.finish(section, &[("refresh", "the file is reloaded within a second of a change: remove it")]);
     }
-    schemes
+    (basic, external)
+}
+
+fn basic_auth(section: &mut Section, reader: &mut Reader<'_>) -> Option<AuthScheme> {
+    let printable = |text: &str| (!text.contains(char::is_control)).then(|| text.to_owned());
+    let realm = reader.parsed(section, "realm", "one line of text", None, printable);
+    Some(AuthScheme { file: reader.path(section, "file")?, realm })
+}
+
+fn external_auth(section: &mut Section, reader: &mut Reader<'_>) -> Option<ExternalAuth> {
+    let set_auth_headers = header_names(section, reader, "set_auth_headers");
+    let append_auth_headers = header_names(section, reader, "append_auth_headers");
+    let limit =
+        |text: &str| usertext::scalar::duration(text).ok().filter(|time| (1..=3_600_000).contains(&time.as_millis()));
+    let timeout = reader.parsed(section, "timeout", "a duration from 1ms to 1h", None, limit).unwrap_or(AUTH_TIMEOUT);
+    let endpoint = reader.checked(section, "endpoint", endpoint)?;
+    Some(ExternalAuth { endpoint, set_auth_headers, append_auth_headers, timeout })
+}
+
+fn endpoint(text: &str) -> Result<String, &'static str> {
+    let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https") && url.fragment().is_none());
+    match url.ok_or("expected a URL such as \"http://127.0.0.1:4180/oauth2/auth\"")? {
+        url if url.username().is_empty() && url.password().is_none() => Ok(url.into()),
+        _ => Err("the service gets the client's `Authorization` header; remove the name and password from the URL"),
+    }
+}
+
+fn header_names(section: &mut Section, reader: &mut Reader<'_>, key: &'static str) -> Vec<String> {
+    let names = reader.texts(section, key).unwrap_or_default();
+    for (at, name) in names.iter().filter(|(_, name)| !is_token(name) || is_reserved(name)) {
+        let hint = "`Host` and headers that frame a message or belong to a connection cannot be changed".to_owned();
+        reader.problem(*at, format!("invalid header `{name}` in `{key}`"), is_token(name).then_some(hint));
+    }
+    names.into_iter().map(|(_, name)| name).collect()
+}
+
+/// Parses `sts { max_age = "8760h" }`.
+fn sts(parent: &mut Section, reader: &mut Reader<'_>) -> Option<Sts> {
+    let mut section = reader.section(parent, "sts")?;
+    if !section.has("max_age") {
+        reader.problem(section.at, "`sts` requires `max_age`", Some("for example \"8760h\"".to_owned()));
+    }
+    let hint = Some("for example \"8760h\" or \"31536000\"".to_owned());
+    let max_age = reader.parsed(&mut section, "max_age", "a duration in whole seconds", hint, Sts::parse_max_age);
+    let subdomains = reader.flag(&mut section, "subdomains").unwrap_or_default();
+    let preload = reader.flag(&mut section, "preload").unwrap_or_default();
+    reader.finish(section, &[]);
+    Some(Sts { max_age: max_age?, subdomains, preload })
+}
+
+fn noroute_status(section: &mut Section, reader: &mut Reader<'_>) -> Option<u16> {
+    let status = reader.number(section, "noroute_status", 200, 999)?;
+    if matches!(status, 204 | 205 | 304) {
+        let hint = Some("use another one, such as 404 or 503".to_owned());
+        reader.problem(section.at, format!("`noroute_status`: a response with status {status} has no body"), hint);
+    }
+    Some(status)
+}
+
+fn regular_expression(text: &str) -> Result<String, ExpressionError> {
+    if text.is_empty() {
+        return Err(ExpressionError::Empty);
+    }
+    // The error draws the expression on several lines, and ends with the reason.
+    let reason = |error: regex::Error| error.to_string().lines().last().unwrap_or_default().replace("error: ", "");
+    regex::bytes::Regex::new(text).map(|_| text.to_owned()).map_err(|error| ExpressionError::Syntax(reason(error)))
 }
 
 fn one_of<const N: usize>(

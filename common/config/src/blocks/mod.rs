@@ -1,6 +1,7 @@
 //! One parser for each block of the configuration.
 
 pub(crate) mod aws;
+pub(crate) mod certificates;
 pub(crate) mod client;
 pub(crate) mod drain;
 pub(crate) mod ingress;

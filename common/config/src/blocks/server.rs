@@ -33,6 +33,7 @@ pub struct Server {
     /// The OIDC issuer URL of workload identities.
     pub oidc_issuer: Option<String>,
     pub snapshots: Option<crate::Snapshots>,
+    pub certificates: crate::Certificates,
 }
 
 /// Garbage collection: how long terminal objects are kept.
@@ -127,6 +128,7 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         lease_reads: reader.flag(&mut section, "lease_reads"),
         oidc_issuer: reader.text(&mut section, "oidc_issuer"),
         snapshots: crate::blocks::snapshots::snapshots(&mut section, reader),
+        certificates: crate::blocks::certificates::certificates(&mut section, reader),
         gc: ServerGc {
             interval: reader.parsed(&mut section, "job_gc_interval", "a duration of at least 1s", None, |text| {
                 usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))

@@ -131,7 +131,13 @@ fn dns(top: &mut Section, reader: &mut Reader<'_>) -> Dns {
         consul: reader.host_ports(&mut section, "consul").unwrap_or_default(),
         recursors: nameservers(&mut section, reader, "recursors"),
         allow_recursion: reader.cidrs(&mut section, "allow_recursion").unwrap_or_default(),
+        xdp: reader.flag(&mut section, "xdp"),
+        xdp_rate_limit: reader.number(&mut section, "xdp_rate_limit", 1, 10_000_000),
     };
+    if dns.xdp == Some(false) && dns.xdp_rate_limit.is_some() {
+        let hint = "the resolver process has no rate limit: remove one of the two keys";
+        reader.problem(section.at, "`xdp_rate_limit` has no effect with `xdp = false`", Some(hint.to_owned()));
+    }
     if dns.recursors.is_empty() && !dns.allow_recursion.is_empty() {
         let hint = "the host's nameservers may forward to this agent, which would loop: set other `recursors`";
         reader.problem(section.at, "`allow_recursion` requires `recursors`", Some(hint.to_owned()));

@@ -181,6 +181,68 @@ fn the_ingress_block_parses() {
 }
 
 #[test]
+fn features_of_the_ingress_parse() {
+    let text = r#"ingress {
+      gzip_content_type = "^text/"
+      noroute_status    = 503
+      access_log        = "/var/log/access"
+      access_log_format = "$remote_host \"$request\""
+      sts {
+        max_age = "365d"
+        preload = true
+      }
+      auth "staff" {
+        type = "basic"
+        file = "/etc/staff"
+      }
+      auth "sso" {
+        type             = "external"
+        endpoint         = "HTTP://sso.test:4180"
+        set_auth_headers = ["X-User"]
+      }
+    }"#;
+    let ingress = parse(text).expect("valid").ingress;
+    assert_eq!((ingress.gzip_content_type.as_deref(), ingress.noroute_status), (Some("^text/"), Some(503)));
+    assert_eq!(ingress.access_log_format.unwrap().to_string(), "$remote_host \"$request\"");
+    assert_eq!(ingress.sts.unwrap().header_value(), "max-age=31536000; preload");
+    let sso = crate::ExternalAuth {
+        endpoint: "http://sso.test:4180/".to_owned(),
+        set_auth_headers: vec!["X-User".to_owned()],
+        append_auth_headers: Vec::new(),
+        timeout: Duration::from_secs(10),
+    };
+    assert_eq!(ingress.external_auth, [("sso".to_owned(), sso)].into());
+    assert!(ingress.auth.keys().eq(["staff"]));
+}
+
+#[test]
+fn invalid_features_of_the_ingress_are_refused_with_the_reason() {
+    let external = |more: &str| format!("auth \"a\" {{\ntype = \"external\"\n{more}\n}}");
+    let with_endpoint = |more: &str| external(&format!("endpoint = \"http://a.test/\"\n{more}"));
+    for (lines, reason) in [
+        ("gzip_content_type = \"(text\"".to_owned(), "expected a regular expression: unclosed group"),
+        ("gzip_content_type = \"\"".to_owned(), "matches every type"),
+        ("noroute_status = 101".to_owned(), "from 200 to 999"),
+        ("noroute_status = 204".to_owned(), "has no body"),
+        ("access_log_format = \"common\"".to_owned(), "requires `access_log`"),
+        ("access_log = \"/a\"\naccess_log_format = \"$url\"".to_owned(), "unknown field `$url`"),
+        ("sts { preload = true }".to_owned(), "requires `max_age`"),
+        ("sts { max_age = \"1500ms\" }".to_owned(), "whole seconds"),
+        ("auth \"a\" { endpoint = \"http://a.test/\" }".to_owned(), "`endpoint` requires `type = \"external\"`"),
+        (external(""), "requires `endpoint`"),
+        (external("endpoint = \"a.test:4180\""), "expected a URL"),
+        (external("endpoint = \"http://ann:secret@a.test/\""), "remove the name and password"),
+        (with_endpoint("file = \"/etc/staff\""), "`file` requires `type = \"basic\"`"),
+        (with_endpoint("timeout = \"0s\""), "from 1ms to 1h"),
+        (with_endpoint("set_auth_headers = [\"Content-Length\"]"), "invalid header `Content-Length`"),
+        (with_endpoint("append_auth_headers = [\"X User\"]"), "invalid header `X User`"),
+    ] {
+        let reported = problems(&format!("ingress {{\n{lines}\n}}"));
+        assert!(reported[0].contains(reason) && !reported[0].contains("secret"), "{lines}: {reported:?}");
+    }
+}
+
+#[test]
 fn allow_recursion_requires_recursors() {
     let text = "dns {\n  recursors = [\"10.0.0.2\", \"[2001:db8::1]:5353\"]\n  allow_recursion = [\"10.9.0.0/16\"]\n}";
     let dns = parse(text).expect("valid").dns;
@@ -196,6 +258,18 @@ fn allow_recursion_requires_recursors() {
     assert_eq!(
         problems("dns { recursors = [\"ns.lan\"] }"),
         ["agent.hcl:1:20: invalid value `ns.lan` for `recursors`: expected an IP address"]
+    );
+}
+
+#[test]
+fn the_rate_limit_for_dns_requires_xdp() {
+    let dns = parse("dns { xdp_rate_limit = 50 }").expect("valid").dns;
+    assert_eq!((dns.xdp, dns.xdp_rate_limit), (None, Some(50)));
+    assert_eq!(parse("dns { xdp = false }").expect("valid").dns.xdp, Some(false));
+    assert!(problems("dns { xdp_rate_limit = 0 }")[0].contains("xdp_rate_limit"));
+    assert_eq!(
+        problems("dns {\n  xdp = false\n  xdp_rate_limit = 50\n}")[0],
+        "agent.hcl:1:1: `xdp_rate_limit` has no effect with `xdp = false`"
     );
 }
 

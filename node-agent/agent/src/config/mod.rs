@@ -2,9 +2,9 @@
 
 mod sections;
 
+pub use resolver::Recursion;
 pub use sections::{
-    CniDirectories, GcLimits, HostLabel, JoinConfig, LifecycleConfig, NetworkRule, NodeLimits, Recursion, Telemetry,
-    VaultConfig,
+    CniDirectories, GcLimits, HostLabel, JoinConfig, LifecycleConfig, NetworkRule, NodeLimits, Telemetry, VaultConfig,
 };
 
 use crate::util::system::hostname;
@@ -75,6 +75,8 @@ pub struct AgentConfig {
     pub dns_consul: Vec<SocketAddr>,
     /// Where DNS looks up names outside the cluster, and for whom besides allocations.
     pub dns_recursion: Recursion,
+    /// Queries per second that the kernel answers for each client outside the node. `None`: it answers none.
+    pub dns_xdp_rate_limit: Option<u32>,
     /// The HTTP ingress for services with `urlprefix-` tags. `None` disables it.
     pub ingress: Option<ingress::Options>,
     /// Delay between the decision to stop an allocation and its tasks' kill signal, in which all nodes
@@ -152,6 +154,7 @@ impl AgentConfig {
             ("dns.domain", self.dns_domain != other.dns_domain),
             ("dns.consul", self.dns_consul != other.dns_consul),
             ("dns.recursors, dns.allow_recursion", self.dns_recursion != other.dns_recursion),
+            ("dns.xdp, dns.xdp_rate_limit", self.dns_xdp_rate_limit != other.dns_xdp_rate_limit),
             ("client.max_kill_timeout", self.kill_timeout_max != other.kill_timeout_max),
             ("client.artifact", self.artifact_dirs != other.artifact_dirs),
             ("client.reserved.cores", self.reserved_cores != other.reserved_cores),
@@ -201,6 +204,7 @@ impl AgentConfig {
             dns_domain: "cluster".to_owned(),
             dns_consul: Vec::new(),
             dns_recursion: Recursion::default(),
+            dns_xdp_rate_limit: Some(1_000),
             ingress: Some(ingress::Options::default()),
             drain_grace: Duration::from_millis(800),
             kill_timeout_max: Duration::from_secs(30),

@@ -2,12 +2,11 @@
 
 use config::{Aws, DrainOnShutdown, LeaveOn};
 use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
-use url::Url;
+
+pub use vault::VaultConfig;
 
 /// What a node needs to join a cluster.
 #[derive(Clone, Debug)]
@@ -73,25 +72,6 @@ impl Default for CniDirectories {
     }
 }
 
-/// Where Vault is, and how tasks log in there.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VaultConfig {
-    /// `http://` or `https://`, host and port.
-    pub address: Url,
-    pub namespace: String,
-    /// The mount path of the JWT auth method.
-    pub auth_path: String,
-    /// The role of tasks that name none. Empty: the auth method's default.
-    pub role: String,
-    /// The CA that verifies Vault's certificate. `None`: the system's roots.
-    pub ca_file: Option<PathBuf>,
-    /// The node's own certificate and its key.
-    pub certificate: Option<(PathBuf, PathBuf)>,
-    /// The name in Vault's certificate, if it is not the address's.
-    pub server_name: Option<String>,
-    pub skip_verify: bool,
-}
-
 /// Where the join token comes from, and when the node drains itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LifecycleConfig {
@@ -106,15 +86,6 @@ pub struct NetworkRule {
     pub cidr: Option<Ipv4Net>,
     pub interface: Option<String>,
     pub reserved_ports: BTreeSet<u16>,
-}
-
-/// Where names outside the cluster are resolved, and for which clients. Part of the resolver daemon's protocol.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recursion {
-    /// Replace the machine's nameservers, which may forward to this one. If empty, only allocations are served.
-    pub servers: Vec<SocketAddr>,
-    /// Client ranges besides allocations and the machine itself, as address and prefix length.
-    pub clients: BTreeSet<(IpAddr, u8)>,
 }
 
 /// The `telemetry` block of a configuration file.
