@@ -312,6 +312,7 @@ fn fetch(endpoint: &Endpoint, service: Option<&str>) -> Result<RouteReport> {
     let mut report: RouteReport = get_from_agent(endpoint, "/v1/mesh/routes")?;
     if let Some(name) = service {
         report.services.retain(|service| service.name == *name);
+        super::certificates::retain_for_services(&mut report);
         anyhow::ensure!(!report.services.is_empty(), "service {name} not found; see `meshctl route list`");
     }
     Ok(report)
@@ -451,7 +452,9 @@ fn render_rates(rates: &[Rate]) -> String {
 fn render(report: &RouteReport) -> String {
     let mut parts = vec![format!("Node {}, generation {}", report.node, report.generation)];
     parts.extend(report.notices.iter().map(|notice| format!("notice: {}", single_line(notice))));
+    parts.extend(render_ingress_settings(&report.ingress));
     parts.extend(report.services.iter().map(render_service));
+    parts.extend(super::certificates::render(&report.certificates));
     if report.drops.values().any(|count| *count > 0) {
         parts.push(render_drops(report));
     }
@@ -530,12 +533,23 @@ fn render_service(service: &RouteService) -> String {
 
 /// A route of the ingress, with the service's instances behind it.
 fn render_http_route(http: &HttpRoute) -> String {
-    let HttpRoute { route, instances, requests, failures, seconds } = http;
+    let HttpRoute { route, instances, options, requests, failures, seconds } = http;
     let to: Vec<String> = instances.iter().map(|(url, share)| format!("{url} {:.0}%", share * 100.0)).collect();
     let to = if to.is_empty() { "<none>".to_owned() } else { to.join(", ") };
     let route = single_line(route);
     let mean_ms = seconds * 1000.0 / (*requests).max(1) as f64;
-    format!("\nhttp: {route} -> {to}  ({requests} requests, {failures} failed, {mean_ms:.1} ms on average)")
+    let counts = format!("{requests} requests, {failures} failed, {mean_ms:.1} ms on average");
+    let options = options.iter().map(|(options, urls)| {
+        let scope = if urls.len() < instances.len() { format!(" of {}", urls.join(", ")) } else { String::new() };
+        format!("\n  options{scope}: {}", single_line(options))
+    });
+    format!("\nhttp: {route} -> {to}  ({counts}){}", options.collect::<String>())
+}
+
+fn render_ingress_settings(settings: &BTreeMap<String, String>) -> Option<String> {
+    let line = |(key, value)| format!("ingress.{key}: {value}");
+    let lines: Vec<_> = settings.iter().map(|setting| single_line(&line(setting)).to_string()).collect();
+    (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
 #[cfg(test)]
@@ -643,6 +657,28 @@ mod tests {
         let last_cells: Vec<Vec<&str>> =
             text.lines().skip(1).map(|line| line.split_whitespace().rev().take(2).collect()).collect();
         assert_eq!(last_cells, [["Moved", "Connections"], ["3", "12"], ["-", "-"]]);
+    }
+
+    #[test]
+    fn options_of_routes_and_settings_of_the_ingress_are_shown() {
+        let urls = ["http://10.64.0.1:80/", "http://10.64.0.2:80/"].map(str::to_owned);
+        let route = |options: &str, count: usize| HttpRoute {
+            route: "shop.test/".to_owned(),
+            instances: urls.iter().map(|url| (url.clone(), 0.5)).collect(),
+            options: [(options.to_owned(), urls[..count].to_vec())].into(),
+            ..HttpRoute::default()
+        };
+        let mut report = report(&[("shop", 1, 0)]);
+        report.services[0].http = vec![route("gzip=true sticky=true", 2), route("weight=0.5", 1)];
+        report.ingress = [("sts".to_owned(), "max-age=60".to_owned())].into();
+        let text = render(&report);
+        for line in [
+            "ingress.sts: max-age=60",
+            "  options: gzip=true sticky=true",
+            "  options of http://10.64.0.1:80/: weight=0.5",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}: {text}");
+        }
     }
 
     #[test]
