@@ -21,6 +21,7 @@ use anyhow::Result;
 use build::arch::Arch;
 use clap::{Parser, Subcommand};
 use std::os::unix::process::CommandExt;
+use std::process::ExitCode;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "meshctl's build, test and demo commands")]
@@ -99,10 +100,13 @@ enum Command {
         #[arg(long, value_enum, default_value = "amd64")]
         arch: Arch,
     },
-    /// Run a benchmark against a baseline measured in the same run; writes target/bench/NAME.json.
+    /// Run a benchmark against a baseline measured in the same run; writes target/bench/NAME.json, and fails if a
+    /// target is missed.
     Bench {
-        name: String,
-        /// Only these parts of it, for example `steady` of `scheduler`; its source lists them
+        #[arg(value_enum)]
+        name: bench::Benchmark,
+        /// Only these parts of it, for example `steady` of `scheduler`; an unknown part lists them all.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         parts: Vec<String>,
     },
     /// Feed the fuzz targets with inputs that libFuzzer makes up: frames for the data path, messages and files for the
@@ -159,7 +163,7 @@ enum Command {
     Fix,
 }
 
-fn main() -> Result<()> {
+fn main() -> Result<ExitCode> {
     std::env::set_current_dir(build::root())?;
     match Options::parse().command {
         Command::Dev { arguments } => dev(&arguments),
@@ -176,7 +180,7 @@ fn main() -> Result<()> {
         Command::SlowTests => ci::slow_tests(),
         Command::Vm { kernel, arch: Arch::Amd64 } => vm::run(&kernel),
         Command::Vm { kernel, arch: Arch::Arm64 } => vm::run_arm64(&kernel),
-        Command::Bench { name, parts } => ci::bench(&name, &parts),
+        Command::Bench { name, parts } => return bench::run(name, &parts),
         Command::Fuzz { seconds, target } => fuzz::run(seconds, target.as_deref()),
         Command::Docs => ci::docs(),
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
@@ -188,7 +192,8 @@ fn main() -> Result<()> {
         Command::Tidy => ci::tidy(),
         Command::Check => ci::check(),
         Command::Fix => ci::fix(),
-    }
+    }?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn print_path(binary: std::path::PathBuf) {

@@ -13,7 +13,7 @@ mod job;
 mod posts;
 mod report;
 
-pub use report::Report;
+pub use report::{Outcome, Report};
 
 use crate::http::Connection;
 use crate::{Cluster, ClusterOptions, artifacts, wait_for};
@@ -21,7 +21,7 @@ use anyhow::{Context, Result, ensure};
 use balancer::Balancer;
 use job::Job;
 use posts::{Answer, Counts, Posts};
-use report::{Outcome, Row};
+use report::Row;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 

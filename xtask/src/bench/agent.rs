@@ -1,13 +1,12 @@
 //! Measures the cost of a node's agent, in a lab of three servers and one node with the real binary. Every
 //! figure is shown beside a baseline from the same run and its limit, as absolute figures depend on the
 //! machine.
-//!
-//! Writes target/bench/agent.json.
 
 use anyhow::{Context, Result, ensure};
+use bench_report::{Parts, Report, Row, Series};
 use netns::docker::{Engine, IMAGE};
 use netns::{Cluster, ClusterOptions, Lab, artifacts, wait_for};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -22,49 +21,37 @@ const LOG_MB: u64 = 512;
 const OWN_SLEEP: &str = "36007";
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-pub fn run() -> Result<()> {
+type Part = fn(&mut Bench) -> Result<()>;
+
+const PARTS: [(&str, Part); 7] = [
+    ("dev", Bench::first_task_of_dev),
+    ("idle", Bench::idle),
+    ("start", Bench::starts),
+    ("submit", Bench::submitted),
+    ("logs", Bench::logs),
+    ("restart", Bench::restart_and_stop),
+    ("many", Bench::many),
+];
+
+pub fn run(parts: &[String]) -> Result<()> {
+    let parts = Parts::new(parts, &PARTS.map(|(name, _)| name))?;
     Lab::reap_dead()?;
     let mut bench = Bench::start()?;
-    let done = bench.measure();
+    let done = PARTS.iter().filter(|(name, _)| parts.has(name)).try_for_each(|(_, measure)| measure(&mut bench));
     if done.is_err() {
         eprintln!("{}", bench.cluster.logs());
     } else {
         bench.cluster.lab.passed();
     }
-    let reported = done.and_then(|()| bench.report());
     drop(bench.cluster);
-    bench.engine.stop().and(reported)
+    bench.engine.stop().and(done)?;
+    Ok(bench.report.finish()?)
 }
 
 struct Bench {
     cluster: Cluster,
     engine: Engine,
-    rows: Vec<Row>,
-}
-
-struct Row {
-    what: &'static str,
-    value: f64,
-    unit: &'static str,
-    /// The limit: an upper one, or a lower one with `at_least`.
-    bar: f64,
-    at_least: bool,
-    /// The same work without the agent.
-    baseline: Option<(&'static str, f64)>,
-}
-
-impl Row {
-    fn most(what: &'static str, value: f64, unit: &'static str, bar: f64) -> Self {
-        Self { what, value, unit, bar, at_least: false, baseline: None }
-    }
-
-    fn with_baseline(self, name: &'static str, value: f64) -> Self {
-        Self { baseline: Some((name, value)), ..self }
-    }
-
-    fn meets_target(&self) -> bool {
-        if self.at_least { self.value >= self.bar } else { self.value <= self.bar }
-    }
+    report: Report,
 }
 
 impl Bench {
@@ -75,28 +62,28 @@ impl Bench {
         let socket = engine.socket().display().to_string();
         cluster.agent_flags = vec!["--raw-exec".to_owned(), "--docker-socket".to_owned(), socket];
         cluster.start_agents()?;
-        Ok(Self { cluster, engine, rows: Vec::new() })
+        Ok(Self { cluster, engine, report: Report::new("agent") })
     }
 
-    fn measure(&mut self) -> Result<()> {
-        self.first_task_of_dev()?;
+    fn idle(&mut self) -> Result<()> {
         std::thread::sleep(Duration::from_secs(5));
         let idle = self.agent_memory()?;
-        self.rows.push(Row::most("idle agent, RSS", idle, "MB", 40.0));
-        let (exec, bare) = (self.single("exec", "bridge")?, repeated(bare_isolation)?);
-        let row = Row::most("exec allocation in mode bridge, received to running, p50", exec, "ms", 60.0);
-        self.rows.push(row.with_baseline("bare unshare and exec", bare));
-        let (docker, bare) = (self.single("docker", "host")?, repeated(|| self.bare_container())?);
-        let row = Row::most("docker allocation, received to running, p50", docker, "ms", bare + 30.0);
-        self.rows.push(row.with_baseline("bare docker run", bare));
-        self.submitted()?;
-        self.logs()?;
-        self.restart_and_stop()?;
-        self.many()
+        self.report.add(Row::cost("idle agent, RSS", "MB", Series::one("meshctl", idle)).target(40.0));
+        Ok(())
+    }
+
+    fn starts(&mut self) -> Result<()> {
+        let (exec, bare) = (self.single("exec", "bridge")?, repeated("bare unshare and exec", bare_isolation)?);
+        let row = Row::cost("exec allocation in mode bridge, received to running", "ms", exec);
+        self.report.add(row.baseline(bare).target(60.0));
+        let (docker, bare) = (self.single("docker", "host")?, repeated("bare docker run", || self.bare_container())?);
+        let row = Row::cost("docker allocation, received to running", "ms", docker);
+        self.report.add(row.target(bare.value() + 30.0).baseline(bare));
+        Ok(())
     }
 
     /// Starts one task after the other. Measures the time from the node receiving it to it running.
-    fn single(&self, driver: &str, mode: &str) -> Result<f64> {
+    fn single(&self, driver: &str, mode: &str) -> Result<Series> {
         let mut took = Vec::new();
         for number in 0..SAMPLES {
             let name = format!("one-{driver}-{number}");
@@ -106,7 +93,7 @@ impl Bench {
             took.push(events["Started"] - events["Received"]);
             self.cluster.meshctl(&["job", "stop", "-detach", "-purge", &name])?;
         }
-        Ok(median(took))
+        Ok(Series::values("meshctl", took))
     }
 
     /// The time in ms to start the same container with the engine's own command.
@@ -129,8 +116,8 @@ impl Bench {
             took.push(self.events(&name)?["Started"] - submitted / 1e6);
             self.cluster.meshctl(&["job", "stop", "-detach", "-purge", &name])?;
         }
-        let what = "raw_exec job submitted to running, 3 servers, p50";
-        self.rows.push(Row::most(what, median(took), "ms", 60.0));
+        let name = "raw_exec job submitted to running, 3 servers";
+        self.report.add(Row::cost(name, "ms", Series::values("meshctl", took)).target(60.0));
         Ok(())
     }
 
@@ -151,15 +138,15 @@ impl Bench {
         let direct = rate(began.elapsed().as_secs_f64() * 1000.0);
         fs::remove_file(to_file)?;
         let logged = rate(events["Terminated"] - events["Started"]);
-        let row = Row { at_least: true, ..Row::most("log throughput, of a file's", logged / direct, "x", 0.7) };
-        self.rows.push(row.with_baseline("MB/s to a file", direct));
+        let row = Row::rate("log throughput", "MB/s", Series::one("meshctl", logged));
+        self.report.add(row.baseline(Series::one("writing to a file", direct)).target_ratio(0.7));
         self.register(&job("idle", 10, "raw_exec", "host", "/bin/sleep", "\"3600\""))?;
         self.wait_running("idle", 10)?;
         std::thread::sleep(Duration::from_secs(2));
         let before = self.wake_ups()?;
         std::thread::sleep(Duration::from_secs(5));
         let woken = (self.wake_ups()? - before) / 50.0;
-        self.rows.push(Row::most("wake-ups of an idle supervisor", woken, "/s", 0.1));
+        self.report.add(Row::cost("wake-ups of an idle supervisor", "/s", Series::one("meshctl", woken)).target(0.1));
         self.cluster.meshctl(&["job", "stop", "-detach", "-purge", "idle"]).map(drop)
     }
 
@@ -175,13 +162,15 @@ impl Bench {
         self.cluster.start_agent(0, None)?;
         wait_for("every task to be adopted", TIMEOUT, || Ok((adopted()? - before >= SOME).then_some(())))?;
         let took = began.elapsed().as_secs_f64();
-        self.rows.push(Row::most("agent restart with 200 allocations, all adopted", took, "s", 2.0));
+        self.report.add(
+            Row::cost("agent restart with 200 allocations, all adopted", "s", Series::one("meshctl", took)).target(2.0),
+        );
         let pids = sleepers()?;
         let began = Instant::now();
         self.cluster.meshctl(&["job", "stop", "-detach", "some"])?;
         wait_for("every task to end", TIMEOUT, || Ok((sleepers()? + SOME <= pids).then_some(())))?;
         let took = began.elapsed().as_secs_f64();
-        self.rows.push(Row::most("stopping 200 allocations at once", took, "s", 1.0));
+        self.report.add(Row::cost("stopping 200 allocations at once", "s", Series::one("meshctl", took)).target(1.0));
         self.cluster.meshctl(&["job", "stop", "-purge", "-detach", "some"]).map(drop)
     }
 
@@ -191,15 +180,16 @@ impl Bench {
         self.register(&job("many", MANY, "raw_exec", "host", "/bin/sleep", "\"3600\""))?;
         self.wait_running("many", MANY)?;
         let took = began.elapsed().as_secs_f64();
-        self.rows
-            .push(Row::most("1,000 raw_exec allocations, all running", took, "s", 15.0).with_baseline("s, bare", bare));
+        let row = Row::cost("1,000 raw_exec allocations, all running", "s", Series::one("meshctl", took));
+        self.report.add(row.baseline(Series::one("started by a shell", bare)).target(15.0));
         // Wait until the servers have found all of them healthy and reported so.
         std::thread::sleep(Duration::from_secs(20));
         let memory = self.agent_memory()?;
-        self.rows.push(Row::most("agent with 1,000 allocations, RSS", memory, "MB", 80.0));
+        self.report
+            .add(Row::cost("agent with 1,000 allocations, RSS", "MB", Series::one("meshctl", memory)).target(80.0));
         let own = self.supervisors()?.into_iter().map(private_memory).collect::<Result<Vec<f64>>>()?;
         ensure!(own.len() >= MANY, "{} supervisors for {MANY} tasks", own.len());
-        self.rows.push(Row::most("supervisor, private memory, p50", median(own), "MB", 4.0));
+        self.report.add(Row::cost("supervisor, private memory", "MB", Series::values("meshctl", own)).target(4.0));
         Ok(())
     }
 
@@ -224,7 +214,10 @@ impl Bench {
             std::thread::sleep(Duration::from_millis(1));
         }
         let took = began.elapsed().as_secs_f64() * 1000.0;
-        self.rows.push(Row::most("`meshctl dev` to the first raw_exec task running", took, "ms", 300.0));
+        self.report.add(
+            Row::cost("`meshctl dev` to the first raw_exec task running", "ms", Series::one("meshctl", took))
+                .target(300.0),
+        );
         dev.stop()?;
         let mut lab = lab;
         lab.passed();
@@ -275,26 +268,6 @@ impl Bench {
         };
         Ok(self.supervisors()?.iter().map(switches).sum())
     }
-
-    fn report(&self) -> Result<()> {
-        println!("{:<62} {:>10} {:>12}  baseline", "what", "measured", "bar");
-        for row in &self.rows {
-            let baseline = row.baseline.map(|(name, value)| format!("{value:.1} {name}")).unwrap_or_default();
-            let (mark, sign) = (if row.meets_target() { ' ' } else { '!' }, if row.at_least { ">=" } else { "<=" });
-            let bar = format!("{sign} {}", row.bar);
-            println!("{:<62} {:>7.1} {:<3}{mark} {bar:>10}  {baseline}", row.what, row.value, row.unit);
-        }
-        let row = |row: &Row| {
-            json!({ "what": row.what, "value": row.value, "unit": row.unit, "bar": row.bar, "holds": row.meets_target(),
-            "baseline": row.baseline.map(|(name, value)| json!({ "what": name, "value": value })) })
-        };
-        let file = crate::build::root().join("target/bench/agent.json");
-        fs::create_dir_all(file.parent().context("a directory")?)?;
-        fs::write(&file, serde_json::to_vec_pretty(&self.rows.iter().map(row).collect::<Vec<_>>())?)?;
-        let missed = self.rows.iter().filter(|row| !row.meets_target()).count();
-        println!("{missed} of {} bars missed; written to {}", self.rows.len(), file.display());
-        Ok(())
-    }
 }
 
 fn binary() -> String {
@@ -332,13 +305,8 @@ fn job(name: &str, count: usize, driver: &str, mode: &str, command: &str, args: 
     )
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
-}
-
-fn repeated(measure: impl Fn() -> Result<f64>) -> Result<f64> {
-    (0..SAMPLES).map(|_| measure()).collect::<Result<_>>().map(median)
+fn repeated(name: &str, measure: impl Fn() -> Result<f64>) -> Result<Series> {
+    Ok(Series::values(name, (0..SAMPLES).map(|_| measure()).collect::<Result<Vec<f64>>>()?))
 }
 
 /// The minimum time in ms to isolate a program.

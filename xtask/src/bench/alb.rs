@@ -1,7 +1,9 @@
 //! Counts failed requests behind a stand-in for an Application Load Balancer, at 1,000 POST/s on each path.
 
-use anyhow::{Result, bail, ensure};
-use netns::alb::{Exit, Scenario};
+use anyhow::Result;
+use bench_report::{Parts, Report, Row, Series};
+use netns::alb::{Exit, Outcome, Scenario};
+use std::time::Duration;
 
 const RATE: u32 = 1_000;
 
@@ -12,18 +14,29 @@ const PARTS: [(&str, Scenario); 3] = [
     ("undeclared", Scenario { rate: RATE, exit: Exit::Abrupt, is_declared: false }),
 ];
 
-/// Runs these parts, or all of them.
 pub fn run(parts: &[String]) -> Result<()> {
-    let names = PARTS.map(|(name, _)| name);
-    if let Some(unknown) = parts.iter().find(|part| !names.contains(&part.as_str())) {
-        bail!("unknown part `{unknown}`: expected one of {}", names.join(", "));
+    let parts = Parts::new(parts, &PARTS.map(|(part, _)| part))?;
+    let mut report = Report::new("alb");
+    for (part, scenario) in PARTS.into_iter().filter(|(part, _)| parts.has(part)) {
+        for (event, took, path, outcome) in scenario.run()?.outcomes() {
+            for row in rows(&format!("{part}: {event}, {path}"), took, outcome) {
+                report.add(if scenario.is_declared { row.target(0.0) } else { row });
+            }
+        }
     }
-    let mut missed = Vec::new();
-    for (name, scenario) in PARTS.into_iter().filter(|(name, _)| parts.is_empty() || parts.iter().any(|p| p == name)) {
-        let report = scenario.run()?;
-        println!("{report}");
-        missed.extend((scenario.is_declared && !report.is_met()).then_some(name));
+    Ok(report.finish()?)
+}
+
+/// The failed requests and, for events that check it, whether the requests reached the right instances.
+fn rows(name: &str, took: Duration, outcome: &Outcome) -> Vec<Row> {
+    // No failures without requests must not meet the target.
+    let failed = Series::values("meshctl", (outcome.sent > 0).then_some(outcome.failed as f64));
+    let error = outcome.first_error.as_ref().map(|error| format!("; first error: {error}")).unwrap_or_default();
+    let note = format!("of {} in {:.1} s{error}", outcome.sent, took.as_secs_f64());
+    let mut rows = vec![Row::cost(name, "failed", failed).note(note)];
+    if !outcome.remark.is_empty() {
+        let violations = Series::one("meshctl", u8::from(outcome.misses_target()).into());
+        rows.push(Row::cost(format!("{name}, distribution"), "violations", violations).note(&outcome.remark));
     }
-    ensure!(missed.is_empty(), "targets were missed in: {}", missed.join(", "));
-    Ok(())
+    rows
 }

@@ -1,6 +1,110 @@
-//! Benchmarks that run the real binary in a lab. The others are in the `benches` of their crates.
+//! `cargo xtask bench`. The benchmarks in this folder run the real binary in a lab. The others are programs in the
+//! `benches` of their crates. All report through the crate `bench-report`.
 
-pub(crate) mod agent;
-pub(crate) mod alb;
-pub(crate) mod dns;
-pub(crate) mod lab;
+mod agent;
+mod alb;
+mod consul;
+mod dns;
+mod lab;
+
+use crate::build::{self, Build, cargo};
+use crate::ci::with_binary;
+use crate::ebpf;
+use crate::setup::{self, Package};
+use anyhow::{Context, Result};
+use bench_report::{CONTINUE_ENV, Report};
+use clap::ValueEnum;
+use std::process::ExitCode;
+
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Benchmark {
+    /// The cost of a node's agent.
+    Agent,
+    /// Failed requests behind a load balancer.
+    Alb,
+    /// Registrations and health queries through the Consul API.
+    Consul,
+    /// Writes, watches and restarts of three servers.
+    Control,
+    /// The cost of a packet.
+    Datapath,
+    /// DNS queries.
+    Dns,
+    /// HTTP, gRPC and TLS through the ingress.
+    Ingress,
+    /// Requests through a kernel port.
+    Lab,
+    /// How soon costly filters, templates and job files are refused.
+    Limits,
+    /// How fast changes reach the kernel's maps.
+    Publish,
+    /// Lookups and updates in the ingress's routing table.
+    Routes,
+    /// Placements.
+    Scheduler,
+    /// Generic XDP against TC at the uplink.
+    Uplink,
+}
+
+const INGRESS_PACKAGES: [Package; 6] = [
+    Package::new("iproute2", "ip", "the benchmark's network"),
+    Package::new("wrk", "wrk", "HTTP/1.1 load"),
+    Package::new("nghttp2-client", "h2load", "HTTP/2, gRPC and TLS load"),
+    Package::new("haproxy", "haproxy", "a baseline"),
+    Package::new("nginx-light", "nginx", "a baseline, and the origin"),
+    Package::new("libnginx-mod-stream", "/usr/lib/nginx/modules/ngx_stream_module.so", "TLS passthrough in nginx"),
+];
+
+/// Runs these parts of a benchmark, or all of them. The exit code is 1 if a target was missed.
+pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
+    let value = benchmark.to_possible_value().context("the benchmark has no name")?;
+    let name = value.get_name();
+    let programs = |profile: &str, packages: &[&str]| run_programs(name, profile, packages, parts);
+    Report::remove(name)?;
+    match benchmark {
+        Benchmark::Agent => with_optimised_binary().and_then(|()| agent::run(parts)),
+        Benchmark::Alb => with_optimised_binary().and_then(|()| build::lab_app()).and_then(|()| alb::run(parts)),
+        Benchmark::Consul if consul::given_binary().is_some() => consul::run(parts),
+        Benchmark::Consul => with_optimised_binary().and_then(|()| consul::run(parts)),
+        Benchmark::Dns => with_optimised_binary().and_then(|()| dns::run(parts)),
+        // These three measure code in the kernel, so their own processes need not be optimised.
+        Benchmark::Lab => with_binary(Build::Tests).and_then(|()| lab::run(parts)),
+        Benchmark::Datapath | Benchmark::Uplink => {
+            with_programs().and_then(|()| ebpf::bench_object()).and_then(|()| programs("dev", &["bpf-loader"]))
+        }
+        Benchmark::Control => programs("release", &["server"]),
+        Benchmark::Ingress => {
+            setup::ensure_installed(&INGRESS_PACKAGES).and_then(|()| programs("release", &["ingress"]))
+        }
+        Benchmark::Limits => programs("release", &["http-util", "template", "jobspec"]),
+        // The second program measures the whole way, from a server's message to the kernel.
+        Benchmark::Publish => with_programs().and_then(|()| programs("release", &["dataplane", "agent"])),
+        Benchmark::Routes => programs("release", &["route-tags"]),
+        // The second program adds broker, workers, Raft and HTTP.
+        Benchmark::Scheduler => programs("release", &["scheduler", "server"]),
+    }?;
+    Ok(if Report::load(name)?.missed() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// For benchmarks that measure the real binary in a lab.
+fn with_optimised_binary() -> Result<()> {
+    with_binary(Build::Benches)?;
+    netns::artifacts::measure_optimised();
+    Ok(())
+}
+
+/// For benchmarks that load the kernel programs.
+fn with_programs() -> Result<()> {
+    setup::run()?;
+    ebpf::update()
+}
+
+/// Runs the benchmark of this name in each package. Each program continues the report of the one before.
+fn run_programs(name: &str, profile: &str, packages: &[&str], parts: &[String]) -> Result<()> {
+    packages.iter().try_for_each(|package| {
+        let mut command = cargo();
+        command.args(["bench", "--quiet", "--locked", "--profile", profile, "--package", package, "--bench", name]);
+        command.args(["--package", "features"]); // as the binary is built, so that libraries are compiled once
+        build::run(command.arg("--").args(parts).env(CONTINUE_ENV, "1"))
+    })
+}

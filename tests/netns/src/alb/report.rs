@@ -21,11 +21,12 @@ pub(super) struct Row {
 
 /// What one path did during one event.
 #[derive(Debug, Default)]
-pub(super) struct Outcome {
-    sent: u64,
-    failed: u64,
-    first_error: Option<String>,
-    remark: String,
+pub struct Outcome {
+    pub sent: u64,
+    pub failed: u64,
+    pub first_error: Option<String>,
+    /// How the requests were distributed, if the event checks that.
+    pub remark: String,
     misses_target: bool,
 }
 
@@ -36,20 +37,27 @@ impl Report {
         Ok(self)
     }
 
+    /// Each outcome with its event, the event's duration and the path.
+    pub fn outcomes(&self) -> impl Iterator<Item = (&str, Duration, &str, &Outcome)> {
+        self.rows.iter().flat_map(|row| {
+            Path::ALL.into_iter().zip(&row.outcomes).map(|(path, outcome)| (row.event, row.took, path.name(), outcome))
+        })
+    }
+
     pub fn is_met(&self) -> bool {
         self.rows.iter().flat_map(|row| &row.outcomes).all(Outcome::is_met)
     }
 }
 
 impl Outcome {
-    pub fn add(&mut self, counts: &Counts) {
+    pub(super) fn add(&mut self, counts: &Counts) {
         self.sent += counts.sent;
         self.failed += counts.failed;
         self.first_error = self.first_error.take().or_else(|| counts.first_error.clone());
     }
 
     /// Judges a sample of the answers of `instances` instances, of which each has to give half of its share.
-    pub fn check_shares(&mut self, sample: &Counts, instances: usize) {
+    pub(super) fn check_shares(&mut self, sample: &Counts, instances: usize) {
         let mut counts: Vec<u64> = sample.answered.values().copied().collect();
         counts.sort_unstable_by(|a, b| b.cmp(a));
         counts.resize(instances.max(counts.len()), 0);
@@ -59,7 +67,7 @@ impl Outcome {
 
     /// Judges the requests that reached a failing instance after its check had failed: at most one on each connection that
     /// was open then, which are those with numbers below `first_new`.
-    pub fn check_failing(&mut self, before: &Counts, after: &Counts, first_new: u64) {
+    pub(super) fn check_failing(&mut self, before: &Counts, after: &Counts, first_new: u64) {
         self.misses_target = after.of_failing.iter().any(|(connection, count)| *count > 1 || *connection >= first_new);
         let [early, late] = [before, after].map(|counts| counts.of_failing.values().sum::<u64>());
         let connections = after.of_failing.len();
