@@ -1,10 +1,11 @@
-//! How soon expensive templates are refused: `cargo bench -p template --bench limits`.
+//! How soon expensive templates are refused: `cargo xtask bench limits template`.
 
 #[path = "../src/tests/expensive.rs"]
 mod expensive;
 
+use bench_report::{Parts, Report, Row, Series, quantile};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use template::{Data, Delimiters, Dependency, Fetched, Inputs, Outcome, Template};
 
 struct NoData;
@@ -15,23 +16,33 @@ impl Data for NoData {
     }
 }
 
-fn main() {
-    println!("baseline: ordinary templates");
-    for count in [2000, 20_000] {
-        measure(&format!(r#"{{{{range {count}}}}}server {{{{printf "web-%d" .}}}};{{{{end}}}}"#), "no limit");
+fn main() -> Result<(), bench_report::Error> {
+    let mut report = Report::new("limits");
+    if Parts::from_args(&["filter", "template", "jobspec"])?.has("template") {
+        measure_all(&mut report);
     }
-    println!("expensive templates");
-    expensive::TEMPLATES.iter().for_each(|(text, limit)| measure(text, limit));
+    report.finish()
 }
 
-/// Prints the shortest of three times.
-fn measure(text: &str, limit: &str) {
+fn measure_all(report: &mut Report) {
+    for count in [2000, 20_000] {
+        let text = format!(r#"{{{{range {count}}}}}server {{{{printf "web-%d" .}}}};{{{{end}}}}"#);
+        report.add(measure(&format!("baseline: {count} lines"), &text, "no limit"));
+    }
+    for (text, limit) in expensive::TEMPLATES {
+        report.add(measure(text, text, limit));
+    }
+}
+
+/// The shortest of three times.
+fn measure(name: &str, text: &str, limit: &str) -> Row {
     let inputs = Inputs { env: &BTreeMap::new(), now: model::Timestamp(0), data: &NoData, error_on_missing_key: false };
     let run = |_| {
         let start = Instant::now();
         let outcome = Template::parse(text, Delimiters::default()).map(|template| template.render(&inputs).outcome);
-        (start.elapsed(), matches!(outcome, Ok(Outcome::Text(_))))
+        (start.elapsed().as_secs_f64() * 1e3, matches!(outcome, Ok(Outcome::Text(_))))
     };
-    let (time, is_rendered): (Duration, bool) = (0..3).map(run).min().unwrap_or_default();
-    println!("{:>8.1} ms  {:<30.30}{text}", time.as_secs_f64() * 1e3, if is_rendered { "rendered" } else { limit });
+    let (times, outcomes): (Vec<f64>, Vec<bool>) = (0..3).map(run).unzip();
+    let series = Series::values("meshctl", times.clone()).with_statistic("minimum", quantile(times, 0.0));
+    Row::cost(format!("template, {name}"), "ms", series).note(if outcomes[0] { "rendered" } else { limit })
 }

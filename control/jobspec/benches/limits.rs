@@ -1,8 +1,9 @@
 //! How soon costly job files are rejected, and how the time grows with each block that a file can repeat:
-//! `cargo bench -p jobspec --bench limits`.
+//! `cargo xtask bench limits jobspec`.
 
+use bench_report::{Report, Row, Series, quantile};
 use jobspec::{Inputs, SOURCE_BYTES_MAX, parse_hcl_with};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// A job with placeholders.
 const JOB: &str = r#"<file>
@@ -101,18 +102,28 @@ const LOOPS: &[&str] = &[
 ];
 const INPUTS: &str = "locals {\nlist = range(1000)\ntext = join(\"\", [for n in range(1000) : \"abaabbab\"])\n}";
 
-fn main() {
-    println!("repeated blocks: 500 copies (the baseline), 5000 copies");
-    for (name, parts) in BLOCKS {
-        let [(few, _), (many, outcome)] = [500, 5000].map(|copies| measure(&job(parts, copies)));
-        println!("{few:>8.1} ms {many:>8.1} ms {:>5.1} times  {name:<22}{outcome:.90}", many / few);
+fn main() -> Result<(), bench_report::Error> {
+    let mut report = Report::new("limits");
+    if bench_report::Parts::from_args(&["filter", "template", "jobspec"])?.has("jobspec") {
+        measure_all(&mut report);
     }
-    println!("expressions in an endless loop");
+    report.finish()
+}
+
+fn measure_all(report: &mut Report) {
+    for (name, parts) in BLOCKS {
+        let [(few, _), (many, outcome)] =
+            [500, 5000].map(|copies| measure(&format!("{copies} copies"), &job(parts, copies)));
+        report.add(Row::cost(format!("job file, repeated: {name}"), "ms", many).baseline(few).note(outcome));
+    }
+    let mut show = |name: &str, text: &str| {
+        let (times, outcome) = measure("meshctl", text);
+        report.add(Row::cost(format!("job file, {name}"), "ms", times).note(outcome));
+    };
     for body in LOOPS {
         let endless = format!("env {{ A = [for m in range(1000) : [for n in range(1000) : {body}]] }}");
-        show(body, &job(&[("file", INPUTS), ("task", &endless)], 1));
+        show(&format!("endless loop: {body}"), &job(&[("file", INPUTS), ("task", &endless)], 1));
     }
-    println!("other costly files");
     let keys: String = (0..2000).map(|number| format!("k{number} = 1\n")).collect();
     let dynamic = format!("dynamic \"meta\" {{\nfor_each = range(1000)\ncontent {{\n{keys}}}\n}}");
     show("generated blocks", &job(&[("job", &dynamic)], 1));
@@ -130,19 +141,15 @@ fn job(parts: &[(&str, &str)], copies: usize) -> String {
     })
 }
 
-fn show(name: &str, text: &str) {
-    let (time, outcome) = measure(text);
-    println!("{time:>8.1} ms  {name:<44.42}{outcome:.70}");
-}
-
 /// The shortest of three times in milliseconds, and the first problem.
-fn measure(text: &str) -> (f64, String) {
+fn measure(name: &str, text: &str) -> (Series, String) {
     let run = |_| {
         let start = Instant::now();
         let refusal = parse_hcl_with("job", text, &Inputs::default()).err();
         let problem = refusal.and_then(|refusal| refusal.problems.into_iter().next());
-        (start.elapsed(), problem.map_or_else(|| "accepted".to_owned(), |problem| problem.message))
+        (start.elapsed().as_secs_f64() * 1e3, problem.map_or_else(|| "accepted".to_owned(), |problem| problem.message))
     };
-    let (time, outcome): (Duration, String) = (0..3).map(run).min().unwrap_or_default();
-    (time.as_secs_f64() * 1e3, outcome)
+    let (times, outcomes): (Vec<f64>, Vec<String>) = (0..3).map(run).unzip();
+    let series = Series::values(name, times.clone()).with_statistic("minimum", quantile(times, 0.0));
+    (series, format!("{:.70}", outcomes[0]))
 }

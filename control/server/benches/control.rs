@@ -1,9 +1,8 @@
 //! Benchmark of the control plane against its targets: three servers in this process, connected by Raft
 //! with fsync and mTLS. For comparison, the bare disk and a bare mTLS service are measured in the same run.
 //!
-//! Prints a table and writes target/bench/control-PART.json. `cargo xtask bench control writes` runs
-//! only that part; see [`PARTS`] for the others. What a lost leader or its disk costs takes real processes:
-//! `cargo xtask torture` measures that.
+//! `cargo xtask bench control writes` runs only that part; see [`PARTS`] for the others. What a lost leader or its
+//! disk costs takes real processes: `cargo xtask torture` measures that.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on has nothing to report")]
 
@@ -13,8 +12,6 @@ mod agents;
 mod echo;
 #[path = "control/floor.rs"]
 mod floor;
-#[path = "control/report.rs"]
-mod report;
 #[path = "../tests/support/mod.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod support;
@@ -22,11 +19,11 @@ mod support;
 mod waiters;
 
 use agents::Fleet;
+use bench_report::{CONTINUE_ENV, Parts, Report, Row, Series};
 use catalog::Catalog;
 use model::{Command, Envelope, KvChange, Timestamp};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use pki::Credentials;
-use report::{Bar, Report, at_least, at_most};
 use serde_json::json;
 use server::{Mode, Server, Timing};
 use std::io::Write as _;
@@ -38,6 +35,7 @@ use tonic::transport::Channel;
 use waiters::Waiters;
 use wire::pb;
 
+const NAME: &str = "control";
 /// Each runs in a process of its own. In the memory that another part has freed, ten thousand queries seem to need none.
 const PARTS: [&str; 7] = ["idle", "writes", "agents", "instances", "waiting", "relayed", "large"];
 /// Agents that run the allocations.
@@ -55,24 +53,27 @@ const FILES_WANTED: u64 = 20_000;
 /// Connections shared by all writers; HTTP/2 multiplexes calls.
 const CHANNELS: usize = 8;
 
-fn main() {
+fn main() -> Result<(), bench_report::Error> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let Some((waiters::ROLE, rest)) = arguments.split_first().map(|(role, rest)| (role.as_str(), rest)) {
-        return waiters::run(rest);
+        waiters::run(rest);
+        return Ok(());
     }
-    let request: Vec<&str> = arguments.iter().map(String::as_str).filter(|word| !word.starts_with("--")).collect();
-    assert!(request.iter().all(|part| PARTS.contains(part)), "the parts are {}", PARTS.join(", "));
-    if let [part] = request[..] {
+    let parts = Parts::from_args(&PARTS)?;
+    let parts: Vec<&str> = PARTS.into_iter().filter(|part| parts.has(part)).collect();
+    if let [part] = parts[..] {
         return measure(part);
     }
-    for part in PARTS.into_iter().filter(|part| request.is_empty() || request.contains(part)) {
-        let ended = std::process::Command::new(std::env::current_exe().unwrap()).arg(part).status().unwrap();
+    Report::remove(NAME)?;
+    for part in parts {
+        let mut program = std::process::Command::new(std::env::current_exe().unwrap());
+        let ended = program.arg(part).env(CONTINUE_ENV, "1").status().unwrap();
         assert!(ended.success(), "`{part}` ended with {ended}");
     }
-    println!("how long nobody can write after the leader or its disk fails: `cargo xtask torture`");
+    Ok(())
 }
 
-fn measure(part: &str) {
+fn measure(part: &str) -> Result<(), bench_report::Error> {
     // Log output of the servers, if RUST_LOG enables it.
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
@@ -82,22 +83,28 @@ fn measure(part: &str) {
     }
     // As `meshctl server` does.
     malloc::grow_at_once();
+    malloc::merge_when_freed();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let mut report = Report::default();
+    let mut report = Report::new(NAME);
     runtime.block_on(async {
         let mut cluster = Cluster::of_three().await;
         match part {
             "idle" => idle(&mut report).await,
             "writes" => writes(&mut report, &cluster).await,
             "agents" => agents(&mut report, &cluster).await,
-            "instances" => instances(&mut report, &cluster, |bar| bar).await,
+            "instances" => instances(&mut report, &cluster, "", Row::target).await,
             "waiting" => waiting(&mut report, &cluster).await,
             "relayed" => waiting_through_a_node(&mut report, &cluster).await,
             _ => large_state(&mut report, &mut cluster).await,
         }
         cluster.shutdown().await;
     });
-    report.write(&format!("control-{part}"));
+    report.finish()
+}
+
+/// A single measurement of which less is better.
+fn cost(name: impl Into<String>, unit: &str, value: f64) -> Row {
+    Row::cost(name, unit, Series::one("meshctl", value))
 }
 
 /// Three voting servers, the first of which leads.
@@ -150,8 +157,8 @@ async fn idle(report: &mut Report) {
     let (cpu, began) = (cpu_seconds(), Instant::now());
     tokio::time::sleep(Duration::from_secs(5)).await;
     let share = (cpu_seconds() - cpu) / began.elapsed().as_secs_f64();
-    report.row("idle: memory of a server", resident_kib() / 1024.0 / 3.0, "MiB", at_most(60.0));
-    report.row("idle: processor of a server", share * 100.0 / 3.0, "% of a core", at_most(1.0));
+    report.add(cost("idle: memory of a server", "MiB", resident_kib() / 1024.0 / 3.0).target(60.0));
+    report.add(cost("idle: CPU of a server", "% of a core", share * 100.0 / 3.0).target(1.0));
 }
 
 async fn writes(report: &mut Report, cluster: &Cluster) {
@@ -178,23 +185,19 @@ async fn writes(report: &mut Report, cluster: &Cluster) {
         }
         let longest =
             |samples: &[Sample]| samples.iter().map(|sample| sample.longest).max().unwrap().as_secs_f64() * 1e3;
-        let (longest_call, longest_write) = (longest(&answered), longest(&written));
-        let (answered, written) = (counted(&answered), counted(&written));
-        report.row(&format!("baseline: mTLS echo, {writers} callers"), answered, "calls/s", None);
-        report.row("  the longest call", longest_call, "ms", None);
-        report.row(&format!("committed writes through mTLS, {writers} writers"), written, "writes/s", None);
-        report.row("  the longest write", longest_write, "ms", None);
-        match writers {
-            1 => {
-                let raw = counted(&raw);
-                report.row("baseline: one thread, append and fdatasync", raw, "writes/s", None);
-                report.row("  of the raw disk's rate", written / raw, "x", at_least(0.25));
-                // A call to the leader, one to another server, and a majority's disks.
-                let floor = 1.0 / (2.0 / answered + synced.as_secs_f64());
-                report.row("  what two calls and two of three syncs alone would reach", floor / raw, "x", None);
-            }
-            _ => report.row("  of the echo's rate", written / answered, "x", at_least(0.5)),
-        }
+        let row =
+            Row::rate(format!("committed writes through mTLS, {writers} writers"), "1/s", counted("meshctl", &written));
+        let calls = counted("mTLS echo", &answered);
+        report.add(if writers == 1 {
+            // A call to the leader, one to another server, and a majority's disks.
+            let floor = 1.0 / (2.0 / calls.value() + synced.as_secs_f64());
+            let row = row.reference(calls).reference(Series::one("two calls and two of three syncs alone", floor));
+            row.baseline(counted("one thread, append and fdatasync", &raw)).target_ratio(0.25)
+        } else {
+            row.baseline(calls).target_ratio(0.5)
+        });
+        let row = cost(format!("longest write, {writers} writers"), "ms", longest(&written));
+        report.add(row.baseline(Series::one("mTLS echo", longest(&answered))));
     }
 }
 
@@ -206,10 +209,11 @@ struct Sample {
 }
 
 /// The rate that counts: see [`COUNTS`].
-fn counted(samples: &[Sample]) -> f64 {
+fn counted(name: &str, samples: &[Sample]) -> Series {
     let mut rates: Vec<f64> = samples.iter().map(|sample| sample.per_second).collect();
+    let series = Series::values(name, rates.iter().copied());
     rates.sort_by(|a, b| b.total_cmp(a));
-    rates[COUNTS]
+    series.with_statistic("better quartile", rates[COUNTS])
 }
 
 async fn write(channel: Channel, value_bytes: usize) {
@@ -266,14 +270,14 @@ async fn agents(report: &mut Report, cluster: &Cluster) {
     const AGENTS: u128 = 5000;
     let before = resident_kib();
     let (began, sessions) = (Instant::now(), agents::idle_sessions(&cluster.servers[0], AGENTS).await);
-    report.row("5,000 agents join and open sessions", began.elapsed().as_secs_f64(), "s", None);
+    report.add(cost("5,000 agents join and open sessions", "s", began.elapsed().as_secs_f64()));
     tokio::time::sleep(Duration::from_secs(5)).await;
     // Both ends of each session are in this process.
-    report.row("  memory of a session", (resident_kib() - before) / AGENTS as f64, "KiB", None);
+    report.add(cost("5,000 agents: memory of a session", "KiB", (resident_kib() - before) / AGENTS as f64));
     let (cpu, began) = (cpu_seconds(), Instant::now());
     tokio::time::sleep(Duration::from_secs(10)).await;
     let share = (cpu_seconds() - cpu) / began.elapsed().as_secs_f64();
-    report.row("  processor of servers and agents, idle", share * 100.0, "% of a core", None);
+    report.add(cost("5,000 agents: CPU of servers and agents, idle", "% of a core", share * 100.0));
     let channel = cluster.to_leader();
     let mut took = Vec::new();
     for _ in 0..500 {
@@ -281,16 +285,15 @@ async fn agents(report: &mut Report, cluster: &Cluster) {
         write(channel.clone(), VALUE_BYTES).await;
         took.push(began.elapsed());
     }
-    report.row("  a write meanwhile, median", at(&mut took, 0.5), "ms", None);
-    report.row("  p99", at(&mut took, 0.99), "ms", None);
+    report.add(cost("5,000 agents: a write, median", "ms", at(&mut took, 0.5)));
+    report.add(cost("5,000 agents: a write, p99", "ms", at(&mut took, 0.99)));
     drop(sessions);
-    println!("while the servers deal with the loss of all these nodes:");
-    instances(report, cluster, |_| None).await;
+    instances(report, cluster, "after their loss: ", |row, _| row).await;
 }
 
 /// Ten thousand instances registered by their agents at once, and then single ones, as seen by a
-/// client of another server. `bar` says whether the targets apply.
-async fn instances(report: &mut Report, cluster: &Cluster, bar: fn(Option<Bar>) -> Option<Bar>) {
+/// client of another server. `phase` precedes the rows' names, and `target` sets their targets, if any apply.
+async fn instances(report: &mut Report, cluster: &Cluster, phase: &str, target: fn(Row, f64) -> Row) {
     const AT_ONCE: usize = 10_000;
     let fleet = Fleet::join(&cluster.servers[0], FLEET).await;
     fleet.place(&cluster.servers[0], "many", 5, AT_ONCE / 5).await;
@@ -299,9 +302,12 @@ async fn instances(report: &mut Report, cluster: &Cluster, bar: fn(Option<Bar>) 
     let committed = fleet.wait_for_instances(1, AT_ONCE).await - began;
     let everywhere = fleet.wait_for_instances(fleet.len(), AT_ONCE).await - began;
     let secs = committed.as_secs_f64();
-    report.row("10,000 instances registered at once: committed", secs, "s", bar(at_most(2.0)));
-    report.row("  registrations", AT_ONCE as f64 / secs, "instances/s", bar(at_least(25_000.0)));
-    report.row("  in every agent's state after that", everywhere.as_secs_f64() - secs, "s", bar(at_most(1.0)));
+    report.add(target(cost(format!("{phase}10,000 instances at once, committed"), "s", secs), 2.0));
+    let rate = Series::one("meshctl", AT_ONCE as f64 / secs);
+    report
+        .add(target(Row::rate(format!("{phase}10,000 instances at once, registered"), "instances/s", rate), 25_000.0));
+    let spread = everywhere.as_secs_f64() - secs;
+    report.add(target(cost(format!("{phase}10,000 instances at once, then known to every agent"), "s", spread), 1.0));
 
     const SINGLE: usize = 200;
     let allocs = fleet.place(&cluster.servers[0], "single", 1, SINGLE).await;
@@ -326,8 +332,10 @@ async fn instances(report: &mut Report, cluster: &Cluster, bar: fn(Option<Bar>) 
         index = seen.0;
         took.push(seen.1 - began);
     }
-    report.row("registered through one server, read at another: median", at(&mut took, 0.5), "ms", bar(at_most(3.0)));
-    report.row("  p99", at(&mut took, 0.99), "ms", bar(at_most(10.0)));
+    for (statistic, share, bound) in [("median", 0.5, 3.0), ("p99", 0.99, 10.0)] {
+        let name = format!("{phase}registered through one server, read at another, {statistic}");
+        report.add(target(cost(name, "ms", at(&mut took, share)), bound));
+    }
 }
 
 fn index_of(reply: &support::Reply) -> u64 {
@@ -353,8 +361,12 @@ async fn waiting_through_a_node(report: &mut Report, cluster: &Cluster) {
     assert!(queries.try_join_next().is_none(), "a query does not wait");
     // Both ends of each are in this process.
     let each = (resident_kib() - before) / COUNT as f64;
-    report.row("4,000 blocking queries through a node, with TLS: memory of each", each, "KiB", None);
-    report.row("  processor to begin one", (cpu_seconds() - cpu) * 1e3 / COUNT as f64, "ms", None);
+    report.add(cost("4,000 blocking queries through a node, with TLS: memory of each", "KiB", each));
+    report.add(cost(
+        "4,000 blocking queries through a node: CPU time to begin one",
+        "ms",
+        (cpu_seconds() - cpu) * 1e3 / COUNT as f64,
+    ));
 }
 
 /// Blocking queries at two servers, ten per service, and how a single change affects them.
@@ -375,7 +387,7 @@ async fn waiting(report: &mut Report, cluster: &Cluster) {
     let mut waiters = tokio::task::block_in_place(|| Waiters::start(&addresses, index, count, count / 10));
     tokio::time::sleep(Duration::from_secs(2)).await;
     let each = (resident_kib() - before) / count as f64;
-    report.row(&format!("{count} blocking queries: memory of each"), each, "KiB", at_most(16.0));
+    report.add(cost(format!("{count} blocking queries: memory of each"), "KiB", each).target(16.0));
 
     let (mut took, mut wrong) = (Vec::new(), 0);
     for (service, id) in fleet.services_of(&allocs, "watched-") {
@@ -393,8 +405,9 @@ async fn waiting(report: &mut Report, cluster: &Cluster) {
         }
     }
     wrong += tokio::task::block_in_place(|| waiters.end()).len();
-    report.row("  one change reaches its ten readers: p99", at(&mut took, 0.99), "ms", at_most(20.0));
-    report.row("  readers answered that had nothing to hear", wrong as f64, "", at_most(0.0));
+    report
+        .add(cost("blocking queries: one change reaches its ten readers, p99", "ms", at(&mut took, 0.99)).target(20.0));
+    report.add(cost("blocking queries: answered without a change", "queries", wrong as f64).target(0.0));
 }
 
 /// A hundred thousand allocations with an instance each: the time a server takes to start with
@@ -417,17 +430,13 @@ async fn large_state(report: &mut Report, cluster: &mut Cluster) {
         write(channel.clone(), 16 << 10).await;
         took.push(began.elapsed());
     }
-    report.row("100,000 instances: a write while a snapshot is taken, median", at(&mut took, 0.5), "ms", None);
-    report.row("  p99.9", at(&mut took, 0.999), "ms", None);
+    report.add(cost("100,000 instances: a write while a snapshot is taken, median", "ms", at(&mut took, 0.5)));
+    report.add(cost("100,000 instances: a write while a snapshot is taken, p99.9", "ms", at(&mut took, 0.999)));
 
     let stopped = cluster.servers.pop().unwrap();
     stopped.shutdown().await;
-    report.row(
-        "  commands wait while it begins",
-        snapshot_pause(&cluster.dir.path().join("s3/raft")),
-        "ms",
-        at_most(10.0),
-    );
+    let pause = snapshot_pause(&cluster.dir.path().join("s3/raft"));
+    report.add(cost("100,000 instances: commands wait while a snapshot begins", "ms", pause).target(10.0));
     let began = Instant::now();
     let server = Server::start(config(cluster.dir.path(), "s3", Mode::Resume), http_api::new).await;
     // The server was started on an arbitrary port, which the cluster remembers.
@@ -443,7 +452,7 @@ async fn large_state(report: &mut Report, cluster: &mut Cluster) {
     };
     let summary = support::get(&server, "/v1/service/large-0").await;
     assert!(summary.json().as_array().is_some_and(|instances| !instances.is_empty()), "{}", json!(summary.body));
-    report.row("  a server starts with them and serves", began.elapsed().as_secs_f64(), "s", at_most(3.0));
+    report.add(cost("100,000 instances: a server starts and serves", "s", began.elapsed().as_secs_f64()).target(3.0));
     cluster.servers.push(server);
 }
 
@@ -477,8 +486,5 @@ fn resident_kib() -> f64 {
 }
 
 fn cpu_seconds() -> f64 {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
-    let (_, fields) = stat.rsplit_once(')').unwrap();
-    // utime and stime (proc(5)), in hundredths of a second.
-    fields.split_whitespace().skip(11).take(2).map(|ticks| ticks.parse::<f64>().unwrap()).sum::<f64>() / 100.0
+    bench_report::cpu_time(std::process::id()).unwrap().as_secs_f64()
 }

@@ -2,20 +2,19 @@
 //! kernel's maps: 10,000 services with ten instances each, on an uplink in a separate namespace.
 //! Requires root.
 //!
-//! The baseline of the same run parses the messages and does nothing else. Prints a table and writes
-//! target/bench/publish-agent.json.
+//! The baseline of the same run parses the messages and does nothing else. This is the part `agent` of
+//! `cargo xtask bench publish`.
 
 use agent::cluster::routing::{LatestRouting, forward};
 use agent::datapath::{DataPath, NetworkRequest};
 use agent::net::{DnsAcl, NetConfig, NetStack, purge};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use bench_report::{Parts, Report, Row, Series, quantile};
 use model::{
     AllocId, Generation, Health, Index, Instance, InstanceNetwork, JobId, NodeId, NodeStatus, RoutedNode,
     RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, Steering,
 };
 use nix::sched::{CloneFlags, setns, unshare};
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeValLike;
 use prost::Message;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -29,7 +28,6 @@ use tokio::sync::watch;
 use wire::pb;
 use wire::session::ServerMessage;
 
-const REPORT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/bench/publish-agent.json");
 const PINS: &str = "/sys/fs/bpf/bench-publish";
 const PEERS: &str = "bench-publish";
 const SERVICES: u32 = 10_000;
@@ -39,49 +37,50 @@ const SINGLE: u32 = 200;
 const BURST: u32 = 1_000;
 
 fn main() -> Result<()> {
+    let mut report = Report::new("publish");
+    if Parts::from_args(&["compile", "agent"])?.has("agent") {
+        measure_in_namespace(&mut report)?;
+    }
+    Ok(report.finish()?)
+}
+
+fn measure_in_namespace(report: &mut Report) -> Result<()> {
     // All threads created after this are in the namespace.
     unshare(CloneFlags::CLONE_NEWNET).context("failed to create a network namespace; run as root")?;
     let _peers = Peers::create()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let measured = runtime.block_on(measure());
+    let measured = runtime.block_on(measure(report));
     std::thread::sleep(Duration::from_millis(500)); // wait for the stack's thread to end
     runtime.block_on(purge(node_id(0), Path::new(PINS)))?;
-    let rows = measured?;
-    let lines: Vec<String> = rows.iter().map(|(name, value)| format!("  {name:?}: {value:.3}")).collect();
-    std::fs::create_dir_all(Path::new(REPORT).parent().unwrap_or(Path::new(".")))?;
-    Ok(std::fs::write(REPORT, format!("{{\n{}\n}}\n", lines.join(",\n")))?)
+    measured
 }
 
-type Rows = Vec<(&'static str, f64)>;
+fn cost(name: &str, unit: &str, samples: impl IntoIterator<Item = f64>) -> Row {
+    Row::cost(format!("agent: {name}"), unit, Series::values("meshctl", samples))
+}
 
-async fn measure() -> Result<Rows> {
-    println!("{SERVICES} services of {INSTANCES} instances, in the agent, with the kernel's maps");
+async fn measure(report: &mut Report) -> Result<()> {
     let mut snapshot = routing();
     let full = encode(ServerMessage::Routing(snapshot.clone()));
     let single: Vec<Vec<u8>> = (0..SINGLE).map(|number| change(&mut snapshot, number)).collect();
     let additions: Vec<Vec<u8>> = (0..SINGLE).map(|number| add_or_remove(&mut snapshot, number / 2)).collect();
     let burst: Vec<Vec<u8>> = (0..BURST).map(|number| change(&mut snapshot, number * 7)).collect();
-    let mut rows = Rows::new();
-    let mut row = |name: &'static str, value: f64, unit: &str, bar: &str| {
-        println!("  {name:<48} {value:>10.2} {unit}  {bar}");
-        rows.push((name, value));
-    };
 
     let (to, routes) = watch::channel(None);
     let mut latest = LatestRouting::new(to);
     let started = Instant::now();
     let stack = start().await?;
-    row("attached", millis(started.elapsed()), "ms", "");
+    report.add(cost("attached", "ms", [millis(started.elapsed())]));
     let started = Instant::now();
     receive(&mut latest, &full)?;
     publish(&stack, &routes).await?;
-    row("everything, into empty maps", millis(started.elapsed()), "ms", "bar 3000");
+    report.add(cost("everything, into empty maps", "ms", [millis(started.elapsed())]).target(3000.0));
     drop(stack);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let stack = start().await?;
     let started = Instant::now();
     publish(&stack, &routes).await?;
-    row("everything, after a restart", millis(started.elapsed()), "ms", "bar 3000");
+    report.add(cost("everything, after a restart", "ms", [millis(started.elapsed())]).target(3000.0));
     drop(stack);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let traffic = Traffic::start()?;
@@ -89,25 +88,21 @@ async fn measure() -> Result<Rows> {
     let started = Instant::now();
     let stack = start().await?;
     publish(&stack, &routes).await?;
-    row("everything, into tables of another layout", millis(started.elapsed()), "ms", "bar 3000");
+    report.add(cost("everything, into tables of another layout", "ms", [millis(started.elapsed())]).target(3000.0));
     let (sent, arrived) = traffic.stop()?;
-    row("datagrams meanwhile", sent as f64, "", "");
-    row("lost of them", sent as f64 - arrived as f64, "", "bar 0");
+    let lost = cost("datagrams lost meanwhile", "datagrams", [sent as f64 - arrived as f64]);
+    report.add(lost.target(0.0).note(format!("of {sent}")));
 
-    for (names, messages) in [
-        (["one change, median", "one change, 99th of 100"], &single),
-        (["a service comes or goes, median", "a service comes or goes, 99th of 100"], &additions),
-    ] {
+    for (name, messages) in [("one change", &single), ("a service comes or goes", &additions)] {
         let mut durations = Vec::new();
         for message in messages {
             let started = Instant::now();
             receive(&mut latest, message)?;
             publish(&stack, &routes).await?;
-            durations.push(started.elapsed());
+            durations.push(millis(started.elapsed()));
         }
-        durations.sort();
-        row(names[0], millis(durations[durations.len() / 2]), "ms", "bar 2");
-        row(names[1], millis(durations[durations.len() * 99 / 100]), "ms", "");
+        report.add(cost(name, "ms", durations.iter().copied()).target(2.0));
+        report.add(cost(&format!("{name}, p99"), "ms", [quantile(durations, 0.99)]));
     }
     let mut durations = Vec::new();
     for number in 0..20 {
@@ -115,10 +110,9 @@ async fn measure() -> Result<Rows> {
         let created =
             stack.create_network(AllocId::from_random((1 << 100) + (number << 96)), NetworkRequest::default()).await;
         created?;
-        durations.push(started.elapsed());
+        durations.push(millis(started.elapsed()));
     }
-    durations.sort();
-    row("an allocation's network made, median", millis(durations[durations.len() / 2]), "ms", "");
+    report.add(cost("creating an allocation's network", "ms", durations));
 
     // The services removed above have left sockets to close, for which the stack scans every namespace.
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -133,11 +127,11 @@ async fn measure() -> Result<Rows> {
     let latest = routes.borrow().clone().context("no routing was received")?;
     stack.set_routing(latest).await?;
     let share = |used: Duration| 100.0 * used.as_secs_f64() / started.elapsed().as_secs_f64();
-    row("1000 changes in a second", share(cpu()? - used), "% of a core", "bar 30");
+    let row = cost("1,000 changes in a second", "% of a core", [share(cpu()? - used)]).target(30.0);
     let used = cpu()?;
     burst.iter().try_for_each(|message| read(message).map(drop))?;
-    row("baseline: the same messages read", share(cpu()? - used), "% of a core", "");
-    Ok(rows)
+    report.add(row.baseline(Series::one("parsing the messages", share(cpu()? - used))));
+    Ok(())
 }
 
 async fn start() -> Result<NetStack> {
@@ -159,6 +153,7 @@ async fn start() -> Result<NetStack> {
         dns_domain: "cluster".to_owned(),
         dns_consul: Vec::new(),
         dns_recursion: Default::default(),
+        dns_xdp_rate_limit: None,
         has_ingress: true,
         resolver: agent::DaemonDir {
             directory: std::env::temp_dir().join(format!("meshctl-bench-{}", std::process::id())),
@@ -247,9 +242,7 @@ fn add_or_remove(snapshot: &mut RoutingSnapshot, visitor: u32) -> Vec<u8> {
 }
 
 fn cpu() -> Result<Duration> {
-    let usage = getrusage(UsageWho::RUSAGE_SELF)?;
-    let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
-    Ok(Duration::from_micros(micros.try_into()?))
+    Ok(bench_report::cpu_time(std::process::id())?)
 }
 
 fn millis(time: Duration) -> f64 {

@@ -1,66 +1,51 @@
 //! Benchmark of compiling a changed snapshot and comparing the images. No maps are written; the kernel
 //! needs another 5 us for a ring of 1,021 slots.
 //!
-//! The baseline of the same run copies the whole image. Prints a table and writes
-//! target/bench/publish.json.
+//! The baseline of the same run copies the whole image. This is the part `compile` of `cargo xtask bench publish`.
 
+use bench_report::{Parts, Report, Row, Series};
 use dataplane::{Changes, Compilation, Indices, Snapshot, Uplink, compile, diff, update};
 use model::{
     AllocId, Generation, Health, Index, Instance, InstanceNetwork, JobId, NodeId, NodeStatus, RoutedNode,
     RoutedService, RoutingSnapshot, Steering, Timestamp,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::hint::black_box;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const REPORT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/bench/publish.json");
 const NOW: Timestamp = Timestamp(1_000_000_000_000_000);
 const NODES: u32 = 100;
 const SAMPLES: usize = 9;
 
-fn main() -> std::io::Result<()> {
-    let mut rows = Vec::new();
-    for services in [100, 2_000, 10_000] {
-        measure(services, 10, &mut rows);
+fn main() -> Result<(), bench_report::Error> {
+    let mut report = Report::new("publish");
+    if Parts::from_args(&["compile", "agent"])?.has("compile") {
+        for services in [100, 2_000, 10_000] {
+            measure(services, 10, &mut report);
+        }
     }
-    let mut text = String::from("{\n");
-    for (at, (name, value)) in rows.iter().enumerate() {
-        let comma = if at + 1 < rows.len() { "," } else { "" };
-        let _ = writeln!(text, "  {name:?}: {value}{comma}");
-    }
-    text.push_str("}\n");
-    std::fs::create_dir_all(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/bench"))?;
-    std::fs::write(REPORT, text)
+    report.finish()
 }
 
-type Rows = Vec<(String, f64)>;
-
-fn measure(services: u32, instances: u32, rows: &mut Rows) {
+fn measure(services: u32, instances: u32, report: &mut Report) {
     let snapshot = snapshot(services, instances);
-    let from_nothing = median(|| compile(&snapshot, &Indices::default()));
+    let from_nothing = timed("meshctl", || compile(&snapshot, &Indices::default()));
     let held = compile(&snapshot, &Indices::default());
     assert!(held.problems.is_empty(), "{}", held.problems[0]);
-    let same = median(|| publish(&snapshot, &held));
+    let same = timed("meshctl", || publish(&snapshot, &held));
     let mut changed = snapshot.clone();
     change(&mut changed, services / 2);
-    let one = median(|| publish(&changed, &held));
+    let one = timed("meshctl", || publish(&changed, &held));
     let writes = diff(held.image(), compile(&changed, &held.indices).image()).writes.len();
-    let alone = one_after_another(&mut snapshot.clone(), held.clone());
-    let copy = median(|| held.image().clone());
-    println!("{services} services of {instances} instances, {NODES} nodes ({writes} writes for one change)");
-    for (name, took) in [
-        ("everything from nothing", from_nothing),
-        ("nothing has changed", same),
-        ("one instance drains, all compiled", one),
-        ("one instance drains, its service", alone),
-        ("baseline: the image copied", copy),
-    ] {
-        println!("  {name:<32} {:>10.2} ms", took.as_secs_f64() * 1e3);
-        rows.push((format!("{services} x {instances}: {name} [ms]"), took.as_secs_f64() * 1e3));
-    }
+    let alone = Series::one("meshctl", one_after_another(&mut snapshot.clone(), held.clone()).as_secs_f64() * 1e3);
+    let copy = timed("copying the image", || held.image().clone());
+    let row = |name: &str, series| Row::cost(format!("{services} services of {instances}: {name}"), "ms", series);
+    report.add(row("everything from nothing", from_nothing).baseline(copy));
+    report.add(row("nothing has changed", same));
+    report.add(row("one instance drains, all compiled", one).note(format!("{writes} writes")));
+    report.add(row("one instance drains, its service compiled", alone));
 }
 
 /// Average time of a thousand successive changes within a second, each of another service.
@@ -96,16 +81,14 @@ fn publish(snapshot: &Snapshot, held: &Compilation) -> (Compilation, usize) {
     (compilation, writes)
 }
 
-fn median<T>(mut work: impl FnMut() -> T) -> Duration {
-    let mut samples: Vec<Duration> = (0..SAMPLES)
-        .map(|_| {
-            let started = Instant::now();
-            black_box(work());
-            started.elapsed()
-        })
-        .collect();
-    samples.sort();
-    samples[SAMPLES / 2]
+/// Times in milliseconds.
+fn timed<T>(name: &str, mut work: impl FnMut() -> T) -> Series {
+    let sample = |_| {
+        let started = Instant::now();
+        black_box(work());
+        started.elapsed().as_secs_f64() * 1e3
+    };
+    Series::values(name, (0..SAMPLES).map(sample))
 }
 
 fn snapshot(services: u32, instances: u32) -> Snapshot {
