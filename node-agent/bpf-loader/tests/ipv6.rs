@@ -822,15 +822,15 @@ fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
 fn a_connection_keeps_its_own_port_although_an_earlier_one_had_another() {
     let mut datapath = published(&services());
     let by_peer = |port, flags| tunnelled(Kind::Forward, (LOCAL, 8080), &dialled(port, flags));
-    let mut seen = |frame: &[u8]| Packet::read(&datapath.trace(frame).unwrap().frame).src;
-    seen(&by_peer(80, SYN));
-    assert_ne!(seen(&by_peer(81, SYN)), (CLIENT, 40_000));
+    let seen = |datapath: &mut Datapath, frame: &[u8]| Packet::read(&datapath.trace(frame).unwrap().frame).src;
+    seen(&mut datapath, &by_peer(80, SYN));
+    assert_ne!(seen(&mut datapath, &by_peer(81, SYN)), (CLIENT, 40_000));
     for port in [80, 81] {
-        seen(&by_peer(port, RST));
+        seen(&mut datapath, &by_peer(port, RST));
     }
     common::forget_aliases(datapath.rig());
-    assert_eq!(seen(&dialled(81, SYN).frame()), (CLIENT, 40_000));
-    assert_eq!(seen(&by_peer(81, ACK)), (CLIENT, 40_000), "also when it comes by another node");
+    assert_eq!(seen(&mut datapath, &dialled(81, SYN).frame()), (CLIENT, 40_000));
+    assert_eq!(seen(&mut datapath, &by_peer(81, ACK)), (CLIENT, 40_000), "also when it comes by another node");
 }
 
 #[test]
