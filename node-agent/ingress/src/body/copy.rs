@@ -10,8 +10,8 @@ use std::task::{Context, Poll, ready};
 
 /// From this size on, two calls of `splice` cost less than copying.
 const SPLICE_BYTES_MIN: usize = 16 << 10;
-/// A stream of unknown length is spliced only while this much waits at a time, as each pause then costs another call.
-const BACKLOG_BYTES_MIN: usize = 48 << 10;
+/// A stream of unknown length is copied again once less than this arrives at a time.
+const TRICKLE_BYTES_MAX: usize = 4 << 10;
 /// Bytes that are compressed before other requests get their turn.
 const COMPRESSED_BYTES_PER_TURN: usize = 16 << 10;
 
@@ -46,7 +46,7 @@ pub async fn copy(source: &mut Source<'_>, sink: &mut Sink<'_>, progress: &Progr
         if let Some(data) = sink.try_send(data, is_last).map_err(CopyError::Write)? {
             sink.send(data).await.map_err(CopyError::Write)?;
         }
-        let is_bulk = |left: u64| left >= SPLICE_BYTES_MIN as u64 && (left < u64::MAX || length >= BACKLOG_BYTES_MIN);
+        let is_bulk = |left: u64| left >= SPLICE_BYTES_MIN as u64 && (left < u64::MAX || length >= SPLICE_BYTES_MIN);
         if source.spliceable().is_some_and(is_bulk)
             && let Some(writer) = sink.splice_target()
         {
@@ -86,7 +86,7 @@ async fn splice(source: &mut Source<'_>, writer: &mut Writer<'_>, progress: &Pro
         let Some((mut pipe, length)) = filled.map_err(CopyError::Read)? else { break };
         progress.add(length);
         poll_fn(|cx| writer.poll_splice(cx, &mut pipe)).await.map_err(|error| CopyError::Write(error.into()))?;
-        if left == u64::MAX && length < BACKLOG_BYTES_MIN {
+        if left == u64::MAX && length < TRICKLE_BYTES_MAX {
             break;
         }
     }

@@ -214,6 +214,8 @@ impl<'a> Exchange<'a> {
 
     /// Sends a response of the ingress.
     pub async fn reply(&mut self, client: &mut Client<'_>, Reply { status, headers, body }: Reply) -> Disposition {
+        // Nothing here has to wait, so a client that pipelines requests could otherwise keep the thread to itself.
+        tokio::task::consume_budget().await;
         let may_keep = !matches!(status, 400 | 408) && (client.body.is_done() || self.can_discard_body());
         let may_keep = may_keep && !self.worker.is_shutting_down();
         let Messages { request, response, .. } = &mut *self.messages;
