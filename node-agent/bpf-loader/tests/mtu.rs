@@ -45,6 +45,10 @@ impl Mixed {
         lab.speak_ipv6([first, second]);
         let exits = [lab.host_veth_pair("n1", first), lab.host_veth_pair("n2", second)];
         set_mtus(&lab);
+        // As agents leave it. Without, the kernel would complete an offloaded checksum inside the ICMP error that quotes it.
+        for node in ["n1", "n2"] {
+            bpf_loader::set_tx_checksum_offload(&lab.ns(node), "v0", true).unwrap();
+        }
         for (image, own, other, [mtu, theirs]) in
             [(first, NODE, PEER, [SMALL, LARGE]), (second, PEER, NODE, [LARGE, SMALL])]
         {
