@@ -6,7 +6,7 @@
 #[expect(dead_code, reason = "the other tests use the rest")]
 mod support;
 
-use model::{NodeId, NodeService, Registrations, Role, Weights};
+use model::{NodeId, NodeService, RegistrationChanges, Registrations, Role, Weights};
 use serde_json::{Value, json};
 use server::{Mode, Server, ServerConfig};
 use std::path::{Path, PathBuf};
@@ -139,11 +139,16 @@ async fn register_at_node(server: &Server, session: &FakeAgent) {
         checks: Vec::new(),
         tagged_addresses: Default::default(),
     };
-    session.send(AgentMessage::Services(Registrations { services: vec![service], checks: Vec::new() })).await;
-    eventually("the service is known", || async {
-        (get(server, "/v1/service/db").await.json() != json!([])).then_some(())
-    })
-    .await;
+    let first = NodeService { id: "db-0".to_owned(), port: 1, ..service.clone() };
+    let changes = RegistrationChanges { services: vec![service], removed: vec![first.id.clone()], checks: None };
+    let list = AgentMessage::Services(Registrations { services: vec![first], checks: Vec::new() });
+    for (message, port) in [(list, 1), (AgentMessage::ServiceChanges(changes), 5432)] {
+        session.send(message).await;
+        eventually("the service is known", || async {
+            (get(server, "/v1/service/db").await.json()[0]["Port"] == port).then_some(())
+        })
+        .await;
+    }
 }
 
 /// Checks through the API what [`live`] has left behind at this feature level.
