@@ -4,7 +4,8 @@
 //! ACLs. They get the same requests from the same client, in alternating turns. The CPU time is that of server, agent
 //! and the agent's daemons together.
 //!
-//! `MESHCTL_BENCH_BINARY` names a binary to measure instead of the optimised build.
+//! The part `concurrent` runs only if it is named. `MESHCTL_BENCH_BINARY` names a binary to measure instead of the
+//! optimised build.
 
 mod lab;
 mod load;
@@ -44,7 +45,8 @@ fn measure(parts: &Parts, contenders: &[Contender], report: &mut Report) -> Resu
         let series = |at: usize| Series::new(contenders[at].name, &samples[at]);
         Ok(Row::rate(name, "requests/s", series(0)).baseline(series(1)))
     };
-    for (_, clients) in [("register", 1), ("concurrent", CLIENTS)].into_iter().filter(|(part, _)| parts.has(part)) {
+    let registrations = [(parts.has("register"), 1), (parts.names("concurrent"), CLIENTS)];
+    for (_, clients) in registrations.into_iter().filter(|(is_selected, _)| *is_selected) {
         let turn = |contender: &Contender| {
             let sample = load::register_all(contender, clients)?;
             load::deregister_all(contender, CLIENTS).map(|()| sample)
