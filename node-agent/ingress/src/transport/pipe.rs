@@ -6,9 +6,9 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 /// The most that is read ahead for a slow receiver.
-const PIPE_BYTES: usize = 256 << 10;
+const PIPE_BYTES: usize = 1 << 20;
 /// Pipes per thread. When slow receivers hold all of them, other data is copied.
-const PIPES_MAX: usize = 128;
+const PIPES_MAX: usize = 64;
 const SPARE_PIPES_MAX: usize = 16;
 
 thread_local! {
