@@ -146,9 +146,7 @@ pub enum ConfigError {
     CertificateValidity(Duration),
     #[error("{key}: {range} is not an IPv4 range; IPv6 is not supported yet")]
     Range { key: &'static str, range: IpNet },
-    #[error(
-        "certificates: `vault_kv` and `vault_pki` need a `vault` block with `enabled = true` and an `address`"
-    )]
+    #[error("certificates: `vault_kv` and `vault_pki` need a `vault` block with `enabled = true` and an `address`")]
     NoVault,
     #[error("bootstrap_expect: must be at least 1; use 3 or 5 to tolerate server failures")]
     Expect,
