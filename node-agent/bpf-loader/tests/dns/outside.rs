@@ -151,7 +151,7 @@ fn wrong_checksums_are_left_to_the_stack(node: &mut Node) {
             node.send(&request).is_some()
         })
     });
-    assert_eq!(answered, [false, false, true, true], "UDP's checksum is optional, and padding is no part of the query");
+    assert_eq!(answered, [false, false, true, true], "UDP's checksum is optional, and padding is ignored");
 }
 
 fn a_client_in_a_vlan_is_answered_in_it(node: &mut Node) {

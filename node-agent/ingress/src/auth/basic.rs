@@ -292,7 +292,7 @@ mod tests {
         assert_eq!(
             auth.authenticate("staff", CLIENT, Some(&basic("ann:secret"))).await,
             unauthorized,
-            "there is no file"
+            "the password file is missing"
         );
         write("ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n", 1);
         auth.reload();

@@ -122,7 +122,7 @@ mod tests {
         let times: Vec<u64> = (0..12).map(|round| ejection_secs(outliers, round * 1000)).collect();
         assert_eq!(times, [30, 60, 90, 120, 150, 180, 210, 240, 270, 300, 300, 300]);
         answer(outliers, &[1, 2], 1, &[200], 11_301);
-        assert_eq!(ejection_secs(outliers, 11_302), 300, "one success is no recovery");
+        assert_eq!(ejection_secs(outliers, 11_302), 300, "one success does not reset the backoff");
         answer(outliers, &[1, 2], 1, &[200], 12_000);
         assert!(outliers.0.is_empty());
         assert_eq!(ejection_secs(outliers, 12_001), 30);

@@ -74,7 +74,7 @@ pub fn has_problem(cluster: &Cluster, source: &str, name: &str, text: &str) -> R
 }
 
 pub fn is_renewed(cluster: &Cluster, source: &str, name: &str) -> Result<()> {
-    let expiry = || status(cluster, source, name)?["expires_at"].as_u64().context("there is no certificate");
+    let expiry = || status(cluster, source, name)?["expires_at"].as_u64().context("certificate not found");
     let before = expiry()?;
     wait_for(&format!("{name} to be renewed"), TIMEOUT, || Ok((expiry()? > before).then_some(())))
 }
