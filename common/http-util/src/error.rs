@@ -1,8 +1,8 @@
 //! API errors in the form that Nomad's clients expect: a status and plain text.
 
-use crate::filter::FilterError;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use bexpr::FilterError;
 
 /// An HTTP status and the message for the user.
 #[derive(Debug, PartialEq, Eq)]

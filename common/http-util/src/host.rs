@@ -1,4 +1,4 @@
-//! Debugging information about this machine, for Nomad's `/v1/agent/host`.
+//! Information about this machine: its addresses, and what Nomad's `/v1/agent/host` shows.
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::statvfs::statvfs;
@@ -27,20 +27,49 @@ pub fn describe() -> Value {
     })
 }
 
+/// The section `runtime` of the statistics in `agent/self`. Every value is a string.
+pub fn runtime_stats(version: &str) -> Value {
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from).to_string();
+    let tasks = tokio::runtime::Handle::try_current().map_or(0, |runtime| runtime.metrics().num_alive_tasks());
+    json!({
+        "arch": arch,
+        "os": std::env::consts::OS,
+        "kernel.name": std::env::consts::OS,
+        "cpu_count": cores,
+        "max_procs": cores,
+        "goroutines": tasks.to_string(),
+        "version": format!("meshctl {version}"),
+    })
+}
+
 fn redact(name: &str, value: &str) -> Value {
     let is_plain =
         PUBLIC_VARIABLES.iter().any(|known| name == *known || known.ends_with('_') && name.starts_with(known));
     json!(if is_plain { value } else { "<redacted>" })
 }
 
+/// Whether the address is on loopback or belongs to an interface of this machine.
+pub fn is_own_address(address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    address.is_loopback() || interfaces().any(|(_, own)| own == address)
+}
+
 fn addresses() -> Vec<Value> {
-    let all = getifaddrs().into_iter().flatten().filter_map(|entry| {
+    interfaces().map(|(name, address)| json!({ "name": name, "address": address.to_string() })).collect()
+}
+
+fn interfaces() -> impl Iterator<Item = (String, IpAddr)> {
+    getifaddrs().into_iter().flatten().filter_map(|entry| {
         let address = entry.address?;
         let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
         let address = v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))?;
-        Some(json!({ "name": entry.interface_name, "address": address.to_string() }))
-    });
-    all.collect()
+        Some((entry.interface_name, address))
+    })
 }
 
 /// Sizes of the file systems on block devices, by mount point. Network file systems are skipped, as they may hang.

@@ -10,27 +10,30 @@
 
 mod auth;
 mod error;
-mod filter;
 mod go_syntax;
 pub mod host;
 mod json_body;
 pub mod monitor;
 mod offload;
+pub mod profile;
 mod server;
 mod tunnel;
 
+pub use auth::local_peer;
 pub use auth::origin::{check_host, reject_cross_origin};
 pub use auth::revocation::Revocation;
 pub use auth::root_key::{RootKey, root_key};
 pub use auth::token::{OPEN_AGENT_ROUTES, set_token, take_token};
+pub use bexpr::{Filter, FilterError};
 pub use error::HttpError;
-pub use filter::{Filter, FilterError};
 pub use go_syntax::{parse_bool, parse_duration};
 pub use json_body::{encode_json, read_body};
 pub use offload::Offload;
 pub use server::compression::{accepts_gzip, gunzip, gzip_if_long};
 pub use server::connections::{CONNECTIONS_PER_CLIENT_MAX, ConnectionLimiter, ConnectionStats};
-pub use server::listener::{Endpoints, Listener};
+pub use server::listener::{Endpoints, InsecureRemote, ListenError, Listener, covers};
+pub use server::options::ListenerOptions;
 pub use server::tls::{InsecureListenerError, Tls, TlsConnection, TlsFiles};
+pub use server::unix_socket::{UnixPeer, UnixSocket};
 pub use tunnel::forward::{WAIT_MAX, forward, serve_connection};
 pub use tunnel::grpc_stream::byte_stream;

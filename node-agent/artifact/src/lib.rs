@@ -15,18 +15,15 @@ mod cancel;
 mod checksum;
 pub mod disk_migration;
 mod getter;
-mod source;
 mod subdirectory;
 mod url;
 
+pub use artifact_source::{PathProblem, SourceError, SourceProblem, redacted};
 pub use beneath::{Beneath, BeneathError};
-pub use source::{PathProblem, SourceError, SourceProblem};
-pub use url::redacted;
 
+use artifact_source::{Checksum, ChecksumSource, Getter, Plan};
 use cancel::{CancelOnDrop, CancelToken};
-use checksum::Checksum;
 use http_client::Proxies;
-use source::{ChecksumSource, Getter, Plan};
 use std::ffi::OsString;
 use std::io;
 use std::path::{Component, Path, PathBuf};

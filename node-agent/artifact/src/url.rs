@@ -31,18 +31,6 @@ pub fn resolve(base: &Uri, location: &[u8]) -> Option<Uri> {
     format!("{scheme}://{authority}{target}{query}").parse().ok()
 }
 
-/// The URL without credentials and query, for messages.
-pub fn redacted(url: &str) -> String {
-    let plain = url.split('?').next().unwrap_or(url);
-    match plain.split_once("://") {
-        Some((scheme, rest)) => {
-            let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-            format!("{scheme}://{}/{path}", host.rsplit('@').next().unwrap_or(host))
-        }
-        None => plain.to_owned(),
-    }
-}
-
 fn escape(url: &[u8]) -> String {
     percent_encode(url.split(|byte| *byte == b'#').next().unwrap_or_default(), INVALID).to_string()
 }

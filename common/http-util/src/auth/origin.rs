@@ -3,10 +3,21 @@
 use crate::HttpError;
 use crate::server::tls::TlsConnection;
 use axum::extract::Request;
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use std::net::IpAddr;
+
+/// Marks a request whose `Host` header is not checked, because DNS rebinding gains nothing at its listener.
+#[derive(Clone, Copy)]
+pub(crate) struct AnyHost;
+
+/// The web pages that the operator has allowed to use the API. An extension of the request.
+#[derive(Clone)]
+pub(crate) struct OriginPolicy {
+    /// The configured `Access-Control-Allow-Origin`.
+    pub allowed: Option<HeaderValue>,
+}
 
 /// Middleware for [`check_host`].
 pub async fn reject_cross_origin(request: Request, next: Next) -> Response {
@@ -22,19 +33,26 @@ pub async fn reject_cross_origin(request: Request, next: Next) -> Response {
 pub fn check_host(request: &Request) -> Result<(), HttpError> {
     let headers = request.headers();
     let host = request.uri().host().or_else(|| text(headers, header::HOST));
-    let is_proven = request.extensions().get::<TlsConnection>().is_some();
-    if !is_proven && host.is_some_and(|host| !is_local(host)) {
+    let extensions = request.extensions();
+    let is_proven = || extensions.get::<TlsConnection>().is_some() || extensions.get::<AnyHost>().is_some();
+    if host.is_some_and(|host| !is_local(host)) && !is_proven() {
         let reason =
             "invalid Host header: without TLS, only IP addresses and localhost are allowed, to prevent DNS rebinding";
         return Err(HttpError::forbidden(reason));
     }
     // Pages may come from an IP address, too, and from tasks and other programs on this machine.
     let origin = text(headers, header::ORIGIN).map(|origin| origin.split_once("://").map(|(_, host)| host));
-    if origin.is_none_or(|origin| origin == text(headers, header::HOST)) && !is_cross_site_gc(request) {
+    let is_own = origin.is_none_or(|origin| origin == text(headers, header::HOST)) && !is_cross_site_gc(request);
+    if is_own || is_allowed_origin(request) {
         Ok(())
     } else {
         Err(HttpError::forbidden("cross-origin requests are not allowed"))
     }
+}
+
+fn is_allowed_origin(request: &Request) -> bool {
+    let allowed = request.extensions().get::<OriginPolicy>().and_then(|policy| policy.allowed.as_ref());
+    allowed.is_some_and(|allowed| allowed == "*" || Some(allowed) == request.headers().get(header::ORIGIN))
 }
 
 /// Whether another site triggers a node's garbage collection. In Nomad's API that is a GET, which a page can cause with

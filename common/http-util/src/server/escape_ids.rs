@@ -30,7 +30,7 @@ pub(crate) fn escape_id_slashes(uri: &Uri) -> Option<Uri> {
 
 fn escape_job_id(path: &str) -> Option<String> {
     let rest = path.strip_prefix(JOB)?;
-    let (parent, child) = rest.split_at(CHILD_JOB_MARKERS.iter().find_map(|child| rest.find(child))?);
+    let (parent, child) = rest.split_at(CHILD_JOB_MARKERS.iter().filter_map(|child| rest.rfind(child)).max()?);
     Some(format!("{JOB}{}{}", parent.replace('/', "%2F"), child.replacen('/', "%2F", 1)))
 }
 
@@ -48,6 +48,7 @@ mod tests {
         for (input, expect) in [
             ("/v1/job/etl/dispatch-1-a", Some("/v1/job/etl%2Fdispatch-1-a")),
             ("/v1/job/a/b/periodic-1/allocations?index=3", Some("/v1/job/a%2Fb%2Fperiodic-1/allocations?index=3")),
+            ("/v1/job/etl/dispatch-1-a/periodic-2/summary", Some("/v1/job/etl%2Fdispatch-1-a%2Fperiodic-2/summary")),
             ("/v1/job/etl%2Fdispatch-1-a/summary", None),
             ("/v1/job/etl/dispatch", None),
             ("/v1/job/cron/periodic/force", None),

@@ -5,4 +5,6 @@ pub(crate) mod compression;
 pub(crate) mod connections;
 pub(crate) mod escape_ids;
 pub(crate) mod listener;
+pub(crate) mod options;
 pub(crate) mod tls;
+pub(crate) mod unix_socket;

@@ -1,4 +1,4 @@
-//! TLS for an HTTP API. The same port accepts plain HTTP from loopback; all other clients must use TLS.
+//! TLS for an HTTP API. The same port may accept plain HTTP from loopback; all other clients must use TLS.
 
 use axum::http::StatusCode;
 use parking_lot::RwLock;
@@ -55,6 +55,8 @@ pub enum InsecureListenerError {
          `acl` enabled, or set `verify_https_client` and `ca_file` in `tls`"
     )]
     WithoutTokens(SocketAddr),
+    #[error("invalid response header `{0}`: its name or value is not allowed in HTTP, or meshctl sets it itself")]
+    ResponseHeader(String),
 }
 
 impl TlsFiles {
@@ -161,7 +163,7 @@ impl Tls {
     }
 
     /// Returns `None` if the client sent nothing.
-    pub(crate) async fn accept(&self, mut tcp: TcpStream, peer: IpAddr) -> Option<Transport> {
+    pub(crate) async fn accept(&self, mut tcp: TcpStream, peer: IpAddr, allows_plain: bool) -> Option<Transport> {
         let mut first = [0];
         if tokio::time::timeout(FIRST_BYTE_TIMEOUT, tcp.peek(&mut first)).await.ok()?.ok()? == 0 {
             return None;
@@ -177,16 +179,21 @@ impl Tls {
                 Err(_) => Transport::Rejected,
             });
         }
-        if peer.to_canonical().is_loopback() {
+        if allows_plain {
             return Some(Transport::Plain(tcp));
         }
-        let _ = tcp.write_all(plaintext_rejection().as_bytes()).await;
+        let _ = tcp.write_all(plaintext_rejection(peer).as_bytes()).await;
         Some(Transport::Rejected)
     }
 }
 
-fn plaintext_rejection() -> String {
-    let text = "plain HTTP is only accepted from loopback; use https://\n";
+fn plaintext_rejection(peer: IpAddr) -> String {
+    let text = if peer.to_canonical().is_loopback() {
+        // The words of Go's HTTP server, which clients look for.
+        "Client sent an HTTP request to an HTTPS server.\n"
+    } else {
+        "plain HTTP is only accepted from loopback; use https://\n"
+    };
     let (status, length) = (StatusCode::BAD_REQUEST, text.len());
     format!(
         "HTTP/1.1 {status}\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{text}"

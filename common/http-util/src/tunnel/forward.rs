@@ -2,9 +2,10 @@
 
 use crate::server::body_timeout::MinRateBody;
 use crate::server::connections::{ConnectionSlot, GuardedBody};
+use crate::server::listener::ConnectionInfo;
 use crate::tunnel::early_response::EarlyResponse;
 use crate::{
-    Endpoints, HttpError, Revocation,
+    HttpError, Revocation,
     server::{compression, escape_ids},
 };
 use axum::Router;
@@ -22,7 +23,7 @@ use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use std::convert::Infallible;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
@@ -47,6 +48,7 @@ const H2_STREAMS_MAX: u32 = 32;
 const H2_WINDOW_BYTES: u32 = 64 << 10;
 /// Interval of HTTP/2 pings. A connection is closed if one is still unanswered at the next.
 const H2_PING_INTERVAL: Duration = Duration::from_secs(30);
+const RETIREMENT_GRACE: Duration = Duration::from_secs(1);
 
 /// Forwards a request over the stream and returns the response as it arrives. A websocket continues over the same
 /// stream. The caller must have checked the request's `Host` and `Origin`, which are not passed on.
@@ -119,20 +121,23 @@ fn response_timeout(request: &Request) -> Duration {
 
 /// Serves requests from the stream until its other end is dropped or sends no request for too long.
 pub async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, router: Router) {
-    serve_http1(stream, router, None, None).await;
+    serve_http1(stream, router, None, ConnectionInfo::default(), std::future::pending()).await;
 }
 
-/// Like [`serve_connection`], for a connection that counts towards a limit.
+/// Like [`serve_connection`], for a connection that counts towards a limit. Once `retired` resolves, the
+/// connection ends after its current request.
 pub(crate) async fn serve_http1(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
     slot: Option<Arc<ConnectionSlot>>,
-    endpoints: Option<Endpoints>,
+    connection: ConnectionInfo,
+    retired: impl Future<Output = ()>,
 ) {
     let counted_slot = slot.clone();
     let mut server = server::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
-    let served = server.serve_connection(TokioIo::new(stream), service(router, slot, endpoints)).with_upgrades().await;
+    let served = pin!(server.serve_connection(TokioIo::new(stream), service(router, slot, connection)).with_upgrades());
+    let served = until_retired(served, retired, |served| served.graceful_shutdown()).await;
     if let Err(error) = served {
         tracing::debug!(%error, "HTTP/1 connection ended with an error");
         counted_slot.iter().for_each(|slot| slot.count_error(&error));
@@ -144,7 +149,8 @@ pub(crate) async fn serve_http2(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
     slot: Arc<ConnectionSlot>,
-    endpoints: Option<Endpoints>,
+    connection: ConnectionInfo,
+    retired: impl Future<Output = ()>,
 ) {
     let mut server = http2::Builder::new(TokioExecutor::new());
     server
@@ -157,18 +163,33 @@ pub(crate) async fn serve_http2(
         .keep_alive_interval(Some(H2_PING_INTERVAL))
         .keep_alive_timeout(H2_PING_INTERVAL);
     let served =
-        server.serve_connection(TokioIo::new(stream), service(router, Some(Arc::clone(&slot)), endpoints)).await;
+        pin!(server.serve_connection(TokioIo::new(stream), service(router, Some(Arc::clone(&slot)), connection)));
+    let served = until_retired(served, retired, |served| served.graceful_shutdown()).await;
     if let Err(error) = served {
         tracing::debug!(%error, "HTTP/2 connection ended with an error");
         slot.count_error(&error);
     }
 }
 
+/// Drives a connection. After `retired`, its requests have [`RETIREMENT_GRACE`] to finish.
+async fn until_retired<C: Future<Output = hyper::Result<()>>>(
+    mut connection: Pin<&mut C>,
+    retired: impl Future<Output = ()>,
+    shut_down: impl FnOnce(Pin<&mut C>),
+) -> hyper::Result<()> {
+    tokio::select! {
+        biased;
+        ended = connection.as_mut() => return ended,
+        () = retired => shut_down(connection.as_mut()),
+    }
+    Box::pin(tokio::time::timeout(RETIREMENT_GRACE, connection)).await.unwrap_or(Ok(()))
+}
+
 /// The service that handles the requests of one connection.
 fn service(
     router: Router,
     slot: Option<Arc<ConnectionSlot>>,
-    endpoints: Option<Endpoints>,
+    connection: ConnectionInfo,
 ) -> impl Service<
     Request<Incoming>,
     Response = Response<GuardedBody>,
@@ -180,9 +201,7 @@ fn service(
         if let Some(uri) = escape_ids::escape_id_slashes(request.uri()) {
             *request.uri_mut() = uri;
         }
-        if let Some(endpoints) = endpoints {
-            request.extensions_mut().insert(endpoints);
-        }
+        connection.add_to(request.extensions_mut());
         let accepts_gzip = compression::accepts_gzip(request.headers());
         let guard = slot.clone().map(ConnectionSlot::begin_request);
         let response = match compression::reject_compressed_request(request.headers()) {

@@ -1,6 +1,7 @@
 //! Decompresses files with bounded memory. Concatenated streams, as parallel compressors write them, are read to the
 //! end.
 
+use artifact_source::Compression;
 use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::MultiGzDecoder;
 use lzma_rust2::XzReader;
@@ -11,32 +12,13 @@ use std::io::{self, BufRead, Read};
 /// The largest xz dictionary or zstd window. `xz -9` needs half of it, and `zstd --long` all.
 const WINDOW_MIB_MAX: u32 = 128;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Compression {
-    Gzip,
-    Bzip2,
-    Xz,
-    Zstd,
-}
-
-impl Compression {
-    pub fn extension(self) -> &'static str {
-        match self {
-            Self::Gzip => ".gz",
-            Self::Bzip2 => ".bz2",
-            Self::Xz => ".xz",
-            Self::Zstd => ".zst",
-        }
-    }
-
-    pub(super) fn decoder<'a>(self, from: impl BufRead + 'a) -> Box<dyn Read + 'a> {
-        match self {
-            Self::Gzip => Box::new(MultiGzDecoder::new(from)),
-            Self::Bzip2 => Box::new(MultiBzDecoder::new(from)),
-            // The limit includes the decoder's buffers.
-            Self::Xz => Box::new(XzReader::new_mem_limit(from, true, (WINDOW_MIB_MAX + 1) << 10)),
-            Self::Zstd => Box::new(ZstdFrames::new(from)),
-        }
+pub(super) fn decoder<'a>(compression: Compression, from: impl BufRead + 'a) -> Box<dyn Read + 'a> {
+    match compression {
+        Compression::Gzip => Box::new(MultiGzDecoder::new(from)),
+        Compression::Bzip2 => Box::new(MultiBzDecoder::new(from)),
+        // The limit includes the decoder's buffers.
+        Compression::Xz => Box::new(XzReader::new_mem_limit(from, true, (WINDOW_MIB_MAX + 1) << 10)),
+        Compression::Zstd => Box::new(ZstdFrames::new(from)),
     }
 }
 
@@ -122,7 +104,7 @@ mod tests {
 
     fn decompress(compression: Compression, packed: &[u8]) -> io::Result<Vec<u8>> {
         let mut plain = Vec::new();
-        compression.decoder(packed).read_to_end(&mut plain).map(|_| plain)
+        decoder(compression, packed).read_to_end(&mut plain).map(|_| plain)
     }
 
     /// Seeded data with runs of all lengths up to `run_max`, over `values` different bytes.

@@ -3,12 +3,10 @@
 mod compression;
 pub(crate) mod header_limit;
 
-pub use compression::Compression;
-
 use crate::archive::header_limit::HeaderLimit;
 use crate::cancel::CancelToken;
-use crate::source::{Plan, check_relative};
 use crate::{ArtifactError, Policy, Staging};
+use artifact_source::{Archive, Compression, Plan, check_relative};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, BufReader, Read};
@@ -20,14 +18,6 @@ const PREAMBLE_MIB_MAX: u64 = 1;
 /// How much is read after a tar archive's last entry to reach the checksum of its compression.
 const PADDING_BYTES_MAX: u64 = 16 << 20;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Archive {
-    Tar(Option<Compression>),
-    Zip,
-    /// A single compressed file.
-    Single(Compression),
-}
-
 /// Unpacks the staged download into the staging tree.
 pub fn unpack(plan: &Plan, staging: &Staging, policy: &Policy, cancel: &CancelToken) -> Result<(), ArtifactError> {
     let mut out = Unpacker::new(&staging.tree, policy, cancel)?;
@@ -38,11 +28,11 @@ pub fn unpack(plan: &Plan, staging: &Staging, policy: &Policy, cancel: &CancelTo
         None => out.single(&name, &mut packed)?,
         Some(Archive::Single(compression)) => {
             let name = name.strip_suffix(compression.extension()).filter(|name| !name.is_empty()).unwrap_or(&name);
-            out.single(name, &mut compression.decoder(packed))?;
+            out.single(name, &mut compression::decoder(compression, packed))?;
         }
         Some(Archive::Tar(None)) => out.tar(&mut packed)?,
         Some(Archive::Tar(Some(compression))) => {
-            let mut content = cancel.guard(compression.decoder(packed));
+            let mut content = cancel.guard(compression::decoder(compression, packed));
             out.tar(&mut content)?;
             // What follows a gzip stream, such as a signature, is ignored by `tar` too.
             if compression != Compression::Gzip {

@@ -1,68 +1,26 @@
 //! Downloads an object, or all objects below a prefix, from S3 or Google Cloud Storage.
 
 use crate::getter::http::{Authorization, Client};
-use crate::url::redacted;
 use crate::{
     ArtifactError, Fetched, Policy, Staging, archive,
     getter::{gcs, s3},
 };
+use artifact_source::bucket::{AccessKey, Api, Credentials, ESCAPED, Location};
+use artifact_source::redacted;
 use cloud::AwsCredentials;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::utf8_percent_encode;
 
-/// Everything but the characters that signatures leave as they are.
-pub const ESCAPED: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 /// The limit of both S3 and Cloud Storage.
 const KEY_BYTES_MAX: usize = 1024;
 /// Stores may answer with pages that are empty; a full one has 1,000 objects.
 const PAGES_MAX: usize = 1000;
 
-/// An object or a directory in a bucket.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Location {
-    pub api: Api,
-    /// The bucket's URL, without a slash at its end.
-    pub bucket: String,
-    /// Not escaped.
-    pub key: String,
-    pub version: Option<String>,
-    pub credentials: Credentials,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Api {
-    S3,
-    Gcs,
-}
-
-/// The node's credentials are used only after an anonymous request was denied, because a cloud may deny them access
-/// even to public objects.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Credentials {
-    None,
-    Job(AwsCredentials),
-    NodeAws { region: String },
-    NodeGoogle,
-}
-
 /// One page of a listing.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Page {
     pub keys: Vec<String>,
     pub next: Option<String>,
-}
-
-impl Location {
-    pub fn is_directory(&self) -> bool {
-        self.key.is_empty() || self.key.ends_with('/')
-    }
-
-    pub fn object_url(&self, key: &str) -> String {
-        match self.api {
-            Api::S3 => s3::object_url(&self.bucket, key, self.version.as_deref()),
-            Api::Gcs => gcs::object_url(&self.bucket, key, self.version.as_deref()),
-        }
-    }
 }
 
 /// Fetches the object with the location's key. If there is none and `may_be_directory`, the key is tried as a prefix.
@@ -77,7 +35,7 @@ pub async fn get(
     let (prefix, keys) = if location.is_directory() {
         (location.key.clone(), session.list(&location.key, policy).await?)
     } else {
-        match session.download(&location.object_url(&location.key), policy.bytes_max).await {
+        match session.download(&object_url(location, &location.key), policy.bytes_max).await {
             // S3 answers 403 for a missing key to those who may not list the whole bucket.
             Err(missing @ ArtifactError::Status { status: 403 | 404, .. }) if may_be_directory => {
                 let prefix = format!("{}/", location.key);
@@ -93,13 +51,20 @@ pub async fn get(
     let mut bytes_left = policy.bytes_max;
     for key in keys {
         let name = archive::entry_path(key[prefix.len()..].as_ref())?;
-        bytes_left -= session.download(&location.object_url(&key), bytes_left).await.map_err(|error| match error {
+        bytes_left -= session.download(&object_url(location, &key), bytes_left).await.map_err(|error| match error {
             ArtifactError::TooLarge { what, .. } => ArtifactError::TooLarge { what, bytes: policy.bytes_max },
             other => other,
         })?;
         archive::adopt(&staging.download, &staging.tree, &name)?;
     }
     Ok(Fetched::Tree)
+}
+
+pub fn object_url(location: &Location, key: &str) -> String {
+    match location.api {
+        Api::S3 => s3::object_url(&location.bucket, key, location.version.as_deref()),
+        Api::Gcs => gcs::object_url(&location.bucket, key, location.version.as_deref()),
+    }
 }
 
 /// Fields as a query, in their order.
@@ -117,8 +82,10 @@ struct Session<'a> {
 
 impl<'a> Session<'a> {
     fn new(location: &'a Location, client: Client<'a>, staging: &'a Staging) -> Self {
-        let authorization = match &location.credentials {
-            Credentials::Job(access) => Some(Authorization::S3(access.clone())),
+        let authorization = match location.credentials.clone() {
+            Credentials::Job(AccessKey { key, secret, token, region }) => {
+                Some(Authorization::S3(AwsCredentials { key, secret, token, region }))
+            }
             _ => None,
         };
         Self { location, client, staging, authorization }

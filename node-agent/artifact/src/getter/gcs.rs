@@ -1,37 +1,9 @@
-//! Addresses and listings of Google Cloud Storage's JSON API.
+//! Requests and listings of Google Cloud Storage's JSON API.
 
-use crate::SourceProblem;
-use crate::getter::bucket::{Api, Credentials, ESCAPED, Location, Page, query};
-use percent_encoding::{percent_decode_str, utf8_percent_encode};
+use crate::getter::bucket::{Page, query};
+use artifact_source::bucket::ESCAPED;
+use percent_encoding::utf8_percent_encode;
 use serde_json::Value;
-
-/// Only these get the node's token, with which a server could read everything that the node may.
-pub const HOSTS: [&str; 2] = ["www.googleapis.com", "storage.googleapis.com"];
-
-/// Parses `https://www.googleapis.com/storage/v1/bucket/key#generation`.
-pub fn location(address: &str) -> Result<Location, SourceProblem> {
-    let (address, generation) = address.split_once('#').map_or((address, None), |(rest, it)| (rest, Some(it)));
-    if generation.is_some_and(|generation| generation.parse::<u64>().is_err()) {
-        return Err(SourceProblem::GcsGeneration);
-    }
-    let (scheme, rest) = address.split_once("://").unwrap_or(("https", address));
-    let (host, path) =
-        rest.split_once('/').filter(|_| matches!(scheme, "http" | "https")).ok_or(SourceProblem::GcsAddress)?;
-    let path =
-        percent_decode_str(path.strip_prefix("storage/v1/").ok_or(SourceProblem::GcsAddress)?).decode_utf8_lossy();
-    let (bucket, key) = path.split_once('/').unwrap_or((&path, ""));
-    if bucket.is_empty() {
-        return Err(SourceProblem::GcsAddress);
-    }
-    let is_googles = scheme == "https" && HOSTS.contains(&host);
-    Ok(Location {
-        api: Api::Gcs,
-        bucket: format!("{scheme}://{host}/storage/v1/b/{}", utf8_percent_encode(bucket, &ESCAPED)),
-        key: key.to_owned(),
-        version: generation.map(str::to_owned),
-        credentials: if is_googles { Credentials::NodeGoogle } else { Credentials::None },
-    })
-}
 
 pub fn object_url(bucket: &str, key: &str, generation: Option<&str>) -> String {
     let query = query([("alt", Some("media")), ("generation", generation)]);
@@ -51,17 +23,21 @@ pub fn page(text: &str) -> Option<Page> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::getter::bucket;
+    use artifact_source::bucket::{Credentials, gcs_location};
 
     #[test]
     fn only_google_gets_the_nodes_token() {
-        let found = location("www.googleapis.com/storage/v1/b1/d/a b#17").unwrap();
+        let found = gcs_location("www.googleapis.com/storage/v1/b1/d/a b#17").unwrap();
         let url = "https://www.googleapis.com/storage/v1/b/b1/o/d%2Fa%20b?alt=media&generation=17";
-        assert_eq!((found.object_url(&found.key).as_str(), found.credentials), (url, Credentials::NodeGoogle));
+        assert_eq!(
+            (bucket::object_url(&found, &found.key).as_str(), found.credentials),
+            (url, Credentials::NodeGoogle)
+        );
         for origin in
             ["http://www.googleapis.com", "https://www.googleapis.com.example", "https://www.googleapis.com@h"]
         {
-            assert_eq!(location(&format!("{origin}/storage/v1/b/k")).unwrap().credentials, Credentials::None);
+            assert_eq!(gcs_location(&format!("{origin}/storage/v1/b/k")).unwrap().credentials, Credentials::None);
         }
     }
 }

@@ -2,7 +2,8 @@
 //! certificates.
 
 use crate::ArtifactError;
-use crate::url::{self, redacted};
+use crate::url;
+use artifact_source::redacted;
 use bytes::Bytes;
 use cloud::AwsCredentials;
 use http_body_util::{BodyExt, Empty};

@@ -1,7 +1,7 @@
 //! Runs the node's `git` without the node's Git configuration and the repository's hooks.
 
 use crate::ArtifactError;
-use crate::url::redacted;
+use artifact_source::redacted;
 use http_client::Proxies;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;

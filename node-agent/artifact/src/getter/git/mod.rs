@@ -4,10 +4,10 @@ mod command;
 mod submodules;
 
 use crate::archive::entry_error;
-use crate::url::redacted;
 use crate::{ArtifactError, Policy, Staging};
+use artifact_source::redacted;
+use artifact_source::{Repository, SshKey};
 use command::Git;
-use std::fmt;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,24 +18,6 @@ use std::time::Duration;
 const SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// At all levels together; a repository can name itself as a submodule.
 const SUBMODULES_MAX: usize = 256;
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Repository {
-    pub url: String,
-    pub reference: Option<String>,
-    pub depth: Option<u32>,
-    pub key: Option<SshKey>,
-}
-
-/// The content of a private key's file.
-#[derive(Clone, PartialEq, Eq)]
-pub struct SshKey(pub Vec<u8>);
-
-impl fmt::Debug for SshKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SshKey(..)")
-    }
-}
 
 /// Fetches a repository into the staging tree, with the submodules that `subdirectory` may need. Dropping the future
 /// kills Git.

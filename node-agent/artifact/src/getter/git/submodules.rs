@@ -4,7 +4,7 @@
 use super::command::Git;
 use crate::ArtifactError;
 use crate::archive::entry_path;
-use crate::url::redacted;
+use artifact_source::redacted;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

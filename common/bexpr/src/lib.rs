@@ -1,5 +1,5 @@
-//! Expressions of the `?filter` parameter, which select rows of a list. The syntax is that of Nomad and
-//! Consul (hashicorp/go-bexpr).
+//! Boolean expressions that select rows of a list, for the `?filter` parameter and the subsets of services. The syntax
+//! is that of Nomad and Consul (hashicorp/go-bexpr).
 //!
 //! ```text
 //! Status == "running" and ("v1" in Tags or not Meta.zone matches "^eu-")
@@ -10,7 +10,6 @@ mod pattern;
 #[cfg(test)]
 mod properties;
 
-use crate::parse_bool;
 use budget::{Budget, STEPS_MAX, STEPS_PER_ROW};
 use parking_lot::Mutex;
 use pattern::{Compiler, Pattern};
@@ -84,6 +83,19 @@ impl Filter {
             Token::Word(text) | Token::Quoted(text) => Err(parser.error(&format!("unexpected `{text}`"))),
             Token::Symbol(symbol) => Err(parser.error(&format!("unexpected `{symbol}`"))),
         }
+    }
+
+    /// The fields that the expression looks at, each as its names from the outermost to the innermost.
+    pub fn selectors(&self) -> Vec<&[String]> {
+        let (mut pending, mut selectors) = (vec![&self.expression], Vec::new());
+        while let Some(expression) = pending.pop() {
+            match expression {
+                Expression::Or(left, right) | Expression::And(left, right) => pending.extend([&**right, &**left]),
+                Expression::Not(inner) => pending.push(inner),
+                Expression::Match { selector, .. } => selectors.push(selector.as_slice()),
+            }
+        }
+        selectors
     }
 
     /// Returns the rows that match the filter. All calls share one budget.
@@ -174,7 +186,7 @@ fn equals(value: &Value, wanted: &str, budget: &mut Budget) -> Verdict {
     budget.charge(1 + wanted.len() / bytes_per_step)?;
     Ok(match value {
         Value::String(text) => text == wanted,
-        Value::Bool(value) => parse_bool(wanted) == Some(*value),
+        Value::Bool(value) => scalar::go_bool(wanted) == Ok(*value),
         Value::Number(number) => wanted.parse().is_ok_and(|wanted: f64| number.as_f64() == Some(wanted)),
         _ => false,
     })

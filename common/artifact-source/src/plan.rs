@@ -1,93 +1,16 @@
-//! Interprets an artifact's source and options, in the notation of go-getter that job files use.
+//! From a source and its options to what is fetched and how it is unpacked.
 
-use crate::archive::{Archive, Compression};
+use crate::bucket::{self, Location};
 use crate::checksum::Checksum;
-use crate::getter::bucket::Location;
-use crate::getter::git::{Repository, SshKey};
-use crate::getter::{gcs, s3};
-use crate::url::redacted;
+use crate::error::{PathProblem, SourceError, SourceProblem};
+use crate::redacted;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::{Artifact, ArtifactMode};
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::{Component, Path, PathBuf};
-
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid artifact source `{source_text}`: {reason}")]
-pub struct SourceError {
-    /// Without its query, which may hold keys.
-    pub source_text: String,
-    pub reason: SourceProblem,
-}
-
-/// What is wrong with an artifact's source, options or destination.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SourceProblem {
-    #[error("invalid URL: begin it with https://")]
-    NoScheme,
-    #[error("{0}:// is not supported; use https, http, file, git::, s3:: or gcs::")]
-    UnsupportedScheme(String),
-    #[error("{0}:: is not supported; use http, https, git, s3, gcs or file")]
-    UnsupportedGetter(String),
-    #[error("the URL does not end in a file name; set options {{ filename = \"…\" }}")]
-    NoFileName,
-    #[error("archive format `{0}` is not supported; use {formats} or false", formats = archive_formats())]
-    UnsupportedArchive(String),
-    #[error("a directory cannot be unpacked; remove the option archive")]
-    ArchiveOfDirectory,
-    #[error("a directory has neither a checksum nor a version; specify an object")]
-    VersionOfDirectory,
-    #[error("invalid destination: {0}")]
-    Destination(PathProblem),
-    #[error("invalid subdirectory: {0}")]
-    Subdirectory(PathProblem),
-    #[error("checksum type `{0}` is not supported; use md5, sha1, sha256, sha512 or file")]
-    UnsupportedChecksum(String),
-    #[error("invalid checksum: expected 32, 40, 64 or 128 hexadecimal digits")]
-    ChecksumLength,
-    #[error("invalid {kind} checksum: expected {digits} hexadecimal digits")]
-    InvalidChecksum { kind: &'static str, digits: usize },
-    #[error("checksum file: {0}")]
-    ChecksumFile(Box<Self>),
-    #[error("checksum file: expected the URL of a plain file, without a checksum of its own")]
-    ChecksumFileNotPlain,
-    #[error("checksums are not supported for Git repositories; specify the commit with ref")]
-    GitChecksum,
-    #[error("invalid Git URL: expected https, http or ssh")]
-    GitScheme,
-    #[error("invalid ref: it must not begin with a dash")]
-    GitRef,
-    #[error("invalid depth `{0}`: expected a number")]
-    GitDepth(String),
-    #[error("invalid sshkey: expected a private key in Base64, as by `base64 -w0`")]
-    GitSshKey,
-    #[error("s3:: with {0}:// is not supported; use https or http")]
-    S3Scheme(String),
-    #[error("the URL has no bucket: expected s3::https://s3.amazonaws.com/BUCKET/KEY")]
-    S3NoBucket,
-    #[error("aws_access_key_id and aws_access_key_secret must be set together")]
-    S3PartialCredentials,
-    #[error("unknown option `{0}` for s3::; use {known}", known = s3::OPTIONS.join(", "))]
-    S3Option(String),
-    #[error("invalid address: expected gcs::https://www.googleapis.com/storage/v1/BUCKET/PATH")]
-    GcsAddress,
-    #[error("invalid generation after `#`: expected a number")]
-    GcsGeneration,
-    #[error("unknown option `{0}` for gcs::; remove it")]
-    GcsOption(String),
-}
-
-/// Why a path is not confined to the directory that it is relative to.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PathProblem {
-    #[error("`{0}` is absolute; use a path relative to the task's directory")]
-    Absolute(String),
-    #[error("`{0}` escapes the task's directory; remove `..`")]
-    Escapes(String),
-    #[error("the path contains a NUL byte")]
-    Nul,
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
@@ -121,6 +44,51 @@ pub enum ChecksumSource {
         redacted_url: String,
         path: String,
     },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Repository {
+    pub url: String,
+    pub reference: Option<String>,
+    pub depth: Option<u32>,
+    pub key: Option<SshKey>,
+}
+
+/// The content of a private key's file.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SshKey(pub Vec<u8>);
+
+impl fmt::Debug for SshKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SshKey(..)")
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Archive {
+    Tar(Option<Compression>),
+    Zip,
+    /// A single compressed file.
+    Single(Compression),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    Gzip,
+    Bzip2,
+    Xz,
+    Zstd,
+}
+
+impl Compression {
+    pub fn extension(self) -> &'static str {
+        match self {
+            Self::Gzip => ".gz",
+            Self::Bzip2 => ".bz2",
+            Self::Xz => ".xz",
+            Self::Zstd => ".zst",
+        }
+    }
 }
 
 /// Longer endings come before those that they end with.
@@ -215,7 +183,7 @@ fn source(text: &str, options: &BTreeMap<String, String>) -> Result<Source, Sour
     let (plain, subdirectory) = split_subdirectory(plain);
     let own: &[&str] = match protocol {
         Protocol::Git => &["ref", "depth", "sshkey"],
-        Protocol::S3 => s3::OPTIONS,
+        Protocol::S3 => bucket::S3_OPTIONS,
         Protocol::Plain | Protocol::Gcs => &[],
     };
     let (parameters, left) = parameters(query, options, own);
@@ -229,8 +197,8 @@ fn source(text: &str, options: &BTreeMap<String, String>) -> Result<Source, Sour
         Protocol::Gcs if !left.is_empty() => {
             return Err(SourceProblem::GcsOption(unknown.into_owned()));
         }
-        Protocol::S3 => Getter::Bucket(s3::location(&plain, &parameters)?),
-        Protocol::Gcs => Getter::Bucket(gcs::location(&plain)?),
+        Protocol::S3 => Getter::Bucket(bucket::s3_location(&plain, &parameters)?),
+        Protocol::Gcs => Getter::Bucket(bucket::gcs_location(&plain)?),
         Protocol::Git => Getter::Git(repository(url, &parameters)?),
         Protocol::Plain => plain_getter(&plain, url)?,
     };
@@ -251,8 +219,8 @@ fn detect(text: &str) -> Result<(Protocol, String), SourceProblem> {
         (Some("git"), None) => Protocol::Git,
         (Some("s3"), _) => Protocol::S3,
         (Some("gcs"), _) => Protocol::Gcs,
-        (None, _) if host == "s3:" || s3::split_host(host).is_some() => Protocol::S3,
-        (None, _) if gcs::HOSTS.contains(&host) => Protocol::Gcs,
+        (None, _) if host == "s3:" || bucket::split_s3_host(host).is_some() => Protocol::S3,
+        (None, _) if bucket::GCS_HOSTS.contains(&host) => Protocol::Gcs,
         (None | Some("http" | "https" | "file"), _) => Protocol::Plain,
         (Some(other), _) => return Err(SourceProblem::UnsupportedGetter(other.to_owned())),
     };
@@ -362,7 +330,7 @@ fn archive(file_name: &str, option: Option<&str>) -> Result<Option<Archive>, Sou
     }
 }
 
-fn archive_formats() -> String {
+pub(crate) fn archive_formats() -> String {
     ENDINGS.map(|(ending, _)| &ending[1..]).join(", ")
 }
 
@@ -397,115 +365,4 @@ fn last_part(plain: &str) -> String {
     let name = path.rsplit('/').next().unwrap_or_default();
     let decoded = percent_decode_str(name).decode_utf8_lossy().into_owned();
     if decoded.contains('/') || decoded == ".." || decoded == "." { String::new() } else { decoded }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::checksum::Digest;
-    use crate::getter::bucket::Credentials;
-    use cloud::AwsCredentials;
-
-    fn artifact(source: &str, options: &[(&str, &str)]) -> Artifact {
-        Artifact {
-            source: source.to_owned(),
-            destination: "local/".to_owned(),
-            mode: ArtifactMode::Any,
-            options: options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
-            headers: BTreeMap::new(),
-            insecure: false,
-            chown: false,
-        }
-    }
-
-    fn check(source: &str, options: &[(&str, &str)]) -> Plan {
-        Plan::of(&artifact(source, options)).unwrap_or_else(|error| panic!("{error}"))
-    }
-
-    fn check_refused(source: &str, options: &[(&str, &str)], reason: &str) {
-        let error = Plan::of(&artifact(source, options)).expect_err(source).to_string();
-        assert!(error.contains(reason), "{source}: {error}");
-    }
-
-    #[test]
-    fn addresses_are_read_as_job_files_write_them() {
-        let sum = "a".repeat(64);
-        let plan = check(&format!("https://h/x/app-1.2.tar.gz?checksum=sha256:{sum}&token=t"), &[]);
-        assert_eq!(plan.getter, Getter::Http("https://h/x/app-1.2.tar.gz?token=t".to_owned()));
-        assert_eq!(
-            (plan.archive, plan.file_name.as_str()),
-            (Some(Archive::Tar(Some(Compression::Gzip))), "app-1.2.tar.gz")
-        );
-        assert_eq!(plan.checksum, Some(ChecksumSource::Inline(Checksum { kind: Digest::Sha256, hex: sum })));
-        assert_eq!(check("https://h/x.zip", &[("archive", "False")]).archive, None);
-        assert_eq!(check("https://h/x", &[("archive", "zip")]).archive, Some(Archive::Zip));
-        assert_eq!(check("https://h/x.tgz//sub/dir", &[]).subdirectory, Some("sub/dir".to_owned()));
-        assert_eq!(check("https://h/", &[("filename", "a.bin")]).file_name, "a.bin");
-        let git = |url: &str, reference: Option<&str>| {
-            let (url, reference) = (url.to_owned(), reference.map(str::to_owned));
-            Getter::Git(Repository { url, reference, depth: None, key: None })
-        };
-        assert_eq!(check("git::https://h/r.git?ref=v1", &[]).getter, git("https://h/r.git", Some("v1")));
-        assert_eq!(check("github.com/a/b//c", &[]).getter, git("https://github.com/a/b.git", None));
-        assert_eq!(check("github.com/a/b//c", &[]).subdirectory, Some("c".to_owned()));
-        for source in ["git@h:a/b.git?ref=v1", "git::git@h:a/b.git//c?ref=v1", "git::git@h:/a/b.git?ref=v1"] {
-            assert_eq!(check(source, &[]).getter, git("ssh://git@h/a/b.git", Some("v1")), "{source}");
-        }
-        assert_eq!(check("git::github.com/a/b", &[]).getter, git("https://github.com/a/b.git", None));
-        let Getter::Git(keyed) = check("git@h:a?sshkey=+/8=", &[]).getter else { panic!("a repository") };
-        assert_eq!((keyed.url.as_str(), keyed.key), ("ssh://git@h/a", Some(SshKey(vec![0xfb, 0xff]))));
-        let plan = check("http://[::1]/a.zip#top", &[("v", "1")]);
-        assert_eq!((plan.getter, plan.archive), (Getter::Http("http://[::1]/a.zip?v=1".into()), Some(Archive::Zip)));
-        let object = |source: &str, options: &[(&str, &str)]| match check(source, options).getter {
-            Getter::Bucket(location) => (location.object_url(&location.key), location.credentials),
-            other => panic!("{other:?}"),
-        };
-        let keys = [("aws_access_key_id", "a"), ("aws_access_key_secret", "s")];
-        let region = "eu-west-1".to_owned();
-        let access =
-            AwsCredentials { key: "a".to_owned(), secret: "s".to_owned(), token: None, region: region.clone() };
-        let amazons = "https://s3.eu-west-1.amazonaws.com/b/x";
-        assert_eq!(object(&format!("s3::{amazons}"), &keys), (amazons.to_owned(), Credentials::Job(access)));
-        assert_eq!(object("s3://h:9000/b/x", &[]), ("https://h:9000/b/x".to_owned(), Credentials::None));
-        let short = "my-bucket.s3-eu-west-1.amazonaws.com/app.tar.gz";
-        assert_eq!(object(short, &[]), (format!("https://{short}"), Credentials::NodeAws { region }));
-        assert_eq!(object("www.googleapis.com/storage/v1/b/x", &[]).1, Credentials::NodeGoogle);
-        assert_eq!(check("file:///srv/x.bin", &[]).getter, Getter::File(PathBuf::from("/srv/x.bin")));
-    }
-
-    #[test]
-    fn errors_name_options_without_their_values() {
-        let source = "s3::https://user:s3cret@h/b/x?aws_access_key_secret=s3cret";
-        let error = Plan::of(&artifact(source, &[("aws_secret_access_key", "s3cret")])).expect_err("refused");
-        let known = "aws_access_key_id, aws_access_key_secret, aws_access_token, region, version";
-        let reason = format!("unknown option `aws_secret_access_key` for s3::; use {known}");
-        assert_eq!(error.to_string(), format!("invalid artifact source `s3::https://h/b/x`: {reason}"));
-    }
-
-    #[test]
-    fn unsupported_or_invalid_sources_are_reported() {
-        check_refused("gcs::https://h/x", &[], "expected gcs::https://www.googleapis.com/storage/v1/");
-        check_refused("hg::https://h/x", &[], "hg:: is not supported");
-        check_refused("s3::https://h/", &[], "has no bucket");
-        check_refused("s3::https://h/b/dir/", &[("version", "1")], "neither a checksum nor a version");
-        check_refused("s3::https://h/b/x", &[("aws_access_token", "t")], "must be set together");
-        check_refused("git@h:a", &[("sshkey", "-----BEGIN")], "invalid sshkey");
-        check_refused("git@h:a", &[("archive", "zip")], "cannot be unpacked");
-        check_refused("https://h/x", &[("checksum", "file:git@h:a")], "URL of a plain file");
-        check_refused("s3::https://h/b/x", &[("aws_access_key_id", "a")], "must be set together");
-        check_refused("ftp://h/x", &[], "ftp:// is not supported");
-        check_refused("app.tar.gz", &[], "begin it with https://");
-        check_refused("https://h/x", &[("archive", "rar")], "is not supported");
-        check_refused("https://h/x", &[("checksum", "sha256:12")], "64 hexadecimal digits");
-        check_refused("https://h/x", &[("checksum", "crc:12")], "checksum type `crc` is not supported");
-        check_refused("https://h/x.zip//../..", &[], "remove `..`");
-        check_refused("https://h/", &[], "filename");
-        check_refused("git::https://h/r?ref=--upload-pack=x", &[], "dash");
-        check_refused("git::file:///r", &[], "https, http or ssh");
-        let mut wrong = artifact("https://h/x", &[]);
-        wrong.destination = "../x".to_owned();
-        assert!(Plan::of(&wrong).unwrap_err().to_string().contains("destination"));
-        wrong.destination = "/etc".to_owned();
-        assert!(Plan::of(&wrong).unwrap_err().to_string().contains("absolute"));
-    }
 }

@@ -1,0 +1,131 @@
+//! Finds the client's socket of a TCP connection: its inode and owner in `/proc`, and its cgroup by sock_diag(7).
+
+use crate::Endpoints;
+use nix::libc;
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd;
+use std::path::Path;
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+/// The attribute with the id of the socket's cgroup of version 2; since Linux 5.8.
+const INET_DIAG_CGROUP_ID: u16 = 21;
+/// The sizes of `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg`.
+const HEADER_BYTES: usize = 16;
+const REQUEST_BYTES: usize = 56;
+const REPLY_BYTES: usize = 72;
+
+pub(super) struct ClientSocket {
+    pub inode: u64,
+    pub uid: u32,
+}
+
+/// The inode of the client's socket, if that is in the network namespace of the process with this directory in `/proc`.
+pub fn client_inode(process: &Path, endpoints: Endpoints) -> Option<u64> {
+    find_client(process, endpoints).map(|client| client.inode)
+}
+
+pub(super) fn find_client(process: &Path, Endpoints { client, server }: Endpoints) -> Option<ClientSocket> {
+    let wanted = [client, server].map(|end| Some(canonical(end)));
+    let tables = ["net/tcp", "net/tcp6"].into_iter().flat_map(|table| File::open(process.join(table)));
+    tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok)).find_map(|line| {
+        let mut fields = line.split_whitespace().skip(1);
+        let ends = [fields.next()?, fields.next()?].map(parse_address);
+        let uid = fields.nth(4).filter(|_| ends == wanted)?.parse().ok()?;
+        // Closed connections have the inode 0.
+        let inode = fields.nth(1)?.parse().ok().filter(|inode| *inode != 0)?;
+        Some(ClientSocket { inode, uid })
+    })
+}
+
+/// The id of the cgroup in which the client's socket was created. Asking for it needs no privileges.
+pub(super) fn cgroup_id(endpoints: Endpoints) -> Option<u64> {
+    let (kind, protocol) = (SockType::Datagram, SockProtocol::NetlinkSockDiag);
+    let netlink = socket(AddressFamily::Netlink, kind, SockFlag::SOCK_CLOEXEC, protocol).ok()?;
+    send(netlink.as_raw_fd(), &diag_request(endpoints), MsgFlags::empty()).ok()?;
+    let mut reply = [0; 1024];
+    // The kernel has replied by the time that `send` returns.
+    let length = recv(netlink.as_raw_fd(), &mut reply, MsgFlags::MSG_DONTWAIT).ok()?;
+    let reply = reply.get(..length).filter(|reply| u16_at(reply, 4) == Some(SOCK_DIAG_BY_FAMILY))?;
+    let mut attributes = reply.get(HEADER_BYTES + REPLY_BYTES..)?;
+    while u16_at(attributes, 2)? != INET_DIAG_CGROUP_ID {
+        attributes = attributes.get(usize::from(u16_at(attributes, 0)?).max(4).next_multiple_of(4)..)?;
+    }
+    Some(u64::from_ne_bytes(attributes.get(4..12)?.try_into().ok()?))
+}
+
+/// A request for the one socket that is bound to `client` and connected to `server`.
+fn diag_request(Endpoints { client, server }: Endpoints) -> Vec<u8> {
+    let ends = [client, server].map(canonical);
+    let family = if ends[0].is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    let mut request = Vec::with_capacity(HEADER_BYTES + REQUEST_BYTES);
+    request.extend(((HEADER_BYTES + REQUEST_BYTES) as u32).to_ne_bytes());
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend((libc::NLM_F_REQUEST as u16).to_ne_bytes());
+    // Sequence number and port id.
+    request.extend([0; 8]);
+    request.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+    // Any state.
+    request.extend([0xff; 4]);
+    request.extend(ends.iter().flat_map(|end| end.port().to_be_bytes()));
+    for end in ends {
+        match end.ip() {
+            IpAddr::V4(address) => request.extend(address.octets().into_iter().chain([0; 12])),
+            IpAddr::V6(address) => request.extend(address.octets()),
+        }
+    }
+    // Any interface and any cookie.
+    request.extend([0; 4].into_iter().chain([0xff; 8]));
+    request
+}
+
+fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
+}
+
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// Parses `0100007F:1226`: the address as 32-bit words in the machine's byte order, and the port.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
+    let word = |at: usize| Some(u32::from_str_radix(address.get(8 * at..8 * at + 8)?, 16).ok()?.to_ne_bytes());
+    let address = match address.len() {
+        8 => IpAddr::from(word(0)?),
+        _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(1)?, word(2)?, word(3)?].as_flattened()).ok()?),
+    };
+    Some(SocketAddr::new(address.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::process::find_cgroup;
+    use super::*;
+    use std::net::{TcpListener, TcpStream};
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn addresses_are_parsed_as_the_kernel_prints_them() {
+        for (text, address) in [
+            ("0100007F:1226", "127.0.0.1:4646"),
+            ("0000000000000000FFFF00000100007F:1226", "127.0.0.1:4646"),
+            ("00000000000000000000000001000000:0050", "[::1]:80"),
+        ] {
+            assert_eq!(parse_address(text), address.parse().ok(), "{text}");
+        }
+        assert_eq!(parse_address("local_address"), None);
+    }
+
+    #[test]
+    fn a_socket_is_in_the_cgroup_of_the_process_that_created_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        let stream = TcpStream::connect(server).unwrap();
+        let id = cgroup_id(Endpoints { client: stream.local_addr().unwrap(), server }).expect("the socket exists");
+        assert!(find_cgroup(id).expect("cgroup2 is mounted").members.contains(&std::process::id()));
+        assert_eq!(cgroup_id(Endpoints { client: ([127, 0, 0, 2], 1).into(), server }), None);
+    }
+}
