@@ -3,10 +3,11 @@
 
 use crate::scope::Grant;
 use Capability::{
-    AllocExec, AllocLifecycle, AllocNodeExec, CollectAllocation, DeleteService, DeregisterJob, DispatchJob,
-    EvaluateJob, FailDeployment, ForcePeriodicJob, ListJobs, ListVolumes, MountVolume, ParseJob, PauseDeployment,
-    PlanJob, PromoteDeployment, ReadFs, ReadJob, ReadLogs, ReadScaling, ReadVolume, RegisterJob, RegisterPlugin,
-    RevertJob, ScaleJob, SetAllocHealth, StableJob, WriteVolume,
+    AllocExec, AllocLifecycle, AllocNodeExec, CollectAllocation, CreateHostVolume, DeleteHostVolume, DeleteService,
+    DeregisterJob, DispatchJob, EvaluateJob, FailDeployment, ForcePeriodicJob, ListJobs, ListVolumes, MountVolume,
+    ParseJob, PauseDeployment, PlanJob, PromoteDeployment, ReadFs, ReadHostVolume, ReadJob, ReadLogs, ReadScaling,
+    ReadVolume, RegisterHostVolume, RegisterJob, RegisterPlugin, RevertJob, ScaleJob, SetAllocHealth, StableJob,
+    TagJobVersion, WriteVolume,
 };
 use Verb::{Destroy, List, Read, Write};
 
@@ -39,6 +40,7 @@ Capability {
     DeregisterJob = "submit-job",
     EvaluateJob = "submit-job",
     StableJob = "submit-job",
+    TagJobVersion = "submit-job",
     ForcePeriodicJob = "submit-job",
     PromoteDeployment = "submit-job",
     PauseDeployment = "submit-job",
@@ -59,6 +61,10 @@ Capability {
     WriteVolume = "csi-write-volume",
     MountVolume = "csi-mount-volume",
     RegisterPlugin = "csi-register-plugin",
+    ReadHostVolume = "host-volume-read",
+    CreateHostVolume = "host-volume-create",
+    RegisterHostVolume = "host-volume-register",
+    DeleteHostVolume = "host-volume-delete",
 });
 
 named!(/// The kinds of resources that rules apply to, other than namespaces.
@@ -67,7 +73,9 @@ Kind {
     Agent = "agent",
     Event = "event",
     HostVolume = "host_volume",
+    Intention = "intentions",
     Key = "key",
+    Mesh = "mesh",
     Node = "node",
     NodePool = "node_pool",
     Operator = "operator",
@@ -88,6 +96,7 @@ const SUBMIT: &[Capability] = &[
     DeregisterJob,
     EvaluateJob,
     StableJob,
+    TagJobVersion,
     ForcePeriodicJob,
     PromoteDeployment,
     PauseDeployment,
@@ -115,11 +124,11 @@ pub(crate) const CAPABILITIES: &[(&str, &[Capability])] = &[
     ("fail-deployment", &[FailDeployment]),
     ("force-periodic-job", &[ForcePeriodicJob]),
     ("gc-allocation", &[CollectAllocation]),
-    ("host-volume-create", &[]),
-    ("host-volume-delete", &[]),
-    ("host-volume-read", &[]),
-    ("host-volume-register", &[]),
-    ("host-volume-write", &[]),
+    ("host-volume-create", &[ReadHostVolume, CreateHostVolume]),
+    ("host-volume-delete", &[DeleteHostVolume]),
+    ("host-volume-read", &[ReadHostVolume]),
+    ("host-volume-register", &[ReadHostVolume, CreateHostVolume, RegisterHostVolume]),
+    ("host-volume-write", &[ReadHostVolume, CreateHostVolume, RegisterHostVolume, DeleteHostVolume]),
     ("list-jobs", &[ListJobs]),
     ("list-scaling-policies", &[ReadScaling]),
     ("parse-job", &[ParseJob]),
@@ -141,14 +150,14 @@ pub(crate) const CAPABILITIES: &[(&str, &[Capability])] = &[
     ("stable-job", &[StableJob]),
     ("submit-job", SUBMIT),
     ("submit-recommendation", &[]),
-    ("tag-job-version", &[]),
+    ("tag-job-version", &[TagJobVersion]),
     ("unblock-deployment", &[]),
 ];
 
 /// The capabilities that each `policy` value grants in a namespace. Running programs on the node itself (`raw_exec`)
 /// and serving volumes affect all namespaces, so they must be granted explicitly.
 const POLICIES: &[(&str, &[&str])] = &[
-    ("read", &["list-jobs", "parse-job", "read-job", "csi-list-volume", "csi-read-volume"]),
+    ("read", &["list-jobs", "parse-job", "read-job", "csi-list-volume", "csi-read-volume", "host-volume-read"]),
     (
         "write",
         &[
@@ -166,6 +175,7 @@ const POLICIES: &[(&str, &[&str])] = &[
             "alloc-lifecycle",
             "csi-mount-volume",
             "csi-write-volume",
+            "host-volume-create",
         ],
     ),
     ("scale", &["scale-job", "read-job"]),

@@ -11,11 +11,13 @@
 mod capabilities;
 mod parse;
 mod scope;
+mod templates;
 #[cfg(test)]
 mod tests;
 
 pub use capabilities::{Capability, Kind, Verb};
-pub use parse::parse_policy;
+pub use parse::{parse_consul_policy, parse_consul_rules, parse_policy};
+pub use templates::PolicyTemplate;
 
 use scope::{Grant, RuleSet, Scope};
 use std::collections::BTreeMap;
@@ -25,6 +27,8 @@ use std::fmt;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Acl {
     is_management: bool,
+    /// Consul's `default_policy = "allow"`.
+    allows_by_default: bool,
     namespaces: RuleSet<Capability>,
     resources: BTreeMap<Kind, RuleSet<Verb>>,
 }
@@ -83,6 +87,12 @@ impl Acl {
         Self { is_management: true, ..Self::default() }
     }
 
+    /// Allows every resource that no rule matches, except for ACLs themselves.
+    #[must_use]
+    pub fn allowing_by_default(self) -> Self {
+        Self { allows_by_default: true, ..self }
+    }
+
     /// Merges another policy into this ACL. What either allows is allowed, unless one of them denies it.
     pub fn add(&mut self, other: Acl) {
         self.is_management |= other.is_management;
@@ -102,10 +112,12 @@ impl Acl {
                 Permission::NamespaceAccess { namespace } => self.namespaces.allows_something(namespace),
                 Permission::Resource { kind, name, verb } => self.decide(kind, name, verb) == Some(true),
                 Permission::AnyResource { kind, verb } => {
-                    self.resources.get(&kind).is_some_and(|rules| rules.allows_any(verb))
+                    self.is_allowed_by_default(kind)
+                        || self.resources.get(&kind).is_some_and(|rules| rules.allows_any(verb))
                 }
                 Permission::Prefix { kind, prefix, verb } => {
-                    self.resources.get(&kind).is_some_and(|rules| rules.allows_below(prefix, verb))
+                    let default = self.is_allowed_by_default(kind);
+                    self.resources.get(&kind).map_or(default, |rules| rules.allows_below(prefix, verb, default))
                 }
                 Permission::Variable { namespace, path, verb } => {
                     self.decide(Kind::Variable, &variable_key(namespace, path), verb) == Some(true)
@@ -118,7 +130,16 @@ impl Acl {
     }
 
     fn decide(&self, kind: Kind, name: &str, verb: Verb) -> Option<bool> {
-        self.resources.get(&kind)?.decide(name, verb)
+        let by_rule = self.resources.get(&kind).and_then(|rules| rules.decide(name, verb));
+        by_rule.or_else(|| match kind {
+            // As in Consul, where `mesh` was split off from `operator`.
+            Kind::Mesh => self.decide(Kind::Operator, name, verb),
+            _ => self.is_allowed_by_default(kind).then_some(true),
+        })
+    }
+
+    fn is_allowed_by_default(&self, kind: Kind) -> bool {
+        self.allows_by_default && kind != Kind::Acl
     }
 
     fn allow(&mut self, kind: Kind, scope: Scope, grant: Grant<Verb>) {

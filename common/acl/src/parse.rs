@@ -6,7 +6,7 @@ use crate::capabilities::{
 use crate::scope::{Grant, Scope};
 use crate::{Acl, Kind, Verb, variable_key};
 use config::ConfigError;
-use config::document::{Entry, Reader, Section, Shape, Value};
+use config::document::{Entry, Position, Reader, Section, Shape, Value};
 
 /// How a rule's label selects resources.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,7 +41,7 @@ const RULES: &[Rule] = &[
     rule("key", Some(Kind::Key), LabelKind::Exact),
     rule("key_prefix", Some(Kind::Key), LabelKind::Prefix),
     rule("keyring", None, LabelKind::None),
-    rule("mesh", None, LabelKind::None),
+    rule("mesh", Some(Kind::Mesh), LabelKind::None),
     rule("node", Some(Kind::Node), LabelKind::Optional),
     rule("node_pool", Some(Kind::NodePool), LabelKind::Glob),
     rule("node_prefix", Some(Kind::Node), LabelKind::Prefix),
@@ -57,25 +57,70 @@ const RULES: &[Rule] = &[
     rule("session_prefix", Some(Kind::Session), LabelKind::Prefix),
 ];
 
+/// The rules of a policy, by the language that they are written in. The two have no rule in common: Nomad writes
+/// `node { … }` and `operator { … }`, Consul `node "NAME" { … }` and `operator = "…"`.
+#[derive(Default)]
+struct Rules {
+    nomad: Acl,
+    consul: Acl,
+    /// Where Nomad's rules are, with their keywords.
+    nomad_positions: Vec<(Position, &'static str)>,
+}
+
 /// Parses a policy's rules. The error lists every problem with its line and column.
-pub fn parse_policy(rules: &str) -> Result<Acl, ConfigError> {
-    let name = if config::document::is_json(rules) { "rules.json" } else { "rules.hcl" };
-    let files = [(name.to_owned(), rules.to_owned())];
+pub fn parse_policy(text: &str) -> Result<Acl, ConfigError> {
+    let Rules { mut nomad, consul, .. } = parse(text, |_, _| ())?;
+    nomad.add(consul);
+    Ok(nomad)
+}
+
+/// Like [`parse_policy`], but leaves out the rules in Nomad's language.
+pub fn parse_consul_rules(text: &str) -> Result<Acl, ConfigError> {
+    Ok(parse(text, |_, _| ())?.consul)
+}
+
+/// Parses one of Consul's policies. Rules in Nomad's language would have no effect there, so they are errors.
+pub fn parse_consul_policy(text: &str) -> Result<Acl, ConfigError> {
+    let reject = |rules: &Rules, reader: &mut Reader<'_>| {
+        for (at, keyword) in &rules.nomad_positions {
+            let hint = "put it into a policy of Nomad's API, with `meshctl acl policy apply`".to_owned();
+            reader.problem(*at, format!("this `{keyword}` rule is Nomad's, not Consul's"), Some(hint));
+        }
+    };
+    Ok(parse(text, reject)?.consul)
+}
+
+fn parse(text: &str, check: impl FnOnce(&Rules, &mut Reader<'_>)) -> Result<Rules, ConfigError> {
+    let name = if config::document::is_json(text) { "rules.json" } else { "rules.hcl" };
+    let files = [(name.to_owned(), text.to_owned())];
     let mut reader = Reader::new(&files);
     let mut top = reader.top();
     top.name = "a policy";
-    let mut acl = Acl::default();
-    namespaces(&mut top, &mut reader, &mut acl);
-    RULES.iter().for_each(|rule| resources(rule, &mut top, &mut reader, &mut acl));
+    let mut rules = Rules::default();
+    namespaces(&mut top, &mut reader, &mut rules);
+    RULES.iter().for_each(|rule| resources(rule, &mut top, &mut reader, &mut rules));
     reader.finish(top, &[]);
+    check(&rules, &mut reader);
     match reader.into_problems() {
-        problems if problems.is_empty() => Ok(acl),
+        problems if problems.is_empty() => Ok(rules),
         problems => Err(ConfigError { problems }),
     }
 }
 
-fn namespaces(top: &mut Section, reader: &mut Reader<'_>, acl: &mut Acl) {
+impl Rules {
+    /// The part to which a rule at this position belongs.
+    fn part(&mut self, is_nomad: bool, at: Position, keyword: &'static str) -> &mut Acl {
+        if !is_nomad {
+            return &mut self.consul;
+        }
+        self.nomad_positions.push((at, keyword));
+        &mut self.nomad
+    }
+}
+
+fn namespaces(top: &mut Section, reader: &mut Reader<'_>, rules: &mut Rules) {
     for (name, mut section) in reader.labelled(top, "namespace") {
+        let acl = rules.part(true, section.at, "namespace");
         let policy = reader.parsed(&mut section, "policy", "one of read, write, scale, deny", None, namespace_policy);
         let keywords = reader.texts(&mut section, "capabilities");
         // A block that only has rules for variables is no rule for jobs.
@@ -96,7 +141,7 @@ fn namespaces(top: &mut Section, reader: &mut Reader<'_>, acl: &mut Acl) {
     }
 }
 
-fn resources(rule: &Rule, top: &mut Section, reader: &mut Reader<'_>, acl: &mut Acl) {
+fn resources(rule: &Rule, top: &mut Section, reader: &mut Reader<'_>, rules: &mut Rules) {
     let (unlabelled, named): (Vec<Entry>, Vec<Entry>) =
         top.take(rule.keyword).into_iter().partition(|entry| is_unlabelled(&entry.value));
     for entry in unlabelled {
@@ -105,6 +150,12 @@ fn resources(rule: &Rule, top: &mut Section, reader: &mut Reader<'_>, acl: &mut 
             reader.problem(entry.at, format!("`{}` requires a name", rule.keyword), Some(hint));
             continue;
         }
+        let is_nomad = match rule.kind {
+            None | Some(Kind::Acl | Kind::Mesh) => false,
+            Some(Kind::Operator) => matches!(entry.value.kind, Shape::Map(_) | Shape::List(_)),
+            Some(_) => true,
+        };
+        let acl = rules.part(is_nomad, entry.at, rule.keyword);
         if let Some(section) = body(rule.keyword, entry, reader) {
             grant(rule, Scope::Prefix(String::new()), section, reader, acl);
         }
@@ -120,6 +171,7 @@ fn resources(rule: &Rule, top: &mut Section, reader: &mut Reader<'_>, acl: &mut 
             LabelKind::Glob => Scope::Glob(name),
             LabelKind::Exact | LabelKind::Optional | LabelKind::None => Scope::Exact(name),
         };
+        let acl = rules.part(rule.label == LabelKind::Glob, section.at, rule.keyword);
         grant(rule, scope, section, reader, acl);
     }
 }
@@ -163,8 +215,10 @@ fn grant(rule: &Rule, scope: Scope, mut section: Section, reader: &mut Reader<'_
         grant.add(capabilities(kind, &mut section, reader));
     }
     if rule.kind == Some(Kind::Service) {
-        // Accepted for compatibility and ignored: intentions require operator permissions.
-        let _ = reader.parsed(&mut section, "intentions", keywords, None, resource_policy);
+        // As in Consul, whoever may read a service may read its intentions, unless the rule says otherwise.
+        let implied = if grant.allows(Verb::Read) { Grant::of(&[Verb::List, Verb::Read]) } else { Grant::denied() };
+        let intentions = reader.parsed(&mut section, "intentions", keywords, None, resource_policy);
+        acl.allow(Kind::Intention, scope.clone(), intentions.unwrap_or(implied));
     }
     reader.finish(section, &[]);
     if let Some(kind) = rule.kind {
@@ -183,7 +237,7 @@ fn capabilities(kind: Kind, section: &mut Section, reader: &mut Reader<'_>) -> G
 
 fn add_capabilities<T: Ord + Copy, M>(
     grant: &mut Grant<T>,
-    keywords: Vec<(config::document::Position, String)>,
+    keywords: Vec<(Position, String)>,
     known: &[(&str, M)],
     read: impl Fn(&str) -> Option<Grant<T>>,
     reader: &mut Reader<'_>,

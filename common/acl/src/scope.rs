@@ -76,7 +76,7 @@ impl<T: Ord + Copy> Grant<T> {
         self.is_denied |= other.is_denied;
     }
 
-    fn allows(&self, action: T) -> bool {
+    pub fn allows(&self, action: T) -> bool {
         !self.is_denied && self.allowed.contains(&action)
     }
 }
@@ -115,13 +115,14 @@ impl<T: Ord + Copy> RuleSet<T> {
     }
 
     /// Whether the action is allowed on every name with this prefix: by the most specific rule that covers the whole
-    /// prefix, and by every rule for a part of it.
-    pub fn allows_below(&self, prefix: &str, action: T) -> bool {
+    /// prefix, or else by `default`, and by every rule for a part of it.
+    pub fn allows_below(&self, prefix: &str, action: T, default: bool) -> bool {
         let covering =
             self.0.iter().filter(|(scope, _)| matches!(scope, Scope::Prefix(text) if prefix.starts_with(text)));
         let most_specific = covering.max_by_key(|(scope, _)| scope.literal_prefix().len());
         let mut within = self.0.iter().filter(|(scope, _)| scope.literal_prefix().starts_with(prefix));
-        most_specific.is_some_and(|(_, grant)| grant.allows(action)) && within.all(|(_, grant)| grant.allows(action))
+        most_specific.map_or(default, |(_, grant)| grant.allows(action))
+            && within.all(|(_, grant)| grant.allows(action))
     }
 }
 

@@ -225,3 +225,84 @@ fn errors_name_the_key_and_its_position() {
         assert!(error.starts_with(expected), "{rules}: {error}");
     }
 }
+
+#[test]
+fn intentions_follow_the_most_specific_service_rule() {
+    let rules = r#"
+service_prefix "" {
+  policy     = "read"
+  intentions = "write"
+}
+service "db" { policy = "write" }
+service "vault" { policy = "deny" }
+"#;
+    let intention = |name, verb| resource(Kind::Intention, name, verb);
+    let all = Permission::Prefix { kind: Kind::Intention, prefix: "", verb: Verb::Write };
+    check(
+        &[rules],
+        &[
+            (intention("web", Verb::Write), true),
+            (intention("db", Verb::Read), true),
+            (intention("db", Verb::Write), false),
+            (intention("vault", Verb::Read), false),
+            (all, false),
+        ],
+    );
+}
+
+#[test]
+fn allowing_by_default_yields_to_rules_and_excludes_acls() {
+    let acl = acl(&[r#"key_prefix "secret/" { policy = "read" }"#]).allowing_by_default();
+    let below = |prefix| Permission::Prefix { kind: Kind::Key, prefix, verb: Verb::Write };
+    for (permission, allowed) in [
+        (resource(Kind::Key, "app/a", Verb::Write), true),
+        (resource(Kind::Key, "secret/a", Verb::Write), false),
+        (below("app/"), true),
+        (below(""), false),
+        (resource(Kind::Operator, "", Verb::Write), true),
+        (Permission::Service { namespace: "default", name: "web", verb: Verb::Write }, true),
+        (resource(Kind::Acl, "", Verb::Read), false),
+        (job("default", Capability::ReadJob), false),
+        (Permission::Management, false),
+    ] {
+        assert_eq!(acl.may(permission), allowed, "{permission}");
+    }
+}
+
+#[test]
+fn nomads_rules_are_told_from_consuls() {
+    let consul = "operator = \"read\"\nnode \"n1\" { policy = \"read\" }\nacl = \"read\"\n";
+    for nomad in ["operator", "node", "agent", "quota", "namespace \"*\"", "host_volume \"*\""] {
+        let mixed = format!("{consul}{nomad} {{ policy = \"write\" }}");
+        assert_eq!(parse_consul_rules(&mixed).unwrap(), parse_policy(consul).unwrap(), "{nomad}");
+        let error = parse_consul_policy(&mixed).unwrap_err().to_string();
+        assert!(error.contains("rules.hcl:4:") && error.contains("is Nomad's"), "{error}");
+    }
+}
+
+#[test]
+fn templates_render_valid_policies_only_for_plain_names() {
+    for template in PolicyTemplate::ALL {
+        assert_ne!(parse_consul_policy(&template.render("web-1").unwrap()).unwrap(), Acl::default());
+    }
+    let web = parse_consul_policy(&PolicyTemplate::SERVICE.render("web").unwrap()).unwrap();
+    let may_write = |name| web.may(resource(Kind::Service, name, Verb::Write));
+    assert_eq!(["web", "web-sidecar-proxy", "db"].map(may_write), [true, true, false]);
+    for name in ["", "Web", "web-", "a\" {} acl = \"write", "${x}"] {
+        assert_eq!(PolicyTemplate::SERVICE.render(name), None, "{name}");
+    }
+}
+
+#[test]
+fn the_mesh_rule_defaults_to_the_operator_rule() {
+    for (rules, may_write) in [
+        ("mesh = \"write\"", true),
+        ("operator = \"write\"", true),
+        ("operator = \"write\"\nmesh = \"read\"", false),
+        ("operator = \"read\"", false),
+        ("service_prefix \"\" { policy = \"write\" }", false),
+    ] {
+        let acl = parse_consul_policy(rules).unwrap();
+        assert_eq!(acl.may(resource(Kind::Mesh, "", Verb::Write)), may_write, "{rules}");
+    }
+}

@@ -38,6 +38,8 @@ pub struct Allocation {
     pub reschedules: u32,
     pub desired: DesiredStatus,
     pub desired_description: String,
+    /// The node stops the allocation without waiting for any `shutdown_delay`.
+    pub no_shutdown_delay: bool,
     pub client: ClientStatus,
     pub client_description: String,
     pub task_states: ByName<TaskState>,
@@ -72,6 +74,13 @@ pub struct AllocatedPort {
 pub enum DesiredStatus {
     Run,
     Stop,
+}
+
+/// What a user stops of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopTarget {
+    Job { purge: bool },
+    Alloc(AllocId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,6 +218,7 @@ impl Allocation {
             reschedules: 0,
             desired: DesiredStatus::Run,
             desired_description: String::new(),
+            no_shutdown_delay: false,
             client: ClientStatus::Pending,
             client_description: String::new(),
             task_states: ByName::default(),
@@ -246,6 +256,7 @@ impl Allocation {
     /// and in what the servers derive from that.
     pub fn has_same_desired_state(&self, later: &Allocation) -> bool {
         Arc::ptr_eq(&self.job, &later.job)
+            && self.no_shutdown_delay == later.no_shutdown_delay
             && (self.desired, self.is_canary(), self.previous) == (later.desired, later.is_canary(), later.previous)
             && (&self.ports, &self.grants, &self.desired_description)
                 == (&later.ports, &later.grants, &later.desired_description)
@@ -365,6 +376,14 @@ impl Health {
             Health::Critical => "critical",
         }
     }
+}
+
+/// Outputs that are not the result of a probe. Agents store them and servers read them, so they must not change.
+impl CheckState {
+    pub const NO_RESULT_YET: &str = "no result yet";
+    pub const NOT_RUNNING: &str = "not all tasks of the service are running";
+    /// Follows [`CheckState::NOT_RUNNING`], and precedes the output of a check that was failing when its task ended.
+    pub const LAST_RESULT: &str = "; last result: ";
 }
 
 impl TaskState {

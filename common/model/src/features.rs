@@ -5,7 +5,7 @@
 //! correction of a rule.
 
 /// The newest level that this build supports.
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
 
 /// The level of the oldest release. Every server and agent supports it, so nothing up to it needs a gate.
 pub const BASELINE: u32 = 8;
@@ -21,3 +21,46 @@ pub const CONNECTION_POLICIES: u32 = 9;
 pub const ROUTED_EXTERNAL_NODES: u32 = 10;
 /// Agents report, and the log records, single changes of the services registered at a node instead of the whole list.
 pub const NODE_SERVICE_CHANGES: u32 = 10;
+/// A node without a data path gets no address block, and may share its address with other nodes.
+pub const NODES_WITHOUT_DATA_PATH: u32 = 11;
+/// Host volumes are created and registered through the API, and nodes report them.
+pub const DYNAMIC_HOST_VOLUMES: u32 = 11;
+/// Job versions have tags, which keep them and their jobs.
+pub const VERSION_TAGS: u32 = 11;
+/// Operators delete evaluations.
+pub const EVAL_DELETION: u32 = 11;
+/// The catalog keeps each node's newest events.
+pub const NODE_EVENTS: u32 = 11;
+/// An evaluation records the node or the evaluation that caused it.
+pub const EVAL_CAUSES: u32 = 11;
+/// A node can be purged whatever its status.
+pub const FORCED_NODE_PURGE: u32 = 11;
+/// Jobs and allocations can be stopped without their `shutdown_delay`.
+pub const STOP_WITHOUT_DELAY: u32 = 11;
+/// A job that is submitted as stopped is registered as stopped.
+pub const STOPPED_REGISTRATION: u32 = 11;
+/// Consul's tokens, policies and roles, and the servers' ACL settings for each API.
+pub const CONSUL_ACLS: u32 = 11;
+/// A token may have its encrypted secret and its TTL. Tokens and roles may name policies that do not exist yet.
+pub const ACL_TOKEN_DETAILS: u32 = 11;
+/// An intention may have an id, meta and timestamps, and may be moved to other services.
+pub const INTENTION_DETAILS: u32 = 11;
+/// Registrations, sessions and prepared queries of Consul's API are stored as given, also with addresses that cannot be
+/// routed. The catalog takes registrations for nodes with an agent, and sessions of nodes without one.
+pub const VERBATIM_REGISTRATIONS: u32 = 11;
+/// Jobs keep their services' providers and their tasks' scaling policies, and may be both periodic and parameterized.
+/// Services may have a name for each allocation, a port that is not reserved, and a host name as their address.
+/// References are resolved in `meta` and in the names of host networks.
+pub const NOMAD_JOB_FORMS: u32 = 11;
+/// Variables may be stored below `nomad/job-templates`.
+pub const JOB_TEMPLATE_VARIABLES: u32 = 11;
+/// The servers are part of the routing, so that DNS answers for `consul` and `nomad`.
+pub const ROUTED_SERVERS: u32 = 11;
+/// An `update` block may have an `analysis` of its canaries' traffic, which older servers would drop.
+pub const CANARY_ANALYSIS: u32 = 11;
+/// The service mesh's settings and their rollout, config entries, and intentions with permissions for HTTP requests.
+pub const MESH_CONFIG: u32 = 11;
+/// Jobs keep `native`, `gateway`, `expose`, `transparent_proxy` and the `config` of proxies and upstreams.
+pub const CONNECT_JOB_FORMS: u32 = 11;
+/// A service's meta may have `mesh.egress`. Older servers would place it on nodes that do not enforce it.
+pub const EGRESS_POLICIES: u32 = 11;

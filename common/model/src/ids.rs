@@ -73,9 +73,18 @@ uuid_id!(/// A [`crate::UserEvent`].
 uuid_id!(/// A [`crate::PreparedQuery`].
     #[derive(PartialOrd, Ord)]
     QueryId);
+uuid_id!(/// A [`crate::DynamicVolume`].
+    #[derive(PartialOrd, Ord)]
+    HostVolumeId);
 uuid_id!(/// An ACL role.
     #[derive(PartialOrd, Ord)]
     RoleId);
+uuid_id!(/// One of Consul's ACL policies. Nomad's have only names.
+    #[derive(PartialOrd, Ord)]
+    PolicyId);
+uuid_id!(/// An intention, for Consul's routes that do not name its two services.
+    #[derive(PartialOrd, Ord)]
+    IntentionId);
 
 impl AllocId {
     /// The id for an allocation on this node, made of one whose second half is that of its plan.

@@ -28,16 +28,19 @@ pub use cluster::ca::{CertificateAuthority, KeyAndRequest, SignError, Subject, V
 pub use cluster::credentials::{
     Credentials, CredentialsError, MtlsConfigs, anonymous_client_config, certificate_pem, is_raft_connection,
 };
+pub use cluster::details::CertificateDetails;
 pub use cluster::peer::{PeerError, is_valid_at, peer_role, valid_until};
 pub use cluster::renewal::{LiveCredentials, ReplaceError, renew_at, retry_renewal_in, wait_until_due};
 pub use cluster::seal::{SealError, SealKey};
 pub use cluster::service_mesh::service_of;
 pub use external::certificates::{CertificateError, Certificates};
+pub use join::certificate_proof::{JoinCertificate, JoinCertificateError};
 pub use join::cluster_secret::{
     ClusterSecret, ProvisionalError, SecretError, fetch_leaf, nonce, pinned_client_config, provisional_credentials,
 };
-pub use join::fetch_ca::{FirstContactError, fetch_ca, is_unknown_ca_error};
+pub use join::fetch_ca::{FirstContactError, check_cluster, fetch_ca, is_unknown_ca_error};
 pub use join::rejoin::{ExpiredIdentity, REJOIN_WINDOW, expired_identity};
+pub use join::secrets::{Enrollment, JoinKey, JoinKeyError, JoinSecrets};
 pub use join::token::{Token, TokenError};
 pub use jwt::{Signer, SignerError, UnverifiedToken};
 pub use rpc::pool::ConnectionPool;

@@ -122,12 +122,12 @@ impl VaultClient {
         if requested.is_empty() { self.config.namespace.clone() } else { requested.to_owned() }
     }
 
-    /// Returns the server's version and the cluster's name.
-    pub async fn health(&self) -> Result<(String, String), VaultError> {
+    /// Returns the server's `version`, `cluster_name` and `cluster_id`, by those names. A sealed one has only the first.
+    pub async fn health(&self) -> Result<[(&'static str, String); 3], VaultError> {
         let path = "sys/health?standbyok=true&perfstandbyok=true&sealedcode=200&uninitcode=200";
         let response = self.request_json(Method::GET, path, &VaultAuth::default(), None).await?.unwrap_or_default();
         let text = |key: &str| response[key].as_str().unwrap_or_default().to_owned();
-        Ok((text("version"), text("cluster_name")))
+        Ok(["version", "cluster_name", "cluster_id"].map(|key| (key, text(key))))
     }
 
     /// Exchanges a workload identity for a token.

@@ -110,6 +110,13 @@ pub enum ConfigKind {
     Unsupported(&'static str),
 }
 
+impl ConfigKind {
+    /// Whether `[]`, `{}`, `""` and `false` count as leaving the key out. Generated jobs have such values.
+    pub fn is_unset_when_empty(self) -> bool {
+        matches!(self, ConfigKind::Block(_) | ConfigKind::Unsupported(_))
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfigKey {
     pub name: &'static str,

@@ -2,7 +2,7 @@
 //! and its node, and the node's own values. Catalog and agents share this code, so that both see the same
 //! services.
 
-use crate::{AllocatedPort, Allocation, Node, Task, TaskGroup, Upstream};
+use crate::{AllocatedPort, Allocation, HostNetwork, Node, Task, TaskGroup, Upstream};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
@@ -108,6 +108,23 @@ pub fn node_values(node: &Node, region: &str) -> Values {
     attributes.chain(meta).chain(own.map(|(key, value)| (key.to_owned(), value))).collect()
 }
 
+/// Resolves the references to the node's datacenter.
+pub fn with_datacenter(text: &str, datacenter: &str) -> String {
+    let one = |name: &str| Values::from([(name.to_owned(), datacenter.to_owned())]);
+    interpolate(text, &one("NOMAD_DC"), &one("node.datacenter"))
+}
+
+impl Node {
+    /// The host network that a port names, possibly by references to the node's own values.
+    pub fn host_network(&self, written: &str) -> Option<&HostNetwork> {
+        if has_references(written) {
+            self.inventory.networks.get(&interpolate(written, &Values::new(), &node_values(self, "")))
+        } else {
+            self.inventory.networks.get(written)
+        }
+    }
+}
+
 fn lookup<'a>(name: &str, env: &'a Values, node: &'a Values) -> Option<&'a String> {
     let name = name.trim();
     let quoted = name.strip_prefix("env[\"").and_then(|name| name.strip_suffix("\"]"));
@@ -120,9 +137,9 @@ impl Scope<'_> {
     /// The variables that do not depend on where the allocation's files are.
     pub fn variables(&self) -> Values {
         let mut env = self.identity();
-        env.extend(self.meta());
         env.extend(self.ports());
         env.extend(self.upstreams());
+        env.extend(self.meta(&env));
         env
     }
 
@@ -150,12 +167,18 @@ impl Scope<'_> {
         .collect()
     }
 
-    /// `meta` of job, group and task; the more specific one wins.
-    fn meta(&self) -> Values {
+    /// `meta` of job, group and task; the more specific one wins. It may refer to the node and to `env`.
+    fn meta(&self, env: &Values) -> Values {
+        let job = &self.alloc.job;
         let group = self.alloc.task_group().map(|group| &group.meta);
-        let layers = [Some(&self.alloc.job.meta), group, self.task.map(|task| &task.meta)];
+        let layers = [Some(&job.meta), group, self.task.map(|task| &task.meta)];
         let merged: BTreeMap<_, _> = layers.into_iter().flatten().flatten().collect();
-        merged.into_iter().flat_map(meta_variables).collect()
+        if !job.interpolates_fully {
+            return merged.into_iter().flat_map(meta_variables).collect();
+        }
+        let (node, mut budget) = (node_values(self.node, &job.region), ENV_BYTES_MAX);
+        let mut resolve = |text: &String| within_budget(&mut budget, text, interpolate(text, env, &node));
+        merged.into_iter().flat_map(|(key, value)| meta_variables((&resolve(key), &resolve(value)))).collect()
     }
 
     /// Where the allocation reaches its upstreams in the service mesh.

@@ -27,6 +27,11 @@ pub struct PortNames {
 }
 
 impl PortNames {
+    /// Takes the name of one of the group's own ports.
+    pub fn reserve(&mut self, port: &str) {
+        self.taken.insert(port.to_owned());
+    }
+
     /// Takes a port's name. If an earlier port has it, this one gets another.
     pub fn take(&mut self, task: &str, port: &str) -> Option<RenamedPort> {
         if self.taken.insert(port.to_owned()) || self.renamed == RENAMED_MAX {

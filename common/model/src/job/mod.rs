@@ -1,31 +1,32 @@
 //! Job specifications: job > group > task, with Nomad's defaults.
 
+pub mod analysis;
 pub mod driver;
 pub mod environment;
+mod feature_gates;
 pub mod files;
 pub mod launch;
 pub mod legacy;
 pub mod placement;
 pub mod policy;
 pub mod scaling;
-pub(crate) mod service_naming;
+pub mod shared_values;
 pub mod source;
+pub mod tag;
 pub mod version;
 pub mod workload;
 
 use crate::csi::CsiService;
-use crate::features;
 use crate::ids::JobId;
 use crate::job::driver::TaskDriver;
 use crate::job::files::{Artifact, Template, VolumeKind, VolumeMount, VolumeRequest};
 use crate::job::launch::{Parameterized, Periodic};
 use crate::job::placement::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Spread};
 use crate::job::policy::{DisconnectPolicy, MigratePolicy, ReschedulePolicy, RestartPolicy, UpdatePolicy};
-use crate::job::scaling::Scaling;
+use crate::job::scaling::{Scaling, TaskScaling};
 use crate::job::source::JobSource;
 use crate::job::workload::{TaskSecret, VaultAccess, WorkloadIdentity};
 use crate::service::Service;
-use crate::service::connection_policy::ConnectionPolicy;
 use crate::service::steering;
 use crate::time::Timestamp;
 use crate::validation;
@@ -72,6 +73,9 @@ pub struct Job {
     /// How many allocations drains, preemption and rebalancing may take away at once. `None`: they decide
     /// themselves.
     pub disruption: Option<DisruptionBudget>,
+    /// Whether references are also resolved in `meta` and in the keys of a service's `meta`, and a service's `address`
+    /// may use its task's variables and be a host name. See [`Job::adapt_to_level`].
+    pub interpolates_fully: bool,
     /// Increases with every registration that changes the specification. Assigned by the catalog.
     pub version: u64,
     /// All allocations of a stopped job are stopped.
@@ -172,6 +176,7 @@ pub struct Task {
     pub actions: Vec<Action>,
     /// Names are unique.
     pub secrets: Vec<TaskSecret>,
+    pub scaling: Vec<TaskScaling>,
 }
 
 /// A command that operators may run in a task by its name.
@@ -294,6 +299,7 @@ impl Job {
             all_at_once: false,
             depends_on: Vec::new(),
             disruption: None,
+            interpolates_fully: false,
             version: 0,
             stopped: false,
             stable: false,
@@ -302,22 +308,14 @@ impl Job {
         }
     }
 
-    /// The feature level that a cluster must have so that every server stores all of the job.
-    pub fn feature_level(&self) -> u32 {
-        let has_policy =
-            |service: &Service| [&service.meta, &service.canary_meta].into_iter().any(ConnectionPolicy::is_in);
-        if self.groups.iter().flat_map(TaskGroup::all_services).any(has_policy) {
-            features::CONNECTION_POLICIES
-        } else if self.groups.iter().any(|group| group.disk_explicit.is_some()) {
-            features::EXPLICIT_DISK_SIZES
-        } else {
-            features::BASELINE
-        }
-    }
-
     /// Whether other jobs are made from this one, instead of allocations.
     pub fn is_template(&self) -> bool {
         self.periodic.is_some() || self.parameterized.is_some()
+    }
+
+    /// The schedule on which the job launches others. A job that is also parameterized has none: its dispatches do.
+    pub fn schedule(&self) -> Option<&Periodic> {
+        self.periodic.as_ref().filter(|_| self.parameterized.is_none())
     }
 
     pub fn group(&self, name: &str) -> Option<&TaskGroup> {
@@ -377,6 +375,11 @@ impl TaskGroup {
         self.update.is_some_and(|policy| policy.resize)
     }
 
+    /// How the traffic of its canaries is judged, if it is.
+    pub fn analysis(&self) -> Option<analysis::AnalysisPolicy> {
+        self.update.and_then(|policy| policy.analysis)
+    }
+
     /// The restart policy that applies to a task of the group.
     pub fn restart_of(&self, task: &Task) -> RestartPolicy {
         task.restart.unwrap_or(self.restart)
@@ -408,6 +411,14 @@ impl TaskGroup {
             new.for_each(|label| network.add_numeric_port(label));
         }
         self.network = Some(network);
+    }
+
+    /// The port that a service or a check names by number where tasks use the node's network. It is not reserved: any
+    /// program of the node may listen there.
+    pub fn unreserved_port(&self, label: &str) -> Option<u16> {
+        let number = label.parse::<NonZeroU16>().ok()?.get();
+        let is_declared = || self.ports().iter().any(|port| port.label == label);
+        (self.network_mode() == NetworkMode::Host && !is_declared()).then_some(number)
     }
 
     /// Numbers checks that have the name of an earlier one. Results are kept by the names of service and check, and a
@@ -510,6 +521,7 @@ impl Task {
             meta: BTreeMap::new(),
             actions: Vec::new(),
             secrets: Vec::new(),
+            scaling: Vec::new(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Policies for restarting, rescheduling, updating and moving allocations.
 
 use crate::job::JobKind;
+use crate::job::analysis::AnalysisPolicy;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +66,7 @@ pub enum Reconcile {
     LongestRunning,
 }
 
-/// Nomad's `update` block, extended by `order` and `resize`.
+/// Nomad's `update` block, extended by `order`, `resize` and `analysis`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UpdatePolicy {
     /// 0: replace everything at once, without a deployment.
@@ -83,6 +84,8 @@ pub struct UpdatePolicy {
     pub order: UpdateOrder,
     /// Apply new processor and memory limits to running allocations without a restart, if their node has capacity.
     pub resize: bool,
+    /// Fail and revert the deployment if its canaries serve their traffic worse than the stable version.
+    pub analysis: Option<AnalysisPolicy>,
 }
 
 /// How allocations leave a draining node, or move to a better one (Nomad's `migrate`).
@@ -157,6 +160,11 @@ impl UpdatePolicy {
         self.max_parallel > 0
     }
 
+    /// Drops the canaries of a policy without deployments, as Nomad does.
+    pub fn normalized(self) -> Self {
+        if self.deploys() { self } else { Self { canary: 0, auto_promote: false, ..self } }
+    }
+
     /// The policy of jobs without an `update` block, as in Nomad: only service jobs have one.
     pub fn default_of(kind: JobKind) -> Option<Self> {
         (kind == JobKind::Service).then(Self::default)
@@ -177,6 +185,7 @@ impl Default for UpdatePolicy {
             stagger: Duration::from_secs(30),
             order: UpdateOrder::StopFirst,
             resize: false,
+            analysis: None,
         }
     }
 }

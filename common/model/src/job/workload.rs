@@ -92,6 +92,8 @@ impl WorkloadIdentity {
     pub const DEFAULT_AUDIENCE: &str = "nomadproject.io";
     /// The identity for Vault.
     pub const VAULT: &str = "vault_default";
+    /// The identity of a task with a native service of the mesh. No job can declare it, because of the dot.
+    pub const NATIVE: &str = "connect.native";
     pub const TTL_MIN: Duration = Duration::from_secs(10);
 
     /// An identity that the task itself does not see.
@@ -110,6 +112,7 @@ impl WorkloadIdentity {
     pub fn variable(&self) -> String {
         match self.name.as_str() {
             Self::DEFAULT => "NOMAD_TOKEN".to_owned(),
+            Self::NATIVE => "CONSUL_HTTP_TOKEN".to_owned(),
             name => format!("NOMAD_TOKEN_{name}"),
         }
     }

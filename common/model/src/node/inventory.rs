@@ -11,6 +11,7 @@ use crate::job::files::{VolumeAccess, VolumeRequest};
 use crate::job::placement::DeviceRequest;
 use crate::namespace;
 use crate::node::Node;
+use crate::node::dynamic_volume::OfferedVolume;
 use crate::scheduling::capacity::{DYNAMIC_PORTS, Exhausted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,8 +26,10 @@ pub struct Inventory {
     pub cores: BTreeSet<u16>,
     /// Devices by name.
     pub devices: BTreeMap<DeviceName, Device>,
-    /// Host volumes by name.
+    /// The host volumes of the node's configuration, by name.
     pub volumes: BTreeMap<String, HostVolume>,
+    /// Dynamic host volumes by name. A volume of the configuration hides one of the same name.
+    pub dynamic_volumes: BTreeMap<String, OfferedVolume>,
     /// Storage plugins, by the id that volumes refer to.
     pub plugins: BTreeMap<String, CsiPlugin>,
     /// Which ports of the node's own address the scheduler may assign.
@@ -118,6 +121,15 @@ pub struct HostVolume {
     pub read_only: bool,
 }
 
+/// Why a node's host volumes do not serve a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unmountable {
+    Missing,
+    ReadOnly,
+    /// The dynamic volume has no capability with the requested access mode.
+    AccessMode,
+}
+
 /// Cores and devices that an allocation has for itself. Its volumes follow from its group.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Grants {
@@ -186,11 +198,29 @@ impl Inventory {
     pub fn class_key(&self) -> impl Hash + PartialEq + use<'_> {
         let devices = self.devices.iter().map(|(name, device)| (name, device.units.len(), &device.attributes));
         let volumes = self.volumes.iter().map(|(name, volume)| (name, volume.read_only));
+        let dynamic = self.dynamic_volumes.iter().map(|(name, volume)| (name, &volume.namespace, &volume.access));
+        let volumes = (volumes.collect::<Vec<_>>(), dynamic.collect::<Vec<_>>());
         let plugins = self.plugins.iter().map(|(name, plugin)| (name, plugin.class_key()));
         let plugins = plugins.collect::<Vec<_>>();
         let networks = self.networks.iter().map(|(name, network)| (name, network.address.is_loopback()));
         let ports = (&self.ports, networks.collect::<Vec<_>>());
-        (self.cores.len(), devices.collect::<Vec<_>>(), volumes.collect::<Vec<_>>(), plugins, ports)
+        (self.cores.len(), devices.collect::<Vec<_>>(), volumes, plugins, ports)
+    }
+
+    /// Checks that the node has the host volume `name`, and that a job of the namespace may mount it as requested.
+    pub fn check_mount(&self, name: &str, namespace: &str, request: &VolumeRequest) -> Result<(), Unmountable> {
+        let dynamic = || self.dynamic_volumes.get(name).filter(|volume| volume.namespace == namespace);
+        match self.volumes.get(name) {
+            Some(volume) if volume.read_only && request.writes() => Err(Unmountable::ReadOnly),
+            Some(_) => Ok(()),
+            None if request.is_allowed_by(&dynamic().ok_or(Unmountable::Missing)?.access) => Ok(()),
+            None => Err(Unmountable::AccessMode),
+        }
+    }
+
+    /// The names of all host volumes, dynamic or not.
+    pub fn volume_names(&self) -> impl Iterator<Item = &String> {
+        self.volumes.keys().chain(self.dynamic_volumes.keys())
     }
 }
 
@@ -313,7 +343,7 @@ pub fn invalid_grants(node: &Node, usage: &InventoryUsage, group: &TaskGroup, al
     let (grants, slot) = (alloc.grants.as_deref().unwrap_or(&none), alloc.slot);
     let cores = (!cores_are_valid(node, usage, group, grants)).then_some(Exhausted::Cores);
     let devices = (!devices_are_valid(node, usage, group, grants)).then_some(Exhausted::Devices);
-    let volumes = group.host_volumes().filter(|volume| !may_mount(node, usage, volume, slot));
+    let volumes = group.host_volumes().filter(|volume| !may_mount(node, usage, volume, alloc));
     let volumes = volumes.map(|volume| Exhausted::Volume(volume.source_of(slot)));
     cores.into_iter().chain(devices).chain(volumes).collect()
 }
@@ -348,9 +378,9 @@ fn devices_are_valid(node: &Node, usage: &InventoryUsage, group: &TaskGroup, gra
         && grants.all_units().all(|(device, unit)| free(device, unit) && seen.insert((device, unit)))
 }
 
-fn may_mount(node: &Node, usage: &InventoryUsage, volume: &VolumeRequest, slot: u32) -> bool {
-    let known = node.inventory.volumes.get(&volume.source_of(slot));
-    known.is_some_and(|known| !(known.read_only && volume.writes())) && !usage.has_write_conflict(volume, slot)
+fn may_mount(node: &Node, usage: &InventoryUsage, volume: &VolumeRequest, alloc: &Allocation) -> bool {
+    node.inventory.check_mount(&volume.source_of(alloc.slot), alloc.job_id().namespace(), volume).is_ok()
+        && !usage.has_write_conflict(volume, alloc.slot)
 }
 
 #[cfg(test)]

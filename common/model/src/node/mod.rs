@@ -1,10 +1,16 @@
 //! A machine with an agent, as the catalog sees it.
 
+pub mod dynamic_volume;
+pub mod event;
 pub mod inventory;
+mod mode;
+
+pub use mode::{MODE_ATTRIBUTE, NodeMode};
 
 use crate::alloc::Allocation;
 use crate::ids::{Epoch, Index, NodeId};
 use crate::job::JobKind;
+use crate::node::event::NodeEvent;
 use crate::node::inventory::{Inventory, NodePorts};
 use crate::time::Timestamp;
 use crate::validation::{ValidationError, invalid};
@@ -37,6 +43,8 @@ pub struct Node {
     pub drain: Option<Drain>,
     /// The state of the newest drain, whether active or ended.
     pub last_drain: Option<Box<LastDrain>>,
+    /// The newest events, oldest first. The catalog records them.
+    pub events: Vec<NodeEvent>,
     pub epoch: Epoch,
     /// Address blocks (/26 for IPv4) from which the node assigns addresses to its allocations. The catalog
     /// hands them out.
@@ -139,7 +147,7 @@ pub enum Eligibility {
 impl Node {
     /// Whether new allocations may be placed here.
     pub fn is_schedulable(&self) -> bool {
-        self.status == NodeStatus::Ready && self.eligibility == Eligibility::Eligible
+        self.status == NodeStatus::Ready && self.eligibility == Eligibility::Eligible && self.runs_tasks()
     }
 
     /// Whether the node is being drained, or was drained and is still ineligible.
@@ -165,6 +173,7 @@ impl Node {
             ("cores", self.inventory.cores.len()),
             ("devices", units),
             ("volumes", self.inventory.volumes.len()),
+            ("dynamic host volumes", self.inventory.dynamic_volumes.len()),
             ("storage plugins", self.inventory.plugins.len()),
             ("host networks", self.inventory.networks.len()),
         ];
@@ -180,7 +189,7 @@ impl Node {
     /// The address of a host network as [`crate::AllocatedPort::address`] has it: `None` for the node's own, also
     /// if there is no such network.
     pub fn address_of(&self, network: Option<&str>) -> Option<IpAddr> {
-        let network = self.inventory.networks.get(network?)?;
+        let network = self.host_network(network?)?;
         (network.address != self.address).then_some(network.address)
     }
 

@@ -130,7 +130,7 @@ impl Usage {
 fn changed_host_networks(node: &Node, group: &TaskGroup, alloc: &Allocation) -> impl Iterator<Item = Exhausted> {
     let named = group.ports().iter().filter_map(|port| Some((port, port.host_network.as_ref()?)));
     let is_there = |port: &PortRequest, name: &String| {
-        let network = node.inventory.networks.get(name);
+        let network = node.host_network(name);
         network.is_some_and(|network| {
             alloc.port(&port.label).is_some_and(|port| port.socket_addr(node.address).ip() == network.address)
         })
@@ -257,6 +257,7 @@ mod tests {
             eligibility: Eligibility::Eligible,
             drain: None,
             last_drain: None,
+            events: Vec::new(),
             epoch: Epoch(1),
             blocks: Vec::new(),
             version: String::new(),

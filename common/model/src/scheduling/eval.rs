@@ -2,7 +2,7 @@
 
 use crate::alloc::{Allocation, ClientStatus};
 use crate::cluster::quota::OverQuota;
-use crate::ids::{AllocId, EvalId, Index, JobId};
+use crate::ids::{AllocId, EvalId, Index, JobId, NodeId};
 use crate::scheduling::deployment::Deployment;
 use crate::time::Timestamp;
 use std::collections::BTreeMap;
@@ -13,6 +13,10 @@ pub struct Evaluation {
     pub job_id: JobId,
     pub priority: u8,
     pub trigger: EvalTrigger,
+    /// The node whose change caused the evaluation.
+    pub node_id: Option<NodeId>,
+    /// The evaluation that this one follows up.
+    pub previous: Option<EvalId>,
     pub status: EvalStatus,
     pub status_description: String,
     /// The evaluation is not processed before this time. `NEVER`: at once.
@@ -135,6 +139,8 @@ impl Evaluation {
             job_id,
             priority,
             trigger,
+            node_id: None,
+            previous: None,
             status: EvalStatus::Pending,
             status_description: String::new(),
             wait_until: Timestamp::NEVER,

@@ -1,11 +1,23 @@
 //! The service mesh: `connect` blocks of services, the identity in their certificates, and the intentions that
 //! say which service may connect to which. Names are Nomad's and Consul's.
 
+mod gateway;
+mod native;
+mod proxy;
+pub mod schema;
+
+pub use gateway::{Gateway, GatewayKind};
+pub use native::NativeService;
+pub use proxy::{ExposePath, ProxyConfig, ProxyProtocol, ProxySettings, ProxySide};
+
 use crate::alloc::Allocation;
-use crate::ids::Index;
+use crate::features;
+use crate::ids::{Index, IntentionId};
 use crate::job::{NetworkMode, TaskGroup};
 use crate::namespace::{DEFAULT, check_name, key, split};
-use crate::service::{Check, CheckKind, Service};
+use crate::service::steering::Steering;
+use crate::service::{Check, CheckKind, Instance, Service};
+use crate::time::Timestamp;
 use crate::validation;
 use crate::validation::{ValidationError, invalid};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,8 +32,12 @@ const FIRST_EXPOSED_PORT: u16 = 22000;
 /// Stands for every service in an intention.
 pub const ANY: &str = "*";
 const DESCRIPTION_BYTES_MAX: usize = 512;
+/// Consul's limits on an intention's meta.
+const META_PAIRS_MAX: usize = 64;
+const META_KEY_BYTES_MAX: usize = 128;
+const META_VALUE_BYTES_MAX: usize = 512;
 
-/// A service's `connect` block.
+/// The `sidecar_service` in a service's `connect` block.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Connect {
     /// The port at which the mesh accepts connections to the service. `None`: it picks one.
@@ -31,6 +47,22 @@ pub struct Connect {
     /// `None`: at the service's port.
     pub local_port: Option<u16>,
     pub upstreams: Vec<Upstream>,
+    pub config: ProxyConfig,
+    pub expose: Vec<ExposePath>,
+    /// The `transparent_proxy` block, with the keys of [`schema::TRANSPARENT_PROXY`].
+    pub transparent: Option<schema::Fields>,
+}
+
+/// How an instance takes part in the mesh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum ConnectMode {
+    /// Through its `connect_port`, if it has one.
+    #[default]
+    Proxy,
+    /// Its program speaks the mesh's TLS at the service's port.
+    Native,
+    /// As `Proxy`, and its job asks for transparent mTLS.
+    Transparent,
 }
 
 /// Another service, which the allocation reaches at an address of its own.
@@ -44,6 +76,7 @@ pub struct Upstream {
     /// `None`: 127.0.0.1.
     pub bind_address: Option<IpAddr>,
     pub bind_port: u16,
+    pub config: ProxyConfig,
 }
 
 /// A service as certificates name it.
@@ -63,14 +96,34 @@ pub struct Intention {
     pub destination: String,
     pub allow: bool,
     pub description: String,
+    /// `None` if it was last written below [`features::INTENTION_DETAILS`].
+    pub details: Option<IntentionDetails>,
     pub created_at_index: Index,
     pub modified_at_index: Index,
+}
+
+/// What Consul's clients read back. The catalog sets the times, and keeps the id of an intention that is changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IntentionDetails {
+    pub id: IntentionId,
+    pub meta: BTreeMap<String, String>,
+    /// Rules for HTTP requests, as JSON that the crate `mesh-config` reads; empty if there are none. Such an intention
+    /// does not `allow`, so that whatever sees only connections denies.
+    pub permissions: String,
+    pub created_at: Timestamp,
+    pub updated_at: Timestamp,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IntentionChange {
     /// Replaces the one between the same services.
     Set(Intention),
+    /// Replaces the one between `source` and `destination`, perhaps by one between other services.
+    Replace {
+        source: String,
+        destination: String,
+        intention: Intention,
+    },
     Delete {
         source: String,
         destination: String,
@@ -92,8 +145,77 @@ impl Upstream {
     }
 }
 
+impl Service {
+    /// Adds what the `connect` block says to the settings of an instance.
+    pub fn with_connect(&self, steering: Steering) -> Steering {
+        let connect = match &self.connect {
+            Some(sidecar) if sidecar.transparent.is_some() => ConnectMode::Transparent,
+            _ if self.native.is_some() => ConnectMode::Native,
+            _ => ConnectMode::Proxy,
+        };
+        let protocol = self.connect.as_ref().and_then(|sidecar| sidecar.config.settings(ProxySide::Inbound).protocol);
+        Steering { connect, protocol, ..steering }
+    }
+
+    /// One line for each key in the `connect` block that is stored without effect.
+    pub fn connect_warnings(&self) -> BTreeSet<String> {
+        let mut blocks = Vec::new();
+        let mut configs = Vec::new();
+        if let Some(sidecar) = &self.connect {
+            blocks.extend(
+                sidecar.transparent.iter().map(|block| ("transparent_proxy", block, schema::TRANSPARENT_PROXY)),
+            );
+            configs.push(("proxy", &sidecar.config, ProxySide::Inbound));
+            configs
+                .extend(sidecar.upstreams.iter().map(|upstream| ("upstreams", &upstream.config, ProxySide::Upstream)));
+        }
+        if let Some(Gateway { kind, entry, proxy }) = self.gateway.as_deref() {
+            blocks.extend([("gateway", entry, kind.schema()), ("gateway", proxy, schema::GATEWAY_PROXY)]);
+        }
+        let of_blocks = blocks.into_iter().flat_map(|(name, block, keys)| {
+            let ignored = schema::ignored_fields(block, keys).into_iter();
+            ignored
+                .map(move |field| format!("`{}` of `{name}` has no effect: {}", field.hcl, field.ignored.unwrap_or("")))
+        });
+        let of_configs = configs.into_iter().flat_map(|(name, config, side)| {
+            let known = side.keys().collect::<Vec<_>>().join(", ");
+            let ignored = config.ignored_keys(side).into_iter();
+            ignored.map(move |key| format!("`{key}` in the `config` of `{name}` has no effect: only these do: {known}"))
+        });
+        of_blocks.chain(of_configs).collect()
+    }
+}
+
+impl Instance {
+    pub fn is_native(&self) -> bool {
+        self.steering.connect == ConnectMode::Native
+    }
+
+    pub fn is_transparent(&self) -> bool {
+        self.steering.connect == ConnectMode::Transparent
+    }
+
+    /// The port at `address` where the mesh's TLS is spoken, by a proxy or by the program itself.
+    pub fn mesh_port(&self) -> Option<u16> {
+        self.connect_port.or_else(|| Some(self.port).filter(|port| *port != 0 && self.is_native()))
+    }
+}
+
 impl TaskGroup {
-    /// The group's services that are in the mesh, with the port that each has there unless its job names one.
+    /// Whether the node's mesh process has to do more for the group than to relay connections.
+    pub fn has_proxy_features(&self) -> bool {
+        let in_sidecar = |connect: &Connect| {
+            !connect.config.is_empty()
+                || !connect.expose.is_empty()
+                || connect.transparent.is_some()
+                || connect.upstreams.iter().any(|upstream| !upstream.config.is_empty())
+        };
+        self.services
+            .iter()
+            .any(|service| service.gateway.is_some() || service.connect.as_ref().is_some_and(in_sidecar))
+    }
+
+    /// The group's services that have a sidecar, with the port that each has there unless its job names one.
     pub fn connect_services(&self) -> impl Iterator<Item = (&Service, &Connect, u16)> {
         let connected = self.services.iter().filter_map(|service| Some((service, service.connect.as_ref()?)));
         connected.zip(FIRST_SIDECAR_PORT..).map(|((service, connect), port)| (service, connect, port))
@@ -121,6 +243,12 @@ impl Allocation {
         connect.port_label.as_ref().map_or(Some(port), |label| Some(self.port(label)?.to))
     }
 
+    /// The port at which the mesh process takes connections for the service, if it has anywhere to lead them.
+    pub fn inbound_port(&self, service: &Service) -> Option<u16> {
+        let of_sidecar = self.connect_port(service).filter(|_| self.local_service_addr(service).is_some());
+        of_sidecar.or_else(|| self.task_group()?.terminating_port(service))
+    }
+
     /// Where the service listens for the mesh. `None`: it only has upstreams.
     pub fn local_service_addr(&self, service: &Service) -> Option<SocketAddr> {
         let connect = service.connect.as_ref()?;
@@ -132,7 +260,8 @@ impl Allocation {
 
 /// Validates the `connect` blocks of a group.
 pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
-    if let Some(service) = group.tasks.iter().flat_map(|task| &task.services).find(|one| one.connect.is_some()) {
+    let is_proxied = |service: &&Service| service.connect.is_some() || service.gateway.is_some();
+    if let Some(service) = group.tasks.iter().flat_map(|task| &task.services).find(is_proxied) {
         return invalid(format!(
             "service `{}`: `connect` is only valid in group services, not in task services",
             service.name
@@ -176,6 +305,44 @@ pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
             if !bound.insert(address) {
                 return refuse(format!("two upstreams listen at {address}; give each its own local_bind_port"));
             }
+            if let Err(reason) = upstream.config.check(ProxySide::Upstream) {
+                return refuse(format!("upstream {:?}: {reason}", upstream.destination));
+            }
+        }
+        connect.config.check(ProxySide::Inbound).or_else(|reason| refuse(reason.to_string()))?;
+    }
+    for (service, gateway) in group.gateways() {
+        gateway.check(group).or_else(|reason| invalid(format!("service `{}`: {reason}", service.name)))?;
+    }
+    check_exposed_paths(group, |label| Some(port_of(label)).filter(|port| !ports.contains(port)))
+}
+
+/// `free_port` gives the port of a label unless a sidecar has it.
+fn check_exposed_paths(
+    group: &TaskGroup,
+    free_port: impl Fn(&String) -> Option<String>,
+) -> Result<(), ValidationError> {
+    let labels: BTreeSet<&String> = group.ports().iter().map(|port| &port.label).collect();
+    let mut exposed = BTreeSet::new();
+    for (service, connect, _) in group.connect_services() {
+        for path in &connect.expose {
+            let label = &path.listener_port;
+            let refuse =
+                |reason: String| invalid(format!("service `{}`: expose {:?}: {reason}", service.name, path.path));
+            path.check().or_else(|reason| refuse(reason.to_string()))?;
+            if !labels.contains(label) {
+                return refuse(format!(
+                    "listener_port `{label}` is not a port of the group's network; add a `port` block"
+                ));
+            }
+            let Some(port) = free_port(label).filter(|port| *port != path.local_port.to_string()) else {
+                return refuse(format!(
+                    "listener_port `{label}` is used by the program or a sidecar; choose another port"
+                ));
+            };
+            if !exposed.insert((port, &path.path)) {
+                return refuse(format!("the path is exposed twice at `{label}`; remove one"));
+            }
         }
     }
     Ok(())
@@ -212,10 +379,16 @@ impl Intention {
             .map_err(|reason| ValidationError::new(format!("source {:?}: {reason}", self.source)))?;
         check_endpoint(&self.destination)
             .map_err(|reason| ValidationError::new(format!("destination {:?}: {reason}", self.destination)))?;
+        self.details.iter().try_for_each(|details| check_meta(&details.meta))?;
         match self.description.len() {
             ..=DESCRIPTION_BYTES_MAX => Ok(()),
             _ => invalid(format!("description exceeds {DESCRIPTION_BYTES_MAX} bytes")),
         }
+    }
+
+    /// See [`IntentionDetails::permissions`].
+    pub fn permissions(&self) -> Option<&str> {
+        self.details.as_ref().map(|details| details.permissions.as_str()).filter(|json| !json.is_empty())
     }
 
     /// As in Consul: the higher one decides.
@@ -227,6 +400,27 @@ impl Intention {
             (true, true) => 5,
         }
     }
+}
+
+impl IntentionChange {
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            Self::Set(Intention { details: None, .. }) | Self::Delete { .. } => features::BASELINE,
+            Self::Set(_) | Self::Replace { .. } => features::INTENTION_DETAILS,
+        }
+    }
+}
+
+fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), ValidationError> {
+    let fits =
+        |(key, value): (&String, &String)| key.len() <= META_KEY_BYTES_MAX && value.len() <= META_VALUE_BYTES_MAX;
+    if meta.len() <= META_PAIRS_MAX && meta.iter().all(fits) {
+        return Ok(());
+    }
+    invalid(format!(
+        "meta exceeds the limits: {META_PAIRS_MAX} keys, {META_KEY_BYTES_MAX} bytes for a key and \
+         {META_VALUE_BYTES_MAX} for a value"
+    ))
 }
 
 fn check_endpoint(side: &str) -> Result<(), ValidationError> {
@@ -278,6 +472,7 @@ mod tests {
             destination: destination.to_owned(),
             allow,
             description: String::new(),
+            details: None,
             created_at_index: Index(0),
             modified_at_index: Index(0),
         }
@@ -326,6 +521,7 @@ mod tests {
             datacenter: None,
             bind_address: None,
             bind_port,
+            config: ProxyConfig::default(),
         };
         let group = |mode, ports: &[u16]| {
             let upstreams = ports.iter().copied().map(upstream).collect();

@@ -5,6 +5,7 @@ use crate::alloc::Health;
 use crate::ids::{AllocId, Index, JobId, NodeId};
 use crate::service::node_service::NodeCheck;
 use crate::service::steering::{Families, Steering};
+use crate::service::verbatim::Verbatim;
 use crate::service::{Instance, InstanceNetwork, TaggedAddress, Weights};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,11 +35,16 @@ pub struct CatalogEntry {
     pub id: String,
     pub meta: BTreeMap<String, String>,
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
+    /// If set, its address counts instead of the service's.
+    pub verbatim: Option<Arc<Verbatim>>,
 }
 
-/// A node without an agent, registered through Consul's catalog.
+/// A node that was registered through Consul's catalog. If an agent has the same name, this only holds the services and
+/// checks that were registered that way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExternalNode {
+    /// A UUID, or empty.
+    pub id: String,
     pub name: String,
     /// An address or a host name, as registered. The cluster never connects to it.
     pub address: String,
@@ -96,8 +102,8 @@ impl fmt::Display for ExternalId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ExternalId::Node { name } => write!(f, "node {name:?}"),
-            ExternalId::Service { node, id } => write!(f, "service {id:?} of node {node:?}"),
-            ExternalId::Check { node, id } => write!(f, "check {id:?} of node {node:?}"),
+            ExternalId::Service { node, id } => write!(f, "service {id:?} on node {node:?}"),
+            ExternalId::Check { node, id } => write!(f, "check {id:?} on node {node:?}"),
         }
     }
 }
@@ -155,6 +161,10 @@ impl ExternalService {
             Some(CatalogEntry { node, id, .. }) => external_instance_id(node, id),
             None => derived_id(&format!("{}/{}:{}", self.service, self.address, self.port)),
         }
+    }
+
+    pub fn verbatim(&self) -> Option<&Verbatim> {
+        self.catalog_entry.as_ref()?.verbatim.as_deref()
     }
 
     pub fn instance(&self, health: Health, modified: Index) -> Instance {

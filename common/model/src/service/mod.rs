@@ -1,9 +1,12 @@
 //! Services that groups and tasks declare, and the instances that the catalog derives from running
 //! allocations.
 
+pub mod builtin;
 pub mod connect;
 pub(crate) mod connection_policy;
+pub mod consul_node;
 mod declaration;
+pub mod egress;
 pub mod external;
 pub mod guard;
 pub mod mapped_ipv6;
@@ -11,12 +14,14 @@ pub mod node_service;
 pub mod prepared_query;
 pub mod routing;
 pub mod steering;
+pub mod verbatim;
 
 use crate::alloc::Health;
 use crate::ids::{AllocId, Index, JobId, NodeId};
 use crate::namespace;
-use crate::service::connect::Connect;
+use crate::service::connect::{Connect, Gateway, NativeService};
 use crate::service::steering::Steering;
+use crate::service::verbatim::Advertised;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -24,6 +29,7 @@ use uuid::Uuid;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
+    /// With references, each allocation has its own; see [`crate::Allocation::service_name`].
     pub name: String,
     pub tags: Vec<String>,
     /// A port label of the group's network. `None`: the service has no port, and so no virtual address.
@@ -42,8 +48,37 @@ pub struct Service {
     pub address: Option<String>,
     /// Further addresses by name, such as `wan`, with or without a port.
     pub tagged_addresses: BTreeMap<String, String>,
-    /// `None`: the service is not in the service mesh.
+    /// `None`: the service has no sidecar.
     pub connect: Option<Connect>,
+    /// Its program speaks the mesh's TLS itself. Never together with `connect` or `gateway`.
+    pub native: Option<NativeService>,
+    /// Never together with `connect`.
+    pub gateway: Option<Box<Gateway>>,
+    /// `None`: not written or, in a stored job, the default.
+    pub provider: Option<ServiceProvider>,
+}
+
+/// The `provider` of a service block. It is only kept to be read back: both mean the built-in catalog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum ServiceProvider {
+    #[default]
+    Nomad,
+    Consul,
+}
+
+impl ServiceProvider {
+    pub const ALL: [ServiceProvider; 2] = [ServiceProvider::Nomad, ServiceProvider::Consul];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ServiceProvider::Nomad => "nomad",
+            ServiceProvider::Consul => "consul",
+        }
+    }
+
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|provider| provider.as_str() == text)
+    }
 }
 
 /// A further address of an instance, which Consul's catalog lists under a name such as `wan`.
@@ -179,8 +214,8 @@ impl CheckKind {
     /// task's full environment.
     pub fn texts_mut(&mut self) -> Vec<&mut String> {
         match self {
-            Self::Http { path, headers, body, tls, .. } => {
-                [path, body].into_iter().chain(headers.values_mut().flatten()).chain(server_name(tls)).collect()
+            Self::Http { method, path, headers, body, tls } => {
+                [method, path, body].into_iter().chain(headers.values_mut().flatten()).chain(server_name(tls)).collect()
             }
             Self::Grpc { service, tls } => [service].into_iter().chain(server_name(tls)).collect(),
             Self::Tcp | Self::Script { .. } | Self::Ttl => Vec::new(),
@@ -230,7 +265,7 @@ pub struct Instance {
     /// Settings for the data path from the service's meta.
     pub steering: Steering,
     /// The advertised address, if it is not `address` and `port`.
-    pub advertised_addr: Option<SocketAddr>,
+    pub advertised_addr: Option<Advertised>,
     /// The port at `address` where the instance takes connections of the service mesh. `None`: it is not part of it.
     pub connect_port: Option<u16>,
 }
@@ -261,6 +296,9 @@ impl Service {
             address: None,
             tagged_addresses: BTreeMap::new(),
             connect: None,
+            native: None,
+            gateway: None,
+            provider: None,
         }
     }
 }
@@ -370,9 +408,14 @@ impl Instance {
         self.health != Health::Critical && !self.draining
     }
 
-    /// The address at which DNS, catalogs and templates advertise the instance.
+    /// The address at which DNS, catalogs and templates advertise the instance. The IP address is unspecified if there is
+    /// an [`Instance::advertised_host`].
     pub fn advertised_addr(&self) -> SocketAddr {
-        self.advertised_addr.unwrap_or(SocketAddr::new(self.address, self.port))
+        match &self.advertised_addr {
+            None => SocketAddr::new(self.address, self.port),
+            Some(Advertised::Address(address)) => *address,
+            Some(Advertised::Host { port, .. }) => SocketAddr::new(self.address, *port),
+        }
     }
 
     /// The service's name without its namespace.

@@ -6,6 +6,7 @@ use crate::ids::{AllocId, Index, JobId, NodeId};
 use crate::node::Node;
 use crate::service::external::derived_id;
 use crate::service::steering::{Families, Steering};
+use crate::service::verbatim::Verbatim;
 use crate::service::{Instance, InstanceNetwork, TaggedAddress, Weights};
 use crate::validation;
 use imbl::OrdMap;
@@ -59,6 +60,8 @@ pub struct NodeService {
     pub checks: Vec<NodeCheck>,
     /// Further addresses by name, such as `wan`.
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
+    /// `None` if the other fields say it all.
+    pub verbatim: Option<Arc<Verbatim>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,6 +129,12 @@ impl NodeService {
         derived_id(&format!("{node_id}/{id}"))
     }
 
+    /// The registration as it was given, as far as that is known.
+    pub fn verbatim_or_default(&self) -> Arc<Verbatim> {
+        let address = || self.address.map(|address| address.to_string()).unwrap_or_default();
+        self.verbatim.clone().unwrap_or_else(|| Arc::new(Verbatim { address: address(), ..Verbatim::default() }))
+    }
+
     pub fn health(&self) -> Health {
         worst_health(&self.checks)
     }
@@ -168,7 +177,7 @@ impl NodeService {
     /// an agent.
     fn address_and_network(&self, node: &Node) -> (IpAddr, InstanceNetwork) {
         match self.address.filter(|address| *address != node.address) {
-            None => (node.address, InstanceNetwork::Host),
+            None => (node.address, node.instance_network()),
             Some(address) if node.blocks.iter().any(|block| block.contains(&address)) => {
                 (address, InstanceNetwork::Bridge)
             }

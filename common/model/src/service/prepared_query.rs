@@ -4,6 +4,7 @@
 use crate::alloc::Health;
 use crate::ids::{Index, LockSessionId, QueryId};
 use crate::service::Instance;
+use crate::service::consul_node::consul_meta_value;
 use crate::validation;
 use crate::validation::{ValidationError, invalid};
 use regex::{Captures, Regex};
@@ -39,6 +40,18 @@ pub struct PreparedQuery {
     pub ttl: Duration,
     pub created_at_index: Index,
     pub modified_at_index: Index,
+    pub details: QueryDetails,
+}
+
+/// What few queries have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QueryDetails {
+    /// Ids of checks whose results do not exclude an instance. Only servers know single checks.
+    pub ignored_checks: Vec<String>,
+    /// The TTL as it was given, unless that was in seconds.
+    pub ttl: String,
+    /// Set on a query that is not a template, where it has no effect.
+    pub remove_empty_tags: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -84,6 +97,7 @@ impl PreparedQuery {
         }
         let pairs = self.node_meta.iter().chain(&self.service_meta).map(|(key, value)| key.len() + value.len());
         let texts = self.tags.iter().chain(&self.failover.datacenters).chain([&self.name, &self.service, &self.near]);
+        let texts = texts.chain(&self.details.ignored_checks).chain([&self.details.ttl]);
         let pattern = self.template.as_ref().map_or(0, |template| template.pattern.len());
         match pairs.chain(texts.map(String::len)).sum::<usize>() + pattern {
             ..=QUERY_BYTES_MAX => Ok(()),
@@ -118,15 +132,18 @@ impl PreparedQuery {
 
     /// Whether the instance matches, regardless of its datacenter. `node_meta` is that of its node.
     pub fn matches(&self, instance: &Instance, node_meta: &BTreeMap<String, String>) -> bool {
-        let healthy = match instance.health {
+        self.accepts_health(instance.health)
+            && !instance.draining
+            && self.matches_tags_and_meta(&instance.tags, &instance.meta)
+            && self.node_meta.iter().all(|(key, value)| consul_meta_value(node_meta, key) == Some(value))
+    }
+
+    pub fn accepts_health(&self, health: Health) -> bool {
+        match health {
             Health::Passing => true,
             Health::Warning => !self.only_passing,
             Health::Critical => false,
-        };
-        healthy
-            && !instance.draining
-            && self.matches_tags_and_meta(&instance.tags, &instance.meta)
-            && contains_all(node_meta, &self.node_meta)
+        }
     }
 
     /// Whether tags and meta of an instance are as asked for.
@@ -232,6 +249,7 @@ mod tests {
             ttl: Duration::ZERO,
             created_at_index: Index(0),
             modified_at_index: Index(0),
+            details: Default::default(),
         })
     }
 

@@ -2,8 +2,10 @@
 //! of one generation.
 
 use crate::ids::{AllocId, Generation, NodeId, QueryId};
+use crate::mesh::routed::{MeshDelta, RoutedMesh};
 use crate::node::NodeStatus;
 use crate::service::Instance;
+use crate::service::builtin::RoutedServers;
 use crate::service::external::ExternalNode;
 use crate::service::guard::RoutedAlloc;
 use crate::service::mapped_ipv6::MappedIpv6Prefix;
@@ -28,6 +30,9 @@ pub struct RoutingSnapshot {
     pub queries: RoutedQueries,
     /// Nodes without an agent, by name. Only DNS uses them.
     pub external_nodes: OrdMap<String, Arc<ExternalNode>>,
+    /// Only DNS uses them.
+    pub servers: Arc<RoutedServers>,
+    pub mesh: RoutedMesh,
     /// `None` from a server without IPv6 support; agents then use no IPv6.
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
 }
@@ -98,6 +103,9 @@ pub struct RoutingDelta {
     /// New or changed external nodes.
     pub external_nodes: Vec<ExternalNode>,
     pub removed_external_nodes: Vec<String>,
+    /// Set if they have changed.
+    pub servers: Option<Arc<RoutedServers>>,
+    pub mesh: MeshDelta,
     /// Never changes, but is repeated for agents that got the base from an older server.
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
 }
@@ -222,6 +230,8 @@ impl RoutingSnapshot {
             removed_queries,
             external_nodes,
             removed_external_nodes,
+            servers: (self.servers != newer.servers).then(|| Arc::clone(&newer.servers)),
+            mesh: self.mesh.delta_to(&newer.mesh),
             ipv6_prefix: newer.ipv6_prefix,
         }
     }
@@ -266,6 +276,10 @@ impl RoutingSnapshot {
             self.external_nodes.remove(name);
         }
         self.external_nodes.extend(delta.external_nodes.into_iter().map(|node| (node.name.clone(), Arc::new(node))));
+        if let Some(servers) = delta.servers {
+            self.servers = servers;
+        }
+        self.mesh.apply(delta.mesh);
         self.generation = delta.generation;
         self.ipv6_prefix = delta.ipv6_prefix.or(self.ipv6_prefix);
         true
@@ -273,7 +287,7 @@ impl RoutingSnapshot {
 }
 
 /// New and changed values, and the keys of removed ones.
-fn changed<K: Ord + Clone, V: Clone + PartialEq>(
+pub(crate) fn changed<K: Ord + Clone, V: Clone + PartialEq>(
     older: &OrdMap<K, Arc<V>>,
     newer: &OrdMap<K, Arc<V>>,
 ) -> (Vec<V>, Vec<K>) {

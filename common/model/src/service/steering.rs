@@ -12,9 +12,11 @@
 //! | `mesh.intentions` | `enforce`, `off` | intentions apply to every connection, not only to those through the service mesh |
 //! | `mesh.sockets` | `on`, `off` | allocations' traffic is balanced per connection, as sockets dial, or per packet |
 //!
-//! The keys of [`ConnectionPolicy`] have the same prefix, and are validated here.
+//! The keys of [`ConnectionPolicy`] and of [`egress`] have the same prefix, and are validated here.
 
+use crate::service::connect::{ConnectMode, ProxyProtocol};
 use crate::service::connection_policy::ConnectionPolicy;
+use crate::service::egress;
 use crate::validation::{self, ValidationError};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -36,6 +38,10 @@ pub struct Steering {
     pub allow: Vec<IpNet>,
     /// Balance allocations' connections packet by packet instead of redirecting their sockets.
     pub per_packet: bool,
+    /// From the service's `connect` block, not from its meta.
+    pub connect: ConnectMode,
+    /// What the service's `proxy { config }` declares.
+    pub protocol: Option<ProxyProtocol>,
 }
 
 /// The address families that a service's instances listen on.
@@ -87,6 +93,7 @@ const AFFINITY: &str = "affinity";
 const ALLOW: &str = "allow";
 const SOCKETS: &str = "sockets";
 const INTENTIONS: &str = "intentions";
+const EGRESS: &str = "egress";
 
 /// Longer times are probably mistakes: the share would hardly grow.
 const SLOW_START_MAX: Duration = Duration::from_secs(3600);
@@ -137,13 +144,15 @@ impl Steering {
                 // Does not steer clients; see `enforces_intentions`.
                 (INTENTIONS, "enforce" | "off") => {}
                 (INTENTIONS, _) => return invalid("expected \"enforce\" or \"off\""),
+                (EGRESS, _) => egress::check_meta(meta)?,
                 _ if ConnectionPolicy::KEYS.contains(&key) => {
                     if let Err(error) = ConnectionPolicy::default().with(key, value) {
                         return validation::invalid(format!("{PREFIX}{key}: invalid value `{value}`: {error}"));
                     }
                 }
                 _ => {
-                    let keys = [ZONE, ZONE_SPILL, SLOW_START, FAMILIES, MODE, AFFINITY, ALLOW, SOCKETS, INTENTIONS];
+                    let keys =
+                        [ZONE, ZONE_SPILL, SLOW_START, FAMILIES, MODE, AFFINITY, ALLOW, SOCKETS, INTENTIONS, EGRESS];
                     let keys = keys.into_iter().chain(ConnectionPolicy::KEYS).map(|key| format!("{PREFIX}{key}"));
                     let keys = keys.collect::<Vec<_>>().join(", ");
                     return validation::invalid(format!("unknown key {PREFIX}{key}: expected one of {keys}"));
@@ -183,6 +192,8 @@ impl Steering {
             affinity: self.affinity.max(other.affinity),
             allow,
             per_packet: self.per_packet || other.per_packet,
+            connect: self.connect,
+            protocol: self.protocol.or(other.protocol),
         }
     }
 }

@@ -12,11 +12,15 @@ use crate::cluster::quota::QuotaChange;
 use crate::cluster::region::LinkChange;
 use crate::csi::VolumeChange;
 use crate::features;
-use crate::ids::{AllocId, Epoch, Index, JobId, NodeId, ServerId};
+use crate::ids::{AllocId, Epoch, EvalId, Index, JobId, NodeId, ServerId};
 use crate::job::Job;
 use crate::job::scaling::ScalingEvent;
+use crate::job::tag::TagChange;
 use crate::job::workload::SigningKeyChange;
+use crate::mesh::entry::ConfigChange;
+use crate::mesh::settings::MeshChange;
 use crate::namespace::NamespaceChange;
+use crate::node::dynamic_volume::HostVolumeChange;
 use crate::node::{Drain, Eligibility, Node, NodeStatus, NodeStatusChange};
 use crate::scheduling::deployment::DeploymentUpdate;
 use crate::scheduling::eval::{Evaluation, Plan};
@@ -121,6 +125,16 @@ pub enum Command {
         alloc_ids: Vec<AllocId>,
         evals: Vec<Evaluation>,
     },
+    /// As `DeregisterJob` or `StopAllocs` for the job of the evaluation, but nodes skip every `shutdown_delay`.
+    StopWithoutDelay {
+        target: crate::StopTarget,
+        eval: Evaluation,
+    },
+    /// Removes a node whatever its status. Its allocations are lost; the evaluations replace them.
+    PurgeNode {
+        node_id: NodeId,
+        evals: Vec<Evaluation>,
+    },
     SetFeatureLevel {
         level: u32,
     },
@@ -201,6 +215,17 @@ pub enum Command {
         change: VolumeChange,
         evals: Vec<Evaluation>,
     },
+    ChangeHostVolume(HostVolumeChange),
+    TagJobVersion {
+        job_id: JobId,
+        change: TagChange,
+    },
+    /// Refused unless the evaluation broker is paused, or if one of `ids` has placed allocations that are live.
+    DeleteEvals {
+        ids: Vec<EvalId>,
+        /// Blocked evaluations that only stop waiting for capacity.
+        unblock: Vec<EvalId>,
+    },
     ChangeExternal(ExternalChange),
     ChangeAcl(AclChange),
     ChangeNamespace(NamespaceChange),
@@ -230,6 +255,8 @@ pub enum Command {
     },
     ChangeSigningKeys(SigningKeyChange),
     ChangeIntention(IntentionChange),
+    ChangeConfig(ConfigChange),
+    ChangeMesh(MeshChange),
     ChangeLink(LinkChange),
     /// Changes keys and external services atomically.
     Transaction(Vec<TxnOp>),
@@ -255,6 +282,7 @@ impl Command {
     /// The lowest feature level that a cluster must have for this command, so that every server understands it.
     pub fn feature_level(&self) -> u32 {
         match self {
+            _ if self.has_verbatim_fields() => features::VERBATIM_REGISTRATIONS,
             Command::Bootstrap { .. }
             | Command::UpsertServer(_)
             | Command::RemoveServer { .. }
@@ -269,6 +297,15 @@ impl Command {
                 features::CONNECTION_POLICIES
             }
             Command::ChangeNodeServices { .. } => features::NODE_SERVICE_CHANGES,
+            Command::RegisterNode(node) if !node.inventory.dynamic_volumes.is_empty() => features::DYNAMIC_HOST_VOLUMES,
+            Command::ChangeHostVolume(_) => features::DYNAMIC_HOST_VOLUMES,
+            Command::TagJobVersion { .. } => features::VERSION_TAGS,
+            Command::DeleteEvals { .. } => features::EVAL_DELETION,
+            Command::StopWithoutDelay { .. } => features::STOP_WITHOUT_DELAY,
+            Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
+            Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,
+            Command::ChangeAcl(change) => change.feature_level(),
+            Command::ChangeIntention(change) => change.feature_level(),
             Command::CheckAndSet { change, .. } => change.feature_level().max(features::BASELINE),
             // No `_` here: an older server halts on a command that it does not know, so the compiler must ask for the
             // level of each new one.
@@ -303,12 +340,10 @@ impl Command {
             | Command::Transaction(_)
             | Command::ChangeVolume { .. }
             | Command::ChangeExternal(_)
-            | Command::ChangeAcl(_)
             | Command::ChangeNamespace(_)
             | Command::ChangeQuota(_)
             | Command::ChangeCa(_)
             | Command::ChangeSigningKeys(_)
-            | Command::ChangeIntention(_)
             | Command::ChangeLink(_)
             | Command::ChangeQuery(_)
             | Command::FireEvent(_) => features::BASELINE,

@@ -10,9 +10,12 @@ use crate::ids::{AllocId, Index, NodeId};
 use crate::job::Job;
 use crate::job::scaling::ScalingEvent;
 use crate::job::source::JobSource;
+use crate::job::tag::VersionTag;
 use crate::job::workload::SigningKey;
+use crate::mesh::MeshState;
 use crate::namespace::Namespace;
 use crate::node::Node;
+use crate::node::dynamic_volume::DynamicVolume;
 use crate::scheduling::deployment::Deployment;
 use crate::scheduling::eval::Evaluation;
 use crate::scheduling::settings::{NodePool, SchedulerSettings};
@@ -68,6 +71,7 @@ pub struct CatalogImage {
     pub lock_sessions: Vec<LockSession>,
     pub lock_delays: Vec<LockDelay>,
     pub volumes: Vec<CsiVolume>,
+    pub host_volumes: Vec<DynamicVolume>,
     /// Services on external nodes.
     pub external_services: Vec<ExternalService>,
     pub external_nodes: Vec<ExternalNode>,
@@ -81,6 +85,7 @@ pub struct CatalogImage {
     pub namespaces: Vec<Namespace>,
     pub quotas: Vec<Quota>,
     pub intentions: Vec<Intention>,
+    pub mesh: MeshState,
     pub links: Vec<RegionLink>,
     pub queries: Vec<Arc<PreparedQuery>>,
     /// Oldest first.
@@ -104,7 +109,7 @@ pub struct BootstrapRecord {
 /// A registered job with its retained versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobRecord {
-    /// Newest first, never empty, at most [`JobRecord::VERSIONS_MAX`].
+    /// Newest first, never empty, at most [`JobRecord::VERSIONS_MAX`] besides the tagged ones.
     pub versions: Vec<Arc<Job>>,
     /// Delete the job once nothing of it runs.
     pub purge: bool,
@@ -118,6 +123,8 @@ pub struct JobRecord {
     pub scaling_events: Vec<ScalingEvent>,
     /// The submitted source of each version, where known.
     pub sources: BTreeMap<u64, Arc<JobSource>>,
+    /// By version.
+    pub tags: BTreeMap<u64, VersionTag>,
 }
 
 /// The indices at which a job was created, last changed in any way, and last changed in its specification or

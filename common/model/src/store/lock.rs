@@ -33,6 +33,18 @@ pub struct LockSession {
     pub created_at_index: Index,
     /// When the session was created or last renewed.
     pub renewed_at_index: Index,
+    pub details: SessionDetails,
+}
+
+/// What few sessions have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SessionDetails {
+    /// The node without an agent that the session and its checks belong to. The session ends with it.
+    pub external_node: Option<String>,
+    /// The TTL as it was given, unless that was in seconds.
+    pub ttl: String,
+    /// Those of the session's checks that were given as checks of services.
+    pub service_checks: BTreeSet<String>,
 }
 
 /// What happens to a session's keys when it ends.

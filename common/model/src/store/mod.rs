@@ -192,6 +192,7 @@ pub fn path_problem(path: &str) -> Option<&'static str> {
         None if path.starts_with('/') || path.ends_with('/') || path.contains("//") => {
             Some("has an empty path segment")
         }
+        None if is_job_template(path) => None,
         None if path == "nomad"
             || path.starts_with("nomad/") && path != "nomad/jobs" && !path.starts_with("nomad/jobs/") =>
         {
@@ -199,6 +200,11 @@ pub fn path_problem(path: &str) -> Option<&'static str> {
         }
         None => None,
     }
+}
+
+/// Whether Nomad's web interface keeps a job template at this path. See [`crate::features::JOB_TEMPLATE_VARIABLES`].
+pub fn is_job_template(path: &str) -> bool {
+    path.strip_prefix("nomad/job-templates/").is_some_and(|name| !name.contains('/'))
 }
 
 #[cfg(test)]

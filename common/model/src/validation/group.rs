@@ -5,6 +5,7 @@ use super::{
     task_or_alloc_path,
 };
 use crate::job::driver::{ExecConfig, Plugin, PluginConfig, TaskDriver};
+use crate::job::environment::{has_references, with_datacenter};
 use crate::job::policy::UpdateOrder;
 use crate::job::workload::{SecretProvider, TaskSecret, WorkloadIdentity};
 use crate::job::{CniNetwork, Network, NetworkMode, Resources, Task, TaskGroup};
@@ -15,6 +16,7 @@ use std::collections::BTreeSet;
 /// its tasks.
 pub fn tasks(group: &TaskGroup) -> Rule {
     group.network.as_ref().map_or(Ok(()), |network| self::network(network, &group.tasks))?;
+    super::analysis::canaries_get_traffic(group)?;
     let starts_first = group.update.is_some_and(|update| update.order == UpdateOrder::StartFirst);
     if starts_first && (group.disk_sticky || group.disk_migrate) {
         let reason = "order \"start-first\" cannot be combined with a sticky or migrating ephemeral_disk: the old \
@@ -59,7 +61,24 @@ pub fn tasks(group: &TaskGroup) -> Rule {
              address; set that mode or use \"host\""
         ));
     }
+    let is_identity =
+        |service: &&Service| service.connect.is_some() || service.gateway.is_some() || service.is_guarded();
+    if let Some(service) = group.all_services().filter(is_identity).find(|service| has_references(&service.name)) {
+        return invalid(format!(
+            "service `{}`: with `connect` or mesh.intentions, all allocations must share the name, because intentions \
+             refer to it",
+            service.name
+        ));
+    }
+    let upstreams = group.connect_services().flat_map(|(_, connect, _)| &connect.upstreams);
+    let mut datacenters = upstreams.filter_map(|upstream| upstream.datacenter.as_ref());
+    if let Some(text) = datacenters.find(|text| has_references(&with_datacenter(text, ""))) {
+        return invalid(format!(
+            "an upstream's datacenter `{text}` may refer only to names, meta, ${{node.datacenter}} and ${{NOMAD_DC}}"
+        ));
+    }
     connect::check(group)?;
+    crate::service::egress::check(group)?;
     group.tasks.iter().try_for_each(missing_token)?;
     group.tasks.iter().try_for_each(identities)?;
     group.tasks.iter().try_for_each(actions)?;
@@ -70,9 +89,6 @@ pub fn tasks(group: &TaskGroup) -> Rule {
     let leaders = group.tasks.iter().filter(|task| task.leader).count();
     if leaders > 1 {
         return invalid("only one task of a group can be its leader");
-    }
-    if !group.tasks.is_empty() && group.tasks.iter().all(|task| task.lifecycle.is_some()) {
-        return invalid("a group needs a task without `lifecycle`");
     }
     let volumes: BTreeSet<&String> = group.volumes.iter().map(|volume| &volume.name).collect();
     let mut mounts = group.tasks.iter().flat_map(|task| &task.volume_mounts);

@@ -1,12 +1,12 @@
 //! Validation of a job's policies and placement rules.
 
 use super::{
-    ALLOCS_PER_JOB_MAX, RESCHEDULE_DELAY_MIN, RESCHEDULE_INTERVAL_MIN, RESTART_INTERVAL_MIN, Rule,
-    SCALING_POLICY_BYTES_MAX, ValidationError, invalid, regex,
+    ALLOCS_PER_JOB_MAX, CHILD_ID_BYTES, JOB_ID_BYTES_MAX, RESCHEDULE_DELAY_MIN, RESCHEDULE_INTERVAL_MIN,
+    RESTART_INTERVAL_MIN, Rule, SCALING_POLICY_BYTES_MAX, ValidationError, invalid, regex,
 };
 use crate::job::placement::{Operator, Spread};
 use crate::job::policy::{HealthCheck, MigratePolicy, ReschedulePolicy, RestartPolicy, UpdateOrder, UpdatePolicy};
-use crate::job::scaling::Scaling;
+use crate::job::scaling::{Scaling, TaskScaling};
 use crate::job::{Job, JobKind, TaskGroup, version};
 
 /// Validates the combination of a job's blocks.
@@ -15,12 +15,16 @@ pub fn job(job: &Job) -> Rule {
     let checks = [
         (job.periodic.is_none() || !service_like, "only batch and sysbatch jobs can be periodic"),
         (job.parameterized.is_none() || !service_like, "only batch and sysbatch jobs can be parameterized"),
-        (job.periodic.is_none() || job.parameterized.is_none(), "a job cannot be both periodic and parameterized"),
+        (
+            !job.is_template() || job.id.name().len() + CHILD_ID_BYTES <= JOB_ID_BYTES_MAX,
+            "the id leaves no room for the ids of periodic or dispatched jobs; shorten it",
+        ),
         (job.depends_on.iter().all(|other| other.job != job.id.name()), "a job cannot depend on itself"),
     ];
     checks.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, reason)| invalid(reason))
 }
 
+/// Validates the `restart` block of a group. As in Nomad, that of a task may have any values.
 pub fn restart(policy: &RestartPolicy) -> Rule {
     if policy.attempts == 0 {
         return Ok(());
@@ -67,7 +71,7 @@ pub fn update(policy: &UpdatePolicy, kind: JobKind) -> Rule {
 pub fn migrate(policy: &MigratePolicy) -> Rule {
     let checks = [
         (policy.health_check != HealthCheck::Manual, "health_check must be \"checks\" or \"task_states\""),
-        (policy.min_healthy_time < policy.healthy_deadline, "min_healthy_time must be less than healthy_deadline"),
+        (policy.min_healthy_time <= policy.healthy_deadline, "min_healthy_time must not exceed healthy_deadline"),
     ];
     checks.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, reason)| invalid(reason))
 }
@@ -81,6 +85,15 @@ pub fn scaling(scaling: &Scaling, count: u32) -> Rule {
     if !(min..=max).contains(&&count) {
         return invalid(format!("the group's count ({count}) must be between {min} and {max}"));
     }
+    scaling_policy(policy)
+}
+
+/// Validates a task's `scaling`. Its bounds concern only the autoscaler, so they are not compared.
+pub fn task_scaling(scaling: &TaskScaling) -> Rule {
+    scaling_policy(&scaling.policy)
+}
+
+fn scaling_policy(policy: &str) -> Rule {
     if policy.len() > SCALING_POLICY_BYTES_MAX {
         return invalid(format!("policy has {} bytes; the limit is {SCALING_POLICY_BYTES_MAX}", policy.len()));
     }

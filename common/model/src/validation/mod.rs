@@ -1,15 +1,17 @@
 //! Validation of jobs, volumes, services and checks. Job files and JSON are read by different code with different ways
 //! to report a position; both use these functions. This file has the limits and the rules for names and paths.
 
+mod analysis;
 mod group;
 mod job;
 mod service;
 mod volume;
 
+pub use analysis::{analysis, percent};
 pub use group::{exec, identity, plugin, private_namespace, tasks, ulimit};
 pub use job::{
     affinity_weight, alloc_total, constraint, job, max_run_duration, migrate, reschedule, restart, scaling, spread,
-    update,
+    task_scaling, update,
 };
 pub use service::{
     node_check, node_checks, node_service, requested_vip_port, service_address, service_meta, service_tags_and_meta,
@@ -22,6 +24,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub const NAME_BYTES_MAX: usize = 128;
+const JOB_ID_BYTES_MAX: usize = 255;
+/// What the ids of its periodic and dispatched jobs add to that of a job, without an id prefix.
+const CHILD_ID_BYTES: usize = 48;
 /// Enough for a service address that consists of a few references.
 const ADDRESS_BYTES_MAX: usize = 256;
 pub const ALLOCS_PER_JOB_MAX: u32 = 50_000;
@@ -49,9 +54,36 @@ const RESCHEDULE_DELAY_MIN: Duration = Duration::from_secs(5);
 const RESCHEDULE_INTERVAL_MIN: Duration = Duration::from_secs(15);
 const RESTART_INTERVAL_MIN: Duration = Duration::from_secs(5);
 
-pub const SIGNALS: [&str; 17] = [
-    "SIGABRT", "SIGALRM", "SIGBUS", "SIGCHLD", "SIGCONT", "SIGHUP", "SIGILL", "SIGINT", "SIGKILL", "SIGPIPE",
-    "SIGQUIT", "SIGSTOP", "SIGTERM", "SIGTRAP", "SIGUSR1", "SIGUSR2", "SIGWINCH",
+pub const SIGNALS: [&str; 29] = [
+    "SIGABRT",
+    "SIGALRM",
+    "SIGBUS",
+    "SIGCHLD",
+    "SIGCONT",
+    "SIGFPE",
+    "SIGHUP",
+    "SIGILL",
+    "SIGINT",
+    "SIGIO",
+    "SIGKILL",
+    "SIGPIPE",
+    "SIGPROF",
+    "SIGQUIT",
+    "SIGSEGV",
+    "SIGSTOP",
+    "SIGSYS",
+    "SIGTERM",
+    "SIGTRAP",
+    "SIGTSTP",
+    "SIGTTIN",
+    "SIGTTOU",
+    "SIGURG",
+    "SIGUSR1",
+    "SIGUSR2",
+    "SIGVTALRM",
+    "SIGWINCH",
+    "SIGXCPU",
+    "SIGXFSZ",
 ];
 
 /// Why a value that a user supplied is invalid.
@@ -87,7 +119,18 @@ pub(crate) fn invalid<T>(message: impl Into<String>) -> Result<T, ValidationErro
     Err(ValidationError::new(message))
 }
 
-/// Validates job ids and job names.
+/// Validates a job's id. It is never a part of a path, a cgroup or a DNS name, so it may have any other characters.
+pub fn job_id(text: &str) -> Rule {
+    if text.contains([' ', '\0']) {
+        return invalid("must not contain spaces or NUL characters");
+    }
+    match text.len() {
+        1..=JOB_ID_BYTES_MAX => Ok(()),
+        _ => invalid(format!("must have 1 to {JOB_ID_BYTES_MAX} bytes")),
+    }
+}
+
+/// Validates the names of node pools, quotas and the like.
 pub fn name(text: &str) -> Rule {
     if text.contains(char::is_whitespace) {
         return invalid("must not contain spaces or control characters");
@@ -132,20 +175,49 @@ pub fn service_name(text: &str) -> Rule {
     if label { Ok(()) } else { invalid("must be 1 to 63 letters, digits and inner dashes: it is a DNS name") }
 }
 
+/// Validates the name of a job's service, which may refer to values of the allocation and its node.
+pub fn service_name_pattern(text: &str) -> Rule {
+    let mut parts = text.split("${");
+    let mut example = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (name, literal) = part.split_once('}').unwrap_or(("", part));
+        if !["NOMAD_", "attr.", "meta.", "node."].iter().any(|prefix| name.trim().starts_with(prefix)) {
+            return invalid(format!(
+                "refers to `{name}`, which is unknown to the servers; use the task's `env`, NOMAD_…, attr.…, meta.… or node.…"
+            ));
+        }
+        example.extend(["x", literal]);
+    }
+    service_name(&example)
+}
+
+/// Whether a text can be a host name. Underscores are allowed, as resolvers accept them.
+pub fn is_host_name(text: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len()) && label.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
+    };
+    text.len() <= 253 && text.split('.').all(is_label) && text.contains(|c: char| !c.is_ascii_digit() && c != '.')
+}
+
 /// Validates a port label. It becomes part of environment variables, with `_` for characters that shells do
 /// not allow.
 pub fn port_label(text: &str) -> Rule {
-    let usable = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
-    let fits = (1..=64).contains(&text.len()) && text.chars().all(usable);
-    if fits { Ok(()) } else { invalid("must be 1 to 64 letters, digits, `_`, `-` and `.`") }
+    let fits = (1..=64).contains(&text.len()) && text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    if fits && !text.contains("${") {
+        Ok(())
+    } else {
+        invalid("must be 1 to 64 printable ASCII characters, without references")
+    }
 }
 
 /// Validates the name of a host network. The nodes' configurations define which there are.
 pub fn host_network(name: &str) -> Rule {
-    if name.contains("${") {
-        return invalid("must be a literal name; interpolation is not supported here yet");
+    let is_of_node = |part: &str| ["attr.", "meta.", "node."].iter().any(|prefix| part.starts_with(prefix));
+    if name.split("${").skip(1).all(is_of_node) {
+        Ok(())
+    } else {
+        invalid("may refer only to the node, with attr.…, meta.… or node.…, because it decides where the group runs")
     }
-    Ok(())
 }
 
 /// Parses a signal name, with or without `SIG`. Returns the full name.
@@ -182,17 +254,37 @@ pub fn task_or_alloc_path(path: &str) -> Rule {
     task_path(shared.unwrap_or(path))
 }
 
+/// Removes each `..` together with the directory before it, where that is known without the node.
+pub fn without_parent_steps(path: &str) -> String {
+    let is_one_level = |part: &&str| {
+        matches!(*part, "${NOMAD_TASK_DIR}" | "${NOMAD_SECRETS_DIR}")
+            || !(matches!(*part, "" | "." | "..") || part.contains("${"))
+    };
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        if part == ".." && parts.last().is_some_and(is_one_level) {
+            parts.pop();
+        } else {
+            parts.push(part);
+        }
+    }
+    if parts.is_empty() { ".".to_owned() } else { parts.join("/") }
+}
+
 /// Validates an absolute path in the task's view.
 pub fn absolute_path(path: &str) -> Rule {
     let plain = path.starts_with('/') && !path.split('/').any(|part| part == "..");
     if plain { Ok(()) } else { invalid(format!("`{path}` must be an absolute path without `..`")) }
 }
 
-/// Validates the path at which a task sees a volume. It may begin with a reference, such as to one of the task's
-/// directories; nodes validate the result.
-pub fn mount_point(path: &str) -> Rule {
-    let is_below_reference = path.starts_with("${") && !path.split('/').any(|part| part == "..");
-    if is_below_reference { Ok(()) } else { absolute_path(path) }
+/// The path at which a task sees a volume. A relative one starts at the task's root. It may begin with a reference, such
+/// as to one of the task's directories; nodes validate the result.
+pub fn mount_point(path: &str) -> Result<String, ValidationError> {
+    if path.split('/').any(|part| part == "..") {
+        return invalid(format!("`{path}` must be a path without `..`"));
+    }
+    let is_rooted = path.starts_with('/') || path.starts_with("${");
+    Ok(if is_rooted { path.to_owned() } else { format!("/{}", path.trim_start_matches("./")) })
 }
 
 /// Directories that are mounted from the host or the kernel into `exec` and `java` tasks.
@@ -302,9 +394,38 @@ mod tests {
     }
 
     #[test]
-    fn port_labels_may_have_dashes_and_dots() {
-        assert!(["http", "my-port", "v1.http_2"].into_iter().all(|label| port_label(label).is_ok()));
-        assert!(["", "a b", "ä", &"x".repeat(65)].into_iter().all(|label| port_label(label).is_err()));
+    fn port_labels_are_printable() {
+        assert!(["http", "my-port", "v1.http_2", "a:b"].into_iter().all(|label| port_label(label).is_ok()));
+        assert!(["", "a\nb", "ä", "${A}", &"x".repeat(65)].into_iter().all(|label| port_label(label).is_err()));
+    }
+
+    #[test]
+    fn job_ids_may_have_everything_but_spaces_and_nul() {
+        assert!(["../a/é@b", "a\tb", "a%2F?#", &"x".repeat(255)].into_iter().all(|id| job_id(id).is_ok()));
+        assert!(["", "a b", "a\0", &"x".repeat(256)].into_iter().all(|id| job_id(id).is_err()));
+    }
+
+    #[test]
+    fn service_names_may_refer_to_the_allocation_and_its_node() {
+        let valid = ["db", "db-${NOMAD_ALLOC_INDEX}", "${node.unique.name}-${meta.rack}"];
+        assert!(valid.into_iter().all(|name| service_name_pattern(name).is_ok()));
+        let invalid = ["db_${NOMAD_ALLOC_INDEX}", "${FROM_A_TEMPLATE}", "db-${meta.rack", "-${meta.rack}"];
+        assert!(invalid.into_iter().all(|name| service_name_pattern(name).is_err()));
+    }
+
+    #[test]
+    fn parent_steps_are_removed_only_within_known_directories() {
+        for (path, expected) in [
+            ("local/../a", "a"),
+            ("local/..", "."),
+            ("${NOMAD_TASK_DIR}/../../alloc/a", "../alloc/a"),
+            ("${NOMAD_ALLOC_DIR}/../a", "${NOMAD_ALLOC_DIR}/../a"),
+            ("/../a", "/../a"),
+            ("./../../a", "./../../a"),
+            ("local/", "local/"),
+        ] {
+            assert_eq!(without_parent_steps(path), expected);
+        }
     }
 
     #[test]

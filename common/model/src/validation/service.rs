@@ -20,11 +20,14 @@ pub fn service_address(text: &str, mode: AddressMode) -> Result<(AddressMode, Op
             "`address` requires address_mode = \"auto\", not \"{}\"; remove one of the two",
             mode.as_str()
         )),
-        _ if has_references(text) && text.len() <= ADDRESS_BYTES_MAX || text.parse::<IpAddr>().is_ok() => {
+        _ if has_references(text) && text.len() <= ADDRESS_BYTES_MAX
+            || text.parse::<IpAddr>().is_ok()
+            || super::is_host_name(text) =>
+        {
             Ok((mode, Some(text.to_owned())))
         }
         _ => invalid(format!(
-            "invalid address `{text}`: expected an IP address, or a reference such as \
+            "invalid address `{text}`: expected an IP address, a host name, or a reference such as \
              `${{attr.unique.platform.aws.public-ipv4}}`"
         )),
     }
@@ -95,6 +98,9 @@ pub fn node_service(service: &NodeService) -> Rule {
     }
     if steering::enforces_intentions(&service.meta) {
         return invalid("Meta: mesh.intentions is only supported for services of jobs");
+    }
+    if service.meta.contains_key(crate::service::egress::KEY) {
+        return invalid("Meta: mesh.egress is only supported for services of jobs");
     }
     service_meta(&service.meta)
 }

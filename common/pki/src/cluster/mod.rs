@@ -2,6 +2,7 @@
 
 pub(crate) mod ca;
 pub(crate) mod credentials;
+pub(crate) mod details;
 pub(crate) mod peer;
 pub(crate) mod renewal;
 pub(crate) mod seal;

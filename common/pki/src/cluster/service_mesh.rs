@@ -4,16 +4,14 @@
 //! identified by its `mesh://` URI and a server also by its DNS name, a service by its SPIFFE URI.
 
 use crate::cluster::ca::{CertificateAuthority, SignError, service_params};
-use crate::cluster::credentials::{
-    Credentials, CredentialsError, MtlsConfigs, client_builder_with, provider, root_store, server_builder,
-};
+use crate::cluster::credentials::{Credentials, CredentialsError, MtlsConfigs, provider, root_store, server_builder};
 use crate::cluster::peer::{PeerError, uris};
 use model::ServiceIdentity;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{DigitallySignedStruct, SignatureScheme};
+use rustls::{CipherSuite, ClientConfig, DigitallySignedStruct, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,12 +54,22 @@ impl Credentials {
         // A resumed session would skip the check of whether the peer's certificate has expired.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        let mut client = client_builder_with(Arc::new(AnyService(peers)))
+        // The service mesh protects records itself.
+        server.enable_secret_extraction = true;
+        // Servers follow the client's order, and AES-128 is faster than AES-256.
+        let mut provider = rustls::crypto::ring::default_provider();
+        provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        let mut client = ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .expect("ring's provider has TLS 1.3 suites")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyService(peers)))
             .with_client_auth_cert(self.client_chain(), self.key())
             .map_err(CredentialsError::KeyPair)?;
         client.alpn_protocols = vec![ALPN.to_vec()];
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
+        client.enable_secret_extraction = true;
         Ok(MtlsConfigs { server: Arc::new(server), client: Arc::new(client) })
     }
 }

@@ -106,8 +106,13 @@ fn read_root_store(path: &Path) -> Result<RootCertStore, TlsConfigError> {
     read_cas(path).map(|(roots, _)| roots)
 }
 
+/// `path` is a file, or a directory of files.
 fn read_cas(path: &Path) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), TlsConfigError> {
-    let pem = read_pem(path)?;
+    let files: Vec<PathBuf> = match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| entry.path()).filter(|file| file.is_file()).collect(),
+        Err(_) => vec![path.to_owned()],
+    };
+    let pem = files.iter().map(|file| read_pem(file)).collect::<Result<Vec<_>, _>>()?.join(&b'\n');
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).filter_map(Result::ok).collect();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const PROVISIONAL_VALIDITY: Duration = Duration::from_secs(30 * 24 * 3600);
 
 #[derive(Clone)]
-pub struct ClusterSecret([u8; BYTES]);
+pub struct ClusterSecret(pub(super) [u8; BYTES]);
 
 #[derive(Debug, thiserror::Error)]
 #[error("invalid cluster secret: expected 64 hexadecimal digits; generate one with `meshctl server secret`")]
@@ -80,7 +80,7 @@ pub fn nonce() -> Result<[u8; 32], NoRandomness> {
     random()
 }
 
-fn joined(parts: &[&[u8]]) -> Vec<u8> {
+pub(super) fn joined(parts: &[&[u8]]) -> Vec<u8> {
     let mut bytes = b"meshctl introduction 1".to_vec();
     for part in parts {
         bytes.extend((part.len() as u64).to_be_bytes());

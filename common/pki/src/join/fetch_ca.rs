@@ -7,6 +7,7 @@ use crate::join::pinning::{PinnedServer, client_config};
 use parking_lot::Mutex;
 use rustls::CertificateError;
 use rustls::client::danger::ServerCertVerifier;
+use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -42,6 +43,17 @@ pub async fn fetch_ca(address: SocketAddr, digest: [u8; 32]) -> Result<Certifica
     let found = verifier.found.lock().take();
     outcome?;
     found.ok_or(FirstContactError::UnknownCa { address })
+}
+
+/// Checks that the server at `address` has a certificate of one of these CAs.
+pub async fn check_cluster(address: SocketAddr, ca_pem: &str) -> Result<(), FirstContactError> {
+    for ca in CertificateDer::pem_slice_iter(ca_pem.as_bytes()).filter_map(Result::ok).collect::<Vec<_>>() {
+        match fetch_ca(address, crate::sha256(&ca)).await {
+            Err(FirstContactError::UnknownCa { .. }) => {}
+            found => return found.map(drop),
+        }
+    }
+    Err(FirstContactError::UnknownCa { address })
 }
 
 async fn connect(address: SocketAddr, verifier: Arc<CaDigest>) -> Result<(), FirstContactError> {

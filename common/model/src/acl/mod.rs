@@ -1,15 +1,29 @@
 //! ACL tokens, policies and roles, as the cluster stores them. The `acl` crate interprets the rules of a policy.
 
-use crate::ids::{AccessorId, Index, RoleId};
-use crate::time::Timestamp;
-use std::collections::BTreeSet;
+pub mod consul;
+mod enforcement;
 
-/// An ACL token. Only the digest of its secret is stored.
+pub use enforcement::{AclSettings, Api, ConsulAclMode};
+
+use crate::features;
+use crate::ids::{AccessorId, Index, RoleId, ServerId};
+use crate::time::Timestamp;
+use consul::{ConsulAclChange, ConsulAclRecords};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Secrets of tokens are never longer than this.
+pub const SECRET_BYTES_MAX: usize = 256;
+
+/// An ACL token of Nomad's kind. It is valid on both APIs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AclToken {
     /// The token's public identifier.
     pub accessor: AccessorId,
+    /// SHA-256 of the secret.
     pub digest: [u8; 32],
+    /// The secret, encrypted with the seal key, if the server that created the token stores secrets.
+    pub sealed_secret: Option<Vec<u8>>,
     pub name: String,
     /// A management token may do everything, so it has neither policies nor roles.
     pub is_management: bool,
@@ -21,6 +35,8 @@ pub struct AclToken {
     pub created_at: Timestamp,
     /// `NEVER`: the token is valid until it is deleted.
     pub expires_at: Timestamp,
+    /// The lifetime that the token was created with, for clients that read it back; zero if none was given.
+    pub ttl: Duration,
     pub created_at_index: Index,
     pub modified_at_index: Index,
 }
@@ -69,6 +85,8 @@ pub enum AclChange {
         policies: BTreeSet<String>,
         roles: BTreeSet<RoleId>,
     },
+    /// Like `UpdateToken`, and also changes whether it is a management token.
+    RetypeToken(AclToken),
     /// Deletes expired or revoked tokens.
     DeleteTokens(Vec<AccessorId>),
     SetPolicy(AclPolicy),
@@ -79,6 +97,21 @@ pub enum AclChange {
     DeleteRole {
         id: RoleId,
     },
+    Consul(ConsulAclChange),
+    /// Records a server's settings, for the servers that have none of their own. An API for which it has none keeps
+    /// the earlier one: after a reboot, `consul agent` may run the server until `nomad agent` has started, too.
+    PublishSettings {
+        server: ServerId,
+        settings: AclSettings,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SecretError {
+    #[error("a secret must have 1 to {SECRET_BYTES_MAX} characters")]
+    Length,
+    #[error("a secret may contain only printable ASCII characters, without spaces")]
+    Characters,
 }
 
 /// All ACL records, for snapshots, in the order of their keys.
@@ -89,6 +122,37 @@ pub struct AclRecords {
     pub roles: Vec<AclRole>,
     /// When the first management token was created; zero before that.
     pub bootstrapped_at: Index,
+    pub consul: ConsulAclRecords,
+    /// What servers have published.
+    pub settings: Vec<(ServerId, AclSettings)>,
+}
+
+/// Checks a secret that a user has chosen. It must pass through an HTTP header unchanged.
+pub fn check_secret(secret: &str) -> Result<(), SecretError> {
+    if !(1..=SECRET_BYTES_MAX).contains(&secret.len()) {
+        return Err(SecretError::Length);
+    }
+    if secret.bytes().all(|byte| byte.is_ascii_graphic()) { Ok(()) } else { Err(SecretError::Characters) }
+}
+
+impl AclChange {
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            Self::Consul(_) | Self::PublishSettings { .. } => features::CONSUL_ACLS,
+            Self::RetypeToken(_) => features::ACL_TOKEN_DETAILS,
+            Self::Bootstrap(token) | Self::AddToken(token) if token.sealed_secret.is_some() || !token.ttl.is_zero() => {
+                features::ACL_TOKEN_DETAILS
+            }
+            Self::Bootstrap(_)
+            | Self::AddToken(_)
+            | Self::UpdateToken { .. }
+            | Self::DeleteTokens(_)
+            | Self::SetPolicy(_)
+            | Self::DeletePolicy { .. }
+            | Self::SetRole(_)
+            | Self::DeleteRole { .. } => features::BASELINE,
+        }
+    }
 }
 
 impl AclPolicy {
@@ -105,6 +169,25 @@ impl TaskScope {
 }
 
 impl AclToken {
+    /// A management token that does not expire. The catalog sets its creation time and indexes.
+    pub fn management(accessor: AccessorId, digest: [u8; 32], name: String) -> Self {
+        Self {
+            accessor,
+            digest,
+            sealed_secret: None,
+            name,
+            is_management: true,
+            is_global: false,
+            policies: BTreeSet::new(),
+            roles: BTreeSet::new(),
+            created_at: Timestamp::NEVER,
+            expires_at: Timestamp::NEVER,
+            ttl: Duration::ZERO,
+            created_at_index: Index(0),
+            modified_at_index: Index(0),
+        }
+    }
+
     pub fn has_expired(&self, now: Timestamp) -> bool {
         self.expires_at != Timestamp::NEVER && self.expires_at <= now
     }

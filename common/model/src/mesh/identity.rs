@@ -1,0 +1,109 @@
+//! The names in the mesh's certificates. Callers that are no service have reserved names, in the form of a service's
+//! [`key()`]. No intention can name those, so only `*` matches them.
+
+use crate::alloc::Allocation;
+use crate::ids::{JobId, NodeId};
+use crate::job::{Job, TaskGroup};
+use crate::namespace::{DEFAULT, key, split};
+use crate::node::Node;
+use crate::service::Service;
+use std::fmt::Write;
+
+/// The HTTP ingress of any node.
+pub const INGRESS_IDENTITY: &str = "_ingress";
+const NODE_PREFIX: &str = "_node.";
+const JOB_PREFIX: &str = "_job.";
+
+/// A node's own processes, and whatever listens there without an allocation.
+pub fn node_identity(id: NodeId) -> String {
+    format!("{NODE_PREFIX}{}", id.0)
+}
+
+/// Allocations without a service. Dispatched and periodic jobs share their parent's.
+pub fn job_identity(job: &Job) -> String {
+    let mut name = JOB_PREFIX.to_owned();
+    for byte in job.parent.as_ref().unwrap_or(&job.id).name().bytes() {
+        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') {
+            name.push(char::from(byte));
+        } else {
+            // Writing to a string cannot fail.
+            let _ = write!(name, ".{byte:02x}");
+        }
+    }
+    key(job.id.namespace(), &name).into_owned()
+}
+
+/// The job that [`job_identity`] gives this identity.
+pub fn job_of_identity(identity: &str) -> Option<JobId> {
+    let (namespace, name) = split(identity);
+    let mut parts = name.strip_prefix(JOB_PREFIX)?.split('.');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (escaped, rest) = part.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(escaped, 16).ok()?);
+        bytes.extend(rest.bytes());
+    }
+    Some(JobId::new(namespace, &String::from_utf8(bytes).ok()?))
+}
+
+/// Whether the identity is a node's or the ingress's. Intentions do not apply to those.
+pub fn is_infrastructure(identity: &str) -> bool {
+    let (namespace, name) = split(identity);
+    namespace == DEFAULT && (name == INGRESS_IDENTITY || name.starts_with(NODE_PREFIX))
+}
+
+/// Whether no service may get a certificate for this name or key.
+pub fn is_reserved(name: &str) -> bool {
+    [INGRESS_IDENTITY, NODE_PREFIX, JOB_PREFIX].iter().any(|prefix| name.starts_with(prefix))
+}
+
+impl TaskGroup {
+    /// Whether it has sidecars or gateways, and so needs its node's mesh process in every mode.
+    pub fn has_connect_blocks(&self) -> bool {
+        self.services.iter().any(|service| service.connect.is_some() || service.gateway.is_some())
+    }
+}
+
+impl Allocation {
+    /// The keys of the allocation's services in the order of the job, or else its job's identity. Never empty.
+    pub fn identities(&self, node: &Node) -> Vec<String> {
+        let mut identities = Vec::new();
+        let services = self.task_group().into_iter().flat_map(TaskGroup::all_services);
+        for identity in services.filter_map(|service| self.service_identity(node, service)) {
+            if !identities.contains(&identity) {
+                identities.push(identity);
+            }
+        }
+        if identities.is_empty() {
+            identities.push(job_identity(&self.job));
+        }
+        identities
+    }
+
+    /// The service's [`key()`]. `None` if references in its name resolve to none, or to a reserved one.
+    pub fn service_identity(&self, node: &Node, service: &Service) -> Option<String> {
+        let name = self.service_name(node, service).filter(|name| !is_reserved(name))?;
+        Some(key(self.job_id().namespace(), &name).into_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_jobs_name_cannot_forge_another_identity() {
+        let of = |namespace, name| job_identity(&Job { id: JobId::new(namespace, name), ..Job::named(name) });
+        assert_eq!([of("default", "report"), of("blue", "report")], ["_job.report", "_job.report@blue"]);
+        assert_eq!(of("default", "a/svc/db@blue"), "_job.a.2fsvc.2fdb.40blue");
+        assert_eq!(job_of_identity(&of("blue", ".a/é")), Some(JobId::new("blue", ".a/é")));
+        assert_ne!(of("default", "a.2f"), of("default", "a/"));
+        assert!(is_reserved(&of("blue", "report")) && !is_infrastructure(&of("default", "report")));
+    }
+
+    #[test]
+    fn only_nodes_and_the_ingress_are_infrastructure() {
+        assert!(is_infrastructure(&node_identity(NodeId::from_random(1))) && is_infrastructure(INGRESS_IDENTITY));
+        assert!(!["ingress", "_ingress@blue", "_ingress2", "_node.1@blue"].into_iter().any(is_infrastructure));
+    }
+}

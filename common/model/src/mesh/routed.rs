@@ -1,0 +1,240 @@
+//! The mesh's part of the routing data. It is empty in clusters that do not use the mesh.
+
+use super::entry::{ConfigEntry, StoredEntries};
+use super::rollout::{MtlsStage, Rollout};
+use super::scope::Scoped;
+use super::settings::MeshSettings;
+use crate::alloc::{AllocatedPort, Allocation, ClientStatus};
+use crate::ids::{AllocId, Index, NodeId};
+use crate::job::NetworkMode;
+use crate::node::Node;
+use crate::service::connect::{ANY, ConnectRules, Intention};
+use crate::service::routing::changed;
+use imbl::OrdMap;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Cheap to clone and to compare.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct RoutedMesh {
+    pub policy: Arc<MeshPolicy>,
+    pub entries: StoredEntries,
+    /// By source and destination: those that exist, without a default. Empty unless the mesh [is used](Self::is_used).
+    pub intentions: OrdMap<(String, String), Arc<RoutedIntention>>,
+    /// Empty unless the mesh is used.
+    pub allocs: OrdMap<AllocId, Arc<MeshAlloc>>,
+}
+
+/// What nodes are to do now.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct MeshPolicy {
+    pub stages: Scoped<MtlsStage>,
+    /// Nodes that take no tunnels.
+    pub plain_nodes: BTreeSet<NodeId>,
+    /// See [`Rollout::index`].
+    pub index: Index,
+    pub audit: Scoped<bool>,
+    /// Whether open connections end when their intention is withdrawn.
+    pub closes_revoked: bool,
+}
+
+/// What nodes need of an [`Intention`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RoutedIntention {
+    pub source: String,
+    pub destination: String,
+    pub allow: bool,
+    /// See [`Intention::permissions`]; empty if it has none.
+    pub permissions: String,
+}
+
+/// An allocation as a caller and as a destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MeshAlloc {
+    pub id: AllocId,
+    pub node_id: NodeId,
+    pub namespace: String,
+    /// `None` outside network mode `bridge`.
+    pub address: Option<IpAddr>,
+    /// See [`Allocation::identities`].
+    pub identities: Vec<String>,
+    /// A port that several services share is listed for each.
+    pub ports: Vec<MeshPort>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MeshPort {
+    /// 0 if the node has no port for it.
+    pub host_port: u16,
+    /// `None`: the node's own address.
+    pub host_address: Option<IpAddr>,
+    /// The port that the task listens on.
+    pub to: u16,
+    /// A [`crate::namespace::key()`].
+    pub service: Option<String>,
+}
+
+/// The difference between two states.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct MeshDelta {
+    /// Set if it has changed.
+    pub policy: Option<Arc<MeshPolicy>>,
+    pub entries: Vec<ConfigEntry>,
+    pub removed_entries: Vec<(String, String)>,
+    pub intentions: Vec<RoutedIntention>,
+    pub removed_intentions: Vec<(String, String)>,
+    pub allocs: Vec<MeshAlloc>,
+    pub removed_allocs: Vec<AllocId>,
+}
+
+impl MeshPolicy {
+    pub fn new(settings: &MeshSettings, rollout: &Rollout) -> Self {
+        let Rollout { stages, plain_nodes, index } = rollout.clone();
+        Self { stages, plain_nodes, index, audit: settings.audit.clone(), closes_revoked: settings.closes_revoked }
+    }
+
+    /// Whether any service is past [`MtlsStage::Off`].
+    pub fn is_active(&self) -> bool {
+        self.stages.values().any(|stage| stage != MtlsStage::Off)
+    }
+
+    pub fn stage(&self, service: &str) -> MtlsStage {
+        self.stages.of_service(service).unwrap_or_default()
+    }
+
+    /// The name of the mode that is in effect for the service. While nodes only accept tunnels, that is `off`.
+    pub fn mode_name(&self, service: &str) -> &'static str {
+        Some(self.stage(service)).filter(|stage| stage.encrypts()).unwrap_or_default().as_str()
+    }
+
+    /// The stage of ports that are no service's.
+    pub fn cluster_stage(&self) -> MtlsStage {
+        self.stages.of_cluster().unwrap_or_default()
+    }
+
+    pub fn takes_tunnels(&self, node: NodeId) -> bool {
+        !self.plain_nodes.contains(&node)
+    }
+
+    /// Whether connections to the service's instances on that node are to go through a tunnel.
+    pub fn encrypts(&self, service: &str, node: NodeId) -> bool {
+        match self.stage(service) {
+            MtlsStage::Off | MtlsStage::Accepting => false,
+            MtlsStage::Permissive => self.takes_tunnels(node),
+            MtlsStage::Strict => true,
+        }
+    }
+
+    /// Whether connections to the service that intentions deny are counted and let through.
+    pub fn audits(&self, service: &str) -> bool {
+        self.audit.of_service(service).unwrap_or_default()
+    }
+}
+
+impl MeshDelta {
+    /// How many entries, intentions and allocations it changes. A policy counts as one.
+    pub fn rows(&self) -> usize {
+        let removed = self.removed_entries.len() + self.removed_intentions.len() + self.removed_allocs.len();
+        self.policy.iter().len() + self.entries.len() + self.intentions.len() + self.allocs.len() + removed
+    }
+}
+
+impl From<&Intention> for RoutedIntention {
+    fn from(intention: &Intention) -> Self {
+        let (source, destination) = (intention.source.clone(), intention.destination.clone());
+        let permissions = intention.permissions().unwrap_or_default().to_owned();
+        Self { source, destination, allow: intention.allow, permissions }
+    }
+}
+
+impl RoutedMesh {
+    /// Whether the cluster has opted into anything for which nodes need intentions and allocations.
+    pub fn is_used(&self) -> bool {
+        self.policy.is_active() || !self.entries.is_empty() || self.policy.audit.values().any(|audits| audits)
+    }
+
+    /// The intention that decides. An exact destination counts for more than an exact source.
+    pub fn intention(&self, source: &str, destination: &str) -> Option<&RoutedIntention> {
+        let sides = [(source, destination), (ANY, destination), (source, ANY), (ANY, ANY)];
+        sides
+            .iter()
+            .find_map(|(from, to)| self.intentions.get(&((*from).to_owned(), (*to).to_owned())))
+            .map(Arc::as_ref)
+    }
+
+    /// The rules for services that have not asked for intentions: encryption alone denies nothing.
+    pub fn transparent_rules(&self) -> ConnectRules {
+        let default = ((ANY.to_owned(), ANY.to_owned()), true);
+        let own = self.intentions.iter().map(|(sides, intention)| (sides.clone(), intention.allow));
+        ConnectRules::of([default].into_iter().chain(own))
+    }
+
+    pub fn delta_to(&self, newer: &RoutedMesh) -> MeshDelta {
+        let mut delta = MeshDelta {
+            policy: (self.policy != newer.policy).then(|| Arc::clone(&newer.policy)),
+            ..MeshDelta::default()
+        };
+        (delta.entries, delta.removed_entries) = changed(&self.entries, &newer.entries);
+        (delta.allocs, delta.removed_allocs) = changed(&self.allocs, &newer.allocs);
+        (delta.intentions, delta.removed_intentions) = changed(&self.intentions, &newer.intentions);
+        delta
+    }
+
+    pub fn apply(&mut self, delta: MeshDelta) {
+        if let Some(policy) = delta.policy {
+            self.policy = policy;
+        }
+        for key in &delta.removed_entries {
+            self.entries.remove(key);
+        }
+        self.entries.extend(delta.entries.into_iter().map(|entry| (entry.key(), Arc::new(entry))));
+        for sides in &delta.removed_intentions {
+            self.intentions.remove(sides);
+        }
+        let keyed = |one: RoutedIntention| ((one.source.clone(), one.destination.clone()), Arc::new(one));
+        self.intentions.extend(delta.intentions.into_iter().map(keyed));
+        for id in &delta.removed_allocs {
+            self.allocs.remove(id);
+        }
+        self.allocs.extend(delta.allocs.into_iter().map(|alloc| (alloc.id, Arc::new(alloc))));
+    }
+}
+
+impl Allocation {
+    /// `None` until its node has set it up, once it has ended, and if it has neither an address nor ports.
+    pub fn routed_in_mesh(&self, node: &Node) -> Option<MeshAlloc> {
+        let is_set_up = self.address.is_some() || self.client != ClientStatus::Pending;
+        let alloc = (self.is_live() && is_set_up).then(|| self.in_mesh(node))?;
+        (alloc.address.is_some() || !alloc.ports.is_empty()).then_some(alloc)
+    }
+
+    pub fn in_mesh(&self, node: &Node) -> MeshAlloc {
+        let group = self.task_group();
+        let port = |port: &AllocatedPort, service| MeshPort {
+            host_port: port.host_port,
+            host_address: port.address,
+            to: port.to,
+            service,
+        };
+        let services = || group.into_iter().flat_map(|group| group.all_services());
+        let of_services = services().filter_map(|service| {
+            let own = self.service_port(service.port_label.as_ref()?)?;
+            Some(port(&own, Some(self.service_identity(node, service)?)))
+        });
+        let mut ports: Vec<MeshPort> = of_services.collect();
+        let is_listed =
+            |own: &AllocatedPort| ports.iter().any(|one| (one.host_port, one.to) == (own.host_port, own.to));
+        let others: Vec<MeshPort> =
+            self.ports.iter().filter(|own| !is_listed(own)).map(|own| port(own, None)).collect();
+        ports.extend(others);
+        MeshAlloc {
+            id: self.id,
+            node_id: self.node_id,
+            namespace: self.job_id().namespace().to_owned(),
+            address: self.address.filter(|_| group.is_some_and(|group| group.network_mode() == NetworkMode::Bridge)),
+            identities: self.identities(node),
+            ports,
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! A node's history: the changes of its status, eligibility and drain.
+
+use crate::ids::Index;
+use crate::node::{DrainStatus, Eligibility, Node, NodeStatus};
+use crate::time::Timestamp;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeEvent {
+    pub kind: NodeEventKind,
+    pub at: Timestamp,
+    pub index: Index,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeEventKind {
+    Registered,
+    /// The node is reachable again.
+    Reregistered,
+    HeartbeatMissed,
+    Eligible,
+    Ineligible,
+    DrainSet,
+    DrainUpdated,
+    DrainCanceled,
+    DrainComplete,
+}
+
+impl NodeEvent {
+    /// How many events a node keeps.
+    pub const KEPT_MAX: usize = 10;
+}
+
+impl NodeEventKind {
+    /// The event that a change of a node amounts to, if any. A suspect node has none, as that is the status of every
+    /// agent that restarts. The catalog stores the result, so changing it needs a new feature level.
+    pub fn of_change(before: Option<&Node>, after: &Node) -> Option<Self> {
+        let Some(before) = before else { return Some(Self::Registered) };
+        if before.status.is_reachable() != after.status.is_reachable() {
+            return Some(if after.status == NodeStatus::Ready || after.status == NodeStatus::Suspect {
+                Self::Reregistered
+            } else {
+                Self::HeartbeatMissed
+            });
+        }
+        let is_complete = after.last_drain.as_ref().is_some_and(|drain| drain.status == DrainStatus::Complete);
+        match (before.drain, after.drain) {
+            (None, Some(_)) => Some(Self::DrainSet),
+            (Some(old), Some(new)) => (old != new).then_some(Self::DrainUpdated),
+            (Some(_), None) if is_complete => Some(Self::DrainComplete),
+            (Some(_), None) => Some(Self::DrainCanceled),
+            (None, None) if before.eligibility == after.eligibility => None,
+            (None, None) if after.eligibility == Eligibility::Eligible => Some(Self::Eligible),
+            (None, None) => Some(Self::Ineligible),
+        }
+    }
+}
