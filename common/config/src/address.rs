@@ -36,10 +36,11 @@ impl JoinAddress {
 }
 
 impl HostPort {
-    /// Parses `host`, `host:port`, `[v6]:port` or a bare IPv6 address.
+    /// Parses `host`, `host:port`, `[v6]:port` or an IPv6 address with or without brackets.
     pub fn parse(text: &str) -> Result<Self, AddressError> {
-        if text.parse::<Ipv6Addr>().is_ok() {
-            return Ok(Self { host: text.to_owned(), port: None });
+        let unbracketed = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+        if unbracketed.parse::<Ipv6Addr>().is_ok() {
+            return Ok(Self { host: unbracketed.to_owned(), port: None });
         }
         let invalid = || AddressError::Host(text.to_owned());
         let (host, port) = match text.rsplit_once(':') {

@@ -1,4 +1,4 @@
-//! Discovers the supported and unsupported keys from the block parsers themselves: they are run on a configuration with
+//! Discovers the native keys from the block parsers themselves: they are run on a configuration with
 //! every block that they have asked for so far, until they ask for nothing new.
 
 use crate::blocks::top_level::settings;
@@ -13,14 +13,11 @@ pub(crate) const TOP: &str = "the configuration";
 const PLUGIN: &str = "plugin";
 const DRIVERS: [&str; 6] = ["docker", "podman", "exec", "raw_exec", "java", "qemu"];
 
-/// The keys of a block. An unsupported key has a hint.
-pub(crate) type Keys = BTreeMap<&'static str, Option<&'static str>>;
-
 /// The blocks that parsers have read, by path.
 #[derive(Default)]
 pub(crate) struct Blocks {
-    /// Each block's name and keys.
-    pub(crate) known: BTreeMap<String, (&'static str, Keys)>,
+    /// Each block's keys.
+    pub(crate) known: BTreeMap<String, BTreeSet<&'static str>>,
     pub(crate) labelled: BTreeSet<String>,
 }
 
@@ -39,15 +36,23 @@ impl Blocks {
         }
     }
 
-    /// Records the keys that a parser has asked for, and those that it lists as unsupported.
-    pub(crate) fn learn(&mut self, section: &Section, unsupported: &[(&'static str, &'static str)]) {
-        let (_, keys) = self.known.entry(section.path.clone()).or_insert((section.name, Keys::new()));
-        keys.extend(unsupported.iter().map(|(key, hint)| (*key, Some(*hint))));
-        keys.extend(section.known.iter().map(|key| (*key, None)));
+    /// Records the keys that a parser has asked for.
+    pub(crate) fn learn(&mut self, section: &Section) {
+        self.known.entry(section.path.clone()).or_default().extend(&section.known);
+    }
+
+    /// The path of every key, blocks included.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = String> {
+        self.known.iter().flat_map(|(path, keys)| keys.iter().map(move |key| join(path, key)))
+    }
+
+    /// The path of every key that is not a block.
+    pub(crate) fn leaves(&self) -> impl Iterator<Item = String> {
+        self.paths().filter(|path| !self.known.contains_key(path) && !self.labelled.contains(path))
     }
 
     fn count(&self) -> usize {
-        self.known.values().map(|(_, keys)| keys.len()).sum()
+        self.known.values().map(BTreeSet::len).sum()
     }
 
     /// A JSON object in which every supported key of the block is written as a block.
@@ -60,8 +65,7 @@ impl Blocks {
             let labelled = |label| format!("\"{label}\":{}", self.to_json(&labelled_path(&path, label)));
             format!("\"{key}\":{{{}}}", DRIVERS.map(labelled).join(","))
         };
-        let keys = self.known.get(path).into_iter().flat_map(|(_, keys)| keys);
-        let fields: Vec<String> = keys.filter(|(_, hint)| hint.is_none()).map(|(key, _)| field(key)).collect();
+        let fields: Vec<String> = self.known.get(path).into_iter().flatten().map(|key| field(key)).collect();
         format!("{{{}}}", fields.join(","))
     }
 }
@@ -74,32 +78,18 @@ pub(crate) fn labelled_path(path: &str, label: &str) -> String {
     join(path, if path == PLUGIN { label } else { "NAME" })
 }
 
-/// All keys as `block.key`, each with a hint if it is unsupported. Blocks of the same name count as one, which supports
-/// what any of them does.
-pub fn known_keys() -> Vec<(String, Option<&'static str>)> {
-    let mut merged = BTreeMap::new();
-    for (block, keys) in Blocks::discover().known.into_values() {
-        for (key, hint) in keys {
-            let known = merged.entry((block, key)).or_insert(hint);
-            *known = hint.and(*known);
-        }
-    }
-    let name = |block: &str, key: &str| join(if block == TOP { "" } else { block }, key);
-    merged.into_iter().map(|((block, key), hint)| (name(block, key), hint)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn every_block_is_found() {
-        let all = known_keys();
-        let find = |name: &str| all.iter().find(|(known, _)| known == name).map(|(_, hint)| *hint);
-        for works in ["data_dir", "client.enabled", "reserved.cores", "config.allow_privileged", "host_volume.path"] {
-            assert_eq!(find(works), Some(None), "{works}: {all:?}");
+        let all: BTreeSet<String> = Blocks::discover().leaves().collect();
+        for path in
+            ["data_dir", "client.reserved.cores", "plugin.docker.config.gc.image", "client.host_volume.NAME.path"]
+        {
+            assert!(all.contains(path), "{path}: {all:?}");
         }
-        assert_eq!(find("client.state_dir"), Some(Some("it is always under `data_dir`: remove it")));
-        assert_eq!(find("oops"), None);
+        assert!(!all.contains("client.reserved"));
     }
 }

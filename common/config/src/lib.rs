@@ -1,16 +1,18 @@
-//! Reads the configuration files of servers and agents: HCL or JSON with Nomad's keys.
+//! Reads the configuration files of servers and agents: meshctl's own, and those of Nomad, Consul and fabio.
 //!
 //! ```text
-//! files -> syntax (one tree, with positions) -> reader (typed values) -> blocks (one parser each) -> Settings
+//! files -> syntax (one tree, with positions) -> [compat (to native keys)] -> blocks (one parser each) -> Settings
 //! ```
 //!
 //! Several files make one configuration: a key in a later file overrides the same key in an earlier one, and blocks are
-//! merged. Either all files are accepted or none; the error lists every problem with its file, line and column. A key
-//! that Nomad supports and meshctl does not is rejected by name.
+//! merged. Either all files are accepted or none; the error lists every problem with its file, line and column.
 
+mod acl;
 mod address;
 mod blocks;
 mod cloud_query;
+pub mod compat;
+mod definitions;
 mod known_keys;
 mod reader;
 mod section;
@@ -24,27 +26,36 @@ pub mod document {
     pub use usertext::json::is_object as is_json;
 }
 
+pub use acl::{AclConfig, ConsulTokens};
 pub use address::{AddressError, HostPort, JoinAddress};
 pub use blocks::aws::Aws;
 pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPki};
-pub use blocks::client::{Client, ClientGc, ContainerEngine, DiskLimits, HostNetwork, HostVolume, Plugins, Reserved};
+pub use blocks::client::{Client, ClientGc, DiskLimits, DriverFilter, HostNetwork, HostVolume, Reserved};
+pub use blocks::consul_api::{ConsulApi, Definition};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};
 pub use blocks::ingress::{AuthScheme, ExternalAuth, Ingress};
-pub use blocks::server::{Autopilot, Server, ServerGc};
+pub use blocks::join::{Join, JoinCertificate, Secret};
+pub use blocks::listeners::{Addresses, Listener, Listeners, Ports, UnixSockets};
+pub use blocks::log_sinks::{LogSink, SyslogEndpoint};
+pub use blocks::otlp::{ClientTls, OtlpCollector, Tracing};
+pub use blocks::plugins::{ContainerEngine, Plugins};
+pub use blocks::server::{Autopilot, SchedulerDefaults, Server, ServerGc};
 pub use blocks::snapshots::{SnapshotDestination, Snapshots};
 pub use blocks::tls::Tls;
 pub use blocks::vault::{DefaultIdentity, Vault};
 pub use cloud_query::{CloudQuery, CloudQueryError, Provider};
-pub use known_keys::known_keys;
 
 use ipnet::IpNet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// The parsed configuration. Unset keys are `None`, so that flags and defaults can fill them in.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settings {
+    /// Whether the APIs behave exactly as Nomad's and Consul's where meshctl's own behaviour differs.
+    pub compatibility_mode: Option<bool>,
     pub name: Option<String>,
     pub region: Option<String>,
     pub datacenter: Option<String>,
@@ -53,11 +64,16 @@ pub struct Settings {
     pub log_level: Option<String>,
     /// Whether the log is written as JSON.
     pub log_json: Option<bool>,
+    pub log_file: Option<LogFile>,
+    pub pid_file: Option<PathBuf>,
     /// The address to listen on unless `addresses` says otherwise.
     pub bind: Option<IpAddr>,
     pub addresses: Addresses,
     pub ports: Ports,
+    pub listeners: Listeners,
     pub advertise: Advertise,
+    pub join: Join,
+    pub consul_api: ConsulApi,
     pub dns: Dns,
     /// Ingress of a node: HTTP for services with `urlprefix-` tags.
     pub ingress: Ingress,
@@ -65,8 +81,7 @@ pub struct Settings {
     pub server: Option<Server>,
     pub autopilot: Option<Autopilot>,
     pub plugins: Plugins,
-    /// `acl { enabled = … }`: whether the API requires tokens.
-    pub acl: Option<bool>,
+    pub acl: AclConfig,
     pub telemetry: Telemetry,
     pub limits: Limits,
     pub vault: Option<Vault>,
@@ -111,26 +126,14 @@ pub struct Limits {
     pub http_max_req_len: Option<u32>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Addresses {
-    pub http: Option<IpAddr>,
-    pub rpc: Option<IpAddr>,
-    pub dns: Option<IpAddr>,
-    pub consul: Option<IpAddr>,
-    pub ingress: Option<IpAddr>,
-    pub ingress_tls: Option<IpAddr>,
-    pub ingress_admin: Option<IpAddr>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ports {
-    pub http: Option<u16>,
-    pub rpc: Option<u16>,
-    pub dns: Option<u16>,
-    pub consul: Option<u16>,
-    pub ingress: Option<u16>,
-    pub ingress_tls: Option<u16>,
-    pub ingress_admin: Option<u16>,
+/// A file that gets the log in addition to standard error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogFile {
+    pub path: PathBuf,
+    pub rotate_bytes: Option<u64>,
+    pub rotate_after: Duration,
+    /// How many rotated files are kept. `None`: all.
+    pub rotated_max: Option<usize>,
 }
 
 /// The addresses at which other machines reach this one.
@@ -156,6 +159,14 @@ pub struct Problem {
     pub hint: Option<String>,
 }
 
+/// One line, as for a warning in a log.
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}:{}: {}", self.file, self.line, self.column, self.message)?;
+        self.hint.as_ref().map_or(Ok(()), |hint| write!(f, "; {hint}"))
+    }
+}
+
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (position, problem) in self.problems.iter().enumerate() {
@@ -169,16 +180,13 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// Reads files, given as name and text, as one configuration. Files that start with `{` or whose names end
-/// in `.json` are parsed as JSON, all others as HCL.
+/// Reads files with native keys only, given as name and text, as one configuration. Files that start with `{` or whose
+/// names end in `.json` are parsed as JSON, all others as HCL. [`compat::load`] also takes the keys of other programs.
 pub fn read(files: &[(String, String)]) -> Result<Settings, ConfigError> {
     let mut reader = reader::Reader::new(files);
     let top = reader.top();
     let settings = blocks::top_level::settings(top, &mut reader);
-    match reader.into_problems() {
-        problems if problems.is_empty() => Ok(settings),
-        problems => Err(ConfigError { problems }),
-    }
+    reader.into_result().map(|_| settings)
 }
 
 #[cfg(test)]

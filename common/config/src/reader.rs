@@ -2,9 +2,9 @@
 
 use crate::known_keys::{self, Blocks, TOP};
 use crate::section::{Section, merge_maps};
-use crate::syntax::SyntaxError;
-use crate::syntax::tree::{Entry, Kind, Position, Value, parse};
-use crate::{AddressError, HostPort, JoinAddress, Problem};
+use crate::syntax::tree::{Entry, Kind, Position, Value};
+use crate::syntax::{self, Grammar, SyntaxError};
+use crate::{ConfigError, HostPort, JoinAddress, Problem};
 use ipnet::IpNet;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,70 +14,91 @@ use std::time::Duration;
 use usertext::encoding::{has_extension, lookalike_hint, normalize};
 
 /// How many problems are reported at most.
-const PROBLEMS_MAX: usize = 100;
-
-/// Nomad keys that are not supported, each with a hint.
-pub(crate) type UnsupportedKeys = &'static [(&'static str, &'static str)];
+pub(crate) const PROBLEMS_MAX: usize = 100;
 
 pub struct Reader<'a> {
     /// Names and normalized texts.
     files: Vec<(&'a str, Cow<'a, str>)>,
     problems: Vec<Problem>,
-    /// The blocks that were read, for [`crate::known_keys()`].
+    warnings: Vec<Problem>,
+    /// The blocks that were read, for [`crate::known_keys`].
     pub(crate) blocks: Blocks,
 }
 
 impl<'a> Reader<'a> {
     pub fn new(files: &'a [(String, String)]) -> Self {
         let files = files.iter().map(|(name, text)| (name.as_str(), normalize(text))).collect();
-        Self { files, problems: Vec::new(), blocks: Blocks::default() }
+        Self { files, problems: Vec::new(), warnings: Vec::new(), blocks: Blocks::default() }
     }
 
     /// The top level of all files as one section.
     pub fn top(&mut self) -> Section {
-        let mut entries = Vec::new();
-        for number in 0..self.files.len() {
-            let (name, text) = &self.files[number];
-            let is_json = has_extension(name, &["json"]) || usertext::json::is_object(text);
-            match parse(number, text, is_json) {
-                Ok(found) => entries.extend(found),
-                Err(SyntaxError { at, message }) => {
-                    let line = text.get(..at.offset).and_then(|before| text.lines().nth(before.matches('\n').count()));
-                    let hint =
-                        single_line_block_hint(text, at.offset).filter(|_| !is_json).or_else(|| lookalike_hint(line?));
-                    self.problem(at, message, hint);
-                }
-            }
-        }
+        let entries = (0..self.files.len()).flat_map(|file| self.parse(file, Grammar::Hcl2)).collect();
         Section::new(TOP, Position::default(), entries)
     }
 
-    pub fn into_problems(mut self) -> Vec<Problem> {
-        self.problems.sort();
-        self.problems.dedup();
-        self.problems
+    /// The top level of one file, which is empty after a syntax error. HCL is tried as `preferred` first.
+    pub(crate) fn parse(&mut self, file: usize, preferred: Grammar) -> Vec<Entry> {
+        let (name, text) = &self.files[file];
+        let is_json = has_extension(name, &["json"]) || usertext::json::is_object(text);
+        let parsed = if is_json { syntax::parse_json(file, text) } else { syntax::parse_hcl(file, text, preferred) };
+        parsed.unwrap_or_else(|SyntaxError { at, message }| {
+            let text = self.text_of(file);
+            let line = text.get(..at.offset).and_then(|before| text.lines().nth(before.matches('\n').count()));
+            self.problem(at, message, line.and_then(lookalike_hint));
+            Vec::new()
+        })
+    }
+
+    pub(crate) fn name_of(&self, file: usize) -> &str {
+        self.files.get(file).map_or("", |(name, _)| name)
+    }
+
+    pub(crate) fn text_of(&self, file: usize) -> &str {
+        self.files.get(file).map_or("", |(_, text)| text)
+    }
+
+    pub fn into_problems(self) -> Vec<Problem> {
+        sorted(self.problems)
+    }
+
+    pub(crate) fn has_problems(&self) -> bool {
+        !self.problems.is_empty()
+    }
+
+    /// The warnings, unless there are problems.
+    pub(crate) fn into_result(self) -> Result<Vec<Problem>, ConfigError> {
+        if self.has_problems() {
+            Err(ConfigError { problems: sorted(self.problems) })
+        } else {
+            Ok(sorted(self.warnings))
+        }
     }
 
     pub fn problem(&mut self, at: Position, message: impl Into<String>, hint: Option<String>) {
-        if self.problems.len() >= PROBLEMS_MAX {
-            return;
+        if self.problems.len() < PROBLEMS_MAX {
+            self.problems.extend(self.locate(at, message.into(), hint));
         }
-        let Some((file, text)) = self.files.get(at.file) else { return };
-        let before = text.get(..at.offset).unwrap_or(text);
-        let line_start = before.rfind('\n').map_or(0, |end| end + 1);
-        self.problems.push(Problem {
-            file: (*file).to_owned(),
-            line: before.matches('\n').count() + 1,
-            column: before[line_start..].chars().count() + 1,
-            message: message.into(),
-            hint,
-        });
     }
 
-    /// Ends the reading of a section: every key that is left in it is reported as a problem.
+    pub(crate) fn warn(&mut self, at: Position, message: impl Into<String>) {
+        if self.warnings.len() < PROBLEMS_MAX {
+            self.warnings.extend(self.locate(at, message.into(), None));
+        }
+    }
+
+    fn locate(&self, at: Position, message: String, hint: Option<String>) -> Option<Problem> {
+        let (file, text) = self.files.get(at.file)?;
+        let before = text.get(..at.offset).unwrap_or(text);
+        let line_start = before.rfind('\n').map_or(0, |end| end + 1);
+        let (line, column) = (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1);
+        Some(Problem { file: (*file).to_owned(), line, column, message, hint })
+    }
+
+    /// Ends the reading of a section: every key that is left in it is a problem. `unsupported` has keys with a hint.
     pub fn finish(&mut self, mut section: Section, unsupported: &[(&'static str, &'static str)]) {
-        self.blocks.learn(&section, unsupported);
-        for entry in section.take_remaining() {
+        self.blocks.learn(&section);
+        for entry in section.take_remaining().into_iter().take(PROBLEMS_MAX) {
             let key = &entry.key;
             match unsupported.iter().find(|(known, _)| known == key) {
                 Some((_, hint)) => {
@@ -242,6 +263,35 @@ impl<'a> Reader<'a> {
         Some(texts.collect())
     }
 
+    pub(crate) fn strings(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<String>> {
+        Some(self.texts(section, key)?.into_iter().map(|(_, text)| text).collect())
+    }
+
+    pub(crate) fn paths(&mut self, section: &mut Section, key: &'static str) -> Vec<PathBuf> {
+        let mut paths = Vec::new();
+        for (at, text) in self.texts(section, key).unwrap_or_default() {
+            if text.starts_with('/') {
+                paths.push(PathBuf::from(text))
+            } else {
+                self.problem(at, format!("invalid value `{text}` for `{key}`: expected an absolute path"), None)
+            }
+        }
+        paths
+    }
+
+    pub(crate) fn one_of(&mut self, section: &mut Section, key: &'static str, known: &[&str]) -> Option<String> {
+        let hint = Some(format!("use one of {}", known.join(", ")));
+        self.parsed(section, key, "a supported value", hint, |text| known.contains(&text).then(|| text.to_owned()))
+    }
+
+    /// A UUID, in lower case.
+    pub(crate) fn uuid(&mut self, section: &mut Section, key: &'static str) -> Option<String> {
+        self.parsed(section, key, "a UUID", Some("`uuidgen` prints one".to_owned()), |text| {
+            let is_hex = text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
+            (is_hex && text.split('-').map(str::len).eq([8, 4, 4, 4, 12])).then(|| text.to_ascii_lowercase())
+        })
+    }
+
     /// A list of IP address ranges.
     pub fn cidrs(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<IpNet>> {
         let mut ranges = Vec::new();
@@ -281,11 +331,11 @@ impl<'a> Reader<'a> {
     }
 
     /// A list of strings that `read` can parse.
-    fn parsed_list<T>(
+    pub(crate) fn parsed_list<T, E: std::fmt::Display>(
         &mut self,
         section: &mut Section,
         key: &'static str,
-        read: fn(&str) -> Result<T, AddressError>,
+        read: impl Fn(&str) -> Result<T, E>,
     ) -> Option<Vec<T>> {
         let mut found = Vec::new();
         for (at, text) in self.texts(section, key)? {
@@ -307,10 +357,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A hint for a syntax error, if it looks like the most common mistake.
-fn single_line_block_hint(text: &str, offset: usize) -> Option<String> {
-    let (before, after) = text.split_at_checked(offset)?;
-    let line = format!("{}{}", before.lines().next_back()?, after.lines().next().unwrap_or_default());
-    let hint = "a single-line block can have only one attribute: put each on its own line";
-    (before.contains('{') && line.matches('{').count() > 1).then(|| hint.to_owned())
+fn sorted(mut problems: Vec<Problem>) -> Vec<Problem> {
+    problems.sort();
+    problems.dedup();
+    problems
 }

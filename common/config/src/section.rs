@@ -27,6 +27,11 @@ impl Section {
         self.entries.iter().any(|entry| entry.is(key))
     }
 
+    /// Where the key is first set, or else where this section begins.
+    pub(crate) fn position_of(&self, key: &str) -> Position {
+        self.entries.iter().find(|entry| entry.is(key)).map_or(self.at, |entry| entry.at)
+    }
+
     /// All entries of a key, in the order of the files.
     pub fn take(&mut self, key: &'static str) -> Vec<Entry> {
         self.known.push(key);
@@ -40,11 +45,18 @@ impl Section {
 
     /// The known key that is most similar to a misspelt one.
     pub fn nearest(&self, key: &str) -> Option<&'static str> {
-        let max_distance = (key.len() / 3).clamp(1, 3);
-        let distance = |known: &&'static str| strsim::damerau_levenshtein(known, key);
-        let nearest = self.known.iter().copied().min_by_key(|known| distance(known));
-        nearest.filter(|known| key.len() <= 64 && distance(known) <= max_distance)
+        nearest(self.known.iter().copied(), key)
     }
+}
+
+/// The candidate that is most similar to a misspelt key.
+pub(crate) fn nearest<'a>(candidates: impl Iterator<Item = &'a str>, key: &str) -> Option<&'a str> {
+    const KEY_BYTES_MAX: usize = 64;
+    if key.len() > KEY_BYTES_MAX {
+        return None;
+    }
+    let distance = |known: &&str| strsim::damerau_levenshtein(known, key);
+    candidates.min_by_key(distance).filter(|known| distance(known) <= (key.len() / 3).clamp(1, 3))
 }
 
 /// Merges the maps of one key. The error is the position of a value that is not a map.

@@ -1,7 +1,7 @@
-//! Agent settings: `client {}` and `plugin "…" {}`.
+//! Agent settings: `client {}`.
 
 use crate::JoinAddress;
-use crate::reader::{Reader, UnsupportedKeys};
+use crate::reader::Reader;
 use crate::section::Section;
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +12,18 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Client {
     pub enabled: Option<bool>,
+    /// What the agent runs: `full`, `auto`, `no_data_path` or `no_tasks`.
+    pub mode: Option<String>,
+    /// A UUID.
+    pub node_id: Option<String>,
+    /// The agent's data directory, instead of the top-level `data_dir`.
+    pub state_dir: Option<PathBuf>,
+    /// The directory of allocation directories.
+    pub alloc_dir: Option<PathBuf>,
+    /// The agent's port of Nomad's API, if a server on the same machine has `ports.http`.
+    pub http_port: Option<u16>,
+    pub drivers: DriverFilter,
+    pub disable_remote_exec: bool,
     /// The servers to join, and to reconnect to.
     pub servers: Vec<JoinAddress>,
     pub class: Option<String>,
@@ -25,6 +37,8 @@ pub struct Client {
     pub plain_routes: Option<bool>,
     /// Whether the agent changes the uplink's MTU, queues and offloads to what its driver needs for native XDP.
     pub tune_uplink: Option<bool>,
+    /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
+    pub inspect_traffic: Option<bool>,
     /// External clients that may connect to service VIPs through this node.
     pub vip_clients: Vec<IpNet>,
     /// How many concurrent connections the node's flow tables are sized for.
@@ -36,6 +50,11 @@ pub struct Client {
     pub cpu_mhz: Option<u64>,
     pub memory_mb: Option<u64>,
     pub host_volumes: BTreeMap<String, HostVolume>,
+    /// Where plugins create dynamic host volumes.
+    pub host_volumes_dir: Option<PathBuf>,
+    pub host_volume_plugin_dir: Option<PathBuf>,
+    /// Directories below which existing paths may be registered as host volumes.
+    pub host_volume_register_dirs: Vec<PathBuf>,
     pub host_networks: BTreeMap<String, HostNetwork>,
     /// The range that dynamic ports are chosen from.
     pub dynamic_ports: Option<RangeInclusive<u16>>,
@@ -56,6 +75,22 @@ pub struct Client {
     /// The directory of CNI network configurations.
     pub cni_config_dir: Option<PathBuf>,
     pub drain_on_shutdown: Option<crate::DrainOnShutdown>,
+    /// Where the tasks' output is shipped, by name.
+    pub log_sinks: BTreeMap<String, crate::LogSink>,
+}
+
+/// Which task drivers a node offers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DriverFilter {
+    /// Empty: all.
+    pub allow: BTreeSet<String>,
+    pub deny: BTreeSet<String>,
+}
+
+impl DriverFilter {
+    pub fn allows(&self, driver: &str) -> bool {
+        (self.allow.is_empty() || self.allow.contains(driver)) && !self.deny.contains(driver)
+    }
 }
 
 /// Which sizes of `ephemeral_disk` a node enforces.
@@ -110,52 +145,17 @@ pub struct ClientGc {
     pub allocs_max: Option<usize>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Plugins {
-    pub raw_exec: Option<bool>,
-    /// By driver (`exec`, `java`): the capabilities that its tasks may have.
-    pub allow_caps: BTreeMap<String, BTreeSet<String>>,
-    pub docker: ContainerEngine,
-    pub podman: ContainerEngine,
-}
-
-/// Options of a driver that uses a container engine.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ContainerEngine {
-    pub socket: Option<PathBuf>,
-    pub allow_privileged: Option<bool>,
-    /// Device files that containers may have, and directories of such files.
-    pub allow_devices: Vec<PathBuf>,
-    pub volumes: Option<bool>,
-    pub allow_caps: Option<BTreeSet<String>>,
-    /// How long unused images are kept. `Some(None)` keeps them forever.
-    pub image_gc_delay: Option<Option<Duration>>,
-    /// Default credentials for registries: a file as `docker login` writes it, or the name of a credential
-    /// helper.
-    pub auth_config: Option<PathBuf>,
-    pub auth_helper: Option<String>,
-}
-
-const UNSUPPORTED: UnsupportedKeys = &[
-    ("alloc_dir", "it is always under `data_dir`: remove it"),
-    ("alloc_mounts_dir", "it is always under `data_dir`: remove it"),
-    ("bridge_network_hairpin_mode", "allocation networks are routed, not bridged: remove it"),
-    ("bridge_network_name", "allocation networks are routed, not bridged: remove it"),
-    ("bridge_network_subnet", "addresses come from the cluster's range: see `meshctl server init -alloc-range`"),
-    ("cgroup_parent", "remove it"),
-    ("chroot_env", "remove it"),
-    ("cpu_disable_dmidecode", "remove it"),
-    ("disable_remote_exec", "remove it"),
-    ("nomad_service_discovery", "remove it"),
-    ("options", "configure drivers in `plugin` blocks, such as `plugin \"raw_exec\" { config { enabled = true } }`"),
-    ("state_dir", "it is always under `data_dir`: remove it"),
-    ("template", "remove it"),
-];
-
 pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Client> {
     let mut section = reader.section(top, "client")?;
     let mut client = Client {
         enabled: reader.flag(&mut section, "enabled"),
+        mode: reader.one_of(&mut section, "mode", &["full", "auto", "no_data_path", "no_tasks"]),
+        node_id: reader.uuid(&mut section, "node_id"),
+        state_dir: reader.path(&mut section, "state_dir"),
+        alloc_dir: reader.path(&mut section, "alloc_dir"),
+        http_port: reader.number(&mut section, "http_port", 1, u16::MAX),
+        drivers: drivers(&mut section, reader),
+        disable_remote_exec: reader.flag(&mut section, "disable_remote_exec").unwrap_or_default(),
         servers: reader.join_addresses(&mut section, "servers").unwrap_or_default(),
         class: reader.text(&mut section, "node_class"),
         pool: reader.text(&mut section, "node_pool"),
@@ -164,6 +164,7 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         network_interface: reader.text(&mut section, "network_interface"),
         plain_routes: reader.flag(&mut section, "plain_routes"),
         tune_uplink: reader.flag(&mut section, "tune_uplink"),
+        inspect_traffic: reader.flag(&mut section, "inspect_traffic"),
         vip_clients: reader.cidrs(&mut section, "vip_clients").unwrap_or_default(),
         flows: reader.number(&mut section, "flows", 1_000, 100_000_000),
         min_outside_port: reader.number(&mut section, "min_outside_port", 40_000, 64_000),
@@ -171,6 +172,9 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         cpu_mhz: reader.number(&mut section, "cpu_total_compute", 1, u64::MAX),
         memory_mb: reader.number(&mut section, "memory_total_mb", 1, u64::MAX),
         host_volumes: host_volumes(&mut section, reader),
+        host_volumes_dir: reader.path(&mut section, "host_volumes_dir"),
+        host_volume_plugin_dir: reader.path(&mut section, "host_volume_plugin_dir"),
+        host_volume_register_dirs: reader.paths(&mut section, "host_volume_register_dirs"),
         host_networks: host_networks(&mut section, reader),
         dynamic_ports: dynamic_ports(&mut section, reader),
         kill_timeout_max: reader.duration(&mut section, "max_kill_timeout"),
@@ -191,6 +195,7 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         cni_path: cni_path(&mut section, reader),
         cni_config_dir: reader.path(&mut section, "cni_config_dir"),
         drain_on_shutdown: crate::blocks::drain::drain_on_shutdown(&mut section, reader),
+        log_sinks: crate::blocks::log_sinks::log_sinks(&mut section, reader),
     };
     client.servers.extend(retry_join(&mut section, reader));
     let last = client.dynamic_ports.as_ref().map_or(32_000, |ports| *ports.end());
@@ -201,12 +206,15 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
             None,
         );
     }
-    // The node's id is stored in `data_dir` and never derived from the machine's.
-    if reader.flag(&mut section, "no_host_uuid") == Some(false) {
-        reader.problem(section.at, "`no_host_uuid = false` is not supported yet", Some("remove it".to_owned()));
-    }
-    reader.finish(section, UNSUPPORTED);
+    reader.finish(section, &[]);
     Some(client)
+}
+
+fn drivers(client: &mut Section, reader: &mut Reader<'_>) -> DriverFilter {
+    let Some(mut section) = reader.section(client, "drivers") else { return DriverFilter::default() };
+    let [allow, deny] = ["allow", "deny"].map(|key| reader.strings(&mut section, key).into_iter().flatten().collect());
+    reader.finish(section, &[]);
+    DriverFilter { allow, deny }
 }
 
 /// Directories separated by colons.
@@ -233,8 +241,7 @@ fn dynamic_ports(section: &mut Section, reader: &mut Reader<'_>) -> Option<Range
 pub(crate) fn retry_join(section: &mut Section, reader: &mut Reader<'_>) -> Vec<JoinAddress> {
     let Some(mut join) = reader.section(section, "server_join") else { return Vec::new() };
     let addresses = reader.join_addresses(&mut join, "retry_join").unwrap_or_default();
-    let hint = "joining is retried indefinitely: remove it";
-    reader.finish(join, &[("retry_interval", hint), ("retry_max", hint), ("start_join", "use `retry_join`")]);
+    reader.finish(join, &[]);
     addresses
 }
 
@@ -290,7 +297,7 @@ fn host_networks(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<Str
     let mut networks = BTreeMap::new();
     for (name, mut section) in reader.labelled(section, "host_network") {
         let at = section.at;
-        let hint = Some("use an IPv4 block such as \"192.0.2.0/24\"; templates are not supported".to_owned());
+        let hint = Some("use an IPv4 block such as \"192.0.2.0/24\"".to_owned());
         let is_limited = section.has("cidr") || section.has("interface");
         let network = HostNetwork {
             cidr: reader.parsed(&mut section, "cidr", "a CIDR block", hint, |text| text.parse().ok()),
@@ -310,14 +317,12 @@ fn host_networks(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<Str
 }
 
 fn interface(section: &mut Section, reader: &mut Reader<'_>) -> Option<String> {
-    let hint = Some("`ip link` lists them; templates are not supported".to_owned());
-    let name = |text: &str| (!text.is_empty() && !text.contains("{{")).then(|| text.to_owned());
+    let hint = Some("`ip link` lists them".to_owned());
+    let name = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     reader.parsed(section, "interface", "an interface name", hint, name)
 }
 
 fn collection(section: &mut Section, reader: &mut Reader<'_>) -> ClientGc {
-    // Accepted without effect: allocations are removed one at a time.
-    let _ = reader.number(section, "gc_parallel_destroys", 1, u32::MAX);
     ClientGc {
         interval: reader.duration(section, "gc_interval"),
         disk_usage_max: reader.number(section, "gc_disk_usage_threshold", 0.0, 100.0),
@@ -328,139 +333,7 @@ fn collection(section: &mut Section, reader: &mut Reader<'_>) -> ClientGc {
 
 fn artifact(section: &mut Section, reader: &mut Reader<'_>) -> Vec<PathBuf> {
     let Some(mut section) = reader.section(section, "artifact") else { return Vec::new() };
-    let dirs = paths(&mut section, reader, "file_dirs");
-    let fixed = "artifact limits are not configurable: remove it";
-    reader.finish(
-        section,
-        &[
-            ("decompression_file_count_limit", fixed),
-            ("decompression_size_limit", fixed),
-            ("disable_filesystem_isolation", fixed),
-            ("gcs_timeout", fixed),
-            ("git_timeout", fixed),
-            ("hg_timeout", fixed),
-            ("http_max_size", fixed),
-            ("http_read_timeout", fixed),
-            ("s3_timeout", fixed),
-            ("set_environment_variables", fixed),
-        ],
-    );
-    dirs
-}
-
-fn paths(section: &mut Section, reader: &mut Reader<'_>, key: &'static str) -> Vec<PathBuf> {
-    let mut paths = Vec::new();
-    for (at, text) in reader.texts(section, key).unwrap_or_default() {
-        if text.starts_with('/') {
-            paths.push(PathBuf::from(text))
-        } else {
-            reader.problem(at, format!("invalid value `{text}` for `{key}`: expected an absolute path"), None)
-        }
-    }
-    paths
-}
-
-/// `plugin "NAME" { config { … } }`.
-pub(crate) fn plugins(top: &mut Section, reader: &mut Reader<'_>) -> Plugins {
-    let mut plugins = Plugins::default();
-    for (name, mut section) in reader.labelled(top, "plugin") {
-        let config = reader.section(&mut section, "config");
-        match (name.as_str(), config) {
-            ("raw_exec", Some(config)) => plugins.raw_exec = raw_exec(config, reader),
-            ("docker" | "nomad-driver-docker", Some(config)) => plugins.docker = engine(config, reader),
-            ("podman" | "nomad-driver-podman", Some(config)) => plugins.podman = engine(config, reader),
-            ("exec" | "java", Some(mut config)) => {
-                plugins.allow_caps.extend(allow_caps(&mut config, reader).map(|caps| (name.clone(), caps)));
-                reader.finish(config, EXEC_UNSUPPORTED);
-            }
-            ("qemu", Some(config)) => {
-                let isolated = "virtual machines are always isolated and see only their task's files: remove it";
-                reader.finish(
-                    config,
-                    &[("args_allowlist", isolated), ("emulators_allowlist", isolated), ("image_paths", isolated)],
-                );
-            }
-            ("raw_exec" | "docker" | "podman" | "exec" | "java" | "qemu", None) => {}
-            (_, _) => {
-                let hint = "the built-in drivers are docker, podman, exec, raw_exec, java and qemu".to_owned();
-                reader.problem(section.at, format!("unknown plugin \"{name}\""), Some(hint));
-            }
-        }
-        reader.finish(section, &[("args", "drivers are built in: remove it")]);
-    }
-    plugins
-}
-
-const EXEC_UNSUPPORTED: UnsupportedKeys = &[
-    ("default_ipc_mode", "tasks always get a private namespace: remove it"),
-    ("default_pid_mode", "tasks always get a private namespace: remove it"),
-    ("no_pivot_root", "remove it"),
-];
-
-fn raw_exec(mut config: Section, reader: &mut Reader<'_>) -> Option<bool> {
-    let enabled = reader.flag(&mut config, "enabled");
-    reader
-        .finish(config, &[("denied_envvars", "remove it"), ("no_cgroups", "tasks always run in a cgroup: remove it")]);
-    enabled
-}
-
-fn engine(mut config: Section, reader: &mut Reader<'_>) -> ContainerEngine {
-    let hint = Some("for example \"unix:///var/run/docker.sock\"".to_owned());
-    let socket = |text: &str| text.strip_prefix("unix://").filter(|path| path.starts_with('/')).map(PathBuf::from);
-    let (auth_config, auth_helper) = auth(&mut config, reader);
-    let mut engine = ContainerEngine {
-        auth_config,
-        auth_helper,
-        socket: reader.parsed(&mut config, "endpoint", "a unix socket", hint.clone(), socket),
-        allow_privileged: reader.flag(&mut config, "allow_privileged"),
-        allow_devices: paths(&mut config, reader, "allow_devices"),
-        volumes: volumes(&mut config, reader),
-        allow_caps: allow_caps(&mut config, reader),
-        image_gc_delay: image_gc(&mut config, reader),
-    };
-    // The name that podman's plugin uses.
-    engine.socket = engine.socket.or(reader.parsed(&mut config, "socket_path", "a unix socket", hint, socket));
-    reader.finish(
-        config,
-        &[
-            ("disable_log_collection", "remove it"),
-            ("extra_labels", "remove it"),
-            ("infra_image", "it is built in: remove it"),
-            ("pull_activity_timeout", "remove it"),
-            ("tls", "only a local engine is supported: remove it"),
-        ],
-    );
-    engine
-}
-
-fn allow_caps(config: &mut Section, reader: &mut Reader<'_>) -> Option<BTreeSet<String>> {
-    let names = reader.texts(config, "allow_caps")?;
-    Some(names.into_iter().map(|(_, name)| name).collect())
-}
-
-/// Parses `auth { config = "/etc/…/config.json" }` or `auth { helper = "ecr-login" }`.
-fn auth(config: &mut Section, reader: &mut Reader<'_>) -> (Option<PathBuf>, Option<String>) {
-    let Some(mut section) = reader.section(config, "auth") else { return (None, None) };
-    let found = (reader.path(&mut section, "config"), reader.text(&mut section, "helper"));
+    let dirs = reader.paths(&mut section, "file_dirs");
     reader.finish(section, &[]);
-    found
-}
-
-fn volumes(config: &mut Section, reader: &mut Reader<'_>) -> Option<bool> {
-    let mut section = reader.section(config, "volumes")?;
-    let enabled = reader.flag(&mut section, "enabled");
-    reader.finish(section, &[("selinuxlabel", "remove it")]);
-    enabled
-}
-
-/// Parses `gc { image = true, image_delay = "3m" }`.
-fn image_gc(config: &mut Section, reader: &mut Reader<'_>) -> Option<Option<Duration>> {
-    let mut section = reader.section(config, "gc")?;
-    let (image, delay) = (reader.flag(&mut section, "image"), reader.duration(&mut section, "image_delay"));
-    let always = "containers of finished tasks are always removed: remove it";
-    reader.finish(section, &[("container", always), ("dangling_containers", always)]);
-    match image {
-        Some(false) => Some(None),
-        _ => delay.map(Some),
-    }
+    dirs
 }

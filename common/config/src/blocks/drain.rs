@@ -35,9 +35,11 @@ pub(crate) fn drain_on_shutdown(client: &mut Section, reader: &mut Reader<'_>) -
 
 pub(crate) fn leave_on(top: &mut Section, reader: &mut Reader<'_>, settings: &Settings) -> LeaveOn {
     let drains = settings.client.as_ref().is_some_and(|client| client.drain_on_shutdown.is_some());
+    // Nomad's and Consul's agents also leave the cluster at these signals.
+    let has_effect = drains || settings.compatibility_mode == Some(true);
     let mut flag = |key| {
         let is_set = reader.flag(top, key) == Some(true);
-        if is_set && !drains {
+        if is_set && !has_effect {
             let hint = "it only makes an agent drain its node; remove it from server configurations".to_owned();
             reader.problem(top.at, format!("`{key}` requires `drain_on_shutdown` in the `client` block"), Some(hint));
         }

@@ -44,6 +44,7 @@ pub struct Ingress {
     pub access_log: Option<PathBuf>,
     pub access_log_format: Option<LogFormat>,
     pub shutdown_delay: Option<Duration>,
+    pub tracing: Option<crate::Tracing>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,13 +91,13 @@ pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
     }
     let ingress = Ingress {
         enabled: reader.flag(&mut section, "enabled"),
-        matcher: one_of(&mut section, reader, "matcher", MATCHERS),
-        strategy: one_of(&mut section, reader, "strategy", STRATEGIES),
+        matcher: reader.one_of(&mut section, "matcher", &MATCHERS),
+        strategy: reader.one_of(&mut section, "strategy", &STRATEGIES),
         certificates: reader.path(&mut section, "certificates"),
         tcp_ports: reader.parsed(&mut section, "tcp_ports", "a list of at most ten ports", ports_hint, ports),
         request_id_header: reader.parsed(&mut section, "request_id_header", "a header name", None, header),
         trusted_proxies: reader.cidrs(&mut section, "trusted_proxies"),
-        forwarded_headers: one_of(&mut section, reader, "forwarded_headers", FORWARDED_HEADERS),
+        forwarded_headers: reader.one_of(&mut section, "forwarded_headers", &FORWARDED_HEADERS),
         proxy_protocol: reader.cidrs(&mut section, "proxy_protocol"),
         auth,
         external_auth,
@@ -110,6 +111,7 @@ pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
         access_log: reader.path(&mut section, "access_log"),
         access_log_format: reader.checked(&mut section, "access_log_format", str::parse),
         shutdown_delay: reader.duration(&mut section, "shutdown_delay"),
+        tracing: crate::blocks::otlp::tracing(&mut section, reader),
     };
     reader.finish(section, &[]);
     ingress
@@ -122,7 +124,7 @@ fn auth_schemes(
 ) -> (BTreeMap<String, AuthScheme>, BTreeMap<String, ExternalAuth>) {
     let (mut basic, mut external) = (BTreeMap::new(), BTreeMap::new());
     for (name, mut section) in reader.labelled(section, "auth") {
-        let is_external = one_of(&mut section, reader, "type", ["basic", "external"]).as_deref() == Some("external");
+        let is_external = reader.one_of(&mut section, "type", &["basic", "external"]).as_deref() == Some("external");
         let (required, foreign, other_type) =
             if is_external { ("endpoint", &BASIC_KEYS[..], "basic") } else { ("file", &EXTERNAL_KEYS[..], "external") };
         if let Some(key) = foreign.iter().find(|key| section.has(key)) {
@@ -133,7 +135,7 @@ fn auth_schemes(
         }
         basic.extend(basic_auth(&mut section, reader).map(|scheme| (name.clone(), scheme)));
         external.extend(external_auth(&mut section, reader).map(|scheme| (name, scheme)));
-        reader.finish(section, &[("refresh", "the file is reloaded within a second of a change: remove it")]);
+        reader.finish(section, &[]);
     }
     (basic, external)
 }
@@ -201,16 +203,6 @@ fn regular_expression(text: &str) -> Result<String, ExpressionError> {
     // The error draws the expression on several lines, and ends with the reason.
     let reason = |error: regex::Error| error.to_string().lines().last().unwrap_or_default().replace("error: ", "");
     regex::bytes::Regex::new(text).map(|_| text.to_owned()).map_err(|error| ExpressionError::Syntax(reason(error)))
-}
-
-fn one_of<const N: usize>(
-    section: &mut Section,
-    reader: &mut Reader<'_>,
-    key: &'static str,
-    known: [&'static str; N],
-) -> Option<String> {
-    let hint = Some(format!("use one of {}", known.join(", ")));
-    reader.parsed(section, key, "a supported value", hint, |text| known.contains(&text).then(|| text.to_owned()))
 }
 
 fn ports(text: &str) -> Option<Vec<u16>> {

@@ -2,15 +2,21 @@
 
 use crate::JoinAddress;
 use crate::blocks::client::retry_join;
-use crate::reader::{Reader, UnsupportedKeys};
+use crate::reader::Reader;
 use crate::section::Section;
 use ipnet::IpNet;
+use model::MtlsMode;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Server {
     pub enabled: Option<bool>,
+    /// The server's data directory, instead of the top-level `data_dir`.
+    pub data_dir: Option<PathBuf>,
+    /// More listen addresses for RPC, at which Nomad's and Consul's join addresses reach the server.
+    pub rpc_aliases: Vec<SocketAddr>,
     /// How many servers form the cluster.
     pub bootstrap_expect: Option<u32>,
     pub retry_join: Vec<JoinAddress>,
@@ -28,12 +34,31 @@ pub struct Server {
     pub node_keys: Option<bool>,
     /// How many evaluations are planned concurrently.
     pub num_schedulers: Option<u32>,
+    /// The job types that this server plans. `None`: all.
+    pub enabled_schedulers: Option<Vec<String>>,
+    pub scheduler_defaults: Option<SchedulerDefaults>,
     pub lease_reads: Option<bool>,
+    /// The mode of services for which nothing else sets one.
+    pub mesh_mtls: Option<MtlsMode>,
     pub gc: ServerGc,
     /// The OIDC issuer URL of workload identities.
     pub oidc_issuer: Option<String>,
     pub snapshots: Option<crate::Snapshots>,
     pub certificates: crate::Certificates,
+}
+
+/// `default_scheduler_config {}`: the initial scheduler settings of a new cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SchedulerDefaults {
+    /// `binpack` or `spread`.
+    pub algorithm: Option<String>,
+    pub memory_oversubscription: Option<bool>,
+    pub preempt_system: Option<bool>,
+    pub preempt_sysbatch: Option<bool>,
+    pub preempt_batch: Option<bool>,
+    pub preempt_service: Option<bool>,
+    pub reject_job_registration: Option<bool>,
+    pub pause_eval_broker: Option<bool>,
 }
 
 /// Garbage collection: how long terminal objects are kept.
@@ -59,30 +84,6 @@ pub struct Autopilot {
     pub dead_server_threshold: Option<Duration>,
 }
 
-const UNSUPPORTED: UnsupportedKeys = &[
-    ("authoritative_region", "remove it"),
-    ("csi_plugin_gc_threshold", "remove it"),
-    ("data_dir", "set `data_dir` at the top level"),
-    ("default_scheduler_config", "remove it"),
-    ("enable_event_broker", "the event stream is always enabled: remove it"),
-    ("enabled_schedulers", "remove it"),
-    ("encrypt", "there is no gossip; servers use mutual TLS and share `secret_file`"),
-    ("event_buffer_size", "remove it"),
-    ("heartbeat_grace", "remove it"),
-    ("job_default_priority", "set `priority` in the job"),
-    ("job_max_priority", "remove it"),
-    ("license_path", "no license is needed: remove it"),
-    ("max_heartbeats_per_second", "remove it"),
-    ("min_heartbeat_ttl", "remove it"),
-    ("plan_rejection_tracker", "remove it"),
-    ("raft_boltdb", "remove it"),
-    ("raft_multiplier", "remove it"),
-    ("raft_protocol", "remove it"),
-    ("redundancy_zone", "remove it"),
-    ("search", "remove it"),
-    ("upgrade_version", "remove it"),
-];
-
 pub(crate) fn autopilot(top: &mut Section, reader: &mut Reader<'_>) -> Option<Autopilot> {
     let mut section = reader.section(top, "autopilot")?;
     let autopilot = Autopilot {
@@ -93,8 +94,7 @@ pub(crate) fn autopilot(top: &mut Section, reader: &mut Reader<'_>) -> Option<Au
         server_stabilization_time: nonzero_duration(reader, &mut section, "server_stabilization_time"),
         dead_server_threshold: nonzero_duration(reader, &mut section, "dead_server_threshold"),
     };
-    let unsupported = ["disable_upgrade_migration", "enable_custom_upgrades", "enable_redundancy_zones"];
-    reader.finish(section, &unsupported.map(|key| (key, "remove it")));
+    reader.finish(section, &[]);
     Some(autopilot)
 }
 
@@ -112,6 +112,8 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
     };
     let server = Server {
         enabled: reader.flag(&mut section, "enabled"),
+        data_dir: reader.path(&mut section, "data_dir"),
+        rpc_aliases: rpc_aliases(&mut section, reader),
         bootstrap_expect: reader.number(&mut section, "bootstrap_expect", 1, 9),
         retry_join: retry_join(&mut section, reader),
         secret_file: reader.path(&mut section, "secret_file"),
@@ -125,7 +127,10 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         }),
         node_keys: reader.flag(&mut section, "node_keys"),
         num_schedulers: reader.number(&mut section, "num_schedulers", 0, 256),
+        enabled_schedulers: enabled_schedulers(&mut section, reader),
+        scheduler_defaults: scheduler_defaults(&mut section, reader),
         lease_reads: reader.flag(&mut section, "lease_reads"),
+        mesh_mtls: reader.parsed(&mut section, "mesh_mtls", "one of off, permissive, strict", None, MtlsMode::parse),
         oidc_issuer: reader.text(&mut section, "oidc_issuer"),
         snapshots: crate::blocks::snapshots::snapshots(&mut section, reader),
         certificates: crate::blocks::certificates::certificates(&mut section, reader),
@@ -140,6 +145,40 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
             node: reader.duration(&mut section, "node_gc_threshold"),
         },
     };
-    reader.finish(section, UNSUPPORTED);
+    reader.finish(section, &[]);
     Some(server)
+}
+
+fn rpc_aliases(server: &mut Section, reader: &mut Reader<'_>) -> Vec<SocketAddr> {
+    let parse = |text: &str| text.parse().map_err(|_| format!("invalid address `{text}`: expected IP:PORT"));
+    reader.parsed_list(server, "rpc_aliases", parse).unwrap_or_default()
+}
+
+fn enabled_schedulers(server: &mut Section, reader: &mut Reader<'_>) -> Option<Vec<String>> {
+    const KNOWN: [&str; 5] = ["service", "batch", "system", "sysbatch", "_core"];
+    let parse = |name: &str| {
+        let known = KNOWN.contains(&name).then(|| name.to_owned());
+        known.ok_or_else(|| format!("unknown scheduler `{name}`: expected service, batch, system or sysbatch"))
+    };
+    reader.parsed_list(server, "enabled_schedulers", parse).filter(|names| !names.is_empty())
+}
+
+fn scheduler_defaults(server: &mut Section, reader: &mut Reader<'_>) -> Option<SchedulerDefaults> {
+    let mut section = reader.section(server, "default_scheduler_config")?;
+    let mut defaults = SchedulerDefaults {
+        algorithm: reader.one_of(&mut section, "scheduler_algorithm", &["binpack", "spread"]),
+        memory_oversubscription: reader.flag(&mut section, "memory_oversubscription_enabled"),
+        reject_job_registration: reader.flag(&mut section, "reject_job_registration"),
+        pause_eval_broker: reader.flag(&mut section, "pause_eval_broker"),
+        ..SchedulerDefaults::default()
+    };
+    if let Some(mut preemption) = reader.section(&mut section, "preemption_config") {
+        defaults.preempt_system = reader.flag(&mut preemption, "system_scheduler_enabled");
+        defaults.preempt_sysbatch = reader.flag(&mut preemption, "sysbatch_scheduler_enabled");
+        defaults.preempt_batch = reader.flag(&mut preemption, "batch_scheduler_enabled");
+        defaults.preempt_service = reader.flag(&mut preemption, "service_scheduler_enabled");
+        reader.finish(preemption, &[]);
+    }
+    reader.finish(section, &[]);
+    Some(defaults)
 }

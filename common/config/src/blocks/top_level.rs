@@ -1,30 +1,16 @@
 //! The top level of the configuration, and its small blocks.
 
-use super::{aws, client, drain, ingress, server, tls, vault};
-use crate::reader::{Reader, UnsupportedKeys};
+use super::{acl, aws, client, consul_api, drain, ingress, join, listeners, plugins, server, tls, vault};
+use crate::reader::Reader;
 use crate::section::Section;
-use crate::{Addresses, Advertise, Dns, Limits, Ports, Settings, Telemetry};
+use crate::{Advertise, Dns, Limits, LogFile, Settings, Telemetry};
 use std::net::SocketAddr;
-
-const UNSUPPORTED: UnsupportedKeys = &[
-    ("audit", "remove it"),
-    ("consul", "the catalog is built in: remove it"),
-    ("enable_debug", "remove it"),
-    ("enable_syslog", "logs go to standard error, which journald collects"),
-    ("http_api_response_headers", "remove it"),
-    ("log_file", "logs go to standard error, which journald collects"),
-    ("log_rotate_bytes", "remove it"),
-    ("log_rotate_duration", "remove it"),
-    ("log_rotate_max_files", "remove it"),
-    ("plugin_dir", "the drivers are built in: remove it"),
-    ("reporting", "remove it"),
-    ("sentinel", "remove it"),
-    ("syslog_facility", "remove it"),
-    ("ui", "remove it"),
-];
+use std::time::Duration;
 
 pub(crate) fn settings(mut top: Section, reader: &mut Reader<'_>) -> Settings {
+    let (addresses, ports, listeners) = listeners::listeners(&mut top, reader);
     let mut settings = Settings {
+        compatibility_mode: reader.flag(&mut top, "compatibility_mode"),
         telemetry: telemetry(&mut top, reader),
         limits: limits(&mut top, reader),
         name: reader.text(&mut top, "name"),
@@ -33,17 +19,21 @@ pub(crate) fn settings(mut top: Section, reader: &mut Reader<'_>) -> Settings {
         data_dir: reader.path(&mut top, "data_dir"),
         log_level: log_level(&mut top, reader),
         log_json: reader.flag(&mut top, "log_json"),
+        log_file: log_file(&mut top, reader),
+        pid_file: reader.path(&mut top, "pid_file"),
         bind: reader.address(&mut top, "bind_addr"),
-        addresses: addresses(&mut top, reader),
-        ports: ports(&mut top, reader),
+        addresses,
+        ports,
+        listeners,
+        join: join::join(&mut top, reader),
         advertise: advertise(&mut top, reader),
         dns: dns(&mut top, reader),
         ingress: ingress::ingress(&mut top, reader),
         client: client::client(&mut top, reader),
         server: server::server(&mut top, reader),
         autopilot: server::autopilot(&mut top, reader),
-        plugins: client::plugins(&mut top, reader),
-        acl: acl(&mut top, reader),
+        plugins: plugins::plugins(&mut top, reader),
+        acl: acl::acl(&mut top, reader),
         vault: vault::vault(&mut top, reader),
         tls: tls::tls(&mut top, reader),
         ..Settings::default()
@@ -51,29 +41,10 @@ pub(crate) fn settings(mut top: Section, reader: &mut Reader<'_>) -> Settings {
     // These are checked against the others.
     settings.aws = aws::aws(&mut top, reader, &settings);
     settings.leave_on = drain::leave_on(&mut top, reader, &settings);
-    // Accepted without effect: there are no update checks that could be disabled.
-    for key in ["disable_update_check", "disable_anonymous_signature"] {
-        let _ = reader.flag(&mut top, key);
-    }
-    reader.finish(top, UNSUPPORTED);
+    settings.consul_api = consul_api::consul_api(&mut top, reader, &settings);
+    settings.acl.consul_datacenter.clone_from(&settings.consul_api.datacenter);
+    reader.finish(top, &[]);
     settings
-}
-
-fn acl(top: &mut Section, reader: &mut Reader<'_>) -> Option<bool> {
-    let mut section = reader.section(top, "acl")?;
-    let enabled = reader.flag(&mut section, "enabled");
-    reader.finish(
-        section,
-        &[
-            ("policy_ttl", "policies are not cached: remove it"),
-            ("replication_token", "remove it"),
-            ("role_ttl", "roles are not cached: remove it"),
-            ("token_max_expiration_ttl", "remove it"),
-            ("token_min_expiration_ttl", "remove it"),
-            ("token_ttl", "remove it"),
-        ],
-    );
-    enabled
 }
 
 fn log_level(top: &mut Section, reader: &mut Reader<'_>) -> Option<String> {
@@ -83,44 +54,21 @@ fn log_level(top: &mut Section, reader: &mut Reader<'_>) -> Option<String> {
     reader.parsed(top, "log_level", "a log level", hint, known)
 }
 
-/// Servers and agents use no gossip protocol.
-const GOSSIP: UnsupportedKeys = &[("serf", "there is no gossip; servers use the RPC port: remove it")];
-
-fn addresses(top: &mut Section, reader: &mut Reader<'_>) -> Addresses {
-    let Some(mut section) = reader.section(top, "addresses") else { return Addresses::default() };
-    let addresses = Addresses {
-        http: reader.address(&mut section, "http"),
-        rpc: reader.address(&mut section, "rpc"),
-        dns: reader.address(&mut section, "dns"),
-        consul: reader.address(&mut section, "consul"),
-        ingress: reader.address(&mut section, "ingress"),
-        ingress_tls: reader.address(&mut section, "ingress_tls"),
-        ingress_admin: reader.address(&mut section, "ingress_admin"),
-    };
-    reader.finish(section, GOSSIP);
-    addresses
-}
-
-fn ports(top: &mut Section, reader: &mut Reader<'_>) -> Ports {
-    let Some(mut section) = reader.section(top, "ports") else { return Ports::default() };
-    let ports = Ports {
-        http: reader.number(&mut section, "http", 1, u16::MAX),
-        rpc: reader.number(&mut section, "rpc", 1, u16::MAX),
-        dns: reader.number(&mut section, "dns", 1, u16::MAX),
-        consul: reader.number(&mut section, "consul", 1, u16::MAX),
-        ingress: reader.number(&mut section, "ingress", 1, u16::MAX),
-        ingress_tls: reader.number(&mut section, "ingress_tls", 1, u16::MAX),
-        ingress_admin: reader.number(&mut section, "ingress_admin", 1, u16::MAX),
-    };
-    reader.finish(section, GOSSIP);
-    ports
+fn log_file(top: &mut Section, reader: &mut Reader<'_>) -> Option<LogFile> {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let rotate_bytes = reader.number(top, "log_rotate_bytes", 0, u64::MAX).filter(|bytes| *bytes > 0);
+    let rotate_after = reader.duration(top, "log_rotate_duration").filter(|time| !time.is_zero()).unwrap_or(DAY);
+    // Consul's -1 keeps no rotated file, and 0 keeps all.
+    let rotated_max = reader.number(top, "log_rotate_max_files", -1, i32::MAX).filter(|count| *count != 0);
+    let rotated_max = rotated_max.map(|count| usize::try_from(count).unwrap_or_default());
+    Some(LogFile { path: reader.path(top, "log_file")?, rotate_bytes, rotate_after, rotated_max })
 }
 
 fn advertise(top: &mut Section, reader: &mut Reader<'_>) -> Advertise {
     let Some(mut section) = reader.section(top, "advertise") else { return Advertise::default() };
     let advertise =
         Advertise { http: reader.host_port(&mut section, "http"), rpc: reader.host_port(&mut section, "rpc") };
-    reader.finish(section, GOSSIP);
+    reader.finish(section, &[]);
     advertise
 }
 
@@ -166,32 +114,13 @@ fn limits(top: &mut Section, reader: &mut Reader<'_>) -> Limits {
         http_max_conns_per_client: reader.number(&mut section, "http_max_conns_per_client", 0, u32::MAX),
         http_max_req_len: reader.number(&mut section, "http_max_req_len", 0, u32::MAX),
     };
-    reader.finish(
-        section,
-        &[
-            ("https_handshake_timeout", "the timeout is fixed at 10s: remove it"),
-            ("kv_max_value_size", "the limit is fixed at 512 KiB: remove it"),
-            ("request_limits", "remove it"),
-            ("rpc_client_timeout", "remove it"),
-            ("rpc_handshake_timeout", "the timeout is fixed at 5s: remove it"),
-            ("rpc_max_burst", "remove it"),
-            ("rpc_max_conns_per_client", "remove it"),
-            ("rpc_rate", "remove it"),
-            ("txn_max_req_len", "`http_max_req_len` also limits transactions"),
-        ],
-    );
+    reader.finish(section, &[]);
     limits
 }
 
 /// Metrics can always be fetched, at `/v1/metrics?format=prometheus`.
 fn telemetry(top: &mut Section, reader: &mut Reader<'_>) -> Telemetry {
     let Some(mut section) = reader.section(top, "telemetry") else { return Telemetry::default() };
-    let at = section.at;
-    if reader.flag(&mut section, "prometheus_metrics") == Some(false) {
-        reader.problem(at, "`prometheus_metrics` cannot be disabled yet", Some("remove it".to_owned()));
-    }
-    // Accepted without effect: metrics are always current when they are fetched.
-    let _ = reader.duration(&mut section, "collection_interval");
     let mut is_set = |key: &'static str| reader.flag(&mut section, key) == Some(true);
     let telemetry = Telemetry {
         allocation_metrics: is_set("publish_allocation_metrics"),
@@ -199,14 +128,6 @@ fn telemetry(top: &mut Section, reader: &mut Reader<'_>) -> Telemetry {
         disable_hostname: is_set("disable_hostname"),
         use_node_name: is_set("use_node_name"),
     };
-    reader.finish(
-        section,
-        &[
-            ("circonus_api_token", "scrape /v1/metrics with Prometheus instead"),
-            ("datadog_address", "scrape /v1/metrics with Prometheus instead"),
-            ("statsd_address", "scrape /v1/metrics with Prometheus instead"),
-            ("statsite_address", "scrape /v1/metrics with Prometheus instead"),
-        ],
-    );
+    reader.finish(section, &[]);
     telemetry
 }

@@ -1,6 +1,6 @@
 //! `vault {}`: where Vault is, for nodes, and how the servers identify tasks there.
 
-use crate::reader::{Reader, UnsupportedKeys};
+use crate::reader::Reader;
 use crate::section::Section;
 use crate::syntax::tree::Kind;
 use std::collections::BTreeMap;
@@ -31,13 +31,6 @@ pub struct DefaultIdentity {
     pub extra_claims: BTreeMap<String, String>,
 }
 
-const UNSUPPORTED: UnsupportedKeys = &[
-    ("allow_unauthenticated", "tasks authenticate with workload identities: remove it"),
-    ("ca_path", "use `ca_file`"),
-    ("task_token_ttl", "the Vault role sets the TTL: remove it"),
-    ("token", "tasks authenticate with workload identities: enable the auth method `jwt-nomad` in Vault"),
-];
-
 pub(crate) fn vault(top: &mut Section, reader: &mut Reader<'_>) -> Option<Vault> {
     let mut section = reader.section(top, "vault")?;
     let at = section.at;
@@ -66,7 +59,7 @@ pub(crate) fn vault(top: &mut Section, reader: &mut Reader<'_>) -> Option<Vault>
         tls_skip_verify: reader.flag(&mut section, "tls_skip_verify"),
         default_identity: default_identity(&mut section, reader),
     };
-    reader.finish(section, UNSUPPORTED);
+    reader.finish(section, &[]);
     Some(vault)
 }
 

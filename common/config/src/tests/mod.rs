@@ -1,3 +1,4 @@
+mod export;
 mod reference;
 
 use super::*;
@@ -77,9 +78,7 @@ plugin "docker" {
 }
 
 telemetry {
-  collection_interval        = "1s"
   disable_hostname           = true
-  prometheus_metrics         = true
   publish_allocation_metrics = true
 }
 "#;
@@ -278,17 +277,32 @@ fn the_limits_block_parses() {
     let text = "limits {\n  http_max_conns_per_client = 0\n  http_max_req_len = 2000000\n}";
     let limits = parse(text).expect("valid").limits;
     assert_eq!((limits.http_max_conns_per_client, limits.http_max_req_len), (Some(0), Some(2_000_000)));
-    assert_eq!(
-        problems("limits { txn_max_req_len = 1 }"),
-        ["agent.hcl:1:10: `txn_max_req_len` is not supported yet", "  `http_max_req_len` also limits transactions"]
-    );
 }
 
 #[test]
-fn the_acl_block_supports_only_enabled() {
-    assert_eq!(parse("acl { enabled = false }").expect("valid").acl, Some(false));
-    assert_eq!(parse("name = \"a\"").expect("valid").acl, None);
-    assert_eq!(problems("acl { token_ttl = \"30s\" }")[0], "agent.hcl:1:7: `token_ttl` is not supported yet");
+fn consuls_api_follows_the_acl_switch_unless_it_has_its_own() {
+    use model::acl::ConsulAclMode::{Allow, Deny, Disabled};
+    for (keys, nomad, consul) in [
+        ("", None, None),
+        ("enabled = false", Some(false), None),
+        ("enabled = false\nconsul { enabled = true }", Some(false), Some(Deny)),
+        ("enabled = false\nconsul { default_policy = \"deny\" }", Some(false), Some(Disabled)),
+        ("consul { default_policy = \"allow\" }", None, Some(Allow)),
+    ] {
+        let acl = parse(&format!("acl {{\n{keys}\n}}")).expect("valid").acl;
+        assert_eq!((acl.nomad, acl.consul), (nomad, consul), "{keys}");
+    }
+}
+
+#[test]
+fn secrets_appear_neither_in_errors_nor_in_debug_output() {
+    let text = r#"join { keys = ["c2VjcmV0c2VjcmV0c2VjcmV0"] }
+        acl { consul { tokens { default = "hidden" } } }
+        consul_api { service { token = "hidden" } }"#;
+    let debug = format!("{:?}", parse(text).expect("valid"));
+    assert!(!debug.contains("c2Vj") && !debug.contains("hidden"), "{debug}");
+    let errors = problems("join { keys = [\"hidden\"] }\nacl { consul { tokens { agent = \"hidden too\" } } }");
+    assert!(errors.len() == 2 && !errors.concat().contains("hidden"), "{errors:?}");
 }
 
 #[test]
@@ -358,8 +372,7 @@ fn a_later_file_wins_and_blocks_are_merged() {
 
 #[test]
 fn every_invalid_key_is_reported_with_its_position() {
-    let text =
-        "nmae = \"x\"\nclient {\n  node_clas = \"y\"\n  state_dir = \"/opt\"\n  enabled = \"yes\"\n}\nsentinel {}\n";
+    let text = "nmae = \"x\"\nclient {\n  node_clas = \"y\"\n  enabled = \"yes\"\n}\n";
     assert_eq!(
         problems(text),
         [
@@ -367,11 +380,7 @@ fn every_invalid_key_is_reported_with_its_position() {
             "  did you mean `name`?",
             "agent.hcl:3:3: unknown key `node_clas` in client",
             "  did you mean `node_class`?",
-            "agent.hcl:4:3: `state_dir` is not supported yet",
-            "  it is always under `data_dir`: remove it",
-            "agent.hcl:5:13: `enabled` must be true or false",
-            "agent.hcl:7:1: `sentinel` is not supported yet",
-            "  remove it",
+            "agent.hcl:4:13: `enabled` must be true or false",
         ]
     );
 }
@@ -380,7 +389,7 @@ fn every_invalid_key_is_reported_with_its_position() {
 fn invalid_values_are_reported_with_their_position() {
     for (text, expect) in [
         ("data_dir = \"var\"", "agent.hcl:1:12: invalid value `var` for `data_dir`: expected an absolute path"),
-        ("ports {\n  http = 70000\n}", "agent.hcl:2:10: `http` must be a number from 1 to 65535"),
+        ("ports {\n  http = 70000\n}", "agent.hcl:2:10: `http` must be a number from -1 to 65535"),
         (
             "client { servers = [\"a b\"] }",
             "agent.hcl:1:21: `servers`: invalid address `a b`: expected HOST[:PORT], such as \"10.0.0.1\" or \"server1.example:4647\"",
@@ -425,10 +434,7 @@ fn invalid_values_are_reported_with_their_position() {
             "agent.hcl:1:21: invalid value `bin` for `cni_path`: expected a list of absolute paths",
         ),
         ("client = 1", "agent.hcl:1:10: `client` must be a block"),
-        (
-            "name = \"a\"\nname = \"b\"",
-            "agent.hcl:2:1: invalid attribute; expected unique attribute key; found redefined attribute",
-        ),
+        ("name = \"a\"\nname = \"b\"", "agent.hcl:2:1: duplicate key `name`"),
         ("name = upper(\"a\")", "agent.hcl:1:8: `name` must be a literal string"),
         ("plugin \"lxc\" {}", "agent.hcl:1:8: unknown plugin \"lxc\""),
     ] {
@@ -439,8 +445,8 @@ fn invalid_values_are_reported_with_their_position() {
 #[test]
 fn syntax_errors_have_a_position() {
     assert!(problems("client {\n  enabled = \n}")[0].starts_with("agent.hcl:2:"));
-    let single_line = problems("client { meta { a = 1 } }");
-    assert!(single_line[0].starts_with("agent.hcl:1:") && single_line[1].contains("its own line"), "{single_line:?}");
+    // HCL2 stops in the first line, which is valid HCL1.
+    assert!(problems("client { meta { a = 1 } }\nname = ")[0].starts_with("agent.hcl:2:"));
     let error = read(&[("a.json".to_owned(), "{ \"name\": }".to_owned())]).expect_err("invalid");
     assert_eq!((error.problems[0].file.as_str(), error.problems[0].line), ("a.json", 1));
 }
@@ -459,25 +465,22 @@ fn nomads_vault_block_parses() {
             "agent.hcl:1:1: `vault` requires both `cert_file` and `key_file`, or neither",
             "agent.hcl:2:13: invalid value `vault:8200` for `address`: expected a URL",
             "  for example \"https://vault.example:8200\"",
-            "agent.hcl:3:3: `token` is not supported yet",
-            "  tasks authenticate with workload identities: enable the auth method `jwt-nomad` in Vault",
+            "agent.hcl:3:3: unknown key `token` in vault",
         ]
     );
 }
 
 #[test]
 fn nomads_tls_block_parses() {
-    let files = "  cert_file = \"/c.pem\"\n  key_file = \"/k.pem\"\n  ca_file = \"/ca.pem\"\n  rpc = true\n";
+    let files = "  cert_file = \"/c.pem\"\n  key_file = \"/k.pem\"\n  ca_file = \"/ca.pem\"\n";
     let tls = |more: &str| parse(&format!("tls {{\n{files}{more}}}")).expect("valid").tls;
     assert_eq!(tls("  http = false\n"), None);
     assert_eq!(tls("  http = true\n").expect("a certificate").client_ca, None);
     let strict = tls("  http = true\n  verify_https_client = true\n").expect("a certificate");
     assert_eq!(strict.client_ca, Some("/ca.pem".into()));
     assert_eq!(
-        problems("tls {\n  http = true\n  rpc = false\n}"),
+        problems("tls {\n  http = true\n}"),
         [
-            "agent.hcl:1:1: `rpc` cannot be disabled: RPC always uses TLS and verifies names",
-            "  remove it",
             "agent.hcl:1:1: `tls` with `http = true` requires `cert_file` and `key_file`",
             "  use a certificate that covers this host's names and addresses",
         ]

@@ -66,11 +66,12 @@ const TABLES: [&[Table]; 10] = [
 ];
 
 /// Functions of consul-template and sprig that are deliberately not supported, with the reason.
-const UNSUPPORTED: [(&str, &str); 9] = [
+const UNSUPPORTED: [(&str, &str); 10] = [
     ("caRoots caLeaf", "tasks get no certificates of the service mesh; use `upstreams` in a `connect` block"),
     ("plugin", "templates cannot run programs; use a prestart task"),
     ("writeToFile", "a template writes only its own destination; add a template block for each file"),
     ("spew_dump spew_printf spew_sdump spew_sprintf", "debugging output is not supported; use toJSONPretty"),
+    ("getHostByName", "templates do not query DNS; use `service`, or let the task resolve the name"),
     ("call", "there are no function values to call"),
     ("exportedServices importedServices partitions peerings", "admin partitions and peering are not supported"),
     (

@@ -190,7 +190,13 @@ fn fraction_length(layout: &str) -> Option<usize> {
 }
 
 fn format(time: OffsetDateTime, layout: &str) -> String {
+    format_in_zone(time, layout, None)
+}
+
+/// `zone` is the abbreviation of the time's zone, if it has one.
+pub fn format_in_zone(time: OffsetDateTime, layout: &str, zone: Option<&str>) -> String {
     let render = |token| match token {
+        Token::Element("MST") if zone.is_some() => zone.unwrap_or_default().to_owned(),
         Token::Literal(literal) => String::from(literal),
         Token::Element(element) => format_element(time, element),
         Token::Fraction(fraction) => {

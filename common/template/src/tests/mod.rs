@@ -128,6 +128,20 @@ fn functions_compute_what_vault_agent_computes() {
 }
 
 #[test]
+fn dates_are_shown_in_a_named_zone() {
+    check(r#"{{sprig_dateInZone "15:04 MST -0700" 1700000000 "Europe/Berlin"}}"#, "23:13 CET +0100");
+    check(r#"{{sprig_date_in_zone "15:04 MST" 1690000000 "America/New_York"}}"#, "00:26 EDT");
+    check(r#"{{sprig_htmlDateInZone sprig_now "Asia/Tokyo"}}"#, "2023-11-15");
+    check_fails(r#"{{sprig_htmlDateInZone 0 "Mars/Olympus"}}"#, "unknown time zone");
+}
+
+#[test]
+fn sprig_reads_the_environment_of_the_task() {
+    check(r#"{{sprig_env "NAME"}}/{{sprig_env "PATH"}}"#, "web/");
+    check(r#"{{sprig_expandenv "$NAME:${NOMAD_PORT_http}/$NONE$1x $ ${"}}"#, "web:8080/x $ ");
+}
+
+#[test]
 fn invalid_arguments_are_errors_instead_of_empty_results() {
     for (text, reason) in [
         (r#"{{mustEnv "NONE"}}"#, "empty or not in the task's environment"),
@@ -300,6 +314,19 @@ fn addresses_of_the_node_are_chosen_as_go_sockaddr_does() {
         ("GetInterfaceIP \"eth9\"", ""),
         (r#"GetInterfaceIP "docker\\d""#, "172.17.0.1"),
         ("GetPrivateInterfaces | attr \"name\"", "eth0"),
+        ("GetPrivateIPs", "10.0.0.5 10.0.0.9 172.17.0.1"),
+        (r#"GetInterfaceIPs "eth1""#, "192.0.2.7 2001:db8::7"),
+        (r#"GetAllInterfaces | include "type" "IPv6" | attr "address""#, "2001:db8::7"),
+        (r#"GetAllInterfaces | include "flags" "loopback" | attr "name""#, "lo"),
+        (
+            r#"GetAllInterfaces | include "RFC" "1918" | sort "default,-size" | limit 2 | join "address" ",""#,
+            "10.0.0.9,10.0.0.5",
+        ),
+        (r#"GetAllInterfaces | sort "name" | unique "name" | offset -2 | join "name" ",""#, "eth1,lo"),
+        (
+            r#"GetAllInterfaces | include "size" "24" | math "network" "-2" | join "address" " ""#,
+            "192.0.2.254 10.0.0.254",
+        ),
         ("GetAllInterfaces | include \"network\" \"10.9.0.0/16|172.16.0.0/12\" | attr \"address\"", "172.17.0.1"),
         ("GetPrivateInterfaces|exclude \"name\" \"docker.*\"|join \"address\" \" \"", "10.0.0.5 10.0.0.9"),
     ] {

@@ -2,7 +2,8 @@
 
 mod table;
 
-use crate::known_keys::{Blocks, join};
+use crate::compat::{self, Dialect, Treatment};
+use crate::known_keys::Blocks;
 use std::collections::{BTreeMap, BTreeSet};
 use table::{Key, SECTIONS};
 
@@ -19,20 +20,41 @@ explanations.
 - Dots separate blocks: `client.reserved.cpu` is `client { reserved { cpu = … } }`.
 - `NAME` and a plugin's name are labels: `ingress.auth.NAME.file` is `ingress { auth \"NAME\" { file = … } }`.
 - `plugin.podman` has the same keys as `plugin.docker`.
-- Paths must be absolute. A secret is a name or ARN in AWS Secrets Manager.
+- `data_dir` and the paths of keys marked with † must be absolute. A secret is a name or ARN in AWS Secrets Manager.
 - Keys marked with † do not exist in Nomad.
+- The last three tables list the other keys of
+  [Nomad's, Consul's and fabio's files](../configuration.md#files-of-nomad-consul-and-fabio).
+  A value that asks for what meshctl does anyway, such as `non_voting_server = false`, causes no error.
 ";
 
-/// The path of every key that is not a block, with a hint if the key is unsupported.
-fn parser_keys() -> BTreeMap<String, Option<&'static str>> {
+/// The path of every key that is not a block.
+fn parser_keys() -> BTreeSet<String> {
     let blocks = Blocks::discover();
-    let keys_of = |path: &str| blocks.known.get(path);
-    for path in blocks.known.keys().filter(|path| path.starts_with("plugin.docker")) {
-        assert_eq!(keys_of(path), keys_of(&path.replace("docker", "podman")), "{path}");
+    for (path, keys) in blocks.known.iter().filter(|(path, _)| path.starts_with("plugin.docker")) {
+        assert_eq!(Some(keys), blocks.known.get(&path.replace("docker", "podman")), "{path}");
     }
-    let documented = blocks.known.iter().filter(|(path, _)| !path.starts_with("plugin.podman"));
-    let keys = documented.flat_map(|(path, (_, keys))| keys.iter().map(move |(key, hint)| (join(path, key), *hint)));
-    keys.filter(|(path, _)| !blocks.known.contains_key(path) && !blocks.labelled.contains(path)).collect()
+    blocks.leaves().filter(|path| !path.starts_with("plugin.podman")).collect()
+}
+
+/// What becomes of the keys of another program, other than native ones.
+fn render_dialect(dialect: Dialect) -> String {
+    let native = if dialect == Dialect::Nomad { parser_keys() } else { BTreeSet::new() };
+    let mut rows: BTreeMap<(u8, &str), Vec<String>> = BTreeMap::new();
+    for (path, treatment) in compat::keys(dialect) {
+        let row = match treatment {
+            _ if native.contains(&path) || path.starts_with("plugin.podman") => continue,
+            Treatment::Supported => (0, ""),
+            Treatment::Refused(hint) => (1, hint),
+            Treatment::Ignored(reason) => (2, reason),
+        };
+        rows.entry(row).or_default().push(format!("`{path}`"));
+    }
+    let mut text = format!("\n## Keys in {dialect}'s files\n\n| Keys | Result | Reason |\n|---|---|---|\n");
+    for ((result, reason), keys) in rows {
+        let result = ["translated", "error", "warning"][usize::from(result)];
+        text += &format!("| {} | {result} | {reason} |\n", keys.join(", "));
+    }
+    text
 }
 
 fn render() -> String {
@@ -44,18 +66,7 @@ fn render() -> String {
             page += &format!("| `{path}`{mark} | {kind} | {default} | {description} |\n");
         }
     }
-    let mut by_hint: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for (path, hint) in parser_keys() {
-        if let Some(hint) = hint {
-            by_hint.entry(hint).or_default().push(format!("`{path}`"));
-        }
-    }
-    let mut rows: Vec<String> =
-        by_hint.iter().map(|(hint, keys)| format!("| {} | {hint} |\n", keys.join(", "))).collect();
-    rows.sort();
-    page +=
-        "\n## Unsupported keys\n\nA configuration with one of these keys is rejected.\n\n| Keys | Hint |\n|---|---|\n";
-    page + &rows.concat()
+    page + &[Dialect::Nomad, Dialect::Consul, Dialect::Fabio].map(render_dialect).concat()
 }
 
 #[test]
@@ -64,7 +75,7 @@ fn the_table_and_the_parsers_know_the_same_keys() {
     let unique: BTreeSet<&str> = documented.iter().copied().collect();
     assert_eq!(unique.len(), documented.len(), "a key is listed twice");
     let parsed = parser_keys();
-    let supported: BTreeSet<&str> = parsed.iter().filter(|(_, hint)| hint.is_none()).map(|(path, _)| &**path).collect();
+    let supported: BTreeSet<&str> = parsed.iter().map(String::as_str).collect();
     let mismatches: Vec<_> = unique.symmetric_difference(&supported).collect();
     assert!(mismatches.is_empty(), "only in the table or only in the parsers: {mismatches:?}");
 }

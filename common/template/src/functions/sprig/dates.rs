@@ -4,7 +4,8 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{expected, string, text};
 use crate::functions::{Cost, Outcome, Table, time};
-use ::time::Duration;
+use ::time::{Duration, UtcOffset};
+use jiff::tz::TimeZone;
 
 pub const TABLES: &[Table] = &[(
     Cost::Scan,
@@ -13,6 +14,8 @@ pub const TABLES: &[Table] = &[(
         ("unixEpoch", 1, 1, |_, args| text(time::of(&args[0])?.unix_timestamp().to_string())),
         ("date", 2, 2, |c, args| time::formatted(c, time::in_utc(&args[1])?, string(&args[0])?)),
         ("htmlDate", 1, 1, |c, args| time::formatted(c, time::in_utc(&args[0])?, "2006-01-02")),
+        ("dateInZone", 3, 3, |c, args| in_zone(c, string(&args[0])?, &args[1], string(&args[2])?)),
+        ("htmlDateInZone", 2, 2, |c, args| in_zone(c, "2006-01-02", &args[0], string(&args[1])?)),
         ("toDate", 2, 2, to_date),
         ("dateModify", 2, 2, |c, args| {
             let modified = time::of(&args[1])?.checked_add(parse_duration(string(&args[0])?)?);
@@ -26,7 +29,21 @@ pub const TABLES: &[Table] = &[(
     ],
 )];
 
+/// The first use of a zone parses its rules.
+const ZONE_STEPS: usize = 500;
 const SECOND: i128 = 1_000_000_000;
+
+fn in_zone(context: &mut Context<'_>, layout: &str, value: &Value, zone: &str) -> Outcome {
+    context.budget.step(ZONE_STEPS + layout.len() * 8)?;
+    let unknown = |_| EvalError(format!("unknown time zone {zone:?}: expected one like Europe/Berlin"));
+    let rules = if matches!(zone, "" | "Local") { TimeZone::UTC } else { TimeZone::get(zone).map_err(unknown)? };
+    let instant = time::of(value)?;
+    let info =
+        rules.to_offset_info(jiff::Timestamp::from_second(instant.unix_timestamp()).map_err(|_| time::out_of_range())?);
+    let offset = UtcOffset::from_whole_seconds(info.offset().seconds()).ok();
+    let local = offset.and_then(|offset| instant.checked_to_offset(offset)).ok_or_else(time::out_of_range)?;
+    text(time::format_in_zone(local, layout, Some(info.abbreviation())))
+}
 
 fn to_date(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let (layout, text) = (string(&args[0])?, string(&args[1])?);

@@ -8,6 +8,7 @@ mod case;
 mod dates;
 mod dicts;
 mod encoding;
+mod environment;
 mod lists;
 mod numbers;
 mod paths;
@@ -18,11 +19,12 @@ mod types;
 
 use super::Table;
 
-pub const TABLES: [&[Table]; 11] = [
+pub const TABLES: [&[Table]; 12] = [
     case::TABLES,
     dates::TABLES,
     dicts::TABLES,
     encoding::TABLES,
+    environment::TABLES,
     lists::TABLES,
     numbers::TABLES,
     paths::TABLES,
@@ -38,10 +40,11 @@ const WITH_MUST_FORM: &str = "append chunk compact dateModify deepCopy first fro
      rest reverse slice toDate toJson toPrettyJson toRawJson uniq without";
 
 /// Functions with another name.
-const ALIASES: [(&str, &str); 11] = [
+const ALIASES: [(&str, &str); 12] = [
     ("append", "push"),
     ("base", "osBase"),
     ("clean", "osClean"),
+    ("dateInZone", "date_in_zone"),
     ("dateModify", "date_modify"),
     ("dateModify", "must_date_modify"),
     ("dir", "osDir"),
