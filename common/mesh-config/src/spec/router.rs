@@ -1,0 +1,101 @@
+//! `service-router`.
+
+use super::headers::HeaderModifiers;
+use super::{Reference, or_default};
+use crate::chain::Retry;
+use crate::duration;
+use crate::error::{EntryError, each, require};
+use crate::request::HttpMatch;
+use serde::Deserialize;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Router {
+    #[serde(deserialize_with = "or_default")]
+    pub routes: Vec<RouteSpec>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct RouteSpec {
+    #[serde(rename = "Match")]
+    pub matcher: Match,
+    pub destination: Destination,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Match {
+    #[serde(rename = "HTTP")]
+    pub http: HttpMatch,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Destination {
+    #[serde(flatten)]
+    pub to: Reference,
+    pub prefix_rewrite: Option<String>,
+    #[serde(deserialize_with = "duration::optional")]
+    pub request_timeout: Option<Duration>,
+    #[serde(deserialize_with = "duration::optional")]
+    pub idle_timeout: Option<Duration>,
+    num_retries: u32,
+    retry_on_connect_failure: bool,
+    retry_on: Vec<String>,
+    retry_on_status_codes: Vec<u16>,
+    pub request_headers: HeaderModifiers,
+    pub response_headers: HeaderModifiers,
+}
+
+impl Router {
+    pub(super) fn check(&self) -> Result<(), EntryError> {
+        each("Routes", &self.routes, |at, route| {
+            route.matcher.http.check(&format!("{at}.Match.HTTP"))?;
+            let Some(prefix) = &route.destination.prefix_rewrite else { return Ok(()) };
+            let field = format!("{at}.Destination.PrefixRewrite");
+            require(route.matcher.http.literal_path().is_some(), &field, "needs PathExact or PathPrefix in the match")?;
+            require(prefix.bytes().all(|byte| byte.is_ascii_graphic()), &field, "must be percent-encoded")
+        })
+    }
+
+    /// Fields whose value, rather than their name, is not acted on.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let limited = |route: &RouteSpec| route.destination.retry_on.iter().any(|on| on == "envoy-ratelimited");
+        let routes = self.routes.iter().enumerate().filter(|(_, route)| limited(route));
+        let warn =
+            |index| format!("Routes[{index}].Destination.RetryOn \"envoy-ratelimited\" is stored but has no effect");
+        routes.map(|(index, _)| warn(index)).collect()
+    }
+}
+
+impl Destination {
+    /// The conditions mean what they do in Envoy, where a failed connection counts as a 5xx answer.
+    pub(crate) fn retry(&self) -> Retry {
+        let has = |conditions: &[&str]| self.retry_on.iter().any(|on| conditions.contains(&on.as_str()));
+        let mut statuses: BTreeSet<u16> = self.retry_on_status_codes.iter().copied().collect();
+        for (condition, range) in [("5xx", 500..=599), ("gateway-error", 502..=504), ("retriable-4xx", 409..=409)] {
+            statuses.extend(range.filter(|_| has(&[condition])));
+        }
+        let grpc = [
+            ("cancelled", 1),
+            ("deadline-exceeded", 4),
+            ("resource-exhausted", 8),
+            ("internal", 13),
+            ("unavailable", 14),
+        ];
+        let on_reset = has(&["5xx", "gateway-error", "reset"]);
+        let retry = Retry {
+            attempts: 0,
+            on_connect_failure: self.retry_on_connect_failure
+                || on_reset
+                || has(&["connect-failure", "refused-stream"]),
+            on_reset,
+            on_statuses: statuses.into_iter().collect(),
+            on_grpc_statuses: grpc.into_iter().filter(|(name, _)| has(&[name])).map(|(_, code)| code).collect(),
+        };
+        Retry { attempts: self.num_retries.max((retry != Retry::default()).into()), ..retry }
+    }
+}
