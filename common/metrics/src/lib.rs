@@ -8,9 +8,11 @@
 //!
 //! The counters themselves live where they are counted: in BPF maps, cgroups, the catalog or another process.
 
+mod naming;
 pub mod reference;
 mod text;
 
+pub use naming::{InvalidNames, Names};
 pub use text::encode;
 
 /// Label names and values, in the order in which they are written.
@@ -94,6 +96,12 @@ impl Family {
     pub fn distributions(mut self, series: impl IntoIterator<Item = (Labels, Histogram)>) -> Self {
         self.series.extend(series.into_iter().map(|(labels, histogram)| (labels, Value::Histogram(histogram))));
         self
+    }
+
+    /// Adds a label to every series, if the metric's name begins with `prefix`.
+    pub fn add_label(&mut self, prefix: &str, name: &'static str, value: &str) {
+        let series = self.series.iter_mut().filter(|_| self.name.starts_with(prefix));
+        series.for_each(|(labels, _)| labels.push((name, value.to_owned())));
     }
 
     /// All values. A histogram becomes `_bucket`, `_sum` and `_count`, as in the text format.

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! RoutedService ── ServiceTags::of ──> ServiceTags ── Table::update ──> Table ── find(&RouteRequest) ──> RouteMatch
-//!                    (the agent)            │         (the ingress)
-//!                                           └── problems ──> `meshctl route`
+//!                    (the agent)            │         (the ingress)     │
+//!                                           └── problems               └── explain, summaries ──> `meshctl route`
 //! ```
 //!
 //! A pure library; the crate `ingress` handles connections. Successive tables share everything that has not changed. A
@@ -12,6 +12,8 @@
 
 mod access;
 mod conditions;
+pub mod edge;
+mod explain;
 mod filters;
 mod glob;
 pub mod header;
@@ -23,6 +25,7 @@ mod redirect;
 mod route;
 mod service_tags;
 mod shares;
+mod summary;
 mod table;
 pub mod tag;
 #[cfg(test)]
@@ -30,9 +33,11 @@ mod tests;
 
 pub use access::{Access, forwarded_for};
 pub use conditions::{Condition, cookies};
+pub use explain::{ChosenTarget, Explanation, OptionEffect, OtherRoute, Outcome, UrlError, UrlRequest};
 pub use filters::{Cors, Ejection, Filters, HeaderEdits, RateLimit, Sticky, Sts};
-pub use overrides::Overrides;
+pub use overrides::{OverrideLine, Overrides};
 pub use redirect::Redirect;
 pub use route::{FORMS, HostHeader, Route, Rules, TagProblem, Upstream};
 pub use service_tags::{Instance, ServiceTags};
+pub use summary::{RedirectSummary, RouteSummary, TargetSummary};
 pub use table::{Matcher, RouteMatch, RouteNode, RouteRequest, Table, Target, host_conflicts};

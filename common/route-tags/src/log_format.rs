@@ -57,6 +57,8 @@ pub enum LogField {
     TimeUnixMs,
     TimeUnixUs,
     TimeUnixNs,
+    /// Not one of fabio's.
+    TraceId,
     UpstreamAddr,
     UpstreamHost,
     UpstreamPort,
@@ -66,7 +68,7 @@ pub enum LogField {
     UpstreamService,
 }
 
-const FIELDS: [(&str, LogField); 31] = [
+const FIELDS: [(&str, LogField); 32] = [
     ("remote_addr", LogField::RemoteAddr),
     ("remote_host", LogField::RemoteHost),
     ("remote_port", LogField::RemotePort),
@@ -91,6 +93,7 @@ const FIELDS: [(&str, LogField); 31] = [
     ("time_unix_ms", LogField::TimeUnixMs),
     ("time_unix_us", LogField::TimeUnixUs),
     ("time_unix_ns", LogField::TimeUnixNs),
+    ("trace_id", LogField::TraceId),
     ("upstream_addr", LogField::UpstreamAddr),
     ("upstream_host", LogField::UpstreamHost),
     ("upstream_port", LogField::UpstreamPort),

@@ -13,13 +13,26 @@ use crate::redirect::Redirect;
 use crate::route::{Route, parse_weight};
 use crate::service_tags::{Entry, Instance};
 use crate::tag::{Excerpt, Tag};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Overrides {
     commands: Vec<Command>,
+    /// The source of each command.
+    lines: Vec<OverrideLine>,
     /// Lines that are not valid commands, with the reason.
     pub problems: Vec<String>,
+}
+
+/// A valid command as it was written.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverrideLine {
+    pub key: String,
+    /// Counted from 1.
+    pub line: usize,
+    pub command: String,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -83,7 +96,14 @@ impl Overrides {
                     continue;
                 }
                 match command(line) {
-                    Ok(command) => overrides.commands.push(command),
+                    Ok(command) => {
+                        overrides.commands.push(command);
+                        overrides.lines.push(OverrideLine {
+                            key: key.to_owned(),
+                            line: number,
+                            command: line.to_owned(),
+                        });
+                    }
                     Err(reason) => {
                         overrides.problems.push(format!("{key}, line {number}: `{}`: {reason}", Excerpt::of(line)))
                     }
@@ -91,6 +111,10 @@ impl Overrides {
             }
         }
         overrides
+    }
+
+    pub fn lines(&self) -> &[OverrideLine] {
+        &self.lines
     }
 
     /// Services to which commands add routes, whether or not they have instances.
@@ -101,26 +125,51 @@ impl Overrides {
         })
     }
 
-    pub(crate) fn apply(&self, service: &str, entries: &mut Vec<Entry>) {
-        for (number, command) in self.commands.iter().enumerate() {
-            match command {
-                Command::Add { service: of, entry } if of == service && !entries.contains(entry) => {
-                    entries.push(entry.clone())
+    /// Returns the commands that have had an effect, by the name of the route.
+    pub(crate) fn apply(&self, service: &str, entries: &mut Vec<Entry>) -> BTreeMap<String, Vec<String>> {
+        let mut applied: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (number, (command, line)) in self.commands.iter().zip(&self.lines).enumerate() {
+            let changed = command.apply(number, service, entries);
+            for route in changed.iter().filter_map(|tag| Route::parse(tag)?.ok()) {
+                let commands = applied.entry(route.name()).or_default();
+                if commands.last() != Some(&line.command) {
+                    commands.push(line.command.clone());
                 }
-                Command::Add { .. } => {}
-                Command::Remove { selector, to } => entries.retain(|entry| {
-                    !(selector.matches(service, entry) && to.as_ref().is_none_or(|to| to.matches(entry)))
-                }),
-                Command::Weight { selector, weight } => {
-                    let fits = |entry: &Entry| selector.matches(service, entry);
-                    let count = entries.iter().filter(|entry| fits(entry) && entry.instance.is_some()).count();
-                    let value = match selector.service {
-                        Some(_) => (weight / count.max(1) as f64).to_string(),
-                        // Only the table knows how many instances of other services share the weight.
-                        None => format!("{weight},pool:{number}"),
-                    };
-                    entries.iter_mut().filter(|entry| fits(entry)).for_each(|entry| set_weight(entry, &value));
+            }
+        }
+        applied
+    }
+}
+
+impl Command {
+    /// Returns the tags that it has added, removed or changed. `number` is its position among all commands.
+    fn apply(&self, number: usize, service: &str, entries: &mut Vec<Entry>) -> BTreeSet<String> {
+        match self {
+            Self::Add { service: of, entry } if of == service && !entries.contains(entry) => {
+                entries.push(entry.clone());
+                [entry.tag.clone()].into()
+            }
+            Self::Add { .. } => BTreeSet::new(),
+            Self::Remove { selector, to } => {
+                let fits = |entry: &mut Entry| {
+                    selector.matches(service, entry) && to.as_ref().is_none_or(|to| to.matches(entry))
+                };
+                entries.extract_if(.., fits).map(|entry| entry.tag).collect()
+            }
+            Self::Weight { selector, weight } => {
+                let fits = |entry: &Entry| selector.matches(service, entry);
+                let count = entries.iter().filter(|entry| fits(entry) && entry.instance.is_some()).count();
+                let value = match selector.service {
+                    Some(_) => (weight / count.max(1) as f64).to_string(),
+                    // Only the table knows how many instances of other services share the weight.
+                    None => format!("{weight},pool:{number}"),
+                };
+                let mut changed = BTreeSet::new();
+                for entry in entries.iter_mut().filter(|entry| fits(entry)) {
+                    set_weight(entry, &value);
+                    changed.insert(entry.tag.clone());
                 }
+                changed
             }
         }
     }

@@ -21,6 +21,9 @@ pub struct ServiceTags {
     /// For each instance, a text that all nodes know and clients do not. Only if a tag asks for sticky cookies.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sticky_salts: BTreeMap<SocketAddr, String>,
+    /// The override commands that have changed `tags`, by the name of the route. They are only displayed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub overrides: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -52,7 +55,7 @@ impl ServiceTags {
     ) -> Option<Self> {
         let instances = service.into_iter().flat_map(|service| &service.instances);
         let mut entries: Vec<Entry> = instances.flat_map(|instance| entries(instance, loopback_node)).collect();
-        overrides.apply(name, &mut entries);
+        let overrides = overrides.apply(name, &mut entries);
         let mut tags: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
         for Entry { tag, instance, .. } in entries {
             tags.entry(tag).or_default().extend(instance);
@@ -63,7 +66,7 @@ impl ServiceTags {
         let salted = service.into_iter().filter(|_| is_sticky).flat_map(|service| &service.instances);
         let salts = salted.filter(|one| one.is_active()).map(|one| ((one.address, one.port).into(), one.alloc_id));
         let sticky_salts = salts.map(|(address, alloc_id)| (address, alloc_id.to_string())).collect();
-        (!tags.is_empty()).then(|| Self { service: name.to_owned(), tags, allow, sticky_salts })
+        (!tags.is_empty()).then(|| Self { service: name.to_owned(), tags, allow, sticky_salts, overrides })
     }
 
     /// The value of the sticky cookie for an instance, which is the same on all nodes. Without the salt, clients could

@@ -7,6 +7,9 @@ mod parse;
 pub use cors::Cors;
 pub(crate) use parse::FilterOptions;
 
+use crate::conditions::cookies;
+use crate::table::Target;
+use http_codec::Headers;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -86,6 +89,21 @@ impl Sts {
         let subdomains = if self.subdomains { "; includeSubdomains" } else { "" };
         let preload = if self.preload { "; preload" } else { "" };
         format!("max-age={}{subdomains}{preload}", self.max_age)
+    }
+}
+
+impl Sticky {
+    /// The target that the request's cookie names, if it still gets requests.
+    pub fn find<'a>(&self, targets: &'a [Target], request: &Headers) -> Option<&'a Target> {
+        let id = self.requested_id(request)?;
+        let is_sticky = |target: &Target| target.rules.filters.as_ref().is_some_and(|filters| filters.sticky.is_some());
+        targets.iter().find(|target| target.sticky_id == id && target.share > 0.0 && is_sticky(target))
+    }
+
+    /// The [`Target::sticky_id`] in the request's cookie.
+    pub fn requested_id(&self, request: &Headers) -> Option<u64> {
+        let mut values = cookies(request).filter(|(name, _)| *name == self.cookie.as_bytes());
+        values.find_map(|(_, value)| u64::from_str_radix(str::from_utf8(value).ok()?, 16).ok())
     }
 }
 

@@ -52,6 +52,18 @@ impl Host {
         found(&owner.any_port)
     }
 
+    /// The routes of all namespaces and ports whose paths match, with their ranks and ports, the preferred ones first.
+    pub fn matching(&self, path: &str, matcher: Matcher) -> impl Iterator<Item = (&str, Port, &Arc<RouteNode>)> {
+        let mut found = Vec::new();
+        for claim in &*self.0 {
+            let ports = claim.ports.iter().map(|(port, paths)| (*port, paths));
+            for (port, paths) in ports.chain([(Port::Any, &claim.any_port)]) {
+                found.extend(paths.matching(path, matcher).into_iter().map(|route| (&*claim.rank, port, route)));
+            }
+        }
+        found.into_iter()
+    }
+
     pub fn owner_rank(&self) -> Option<&str> {
         Some(&self.0.first()?.rank)
     }
@@ -113,21 +125,40 @@ impl Paths {
     /// The best route for a path, of those whose conditions the request meets.
     #[inline]
     fn find<'a>(&'a self, path: &str, matcher: Matcher, headers: &Headers) -> Option<&'a Arc<RouteNode>> {
+        if matcher == Matcher::Glob {
+            return self.find_pattern(path, headers);
+        }
         let mut longest = None;
-        let visit = |route: &'a Arc<RouteNode>| {
+        self.visit_prefixes(path, matcher, |route| {
             if route.applies_to(headers) {
                 longest = Some(route);
             }
-        };
+        });
+        longest
+    }
+
+    /// All routes for a path, the best first.
+    fn matching(&self, path: &str, matcher: Matcher) -> Vec<&Arc<RouteNode>> {
+        if let Some(patterns) = &self.patterns {
+            let first = patterns.next_match(&[path], None);
+            let entries = std::iter::successors(first, |entry| patterns.next_match(&[path], Some(entry)));
+            return entries.map(|entry| &entry.value).collect();
+        }
+        let mut routes = Vec::new();
+        self.visit_prefixes(path, matcher, |route| routes.push(route));
+        routes.reverse();
+        routes
+    }
+
+    #[inline]
+    fn visit_prefixes<'a>(&'a self, path: &str, matcher: Matcher, visit: impl FnMut(&'a Arc<RouteNode>)) {
         match matcher {
-            Matcher::Prefix => self.prefixes.visit_prefixes(path.bytes(), visit),
+            Matcher::Prefix | Matcher::Glob => self.prefixes.visit_prefixes(path.bytes(), visit),
             Matcher::IPrefix if path.is_ascii() => {
                 self.prefixes.visit_prefixes(path.bytes().map(|byte| byte.to_ascii_lowercase()), visit)
             }
             Matcher::IPrefix => self.prefixes.visit_prefixes(path.to_lowercase().bytes(), visit),
-            Matcher::Glob => return self.find_pattern(path, headers),
         }
-        longest
     }
 
     fn find_pattern(&self, path: &str, headers: &Headers) -> Option<&Arc<RouteNode>> {

@@ -8,11 +8,13 @@
 //! Neither a lookup nor an update takes longer with more routes: names are hashed, paths and patterns are in radix
 //! trees, and all of these are persistent. A lookup allocates only for a redirect or an unusual spelling.
 
+mod candidates;
 mod glob_map;
 mod host;
 mod node;
 mod trie;
 
+pub(crate) use candidates::{Candidate, Obstacle};
 pub use node::{RouteNode, Target};
 
 use crate::access::Access;
@@ -27,7 +29,7 @@ use http_codec::{Headers, name};
 use model::namespace;
 use node::Member;
 use serde::{Deserialize, Serialize};
-use std::borrow::Cow;
+use std::borrow::{Borrow, Cow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
 use std::net::SocketAddr;
@@ -116,6 +118,17 @@ pub enum RouteMatch<R = Arc<RouteNode>> {
 impl Table {
     pub fn new(matcher: Matcher) -> Self {
         Self { matcher, ..Self::default() }
+    }
+
+    /// A table with the routes of these services.
+    pub fn of(matcher: Matcher, services: impl IntoIterator<Item = impl Borrow<ServiceTags>>) -> Self {
+        let mut table = Self::new(matcher);
+        services.into_iter().for_each(|tags| table.update(tags.borrow()));
+        table
+    }
+
+    pub fn matcher(&self) -> Matcher {
+        self.matcher
     }
 
     /// Applies a service's current routes. Only the nodes that it had or has are rebuilt.
@@ -256,7 +269,12 @@ impl Table {
                 path: route.path.clone(),
                 tags: Vec::new(),
                 sticky_ids: BTreeMap::new(),
+                overrides: tags.overrides.get(&route.name()).cloned().unwrap_or_default(),
+                problem: None,
             });
+            if let Err(problem) = &route.rules {
+                member.problem.get_or_insert_with(|| problem.clone());
+            }
             let rules = route.rules.ok().map(|rules| Rules { service_access: service_access.clone(), ..rules });
             if rules.as_ref().and_then(|rules| rules.filters.as_ref()).is_some_and(|filters| filters.sticky.is_some()) {
                 member.sticky_ids.extend(instances.iter().map(|one| (one.address, tags.sticky_id(one.address))));

@@ -8,10 +8,11 @@ use super::{RouteMatch, RouteRequest};
 use crate::conditions::Condition;
 use crate::filters::Sticky;
 use crate::redirect::Redirect;
-use crate::route::Rules;
+use crate::route::{HostHeader, Rules, TagProblem};
 use crate::service_tags::Instance;
 use crate::shares::{bounds, shares};
 use http_codec::Headers;
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -43,6 +44,7 @@ pub struct RouteNode {
     /// Empty if all tags belong to groups.
     services: Vec<Arc<str>>,
     conditions: Vec<Condition>,
+    overrides: Vec<String>,
     /// In the order in which they are tried.
     groups: Vec<Arc<RouteNode>>,
     /// What the route and its groups were built from, sorted by service. Empty in a group.
@@ -73,12 +75,43 @@ pub(super) struct Member {
     pub tags: Vec<Option<(Arc<Rules>, Vec<Instance>)>>,
     /// For the instances of tags with a sticky cookie.
     pub sticky_ids: BTreeMap<SocketAddr, u64>,
+    /// The override commands that have changed the tags.
+    pub overrides: Vec<String>,
+    /// Why the first invalid tag is invalid.
+    pub problem: Option<TagProblem>,
 }
 
 /// A tag with its service.
 type MemberTag<'a> = (&'a Member, Option<&'a (Arc<Rules>, Vec<Instance>)>);
 
+impl Target {
+    /// The `Host` header for a request that has arrived with `original`.
+    #[inline]
+    pub fn host_header<'a>(&'a self, original: &'a str) -> Cow<'a, str> {
+        match &self.rules.host {
+            HostHeader::Original if !original.is_empty() => Cow::Borrowed(original),
+            HostHeader::Original | HostHeader::Destination => self.address.to_string().into(),
+            HostHeader::Named(name) => name.into(),
+        }
+    }
+}
+
 impl RouteNode {
+    /// A route to the instances of one service that no tag defines, and that is in no table.
+    pub fn to_service(name: &str, service: &str, rules: Rules, instances: Vec<Instance>) -> Self {
+        let member = Member {
+            service: service.into(),
+            name: name.into(),
+            host: String::new(),
+            path: String::new(),
+            tags: vec![Some((Arc::new(rules), instances))],
+            sticky_ids: BTreeMap::new(),
+            overrides: Vec::new(),
+            problem: None,
+        };
+        Self::of(&member, &[], &[(&member, member.tags[0].as_ref())])
+    }
+
     /// Selects a target for a random number, according to the shares. `None` if there is no target for
     /// requests.
     #[inline]
@@ -89,6 +122,29 @@ impl RouteNode {
 
     pub fn services(&self) -> impl Iterator<Item = &str> {
         self.services.iter().map(|service| &**service)
+    }
+
+    /// The service for which a request is counted if no instance is chosen for it.
+    pub fn first_service(&self) -> Option<&Arc<str>> {
+        self.services.first()
+    }
+
+    /// The target that the request's sticky cookie names.
+    #[inline]
+    pub fn sticky_target(&self, request: &Headers) -> Option<&Target> {
+        self.sticky.as_ref()?.find(&self.targets, request)
+    }
+
+    pub(crate) fn overrides(&self) -> &[String] {
+        &self.overrides
+    }
+
+    pub(crate) fn problem(&self) -> Option<&TagProblem> {
+        self.members.iter().find_map(|member| member.problem.as_ref())
+    }
+
+    pub(crate) fn forwards(&self) -> bool {
+        self.forwards
     }
 
     /// The redirects, with their services.
@@ -118,7 +174,7 @@ impl RouteNode {
     }
 
     /// The route itself, unless all of its tags have conditions, and its groups.
-    pub(super) fn with_groups(self: &Arc<Self>) -> impl Iterator<Item = &Arc<Self>> {
+    pub(crate) fn with_groups(self: &Arc<Self>) -> impl Iterator<Item = &Arc<Self>> {
         Some(self).filter(|route| !route.services.is_empty()).into_iter().chain(&self.groups)
     }
 
@@ -134,7 +190,7 @@ impl RouteNode {
 
     /// Whether the route has a tag whose conditions the request meets.
     #[inline]
-    pub(super) fn applies_to(&self, headers: &Headers) -> bool {
+    pub(crate) fn applies_to(&self, headers: &Headers) -> bool {
         self.is_plain || !self.services.is_empty() || self.groups.iter().any(|group| group.matches(headers))
     }
 
@@ -166,11 +222,11 @@ impl RouteNode {
         unavailable.map(RouteMatch::Forward)
     }
 
-    fn matches(&self, headers: &Headers) -> bool {
+    pub(crate) fn matches(&self, headers: &Headers) -> bool {
         self.conditions.iter().all(|condition| condition.holds(headers))
     }
 
-    fn specificity(&self) -> (usize, usize) {
+    pub(crate) fn specificity(&self) -> (usize, usize) {
         (self.conditions.len(), self.conditions.iter().filter(|condition| condition.has_value()).count())
     }
 
@@ -182,6 +238,8 @@ impl RouteNode {
         let filters = || targets.iter().filter_map(|target| target.rules.filters.as_deref());
         let mut services: Vec<_> = tags.iter().map(|(member, _)| Arc::clone(&member.service)).collect();
         services.dedup();
+        let mut seen = BTreeSet::new();
+        let overrides = tags.iter().flat_map(|(member, _)| &member.overrides).filter(|command| seen.insert(*command));
         Self {
             name: conditions.iter().fold(spelling.name.clone(), |name, next| format!("{name} {next}").into()),
             host: spelling.host.clone(),
@@ -197,6 +255,7 @@ impl RouteNode {
             redirects,
             services,
             conditions: conditions.to_vec(),
+            overrides: overrides.cloned().collect(),
             groups: Vec::new(),
             members: Vec::new(),
         }

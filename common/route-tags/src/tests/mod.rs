@@ -1,6 +1,7 @@
 //! Tests fabio's matching rules with examples, and general properties with random tables.
 
 mod conditions;
+mod explain;
 mod fabio;
 mod filters;
 
