@@ -1,7 +1,8 @@
 //! Generates `wire::pb` and `wire::csi` from the .proto files. Maps become ordered maps, so that encoding is
 //! deterministic.
 
-const FILES: [&str; 8] = ["model", "access", "command", "state", "session", "rpc", "events", "ingress"];
+const FILES: [&str; 10] =
+    ["mesh", "model", "access", "command", "state", "session", "rpc", "events", "ingress", "traffic"];
 /// Fields that hold encoded messages or parts of them. They share the memory of the message that they came in.
 const ENCODED: [&str; 7] = [
     "ServerMessage.routing",

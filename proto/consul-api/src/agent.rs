@@ -1,6 +1,6 @@
 //! What an agent reports about itself and the members of its cluster.
 
-use crate::{EmptyObject, HealthCheck, Service};
+use crate::{HealthCheck, Service};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -28,6 +28,23 @@ pub struct AgentMember {
 }
 
 impl AgentMember {
+    /// A node as a member. `port` is the RPC port of the server on its machine, or 0.
+    pub fn of_node(node: &model::Node, port: u16, is_server: bool, compatibility_mode: bool) -> Self {
+        let mut tags = Self::tags(node.consul_datacenter(), node.consul_id(), port, is_server);
+        let build = if compatibility_mode { model::CONSUL_VERSION } else { node.version.as_str() };
+        tags.insert("build".to_owned(), build.to_owned());
+        Self::new(node.name.clone(), node.address.to_string(), port, tags, node.status.is_reachable())
+    }
+
+    /// The tags by which clients recognize a member and its protocol.
+    pub fn tags(datacenter: &str, id: String, port: u16, is_server: bool) -> BTreeMap<String, String> {
+        let (role, port) = (if is_server { "consul" } else { "node" }, port.to_string());
+        let own = [("dc", datacenter), ("id", &id), ("role", role), ("port", &port), ("segment", "")];
+        let versions = [("vsn", "2"), ("vsn_min", "2"), ("vsn_max", "3")];
+        let all = own.into_iter().chain(versions).chain(is_server.then_some(("raft_vsn", "3")));
+        all.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
     pub fn new(name: String, addr: String, port: u16, tags: BTreeMap<String, String>, is_alive: bool) -> Self {
         Self {
             name,
@@ -51,13 +68,11 @@ impl AgentMember {
 #[serde(rename_all = "PascalCase", default)]
 pub struct AgentSelf {
     pub config: AgentConfig,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub debug_config: EmptyObject,
-    /// Network coordinates, which are not computed.
+    pub debug_config: Value,
     pub coord: Option<Value>,
     pub member: AgentMember,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub stats: EmptyObject,
+    /// Sections of names and texts.
+    pub stats: Value,
     #[serde(deserialize_with = "crate::or_default")]
     pub meta: BTreeMap<String, String>,
 }

@@ -1,24 +1,25 @@
 //! `/v1/catalog`, and the summaries of `/v1/internal/ui`.
 
-use crate::{EmptyObject, HealthCheck, Service, ServiceAddress, Weights};
+use crate::{HealthCheck, Locality, Nullable, Service, ServiceAddress, ServiceExtras, ServicePort, Style, Weights};
+use model::service::consul_node::consul_meta;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Node {
-    /// Empty for an external node.
+    /// Empty for an external node that was registered without one.
     #[serde(rename = "ID")]
     pub id: String,
     /// The node's name.
     pub node: String,
     pub address: String,
     pub datacenter: String,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub tagged_addresses: BTreeMap<String, String>,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub meta: BTreeMap<String, String>,
+    pub tagged_addresses: Nullable<BTreeMap<String, String>>,
+    pub meta: Nullable<BTreeMap<String, String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
     pub create_index: u64,
     pub modify_index: u64,
 }
@@ -26,7 +27,43 @@ pub struct Node {
 impl Node {
     /// The tagged addresses of a node that has only this one.
     pub fn default_addresses(address: &str) -> BTreeMap<String, String> {
-        ["lan", "wan", "lan_ipv4", "wan_ipv4"].map(|name| (name.to_owned(), address.to_owned())).into()
+        let of_family = if address.contains(':') { ["lan_ipv6", "wan_ipv6"] } else { ["lan_ipv4", "wan_ipv4"] };
+        ["lan", "wan"].into_iter().chain(of_family).map(|name| (name.to_owned(), address.to_owned())).collect()
+    }
+
+    /// The `Meta` of a node with an agent. In compatibility mode, it has the keys that Consul's agents add, and lacks
+    /// those with a dot, which only Nomad allows.
+    pub fn meta_of(meta: &BTreeMap<String, String>, compatibility_mode: bool) -> BTreeMap<String, String> {
+        let mut shown = consul_meta(meta);
+        if compatibility_mode {
+            shown.retain(|key, _| !key.contains('.'));
+            shown.entry("consul-network-segment").or_default();
+        }
+        shown.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    }
+
+    /// A node with an agent.
+    pub fn from_agent(node: &model::Node, style: Style) -> Self {
+        let address = node.address.to_string();
+        Self {
+            id: node.consul_id(),
+            node: node.name.clone(),
+            datacenter: node.consul_datacenter().to_owned(),
+            tagged_addresses: Self::default_addresses(&address).into(),
+            address,
+            meta: Self::agent_meta(node, style).into(),
+            locality: None,
+            create_index: node.created_at_index.0,
+            modify_index: node.modified_at_index.0,
+        }
+    }
+
+    /// [`Node::meta_of`], with the version of Consul that the agent reports.
+    pub fn agent_meta(node: &model::Node, style: Style) -> BTreeMap<String, String> {
+        let mut meta = Self::meta_of(&node.meta, style == Style::Consul);
+        let version = node.attributes.get("consul.version").filter(|_| style == Style::Consul);
+        meta.extend(version.map(|version| ("consul-version".to_owned(), version.clone())));
+        meta
     }
 }
 
@@ -44,9 +81,9 @@ pub struct CatalogNode {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CatalogNodeServices {
-    pub node: Node,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub services: Vec<Service>,
+    /// `None` if it is unknown.
+    pub node: Option<Node>,
+    pub services: Nullable<Vec<Service>>,
 }
 
 /// An element of `/v1/catalog/service/<name>`: the fields of a node and of its service in one object.
@@ -58,10 +95,8 @@ pub struct CatalogService {
     pub node: String,
     pub address: String,
     pub datacenter: String,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub tagged_addresses: BTreeMap<String, String>,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub node_meta: BTreeMap<String, String>,
+    pub tagged_addresses: Nullable<BTreeMap<String, String>>,
+    pub node_meta: Nullable<BTreeMap<String, String>>,
     pub service_kind: String,
     #[serde(rename = "ServiceID")]
     pub service_id: String,
@@ -77,10 +112,11 @@ pub struct CatalogService {
     pub service_weights: Weights,
     pub service_enable_tag_override: bool,
     pub service_socket_path: String,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub service_proxy: EmptyObject,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub service_connect: EmptyObject,
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "crate::or_default")]
+    pub service_ports: Vec<ServicePort>,
+    pub service_locality: Option<Locality>,
+    pub service_proxy: Nullable<Map<String, Value>>,
+    pub service_connect: Nullable<Map<String, Value>>,
     pub create_index: u64,
     pub modify_index: u64,
 }
@@ -98,13 +134,15 @@ impl CatalogService {
             service_id: service.id,
             service_name: service.service,
             service_tags: service.tags,
-            service_meta: service.meta,
+            service_meta: service.meta.into_inner(),
             service_address: service.address,
             service_port: service.port,
             service_tagged_addresses: service.tagged_addresses,
             service_weights: service.weights,
             service_enable_tag_override: service.enable_tag_override,
             service_socket_path: service.socket_path,
+            service_ports: service.ports,
+            service_locality: service.locality,
             service_proxy: service.proxy,
             service_connect: service.connect,
             create_index: service.create_index.unwrap_or_default(),
@@ -148,12 +186,15 @@ pub struct NodeSummary {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CatalogNodeRequest {
+    #[serde(rename = "ID")]
+    pub id: String,
     pub node: String,
     pub address: String,
     pub datacenter: String,
     #[serde(alias = "NodeMeta")]
     pub meta: BTreeMap<String, String>,
     pub tagged_addresses: BTreeMap<String, String>,
+    pub locality: Option<Locality>,
     pub modify_index: u64,
 }
 
@@ -177,13 +218,30 @@ pub struct CatalogServiceRequest {
     pub meta: BTreeMap<String, String>,
     pub address: String,
     pub port: u16,
+    pub enable_tag_override: bool,
     pub kind: String,
+    pub socket_path: String,
+    pub ports: Vec<ServicePort>,
+    pub locality: Option<Locality>,
+    pub proxy: Map<String, Value>,
+    pub connect: Map<String, Value>,
     pub weights: Weights,
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
     pub modify_index: u64,
 }
 
 impl CatalogServiceRequest {
+    pub fn extras(&self) -> ServiceExtras {
+        ServiceExtras {
+            kind: self.kind.clone(),
+            socket_path: self.socket_path.clone(),
+            ports: self.ports.clone(),
+            locality: self.locality.clone(),
+            proxy: self.proxy.clone(),
+            connect: self.connect.clone(),
+        }
+    }
+
     /// The id defaults to the name.
     pub fn id(&self) -> &str {
         if self.id.is_empty() { &self.service } else { &self.id }
@@ -219,6 +277,7 @@ impl CatalogCheckRequest {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CatalogDeregistration {
+    pub datacenter: String,
     pub node: String,
     #[serde(rename = "ServiceID")]
     pub service_id: String,
@@ -240,7 +299,8 @@ mod tests {
             "ServiceKind": "", "ServiceID": "", "ServiceName": "", "ServiceTags": [], "ServiceMeta": {},
             "ServiceAddress": "", "ServicePort": 80, "ServiceTaggedAddresses": {},
             "ServiceWeights": { "Passing": 0, "Warning": 0 }, "ServiceEnableTagOverride": false,
-            "ServiceSocketPath": "", "ServiceProxy": {}, "ServiceConnect": {}, "CreateIndex": 7, "ModifyIndex": 7,
+            "ServiceSocketPath": "", "ServiceLocality": null,
+            "ServiceProxy": {}, "ServiceConnect": {}, "CreateIndex": 7, "ModifyIndex": 7,
         });
         assert_eq!(json!(CatalogService::new(node, service)), expected);
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// The id under which clients know the check of a node's liveness.
-pub const NODE_CHECK_ID: &str = "serfHealth";
+pub const NODE_CHECK_ID: &str = model::service::consul_node::LIVENESS_CHECK_ID;
 /// In a response of `/v1/health/service/<name>`: the milliseconds until the caller's token expires, if it does. An agent
 /// does not use its copy of the response for longer.
 pub const TOKEN_TTL_HEADER: &str = "x-meshctl-token-ttl";
@@ -33,7 +33,12 @@ pub struct HealthCheck {
     pub service_tags: Vec<String>,
     #[serde(rename = "Type")]
     pub kind: String,
-    /// What an external monitor is to probe. An agent leaves this and the indices out for checks registered with it.
+    /// Only an agent has this and the timeout, for the checks that it runs.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub interval: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub timeout: String,
+    /// What an external monitor is to probe.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub definition: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -86,20 +91,7 @@ impl HealthCheck {
 
     /// Whether the node is alive, in the words of Consul's gossip.
     pub fn liveness(node: &model::Node) -> Self {
-        let (health, output) = if node.status.is_reachable() {
-            (Health::Passing, "Agent alive and reachable")
-        } else {
-            (Health::Critical, "Agent not live or unreachable")
-        };
-        let check = Self {
-            node: node.name.clone(),
-            check_id: NODE_CHECK_ID.to_owned(),
-            name: "Serf Health Status".to_owned(),
-            status: health.as_str().to_owned(),
-            output: output.to_owned(),
-            ..Self::default()
-        };
-        check.in_catalog(node.modified_at_index)
+        Self::from_node_check(&node.name, &node.liveness_check()).in_catalog(node.modified_at_index)
     }
 
     /// The checks that a job declares for an instance, in the job's order. `states` are those of its allocation.

@@ -4,9 +4,12 @@
 //! some routes send is an `Option` that is left out. Requests are read with `http_util::read_body`, which matches field
 //! names as Go does.
 
+pub mod acl;
 mod agent;
 mod catalog;
+mod connect;
 mod event;
+mod extras;
 mod health;
 mod intention;
 mod kv;
@@ -15,6 +18,7 @@ mod registration;
 mod selection;
 mod service;
 mod session;
+mod style;
 mod txn;
 
 pub use agent::{AgentConfig, AgentMember, AgentSelf, AgentServiceHealth, AgentVersion};
@@ -22,7 +26,12 @@ pub use catalog::{
     CatalogCheckRequest, CatalogDeregistration, CatalogNode, CatalogNodeRequest, CatalogNodeServices,
     CatalogRegistration, CatalogService, CatalogServiceRequest, Node, NodeSummary, ServiceSummary,
 };
+pub use connect::{
+    Authorization, AuthorizeRequest, CaConfiguration, CaRoot, CaRoots, GatewayService, LeafCertificate, LeafRequest,
+    ServiceName, SignedLeaf, colon_hex,
+};
 pub use event::UserEvent;
+pub use extras::{CONNECT_PROXY, ExtrasError, Locality, ServiceExtras, ServicePort, pascal_case, pascal_case_keys};
 pub use health::{
     HealthCheck, InvalidStatus, NODE_CHECK_ID, READS_ALL_HEADER, ServiceEntry, TOKEN_TTL_HEADER, parse_status,
 };
@@ -33,9 +42,10 @@ pub use prepared_query::{
     QueryFailover, QueryService, QueryServiceRequest, QueryTemplate,
 };
 pub use registration::{CheckRegistration, CheckUpdate, ServiceRegistration, StrictAddress, StrictWeights};
-pub use selection::{InstanceFilter, InvalidNodeMeta, Near, is_near_agent};
+pub use selection::{InstanceFilter, Near, is_near_agent};
 pub use service::{InstanceDetails, Service, ServiceAddress, VIRTUAL_ADDRESS, Weights};
 pub use session::{Session, SessionRequest, SessionServiceCheck};
+pub use style::{Nullable, Style};
 pub use txn::{TxnCheckOp, TxnError, TxnKvOp, TxnNodeOp, TxnOp, TxnResponse, TxnResult, TxnServiceOp};
 
 use serde::{Deserialize, Deserializer, Serialize};
@@ -45,6 +55,18 @@ use serde::{Deserialize, Deserializer, Serialize};
 pub struct Created {
     #[serde(rename = "ID")]
     pub id: String,
+}
+
+/// What Consul says about a read in the bodies of a few responses, besides their headers.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct QueryMeta {
+    /// Always 0, as in Consul.
+    pub index: u64,
+    /// Nanoseconds.
+    pub last_contact: u64,
+    pub known_leader: bool,
+    pub consistency_level: String,
 }
 
 /// `{}`, for objects that only Consul itself fills.

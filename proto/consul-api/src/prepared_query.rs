@@ -1,5 +1,6 @@
 //! `/v1/query`.
 
+use crate::{Nullable, QueryMeta};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -35,12 +36,13 @@ pub struct QueryTemplate {
 #[serde(rename_all = "PascalCase", default)]
 pub struct QueryService {
     pub service: String,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub tags: Vec<String>,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub node_meta: BTreeMap<String, String>,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub service_meta: BTreeMap<String, String>,
+    pub tags: Nullable<Vec<String>>,
+    pub node_meta: Nullable<BTreeMap<String, String>>,
+    pub service_meta: Nullable<BTreeMap<String, String>>,
+    #[serde(rename = "IgnoreCheckIDs")]
+    pub ignore_check_ids: Nullable<Vec<String>>,
+    /// Always false.
+    pub connect: bool,
     pub near: String,
     pub only_passing: bool,
     pub failover: QueryFailover,
@@ -50,8 +52,7 @@ pub struct QueryService {
 #[serde(rename_all = "PascalCase", default)]
 pub struct QueryFailover {
     pub nearest_n: u32,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub datacenters: Vec<String>,
+    pub datacenters: Nullable<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -67,6 +68,8 @@ pub struct QueryDns {
 #[serde(rename_all = "PascalCase", default)]
 pub struct QueryExplanation {
     pub query: PreparedQuery,
+    #[serde(flatten)]
+    pub meta: QueryMeta,
 }
 
 /// `/v1/query/<name>/execute`.
@@ -81,6 +84,8 @@ pub struct QueryExecution {
     pub dns: QueryDns,
     pub datacenter: String,
     pub failovers: usize,
+    #[serde(flatten)]
+    pub meta: QueryMeta,
 }
 
 /// The body that creates or updates a query. It includes unsupported fields, so that they can be rejected by name.

@@ -3,9 +3,10 @@
 //! Agents also store these types on disk, so a serialized name must not change. Fields that are not serialized are
 //! unsupported or ignored.
 
+use crate::{Locality, ServiceExtras, ServicePort};
 use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
 /// The body of `/v1/agent/service/register`. Some clients write field names in snake case.
@@ -22,22 +23,27 @@ pub struct ServiceRegistration {
     pub weights: Option<StrictWeights>,
     pub check: Option<CheckRegistration>,
     pub checks: Vec<CheckRegistration>,
-    /// Has no effect, but is reported back: Nomad's clients register again and again if they do not read what they
-    /// have written.
+    /// Writes to the catalog may replace the tags.
     #[serde(alias = "enable_tag_override")]
     pub enable_tag_override: bool,
     #[serde(alias = "tagged_addresses")]
     pub tagged_addresses: BTreeMap<String, StrictAddress>,
-    #[serde(skip_serializing)]
+    /// This field and the next six are stored only if they are set, so that earlier releases can read the others.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    #[serde(skip_serializing)]
+    #[serde(skip_serializing_if = "String::is_empty", alias = "socket_path")]
     pub socket_path: String,
-    #[serde(skip_serializing)]
-    pub proxy: Value,
-    #[serde(skip_serializing)]
-    pub connect: Value,
-    #[serde(skip_serializing)]
-    pub locality: Value,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<ServicePort>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub proxy: Map<String, Value>,
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub connect: Map<String, Value>,
+    /// Set by the agent for a service that it has made of another's `Connect.SidecarService`, and removes with that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub locally_registered_as_sidecar: bool,
     #[serde(skip_serializing)]
     pub namespace: String,
     #[serde(skip_serializing)]
@@ -47,11 +53,25 @@ pub struct ServiceRegistration {
     pub token: IgnoredAny,
 }
 
-/// Like [`crate::Weights`], but both fields are required and others are rejected.
+impl ServiceRegistration {
+    pub fn extras(&self) -> ServiceExtras {
+        ServiceExtras {
+            kind: self.kind.clone(),
+            socket_path: self.socket_path.clone(),
+            ports: self.ports.clone(),
+            locality: self.locality.clone(),
+            proxy: self.proxy.clone(),
+            connect: self.connect.clone(),
+        }
+    }
+}
+
+/// Like [`crate::Weights`], but `Passing` is required and unknown fields are rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub struct StrictWeights {
     pub passing: u16,
+    #[serde(default)]
     pub warning: u16,
 }
 
@@ -117,7 +137,8 @@ pub struct CheckRegistration {
     #[serde(alias = "deregister_critical_service_after", deserialize_with = "duration")]
     pub deregister_critical_service_after: String,
     pub disable_redirects: bool,
-    /// Consul's Go client uses the name `ScriptArgs`.
+    /// A script. It is never stored, so that only a configuration file can make an agent run one. Consul's Go client
+    /// uses the name `ScriptArgs`.
     #[serde(skip_serializing, alias = "ScriptArgs")]
     pub args: Vec<String>,
     #[serde(skip_serializing, rename = "DockerContainerID")]

@@ -17,22 +17,18 @@ pub struct InstanceFilter {
     node_meta: Vec<(String, String)>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid node-meta `{0}`: expected key:value")]
-pub struct InvalidNodeMeta(String);
-
 impl InstanceFilter {
-    pub fn from_query(pairs: &[(String, String)]) -> Result<Self, InvalidNodeMeta> {
+    /// As in Consul, `node-meta=KEY` asks for an empty value.
+    pub fn from_query(pairs: &[(String, String)]) -> Self {
         let mut filter = Self::default();
         for (name, value) in pairs.iter().filter(|(_, value)| !value.is_empty()) {
-            match (name.as_str(), value.split_once(':')) {
+            match (name.as_str(), value.split_once(':').unwrap_or((value, ""))) {
                 ("tag", _) => filter.tags.push(value.clone()),
-                ("node-meta", Some((key, value))) => filter.node_meta.push((key.to_owned(), value.to_owned())),
-                ("node-meta", None) => return Err(InvalidNodeMeta(value.clone())),
+                ("node-meta", (key, value)) => filter.node_meta.push((key.to_owned(), value.to_owned())),
                 _ => {}
             }
         }
-        Ok(filter)
+        filter
     }
 
     pub fn matches_tags(&self, tags: &[String]) -> bool {

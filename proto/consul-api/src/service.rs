@@ -1,8 +1,9 @@
 //! Service instances, as the catalog and the agents list them.
 
-use crate::EmptyObject;
-use model::{Instance, NodeService, TaggedAddress};
+use crate::{Locality, Nullable, ServiceExtras, ServicePort, Style};
+use model::{Instance, NodeService, TaggedAddress, Verbatim};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -18,8 +19,7 @@ pub struct Service {
     pub service: String,
     #[serde(deserialize_with = "crate::or_default")]
     pub tags: Vec<String>,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub meta: BTreeMap<String, String>,
+    pub meta: Nullable<BTreeMap<String, String>>,
     pub address: String,
     pub port: u16,
     #[serde(deserialize_with = "crate::or_default")]
@@ -27,13 +27,14 @@ pub struct Service {
     pub weights: Weights,
     pub enable_tag_override: bool,
     pub datacenter: String,
-    /// Only Consul's own proxies fill this field and the next three, but clients filter by them.
+    /// This field and the next five are [`ServiceExtras`]. They are present if empty, because clients filter by them.
     pub kind: String,
     pub socket_path: String,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub proxy: EmptyObject,
-    #[serde(deserialize_with = "crate::or_default")]
-    pub connect: EmptyObject,
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "crate::or_default")]
+    pub ports: Vec<ServicePort>,
+    pub locality: Option<Locality>,
+    pub proxy: Nullable<Map<String, Value>>,
+    pub connect: Nullable<Map<String, Value>>,
     /// Not known to an agent for the services that are registered with it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub create_index: Option<u64>,
@@ -75,15 +76,16 @@ impl Service {
         let advertised = instance.advertised_addr();
         let at = |address: IpAddr, port| ServiceAddress { address: address.to_string(), port };
         let family = if advertised.is_ipv4() { "lan_ipv4" } else { "lan_ipv6" };
-        let mut addresses = BTreeMap::from([(family.to_owned(), at(advertised.ip(), advertised.port()))]);
+        let lan = instance.advertised_host().is_none().then(|| at(advertised.ip(), advertised.port()));
+        let mut addresses = BTreeMap::from_iter(lan.map(|lan| (family.to_owned(), lan)));
         addresses.extend(service_addresses(tagged_addresses));
         addresses.extend(vip.zip(instance.vip_port).map(|(vip, port)| (VIRTUAL_ADDRESS.to_owned(), at(vip, port))));
         Self {
             id,
             service: instance.service.clone(),
             tags: instance.tags.clone(),
-            meta: instance.meta.clone(),
-            address: advertised.ip().to_string(),
+            meta: instance.meta.clone().into(),
+            address: instance.advertised_text(),
             port: advertised.port(),
             tagged_addresses: addresses,
             weights: weights.into(),
@@ -94,21 +96,75 @@ impl Service {
         }
     }
 
-    /// A service as it is registered with the agent of the node at `node_address`.
-    pub fn from_node_service(service: &NodeService, datacenter: &str, node_address: IpAddr) -> Self {
-        Self {
+    /// A service as the agent lists it with which it is registered.
+    pub fn from_node_service(service: &NodeService, datacenter: &str, node_address: IpAddr, style: Style) -> Self {
+        let listed = Self {
             id: service.id.clone(),
             service: service.service.clone(),
             tags: service.tags.clone(),
-            meta: service.meta.clone(),
+            meta: service.meta.clone().into(),
             address: service.address.unwrap_or(node_address).to_string(),
             port: service.port,
             tagged_addresses: service_addresses(service.tagged_addresses.clone()).collect(),
             weights: service.weights.into(),
             datacenter: datacenter.to_owned(),
             ..Self::default()
+        };
+        let listed = listed.as_given(&service.verbatim_or_default(), &service.tagged_addresses, style);
+        let listed = listed.with_agent_addresses(style);
+        let (proxy, connect) = (listed.proxy.into_inner(), listed.connect.into_inner());
+        Self { proxy: style.nullable(with_proxy_defaults(proxy)), connect: style.nullable(connect), ..listed }
+    }
+
+    /// Adds the fields that are only stored. In Consul's style, the addresses that were given replace the derived ones.
+    #[must_use]
+    pub fn as_given(mut self, verbatim: &Verbatim, tagged: &BTreeMap<String, TaggedAddress>, style: Style) -> Self {
+        if style == Style::Consul {
+            self.address.clone_from(&verbatim.address);
+            self.tagged_addresses = service_addresses(tagged.clone()).collect();
+        }
+        self.enable_tag_override = verbatim.enable_tag_override;
+        if verbatim.extras.is_empty() { self } else { self.with_extras(ServiceExtras::decode(&verbatim.extras), style) }
+    }
+
+    #[must_use]
+    pub fn with_extras(self, extras: ServiceExtras, style: Style) -> Self {
+        let ServiceExtras { kind, socket_path, ports, locality, proxy, connect } = extras;
+        let port = if ports.is_empty() || style == Style::Native { self.port } else { 0 };
+        Self { kind, socket_path, port, ports, locality, proxy: proxy.into(), connect: connect.into(), ..self }
+    }
+
+    /// In Consul's style, adds the tagged addresses that Consul's agent derives from a service's own IP address.
+    #[must_use]
+    pub fn with_agent_addresses(mut self, style: Style) -> Self {
+        let Some(address) = self.address.parse::<IpAddr>().ok().filter(|_| style == Style::Consul) else { return self };
+        for name in if address.is_ipv4() { ["lan_ipv4", "wan_ipv4"] } else { ["lan_ipv6", "wan_ipv6"] } {
+            let own = || ServiceAddress { address: self.address.clone(), port: self.port };
+            self.tagged_addresses.entry(name.to_owned()).or_insert_with(own);
+        }
+        self
+    }
+
+    /// In Consul's style, gives empty fields the form that they have in its catalog.
+    #[must_use]
+    pub fn in_catalog(self, style: Style) -> Self {
+        if style == Style::Native {
+            return self;
+        }
+        let mut proxy = self.proxy.into_inner();
+        proxy.entry("Mode").or_insert_with(|| "".into());
+        Self { meta: style.nullable(self.meta.into_inner()), proxy: with_proxy_defaults(proxy).into(), ..self }
+    }
+}
+
+/// Adds the objects that Consul writes into every `Proxy` that it has.
+fn with_proxy_defaults(mut proxy: Map<String, Value>) -> Map<String, Value> {
+    if !proxy.is_empty() {
+        for name in ["MeshGateway", "Expose"] {
+            proxy.entry(name).or_insert_with(|| Value::Object(Map::new()));
         }
     }
+    proxy
 }
 
 fn service_addresses(tagged: BTreeMap<String, TaggedAddress>) -> impl Iterator<Item = (String, ServiceAddress)> {
@@ -139,19 +195,29 @@ mod tests {
             weights: model::Weights { passing: 2, warning: 1 },
             checks: Vec::new(),
             tagged_addresses: [("wan".to_owned(), TaggedAddress { address: "a.example".to_owned(), port: 81 })].into(),
+            verbatim: None,
         };
         let expected = json!({
             "ID": "web-1", "Service": "web", "Tags": [], "Meta": {}, "Address": "10.0.0.1", "Port": 80,
             "TaggedAddresses": { "wan": { "Address": "a.example", "Port": 81 } },
             "Weights": { "Passing": 2, "Warning": 1 }, "EnableTagOverride": false, "Datacenter": "dc1",
-            "Kind": "", "SocketPath": "", "Proxy": {}, "Connect": {},
+            "Kind": "", "SocketPath": "", "Locality": null, "Proxy": {}, "Connect": {},
         });
-        assert_eq!(json!(Service::from_node_service(&registered, "dc1", [10, 0, 0, 1].into())), expected);
+        let listed =
+            |service: &NodeService, style| Service::from_node_service(service, "dc1", [10, 0, 0, 1].into(), style);
+        assert_eq!(json!(listed(&registered, Style::Native)), expected);
+        assert_eq!(listed(&registered, Style::Consul).address, "");
+
+        let verbatim = Verbatim { address: "127.0.0.1".to_owned(), enable_tag_override: true, ..Verbatim::default() };
+        let loopback = NodeService { verbatim: Some(verbatim.into()), ..registered };
+        let [native, consul] = [Style::Native, Style::Consul].map(|style| listed(&loopback, style));
+        assert_eq!((native.address.as_str(), consul.address.as_str()), ("10.0.0.1", "127.0.0.1"));
+        assert!(native.enable_tag_override && consul.tagged_addresses.keys().eq(["lan_ipv4", "wan", "wan_ipv4"]));
     }
 
     #[test]
     fn null_lists_and_missing_fields_are_empty() {
         let service: Service = serde_json::from_value(json!({ "Tags": null, "Meta": null })).unwrap();
-        assert_eq!(service, Service::default());
+        assert!(service.tags.is_empty() && service.meta.is_empty() && service.id.is_empty());
     }
 }

@@ -16,7 +16,9 @@ pub struct Session {
     /// Such as `15s`; empty for none.
     #[serde(rename = "TTL")]
     pub ttl: String,
-    /// All checks, also those of services.
+    /// All checks, for clients that are older than the two lists below.
+    #[serde(deserialize_with = "crate::or_default")]
+    pub checks: Vec<String>,
     #[serde(deserialize_with = "crate::or_default")]
     pub node_checks: Vec<String>,
     pub service_checks: Option<Vec<SessionServiceCheck>>,
@@ -39,6 +41,12 @@ pub struct SessionRequest {
     pub checks: Option<Vec<String>>,
     pub node_checks: Option<Vec<String>>,
     pub service_checks: Vec<SessionServiceCheck>,
+    pub namespace: String,
+    /// Ignored, like the indices. Clients send the fields of the type that they read.
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub create_index: u64,
+    pub modify_index: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -46,4 +54,5 @@ pub struct SessionRequest {
 pub struct SessionServiceCheck {
     #[serde(rename = "ID")]
     pub id: String,
+    pub namespace: String,
 }

@@ -56,6 +56,9 @@ pub struct TxnCheckOp {
 pub struct TxnResponse {
     pub results: Option<Vec<TxnResult>>,
     pub errors: Option<Vec<TxnError>>,
+    /// Only if the transaction has no writes.
+    #[serde(flatten)]
+    pub meta: Option<crate::QueryMeta>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -63,7 +66,7 @@ pub enum TxnResult {
     #[serde(rename = "KV")]
     Kv(KvPair),
     Node(Node),
-    Service(Service),
+    Service(Box<Service>),
     Check(HealthCheck),
 }
 

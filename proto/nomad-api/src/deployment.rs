@@ -1,5 +1,6 @@
 //! Deployments in the JSON form of Nomad's API.
 
+use crate::descriptions;
 use crate::time::rfc3339;
 use std::collections::BTreeMap;
 
@@ -36,6 +37,7 @@ api_struct! {
         eval_create_index: u64,
         deployment_modify_index: u64,
         reverted_job_version: Option<u64>,
+        index: u64,
     }
 }
 
@@ -52,6 +54,7 @@ api_struct! {
         job_spec_modify_index: u64,
         job_create_index: u64,
         is_multiregion: bool,
+        eval_priority: u8,
         task_groups: BTreeMap<String, DeploymentState>,
         status: String,
         status_description: String,
@@ -91,13 +94,23 @@ impl From<&model::Deployment> for Deployment {
             job_create_index: deployment.job_indices.created.0,
             task_groups: groups.collect(),
             status: deployment.status.as_str().to_owned(),
-            status_description: deployment.status_description.clone(),
+            status_description: descriptions::deployment_progress(deployment).to_owned(),
             create_index: deployment.created_at_index.0,
             modify_index: deployment.modified_at_index.0,
             create_time: deployment.created_at.0,
             modify_time: deployment.modified_at.0,
             is_multiregion: false,
+            eval_priority: model::validation::DEFAULT_PRIORITY,
         }
+    }
+}
+
+impl Deployment {
+    /// Uses Nomad's description, and omits the progress deadline of a group until it has an allocation.
+    pub fn describe_as_nomad(&mut self) {
+        self.status_description = descriptions::cancellation(&self.status_description).to_owned();
+        let waiting = self.task_groups.values_mut().filter(|group| group.placed_allocs == 0);
+        waiting.for_each(|group| group.require_progress_by = None);
     }
 }
 

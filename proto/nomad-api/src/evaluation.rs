@@ -24,9 +24,13 @@ api_struct! {
         status: String,
         status_description: String,
         wait: u64,
+        wait_until: Option<String>,
         next_eval: String,
         previous_eval: String,
         blocked_eval: String,
+        /// Only with `?related=true`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        related_evals: Option<Vec<Evaluation>>,
         #[serde(rename = "FailedTGAllocs")]
         failed_tg_allocs: Option<BTreeMap<String, AllocationMetric>>,
         class_eligibility: Option<BTreeMap<String, bool>>,
@@ -53,6 +57,10 @@ api_struct! {
         dimension_exhausted: Option<BTreeMap<String, u32>>,
         /// The exceeded limits of the namespace's quota.
         quota_exhausted: Option<Vec<String>>,
+        /// By task: what it asks for of the exhausted resources.
+        resources_exhausted: Option<BTreeMap<String, crate::LegacyResources>>,
+        /// Always `None`: `ScoreMetaData` replaced it.
+        scores: Option<BTreeMap<String, f64>>,
         coalesced_failures: u32,
         allocation_time: u64,
         score_meta_data: Option<Vec<NodeScoreMeta>>,
@@ -95,6 +103,10 @@ impl Evaluation {
             ..Self::from(eval)
         }
     }
+
+    pub fn describe_as_nomad(&mut self) {
+        self.status_description = crate::descriptions::evaluation(&self.status_description).to_owned();
+    }
 }
 
 /// Converts the id of either evaluation to that of the other: inverts the first eight hex digits, which are
@@ -114,6 +126,9 @@ impl From<&ModelEval> for Evaluation {
             triggered_by: eval.trigger.as_str().to_owned(),
             namespace: eval.job_id.namespace().to_owned(),
             job_id: eval.job_id.name().to_owned(),
+            node_id: eval.node_id.map(|id| id.to_string()).unwrap_or_default(),
+            previous_eval: eval.previous.map(|id| id.to_string()).unwrap_or_default(),
+            wait_until: crate::rfc3339(eval.wait_until),
             status: eval.status.as_str().to_owned(),
             status_description: eval.status_description.clone(),
             failed_tg_allocs: (!eval.failures.is_empty()).then(|| failures.collect()),

@@ -3,7 +3,7 @@
 //!
 //! - The crate root has the types that convert to or from `model`: jobs, allocations, nodes and so on.
 //! - [`replies`] has the responses that handlers fill in directly.
-//! - [`routes`] has the agent's data path reports, and [`storage`] the CSI controller calls from servers to nodes.
+//! - [`routes`] has what `meshctl route` shows, and [`storage`] the CSI controller calls from servers to nodes.
 //!
 //! A job with a field that Nomad supports and this version does not is rejected, with the field's path
 //! ([`JobProblem::Unsupported`]), unless the field has its default value. Keys that Nomad does not know either are
@@ -15,9 +15,12 @@ mod macros;
 mod allocation;
 mod cluster;
 mod deployment;
+mod descriptions;
 mod evaluation;
+mod host_volume;
 mod job;
 mod metrics;
+pub mod mtls;
 mod namespace;
 mod node;
 mod quota;
@@ -33,6 +36,7 @@ pub use allocation::*;
 pub use cluster::*;
 pub use deployment::*;
 pub use evaluation::*;
+pub use host_volume::*;
 pub use job::*;
 pub use metrics::{child_job_labels, metrics};
 pub use namespace::*;
@@ -40,5 +44,5 @@ pub use node::*;
 pub use quota::*;
 pub use reader::{JobProblem, ValidationErrors};
 pub use service::*;
-pub use time::rfc3339;
+pub use time::{go_duration, rfc3339};
 pub use volume::*;

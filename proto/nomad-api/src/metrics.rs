@@ -4,7 +4,7 @@ use super::rfc3339;
 use model::{Job, Timestamp};
 use serde_json::{Value, json};
 
-/// The body of `/v1/metrics`. Its readers also expect the lists that are always empty here.
+/// The body of `/v1/metrics`. Servers fill in `Counters` and `Samples`; Nomad has no `Points` either.
 pub fn metrics(now: Timestamp, gauges: Vec<Value>) -> Value {
     let whole_second = Timestamp::from_secs(now.0 / 1_000_000_000);
     let time = rfc3339(whole_second).unwrap_or_default().replace('T', " ").replace('Z', " +0000 UTC");

@@ -57,6 +57,24 @@ fn allow_deny_list(allowed: Option<Vec<String>>, denied: Option<Vec<String>>) ->
     model::AllowDenyList { allowed: set(allowed), denied: set(denied) }
 }
 
+impl Namespace {
+    /// Leaves out the blocks that are not set, as Nomad does. Terraform would otherwise see a change in every plan.
+    pub fn without_unset_blocks(stored: &model::Namespace) -> Self {
+        let full = Self::from(stored);
+        let is_set = |list: &model::AllowDenyList| !list.allowed.is_empty() || !list.denied.is_empty();
+        let sets_pools = is_set(&stored.pools) || stored.default_pool() != "default";
+        Self {
+            meta: full.meta.filter(|meta| !meta.is_empty()),
+            capabilities: full.capabilities.filter(|_| is_set(&stored.drivers) || is_set(&stored.network_modes)),
+            node_pool_configuration: full.node_pool_configuration.filter(|_| sets_pools),
+            // Nomad writes the default namespace at index 1.
+            create_index: full.create_index.max(Some(1)),
+            modify_index: full.modify_index.max(Some(1)),
+            ..full
+        }
+    }
+}
+
 impl From<&model::Namespace> for Namespace {
     fn from(namespace: &model::Namespace) -> Self {
         let list = |names: &BTreeSet<String>| Some(names.iter().cloned().collect());

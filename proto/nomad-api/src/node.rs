@@ -1,10 +1,10 @@
 //! Nodes in the JSON form of Nomad's API.
 
-use crate::LegacyResources;
 use crate::replies::{DrainMetadata, DrainStrategy};
 use crate::time::rfc3339;
+use crate::{LegacyResources, NetworkResource};
 use ipnet::IpNet;
-use model::Node as ModelNode;
+use model::{Node as ModelNode, NodeEventKind};
 use std::collections::BTreeMap;
 
 api_struct! {
@@ -49,6 +49,8 @@ api_struct! {
         mesh_status: String,
         status_description: String,
         drivers: BTreeMap<String, DriverInfo>,
+        host_volumes: BTreeMap<String, HostVolumeInfo>,
+        last_drain: Option<DrainMetadata>,
         /// Only included on request.
         #[serde(skip_serializing_if = "Option::is_none")]
         node_resources: Option<NodeResources>,
@@ -64,6 +66,18 @@ api_struct! {
         detected: bool,
         healthy: bool,
         health_description: String,
+        attributes: BTreeMap<String, String>,
+        update_time: Option<String>,
+    }
+}
+
+api_struct! {
+    NodeEvent {
+        message: String,
+        subsystem: String,
+        details: Option<BTreeMap<String, String>>,
+        timestamp: Option<String>,
+        create_index: u64,
     }
 }
 
@@ -77,11 +91,20 @@ api_struct! {
         node_pool: String,
         #[serde(rename = "HTTPAddr")]
         http_addr: String,
+        /// Of `HTTPAddr`.
+        #[serde(rename = "TLSEnabled")]
+        tls_enabled: bool,
+        /// Always empty, as in Nomad's responses.
+        #[serde(rename = "SecretID")]
+        secret_id: String,
+        /// The node's names in other systems.
+        links: BTreeMap<String, String>,
         attributes: BTreeMap<String, String>,
         meta: BTreeMap<String, String>,
         drivers: BTreeMap<String, DriverInfo>,
         /// Like the field of the same name of an allocation.
         resources: LegacyResources,
+        reserved: LegacyResources,
         node_resources: NodeResources,
         reserved_resources: NodeReservedResources,
         host_volumes: BTreeMap<String, HostVolumeInfo>,
@@ -99,6 +122,8 @@ api_struct! {
         mesh_status: String,
         status_description: String,
         status_updated_at: u64,
+        /// Oldest first.
+        events: Vec<NodeEvent>,
         create_index: u64,
         modify_index: u64,
     }
@@ -110,6 +135,8 @@ api_struct! {
         memory: NodeMemory,
         disk: NodeDisk,
         devices: Vec<NodeDevice>,
+        /// The node's own address, for clients older than `NodeNetworks`.
+        networks: Vec<NetworkResource>,
         node_networks: Vec<NodeNetwork>,
         min_dynamic_port: u16,
         max_dynamic_port: u16,
@@ -171,6 +198,10 @@ api_struct! {
 
 api_struct! {
     HostVolumeInfo {
+        name: String,
+        /// Empty for a volume of the node's configuration.
+        #[serde(rename = "ID")]
+        id: String,
         path: String,
         read_only: bool,
     }
@@ -211,7 +242,7 @@ api_struct! {
 }
 
 api_struct! {
-    /// Always zero: nodes do not advertise what they reserve for themselves, so there is nothing to subtract.
+    /// Only the ports are set: nodes do not advertise what they reserve for themselves, so there is nothing to subtract.
     NodeReservedResources {
         cpu: ReservedCpu,
         memory: NodeMemory,
@@ -223,6 +254,7 @@ api_struct! {
 api_struct! {
     ReservedCpu {
         cpu_shares: u64,
+        reserved_cpu_cores: Option<Vec<u16>>,
     }
 }
 
@@ -249,6 +281,8 @@ impl From<&ModelNode> for NodeListStub {
             mesh_status: node.status.as_str().to_owned(),
             status_description: status_description(node.status),
             drivers: drivers(node),
+            host_volumes: host_volumes(&node.inventory),
+            last_drain: node.last_drain.as_deref().map(last_drain),
             create_index: node.created_at_index.0,
             modify_index: node.modified_at_index.0,
             ..Self::default()
@@ -267,6 +301,10 @@ impl From<&ModelNode> for Node {
             // With an address, Nomad's clients would try to reach the node before they ask a server for its logs and
             // files.
             http_addr: String::new(),
+            tls_enabled: false,
+            secret_id: String::new(),
+            links: links(node),
+            events: events(node),
             attributes: node.attributes.clone(),
             meta: node.meta.clone(),
             drivers: drivers(node),
@@ -274,11 +312,13 @@ impl From<&ModelNode> for Node {
                 cpu: node.resources.cpu_mhz,
                 memory_mb: node.resources.memory_mb,
                 disk_mb: node.resources.disk_mb,
-                iops: 0,
+                networks: Some(vec![legacy_network(node)]),
+                ..LegacyResources::default()
             },
+            reserved: LegacyResources::default(),
             node_resources: node_resources(node),
-            reserved_resources: NodeReservedResources::default(),
-            host_volumes: node.inventory.volumes.iter().map(|(name, volume)| (name.clone(), volume.into())).collect(),
+            reserved_resources: reserved_resources(node),
+            host_volumes: host_volumes(&node.inventory),
             host_networks: node.inventory.networks.iter().map(host_network).collect(),
             csi_node_plugins: storage_plugins(node, |plugin| Some(plugin.node.as_ref()?.healthy)),
             csi_controller_plugins: storage_plugins(node, |plugin| Some(plugin.controller?.healthy)),
@@ -297,12 +337,83 @@ impl From<&ModelNode> for Node {
 }
 
 fn drivers(node: &ModelNode) -> BTreeMap<String, DriverInfo> {
-    let info = |status: &model::DriverStatus| DriverInfo {
-        detected: status.detected,
-        healthy: status.healthy,
-        health_description: status.description.clone(),
+    let info = |name: &str, status: &model::DriverStatus| {
+        let key = format!("driver.{name}");
+        let from_key = node.attributes.range(key.clone()..).take_while(|(other, _)| other.starts_with(&key));
+        let own = from_key.filter(|(other, _)| other.len() == key.len() || other[key.len()..].starts_with('.'));
+        DriverInfo {
+            detected: status.detected,
+            healthy: status.healthy,
+            health_description: status.description.clone(),
+            attributes: own.map(|(key, value)| (key.clone(), value.clone())).collect(),
+            update_time: rfc3339(node.status_changed_at),
+        }
     };
-    node.drivers.iter().map(|(name, status)| (name.clone(), info(status))).collect()
+    node.drivers.iter().map(|(name, status)| (name.clone(), info(name, status))).collect()
+}
+
+fn links(node: &ModelNode) -> BTreeMap<String, String> {
+    let link = |system: &str, place: &str, name: &str| {
+        Some((system.to_owned(), format!("{}.{}", node.attributes.get(place)?, node.attributes.get(name)?)))
+    };
+    let consul = link("consul", "consul.datacenter", "unique.consul.name");
+    let aws = link("aws.ec2", "platform.aws.placement.availability-zone", "unique.platform.aws.instance-id");
+    consul.into_iter().chain(aws).collect()
+}
+
+/// Clients expect at least one event, which a node that registered below feature level 11 may lack.
+fn events(node: &ModelNode) -> Vec<NodeEvent> {
+    let (at, index) = (node.status_changed_at, node.created_at_index);
+    let assumed = node.events.is_empty().then_some(model::NodeEvent { kind: NodeEventKind::Registered, at, index });
+    assumed.iter().chain(&node.events).map(NodeEvent::from).collect()
+}
+
+impl From<&model::NodeEvent> for NodeEvent {
+    fn from(event: &model::NodeEvent) -> Self {
+        let (subsystem, message) = match event.kind {
+            NodeEventKind::Registered => ("Cluster", "Node registered"),
+            NodeEventKind::Reregistered => ("Cluster", "Node re-registered"),
+            NodeEventKind::HeartbeatMissed => ("Cluster", "Node heartbeat missed"),
+            NodeEventKind::Eligible => ("Cluster", "Node marked as eligible for scheduling"),
+            NodeEventKind::Ineligible => ("Cluster", "Node marked as ineligible for scheduling"),
+            NodeEventKind::DrainSet => ("Drain", "Node drain strategy set"),
+            NodeEventKind::DrainUpdated => ("Drain", "Node drain strategy updated"),
+            NodeEventKind::DrainCanceled => ("Drain", "Node drain disabled"),
+            NodeEventKind::DrainComplete => ("Drain", "Node drain complete"),
+        };
+        Self {
+            message: message.to_owned(),
+            subsystem: subsystem.to_owned(),
+            details: None,
+            timestamp: rfc3339(event.at),
+            create_index: event.index.0,
+        }
+    }
+}
+
+fn reserved_resources(node: &ModelNode) -> NodeReservedResources {
+    let networks = ReservedNetworks { reserved_host_ports: node.inventory.ports.reserved_text() };
+    NodeReservedResources { networks, ..NodeReservedResources::default() }
+}
+
+/// Adds the entries that Nomad gives every node's meta, unless they are set. They configure Envoy, and have no effect
+/// here.
+pub fn add_default_meta(meta: &mut BTreeMap<String, String>) {
+    const ENVOY_IMAGE: &str = "docker.io/envoyproxy/envoy:v${NOMAD_envoy_version}";
+    let defaults = [
+        ("gateway_image", ENVOY_IMAGE),
+        ("log_level", "info"),
+        ("proxy_concurrency", "1"),
+        ("sidecar_image", ENVOY_IMAGE),
+    ];
+    for (key, value) in defaults {
+        meta.entry(format!("connect.{key}")).or_insert_with(|| value.to_owned());
+    }
+}
+
+fn describe_drivers_as_nomad(drivers: &mut BTreeMap<String, DriverInfo>) {
+    let healthy = drivers.values_mut().filter(|driver| driver.healthy);
+    healthy.for_each(|driver| driver.health_description = "Healthy".to_owned());
 }
 
 /// The drain in Nomad's form, where a deadline of zero means none, and a negative one has passed.
@@ -322,6 +433,7 @@ fn last_drain(drain: &model::LastDrain) -> DrainMetadata {
         started_at: rfc3339(drain.started_at),
         updated_at: rfc3339(drain.updated_at),
         status: drain.status.as_str().to_owned(),
+        accessor_id: String::new(),
         meta: drain.meta.clone(),
     }
 }
@@ -339,6 +451,12 @@ fn node_status(status: model::NodeStatus) -> String {
 }
 
 impl Node {
+    /// Adds Nomad's default meta, and uses its descriptions.
+    pub fn describe_as_nomad(&mut self) {
+        add_default_meta(&mut self.meta);
+        describe_drivers_as_nomad(&mut self.drivers);
+    }
+
     /// Adds the reason for the node's status.
     pub fn with_reason(mut self, reason: &str) -> Self {
         describe(&mut self.status_description, reason);
@@ -347,6 +465,14 @@ impl Node {
 }
 
 impl NodeListStub {
+    /// Uses Nomad's descriptions, and the version of Nomad that the node is compatible with.
+    pub fn describe_as_nomad(&mut self, node: &ModelNode) {
+        describe_drivers_as_nomad(&mut self.drivers);
+        if let Some(version) = node.attributes.get("nomad.version") {
+            self.version.clone_from(version);
+        }
+    }
+
     /// As [`Node::with_reason`].
     pub fn with_reason(mut self, reason: &str) -> Self {
         describe(&mut self.status_description, reason);
@@ -355,11 +481,7 @@ impl NodeListStub {
 
     /// Adds the node's resources.
     pub fn with_resources(self, node: &ModelNode) -> Self {
-        Self {
-            node_resources: Some(node_resources(node)),
-            reserved_resources: Some(NodeReservedResources::default()),
-            ..self
-        }
+        Self { node_resources: Some(node_resources(node)), reserved_resources: Some(reserved_resources(node)), ..self }
     }
 
     /// Adds the node's operating system.
@@ -394,6 +516,7 @@ fn node_resources(node: &ModelNode) -> NodeResources {
         memory: NodeMemory { memory_mb: resources.memory_mb },
         disk: NodeDisk { disk_mb: resources.disk_mb },
         devices: inventory.devices.iter().map(|(name, device)| node_device(name, device)).collect(),
+        networks: vec![legacy_network(node)],
         node_networks: node_networks(node),
         min_dynamic_port: *inventory.ports.dynamic.start(),
         max_dynamic_port: *inventory.ports.dynamic.end(),
@@ -402,8 +525,7 @@ fn node_resources(node: &ModelNode) -> NodeResources {
 
 /// The node's own address, which is the network `default`, and those of its host networks, by interface.
 fn node_networks(node: &ModelNode) -> Vec<NodeNetwork> {
-    let uplink = node.attributes.get("unique.network.interface").map_or("", String::as_str);
-    let unset = ("default", uplink, node.address, &node.inventory.ports);
+    let unset = ("default", uplink(node), node.address, &node.inventory.ports);
     let named = node.inventory.networks.iter();
     let named = named.map(|(name, network)| (name.as_str(), &*network.interface, network.address, &network.ports));
     let mut by_device: BTreeMap<&str, Vec<NodeNetworkAddress>> = BTreeMap::new();
@@ -418,6 +540,17 @@ fn node_networks(node: &ModelNode) -> Vec<NodeNetwork> {
     let network =
         |(device, addresses): (&str, _)| NodeNetwork { mode: "host".to_owned(), device: device.to_owned(), addresses };
     by_device.into_iter().map(network).collect()
+}
+
+fn legacy_network(node: &ModelNode) -> NetworkResource {
+    let (cidr, address) = (IpNet::from(node.address).to_string(), node.address.to_string());
+    let fields = [("Device", uplink(node).into()), ("CIDR", cidr.into()), ("IP", address.into()), ("MBits", 0.into())];
+    let others = fields.into_iter().map(|(name, value): (&str, serde_json::Value)| (name.to_owned(), value));
+    NetworkResource { mode: Some("host".to_owned()), others: others.collect(), ..NetworkResource::default() }
+}
+
+fn uplink(node: &ModelNode) -> &str {
+    node.attributes.get("unique.network.interface").map_or("", String::as_str)
 }
 
 fn node_device(name: &model::DeviceName, device: &model::Device) -> NodeDevice {
@@ -452,8 +585,11 @@ fn host_network((name, network): (&String, &model::HostNetwork)) -> (String, Hos
     (name.clone(), info)
 }
 
-impl From<&model::HostVolume> for HostVolumeInfo {
-    fn from(volume: &model::HostVolume) -> Self {
-        Self { path: volume.path.clone(), read_only: volume.read_only }
-    }
+fn host_volumes(inventory: &model::Inventory) -> BTreeMap<String, HostVolumeInfo> {
+    let entry = |name: &String, id: String, path: &String, read_only| {
+        (name.clone(), HostVolumeInfo { name: name.clone(), id, path: path.clone(), read_only })
+    };
+    let dynamic = inventory.dynamic_volumes.iter().map(|(name, one)| entry(name, one.id.to_string(), &one.path, false));
+    let configured = inventory.volumes.iter().map(|(name, one)| entry(name, String::new(), &one.path, one.read_only));
+    dynamic.chain(configured).collect()
 }

@@ -77,8 +77,7 @@ impl Reader {
     pub(crate) fn reject_unsupported(&mut self, path: &str, names: &[&str], others: &UnknownFields) {
         for name in names {
             let mut matching = others.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
-            let has_effect = |value| !is_for_consul(name, value) && !is_for_metrics(name, value);
-            if matching.any(|(_, value)| !is_default(value, &client_default(name)) && has_effect(value)) {
+            if matching.any(|(_, value)| !is_default(value, &client_default(name)) && !is_for_consul(name, value)) {
                 self.unsupported(format!("{path}.{name}"));
             }
         }
@@ -154,12 +153,6 @@ fn client_default(name: &str) -> Value {
 /// Whether the value is a service's identity for Consul. Nomad's servers add those, and they have no effect here.
 fn is_for_consul(name: &str, value: &Value) -> bool {
     name == "Identity" && value["Name"].as_str().is_some_and(|name| name.starts_with("consul-service_"))
-}
-
-/// Whether the value only configures Envoy's metrics endpoint, which the node's own metrics replace.
-fn is_for_metrics(name: &str, value: &Value) -> bool {
-    let is_known = |config: &UnknownFields| config.keys().all(|key| key == "envoy_prometheus_bind_addr");
-    name == "Config" && value.as_object().is_some_and(is_known)
 }
 
 /// Whether a value is equivalent to omitting the field.

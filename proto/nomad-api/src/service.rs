@@ -3,7 +3,6 @@
 use model::{AllocId, Instance, NodeId};
 use serde::{Serialize, Serializer};
 use std::fmt::Display;
-use std::net::IpAddr;
 
 api_struct! {
     /// `GET /v1/services`: one entry per namespace.
@@ -39,7 +38,7 @@ pub struct ServiceRegistration<'a> {
     #[serde(rename = "AllocID", serialize_with = "as_text")]
     alloc_id: AllocId,
     tags: &'a [String],
-    address: IpAddr,
+    address: String,
     port: u16,
     /// `passing`, `warning` or `critical`. Clients of Nomad do not know this field.
     mesh_status: &'a str,
@@ -58,7 +57,7 @@ impl<'a> From<&'a Instance> for ServiceRegistration<'a> {
             job_id: instance.job_id.name(),
             alloc_id: instance.alloc_id,
             tags: &instance.tags,
-            address: instance.advertised_addr().ip(),
+            address: instance.advertised_text(),
             port: instance.advertised_addr().port(),
             mesh_status: instance.health.as_str(),
             create_index: instance.modified_at_index.0,

@@ -65,7 +65,7 @@ impl Reader {
             id,
             plugin: self.text(volume.plugin_id, "Volume.PluginID"),
             external_id: volume.external_id.unwrap_or_default(),
-            access: self.capabilities(volume.requested_capabilities.unwrap_or_default()),
+            access: self.capabilities(VolumeKind::Csi, volume.requested_capabilities.unwrap_or_default()),
             mount: volume.mount_options.unwrap_or_default().into(),
             parameters: volume.parameters.unwrap_or_default(),
             context: volume.context.unwrap_or_default(),
@@ -86,7 +86,11 @@ impl Reader {
         spec
     }
 
-    fn capabilities(&mut self, capabilities: Vec<VolumeCapability>) -> BTreeSet<VolumeAccess> {
+    pub(crate) fn capabilities(
+        &mut self,
+        kind: VolumeKind,
+        capabilities: Vec<VolumeCapability>,
+    ) -> BTreeSet<VolumeAccess> {
         let mut access = BTreeSet::new();
         for (at, capability) in capabilities.into_iter().enumerate() {
             let path = format!("Volume.RequestedCapabilities[{at}]");
@@ -95,7 +99,7 @@ impl Reader {
                 self.problems.push(JobProblem::Unsupported { path });
             }
             let mode = self.text(capability.access_mode, &format!("{path}.AccessMode"));
-            match VolumeKind::Csi.parse_access(&mode) {
+            match kind.parse_access(&mode) {
                 Some(mode) => drop(access.insert(mode)),
                 None => self.invalid(&format!("{path}.AccessMode"), format!("invalid access mode {mode:?}")),
             }

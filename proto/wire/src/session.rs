@@ -31,7 +31,12 @@ use std::time::Duration;
 pub enum AgentMessage {
     /// The first message of every session.
     Hello(Box<Hello>),
-    Heartbeat,
+    Heartbeat {
+        /// The routing that the node's data path has applied. `None` from agents of earlier releases.
+        applied_routing: Option<Generation>,
+        /// `None` while the node has no part in the service mesh.
+        mesh: Option<model::MeshReport>,
+    },
     Allocs(Vec<AllocUpdate>),
     /// All services and checks that are registered at the agent.
     Services(Registrations),
@@ -65,6 +70,7 @@ pub struct Hello {
 }
 
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "a message is taken apart right after it is decoded")]
 pub enum ServerMessage {
     Welcome {
         feature_level: u32,
@@ -129,7 +135,10 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
     fn try_from(message: pb::AgentMessage) -> Result<Self> {
         Ok(match present(message.message, "message")? {
             PbAgent::Hello(hello) => AgentMessage::Hello(Box::new(hello.to_model().at("hello")?)),
-            PbAgent::Heartbeat(_) => AgentMessage::Heartbeat,
+            PbAgent::Heartbeat(heartbeat) => AgentMessage::Heartbeat {
+                applied_routing: heartbeat.applied_routing.map(Generation),
+                mesh: crate::convert::optional(heartbeat.mesh, "heartbeat.mesh")?,
+            },
             PbAgent::Allocs(report) => AgentMessage::Allocs(list(report.updates, "allocs.updates")?),
             PbAgent::Services(report) => AgentMessage::Services(Registrations {
                 services: list(report.services, "services")?,
@@ -154,7 +163,10 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
 fn to_agent_message(message: &AgentMessage) -> PbAgent {
     match message {
         AgentMessage::Hello(hello) => PbAgent::Hello(hello.to_pb()),
-        AgentMessage::Heartbeat => PbAgent::Heartbeat(pb::Heartbeat {}),
+        AgentMessage::Heartbeat { applied_routing, mesh } => PbAgent::Heartbeat(pb::Heartbeat {
+            applied_routing: applied_routing.map(|generation| generation.0),
+            mesh: mesh.as_ref().map(ToPb::to_pb),
+        }),
         AgentMessage::Probes { answering, unreachable } => PbAgent::Probes(pb::ProbeReport {
             unreachable: unreachable.iter().map(|id| to_uuid(id.0)).collect(),
             answering: answering.iter().map(|id| to_uuid(id.0)).collect(),

@@ -111,6 +111,7 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         lock_sessions: all(&image.lock_sessions),
         lock_delays: all(&image.lock_delays),
         volumes: all(&image.volumes),
+        host_volumes: all(&image.host_volumes),
         external: all(&image.external_services),
         external_nodes: all(&image.external_nodes),
         external_checks: all(&image.external_checks),
@@ -120,6 +121,7 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         namespaces: all(&image.namespaces),
         quotas: all(&image.quotas),
         intentions: all(&image.intentions),
+        mesh: (image.mesh != model::MeshState::default()).then(|| image.mesh.to_pb()),
         links: all(&image.links),
         queries: all(&image.queries),
         user_events: all(&image.user_events),
@@ -227,6 +229,7 @@ impl ToModel<CatalogImage> for pb::Snapshot {
             lock_sessions: list(self.lock_sessions, "lock_sessions")?,
             lock_delays: list(self.lock_delays, "lock_delays")?,
             volumes: list(self.volumes, "volumes")?,
+            host_volumes: list(self.host_volumes, "host_volumes")?,
             external_services: list(self.external, "external")?,
             external_nodes: list(self.external_nodes, "external_nodes")?,
             external_checks: list(self.external_checks, "external_checks")?,
@@ -236,6 +239,7 @@ impl ToModel<CatalogImage> for pb::Snapshot {
             namespaces: list(self.namespaces, "namespaces")?,
             quotas: list(self.quotas, "quotas")?,
             intentions: list(self.intentions, "intentions")?,
+            mesh: optional(self.mesh, "mesh")?.unwrap_or_default(),
             links: list(self.links, "links")?,
             queries: shared_list(self.queries, "queries")?,
             user_events: shared_list(self.user_events, "user_events")?,
@@ -280,6 +284,7 @@ impl ToPb<pb::JobRecord> for JobRecord {
             launched_for: self.last_launch.0,
             scalings: all(&self.scaling_events),
             sources: self.sources.iter().map(|(version, source)| (*version, source.to_pb())).collect(),
+            tags: self.tags.iter().map(|(version, tag)| (*version, tag.to_pb())).collect(),
         }
     }
 }
@@ -290,6 +295,7 @@ impl ToModel<JobRecord> for pb::JobRecord {
             return Err(ConvertError::new("versions", ConvertErrorKind::Missing));
         }
         let sources = self.sources.into_iter().map(|(version, source)| Ok((version, Arc::new(source.to_model()?))));
+        let tags = self.tags.into_iter().map(|(version, tag)| Ok((version, tag.to_model()?)));
         Ok(JobRecord {
             versions: shared_list(self.versions, "versions")?,
             purge: self.purge,
@@ -299,6 +305,7 @@ impl ToModel<JobRecord> for pb::JobRecord {
             last_launch: Timestamp(self.launched_for),
             scaling_events: list(self.scalings, "scalings")?,
             sources: sources.collect::<crate::convert::Result<_>>()?,
+            tags: tags.collect::<crate::convert::Result<_>>()?,
         })
     }
 }

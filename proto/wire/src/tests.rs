@@ -1,6 +1,7 @@
 //! Encoding and decoding are inverse, and no input makes a decoder panic.
 
 mod legacy_jobs;
+mod mesh;
 mod nomad_json;
 mod strategies;
 
@@ -133,7 +134,9 @@ proptest! {
         let job = model::Job { source: None, ..job };
         let text = serde_json::to_string(&nomad_api::Job::from(&job)).expect("serialises");
         let read: nomad_api::Job = serde_json::from_str(&text).expect("parses");
-        prop_assert_eq!(model::Job::try_from(read).expect("converts"), model::Job { version: 0, stable: false, submitted_at: Timestamp::NEVER, ..job });
+        let mut read = model::Job::try_from(read).expect("converts");
+        read.adapt_to_level(model::features::BASELINE, model::ServiceProvider::Nomad);
+        prop_assert_eq!(read, model::Job { version: 0, stable: false, submitted_at: Timestamp::NEVER, ..job });
     }
 }
 
@@ -225,17 +228,19 @@ fn fixtures_of_format_1_are_read() {
 }
 
 /// Commands and a snapshot with values in nearly every field, as each feature level wrote them. Nothing of them may be
-/// lost. `MESHCTL_WRITE_FIXTURES=1` creates those of this level if there are none.
+/// lost. `MESHCTL_WRITE_FIXTURES=1` creates the missing ones of this level.
 #[test]
 fn fixtures_of_every_level_survive_reencoding() {
     let directory = format!("{}/tests/fixtures", env!("CARGO_MANIFEST_DIR"));
     let path = |name: &str| format!("{directory}/{name}.bin");
-    let snapshot_of_this_level = path(&format!("snapshot-{FEATURE_LEVEL}"));
-    if std::env::var_os("MESHCTL_WRITE_FIXTURES").is_some() && !std::path::Path::new(&snapshot_of_this_level).exists() {
-        for (kind, bytes) in any::sampled_commands() {
-            std::fs::write(path(&format!("command-{FEATURE_LEVEL}-{kind}")), bytes).expect("the fixture is written");
+    if std::env::var_os("MESHCTL_WRITE_FIXTURES").is_some() {
+        let commands = any::sampled_commands().into_iter();
+        let commands = commands.map(|(kind, bytes)| (format!("command-{FEATURE_LEVEL}-{kind}"), bytes));
+        for (name, bytes) in commands.chain([(format!("snapshot-{FEATURE_LEVEL}"), any::sampled_image())]) {
+            if !std::path::Path::new(&path(&name)).exists() {
+                std::fs::write(path(&name), bytes).expect("the fixture is written");
+            }
         }
-        std::fs::write(&snapshot_of_this_level, any::sampled_image()).expect("the fixture is written");
     }
     for entry in std::fs::read_dir(&directory).expect("there are fixtures") {
         let path = entry.expect("is listed").path();

@@ -74,7 +74,7 @@ pub struct FieldDiff {
 }
 
 /// Fields that servers set, not users.
-const SERVER_SET_FIELDS: [&str; 9] = [
+const SERVER_SET_FIELDS: [&str; 10] = [
     "CreateIndex",
     "JobModifyIndex",
     "ModifyIndex",
@@ -84,6 +84,7 @@ const SERVER_SET_FIELDS: [&str; 9] = [
     "Stop",
     "SubmitTime",
     "Version",
+    "VersionTag",
 ];
 
 /// Compares two versions of a job. `old` is `None` if the job is new.

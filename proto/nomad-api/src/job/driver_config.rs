@@ -27,7 +27,7 @@ fn from_exec(config: &ExecConfig) -> Map<String, Value> {
     always.into_iter().chain(present).map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
-fn to_json(value: &ConfigValue) -> Value {
+pub(super) fn to_json(value: &ConfigValue) -> Value {
     match value {
         ConfigValue::Bool(value) => json!(value),
         ConfigValue::Integer(value) => json!(value),
@@ -69,6 +69,7 @@ fn fields(
         let at = format!("{path}{name}");
         match schema.iter().find(|key| key.name == name) {
             None => problems.push(ConfigProblem::Invalid(at, "unknown key for this driver")),
+            Some(key) if key.kind.is_unset_when_empty() && is_empty(value) => {}
             Some(key) => {
                 if let Some(value) = self::value(value, key.kind, &at, problems) {
                     parsed.insert(name.clone(), value);
@@ -77,6 +78,14 @@ fn fields(
         }
     }
     parsed
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().all(|item| item.as_object().is_some_and(Map::is_empty)),
+        Value::Object(fields) => fields.is_empty(),
+        other => *other == false || *other == "",
+    }
 }
 
 fn value(value: &Value, kind: ConfigKind, at: &str, problems: &mut Vec<ConfigProblem>) -> Option<ConfigValue> {
@@ -130,6 +139,8 @@ fn blocks(value: &Value, schema: &[ConfigKey], at: &str, problems: &mut Vec<Conf
 pub(super) fn as_string(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
+        // Nomad's servers write 80 as `80.0`.
+        Value::Number(number) if number.is_f64() => number.as_f64().map(|number| number.to_string()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
         _ => None,
     }

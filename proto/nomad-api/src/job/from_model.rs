@@ -21,11 +21,6 @@ fn each<'a, M, N: From<&'a M>>(values: &'a [M]) -> Option<Vec<N>> {
     Some(values.iter().map(N::from).collect())
 }
 
-/// Fields that clients may expect in every job, but that this version never sets.
-fn null_fields(names: &[&str]) -> UnknownFields {
-    names.iter().map(|name| ((*name).to_owned(), Value::Null)).collect()
-}
-
 impl From<&model::Job> for Job {
     fn from(job: &model::Job) -> Self {
         Self {
@@ -55,6 +50,7 @@ impl From<&model::Job> for Job {
             dispatched: Some(job.parent.is_some() && job.id.name().contains("/dispatch-")),
             payload: (!job.payload.is_empty()).then(|| BASE64.encode(&job.payload)),
             stop: Some(job.stopped),
+            version_tag: None,
             version: Some(job.version),
             submit_time: int(job.submitted_at.0),
             status: None,
@@ -63,7 +59,10 @@ impl From<&model::Job> for Job {
             create_index: None,
             modify_index: None,
             job_modify_index: None,
-            others: null_fields(&["Multiregion"]),
+            others: UnknownFields::from_iter([
+                ("Multiregion".to_owned(), Value::Null),
+                ("DispatchIdempotencyToken".to_owned(), job.dispatch_token.as_str().into()),
+            ]),
         }
     }
 }
@@ -118,6 +117,21 @@ impl From<&model::UpdatePolicy> for UpdateStrategy {
             auto_promote: Some(policy.auto_promote),
             order: Some(policy.order.as_str().to_owned()),
             resize: Some(policy.resize),
+            analysis: policy.analysis.as_ref().map(AnalysisStrategy::from),
+            others: UnknownFields::new(),
+        }
+    }
+}
+
+impl From<&model::AnalysisPolicy> for AnalysisStrategy {
+    fn from(policy: &model::AnalysisPolicy) -> Self {
+        Self {
+            window: nanos(policy.window),
+            min_requests: int(u64::from(policy.min_requests)),
+            max_error_rate_increase: Some(policy.max_error_rate_increase.to_string()),
+            max_latency_increase: Some(policy.max_latency_increase.to_string()),
+            latency_percentile: int(u64::from(policy.latency_percentile)),
+            latency_margin: nanos(policy.latency_margin),
             others: UnknownFields::new(),
         }
     }
@@ -148,14 +162,32 @@ impl From<&model::Scaling> for ScalingPolicy {
     }
 }
 
+impl From<&model::TaskScaling> for ScalingPolicy {
+    fn from(scaling: &model::TaskScaling) -> Self {
+        Self {
+            kind: Some(scaling.resource.policy_type().to_owned()),
+            min: int(u64::from(scaling.min)),
+            max: Some(scaling.max.map_or(-1, i64::from)),
+            enabled: Some(scaling.enabled),
+            policy: Some(serde_json::from_str(&scaling.policy).unwrap_or_default()),
+            others: UnknownFields::new(),
+        }
+    }
+}
+
 impl Job {
-    /// The job as written in its job file: a count that scaling controls is omitted.
+    /// The job as written in its job file, without what the servers choose: a count that scaling controls, and the
+    /// default provider of services.
     pub fn as_written(job: &model::Job) -> Self {
         let mut converted = Self::from(job);
-        let is_autoscaled =
-            |group: &model::TaskGroup| group.scaling.as_ref().is_some_and(|scaling| scaling.keeps_count);
-        let groups = converted.task_groups.iter_mut().flatten().zip(&job.groups);
-        groups.filter(|(_, group)| is_autoscaled(group)).for_each(|(converted, _)| converted.count = None);
+        for (converted, group) in converted.task_groups.iter_mut().flatten().zip(&job.groups) {
+            converted.count.take_if(|_| group.scaling.as_ref().is_some_and(|scaling| scaling.keeps_count));
+            let of_tasks = converted.tasks.iter_mut().flatten().map(|task| &mut task.services);
+            let services = [&mut converted.services].into_iter().chain(of_tasks).flatten().flatten();
+            for (converted, service) in services.zip(group.all_services()) {
+                converted.provider.take_if(|_| service.provider.is_none());
+            }
+        }
         converted
     }
 }
@@ -193,6 +225,7 @@ impl From<&model::Task> for Task {
             log_config: Some((&task.logs).into()),
             actions: each(&task.actions),
             secrets: each(&task.secrets),
+            scaling_policies: each(&task.scaling).filter(|policies| !policies.is_empty()),
             others: UnknownFields::new(),
         }
     }
@@ -355,10 +388,10 @@ impl From<&model::Service> for Service {
             name: Some(service.name.clone()),
             tags: Some(service.tags.clone()),
             port_label: Some(service.port_label.clone().unwrap_or_default()),
-            provider: Some("nomad".to_owned()),
+            provider: Some(service.provider.unwrap_or_default().as_str().to_owned()),
             meta: Some(service.meta.clone()),
             checks: each(&service.checks),
-            task_name: Some(String::new()),
+            task_name: Some(service.native.as_ref().and_then(|native| native.task.clone()).unwrap_or_default()),
             canary_tags: service.canary_tags.clone(),
             canary_meta: (!service.canary_meta.is_empty()).then(|| service.canary_meta.clone()),
             weights: Some(Weights {
@@ -371,7 +404,7 @@ impl From<&model::Service> for Service {
             address: service.address.clone(),
             tagged_addresses: (!service.tagged_addresses.is_empty()).then(|| service.tagged_addresses.clone()),
             address_mode: Some(service.address_mode.as_str().to_owned()),
-            connect: service.connect.as_ref().map(Connect::from),
+            connect: Connect::of(service),
             others: UnknownFields::new(),
         }
     }

@@ -2,35 +2,34 @@
 
 use super::driver_config::text_map;
 use crate::job::{NetworkResource, Port, Task, TaskGroup};
-use model::ConfigValue;
 use model::job::legacy::{PortNames, RenamedPort, refers_to_own_port};
+use model::{ConfigValue, SharedValues};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Moves the ports of tasks to the group. Returns the problems found, each with its path in the group.
-pub(super) fn move_ports_to_group(group: &mut TaskGroup) -> Vec<(String, String)> {
+pub(super) fn move_ports_to_group(group: &mut TaskGroup, values: &SharedValues) -> Vec<(String, String)> {
     let (mut shared, mut names, mut problems) = (Vec::new(), PortNames::default(), Vec::new());
+    let of_group = group.networks.iter_mut().flatten().flat_map(ports_of);
+    of_group.filter_map(|port| port.label.as_deref()).for_each(|label| names.reserve(label));
     for (at, task) in group.tasks.iter_mut().flatten().enumerate() {
         let mut networks = networks_of(task);
         if is_container(task) && !networks.is_empty() {
-            let port_map_problem = publish(task, &mut networks);
+            let port_map_problem = publish(task, &mut networks, values);
             problems.extend(port_map_problem.map(|reason| (format!("Tasks[{at}].Config.port_map"), reason)));
         }
         networks.iter_mut().flat_map(ports_of).for_each(|port| rename(task, port, &mut names));
         shared.append(&mut networks);
     }
-    let mut shared = shared.into_iter();
-    let Some(mut first) = shared.next() else { return problems };
-    if group.networks.as_ref().is_some_and(|networks| !networks.is_empty()) {
-        let reason = "cannot be combined with ports in the Resources of Tasks; move those ports here";
-        problems.push(("Networks".to_owned(), reason.to_owned()));
-        return problems;
+    for own in shared {
+        let networks = group.networks.get_or_insert_default();
+        let Some(first) = networks.first_mut() else {
+            networks.push(own);
+            continue;
+        };
+        first.dynamic_ports.get_or_insert_default().extend(own.dynamic_ports.into_iter().flatten());
+        first.reserved_ports.get_or_insert_default().extend(own.reserved_ports.into_iter().flatten());
     }
-    for other in shared {
-        first.dynamic_ports.get_or_insert_default().extend(other.dynamic_ports.into_iter().flatten());
-        first.reserved_ports.get_or_insert_default().extend(other.reserved_ports.into_iter().flatten());
-    }
-    group.networks = Some(vec![first]);
     problems
 }
 
@@ -53,9 +52,12 @@ fn is_container(task: &Task) -> bool {
     matches!(task.driver.as_deref(), Some("docker" | "podman"))
 }
 
-/// Publishes all ports. Those in `port_map` map to a different container port. Returns the problem with an invalid
-/// `port_map`.
-fn publish(task: &mut Task, networks: &mut [NetworkResource]) -> Option<String> {
+/// Publishes all ports. Those in `port_map` map to a different container port; its other entries have no effect. Returns
+/// the problem with an invalid `port_map`.
+fn publish(task: &mut Task, networks: &mut [NetworkResource], group: &SharedValues) -> Option<String> {
+    let none = BTreeMap::new();
+    let (meta, env) = (task.meta.as_ref().unwrap_or(&none), task.env.as_ref().unwrap_or(&none));
+    let values = group.in_task(task.name.as_deref().unwrap_or_default(), meta, env);
     let config = task.config.get_or_insert_default();
     let port_map = config.remove("port_map").filter(|port_map| !port_map.is_null());
     let parsed = port_map.as_ref().map_or(Some(ConfigValue::Map(BTreeMap::new())), text_map);
@@ -68,16 +70,25 @@ fn publish(task: &mut Task, networks: &mut [NetworkResource]) -> Option<String> 
         let Some(label) = port.label.clone() else { continue };
         let to = map.remove(&label);
         if let Some(to) = to.as_ref().and_then(ConfigValue::as_text).filter(|to| !refers_to_own_port(to, &label)) {
-            match to.parse() {
+            match values.resolve(to).parse() {
                 Ok(to) => port.to = Some(to),
-                Err(_) => problem = Some(format!("invalid port {to:?} for {label:?}: expected a number")),
+                Err(_) => {
+                    problem = Some(format!(
+                        "invalid port {to:?} for {label:?}: expected a number, or a reference to one in Env or Meta"
+                    ))
+                }
             }
         }
         labels.push(Value::from(label));
     }
-    config.insert("ports".to_owned(), Value::Array(labels));
-    let unknown = map.into_keys().next().map(|label| format!("the task's network has no port {label:?}"));
-    problem.or(unknown)
+    match config.get_mut("ports") {
+        Some(Value::Array(listed)) => {
+            labels.retain(|label| !listed.contains(label));
+            listed.append(&mut labels);
+        }
+        _ => drop(config.insert("ports".to_owned(), Value::Array(labels))),
+    }
+    problem
 }
 
 /// Renames a port whose name an earlier task has taken, wherever its task mentions it.

@@ -12,6 +12,8 @@ api_struct! {
         enforce_index: bool,
         job_modify_index: u64,
         preserve_counts: bool,
+        /// Tasks that exist keep their CPU and memory.
+        preserve_resources: bool,
         /// The evaluation's priority. 0 means the job's priority.
         eval_priority: i64,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -39,6 +41,7 @@ api_struct! {
         index: u64,
         last_contact: u64,
         known_leader: bool,
+        next_token: String,
     }
 }
 
@@ -61,6 +64,7 @@ api_struct! {
         job_modify_index: u64,
         next_periodic_launch: Option<String>,
         warnings: String,
+        index: u64,
         /// Not in Nomad; requested with `scores=true`: how well every node suits each group.
         node_scores: Option<BTreeMap<String, Vec<NodeScore>>>,
     }
@@ -90,6 +94,8 @@ api_struct! {
 api_struct! {
     /// `PUT /v1/job/<id>/scale`.
     JobScaleRequest {
+        /// Unless 0, the job must not have changed since this index.
+        job_modify_index: u64,
         count: Option<i64>,
         target: BTreeMap<String, String>,
         message: String,
@@ -111,6 +117,10 @@ api_struct! {
 
 api_struct! {
     JobDeregisterResponse {
+        /// Always empty: volumes are released without an evaluation.
+        #[serde(rename = "VolumeEvalID")]
+        volume_eval_id: String,
+        volume_eval_index: u64,
         #[serde(rename = "EvalID")]
         eval_id: String,
         eval_create_index: u64,
@@ -118,6 +128,7 @@ api_struct! {
         index: u64,
         last_contact: u64,
         known_leader: bool,
+        next_token: String,
     }
 }
 
@@ -128,6 +139,9 @@ api_struct! {
         job_hcl: String,
         canonicalize: bool,
         variables: String,
+        /// Read the file as HCL1 only.
+        #[serde(rename = "hclv1")]
+        hcl1: bool,
     }
 }
 
@@ -146,6 +160,8 @@ api_struct! {
         priority: i64,
         periodic: bool,
         parameterized_job: bool,
+        /// Always `None`: jobs run in one region.
+        multiregion: Option<serde_json::Value>,
         stop: bool,
         status: String,
         status_description: String,

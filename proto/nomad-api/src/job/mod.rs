@@ -6,11 +6,18 @@ mod diff;
 mod driver_config;
 mod from_model;
 mod legacy;
+mod mesh_blocks;
 mod messages;
+mod parsed;
+mod reply;
+mod shared_references;
 mod to_model;
+mod warnings;
 
 pub use diff::{DiffType, FieldDiff, GroupDiff, JobDiff, ObjectDiff, TaskDiff, diff_jobs};
+pub use mesh_blocks::block_to_json;
 pub use messages::*;
+pub use parsed::{canonicalized, with_unset_fields};
 pub use to_model::JobValidationError;
 
 use serde_json::{Map, Value};
@@ -78,7 +85,11 @@ nomad_struct!(Job {
     create_index: u64,
     modify_index: u64,
     job_modify_index: u64,
+    /// Only in responses.
+    version_tag: VersionTag,
 });
+
+nomad_struct!(VersionTag { name: String, description: String, tagged_time: u64 });
 
 nomad_struct!(TaskGroup {
     name: String,
@@ -130,7 +141,22 @@ nomad_struct!(UpdateStrategy {
     order: String,
     /// Not in Nomad: whether new resource limits are applied to running allocations.
     resize: bool,
+    /// Not in Nomad.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    analysis: AnalysisStrategy,
 });
+
+nomad_struct!(
+    /// How the traffic of canaries is compared with that of the stable version. The increases are texts such as `5%`.
+    AnalysisStrategy {
+        window: i64,
+        min_requests: i64,
+        max_error_rate_increase: String,
+        max_latency_increase: String,
+        latency_percentile: i64,
+        latency_margin: i64,
+    }
+);
 
 nomad_struct!(MigrateStrategy {
     max_parallel: i64,
@@ -167,6 +193,7 @@ nomad_struct!(Task {
     kill_signal: String,
     log_config: LogConfig,
     actions: Vec<Action>,
+    scaling_policies: Vec<ScalingPolicy>,
     secrets: Vec<Secret>,
 });
 
@@ -399,11 +426,22 @@ nomad_struct!(Service {
     connect: Connect,
 });
 
-nomad_struct!(Connect { sidecar_service: SidecarService, sidecar_task: Value });
+nomad_struct!(Connect { native: bool, gateway: ConnectGateway, sidecar_service: SidecarService, sidecar_task: Value });
+
+nomad_struct!(ConnectGateway { proxy: UnknownFields, ingress: UnknownFields, terminating: UnknownFields, mesh: Value });
 
 nomad_struct!(SidecarService { port: String, proxy: ConnectProxy });
 
-nomad_struct!(ConnectProxy { local_service_address: String, local_service_port: i64, upstreams: Vec<Upstream> });
+nomad_struct!(ConnectProxy {
+    local_service_address: String,
+    local_service_port: i64,
+    upstreams: Vec<Upstream>,
+    config: UnknownFields,
+    expose: UnknownFields,
+    /// The older name of `Expose`; only in requests.
+    expose_config: UnknownFields,
+    transparent_proxy: UnknownFields,
+});
 
 nomad_struct!(Upstream {
     destination_name: String,
@@ -413,6 +451,7 @@ nomad_struct!(Upstream {
     local_bind_address: String,
     local_bind_port: i64,
     mesh_gateway: MeshGateway,
+    config: UnknownFields,
 });
 
 nomad_struct!(MeshGateway { mode: String });

@@ -7,7 +7,7 @@ reply! {
     AclToken {
         #[serde(rename = "AccessorID")]
         accessor_id: String,
-        /// Empty except in the reply that creates the token.
+        /// Empty unless the token is new, is the caller's own, or has a stored secret that the caller may read.
         #[serde(rename = "SecretID")]
         secret_id: String,
         name: String,
@@ -17,8 +17,12 @@ reply! {
         policies: Option<Vec<String>>,
         roles: Option<Vec<AclRoleLink>>,
         global: bool,
+        hash: String,
         create_time: Option<String>,
         expiration_time: Option<String>,
+        /// As Go prints a duration; empty if the token was created without one.
+        #[serde(rename = "ExpirationTTL")]
+        expiration_ttl: String,
         create_index: u64,
         modify_index: u64,
         /// Not in Nomad: the task, if the token is a workload identity.
@@ -40,6 +44,7 @@ reply! {
     AclPolicyListStub {
         name: String,
         description: String,
+        hash: String,
         create_index: u64,
         modify_index: u64,
     }
@@ -50,6 +55,7 @@ reply! {
     AclPolicy {
         name: String,
         description: String,
+        hash: String,
         rules: String,
         #[serde(rename = "JobACL")]
         job_acl: Option<JobAcl>,
@@ -76,6 +82,7 @@ reply! {
         id: String,
         name: String,
         description: String,
+        hash: String,
         policies: Vec<AclPolicyLink>,
         create_index: u64,
         modify_index: u64,
@@ -92,6 +99,7 @@ reply! {
     /// `PUT /v1/acl/token/onetime`.
     OneTimeTokenResponse {
         one_time_token: OneTimeToken,
+        index: u64,
     }
 }
 

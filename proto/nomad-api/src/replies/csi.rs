@@ -1,7 +1,7 @@
 //! CSI volumes and plugins.
 
 use super::reply;
-use crate::{AllocationListStub, MountOptions, VolumeCapability, VolumeTopology};
+use crate::{AllocationListStub, MountOptions, VolumeCapability, VolumeTopologies, VolumeTopology};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -38,6 +38,18 @@ reply! {
         /// By allocation id. The values are null.
         read_allocs: BTreeMap<String, Value>,
         write_allocs: BTreeMap<String, Value>,
+        current_readers: usize,
+        current_writers: usize,
+        /// This field and the following ones are always empty: they are only part of requests, or are not supported.
+        secrets: Option<BTreeMap<String, String>>,
+        requested_capacity_min: u64,
+        requested_capacity_max: u64,
+        requested_topologies: Option<VolumeTopologies>,
+        resource_exhausted: Option<String>,
+        #[serde(rename = "CloneID")]
+        clone_id: String,
+        #[serde(rename = "SnapshotID")]
+        snapshot_id: String,
         /// Not in Nomad.
         attached: Vec<CsiAttachment>,
         /// Only when a single volume is read.
@@ -77,11 +89,34 @@ reply! {
         controllers_expected: usize,
         nodes_healthy: usize,
         nodes_expected: usize,
-        /// By node id. Only when a single plugin is read.
+        create_index: u64,
+        modify_index: u64,
+        /// The allocations that run the plugin. This field and the following ones only when a single plugin is read.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        allocations: Option<Vec<AllocationListStub>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        node_jobs: Option<CsiJobs>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        controller_jobs: Option<CsiJobs>,
+        /// By node id.
         #[serde(skip_serializing_if = "Option::is_none")]
         nodes: Option<BTreeMap<String, CsiInfo>>,
         #[serde(skip_serializing_if = "Option::is_none")]
         controllers: Option<BTreeMap<String, CsiInfo>>,
+    }
+}
+
+/// By namespace and job id.
+pub type CsiJobs = BTreeMap<String, BTreeMap<String, CsiJob>>;
+
+reply! {
+    /// A job that runs a plugin.
+    CsiJob {
+        #[serde(rename = "ID")]
+        id: String,
+        namespace: String,
+        /// How many of its allocations do.
+        expected: usize,
     }
 }
 
@@ -91,7 +126,15 @@ reply! {
         #[serde(rename = "PluginID")]
         plugin_id: String,
         node_name: String,
+        #[serde(rename = "AllocID")]
+        alloc_id: String,
         healthy: bool,
+        health_description: String,
+        provider: String,
+        provider_version: String,
+        requires_controller_plugin: bool,
+        requires_topologies: bool,
+        update_time: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         node_info: Option<CsiNodeInfo>,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -105,6 +148,10 @@ reply! {
         id: String,
         max_volumes: u64,
         accessible_topology: VolumeTopology,
+        /// Like the following ones always false, whatever the plugin can do: these calls are not supported.
+        supports_condition: bool,
+        supports_expand: bool,
+        supports_stats: bool,
     }
 }
 
@@ -112,5 +159,16 @@ reply! {
     CsiControllerInfo {
         supports_attach_detach: bool,
         supports_create_delete: bool,
+        supports_read_only_attach: bool,
+        /// Like the following ones always false, whatever the plugin can do: these calls are not supported.
+        supports_clone: bool,
+        supports_condition: bool,
+        supports_create_delete_snapshot: bool,
+        supports_expand: bool,
+        supports_get: bool,
+        supports_get_capacity: bool,
+        supports_list_snapshots: bool,
+        supports_list_volumes: bool,
+        supports_list_volumes_attached_nodes: bool,
     }
 }

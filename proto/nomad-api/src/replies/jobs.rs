@@ -12,7 +12,11 @@ reply! {
         eval_id: String,
         eval_create_index: u64,
         job_modify_index: u64,
+        warnings: String,
         index: u64,
+        last_contact: u64,
+        known_leader: bool,
+        next_token: String,
     }
 }
 
@@ -44,7 +48,7 @@ reply! {
     /// `PUT /v1/validate/job`.
     JobValidateResponse {
         driver_config_validated: bool,
-        validation_errors: Vec<String>,
+        validation_errors: Option<Vec<String>>,
         error: String,
         warnings: String,
     }
@@ -57,6 +61,7 @@ reply! {
         #[serde(rename = "JobID")]
         job_id: String,
         version: u64,
+        job_modify_index: u64,
         source: String,
         format: String,
         variables: String,
@@ -136,5 +141,7 @@ reply! {
         namespace: String,
         job: String,
         group: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        task: Option<String>,
     }
 }

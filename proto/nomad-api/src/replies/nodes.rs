@@ -20,6 +20,9 @@ reply! {
         started_at: Option<String>,
         updated_at: Option<String>,
         status: String,
+        /// Always empty: drains do not record who requested them.
+        #[serde(rename = "AccessorID")]
+        accessor_id: String,
         meta: BTreeMap<String, String>,
     }
 }

@@ -58,6 +58,7 @@ reply! {
         index: u64,
         known_leader: bool,
         last_contact: u64,
+        next_token: String,
     }
 }
 

@@ -101,6 +101,16 @@ impl ToPb<Pb> for Command {
             }
             Command::CollectGarbage(garbage) => Pb::CollectGarbage(garbage.to_pb()),
             Command::UpsertEvals(evals) => Pb::UpsertEvals(pb::UpsertEvals { evals: all(evals) }),
+            Command::StopWithoutDelay { target, eval } => {
+                let (alloc_id, purge) = match *target {
+                    model::StopTarget::Job { purge } => (None, purge),
+                    model::StopTarget::Alloc(id) => (Some(to_uuid(id.0)), false),
+                };
+                Pb::StopWithoutDelay(pb::StopWithoutDelay { eval: Some(eval.to_pb()), alloc_id, purge })
+            }
+            Command::PurgeNode { node_id, evals } => {
+                Pb::PurgeNode(pb::PurgeNode { node_id: to_uuid(node_id.0), evals: all(evals) })
+            }
             Command::StopAllocs { alloc_ids, evals } => Pb::StopAllocs(pb::StopAllocs {
                 alloc_ids: alloc_ids.iter().map(|id| to_uuid(id.0)).collect(),
                 evals: all(evals),
@@ -144,6 +154,14 @@ impl ToPb<Pb> for Command {
                 Pb::SetScheduler(pb::SetScheduler { settings: Some(settings.to_pb()), cas: cas.map(|index| index.0) })
             }
             Command::ChangePool(change) => Pb::ChangePool(change.to_pb()),
+            Command::ChangeHostVolume(change) => Pb::ChangeHostVolume(change.to_pb()),
+            Command::TagJobVersion { job_id, change } => {
+                Pb::TagJobVersion(pb::TagJobVersion { job_id: job_id.to_text(), change: Some(change.to_pb()) })
+            }
+            Command::DeleteEvals { ids, unblock } => Pb::DeleteEvals(pb::DeleteEvals {
+                ids: ids.iter().map(|id| to_uuid(id.0)).collect(),
+                unblock: unblock.iter().map(|id| to_uuid(id.0)).collect(),
+            }),
             Command::ChangeVolume { change, evals } => {
                 Pb::ChangeVolume(pb::ChangeVolume { change: Some(change.to_pb()), evals: all(evals) })
             }
@@ -152,6 +170,8 @@ impl ToPb<Pb> for Command {
             Command::ChangeNamespace(change) => Pb::ChangeNamespace(change.to_pb()),
             Command::ChangeQuota(change) => Pb::ChangeQuota(change.to_pb()),
             Command::ChangeIntention(change) => Pb::ChangeIntention(change.to_pb()),
+            Command::ChangeConfig(change) => Pb::ChangeConfig(change.to_pb()),
+            Command::ChangeMesh(change) => Pb::ChangeMesh(change.to_pb()),
             Command::ChangeLink(change) => Pb::ChangeLink(change.to_pb()),
             Command::FireEvent(event) => Pb::FireEvent(event.to_pb()),
             Command::ChangeQuery(change) => Pb::ChangeQuery(change.to_pb()),
@@ -261,6 +281,16 @@ impl ToModel<Command> for Pb {
             }
             Pb::CollectGarbage(garbage) => Command::CollectGarbage(Box::new(garbage.to_model()?)),
             Pb::UpsertEvals(command) => Command::UpsertEvals(list(command.evals, "evals")?),
+            Pb::StopWithoutDelay(command) => Command::StopWithoutDelay {
+                target: match &command.alloc_id {
+                    Some(id) => model::StopTarget::Alloc(uuid(id, "alloc_id")?),
+                    None => model::StopTarget::Job { purge: command.purge },
+                },
+                eval: required(command.eval, "eval")?,
+            },
+            Pb::PurgeNode(command) => {
+                Command::PurgeNode { node_id: uuid(&command.node_id, "node_id")?, evals: list(command.evals, "evals")? }
+            }
             Pb::StopAllocs(command) => Command::StopAllocs {
                 alloc_ids: command.alloc_ids.iter().map(|id| uuid(id, "alloc_ids")).collect::<Result<_>>()?,
                 evals: list(command.evals, "evals")?,
@@ -303,6 +333,15 @@ impl ToModel<Command> for Pb {
                 Command::SetScheduler { settings: required(command.settings, "settings")?, cas: command.cas.map(Index) }
             }
             Pb::ChangePool(change) => Command::ChangePool(change.to_model()?),
+            Pb::ChangeHostVolume(change) => Command::ChangeHostVolume(change.to_model()?),
+            Pb::TagJobVersion(command) => Command::TagJobVersion {
+                job_id: JobId::from_text(command.job_id),
+                change: required(command.change, "change")?,
+            },
+            Pb::DeleteEvals(command) => Command::DeleteEvals {
+                ids: command.ids.iter().map(|id| uuid(id, "ids")).collect::<Result<_>>()?,
+                unblock: command.unblock.iter().map(|id| uuid(id, "unblock")).collect::<Result<_>>()?,
+            },
             Pb::ChangeVolume(command) => Command::ChangeVolume {
                 change: required(command.change, "change")?,
                 evals: list(command.evals, "evals")?,
@@ -312,6 +351,8 @@ impl ToModel<Command> for Pb {
             Pb::ChangeNamespace(change) => Command::ChangeNamespace(change.to_model()?),
             Pb::ChangeQuota(change) => Command::ChangeQuota(change.to_model()?),
             Pb::ChangeIntention(change) => Command::ChangeIntention(change.to_model()?),
+            Pb::ChangeConfig(change) => Command::ChangeConfig(change.to_model()?),
+            Pb::ChangeMesh(change) => Command::ChangeMesh(change.to_model()?),
             Pb::ChangeLink(change) => Command::ChangeLink(change.to_model()?),
             Pb::FireEvent(event) => Command::FireEvent(event.to_model()?),
             Pb::ChangeQuery(change) => Command::ChangeQuery(change.to_model()?),

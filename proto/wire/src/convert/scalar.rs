@@ -3,8 +3,10 @@
 use super::{ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, present};
 use crate::pb;
 use ipnet::IpNet;
+use model::ids::{IntentionId, PolicyId};
 use model::{
-    AccessorId, AllocId, DeploymentId, EvalId, EventId, LinkId, LockSessionId, NodeId, QueryId, RoleId, Timestamp,
+    AccessorId, AllocId, DeploymentId, EvalId, EventId, HostVolumeId, LinkId, LockSessionId, NodeId, QueryId, RoleId,
+    Timestamp,
 };
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -32,7 +34,21 @@ macro_rules! from_uuid {
         })+
     };
 }
-from_uuid!(AccessorId, AllocId, DeploymentId, EvalId, EventId, LinkId, LockSessionId, NodeId, QueryId, RoleId);
+from_uuid!(
+    AccessorId,
+    IntentionId,
+    PolicyId,
+    AllocId,
+    DeploymentId,
+    EvalId,
+    EventId,
+    HostVolumeId,
+    LinkId,
+    LockSessionId,
+    NodeId,
+    QueryId,
+    RoleId
+);
 
 pub(crate) fn to_ip(address: IpAddr) -> Vec<u8> {
     match address {

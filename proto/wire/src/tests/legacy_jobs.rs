@@ -40,8 +40,10 @@ fn ports_of_tasks_become_the_groups_as_in_files() {
 fn a_port_map_that_leads_to_no_port_is_refused() {
     let network = json!([{ "DynamicPorts": [{ "Label": "http" }] }]);
     for (map, reason) in [
-        (json!({ "http": "8O80" }), "invalid port \"8O80\" for \"http\": expected a number"),
-        (json!({ "https": 443 }), "the task's network has no port \"https\""),
+        (
+            json!({ "http": "8O80" }),
+            "invalid port \"8O80\" for \"http\": expected a number, or a reference to one in Env or Meta",
+        ),
         (json!([443]), "must be a map of port labels to numbers"),
     ] {
         let task = task("a", json!({ "image": "a", "port_map": map }), network.clone());
@@ -56,6 +58,6 @@ fn containers_whose_services_are_at_their_own_address_have_one() {
     task["Services"] = json!([{ "Name": "x", "PortLabel": "8080", "AddressMode": "driver" }]);
     assert_eq!(group(&[task.clone()]).network_mode(), NetworkMode::Bridge);
     task["Services"][0]["AddressMode"] = json!("auto");
-    let problems = read(json!({ "ID": "a", "TaskGroups": [{ "Name": "g", "Tasks": [task] }] })).expect_err("refused");
-    assert!(problems[0].contains("\"8080\" is not a port"), "{problems:?}");
+    let on_the_node = group(&[task]);
+    assert_eq!((on_the_node.network_mode(), on_the_node.unreserved_port("8080")), (NetworkMode::Host, Some(8080)));
 }

@@ -40,6 +40,50 @@ fn a_disk_size_that_equals_the_default_is_explicit_unless_a_client_filled_it_in(
     }
 }
 
+fn with_analysis(analysis: Value) -> Value {
+    let mut job = minimal();
+    job["Update"] = json!({ "Analysis": analysis });
+    let group = &mut job["TaskGroups"][0];
+    group["Update"] = json!({ "Canary": 1 });
+    group["Networks"] = json!([{ "DynamicPorts": [{ "Label": "p" }] }]);
+    group["Services"] = json!([{ "Name": "web", "PortLabel": "p" }]);
+    job
+}
+
+#[test]
+fn a_canary_analysis_survives_json_and_protobuf_and_shows_in_diffs() {
+    use crate::convert::{ToModel, ToPb};
+    let settings = json!({ "Window": 30_000_000_000u64, "MinRequests": 20, "MaxErrorRateIncrease": "0.5%",
+                           "MaxLatencyIncrease": "10%", "LatencyPercentile": 90, "LatencyMargin": 7 });
+    let job = read(with_analysis(settings.clone())).expect("is valid");
+    for compatibility_mode in [false, true] {
+        let reply = json!(nomad_api::Job::from(&job).into_reply(compatibility_mode));
+        assert_eq!(reply["TaskGroups"][0]["Update"]["Analysis"], settings);
+        assert_eq!(read(reply).expect("is valid").groups[0].update, job.groups[0].update);
+    }
+    let update = job.groups[0].update.expect("has one");
+    let encoded: crate::pb::UpdatePolicy = update.to_pb();
+    assert_eq!(encoded.to_model().ok(), Some(update));
+
+    let before = read(with_analysis(json!({}))).expect("is valid");
+    let diff = nomad_api::diff_jobs(Some(&(&before).into()), &(&job).into());
+    let analysis = &diff.task_groups[0].objects[0].objects[0];
+    assert_eq!((analysis.name.as_str(), analysis.fields.len()), ("Analysis", 6));
+}
+
+#[test]
+fn mistakes_in_a_canary_analysis_are_refused_by_field() {
+    for (settings, expected) in [
+        (json!({ "Windows": 1 }), ".Windows: unknown field; check its spelling"),
+        (json!({ "Window": 1_000_000_000 }), ": window must be between 20s and 30m, not 1s"),
+        (json!({ "MinRequests": 0 }), ".MinRequests: 0 is out of range: expected 10 to 1000000000"),
+        (json!({ "MaxLatencyIncrease": "5" }), ".MaxLatencyIncrease: invalid percentage `5`"),
+    ] {
+        let problems = read(with_analysis(settings)).expect_err("is refused");
+        assert!(problems[0].starts_with(&format!("Job.TaskGroups[0].Update.Analysis{expected}")), "{problems:?}");
+    }
+}
+
 #[test]
 fn a_minimal_json_job_gets_the_defaults() {
     let job = read(minimal()).expect("is valid");
@@ -60,9 +104,11 @@ fn a_port_of_a_host_network_is_read_and_written() {
     let again = model::Job::try_from(nomad_api::Job::from(&parsed)).expect("is valid");
     assert_eq!(networks(&again), networks(&parsed));
     job["TaskGroups"][0]["Networks"][0]["DynamicPorts"][0]["HostNetwork"] = json!("${meta.network}");
-    let path = "Job.TaskGroups[0].Networks[0] port \"a\".HostNetwork";
-    let refusal = format!("{path}: must be a literal name; interpolation is not supported here yet");
-    assert_eq!(read(job).expect_err("refused"), [refusal]);
+    assert_eq!(networks(&read(job.clone()).expect("is valid"))[0].as_deref(), Some("${meta.network}"));
+    job["TaskGroups"][0]["Networks"][0]["DynamicPorts"][0]["HostNetwork"] = json!("${NOMAD_ALLOC_INDEX}");
+    let problems = read(job).expect_err("refused");
+    let refusal = "Job.TaskGroups[0].Networks[0] port \"a\".HostNetwork: may refer only to the node";
+    assert!(problems.len() == 1 && problems[0].starts_with(refusal), "{problems:?}");
 }
 
 #[test]
@@ -171,11 +217,11 @@ fn services_and_artifacts_have_the_defaults_of_job_files() {
 #[test]
 fn numbers_among_a_programs_arguments_are_text() {
     let mut job = minimal();
-    job["TaskGroups"][0]["Tasks"][0]["Config"]["args"] = json!(["-u", 999, true, 0.5]);
+    job["TaskGroups"][0]["Tasks"][0]["Config"]["args"] = json!(["-u", 999, true, 0.5, 80.0]);
     let model::TaskDriver::Exec(config) = &read(job).expect("is valid").groups[0].tasks[0].driver else {
         panic!("exec")
     };
-    assert_eq!(config.args, ["-u", "999", "true", "0.5"]);
+    assert_eq!(config.args, ["-u", "999", "true", "0.5", "80"]);
 }
 
 #[test]
@@ -185,7 +231,7 @@ fn a_job_that_says_everything_is_read_as_written() {
     let command = Command::RegisterJob { job: Box::new(job.clone()), eval, enforce_index: None };
     let envelope = Envelope { proposed_at: Timestamp(1), feature_level: FEATURE_LEVEL, command };
     assert_eq!(command::decode(&command::encode(&envelope)).expect("decodes"), envelope);
-    let json = serde_json::to_value(nomad_api::Job::from(&job)).expect("serialises");
+    let json = serde_json::to_value(nomad_api::Job::as_written(&job)).expect("serialises");
     match model::Job::try_from(serde_json::from_value::<nomad_api::Job>(json).expect("a job")) {
         Ok(read) => assert_eq!(model::Job { version: 3, submitted_at: job.submitted_at, ..read }, job),
         // Unsupported fields are the only acceptable problems.
@@ -194,6 +240,81 @@ fn a_job_that_says_everything_is_read_as_written() {
             assert_eq!(refusal.problems.iter().find(is_other), None);
         }
     }
+}
+
+/// A job as a cluster of the current level stores it.
+fn stored(job: Value) -> model::Job {
+    let mut job = read(job).expect("is valid");
+    job.adapt_to_level(FEATURE_LEVEL, model::ServiceProvider::Nomad);
+    job
+}
+
+fn with_nomad_forms() -> Value {
+    let mut job = minimal();
+    job["Meta"] = json!({ "rack": "${meta.rack}" });
+    let group = &mut job["TaskGroups"][0];
+    group["Services"] = json!([{ "Name": "db-${NOMAD_ALLOC_INDEX}", "PortLabel": "5432", "Provider": "consul" }]);
+    group["Tasks"][0]["ScalingPolicies"] =
+        json!([{ "Type": "vertical_mem", "Min": 64, "Policy": { "cooldown": "1m" } }]);
+    job
+}
+
+#[test]
+fn providers_and_task_scaling_are_stored_and_read_back() {
+    let job = stored(with_nomad_forms());
+    assert!(job.interpolates_fully);
+    let command = Command::RegisterJob { job: Box::new(job.clone()), eval: any::fixed_eval(), enforce_index: None };
+    let envelope = Envelope { proposed_at: Timestamp(1), feature_level: FEATURE_LEVEL, command };
+    assert_eq!(command::decode(&command::encode(&envelope)).expect("decodes"), envelope);
+    let group = json!(nomad_api::Job::from(&job).into_reply(true))["TaskGroups"][0].take();
+    assert_eq!(group["Services"][0]["Provider"], "consul");
+    let policy = &group["Tasks"][0]["ScalingPolicies"][0];
+    assert_eq!((&policy["Type"], &policy["Min"]), (&json!("vertical_mem"), &json!(64)));
+    assert_eq!(policy["Target"], json!({ "Namespace": "default", "Job": "a", "Group": "g", "Task": "t" }));
+}
+
+#[test]
+fn submitting_a_reply_again_changes_nothing() {
+    let full = json!(nomad_api::Job::from(&any::full_job()));
+    let of_kind = |kind: &str| {
+        let mut job = minimal();
+        job["Type"] = json!(kind);
+        job
+    };
+    for input in [full, with_nomad_forms(), of_kind("batch"), of_kind("system"), of_kind("sysbatch")] {
+        let job = stored(input);
+        for compatibility_mode in [false, true] {
+            assert_eq!(stored(json!(nomad_api::Job::from(&job).into_reply(compatibility_mode))), job);
+        }
+    }
+}
+
+#[test]
+fn empty_lists_are_null_only_in_compatibility_mode() {
+    let job = stored(minimal());
+    let constraints = |mode| json!(nomad_api::Job::from(&job).into_reply(mode))["Constraints"].take();
+    assert_eq!([false, true].map(constraints), [json!([]), json!(null)]);
+}
+
+#[test]
+fn an_empty_list_of_blocks_in_a_drivers_config_is_unset() {
+    let with = |config: Value| {
+        let mut job = minimal();
+        job["TaskGroups"][0]["Tasks"][0] = json!({ "Name": "t", "Driver": "docker", "Config": config });
+        read(job).expect("is valid")
+    };
+    assert_eq!(
+        with(json!({ "image": "a", "logging": [], "auth": [], "command": null })),
+        with(json!({ "image": "a" }))
+    );
+}
+
+#[test]
+fn an_artifact_source_that_cannot_work_is_refused() {
+    let mut job = minimal();
+    job["TaskGroups"][0]["Tasks"][0]["Artifacts"] = json!([{ "GetterSource": "ftp://example.com/app.tgz" }]);
+    let problems = read(job).expect_err("refused");
+    assert!(problems.len() == 1 && problems[0].starts_with("Job.TaskGroups[0].Tasks[0].Artifacts[0]"), "{problems:?}");
 }
 
 #[test]
@@ -312,7 +433,7 @@ fn wrong_json_values_are_refused_by_their_path() {
     job["TaskGroups"][0]["Count"] = json!(-1);
     job["TaskGroups"][0]["Services"] = json!([{ "PortLabel": "http", "Checks": [{ "Type": "tcp", "Interval": 5 }] }]);
     let expected = [
-        "Job.ID: must not contain spaces or control characters",
+        "Job.ID: must not contain spaces or NUL characters",
         "Job.TaskGroups[0].Count: -1 is out of range: expected 0 to 50000",
         "Job.TaskGroups[0].Services[0].Name: must be 1 to 63 letters, digits and inner dashes: it is a DNS name",
         "Job.TaskGroups[0].Services[0].Checks[0].Interval: must be at least one second (1000000000)",
@@ -326,8 +447,13 @@ fn wrong_json_values_are_refused_by_their_path() {
 fn clients_read_how_a_task_ended_from_its_event() {
     let exit = model::TaskExit { code: 137, signal: 9, out_of_memory: true };
     let (at, kind, message) = (model::Timestamp(1), "Terminated".to_owned(), String::new());
-    let event = nomad_api::TaskEvent::from(&model::TaskEvent { at, kind, message, exit: Some(exit) });
-    let event = serde_json::to_value(event).expect("serialises");
+    let mut alloc = any::fixed_alloc(1, std::sync::Arc::new(any::fixed_job()));
+    let state = model::TaskState {
+        events: vec![model::TaskEvent { at, kind, message, exit: Some(exit) }],
+        ..Default::default()
+    };
+    alloc.task_states = [("httpd".to_owned(), state)].into_iter().collect();
+    let event = json!(nomad_api::Allocation::from(&alloc))["TaskStates"]["httpd"]["Events"][0].take();
     assert_eq!((&event["ExitCode"], &event["Signal"]), (&json!(137), &json!(9)));
     assert_eq!(event["Details"], json!({ "exit_code": "137", "signal": "9", "oom_killed": "true" }));
 }
@@ -343,19 +469,18 @@ fn responses_have_the_field_names_that_clients_read() {
     assert_eq!(stub["TaskStates"]["httpd"]["StartedAt"], json!("2001-09-09T01:46:40.5Z"));
     assert_eq!(stub["TaskStates"]["httpd"]["Events"][0]["Type"], json!("Started"));
     assert_eq!(stub["DeploymentStatus"], Value::Null);
-    let full = nomad_api::Allocation::from(&alloc).on([10, 0, 0, 7].into());
-    let full = serde_json::to_value(full).expect("serialises");
+    let relations = nomad_api::AllocRelations { node_address: Some([10, 0, 0, 7].into()), ..Default::default() };
+    let full = json!(nomad_api::Allocation::new(&alloc, relations.clone(), false));
     let shared = &full["AllocatedResources"]["Shared"];
     assert_eq!(shared["Ports"][0], json!({ "Label": "http", "Value": 20001, "To": 80, "HostIP": "10.0.0.7" }));
     assert_eq!(shared["Networks"][0]["IP"], json!("10.0.0.7"));
     let mut elsewhere = alloc.clone();
     elsewhere.ports[0].address = Some([203, 0, 113, 7].into());
-    let shown = nomad_api::Allocation::from(&elsewhere).on([10, 0, 0, 7].into());
+    let shown = nomad_api::Allocation::new(&elsewhere, relations, false);
     assert_eq!(shown.allocated_resources.expect("it has some").shared.ports[0].host_ip, "203.0.113.7");
     for name in ["CPU", "MemoryMB", "DiskMB"] {
         assert!(full["Resources"][name].is_u64() && full["TaskResources"]["httpd"][name].is_u64(), "{name}");
     }
-    assert_eq!(full["Job"]["TaskGroups"][0]["Tasks"][0]["Driver"], json!("exec"));
 
     let instance = any::fixed_instance();
     let registration = serde_json::to_value(nomad_api::ServiceRegistration::from(&instance)).expect("serialises");

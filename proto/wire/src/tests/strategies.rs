@@ -1,5 +1,6 @@
 //! Arbitrary and fixed values of the model's types.
 
+use super::mesh;
 use crate::outcome::Outcome;
 use crate::session::{AgentMessage, Hello, ServerMessage};
 use ipnet::IpNet;
@@ -283,6 +284,7 @@ fn alloc() -> impl Strategy<Value = Allocation> {
             grants: (numbers.1 % 2 == 1).then(|| Box::new(fixed_grants())),
             previous: previous.map(AllocId),
             reschedules: numbers.1,
+            no_shutdown_delay: numbers.1.is_multiple_of(2),
             desired,
             desired_description: description,
             client: update.client,
@@ -362,6 +364,8 @@ fn eval() -> impl Strategy<Value = Evaluation> {
             queued,
             rebalance_allocs: Vec::new(),
             force_reschedule: numbers[0].is_multiple_of(2),
+            node_id: numbers[0].is_multiple_of(3).then(|| NodeId(uuid::Uuid::from_u128(7))),
+            previous: numbers[0].is_multiple_of(5).then(|| EvalId(uuid::Uuid::from_u128(8))),
             snapshot_index: Index(numbers[5]),
             created_at: Timestamp(numbers[1]),
             modified_at: Timestamp(numbers[2]),
@@ -385,6 +389,8 @@ fn policy(number: u32) -> UpdatePolicy {
         stagger: seconds(number),
         order: UpdateOrder::ALL[(number / 2 % 2) as usize],
         resize: number.is_multiple_of(5),
+        // Valid only with certain services; `nomad_json` has a job with one.
+        analysis: None,
     }
 }
 
@@ -456,6 +462,7 @@ fn with_fresh_placements(mut plan: Plan) -> Plan {
             job: shared.clone().filter(|_| position < 2).unwrap_or_else(|| alloc.job.clone()),
             desired: DesiredStatus::Run,
             desired_description: String::new(),
+            no_shutdown_delay: false,
             client: ClientStatus::Pending,
             client_description: String::new(),
             task_states: ByName::default(),
@@ -512,6 +519,11 @@ fn node() -> impl Strategy<Value = Node> {
                 deadline: Timestamp(numbers[1]),
                 ignore_system: eligible,
             }),
+            events: vec![model::NodeEvent {
+                kind: model::NodeEventKind::DrainSet,
+                at: Timestamp(numbers[0]),
+                index: Index(numbers[1]),
+            }],
             last_drain: numbers[5].is_multiple_of(2).then(|| {
                 Box::new(LastDrain {
                     started_at: Timestamp(numbers[0]),
@@ -589,6 +601,12 @@ fn command() -> impl Strategy<Value = Command> {
                     0 => Command::SetNodeEligibility { node_id, eligibility, evals },
                     1 => Command::StopAllocs { alloc_ids: vec![AllocId(id)], evals },
                     2 => Command::CollectGarbage(Box::new(garbage(id))),
+                    3 => Command::PurgeNode { node_id: NodeId(id), evals },
+                    4 if !evals.is_empty() => {
+                        let job = model::StopTarget::Job { purge: ignore_system };
+                        let target = if eligible { job } else { model::StopTarget::Alloc(AllocId(id)) };
+                        Command::StopWithoutDelay { target, eval: evals[0].clone() }
+                    }
                     deadline => {
                         let deadline = Timestamp(deadline);
                         let drain = (!deadline.0.is_multiple_of(3)).then_some(Drain {
@@ -679,6 +697,18 @@ fn command() -> impl Strategy<Value = Command> {
                 IntentionChange::Delete { source, destination }
             })
         }),
+        any::<u64>().prop_map(|number| Command::ChangeMesh(mesh::change(number))),
+        any::<u64>().prop_map(|number| {
+            let details = service::connect::IntentionDetails {
+                id: ids::IntentionId::from_random(number.into()),
+                meta: BTreeMap::new(),
+                permissions: r#"[{"Action":"allow"}]"#.to_owned(),
+                created_at: Timestamp(number),
+                updated_at: Timestamp(number),
+            };
+            let intention = Intention { details: Some(details), ..intention(number) };
+            Command::ChangeConfig(mesh::config_change(number, IntentionChange::Set(intention)))
+        }),
         (any::<u64>(), 0..3u8).prop_map(|(number, kind)| {
             Command::ChangeLink(match kind {
                 0 => LinkChange::Add(link(number)),
@@ -741,6 +771,25 @@ fn command() -> impl Strategy<Value = Command> {
                 0 => SigningKeyChange::Add { key: signing_key(number), replaced: Some("a".to_owned()) },
                 _ => SigningKeyChange::Remove { ids: vec!["a".to_owned()] },
             })
+        }),
+        prop::sample::select(crate::convert::cluster::consul_acl::tests::changes()).prop_map(Command::ChangeAcl),
+        any::<u128>().prop_map(|number| {
+            let volume = fixed_host_volume(number);
+            Command::ChangeHostVolume(match number % 4 {
+                0 => model::HostVolumeChange::Add(Box::new(volume)),
+                1 => model::HostVolumeChange::Update { id: volume.id, spec: Box::new(volume.spec) },
+                2 => model::HostVolumeChange::BeginDelete { id: volume.id },
+                _ => model::HostVolumeChange::Remove { id: volume.id },
+            })
+        }),
+        (any::<Option<u64>>(), text(), any::<bool>()).prop_map(|(version, name, applies)| {
+            let apply = model::TagChange::Apply { version, name: name.clone(), description: "tested".to_owned() };
+            let change = if applies { apply } else { model::TagChange::Unset { name } };
+            Command::TagJobVersion { job_id: JobId::in_default("web"), change }
+        }),
+        any::<[u128; 2]>().prop_map(|[one, other]| Command::DeleteEvals {
+            ids: vec![EvalId(id(one))],
+            unblock: vec![EvalId(id(other))]
         }),
     ]
 }
@@ -857,6 +906,11 @@ fn lock_session(number: u64) -> LockSession {
         behavior: if is_even { SessionBehavior::Delete } else { SessionBehavior::Release },
         created_at_index: Index(number),
         renewed_at_index: Index(number / 2),
+        details: model::store::lock::SessionDetails {
+            external_node: number.is_multiple_of(3).then(|| "legacy".to_owned()),
+            ttl: "1m".repeat(usize::from(is_even)),
+            service_checks: (0..number % 2).map(|check| format!("service:{check}")).collect(),
+        },
     }
 }
 
@@ -950,6 +1004,7 @@ fn intention(number: u64) -> Intention {
         destination: "*".to_owned(),
         allow: number.is_multiple_of(2),
         description: "why".to_owned(),
+        details: None,
         created_at_index: Index(number),
         modified_at_index: Index(number),
     }
@@ -1018,6 +1073,16 @@ fn tagged_addresses(number: u64) -> BTreeMap<String, TaggedAddress> {
     (0..number % 2).map(|_| ("wan".to_owned(), tagged.clone())).collect()
 }
 
+fn verbatim(number: u64) -> Option<std::sync::Arc<model::Verbatim>> {
+    let verbatim = model::Verbatim {
+        address: "db.example".to_owned(),
+        enable_tag_override: number.is_multiple_of(2),
+        overridden_tags: number.is_multiple_of(4).then(|| (0..number % 8).map(|tag| tag.to_string()).collect()),
+        extras: "{}".to_owned(),
+    };
+    number.is_multiple_of(3).then(|| verbatim.into())
+}
+
 pub(super) fn node_service(number: u64) -> NodeService {
     NodeService {
         node_id: NodeId(id(5)),
@@ -1030,6 +1095,7 @@ pub(super) fn node_service(number: u64) -> NodeService {
         weights: Weights { passing: number as u16, warning: 1 },
         checks: (0..number % 3).map(node_check).collect(),
         tagged_addresses: tagged_addresses(number),
+        verbatim: verbatim(number),
     }
 }
 
@@ -1047,6 +1113,7 @@ fn external(number: u16) -> ExternalService {
             id: format!("db-{number}"),
             meta: [("a".to_owned(), "b".to_owned())].into(),
             tagged_addresses: tagged_addresses(u64::from(number / 2)),
+            verbatim: verbatim(u64::from(number)),
         }),
     }
 }
@@ -1071,6 +1138,7 @@ fn external_node(number: u16) -> ExternalNode {
         tagged_addresses: (0..number % 2).map(|_| ("wan".to_owned(), "198.51.100.1".to_owned())).collect(),
         created_at_index: Index(number.into()),
         modified_at_index: Index(number.into()),
+        id: "7".repeat(usize::from(number % 2)),
     }
 }
 
@@ -1104,6 +1172,11 @@ fn query(number: u64) -> PreparedQuery {
         ttl: Duration::from_secs(number % 100),
         created_at_index: Index(number),
         modified_at_index: Index(number),
+        details: model::QueryDetails {
+            ignored_checks: (0..number % 2).map(|check| check.to_string()).collect(),
+            ttl: "1m".repeat((number % 2) as usize),
+            remove_empty_tags: number.is_multiple_of(3),
+        },
     }
 }
 
@@ -1118,6 +1191,8 @@ fn access_token(number: u64) -> AclToken {
         roles: [RoleId(id(5))].into(),
         created_at: Timestamp(number),
         expires_at: Timestamp(number / 2),
+        ttl: std::time::Duration::ZERO,
+        sealed_secret: None,
         created_at_index: Index(number),
         modified_at_index: Index(number / 2),
     }
@@ -1223,6 +1298,8 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
         versions: versions.into_iter().map(Arc::new).collect(),
         scaling_events: scalings,
         sources: [(at[0], Arc::new(job_source("job")))].into(),
+        tags: [(at[1], model::VersionTag { name: "v1".into(), description: "d".into(), tagged_at: Timestamp(at[2]) })]
+            .into(),
         purge,
         created_at_index: Index(at[0]),
         modified_at_index: Index(at[1]),
@@ -1258,6 +1335,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             lock_sessions: (0..numbers.0 % 3).map(lock_session).collect(),
             lock_delays: (0..numbers.2 % 2).map(held_back).collect(),
             volumes: (0..numbers.2 % 3).map(volume).collect(),
+            host_volumes: (0..numbers.2 % 3).map(|number| fixed_host_volume(u128::from(number))).collect(),
             external_services: (0..(numbers.0 % 3) as u16).map(external).collect(),
             external_nodes: (0..(numbers.0 % 3) as u16).map(external_node).collect(),
             external_checks: (0..(numbers.0 % 3) as u16).map(external_check).collect(),
@@ -1268,10 +1346,12 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
                 policies: (0..numbers.0 % 2).map(access_policy).collect(),
                 roles: (0..numbers.2 % 2).map(access_role).collect(),
                 bootstrapped_at: Index(numbers.0 % 7),
+                ..AclRecords::default()
             },
             namespaces: (0..numbers.0 % 3).map(namespace).collect(),
             quotas: (0..numbers.0 % 3).map(quota).collect(),
             intentions: (0..numbers.2 % 3).map(intention).collect(),
+            mesh: mesh::state(numbers.2),
             links: (0..numbers.2 % 3).map(link).collect(),
             queries: (0..numbers.2 % 3).map(query).map(Arc::new).collect(),
             user_events: (0..numbers.2 % 3).map(user_event).map(Arc::new).collect(),
@@ -1375,7 +1455,11 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
         AgentMessage::Services(Registrations { services, checks: (0..number / 2).map(node_check).collect() })
     });
     let changes = any::<u64>().prop_map(|number| AgentMessage::ServiceChanges(registration_changes(number)));
-    prop_oneof![hello, Just(AgentMessage::Heartbeat), allocs, probes, trusted, services, changes]
+    let heartbeat = any::<Option<u64>>().prop_map(|it| AgentMessage::Heartbeat {
+        applied_routing: it.map(Generation),
+        mesh: it.and_then(mesh::report),
+    });
+    prop_oneof![hello, heartbeat, allocs, probes, trusted, services, changes]
 }
 
 fn registration_changes(number: u64) -> RegistrationChanges {
@@ -1415,8 +1499,13 @@ fn instance() -> impl Strategy<Value = Instance> {
                 affinity: Duration::from_millis(u64::from(numbers.3)),
                 allow: ["10.0.0.0/8", "192.0.2.7/32"].iter().filter_map(|range| range.parse().ok()).collect(),
                 per_packet: numbers.4,
+                connect: if numbers.4 { model::ConnectMode::Native } else { model::ConnectMode::Transparent },
+                protocol: numbers.4.then_some(model::ProxyProtocol::Grpc),
             },
-            advertised_addr: numbers.4.then(|| SocketAddr::new(numbers.0, numbers.1)),
+            advertised_addr: numbers.4.then(|| match numbers.1 % 2 {
+                0 => model::Advertised::Address(SocketAddr::new(numbers.0, numbers.1)),
+                _ => model::Advertised::Host { name: "db.example".into(), port: numbers.1 },
+            }),
             connect_port: numbers.2,
         },
     )
@@ -1457,7 +1546,13 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
                 .map(external_node)
                 .map(|node| (node.name.clone(), Arc::new(node)))
                 .collect(),
+            mesh: mesh::routed(generation),
             ipv6_prefix: (generation % 2 == 0).then(|| MappedIpv6Prefix::of_cluster(&generation.to_le_bytes())),
+            servers: model::service::builtin::RoutedServers {
+                addresses: vec![("s1".to_owned(), SocketAddr::from(([192, 0, 2, 1], 4647)))],
+                serves_nomad: true,
+            }
+            .into(),
         },
     )
 }
@@ -1506,7 +1601,15 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
                 removed_queries: state.queries.keys().copied().collect(),
                 external_nodes: state.external_nodes.values().map(|node| ExternalNode::clone(node)).collect(),
                 removed_external_nodes: state.external_nodes.keys().cloned().collect(),
+                mesh: mesh::delta(base),
                 ipv6_prefix: state.ipv6_prefix,
+                servers: Some(
+                    model::service::builtin::RoutedServers {
+                        addresses: vec![("s1".to_owned(), SocketAddr::from(([192, 0, 2, 1], 4647)))],
+                        serves_nomad: true,
+                    }
+                    .into(),
+                ),
             })
         }),
         (any::<(u64, u64)>(), vec(alloc(), 0..3), vec(uuid(), 0..3)).prop_map(|((base, generation), allocs, gone)| {
@@ -1626,6 +1729,7 @@ pub(super) fn fixed_alloc(slot: u32, job: Arc<Job>) -> Allocation {
         grants: None,
         previous: None,
         reschedules: 0,
+        no_shutdown_delay: false,
         desired: DesiredStatus::Run,
         desired_description: String::new(),
         client: ClientStatus::Running,
@@ -1664,6 +1768,8 @@ pub(super) fn fixed_eval() -> Evaluation {
         queued: BTreeMap::from([("web".to_owned(), 1)]),
         rebalance_allocs: Vec::new(),
         force_reschedule: false,
+        node_id: None,
+        previous: None,
         snapshot_index: Index(0),
         created_at: Timestamp(1),
         modified_at: Timestamp(2),
@@ -1682,6 +1788,7 @@ fn fixed_inventory() -> Inventory {
         cores: [0, 1, 7].into(),
         devices: BTreeMap::from([(fixed_device(), device)]),
         volumes: BTreeMap::from([("ssd".to_owned(), volume)]),
+        dynamic_volumes: BTreeMap::new(),
         plugins: BTreeMap::from([("ebs".to_owned(), fixed_plugin())]),
         ports,
         networks: BTreeMap::from([("public".to_owned(), network)]),
@@ -1734,6 +1841,7 @@ pub(super) fn fixed_node() -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch: Epoch(2),
         blocks: vec!["10.64.0.0/26".parse().expect("a prefix")],
         version: "0.1.0".to_owned(),
@@ -1844,6 +1952,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         last_launch: Timestamp::NEVER,
         scaling_events: Vec::new(),
         sources: Default::default(),
+        tags: Default::default(),
     };
     CatalogImage {
         index: Index(42),
@@ -1871,6 +1980,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         lock_sessions: Vec::new(),
         lock_delays: Vec::new(),
         volumes: Vec::new(),
+        host_volumes: Vec::new(),
         external_services: Vec::new(),
         external_nodes: Vec::new(),
         external_checks: Vec::new(),
@@ -1880,6 +1990,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         namespaces: Vec::new(),
         quotas: Vec::new(),
         intentions: Vec::new(),
+        mesh: MeshState::default(),
         links: Vec::new(),
         queries: Vec::new(),
         user_events: Vec::new(),
@@ -2021,7 +2132,9 @@ fn full_service() -> Service {
                 datacenter: Some("dc2".to_owned()),
                 bind_address: Some(Ipv4Addr::new(127, 0, 0, 2).into()),
                 bind_port: 5432,
+                config: Default::default(),
             }],
+            ..Connect::default()
         }),
         ..Service::named("web", Some("http"))
     }
@@ -2087,7 +2200,7 @@ fn full_artifact() -> Artifact {
         source: "https://example.com/a.tar.gz".to_owned(),
         destination: "local/a".to_owned(),
         mode: ArtifactMode::Dir,
-        options: pair("checksum", "sha256:00"),
+        options: pair("checksum", "md5:00000000000000000000000000000000"),
         headers: pair("X", "y"),
         insecure: true,
         chown: true,
@@ -2140,5 +2253,33 @@ fn full_plugin_task() -> Task {
         }),
         templates: vec![full_template(ChangeMode::Script(script)), full_template(ChangeMode::Noop)],
         ..Task::named("helper", driver)
+    }
+}
+
+pub(super) fn fixed_host_volume(number: u128) -> model::DynamicVolume {
+    let spec = model::HostVolumeSpec {
+        name: format!("data-{number}"),
+        plugin: "mkdir".to_owned(),
+        node_pool: "default".to_owned(),
+        constraints: vec![model::Constraint {
+            attribute: "${meta.disk}".to_owned(),
+            operator: model::Operator::Equal,
+            value: "ssd".to_owned(),
+        }],
+        capacity_min: 1,
+        capacity_max: 3,
+        capacity: 2,
+        access: [model::VolumeAccess::Reader, model::VolumeAccess::SingleWriter].into(),
+        parameters: [("mode".to_owned(), "0750".to_owned())].into(),
+        path: "/srv/data".to_owned(),
+    };
+    let (id, node_id) = (model::HostVolumeId::from_random(number), model::NodeId::from_random(1));
+    model::DynamicVolume {
+        state: model::HostVolumeState::Ready,
+        created_at: Timestamp(4),
+        modified_at: Timestamp(5),
+        created_at_index: Index(6),
+        modified_at_index: Index(7),
+        ..model::DynamicVolume::new(id, "prod".to_owned(), node_id, spec)
     }
 }

@@ -20,7 +20,10 @@ impl Reader {
         let mode = format!("{path}.GetterMode");
         let mode = self.choice(artifact.getter_mode, ArtifactMode::Any, ArtifactMode::parse, &mode);
         let converted = model::Artifact {
-            destination: or_default(artifact.relative_dest, &mode.default_destination(&source)),
+            destination: validation::without_parent_steps(&or_default(
+                artifact.relative_dest,
+                &mode.default_destination(&source),
+            )),
             source,
             mode,
             options: artifact.getter_options.unwrap_or_default(),
@@ -29,6 +32,9 @@ impl Reader {
             chown: artifact.chown.unwrap_or(false),
         };
         self.rule(&format!("{path}.RelativeDest"), validation::task_or_alloc_path(&converted.destination));
+        if let Some(error) = artifact_source::check(&converted).err().filter(|_| !converted.source.is_empty()) {
+            self.invalid(&format!("{path}.GetterSource"), error.to_string());
+        }
         converted
     }
 
@@ -41,7 +47,7 @@ impl Reader {
         let at = |field: &str| format!("{path}.{field}");
         let on_change = self.change_mode(&template, path);
         let source = self.template_source(template.source_path, template.embedded_tmpl, path);
-        let destination = self.text(template.dest_path, &at("DestPath"));
+        let destination = validation::without_parent_steps(&self.text(template.dest_path, &at("DestPath")));
         self.rule(
             &at("DestPath"),
             validation::task_or_alloc_path(if destination.is_empty() { "-" } else { &destination }),
@@ -69,6 +75,7 @@ impl Reader {
         let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         match (non_empty(file), non_empty(inline)) {
             (Some(file), None) => {
+                let file = validation::without_parent_steps(&file);
                 self.rule(&format!("{path}.SourcePath"), validation::task_or_alloc_path(&file));
                 Some(TemplateSource::File(file))
             }
@@ -213,10 +220,10 @@ impl Reader {
             Propagation::default()
         });
         let destination = self.text(mount.destination, &format!("{path}.Destination"));
-        self.rule(
-            &format!("{path}.Destination"),
-            validation::mount_point(if destination.is_empty() { "/" } else { &destination }),
-        );
+        let destination = validation::mount_point(&destination).unwrap_or_else(|reason| {
+            self.invalid(&format!("{path}.Destination"), reason);
+            destination
+        });
         model::VolumeMount {
             volume: self.text(mount.volume, &format!("{path}.Volume")),
             destination,

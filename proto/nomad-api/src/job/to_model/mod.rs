@@ -11,7 +11,7 @@ use super::{connect, legacy};
 use crate::job::*;
 use crate::reader::{JobProblem, Reader};
 use model::{
-    Job as ModelJob, JobId, JobKind, NetworkMode, PortRequest, REGION_DEFAULT, ServiceNaming, Task as ModelTask,
+    Job as ModelJob, JobId, JobKind, NetworkMode, PortRequest, REGION_DEFAULT, SharedValues, Task as ModelTask,
     TaskGroup as ModelGroup, namespace, validation,
 };
 use serde_json::Value;
@@ -44,7 +44,7 @@ impl TryFrom<Job> for ModelJob {
 
 const UNSUPPORTED_JOB_FIELDS: [&str; 1] = ["Multiregion"];
 const UNSUPPORTED_GROUP_FIELDS: [&str; 2] = ["Consul", "PreventRescheduleOnLost"];
-const UNSUPPORTED_NETWORK_FIELDS: [&str; 2] = ["CIDR", "IP"];
+
 /// Copies the secrets of the job and the group to each task, unless the task has its own of the same name.
 fn inherit_secrets(job_secrets: Vec<Secret>, groups: &mut [TaskGroup]) {
     let add = |inner: &mut Option<Vec<Secret>>, outer: &[Secret]| {
@@ -63,7 +63,7 @@ impl Reader {
     fn job(&mut self, job: Job) -> ModelJob {
         self.reject_unsupported("Job", &UNSUPPORTED_JOB_FIELDS, &job.others);
         let id = self.text(job.id, "Job.ID");
-        self.rule("Job.ID", validation::name(if id.is_empty() { "-" } else { &id }));
+        self.rule("Job.ID", validation::job_id(if id.is_empty() { "-" } else { &id }));
         let kind = self.kind(job.kind.as_deref());
         let reschedule = self.reschedule(job.reschedule, model::ReschedulePolicy::default_of(kind), "Job.Reschedule");
         let policies = Policies { kind, update: job.update, migrate: job.migrate, reschedule };
@@ -74,13 +74,14 @@ impl Reader {
         let job_id = JobId::new(&namespace, &id);
         let name = job.name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.clone());
         let meta = job.meta.unwrap_or_default();
-        let naming = ServiceNaming::of_job(&job_id, &name, &meta);
+        let parameterized = job.parameterized_job.and_then(|parameterized| self.parameterized(parameterized));
+        let shared = SharedValues::of_job(&job_id, &name, &meta, parameterized.as_ref());
         let mut groups: Vec<TaskGroup> = job.task_groups.unwrap_or_default();
         inherit_secrets(job.secrets.unwrap_or_default(), &mut groups);
         if groups.is_empty() {
             self.missing("Job.TaskGroups".to_owned());
         }
-        let convert = |(at, group)| self.group(group, &naming, &policies, &format!("Job.TaskGroups[{at}]"));
+        let convert = |(at, group)| self.group(group, &shared, &policies, &format!("Job.TaskGroups[{at}]"));
         let groups: Vec<ModelGroup> = groups.into_iter().enumerate().map(convert).collect();
         self.unique("Job.TaskGroups", groups.iter().map(|group| group.name.as_str()));
         self.rule("Job.TaskGroups", validation::alloc_total(&groups));
@@ -104,7 +105,7 @@ impl Reader {
             meta,
             groups,
             periodic: job.periodic.and_then(|periodic| self.periodic(periodic)),
-            parameterized: job.parameterized_job.and_then(|parameterized| self.parameterized(parameterized)),
+            parameterized,
             all_at_once: job.all_at_once.unwrap_or(false),
             depends_on: self.dependencies(job.depends_on),
             disruption: self.disruption(job.disruption),
@@ -125,9 +126,11 @@ impl Reader {
         })
     }
 
-    fn group(&mut self, mut group: TaskGroup, job: &ServiceNaming, inherited: &Policies, path: &str) -> ModelGroup {
+    fn group(&mut self, mut group: TaskGroup, job: &SharedValues, inherited: &Policies, path: &str) -> ModelGroup {
         connect::remove_sidecars(&mut group);
-        for (at, reason) in legacy::move_ports_to_group(&mut group) {
+        let meta = group.meta.take().unwrap_or_default();
+        let shared = job.in_group(group.name.as_deref().unwrap_or_default(), &meta);
+        for (at, reason) in legacy::move_ports_to_group(&mut group, &shared) {
             self.invalid(&format!("{path}.{at}"), reason);
         }
         self.reject_unsupported(path, &UNSUPPORTED_GROUP_FIELDS, &group.others);
@@ -136,9 +139,10 @@ impl Reader {
         let network = self.network(group.networks.take().unwrap_or_default(), path);
         let default_restart = model::RestartPolicy::default_of(inherited.kind);
         let restart = self.restart(group.restart_policy, default_restart, &format!("{path}.RestartPolicy"));
-        let meta = group.meta.unwrap_or_default();
-        let scope = Scope { naming: job.in_group(&name, &meta), restart };
-        if group.tasks.as_ref().is_none_or(Vec::is_empty) {
+        self.rule(&format!("{path}.RestartPolicy"), validation::restart(&restart));
+        let scope = Scope { shared, restart };
+        let is_gateway = |service: &Service| service.connect.as_ref().is_some_and(|connect| connect.gateway.is_some());
+        if group.tasks.as_ref().is_none_or(Vec::is_empty) && !group.services.iter().flatten().any(is_gateway) {
             self.missing(format!("{path}.Tasks"));
         }
         let convert = |(at, task)| self.task(task, &scope, &format!("{path}.Tasks[{at}]"));
@@ -176,9 +180,10 @@ impl Reader {
             ..ModelGroup::named(&name)
         };
         model::job::legacy::promote_to_bridge(&mut converted);
+        converted.add_gateway_task();
         converted.add_numeric_ports();
         converted.deduplicate_check_names();
-        self.check_named_ports(converted.ports());
+        self.check_named_ports(&converted);
         self.rule(path, validation::tasks(&converted));
 
         converted
@@ -214,6 +219,24 @@ impl Reader {
         (number, Some(scaling))
     }
 
+    fn task_scaling(&mut self, policy: ScalingPolicy, path: &str) -> Option<model::TaskScaling> {
+        let has_type = |resource: &model::ScaledResource| policy.kind.as_deref() == Some(resource.policy_type());
+        let Some(resource) = model::ScaledResource::ALL.into_iter().find(has_type) else {
+            self.invalid(&format!("{path}.Type"), "expected \"vertical_cpu\" or \"vertical_mem\"");
+            return None;
+        };
+        let mut bound = |value, field| self.number(value, 0, 0, i64::from(u32::MAX), &format!("{path}.{field}"));
+        let scaling = model::TaskScaling {
+            resource,
+            min: bound(policy.min, "Min"),
+            max: policy.max.filter(|max| *max != -1).map(|max| bound(Some(max), "Max")),
+            enabled: policy.enabled.unwrap_or(true),
+            policy: Value::Object(policy.policy.unwrap_or_default()).to_string(),
+        };
+        self.rule(path, validation::task_scaling(&scaling));
+        Some(scaling)
+    }
+
     fn run_duration(&mut self, value: Option<i64>, kind: JobKind, path: &str) -> Option<Duration> {
         let value = value.filter(|nanos| *nanos != 0)?;
         let path = format!("{path}.MaxRunDuration");
@@ -231,7 +254,6 @@ impl Reader {
         }
         let network = networks.into_iter().next()?;
         let path = format!("{path}.Networks[0]");
-        self.reject_unsupported(&path, &UNSUPPORTED_NETWORK_FIELDS, &network.others);
         let mode = match network.mode.as_deref() {
             None | Some("" | "host") => NetworkMode::Host,
             Some("bridge") => NetworkMode::Bridge,
@@ -294,6 +316,6 @@ struct Policies {
 
 /// Settings that a task or service inherits from its group.
 struct Scope {
-    naming: ServiceNaming,
+    shared: SharedValues,
     restart: model::RestartPolicy,
 }

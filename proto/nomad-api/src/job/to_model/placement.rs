@@ -22,7 +22,7 @@ impl Reader {
         self.rule(path, validation::constraint(operator, value));
     }
 
-    pub(super) fn constraints(&mut self, constraints: Option<Vec<Constraint>>, path: &str) -> Vec<ModelConstraint> {
+    pub(crate) fn constraints(&mut self, constraints: Option<Vec<Constraint>>, path: &str) -> Vec<ModelConstraint> {
         let convert = |(at, constraint)| self.constraint(constraint, &format!("{path}[{at}]"));
         constraints.unwrap_or_default().into_iter().enumerate().filter_map(convert).collect()
     }

@@ -4,10 +4,11 @@ use super::Policies;
 use crate::job::*;
 use crate::reader::{Reader, is_default};
 use model::{
-    DelayFunction, DisconnectPolicy, HealthCheck, PayloadRule, Reconcile, RescheduleOverrides, RestartMode,
-    UpdateOrder, UpdatePolicy, validation,
+    AnalysisPolicy, DelayFunction, DisconnectPolicy, HealthCheck, PayloadRule, Percent, Reconcile, RescheduleOverrides,
+    RestartMode, UpdateOrder, UpdatePolicy, validation,
 };
 use serde_json::Value;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 impl Reader {
@@ -32,14 +33,12 @@ impl Reader {
             }
         };
         let attempts = &format!("{path}.Attempts");
-        let policy = model::RestartPolicy {
+        model::RestartPolicy {
             attempts: self.number(policy.attempts, default.attempts, 0, i64::from(u32::MAX), attempts),
             interval: self.duration(policy.interval, default.interval, &format!("{path}.Interval")),
             delay: self.duration(policy.delay, default.delay, &format!("{path}.Delay")),
             mode,
-        };
-        self.rule(path, validation::restart(&policy));
-        policy
+        }
     }
 
     /// The update policy: the group's values, then the job's, then defaults. If neither has any, the default for
@@ -58,7 +57,7 @@ impl Reader {
             (Some(update), (None, kind)) | (None, (Some(update), kind)) => (update, kind),
             (Some(group), (Some(job), kind)) => (group.or(job), kind),
         };
-        let policy = self.update_policy(update, path);
+        let policy = self.update_policy(update, path).normalized();
         self.rule(path, validation::update(&policy, kind));
         Some(policy)
     }
@@ -88,7 +87,38 @@ impl Reader {
             stagger: self.duration(update.stagger, default.stagger, &at("Stagger")),
             order: self.choice(update.order, default.order, UpdateOrder::parse, &at("Order")),
             resize: update.resize.unwrap_or(default.resize),
+            analysis: update.analysis.map(|analysis| self.analysis(analysis, &at("Analysis"))),
         }
+    }
+
+    fn analysis(&mut self, analysis: AnalysisStrategy, path: &str) -> AnalysisPolicy {
+        let default = AnalysisPolicy::default();
+        let at = |field: &str| format!("{path}.{field}");
+        // No client of Nomad sends this block, so an unknown field is a mistake.
+        analysis.others.keys().for_each(|field| self.invalid(&at(field), "unknown field; check its spelling"));
+        let mut within = |value, default, range: RangeInclusive<u32>, field| {
+            self.number(value, default, (*range.start()).into(), (*range.end()).into(), &at(field))
+        };
+        let min_requests =
+            within(analysis.min_requests, default.min_requests, AnalysisPolicy::MIN_REQUESTS, "MinRequests");
+        let (percentile, percentiles) = (analysis.latency_percentile, AnalysisPolicy::PERCENTILES);
+        let latency_percentile = within(percentile, default.latency_percentile, percentiles, "LatencyPercentile");
+        let errors = self.percent(analysis.max_error_rate_increase, &at("MaxErrorRateIncrease"));
+        let latency = self.percent(analysis.max_latency_increase, &at("MaxLatencyIncrease"));
+        let policy = AnalysisPolicy {
+            window: self.duration(analysis.window, default.window, &at("Window")),
+            min_requests,
+            max_error_rate_increase: errors.unwrap_or(default.max_error_rate_increase),
+            max_latency_increase: latency.unwrap_or(default.max_latency_increase),
+            latency_percentile,
+            latency_margin: self.duration(analysis.latency_margin, default.latency_margin, &at("LatencyMargin")),
+        };
+        self.rule(path, validation::analysis(&policy));
+        policy
+    }
+
+    fn percent(&mut self, text: Option<String>, path: &str) -> Option<Percent> {
+        validation::percent(&text?).map_err(|reason| self.invalid(path, reason)).ok()
     }
 
     pub(super) fn migrate(
@@ -98,11 +128,19 @@ impl Reader {
         path: &str,
     ) -> model::MigratePolicy {
         let default = model::MigratePolicy::default();
-        let Some(migrate) = group.or_else(|| inherited_from_job.migrate.clone()) else { return default };
+        let (group, job) = (group.unwrap_or_default(), inherited_from_job.migrate.clone().unwrap_or_default());
+        let migrate = MigrateStrategy {
+            max_parallel: group.max_parallel.or(job.max_parallel),
+            health_check: group.health_check.or(job.health_check),
+            min_healthy_time: group.min_healthy_time.or(job.min_healthy_time),
+            healthy_deadline: group.healthy_deadline.or(job.healthy_deadline),
+            others: group.others,
+        };
         let at = |field: &str| format!("{path}.{field}");
         let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
         // Clients send a block of zeros if the user wrote none.
         let non_zero = |value: Option<i64>| value.filter(|value| *value != 0);
+        let is_written = non_zero(migrate.min_healthy_time).is_some() || migrate.max_parallel != Some(0);
         let policy = model::MigratePolicy {
             max_parallel: self.number(non_zero(migrate.max_parallel), default.max_parallel, 1, max, &at("MaxParallel")),
             health_check: self.choice(
@@ -112,7 +150,7 @@ impl Reader {
                 &at("HealthCheck"),
             ),
             min_healthy_time: self.duration(
-                non_zero(migrate.min_healthy_time),
+                migrate.min_healthy_time.filter(|_| is_written),
                 default.min_healthy_time,
                 &at("MinHealthyTime"),
             ),
@@ -222,6 +260,7 @@ impl UpdateStrategy {
             auto_promote: self.auto_promote.or(other.auto_promote),
             order: self.order.or(other.order),
             resize: self.resize.or(other.resize),
+            analysis: self.analysis.or(other.analysis),
             others: self.others,
         }
     }
@@ -231,5 +270,6 @@ impl UpdateStrategy {
 /// disables updates.
 fn is_empty(update: &UpdateStrategy) -> bool {
     let only_max_parallel = update.max_parallel.is_some() && update.health_check.is_none();
-    !only_max_parallel && serde_json::to_value(update).is_ok_and(|value| is_default(&value, &Value::Null))
+    let is_written = only_max_parallel || update.analysis.is_some();
+    !is_written && serde_json::to_value(update).is_ok_and(|value| is_default(&value, &Value::Null))
 }

@@ -1,17 +1,22 @@
 //! Converts services and their health checks.
 
 use super::Scope;
+use crate::job::shared_references;
 use crate::job::*;
 use crate::reader::{Reader, or_default};
-use model::{AddressMode, CheckKind, CheckRestartOverrides, CheckTls, OnUpdate, PortRequest, validation};
+use model::{AddressMode, CheckKind, CheckRestartOverrides, CheckTls, OnUpdate, ServiceProvider, validation};
 use std::time::Duration;
 
-const UNSUPPORTED_SERVICE_FIELDS: [&str; 5] = ["Cluster", "EnableTagOverride", "Identity", "Kind", "Id"];
+const UNSUPPORTED_SERVICE_FIELDS: [&str; 4] = ["Cluster", "Identity", "Kind", "Id"];
 
 /// Settings that a check inherits from its service.
 struct CheckScope<'a> {
     service: &'a str,
     has_port: bool,
+    /// The task that the service names.
+    default_task: Option<String>,
+    /// The task that has the service.
+    own_task: Option<&'a str>,
     restart: CheckRestartOverrides,
     on_update: OnUpdate,
 }
@@ -28,35 +33,37 @@ impl Reader {
         services.unwrap_or_default().into_iter().enumerate().map(convert).collect()
     }
 
-    fn service(&mut self, service: Service, scope: &Scope, task: Option<&str>, path: &str) -> model::Service {
+    fn service(&mut self, mut service: Service, scope: &Scope, task: Option<&str>, path: &str) -> model::Service {
         self.reject_unsupported(path, &UNSUPPORTED_SERVICE_FIELDS, &service.others);
-        if !matches!(service.provider.as_deref(), None | Some("" | "nomad" | "consul")) {
-            self.invalid(
-                &format!("{path}.Provider"),
-                "expected \"nomad\" or \"consul\"; both use the built-in catalog",
-            );
-        }
-        let bound = service.task_name.as_deref().filter(|name| !name.is_empty());
-        if bound.is_some() && bound != task {
-            self.unsupported(format!("{path}.TaskName"));
-        }
-        let name = scope.naming.name(service.name.as_deref().filter(|name| !name.is_empty()));
-        self.rule(&format!("{path}.Name"), validation::service_name(&name));
+        shared_references::resolve_in_service(&mut service, &scope.shared);
+        let provider = service.provider.filter(|name| !name.is_empty()).and_then(|name| {
+            ServiceProvider::parse(&name).or_else(|| {
+                self.invalid(
+                    &format!("{path}.Provider"),
+                    "expected \"nomad\" or \"consul\"; both use the built-in catalog",
+                );
+                None
+            })
+        });
+        let name = scope.shared.service_name(service.name.as_deref());
+        self.rule(&format!("{path}.Name"), validation::service_name_pattern(&name));
         let (tags, meta) = (service.tags.unwrap_or_default(), service.meta.unwrap_or_default());
         self.rule(&format!("{path}.Meta"), validation::service_meta(&meta));
-        let connect = self.connect(service.connect, path);
         let port_label = self.label(service.port_label, format!("{path}.PortLabel"));
         let has_port = port_label.is_some();
         let check_scope = CheckScope {
             service: &name,
             has_port,
+            default_task: service.task_name.filter(|name| !name.is_empty()),
+            own_task: task,
             restart: self.check_restart(service.check_restart, &format!("{path}.CheckRestart")),
             on_update: self.on_update(service.on_update, OnUpdate::RequireHealthy, path),
         };
         let convert = |(at, check)| self.check(check, &check_scope, &format!("{path}.Checks[{at}]"));
         let checks: Vec<_> = service.checks.unwrap_or_default().into_iter().enumerate().map(convert).collect();
+        let named_task = check_scope.default_task;
         let (address_mode, address) = self.service_address(service.address, service.address_mode, path);
-        let converted = model::Service {
+        let mut converted = model::Service {
             tags,
             checks,
             meta,
@@ -66,9 +73,12 @@ impl Reader {
             address_mode,
             address,
             tagged_addresses: service.tagged_addresses.unwrap_or_default(),
-            connect,
+            provider,
             ..model::Service::named(&name, port_label.as_deref())
         };
+        if let Some(connect) = service.connect {
+            self.connect(connect, named_task, &mut converted, path);
+        }
         self.rule(path, validation::service_tags_and_meta(&converted));
 
         converted
@@ -81,9 +91,9 @@ impl Reader {
     }
 
     /// Reports ports that services name, but that the group does not have.
-    pub(super) fn check_named_ports(&mut self, ports: &[PortRequest]) {
+    pub(super) fn check_named_ports(&mut self, group: &model::TaskGroup) {
         for (path, label) in std::mem::take(&mut self.named_ports) {
-            if !ports.iter().any(|port| port.label == label) {
+            if !group.ports().iter().any(|port| port.label == label) && group.unreserved_port(&label).is_none() {
                 self.invalid(&path, format!("{label:?} is not a port of the group's network"));
             }
         }
@@ -145,6 +155,7 @@ impl Reader {
             _ => self.check_time(check.timeout, &format!("{path}.Timeout")),
         };
         let max = i64::from(u16::MAX);
+        let task = check.task_name.filter(|task| !task.is_empty()).or_else(|| service.default_task.clone());
         let converted = model::Check {
             port_label,
             initial: check
@@ -167,7 +178,7 @@ impl Reader {
             ),
             on_update: self.on_update(check.on_update, service.on_update, path),
             restart: self.check_restart(check.check_restart, &format!("{path}.CheckRestart")).apply_to(service.restart),
-            task: check.task_name.filter(|task| !task.is_empty()),
+            task: task.filter(|task| Some(task.as_str()) != service.own_task),
             failures_before_warning: self.number(
                 check.failures_before_warning,
                 0,
@@ -201,7 +212,7 @@ impl Reader {
     }
 
     fn check_kind(&mut self, check: &ServiceCheck, path: &str) -> CheckKind {
-        match check.kind.as_deref().unwrap_or_default() {
+        match check.kind.as_deref().unwrap_or_default().to_ascii_lowercase().as_str() {
             "tcp" => CheckKind::Tcp,
             "http" => self.http_check(check, path),
             "grpc" => CheckKind::Grpc {
@@ -225,7 +236,7 @@ impl Reader {
     }
 
     fn http_check(&mut self, check: &ServiceCheck, path: &str) -> CheckKind {
-        let https = match check.protocol.as_deref() {
+        let https = match check.protocol.as_deref().map(str::to_ascii_lowercase).as_deref() {
             None | Some("" | "http") => false,
             Some("https") => true,
             Some(other) => {

@@ -2,6 +2,7 @@
 
 use super::Scope;
 use crate::job::driver_config::{self, ConfigProblem};
+use crate::job::shared_references;
 use crate::job::*;
 use crate::reader::{JobProblem, Reader, is_default};
 use model::{ConfigValue, ExecConfig, Plugin, PluginConfig, Task as ModelTask, TaskDriver, validation};
@@ -9,18 +10,21 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const UNSUPPORTED_TASK_FIELDS: [&str; 4] = ["Consul", "Kind", "ScalingPolicies", "Schedule"];
+const UNSUPPORTED_TASK_FIELDS: [&str; 3] = ["Consul", "Kind", "Schedule"];
 
 /// `DiskMB` has no effect, as in Nomad: the disk is the group's.
 const UNSUPPORTED_RESOURCES_FIELDS: [&str; 3] = ["NUMA", "Networks", "SecretsMB"];
 
 impl Reader {
-    pub(super) fn task(&mut self, task: Task, scope: &Scope, path: &str) -> ModelTask {
+    pub(super) fn task(&mut self, mut task: Task, scope: &Scope, path: &str) -> ModelTask {
         self.reject_unsupported(path, &UNSUPPORTED_TASK_FIELDS, &task.others);
         let name = self.text(task.name.clone(), &format!("{path}.Name"));
         if !name.is_empty() {
             self.rule(&format!("{path}.Name"), validation::task_name(&name));
         }
+        let (meta, env) = (task.meta.take().unwrap_or_default(), task.env.take().unwrap_or_default());
+        let task_scope = Scope { shared: scope.shared.in_task(&name, &meta, &env), ..*scope };
+        shared_references::resolve_in_task(&mut task, &task_scope.shared);
         // Nomad's own client copies the group's policy into every task.
         let restart = self.restart(task.restart_policy.clone(), scope.restart, &format!("{path}.RestartPolicy"));
         let signal = task.kill_signal.as_deref().filter(|signal| !signal.is_empty());
@@ -34,13 +38,17 @@ impl Reader {
         let kill_timeout = task.kill_timeout.filter(|nanos| *nanos != 0);
         let driver = self.driver(&task, path);
         let csi = task.csi_plugin_config.map(|config| self.csi_service(config, &driver, path));
-        let meta = task.meta.unwrap_or_default();
-        let task_scope = Scope { naming: scope.naming.in_task(&name, &meta), ..*scope };
+        let policies = task.scaling_policies.into_iter().flatten().enumerate();
+        let scaling =
+            policies.filter_map(|(at, policy)| self.task_scaling(policy, &format!("{path}.ScalingPolicies[{at}]")));
+        let scaling: Vec<_> = scaling.collect();
+        self.unique(&format!("{path}.ScalingPolicies"), scaling.iter().map(|scaling| scaling.resource.policy_type()));
         let resources = task.resources.unwrap_or_default();
         let devices = resources.devices.clone();
         ModelTask {
             user: task.user.filter(|user| !user.is_empty()),
-            env: task.env.unwrap_or_default(),
+            env,
+            scaling,
             constraints: self.constraints(task.constraints, &format!("{path}.Constraints")),
             affinities: self.affinities(task.affinities, &format!("{path}.Affinities")),
             resources: self.resources(resources, path),
@@ -240,7 +248,8 @@ impl Reader {
         let max = i64::from(u32::MAX);
         let size = &format!("{path}.MaxFileSizeMB");
         model::LogConfig {
-            disabled: logs.disabled.unwrap_or(false),
+            // `Enabled` is the older field.
+            disabled: logs.disabled.unwrap_or(false) || logs.others.get("Enabled") == Some(&Value::Bool(false)),
             files_max: self.number(logs.max_files, default.files_max, 1, max, &format!("{path}.MaxFiles")),
             file_size_mb_max: self.number(logs.max_file_size_mb, default.file_size_mb_max, 1, max, size),
         }

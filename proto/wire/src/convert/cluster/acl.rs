@@ -1,10 +1,14 @@
 //! Conversions of ACL tokens, policies and roles.
 
-use crate::convert::scalar::time;
-use crate::convert::{FieldContext, Result, ToModel, ToPb, all, digest, list, present, to_digest, to_uuid, uuid};
+use crate::convert::scalar::{span_or_zero, time, to_span_unless_zero};
+use crate::convert::{
+    FieldContext, Result, ToModel, ToPb, all, digest, enum_pairs, enumeration, list, optional, present, to_digest,
+    to_uuid, uuid,
+};
 use crate::pb;
-use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
-use model::{Index, RoleId};
+use model::acl::consul::ConsulAclRecords;
+use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclSettings, AclToken, ConsulAclMode, TaskScope};
+use model::{Index, RoleId, ServerId};
 use std::collections::BTreeSet;
 
 impl ToPb<pb::AclToken> for AclToken {
@@ -12,6 +16,7 @@ impl ToPb<pb::AclToken> for AclToken {
         pb::AclToken {
             accessor: to_uuid(self.accessor.0),
             digest: to_digest(&self.digest),
+            sealed_secret: self.sealed_secret.clone(),
             name: self.name.clone(),
             is_management: self.is_management,
             is_global: self.is_global,
@@ -19,6 +24,7 @@ impl ToPb<pb::AclToken> for AclToken {
             roles: to_roles(&self.roles),
             created_at: self.created_at.0,
             expires_at: self.expires_at.0,
+            ttl: to_span_unless_zero(self.ttl),
             created_at_index: self.created_at_index.0,
             modified_at_index: self.modified_at_index.0,
         }
@@ -30,6 +36,7 @@ impl ToModel<AclToken> for pb::AclToken {
         Ok(AclToken {
             accessor: uuid(&self.accessor, "accessor")?,
             digest: digest(&self.digest, "digest")?,
+            sealed_secret: self.sealed_secret,
             name: self.name,
             is_management: self.is_management,
             is_global: self.is_global,
@@ -37,6 +44,7 @@ impl ToModel<AclToken> for pb::AclToken {
             roles: roles(&self.roles)?,
             created_at: time(self.created_at),
             expires_at: time(self.expires_at),
+            ttl: span_or_zero(self.ttl, "ttl")?,
             created_at_index: Index(self.created_at_index),
             modified_at_index: Index(self.modified_at_index),
         })
@@ -129,6 +137,7 @@ impl ToPb<pb::AclChange> for AclChange {
                 policies: policies.iter().cloned().collect(),
                 roles: to_roles(roles),
             }),
+            AclChange::RetypeToken(token) => Change::RetypeToken(token.to_pb()),
             AclChange::DeleteTokens(ids) => {
                 Change::EndTokens(pb::Accessors { ids: ids.iter().map(|id| to_uuid(id.0)).collect() })
             }
@@ -136,6 +145,8 @@ impl ToPb<pb::AclChange> for AclChange {
             AclChange::DeletePolicy { name } => Change::DeletePolicy(name.clone()),
             AclChange::SetRole(role) => Change::SetRole(role.to_pb()),
             AclChange::DeleteRole { id } => Change::DeleteRole(to_uuid(id.0)),
+            AclChange::Consul(change) => Change::Consul(change.to_pb()),
+            AclChange::PublishSettings { server, settings } => Change::PublishSettings((*server, *settings).to_pb()),
         };
         pb::AclChange { change: Some(change) }
     }
@@ -153,6 +164,7 @@ impl ToModel<AclChange> for pb::AclChange {
                 policies: edit.policies.into_iter().collect(),
                 roles: roles(&edit.roles).at("edit_token")?,
             },
+            Change::RetypeToken(token) => AclChange::RetypeToken(token.to_model().at("retype_token")?),
             Change::EndTokens(ended) => {
                 AclChange::DeleteTokens(ended.ids.iter().map(|id| uuid(id, "end_tokens")).collect::<Result<_>>()?)
             }
@@ -160,6 +172,11 @@ impl ToModel<AclChange> for pb::AclChange {
             Change::DeletePolicy(name) => AclChange::DeletePolicy { name },
             Change::SetRole(role) => AclChange::SetRole(role.to_model().at("set_role")?),
             Change::DeleteRole(id) => AclChange::DeleteRole { id: uuid(&id, "delete_role")? },
+            Change::Consul(change) => AclChange::Consul(change.to_model().at("consul")?),
+            Change::PublishSettings(settings) => {
+                let (server, settings) = settings.to_model().at("publish_settings")?;
+                AclChange::PublishSettings { server, settings }
+            }
         })
     }
 }
@@ -171,6 +188,8 @@ impl ToPb<pb::AclRecords> for AclRecords {
             policies: all(&self.policies),
             roles: all(&self.roles),
             bootstrapped_at: self.bootstrapped_at.0,
+            consul: (self.consul != ConsulAclRecords::default()).then(|| self.consul.to_pb()),
+            settings: all(&self.settings),
         }
     }
 }
@@ -182,6 +201,24 @@ impl ToModel<AclRecords> for pb::AclRecords {
             policies: list(self.policies, "policies")?,
             roles: list(self.roles, "roles")?,
             bootstrapped_at: Index(self.bootstrapped_at),
+            consul: optional(self.consul, "consul")?.unwrap_or_default(),
+            settings: list(self.settings, "settings")?,
         })
+    }
+}
+
+enum_pairs!(ConsulAclMode, pb::ConsulAclMode, Disabled, Allow, Shared, Deny);
+
+impl ToPb<pb::AclSettings> for (ServerId, AclSettings) {
+    fn to_pb(&self) -> pb::AclSettings {
+        let (server, AclSettings { nomad, consul }) = *self;
+        pb::AclSettings { server: server.0, nomad, consul: consul.map(|mode| mode.to_pb().into()) }
+    }
+}
+
+impl ToModel<(ServerId, AclSettings)> for pb::AclSettings {
+    fn to_model(self) -> Result<(ServerId, AclSettings)> {
+        let consul = self.consul.map(|mode| enumeration::<pb::ConsulAclMode, _>(mode, "consul")).transpose()?;
+        Ok((ServerId(self.server), AclSettings { nomad: self.nomad, consul }))
     }
 }

@@ -3,5 +3,6 @@
 pub(crate) mod acl;
 pub(crate) mod ca;
 pub(crate) mod chunked_restore;
+pub(crate) mod consul_acl;
 pub(crate) mod namespace;
 pub(crate) mod region;

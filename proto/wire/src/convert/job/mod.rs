@@ -5,6 +5,7 @@ pub(crate) mod files;
 pub(crate) mod placement;
 pub(crate) mod policy;
 pub(crate) mod scaling;
+pub(crate) mod tag;
 pub(crate) mod workload;
 
 use super::{
@@ -47,6 +48,7 @@ impl ToPb<pb::Job> for Job {
             dispatch_token: self.dispatch_token.clone(),
             restarts: self.restarts,
             all_at_once: self.all_at_once,
+            interpolates_fully: self.interpolates_fully,
             depends_on: all(&self.depends_on),
             max_unavailable: self.disruption.map(|budget| budget.max_unavailable),
             version: self.version,
@@ -84,6 +86,7 @@ impl ToModel<Job> for pb::Job {
             dispatch_token: self.dispatch_token,
             restarts: self.restarts,
             all_at_once: self.all_at_once,
+            interpolates_fully: self.interpolates_fully,
             depends_on: list(self.depends_on, "depends_on")?,
             disruption: self.max_unavailable.map(|max_unavailable| DisruptionBudget { max_unavailable }),
             version: self.version,
@@ -244,6 +247,7 @@ impl ToPb<pb::Task> for Task {
             vault: self.vault.as_ref().map(ToPb::to_pb),
             actions: all(&self.actions),
             secrets: all(&self.secrets),
+            scaling: all(&self.scaling),
         }
     }
 }
@@ -277,6 +281,7 @@ impl ToModel<Task> for pb::Task {
             vault: optional(self.vault, "vault")?,
             actions: list(self.actions, "actions")?,
             secrets: list(self.secrets, "secrets")?,
+            scaling: list(self.scaling, "scaling")?,
         })
     }
 }

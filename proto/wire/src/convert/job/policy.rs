@@ -3,8 +3,8 @@
 use crate::convert::{Result, ToModel, ToPb, enum_pairs, enumeration, span, to_span};
 use crate::pb;
 use model::{
-    DelayFunction, DisconnectPolicy, HealthCheck, MigratePolicy, Reconcile, ReschedulePolicy, RestartMode,
-    RestartPolicy, UpdateOrder, UpdatePolicy,
+    AnalysisPolicy, DelayFunction, DisconnectPolicy, HealthCheck, MigratePolicy, Percent, Reconcile, ReschedulePolicy,
+    RestartMode, RestartPolicy, UpdateOrder, UpdatePolicy,
 };
 
 impl ToPb<pb::RestartPolicy> for RestartPolicy {
@@ -92,6 +92,7 @@ impl ToPb<pb::UpdatePolicy> for UpdatePolicy {
             stagger: Some(to_span(self.stagger)),
             order: self.order.to_pb().into(),
             resize: self.resize,
+            analysis: self.analysis.map(|analysis| analysis.to_pb()),
         }
     }
 }
@@ -110,6 +111,33 @@ impl ToModel<UpdatePolicy> for pb::UpdatePolicy {
             stagger: span(self.stagger, "stagger")?,
             order: enumeration::<pb::UpdateOrder, _>(self.order, "order")?,
             resize: self.resize,
+            analysis: self.analysis.map(ToModel::to_model).transpose()?,
+        })
+    }
+}
+
+impl ToPb<pb::AnalysisPolicy> for AnalysisPolicy {
+    fn to_pb(&self) -> pb::AnalysisPolicy {
+        pb::AnalysisPolicy {
+            window: Some(to_span(self.window)),
+            min_requests: self.min_requests,
+            max_error_rate_increase: self.max_error_rate_increase.hundredths,
+            max_latency_increase: self.max_latency_increase.hundredths,
+            latency_percentile: self.latency_percentile,
+            latency_margin: Some(to_span(self.latency_margin)),
+        }
+    }
+}
+
+impl ToModel<AnalysisPolicy> for pb::AnalysisPolicy {
+    fn to_model(self) -> Result<AnalysisPolicy> {
+        Ok(AnalysisPolicy {
+            window: span(self.window, "window")?,
+            min_requests: self.min_requests,
+            max_error_rate_increase: Percent { hundredths: self.max_error_rate_increase },
+            max_latency_increase: Percent { hundredths: self.max_latency_increase },
+            latency_percentile: self.latency_percentile,
+            latency_margin: span(self.latency_margin, "latency_margin")?,
         })
     }
 }

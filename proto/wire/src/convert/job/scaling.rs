@@ -1,7 +1,8 @@
 //! Conversions of scaling bounds and scaling events.
 
-use crate::convert::{Result, ToModel, ToPb, to_uuid, uuid};
+use crate::convert::{Result, ToModel, ToPb, enum_pairs, enumeration, to_uuid, uuid};
 use crate::pb;
+use model::job::scaling::{ScaledResource, TaskScaling};
 use model::{Index, Scaling, ScalingEvent, Timestamp};
 
 impl ToPb<pb::Scaling> for Scaling {
@@ -22,6 +23,23 @@ impl ToModel<Scaling> for pb::Scaling {
         Ok(Scaling { min, max, enabled, policy, keeps_count })
     }
 }
+
+impl ToPb<pb::TaskScaling> for TaskScaling {
+    fn to_pb(&self) -> pb::TaskScaling {
+        let TaskScaling { resource, min, max, enabled, policy } = self.clone();
+        pb::TaskScaling { resource: resource.to_pb().into(), min, max, enabled, policy }
+    }
+}
+
+impl ToModel<TaskScaling> for pb::TaskScaling {
+    fn to_model(self) -> Result<TaskScaling> {
+        let pb::TaskScaling { resource, min, max, enabled, policy } = self;
+        let resource = enumeration::<pb::ScaledResource, _>(resource, "resource")?;
+        Ok(TaskScaling { resource, min, max, enabled, policy })
+    }
+}
+
+enum_pairs!(ScaledResource, pb::ScaledResource, Cpu, Memory);
 
 impl ToPb<pb::ScalingEvent> for ScalingEvent {
     fn to_pb(&self) -> pb::ScalingEvent {

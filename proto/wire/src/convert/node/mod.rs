@@ -1,6 +1,8 @@
 //! Conversions of nodes.
 
 pub(crate) mod csi;
+pub(crate) mod dynamic_volume;
+mod event;
 pub(crate) mod inventory;
 
 use super::scalar::{ip, time, to_ip};
@@ -35,6 +37,7 @@ impl ToPb<pb::Node> for Node {
             modified_at_index: self.modified_at_index.0,
             drain: self.drain.as_ref().map(ToPb::to_pb),
             last_drain: self.last_drain.as_deref().map(ToPb::to_pb),
+            events: all(&self.events),
             inventory: (self.inventory != Inventory::default()).then(|| self.inventory.to_pb()),
         }
     }
@@ -58,6 +61,7 @@ impl ToModel<Node> for pb::Node {
             eligibility: enumeration::<pb::Eligibility, _>(self.eligibility, "eligibility")?,
             drain: optional(self.drain, "drain")?,
             last_drain: optional(self.last_drain, "last_drain")?.map(Box::new),
+            events: list(self.events, "events")?,
             epoch: Epoch(self.epoch),
             blocks: list(self.blocks, "blocks")?,
             version: self.version,

@@ -1,6 +1,7 @@
 //! Conversions of services, checks and instances.
 
 pub(crate) mod connect;
+mod mesh;
 pub(crate) mod prepared_query;
 pub(crate) mod routing;
 
@@ -11,11 +12,12 @@ use super::{
 };
 use crate::pb;
 use model::{
-    AddressMode, CatalogEntry, Check, CheckKind, CheckRestart, CheckTls, ExternalChange, ExternalCheck, ExternalNode,
-    ExternalService, Families, Health, Index, Instance, InstanceNetwork, JobId, NodeCheck, NodeService, OnUpdate,
-    Service, Steering, TaggedAddress, Weights,
+    AddressMode, Advertised, CatalogEntry, Check, CheckKind, CheckRestart, CheckTls, ExternalChange, ExternalCheck,
+    ExternalNode, ExternalService, Families, Health, Index, Instance, InstanceNetwork, JobId, NodeCheck, NodeService,
+    OnUpdate, Service, ServiceProvider, Steering, TaggedAddress, Verbatim, Weights,
 };
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 impl ToPb<pb::Service> for Service {
@@ -33,6 +35,9 @@ impl ToPb<pb::Service> for Service {
             address: self.address.clone(),
             tagged_addresses: self.tagged_addresses.clone(),
             connect: self.connect.as_ref().map(ToPb::to_pb),
+            native: self.native.as_ref().map(|native| pb::NativeService { task: native.task.clone() }),
+            gateway: self.gateway.as_deref().map(ToPb::to_pb),
+            provider: self.provider.map(|provider| provider.to_pb().into()),
         }
     }
 }
@@ -52,9 +57,17 @@ impl ToModel<Service> for pb::Service {
             address: self.address,
             tagged_addresses: self.tagged_addresses,
             connect: optional(self.connect, "connect")?,
+            native: self.native.map(|native| model::NativeService { task: native.task }),
+            gateway: optional(self.gateway, "gateway")?.map(Box::new),
+            provider: self
+                .provider
+                .map(|value| enumeration::<pb::ServiceProvider, _>(value, "provider"))
+                .transpose()?,
         })
     }
 }
+
+enum_pairs!(ServiceProvider, pb::ServiceProvider, Nomad, Consul);
 
 fn to_address_mode(mode: AddressMode) -> i32 {
     match mode {
@@ -217,8 +230,12 @@ impl ToPb<pb::Instance> for Instance {
             draining: self.draining,
             modified_at_index: self.modified_at_index.0,
             steering: (self.steering != Steering::default()).then(|| self.steering.to_pb()),
-            advertised_address: self.advertised_addr.map(|at| to_ip(at.ip())).unwrap_or_default(),
-            advertised_port: self.advertised_addr.map_or(0, |at| u32::from(at.port())),
+            advertised_address: match &self.advertised_addr {
+                Some(Advertised::Address(at)) => to_ip(at.ip()),
+                Some(Advertised::Host { .. }) | None => Default::default(),
+            },
+            advertised_host: self.advertised_host().map(str::to_owned),
+            advertised_port: self.advertised_addr.as_ref().map_or(0, |_| u32::from(self.advertised_addr().port())),
             connect_port: self.connect_port.map(u32::from),
         }
     }
@@ -244,13 +261,13 @@ impl ToModel<Instance> for pb::Instance {
             draining: self.draining,
             modified_at_index: Index(self.modified_at_index),
             steering: optional(self.steering, "steering")?.unwrap_or_default(),
-            advertised_addr: if self.advertised_address.is_empty() {
-                None
-            } else {
-                Some(SocketAddr::new(
+            advertised_addr: match (self.advertised_host, port(self.advertised_port, "advertised_port")?) {
+                (Some(name), port) => Some(Advertised::Host { name: name.into(), port }),
+                (None, _) if self.advertised_address.is_empty() => None,
+                (None, port) => Some(Advertised::Address(SocketAddr::new(
                     ip(&self.advertised_address, "advertised_address")?,
-                    port(self.advertised_port, "advertised_port")?,
-                ))
+                    port,
+                ))),
             },
             connect_port: self.connect_port.map(|value| port(value, "connect_port")).transpose()?,
         })
@@ -281,6 +298,7 @@ impl ToPb<pb::CatalogEntry> for CatalogEntry {
             id: self.id.clone(),
             meta: self.meta.clone(),
             tagged_addresses: all_by_name(&self.tagged_addresses),
+            verbatim: self.verbatim.as_deref().map(ToPb::to_pb),
         }
     }
 }
@@ -292,7 +310,28 @@ impl ToModel<CatalogEntry> for pb::CatalogEntry {
             id: self.id,
             meta: self.meta,
             tagged_addresses: map(self.tagged_addresses, "tagged_addresses")?,
+            verbatim: optional::<_, Verbatim>(self.verbatim, "verbatim")?.map(Arc::new),
         })
+    }
+}
+
+impl ToPb<pb::Verbatim> for Verbatim {
+    fn to_pb(&self) -> pb::Verbatim {
+        pb::Verbatim {
+            address: self.address.clone(),
+            enable_tag_override: self.enable_tag_override,
+            has_overridden_tags: self.overridden_tags.is_some(),
+            overridden_tags: self.overridden_tags.clone().unwrap_or_default(),
+            extras: self.extras.clone(),
+        }
+    }
+}
+
+impl ToModel<Verbatim> for pb::Verbatim {
+    fn to_model(self) -> Result<Verbatim> {
+        let Self { address, enable_tag_override, has_overridden_tags, overridden_tags, extras } = self;
+        let overridden_tags = has_overridden_tags.then_some(overridden_tags);
+        Ok(Verbatim { address, enable_tag_override, overridden_tags, extras })
     }
 }
 
@@ -337,6 +376,7 @@ impl ToModel<ExternalCheck> for pb::ExternalCheck {
 impl ToPb<pb::ExternalNode> for ExternalNode {
     fn to_pb(&self) -> pb::ExternalNode {
         pb::ExternalNode {
+            id: self.id.clone(),
             name: self.name.clone(),
             address: self.address.clone(),
             datacenter: self.datacenter.clone(),
@@ -351,6 +391,7 @@ impl ToPb<pb::ExternalNode> for ExternalNode {
 impl ToModel<ExternalNode> for pb::ExternalNode {
     fn to_model(self) -> Result<ExternalNode> {
         Ok(ExternalNode {
+            id: self.id,
             name: self.name,
             address: self.address,
             datacenter: self.datacenter,
@@ -392,6 +433,7 @@ impl ToPb<pb::NodeService> for NodeService {
             weights: (self.weights != Weights::default()).then(|| self.weights.to_pb()),
             checks: all(&self.checks),
             tagged_addresses: all_by_name(&self.tagged_addresses),
+            verbatim: self.verbatim.as_deref().map(ToPb::to_pb),
         }
     }
 }
@@ -409,6 +451,7 @@ impl ToModel<NodeService> for pb::NodeService {
             weights: optional(self.weights, "weights")?.unwrap_or_default(),
             checks: list(self.checks, "checks")?,
             tagged_addresses: map(self.tagged_addresses, "tagged_addresses")?,
+            verbatim: optional::<_, Verbatim>(self.verbatim, "verbatim")?.map(Arc::new),
         })
     }
 }
@@ -486,6 +529,8 @@ impl ToPb<pb::Steering> for Steering {
             affinity_ms: millis(self.affinity),
             allow: all(&self.allow),
             packets: self.per_packet,
+            connect: connect::to_mode(self.connect).into(),
+            protocol: self.protocol.map(|protocol| protocol.as_str().to_owned()),
         }
     }
 }
@@ -507,6 +552,8 @@ impl ToModel<Steering> for pb::Steering {
             affinity: Duration::from_millis(self.affinity_ms),
             allow: list(self.allow, "allow")?,
             per_packet: self.packets,
+            connect: connect::mode(self.connect),
+            protocol: self.protocol.as_deref().and_then(model::ProxyProtocol::parse),
         })
     }
 }

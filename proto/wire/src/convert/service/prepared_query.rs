@@ -3,7 +3,7 @@
 use crate::convert::{Result, ToModel, ToPb, present, to_uuid, uuid};
 use crate::pb;
 use crate::pb::query_change::Change;
-use model::{Failover, Index, NameTemplate, PreparedQuery, QueryChange, UserEvent};
+use model::{Failover, Index, NameTemplate, PreparedQuery, QueryChange, QueryDetails, UserEvent};
 use std::time::Duration;
 
 impl ToPb<pb::PreparedQuery> for PreparedQuery {
@@ -26,6 +26,9 @@ impl ToPb<pb::PreparedQuery> for PreparedQuery {
             ttl_seconds: u32::try_from(self.ttl.as_secs()).unwrap_or(u32::MAX),
             created_at_index: self.created_at_index.0,
             modified_at_index: self.modified_at_index.0,
+            ignored_checks: self.details.ignored_checks.clone(),
+            ttl_text: self.details.ttl.clone(),
+            remove_empty_tags: self.details.remove_empty_tags,
         }
     }
 }
@@ -49,6 +52,11 @@ impl ToModel<PreparedQuery> for pb::PreparedQuery {
             ttl: Duration::from_secs(self.ttl_seconds.into()),
             created_at_index: Index(self.created_at_index),
             modified_at_index: Index(self.modified_at_index),
+            details: QueryDetails {
+                ignored_checks: self.ignored_checks,
+                ttl: self.ttl_text,
+                remove_empty_tags: self.remove_empty_tags,
+            },
         })
     }
 }

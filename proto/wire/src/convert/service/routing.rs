@@ -2,15 +2,17 @@
 
 use crate::convert::scalar::{ip, port, to_ip};
 use crate::convert::{
-    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, decoded, enumeration, list, to_uuid, uuid,
+    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, decoded, enumeration, list, optional, to_uuid, uuid,
 };
 use crate::pb;
+use model::service::builtin::RoutedServers;
 use model::{
     ExternalNode, Generation, GuardedPort, Instance, MappedIpv6Prefix, PreparedQuery, RoutedAlloc, RoutedNode,
     RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
 };
 use prost::Message;
 use prost::bytes::Bytes;
+use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
@@ -24,6 +26,8 @@ impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
             allocs: self.allocs.values().map(|alloc| alloc.to_pb()).collect(),
             queries: self.queries.values().map(|query| query.to_pb()).collect(),
             external_nodes: self.external_nodes.values().map(|node| node.to_pb()).collect(),
+            servers: (*self.servers != RoutedServers::default()).then(|| self.servers.to_pb()),
+            mesh: self.mesh.to_pb(),
         }
     }
 }
@@ -40,8 +44,31 @@ impl ToModel<RoutingSnapshot> for pb::RoutingSnapshot {
             allocs: allocs.map(|alloc| (alloc.id, Arc::new(alloc))).collect(),
             queries: queries.map(|query| (query.id, Arc::new(query))).collect(),
             external_nodes: external_nodes.map(|node| (node.name.clone(), Arc::new(node))).collect(),
+            servers: optional::<_, RoutedServers>(self.servers, "servers")?.map(Arc::new).unwrap_or_default(),
+            mesh: optional(self.mesh, "mesh")?.unwrap_or_default(),
             ipv6_prefix: ipv6_prefix(&self.ipv6_prefix)?,
         })
+    }
+}
+
+impl ToPb<pb::RoutedServers> for RoutedServers {
+    fn to_pb(&self) -> pb::RoutedServers {
+        let server = |(name, address): &(String, SocketAddr)| pb::RoutedServer {
+            name: name.clone(),
+            address: to_ip(address.ip()),
+            port: address.port().into(),
+        };
+        pb::RoutedServers { servers: self.addresses.iter().map(server).collect(), serves_nomad: self.serves_nomad }
+    }
+}
+
+impl ToModel<RoutedServers> for pb::RoutedServers {
+    fn to_model(self) -> Result<RoutedServers> {
+        let server = |server: pb::RoutedServer| {
+            Ok((server.name, SocketAddr::new(ip(&server.address, "address")?, port(server.port, "port")?)))
+        };
+        let addresses = self.servers.into_iter().map(server).collect::<Result<_>>()?;
+        Ok(RoutedServers { addresses, serves_nomad: self.serves_nomad })
     }
 }
 
@@ -72,6 +99,8 @@ impl ToPb<pb::RoutingDelta> for RoutingDelta {
             removed_allocs: self.removed_allocs.iter().map(|id| to_uuid(id.0)).collect(),
             external_nodes: all(&self.external_nodes),
             removed_external_nodes: self.removed_external_nodes.clone(),
+            servers: self.servers.as_deref().map(ToPb::to_pb),
+            mesh: self.mesh.to_pb(),
             queries: all(&self.queries),
             removed_queries: self.removed_queries.iter().map(|id| to_uuid(id.0)).collect(),
         }
@@ -101,12 +130,14 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
             removed_allocs: self.removed_allocs.iter().map(|id| uuid(id, "removed_allocs")).collect::<Result<_>>()?,
             external_nodes: list(self.external_nodes, "external_nodes")?,
             removed_external_nodes: self.removed_external_nodes,
+            servers: optional::<_, RoutedServers>(self.servers, "servers")?.map(Arc::new),
             queries: list(self.queries, "queries")?,
             removed_queries: self
                 .removed_queries
                 .iter()
                 .map(|id| uuid(id, "removed_queries"))
                 .collect::<Result<_>>()?,
+            mesh: optional(self.mesh, "mesh")?.unwrap_or_default(),
             ipv6_prefix: ipv6_prefix(&self.ipv6_prefix)?,
         })
     }

@@ -4,7 +4,7 @@ use crate::convert::scalar::{span, to_span};
 use crate::convert::{FieldContext, Result, ToModel, ToPb, present, to_uuid, uuid};
 use crate::pb;
 use model::Index;
-use model::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior};
+use model::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior, SessionDetails};
 
 impl ToPb<pb::LockSession> for LockSession {
     fn to_pb(&self) -> pb::LockSession {
@@ -19,6 +19,9 @@ impl ToPb<pb::LockSession> for LockSession {
             renewed_at_index: self.renewed_at_index.0,
             survives_node: self.survives_node,
             checks: self.checks.iter().cloned().collect(),
+            external_node: self.details.external_node.clone(),
+            ttl_text: self.details.ttl.clone(),
+            service_checks: self.details.service_checks.iter().cloned().collect(),
         }
     }
 }
@@ -36,6 +39,11 @@ impl ToModel<LockSession> for pb::LockSession {
             behavior: if self.deletes_keys { SessionBehavior::Delete } else { SessionBehavior::Release },
             created_at_index: Index(self.created_at_index),
             renewed_at_index: Index(self.renewed_at_index),
+            details: SessionDetails {
+                external_node: self.external_node,
+                ttl: self.ttl_text,
+                service_checks: self.service_checks.into_iter().collect(),
+            },
         })
     }
 }

@@ -31,6 +31,68 @@ pub struct RouteReport {
     /// The settings of the node's ingress that add features to routes, by their keys in the `ingress` block.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ingress: BTreeMap<String, String>,
+    /// With `?reasons=true`: the meaning of each reason in `drops` that has counted a packet.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub drop_descriptions: BTreeMap<String, String>,
+    /// With `?calls=true`: counters whose difference between two reports is what this node has observed meanwhile.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub calls: Option<Vec<InstanceCalls>>,
+    /// With `?reasons=true`: what the mesh proxy has refused within the last hour, the latest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refusals: Vec<RouteRefusal>,
+    /// Whether a server answers at the same address, as in `meshctl dev`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_server: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouteRefusal {
+    #[serde(flatten)]
+    pub entry: traffic::RefusalEntry,
+    /// The time since the latest one.
+    pub age_seconds: u64,
+}
+
+/// Query parameters of `GET /v1/mesh/routes`, which ask for the parts of a [`RouteReport`] that take extra work.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouteQuery {
+    pub reasons: bool,
+    pub calls: bool,
+}
+
+/// The requests and connections from one source to one instance.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct InstanceCalls {
+    pub service: String,
+    /// `None` for calls that reached no instance.
+    pub instance: Option<SocketAddr>,
+    /// Whether they went through the ingress or the mesh proxy, and so are not in [`RouteBackend`]'s counters.
+    pub is_proxied: bool,
+    pub stats: traffic::Stats,
+}
+
+/// The path at which servers give nodes, and nobody else, a list of [`FailingChecks`]. Agents do not forward it.
+pub const FAILING_CHECKS_PATH: &str = "/v1/internal/failing-checks";
+
+/// The names of the checks that make an instance critical.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailingChecks {
+    pub service: String,
+    pub alloc_id: String,
+    pub port: u16,
+    pub checks: Vec<String>,
+}
+
+impl FailingChecks {
+    /// The reason for an instance's state, without the checks' output.
+    pub fn describe(checks: &[String]) -> String {
+        match checks {
+            [] => "its task is not running".to_owned(),
+            [check] => format!("check `{check}` is failing"),
+            checks => format!("checks `{}` are failing", checks.join("`, `")),
+        }
+    }
 }
 
 /// A certificate for HTTPS, or one that is missing.
@@ -67,6 +129,12 @@ pub struct RouteService {
     /// The HTTP routes of the node's ingress to this service.
     #[serde(default)]
     pub http: Vec<HttpRoute>,
+    /// With `?reasons=true`: `permissive` or `strict`; empty if it is off.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub mesh_mode: String,
+    /// With `?reasons=true`: what protected the calls that this node has counted in the last minute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<traffic::Encryption>,
     /// Parts of the service's configuration that were ignored, and why.
     pub problems: Vec<String>,
 }
@@ -125,6 +193,9 @@ pub struct FlowReport {
 pub struct RouteFlow {
     /// `tcp` or `udp`.
     pub proto: String,
+    /// Empty if this node no longer knows the service.
+    #[serde(default)]
+    pub service: String,
     /// `None` for some IPv6 clients, as the flow table stores only a digest of their address. It is recovered from the
     /// instance's TCP socket, or from a query that names the client.
     pub client: Option<IpAddr>,
@@ -203,6 +274,13 @@ pub struct TraceQuery {
     /// The packet belongs to an existing connection. Otherwise it is a SYN.
     #[serde(default)]
     pub established: bool,
+    /// The target of a request on the connection, for intentions that name paths.
+    pub path: Option<String>,
+    /// That request's method; GET by default.
+    pub method: Option<String>,
+    /// Its headers, as lines of the form `Name: value`.
+    #[serde(default)]
+    pub headers: String,
 }
 
 /// What the node's loaded program does with a packet, step by step.
@@ -214,6 +292,20 @@ pub struct TraceReport {
     pub verdict: String,
     /// Changes that the trace itself caused.
     pub side_effects: String,
+    /// `None` unless the connection is for an instance or an allocation, and from agents of release 161ecebe.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mesh: Option<MeshTrace>,
+}
+
+/// What the service mesh does with the connection, by the node's tables.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeshTrace {
+    /// The address and port that the connection is for, after load balancing.
+    pub instance: SocketAddr,
+    /// Whether the caller's socket is connected to the mesh proxy.
+    pub steered: bool,
+    pub transport: traffic::Transport,
+    pub allowed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -250,6 +342,9 @@ pub struct RouteBackend {
     pub weight: u16,
     /// `active`, `slow-start`, `draining`, `critical`, or `down` if its node is.
     pub state: String,
+    /// With `?reasons=true`: why it is `critical`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
     /// This instance's share of the Maglev table's slots, 0 to 1.
     pub ring_share: f64,
     /// Packets and bytes that this node has sent to the instance. With socket load balancing, only TCP payload bytes

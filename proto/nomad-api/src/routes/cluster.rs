@@ -1,0 +1,201 @@
+//! The response of `GET /v1/mesh/cluster/routes`: the routes as the catalog has them, with the traffic of all nodes.
+//!
+//! Figures are `None` where nothing was measured in the window.
+
+use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, SocketAddr};
+use traffic::api::{Figures, Peer};
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ClusterRoutes {
+    /// The generation of the catalog's routing.
+    pub generation: u64,
+    pub window_seconds: u64,
+    /// The ingress's routes by host and path, then kernel ports, then virtual addresses.
+    pub routes: Vec<Route>,
+    pub services: Vec<Service>,
+    /// The valid commands in the keys below `fabio/config` that the caller may read.
+    pub overrides: Vec<Override>,
+    /// Invalid overrides, and parts of this response that could not be determined.
+    pub problems: Vec<String>,
+    pub lagging_nodes: Vec<LaggingNode>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RouteKind {
+    #[default]
+    Http,
+    /// Connections that the ingress passes through: TLS by server name, and TCP with a PROXY header.
+    Passthrough,
+    /// A port that the kernel serves on the nodes' own addresses.
+    Port,
+    Vip,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Route {
+    pub kind: RouteKind,
+    /// Host and path, or address, port and protocol.
+    pub name: String,
+    /// The `route` of its figures in `/v1/mesh/traffic`. Empty for a virtual address.
+    pub series: String,
+    pub namespace: String,
+    pub services: Vec<String>,
+    /// How many of its `instances` get new traffic.
+    pub active: usize,
+    pub instances: usize,
+    /// Why it serves nothing, if so.
+    pub cause: String,
+    /// The commands that made or changed it.
+    pub overrides: Vec<String>,
+    pub redirects: Vec<Redirect>,
+    /// For a virtual address: of all its ports together.
+    pub traffic: Option<Figures>,
+    pub targets: Vec<Target>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Redirect {
+    pub service: String,
+    pub status: u16,
+    #[serde(rename = "URL")]
+    pub url: String,
+    pub options: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum InstanceState {
+    Critical,
+    Draining,
+    Warning,
+    Active,
+    /// An address that an override has added, which has no checks.
+    Static,
+}
+
+/// An instance as one route sees it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Target {
+    pub service: String,
+    pub address: SocketAddr,
+    /// Empty outside of jobs, and if the caller may not read the job; so is `job_id`.
+    #[serde(rename = "AllocID")]
+    pub alloc_id: String,
+    #[serde(rename = "JobID")]
+    pub job_id: String,
+    /// Empty for an external instance; so is `node`.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    pub node: String,
+    pub state: InstanceState,
+    /// Why it is in that state.
+    pub reason: String,
+    pub canary: bool,
+    /// As the service configures it.
+    pub weight: u16,
+    /// Of the route's new traffic, from 0 to 1. Zones and slow starts change it from node to node.
+    pub share: f64,
+    pub options: String,
+    /// Whether an override has added it or changed its options.
+    pub overridden: bool,
+    /// Of the instance, through all of its routes.
+    pub traffic: Option<Figures>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Service {
+    pub name: String,
+    pub namespace: String,
+    #[serde(rename = "VIP")]
+    pub vip: Option<IpAddr>,
+    /// The jobs that declare it, also if it has no instance. Empty if the caller may not read them.
+    pub jobs: Vec<String>,
+    pub active: usize,
+    pub instances: usize,
+    /// Why it has no active instance, if so.
+    pub cause: String,
+    /// Tags that are not served as written.
+    pub problems: Vec<String>,
+    pub traffic: Option<Figures>,
+    /// What nodes do now about connections to it: `off`, `permissive` or `strict`.
+    #[serde(default)]
+    pub mesh_mode: String,
+    /// Whether connections that intentions deny are counted and let through.
+    #[serde(default)]
+    pub mesh_audit: bool,
+    /// Failing ones first, then the busiest.
+    pub callers: Vec<Edge>,
+}
+
+/// The calls of one caller to a service.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Edge {
+    #[serde(flatten)]
+    pub caller: Peer,
+    /// Whether at least one call in twenty has failed.
+    pub failing: bool,
+    /// Why calls fail.
+    pub cause: String,
+    /// Why calls crossed the network unencrypted, if any did.
+    #[serde(default)]
+    pub plain_cause: String,
+    pub traffic: Figures,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Override {
+    pub key: String,
+    pub line: usize,
+    pub command: String,
+}
+
+/// A node that may forward by routes that the catalog no longer has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LaggingNode {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub name: String,
+    /// That of its data path. Unknown while its agent is not connected.
+    pub generation: Option<u64>,
+    /// For how long it has lagged, at least.
+    pub seconds: Option<u64>,
+    pub reason: String,
+}
+
+impl RouteKind {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Http => "http",
+            Self::Passthrough => "passthrough",
+            Self::Port => "port",
+            Self::Vip => "vip",
+        }
+    }
+}
+
+impl InstanceState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Draining => "draining",
+            Self::Warning => "warning",
+            Self::Active => "active",
+            Self::Static => "static",
+        }
+    }
+
+    /// Whether an instance in this state is in load balancing.
+    pub fn is_serving(self) -> bool {
+        matches!(self, Self::Warning | Self::Active | Self::Static)
+    }
+}
