@@ -220,7 +220,12 @@ impl Broker {
 
     /// Hands the next evaluation to a free worker.
     pub fn dequeue(&mut self, now: Timestamp) -> Option<Delivery> {
-        let id = self.ready.first()?.id;
+        self.dequeue_if(now, |_| true)
+    }
+
+    /// Like [`Broker::dequeue`], for a worker that plans only some jobs.
+    pub fn dequeue_if(&mut self, now: Timestamp, accepts: impl Fn(&JobId) -> bool) -> Option<Delivery> {
+        let id = self.ready.iter().find(|rank| self.rows.get(&rank.id).is_some_and(|row| accepts(&row.job_id)))?.id;
         self.last_token.number += 1;
         let (token, deadline) = (self.last_token, now.plus(self.config.ack_timeout));
         let row = self.rows.get_mut(&id)?;

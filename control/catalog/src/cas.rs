@@ -3,7 +3,8 @@
 
 use crate::Catalog;
 use crate::store::{check_cas, invalid};
-use model::acl::{AclChange, AclPolicy, AclRole};
+use model::acl::consul::{ConsulAclChange, ConsulPolicy, ConsulRole};
+use model::acl::{AclChange, AclPolicy, AclRole, AclToken};
 use model::{
     Command, Index, Intention, IntentionChange, LinkChange, NamespaceChange, NodePool, PoolChange, Quota, QuotaChange,
     Refusal,
@@ -36,6 +37,7 @@ impl Catalog {
             }
             Command::ChangeIntention(
                 IntentionChange::Set(Intention { source, destination, .. })
+                | IntentionChange::Replace { source, destination, .. }
                 | IntentionChange::Delete { source, destination },
             ) => {
                 let existing = self.intention(source, destination);
@@ -58,10 +60,20 @@ impl Catalog {
             AclChange::SetRole(AclRole { id, .. }) | AclChange::DeleteRole { id } => {
                 (id.to_string(), self.acl_role(*id).map(|existing| existing.modified_at_index))
             }
-            AclChange::UpdateToken { accessor, .. } => {
+            AclChange::UpdateToken { accessor, .. } | AclChange::RetypeToken(AclToken { accessor, .. }) => {
                 (accessor.to_string(), self.acl_token(*accessor).map(|existing| existing.modified_at_index))
             }
-            AclChange::Bootstrap(_) | AclChange::AddToken(_) | AclChange::DeleteTokens(_) => return None,
+            AclChange::Consul(ConsulAclChange::SetPolicy(ConsulPolicy { id, .. })) => {
+                (id.to_string(), self.consul_policy(*id).map(|existing| existing.modified_at_index))
+            }
+            AclChange::Consul(ConsulAclChange::SetRole(ConsulRole { id, .. })) => {
+                (id.to_string(), self.consul_role(*id).map(|existing| existing.modified_at_index))
+            }
+            AclChange::Bootstrap(_)
+            | AclChange::AddToken(_)
+            | AclChange::DeleteTokens(_)
+            | AclChange::Consul(_)
+            | AclChange::PublishSettings { .. } => return None,
         })
     }
 }

@@ -5,7 +5,7 @@
 use crate::{ApplyContext, Catalog};
 use model::{
     AllocId, Allocation, ClientStatus, Deployment, EvalStatus, Evaluation, Garbage, Index, Job, JobId, JobKind,
-    JobRecord, Node, NodeStatus, Retention, Table, TaskGroup, Timestamp,
+    JobRecord, Node, NodeStatus, Retention, TaskGroup, Timestamp,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -99,17 +99,8 @@ impl Catalog {
             }
         }
         for id in &garbage.nodes {
-            if let Some(node) =
-                self.nodes.get(id).filter(|node| self.is_collectable_node(node, now, retention)).cloned()
-            {
-                self.node_index.remove(&node);
-                self.put_node_services(at, *id, Vec::new());
-                self.node_checks.remove(id);
-                self.nodes.remove(id);
-                self.clear_node_removals(*id);
-                self.node_reasons.remove(id);
-                self.routing_modified = at.index;
-                self.touch(Table::Nodes, at);
+            if self.nodes.get(id).is_some_and(|node| self.is_collectable_node(node, now, retention)) {
+                self.remove_node(at, *id);
             }
         }
         self.invalidate_sessions_of_lost_nodes(at);
@@ -122,11 +113,15 @@ impl Catalog {
         evals.into_iter().for_each(|id| self.remove_eval(at, id));
     }
 
-    /// Whether the job is stopped or completed and has not changed for the retention time.
+    /// Whether the job is stopped or completed and has not changed for the retention time. Tags keep a job.
     fn is_collectable_job(&self, stored: &JobRecord, now: Timestamp, retention: Retention) -> bool {
         let job = stored.newest();
         let ends = job.kind.is_batch() && !job.is_template();
-        if !(job.stopped || ends) || !self.is_finished(job) || self.children(&job.id).next().is_some() {
+        if !(job.stopped || ends)
+            || !stored.tags.is_empty()
+            || !self.is_finished(job)
+            || self.children(&job.id).next().is_some()
+        {
             return false;
         }
         is_older(self.last_activity(job), now, retention.job)

@@ -35,10 +35,10 @@ use model::store::lock::{LockDelay, LockSession};
 use model::{
     AllocId, Allocation, Applied, Autopilot, BootstrapRecord, CaState, Command, CsiVolume, Deployment, DeploymentId,
     Envelope, EvalId, EvalStatus, Evaluation, ExternalCheck, ExternalNode, ExternalService, Index, Instance, Intention,
-    Job, JobId, JobIndices, JobRecord, JobSource, JoinToken, KvEntry, LinkId, LockSessionId, Namespace, Node,
-    NodeCheck, NodeId, NodePool, NodeService, NodeStatusChange, PreparedQuery, QueryId, Quota, QuotaUsage, Refusal,
-    RegionLink, ScalingEvent, SchedulerSettings, ServerId, ServerRecord, SigningKey, Table, Timestamp, UserEvent,
-    Variable,
+    Job, JobId, JobIndices, JobRecord, JobSource, JoinToken, KvEntry, LinkId, LockSessionId, MeshState, Namespace,
+    Node, NodeCheck, NodeId, NodePool, NodeService, NodeStatusChange, PreparedQuery, QueryId, Quota, QuotaUsage,
+    Refusal, RegionLink, ScalingEvent, SchedulerSettings, ServerId, ServerRecord, SigningKey, Table, Timestamp,
+    UserEvent, Variable,
 };
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -71,6 +71,7 @@ pub struct Catalog {
     quotas: OrdMap<String, Arc<Quota>>,
     /// By source and destination.
     intentions: OrdMap<(String, String), Arc<Intention>>,
+    mesh: MeshState,
     /// At most one to each region.
     links: OrdMap<LinkId, Arc<RegionLink>>,
     queries: OrdMap<QueryId, Arc<PreparedQuery>>,
@@ -78,6 +79,7 @@ pub struct Catalog {
     user_events: OrdMap<Index, Arc<UserEvent>>,
     /// Keyed by [`model::namespace::key()`], like services.
     volumes: OrdMap<String, Arc<CsiVolume>>,
+    host_volumes: nodes::host_volumes::HostVolumes,
     /// Keyed by the id that their instances have in place of an allocation id.
     external_services: OrdMap<AllocId, Arc<ExternalService>>,
     external_nodes: OrdMap<String, Arc<ExternalNode>>,
@@ -127,6 +129,8 @@ pub struct Catalog {
     /// Jobs created from a periodic or parameterized job.
     children: OrdMap<JobId, OrdSet<JobId>>,
     periodic: OrdSet<JobId>,
+    /// Running jobs with sidecars or gateways.
+    connect_jobs: OrdSet<JobId>,
     /// No `Arc<[Instance]>`: equal pointers would not spare comparing the instances, see `changes::diff_rows`.
     instances: OrdMap<AllocId, Arc<Vec<Instance>>>,
     by_service: OrdMap<String, ServiceRow>,
@@ -175,12 +179,14 @@ impl Default for Catalog {
             namespaces: OrdMap::new(),
             quotas: OrdMap::new(),
             intentions: OrdMap::new(),
+            mesh: MeshState::default(),
             links: OrdMap::new(),
             queries: OrdMap::new(),
             user_events: OrdMap::new(),
             usage_by_namespace: OrdMap::new(),
             quotas_freed: OrdMap::new(),
             volumes: OrdMap::new(),
+            host_volumes: nodes::host_volumes::HostVolumes::default(),
             external_services: OrdMap::new(),
             external_nodes: OrdMap::new(),
             external_checks: OrdMap::new(),
@@ -209,6 +215,7 @@ impl Default for Catalog {
             deployments_by_job: OrdMap::new(),
             children: OrdMap::new(),
             periodic: OrdSet::new(),
+            connect_jobs: OrdSet::new(),
             instances: OrdMap::new(),
             by_service: OrdMap::new(),
             by_service_since: Index::default(),
@@ -293,6 +300,9 @@ impl Catalog {
                 self.change_volume(at, change)?;
                 self.upsert_evals(at, evals);
             }
+            Command::ChangeHostVolume(change) => self.change_host_volume(at, change)?,
+            Command::TagJobVersion { job_id, change } => self.tag_version(at, job_id, change)?,
+            Command::DeleteEvals { ids, unblock } => self.delete_evals(at, ids, unblock)?,
             Command::ChangeExternal(change) => self.change_external(at, change)?,
             Command::SetNodeServices { node_id, epoch, services, checks } => {
                 self.set_node_services(at, *node_id, *epoch, services, checks)?
@@ -304,6 +314,8 @@ impl Catalog {
             Command::ChangeNamespace(change) => self.change_namespace(at, change)?,
             Command::ChangeQuota(change) => self.change_quota(at, change)?,
             Command::ChangeIntention(change) => self.change_intention(at, change)?,
+            Command::ChangeConfig(change) => self.change_config(at, change)?,
+            Command::ChangeMesh(change) => self.change_mesh(at, change)?,
             Command::ChangeLink(change) => self.change_link(at, change)?,
             Command::CheckAndSet { since, change } => {
                 self.check_unchanged(*since, change)?;
@@ -339,6 +351,11 @@ impl Catalog {
             Command::RestartJob { job_id, eval } => self.restart_job(at, job_id, eval)?,
             Command::ScaleJob { job_id, event, eval } => self.scale_job(at, job_id, event, eval)?,
             Command::CollectGarbage(garbage) => self.collect_garbage(at, garbage),
+            Command::StopWithoutDelay { target, eval } => self.stop_without_delay(at, *target, eval)?,
+            Command::PurgeNode { node_id, evals } => {
+                self.purge_node(at, *node_id)?;
+                self.upsert_evals(at, evals);
+            }
             Command::StopAllocs { alloc_ids, evals } => {
                 alloc_ids.iter().for_each(|id| self.stop_for_user(at, *id));
                 self.upsert_evals(at, evals);

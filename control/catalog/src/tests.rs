@@ -4,13 +4,22 @@
 mod acl;
 mod ca;
 mod cas;
+mod eval_deletion;
 mod feed;
 mod fixtures;
+mod host_volumes;
 mod intentions;
+mod job_forms;
+mod mesh;
 mod namespaces;
+mod node_history;
+mod node_modes;
 mod properties;
 mod regions;
+mod stops;
 mod store;
+mod tags;
+mod verbatim;
 mod volumes;
 
 use crate::Catalog;
@@ -885,7 +894,15 @@ fn a_port_of_a_host_network_is_at_the_networks_address() {
     n1.inventory.networks.insert("public".to_owned(), network);
     for (mode, expected) in [
         (NetworkMode::Host, (public, 443, InstanceNetwork::External, None)),
-        (NetworkMode::Bridge, ([10, 64, 0, 5].into(), 8443, InstanceNetwork::Bridge, Some((public, 443).into()))),
+        (
+            NetworkMode::Bridge,
+            (
+                [10, 64, 0, 5].into(),
+                8443,
+                InstanceNetwork::Bridge,
+                Some(model::Advertised::Address((public, 443).into())),
+            ),
+        ),
     ] {
         let mut log = Log::ready().at_initial_level();
         log.must(Command::RegisterNode(Box::new(n1.clone())));
@@ -912,7 +929,7 @@ fn a_port_of_a_host_network_is_at_the_networks_address() {
         );
         log.report(3, ClientStatus::Running);
         let found = log.state.instances().next().unwrap();
-        assert_eq!((found.address, found.port, found.network, found.advertised_addr), expected);
+        assert_eq!((found.address, found.port, found.network, found.advertised_addr.clone()), expected);
     }
 }
 

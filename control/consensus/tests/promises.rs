@@ -97,6 +97,17 @@ fn a_single_voter_sends_nothing_before_its_term_is_durable() {
 }
 
 #[test]
+fn a_single_voter_leads_again_without_waiting_for_a_timeout() {
+    let mut founder = Server::founder();
+    founder.core.propose(vec![b"last".to_vec()]).unwrap();
+    founder.work();
+
+    let mut server = Server::start(1, founder.disk);
+    server.work();
+    assert!(server.core.is_leader());
+}
+
+#[test]
 fn a_snapshot_that_comes_too_late_does_not_stand_in_the_way_of_the_next() {
     let mut core = Server::founder().core;
     core.propose(vec![b"command".to_vec(); 200]).unwrap();

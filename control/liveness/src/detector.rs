@@ -6,11 +6,14 @@
 //! lasts and its agent is silent too, it is down and its allocations are replaced. If many nodes are lost at once (a
 //! mass failure), replacement is held, because the fault is probably on the servers' side.
 //!
+//! Nodes without a data path neither probe nor are probed, so only their link counts.
+//!
 //! Nodes known only from a restored snapshot have not joined yet, so silence proves nothing. The time
 //! they are given starts when the first node has a session.
 
 use crate::prober::Report;
 use crate::ring::Ring;
+use model::node::NodeMode;
 use model::{AWAITING_REJOIN, Epoch, Node, NodeId, NodeStatus, NodeStatusChange};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -90,6 +93,7 @@ pub struct Link {
 pub struct NodeObservation {
     pub id: NodeId,
     pub epoch: Epoch,
+    pub mode: NodeMode,
     /// Status in the catalog.
     pub status: NodeStatus,
     /// Reason for the status, in the catalog.
@@ -107,6 +111,7 @@ impl NodeObservation {
         NodeObservation {
             id: node.id,
             epoch: node.epoch,
+            mode: node.mode(),
             status: node.status,
             reason: reason.to_owned(),
             link: link.map(|link| link.state),
@@ -129,7 +134,8 @@ pub struct FailureDetector {
     config: Config,
     started: Duration,
     ring: Ring,
-    members: BTreeMap<NodeId, NodeStatus>,
+    /// The nodes that count towards a mass failure.
+    members: BTreeMap<NodeId, (NodeStatus, NodeMode)>,
     /// When the node, with this epoch, lost its link, and when it became disconnected.
     gone_since: BTreeMap<(NodeId, Epoch), Duration>,
     disconnected_since: BTreeMap<(NodeId, Epoch), Duration>,
@@ -212,11 +218,14 @@ impl FailureDetector {
     }
 
     fn track_members(&mut self, nodes: &[NodeObservation]) {
-        let is_member = |node: &&NodeObservation| !matches!(node.status, NodeStatus::Down | NodeStatus::Initializing);
-        let members: BTreeMap<NodeId, NodeStatus> =
-            nodes.iter().filter(is_member).map(|node| (node.id, node.status)).collect();
+        let is_member = |node: &&NodeObservation| {
+            node.mode != NodeMode::NoTasks && !matches!(node.status, NodeStatus::Down | NodeStatus::Initializing)
+        };
+        let members: BTreeMap<_, _> =
+            nodes.iter().filter(is_member).map(|node| (node.id, (node.status, node.mode))).collect();
         if members != self.members {
-            self.ring = Ring::new(members.iter().map(|(id, status)| (*id, *status)));
+            let probed = members.iter().filter(|(_, (_, mode))| *mode == NodeMode::Full);
+            self.ring = Ring::new(probed.map(|(id, (status, _))| (*id, *status)));
             self.members = members;
         }
     }
@@ -547,6 +556,7 @@ mod tests {
         let see = |number: u128| NodeObservation {
             id: id(number),
             epoch: Epoch(1),
+            mode: NodeMode::Full,
             status: NodeStatus::Suspect,
             reason: AWAITING_REJOIN.to_owned(),
             link: None,
@@ -571,6 +581,23 @@ mod tests {
             }
         }
         nodes.iter().map(|node| node.status).collect()
+    }
+
+    #[test]
+    fn a_node_without_a_data_path_is_judged_by_its_link_alone() {
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        // The first node reports all others as unreachable.
+        let mut nodes = restored(&[]);
+        for (node, mode) in nodes.iter_mut().skip(1).zip([NodeMode::NoDataPath, NodeMode::NoTasks, NodeMode::NoTasks]) {
+            (node.mode, node.link) = (mode, Some(LinkState::Live));
+            (node.status, node.reason) = (NodeStatus::Ready, String::new());
+        }
+        let seconds = Duration::from_secs;
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(0), seconds(60)), [NodeStatus::Ready; 4]);
+        nodes.iter_mut().skip(1).for_each(|node| node.link = None);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(60), seconds(80))[1..], [NodeStatus::Suspect; 3]);
+        let statuses = evaluated(&mut detector, &mut nodes, seconds(80), seconds(100));
+        assert_eq!(statuses[1..], [NodeStatus::Down; 3], "nodes without tasks make no mass failure");
     }
 
     #[test]

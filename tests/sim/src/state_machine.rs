@@ -263,6 +263,7 @@ pub fn node(at: usize, epoch: Epoch) -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch,
         blocks: Vec::new(),
         version: String::new(),

@@ -114,6 +114,14 @@ impl Controller for Plugin {
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 
+    async fn validate_volume_capabilities(
+        &self,
+        request: Request<ValidateVolumeCapabilitiesRequest>,
+    ) -> Answer<ValidateVolumeCapabilitiesResponse> {
+        self.volume(&request.into_inner().volume_id)?;
+        Ok(Response::new(ValidateVolumeCapabilitiesResponse {}))
+    }
+
     async fn controller_publish_volume(
         &self,
         request: Request<ControllerPublishVolumeRequest>,

@@ -1,18 +1,19 @@
-//! ACL tokens, policies and roles.
+//! ACL tokens, policies and roles of Nomad's kind, and the ACL settings that servers have published.
 
+use super::consul_acl::{self, ConsulAclTables};
 use crate::store::invalid;
 use crate::watch::changes::diff_rows;
 use crate::{ApplyContext, Catalog, Change};
 use imbl::OrdMap;
-use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
-use model::{AccessorId, Index, Refusal, RoleId, Table};
+use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclSettings, AclToken, TaskScope};
+use model::{AccessorId, Index, Refusal, RoleId, ServerId, Table, features};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Limits on the number of entries, so that a runaway client is stopped here and not by the server's memory.
-const TOKENS_MAX: usize = 1 << 16;
-const POLICIES_MAX: usize = 1 << 12;
-const RULES_BYTES_MAX: usize = 64 << 10;
+pub(super) const TOKENS_MAX: usize = 1 << 16;
+pub(super) const POLICIES_MAX: usize = 1 << 12;
+pub(super) const RULES_BYTES_MAX: usize = 64 << 10;
 const NAME_BYTES_MAX: usize = 128;
 const TEXT_BYTES_MAX: usize = 256;
 
@@ -24,6 +25,8 @@ pub(crate) struct AclTables {
     bootstrapped_at: Index,
     /// Derived from the tokens.
     by_digest: OrdMap<[u8; 32], AccessorId>,
+    pub(super) consul: ConsulAclTables,
+    settings: OrdMap<ServerId, AclSettings>,
 }
 
 impl Catalog {
@@ -61,6 +64,25 @@ impl Catalog {
         self.acl.bootstrapped_at
     }
 
+    /// The strictest ACL settings that servers have published. Those of a removed server count until another one
+    /// publishes a setting for the same API.
+    pub fn published_acl_settings(&self) -> AclSettings {
+        self.acl.settings.values().copied().fold(AclSettings::default(), AclSettings::strictest)
+    }
+
+    /// Whether publishing these settings would change nothing.
+    pub fn has_acl_settings(&self, server: ServerId, settings: AclSettings) -> bool {
+        self.acl_settings_with(server, settings) == self.acl.settings
+    }
+
+    fn acl_settings_with(&self, server: ServerId, settings: AclSettings) -> OrdMap<ServerId, AclSettings> {
+        let own = settings.or(self.acl.settings.get(&server).copied().unwrap_or_default());
+        let others = self.acl.settings.iter().filter(|(id, _)| **id != server).map(|(id, published)| {
+            (*id, if self.servers.contains_key(id) { *published } else { published.without(settings) })
+        });
+        others.chain([(server, own)]).filter(|(_, published)| *published != AclSettings::default()).collect()
+    }
+
     pub(crate) fn change_acl(&mut self, at: ApplyContext, change: &AclChange) -> Result<(), Refusal> {
         match change {
             AclChange::Bootstrap(token) => {
@@ -72,17 +94,13 @@ impl Catalog {
             }
             AclChange::AddToken(token) => self.add_acl_token(at, token)?,
             AclChange::UpdateToken { accessor, name, policies, roles } => {
-                let existing =
-                    self.acl_token(*accessor).ok_or_else(|| invalid(&accessor.to_string(), "ACL token not found"))?;
-                let edited = AclToken {
-                    name: name.clone(),
-                    policies: policies.clone(),
-                    roles: roles.clone(),
-                    modified_at_index: at.index,
-                    ..AclToken::clone(existing)
-                };
-                self.check_acl_token(&edited)?;
-                self.acl.insert(edited);
+                let (name, policies, roles) = (name.clone(), policies.clone(), roles.clone());
+                self.edit_acl_token(at, *accessor, |existing| AclToken { name, policies, roles, ..existing })?;
+            }
+            AclChange::RetypeToken(token) => {
+                let AclToken { accessor, name, policies, roles, is_management, .. } = token.clone();
+                let edit = |existing| AclToken { name, policies, roles, is_management, ..existing };
+                self.edit_acl_token(at, accessor, edit)?;
             }
             AclChange::DeleteTokens(accessors) => {
                 for token in accessors.iter().filter_map(|accessor| self.acl.tokens.remove(accessor)) {
@@ -93,6 +111,10 @@ impl Catalog {
             AclChange::DeletePolicy { name } => drop(self.acl.policies.remove(name)),
             AclChange::SetRole(role) => self.set_acl_role(at, role)?,
             AclChange::DeleteRole { id } => drop(self.acl.roles.remove(id)),
+            AclChange::Consul(change) => self.change_consul_acl(at, change)?,
+            AclChange::PublishSettings { server, settings } => {
+                self.acl.settings = self.acl_settings_with(*server, *settings);
+            }
         }
         self.touch(Table::Access, at);
         Ok(())
@@ -115,6 +137,19 @@ impl Catalog {
         Ok(())
     }
 
+    fn edit_acl_token(
+        &mut self,
+        at: ApplyContext,
+        accessor: AccessorId,
+        edit: impl FnOnce(AclToken) -> AclToken,
+    ) -> Result<(), Refusal> {
+        let existing = self.acl_token(accessor).ok_or_else(|| invalid(&accessor.to_string(), "ACL token not found"))?;
+        let edited = AclToken { modified_at_index: at.index, ..edit(AclToken::clone(existing)) };
+        self.check_acl_token(&edited)?;
+        self.acl.insert(edited);
+        Ok(())
+    }
+
     fn check_acl_token(&self, token: &AclToken) -> Result<(), Refusal> {
         check_text(&token.name, &token.name)?;
         let has_grants = !token.policies.is_empty() || !token.roles.is_empty();
@@ -128,7 +163,9 @@ impl Catalog {
     }
 
     fn check_references(&self, policies: &BTreeSet<String>, roles: &BTreeSet<RoleId>) -> Result<(), Refusal> {
-        if let Some(missing) = policies.iter().find(|name| self.acl_policy(name).is_none()) {
+        if self.feature_level >= features::ACL_TOKEN_DETAILS {
+            policies.iter().try_for_each(|name| check_name(name))?;
+        } else if let Some(missing) = policies.iter().find(|name| self.acl_policy(name).is_none()) {
             return Err(invalid(missing, "ACL policy not found; apply it first"));
         }
         match roles.iter().find(|id| self.acl_role(**id).is_none()) {
@@ -181,6 +218,11 @@ impl AclTables {
         self.tokens.insert(token.accessor, Arc::new(token));
     }
 
+    /// Takes over the published settings, which describe the servers and not the snapshot that they restore.
+    pub fn keep_settings(&mut self, before: &AclTables) {
+        self.settings = before.settings.clone();
+    }
+
     pub fn changes_since(&self, older: &AclTables, changes: &mut Vec<Change>) {
         diff_rows(&older.policies, &self.policies, |row| changes.push(Change::Policy(row)));
         diff_rows(&older.roles, &self.roles, |row| changes.push(Change::Role(row)));
@@ -193,6 +235,8 @@ impl AclTables {
             policies: self.policies.values().map(|policy| AclPolicy::clone(policy)).collect(),
             roles: self.roles.values().map(|role| AclRole::clone(role)).collect(),
             bootstrapped_at: self.bootstrapped_at,
+            consul: self.consul.records(),
+            settings: self.settings.iter().map(|(server, settings)| (*server, *settings)).collect(),
         }
     }
 
@@ -201,6 +245,8 @@ impl AclTables {
             policies: records.policies.into_iter().map(|policy| (policy.name.clone(), Arc::new(policy))).collect(),
             roles: records.roles.into_iter().map(|role| (role.id, Arc::new(role))).collect(),
             bootstrapped_at: records.bootstrapped_at,
+            consul: ConsulAclTables::from_records(records.consul),
+            settings: records.settings.into_iter().collect(),
             ..AclTables::default()
         };
         records.tokens.into_iter().for_each(|token| acl.insert(token));
@@ -239,6 +285,7 @@ fn check_text(name: &str, text: &str) -> Result<(), Refusal> {
 
 /// Adjusts the indices of restored records, so that none is later than the restore.
 pub(crate) fn rebase_indexes(at: Index, records: &mut AclRecords) {
+    consul_acl::rebase_indexes(at, &mut records.consul);
     let past = |index: Index| index.min(at);
     for token in &mut records.tokens {
         (token.created_at_index, token.modified_at_index) = (past(token.created_at_index), at);

@@ -2,6 +2,7 @@
 
 pub(crate) mod acl;
 pub(crate) mod ca;
+mod consul_acl;
 pub(crate) mod namespaces;
 pub(crate) mod quotas;
 pub(crate) mod regions;
@@ -53,12 +54,14 @@ impl Catalog {
         }
         self.servers.insert(server.id, server.clone());
         self.touch(Table::Servers, at);
+        self.on_routed_servers_changed(at);
         Ok(())
     }
 
     pub(crate) fn remove_server(&mut self, at: ApplyContext, id: ServerId) -> Result<(), Refusal> {
         self.servers.remove(&id).ok_or(Refusal::ServerUnknown { id })?;
         self.touch(Table::Servers, at);
+        self.on_routed_servers_changed(at);
         Ok(())
     }
 
@@ -110,7 +113,11 @@ impl Catalog {
             return Err(Refusal::FeatureLevelLowered { cluster: self.feature_level, requested: level });
         }
         let routed_external_nodes = self.routes_external_nodes();
+        let routed_servers = self.feature_level >= model::features::ROUTED_SERVERS;
         self.feature_level = level;
+        if !routed_servers {
+            self.on_routed_servers_changed(at);
+        }
         if self.routes_external_nodes() != routed_external_nodes && !self.external_nodes.is_empty() {
             self.routing_modified = at.index;
         }

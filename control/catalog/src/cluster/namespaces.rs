@@ -78,6 +78,7 @@ impl Catalog {
         let dead: Vec<JobId> = self.jobs_in(name).map(|job| job.id.clone()).collect();
         dead.iter().for_each(|id| self.purge_job(at, id));
         self.namespaces.remove(name);
+        self.remove_mesh_settings(at, name);
         Ok(())
     }
 
@@ -92,10 +93,15 @@ impl Catalog {
         let here = |key| Some(namespace::split(key)).filter(|(namespace, _)| *namespace == name).map(|(_, name)| name);
         let variable = || self.variables().find(|variable| variable.namespace == name);
         let volume = || self.volumes().find_map(|volume| here(&volume.id));
+        let host_volume = || self.host_volumes().find(|volume| volume.namespace == name);
         let external = || self.external_services.values().find_map(|external| here(&external.service));
+        let entry =
+            || self.config_entries().values().find_map(|entry| Some(format!("{}/{}", entry.kind, here(&entry.name)?)));
         job.or_else(|| Some(format!("it contains variable {:?}; purge it first", variable()?.path)))
             .or_else(|| Some(format!("it contains volume {:?}; deregister it first", volume()?)))
+            .or_else(|| Some(format!("it contains host volume {:?}; delete it first", host_volume()?.spec.name)))
             .or_else(|| Some(format!("it contains external service {:?}; deregister it first", external()?)))
+            .or_else(|| Some(format!("it contains config entry {:?}; delete it first", entry()?)))
     }
 
     fn jobs_in(&self, name: &str) -> impl Iterator<Item = &Arc<Job>> {

@@ -101,6 +101,10 @@ impl Catalog {
         if (guards || self.routes_allocs()) && routed() != self.allocs.get(&id).and_then(|alloc| alloc.routed()) {
             self.routing_modified = at.index;
         }
+        let in_mesh = |alloc: Option<&Allocation>| alloc.and_then(|alloc| self.routed_in_mesh(alloc));
+        if self.routes_mesh() && in_mesh(before) != in_mesh(self.allocs.get(&id).map(Arc::as_ref)) {
+            self.routing_modified = at.index;
+        }
     }
 
     /// Stores the allocation and updates its secondary indices only.

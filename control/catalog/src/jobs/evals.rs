@@ -34,6 +34,9 @@ impl Catalog {
     }
 
     pub(crate) fn put_eval(&mut self, at: ApplyContext, mut eval: Evaluation) {
+        if self.feature_level() < model::features::EVAL_CAUSES {
+            (eval.node_id, eval.previous) = (None, None);
+        }
         eval.modified_at = at.time;
         eval.modified_at_index = at.index;
         self.insert_eval(Arc::new(eval));

@@ -2,9 +2,11 @@
 
 pub(crate) mod allocs;
 pub(crate) mod deployments;
+pub(crate) mod eval_deletion;
 pub(crate) mod evals;
 pub(crate) mod plans;
 pub(crate) mod scaling;
+pub(crate) mod tags;
 
 use crate::initial_level::LevelRules;
 use crate::jobs::allocs::remove_member;
@@ -44,7 +46,11 @@ impl Catalog {
         check_eval(&requested.id, eval)?;
         self.check_kind(requested)?;
         self.assign_vips(requested)?;
+        let stays_stopped = submitted.stopped && self.feature_level() >= model::features::STOPPED_REGISTRATION;
         let mut stored = match self.jobs.get(&requested.id) {
+            Some(existing) if stays_stopped && is_unchanged_and_stopped(existing, requested) => {
+                JobRecord::clone(existing)
+            }
             Some(existing) => reregister(existing, requested, at.index, self.rules()),
             None => first_registration(requested, at.index),
         };
@@ -54,6 +60,10 @@ impl Catalog {
             Some(source) => drop(stored.sources.insert(version, Arc::clone(source))),
             None if is_new => drop(stored.sources.remove(&version)),
             None => {}
+        }
+        if stays_stopped {
+            mark_stopped(&mut stored, at.index);
+            self.cancel_deployments(at, &requested.id, None, "the job was stopped");
         }
         self.put_job(at, stored);
         self.cancel_deployments(at, &requested.id, Some(version), "a newer version of the job took its place");
@@ -71,7 +81,7 @@ impl Catalog {
         let Some(parent) = child.parent.as_ref().and_then(|id| self.job(id)).cloned() else {
             return Err(Refusal::JobUnknown { id: child.parent.clone().unwrap_or_else(|| child.id.clone()) });
         };
-        if parent.parameterized.is_none() || child.is_template() {
+        if parent.parameterized.is_none() || child.parameterized.is_some() {
             return refuse("only a parameterized job can be dispatched");
         }
         if parent.stopped {
@@ -103,7 +113,7 @@ impl Catalog {
     ) -> Result<(), Refusal> {
         let existing = self.jobs.get(parent).ok_or_else(|| Refusal::JobUnknown { id: parent.clone() })?.clone();
         let refuse = |reason: &str| Err(Refusal::JobInvalid { id: parent.clone(), reason: reason.to_owned() });
-        if existing.newest().periodic.is_none() || existing.newest().stopped {
+        if existing.newest().schedule().is_none() || existing.newest().stopped {
             return refuse("the job is not periodic, or is stopped");
         }
         if child.is_some_and(|child| child.parent.as_ref() != Some(parent) || child.is_template()) {
@@ -185,15 +195,38 @@ impl Catalog {
         check_eval(id, eval)?;
         let existing = self.jobs.get(id).ok_or_else(|| Refusal::JobUnknown { id: id.clone() })?;
         let mut stored = JobRecord { purge: existing.purge || purge, ..JobRecord::clone(existing) };
-        if !stored.newest().stopped {
-            stored.versions[0] = Arc::new(Job { stopped: true, ..Job::clone(stored.newest()) });
-            stored.job_modified_at_index = at.index;
-        }
+        mark_stopped(&mut stored, at.index);
         self.put_job(at, stored);
         self.cancel_deployments(at, id, None, "the job was stopped");
         self.upsert_eval(at, eval);
         self.purge_if_done(at, id);
         self.remove_orphaned_evals(at);
+        Ok(())
+    }
+
+    /// Stops the evaluation's job, or one of its allocations, and tells the nodes to skip every `shutdown_delay`.
+    pub(crate) fn stop_without_delay(
+        &mut self,
+        at: ApplyContext,
+        target: model::StopTarget,
+        eval: &Evaluation,
+    ) -> Result<(), Refusal> {
+        let only = match target {
+            model::StopTarget::Job { purge } => {
+                self.deregister_job(at, &eval.job_id, purge, eval)?;
+                None
+            }
+            model::StopTarget::Alloc(id) => {
+                self.stop_for_user(at, id);
+                self.upsert_eval(at, eval);
+                Some(id)
+            }
+        };
+        let live = self.allocs_of_job(&eval.job_id).filter(|alloc| alloc.is_live() && !alloc.no_shutdown_delay);
+        let stopping: Vec<_> = live.filter(|alloc| only.is_none_or(|id| id == alloc.id)).cloned().collect();
+        for alloc in stopping {
+            self.put_alloc(at, model::Allocation { no_shutdown_delay: true, ..Arc::unwrap_or_clone(alloc) });
+        }
         Ok(())
     }
 
@@ -216,10 +249,11 @@ impl Catalog {
         if let Some(parent) = &job.parent {
             self.children.entry(parent.clone()).or_default().insert(id.clone());
         }
-        match job.periodic {
+        match job.schedule() {
             Some(_) => drop(self.periodic.insert(id.clone())),
             None => drop(self.periodic.remove(&id)),
         }
+        self.index_connect_job(job);
         self.jobs.insert(id, stored);
     }
 
@@ -234,13 +268,18 @@ impl Catalog {
         }
         self.record_job_removal(at, id);
         self.periodic.remove(id);
+        self.connect_jobs.remove(id);
         self.touch(Table::Jobs, at);
+    }
+
+    /// Whether the job is kept only until its allocations have stopped.
+    pub fn is_being_purged(&self, id: &JobId) -> bool {
+        self.jobs.get(id).is_some_and(|stored| stored.purge && stored.newest().stopped)
     }
 
     /// Removes a job that is being purged once none of its allocations are live.
     pub(crate) fn purge_if_done(&mut self, at: ApplyContext, id: &JobId) {
-        let requested = self.jobs.get(id).is_some_and(|stored| stored.purge && stored.newest().stopped);
-        if !requested || self.allocs_of_job(id).any(|alloc| alloc.is_live()) {
+        if !self.is_being_purged(id) || self.allocs_of_job(id).any(|alloc| alloc.is_live()) {
             return;
         }
         self.remove_job(at, id);
@@ -256,6 +295,18 @@ fn declared(job: &Job, rules: LevelRules) -> BTreeMap<String, BTreeSet<VipPort>>
     declared
 }
 
+fn mark_stopped(stored: &mut JobRecord, index: Index) {
+    if !stored.newest().stopped {
+        stored.versions[0] = Arc::new(Job { stopped: true, ..Job::clone(stored.newest()) });
+        stored.job_modified_at_index = index;
+    }
+}
+
+fn is_unchanged_and_stopped(existing: &JobRecord, requested: &Job) -> bool {
+    let newest = existing.newest();
+    newest.stopped && is_unchanged(newest, &Job { restarts: newest.restarts, ..requested.clone() })
+}
+
 fn first_registration(requested: &Job, index: Index) -> JobRecord {
     JobRecord {
         versions: vec![Arc::new(Job { version: 0, stopped: false, stable: false, ..requested.clone() })],
@@ -266,6 +317,7 @@ fn first_registration(requested: &Job, index: Index) -> JobRecord {
         last_launch: Timestamp::NEVER,
         scaling_events: Vec::new(),
         sources: BTreeMap::new(),
+        tags: BTreeMap::new(),
     }
 }
 
@@ -301,7 +353,7 @@ fn is_unchanged(stored: &Job, requested: &Job) -> bool {
     stored.same_specification(&requested)
 }
 
-/// Adds a version and drops the oldest ones beyond the limit. The newest stable version is always
+/// Adds a version and drops the oldest untagged ones beyond the limit. The newest stable version is always
 /// kept, because failed deployments revert to it. The source is that of the version that this one repeats or, after
 /// scaling and restarting, of the last one.
 fn with_version(mut stored: JobRecord, job: Job, index: Index, rules: LevelRules) -> JobRecord {
@@ -312,12 +364,17 @@ fn with_version(mut stored: JobRecord, job: Job, index: Index, rules: LevelRules
         let source = stored.sources.get(&repeated.unwrap_or(stored.newest()).version).cloned();
         stored.sources.extend(source.map(|source| (job.version, source)));
     }
+    let tagged: Vec<Arc<Job>> = stored.versions.extract_if(.., |job| stored.tags.contains_key(&job.version)).collect();
     stored.versions.insert(0, Arc::new(job));
     let dropped = stored.versions.split_off(stored.versions.len().min(JobRecord::VERSIONS_MAX));
     let stable = dropped.into_iter().find(|job| job.stable && rules.keeps_stable_version);
     let has_stable = stored.versions.iter().any(|job| job.stable);
     if let (Some(stable), Some(last)) = (stable.filter(|_| !has_stable), stored.versions.last_mut()) {
         *last = stable;
+    }
+    for job in tagged {
+        let position = stored.versions.partition_point(|newer| newer.version > job.version);
+        stored.versions.insert(position, job);
     }
     stored.sources.retain(|version, _| stored.versions.iter().any(|job| job.version == *version));
     stored.job_modified_at_index = index;

@@ -10,8 +10,9 @@ use std::net::{IpAddr, Ipv4Addr};
 /// Derived from the nodes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeIndex {
-    /// Names and addresses of nodes that are not down.
+    /// Names of nodes that are not down.
     names: OrdMap<String, NodeId>,
+    /// Addresses of those of them that have address blocks.
     addresses: OrdMap<IpAddr, NodeId>,
     blocks: OrdSet<IpNet>,
     /// All blocks below this address are taken.
@@ -22,7 +23,9 @@ impl NodeIndex {
     pub(crate) fn insert(&mut self, node: &Node) {
         if node.status != NodeStatus::Down {
             self.names.insert(node.name.clone(), node.id);
-            self.addresses.insert(node.address, node.id);
+            if !node.blocks.is_empty() {
+                self.addresses.insert(node.address, node.id);
+            }
         }
         self.blocks.extend(node.blocks.iter().copied());
     }
@@ -48,13 +51,18 @@ impl NodeIndex {
     }
 
     /// Checks that no other node that is not down has the same name or address. Names are used for
-    /// DNS, addresses as tunnel endpoints.
+    /// DNS, addresses as tunnel endpoints, so nodes without address blocks may share theirs.
     pub(crate) fn check(&self, node: &Node) -> Result<(), Refusal> {
+        self.check_new(node, !node.blocks.is_empty())
+    }
+
+    /// Like [`Self::check`], for a node that has not got its blocks yet.
+    pub(crate) fn check_new(&self, node: &Node, is_in_overlay: bool) -> Result<(), Refusal> {
         let by_another = |holder: Option<&NodeId>| holder.is_some_and(|id| *id != node.id);
         if by_another(self.names.get(&node.name)) {
             return Err(Refusal::NameTaken { name: node.name.clone() });
         }
-        if by_another(self.addresses.get(&node.address)) {
+        if is_in_overlay && by_another(self.addresses.get(&node.address)) {
             return Err(Refusal::AddressTaken { address: node.address });
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Nodes: registration with epochs, address blocks and liveness.
 
+pub(crate) mod host_volumes;
 pub(crate) mod index;
 pub(crate) mod volumes;
 
@@ -7,7 +8,8 @@ use crate::cluster::check_name;
 use crate::{ApplyContext, Catalog};
 use ipnet::IpNet;
 use model::{
-    Drain, DrainStatus, Eligibility, Epoch, LastDrain, Node, NodeId, NodeStatus, Refusal, Table, scheduling::capacity,
+    Allocation, ClientStatus, DesiredStatus, Drain, DrainStatus, Eligibility, Epoch, LastDrain, Node, NodeEvent,
+    NodeEventKind, NodeId, NodeStatus, Refusal, Table, features, scheduling::capacity,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,18 +21,24 @@ const FREE_ADDRESSES_MIN: u64 = 16;
 impl Catalog {
     pub(crate) fn register_node(&mut self, at: ApplyContext, requested: &Node) -> Result<(), Refusal> {
         check_name(&requested.name)?;
-        self.node_index.check(requested)?;
+        let is_in_overlay = requested.has_data_path() || self.feature_level < model::features::NODES_WITHOUT_DATA_PATH;
+        self.node_index.check_new(requested, is_in_overlay)?;
         let existing = self.nodes.get(&requested.id).cloned();
         let mut node = match &existing {
             Some(existing) => reregistered(existing, requested)?,
             None => Node {
-                blocks: vec![self.free_block()?],
+                blocks: Vec::new(),
                 created_at_index: at.index,
                 drain: None,
                 last_drain: None,
                 ..requested.clone()
             },
         };
+        if !is_in_overlay {
+            node.blocks.clear();
+        } else if node.blocks.is_empty() {
+            node.blocks.push(self.free_block()?);
+        }
         node.status = NodeStatus::Ready;
         if !self.rules().stores_host_networks {
             node.inventory.networks.clear();
@@ -173,9 +181,11 @@ impl Catalog {
 
     fn put_node(&mut self, at: ApplyContext, mut node: Node) {
         node.modified_at_index = at.index;
+        node.events = self.events_after_change(at, &node);
+        self.sync_host_volumes(at, &mut node);
         let routed_before = self.nodes.get(&node.id).map(|existing| crate::services::routed_node(existing));
         let routing_changed = routed_before.as_ref() != Some(&crate::services::routed_node(&node));
-        if routing_changed {
+        if routing_changed || self.renames_mesh_allocs(&node) {
             self.routing_modified = at.index;
         }
         let id = node.id;
@@ -191,6 +201,57 @@ impl Catalog {
         }
     }
 
+    /// The stored events of the node, with the one for its change to `node`. Events in a command are ignored.
+    fn events_after_change(&self, at: ApplyContext, node: &Node) -> Vec<NodeEvent> {
+        if self.feature_level() < features::NODE_EVENTS {
+            return Vec::new();
+        }
+        let before = self.nodes.get(&node.id).map(AsRef::as_ref);
+        let mut events = before.map(|before| before.events.clone()).unwrap_or_default();
+        let kind = NodeEventKind::of_change(before, node);
+        events.extend(kind.map(|kind| NodeEvent { kind, at: at.time, index: at.index }));
+        // As in Nomad, the registration is always kept.
+        if events.len() > NodeEvent::KEPT_MAX {
+            events.remove(usize::from(events[0].kind == NodeEventKind::Registered));
+        }
+        events
+    }
+
+    /// Removes a node whatever its status, and gives up its allocations.
+    pub(crate) fn purge_node(&mut self, at: ApplyContext, id: NodeId) -> Result<(), Refusal> {
+        let node = Node { status: NodeStatus::Down, ..Node::clone(self.existing_node(id)?) };
+        self.put_node(at, node);
+        let live: Vec<Arc<Allocation>> = self.allocs_of_node(id).filter(|alloc| alloc.is_live()).cloned().collect();
+        for alloc in &live {
+            let lost = Allocation {
+                desired: DesiredStatus::Stop,
+                desired_description: "its node is down".to_owned(),
+                client: ClientStatus::Lost,
+                client_description: "its node was purged".to_owned(),
+                ..Allocation::clone(alloc)
+            };
+            self.put_alloc(at, lost);
+        }
+        self.on_allocs_terminated(at, live.iter().map(|alloc| alloc.job_id().clone()).collect());
+        self.remove_node(at, id);
+        self.invalidate_sessions_of_lost_nodes(at);
+        Ok(())
+    }
+
+    /// Removes a node without live allocations, and the services registered at it.
+    pub(crate) fn remove_node(&mut self, at: ApplyContext, id: NodeId) {
+        let Some(node) = self.nodes.get(&id).cloned() else { return };
+        self.node_index.remove(&node);
+        self.put_node_services(at, id, Vec::new());
+        self.remove_record_beside(at, &node);
+        self.node_checks.remove(&id);
+        self.nodes.remove(&id);
+        self.clear_node_removals(id);
+        self.node_reasons.remove(&id);
+        self.routing_modified = at.index;
+        self.touch(Table::Nodes, at);
+    }
+
     /// Gives further address blocks to those of the nodes that run out of addresses.
     pub(crate) fn grow_address_blocks(&mut self, at: ApplyContext, ids: BTreeSet<NodeId>) {
         if self.rules().grows_address_blocks {
@@ -203,7 +264,9 @@ impl Catalog {
     fn grow_blocks_of(&mut self, at: ApplyContext, id: NodeId) {
         let used = self.allocs_by_node.get(&id).map_or(0, |on_node| on_node.usage.addresses);
         let is_full = |node: &&Arc<Node>| used.saturating_add(FREE_ADDRESSES_MIN) > capacity::addresses_of(node);
-        let Some(node) = self.nodes.get(&id).filter(is_full).cloned() else { return };
+        let Some(node) = self.nodes.get(&id).filter(|node| !node.blocks.is_empty()).filter(is_full).cloned() else {
+            return;
+        };
         let Some(IpNet::V4(range)) = self.bootstrap_record().map(|bootstrap| bootstrap.alloc_range) else { return };
         if self.node_index.is_half_allocated(range) {
             return;

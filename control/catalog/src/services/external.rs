@@ -8,7 +8,7 @@ use model::service::node_service::worst_health;
 use model::store::key_problem;
 use model::{
     AllocId, CatalogEntry, ExternalChange, ExternalCheck, ExternalId, ExternalNode, ExternalRecord, ExternalService,
-    Health, Index, Instance, MappedIpv6Prefix, Refusal, Table, features, validation,
+    Health, Index, Instance, MappedIpv6Prefix, Refusal, Table, Verbatim, features, validation,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -60,7 +60,11 @@ impl Catalog {
         worst_health(self.external_checks(node).filter(applies).map(|check| &check.check))
     }
 
+    /// What an agent has registered takes precedence.
     pub(crate) fn external_record(&self, id: &ExternalId) -> Option<ExternalRecord> {
+        if let Some(record) = self.agent_record(id) {
+            return Some(record);
+        }
         let service = |node: &str, id: &str| self.external_services.get(&external_instance_id(node, id)).cloned();
         Some(match id {
             ExternalId::Node { name } => ExternalRecord::Node(self.external_node(name)?.clone()),
@@ -79,13 +83,21 @@ impl Catalog {
     /// The name of what the change is about, and when it last changed, if it exists.
     pub(crate) fn last_external_change(&self, change: &ExternalChange) -> (String, Option<Index>) {
         let service = |id: AllocId| self.instances_of_alloc(id).first().map(|instance| instance.modified_at_index);
-        let node = |name: &String| self.external_node(name).map(|node| node.modified_at_index);
-        let check = |node: &str, id: &str| self.external_check(node, id).map(|check| check.modified_at_index);
+        let modified = |id: ExternalId| {
+            self.external_record(&id).map(|record| match record {
+                ExternalRecord::Node(node) => node.modified_at_index,
+                ExternalRecord::Service { modified_at_index, .. } => modified_at_index,
+                ExternalRecord::Check { check, .. } => check.modified_at_index,
+            })
+        };
+        let check = |node: &String, id: &String| modified(ExternalId::Check { node: node.clone(), id: id.clone() });
         match change {
-            ExternalChange::Register(external) => (external.service.clone(), service(external.id())),
+            ExternalChange::Register(external) => {
+                (external.service.clone(), change.written_id().map_or_else(|| service(external.id()), modified))
+            }
             ExternalChange::Deregister { id } => (id.to_string(), service(*id)),
             ExternalChange::SetNode(ExternalNode { name, .. }) | ExternalChange::RemoveNode { name } => {
-                (name.clone(), node(name))
+                (name.clone(), modified(ExternalId::Node { name: name.clone() }))
             }
             ExternalChange::SetCheck(one) => (one.check.id.clone(), check(&one.node, &one.check.id)),
             ExternalChange::RemoveCheck { node, id } => (id.clone(), check(node, id)),
@@ -95,10 +107,20 @@ impl Catalog {
     pub(crate) fn change_external(&mut self, at: ApplyContext, change: &ExternalChange) -> Result<(), Refusal> {
         match change {
             ExternalChange::Register(external) => {
+                let entry = external.catalog_entry.as_ref();
+                if let Some(of_agent) = entry.and_then(|entry| self.agent_service(&entry.node, &entry.id)).cloned() {
+                    return self.override_tags(at, &of_agent, &external.tags);
+                }
                 self.check_external(external)?;
+                let is_changed =
+                    self.external_services.get(&external.id()).is_some_and(|existing| **existing != *external);
                 self.assign_vips_to([external.service.as_str().into()].into())?;
                 self.insert_external(external.clone());
                 self.refresh_instances(at, external.id());
+                // Some of its fields are not part of the instance, but blocking queries have to see them change.
+                if is_changed && external.verbatim().is_some() {
+                    self.bump_health_index(at, external.id());
+                }
             }
             ExternalChange::Deregister { id } => {
                 let removed = self.remove_external(*id);
@@ -112,19 +134,22 @@ impl Catalog {
             ExternalChange::SetNode(node) => self.set_external_node(at, node)?,
             ExternalChange::SetCheck(check) => self.set_external_check(at, check)?,
             ExternalChange::RemoveCheck { node, id } => self.remove_checks(at, node, |check| check.check.id == *id),
-            ExternalChange::RemoveNode { name } => {
-                let ids: Vec<AllocId> = self.external_services_on(name).collect();
-                for id in ids {
-                    self.remove_external(id);
-                    self.refresh_instances(at, id);
-                }
-                self.remove_checks(at, name, |_| true);
-                if self.external_nodes.remove(name).is_some() {
-                    self.on_external_nodes_changed(at);
-                }
-            }
+            ExternalChange::RemoveNode { name } => self.remove_external_node(at, name),
         }
         Ok(())
+    }
+
+    pub(crate) fn remove_external_node(&mut self, at: ApplyContext, name: &str) {
+        let ids: Vec<AllocId> = self.external_services_on(name).collect();
+        for id in ids {
+            self.remove_external(id);
+            self.refresh_instances(at, id);
+        }
+        self.remove_checks(at, name, |_| true);
+        if self.external_nodes.remove(name).is_some() {
+            self.on_external_nodes_changed(at);
+            self.invalidate_sessions_of_external_node(at, name);
+        }
     }
 
     pub(crate) fn insert_external(&mut self, external: ExternalService) {
@@ -150,7 +175,7 @@ impl Catalog {
         if node_bytes(node) > META_BYTES_MAX {
             return Err(invalid(name, "metadata exceeds the limit of 16 KiB"));
         }
-        if self.node_named(name).is_some() {
+        if self.node_named(name).is_some() && !self.keeps_verbatim_registrations() {
             return Err(invalid(name, "this node has an agent and cannot be registered through the catalog"));
         }
         let existing = self.external_nodes.get(name);
@@ -167,6 +192,9 @@ impl Catalog {
         }
         self.external_nodes.insert(name.clone(), Arc::new(node));
         self.on_external_nodes_changed(at);
+        if self.keeps_verbatim_registrations() {
+            self.refresh_external_health(at, name, &BTreeSet::from([String::new()]));
+        }
         Ok(())
     }
 
@@ -186,10 +214,13 @@ impl Catalog {
         let refuse = |reason: &str| Err(invalid(&node_check.id, reason));
         validation::node_check(node_check).map_err(|reason| invalid(&node_check.id, reason.as_str()))?;
         if !self.external_nodes.contains_key(node) {
-            return refuse("its node is not registered");
+            return refuse("Missing node registration; register the node first");
         }
         if !service_id.is_empty() && !self.external_services.contains_key(&external_instance_id(node, service_id)) {
-            return refuse("its service is not registered on the node");
+            return refuse("Missing service registration; register the service on the node first");
+        }
+        if self.agent_check(node, &node_check.id).is_some() {
+            return refuse("is registered with the node's agent; change it there");
         }
         if definition.len() > validation::CHECK_BYTES_MAX {
             return refuse("the check definition exceeds the limit of 4 KiB");
@@ -212,6 +243,9 @@ impl Catalog {
         let (key, check) = keyed(check);
         self.external_checks.insert(key, check);
         self.refresh_external_health(at, node, &service_ids);
+        if node_check.health == Health::Critical {
+            self.invalidate_sessions_of_external_node(at, node);
+        }
         Ok(())
     }
 
@@ -224,6 +258,7 @@ impl Catalog {
                 self.external_checks.remove(&(check.node.clone(), check.check.id.clone()));
             }
             self.refresh_external_health(at, node, &gone.iter().map(|check| check.service_id.clone()).collect());
+            self.invalidate_sessions_of_external_node(at, node);
         }
     }
 
@@ -231,7 +266,8 @@ impl Catalog {
     /// of them.
     fn refresh_external_health(&mut self, at: ApplyContext, node: &str, service_ids: &BTreeSet<String>) {
         for (id, health) in self.external_health_on(node, service_ids) {
-            let derived = self.external_services.get(&id).map(|external| external.instance(health, at.index));
+            let derived =
+                self.external_services.get(&id).map(|external| self.external_instance(external, health, at.index));
             self.replace_instances(at, id, derived.into_iter().collect());
             self.bump_health_index(at, id);
         }
@@ -269,10 +305,11 @@ impl Catalog {
         let ExternalService { service, address, port, vip_port, weights, .. } = external;
         let refuse = |reason: &str| Err(invalid(&format!("{address}:{port}"), reason));
         validation::name(service).map_err(|reason| invalid(service, reason.as_str()))?;
-        if let Some(reason) = self.unroutable(*address) {
+        if let Some(verbatim) = external.verbatim() {
+            super::verbatim::check_size(verbatim).map_err(|reason| invalid(service, reason.as_str()))?;
+        } else if let Some(reason) = self.unroutable(*address) {
             return refuse(reason);
-        }
-        if *port == 0 || *vip_port == 0 {
+        } else if *port == 0 || *vip_port == 0 {
             return refuse("the port and the VIP port must be from 1 to 65535");
         }
         if let Some(entry) = &external.catalog_entry {
@@ -283,7 +320,9 @@ impl Catalog {
 
     fn check_catalog_entry(&self, entry: &CatalogEntry) -> Result<(), Refusal> {
         let problem = match key_problem(&entry.id) {
-            None if !self.external_nodes.contains_key(&entry.node) => Some("its node is not registered"),
+            None if !self.external_nodes.contains_key(&entry.node) => {
+                Some("Missing node registration; register the node first")
+            }
             None if entry_bytes(entry) > META_BYTES_MAX => Some("metadata exceeds the limit of 16 KiB"),
             problem => problem,
         };
@@ -321,11 +360,12 @@ pub(crate) fn record_bytes(record: &ExternalRecord) -> usize {
 }
 
 fn node_bytes(node: &ExternalNode) -> usize {
-    node.address.len() + node.datacenter.len() + size(&node.meta) + size(&node.tagged_addresses)
+    node.id.len() + node.address.len() + node.datacenter.len() + size(&node.meta) + size(&node.tagged_addresses)
 }
 
 fn service_bytes(service: &ExternalService) -> usize {
-    service.tags.iter().map(String::len).sum::<usize>() + service.catalog_entry.as_ref().map_or(0, entry_bytes)
+    let tags: usize = service.tags.iter().map(String::len).sum();
+    tags + service.catalog_entry.as_ref().map_or(0, entry_bytes) + service.verbatim().map_or(0, Verbatim::bytes)
 }
 
 fn entry_bytes(entry: &CatalogEntry) -> usize {

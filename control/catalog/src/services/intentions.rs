@@ -2,7 +2,8 @@
 
 use crate::store::invalid;
 use crate::{ApplyContext, Catalog};
-use model::{Index, Intention, IntentionChange, Refusal, Table};
+use model::service::connect::IntentionDetails;
+use model::{Intention, IntentionChange, Refusal, Table};
 use std::sync::Arc;
 
 /// Agents get all of them in one answer.
@@ -20,18 +21,9 @@ impl Catalog {
 
     pub(crate) fn change_intention(&mut self, at: ApplyContext, change: &IntentionChange) -> Result<(), Refusal> {
         match change {
-            IntentionChange::Set(intention) => {
-                let key = intention_key(intention);
-                let named = format!("{} => {}", key.0, key.1);
-                intention.check().map_err(|reason| invalid(&named, reason.as_str()))?;
-                let existing = self.intentions.get(&key).map(|existing| existing.created_at_index);
-                if existing.is_none() && self.intentions.len() >= INTENTIONS_MAX {
-                    let reason = format!("reached the limit of {INTENTIONS_MAX} intentions; delete some first");
-                    return Err(invalid(&named, &reason));
-                }
-                let created_at_index: Index = existing.unwrap_or(at.index);
-                let intention = Intention { created_at_index, modified_at_index: at.index, ..intention.clone() };
-                self.intentions.insert(key, Arc::new(intention));
+            IntentionChange::Set(intention) => self.put_intention(at, &intention_key(intention), intention)?,
+            IntentionChange::Replace { source, destination, intention } => {
+                self.put_intention(at, &(source.clone(), destination.clone()), intention)?;
             }
             IntentionChange::Delete { source, destination } => {
                 let removed = self.intentions.remove(&(source.clone(), destination.clone()));
@@ -39,7 +31,34 @@ impl Catalog {
                 removed.ok_or_else(|| invalid(&named, "intention not found; see `meshctl intention list`"))?;
             }
         }
+        self.on_config_changed(at);
         self.touch(Table::Cluster, at);
+        Ok(())
+    }
+
+    /// Stores the intention in place of the one at `old`, if that exists.
+    fn put_intention(&mut self, at: ApplyContext, old: &(String, String), new: &Intention) -> Result<(), Refusal> {
+        let key = intention_key(new);
+        let named = format!("{} => {}", key.0, key.1);
+        new.check().map_err(|reason| invalid(&named, reason.as_str()))?;
+        if key != *old && self.intentions.contains_key(&key) {
+            return Err(invalid(&named, "duplicate intention found; change that one instead"));
+        }
+        if !self.intentions.contains_key(old) && self.intentions.len() >= INTENTIONS_MAX {
+            let reason = format!("reached the limit of {INTENTIONS_MAX} intentions; delete some first");
+            return Err(invalid(&named, &reason));
+        }
+        let existing = self.intentions.remove(old);
+        let created_at_index = existing.as_ref().map_or(at.index, |existing| existing.created_at_index);
+        let earlier = existing.as_ref().and_then(|existing| existing.details.as_ref());
+        let details = new.details.clone().map(|details| IntentionDetails {
+            id: earlier.map_or(details.id, |earlier| earlier.id),
+            created_at: earlier.map_or(at.time, |earlier| earlier.created_at),
+            updated_at: at.time,
+            ..details
+        });
+        let intention = Intention { details, created_at_index, modified_at_index: at.index, ..new.clone() };
+        self.intentions.insert(key, Arc::new(intention));
         Ok(())
     }
 }

@@ -6,23 +6,25 @@
 
 pub(crate) mod external;
 pub(crate) mod intentions;
+mod mesh;
 pub(crate) mod node_services;
 pub(crate) mod prepared_queries;
 pub(crate) mod routing;
+mod verbatim;
 
 use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog, ServiceRow};
 use ipnet::IpNet;
-use model::job::environment::{References, Scope, has_references, within_budget};
+use model::job::environment::{has_references, within_budget};
 use model::validation::SERVICE_BYTES_MAX;
 use model::{
-    AddressMode, AllocId, Allocation, ClientStatus, DesiredStatus, Families, Generation, Health, Index, Instance,
-    InstanceNetwork, Job, NetworkMode, Node, NodeId, Refusal, RoutedNode, Service, Steering, Table, TaggedAddress,
-    Task, TaskGroup, TaskPhase, Timestamp, VipPort, namespace, validation,
+    AddressMode, Advertised, AllocId, Allocation, ClientStatus, DesiredStatus, Families, Generation, Health, Index,
+    Instance, InstanceNetwork, Job, NetworkMode, Node, NodeId, Refusal, RoutedNode, Service, Steering, Table,
+    TaggedAddress, Task, TaskGroup, TaskPhase, Timestamp, VipPort, namespace, validation,
 };
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 /// The allocation and the service block that an instance comes from.
@@ -148,7 +150,10 @@ impl Catalog {
         let of_nodes = self.node_services.values().map(|service| Cow::Borrowed(service.service.as_str()));
         let wanted = wanted.iter().filter(|_| self.rules().protects_wanted_vips).cloned();
         let used = jobs.chain(live).flat_map(|job| service_keys(job)).chain(external).chain(of_nodes).chain(wanted);
-        let used: BTreeSet<String> = used.map(Cow::into_owned).collect();
+        let mut used: BTreeSet<String> = used.map(Cow::into_owned).collect();
+        if self.feature_level() >= model::features::NOMAD_JOB_FORMS {
+            used.extend(self.instances().map(|instance| instance.service.clone()));
+        }
         self.vips = std::mem::take(&mut self.vips).into_iter().filter(|(name, _)| used.contains(name)).collect();
         self.has_dense_vips = false;
         let registered = std::mem::take(&mut self.by_service).into_iter();
@@ -170,7 +175,21 @@ impl Catalog {
     /// Derives the allocation's instances again.
     pub(crate) fn refresh_instances(&mut self, at: ApplyContext, id: AllocId) {
         let derived = self.derive_instances(id, at.index);
+        self.assign_vips_of_alloc(id, &derived);
         self.replace_instances(at, id, derived);
+    }
+
+    /// Assigns virtual addresses to the services whose names are known only with their allocation. If the range is full,
+    /// their instances stay unrouted until they change again.
+    fn assign_vips_of_alloc(&mut self, id: AllocId, instances: &[Instance]) {
+        let mut services =
+            self.allocs.get(&id).and_then(|alloc| alloc.task_group()).into_iter().flat_map(TaskGroup::all_services);
+        let has_own_names = services.any(|service| has_references(&service.name));
+        drop(services);
+        if has_own_names {
+            let _ = self
+                .assign_vips_to(instances.iter().map(|instance| Cow::Borrowed(instance.service.as_str())).collect());
+        }
     }
 
     /// Records a change if the instances differ from those before.
@@ -216,12 +235,11 @@ impl Catalog {
 
     pub(crate) fn derive_instances(&self, id: AllocId, modified: Index) -> Vec<Instance> {
         if let Some(external) = self.external_services.get(&id) {
-            return vec![external.instance(self.external_health(external), modified)];
+            return vec![self.external_instance(external, self.external_health(external), modified)];
         }
         if let Some(service) = self.node_services.get(&id) {
             let node = self.nodes.get(&service.node_id).filter(|node| node.status.is_reachable());
-            let node_health = self.node_health(service.node_id);
-            return node.map(|node| service.instance(node, node_health, modified)).into_iter().collect();
+            return node.map(|node| self.node_service_instance(service, node, modified)).into_iter().collect();
         }
         let alloc = self.allocs.get(&id);
         let derived = alloc.and_then(|alloc| Some(self.instances_of(alloc, self.nodes.get(&alloc.node_id)?, modified)));
@@ -270,7 +288,7 @@ pub(crate) fn routed_node(node: &Node) -> RoutedNode {
 pub(crate) fn vip_ports(job: &Job) -> BTreeMap<String, BTreeSet<VipPort>> {
     let mut ports: BTreeMap<String, BTreeSet<VipPort>> = BTreeMap::new();
     for group in &job.groups {
-        for service in group.all_services() {
+        for service in group.all_services().filter(|service| !has_references(&service.name)) {
             let accepts_udp =
                 service.tags.iter().flat_map(|tag| tag.split_whitespace()).any(|word| word == "proto=udp");
             let port = vip_port(group, service, &service.meta).map(|port| VipPort { port, accepts_udp });
@@ -281,9 +299,9 @@ pub(crate) fn vip_ports(job: &Job) -> BTreeMap<String, BTreeSet<VipPort>> {
     ports
 }
 
-/// The cluster-wide names of the job's services.
+/// The cluster-wide names of the job's services, except those that each allocation resolves for itself.
 pub(crate) fn service_keys(job: &Job) -> impl Iterator<Item = Cow<'_, str>> {
-    let services = job.groups.iter().flat_map(TaskGroup::all_services);
+    let services = job.groups.iter().flat_map(TaskGroup::all_services).filter(|service| !has_references(&service.name));
     services.map(|service| namespace::key(job.id.namespace(), &service.name))
 }
 
@@ -341,7 +359,7 @@ fn instance(
     let health = alloc.service_health(service).max(node_health);
     let (tags, meta) = tags_and_meta(alloc, node, service);
     Some(Instance {
-        service: namespace::key(alloc.job_id().namespace(), &service.name).into_owned(),
+        service: namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned(),
         job_id: alloc.job_id().clone(),
         alloc_id: alloc.id,
         node_id: node.id,
@@ -356,10 +374,10 @@ fn instance(
         health,
         draining: alloc.desired == DesiredStatus::Stop || is_leaving(alloc, group, service),
         modified_at_index: modified,
-        steering: steering(&meta, address, network),
+        steering: service.with_connect(steering(&meta, address, network)),
         meta: meta.into_owned(),
         advertised_addr: advertised_addr(alloc, node, service, network),
-        connect_port: alloc.connect_port(service).filter(|_| alloc.local_service_addr(service).is_some()),
+        connect_port: alloc.inbound_port(service),
     })
 }
 
@@ -369,7 +387,7 @@ fn host_address(alloc: &Allocation, node: &Node, service: &Service) -> (IpAddr, 
     let port = service.port_label.as_ref().and_then(|label| alloc.port(label));
     match port.and_then(|port| port.address) {
         Some(address) => (address, InstanceNetwork::External),
-        None => (node.address, InstanceNetwork::Host),
+        None => (node.address, node.instance_network()),
     }
 }
 
@@ -384,19 +402,12 @@ fn steering(meta: &BTreeMap<String, String>, address: IpAddr, network: InstanceN
 
 /// The address at which clients outside the overlay reach the instance, if it differs: the one that the service names
 /// or, with `address_mode` `host`, the node's, through which a bridged allocation is reachable.
-fn advertised_addr(alloc: &Allocation, node: &Node, service: &Service, network: InstanceNetwork) -> Option<SocketAddr> {
-    let port = service.port_label.as_ref().and_then(|label| alloc.port(label));
-    if let Some(address) = explicit_address(alloc, node, service) {
-        return Some(SocketAddr::new(address, port.map_or(0, |port| port.host_port)));
-    }
-    let is_elsewhere = service.address_mode == AddressMode::Host && network == InstanceNetwork::Bridge;
-    Some(port.filter(|_| is_elsewhere)?.socket_addr(node.address))
-}
-
-/// The address that the service names. `None` if it does not resolve to an IP address on this node.
-fn explicit_address(alloc: &Allocation, node: &Node, service: &Service) -> Option<IpAddr> {
-    let text = service.address.as_ref()?;
-    References::of(&Scope { node, alloc, task: None, address: alloc.address }).interpolate(text).parse().ok()
+fn advertised_addr(alloc: &Allocation, node: &Node, service: &Service, network: InstanceNetwork) -> Option<Advertised> {
+    alloc.explicit_address(node, service).or_else(|| {
+        let is_elsewhere = service.address_mode == AddressMode::Host && network == InstanceNetwork::Bridge;
+        let port = service.port_label.as_ref().filter(|_| is_elsewhere).and_then(|label| alloc.port(label))?;
+        Some(Advertised::Address(port.socket_addr(node.address)))
+    })
 }
 
 type TagsAndMeta<'a> = (Cow<'a, [String]>, Cow<'a, BTreeMap<String, String>>);
@@ -404,16 +415,16 @@ type TagsAndMeta<'a> = (Cow<'a, [String]>, Cow<'a, BTreeMap<String, String>>);
 /// The service's tags and meta with their references resolved for this allocation. Few contain any.
 fn tags_and_meta<'a>(alloc: &Allocation, node: &Node, service: &'a Service) -> TagsAndMeta<'a> {
     let (tags, meta) = raw_tags_and_meta(alloc, service);
-    if !tags.iter().chain(meta.values()).any(|text| has_references(text)) {
+    let in_keys = alloc.job.interpolates_fully;
+    if !tags.iter().chain(meta.values()).chain(meta.keys().filter(|_| in_keys)).any(|text| has_references(text)) {
         return (Cow::Borrowed(tags), Cow::Borrowed(meta));
     }
-    let mut tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
-    let task = tasks.find(|task| task.services.contains(service));
-    let references = References::of(&Scope { node, alloc, task, address: alloc.address });
+    let references = alloc.service_references(node, service);
     let mut budget = SERVICE_BYTES_MAX;
     let mut fill = |text: &String| within_budget(&mut budget, text, references.interpolate(text));
     let tags = tags.iter().map(&mut fill).collect();
-    (Cow::Owned(tags), Cow::Owned(meta.iter().map(|(key, text)| (key.clone(), fill(text))).collect()))
+    let meta = meta.iter().map(|(key, text)| (if in_keys { fill(key) } else { key.clone() }, fill(text)));
+    (Cow::Owned(tags), Cow::Owned(meta.collect()))
 }
 
 /// Tags and meta as written in the job. Canaries may have their own.
@@ -426,8 +437,11 @@ fn raw_tags_and_meta<'a>(alloc: &Allocation, service: &'a Service) -> (&'a [Stri
 /// its static port.
 fn vip_port(group: &TaskGroup, service: &Service, meta: &BTreeMap<String, String>) -> Option<u16> {
     let label = service.port_label.as_ref()?;
-    let request = group.network.as_ref()?.ports.iter().find(|port| port.label == *label)?;
+    let request = group.ports().iter().find(|port| port.label == *label);
+    let own = match request {
+        Some(request) => request.to.or(request.static_port),
+        None => Some(group.unreserved_port(label)?),
+    };
     // Interpolated values are not validated, so this may be anything.
-    let requested = validation::requested_vip_port(meta).unwrap_or_default();
-    requested.or(request.to).or(request.static_port)
+    validation::requested_vip_port(meta).unwrap_or_default().or(own)
 }

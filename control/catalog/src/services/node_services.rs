@@ -89,7 +89,7 @@ impl Catalog {
         Ok(())
     }
 
-    fn put_node_service(&mut self, at: ApplyContext, service: &NodeService) {
+    pub(crate) fn put_node_service(&mut self, at: ApplyContext, service: &NodeService) {
         let id = service.instance_id();
         if self.node_services.get(&id).is_none_or(|existing| **existing != *service) {
             self.insert_node_service(Arc::new(service.clone()));
@@ -161,6 +161,9 @@ impl Catalog {
             return Err(ValidationError::new("belongs to another node"));
         }
         validation::node_service(service)?;
+        if let Some(verbatim) = &service.verbatim {
+            return super::verbatim::check_size(verbatim);
+        }
         let unreachable = service.address.and_then(|address| self.unroutable_from(node, address));
         unreachable.map_or(Ok(()), |reason| Err(ValidationError::new(reason)))
     }
@@ -176,7 +179,7 @@ impl Catalog {
         }))
     }
 
-    fn unroutable_from(&self, node: &Node, address: IpAddr) -> Option<&'static str> {
+    pub(crate) fn unroutable_from(&self, node: &Node, address: IpAddr) -> Option<&'static str> {
         let is_own = address == node.address || node.blocks.iter().any(|block| block.contains(&address));
         if is_own { None } else { self.unroutable(address) }
     }

@@ -57,7 +57,7 @@ impl Catalog {
         };
         let is_named = query.template.is_some() || !query.name.is_empty();
         if is_named && self.queries().any(|other| has_same_name(&other)) {
-            return refuse("another query has this name");
+            return refuse(&format!("name '{}' aliases an existing query name; choose another", query.name));
         }
         if let Some(id) = query.session.filter(|id| self.lock_session(*id).is_none()) {
             return Err(Refusal::SessionUnknown { id });

@@ -1,14 +1,16 @@
 //! The routing data for agents, kept up to date incrementally: the cost of an update depends only
 //! on what changed. Only the first one covers everything.
 
+use crate::services::intentions::intention_key;
 use crate::services::{routed_node, vip_ports};
 use crate::watch::changes::diff_rows;
-use crate::{Catalog, Row};
+use crate::{ApplyContext, Catalog, Row};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
+use model::service::builtin::RoutedServers;
 use model::{
-    AllocId, ExternalNode, JobId, JobRecord, MappedIpv6Prefix, NodeId, PreparedQuery, RoutedAlloc, RoutedNode,
-    RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
+    AllocId, ExternalNode, JobId, JobRecord, MappedIpv6Prefix, MeshDelta, NodeId, PreparedQuery, RoutedAlloc,
+    RoutedNode, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort, features,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,6 +32,24 @@ impl Catalog {
         let mut routing = Routing::default();
         routing.update(self);
         routing.state
+    }
+
+    pub fn routed_servers(&self) -> RoutedServers {
+        RoutedServers {
+            addresses: self.servers().map(|server| (server.name.clone(), server.rpc_address)).collect(),
+            serves_nomad: self.nodes().any(|node| node.runs_tasks()),
+        }
+    }
+
+    /// Advances the routing if the servers are part of it.
+    pub(crate) fn on_routed_servers_changed(&mut self, at: ApplyContext) {
+        if self.routes_servers() {
+            self.routing_modified = at.index;
+        }
+    }
+
+    fn routes_servers(&self) -> bool {
+        self.feature_level >= features::ROUTED_SERVERS && !self.nodes.is_empty()
     }
 }
 
@@ -63,6 +83,13 @@ impl Routing {
             None => delta.removed_queries.extend(before.map(|query| query.id)),
         });
         (delta.external_nodes, delta.removed_external_nodes) = self.external_nodes(catalog);
+        delta.mesh = self.mesh(catalog);
+        let have_nodes_changed = !delta.nodes.is_empty() || !delta.removed_nodes.is_empty();
+        let is_same_level = self.seen.feature_level == catalog.feature_level;
+        if have_nodes_changed || !is_same_level || self.seen.servers != catalog.servers {
+            let servers = if catalog.routes_servers() { catalog.routed_servers() } else { RoutedServers::default() };
+            delta.servers = (servers != *self.state.servers).then(|| Arc::new(servers));
+        }
         self.state.apply(delta.clone());
         self.seen = catalog.clone();
         delta
@@ -110,6 +137,38 @@ impl Routing {
             }
         });
         (changed, removed)
+    }
+
+    fn mesh(&self, catalog: &Catalog) -> MeshDelta {
+        let (seen, mut mesh) = (&self.seen, self.state.mesh.clone());
+        if seen.mesh.settings != catalog.mesh.settings || seen.mesh.rollout != catalog.mesh.rollout {
+            mesh.policy = catalog.mesh_policy();
+        }
+        mesh.entries = catalog.mesh.entries.clone();
+        if !catalog.routes_mesh() {
+            (mesh.intentions, mesh.allocs) = Default::default();
+            return self.state.mesh.delta_to(&mesh);
+        }
+        let (intentions, allocs) =
+            if seen.routes_mesh() { (seen.intentions.clone(), seen.allocs.clone()) } else { Default::default() };
+        diff_rows(&intentions, &catalog.intentions, |Row { before, after }| match (before, after) {
+            (_, Some(new)) => drop(mesh.intentions.insert(intention_key(&new), Arc::new(new.as_ref().into()))),
+            (old, None) => drop(old.and_then(|old| mesh.intentions.remove(&intention_key(&old)))),
+        });
+        let mut changed = Vec::new();
+        diff_rows(&allocs, &catalog.allocs, |row| changed.extend(row.after.or(row.before).map(|alloc| alloc.id)));
+        // Services' names may refer to their node.
+        diff_rows(&seen.nodes, &catalog.nodes, |row| {
+            changed.extend(row.after.iter().flat_map(|node| catalog.allocs_of_node(node.id)).map(|alloc| alloc.id));
+        });
+        for id in changed {
+            match catalog.alloc(id).and_then(|alloc| catalog.routed_in_mesh(alloc)) {
+                Some(alloc) if mesh.allocs.get(&id).is_some_and(|known| **known == alloc) => {}
+                Some(alloc) => drop(mesh.allocs.insert(id, Arc::new(alloc))),
+                None => drop(mesh.allocs.remove(&id)),
+            }
+        }
+        self.state.mesh.delta_to(&mesh)
     }
 
     /// Services that may have changed, each with the allocations whose instances changed.

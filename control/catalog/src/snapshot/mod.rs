@@ -39,6 +39,7 @@ impl Catalog {
             lock_sessions: self.lock_sessions.values().map(|session| LockSession::clone(session)).collect(),
             lock_delays: self.lock_delays.values().map(|delay| LockDelay::clone(delay)).collect(),
             volumes: self.volumes.values().map(|volume| CsiVolume::clone(volume)).collect(),
+            host_volumes: self.host_volumes.records(),
             external_services: self
                 .external_services
                 .values()
@@ -51,6 +52,7 @@ impl Catalog {
             acl: self.acl.records(),
             quotas: self.quotas.values().map(|quota| Quota::clone(quota)).collect(),
             intentions: self.intentions.values().map(|intention| Intention::clone(intention)).collect(),
+            mesh: self.mesh.clone(),
             queries: self.queries.values().cloned().collect(),
             user_events: self.user_events.values().cloned().collect(),
             links: self.links.values().map(|link| RegionLink::clone(link)).collect(),
@@ -82,6 +84,7 @@ impl Catalog {
             lock_sessions: image.lock_sessions.into_iter().map(|session| (session.id, Arc::new(session))).collect(),
             lock_delays: image.lock_delays.into_iter().map(|delay| (delay.key.clone(), Arc::new(delay))).collect(),
             volumes: image.volumes.into_iter().map(|volume| (volume.id.clone(), Arc::new(volume))).collect(),
+            host_volumes: crate::nodes::host_volumes::HostVolumes::from_records(image.host_volumes),
             external_nodes: image.external_nodes.into_iter().map(|node| (node.name.clone(), Arc::new(node))).collect(),
             external_checks: image.external_checks.into_iter().map(crate::services::external::keyed).collect(),
             node_checks: image.node_checks.into_iter().map(|(id, checks)| (id, Arc::from(checks))).collect(),
@@ -96,6 +99,7 @@ impl Catalog {
             queries: image.queries.into_iter().map(|query| (query.id, query)).collect(),
             links: image.links.into_iter().map(|link| (link.id, Arc::new(link))).collect(),
             namespaces: image.namespaces.into_iter().map(|one| (one.name.clone(), Arc::new(one))).collect(),
+            mesh: image.mesh,
             ca: Arc::new(image.ca),
             signing_keys: Arc::new(image.signing_keys),
             pending_restore: image.pending_restore.map(crate::snapshot::chunked_restore::RestoreChunks::from_pending),
@@ -119,7 +123,7 @@ impl Catalog {
         let listed = catalog.external_health_by_id();
         for (id, modified) in image.instances_modified {
             let derived = match (catalog.external_services.get(&id), listed.get(&id)) {
-                (Some(external), Some(health)) => vec![external.instance(*health, modified)],
+                (Some(external), Some(health)) => vec![catalog.external_instance(external, *health, modified)],
                 _ => catalog.derive_instances(id, modified),
             };
             catalog.store_instances(id, derived, modified);

@@ -51,13 +51,16 @@ impl Catalog {
         restored.signing_keys = self.signing_keys.clone();
         restored.links = self.links.clone();
         restored.servers = self.servers.clone();
+        restored.acl.keep_settings(&self.acl);
         restored.tokens = self.tokens.clone();
         restored.kv_deleted = at.index;
+        restored.rebase_mesh(at, if awaited.is_empty() { &self.mesh.rollout } else { &image.mesh.rollout });
         restored.node_reasons = self.node_reasons.clone();
         restored.node_reasons.extend(awaited.into_iter().map(|id| (id, AWAITING_REJOIN.to_owned())));
         Table::ALL.into_iter().for_each(|table| restored.touch(table, at));
         restored.invalidate_sessions_of_lost_nodes(at);
         restored.keep_vips(self);
+        restored.keep_host_volumes(at, self);
         restored.keep_node_services(at, self);
         restored.invalidate_restored_sessions(at);
         restored.upsert_evals(at, evals);

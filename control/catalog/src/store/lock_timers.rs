@@ -82,6 +82,7 @@ mod tests {
             behavior: SessionBehavior::Release,
             created_at_index: Index(1),
             renewed_at_index: Index(renewed),
+            details: Default::default(),
         }
     }
 

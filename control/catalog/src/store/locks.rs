@@ -77,6 +77,12 @@ impl Catalog {
         if let Some(id) = session.node_id.filter(|id| self.is_invalidated_by_node(session, *id)) {
             return Err(Refusal::NodeUnknown { id });
         }
+        if let Some(name) = session.details.external_node.as_ref().filter(|name| self.external_node(name).is_none()) {
+            return Err(invalid(name, "the session's node is not registered"));
+        }
+        if session.details.ttl.len() > KEY_BYTES_MAX || !session.details.service_checks.is_subset(&session.checks) {
+            return refuse("invalid session: its TTL is too long a text, or a service check is not among its checks");
+        }
         if session.checks.len() > CHECKS_MAX {
             return refuse("a session may have at most 64 checks");
         }
@@ -108,6 +114,11 @@ impl Catalog {
 
     /// A check of the session that is critical or that its node does not have.
     fn failed_check<'a>(&self, session: &'a LockSession) -> Option<&'a String> {
+        if let Some(node) = &session.details.external_node {
+            let works =
+                |id: &str| self.external_check(node, id).is_some_and(|one| one.check.health != Health::Critical);
+            return session.checks.iter().find(|id| !works(id));
+        }
         let working = session.node_id.map(|id| self.non_critical_checks(id)).unwrap_or_default();
         session.checks.iter().find(|id| !working.contains(id.as_str()))
     }
@@ -115,6 +126,15 @@ impl Catalog {
     /// Ends the sessions of the node with a check that has failed or is gone.
     pub(crate) fn invalidate_sessions_of_failed_checks(&mut self, at: ApplyContext, id: NodeId) {
         self.sessions_of_failed_checks(id).into_iter().for_each(|id| self.destroy_lock_session(at, id));
+    }
+
+    /// Ends the sessions of an external node if it is gone, and those with a check that has failed or is gone.
+    pub(crate) fn invalidate_sessions_of_external_node(&mut self, at: ApplyContext, name: &str) {
+        let is_gone = self.external_node(name).is_none();
+        let of_node = self.lock_sessions().filter(|session| session.details.external_node.as_deref() == Some(name));
+        let ended = of_node.filter(|session| is_gone || self.failed_check(session).is_some());
+        let ended: Vec<LockSessionId> = ended.map(|session| session.id).collect();
+        ended.into_iter().for_each(|id| self.destroy_lock_session(at, id));
     }
 
     fn sessions_of_failed_checks(&self, id: NodeId) -> Vec<LockSessionId> {

@@ -144,6 +144,12 @@ impl Catalog {
         let key = (namespace.clone(), path.clone());
         let existing = self.variables.get(&key);
         self.check_variable_lock(change)?;
+        if let VariableChange::Set { path, .. } = change
+            && model::store::is_job_template(path)
+            && self.feature_level() < model::features::JOB_TEMPLATE_VARIABLES
+        {
+            return Err(invalid(path, "is reserved until every server is upgraded"));
+        }
         check_cas(path, *cas, existing.map(|variable| variable.modified_at_index))?;
         match change {
             VariableChange::Set { sealed, .. } => {

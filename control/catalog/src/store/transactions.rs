@@ -4,7 +4,10 @@ use crate::services::external::record_bytes;
 use crate::store::check_cas;
 use crate::{ApplyContext, Catalog};
 use model::store::READ_BYTES_MAX;
-use model::{ExternalId, ExternalOp, Index, KvChange, KvEntry, LockSessionId, Refusal, Timestamp, TxnOp, TxnResult};
+use model::{
+    ExternalChange, ExternalId, ExternalOp, Index, KvChange, KvEntry, LockSessionId, Refusal, Timestamp, TxnOp,
+    TxnResult,
+};
 use std::sync::Arc;
 
 /// Counted for each result, beside its texts.
@@ -22,14 +25,40 @@ enum TxnError {
     KeyNotFound(String),
     #[error("key {0:?} exists")]
     KeyExists(String),
-    #[error("key {key:?} was last modified at index {current}, not at {expected}")]
+    #[error("failed to check {what}, key {key:?} doesn't exist")]
+    CheckedKeyNotFound { what: &'static str, key: String },
+    #[error("failed index check for key {key:?}, current modify index {current} != {expected}")]
     IndexMismatch { key: String, current: Index, expected: Index },
-    #[error("key {key:?} is held by no session, not by session {expected}")]
-    NotLocked { key: String, expected: LockSessionId },
-    #[error("key {key:?} is held by session {holder}, not by session {expected}")]
-    WrongHolder { key: String, holder: LockSessionId, expected: LockSessionId },
-    #[error("{0} is not registered through the catalog")]
+    #[error("failed session check for key {key:?}, current session {holder:?} != \"{expected}\"")]
+    WrongHolder { key: String, holder: String, expected: LockSessionId },
+    #[error("{0} doesn't exist")]
     ExternalNotFound(ExternalId),
+    #[error("failed to {verb} {subject}, index is stale; {refusal}")]
+    Stale { verb: &'static str, subject: String, refusal: Refusal },
+    #[error("failed to lock key {0:?}, lock is already held; retry when it is released")]
+    Locked(String),
+    #[error("failed to unlock key {0:?}, lock isn't held, or is held by another session")]
+    NotHolder(String),
+}
+
+impl TxnError {
+    fn of_key_change(change: &KvChange, refusal: Refusal) -> Self {
+        let (verb, key) = match change {
+            KvChange::Set { key, .. } => ("set", key),
+            KvChange::Delete { key, .. } | KvChange::DeletePrefix { prefix: key } => ("delete", key),
+        };
+        match refusal {
+            Refusal::CasMismatch { .. } => Self::Stale { verb, subject: format!("key {key:?}"), refusal },
+            other => other.into(),
+        }
+    }
+
+    fn of_lock(refusal: Refusal, if_locked: fn(String) -> Self) -> Self {
+        match refusal {
+            Refusal::KeyLocked { key } => if_locked(key),
+            other => other.into(),
+        }
+    }
 }
 
 /// What the operations so far have read, within the limit for one transaction.
@@ -75,18 +104,18 @@ impl Catalog {
     fn apply_op(&mut self, at: ApplyContext, op: &TxnOp, results: &mut TxnResults) -> Result<(), TxnError> {
         match op {
             TxnOp::Change(change) => {
-                self.change_kv(at, change)?;
+                self.change_kv(at, change).map_err(|refusal| TxnError::of_key_change(change, refusal))?;
                 match change {
                     KvChange::Set { key, .. } => self.add_key_metadata(key, results),
                     KvChange::Delete { .. } | KvChange::DeletePrefix { .. } => Ok(()),
                 }
             }
             TxnOp::Acquire(write) => {
-                self.acquire(at, write)?;
+                self.acquire(at, write).map_err(|refusal| TxnError::of_lock(refusal, TxnError::Locked))?;
                 self.add_key_metadata(&write.key, results)
             }
             TxnOp::Release(write) => {
-                self.release(at, write)?;
+                self.release(at, write).map_err(|refusal| TxnError::of_lock(refusal, TxnError::NotHolder))?;
                 self.add_key_metadata(&write.key, results)
             }
             TxnOp::Read { key, must_exist } => match self.kv(key) {
@@ -96,17 +125,19 @@ impl Catalog {
             },
             TxnOp::ReadPrefix { prefix } => self.kv_prefix(prefix).try_for_each(|entry| results.add(entry)),
             TxnOp::CheckIndex { key, index } => {
-                let current = self.existing(key)?.modified_at_index;
+                let current = self.checked_key("index", key)?.modified_at_index;
                 if current == *index {
                     self.add_key_metadata(key, results)
                 } else {
                     Err(TxnError::IndexMismatch { key: key.clone(), current, expected: *index })
                 }
             }
-            TxnOp::CheckSession { key, session } => match self.existing(key)?.session {
+            TxnOp::CheckSession { key, session } => match self.checked_key("session", key)?.session {
                 Some(holder) if holder == *session => self.add_key_metadata(key, results),
-                Some(holder) => Err(TxnError::WrongHolder { key: key.clone(), holder, expected: *session }),
-                None => Err(TxnError::NotLocked { key: key.clone(), expected: *session }),
+                holder => {
+                    let holder = holder.map(|holder| holder.to_string()).unwrap_or_default();
+                    Err(TxnError::WrongHolder { key: key.clone(), holder, expected: *session })
+                }
             },
             TxnOp::CheckAbsent { key } => match self.kv(key) {
                 Some(_) => Err(TxnError::KeyExists(key.clone())),
@@ -115,7 +146,7 @@ impl Catalog {
             TxnOp::External(op) => match &**op {
                 ExternalOp::Change { change, cas } => {
                     let (name, modified) = self.last_external_change(change);
-                    check_cas(&name, *cas, modified)?;
+                    check_cas(&name, *cas, modified).map_err(|refusal| self.stale_record(change, &name, refusal))?;
                     self.change_external(at, change)?;
                     change.written_id().map_or(Ok(()), |id| self.add_external(&id, results))
                 }
@@ -126,6 +157,25 @@ impl Catalog {
 
     fn existing(&self, key: &str) -> Result<&Arc<KvEntry>, TxnError> {
         self.kv(key).ok_or_else(|| TxnError::KeyNotFound(key.to_owned()))
+    }
+
+    fn checked_key(&self, what: &'static str, key: &str) -> Result<&Arc<KvEntry>, TxnError> {
+        self.kv(key).ok_or_else(|| TxnError::CheckedKeyNotFound { what, key: key.to_owned() })
+    }
+
+    fn stale_record(&self, change: &ExternalChange, name: &str, refusal: Refusal) -> TxnError {
+        let (verb, id) = match change {
+            ExternalChange::RemoveNode { name } => ("delete", Some(ExternalId::Node { name: name.clone() })),
+            ExternalChange::RemoveCheck { node, id } => {
+                ("delete", Some(ExternalId::Check { node: node.clone(), id: id.clone() }))
+            }
+            ExternalChange::Deregister { id } => {
+                let entry = self.external_services.get(id).and_then(|service| service.catalog_entry.as_ref());
+                ("delete", entry.map(|entry| ExternalId::Service { node: entry.node.clone(), id: entry.id.clone() }))
+            }
+            written => ("set", written.written_id()),
+        };
+        TxnError::Stale { verb, subject: id.map_or_else(|| format!("service {name:?}"), |id| id.to_string()), refusal }
     }
 
     /// Adds a key without its value, which the caller knows or did not ask for.

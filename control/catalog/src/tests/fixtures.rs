@@ -157,6 +157,7 @@ pub(super) fn node(n: u128, name: &str) -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch: Epoch(1),
         blocks: Vec::new(),
         version: "0.1.0".to_owned(),

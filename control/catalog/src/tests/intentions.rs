@@ -1,16 +1,23 @@
 use super::fixtures::Log;
 use crate::Catalog;
-use model::{Command, Index, Intention, IntentionChange};
+use model::ids::IntentionId;
+use model::service::connect::IntentionDetails;
+use model::{Command, Index, Intention, IntentionChange, Timestamp};
 
-pub(super) fn set(source: &str, destination: &str, allow: bool) -> Command {
-    Command::ChangeIntention(IntentionChange::Set(Intention {
+pub(super) fn intention(source: &str, destination: &str, allow: bool) -> Intention {
+    Intention {
         source: source.to_owned(),
         destination: destination.to_owned(),
         allow,
         description: String::new(),
+        details: None,
         created_at_index: Index(0),
         modified_at_index: Index(0),
-    }))
+    }
+}
+
+pub(super) fn set(source: &str, destination: &str, allow: bool) -> Command {
+    Command::ChangeIntention(IntentionChange::Set(intention(source, destination, allow)))
 }
 
 fn delete(source: &str, destination: &str) -> Command {
@@ -33,4 +40,28 @@ fn there_is_one_intention_between_two_services() {
     let restored = Catalog::from_image(log.state.image());
     let left: Vec<_> = restored.intentions().map(|one| one.destination.as_str()).collect();
     assert_eq!(left, ["db@blue"]);
+}
+
+#[test]
+fn a_moved_intention_keeps_its_id_and_creation_time() {
+    let mut log = Log::ready();
+    let with_id = |source: &str, number| {
+        let (id, created_at, updated_at) = (IntentionId::from_random(number), Timestamp::NEVER, Timestamp::NEVER);
+        let details =
+            IntentionDetails { id, meta: Default::default(), permissions: String::new(), created_at, updated_at };
+        Intention { details: Some(details), ..intention(source, "db", true) }
+    };
+    let move_to = |source: &str| {
+        let (intention, source, destination) = (with_id(source, 2), "web".to_owned(), "db".to_owned());
+        Command::ChangeIntention(IntentionChange::Replace { source, destination, intention })
+    };
+    log.must(Command::ChangeIntention(IntentionChange::Set(with_id("web", 1))));
+    log.must(set("api", "db", false));
+    let before = log.state.intention("web", "db").unwrap().details.clone().unwrap();
+    log.refused(move_to("api"));
+    log.now += 5;
+    log.must(move_to("shop"));
+    let after = log.state.intention("shop", "db").unwrap().details.clone().unwrap();
+    assert_eq!((after.id, after.created_at), (before.id, before.created_at));
+    assert!(after.updated_at > before.updated_at && log.state.intention("web", "db").is_none());
 }

@@ -20,7 +20,7 @@ const NAMES: [&str; 5] = ["web", "db", "", "no spaces", "cache"];
 type Dice = (u8, u8, u8, u8, u32);
 
 fn dice() -> impl Strategy<Value = Vec<Dice>> {
-    prop::collection::vec((0..14u8, 0..5u8, 0..8u8, 0..6u8, any::<u32>()), 1..120)
+    prop::collection::vec((0..16u8, 0..5u8, 0..8u8, 0..6u8, any::<u32>()), 1..120)
 }
 
 fn command(log: &mut Log, dice: Dice) -> Command {
@@ -87,6 +87,13 @@ fn command(log: &mut Log, dice: Dice) -> Command {
             let address = IpAddr::from([10, 64, 0, (big % 256) as u8]);
             updates.iter_mut().for_each(|update| update.address = Some(address));
             Command::UpdateAllocs { node_id: node, epoch, updates, evals: Vec::new() }
+        }
+        13 if b < 4 => super::mesh::advance(log, if b == 0 { model::MtlsStage::Off } else { model::MtlsStage::Strict }),
+        13 => super::intentions::set(name, "db", c < 3),
+        14 => {
+            let (entry, since) = (super::mesh::entry("db"), log.state.config_index());
+            let (set, delete) = if b < 2 { (vec![entry], Vec::new()) } else { (Vec::new(), vec![entry.key()]) };
+            Command::ChangeConfig(model::ConfigChange { since, set, delete, intentions: Vec::new() })
         }
         _ => Command::SetFeatureLevel { level: model::FEATURE_LEVEL - u32::from(b % 2) },
     }

@@ -45,7 +45,7 @@ fn keys_are_set_compared_listed_and_deleted() {
     assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
 }
 
-fn lock_session(number: u128, at_end: SessionBehavior, node: Option<u128>) -> LockSession {
+pub(super) fn lock_session(number: u128, at_end: SessionBehavior, node: Option<u128>) -> LockSession {
     LockSession {
         id: LockSessionId::from_random(number),
         name: "writer".to_owned(),
@@ -57,6 +57,7 @@ fn lock_session(number: u128, at_end: SessionBehavior, node: Option<u128>) -> Lo
         behavior: at_end,
         created_at_index: Index(0),
         renewed_at_index: Index(0),
+        details: Default::default(),
     }
 }
 
@@ -338,7 +339,7 @@ fn an_external_service_is_an_instance_until_deregistered() {
     assert_eq!(log.state.instances_of_service("db").count(), 0);
 }
 
-fn machine(name: &str) -> ExternalNode {
+pub(super) fn machine(name: &str) -> ExternalNode {
     ExternalNode {
         name: name.to_owned(),
         address: "db.example".to_owned(),
@@ -347,6 +348,7 @@ fn machine(name: &str) -> ExternalNode {
         tagged_addresses: BTreeMap::new(),
         created_at_index: Index(0),
         modified_at_index: Index(0),
+        id: String::new(),
     }
 }
 
@@ -407,10 +409,10 @@ fn removing_an_external_node_removes_its_services() {
             id: "db-1".to_owned(),
             meta: BTreeMap::new(),
             tagged_addresses: BTreeMap::new(),
+            verbatim: None,
         }),
     };
     log.refused(change(ExternalChange::Register(listed(5000))));
-    log.refused(change(ExternalChange::SetNode(machine("n1"))));
     let index = log.must(change(ExternalChange::SetNode(machine("legacy")))).index;
     log.must(change(ExternalChange::SetNode(machine("legacy"))));
     assert_eq!(log.state.table_index(Table::Nodes), index, "the same again is no change");
@@ -479,6 +481,7 @@ fn prepared_queries_reach_the_nodes_and_end_with_their_session() {
         ttl: Duration::ZERO,
         created_at_index: Index(0),
         modified_at_index: Index(0),
+        details: Default::default(),
     };
     let set = |query: PreparedQuery| Command::ChangeQuery(QueryChange::Set(Box::new(query)));
     let mut routing = Routing::default();
@@ -519,7 +522,7 @@ fn the_last_user_events_are_kept() {
     assert_eq!((names.len(), names[0], names[255]), (256, "4", "259"));
 }
 
-fn check(id: &str, health: Health) -> NodeCheck {
+pub(super) fn check(id: &str, health: Health) -> NodeCheck {
     NodeCheck {
         id: id.to_owned(),
         name: "alive".to_owned(),
@@ -588,7 +591,7 @@ fn a_session_ends_when_one_of_its_checks_fails_or_is_gone() {
     assert!(log.state.lock_session(session.id).is_none(), "its check has failed since");
 }
 
-fn node_service(id: &str, port: u16, health: Health) -> NodeService {
+pub(super) fn node_service(id: &str, port: u16, health: Health) -> NodeService {
     NodeService {
         node_id: node_id(1),
         id: id.to_owned(),
@@ -600,6 +603,7 @@ fn node_service(id: &str, port: u16, health: Health) -> NodeService {
         weights: Weights { passing: 10, warning: 1 },
         checks: vec![check(&format!("service:{id}"), health)],
         tagged_addresses: BTreeMap::new(),
+        verbatim: None,
     }
 }
 

@@ -22,7 +22,7 @@ fn volume(id: &str) -> CsiVolume {
     CsiVolume { id, plugin, access: VolumeAccess::CSI.into(), ..CsiVolume::default() }
 }
 
-fn job_with(name: &str, access: VolumeAccess, read_only: bool) -> Job {
+pub(super) fn job_with(name: &str, access: VolumeAccess, read_only: bool) -> Job {
     let mut job = job(name, 9);
     job.groups[0].volumes = vec![VolumeRequest {
         name: "data".to_owned(),
@@ -53,7 +53,7 @@ impl Log {
         self.state.volume("db").into_iter().flat_map(|volume| volume.attached.keys().copied()).collect()
     }
 
-    fn end(&mut self, id: AllocId, client: ClientStatus) {
+    pub(super) fn end(&mut self, id: AllocId, client: ClientStatus) {
         let node_id = self.state.alloc(id).unwrap().node_id;
         let epoch = self.state.node(node_id).unwrap().epoch;
         let updates = vec![self.update_of(id, client)];

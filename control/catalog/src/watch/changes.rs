@@ -40,6 +40,7 @@ pub enum Change {
     Namespace(Row<Arc<Namespace>>),
     Quota(Row<Arc<Quota>>),
     Volume(Row<Arc<CsiVolume>>),
+    HostVolume(Row<Arc<model::DynamicVolume>>),
     Pool(Row<Arc<NodePool>>),
     Policy(Row<Arc<AclPolicy>>),
     Role(Row<Arc<AclRole>>),
@@ -131,6 +132,7 @@ impl Catalog {
         diff_rows(&older.namespaces, &self.namespaces, |row| changes.push(Change::Namespace(row)));
         diff_rows(&older.quotas, &self.quotas, |row| changes.push(Change::Quota(row)));
         diff_rows(&older.volumes, &self.volumes, |row| changes.push(Change::Volume(row)));
+        self.host_volumes.changes_since(&older.host_volumes, &mut changes);
         diff_rows(&older.pools, &self.pools, |row| changes.push(Change::Pool(row)));
         self.acl.changes_since(&older.acl, &mut changes);
         diff_rows(&older.intentions, &self.intentions, |row| changes.push(Change::Intention(row)));

@@ -1,16 +1,28 @@
 //! When this server runs for election, and when it transfers leadership.
 
-use raft::StateRole;
+use raft::eraftpb::EntryType;
+use raft::{GetEntriesContext, StateRole};
 
 use super::Core;
 use super::membership::{is_voter, voters};
 use crate::api::Role;
 
+/// How much of its log a starting server reads to find out whether it is the only voter.
+const TAIL_BYTES_MAX: u64 = 4 << 20;
+
 impl Core {
     pub(super) fn campaign_if_single_voter(&mut self) {
-        if voters(&self.conf_state) == [self.config.id] && self.commit() == self.last_index() {
+        if voters(&self.conf_state) == [self.config.id] && !self.may_have_uncommitted_membership_change() {
             let _ = self.raw.campaign();
         }
+    }
+
+    /// The stored commit index lags behind, so most logs end with a few entries that do not count as committed.
+    fn may_have_uncommitted_membership_change(&self) -> bool {
+        let (first, log) = (self.commit() + 1, &self.raw.raft.raft_log);
+        let tail = log.entries(first, TAIL_BYTES_MAX, GetEntriesContext::empty(false)).unwrap_or_default();
+        first + tail.len() as u64 <= self.last_index()
+            || tail.iter().any(|entry| entry.entry_type != EntryType::EntryNormal as i32)
     }
 
     /// Advances the election timer, and starts an election earlier than raft-rs would when the leader's

@@ -123,5 +123,6 @@ fn session(number: u64) -> LockSession {
         behavior: if number % 32 < 16 { SessionBehavior::Release } else { SessionBehavior::Delete },
         created_at_index: Index(0),
         renewed_at_index: Index(0),
+        details: Default::default(),
     }
 }

@@ -80,6 +80,7 @@ pub(super) fn node(number: u64, epoch: u64) -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch: Epoch(epoch),
         blocks: Vec::new(),
         version: String::new(),

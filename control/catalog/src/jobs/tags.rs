@@ -1,0 +1,55 @@
+//! Tags of job versions.
+
+use crate::{ApplyContext, Catalog};
+use model::{Job, JobId, JobRecord, Refusal, TagChange, VersionTag};
+use std::sync::Arc;
+
+impl Catalog {
+    pub fn version_tag(&self, id: &JobId, version: u64) -> Option<&VersionTag> {
+        self.jobs.get(id)?.tags.get(&version)
+    }
+
+    /// The version of the job that has this tag.
+    pub fn tagged_version(&self, id: &JobId, name: &str) -> Option<&Arc<Job>> {
+        let stored = self.jobs.get(id)?;
+        let version = version_named(stored, name)?;
+        stored.versions.iter().find(|job| job.version == version)
+    }
+
+    pub(crate) fn tag_version(&mut self, at: ApplyContext, id: &JobId, change: &TagChange) -> Result<(), Refusal> {
+        let existing = self.jobs.get(id).ok_or_else(|| Refusal::JobUnknown { id: id.clone() })?;
+        let refusal = |reason: String| Refusal::JobInvalid { id: id.clone(), reason };
+        let mut stored = JobRecord::clone(existing);
+        match change {
+            TagChange::Apply { version, name, description } => {
+                let tag = VersionTag { name: name.clone(), description: description.clone(), tagged_at: at.time };
+                tag.validate().map_err(|reason| refusal(reason.into()))?;
+                let version = version.unwrap_or(stored.newest().version);
+                if !stored.versions.iter().any(|job| job.version == version) {
+                    return Err(refusal(format!("version {version} not found; see `meshctl job history`")));
+                }
+                if let Some(other) = version_named(&stored, name).filter(|other| *other != version) {
+                    return Err(refusal(format!(
+                        "tag {name:?} already exists on version {other}; remove it with `meshctl job tag unset` first"
+                    )));
+                }
+                stored.tags.insert(version, tag);
+                if stored.tags.len() > VersionTag::PER_JOB_MAX {
+                    let max = VersionTag::PER_JOB_MAX;
+                    return Err(refusal(format!("reached the limit of {max} tags; see `meshctl job tag unset`")));
+                }
+            }
+            TagChange::Unset { name } => {
+                let version = version_named(&stored, name);
+                let unknown = || refusal(format!("tag {name:?} not found; see `meshctl job history`"));
+                stored.tags.remove(&version.ok_or_else(unknown)?);
+            }
+        }
+        self.put_job(at, stored);
+        Ok(())
+    }
+}
+
+fn version_named(stored: &JobRecord, name: &str) -> Option<u64> {
+    stored.tags.iter().find(|(_, tag)| tag.name == name).map(|(version, _)| *version)
+}
