@@ -6,6 +6,8 @@ mod driver_config;
 mod files;
 mod group;
 mod identity;
+mod json;
+mod mesh_blocks;
 mod placement;
 mod policy;
 mod scaling;
@@ -25,7 +27,7 @@ use crate::source::Source;
 use crate::variables::{self, Inputs};
 use hcl_edit::structure::{Attribute, Block, Body, Structure};
 use model::{
-    Job, JobId, JobKind, MigratePolicy, ReschedulePolicy, ServiceNaming, TaskGroup, TaskSecret, UpdatePolicy,
+    Job, JobId, JobKind, MigratePolicy, ReschedulePolicy, SharedValues, TaskGroup, TaskSecret, UpdatePolicy,
     VaultAccess, namespace, validation,
 };
 use service::NamedPort;
@@ -57,10 +59,27 @@ pub(crate) const JOB: BlockSchema = BlockSchema {
         "vault",
         "secret",
     ],
-    unsupported: &["multiregion", "consul_token", "vault_token", "consul_namespace", "vault_namespace"],
+    unsupported: &["multiregion", "consul_namespace", "vault_namespace"],
     default_only: &[],
 };
+
 pub(crate) fn read(body: &Body, inputs: &Inputs, source: &mut Source<'_>) -> Option<Job> {
+    let (mut block, mut scope) = job_block(body, inputs, source)?;
+    legacy::move_ports_to_groups(&mut block.body, &mut scope, source);
+    Some(Reader::new(&mut scope, source).job(&block, &inputs.namespace))
+}
+
+pub(crate) fn read_as_json(
+    body: &Body,
+    inputs: &Inputs,
+    source: &mut Source<'_>,
+) -> Option<serde_json::Map<String, serde_json::Value>> {
+    let (block, mut scope) = job_block(body, inputs, source)?;
+    Some(Reader::new(&mut scope, source).job_as_json(&block))
+}
+
+/// The file's job with its generated blocks, and the scope for its expressions.
+fn job_block<'b>(body: &'b Body, inputs: &Inputs, source: &mut Source<'_>) -> Option<(Block, Scope<'b>)> {
     let file = Section::read(body, &FILE, source);
     let mut scope = Scope::default();
     scope.host = inputs.host.clone();
@@ -77,11 +96,13 @@ pub(crate) fn read(body: &Body, inputs: &Inputs, source: &mut Source<'_>) -> Opt
     };
     let mut block = block.clone();
     block.body = dynamic::expand(std::mem::take(&mut block.body), &mut scope, source);
-    legacy::modernize(&mut block.body, &mut scope, source);
-    Some(Reader { scope: &mut scope, source, named_ports: Vec::new() }.job(&block, &inputs.namespace))
+    legacy::group_tasks(&mut block.body);
+    Some((block, scope))
 }
 
+pub(crate) use connect::MESH_BLOCKS;
 pub(crate) use schemas::SCHEMAS;
+pub use volume::VolumeFile;
 pub(crate) use volume::read_volume;
 
 /// Settings that groups inherit from their job unless they override them.
@@ -108,24 +129,33 @@ struct Reader<'r, 'b, 't> {
     source: &'r mut Source<'t>,
     /// Port references of the current group's services, checked after the whole group is read.
     named_ports: Vec<NamedPort>,
+    /// The values of the job, group or task that is being read.
+    shared: SharedValues,
+}
+
+impl<'r, 'b, 't> Reader<'r, 'b, 't> {
+    fn new(scope: &'r mut Scope<'b>, source: &'r mut Source<'t>) -> Self {
+        Self { scope, source, named_ports: Vec::new(), shared: SharedValues::default() }
+    }
 }
 
 impl Reader<'_, '_, '_> {
     fn job(&mut self, block: &Block, default_namespace: &str) -> Job {
-        let section = Section::read(&block.body, &JOB, self.source);
+        let section = self.section(&block.body, &JOB);
         let label = self.label(block);
         let id = self.text(section.get("id")).unwrap_or(label);
-        self.check_rule(&block.ident, "the job's id", validation::name(&id));
+        self.check_rule(&block.ident, "the job's id", validation::job_id(&id));
         let namespace = self.text(section.get("namespace")).filter(|name| !name.is_empty());
         if let (Some(at), Some(name)) = (section.get("namespace"), &namespace) {
             self.check_rule(at, &format!("`{name}`"), namespace::check_name(name));
         }
         let job_id = JobId::new(namespace.as_deref().unwrap_or(default_namespace), &id);
-        let name = self.text(section.get("name")).unwrap_or_else(|| id.clone());
+        let name = self.nonempty(section.get("name")).unwrap_or_else(|| id.clone());
         let meta = self.strings_by_name(&section, "meta");
-        let naming = ServiceNaming::of_job(&job_id, &name, &meta);
+        let parameterized = self.parameterized(&section);
+        let shared = SharedValues::of_job(&job_id, &name, &meta, parameterized.as_ref());
         let inherited = self.inherited(&section, &meta);
-        let groups: Vec<TaskGroup> = section.all("group").map(|group| self.group(group, &naming, &inherited)).collect();
+        let groups: Vec<TaskGroup> = section.all("group").map(|group| self.group(group, &shared, &inherited)).collect();
         if groups.is_empty() {
             self.source.problem(&block.ident, "a job needs at least one `group` block");
         }
@@ -134,14 +164,12 @@ impl Reader<'_, '_, '_> {
         let job = Job {
             id: job_id,
             name,
-            region: self.text(section.get("region")).unwrap_or_else(|| model::REGION_DEFAULT.to_owned()),
+            region: self.nonempty(section.get("region")).unwrap_or_else(|| model::REGION_DEFAULT.to_owned()),
             kind: inherited.kind,
-            priority: self.number(
-                section.get("priority"),
-                1,
-                u64::from(validation::PRIORITY_MAX),
-                validation::DEFAULT_PRIORITY,
-            ),
+            priority: match self.number(section.get("priority"), 0, u64::from(validation::PRIORITY_MAX), 0) {
+                0 => validation::DEFAULT_PRIORITY,
+                priority => priority,
+            },
             datacenters: self.datacenters(&section),
             node_pool: self.text(section.get("node_pool")).unwrap_or_default(),
             constraints: self.constraints(&section),
@@ -151,7 +179,7 @@ impl Reader<'_, '_, '_> {
             groups,
             all_at_once: self.flag(section.get("all_at_once"), false),
             periodic: self.periodic(&section),
-            parameterized: self.parameterized(&section),
+            parameterized,
             depends_on: self.dependencies(&section),
             disruption: self.disruption(&section),
             ..Job::named(&id)
@@ -175,7 +203,7 @@ impl Reader<'_, '_, '_> {
 
     fn kind(&mut self, section: &Section<'_>) -> JobKind {
         let Some(expression) = section.get("type") else { return JobKind::Service };
-        let Some(text) = self.text(Some(expression)) else { return JobKind::Service };
+        let Some(text) = self.nonempty(Some(expression)) else { return JobKind::Service };
         JobKind::parse(&text).unwrap_or_else(|| {
             let known = "use \"service\", \"batch\", \"system\" or \"sysbatch\"";
             self.source.problem(expression, format!("invalid job type `{text}`; {known}"));
@@ -184,14 +212,20 @@ impl Reader<'_, '_, '_> {
     }
 
     fn datacenters(&mut self, section: &Section<'_>) -> Vec<String> {
-        let all_datacenters = || vec!["*".to_owned()];
-        let Some(expression) = section.get("datacenters") else { return all_datacenters() };
-        let names = self.texts(Some(expression));
-        if names.is_empty() {
-            self.source.problem(expression, "list at least one datacenter, or \"*\" for all");
-            return all_datacenters();
+        let names = self.texts(section.get("datacenters"));
+        if names.is_empty() { vec!["*".to_owned()] } else { names }
+    }
+
+    /// Reads a block's content, and reports what is not allowed in it.
+    fn section<'s>(&mut self, body: &'s Body, schema: &BlockSchema) -> Section<'s> {
+        let section = Section::read(body, schema, self.source);
+        for (Attribute { key, value, .. }, default) in &section.default_only {
+            if self.nonempty(Some(value)).is_some_and(|text| text != *default) {
+                let hint = format!("remove it, or set it to its default, {default}");
+                self.source.problem_with_hint(key, format!("key `{}` is not supported yet", key.as_str()), hint);
+            }
         }
-        names
+        section
     }
 
     /// The single label that names a block.

@@ -1,7 +1,8 @@
 //! The keys and blocks of job files, from the parser's own schemas.
 
-use crate::job::SCHEMAS;
+use crate::job::{MESH_BLOCKS, SCHEMAS};
 use crate::section::{BlockSchema, IGNORED, alternative_to};
+use model::service::connect::schema::{Field, FieldKind};
 use model::{ConfigKey, ConfigKind, Plugin};
 
 /// How the parser treats a key or block.
@@ -19,7 +20,23 @@ pub fn known_keys() -> Vec<(String, Support)> {
     let configs = Plugin::ALL.into_iter();
     let configs = configs.flat_map(|driver| driver.schema().iter().map(move |key| config_key(driver.as_str(), key)));
     let ignored = IGNORED.iter().map(|(block, key)| (format!("{block}.{key}"), Support::Ignored));
-    SCHEMAS.into_iter().flat_map(names).chain(configs).chain(ignored).collect()
+    let of_mesh =
+        MESH_BLOCKS.into_iter().flat_map(|(outer, name, _, schema)| mesh_keys(&format!("{outer}.{name}"), schema));
+    SCHEMAS.into_iter().flat_map(names).chain(of_mesh).chain(configs).chain(ignored).collect()
+}
+
+/// With their whole paths, because names such as `service` and `proxy` also occur elsewhere.
+fn mesh_keys(path: &str, schema: &[Field]) -> Vec<(String, Support)> {
+    let of_field = |field: &Field| {
+        let path = format!("{path}.{}", field.hcl);
+        let (support, inner) = match field.kind {
+            _ if field.ignored.is_some() => (Support::Ignored, Vec::new()),
+            FieldKind::Block(inner) | FieldKind::Blocks(inner) => (Support::Supported, mesh_keys(&path, inner)),
+            _ => (Support::Supported, Vec::new()),
+        };
+        [(path, support)].into_iter().chain(inner)
+    };
+    schema.iter().flat_map(of_field).collect()
 }
 
 fn config_key(driver: &str, key: &ConfigKey) -> (String, Support) {
@@ -73,11 +90,14 @@ mod tests {
         check("job.meta", &Support::Supported);
         check("config.image (docker)", &Support::Supported);
         check("network.mbits", &Support::Ignored);
-        check("network.device", &Support::Unsupported(String::new()));
+        check("task.kind", &Support::Unsupported(String::new()));
         check("config.isolation (docker)", &Support::Unsupported("is only valid on Windows; remove it".to_owned()));
         check("resources.disk", &Support::Ignored);
-        let upstreams = "name each upstream in an `upstreams` block".to_owned();
-        check("proxy.transparent_proxy", &Support::Unsupported(upstreams));
+        check("proxy.transparent_proxy", &Support::Supported);
+        check("proxy.transparent_proxy.exclude_uids", &Support::Ignored);
+        check("gateway.ingress.listener.service.hosts", &Support::Supported);
+        let direct = "remove the gateway: nodes of all datacenters reach each other directly".to_owned();
+        check("gateway.mesh", &Support::Unsupported(direct));
     }
 
     #[test]

@@ -12,13 +12,18 @@ use hcl_edit::expr::{Expression, ObjectKey};
 use hcl_edit::structure::{Attribute, Block, Body, Structure};
 use hcl_edit::{Ident, Span};
 use model::job::legacy::{PortNames, refers_to_own_port};
+use std::collections::BTreeMap;
 
 const WORK_PER_SEARCHED_BYTE: usize = 8;
 
-/// Rewrites the legacy syntax in a job's body, with warnings.
-pub(crate) fn modernize(job: &mut Body, scope: &mut Scope<'_>, source: &mut Source<'_>) {
+/// Gives each task that is directly in a job's body a group.
+pub(crate) fn group_tasks(job: &mut Body) {
     let tasks = take_blocks(job, "task");
     job.extend(tasks.into_iter().map(group_of));
+}
+
+/// Moves the ports of a job's tasks to their groups, with warnings.
+pub(crate) fn move_ports_to_groups(job: &mut Body, scope: &mut Scope<'_>, source: &mut Source<'_>) {
     for group in job.get_blocks_mut("group") {
         move_ports_to_group(&mut group.body, scope, source);
     }
@@ -51,6 +56,8 @@ fn group_of(task: Block) -> Block {
 
 fn move_ports_to_group(group: &mut Body, scope: &mut Scope<'_>, source: &mut Source<'_>) {
     let (mut networks, mut names) = (Vec::new(), PortNames::default());
+    let of_group = group.get_blocks("network").flat_map(|network| network.body.get_blocks("port"));
+    of_group.flat_map(|port| &port.labels).for_each(|label| names.reserve(label.as_str()));
     for task in group.get_blocks_mut("task") {
         // For each port, the whole task may be searched for references to it.
         let networks_in = task.body.get_blocks("resources").flat_map(|resources| resources.body.get_blocks("network"));
@@ -64,13 +71,12 @@ fn move_ports_to_group(group: &mut Body, scope: &mut Scope<'_>, source: &mut Sou
         networks.append(&mut own);
     }
     let mut networks = networks.into_iter();
-    let Some(mut shared) = networks.next() else { return };
-    if group.has_blocks("network") {
-        let message = "ports cannot be defined both in a task's `resources` and in the group's `network`";
-        return source.problem_with_hint(&shared.ident, message, "move them all to the group's `network`");
+    if !group.has_blocks("network") {
+        group.extend(networks.next());
     }
-    shared.body.extend(networks.flat_map(|network| network.body.into_blocks()));
-    group.push(shared);
+    if let Some(shared) = group.get_blocks_mut("network").next() {
+        shared.body.extend(networks.flat_map(|network| network.body.into_blocks()));
+    }
 }
 
 /// Removes and returns a task's networks, after moving the port settings of its `config` into them.
@@ -89,12 +95,24 @@ fn take_networks(task: &mut Body, source: &mut Source<'_>) -> Vec<Block> {
         network.body.remove_attribute("mbits");
     }
     if !networks.is_empty() && is_container(task) {
+        let variables = variables(task);
         for config in task.get_blocks_mut("config") {
-            publish(&mut config.body, &mut networks, source);
+            publish(&mut config.body, &mut networks, &variables, source);
         }
     }
     networks.retain(|network| !network.body.is_empty());
     networks
+}
+
+/// The expressions of the task's own `env` and `meta`, by the references to them.
+fn variables(task: &Body) -> BTreeMap<String, Expression> {
+    let of = |name: &str, prefix: &'static str| {
+        let blocks = task.get_blocks(name).flat_map(|block| block.body.attributes());
+        let of_blocks = blocks.map(|attribute| (attribute.key.as_str().to_owned(), attribute.value.clone()));
+        let of_map = task.get_attribute(name).and_then(|map| entries(&map.value)).unwrap_or_default();
+        of_blocks.chain(of_map).map(|(key, value)| (format!("${{{prefix}{key}}}"), value)).collect::<Vec<_>>()
+    };
+    [of("meta", "NOMAD_META_"), of("env", "")].into_iter().flatten().collect()
 }
 
 fn is_container(task: &Body) -> bool {
@@ -102,26 +120,45 @@ fn is_container(task: &Body) -> bool {
 }
 
 /// Publishes all ports of the task to its container. Those in `port_map` lead to a different port there.
-fn publish(config: &mut Body, networks: &mut [Block], source: &mut Source<'_>) {
+fn publish(
+    config: &mut Body,
+    networks: &mut [Block],
+    variables: &BTreeMap<String, Expression>,
+    source: &mut Source<'_>,
+) {
     let mut map = port_map(config);
     let mut labels = Vec::new();
     for port in networks.iter_mut().flat_map(|network| network.body.get_blocks_mut("port")) {
         let Some(label) = port.labels.first().map(|label| label.as_str().to_owned()) else { continue };
         if let Some(at) = map.iter().position(|(mapped, _)| *mapped == label) {
             let to = map.swap_remove(at).1;
-            let written = source.slice(to.span().unwrap_or_default()).trim_matches('"');
+            let written = to.as_str().unwrap_or_else(|| source.slice(to.span().unwrap_or_default()).trim_matches('"'));
             if !refers_to_own_port(written, &label) {
-                port.body.push(Attribute::new(Ident::new_unchecked("to"), to));
+                port.body
+                    .push(Attribute::new(Ident::new_unchecked("to"), variables.get(written).unwrap_or(&to).clone()));
             }
         }
         labels.push(label);
     }
     for (label, to) in map {
-        source.problem(&to, format!("`port_map`: the task's `network` has no port `{label}`"));
+        source.warn(
+            &to,
+            format!("`port_map`: `{label}` has no effect, as the task's `network` has no such port"),
+            "remove it",
+        );
     }
-    if !labels.is_empty() {
-        config.push(Attribute::new(Ident::new_unchecked("ports"), labels));
-    }
+    let listed = config.remove_attribute("ports").map(|ports| ports.value);
+    let ports = match listed {
+        None if labels.is_empty() => return,
+        None => labels.into(),
+        Some(Expression::Array(mut listed)) => {
+            labels.retain(|label| listed.iter().all(|port| port.as_str() != Some(label)));
+            listed.extend(labels);
+            Expression::Array(listed)
+        }
+        Some(computed) => computed,
+    };
+    config.push(Attribute::new(Ident::new_unchecked("ports"), ports));
 }
 
 /// Removes and returns `port_map { http = 80 }`, which may also be a map or a list of maps. Any

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! text -> syntax (HCL, spans) -> dynamic, legacy (rewrites) -> section (allowed keys) -> job (meaning) -> model::Job
-//!                                                                    eval (var, local, functions, templates)
+//!      -> from_hcl1 (older files) ->                                 eval (var, local, functions, templates)
 //! ```
 //!
 //! A file is either accepted as a whole or rejected with all of its problems, each with line and column. Unsupported
@@ -14,8 +14,10 @@ mod budget;
 mod dynamic;
 mod eval;
 mod formatter;
+mod from_hcl1;
 mod functions;
 mod job;
+mod key_types;
 mod known_keys;
 mod legacy;
 mod parse_cost;
@@ -24,6 +26,7 @@ mod source;
 mod syntax;
 mod variables;
 
+pub use job::VolumeFile;
 pub use known_keys::{Support, is_job, known_keys};
 pub use variables::{HostAccess, InputError, Inputs};
 
@@ -60,7 +63,17 @@ impl fmt::Display for ParseError {
     }
 }
 
+impl ParseError {
+    fn of(file: &str, problem: Problem) -> Self {
+        Self { file: file.to_owned(), problems: vec![problem] }
+    }
+}
+
 impl Problem {
+    fn of_file(message: impl fmt::Display) -> Self {
+        Self { line: 1, column: 1, message: message.to_string(), hint: None }
+    }
+
     /// The problem with its position, in the format of compiler diagnostics.
     pub fn render(&self, file: &str) -> String {
         let hint = self.hint.as_ref().map(|hint| format!("\n  {hint}")).unwrap_or_default();
@@ -74,16 +87,95 @@ pub struct ParsedJob {
     pub job: model::Job,
     /// Warnings for the author, each with its position.
     pub warnings: Vec<String>,
+    /// Whether the file was read as HCL1.
+    pub is_hcl1: bool,
 }
 
 /// Parses a job file with values for its variables. `file_name` is used only in messages.
 pub fn parse_hcl_with(file_name: &str, text: &str, inputs: &Inputs) -> Result<ParsedJob, ParseError> {
-    parse(file_name, text, |body, source| {
-        let job = job::read(body, inputs, source)?;
-        source.warnings.sort();
-        let warnings = source.warnings.iter().map(|warning| warning.render(file_name)).collect();
-        Some(ParsedJob { job, warnings })
-    })
+    let ((job, mut warnings), syntax) = parse_job(file_name, text, inputs, |body, source| {
+        Some((job::read(body, inputs, source)?, std::mem::take(&mut source.warnings)))
+    })?;
+    if let Syntax::Hcl1 { hcl2_problem: Some(problem) } = &syntax {
+        let message = format!("the file is read as HCL1, because it is not valid HCL2: {}", problem.message);
+        let hint = Some("correct it to use variables and functions; -hcl1 turns this warning off".to_owned());
+        warnings.push(Problem { message, hint, ..problem.clone() });
+    }
+    warnings.sort();
+    warnings.dedup();
+    let warnings = warnings.iter().map(|warning| warning.render(file_name)).collect();
+    Ok(ParsedJob { job, warnings, is_hcl1: matches!(syntax, Syntax::Hcl1 { .. }) })
+}
+
+/// Converts a job file to Nomad's JSON, with only the fields that it sets. The job is not validated.
+pub fn parse_to_json(
+    file_name: &str,
+    text: &str,
+    inputs: &Inputs,
+) -> Result<serde_json::Map<String, serde_json::Value>, ParseError> {
+    parse_job(file_name, text, inputs, |body, source| job::read_as_json(body, inputs, source)).map(|(job, _)| job)
+}
+
+/// The syntax in which a job file was read.
+enum Syntax {
+    Hcl2,
+    Hcl1 { hcl2_problem: Option<Problem> },
+}
+
+/// Reads a job file as HCL2 or, if that fails and nothing suggests that it is meant to be HCL2, as HCL1.
+fn parse_job<T>(
+    file_name: &str,
+    text: &str,
+    inputs: &Inputs,
+    read: impl Fn(&Body, &mut source::Source<'_>) -> Option<T>,
+) -> Result<(T, Syntax), ParseError> {
+    check_size(file_name, text)?;
+    let hcl1 = || hcl1::parse(&usertext::encoding::normalize(text));
+    if inputs.is_hcl1 {
+        let file = hcl1().map_err(|hcl1::Error { position, kind }| {
+            ParseError::of(
+                file_name,
+                Problem { line: position.line, column: position.column, ..Problem::of_file(kind) },
+            )
+        })?;
+        return Ok((read_hcl1(file_name, &file, &read)?, Syntax::Hcl1 { hcl2_problem: None }));
+    }
+    let (mut is_well_formed, mut is_too_costly) = (false, false);
+    let as_hcl2 = parse(file_name, text, |body, source| {
+        let value = read(body, source);
+        (is_well_formed, is_too_costly) = (true, source.is_full());
+        value
+    });
+    let error = match as_hcl2 {
+        Ok(value) => return Ok((value, Syntax::Hcl2)),
+        Err(error) => error,
+    };
+    let file = (!is_too_costly).then(hcl1).and_then(Result::ok).filter(|file| !from_hcl1::has_hcl2_features(file));
+    match file.map(|file| read_hcl1(file_name, &file, &read)) {
+        Some(Ok(value)) => Ok((value, Syntax::Hcl1 { hcl2_problem: error.problems.into_iter().next() })),
+        // The file has the syntax of HCL1, so these are what keeps it from being accepted.
+        Some(Err(in_hcl1)) if !is_well_formed => Err(in_hcl1),
+        _ => Err(error),
+    }
+}
+
+fn read_hcl1<T>(
+    file_name: &str,
+    file: &hcl1::Object,
+    read: impl FnOnce(&Body, &mut source::Source<'_>) -> Option<T>,
+) -> Result<T, ParseError> {
+    let refuse = |reason: &dyn fmt::Display| ParseError::of(file_name, Problem::of_file(reason));
+    if let Some(hcl1::Item { key, .. }) = file.items.iter().find(|item| item.key.name != "job") {
+        let problem = Problem::of_file(format!("unknown key `{}`: a file in HCL1 has only a `job` block", key.name));
+        return Err(ParseError::of(
+            file_name,
+            Problem { line: key.position.line, column: key.position.column, ..problem },
+        ));
+    }
+    let skeleton = from_hcl1::Skeleton::of(file);
+    let body = hcl_edit::parser::parse_body(&skeleton.text).map_err(|error| refuse(&error.message()))?;
+    let body = skeleton.fill(body, &mut budget::Budget::default()).map_err(|limit| refuse(&limit))?;
+    read_body(file_name, &body, source::Source::translated(&skeleton.text, &skeleton.origins), read)
 }
 
 /// Formats a file canonically. Fails if it does not parse.
@@ -109,9 +201,8 @@ pub fn format(file_name: &str, text: &str) -> Result<String, ParseError> {
     Ok(if text.contains("\r\n") { formatted.replace('\n', "\r\n") } else { formatted })
 }
 
-/// Parses the CSI volume specification that `meshctl volume register` takes. Returns it with the
-/// namespace it names, if any.
-pub fn parse_volume(file_name: &str, text: &str) -> Result<(model::VolumeSpec, Option<String>), ParseError> {
+/// Parses the specification that `meshctl volume create` and `register` take.
+pub fn parse_volume(file_name: &str, text: &str) -> Result<VolumeFile, ParseError> {
     parse(file_name, text, |body, source| Some(job::read_volume(body, source)))
 }
 
@@ -120,20 +211,32 @@ fn parse<T>(
     text: &str,
     read: impl FnOnce(&Body, &mut source::Source<'_>) -> Option<T>,
 ) -> Result<T, ParseError> {
-    let error_of = |problems| ParseError { file: file_name.to_owned(), problems };
-    if text.len() > SOURCE_BYTES_MAX {
-        let message = format!("the file has {} bytes, more than the limit of {SOURCE_BYTES_MAX}", text.len());
-        return Err(error_of(vec![Problem { line: 1, column: 1, message, hint: None }]));
-    }
+    check_size(file_name, text)?;
     // A carriage return would reach scripts in heredocs.
     let text = &*usertext::encoding::normalize(text);
     parse_cost::charge(text, &mut budget::Budget::default())
-        .map_err(|limit| error_of(vec![Problem { line: 1, column: 1, message: limit.to_string(), hint: None }]))?;
-    let body = syntax::parse_body(text).map_err(|error| error_of(vec![syntax_problem(text, &error)]))?;
-    let mut source = source::Source::new(text);
-    match read(&body, &mut source) {
+        .map_err(|limit| ParseError::of(file_name, Problem::of_file(limit)))?;
+    let body = syntax::parse_body(text).map_err(|error| ParseError::of(file_name, syntax_problem(text, &error)))?;
+    read_body(file_name, &body, source::Source::new(text), read)
+}
+
+fn check_size(file_name: &str, text: &str) -> Result<(), ParseError> {
+    if text.len() > SOURCE_BYTES_MAX {
+        let message = format!("the file has {} bytes, more than the limit of {SOURCE_BYTES_MAX}", text.len());
+        return Err(ParseError::of(file_name, Problem::of_file(message)));
+    }
+    Ok(())
+}
+
+fn read_body<T>(
+    file_name: &str,
+    body: &Body,
+    mut source: source::Source<'_>,
+    read: impl FnOnce(&Body, &mut source::Source<'_>) -> Option<T>,
+) -> Result<T, ParseError> {
+    match read(body, &mut source) {
         Some(value) if source.problems.is_empty() => Ok(value),
-        _ => Err(error_of(source.into_problems())),
+        _ => Err(ParseError { file: file_name.to_owned(), problems: source.into_problems() }),
     }
 }
 

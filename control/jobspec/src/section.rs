@@ -19,11 +19,13 @@ pub(crate) struct BlockSchema {
 pub(crate) struct Section<'b> {
     attributes: Vec<&'b Attribute>,
     blocks: Vec<&'b Block>,
+    /// Keys that may only have a default, with that. The caller evaluates them.
+    pub(crate) default_only: Vec<(&'b Attribute, &'static str)>,
 }
 
 impl<'b> Section<'b> {
     pub(crate) fn read(body: &'b Body, schema: &BlockSchema, source: &mut Source<'_>) -> Self {
-        let mut section = Section { attributes: Vec::new(), blocks: Vec::new() };
+        let mut section = Section { attributes: Vec::new(), blocks: Vec::new(), default_only: Vec::new() };
         for structure in body {
             match structure {
                 Structure::Attribute(attribute) => section.attribute(attribute, schema, source),
@@ -59,15 +61,8 @@ impl<'b> Section<'b> {
         let key = attribute.key.as_str();
         if schema.keys.contains(&key) {
             self.attributes.push(attribute);
-        } else if let Some((_, value)) = schema.default_only.iter().find(|(name, _)| *name == key) {
-            if literal(&attribute.value).as_deref() != Some(*value) {
-                let message = format!("key `{key}` is not supported yet");
-                source.problem_with_hint(
-                    &attribute.key,
-                    message,
-                    format!("remove it, or set it to its default, {value}"),
-                );
-            }
+        } else if let Some((_, default)) = schema.default_only.iter().find(|(name, _)| *name == key) {
+            self.default_only.push((attribute, default));
         } else if schema.blocks.contains(&key) {
             source.problem(&attribute.key, format!("`{key}` is a block: write `{key} {{ … }}` without `=`"));
         } else {
@@ -87,13 +82,36 @@ impl<'b> Section<'b> {
     }
 }
 
+/// Whether Nomad's JSON has a field for a key or a block that is supported or has no effect. Others are reported.
+pub(crate) fn accepts(schema: &BlockSchema, structure: &Structure, source: &mut Source<'_>) -> bool {
+    let name = match structure {
+        Structure::Attribute(attribute) => attribute.key.as_str(),
+        Structure::Block(block) => block.ident.as_str(),
+    };
+    if IGNORED.contains(&(schema.name, name))
+        || (schema.name, name, structure.is_block()) == ("resources", "network", true)
+    {
+        return true;
+    }
+    let mut section = Section { attributes: Vec::new(), blocks: Vec::new(), default_only: Vec::new() };
+    match structure {
+        Structure::Attribute(attribute) => section.attribute(attribute, schema, source),
+        Structure::Block(block) => section.block(block, schema, source),
+    }
+    section.attributes.len() + section.blocks.len() + section.default_only.len() > 0
+}
+
 /// Obsolete or purely informative keys, with the block that contains them. They are accepted without effect.
-pub(crate) const IGNORED: [(&str, &str); 16] = [
+pub(crate) const IGNORED: [(&str, &str); 20] = [
+    ("check", "advertise"),
     ("check", "notes"),
-    ("connect", "native"),
+    ("job", "consul_token"),
     ("job", "ui"),
+    ("job", "vault_token"),
+    ("network", "cidr"),
+    ("network", "device"),
+    ("network", "ip"),
     ("network", "mbits"),
-    ("proxy's config", "envoy_prometheus_bind_addr"),
     ("resources", "disk"),
     ("resources", "iops"),
     ("template", "vault_grace"),
@@ -109,20 +127,14 @@ pub(crate) const IGNORED: [(&str, &str); 16] = [
 ];
 
 /// Alternatives to unsupported names that many job files have.
-const ALTERNATIVES: [(&str, &str); 10] = [
+const ALTERNATIVES: [(&str, &str); 7] = [
     ("disk", "write `ephemeral_disk { size = … }` in the group"),
     ("config", "remove it: it configures Envoy, which is not used"),
     ("driver", "remove it: the node's service mesh proxy replaces this task"),
-    ("envoy_prometheus_bind_addr", "remove it: each node's /v1/metrics has the service mesh's connection metrics"),
-    (
-        "native",
-        "remove it: tasks get no service mesh certificates; for TLS between services write `sidecar_service {}`",
-    ),
-    ("gateway", "use `urlprefix-` tags for ingress traffic, and connect to external services directly"),
+    ("mesh", "remove the gateway: nodes of all datacenters reach each other directly"),
     ("mode", "remove it: nodes of all datacenters reach each other directly"),
-    ("transparent_proxy", "name each upstream in an `upstreams` block"),
     ("identity", "remove it: services are registered without a token"),
-    ("scaling", "a task's resources change only through the job file; a group's `scaling` bounds its count"),
+    ("vault_token", "remove it: tasks log in to Vault with their own identity"),
 ];
 
 /// What to write in the place of an unsupported name; empty if there is nothing.
@@ -150,16 +162,6 @@ fn report_unexpected(at: &impl hcl_edit::Span, what: &str, name: &str, schema: &
     match nearest(name, known) {
         Some(similar) => source.problem_with_hint(at, message, format!("did you mean `{similar}`?")),
         None => source.problem(at, message),
-    }
-}
-
-/// The text of a literal, to compare it with a default.
-fn literal(value: &Expression) -> Option<String> {
-    match value {
-        Expression::Bool(value) => Some(value.to_string()),
-        Expression::Number(value) => Some(value.to_string()),
-        Expression::String(value) => Some(value.as_str().to_owned()),
-        _ => None,
     }
 }
 

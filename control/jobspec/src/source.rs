@@ -13,6 +13,8 @@ const PROBLEMS_MAX: usize = 100;
 pub(crate) struct Source<'a> {
     text: &'a str,
     line_starts: Vec<usize>,
+    /// If `text` was generated from the file: offsets in it, ascending, with the positions that they stand for.
+    origins: &'a [(usize, hcl1::Position)],
     pub(crate) problems: Vec<Problem>,
     /// Positions whose missing values have already been explained.
     suppressed: BTreeSet<usize>,
@@ -29,11 +31,16 @@ impl<'a> Source<'a> {
         Self {
             text,
             line_starts,
+            origins: &[],
             problems: Vec::new(),
             suppressed: BTreeSet::new(),
             warnings: Vec::new(),
             is_aborted: false,
         }
+    }
+
+    pub(crate) fn translated(text: &'a str, origins: &'a [(usize, hcl1::Position)]) -> Self {
+        Self { origins, ..Self::new(text) }
     }
 
     /// The text of a syntax node.
@@ -97,6 +104,9 @@ impl<'a> Source<'a> {
     }
 
     fn line_and_column(&self, offset: usize) -> (usize, usize) {
+        if let Some((_, origin)) = self.origins[..self.origins.partition_point(|(start, _)| *start <= offset)].last() {
+            return (origin.line, origin.column);
+        }
         let line = self.line_starts.partition_point(|start| *start <= offset);
         let start = self.line_starts.get(line.wrapping_sub(1)).copied().unwrap_or(0);
         (line, self.slice(start..offset).chars().count() + 1)

@@ -1,6 +1,10 @@
+mod analysis;
+mod connect;
 mod constructs;
 mod cost;
 mod encodings;
+mod hcl1_files;
+mod nomad_forms;
 
 use crate::{Inputs, ParseError};
 use model::{
@@ -348,22 +352,14 @@ fn a_task_without_a_group_is_one_of_its_own() {
 }
 
 #[test]
-fn conflicting_legacy_ports_are_rejected() {
-    let rejected = |group: &str, config: &str, network: &str, expected: &str| {
+fn invalid_legacy_ports_are_rejected() {
+    let rejected = |config: &str, network: &str, expected: &str| {
         let tasks = old_task("a", config, network);
-        let found = problems(&format!("job \"a\" {{\ngroup \"g\" {{\n{group}{tasks}}}\n}}\n"));
+        let found = problems(&format!("job \"a\" {{\ngroup \"g\" {{\n{tasks}}}\n}}\n"));
         assert!(found.iter().any(|problem| problem.contains(expected)), "{expected} in {found:?}");
     };
-    let port = "port \"http\" {}";
-    rejected(
-        "network {}\n",
-        "",
-        port,
-        "11:1: ports cannot be defined both in a task's `resources` and in the group's `network`",
-    );
-    rejected("", "port_map {\nhttps = 443\n}", port, "8:9: `port_map`: the task's `network` has no port `https`");
-    rejected("", "port_map = var.ports", port, "`port_map` is not supported here: set `to`");
-    rejected("", "", "port \"http\" {}\nspeed = 1", "unknown key `speed` in `network`");
+    rejected("port_map = var.ports", "port \"http\" {}", "no variable `ports`");
+    rejected("", "port \"http\" {}\nspeed = 1", "unknown key `speed` in `network`");
 }
 
 #[test]
@@ -392,8 +388,8 @@ fn a_service_may_name_a_port_of_its_instances_own() {
     let network = valid_job(&group("bridge")).groups[0].network.clone().expect("network");
     let ports: Vec<_> = network.ports.iter().map(|port| (port.label.as_str(), port.to)).collect();
     assert_eq!(ports, [("8080", Some(8080)), ("9090", Some(9090))]);
-    let error = parse_hcl("f", &group("host")).expect_err("invalid").to_string();
-    assert!(error.contains("write `port \"http\" { to = 8080 }`"), "{error}");
+    let on_the_node = valid_job(&group("host")).groups.remove(0);
+    assert_eq!((on_the_node.ports().len(), on_the_node.unreserved_port("8080")), (0, Some(8080)));
 }
 
 #[test]
@@ -455,9 +451,7 @@ fn an_action_has_a_plain_name_and_a_command() {
 
 #[test]
 fn every_block_that_nomad_knows_is_known_here() {
-    for block in ["schedule", "scaling"] {
-        check(&around("", &format!("{block} {{}}")), &[&format!("5:1: block `{block}` is not supported yet")]);
-    }
+    check(&around("", "schedule {}"), &["5:1: block `schedule` is not supported yet"]);
     let text = MINIMAL.replace("  group", "multiregion {}\n  group");
     check(&text, &["3:1: block `multiregion` is not supported yet"]);
 }
@@ -514,7 +508,10 @@ fn the_tasks(tasks: &[model::Task]) {
     let [server, helper] = tasks else { panic!("two tasks") };
     assert_eq!((server.resources.cores, server.resources.memory_max_mb, server.devices[0].count), (2, 256, 1));
     assert_eq!((server.leader, server.restart.map(|restart| restart.attempts)), (true, Some(7)));
-    assert_eq!((server.artifacts[0].options["checksum"].as_str(), server.artifacts[0].chown), ("md5:00", true));
+    assert_eq!(
+        (server.artifacts[0].options["checksum"].as_str(), server.artifacts[0].chown),
+        ("md5:00000000000000000000000000000000", true)
+    );
     let [first, second] = server.templates.as_slice() else { panic!("two templates") };
     assert_eq!(
         (first.perms, first.uid, first.env, &first.on_change),
@@ -614,7 +611,6 @@ fn blocks_that_contradict_themselves_are_rejected() {
     );
     has(&around("affinity {\nattribute = \"a\"\nvalue = \"b\"\nweight = 200\n}", ""), "-100 to 100");
     has(&around("max_run_duration = \"1h\"", ""), "batch and sysbatch");
-    has(&around("", "lifecycle {\nhook = \"prestart\"\n}"), "needs a task without `lifecycle`");
     has(&around("", "volume_mount {\nvolume = \"x\"\ndestination = \"/x\"\n}"), "`x` is not a volume of the group");
     let periodic = MINIMAL.replace("  group", "periodic {\ncrons = [\"@daily\"]\n}\n  group");
     has(&periodic, "only batch and sysbatch jobs can be periodic");
@@ -775,7 +771,7 @@ fn errors_have_a_position_and_a_suggestion() {
     assert_eq!(error, "f.hcl:3:1: unknown key `cuont` in `group`\n  did you mean `count`?");
     check(&around("count = \"many\"", ""), &["3:9: must be an integer, 0 to 50000, not many"]);
     check(
-        &around("", "kill_timeout = 5"),
+        &around("", "kill_timeout = \"5\""),
         &["5:16: must be a duration with a unit, such as \"30s\" or \"1h30m\", not \"5\""],
     );
     check(
@@ -831,7 +827,7 @@ fn a_variable_without_a_value_is_reported_once() {
 
 #[test]
 fn names_in_quotes_are_for_maps() {
-    for block in ["env {\n\"a.b\" = \"1\"\n}", "env { \"a.b\" = \"1\" }"] {
+    for block in ["env {\n\"a.b\" = upper(\"1\")\n}", "env { \"a.b\" = upper(\"1\") }"] {
         let error = parse_hcl("f.hcl", &around("", block)).expect_err("invalid").to_string();
         assert!(error.contains("quoted keys are allowed only in maps"), "{error}");
     }
@@ -858,7 +854,10 @@ mod hostile {
     fn deep_nesting_is_rejected_and_does_not_overflow_the_stack() {
         for (open, close) in [("[", "]"), ("(", ")"), ("{a=", "}"), ("!", ""), ("\"${", "}\""), ("upper(", ")")] {
             let deep = format!("{}1{}", open.repeat(50_000), close.repeat(50_000));
-            problems(&around("", &format!("env {{ A = {deep} }}")));
+            let text = around("", &format!("env {{ A = {deep} }}"));
+            // In HCL1, everything inside `${…}` is text.
+            assert_eq!(parse_hcl("f.hcl", &text).is_ok(), open == "\"${", "{open}");
+            problems(&format!("locals {{}}\n{text}"));
         }
         problems(&"a {\n".repeat(50_000));
         problems(&around("", &format!("env {{ A = {}1 }}", "1 + ".repeat(50_000))));
@@ -940,7 +939,7 @@ fn drains_have_a_policy_of_their_own() {
     assert_eq!((policy.min_healthy_time, policy.healthy_deadline), (Duration::from_secs(60), Duration::from_secs(300)));
     check(
         &around("migrate {\nmin_healthy_time = \"10m\"\n}", ""),
-        &["3:1: migrate: min_healthy_time must be less than healthy_deadline"],
+        &["3:1: migrate: min_healthy_time must not exceed healthy_deadline"],
     );
 }
 
@@ -1043,7 +1042,7 @@ fn check_restart_is_inherited_from_the_service() {
 }
 
 #[test]
-fn a_services_name_refers_to_its_job_and_no_allocation() {
+fn a_services_name_is_resolved_as_far_as_its_allocations_share_it() {
     let named = |name: &str| {
         let service = format!("service {{\nname = \"{name}\"\n}}\nmeta {{\nteam = \"red\"\n}}");
         around("", &service).replacen("{\n", "{\nname = \"shop\"\n", 1)
@@ -1051,14 +1050,15 @@ fn a_services_name_refers_to_its_job_and_no_allocation() {
     let name = |text: &str| valid_job(&named(text)).groups[0].tasks[0].services[0].name.clone();
     assert_eq!(name("${NOMAD_JOB_NAME}-${NOMAD_TASK_NAME}-${NOMAD_META_team}"), "shop-t-red");
     assert_eq!(name("${BASE}"), "shop-g-t");
-    let rejected = problems(&named("web-${NOMAD_ALLOC_INDEX}"));
-    assert!(rejected[0].contains("may refer only to the job"), "{rejected:?}");
+    assert_eq!(name("${JOB}-${NOMAD_ALLOC_INDEX}"), "shop-${NOMAD_ALLOC_INDEX}");
+    let rejected = problems(&named("web-${FROM_A_TEMPLATE}"));
+    assert!(rejected[0].contains("unknown to the servers"), "{rejected:?}");
 }
 
 #[test]
 fn files_of_the_group_and_names_of_single_files_are_known() {
     let artifact = |more: &str| {
-        let text = format!("artifact {{\nsource = \"https://example.com/a/app.jar?checksum=md5:0\"\n{more}\n}}");
+        let text = format!("artifact {{\nsource = \"https://example.com/a/app.jar?archive=false\"\n{more}\n}}");
         valid_job(&around("", &text)).groups[0].tasks[0].artifacts[0].destination.clone()
     };
     assert_eq!(artifact(""), "local/");
@@ -1108,42 +1108,6 @@ fn identities_without_effect_are_dropped() {
     assert_eq!(seen, [("NOMAD_TOKEN".to_owned(), None, "nomadproject.io".to_owned()), aws]);
     let short = around("", "identity {\nname = \"aws\"\nttl = \"1s\"\n}");
     check(&short, &["5:1: the identity needs a `ttl` of at least 10s"]);
-}
-
-#[test]
-fn connect_upstreams_parse_and_envoy_settings_are_rejected() {
-    let service = |network: &str, connect: &str| {
-        let service = format!("service {{\nname = \"web\"\nport = \"9001\"\nconnect {{\n{connect}\n}}\n}}");
-        around(&format!("network {{\nmode = \"{network}\"\n}}\n{service}"), "")
-    };
-    let upstream = "sidecar_task {\nresources {}\n}\nsidecar_service {\nproxy {\nupstreams {\ndestination_name = \"db\"\n\
-                    local_bind_port = 5432\n}\n}\n}";
-    let job = valid_job(&service("bridge", upstream));
-    let group = &job.groups[0];
-    let connect = group.services[0].connect.as_ref().expect("a connect block");
-    assert_eq!((connect.upstreams.len(), connect.upstreams[0].destination.as_str()), (1, "db"));
-    assert_eq!(connect.upstreams[0].local_bind_addr().to_string(), "127.0.0.1:5432");
-    for (connect, expected) in [
-        ("sidecar_service {\nproxy {\nconfig {\nprotocol = \"http\"\n}\n}\n}", "key `protocol` is not supported yet"),
-        ("gateway {}", "block `gateway` is not supported yet"),
-        ("", "`connect` needs a `sidecar_service` block"),
-        ("sidecar_service {\nproxy {\ntransparent_proxy {}\n}\n}", "block `transparent_proxy` is not supported yet"),
-        ("sidecar_service {}\nsidecar_task {\ndriver = \"exec\"\n}", "key `driver` is not supported yet"),
-        ("sidecar_service {\nproxy {\nupstreams {\ndestination_name = \"db\"\n}\n}\n}", "needs `local_bind_port`"),
-    ] {
-        let problems = problems(&service("bridge", connect));
-        assert!(problems.len() == 1 && problems[0].contains(expected), "{expected} in {problems:?}");
-    }
-    let metrics = "sidecar_service {\nproxy {\nconfig {\nenvoy_prometheus_bind_addr = \"0.0.0.0:9102\"\n}\n}\n}";
-    for (connect, is_in_mesh, expected) in [
-        ("native = true", false, "`native` has no effect"),
-        (metrics, true, "`envoy_prometheus_bind_addr` has no effect"),
-    ] {
-        let parsed = crate::parse_hcl_with("f", &service("bridge", connect), &Inputs::default());
-        let parsed = parsed.unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!(parsed.job.groups[0].services[0].connect.is_some(), is_in_mesh, "{connect}");
-        assert!(parsed.warnings.iter().any(|warning| warning.contains(expected)), "{:?}", parsed.warnings);
-    }
 }
 
 #[test]

@@ -39,6 +39,8 @@ pub struct Inputs {
     pub host: Option<HostAccess>,
     /// Whether values for variables that the file does not declare are ignored instead of rejected.
     pub is_lenient: bool,
+    /// Whether the file is read as HCL1 even if it is valid HCL2.
+    pub is_hcl1: bool,
     values: BTreeMap<String, Input>,
     fallbacks: BTreeMap<String, Input>,
 }

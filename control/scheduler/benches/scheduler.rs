@@ -267,6 +267,7 @@ fn node(number: usize) -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch: Epoch(1),
         blocks: Vec::new(),
         version: String::new(),

@@ -20,8 +20,12 @@ mod rebalance;
 mod reconcile;
 
 pub use cluster::state::ClusterState;
+pub use deployment::analysis::{
+    Analysis, Comparison, Sample, Served, Unit, Verdict, analyze_canaries, awaits_analysis, conclude_analysis,
+    failed_analysis,
+};
 pub use deployment::clock_jump::{ClockJump, ClockJumpDetector, clock_agrees_with_majority};
-pub use deployment::watcher::{UNHEALTHY, roll_back, watch_deployment};
+pub use deployment::watcher::{UNHEALTHY, roll_back, was_rolled_back, watch_deployment};
 pub use feasibility::constraint::{referenced_jobs, satisfies};
 pub use feasibility::may_run;
 pub use placement::explain::{NodeExplanation, explain_nodes};
@@ -55,6 +59,8 @@ pub struct ClusterView<'a> {
     pub quota: Option<QuotaBudget>,
     /// A recent jump of the clock that `now` was read from.
     pub clock_jump: ClockJump,
+    /// Whether a drain stops allocations that cannot be placed elsewhere before its deadline, as in Nomad.
+    pub drains_without_capacity: bool,
 }
 
 impl<'a> ClusterView<'a> {
@@ -76,6 +82,7 @@ impl<'a> ClusterView<'a> {
             force_reschedule: false,
             quota: None,
             clock_jump: ClockJump::default(),
+            drains_without_capacity: false,
         }
     }
 }

@@ -106,6 +106,23 @@ fn a_job_reregistered_as_periodic_has_its_own_stop_reason() {
     assert_eq!(reasons, ["the job is periodic or parameterized now"]);
 }
 
+#[test]
+fn only_nomads_drain_stops_an_allocation_that_fits_nowhere_else() {
+    let mut cluster = Cluster::new(1);
+    for line in
+        ["node n1", "job web group api count=2", "plan web", "report * running", "advance 10s", "drain n1 never"]
+    {
+        execute(&mut cluster, line);
+    }
+    let (state, eval) = (cluster.state(), cluster.eval("web"));
+    let stops = |drains_without_capacity| {
+        let view = scheduler::ClusterView { drains_without_capacity, ..cluster.view(&state, &eval) };
+        let job = cluster.catalog.job(&eval.job_id).map(Arc::as_ref);
+        scheduler::plan(&view, &eval, job, cluster.now, 0).stops.len()
+    };
+    assert_eq!([stops(false), stops(true)], [0, 1]);
+}
+
 fn daily() -> Periodic {
     Periodic { enabled: true, crons: vec!["@daily".to_owned()], prohibit_overlap: false, time_zone: "UTC".to_owned() }
 }

@@ -1,17 +1,26 @@
 //! The `connect` block, which adds a service to the service mesh.
 
 use super::Reader;
+use super::mesh_blocks::opaque_fields;
 use crate::section::{BlockSchema, Section};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
-use model::{Connect, Upstream};
+use model::service::connect::schema::{self, Field, Fields};
+use model::{Connect, ExposePath, Gateway, GatewayKind, NativeService, ProxyConfig, Service, Upstream};
 use std::net::IpAddr;
 
 pub(crate) const CONNECT: BlockSchema = BlockSchema {
     name: "connect",
+    keys: &["native"],
+    blocks: &["gateway", "sidecar_service", "sidecar_task"],
+    unsupported: &[],
+    default_only: &[],
+};
+pub(crate) const GATEWAY: BlockSchema = BlockSchema {
+    name: "gateway",
     keys: &[],
-    blocks: &["sidecar_service", "sidecar_task"],
-    unsupported: &["gateway"],
+    blocks: &["ingress", "proxy", "terminating"],
+    unsupported: &["mesh"],
     default_only: &[],
 };
 pub(crate) const SIDECAR_SERVICE: BlockSchema =
@@ -26,93 +35,143 @@ pub(crate) const SIDECAR_TASK: BlockSchema = BlockSchema {
 };
 pub(crate) const PROXY: BlockSchema = BlockSchema {
     name: "proxy",
-    keys: &["local_service_address", "local_service_port"],
-    blocks: &["config", "upstreams"],
-    unsupported: &["expose", "transparent_proxy"],
-    default_only: &[],
-};
-/// Envoy settings. Those that would change how traffic is handled are unsupported.
-pub(crate) const PROXY_CONFIG: BlockSchema = BlockSchema {
-    name: "proxy's config",
-    keys: &[],
-    blocks: &[],
-    unsupported: &["local_connect_timeout_ms", "local_request_timeout_ms", "max_inbound_connections", "protocol"],
+    keys: &["config", "local_service_address", "local_service_port"],
+    blocks: &["config", "expose", "transparent_proxy", "upstreams"],
+    unsupported: &[],
     default_only: &[],
 };
 pub(crate) const UPSTREAMS: BlockSchema = BlockSchema {
     name: "upstreams",
-    keys: &["destination_name", "destination_namespace", "datacenter", "local_bind_address", "local_bind_port"],
-    blocks: &["mesh_gateway"],
-    unsupported: &["config", "destination_peer", "local_bind_socket_mode", "local_bind_socket_path"],
+    keys: &[
+        "config",
+        "destination_name",
+        "destination_namespace",
+        "datacenter",
+        "local_bind_address",
+        "local_bind_port",
+    ],
+    blocks: &["config", "mesh_gateway"],
+    unsupported: &["destination_peer", "local_bind_socket_mode", "local_bind_socket_path"],
     default_only: &[("destination_type", "service")],
 };
 pub(crate) const MESH_GATEWAY: BlockSchema =
     BlockSchema { name: "mesh_gateway", keys: &[], blocks: &[], unsupported: &[], default_only: &[("mode", "none")] };
 
+/// The blocks that `model`'s table describes: the block around it, its name, its field in JSON, and its keys.
+pub(crate) const MESH_BLOCKS: [(&str, &str, &str, &[Field]); 5] = [
+    ("proxy", "expose", "Expose", schema::EXPOSE),
+    ("proxy", "transparent_proxy", "TransparentProxy", schema::TRANSPARENT_PROXY),
+    ("gateway", "proxy", "Proxy", schema::GATEWAY_PROXY),
+    ("gateway", "ingress", "Ingress", schema::INGRESS),
+    ("gateway", "terminating", "Terminating", schema::TERMINATING),
+];
+
 impl Reader<'_, '_, '_> {
-    pub(super) fn connect(&mut self, service: &Section<'_>) -> Option<Connect> {
-        let block = service.one("connect", self.source)?;
+    /// Adds what the `connect` block in a service's section says.
+    pub(super) fn connect(&mut self, of_service: &Section<'_>, service: &mut Service) {
+        let Some(block) = of_service.one("connect", self.source) else { return };
         let problems = self.source.problems.len();
-        let section = Section::read(&block.body, &CONNECT, self.source);
-        let is_of_known_kind = self.source.problems.len() == problems;
+        let section = self.section(&block.body, &CONNECT);
         if let Some(task) = section.one("sidecar_task", self.source) {
-            Section::read(&task.body, &SIDECAR_TASK, self.source);
+            self.section(&task.body, &SIDECAR_TASK);
         }
-        let Some(sidecar) = section.one("sidecar_service", self.source) else {
-            // With `native` or a gateway, no sidecar is expected. A native service is served as if it had no `connect`
-            // block: it gets no certificates, and upstreams do not reach it.
-            let is_native = block.body.has_attribute("native");
-            if is_of_known_kind && !is_native {
-                self.source.problem(&block.ident, "`connect` needs a `sidecar_service` block; it may be empty");
+        let native = section.get("native").filter(|at| self.flag(Some(at), false));
+        match (section.one("sidecar_service", self.source), section.one("gateway", self.source)) {
+            (Some(sidecar), None) => {
+                if let Some(at) = native {
+                    self.source.warn(at, "key `native` has no effect beside `sidecar_service`", "remove one of them");
+                }
+                let section = self.section(&sidecar.body, &SIDECAR_SERVICE);
+                let port_label = self.port_label(section.get("port"));
+                service.connect = Some(Connect { port_label, ..self.proxy(&section) });
             }
-            return None;
-        };
-        let section = Section::read(&sidecar.body, &SIDECAR_SERVICE, self.source);
-        let port_label = self.port_label(section.get("port"));
-        Some(Connect { port_label, ..self.proxy(&section) })
+            (None, Some(gateway)) if native.is_none() => service.gateway = self.gateway(gateway).map(Box::new),
+            (None, None) if native.is_some() => {
+                service.native = Some(NativeService { task: self.nonempty(of_service.get("task")) });
+            }
+            (None, None) if section.get("native").is_some() || self.source.problems.len() > problems => {}
+            _ => {
+                let message =
+                    "`connect` needs one of a `sidecar_service` block, which may be empty, `gateway` and `native`";
+                self.source.problem(&block.ident, message);
+            }
+        }
+        for warning in service.connect_warnings() {
+            self.source.warn(&block.ident, warning, "remove it");
+        }
+    }
+
+    fn gateway(&mut self, block: &Block) -> Option<Gateway> {
+        let problems = self.source.problems.len();
+        let section = self.section(&block.body, &GATEWAY);
+        let proxy = self.optional_mesh_block(&section, "proxy", schema::GATEWAY_PROXY).unwrap_or_default();
+        let entry = |kind: GatewayKind| Some((kind, self.optional_mesh_block(&section, kind.as_str(), kind.schema())?));
+        match GatewayKind::ALL.map(entry) {
+            [Some((kind, entry)), None] | [None, Some((kind, entry))] => Some(Gateway { kind, entry, proxy }),
+            _ if self.source.problems.len() > problems => None,
+            _ => {
+                self.source.problem(&block.ident, "`gateway` needs either an `ingress` or a `terminating` block");
+                None
+            }
+        }
     }
 
     fn proxy(&mut self, sidecar: &Section<'_>) -> Connect {
         let Some(block) = sidecar.one("proxy", self.source) else { return Connect::default() };
-        let section = Section::read(&block.body, &PROXY, self.source);
-        if let Some(config) = section.one("config", self.source) {
-            Section::read(&config.body, &PROXY_CONFIG, self.source);
-        }
+        let section = self.section(&block.body, &PROXY);
         let upstreams: Vec<&Block> = section.all("upstreams").collect();
         Connect {
             port_label: None,
             local_address: self.address(section.get("local_service_address")),
-            local_port: self.optional_port(section.get("local_service_port")),
+            local_port: self.port(section.get("local_service_port")),
             upstreams: upstreams.into_iter().map(|block| self.upstream(block)).collect(),
+            config: self.proxy_config(block, &section),
+            expose: ExposePath::from_block(
+                &self.optional_mesh_block(&section, "expose", schema::EXPOSE).unwrap_or_default(),
+            ),
+            transparent: self.optional_mesh_block(&section, "transparent_proxy", schema::TRANSPARENT_PROXY),
         }
     }
 
+    fn optional_mesh_block(&mut self, section: &Section<'_>, name: &str, schema: &'static [Field]) -> Option<Fields> {
+        let block = section.one(name, self.source)?;
+        Some(self.mesh_block(block, schema))
+    }
+
+    fn proxy_config(&mut self, owner: &Block, section: &Section<'_>) -> ProxyConfig {
+        let mut fields = section.get("config").map(|at| self.opaque_value(at)).unwrap_or_default();
+        if let Some(block) = section.one("config", self.source) {
+            fields.extend(opaque_fields(self.fields(&block.body)));
+        }
+        if fields.contains_key(ProxyConfig::METRICS_ADDRESS) {
+            let hint = "remove it: each node's /v1/metrics has the service mesh's connection metrics";
+            self.source.warn(&owner.ident, format!("key `{}` has no effect", ProxyConfig::METRICS_ADDRESS), hint);
+        }
+        ProxyConfig::new(fields)
+    }
+
     fn upstream(&mut self, block: &Block) -> Upstream {
-        let section = Section::read(&block.body, &UPSTREAMS, self.source);
+        let section = self.section(&block.body, &UPSTREAMS);
         if let Some(gateway) = section.one("mesh_gateway", self.source) {
-            Section::read(&gateway.body, &MESH_GATEWAY, self.source);
+            self.section(&gateway.body, &MESH_GATEWAY);
         }
         for key in ["destination_name", "local_bind_port"] {
             if section.get(key).is_none() {
                 self.source.problem(&block.ident, format!("`upstreams` needs `{key}`"));
             }
         }
-        let some = |text: Option<String>| text.filter(|text| !text.is_empty());
         Upstream {
-            destination: self.text(section.get("destination_name")).unwrap_or_default(),
-            namespace: some(self.text(section.get("destination_namespace"))),
-            datacenter: some(self.text(section.get("datacenter"))),
+            destination: self.shared_text(section.get("destination_name")).unwrap_or_default(),
+            namespace: self.shared_text(section.get("destination_namespace")),
+            datacenter: self.shared_text(section.get("datacenter")),
             bind_address: self.address(section.get("local_bind_address")),
-            bind_port: self.optional_port(section.get("local_bind_port")).unwrap_or_default(),
+            bind_port: self.number(section.get("local_bind_port"), 1, u64::from(u16::MAX), 0),
+            config: self.proxy_config(block, &section),
         }
     }
 
-    fn optional_port(&mut self, at: Option<&Expression>) -> Option<u16> {
-        at.map(|at| self.number(Some(at), 1, u64::from(u16::MAX), 1))
-    }
-
     fn address(&mut self, at: Option<&Expression>) -> Option<IpAddr> {
-        let text = self.text(at)?;
+        let text = self.shared_text(at)?;
         let address = text.parse().ok();
         if let (Some(at), None) = (at, address) {
             self.source.problem(at, format!("invalid IP address `{text}`; expected a value such as \"127.0.0.1\""));

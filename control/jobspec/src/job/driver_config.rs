@@ -41,6 +41,9 @@ impl Reader<'_, '_, '_> {
         fields: &mut BTreeMap<String, ConfigValue>,
     ) {
         let name = attribute.key.as_str();
+        if may_be_empty(name, schema) && self.value(&attribute.value).is_none_or(|value| is_empty(&value)) {
+            return;
+        }
         let Some(kind) = self.config_key(&attribute.key, name, schema) else { return };
         if let Some(value) = self.config_value(&attribute.value, kind) {
             fields.insert(name.to_owned(), value);
@@ -54,6 +57,9 @@ impl Reader<'_, '_, '_> {
         fields: &mut BTreeMap<String, ConfigValue>,
     ) {
         let name = block.ident.as_str();
+        if may_be_empty(name, schema) && block.body.is_empty() {
+            return;
+        }
         let Some(kind) = self.config_key(&block.ident, name, schema) else { return };
         match kind {
             ConfigKind::Block(_) if fields.contains_key(name) => {
@@ -115,8 +121,8 @@ impl Reader<'_, '_, '_> {
             other => std::slice::from_ref(other),
         };
         let (read, expected) = match kind {
-            ConfigKind::Bool => (flag(value), "true or false"),
-            ConfigKind::Integer => (exact_integer(value).map(ConfigValue::Integer), "an integer"),
+            ConfigKind::Bool => (flag(&self.resolved(value)), "true or false"),
+            ConfigKind::Integer => (exact_integer(&self.resolved(value)).map(ConfigValue::Integer), "an integer"),
             ConfigKind::Text => (value.text().map(ConfigValue::Text), "a string"),
             ConfigKind::TextList => (text_list(value), "a list of strings"),
             ConfigKind::TextOrList => {
@@ -152,8 +158,10 @@ impl Reader<'_, '_, '_> {
         for key in schema.iter().filter(|key| key.required && !fields.contains_key(key.name)) {
             self.source.problem(at, format!("`{}` is missing", key.name));
         }
+        let is_set =
+            |name: &str, value: &Value| *value != Value::Null && !(may_be_empty(name, schema) && is_empty(value));
         let mut read = BTreeMap::new();
-        for (name, value) in fields.iter().filter(|(_, value)| **value != Value::Null) {
+        for (name, value) in fields.iter().filter(|(name, value)| is_set(name, value)) {
             let kind = self.config_key(at, name, schema)?;
             read.insert(name.clone(), self.config_of(at, value, kind)?);
         }
@@ -168,6 +176,19 @@ impl Reader<'_, '_, '_> {
             self.source.problem(at, format!("must be an integer, not {}", value.kind()));
         }
         number
+    }
+}
+
+fn may_be_empty(name: &str, schema: &[ConfigKey]) -> bool {
+    schema.iter().any(|key| key.name == name && key.kind.is_unset_when_empty())
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::List(items) => items.iter().all(|item| matches!(item, Value::Map(fields) if fields.is_empty())),
+        Value::Map(fields) => fields.is_empty(),
+        Value::Text(text) => text.is_empty(),
+        other => *other == Value::Bool(false),
     }
 }
 

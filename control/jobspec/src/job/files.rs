@@ -77,11 +77,11 @@ impl Reader<'_, '_, '_> {
     }
 
     fn artifact(&mut self, block: &Block) -> Artifact {
-        let section = Section::read(&block.body, &ARTIFACT, self.source);
+        let section = self.section(&block.body, &ARTIFACT);
         let known = ArtifactMode::ALL.map(|mode| (mode, mode.as_str()));
         let source = self.required_text(block, &section, "source");
         let mode = self.choice(section.get("mode"), ArtifactMode::Any, &known);
-        Artifact {
+        let artifact = Artifact {
             destination: self.path(section.get("destination"), &mode.default_destination(&source)),
             source,
             mode,
@@ -89,7 +89,13 @@ impl Reader<'_, '_, '_> {
             headers: self.strings_by_name(&section, "headers"),
             insecure: self.flag(section.get("insecure"), false),
             chown: self.flag(section.get("chown"), false),
+        };
+        if let Some(at) = section.get("source").filter(|_| !artifact.source.is_empty())
+            && let Err(error) = artifact_source::check(&artifact)
+        {
+            self.source.problem(at, error);
         }
+        artifact
     }
 
     pub(super) fn templates(&mut self, section: &Section<'_>, has_vault: bool) -> Vec<Template> {
@@ -97,11 +103,8 @@ impl Reader<'_, '_, '_> {
     }
 
     fn template(&mut self, block: &Block, has_vault: bool) -> Template {
-        let section = Section::read(&block.body, &TEMPLATE, self.source);
-        if section.get("destination").is_none() {
-            self.source.problem(&block.ident, "`template` needs `destination`");
-        }
-        let id_max = u64::from(u32::MAX);
+        let section = self.section(&block.body, &TEMPLATE);
+        self.required_text(block, &section, "destination");
         let text = |text: Option<String>, default: &str| text.unwrap_or_else(|| default.to_owned());
         let template = Template {
             source: self.template_source(block, &section),
@@ -109,10 +112,10 @@ impl Reader<'_, '_, '_> {
             on_change: self.change_mode(&section),
             splay: self.duration(section.get("splay"), validation::DEFAULT_SPLAY),
             perms: self.perms(section.get("perms")),
-            uid: section.get("uid").map(|at| self.number(Some(at), 0, id_max, 0)),
-            gid: section.get("gid").map(|at| self.number(Some(at), 0, id_max, 0)),
-            left_delimiter: text(self.text(section.get("left_delimiter")), "{{"),
-            right_delimiter: text(self.text(section.get("right_delimiter")), "}}"),
+            uid: self.owner(section.get("uid")),
+            gid: self.owner(section.get("gid")),
+            left_delimiter: text(self.nonempty(section.get("left_delimiter")), "{{"),
+            right_delimiter: text(self.nonempty(section.get("right_delimiter")), "}}"),
             env: self.flag(section.get("env"), false),
             once: self.flag(section.get("once"), false),
             error_on_missing_key: self.flag(section.get("error_on_missing_key"), false),
@@ -134,8 +137,16 @@ impl Reader<'_, '_, '_> {
         template
     }
 
+    /// Reads a user or group id; -1 keeps the file's owner.
+    fn owner(&mut self, at: Option<&Expression>) -> Option<u32> {
+        let is_set = self.value(at?)?.number() != Some(-1.0);
+        is_set.then(|| self.number(at, 0, u64::from(u32::MAX), 0))
+    }
+
     fn template_source(&mut self, block: &Block, section: &Section<'_>) -> TemplateSource {
-        match (section.get("source"), section.get("data")) {
+        let file = section.get("source").filter(|at| self.nonempty(Some(at)).is_some());
+        let data = section.get("data").filter(|at| file.is_none() || self.nonempty(Some(at)).is_some());
+        match (file, data) {
             (Some(_), None) => TemplateSource::File(self.path(section.get("source"), "")),
             (None, Some(at)) => TemplateSource::Inline(self.text(Some(at)).unwrap_or_default()),
             (Some(at), Some(_)) => {
@@ -167,7 +178,7 @@ impl Reader<'_, '_, '_> {
             }
             return ChangeMode::Restart;
         };
-        let section = Section::read(&block.body, &CHANGE_SCRIPT, self.source);
+        let section = self.section(&block.body, &CHANGE_SCRIPT);
         ChangeMode::Script(ChangeScript {
             command: self.required_text(block, &section, "command"),
             args: self.texts(section.get("args")),
@@ -178,7 +189,7 @@ impl Reader<'_, '_, '_> {
 
     fn wait(&mut self, section: &Section<'_>) -> Option<(Duration, Duration)> {
         let block = section.one("wait", self.source)?;
-        let section = Section::read(&block.body, &WAIT, self.source);
+        let section = self.section(&block.body, &WAIT);
         let min = self.duration(section.get("min"), Duration::ZERO);
         let max = self.duration(section.get("max"), min.saturating_mul(4));
         if max < min {
@@ -188,7 +199,7 @@ impl Reader<'_, '_, '_> {
     }
 
     fn perms(&mut self, at: Option<&Expression>) -> u32 {
-        let text = self.text(at).unwrap_or_else(|| validation::DEFAULT_PERMS.to_owned());
+        let text = self.shared_text(at).unwrap_or_else(|| validation::DEFAULT_PERMS.to_owned());
         validation::perms(&text).unwrap_or_else(|reason| {
             if let Some(at) = at {
                 self.source.problem(at, reason);
@@ -210,7 +221,8 @@ impl Reader<'_, '_, '_> {
 
     /// Reads a path inside the task's or the group's directory.
     fn path(&mut self, at: Option<&Expression>, default: &str) -> String {
-        let Some(path) = self.text(at) else { return default.to_owned() };
+        let Some(path) = self.nonempty(at) else { return default.to_owned() };
+        let path = validation::without_parent_steps(&path);
         if let (Some(at), Err(reason)) = (at, validation::task_or_alloc_path(&path)) {
             self.source.problem(at, reason);
         }
@@ -223,10 +235,7 @@ impl Reader<'_, '_, '_> {
     }
 
     fn volume(&mut self, block: &Block) -> VolumeRequest {
-        let section = Section::read(&block.body, &VOLUME, self.source);
-        if section.get("type").is_none() {
-            self.source.problem(&block.ident, "`volume` needs `type`: \"host\" or \"csi\"");
-        }
+        let section = self.section(&block.body, &VOLUME);
         let kinds = VolumeKind::ALL.map(|kind| (kind, kind.as_str()));
         let kind = self.choice(section.get("type"), VolumeKind::Host, &kinds);
         let access: Vec<_> = kind.access().iter().map(|access| (*access, access.as_str())).collect();
@@ -246,7 +255,7 @@ impl Reader<'_, '_, '_> {
 
     pub(super) fn mount_options(&mut self, section: &Section<'_>) -> MountOptions {
         let Some(block) = section.one("mount_options", self.source) else { return MountOptions::default() };
-        let section = Section::read(&block.body, &MOUNT_OPTIONS, self.source);
+        let section = self.section(&block.body, &MOUNT_OPTIONS);
         MountOptions {
             fs_type: self.text(section.get("fs_type")).unwrap_or_default(),
             flags: self.texts(section.get("mount_flags")),
@@ -258,14 +267,16 @@ impl Reader<'_, '_, '_> {
     }
 
     fn volume_mount(&mut self, block: &Block) -> VolumeMount {
-        let section = Section::read(&block.body, &VOLUME_MOUNT, self.source);
+        let section = self.section(&block.body, &VOLUME_MOUNT);
         let destination = self.required_text(block, &section, "destination");
-        if let (Some(at), Err(reason)) = (section.get("destination"), validation::mount_point(&destination)) {
-            self.source.problem(at, reason);
-        }
+        let destination = validation::mount_point(&destination).unwrap_or_else(|reason| {
+            section.get("destination").into_iter().for_each(|at| self.source.problem(at, &reason));
+            destination
+        });
+        let volume = self.required_text(block, &section, "volume");
         let modes = Propagation::ALL.map(|mode| (mode, mode.as_str()));
         VolumeMount {
-            volume: self.required_text(block, &section, "volume"),
+            volume: self.shared.resolve(&volume),
             destination,
             read_only: self.flag(section.get("read_only"), false),
             propagation: self.choice(section.get("propagation_mode"), Propagation::default(), &modes),

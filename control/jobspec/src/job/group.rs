@@ -5,7 +5,7 @@ use super::{Inherited, Reader};
 use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::Block;
 use model::{
-    CniNetwork, DnsConfig, JobKind, Network, NetworkMode, PortRequest, RestartMode, RestartPolicy, ServiceNaming,
+    CniNetwork, DnsConfig, JobKind, Network, NetworkMode, PortRequest, RestartMode, RestartPolicy, SharedValues,
     TaskGroup, job::legacy, validation,
 };
 use std::collections::BTreeMap;
@@ -62,7 +62,7 @@ pub(crate) const NETWORK: BlockSchema = BlockSchema {
     name: "network",
     keys: &["mode", "hostname"],
     blocks: &["port", "dns", "cni"],
-    unsupported: &["device"],
+    unsupported: &[],
     default_only: &[],
 };
 pub(crate) const DNS: BlockSchema = BlockSchema {
@@ -83,19 +83,24 @@ pub(crate) const PORT: BlockSchema = BlockSchema {
 };
 
 impl Reader<'_, '_, '_> {
-    pub(super) fn group(&mut self, block: &Block, job: &ServiceNaming, inherited: &Inherited) -> TaskGroup {
-        let section = Section::read(&block.body, &GROUP, self.source);
+    pub(super) fn group(&mut self, block: &Block, job: &SharedValues, inherited: &Inherited) -> TaskGroup {
+        let section = self.section(&block.body, &GROUP);
         let name = self.label(block);
         self.check_rule(&block.ident, "the group's name", validation::group_name(&name));
-        let network = section.one("network", self.source).map(|network| self.network(network));
         let restart = self.restart(&section, RestartPolicy::default_of(inherited.kind));
+        if let Some(block) = section.all("restart").next() {
+            self.check_rule(&block.ident, "restart:", validation::restart(&restart));
+        }
         let meta = self.strings_by_name(&section, "meta");
         let copies = 1 + section.all("task").count();
         if !self.scope.try_charge(copies.saturating_mul(inherited.copy_work), &block.ident, self.source) {
             return TaskGroup::named(&name);
         }
-        let context = ServiceContext { naming: job.in_group(&name, &meta), task: None, restart };
-        if section.all("task").next().is_none() {
+        self.shared = job.in_group(&name, &meta);
+        let network = section.one("network", self.source).map(|network| self.network(network));
+        let context = ServiceContext { task: None, restart };
+        let mut connects = section.all("service").flat_map(|service| service.body.get_blocks("connect"));
+        if section.all("task").next().is_none() && !connects.any(|connect| connect.body.has_blocks("gateway")) {
             self.source.problem(&block.ident, "a group needs at least one `task` block");
         }
         self.check_unique_labels(section.all("task"), "task");
@@ -138,6 +143,7 @@ impl Reader<'_, '_, '_> {
             );
             self.source.warn(&block.ident, message, "write `network { mode = \"bridge\" }` in the group");
         }
+        group.add_gateway_task();
         group.add_numeric_ports();
         group.deduplicate_check_names();
         self.check_named_ports(&group);
@@ -153,15 +159,15 @@ impl Reader<'_, '_, '_> {
 
     pub(super) fn restart(&mut self, section: &Section<'_>, default: RestartPolicy) -> RestartPolicy {
         let Some(block) = section.one("restart", self.source) else { return default };
-        let section = Section::read(&block.body, &RESTART, self.source);
+        let section = self.section(&block.body, &RESTART);
         let mode = section.get("mode");
         // Accepted without effect, because templates are rendered at every start anyway.
         let _ = self.flag(section.get("render_templates"), false);
-        let policy = RestartPolicy {
+        RestartPolicy {
             attempts: self.number(section.get("attempts"), 0, u64::from(u32::MAX), default.attempts),
             interval: self.duration(section.get("interval"), default.interval),
             delay: self.duration(section.get("delay"), default.delay),
-            mode: match (mode, self.text(mode).as_deref()) {
+            mode: match (mode, self.nonempty(mode).as_deref()) {
                 (_, Some("fail")) => RestartMode::Fail,
                 (_, Some("delay")) => RestartMode::Delay,
                 (Some(at), Some(other)) => {
@@ -170,24 +176,22 @@ impl Reader<'_, '_, '_> {
                 }
                 _ => default.mode,
             },
-        };
-        self.check_rule(&block.ident, "restart:", validation::restart(&policy));
-        policy
+        }
     }
 
     /// Reads `ephemeral_disk`: the size in MiB if it is set, `sticky` and `migrate`.
     fn disk(&mut self, section: &Section<'_>) -> (Option<u64>, bool, bool) {
         let Some(block) = section.one("ephemeral_disk", self.source) else { return (None, false, false) };
-        let section = Section::read(&block.body, &DISK, self.source);
+        let section = self.section(&block.body, &DISK);
         // 0 is not a valid size, and stands for one that is missing or null.
         let size = Some(self.number(section.get("size"), 10, u64::MAX, 0)).filter(|size| *size != 0);
         (size, self.flag(section.get("sticky"), false), self.flag(section.get("migrate"), false))
     }
 
     fn network(&mut self, block: &Block) -> Network {
-        let section = Section::read(&block.body, &NETWORK, self.source);
+        let section = self.section(&block.body, &NETWORK);
         let at = section.get("mode");
-        let text = self.text(at);
+        let text = self.nonempty(at);
         let cni_name = text.as_deref().and_then(|mode| mode.strip_prefix("cni/"));
         let mode = match (at, text.as_deref()) {
             (_, None | Some("host")) => NetworkMode::Host,
@@ -205,7 +209,7 @@ impl Reader<'_, '_, '_> {
         let args = self.cni_args(&section, mode);
         self.check_unique_labels(section.all("port"), "port");
         Network {
-            hostname: self.text(section.get("hostname")),
+            hostname: self.nonempty(section.get("hostname")),
             dns: self.dns(&section),
             cni: cni_name.map(|name| CniNetwork { name: name.to_owned(), args }),
             ..Network::of(mode, section.all("port").map(|port| self.port_request(port)).collect())
@@ -217,19 +221,19 @@ impl Reader<'_, '_, '_> {
         if mode != NetworkMode::Cni {
             self.source.problem(&block.ident, "`cni` requires network mode \"cni/NAME\"");
         }
-        let section = Section::read(&block.body, &CNI, self.source);
+        let section = self.section(&block.body, &CNI);
         self.strings_by_name(&section, "args")
     }
 
     fn dns(&mut self, section: &Section<'_>) -> Option<DnsConfig> {
         let block = section.one("dns", self.source)?;
-        let section = Section::read(&block.body, &DNS, self.source);
+        let section = self.section(&block.body, &DNS);
         let mut texts = |key| self.texts(section.get(key));
         Some(DnsConfig { servers: texts("servers"), searches: texts("searches"), options: texts("options") })
     }
 
     fn port_request(&mut self, block: &Block) -> PortRequest {
-        let section = Section::read(&block.body, &PORT, self.source);
+        let section = self.section(&block.body, &PORT);
         let label = self.label(block);
         self.check_rule(&block.ident, "the port's name", validation::port_label(&label));
         let named = section.get("host_network");

@@ -58,7 +58,7 @@ pub(crate) const CONSUL: BlockSchema = BlockSchema {
 impl Reader<'_, '_, '_> {
     /// Reports what a `consul` block asks for beyond the default.
     pub(super) fn consul(&mut self, section: &Section<'_>) {
-        section.all("consul").for_each(|block| drop(Section::read(&block.body, &CONSUL, self.source)));
+        section.all("consul").for_each(|block| drop(self.section(&block.body, &CONSUL)));
     }
 
     pub(super) fn identities(&mut self, section: &Section<'_>) -> Vec<WorkloadIdentity> {
@@ -66,7 +66,7 @@ impl Reader<'_, '_, '_> {
     }
 
     fn identity(&mut self, block: &Block) -> WorkloadIdentity {
-        let section = Section::read(&block.body, &IDENTITY, self.source);
+        let section = self.section(&block.body, &IDENTITY);
         let name = self.text(section.get("name")).unwrap_or_else(|| WorkloadIdentity::DEFAULT.to_owned());
         let audience = match section.get("aud") {
             None if name == WorkloadIdentity::DEFAULT => vec![WorkloadIdentity::DEFAULT_AUDIENCE.to_owned()],
@@ -89,7 +89,7 @@ impl Reader<'_, '_, '_> {
     /// Reads a `vault` block. Unset keys are inherited from the enclosing one.
     pub(super) fn vault(&mut self, section: &Section<'_>, outer: Option<&VaultAccess>) -> Option<VaultAccess> {
         let Some(block) = section.one("vault", self.source) else { return outer.cloned() };
-        let section = Section::read(&block.body, &VAULT, self.source);
+        let section = self.section(&block.body, &VAULT);
         if let Some(at) = section.get("policies") {
             let hint = "policies come from the role: set `role`, or change the role's policies in Vault";
             self.source.warn(at, "key `policies` has no effect", hint);
@@ -114,9 +114,9 @@ impl Reader<'_, '_, '_> {
     }
 
     fn secret(&mut self, block: &Block) -> TaskSecret {
-        let section = Section::read(&block.body, &SECRET, self.source);
+        let section = self.section(&block.body, &SECRET);
         if let Some(config) = section.one("config", self.source) {
-            let config = Section::read(&config.body, &SECRET_CONFIG, self.source);
+            let config = self.section(&config.body, &SECRET_CONFIG);
             self.choice(config.get("engine"), "", &[("kv_v1", "kv_v1"), ("kv_v2", "kv_v2")]);
         }
         let name = self.label(block);

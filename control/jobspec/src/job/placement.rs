@@ -71,7 +71,7 @@ impl Reader<'_, '_, '_> {
     }
 
     fn constraint(&mut self, block: &Block) -> Option<Constraint> {
-        let section = Section::read(&block.body, &CONSTRAINT, self.source);
+        let section = self.section(&block.body, &CONSTRAINT);
         let attribute = self.text(section.get("attribute"));
         if let Some(property) = section.get("distinct_property") {
             return self.distinct_property(&section, property);
@@ -112,10 +112,11 @@ impl Reader<'_, '_, '_> {
 
     /// Reads `distinct_hosts`; `false` adds no constraint.
     fn distinct_hosts(&mut self, block: &Block, value: &str) -> Option<Constraint> {
-        match value {
-            "false" => return None,
-            "" | "true" => {}
-            _ => self.source.problem(&block.ident, "`distinct_hosts` must be true or false"),
+        match usertext::scalar::go_bool(value) {
+            Ok(false) => return None,
+            Ok(true) => {}
+            Err(_) if value.is_empty() => {}
+            Err(_) => self.source.problem(&block.ident, "`distinct_hosts` must be true or false"),
         }
         let (attribute, value) = (String::new(), "true".to_owned());
         Some(Constraint { attribute, operator: Operator::DistinctHosts, value })
@@ -141,7 +142,7 @@ impl Reader<'_, '_, '_> {
     }
 
     fn affinity(&mut self, block: &Block) -> Option<Affinity> {
-        let section = Section::read(&block.body, &AFFINITY, self.source);
+        let section = self.section(&block.body, &AFFINITY);
         let attribute = self.text(section.get("attribute")).unwrap_or_default();
         let shorthand = AFFINITY.keys[4..].iter().find_map(|key| section.attribute_named(key));
         let (operator, at) = match shorthand {
@@ -190,12 +191,12 @@ impl Reader<'_, '_, '_> {
     }
 
     fn spread(&mut self, block: &Block) -> Spread {
-        let section = Section::read(&block.body, &SPREAD, self.source);
+        let section = self.section(&block.body, &SPREAD);
         self.check_unique_labels(section.all("target"), "target");
         let mut targets = BTreeMap::new();
         for target in section.all("target") {
             let label = self.label(target);
-            let inner = Section::read(&target.body, &TARGET, self.source);
+            let inner = self.section(&target.body, &TARGET);
             targets.insert(label, self.number(inner.get("percent"), 0, 100, 0));
         }
         let spread = Spread {
@@ -212,7 +213,7 @@ impl Reader<'_, '_, '_> {
     }
 
     fn device(&mut self, block: &Block) -> DeviceRequest {
-        let section = Section::read(&block.body, &DEVICE, self.source);
+        let section = self.section(&block.body, &DEVICE);
         DeviceRequest {
             name: self.label(block),
             count: self.number(section.get("count"), 1, u64::from(u16::MAX), 1),
@@ -226,7 +227,7 @@ impl Reader<'_, '_, '_> {
     }
 
     fn dependency(&mut self, block: &Block) -> Dependency {
-        let section = Section::read(&block.body, &DEPENDS_ON, self.source);
+        let section = self.section(&block.body, &DEPENDS_ON);
         let job = self.text(section.get("job")).unwrap_or_default();
         if job.is_empty() {
             self.source.problem(&block.ident, "`depends_on` needs `job`, the id of the job to wait for");
@@ -236,7 +237,7 @@ impl Reader<'_, '_, '_> {
 
     pub(super) fn disruption(&mut self, section: &Section<'_>) -> Option<DisruptionBudget> {
         let block = section.one("disruption", self.source)?;
-        let section = Section::read(&block.body, &DISRUPTION, self.source);
+        let section = self.section(&block.body, &DISRUPTION);
         let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
         Some(DisruptionBudget { max_unavailable: self.number(section.get("max_unavailable"), 0, max, 1) })
     }

@@ -47,7 +47,7 @@ impl Reader<'_, '_, '_> {
         inherited: ReschedulePolicy,
     ) -> ReschedulePolicy {
         let Some(block) = section.one("reschedule", self.source) else { return inherited };
-        let section = Section::read(&block.body, &RESCHEDULE, self.source);
+        let section = self.section(&block.body, &RESCHEDULE);
         let function = section.get("delay_function");
         let mut time = |key: &str| section.get(key).map(|at| self.duration(Some(at), Duration::ZERO));
         let (interval, delay, max_delay) = (time("interval"), time("delay"), time("max_delay"));
@@ -84,7 +84,7 @@ impl Reader<'_, '_, '_> {
                 "`disconnect` cannot be combined with the deprecated keys that it replaces; remove them",
             );
         }
-        let section = Section::read(&block.body, &DISCONNECT, self.source);
+        let section = self.section(&block.body, &DISCONNECT);
         DisconnectPolicy {
             lost_after: self.duration(section.get("lost_after"), default.lost_after),
             stop_on_client_after: self.optional_duration(&section, "stop_on_client_after"),
@@ -103,19 +103,19 @@ impl Reader<'_, '_, '_> {
 
     pub(super) fn periodic(&mut self, section: &Section<'_>) -> Option<Periodic> {
         let block = section.one("periodic", self.source)?;
-        let section = Section::read(&block.body, &PERIODIC, self.source);
+        let section = self.section(&block.body, &PERIODIC);
         Some(Periodic {
             enabled: self.flag(section.get("enabled"), true),
             crons: self.crons(block, &section),
             prohibit_overlap: self.flag(section.get("prohibit_overlap"), false),
-            time_zone: self.text(section.get("time_zone")).unwrap_or_else(|| "UTC".to_owned()),
+            time_zone: self.nonempty(section.get("time_zone")).unwrap_or_else(|| "UTC".to_owned()),
         })
     }
 
     fn crons(&mut self, block: &Block, section: &Section<'_>) -> Vec<String> {
         let mut crons = self.texts(section.get("crons"));
-        let one = self.text(section.get("cron"));
-        if let (Some(at), false) = (section.get("cron"), crons.is_empty()) {
+        let one = self.nonempty(section.get("cron"));
+        if let (Some(at), false) = (section.get("cron").filter(|_| one.is_some()), crons.is_empty()) {
             self.source.problem(at, "`cron` and `crons` are mutually exclusive");
         }
         crons.extend(one);
@@ -127,7 +127,7 @@ impl Reader<'_, '_, '_> {
 
     pub(super) fn parameterized(&mut self, section: &Section<'_>) -> Option<Parameterized> {
         let block = section.one("parameterized", self.source)?;
-        let section = Section::read(&block.body, &PARAMETERIZED, self.source);
+        let section = self.section(&block.body, &PARAMETERIZED);
         let known = PayloadRule::ALL.map(|rule| (rule, rule.as_str()));
         Some(Parameterized {
             payload: self.choice(section.get("payload"), PayloadRule::Optional, &known),

@@ -1,10 +1,10 @@
-//! `count` and `scaling` of a group. The policy for autoscalers is free-form and stored as JSON.
+//! `count` and `scaling` of a group, and `scaling` of a task. The policy for autoscalers is free-form and stored as JSON.
 
 use super::Reader;
 use crate::functions::to_json;
 use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::{Block, Body, Structure};
-use model::{Scaling, validation};
+use model::{ScaledResource, Scaling, TaskScaling, validation};
 use serde_json::{Map, Value};
 
 pub(crate) const SCALING: BlockSchema = BlockSchema {
@@ -24,7 +24,7 @@ impl Reader<'_, '_, '_> {
         let Some(block) = section.one("scaling", self.source) else {
             return (self.number(explicit_count, 0, max, 1), None);
         };
-        let inner = Section::read(&block.body, &SCALING, self.source);
+        let inner = self.section(&block.body, &SCALING);
         let count = self.number(explicit_count.or(inner.get("min")), 0, max, 1);
         if inner.get("max").is_none() {
             self.source.problem(&block.ident, "`scaling` needs `max`, the upper limit of the count");
@@ -41,9 +41,38 @@ impl Reader<'_, '_, '_> {
         (count, Some(scaling))
     }
 
+    pub(super) fn task_scaling(&mut self, task: &Section<'_>) -> Vec<TaskScaling> {
+        self.check_unique_labels(task.all("scaling"), "scaling");
+        task.all("scaling").filter_map(|block| self.resource_scaling(block)).collect()
+    }
+
+    fn resource_scaling(&mut self, block: &Block) -> Option<TaskScaling> {
+        let section = self.section(&block.body, &SCALING);
+        let policy = section.one("policy", self.source).map_or_else(Map::new, |policy| self.fields(&policy.body));
+        let scaling = TaskScaling {
+            resource: self.scaled_resource(block)?,
+            min: self.number(section.get("min"), 0, u64::from(u32::MAX), 0),
+            max: section.get("max").map(|at| self.number(Some(at), 0, u64::from(u32::MAX), u32::MAX)),
+            enabled: self.flag(section.get("enabled"), true),
+            policy: Value::Object(policy).to_string(),
+        };
+        self.check_rule(&block.ident, "scaling:", validation::task_scaling(&scaling));
+        Some(scaling)
+    }
+
+    pub(super) fn scaled_resource(&mut self, block: &Block) -> Option<ScaledResource> {
+        let is_label =
+            |resource: &ScaledResource| matches!(&*block.labels, [only] if only.as_str() == resource.label());
+        let resource = ScaledResource::ALL.into_iter().find(is_label);
+        if resource.is_none() {
+            self.source.problem(&block.ident, "`scaling` of a task requires the label \"cpu\" or \"mem\"");
+        }
+        resource
+    }
+
     /// Converts a body to JSON. Blocks become lists, because a name may occur several times, and
     /// each label becomes a map within another list.
-    fn fields(&mut self, body: &Body) -> Map<String, Value> {
+    pub(super) fn fields(&mut self, body: &Body) -> Map<String, Value> {
         let mut fields = Map::new();
         for structure in body {
             match structure {

@@ -4,7 +4,7 @@ use super::{FILE, JOB, connect, files, group, identity, placement, policy, scali
 use crate::section::BlockSchema;
 use crate::{dynamic, variables};
 
-pub(crate) const SCHEMAS: [&BlockSchema; 59] = [
+pub(crate) const SCHEMAS: [&BlockSchema; 60] = [
     &FILE,
     &JOB,
     &group::GROUP,
@@ -29,7 +29,7 @@ pub(crate) const SCHEMAS: [&BlockSchema; 59] = [
     &connect::SIDECAR_SERVICE,
     &connect::SIDECAR_TASK,
     &connect::PROXY,
-    &connect::PROXY_CONFIG,
+    &connect::GATEWAY,
     &connect::UPSTREAMS,
     &connect::MESH_GATEWAY,
     &placement::CONSTRAINT,
@@ -42,6 +42,7 @@ pub(crate) const SCHEMAS: [&BlockSchema; 59] = [
     &policy::RESCHEDULE,
     &policy::DISCONNECT,
     &update::UPDATE,
+    &update::ANALYSIS,
     &update::MIGRATE,
     &policy::PERIODIC,
     &policy::PARAMETERIZED,
@@ -70,8 +71,9 @@ pub(crate) const SCHEMAS: [&BlockSchema; 59] = [
 mod tests {
     use super::*;
 
-    /// The topology blocks occur only in volume specifications, and their names are ambiguous without a path.
-    const OMITTED: usize = 3;
+    /// The topology blocks occur only in volume specifications, and their names are ambiguous without a path. The file
+    /// of a host volume is not a block.
+    const OMITTED: usize = 4;
 
     #[test]
     fn no_block_is_missing() {

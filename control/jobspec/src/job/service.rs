@@ -1,13 +1,15 @@
 //! Services and their checks.
 
 use super::Reader;
+use crate::eval::Value;
 use crate::section::{BlockSchema, Section, nearest};
 use hcl_edit::Span;
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
+use model::job::environment::has_references;
 use model::{
     AddressMode, Check, CheckKind, CheckRestartOverrides, CheckTls, Health, OnUpdate, RestartPolicy, Service,
-    ServiceNaming, Task, TaskDriver, TaskGroup, Weights, validation,
+    ServiceProvider, Task, TaskDriver, TaskGroup, Weights, validation,
 };
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,10 +29,12 @@ pub(crate) const SERVICE: BlockSchema = BlockSchema {
         "address",
         "address_mode",
         "task",
+        "tagged_addresses",
+        "enable_tag_override",
     ],
     blocks: &["check", "meta", "canary_meta", "weights", "check_restart", "connect", "tagged_addresses"],
     unsupported: &["identity", "kind"],
-    default_only: &[("cluster", "default"), ("enable_tag_override", "false")],
+    default_only: &[("cluster", "default")],
 };
 pub(crate) const WEIGHTS: BlockSchema =
     BlockSchema { name: "weights", keys: &["passing", "warning"], blocks: &[], unsupported: &[], default_only: &[] };
@@ -77,7 +81,6 @@ pub(crate) const CHECK: BlockSchema = BlockSchema {
 /// Where a service block is located.
 #[derive(Clone)]
 pub(super) struct ServiceContext {
-    pub(super) naming: ServiceNaming,
     pub(super) task: Option<String>,
     /// The restart policy of the group.
     pub(super) restart: RestartPolicy,
@@ -120,9 +123,13 @@ impl Reader<'_, '_, '_> {
     }
 
     fn service(&mut self, block: &Block, context: &ServiceContext) -> Service {
-        let section = Section::read(&block.body, &SERVICE, self.source);
-        self.provider(section.get("provider"));
-        let name = self.service_name(block, &section, context);
+        let section = self.section(&block.body, &SERVICE);
+        let provider = self.provider(section.get("provider"));
+        let name = self.service_name(block, &section);
+        if let Some(at) = section.get("enable_tag_override").filter(|at| self.flag(Some(at), false)) {
+            let hint = "remove it: the tags of a job's service change only with the job";
+            self.source.warn(at, "key `enable_tag_override` has no effect", hint);
+        }
         let tags = self.texts(section.get("tags"));
         let meta = self.strings_by_name(&section, "meta");
         if let Err(reason) = validation::service_meta(&meta) {
@@ -133,18 +140,17 @@ impl Reader<'_, '_, '_> {
                 None => self.source.problem(&block.ident, reason),
             }
         }
-        let connect = self.connect(&section);
         let port_label = self.port_label(section.get("port"));
         let defaults = CheckDefaults {
             name: name.clone(),
             has_port: port_label.is_some(),
-            task: self.text(section.get("task")),
+            task: self.nonempty(section.get("task")),
             restart: self.check_restart(&section),
             on_update: self.on_update(section.get("on_update"), OnUpdate::RequireHealthy),
         };
         let checks: Vec<Check> = section.all("check").map(|check| self.check(check, &defaults, context)).collect();
         let (address_mode, address) = self.service_address(&section);
-        let service = Service {
+        let mut service = Service {
             tags,
             checks,
             meta,
@@ -154,9 +160,10 @@ impl Reader<'_, '_, '_> {
             address_mode,
             address,
             tagged_addresses: self.strings_by_name(&section, "tagged_addresses"),
-            connect,
+            provider,
             ..Service::named(&name, port_label.as_deref())
         };
+        self.connect(&section, &mut service);
         if let Err(reason) = validation::service_tags_and_meta(&service) {
             self.source.problem(&block.ident, reason);
         }
@@ -166,7 +173,7 @@ impl Reader<'_, '_, '_> {
     fn weights(&mut self, section: &Section<'_>) -> Weights {
         let default = Weights::default();
         let Some(block) = section.one("weights", self.source) else { return default };
-        let section = Section::read(&block.body, &WEIGHTS, self.source);
+        let section = self.section(&block.body, &WEIGHTS);
         let max = u64::from(validation::WEIGHT_MAX);
         Weights {
             passing: self.number(section.get("passing"), 0, max, default.passing),
@@ -196,7 +203,7 @@ impl Reader<'_, '_, '_> {
 
     fn check_restart(&mut self, section: &Section<'_>) -> CheckRestartOverrides {
         let Some(block) = section.one("check_restart", self.source) else { return CheckRestartOverrides::default() };
-        let section = Section::read(&block.body, &CHECK_RESTART, self.source);
+        let section = self.section(&block.body, &CHECK_RESTART);
         CheckRestartOverrides {
             limit: self.number(section.get("limit"), 0, u64::from(u32::MAX), 0),
             grace: section.get("grace").map(|at| self.duration(Some(at), Duration::ZERO)),
@@ -204,28 +211,29 @@ impl Reader<'_, '_, '_> {
         }
     }
 
-    fn provider(&mut self, at: Option<&Expression>) {
-        let provider = self.text(at);
-        if let (Some(at), Some(other)) = (at, provider.as_deref().filter(|name| !matches!(*name, "nomad" | "consul"))) {
-            let message = format!(
-                "invalid provider `{other}`; use \"nomad\" or \"consul\", which both mean the built-in catalog"
-            );
-            self.source.problem(at, message);
+    fn provider(&mut self, at: Option<&Expression>) -> Option<ServiceProvider> {
+        let name = self.nonempty(at)?;
+        let provider = ServiceProvider::parse(&name);
+        if let (Some(at), None) = (at, provider) {
+            let known = "use \"nomad\" or \"consul\", which both mean the built-in catalog";
+            self.source.problem(at, format!("invalid provider `{name}`; {known}"));
         }
+        provider
     }
 
-    fn service_name(&mut self, block: &Block, section: &Section<'_>, context: &ServiceContext) -> String {
-        let name = context.naming.name(self.text(section.get("name")).as_deref());
+    fn service_name(&mut self, block: &Block, section: &Section<'_>) -> String {
+        let written = self.text(section.get("name"));
+        let name = self.shared.service_name(written.as_deref());
         let what = format!("the service's name `{name}`");
         match section.get("name") {
-            Some(at) => self.check_rule(at, &what, validation::service_name(&name)),
-            None => self.check_rule(&block.ident, &what, validation::service_name(&name)),
+            Some(at) => self.check_rule(at, &what, validation::service_name_pattern(&name)),
+            None => self.check_rule(&block.ident, &what, validation::service_name_pattern(&name)),
         }
         name
     }
 
     pub(super) fn port_label(&mut self, at: Option<&Expression>) -> Option<String> {
-        let label = self.text(at)?;
+        let label = self.shared_text(at)?;
         self.named_ports.push(NamedPort { label: label.clone(), at: at.and_then(Span::span) });
         Some(label)
     }
@@ -235,7 +243,10 @@ impl Reader<'_, '_, '_> {
         let ports = group.ports();
         let uses_engine_network = is_in_engine_network(group);
         let labels: std::collections::BTreeSet<&str> = ports.iter().map(|port| port.label.as_str()).collect();
-        let is_known = |named: &NamedPort| labels.contains(named.label.as_str());
+        let is_known = |named: &NamedPort| {
+            labels.contains(named.label.as_str())
+                || group.unreserved_port(&named.label).is_some() && !uses_engine_network
+        };
         for named in std::mem::take(&mut self.named_ports).into_iter().filter(|named| !is_known(named)) {
             let label = &named.label;
             if !self.scope.try_charge(crate::section::nearest_work(label, labels.len()), &named, self.source) {
@@ -248,10 +259,6 @@ impl Reader<'_, '_, '_> {
                      that is reachable from the whole cluster"
                         .to_owned()
                 }
-                _ if label.parse::<u16>().is_ok() => format!(
-                    "numeric ports require network mode \"bridge\"; otherwise write `port \"http\" {{ to = {label} }}` in the \
-                     group's `network`, and `port = \"http\"` here"
-                ),
                 Some(similar) => format!("did you mean `{similar}`?"),
                 None => format!("add `port \"{label}\" {{}}` to the group's `network` block"),
             };
@@ -260,15 +267,16 @@ impl Reader<'_, '_, '_> {
     }
 
     fn check(&mut self, block: &Block, service: &CheckDefaults, context: &ServiceContext) -> Check {
-        let section = Section::read(&block.body, &CHECK, self.source);
+        let section = self.section(&block.body, &CHECK);
         let port_label = self.port_label(section.get("port"));
-        let task = self.text(section.get("task")).or_else(|| service.task.clone());
+        let task = self.nonempty(section.get("task")).or_else(|| service.task.clone());
         let kind = self.check_kind(block, &section, task.as_ref().or(context.task.as_ref()));
         let needs_port = !matches!(kind, CheckKind::Script { .. } | CheckKind::Ttl);
         if needs_port && port_label.is_none() && !service.has_port {
             self.source.problem(&block.ident, "a check needs `port`, here or in its service");
         }
-        let name = self.text(section.get("name")).unwrap_or_else(|| format!("service: \"{}\" check", service.name));
+        let name =
+            self.shared_text(section.get("name")).unwrap_or_else(|| format!("service: \"{}\" check", service.name));
         let interval = self.check_time(block, &section, "interval");
         let timeout = match kind {
             CheckKind::Ttl => interval,
@@ -282,7 +290,7 @@ impl Reader<'_, '_, '_> {
             failures_before_critical: self.number(section.get("failures_before_critical"), 0, max, 0),
             on_update: self.on_update(section.get("on_update"), service.on_update),
             restart: self.check_restart(&section).apply_to(service.restart),
-            task,
+            task: task.filter(|task| Some(task) != context.task.as_ref()),
             failures_before_warning: self.number(section.get("failures_before_warning"), 0, max, 0),
             address_mode: self.address_mode(&section),
             expose: self.flag(section.get("expose"), false),
@@ -298,7 +306,7 @@ impl Reader<'_, '_, '_> {
     }
 
     fn check_kind(&mut self, block: &Block, section: &Section<'_>, task: Option<&String>) -> CheckKind {
-        let kind = self.text(section.get("type"));
+        let kind = self.shared_text(section.get("type")).map(|kind| kind.to_ascii_lowercase());
         match (section.get("type"), kind.as_deref()) {
             (_, Some("tcp")) => CheckKind::Tcp,
             (_, Some("http")) => self.http_check(block, section),
@@ -337,12 +345,14 @@ impl Reader<'_, '_, '_> {
         let mut path = self.text(section.get("path")).unwrap_or_default();
         match section.get("path") {
             None => self.source.problem(&block.ident, "an http check needs `path`, for example \"/\""),
-            Some(at) if path.is_empty() || path.starts_with("${") => self.source.problem(at, "must start with `/`"),
-            Some(_) if !path.starts_with('/') => path.insert(0, '/'),
+            Some(at) if path.is_empty() => self.source.problem(at, "must start with `/`"),
+            Some(_) if !path.starts_with('/') && !has_references(&path) => path.insert(0, '/'),
             Some(_) => {}
         }
-        let method = self.text(section.get("method")).unwrap_or_else(|| "GET".to_owned()).to_ascii_uppercase();
-        if let Some(at) = section.get("method").filter(|_| !method.chars().all(|c| c.is_ascii_uppercase())) {
+        let method = self.shared_text(section.get("method")).unwrap_or_else(|| "GET".to_owned());
+        let method = if has_references(&method) { method } else { method.to_ascii_uppercase() };
+        let is_method = has_references(&method) || method.chars().all(|c| c.is_ascii_uppercase());
+        if let Some(at) = section.get("method").filter(|_| !is_method) {
             self.source.problem(at, "must be an HTTP method, for example \"GET\"");
         }
         let https = self.choice(section.get("protocol"), false, &[(false, "http"), (true, "https")]);
@@ -364,20 +374,39 @@ impl Reader<'_, '_, '_> {
 
     /// Reads `header { Name = ["value"] }`.
     fn headers(&mut self, section: &Section<'_>) -> BTreeMap<String, Vec<String>> {
-        let mut headers = BTreeMap::new();
-        for block in section.all("header") {
-            for attribute in block.body.attributes() {
-                headers.insert(attribute.key.as_str().to_owned(), self.texts(Some(&attribute.value)));
-            }
-            for inner in block.body.blocks() {
-                self.source.problem(&inner.ident, "`header` may contain only `Name = [\"value\"]`");
-            }
-        }
-        if let Some(at) = section.get("header") {
-            let fields = self.text_map(at).into_iter();
-            headers.extend(fields.map(|(name, value)| (name, vec![value])));
-        }
+        let mut headers: BTreeMap<_, _> = section.all("header").flat_map(|block| self.header_block(block)).collect();
+        headers.extend(section.get("header").map(|at| self.header_map(at)).unwrap_or_default());
         headers
+    }
+
+    pub(super) fn header_block(&mut self, block: &Block) -> BTreeMap<String, Vec<String>> {
+        for inner in block.body.blocks() {
+            self.source.problem(&inner.ident, "`header` may contain only `Name = [\"value\"]`");
+        }
+        block
+            .body
+            .attributes()
+            .map(|header| (header.key.as_str().to_owned(), self.texts(Some(&header.value))))
+            .collect()
+    }
+
+    /// Reads `header = { Name = ["value"] }`. A single value needs no list.
+    pub(super) fn header_map(&mut self, at: &Expression) -> BTreeMap<String, Vec<String>> {
+        let values = |value: &Value| match value {
+            Value::List(items) => items.iter().map(Value::text).collect(),
+            single => single.text().map(|text| vec![text]),
+        };
+        let headers = match self.value(at) {
+            None => Some(BTreeMap::new()),
+            Some(Value::Map(fields)) => {
+                fields.iter().map(|(name, value)| Some((name.clone(), values(value)?))).collect()
+            }
+            Some(_) => None,
+        };
+        headers.unwrap_or_else(|| {
+            self.source.problem(at, "must be a map of lists of strings");
+            BTreeMap::new()
+        })
     }
 
     fn check_time(&mut self, block: &Block, section: &Section<'_>, key: &str) -> Duration {

@@ -35,8 +35,9 @@ pub(crate) const TASK: BlockSchema = BlockSchema {
         "consul",
         "action",
         "secret",
+        "scaling",
     ],
-    unsupported: &["kind", "scaling", "schedule"],
+    unsupported: &["kind", "schedule"],
     default_only: &[],
 };
 pub(crate) const LIFECYCLE: BlockSchema =
@@ -84,21 +85,24 @@ impl Reader<'_, '_, '_> {
         vault: Option<&VaultAccess>,
         secrets: &[TaskSecret],
     ) -> Task {
-        let section = Section::read(&block.body, &TASK, self.source);
+        let section = self.section(&block.body, &TASK);
         let name = self.label(block);
         self.check_rule(&block.ident, "the task's name", validation::task_name(&name));
         let meta = self.strings_by_name(&section, "meta");
-        let context =
-            ServiceContext { naming: group.naming.in_task(&name, &meta), task: Some(name.clone()), ..group.clone() };
+        let env = self.strings_by_name(&section, "env");
+        let of_task = self.shared.in_task(&name, &meta, &env);
+        let of_group = std::mem::replace(&mut self.shared, of_task);
+        let context = ServiceContext { task: Some(name.clone()), ..group.clone() };
         let driver = self.driver(block, &section);
         let (resources, devices) = self.resources(&section);
         let csi = self.csi_service(&section, &driver);
         let vault = self.vault(&section, vault);
         self.consul(&section);
         let restart = section.all("restart").next().map(|_| self.restart(&section, group.restart));
-        Task {
+        let task = Task {
             user: self.text(section.get("user")).filter(|user| !user.is_empty()),
-            env: self.strings_by_name(&section, "env"),
+            env,
+            scaling: self.task_scaling(&section),
             constraints: self.constraints(&section),
             affinities: self.affinities(&section),
             resources,
@@ -122,24 +126,27 @@ impl Reader<'_, '_, '_> {
             secrets: self.secrets(&section, secrets),
             actions: section.all("action").map(|block| self.action(block)).collect(),
             ..Task::named(&name, driver)
-        }
+        };
+        self.shared = of_group;
+        task
     }
 
     fn lifecycle(&mut self, section: &Section<'_>) -> Option<Lifecycle> {
         let block = section.one("lifecycle", self.source)?;
-        let section = Section::read(&block.body, &LIFECYCLE, self.source);
-        if section.get("hook").is_none() {
+        let section = self.section(&block.body, &LIFECYCLE);
+        let known = LifecycleHook::ALL.map(|hook| (Some(hook), hook.as_str()));
+        let (hook, sidecar) =
+            (self.choice(section.get("hook"), None, &known), self.flag(section.get("sidecar"), false));
+        if sidecar && self.nonempty(section.get("hook")).is_none() {
             let message = "`lifecycle` needs `hook`: \"prestart\", \"poststart\" or \"poststop\"";
             self.source.problem(&block.ident, message);
         }
-        let known = LifecycleHook::ALL.map(|hook| (hook, hook.as_str()));
-        let hook = self.choice(section.get("hook"), LifecycleHook::Prestart, &known);
-        Some(Lifecycle { hook, sidecar: self.flag(section.get("sidecar"), false) })
+        Some(Lifecycle { hook: hook?, sidecar })
     }
 
     fn csi_service(&mut self, section: &Section<'_>, driver: &TaskDriver) -> Option<CsiService> {
         let block = section.one("csi_plugin", self.source)?;
-        let section = Section::read(&block.body, &CSI_PLUGIN, self.source);
+        let section = self.section(&block.body, &CSI_PLUGIN);
         if section.get("type").is_none() {
             self.source.problem(&block.ident, "`csi_plugin` needs `type`: \"node\", \"controller\" or \"monolith\"");
         }
@@ -162,7 +169,7 @@ impl Reader<'_, '_, '_> {
     }
 
     fn action(&mut self, block: &Block) -> Action {
-        let section = Section::read(&block.body, &ACTION, self.source);
+        let section = self.section(&block.body, &ACTION);
         let name = self.label(block);
         self.check_rule(&block.ident, "an action", validation::action_name(&name));
         Action { name, command: self.required_text(block, &section, "command"), args: self.texts(section.get("args")) }
@@ -170,12 +177,9 @@ impl Reader<'_, '_, '_> {
 
     fn payload_file(&mut self, section: &Section<'_>) -> Option<String> {
         let block = section.one("dispatch_payload", self.source)?;
-        let section = Section::read(&block.body, &DISPATCH_PAYLOAD, self.source);
-        if section.get("file").is_none() {
-            self.source.problem(&block.ident, "`dispatch_payload` needs `file`, a name below local/");
-        }
+        let section = self.section(&block.body, &DISPATCH_PAYLOAD);
         let at = section.get("file")?;
-        let file = self.text(Some(at))?;
+        let file = self.nonempty(Some(at))?;
         if let Err(reason) = validation::task_path(&file) {
             self.source.problem(at, reason);
         }
@@ -222,7 +226,7 @@ impl Reader<'_, '_, '_> {
             self.source.problem(&task.ident, "a task needs a `config` block with `command`");
             return ExecConfig::default();
         };
-        let section = Section::read(&block.body, &CONFIG, self.source);
+        let section = self.section(&block.body, &CONFIG);
         let command = self.text(section.get("command")).unwrap_or_default();
         if command.is_empty() && section.get("command").is_none() {
             self.source.problem(&block.ident, "`config` needs `command`, the program to run");
@@ -246,9 +250,9 @@ impl Reader<'_, '_, '_> {
     fn resources(&mut self, section: &Section<'_>) -> (Resources, Vec<DeviceRequest>) {
         let default = Resources::default();
         let Some(block) = section.one("resources", self.source) else { return (default, Vec::new()) };
-        let section = Section::read(&block.body, &RESOURCES, self.source);
+        let section = self.section(&block.body, &RESOURCES);
         let cores = self.number(section.get("cores"), 0, 1024, default.cores);
-        let cpu_mhz = match section.get("cpu").filter(|_| cores > 0) {
+        let cpu_mhz = match section.get("cpu").filter(|at| cores > 0 && self.number(Some(at), 0, u64::MAX, 0_u64) > 0) {
             Some(at) => {
                 self.source
                     .problem(at, "`cpu` and `cores` are mutually exclusive: reserved cores determine the task's CPU");
@@ -279,7 +283,7 @@ impl Reader<'_, '_, '_> {
     fn logs(&mut self, section: &Section<'_>) -> LogConfig {
         let default = LogConfig::default();
         let Some(block) = section.one("logs", self.source) else { return default };
-        let section = Section::read(&block.body, &LOGS, self.source);
+        let section = self.section(&block.body, &LOGS);
         LogConfig {
             // `enabled` is the older key.
             disabled: self.flag(section.get("disabled"), false) || !self.flag(section.get("enabled"), true),
@@ -290,7 +294,7 @@ impl Reader<'_, '_, '_> {
 
     pub(super) fn signal(&mut self, at: Option<&Expression>) -> Option<String> {
         let at = at?;
-        let text = self.text(Some(at))?;
+        let text = self.shared_text(Some(at))?;
         match validation::signal(&text) {
             Ok(name) => Some(name.to_owned()),
             Err(reason) => {

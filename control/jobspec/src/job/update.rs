@@ -3,7 +3,9 @@
 use super::Reader;
 use crate::section::{BlockSchema, Section};
 use hcl_edit::expr::Expression;
-use model::{HealthCheck, JobKind, MigratePolicy, UpdateOrder, UpdatePolicy, validation};
+use hcl_edit::structure::Block;
+use model::{AnalysisPolicy, HealthCheck, JobKind, MigratePolicy, Percent, UpdateOrder, UpdatePolicy, validation};
+use std::ops::RangeInclusive;
 
 pub(crate) const UPDATE: BlockSchema = BlockSchema {
     name: "update",
@@ -19,6 +21,20 @@ pub(crate) const UPDATE: BlockSchema = BlockSchema {
         "stagger",
         "order",
         "resize",
+    ],
+    blocks: &["analysis"],
+    unsupported: &[],
+    default_only: &[],
+};
+pub(crate) const ANALYSIS: BlockSchema = BlockSchema {
+    name: "analysis",
+    keys: &[
+        "window",
+        "min_requests",
+        "max_error_rate_increase",
+        "max_latency_increase",
+        "latency_percentile",
+        "latency_margin",
     ],
     blocks: &[],
     unsupported: &[],
@@ -44,7 +60,7 @@ impl Reader<'_, '_, '_> {
             return inherited.or_else(|| UpdatePolicy::default_of(kind));
         };
         let default = inherited.unwrap_or_default();
-        let section = Section::read(&block.body, &UPDATE, self.source);
+        let section = self.section(&block.body, &UPDATE);
         let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
         let policy = UpdatePolicy {
             max_parallel: self.number(section.get("max_parallel"), 0, max, default.max_parallel),
@@ -66,14 +82,44 @@ impl Reader<'_, '_, '_> {
                 &UpdateOrder::ALL.map(|order| (order, order.as_str())),
             ),
             resize: self.flag(section.get("resize"), default.resize),
+            analysis: section.one("analysis", self.source).map(|block| self.analysis(block)).or(default.analysis),
         };
+        let policy = policy.normalized();
         self.check_rule(&block.ident, "update:", validation::update(&policy, kind));
         Some(policy)
     }
 
+    /// A group's block replaces the job's as a whole.
+    fn analysis(&mut self, block: &Block) -> AnalysisPolicy {
+        let default = AnalysisPolicy::default();
+        let section = self.section(&block.body, &ANALYSIS);
+        let mut within = |key: &str, range: RangeInclusive<u32>, default: u32| {
+            self.number(section.get(key), (*range.start()).into(), (*range.end()).into(), default)
+        };
+        let min_requests = within("min_requests", AnalysisPolicy::MIN_REQUESTS, default.min_requests);
+        let latency_percentile = within("latency_percentile", AnalysisPolicy::PERCENTILES, default.latency_percentile);
+        let errors = self.percent(section.get("max_error_rate_increase"));
+        let latency = self.percent(section.get("max_latency_increase"));
+        let policy = AnalysisPolicy {
+            window: self.duration(section.get("window"), default.window),
+            min_requests,
+            max_error_rate_increase: errors.unwrap_or(default.max_error_rate_increase),
+            max_latency_increase: latency.unwrap_or(default.max_latency_increase),
+            latency_percentile,
+            latency_margin: self.duration(section.get("latency_margin"), default.latency_margin),
+        };
+        self.check_rule(&block.ident, "analysis:", validation::analysis(&policy));
+        policy
+    }
+
+    fn percent(&mut self, expression: Option<&Expression>) -> Option<Percent> {
+        let (expression, text) = (expression?, self.text(expression)?);
+        validation::percent(&text).map_err(|reason| self.source.problem(expression, reason.to_string())).ok()
+    }
+
     pub(super) fn migrate(&mut self, section: &Section<'_>, default: MigratePolicy) -> MigratePolicy {
         let Some(block) = section.one("migrate", self.source) else { return default };
-        let section = Section::read(&block.body, &MIGRATE, self.source);
+        let section = self.section(&block.body, &MIGRATE);
         let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
         let policy = MigratePolicy {
             max_parallel: self.number(section.get("max_parallel"), 1, max, default.max_parallel),
@@ -96,8 +142,8 @@ impl Reader<'_, '_, '_> {
     /// Reads one of a fixed set of words.
     pub(super) fn choice<T: Copy>(&mut self, expression: Option<&Expression>, default: T, known: &[(T, &str)]) -> T {
         let Some(expression) = expression else { return default };
-        let Some(text) = self.text(Some(expression)) else { return default };
-        match known.iter().find(|(_, word)| *word == text) {
+        let Some(text) = self.shared_text(Some(expression)) else { return default };
+        match known.iter().find(|(_, word)| word.eq_ignore_ascii_case(&text)) {
             Some((value, _)) => *value,
             None => {
                 let words: Vec<String> = known.iter().map(|(_, word)| format!("\"{word}\"")).collect();

@@ -22,6 +22,24 @@ impl Reader<'_, '_, '_> {
         text
     }
 
+    /// Reads a string, of which an empty one counts as unset.
+    pub(super) fn nonempty(&mut self, expression: Option<&Expression>) -> Option<String> {
+        self.text(expression).filter(|text| !text.is_empty())
+    }
+
+    /// Reads a string whose value the servers need, so references to names, `meta` and `env` are resolved at once.
+    pub(super) fn shared_text(&mut self, expression: Option<&Expression>) -> Option<String> {
+        self.nonempty(expression).map(|text| self.shared.resolve(&text))
+    }
+
+    /// Reads a value that may be a reference to a number or a boolean in `meta` or `env`.
+    pub(super) fn resolved(&self, value: &Value) -> Value {
+        match value {
+            Value::Text(text) => Value::Text(self.shared.resolve(text)),
+            other => other.clone(),
+        }
+    }
+
     pub(super) fn texts(&mut self, expression: Option<&Expression>) -> Vec<String> {
         let Some(expression) = expression else { return Vec::new() };
         let Some(value) = self.value(expression) else { return Vec::new() };
@@ -59,7 +77,7 @@ impl Reader<'_, '_, '_> {
         default: T,
     ) -> T {
         let Some(expression) = expression else { return default };
-        let Some(value) = self.value(expression) else { return default };
+        let Some(value) = self.value(expression).map(|value| self.resolved(&value)) else { return default };
         match exact_integer(&value).filter(|number| (min..=max).contains(number)).map(T::try_from) {
             Some(Ok(number)) => number,
             _ => {
@@ -88,9 +106,11 @@ impl Reader<'_, '_, '_> {
         let Some(value) = self.value(expression) else { return default };
         let parsed = match &value {
             Value::Text(text) => usertext::scalar::go_duration(text).ok(),
-            // Zero is the only number that needs no unit.
-            other => other.number().filter(|number| *number == 0.0).map(|_| Duration::ZERO),
+            other => exact_integer(other).map(Duration::from_nanos),
         };
+        if parsed.is_some_and(|time| !time.is_zero()) && !matches!(value, Value::Text(_)) {
+            self.source.warn(expression, "a duration without a unit is in nanoseconds", "write it like \"30s\"");
+        }
         parsed.unwrap_or_else(|| {
             let actual = value.text().map_or_else(|| value.kind().to_owned(), |text| format!("{text:?}"));
             self.source.problem(

@@ -1,4 +1,4 @@
-//! The specification of a CSI volume, which has a file of its own.
+//! The specification of a CSI volume or a dynamic host volume, which has a file of its own.
 
 use super::Reader;
 use crate::eval::Scope;
@@ -6,8 +6,17 @@ use crate::section::{BlockSchema, Section};
 use crate::source::Source;
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Block, Body};
-use model::{CsiVolume, Topology, VolumeAccess, VolumeSpec, validation};
+use model::{CsiVolume, HostVolumeRequest, HostVolumeSpec, Topology, VolumeAccess, VolumeSpec, validation};
 use std::collections::BTreeSet;
+use std::str::FromStr;
+
+/// What a volume's file describes.
+#[derive(Clone, Debug)]
+pub enum VolumeFile {
+    /// With the namespace that the file names, if any.
+    Csi(VolumeSpec, Option<String>),
+    Host(HostVolumeRequest),
+}
 
 pub(crate) const VOLUME: BlockSchema = BlockSchema {
     name: "a volume's file",
@@ -26,6 +35,26 @@ pub(crate) const VOLUME: BlockSchema = BlockSchema {
     ],
     blocks: &["capability", "mount_options", "topology_request", "secrets", "parameters", "context"],
     unsupported: &["clone_id", "snapshot_id"],
+    default_only: &[],
+};
+const HOST_VOLUME: BlockSchema = BlockSchema {
+    name: "a host volume's file",
+    keys: &[
+        "id",
+        "name",
+        "type",
+        "namespace",
+        "plugin_id",
+        "node_id",
+        "node_pool",
+        "host_path",
+        "capacity",
+        "capacity_min",
+        "capacity_max",
+        "parameters",
+    ],
+    blocks: &["capability", "constraint", "parameters"],
+    unsupported: &[],
     default_only: &[],
 };
 pub(crate) const CAPABILITY: BlockSchema = BlockSchema {
@@ -47,41 +76,40 @@ pub(crate) const TOPOLOGIES: BlockSchema =
 pub(crate) const TOPOLOGY: BlockSchema =
     BlockSchema { name: "topology", keys: &["segments"], blocks: &["segments"], unsupported: &[], default_only: &[] };
 
-const UNITS: [(&str, u64); 9] = [
-    ("KIB", 1 << 10),
-    ("MIB", 1 << 20),
-    ("GIB", 1 << 30),
-    ("TIB", 1 << 40),
-    ("KB", 1_000),
-    ("MB", 1_000_000),
-    ("GB", 1_000_000_000),
-    ("TB", 1_000_000_000_000),
-    ("B", 1),
-];
+/// The prefixes of units, from the smallest. Each is a power of 1000, or followed by `i` of 1024.
+const UNIT_PREFIXES: [&str; 6] = ["", "K", "M", "G", "T", "P"];
 
-pub(crate) fn read_volume(body: &Body, source: &mut Source<'_>) -> (VolumeSpec, Option<String>) {
+pub(crate) fn read_volume(body: &Body, source: &mut Source<'_>) -> VolumeFile {
+    if body.get_attribute("type").is_some_and(|kind| kind.value.as_str() == Some("host")) {
+        let section = Section::read(body, &HOST_VOLUME, source);
+        let mut scope = Scope::default();
+        return VolumeFile::Host(Reader::new(&mut scope, source).host_volume(&section));
+    }
     let section = Section::read(body, &VOLUME, source);
     for key in ["id", "plugin_id"].into_iter().filter(|key| section.get(key).is_none()) {
         source.file_problem(&format!("a volume needs `{key}`"), "`meshctl volume init` writes an example");
     }
     let mut scope = Scope::default();
-    let mut reader = Reader { scope: &mut scope, source, named_ports: Vec::new() };
+    let mut reader = Reader::new(&mut scope, source);
     let namespace = reader.text(section.get("namespace")).filter(|name| !name.is_empty());
-    (reader.volume_spec(&section), namespace)
+    VolumeFile::Csi(reader.volume_spec(&section), namespace)
 }
 
 impl Reader<'_, '_, '_> {
     fn volume_spec(&mut self, section: &Section<'_>) -> VolumeSpec {
-        self.choice(section.get("type"), (), &[((), "csi")]);
+        self.choice(section.get("type"), (), &[((), "csi"), ((), "host")]);
         let id = self.text(section.get("id")).unwrap_or_default();
         let request = section.one("topology_request", self.source);
-        let request = request.map(|block| Section::read(&block.body, &TOPOLOGY_REQUEST, self.source));
+        let request = request.map(|block| self.section(&block.body, &TOPOLOGY_REQUEST));
         let volume = CsiVolume {
             name: self.text(section.get("name")).unwrap_or_else(|| id.clone()),
             id,
             plugin: self.text(section.get("plugin_id")).unwrap_or_default(),
             external_id: self.text(section.get("external_id")).unwrap_or_default(),
-            access: section.all("capability").map(|block| self.capability(block)).collect::<BTreeSet<_>>(),
+            access: section
+                .all("capability")
+                .map(|block| self.capability(block, &VolumeAccess::CSI))
+                .collect::<BTreeSet<_>>(),
             mount: self.mount_options(section),
             parameters: self.strings_by_name(section, "parameters"),
             context: self.strings_by_name(section, "context"),
@@ -101,26 +129,61 @@ impl Reader<'_, '_, '_> {
         spec
     }
 
-    fn capability(&mut self, block: &Block) -> VolumeAccess {
-        let section = Section::read(&block.body, &CAPABILITY, self.source);
+    fn host_volume(&mut self, section: &Section<'_>) -> HostVolumeRequest {
+        let mut text = |key| self.text(section.get(key)).unwrap_or_default();
+        let (namespace, name, plugin) = (text("namespace"), text("name"), text("plugin_id"));
+        let mut spec = HostVolumeSpec {
+            name,
+            plugin,
+            node_pool: text("node_pool"),
+            path: text("host_path"),
+            constraints: self.constraints(section),
+            capacity_min: self.bytes(section.get("capacity_min")),
+            capacity_max: self.bytes(section.get("capacity_max")),
+            capacity: self.bytes(section.get("capacity")),
+            access: section.all("capability").map(|block| self.capability(block, &VolumeAccess::HOST)).collect(),
+            parameters: self.strings_by_name(section, "parameters"),
+        };
+        if spec.access.is_empty() {
+            spec.access.insert(VolumeAccess::default());
+        }
+        let (id, node_id) = (self.full_id(section.get("id")), self.full_id(section.get("node_id")));
+        if let (true, Err(reason)) = (self.source.problems.is_empty(), spec.validate()) {
+            let hint = "`meshctl volume init -type host` writes an example";
+            self.source.file_problem(&format!("the volume: {reason}"), hint);
+        }
+        HostVolumeRequest { id, namespace: Some(namespace).filter(|name| !name.is_empty()), node_id, spec }
+    }
+
+    fn full_id<T: FromStr>(&mut self, at: Option<&Expression>) -> Option<T> {
+        let text = self.text(at).filter(|text| !text.is_empty())?;
+        let id = text.parse().ok();
+        if id.is_none() {
+            self.source.problem(at?, format!("invalid ID `{text}`: expected a full UUID, as -verbose shows it"));
+        }
+        id
+    }
+
+    fn capability(&mut self, block: &Block, modes: &[VolumeAccess]) -> VolumeAccess {
+        let section = self.section(&block.body, &CAPABILITY);
         if section.get("access_mode").is_none() {
             self.source.problem(&block.ident, "`capability` needs `access_mode`, such as \"single-node-writer\"");
         }
-        let known = VolumeAccess::CSI.map(|access| (access, access.as_str()));
+        let known: Vec<_> = modes.iter().map(|access| (*access, access.as_str())).collect();
         self.choice(section.get("access_mode"), VolumeAccess::default(), &known)
     }
 
     fn topologies(&mut self, request: Option<&Section<'_>>, which: &str) -> Vec<Topology> {
         let Some(block) = request.and_then(|request| request.one(which, self.source)) else { return Vec::new() };
-        let section = Section::read(&block.body, &TOPOLOGIES, self.source);
+        let section = self.section(&block.body, &TOPOLOGIES);
         let segments = section.all("topology").map(|block| {
-            let section = Section::read(&block.body, &TOPOLOGY, self.source);
+            let section = self.section(&block.body, &TOPOLOGY);
             self.strings_by_name(&section, "segments")
         });
         segments.filter(|segments| !segments.is_empty()).collect()
     }
 
-    /// Reads a size: `10GiB`, `500 MB` or a plain number of bytes.
+    /// Reads a size: `10GiB`, `1.5 G` or a plain number of bytes.
     fn bytes(&mut self, at: Option<&Expression>) -> u64 {
         let Some((at, text)) = at.and_then(|at| Some((at, self.text(Some(at))?))) else { return 0 };
         bytes(&text).unwrap_or_else(|| {
@@ -132,9 +195,14 @@ impl Reader<'_, '_, '_> {
 
 fn bytes(text: &str) -> Option<u64> {
     let upper = text.trim().to_ascii_uppercase();
-    let unit = UNITS.iter().find_map(|(unit, factor)| Some((upper.strip_suffix(unit)?, *factor)));
-    let (number, factor) = unit.unwrap_or((&upper, 1));
-    number.trim().parse::<u64>().ok()?.checked_mul(factor)
+    let (number, unit) = upper.split_at(upper.find(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(upper.len()));
+    let unit = unit.strip_suffix('B').unwrap_or(unit);
+    let binary = unit.strip_suffix('I').filter(|prefix| !prefix.is_empty());
+    let power = (0..).zip(UNIT_PREFIXES).find(|(_, prefix)| *prefix == binary.unwrap_or(unit))?.0;
+    let factor = u128::pow(if binary.is_some() { 1024 } else { 1000 }, power);
+    let (whole, fraction) = number.trim_end().split_once('.').unwrap_or((number.trim_end(), ""));
+    let digits = u128::from(format!("{whole}{fraction}").parse::<u64>().ok()?);
+    u64::try_from(digits * factor / 10u128.checked_pow(u32::try_from(fraction.len()).ok()?)?).ok()
 }
 
 #[cfg(test)]
@@ -149,15 +217,26 @@ mod tests {
         {
             assert_eq!(bytes(text), expected, "{text}");
         }
+        assert_eq!(["80G", "1.5 KiB", "2Mi"].map(bytes), [Some(80_000_000_000), Some(1536), Some(2 << 20)]);
+        assert_eq!(["-1", "1e3", "1.2.3", "5iB", "99999PiB"].map(bytes), [None; 5]);
     }
 
     #[test]
     fn the_example_volume_parses() {
-        let spec = parse_volume("db.hcl", include_str!("../../../../examples/volume.hcl")).unwrap().0;
+        let file = parse_volume("db.hcl", include_str!("../../../../examples/volume.hcl"));
+        let Ok(VolumeFile::Csi(spec, None)) = file else { panic!("{file:?}") };
         assert_eq!((spec.volume.id.as_str(), spec.volume.plugin.as_str()), ("database", "ebs0"));
         assert_eq!(spec.volume.access, BTreeSet::from([VolumeAccess::Writer]));
         assert_eq!((spec.capacity_min, spec.volume.mount.fs_type.as_str()), (10 << 30, "ext4"));
         assert_eq!(spec.volume.topologies[0]["zone"], "eu-west-1a");
+    }
+
+    #[test]
+    fn the_example_host_volume_parses() {
+        let file = parse_volume("db.hcl", include_str!("../../../../examples/host-volume.hcl"));
+        let Ok(VolumeFile::Host(HostVolumeRequest { spec, .. })) = file else { panic!("{file:?}") };
+        assert_eq!((spec.name.as_str(), spec.constraints[0].attribute.as_str()), ("database", "${attr.kernel.name}"));
+        assert_eq!((spec.parameters["mode"].as_str(), spec.parameters["uid"].as_str()), ("0750", "65534"));
     }
 
     #[test]
@@ -167,6 +246,9 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         };
         check("id = \"a\"", "a volume needs `plugin_id`");
+        check("type = \"host\"", "name: `` must be");
+        check("type = \"host\"\nname = \"a\"\nnode_id = \"1a2b\"", "v:3:11: invalid ID `1a2b`");
+        check("type = \"host\"\nname = \"a\"\nhost_path = \"srv\"", "expected an absolute path");
         check("id = \"a\"\nplugin_id = \"p\"", "at least one `capability`");
         check("id = \"a/b\"\nplugin_id = \"p\"\ncapability {\naccess_mode = \"single-node-writer\"\n}", "`a/b`");
         check("id = \"a\"\nplugin_id = \"p\"\ncapability {\naccess_mode = \"any\"\n}", "v:4:15: `any` must be");

@@ -29,10 +29,11 @@ fn settings_without_effect_are_accepted() {
 
 #[test]
 fn unworkable_settings_are_rejected() {
-    let reason = "expected an IP address, or a reference such as `${attr.unique.platform.aws.public-ipv4}`";
+    let reason =
+        "expected an IP address, a host name, or a reference such as `${attr.unique.platform.aws.public-ipv4}`";
     check(
-        &around("service {\naddress = \"db.example\"\n}", ""),
-        &[&format!("4:11: invalid address `db.example`: {reason}")],
+        &around("service {\naddress = \"db example\"\n}", ""),
+        &[&format!("4:11: invalid address `db example`: {reason}")],
     );
     let both = "service {\naddress = \"192.0.2.1\"\naddress_mode = \"host\"\n}";
     let reason = "`address` requires address_mode = \"auto\", not \"host\"; remove one of the two";
@@ -120,7 +121,7 @@ fn a_volume_may_be_mounted_below_a_directory_of_the_task() {
     };
     let job = valid_job(&at("${NOMAD_ALLOC_DIR}/v"));
     assert_eq!(job.groups[0].tasks[0].volume_mounts[0].destination, "${NOMAD_ALLOC_DIR}/v");
-    let reason = "must be an absolute path without `..`";
+    let reason = "must be a path without `..`";
     check(&at("${NOMAD_ALLOC_DIR}/../v"), &[&format!("10:15: `${{NOMAD_ALLOC_DIR}}/../v` {reason}")]);
-    check(&at("v"), &[&format!("10:15: `v` {reason}")]);
+    assert_eq!(valid_job(&at("v")).groups[0].tasks[0].volume_mounts[0].destination, "/v");
 }

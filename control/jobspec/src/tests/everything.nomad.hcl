@@ -162,7 +162,7 @@ job "everything" {
         destination = "local/a"
         mode        = "dir"
         chown       = true
-        options { checksum = "md5:00" }
+        options { checksum = "md5:00000000000000000000000000000000" }
         headers { X-B = "c" }
       }
 

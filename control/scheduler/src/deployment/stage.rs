@@ -1,5 +1,6 @@
 //! The stage of a group's deployment: whether a deployment watches it, and which changes are allowed now.
 
+use crate::deployment::analysis::failed_analysis;
 use model::{Deployment, DeploymentGroup, DeploymentId, DeploymentStatus, Job, TaskGroup, Timestamp, UpdateOrder};
 use std::sync::Arc;
 
@@ -83,13 +84,13 @@ pub(crate) fn deployment_of(
     }
 }
 
-/// Whether `auto_revert` registered this version: it directly follows the failed one and repeats the newest stable one.
+/// Whether a failed deployment registered this version: it directly follows that one and repeats the newest stable one.
 fn is_auto_revert(job: &Job, versions: &[Arc<Job>], previous: &Deployment) -> bool {
     let stable = versions.iter().find(|stable| stable.stable && stable.version < previous.job_version);
     let repeats = |stable: &Arc<Job>| Job { restarts: job.restarts, ..Job::clone(stable) }.same_specification(job);
     previous.status == DeploymentStatus::Failed
         && previous.job_version + 1 == job.version
-        && previous.groups.values().any(|group| group.auto_revert)
+        && (previous.groups.values().any(|group| group.auto_revert) || failed_analysis(previous))
         && stable.is_some_and(repeats)
 }
 

@@ -1,6 +1,7 @@
 //! Deployment health: decides which allocations are healthy, whether canaries are promoted, and
 //! whether the deployment has succeeded or failed. A pure function of the reported state and the time.
 
+use crate::deployment::analysis::awaits_analysis;
 use crate::feasibility::Feasibility;
 use crate::reconcile::slots::{AllocHistory, Refill, newest_by};
 use crate::reconcile::was_replaced;
@@ -46,13 +47,14 @@ pub fn watch_deployment<'a>(
     if after.is_complete() {
         update.status = Some(DeploymentStatus::Successful);
         update.status_description = "Deployment completed successfully".to_owned();
-    } else {
+    } else if !versions.first().is_some_and(|job| awaits_analysis(deployment, job)) {
         update.promote = after.to_promote();
     }
     update
 }
 
 pub const UNHEALTHY: &str = "Failed due to unhealthy allocations";
+const ROLLING_BACK: &str = " - rolling back to job version";
 
 /// Whether an allocation of the new version has failed and its slot will not be filled again.
 /// Waiting for the deadline would be pointless then.
@@ -244,6 +246,19 @@ pub fn roll_back(deployment: &Deployment, versions: &[Arc<Job>], update: &mut De
     if !deployment.groups.values().any(|group| group.auto_revert) {
         return None;
     }
+    revert_to_stable(deployment, versions, update)
+}
+
+/// Whether the deployment's failure made the job return to its stable version.
+pub fn was_rolled_back(deployment: &Deployment) -> bool {
+    deployment.status == DeploymentStatus::Failed && deployment.status_description.contains(ROLLING_BACK)
+}
+
+pub(super) fn revert_to_stable(
+    deployment: &Deployment,
+    versions: &[Arc<Job>],
+    update: &mut DeploymentUpdate,
+) -> Option<u64> {
     let stable = versions.iter().find(|job| job.stable && job.version < deployment.job_version);
     let newest = versions.first();
     // The number of restarts is not part of what can be reverted.
@@ -252,7 +267,7 @@ pub fn roll_back(deployment: &Deployment, versions: &[Arc<Job>], update: &mut De
     };
     let target = stable.filter(|stable| newest.is_some_and(|newest| differs(stable, newest))).map(|job| job.version);
     update.status_description += &match target {
-        Some(version) => format!(" - rolling back to job version {version}"),
+        Some(version) => format!("{ROLLING_BACK} {version}"),
         None => " - no stable job version to auto revert to".to_owned(),
     };
     update.revert = target.is_some();

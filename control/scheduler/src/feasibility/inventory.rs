@@ -5,7 +5,7 @@ use crate::cluster::proposed::ProposedNode;
 use crate::feasibility::constraint::Checker;
 use crate::rank::score;
 use model::csi;
-use model::node::inventory::InventoryUsage;
+use model::node::inventory::{InventoryUsage, Unmountable};
 use model::scheduling::capacity::Exhausted;
 use model::{Device, DeviceName, DeviceRequest, GrantedDevice, Grants, Job, Node, Task, TaskGroup, VolumeRequest};
 use std::borrow::Cow;
@@ -92,20 +92,21 @@ impl<'a> InventoryDemand<'a> {
     }
 
     fn missing_volume(&self, node: &Node, volume: &VolumeRequest) -> Option<String> {
-        let volumes = &node.inventory.volumes;
-        let known = match self.slot {
-            None if volume.per_alloc => {
-                let prefix = format!("{}[", volume.source);
-                volumes.range(prefix.clone()..).next().filter(|(name, _)| name.starts_with(&prefix))
-            }
-            slot => volumes.get_key_value(&volume.source_of(slot.unwrap_or_default())),
+        let check = |name: &str| node.inventory.check_mount(name, self.namespace, volume);
+        let name = self.slot.map_or_else(|| volume.source.clone(), |slot| volume.source_of(slot));
+        let outcome = if self.slot.is_none() && volume.per_alloc {
+            // The volume of any slot will do.
+            let prefix = format!("{name}[");
+            let of_slots = node.inventory.volume_names().filter(|name| name.starts_with(&prefix));
+            of_slots.map(|name| check(name)).reduce(Result::or).unwrap_or(Err(Unmountable::Missing))
+        } else {
+            check(&name)
         };
-        let source = || self.slot.map_or_else(|| volume.source.clone(), |slot| volume.source_of(slot));
-        match known {
-            None => Some(format!("host volume {}", source())),
-            Some((name, known)) if known.read_only && volume.writes() => Some(format!("writable host volume {name}")),
-            Some(_) => None,
-        }
+        Some(match outcome.err()? {
+            Unmountable::Missing => format!("host volume {name}"),
+            Unmountable::ReadOnly => format!("writable host volume {name}"),
+            Unmountable::AccessMode => format!("host volume {name} with access mode {}", volume.access.as_str()),
+        })
     }
 
     /// What the node has, but with too little of it free.

@@ -30,6 +30,8 @@ pub(crate) struct Feasibility<'a> {
     needs_identities: bool,
     /// Whether allocations of the group have a network namespace of their own.
     is_bridged: bool,
+    /// Whether they need any namespace, which only the data path creates.
+    needs_data_path: bool,
     /// The network of CNI plugins that the group is in, with the attribute of nodes that have it.
     cni_network: Option<(&'a str, String)>,
     pub(crate) inventory: InventoryDemand<'a>,
@@ -54,9 +56,14 @@ impl<'a> Feasibility<'a> {
         let in_mesh = is_connected.then(|| Checker::new("${attr.consul.connect}", Operator::Equal, "true"));
         // One that cannot enforce intentions would let every client connect.
         let guards = group.is_guarded().then(|| Checker::new("${attr.mesh.intentions}", Operator::Equal, "true"));
+        // One that does not know egress policies would let the tasks reach everything.
+        let egress = group.has_egress_policy().then(|| Checker::new("${attr.mesh.egress}", Operator::Equal, "true"));
         let has_secrets = group.tasks.iter().any(|task| !task.secrets.is_empty());
         let secrets = has_secrets.then(|| Checker::new("${attr.meshctl.secrets}", Operator::Equal, "true"));
-        let of_agents = in_mesh.into_iter().chain(guards).chain(secrets);
+        // An older one would ignore gateways, exposed paths and the proxy's settings.
+        let proxies =
+            group.has_proxy_features().then(|| Checker::new("${attr.meshctl.proxy_features}", Operator::Equal, "true"));
+        let of_agents = in_mesh.into_iter().chain(proxies).chain(guards).chain(egress).chain(secrets);
         let (of_company, of_nodes): (Vec<_>, Vec<_>) =
             constraints(job, group).map(Checker::of).chain(of_agents).partition(Checker::refers_to_jobs);
         let (of_node, of_class) = of_nodes.into_iter().partition(Checker::is_node_specific);
@@ -78,6 +85,7 @@ impl<'a> Feasibility<'a> {
             needs_vault,
             needs_identities,
             is_bridged,
+            needs_data_path: group.network_mode() != NetworkMode::Host,
             cni_network: plugged,
             inventory: whole,
         }
@@ -145,6 +153,7 @@ impl<'a> Feasibility<'a> {
         let missing = missing
             .chain(vault)
             .chain(identities)
+            .chain(self.lacks_data_path(node).then(|| "missing network: the node has only mode \"host\"".to_owned()))
             .chain(self.missing_host_networks(node))
             .chain(self.inventory.missing(node));
         let missing = missing.chain(self.missing_cni_network(node).map(|name| format!("missing network cni/{name}")));
@@ -157,10 +166,15 @@ impl<'a> Feasibility<'a> {
             && self.drivers.iter().all(|driver| has_driver(node, driver))
             && !self.lacks_vault(node)
             && !self.lacks_identities(node)
+            && !self.lacks_data_path(node)
             && self.missing_cni_network(node).is_none()
             && self.missing_host_networks(node).next().is_none()
             && (self.inventory.is_empty() || self.inventory.missing(node).is_empty())
             && self.class_constraints.iter().all(|constraint| constraint.holds(node, NO_JOBS))
+    }
+
+    fn lacks_data_path(&self, node: &Node) -> bool {
+        self.needs_data_path && !node.has_data_path()
     }
 
     /// Whether the group needs Vault, which this node has not found. Allocations that run there stay.
@@ -187,7 +201,7 @@ impl<'a> Feasibility<'a> {
     fn missing_host_networks(&self, node: &Node) -> impl Iterator<Item = String> {
         self.networks.iter().filter_map(|(port, name)| {
             let label = &port.label;
-            match node.inventory.networks.get(*name) {
+            match node.host_network(name) {
                 None => Some(format!("missing host network {name:?} for port {label:?}")),
                 Some(network) if network.address.is_loopback() && self.is_bridged => {
                     Some(format!("host network {name:?} for port {label:?} is loopback: use network mode \"host\""))

@@ -58,13 +58,15 @@ fn started_with<'a>(job: &'a Job, group: &'a TaskGroup) -> impl PartialEq + use<
     // Tasks find these addresses in their environment.
     let upstreams = group.connect_services().flat_map(|(_, connect, _)| &connect.upstreams);
     let upstreams: Vec<_> = upstreams.map(|upstream| (&upstream.destination, upstream.local_bind_addr())).collect();
-    (job.restarts, &group.network, disk, &group.volumes, tasks, upstreams)
+    // It applies from the first packet, and no connection may outlive it.
+    let egress = group.egress_policy(job.id.namespace());
+    (job.restarts, &group.network, egress, disk, &group.volumes, tasks, upstreams)
 }
 
 fn task_started_with<'a>(job: &'a Job, group: &'a TaskGroup, task: &'a Task) -> impl PartialEq + use<'a> {
     let process = (&task.driver, &task.user, &task.env, task.resources.cores, &task.devices, task.logs.disabled);
     let files = (&task.artifacts, &task.templates, &task.volume_mounts, &task.payload_file);
-    let tokens = (&task.identities, &task.vault, &task.secrets);
+    let tokens = (&task.identities, &task.vault, &task.secrets, group.native_identity(task));
     (process, files, tokens, task.lifecycle, task.leader, combined_meta(job, group, task))
 }
 

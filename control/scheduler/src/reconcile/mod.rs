@@ -71,6 +71,7 @@ struct Reconciler<'p, 'a> {
     disrupted: u32,
     now: Timestamp,
     clock_jump: ClockJump,
+    drains_without_capacity: bool,
     seed: u64,
     /// What the ids assigned by this plan have in common; see [`AllocId`].
     plan_bits: u64,
@@ -155,6 +156,7 @@ pub(crate) fn reconcile<'a>(
         disrupted: 0,
         now,
         clock_jump: view.clock_jump,
+        drains_without_capacity: view.drains_without_capacity,
         seed,
         plan_bits,
     };

@@ -209,6 +209,7 @@ pub fn node(name: &str) -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch: Epoch(0),
         blocks: Vec::new(),
         version: "0.1.0".to_owned(),
