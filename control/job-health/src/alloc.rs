@@ -1,0 +1,103 @@
+//! Whether one allocation works, and why not: its node, else its tasks, else its checks.
+
+use crate::cause::{Cause, CauseKind, Causes, Severity};
+use crate::check::{FailingCheck, failing_checks};
+use crate::task::{slow_start, task_cause, unfinished_prestart};
+use catalog::Catalog;
+use model::{Allocation, ClientStatus, DesiredStatus, Health, NodeStatus, OnUpdate, Task, TaskState, Timestamp};
+use std::time::Duration;
+
+/// The checks of most tasks fail for a moment after their start, which is not worth telling.
+const CHECK_GRACE: Duration = Duration::from_secs(3);
+
+pub(crate) struct Diagnosis {
+    /// It runs on a node that answers, without a critical check or a crash loop.
+    pub works: bool,
+    pub causes: Vec<Cause>,
+}
+
+/// Why an allocation does not work or, if it has ended, why it did not.
+pub fn alloc_causes(catalog: &Catalog, alloc: &Allocation, now: Timestamp) -> Causes {
+    let is_over = alloc.desired == DesiredStatus::Stop && alloc.client != ClientStatus::Lost;
+    let causes = diagnose(catalog, alloc, now).causes.into_iter();
+    causes.map(|cause| if is_over { Cause { severity: Severity::Past, ..cause } } else { cause }).collect()
+}
+
+/// Why the allocation's instance of a service gets no traffic, or less of it. `service` is without its namespace.
+pub fn why_unhealthy(catalog: &Catalog, alloc: &Allocation, service: &str, now: Timestamp) -> Option<String> {
+    let failing = failing_checks(alloc);
+    // A name with references differs from the instance's.
+    let is_meant = |check: &&FailingCheck<'_>| check.service.name == service || check.service.name.contains("${");
+    let check = failing.iter().filter(is_meant).max_by_key(|check| check.state.health);
+    let task = || tasks(alloc).filter_map(|(task, state)| task_cause(task, state, now)).find(is_current);
+    let cause = node_cause(catalog, alloc).or_else(task);
+    cause.map(|cause| cause.message).or_else(|| check.map(|check| check.message(alloc)))
+}
+
+pub(crate) fn diagnose(catalog: &Catalog, alloc: &Allocation, now: Timestamp) -> Diagnosis {
+    if let Some(cause) = node_cause(catalog, alloc) {
+        return Diagnosis { works: false, causes: vec![cause.in_alloc(alloc)] };
+    }
+    let mut causes: Vec<Cause> = tasks(alloc).filter_map(|(task, state)| task_cause(task, state, now)).collect();
+    let mut failing = failing_checks(alloc);
+    failing.retain(|failing| failing.check.on_update != OnUpdate::Ignore);
+    let works = alloc.client == ClientStatus::Running
+        && !causes.iter().any(Cause::is_error)
+        && failing.iter().all(|failing| failing.state.health != Health::Critical);
+    let is_due = is_due(alloc, now);
+    // The checks of a task that has crashed add nothing.
+    if causes.iter().all(|cause| !is_current(cause) || cause.kind == CauseKind::Check) && !alloc.has_completed() {
+        let severity = if is_due { Severity::Error } else { Severity::Waiting };
+        failing
+            .retain(|failing| failing.has_result() && (is_due || now.since(failing.state.changed_at) >= CHECK_GRACE));
+        causes.extend(failing.iter().map(|failing| failing.cause(alloc, severity)));
+    }
+    if is_due {
+        let waiting = causes.iter_mut().filter(|cause| cause.severity == Severity::Waiting);
+        waiting.for_each(|cause| cause.severity = Severity::Error);
+        if !works && causes.is_empty() {
+            causes.extend(last_resort(alloc));
+        }
+    }
+    Diagnosis { works, causes: causes.into_iter().map(|cause| cause.in_alloc(alloc)).collect() }
+}
+
+fn is_current(cause: &Cause) -> bool {
+    cause.severity != Severity::Past
+}
+
+fn tasks(alloc: &Allocation) -> impl Iterator<Item = (&Task, &TaskState)> {
+    let tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
+    tasks.filter_map(|task| Some((task, alloc.task_states.get(&task.name)?)))
+}
+
+/// Whether the allocation has had its time to become healthy.
+fn is_due(alloc: &Allocation, now: Timestamp) -> bool {
+    let policy = alloc.task_group().and_then(|group| group.update).unwrap_or_default();
+    let is_judged = alloc.deployment.as_ref().is_some_and(|membership| membership.healthy.is_some());
+    is_judged || !alloc.is_live() || now.since(alloc.created_at) >= policy.healthy_deadline
+}
+
+fn node_cause(catalog: &Catalog, alloc: &Allocation) -> Option<Cause> {
+    let what = match catalog.node(alloc.node_id).map(|node| node.status) {
+        _ if alloc.client == ClientStatus::Lost => "was lost",
+        _ if !alloc.is_live() => return None,
+        Some(NodeStatus::Disconnected) => "is disconnected",
+        Some(NodeStatus::Down) | None => "is down",
+        Some(NodeStatus::Initializing | NodeStatus::Ready | NodeStatus::Suspect) => return None,
+    };
+    let cause = Cause::new(CauseKind::Node, Severity::Error, format!("node `{}` {what}", alloc.node_name));
+    Some(cause.with_hint(format!("see `meshctl node status {:.8}`", alloc.node_id.to_string())))
+}
+
+/// For an allocation that should work by now, and whose tasks and checks report no failure.
+fn last_resort(alloc: &Allocation) -> Option<Cause> {
+    if alloc.client == ClientStatus::Failed {
+        let message = format!("the allocation failed: {}", alloc.client_description);
+        return Some(Cause::new(CauseKind::Start, Severity::Error, message.trim_end_matches([' ', ':'])));
+    }
+    let is_unhealthy = alloc.deployment.as_ref().is_some_and(|membership| membership.healthy == Some(false));
+    let is_expected = alloc.is_live() || is_unhealthy;
+    let slow = tasks(alloc).filter(|_| is_expected).find_map(|(task, state)| slow_start(task, state));
+    slow.or_else(|| tasks(alloc).filter(|_| is_unhealthy).find_map(|(task, state)| unfinished_prestart(task, state)))
+}

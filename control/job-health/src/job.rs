@@ -1,0 +1,159 @@
+//! The state of a job.
+
+use crate::cause::{Cause, CauseKind, Causes, Severity};
+use crate::deployment;
+use crate::placement::{blocked_eval, placement_causes};
+use crate::slots::{Survey, survey};
+use catalog::Catalog;
+use model::{Deployment, DeploymentStatus, EvalStatus, Job, Timestamp};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+/// How many of a periodic or parameterized job's newest children are searched for one that has an outcome.
+const CHILDREN_MAX: usize = 8;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobState {
+    /// Everything that should run does.
+    Healthy,
+    /// Allocations are being placed, started or replaced, and nothing has failed.
+    Deploying,
+    AwaitingPromotion,
+    /// Something is broken, but part of the job works or is being tried again.
+    Degraded,
+    /// Nothing works; or a batch job has ended with failures.
+    Failed,
+    Complete,
+    Stopped,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobHealth {
+    pub state: JobState,
+    /// The number of allocations that the job should have, without canaries.
+    pub desired: u32,
+    /// How many of them work or have completed.
+    pub healthy: u32,
+    pub causes: Causes,
+}
+
+pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
+    if job.stopped {
+        return JobHealth { state: JobState::Stopped, desired: 0, healthy: 0, causes: Causes::default() };
+    }
+    if job.is_template() {
+        return template_health(catalog, job, now);
+    }
+    let mut survey = survey(catalog, job, catalog.allocs_of_job(&job.id).map(AsRef::as_ref), now);
+    let desired = desired(catalog, job, &survey);
+    survey.causes.extend(placement_causes(catalog, job));
+    if job.kind.is_system() && desired == 0 && survey.causes.is_empty() && !is_being_scheduled(catalog, job, now) {
+        let cause = Cause::new(CauseKind::Constraint, Severity::Error, "no node is eligible for the job");
+        survey.causes.push(cause.with_hint("check its datacenters, node pool and constraints"));
+    }
+    let state = if job.kind.is_batch() {
+        batch_state(catalog, job, &survey)
+    } else {
+        let latest = catalog.latest_deployment(&job.id).filter(|latest| latest.job_version == job.version);
+        let causes = rollout_causes(catalog, job, latest.map(AsRef::as_ref), &survey, desired, now);
+        survey.causes.extend(causes);
+        service_state(latest.map(AsRef::as_ref), &survey, desired)
+    };
+    let healthy = if state == JobState::Complete { desired } else { survey.healthy };
+    JobHealth { state, desired, healthy, causes: survey.causes.into_iter().collect() }
+}
+
+fn desired(catalog: &Catalog, job: &Job, survey: &Survey) -> u32 {
+    if !job.kind.is_system() {
+        return job.groups.iter().map(|group| group.count).fold(0, u32::saturating_add);
+    }
+    let queued = blocked_eval(catalog, job).into_iter().flat_map(|eval| eval.queued.values().copied());
+    queued.fold(survey.slots, u32::saturating_add)
+}
+
+fn is_being_scheduled(catalog: &Catalog, job: &Job, now: Timestamp) -> bool {
+    catalog.evals_of_job(&job.id).any(|eval| eval.status == EvalStatus::Pending && eval.wait_until <= now)
+}
+
+fn batch_state(catalog: &Catalog, job: &Job, survey: &Survey) -> JobState {
+    match (catalog.is_finished(job), survey.causes.iter().any(Cause::is_error)) {
+        (true, true) => JobState::Failed,
+        (true, false) => JobState::Complete,
+        (false, true) => JobState::Degraded,
+        (false, false) if survey.healthy > 0 => JobState::Healthy,
+        (false, false) => JobState::Deploying,
+    }
+}
+
+fn service_state(latest: Option<&Deployment>, survey: &Survey, desired: u32) -> JobState {
+    if survey.causes.iter().any(Cause::is_error) {
+        return if survey.healthy == 0 && survey.starting == 0 { JobState::Failed } else { JobState::Degraded };
+    }
+    match latest.filter(|latest| latest.is_active()) {
+        Some(active) if deployment::is_promotable(active) => JobState::AwaitingPromotion,
+        Some(_) => JobState::Deploying,
+        None if survey.healthy < desired => JobState::Deploying,
+        None => JobState::Healthy,
+    }
+}
+
+/// What the job's deployments add to the causes of its current allocations. `latest` is that of its newest version.
+fn rollout_causes(
+    catalog: &Catalog,
+    job: &Job,
+    latest: Option<&Deployment>,
+    survey: &Survey,
+    desired: u32,
+    now: Timestamp,
+) -> Vec<Cause> {
+    let mut causes = match latest {
+        Some(active) if active.is_active() => deployment::pause(job, active).into_iter().collect(),
+        // Allocations may recover after their deployment has given up on them.
+        Some(failed) if failed.status == DeploymentStatus::Failed && survey.up_to_date < desired => {
+            deployment::failure(catalog, failed, now)
+        }
+        _ => Vec::new(),
+    };
+    let is_reverted =
+        |earlier: &&Deployment| earlier.job_version + 1 == job.version && scheduler::was_rolled_back(earlier);
+    if let Some(reverted) = catalog.deployments_of_job(&job.id).map(AsRef::as_ref).find(is_reverted) {
+        let past = deployment::failure(catalog, reverted, now).into_iter();
+        causes.extend(past.map(|cause| Cause { severity: Severity::Past, ..cause }));
+    }
+    let known: BTreeSet<_> = survey.causes.iter().map(|cause| (&cause.group, &cause.message)).collect();
+    causes.retain(|cause| !known.contains(&(&cause.group, &cause.message)));
+    causes
+}
+
+/// A periodic or parameterized job is as good as the newest of its children that has an outcome.
+fn template_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
+    let mut children: Vec<&Job> = catalog.children(&job.id).map(AsRef::as_ref).collect();
+    children.sort_by_key(|child| Reverse(child.submitted_at));
+    let mut children = children.into_iter().take(CHILDREN_MAX).map(|child| (child, job_health(catalog, child, now)));
+    let has_outcome = |state| matches!(state, JobState::Complete | JobState::Degraded | JobState::Failed);
+    let (state, causes) = match children.find(|(_, health)| has_outcome(health.state)) {
+        Some((child, JobHealth { state: JobState::Degraded | JobState::Failed, mut causes, .. })) => {
+            for cause in &mut causes.listed {
+                let separator = if cause.hint.is_empty() { "" } else { "; " };
+                cause.hint = format!("in job `{}`{separator}{}", child.id.name(), cause.hint);
+            }
+            (JobState::Degraded, causes)
+        }
+        _ => (JobState::Healthy, Causes::default()),
+    };
+    JobHealth { state, desired: 0, healthy: 0, causes }
+}
+
+impl JobState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Healthy => "Healthy",
+            Self::Deploying => "Deploying",
+            Self::AwaitingPromotion => "Awaiting promotion",
+            Self::Degraded => "Degraded",
+            Self::Failed => "Failed",
+            Self::Complete => "Complete",
+            Self::Stopped => "Stopped",
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! The state of a job and the causes of its failures, derived from the catalog and the time. Nothing here is stored, so
+//! it needs no feature level, and it works with what agents of any release report.
+//!
+//! ```text
+//!  task events ──task──┐
+//!  check output ─check─┼─alloc──► slots ──┬─job─────────► JobHealth
+//!  node status ────────┘                  │
+//!  blocked evaluation ──placement─────────┴─deployment──► Causes
+//! ```
+
+mod alloc;
+mod cause;
+mod check;
+mod deployment;
+mod job;
+mod placement;
+mod slots;
+mod task;
+#[cfg(test)]
+mod tests;
+
+pub use alloc::{alloc_causes, why_unhealthy};
+pub use cause::{Cause, CauseKind, Causes, Origin, Severity};
+pub use check::describe_check;
+pub use deployment::deployment_causes;
+pub use job::{JobHealth, JobState, job_health};

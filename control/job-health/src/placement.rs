@@ -1,0 +1,91 @@
+//! Why allocations of a job have no node, from its evaluations.
+
+use crate::cause::{Cause, CauseKind, Severity, counted};
+use catalog::Catalog;
+use model::{DesiredStatus, EvalStatus, Evaluation, Job, PlacementFailure};
+
+/// The evaluation that waits to place the rest of the job.
+pub(crate) fn blocked_eval<'a>(catalog: &'a Catalog, job: &Job) -> Option<&'a Evaluation> {
+    let blocked = catalog.evals_of_job(&job.id).filter(|eval| eval.status == EvalStatus::Blocked);
+    blocked.max_by_key(|eval| eval.modified_at_index).map(AsRef::as_ref)
+}
+
+pub(crate) fn placement_causes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
+    let Some(eval) = blocked_eval(catalog, job) else { return failed_eval(catalog, job).into_iter().collect() };
+    // Batch jobs queue for capacity as a matter of course, and a replacement may need what its predecessor still holds.
+    let frees_capacity =
+        catalog.allocs_of_job(&job.id).any(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Stop);
+    let shortage = if job.kind.is_batch() || frees_capacity { Severity::Waiting } else { Severity::Error };
+    let mut causes = Vec::new();
+    for (group, failure) in &eval.failures {
+        let (count, at) = (failure.coalesced.saturating_add(1), eval.modified_at);
+        let reasons = reasons(failure, shortage).into_iter();
+        causes.extend(reasons.map(|cause| Cause { group: group.clone(), count, at, ..with_demand(cause, job, group) }));
+    }
+    causes
+}
+
+fn failed_eval(catalog: &Catalog, job: &Job) -> Option<Cause> {
+    let ended =
+        catalog.evals_of_job(&job.id).filter(|eval| matches!(eval.status, EvalStatus::Complete | EvalStatus::Failed));
+    let eval = ended.max_by_key(|eval| eval.modified_at_index).filter(|eval| eval.status == EvalStatus::Failed)?;
+    let message = format!("the job could not be scheduled: {}", eval.status_description);
+    Some(Cause { at: eval.modified_at, ..Cause::new(CauseKind::Evaluation, Severity::Error, message) })
+}
+
+fn reasons(failure: &PlacementFailure, shortage: Severity) -> Vec<Cause> {
+    if let Some(over) = &failure.over_quota {
+        let message = format!("quota `{}` is exhausted: {}", over.quota, over.limits.join("; "));
+        return vec![Cause::new(CauseKind::Quota, shortage, message)];
+    }
+    let nodes = &failure.nodes;
+    let exhausted = nodes.dimensions_exhausted.iter().map(|(dimension, count)| exhaustion(dimension, *count, shortage));
+    // If some nodes only lack capacity, the constraints that exclude the others are not what the job waits for.
+    let filtered = if nodes.dimensions_exhausted.is_empty() { Severity::Error } else { Severity::Waiting };
+    let filtered =
+        nodes.constraints_filtered.iter().map(|(reason, count)| exclusion(reason, *count, nodes.evaluated, filtered));
+    let causes: Vec<Cause> = exhausted.chain(filtered).collect();
+    if causes.is_empty() {
+        let cause = Cause::new(CauseKind::Constraint, Severity::Error, "no node is available");
+        return vec![cause.with_hint("`meshctl node status` shows which nodes are ready and eligible")];
+    }
+    causes
+}
+
+fn exhaustion(dimension: &str, nodes: u32, severity: Severity) -> Cause {
+    let nodes = counted(nodes, "node");
+    let (kind, message) = match dimension.strip_prefix("network: ") {
+        Some(port) if port.starts_with("port ") => (CauseKind::Ports, format!("{port} is in use on {nodes}")),
+        Some(ports @ "dynamic ports") => (CauseKind::Ports, format!("{ports} exhausted on {nodes}")),
+        Some(other) => (CauseKind::Resources, format!("{other} on {nodes}")),
+        None => (CauseKind::Resources, format!("{dimension} exhausted on {nodes}")),
+    };
+    Cause::new(kind, severity, message)
+}
+
+fn exclusion(reason: &str, nodes: u32, evaluated: u32, severity: Severity) -> Cause {
+    if let Some(dependency) = reason.strip_prefix("depends_on ") {
+        return Cause::new(CauseKind::Dependency, Severity::Waiting, format!("waiting for job {dependency}"));
+    }
+    let share = format!("{nodes} of {}", counted(evaluated, "node"));
+    let cause = |message: String| Cause::new(CauseKind::Constraint, severity, message);
+    match reason.split_once(' ') {
+        Some(("driver", name)) => cause(format!("driver `{name}` is unavailable on {share}"))
+            .with_hint("`meshctl node status NODE` shows why"),
+        Some(("missing" | "node", _)) => cause(format!("{share} cannot be used: {reason}")),
+        _ => cause(format!("constraint `{reason}` excludes {share}")),
+    }
+}
+
+/// Adds how much of an exhausted resource one allocation needs.
+fn with_demand(cause: Cause, job: &Job, group: &str) -> Cause {
+    let Some(group) = job.group(group).filter(|_| cause.kind == CauseKind::Resources) else { return cause };
+    let demand = match cause.message.split(' ').next() {
+        Some("memory") => format!("{} MiB", group.resources().memory_mb),
+        Some("cpu") => format!("{} MHz", group.resources().cpu_mhz),
+        Some("cores") => counted(group.resources().cores, "core"),
+        Some("disk") => format!("{} MiB", group.disk_mb),
+        _ => return cause,
+    };
+    cause.with_hint(format!("each allocation needs {demand}"))
+}
