@@ -15,6 +15,8 @@ mod floor;
 #[path = "../tests/support/mod.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod support;
+#[path = "control/traffic_load.rs"]
+mod traffic_load;
 #[path = "control/waiters.rs"]
 mod waiters;
 
@@ -37,7 +39,7 @@ use wire::pb;
 
 const NAME: &str = "control";
 /// Each runs in a process of its own. In the memory that another part has freed, ten thousand queries seem to need none.
-const PARTS: [&str; 7] = ["idle", "writes", "agents", "instances", "waiting", "relayed", "large"];
+const PARTS: [&str; 8] = ["idle", "writes", "agents", "instances", "waiting", "relayed", "traffic", "large"];
 /// Agents that run the allocations.
 const FLEET: u128 = 20;
 /// Rates are measured in turns with their baselines, each for this long.
@@ -95,6 +97,7 @@ fn measure(part: &str) -> Result<(), bench_report::Error> {
             "instances" => instances(&mut report, &cluster, "", Row::target).await,
             "waiting" => waiting(&mut report, &cluster).await,
             "relayed" => waiting_through_a_node(&mut report, &cluster).await,
+            "traffic" => traffic_load::measure(&mut report, &cluster).await,
             _ => large_state(&mut report, &mut cluster).await,
         }
         cluster.shutdown().await;

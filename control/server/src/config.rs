@@ -1,6 +1,7 @@
 //! Configuration of a server, and the checks that need only its values.
 
 use crate::auth::workload_identity::IdentityConfig;
+use crate::joiner::Joiner;
 use crate::snapshot::SnapshotSchedule;
 use cloud::{AwsClient, Instance, Secret};
 use ipnet::IpNet;
@@ -30,10 +31,15 @@ pub struct ServerConfig {
     pub rpc_bind: SocketAddr,
     /// The address at which other machines reach `rpc_bind`. Required if that is a wildcard address.
     pub rpc_advertise: Option<SocketAddr>,
+    /// More addresses of the RPC service, at which peers may expect Nomad's or Consul's gossip.
+    pub rpc_aliases: Vec<SocketAddr>,
     /// With `None` the server serves no HTTP itself: `dev` merges `Server::router` into its own listener.
     pub http_bind: Option<SocketAddr>,
     /// Required if `http_bind` is not a loopback address.
     pub http_tls: Option<http_util::TlsFiles>,
+    pub http_options: http_util::ListenerOptions,
+    /// Set by a caller that serves the HTTP API itself, so that the server can report on it.
+    pub http_served_by_caller: Option<CallerHttp>,
     /// Maximum number of connections to the HTTP API from one address, except for programs on this machine.
     pub http_per_client_max: usize,
     /// Maximum size of an HTTP request's body. The snapshots that operators restore have none.
@@ -45,6 +51,10 @@ pub struct ServerConfig {
     /// The secret shared by servers that form a cluster by themselves. With it, a running server
     /// also lets others that know it join.
     pub cluster_secret: Option<pki::ClusterSecret>,
+    /// What else lets servers and agents join without a join token.
+    pub join_secrets: pki::JoinSecrets,
+    /// Keep a clone to serve `agent/join` from outside the server.
+    pub joiner: Joiner,
     /// The key with which a new cluster encrypts its secrets. Set it to read the secrets of an
     /// older cluster; otherwise a new key is generated.
     pub seal_key: Option<pki::SealKey>,
@@ -57,13 +67,19 @@ pub struct ServerConfig {
     /// Whether clients may use keys and sessions through nodes, which serve Consul's API. `None`: if they need
     /// tokens for it, or may do everything.
     pub node_keys: Option<bool>,
-    /// Whether the HTTP API requires tokens. Must be the same on every server.
-    pub acl: bool,
+    /// Whether the two HTTP APIs require tokens, and how tokens are made. Must not differ between servers.
+    pub acl: config::AclConfig,
     /// Whether this server, as leader, answers reads without asking the other servers each time. A
     /// machine that was suspended or migrated while its clock stood still may then return stale data.
     pub lease_reads: bool,
     /// Number of evaluations that this server plans concurrently; with 0 it leaves them to the other servers.
     pub schedulers: usize,
+    /// The job types that this server plans; `None`: all.
+    pub enabled_schedulers: Option<Vec<String>>,
+    /// Settings of the scheduler for a cluster in which nobody has changed them yet.
+    pub scheduler_defaults: Option<config::SchedulerDefaults>,
+    /// The mTLS mode of services for which nothing else sets one. `None` leaves it as it is.
+    pub mesh_mtls: Option<model::MtlsMode>,
     /// Must be the same on every server.
     pub identities: IdentityConfig,
     /// Settings of autopilot for a cluster in which nobody has changed them yet.
@@ -75,6 +91,15 @@ pub struct ServerConfig {
     pub certificates: config::Certificates,
     /// Required if some come from Vault.
     pub vault: Option<vault::VaultConfig>,
+    /// Whether the HTTP APIs follow Nomad and Consul even where that could break a program written for meshctl.
+    pub compatibility_mode: bool,
+}
+
+/// An HTTP listener that is not the server's own.
+#[derive(Clone)]
+pub struct CallerHttp {
+    pub address: Option<SocketAddr>,
+    pub clients: std::sync::Arc<http_util::ConnectionLimiter>,
 }
 
 /// What clients may do through a node's HTTP port, which forwards requests to the servers. An
@@ -97,7 +122,8 @@ pub enum Mode {
     /// Joins a cluster through any of its servers.
     Join { servers: Vec<SocketAddr>, token: String },
     /// Forms a cluster with other servers, or joins the one they have formed. If the data directory
-    /// holds a server, continues with that.
+    /// holds a server, continues with that. In compatibility mode `expect` may be 0: the server then takes the number
+    /// from its peers.
     Form { expect: u32, alloc_range: IpNet, vip_range: IpNet },
     /// Continues with the server in the data directory.
     Resume,
@@ -150,6 +176,10 @@ pub enum ConfigError {
     NoVault,
     #[error("bootstrap_expect: must be at least 1; use 3 or 5 to tolerate server failures")]
     Expect,
+    #[error("enabled_schedulers: invalid scheduler `{0}`; expected service, batch, system, sysbatch or _core")]
+    Scheduler(String),
+    #[error("default_scheduler_config: invalid scheduler_algorithm `{0}`; expected binpack or spread")]
+    Algorithm(String),
     #[error("servers: the list is empty; name at least one server's RPC address, as host:{RPC_PORT}")]
     NoServers,
     #[error("token: invalid join token")]
@@ -177,36 +207,44 @@ impl ServerConfig {
             datacenter: "dc1".to_owned(),
             rpc_bind: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), RPC_PORT),
             rpc_advertise: None,
+            rpc_aliases: Vec::new(),
             http_bind: Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), HTTP_PORT)),
             http_tls: None,
+            http_served_by_caller: None,
+            http_options: http_util::ListenerOptions::default(),
             http_per_client_max: http_util::CONNECTIONS_PER_CLIENT_MAX,
             request_bytes_max: REQUEST_BYTES_DEFAULT,
             mode,
             retry_join: Vec::new(),
             cluster_secret: None,
+            join_secrets: pki::JoinSecrets::default(),
+            joiner: Joiner::default(),
             seal_key: None,
             certificate_validity: pki::VALIDITY_DEFAULT,
             timing: Timing::default(),
             pending_max: 4096,
             node_api: NodeApi::default(),
             node_keys: None,
-            acl: true,
+            acl: true.into(),
             lease_reads: false,
             schedulers: std::thread::available_parallelism().map_or(1, usize::from).max(2),
+            enabled_schedulers: None,
+            scheduler_defaults: None,
+            mesh_mtls: None,
             identities: IdentityConfig::default(),
             autopilot: None,
             aws: AwsConfig::default(),
             snapshots: None,
             certificates: config::Certificates::default(),
             vault: None,
+            compatibility_mode: false,
         }
     }
 
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         check_name(&self.name)?;
-        if let Some(bind) = self.http_bind {
-            http_util::TlsFiles::check(self.http_tls.as_ref(), bind, self.acl).map_err(ConfigError::HttpBind)?;
-        }
+        let listeners = self.http_options.check(self.http_bind, self.http_tls.as_ref(), self.acl.protects_nomad_api());
+        listeners.map_err(ConfigError::HttpBind)?;
         if !(REQUEST_BYTES_MIN..=REQUEST_BYTES_MAX).contains(&self.request_bytes_max) {
             return Err(ConfigError::RequestBytes(self.request_bytes_max));
         }
@@ -220,6 +258,18 @@ impl ServerConfig {
         if self.vault.is_none() && (self.certificates.vault_kv.is_some() || self.certificates.vault_pki.is_some()) {
             return Err(ConfigError::NoVault);
         }
+        let is_scheduler =
+            |name: &&String| *name == "_core" || ["service", "batch", "system", "sysbatch"].contains(&name.as_str());
+        if let Some(name) = self.enabled_schedulers.iter().flatten().find(|name| !is_scheduler(name)) {
+            return Err(ConfigError::Scheduler(name.clone()));
+        }
+        let algorithm = self.scheduler_defaults.as_ref().and_then(|defaults| defaults.algorithm.as_ref());
+        if let Some(name) = algorithm.filter(|name| model::Algorithm::parse(name).is_none()) {
+            return Err(ConfigError::Algorithm(name.clone()));
+        }
+        if matches!(self.mode, Mode::Form { expect: 0, .. }) && !self.compatibility_mode {
+            return Err(ConfigError::Expect);
+        }
         self.mode.check()
     }
 }
@@ -230,6 +280,14 @@ impl Mode {
     pub fn init() -> Self {
         let range = |text: &str| text.parse().expect("a constant range");
         Mode::Init { alloc_range: range("10.64.0.0/11"), vip_range: range("10.43.0.0/16") }
+    }
+
+    /// Joins an existing cluster, whose ranges apply.
+    pub(crate) fn join_only() -> Self {
+        match Self::init() {
+            Mode::Init { alloc_range, vip_range } => Mode::Form { expect: 0, alloc_range, vip_range },
+            other => other,
+        }
     }
 
     fn check(&self) -> Result<(), ConfigError> {
@@ -243,7 +301,6 @@ impl Mode {
                 model::Role::Server => Ok(()),
                 model::Role::Agent | model::Role::Region => Err(ConfigError::TokenRole),
             },
-            Mode::Form { expect: 0, .. } => Err(ConfigError::Expect),
             Mode::Form { alloc_range, vip_range, .. } => {
                 check_range("alloc_range", *alloc_range)?;
                 check_range("vip_range", *vip_range)

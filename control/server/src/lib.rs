@@ -19,11 +19,13 @@
 //! | [`rpc`] | the gRPC port: connections, authentication, limits, services |
 //! | `server_state` | [`ServerState`], which wires the subsystems together |
 //! | [`leader`] | what runs only on the leader: failure detection, autopilot, deployments, drains, GC |
+//! | [`mod@traffic`] | the figures that nodes report, and their copies on the other servers |
 //! | [`certificates`] | the ingress's certificates: variables, Vault, ACME |
 //! | [`scheduling`] | evaluations to plans; periodic and parameterized jobs |
 //! | [`nodes`] | agent sessions, routing data, tunnels, node status, CSI volumes |
 //! | [`cluster`] | joining and leaving, links to other regions, AWS |
 //! | [`config`] | the settings of a server |
+//! | `joiner` | the handle for `agent/join` |
 //! | [`auth`] | ACL tokens, the certificate authority, workload identities |
 //! | [`snapshot`] | operator snapshots |
 //! | [`raft`] | the replica: proposing, consistent reads, the state machine, transport |
@@ -35,6 +37,7 @@ pub mod clock;
 pub mod cluster;
 pub mod config;
 mod data_dir;
+mod joiner;
 pub mod leader;
 pub mod nodes;
 pub mod raft;
@@ -45,18 +48,23 @@ pub mod snapshot;
 mod startup;
 pub mod state;
 pub mod stats;
+pub mod token_secrets;
+pub mod traffic;
 pub mod util;
 
 pub use crate::auth::TokenRequest;
 pub use crate::auth::workload_identity::IdentityConfig;
-pub use crate::config::{AwsConfig, ConfigError, HTTP_PORT, Mode, NodeApi, RPC_PORT, ServerConfig, Timing};
+pub use crate::config::{AwsConfig, CallerHttp, ConfigError, HTTP_PORT, Mode, NodeApi, RPC_PORT, ServerConfig, Timing};
 pub use crate::data_dir::DataDirError;
+pub use crate::joiner::{JoinPeerError, JoinReport, Joiner};
 pub use crate::raft::ProposeError;
-pub use crate::rpc::http::HttpApi;
+pub use crate::rpc::http::{HttpApi, NodePlace};
 pub use crate::server_state::ServerState;
 pub use crate::snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
 pub use crate::snapshot::{SnapshotSchedule, SnapshotStore};
 pub use crate::startup::{
-    NewHttpApi, RecoverError, RestoreError, RestoreSource, RunError, Server, StartError, recover, restore, run,
+    NewHttpApi, RecoverError, RestoreError, RestoreSource, RunError, Server, StartError, has_cluster, open_http,
+    recover, restore, run, waiting_router, waits_for_others,
 };
-pub use pki::{ClusterSecret, SealKey};
+pub use http_util::{ListenerOptions, UnixSocket};
+pub use pki::{ClusterSecret, JoinCertificate, JoinKey, JoinSecrets, SealKey};

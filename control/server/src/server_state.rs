@@ -3,7 +3,7 @@
 //! No subsystem knows [`ServerState`]. Each gets the handles that it needs when it is created here.
 
 use crate::auth::Pki;
-use crate::auth::acl::Callers;
+use crate::auth::acl::{Callers, Enforcement};
 use crate::auth::workload_identity::{IdentityConfig, WorkloadKeys};
 use crate::certificates::CertificateManager;
 use crate::certificates::feed::CertificateFeed;
@@ -12,21 +12,25 @@ use crate::cluster::aws::publish::Publisher;
 use crate::cluster::join::JoinGate;
 use crate::cluster::membership::Membership;
 use crate::cluster::regions::Regions;
+use crate::cluster::trust::JoinTrust;
 use crate::config::{NodeApi, ServerConfig};
 use crate::data_dir::{DataDir, ServerFile};
 use crate::leader::Leader;
 use crate::leader::ca_rotation::CaRotator;
+use crate::nodes::coordinates::Coordinates;
 use crate::nodes::routing::RoutingFeed;
+use crate::nodes::routing_lag::RoutingLag;
 use crate::nodes::sessions::{SessionContext, Sessions};
 use crate::nodes::tunnels::Tunnels;
 use crate::nodes::volumes::VolumeManager;
 use crate::raft::{ProposeError, ReadUnavailable, Replica};
-use crate::scheduling::Scheduler;
+use crate::scheduling::{JobKinds, Scheduler};
 use crate::snapshot::SnapshotSaver;
 use crate::state::events::Events;
 use crate::state::watch::Watches;
 use crate::stats::duties::DutyStats;
 use crate::stats::rejections::Rejections;
+use crate::traffic::Traffic;
 use crate::util;
 use catalog::Catalog;
 use http_util::ConnectionLimiter;
@@ -45,6 +49,7 @@ pub struct ServerState {
     membership: Arc<Membership>,
     regions: Arc<Regions>,
     tunnels: Arc<Tunnels>,
+    coordinates: Coordinates,
     volumes: Arc<VolumeManager>,
     scheduler: Arc<Scheduler>,
     ca_rotation: Arc<CaRotator>,
@@ -57,7 +62,9 @@ pub struct ServerState {
     routing: Arc<RoutingFeed>,
     snapshots: Option<Arc<SnapshotSaver>>,
     certificates: Arc<CertificateManager>,
+    traffic: Arc<Traffic>,
     config: ServerConfig,
+    started_at: model::Timestamp,
     stop: watch::Receiver<bool>,
 }
 
@@ -75,6 +82,7 @@ impl ServerState {
         identity: ServerIdentity,
         replica: Replica,
         callers: Callers,
+        clients: Arc<ConnectionLimiter>,
         stop: watch::Receiver<bool>,
     ) -> Self {
         let ServerIdentity { data_dir, server, credentials, seal } = identity;
@@ -96,24 +104,33 @@ impl ServerState {
             config.retry_join.clone(),
         ));
         let join_gate =
-            Arc::new(JoinGate::new(replica.clone(), pki.clone(), membership.clone(), config.cluster_secret.clone()));
+            Arc::new(JoinGate::new(replica.clone(), pki.clone(), membership.clone(), JoinTrust::new(&config)));
         let tunnels = Arc::new(Tunnels::new(replica.clone(), sessions.clone(), config.timing.session_grace));
         let saver =
             |schedule| Arc::new(SnapshotSaver::new(replica.clone(), seal.clone(), schedule, duty_stats.clone()));
         let workload_keys = Arc::new(WorkloadKeys::new(replica.clone(), seal.clone(), config.identities.clone()));
         let certificates =
             CertificateManager::new(replica.clone(), seal.clone(), workload_keys.clone(), duty_stats.clone(), &config);
+        let kinds = config.enabled_schedulers.as_ref().filter(|names| !names.is_empty());
+        let kinds =
+            kinds.and_then(|names| JobKinds::parse(names.iter().map(String::as_str)).ok()).unwrap_or(JobKinds::ALL);
         Self {
             callers: Arc::new(callers),
             certificates: Arc::new(certificates),
+            traffic: Arc::new(Traffic::new(replica.clone())),
             workload_keys,
             regions: Arc::new(Regions::new(replica.clone(), pki.clone(), join_gate.clone(), &config)),
             volumes: Arc::new(VolumeManager::new(replica.clone(), tunnels.clone(), seal.clone())),
-            scheduler: Arc::new(Scheduler::new(replica.clone(), clock.clone(), config.schedulers)),
+            scheduler: Arc::new(
+                Scheduler::new(replica.clone(), clock.clone(), config.schedulers, kinds)
+                    .with_compatibility_mode(config.compatibility_mode),
+            ),
             ca_rotation: Arc::new(CaRotator::new(replica.clone(), pki.clone(), membership.clone(), sessions.clone())),
             snapshots: config.snapshots.clone().map(saver),
             rejections: Arc::default(),
-            clients: Arc::new(ConnectionLimiter::with_per_client_max(config.http_per_client_max)),
+            coordinates: Coordinates::new(tunnels.clone()),
+            started_at: crate::clock::now(),
+            clients,
             routing: Arc::default(),
             replica,
             pki,
@@ -141,6 +158,8 @@ impl ServerState {
             timing: self.config.timing,
             membership: self.membership.clone(),
             initial_autopilot: self.config.autopilot.clone(),
+            scheduler_defaults: self.config.scheduler_defaults.clone(),
+            mesh_mtls: self.config.mesh_mtls,
             sessions: self.sessions.clone(),
             routing: self.routing.clone(),
             scheduler: self.scheduler.clone(),
@@ -149,6 +168,7 @@ impl ServerState {
             secrets: Arc::new(secrets),
             snapshots: self.snapshots.clone(),
             certificates: self.certificates.clone(),
+            traffic: self.traffic.clone(),
         }
     }
 
@@ -177,6 +197,11 @@ impl ServerState {
         &self.callers
     }
 
+    /// Which APIs require tokens on this server.
+    pub fn acl_enforcement(&self) -> Enforcement {
+        self.callers.enforcement(&self.snapshot())
+    }
+
     pub fn workload_keys(&self) -> &Arc<WorkloadKeys> {
         &self.workload_keys
     }
@@ -193,6 +218,10 @@ impl ServerState {
         &self.tunnels
     }
 
+    pub fn coordinates(&self) -> &Coordinates {
+        &self.coordinates
+    }
+
     pub fn volumes(&self) -> &Arc<VolumeManager> {
         &self.volumes
     }
@@ -203,6 +232,10 @@ impl ServerState {
 
     pub fn ca_rotation(&self) -> &Arc<CaRotator> {
         &self.ca_rotation
+    }
+
+    pub fn traffic(&self) -> &Arc<Traffic> {
+        &self.traffic
     }
 
     pub fn rejections(&self) -> &Arc<Rejections> {
@@ -224,6 +257,16 @@ impl ServerState {
 
     pub(crate) fn join_gate(&self) -> &JoinGate {
         &self.join_gate
+    }
+
+    /// The nodes that have a session with this server, each with the lag of its data path if it has one.
+    pub fn routing_lags(&self) -> std::collections::BTreeMap<model::NodeId, Option<RoutingLag>> {
+        self.sessions.routing_lags()
+    }
+
+    /// How far the nodes with a session at this server have come with the catalog's mTLS modes.
+    pub fn mesh_rollout(&self, catalog: &Catalog) -> crate::leader::mesh_rollout::RolloutStatus {
+        crate::leader::mesh_rollout::status(catalog, &self.sessions)
     }
 
     pub(crate) fn sessions(&self) -> &Sessions {
@@ -316,6 +359,15 @@ impl ServerState {
         self.pki.credentials()
     }
 
+    /// The configuration with which this server was started.
+    pub fn config(&self) -> &ServerConfig {
+        &self.config
+    }
+
+    pub fn started_at(&self) -> model::Timestamp {
+        self.started_at
+    }
+
     pub fn identities(&self) -> &IdentityConfig {
         &self.config.identities
     }
@@ -324,13 +376,20 @@ impl ServerState {
         self.config.request_bytes_max
     }
 
+    /// See [`ServerConfig::compatibility_mode`].
+    pub fn compatibility_mode(&self) -> bool {
+        self.config.compatibility_mode
+    }
+
     pub fn node_api(&self) -> NodeApi {
         self.config.node_api
     }
 
     /// Whether nodes may forward requests for keys and sessions.
     pub fn node_keys(&self) -> bool {
-        self.config.node_keys.unwrap_or(self.config.acl || self.config.node_api == NodeApi::Everything)
+        let acl = &self.config.acl;
+        let needs_tokens = if acl.consul.is_some() { acl.protects_consul_api() } else { acl.protects_nomad_api() };
+        self.config.node_keys.unwrap_or(needs_tokens || self.config.node_api == NodeApi::Everything)
     }
 
     /// The time for decisions about deadlines.

@@ -3,7 +3,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails where it unwraps")]
 
+mod acls;
+mod config_entries;
+mod joining;
+mod mesh_rollout;
 mod support;
+mod traffic_figures;
 
 use model::{ClientStatus, CsiController, CsiNode, CsiPlugin, Node, NodeId, Role};
 use serde_json::{Value, json};
@@ -539,9 +544,10 @@ async fn http_follows_nomads_conventions() {
         assert!(reply.header("content-type").unwrap().starts_with("text/plain"));
     };
     check(get(&server, "/v1/nonsense").await, 404, "no such route");
-    check(get(&server, "/v1/acl/auth-methods").await, 501, "not supported yet");
+    assert_eq!(get(&server, "/v1/acl/auth-methods").await.json(), json!([]));
+    check(put(&server, "/v1/acl/auth-method", &json!({})).await, 501, "not supported yet");
     check(put(&server, "/v1/acl/token/onetime", &json!({})).await, 400, "ACL support disabled");
-    check(request(&server, "DELETE", "/v1/evaluations", "", "127.0.0.1").await, 501, "not supported yet");
+    check(put(&server, "/v1/deployment/unblock/1", &json!({})).await, 501, "not supported yet");
     let gone = delete(&server, "/v1/connect/intentions/exact?source=web&destination=db").await;
     assert_eq!((gone.status, gone.body.trim()), (200, "true"), "as in Consul");
     assert_eq!(get(&server, "/v1/acl/policy/self").await.json(), json!([]));
@@ -554,7 +560,7 @@ async fn http_follows_nomads_conventions() {
         400,
         "periodic",
     );
-    check(put(&server, "/v1/jobs", &json!({ "Job": { "ID": "x", "Stop": true } })).await, 501, "Job.Stop");
+    check(put(&server, "/v1/jobs", &json!({ "Job": { "ID": "x", "Stop": true } })).await, 400, "Job.TaskGroups");
     check(get(&server, "/v1/jobs?region=eu").await, 500, "No path to region");
     check(request(&server, "PUT", "/v1/jobs", "{", "127.0.0.1").await, 400, "JSON");
     check(request(&server, "PATCH", "/v1/jobs", "", "127.0.0.1").await, 405, "Invalid method");
@@ -812,7 +818,7 @@ async fn leadership_is_handed_over_and_servers_are_removed_without_a_failed_writ
     let [s1, s2, s3] = three(dir.path()).await;
     let transfer = |to: String| put_empty(&s3, format!("/v1/operator/raft/transfer-leadership{to}"));
     assert!(transfer("?id=99".to_owned()).await.body.contains("no voter"));
-    assert!(transfer("?address=10.9.9.9:1".to_owned()).await.body.contains("no server found at"));
+    assert!(transfer("?address=10.9.9.9:1".to_owned()).await.body.contains("not found in the Raft configuration"));
     assert!(delete(&s2, "/v1/operator/raft/peer").await.body.contains("?id"));
     assert_eq!(delete(&s2, "/v1/operator/raft/peer?id=99").await.status, 404);
 
@@ -1963,7 +1969,11 @@ async fn nodes_forward_only_what_node_api_allows() {
     let services = "/consul/v1/catalog/services?filter=ServiceName==web";
     assert_eq!(through_node(&closed, &credentials, "GET", services).await.status, 200, "as in DNS");
     let services = "/consul/v1/catalog/node-services/n1?filter=ServiceName==web";
-    assert_eq!(through_node(&closed, &credentials, "GET", services).await.status, 501, "it would not be filtered");
+    assert_eq!(
+        through_node(&closed, &credentials, "GET", services).await.status,
+        200,
+        "a node's services are filtered"
+    );
     closed.shutdown().await;
 
     let mut config = config(dir.path(), "open", Mode::init());
@@ -2069,7 +2079,7 @@ async fn acls_require_a_token_and_enforce_its_policies() {
     let dir = tempfile::tempdir().unwrap();
     let start = async |name, mode| {
         let mut config = config(dir.path(), name, mode);
-        config.acl = true;
+        config.acl = true.into();
         Server::start(config, http_api::new).await.unwrap()
     };
     let server = start("s1", Mode::init()).await;
@@ -2142,11 +2152,11 @@ async fn acls_require_a_token_and_enforce_its_policies() {
     check(create(&from_elsewhere).await, 200, id);
     check(with_token(&server, secret, "GET", "/v1/jobs", &nothing).await, 200, "[]");
     check(create(&from_elsewhere).await, 400, "already exists");
-    check(create(&json!({ "Type": "management", "SecretID": "1234" })).await, 400, "invalid SecretID: expected a UUID");
+    check(create(&json!({ "Type": "management", "SecretID": "a b" })).await, 400, "invalid SecretID: a secret may");
     check(with_token(&other, client, "GET", "/v1/acl/policies", &nothing).await, 200, "team");
     check(with_token(&other, client, "GET", "/v1/acl/tokens", &nothing).await, 403, "'acl:read'");
     let own = with_token(&other, client, "GET", "/v1/acl/token/self", &nothing).await.json();
-    assert_eq!((own["AccessorID"].as_str(), own["SecretID"].as_str()), (Some(accessor), Some("")));
+    assert_eq!((own["AccessorID"].as_str(), own["SecretID"].as_str()), (Some(accessor), Some(client)));
 
     // A link signs a browser in as whoever made it, once. Root gets a token for that, which it has not otherwise.
     let one_time = "/v1/acl/token/onetime";
@@ -2290,14 +2300,14 @@ async fn nobody_takes_over_a_service_of_others(server: &Server, node: &pki::Cred
 /// What a node asks when a task wants to use a route of the node's own.
 fn check_at_node(token: &str, method: &str, route: &str, alloc: &model::Allocation) -> pb::CheckRequest {
     let (method, route, names) = (method.to_owned(), route.to_owned(), vec![alloc.id.to_string()]);
-    pb::CheckRequest { token: Some(token.to_owned()), method, route, names, address: None, at_a_task: true }
+    pb::CheckRequest { token: Some(token.to_owned()), method, route, names, at_a_task: true, ..Default::default() }
 }
 
 #[tokio::test]
 async fn a_workload_identity_has_the_rights_of_its_job() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
-    config.acl = true;
+    config.acl = true.into();
     let server = Server::start(config, http_api::new).await.unwrap();
     let root = root_of(&server);
     let put = async |path: &str, body: Value| with_token(&server, &root, "PUT", path, &body).await;
@@ -2395,7 +2405,7 @@ async fn a_workload_identity_has_the_rights_of_its_job() {
 async fn responses_are_filtered_by_acl_and_searches_never_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
-    config.acl = true;
+    config.acl = true.into();
     let server = Server::start(config, http_api::new).await.unwrap();
     let root = root_of(&server);
     let (credentials, id) = agent(&server, "n1").await;

@@ -138,6 +138,7 @@ async fn register_at_node(server: &Server, session: &FakeAgent) {
         weights: Weights::default(),
         checks: Vec::new(),
         tagged_addresses: Default::default(),
+        verbatim: None,
     };
     let first = NodeService { id: "db-0".to_owned(), port: 1, ..service.clone() };
     let changes = RegistrationChanges { services: vec![service], removed: vec![first.id.clone()], checks: None };

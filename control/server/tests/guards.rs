@@ -72,9 +72,10 @@ async fn costly_input_is_refused_with_its_limit() {
 #[tokio::test]
 async fn a_query_names_its_service_only_to_callers_who_may_read_it() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(ServerConfig { acl: true, ..config(dir.path(), "s1", Mode::init()) }, http_api::new)
-        .await
-        .unwrap();
+    let server =
+        Server::start(ServerConfig { acl: true.into(), ..config(dir.path(), "s1", Mode::init()) }, http_api::new)
+            .await
+            .unwrap();
     let node = enrol(server.rpc_address(), &token(&server, Role::Agent).await, "n1", None).await.unwrap();
     let (root, query) = (root_of(&server), json!({ "Name": "db", "Service": { "Service": "billing" } }));
     send_through_node(&server, &node, "PUT", &format!("/consul/v1/query?token={root}"), query.to_string()).await.json();

@@ -133,7 +133,7 @@ async fn concurrent_calls_are_limited_per_connection() {
     let (credentials, _) = agent(&server).await;
     let connect = || AgentsClient::new(channel(server.rpc_address(), &credentials));
     let watch = |mut client: AgentsClient<Channel>, index| async move {
-        let what = Some(pb::watch_request::What::Anonymous(pb::Done {}));
+        let what = Some(pb::watch_request::What::Anonymous(pb::DnsRules::default()));
         let request = pb::WatchRequest { what, index, wait_ms: 60_000, alloc_id: Vec::new() };
         Ok::<_, Status>(client.watch(request).await?.into_inner().index)
     };
@@ -208,6 +208,7 @@ async fn single_changes_store_no_more_services_than_a_whole_list_could() {
         weights: model::Weights::default(),
         checks: Vec::new(),
         tagged_addresses: BTreeMap::new(),
+        verbatim: None,
     };
     let change =
         |services, removed| AgentMessage::ServiceChanges(RegistrationChanges { services, removed, checks: None });

@@ -51,7 +51,7 @@ fn job(region: &str) -> Value {
 async fn linked_regions_forward_requests_and_enforce_their_own_acls() {
     let dir = tempfile::tempdir().unwrap();
     let start = async |region: &str, name: &str, mode| {
-        Server::start(ServerConfig { acl: true, ..of_region(dir.path(), region, name, mode) }, http_api::new)
+        Server::start(ServerConfig { acl: true.into(), ..of_region(dir.path(), region, name, mode) }, http_api::new)
             .await
             .unwrap()
     };

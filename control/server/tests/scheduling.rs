@@ -3,6 +3,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails where it unwraps")]
 
+mod job_health;
+mod lists;
 #[expect(dead_code, reason = "the other tests use the rest")]
 mod support;
 

@@ -26,6 +26,10 @@ impl Join for Echo {
         Err(Status::unimplemented("only echoes"))
     }
 
+    async fn enroll(&self, _: Request<pb::EnrollRequest>) -> Result<Response<pb::EnrollReply>, Status> {
+        Err(Status::unimplemented("only Join is answered"))
+    }
+
     async fn introduce(&self, _: Request<pb::IntroduceRequest>) -> Result<Response<pb::IntroduceReply>, Status> {
         Err(Status::unimplemented("only echoes"))
     }

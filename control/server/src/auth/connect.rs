@@ -2,18 +2,23 @@
 
 use super::acl::Callers;
 use super::node_scope::live_alloc;
+use super::revocation::{REVOKED, is_revoked};
 use super::{Pki, ca};
 use crate::util::hex;
 use catalog::Catalog;
-use model::{ConnectRules, NodeId, ServiceIdentity};
+use mesh_config::ConfigEntries;
+use model::{
+    Allocation, ConnectRules, GatewayKind, INGRESS_IDENTITY, Node, NodeId, ServiceIdentity, is_reserved, namespace,
+    node_identity,
+};
 use std::time::Duration;
 use tonic::Status;
 use wire::pb;
 
 /// How long a service's certificate is valid at most: a revoked node keeps those that it has.
-const VALIDITY_MAX: Duration = Duration::from_secs(24 * 3600);
+pub(super) const VALIDITY_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Signs a certificate for a service of an allocation that runs on the calling node.
+/// Signs a certificate for something that runs on the calling node.
 pub(crate) async fn certify(pki: &Pki, node_id: NodeId, request: pb::CertifyRequest) -> Result<String, Status> {
     pki.replica.read_barrier().await?;
     let catalog = pki.replica.snapshot();
@@ -25,18 +30,14 @@ pub(crate) async fn certify(pki: &Pki, node_id: NodeId, request: pb::CertifyRequ
 }
 
 fn identity_of(catalog: &Catalog, node_id: NodeId, request: &pb::CertifyRequest) -> Result<ServiceIdentity, Status> {
-    let alloc = live_alloc(catalog, node_id, &request.alloc_id)?;
-    let mut connected = alloc.task_group().into_iter().flat_map(|group| group.connect_services());
-    if !connected.any(|(service, ..)| service.name == request.service) {
-        let reason = format!("allocation {} has no service `{}` with `connect`", alloc.id, request.service);
-        return Err(Status::permission_denied(reason));
-    }
     let node = catalog.node(node_id).ok_or_else(|| Status::permission_denied("node not found"))?;
+    let key = permitted_key(catalog, node, request)?;
+    let (namespace, service) = namespace::split(&key);
     let identity = ServiceIdentity {
         trust_domain: trust_domain(catalog),
-        namespace: alloc.job_id().namespace().to_owned(),
+        namespace: namespace.to_owned(),
         datacenter: node.datacenter.clone(),
-        service: request.service.clone(),
+        service: service.to_owned(),
     };
     // Nodes choose their datacenter's name, so it must not be able to forge another identity with it.
     let round_trips = identity.uri().is_ascii() && ServiceIdentity::parse(&identity.uri()).as_ref() == Some(&identity);
@@ -49,23 +50,59 @@ fn identity_of(catalog: &Catalog, node_id: NodeId, request: &pb::CertifyRequest)
     })
 }
 
+/// The requested identity, if the node has a right to it. Services that are only registered at its agent give none: a
+/// node could claim any name in that way.
+fn permitted_key(catalog: &Catalog, node: &Node, request: &pb::CertifyRequest) -> Result<String, Status> {
+    let pb::CertifyRequest { alloc_id, service, identity, .. } = request;
+    if is_revoked(catalog, node.id) {
+        return Err(Status::permission_denied(REVOKED));
+    }
+    if catalog.routes_mesh() && (identity == INGRESS_IDENTITY || *identity == node_identity(node.id)) {
+        return Ok(identity.clone());
+    }
+    let alloc = live_alloc(catalog, node.id, alloc_id)?;
+    let key = if identity.is_empty() { namespace::key(alloc.job_id().namespace(), service) } else { identity.into() };
+    if may_use(catalog, node, alloc, &key) {
+        return Ok(key.into_owned());
+    }
+    Err(Status::permission_denied(format!("allocation {} has no service `{key}` in the mesh", alloc.id)))
+}
+
+fn may_use(catalog: &Catalog, node: &Node, alloc: &Allocation, key: &str) -> bool {
+    let Some(group) = alloc.task_group() else { return false };
+    let mut with_proxy = group.services.iter().filter(|service| service.connect.is_some() || service.gateway.is_some());
+    let terminating = group.gateways().filter(|(_, gateway)| gateway.kind == GatewayKind::Terminating);
+    let mut terminating = terminating.filter_map(|(service, _)| alloc.service_identity(node, service));
+    with_proxy.any(|service| alloc.service_identity(node, service).as_deref() == Some(key))
+        || catalog.routes_mesh() && alloc.identities(node).iter().any(|own| own == key)
+        || terminating.any(|gateway| links(catalog, &gateway, key))
+}
+
+/// Whether the terminating gateway's config entry lets it answer for the service.
+fn links(catalog: &Catalog, gateway: &str, service: &str) -> bool {
+    let stored = catalog.config_entry(GatewayKind::Terminating.consul_kind(), gateway);
+    let (entries, _) = ConfigEntries::from_stored(stored.map(|entry| entry.body.as_str()));
+    let is_linked = entries.terminating_gateway(gateway).is_some_and(|entry| entry.link(service).is_some());
+    // A wildcard must not reach the names of nodes and jobs.
+    is_linked && !is_reserved(service) && catalog.vip(service).is_some()
+}
+
 /// A name that stays the cluster's own when its certificate authority is replaced.
-fn trust_domain(catalog: &Catalog) -> String {
+pub fn trust_domain(catalog: &Catalog) -> String {
     let first_ca = catalog.bootstrap_record().map(|bootstrap| ca::digest(&bootstrap.authority));
     format!("{}.mesh", first_ca.map(|digest| hex(&digest[..16])).unwrap_or_default())
 }
 
-/// Who may connect to whom. Connections that no intention matches are allowed only where access control is off, as in
-/// Consul.
+/// Who may connect to whom. As in Consul, connections that no intention matches follow the ACLs' default policy.
 pub fn rules(callers: &Callers, catalog: &Catalog) -> ConnectRules {
-    ConnectRules::new(catalog.intentions().map(AsRef::as_ref), !callers.is_acl_enabled())
+    ConnectRules::new(catalog.intentions().map(AsRef::as_ref), !callers.enforcement(catalog).consul.denies_by_default())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::state::fixtures::{alloc, node};
-    use model::{CatalogImage, Connect, Job, JobId, Node, Service, TaskGroup};
+    use model::{CatalogImage, ConfigEntry, Connect, Gateway, Index, Job, JobId, MeshState, Service, TaskGroup};
     use std::sync::Arc;
 
     #[test]
@@ -84,7 +121,7 @@ mod tests {
         });
         let ask = |by: u128, alloc: usize, service: &str| {
             let (alloc_id, service) = (ids[alloc].clone(), service.to_owned());
-            let request = pb::CertifyRequest { alloc_id, service, csr_pem: String::new() };
+            let request = pb::CertifyRequest { alloc_id, service, ..Default::default() };
             identity_of(&catalog, NodeId::from_random(by), &request).map(|identity| identity.uri())
         };
         assert_eq!(ask(1, 0, "web").unwrap(), "spiffe://.mesh/ns/blue/dc/dc1/svc/web");
@@ -92,5 +129,55 @@ mod tests {
             assert!(ask(by, alloc, service).is_err(), "node {by}, allocation {alloc}, service {service:?}");
         }
         assert!(ask(3, 2, "web").unwrap_err().message().contains("datacenter"));
+    }
+
+    #[test]
+    fn with_transparent_mtls_a_node_gets_certificates_for_what_it_runs_and_no_others() {
+        let job = |name: &str, services| {
+            Arc::new(Job { groups: vec![TaskGroup { services, ..TaskGroup::named("main") }], ..Job::named(name) })
+        };
+        let gateway = Gateway { kind: GatewayKind::Terminating, entry: Default::default(), proxy: Default::default() };
+        let gateway = Service { gateway: Some(Box::new(gateway)), ..Service::named("out", None) };
+        let jobs = [job("shop", vec![Service::named("web", None)]), job("report", vec![]), job("out", vec![gateway])];
+        let allocs: Vec<_> = (1..).zip(&jobs).map(|(id, job)| Arc::new(alloc(id, job, &node(1)))).collect();
+        let body = r#"{"Kind": "terminating-gateway", "Name": "out", "Services": [{"Name": "*"}]}"#;
+        let entry = ConfigEntry {
+            kind: "terminating-gateway".to_owned(),
+            name: "out".to_owned(),
+            body: mesh_config::Entry::parse(body, None).unwrap().stored().to_owned(),
+            created_at_index: Index(1),
+            modified_at_index: Index(1),
+        };
+        let catalog = Catalog::from_image(CatalogImage {
+            nodes: [node(1), node(2)].map(Arc::new).into(),
+            allocs: allocs.clone(),
+            vips: ["billing", "billing@blue", "_job.x"].map(|name| (name.to_owned(), [10, 43, 0, 1].into())).into(),
+            mesh: MeshState { entries: [(entry.key(), Arc::new(entry))].into_iter().collect(), ..MeshState::default() },
+            ..CatalogImage::default()
+        });
+        let is_signed = |by: u128, alloc: usize, identity: &str| {
+            let (alloc_id, identity) = (allocs[alloc].id.0.as_bytes().to_vec(), identity.to_owned());
+            let request = pb::CertifyRequest { alloc_id, identity: identity.clone(), ..Default::default() };
+            identity_of(&catalog, NodeId::from_random(by), &request)
+                .is_ok_and(|signed| signed.service_key() == identity)
+        };
+        let (own, other) = (node_identity(NodeId::from_random(1)), node_identity(NodeId::from_random(2)));
+        for (alloc, identity) in
+            [(0, "web"), (1, "_job.report"), (0, &own), (0, "_ingress"), (2, "out"), (2, "billing")]
+        {
+            assert!(is_signed(1, alloc, identity), "{identity}");
+        }
+        for (alloc, identity) in [
+            (0, "web@blue"),
+            (0, "_job.shop"),
+            (1, "web"),
+            (0, "billing"),
+            (2, "billing@blue"),
+            (2, "_job.x"),
+            (2, &other),
+        ] {
+            assert!(!is_signed(1, alloc, identity), "{identity}");
+        }
+        assert!(!is_signed(2, 0, "web") && !is_signed(2, 2, "billing"), "the allocations are another node's");
     }
 }

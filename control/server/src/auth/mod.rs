@@ -5,13 +5,14 @@
 //! | [`acl`], [`task_identity`] | callers of the HTTP API, by ACL token or workload identity |
 //! | [`ca`], `join_token`, `renewal`, [`revocation`] | servers and nodes, by certificate |
 //! | `node_scope` | what a node may request for its allocations |
-//! | [`workload_identity`], [`connect`] | tasks and services, towards third parties and each other |
+//! | [`workload_identity`], [`connect`], [`leaf`] | tasks and services, towards third parties and each other |
 //! | [`variables`] | variables at rest |
 
 pub mod acl;
 pub mod ca;
 pub mod connect;
 mod join_token;
+pub mod leaf;
 pub(crate) mod node_scope;
 pub(crate) mod renewal;
 pub mod revocation;

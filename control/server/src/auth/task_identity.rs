@@ -260,7 +260,9 @@ mod tests {
         let allocation = AllocId::from_random(1).to_string();
         let claims = json!({ "aud": "nomadproject.io", "nomad_allocation_id": allocation, "nomad_task": "api" });
         let token = signer.sign(&claims.to_string()).expect("signed");
-        let task = Callers::new(true, None).holder(&Catalog::from_image(image), &token).expect("valid");
+        let task = Callers::new(&true.into(), "dc1", None)
+            .holder(&Catalog::from_image(image), model::acl::Api::Nomad, &token)
+            .expect("valid");
         let may = |path, verb| task.may(Permission::Variable { namespace: "default", path, verb });
         for path in ["meshctl/certificates/shop", "meshctl/managed/acme/shop_test", "meshctl/acme/account"] {
             assert!(!may(path, Verb::Read), "{path}");

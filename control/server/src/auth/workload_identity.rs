@@ -101,7 +101,10 @@ impl WorkloadKeys {
         let task = alloc.task_group().and_then(|group| group.tasks.iter().find(|task| task.name == request.task));
         let task =
             task.ok_or_else(|| Status::not_found(format!("allocation {} has no task `{}`", alloc.id, request.task)))?;
-        let known = identity_of(task, &request.identity, &self.config);
+        let native = alloc.task_group().and_then(|group| group.native_identity(task));
+        let native =
+            native.filter(|identity| identity.name == request.identity).map(|identity| (identity, BTreeMap::new()));
+        let known = native.or_else(|| identity_of(task, &request.identity, &self.config));
         let (identity, extra) = known.ok_or_else(|| {
             Status::not_found(format!(
                 "task `{}` has no identity `{}`; add an `identity` block",

@@ -1,15 +1,17 @@
-//! The Introduce RPC, by which servers that share the cluster secret authenticate each other before they have
+//! The Introduce RPC, by which servers that share a secret ([`super::trust`]) authenticate each other before they have
 //! certificates of the cluster's CA.
 //!
-//! Each side sends a MAC over its introduction, a nonce and the certificate of the called server, so nobody can relay
+//! Each side sends proofs over its introduction, a nonce and the certificate of the called server, so nobody can relay
 //! or replay it. A server that already belongs to a cluster responds with a join token.
 
 use super::join::JoinGate;
+use super::trust::{JoinTrust, Proofs};
 use crate::auth::TokenRequest;
 use crate::config::is_valid_name;
 use crate::util::ErrorChain;
+use http_util::Endpoints;
 use model::Role;
-use pki::{ClusterSecret, SERVER_NAME};
+use pki::SERVER_NAME;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::Status;
@@ -28,6 +30,7 @@ pub(crate) const PEERS_MAX: usize = 64;
 pub(crate) struct Introduction {
     pub name: String,
     pub rpc_address: String,
+    /// 0 if the server has no `bootstrap_expect`, or belongs to a cluster and was asked to join another server.
     pub expect: u32,
     pub met: Vec<String>,
     /// The addresses of the servers it has met.
@@ -43,6 +46,12 @@ pub(crate) enum IntroduceError {
     Rejected(String),
     #[error("invalid proof: the server has another cluster secret, or the connection was intercepted")]
     InvalidProof,
+    #[error(
+        "joining a server on another machine needs a secret; give all servers the same `encrypt` key or `join.keys`"
+    )]
+    NoSecret,
+    #[error(transparent)]
+    Certificate(#[from] pki::JoinCertificateError),
     #[error(transparent)]
     Connect(#[from] pki::FirstContactError),
     #[error(transparent)]
@@ -53,47 +62,44 @@ pub(crate) enum IntroduceError {
 
 /// Introduces this server to the one at `address`. The response is proven to come from that server.
 pub(crate) async fn introduce(
-    secret: &ClusterSecret,
+    trust: &JoinTrust,
     address: SocketAddr,
     own: &Introduction,
 ) -> Result<Introduction, IntroduceError> {
+    if !trust.has_secret() && !trust.accepts_reply(address.ip(), &[], &Proofs::default()) {
+        return Err(IntroduceError::NoSecret);
+    }
     let leaf = pki::fetch_leaf(address).await?;
     let digest = pki::sha256(&leaf);
     let nonce = pki::nonce()?;
     let channel = pki::channel(address, SERVER_NAME, pki::pinned_client_config(&leaf))?;
-    let request = pb::IntroduceRequest {
-        nonce: nonce.to_vec(),
-        name: own.name.clone(),
-        rpc_address: own.rpc_address.clone(),
-        expect: own.expect,
-        met: own.met.clone(),
-        mac: prove(secret, "asks", &nonce, &digest, own),
-        met_at: own.met_at.clone(),
-    };
+    let Proofs { mac, proofs } = Transcript::new("asks", &nonce, &digest, own).prove(trust)?;
+    let Introduction { name, rpc_address, expect, met, met_at, .. } = own.clone();
+    let request = pb::IntroduceRequest { nonce: nonce.to_vec(), name, rpc_address, expect, met, mac, met_at, proofs };
     let reply = tokio::time::timeout(CALL_TIMEOUT, JoinClient::new(channel).introduce(request)).await;
     let reply = reply
         .map_err(|_| IntroduceError::TimedOut)?
         .map_err(|status| IntroduceError::Rejected(status.message().to_owned()))?;
-    let pb::IntroduceReply { name, rpc_address, expect, met, token, mac, met_at } = reply.into_inner();
+    let pb::IntroduceReply { name, rpc_address, expect, met, token, mac, met_at, proofs } = reply.into_inner();
     let other = Introduction { name, rpc_address, expect, met, met_at, token };
-    if verify(secret, "answers", &nonce, &digest, &other, &mac) { Ok(other) } else { Err(IntroduceError::InvalidProof) }
+    let transcript = Transcript::new("answers", &nonce, &digest, &other);
+    let is_proven = trust.accepts_reply(address.ip(), &transcript.parts(), &Proofs { mac, proofs });
+    if is_proven { Ok(other) } else { Err(IntroduceError::InvalidProof) }
 }
 
 /// The response of a server that belongs to a cluster, with a join token for the caller. Without a token, the empty
 /// list of met servers still prevents the caller from bootstrapping another cluster.
 pub(crate) async fn on_introduction(
     gate: &JoinGate,
+    caller: Option<Endpoints>,
     request: pb::IntroduceRequest,
 ) -> Result<pb::IntroduceReply, Status> {
-    let Some(secret) = &gate.cluster_secret else {
-        return Err(Status::failed_precondition("this server was started without a cluster secret"));
-    };
     let leaf = pki::sha256(&gate.pki.credentials().current().leaf);
-    let (nonce, other) = verify_request(secret, &leaf, request)?;
+    let (nonce, other) = verify_request(&gate.trust, caller, &leaf, request).await?;
     if gate.replica.catalog().borrow().bootstrap_record().is_none() {
         return Err(Status::unavailable("this server is still bootstrapping or joining a cluster"));
     }
-    let token = token_for(gate).await.unwrap_or_default();
+    let token = token_for(gate, Role::Server).await.unwrap_or_default();
     let may_join = !token.is_empty();
     tracing::info!(
         name = other.name,
@@ -104,12 +110,13 @@ pub(crate) async fn on_introduction(
     let (name, rpc_address) = (gate.membership.name.clone(), gate.membership.rpc_address.to_string());
     let introduction =
         Introduction { name, rpc_address, expect: other.expect, met: Vec::new(), met_at: Vec::new(), token };
-    Ok(reply(secret, &leaf, &nonce, introduction))
+    reply(&gate.trust, &leaf, &nonce, introduction)
 }
 
-async fn token_for(gate: &JoinGate) -> Option<String> {
+/// A join token for one peer that has authenticated itself.
+pub(super) async fn token_for(gate: &JoinGate, role: Role) -> Option<String> {
     let _place = gate.try_acquire().ok()?;
-    let wanted = TokenRequest { role: Role::Server, uses: 1, ttl: Some(TOKEN_TTL) };
+    let wanted = TokenRequest { role, uses: 1, ttl: Some(TOKEN_TTL) };
     let reason = match tokio::time::timeout(TOKEN_TIMEOUT, gate.pki.create_join_token(wanted)).await {
         Ok(Ok((token, _))) => return Some(token),
         Ok(Err(error)) => ErrorChain(&error).to_string(),
@@ -117,72 +124,64 @@ async fn token_for(gate: &JoinGate) -> Option<String> {
              `meshctl server recover` here"
             .to_owned(),
     };
-    tracing::warn!(reason, "failed to create a join token for a new server");
+    tracing::warn!(reason, "failed to create a join token for a new {}", role.as_str());
     None
 }
 
 /// Parses a request after verifying that it was made for the certificate with this digest.
-pub(crate) fn verify_request(
-    secret: &ClusterSecret,
+pub(crate) async fn verify_request(
+    trust: &JoinTrust,
+    caller: Option<Endpoints>,
     leaf: &[u8; 32],
     request: pb::IntroduceRequest,
 ) -> Result<(Vec<u8>, Introduction), Status> {
-    let pb::IntroduceRequest { nonce, name, rpc_address, expect, met, mac, met_at } = request;
-    if met.len().max(met_at.len()) > PEERS_MAX || !is_valid_name(&name) || rpc_address.parse::<SocketAddr>().is_err() {
+    let pb::IntroduceRequest { nonce, name, rpc_address, expect, met, mac, met_at, proofs } = request;
+    let is_valid = nonce.len() == 32 && is_valid_name(&name) && rpc_address.parse::<SocketAddr>().is_ok();
+    if !is_valid || met.len().max(met_at.len()) > PEERS_MAX {
         return Err(Status::invalid_argument("invalid introduction"));
     }
     let introduction = Introduction { name, rpc_address, expect, met, met_at, token: String::new() };
-    if nonce.len() == 32 && verify(secret, "asks", &nonce, leaf, &introduction, &mac) {
-        Ok((nonce, introduction))
-    } else {
-        Err(Status::permission_denied("permission denied: wrong cluster secret"))
-    }
+    let transcript = Transcript::new("asks", &nonce, leaf, &introduction);
+    trust.check_caller(Role::Server, caller, &transcript.parts(), &Proofs { mac, proofs }).await?;
+    Ok((nonce, introduction))
 }
 
 pub(crate) fn reply(
-    secret: &ClusterSecret,
+    trust: &JoinTrust,
     leaf: &[u8; 32],
     nonce: &[u8],
     introduction: Introduction,
-) -> pb::IntroduceReply {
-    let mac = prove(secret, "answers", nonce, leaf, &introduction);
+) -> Result<pb::IntroduceReply, Status> {
+    let proofs = Transcript::new("answers", nonce, leaf, &introduction).prove(trust);
+    let Proofs { mac, proofs } = proofs.map_err(|error| Status::internal(ErrorChain(&error).to_string()))?;
     let Introduction { name, rpc_address, expect, met, met_at, token } = introduction;
-    pb::IntroduceReply { name, rpc_address, expect, met, token, mac, met_at }
+    Ok(pb::IntroduceReply { name, rpc_address, expect, met, token, mac, met_at, proofs })
 }
 
-fn prove(secret: &ClusterSecret, side: &str, nonce: &[u8], leaf: &[u8; 32], introduction: &Introduction) -> Vec<u8> {
-    with_parts(side, nonce, leaf, introduction, |parts| secret.prove(parts))
-}
+/// What the proofs of one side cover.
+struct Transcript([Vec<u8>; 8]);
 
-fn verify(
-    secret: &ClusterSecret,
-    side: &str,
-    nonce: &[u8],
-    leaf: &[u8; 32],
-    introduction: &Introduction,
-    mac: &[u8],
-) -> bool {
-    with_parts(side, nonce, leaf, introduction, |parts| secret.verify(parts, mac))
-}
+impl Transcript {
+    fn new(side: &str, nonce: &[u8], leaf: &[u8; 32], introduction: &Introduction) -> Self {
+        Self([
+            side.into(),
+            nonce.into(),
+            leaf.to_vec(),
+            introduction.name.as_str().into(),
+            introduction.rpc_address.as_str().into(),
+            introduction.expect.to_be_bytes().into(),
+            introduction.met.join("\n").into(),
+            introduction.token.as_str().into(),
+        ])
+    }
 
-fn with_parts<T>(
-    side: &str,
-    nonce: &[u8],
-    leaf: &[u8; 32],
-    introduction: &Introduction,
-    of: impl FnOnce(&[&[u8]]) -> T,
-) -> T {
-    let (expect, met) = (introduction.expect.to_be_bytes(), introduction.met.join("\n"));
-    of(&[
-        side.as_bytes(),
-        nonce,
-        leaf,
-        introduction.name.as_bytes(),
-        introduction.rpc_address.as_bytes(),
-        &expect,
-        met.as_bytes(),
-        introduction.token.as_bytes(),
-    ])
+    fn parts(&self) -> [&[u8]; 8] {
+        self.0.each_ref().map(Vec::as_slice)
+    }
+
+    fn prove(&self, trust: &JoinTrust) -> Result<Proofs, pki::JoinCertificateError> {
+        trust.prove(&self.parts())
+    }
 }
 
 #[cfg(test)]
@@ -191,13 +190,17 @@ mod tests {
 
     #[test]
     fn a_proof_is_for_one_certificate_one_side_and_one_content() {
-        let secret = ClusterSecret::generate().unwrap();
+        let trust = JoinTrust { cluster_secret: Some(pki::ClusterSecret::generate().unwrap()), ..JoinTrust::default() };
         let (nonce, leaf) = ([1; 32], [2; 32]);
         let introduction = Introduction { name: "a".to_owned(), expect: 3, ..Introduction::default() };
-        let mac = prove(&secret, "asks", &nonce, &leaf, &introduction);
-        assert!(verify(&secret, "asks", &nonce, &leaf, &introduction, &mac));
-        assert!(!verify(&secret, "answers", &nonce, &leaf, &introduction, &mac));
-        assert!(!verify(&secret, "asks", &nonce, &[3; 32], &introduction, &mac), "somebody in between");
-        assert!(!verify(&secret, "asks", &nonce, &leaf, &Introduction { token: "x".to_owned(), ..introduction }, &mac));
+        let proofs = Transcript::new("asks", &nonce, &leaf, &introduction).prove(&trust).unwrap();
+        let verify = |side, leaf, introduction: &Introduction| {
+            let transcript = Transcript::new(side, &nonce, leaf, introduction);
+            trust.accepts_reply([127, 0, 0, 1].into(), &transcript.parts(), &proofs)
+        };
+        assert!(verify("asks", &leaf, &introduction));
+        assert!(!verify("answers", &leaf, &introduction));
+        assert!(!verify("asks", &[3; 32], &introduction), "somebody in between");
+        assert!(!verify("asks", &leaf, &Introduction { token: "x".to_owned(), ..introduction }));
     }
 }

@@ -1,6 +1,7 @@
 //! The Join RPC: admits agents and servers that present a join token, and signs their first certificate.
 
 use super::membership::Membership;
+use super::trust::JoinTrust;
 use crate::auth::ca::{self, CERTIFICATE_UNTIL, CaError, unix_seconds};
 use crate::auth::{Pki, revocation};
 use crate::clock;
@@ -9,7 +10,7 @@ use crate::raft::{ProposeError, ReadUnavailable, Replica};
 use crate::util::ErrorChain;
 use catalog::Catalog;
 use model::{Command, JoinToken, NodeId, NodeStatus, Refusal, Role, ServerId, ServerRecord, Timestamp};
-use pki::{ClusterSecret, ExpiredIdentity, SignError, Subject, Token, TokenError};
+use pki::{ExpiredIdentity, SignError, Subject, Token, TokenError};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -25,8 +26,8 @@ pub(crate) struct JoinGate {
     pub(super) replica: Arc<Replica>,
     pub(super) pki: Arc<Pki>,
     pub(super) membership: Arc<Membership>,
-    /// Servers that know it get a join token; see [`super::introduction`].
-    pub(super) cluster_secret: Option<ClusterSecret>,
+    /// Who gets a join token on request; see [`super::introduction`] and [`super::enrollment`].
+    pub(super) trust: JoinTrust,
     permits: Semaphore,
 }
 
@@ -76,13 +77,8 @@ pub enum JoinError {
 }
 
 impl JoinGate {
-    pub(crate) fn new(
-        replica: Arc<Replica>,
-        pki: Arc<Pki>,
-        membership: Arc<Membership>,
-        cluster_secret: Option<ClusterSecret>,
-    ) -> Self {
-        Self { replica, pki, membership, cluster_secret, permits: Semaphore::new(JOINS_MAX) }
+    pub(crate) fn new(replica: Arc<Replica>, pki: Arc<Pki>, membership: Arc<Membership>, trust: JoinTrust) -> Self {
+        Self { replica, pki, membership, trust, permits: Semaphore::new(JOINS_MAX) }
     }
 
     /// Limits the number of concurrent joins.

@@ -5,8 +5,13 @@
 
 pub(crate) mod aws;
 pub(crate) mod clock_check;
+pub(crate) mod enrollment;
 pub(crate) mod introduction;
 pub(crate) mod join;
 pub(crate) mod join_client;
+pub mod members;
 pub mod membership;
+pub(crate) mod peer_join;
 pub mod regions;
+mod server_tunnel;
+pub(crate) mod trust;

@@ -9,10 +9,13 @@
 
 mod autopilot;
 pub mod ca_rotation;
+pub mod canary_analysis;
 mod deployments_and_drains;
 mod failure_detector;
 pub mod gc;
+pub(crate) mod initial_settings;
 mod lock_expiry;
+pub mod mesh_rollout;
 mod raft_membership;
 
 use crate::certificates::CertificateManager;
@@ -26,6 +29,7 @@ use crate::nodes::volumes::VolumeManager;
 use crate::raft::Replica;
 use crate::scheduling::{self, Scheduler};
 use crate::snapshot::SnapshotSaver;
+use crate::traffic::Traffic;
 use ca_rotation::CaRotator;
 use consensus::Role;
 use std::sync::Arc;
@@ -38,11 +42,15 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// The handles from which each duty gets those that it needs.
 pub(crate) struct Leader {
     pub replica: Arc<Replica>,
+    pub traffic: Arc<Traffic>,
     pub clock: Arc<WallClock>,
     pub timing: Timing,
     pub membership: Arc<Membership>,
     /// Autopilot's settings from this server's configuration, for a cluster in which nobody has changed them yet.
     pub initial_autopilot: Option<model::Autopilot>,
+    /// The same for the scheduler.
+    pub scheduler_defaults: Option<config::SchedulerDefaults>,
+    pub mesh_mtls: Option<model::MtlsMode>,
     pub sessions: Arc<Sessions>,
     pub routing: Arc<RoutingFeed>,
     pub scheduler: Arc<Scheduler>,
@@ -102,12 +110,17 @@ impl Duties {
         duties.spawn("deployments and drains", |leader| {
             deployments_and_drains::run(leader.replica.clone(), leader.clock.clone())
         });
+        duties.spawn("canary analysis", |leader| canary_analysis::run(leader.replica.clone(), leader.traffic.clone()));
         duties.spawn("volumes", |leader| leader.volumes.clone().detach_unused());
         duties.spawn("failure detection", |leader| {
             failure_detector::run(leader.replica.clone(), leader.sessions.clone(), leader.timing)
         });
         duties.spawn("raft membership", async |leader| {
-            raft_membership::run(&leader.replica, &leader.membership, leader.initial_autopilot.as_ref()).await;
+            let (autopilot, scheduler) = (leader.initial_autopilot.as_ref(), leader.scheduler_defaults.as_ref());
+            raft_membership::run(&leader.replica, &leader.membership, autopilot, scheduler).await;
+        });
+        duties.spawn("mTLS rollout", async |leader| {
+            mesh_rollout::run(&leader.replica, &leader.sessions, leader.mesh_mtls).await;
         });
         duties.spawn("lock expiry", async |leader| lock_expiry::run(&leader.replica).await);
         duties.spawn("token expiry", async |leader| crate::auth::acl::delete_expired_tokens(&leader.replica).await);

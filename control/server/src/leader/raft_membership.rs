@@ -14,7 +14,12 @@ use tokio::time::Instant;
 const TICK: Duration = Duration::from_millis(500);
 
 /// Maintains the membership. Runs while this server leads.
-pub(crate) async fn run(replica: &Replica, membership: &Membership, initial_autopilot: Option<&Autopilot>) {
+pub(crate) async fn run(
+    replica: &Replica,
+    membership: &Membership,
+    initial_autopilot: Option<&Autopilot>,
+    scheduler_defaults: Option<&config::SchedulerDefaults>,
+) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (began, mut tracker) = (Instant::now(), HealthTracker::default());
@@ -24,6 +29,9 @@ pub(crate) async fn run(replica: &Replica, membership: &Membership, initial_auto
         raise_feature_level(replica, membership, &catalog).await;
         if let Some(autopilot) = initial_autopilot {
             apply_initial_autopilot(replica, &catalog, autopilot).await;
+        }
+        if let Some(defaults) = scheduler_defaults {
+            super::initial_settings::apply_scheduler_defaults(replica, defaults).await;
         }
         let Ok(peers) = replica.raft().peers().await else { continue };
         let (health, actions) = tracker.evaluate(began.elapsed(), replica.id().0, &peers, catalog.autopilot());

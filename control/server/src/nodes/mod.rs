@@ -1,7 +1,9 @@
 //! The servers' side of nodes: agent sessions, the routing data sent over them, tunnels to agents, node status, and CSI
 //! volumes. Only the leader holds sessions.
 
+pub mod coordinates;
 pub(crate) mod routing;
+pub mod routing_lag;
 pub(crate) mod sessions;
 pub mod status;
 pub mod tunnels;

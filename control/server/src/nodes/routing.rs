@@ -103,6 +103,9 @@ fn weight(state: &RoutingSnapshot) -> usize {
     state.nodes.len()
         + state.external_nodes.len()
         + state.allocs.len()
+        + state.mesh.allocs.len()
+        + state.mesh.entries.len()
+        + state.mesh.intentions.len()
         + state.services.values().map(|service| 1 + service.instances.len()).sum::<usize>()
 }
 
@@ -112,7 +115,8 @@ impl Delta {
         let allocs = delta.allocs.len() + delta.removed_allocs.len();
         let nodes = delta.nodes.len() + delta.removed_nodes.len();
         let external_nodes = delta.external_nodes.len() + delta.removed_external_nodes.len();
-        let weight = nodes + external_nodes + allocs + delta.removed_services.len() + services.sum::<usize>();
+        let mesh = delta.mesh.rows();
+        let weight = nodes + external_nodes + allocs + mesh + delta.removed_services.len() + services.sum::<usize>();
         let (base, generation) = (delta.base, delta.generation);
         Self { base, generation, weight, message: ServerMessage::RoutingDelta(delta).into() }
     }

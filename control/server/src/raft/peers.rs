@@ -206,8 +206,12 @@ impl Peers {
 
     /// Like [`Peers::client`], over a connection that nothing else uses.
     pub fn dedicated_client(&self, id: ServerId) -> Option<PeerClient> {
-        let name = pki::server_name(id);
-        pki::channel(self.address(id)?, &name, Arc::clone(&self.tls.client)).ok().map(client_over)
+        self.dedicated_channel(id).map(client_over)
+    }
+
+    /// A connection to this server that nothing else uses.
+    pub fn dedicated_channel(&self, id: ServerId) -> Option<Channel> {
+        pki::channel(self.address(id)?, &pki::server_name(id), Arc::clone(&self.tls.client)).ok()
     }
 }
 

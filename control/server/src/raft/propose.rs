@@ -136,6 +136,7 @@ impl Replica {
         envelope: &Envelope,
         bytes: Vec<u8>,
     ) -> Result<(u64, Vec<u8>), consensus::ProposeError> {
+        self.timings().count("nomad.raft.apply");
         if matches!(envelope.command, Command::RegisterJob { .. })
             && let Some(planner) = self.registration_planner()
             && let Some(PlannedRegistration { envelope, on_outcome }) = planner.plan_registration(envelope).await
@@ -151,7 +152,9 @@ impl Replica {
             let committed = finished.await.unwrap_or(Err(consensus::ProposeError::Dropped))?;
             return Ok((committed.index, committed.response));
         }
+        let started_at = std::time::Instant::now();
         let committed = self.raft.propose(bytes).await?;
+        self.timings().measure("nomad.raft.commitTime", started_at);
         Ok((committed.index, committed.response))
     }
 

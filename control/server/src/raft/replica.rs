@@ -36,6 +36,7 @@ pub struct Replica {
     pub(super) dedup: ProposalDedup,
     events: Arc<Events>,
     watches: Arc<Watches>,
+    timings: crate::stats::timings::Timings,
     network_thread: RaftThread,
     /// Alive while this server leads.
     planner: Mutex<Option<Weak<dyn RegistrationPlanner>>>,
@@ -91,9 +92,14 @@ impl Replica {
             dedup: ProposalDedup::default(),
             events,
             watches,
+            timings: Default::default(),
             network_thread,
             planner: Mutex::default(),
         })
+    }
+
+    pub fn timings(&self) -> &crate::stats::timings::Timings {
+        &self.timings
     }
 
     /// The newest state that this server has applied.

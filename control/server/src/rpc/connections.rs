@@ -90,13 +90,13 @@ impl HandshakeLog {
 /// The connections whose handshake is complete. Handshakes run concurrently, so a slow or hostile
 /// one does not delay others.
 pub(crate) fn incoming(
-    listener: TcpListener,
+    sockets: Arc<[TcpListener]>,
     tls: Arc<ServerConfig>,
     phase: ServerPhase,
     rejections: Arc<Rejections>,
 ) -> impl Stream<Item = io::Result<Connection>> + Send {
     let listener_state = Listener {
-        listener,
+        sockets,
         tls,
         phase,
         handshakes: JoinSet::new(),
@@ -115,7 +115,7 @@ pub(crate) fn incoming(
 }
 
 struct Listener {
-    listener: TcpListener,
+    sockets: Arc<[TcpListener]>,
     tls: Arc<ServerConfig>,
     phase: ServerPhase,
     handshakes: JoinSet<Option<Connection>>,
@@ -133,7 +133,7 @@ impl Listener {
     async fn next(&mut self) -> Connection {
         loop {
             tokio::select! {
-                accepted = self.listener.accept() => match accepted {
+                accepted = accept_any(&self.sockets) => match accepted {
                     Ok((tcp, address)) => self.admit(tcp, address),
                     Err(error) => {
                         self.warn(None, &format!("failed to accept an RPC connection: {error}"));
@@ -177,6 +177,14 @@ impl Listener {
             tracing::warn!(address = address.map(tracing::field::display), "{reason}");
         }
     }
+}
+
+async fn accept_any(sockets: &[TcpListener]) -> io::Result<(TcpStream, SocketAddr)> {
+    // The aliases come first: they are used rarely, and a busy main port must not starve them.
+    let first_ready = |context: &mut Context<'_>| {
+        sockets.iter().rev().map(|socket| socket.poll_accept(context)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+    };
+    std::future::poll_fn(first_ready).await
 }
 
 async fn handshake(
@@ -326,10 +334,18 @@ impl AsyncWrite for Connection {
 #[derive(Clone)]
 pub(crate) struct Peer {
     pub address: Option<SocketAddr>,
+    /// The address that the peer has connected to.
+    pub local_address: Option<SocketAddr>,
     pub certificate: Option<Result<Certificate, InvalidCertificate>>,
 }
 
 impl Peer {
+    /// Both ends of the connection on which a call arrived.
+    pub fn endpoints<T>(request: &tonic::Request<T>) -> Option<http_util::Endpoints> {
+        let peer = request.extensions().get::<Peer>()?;
+        Some(http_util::Endpoints { client: peer.address?, server: peer.local_address? })
+    }
+
     /// The node whose agent calls.
     pub fn node_id(&self) -> Option<NodeId> {
         self.certificate.as_ref()?.as_ref().ok()?.node_id()
@@ -362,7 +378,12 @@ impl Connected for Connection {
     type ConnectInfo = Peer;
 
     fn connect_info(&self) -> Peer {
-        Peer { address: self.tls.get_ref().0.peer_addr().ok(), certificate: self.certificate.clone() }
+        let tcp = self.tls.get_ref().0;
+        Peer {
+            address: tcp.peer_addr().ok(),
+            local_address: tcp.local_addr().ok(),
+            certificate: self.certificate.clone(),
+        }
     }
 }
 
@@ -471,8 +492,12 @@ mod tests {
         let own = credentials(&ca, pki::Subject::Server(model::ServerId(1)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, rejections) = (listener.local_addr().unwrap(), Arc::<Rejections>::default());
-        let mut incoming =
-            Box::pin(incoming(listener, own.server_config().unwrap(), ServerPhase::Member, Arc::clone(&rejections)));
+        let mut incoming = Box::pin(incoming(
+            [listener].into(),
+            own.server_config().unwrap(),
+            ServerPhase::Member,
+            Arc::clone(&rejections),
+        ));
         let [node, other] = [1, 2].map(|number| pki::Subject::Agent(NodeId::from_random(number)));
         let [node, other] = [node, other].map(|subject| credentials(&ca, subject).client_config().unwrap());
         let connect = async |tls: &Arc<ClientConfig>| {
@@ -524,7 +549,7 @@ mod tests {
         let own = credentials(&ca, pki::Subject::Server(model::ServerId(1)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let incoming = incoming(listener, own.server_config().unwrap(), ServerPhase::Member, Arc::default());
+        let incoming = incoming([listener].into(), own.server_config().unwrap(), ServerPhase::Member, Arc::default());
         let serving = tokio::spawn(incoming.for_each(|connection| async { drop(connection) }));
         let client = pki::anonymous_client_config(ca.certificate_der()).unwrap();
         let mut stalled = Vec::new();

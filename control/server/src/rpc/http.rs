@@ -1,11 +1,11 @@
-//! HTTP requests that nodes and other regions forward over RPC, and the interface of the HTTP API that serves them.
+//! HTTP requests that nodes, other servers and other regions forward over RPC, and the interface of the HTTP API that serves them.
 
 use crate::nodes::tunnels::{self, TunnelStream};
 use crate::util::{KeyedLimit, Permit};
 use axum::Router;
 use axum::http::StatusCode;
 use catalog::Catalog;
-use model::{Instance, LinkId, NodeId};
+use model::{Instance, LinkId, NodeId, ServerId};
 use serde_json::Value;
 use std::hash::Hash;
 use std::sync::Arc;
@@ -15,8 +15,28 @@ use wire::pb;
 
 /// Maximum number of requests from one node's clients in progress at a server, so that other nodes are served, too.
 const REQUESTS_PER_NODE_MAX: usize = 4096;
-/// The same for one region.
+/// The same for one region, and for one other server.
 const REQUESTS_PER_REGION_MAX: usize = 1024;
+const REQUESTS_PER_SERVER_MAX: usize = 1024;
+
+/// Where a node's connection comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodePlace {
+    ServerMachine,
+    Elsewhere,
+}
+
+impl NodePlace {
+    /// Goes by the connection, because a node chooses the address in its record itself.
+    pub(super) fn of(catalog: &Catalog, connection: Option<http_util::Endpoints>) -> Self {
+        let is_beside_server = connection.is_some_and(|http_util::Endpoints { client, server }| {
+            let mut servers = catalog.servers().map(|server| server.rpc_address).chain([server]);
+            let client = client.ip().to_canonical();
+            client.is_loopback() || servers.any(|server| server.ip().to_canonical() == client)
+        });
+        if is_beside_server { Self::ServerMachine } else { Self::Elsewhere }
+    }
+}
 
 /// What the server needs from the HTTP API. The `http-api` crate implements it and the binary passes it in, so that
 /// this crate does not depend on the handlers.
@@ -26,10 +46,13 @@ pub trait HttpApi: Send + Sync + 'static {
     fn router(&self) -> Router;
 
     /// The routes for requests that this node forwards.
-    fn router_for_node(&self, node: NodeId) -> Router;
+    fn router_for_node(&self, node: NodeId, place: NodePlace) -> Router;
 
     /// The routes for requests that another region forwards over this link.
     fn router_for_region(&self, link: LinkId) -> Router;
+
+    /// The routes for requests that another server has authorized, and that only this one can answer.
+    fn router_for_server(&self) -> Router;
 
     /// Checks the ACL of a request that a node's agent serves itself.
     async fn authorize(&self, request: pb::CheckRequest) -> pb::CheckReply;
@@ -50,11 +73,15 @@ impl HttpApi for NoHttpApi {
         Router::new()
     }
 
-    fn router_for_node(&self, _node: NodeId) -> Router {
+    fn router_for_node(&self, _node: NodeId, _place: NodePlace) -> Router {
         Router::new()
     }
 
     fn router_for_region(&self, _link: LinkId) -> Router {
+        Router::new()
+    }
+
+    fn router_for_server(&self) -> Router {
         Router::new()
     }
 
@@ -77,6 +104,7 @@ pub(super) struct ForwardedHttp {
     api: Arc<dyn HttpApi>,
     by_node: KeyedLimit<NodeId>,
     by_region: KeyedLimit<LinkId>,
+    by_server: KeyedLimit<ServerId>,
 }
 
 impl ForwardedHttp {
@@ -85,11 +113,16 @@ impl ForwardedHttp {
             api,
             by_node: KeyedLimit::new(REQUESTS_PER_NODE_MAX),
             by_region: KeyedLimit::new(REQUESTS_PER_REGION_MAX),
+            by_server: KeyedLimit::new(REQUESTS_PER_SERVER_MAX),
         }
     }
 
-    pub fn serve_node(&self, node: NodeId, inbound: Streaming<pb::TunnelPart>) -> TunnelStream {
-        serve(self.by_node.try_acquire(node), inbound, || self.api.router_for_node(node))
+    pub fn serve_node(&self, node: NodeId, place: NodePlace, inbound: Streaming<pb::TunnelPart>) -> TunnelStream {
+        serve(self.by_node.try_acquire(node), inbound, || self.api.router_for_node(node, place))
+    }
+
+    pub fn serve_server(&self, server: ServerId, inbound: Streaming<pb::TunnelPart>) -> TunnelStream {
+        serve(self.by_server.try_acquire(server), inbound, || self.api.router_for_server())
     }
 
     pub fn serve_region(&self, link: LinkId, inbound: Streaming<pb::TunnelPart>) -> TunnelStream {

@@ -136,7 +136,11 @@ mod tests {
             let id = NodeId::from_random(node).to_string();
             let certificate = Certificate { role: Role::Agent, id, valid_until: SystemTime::now() };
             let mut request = http::Request::new(Body::new("a part".to_owned()));
-            request.extensions_mut().insert(Peer { address: None, certificate: Some(Ok(certificate)) });
+            request.extensions_mut().insert(Peer {
+                address: None,
+                local_address: None,
+                certificate: Some(Ok(certificate)),
+            });
             service.call(request).now_or_never().unwrap().unwrap()
         };
         let is_refused = |response: &http::Response<Body>| Status::from_header_map(response.headers()).is_some();

@@ -14,6 +14,7 @@ mod ingress;
 pub mod limits;
 mod self_drain;
 mod services;
+mod traffic;
 mod watch;
 mod write_coalescing;
 
@@ -41,10 +42,14 @@ use wire::pb::join_server::JoinServer;
 use wire::pb::regions_server::RegionsServer;
 use wire::pb::self_drain_server::SelfDrainServer;
 use wire::pb::servers_server::ServersServer;
+use wire::pb::traffic_mirror_server::TrafficMirrorServer;
+use wire::pb::traffic_server::TrafficServer;
 
 /// How long calls in progress may take to finish when the server stops.
 const GRACE: Duration = Duration::from_secs(1);
 const SELF_DRAIN_BYTES_MAX: usize = 1024;
+/// How many traffic reports a node may be sending at a time.
+const REPORTS_PER_NODE_MAX: usize = 2;
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -52,12 +57,12 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn serve(
     state: Arc<ServerState>,
     http: Arc<dyn HttpApi>,
-    listener: TcpListener,
+    sockets: Arc<[TcpListener]>,
     stop: tokio::sync::watch::Receiver<bool>,
 ) {
     let tls = Arc::clone(&state.replica().peers().tls().server);
     let incoming =
-        connections::incoming(listener, tls, connections::ServerPhase::Member, Arc::clone(state.rejections()));
+        connections::incoming(sockets, tls, connections::ServerPhase::Member, Arc::clone(state.rejections()));
     let services = services(Service::new(Arc::clone(&state), http));
     let serve = |connections, flow: FlowControl| {
         tonic::transport::Server::builder()
@@ -109,6 +114,10 @@ fn services(service: Service) -> Routes {
     };
     let ingress = IngressServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let ingress = AgentLimits { sessions: ingress.clone(), others: ingress, sending: agents.sending.clone() };
+    let reports = TrafficServer::new(service.clone()).max_decoding_message_size(wire::traffic::REPORT_BYTES_MAX);
+    let reports =
+        AgentLimits { sessions: reports.clone(), others: reports, sending: KeyedLimit::new(REPORTS_PER_NODE_MAX) };
+    let mirror = TrafficMirrorServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let servers = ServersServer::new(service.clone())
         .max_decoding_message_size(RPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(RPC_MESSAGE_BYTES_MAX);
@@ -128,6 +137,14 @@ fn services(service: Service) -> Routes {
         .add_service(InterceptedService::new(
             Counted::new(ingress, rejections),
             require_role(Role::Agent, service.clone()),
+        ))
+        .add_service(InterceptedService::new(
+            Counted::new(reports, rejections),
+            require_role(Role::Agent, service.clone()),
+        ))
+        .add_service(InterceptedService::new(
+            Counted::new(mirror, rejections),
+            require_role(Role::Server, service.clone()),
         ))
         .add_service(InterceptedService::new(
             Counted::new(regions, rejections),

@@ -1,11 +1,12 @@
 //! The gRPC services. Each method authenticates its caller and passes the request to the subsystem that owns it.
 
 use super::authn::{peer_address, valid_until};
-use super::http::{ForwardedHttp, HttpApi};
+use super::connections::Peer;
+use super::http::{ForwardedHttp, HttpApi, NodePlace};
 use super::watch::{self, WatchContext};
 use super::{disk_migration, self_drain};
 use crate::auth::{connect, renewal, revocation};
-use crate::cluster::introduction;
+use crate::cluster::{enrollment, introduction};
 use crate::config::is_valid_name;
 use crate::nodes::sessions::{self, Outbound, SessionContext};
 use crate::nodes::tunnels::TunnelStream;
@@ -63,10 +64,19 @@ impl Join for Service {
     }
 
     async fn introduce(&self, request: Request<pb::IntroduceRequest>) -> Result<Response<pb::IntroduceReply>, Status> {
-        let from = peer_address(&request);
-        let result = introduction::on_introduction(self.state.join_gate(), request.into_inner()).await;
+        let (from, caller) = (peer_address(&request), Peer::endpoints(&request));
+        let result = introduction::on_introduction(self.state.join_gate(), caller, request.into_inner()).await;
         if let Err(status) = &result {
             tracing::warn!(from, reason = status.message(), "rejected an introduction");
+        }
+        Ok(Response::new(result?))
+    }
+
+    async fn enroll(&self, request: Request<pb::EnrollRequest>) -> Result<Response<pb::EnrollReply>, Status> {
+        let (from, caller) = (peer_address(&request), Peer::endpoints(&request));
+        let result = enrollment::on_enroll(self.state.join_gate(), caller, request.into_inner()).await;
+        if let Err(status) = &result {
+            tracing::warn!(from, reason = status.message(), "rejected an agent's request to enroll");
         }
         Ok(Response::new(result?))
     }
@@ -167,7 +177,8 @@ impl Agents for Service {
 
     async fn api(&self, request: Request<Streaming<pb::TunnelPart>>) -> Result<Response<TunnelStream>, Status> {
         let node_id = self.require_node(&request)?;
-        Ok(Response::new(self.forwarded.serve_node(node_id, request.into_inner())))
+        let place = NodePlace::of(&self.state.snapshot(), Peer::endpoints(&request));
+        Ok(Response::new(self.forwarded.serve_node(node_id, place, request.into_inner())))
     }
 
     async fn check(&self, request: Request<pb::CheckRequest>) -> Result<Response<pb::CheckReply>, Status> {
@@ -201,6 +212,7 @@ impl SelfDrain for Service {
 
 #[tonic::async_trait]
 impl Servers for Service {
+    type ApiStream = TunnelStream;
     type TunnelStream = TunnelStream;
 
     async fn raft(&self, request: Request<Streaming<pb::RaftMessage>>) -> Result<Response<pb::RaftAck>, Status> {
@@ -242,6 +254,11 @@ impl Servers for Service {
         Ok(Response::new(self.state.tunnels().on_server(request.into_inner()).await?))
     }
 
+    async fn api(&self, request: Request<Streaming<pb::TunnelPart>>) -> Result<Response<TunnelStream>, Status> {
+        let server = self.require_server(&request).await?;
+        Ok(Response::new(self.forwarded.serve_server(server, request.into_inner())))
+    }
+
     async fn remove_server(&self, request: Request<pb::RemoveServerRequest>) -> Result<Response<pb::Done>, Status> {
         self.require_server(&request).await?;
         self.state.membership().remove_server_local(ServerId(request.into_inner().id)).await?;
@@ -261,7 +278,7 @@ impl Servers for Service {
 
     async fn help(&self, request: Request<Streaming<pb::PlanMade>>) -> Result<Response<Self::HelpStream>, Status> {
         let helper = self.require_server(&request).await?;
-        Ok(Response::new(remote_workers::accept(Arc::clone(self.state.scheduler()), helper, request.into_inner())?))
+        Ok(Response::new(remote_workers::accept(Arc::clone(self.state.scheduler()), helper, request)?))
     }
 
     async fn hello(&self, request: Request<pb::ServerHello>) -> Result<Response<pb::ServerHello>, Status> {

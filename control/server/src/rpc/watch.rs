@@ -2,14 +2,13 @@
 //! the anonymous policy and intentions, and for whether their node is drained.
 
 use super::http::HttpApi;
-use crate::auth::acl::Callers;
+use crate::auth::acl::{Callers, Rules};
 use crate::auth::node_scope::{job_of, live_alloc, may_read};
 use crate::auth::revocation::{REVOKED, is_revoked};
 use crate::auth::{connect, variables};
 use crate::raft::{Replica, api_index};
 use crate::state::watch::Topic;
 use catalog::Catalog;
-use model::acl::AclPolicy;
 use model::{AllocId, Allocation, Index, KvEntry, Namespace, NodeId, Table, Variable};
 use pki::SealKey;
 use std::sync::Arc;
@@ -42,7 +41,7 @@ pub(super) async fn watch(
 ) -> Result<pb::WatchReply, Status> {
     let what = request.what.ok_or_else(|| Status::invalid_argument("what: missing"))?;
     context.replica.read_barrier().await?;
-    let subscription = context.replica.watches().subscribe(vec![topic_of(node_id, &what)]);
+    let subscription = context.replica.watches().subscribe(topics_of(node_id, &what));
     let deadline = Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
     loop {
         let catalog = context.replica.snapshot();
@@ -145,6 +144,12 @@ fn instances(
     Ok(entries.collect())
 }
 
+fn topics_of(node_id: NodeId, what: &What) -> Vec<Topic> {
+    // The verdict for connections without an intention follows the ACL settings that servers publish.
+    let settings = matches!(what, What::Intentions(_)).then_some(Topic::Table(Table::Access));
+    [topic_of(node_id, what)].into_iter().chain(settings).collect()
+}
+
 fn topic_of(node_id: NodeId, what: &What) -> Topic {
     match what {
         What::Key(key) | What::Prefix(key) => Topic::Keys(key.clone()),
@@ -183,7 +188,8 @@ fn index_of(catalog: &Catalog, node_id: NodeId, what: &What) -> Index {
 /// thousands of nodes. The newest intention does not tell when an older one was deleted.
 fn index_of_intentions(catalog: &Catalog) -> Index {
     let newest = catalog.intentions().map(|intention| intention.modified_at_index.0).max().unwrap_or_default();
-    Index(newest | ((catalog.intentions().count() as u64) << 44))
+    let published = catalog.published_acl_settings().consul.map_or(0, |mode| 1 + u64::from(mode.denies_by_default()));
+    Index(newest | ((catalog.intentions().count() as u64) << 44) | (published << 58))
 }
 
 fn reply(
@@ -208,10 +214,7 @@ fn reply(
         }
         What::Variables(query) => list_variables(catalog, query),
         What::Service(query) => Some(instances(&*context.http, catalog, node_id, query)?),
-        What::Anonymous(_) => {
-            let policy = catalog.acl_policy(AclPolicy::ANONYMOUS).filter(|_| context.callers.is_acl_enabled());
-            policy.map(|policy| vec![pair("rules", policy.rules.as_bytes())])
-        }
+        What::Anonymous(query) => context.callers.dns_rules(catalog, query.token.as_deref()).map(rule_entries),
         What::Drained(_) => catalog.node(node_id).filter(|node| node.is_drained()).map(|_| Vec::new()),
         What::Intentions(_) => {
             let verdict = |allow| if allow { &b"allow"[..] } else { b"deny" };
@@ -224,6 +227,15 @@ fn reply(
         return Err(Status::out_of_range(format!("the response of {bytes} bytes exceeds the limit of {BYTES_MAX}")));
     }
     Ok(pb::WatchReply { index, found: entries.is_some(), entries: entries.unwrap_or_default() })
+}
+
+/// Older agents read only `rules`, which is the anonymous policy, or empty and then allows nothing.
+fn rule_entries(rules: Rules) -> Vec<pb::KeyValue> {
+    let first = pair("rules", rules.whole.first().map_or("", String::as_str).as_bytes());
+    let whole = rules.whole.iter().enumerate().skip(1).map(|(at, text)| pair(&format!("rules/{at}"), text.as_bytes()));
+    let consul = rules.consul.iter().enumerate().map(|(at, text)| pair(&format!("consul/{at}"), text.as_bytes()));
+    let default = rules.allows_by_default.then(|| pair("default", b"allow"));
+    [first].into_iter().chain(whole).chain(consul).chain(default).collect()
 }
 
 fn items(context: &WatchContext, variable: &Variable) -> Result<Vec<pb::KeyValue>, Status> {
@@ -310,6 +322,7 @@ mod tests {
                 destination: "web".to_owned(),
                 allow: true,
                 description: String::new(),
+                details: None,
                 created_at_index: Index(*at),
                 modified_at_index: Index(*at),
             };

@@ -64,7 +64,7 @@ impl Schedules {
         launched_for: Timestamp,
         now: Timestamp,
     ) -> Option<Command> {
-        let periodic = job.periodic.as_ref().filter(|periodic| periodic.enabled)?;
+        let periodic = job.schedule().filter(|periodic| periodic.enabled)?;
         let counted_from = counts_from(job, launched_for, now);
         let known = self
             .known
@@ -100,7 +100,8 @@ pub fn forced_launch(job: &Job) -> Command {
 
 fn periodic_child(job: &Job, launch: Timestamp) -> Job {
     let id = format!("{}/periodic-{}", job.id.name(), launch.0 / 1_000_000_000);
-    Job { periodic: None, ..child(job, id) }
+    // The idempotency token belongs to the dispatch, if that is what made the job.
+    Job { periodic: None, dispatch_token: String::new(), ..child(job, id) }
 }
 
 fn child(job: &Job, id: String) -> Job {
@@ -138,14 +139,15 @@ pub enum DispatchError {
     PayloadTooLarge { bytes: usize, limit: usize },
     #[error("id prefix: {0}")]
     IdPrefix(model::ValidationError),
-    #[error("Dispatch did not provide required meta keys: [{}]", quoted(.0))]
+    #[error("Dispatch did not provide required meta keys: [{}]", listed(.0))]
     MissingMeta(Vec<String>),
-    #[error("Dispatch request included unpermitted metadata keys: [{}]", quoted(.0))]
+    #[error("Dispatch request included unpermitted metadata keys: [{}]", listed(.0))]
     UnknownMeta(Vec<String>),
 }
 
-fn quoted(keys: &[String]) -> String {
-    keys.iter().map(|key| format!("\"{}\"", key.escape_debug())).collect::<Vec<_>>().join(", ")
+/// As Go prints a list.
+fn listed(keys: &[String]) -> String {
+    keys.iter().map(|key| key.escape_debug().to_string()).collect::<Vec<_>>().join(" ")
 }
 
 /// The job that a dispatch creates, or why it is refused.

@@ -96,7 +96,7 @@ impl CronSchedule {
 
 /// The first launch time of a job that is registered now.
 pub fn next_launch(job: &Job, now: Timestamp) -> Option<Timestamp> {
-    let periodic = job.periodic.as_ref().filter(|periodic| periodic.enabled && !job.stopped)?;
+    let periodic = job.schedule().filter(|periodic| periodic.enabled && !job.stopped)?;
     CronSchedule::parse(periodic).ok()?.next(now)
 }
 

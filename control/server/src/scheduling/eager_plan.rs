@@ -77,7 +77,10 @@ impl Planner {
             let Command::RegisterJob { eval, .. } = &registration.command else { return None };
             // A template itself has no allocations, so there is no evaluation.
             let eval = next.eval(eval.id)?;
-            view.plan_in(&next, eval, time, seed)
+            let started_at = std::time::Instant::now();
+            let plan = view.plan_in(&next, eval, time, seed);
+            self.measure_planning(next.job(&eval.job_id).map(|job| job.kind), started_at);
+            plan
         };
         // Capacity that is missing in this view may exist in a newer state, so leave such jobs to the broker.
         if plan_chunks::size(&plan) > plan_chunks::CHANGES_MAX

@@ -19,6 +19,7 @@
 pub mod child_jobs;
 mod cron;
 mod eager_plan;
+mod job_kinds;
 mod plan_chunks;
 mod planner;
 pub mod rebalance;
@@ -27,6 +28,7 @@ mod view;
 mod worker;
 
 pub use cron::{CronSchedule, ScheduleError, next_launch};
+pub use job_kinds::{JobKinds, UnknownScheduler};
 pub use view::{explain, state_of};
 
 use crate::clock::{self, WallClock};
@@ -59,13 +61,44 @@ pub struct Scheduler {
     clock: Arc<WallClock>,
     /// Number of evaluations planned concurrently on this server.
     threads: watch::Sender<usize>,
+    kinds: watch::Sender<JobKinds>,
+    compatibility_mode: bool,
     /// Alive while this server leads.
     planner: Mutex<Weak<Planner>>,
 }
 
+/// Numbers of evaluations in the broker.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct QueueLengths {
+    /// Waiting for a worker.
+    pub ready: usize,
+    /// Waiting for another evaluation of the same job.
+    pub pending: usize,
+    pub delayed: usize,
+    /// Being planned.
+    pub outstanding: usize,
+}
+
 impl Scheduler {
-    pub(crate) fn new(replica: Arc<Replica>, clock: Arc<WallClock>, threads: usize) -> Self {
-        Self { replica, clock, threads: watch::Sender::new(threads), planner: Mutex::default() }
+    pub(crate) fn new(replica: Arc<Replica>, clock: Arc<WallClock>, threads: usize, kinds: JobKinds) -> Self {
+        let (threads, kinds) = (watch::Sender::new(threads), watch::Sender::new(kinds));
+        Self { replica, clock, threads, kinds, compatibility_mode: false, planner: Mutex::default() }
+    }
+
+    pub(crate) fn with_compatibility_mode(self, compatibility_mode: bool) -> Self {
+        Self { compatibility_mode, ..self }
+    }
+
+    /// The types of jobs that this server plans.
+    pub fn kinds(&self) -> JobKinds {
+        *self.kinds.borrow()
+    }
+
+    pub fn set_kinds(&self, kinds: JobKinds) {
+        self.kinds.send_replace(kinds);
+        if let Some(planner) = self.planner() {
+            planner.wake();
+        }
     }
 
     /// Number of evaluations planned concurrently on this server.
@@ -78,6 +111,11 @@ impl Scheduler {
         if let Some(planner) = self.planner() {
             planner.resize_threads();
         }
+    }
+
+    /// `None` unless this server leads.
+    pub fn queue_lengths(&self) -> Option<QueueLengths> {
+        self.planner()?.queue_lengths()
     }
 
     fn planner(&self) -> Option<Arc<Planner>> {
@@ -147,7 +185,8 @@ fn follow_up(catalog: &Catalog, eval: &Evaluation) -> Evaluation {
     let waits = |other: &&Arc<Evaluation>| other.status == EvalStatus::Pending && other.wait_until > now;
     let waiting = catalog.evals_of_job(&eval.job_id).filter(waits).map(|other| other.wait_until);
     let wait_until = waiting.fold(now.plus(broker::Config::follow_up_after(clock::random_seed())), Ord::min);
-    Evaluation { wait_until, ..new_eval(eval.job_id.clone(), eval.priority, EvalTrigger::FailedFollowUp) }
+    let next = new_eval(eval.job_id.clone(), eval.priority, EvalTrigger::FailedFollowUp);
+    Evaluation { wait_until, previous: Some(eval.id), ..next }
 }
 
 /// The next evaluation, with the failed one's requests, which no plan has carried out.

@@ -2,7 +2,7 @@
 //! concludes the evaluation.
 
 use crate::state::evals::new_eval;
-use model::{Command, EvalTrigger, Evaluation, Plan};
+use model::{Command, Evaluation, Plan};
 
 /// Maximum number of stops, in-place updates and placements in one command; some hundred kilobytes.
 pub(super) const CHANGES_MAX: usize = 4000;
@@ -59,9 +59,12 @@ pub(super) fn without_names(mut plan: Plan) -> Plan {
 }
 
 pub(super) fn command(plan: Plan, eval: &Evaluation) -> Command {
+    // A follow-up continues what its evaluation began, such as a drain or a delayed reschedule.
     let follow_up = plan.follow_up_at.map(|wait_until| Evaluation {
         wait_until,
-        ..new_eval(eval.job_id.clone(), eval.priority, EvalTrigger::AllocUpdate)
+        node_id: eval.node_id,
+        previous: Some(eval.id),
+        ..new_eval(eval.job_id.clone(), eval.priority, eval.trigger)
     });
     Command::ApplyPlan { plan: Box::new(without_names(plan)), follow_up }
 }

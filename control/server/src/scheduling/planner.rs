@@ -1,12 +1,12 @@
 //! The state shared by planning workers: the view, kept up to date with the catalog, and on the leader the broker. A
 //! follower has no broker, because the leader tells it what to plan.
 
-use super::Scheduler;
 use super::view::View;
+use super::{JobKinds, Scheduler};
 use crate::clock::{self, SteadyClock};
 use broker::{Broker, Capacity, Config, Delivery, Outcome};
 use catalog::{Catalog, Change, Row};
-use model::{Allocation, EvalId, EvalStatus, Evaluation, Index, Job, NodeId, Timestamp};
+use model::{Allocation, EvalId, EvalStatus, Evaluation, Index, Job, JobId, JobKind, NodeId, Timestamp};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,6 +30,8 @@ pub(crate) struct Planner {
     ready: Notify,
     /// Wakes the tasks that deliver evaluations to remote workers.
     remote_ready: Notify,
+    /// Whether some remote worker has declined evaluations because of their jobs' type.
+    has_selective_remotes: AtomicBool,
     /// Limits the number of concurrent planning threads.
     threads: Arc<Semaphore>,
     /// How many threads that is.
@@ -47,7 +49,7 @@ pub(super) type ThreadPermit = OwnedSemaphorePermit;
 
 impl Planner {
     pub(super) fn for_leader(scheduler: Arc<Scheduler>, term: u64) -> Self {
-        let view = View::of(scheduler.replica.snapshot());
+        let view = View::of(scheduler.replica.snapshot(), scheduler.compatibility_mode);
         let (clock, mut broker) = (SteadyClock::start(), Broker::new(Config::DEFAULT, term, view.catalog.index()));
         observe_all(&mut broker, &clock, &view);
         Self::with(scheduler, view, clock, Some(Mutex::new(broker)))
@@ -55,7 +57,7 @@ impl Planner {
 
     /// Creates the state for a server that plans on behalf of the leader.
     pub(super) fn for_follower(scheduler: Arc<Scheduler>) -> Self {
-        let view = View::of(scheduler.replica.snapshot());
+        let view = View::of(scheduler.replica.snapshot(), scheduler.compatibility_mode);
         Self::with(scheduler, view, SteadyClock::start(), None)
     }
 
@@ -73,6 +75,7 @@ impl Planner {
             view: RwLock::new(view),
             ready: Notify::new(),
             remote_ready: Notify::new(),
+            has_selective_remotes: AtomicBool::new(false),
         }
     }
 
@@ -159,7 +162,7 @@ impl Planner {
 
     fn follow(&self, view: &mut View, broker: Option<&mut Broker>, newest: Catalog) {
         if newest.restored_at() != view.catalog.restored_at() {
-            *view = View::of(newest);
+            *view = View::of(newest, self.scheduler.compatibility_mode);
             let Some(broker) = broker else { return };
             *broker = Broker::new(Config::DEFAULT, self.scheduler.replica.status().borrow().term, view.catalog.index());
             return observe_all(broker, &self.clock, view);
@@ -182,9 +185,12 @@ impl Planner {
         }
     }
 
-    fn wake(&self) {
+    pub(super) fn wake(&self) {
         self.ready.notify_one();
         self.remote_ready.notify_one();
+        if self.has_selective_remotes.load(Ordering::Acquire) {
+            self.remote_ready.notify_waiters();
+        }
     }
 
     /// Waits for a free thread and then for an evaluation to plan on it.
@@ -192,7 +198,8 @@ impl Planner {
         loop {
             let ready = self.ready.notified();
             let thread = self.thread().await;
-            if let Some(delivery) = self.dequeue() {
+            let kinds = self.scheduler.kinds();
+            if let Some(delivery) = self.dequeue(|kind| kinds.contains(kind)) {
                 return (delivery, thread);
             }
             drop(thread);
@@ -200,12 +207,15 @@ impl Planner {
         }
     }
 
-    /// Waits for an evaluation that this server's own threads would not reach soon.
-    pub(super) async fn next_for_remote(&self) -> Delivery {
+    /// Waits for an evaluation of these `kinds` that this server's own threads would not reach soon, or do not plan.
+    pub(super) async fn next_for_remote(&self, kinds: JobKinds) -> Delivery {
+        self.has_selective_remotes.fetch_or(kinds != JobKinds::ALL, Ordering::AcqRel);
         loop {
             let ready = self.remote_ready.notified();
-            if self.has_backlog()
-                && let Some(delivery) = self.dequeue()
+            let (own, has_backlog) = (self.scheduler.kinds(), self.has_backlog());
+            if (has_backlog || own != JobKinds::ALL)
+                && let Some(delivery) =
+                    self.dequeue(|kind| kinds.contains(kind) && (has_backlog || !own.contains(kind)))
             {
                 return delivery;
             }
@@ -245,16 +255,21 @@ impl Planner {
         };
         let plans =
             self.scheduler.threads() > 0 && !self.scheduler.replica.catalog().borrow().scheduler_settings().is_paused;
-        plans && self.broker().is_some_and(free)
+        plans && self.scheduler.kinds().contains(job.kind) && self.broker().is_some_and(free)
     }
 
-    fn dequeue(&self) -> Option<Delivery> {
+    fn dequeue(&self, plans: impl Fn(JobKind) -> bool) -> Option<Delivery> {
         if self.paused.load(Ordering::Acquire) {
             return None;
         }
+        let is_selective =
+            [JobKind::Service, JobKind::Batch, JobKind::System, JobKind::Sysbatch].map(&plans).contains(&false);
+        let catalog = is_selective.then(|| self.scheduler.replica.snapshot());
+        let accepts =
+            |id: &JobId| catalog.as_ref().and_then(|catalog| catalog.job(id)).is_none_or(|job| plans(job.kind));
         let mut broker = self.broker()?;
-        let delivery = broker.dequeue(self.clock.now());
-        if broker.has_ready() {
+        let delivery = broker.dequeue_if(self.clock.now(), accepts);
+        if delivery.is_some() && broker.has_ready() {
             self.wake();
         }
         delivery
@@ -303,6 +318,24 @@ impl Planner {
 
     pub(super) fn view_mut(&self) -> RwLockWriteGuard<'_, View> {
         self.view.write()
+    }
+
+    /// Records how long the scheduler took for a job of this kind; `None` if the job is gone.
+    pub(super) fn measure_planning(&self, kind: Option<model::JobKind>, started_at: std::time::Instant) {
+        let name = match kind {
+            Some(model::JobKind::Service) | None => "nomad.nomad.worker.invoke_scheduler.service",
+            Some(model::JobKind::Batch) => "nomad.nomad.worker.invoke_scheduler.batch",
+            Some(model::JobKind::System) => "nomad.nomad.worker.invoke_scheduler.system",
+            Some(model::JobKind::Sysbatch) => "nomad.nomad.worker.invoke_scheduler.sysbatch",
+        };
+        self.scheduler.replica.timings().measure(name, started_at);
+    }
+
+    pub(super) fn queue_lengths(&self) -> Option<super::QueueLengths> {
+        let broker = self.broker()?;
+        let (counts, ready) = (broker.counts(), broker.ready());
+        let pending = counts.waiting.saturating_sub(ready);
+        Some(super::QueueLengths { ready, pending, delayed: counts.delayed, outstanding: counts.outstanding })
     }
 
     fn broker(&self) -> Option<MutexGuard<'_, Broker>> {

@@ -3,7 +3,7 @@
 //! to its own workers; if the other server disappears, the evaluation is requeued.
 
 use super::planner::Planner;
-use super::{Scheduler, worker};
+use super::{JobKinds, Scheduler, worker};
 use broker::Outcome;
 use consensus::Role;
 use futures::Stream;
@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use wire::pb;
 
 /// Well below the broker's acknowledgement timeout.
@@ -24,6 +24,8 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of remote workers per server. Each uses one stream, and all share a connection.
 const WORKERS_MAX: usize = 200;
+/// The metadata of a call with the types of jobs that the caller plans. Without it, it plans all.
+const KINDS_KEY: &str = "enabled-schedulers";
 
 pub(crate) type PlanRequests = Pin<Box<dyn Stream<Item = Result<pb::PlanWanted, Status>> + Send>>;
 
@@ -31,8 +33,12 @@ pub(crate) type PlanRequests = Pin<Box<dyn Stream<Item = Result<pb::PlanWanted, 
 pub(crate) fn accept(
     scheduler: Arc<Scheduler>,
     worker_server: ServerId,
-    responses: Streaming<pb::PlanMade>,
+    request: Request<Streaming<pb::PlanMade>>,
 ) -> Result<PlanRequests, Status> {
+    let names = request.metadata().get(KINDS_KEY).and_then(|names| names.to_str().ok());
+    let kinds = names.map_or(Ok(JobKinds::ALL), |names| JobKinds::parse(names.split(',')));
+    let (kinds, responses) =
+        (kinds.map_err(|error| Status::invalid_argument(error.to_string()))?, request.into_inner());
     let planner = scheduler.planner().ok_or_else(|| Status::failed_precondition("this server is not the leader"))?;
     let (wanted, outbox) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -40,7 +46,7 @@ pub(crate) fn accept(
         let term = status.borrow().term;
         let lost_leadership = status.wait_for(|status| status.role != Role::Leader || status.term != term);
         tokio::select! {
-            () = serve(&planner, &wanted, responses, || scheduler.replica.raft().report_waiting(worker_server.0)) => {}
+            () = serve(&planner, kinds, &wanted, responses, || scheduler.replica.raft().report_waiting(worker_server.0)) => {}
             _ = lost_leadership => {}
         }
     });
@@ -50,13 +56,14 @@ pub(crate) fn accept(
 /// `on_request` is called before each evaluation, for which the remote worker has to catch up with the log.
 async fn serve(
     planner: &Arc<Planner>,
+    kinds: JobKinds,
     wanted: &mpsc::Sender<Result<pb::PlanWanted, Status>>,
     mut responses: Streaming<pb::PlanMade>,
     on_request: impl Fn(),
 ) {
     loop {
         let delivery = tokio::select! {
-            delivery = planner.next_for_remote() => delivery,
+            delivery = planner.next_for_remote(kinds) => delivery,
             // A message without a pending request means that the stream has ended.
             _ = responses.message() => return,
         };
@@ -89,7 +96,7 @@ async fn serve(
 /// Plans for the current leader, with as many concurrent workers as this server is configured for, until the server
 /// stops.
 pub(crate) async fn run(scheduler: Arc<Scheduler>) {
-    let mut schedulers = scheduler.threads.subscribe();
+    let (mut schedulers, mut kinds) = (scheduler.threads.subscribe(), scheduler.kinds.subscribe());
     loop {
         let (shared, count) = (Mutex::default(), *schedulers.borrow_and_update());
         let workers = (0..count.min(WORKERS_MAX)).map(|_| run_worker(&scheduler, &shared));
@@ -97,6 +104,7 @@ pub(crate) async fn run(scheduler: Arc<Scheduler>) {
             _ = futures::future::join_all(workers), if count > 0 => {}
             // The leader redelivers what was being planned.
             _ = schedulers.changed() => {}
+            _ = kinds.changed() => {}
         }
     }
 }
@@ -126,7 +134,10 @@ async fn work_for_leader(scheduler: &Arc<Scheduler>, leader: ServerId, shared: &
         .client_for_planning(leader)
         .ok_or_else(|| Status::unavailable("the leader's address is not known yet"))?;
     let (responses, outbox) = mpsc::channel(1);
-    let mut requests = client.help(ReceiverStream::new(outbox)).await?.into_inner();
+    let mut request = Request::new(ReceiverStream::new(outbox));
+    let kinds = scheduler.kinds().names().join(",").parse().expect("the names are ASCII");
+    request.metadata_mut().insert(KINDS_KEY, kinds);
+    let mut requests = client.help(request).await?.into_inner();
     let mut planner: Option<Arc<Planner>> = None;
     loop {
         let wanted = match tokio::time::timeout(IDLE_MAX, requests.message()).await {

@@ -20,6 +20,8 @@ pub(super) struct View {
     pub(super) catalog: Catalog,
     state: ClusterState,
     classes: Classes,
+    /// See [`ClusterView::drains_without_capacity`].
+    drains_without_capacity: bool,
 }
 
 /// Groups nodes into classes of equivalent ones.
@@ -30,11 +32,11 @@ struct Classes {
 }
 
 impl View {
-    pub(super) fn of(catalog: Catalog) -> Self {
+    pub(super) fn of(catalog: Catalog, drains_without_capacity: bool) -> Self {
         let state = state_of(&catalog);
         let mut classes = Classes::default();
-        catalog.nodes().for_each(|node| classes.set(node.id, Some(node)));
-        Self { catalog, state, classes }
+        catalog.nodes().filter(|node| node.runs_tasks()).for_each(|node| classes.set(node.id, Some(node)));
+        Self { catalog, state, classes, drains_without_capacity }
     }
 
     /// Updates the view to `newest`, given the changes since its current state.
@@ -43,8 +45,9 @@ impl View {
             match change {
                 Change::Node(Row { before, after }) => {
                     let Some(id) = after.as_ref().or(before.as_ref()).map(|node| node.id) else { continue };
-                    self.state.set_node(id, after.as_ref());
-                    self.classes.set(id, after.as_deref());
+                    let after = after.as_ref().filter(|node| node.runs_tasks());
+                    self.state.set_node(id, after);
+                    self.classes.set(id, after.map(AsRef::as_ref));
                 }
                 Change::Allocation(Row { before, after }) => self.state.change_alloc(before.as_ref(), after.as_ref()),
                 Change::Volume(Row { before, after }) => {
@@ -103,9 +106,10 @@ impl View {
 
     /// Plans from `catalog`, which must have the same nodes and allocations as the view's own.
     pub(super) fn plan_in(&self, catalog: &Catalog, eval: &Evaluation, time: ClockReading, seed: u64) -> Plan {
-        let plan =
-            with_view(&self.state, catalog, eval, time, |view, job| scheduler::plan(view, eval, job, time.now, seed));
-
+        let plan = with_view(&self.state, catalog, eval, time, |view, job| {
+            let view = ClusterView { drains_without_capacity: self.drains_without_capacity, ..view };
+            scheduler::plan(&view, eval, job, time.now, seed)
+        });
         Plan { preemption_evals: self.evals_of_preempted(&plan), ..plan }
     }
 
@@ -181,12 +185,13 @@ pub fn explain(
     time: ClockReading,
     seed: u64,
 ) -> (Plan, BTreeMap<String, GroupChanges>) {
-    with_view(&state_of(catalog), catalog, eval, time, |view, job| scheduler::explain(view, eval, job, time.now, seed))
+    with_view(&state_of(catalog), catalog, eval, time, |view, job| scheduler::explain(&view, eval, job, time.now, seed))
 }
 
 pub fn state_of(catalog: &Catalog) -> ClusterState {
     let live = catalog.allocs().filter(|alloc| alloc.is_live());
-    let mut state = ClusterState::of(catalog.index(), catalog.nodes(), live).with_volumes(catalog.volumes());
+    let nodes = catalog.nodes().filter(|node| node.runs_tasks());
+    let mut state = ClusterState::of(catalog.index(), nodes, live).with_volumes(catalog.volumes());
     state.mass_failure_nodes = held_by_mass_failure(catalog);
     state
 }
@@ -201,7 +206,7 @@ fn with_view<T>(
     catalog: &Catalog,
     eval: &Evaluation,
     time: ClockReading,
-    plan: impl FnOnce(&ClusterView<'_>, Option<&Job>) -> T,
+    plan: impl FnOnce(ClusterView<'_>, Option<&Job>) -> T,
 ) -> T {
     let allocs = catalog.allocs_of_job(&eval.job_id).map(AsRef::as_ref).collect();
     let deployment = catalog.latest_deployment(&eval.job_id).map(AsRef::as_ref);
@@ -219,7 +224,7 @@ fn with_view<T>(
         clock_jump: time.ahead,
         ..ClusterView::new(state, catalog.job_versions(&eval.job_id), allocs, deployment)
     };
-    plan(&view, job)
+    plan(view, job)
 }
 
 /// The job's evaluations that a plan for `eval` covers, and whose requests it therefore carries out. Those that wait

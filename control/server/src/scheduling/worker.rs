@@ -13,7 +13,7 @@ use model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Maximum number of consecutive plans without progress, for services and for batch jobs; Nomad's limits.
 const ATTEMPTS_MAX: u32 = 5;
@@ -138,7 +138,9 @@ async fn plan(planner: &Arc<Planner>, id: EvalId, thread: Option<ThreadPermit>) 
             let eval = view.representative(id, time.now.max(due))?;
             let time = ClockReading { now: time.now.max(due.unless_future(time.now)), ..time };
             let job_ends = view.catalog.job(&eval.job_id).is_some_and(|job| job.kind.is_batch());
+            let started_at = Instant::now();
             let plan = view.plan(&eval, time, seed);
+            shared.measure_planning(view.catalog.job(&eval.job_id).map(|job| job.kind), started_at);
             let reserved = plan.placements.iter().cloned().map(Arc::new).collect();
             Planned { eval, job_ends, plan, reserved }
         };
@@ -173,7 +175,9 @@ fn reasons(failure: &PlacementFailure) -> (Vec<String>, Vec<String>, Vec<String>
 /// Proposes the plan chunk by chunk, and releases what it reserved but did not get.
 async fn submit(planner: &Arc<Planner>, planned: Planned) -> Outcome {
     let Planned { eval, plan, reserved, .. } = planned;
+    let started_at = Instant::now();
     let (outcome, dropped) = propose(planner, &eval, plan).await;
+    planner.scheduler.replica.timings().measure("nomad.nomad.plan.submit", started_at);
     let lost: Vec<Arc<Allocation>> = match &outcome {
         Outcome::Applied(_) => Vec::new(),
         Outcome::Conflict { .. } => reserved.into_iter().filter(|alloc| dropped.contains(&alloc.id)).collect(),

@@ -10,6 +10,7 @@
 //! Files are written and read as streams, so their size does not cost memory. They contain the
 //! authority's key only in encrypted form, and only digests of join tokens.
 
+use super::archive;
 use crate::util::hex;
 use bytes::Bytes;
 use catalog::Catalog;
@@ -52,6 +53,11 @@ pub struct SnapshotMeta {
 pub enum SnapshotError {
     #[error("not a meshctl snapshot file; create one with `meshctl operator snapshot save`")]
     NotASnapshot,
+    #[error(
+        "this is a snapshot of Nomad or Consul, which meshctl cannot restore; restore it there, and copy the data with \
+         `meshctl migrate import`"
+    )]
+    Foreign,
     #[error("the snapshot file is corrupt: checksum mismatch; use another copy")]
     Checksum,
     #[error("invalid snapshot metadata: {0}")]
@@ -66,6 +72,7 @@ impl From<io::Error> for SnapshotError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::Truncated,
+            io::ErrorKind::InvalidData => Self::Checksum,
             _ => Self::Io(error),
         }
     }
@@ -82,9 +89,9 @@ impl From<SnapshotError> for HttpError {
 
 /// A snapshot file of a catalog. Its length is known before it is written.
 pub struct SnapshotFile {
+    pub(super) meta: SnapshotMeta,
     image: CatalogImage,
     head: Vec<u8>,
-    body_bytes: u64,
     /// SHA-256 of the whole file.
     pub digest: [u8; DIGEST_BYTES],
 }
@@ -108,15 +115,13 @@ impl SnapshotFile {
             rows: rows(&image),
         };
         let head = [MAGIC, &serde_json::to_vec(&meta)?, b"\n"].concat();
-        let mut snapshot = Self { image, head, body_bytes: count.0, digest: [0; DIGEST_BYTES] };
-        let mut file = DigestWriter { inner: io::sink(), digest: Digest::default() };
-        snapshot.write(&mut file)?;
-        snapshot.digest = file.digest.finish();
+        let mut snapshot = Self { meta, image, head, digest: [0; DIGEST_BYTES] };
+        snapshot.digest = digest_of(|to| snapshot.write(to))?;
         Ok(snapshot)
     }
 
     pub fn bytes(&self) -> u64 {
-        self.head.len() as u64 + self.body_bytes + DIGEST_BYTES as u64
+        self.head.len() as u64 + self.meta.bytes + DIGEST_BYTES as u64
     }
 
     pub fn write(&self, to: impl Write) -> io::Result<()> {
@@ -129,9 +134,19 @@ impl SnapshotFile {
     }
 }
 
-/// Reads a snapshot file and passes the state to `on_chunk` in chunks. They must not be used before this function
-/// returns successfully, because only then is the checksum verified.
+/// Reads a snapshot file, which may be in an [`archive`], and passes the state to `on_chunk` in chunks. They must not
+/// be used before this function returns successfully, because only then is the checksum verified.
 pub fn read_snapshot(
+    mut from: impl Read,
+    on_chunk: impl FnMut(Vec<u8>) -> io::Result<()>,
+) -> Result<SnapshotMeta, SnapshotError> {
+    let mut start = Vec::new();
+    from.by_ref().take(archive::GZIP_MAGIC.len() as u64).read_to_end(&mut start)?;
+    let whole = start.as_slice().chain(from);
+    if start == archive::GZIP_MAGIC { archive::read(whole, on_chunk) } else { read_plain(whole, on_chunk) }
+}
+
+pub(super) fn read_plain(
     from: impl Read,
     mut on_chunk: impl FnMut(Vec<u8>) -> io::Result<()>,
 ) -> Result<SnapshotMeta, SnapshotError> {
@@ -181,6 +196,13 @@ impl Write for ChunkWriter {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// The SHA-256 of what `write` writes.
+pub fn digest_of(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<[u8; DIGEST_BYTES]> {
+    let mut to = DigestWriter { inner: io::sink(), digest: Digest::default() };
+    write(&mut to)?;
+    Ok(to.digest.finish())
 }
 
 struct DigestWriter<W> {

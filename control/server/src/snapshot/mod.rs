@@ -1,5 +1,6 @@
 //! Operator snapshots: the file format, and saving them on a schedule. Raft's own snapshots belong to `consensus`.
 
+pub mod archive;
 pub mod file;
 mod name;
 mod schedule;

@@ -8,24 +8,29 @@
 //!     all have met the same servers, as many as are expected: the first of them by name creates the cluster
 //! ```
 //!
+//! A server without `bootstrap_expect` takes the number from the servers that it meets.
+//!
 //! The bootstrapping server has learned from each of the others that it has met exactly the same servers. So two groups
 //! that cannot reach each other can both form a cluster only if each has the expected number of servers.
 
 use crate::cluster::aws::bootstrap::BootstrapClaim;
 use crate::cluster::introduction::{IntroduceError, Introduction, PEERS_MAX, introduce, reply, verify_request};
+use crate::cluster::trust::JoinTrust;
 use crate::config::ServerConfig;
-use crate::rpc::connections::{self, ServerPhase};
+use crate::joiner::{JoinPeerError, Joiner};
+use crate::rpc::connections::{self, Peer, ServerPhase};
 use crate::util::{self, ErrorChain};
 use futures::future::join_all;
+use http_util::host::is_own_address;
+use model::Role;
 use parking_lot::{Mutex, MutexGuard};
-use pki::ClusterSecret;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -43,7 +48,11 @@ const NO_TOKEN: &str = "belongs to a cluster but issued no join token; see its l
 
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    #[error("cluster_secret: required to form a cluster")]
+    #[error(
+        "forming a cluster with servers on other machines needs a secret that all of them share; set `encrypt` (in \
+         Nomad's `server` block, or in Consul's configuration) or `join.keys` to the output of `openssl rand -base64 \
+         32`, or `secret_file`, or enable TLS for RPCs"
+    )]
     MissingSecret,
     #[error(
         "bootstrap_expect: this server expects {own} servers, but {peer} expects {theirs}; use the same number on all"
@@ -75,36 +84,33 @@ pub(crate) enum Outcome {
 pub(crate) async fn run(
     config: &ServerConfig,
     advertise: SocketAddr,
-    listener: TcpListener,
+    sockets: Arc<[TcpListener]>,
     expect: u32,
     claim: BootstrapClaim<'_>,
 ) -> Result<Outcome, BootstrapError> {
-    let secret = config.cluster_secret.clone().ok_or(BootstrapError::MissingSecret)?;
+    let trust = JoinTrust::new(config);
+    if expect != 1 && !trust.has_secret() {
+        if !trust.trusts_local(Role::Server) || config.retry_join.iter().any(|query| query.contains("provider=")) {
+            return Err(BootstrapError::MissingSecret);
+        }
+        tracing::warn!("only servers on this machine can join; for others, set `encrypt` or `join.keys`");
+    }
     let credentials = pki::provisional_credentials()?;
-    let bootstrap = Arc::new(Bootstrap {
-        secret,
-        leaf: pki::sha256(&credentials.leaf),
-        own: Introduction {
-            name: config.name.clone(),
-            rpc_address: advertise.to_string(),
-            expect,
-            met: Vec::new(),
-            met_at: Vec::new(),
-            token: String::new(),
-        },
-        met: Mutex::default(),
-    });
+    let (name, rpc_address) = (config.name.clone(), advertise.to_string());
+    let own = Introduction { name, rpc_address, expect, ..Introduction::default() };
+    let bootstrap = Arc::new(Bootstrap::new(trust, pki::sha256(&credentials.leaf), own, config.joiner.clone()));
     let (stop, stopped) = watch::channel(false);
     let tls = credentials.server_config()?;
     let served = tonic::transport::Server::builder()
         .add_service(JoinServer::new(BootstrapService(Arc::clone(&bootstrap))))
         .serve_with_incoming_shutdown(
-            connections::incoming(listener, tls, ServerPhase::Bootstrapping, Arc::default()),
+            connections::incoming(sockets, tls, ServerPhase::Bootstrapping, Arc::default()),
             util::stopped(stopped),
         );
     tracing::info!(name = config.name, expect, "forming a cluster: waiting for the other servers");
     let outcome = tokio::select! {
         outcome = bootstrap.create_or_join(advertise, &config.retry_join, claim) => outcome,
+        () = config.joiner.serve(|address| bootstrap.join_peer(address)) => Err(BootstrapError::ListenerStopped),
         ended = served => match ended {
             Ok(()) => Err(BootstrapError::ListenerStopped),
             Err(error) => Err(error.into()),
@@ -116,10 +122,13 @@ pub(crate) async fn run(
 
 /// The state of a server that has no cluster yet: its identity and the servers it has met.
 struct Bootstrap {
-    secret: ClusterSecret,
+    trust: JoinTrust,
     leaf: [u8; 32],
     own: Introduction,
     met: Mutex<KnownPeers>,
+    /// Notified when a server has appeared or has met others, so that the next round need not wait.
+    news: Notify,
+    joiner: Joiner,
 }
 
 #[derive(Default)]
@@ -140,6 +149,11 @@ struct KnownPeer {
 }
 
 impl Bootstrap {
+    fn new(trust: JoinTrust, leaf: [u8; 32], own: Introduction, joiner: Joiner) -> Self {
+        joiner.set_met(Vec::new());
+        Self { trust, leaf, own, met: Mutex::default(), news: Notify::new(), joiner }
+    }
+
     async fn create_or_join(
         &self,
         advertise: SocketAddr,
@@ -152,10 +166,15 @@ impl Bootstrap {
             let are_all_looked_up = discovery.look_up(retry_join, &mut failures).await;
             let mut addresses = self.known_addresses();
             addresses.extend(discovery.found.values().flatten());
+            addresses.extend(*self.joiner.merge_target().borrow());
             addresses.remove(&advertise);
+            let is_remote = |address: &SocketAddr| !is_own_address(address.ip());
+            if self.own.expect != 1 && !self.trust.has_secret() && discovery.found.values().flatten().any(is_remote) {
+                return Err(BootstrapError::MissingSecret);
+            }
             // Contact all at once, because one that is down takes long to time out.
             let introduction = self.introduction();
-            let ask = async |address| (address, introduce(&self.secret, address, &introduction).await);
+            let ask = async |address| (address, introduce(&self.trust, address, &introduction).await);
             for (address, response) in join_all(addresses.into_iter().map(ask)).await {
                 if let Some(token) = self.on_response(address, response, &mut failures)? {
                     return Ok(Outcome::Join { server: address, token });
@@ -174,7 +193,17 @@ impl Bootstrap {
                 tracing::info!(reason, "waiting to bootstrap the cluster");
                 logged = Some(reason);
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            let _ = tokio::time::timeout(RETRY_INTERVAL, self.news.notified()).await;
+        }
+    }
+
+    /// Meets the server that `agent/join` names. The next round goes on from there, also if it belongs to a cluster.
+    async fn join_peer(&self, address: SocketAddr) -> Result<(), JoinPeerError> {
+        let other = introduce(&self.trust, address, &self.introduction()).await;
+        let other = other.map_err(|error| JoinPeerError::Failed(ErrorChain(&error).to_string()))?;
+        match self.record(Introduction { token: String::new(), ..other }) {
+            Ok(()) | Err(BootstrapError::InProgress(_)) => Ok(()),
+            Err(error) => Err(JoinPeerError::Failed(error.to_string())),
         }
     }
 
@@ -216,7 +245,7 @@ impl Bootstrap {
     }
 
     fn record(&self, other: Introduction) -> Result<(), BootstrapError> {
-        if other.expect != self.own.expect {
+        if other.expect != self.own.expect && other.expect != 0 && self.own.expect != 0 {
             return Err(BootstrapError::ExpectMismatch {
                 own: self.own.expect,
                 peer: other.name,
@@ -231,7 +260,14 @@ impl Bootstrap {
             return Err(BootstrapError::InProgress(self.own.name.clone()));
         }
         if other.name != self.own.name {
+            let before = met.introductions();
             met.insert(other, &self.own);
+            let after = met.introductions();
+            if after != before {
+                self.news.notify_one();
+                let located = after.into_iter().filter_map(|other| Some((other.name, other.rpc_address.parse().ok()?)));
+                self.joiner.set_met(located.collect());
+            }
         }
         Ok(())
     }
@@ -244,7 +280,10 @@ impl Bootstrap {
     fn introduction_with(&self, others: &[Introduction]) -> Introduction {
         let names: BTreeSet<&String> = others.iter().map(|other| &other.name).chain([&self.own.name]).collect();
         let met_at = others.iter().map(|other| other.rpc_address.clone()).collect();
-        Introduction { met: names.into_iter().cloned().collect(), met_at, ..self.own.clone() }
+        let waiting = others.iter().filter(|other| !other.met.is_empty());
+        let expect = [&self.own].into_iter().chain(waiting).map(|server| server.expect).find(|expect| *expect != 0);
+        let met = names.into_iter().cloned().collect();
+        Introduction { met, met_at, expect: expect.unwrap_or_default(), ..self.own.clone() }
     }
 
     fn met(&self) -> MutexGuard<'_, KnownPeers> {
@@ -333,6 +372,9 @@ impl KnownPeer {
 /// Why `own` does not create the cluster now, or `None` if it does: there are enough servers, each has met the same
 /// ones, and `own` is the first by name.
 fn blocker(own: &Introduction, others: &[Introduction]) -> Option<String> {
+    if own.expect == 0 {
+        return Some("`bootstrap_expect` is not set, so this server only joins others".to_owned());
+    }
     if own.met.len() < own.expect as usize {
         return Some(format!("expected {} servers, found: {}", own.expect, own.met.join(", ")));
     }
@@ -375,15 +417,19 @@ impl Join for BootstrapService {
         Err(waiting())
     }
 
+    async fn enroll(&self, _request: Request<pb::EnrollRequest>) -> Result<Response<pb::EnrollReply>, Status> {
+        Err(waiting())
+    }
+
     async fn link(&self, _request: Request<pb::LinkRequest>) -> Result<Response<pb::LinkReply>, Status> {
         Err(waiting())
     }
 
     async fn introduce(&self, request: Request<pb::IntroduceRequest>) -> Result<Response<pb::IntroduceReply>, Status> {
-        let bootstrap = &self.0;
-        let (nonce, other) = verify_request(&bootstrap.secret, &bootstrap.leaf, request.into_inner())?;
+        let (bootstrap, caller) = (&self.0, Peer::endpoints(&request));
+        let (nonce, other) = verify_request(&bootstrap.trust, caller, &bootstrap.leaf, request.into_inner()).await?;
         bootstrap.record(other).map_err(|error| Status::failed_precondition(error.to_string()))?;
-        Ok(Response::new(reply(&bootstrap.secret, &bootstrap.leaf, &nonce, bootstrap.introduction())))
+        Ok(Response::new(reply(&bootstrap.trust, &bootstrap.leaf, &nonce, bootstrap.introduction())?))
     }
 }
 
@@ -450,14 +496,25 @@ mod tests {
         assert_eq!(discovery.found["10.0.0.1:4647"], [SocketAddr::from(([10, 0, 0, 1], 4647))]);
     }
 
+    fn waiting_for(expect: u32, name: &str) -> Bootstrap {
+        Bootstrap::new(JoinTrust::default(), [0; 32], Introduction { expect, ..server(name, &[]) }, Joiner::default())
+    }
+
+    #[test]
+    fn a_server_without_a_number_takes_that_of_a_waiting_peer() {
+        let bootstrap = waiting_for(0, "a");
+        assert!(bootstrap.decide().unwrap().contains("only joins others"));
+        bootstrap.record(Introduction { expect: 2, ..server("b", &["a", "b"]) }).unwrap();
+        assert_eq!((bootstrap.introduction().expect, bootstrap.decide()), (2, None));
+
+        let bootstrap = waiting_for(0, "a");
+        bootstrap.record(Introduction { expect: 1, ..server("member", &[]) }).unwrap();
+        assert!(bootstrap.decide().is_some() && bootstrap.introduction().expect == 0);
+    }
+
     #[test]
     fn a_server_that_arrives_after_the_decision_is_not_recorded() {
-        let bootstrap = Bootstrap {
-            secret: ClusterSecret::generate().unwrap(),
-            leaf: [0; 32],
-            own: Introduction { expect: 1, ..server("b", &[]) },
-            met: Mutex::default(),
-        };
+        let bootstrap = waiting_for(1, "b");
         assert_eq!(bootstrap.decide(), None);
         let late = Introduction { expect: 1, ..server("a", &["a"]) };
         assert!(bootstrap.record(late).unwrap_err().to_string().contains("is bootstrapping the cluster"));

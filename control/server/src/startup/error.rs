@@ -14,6 +14,10 @@ use std::path::PathBuf;
 pub enum StartError {
     #[error("{key}: failed to listen on {address}; {hint}")]
     Bind { key: &'static str, address: SocketAddr, hint: String, source: std::io::Error },
+    #[error(transparent)]
+    Listen(#[from] http_util::ListenError),
+    #[error("join")]
+    JoinCertificate(#[from] pki::JoinCertificateError),
     #[error("tls")]
     Tls(#[source] pki::CertificateError),
     #[error(

@@ -4,34 +4,63 @@ use super::StartError;
 use crate::config::ServerConfig;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tokio::net::TcpListener;
 
 pub(super) struct Listeners {
-    pub(super) rpc: TcpListener,
+    /// The RPC port and its aliases.
+    pub(super) rpc: Arc<[TcpListener]>,
     pub(super) rpc_address: SocketAddr,
     pub(super) http: Option<http_util::Listener>,
 }
 
 impl Listeners {
     pub(super) async fn bind(config: &ServerConfig) -> Result<Self, StartError> {
-        let rpc = bind("rpc_bind", config.rpc_bind).await?;
-        let tls = config.http_tls.as_ref().map(http_util::TlsFiles::read).transpose().map_err(StartError::Tls)?;
-        let http = match config.http_bind {
-            Some(address) => {
-                let bound = http_util::Listener::bind(address, tls).await;
-                Some(bound.map_err(|error| bind_error("http_bind", address, error))?)
-            }
-            None => None,
-        };
-        Ok(Self {
-            rpc_address: rpc.local_addr().map_err(|error| bind_error("rpc_bind", config.rpc_bind, error))?,
-            rpc,
-            http,
-        })
+        let main = bind("rpc_bind", config.rpc_bind).await?;
+        let rpc_address = main.local_addr().map_err(|error| bind_error("rpc_bind", config.rpc_bind, error))?;
+        let http = bind_http(config).await?;
+        let aliases = bind_aliases(rpc_address, &config.rpc_aliases).await;
+        Ok(Self { rpc: [main].into_iter().chain(aliases).collect(), rpc_address, http })
     }
 }
 
-pub(super) async fn bind(key: &'static str, address: SocketAddr) -> Result<TcpListener, StartError> {
+/// Checks and binds the HTTP port as a start does, for a caller that serves it itself.
+pub async fn open_http(config: &ServerConfig) -> Result<Option<http_util::Listener>, StartError> {
+    config.check()?;
+    bind_http(config).await
+}
+
+async fn bind_http(config: &ServerConfig) -> Result<Option<http_util::Listener>, StartError> {
+    let tls = config.http_tls.as_ref().map(http_util::TlsFiles::read).transpose().map_err(StartError::Tls)?;
+    if config.http_bind.is_none() && config.http_options.unix_sockets.is_empty() {
+        return Ok(None);
+    }
+    match http_util::Listener::open(config.http_bind, tls, &config.http_options).await {
+        Ok(listener) => Ok(Some(listener)),
+        Err(error) => Err(match error.address.parse() {
+            Ok(address) => bind_error("http_bind", address, error.source),
+            Err(_) => error.into(),
+        }),
+    }
+}
+
+/// An alias that is in use is no reason not to start: the program that meshctl replaces may still be running.
+async fn bind_aliases(main: SocketAddr, aliases: &[SocketAddr]) -> Vec<TcpListener> {
+    let (mut addresses, mut listeners) = (vec![main], Vec::new());
+    for alias in aliases {
+        if addresses.iter().any(|bound| http_util::covers(*bound, *alias)) {
+            continue;
+        }
+        addresses.push(*alias);
+        match TcpListener::bind(alias).await {
+            Ok(listener) => listeners.push(listener),
+            Err(error) => tracing::warn!(%alias, %error, "failed to listen on an RPC alias; peers cannot join there"),
+        }
+    }
+    listeners
+}
+
+async fn bind(key: &'static str, address: SocketAddr) -> Result<TcpListener, StartError> {
     TcpListener::bind(address).await.map_err(|error| bind_error(key, address, error))
 }
 

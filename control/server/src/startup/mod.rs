@@ -4,24 +4,29 @@
 use crate::auth::acl::Callers;
 use crate::auth::{CreateTokenError, TokenRequest, renewal};
 use crate::cluster::aws::bootstrap::cluster_secret;
-use crate::cluster::{clock_check, membership};
+use crate::cluster::{clock_check, membership, peer_join};
 use crate::config::{Mode, ServerConfig};
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, DataDirError};
 use crate::raft::{ProposeError, Replica, ReplicaOptions};
 use crate::rpc::http::{HttpApi, NoHttpApi};
 use crate::scheduling::remote_workers;
 use crate::server_state::{ServerIdentity, ServerState};
 use crate::{leader, rpc, util};
+use axum::Router;
 use futures::FutureExt;
+use futures::future::BoxFuture;
+use http_util::ConnectionLimiter;
 use listeners::Listeners;
 use model::{Command, Refusal, ServerId, ServerRecord};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+mod acl_setup;
 mod bootstrap;
 mod error;
 mod listeners;
@@ -29,15 +34,25 @@ mod provision;
 mod recover;
 mod restore;
 mod run;
+mod waiting_api;
 
 pub use error::StartError;
+pub use listeners::open_http;
+pub use provision::{has_cluster, waits_for_others};
 pub use recover::{RecoverError, recover};
 pub use restore::{RestoreError, RestoreSource, restore};
 pub use run::{RunError, run};
+pub use waiting_api::waiting_router;
 
 /// How long a start waits for a leader and for the cluster's state.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
+/// Time for the reply to `agent/join` to reach its client, before the server stops.
+const MERGE_DELAY: Duration = Duration::from_millis(100);
+/// Time limits for leaving the cluster and, in compatibility mode, for transferring leadership. Under Nomad's and
+/// Consul's names a process exits within five seconds, also if all servers stop at once.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(2500);
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Creates the HTTP API of a server: `http_api::new`.
 pub type NewHttpApi = fn(Arc<ServerState>) -> Arc<dyn HttpApi>;
@@ -50,6 +65,39 @@ pub struct Server {
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
     removed: watch::Receiver<Option<String>>,
+    data_dir: DataDir,
+}
+
+/// The server's own HTTP port, which serves from before the server has a cluster.
+struct HttpPort {
+    address: Option<SocketAddr>,
+    router: watch::Sender<Router>,
+    clients: Arc<ConnectionLimiter>,
+    /// Never ends.
+    serving: BoxFuture<'static, ()>,
+}
+
+impl HttpPort {
+    fn new(config: &ServerConfig, listener: Option<http_util::Listener>) -> Self {
+        let own = || Arc::new(ConnectionLimiter::with_per_client_max(config.http_per_client_max));
+        let clients = config.http_served_by_caller.as_ref().map_or_else(own, |http| Arc::clone(&http.clients));
+        let (router, latest) = watch::channel(waiting_router(config));
+        let address = listener.as_ref().and_then(http_util::Listener::tcp_address);
+        let serving = match listener {
+            Some(listener) => listener.serve_latest(latest, Arc::clone(&clients)).boxed(),
+            None => std::future::pending().boxed(),
+        };
+        Self { address, router, clients, serving }
+    }
+}
+
+/// Stops Raft if a start is cancelled, so that the data directory can be opened again.
+struct StopOnCancel(Option<consensus::Raft>);
+
+impl Drop for StopOnCancel {
+    fn drop(&mut self) {
+        self.0.iter().for_each(consensus::Raft::shutdown);
+    }
 }
 
 impl Server {
@@ -61,28 +109,36 @@ impl Server {
         if let Some(secret) = &config.aws.cluster_secret {
             config.cluster_secret = Some(cluster_secret(secret, &config.data_dir).await?);
         }
-        // Port 0 is resolved only by binding. Forming a cluster therefore needs an explicit port, which is bound later.
-        let early = match config.mode {
-            Mode::Form { .. } => None,
-            _ => Some(Listeners::bind(&config).await?),
+        config.join_secrets.check(model::Role::Server)?;
+        if config.joiner.merge_target().borrow().is_some() {
+            config.mode = Mode::join_only();
+        }
+        if matches!(config.mode, Mode::Form { .. }) {
+            provision::wait_for_rejoin_delay(&config).await;
+        }
+        let Listeners { rpc, rpc_address, http } = Listeners::bind(&config).await?;
+        let advertise = *config.rpc_advertise.get_or_insert(rpc_address);
+        let mut http = HttpPort::new(&config, http);
+        // Only a server that may have to wait serves HTTP meanwhile. Clients of the others wait in the backlog.
+        let waits = waits_for_others(&config) && !is_alone(&config);
+        let (data_dir, server_file) = tokio::select! {
+            opened = provision::open_data_dir(&config, advertise, Arc::clone(&rpc)) => opened?,
+            () = &mut http.serving, if waits => unreachable!("a listener serves until it is dropped"),
         };
-        let bound = early.as_ref().map_or(config.rpc_bind, |listeners| listeners.rpc_address);
-        let (data_dir, server_file) = provision::open_data_dir(&config, config.rpc_advertise.unwrap_or(bound)).await?;
+        config.joiner.merge_target().send_replace(None);
         if let (Some(_), Some(secret)) = (&config.aws.cluster_secret, &config.cluster_secret) {
             data_dir.store_cluster_secret(&secret.reveal())?;
         }
-        let listeners = match early {
-            Some(listeners) => listeners,
-            None => Listeners::bind(&config).await?,
-        };
         let identity = provision::load_identity(&config, data_dir.clone(), server_file)?;
         let mode = config.mode.clone();
-        let server = Self::spawn(config, identity, listeners, new_http_api)?;
+        let server = Self::spawn(config, identity, rpc, http, new_http_api)?;
+        let mut guard = StopOnCancel(Some(server.state.raft().clone()));
         if let Err(error) = server.initialize(&data_dir).await {
             server.shutdown().await;
             return Err(error);
         }
         server.wait_for_state().await;
+        guard.0 = None;
         server.warn_of_unused_ranges(&mode);
         Ok(server)
     }
@@ -90,6 +146,11 @@ impl Server {
     /// The HTTP API, for use with the caller's own listener.
     pub fn router(&self) -> axum::Router {
         self.http.router()
+    }
+
+    /// Lets root on this machine use [`Self::router`] without a token, at the address where the caller serves it.
+    pub fn publish_root_key(&self, address: SocketAddr) {
+        self.state.callers().publish_root_key(address);
     }
 
     pub fn id(&self) -> ServerId {
@@ -125,7 +186,14 @@ impl Server {
 
     /// Transfers leadership, stops serving, and then stops Raft. Waits for a write in progress.
     pub async fn shutdown(self) {
-        self.state.membership().step_down().await;
+        let limit = if self.state.compatibility_mode() { STEP_DOWN_TIMEOUT } else { Duration::MAX };
+        if tokio::time::timeout(limit, self.state.membership().step_down()).await.is_err() {
+            tracing::warn!("timed out transferring leadership; the other servers will elect a leader");
+        }
+        self.stop().await;
+    }
+
+    async fn stop(self) {
         self.stop.send_replace(true);
         self.state.sessions().close_all();
         for task in self.tasks {
@@ -135,8 +203,52 @@ impl Server {
         let _ = tokio::task::spawn_blocking(move || raft.shutdown()).await;
     }
 
+    /// Leaves the cluster if other servers remain in it, and shuts down. The next start joins it again as a new server.
+    pub async fn leave(self) {
+        let (data_dir, mut has_left) = (self.data_dir.clone(), false);
+        if self.state.snapshot().servers().count() > 1 {
+            match tokio::time::timeout(LEAVE_TIMEOUT, self.state.membership().remove_server(self.id())).await {
+                Ok(Ok(())) => has_left = true,
+                Ok(Err(error)) => tracing::warn!(%error, "failed to leave the cluster; this server stays a member"),
+                Err(_) => tracing::warn!("timed out leaving the cluster; this server may still be a member"),
+            }
+        }
+        // A leader has tried to transfer leadership as part of its removal.
+        self.stop().await;
+        if (has_left || data_dir.was_removed())
+            && let Err(error) = data_dir.mark_removed(false)
+        {
+            tracing::warn!(%error, "failed to record in the data directory that this server has left");
+        }
+    }
+
+    /// Resolves when `agent/join` has asked this server to give up its empty cluster for another one. Call
+    /// [`Server::shutdown_and_discard`] then, and start again with the same configuration.
+    pub async fn merge_requested(&self) {
+        let mut target = self.state.config().joiner.merge_target().subscribe();
+        drop(target.wait_for(Option::is_some).await);
+        tokio::time::sleep(MERGE_DELAY).await;
+    }
+
+    /// Shuts down and empties the data directory. If data has been stored since the merge was requested, it is kept,
+    /// and the next start resumes the cluster.
+    pub async fn shutdown_and_discard(self) -> Result<(), DataDirError> {
+        let (state, data_dir) = (Arc::clone(&self.state), self.data_dir.clone());
+        self.shutdown().await;
+        if let Some(contents) = peer_join::user_data(&state.snapshot()) {
+            tracing::warn!("not joining the other cluster: this one now has {contents}");
+            state.config().joiner.merge_target().send_replace(None);
+            return Ok(());
+        }
+        data_dir.mark_removed(false)?;
+        DataDir::clear_if_removed(&state.config().data_dir).map(drop)
+    }
+
     pub(crate) async fn start_without_http(config: ServerConfig) -> Result<Server, StartError> {
-        Self::start(ServerConfig { http_bind: None, ..config }, |_| Arc::new(NoHttpApi)).await
+        Self::start(ServerConfig { http_bind: None, http_options: Default::default(), ..config }, |_| {
+            Arc::new(NoHttpApi)
+        })
+        .await
     }
 
     pub(crate) fn state(&self) -> &ServerState {
@@ -144,7 +256,7 @@ impl Server {
     }
 
     /// Waits until this server has applied all that the cluster had committed at the time of the call.
-    async fn caught_up(&self) {
+    pub async fn caught_up(&self) {
         while let Err(error) = self.state.read_barrier().await {
             tracing::debug!(%error, "waiting to catch up with the leader");
             tokio::time::sleep(CATCH_UP_INTERVAL).await;
@@ -155,33 +267,37 @@ impl Server {
     fn spawn(
         config: ServerConfig,
         identity: ServerIdentity,
-        listeners: Listeners,
+        rpc: Arc<[TcpListener]>,
+        http_port: HttpPort,
         new_http_api: NewHttpApi,
     ) -> Result<Server, StartError> {
         let (stop, stopped) = watch::channel(false);
         let (set_removed, removed) = watch::channel(None);
-        let http_address = listeners.http.as_ref().map(|http| http.local);
-        let callers = Callers::new(config.acl, http_address);
+        let http_address = http_port.address;
+        let data_dir = identity.data_dir.clone();
+        let callers = Callers::new(&config.acl, &config.datacenter, http_address);
         let options = ReplicaOptions { pending_max: config.pending_max, lease_reads: config.lease_reads };
         let replica = Replica::start(&identity.data_dir, &identity.server, identity.credentials.mtls()?, options)?;
-        let state = Arc::new(ServerState::new(config, identity, replica, callers, stopped.clone()));
+        let state = Arc::new(ServerState::new(config, identity, replica, callers, http_port.clients, stopped.clone()));
         let http = new_http_api(Arc::clone(&state));
 
-        let mut background = vec![
+        drop(http_port.router.send_replace(http.router()));
+
+        let background = vec![
+            // A stop aborts the requests in progress, because blocking queries would delay it by minutes.
+            http_port.serving,
+            serve_joins(Arc::clone(&state)).boxed(),
+            acl_setup::run(Arc::clone(&state)).boxed(),
             leader::supervise(state.leader_context()).boxed(),
             clock_check::detect_jumps(state.membership().clone()).boxed(),
             remote_workers::run(state.scheduler().clone()).boxed(),
             renewal::run(state.pki().clone()).boxed(),
             renewal::follow_ca(state.pki().clone()).boxed(),
             state.regions().clone().exchange_hellos().boxed(),
+            state.traffic().clone().run().boxed(),
             membership::watch_for_removal(state.membership().clone(), set_removed).boxed(),
         ];
-        if let Some(listener) = listeners.http {
-            // A stop aborts the requests in progress, because blocking queries would delay it by minutes.
-            background.push(listener.serve(http.router(), state.clients().clone()).boxed());
-        }
-        let mut tasks =
-            vec![tokio::spawn(rpc::serve(Arc::clone(&state), Arc::clone(&http), listeners.rpc, stopped.clone()))];
+        let mut tasks = vec![tokio::spawn(rpc::serve(Arc::clone(&state), Arc::clone(&http), rpc, stopped.clone()))];
         tasks.extend(background.into_iter().map(|task| tokio::spawn(util::until_stopped(stopped.clone(), task))));
         tracing::info!(
             id = state.id().0,
@@ -190,13 +306,17 @@ impl Server {
             http = http_address.map(tracing::field::display),
             "serving"
         );
-        Ok(Server { state, http, http_address, stop, tasks, removed })
+        Ok(Server { state, http, http_address, stop, tasks, removed, data_dir })
     }
 
     /// Completes what needs a running Raft, before the server counts as started.
     async fn initialize(&self, data_dir: &DataDir) -> Result<(), StartError> {
         renewal::renew_if_expired(self.state.pki()).await?;
         self.finish_bootstrap(data_dir).await?;
+        if let (Some(defaults), true) = (&self.state.config().scheduler_defaults, self.is_leader()) {
+            // The leader's duties would do this only after the first jobs could have been planned.
+            leader::initial_settings::apply_scheduler_defaults(self.state.replica(), defaults).await;
+        }
         self.finish_recovery(data_dir).await
     }
 
@@ -277,6 +397,16 @@ impl Server {
             }
         }
     }
+}
+
+/// Whether the server creates its cluster without asking anybody.
+fn is_alone(config: &ServerConfig) -> bool {
+    matches!(config.mode, Mode::Form { expect: 1, .. }) && config.retry_join.is_empty() && config.aws.seal_key.is_none()
+}
+
+async fn serve_joins(state: Arc<ServerState>) {
+    let joiner = &state.config().joiner;
+    joiner.serve(|address| peer_join::join(state.join_gate(), joiner, address)).await;
 }
 
 /// Raises the limit of open files. Shells usually start processes with a limit of 1024, but every

@@ -3,7 +3,6 @@
 
 use super::StartError;
 use super::bootstrap::{self, Outcome};
-use super::listeners::bind;
 use crate::cluster::aws::bootstrap::{BootstrapClaim, SealKeyError, store_seal_key};
 use crate::cluster::join_client;
 use crate::config::{Mode, ServerConfig};
@@ -15,7 +14,10 @@ use model::{Role, ServerId};
 use nix::ifaddrs::getifaddrs;
 use pki::{CertificateAuthority, Credentials, KeyAndRequest, LiveCredentials, SealKey, Subject};
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpListener;
 
 /// The id of the server that creates the cluster. All other ids are log indices, which are higher.
 const FIRST_SERVER: ServerId = ServerId(1);
@@ -23,16 +25,22 @@ const FIRST_SERVER: ServerId = ServerId(1);
 const REJOIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether this start first has to meet the servers with which it forms a cluster, or wait before it rejoins.
-pub(super) fn waits_for_others(config: &ServerConfig) -> bool {
+pub fn waits_for_others(config: &ServerConfig) -> bool {
     let is_member = || DataDir::open(&config.data_dir, &config.name).is_ok();
-    matches!(config.mode, Mode::Form { .. })
-        && (!is_member() || !DataDir::rejoin_delay(&config.data_dir, config.timing.stay_out).is_zero())
+    let is_delayed = || !DataDir::rejoin_delay(&config.data_dir, config.timing.stay_out).is_zero();
+    matches!(config.mode, Mode::Form { .. }) && (!is_member() || is_delayed())
+}
+
+/// Whether the directory is that of a server, which may be running or may have been removed from its cluster.
+pub fn has_cluster(data_dir: &Path) -> bool {
+    matches!(DataDir::open_empty(data_dir), Err(DataDirError::NotEmpty { .. }))
 }
 
 /// Opens or creates the server's data directory, depending on the mode.
 pub(super) async fn open_data_dir(
     config: &ServerConfig,
     advertise: SocketAddr,
+    sockets: Arc<[TcpListener]>,
 ) -> Result<(DataDir, ServerFile), StartError> {
     match &config.mode {
         Mode::Resume => {
@@ -56,7 +64,6 @@ pub(super) async fn open_data_dir(
             join(config, data_dir, servers, token, advertise).await
         }
         Mode::Form { expect, alloc_range, vip_range } => {
-            wait_for_rejoin_delay(config).await;
             if DataDir::clear_if_removed(&config.data_dir)? {
                 tracing::warn!("this server was removed from the cluster; rejoining as a new server");
             }
@@ -67,10 +74,9 @@ pub(super) async fn open_data_dir(
             }
             let data_dir = DataDir::open_empty(&config.data_dir)?;
             let _probe = data_dir.probe()?;
-            let listener = bind("rpc_bind", config.rpc_bind).await?;
             let seal = new_seal_key(config)?;
             let claim = BootstrapClaim::new(config.aws.seal_key.as_ref(), &seal);
-            match bootstrap::run(config, advertise, listener, *expect, claim).await? {
+            match bootstrap::run(config, advertise, sockets, *expect, claim).await? {
                 Outcome::CreateCluster => {
                     let record = create_cluster(config, &data_dir, advertise, seal, *alloc_range, *vip_range)?;
                     Ok((data_dir, record))
@@ -83,7 +89,7 @@ pub(super) async fn open_data_dir(
 
 /// Waits if the cluster removed this server while it ran. Otherwise a supervisor that starts it again, such as systemd,
 /// would undo the removal.
-async fn wait_for_rejoin_delay(config: &ServerConfig) {
+pub(super) async fn wait_for_rejoin_delay(config: &ServerConfig) {
     let left = || DataDir::rejoin_delay(&config.data_dir, config.timing.stay_out);
     if !left().is_zero() {
         tracing::warn!(
@@ -213,7 +219,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (alloc_range, vip_range) = ("10.64.0.0/11".parse().unwrap(), "10.43.0.0/16".parse().unwrap());
         for (name, mode) in [("s1", Mode::init()), ("s2", Mode::Form { expect: 3, alloc_range, vip_range })] {
-            let opened = open_data_dir(&ServerConfig::new(dir.path(), name, mode), ([10, 0, 0, 1], 4647).into()).await;
+            let opened =
+                open_data_dir(&ServerConfig::new(dir.path(), name, mode), ([10, 0, 0, 1], 4647).into(), Arc::new([]))
+                    .await;
             let refused = opened.err().map(|error| error.to_string()).unwrap_or_default();
             assert_eq!(refused.contains("belongs to server `s1`, not `s2`"), name == "s2", "{refused}");
         }

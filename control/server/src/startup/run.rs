@@ -21,6 +21,8 @@ pub enum RunError {
 enum End<'a> {
     Stopped,
     Removed(String),
+    /// To start again as a member of another cluster.
+    Merging,
     Terminated(&'a cloud::Instance),
 }
 
@@ -34,6 +36,22 @@ pub async fn run(config: ServerConfig, new_http_api: NewHttpApi, ready: impl Fn(
             _ = terminate.recv() => {}
         }
     });
+    while run_once(config.clone(), new_http_api, &ready, &mut stop).await? == Next::Restart {}
+    Ok(())
+}
+
+#[derive(PartialEq, Eq)]
+enum Next {
+    Exit,
+    Restart,
+}
+
+async fn run_once(
+    config: ServerConfig,
+    new_http_api: NewHttpApi,
+    ready: impl Fn(),
+    mut stop: impl Future<Output = ()> + Unpin,
+) -> Result<Next, RunError> {
     let instance = config.aws.instance.clone();
     let waits = waits_for_others(&config);
     if waits {
@@ -43,11 +61,12 @@ pub async fn run(config: ServerConfig, new_http_api: NewHttpApi, ready: impl Fn(
     let server = tokio::select! {
         server = Server::start(config, new_http_api) => server?,
         never = lifecycle::run_without_cluster(instance.as_ref()), if waits => match never {},
-        () = &mut stop => return Ok(()),
+        () = &mut stop => return Ok(Next::Exit),
     };
     let (membership, snapshots) = (server.state().membership(), server.state().snapshot_saver());
     let end = tokio::select! {
         () = &mut stop => End::Stopped,
+        () = server.merge_requested() => End::Merging,
         reason = server.removed() => End::Removed(reason),
         instance = lifecycle::serve_until_terminated(membership, instance.as_ref()) => tokio::select! {
             () = lifecycle::leave(membership, instance, snapshots) => End::Terminated(instance),
@@ -60,9 +79,13 @@ pub async fn run(config: ServerConfig, new_http_api: NewHttpApi, ready: impl Fn(
         } => never,
     };
     tracing::info!("stopping");
+    if matches!(end, End::Merging) {
+        server.shutdown_and_discard().await.map_err(StartError::from)?;
+        return Ok(Next::Restart);
+    }
     server.shutdown().await;
     match end {
-        End::Stopped => {}
+        End::Stopped | End::Merging => {}
         End::Removed(reason) => return Err(RunError::Removed(reason)),
         // The process stays alive, because a supervisor would restart it.
         End::Terminated(instance) => tokio::select! {
@@ -70,5 +93,5 @@ pub async fn run(config: ServerConfig, new_http_api: NewHttpApi, ready: impl Fn(
             () = &mut stop => {}
         },
     }
-    Ok(())
+    Ok(Next::Exit)
 }

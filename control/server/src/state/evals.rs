@@ -11,7 +11,8 @@ pub fn for_job(job: &Job, trigger: EvalTrigger) -> Evaluation {
 
 /// One evaluation for each job with live allocations on the node.
 pub fn for_node(catalog: &Catalog, id: NodeId, trigger: EvalTrigger) -> Vec<Evaluation> {
-    for_nodes(catalog, [id], trigger)
+    let evals = for_nodes(catalog, [id], trigger).into_iter();
+    evals.map(|eval| Evaluation { node_id: Some(id), ..eval }).collect()
 }
 
 /// One evaluation for each job with live allocations on any of the nodes.

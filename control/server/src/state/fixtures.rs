@@ -24,6 +24,7 @@ pub fn node(number: u128) -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch: Epoch(1),
         blocks: Vec::new(),
         version: model::VERSION.to_owned(),
@@ -44,6 +45,7 @@ pub fn job_record(versions: Vec<Arc<Job>>) -> JobRecord {
         last_launch: Timestamp::NEVER,
         scaling_events: Vec::new(),
         sources: BTreeMap::new(),
+        tags: BTreeMap::new(),
     }
 }
 

@@ -114,7 +114,12 @@ impl Watches {
                 Change::Job(row) => jobs.extend(before_and_after(row).map(|job| &job.id)),
                 // These are watched by table.
                 Change::Variable(_) | Change::Session(_) | Change::Namespace(_) | Change::Quota(_) => {}
-                Change::Volume(_) | Change::Pool(_) | Change::Policy(_) | Change::Role(_) | Change::Token(_) => {}
+                Change::Volume(_)
+                | Change::HostVolume(_)
+                | Change::Pool(_)
+                | Change::Policy(_)
+                | Change::Role(_)
+                | Change::Token(_) => {}
                 Change::Intention(_) | Change::Server(_) | Change::Region(_) => {}
             }
         }

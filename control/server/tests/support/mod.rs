@@ -33,7 +33,7 @@ pub fn config(dir: &Path, name: &str, mode: Mode) -> ServerConfig {
         node_down_after: Duration::from_secs(2),
         ..Timing::default()
     };
-    config.acl = false;
+    config.acl = false.into();
     config
 }
 
@@ -149,6 +149,7 @@ pub fn node(id: NodeId, name: &str, epoch: u64) -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch: Epoch(epoch),
         blocks: Vec::new(),
         version: model::VERSION.to_owned(),
@@ -251,7 +252,9 @@ impl FakeAgent {
         let keepalive = Arc::new(());
         let (alive, beats) = (Arc::downgrade(&keepalive), outbox.clone());
         tokio::spawn(async move {
-            while alive.upgrade().is_some() && beats.send(AgentMessage::Heartbeat.into()).await.is_ok() {
+            while alive.upgrade().is_some()
+                && beats.send(AgentMessage::Heartbeat { applied_routing: None, mesh: None }.into()).await.is_ok()
+            {
                 tokio::time::sleep(every).await;
             }
         });

@@ -10,7 +10,7 @@ use crate::util::ErrorChain;
 use catalog::Catalog;
 use cloud::Secret;
 use model::acl::{AclChange, AclToken};
-use model::{AccessorId, Command, Index, JoinToken, Role, Timestamp};
+use model::{AccessorId, Command, JoinToken, Role, Timestamp};
 use pki::Token;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -156,19 +156,8 @@ fn is_fresh(token: &JoinToken, now: Timestamp) -> bool {
 }
 
 fn management_token(secret: &str) -> AclToken {
-    AclToken {
-        accessor: AccessorId::from_random(clock::random_bits()),
-        digest: pki::sha256(secret.as_bytes()),
-        name: "AWS Secrets Manager".to_owned(),
-        is_management: true,
-        is_global: false,
-        policies: Default::default(),
-        roles: Default::default(),
-        created_at: Timestamp::NEVER,
-        expires_at: Timestamp::NEVER,
-        created_at_index: Index(0),
-        modified_at_index: Index(0),
-    }
+    let accessor = AccessorId::from_random(clock::random_bits());
+    AclToken::management(accessor, pki::sha256(secret.as_bytes()), "AWS Secrets Manager".to_owned())
 }
 
 #[cfg(test)]

@@ -37,6 +37,9 @@ pub(super) async fn accept(
     if is_revoked(&catalog, node_id) {
         return Err(reject(context, REVOKED.to_owned()));
     }
+    if !hello.node.has_data_path() && catalog.feature_level() < features::NODES_WITHOUT_DATA_PATH {
+        return Err(reject(context, "nodes without a data path need newer servers; upgrade all servers".to_owned()));
+    }
     if let Some(other) = duplicate_of(context, &catalog, &hello.node).await {
         return Err(reject(context, duplicate_message(other)));
     }
@@ -48,7 +51,9 @@ pub(super) async fn accept(
     }
     // A reinstalled machine replaces the node of a lost cluster that has the same name or address.
     let replaced = give_up_awaited(&context.replica, |node| {
-        node.id != node_id && (node.name == hello.node.name || node.address == hello.node.address)
+        let has_same_endpoint =
+            node.address == hello.node.address && node.has_data_path() && hello.node.has_data_path();
+        node.id != node_id && (node.name == hello.node.name || has_same_endpoint)
     });
     replaced.await.map_err(|error| proposal_failed(context, error))?;
     let mut node = Node { status: NodeStatus::Ready, status_changed_at: clock::now(), ..hello.node.clone() };

@@ -11,12 +11,13 @@ mod reports;
 pub(crate) use reports::check_address;
 
 use super::routing::RoutingFeed;
+use super::routing_lag::{RoutingLag, RoutingProgress};
 use crate::raft::Replica;
 use crate::stats::rejections::Rejections;
 use crate::util::{KeyedLimit, Permit};
 use futures::Stream;
 use liveness::{Link, LinkState, Report};
-use model::{Epoch, Index, NodeId, RotationStage};
+use model::{Epoch, Generation, Index, MeshReport, NodeId, RotationStage};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
@@ -67,9 +68,18 @@ struct Registration {
     /// The node's report on the peers that it probes.
     report: Option<Report>,
     trusted: Option<Trusted>,
+    routing: RoutingProgress,
+    mesh: MeshProgress,
     control: mpsc::Sender<ServerMessage>,
     /// The session ends when this is set or dropped.
     cancel: watch::Sender<bool>,
+}
+
+/// What the node's last heartbeat has said.
+#[derive(Clone, Default)]
+pub(crate) struct MeshProgress {
+    pub applied: Option<Generation>,
+    pub report: Option<MeshReport>,
 }
 
 /// The certificate authorities that the node says it trusts.
@@ -100,6 +110,14 @@ impl Sessions {
             report: registration.report.clone(),
         };
         open.by_node.iter().map(|(id, registration)| (*id, link(registration))).collect()
+    }
+
+    pub fn routing_lags(&self) -> BTreeMap<NodeId, Option<RoutingLag>> {
+        self.lock().by_node.iter().map(|(id, registration)| (*id, registration.routing.lag())).collect()
+    }
+
+    pub fn mesh_progress(&self) -> HashMap<NodeId, MeshProgress> {
+        self.lock().by_node.iter().map(|(id, registration)| (*id, registration.mesh.clone())).collect()
     }
 
     pub fn count(&self) -> u32 {
@@ -186,6 +204,8 @@ impl Sessions {
             last_contact: Instant::now(),
             report: None,
             trusted: None,
+            routing: RoutingProgress::default(),
+            mesh: MeshProgress::default(),
             control: control_sender,
             cancel,
         };

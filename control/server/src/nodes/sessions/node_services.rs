@@ -104,6 +104,7 @@ impl<'a> ServiceCommitter<'a> {
     /// An invalid service or check does not keep the others out.
     fn valid_list(&mut self, catalog: &Catalog, node: &Node, mut all: Registrations) -> Registrations {
         let mut invalid = BTreeSet::new();
+        all.services = all.services.into_iter().map(|service| catalog.admit_node_service(service)).collect();
         all.services.retain(|service| {
             let checked = catalog.check_node_service(node, service);
             checked.map_err(|reason| invalid.insert((service.id.clone(), reason.to_string()))).is_ok()
@@ -169,7 +170,7 @@ fn valid_changes(catalog: &Catalog, node: &Node, pending: PendingServices) -> Re
         let is_valid = |service: &NodeService| {
             catalog.check_node_service(node, service).map_err(|reason| log_invalid(node, &id, reason.as_str())).is_ok()
         };
-        match service.filter(is_valid) {
+        match service.map(|service| catalog.admit_node_service(service)).filter(is_valid) {
             service if service.as_ref() == catalog.node_service_by_id(node.id, &id).map(AsRef::as_ref) => {}
             Some(service) => changes.services.push(service),
             None => changes.removed.push(id),
@@ -229,6 +230,7 @@ mod tests {
             weights: model::Weights::default(),
             checks: Vec::new(),
             tagged_addresses: BTreeMap::new(),
+            verbatim: None,
         }
     }
 

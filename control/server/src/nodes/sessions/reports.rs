@@ -20,10 +20,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tonic::Streaming;
 use wire::pb;
 use wire::session::AgentMessage;
 
+/// How much the leader keeps of a node's description of its mesh's problem.
+const PROBLEM_CHARS_MAX: usize = 512;
 /// How long the log may take for the last reports of a session that has ended.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of allocations reported by one command. If it is still too large for the log, it is split in half.
@@ -44,6 +47,8 @@ enum SessionEnd {
     Revoked,
     #[error("the node is marked down; the agent must register again")]
     NodeDown,
+    #[error("the node was purged; the agent must register again")]
+    NodePurged,
     #[error("unexpected second hello")]
     SecondHello,
     #[error("{}", .0.message())]
@@ -61,7 +66,8 @@ fn reason_to_end(catalog: &Catalog, node_id: NodeId, epoch: Epoch) -> Option<Ses
     match catalog.node(node_id) {
         _ if is_revoked(catalog, node_id) => Some(SessionEnd::Revoked),
         Some(node) if is_down(node) => Some(SessionEnd::NodeDown),
-        _ => None,
+        Some(_) => None,
+        None => Some(SessionEnd::NodePurged),
     }
 }
 
@@ -179,7 +185,16 @@ impl Session {
             SessionEnd::Decode(error)
         });
         match message? {
-            AgentMessage::Heartbeat => {}
+            AgentMessage::Heartbeat { applied_routing: None, .. } => {}
+            AgentMessage::Heartbeat { applied_routing: Some(applied), mut mesh } => {
+                let (current, now) = (context.replica.catalog().borrow().routing_generation(), Instant::now());
+                mesh.iter_mut()
+                    .for_each(|report| report.problem = report.problem.chars().take(PROBLEM_CHARS_MAX).collect());
+                context.sessions.with(self.node_id, self.serial, |registration| {
+                    registration.routing.on_heartbeat(applied, current, now);
+                    registration.mesh = super::MeshProgress { applied: Some(applied), report: mesh };
+                });
+            }
             AgentMessage::Probes { answering, unreachable } => {
                 let unreachable: BTreeSet<NodeId> = unreachable.into_iter().take(PROBERS * 2).collect();
                 let answering =
@@ -279,14 +294,14 @@ async fn report_part(
     epoch: Epoch,
     updates: Vec<AllocUpdate>,
 ) -> Result<(), ProposeError> {
-    let evaluation = |job: &Arc<Job>| evals::for_job(job, EvalTrigger::AllocUpdate);
+    let evaluation = |(job, trigger): (&Arc<Job>, _)| evals::for_job(job, trigger);
     let evals = jobs_to_evaluate(&context.replica.snapshot(), &updates).into_iter().map(evaluation).collect();
     context.replica.propose(Command::UpdateAllocs { node_id, epoch, updates, evals }).await.map(drop)
 }
 
 /// Jobs to evaluate: an allocation that should run has ended, or one became healthy while outdated
 /// ones wait to be replaced.
-fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<&'a Arc<Job>> {
+fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&'a Arc<Job>, EvalTrigger)> {
     let (mut ended, mut turned_healthy) = (BTreeSet::new(), BTreeSet::new());
     for (alloc, update) in updates.iter().filter_map(|update| Some((catalog.alloc(update.alloc_id)?, update))) {
         if ended_early(alloc, update) {
@@ -297,7 +312,9 @@ fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<&'
     }
     // Checked once per job, because it looks at all of the job's allocations.
     turned_healthy.retain(|job_id| has_outdated(catalog, job_id));
-    ended.union(&turned_healthy).filter_map(|job_id| catalog.job(job_id)).collect()
+    let trigger =
+        |job_id| if ended.contains(job_id) { EvalTrigger::AllocUpdate } else { EvalTrigger::DeploymentWatcher };
+    ended.union(&turned_healthy).filter_map(|job_id| Some((catalog.job(job_id)?, trigger(job_id)))).collect()
 }
 
 fn ended_early(alloc: &Allocation, update: &AllocUpdate) -> bool {

@@ -1,0 +1,121 @@
+//! Collects the rules that apply to a caller on one API.
+
+use super::Principal;
+use acl::{Acl, PolicyTemplate};
+use catalog::Catalog;
+use model::acl::consul::{ConsulPolicy, ConsulToken, Grants, Identity, IdentityKind};
+use model::acl::{AclPolicy, AclToken, ConsulAclMode};
+use std::collections::BTreeSet;
+
+/// The texts of a caller's policies.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Rules {
+    pub is_management: bool,
+    /// Policies of which every rule counts.
+    pub whole: Vec<String>,
+    /// Policies of which only the rules in Consul's language count.
+    pub consul: Vec<String>,
+    pub allows_by_default: bool,
+}
+
+impl Rules {
+    pub(super) fn on_nomad_api(catalog: &Catalog, principal: &Principal) -> Self {
+        let named = |names: BTreeSet<&str>| {
+            names.into_iter().filter_map(|name| catalog.acl_policy(name)).map(|policy| policy.rules.clone()).collect()
+        };
+        let whole = match principal {
+            Principal::Unrestricted | Principal::Root => return Self::management(),
+            Principal::Token(token) if token.is_management => return Self::management(),
+            Principal::Token(token) => named(policies_of(catalog, token)),
+            Principal::Task(task) => task.policies(catalog).map(|policy| policy.rules.clone()).collect(),
+            Principal::Anonymous => named([AclPolicy::ANONYMOUS].into()),
+            Principal::ConsulToken(_) => Vec::new(),
+        };
+        Self { whole, ..Self::default() }
+    }
+
+    pub(super) fn on_consul_api(
+        catalog: &Catalog,
+        principal: &Principal,
+        mode: ConsulAclMode,
+        datacenter: &str,
+    ) -> Self {
+        let mut rules = Self::on_nomad_api(catalog, principal);
+        if mode != ConsulAclMode::Shared {
+            rules.consul = std::mem::take(&mut rules.whole);
+        }
+        // Consul's API lists an instance only for those who may also read its node.
+        if matches!(principal, Principal::Task(task) if !crate::auth::leaf::native_services(catalog, task).is_empty()) {
+            rules.consul.push("node_prefix \"\" { policy = \"read\" }".to_owned());
+        }
+        rules.allows_by_default = mode == ConsulAclMode::Allow;
+        let token = match principal {
+            Principal::ConsulToken(token) => Some(token),
+            Principal::Anonymous => catalog.consul_token(ConsulToken::ANONYMOUS),
+            _ => None,
+        };
+        if let Some(token) = token {
+            rules.add_consul_token(catalog, token, datacenter);
+        }
+        rules
+    }
+
+    fn management() -> Self {
+        Self { is_management: true, ..Self::default() }
+    }
+
+    fn add_consul_token(&mut self, catalog: &Catalog, token: &ConsulToken, datacenter: &str) {
+        let applies =
+            |datacenters: &[String]| datacenters.is_empty() || datacenters.iter().any(|one| one == datacenter);
+        let ids: BTreeSet<_> = grants_of(catalog, token).flat_map(|grants| &grants.policies).copied().collect();
+        // Beside another policy, a `deny` in that one would win.
+        self.is_management = ids.iter().eq([&ConsulPolicy::GLOBAL_MANAGEMENT]);
+        let policies = ids.into_iter().filter_map(|id| catalog.consul_policy(id));
+        self.consul.extend(policies.filter(|policy| applies(&policy.datacenters)).map(|policy| policy.rules.clone()));
+        let identities: BTreeSet<_> = grants_of(catalog, token).flat_map(|grants| &grants.identities).collect();
+        self.consul.extend(identities.into_iter().filter(|one| applies(&one.datacenters)).filter_map(identity_rules));
+    }
+
+    /// Rules are validated before they are stored, so one that cannot be read comes from a newer release. It may deny
+    /// something, so nothing at all is allowed then.
+    pub(super) fn to_acl(&self) -> Acl {
+        if self.is_management {
+            return Acl::all();
+        }
+        let whole = self.whole.iter().map(|text| acl::parse_policy(text));
+        let parts = whole.chain(self.consul.iter().map(|text| acl::parse_consul_rules(text)));
+        let mut rights = if self.allows_by_default { Acl::default().allowing_by_default() } else { Acl::default() };
+        for part in parts {
+            match part {
+                Ok(part) => rights.add(part),
+                Err(error) => {
+                    tracing::error!(%error, "failed to parse an ACL policy; its tokens are denied everything");
+                    return Acl::default();
+                }
+            }
+        }
+        rights
+    }
+}
+
+/// The policies of a token: its own and those of its roles.
+pub fn policies_of<'a>(catalog: &'a Catalog, token: &'a AclToken) -> BTreeSet<&'a str> {
+    let roles = token.roles.iter().filter_map(|id| catalog.acl_role(*id));
+    token.policies.iter().chain(roles.flat_map(|role| &role.policies)).map(String::as_str).collect()
+}
+
+/// What one of Consul's tokens grants itself, and through its roles.
+pub fn grants_of<'a>(catalog: &'a Catalog, token: &'a ConsulToken) -> impl Iterator<Item = &'a Grants> {
+    let roles = token.roles.iter().filter_map(|id| catalog.consul_role(*id));
+    [&token.grants].into_iter().chain(roles.map(|role| &role.grants))
+}
+
+/// The rules that an identity stands for; `None` if its template or name is invalid.
+pub fn identity_rules(identity: &Identity) -> Option<String> {
+    let template = match &identity.kind {
+        IdentityKind::Service => PolicyTemplate::SERVICE,
+        IdentityKind::Node => PolicyTemplate::NODE,
+        IdentityKind::Template(name) => PolicyTemplate::named(name)?,
+    };
+    template.render(&identity.name)
+}

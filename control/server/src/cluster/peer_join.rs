@@ -1,0 +1,95 @@
+//! `agent/join` on a server that belongs to a cluster.
+//!
+//! | the other server | what happens |
+//! |---|---|
+//! | belongs to this cluster | nothing |
+//! | waits for its peers | it learns this server's address, and joins this cluster |
+//! | belongs to another cluster | this server discards its own cluster and joins the other, if nothing is lost by that |
+
+use super::introduction::{Introduction, introduce};
+use super::join::JoinGate;
+use crate::joiner::{JoinPeerError, Joiner};
+use crate::util::ErrorChain;
+use catalog::Catalog;
+use http_util::host::is_own_address;
+use model::CatalogImage;
+use model::acl::AclRecords;
+use std::net::SocketAddr;
+
+pub(crate) async fn join(gate: &JoinGate, joiner: &Joiner, address: SocketAddr) -> Result<(), JoinPeerError> {
+    match pki::check_cluster(address, &gate.pki.credentials().current().ca_pem()).await {
+        Err(pki::FirstContactError::UnknownCa { .. }) => {}
+        checked => return checked.map_err(|error| failed(&error)),
+    }
+    let (name, rpc_address) = (gate.membership.name.clone(), gate.membership.rpc_address.to_string());
+    let own = Introduction { name, rpc_address, ..Introduction::default() };
+    let other = introduce(&gate.trust, address, &own).await.map_err(|error| failed(&error))?;
+    if !other.met.is_empty() {
+        return Ok(());
+    }
+    if other.token.is_empty() {
+        return Err(JoinPeerError::Failed(format!("{} belongs to a cluster without a leader; try again", other.name)));
+    }
+    if other.name == own.name {
+        return Err(JoinPeerError::Failed(format!("both servers are named `{}`; rename one of them", own.name)));
+    }
+    gate.replica.read_barrier().await.map_err(|error| failed(&error))?;
+    if let Some(contents) = user_data(&gate.replica.snapshot()) {
+        return Err(JoinPeerError::NotEmpty(contents));
+    }
+    tracing::warn!(%address, "this server's cluster is empty; discarding it to join another one");
+    joiner.merge_target().send_replace(Some(address));
+    Ok(())
+}
+
+/// What would be lost with this cluster, or `None` if nothing.
+pub(crate) fn user_data(catalog: &Catalog) -> Option<&'static str> {
+    if catalog.servers().count() > 1 {
+        return Some("other servers");
+    }
+    if catalog.nodes().count() > 1 || catalog.nodes().any(|node| !is_own_address(node.address)) {
+        return Some("nodes other than its own");
+    }
+    // What a start creates, or the node's agent registers again. Any table that is not listed counts as data.
+    let (image, empty) = (catalog.image(), Catalog::default().image());
+    let contents = CatalogImage {
+        index: empty.index,
+        feature_level: empty.feature_level,
+        bootstrap: None,
+        servers: Vec::new(),
+        tokens: Vec::new(),
+        nodes: Vec::new(),
+        node_reasons: Vec::new(),
+        node_services: Vec::new(),
+        node_checks: Vec::new(),
+        instances_modified: Vec::new(),
+        vips: Vec::new(),
+        signing_keys: Vec::new(),
+        tables: empty.tables.clone(),
+        routing_modified: empty.routing_modified,
+        kv_deleted: empty.kv_deleted,
+        autopilot: empty.autopilot.clone(),
+        scheduler: empty.scheduler,
+        ca: empty.ca.clone(),
+        acl: empty.acl.clone(),
+        ..image
+    };
+    match contents {
+        _ if has_acl_data(&image.acl) => Some("ACL tokens or policies"),
+        _ if !contents.jobs.is_empty() => Some("jobs"),
+        _ if !contents.kv.is_empty() || !contents.variables.is_empty() => Some("keys or variables"),
+        _ => (contents != empty).then_some("data"),
+    }
+}
+
+fn has_acl_data(acl: &AclRecords) -> bool {
+    // The next start creates this one from the configuration again.
+    let has_tokens = acl.consul.tokens.iter().any(|token| token.description != "Initial Management Token");
+    let others =
+        [acl.tokens.len(), acl.policies.len(), acl.roles.len(), acl.consul.policies.len(), acl.consul.roles.len()];
+    has_tokens || others.iter().any(|count| *count > 0)
+}
+
+fn failed(error: &(dyn std::error::Error + 'static)) -> JoinPeerError {
+    JoinPeerError::Failed(ErrorChain(error).to_string())
+}

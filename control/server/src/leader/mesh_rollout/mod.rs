@@ -1,0 +1,158 @@
+//! Takes the nodes from the stage that they are at to the mTLS mode that is asked for. The decisions are in
+//! [`model::mesh::rollout`].
+//!
+//! The stages are replicated, and agents repeat their progress in every heartbeat, so a new leader continues where the
+//! last one was.
+
+mod modes;
+
+pub use modes::ModeSource;
+
+use crate::nodes::sessions::{MeshProgress, Sessions};
+use crate::raft::Replica;
+use crate::state::watch::Topic;
+use catalog::Catalog;
+use mesh_config::ConfigEntries;
+use model::mesh::rollout::{Hold, NodeProgress};
+use model::{Command, MeshChange, MeshScope, MtlsMode, MtlsStage, NodeId, Rollout, Scoped, Table, features};
+use std::collections::HashMap;
+use std::time::Duration;
+
+/// How often the nodes' progress is checked while a mode is not in effect yet.
+const MOVING_INTERVAL: Duration = Duration::from_millis(100);
+/// How soon a new job or node is noticed otherwise.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Where the rollout is, and what it waits for. Only the leader knows.
+#[derive(Debug, Default)]
+pub struct RolloutStatus {
+    pub scopes: Vec<ScopeStatus>,
+    pub nodes: Vec<NodeStatus>,
+}
+
+#[derive(Debug)]
+pub struct ScopeStatus {
+    pub scope: MeshScope,
+    pub mode: MtlsMode,
+    /// `None` if nothing sets a mode for it or its parents.
+    pub source: Option<ModeSource>,
+    pub stage: MtlsStage,
+}
+
+#[derive(Debug)]
+pub struct NodeStatus {
+    pub id: NodeId,
+    /// Why the rollout waits for it.
+    pub hold: Option<Hold>,
+    pub has_session: bool,
+    /// As in [`model::MeshReport`].
+    pub problem: String,
+    pub plain_connections: u64,
+}
+
+/// Runs while this server leads. `default_mode` is from its configuration.
+pub(crate) async fn run(replica: &Replica, sessions: &Sessions, default_mode: Option<MtlsMode>) {
+    let changes = replica.watches().subscribe(vec![Topic::Table(Table::Cluster)]);
+    let (mut stored, mut entries) = Default::default();
+    loop {
+        let catalog = replica.snapshot();
+        if stored != *catalog.config_entries() {
+            (stored, entries) = (model::StoredEntries::clone(catalog.config_entries()), read_entries(&catalog));
+        }
+        let modes = only_modes(&modes::requested(&catalog, &entries));
+        if let Some(change) = next_change(&catalog, sessions, &modes, default_mode) {
+            match replica.propose(Command::ChangeMesh(change.clone())).await {
+                Ok(_) => log_steps(catalog.mesh_rollout(), &change, &modes),
+                Err(error) => tracing::warn!(%error, "failed to advance the rollout of mTLS modes; will retry"),
+            }
+        }
+        let is_moving = forbidding_holds(catalog.mesh_rollout(), &modes).is_some();
+        tokio::time::sleep(MOVING_INTERVAL).await;
+        if !is_moving {
+            let _ = tokio::time::timeout(IDLE_INTERVAL, changes.changed()).await;
+        }
+    }
+}
+
+pub(crate) fn status(catalog: &Catalog, sessions: &Sessions) -> RolloutStatus {
+    let (rollout, progress) = (catalog.mesh_rollout(), sessions.mesh_progress());
+    let requested = modes::requested(catalog, &read_entries(catalog));
+    let modes = only_modes(&requested);
+    let scope = |scope: MeshScope| ScopeStatus {
+        mode: modes.of(&scope).unwrap_or_default(),
+        source: requested.of(&scope).map(|(_, source)| source),
+        stage: rollout.stage(&scope),
+        scope,
+    };
+    // The last step is in effect only when the nodes have applied it.
+    let mut awaited = forbidding_holds(rollout, &modes).unwrap_or_default();
+    awaited.extend([Hold::NotApplied, Hold::NotReady].into_iter().filter(|_| rollout.is_active()));
+    let node = |node: &NodeProgress<'_>| NodeStatus {
+        id: node.id,
+        hold: rollout.hold(node).filter(|hold| awaited.contains(hold)),
+        has_session: progress.contains_key(&node.id),
+        problem: node.report.map(|report| report.problem.clone()).unwrap_or_default(),
+        plain_connections: node.report.map_or(0, |report| report.plain_connections),
+    };
+    let nodes = nodes(catalog, &progress).iter().filter(|node| node.is_reachable).map(node).collect();
+    RolloutStatus { scopes: rollout.scopes(&modes).into_iter().map(scope).collect(), nodes }
+}
+
+/// Entries that this release cannot read are left out.
+pub(crate) fn read_entries(catalog: &Catalog) -> ConfigEntries {
+    ConfigEntries::from_stored(catalog.config_entries().values().map(|entry| entry.body.as_str())).0
+}
+
+fn next_change(
+    catalog: &Catalog,
+    sessions: &Sessions,
+    modes: &Scoped<MtlsMode>,
+    default_mode: Option<MtlsMode>,
+) -> Option<MeshChange> {
+    let rollout = catalog.mesh_rollout();
+    if catalog.feature_level() < features::MESH_CONFIG {
+        return None;
+    }
+    if let Some(mode) = default_mode.filter(|mode| catalog.mesh_settings().default_mode != Some(*mode)) {
+        return Some(MeshChange::SetDefaultMode(mode));
+    }
+    if !rollout.is_active() && modes.values().all(|mode| mode == MtlsMode::Off) {
+        return None;
+    }
+    rollout.advanced(modes, &nodes(catalog, &sessions.mesh_progress())).map(MeshChange::Advance)
+}
+
+fn only_modes(requested: &Scoped<(MtlsMode, ModeSource)>) -> Scoped<MtlsMode> {
+    requested.iter().map(|(scope, (mode, _))| (scope, mode)).collect()
+}
+
+/// What would forbid one of the steps that remain. `None` if none remains.
+fn forbidding_holds(rollout: &Rollout, modes: &Scoped<MtlsMode>) -> Option<Vec<Hold>> {
+    let stages = rollout.scopes(modes).into_iter().map(|scope| (rollout.stage(&scope), modes.of(&scope)));
+    let moving =
+        stages.map(|(stage, mode)| (stage, mode.unwrap_or_default().into())).filter(|(at, target)| at != target);
+    let steps: Vec<&[Hold]> = moving.map(|(stage, target)| stage.step_to(target).1).collect();
+    (!steps.is_empty()).then(|| steps.concat())
+}
+
+fn nodes<'a>(catalog: &Catalog, progress: &'a HashMap<NodeId, MeshProgress>) -> Vec<NodeProgress<'a>> {
+    let of_node = |node: &std::sync::Arc<model::Node>| {
+        let progress = progress.get(&node.id);
+        NodeProgress {
+            id: node.id,
+            is_reachable: node.status.is_reachable(),
+            supports_tunnels: node.supports_tunnels(),
+            applied: progress.and_then(|progress| progress.applied),
+            report: progress.and_then(|progress| progress.report.as_ref()),
+        }
+    };
+    catalog.nodes().map(of_node).collect()
+}
+
+fn log_steps(before: &Rollout, change: &MeshChange, modes: &Scoped<MtlsMode>) {
+    let MeshChange::Advance(after) = change else { return };
+    for scope in before.scopes(modes).into_iter().filter(|scope| before.stage(scope) != after.stage(scope)) {
+        let (stage, mode) = (after.stage(&scope).as_str(), modes.of(&scope).unwrap_or_default().as_str());
+        tracing::info!(%scope, stage, mode, "the rollout of an mTLS mode has advanced");
+    }
+}

@@ -1,0 +1,137 @@
+//! The mTLS mode that each scope asks for, from all the places where one can be written.
+
+use catalog::Catalog;
+use mesh_config::ConfigEntries;
+use model::{GatewayKind, Job, MeshScope, MtlsMode, Scoped, Service, namespace};
+use std::collections::BTreeSet;
+
+/// Where a mode comes from. Within one scope, a later one overrides an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ModeSource {
+    /// `mesh_mtls` in the servers' configuration.
+    Configuration,
+    Job,
+    ConfigEntry,
+    /// `meshctl mesh mode`.
+    Setting,
+}
+
+impl ModeSource {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Configuration => "configuration",
+            Self::Job => "job",
+            Self::ConfigEntry => "config entry",
+            Self::Setting => "setting",
+        }
+    }
+}
+
+pub(crate) fn requested(catalog: &Catalog, entries: &ConfigEntries) -> Scoped<(MtlsMode, ModeSource)> {
+    let settings = catalog.mesh_settings();
+    let from = |source| move |(scope, mode): (MeshScope, MtlsMode)| (scope, (mode, source));
+    let default = settings.default_mode.map(|mode| (MeshScope::Cluster, mode));
+    let written: Vec<_> = (entries.mtls_modes().map(from(ModeSource::ConfigEntry)))
+        .chain(settings.modes.iter().map(from(ModeSource::Setting)))
+        .collect();
+    let default = default.map(from(ModeSource::Configuration));
+    let without_jobs: Scoped<_> = default.clone().into_iter().chain(written.iter().cloned()).collect();
+    let inherited = |scope: &MeshScope| without_jobs.of(scope).map(|(mode, _)| mode).unwrap_or_default();
+    let of_jobs = of_jobs(catalog, inherited).into_iter().map(from(ModeSource::Job));
+    default.into_iter().chain(of_jobs).chain(written).collect()
+}
+
+/// What `connect` blocks imply, where that differs from the mode that a service would have anyway.
+fn of_jobs(catalog: &Catalog, inherited: impl Fn(&MeshScope) -> MtlsMode) -> Vec<(MeshScope, MtlsMode)> {
+    fn services(job: &Job) -> impl Iterator<Item = &Service> {
+        job.groups.iter().flat_map(|group| &group.services)
+    }
+    let is_transparent = |service: &Service| service.connect.as_ref().is_some_and(|own| own.transparent.is_some());
+    let transparent = catalog.connect_jobs().filter(|job| services(job).any(is_transparent));
+    let namespaces: BTreeSet<&str> = transparent.map(|job| job.id.namespace()).collect();
+    let mut modes = Vec::new();
+    for job in catalog.connect_jobs() {
+        for service in services(job) {
+            let scope = MeshScope::Service(namespace::key(job.id.namespace(), &service.name).into_owned());
+            let current = inherited(&scope);
+            let mode = match service.gateway.as_deref().map(|gateway| gateway.kind) {
+                // Its clients are outside the mesh.
+                Some(GatewayKind::Ingress) => current.min(MtlsMode::Permissive),
+                _ if is_transparent(service) => MtlsMode::Strict,
+                // A transparent proxy reaches it without an upstream, and it may listen on 127.0.0.1 alone.
+                _ if service.connect.is_some() && namespaces.contains(job.id.namespace()) => {
+                    current.max(MtlsMode::Permissive)
+                }
+                _ => current,
+            };
+            modes.extend((mode != current).then_some((scope, mode)));
+        }
+    }
+    // Of two jobs with one service, the stricter one counts.
+    modes.sort_by_key(|(_, mode)| *mode);
+    modes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mesh_config::Entry;
+    use model::{CatalogImage, Connect, Index, JobId, JobRecord, MeshSettings, MeshState, TaskGroup, Timestamp};
+    use std::sync::Arc;
+
+    fn job(namespace: &str, name: &str, connect: Connect) -> Arc<JobRecord> {
+        let services = vec![Service { connect: Some(connect), ..Service::named(name, Some("80")) }];
+        let groups = vec![TaskGroup { services, ..TaskGroup::named("main") }];
+        Arc::new(JobRecord {
+            versions: vec![Arc::new(Job { id: JobId::new(namespace, name), groups, ..Job::named(name) })],
+            purge: false,
+            created_at_index: Index(1),
+            modified_at_index: Index(1),
+            job_modified_at_index: Index(1),
+            last_launch: Timestamp::NEVER,
+            scaling_events: Vec::new(),
+            sources: Default::default(),
+            tags: Default::default(),
+        })
+    }
+
+    fn catalog(settings: MeshSettings) -> Catalog {
+        let transparent = Connect { transparent: Some(Default::default()), ..Connect::default() };
+        let jobs = vec![
+            job("default", "web", transparent),
+            job("default", "db", Connect::default()),
+            job("blue", "db", Connect::default()),
+        ];
+        let mesh = MeshState { settings: Arc::new(settings), ..MeshState::default() };
+        Catalog::from_image(CatalogImage { jobs, mesh, ..CatalogImage::default() })
+    }
+
+    #[test]
+    fn a_transparent_proxy_affects_only_the_sidecars_of_its_namespace() {
+        let modes = requested(&catalog(MeshSettings::default()), &ConfigEntries::default());
+        let of = |service| modes.of_service(service).map(|(mode, _)| mode);
+        assert_eq!(
+            ["web", "db", "plain", "db@blue"].map(of),
+            [Some(MtlsMode::Strict), Some(MtlsMode::Permissive), None, None]
+        );
+        let strict = MeshSettings { default_mode: Some(MtlsMode::Strict), ..MeshSettings::default() };
+        let modes = requested(&catalog(strict), &ConfigEntries::default());
+        assert_eq!(modes.of_service("db"), Some((MtlsMode::Strict, ModeSource::Configuration)), "no job weakens it");
+    }
+
+    #[test]
+    fn a_setting_overrides_an_entry_which_overrides_the_configuration() {
+        let entry = Entry::parse(r#"{"Kind": "proxy-defaults", "Name": "global", "MutualTLSMode": "strict"}"#, None);
+        let entries = ConfigEntries::default().with(entry.unwrap()).unwrap();
+        let mut settings = MeshSettings { default_mode: Some(MtlsMode::Permissive), ..MeshSettings::default() };
+        let of_cluster = |settings: &MeshSettings| requested(&catalog(settings.clone()), &entries).of_cluster();
+        assert_eq!(of_cluster(&settings), Some((MtlsMode::Strict, ModeSource::ConfigEntry)));
+        settings.modes.set(MeshScope::Cluster, Some(MtlsMode::Off));
+        assert_eq!(of_cluster(&settings), Some((MtlsMode::Off, ModeSource::Setting)));
+        settings.modes.set(MeshScope::Service("web".to_owned()), Some(MtlsMode::Off));
+        assert_eq!(
+            requested(&catalog(settings), &entries).of_service("web"),
+            Some((MtlsMode::Off, ModeSource::Setting))
+        );
+    }
+}
