@@ -8,21 +8,26 @@
 //! | `middleware` | authorization, forwarding to other regions, and limits on what nodes forward |
 //! | `routes` | the table of all routes, with their handlers and required permissions |
 //! | `ui`, `metrics`, `mesh`, `nomad`, `consul` | the handlers |
-//! | `views`, `federation` | what handlers of several APIs share: views, and requests to other regions |
+//! | `operator` | Raft, autopilot and snapshots, for both APIs |
+//! | `views`, `federation`, `tokens` | what handlers of several APIs share: views, requests to other regions, new ACL tokens |
+//! | `config_entries` | reading, authorizing and committing config entries and intentions |
 //! | `response` | blocking queries, filtering and pagination |
 //! | `request` | extractors and parsers |
 //!
 //! The `server` crate does not depend on this one: the binary passes [`new`] to it.
 
+mod config_entries;
 mod consul;
 mod federation;
 mod mesh;
 mod metrics;
 mod middleware;
 mod nomad;
+mod operator;
 mod request;
 mod response;
 mod routes;
+mod tokens;
 mod ui;
 mod views;
 
@@ -37,7 +42,7 @@ use model::{Instance, LinkId, NodeId};
 use request::origin::{CONSUL_PREFIX, ForwardedBy};
 use routes::Surface;
 use serde_json::Value;
-use server::{HttpApi, ServerState};
+use server::{HttpApi, NodePlace, ServerState};
 use std::sync::Arc;
 use wire::pb;
 
@@ -48,11 +53,15 @@ pub fn new(state: Arc<ServerState>) -> Arc<dyn HttpApi> {
         .method_not_allowed_fallback(routes::method_not_allowed)
         .layer(from_fn_with_state(Arc::clone(&state), admission::run))
         .with_state(Arc::clone(&state));
-    let restricted =
-        Router::new().fallback(node_access::serve_if_allowed).with_state((Arc::clone(&state), main.clone()));
+    let failing_checks = axum::routing::get(mesh::routes::causes::answer_node).with_state(Arc::clone(&state));
+    let restricted = Router::new()
+        .route(nomad_api::routes::FAILING_CHECKS_PATH, failing_checks)
+        .fallback(node_access::serve_if_allowed)
+        .with_state((Arc::clone(&state), main.clone()));
     Arc::new(Api {
         for_nodes: restricted.nest(CONSUL_PREFIX, middleware::consul::for_nodes(Arc::clone(&state))),
         for_regions: main.clone().nest(CONSUL_PREFIX, middleware::consul::for_regions(Arc::clone(&state))),
+        for_servers: routes::for_servers(Arc::clone(&state)),
         main,
         state,
     })
@@ -65,6 +74,7 @@ struct Api {
     main: Router,
     for_nodes: Router,
     for_regions: Router,
+    for_servers: Router,
 }
 
 #[tonic::async_trait]
@@ -73,14 +83,18 @@ impl HttpApi for Api {
         self.main.clone()
     }
 
-    fn router_for_node(&self, node: NodeId) -> Router {
-        let reject_revoked = from_fn_with_state((Arc::clone(&self.state), node), node_access::reject_revoked);
-        Router::new().fallback_service(self.for_nodes.clone()).layer((reject_revoked, Extension(ForwardedBy(node))))
+    fn router_for_node(&self, node: NodeId, place: NodePlace) -> Router {
+        let admit = from_fn_with_state((Arc::clone(&self.state), node, place), node_access::admit);
+        Router::new().fallback_service(self.for_nodes.clone()).layer((admit, Extension(ForwardedBy(node))))
     }
 
     fn router_for_region(&self, link: LinkId) -> Router {
         let require_link = from_fn_with_state((Arc::clone(&self.state), link), region_forwarding::require_link);
         Router::new().fallback_service(self.for_regions.clone()).layer(require_link)
+    }
+
+    fn router_for_server(&self) -> Router {
+        self.for_servers.clone()
     }
 
     async fn authorize(&self, request: pb::CheckRequest) -> pb::CheckReply {

@@ -1,5 +1,8 @@
 //! A server's metrics: of itself and the cluster under meshctl's names, and of jobs under Nomad's names, which existing
-//! alerts and dashboards use. Prometheus gets all of them untyped, and Nomad's JSON lists all of them as gauges.
+//! alerts and dashboards use. Nomad's JSON lists all of them as gauges, except those of [`operations`].
+
+pub(crate) mod operations;
+mod traffic;
 
 use crate::nomad::jobs::{job_summary, status};
 use crate::request::params::QueryOptions;
@@ -9,14 +12,16 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use catalog::Catalog;
 use http_util::ConnectionStats;
-use metrics::{Family, Labels, Sample};
+use metrics::{Family, Labels, Names, Sample};
 use model::{ClientStatus, EvalStatus, Job, NodeStatus, Timestamp};
 use nomad_api::TaskGroupSummary;
 use serde_json::{Value, json};
 use server::ServerState;
 use server::certificates::Source;
 use server::clock;
+use server::scheduling::QueueLengths;
 use server::stats::duties::DutyStats;
+use server::stats::timings::Kind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,20 +32,44 @@ const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 pub(crate) async fn read(State(state): State<Arc<ServerState>>, options: QueryOptions) -> ApiResult {
     let catalog = state.snapshot();
     let mut families = [of_server(&ServerStats::collect(&state)), of_cluster(&catalog)].concat();
+    families.extend(traffic::families(state.traffic().view().snapshot().stats, state.traffic().report_counts()));
     if state.is_leader() {
         families.extend(of_duties(state.duty_stats()));
+        let voters = state.membership().health_of_servers().await.into_iter().filter(|server| server.is_voter);
+        families.extend(of_autopilot(&voters.map(|server| server.is_healthy).collect::<Vec<_>>()));
+        families.extend(of_scheduling(&catalog, state.scheduler().queue_lengths().unwrap_or_default()));
     }
     // As in Nomad, only the leader reports jobs, so that sums over all servers count each job once. Clients of a single
-    // server, such as the web interface, ask for them with `?jobs`.
+    // server ask for them with `?jobs`.
     if state.is_leader() || options.is_true("jobs") {
         families.extend(of_jobs(&catalog));
     }
+    let readings = state.replica().timings().read();
+    // Nomad's dashboards select by this label. It would make every series a new one for those made for meshctl.
+    let host = options.compatibility_mode.then(|| state.name());
+    let with_host = |mut families: Vec<Family>| {
+        if let Some(host) = host {
+            families.iter_mut().for_each(|family| family.add_label("nomad.", "host", host));
+        }
+        families
+    };
     match options.get("format") {
-        Some("prometheus") => Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], metrics::encode(families)).into_response()),
+        Some("prometheus") => {
+            families.extend(readings.iter().flat_map(operations::to_families));
+            let names = Names::from_query(options.get("names"), options.compatibility_mode);
+            let names = names.map_err(|error| HttpError::bad_request(error.to_string()))?;
+            let text = metrics::encode(names.apply(with_host(families)));
+            Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response())
+        }
         Some(other) => {
             Err(HttpError::bad_request(format!("invalid format `{other}`: expected prometheus, or none for JSON")))
         }
-        None => Ok(json_response(&state, &options, catalog.index(), &to_json(families, clock::now()))),
+        None => {
+            let mut body = to_json(with_host(families), clock::now());
+            body["Counters"] = operations::to_json(&readings, Kind::Counter, host);
+            body["Samples"] = operations::to_json(&readings, Kind::Timing, host);
+            Ok(json_response(&state, &options, catalog.index(), &body))
+        }
     }
 }
 
@@ -112,6 +141,7 @@ fn of_server(stats: &ServerStats) -> Vec<Family> {
         single("meshctl_raft_term", "The current Raft term.", stats.term),
         single("meshctl_raft_commit_index", "The highest committed Raft index.", stats.commit_index),
         single("meshctl_raft_applied_index", "The highest Raft index that is applied.", stats.applied_index),
+        single("nomad.raft.appliedIndex", "The same.", stats.applied_index),
         single("meshctl_raft_is_leader", "1 on the leader, else 0.", stats.is_leader.into()),
         single("meshctl_raft_messages_refused_total", "Rejected Raft messages.", stats.raft_messages_rejected),
         single("meshctl_disk_full", "1 while the disk of the Raft log is full, else 0.", stats.is_disk_full.into()),
@@ -146,6 +176,40 @@ fn of_cluster(catalog: &Catalog) -> Vec<Family> {
 
 fn count_evals(catalog: &Catalog, status: EvalStatus) -> u64 {
     catalog.evals().filter(|eval| eval.status == status).count() as u64
+}
+
+/// `voters` tells which of them are healthy.
+fn of_autopilot(voters: &[bool]) -> Vec<Family> {
+    let healthy = voters.iter().filter(|is_healthy| **is_healthy).count();
+    let tolerance = healthy.saturating_sub(voters.len() / 2 + 1) as u64;
+    vec![
+        single(
+            "nomad.nomad.autopilot.healthy",
+            "1 if every voter is healthy, else 0.",
+            (healthy == voters.len()).into(),
+        ),
+        single("nomad.nomad.autopilot.failure_tolerance", "Voters that may fail without losing the quorum.", tolerance),
+    ]
+}
+
+fn of_scheduling(catalog: &Catalog, queue: QueueLengths) -> Vec<Family> {
+    let is_over_quota = |eval: &&Arc<model::Evaluation>| {
+        eval.status == EvalStatus::Blocked && eval.failures.values().any(|failure| failure.over_quota.is_some())
+    };
+    let ready_nodes = catalog.nodes().filter(|node| node.runs_tasks() && node.status == NodeStatus::Ready);
+    let all = [
+        ("broker.total_ready", "Evaluations that wait for a scheduler.", queue.ready),
+        ("broker.total_pending", "Evaluations that wait for another one of their job.", queue.pending),
+        ("broker.total_waiting", "Evaluations that are delayed.", queue.delayed),
+        ("broker.total_unacked", "Evaluations that are being planned.", queue.outstanding),
+        (
+            "blocked_evals.total_quota_limit",
+            "Evaluations that a quota blocks.",
+            catalog.evals().filter(is_over_quota).count(),
+        ),
+        ("heartbeat.active", "Ready nodes that run tasks.", ready_nodes.count()),
+    ];
+    all.map(|(name, help, count)| single(&format!("nomad.nomad.{name}"), help, count as u64)).into()
 }
 
 fn of_duties(stats: &DutyStats) -> Vec<Family> {
@@ -204,7 +268,36 @@ fn of_jobs(catalog: &Catalog) -> Vec<Family> {
     });
     let blocked = count_evals(catalog, EvalStatus::Blocked);
     let blocked = single("nomad.nomad.blocked_evals.total_blocked", "Blocked evaluations.", blocked);
-    of_groups.into_iter().chain(of_statuses).chain([blocked]).collect()
+    of_groups
+        .into_iter()
+        .chain(of_statuses)
+        .chain([blocked, allocations_by_status(&groups), job_states(catalog)])
+        .collect()
+}
+
+/// The figures of `nomad.nomad.job_summary.…` under a name that `promtool` accepts. Most are zero, and are left out.
+fn allocations_by_status(groups: &[(Labels, TaskGroupSummary)]) -> Family {
+    let series = groups.iter().flat_map(|(labels, group)| {
+        let counts = GROUP_METRICS.into_iter().map(|(status, _, count)| (status, count(group)));
+        let counts = counts.filter(|(status, count)| *count > 0 || *status == "running");
+        counts.map(|(status, count)| ([labels.clone(), vec![("status", status.to_owned())]].concat(), f64::from(count)))
+    });
+    Family::gauge(
+        "meshctl_job_allocations",
+        "Allocations of a group by status. Only `running` is reported when it is 0.",
+    )
+    .series(series)
+}
+
+/// Dispatched and periodic jobs come and go, so they have no series.
+fn job_states(catalog: &Catalog) -> Family {
+    let now = clock::now();
+    let series = catalog.jobs().filter(|job| job.parent.is_none()).map(|job| {
+        let state = job_health::job_health(catalog, job, now).state.as_str().to_ascii_lowercase().replace(' ', "_");
+        (vec![("job", job.id.name().to_owned()), ("namespace", job.id.namespace().to_owned()), ("state", state)], 1.0)
+    });
+    Family::gauge("meshctl_job_state", "1 for the state that a job is in, such as `healthy` or `awaiting_promotion`.")
+        .series(series)
 }
 
 fn groups_of(catalog: &Catalog, job: &Job) -> Vec<(Labels, TaskGroupSummary)> {
@@ -248,6 +341,17 @@ mod tests {
             let line = format!("nomad_nomad_{line}");
             assert!(text.lines().any(|found| found == line), "{line} is not in\n{text}");
         }
+        let by_status = text.lines().filter(|line| line.starts_with("meshctl_job_allocations"));
+        let by_status: Vec<_> = by_status.filter_map(|line| line.split("status=").nth(1)).collect();
+        assert_eq!(by_status, ["\"failed\"} 1", "\"running\"} 1"]);
+    }
+
+    #[test]
+    fn failure_tolerance_counts_healthy_voters_beyond_the_quorum() {
+        let values = |voters: &[bool]| -> Vec<f64> {
+            of_autopilot(voters).into_iter().flat_map(Family::samples).map(|sample| sample.value).collect()
+        };
+        assert_eq!([values(&[true; 3]), values(&[true, true, false])], [[1.0, 1.0], [0.0, 0.0]]);
     }
 
     #[test]
@@ -270,10 +374,18 @@ mod tests {
             let job = Job { groups: vec![TaskGroup::named("g")], parent, ..Job::named(id) };
             Arc::new(job_record(vec![Arc::new(job)]))
         });
-        let catalog = Catalog::from_image(CatalogImage { jobs: jobs.into(), ..CatalogImage::default() });
+        let jobs = jobs.into_iter().chain([Arc::new(job_record(vec![Arc::new(Job::named("report"))]))]);
+        let catalog = Catalog::from_image(CatalogImage { jobs: jobs.collect(), ..CatalogImage::default() });
         (
-            [of_server(&stats), of_cluster(&catalog)].concat(),
-            [of_duties(&DutyStats::default()), of_jobs(&catalog)].concat(),
+            [of_server(&stats), of_cluster(&catalog), traffic::families(Default::default(), Default::default())]
+                .concat(),
+            [
+                of_duties(&DutyStats::default()),
+                of_autopilot(&[]),
+                of_scheduling(&catalog, QueueLengths::default()),
+                of_jobs(&catalog),
+            ]
+            .concat(),
         )
     }
 
@@ -293,11 +405,19 @@ mod tests {
              # Metrics of a server\n\n\
              `/v1/metrics?format=prometheus` serves these in Prometheus's text format, and `/v1/metrics` in Nomad's JSON\n\
              format, in which names that begin with `nomad` have dots. Those that end with `_total` are counters. Agents\n\
-             have [other metrics](metrics-agent.md).\n\n\
+             have [other metrics](metrics-agent.md). Outside compatibility mode, the text format has all names\n\
+             [in snake case](../monitoring.md#names-and-promtool).\n\n\
              ## Every server\n\n{}\n\
              ## The leader\n\n\
              With `?jobs=true`, every server reports the metrics of jobs. Only dispatched and periodic jobs have\n\
-             `parent_id`, and `dispatch_id` or `periodic_id`.\n\n{}",
+             `parent_id`, and `dispatch_id` or `periodic_id`.\n\n{}\n\
+             ## Operations\n\n\
+             Each appears after its first operation. In JSON they are `Counters` and `Samples` of the last ten seconds.\n\
+             For Prometheus, a timing has `quantile` labels, `_sum` and `_count`. Timings are in milliseconds.\n\n\
+             - `nomad.nomad.rpc.request` counts requests to Nomad's API, and `nomad.raft.apply` proposed commands.\n\
+             - `nomad.raft.commitTime` is the time to commit a command, and `nomad.nomad.plan.submit` a plan.\n\
+             - `nomad.nomad.worker.invoke_scheduler.TYPE` is the time to make a plan.\n\
+             - `nomad.nomad.job.register`, `nomad.nomad.alloc.list` and the like are the times of requests.\n",
             markdown_table(&of_every_server),
             markdown_table(&of_leader),
         );

@@ -5,8 +5,9 @@ use futures::future::join_all;
 use model::{Instance, RegionLink, ServerRecord};
 use nomad_api::replies;
 use scheduler::{ClusterView, NodeExplanation};
-use server::ServerState;
+use server::cluster::members::{nomad_member, nomad_version};
 use server::scheduling::state_of;
+use server::{Mode, ServerState};
 use std::collections::BTreeMap;
 
 /// Whether the instance is listed. As in Nomad and Consul, a draining one is not, so that clients stop using it in
@@ -25,24 +26,46 @@ pub(crate) async fn known_servers(state: &ServerState) -> Vec<nomad_api::AgentMe
 pub(crate) async fn agent_member(state: &ServerState, server: &ServerRecord) -> nomad_api::AgentMember {
     let hello = state.membership().hello_of_any(server.id).await;
     let status = if hello.is_some() { "alive" } else { "failed" };
-    let hello = hello.unwrap_or_default();
-    let tags = [
+    let (hello, config) = (hello.unwrap_or_default(), state.config());
+    let mut tags = vec![
         ("id", server.id.to_string()),
-        ("role", "nomad".to_owned()),
-        ("region", state.region().to_owned()),
-        ("dc", state.datacenter().to_owned()),
-        ("build", hello.version),
+        ("build", nomad_version(config, &hello.version).to_owned()),
+        ("meshctl_build", hello.version),
         ("feature_level", hello.feature_level.to_string()),
-        ("port", server.rpc_address.port().to_string()),
     ];
-    nomad_api::AgentMember {
-        name: server.name.clone(),
-        addr: server.rpc_address.ip().to_string(),
-        port: server.rpc_address.port(),
-        tags: tags.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
-        status: status.to_owned(),
-        ..Default::default()
+    // Servers that have formed a cluster together expect the same number.
+    if let Mode::Form { expect: expect @ 1.., .. } = config.mode {
+        tags.push(("expect", expect.to_string()));
+        tags.extend((expect == 1).then(|| ("bootstrap", "1".to_owned())));
     }
+    nomad_member(config, &server.name, server.rpc_address, status, tags)
+}
+
+pub(crate) fn voter_addresses(state: &ServerState, catalog: &Catalog) -> Vec<String> {
+    let voters = state.status().borrow().voters.clone();
+    let servers = catalog.servers().filter(|server| voters.contains(&server.id.0));
+    servers.map(|server| server.rpc_address.to_string()).collect()
+}
+
+/// This server's Raft in `agent/self`. Every value is a string.
+pub(crate) fn raft_stats(state: &ServerState) -> serde_json::Value {
+    let (status, catalog) = (state.raft().status(), state.snapshot());
+    let describe = |server: &ServerRecord| {
+        let suffrage = if status.voters.contains(&server.id.0) { "Voter" } else { "Nonvoter" };
+        format!("{{Suffrage:{suffrage} ID:{} Address:{}}}", server.id, server.rpc_address)
+    };
+    let last_contact = state.raft().last_contact().as_millis();
+    serde_json::json!({
+        "state": format!("{:?}", status.role),
+        "term": status.term.to_string(),
+        "commit_index": status.commit.to_string(),
+        "applied_index": status.applied.to_string(),
+        "fsm_pending": status.commit.saturating_sub(status.applied).to_string(),
+        "last_contact": if state.is_leader() { "0".to_owned() } else { format!("{last_contact}ms") },
+        "num_peers": status.voters.len().saturating_sub(1).to_string(),
+        "latest_configuration": format!("[{}]", catalog.servers().map(describe).collect::<Vec<_>>().join(" ")),
+        "protocol_version": "3",
+    })
 }
 
 /// The replicated record of a linked region.

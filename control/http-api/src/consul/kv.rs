@@ -1,5 +1,7 @@
 //! Consul's key/value store. As in Consul, flags such as `?recurse` take effect whatever their value.
 
+use super::datacenters;
+use super::sessions::session_id;
 use crate::request::AppState;
 use crate::request::body::RequestBody;
 use crate::request::params::QueryOptions;
@@ -9,11 +11,12 @@ use crate::response::{ApiResult, HttpError, json_response, write_json};
 use acl::{Kind, Permission, Verb};
 use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, header};
-use axum::response::IntoResponse;
+use axum::http::{HeaderValue, StatusCode, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use catalog::Catalog;
+use consul_api::Style;
+use model::store::KV_VALUE_BYTES_MAX;
 use model::store::lock::{LockChange, LockedWrite, VARIABLE_LOCK_PREFIX};
 use model::{Command, Index, KvChange, KvEntry, Refusal};
 use server::ServerState;
@@ -35,8 +38,17 @@ pub(crate) async fn key(State(state): AppState, Path(key): Path<String>, options
     match catalog.kv(&key) {
         None => empty_not_found(&state, &options, index),
         Some(entry) if options.has("raw") => {
-            let body = ([(header::CONTENT_TYPE, "application/octet-stream")], entry.value.clone());
-            Ok(with_index(body.into_response(), index))
+            let mut response = write_json(&state, &options, index, &())?;
+            let kind = if state.compatibility_mode() { "text/plain" } else { "application/octet-stream" };
+            // A browser must not run a value as a page of this origin.
+            let headers = [
+                (header::CONTENT_TYPE, kind),
+                (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+                (header::CONTENT_SECURITY_POLICY, "sandbox"),
+            ];
+            response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
+            *response.body_mut() = entry.value.clone().into();
+            Ok(with_index(response, index))
         }
         Some(entry) => Ok(with_index(json_response(&state, &options, index, &[to_kv_pair(entry)]), index)),
     }
@@ -60,11 +72,14 @@ async fn list(state: &ServerState, prefix: &str, options: &QueryOptions) -> ApiR
         options.may(Permission::Resource { kind: Kind::Key, name: &entry.key, verb: Verb::Read })
     };
     let entries = || catalog.kv_prefix(prefix).filter(is_visible);
-    if entries().next().is_none() {
+    let lists_root = prefix.is_empty() && options.has("keys") && state.compatibility_mode();
+    if entries().next().is_none() && !lists_root {
         return empty_not_found(state, options, index);
     }
     let response = if options.has("keys") {
-        json_response(state, options, index, &fold_keys(prefix, options.get("separator"), entries()))
+        // Consul accepts the misspelling of its early releases.
+        let separator = options.get("separator").or(options.get("seperator"));
+        json_response(state, options, index, &fold_keys(prefix, separator, entries()))
     } else {
         json_response(state, options, index, &entries().map(|entry| to_kv_pair(entry)).collect::<Vec<_>>())
     };
@@ -117,10 +132,23 @@ pub(crate) async fn set_key(
     check_kv(&state, &options)?;
     check_writable(&key)?;
     let (flags, cas) = (number(&options, "flags")?.unwrap_or(0), cas(&options)?);
-    let value = body.to_vec();
-    let lock = |name: &str| condition(&options, name)?.map(crate::consul::sessions::parse_session_id).transpose();
+    let (value, style) = (body.to_vec(), Style::of(state.compatibility_mode()));
+    if style == Style::Consul && value.len() > KV_VALUE_BYTES_MAX {
+        // Vault looks for "Value exceeds".
+        let text = format!(
+            "Request body({} bytes) too large, max size: {KV_VALUE_BYTES_MAX} bytes. Value exceeds the limit",
+            value.len()
+        );
+        return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+    }
+    let lock = |name: &str| condition(&options, name)?.map(|id| session_id(id, style)).transpose();
     let command = match (lock("acquire")?, lock("release")?) {
-        (None, None) => Command::ChangeKv(KvChange::Set { key, value, flags, cas }),
+        (None, None) => {
+            if let Some(index) = unchanged_at(&state, &key, (&value, flags), cas).await? {
+                return Ok(with_index(json_response(&state, &options, index, &true), index));
+            }
+            Command::ChangeKv(KvChange::Set { key, value, flags, cas })
+        }
         (Some(session), None) if cas.is_none() => {
             Command::ChangeLock(LockChange::Acquire(LockedWrite { key, value, flags, session }))
         }
@@ -130,6 +158,26 @@ pub(crate) async fn set_key(
         _ => return Err(HttpError::bad_request("Conflicting flags: only one of cas, acquire and release can be used")),
     };
     change(&state, &options, command).await
+}
+
+/// In compatibility mode, the index of a key that a write would not change. Consul keeps that index, and so does not
+/// wake those who watch the key.
+async fn unchanged_at(
+    state: &ServerState,
+    key: &str,
+    content: (&[u8], u64),
+    cas: Option<Index>,
+) -> Result<Option<Index>, HttpError> {
+    let index = || {
+        let catalog = state.snapshot();
+        let entry = catalog.kv(key).filter(|entry| (&entry.value[..], entry.flags) == content)?;
+        Some(entry.modified_at_index).filter(|index| cas.is_none_or(|cas| cas == *index))
+    };
+    if !state.compatibility_mode() || index().is_none() {
+        return Ok(None);
+    }
+    state.read_barrier().await?;
+    Ok(index())
 }
 
 pub(crate) async fn delete_key(State(state): AppState, Path(key): Path<String>, options: QueryOptions) -> ApiResult {
@@ -191,12 +239,7 @@ pub(super) fn check_kv(state: &ServerState, options: &QueryOptions) -> Result<()
     if options.get("partition").is_some() {
         return Err(HttpError::not_implemented("parameter `partition` is not supported yet; remove it"));
     }
-    let is_known =
-        |wanted: &str| wanted == state.datacenter() || state.snapshot().nodes().any(|node| node.datacenter == wanted);
-    match options.get("dc").filter(|wanted| !is_known(wanted)) {
-        Some(_) => Err(HttpError::internal("No path to datacenter")),
-        None => Ok(()),
-    }
+    options.get("dc").map_or(Ok(()), |wanted| datacenters::check(&state.snapshot(), state.datacenter(), Some(wanted)))
 }
 
 #[cfg(test)]

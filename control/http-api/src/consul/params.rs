@@ -1,6 +1,7 @@
 //! Query parameters that only Consul's API has.
 
-use super::view::{Host, Registration};
+use super::datacenters;
+use super::view::Host;
 use crate::request::origin::ForwardedBy;
 use crate::request::params::QueryOptions;
 use crate::response::HttpError;
@@ -8,8 +9,9 @@ use acl::{Kind, Permission, Verb};
 use axum::extract::{FromRequestParts, Query};
 use axum::http::request::Parts;
 use catalog::Catalog;
-use consul_api::{InstanceFilter, Near, is_near_agent};
+use consul_api::{InstanceFilter, Near, QueryMeta, Style, is_near_agent};
 use model::{Instance, Node, NodeId};
+use serde::Serialize;
 use serde_json::json;
 use server::ServerState;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ const UNSUPPORTED_PARAMS: [&str; 4] = ["ns", "partition", "peer", "sg"];
 
 pub(crate) struct ConsulParams {
     pub(super) options: QueryOptions,
+    pub(super) style: Style,
     instances: InstanceFilter,
     datacenter: Option<String>,
     near: Option<String>,
@@ -36,11 +39,23 @@ impl FromRequestParts<Arc<ServerState>> for ConsulParams {
         }
         let pairs = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri);
         let Query(pairs) = pairs.map_err(|error| HttpError::bad_request(error.body_text()))?;
-        let instances =
-            InstanceFilter::from_query(&pairs).map_err(|error| HttpError::bad_request(error.to_string()))?;
+        let instances = InstanceFilter::from_query(&pairs);
+        let style = Style::of(state.compatibility_mode());
         let param = |name: &str| options.get(name).map(str::to_owned);
         let forwarded_by = parts.extensions.get::<ForwardedBy>().map(|ForwardedBy(node)| *node);
-        Ok(Self { instances, datacenter: param("dc"), near: param("near"), forwarded_by, options })
+        Ok(Self { style, instances, datacenter: param("dc"), near: param("near"), forwarded_by, options })
+    }
+}
+
+/// What the headers of a read say, for the responses that repeat it in their body.
+pub(super) fn query_meta(state: &ServerState, options: &QueryOptions) -> QueryMeta {
+    let (last_contact, level) =
+        if options.is_stale() { (state.raft().last_contact(), "stale") } else { (Default::default(), "consistent") };
+    QueryMeta {
+        index: 0,
+        last_contact: u64::try_from(last_contact.as_nanos()).unwrap_or(u64::MAX),
+        known_leader: state.leader().is_some(),
+        consistency_level: level.to_owned(),
     }
 }
 
@@ -49,12 +64,10 @@ impl ConsulParams {
         self.instances.matches_tags(tags)
     }
 
-    /// Whether `?filter` accepts the instance. For responses that are not lists of instances.
-    pub(super) fn matches_filter(&self, catalog: &Catalog, instance: &Instance) -> Result<bool, HttpError> {
+    /// Whether `?filter` accepts the row. For responses that are not lists of such rows.
+    pub(super) fn matches_filter<T: Serialize>(&self, row: impl FnOnce() -> T) -> Result<bool, HttpError> {
         match &self.options.filter {
-            Some(filter) => {
-                Ok(!filter.keep(vec![json!(Registration::of(catalog, instance).to_catalog_service())])?.is_empty())
-            }
+            Some(filter) => Ok(!filter.keep(vec![json!(row())])?.is_empty()),
             None => Ok(true),
         }
     }
@@ -96,8 +109,16 @@ impl ConsulParams {
     /// Whether the host matches the request and the caller may see it.
     pub(super) fn matches_host(&self, host: &Host<'_>) -> bool {
         self.can_read_host(host)
-            && self.datacenter.as_deref().is_none_or(|wanted| host.datacenter() == wanted)
-            && (!self.instances.has_node_meta() || self.instances.matches_node_meta(&host.meta()))
+            && self.datacenter.as_deref().is_none_or(|wanted| host.is_in(wanted))
+            && (!self.instances.has_node_meta() || self.instances.matches_node_meta(&host.meta(self.style)))
+    }
+
+    /// Orders rows by their node's name, as Consul does, and then by distance.
+    pub(super) fn sort<T>(&self, catalog: &Catalog, rows: &mut [T], host: impl Fn(&T) -> Host<'_>) {
+        if self.style == Style::Consul {
+            rows.sort_by_cached_key(|row| host(row).name().to_lowercase());
+        }
+        self.sort_by_distance(catalog, rows, host);
     }
 
     /// With `?near`, sorts rows on that node first, then those in its zone.
@@ -109,18 +130,13 @@ impl ConsulParams {
         if let Some(near) = near.map(|node| Near::new(node.id, &node.meta)) {
             rows.sort_by_key(|row| match host(row) {
                 Host::Node(node) => near.distance(Some((&node.id, &node.meta))),
-                Host::ExternalNode(_) | Host::AddressOnly(_) => near.distance(None),
+                Host::ExternalNode(_) | Host::AddressOnly(_) | Host::Server { .. } => near.distance(None),
             });
         }
     }
 
     /// Rejects unknown datacenters, so that a typo does not look like a service without instances.
     pub(super) fn check_datacenter(&self, catalog: &Catalog, local_datacenter: &str) -> Result<(), HttpError> {
-        let is_known =
-            |wanted: &str| wanted == local_datacenter || catalog.nodes().any(|node| node.datacenter == wanted);
-        match self.datacenter.as_deref().filter(|wanted| !is_known(wanted)) {
-            Some(_) => Err(HttpError::internal("No path to datacenter")),
-            None => Ok(()),
-        }
+        datacenters::check(catalog, local_datacenter, self.datacenter())
     }
 }

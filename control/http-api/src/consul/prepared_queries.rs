@@ -1,6 +1,9 @@
 //! `/v1/query`: prepared queries. Nodes answer them by DNS, too (`dns::Zone`).
 
-use super::params::ConsulParams;
+use super::datacenters;
+use super::discovery::of_service;
+use super::errors::{as_server_error, decode, invalid_duration};
+use super::params::{ConsulParams, query_meta};
 use super::view::Registration;
 use crate::federation::query_datacenter;
 use crate::request::AppState;
@@ -14,13 +17,13 @@ use axum::extract::{Extension, Path, State};
 use axum::response::IntoResponse;
 use catalog::Catalog;
 use consul_api::{
-    Created, FailoverRequest, PreparedQueryRequest, QueryDns, QueryExecution, QueryExplanation, QueryFailover,
-    QueryService, QueryServiceRequest, QueryTemplate, ServiceEntry,
+    Created, FailoverRequest, HealthCheck, PreparedQueryRequest, QueryDns, QueryExecution, QueryExplanation,
+    QueryFailover, QueryService, QueryServiceRequest, QueryTemplate, ServiceEntry, Style, parse_status,
 };
-use http_util::{parse_duration, read_body};
+use http_util::parse_duration;
 use model::service::prepared_query::{compile, find};
 use model::{
-    Command, Failover, Health, Index, LockSessionId, NameTemplate, PreparedQuery, QueryChange, QueryId, Table,
+    Command, Failover, Index, LockSessionId, NameTemplate, PreparedQuery, QueryChange, QueryDetails, QueryId, Table,
     validation,
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -28,6 +31,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use server::ServerState;
 use server::clock;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,13 +43,11 @@ fn reject_unsupported(request: &PreparedQueryRequest) -> Result<(), HttpError> {
             "Token is not supported: a query runs with its caller's token, which must be able to read the service";
         return Err(HttpError::not_implemented(message));
     }
-    let QueryServiceRequest { connect, ignore_check_ids, sameness_group, namespace, partition, peer, failover, .. } =
-        &request.service;
+    let QueryServiceRequest { connect, sameness_group, namespace, partition, peer, failover, .. } = &request.service;
     let is_other = |name: &String| !matches!(name.as_str(), "" | "default");
     let targets = &failover.targets;
     let unsupported = [
         ("Service.Connect", *connect),
-        ("Service.IgnoreCheckIDs", !ignore_check_ids.is_empty()),
         ("Service.SamenessGroup", !sameness_group.is_empty()),
         ("Service.Namespace", is_other(namespace)),
         ("Service.Partition", is_other(partition)),
@@ -60,12 +62,17 @@ fn reject_unsupported(request: &PreparedQueryRequest) -> Result<(), HttpError> {
     }
 }
 
-fn parse_query(body: &[u8], id: QueryId) -> Result<PreparedQuery, HttpError> {
-    let request: PreparedQueryRequest = read_body(body)?;
+fn parse_query(request: PreparedQueryRequest, id: QueryId) -> Result<PreparedQuery, HttpError> {
     reject_unsupported(&request)?;
     let PreparedQueryRequest { name, session, template, service, dns, .. } = request;
     let FailoverRequest { nearest_n: nearest, mut datacenters, targets } = service.failover;
     datacenters.extend(targets.into_iter().map(|target| target.datacenter));
+    let ttl = parse_ttl(&dns.ttl)?;
+    let details = QueryDetails {
+        ignored_checks: service.ignore_check_ids,
+        ttl: if dns.ttl == ttl_text(ttl) { String::new() } else { dns.ttl },
+        remove_empty_tags: template.remove_empty_tags && template.kind.is_empty(),
+    };
     let query = PreparedQuery {
         id,
         name,
@@ -78,15 +85,19 @@ fn parse_query(body: &[u8], id: QueryId) -> Result<PreparedQuery, HttpError> {
         near: service.near,
         failover: Failover { nearest, datacenters },
         only_passing: service.only_passing,
-        ttl: parse_ttl(&dns.ttl)?,
+        ttl,
+        details,
         created_at_index: Index(0),
         modified_at_index: Index(0),
     };
     // As in Consul. Clients that lose the id would leave such queries behind until the limit is reached.
     if query.name.is_empty() && query.template.is_none() && query.session.is_none() {
         return Err(HttpError::bad_request(
-            "a query without Name and Template needs a Session, with which it is deleted",
+            "Invalid prepared query: Must be bound to a session; a query without Name and Template needs a Session",
         ));
+    }
+    if query.service.is_empty() {
+        return Err(HttpError::bad_request("Invalid prepared query: Must provide a Service name to query"));
     }
     Ok(query)
 }
@@ -95,28 +106,33 @@ fn parse_template(template: QueryTemplate) -> Result<Option<NameTemplate>, HttpE
     match template.kind.as_str() {
         "" if template.regexp.is_empty() => Ok(None),
         TEMPLATE_TYPE => {
-            let invalid = |error| HttpError::bad_request(format!("Template.Regexp: {error}"));
+            let invalid = |error| {
+                HttpError::bad_request(format!("failed compiling template: Bad Regexp in Template.Regexp: {error}"))
+            };
             validation::regex(&template.regexp).map_err(invalid)?;
             Ok(Some(NameTemplate { pattern: template.regexp, remove_empty_tags: template.remove_empty_tags }))
         }
-        other => Err(HttpError::bad_request(format!("invalid Template.Type `{other}`: expected {TEMPLATE_TYPE}"))),
+        other => Err(HttpError::bad_request(format!(
+            "failed compiling template: Bad Template.Type '{other}'; expected {TEMPLATE_TYPE}"
+        ))),
     }
 }
 
 fn parse_session_id(text: &str) -> Result<LockSessionId, HttpError> {
     text.parse()
         .map(LockSessionId)
-        .map_err(|_| HttpError::bad_request(format!("invalid Session `{text}`: expected a UUID")))
+        .map_err(|_| HttpError::bad_request(format!("invalid session `{text}`: expected a UUID")))
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, HttpError> {
-    let invalid = || HttpError::bad_request(format!("invalid DNS.TTL `{text}`: expected a duration such as 10s"));
+    let invalid =
+        || HttpError::bad_request(format!("Invalid prepared query: Bad DNS TTL '{text}': {}", invalid_duration(text)));
     let ttl = if text.is_empty() { Duration::ZERO } else { parse_duration(text).ok_or_else(invalid)? };
     // DNS and the replicated log know whole seconds only.
     Ok(Duration::from_secs(ttl.as_secs().min(u32::MAX.into())))
 }
 
-fn to_response(query: &PreparedQuery) -> consul_api::PreparedQuery {
+fn to_response(query: &PreparedQuery, style: Style) -> consul_api::PreparedQuery {
     let template = query.template.as_ref().map(|template| QueryTemplate {
         kind: TEMPLATE_TYPE.to_owned(),
         regexp: template.pattern.clone(),
@@ -128,15 +144,20 @@ fn to_response(query: &PreparedQuery) -> consul_api::PreparedQuery {
         name: query.name.clone(),
         session: query.session.map(|id| id.to_string()).unwrap_or_default(),
         token: String::new(),
-        template: template.unwrap_or_default(),
+        template: template.unwrap_or(QueryTemplate {
+            remove_empty_tags: query.details.remove_empty_tags,
+            ..QueryTemplate::default()
+        }),
         service: QueryService {
             service: query.service.clone(),
-            tags: query.tags.clone(),
-            node_meta: query.node_meta.clone(),
-            service_meta: query.service_meta.clone(),
+            tags: style.nullable(query.tags.clone()),
+            node_meta: style.nullable(query.node_meta.clone()),
+            service_meta: style.nullable(query.service_meta.clone()),
+            ignore_check_ids: style.nullable(query.details.ignored_checks.clone()),
+            connect: false,
             near: query.near.clone(),
             only_passing: query.only_passing,
-            failover: QueryFailover { nearest_n: nearest, datacenters },
+            failover: QueryFailover { nearest_n: nearest, datacenters: style.nullable(datacenters) },
         },
         dns: dns_options(query),
         create_index: query.created_at_index.0,
@@ -145,7 +166,15 @@ fn to_response(query: &PreparedQuery) -> consul_api::PreparedQuery {
 }
 
 fn dns_options(query: &PreparedQuery) -> QueryDns {
-    QueryDns { ttl: if query.ttl.is_zero() { String::new() } else { format!("{}s", query.ttl.as_secs()) } }
+    QueryDns { ttl: if query.details.ttl.is_empty() { ttl_text(query.ttl) } else { query.details.ttl.clone() } }
+}
+
+fn ttl_text(ttl: Duration) -> String {
+    if ttl.is_zero() { String::new() } else { format!("{}s", ttl.as_secs()) }
+}
+
+fn style(state: &ServerState) -> Style {
+    Style::of(state.compatibility_mode())
 }
 
 fn authorize(options: &QueryOptions, query: &PreparedQuery, verb: Verb) -> Result<(), HttpError> {
@@ -167,7 +196,7 @@ fn by_id(catalog: &Catalog, id: &str) -> Result<Arc<PreparedQuery>, HttpError> {
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
         let visible = catalog.queries().filter(|query| authorize(&options, query, Verb::Read).is_ok());
-        Ok(visible.map(|query| to_response(query)).collect::<Vec<_>>())
+        Ok(visible.map(|query| to_response(query, style(&state))).collect::<Vec<_>>())
     })
     .await
 }
@@ -176,17 +205,15 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
         let query = by_id(catalog, &id)?;
         authorize(&options, &query, Verb::Read)?;
-        Ok([to_response(&query)])
+        Ok([to_response(&query, style(&state))])
     })
     .await
 }
 
 pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
-    let query = parse_query(&body, QueryId::from_random(clock::random_bits()))?;
-    authorize(&options, &query, Verb::Write)?;
-    let id = query.id.to_string();
-    let index = state.propose(Command::ChangeQuery(QueryChange::Set(Box::new(query)))).await?.index;
-    Ok(json_response(&state, &options, index, &Created { id }))
+    let id = QueryId::from_random(clock::random_bits());
+    let index = store(&state, &options, decode(&body)?, id).await.map_err(|error| as_server_error(&state, error))?;
+    Ok(json_response(&state, &options, index, &Created { id: id.to_string() }))
 }
 
 pub(crate) async fn update(
@@ -195,18 +222,38 @@ pub(crate) async fn update(
     options: QueryOptions,
     body: RequestBody,
 ) -> ApiResult {
-    state.read_barrier().await?;
-    let existing = by_id(&state.snapshot(), &id)?;
-    let query = parse_query(&body, existing.id)?;
+    let existing = to_change(&state, &id).await?;
     authorize(&options, &existing, Verb::Write)?;
-    authorize(&options, &query, Verb::Write)?;
-    state.propose(Command::ChangeQuery(QueryChange::Set(Box::new(query)))).await?;
+    store(&state, &options, decode(&body)?, existing.id).await.map_err(|error| as_server_error(&state, error))?;
     Ok(().into_response())
 }
 
-pub(crate) async fn delete(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+async fn store(
+    state: &ServerState,
+    options: &QueryOptions,
+    request: PreparedQueryRequest,
+    id: QueryId,
+) -> Result<Index, HttpError> {
+    let mut query = parse_query(request, id)?;
+    authorize(options, &query, Verb::Write)?;
+    if !state.snapshot().keeps_verbatim_registrations() {
+        // The other details only read back; ignored checks have an effect, and are refused until every server knows them.
+        query.details = QueryDetails { ignored_checks: query.details.ignored_checks, ..QueryDetails::default() };
+    }
+    Ok(state.propose(Command::ChangeQuery(QueryChange::Set(Box::new(query)))).await?.index)
+}
+
+/// The query that a request updates or deletes.
+async fn to_change(state: &ServerState, id: &str) -> Result<Arc<PreparedQuery>, HttpError> {
     state.read_barrier().await?;
-    let existing = by_id(&state.snapshot(), &id)?;
+    by_id(&state.snapshot(), id).map_err(|error| match style(state) {
+        Style::Consul => HttpError::internal(format!("Cannot modify non-existent prepared query: '{id}'")),
+        Style::Native => error,
+    })
+}
+
+pub(crate) async fn delete(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    let existing = to_change(&state, &id).await?;
     authorize(&options, &existing, Verb::Write)?;
     state.propose(Command::ChangeQuery(QueryChange::Delete { id: existing.id })).await?;
     Ok(().into_response())
@@ -218,7 +265,9 @@ pub(crate) async fn explain(State(state): AppState, Path(name): Path<String>, op
     let index = catalog.table_index(Table::Cluster);
     let query = resolve(catalog, name).await?;
     authorize(&options, &query, Verb::Read)?;
-    Ok(json_response(&state, &options, index, &QueryExplanation { query: to_response(&query) }))
+    let explanation =
+        QueryExplanation { query: to_response(&query, style(&state)), meta: query_meta(&state, &options) };
+    Ok(json_response(&state, &options, index, &explanation))
 }
 
 /// The query with this name or id, or the one that a template makes for the name.
@@ -248,15 +297,16 @@ pub(crate) async fn execute(
     let limit = params.options.get("limit").map(str::parse::<usize>).transpose();
     let limit = limit.map_err(|_| HttpError::bad_request("invalid limit: expected a non-negative integer"))?;
     let params = params.near_by_default(&query.near);
-    let own: Vec<String> = state.regions().own_datacenters(&catalog).into_iter().map(str::to_owned).collect();
+    let own: Vec<String> = datacenters::all(&catalog, state.datacenter()).into_iter().map(str::to_owned).collect();
     // A request from another region is not forwarded again.
     let linked = if from_region.is_none() { state.regions().datacenters() } else { Default::default() };
     let others: Vec<String> = own.iter().cloned().chain(linked).collect();
-    let client = params.client_node(&catalog).map_or(state.datacenter(), |node| &node.datacenter);
+    let of_servers = || datacenters::consul_name(&catalog, state.datacenter());
+    let client = params.client_node(&catalog).map_or_else(of_servers, |node| node.consul_datacenter());
     let (mut nodes, mut failovers, mut found_in) = (Vec::new(), 0, client);
     for (number, datacenter) in query.datacenters_to_try(params.datacenter(), client, &others).into_iter().enumerate() {
-        nodes = match datacenter.filter(|datacenter| !own.iter().any(|own| own == datacenter)) {
-            None => local_instances(&catalog, &params, &query, datacenter),
+        nodes = match datacenter.filter(|datacenter| !datacenters::is_known(&catalog, state.datacenter(), datacenter)) {
+            None => local_instances(&state, &catalog, &params, &query, datacenter),
             Some(datacenter) if others.iter().any(|other| other == datacenter) => {
                 remote_instances(&state, &query, datacenter).await
             }
@@ -280,26 +330,33 @@ pub(crate) async fn execute(
         dns: dns_options(&query),
         datacenter: found_in.to_owned(),
         failovers,
+        meta: query_meta(&state, &params.options),
     };
     Ok(json_response(&state, &params.options, catalog.index(), &execution))
 }
 
 /// The instances in this cluster that the caller may see, rotated at random and then sorted by `Near`.
 fn local_instances(
+    state: &ServerState,
     catalog: &Catalog,
     params: &ConsulParams,
     query: &PreparedQuery,
     datacenter: Option<&str>,
 ) -> Vec<Value> {
-    let instances = catalog.instances_of_service(catalog.registered_name(&query.service));
-    let visible = instances
-        .filter(|instance| params.can_read_service(instance))
-        .map(|instance| Registration::of(catalog, instance));
+    let visible =
+        of_service(catalog, &query.service, state.datacenter()).filter(|one| params.can_read_service(&one.instance));
     let is_match = |registration: &Registration<'_>| {
-        let is_in_datacenter = datacenter.is_none_or(|datacenter| registration.host.datacenter() == datacenter);
-        is_in_datacenter
-            && query.matches(registration.instance, &registration.host.meta())
-            && params.can_read_host(&registration.host)
+        let Registration { instance, host, .. } = registration;
+        let is_healthy = if query.details.ignored_checks.is_empty() {
+            query.accepts_health(instance.health)
+        } else {
+            accepts_checks(query, &registration.effective_checks())
+        };
+        is_healthy
+            && datacenter.is_none_or(|datacenter| host.is_in(datacenter))
+            && query.matches_tags_and_meta(&instance.tags, &instance.meta)
+            && (query.node_meta.is_empty() || matches_node_meta(query, &host.meta(params.style)))
+            && params.can_read_host(host)
     };
     let mut matching: Vec<_> = visible.filter(is_match).collect();
     if !matching.is_empty() {
@@ -307,7 +364,7 @@ fn local_instances(
         matching.rotate_left(first as usize);
     }
     params.sort_by_distance(catalog, &mut matching, |registration| registration.host);
-    matching.iter().map(|registration| serde_json::json!(registration.to_service_entry())).collect()
+    matching.iter().map(|registration| serde_json::json!(registration.to_service_entry(params.style))).collect()
 }
 
 /// The instances in a datacenter of another region, which treats this request as anonymous.
@@ -326,11 +383,18 @@ async fn remote_instances(state: &ServerState, query: &PreparedQuery, datacenter
 /// Like [`PreparedQuery::matches`], for an entry from another region.
 fn matches_remote_entry(query: &PreparedQuery, row: &Value) -> bool {
     let Ok(ServiceEntry { node, service, checks }) = ServiceEntry::deserialize(row) else { return false };
-    checks
-        .iter()
-        .all(|check| check.has_status(Health::Passing) || check.has_status(Health::Warning) && !query.only_passing)
+    accepts_checks(query, &checks)
         && query.matches_tags_and_meta(&service.tags, &service.meta)
-        && query.node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value))
+        && matches_node_meta(query, &node.meta)
+}
+
+fn accepts_checks(query: &PreparedQuery, checks: &[HealthCheck]) -> bool {
+    let mut counted = checks.iter().filter(|check| !query.details.ignored_checks.contains(&check.check_id));
+    counted.all(|check| parse_status(&check.status).is_ok_and(|health| query.accepts_health(health)))
+}
+
+fn matches_node_meta(query: &PreparedQuery, meta: &BTreeMap<String, String>) -> bool {
+    query.node_meta.iter().all(|(key, value)| meta.get(key) == Some(value))
 }
 
 #[cfg(test)]
@@ -339,7 +403,7 @@ mod tests {
     use serde_json::json as value;
 
     fn query(text: &str) -> Result<PreparedQuery, HttpError> {
-        parse_query(text.as_bytes(), QueryId::from_random(1))
+        parse_query(decode(text.as_bytes())?, QueryId::from_random(1))
     }
 
     #[test]
@@ -348,7 +412,7 @@ mod tests {
             "Service": {"Service": "${match(1)}", "Tags": ["a", "!b"], "Failover": {"NearestN": 2, "Datacenters": ["dc2"]}}}"#;
         let read = query(text).expect("a query");
         assert_eq!((read.ttl, read.failover.nearest), (Duration::from_secs(10), 2));
-        assert_eq!(query(&value!(to_response(&read)).to_string()), Ok(read));
+        assert_eq!(query(&value!(to_response(&read, Style::Consul)).to_string()), Ok(read));
     }
 
     #[test]
@@ -358,7 +422,7 @@ mod tests {
             (r#"{"Service": {"Connect": true}}"#, "Service.Connect"),
             (r#"{"Template": {"Type": "regex"}}"#, "Template.Type"),
             (r#"{"Template": {"Type": "name_prefix_match", "Regexp": "("}}"#, "Template.Regexp"),
-            (r#"{"DNS": {"TTL": "soon"}}"#, "DNS.TTL"),
+            (r#"{"DNS": {"TTL": "soon"}}"#, "DNS TTL"),
             (r#"{"Service": {"Failover": {"Targets": [{"Peer": "b"}]}}}"#, "Peer"),
             (r#"{"Servce": {}}"#, "Servce"),
             (r#"{"Service": {"Service": "web"}}"#, "needs a Session"),

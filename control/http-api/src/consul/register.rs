@@ -1,41 +1,88 @@
 //! `/v1/catalog/register` and `/deregister`: external nodes with their services and checks.
 
-use super::external_nodes::{authorize_change, reject_agent_node, set_check, set_node, set_service, with_datacenter};
+use super::datacenters;
+use super::errors::{as_server_error, decode};
+use super::external_nodes::{
+    authorize_change, check_durations, has_agent, set_check, set_node, set_service, with_defaults,
+};
 use crate::request::AppState;
 use crate::request::body::RequestBody;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, json_response};
 use axum::extract::State;
+use catalog::Catalog;
 use consul_api::{CatalogDeregistration, CatalogNodeRequest, CatalogRegistration};
-use http_util::read_body;
 use model::service::external::external_instance_id;
-use model::{Command, ExternalChange, ExternalOp, TxnOp};
+use model::{Command, ExternalChange, ExternalOp, Garbage, Index, NodeStatus, Refusal, Retention, TxnOp};
+use server::ServerState;
+use server::raft::ProposeError;
 
 pub(crate) async fn register(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
-    let (node, request): (CatalogNodeRequest, CatalogRegistration) = (read_body(&body)?, read_body(&body)?);
+    let (node, request): (CatalogNodeRequest, CatalogRegistration) = (decode(&body)?, decode(&body)?);
+    if state.compatibility_mode() {
+        request.check.iter().chain(&request.checks).try_for_each(check_durations)?;
+    }
+    let index = try_register(&state, &options, node, request).await.map_err(|error| as_server_error(&state, error))?;
+    Ok(json_response(&state, &options, index, &true))
+}
+
+async fn try_register(
+    state: &ServerState,
+    options: &QueryOptions,
+    node: CatalogNodeRequest,
+    request: CatalogRegistration,
+) -> Result<Index, HttpError> {
+    if !node.node.is_empty() && node.address.is_empty() && !request.skip_node_update {
+        return Err(HttpError::bad_request("Must provide address if SkipNodeUpdate is not set"));
+    }
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    let mut node = with_datacenter(&state, &catalog, node)?;
+    let mut node = with_defaults(state, &catalog, node)?;
+    let has_agent = catalog.node_named(&node.node).is_some();
     let mut changes = Vec::new();
-    match catalog.external_node(&node.node).filter(|_| request.skip_node_update) {
+    match catalog.external_node(&node.node).filter(|_| request.skip_node_update && !has_agent) {
         Some(existing) => {
             node.datacenter.clone_from(&existing.datacenter);
             if node.address.is_empty() {
                 node.address.clone_from(&existing.address);
             }
         }
-        None => changes.push(set_node(node.clone())?),
+        None => {
+            changes.extend(state.compatibility_mode().then(|| renamed(&catalog, &node)).flatten());
+            changes.push(set_node(node.clone())?);
+        }
     }
-    changes.extend(request.service.map(|service| set_service(service, &node)).transpose()?);
+    changes.extend(request.service.map(|service| set_service(service, &node, &catalog)).transpose()?);
     for check in request.check.into_iter().chain(request.checks) {
         changes.push(set_check(check, &node.node)?);
     }
-    changes.iter().try_for_each(|change| authorize_change(&options, &catalog, change))?;
-    let index = match command(changes) {
-        Some(command) => state.propose(command).await?.index,
-        None => catalog.index(),
-    };
-    Ok(json_response(&state, &options, index, &true))
+    // The record beside an agent's node only repeats what the agent says, so with SkipNodeUpdate, the
+    // permissions for what it is to hold are enough.
+    let unchecked = usize::from(has_agent && request.skip_node_update);
+    if changes.len() == unchecked {
+        return Ok(catalog.index());
+    }
+    changes.iter().skip(unchecked).try_for_each(|change| authorize_change(options, &catalog, change))?;
+    let Some(command) = command(changes) else { return Ok(catalog.index()) };
+    match state.propose(command).await {
+        Ok(applied) => Ok(applied.index),
+        Err(ProposeError::Refused(Refusal::TransactionFailed { failures })) if !failures.is_empty() => {
+            Err(HttpError::bad_request(failures.into_iter().map(|(_, what)| what).collect::<Vec<_>>().join("; ")))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// In Consul, a node that gets the id of another one replaces it. Programs written for meshctl may reuse ids.
+fn renamed(catalog: &Catalog, node: &CatalogNodeRequest) -> Option<ExternalChange> {
+    let has_id = |other: &model::ExternalNode| other.id.eq_ignore_ascii_case(&node.id);
+    if node.id.is_empty() || catalog.external_node(&node.node).is_some_and(|existing| has_id(existing)) {
+        return None;
+    }
+    catalog
+        .external_nodes()
+        .find(|other| has_id(other))
+        .map(|old| ExternalChange::RemoveNode { name: old.name.clone() })
 }
 
 /// A single command, so that all changes take effect or none.
@@ -49,24 +96,42 @@ fn command(mut changes: Vec<ExternalChange>) -> Option<Command> {
 
 /// Removes a service, a check, or a node with all of them. As in Consul, it does not matter whether there was one.
 pub(crate) async fn deregister(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
-    let CatalogDeregistration { node, service_id, check_id } = read_body(&body)?;
+    let index =
+        try_deregister(&state, &options, decode(&body)?).await.map_err(|error| as_server_error(&state, error))?;
+    Ok(json_response(&state, &options, index, &true))
+}
+
+async fn try_deregister(
+    state: &ServerState,
+    options: &QueryOptions,
+    request: CatalogDeregistration,
+) -> Result<Index, HttpError> {
+    let CatalogDeregistration { datacenter, node, service_id, check_id } = request;
     if node.is_empty() {
         return Err(HttpError::bad_request("Must provide node"));
     }
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    // A machine may have been registered as an external node before it got an agent.
-    if catalog.external_node(&node).is_none() {
-        reject_agent_node(&catalog, &node)?;
+    let named = Some(datacenter.as_str()).filter(|name| !name.is_empty() && state.compatibility_mode());
+    datacenters::check(&catalog, state.datacenter(), named)?;
+    let agent = catalog.node_named(&node);
+    // What a live agent has registered stays, as Consul's agent registers it again.
+    if agent.is_some() && catalog.external_node(&node).is_none() && !state.compatibility_mode() {
+        return Err(has_agent(&node));
     }
     let change = match (service_id.as_str(), check_id.as_str()) {
         ("", "") => ExternalChange::RemoveNode { name: node },
         ("", _) => ExternalChange::RemoveCheck { node, id: check_id },
         (service, _) => ExternalChange::Deregister { id: external_instance_id(&node, service) },
     };
-    authorize_change(&options, &catalog, &change)?;
-    let index = state.propose(Command::ChangeExternal(change)).await?.index;
-    Ok(json_response(&state, &options, index, &true))
+    authorize_change(options, &catalog, &change)?;
+    let removes_agent = matches!(change, ExternalChange::RemoveNode { .. }) && state.compatibility_mode();
+    if let Some(dead) = agent.filter(|agent| removes_agent && agent.status == NodeStatus::Down) {
+        let (evals, allocs, deployments, jobs) = Default::default();
+        let garbage = Garbage { retention: Retention::NONE, evals, allocs, deployments, jobs, nodes: vec![dead.id] };
+        state.propose(Command::CollectGarbage(Box::new(garbage))).await?;
+    }
+    Ok(state.propose(Command::ChangeExternal(change)).await?.index)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Consul's session API. Locks are acquired and released through parameters of its key API.
 
+use super::errors::{as_server_error, decode, invalid_duration};
 use crate::consul::kv::check_kv;
 use crate::request::AppState;
 use crate::request::body::RequestBody;
@@ -13,10 +14,12 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use catalog::Catalog;
-use consul_api::{Created, NODE_CHECK_ID, Session, SessionRequest};
-use http_util::{parse_duration, read_body};
-use model::store::lock::{LOCK_DELAY_DEFAULT, LockChange, LockSession, SessionBehavior, TTL_MAX, TTL_MIN};
-use model::{Command, Index, LockSessionId, NodeId, Table};
+use consul_api::{Created, NODE_CHECK_ID, Session, SessionRequest, SessionServiceCheck, Style};
+use http_util::parse_duration;
+use model::store::lock::{
+    LOCK_DELAY_DEFAULT, LOCK_DELAY_MAX, LockChange, LockSession, SessionBehavior, SessionDetails, TTL_MAX, TTL_MIN,
+};
+use model::{Command, Health, Index, LockSessionId, NodeCheck, NodeId, Table};
 use serde_json::Value;
 use server::ServerState;
 use server::clock;
@@ -31,82 +34,141 @@ pub(crate) async fn create(
     body: RequestBody,
 ) -> ApiResult {
     check_kv(&state, &options)?;
-    let body: SessionRequest = if body.is_empty() { SessionRequest::default() } else { read_body(&body)? };
-    let catalog = state.snapshot();
-    let mut session = parse_session(&body, &catalog)?;
-    // Otherwise nothing would release the locks if the client's machine fails.
-    session.node_id = session.node_id.or(forwarded_by.map(|Extension(ForwardedBy(node))| node));
-    options.require(permission(&catalog, &session, Verb::Write))?;
-    let id = session.id;
-    let applied = state.propose(Command::ChangeLock(LockChange::Create(session))).await?;
-    Ok(json_response(&state, &options, applied.index, &Created { id: id.to_string() }))
+    let body: SessionRequest = if body.is_empty() { SessionRequest::default() } else { decode(&body)? };
+    let delay = lock_delay(body.lock_delay.as_ref())?;
+    let client = forwarded_by.map(|Extension(ForwardedBy(node))| node);
+    let created = async {
+        // The node or a check may have been registered through another server a moment ago.
+        if body.node.is_some() || body.checks.is_some() || body.node_checks.is_some() || !body.service_checks.is_empty()
+        {
+            state.read_barrier().await?;
+        }
+        let catalog = state.snapshot();
+        let session = parse_session(&body, delay, client, &catalog)?;
+        options.require(permission(&catalog, &session, Verb::Write))?;
+        check_checks(&catalog, &session)?;
+        let id = session.id;
+        Ok((id, state.propose(Command::ChangeLock(LockChange::Create(session))).await?.index))
+    };
+    let (id, index) = created.await.map_err(|error| as_server_error(&state, error))?;
+    Ok(json_response(&state, &options, index, &Created { id: id.to_string() }))
 }
 
-fn parse_session(body: &SessionRequest, catalog: &Catalog) -> Result<LockSession, HttpError> {
-    let provided: Vec<&Vec<String>> = [&body.checks, &body.node_checks].into_iter().flatten().collect();
-    let of_services = body.service_checks.iter().map(|check| &check.id);
-    let mut checks: BTreeSet<String> = provided.iter().copied().flatten().chain(of_services).cloned().collect();
-    // A session created without this check does not end with its node, because its client may still be
-    // working there while the node counts as down.
-    let is_tied = checks.remove(NODE_CHECK_ID) || provided.is_empty();
+/// A session that names no node belongs to that of its `client`. Otherwise nothing would release its locks if the
+/// client's machine fails.
+fn parse_session(
+    body: &SessionRequest,
+    lock_delay: Duration,
+    client: Option<NodeId>,
+    catalog: &Catalog,
+) -> Result<LockSession, HttpError> {
+    if !matches!(body.namespace.as_str(), "" | "default") {
+        return Err(HttpError::not_implemented("Namespace of a session is not supported yet; omit it"));
+    }
     let behavior = match body.behavior.as_deref() {
         None | Some("" | "release") => SessionBehavior::Release,
         Some("delete") => SessionBehavior::Delete,
         Some(other) => {
-            return Err(HttpError::bad_request(format!("invalid Behavior `{other}`: expected release or delete")));
+            return Err(HttpError::bad_request(format!(
+                "Invalid Behavior setting '{other}': expected release or delete"
+            )));
         }
     };
-    let ttl = match body.ttl.as_deref().filter(|text| !text.is_empty()) {
-        Some(text) => Some(duration("TTL", text)?).filter(|ttl| !ttl.is_zero()),
-        None => None,
+    let (node_id, external_node) = match body.node.as_deref().filter(|name| !name.is_empty()) {
+        Some(name) => node(catalog, name)?,
+        None => (client, None),
     };
-    if let Some(invalid) = ttl.filter(|ttl| !(TTL_MIN..=TTL_MAX).contains(ttl)) {
-        // Clients that recognize these words and the status retry with a longer TTL.
-        let message = format!("Invalid Session TTL {}s: it must be between 10s and 24h", invalid.as_secs_f64());
-        return Err(HttpError::internal(message));
-    }
+    let provided: Vec<&Vec<String>> = [&body.checks, &body.node_checks].into_iter().flatten().collect();
+    let service_checks: BTreeSet<String> = body.service_checks.iter().map(|check| check.id.clone()).collect();
+    let mut checks: BTreeSet<String> = provided.iter().copied().flatten().chain(&service_checks).cloned().collect();
+    checks.extend(provided.is_empty().then(|| NODE_CHECK_ID.to_owned()));
+    // A session created without this check does not end with its node, because its client may still be working there
+    // while the node counts as down. On an external node, it is a check like any other.
+    let is_tied = external_node.is_none() && checks.remove(NODE_CHECK_ID);
+    let text = body.ttl.clone().unwrap_or_default();
+    let ttl = parse_ttl(&text)?;
+    let details = SessionDetails {
+        external_node,
+        ttl: if text == ttl_text(ttl) { String::new() } else { text },
+        service_checks: service_checks.intersection(&checks).cloned().collect(),
+    };
     Ok(LockSession {
         id: LockSessionId::from_random(clock::random_bits()),
         name: body.name.clone(),
-        node_id: body.node.as_deref().filter(|name| !name.is_empty()).map(|name| node(catalog, name)).transpose()?,
+        node_id,
         survives_node: !is_tied,
         checks,
         ttl,
-        lock_delay: lock_delay(body.lock_delay.as_ref())?,
+        // Consul accepts a longer one, and waits no longer either.
+        lock_delay: lock_delay.min(LOCK_DELAY_MAX),
         behavior,
         created_at_index: Index(0),
         renewed_at_index: Index(0),
+        details: if catalog.keeps_verbatim_registrations() { details } else { SessionDetails::default() },
     })
 }
 
-fn node(catalog: &Catalog, name: &str) -> Result<NodeId, HttpError> {
-    let found = catalog.node_named(name);
-    found.map(|node| node.id).ok_or_else(|| HttpError::bad_request(format!("node `{name}` not found")))
+/// The node with an agent, or else the external one.
+fn node(catalog: &Catalog, name: &str) -> Result<(Option<NodeId>, Option<String>), HttpError> {
+    let external = catalog.external_node(name).filter(|_| catalog.keeps_verbatim_registrations());
+    match (catalog.node_named(name), external) {
+        (Some(node), _) => Ok((Some(node.id), None)),
+        (None, Some(node)) => Ok((None, Some(node.name.clone()))),
+        (None, None) => Err(HttpError::bad_request(format!("Missing node registration: node `{name}` not found"))),
+    }
 }
 
-fn duration(field: &str, text: &str) -> Result<Duration, HttpError> {
-    let invalid = || HttpError::bad_request(format!("invalid {field} `{text}`: expected a duration such as 15s"));
-    parse_duration(text).ok_or_else(invalid)
+/// Says in Consul's words what the catalog would refuse.
+fn check_checks(catalog: &Catalog, session: &LockSession) -> Result<(), HttpError> {
+    let find = |id: &str| -> Option<&NodeCheck> {
+        if let Some(node) = &session.details.external_node {
+            return catalog.external_check(node, id).map(|external| &external.check);
+        }
+        let of_services = catalog.node_services(session.node_id?).flat_map(|service| &service.checks);
+        catalog.node_checks(session.node_id?).iter().chain(of_services).find(|check| check.id == id)
+    };
+    session.checks.iter().try_for_each(|id| match find(id).map(|check| check.health) {
+        None => Err(HttpError::bad_request(format!("Missing check '{id}' registration at the session's node"))),
+        Some(Health::Critical) => {
+            Err(HttpError::bad_request(format!("Check '{id}' is in critical state; retry when it passes")))
+        }
+        Some(Health::Passing | Health::Warning) => Ok(()),
+    })
+}
+
+fn parse_ttl(text: &str) -> Result<Option<Duration>, HttpError> {
+    let invalid = || HttpError::bad_request(format!("Session TTL '{text}' invalid: {}", invalid_duration(text)));
+    let ttl = if text.is_empty() { Duration::ZERO } else { parse_duration(text).ok_or_else(invalid)? };
+    if !ttl.is_zero() && !(TTL_MIN..=TTL_MAX).contains(&ttl) {
+        // Clients that recognize these words and the status retry with a longer TTL.
+        let message = format!("Invalid Session TTL '{}', must be between [10s=24h0m0s]", ttl.as_nanos());
+        return Err(HttpError::internal(message));
+    }
+    Ok(Some(ttl).filter(|ttl| !ttl.is_zero()))
+}
+
+fn ttl_text(ttl: Option<Duration>) -> String {
+    ttl.map(|ttl| format!("{}s", ttl.as_secs())).unwrap_or_default()
 }
 
 /// Parses a lock delay: a duration, or nanoseconds. Like Consul, it interprets small numbers as seconds.
 fn lock_delay(provided: Option<&Value>) -> Result<Duration, HttpError> {
+    let invalid =
+        |text: &str| HttpError::bad_request(format!("Request decode failed: LockDelay: {}", invalid_duration(text)));
     match provided {
         None | Some(Value::Null) => Ok(LOCK_DELAY_DEFAULT),
         Some(Value::String(text)) if text.is_empty() => Ok(LOCK_DELAY_DEFAULT),
-        Some(Value::String(text)) => duration("LockDelay", text),
+        Some(Value::String(text)) => parse_duration(text).ok_or_else(|| invalid(text)),
         Some(value) => match value.as_u64() {
             Some(number @ ..1000) => Ok(Duration::from_secs(number)),
             Some(number) => Ok(Duration::from_nanos(number)),
-            None => {
-                Err(HttpError::bad_request(format!("invalid LockDelay `{value}`: expected a duration such as 15s")))
-            }
+            None => Err(invalid(&value.to_string())),
         },
     }
 }
 
 pub(crate) async fn destroy(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    let id = parse_session_id(&id)?;
+    let id = session_id(&id, Style::of(state.compatibility_mode()))?;
     authorize_write(&state, &options, id).await?;
     let end = LockChange::Destroy { id, renewed_at: None };
     let applied = state.propose(Command::ChangeLock(end)).await?;
@@ -114,8 +176,8 @@ pub(crate) async fn destroy(State(state): AppState, Path(id): Path<String>, opti
 }
 
 pub(crate) async fn renew(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    let id = parse_session_id(&id)?;
     let not_found = || HttpError::new(StatusCode::NOT_FOUND, format!("Session id '{id}' not found"));
+    let id = session_id(&id, Style::of(state.compatibility_mode()))?;
     if state.snapshot().lock_session(id).is_none() {
         // This server may lag behind the one that created the session.
         state.read_barrier().await?;
@@ -132,7 +194,7 @@ pub(crate) async fn renew(State(state): AppState, Path(id): Path<String>, option
 }
 
 pub(crate) async fn info(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    let id = parse_session_id(&id)?;
+    let id = session_id(&id, Style::of(state.compatibility_mode()))?;
     list_where(&state, &options, |_, session| session.id == id).await
 }
 
@@ -159,7 +221,7 @@ async fn list_where(
 }
 
 /// The permission needed for a session. Rules for sessions refer to the name of the session's node.
-fn permission<'a>(catalog: &'a Catalog, session: &LockSession, verb: Verb) -> Permission<'a> {
+fn permission<'a>(catalog: &'a Catalog, session: &'a LockSession, verb: Verb) -> Permission<'a> {
     Permission::Resource { kind: Kind::Session, name: node_name(catalog, session), verb }
 }
 
@@ -175,26 +237,37 @@ async fn authorize_write(state: &ServerState, options: &QueryOptions, id: LockSe
 pub(crate) fn to_session(catalog: &Catalog, session: &LockSession) -> Session {
     let is_tied = session.node_id.is_some() && !session.survives_node;
     let liveness = is_tied.then(|| NODE_CHECK_ID.to_owned());
+    let SessionDetails { ttl, service_checks, .. } = &session.details;
+    let checks: Vec<String> = liveness.into_iter().chain(session.checks.iter().cloned()).collect();
+    let of_service = |id: &String| SessionServiceCheck { id: id.clone(), namespace: String::new() };
     Session {
         id: session.id.to_string(),
         name: session.name.clone(),
         node: node_name(catalog, session).to_owned(),
         lock_delay: session.lock_delay.as_nanos() as u64,
         behavior: session.behavior.as_str().to_owned(),
-        ttl: session.ttl.map(|ttl| format!("{}s", ttl.as_secs())).unwrap_or_default(),
-        node_checks: liveness.into_iter().chain(session.checks.iter().cloned()).collect(),
-        service_checks: None,
+        ttl: if ttl.is_empty() { ttl_text(session.ttl) } else { ttl.clone() },
+        node_checks: checks.iter().filter(|id| !service_checks.contains(*id)).cloned().collect(),
+        checks,
+        service_checks: (!service_checks.is_empty()).then(|| service_checks.iter().map(of_service).collect()),
         create_index: session.created_at_index.0,
         modify_index: session.renewed_at_index.0,
     }
 }
 
-pub(crate) fn node_name<'a>(catalog: &'a Catalog, session: &LockSession) -> &'a str {
-    session.node_id.and_then(|id| catalog.node(id)).map_or("", |node| node.name.as_str())
+pub(crate) fn node_name<'a>(catalog: &'a Catalog, session: &'a LockSession) -> &'a str {
+    let with_agent = session.node_id.and_then(|id| catalog.node(id)).map(|node| &node.name);
+    with_agent.or(session.details.external_node.as_ref()).map_or("", String::as_str)
 }
 
-pub(crate) fn parse_session_id(id: &str) -> Result<LockSessionId, HttpError> {
-    id.parse().map_err(|_| HttpError::bad_request(format!("invalid session id `{id}`: expected a UUID")))
+/// In Consul's style, a text that is not a UUID is the id of a session that does not exist.
+pub(super) fn session_id(text: &str, style: Style) -> Result<LockSessionId, HttpError> {
+    match (text.parse(), style) {
+        (Ok(id), _) => Ok(id),
+        (Err(_), _) if text.is_empty() => Err(HttpError::bad_request("missing session")),
+        (Err(_), Style::Consul) => Ok(LockSessionId(Default::default())),
+        (Err(_), Style::Native) => Err(HttpError::bad_request(format!("invalid session id `{text}`: expected a UUID"))),
+    }
 }
 
 #[cfg(test)]
@@ -203,7 +276,8 @@ mod tests {
     use serde_json::json;
 
     fn read(body: Value) -> Result<LockSession, HttpError> {
-        parse_session(&serde_json::from_value(body).expect("fields"), &Catalog::default())
+        let body: SessionRequest = serde_json::from_value(body).expect("fields");
+        parse_session(&body, lock_delay(body.lock_delay.as_ref())?, None, &Catalog::default())
     }
 
     #[test]

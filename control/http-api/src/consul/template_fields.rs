@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 const PRIVATE_FIELDS: [&str; 3] = ["Output", "Notes", "Definition"];
 
 pub(crate) fn registration(catalog: &Catalog, instance: &Instance) -> Value {
-    let service = Registration::of(catalog, instance).to_service();
+    let service = Registration::of(catalog, instance).to_service(consul_api::Style::Native);
     json!({ "Weights": service.weights, "TaggedAddresses": service.tagged_addresses })
 }
 

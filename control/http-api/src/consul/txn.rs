@@ -1,7 +1,8 @@
 //! Consul's transactions over keys, and over the nodes, services and checks that are registered through the catalog.
 
-use super::external_nodes::{self, set_check, set_node, set_service, with_datacenter};
-use super::sessions::parse_session_id;
+use super::external_nodes::{self, set_check, set_node, set_service, with_defaults};
+use super::params::query_meta;
+use super::sessions::session_id;
 use crate::consul::kv::{check_kv, check_writable, to_kv_pair};
 use crate::request::body::RequestBody;
 use crate::request::params::QueryOptions;
@@ -9,10 +10,11 @@ use crate::response::{ApiResult, HttpError, json_response};
 use acl::{Kind, Permission, Verb};
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::response::IntoResponse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use catalog::Catalog;
-use consul_api::{CatalogNodeRequest, TxnCheckOp, TxnError, TxnKvOp, TxnNodeOp, TxnResponse, TxnServiceOp};
+use consul_api::{CatalogNodeRequest, Style, TxnCheckOp, TxnError, TxnKvOp, TxnNodeOp, TxnResponse, TxnServiceOp};
 use http_util::read_body;
 use model::service::external::external_instance_id;
 use model::store::KV_VALUE_BYTES_MAX;
@@ -20,23 +22,35 @@ use model::store::lock::LockedWrite;
 use model::{Command, ExternalChange, ExternalId, ExternalOp, Index, KvChange, Refusal, TxnOp, TxnResult};
 use server::ServerState;
 use server::raft::ProposeError;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Consul's limit.
 const OPERATIONS_MAX: usize = 128;
+const UNREADABLE: &str = "Failed to parse body";
 
 pub(crate) async fn run(State(state): State<Arc<ServerState>>, options: QueryOptions, body: RequestBody) -> ApiResult {
     check_kv(&state, &options)?;
-    let operations: Vec<consul_api::TxnOp> = read_body(&body)?;
+    let unreadable = |error: HttpError| HttpError::bad_request(format!("{UNREADABLE}: {}", error.text()));
+    let operations: Vec<consul_api::TxnOp> = read_body(&body).map_err(unreadable)?;
     if operations.len() > OPERATIONS_MAX {
-        let text =
-            format!("too many operations in the transaction: {}, the limit is {OPERATIONS_MAX}", operations.len());
+        let text = format!("Transaction contains too many operations ({} > {OPERATIONS_MAX})", operations.len());
         return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     let parser = StepParser::new(&state, &operations).await?;
-    let steps = operations.into_iter().map(|operation| parser.step(operation)).collect::<Result<Vec<_>, _>>()?;
-    steps.iter().try_for_each(|step| parser.require(&options, step))?;
-    let (index, outcome) = if steps.iter().any(TxnOp::is_write) {
+    let steps = match parser.authorized_steps(&options, operations) {
+        Ok(steps) => steps,
+        Err((op_index, error)) => {
+            let Some(what) = as_failed_operation(&error).filter(|_| parser.style == Style::Consul) else {
+                return Err(error);
+            };
+            let (errors, meta) = (Some(vec![TxnError { op_index, what }]), Some(query_meta(&state, &options)));
+            return Ok((StatusCode::CONFLICT, axum::Json(TxnResponse { results: None, errors, meta })).into_response());
+        }
+    };
+    parser.add_records_beside_agents(&steps).await?;
+    let (style, has_writes) = (parser.style, steps.iter().any(TxnOp::is_write));
+    let (index, outcome) = if has_writes {
         match state.propose(Command::Transaction(steps)).await {
             Ok(applied) => (applied.index, Ok(applied.results)),
             Err(ProposeError::Refused(refusal)) => (state.snapshot().index(), Err(refusal)),
@@ -47,16 +61,26 @@ pub(crate) async fn run(State(state): State<Arc<ServerState>>, options: QueryOpt
         (catalog.index(), catalog.read_transaction(&steps))
     };
     let catalog = state.snapshot();
-    let (status, body) = txn_response(outcome, |result| match result {
+    let (status, mut body) = txn_response(outcome, |result| match result {
         TxnResult::Key(entry) => {
             let permission = Permission::Resource { kind: Kind::Key, name: &entry.key, verb: Verb::Read };
             options.may(permission).then(|| consul_api::TxnResult::Kv(to_kv_pair(entry)))
         }
-        TxnResult::External(record) => Some(external_nodes::txn_result(&catalog, record)),
+        TxnResult::External(record) => Some(external_nodes::txn_result(&catalog, record, style)),
     })?;
+    body.meta = (!has_writes).then(|| query_meta(&state, &options));
     let mut response = json_response(&state, &options, index, &body);
     *response.status_mut() = status;
     Ok(response)
+}
+
+/// The text, if Consul reports the error as that of an operation and not of the request.
+fn as_failed_operation(error: &HttpError) -> Option<String> {
+    match error.status() {
+        StatusCode::FORBIDDEN => Some("Permission denied".to_owned()),
+        StatusCode::BAD_REQUEST if !error.text().starts_with(UNREADABLE) => Some(error.text().to_owned()),
+        _ => None,
+    }
 }
 
 /// `convert` omits what the caller may not see.
@@ -67,11 +91,11 @@ fn txn_response(
     match outcome {
         Ok(results) => {
             let results = Some(results.iter().filter_map(convert).collect());
-            Ok((StatusCode::OK, TxnResponse { results, errors: None }))
+            Ok((StatusCode::OK, TxnResponse { results, errors: None, meta: None }))
         }
         Err(Refusal::TransactionFailed { failures }) => {
             let errors = Some(failures.into_iter().map(|(op_index, what)| TxnError { op_index, what }).collect());
-            Ok((StatusCode::CONFLICT, TxnResponse { results: None, errors }))
+            Ok((StatusCode::CONFLICT, TxnResponse { results: None, errors, meta: None }))
         }
         Err(refusal) => Err(ProposeError::Refused(refusal).into()),
     }
@@ -81,6 +105,7 @@ fn txn_response(
 struct StepParser<'a> {
     state: &'a ServerState,
     catalog: Catalog,
+    style: Style,
 }
 
 impl<'a> StepParser<'a> {
@@ -88,28 +113,59 @@ impl<'a> StepParser<'a> {
         if operations.iter().any(|operation| operation.kv.is_none()) {
             state.read_barrier().await?;
         }
-        Ok(Self { state, catalog: state.snapshot() })
+        Ok(Self { state, catalog: state.snapshot(), style: Style::of(state.compatibility_mode()) })
+    }
+
+    /// The error has the position of its operation.
+    fn authorized_steps(
+        &self,
+        options: &QueryOptions,
+        operations: Vec<consul_api::TxnOp>,
+    ) -> Result<Vec<TxnOp>, (u32, HttpError)> {
+        let parsed = (0..).zip(operations).map(|(position, one)| self.step(one).map_err(|error| (position, error)));
+        let steps = parsed.collect::<Result<Vec<_>, _>>()?;
+        (0..)
+            .zip(&steps)
+            .try_for_each(|(position, step)| self.require(options, step).map_err(|error| (position, error)))?;
+        Ok(steps)
     }
 
     fn step(&self, operation: consul_api::TxnOp) -> Result<TxnOp, HttpError> {
         let step = match operation {
-            consul_api::TxnOp { kv: Some(kv), node: None, service: None, check: None } => return key_step(kv),
+            consul_api::TxnOp { kv: Some(kv), node: None, service: None, check: None } => {
+                return key_step(kv, self.style);
+            }
             consul_api::TxnOp { kv: None, node: Some(op), service: None, check: None } => self.node_step(op)?,
             consul_api::TxnOp { kv: None, node: None, service: Some(op), check: None } => self.service_step(op)?,
             consul_api::TxnOp { kv: None, node: None, service: None, check: Some(op) } => check_step(op)?,
             _ => {
-                return Err(HttpError::bad_request(
-                    "invalid operation: expected exactly one of KV, Node, Service and Check",
-                ));
+                return Err(HttpError::bad_request(format!(
+                    "{UNREADABLE}: invalid operation: expected exactly one of KV, Node, Service and Check",
+                )));
             }
         };
         Ok(TxnOp::External(Box::new(step)))
     }
 
     fn node_step(&self, TxnNodeOp { verb, node }: TxnNodeOp) -> Result<ExternalOp, HttpError> {
-        let (name, index) = (node.node.clone(), node.modify_index);
-        let set = || set_node(with_datacenter(self.state, &self.catalog, node)?);
+        let (name, index) = (self.node_name(&node), node.modify_index);
+        let set = || {
+            if node.address.is_empty() {
+                return Err(HttpError::bad_request("Must provide address"));
+            }
+            set_node(with_defaults(self.state, &self.catalog, node)?)
+        };
         external_step(&verb, index, ExternalId::Node { name: name.clone() }, set, ExternalChange::RemoveNode { name })
+    }
+
+    /// An operation may name a node by its id alone.
+    fn node_name(&self, node: &CatalogNodeRequest) -> String {
+        if !node.node.is_empty() || node.id.is_empty() {
+            return node.node.clone();
+        }
+        let with_agent = self.catalog.named_nodes().map(|one| (one.consul_id(), &one.name));
+        let mut all = with_agent.chain(self.catalog.external_nodes().map(|one| (one.id.clone(), &one.name)));
+        all.find(|(id, _)| id.eq_ignore_ascii_case(&node.id)).map_or(&node.id, |(_, name)| name).clone()
     }
 
     fn service_step(&self, operation: TxnServiceOp) -> Result<ExternalOp, HttpError> {
@@ -121,9 +177,29 @@ impl<'a> StepParser<'a> {
             let existing = self.catalog.external_node(&node).map(|existing| existing.address.clone());
             let node =
                 CatalogNodeRequest { node, address: existing.unwrap_or_default(), ..CatalogNodeRequest::default() };
-            set_service(service, &with_datacenter(self.state, &self.catalog, node)?)
+            set_service(service, &with_defaults(self.state, &self.catalog, node)?, &self.catalog)
         };
         external_step(&verb, index, id, set, delete)
+    }
+
+    /// Services and checks of a node with an agent need a record beside that node, which clients never see.
+    async fn add_records_beside_agents(&self, steps: &[TxnOp]) -> Result<(), HttpError> {
+        let written = |step: &TxnOp| {
+            let TxnOp::External(step) = step else { return None };
+            let ExternalOp::Change { change, .. } = &**step else { return None };
+            match change.written_id()? {
+                ExternalId::Service { node, .. } | ExternalId::Check { node, .. } => Some(node),
+                ExternalId::Node { .. } => None,
+            }
+        };
+        let names: BTreeSet<String> = steps.iter().filter_map(written).collect();
+        let lacking = names.iter().filter(|name| self.catalog.external_node(name).is_none());
+        let agents = lacking.filter_map(|name| self.catalog.node_named(name));
+        let records: Vec<_> = agents.map(|agent| external_nodes::record_beside(agent)).collect();
+        for record in records {
+            self.state.propose(Command::ChangeExternal(set_node(record)?)).await?;
+        }
+        Ok(())
     }
 
     fn require(&self, options: &QueryOptions, step: &TxnOp) -> Result<(), HttpError> {
@@ -161,24 +237,32 @@ fn external_step(
     delete: ExternalChange,
 ) -> Result<ExternalOp, HttpError> {
     let cas = Some(Index(index));
+    let kind = match id {
+        ExternalId::Node { .. } => "Node",
+        ExternalId::Service { .. } => "Service",
+        ExternalId::Check { .. } => "Check",
+    };
     Ok(match verb {
         "get" => ExternalOp::Get(id),
         "set" => ExternalOp::Change { change: set()?, cas: None },
         "cas" => ExternalOp::Change { change: set()?, cas },
         "delete" => ExternalOp::Change { change: delete, cas: None },
         "delete-cas" => ExternalOp::Change { change: delete, cas },
-        other => return Err(HttpError::bad_request(format!("unknown Verb `{other}`"))),
+        other => {
+            let expected = "expected get, set, cas, delete or delete-cas";
+            return Err(HttpError::bad_request(format!("unknown {kind} verb {other:?}; {expected}")));
+        }
     })
 }
 
-fn key_step(kv: TxnKvOp) -> Result<TxnOp, HttpError> {
+fn key_step(kv: TxnKvOp, style: Style) -> Result<TxnOp, HttpError> {
     let TxnKvOp { verb, key, value, flags, index, session, namespace, partition } = kv;
     if [namespace, partition].iter().any(|name| !matches!(name.as_str(), "" | "default")) {
         return Err(HttpError::not_implemented("Namespace and Partition of a key are not supported yet; omit them"));
     }
     let value = BASE64
         .decode(&value)
-        .map_err(|_| HttpError::bad_request(format!("invalid Value for key {key}: expected base64")))?;
+        .map_err(|_| HttpError::bad_request(format!("{UNREADABLE}: invalid Value for key {key}: expected base64")))?;
     if value.len() > KV_VALUE_BYTES_MAX {
         // Vault recognizes these words, but only in an error for the whole transaction.
         let text = format!("Value for key {key:?} is too large ({} > {KV_VALUE_BYTES_MAX} bytes)", value.len());
@@ -186,21 +270,24 @@ fn key_step(kv: TxnKvOp) -> Result<TxnOp, HttpError> {
     }
     let cas = Some(Index(index));
     Ok(match verb.as_str() {
-        "get-or-empty" if key.is_empty() => return Err(HttpError::bad_request("missing Key")),
+        "get-or-empty" if key.is_empty() => return Err(HttpError::bad_request("Must provide key")),
+        "set" | "cas" if key.is_empty() && style == Style::Consul => {
+            return Err(HttpError::bad_request("Must provide key"));
+        }
         "set" => TxnOp::Change(KvChange::Set { key, value, flags, cas: None }),
         "cas" => TxnOp::Change(KvChange::Set { key, value, flags, cas }),
         "delete" => TxnOp::Change(KvChange::Delete { key, cas: None }),
         "delete-cas" => TxnOp::Change(KvChange::Delete { key, cas }),
         "delete-tree" => TxnOp::Change(KvChange::DeletePrefix { prefix: key }),
-        "lock" => TxnOp::Acquire(LockedWrite { key, value, flags, session: parse_session_id(&session)? }),
-        "unlock" => TxnOp::Release(LockedWrite { key, value, flags, session: parse_session_id(&session)? }),
+        "lock" => TxnOp::Acquire(LockedWrite { key, value, flags, session: session_id(&session, style)? }),
+        "unlock" => TxnOp::Release(LockedWrite { key, value, flags, session: session_id(&session, style)? }),
         "get" => TxnOp::Read { key, must_exist: true },
         "get-or-empty" => TxnOp::Read { key, must_exist: false },
         "get-tree" => TxnOp::ReadPrefix { prefix: key },
         "check-index" => TxnOp::CheckIndex { key, index: Index(index) },
-        "check-session" => TxnOp::CheckSession { key, session: parse_session_id(&session)? },
+        "check-session" => TxnOp::CheckSession { key, session: session_id(&session, style)? },
         "check-not-exists" => TxnOp::CheckAbsent { key },
-        other => return Err(HttpError::bad_request(format!("unknown Verb `{other}`"))),
+        other => return Err(HttpError::bad_request(format!("unknown KV verb {other:?}"))),
     })
 }
 
@@ -229,7 +316,7 @@ mod tests {
 
     fn read(body: Value) -> Result<Vec<TxnOp>, HttpError> {
         let operations: Vec<consul_api::TxnOp> = read_body(body.to_string().as_bytes())?;
-        operations.into_iter().map(|operation| key_step(operation.kv.expect("over a key"))).collect()
+        operations.into_iter().map(|operation| key_step(operation.kv.expect("over a key"), Style::Native)).collect()
     }
 
     #[test]
@@ -239,7 +326,7 @@ mod tests {
             key: "a".to_owned(),
             value: value.to_vec(),
             flags: 0,
-            session: parse_session_id(session).expect("a session"),
+            session: session_id(session, Style::Native).expect("a session"),
         };
         for (kv, expect) in [
             (json!({ "Verb": "lock", "Key": "a", "Value": "eA==", "Session": session }), TxnOp::Acquire(write(b"x"))),
@@ -273,7 +360,7 @@ mod tests {
         assert_eq!(read("get"), Ok(ExternalOp::Get(ExternalId::Check { node: node.clone(), id: id.clone() })));
         let delete = ExternalOp::Change { change: ExternalChange::RemoveCheck { node, id }, cas: None };
         assert_eq!(read("delete"), Ok(delete));
-        assert!(read("lock").is_err_and(|error| error.text().contains("`lock`")));
+        assert!(read("lock").is_err_and(|error| error.text().contains("\"lock\"")));
     }
 
     #[test]
@@ -281,7 +368,7 @@ mod tests {
         let long = BASE64.encode(vec![0; KV_VALUE_BYTES_MAX + 1]);
         for (operation, word) in [
             (json!({ "KV": { "Verb": "set", "Key": "a", "Value": long } }), "is too large"),
-            (json!({ "KV": { "Verb": "put", "Key": "a" } }), "`put`"),
+            (json!({ "KV": { "Verb": "put", "Key": "a" } }), "\"put\""),
             (json!({ "KV": { "Verb": "set", "Key": "a", "Value": "?" } }), "base64"),
             (json!({ "KV": { "Verb": "lock", "Key": "a" } }), "session"),
         ] {

@@ -1,6 +1,7 @@
 //! `/v1/event`: Consul's user events.
 
-use super::discovery::registrations_of;
+use super::discovery::Listing;
+use super::errors::as_server_error;
 use super::params::ConsulParams;
 use super::view::Host;
 use crate::request::AppState;
@@ -13,9 +14,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use catalog::Catalog;
 use model::{Command, EventId, Index, Table, UserEvent};
-use server::clock;
 use server::state::watch::Topic;
-
+use server::{ServerState, clock};
 use std::sync::Arc;
 
 pub(crate) async fn fire(
@@ -34,9 +34,24 @@ pub(crate) async fn fire(
         tag: filter("tag"),
         fired_at_index: Index(0),
     };
-    event.check_filters().map_err(HttpError::bad_request)?;
-    let index = state.propose(Command::FireEvent(event.clone())).await?.index;
+    let fired = async {
+        check_filters(&event)?;
+        Ok(state.propose(Command::FireEvent(event.clone())).await?.index)
+    };
+    let index = fired.await.map_err(|error| as_server_error(&state, error))?;
     Ok(json_response(&state, &options, index, &to_user_event(&UserEvent { fired_at_index: index, ..event })))
+}
+
+fn check_filters(event: &UserEvent) -> Result<(), HttpError> {
+    if !event.tag.is_empty() && event.service.is_empty() {
+        return Err(HttpError::bad_request("Cannot provide tag filter without service filter; add ?service"));
+    }
+    event.check_filters().map_err(|error| {
+        let is_invalid = |filter: &str| model::validation::regex(filter).is_err();
+        let filters = [("node", &event.node), ("service", &event.service)];
+        let name = filters.into_iter().find(|(_, filter)| is_invalid(filter)).map_or("tag", |(name, _)| name);
+        HttpError::bad_request(format!("Invalid {name} filter: {error}"))
+    })
 }
 
 /// The latest events for the requesting node, oldest first. With `?index`, waits for a new one.
@@ -46,22 +61,25 @@ pub(crate) async fn list(State(state): AppState, params: ConsulParams) -> ApiRes
     let topics = vec![Topic::Table(Table::Cluster)];
     let catalog = params
         .options
-        .wait_for_index(&state, topics, |catalog| index(matching_events(catalog, &params).next_back()))
+        .wait_for_index(&state, topics, |catalog| index(matching_events(&state, catalog, &params).next_back()))
         .await?;
-    let events: Vec<&Arc<UserEvent>> = matching_events(&catalog, &params).collect();
+    let events: Vec<&Arc<UserEvent>> = matching_events(&state, &catalog, &params).collect();
     let body: Vec<_> = events.iter().map(|event| to_user_event(event)).collect();
     Ok(json_response(&state, &params.options, index(events.last().copied()), &body))
 }
 
 /// The events with the requested name that target the node and that the caller may read.
 fn matching_events<'a>(
+    state: &'a ServerState,
     catalog: &'a Catalog,
     params: &'a ConsulParams,
 ) -> impl DoubleEndedIterator<Item = &'a Arc<UserEvent>> {
     let name = params.options.get("name");
     let client = params.client_node(catalog);
     let has_filters = catalog.user_events().any(|event| !event.service.is_empty());
-    let registered = client.filter(|_| has_filters).map(|node| registrations_of(catalog, params, &Host::Node(node)));
+    let registered = client
+        .filter(|_| has_filters)
+        .map(|node| Listing::new(state, catalog, params).registrations_of(Host::Node(node)));
     let registered = registered.unwrap_or_default();
     catalog.user_events().filter(move |event| {
         let services = registered.iter().map(|one| (one.instance.service.as_str(), &one.instance.tags[..]));

@@ -109,7 +109,6 @@ fn can_read_alloc(catalog: &Catalog, caller: &Caller, alloc: &str) -> bool {
 mod tests {
     use super::*;
     use model::{Allocation, CatalogImage, ClientStatus, ExecConfig, Job, Task, TaskDriver, TaskGroup};
-    use server::auth::acl::Callers;
     use server::state::fixtures::{alloc, job_record, node};
 
     #[test]
@@ -136,7 +135,7 @@ mod tests {
         let allocs = vec![Arc::new(alloc(1, &job, &node(1)))];
         let id = allocs[0].id.to_string();
         let catalog = Catalog::from_image(CatalogImage { allocs, ..CatalogImage::default() });
-        let unrestricted = Callers::new(false, None).find(&catalog, None).expect("ACLs are disabled");
+        let unrestricted = Caller::unrestricted();
         assert!(can_read_alloc(&catalog, &unrestricted, &id) && !can_read_alloc(&catalog, &Caller::anonymous(), &id));
         assert!(!can_read_alloc(&Catalog::default(), &unrestricted, &id));
     }

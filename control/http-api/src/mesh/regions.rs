@@ -6,6 +6,7 @@ use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, blocking_query, json_response};
 use crate::views::to_region_link;
 use axum::extract::{Path, State};
+use axum::response::IntoResponse;
 use http_util::read_body;
 use model::{Index, RegionLink, Table};
 use nomad_api::replies;
@@ -14,12 +15,14 @@ use server::ServerState;
 use std::net::SocketAddr;
 
 /// The names of the local region and all linked ones.
+/// The list has the form of Nomad's, so a header says which of the regions is this one.
 pub(crate) async fn names(State(state): AppState, options: QueryOptions) -> ApiResult {
     let catalog = state.snapshot();
     let mut names: Vec<&str> = catalog.links().map(|link| link.region.as_str()).collect();
     names.push(state.region());
     names.sort_unstable();
-    Ok(json_response(&state, &options, catalog.table_index(Table::Cluster), &names))
+    let response = json_response(&state, &options, catalog.table_index(Table::Cluster), &names);
+    Ok(([("X-Meshctl-Region", state.region())], response).into_response())
 }
 
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {

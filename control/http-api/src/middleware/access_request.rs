@@ -6,25 +6,40 @@ use crate::nomad::evaluations::find_eval;
 use crate::nomad::jobs::actions;
 use crate::nomad::nodes::find_node;
 use crate::request::identifiers::{Name, NamespaceName};
-use crate::request::origin::CONSUL_PREFIX;
 use crate::request::origin::FromRegion;
 use crate::request::params::ALL_NAMESPACES;
 use crate::routes::Requirement::{
-    AgentRoute, All, Alloc, AnyOf, BodyNamespace, Deployment, Eval, Exec, Key, KeyPrefix, Management, Named, Namespace,
-    Node, Open, OwnCheck, Service, ServiceList, Unsupported, Variable,
+    AgentRoute, All, Alloc, AnyOf, BodyNamespace, Bootstrap, Cluster, ClusterManagement, Deployment, Eval, Exec, Key,
+    KeyPrefix, Management, Named, Namespace, Node, Open, OwnCheck, Service, ServiceList, Unsupported, Variable,
 };
 use crate::routes::{Requirement, requirement_of};
 use acl::Capability::{AllocExec, AllocLifecycle, AllocNodeExec, ReadJob};
-use acl::Verb::Read;
+use acl::Verb::{Read, Write};
 use acl::{Kind, Permission};
-use axum::extract::{FromRequestParts, MatchedPath, Query, RawPathParams};
+use axum::extract::{FromRequestParts, Query, RawPathParams};
 use axum::http::Method;
 use axum::http::request::Parts;
 use catalog::Catalog;
+use model::acl::Api;
 use model::namespace::DEFAULT;
 use model::{Allocation, JobId, TaskDriver};
 use server::auth::acl::Caller;
 use std::sync::Arc;
+
+/// The lists that Nomad and Consul show to every caller, with only what it may read. Their handlers filter.
+const FILTERED_LISTS: [&str; 11] = [
+    "/v1/node/pools",
+    "/v1/vars",
+    "/v1/agent/checks",
+    "/v1/agent/services",
+    "/v1/event/list",
+    "/v1/internal/ui/nodes",
+    "/v1/internal/ui/services",
+    "/v1/query",
+    "/v1/session/info/{id}",
+    "/v1/session/list",
+    "/v1/session/node/{name}",
+];
 
 /// The requirement of a request that a server forwards to a node: that of the agent's own route.
 fn agent_requirement(method: &Method, route: &str, params: &[String]) -> Requirement {
@@ -34,12 +49,14 @@ fn agent_requirement(method: &Method, route: &str, params: &[String]) -> Require
         (false, Some(("check", _))) => "/v1/client/allocation/{id}/check/{service}/{check}".to_owned(),
         (false, _) => format!("/v1/client/allocation/{{id}}/{last}"),
     };
-    requirement_of(method, &route).unwrap_or(Management)
+    requirement_of(Api::Nomad, method, &route).unwrap_or(Management)
 }
 
 /// The permission that one request requires, and the objects it is about.
 pub(super) struct AccessRequest {
-    requirement: Requirement,
+    pub requirement: Requirement,
+    /// The node that got the request, because Consul's `agent` rules name nodes.
+    node: String,
     /// The path's parameters, decoded as for the handler.
     params: Vec<String>,
     /// The namespace in the query, if any.
@@ -50,11 +67,8 @@ pub(super) struct AccessRequest {
 }
 
 impl AccessRequest {
-    /// Returns `None` if there is no such route. The fallback handler then responds.
-    pub async fn from_parts(parts: &mut Parts) -> Option<Self> {
-        let path = parts.extensions.get::<MatchedPath>()?.clone();
-        let path = path.as_str().strip_prefix(CONSUL_PREFIX).unwrap_or(path.as_str());
-        let requirement = requirement_of(&parts.method, path).unwrap_or(Management);
+    /// A request to the route with this path pattern. `node` is the name of the node that got it.
+    pub async fn from_parts(parts: &mut Parts, path: &str, requirement: Requirement, node: String) -> Self {
         let params = RawPathParams::from_request_parts(parts, &()).await.ok();
         let params: Vec<String> = params.iter().flatten().map(|(_, value)| value.to_owned()).collect();
         let requirement = if matches!(requirement, AgentRoute) {
@@ -75,15 +89,25 @@ impl AccessRequest {
         let is_recursive = query.iter().any(|(name, _)| name == "recurse" || name == "keys");
         let named = query.into_iter().rfind(|(name, _)| name == "namespace").map(|(_, value)| value);
         let namespace = named.filter(|name| !name.is_empty());
-        Some(Self { requirement, params, namespace, is_recursive, is_for_agent: false })
+        Self { requirement, node, params, namespace, is_recursive, is_for_agent: false }
     }
 
     /// A request to one of an agent's own routes.
-    pub fn for_agent(method: &Method, route: &str, params: Vec<String>) -> Self {
-        let requirement = requirement_of(method, route).unwrap_or(Management);
+    pub fn for_agent(api: Api, method: &Method, route: &str, params: Vec<String>, node: String) -> Self {
+        let requirement = requirement_of(api, method, route).unwrap_or(Management);
         // List routes have no path parameters, so the agent sends the namespace in their place.
         let namespace = params.first().filter(|_| matches!(requirement, Namespace(_)) && !route.contains('{')).cloned();
-        Self { requirement, params, namespace, is_recursive: false, is_for_agent: true }
+        Self { requirement, node, params, namespace, is_recursive: false, is_for_agent: true }
+    }
+
+    /// Requires what Nomad or Consul does, where that differs from the route table.
+    pub fn adapt_to_compatibility_mode(&mut self, method: &Method, route: &str) {
+        let is_key_list = self.is_recursive && route.starts_with("/v1/kv/");
+        if *method == Method::GET && (is_key_list || FILTERED_LISTS.contains(&route)) {
+            self.requirement = Open;
+        } else if route == "/v1/agent/metrics" {
+            self.requirement = All(Kind::Agent, Read);
+        }
     }
 
     fn first(&self) -> &str {
@@ -116,8 +140,8 @@ impl AccessRequest {
         self.params.iter().find_map(|name| find_alloc(catalog, name).ok())
     }
 
-    /// Describes the permission that the caller lacks for the request; `None` if it is allowed.
-    pub fn missing(&self, catalog: &Catalog, caller: &Caller) -> Option<String> {
+    /// Describes the permission that the caller lacks for the request on this API; `None` if it is allowed.
+    pub fn missing(&self, catalog: &Catalog, api: Api, caller: &Caller) -> Option<String> {
         let lacks = |permission: Permission<'_>| (!caller.may(permission)).then(|| permission.to_string());
         let requested = self.namespace.as_deref().unwrap_or(DEFAULT);
         let in_namespace = |namespace: &str, capability| match namespace {
@@ -132,7 +156,7 @@ impl AccessRequest {
             None => in_namespace(requested, capability),
         };
         match self.requirement {
-            Open | Unsupported => None,
+            Open | Bootstrap | Unsupported => None,
             OwnCheck => {
                 let own = caller.task().map(|task| task.alloc_id);
                 let is_own = find_alloc(catalog, self.first()).is_ok_and(|alloc| Some(alloc.id) == own);
@@ -144,7 +168,10 @@ impl AccessRequest {
             }
             BodyNamespace(capability) => in_namespace(requested, capability),
             Alloc(capability) | Eval(capability) | Deployment(capability) => in_job_namespace(capability),
-            All(kind, verb) => lacks(Permission::Resource { kind, name: "", verb }),
+            All(Kind::Agent, verb) | Cluster(Kind::Agent, verb) if api == Api::Consul => {
+                lacks(Permission::Resource { kind: Kind::Agent, name: &self.node, verb })
+            }
+            All(kind, verb) | Cluster(kind, verb) => lacks(Permission::Resource { kind, name: "", verb }),
             Named(kind, verb) => lacks(Permission::Resource { kind, name: self.first(), verb }),
             AnyOf(kind, verb) => lacks(Permission::AnyResource { kind, verb }),
             Node(verb) => {
@@ -169,7 +196,10 @@ impl AccessRequest {
                 in_job_namespace(AllocNodeExec)
             }
             Exec => in_job_namespace(AllocExec),
-            AgentRoute | Management => lacks(Permission::Management),
+            ClusterManagement if api == Api::Consul => {
+                lacks(Permission::Resource { kind: Kind::Acl, name: "", verb: Write })
+            }
+            AgentRoute | Management | ClusterManagement => lacks(Permission::Management),
         }
     }
 }
@@ -189,8 +219,15 @@ mod tests {
         let missing = |is_for_agent| {
             let params = vec![model::AllocId::from_random(1).to_string()];
             let requirement = Alloc(ReadLogs);
-            let access = AccessRequest { requirement, params, namespace: None, is_recursive: false, is_for_agent };
-            access.missing(&Catalog::default(), &Caller::anonymous())
+            let access = AccessRequest {
+                requirement,
+                node: String::new(),
+                params,
+                namespace: None,
+                is_recursive: false,
+                is_for_agent,
+            };
+            access.missing(&Catalog::default(), Api::Nomad, &Caller::anonymous())
         };
         assert_eq!(missing(true).as_deref(), Some("'management'"));
         assert_eq!(missing(false).as_deref(), Some("'read-logs' in namespace \"default\""));
@@ -199,9 +236,15 @@ mod tests {
     #[test]
     fn knowing_an_allocations_id_does_not_allow_updating_its_checks() {
         let params = vec![model::AllocId::from_random(1).to_string()];
-        let access =
-            AccessRequest { requirement: OwnCheck, params, namespace: None, is_recursive: false, is_for_agent: false };
-        let missing = access.missing(&Catalog::default(), &Caller::anonymous());
+        let access = AccessRequest {
+            requirement: OwnCheck,
+            node: String::new(),
+            params,
+            namespace: None,
+            is_recursive: false,
+            is_for_agent: false,
+        };
+        let missing = access.missing(&Catalog::default(), Api::Nomad, &Caller::anonymous());
         assert_eq!(missing.as_deref(), Some("'alloc-lifecycle' in namespace \"default\""));
     }
 

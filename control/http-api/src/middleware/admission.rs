@@ -17,6 +17,10 @@ use tracing::Instrument;
 /// all rejections, including those by handlers.
 pub(crate) fn run(State(state): AppState, request: Request, mut next: Next) -> impl Future<Output = Response> {
     let span = request_span(&request);
+    let route = request.extensions().get::<axum::extract::MatchedPath>();
+    let timing = route.and_then(|route| crate::metrics::operations::timing_of(request.method(), route.as_str()));
+    let started_at = std::time::Instant::now();
+    state.replica().timings().count("nomad.nomad.rpc.request");
     let admitted = Box::pin(admit(Arc::clone(&state), request));
     async move {
         let response = match admitted.await {
@@ -28,6 +32,9 @@ pub(crate) fn run(State(state): AppState, request: Request, mut next: Next) -> i
             Err(response) => response,
         };
         state.rejections().count_http(response.status());
+        if let Some(name) = timing {
+            state.replica().timings().measure(name, started_at);
+        }
         response
     }
     .instrument(span)
@@ -37,7 +44,7 @@ async fn admit(state: Arc<ServerState>, request: Request) -> Result<(Request, Op
     http_util::check_host(&request).map_err(IntoResponse::into_response)?;
     let request = region_forwarding::forward_if_remote(&state, request).await?;
     let grpc_state = (request.uri().path() == grpc::FOLLOW_PATH).then(|| Arc::clone(&state));
-    authz::authorize(state, request).await.map_err(|error| match grpc_state {
+    authz::authorize(state, authz::Port::Nomad, request).await.map_err(|error| match grpc_state {
         Some(state) => {
             state.rejections().count_http(error.status());
             grpc::to_status(error).into_http()

@@ -1,31 +1,37 @@
 //! Authorization: resolves a request's token and checks it against the [`Requirement`](crate::routes::Requirement)
 //! of its route, before the handler runs. Agents ask for the same check for their own routes.
 //!
+//! Each API has its own ACL setting, and a route follows that of the API it belongs to, on whichever port. A route that
+//! affects the whole cluster must be allowed on both.
+//!
 //! Blocking queries and streams are aborted when the caller's token changes or expires.
 
 use super::access_request::AccessRequest;
 use super::is_abortable;
 use super::node_access::denial_for_nodes;
 use super::request_span;
-use crate::nomad::acl::one_time;
 use crate::request::AppState;
 use crate::request::denial::permission_denied;
 use crate::request::identifiers;
 use crate::request::offload;
-use crate::request::origin::CONSUL_PREFIX;
-use crate::request::origin::ForwardedBy;
+use crate::request::origin::{CONSUL_PREFIX, ForwardedBy};
 use crate::response::HttpError;
+use crate::routes::{self, Requirement};
+use crate::tokens::CallerSecret;
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::Method;
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
 use http_util::Revocation;
+use model::acl::Api;
 use model::{NodeId, Table};
 use server::ServerState;
-use server::auth::acl::{Caller, TokenError};
-use server::auth::task_identity::{IdentityError, TaskIdentity};
+use server::auth::acl::{Caller, Enforcement, TokenError};
+use server::auth::task_identity::{IdentityError, TaskIdentity, is_identity};
 use server::state::watch::Topic;
+use std::borrow::Cow;
 use std::sync::Arc;
 use tracing::Instrument;
 use wire::pb;
@@ -33,6 +39,25 @@ use wire::pb;
 /// Marks a request that has only the permissions of its workload identity, even while ACLs are disabled.
 #[derive(Clone, Copy)]
 pub(crate) struct AsTask;
+
+/// The routes on which Nomad and Consul do not look at the token, so that an invalid one does no harm.
+const WITHOUT_TOKEN: [&str; 8] = [
+    "/v1/status/",
+    "/v1/regions",
+    "/v1/agent/health",
+    "/v1/metrics",
+    "/.well-known/",
+    "/v1/catalog/datacenters",
+    "/v1/acl/replication",
+    "/v1/acl/token/onetime/exchange",
+];
+
+/// The port to which a client sent its request. Nomad's has some of Consul's routes, too.
+#[derive(Clone, Copy)]
+pub(crate) enum Port {
+    Nomad,
+    Consul,
+}
 
 /// The token and the required permission of one request, which are checked again while it is in
 /// progress.
@@ -42,15 +67,15 @@ struct Authorization {
     /// See [`AsTask`].
     as_task: bool,
     access: AccessRequest,
-    /// Whether the request is for Consul's API, whose error texts differ from Nomad's.
-    is_consul_api: bool,
+    /// The API that the route belongs to.
+    api: Api,
 }
 
 /// Middleware that authorizes requests to Consul's API. [`super::admission`] does so for Nomad's.
 pub(crate) fn check(State(state): AppState, request: Request, next: Next) -> impl Future<Output = Response> {
     let span = request_span(&request);
     // Boxed, so that thousands of blocking queries do not hold memory for its locals.
-    let authorized = Box::pin(authorize(state, request));
+    let authorized = Box::pin(authorize(state, Port::Consul, request));
     async move {
         match authorized.await {
             Ok((request, watch)) if offload::has_filter(&request) => Box::pin(run_filtered(request, watch, next)).await,
@@ -70,15 +95,22 @@ pub(super) async fn run_filtered(request: Request, watch: Option<TokenWatch>, ne
     }
 }
 
+/// A request's caller on the route's own API, and on the other one if that has to allow the request too.
+#[derive(PartialEq)]
+struct Callers {
+    own: Arc<Caller>,
+    other: Option<Result<Arc<Caller>, TokenError>>,
+}
+
 /// Aborts a read when its caller's token changes.
 pub(crate) struct TokenWatch {
     authorization: Arc<Authorization>,
-    caller: Arc<Caller>,
+    callers: Callers,
 }
 
 impl TokenWatch {
     pub async fn run(self, request: Request, next: Next) -> Response {
-        let revocation = Revocation::new(Arc::clone(&self.authorization).changed(self.caller));
+        let revocation = Revocation::new(Arc::clone(&self.authorization).changed(self.callers));
         revocation.run(request, next).await.unwrap_or_else(|| self.authorization.abort_error().into_response())
     }
 }
@@ -86,55 +118,109 @@ impl TokenWatch {
 /// Authorizes the request and attaches its [`Caller`].
 pub(crate) async fn authorize(
     state: Arc<ServerState>,
+    port: Port,
     request: Request,
 ) -> Result<(Request, Option<TokenWatch>), HttpError> {
     identifiers::check_path(request.uri().path())?;
     let (mut parts, body) = request.into_parts();
     let secret = http_util::take_token(&mut parts);
-    let as_task = parts.extensions.remove::<AsTask>().is_some();
-    let is_checked = as_task || state.callers().is_acl_enabled();
-    let access = if is_checked { AccessRequest::from_parts(&mut parts).await } else { None };
-    let Some(access) = access else {
-        let caller = state.callers().find(&state.snapshot(), None).unwrap_or_else(|_| Arc::new(Caller::anonymous()));
-        parts.extensions.insert(caller);
-        return Ok((Request::from_parts(parts, body), None));
+    let matched = parts.extensions.get::<MatchedPath>().cloned();
+    let path = matched.as_ref().map_or_else(|| Cow::Owned(parts.uri.path().to_owned()), |path| path.as_str().into());
+    let (api, route) = match port {
+        Port::Nomad => routes::locate_on_main(&path),
+        Port::Consul => (Api::Consul, path.strip_prefix(CONSUL_PREFIX).unwrap_or(&path).into()),
     };
-    let route = parts.extensions.get::<MatchedPath>().map_or("", |route| route.as_str());
-    let is_consul_api =
-        [CONSUL_PREFIX, "/v1/kv/", "/v1/session/", "/v1/txn"].iter().any(|area| route.starts_with(area));
-    let is_watched = is_abortable(&parts.method, route);
-    let wants_secret = route == one_time::CREATE_PATH;
-    let authorization = Arc::new(Authorization { state, secret, as_task, access, is_consul_api });
-    let caller = authorization.caller().await?;
+    let as_task = parts.extensions.remove::<AsTask>().is_some()
+        || routes::connect::FOR_NATIVE_SERVICES.contains(&&*route) && secret.as_deref().is_some_and(is_identity);
+    let enforcement = state.acl_enforcement();
+    let is_acl_route = route.starts_with("/v1/acl/") || route.starts_with("/v1/internal/acl/");
+    if is_acl_route && !enforcement.is_enabled(api) {
+        check_acl_routes_are_served(&state, enforcement, api)?;
+    }
+    let requirement = routes::requirement_of(api, &parts.method, &route).unwrap_or(Requirement::Management);
+    // Without a route, the fallback handler responds.
+    if matched.is_none() || !as_task && !is_guarded(enforcement, api, requirement) {
+        let caller = if enforcement.is_enabled(api) { Caller::anonymous() } else { Caller::unrestricted() };
+        parts.extensions.insert(Arc::new(caller));
+        return Ok((Request::from_parts(parts, body), None));
+    }
+    let is_public = state.compatibility_mode() && WITHOUT_TOKEN.iter().any(|area| route.starts_with(area));
+    let secret = secret.filter(|_| as_task || !is_public || requirement != Requirement::Open);
+    let node = receiving_node(&state, &parts, requirement);
+    let mut access = AccessRequest::from_parts(&mut parts, &route, requirement, node).await;
+    if state.compatibility_mode() {
+        access.adapt_to_compatibility_mode(&parts.method, &route);
+    }
+    let authorization = Arc::new(Authorization { state, secret, as_task, access, api });
+    let callers = authorization.callers().await?;
     if let Some(ForwardedBy(node_id)) = parts.extensions.get() {
-        check_origin(&authorization.state.snapshot(), &caller, *node_id)?;
+        callers.all().try_for_each(|caller| check_origin(&authorization.state.snapshot(), caller, *node_id))?;
     }
     authorization.find_job().await?;
-    authorization.check(&caller)?;
-    parts.extensions.insert(Arc::clone(&caller));
-    if let Some(secret) = authorization.secret.clone().filter(|_| wants_secret) {
-        parts.extensions.insert(one_time::CallerSecret(secret));
+    authorization.check(&callers)?;
+    parts.extensions.insert(Arc::clone(&callers.own));
+    if is_acl_route {
+        parts.extensions.insert(CallerSecret(authorization.secret.clone()));
     }
-    Ok((Request::from_parts(parts, body), is_watched.then_some(TokenWatch { authorization, caller })))
+    let watch = is_abortable(&parts.method, &route).then_some(TokenWatch { authorization, callers });
+    Ok((Request::from_parts(parts, body), watch))
+}
+
+fn is_guarded(enforcement: Enforcement, api: Api, requirement: Requirement) -> bool {
+    enforcement.is_enabled(api) || requirement.affects_cluster() && enforcement.guards_cluster(api.other())
+}
+
+/// For an API whose ACLs are disabled. Outside of compatibility mode, Nomad's tokens and policies can still be managed,
+/// for tasks and to prepare for ACLs; but not while those tokens would open Consul's API.
+fn check_acl_routes_are_served(state: &ServerState, enforcement: Enforcement, api: Api) -> Result<(), HttpError> {
+    match api {
+        Api::Consul => Err(HttpError::new(StatusCode::UNAUTHORIZED, "ACL support disabled")),
+        Api::Nomad if state.compatibility_mode() || enforcement.is_enabled(Api::Consul) => {
+            Err(HttpError::bad_request("ACL support disabled"))
+        }
+        Api::Nomad => Ok(()),
+    }
+}
+
+/// The name of the node that got the request from its client, for the routes whose permission depends on it.
+fn receiving_node(state: &ServerState, parts: &Parts, requirement: Requirement) -> String {
+    if !matches!(requirement, Requirement::All(acl::Kind::Agent, _) | Requirement::Cluster(acl::Kind::Agent, _)) {
+        return String::new();
+    }
+    let catalog = state.snapshot();
+    let node = parts.extensions.get().and_then(|ForwardedBy(id)| catalog.node(*id));
+    node.map_or(state.name(), |node| &node.name).to_owned()
 }
 
 /// Authorizes a request to one of an agent's own routes, on the agent's behalf.
 pub(crate) async fn authorize_for_agent(state: &Arc<ServerState>, request: pb::CheckRequest) -> pb::CheckReply {
-    let pb::CheckRequest { token: secret, method, route, names: params, address: _, at_a_task } = request;
+    let pb::CheckRequest { token: secret, method, route, names: params, address: _, at_a_task, consul_node } = request;
+    let api = if consul_node.is_some() { Api::Consul } else { Api::Nomad };
     if at_a_task && route.is_empty() {
-        return to_reply(holder(state, secret.as_deref().unwrap_or_default()).await.map(drop));
+        return to_reply(holder(state, api, secret.as_deref().unwrap_or_default()).await.map(drop));
     }
     let Ok(method) = Method::from_bytes(method.as_bytes()) else {
         return to_reply(Err(HttpError::bad_request("invalid HTTP method")));
     };
     let as_task = at_a_task && denial_for_nodes(state, &method, &route).is_some();
-    if !as_task && !state.callers().is_acl_enabled() {
+    // Consul requires `operator:read` for `agent/host`. Outside compatibility mode it needs the same as in Nomad.
+    let is_as_in_nomad = route == "/v1/agent/host" && !state.compatibility_mode();
+    let mut access = AccessRequest::for_agent(
+        if is_as_in_nomad { Api::Nomad } else { api },
+        &method,
+        &route,
+        params,
+        consul_node.unwrap_or_default(),
+    );
+    if state.compatibility_mode() {
+        access.adapt_to_compatibility_mode(&method, &route);
+    }
+    if !as_task && !is_guarded(state.acl_enforcement(), api, access.requirement) {
         return pb::CheckReply::default();
     }
-    let access = AccessRequest::for_agent(&method, &route, params);
-    let authorization = Authorization { state: Arc::clone(state), secret, as_task, access, is_consul_api: false };
-    to_reply(match (authorization.caller().await, authorization.find_job().await) {
-        (Ok(caller), Ok(())) => authorization.check(&caller),
+    let authorization = Authorization { state: Arc::clone(state), secret, as_task, access, api };
+    to_reply(match (authorization.callers().await, authorization.find_job().await) {
+        (Ok(callers), Ok(())) => authorization.check(&callers),
         (Err(error), _) | (_, Err(error)) => Err(error),
     })
 }
@@ -147,9 +233,12 @@ fn to_reply(result: Result<(), HttpError>) -> pb::CheckReply {
 }
 
 /// The holder of the token, even while ACLs are disabled.
-async fn holder(state: &ServerState, secret: &str) -> Result<Arc<Caller>, HttpError> {
-    let found = resolve_token(state, |catalog| state.callers().holder(catalog, secret)).await?;
-    found.map_err(|error| token_error(error, false))
+async fn holder(state: &ServerState, api: Api, secret: &str) -> Result<Arc<Caller>, HttpError> {
+    let find = || state.callers().holder(&state.snapshot(), api, secret);
+    if find().is_err_and(|error| may_be_new(&error)) {
+        state.read_barrier().await?;
+    }
+    find().map_err(|error| token_error(state, error, api))
 }
 
 /// Rejects a workload identity that arrives through a node other than its allocation's, where it may have been stolen.
@@ -164,41 +253,73 @@ fn check_origin(catalog: &Catalog, caller: &Caller, node_id: NodeId) -> Result<(
     }
 }
 
-/// Resolves a token. If it is unknown, retries after a read barrier, as this server may lag behind the one that created
-/// the token or the task.
-async fn resolve_token(
-    state: &ServerState,
-    find: impl Fn(&Catalog) -> Result<Arc<Caller>, TokenError>,
-) -> Result<Result<Arc<Caller>, TokenError>, HttpError> {
-    match find(&state.snapshot()) {
-        Err(TokenError::Unknown | TokenError::Identity(IdentityError::UnknownKey | IdentityError::AllocTerminal)) => {
-            state.read_barrier().await?;
-            Ok(find(&state.snapshot()))
-        }
-        found => Ok(found),
-    }
+/// Whether the error may be gone after a read barrier, as this server may lag behind the one that created the token or
+/// the task.
+fn may_be_new(error: &TokenError) -> bool {
+    matches!(
+        error,
+        TokenError::Unknown | TokenError::Identity(IdentityError::UnknownKey | IdentityError::AllocTerminal)
+    )
 }
 
-fn token_error(error: TokenError, is_consul_api: bool) -> HttpError {
-    HttpError::forbidden(match (error, is_consul_api) {
-        (TokenError::Unknown, true) => "ACL not found".to_owned(),
-        (TokenError::Unknown, false) => "ACL token not found".to_owned(),
-        (TokenError::Expired, _) => "ACL token expired".to_owned(),
+fn token_error(state: &ServerState, error: TokenError, api: Api) -> HttpError {
+    HttpError::forbidden(match (error, api) {
+        (TokenError::Unknown, Api::Consul) => "ACL not found".to_owned(),
+        (TokenError::Unknown, Api::Nomad) if state.compatibility_mode() => {
+            "Permission denied: ACL token not found".to_owned()
+        }
+        (TokenError::Unknown, Api::Nomad) => "ACL token not found".to_owned(),
+        (TokenError::Expired, Api::Consul) => "ACL not found: ACL token expired".to_owned(),
+        (TokenError::Expired, Api::Nomad) => "ACL token expired".to_owned(),
         (TokenError::Identity(reason), _) => format!("Permission denied: invalid workload identity: {reason}"),
     })
 }
 
+/// The error for a request that affects the whole cluster and that the other API's ACLs do not allow.
+fn denied_by_other(other: Api) -> HttpError {
+    let name = match other {
+        Api::Nomad => "Nomad",
+        Api::Consul => "Consul",
+    };
+    HttpError::forbidden(format!(
+        "Permission denied: this request affects the whole cluster, so the ACLs of {name}'s API must allow it too; send \
+         a management token of that API"
+    ))
+}
+
+impl Callers {
+    fn all(&self) -> impl Iterator<Item = &Arc<Caller>> {
+        [&self.own].into_iter().chain(self.other.iter().flatten())
+    }
+}
+
 impl Authorization {
-    async fn caller(&self) -> Result<Arc<Caller>, HttpError> {
-        let found = resolve_token(&self.state, |catalog| self.find(catalog)).await?;
-        found.map_err(|error| token_error(error, self.is_consul_api))
+    async fn callers(&self) -> Result<Callers, HttpError> {
+        let mut found = self.find(&self.state.snapshot());
+        let error = found.as_ref().map_or_else(Some, |callers| callers.other.as_ref()?.as_ref().err());
+        if error.is_some_and(may_be_new) {
+            Box::pin(self.state.callers().wait_for_initial_token(self.secret.as_deref().unwrap_or_default())).await;
+            self.state.read_barrier().await?;
+            found = self.find(&self.state.snapshot());
+        }
+        match found {
+            Err(_) if self.access.requirement == Requirement::Bootstrap => {
+                Ok(Callers { own: Arc::new(Caller::anonymous()), other: None })
+            }
+            found => found.map_err(|error| token_error(&self.state, error, self.api)),
+        }
     }
 
-    fn find(&self, catalog: &Catalog) -> Result<Arc<Caller>, TokenError> {
-        match &self.secret {
-            Some(identity) if self.as_task => self.state.callers().holder(catalog, identity),
-            secret => self.state.callers().find(catalog, secret.as_deref()),
-        }
+    fn find(&self, catalog: &Catalog) -> Result<Callers, TokenError> {
+        let callers = self.state.callers();
+        let on = |api| match &self.secret {
+            Some(identity) if self.as_task => callers.holder(catalog, api, identity),
+            secret => callers.find(catalog, api, secret.as_deref()),
+        };
+        let other = self.api.other();
+        let needs_other =
+            self.access.requirement.affects_cluster() && callers.enforcement(catalog).guards_cluster(other);
+        Ok(Callers { own: on(self.api)?, other: needs_other.then(|| on(other)) })
     }
 
     /// Waits until this server is up to date if it does not know the job. Otherwise the permission would be
@@ -210,30 +331,37 @@ impl Authorization {
         Ok(())
     }
 
-    fn check(&self, caller: &Caller) -> Result<(), HttpError> {
-        match self.access.missing(&self.state.snapshot(), caller) {
+    fn check(&self, Callers { own, other }: &Callers) -> Result<(), HttpError> {
+        let catalog = self.state.snapshot();
+        if let Some(missing) = self.access.missing(&catalog, self.api, own) {
+            return Err(permission_denied(own, &missing));
+        }
+        match other {
             None => Ok(()),
-            Some(missing) => Err(permission_denied(caller, &missing)),
+            Some(Ok(caller)) if self.access.missing(&catalog, self.api.other(), caller).is_none() => Ok(()),
+            Some(_) => Err(denied_by_other(self.api.other())),
         }
     }
 
     /// Resolves when the token's permissions have changed, or it has expired or was deleted.
-    async fn changed(self: Arc<Self>, caller: Arc<Caller>) {
+    async fn changed(self: Arc<Self>, callers: Callers) {
         // A task's identity ends with its allocation, and with the key that signed it.
-        let task_topics = caller.task().map(|task| [Topic::Row(task.alloc_id.0), Topic::Table(Table::Cluster)]);
+        let task = callers.all().find_map(|caller| caller.task());
+        let task_topics = task.map(|task| [Topic::Row(task.alloc_id.0), Topic::Table(Table::Cluster)]);
         let topics = task_topics.into_iter().flatten().chain([Topic::Table(Table::Access)]);
         let watch = self.state.watches().subscribe(topics.collect());
-        while self.find(&self.state.snapshot()).is_ok_and(|now| now == caller) {
+        while self.find(&self.state.snapshot()).is_ok_and(|now| now == callers) {
             // Expiry changes nothing in the catalog, so it needs a timeout.
-            let _ = tokio::time::timeout(caller.expires_in(), watch.changed()).await;
+            let expires_in = callers.all().map(|caller| caller.expires_in()).min().unwrap_or_default();
+            let _ = tokio::time::timeout(expires_in, watch.changed()).await;
         }
     }
 
     fn abort_error(&self) -> HttpError {
         match self.find(&self.state.snapshot()) {
-            Err(error) => token_error(error, self.is_consul_api),
-            Ok(caller) => self
-                .check(&caller)
+            Err(error) => token_error(&self.state, error, self.api),
+            Ok(callers) => self
+                .check(&callers)
                 .err()
                 .unwrap_or_else(|| HttpError::internal("the token's permissions changed during the request; retry it")),
         }

@@ -2,13 +2,14 @@
 
 use super::node_access::{NODE_KEYS_DISABLED, requires_node_keys};
 use super::{authz, region_forwarding};
+use crate::consul::datacenters;
 use crate::request::AppState;
 use crate::response::HttpError;
 use crate::routes::{self, Surface, unsupported};
 use axum::Router;
-use axum::extract::State;
-use axum::http::{HeaderValue, Method, Uri};
-use axum::middleware::{from_fn_with_state, map_response};
+use axum::extract::{Query, Request, State};
+use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::response::Response;
 use http_util::parse_bool;
 use server::{NodeApi, ServerState};
@@ -18,7 +19,7 @@ use std::sync::Arc;
 pub(crate) fn for_nodes(state: Arc<ServerState>) -> Router {
     let mut surfaces = vec![Surface::ConsulDiscovery];
     if state.node_keys() {
-        surfaces.push(Surface::ConsulNodeKeys);
+        surfaces.extend([Surface::ConsulNodeKeys, Surface::ConsulAcl]);
     }
     if state.node_api() == NodeApi::Everything {
         surfaces.push(Surface::ConsulIntentions);
@@ -34,10 +35,38 @@ pub(crate) fn for_regions(state: Arc<ServerState>) -> Router {
 
 fn with_middleware(state: Arc<ServerState>, router: Router<Arc<ServerState>>) -> Router {
     router
-        .method_not_allowed_fallback(routes::method_not_allowed)
+        .method_not_allowed_fallback(method_not_allowed)
+        .layer(from_fn_with_state(Arc::clone(&state), check_parameters))
         .layer(from_fn_with_state(Arc::clone(&state), authz::check))
         .layer(map_response(rename_response_headers))
         .with_state(state)
+}
+
+/// In compatibility mode, rejects on every route what Consul rejects there.
+async fn check_parameters(State(state): AppState, request: Request, next: Next) -> Result<Response, HttpError> {
+    if !state.compatibility_mode() {
+        return Ok(next.run(request).await);
+    }
+    let Query(pairs) = Query::<Vec<(String, String)>>::try_from_uri(request.uri()).unwrap_or(Query(Vec::new()));
+    let value = |wanted: &str| pairs.iter().rfind(|(name, _)| name == wanted).map(|(_, value)| value.as_str());
+    if value("stale").and(value("consistent")).is_some() {
+        return Err(HttpError::bad_request("Cannot specify ?stale with ?consistent, conflicting semantics."));
+    }
+    let is_known = |name: &str| {
+        datacenters::is_known(&state.snapshot(), state.datacenter(), name)
+            || state.regions().datacenters().contains(name)
+    };
+    match value("dc").filter(|name| !name.is_empty() && !is_known(name)) {
+        Some(unknown) => Err(datacenters::no_path(unknown)),
+        None => Ok(next.run(request).await),
+    }
+}
+
+async fn method_not_allowed(State(state): AppState, method: Method, uri: Uri) -> HttpError {
+    if state.compatibility_mode() && method == Method::PUT && uri.path() == "/v1/kv/" {
+        return HttpError::bad_request("Missing key name");
+    }
+    HttpError::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed for {}", uri.path()))
 }
 
 /// Renames Nomad's response headers to Consul's, for handlers that both APIs share.
@@ -63,8 +92,8 @@ fn is_stale(uri: &Uri) -> bool {
 }
 
 async fn unknown_route(method: Method, uri: Uri) -> HttpError {
-    if ["/v1/health/service/", "/v1/catalog/service/"].contains(&uri.path()) {
-        return HttpError::bad_request("Missing service name");
+    if let Some(missing) = missing_name(uri.path()) {
+        return HttpError::bad_request(format!("Missing {missing}; append it to the path"));
     }
     // Clients detect Consul Enterprise by this route, which the community edition lacks.
     if uri.path() == "/v1/operator/license" {
@@ -73,15 +102,32 @@ async fn unknown_route(method: Method, uri: Uri) -> HttpError {
     unsupported::unknown_route(&unsupported::CONSUL, &method, uri.path())
 }
 
+/// What a path lacks that ends where a name belongs, in Consul's words.
+fn missing_name(path: &str) -> Option<&'static str> {
+    Some(match path.strip_prefix("/v1/")?.strip_suffix('/')? {
+        "catalog/service" | "catalog/connect" | "health/service" | "health/connect" | "health/checks" => "service name",
+        "catalog/node" | "catalog/node-services" | "health/node" | "internal/ui/node" | "session/node" => "node name",
+        "session/info" | "session/renew" | "session/destroy" => "session",
+        "health/ingress" => "service name",
+        "catalog/gateway-services" => "gateway name",
+        "health/state" => "check state",
+        "discovery-chain" => "chain name",
+        "event/fire" => "name",
+        _ => return None,
+    })
+}
+
 /// The error for a route that is disabled for nodes, or that does not exist.
 async fn disabled_or_unknown_route(State(state): AppState, method: Method, uri: Uri) -> HttpError {
     let path = uri.path();
-    if !state.node_keys() && requires_node_keys(path) {
+    if !state.node_keys() && (requires_node_keys(path) || path.starts_with("/v1/acl/")) {
         return HttpError::forbidden(NODE_KEYS_DISABLED);
     }
-    if state.node_api() != NodeApi::Everything && path.starts_with("/v1/connect/intentions") {
+    if state.node_api() != NodeApi::Everything
+        && ["/v1/connect/intentions", "/v1/config"].iter().any(|area| path.starts_with(area))
+    {
         return HttpError::forbidden(
-            "requests for intentions are not allowed through nodes; start the servers with \
+            "requests for intentions and config entries are not allowed through nodes; start the servers with \
              `-node-api everything`",
         );
     }
@@ -91,13 +137,11 @@ async fn disabled_or_unknown_route(State(state): AppState, method: Method, uri: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use axum::http::StatusCode;
 
     #[tokio::test]
     async fn unsupported_routes_suggest_an_alternative() {
         for (path, next) in [
             ("/ui/dc1/services", "meshctl ui"),
-            ("/v1/discovery-chain/web", "/v1/health/service/"),
             ("/v1/internal/service-virtual-ip", "/v1/internal/ui/services"),
             ("/v1/peerings", "meshctl region list"),
             ("/v1/peering/token", "meshctl region invite"),

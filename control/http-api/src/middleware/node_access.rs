@@ -1,6 +1,7 @@
 //! Limits on the requests that nodes forward: the servers' `-node-api` and `-node-keys` settings, and revoked nodes.
 
 use super::{authz, is_abortable};
+use crate::request::origin::FromLocalProcess;
 use crate::response::HttpError;
 use axum::Router;
 use axum::extract::{Request, State};
@@ -8,10 +9,11 @@ use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use http_util::Revocation;
+use http_util::local_peer::LOCAL_PROCESS_PREFIX;
 use model::NodeId;
 use server::auth::revocation::{REVOKED, is_revoked, when_revoked};
 use server::auth::task_identity::is_identity;
-use server::{NodeApi, ServerState};
+use server::{NodeApi, NodePlace, ServerState};
 use std::sync::Arc;
 use tonic::codegen::Service;
 
@@ -70,15 +72,16 @@ fn denial_by_setting(node_api: NodeApi, method: &Method, path: &str) -> Option<&
 
 /// Rejects requests from a revoked node. Its connections may stay open, so each request is checked. A read in progress
 /// is aborted on revocation. A write is not, because it may be the request that revokes the node.
-pub(crate) async fn reject_revoked(
-    State((state, node_id)): State<(Arc<ServerState>, NodeId)>,
-    request: Request,
+pub(crate) async fn admit(
+    State((state, node_id, place)): State<(Arc<ServerState>, NodeId, NodePlace)>,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let rejection = || HttpError::forbidden(REVOKED).into_response();
     if is_revoked(&state.snapshot(), node_id) {
         return rejection();
     }
+    mark_local_process(&mut request, place);
     if !is_abortable(request.method(), request.uri().path()) {
         return next.run(request).await;
     }
@@ -86,6 +89,16 @@ pub(crate) async fn reject_revoked(
         .run(request, next)
         .await
         .unwrap_or_else(rejection)
+}
+
+/// Removes the prefix with which an agent vouches for its caller. It counts only from the machine of a server.
+fn mark_local_process(request: &mut Request, place: NodePlace) {
+    let target = request.uri().path_and_query().and_then(|target| target.as_str().strip_prefix(LOCAL_PROCESS_PREFIX));
+    let Some(uri) = target.and_then(|target| target.parse().ok()) else { return };
+    *request.uri_mut() = uri;
+    if place == NodePlace::ServerMachine {
+        request.extensions_mut().insert(FromLocalProcess);
+    }
 }
 
 /// Whether nodes may read the path. Paths with secrets are excluded, because an attacker may control a
@@ -99,6 +112,9 @@ fn is_readable_by_nodes(method: &Method, path: &str) -> bool {
         // A GET that deletes.
         "/v1/client/gc",
         "/v1/mesh/tokens",
+        // The requests that other nodes serve.
+        "/v1/mesh/cluster/tap",
+        "/v1/mesh/consul",
         "/v1/acl",
     ];
     // Runs a program in a task.
@@ -117,10 +133,25 @@ mod tests {
             assert!(is_readable_by_nodes(&Method::GET, path), "{path}");
             assert!(!is_readable_by_nodes(&Method::PUT, path), "{path}");
         }
+        let tap = "/v1/mesh/cluster/tap";
         for path in
-            ["/v1/vars", "/v1/var/nomad/jobs", "/v1/client/allocation/x/exec", "/v1/client/gc", "/v1/job/x/action"]
+            ["/v1/vars", "/v1/var/nomad/jobs", "/v1/client/allocation/x/exec", "/v1/client/gc", "/v1/job/x/action", tap]
         {
             assert!(!is_readable_by_nodes(&Method::GET, path), "{path}");
+        }
+    }
+
+    #[test]
+    fn only_the_agent_of_a_servers_machine_can_vouch_for_a_caller() {
+        for (target, place, is_marked) in [
+            ("/local/consul/v1/acl/bootstrap?pretty", NodePlace::ServerMachine, true),
+            ("/local/consul/v1/acl/bootstrap?pretty", NodePlace::Elsewhere, false),
+            ("/consul/v1/acl/bootstrap?pretty", NodePlace::ServerMachine, false),
+        ] {
+            let mut request = Request::put(target).body(axum::body::Body::empty()).unwrap();
+            mark_local_process(&mut request, place);
+            assert_eq!(request.uri(), "/consul/v1/acl/bootstrap?pretty");
+            assert_eq!(request.extensions().get::<FromLocalProcess>().is_some(), is_marked, "{target} {place:?}");
         }
     }
 

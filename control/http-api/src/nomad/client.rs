@@ -1,12 +1,13 @@
 //! Nomad's `/v1/client/` routes, which only a node's agent can serve. Any server forwards them through the node's
 //! tunnel.
 
-use crate::nomad::allocations::find_alloc;
+use crate::nomad::allocations::find_client_alloc;
+use crate::nomad::errors::if_not_found;
 use crate::nomad::nodes::find_node;
 use crate::request::AppState;
 use crate::request::body;
 use crate::request::params::QueryOptions;
-use crate::response::{ApiResult, HttpError, json_response};
+use crate::response::{ApiResult, HttpError};
 use acl::{Capability, Permission};
 use axum::body::to_bytes;
 use axum::extract::{Path, Request, State};
@@ -14,7 +15,7 @@ use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
-use model::{Index, NodeId, namespace};
+use model::{NodeId, namespace};
 use serde_json::Value;
 use server::ServerState;
 use server::auth::acl::Caller;
@@ -55,14 +56,14 @@ pub(crate) async fn node(State(state): AppState, options: QueryOptions, request:
     };
     let catalog = options.wait_for_tables(&state, &[]).await?;
     let node_id = match requested {
-        Some(requested) => find_node(&catalog, &requested)?.id,
+        Some(id) => find_node(&catalog, &id).map_err(|error| if_not_found(&format!("Unknown node {id}"), error))?.id,
         None => only_node(&catalog)?,
     };
     let path = request.uri().path().to_owned();
     forward_to_node(&state, node_id, &path, request).await
 }
 
-/// A node's routes, without the ids of allocations that the caller may not read.
+/// A node's routes, without the allocations, checks and options of namespaces that the caller may not read.
 pub(crate) async fn routes(State(state): AppState, options: QueryOptions, mut request: Request) -> ApiResult {
     let caller = Arc::clone(&options.caller);
     request.headers_mut().remove(header::ACCEPT_ENCODING);
@@ -81,6 +82,9 @@ fn hide_alloc_ids(report: &mut Value, caller: &Caller) {
         let (namespace, _) = namespace::split(service["name"].as_str().unwrap_or_default());
         if !caller.may(Permission::Namespace { namespace, capability: Capability::ReadJob }) {
             items(service, "backends").filter_map(|backend| backend.get_mut("alloc_id")).for_each(|id| *id = "".into());
+            for (list, field) in [("backends", "reason"), ("http", "options")] {
+                items(service, list).filter_map(Value::as_object_mut).for_each(|item| drop(item.remove(field)));
+            }
         }
     }
 }
@@ -95,42 +99,9 @@ pub(crate) async fn read_report(response: Response) -> Result<Value, HttpError> 
     serde_json::from_slice(&body).map_err(|error| invalid(&error))
 }
 
-/// Streams the log of a node's agent or of this server.
-pub(crate) async fn monitor(State(state): AppState, options: QueryOptions, request: Request) -> ApiResult {
-    if options.get("node_id").is_some_and(|id| !id.is_empty()) {
-        return node(State(state), options, request).await;
-    }
-    check_server(&state, &options)?;
-    http_util::monitor::monitor(options.get("log_level"), options.is_true("plain"))
-}
-
-/// Describes the machine of a node's agent or of this server.
-pub(crate) async fn host(State(state): AppState, options: QueryOptions, request: Request) -> ApiResult {
-    if options.get("node_id").is_some_and(|id| !id.is_empty()) {
-        return node(State(state), options, request).await;
-    }
-    check_server(&state, &options)?;
-    let host_data = tokio::task::spawn_blocking(http_util::host::describe).await;
-    let host_data = host_data.map_err(|error| HttpError::internal(error.to_string()))?;
-    let response = serde_json::json!({ "AgentID": state.id().to_string(), "HostData": host_data });
-    Ok(json_response(&state, &options, Index::default(), &response))
-}
-
-/// Rejects a request for another server.
-fn check_server(state: &ServerState, options: &QueryOptions) -> Result<(), HttpError> {
-    match options.get("server_id").unwrap_or_default() {
-        "" => Ok(()),
-        id if id == state.id().to_string() || id == state.name() => Ok(()),
-        "leader" if state.is_leader() => Ok(()),
-        other => Err(HttpError::not_implemented(format!(
-            "forwarding to another server is not supported; send the request to server `{other}` directly"
-        ))),
-    }
-}
-
 /// The default node, if there is only one.
 fn only_node(catalog: &Catalog) -> Result<NodeId, HttpError> {
-    let mut nodes = catalog.nodes();
+    let mut nodes = catalog.nodes().filter(|node| node.runs_tasks());
     match (nodes.next(), nodes.next()) {
         (Some(only), None) => Ok(only.id),
         _ => Err(HttpError::bad_request("node_id is required; `/v1/nodes` lists the nodes")),
@@ -149,7 +120,7 @@ async fn node_id_in_body(state: &ServerState, request: Request) -> Result<(Optio
 /// The node and the full id of an allocation.
 async fn locate_alloc(state: &ServerState, options: &QueryOptions, id: &str) -> Result<(NodeId, String), HttpError> {
     let catalog = options.wait_for_tables(state, &[]).await?;
-    let alloc = find_alloc(&catalog, id)?;
+    let alloc = find_client_alloc(&catalog, id)?;
     Ok((alloc.node_id, alloc.id.to_string()))
 }
 
@@ -187,7 +158,6 @@ fn first_protocol(offered: &HeaderValue) -> Option<HeaderValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use server::auth::acl::Callers;
 
     #[test]
     fn only_the_id_segment_is_replaced() {
@@ -207,8 +177,8 @@ mod tests {
     #[test]
     fn routes_show_allocation_ids_only_to_readers_of_the_namespace() {
         let report = |id| serde_json::json!({ "services": [{ "name": "web@prod", "backends": [{ "alloc_id": id }] }] });
-        let unrestricted = Callers::new(false, None).find(&Catalog::default(), None).expect("ACLs are disabled");
-        for (caller, id) in [(&*unrestricted, "a1"), (&Caller::anonymous(), "")] {
+        let unrestricted = Caller::unrestricted();
+        for (caller, id) in [(&unrestricted, "a1"), (&Caller::anonymous(), "")] {
             let mut filtered = report("a1");
             hide_alloc_ids(&mut filtered, caller);
             assert_eq!(filtered, report(id));

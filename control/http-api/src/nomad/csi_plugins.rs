@@ -1,14 +1,17 @@
 //! CSI plugins, whose state is aggregated from the nodes that run them.
 
+use crate::nomad::allocations::to_alloc_stub;
 use crate::request::AppState;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, blocking_query};
+use acl::{Capability, Permission};
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::{CsiController, CsiNode, CsiPlugin, Node, Table};
+use model::{Allocation, CsiController, CsiNode, CsiPlugin, CsiRole, Node, NodeId, Table};
 use nomad_api::VolumeTopology;
 use nomad_api::replies;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// A plugin with all nodes that run it.
 #[derive(Default)]
@@ -56,6 +59,15 @@ impl<'a> Plugin<'a> {
         self.controllers.iter().filter(|(_, controller)| controller.healthy).count()
     }
 
+    pub fn exists(&self) -> bool {
+        self.hosts().next().is_some()
+    }
+
+    /// The nodes that run a part of the plugin. Those with both parts come twice.
+    fn hosts(&self) -> impl Iterator<Item = &'a Node> {
+        self.nodes.iter().map(|(node, _)| *node).chain(self.controllers.iter().map(|(node, _)| *node))
+    }
+
     fn to_stub(&self, id: &str) -> replies::CsiPlugin {
         replies::CsiPlugin {
             id: id.to_owned(),
@@ -66,8 +78,9 @@ impl<'a> Plugin<'a> {
             controllers_expected: self.controllers.len(),
             nodes_healthy: self.healthy_nodes(),
             nodes_expected: self.nodes.len(),
-            nodes: None,
-            controllers: None,
+            create_index: self.hosts().map(|node| node.created_at_index.0).min().unwrap_or(0),
+            modify_index: self.hosts().map(|node| node.modified_at_index.0).max().unwrap_or(0),
+            ..replies::CsiPlugin::default()
         }
     }
 }
@@ -87,37 +100,91 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
 }
 
 pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    blocking_query(&state, &options, &[Table::Nodes], |catalog| {
+    blocking_query(&state, &options, &[Table::Nodes, Table::Allocs], |catalog| {
         let plugin = Plugin::of(catalog, &id);
-        if plugin.nodes.is_empty() && plugin.controllers.is_empty() {
+        if !plugin.exists() {
             return Err(HttpError::not_found("plugin not found"));
         }
-        let info = |node: &Node, healthy| replies::CsiInfo {
-            plugin_id: id.clone(),
-            node_name: node.name.clone(),
-            healthy,
-            ..replies::CsiInfo::default()
+        let hosts: BTreeSet<NodeId> = plugin.hosts().map(|node| node.id).collect();
+        let is_readable = |alloc: &&Arc<Allocation>| {
+            options
+                .may(Permission::Namespace { namespace: alloc.job_id().namespace(), capability: Capability::ReadJob })
         };
-        let node = |(node, part): &(&Node, &CsiNode)| {
-            let node_info = Some(replies::CsiNodeInfo {
-                id: part.name.clone(),
-                max_volumes: part.volumes_max,
-                accessible_topology: VolumeTopology::of(&part.topology),
-            });
-            (node.id.to_string(), replies::CsiInfo { node_info, ..info(node, part.healthy) })
-        };
-        let controller = |(node, part): &(&Node, CsiController)| {
-            let controller_info = Some(replies::CsiControllerInfo {
-                supports_attach_detach: part.attaches,
-                supports_create_delete: part.creates,
-            });
-            (node.id.to_string(), replies::CsiInfo { controller_info, ..info(node, part.healthy) })
-        };
+        let allocs = hosts.into_iter().flat_map(|node| catalog.allocs_of_node(node)).filter(is_readable);
+        let allocs: Vec<&Allocation> = allocs.map(Arc::as_ref).filter(|alloc| runs(alloc, &id, |_| true)).collect();
+        let details = Details { id: &id, plugin: &plugin, allocs: &allocs };
         Ok(replies::CsiPlugin {
-            nodes: Some(plugin.nodes.iter().map(node).collect()),
-            controllers: Some(plugin.controllers.iter().map(controller).collect()),
+            nodes: Some(plugin.nodes.iter().map(|(node, part)| details.node(node, part)).collect()),
+            controllers: Some(plugin.controllers.iter().map(|(node, part)| details.controller(node, *part)).collect()),
+            node_jobs: Some(details.jobs(CsiRole::mounts)),
+            controller_jobs: Some(details.jobs(CsiRole::controls)),
+            allocations: Some(allocs.iter().map(|alloc| to_alloc_stub(catalog, alloc)).collect()),
             ..plugin.to_stub(&id)
         })
     })
     .await
+}
+
+/// Selects the tasks that are a plugin's node part, or its controller.
+type HasRole = fn(CsiRole) -> bool;
+
+/// A plugin with those of its allocations that the caller may see.
+struct Details<'a> {
+    id: &'a str,
+    plugin: &'a Plugin<'a>,
+    allocs: &'a [&'a Allocation],
+}
+
+impl Details<'_> {
+    fn node(&self, node: &Node, part: &CsiNode) -> (String, replies::CsiInfo) {
+        let node_info = Some(replies::CsiNodeInfo {
+            id: part.name.clone(),
+            max_volumes: part.volumes_max,
+            accessible_topology: VolumeTopology::of(&part.topology),
+            ..replies::CsiNodeInfo::default()
+        });
+        (node.id.to_string(), replies::CsiInfo { node_info, ..self.info(node, part.healthy, CsiRole::mounts) })
+    }
+
+    fn controller(&self, node: &Node, part: CsiController) -> (String, replies::CsiInfo) {
+        let controller_info = Some(replies::CsiControllerInfo {
+            supports_attach_detach: part.attaches,
+            supports_create_delete: part.creates,
+            supports_read_only_attach: part.attaches_read_only,
+            ..replies::CsiControllerInfo::default()
+        });
+        (node.id.to_string(), replies::CsiInfo { controller_info, ..self.info(node, part.healthy, CsiRole::controls) })
+    }
+
+    fn info(&self, node: &Node, healthy: bool, has_role: HasRole) -> replies::CsiInfo {
+        let alloc = self.allocs.iter().find(|alloc| alloc.node_id == node.id && runs(alloc, self.id, has_role));
+        replies::CsiInfo {
+            plugin_id: self.id.to_owned(),
+            node_name: node.name.clone(),
+            alloc_id: alloc.map(|alloc| alloc.id.to_string()).unwrap_or_default(),
+            healthy,
+            health_description: if healthy { "healthy" } else { "unhealthy" }.to_owned(),
+            provider: self.plugin.provider.to_owned(),
+            provider_version: self.plugin.version.to_owned(),
+            requires_controller_plugin: self.plugin.needs_controller(),
+            requires_topologies: self.plugin.nodes.iter().any(|(_, part)| !part.topology.is_empty()),
+            update_time: nomad_api::rfc3339(alloc.map_or(node.status_changed_at, |alloc| alloc.modified_at)),
+            ..replies::CsiInfo::default()
+        }
+    }
+
+    fn jobs(&self, has_role: HasRole) -> replies::CsiJobs {
+        let mut jobs = replies::CsiJobs::new();
+        for job in self.allocs.iter().filter(|alloc| runs(alloc, self.id, has_role)).map(|alloc| alloc.job_id()) {
+            let (namespace, id) = (job.namespace().to_owned(), job.name().to_owned());
+            let of_namespace = jobs.entry(namespace.clone()).or_default();
+            of_namespace.entry(id.clone()).or_insert(replies::CsiJob { id, namespace, expected: 0 }).expected += 1;
+        }
+        jobs
+    }
+}
+
+fn runs(alloc: &Allocation, plugin: &str, has_role: HasRole) -> bool {
+    let tasks = alloc.task_group().filter(|_| alloc.is_live()).into_iter().flat_map(|group| &group.tasks);
+    tasks.filter_map(|task| task.csi.as_ref()).any(|csi| csi.plugin == plugin && has_role(csi.role))
 }

@@ -1,45 +1,49 @@
 //! Deployments: list, read, promote, pause, resume, fail, and set the health of allocations.
 
-use crate::nomad::allocations::to_alloc_stub;
+use crate::nomad::allocations::to_alloc_stubs;
+use crate::nomad::errors::{check_same_id, invalid, or_none, refused, rejected};
 use crate::nomad::jobs::blocking_query_job;
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::id_prefix::find;
 use crate::request::identifiers::Name;
 use crate::request::params::QueryOptions;
-use crate::response::{ApiResult, HttpError, blocking_query, blocking_query_record, json_response};
+use crate::response::{ApiResult, HttpError, blocking_list, blocking_query, blocking_query_record, json_response};
 use acl::Capability;
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use http_util::read_body;
 use model::{AllocId, Command, Deployment, DeploymentId, DeploymentStatus, DeploymentUpdate, EvalTrigger, Table};
 use server::ServerState;
 use server::state::evals::new_eval;
 use std::sync::Arc;
 
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
-    blocking_query(&state, &options, &[Table::Deployments], |catalog| {
+    blocking_list(&state, &options, &[Table::Deployments], |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
         let listed = catalog.deployments().filter(|deployment| {
             scope.contains(deployment.job_id.namespace()) && options.matches_prefix(&deployment.id.to_string())
         });
-        Ok(newest_first(listed.map(AsRef::as_ref)))
+        let mut listed = newest_first(catalog, &options, listed.map(AsRef::as_ref));
+        if options.compatibility_mode {
+            listed.reverse();
+        }
+        Ok(listed)
     })
     .await
 }
 
 pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    blocking_query_record(&state, &options, &id, find_deployment, |_, deployment| {
-        nomad_api::Deployment::from(deployment)
+    blocking_query_record(&state, &options, &id, find_deployment, |catalog, deployment| {
+        to_deployment(catalog, deployment, options.compatibility_mode)
     })
     .await
 }
 
 pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Deployments, Table::Allocs], |catalog| {
-        let deployment = find_deployment(catalog, &id)?;
+        let Some(deployment) = or_none(&options, find_deployment(catalog, &id))? else { return Ok(Vec::new()) };
         let allocs = catalog.allocs_of_job(&deployment.job_id).filter(|alloc| alloc.health_in(deployment.id).is_some());
-        Ok(allocs.map(|alloc| to_alloc_stub(catalog, alloc)).collect::<Vec<_>>())
+        Ok(to_alloc_stubs(catalog, &options, allocs))
     })
     .await
 }
@@ -47,7 +51,7 @@ pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, 
 pub(crate) async fn list_by_job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     blocking_query_job(&state, &options, &id, &[Table::Deployments], |catalog| {
         let job_id = options.job_id(&id);
-        Ok(newest_first(catalog.deployments_of_job(&job_id).map(AsRef::as_ref)))
+        Ok(newest_first(catalog, &options, catalog.deployments_of_job(&job_id).map(AsRef::as_ref)))
     })
     .await
 }
@@ -55,7 +59,8 @@ pub(crate) async fn list_by_job(State(state): AppState, Path(id): Path<Name>, op
 /// The newest deployment of a job; `null` if there is none, as in Nomad.
 pub(crate) async fn latest_by_job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     blocking_query_job(&state, &options, &id, &[Table::Deployments], |catalog| {
-        Ok(catalog.latest_deployment(&options.job_id(&id)).map(|latest| nomad_api::Deployment::from(latest.as_ref())))
+        let latest = catalog.latest_deployment(&options.job_id(&id));
+        Ok(latest.map(|latest| to_deployment(catalog, latest, options.compatibility_mode)))
     })
     .await
 }
@@ -66,13 +71,26 @@ pub(crate) async fn promote(
     options: QueryOptions,
     body: RequestBody,
 ) -> ApiResult {
-    let request: nomad_api::DeploymentPromoteRequest = read_body(&body)?;
+    let request: nomad_api::DeploymentPromoteRequest = read_request(&options, &id, &body)?;
     let groups = request.groups.unwrap_or_default();
     update_deployment(&state, &options, &id, "promote", |_, deployment, update| {
         update.promote = if request.all { groups_awaiting_promotion(deployment) } else { groups };
         if update.promote.is_empty() { Err(HttpError::bad_request("no canaries to promote")) } else { Ok(()) }
     })
     .await
+}
+
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct Addressed {
+    #[serde(rename = "DeploymentID")]
+    id: String,
+}
+
+/// Reads a body that may repeat the deployment's id.
+fn read_request<T: serde::de::DeserializeOwned>(options: &QueryOptions, id: &str, body: &[u8]) -> Result<T, HttpError> {
+    check_same_id(options, id, &read_body::<Addressed>(body)?.id, "Deployment ID does not match")?;
+    read_body(body)
 }
 
 fn groups_awaiting_promotion(deployment: &Deployment) -> Vec<String> {
@@ -86,7 +104,7 @@ pub(crate) async fn pause(
     options: QueryOptions,
     body: RequestBody,
 ) -> ApiResult {
-    let request: nomad_api::DeploymentPauseRequest = read_body(&body)?;
+    let request: nomad_api::DeploymentPauseRequest = read_request(&options, &id, &body)?;
     let (verb, status, text) = if request.pause {
         ("pause", DeploymentStatus::Paused, "Deployment is paused")
     } else {
@@ -115,9 +133,12 @@ pub(crate) async fn set_health(
     options: QueryOptions,
     body: RequestBody,
 ) -> ApiResult {
-    let request: nomad_api::DeploymentHealthRequest = read_body(&body)?;
+    let request: nomad_api::DeploymentHealthRequest = read_request(&options, &id, &body)?;
     let healthy = alloc_ids(request.healthy_allocation_ids)?;
     let unhealthy = alloc_ids(request.unhealthy_allocation_ids)?;
+    if options.compatibility_mode && healthy.is_empty() && unhealthy.is_empty() {
+        return Err(invalid(&options, "must specify at least one healthy/unhealthy allocation ID"));
+    }
     update_deployment(&state, &options, &id, "set health of allocations for", |catalog, deployment, update| {
         apply_health(catalog, deployment, update, healthy, unhealthy)
     })
@@ -136,7 +157,13 @@ fn apply_health(
     let is_in_deployment =
         |id: &AllocId| catalog.alloc(*id).is_some_and(|alloc| alloc.health_in(deployment.id).is_some());
     if let Some(unrelated) = healthy.iter().chain(&unhealthy).find(|id| !is_in_deployment(id)) {
-        return Err(HttpError::bad_request(format!("alloc {unrelated} is not part of deployment {}", deployment.id)));
+        let unknown = if catalog.alloc(*unrelated).is_none() {
+            format!("unknown alloc \"{unrelated}\": ")
+        } else {
+            String::new()
+        };
+        let text = format!("{unknown}alloc {unrelated} is not part of deployment {}", deployment.id);
+        return Err(HttpError::bad_request(text));
     }
     if !unhealthy.is_empty() {
         update.status = Some(DeploymentStatus::Failed);
@@ -162,19 +189,21 @@ async fn update_deployment(
     state.read_barrier().await?;
     let (command, eval_id, reverted_job_version) = {
         let catalog = state.snapshot();
-        let deployment = find_deployment(&catalog, id)?;
-        let (update, reverted) = build_update(&catalog, deployment, verb, fill)?;
+        let deployment = find_deployment(&catalog, id).map_err(|error| rejected(options, error))?;
+        let (update, reverted) =
+            build_update(&catalog, deployment, verb, fill).map_err(|error| rejected(options, error))?;
         let priority = catalog.job(&deployment.job_id).map_or(model::validation::DEFAULT_PRIORITY, |job| job.priority);
         let eval = new_eval(deployment.job_id.clone(), priority, EvalTrigger::DeploymentWatcher);
         let eval_id = eval.id.to_string();
         (Command::UpdateDeployment { update, eval }, eval_id, reverted)
     };
-    let index = state.propose(command).await?.index;
+    let index = state.propose(command).await.map_err(|error| refused(options, error))?.index;
     let response = nomad_api::DeploymentUpdateResponse {
         eval_id,
         eval_create_index: index.0,
         deployment_modify_index: index.0,
         reverted_job_version,
+        index: index.0,
     };
     Ok(json_response(state, options, index, &response))
 }
@@ -200,10 +229,23 @@ fn build_update(
     Ok((update, reverted))
 }
 
-fn newest_first<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Vec<nomad_api::Deployment> {
+pub(super) fn to_deployment(catalog: &Catalog, deployment: &Deployment, is_compatible: bool) -> nomad_api::Deployment {
+    let mut converted = nomad_api::Deployment::from(deployment);
+    converted.eval_priority = catalog.job(&deployment.job_id).map_or(converted.eval_priority, |job| job.priority);
+    if is_compatible {
+        converted.describe_as_nomad();
+    }
+    converted
+}
+
+fn newest_first<'a>(
+    catalog: &Catalog,
+    options: &QueryOptions,
+    deployments: impl Iterator<Item = &'a Deployment>,
+) -> Vec<nomad_api::Deployment> {
     let mut sorted: Vec<&Deployment> = deployments.collect();
     sorted.sort_by_key(|deployment| std::cmp::Reverse((deployment.created_at_index, deployment.id)));
-    sorted.into_iter().map(nomad_api::Deployment::from).collect()
+    sorted.into_iter().map(|deployment| to_deployment(catalog, deployment, options.compatibility_mode)).collect()
 }
 
 pub(crate) fn find_deployment<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Deployment>, HttpError> {

@@ -1,17 +1,17 @@
 //! Namespaces under Nomad's routes.
 
+use crate::nomad::errors::{invalid, prefixed, rejected};
 use crate::nomad::operator::scheduler::update_settings;
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::params::QueryOptions;
 use crate::request::params::cas;
-use crate::response::{ApiResult, HttpError, blocking_query, json_response};
+use crate::response::{ApiResult, HttpError, blocking_query, empty_response};
 use acl::Permission;
 use axum::extract::{Path, State};
+use axum::http::StatusCode;
 use catalog::Catalog;
-use http_util::read_body;
 use model::{Command, Job, Namespace, NamespaceChange, Refusal, Table};
-use serde_json::Value;
 use server::ServerState;
 use server::raft::ProposeError;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
             options.matches_prefix(&namespace.name) && options.may(access_to(&namespace.name))
         };
         let visible = catalog.namespaces().into_iter().filter(is_visible);
-        Ok(visible.map(|namespace| nomad_api::Namespace::from(namespace.as_ref())).collect::<Vec<_>>())
+        Ok(visible.map(|namespace| to_namespace(&options, &namespace)).collect::<Vec<_>>())
     })
     .await
 }
@@ -31,10 +31,21 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
 pub(crate) async fn read(State(state): AppState, Path(name): Path<String>, options: QueryOptions) -> ApiResult {
     options.require(access_to(&name))?;
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
-        let found = catalog.namespace(&name).ok_or_else(|| HttpError::not_found("namespace not found"))?;
-        Ok(nomad_api::Namespace::from(found.as_ref()))
+        let found = catalog
+            .namespace(&name)
+            .ok_or_else(|| HttpError::not_found("Namespace not found; see `meshctl namespace list`"))?;
+        Ok(to_namespace(&options, &found))
     })
     .await
+}
+
+fn to_namespace(options: &QueryOptions, namespace: &Namespace) -> nomad_api::Namespace {
+    if options.compatibility_mode { nomad_api::Namespace::without_unset_blocks(namespace) } else { namespace.into() }
+}
+
+/// The default namespace is shown with the index 1 in compatibility mode, until it is first written.
+fn namespace_cas(options: &QueryOptions) -> Result<Option<model::Index>, HttpError> {
+    Ok(cas(options)?.map(|index| if options.compatibility_mode && index.0 == 1 { model::Index(0) } else { index }))
 }
 
 fn access_to(namespace: &str) -> Permission<'_> {
@@ -53,16 +64,26 @@ pub(crate) async fn set_by_name(
 ) -> ApiResult {
     let mut request: nomad_api::Namespace = read_body(&body)?;
     if request.name.get_or_insert_with(|| name.clone()) != &name {
-        return Err(HttpError::bad_request("Name does not match the name in the URL"));
+        return Err(HttpError::bad_request("Namespace name does not match request path; use the same name in both"));
     }
     store(&state, &options, request).await
 }
 
 async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::Namespace) -> ApiResult {
-    let (sets_keys, cas) = (request.keys.is_some(), cas(options)?);
-    let namespace = Namespace::try_from(request).map_err(|error| HttpError::bad_request(error.to_string()))?;
+    let (sets_keys, cas) = (request.keys.is_some(), namespace_cas(options)?);
+    let name = request.name.clone().unwrap_or_default();
+    let namespace = Namespace::try_from(request)
+        .map_err(|error| invalid(options, format!("Invalid namespace {name:?}: {error}")))?;
+    let missing_quota =
+        namespace.quota.as_ref().filter(|quota| state.snapshot().quotas().all(|known| known.name != **quota));
+    let explain = |error: HttpError| match missing_quota {
+        Some(quota) => {
+            rejected(options, prefixed(&format!("namespace {name:?} using non-existent quota {quota:?}"), &error))
+        }
+        None => error,
+    };
     if sets_keys {
-        return change(state, options, NamespaceChange::Set(Box::new(namespace))).await;
+        return change(state, options, NamespaceChange::Set(Box::new(namespace.clone()))).await.map_err(explain);
     }
     // Nomad's clients do not know this field and would reset it with every other change.
     let with_keys = |catalog: &Catalog| {
@@ -72,8 +93,8 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
         let change = NamespaceChange::Set(Box::new(Namespace { keys, ..namespace.clone() }));
         Ok(Command::ChangeNamespace(change).with_cas(cas.or(Some(modified_at))))
     };
-    match update_settings(state, with_keys, cas.is_none()).await? {
-        (true, index) => Ok(json_response(state, options, index, &Value::Null)),
+    match update_settings(state, with_keys, cas.is_none()).await.map_err(explain)? {
+        (true, index) => Ok(empty_response(state, options, index)),
         (false, current) => {
             let (name, expected) = (namespace.name.clone(), cas.unwrap_or_default());
             Err(ProposeError::Refused(Refusal::CasMismatch { name, expected, current }).into())
@@ -82,16 +103,36 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
 }
 
 pub(crate) async fn delete(State(state): AppState, Path(name): Path<String>, options: QueryOptions) -> ApiResult {
-    change(&state, &options, NamespaceChange::Delete { name }).await
+    let catalog = options.wait_for_tables(&state, &[]).await?;
+    if options.compatibility_mode && catalog.namespace(&name).is_none() {
+        return Ok(empty_response(&state, &options, catalog.index()));
+    }
+    let has_jobs = || catalog.jobs().any(|job| job.id.namespace() == name && !catalog.is_finished(job));
+    change(&state, &options, NamespaceChange::Delete { name: name.clone() }).await.map_err(|error| {
+        let words = match error.status() {
+            StatusCode::BAD_REQUEST if name == model::namespace::DEFAULT => {
+                "can not delete default namespace".to_owned()
+            }
+            StatusCode::BAD_REQUEST if has_jobs() => {
+                format!("namespace {name:?} has non-terminal jobs in regions: [{}]", state.region())
+            }
+            StatusCode::BAD_REQUEST => return rejected(&options, error),
+            _ => return error,
+        };
+        rejected(&options, prefixed(&words, &error))
+    })
 }
 
 async fn change(state: &ServerState, options: &QueryOptions, change: NamespaceChange) -> ApiResult {
-    let index = state.propose(Command::ChangeNamespace(change).with_cas(cas(options)?)).await?.index;
-    Ok(json_response(state, options, index, &Value::Null))
+    let index = state.propose(Command::ChangeNamespace(change).with_cas(namespace_cas(options)?)).await?.index;
+    Ok(empty_response(state, options, index))
 }
 
 /// Sets the fields of a job that its namespace and the cluster's feature level determine.
-pub(super) fn apply_defaults(catalog: &Catalog, job: &mut Job) {
+pub(super) fn apply_defaults(catalog: &Catalog, options: &QueryOptions, job: &mut Job) {
+    let provider =
+        if options.compatibility_mode { model::ServiceProvider::Consul } else { model::ServiceProvider::Nomad };
+    job.adapt_to_level(catalog.feature_level(), provider);
     // Servers below this feature level cannot store the field.
     let is_supported = catalog.feature_level() >= model::features::EXPLICIT_DISK_SIZES;
     for group in job.groups.iter_mut().filter(|group| group.disk_mb == model::validation::DEFAULT_DISK_MB) {

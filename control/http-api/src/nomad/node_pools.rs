@@ -1,19 +1,19 @@
 //! Node pools.
 
 use super::operator::scheduler::parse_algorithm;
+use crate::nomad::errors::{if_not_found, or_none, prefixed, rejected};
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::params::QueryOptions;
 use crate::request::params::cas;
-use crate::response::{ApiResult, HttpError, blocking_query, json_response};
+use crate::response::{ApiResult, HttpError, blocking_query, empty_response};
 use acl::{Capability, Kind, Permission, Verb};
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use http_util::read_body;
 use model::{Algorithm, Command, Job, NodePool, PoolChange, Table};
 use nomad_api::replies;
 use serde::Deserialize;
-use serde_json::Value;
+use server::raft::ProposeError;
 use std::collections::BTreeMap;
 
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
@@ -37,7 +37,7 @@ pub(crate) async fn read(State(state): AppState, Path(name): Path<String>, optio
 pub(crate) async fn nodes(State(state): AppState, Path(name): Path<String>, mut options: QueryOptions) -> ApiResult {
     let filter = options.filter.take();
     blocking_query(&state, &options, &[Table::Cluster, Table::Nodes], |catalog| {
-        find(catalog, &name)?;
+        or_none(&options, find(catalog, &name))?;
         let nodes = catalog.nodes().filter(|node| name == NodePool::ALL || node.pool == name);
         crate::nomad::nodes::node_stubs(catalog, &options, filter.as_ref(), nodes)
     })
@@ -47,7 +47,7 @@ pub(crate) async fn nodes(State(state): AppState, Path(name): Path<String>, mut 
 pub(crate) async fn jobs(State(state): AppState, Path(name): Path<String>, mut options: QueryOptions) -> ApiResult {
     let filter = options.filter.take();
     blocking_query(&state, &options, &crate::nomad::jobs::JOB_TABLES, |catalog| {
-        find(catalog, &name)?;
+        or_none(&options, find(catalog, &name))?;
         let may_read = |job: &Job| {
             options.may(Permission::Namespace { namespace: job.id.namespace(), capability: Capability::ReadJob })
         };
@@ -79,8 +79,17 @@ struct PoolSettings {
     scheduler_algorithm: Option<String>,
 }
 
-pub(crate) async fn set(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
+pub(crate) async fn set(
+    State(state): AppState,
+    path: Option<Path<String>>,
+    options: QueryOptions,
+    body: RequestBody,
+) -> ApiResult {
     let body: PoolBody = read_body(&body)?;
+    let differs = path.is_some_and(|Path(name)| name != body.name);
+    if differs && (options.compatibility_mode || body.name.is_empty()) {
+        return Err(HttpError::bad_request("Node pool name does not match request path; use the same name in both"));
+    }
     if !body.node_identity_ttl.is_empty() {
         return Err(HttpError::not_implemented("NodeIdentityTTL is not supported yet; remove it"));
     }
@@ -93,15 +102,29 @@ pub(crate) async fn set(State(state): AppState, options: QueryOptions, body: Req
         algorithm: named.filter(|text| !text.is_empty()).map(|text| parse_algorithm(&text)).transpose()?,
         ..NodePool::default()
     };
-    let index = state.propose(Command::ChangePool(PoolChange::Set(pool)).with_cas(cas(&options)?)).await?.index;
-    Ok(json_response(&state, &options, index, &Value::Null))
+    let words = match pool.name.as_str() {
+        name @ (NodePool::ALL | "default") => format!("modifying node pool {name:?} is not allowed"),
+        name => format!("invalid node pool {name:?}"),
+    };
+    let applied = state.propose(Command::ChangePool(PoolChange::Set(pool)).with_cas(cas(&options)?)).await;
+    let index =
+        applied.map_err(|error| if is_invalid(&error) { prefixed(&words, &error.into()) } else { error.into() })?.index;
+    Ok(empty_response(&state, &options, index))
 }
 
 pub(crate) async fn delete(State(state): AppState, Path(name): Path<String>, options: QueryOptions) -> ApiResult {
     state.read_barrier().await?;
-    find(&state.snapshot(), &name)?;
-    let index = state.propose(Command::ChangePool(PoolChange::Delete { name }).with_cas(cas(&options)?)).await?.index;
-    Ok(json_response(&state, &options, index, &Value::Null))
+    let missing = |error| rejected(&options, if_not_found(&format!("node pool {name} not found"), error));
+    find(&state.snapshot(), &name).map_err(missing)?;
+    let applied = state.propose(Command::ChangePool(PoolChange::Delete { name }).with_cas(cas(&options)?)).await;
+    let index = applied
+        .map_err(|error| if is_invalid(&error) { rejected(&options, error.into()) } else { error.into() })?
+        .index;
+    Ok(empty_response(&state, &options, index))
+}
+
+fn is_invalid(error: &ProposeError) -> bool {
+    matches!(error, ProposeError::Refused(model::Refusal::StoreInvalid { .. }))
 }
 
 fn find(catalog: &Catalog, name: &str) -> Result<NodePool, HttpError> {

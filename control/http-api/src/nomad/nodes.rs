@@ -1,17 +1,19 @@
 //! Nodes: list, read, drain, eligibility, evaluate and purge.
 
-use crate::nomad::allocations::to_allocation;
+use crate::nomad::allocations::AllocViews;
+use crate::nomad::errors::{invalid, or_none, refused, rejected};
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::id_prefix;
 use crate::request::params::{QueryOptions, max_index};
 use crate::response::{
-    ApiResult, HttpError, apply_filter, blocking_query, blocking_query_on, blocking_query_record, json_response,
+    ApiResult, HttpError, WithQueryMeta, apply_filter, blocking_query, blocking_query_on, blocking_query_record,
+    json_response,
 };
 use acl::{Capability, Kind, Permission, Verb};
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use http_util::{Filter, read_body};
+use http_util::Filter;
 use model::{
     Allocation, Command, Drain, Eligibility, EvalTrigger, Evaluation, Garbage, Index, Node, NodeId, Retention, Table,
     Timestamp,
@@ -40,22 +42,36 @@ pub(super) fn node_stubs<'a>(
     filter: Option<&Filter>,
     nodes: impl Iterator<Item = &'a Arc<Node>>,
 ) -> Result<Vec<nomad_api::NodeListStub>, HttpError> {
-    let is_visible =
-        |node: &&Arc<Node>| options.may(Permission::Resource { kind: Kind::Node, name: &node.name, verb: Verb::Read });
+    let is_visible = |node: &&Arc<Node>| {
+        node.runs_tasks() && options.may(Permission::Resource { kind: Kind::Node, name: &node.name, verb: Verb::Read })
+    };
     let stub = |node: &Arc<Node>| {
-        let stub = nomad_api::NodeListStub::from(node.as_ref()).with_reason(catalog.node_reason(node.id));
+        let mut stub = nomad_api::NodeListStub::from(node.as_ref()).with_reason(catalog.node_reason(node.id));
+        if options.compatibility_mode {
+            stub.describe_as_nomad(node);
+        }
         let stub = if options.is_true("resources") { stub.with_resources(node) } else { stub };
         if options.is_true("os") { stub.with_os(node) } else { stub }
     };
-    Ok(apply_filter(filter, nodes.filter(is_visible), |node| to_node(catalog, node))?.into_iter().map(stub).collect())
+    Ok(apply_filter(filter, nodes.filter(is_visible), |node| to_node(catalog, node, options.compatibility_mode))?
+        .into_iter()
+        .map(stub)
+        .collect())
 }
 
 pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    blocking_query_record(&state, &options, &id, find_node, to_node).await
+    blocking_query_record(&state, &options, &id, find_client, |catalog, node| {
+        to_node(catalog, node, options.compatibility_mode)
+    })
+    .await
 }
 
-fn to_node(catalog: &Catalog, node: &Node) -> nomad_api::Node {
-    nomad_api::Node::from(node).with_reason(catalog.node_reason(node.id))
+pub(super) fn to_node(catalog: &Catalog, node: &Node, is_compatible: bool) -> nomad_api::Node {
+    let mut converted = nomad_api::Node::from(node).with_reason(catalog.node_reason(node.id));
+    if is_compatible {
+        converted.describe_as_nomad();
+    }
+    converted
 }
 
 pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
@@ -70,8 +86,10 @@ pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, 
             options
                 .may(Permission::Namespace { namespace: alloc.job_id().namespace(), capability: Capability::ReadJob })
         };
-        let allocs = catalog.allocs_of_node(find_node(catalog, &id)?.id).filter(may_read);
-        Ok(allocs.map(|alloc| to_allocation(catalog, alloc)).collect::<Vec<_>>())
+        let node = or_none(&options, find_node(catalog, &id))?;
+        let allocs = node.into_iter().flat_map(|node| catalog.allocs_of_node(node.id)).filter(may_read);
+        let views = AllocViews::new(catalog, options.compatibility_mode);
+        Ok(allocs.map(|alloc| views.full(alloc)).collect::<Vec<_>>())
     })
     .await
 }
@@ -85,10 +103,11 @@ pub(crate) async fn drain(
     let request: nomad_api::NodeDrainRequest = read_body(&body)?;
     let drain = request.drain_spec.map(|spec| to_drain(&spec, clock::now()));
     let eligible = drain.is_none() && request.mark_eligible;
+    let trigger = if drain.is_some() { EvalTrigger::NodeDrain } else { EvalTrigger::NodeUpdate };
     let eligibility = if eligible { Eligibility::Eligible } else { Eligibility::Ineligible };
     let meta = request.meta.unwrap_or_default();
     let command = |node_id, evals| Command::SetNodeDrain { node_id, drain, eligibility, meta, evals };
-    change_node(&state, &options, &id, command).await
+    change_node(&state, &options, &id, trigger, command).await
 }
 
 fn to_drain(spec: &nomad_api::DrainSpec, now: Timestamp) -> Drain {
@@ -109,19 +128,26 @@ pub(crate) async fn eligibility(
     let eligibility = match request.eligibility.as_str() {
         "eligible" => Eligibility::Eligible,
         "ineligible" => Eligibility::Ineligible,
-        other => return Err(HttpError::bad_request(format!("invalid scheduling eligibility {other:?}"))),
+        other => {
+            let text = format!("invalid scheduling eligibility {other:?}: expected eligible or ineligible");
+            return Err(invalid(&options, text));
+        }
     };
-    change_node(&state, &options, &id, |node_id, evals| Command::SetNodeEligibility { node_id, eligibility, evals })
-        .await
+    let command = |node_id, evals| Command::SetNodeEligibility { node_id, eligibility, evals };
+    change_node(&state, &options, &id, EvalTrigger::NodeUpdate, command).await
 }
 
 /// Evaluates all jobs with allocations on the node.
 pub(crate) async fn evaluate(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    change_node(&state, &options, &id, |_, evals| Command::UpsertEvals(evals)).await
+    change_node(&state, &options, &id, EvalTrigger::NodeUpdate, |_, evals| Command::UpsertEvals(evals)).await
 }
 
-/// Removes a node that is down and empty. If it returns, it registers again.
+/// Removes a node that is down and empty, or in compatibility mode any node. If its agent runs, it registers again.
 pub(crate) async fn purge(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    if options.compatibility_mode && state.snapshot().feature_level() >= model::features::FORCED_NODE_PURGE {
+        let command = |node_id, evals| Command::PurgeNode { node_id, evals };
+        return change_node(&state, &options, &id, EvalTrigger::NodeUpdate, command).await;
+    }
     state.read_barrier().await?;
     let id = find_node(&state.snapshot(), &id)?.id;
     let garbage = Garbage { nodes: vec![id], ..Garbage::none(Retention::NONE) };
@@ -142,20 +168,26 @@ async fn change_node(
     state: &ServerState,
     options: &QueryOptions,
     id: &str,
+    trigger: EvalTrigger,
     command: impl FnOnce(NodeId, Vec<Evaluation>) -> Command,
 ) -> ApiResult {
     state.read_barrier().await?;
     let (command, eval_ids) = {
         let catalog = state.snapshot();
-        let node = find_node(&catalog, id)?;
-        let evals = evals::for_node(&catalog, node.id, EvalTrigger::NodeDrain);
+        let node = find_node(&catalog, id).map_err(|error| rejected(options, error))?;
+        let evals = evals::for_node(&catalog, node.id, trigger);
         let eval_ids: Vec<String> = evals.iter().map(|eval| eval.id.to_string()).collect();
         (command(node.id, evals), eval_ids)
     };
-    let index = state.propose(command).await?.index;
-    let response =
-        json!({ "EvalIDs": eval_ids, "EvalCreateIndex": index.0, "NodeModifyIndex": index.0, "Index": index.0 });
-    Ok(json_response(state, options, index, &response))
+    let index = state.propose(command).await.map_err(|error| refused(options, error))?.index;
+    let response = json!({ "EvalIDs": eval_ids, "EvalCreateIndex": index.0, "NodeModifyIndex": index.0 });
+    Ok(json_response(state, options, index, &WithQueryMeta::new(state, options, index, response)))
+}
+
+/// [`find_node`] among the nodes that run tasks, which are Nomad's clients.
+pub(super) fn find_client<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Node>, HttpError> {
+    let node = find_node(catalog, id)?;
+    if node.runs_tasks() { Ok(node) } else { Err(HttpError::not_found("node not found: it serves only Consul's API")) }
 }
 
 pub(crate) fn find_node<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Node>, HttpError> {

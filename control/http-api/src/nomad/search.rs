@@ -1,17 +1,17 @@
 //! Search and completion: finds objects whose id begins with a text or whose name contains it.
 //! Results include only what the caller may see.
 
+use crate::nomad::errors::{invalid, rejected};
 use crate::nomad::jobs::scaling::{Policy, all_policies};
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::id_prefix::IdPrefix;
 use crate::request::params::max_index;
 use crate::request::params::{ALL_NAMESPACES, QueryOptions};
-use crate::response::{ApiResult, HttpError};
+use crate::response::{ApiResult, HttpError, WithQueryMeta};
 use acl::{Capability, Kind, Permission, Verb};
 use axum::extract::State;
 use catalog::Catalog;
-use http_util::read_body;
 use model::{ConfigValue, Job, Table, Task, TaskDriver, Variable, namespace};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -25,10 +25,11 @@ const FUZZY_RESULTS_MAX: usize = 100;
 const FUZZY_TEXT_LEN_MIN: usize = 2;
 
 /// The kinds that can be searched by prefix, under the names that clients use.
-const KINDS: [&str; 12] = [
+const KINDS: [&str; 13] = [
     "allocs",
     "deployment",
     "evals",
+    "host_volumes",
     "jobs",
     "namespaces",
     "node_pools",
@@ -40,7 +41,7 @@ const KINDS: [&str; 12] = [
     "volumes",
 ];
 /// The kinds among them that have only an id and no name.
-const NAMELESS: [&str; 4] = ["deployment", "evals", "scaling_policy", "volumes"];
+const NAMELESS: [&str; 5] = ["deployment", "evals", "host_volumes", "scaling_policy", "volumes"];
 const TABLES: [Table; 7] =
     [Table::Jobs, Table::Allocs, Table::Evals, Table::Deployments, Table::Nodes, Table::Variables, Table::Cluster];
 
@@ -53,7 +54,7 @@ struct PrefixRequest {
 
 pub(crate) async fn by_prefix(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
     let PrefixRequest { prefix, context } = read_body(&body)?;
-    let kinds = parse_context(&context, &KINDS)?;
+    let kinds = parse_context(&context, &KINDS).map_err(|error| rejected(&options, error))?;
     let catalog = options.wait_for_tables(&state, &[]).await?;
     let visible = VisibleCatalog { catalog: &catalog, options: &options };
     let (mut matches, mut truncations) = (BTreeMap::new(), BTreeMap::new());
@@ -76,24 +77,36 @@ struct FuzzyRequest {
 pub(crate) async fn fuzzy(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
     let FuzzyRequest { text, context } = read_body(&body)?;
     if text.chars().count() < FUZZY_TEXT_LEN_MIN {
-        return Err(HttpError::bad_request(format!(
-            "invalid Text: must have at least {FUZZY_TEXT_LEN_MIN} characters"
-        )));
+        let length = text.chars().count();
+        return Err(invalid(
+            &options,
+            format!("fuzzy search query must be at least {FUZZY_TEXT_LEN_MIN} characters, got {length}"),
+        ));
     }
-    let kinds = parse_context(&context, &["allocs", "jobs", "node_pools", "nodes", "plugins"])?;
+    let kinds = parse_context(&context, &KINDS).map_err(|error| rejected(&options, error))?;
     let catalog = options.wait_for_tables(&state, &[]).await?;
     let visible = VisibleCatalog { catalog: &catalog, options: &options };
     let mut found = FuzzyMatches { text: text.to_lowercase(), by_kind: BTreeMap::new() };
-    kinds.iter().for_each(|kind| visible.offer(kind, &mut found));
-    if context == "all" {
-        for kind in NAMELESS {
-            visible
-                .ids_with_prefix(kind, &text)
-                .take(FUZZY_RESULTS_MAX + 1)
-                .for_each(|id| found.add(kind, (0, 0), id, Vec::new()));
+    // Programs written for meshctl do not expect these kinds unless they name them.
+    let is_searched = |kind: &&'static str| {
+        options.compatibility_mode || *kind == context || !["namespaces", "quotas", "vars"].contains(kind)
+    };
+    let kinds: Vec<&str> = kinds.into_iter().filter(is_searched).collect();
+    for &kind in &kinds {
+        if !NAMELESS.contains(&kind) {
+            visible.offer(kind, &mut found);
+            continue;
         }
+        if options.compatibility_mode {
+            found.by_kind.entry(kind).or_default();
+        }
+        let ids = visible.ids_with_prefix(kind, &text).take(FUZZY_RESULTS_MAX + 1);
+        ids.for_each(|id| found.add(kind, (0, 0), id, Vec::new()));
     }
-    let (matches, truncations) = found.into_response();
+    let (matches, mut truncations) = found.into_response();
+    for kind in kinds {
+        truncations.entry(kind).or_default();
+    }
     Ok(respond(&state, &options, &catalog, matches, truncations))
 }
 
@@ -103,8 +116,8 @@ fn parse_context(context: &str, known: &'static [&'static str]) -> Result<Vec<&'
         one => match known.iter().find(|kind| **kind == one) {
             Some(kind) => Ok(vec![kind]),
             None => Err(HttpError::bad_request(format!(
-                "invalid Context `{one}`: expected one of all, {}",
-                known.join(", ")
+                "context must be one of [{}] or 'all' for all contexts; got {one:?}",
+                known.join(" ")
             ))),
         },
     }
@@ -118,13 +131,7 @@ fn respond(
     truncations: BTreeMap<&str, bool>,
 ) -> axum::response::Response {
     let index = max_index(catalog, &TABLES);
-    let body = json!({
-        "Matches": matches,
-        "Truncations": truncations,
-        "Index": index.0,
-        "KnownLeader": state.leader().is_some(),
-        "LastContact": 0,
-    });
+    let body = WithQueryMeta::new(state, options, index, json!({ "Matches": matches, "Truncations": truncations }));
     crate::response::json_response(state, options, index, &body)
 }
 
@@ -172,8 +179,14 @@ impl<'a> VisibleCatalog<'a> {
                 Box::new(allocs.map(|alloc| alloc.id.to_string()))
             }
             "evals" => {
-                let evals = catalog.evals().filter(move |eval| matches(eval.id.0) && may_read(&eval.job_id));
-                Box::new(evals.map(|eval| eval.id.to_string()))
+                let ids = catalog.evals().flat_map(|eval| {
+                    let blocked =
+                        (eval.status == model::EvalStatus::Blocked).then(|| nomad_api::blocked_eval_id(eval.id));
+                    [eval.id].into_iter().chain(blocked).map(move |id| (id, eval))
+                });
+                Box::new(
+                    ids.filter(move |(id, eval)| matches(id.0) && may_read(&eval.job_id)).map(|(id, _)| id.to_string()),
+                )
             }
             "deployment" => {
                 let deployments = catalog.deployments();
@@ -181,7 +194,7 @@ impl<'a> VisibleCatalog<'a> {
                 Box::new(found.map(|deployment| deployment.id.to_string()))
             }
             "nodes" => {
-                let nodes = catalog.nodes();
+                let nodes = catalog.nodes().filter(|node| node.runs_tasks());
                 let found = nodes.filter(move |node| matches(node.id.0) && self.can_read(Kind::Node, &node.name));
                 Box::new(found.map(|node| node.id.to_string()))
             }
@@ -199,6 +212,11 @@ impl<'a> VisibleCatalog<'a> {
                 let found =
                     catalog.variables().filter(move |found| found.path.starts_with(prefix) && self.can_list(found));
                 Box::new(found.map(|variable| variable.path.clone()))
+            }
+            "host_volumes" => {
+                let volumes = catalog.host_volumes();
+                let visible = volumes.filter(move |volume| self.may(&volume.namespace, Capability::ReadHostVolume));
+                Box::new(visible.map(|volume| volume.id.to_string()).filter(move |id| id.starts_with(prefix)))
             }
             named => {
                 let names = self.names(named).into_iter();
@@ -229,7 +247,7 @@ impl<'a> VisibleCatalog<'a> {
     }
 
     /// Offers all named objects of a kind, with the scope in which clients find them.
-    fn offer(&self, kind: &str, found: &mut FuzzyMatches) {
+    fn offer(&'a self, kind: &'static str, found: &mut FuzzyMatches) {
         match kind {
             "jobs" => self.jobs().for_each(|job| offer_job(job, found)),
             "allocs" => {
@@ -241,12 +259,19 @@ impl<'a> VisibleCatalog<'a> {
                 }
             }
             "nodes" => {
-                for node in self.catalog.nodes().filter(|node| self.can_read(Kind::Node, &node.name)) {
+                for node in
+                    self.catalog.nodes().filter(|node| node.runs_tasks() && self.can_read(Kind::Node, &node.name))
+                {
                     found.offer("nodes", &node.name, &[&node.id.to_string()]);
                 }
             }
             "node_pools" => self.names(kind).into_iter().for_each(|pool| found.offer("node_pools", pool, &[pool])),
-            _ => self.names(kind).into_iter().for_each(|name| found.offer("plugins", name, &[])),
+            "vars" => {
+                for variable in self.catalog.variables().filter(|variable| self.can_list(variable)) {
+                    found.offer(kind, &variable.path, &[&variable.namespace, &variable.path]);
+                }
+            }
+            _ => self.ids_with_prefix(kind, "").for_each(|name| found.offer(kind, &name, &[])),
         }
     }
 }

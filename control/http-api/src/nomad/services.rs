@@ -1,10 +1,11 @@
 //! Services and their instances.
 
 use crate::nomad::allocations::find_alloc;
+use crate::nomad::errors::if_not_found;
 use crate::request::AppState;
 use crate::request::identifiers::Name;
 use crate::request::params::{ALL_NAMESPACES, QueryOptions};
-use crate::response::{ApiResult, HttpError, apply_filter, blocking_query, json_response};
+use crate::response::{ApiResult, HttpError, apply_filter, blocking_query, json_response, respond};
 use crate::views::is_registered;
 use acl::{Capability, Permission, Verb};
 use axum::extract::{Path, State};
@@ -21,7 +22,8 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
     blocking_query(&state, &options, &[Table::Services], |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
         let mut all: BTreeMap<&str, Services<'_>> = BTreeMap::new();
-        for instance in catalog.instances().filter(is_registered) {
+        let is_listed = |instance: &&Instance| !(options.compatibility_mode && is_of_the_cluster(instance));
+        for instance in catalog.instances().filter(is_registered).filter(is_listed) {
             let (namespace, name) = namespace::split(&instance.service);
             let permission = Permission::Service { namespace, name: &instance.service, verb: Verb::Read };
             if (options.namespace() == ALL_NAMESPACES || scope.contains(namespace)) && options.may(permission) {
@@ -31,8 +33,8 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
                 *worst = instance.health.max(*worst);
             }
         }
-        // Clients expect an entry for the requested namespace, even if it is empty.
-        if options.namespace() != ALL_NAMESPACES {
+        // Nomad has no entry for a namespace without services, but programs written for meshctl may expect one.
+        if options.namespace() != ALL_NAMESPACES && !options.compatibility_mode {
             all.entry(options.namespace()).or_default();
         }
         let stub = |(name, (tags, worst)): (&str, (BTreeSet<String>, Health))| nomad_api::ServiceStub {
@@ -49,6 +51,11 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
         Ok(listed.into_iter().filter(|entry| !entry.services.is_empty() || is_requested(entry)).collect::<Vec<_>>())
     })
     .await
+}
+
+/// Servers and agents are services only in Consul's catalog.
+fn is_of_the_cluster(instance: &Instance) -> bool {
+    instance.job_id.name().is_empty() && matches!(instance.service.as_str(), "consul" | "nomad" | "nomad-client")
 }
 
 pub(crate) async fn read(State(state): AppState, Path(name): Path<Name>, options: QueryOptions) -> ApiResult {
@@ -77,7 +84,7 @@ impl Choice {
             .split_once('|')
             .and_then(|(count, key)| Some(Self { count: count.parse().ok()?, key: key.to_owned() }));
         read.ok_or_else(|| {
-            HttpError::bad_request(format!("invalid choose `{text}`: expected COUNT|KEY, such as 2|key"))
+            HttpError::bad_request(format!("failed to choose services: Parameter for choose must be in form '<number>|<key>': invalid choose `{text}`"))
         })
     }
 
@@ -90,13 +97,15 @@ impl Choice {
 
 pub(crate) async fn list_by_job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[Table::Services]).await?;
-    let job = crate::nomad::jobs::find(&catalog, &options, &id)?;
-    let instances = catalog.allocs_of_job(&job.id).flat_map(|alloc| catalog.instances_of_alloc(alloc.id));
-    Ok(json_response(&state, &options, catalog.table_index(Table::Services), &registrations(instances)))
+    let instances = crate::nomad::jobs::find(&catalog, &options, &id).map(|job| {
+        registrations(catalog.allocs_of_job(&job.id).flat_map(|alloc| catalog.instances_of_alloc(alloc.id)))
+    });
+    respond(&state, &options, catalog.table_index(Table::Services), instances)
 }
 
 pub(crate) async fn list_by_alloc(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[Table::Services]).await?;
-    let instances = catalog.instances_of_alloc(find_alloc(&catalog, &id)?.id);
-    Ok(json_response(&state, &options, catalog.table_index(Table::Services), &registrations(instances)))
+    let alloc = find_alloc(&catalog, &id).map_err(|error| if_not_found("allocation not found", error));
+    let instances = alloc.map(|alloc| registrations(catalog.instances_of_alloc(alloc.id)));
+    respond(&state, &options, catalog.table_index(Table::Services), instances)
 }

@@ -2,20 +2,19 @@
 
 use crate::request::AppState;
 use crate::request::params::QueryOptions;
-use crate::response::{ApiResult, json_response};
+use crate::response::{ApiResult, empty_response};
 use axum::extract::State;
 use model::Retention;
-use serde_json::json;
 use server::leader::gc;
 
 /// Accepts the request to reconcile job summaries. They are computed on demand, so there is nothing to do.
 pub(crate) async fn reconcile_summaries(State(state): AppState, options: QueryOptions) -> ApiResult {
-    Ok(json_response(&state, &options, state.snapshot().index(), &json!(null)))
+    Ok(empty_response(&state, &options, state.snapshot().index()))
 }
 
 pub(crate) async fn collect_garbage(State(state): AppState, options: QueryOptions) -> ApiResult {
     state.read_barrier().await?;
     let rows = gc::collect(state.replica(), Retention::NONE).await?;
     tracing::info!(rows, "garbage collection forced through the API");
-    Ok(json_response(&state, &options, state.snapshot().index(), &json!(null)))
+    Ok(empty_response(&state, &options, state.snapshot().index()))
 }

@@ -1,14 +1,18 @@
 //! CSI volumes.
 
 use super::csi_plugins::Plugin;
+use crate::nomad::errors::{invalid, prefixed, rejected};
 use crate::nomad::nodes::find_node;
 use crate::request::AppState;
 use crate::request::body::RequestBody;
 use crate::request::identifiers::Name;
-use crate::request::params::QueryOptions;
-use crate::response::{ApiResult, HttpError, blocking_query, json_response, run_detached};
-use acl::Capability;
+use crate::request::params::{ALL_NAMESPACES, QueryOptions};
+use crate::response::{
+    ApiResult, HttpError, WithQueryMeta, blocking_query, empty_response, json_response, run_detached,
+};
+use acl::{Capability, Permission};
 use axum::extract::{Path, State};
+use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
 use http_util::read_body;
 use model::csi::Volumes;
@@ -18,8 +22,8 @@ use nomad_api::storage::{ControllerRequest, ControllerResponse, VolumeCreateRequ
 use nomad_api::{VolumeCapability, VolumeTopology};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use server::ServerState;
 use server::nodes::volumes::{self, evals_of_blocked};
+use server::{ProposeError, ServerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -27,10 +31,18 @@ use std::sync::Arc;
 const VOLUME_TABLES: [Table; 3] = [Table::Volumes, Table::Allocs, Table::Nodes];
 
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
-    if options.get("type").is_some_and(|kind| kind != "csi") {
-        return Err(HttpError::not_implemented(
-            "only type `csi` is supported; `meshctl node status` shows a node's host volumes",
-        ));
+    let is_host = match options.get("type") {
+        None | Some("csi") => false,
+        Some("host") => true,
+        Some(other) => return Err(HttpError::bad_request(format!("invalid type `{other}`: expected csi or host"))),
+    };
+    let capability = if is_host { Capability::ReadHostVolume } else { Capability::ListVolumes };
+    options.require(match options.namespace() {
+        ALL_NAMESPACES => Permission::AnyNamespace { capability },
+        namespace => Permission::Namespace { namespace, capability },
+    })?;
+    if is_host {
+        return super::host_volumes::list(&state, &options).await;
     }
     blocking_query(&state, &options, &VOLUME_TABLES, |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ListVolumes)?;
@@ -39,6 +51,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
             scope.contains(namespace)
                 && options.matches_prefix(id)
                 && options.get("plugin_id").is_none_or(|plugin| volume.plugin == plugin)
+                && options.get("node_id").is_none_or(|node| is_claimed_on(catalog, volume, node))
         };
         let volumes = catalog.volumes().filter(is_listed);
         Ok(volumes.map(|volume| to_volume(catalog, volume)).collect::<Vec<_>>())
@@ -76,8 +89,15 @@ pub(crate) async fn register(
         let text = "ExternalID is required; to create a new volume, use `meshctl volume create`";
         return Err(HttpError::bad_request(text));
     }
+    if options.compatibility_mode {
+        state.read_barrier().await?;
+        let plugin = &spec.volume.plugin;
+        if !Plugin::of(&state.snapshot(), plugin).exists() {
+            return Err(invalid(&options, format!("no CSI plugin named: {plugin} could be found; run its job first")));
+        }
+    }
     let index = store(&state, spec).await?;
-    Ok(json_response(&state, &options, index, &Value::Null))
+    Ok(without_result(&state, &options, index))
 }
 
 /// Creates a volume through the plugin's controller, which returns the same volume if the request is repeated. The
@@ -121,21 +141,18 @@ async fn create_volume(state: Arc<ServerState>, id: Name, options: QueryOptions,
     let id = spec.volume.id.clone();
     let index = store(&state, spec).await?;
     let catalog = state.snapshot();
-    Ok(json_response(
-        &state,
-        &options,
-        index,
-        &replies::CsiVolumeCreateResponse { volumes: vec![to_volume(&catalog, find_volume(&catalog, &id)?)] },
-    ))
+    let volume =
+        replies::CsiVolume { allocations: Some(Vec::new()), ..to_volume(&catalog, find_volume(&catalog, &id)?) };
+    let reply = WithQueryMeta::new(&state, &options, index, replies::CsiVolumeCreateResponse { volumes: vec![volume] });
+    Ok(json_response(&state, &options, index, &reply))
 }
 
 pub(crate) async fn deregister(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     let id = options.key(&id);
     state.read_barrier().await?;
-    find_volume(&state.snapshot(), &id)?;
-    let change = VolumeChange::Deregister { id, force: options.is_true("force") };
-    let index = state.propose(Command::ChangeVolume { change, evals: Vec::new() }).await?.index;
-    Ok(json_response(&state, &options, index, &Value::Null))
+    find_volume(&state.snapshot(), &id).map_err(|error| rejected(&options, error))?;
+    let index = remove(&state, &options, &id, options.is_true("force")).await?;
+    Ok(without_result(&state, &options, index))
 }
 
 pub(crate) async fn delete(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
@@ -146,42 +163,42 @@ pub(crate) async fn delete(State(state): AppState, Path(id): Path<Name>, options
 async fn delete_volume(state: Arc<ServerState>, id: Name, options: QueryOptions) -> ApiResult {
     let id = options.key(&id);
     state.read_barrier().await?;
-    let volume = find_volume(&state.snapshot(), &id)?.clone();
+    let volume = find_volume(&state.snapshot(), &id).map_err(|error| rejected(&options, error))?.clone();
     let secrets =
         volumes::open_secrets(state.seal(), &volume).map_err(|error| HttpError::internal(error.to_string()))?;
-    let change = VolumeChange::Deregister { id: id.clone(), force: false };
-    let index = state.propose(Command::ChangeVolume { change, evals: Vec::new() }).await?.index;
+    let index = remove(&state, &options, &id, false).await?;
     let call = ControllerRequest::Delete { volume: volume.external_id.clone(), secrets };
     if let Err(error) = state.volumes().call_controller(&volume.plugin, &call).await {
         let change = VolumeChange::Register(Box::new(volume));
         state.propose(Command::ChangeVolume { change, evals: evals_of_blocked(&state.snapshot(), &id) }).await?;
         return Err(error);
     }
-    Ok(json_response(&state, &options, index, &Value::Null))
+    Ok(without_result(&state, &options, index))
 }
 
 pub(crate) async fn detach(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     let id = options.key(&id);
     let node = options
         .get("node")
-        .ok_or_else(|| HttpError::bad_request("node is required: the node to detach the volume from"))?;
+        .ok_or_else(|| HttpError::bad_request("detach requires node ID: set the parameter `node`"))?;
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    find_volume(&catalog, &id)?;
-    state.volumes().detach(&id, find_node(&catalog, node)?.id).await?;
-    Ok(json_response(&state, &options, state.snapshot().index(), &Value::Null))
+    find_volume(&catalog, &id).map_err(|error| rejected(&options, prefixed("no such volume", &error)))?;
+    let detached = state.volumes().detach(&id, find_node(&catalog, node)?.id).await;
+    detached.map_err(|error| rejected(&options, error))?;
+    Ok(empty_response(&state, &options, state.snapshot().index()))
 }
 
 fn parse_spec(options: &QueryOptions, id: &Name, body: &[u8]) -> Result<VolumeSpec, HttpError> {
     let VolumeBody { mut volumes } = read_body(body)?;
     let (Some(volume), true) = (volumes.pop(), volumes.is_empty()) else {
-        return Err(HttpError::bad_request("Volumes must contain exactly one volume"));
+        return Err(invalid(options, "missing volume definition: Volumes must contain exactly one volume"));
     };
     if volume.namespace.as_deref().is_some_and(|name| !name.is_empty() && name != options.namespace()) {
         let text = "Volume.Namespace does not match the namespace of the request; set ?namespace=";
         return Err(HttpError::bad_request(text));
     }
-    let mut spec = VolumeSpec::try_from(volume).map_err(|error| HttpError::bad_request(error.to_string()))?;
+    let mut spec = VolumeSpec::try_from(volume).map_err(|error| invalid(options, error.to_string()))?;
     if spec.volume.id != **id {
         return Err(HttpError::bad_request("Volume.ID does not match the id in the URL"));
     }
@@ -196,6 +213,26 @@ async fn store(state: &ServerState, spec: VolumeSpec) -> Result<Index, HttpError
     let evals = evals_of_blocked(&state.snapshot(), &volume.id);
     let change = VolumeChange::Register(Box::new(volume));
     Ok(state.propose(Command::ChangeVolume { change, evals }).await?.index)
+}
+
+/// As [`empty_response`]. For these writes, Nomad also sends the headers of a read.
+fn without_result(state: &ServerState, options: &QueryOptions, index: Index) -> Response {
+    let headers = [("X-Nomad-KnownLeader", "true"), ("X-Nomad-LastContact", "0")];
+    (headers, empty_response(state, options, index)).into_response()
+}
+
+fn is_claimed_on(catalog: &Catalog, volume: &CsiVolume, node: &str) -> bool {
+    catalog.claims(&volume.id).zip(node.parse().ok()).is_some_and(|(claims, node)| claims.are_on(node))
+}
+
+/// Deregisters a volume. Returns the index.
+async fn remove(state: &ServerState, options: &QueryOptions, id: &str, force: bool) -> Result<Index, HttpError> {
+    let change = VolumeChange::Deregister { id: id.to_owned(), force };
+    match state.propose(Command::ChangeVolume { change, evals: Vec::new() }).await {
+        Ok(applied) => Ok(applied.index),
+        Err(error @ ProposeError::Refused(_)) => Err(rejected(options, prefixed("volume in use", &error.into()))),
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn find_volume<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a CsiVolume, HttpError> {
@@ -245,10 +282,12 @@ fn to_volume(catalog: &Catalog, volume: &CsiVolume) -> replies::CsiVolume {
         schedulable: plugin.healthy_nodes() > 0 && (plugin.healthy_controllers() > 0 || !plugin.needs_controller()),
         access_mode: access.to_owned(),
         attachment_mode: if access.is_empty() { "" } else { "file-system" }.to_owned(),
+        current_readers: claimants(false).len(),
+        current_writers: claimants(true).len(),
         read_allocs: claimants(false),
         write_allocs: claimants(true),
         attached: attached.collect(),
-        allocations: None,
+        ..replies::CsiVolume::default()
     }
 }
 

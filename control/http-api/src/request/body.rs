@@ -30,6 +30,14 @@ impl FromRequest<Arc<ServerState>> for RequestBody {
     }
 }
 
+/// Deserializes a body of Nomad's API.
+pub(crate) fn read_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, HttpError> {
+    if body.is_empty() {
+        return Err(HttpError::bad_request("Request body is empty: expected a JSON object"));
+    }
+    http_util::read_body(body)
+}
+
 /// Reads a body of at most `bytes_max` bytes, whether or not the request says how long it is.
 pub(crate) async fn read(body: Body, bytes_max: usize) -> Result<Bytes, HttpError> {
     to_bytes(body, bytes_max).await.map_err(|error| match error.source() {

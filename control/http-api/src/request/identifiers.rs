@@ -91,6 +91,11 @@ impl NamespaceName {
     }
 }
 
+/// The key of a service that a stored job declares.
+pub(crate) fn service_key_of(job: &JobId, service: &model::Service) -> String {
+    namespace::key(job.namespace(), &service.name).into_owned()
+}
+
 /// Like [`NamespaceName::lock_key`], for a stored variable.
 pub(crate) fn lock_key_of(variable: &Variable) -> String {
     variable_key(&variable.namespace, &variable.path)

@@ -12,6 +12,8 @@ pub(crate) static JOBS: Offload = Offload::new();
 pub(crate) static DRY_RUNS: Offload = Offload::new();
 /// Prepared queries, whose templates have regular expressions.
 pub(crate) static QUERIES: Offload = Offload::new();
+/// The routes of the whole cluster.
+pub(crate) static ROUTES: Offload = Offload::new();
 
 pub(crate) fn has_filter(request: &Request) -> bool {
     // The parameter's name may be percent-encoded.

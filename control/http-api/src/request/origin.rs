@@ -12,3 +12,7 @@ pub(crate) struct ForwardedBy(pub NodeId);
 /// Marks requests that come from another region.
 #[derive(Clone, Copy)]
 pub(crate) struct FromRegion;
+
+/// Marks a request for which the agent of a server's machine has checked that a local process, and no task, sent it.
+#[derive(Clone, Copy)]
+pub(crate) struct FromLocalProcess;

@@ -22,9 +22,6 @@ use tokio::time::Instant;
 pub(crate) const ALL_NAMESPACES: &str = "*";
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 
-/// Known parameters that are not supported, with the value that has no effect.
-const UNSUPPORTED: [(&str, &str); 2] = [("no_shutdown_delay", "false"), ("log_json", "false")];
-
 /// Boolean parameters, in the notation of Go clients.
 const BOOLEANS: [&str; 19] = [
     "reverse",
@@ -54,6 +51,8 @@ pub(crate) struct QueryOptions {
     wait: Duration,
     stale: bool,
     pub pretty: bool,
+    /// Whether to behave as Nomad and Consul do where that could break programs written for meshctl.
+    pub compatibility_mode: bool,
     pub caller: Arc<Caller>,
     pub filter: Option<Filter>,
     /// Maximum number of rows per page.
@@ -84,6 +83,7 @@ impl FromRequestParts<Arc<ServerState>> for QueryOptions {
         let Query(pairs) = query.map_err(|error| HttpError::bad_request(error.body_text()))?;
         let caller = parts.extensions.get().cloned().unwrap_or_else(|| Arc::new(Caller::anonymous()));
         let mut options = Self::parse(Parameters(pairs), caller)?;
+        options.compatibility_mode = state.compatibility_mode();
         // Writes are neither filtered nor blocked: a write takes effect whatever the filter selects, and tokens are
         // rechecked only while reads block.
         if parts.method != Method::GET {
@@ -101,14 +101,6 @@ impl QueryOptions {
             if let Some(value) = parameters.get(name).filter(|value| !value.is_empty() && parse_bool(value).is_none()) {
                 return Err(HttpError::bad_request(format!("invalid {name} `{value}`: expected true or false")));
             }
-        }
-        let is_used = |name: &str, default: &str| match parameters.get(name).map(String::as_str) {
-            None | Some("") => false,
-            Some(value) if default == "false" => parse_bool(value) != Some(false),
-            Some(value) => value != default,
-        };
-        if let Some((name, _)) = UNSUPPORTED.iter().find(|(name, default)| is_used(name, default)) {
-            return Err(HttpError::not_implemented(format!("parameter `{name}` is not supported yet; remove it")));
         }
         let index = match parameters.get("index").filter(|text| !text.is_empty()) {
             Some(text) => text.parse().map_err(|_| HttpError::bad_request(format!("Invalid index `{text}`")))?,
@@ -128,7 +120,18 @@ impl QueryOptions {
             |text: &str| HttpError::bad_request(format!("invalid per_page `{text}`: expected a non-negative integer"));
         let per_page = non_empty("per_page").map(|text| text.parse().map_err(|_| invalid(text))).transpose()?;
         let per_page = per_page.filter(|rows| *rows > 0);
-        Ok(Self { index, wait: wait.min(WAIT_MAX), stale, pretty, caller, filter, per_page, namespace, parameters })
+        Ok(Self {
+            index,
+            wait: wait.min(WAIT_MAX),
+            stale,
+            pretty,
+            compatibility_mode: false,
+            caller,
+            filter,
+            per_page,
+            namespace,
+            parameters,
+        })
     }
 
     /// Whether this server may respond from its own state without confirming that it is current.
@@ -184,9 +187,29 @@ impl QueryOptions {
         capability: Capability,
     ) -> Result<NamespaceScope<'a>, HttpError> {
         let only = Some(self.namespace()).filter(|name| *name != ALL_NAMESPACES);
-        only.map_or(Ok(()), |name| catalog.check_namespace(name))
-            .map_err(|error| HttpError::not_found(error.to_string()))?;
+        self.check_namespace(catalog)?;
         Ok(NamespaceScope { only, caller: &self.caller, capability })
+    }
+
+    /// Fails for a list of an unknown namespace, which in compatibility mode is empty instead.
+    pub fn check_namespace(&self, catalog: &Catalog) -> Result<(), HttpError> {
+        if self.compatibility_mode || self.namespace() == ALL_NAMESPACES {
+            return Ok(());
+        }
+        catalog.check_namespace(self.namespace()).map_err(|error| HttpError::not_found(error.to_string()))
+    }
+
+    /// A boolean parameter that is true unless the request says otherwise.
+    pub fn is_true_by_default(&self, name: &str) -> Result<bool, HttpError> {
+        let invalid = |text| HttpError::bad_request(format!("invalid {name} `{text}`: expected true or false"));
+        self.get(name).map_or(Ok(true), |text| parse_bool(text).ok_or_else(|| invalid(text)))
+    }
+
+    /// The index for a response's header. Nomad reports 0 for a table that was never written, and a client that sends
+    /// it back is answered at once, again and again. So only requests that show no intent to block get 0.
+    pub fn header_index(&self, index: Index) -> u64 {
+        let may_be_zero = self.compatibility_mode && !self.has("index") && !self.has("wait");
+        if may_be_zero { index.0 } else { api_index(index) }
     }
 
     /// Whether `text` starts with the requested `?prefix`.
@@ -226,7 +249,7 @@ impl QueryOptions {
         // After a recovery the log may end before an index that the client has seen. Waiting for it
         // would be pointless.
         let is_index_from_lost_log = !self.stale && self.index > api_index(state.snapshot().index());
-        // Index 0 means not to wait. Responses never contain an index below 1.
+        // Index 0 means not to wait.
         let is_immediate = self.index == 0 || is_index_from_lost_log;
         // A wait may take minutes, so do not keep an old catalog in memory, nor reserve space for one.
         let ready = || Some(state.snapshot()).filter(|catalog| is_immediate || api_index(index(catalog)) > self.index);
@@ -296,17 +319,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_and_unsupported_parameters_are_rejected() {
+    fn blocking_clients_never_get_index_zero() {
+        let index = |compatibility_mode, name: &str| {
+            let parameters = Parameters(vec![(name.to_owned(), "0".to_owned())]);
+            let options = QueryOptions::parse(parameters, Arc::new(Caller::anonymous())).unwrap();
+            QueryOptions { compatibility_mode, ..options }.header_index(Index(0))
+        };
+        assert_eq!([index(true, "prefix"), index(true, "index"), index(true, "wait")], [0, 1, 1]);
+        assert_eq!(index(false, "prefix"), 1);
+    }
+
+    #[test]
+    fn invalid_parameters_are_rejected() {
         let parse = |name: &str, value: &str| {
             QueryOptions::parse(Parameters(vec![(name.to_owned(), value.to_owned())]), Arc::new(Caller::anonymous()))
         };
         for (name, value) in [("filter", "Name ="), ("per_page", "x"), ("index", "-1"), ("wait", "x")] {
             assert!(parse(name, value).is_err(), "{name}={value}");
         }
-        for (name, value) in [("log_json", "T"), ("no_shutdown_delay", "1"), ("purge", "yes"), ("passing", "no")] {
+        for (name, value) in [("no_shutdown_delay", "x"), ("purge", "yes"), ("passing", "no")] {
             assert!(parse(name, value).is_err(), "{name}={value}");
         }
-        for (name, value) in [("log_json", "F"), ("reverse", "true")] {
+        for (name, value) in [("no_shutdown_delay", "T"), ("reverse", "true")] {
             assert!(parse(name, value).is_ok(), "{name}={value}");
         }
         for value in ["1", "t", "T", "TRUE", "true", "True"] {

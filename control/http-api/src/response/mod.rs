@@ -4,7 +4,7 @@ mod pagination;
 
 use crate::request::params::{QueryOptions, max_index};
 use axum::body::Body;
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
 use http_util::Filter;
@@ -43,8 +43,78 @@ pub(crate) async fn blocking_query_on<T: Serialize>(
     view: impl FnOnce(&Catalog) -> Result<T, HttpError>,
 ) -> ApiResult {
     let catalog = options.wait_for_index(state, topics, &index).await?;
-    let value = view(&catalog)?;
-    Ok(json_response(state, options, index(&catalog), &value))
+    respond(state, options, index(&catalog), view(&catalog))
+}
+
+/// Renders the result of a read. A 404 has the same headers, so that a client can wait for the object to be created.
+pub(crate) fn respond<T: Serialize>(
+    state: &ServerState,
+    options: &QueryOptions,
+    index: Index,
+    result: Result<T, HttpError>,
+) -> ApiResult {
+    match result {
+        Ok(value) => render(state, options, index, &value),
+        Err(error) if error.status() == StatusCode::NOT_FOUND => {
+            Ok((query_headers(state, options, index), error).into_response())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn query_headers(state: &ServerState, options: &QueryOptions, index: Index) -> [(&'static str, String); 3] {
+    [
+        ("X-Nomad-Index", api_index(index).to_string()),
+        ("X-Nomad-KnownLeader", state.leader().is_some().to_string()),
+        ("X-Nomad-LastContact", last_contact(state, options).as_millis().to_string()),
+    ]
+}
+
+/// Like [`blocking_query`], for the lists that have the index 0 in Nomad until their table is first written.
+pub(crate) async fn blocking_list<T: Serialize>(
+    state: &ServerState,
+    options: &QueryOptions,
+    tables: &[Table],
+    view: impl FnOnce(&Catalog) -> Result<T, HttpError>,
+) -> ApiResult {
+    let catalog = options.wait_for_tables(state, tables).await?;
+    let index = max_index(&catalog, tables);
+    let mut response = render(state, options, index, &view(&catalog)?)?;
+    response.headers_mut().insert("X-Nomad-Index", options.header_index(index).into());
+    Ok(response)
+}
+
+/// A body in which Nomad repeats the headers of a read.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct WithQueryMeta<T> {
+    #[serde(flatten)]
+    value: T,
+    index: u64,
+    known_leader: bool,
+    last_contact: u64,
+    next_token: &'static str,
+}
+
+impl<T> WithQueryMeta<T> {
+    pub fn new(state: &ServerState, options: &QueryOptions, index: Index, value: T) -> Self {
+        let last_contact = u64::try_from(last_contact(state, options).as_nanos()).unwrap_or(u64::MAX);
+        Self { value, index: index.0, known_leader: state.leader().is_some(), last_contact, next_token: "" }
+    }
+}
+
+/// The response to a write without a result: `null`, or in compatibility mode no body.
+pub(crate) fn empty_response(state: &ServerState, options: &QueryOptions, index: Index) -> Response {
+    if options.compatibility_mode {
+        [("X-Nomad-Index", HeaderValue::from(api_index(index)))].into_response()
+    } else {
+        json_response(state, options, index, &Value::Null)
+    }
+}
+
+/// A read that is not stale has just been confirmed by the leader.
+fn last_contact(state: &ServerState, options: &QueryOptions) -> Duration {
+    if options.is_stale() { state.raft().last_contact() } else { Duration::ZERO }
 }
 
 /// A record with its own modify index.
@@ -112,7 +182,7 @@ pub(crate) fn json_response(
 
 fn render(state: &ServerState, options: &QueryOptions, index: Index, value: &impl Serialize) -> ApiResult {
     let is_reversed = options.is_true("reverse");
-    let is_page = options.per_page.is_some() || is_reversed;
+    let is_page = options.per_page.is_some() || options.get("next_token").is_some() || is_reversed;
     if options.filter.is_none() && !is_page {
         return write_json(state, options, index, value);
     }
@@ -148,15 +218,8 @@ pub(crate) fn write_json(
     value: &impl Serialize,
 ) -> ApiResult {
     let text = http_util::encode_json(value, options.pretty)?;
-    // A read that is not stale has just been confirmed by the leader.
-    let last_contact = if options.is_stale() { state.raft().last_contact() } else { Duration::ZERO };
-    let response = Response::builder()
-        .header(header::CONTENT_TYPE, "application/json")
-        .header("X-Nomad-Index", api_index(index))
-        .header("X-Nomad-KnownLeader", state.leader().is_some().to_string())
-        .header("X-Nomad-LastContact", last_contact.as_millis().to_string())
-        .body(Body::from(text));
-    response.map_err(|error| HttpError::internal(error.to_string()))
+    Ok(([(header::CONTENT_TYPE, "application/json")], query_headers(state, options, index), Body::from(text))
+        .into_response())
 }
 
 /// Sets the index headers of both APIs.

@@ -1,7 +1,7 @@
 //! Routes that only agents serve. They have no handler here, but agents have the servers authorize each request.
 
 use super::Section;
-use crate::routes::Requirement::{All, Alloc, Exec, Open, OwnCheck, Service, ServiceList};
+use crate::routes::Requirement::{All, Alloc, Cluster, Exec, Open, OwnCheck, Service, ServiceList};
 use acl::Capability::{AllocLifecycle, CollectAllocation, ReadFs, ReadJob, ReadLogs};
 use acl::Kind;
 use acl::Verb::{Read, Write};
@@ -12,6 +12,7 @@ pub(super) const SECTIONS: &[Section] = sections! {
         WRITE "/v1/client/allocation/{id}/signal", Alloc(AllocLifecycle), "Sends a signal to tasks.";
         GET "/v1/client/allocation/{id}/stats", Alloc(ReadJob), "Reads resource usage.";
         GET "/v1/client/allocation/{id}/gc", Alloc(CollectAllocation), "Garbage collects a terminal allocation.";
+        WRITE "/v1/client/allocation/{id}/gc", Alloc(CollectAllocation), "The same.";
         GET "/v1/client/allocation/{id}/exec", Exec, "Runs a command in a task, over a WebSocket.";
         WRITE "/v1/client/allocation/{id}/check/{service}/{check}", OwnCheck,
             "Updates a TTL check. The agent needs no token from the allocation itself.";
@@ -22,10 +23,16 @@ pub(super) const SECTIONS: &[Section] = sections! {
         GET "/v1/client/fs/stream/{id}", Alloc(ReadFs), "Streams a file.";
         GET "/v1/client/fs/logs/{id}", Alloc(ReadLogs), "Reads or follows a task's log.";
     }
-    "Consul's agent API" on [] {
+    "Consul's agent API" on [ConsulAgent] {
+        GET "/v1/agent/self", All(Kind::Agent, Read), "Reads the agent's configuration and statistics.";
+        GET "/v1/agent/host", All(Kind::Operator, Read), "Describes the agent's machine.";
+        GET "/v1/agent/monitor", Cluster(Kind::Agent, Read), "Streams the agent's log.";
+        PUT "/v1/agent/join/{address}", Cluster(Kind::Agent, Write), "Joins the cluster of the server at the address.";
+        PUT "/v1/agent/leave", Cluster(Kind::Agent, Write), "Leaves the cluster and ends the agent's process.";
         GET "/v1/agent/version", All(Kind::Agent, Read), "Reads the agent's version.";
         PUT "/v1/agent/reload", All(Kind::Agent, Write), "Reloads the configuration.";
         GET "/v1/agent/metrics", Open, "Returns the agent's metrics.";
+        PUT "/v1/agent/token/{kind}", All(Kind::Agent, Write), "Sets one of the agent's own tokens.";
         GET "/v1/agent/services", ServiceList, "Lists the node's services.";
         GET "/v1/agent/checks", ServiceList, "Lists the node's checks.";
         GET "/v1/agent/service/{id}", ServiceList, "Reads a service.";

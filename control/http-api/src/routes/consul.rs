@@ -4,15 +4,13 @@
 //! a failure, not as a service without instances.
 
 use super::Section;
-use crate::consul::{discovery, intentions, kv, prepared_queries, register, sessions, txn, ui_summaries, user_events};
-use crate::routes::Requirement::{All, AnyOf, Key, KeyPrefix, Named, Open, ServiceList};
+use crate::consul::{discovery, kv, prepared_queries, register, sessions, txn, ui_summaries, user_events};
+use crate::routes::Requirement::{AnyOf, Key, KeyPrefix, Named, Open, ServiceList};
 use acl::Kind;
 use acl::Verb::{Read, Write};
 
 pub(super) const SECTIONS: &[Section] = sections! {
     "Catalog and health" on [ConsulDiscovery] {
-        GET "/v1/agent/members" => discovery::members, All(Kind::Node, Read),
-            "Lists nodes, or with `?wan` servers, as Consul's members.";
         GET "/v1/catalog/datacenters" => discovery::datacenters, Open, "Lists datacenters.";
         GET "/v1/catalog/nodes" => discovery::nodes, Open, "Lists nodes.";
         GET "/v1/catalog/node/{name}" => discovery::node, Open, "Reads a node with its services by id.";
@@ -22,6 +20,9 @@ pub(super) const SECTIONS: &[Section] = sections! {
         GET "/v1/catalog/service/{name}" => discovery::service, Open, "Lists a service's instances.";
         GET "/v1/health/service/{name}" => discovery::health_of_service, Open,
             "Lists a service's instances with their checks.";
+        GET "/v1/catalog/connect/{name}" => discovery::mesh_service, Open, "Lists a service's proxies of the mesh.";
+        GET "/v1/health/connect/{name}" => discovery::health_of_mesh_service, Open,
+            "Lists a service's proxies of the mesh with their checks.";
         GET "/v1/health/checks/{name}" => discovery::checks_of_service, Open, "Lists a service's checks.";
         GET "/v1/health/node/{name}" => discovery::checks_of_node, Open, "Lists a node's checks.";
         GET "/v1/health/state/{state}" => discovery::checks_in_state, Open, "Lists the checks in a state.";
@@ -62,15 +63,5 @@ pub(super) const SECTIONS: &[Section] = sections! {
         GET "/v1/session/info/{id}" => sessions::info, AnyOf(Kind::Session, Read), "Reads a session.";
         GET "/v1/session/node/{name}" => sessions::list_by_node, Named(Kind::Session, Read), "Lists a node's sessions.";
         GET "/v1/session/list" => sessions::list, AnyOf(Kind::Session, Read), "Lists sessions.";
-    }
-    "Intentions" on [Main, ConsulIntentions] {
-        GET "/v1/connect/intentions" => intentions::list, All(Kind::Operator, Read), "Lists intentions.";
-        GET "/v1/connect/intentions/check" => intentions::check, All(Kind::Operator, Read),
-            "Checks whether `?source` may connect to `?destination`.";
-        GET "/v1/connect/intentions/exact" => intentions::read, All(Kind::Operator, Read), "Reads an intention.";
-        WRITE "/v1/connect/intentions/exact" => intentions::set, All(Kind::Operator, Write),
-            "Creates or updates an intention.";
-        DELETE "/v1/connect/intentions/exact" => intentions::delete, All(Kind::Operator, Write),
-            "Deletes an intention.";
     }
 };

@@ -35,8 +35,12 @@ macro_rules! sections {
     (@handler ANY $handler:path) => { Some(|| axum::routing::any($handler)) };
 }
 
+mod acl;
 mod agent;
+mod between_servers;
+pub(crate) mod connect;
 mod consul;
+mod consul_operator;
 mod mesh;
 mod nomad;
 #[cfg(test)]
@@ -46,6 +50,7 @@ mod requirement;
 mod tests;
 pub(crate) mod unsupported;
 
+pub(crate) use between_servers::for_servers;
 pub(crate) use requirement::Requirement;
 
 use crate::nomad::acl::one_time::{self, OneTimeTokens};
@@ -53,10 +58,15 @@ use crate::response::HttpError;
 use axum::http::{Method, StatusCode, Uri};
 use axum::routing::MethodRouter;
 use axum::{Extension, Router};
+use model::acl::Api;
 use server::ServerState;
+use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, LazyLock};
 use unsupported::UnsupportedRoute;
+
+/// Replaces `/v1` in those of Consul's paths that mean something else on the server's HTTP port.
+const CONSUL_ON_MAIN: &str = "/v1/mesh/consul";
 
 /// Where a server offers a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +79,10 @@ pub(crate) enum Surface {
     ConsulNodeKeys,
     /// Consul's API, for nodes with `-node-api everything`.
     ConsulIntentions,
+    /// Consul's ACL routes: for nodes if `-node-keys` allows it, and on the server's HTTP port below [`CONSUL_ON_MAIN`].
+    ConsulAcl,
+    /// Consul's API, served by agents themselves.
+    ConsulAgent,
 }
 
 struct Section {
@@ -88,6 +102,13 @@ struct Route {
     summary: &'static str,
 }
 
+impl Section {
+    /// The API whose ACLs apply.
+    fn api(&self) -> Api {
+        if self.surfaces.iter().all(|surface| *surface == Surface::Main) { Api::Nomad } else { Api::Consul }
+    }
+}
+
 impl Route {
     fn key(&self) -> (&'static str, &'static str) {
         (canonical_method(self.methods[0]), self.path)
@@ -95,7 +116,18 @@ impl Route {
 }
 
 fn sections() -> impl Iterator<Item = &'static Section> {
-    [nomad::SECTIONS, mesh::SECTIONS, consul::SECTIONS, agent::SECTIONS].into_iter().flatten()
+    [
+        nomad::SECTIONS,
+        acl::NOMAD,
+        acl::CONSUL,
+        mesh::SECTIONS,
+        consul::SECTIONS,
+        connect::SECTIONS,
+        consul_operator::SECTIONS,
+        agent::SECTIONS,
+    ]
+    .into_iter()
+    .flatten()
 }
 
 fn all_routes() -> impl Iterator<Item = &'static Route> {
@@ -128,14 +160,39 @@ pub(crate) fn router(surfaces: &[Surface]) -> Router<Arc<ServerState>> {
         }
         router = router.route(route.path, handler);
     }
+    let renamed =
+        sections().filter(|section| surfaces.contains(&Surface::Main) && section.surfaces == [Surface::ConsulAcl]);
+    for route in renamed.flat_map(|section| section.routes) {
+        let Some(build) = route.handler else { continue };
+        router = router.route(&route.path.replacen("/v1", CONSUL_ON_MAIN, 1), build());
+    }
     router
 }
 
-/// What the route with this path pattern requires; `None` if it is not in the table.
-pub(crate) fn requirement_of(method: &Method, path: &str) -> Option<Requirement> {
-    static BY_ROUTE: LazyLock<HashMap<(&str, &str), Requirement>> =
-        LazyLock::new(|| all_routes().map(|route| (route.key(), route.requirement)).collect());
-    [canonical_method(method.as_str()), "ANY"].iter().find_map(|method| BY_ROUTE.get(&(*method, path))).copied()
+/// The API of a path pattern on the server's HTTP port, and the pattern as that API has it.
+pub(crate) fn locate_on_main(path: &str) -> (Api, Cow<'_, str>) {
+    static CONSULS: LazyLock<HashSet<&str>> = LazyLock::new(|| {
+        let shared =
+            sections().filter(|section| section.api() == Api::Consul && section.surfaces.contains(&Surface::Main));
+        shared.flat_map(|section| section.routes).map(|route| route.path).collect()
+    });
+    match path.strip_prefix(CONSUL_ON_MAIN) {
+        Some(rest) => (Api::Consul, format!("/v1{rest}").into()),
+        None => (if CONSULS.contains(path) { Api::Consul } else { Api::Nomad }, path.into()),
+    }
+}
+
+/// What the route with this path pattern requires; `None` if it is not in the table. Agents also ask about routes that
+/// only the other API has.
+pub(crate) fn requirement_of(api: Api, method: &Method, path: &str) -> Option<Requirement> {
+    static BY_ROUTE: LazyLock<HashMap<(Api, &str, &str), Requirement>> = LazyLock::new(|| {
+        let routes = sections().flat_map(|section| section.routes.iter().map(|route| (section.api(), route)));
+        routes.map(|(api, route)| ((api, route.key().0, route.path), route.requirement)).collect()
+    });
+    let methods = [canonical_method(method.as_str()), "ANY"];
+    [api, api.other()]
+        .into_iter()
+        .find_map(|api| methods.iter().find_map(|method| BY_ROUTE.get(&(api, *method, path)).copied()))
 }
 
 /// POST requires the same as PUT, and HEAD the same as GET.

@@ -3,21 +3,22 @@
 use super::Section;
 use crate::consul::external_services;
 use crate::mesh::regions;
-use crate::nomad::acl::{one_time, policies, roles, tokens};
+use crate::nomad::agent::{diagnostics, schedulers};
 use crate::nomad::operator::{autopilot, ca, keyring, raft, scheduler, snapshot};
 use crate::nomad::{
-    agent, allocations, client, csi_plugins, deployments, evaluations, events, jobs, namespaces, node_pools, nodes,
-    quotas, search, services, status, system, variables, volumes,
+    agent, allocations, client, csi_plugins, deployments, eval_deletion, evaluations, events, host_volumes, jobs,
+    namespaces, node_pools, nodes, quotas, search, services, status, system, variables, volumes,
 };
 use crate::routes::Requirement::{
-    AgentRoute, All, Alloc, AnyOf, BodyNamespace, Deployment, Eval, Exec, Management, Named, Namespace, Node, Open,
-    Service, ServiceList, Unsupported, Variable,
+    AgentRoute, All, Alloc, AnyOf, BodyNamespace, Cluster, ClusterManagement, Deployment, Eval, Exec, Management,
+    Named, Namespace, Node, Open, Service, ServiceList, Unsupported, Variable,
 };
 use crate::{metrics, ui};
 use acl::Capability::{
-    AllocLifecycle, DeregisterJob, DispatchJob, EvaluateJob, FailDeployment, ForcePeriodicJob, ListJobs, ListVolumes,
-    MountVolume, ParseJob, PauseDeployment, PlanJob, PromoteDeployment, ReadJob, ReadScaling, ReadVolume, RegisterJob,
-    RevertJob, ScaleJob, SetAllocHealth, StableJob, WriteVolume,
+    AllocLifecycle, CreateHostVolume, DeleteHostVolume, DeregisterJob, DispatchJob, EvaluateJob, FailDeployment,
+    ForcePeriodicJob, ListJobs, MountVolume, ParseJob, PauseDeployment, PlanJob, PromoteDeployment, ReadHostVolume,
+    ReadJob, ReadScaling, ReadVolume, RegisterHostVolume, RegisterJob, RevertJob, ScaleJob, SetAllocHealth, StableJob,
+    TagJobVersion, WriteVolume,
 };
 use acl::Kind;
 use acl::Verb::{Destroy, List, Read, Write};
@@ -41,7 +42,9 @@ pub(super) const SECTIONS: &[Section] = sections! {
         GET "/v1/job/{id}/summary" => jobs::summary, Namespace(ReadJob),
             "Counts a job's allocations and child jobs by status.";
         GET "/v1/job/{id}/versions" => jobs::versions, Namespace(ReadJob),
-            "Lists a job's versions, with `?diffs=true` also their diffs.";
+            "Lists a job's versions, with `?diffs=true`, `?diff_tag` or `?diff_version` also their diffs.";
+        WRITE "/v1/job/{id}/versions/{tag}/tag" => jobs::tags::apply, Namespace(TagJobVersion), "Tags a job version.";
+        DELETE "/v1/job/{id}/versions/{tag}/tag" => jobs::tags::unset, Namespace(TagJobVersion), "Removes a tag.";
         GET "/v1/job/{id}/submission" => jobs::submission::read, Namespace(ReadJob),
             "Reads the source of a job version.";
         GET "/v1/job/{id}/services" => services::list_by_job, Namespace(ReadJob),
@@ -96,7 +99,8 @@ pub(super) const SECTIONS: &[Section] = sections! {
         GET "/v1/client/allocation/{id}/checks" => allocations::checks, Alloc(ReadJob),
             "Reads an allocation's check results.";
         GET "/v1/evaluations" => evaluations::list, Namespace(ReadJob), "Lists evaluations.";
-        DELETE "/v1/evaluations" => super::not_supported, Unsupported, "Deletes evaluations.";
+        DELETE "/v1/evaluations" => eval_deletion::delete, Management,
+            "Deletes evaluations by ID or filter, while the evaluation broker is paused.";
         GET "/v1/evaluations/count" => evaluations::count, Namespace(ReadJob), "Counts evaluations.";
         GET "/v1/evaluation/{id}" => evaluations::read, Eval(ReadJob), "Reads an evaluation.";
         GET "/v1/evaluation/{id}/allocations" => evaluations::allocations, Eval(ReadJob),
@@ -107,7 +111,7 @@ pub(super) const SECTIONS: &[Section] = sections! {
         GET "/v1/node/{id}" => nodes::read, Node(Read), "Reads a node.";
         GET "/v1/node/{id}/allocations" => nodes::allocations, Node(Read), "Lists a node's allocations.";
         WRITE "/v1/node/{id}/evaluate" => nodes::evaluate, Node(Write), "Evaluates the jobs on a node.";
-        WRITE "/v1/node/{id}/purge" => nodes::purge, Node(Write), "Removes a node that is down and empty.";
+        WRITE "/v1/node/{id}/purge" => nodes::purge, Node(Write), "Removes a node that is down and empty, or in compatibility mode any.";
         WRITE "/v1/node/{id}/drain" => nodes::drain, Node(Write), "Starts or cancels a drain.";
         WRITE "/v1/node/{id}/eligibility" => nodes::eligibility, Node(Write), "Sets a node's scheduling eligibility.";
         GET "/v1/node/pools" => node_pools::list, AnyOf(Kind::NodePool, Read), "Lists node pools.";
@@ -128,6 +132,9 @@ pub(super) const SECTIONS: &[Section] = sections! {
             "Reads the resource usage of the node `?node_id`.";
         GET "/v1/client/routes" => client::routes, All(Kind::Node, Read),
             "Reads a node's data path routes, as `/v1/mesh/routes`.";
+        GET "/v1/client/flows" => client::node, All(Kind::Node, Read), "A node's `/v1/mesh/flows`.";
+        GET "/v1/client/events" => client::node, All(Kind::Node, Read), "A node's `/v1/mesh/events`.";
+        GET "/v1/client/trace" => client::node, All(Kind::Node, Read), "A node's `/v1/mesh/trace`.";
         GET "/v1/client/gc" => client::node, All(Kind::Node, Write), "Garbage collects a node's terminal allocations.";
         WRITE "/v1/client/gc" => client::node, All(Kind::Node, Write), "The same.";
         GET "/v1/client/metadata" => client::node, All(Kind::Node, Read), "Reads a node's metadata.";
@@ -146,8 +153,17 @@ pub(super) const SECTIONS: &[Section] = sections! {
             "Writes a variable, or acquires, renews or releases its lock.";
         DELETE "/v1/var/{*path}" => variables::delete, Variable(Destroy), "Deletes a variable.";
     }
-    "CSI volumes and plugins" on [Main] {
-        GET "/v1/volumes" => volumes::list, Namespace(ListVolumes), "Lists volumes.";
+    "Volumes and CSI plugins" on [Main] {
+        GET "/v1/volumes" => volumes::list, Open,
+            "Lists CSI volumes (`csi-list-volume`), or with `?type=host` dynamic host volumes (`host-volume-read`).";
+        WRITE "/v1/volume/host/create" => host_volumes::create, BodyNamespace(CreateHostVolume),
+            "Creates or updates a host volume through a node's plugin.";
+        WRITE "/v1/volume/host/register" => host_volumes::register, BodyNamespace(RegisterHostVolume),
+            "Registers a directory of a node as a host volume.";
+        GET "/v1/volume/host/{id}" => host_volumes::read, Namespace(ReadHostVolume), "Reads a host volume.";
+        DELETE "/v1/volume/host/{id}" => host_volumes::delete, Namespace(DeleteHostVolume),
+            "Deletes a host volume; with `?force=true`, even if its node is down.";
+        DELETE "/v1/volume/host/{id}/delete" => host_volumes::delete, Namespace(DeleteHostVolume), "The same.";
         GET "/v1/volume/csi/{id}" => volumes::read, Namespace(ReadVolume), "Reads a volume.";
         WRITE "/v1/volume/csi/{id}" => volumes::register, Namespace(WriteVolume), "Registers an existing volume.";
         DELETE "/v1/volume/csi/{id}" => volumes::deregister, Namespace(WriteVolume),
@@ -175,6 +191,14 @@ pub(super) const SECTIONS: &[Section] = sections! {
         GET "/v1/quota-usages" => quotas::usages, All(Kind::Quota, Read), "Lists the usage of all quotas.";
         GET "/v1/quota/usage/{name}" => quotas::usage, All(Kind::Quota, Read), "Reads a quota's usage.";
     }
+    "Nomad Enterprise" on [Main] {
+        GET "/v1/operator/license" => crate::nomad::enterprise::license, Open, "Responds with 204: no license is needed.";
+        ANY "/v1/sentinel/{*rest}" => crate::nomad::enterprise::unavailable, Unsupported, "Sentinel policies.";
+        ANY "/v1/recommendation" => crate::nomad::enterprise::unavailable, Unsupported, "Sizing recommendations.";
+        ANY "/v1/recommendation/{*rest}" => crate::nomad::enterprise::unavailable, Unsupported, "The same.";
+        ANY "/v1/recommendations" => crate::nomad::enterprise::unavailable, Unsupported, "The same.";
+        ANY "/v1/recommendations/apply" => crate::nomad::enterprise::unavailable, Unsupported, "The same.";
+    }
     "Search and events" on [Main] {
         WRITE "/v1/search" => search::by_prefix, Open, "Finds ids by prefix, among what the caller may read.";
         WRITE "/v1/search/fuzzy" => search::fuzzy, Open, "Finds names by substring, among what the caller may read.";
@@ -183,31 +207,7 @@ pub(super) const SECTIONS: &[Section] = sections! {
         POST "/meshctl.v1.Events/Follow" => events::grpc::follow, Open,
             "Streams events over gRPC; the handler checks each topic.";
     }
-    "ACLs" on [Main] {
-        WRITE "/v1/acl/bootstrap" => tokens::bootstrap, Management, "Creates the first management token, once.";
-        GET "/v1/acl/tokens" => tokens::list, All(Kind::Acl, Read), "Lists tokens.";
-        WRITE "/v1/acl/token" => tokens::create, All(Kind::Acl, Write), "Creates a token.";
-        GET "/v1/acl/token/self" => tokens::read_self, Open, "Reads the caller's token.";
-        WRITE "/v1/acl/token/onetime" => one_time::create, Open, "Creates a one-time token for the caller's token.";
-        WRITE "/v1/acl/token/onetime/exchange" => one_time::exchange, Open,
-            "Exchanges a one-time token for its ACL token.";
-        GET "/v1/acl/token/{accessor}" => tokens::read, All(Kind::Acl, Read), "Reads a token, without its secret.";
-        WRITE "/v1/acl/token/{accessor}" => tokens::update, All(Kind::Acl, Write), "Updates a token.";
-        DELETE "/v1/acl/token/{accessor}" => tokens::delete, All(Kind::Acl, Write), "Deletes a token.";
-        GET "/v1/acl/policies" => policies::list, Open, "Lists the caller's policies, or all with `acl:read`.";
-        GET "/v1/acl/policy/self" => policies::list, Open, "The same.";
-        GET "/v1/acl/policy/{name}" => policies::read, Open,
-            "Reads one of the caller's policies, or any with `acl:read`.";
-        WRITE "/v1/acl/policy/{name}" => policies::set, All(Kind::Acl, Write), "Creates or updates a policy.";
-        DELETE "/v1/acl/policy/{name}" => policies::delete, All(Kind::Acl, Write), "Deletes a policy.";
-        GET "/v1/acl/roles" => roles::list, Open, "Lists the caller's roles, or all with `acl:read`.";
-        WRITE "/v1/acl/role" => roles::create, All(Kind::Acl, Write), "Creates a role.";
-        GET "/v1/acl/role/{id}" => roles::read, Open, "Reads one of the caller's roles, or any with `acl:read`.";
-        WRITE "/v1/acl/role/{id}" => roles::update, All(Kind::Acl, Write), "Updates a role.";
-        DELETE "/v1/acl/role/{id}" => roles::delete, All(Kind::Acl, Write), "Deletes a role.";
-        GET "/v1/acl/role/name/{name}" => roles::read_by_name, Open, "Reads a role by name, under the same rule.";
-    }
-    "Status" on [Main, ConsulDiscovery] {
+    "Status" on [Main] {
         GET "/v1/status/leader" => status::leader, Open, "Returns the leader's RPC address.";
         GET "/v1/status/peers" => status::peers, Open, "Lists the RPC addresses of the voters.";
     }
@@ -217,30 +217,36 @@ pub(super) const SECTIONS: &[Section] = sections! {
             "Reads the configuration and Raft statistics.";
         GET "/v1/agent/members" => agent::members, All(Kind::Node, Read), "Lists the servers and their status.";
         GET "/v1/agent/servers" => status::peers, All(Kind::Agent, Read), "Lists the RPC addresses of the voters.";
-        GET "/v1/agent/schedulers" => agent::schedulers, All(Kind::Agent, Read), "Lists the scheduler threads.";
-        GET "/v1/agent/schedulers/config" => agent::scheduler_config, All(Kind::Agent, Read),
-            "Reads the number of scheduler threads.";
-        WRITE "/v1/agent/schedulers/config" => agent::set_scheduler_config, All(Kind::Agent, Write),
-            "Sets that number until the next restart.";
-        WRITE "/v1/agent/force-leave" => agent::force_leave, All(Kind::Agent, Write),
+        GET "/v1/agent/schedulers" => schedulers::list, All(Kind::Agent, Read), "Lists the scheduler threads.";
+        GET "/v1/agent/schedulers/config" => schedulers::config, All(Kind::Agent, Read),
+            "Reads the number of scheduler threads, and the job types that they plan.";
+        WRITE "/v1/agent/schedulers/config" => schedulers::set_config, All(Kind::Agent, Write),
+            "Sets both until the next restart.";
+        WRITE "/v1/agent/servers" => agent::set_servers, All(Kind::Agent, Write),
+            "On a client: replaces the configured servers with `?address`.";
+        WRITE "/v1/agent/join" => agent::join, Cluster(Kind::Agent, Write), "Joins the servers at `?address`.";
+        GET "/v1/agent/keyring/list" => agent::list_keys, All(Kind::Agent, Write),
+            "Lists the fingerprints of the server's join keys.";
+        WRITE "/v1/agent/force-leave" => agent::force_leave, Cluster(Kind::Agent, Write),
             "Removes the failed server `?node`.";
         GET "/v1/agent/health" => agent::health, Open, "Responds with 500 if there is no leader or the disk is full.";
-        GET "/v1/agent/monitor" => client::monitor, All(Kind::Agent, Read),
-            "Streams the log of this server, or of the node `?node_id`.";
-        GET "/v1/agent/host" => client::host, All(Kind::Agent, Read),
-            "Describes the host of this server, or of the node `?node_id`.";
+        GET "/v1/agent/monitor" => diagnostics::monitor, All(Kind::Agent, Read),
+            "Streams the log of this server, of `?server_id` or of the node `?node_id`.";
+        GET "/v1/agent/host" => diagnostics::host, All(Kind::Agent, Read), "Describes the host of one of them.";
+        GET "/v1/agent/pprof/{profile}" => diagnostics::profile, All(Kind::Agent, Write),
+            "Returns the CPU time (`profile`) or number (`goroutine`) of its threads, or its `cmdline`.";
         GET "/v1/metrics" => metrics::read, Open, "Returns metrics as JSON, or with `?format=prometheus` as text.";
     }
     "Operator" on [Main] {
         GET "/v1/operator/raft/configuration" => raft::configuration, All(Kind::Operator, Read),
             "Lists the Raft peers.";
-        DELETE "/v1/operator/raft/peer" => raft::remove_peer, All(Kind::Operator, Write),
+        DELETE "/v1/operator/raft/peer" => raft::remove_peer, Cluster(Kind::Operator, Write),
             "Removes the peer `?id` or `?address`.";
-        WRITE "/v1/operator/raft/transfer-leadership" => raft::transfer_leadership, All(Kind::Operator, Write),
+        WRITE "/v1/operator/raft/transfer-leadership" => raft::transfer_leadership, Cluster(Kind::Operator, Write),
             "Transfers leadership.";
         GET "/v1/operator/autopilot/configuration" => autopilot::settings, All(Kind::Operator, Read),
             "Reads the autopilot configuration.";
-        WRITE "/v1/operator/autopilot/configuration" => autopilot::set, All(Kind::Operator, Write),
+        WRITE "/v1/operator/autopilot/configuration" => autopilot::set, Cluster(Kind::Operator, Write),
             "Updates the autopilot configuration.";
         GET "/v1/operator/autopilot/health" => autopilot::health, All(Kind::Operator, Read),
             "Reads the health of the servers; 429 if any is unhealthy.";
@@ -248,12 +254,12 @@ pub(super) const SECTIONS: &[Section] = sections! {
             "Reads the scheduler configuration.";
         WRITE "/v1/operator/scheduler/configuration" => scheduler::set, All(Kind::Operator, Write),
             "Updates the scheduler configuration.";
-        GET "/v1/operator/snapshot" => snapshot::save, Management, "Downloads a snapshot of the whole state.";
-        WRITE "/v1/operator/snapshot" => snapshot::restore, Management, "Replaces the state with a snapshot.";
+        GET "/v1/operator/snapshot" => snapshot::save, ClusterManagement, "Downloads a snapshot of the whole state.";
+        WRITE "/v1/operator/snapshot" => snapshot::restore, ClusterManagement, "Replaces the state with a snapshot.";
         GET "/v1/operator/ca" => ca::status, All(Kind::Operator, Read),
             "Lists the certificate authorities and the progress of a rotation.";
-        WRITE "/v1/operator/ca/rotate" => ca::rotate, All(Kind::Operator, Write), "Starts a CA rotation.";
-        WRITE "/v1/operator/ca/retire" => ca::retire, All(Kind::Operator, Write), "Stops trusting the old CA.";
+        WRITE "/v1/operator/ca/rotate" => ca::rotate, Cluster(Kind::Operator, Write), "Starts a CA rotation.";
+        WRITE "/v1/operator/ca/retire" => ca::retire, Cluster(Kind::Operator, Write), "Stops trusting the old CA.";
         GET "/v1/operator/keyring/keys" => keyring::list, Management, "Lists the keys that sign workload identities.";
         WRITE "/v1/operator/keyring/rotate" => keyring::rotate, Management, "Creates a new signing key.";
         DELETE "/v1/operator/keyring/key/{id}" => keyring::remove, Management, "Removes a signing key.";

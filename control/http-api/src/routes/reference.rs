@@ -8,8 +8,11 @@ use std::path::Path;
 fn render() -> String {
     let chapters = [
         ("Nomad API", nomad::SECTIONS),
+        ("Nomad API: access control", super::acl::NOMAD),
         ("meshctl API", mesh::SECTIONS),
         ("Consul API", consul::SECTIONS),
+        ("Consul API: access control and intentions", super::acl::CONSUL),
+        ("Consul API: the cluster", super::consul_operator::SECTIONS),
         ("Permissions of agent routes", agent::SECTIONS),
     ];
     let mut lines = vec![include_str!("reference_intro.md").to_owned()];
@@ -31,7 +34,7 @@ fn render() -> String {
 fn render_section(section: &Section) -> String {
     let mut lines = vec![format!("### {}\n", section.title)];
     match section.surfaces {
-        [] => lines.push("Served by agents.\n".to_owned()),
+        [] | [Surface::ConsulAgent] => lines.push("Served by agents.\n".to_owned()),
         [Surface::Main] => {}
         surfaces => {
             let places: Vec<&str> = surfaces.iter().copied().map(describe_surface).collect();
@@ -51,6 +54,11 @@ fn describe_surface(surface: Surface) -> &'static str {
         Surface::Main => "on the servers' HTTP port",
         Surface::ConsulDiscovery => "on the agents' Consul port",
         Surface::ConsulNodeKeys => "on the agents' Consul port with `-node-keys true` (the default with ACLs)",
+        Surface::ConsulAgent => "by agents",
+        Surface::ConsulAcl => {
+            "on the agents' Consul port with `-node-keys true`, and on the servers' HTTP port with `/v1/mesh/consul` in \
+             place of `/v1`"
+        }
         Surface::ConsulIntentions => "on the agents' Consul port with `-node-api everything`",
     }
 }
@@ -77,6 +85,9 @@ fn describe_requirement(requirement: Requirement) -> String {
         Requirement::Exec => "`alloc-exec`; `alloc-node-exec` with `raw_exec`".to_owned(),
         Requirement::AgentRoute => "as the [agent's route](#permissions-of-agent-routes)".to_owned(),
         Requirement::Management => "a management token".to_owned(),
+        Requirement::Cluster(kind, verb) => rule(kind, verb, ", on each API that has ACLs"),
+        Requirement::ClusterManagement => "a management token, on each API that has ACLs".to_owned(),
+        Requirement::Bootstrap => "a management token, or `acl.loopback_bootstrap`".to_owned(),
         Requirement::Unsupported => "not supported (501)".to_owned(),
     }
 }

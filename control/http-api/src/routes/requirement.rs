@@ -42,6 +42,18 @@ pub(crate) enum Requirement {
     /// Whatever the agent's own route requires, to which the request is forwarded.
     AgentRoute,
     Management,
+    /// The route affects the whole cluster, and so the other API too. The ACLs of both must grant the access.
+    Cluster(Kind, Verb),
+    /// The same for the cluster's whole state: a management token of Nomad's, and `acl:write` of Consul's.
+    ClusterManagement,
+    /// An invalid token is ignored, and the handler decides whether the caller may create the first one.
+    Bootstrap,
     /// The route is known but not supported, and responds with 501 to any caller.
     Unsupported,
+}
+
+impl Requirement {
+    pub fn affects_cluster(self) -> bool {
+        matches!(self, Self::Cluster(..) | Self::ClusterManagement)
+    }
 }

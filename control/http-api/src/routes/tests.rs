@@ -8,25 +8,53 @@ use crate::nomad::jobs::actions::ACTION_PATH;
 #[test]
 fn routes_of_a_router_do_not_conflict() {
     drop(router(&[Surface::Main]));
-    drop(router(&[Surface::ConsulDiscovery, Surface::ConsulNodeKeys, Surface::ConsulIntentions]));
+    drop(router(&[Surface::ConsulDiscovery, Surface::ConsulNodeKeys, Surface::ConsulIntentions, Surface::ConsulAcl]));
 }
 
 #[test]
 fn exactly_the_routes_that_servers_offer_have_handlers() {
     for section in sections() {
         for route in section.routes {
-            assert_eq!(route.handler.is_some(), !section.surfaces.is_empty(), "{}", route.path);
+            let is_agents = matches!(section.surfaces, [] | [Surface::ConsulAgent]);
+            assert_eq!(route.handler.is_some(), !is_agents, "{}", route.path);
         }
     }
 }
 
-/// Requirements are looked up by method and path, whichever API a request is for.
 #[test]
-fn a_path_in_both_apis_has_one_requirement() {
+fn a_path_has_one_requirement_in_each_api() {
+    for section in sections() {
+        for route in section.routes {
+            for method in route.methods {
+                let found = requirement_of(section.api(), &method.parse().expect("a method"), route.path);
+                assert_eq!(found, Some(route.requirement), "{method} {}", route.path);
+            }
+        }
+    }
+}
+
+#[test]
+fn consuls_routes_on_the_servers_port_keep_consuls_acls() {
+    for (path, expected) in [
+        ("/v1/kv/{*key}", (Api::Consul, "/v1/kv/{*key}")),
+        ("/v1/mesh/consul/acl/tokens", (Api::Consul, "/v1/acl/tokens")),
+        ("/v1/acl/tokens", (Api::Nomad, "/v1/acl/tokens")),
+        ("/v1/operator/raft/configuration", (Api::Nomad, "/v1/operator/raft/configuration")),
+    ] {
+        let (api, route) = locate_on_main(path);
+        assert_eq!((api, route.as_ref()), expected);
+    }
+}
+
+/// Otherwise the ACLs of one API could be bypassed through the other.
+#[test]
+fn snapshots_and_changes_of_the_servers_need_both_apis() {
     for route in all_routes() {
-        for method in route.methods {
-            let found = requirement_of(&method.parse().expect("a method"), route.path);
-            assert_eq!(found, Some(route.requirement), "{method} {}", route.path);
+        let is_change = route.methods != ["GET"];
+        let areas = ["/v1/operator/raft/", "/v1/operator/autopilot/", "/v1/agent/force-leave", "/v1/mesh/tokens"];
+        let is_snapshot = ["/v1/snapshot", "/v1/operator/snapshot"].contains(&route.path);
+        if is_snapshot || is_change && areas.iter().any(|area| route.path.starts_with(area)) {
+            assert!(route.requirement.affects_cluster(), "{:?} {}", route.methods, route.path);
         }
     }
 }
@@ -42,7 +70,8 @@ fn paths_that_middleware_names_are_in_the_table() {
 fn routes_that_agents_serve_without_a_check_are_open() {
     for path in http_util::OPEN_AGENT_ROUTES {
         let methods = [Method::GET, Method::PUT, Method::DELETE];
-        let requirements: Vec<Requirement> = methods.iter().filter_map(|method| requirement_of(method, path)).collect();
+        let requirements: Vec<Requirement> =
+            methods.iter().filter_map(|method| requirement_of(Api::Consul, method, path)).collect();
         assert_eq!(requirements, [Requirement::Open], "{path}");
     }
 }
@@ -58,7 +87,7 @@ fn every_route_of_the_agent_is_in_the_table() {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let path = cells[2].trim_matches('`');
         for method in cells[1].split(", ") {
-            let requirement = requirement_of(&method.parse().expect("a method"), path);
+            let requirement = requirement_of(Api::Consul, &method.parse().expect("a method"), path);
             assert!(requirement.is_some(), "{method} {path} is missing from the route table");
             assert_ne!(requirement, Some(Requirement::Unsupported), "{method} {path}");
             count += 1;
@@ -72,7 +101,8 @@ fn listed_routes_say_whether_they_are_supported() {
     let all = routes();
     let find = |name: &str| all.iter().find(|(route, _)| route == name).map(|(_, hint)| *hint);
     assert_eq!(find("GET /v1/job/{id}"), Some(None));
-    assert_eq!(find("DELETE /v1/evaluations"), Some(Some("")));
-    assert_eq!(find("/v1/agent/join (Nomad's API)"), Some(Some("`meshctl server join` adds a server")));
+    assert_eq!(find("DELETE /v1/operator/keyring"), Some(Some("")));
+    let unblock = find("/v1/deployment/unblock/* (Nomad's API)");
+    assert_eq!(unblock, Some(Some("multi-region deployments are not supported")));
     assert!(find("/v1/peerings (Consul's API)").is_some_and(|hint| hint.is_some()));
 }

@@ -7,30 +7,18 @@ use axum::http::{Method, StatusCode};
 /// A path pattern and a hint, which may be empty. `*` matches one segment, a trailing `**` any number of them.
 pub(crate) type UnsupportedRoute = (&'static str, &'static str);
 
-pub(super) const NOMAD: [UnsupportedRoute; 6] = [
+pub(super) const NOMAD: [UnsupportedRoute; 5] = [
     ("/v1/deployment/unblock/*", "multi-region deployments are not supported"),
-    ("/v1/agent/join", "`meshctl server join` adds a server"),
-    ("/v1/agent/keyring/**", "servers do not gossip, so there is no gossip key"),
-    ("/v1/acl/**", ""),
+    ("/v1/agent/keyring/**", "the key is used only for joining; change `encrypt` in the servers' configuration"),
+    ("/v1/acl/**", "auth methods and binding rules are not supported; create tokens with /v1/acl/token"),
     ("/v1/volume/**", ""),
     ("/v1/volumes/**", ""),
 ];
 
-pub(crate) const CONSUL: [UnsupportedRoute; 14] = [
+pub(crate) const CONSUL: [UnsupportedRoute; 6] = [
     ("/ui/**", "the web interface is served by the servers; run `meshctl ui`"),
     ("/v1/agent/**", ""),
-    ("/v1/catalog/**", ""),
-    ("/v1/health/**", ""),
-    ("/v1/coordinate/**", ""),
-    ("/v1/connect/**", ""),
-    ("/v1/config/**", ""),
-    ("/v1/acl/**", ""),
-    ("/v1/operator/**", ""),
-    ("/v1/snapshot", "use `meshctl operator snapshot save`"),
-    (
-        "/v1/discovery-chain/**",
-        "there are no service routers or resolvers; /v1/health/service/NAME lists all instances",
-    ),
+    ("/v1/acl/**", "auth methods, binding rules and legacy tokens are not supported; create tokens with /v1/acl/token"),
     ("/v1/internal/**", "only /v1/internal/ui/services, nodes and node/NAME are supported"),
     ("/v1/peering/**", "`meshctl region invite` links clusters"),
     ("/v1/peerings", "`meshctl region list` shows the linked clusters"),
@@ -70,7 +58,7 @@ mod tests {
     #[test]
     fn unsupported_routes_get_501_and_unknown_ones_404() {
         let status = |path: &str| unknown_route(&NOMAD, &Method::GET, path).status();
-        for path in ["/v1/volumes/snapshot", "/v1/acl/a/b/c", "/v1/agent/keyring/list"] {
+        for path in ["/v1/volumes/snapshot", "/v1/acl/a/b/c", "/v1/agent/keyring/use"] {
             assert_eq!(status(path), StatusCode::NOT_IMPLEMENTED, "{path}");
         }
         for path in ["/", "/v1", "/v1/job/web/plans", "/v2/volumes", "/v1/volumesx", "/v1/deployment/unblock/", "/uid"]
@@ -82,7 +70,7 @@ mod tests {
     #[test]
     fn unsupported_route_names_an_alternative() {
         let text = |path: &str| unknown_route(&NOMAD, &Method::GET, path).text().to_owned();
-        assert!(text("/v1/agent/join").ends_with("; `meshctl server join` adds a server"));
+        assert!(text("/v1/agent/keyring/use").ends_with("in the servers' configuration"));
         assert!(text("/v1/volumes/snapshot").ends_with(model::VERSION));
     }
 }

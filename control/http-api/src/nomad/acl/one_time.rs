@@ -1,7 +1,7 @@
 //! One-time tokens, which let a link sign a browser in: the holder of an ACL token creates one, and the web interface
 //! exchanges it for that token.
 //!
-//! They are kept in the memory of the server that created them, because the cluster stores only digests of secrets.
+//! They are kept in the memory of the server that created them, because the cluster may store only digests of secrets.
 
 use super::tokens::{new_token, to_token};
 use crate::request::AppState;
@@ -9,6 +9,7 @@ use crate::request::body::RequestBody;
 use crate::request::denial::permission_denied;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, json_response};
+use crate::tokens::{CallerSecret, NewSecret};
 use axum::Extension;
 use axum::extract::State;
 use http_util::read_body;
@@ -20,14 +21,14 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 use server::ServerState;
-use server::auth::acl::{Principal, new_secret};
+use server::auth::acl::Principal;
+use server::auth::acl::new_secret;
 use server::clock;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The only route whose handler receives the caller's secret.
 pub(crate) const CREATE_PATH: &str = "/v1/acl/token/onetime";
 
 /// As in Nomad.
@@ -38,10 +39,6 @@ const PENDING_MAX: usize = 1 << 12;
 const PENDING_PER_HOLDER_MAX: usize = 1 << 4;
 /// Lifetime of the ACL token that is created for a browser that the local root signs in.
 const ROOT_TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
-
-/// The secret that the caller presented.
-#[derive(Clone)]
-pub(crate) struct CallerSecret(pub String);
 
 /// Unused one-time tokens, by digest.
 #[derive(Default)]
@@ -85,16 +82,14 @@ impl OneTimeTokens {
 pub(crate) async fn create(
     State(state): AppState,
     Extension(tokens): Extension<Arc<OneTimeTokens>>,
-    caller_secret: Option<Extension<CallerSecret>>,
+    CallerSecret(caller_secret): CallerSecret,
     options: QueryOptions,
 ) -> ApiResult {
     let (accessor, holder) = match (&options.caller.principal, caller_secret) {
-        (Principal::Token(token), Some(Extension(CallerSecret(secret)))) => {
-            (token.accessor.to_string(), Holder::Token(secret))
-        }
+        (Principal::Token(token), Some(secret)) => (token.accessor.to_string(), Holder::Token(secret)),
         (Principal::Root, _) => (String::new(), Holder::Root),
         (Principal::Unrestricted, _) => return Err(HttpError::bad_request("ACL support disabled")),
-        (Principal::Token(_) | Principal::Task(_) | Principal::Anonymous, _) => {
+        (Principal::Token(_) | Principal::ConsulToken(_) | Principal::Task(_) | Principal::Anonymous, _) => {
             return Err(permission_denied(&options.caller, "an ACL token"));
         }
     };
@@ -102,16 +97,18 @@ pub(crate) async fn create(
     if !tokens.add(&one_time, holder, Instant::now()) {
         return Err(HttpError::internal("too many unused one-time tokens; try again in ten minutes"));
     }
+    let index = state.snapshot().table_index(Table::Access);
     let response = replies::OneTimeTokenResponse {
+        index: index.0,
         one_time_token: replies::OneTimeToken {
             one_time_secret_id: one_time,
             accessor_id: accessor,
             expires_at: rfc3339(clock::now().plus(TTL)),
-            create_index: 0,
-            modify_index: 0,
+            create_index: index.0,
+            modify_index: index.0,
         },
     };
-    Ok(json_response(&state, &options, state.snapshot().table_index(Table::Access), &response))
+    Ok(json_response(&state, &options, index, &response))
 }
 
 #[derive(Deserialize)]
@@ -129,7 +126,7 @@ pub(crate) async fn exchange(
     let ExchangeBody { one_time } = read_body(&body)?;
     let invalid = || {
         HttpError::forbidden(
-            "invalid one-time token: it was already used, is older than ten minutes, or was created by another \
+            "Permission denied: invalid one-time token: it was already used, is older than ten minutes, or was created by another \
              server; use that server, or create a new token with `meshctl ui -authenticate`",
         )
     };
@@ -142,16 +139,17 @@ pub(crate) async fn exchange(
     let catalog = state.snapshot();
     let token = catalog.acl_token_by_digest(&pki::sha256(secret.as_bytes())).ok_or_else(invalid)?;
     // The web interface deletes a token that was created for it when the user signs out, but no other token.
-    let response = json!({ "Token": to_token(&catalog, token, &secret), "MeshForBrowser": is_for_browser });
-    Ok(json_response(&state, &options, catalog.table_index(Table::Access), &response))
+    let (token, index) = (to_token(&catalog, token, &secret), catalog.table_index(Table::Access));
+    let response = json!({ "Token": token, "Index": index.0, "MeshForBrowser": is_for_browser });
+    Ok(json_response(&state, &options, index, &response))
 }
 
 async fn create_root_token(state: &ServerState) -> Result<String, HttpError> {
-    let secret = new_secret();
+    let secret = NewSecret::new(state, "SecretID", String::new())?;
     let expires_at = clock::now().plus(ROOT_TOKEN_TTL);
-    let token = AclToken { expires_at, ..new_token(&secret, &format!("root of {}, in a browser", state.name()), true) };
+    let token = AclToken { expires_at, ..new_token(&secret, &format!("root of {}, in a browser", state.name())) };
     state.propose(Command::ChangeAcl(AclChange::AddToken(token))).await?;
-    Ok(secret)
+    Ok(secret.text)
 }
 
 #[cfg(test)]

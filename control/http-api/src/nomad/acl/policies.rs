@@ -1,20 +1,19 @@
 //! ACL policies.
 
-use super::{ACL_READ, require_token, to_job_acl};
+use super::{ACL_READ, check_name_and_description, invalid, require_token, to_job_acl};
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::denial::permission_denied;
 use crate::request::params::cas;
 use crate::request::params::{ALL_NAMESPACES, QueryOptions};
-use crate::response::{ApiResult, HttpError, blocking_query, json_response};
+use crate::response::{ApiResult, HttpError, blocking_query, empty_response};
+use crate::tokens::content_hash;
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use http_util::read_body;
 use model::acl::{AclChange, AclPolicy, TaskScope};
 use model::{Command, Index, Table};
 use nomad_api::replies;
 use serde::Deserialize;
-use serde_json::Value;
 use std::sync::Arc;
 
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
@@ -44,10 +43,15 @@ fn can_read_policy(catalog: &Catalog, options: &QueryOptions, name: &str) -> boo
     options.caller.policies(catalog).contains(name) || options.may(ACL_READ)
 }
 
+fn hash_of(policy: &AclPolicy) -> String {
+    content_hash(&(&policy.name, &policy.description, &policy.rules, policy.tasks.as_ref().map(to_job_acl)))
+}
+
 fn to_policy_stub(policy: &AclPolicy) -> replies::AclPolicyListStub {
     replies::AclPolicyListStub {
         name: policy.name.clone(),
         description: policy.description.clone(),
+        hash: hash_of(policy),
         create_index: policy.created_at_index.0,
         modify_index: policy.modified_at_index.0,
     }
@@ -57,6 +61,7 @@ pub(crate) fn to_policy(policy: &AclPolicy) -> replies::AclPolicy {
     replies::AclPolicy {
         name: policy.name.clone(),
         description: policy.description.clone(),
+        hash: hash_of(policy),
         rules: policy.rules.clone(),
         job_acl: policy.tasks.as_ref().map(to_job_acl),
         create_index: policy.created_at_index.0,
@@ -90,14 +95,12 @@ impl JobAcl {
     fn scope(self) -> Result<Option<TaskScope>, HttpError> {
         let (namespace, job) = (self.namespace, self.job);
         let [group, task] = [self.group, self.task].map(Option::unwrap_or_default);
-        let incomplete = |field: &str, missing: &str| {
-            Err(HttpError::bad_request(format!("invalid JobACL.{field}: {missing} is required")))
-        };
+        let incomplete = |reason: &str| Err(invalid("policy", &format!("{reason} in JobACL")));
         match [&namespace, &job, &group, &task].map(|part| !part.is_empty()) {
             [false, false, false, false] => Ok(None),
-            [false, ..] => incomplete("Namespace", "name"),
-            [_, false, true, _] | [_, false, _, true] => incomplete("Group", "JobID"),
-            [_, _, false, true] => incomplete("Task", "Group"),
+            [false, ..] => incomplete("namespace must be set to set job ID"),
+            [_, _, false, true] => incomplete("group must be set to set task"),
+            [_, false, true, _] => incomplete("job ID must be set to set group"),
             _ if namespace == ALL_NAMESPACES => Err(HttpError::bad_request(
                 "invalid JobACL.Namespace: a wildcard is not allowed; create one policy per namespace",
             )),
@@ -114,20 +117,16 @@ pub(crate) async fn set(
 ) -> ApiResult {
     let body: PolicyBody = read_body(&body)?;
     if !body.name.is_empty() && body.name != name {
-        return Err(HttpError::bad_request("Name does not match the name in the URL"));
+        return Err(HttpError::bad_request("ACL policy name does not match request path"));
     }
+    check_name_and_description("policy", &name, &body.description)?;
     let tasks = body.tasks.map(JobAcl::scope).transpose()?.flatten();
     if tasks.is_some() && name == AclPolicy::ANONYMOUS {
         return Err(HttpError::bad_request(
             "invalid JobACL: the `anonymous` policy applies only to requests without a token",
         ));
     }
-    if body.rules.trim().is_empty() {
-        return Err(HttpError::bad_request(
-            "Rules must not be empty; to remove a policy, use `meshctl acl policy delete`",
-        ));
-    }
-    acl::parse_policy(&body.rules).map_err(|error| HttpError::bad_request(format!("Rules: {error}")))?;
+    acl::parse_policy(&body.rules).map_err(|error| invalid("policy", &format!("failed to parse rules: {error}")))?;
     let policy = AclPolicy {
         name,
         description: body.description,
@@ -137,15 +136,15 @@ pub(crate) async fn set(
         modified_at_index: Index(0),
     };
     let index = state.propose(Command::ChangeAcl(AclChange::SetPolicy(policy)).with_cas(cas(&options)?)).await?.index;
-    Ok(json_response(&state, &options, index, &Value::Null))
+    Ok(empty_response(&state, &options, index))
 }
 
 pub(crate) async fn delete(State(state): AppState, Path(name): Path<String>, options: QueryOptions) -> ApiResult {
     state.read_barrier().await?;
-    if state.snapshot().acl_policy(&name).is_none() {
+    if state.snapshot().acl_policy(&name).is_none() && !options.compatibility_mode {
         return Err(HttpError::not_found("ACL policy not found"));
     }
     let index =
         state.propose(Command::ChangeAcl(AclChange::DeletePolicy { name }).with_cas(cas(&options)?)).await?.index;
-    Ok(json_response(&state, &options, index, &Value::Null))
+    Ok(empty_response(&state, &options, index))
 }

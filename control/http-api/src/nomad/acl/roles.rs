@@ -1,19 +1,19 @@
 //! ACL roles.
 
-use super::{ACL_READ, require_token};
+use super::{ACL_READ, check_name_and_description, invalid, missing, require_token};
+use crate::nomad::errors::rejected;
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::denial::permission_denied;
 use crate::request::params::QueryOptions;
 use crate::request::params::cas;
-use crate::response::{ApiResult, HttpError, blocking_query, json_response};
+use crate::response::{ApiResult, HttpError, blocking_query, empty_response, json_response};
+use crate::tokens::content_hash;
 use axum::extract::{Path, State};
-use http_util::read_body;
 use model::acl::{AclChange, AclRole};
 use model::{Command, Index, RoleId, Table};
 use nomad_api::replies;
 use serde::Deserialize;
-use serde_json::Value;
 use server::ServerState;
 use server::clock;
 use std::sync::Arc;
@@ -61,6 +61,7 @@ pub(crate) fn to_role(role: &AclRole) -> replies::AclRole {
         id: role.id.to_string(),
         name: role.name.clone(),
         description: role.description.clone(),
+        hash: content_hash(&(&role.name, &role.description, &role.policies)),
         policies: role.policies.iter().map(|name| replies::AclPolicyLink { name: name.clone() }).collect(),
         create_index: role.created_at_index.0,
         modify_index: role.modified_at_index.0,
@@ -84,7 +85,15 @@ struct PolicyLink {
 }
 
 pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
-    upsert_role(&state, &options, RoleId::from_random(clock::random_bits()), read_body(&body)?).await
+    let body: RoleBody = read_body(&body)?;
+    state.read_barrier().await?;
+    // Nomad has one operation for both routes.
+    let id = if options.compatibility_mode && !body.id.is_empty() {
+        existing_id(&state, &options, &body.id)?
+    } else {
+        RoleId::from_random(clock::random_bits())
+    };
+    upsert_role(&state, &options, id, body).await
 }
 
 pub(crate) async fn update(
@@ -95,13 +104,20 @@ pub(crate) async fn update(
 ) -> ApiResult {
     let body: RoleBody = read_body(&body)?;
     if !body.id.is_empty() && body.id != id {
-        return Err(HttpError::bad_request("ID does not match the id in the URL"));
+        return Err(HttpError::bad_request("ACL role ID does not match request path"));
     }
-    let id = find_role_id(&state, &id).await?;
-    upsert_role(&state, &options, id, body).await
+    state.read_barrier().await?;
+    upsert_role(&state, &options, existing_id(&state, &options, &id)?, body).await
 }
 
 async fn upsert_role(state: &ServerState, options: &QueryOptions, id: RoleId, body: RoleBody) -> ApiResult {
+    check_name_and_description("role", &body.name, &body.description)?;
+    if body.policies.is_empty() {
+        return Err(invalid("role", "at least one policy should be specified"));
+    }
+    if state.snapshot().acl_roles().any(|other| other.name == body.name && other.id != id) {
+        return Err(HttpError::bad_request(format!("role with name {} already exists; update that role", body.name)));
+    }
     let role = AclRole {
         id,
         name: body.name,
@@ -117,14 +133,17 @@ async fn upsert_role(state: &ServerState, options: &QueryOptions, id: RoleId, bo
 }
 
 pub(crate) async fn delete(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    let id = find_role_id(&state, &id).await?;
+    state.read_barrier().await?;
+    let not_found = || rejected(&options, HttpError::not_found("ACL role not found"));
+    let id = find_role_id(&state, &id).ok_or_else(not_found)?;
     let index = state.propose(Command::ChangeAcl(AclChange::DeleteRole { id }).with_cas(cas(&options)?)).await?.index;
-    Ok(json_response(&state, &options, index, &Value::Null))
+    Ok(empty_response(&state, &options, index))
 }
 
-async fn find_role_id(state: &ServerState, id: &str) -> Result<RoleId, HttpError> {
-    state.read_barrier().await?;
-    let catalog = state.snapshot();
-    let found = id.parse().ok().and_then(|id| catalog.acl_role(id));
-    found.map(|role| role.id).ok_or_else(|| HttpError::not_found("ACL role not found"))
+fn existing_id(state: &ServerState, options: &QueryOptions, id: &str) -> Result<RoleId, HttpError> {
+    find_role_id(state, id).ok_or_else(|| missing(options, &format!("cannot find role {id}: ACL role not found")))
+}
+
+fn find_role_id(state: &ServerState, id: &str) -> Option<RoleId> {
+    state.snapshot().acl_role(id.parse().ok()?).map(|role| role.id)
 }

@@ -1,6 +1,7 @@
 //! Event topics, and which events a client gets: those that it subscribed to and may read.
 
 use super::{Event, NAMESPACE, PLUGIN, events_of, topic_of};
+use crate::nomad::allocations::AllocViews;
 use crate::request::denial::permission_denied;
 use crate::request::params::ALL_NAMESPACES;
 use crate::response::HttpError;
@@ -10,7 +11,7 @@ use model::namespace::DEFAULT;
 use server::auth::acl::Caller;
 use std::sync::Arc;
 
-const NOMAD_TOPICS: [&str; 12] = [
+const NOMAD_TOPICS: [&str; 13] = [
     "Job",
     "Evaluation",
     "Allocation",
@@ -18,6 +19,7 @@ const NOMAD_TOPICS: [&str; 12] = [
     "Service",
     "Deployment",
     "CSIVolume",
+    "HostVolume",
     PLUGIN,
     "NodePool",
     "ACLPolicy",
@@ -33,10 +35,7 @@ const EXTRA_TOPICS: [&str; 8] = ["Key", "Variable", "Session", NAMESPACE, "Quota
 const CLOSED_TO_NODES: [&str; 5] = ["Key", "Variable", "ACLPolicy", "ACLRole", "ACLToken"];
 
 /// Nomad's topics that have no events here, each with a hint.
-const UNSUPPORTED_TOPICS: [(&str, &str); 2] = [
-    ("HostVolume", "host volumes are part of their node; use topic=Node"),
-    ("Operator", "it is a feature of Nomad Enterprise"),
-];
+const UNSUPPORTED_TOPICS: [(&str, &str); 1] = [("Operator", "it is a feature of Nomad Enterprise")];
 
 /// Parses a topic with its key; `*` matches any key.
 pub(super) fn parse_topic(text: &str) -> Result<(String, String), HttpError> {
@@ -55,17 +54,37 @@ pub(super) fn parse_topic(text: &str) -> Result<(String, String), HttpError> {
     }
 }
 
+/// Fails for a key with a colon, as Nomad does. The keys of meshctl's own topics may have one.
+pub(super) fn check_topic_syntax(text: &str) -> Result<(), HttpError> {
+    match text.split_once(':') {
+        Some((topic, key)) if key.contains(':') && !EXTRA_TOPICS.contains(&topic) => {
+            Err(HttpError::bad_request(format!(
+                "Invalid topic query: error parsing topics: Invalid key value pair for topic, topic: {text}; expected \
+             TOPIC or TOPIC:KEY"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Selects events for a client. Without topics, all are selected.
 pub(crate) struct Filter {
     pub topics: Vec<(String, String)>,
     /// Events that belong to no namespace match any.
     pub namespace: String,
+    /// Whether payloads have Nomad's descriptions.
+    pub is_compatible: bool,
     caller: Arc<Caller>,
 }
 
 impl Default for Filter {
     fn default() -> Self {
-        Self { topics: Vec::new(), namespace: DEFAULT.to_owned(), caller: Arc::new(Caller::anonymous()) }
+        Self {
+            topics: Vec::new(),
+            namespace: DEFAULT.to_owned(),
+            is_compatible: false,
+            caller: Arc::new(Caller::anonymous()),
+        }
     }
 }
 
@@ -82,6 +101,7 @@ fn topic_permission<'a>(topic: &str, namespace: &'a str) -> Permission<'a> {
         "Session" => return Permission::AnyResource { kind: Kind::Session, verb: Verb::Read },
         "Quota" => return Permission::Resource { kind: Kind::Quota, name: "", verb: Verb::Read },
         "CSIVolume" => Capability::ReadVolume,
+        "HostVolume" => Capability::ReadHostVolume,
         _ => Capability::ReadJob,
     };
     match namespace {
@@ -182,11 +202,12 @@ fn is_selected(topic: &str, event_topic: &str) -> bool {
 
 /// The events of a batch that the filter selects. `latest` is the catalog as of that batch or later.
 pub(crate) fn select(batch: &Batch, filter: &Filter, latest: &Catalog) -> Vec<Event> {
+    let views = AllocViews::new(latest, filter.is_compatible);
     batch
         .changes
         .iter()
         .filter(|change| filter.may_match(change))
-        .flat_map(|change| events_of(change, latest))
+        .flat_map(|change| events_of(change, &views))
         .filter(|event| filter.matches(event))
         .collect()
 }

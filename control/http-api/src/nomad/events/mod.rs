@@ -8,6 +8,7 @@ pub(crate) mod stream;
 use crate::nomad::acl::policies::to_policy;
 use crate::nomad::acl::roles::to_role;
 use crate::nomad::acl::tokens::to_token;
+use crate::nomad::allocations::AllocViews;
 use crate::nomad::node_pools::to_node_pool;
 use crate::views::is_registered;
 use catalog::{Catalog, Change, Row};
@@ -39,6 +40,7 @@ fn topic_of(change: &Change) -> &'static str {
         Change::Node(_) => "Node",
         Change::Instances(_) => "Service",
         Change::Volume(_) => "CSIVolume",
+        Change::HostVolume(_) => "HostVolume",
         Change::Pool(_) => "NodePool",
         Change::Policy(_) => "ACLPolicy",
         Change::Role(_) => "ACLRole",
@@ -54,7 +56,8 @@ fn topic_of(change: &Change) -> &'static str {
     }
 }
 
-fn events_of(change: &Change, latest: &Catalog) -> Vec<Event> {
+fn events_of(change: &Change, views: &AllocViews<'_>) -> Vec<Event> {
+    let (latest, is_compatible) = (views.catalog, views.is_compatible);
     let topic = topic_of(change);
     match change {
         Change::Job(row) => single_event(row, |job| job_event(row, job, latest)),
@@ -63,7 +66,7 @@ fn events_of(change: &Change, latest: &Catalog) -> Vec<Event> {
                 .after
                 .as_ref()
                 .or(row.before.as_ref())
-                .map(|eval| crate::nomad::evaluations::to_evaluations(latest, eval));
+                .map(|eval| crate::nomad::evaluations::to_evaluations_as(latest, eval, is_compatible));
             evals.into_iter().flatten().map(evaluation_event).collect()
         }
         Change::Deployment(row) => single_event(row, |deployment| Event {
@@ -72,9 +75,10 @@ fn events_of(change: &Change, latest: &Catalog) -> Vec<Event> {
             kind: deployment_kind(row),
             key: deployment.id.to_string(),
             filter_keys: vec![deployment.job_id.name().to_owned()],
-            payload: json!({ "Deployment": to_deployment(row, deployment) }),
+            payload: json!({ "Deployment": crate::nomad::deployments::to_deployment(latest, &final_state(row, deployment), is_compatible) }),
         }),
-        Change::Allocation(row) => single_event(row, |alloc| alloc_event(row, alloc)),
+        Change::Allocation(row) => single_event(row, |alloc| alloc_event(row, alloc, views)),
+        Change::Node(row) if !row.before.iter().chain(&row.after).any(|node| node.runs_tasks()) => Vec::new(),
         Change::Node(row) => {
             let node_events = single_event(row, |node| Event {
                 topic,
@@ -82,12 +86,20 @@ fn events_of(change: &Change, latest: &Catalog) -> Vec<Event> {
                 kind: node_kind(row),
                 key: node.id.to_string(),
                 filter_keys: Vec::new(),
-                payload: json!({ "Node": nomad_api::Node::from(node.as_ref()) }),
+                payload: json!({ "Node": crate::nomad::nodes::to_node(latest, node, is_compatible) }),
             });
             node_events.into_iter().chain(plugin_events(row, latest)).collect()
         }
         Change::Instances(row) => service_events(row),
         Change::Volume(row) => single_event(row, |volume| volume_event(row, volume)),
+        Change::HostVolume(row) => single_event(row, |volume| Event {
+            topic,
+            namespace: volume.namespace.clone(),
+            kind: if row.after.is_some() { "HostVolumeRegistered" } else { "HostVolumeDeleted" },
+            key: volume.id.to_string(),
+            filter_keys: vec![volume.id.to_string(), volume.spec.name.clone(), volume.spec.plugin.clone()],
+            payload: json!({ "Volume": nomad_api::HostVolume::from(volume.as_ref()) }),
+        }),
         Change::Pool(row) => single_event(row, |pool| {
             let kind = if row.after.is_some() { "NodePoolUpserted" } else { "NodePoolDeleted" };
             cluster_event(topic, kind, pool.name.clone(), to_node_pool(pool))
@@ -183,11 +195,12 @@ fn single_event<T>(row: &Row<T>, event: impl Fn(&T) -> Event) -> Vec<Event> {
     row.after.as_ref().or(row.before.as_ref()).map(event).into_iter().collect()
 }
 
-fn alloc_event(row: &Row<Arc<Allocation>>, alloc: &Allocation) -> Event {
+fn alloc_event(row: &Row<Arc<Allocation>>, alloc: &Allocation, views: &AllocViews<'_>) -> Event {
     let deployment = alloc.deployment.as_ref().map(|part| part.id.to_string()).unwrap_or_default();
-    let mut record = json!(nomad_api::AllocationListStub::from(alloc));
-    // List stubs do not have this field.
-    record["DeploymentID"] = json!(deployment);
+    let mut record = json!(views.without_job(alloc));
+    // As in list stubs, these stand in for the job.
+    record["JobType"] = json!(alloc.job.kind.as_str());
+    record["JobVersion"] = json!(alloc.job.version);
     Event {
         topic: "Allocation",
         namespace: alloc.job_id().namespace().to_owned(),
@@ -252,12 +265,12 @@ fn plugin_events(row: &Row<Arc<Node>>, latest: &Catalog) -> Vec<Event> {
 }
 
 /// The deployment after the change. One that was removed while active was cancelled by the purge of its job.
-fn to_deployment(row: &Row<Arc<Deployment>>, deployment: &Deployment) -> nomad_api::Deployment {
+fn final_state(row: &Row<Arc<Deployment>>, deployment: &Deployment) -> Deployment {
     match row.after {
-        Some(_) => deployment.into(),
+        Some(_) => deployment.clone(),
         None => {
             let (status, status_description) = (DeploymentStatus::Cancelled, "the job was stopped".to_owned());
-            (&Deployment { status, status_description, ..deployment.clone() }).into()
+            Deployment { status, status_description, ..deployment.clone() }
         }
     }
 }

@@ -5,7 +5,7 @@
 //! `?after=N` the stream either misses nothing or is rejected, and its heartbeats carry the current index.
 
 use super::Event;
-use super::filter::{Filter, parse_topic, select};
+use super::filter::{Filter, check_topic_syntax, parse_topic, select};
 use crate::request::AppState;
 use crate::request::origin::ForwardedBy;
 use crate::response::HttpError;
@@ -36,11 +36,21 @@ pub(crate) async fn open(
     forwarded_by: Option<Extension<ForwardedBy>>,
     Query(pairs): Query<Vec<(String, String)>>,
 ) -> Result<Response, HttpError> {
-    let request = StreamRequest::parse(&pairs)?;
+    let is_compatible = state.compatibility_mode();
+    if is_compatible {
+        pairs.iter().filter(|(name, _)| name == "topic").try_for_each(|(_, topic)| check_topic_syntax(topic))?;
+    }
+    let mut request = StreamRequest::parse(&pairs)?;
+    if is_compatible {
+        if request.index > state.snapshot().index().0 + 1 {
+            state.read_barrier().await?;
+        }
+        request.follow_nomad(state.snapshot().index().0);
+    }
+    let content_type = if is_compatible { "application/json" } else { "application/x-ndjson" };
     let reports_index = request.reports_index;
     let subscription = request.start(&state, &caller, forwarded_by.is_some()).await?;
-    let head =
-        [("Content-Type", "application/x-ndjson".to_owned()), ("X-Nomad-Index", subscription.index().to_string())];
+    let head = [("Content-Type", content_type.to_owned()), ("X-Nomad-Index", subscription.index().to_string())];
     let lines = subscribe(state, subscription).map(move |batch| Ok::<_, Infallible>(to_line(batch, reports_index)));
     Ok((head, Body::from_stream(lines)).into_response())
 }
@@ -83,6 +93,15 @@ impl StreamRequest {
         }
     }
 
+    /// In Nomad, a stream without an index starts at the oldest retained events, and one with an index beyond `newest`
+    /// with the next ones.
+    fn follow_nomad(&mut self, newest: u64) {
+        self.filter.is_compatible = true;
+        if !self.reports_index {
+            self.index = self.index.clamp(1, newest + 1);
+        }
+    }
+
     /// Subscribes to the events that the caller may read. `is_forwarded` means that a node forwarded the request.
     pub async fn start(
         mut self,
@@ -92,6 +111,13 @@ impl StreamRequest {
     ) -> Result<Subscription, HttpError> {
         // A task gets what its identity allows, as with other requests through its node.
         let is_restricted_node = is_forwarded && state.node_api() != NodeApi::Everything && caller.task().is_none();
+        let is_consuls = |(topic, _): &&(String, String)| ["Key", "Session", "Intention"].contains(&topic.as_str());
+        let consuls = self.filter.topics.iter().find(is_consuls);
+        if let Some((topic, _)) = consuls.filter(|_| state.acl_enforcement().hides_consul_data_from(caller)) {
+            return Err(HttpError::forbidden(format!(
+                "Permission denied: topic `{topic}` is subject to Consul's ACLs; use a blocking query of Consul's API"
+            )));
+        }
         self.filter.restrict_to(caller, is_restricted_node)?;
         let gone = |lagged: Lagged| HttpError::new(StatusCode::GONE, lagged.to_string());
         let seen = self.after.unwrap_or(self.index.saturating_sub(1));
@@ -111,7 +137,7 @@ impl StreamRequest {
 }
 
 fn index(text: &str) -> Result<u64, HttpError> {
-    text.parse().map_err(|_| HttpError::bad_request(format!("Invalid index `{text}`")))
+    text.parse().map_err(|_| HttpError::bad_request(format!("Unable to parse index: Invalid index `{text}`")))
 }
 
 /// A client's filter and its position in the event log.
@@ -243,6 +269,19 @@ mod tests {
         {
             assert!(parse(invalid).is_err(), "{invalid:?}");
         }
+    }
+
+    #[test]
+    fn nomads_streams_start_at_the_closest_retained_index() {
+        let start = |pairs: &[(&str, &str)]| {
+            let mut request = parse(pairs).unwrap();
+            request.follow_nomad(40);
+            request.index
+        };
+        assert_eq!([start(&[]), start(&[("index", "0")]), start(&[("index", "7")])], [1, 1, 7]);
+        assert_eq!(start(&[("index", "9223372036854775807")]), 41);
+        assert_eq!(start(&[("after", "")]), 0, "meshctl's own clients get only new events");
+        assert!(check_topic_syntax("Evaluation:::*").is_err() && check_topic_syntax("Key:a:b").is_ok());
     }
 
     /// The subscribed topic is quiet, while other events arrive continuously and evict old ones.

@@ -22,7 +22,9 @@ fn volume_events_cover_register_claim_and_deregister() {
     let used = Arc::new(CsiVolume { attached, ..CsiVolume::clone(&volume) });
     let emitted = |before: Option<&Arc<CsiVolume>>, after: Option<&Arc<CsiVolume>>| {
         let row = Row { before: before.cloned(), after: after.cloned() };
-        let [event] = events_of(&Change::Volume(row), &Catalog::default()).try_into().expect("one event");
+        let [event] = events_of(&Change::Volume(row), &AllocViews::new(&Catalog::default(), false))
+            .try_into()
+            .expect("one event");
         assert_eq!((event.namespace.as_str(), event.key.as_str()), ("dev", "db"));
         event.kind
     };
@@ -42,7 +44,8 @@ fn cluster_event_payload_is_keyed_by_topic() {
     let pool = Arc::new(model::NodePool::named("gpu"));
     let emitted = |before: Option<&Arc<model::NodePool>>, after: Option<&Arc<model::NodePool>>| {
         let row = Row { before: before.cloned(), after: after.cloned() };
-        let [event] = events_of(&Change::Pool(row), &Catalog::default()).try_into().expect("one event");
+        let [event] =
+            events_of(&Change::Pool(row), &AllocViews::new(&Catalog::default(), false)).try_into().expect("one event");
         assert_eq!((event.key.as_str(), &event.payload["NodePool"]["Name"]), ("gpu", &json!("gpu")));
         event.kind
     };
@@ -98,7 +101,7 @@ fn deployment_id_selects_its_allocations_and_evaluations() {
 fn job_event_includes_the_status() {
     let job = Arc::new(Job { stopped: true, ..Job::named("web") });
     let change = Change::Job(Row { before: None, after: Some(job) });
-    let [event] = events_of(&change, &Catalog::default()).try_into().expect("one event");
+    let [event] = events_of(&change, &AllocViews::new(&Catalog::default(), false)).try_into().expect("one event");
     assert_eq!((event.kind, &event.payload["Job"]["Status"]), ("JobDeregistered", &json!("dead")));
 }
 
@@ -150,7 +153,7 @@ fn deployment_events_distinguish_promotion_health_and_status() {
 fn a_deployment_that_is_removed_with_its_purged_job_is_cancelled() {
     let deployment = Deployment::begin(DeploymentId::from_random(1), &Job::named("web"), BTreeMap::new(), Timestamp(0));
     let removed = Change::Deployment(Row { before: Some(Arc::new(deployment)), after: None });
-    let [event] = events_of(&removed, &Catalog::default()).try_into().expect("one event");
+    let [event] = events_of(&removed, &AllocViews::new(&Catalog::default(), false)).try_into().expect("one event");
     assert_eq!(event.payload["Deployment"]["Status"], "cancelled");
 }
 
@@ -169,6 +172,7 @@ fn operator_topics_are_selected_by_name() {
     let rpc_address = ([10, 0, 0, 2], 4647).into();
     let server = model::ServerRecord { id: model::ServerId(7), name: "s1".to_owned(), rpc_address };
     let intention = Arc::new(model::Intention {
+        details: None,
         source: "web".to_owned(),
         destination: "db@blue".to_owned(),
         allow: false,
@@ -216,8 +220,8 @@ fn topics_select_by_kind_key_and_filter_keys() {
     for topics in [&["Job"][..], &["Allocation:a2"], &["Job:web", "Node"]] {
         assert!(!matches(topics), "{topics:?}");
     }
-    let error = parse_topic("HostVolume:*").unwrap_err();
-    assert_eq!(error.text(), "topic `HostVolume` has no events: host volumes are part of their node; use topic=Node");
+    let error = parse_topic("Operator:*").unwrap_err();
+    assert_eq!(error.text(), "topic `Operator` has no events: it is a feature of Nomad Enterprise");
     assert!(parse_topic("Jobs").is_err());
     assert!(!filter(&[], DEFAULT).matches(&event), "the event is in another namespace");
 }

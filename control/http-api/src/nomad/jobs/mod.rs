@@ -1,37 +1,47 @@
 //! Jobs: list, read, register and stop.
 
 pub(crate) mod actions;
+mod gateways;
 pub(crate) mod operations;
+mod parsing;
 mod permissions;
 pub(crate) mod plan;
 pub(crate) mod scaling;
 pub(crate) mod statuses;
 pub(crate) mod submission;
+pub(crate) mod tags;
+
+pub(crate) use parsing::parse;
 
 use super::namespaces;
 use super::operator::scheduler;
 use crate::federation::check_job_region;
-use crate::nomad::allocations::to_alloc_stub;
+use crate::nomad::allocations::to_alloc_stubs;
+use crate::nomad::errors::{if_not_found, invalid, or_none, prefixed, refused, rejected};
+use crate::nomad::evaluations::to_evaluations_as;
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::identifiers::Name;
 use crate::request::offload;
 use crate::request::params::QueryOptions;
-use crate::response::{ApiResult, HttpError, apply_filter, blocking_query, blocking_query_on, json_response};
+use crate::response::{
+    ApiResult, HttpError, WithQueryMeta, apply_filter, blocking_list, blocking_query_on, json_response,
+};
 use acl::{Capability, Permission};
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use http_util::{Filter, read_body};
+use http_util::Filter;
 use model::namespace::DEFAULT;
 use model::{
-    Allocation, ClientStatus, Command, DesiredStatus, EvalStatus, EvalTrigger, Evaluation, Index, Job, JobId, JobKind,
-    REGION_DEFAULT, Table, validation,
+    Allocation, ClientStatus, Command, DesiredStatus, EvalStatus, EvalTrigger, Evaluation, Index, Job, JobId, Table,
+    validation,
 };
 use nomad_api::replies;
 use permissions::authorize_volumes;
 use serde::Serialize;
 use server::ServerState;
 use server::clock;
+use server::raft::ProposeError;
 use server::scheduling::next_launch;
 use server::state::evals;
 use server::state::watch::Topic;
@@ -45,9 +55,10 @@ pub(crate) const JOB_TABLES: [Table; 3] = [Table::Jobs, Table::Allocs, Table::Ev
 pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> ApiResult {
     let filter = options.filter.take();
     let with_children = options.get("include_children").is_none() || options.is_true("include_children");
-    blocking_query(&state, &options, &JOB_TABLES, |catalog| {
+    blocking_list(&state, &options, &JOB_TABLES, |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ListJobs)?;
-        let jobs = catalog.jobs().filter(|job| with_children || job.parent.is_none());
+        let jobs =
+            catalog.jobs().filter(|job| (with_children || job.parent.is_none()) && !is_hidden(catalog, &options, job));
         let jobs = jobs.filter(|job| scope.contains(job.id.namespace()) && options.matches_prefix(job.id.name()));
         to_job_stubs(catalog, &options, filter.as_ref(), jobs)
     })
@@ -55,18 +66,26 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
 }
 
 pub(crate) async fn read(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
-    blocking_query_job(&state, &options, &id, &JOB_TABLES, |catalog| Ok(to_job(catalog, find(catalog, &options, &id)?)))
-        .await
+    blocking_query_job(&state, &options, &id, &JOB_TABLES, |catalog| {
+        Ok(to_reply(catalog, find(catalog, &options, &id)?, options.compatibility_mode))
+    })
+    .await
 }
 
 pub(crate) async fn versions(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     blocking_query_job(&state, &options, &id, &[Table::Jobs], |catalog| {
-        let job = find(catalog, &options, &id)?;
+        let job = find(catalog, &options, &id).map_err(|error| if_not_found("job versions not found", error))?;
         let versions: Vec<nomad_api::Job> =
             catalog.job_versions(&job.id).iter().map(|job| to_job(catalog, job)).collect();
-        let pairs = versions.iter().zip(versions.iter().skip(1));
-        let diffs: Vec<_> = pairs.map(|(newer, older)| nomad_api::diff_jobs(Some(older), newer)).collect();
-        Ok(replies::JobVersionsResponse { versions, diffs: options.is_true("diffs").then_some(diffs) })
+        let mut diffs = tags::diffs(catalog, &options, &job.id, &versions)?;
+        diffs.iter_mut().flatten().filter(|_| options.compatibility_mode).for_each(plan::flatten_maps);
+        let index = job_index(catalog, &job.id, &[Table::Jobs]);
+        let versions = catalog
+            .job_versions(&job.id)
+            .iter()
+            .map(|job| to_reply(catalog, job, options.compatibility_mode))
+            .collect();
+        Ok(WithQueryMeta::new(&state, &options, index, replies::JobVersionsResponse { versions, diffs }))
     })
     .await
 }
@@ -79,7 +98,10 @@ pub(crate) async fn summary(State(state): AppState, Path(id): Path<Name>, option
         children.fold(job_index(catalog, &job_id, &JOB_TABLES), Index::max)
     };
     let catalog = options.wait_for_index(&state, vec![Topic::Job(job_id.clone())], index).await?;
-    let job = find(&catalog, &options, &id)?;
+    let job = match find(&catalog, &options, &id) {
+        Ok(job) => job,
+        Err(error) => return crate::response::respond::<()>(&state, &options, index(&catalog), Err(error)),
+    };
     let next = match job.periodic.is_some().then(|| Arc::clone(job)) {
         Some(job) => offload::JOBS.run(move || next_launch(&job, clock::now())).await?,
         None => None,
@@ -120,8 +142,7 @@ fn job_index(catalog: &Catalog, id: &JobId, tables: &[Table]) -> Index {
 pub(crate) async fn allocations(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     blocking_query_job(&state, &options, &id, &[Table::Allocs], |catalog| {
         let id = options.job_id(&id);
-        let allocs = catalog.allocs_of_job(&id);
-        Ok(allocs.map(|alloc| to_alloc_stub(catalog, alloc)).collect::<Vec<_>>())
+        Ok(to_alloc_stubs(catalog, &options, catalog.allocs_of_job(&id)))
     })
     .await
 }
@@ -130,7 +151,7 @@ pub(crate) async fn evaluations(State(state): AppState, Path(id): Path<Name>, op
     blocking_query_job(&state, &options, &id, &[Table::Evals], |catalog| {
         let id = options.job_id(&id);
         let evals = catalog.evals_of_job(&id);
-        Ok(evals.flat_map(|eval| crate::nomad::evaluations::to_evaluations(catalog, eval)).collect::<Vec<_>>())
+        Ok(evals.flat_map(|eval| to_evaluations_as(catalog, eval, options.compatibility_mode)).collect::<Vec<_>>())
     })
     .await
 }
@@ -159,6 +180,7 @@ async fn register_job(
     request: nomad_api::JobRegisterRequest,
 ) -> ApiResult {
     let priority = eval_priority(request.eval_priority)?;
+    let mut warnings = request.job.as_ref().map(nomad_api::Job::warnings).unwrap_or_default();
     let mut job = validate_job(state, options, request.job, Capability::RegisterJob).await?;
     let mut enforce_index = request.enforce_index.then_some(Index(request.job_modify_index));
     if request.preserve_counts {
@@ -166,7 +188,13 @@ async fn register_job(
         let seen = scaling::keep_counts(&state.snapshot(), &mut job);
         enforce_index = enforce_index.or(Some(seen));
     }
-    let warning = submission::attach_source(&mut job, request.submission);
+    if request.preserve_resources {
+        state.read_barrier().await?;
+        let seen = scaling::keep_resources(&state.snapshot(), &mut job);
+        enforce_index = enforce_index.or(Some(seen));
+    }
+    warnings.extend(submission::attach_source(&mut job, request.submission));
+    let warning = Some(warnings.join("\n")).filter(|text| !text.is_empty());
     propose_job(state, options, job, enforce_index, priority, warning).await
 }
 
@@ -177,7 +205,9 @@ fn eval_priority(requested: i64) -> Result<Option<u8>, HttpError> {
         Ok(priority @ 1..=validation::PRIORITY_MAX) => Ok(Some(priority)),
         _ => {
             let max = validation::PRIORITY_MAX;
-            Err(HttpError::bad_request(format!("invalid evaluation priority {requested}: expected 1 to {max}")))
+            Err(HttpError::bad_request(format!(
+                "Eval priority must be between 1 and {max} inclusively, not {requested}"
+            )))
         }
     }
 }
@@ -198,7 +228,8 @@ async fn propose_job(
     let warnings = {
         let catalog = state.snapshot();
         scheduler::check_accepts_jobs(&catalog)?;
-        namespaces::apply_defaults(&catalog, &mut job);
+        namespaces::apply_defaults(&catalog, options, &mut job);
+        check_pool(&catalog, options, &job)?;
         let settings_warnings = scheduler::apply_cluster_settings(&catalog, &mut job);
         warning
             .into_iter()
@@ -206,12 +237,28 @@ async fn propose_job(
             .collect::<Vec<_>>()
             .join("\n")
     };
+    let gateways = gateways::entries(&state.snapshot(), &job)?;
     job.submitted_at = clock::now();
     let template = job.is_template();
     let eval = new_job_eval(&job, EvalTrigger::JobRegister, priority);
     // A periodic or parameterized job has no allocations itself, so there is no evaluation to monitor.
     let eval_id = if template { String::new() } else { eval.id.to_string() };
-    let index = state.propose(Command::RegisterJob { job: Box::new(job), eval, enforce_index }).await?.index;
+    let words = conflict_of(&state.snapshot(), &job);
+    let applied = state.propose(Command::RegisterJob { job: Box::new(job), eval, enforce_index }).await;
+    let index = applied
+        .map_err(|error| match (&error, words) {
+            (ProposeError::Refused(model::Refusal::JobInvalid { .. }), Some(words)) => {
+                prefixed(&words, &refused(options, error))
+            }
+            _ => refused(options, error),
+        })?
+        .index;
+    // After the job, so that one that is refused changes no gateway.
+    for entry in gateways {
+        crate::config_entries::store(state, entry).await.map_err(|error| {
+            prefixed("the job is registered, but its gateway is not configured; submit it again", &error)
+        })?;
+    }
     let response = nomad_api::JobRegisterResponse {
         eval_id,
         eval_create_index: if template { 0 } else { index.0 },
@@ -224,19 +271,53 @@ async fn propose_job(
     Ok(json_response(state, options, index, &response))
 }
 
+/// Nomad's words for why the catalog may refuse the job.
+fn conflict_of(catalog: &Catalog, job: &Job) -> Option<String> {
+    let (name, namespace) = (job.id.name(), job.id.namespace());
+    if catalog.check_namespace(namespace).is_err() {
+        return Some(format!("job {name:?} is in nonexistent namespace {namespace:?}"));
+    }
+    let existing = catalog.job(&job.id).filter(|existing| !existing.stopped)?;
+    let change = |what: &str, was: bool, is: bool| match (was, is) {
+        (true, false) => Some(format!("cannot update {what} job to being non-{what}")),
+        (false, true) => Some(format!("cannot update non-{what} job to being {what}")),
+        _ => None,
+    };
+    let (from, to) = (existing.kind.as_str(), job.kind.as_str());
+    (from != to)
+        .then(|| format!("cannot update job from type {from:?} to {to:?}"))
+        .or_else(|| change("periodic", existing.periodic.is_some(), job.periodic.is_some()))
+        .or_else(|| change("parameterized", existing.parameterized.is_some(), job.parameterized.is_some()))
+}
+
+/// Nomad refuses a job for an unknown node pool. Outside compatibility mode, the job waits for the pool's first node.
+fn check_pool(catalog: &Catalog, options: &QueryOptions, job: &Job) -> Result<(), HttpError> {
+    let (name, pool) = (job.id.name(), job.node_pool.as_str());
+    let is_built_in = ["default", model::NodePool::ALL].contains(&pool);
+    if !options.compatibility_mode || is_built_in || catalog.pools().contains_key(pool) {
+        return Ok(());
+    }
+    let next_step = "create it with `meshctl node pool apply`";
+    Err(invalid(options, format!("job {name:?} is in nonexistent node pool {pool:?}; {next_step}")))
+}
+
 pub(crate) async fn deregister(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     let invalid = |text: &str| HttpError::bad_request(format!("invalid eval_priority `{text}`: expected an integer"));
     let requested: Option<i64> =
         options.get("eval_priority").map(|text| text.parse().map_err(|_| invalid(text))).transpose()?;
     let priority = eval_priority(requested.unwrap_or(0))?;
     state.read_barrier().await?;
-    let (job_id, eval) = {
-        let catalog = state.snapshot();
-        let job = find(&catalog, &options, &id)?;
-        (job.id.clone(), new_job_eval(job, EvalTrigger::JobDeregister, priority))
+    let Some(job) = or_none(&options, find(&state.snapshot(), &options, &id).cloned())? else {
+        let response = nomad_api::JobDeregisterResponse::default();
+        return Ok(json_response(&state, &options, state.snapshot().table_index(Table::Jobs), &response));
     };
-    let eval_id = eval.id.to_string();
-    let command = Command::DeregisterJob { job_id, purge: options.is_true("purge"), eval };
+    let (eval, purge) = (new_job_eval(&job, EvalTrigger::JobDeregister, priority), options.is_true("purge"));
+    let eval_id = if options.compatibility_mode && job.is_template() { String::new() } else { eval.id.to_string() };
+    let command = if options.is_true("no_shutdown_delay") {
+        Command::StopWithoutDelay { target: model::StopTarget::Job { purge }, eval }
+    } else {
+        Command::DeregisterJob { job_id: job.id.clone(), purge, eval }
+    };
     let index = state.propose(command).await?.index;
     let response = nomad_api::JobDeregisterResponse {
         eval_id,
@@ -249,47 +330,10 @@ pub(crate) async fn deregister(State(state): AppState, Path(id): Path<Name>, opt
     Ok(json_response(&state, &options, index, &response))
 }
 
-pub(crate) async fn parse(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
-    let request: nomad_api::JobsParseRequest = read_body(&body)?;
-    let mut inputs = jobspec::Inputs::default();
-    inputs.namespace = options.namespace().to_owned();
-    // As with Nomad, one set of values may serve several files.
-    inputs.is_lenient = true;
-    let (variables, text) = (request.variables, request.job_hcl);
-    let parsed = offload::DRY_RUNS.run(move || {
-        inputs.read_file("Variables", &variables).map_err(|error| HttpError::bad_request(error.to_string()))?;
-        jobspec::parse_hcl_with("job", &text, &inputs).map_err(|error| HttpError::bad_request(error.to_string()))
-    });
-    let job = parsed.await??.job;
-    let api_job = nomad_api::Job::as_written(&job);
-    let api_job = if request.canonicalize { api_job } else { without_defaults(api_job) };
-    Ok(json_response(&state, &options, state.snapshot().table_index(Table::Jobs), &api_job))
-}
-
-/// Removes the fields that have their default values. Clients fill in their own region or namespace only where the job
-/// has none.
-fn without_defaults(job: nomad_api::Job) -> nomad_api::Job {
-    let unless = |default: &str, value: Option<String>| value.filter(|value| value != default);
-    nomad_api::Job {
-        region: unless(REGION_DEFAULT, job.region),
-        namespace: unless(DEFAULT, job.namespace),
-        node_pool: unless("", job.node_pool),
-        kind: unless(JobKind::Service.as_str(), job.kind),
-        priority: job.priority.filter(|priority| *priority != i64::from(validation::DEFAULT_PRIORITY)),
-        all_at_once: job.all_at_once.filter(|all| *all),
-        parent_id: None,
-        stop: None,
-        version: None,
-        submit_time: None,
-        stable: None,
-        ..job
-    }
-}
-
 pub(crate) async fn validate(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
     let request: nomad_api::JobRegisterRequest = read_body(&body)?;
     let job = request.job.ok_or_else(|| HttpError::bad_request("Job must be specified"))?;
-    let region = state.region().to_owned();
+    let (region, warnings) = (state.region().to_owned(), job.warnings().join("\n"));
     let problems = offload::JOBS.run(move || match Job::try_from(job) {
         Ok(job) => {
             let checks = [check_periodic(&job), check_job_region(&region, &job.region)];
@@ -301,8 +345,8 @@ pub(crate) async fn validate(State(state): AppState, options: QueryOptions, body
     let response = replies::JobValidateResponse {
         driver_config_validated: true,
         error: problems.join("\n"),
-        validation_errors: problems,
-        warnings: String::new(),
+        validation_errors: Some(problems).filter(|problems| !(problems.is_empty() && options.compatibility_mode)),
+        warnings,
     };
     Ok(json_response(&state, &options, state.snapshot().table_index(Table::Jobs), &response))
 }
@@ -329,28 +373,39 @@ async fn validate_job(
     let mut job = job.ok_or_else(|| HttpError::bad_request("Job must be specified"))?;
     job.namespace = options.get("namespace").map(str::to_owned).or(job.namespace);
     job.region = options.get("region").map(str::to_owned).or(job.region);
-    if job.stop == Some(true) {
-        return Err(HttpError::not_implemented(
-            "Job.Stop is not supported yet: a job cannot be registered as stopped; remove the field",
+    let stopped = job.stop == Some(true);
+    let (cluster, needed) = (state.snapshot().feature_level(), model::features::STOPPED_REGISTRATION);
+    if stopped && cluster < needed {
+        return Err(prefixed(
+            "cannot register a job with Stop",
+            &ProposeError::FeatureLevel { cluster, needed }.into(),
         ));
     }
+    let has_id = job.id.as_ref().is_some_and(|id| !id.is_empty());
     let namespace = job.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT);
     options.require(Permission::Namespace { namespace, capability })?;
     let validated = offload::JOBS.run(move || {
         let job = Job::try_from(job).map_err(|error| HttpError::bad_request(error.to_string()))?;
         check_periodic(&job).map(|()| job)
     });
-    let job = validated.await??;
+    let job = validated.await?.map_err(|error| {
+        if has_id { rejected(options, error) } else { prefixed("Job ID hasn't been provided", &error) }
+    })?;
     check_job_region(state.region(), &job.region)?;
-    Ok(Job { region: state.region().to_owned(), ..job })
+    Ok(Job { region: state.region().to_owned(), stopped, ..job })
 }
 
 pub(crate) fn find<'a>(catalog: &'a Catalog, options: &QueryOptions, name: &Name) -> Result<&'a Arc<Job>, HttpError> {
     let missing = || match catalog.check_namespace(options.namespace()) {
         Ok(()) => HttpError::not_found("job not found"),
-        Err(reason) => HttpError::not_found(reason.to_string()),
+        Err(reason) => HttpError::not_found(format!("job not found: {reason}")),
     };
-    catalog.job(&options.job_id(name)).ok_or_else(missing)
+    catalog.job(&options.job_id(name)).filter(|job| !is_hidden(catalog, options, job)).ok_or_else(missing)
+}
+
+/// Nomad removes a purged job at once. The catalog keeps it until its allocations have stopped.
+fn is_hidden(catalog: &Catalog, options: &QueryOptions, job: &Job) -> bool {
+    options.compatibility_mode && job.stopped && catalog.is_being_purged(&job.id)
 }
 
 /// Renders a job. All optional fields are set, even for a job that no longer exists, because Go
@@ -363,8 +418,16 @@ pub(crate) fn to_job(catalog: &Catalog, job: &Job) -> nomad_api::Job {
         create_index: Some(indices.map_or(0, |indices| indices.created.0)),
         modify_index: Some(indices.map_or(0, |indices| indices.modified.0)),
         job_modify_index: Some(indices.map_or(0, |indices| indices.job_modified.0)),
+        version_tag: tags::tag_of(catalog, job),
         ..nomad_api::Job::from(job)
     }
+}
+
+/// [`to_job`] with the remaining fields of Nomad's replies.
+pub(crate) fn to_reply(catalog: &Catalog, job: &Job, compatibility_mode: bool) -> nomad_api::Job {
+    let mut reply = to_job(catalog, job).into_reply(compatibility_mode);
+    scaling::identify_policies(catalog, job, &mut reply);
+    reply
 }
 
 /// Converts jobs to list stubs. As in Nomad, a filter applies to all fields of a job.

@@ -1,16 +1,17 @@
 //! Dry run of a job: what registering it would change.
 
+use crate::nomad::errors::rejected;
+use crate::nomad::evaluations::{add_context, with_job_fields};
 use crate::nomad::jobs::validate_job;
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::offload;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, json_response};
 use acl::Capability;
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use http_util::read_body;
-use model::{Command, Envelope, EvalTrigger, Index, Job, Plan, Table};
+use model::{Command, Envelope, EvalStatus, EvalTrigger, Evaluation, Index, Job, Plan, Table};
 use nomad_api::DiffType;
 use scheduler::GroupChanges;
 use server::clock::{self, ClockReading};
@@ -32,14 +33,19 @@ pub(crate) async fn plan(
     super::permissions::authorize_volumes(&options, &job)?;
     state.read_barrier().await?;
     let (catalog, with_diff) = (state.snapshot(), request.diff || options.is_true("diff"));
-    crate::nomad::namespaces::apply_defaults(&catalog, &mut job);
+    crate::nomad::namespaces::apply_defaults(&catalog, &options, &mut job);
     let warnings = crate::nomad::operator::scheduler::apply_cluster_settings(&catalog, &mut job);
+    super::gateways::entries(&catalog, &job)?;
     if request.preserve_counts {
         crate::nomad::jobs::scaling::keep_counts(&catalog, &mut job);
     }
     let (time, seed) = (state.time(), clock::random_seed());
-    let include = Include { diff: with_diff, scores: options.is_true("scores") };
-    let planned = offload::DRY_RUNS.run(move || dry_run(catalog, &job, include, time, seed)).await??;
+    let include =
+        Include { diff: with_diff, scores: options.is_true("scores"), is_compatible: options.compatibility_mode };
+    let planned = offload::DRY_RUNS
+        .run(move || dry_run(catalog, &job, include, time, seed))
+        .await?
+        .map_err(|error| rejected(&options, error))?;
     let response = nomad_api::JobPlanResponse { warnings, ..planned };
     Ok(json_response(&state, &options, state.snapshot().table_index(Table::Jobs), &response))
 }
@@ -49,6 +55,8 @@ pub(crate) async fn plan(
 struct Include {
     diff: bool,
     scores: bool,
+    /// Whether to use Nomad's descriptions and its form of diffs.
+    is_compatible: bool,
 }
 
 fn dry_run(
@@ -66,12 +74,19 @@ fn dry_run(
     let rejection = catalog.apply(Index(catalog.index().0 + 1), &envelope).err();
     rejection.map_or(Ok(()), |error| Err(HttpError::bad_request(error.to_string())))?;
     let (plan, changes) = server::scheduling::explain(&catalog, &eval, time, seed);
-    let failures = plan.failures.iter().map(|(group, failure)| (group.clone(), failure.into()));
+    let failures = plan.failures.iter().map(|(group, failure)| {
+        let mut metric = failure.into();
+        add_context(&catalog, job, group, &mut metric);
+        (group.clone(), metric)
+    });
     // The catalog may have kept counts set by scaling.
     let after = catalog.job(&job.id).map_or(job, |job| job.as_ref());
     let diff = include.diff.then(|| {
         let old_job = before.as_ref().map(|before| nomad_api::Job::from(before.as_ref()));
-        let diff = nomad_api::diff_jobs(old_job.as_ref(), &nomad_api::Job::from(after));
+        let mut diff = nomad_api::diff_jobs(old_job.as_ref(), &nomad_api::Job::from(after));
+        if include.is_compatible {
+            flatten_maps(&mut diff);
+        }
         annotate(diff, &changes, |group, task| {
             before.as_ref().is_some_and(|before| scheduler::keeps_task(before, after, group, task))
         })
@@ -84,10 +99,46 @@ fn dry_run(
         failed_tg_allocs: (!plan.failures.is_empty()).then(|| failures.collect()),
         diff,
         node_scores: include.scores.then(|| crate::views::node_scores(&catalog, job)),
+        created_evals: created_evals(&catalog, &eval, &plan, include.is_compatible),
         job_modify_index: modified,
+        index: modified,
         next_periodic_launch: server::scheduling::next_launch(job, time.now).and_then(nomad_api::rfc3339),
         ..Default::default()
     })
+}
+
+/// The evaluations that would follow the plan: one that waits for capacity, and one for what is delayed.
+fn created_evals(catalog: &Catalog, eval: &Evaluation, plan: &Plan, is_compatible: bool) -> Vec<nomad_api::Evaluation> {
+    let blocked = (!plan.failures.is_empty()).then(|| {
+        nomad_api::Evaluation::blocked(&Evaluation {
+            status: EvalStatus::Blocked,
+            status_description: "waits for capacity".to_owned(),
+            failures: plan.failures.clone(),
+            ..eval.clone()
+        })
+    });
+    let delayed = plan.follow_up_at.map(|wait_until| {
+        let next = evals::new_eval(eval.job_id.clone(), eval.priority, eval.trigger);
+        nomad_api::Evaluation::from(&Evaluation { wait_until, previous: Some(eval.id), ..next })
+    });
+    blocked.into_iter().chain(delayed).map(|created| with_job_fields(catalog, eval, created, is_compatible)).collect()
+}
+
+/// Nomad shows the entries of `Meta` and `Env` as fields such as `Meta[key]`.
+pub(super) fn flatten_maps(diff: &mut nomad_api::JobDiff) {
+    let flatten = |fields: &mut Vec<nomad_api::FieldDiff>, objects: &mut Vec<nomad_api::ObjectDiff>| {
+        for map in objects.extract_if(.., |object| ["Meta", "Env"].contains(&object.name.as_str())) {
+            for field in map.fields {
+                fields.push(nomad_api::FieldDiff { name: format!("{}[{}]", map.name, field.name), ..field });
+            }
+        }
+        fields.sort_by(|a, b| a.name.cmp(&b.name));
+    };
+    flatten(&mut diff.fields, &mut diff.objects);
+    for group in &mut diff.task_groups {
+        flatten(&mut group.fields, &mut group.objects);
+        group.tasks.iter_mut().for_each(|task| flatten(&mut task.fields, &mut task.objects));
+    }
 }
 
 /// The allocations of other jobs that would be preempted.
@@ -127,6 +178,12 @@ fn annotate(
                 _ => "forces create/destroy update",
             };
             task.annotations.push(forced.to_owned());
+        }
+        if let Some(count) = group.fields.iter_mut().find(|field| field.name == "Count") {
+            let [old, new] = [&count.old, &count.new].map(|text| text.parse::<u64>().unwrap_or(0));
+            count
+                .annotations
+                .extend((old != new).then(|| if new > old { "forces create" } else { "forces destroy" }.to_owned()));
         }
         let Some(changes) = changes.get(&group.name) else { continue };
         let counted = [

@@ -1,21 +1,22 @@
 //! Job scaling: the policies that autoscalers read, their scale requests, and the history of scaling events.
 
+use crate::nomad::errors::{check_same_id, if_not_found, refused};
 use crate::nomad::jobs::{JOB_TABLES, blocking_query_job, find};
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::identifiers::Name;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, blocking_query, json_response};
 use acl::{Capability, Permission};
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use http_util::read_body;
 use model::{
     Allocation, ClientStatus, Command, DesiredStatus, EvalTrigger, Index, Job, Scaling, ScalingEvent, Table, TaskGroup,
     Timestamp,
 };
 use nomad_api::replies;
 use serde_json::Value;
+use server::raft::ProposeError;
 use server::state::evals;
 
 /// Maximum size of an event's message and metadata.
@@ -30,14 +31,30 @@ pub(crate) async fn scale(
     let request: nomad_api::JobScaleRequest = read_body(&body)?;
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    let job = find(&catalog, &options, &id)?;
+    let target = request.target.get("Job").map_or("", String::as_str);
+    check_same_id(&options, &id, target, "job ID in payload did not match URL")?;
+    let job =
+        find(&catalog, &options, &id).map_err(|error| if_not_found(&format!("job {:?} not found", &*id), error))?;
+    let expected = Index(request.job_modify_index);
+    let current = catalog.job_indices(&job.id).map_or(Index(0), |indices| indices.job_modified);
+    if expected != Index(0) && expected != current {
+        let conflict = model::Refusal::JobIndexConflict { id: job.id.clone(), expected, current };
+        return Err(refused(&options, ProposeError::Refused(conflict)));
+    }
     let event = to_scaling_event(job, request)?;
     if event.count.is_some() {
         crate::nomad::operator::scheduler::check_accepts_jobs(&catalog)?;
     }
     let eval = evals::for_job(job, EvalTrigger::JobRegister);
     let eval_id = if event.count.is_some() { eval.id.to_string() } else { String::new() };
-    let index = state.propose(Command::ScaleJob { job_id: job.id.clone(), event, eval }).await?.index;
+    let applied = state.propose(Command::ScaleJob { job_id: job.id.clone(), event, eval }).await;
+    // Nomad's texts for these do not begin with the job's name.
+    let index = applied
+        .map_err(|error| match error {
+            ProposeError::Refused(model::Refusal::JobInvalid { reason, .. }) => HttpError::bad_request(reason),
+            _ => error.into(),
+        })?
+        .index;
     let response = nomad_api::JobRegisterResponse {
         eval_create_index: if eval_id.is_empty() { 0 } else { index.0 },
         eval_id,
@@ -50,19 +67,28 @@ pub(crate) async fn scale(
 }
 
 fn to_scaling_event(job: &Job, request: nomad_api::JobScaleRequest) -> Result<ScalingEvent, HttpError> {
-    let count =
-        |count: i64| u32::try_from(count).map_err(|_| HttpError::bad_request(format!("Count {count} is out of range")));
-    let count = match (request.count, request.error) {
-        (Some(_), true) => return Err(HttpError::bad_request("Count must not be set together with Error")),
-        (None, false) if request.message.is_empty() => {
-            return Err(HttpError::bad_request("either Count or Message must be specified"));
-        }
-        (wanted, _) => wanted.map(count).transpose()?,
-    };
     let group = match (request.target.get("Group"), job.groups.as_slice()) {
         (Some(name), _) if !name.is_empty() => name.clone(),
         (_, [only]) => only.name.clone(),
-        _ => return Err(HttpError::bad_request("Target.Group must name one of the job's groups")),
+        _ => return Err(HttpError::bad_request("missing task group name for scaling action; set Target.Group")),
+    };
+    if job.group(&group).is_none() {
+        return Err(HttpError::bad_request(format!(
+            "task group {group:?} specified for scaling does not exist in job"
+        )));
+    }
+    let count = |count: i64| {
+        let problem = if count < 0 { "can't be negative" } else { "is too large" };
+        u32::try_from(count).map_err(|_| HttpError::bad_request(format!("scaling action count {problem}: {count}")))
+    };
+    let count = match (request.count, request.error) {
+        (Some(_), true) => {
+            return Err(HttpError::bad_request("scaling action should not contain count if error is true"));
+        }
+        (None, false) if request.message.is_empty() && request.meta.is_none() => {
+            return Err(HttpError::bad_request("either Count or Message must be specified"));
+        }
+        (wanted, _) => wanted.map(count).transpose()?,
     };
     let meta = request.meta.map(|meta| Value::Object(meta).to_string()).unwrap_or_default();
     if meta.len() + request.message.len() > EVENT_BYTES_MAX {
@@ -87,6 +113,18 @@ pub(super) fn keep_counts(catalog: &Catalog, job: &mut Job) -> Index {
     for group in job.groups.iter_mut().filter(|_| !existing.stopped) {
         let Some(count) = existing.group(&group.name).map(|existing| existing.count) else { continue };
         group.count = group.scaling.as_ref().map_or(count, |scaling| count.clamp(scaling.min, scaling.max));
+    }
+    catalog.job_indices(&job.id).map_or(Index(0), |indices| indices.job_modified)
+}
+
+/// Like [`keep_counts`], for the resources of the tasks.
+pub(super) fn keep_resources(catalog: &Catalog, job: &mut Job) -> Index {
+    let Some(existing) = catalog.job(&job.id) else { return Index(0) };
+    for group in &mut job.groups {
+        for before in existing.group(&group.name).into_iter().flat_map(|existing| &existing.tasks) {
+            let same = group.tasks.iter_mut().filter(|task| task.name == before.name);
+            same.for_each(|task| task.resources = before.resources);
+        }
     }
     catalog.job_indices(&job.id).map_or(Index(0), |indices| indices.job_modified)
 }
@@ -147,10 +185,11 @@ pub(crate) async fn policies(State(state): AppState, options: QueryOptions) -> A
     blocking_query(&state, &options, &[Table::Jobs], |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ReadScaling)?;
         let is_for_job = |policy: &Policy<'_>| options.get("job").is_none_or(|id| policy.job.id.name() == id);
-        let is_horizontal = options.get("type").is_none_or(|kind| "horizontal".starts_with(kind));
+        // Nomad's community edition lists only the policies of groups, and its autoscaler expects no others.
+        let has_type = |policy: &Policy<'_>| policy.kind.starts_with(options.get("type").unwrap_or(HORIZONTAL));
         let visible = all_policies(catalog).filter(|policy| scope.contains(policy.job.id.namespace()));
         let listed =
-            visible.filter(|policy| is_horizontal && is_for_job(policy) && options.matches_prefix(&policy.id()));
+            visible.filter(|policy| has_type(policy) && is_for_job(policy) && options.matches_prefix(&policy.id()));
         Ok(listed.map(|policy| policy.stub(catalog)).collect::<Vec<_>>())
     })
     .await
@@ -170,23 +209,53 @@ pub(crate) async fn policy(State(state): AppState, Path(id): Path<String>, optio
     .await
 }
 
-/// The scaling policy of a group. Its id is derived from namespace, job and group.
+const HORIZONTAL: &str = "horizontal";
+
+/// The scaling policy of a group or a task. Its id is derived from its target.
 pub(crate) struct Policy<'c> {
     pub job: &'c Job,
     group: &'c TaskGroup,
-    scaling: &'c Scaling,
+    task: Option<&'c str>,
+    kind: &'static str,
+    min: u32,
+    max: Option<u32>,
+    enabled: bool,
+    policy: &'c str,
 }
 
 pub(crate) fn all_policies(catalog: &Catalog) -> impl Iterator<Item = Policy<'_>> {
-    let jobs = catalog.jobs().filter(|job| !job.stopped);
-    jobs.flat_map(|job| {
-        job.groups.iter().filter_map(|group| Some(Policy { job, group, scaling: group.scaling.as_ref()? }))
-    })
+    let groups =
+        catalog.jobs().filter(|job| !job.stopped).flat_map(|job| job.groups.iter().map(move |group| (job, group)));
+    groups.flat_map(|(job, group)| Policy::of_group(job, group).into_iter().chain(Policy::of_tasks(job, group)))
 }
 
-impl Policy<'_> {
+/// Adds the ids and indexes of the groups' policies to the JSON of their job.
+pub(super) fn identify_policies(catalog: &Catalog, job: &Job, reply: &mut nomad_api::Job) {
+    for (converted, group) in reply.task_groups.iter_mut().flatten().zip(&job.groups) {
+        let Some((scaling, policy)) = converted.scaling.as_mut().zip(Policy::of_group(job, group)) else { continue };
+        let replies::ScalingPolicy { id, create_index, modify_index, .. } = policy.stub(catalog);
+        let fields = [("ID", id.into()), ("CreateIndex", create_index.into()), ("ModifyIndex", modify_index.into())];
+        scaling.others.extend(fields.map(|(name, value): (&str, Value)| (name.to_owned(), value)));
+    }
+}
+
+impl<'c> Policy<'c> {
+    fn of_group(job: &'c Job, group: &'c TaskGroup) -> Option<Self> {
+        let Scaling { min, max, enabled, policy, .. } = group.scaling.as_ref()?;
+        Some(Self { job, group, task: None, kind: HORIZONTAL, min: *min, max: Some(*max), enabled: *enabled, policy })
+    }
+
+    fn of_tasks(job: &'c Job, group: &'c TaskGroup) -> impl Iterator<Item = Self> {
+        let all = group.tasks.iter().flat_map(|task| task.scaling.iter().map(|scaling| (task.name.as_str(), scaling)));
+        all.map(move |(task, model::TaskScaling { resource, min, max, enabled, policy })| {
+            let kind = resource.policy_type();
+            Self { job, group, task: Some(task), kind, min: *min, max: *max, enabled: *enabled, policy }
+        })
+    }
+
     pub fn id(&self) -> String {
-        let target = [self.job.id.namespace(), self.job.id.name(), &self.group.name].join("\n");
+        let mut target = [self.job.id.namespace(), self.job.id.name(), &self.group.name].join("\n");
+        target.extend(self.task.into_iter().flat_map(|task| ["\0", task, "\0", self.kind]));
         let digest = pki::sha256(target.as_bytes());
         let bits = digest.iter().take(16).fold(0, |bits: u128, byte| (bits << 8) | u128::from(*byte));
         uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid().to_string()
@@ -196,12 +265,13 @@ impl Policy<'_> {
         let indices = catalog.job_indices(&self.job.id);
         replies::ScalingPolicy {
             id: self.id(),
-            enabled: self.scaling.enabled,
-            kind: "horizontal".to_owned(),
+            enabled: self.enabled,
+            kind: self.kind.to_owned(),
             target: replies::ScalingTarget {
                 namespace: self.job.id.namespace().to_owned(),
                 job: self.job.id.name().to_owned(),
                 group: self.group.name.clone(),
+                task: self.task.map(str::to_owned),
             },
             create_index: indices.map_or(0, |indices| indices.created.0),
             modify_index: indices.map_or(0, |indices| indices.job_modified.0),
@@ -211,9 +281,9 @@ impl Policy<'_> {
 
     fn full(&self, catalog: &Catalog) -> replies::ScalingPolicy {
         replies::ScalingPolicy {
-            min: Some(self.scaling.min),
-            max: Some(self.scaling.max),
-            policy: Some(serde_json::from_str(&self.scaling.policy).unwrap_or(Value::Null)),
+            min: Some(self.min),
+            max: self.max,
+            policy: Some(serde_json::from_str(self.policy).unwrap_or(Value::Null)),
             ..self.stub(catalog)
         }
     }

@@ -1,5 +1,6 @@
 //! Job submissions: the source text and variables that a job was submitted with.
 
+use crate::nomad::errors::if_not_found;
 use crate::nomad::jobs::{blocking_query_job, find};
 use crate::request::AppState;
 use crate::request::identifiers::Name;
@@ -31,11 +32,14 @@ pub(super) fn attach_source(job: &mut Job, submission: Option<nomad_api::JobSubm
 }
 
 pub(crate) async fn read(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
-    let invalid =
-        |text: &str| HttpError::bad_request(format!("invalid version `{text}`: expected a non-negative integer"));
+    let invalid = |text: &str| {
+        HttpError::bad_request(format!(
+            "Unable to parse job submission version parameter `{text}`: expected a non-negative integer"
+        ))
+    };
     let version = options.get("version").map(|text| text.parse::<u64>().map_err(|_| invalid(text))).transpose()?;
     blocking_query_job(&state, &options, &id, &[Table::Jobs], |catalog| {
-        let job = find(catalog, &options, &id)?;
+        let job = find(catalog, &options, &id).map_err(|error| if_not_found("job source not found", error))?;
         let version = version.unwrap_or(job.version);
         let source = catalog.job_source(&job.id, version);
         let source = source.ok_or_else(|| HttpError::not_found("job source not found"))?;
@@ -43,6 +47,7 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<Name>, options: 
             namespace: job.id.namespace().to_owned(),
             job_id: job.id.name().to_owned(),
             version,
+            job_modify_index: catalog.job_indices(&job.id).map_or(0, |indices| indices.job_modified.0),
             source: source.text.clone(),
             format: source.format.clone(),
             variables: source.variable_files.clone(),

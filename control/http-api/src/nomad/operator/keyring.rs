@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use model::{Command, SigningKey, SigningKeyChange, Table};
+use model::{Command, Index, SigningKey, SigningKeyChange, Table};
 use nomad_api::replies;
 use serde_json::{Value, json};
 use server::raft::api_index;
@@ -46,6 +46,10 @@ pub(crate) async fn oidc_discovery(State(state): AppState) -> Result<Response, H
 }
 
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
+    // Otherwise the first key is created only when a task needs it. Clients expect that there always is one.
+    if state.compatibility_mode() {
+        state.workload_keys().published().await?;
+    }
     let catalog = options.wait_for_tables(&state, &[Table::Cluster]).await?;
     let keys: Vec<_> = catalog.signing_keys().iter().enumerate().map(to_key_meta).collect();
     Ok(json_response(&state, &options, catalog.table_index(Table::Cluster), &keys))
@@ -71,14 +75,21 @@ pub(crate) async fn rotate(State(state): AppState, options: QueryOptions) -> Res
     state.workload_keys().rotate().await?;
     let catalog = state.snapshot();
     let key = catalog.signing_keys().first().map(|key| to_key_meta((0, key)));
-    Ok(axum::Json(json!({ "Key": key, "Index": api_index(catalog.index()) })).into_response())
+    Ok(json_response(&state, &options, catalog.index(), &json!({ "Key": key, "Index": api_index(catalog.index()) })))
 }
 
-pub(crate) async fn remove(State(state): AppState, Path(id): Path<String>) -> Result<Response, HttpError> {
+pub(crate) async fn remove(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    state.read_barrier().await?;
     if !state.snapshot().signing_keys().iter().any(|key| key.id == id) {
+        if state.compatibility_mode() {
+            return Ok(json_response(&state, &options, Index::default(), &json!({ "Index": 0 })));
+        }
         return Err(HttpError::not_found(format!("signing key {id:?} not found")));
+    }
+    if state.compatibility_mode() && state.snapshot().signing_keys().first().is_some_and(|key| key.id == id) {
+        return Err(HttpError::internal("active root key cannot be deleted - call rotate first"));
     }
     let change = SigningKeyChange::Remove { ids: vec![id] };
     let applied = state.propose(Command::ChangeSigningKeys(change)).await?;
-    Ok(axum::Json(json!({ "Index": api_index(applied.index) })).into_response())
+    Ok(json_response(&state, &options, applied.index, &json!({ "Index": api_index(applied.index) })))
 }

@@ -1,5 +1,6 @@
 //! The scheduler configuration, and its effect on jobs that are registered.
 
+pub(crate) use crate::operator::update_settings;
 use crate::request::AppState;
 use crate::request::body::RequestBody;
 use crate::request::params::QueryOptions;
@@ -9,11 +10,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use catalog::Catalog;
 use http_util::read_body;
-use model::{Algorithm, Command, Index, Job, Rebalance, Refusal, SchedulerSettings, Table};
+use model::{Algorithm, Command, Job, Rebalance, SchedulerSettings, Table};
 use nomad_api::replies;
 use serde::Deserialize;
-use server::ServerState;
-use server::raft::{ProposeError, api_index};
+use server::raft::api_index;
 
 pub(crate) async fn settings(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
@@ -24,6 +24,7 @@ pub(crate) async fn settings(State(state): AppState, options: QueryOptions) -> A
             index,
             known_leader: true,
             last_contact: 0,
+            next_token: String::new(),
         })
     })
     .await
@@ -71,25 +72,6 @@ pub(crate) async fn set(State(state): AppState, options: QueryOptions, body: Req
     Ok(json_response(&state, &options, index, &replies::SchedulerSetConfigurationResponse { updated, index: index.0 }))
 }
 
-/// Updates settings by read-modify-write. `command` builds a check-and-set from the current catalog. After a concurrent
-/// change it is retried if `retry_on_conflict` is set. Returns whether the settings were updated, and their index.
-pub(crate) async fn update_settings(
-    state: &ServerState,
-    command: impl Fn(&Catalog) -> Result<Command, HttpError>,
-    retry_on_conflict: bool,
-) -> Result<(bool, Index), HttpError> {
-    loop {
-        state.read_barrier().await?;
-        let command = command(&state.snapshot())?;
-        match state.propose(command).await {
-            Ok(applied) => return Ok((true, applied.index)),
-            Err(ProposeError::Refused(Refusal::CasMismatch { .. })) if retry_on_conflict => {}
-            Err(ProposeError::Refused(Refusal::CasMismatch { current, .. })) => return Ok((false, current)),
-            Err(error) => return Err(error.into()),
-        }
-    }
-}
-
 fn merge(mut settings: SchedulerSettings, body: &ConfigurationRequest) -> Result<SchedulerSettings, HttpError> {
     if body.node_limit_for_feasibility_checks != 0 {
         return Err(HttpError::not_implemented("NodeLimitForFeasibilityChecks is not supported yet; remove it"));
@@ -121,7 +103,11 @@ fn merge(mut settings: SchedulerSettings, body: &ConfigurationRequest) -> Result
 }
 
 pub(crate) fn parse_algorithm(text: &str) -> Result<Algorithm, HttpError> {
-    let unknown = || HttpError::bad_request(format!("invalid SchedulerAlgorithm {text:?}: expected binpack or spread"));
+    let unknown = || {
+        HttpError::bad_request(format!(
+            "invalid scheduler algorithm: {text}; set SchedulerAlgorithm to binpack or spread"
+        ))
+    };
     Algorithm::parse(text).ok_or_else(unknown)
 }
 

@@ -228,5 +228,6 @@ fn new_session(path: &str, requested: Option<&LockBody>) -> Result<LockSession, 
         behavior: SessionBehavior::Delete,
         created_at_index: Index(0),
         renewed_at_index: Index(0),
+        details: Default::default(),
     })
 }

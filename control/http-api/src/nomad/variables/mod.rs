@@ -2,8 +2,9 @@
 
 mod locks;
 
+use crate::nomad::errors::{invalid, prefixed, rejected};
 use crate::request::AppState;
-use crate::request::body::RequestBody;
+use crate::request::body::{RequestBody, read_body};
 use crate::request::identifiers::Name;
 use crate::request::params::cas;
 use crate::request::params::{ALL_NAMESPACES, QueryOptions};
@@ -15,7 +16,6 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use catalog::Catalog;
-use http_util::read_body;
 use locks::{LockBody, Operation};
 use model::store::VARIABLE_BYTES_MAX;
 use model::{Command, Index, LockSessionId, Refusal, Table, Variable, VariableChange};
@@ -27,12 +27,12 @@ use server::raft::ProposeError;
 use server::state::watch::Topic;
 use std::collections::BTreeMap;
 
+const RESERVED_PATHS: &str = "only paths at \"nomad/jobs\" or \"nomad/job-templates\" and below are valid paths under the top-level \"nomad\" directory";
+
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
     crate::response::blocking_query(&state, &options, &[Table::Variables], |catalog| {
         let namespace = options.namespace();
-        if namespace != ALL_NAMESPACES {
-            catalog.check_namespace(namespace).map_err(|error| HttpError::not_found(error.to_string()))?;
-        }
+        options.check_namespace(catalog)?;
         let is_requested = |name: &str| namespace == ALL_NAMESPACES || namespace == name;
         let listed = catalog.variables().filter(|variable| {
             let Variable { namespace, path, .. } = variable.as_ref();
@@ -56,7 +56,10 @@ pub(crate) async fn read(State(state): AppState, Path(path): Path<Name>, options
     match find(&catalog) {
         Some(found) => Ok(json_response(&state, &options, index, &to_decrypted(&state, &catalog, &found)?)),
         // A client that waits for the variable to be created continues from this index.
-        None => Ok(with_index(HttpError::not_found("variable not found").into_response(), index)),
+        None => {
+            let missing = Err(HttpError::not_found("variable not found"));
+            Ok(with_index(crate::response::respond::<()>(&state, &options, index, missing)?, index))
+        }
     }
 }
 
@@ -116,10 +119,10 @@ async fn put_items(
     let items = serde_json::to_vec(items).map_err(|error| HttpError::internal(error.to_string()))?;
     if items.len() > VARIABLE_BYTES_MAX {
         let text = format!(
-            "Items are {} bytes, and the limit is {VARIABLE_BYTES_MAX}; split them across variables",
+            "variables are limited to 64KiB in total size: Items are {} bytes, and the limit is {VARIABLE_BYTES_MAX}; split them across variables",
             items.len()
         );
-        return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+        return Err(rejected(options, HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, text)));
     }
     let sealed = state.seal().seal_as(&server::auth::variables::purpose(options.namespace(), path), &items);
     let sealed = sealed.map_err(|error| HttpError::internal(error.to_string()))?;
@@ -150,20 +153,34 @@ async fn change_variable(
             let catalog = state.snapshot();
             let value = match options.find_variable(&catalog, path) {
                 Some(found) => json!(to_permitted_variable(state, options, &catalog, found)?),
-                None => {
-                    json!({ "Namespace": options.namespace(), "Path": **path, "ModifyIndex": 0, "CreateIndex": 0 })
-                }
+                None => json!({
+                    "Namespace": options.namespace(), "Path": **path, "Items": null,
+                    "CreateIndex": 0, "CreateTime": 0, "ModifyIndex": 0, "ModifyTime": 0,
+                }),
             };
             let mut response = json_response(state, options, current, &value);
             *response.status_mut() = StatusCode::CONFLICT;
             Ok(Some(response))
         }
         Err(ProposeError::Refused(Refusal::KeyLocked { .. })) => Ok(Some(locks::conflict(state, options, path))),
+        Err(error @ ProposeError::Refused(Refusal::StoreInvalid { .. }))
+            if model::store::path_problem(path).is_some() =>
+        {
+            let words = if path.starts_with("nomad/") {
+                RESERVED_PATHS.to_owned()
+            } else {
+                format!("invalid path {:?}", &**path)
+            };
+            Err(rejected(options, prefixed(&words, &error.into())))
+        }
         Err(error) => Err(error.into()),
     }
 }
 
 fn check_variable(options: &QueryOptions, path: &str, body: &VariableBody) -> Result<(), HttpError> {
+    if options.namespace() == ALL_NAMESPACES {
+        return Err(invalid(options, "can not target wildcard (\"*\")namespace; name one namespace"));
+    }
     if body.namespace.as_deref().is_some_and(|value| !value.is_empty() && value != options.namespace()) {
         return Err(HttpError::bad_request("Namespace does not match the namespace of the request; set ?namespace="));
     }

@@ -1,14 +1,21 @@
 //! Allocations: list, read, checks and stop.
 
+mod views;
+
+pub(crate) use views::AllocViews;
+
+use crate::nomad::errors::if_not_found;
 use crate::request::AppState;
 use crate::request::id_prefix;
 use crate::request::params::QueryOptions;
-use crate::response::{ApiResult, HttpError, apply_filter, blocking_query, blocking_query_record, json_response};
+use crate::response::{ApiResult, HttpError, apply_filter, blocking_list, blocking_query_record, json_response};
 use acl::Capability;
 use axum::extract::{Path, State};
 use catalog::Catalog;
 use http_util::Filter;
-use model::{AllocId, Allocation, Check, CheckState, Command, DesiredStatus, EvalTrigger, Health, Service, Table};
+use model::{
+    AllocId, Allocation, Check, CheckState, Command, EvalTrigger, Health, OnUpdate, Service, StopTarget, Table,
+};
 use nomad_api::replies;
 use server::state::evals;
 use std::collections::BTreeMap;
@@ -16,15 +23,26 @@ use std::sync::Arc;
 
 pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> ApiResult {
     let filter = options.filter.take();
-    blocking_query(&state, &options, &[Table::Allocs], |catalog| {
+    let with_states = options.is_true_by_default("task_states")?;
+    let with_resources = options.is_true("resources") || !(options.has("resources") || options.compatibility_mode);
+    blocking_list(&state, &options, &[Table::Allocs], |catalog| {
+        let views = AllocViews::new(catalog, options.compatibility_mode);
         let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
         let is_listed = |alloc: &&Arc<Allocation>| {
             scope.contains(alloc.job_id().namespace()) && options.matches_prefix(&alloc.id.to_string())
         };
         let mut allocs: Vec<_> = catalog.allocs().filter(is_listed).collect();
         allocs.sort_by_key(|alloc| alloc.created_at_index);
-        let allocs = filter_allocs(catalog, filter.as_ref(), &allocs)?;
-        Ok(allocs.into_iter().map(|alloc| to_alloc_stub(catalog, alloc)).collect::<Vec<_>>())
+        let allocs = filter_allocs(&views, filter.as_ref(), &allocs)?;
+        let stub = |alloc: &Arc<Allocation>| {
+            let stub = views.stub(alloc);
+            nomad_api::AllocationListStub {
+                task_states: stub.task_states.filter(|_| with_states),
+                allocated_resources: stub.allocated_resources.filter(|_| with_resources),
+                ..stub
+            }
+        };
+        Ok(allocs.into_iter().map(stub).collect::<Vec<_>>())
     })
     .await
 }
@@ -32,22 +50,24 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
 /// The allocations that the filter selects. As in Nomad, it may refer to fields that lists omit. Full allocations are
 /// rendered only in that case, because each includes its job, which is slow to serialize.
 fn filter_allocs<'a>(
-    catalog: &Catalog,
+    views: &AllocViews<'_>,
     filter: Option<&Filter>,
     allocs: &[&'a Arc<Allocation>],
 ) -> Result<Vec<&'a Arc<Allocation>>, HttpError> {
-    let by_stub = apply_filter(filter, allocs.iter().copied(), |alloc| to_alloc_stub(catalog, alloc));
-    by_stub.or_else(|_| apply_filter(filter, allocs.iter().copied(), |alloc| to_allocation(catalog, alloc)))
+    let by_stub = apply_filter(filter, allocs.iter().copied(), |alloc| views.stub(alloc));
+    by_stub.or_else(|_| apply_filter(filter, allocs.iter().copied(), |alloc| views.full(alloc)))
 }
 
 pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    blocking_query_record(&state, &options, &id, find_alloc, with_next_allocation).await
+    let view =
+        |catalog: &Catalog, alloc: &Allocation| AllocViews::new(catalog, options.compatibility_mode).detailed(alloc);
+    blocking_query_record(&state, &options, &id, find_alloc, view).await
 }
 
 /// The checks by id, as in Nomad. `Health` contains the exact state, which Nomad's three status
 /// words cannot express.
 pub(crate) async fn checks(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    blocking_query_record(&state, &options, &id, find_alloc, |_, alloc| check_statuses(alloc)).await
+    blocking_query_record(&state, &options, &id, find_client_alloc, |_, alloc| check_statuses(alloc)).await
 }
 
 /// Stops an allocation. The scheduler then places another one.
@@ -55,10 +75,15 @@ pub(crate) async fn stop(State(state): AppState, Path(id): Path<String>, options
     state.read_barrier().await?;
     let (command, eval_id) = {
         let catalog = state.snapshot();
-        let alloc = find_alloc(&catalog, &id)?;
+        let alloc = find_alloc(&catalog, &id).map_err(|error| if_not_found("allocation not found", error))?;
         let eval = evals::for_job(&alloc.job, EvalTrigger::AllocStop);
         let eval_id = eval.id.to_string();
-        (Command::StopAllocs { alloc_ids: vec![alloc.id], evals: vec![eval] }, eval_id)
+        let command = if options.is_true("no_shutdown_delay") {
+            Command::StopWithoutDelay { target: StopTarget::Alloc(alloc.id), eval }
+        } else {
+            Command::StopAllocs { alloc_ids: vec![alloc.id], evals: vec![eval] }
+        };
+        (command, eval_id)
     };
     let index = state.propose(command).await?.index;
     Ok(json_response(&state, &options, index, &replies::AllocStopResponse { eval_id, index: index.0 }))
@@ -95,7 +120,7 @@ fn check_status(
         id: check.id(&service.name),
         check: check.name.clone(),
         group: alloc.name(),
-        mode: "healthiness".to_owned(),
+        mode: if check.on_update == OnUpdate::Ignore { "readiness" } else { "healthiness" }.to_owned(),
         service: service.name.clone(),
         task: task.to_owned(),
         status: status.to_owned(),
@@ -105,33 +130,24 @@ fn check_status(
     }
 }
 
-/// An allocation with the id of its latest replacement. While it should still run, allocations that refer to it are
-/// canaries and not replacements.
-fn with_next_allocation(catalog: &Catalog, alloc: &Allocation) -> nomad_api::Allocation {
-    let is_stopping = !alloc.is_live() || alloc.desired != DesiredStatus::Run;
-    let next = catalog.allocs_of_job(alloc.job_id()).filter(|other| is_stopping && other.previous == Some(alloc.id));
-    let next = next.max_by_key(|next| next.created_at_index);
-    let next_allocation = next.map(|next| next.id.to_string()).unwrap_or_default();
-    nomad_api::Allocation { next_allocation, ..to_allocation(catalog, alloc) }
+/// The list stubs of allocations.
+pub(super) fn to_alloc_stubs<'a>(
+    catalog: &Catalog,
+    options: &QueryOptions,
+    allocs: impl Iterator<Item = &'a Arc<Allocation>>,
+) -> Vec<nomad_api::AllocationListStub> {
+    let views = AllocViews::new(catalog, options.compatibility_mode);
+    allocs.map(|alloc| views.stub(alloc)).collect()
 }
 
-/// An allocation with the address of its node.
-pub(super) fn to_allocation(catalog: &Catalog, alloc: &Allocation) -> nomad_api::Allocation {
-    let job = crate::nomad::jobs::to_job(catalog, &alloc.job);
-    let converted = nomad_api::Allocation { job: Some(job), ..nomad_api::Allocation::from(alloc) };
-    match catalog.node(alloc.node_id) {
-        Some(node) => converted.on(node.address),
-        None => converted,
-    }
-}
-
-/// An allocation's list stub, with the address of its node.
+/// A single list stub, with meshctl's descriptions.
 pub(super) fn to_alloc_stub(catalog: &Catalog, alloc: &Allocation) -> nomad_api::AllocationListStub {
-    let converted = nomad_api::AllocationListStub::from(alloc);
-    match catalog.node(alloc.node_id) {
-        Some(node) => converted.on(node.address),
-        None => converted,
-    }
+    AllocViews::new(catalog, false).stub(alloc)
+}
+
+/// [`find_alloc`] with the error of the routes that Nomad's nodes serve.
+pub(super) fn find_client_alloc<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Allocation>, HttpError> {
+    find_alloc(catalog, id).map_err(|error| if_not_found(&format!("Unknown allocation {id:?}"), error))
 }
 
 pub(crate) fn find_alloc<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Allocation>, HttpError> {
@@ -141,19 +157,8 @@ pub(crate) fn find_alloc<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<A
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, ClientStatus, Job, JobKind, TaskGroup};
+    use model::{Job, JobKind, TaskGroup};
     use server::state::fixtures::{alloc, node};
-
-    #[test]
-    fn replaced_allocation_links_to_its_replacement() {
-        let job = Arc::new(Job { groups: vec![TaskGroup::named("g")], ..Job::named("web") });
-        let old = Allocation { client: ClientStatus::Failed, ..alloc(1, &job, &node(1)) };
-        let new = Allocation { previous: Some(old.id), ..alloc(2, &job, &node(1)) };
-        let allocs = vec![Arc::new(old.clone()), Arc::new(new.clone())];
-        let catalog = Catalog::from_image(CatalogImage { allocs, ..CatalogImage::default() });
-        let next = |alloc: &Allocation| with_next_allocation(&catalog, alloc).next_allocation;
-        assert_eq!((next(&old), next(&new)), (new.id.to_string(), String::new()));
-    }
 
     #[test]
     fn a_filter_may_refer_to_fields_that_the_list_does_not_show() {
@@ -165,7 +170,7 @@ mod tests {
         let count = |text: &str| {
             let filter = Filter::parse(text).expect("a filter");
             let all: Vec<_> = allocs.iter().collect();
-            filter_allocs(&Catalog::default(), Some(&filter), &all).map(|allocs| allocs.len())
+            filter_allocs(&AllocViews::new(&Catalog::default(), false), Some(&filter), &all).map(|allocs| allocs.len())
         };
         assert_eq!(count("Job.Type == batch"), Ok(1));
         assert_eq!(count("JobType == batch"), Ok(1));

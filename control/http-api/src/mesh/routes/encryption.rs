@@ -1,0 +1,52 @@
+//! Why the calls of an edge crossed the network unencrypted. That they did is measured; the reason is inferred.
+
+use model::{Instance, InstanceNetwork, MeshPolicy, MtlsStage};
+use traffic::api::Figures;
+use traffic::{Caller, Transport};
+
+/// Empty if no call was plain. `caller` is `None` for hidden ones.
+pub(super) fn why_plain(
+    traffic: &Figures,
+    caller: Option<&Caller>,
+    service: &str,
+    instances: &[&Instance],
+    policy: &MeshPolicy,
+) -> String {
+    let of_tcp = || {
+        let is_external = |one: &&Instance| one.network == InstanceNetwork::External;
+        match policy.stage(service) {
+            _ if caller == Some(&Caller::Outside) => "clients outside the cluster use a port of the kernel",
+            MtlsStage::Off => "the service's mode is off; see `meshctl mesh mode`",
+            MtlsStage::Accepting => "the mode is being switched; see `meshctl mesh status`",
+            _ if instances.iter().any(is_external) => "an instance is outside the cluster",
+            MtlsStage::Permissive if !policy.plain_nodes.is_empty() => {
+                "a node takes no tunnels, or connections are from before the switch; see `meshctl mesh status`"
+            }
+            _ => "connections are from before the switch, or use a published port",
+        }
+    };
+    let has = |transport| traffic.transports.contains(&transport);
+    let causes =
+        [has(Transport::Plain).then(of_tcp), has(Transport::PlainUdp).then_some("the mesh does not carry UDP")];
+    causes.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::MeshScope;
+
+    #[test]
+    fn a_plain_edge_has_a_reason_in_every_mode() {
+        let why = |stage, caller: Caller, transports: &[Transport]| {
+            let mut policy = MeshPolicy::default();
+            policy.stages.set(MeshScope::Cluster, Some(stage));
+            let traffic = Figures { transports: transports.to_vec(), ..Figures::default() };
+            why_plain(&traffic, Some(&caller), "db", &[], &policy)
+        };
+        assert_eq!(why(MtlsStage::Off, Caller::Node, &[Transport::Mtls, Transport::SameNode]), "");
+        assert!(why(MtlsStage::Off, Caller::Node, &[Transport::Plain]).contains("mode is off"));
+        assert!(why(MtlsStage::Strict, Caller::Outside, &[Transport::Plain]).contains("port of the kernel"));
+        assert_eq!(why(MtlsStage::Strict, Caller::Node, &[Transport::PlainUdp]), "the mesh does not carry UDP");
+    }
+}

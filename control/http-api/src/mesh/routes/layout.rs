@@ -1,0 +1,290 @@
+//! Which routes a routing has, and which instances are behind each, with the rules of the ingress and of the data
+//! path. What depends on the node, such as ports that other programs hold, zones and slow starts, is left out.
+
+use model::{EVERY_PORT, Health, Instance, NodeId, RoutedService, RoutingSnapshot, namespace};
+use nomad_api::routes::cluster::{Redirect, RouteKind};
+use route_tags::edge::{self, EdgePort, EdgeRoute, Proto};
+use route_tags::tag::Excerpt;
+use route_tags::{Matcher, Overrides, RouteSummary, ServiceTags, Table, TargetSummary, host_conflicts};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+pub(super) struct Layout<'a> {
+    pub routes: Vec<RouteLayout<'a>>,
+    /// Tags that are not served as written, by service.
+    pub problems: BTreeMap<String, Vec<String>>,
+}
+
+/// A route. Services are named by their keys.
+#[derive(Default)]
+pub(super) struct RouteLayout<'a> {
+    pub kind: RouteKind,
+    pub name: String,
+    /// The route under which nodes report its traffic.
+    pub series: Option<String>,
+    pub services: Vec<String>,
+    pub overrides: Vec<String>,
+    pub redirects: Vec<Redirect>,
+    pub members: Vec<Member<'a>>,
+}
+
+/// An instance that has the route, whether or not it gets traffic.
+pub(super) struct Member<'a> {
+    pub service: String,
+    pub address: SocketAddr,
+    /// `None` for an address that an override has added.
+    pub instance: Option<&'a Instance>,
+    pub share: f64,
+    pub options: String,
+    pub is_overridden: bool,
+}
+
+/// A routing with what is looked up in it.
+pub(super) struct Topology<'a> {
+    routing: &'a RoutingSnapshot,
+    overrides: &'a Overrides,
+    instances: HashMap<(&'a str, SocketAddr), &'a Instance>,
+    /// A node whose only address is loopback, as in `meshctl dev`. Its ingress reaches instances there.
+    loopback_node: Option<NodeId>,
+}
+
+impl<'a> Topology<'a> {
+    pub fn new(routing: &'a RoutingSnapshot, overrides: &'a Overrides) -> Self {
+        let mut instances: HashMap<_, &Instance> = HashMap::new();
+        for instance in routing.services.values().flat_map(|service| &service.instances) {
+            // A replacement may already have the host port of an instance that drains.
+            let known = instances.entry((instance.service.as_str(), address_of(instance))).or_insert(instance);
+            *known = if instance.is_active() { instance } else { known };
+        }
+        let loopback_node = routing.nodes.iter().find(|node| node.address.is_loopback()).map(|node| node.id);
+        Self { routing, overrides, instances, loopback_node }
+    }
+
+    pub fn instance(&self, service: &str, address: SocketAddr) -> Option<&'a Instance> {
+        let (key, _) = self.routing.services.get_key_value(service)?;
+        self.instances.get(&(key.as_str(), address)).copied()
+    }
+
+    /// The keys of all services, including those that only overrides name.
+    pub fn service_keys(&self) -> BTreeSet<&'a str> {
+        self.routing.services.keys().map(String::as_str).chain(self.overrides.services()).collect()
+    }
+
+    pub fn service(&self, key: &str) -> Option<&'a RoutedService> {
+        self.routing.services.get(key).map(|service| &**service)
+    }
+
+    pub fn instances_of(&self, key: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+        self.service(key).into_iter().flat_map(|service| &service.instances).map(|instance| &**instance)
+    }
+
+    /// The tags from which an ingress builds its table.
+    pub fn http_tags(&self) -> Vec<ServiceTags> {
+        let tags = |key| self.tags(key, self.service(key), self.overrides);
+        self.service_keys().into_iter().filter_map(tags).collect()
+    }
+
+    pub fn layout(&self) -> Layout<'a> {
+        let tags = self.http_tags();
+        let mut layout = Layout { routes: self.ingress_routes(&tags), problems: BTreeMap::new() };
+        let mut conflicts = host_conflicts(&tags);
+        for tags in &tags {
+            for (tag, problem) in tags.problems().chain(conflicts.remove(tags.service.as_str()).unwrap_or_default()) {
+                layout.add_problem(&tags.service, format!("tag `{tag}`: {problem}"));
+            }
+        }
+        self.add_ports(&mut layout);
+        layout.routes.extend(self.routing.services.values().flat_map(|service| vips(service)));
+        layout
+    }
+
+    fn tags(&self, key: &str, service: Option<&RoutedService>, overrides: &Overrides) -> Option<ServiceTags> {
+        ServiceTags::of(key, service, overrides, self.loopback_node)
+    }
+
+    /// The targets that the routes of these services would have with these overrides if all instances were healthy.
+    fn potential_targets<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k str>,
+        overrides: &Overrides,
+    ) -> HashMap<String, Vec<TargetSummary>> {
+        let tags = keys.filter_map(|key| self.tags(key, self.service(key).map(healed).as_ref(), overrides));
+        Table::of(Matcher::Prefix, tags).summaries().into_iter().map(|route| (route.route, route.targets)).collect()
+    }
+
+    fn ingress_routes(&self, tags: &[ServiceTags]) -> Vec<RouteLayout<'a>> {
+        let summaries = Table::of(Matcher::Prefix, tags).summaries();
+        let keys_of = |is_wanted: &dyn Fn(&RouteSummary, &str) -> bool| -> BTreeSet<&str> {
+            let pairs = summaries.iter().flat_map(|route| route.services.iter().map(move |key| (route, key.as_str())));
+            pairs.filter(|(route, key)| is_wanted(route, key)).map(|(_, key)| key).collect()
+        };
+        let ailing = keys_of(&|_, key| self.instances_of(key).any(|one| !one.is_active()));
+        let potential = self.potential_targets(ailing.into_iter(), self.overrides);
+        let overridden = keys_of(&|route, _| !route.overrides.is_empty());
+        let original = self.potential_targets(overridden.into_iter(), &Overrides::default());
+        let route = |summary: RouteSummary| {
+            let [potential, original] = [&potential, &original].map(|by_route| by_route.get(&summary.route));
+            self.ingress_route(summary, potential.map_or(&[], Vec::as_slice), original.map_or(&[], Vec::as_slice))
+        };
+        summaries.into_iter().map(route).collect()
+    }
+
+    fn ingress_route(
+        &self,
+        summary: RouteSummary,
+        potential: &[TargetSummary],
+        original: &[TargetSummary],
+    ) -> RouteLayout<'a> {
+        let RouteSummary { route, services, targets, redirects, overrides, .. } = summary;
+        let original: HashSet<_> = original.iter().map(|one| (&*one.service, one.address, &*one.options)).collect();
+        let is_out = |one: &&TargetSummary| self.instance(&one.service, one.address).is_some_and(|it| !it.is_active());
+        let out = potential.iter().filter(is_out).map(|target| TargetSummary { share: 0.0, ..target.clone() });
+        let member = |TargetSummary { service, address, share, options, .. }| Member {
+            instance: self.instance(&service, address),
+            is_overridden: !overrides.is_empty() && !original.contains(&(&*service, address, &*options)),
+            service,
+            address,
+            share,
+            options,
+        };
+        let members = targets.into_iter().chain(out).map(member).collect();
+        let is_passthrough = route.starts_with("tls://") || route.starts_with("tcp://");
+        let redirect =
+            |route_tags::RedirectSummary { service, status, url, options }| Redirect { service, status, url, options };
+        RouteLayout {
+            kind: if is_passthrough { RouteKind::Passthrough } else { RouteKind::Http },
+            series: Some(route.clone()),
+            name: route,
+            services,
+            overrides,
+            redirects: redirects.into_iter().map(redirect).collect(),
+            members,
+        }
+    }
+
+    /// A port belongs to the service in `default`, or else to the first by name.
+    fn add_ports(&self, layout: &mut Layout<'a>) {
+        let mut services: Vec<&RoutedService> = self.routing.services.values().map(|service| &**service).collect();
+        services.sort_by_key(|service| namespace::split(&service.name).0 != namespace::DEFAULT);
+        let mut ports: BTreeMap<EdgeRoute, RouteLayout<'a>> = BTreeMap::new();
+        for service in services {
+            for (route, instances) in requested_ports(service, layout) {
+                match ports.entry(route) {
+                    Entry::Vacant(free) => drop(free.insert(port(service, route, &instances))),
+                    Entry::Occupied(_) => {
+                        let port = route.port.port;
+                        let problem = format!("port {port} already belongs to another service; choose another port");
+                        layout.add_problem(&service.name, problem);
+                    }
+                }
+            }
+        }
+        layout.routes.extend(ports.into_values());
+    }
+}
+
+impl Layout<'_> {
+    fn add_problem(&mut self, service: &str, problem: String) {
+        let problems = self.problems.entry(service.to_owned()).or_default();
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    }
+}
+
+fn port<'a>(service: &RoutedService, route: EdgeRoute, instances: &[&'a Instance]) -> RouteLayout<'a> {
+    let (port, proto) = (route.port.port, route.port.proto.as_str());
+    RouteLayout {
+        kind: RouteKind::Port,
+        name: format!("{}:{port}/{proto}", route.address.map(host).unwrap_or_default()),
+        series: Some(format!("{proto}://:{port}")),
+        services: vec![service.name.clone()],
+        members: balanced(instances),
+        ..RouteLayout::default()
+    }
+}
+
+fn vips(service: &RoutedService) -> Vec<RouteLayout<'_>> {
+    let mut ports: BTreeMap<EdgePort, Vec<&Instance>> = BTreeMap::new();
+    for declared in &service.ports {
+        ports.extend(with_protos(declared.port, declared.accepts_udp).map(|port| (port, Vec::new())));
+    }
+    for instance in &service.instances {
+        let accepts_udp = instance.tags.iter().any(|tag| edge::enables_udp(tag));
+        for port in instance.vip_port.into_iter().flat_map(|port| with_protos(port, accepts_udp)) {
+            ports.entry(port).or_default().push(instance);
+        }
+    }
+    let route = |(EdgePort { port, proto }, instances): (EdgePort, Vec<_>)| {
+        let port = if port == EVERY_PORT { "any".to_owned() } else { port.to_string() };
+        RouteLayout {
+            kind: RouteKind::Vip,
+            name: format!("{}:{port}/{}", host(service.vip), proto.as_str()),
+            services: vec![service.name.clone()],
+            members: balanced(&instances),
+            ..RouteLayout::default()
+        }
+    };
+    ports.into_iter().filter(|_| !service.vip.is_unspecified()).map(route).collect()
+}
+
+/// The kernel balances among the active instances, or if there is none, among those that only drain.
+fn balanced<'a>(instances: &[&'a Instance]) -> Vec<Member<'a>> {
+    let has_active = instances.iter().any(|instance| instance.is_active());
+    let weight = |instance: &Instance| {
+        let works = instance.health != Health::Critical;
+        if works && !(instance.draining && has_active) { f64::from(instance.weight) } else { 0.0 }
+    };
+    let total: f64 = instances.iter().map(|instance| weight(instance)).sum();
+    let member = |instance: &&'a Instance| Member {
+        service: instance.service.clone(),
+        address: address_of(instance),
+        instance: Some(instance),
+        share: weight(instance) / total.max(1.0),
+        options: String::new(),
+        is_overridden: false,
+    };
+    instances.iter().map(member).collect()
+}
+
+fn healed(service: &RoutedService) -> RoutedService {
+    let mut service = service.clone();
+    for instance in service.instances.iter_mut().filter(|instance| !instance.is_active()).map(Arc::make_mut) {
+        (instance.health, instance.draining) = (Health::Passing, false);
+    }
+    service
+}
+
+/// The kernel ports that a service's tags ask for, each with its instances. Invalid tags become problems.
+fn requested_ports<'a>(service: &'a RoutedService, layout: &mut Layout<'_>) -> BTreeMap<EdgeRoute, Vec<&'a Instance>> {
+    let mut requested: BTreeMap<EdgeRoute, Vec<&Instance>> = BTreeMap::new();
+    for instance in &service.instances {
+        let mut routes = BTreeSet::new();
+        for tag in &instance.tags {
+            match edge::parse(tag) {
+                None => {}
+                Some(Ok(route)) => routes.extend([route]),
+                Some(Err(problem)) => {
+                    layout.add_problem(&service.name, format!("tag `{}`: {problem}", Excerpt::of(tag)))
+                }
+            }
+        }
+        routes.into_iter().for_each(|route| requested.entry(route).or_default().push(instance));
+    }
+    requested
+}
+
+fn with_protos(port: u16, accepts_udp: bool) -> impl Iterator<Item = EdgePort> {
+    [Proto::Tcp].into_iter().chain(accepts_udp.then_some(Proto::Udp)).map(move |proto| EdgePort { port, proto })
+}
+
+fn address_of(instance: &Instance) -> SocketAddr {
+    SocketAddr::new(instance.address, instance.port)
+}
+
+/// An address as it stands before a port.
+fn host(address: IpAddr) -> String {
+    if address.is_ipv6() { format!("[{address}]") } else { address.to_string() }
+}

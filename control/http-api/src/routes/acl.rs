@@ -1,0 +1,108 @@
+//! The routes of both APIs for tokens, policies and roles, and Consul's for intentions and config entries.
+
+use super::Section;
+use crate::consul::{acl as consul, config, intentions};
+use crate::nomad::acl::{auth_methods, one_time, policies, roles, tokens};
+use crate::routes::Requirement::{All, Bootstrap, Open, Unsupported};
+use acl::Kind;
+use acl::Verb::{Read, Write};
+
+pub(super) const NOMAD: &[Section] = sections! {
+    "Tokens, policies and roles" on [Main] {
+        WRITE "/v1/acl/bootstrap" => tokens::bootstrap, Bootstrap, "Creates the first management token, once.";
+        GET "/v1/acl/tokens" => tokens::list, All(Kind::Acl, Read), "Lists tokens.";
+        WRITE "/v1/acl/token" => tokens::create, All(Kind::Acl, Write), "Creates a token.";
+        GET "/v1/acl/token/self" => tokens::read_self, Open, "Reads the caller's token.";
+        WRITE "/v1/acl/token/onetime" => one_time::create, Open, "Creates a one-time token for the caller's token.";
+        WRITE "/v1/acl/token/onetime/exchange" => one_time::exchange, Open,
+            "Exchanges a one-time token for the token that it stands for.";
+        GET "/v1/acl/token/{accessor}" => tokens::read, Open,
+            "Reads the caller's token, or any with `acl:read`; with `acl:write` also a stored secret.";
+        WRITE "/v1/acl/token/{accessor}" => tokens::update, All(Kind::Acl, Write), "Updates a token.";
+        DELETE "/v1/acl/token/{accessor}" => tokens::delete, All(Kind::Acl, Write), "Deletes a token.";
+        GET "/v1/acl/policies" => policies::list, Open, "Lists the caller's policies, or all with `acl:read`.";
+        GET "/v1/acl/policy/self" => policies::list, Open, "The same.";
+        GET "/v1/acl/policy/{name}" => policies::read, Open,
+            "Reads one of the caller's policies, or any with `acl:read`.";
+        WRITE "/v1/acl/policy/{name}" => policies::set, All(Kind::Acl, Write), "Creates or updates a policy.";
+        DELETE "/v1/acl/policy/{name}" => policies::delete, All(Kind::Acl, Write), "Deletes a policy.";
+        GET "/v1/acl/roles" => roles::list, Open, "Lists the caller's roles, or all with `acl:read`.";
+        WRITE "/v1/acl/role" => roles::create, All(Kind::Acl, Write), "Creates a role.";
+        GET "/v1/acl/role/{id}" => roles::read, Open, "Reads one of the caller's roles, or any with `acl:read`.";
+        WRITE "/v1/acl/role/{id}" => roles::update, All(Kind::Acl, Write), "Updates a role.";
+        DELETE "/v1/acl/role/{id}" => roles::delete, All(Kind::Acl, Write), "Deletes a role.";
+        GET "/v1/acl/role/name/{name}" => roles::read_by_name, Open, "Reads a role by name, under the same rule.";
+        GET "/v1/acl/auth-methods" => auth_methods::list, Open, "An empty list: auth methods are not supported.";
+        GET "/v1/acl/binding-rules" => auth_methods::list, All(Kind::Acl, Read), "The same.";
+    }
+};
+
+pub(super) const CONSUL: &[Section] = sections! {
+    "Tokens, policies and roles" on [ConsulAcl] {
+        PUT "/v1/acl/bootstrap" => consul::tokens::bootstrap, Bootstrap, "Creates the first management token, once.";
+        GET "/v1/acl/tokens" => consul::tokens::list, All(Kind::Acl, Read),
+            "Lists tokens; takes `?policy`, `?role` or `?servicename`.";
+        PUT "/v1/acl/token" => consul::tokens::create, All(Kind::Acl, Write), "Creates a token.";
+        GET "/v1/acl/token/self" => consul::tokens::read_self, Open, "Reads the caller's token.";
+        GET "/v1/acl/token/{accessor}" => consul::tokens::read, All(Kind::Acl, Read),
+            "Reads a token; with `acl:write` also a stored secret, with `?expanded=true` its policies and roles.";
+        PUT "/v1/acl/token/{accessor}" => consul::tokens::update, All(Kind::Acl, Write), "Updates a token.";
+        DELETE "/v1/acl/token/{accessor}" => consul::tokens::delete, All(Kind::Acl, Write), "Deletes a token.";
+        PUT "/v1/acl/token/{accessor}/clone" => consul::tokens::clone, All(Kind::Acl, Write),
+            "Creates a token with the same rights.";
+        GET "/v1/acl/policies" => consul::policies::list, All(Kind::Acl, Read), "Lists policies.";
+        PUT "/v1/acl/policy" => consul::policies::create, All(Kind::Acl, Write), "Creates a policy.";
+        GET "/v1/acl/policy/{id}" => consul::policies::read, All(Kind::Acl, Read), "Reads a policy.";
+        PUT "/v1/acl/policy/{id}" => consul::policies::update, All(Kind::Acl, Write), "Updates a policy.";
+        DELETE "/v1/acl/policy/{id}" => consul::policies::delete, All(Kind::Acl, Write), "Deletes a policy.";
+        GET "/v1/acl/policy/name/{name}" => consul::policies::read_by_name, All(Kind::Acl, Read),
+            "Reads a policy by name.";
+        GET "/v1/acl/roles" => consul::roles::list, All(Kind::Acl, Read), "Lists roles; takes `?policy`.";
+        PUT "/v1/acl/role" => consul::roles::create, All(Kind::Acl, Write), "Creates a role.";
+        GET "/v1/acl/role/{id}" => consul::roles::read, All(Kind::Acl, Read), "Reads a role.";
+        PUT "/v1/acl/role/{id}" => consul::roles::update, All(Kind::Acl, Write), "Updates a role.";
+        DELETE "/v1/acl/role/{id}" => consul::roles::delete, All(Kind::Acl, Write), "Deletes a role.";
+        GET "/v1/acl/role/name/{name}" => consul::roles::read_by_name, All(Kind::Acl, Read), "Reads a role by name.";
+        GET "/v1/acl/templated-policies" => consul::templates::list, All(Kind::Acl, Read), "Lists templated policies.";
+        GET "/v1/acl/templated-policy/name/{*name}" => consul::templates::read, All(Kind::Acl, Read),
+            "Reads a templated policy.";
+        POST "/v1/acl/templated-policy/preview/{*name}" => consul::templates::preview, All(Kind::Acl, Read),
+            "Renders a templated policy.";
+        GET "/v1/acl/replication" => consul::replication, Open, "Reports that ACLs are not replicated between regions.";
+        POST "/v1/internal/acl/authorize" => consul::authorize, Open, "Checks permissions of the caller's token.";
+        GET "/v1/acl/auth-methods" => consul::empty_list, All(Kind::Acl, Read),
+            "An empty list: auth methods are not supported.";
+        GET "/v1/acl/binding-rules" => consul::empty_list, All(Kind::Acl, Read), "The same.";
+        POST "/v1/acl/login" => super::not_supported, Unsupported, "Exchanges a third party's token for an ACL token.";
+    }
+    "Intentions" on [Main, ConsulIntentions] {
+        GET "/v1/connect/intentions" => intentions::list, Open,
+            "Lists intentions. The handlers check the `intentions` rule of the destination service.";
+        POST "/v1/connect/intentions" => intentions::create, Open, "Creates an intention.";
+        GET "/v1/connect/intentions/check" => intentions::check, Open,
+            "Checks whether `?source` may connect to `?destination`.";
+        GET "/v1/connect/intentions/match" => intentions::matching, Open,
+            "Lists the intentions that apply to each `?name`, `?by` source or destination.";
+        GET "/v1/connect/intentions/exact" => intentions::read, Open,
+            "Reads the intention between `?source` and `?destination`.";
+        WRITE "/v1/connect/intentions/exact" => intentions::set, Open, "Creates or updates it.";
+        DELETE "/v1/connect/intentions/exact" => intentions::delete, Open, "Deletes it.";
+        GET "/v1/connect/intentions/{id}" => intentions::read_by_id, Open, "Reads an intention.";
+        PUT "/v1/connect/intentions/{id}" => intentions::update_by_id, Open, "Updates an intention.";
+        DELETE "/v1/connect/intentions/{id}" => intentions::delete_by_id, Open, "Deletes an intention.";
+    }
+    "Config entries" on [Main, ConsulIntentions] {
+        PUT "/v1/config" => config::write, Open,
+            "Creates or replaces an entry; takes `?cas`. `Warning` headers name the fields that have no effect. The \
+             handlers check the rule for the entry's kind.";
+        GET "/v1/config/{kind}" => config::list, Open, "Lists the entries of a kind.";
+        GET "/v1/config/{kind}/{name}" => config::read, Open, "Reads an entry.";
+        DELETE "/v1/config/{kind}/{name}" => config::delete, Open, "Deletes an entry; takes `?cas`.";
+    }
+    "Discovery chains" on [Main, ConsulDiscovery] {
+        GET "/v1/discovery-chain/{name}" => config::chain, Open,
+            "Compiles a service's router, splitters and resolvers; the handler checks that the caller may read it.";
+        POST "/v1/discovery-chain/{name}" => config::chain, Open,
+            "The same, with `OverrideProtocol` or `OverrideConnectTimeout`.";
+    }
+};
