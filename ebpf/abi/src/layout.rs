@@ -134,12 +134,13 @@ mod tests {
     /// The hashes are part of the pins' names. Change one only together with the layout of its map.
     #[test]
     fn layout_hashes_are_stable() {
-        let expected: [(&str, u64); 45] = [
+        let expected: [(&str, u64); 55] = [
             ("vips", 0x1835_fc57_5235_a468),
             ("policies", 0x8f6c_4737_1d1a_6bf6),
             ("sources", 0x994a_7c3e_b8be_4c96),
             ("workloads", 0x12ef_8b48_9ca5_8b09),
             ("intentions", 0xf5c3_cea2_1db0_355f),
+            ("egress_rules", 0x3813_4ecb_7f99_f6eb),
             ("affinities", 0x1f0a_dad7_8dbe_1662),
             ("fragments", 0xdb91_ada3_cd57_7e9b),
             ("ring_heads", 0x365a_f8b1_7c81_cf9c),
@@ -180,10 +181,18 @@ mod tests {
             ("listen", 0xc460_614c_976a_2e32),
             ("who", 0x334f_7dbe_bd96_b64f),
             ("events", 0xcc1d_3149_47ff_2ff0),
+            ("traffic", 0x91da_70f5_e3f3_d22f),
+            ("other_traffic", 0x25e7_2327_e0f5_25cc),
+            ("socket_traffic", 0x12cd_2c64_1d34_5584),
+            ("mesh_ports", 0x310a_7af3_63f7_813c),
+            ("mesh_rules", 0x3446_cfdd_a707_80e3),
+            ("mesh_netns", 0x6179_107d_8a3a_df20),
+            ("mesh_listeners", 0x20ae_1edb_d348_e665),
+            ("mesh_handshakes", 0x92b9_745a_447d_ae16),
+            ("mesh_sockets", 0xa7cc_0bd6_b7df_5c43),
         ];
-        assert!(expected.iter().map(|(map, _)| map).eq(maps::NAMES));
-        for (map, hash) in expected {
-            assert_eq!(layout_hash(map), Some(hash), "{map}");
-        }
+        let actual: [_; maps::NAMES.len()] =
+            core::array::from_fn(|i| (maps::NAMES[i], layout_hash(maps::NAMES[i]).unwrap()));
+        assert!(actual[..] == expected[..], "{actual:x?}");
     }
 }

@@ -15,14 +15,17 @@
 mod backend_cache;
 mod barrier_var;
 mod byte_order;
+pub mod egress;
 mod flow_stamp;
 pub mod http;
 mod ipv6;
 mod layout;
+pub mod mesh;
 mod reason;
 mod ring;
 #[cfg(test)]
 mod tests;
+pub mod traffic;
 mod vip_table;
 
 pub use backend_cache::CachedBackend;
@@ -113,6 +116,9 @@ pub const UPLINK_EXTERNAL_ADDRS: u32 = 32;
 /// [`Uplink::flags`]: the network may drop packets with another node's source address, so replies go through their
 /// entry node even if it requests DSR.
 pub const UPLINK_NO_DSR: u32 = 64;
+/// [`Uplink::flags`]: [`maps::MESH_PORTS`] has entries. The loader sets this itself; that of a release without these
+/// maps clears it, so their stale contents do not apply after the next upgrade.
+pub const UPLINK_MESH: u32 = 128;
 /// [`Node::flags`]: packets to this node's allocations follow the kernel's routes, without a tunnel.
 pub const NODE_ROUTED: u16 = 1;
 /// The bits of [`Node::flags`] above this many hold the node's MTU, if that is smaller than this node's; else zero.
@@ -222,6 +228,10 @@ shared! {
     /// A port that intentions protect, and the identity of an allocation that dials it: the data of
     /// [`maps::INTENTIONS`]' keys. Port zero stands for all ports of the address.
     IntentionKey { addr: Be32, port: Be16, pad: u16, source: u32 }
+
+    /// An allocation and a destination: the data of [`maps::EGRESS_RULES`]' keys. Port zero stands for all ports and
+    /// protocols. An IPv4 address is in the first word.
+    EgressKey { source: Be32, port: Be16, family: u16, addr: [Be32; 4] }
 
     /// A client and what it dialled ([`Policy::dialled`]): key of [`maps::AFFINITIES`].
     #[repr(align(8))]
@@ -468,6 +478,130 @@ shared! {
     /// Traffic towards one backend, counted per CPU, at the backend's id in [`maps::BACKEND_COUNTERS`].
     BackendCounters { packets: u64, bytes: u64, flows: u64 }
 
+    /// A caller, what it has dialled, and the instance that it has reached: key of [`maps::TRAFFIC`].
+    #[repr(align(8))]
+    TrafficKey {
+        /// What it is depends on `caller_kind`: see [`traffic::CALLER_OUTSIDE`] and the constants after it.
+        caller: u64,
+        /// Zero if the caller has dialled a port of a node, or the instance itself.
+        vip: Be32,
+        /// Zero if no instance was selected.
+        backend: Be32,
+        /// Both ports are zero for a service that has every port; the dialled one also if the caller has dialled the
+        /// instance itself.
+        dialled_port: Be16,
+        backend_port: Be16,
+        proto: u8,
+        caller_kind: u8,
+        /// Not zero: the caller's socket was steered to the mesh process, which counts all but its HTTP requests.
+        is_steered: u16,
+    }
+
+    /// A histogram of durations, by [`Latency::position`].
+    Latency { buckets: [[u32; 8]; 22] }
+
+    /// The traffic of an edge since its entry was created.
+    TrafficCounters {
+        /// TCP connections that the instance has accepted, and UDP flows.
+        connections: u64,
+        /// Payload towards the instance, and from it.
+        bytes_in: u64,
+        bytes_out: u64,
+        /// HTTP responses by status class, from 1xx to 5xx.
+        responses: [u64; 5],
+        /// HTTP requests whose connection ended before the response began.
+        unanswered: u64,
+        /// Connections that the instance has refused or never answered.
+        connect_failures: u64,
+        /// Established connections that the instance has reset, or that were reset because it is gone.
+        resets: u64,
+        /// Connections that were refused because the service has no backend.
+        no_backend: u64,
+        /// Connections that an intention or the service's list of clients does not allow.
+        denied: u64,
+        /// Packets that were dropped silently for lack of a backend.
+        dropped: u64,
+        /// Connections that intentions would deny if they were not just audited.
+        would_deny: u64,
+        /// Plain connections that a strict port has refused, and those that claimed an address of the port's own node.
+        refused_plain: u64,
+        forged_source: u64,
+        /// From the first segment of a request to that of its response.
+        response_time: Latency,
+        /// The round-trip time of the handshake, summed over the connections of this node's own sockets.
+        connect_us: u64,
+        connects_timed: u64,
+    }
+
+    /// The edge of a socket and the state of its connection, in [`maps::SOCKET_TRAFFIC`].
+    SocketTraffic {
+        key: TrafficKey,
+        /// When the current request began.
+        started_ns: u64,
+        /// Payload towards the instance, and how much of it is in the edge's counters. Both wrap around.
+        bytes_in: u32,
+        bytes_in_counted: u32,
+        /// [`traffic::ROLE_NONE`] or one of the constants after it.
+        role: u8,
+        /// A `packet::exchange::Phase`.
+        phase: u8,
+        /// Not zero: a UDP flow that has not been counted yet.
+        is_opening: u8,
+        is_reset_by_peer: u8,
+        /// Not zero: a UDP socket that has received datagrams of a flow in the flow table.
+        serves_flows: u8,
+        pad: [u8; 3],
+    }
+
+    /// The data of [`maps::MESH_PORTS`]' keys. A prefix without the port is for all ports of an address or a range.
+    MeshPortKey { addr: Be32, port: Be16, pad: u16 }
+
+    /// How the mesh treats TCP connections to a port.
+    MeshPort {
+        /// Not zero: the port, such as a host port, leads to this one, whose entry applies.
+        target: Be32,
+        target_port: Be16,
+        /// [`mesh::PORT_TUNNEL`] and the constants after it.
+        flags: u16,
+    }
+
+    /// The data of [`maps::MESH_RULES`]' keys: a port of this node, and a subject whose meaning depends on `kind`. See
+    /// [`mesh::RULE_CALLER`] and the constants after it.
+    MeshRuleKey { addr: Be32, port: Be16, kind: u16, subject: [u32; 4] }
+
+    /// A socket's part in a connection through the mesh process, in [`maps::MESH_SOCKETS`].
+    MeshSocket {
+        /// The version 2 cgroup of the process that has connected.
+        cgroup: u64,
+        /// The caller's address.
+        source: Be32,
+        dialled: Be32,
+        /// Zero: the service has none.
+        backend: Be32,
+        /// The backend for which the connection's traffic counts, or [`BACKEND_NONE`].
+        backend_id: u32,
+        source_port: Be16,
+        dialled_port: Be16,
+        backend_port: Be16,
+        listener_port: Be16,
+        /// [`mesh::ROLE_NONE`] or one of the constants after it.
+        role: u32,
+        is_ipv6: u16,
+        is_routed: u16,
+    }
+
+    /// A TCP connection that a socket of this node is opening: key of [`maps::MESH_HANDSHAKES`]. IPv4 addresses are in
+    /// IPv4-mapped form.
+    Handshake {
+        /// The cookie of the network namespace if the server's address is on loopback, else zero.
+        netns: u64,
+        client: Ip6,
+        server: Ip6,
+        client_port: Be16,
+        server_port: Be16,
+        pad: u32,
+    }
+
     /// State that a program passes in [`maps::TAIL_CALL_STATE`] to the program that it tail-calls.
     TailCallState {
         /// The packet's source address, followed by its destination and both ports.
@@ -681,6 +815,9 @@ pub mod maps {
         /// `prefix, IntentionKey -> 1` for identities that may connect, 0 for others. A prefix without the identity is for
         /// all that have no entry of their own.
         INTENTIONS "intentions" LpmTrie<IntentionKey, u32> INTENTIONS_MAX = 262_144;
+        /// `prefix, EgressKey -> 1` for what an egress policy lists. An allocation with a policy also has a 0 for its
+        /// address alone. Not preallocated.
+        EGRESS_RULES "egress_rules" LpmTrie<EgressKey, u32> EGRESS_RULES_MAX = 262_144;
         /// `AffinityKey -> Affinity`.
         AFFINITIES "affinities" LruHash<AffinityKey, Affinity> AFFINITIES_MAX = 65_536;
         /// `FragmentKey -> Fragment`.
@@ -772,6 +909,25 @@ pub mod maps {
         CURRENT_PACKET "who" PerCpuArray<PacketInfo> CURRENT_PACKET_MAX = 1;
         /// Ring buffer of `FlowEvent`, in bytes.
         EVENTS "events" RingBuf<FlowEvent> EVENTS_BYTES = 262_144;
+        /// `TrafficKey -> TrafficCounters`, shared by all CPUs. Not preallocated. The agent removes idle entries.
+        TRAFFIC "traffic" Hash<TrafficKey, TrafficCounters> TRAFFIC_MAX = 8_192;
+        /// `0 -> TrafficCounters` of the edges that found no room in `traffic`.
+        OTHER_TRAFFIC "other_traffic" Array<TrafficCounters> OTHER_TRAFFIC_MAX = 1;
+        /// The edge of a socket: socket storage, freed together with the socket.
+        SOCKET_TRAFFIC "socket_traffic" SkStorage<SocketTraffic> SOCKET_TRAFFIC_MAX = 0;
+        /// `prefix, MeshPortKey -> MeshPort`. Not preallocated, like the next one.
+        MESH_PORTS "mesh_ports" LpmTrie<MeshPortKey, MeshPort> MESH_PORTS_MAX = 1_048_576;
+        /// `prefix, MeshRuleKey -> verdict`.
+        MESH_RULES "mesh_rules" LpmTrie<MeshRuleKey, u32> MESH_RULES_MAX = 1_048_576;
+        /// `netns cookie -> address`: the network namespaces whose sockets are connected to backends only if those are
+        /// in the mesh. Not preallocated, like the next two.
+        MESH_NETNS "mesh_netns" Hash<u64, Be32> MESH_NETNS_MAX = 4_096;
+        /// `netns cookie -> port` of the mesh process's listeners on loopback. That process writes it.
+        MESH_LISTENERS "mesh_listeners" Hash<u64, u32> MESH_LISTENERS_MAX = 4_096;
+        /// `Handshake -> MeshSocket` for the socket that accepts the connection.
+        MESH_HANDSHAKES "mesh_handshakes" Hash<Handshake, MeshSocket> MESH_HANDSHAKES_MAX = 32_768;
+        /// Socket storage, which the mesh process also reads and writes.
+        MESH_SOCKETS "mesh_sockets" SkStorage<MeshSocket> MESH_SOCKETS_MAX = 0;
     }
 }
 
@@ -785,6 +941,8 @@ pub mod programs {
     pub const TC_UPLINK: &str = "tc_uplink";
     /// TC ingress at the uplink that drops everything: attached while the uplink's XDP program is being replaced.
     pub const TC_DROP_ALL: &str = "tc_drop_all";
+    /// TC ingress at the uplink: attached while the node's own network has strict ports.
+    pub const TC_STRICT: &str = "tc_strict";
     /// cgroup `connect4`.
     pub const CONNECT4: &str = "connect4";
     /// cgroup `sendmsg4`.
@@ -798,10 +956,15 @@ pub mod programs {
     pub const SENDMSG6: &str = "sendmsg6";
     pub const RECVMSG6: &str = "recvmsg6";
     pub const GETPEERNAME6: &str = "getpeername6";
-    /// `sk_lookup` in the network namespaces of allocations whose ports are protected by intentions.
+    /// `sk_lookup` in the network namespaces of allocations whose ports are strict or protected by intentions.
     pub const INTENTIONS_HOOK: &str = "intention_check";
     /// cgroup `sock_ops`: counts connections that [`CONNECT4`] or [`CONNECT6`] has translated.
     pub const SOCKET_STATS: &str = "socket_stats";
+    /// cgroup `skb`, for the packets that sockets receive: counts the traffic of edges.
+    pub const TRAFFIC_INGRESS: &str = "traffic_ingress";
+    /// The same for the packets that they send.
+    pub const TRAFFIC_EGRESS: &str = "traffic_egress";
+    pub const TRAFFIC_HOOKS: [&str; 2] = [TRAFFIC_INGRESS, TRAFFIC_EGRESS];
     /// The other programs attached to the root of the cgroup hierarchy.
     pub const SOCKET_HOOKS: [&str; 8] =
         [CONNECT4, SENDMSG4, RECVMSG4, GETPEERNAME4, CONNECT6, SENDMSG6, RECVMSG6, GETPEERNAME6];

@@ -161,4 +161,14 @@ reasons! {
     DnsXdpPassed = 44, "dns_xdp_passed", Noted;
     /// A DNS query from outside the node was passed to the network stack, because its client is over the rate limit.
     DnsXdpRateLimited = 45, "dns_xdp_rate_limited", Noted;
+    /// A plain TCP connection was refused because its destination requires mutual TLS.
+    PlainRefused = 46, "plain_refused", Answered;
+    /// A connect call failed because its destination requires mutual TLS, and the mesh process does not listen.
+    MeshUnavailable = 47, "mesh_unavailable", Answered;
+    /// A connection on one node was allowed only because the intentions of its destination are audited.
+    IntentionAudited = 48, "intention_audited", Noted;
+    /// A connection was steered to the mesh process.
+    MeshSteered = 49, "mesh_steered", Noted;
+    /// The egress policy of the allocation does not list the destination; TCP connections are refused at once.
+    EgressDenied = 50, "egress_denied", Dropped;
 }

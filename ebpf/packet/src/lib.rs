@@ -15,6 +15,7 @@
 mod bytes;
 mod checksum;
 mod dns;
+pub mod exchange;
 mod fast_path;
 pub mod flows;
 mod fragment;

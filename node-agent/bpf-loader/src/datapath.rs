@@ -6,13 +6,16 @@ pub(crate) mod config;
 pub(crate) mod features;
 pub(crate) mod migrate;
 pub(crate) mod pins;
+pub(crate) mod strict_ingress;
+pub(crate) mod tc_link;
 pub(crate) mod vlans;
 
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs,
     net::{IpAddr, SocketAddr},
-    os::fd::OwnedFd,
+    os::{fd::OwnedFd, unix::fs::MetadataExt},
     panic::resume_unwind,
     path::{Path, PathBuf},
     thread,
@@ -23,7 +26,10 @@ use aya::{
     Ebpf, EbpfLoader, TestRun, TestRunOptions,
     programs::{Program, ProgramError, SchedClassifier, TcAttachType, Xdp, tc::qdisc_add_clsact},
 };
-use dataplane::{MapDelta, MapImage};
+use dataplane::{
+    MapDelta, MapImage,
+    mesh::{MeshImage, MeshWrite},
+};
 
 use crate::{
     Config, FlowPressure, KernelError, PreflightError,
@@ -32,7 +38,7 @@ use crate::{
         pins::{Found, Pins, Tables},
     },
     error,
-    maps::{Maps, dns::DnsTable, events::EventSelector, flows},
+    maps::{Maps, dns::DnsTable, events::EventSelector, flows, traffic::TrafficTable},
     sock_diag::{
         SocketTerminator,
         ipv6_clients::{self, Ipv6Clients},
@@ -163,7 +169,7 @@ impl Datapath {
     pub fn reattach_uplink(&mut self, interface: &str) -> Result<(), KernelError> {
         self.attach_egress(interface)?;
         self.mode = self.attach_uplink(interface)?;
-        Ok(())
+        self.sync_strict_ingress(interface)
     }
 
     /// Restores the egress filter if the uplink's clsact qdisc was removed. Newer kernels use a tcx link instead, which
@@ -178,6 +184,7 @@ impl Datapath {
         }
         if self.egress_missing {
             self.attach_egress(&uplink)?;
+            self.sync_strict_ingress(&uplink)?;
             self.egress_missing = false;
         }
         Ok(())
@@ -219,6 +226,15 @@ impl Datapath {
         self.maps.image()
     }
 
+    /// Performs the writes to the service mesh's maps in order; stops at the first error.
+    pub fn publish_mesh(&mut self, writes: &[MeshWrite]) -> Result<(), KernelError> {
+        self.maps.publish_mesh(writes)
+    }
+
+    pub fn load_mesh_image(&self) -> Result<MeshImage, KernelError> {
+        self.maps.mesh.image()
+    }
+
     /// Attaches to an allocation's veth, for traffic in both directions. `ifindex` is the veth's host side.
     /// Does nothing if already attached.
     pub fn attach_veth(&mut self, ifindex: u32) -> Result<(), KernelError> {
@@ -241,15 +257,16 @@ impl Datapath {
         pins::remove(&self.pins.veth(ifindex))
     }
 
-    /// Enforces intentions for new connections to exactly these allocations: network namespaces by the index of the
-    /// veth's host side.
+    /// Enforces intentions and strict ports for new connections to exactly these network namespaces, which go by the
+    /// index of their veth's host side. The node's own is [`crate::HOST_NETNS`].
     pub fn enforce_intentions(&mut self, wanted: &BTreeMap<u32, &Path>) -> Result<(), KernelError> {
         let attached = self.pins.intentions_links()?;
         for (ifindex, netns) in wanted.iter().filter(|(ifindex, _)| !attached.contains(ifindex)) {
             self.attach_intentions_hook(*ifindex, netns)?;
         }
         let surplus = attached.iter().filter(|ifindex| !wanted.contains_key(ifindex));
-        surplus.into_iter().try_for_each(|ifindex| pins::remove(&self.pins.intentions_link(*ifindex)))
+        surplus.into_iter().try_for_each(|ifindex| pins::remove(&self.pins.intentions_link(*ifindex)))?;
+        self.config.uplink.clone().map_or(Ok(()), |uplink| self.sync_strict_ingress(&uplink))
     }
 
     /// Whether intentions are enforced for the allocation with this veth.
@@ -265,6 +282,11 @@ impl Datapath {
     /// Returns a handle that lists the connections which the socket hooks have translated.
     pub fn socket_lb_connections(&self) -> Result<SocketLbConnections, KernelError> {
         Ok(SocketLbConnections { peers: self.peers()?, backends: self.maps.backends_by_id() })
+    }
+
+    /// Returns a handle that reads the traffic of each caller, service and instance.
+    pub fn traffic_table(&self) -> Result<TrafficTable, KernelError> {
+        TrafficTable::open(&self.pins)
     }
 
     fn peers(&self) -> Result<OwnedFd, KernelError> {
@@ -283,6 +305,12 @@ impl Datapath {
     pub fn allow_netns(&mut self, cookie: u64, source: IpAddr) -> Result<(), KernelError> {
         let source = if let IpAddr::V4(source) = source { source.into() } else { Be32::default() };
         self.maps.allow_netns(cookie, source)
+    }
+
+    /// As [`Self::allow_netns`], but only for TCP connections to backends in the service mesh.
+    pub fn allow_netns_in_mesh(&mut self, cookie: u64, source: IpAddr) -> Result<(), KernelError> {
+        let source = if let IpAddr::V4(source) = source { source.into() } else { Be32::default() };
+        self.maps.allow_netns_in_mesh(cookie, source)
     }
 
     pub fn forbid_netns(&mut self, cookie: u64) -> Result<(), KernelError> {
@@ -442,17 +470,19 @@ fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> R
     loader.override_global("ENTRY_MASK", &entry_mask, true).override_global("FLOW_MASK", &flow_mask, true);
     let unit_bits = abi::Stamp::bits(sys::jiffy());
     loader.override_global("HAS_MULTI_BUFFER", &fragments, true).override_global("UNIT_BITS", &unit_bits, true);
-    let snat_port_min = u32::from(config.snat_port_min);
+    let (snat_port_min, counting) = (u32::from(config.snat_port_min), config.counting as u32);
     loader.override_global("HAS_SET_RETVAL", &set_retval, true).override_global(
         "EVENTS_ENABLED",
         &events_enabled,
         true,
     );
-    loader.override_global("SNAT_PORT_MIN", &snat_port_min, true);
+    loader.override_global("SNAT_PORT_MIN", &snat_port_min, true).override_global("COUNTING", &counting, true);
     let [dns_addr, dns_port, dns_rate_limit] =
         config.dns.map_or([0; 3], |dns| [dns.address.ip().to_bits(), dns.address.port().into(), dns.rate_limit]);
     loader.override_global("DNS_LISTEN_ADDR", &dns_addr, true).override_global("DNS_LISTEN_PORT", &dns_port, true);
     loader.override_global("DNS_RATE_LIMIT", &dns_rate_limit, true);
+    let agent_cgroup = own_cgroup(&config.cgroup_root).unwrap_or_default();
+    loader.override_global("AGENT_CGROUP", &agent_cgroup, true);
     for map in pins::persistent_maps() {
         loader.map_pin_path(map, pins.map(map));
     }
@@ -461,11 +491,18 @@ fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> R
     Ok(object)
 }
 
+/// The id of this process's version 2 cgroup, by which the programs recognize its health checks.
+fn own_cgroup(root: &Path) -> Option<u64> {
+    let cgroups = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let path = cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    Some(fs::metadata(root.join(path)).ok()?.ino())
+}
+
 /// The programs that serve packets and sockets. The largest come first.
 fn program_names() -> impl Iterator<Item = &'static str> {
     let tail_calls = name::TC_TAIL_CALLS.into_iter().chain(name::XDP_TAIL_CALLS).map(|(_, name)| name);
     let others = [name::TC_VETH, name::TC_UPLINK, name::SOCKET_STATS, name::INTENTIONS_HOOK];
-    tail_calls.chain(name::SOCKET_HOOKS).chain(others)
+    tail_calls.chain(name::SOCKET_HOOKS).chain(others).chain(name::TRAFFIC_HOOKS)
 }
 
 /// Loads several programs at a time. The kernel verifies each on the thread that loads it, which takes most of an
@@ -494,6 +531,7 @@ fn load_program(program: &mut Program) -> Result<(), ProgramError> {
         Program::Xdp(program) => program.load(),
         Program::SchedClassifier(program) => program.load(),
         Program::CgroupSockAddr(program) => program.load(),
+        Program::CgroupSkb(program) => program.load(),
         Program::SockOps(program) => program.load(),
         Program::SkLookup(program) => program.load(),
         _ => Err(ProgramError::UnexpectedProgramType),
@@ -540,6 +578,8 @@ mod tests {
         // BPF_STX | BPF_ATOMIC | BPF_DW, with BPF_XCHG as the operation.
         let is_exchange = |instruction: &[u8]| instruction[0] == 0xdb && instruction[4..] == [0xe1, 0, 0, 0];
         assert!(ARM64.0.chunks_exact(8).any(is_exchange));
-        load_programs(&mut Ebpf::load(&ARM64.0).unwrap()).unwrap();
+        let mut object = Ebpf::load(&ARM64.0).unwrap();
+        load_programs(&mut object).unwrap();
+        load_program(object.program_mut(name::TC_STRICT).unwrap()).unwrap();
     }
 }

@@ -17,9 +17,11 @@ use std::borrow::Cow;
 
 mod datapath;
 mod device_cgroup;
+mod egress;
 mod error;
 mod http_hooks;
 mod maps;
+mod mesh_sockets;
 pub mod netdev;
 mod netlink;
 mod sock_diag;
@@ -27,17 +29,24 @@ mod sys;
 mod trace;
 
 pub use abi::http::Listener as HttpListener;
-pub use abi::{BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, Reason};
+pub use abi::traffic::Counting;
+pub use abi::{
+    BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, Latency, Reason, TrafficCounters, TrafficKey,
+};
 pub use datapath::config::{Config, DnsListener, OLDEST_KERNEL, PreflightError, Sizes};
 pub use datapath::features::Features;
 pub use datapath::pins::{detach_all, process_using_maps, program_of, uses_generic_xdp};
+pub use datapath::strict_ingress::HOST_NETNS;
 pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
 pub use device_cgroup::{DeviceRule, allow_devices};
+pub use egress::{EgressFilters, EgressGrants, FilteredAlloc};
 pub use error::{KernelError, one_line};
 pub use http_hooks::{HookError, HookedInterface, HttpHooks, HttpPhase, remove_stale_http_filters};
 pub use maps::dns::DnsTable;
 pub use maps::events::EventSelector;
 pub use maps::flows::{FlowPhase, FlowPressure};
+pub use maps::traffic::{Dialled, KernelCaller, TrafficEnds, TrafficEntry, TrafficTable};
+pub use mesh_sockets::{MeshSockets, Steered, is_steered, mesh_pins};
 pub use netdev::iptables_legacy::legacy_chain_needing_rule;
 pub use netdev::mtu::interface_mtu;
 pub use netdev::{

@@ -19,6 +19,8 @@ use aya::Pod;
 use nix::libc;
 
 // Commands of bpf(2), from linux/bpf.h.
+const BPF_MAP_LOOKUP_ELEM: libc::c_long = 1;
+const BPF_MAP_UPDATE_ELEM: libc::c_long = 2;
 const BPF_PROG_LOAD: libc::c_long = 5;
 const BPF_OBJ_PIN: libc::c_long = 6;
 const BPF_OBJ_GET: libc::c_long = 7;
@@ -244,6 +246,34 @@ fn link_info(link: impl AsFd) -> io::Result<LinkInfo> {
     let mut attr = InfoByFd { fd: raw(&link), len: size_of::<LinkInfo>() as u32, info: &raw mut info as u64 };
     bpf(BPF_OBJ_GET_INFO_BY_FD, &mut attr)?;
     Ok(info)
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct Element {
+    map: u32,
+    pad: u32,
+    key: u64,
+    value: u64,
+    flags: u64,
+}
+
+/// Reads an entry of a map whose keys and values have these types. Unlike aya's maps, this and [`map_update`] need no
+/// exclusive access, so threads can share a descriptor.
+pub(crate) fn map_lookup<K: Pod, V: Pod + Default>(map: impl AsFd, key: &K) -> io::Result<Option<V>> {
+    let mut value = V::default();
+    let mut attr =
+        Element { map: raw(&map), key: &raw const *key as u64, value: &raw mut value as u64, ..Element::default() };
+    match bpf(BPF_MAP_LOOKUP_ELEM, &mut attr) {
+        Ok(_) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+pub(crate) fn map_update<K: Pod, V: Pod>(map: impl AsFd, key: &K, value: &V) -> io::Result<()> {
+    let (key, value) = (&raw const *key as u64, &raw const *value as u64);
+    bpf(BPF_MAP_UPDATE_ELEM, &mut Element { map: raw(&map), key, value, ..Element::default() }).map(drop)
 }
 
 #[repr(C)]

@@ -9,6 +9,12 @@
 #![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail as tests do")]
 
 mod common;
+#[path = "lab/egress.rs"]
+mod egress;
+#[path = "lab/mesh.rs"]
+mod mesh;
+#[path = "lab/traffic.rs"]
+mod traffic;
 
 use std::{
     io::{Read, Write},

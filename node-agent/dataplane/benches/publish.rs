@@ -140,7 +140,7 @@ fn node(number: u32) -> RoutedNode {
         name: format!("n{number}"),
         datacenter: "dc1".to_owned(),
         address: ip(0x0a4d_0001 + number),
-        blocks: Vec::new(),
+        blocks: vec![ipnet::IpNet::new_assert(ip(0x0b00_0000 + (number << 6)), 26)],
         status: NodeStatus::Ready,
         zone: String::new(),
         meta: Default::default(),

@@ -13,13 +13,28 @@ use ipnet::IpNet;
 use model::service::connect::ANY;
 use model::{AllocId, ConnectRules, EVERY_PORT, RoutedAlloc, RoutedAllocs, RoutedNodes, overlay_address};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 /// Entries of the map `workloads`: identities by address and prefix length.
 pub type Workloads = BTreeMap<(Be32, u8), u32>;
 /// Entries of the map `intentions`: whether an attempt succeeds, by its key and prefix length.
 pub type Verdicts = BTreeMap<(IntentionKey, u8), bool>;
+
+/// The entries of both maps.
+#[derive(Clone, Debug)]
+pub struct EnforcedIntentions {
+    pub(crate) workloads: Workloads,
+    pub(crate) verdicts: Verdicts,
+}
+
+impl EnforcedIntentions {
+    /// Whether the programs would refuse a new connection.
+    pub fn denies(&self, client: Ipv4Addr, to: SocketAddrV4) -> bool {
+        let found = verdict((&self.workloads, &self.verdicts), client.into(), (*to.ip()).into(), to.port());
+        found.is_some_and(|(_, is_allowed)| !is_allowed)
+    }
+}
 
 /// What the entries are made from. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Default)]

@@ -11,15 +11,16 @@
 
 pub mod compile;
 pub mod connections;
+pub mod egress;
 pub mod image;
 pub mod indices;
 pub mod intentions;
 pub mod maglev;
+pub mod mesh;
 pub mod problem;
 pub mod routes;
 pub mod shares;
 pub mod snapshot;
-pub mod tags;
 #[cfg(test)]
 mod tests;
 pub mod trace;
@@ -28,6 +29,7 @@ pub use compile::{Changes, Compilation, ForwardedPort, compile, update};
 pub use image::{MapDelta, MapImage, Ring, Write, diff};
 pub use indices::{Indices, edge_ports, host_ports, instance_ports, ipv6_prefix, is_frontend, own_blocks};
 pub use problem::{RouteProblem, RouteProblemKind};
+pub use route_tags::edge as tags;
 pub use routes::{BackendRoute, BackendState, FrontendRoute, FrontendSource, ServiceRoutes};
 pub use snapshot::{LocalEndpoint, Mac, Snapshot, Uplink};
 pub use tags::{EdgePort, Proto};

@@ -46,16 +46,21 @@ pub enum RouteProblemKind {
          the host port"
     )]
     HostPortShadowed { port: u16, alloc_id: AllocId },
-    #[error("{address}:{port} is already in use by service `{holder}`; stop one of the two services")]
+    #[error(
+        "{} is already in use by service `{holder}`; stop one of the two services",
+        SocketAddr::new(*address, *port)
+    )]
     AddressTaken { address: IpAddr, port: u16, holder: String },
     #[error(
-        "instance {address}:{port} of allocation {alloc_id} is not routable: it has no port, or no address that \
-         other machines can reach"
+        "instance {} of allocation {alloc_id} is not routable: it has no port, or no address that \
+         other machines can reach",
+        SocketAddr::new(*address, *port)
     )]
     NoAddress { address: IpAddr, port: u16, alloc_id: AllocId },
     #[error(
-        "this node's ports do not forward to instance {address}:{port}, which is on one of its host networks; the \
-         ports of other nodes do"
+        "this node's ports do not forward to instance {}, which is on one of its host networks; the \
+         ports of other nodes do",
+        SocketAddr::new(*address, *port)
     )]
     OtherAddress { address: IpAddr, port: u16 },
     #[error("all instances behind port {port} have weight 0 and get no new flows; give at least one a weight")]
@@ -77,7 +82,7 @@ pub enum RouteProblemKind {
          when services are removed"
     )]
     RingStale { port: u16 },
-    #[error("skipped instance {address}:{port}: its node {node} is not known to this agent yet")]
+    #[error("skipped instance {}: its node {node} is not known to this agent yet", SocketAddr::new(*address, *port))]
     NodeUnknown { address: IpAddr, port: u16, node: String },
 }
 

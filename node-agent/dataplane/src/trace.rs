@@ -62,6 +62,15 @@ pub fn is_refused(observed: &Observed, image: &MapImage) -> bool {
     explainer.intention(&explainer.key()).is_some_and(|(_, allowed)| !allowed)
 }
 
+/// The backend that the packet is sent to; `None` if it is for no frontend, or that has no backend.
+pub fn backend(observed: &Observed, image: &MapImage) -> Option<SocketAddr> {
+    let explainer = Explainer { observed, image, compilation: None };
+    let backend = image.backends.get(&explainer.chosen(explainer.balancer(&explainer.key())?.ring)?)?;
+    let external = image.external_ipv6.get(&backend.addr).map(|address| IpAddr::from(Ipv6Addr::from(*address)));
+    let address = external.unwrap_or(Ipv4Addr::from(backend.addr).into());
+    Some(SocketAddr::new(address, backend.port_for(Be16::new(observed.dst.port())).get()))
+}
+
 struct Explainer<'a> {
     observed: &'a Observed,
     image: &'a MapImage,

@@ -16,6 +16,7 @@ mod alloc;
 mod error;
 mod firewall;
 mod ipv6;
+mod message;
 mod neighbours;
 mod node;
 mod overlay;

@@ -1,10 +1,11 @@
 //! The state that programs pass across tail calls, and the admission of the flow in it to the flow table.
 
 use crate::shared::{
+    edges,
     flow_table::{Client, ClientFlow},
     maps::TAIL_CALL_STATE,
 };
-use abi::{Reason, TailCallState};
+use abi::{Be32, Reason, TailCallState, VipKey};
 use packet::{TCP_RST, Transport};
 
 /// The state that the previous program has left for this one.
@@ -72,7 +73,7 @@ pub fn find_or_admit<C: Client>(state: &mut TailCallState, client: C, next: [u32
 /// The reason to count if this packet gets a reset; `None` if it gets none. A SYN that arrived while a ring or node was
 /// changing gets none: its retransmission finds the new ring.
 #[inline(always)]
-pub fn reset_reason(l4: &Transport, reason: Reason) -> Option<Reason> {
+fn reset_reason(l4: &Transport, reason: Reason) -> Option<Reason> {
     if !l4.is_tcp() || l4.flags & TCP_RST != 0 {
         return None;
     }
@@ -82,4 +83,16 @@ pub fn reset_reason(l4: &Transport, reason: Reason) -> Option<Reason> {
         Reason::NotOurEndpoint if !l4.is_syn() => Some(Reason::ResetNotOurEndpoint),
         _ => None,
     }
+}
+
+/// Counts a packet that finds no backend for its edge. Returns the reason under which its connection is reset, or the
+/// one for which the packet is dropped. `client` is zero for an IPv6 client.
+#[inline(always)]
+pub fn reject_flow(client: Be32, dialled: &VipKey, l4: &Transport, reason: Reason) -> Result<Reason, Reason> {
+    let answer = reset_reason(l4, reason);
+    // A client's own reset is no loss.
+    if l4.flags & TCP_RST == 0 {
+        edges::count_rejected(client, dialled, reason, answer.is_some());
+    }
+    answer.ok_or(reason)
 }

@@ -24,11 +24,13 @@
 //! flow's next packet.
 
 use crate::shared::{
-    barrier, lookup,
+    barrier, edges, lookup,
     maps::{ALIAS_HINTS, ALIASES, FLOWS},
     metrics,
 };
-use abi::{Alias, AliasKey, Be16, Be32, FLOW_DSR, FlowBucket, FlowKey, Reason, Stamp, VIP_WILDCARD_PORT, VipKey};
+use abi::{
+    Alias, AliasKey, Be16, Be32, FLOW_DSR, FLOW_REPLIED, FlowBucket, FlowKey, Reason, Stamp, VIP_WILDCARD_PORT, VipKey,
+};
 use aya_ebpf::{bindings::BPF_ANY, helpers::bpf_jiffies64};
 use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 use packet::{
@@ -157,6 +159,18 @@ impl FlowEntry {
     #[inline(always)]
     pub fn return_node(&self) -> Be32 {
         if self.is_dsr() { Be32::default() } else { self.entry() }
+    }
+
+    /// The flow as the traffic counters need it.
+    #[inline(always)]
+    pub fn with_key<'a>(&self, key: &'a FlowKey, backend_port: Be16) -> edges::Flow<'a> {
+        edges::Flow {
+            key,
+            backend_port,
+            dialled: self.dialled(),
+            dialled_port: self.dialled_port(),
+            entry: self.entry(),
+        }
     }
 
     #[inline(always)]
@@ -511,7 +525,12 @@ pub fn lookup_reply(node: bool, key: FlowKey, l4: &Transport) -> Result<Option<F
     }
     flow.touch(flows::after_backend_packet(flow.stamp().state(), l4));
     if l4.is_tcp() && l4.flags & TCP_RST != 0 {
-        metrics::backend_reset(key.backend, port_of_instance(&key, &flow));
+        metrics::backend_reset(key.backend, port_of_instance(l4, &flow));
+    }
+    // An established connection that was inserted again has not been replied to either.
+    let is_handshake = !l4.is_tcp() || l4.flags & (TCP_SYN | TCP_RST) != 0;
+    if flow.stamp().state() & FLOW_REPLIED == 0 && is_handshake && edges::is_enabled() {
+        flow.with_key(&key, l4.src_port).count_first_reply(l4.flags & TCP_RST != 0);
     }
     Ok(Some(flow))
 }
@@ -519,11 +538,11 @@ pub fn lookup_reply(node: bool, key: FlowKey, l4: &Transport) -> Result<Option<F
 /// The port under which the backend's resets are counted: none if it serves every port. Otherwise a port scan would
 /// evict the counters of other instances.
 #[inline(always)]
-fn port_of_instance(key: &FlowKey, flow: &FlowEntry) -> Be16 {
-    let dialled = VipKey { addr: flow.dialled(), port: flow.dialled_port(), proto: key.proto, pad: 0 };
+fn port_of_instance(reply: &Transport, flow: &FlowEntry) -> Be16 {
+    let dialled = VipKey { addr: flow.dialled(), port: flow.dialled_port(), proto: reply.proto, pad: 0 };
     match lookup::frontend(&dialled) {
         Some(vip) if vip.flags & VIP_WILDCARD_PORT != 0 => Be16::default(),
-        _ => key.backend_port,
+        _ => reply.src_port,
     }
 }
 

@@ -2,9 +2,10 @@
 
 use abi::{
     Affinity, AffinityKey, Alias, AliasKey, Backend, BackendCounters, Be32, CacheBucket, CachedEndpoint, CachedNode,
-    DnsAnswer, DnsName, DnsZone, Endpoint, EventFilter, FlowBucket, FlowKey, Fragment, FragmentKey, IntentionKey, Ip6,
-    NextHop, Node, PacketInfo, Peer, PeerKey, Peers, Policy, Slots, Source, TailCallState, Tunnel, Uplink, VipBucket,
-    VipKey, Vlan, maps as size,
+    DnsAnswer, DnsName, DnsZone, EgressKey, Endpoint, EventFilter, FlowBucket, FlowKey, Fragment, FragmentKey,
+    Handshake, IntentionKey, Ip6, MeshPort, MeshPortKey, MeshRuleKey, MeshSocket, NextHop, Node, PacketInfo, Peer,
+    PeerKey, Peers, Policy, Slots, SocketTraffic, Source, TailCallState, TrafficCounters, TrafficKey, Tunnel, Uplink,
+    VipBucket, VipKey, Vlan, maps as size,
 };
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
@@ -13,6 +14,7 @@ use aya_ebpf::{
 };
 
 const MMAPABLE: usize = BPF_F_MMAPABLE as usize;
+const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
 #[btf_map(name = "vips")]
 pub static VIPS: Array<VipBucket, { size::VIP_BUCKETS as usize }, MMAPABLE> = Array::new();
@@ -24,6 +26,8 @@ pub static SOURCES: LpmTrie<Source, u32, { 2 * size::SOURCES_MAX as usize }> = L
 pub static WORKLOADS: LpmTrie<Be32, u32, { 2 * size::WORKLOADS_MAX as usize }> = LpmTrie::new();
 #[btf_map(name = "intentions")]
 pub static INTENTIONS: LpmTrie<IntentionKey, u32, { 2 * size::INTENTIONS_MAX as usize }> = LpmTrie::new();
+#[btf_map(name = "egress_rules")]
+pub static EGRESS_RULES: LpmTrie<EgressKey, u32, { size::EGRESS_RULES_MAX as usize }> = LpmTrie::new();
 #[btf_map(name = "affinities")]
 pub static AFFINITIES: LruHashMap<AffinityKey, Affinity, { size::AFFINITIES_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "fragments")]
@@ -55,12 +59,8 @@ pub static EXTERNAL_ADDRS: HashMap<Be32, Ip6, { size::EXTERNAL_ADDRS_MAX as usiz
 #[btf_map(name = "peer_edges")]
 pub static PEER_EXTERNAL_ADDRS: LruHashMap<Be32, Ip6, { size::PEER_EXTERNAL_ADDRS_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "outsiders")]
-pub static EXTERNAL_BACKENDS: HashMap<
-    Be32,
-    Ip6,
-    { 2 * size::EXTERNAL_BACKENDS_MAX as usize },
-    { BPF_F_NO_PREALLOC as usize },
-> = HashMap::new();
+pub static EXTERNAL_BACKENDS: HashMap<Be32, Ip6, { 2 * size::EXTERNAL_BACKENDS_MAX as usize }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map(name = "outside_clients")]
 pub static SNAT_CLIENTS: LruHashMap<FlowKey, Ip6, { size::SNAT_CLIENTS_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "endpoints")]
@@ -100,12 +100,7 @@ pub static TAIL_CALL_STATE: PerCpuArray<TailCallState, { size::TAIL_CALL_STATE_M
 #[btf_map(name = "scope")]
 pub static SOCKET_LB_NETNS: HashMap<u64, Be32, { size::SOCKET_LB_NETNS_MAX as usize }> = HashMap::new();
 #[btf_map(name = "dns_answers")]
-pub static DNS_ANSWERS: HashMap<
-    DnsName,
-    DnsAnswer,
-    { size::DNS_ANSWERS_MAX as usize },
-    { BPF_F_NO_PREALLOC as usize },
-> = HashMap::new();
+pub static DNS_ANSWERS: HashMap<DnsName, DnsAnswer, { size::DNS_ANSWERS_MAX as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "dns_zone")]
 pub static DNS_ZONE: Array<DnsZone, { size::DNS_ZONE_MAX as usize }> = Array::new();
 #[btf_map(name = "unresolved")]
@@ -116,3 +111,22 @@ pub static EVENT_FILTER: Array<EventFilter, { size::EVENT_FILTER_MAX as usize }>
 pub static CURRENT_PACKET: PerCpuArray<PacketInfo, { size::CURRENT_PACKET_MAX as usize }> = PerCpuArray::new();
 #[btf_map(name = "events")]
 pub static EVENTS: RingBuf<(), { size::EVENTS_BYTES as usize }> = RingBuf::new();
+#[btf_map(name = "traffic")]
+pub static TRAFFIC: HashMap<TrafficKey, TrafficCounters, { size::TRAFFIC_MAX as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "other_traffic")]
+pub static OTHER_TRAFFIC: Array<TrafficCounters, { size::OTHER_TRAFFIC_MAX as usize }> = Array::new();
+#[btf_map(name = "socket_traffic")]
+pub static SOCKET_TRAFFIC: SkStorage<SocketTraffic> = SkStorage::new();
+#[btf_map(name = "mesh_ports")]
+pub static MESH_PORTS: LpmTrie<MeshPortKey, MeshPort, { size::MESH_PORTS_MAX as usize }> = LpmTrie::new();
+#[btf_map(name = "mesh_rules")]
+pub static MESH_RULES: LpmTrie<MeshRuleKey, u32, { size::MESH_RULES_MAX as usize }> = LpmTrie::new();
+#[btf_map(name = "mesh_netns")]
+pub static MESH_NETNS: HashMap<u64, Be32, { size::MESH_NETNS_MAX as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "mesh_listeners")]
+pub static MESH_LISTENERS: HashMap<u64, u32, { size::MESH_LISTENERS_MAX as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "mesh_handshakes")]
+pub static MESH_HANDSHAKES: HashMap<Handshake, MeshSocket, { size::MESH_HANDSHAKES_MAX as usize }, NO_PREALLOC> =
+    HashMap::new();
+#[btf_map(name = "mesh_sockets")]
+pub static MESH_SOCKETS: SkStorage<MeshSocket> = SkStorage::new();

@@ -5,6 +5,7 @@ pub mod backend_cache;
 mod barrier;
 pub mod dns_answers;
 pub mod dns_leases;
+pub mod edges;
 pub mod events;
 pub mod external_addrs;
 pub mod flow_table;

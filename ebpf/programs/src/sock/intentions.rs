@@ -3,15 +3,24 @@
 //!
 //! The `sk_lookup` program runs in the allocation's network namespace when the kernel looks for the socket of a packet.
 //! Established connections are found without it. So there is no packet to parse, connections survive a change of
-//! intentions, and a denied client gets a reset or an ICMP error at once.
+//! intentions, and a denied client gets a reset or an ICMP error at once. The same program guards [`strict`] ports.
 
-use crate::shared::{
-    events,
-    ip::AF_INET,
-    maps::{INTENTIONS, UPLINK, WORKLOADS},
-    metrics,
+use crate::{
+    shared::{
+        events,
+        ip::AF_INET,
+        maps::{INTENTIONS, UPLINK, WORKLOADS},
+        metrics,
+    },
+    sock::{
+        mesh::{
+            self,
+            strict::{self, Admission},
+        },
+        traffic::Ends,
+    },
 };
-use abi::{Be16, Be32, IntentionKey, Ip6, Reason, UPLINK_INTENTIONS, WORKLOAD_NODE};
+use abi::{Be16, Be32, IntentionKey, Ip6, PROTO_TCP, Reason, UPLINK_INTENTIONS, WORKLOAD_NODE};
 use aya_ebpf::{
     bindings::{
         bpf_sk_lookup,
@@ -30,36 +39,55 @@ pub fn intention_check(ctx: SkLookupContext) -> u32 {
 
 #[inline(always)]
 fn is_lookup_allowed(ctx: &SkLookupContext) -> bool {
-    let Some([client, own]) = addresses(ctx) else { return true };
-    // SAFETY: as in `addresses`; this port is in host byte order.
-    let (port, proto) = unsafe {
-        let lookup: *const bpf_sk_lookup = ctx.lookup;
-        (Be16::new(read_word(&raw const (*lookup).local_port) as u16), read_word(&raw const (*lookup).protocol) as u8)
-    };
-    if is_allowed(client, own, port) {
+    // SAFETY: as in `ends`.
+    let proto = unsafe { read_word(&raw const (*ctx.lookup).protocol) } as u8;
+    let ends = ends(ctx);
+    if proto == PROTO_TCP && mesh::is_enabled() {
+        match strict::check(&ends) {
+            Admission::Open => {}
+            Admission::Audited => return true,
+            Admission::Refused => return false,
+        }
+    }
+    let Some([client, own]) = addresses(&ends) else { return true };
+    if is_allowed(client, own, ends.local_port) {
         return true;
     }
-    events::set_packet(client, own, &Transport { src_port: Be16::default(), dst_port: port, proto, flags: 0 });
+    events::set_packet(
+        client,
+        own,
+        &Transport { src_port: Be16::default(), dst_port: ends.local_port, proto, flags: 0 },
+    );
     metrics::reason(Reason::IntentionDenied);
     false
 }
 
+#[inline(always)]
+fn ends(ctx: &SkLookupContext) -> Ends {
+    let lookup: *const bpf_sk_lookup = ctx.lookup;
+    // SAFETY: the context is the one the program was called with; the fields are readable for this program type. Only
+    // the local port is in host byte order.
+    unsafe {
+        let ipv4 = |field| Ip6::MAPPED.map_ipv4(Be32::from_raw(read_word(field)));
+        let v4 = (ipv4(&raw const (*lookup).local_ip4), ipv4(&raw const (*lookup).remote_ip4));
+        let v6 = (read_ipv6(&raw const (*lookup).local_ip6), read_ipv6(&raw const (*lookup).remote_ip6));
+        let (local, remote) = if read_word(&raw const (*lookup).family) == AF_INET as u32 { v4 } else { v6 };
+        let local_port = Be16::new(read_word(&raw const (*lookup).local_port) as u16);
+        Ends {
+            local,
+            remote,
+            local_port,
+            remote_port: Be16::from_raw((&raw const (*lookup).remote_port).read_volatile()),
+        }
+    }
+}
+
 /// The addresses of the client and of the allocation. `None` for external IPv6 clients.
 #[inline(always)]
-fn addresses(ctx: &SkLookupContext) -> Option<[Be32; 2]> {
-    let lookup: *const bpf_sk_lookup = ctx.lookup;
-    // SAFETY: the context is the one the program was called with; the fields are readable for this program type.
-    unsafe {
-        if read_word(&raw const (*lookup).family) == AF_INET as u32 {
-            let ends = [&raw const (*lookup).remote_ip4, &raw const (*lookup).local_ip4];
-            return Some([Be32::from_raw(read_word(ends[0])), Be32::from_raw(read_word(ends[1]))]);
-        }
-        let prefix = UPLINK.get(0)?.ipv6_prefix;
-        let client = read_ipv6(&raw const (*lookup).remote_ip6);
-        let own = read_ipv6(&raw const (*lookup).local_ip6);
-        (client.has_same_prefix(prefix) && own.has_same_prefix(prefix))
-            .then(|| [client.embedded_ipv4(), own.embedded_ipv4()])
-    }
+fn addresses(ends: &Ends) -> Option<[Be32; 2]> {
+    let prefix = if ends.local.has_same_prefix(Ip6::MAPPED) { Ip6::MAPPED } else { UPLINK.get(0)?.ipv6_prefix };
+    (ends.remote.has_same_prefix(prefix) && ends.local.has_same_prefix(prefix))
+        .then(|| [ends.remote.embedded_ipv4(), ends.local.embedded_ipv4()])
 }
 
 /// Reads one word of the context with its own load: merged with another read, its address would be computed, which the

@@ -1,12 +1,18 @@
-//! Programs at sockets, which see no packets.
+//! Programs at sockets.
 //!
 //! ```text
 //! connect4, ...      socket load balancing: connect, sendmsg, recvmsg and getpeername, for both families
 //! socket_stats       counts the traffic and resets of load-balanced connections
-//! intention_check    new connections to allocations whose ports are protected by intentions
+//! traffic_ingress, traffic_egress    count the traffic of each caller, service and instance
+//! intention_check    new connections to allocations whose ports are strict or protected by intentions
 //! ```
+//!
+//! The first two and the last also do the work of [`mesh`].
 
+mod egress;
 mod intentions;
+mod mesh;
 mod socket_lb;
 mod socket_lb_ipv6;
 mod stats;
+mod traffic;

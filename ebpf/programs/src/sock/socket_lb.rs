@@ -5,17 +5,22 @@
 use crate::{
     shared::{
         backend_cache::CacheHandle,
+        edges::{self, Edge, add},
         events,
         lookup::{self, endpoint},
         maps::{BACKENDS, MORE_PEERS, PEERS, SOCKET_LB_NETNS, UPLINK},
         metrics,
         policy::{self, Client},
     },
-    sock::intentions,
+    sock::{
+        intentions,
+        mesh::{self, steer},
+        traffic,
+    },
 };
 use abi::{
-    Be16, Be32, PROTO_TCP, PROTO_UDP, Peer, PeerKey, Peers, Reason, VIP_HOST_LISTENER, VIP_NO_SOCKET_LB, VipKey,
-    VipValue,
+    Be16, Be32, Ip6, PROTO_TCP, PROTO_UDP, Peer, PeerKey, Peers, Reason, TrafficKey, VIP_HOST_LISTENER,
+    VIP_NO_SOCKET_LB, VipKey, VipValue,
 };
 use aya_ebpf::{
     EbpfContext,
@@ -31,7 +36,7 @@ use core::mem::replace;
 use packet::Transport;
 
 pub const ALLOW: i32 = 1;
-const DENY: i32 = 0;
+pub const DENY: i32 = 0;
 const ECONNREFUSED: i32 = 111;
 /// Whether the kernel lets a program set the error of a refused connect. The loader sets it.
 #[unsafe(no_mangle)]
@@ -39,6 +44,7 @@ static HAS_SET_RETVAL: u32 = 1;
 
 /// Localhost, where a node's own programs can dial the node's service ports. Also represents `::1`.
 pub const LOCALHOST: Be32 = Be32::from_bytes([127, 0, 0, 1]);
+pub const LOCALHOST_V6: Ip6 = Ip6::from_bytes([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
 /// Makes socket lookups search the socket's own network namespace (BPF_F_CURRENT_NETNS).
 const OWN_NETNS: u64 = u64::MAX;
 
@@ -61,13 +67,20 @@ pub trait SockAddr {
 }
 
 /// The service that a socket dials.
-struct Service {
-    dialled: VipKey,
+pub struct Service {
+    pub dialled: VipKey,
     /// The key of its frontend: what was dialled, unless that was localhost.
-    key: VipKey,
-    vip: VipValue,
+    pub key: VipKey,
+    pub vip: VipValue,
     /// The socket's source address.
-    source: Be32,
+    pub source: Be32,
+}
+
+impl Service {
+    #[inline(always)]
+    fn edge(&self, ctx: &SockAddrContext, backend: Be32, backend_port: Be16) -> TrafficKey {
+        traffic::from_process(ctx, self.source, edges::target(&self.key, Some(self.vip), backend, backend_port))
+    }
 }
 
 struct Inet;
@@ -96,7 +109,7 @@ impl SockAddr for Inet {
 
 #[cgroup_sock_addr(connect4)]
 pub fn connect4(ctx: SockAddrContext) -> i32 {
-    on_connect::<Inet>(&ctx)
+    if mesh::connect::applies(&ctx) { mesh::connect::on_connect::<Inet>(&ctx) } else { on_connect::<Inet>(&ctx) }
 }
 
 #[cgroup_sock_addr(sendmsg4)]
@@ -129,13 +142,13 @@ pub fn recvmsg4(ctx: SockAddrContext) -> i32 {
 
 #[cgroup_sock_addr(getpeername4)]
 pub fn getpeername4(ctx: SockAddrContext) -> i32 {
-    reverse_translate::<Inet>(&ctx);
+    on_getpeername::<Inet>(&ctx);
     ALLOW
 }
 
 #[inline(always)]
 pub fn on_connect<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
-    let Some(service) = service::<N>(ctx) else { return check_intentions::<N>(ctx) };
+    let Some(service) = service::<N>(ctx) else { return on_direct_connect::<N>(ctx, check_intentions::<N>(ctx)) };
     // SAFETY: the helper has no preconditions.
     let random = || unsafe { bpf_get_prandom_u32() };
     let chosen = pick::<N>(ctx, &service, random);
@@ -143,7 +156,32 @@ pub fn on_connect<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
         // Failing would leave it connected to its old backend, whose address another allocation may get.
         return ALLOW;
     }
-    translate::<N>(ctx, &service, chosen, store_peer_evicting)
+    translate::<N>(ctx, &service, chosen, store_peer_evicting, check_intentions::<N>)
+}
+
+/// Counts a connection that is not load-balanced. Allocations that have looked an instance up dial its own
+/// address. In the node's namespace, those who do so are health checks and the ingress, which has its own counters.
+#[inline(always)]
+pub fn on_direct_connect<N: SockAddr>(ctx: &SockAddrContext, verdict: i32) -> i32 {
+    if edges::is_enabled()
+        && protocol(ctx) == PROTO_TCP
+        && let Some((backend, backend_port)) = N::destination(ctx)
+        && edges::is_in_overlay(backend)
+        && let Some(source) = netns_address(ctx).filter(|source| has_veth(*source) && *source != backend)
+    {
+        let target = TrafficKey { backend, backend_port, proto: PROTO_TCP, ..TrafficKey::default() };
+        count_dial(ctx, &traffic::from_process(ctx, source, target), verdict, true);
+    }
+    verdict
+}
+
+#[inline(always)]
+fn count_dial(ctx: &SockAddrContext, key: &TrafficKey, verdict: i32, is_new: bool) {
+    if verdict == ALLOW {
+        traffic::on_dial(ctx, key, is_new);
+    } else if let Some(edge) = Edge::of(key) {
+        add!(edge, denied, 1);
+    }
 }
 
 /// Whether this is a connected UDP socket that was translated before. The agent reconnects those when their backend is
@@ -170,7 +208,13 @@ pub fn on_sendmsg<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
         hash
     };
     let cache = CacheHandle::of_socket(socket, &service.vip, N::is_ipv6(ctx));
-    translate::<N>(ctx, &service, cache.select_for_socket(|| pick::<N>(ctx, &service, next)), store_peer)
+    translate::<N>(
+        ctx,
+        &service,
+        cache.select_for_socket(|| pick::<N>(ctx, &service, next)),
+        store_peer,
+        check_intentions::<N>,
+    )
 }
 
 /// Reverses the translation of a datagram's source address, and records that a reply has arrived.
@@ -184,6 +228,14 @@ pub fn on_recvmsg<N: SockAddr>(ctx: &SockAddrContext) {
 }
 
 #[inline(always)]
+pub fn on_getpeername<N: SockAddr>(ctx: &SockAddrContext) {
+    match N::source(ctx).and_then(|(addr, port)| steer::apparent_peer(ctx, addr, port)) {
+        Some((addr, port)) => N::set(ctx, addr, port),
+        None => _ = reverse_translate::<N>(ctx),
+    }
+}
+
+#[inline(always)]
 fn cookie(ctx: &SockAddrContext) -> u64 {
     // SAFETY: the helper takes this program type's context.
     unsafe { bpf_get_socket_cookie(ctx.as_ptr()) }
@@ -191,7 +243,7 @@ fn cookie(ctx: &SockAddrContext) -> u64 {
 
 /// Denies the connection with EPERM if no intention allows it. The destination would deny it too.
 #[inline(always)]
-fn check_intentions<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
+pub fn check_intentions<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
     if intentions::is_needed()
         && let Some(source) = netns_address(ctx)
         && let Some((addr, port)) = N::destination(ctx)
@@ -206,7 +258,7 @@ fn check_intentions<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
 }
 
 #[inline(always)]
-fn protocol(ctx: &SockAddrContext) -> u8 {
+pub fn protocol(ctx: &SockAddrContext) -> u8 {
     // SAFETY: the context is the one the program was called with; the field is readable for this program type.
     unsafe { (*ctx.sock_addr).protocol as u8 }
 }
@@ -219,7 +271,13 @@ fn service<N: SockAddr>(ctx: &SockAddrContext) -> Option<Service> {
     if proto != PROTO_TCP && proto != PROTO_UDP {
         return None;
     }
-    let source = netns_address(ctx)?;
+    service_from::<N>(ctx, proto, netns_address(ctx)?, VIP_NO_SOCKET_LB)
+}
+
+/// As [`service`], for a socket in the network namespace with the address `source`. An allocation's socket does not dial
+/// frontends with one of the flags `opted_out`.
+#[inline(always)]
+pub fn service_from<N: SockAddr>(ctx: &SockAddrContext, proto: u8, source: Be32, opted_out: u16) -> Option<Service> {
     let (addr, port) = N::destination(ctx)?;
     let dialled = VipKey { addr, port, proto, pad: 0 };
     let at_localhost = addr.to_bytes()[0] == LOCALHOST.to_bytes()[0];
@@ -231,7 +289,7 @@ fn service<N: SockAddr>(ctx: &SockAddrContext) -> Option<Service> {
     if at_localhost && !may_translate_localhost(ctx, &dialled) {
         return None;
     }
-    if vip.flags & (if has_veth(source) { VIP_NO_SOCKET_LB } else { VIP_HOST_LISTENER }) != 0 {
+    if vip.flags & (if has_veth(source) { opted_out } else { VIP_HOST_LISTENER }) != 0 {
         return None;
     }
     Some(Service { dialled, key, vip, source })
@@ -270,7 +328,7 @@ fn has_listener<const WORDS: usize>(ctx: &SockAddrContext, proto: u8, ends: &[u3
 
 /// The address of the socket's network namespace. `None` if the namespace is not part of the overlay.
 #[inline(always)]
-fn netns_address(ctx: &SockAddrContext) -> Option<Be32> {
+pub fn netns_address(ctx: &SockAddrContext) -> Option<Be32> {
     // SAFETY: the helper takes this program type's context.
     let cookie = unsafe { bpf_get_netns_cookie(ctx.as_ptr()) };
     // SAFETY: copied at once; one word.
@@ -286,13 +344,17 @@ pub fn node_address(ctx: &SockAddrContext) -> Option<Be32> {
 /// Whether packets from this address pass the programs at an allocation's veth. The node's own packets do
 /// not.
 #[inline(always)]
-fn has_veth(source: Be32) -> bool {
+pub fn has_veth(source: Be32) -> bool {
     UPLINK.get(0).is_some_and(|uplink| uplink.addr != source)
 }
 
 /// The id of a backend for a new connection, or for a socket's first datagram.
 #[inline(always)]
-fn pick<N: SockAddr>(ctx: &SockAddrContext, service: &Service, mut hash: impl FnMut() -> u32) -> Result<u32, Reason> {
+pub fn pick<N: SockAddr>(
+    ctx: &SockAddrContext,
+    service: &Service,
+    mut hash: impl FnMut() -> u32,
+) -> Result<u32, Reason> {
     let Service { vip, key, .. } = service;
     let own = if N::is_ipv6(ctx) { lookup::for_ipv6(vip, key) } else { lookup::for_ipv4(vip) };
     let Some(vip) = own else { return Err(Reason::NoBackend) };
@@ -308,27 +370,43 @@ fn pick<N: SockAddr>(ctx: &SockAddrContext, service: &Service, mut hash: impl Fn
 
 /// Replaces the dialled address by the chosen backend's, or refuses the connection if there is none.
 #[inline(always)]
-fn translate<N: SockAddr>(
+pub fn translate<N: SockAddr>(
     ctx: &SockAddrContext,
     service: &Service,
     chosen: Result<u32, Reason>,
     store: impl FnOnce(&SockAddrContext, u32, Peer) -> bool,
+    check: impl FnOnce(&SockAddrContext) -> i32,
 ) -> i32 {
     let dialled = service.dialled;
+    let l4 = Transport { src_port: Be16::default(), dst_port: dialled.port, proto: dialled.proto, flags: 0 };
+    events::set_packet(service.source, dialled.addr, &l4);
     if let Ok(id) = chosen
         && let Some(backend) = BACKENDS.get(id)
     {
         let backend_port = backend.port_for(dialled.port);
         let peer = Peer { dialled: dialled.addr, backend: backend.addr, dialled_port: dialled.port, backend_port };
         let is_new = store(ctx, id, peer);
-        let l4 = Transport { src_port: Be16::default(), dst_port: dialled.port, proto: dialled.proto, flags: 0 };
-        events::set_packet(service.source, dialled.addr, &l4);
         N::set(ctx, backend.addr, backend_port);
         metrics::backend(id, 0, is_new);
-        return check_intentions::<N>(ctx);
+        let verdict = check(ctx);
+        if edges::is_enabled() {
+            count_dial(ctx, &service.edge(ctx, backend.addr, backend_port), verdict, is_new);
+        }
+        return verdict;
     }
     metrics::reason(Reason::ConnectRefused);
     metrics::no_backend(&service.vip);
+    if edges::is_enabled()
+        && let Some(edge) = Edge::of(&service.edge(ctx, Be32::default(), Be16::default()))
+    {
+        if chosen == Err(Reason::SourceDenied) { add!(edge, denied, 1) } else { add!(edge, no_backend, 1) }
+    }
+    refuse()
+}
+
+/// Makes the call fail with ECONNREFUSED, or with EPERM on older kernels.
+#[inline(always)]
+pub fn refuse() -> i32 {
     // SAFETY: a global of this object, set by the loader; the helper has no preconditions. On kernels without it, the
     // verifier knows that the call is unreachable.
     unsafe {
@@ -341,7 +419,7 @@ fn translate<N: SockAddr>(
 
 /// Records the peer in the socket's storage, replacing the oldest one. Returns whether it was new.
 #[inline(always)]
-fn store_peer_evicting(ctx: &SockAddrContext, id: u32, peer: Peer) -> bool {
+pub fn store_peer_evicting(ctx: &SockAddrContext, id: u32, peer: Peer) -> bool {
     let Some(peers) = peers(ctx) else { return true };
     let is_new = match find_peer(peers, &peer) {
         Some(known) => replace(known, peer) != peer,

@@ -6,14 +6,15 @@ use crate::{
         maps::{BLOCKS, UPLINK},
         snat::external_backend_or,
     },
-    sock::socket_lb::{
-        ALLOW, LOCALHOST, SockAddr, node_address, on_connect, on_recvmsg, on_sendmsg, reverse_translate,
+    sock::{
+        mesh,
+        socket_lb::{
+            ALLOW, LOCALHOST, LOCALHOST_V6, SockAddr, node_address, on_connect, on_getpeername, on_recvmsg, on_sendmsg,
+        },
     },
 };
 use abi::{Be16, Be32, Ip6, block_of, is_surrogate};
 use aya_ebpf::{macros::cgroup_sock_addr, programs::SockAddrContext};
-
-const LOCALHOST_V6: Ip6 = Ip6::from_bytes([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
 
 struct Inet6;
 
@@ -86,7 +87,7 @@ fn overlay_prefix() -> Ip6 {
 
 #[cgroup_sock_addr(connect6)]
 pub fn connect6(ctx: SockAddrContext) -> i32 {
-    on_connect::<Inet6>(&ctx)
+    if mesh::connect::applies(&ctx) { mesh::connect::on_connect::<Inet6>(&ctx) } else { on_connect::<Inet6>(&ctx) }
 }
 
 #[cgroup_sock_addr(sendmsg6)]
@@ -134,6 +135,6 @@ pub fn recvmsg6(ctx: SockAddrContext) -> i32 {
 
 #[cgroup_sock_addr(getpeername6)]
 pub fn getpeername6(ctx: SockAddrContext) -> i32 {
-    reverse_translate::<Inet6>(&ctx);
+    on_getpeername::<Inet6>(&ctx);
     ALLOW
 }

@@ -1,19 +1,27 @@
 //! Counts the traffic of socket-LB TCP connections, and which of them were aborted. Their packets need no translation,
-//! so no other program counts them.
+//! so no other program counts them for their backend. Also passes the events of connections on to [`traffic`] and [`mesh`].
 //!
-//! The kernel calls the program for every outgoing connection on the machine. Only translated ones enable the callback
-//! for state changes.
+//! The kernel calls the program for every connection on the machine. Only translated ones, and those that
+//! [`traffic`] counts, enable the callback for state changes.
 
-use crate::shared::{
-    ip::{self, AF_INET},
-    maps::{BACKENDS, PEERS},
-    metrics,
+use crate::{
+    shared::{
+        edges,
+        ip::{self, AF_INET},
+        maps::{BACKENDS, PEERS},
+        metrics,
+    },
+    sock::{
+        mesh::{self, handshakes},
+        traffic,
+    },
 };
-use abi::{BackendCounters, Be16, Be32, Peers};
+use abi::{BACKEND_NONE, Backend, BackendCounters, Be16, Be32, Peers, mesh::ROLE_STEERED};
 use aya_ebpf::{
     bindings::{
-        BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE,
-        BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT, bpf_sock_ops,
+        BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB, BPF_SOCK_OPS_STATE_CB,
+        BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT,
+        bpf_sock, bpf_sock_ops,
     },
     helpers::generated::bpf_sk_storage_get,
     macros::sock_ops,
@@ -27,14 +35,62 @@ const USE_DEFAULTS: u32 = 1;
 #[sock_ops]
 pub fn socket_stats(ctx: SockOpsContext) -> u32 {
     match ctx.op() {
-        BPF_SOCK_OPS_TCP_CONNECT_CB if peers(&ctx).is_some() => {
-            // Other programs may have set other flags.
-            let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
+        BPF_SOCK_OPS_TCP_CONNECT_CB => {
+            let is_meshed = mesh::is_enabled() && handshakes::on_connect(ctx.ops, socket(&ctx));
+            if is_meshed || peers(&ctx).is_some() || traffic::is_counted(socket(&ctx)) {
+                watch_state(&ctx);
+            }
         }
-        BPF_SOCK_OPS_STATE_CB if ctx.arg(1) == BPF_TCP_CLOSE => count_ended(&ctx),
+        BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB => {
+            if mesh::is_enabled() {
+                handshakes::on_accepted(ctx.ops, socket(&ctx));
+            }
+            if edges::is_enabled() && traffic::on_accepted(ctx.ops) {
+                watch_state(&ctx);
+            }
+        }
+        BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB if edges::is_enabled() => {
+            // SAFETY: readable for this program type. The kernel keeps it in eighths.
+            traffic::on_established(socket(&ctx), unsafe { (&raw const (*ctx.ops).srtt_us).read_volatile() } >> 3);
+        }
+        BPF_SOCK_OPS_STATE_CB if ctx.arg(1) == BPF_TCP_CLOSE => {
+            count_ended(&ctx);
+            if mesh::is_enabled() {
+                count_steered(&ctx);
+                handshakes::on_closed(ctx.ops, socket(&ctx));
+            }
+            traffic::on_closed(socket(&ctx), state_before(&ctx), payload(&ctx));
+        }
         _ => {}
     }
     USE_DEFAULTS
+}
+
+#[inline(always)]
+fn watch_state(ctx: &SockOpsContext) {
+    // Other programs may have set other flags.
+    let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
+}
+
+#[inline(always)]
+fn socket(ctx: &SockOpsContext) -> *mut bpf_sock {
+    // SAFETY: readable for this program type.
+    unsafe { (&raw const (*ctx.ops).__bindgen_anon_2.sk).read_volatile() }
+}
+
+/// The bytes that the socket has sent and received. The kernel counts a SYN or a FIN as one more.
+#[inline(always)]
+fn payload(ctx: &SockOpsContext) -> [u64; 2] {
+    // SAFETY: both fields are readable for this program type.
+    unsafe {
+        [(&raw const (*ctx.ops).bytes_acked).read_volatile(), (&raw const (*ctx.ops).bytes_received).read_volatile()]
+    }
+}
+
+#[inline(always)]
+fn state_before(ctx: &SockOpsContext) -> u32 {
+    // SAFETY: readable for this program type. Read alone, so that the load is not merged with that of the new state.
+    unsafe { (&raw const (*ctx.ops).__bindgen_anon_1.args[0]).read_volatile() }
 }
 
 #[inline(always)]
@@ -45,12 +101,30 @@ fn count_ended(ctx: &SockOpsContext) {
     if let Some(backend) = BACKENDS.get(id)
         && names.iter().any(|addr| backend.is_at(*addr, port))
     {
-        // SAFETY: both fields are readable for this program type.
-        let (segments, acked) = unsafe { ((*ctx.ops).segs_out, (*ctx.ops).bytes_acked) };
-        metrics::add_all(id, &BackendCounters::of_connection(segments, acked));
-        if was_aborted(ctx) {
-            metrics::backend_reset(backend.addr, backend.port);
-        }
+        count_for(ctx, id, backend);
+    }
+}
+
+/// As [`count_ended`], for a connection that went through the mesh process.
+#[inline(always)]
+fn count_steered(ctx: &SockOpsContext) {
+    if let Some(state) = mesh::state(socket(ctx))
+        && state.role == ROLE_STEERED
+        && state.backend_id != BACKEND_NONE
+        && let Some(backend) = BACKENDS.get(state.backend_id)
+        && backend.is_at(state.backend, state.backend_port)
+    {
+        count_for(ctx, state.backend_id, backend);
+    }
+}
+
+#[inline(always)]
+fn count_for(ctx: &SockOpsContext, id: u32, backend: &Backend) {
+    // SAFETY: both fields are readable for this program type.
+    let (segments, acked) = unsafe { ((*ctx.ops).segs_out, (*ctx.ops).bytes_acked) };
+    metrics::add_all(id, &BackendCounters::of_connection(segments, acked));
+    if was_aborted(ctx) {
+        metrics::backend_reset(backend.addr, backend.port);
     }
 }
 
@@ -58,8 +132,7 @@ fn count_ended(ctx: &SockOpsContext) {
 /// say which end has reset it.
 #[inline(always)]
 fn was_aborted(ctx: &SockOpsContext) -> bool {
-    // SAFETY: readable for this program type. Read alone, so that the load is not merged with that of the new state.
-    let before = unsafe { (&raw const (*ctx.ops).__bindgen_anon_1.args[0]).read_volatile() };
+    let before = state_before(ctx);
     before == BPF_TCP_ESTABLISHED || before == BPF_TCP_SYN_SENT
 }
 
@@ -68,7 +141,7 @@ fn was_aborted(ctx: &SockOpsContext) -> bool {
 fn peers(ctx: &SockOpsContext) -> Option<&Peers> {
     // SAFETY: the socket, if there is one, lives as long as the call; the storage is the socket's own.
     unsafe {
-        let socket = (*ctx.ops).__bindgen_anon_2.sk;
+        let socket = socket(ctx);
         if socket.is_null() {
             return None;
         }

@@ -16,7 +16,7 @@ mod icmp_error;
 mod icmp_frag;
 mod ip_options;
 mod ipv6;
-mod offload;
+pub mod offload;
 pub mod pmtu;
 mod service;
 mod snat;

@@ -12,7 +12,7 @@
 
 use crate::{
     shared::{
-        admission::{find_or_admit, reset_reason, tail_call_state},
+        admission::{find_or_admit, reject_flow, tail_call_state},
         backend_cache::{self, CacheHandle, Choice},
         events, external_addrs,
         flow_table::Client,
@@ -217,7 +217,7 @@ fn to_node(
 
 #[inline(always)]
 fn reject(ctx: &TcContext, ip: &Ipv4, l4: &Transport, dialled: &VipKey, reason: Reason) -> Result<i32, Reason> {
-    let counted = reset_reason(l4, reason).ok_or(reason)?;
+    let counted = reject_flow(ip.src, dialled, l4, reason)?;
     packet::reset(&mut Skb { ctx }, L3, ip, l4).ok_or(Reason::Truncated)?;
     offload::repair(ctx, l4)?;
     send_reset(ctx, RESET_LEN, counted, dialled)
@@ -225,7 +225,7 @@ fn reject(ctx: &TcContext, ip: &Ipv4, l4: &Transport, dialled: &VipKey, reason: 
 
 #[inline(always)]
 fn reject_v6(ctx: &TcContext, ip: &Ipv6, l4: &Transport, dialled: &VipKey, reason: Reason) -> Result<i32, Reason> {
-    let counted = reset_reason(l4, reason).ok_or(reason)?;
+    let counted = reject_flow(Be32::default(), dialled, l4, reason)?;
     ipv6::reset(&mut Skb { ctx }, L3, ip, l4).ok_or(Reason::Truncated)?;
     offload::repair_v6(ctx, ipv6::IPV6, l4)?;
     send_reset(ctx, ipv6::RESET_LEN, counted, dialled)

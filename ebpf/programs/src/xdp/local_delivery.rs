@@ -6,7 +6,7 @@
 
 use crate::{
     shared::{
-        admission::{admit_flow, reset_reason, tail_call_state},
+        admission::{admit_flow, reject_flow, tail_call_state},
         backend_cache::{self, Choice},
         flow_table::{Admitted, ClientFlow},
         lookup::{endpoint, uplink},
@@ -224,10 +224,11 @@ fn try_xdp_admit(ctx: &XdpContext) -> Result<u32, Reason> {
 #[inline(always)]
 fn send_reset(frame: &mut Frame<'_>, to: &Delivery, reason: Reason) -> Result<u32, Reason> {
     let Delivery { ip, l4, uplink, .. } = to;
-    let answer = reset_reason(l4, reason).ok_or(reason)?;
+    let dialled = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
+    let answer = reject_flow(ip.src, &dialled, l4, reason)?;
     packet::reset(frame, L3, ip, l4).ok_or(Reason::Truncated)?;
     frame.truncate(packet::RESET_LEN).ok_or(Reason::AdjustRoomFailed)?;
-    metrics::reset(answer, &VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 });
+    metrics::reset(answer, &dialled);
     if !to.tunnelled() {
         return vlan::reflect(frame);
     }

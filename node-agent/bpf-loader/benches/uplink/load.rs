@@ -1,4 +1,5 @@
 //! A server and clients that cost little beside their system calls. A request says how long it and its response are.
+//! Both begin as HTTP does, so that the traffic counters do all of their work.
 
 use std::{
     io::{self, Read, Write},
@@ -52,8 +53,9 @@ impl Load {
     pub fn measure(self, to: SocketAddr, duration: Duration) -> io::Result<Sample> {
         let (connections, request_len, response_len) = self.shape();
         let (mut request, mut response) = (vec![0; request_len], vec![0; response_len]);
-        request[..4].copy_from_slice(&(request_len as u32).to_be_bytes());
-        request[4..8].copy_from_slice(&(response_len as u32).to_be_bytes());
+        request[..4].copy_from_slice(b"POST");
+        request[4..8].copy_from_slice(&(request_len as u32).to_be_bytes());
+        request[8..12].copy_from_slice(&(response_len as u32).to_be_bytes());
         let open = || (0..connections).map(|_| connect(to)).collect::<io::Result<Vec<_>>>();
         let mut round = |streams: &mut [TcpStream]| {
             streams.iter_mut().try_for_each(|stream| stream.write_all(&request))?;
@@ -105,8 +107,9 @@ fn respond(mut stream: TcpStream, buffer: &mut [u8]) -> io::Result<()> {
     loop {
         stream.read_exact(&mut buffer[..SMALL])?;
         let length = |at: usize| u32::from_be_bytes([buffer[at], buffer[at + 1], buffer[at + 2], buffer[at + 3]]);
-        let (request_len, response_len) = (length(0) as usize, length(4) as usize);
+        let (request_len, response_len) = (length(4) as usize, length(8) as usize);
         stream.read_exact(&mut buffer[SMALL..request_len])?;
+        buffer[..12].copy_from_slice(b"HTTP/1.1 200");
         stream.write_all(&buffer[..response_len])?;
     }
 }

@@ -6,10 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use abi::programs as name;
+use abi::{programs as name, traffic::Counting};
 use aya::programs::{
-    CgroupAttachMode, CgroupSockAddr, ProgramError, SchedClassifier, SkLookup, SockOps, TcAttachType, Xdp, XdpMode,
-    links::FdLink, tc::TcAttachOptions,
+    CgroupAttachMode, CgroupSkb, CgroupSkbAttachType, CgroupSockAddr, ProgramError, SchedClassifier, SkLookup, SockOps,
+    TcAttachType, Xdp, XdpMode, links::FdLink, tc::TcAttachOptions,
 };
 use nix::{
     errno::Errno,
@@ -35,8 +35,10 @@ impl Datapath {
     /// Attaches the programs, replacing older ones.
     pub(super) fn attach_all(&mut self) -> Result<(), KernelError> {
         self.pins.commit()?;
-        // Before the hooks that translate connections, so that it sees all of them.
+        // Before the hooks that translate connections, so that these see all of them.
         self.attach_socket_stats()?;
+        self.attach_traffic_hook(name::TRAFFIC_INGRESS, CgroupSkbAttachType::Ingress)?;
+        self.attach_traffic_hook(name::TRAFFIC_EGRESS, CgroupSkbAttachType::Egress)?;
         for hook in name::SOCKET_HOOKS {
             self.attach_hook(hook)?;
         }
@@ -76,6 +78,24 @@ impl Datapath {
         let link = program.attach(cgroup, CGROUP_ATTACH_MODE).map_err(failed)?;
         let link = program.take_link(link).map_err(failed)?;
         pins::pin(link.try_into().map_err(|_| KernelError::NoLink(name::SOCKET_STATS))?, &path)
+    }
+
+    /// Detaches it instead if the configuration does not count packets.
+    fn attach_traffic_hook(&mut self, hook: &'static str, direction: CgroupSkbAttachType) -> Result<(), KernelError> {
+        let path = self.pins.link(hook);
+        if self.config.counting != Counting::Packets {
+            return pins::remove(&path);
+        }
+        let program: &mut CgroupSkb = program(&mut self.object, hook)?;
+        if let Some(link) = pins::existing(&path)? {
+            let fd = program.fd().map_err(|e| error::load(hook, e))?;
+            return pins::replace(&path, link, fd);
+        }
+        let (cgroup, to) = open_cgroup(&self.config.cgroup_root, hook)?;
+        let failed = |e| error::attach(hook, &to, e);
+        let link = program.attach(cgroup, direction, CGROUP_ATTACH_MODE).map_err(failed)?;
+        let link = program.take_link(link).map_err(failed)?;
+        pins::pin(link.try_into().map_err(|_| KernelError::NoLink(hook))?, &path)
     }
 
     /// For packets from the node's own stack. An existing link may belong to an earlier uplink.

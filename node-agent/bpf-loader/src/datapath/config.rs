@@ -7,7 +7,7 @@ use std::{
 
 use nix::sys::{statfs::statfs, utsname::uname};
 
-use crate::{Features, sys};
+use crate::{Counting, Features, sys};
 
 /// Configuration for attaching the data path.
 #[derive(Clone, Debug)]
@@ -25,6 +25,8 @@ pub struct Config {
     pub snat_port_min: u16,
     /// Where the uplink's program answers DNS queries in the resolver's place. `None`: nowhere.
     pub dns: Option<DnsListener>,
+    /// How much traffic is counted by caller, service and instance.
+    pub counting: Counting,
     /// Kernel features to use; by default, they are detected.
     pub features: Features,
 }
@@ -149,6 +151,7 @@ mod tests {
             cgroup_root: "/sys/fs/cgroup".into(),
             sizes: Sizes::default(),
             snat_port_min: crate::SNAT_PORT_MIN,
+            counting: Counting::Packets,
             dns: None,
             features: Features { tcx: true, multi_buffer: true, set_retval: true },
         }

@@ -24,6 +24,7 @@ use crate::{
     datapath::{
         clsact::{self, Hook},
         migrate::{FLOW_TABLES, INDEX_TABLES, Layout, migrate},
+        strict_ingress,
     },
     error::on_map,
     maps::affinities,
@@ -97,7 +98,11 @@ const BITS_MAX: u32 = 24;
 
 impl Pins {
     pub fn of(pin_root: &Path, node_id: &str) -> Self {
-        Self { node: pin_root.join(node_id), own: Vec::new(), tables: Tables::default() }
+        Self::at(pin_root.join(node_id))
+    }
+
+    pub fn at(node: PathBuf) -> Self {
+        Self { node, own: Vec::new(), tables: Tables::default() }
     }
 
     /// Determines the sizes of the tables: the configured ones, or those of existing tables if they are
@@ -299,7 +304,8 @@ impl Pins {
 
     /// Pins that this version does not know. They may belong to a newer one, which may need them again.
     pub fn unknown(&self) -> Vec<PathBuf> {
-        let known = [self.maps(), self.links()];
+        let known = [crate::egress::DIRECTORY, strict_ingress::DIRECTORY];
+        let known = [&[self.maps(), self.links()][..], &known.map(|name| self.directory(name))].concat();
         let all = |dir: &Path| entries(dir).unwrap_or_default().into_iter();
         let mut unknown: Vec<PathBuf> = all(&self.maps()).filter(|map| !is_map(map)).collect();
         unknown.extend(all(&self.links()).filter(|link| !is_link(link)));
@@ -328,6 +334,11 @@ impl Pins {
         Ok(entries(&self.links())?.into_iter().filter_map(number).collect())
     }
 
+    /// A directory beside those of the maps and the links.
+    pub fn directory(&self, name: &str) -> PathBuf {
+        self.node.join(name)
+    }
+
     fn links(&self) -> PathBuf {
         self.node.join(LINKS)
     }
@@ -338,6 +349,7 @@ impl Pins {
 pub fn detach_all(pin_root: &Path, node_id: &str) -> Result<(), KernelError> {
     let pins = Pins::of(pin_root, node_id);
     pins.filters().iter().try_for_each(|pin| clsact::detach(pin, node_id))?;
+    strict_ingress::detach(&pins.directory(strict_ingress::DIRECTORY), node_id)?;
     let path = pins.node;
     match fs::remove_dir_all(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(KernelError::Path { path, source: error }),
@@ -348,9 +360,12 @@ pub fn detach_all(pin_root: &Path, node_id: &str) -> Result<(), KernelError> {
     Ok(())
 }
 
-/// Another process that has one of the node's maps open, which can only be its agent, of any release.
+/// Another process that has one of the node's maps open, apart from the mesh process's. That can only be the node's
+/// agent, of any release.
 pub fn process_using_maps(pin_root: &Path, node_id: &str) -> Option<u32> {
-    let pins = entries(&Pins::of(pin_root, node_id).maps()).unwrap_or_default().into_iter();
+    let node = Pins::of(pin_root, node_id);
+    let of_mesh_process = [maps::MESH_SOCKETS, maps::MESH_LISTENERS].map(|name| node.map(name));
+    let pins = entries(&node.maps()).unwrap_or_default().into_iter().filter(|pin| !of_mesh_process.contains(pin));
     let maps: BTreeSet<u32> = pins.filter_map(|pin| Some(MapData::from_pin(pin).ok()?.info().ok()?.id())).collect();
     let is_open = |open: PathBuf| {
         let text = fs::read_to_string(open).unwrap_or_default();
@@ -429,6 +444,7 @@ fn is_link(path: &Path) -> bool {
     let known = [XDP_GENERIC, XDP_NATIVE, EGRESS, NATIVE_XDP_ERROR, SOCKET_STATS];
     known.contains(&&*name)
         || programs::SOCKET_HOOKS.contains(&&*name)
+        || programs::TRAFFIC_HOOKS.contains(&&*name)
         || name.starts_with("veth-")
         || name.starts_with(INTENTIONS_LINK_PREFIX)
         || Hook::of_pin(path).is_some()

@@ -4,7 +4,9 @@ pub(crate) mod affinities;
 pub(crate) mod dns;
 pub(crate) mod events;
 pub(crate) mod flows;
+pub(crate) mod mesh;
 pub(crate) mod mmap;
+pub(crate) mod traffic;
 pub(crate) mod vips;
 
 use std::{
@@ -17,8 +19,8 @@ use std::{
 
 use abi::{
     Backend, BackendCounters, Be32, CacheBucket, CachedEndpoint, CachedNode, Endpoint, EventFilter, FlowBucket,
-    FlowEvent, FlowKey, IntentionKey, Ip6, Node, Policy, Reason, RingHead, Slots, Source, Tunnel, UPLINK_VLANS,
-    Unresolved, Uplink, VipKey, VipValue, Vlan, maps as name,
+    FlowEvent, FlowKey, IntentionKey, Ip6, Node, Policy, Reason, RingHead, Slots, Source, Tunnel, UPLINK_MESH,
+    UPLINK_VLANS, Unresolved, Uplink, VipKey, VipValue, Vlan, maps as name,
 };
 use aya::{
     Ebpf, Pod,
@@ -28,13 +30,16 @@ use aya::{
     },
     programs::ProgramFd,
 };
-use dataplane::{MapDelta, MapImage, Ring, Write};
+use dataplane::{MapDelta, MapImage, Ring, Write, mesh::MeshWrite};
 
 use crate::{
     FlowPressure, KernelError,
     error::on_map,
-    maps::{dns::DnsTable, mmap::Mapped, vips::Vips},
+    maps::{dns::DnsTable, mesh::MeshMaps, mmap::Mapped, vips::Vips},
 };
+
+/// The flags of the uplink that are no part of a [`MapImage`].
+const LOADER_FLAGS: u32 = UPLINK_VLANS | UPLINK_MESH;
 
 pub(crate) struct Maps {
     vips: Vips,
@@ -63,6 +68,7 @@ pub(crate) struct Maps {
     backend_resets: HashMap<MapData, VipKey, u64>,
     reasons: PerCpuArray<MapData, u64>,
     pub dns: DnsTable,
+    pub mesh: MeshMaps,
     unresolved: RingBuf<MapData>,
     event_filter: Array<MapData, EventFilter>,
     events: RingBuf<MapData>,
@@ -102,6 +108,7 @@ impl Maps {
             backend_resets: take(object, name::BACKEND_RESETS)?,
             reasons: take(object, name::REASONS)?,
             dns: DnsTable::new(take(object, name::DNS_ANSWERS)?, take(object, name::DNS_ZONE)?),
+            mesh: MeshMaps::take(object)?,
             unresolved: take(object, name::UNRESOLVED)?,
             event_filter: take(object, name::EVENT_FILTER)?,
             events: take(object, name::EVENTS)?,
@@ -174,9 +181,21 @@ impl Maps {
 
     fn set_uplink(&mut self, uplink: Uplink) -> Result<(), KernelError> {
         let vlans = if self.has_vlans() { UPLINK_VLANS } else { 0 };
-        let uplink = Uplink { flags: uplink.flags & !UPLINK_VLANS | vlans, ..uplink };
+        let mesh = self.uplink()?.flags & UPLINK_MESH;
+        let uplink = Uplink { flags: uplink.flags & !LOADER_FLAGS | vlans | mesh, ..uplink };
         self.uplink.set(0, uplink, 0).map_err(on_map(name::UPLINK))?;
         self.prepare_tunnels(&uplink)
+    }
+
+    /// Performs the writes in order, and then turns the mesh's part of the programs on or off.
+    pub fn publish_mesh(&mut self, writes: &[MeshWrite]) -> Result<(), KernelError> {
+        writes.iter().try_for_each(|write| self.mesh.write(write))?;
+        let uplink = self.uplink()?;
+        let flags = uplink.flags & !UPLINK_MESH | if self.mesh.has_ports() { UPLINK_MESH } else { 0 };
+        if flags == uplink.flags {
+            return Ok(());
+        }
+        self.uplink.set(0, Uplink { flags, ..uplink }, 0).map_err(on_map(name::UPLINK))
     }
 
     pub fn uplink(&self) -> Result<Uplink, KernelError> {
@@ -284,7 +303,7 @@ impl Maps {
     pub fn image(&self) -> Result<MapImage, KernelError> {
         let uplink = self.uplink()?;
         Ok(MapImage {
-            uplink: Uplink { flags: uplink.flags & !UPLINK_VLANS, ..uplink },
+            uplink: Uplink { flags: uplink.flags & !LOADER_FLAGS, ..uplink },
             edges: contents(name::EXTERNAL_ADDRS, &self.external_addrs)?,
             external_ipv6: contents(name::EXTERNAL_BACKENDS, &self.external_backends)?,
             vips: self.vips.contents(),
@@ -324,12 +343,19 @@ impl Maps {
         self.socket_lb_netns.insert(cookie, source, 0).map_err(on_map(name::SOCKET_LB_NETNS))
     }
 
+    pub fn allow_netns_in_mesh(&mut self, cookie: u64, source: Be32) -> Result<(), KernelError> {
+        self.mesh.add_netns(cookie, source)?;
+        removed(name::SOCKET_LB_NETNS, self.socket_lb_netns.remove(&cookie))
+    }
+
     pub fn forbid_netns(&mut self, cookie: u64) -> Result<(), KernelError> {
+        self.mesh.remove_netns(cookie)?;
         removed(name::SOCKET_LB_NETNS, self.socket_lb_netns.remove(&cookie))
     }
 
     pub fn allowed_netns(&self) -> Result<BTreeSet<u64>, KernelError> {
-        self.socket_lb_netns.keys().collect::<Result<_, _>>().map_err(on_map(name::SOCKET_LB_NETNS))
+        let in_mesh = self.mesh.namespaces()?.into_iter().map(Ok);
+        self.socket_lb_netns.keys().chain(in_mesh).collect::<Result<_, _>>().map_err(on_map(name::SOCKET_LB_NETNS))
     }
 
     pub fn backends(&self) -> impl Iterator<Item = Backend> + use<> {
@@ -576,11 +602,11 @@ where
 }
 
 /// All entries of a trie, by data and prefix length.
-fn prefixes<K: Pod + Ord>(
+fn prefixes<K: Pod + Ord, V: Pod>(
     map: &'static str,
-    trie: &LpmTrie<MapData, K, u32>,
-) -> Result<BTreeMap<(K, u8), u32>, KernelError> {
-    let entry = |(key, value): (Key<K>, u32)| ((key.data(), key.prefix_len() as u8), value);
+    trie: &LpmTrie<MapData, K, V>,
+) -> Result<BTreeMap<(K, u8), V>, KernelError> {
+    let entry = |(key, value): (Key<K>, V)| ((key.data(), key.prefix_len() as u8), value);
     trie.iter().map(|found| found.map(entry).map_err(on_map(map))).collect()
 }
 

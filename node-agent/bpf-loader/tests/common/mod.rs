@@ -50,6 +50,7 @@ impl Rig {
             sizes: bpf_loader::Sizes::default(),
             snat_port_min: bpf_loader::SNAT_PORT_MIN,
             dns: None,
+            counting: bpf_loader::Counting::Packets,
             features: bpf_loader::Features::default(),
         };
         Self { config }

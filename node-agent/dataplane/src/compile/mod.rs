@@ -18,7 +18,7 @@ pub use update::{Changes, update};
 
 use crate::image::{MAPPED_LEN, MapImage};
 use crate::indices::{BackendKey, IdAllocator, Indices, Table, TableFull};
-use crate::intentions::Intentions;
+use crate::intentions::{EnforcedIntentions, Intentions};
 use crate::problem::{RouteProblem, RouteProblemKind};
 use crate::routes::{BackendRoute, FrontendRoute, FrontendSource, ServiceRoutes};
 use crate::snapshot::{Mac, Snapshot, Uplink};
@@ -77,6 +77,11 @@ impl Compilation {
         self.indices.intentions.protects_any_at(address)
     }
 
+    /// A copy of what the maps say about the ports that intentions protect.
+    pub fn enforced_intentions(&self) -> EnforcedIntentions {
+        EnforcedIntentions { workloads: self.image().workloads.clone(), verdicts: self.image().intentions.clone() }
+    }
+
     /// Ports of the node that are frontends, for either protocol, and the source ports for flows to external backends,
     /// from `external_port_min` on. They must be reserved, because the kernel may be configured to use any port for the
     /// node's own connections.
@@ -85,6 +90,15 @@ impl Compilation {
         let of_clients = (!self.snat_services.is_empty()).then_some(external_port_min..=u16::MAX);
         let dialled = self.edges.keys().map(|dialled| dialled.port.get());
         dialled.chain(of_allocs).chain(of_clients.into_iter().flatten()).collect()
+    }
+
+    /// The service that has each edge port.
+    pub fn edge_port_services(&self) -> BTreeMap<EdgePort, String> {
+        let port = |dialled: &VipKey| EdgePort {
+            port: dialled.port.get(),
+            proto: if dialled.proto == abi::PROTO_UDP { Proto::Udp } else { Proto::Tcp },
+        };
+        self.edges.iter().map(|(dialled, edge)| (port(dialled), edge.service.clone())).collect()
     }
 
     /// All frontends of a service, including host ports that forward directly to one of its instances on this

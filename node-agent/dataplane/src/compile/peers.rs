@@ -22,16 +22,17 @@ struct Peer {
 }
 
 impl Peers {
-    /// Collects the nodes. `index` assigns an index to a node that is up.
+    /// Collects the nodes that have a data path. `index` assigns an index to a node that is up.
     pub fn of(snapshot: &Snapshot, mut index: impl FnMut(&RoutedNode) -> Option<u32>) -> Self {
         let nodes = &snapshot.routing.nodes;
         let own = nodes.iter().find(|node| node.id == snapshot.node_id).map_or("", |own| own.zone.as_str());
+        let is_peer = |node: &&RoutedNode| node.has_data_path() || node.id == snapshot.node_id;
         let peer = |node: &RoutedNode| {
             let is_up = node.status.is_reachable() || node.id == snapshot.node_id;
             let index = if is_up { index(node) } else { None };
             (node.id, Peer { index, is_up, near: node.zone == own })
         };
-        Self { by_id: nodes.iter().map(AsRef::as_ref).map(peer).collect(), zoned: !own.is_empty() }
+        Self { by_id: nodes.iter().map(AsRef::as_ref).filter(is_peer).map(peer).collect(), zoned: !own.is_empty() }
     }
 
     /// Services with instances on nodes that differ in `newer`. `None` if all services are affected.

@@ -1,7 +1,9 @@
 //! Tests complete compilations: how changes of the snapshot affect the maps.
 
 mod adopted;
+mod egress;
 mod intentions;
+mod mesh;
 
 use crate::indices::{FLOW_GRACE, READER_GRACE};
 use crate::*;
@@ -1228,11 +1230,20 @@ fn ten_thousand_services_lose_a_node_that_had_an_instance_of_each() {
 }
 
 #[test]
+fn a_node_without_a_data_path_is_no_tunnel_endpoint() {
+    let mut snapshot = snapshot(web());
+    let before = fresh(&snapshot);
+    let plain = Arc::new(RoutedNode { blocks: Vec::new(), ..node(9) });
+    snapshot.routing.nodes = snapshot.routing.nodes.iter().cloned().chain([plain]).collect();
+    assert_eq!(fresh(&snapshot).indices.image(), before.indices.image());
+}
+
+#[test]
 fn a_full_node_table_is_reported() {
     let mut snapshot = snapshot(web());
     let other = |number: u32| {
         let address = IpAddr::V4(Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 78, 0, 0)) + number));
-        RoutedNode { id: NodeId::from_random(u128::from(number) << 32), address, blocks: Vec::new(), ..node(9) }
+        RoutedNode { id: NodeId::from_random(u128::from(number) << 32), address, ..node(9) }
     };
     let crowd = (1..abi::maps::NODES_MAX).map(other);
     snapshot.routing.nodes = [node(1)].into_iter().chain(crowd).chain([node(2), node(3)]).map(Arc::new).collect();

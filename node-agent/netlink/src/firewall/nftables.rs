@@ -1,9 +1,13 @@
-//! Encodes nf_tables messages (linux/netfilter/nf_tables.h, nfnetlink.h): attributes, atomic batches,
-//! and the list of chains. Independent of the purpose of the rules.
+//! Encodes nf_tables messages (linux/netfilter/nf_tables.h, nfnetlink.h): atomic batches, and the list of
+//! chains. Independent of the purpose of the rules.
 
+use crate::message::{
+    ACK, APPEND, Attributes, CREATE, DUMP, ERROR, FAMILY_HEADER, REQUEST, check_ack, connect, dump, each_message,
+    message,
+};
 use nix::sys::socket::{setsockopt, sockopt};
-use rtnetlink::packet_core::{Emitable, NetlinkBuffer, NetlinkHeader, NlaBuffer, NlasIterator};
-use rtnetlink::sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use rtnetlink::packet_core::{NlaBuffer, NlasIterator};
+use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use std::io;
 
 // Message types, with the subsystem in the high byte.
@@ -18,20 +22,6 @@ const GET_RULE: u16 = SUBSYSTEM << 8 | 7;
 const DEL_RULE: u16 = SUBSYSTEM << 8 | 8;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
-
-// linux/netlink.h
-const REQUEST: u16 = 1;
-const ACK: u16 = 4;
-const DUMP: u16 = 0x300;
-const CREATE: u16 = 0x400;
-const APPEND: u16 = 0x800;
-const NESTED: u16 = 0x8000;
-
-const HEADER: usize = 16;
-/// `struct nfgenmsg`
-const FAMILY_HEADER: usize = 4;
 
 // Attributes of tables, chains and rules.
 const NAME_OF_TABLE: u16 = 1;
@@ -51,33 +41,6 @@ const LIST_ELEMENT: u16 = 1;
 const EXPRESSION_NAME: u16 = 1;
 const EXPRESSION_DATA: u16 = 2;
 pub const DATA_VALUE: u16 = 1;
-
-/// A sequence of encoded attributes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Attributes(Vec<u8>);
-
-impl Attributes {
-    pub fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
-        let length = (4 + value.len()) as u16;
-        self.0.extend(length.to_ne_bytes());
-        self.0.extend(kind.to_ne_bytes());
-        self.0.extend(value);
-        self.0.resize(self.0.len().next_multiple_of(4), 0);
-        self
-    }
-
-    pub fn text(self, kind: u16, value: &str) -> Self {
-        self.bytes(kind, &[value.as_bytes(), &[0]].concat())
-    }
-
-    pub fn number(self, kind: u16, value: u32) -> Self {
-        self.bytes(kind, &value.to_be_bytes())
-    }
-
-    pub fn nested(self, kind: u16, inner: Self) -> Self {
-        self.bytes(kind | NESTED, &inner.0)
-    }
-}
 
 /// An expression of a rule: the kernel's name for it and its parameters.
 pub type Expression = (&'static str, Attributes);
@@ -157,7 +120,7 @@ impl Batch {
     /// Applies the changes in the calling thread's network namespace.
     pub fn commit(mut self) -> io::Result<()> {
         self.push(BATCH_END, REQUEST, 0, SUBSYSTEM, Attributes::default());
-        let socket = connect()?;
+        let socket = connect(NETLINK_NETFILTER)?;
         // The kernel accepts only what fits into the socket's buffer, by default some hundred rules. If that
         // cannot be enlarged, sending a longer batch fails.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &self.bytes.len());
@@ -219,7 +182,7 @@ pub struct Chain {
 
 /// Lists all chains in the calling thread's network namespace.
 pub fn chains() -> io::Result<Vec<Chain>> {
-    dump(&message(GET_CHAIN, REQUEST | DUMP, 1, 0, 0, &Attributes::default()), NEW_CHAIN, chain)
+    dump(NETLINK_NETFILTER, &message(GET_CHAIN, REQUEST | DUMP, 1, 0, 0, &Attributes::default()), NEW_CHAIN, chain)
 }
 
 /// Handles of the rules in a chain that have this comment.
@@ -234,7 +197,12 @@ pub fn rules_with(comment: &str, of: &Chain) -> io::Result<Vec<u64>> {
         let is_wanted = value(RULE_USER_DATA).is_some_and(|data| data == wanted);
         value(RULE_HANDLE)?.first_chunk().filter(|_| is_wanted).map(|bytes| u64::from_be_bytes(*bytes))
     };
-    dump(&message(GET_RULE, REQUEST | DUMP, 1, of.family, 0, &rule(&of.table, &of.name)), NEW_RULE, handle)
+    dump(
+        NETLINK_NETFILTER,
+        &message(GET_RULE, REQUEST | DUMP, 1, of.family, 0, &rule(&of.table, &of.name)),
+        NEW_RULE,
+        handle,
+    )
 }
 
 /// Whether any rule in the chain's table mentions interfaces with this prefix. Rules whose comment
@@ -244,67 +212,8 @@ pub fn mentions_interfaces(start: &str, of: &Chain, own: &str) -> io::Result<boo
     let holds = |payload: &[u8], part: &[u8]| payload.windows(part.len()).any(|window| window == part);
     let is_about = |payload: &[u8]| (holds(payload, &compared) && !holds(payload, own.as_bytes())).then_some(());
     let all = Attributes::default().text(RULE_TABLE, &of.table);
-    Ok(!dump(&message(GET_RULE, REQUEST | DUMP, 1, of.family, 0, &all), NEW_RULE, is_about)?.is_empty())
-}
-
-/// Sends a request, and returns all response messages of one type.
-fn dump<T>(request: &[u8], wanted: u16, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
-    let socket = connect()?;
-    socket.send(request, 0)?;
-    let (mut found, mut done) = (Vec::new(), false);
-    while !done {
-        let (datagram, _) = socket.recv_from_full()?;
-        each_message(&datagram, |kind, payload| {
-            match kind {
-                DONE => done = true,
-                ERROR => check_ack(payload)?,
-                kind if kind == wanted => found.extend(read(payload)),
-                _ => {}
-            }
-            Ok(())
-        })?;
-    }
-    Ok(found)
-}
-
-fn connect() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    Ok(socket)
-}
-
-fn message(kind: u16, flags: u16, sequence: u32, family: u8, resource: u16, attributes: &Attributes) -> Vec<u8> {
-    let mut header = NetlinkHeader::default();
-    let length = HEADER + FAMILY_HEADER + attributes.0.len();
-    (header.length, header.message_type, header.flags) = (length as u32, kind, flags);
-    header.sequence_number = sequence;
-    let mut bytes = vec![0; HEADER];
-    header.emit(&mut bytes);
-    let [high, low] = resource.to_be_bytes();
-    bytes.extend([family, 0, high, low]);
-    bytes.extend(&attributes.0);
-    bytes
-}
-
-fn each_message(mut datagram: &[u8], mut visit: impl FnMut(u16, &[u8]) -> io::Result<()>) -> io::Result<()> {
-    while datagram.len() >= HEADER {
-        let message = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?;
-        visit(message.message_type(), message.payload())?;
-        let length = (message.length() as usize).next_multiple_of(4);
-        datagram = datagram.get(length..).unwrap_or_default();
-    }
-    Ok(())
-}
-
-/// Parses an error response. `struct nlmsgerr` begins with the negative error number, or 0 for an
-/// acknowledgement.
-fn check_ack(payload: &[u8]) -> io::Result<()> {
-    match payload.first_chunk().map(|bytes| i32::from_ne_bytes(*bytes)) {
-        Some(0) => Ok(()),
-        Some(number) => Err(io::Error::from_raw_os_error(-number)),
-        None => Err(io::ErrorKind::UnexpectedEof.into()),
-    }
+    Ok(!dump(NETLINK_NETFILTER, &message(GET_RULE, REQUEST | DUMP, 1, of.family, 0, &all), NEW_RULE, is_about)?
+        .is_empty())
 }
 
 fn chain(payload: &[u8]) -> Option<Chain> {

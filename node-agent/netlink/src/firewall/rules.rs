@@ -1,7 +1,8 @@
 //! The firewall rules as values, and their translation to nf_tables expressions.
 
 use super::NFPROTO_IPV4;
-use super::nftables::{Attributes, DATA_VALUE, Expression};
+use super::nftables::{DATA_VALUE, Expression};
+use crate::message::Attributes;
 use ipnet::Ipv4Net;
 use std::net::SocketAddrV4;
 use std::ops::RangeInclusive;

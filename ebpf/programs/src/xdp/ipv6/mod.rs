@@ -17,7 +17,7 @@ mod snat;
 
 use crate::{
     shared::{
-        admission::{find_or_admit, reset_reason, tail_call_state},
+        admission::{find_or_admit, reject_flow, tail_call_state},
         backend_cache::{self, CacheHandle, on_port_unreachable_v6},
         events, external_addrs, host_sockets,
         ip::{AF_INET6, from_words, launder_offset, redirect, to_words},
@@ -471,10 +471,11 @@ fn send_reset(
     state: &TailCallState,
     reason: Reason,
 ) -> Result<u32, Reason> {
-    let counted = reset_reason(l4, reason).ok_or(reason)?;
+    let dialled = VipKey { addr: state.dialled, port: l4.dst_port, proto: l4.proto, pad: 0 };
+    let counted = reject_flow(Be32::default(), &dialled, l4, reason)?;
     ipv6::reset(frame, L3, ip, l4).ok_or(Reason::Truncated)?;
     frame.truncate(ipv6::RESET_LEN).ok_or(Reason::AdjustRoomFailed)?;
-    metrics::reset(counted, &VipKey { addr: state.dialled, port: l4.dst_port, proto: l4.proto, pad: 0 });
+    metrics::reset(counted, &dialled);
     if state.entry.is_zero() {
         return vlan::reflect(frame);
     }

@@ -1,0 +1,59 @@
+//! Attaches TC programs of other objects than the data path's, for as long as their interface exists.
+
+use std::{mem::ManuallyDrop, path::Path};
+
+use aya::{
+    Ebpf,
+    programs::{
+        LinkOrder, SchedClassifier, TcAttachType,
+        tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle, qdisc_add_clsact},
+    },
+};
+use nix::net::if_::if_indextoname;
+
+use super::{clsact, pins, program};
+use crate::{Config, KernelError, error};
+
+/// Ahead of the data path's filter, which redirects packets.
+const PRIORITY: u16 = clsact::PRIORITY - 2;
+
+/// The handle of the node's clsact filters. `None` on kernels with tcx.
+pub(crate) fn filter_handle(config: &Config) -> Option<TcHandle> {
+    (!config.features.tcx).then(|| clsact::handle(&config.node_id))
+}
+
+/// Loads the program and makes it the first at an interface's ingress, or replaces an earlier agent's there without a
+/// gap. A link is pinned in `directory`.
+pub(crate) fn attach_first(
+    object: &mut Ebpf,
+    name: &'static str,
+    ifindex: u32,
+    directory: &Path,
+    filter_handle: Option<TcHandle>,
+) -> Result<(), KernelError> {
+    let program: &mut SchedClassifier = program(object, name)?;
+    program.load().map_err(|source| error::load(name, source))?;
+    let interface = if_indextoname(ifindex).map_err(|_| KernelError::NoInterface(ifindex))?;
+    let interface = &*interface.to_string_lossy();
+    let failed = |source| error::attach(name, interface, source);
+    let Some(handle) = filter_handle else {
+        let pin = directory.join(name);
+        if pins::replace_at(&pin, ifindex, program.fd().map_err(failed)?)? {
+            return Ok(());
+        }
+        let first = TcAttachOptions::TcxOrder(LinkOrder::first());
+        let link = program.attach_with_options(interface, TcAttachType::Ingress, first).map_err(failed)?;
+        let link = program.take_link(link).map_err(failed)?;
+        return pins::pin(link.try_into().map_err(|_| KernelError::NoLink(name))?, &pin);
+    };
+    // An existing qdisc is fine; if it cannot be created, attaching the filter reports the error.
+    let _ = qdisc_add_clsact(interface);
+    let existing = SchedClassifierLink::attached(interface, TcAttachType::Ingress, PRIORITY, handle, None);
+    let link = program.attach_to_link(existing.map_err(|source| failed(source.into()))?).or_else(|_| {
+        let options = TcAttachOptions::Netlink(NlOptions { priority: PRIORITY, handle, classid: None });
+        program.attach_with_options(interface, TcAttachType::Ingress, options)
+    });
+    // Dropping the link would remove the filter, which ends with its interface.
+    let _ = ManuallyDrop::new(link.and_then(|link| program.take_link(link)).map_err(failed)?);
+    Ok(())
+}

@@ -1,0 +1,120 @@
+//! Reads the traffic counters: what each caller has sent to each service and instance.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use abi::{
+    Be32, Ip6, PROTO_UDP, TrafficCounters, TrafficKey, is_surrogate, maps as name,
+    traffic::{CALLER_ADDRESS, CALLER_CGROUP, CALLER_NETNS},
+};
+use aya::maps::{Array, HashMap, Map, MapData, MapError};
+use dataplane::Proto;
+
+use crate::{KernelError, datapath::pins::Pins, error::on_map, maps::removed};
+
+/// The traffic counters, independent of the data path and its thread. Entries only grow until [`Self::remove`].
+pub struct TrafficTable {
+    entries: HashMap<MapData, TrafficKey, TrafficCounters>,
+    other: Array<MapData, TrafficCounters>,
+    external_backends: HashMap<MapData, Be32, Ip6>,
+}
+
+/// The counters of one caller, service and instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TrafficEntry {
+    pub key: TrafficKey,
+    pub ends: TrafficEnds,
+    pub counters: TrafficCounters,
+}
+
+/// What a [`TrafficKey`] says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TrafficEnds {
+    pub caller: KernelCaller,
+    pub dialled: Dialled,
+    /// `None` if no instance was selected. The port is zero if the instance serves every port.
+    pub instance: Option<SocketAddr>,
+    pub proto: Proto,
+    /// The connections went through the mesh process, which counts them. The entry has only their HTTP requests.
+    pub is_steered: bool,
+}
+
+/// How the kernel knows a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KernelCaller {
+    Outside,
+    /// An allocation with a network of its own, or a node.
+    Address(IpAddr),
+    /// A process in this node's network namespace, by the id of its version 2 cgroup.
+    Cgroup(u64),
+    /// A container in its engine's network, by the cookie of its network namespace.
+    Netns(u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialled {
+    Vip(IpAddr),
+    /// An edge port or a host port.
+    NodePort(u16),
+    /// The instance's own address.
+    Instance,
+}
+
+impl TrafficTable {
+    pub(crate) fn open(pins: &Pins) -> Result<Self, KernelError> {
+        Ok(Self {
+            entries: pinned(pins, name::TRAFFIC)?,
+            other: pinned(pins, name::OTHER_TRAFFIC)?,
+            external_backends: pinned(pins, name::EXTERNAL_BACKENDS)?,
+        })
+    }
+
+    /// All entries, in no order.
+    pub fn entries(&self) -> Result<Vec<TrafficEntry>, KernelError> {
+        let entry = |(key, counters): (TrafficKey, _)| {
+            let counters = if key.is_steered == 0 { counters } else { requests_of(&counters) };
+            TrafficEntry { key, ends: self.ends(&key), counters }
+        };
+        self.entries.iter().map(|found| found.map(entry).map_err(on_map(name::TRAFFIC))).collect()
+    }
+
+    /// The traffic that has found no room in the table.
+    pub fn other(&self) -> Result<TrafficCounters, KernelError> {
+        self.other.get(&0, 0).map_err(on_map(name::OTHER_TRAFFIC))
+    }
+
+    /// Makes room. Open connections create their entry again with their next bytes.
+    pub fn remove(&mut self, key: &TrafficKey) -> Result<(), KernelError> {
+        removed(name::TRAFFIC, self.entries.remove(key))
+    }
+
+    fn ends(&self, key: &TrafficKey) -> TrafficEnds {
+        let caller = match key.caller_kind {
+            CALLER_ADDRESS => KernelCaller::Address(Ipv4Addr::from_bits(key.caller as u32).into()),
+            CALLER_CGROUP => KernelCaller::Cgroup(key.caller),
+            CALLER_NETNS => KernelCaller::Netns(key.caller),
+            _ => KernelCaller::Outside,
+        };
+        let dialled = match key.dialled_port.get() {
+            _ if !key.vip.is_zero() => Dialled::Vip(Ipv4Addr::from(key.vip).into()),
+            0 => Dialled::Instance,
+            port => Dialled::NodePort(port),
+        };
+        let instance = (!key.backend.is_zero()).then(|| (self.address(key.backend), key.backend_port.get()).into());
+        let proto = if key.proto == PROTO_UDP { Proto::Udp } else { Proto::Tcp };
+        TrafficEnds { caller, dialled, instance, proto, is_steered: key.is_steered != 0 }
+    }
+
+    fn address(&self, backend: Be32) -> IpAddr {
+        let external = is_surrogate(backend).then(|| self.external_backends.get(&backend, 0).ok()).flatten();
+        external.map_or(Ipv4Addr::from(backend).into(), |external| Ipv6Addr::from(external).into())
+    }
+}
+
+fn requests_of(counters: &TrafficCounters) -> TrafficCounters {
+    let TrafficCounters { responses, unanswered, response_time, .. } = *counters;
+    TrafficCounters { responses, unanswered, response_time, ..TrafficCounters::default() }
+}
+
+fn pinned<M: TryFrom<Map, Error = MapError>>(pins: &Pins, name: &'static str) -> Result<M, KernelError> {
+    MapData::from_pin(pins.map(name)).and_then(Map::from_map_data).and_then(M::try_from).map_err(on_map(name))
+}

@@ -1,0 +1,120 @@
+//! How the mesh process works with the socket hooks: where they steer connections to, what a steered connection was
+//! meant for, and which sockets they leave alone.
+//!
+//! All of it is in pinned maps and in the storage of sockets, so it does not depend on a running agent.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener},
+    os::fd::{AsFd, AsRawFd, OwnedFd},
+    path::{Path, PathBuf},
+};
+
+use abi::{
+    Be16, Ip6, MeshSocket, maps,
+    mesh::{LISTENER_PORTS, ROLE_ACCEPTED, ROLE_LISTENER, ROLE_PROXY, STEERED_PRIORITY},
+};
+use nix::sys::socket::{Backlog, getsockopt, listen, sockopt::Priority};
+
+use crate::{datapath::pins::Pins, sys};
+
+/// The mesh process's access to the socket hooks of one node.
+#[derive(Debug)]
+pub struct MeshSockets {
+    sockets: OwnedFd,
+    listeners: OwnedFd,
+}
+
+/// What a program wanted whose connection was steered. IPv6 addresses are given by the IPv4 addresses in them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Steered {
+    /// A virtual address, a node's port, or an instance.
+    pub dialled: SocketAddrV4,
+    /// The instance's own address and port. `None` for a routed service that has none.
+    pub backend: Option<SocketAddrV4>,
+    pub is_ipv6: bool,
+    /// The address of the caller's network namespace.
+    pub source: Ipv4Addr,
+    /// The id of the version 2 cgroup of the process that has connected.
+    pub cgroup: u64,
+    /// The mesh process has to route or authorize the service's connections, also on one node.
+    pub is_routed: bool,
+}
+
+/// What [`MeshSockets::open`] needs to find a node's maps.
+pub fn mesh_pins(pin_root: &Path, node_id: &str) -> PathBuf {
+    pin_root.join(node_id)
+}
+
+/// Whether a connected socket was steered to the mesh process.
+pub fn is_steered(socket: impl AsFd) -> bool {
+    getsockopt(&socket, Priority).is_ok_and(|priority| priority.cast_unsigned() == STEERED_PRIORITY)
+}
+
+impl MeshSockets {
+    /// Fails with [`io::ErrorKind::NotFound`] until an agent has loaded the data path.
+    pub fn open(pins: &Path) -> io::Result<Self> {
+        let pins = Pins::at(pins.to_path_buf());
+        let [sockets, listeners] = [maps::MESH_SOCKETS, maps::MESH_LISTENERS].map(|name| sys::pinned(&pins.map(name)));
+        Ok(Self { sockets: sockets?, listeners: listeners? })
+    }
+
+    /// Listens on loopback in the calling thread's network namespace, without blocking. From now on, the namespace's
+    /// connections are steered to these listeners. Earlier ones may still get those that were being opened.
+    pub fn listen(&self) -> io::Result<Vec<TcpListener>> {
+        for port in LISTENER_PORTS {
+            let listeners = match bind_loopback(port) {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
+                bound => bound?,
+            };
+            let mut netns = 0;
+            for listener in &listeners {
+                listener.set_nonblocking(true)?;
+                listen(listener, Backlog::MAXALLOWABLE)?;
+                self.set(listener, &MeshSocket { role: ROLE_LISTENER, ..MeshSocket::default() })?;
+                netns = sys::socket_netns_cookie(listener)?;
+            }
+            sys::map_update(&self.listeners, &netns, &u32::from(port))?;
+            return Ok(listeners);
+        }
+        let (first, last) = LISTENER_PORTS.into_inner();
+        Err(io::Error::new(io::ErrorKind::AddrInUse, format!("loopback ports {first} to {last} are all in use")))
+    }
+
+    /// `None` if the connection was not steered: its client has dialled the listener itself.
+    pub fn steered(&self, accepted: impl AsFd) -> io::Result<Option<Steered>> {
+        let state = sys::map_lookup::<_, MeshSocket>(&self.sockets, &accepted.as_fd().as_raw_fd())?;
+        Ok(state.filter(|state| state.role == ROLE_ACCEPTED).map(|state| Steered {
+            dialled: SocketAddrV4::new(state.dialled.into(), state.dialled_port.get()),
+            backend: (!state.backend.is_zero())
+                .then(|| SocketAddrV4::new(state.backend.into(), state.backend_port.get())),
+            is_ipv6: state.is_ipv6 != 0,
+            source: state.source.into(),
+            cgroup: state.cgroup,
+            is_routed: state.is_routed != 0,
+        }))
+    }
+
+    /// Makes a socket that has yet to connect go exactly where it dials: the hooks do not balance, steer, check or count
+    /// it. If its other end is on this node, that sees `caller` as its peer.
+    pub fn exempt(&self, socket: impl AsFd, caller: Option<SocketAddr>) -> io::Result<()> {
+        let source = caller.map(|caller| Ip6::from(caller.ip()).embedded_ipv4()).unwrap_or_default();
+        let source_port = Be16::new(caller.map_or(0, |caller| caller.port()));
+        self.set(socket, &MeshSocket { role: ROLE_PROXY, source, source_port, ..MeshSocket::default() })
+    }
+
+    fn set(&self, socket: impl AsFd, state: &MeshSocket) -> io::Result<()> {
+        sys::map_update(&self.sockets, &socket.as_fd().as_raw_fd(), state)
+    }
+}
+
+/// A namespace may have no IPv6.
+fn bind_loopback(port: u16) -> io::Result<Vec<TcpListener>> {
+    let bind = |address: IpAddr| TcpListener::bind((address, port));
+    let ipv4 = bind(Ipv4Addr::LOCALHOST.into())?;
+    match bind(Ipv6Addr::LOCALHOST.into()) {
+        Ok(ipv6) => Ok(vec![ipv4, ipv6]),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
+        Err(_) => Ok(vec![ipv4]),
+    }
+}

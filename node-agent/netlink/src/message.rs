@@ -1,0 +1,107 @@
+//! Messages of the netlink families that rtnetlink does not cover: nf_tables and generic netlink.
+
+use rtnetlink::packet_core::{Emitable, NetlinkBuffer, NetlinkHeader};
+use rtnetlink::sys::{Socket, SocketAddr};
+use std::io;
+
+pub const ERROR: u16 = 2;
+const DONE: u16 = 3;
+
+// linux/netlink.h
+pub const REQUEST: u16 = 1;
+pub const ACK: u16 = 4;
+pub const DUMP: u16 = 0x300;
+pub const CREATE: u16 = 0x400;
+pub const APPEND: u16 = 0x800;
+const NESTED: u16 = 0x8000;
+
+const HEADER: usize = 16;
+/// `struct nfgenmsg`, or `struct genlmsghdr`, whose command is in the place of the family.
+pub const FAMILY_HEADER: usize = 4;
+
+/// A sequence of encoded attributes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Attributes(Vec<u8>);
+
+impl Attributes {
+    pub fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
+        let length = (4 + value.len()) as u16;
+        self.0.extend(length.to_ne_bytes());
+        self.0.extend(kind.to_ne_bytes());
+        self.0.extend(value);
+        self.0.resize(self.0.len().next_multiple_of(4), 0);
+        self
+    }
+
+    pub fn text(self, kind: u16, value: &str) -> Self {
+        self.bytes(kind, &[value.as_bytes(), &[0]].concat())
+    }
+
+    pub fn number(self, kind: u16, value: u32) -> Self {
+        self.bytes(kind, &value.to_be_bytes())
+    }
+
+    pub fn nested(self, kind: u16, inner: Self) -> Self {
+        self.bytes(kind | NESTED, &inner.0)
+    }
+}
+
+/// Sends a request for a dump or an acknowledgement, and returns all response messages of one type.
+pub fn dump<T>(protocol: isize, request: &[u8], wanted: u16, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    let socket = connect(protocol)?;
+    socket.send(request, 0)?;
+    let (mut found, mut done) = (Vec::new(), false);
+    while !done {
+        let (datagram, _) = socket.recv_from_full()?;
+        each_message(&datagram, |kind, payload| {
+            match kind {
+                DONE => done = true,
+                ERROR => done = check_ack(payload).map(|()| true)?,
+                kind if kind == wanted => found.extend(read(payload)),
+                _ => {}
+            }
+            Ok(())
+        })?;
+    }
+    Ok(found)
+}
+
+pub fn connect(protocol: isize) -> io::Result<Socket> {
+    let mut socket = Socket::new(protocol)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    Ok(socket)
+}
+
+pub fn message(kind: u16, flags: u16, sequence: u32, family: u8, resource: u16, attributes: &Attributes) -> Vec<u8> {
+    let mut header = NetlinkHeader::default();
+    let length = HEADER + FAMILY_HEADER + attributes.0.len();
+    (header.length, header.message_type, header.flags) = (length as u32, kind, flags);
+    header.sequence_number = sequence;
+    let mut bytes = vec![0; HEADER];
+    header.emit(&mut bytes);
+    let [high, low] = resource.to_be_bytes();
+    bytes.extend([family, 0, high, low]);
+    bytes.extend(&attributes.0);
+    bytes
+}
+
+pub fn each_message(mut datagram: &[u8], mut visit: impl FnMut(u16, &[u8]) -> io::Result<()>) -> io::Result<()> {
+    while datagram.len() >= HEADER {
+        let message = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?;
+        visit(message.message_type(), message.payload())?;
+        let length = (message.length() as usize).next_multiple_of(4);
+        datagram = datagram.get(length..).unwrap_or_default();
+    }
+    Ok(())
+}
+
+/// Parses an error response. `struct nlmsgerr` begins with the negative error number, or 0 for an
+/// acknowledgement.
+pub fn check_ack(payload: &[u8]) -> io::Result<()> {
+    match payload.first_chunk().map(|bytes| i32::from_ne_bytes(*bytes)) {
+        Some(0) => Ok(()),
+        Some(number) => Err(io::Error::from_raw_os_error(-number)),
+        None => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}
