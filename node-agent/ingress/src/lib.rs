@@ -4,19 +4,21 @@
 //! agent ── DaemonClient ──> daemon::coordinator ── routing table ──> worker (one thread per core, nothing shared)
 //!
 //! client ─> downstream::{http1, http2} ─> http::{exchange, forward, transfer} ─> upstream ─> instance
-//!                                              └─ filters        └─ body ─> transport
+//!                                              └─ filters, telemetry   └─ body ─> transport
 //! ```
 //!
 //! TLS connections are passed through unmodified if their server name has a route for that.
 //!
 //! It is a daemon ([`drivers::daemon`]), `meshctl ingress`, which keeps serving its last routing table while the agent
-//! is down. The crate `route-tags` makes the routing decisions.
+//! is down. The crate `route-tags` makes the routing decisions. The service mesh runs the same engine with routes and
+//! connections of its own, through [`embed`].
 
 mod auth;
 mod body;
 mod clock;
 mod daemon;
 mod downstream;
+pub mod embed;
 mod filters;
 mod http;
 mod options;
@@ -32,10 +34,15 @@ pub use auth::Scheme;
 pub use daemon::certificates::{CertificateReport, CertificateStatus, CertificateUpdate, ClusterCertificate};
 pub use daemon::health::ServiceHealth;
 pub use daemon::pages::Pages;
-pub use daemon::protocol::{GetReport, NodeState, Report, RouteEntry, Update};
-pub use options::{ExternalAuth, LogFormat, Options, Secure, Strategy};
+pub use daemon::protocol::{
+    AllocationRanges, CloseTap, GetReport, NodeState, OverrideList, ReadTap, Report, RouteEntry, TakeTraffic, Update,
+};
+pub use options::{ExternalAuth, LogFormat, Options, Secure, Strategy, Tracing};
 pub use route_tags::{Matcher, Sts};
+pub use telemetry::spans::SpanReport;
 pub use telemetry::stats::{RouteStats, StatsByRoute, metric_families};
+pub use telemetry::tap::{TAPS_MAX, TapBatch, TapEvent, TapFilter};
+pub use telemetry::traffic::{Caller, TrafficEntry};
 
 use drivers::daemon::{DaemonClient, DaemonDir, DaemonKind};
 

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Settings, which correspond to fabio's, mostly with the same defaults.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Options {
     /// Address for HTTP.
     pub listen: SocketAddr,
@@ -20,7 +20,7 @@ pub struct Options {
     pub secure: Option<Secure>,
     /// Passthrough ports, on the IP address of `listen`.
     pub tcp_ports: Vec<u16>,
-    /// Address for `/health`, which is public, and for `/api/routes` and `/metrics`, which only this
+    /// Address for `/health`, which is public, and for `/routes`, `/api/routes` and `/metrics`, which only this
     /// machine can read.
     pub admin: SocketAddr,
     pub matcher: Matcher,
@@ -62,6 +62,12 @@ pub struct Options {
     pub access_log: Option<PathBuf>,
     #[serde(default)]
     pub access_log_format: LogFormat,
+    /// Whether requests are counted by instance and caller. Only the benchmark turns it off, for its baseline.
+    #[serde(default = "enabled")]
+    pub counts_traffic: bool,
+    /// `None` passes trace headers on as they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tracing: Option<Tracing>,
     /// How long to continue serving, but report unhealthy, when the machine shuts down. Load balancers
     /// check only every few seconds.
     pub shutdown_delay: Duration,
@@ -90,6 +96,22 @@ pub struct ExternalAuth {
     pub append_auth_headers: Vec<String>,
     /// Time limit for the service's answer.
     pub timeout: Duration,
+}
+
+/// W3C trace context, and spans for an OpenTelemetry collector.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Tracing {
+    /// The share of traces that are sampled, 0 to 1, where the client does not decide.
+    pub sample_ratio: f64,
+    /// Whether the client's `traceparent` decides about sampling.
+    pub parent_based: bool,
+    /// `service.name` and `host.name` of the spans' resource.
+    pub service_name: String,
+    pub host_name: String,
+    /// Its headers may hold secrets, and everybody on the machine can read the settings on the command line. So the
+    /// process gets it in an [`Update`](crate::Update).
+    #[serde(skip)]
+    pub collector: Option<otlp::Collector>,
 }
 
 /// How to select the instance for a request.
@@ -139,7 +161,21 @@ impl Default for Options {
             connections_max: 10_000,
             access_log: None,
             access_log_format: LogFormat::Json,
+            counts_traffic: true,
+            tracing: None,
             shutdown_delay: Duration::from_secs(20),
+        }
+    }
+}
+
+impl Default for Tracing {
+    fn default() -> Self {
+        Self {
+            sample_ratio: 1.0,
+            parent_based: true,
+            service_name: "meshctl-ingress".to_owned(),
+            host_name: String::new(),
+            collector: None,
         }
     }
 }
@@ -161,6 +197,7 @@ impl Options {
             ("noroute_status", (self.noroute_status != not_found()).then(|| self.noroute_status.to_string())),
             ("response_timeout", self.response_within.map(|limit| humantime::format_duration(limit).to_string())),
             ("sts", self.sts.as_ref().map(Sts::header_value)),
+            ("tracing", self.tracing.as_ref().map(|tracing| format!("sample_ratio {}", tracing.sample_ratio))),
         ];
         let texts = texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), text?)));
         let basic = self.auth.keys().map(|name| (name, "basic".to_owned()));
@@ -222,6 +259,10 @@ impl Options {
     }
 }
 
+fn enabled() -> bool {
+    true
+}
+
 fn not_found() -> u16 {
     404
 }
@@ -249,6 +290,15 @@ pub mod ranges {
         let texts = Vec::<String>::deserialize(from)?;
         texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
     }
+
+    /// The same for at most one range.
+    pub mod optional {
+        pub use super::serialize;
+
+        pub fn deserialize<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<super::IpNet>, D::Error> {
+            Ok(super::deserialize::<D, Vec<_>>(from)?.pop())
+        }
+    }
 }
 
 #[cfg(test)]
@@ -258,10 +308,19 @@ mod tests {
     #[test]
     fn settings_without_the_newer_fields_get_their_defaults() {
         let mut json = serde_json::to_value(Options::default()).unwrap();
-        for field in ["external_auth", "gzip_content_type", "sts", "noroute_status", "access_log_format"] {
+        for field in
+            ["external_auth", "gzip_content_type", "sts", "noroute_status", "access_log_format", "counts_traffic"]
+        {
             json.as_object_mut().unwrap().remove(field).unwrap();
         }
         assert_eq!(serde_json::from_value::<Options>(json).unwrap(), Options::default());
+    }
+
+    #[test]
+    fn the_collector_is_kept_off_the_command_line() {
+        let tracing = Tracing { collector: Some(otlp::Collector::new("http://collector.test")), ..Tracing::default() };
+        let settings = serde_json::to_string(&Options { tracing: Some(tracing), ..Options::default() }).unwrap();
+        assert!(settings.contains("sample_ratio") && !settings.contains("collector"), "{settings}");
     }
 
     #[test]

@@ -9,17 +9,23 @@ use crate::http::exchange::Messages;
 use crate::options::Options;
 use crate::random::Random;
 use crate::telemetry::access_log::AccessLog;
+use crate::telemetry::record::{Edge, Record};
+use crate::telemetry::spans::span;
 use crate::telemetry::stats::Stats;
+use crate::telemetry::trace_context::SpanContext;
 use crate::transport::keep_alive;
 use crate::upstream::Upstreams;
 use crate::upstream::balancer::Balancer;
 use http_codec::Headers;
 use ipnet::IpNet;
-use route_tags::Table;
+use otlp::{Exporter, Span};
+use route_tags::{RouteNode, Table};
 use rustls::ServerConfig;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,13 +33,14 @@ use tokio::net::TcpListener;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, spawn_local};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 /// Maximum size of a request's head. Larger requests are refused with status 431.
 pub const HEAD_BYTES_MAX: usize = 64 << 10;
 const MAINTENANCE_SECONDS: u32 = 5;
 /// How long a worker that shuts down waits for idle clients. Clients that send another request get `Connection: close`.
 const SHUTDOWN_GRACE_SECONDS: u32 = 10;
+const MESH_POLICY_PAUSES: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(20);
 const SPARE_MESSAGES_MAX: usize = 1024;
 
 pub struct Worker {
@@ -43,13 +50,14 @@ pub struct Worker {
     pub upstreams: Upstreams,
     pub filters: Filters,
     pub stats: Stats,
-    pub log: Option<AccessLog>,
+    log: Option<AccessLog>,
+    exporter: RefCell<Option<Exporter<Span>>>,
     /// Name under which requests without a route are counted.
     pub no_route: Arc<str>,
     pub connection_permits: Arc<Semaphore>,
     /// Limits passthrough connections. They have no idle timeout, so the remaining capacity is reserved for HTTP.
     pub passthrough_permits: Semaphore,
-    random: Random,
+    pub random: Random,
     #[expect(clippy::vec_box, reason = "tasks hold a pointer, so that they stay small")]
     spare_messages: RefCell<Vec<Box<Messages>>>,
     shutdown_since: Cell<Option<u32>>,
@@ -62,7 +70,10 @@ pub struct WorkerConfig {
     pub table: watch::Receiver<Table>,
     pub pages: watch::Receiver<Arc<Pages>>,
     pub lost_nodes: watch::Receiver<BTreeSet<IpNet>>,
+    /// See [`NodeState::mesh_policy`](crate::NodeState::mesh_policy).
+    pub mesh_policy: watch::Receiver<u64>,
     pub shutdown: watch::Receiver<bool>,
+    pub exporter: watch::Receiver<Option<Exporter<Span>>>,
     pub stats: Stats,
     pub filters: Arc<SharedFilters>,
 }
@@ -102,7 +113,7 @@ pub async fn serve(mut config: WorkerConfig) -> io::Result<()> {
     }
     // A closed channel also means shutdown.
     let _ = config.shutdown.wait_for(|shutdown| *shutdown).await;
-    worker.shutdown_since.set(Some(clock::now()));
+    worker.begin_shutdown();
     acceptors.shutdown().await;
     let _ = worker.connection_permits.acquire_many(connections_max(&worker.options)).await;
     worker.log.iter().for_each(AccessLog::flush);
@@ -118,20 +129,40 @@ async fn watch_routes(
     worker: Rc<Worker>,
     mut tables: watch::Receiver<Table>,
     mut lost: watch::Receiver<BTreeSet<IpNet>>,
+    mut exporter: watch::Receiver<Option<Exporter<Span>>>,
 ) {
     loop {
+        *worker.exporter.borrow_mut() = exporter.borrow_and_update().clone();
         // In this order, the table that goes with a loss is in place before any request is aborted.
         worker.upstreams.lost.update(&lost.borrow_and_update());
         *worker.table.borrow_mut() = tables.borrow_and_update().clone();
         tokio::select! {
             Ok(()) = tables.changed() => {}
             Ok(()) = lost.changed() => {}
+            Ok(()) = exporter.changed() => {}
             else => return,
         }
     }
 }
 
-async fn maintain(worker: Rc<Worker>) {
+/// The kernel decides about the service mesh when a connection is opened, and a busy one would stay in the pool for ever.
+/// This is repeated, because the kernel may get the policy later than the ingress.
+async fn follow_mesh_policy(worker: Rc<Worker>, mut policy: watch::Receiver<u64>) {
+    while policy.changed().await.is_ok() {
+        let mut pause = MESH_POLICY_PAUSES.start;
+        while pause < MESH_POLICY_PAUSES.end {
+            worker.upstreams.retire_connections();
+            pause = match timeout(pause, policy.changed()).await {
+                Ok(Ok(())) => MESH_POLICY_PAUSES.start,
+                Ok(Err(_)) => return,
+                Err(_) => 2 * pause,
+            };
+        }
+    }
+}
+
+/// Keeps the thread's clock, and calls `maintain` every few seconds.
+pub async fn keep_time(maintain: impl Fn()) {
     let mut seconds = interval(Duration::from_secs(1));
     seconds.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
@@ -139,37 +170,65 @@ async fn maintain(worker: Rc<Worker>) {
             seconds.tick().await;
             clock::tick();
         }
-        worker.log.iter().for_each(AccessLog::flush);
-        let table = worker.table.borrow();
-        worker.upstreams.prune(|address| table.has_address(address));
-        worker.stats.retain(|route| table.has_route(route));
-        worker.filters.maintain(&table);
+        maintain();
     }
+}
+
+fn maintain(worker: &Worker) {
+    worker.log.iter().for_each(AccessLog::flush);
+    let table = worker.table.borrow();
+    worker.upstreams.prune(|address| table.has_address(address));
+    worker.stats.retain(|route| table.has_route(route));
+    worker.filters.maintain(|route| table.has_route(route), |address| table.has_address(address));
 }
 
 impl Worker {
     /// A worker without listeners, whose background tasks run on the current thread.
     pub fn start(config: &WorkerConfig) -> io::Result<Rc<Self>> {
-        let (options, connections_max) = (Arc::clone(&config.options), connections_max(&config.options) as usize);
         let worker = Rc::new(Self {
-            log: AccessLog::open(&options)?,
-            filters: Filters::new(Arc::clone(&options), Arc::clone(&config.filters), config.stats.clone()),
-            options,
+            log: AccessLog::open(&config.options)?,
+            exporter: RefCell::new(config.exporter.borrow().clone()),
             table: RefCell::new(config.table.borrow().clone()),
             pages: config.pages.clone(),
+            ..Self::new(Arc::clone(&config.options), Arc::clone(&config.filters), config.stats.clone())
+        });
+        spawn_local(watch_routes(
+            Rc::clone(&worker),
+            config.table.clone(),
+            config.lost_nodes.clone(),
+            config.exporter.clone(),
+        ));
+        spawn_local(follow_mesh_policy(Rc::clone(&worker), config.mesh_policy.clone()));
+        let maintained = Rc::clone(&worker);
+        spawn_local(keep_time(move || maintain(&maintained)));
+        Ok(worker)
+    }
+
+    /// A worker without routes, log or background tasks.
+    pub fn new(options: Arc<Options>, filters: Arc<SharedFilters>, stats: Stats) -> Self {
+        let connections_max = connections_max(&options) as usize;
+        clock::tick();
+        Self {
+            log: None,
+            exporter: RefCell::default(),
+            filters: Filters::new(Arc::clone(&options), filters, stats.clone()),
+            options,
+            table: RefCell::default(),
+            pages: watch::channel(Arc::default()).1,
             upstreams: Upstreams::default(),
-            stats: config.stats.clone(),
+            stats,
             no_route: "".into(),
             connection_permits: Arc::new(Semaphore::new(connections_max)),
             passthrough_permits: Semaphore::new(connections_max.div_ceil(2)),
             random: Random::new(),
             spare_messages: RefCell::default(),
             shutdown_since: Cell::new(None),
-        });
-        clock::tick();
-        spawn_local(watch_routes(Rc::clone(&worker), config.table.clone(), config.lost_nodes.clone()));
-        spawn_local(maintain(Rc::clone(&worker)));
-        Ok(worker)
+        }
+    }
+
+    /// From now on, connections close between two requests.
+    pub fn begin_shutdown(&self) {
+        self.shutdown_since.set(self.shutdown_since.get().or(Some(clock::now())));
     }
 
     #[inline]
@@ -208,6 +267,45 @@ impl Worker {
         if spare.len() < SPARE_MESSAGES_MAX && messages.reset() {
             spare.push(messages);
         }
+    }
+
+    /// The request's place in a trace, if tracing is configured.
+    #[inline]
+    pub fn begin_span(&self, headers: &Headers) -> Option<SpanContext> {
+        let context = SpanContext::begin(headers, self.options.tracing.as_ref()?, &self.random);
+        Some(if self.exporter.borrow().is_some() { context } else { context.without_span() })
+    }
+
+    /// The edge for what the ingress answers itself.
+    pub fn own_edge<'a>(&'a self, route: Option<&'a RouteNode>, peer: IpAddr) -> Edge<'a> {
+        let service = route.and_then(RouteNode::first_service).unwrap_or(&self.no_route);
+        Edge {
+            route: route.map_or(&self.no_route, |route| &route.name),
+            service,
+            instance: None,
+            peer,
+            is_steered: false,
+        }
+    }
+
+    /// Logs, exports and counts a finished request.
+    #[inline]
+    pub fn record(&self, record: &Record<'_>) {
+        if let Some(log) = &self.log {
+            log.write(record);
+        }
+        if let Some(context) = record.span.filter(|context| context.is_sampled())
+            && let (Some(request), Some(exporter)) = (record.request, &*self.exporter.borrow())
+        {
+            exporter.send(span(record, request, context));
+        }
+        let mut counts = self.stats.lock();
+        counts.record_status(record.edge.route, record.status, record.took);
+        // The traffic of tunnels and passthrough connections is counted while they last.
+        if record.request.is_some() && record.status != 101 && self.options.counts_traffic {
+            counts.traffic.record(record);
+        }
+        counts.taps.offer(record);
     }
 
     #[inline]

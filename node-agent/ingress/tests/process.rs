@@ -4,7 +4,8 @@
 
 use drivers::daemon::DaemonDir;
 use ingress::{
-    CertificateUpdate, ClusterCertificate, GetReport, Options, Pages, Secure, ServiceHealth, Strategy, Update,
+    CertificateUpdate, ClusterCertificate, GetReport, Options, Pages, Secure, ServiceHealth, Strategy, TakeTraffic,
+    Tracing, Update,
 };
 use route_tags::{Instance, ServiceTags};
 use std::io::{Read, Write};
@@ -13,7 +14,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 fn main() -> ExitCode {
     // The proxy is this program, which starts itself.
@@ -27,6 +28,8 @@ fn main() -> ExitCode {
     println!("test balancers_hear_of_the_end_before_it_comes ... ok");
     runtime.block_on(health_is_served_before_any_route_and_says_why_it_fails());
     println!("test health_is_served_before_any_route_and_says_why_it_fails ... ok");
+    runtime.block_on(a_successor_gets_the_counts_and_the_collector());
+    println!("test a_successor_gets_the_counts_and_the_collector ... ok");
     ExitCode::SUCCESS
 }
 
@@ -185,6 +188,48 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
 
     ingress::DAEMON.remove(&own, Some(&node)).unwrap();
     assert!(ask(options.listen, "/").is_err() && pids(&own).is_empty() && !own.exists());
+    drivers::cgroup::remove_node(&node).unwrap();
+}
+
+async fn a_successor_gets_the_counts_and_the_collector() {
+    let (dir, collector) = (tempfile::tempdir().unwrap(), otlp::mock::MockCollector::start());
+    let (own, node) = (dir.path().join("ingress"), format!("counts{}", std::process::id()));
+    let options = Options { listen: free(), admin: free(), tracing: Some(Tracing::default()), ..Options::default() };
+    let daemon = |strategy| {
+        let dir = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
+        ingress::client(dir, &Options { strategy, ..options.clone() })
+    };
+    let first = Update { collector: Some(otlp::Collector::new(collector.url())), ..update(false) };
+    daemon(Strategy::Random).connect().await.unwrap().call(&first).await.unwrap();
+    let mut counted = 0;
+    let mut take = async || {
+        let entries = daemon(Strategy::Random).query(&TakeTraffic).await.unwrap_or_default();
+        counted += entries.iter().map(|entry| entry.stats.counters.requests as usize).sum::<usize>();
+        counted
+    };
+    let load = Load::start(options.listen);
+    for strategy in [Strategy::RoundRobin, Strategy::Least] {
+        take().await;
+        daemon(strategy).connect().await.unwrap();
+    }
+    // The first requests may have come before the routes, and count all the same.
+    let (answered, failed) = load.stop();
+    let sent = answered + failed.len();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while pids(&own).len() > 1 || take().await < sent {
+        assert!(Instant::now() < deadline, "{} of {sent} requests were counted", take().await);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(take().await, sent);
+    let page = get(options.admin, "/routes").unwrap();
+    assert!(page.contains("content-security-policy") && page.contains(" ms<"), "{page}");
+    // The last process has the collector from its predecessors, and exports its spans within a second.
+    while daemon(Strategy::Least).query(&GetReport).await.unwrap().spans.unwrap().exported == 0 {
+        assert!(Instant::now() < deadline && ask(options.listen, "/").is_ok());
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert!(!collector.spans().is_empty());
+    ingress::DAEMON.remove(&own, Some(&node)).unwrap();
     drivers::cgroup::remove_node(&node).unwrap();
 }
 

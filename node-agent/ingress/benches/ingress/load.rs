@@ -85,7 +85,7 @@ impl Load {
     fn wrk(&self, lab: &Lab, ports: Ports, seconds: u32) -> Result<Command> {
         let mut command = generator("wrk", seconds);
         command.args(["-t1", &format!("-c{}", self.connections), &format!("-d{seconds}s")]);
-        command.arg("-s").arg(lab.write("wrk.lua", [WRK_SUMMARY, self.script].concat())?);
+        command.arg("-s").arg(lab.write(&format!("wrk-{}.lua", ports.http), [WRK_SUMMARY, self.script].concat())?);
         command.args([
             "-H",
             &format!("Host: {WEB_HOST}"),

@@ -23,6 +23,7 @@ mod peers;
 mod proxy;
 mod routes;
 mod settings;
+mod telemetry;
 mod throughput;
 
 use anyhow::Result;
@@ -37,7 +38,8 @@ fn main() -> Result<ExitCode> {
     if let Some(code) = ingress::DAEMON.hidden_main(std::env::args_os()) {
         return Ok(code);
     }
-    let parts: Vec<&str> = WORKLOADS.iter().map(|workload| workload.part).chain(["idle", "routes"]).collect();
+    let parts: Vec<&str> =
+        WORKLOADS.iter().map(|workload| workload.part).chain(["idle", "routes", "telemetry"]).collect();
     let settings = Settings::parse(std::env::args().skip(1), &parts)?;
     let lab = Lab::enter()?;
     let _origin = origin::start(&lab)?;
@@ -51,6 +53,9 @@ fn main() -> Result<ExitCode> {
     }
     if settings.parts.has("routes") {
         report.add(routes::measure(&lab, &settings)?);
+    }
+    if settings.parts.has("telemetry") {
+        telemetry::measure(&lab, &settings)?.into_iter().for_each(|row| report.add(row));
     }
     report.finish()?;
     Ok(ExitCode::SUCCESS)

@@ -39,6 +39,7 @@ pub fn start(lab: &Lab) -> Result<Process> {
             listen 127.0.0.1:{TLS_PORT} backlog=4096 ssl;
             location = {} {{ return 200 {small}; }}
             location = {} {{ alias {}; }}
+            location = /v1/traces {{ return 200; }}
         }}",
         SMALL.path,
         LARGE.path,

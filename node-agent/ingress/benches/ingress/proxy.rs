@@ -97,10 +97,20 @@ impl Proxy {
         port: u16,
         services: Vec<ServiceTags>,
     ) -> Result<(Self, DaemonConnection)> {
+        Self::ingress_with(lab, settings, port, Options::default(), Update { services, ..Update::default() })
+    }
+
+    /// The same with these options, except for their addresses, and this first update.
+    pub fn ingress_with(
+        lab: &Lab,
+        settings: &Settings,
+        port: u16,
+        options: Options,
+        update: Update,
+    ) -> Result<(Self, DaemonConnection)> {
         let ports = Ports { http: port, grpc: port, tls: port + 1, passthrough: port + 1 };
         let secure = Secure { listen: local(ports.tls), certificates: lab.pem().parent().map(Path::to_owned) };
-        let options =
-            Options { listen: local(port), secure: Some(secure), admin: local(port + 2), ..Options::default() };
+        let options = Options { listen: local(port), secure: Some(secure), admin: local(port + 2), ..options };
         let (directory, node) = (lab.path(&format!("ingress-{port}")), format!("bench{}p{port}", std::process::id()));
         let mut daemon = Daemon { directory: directory.clone(), node: node.clone(), pid: None };
         let client = ingress::client(DaemonDir { directory, node, program: Some(settings.binary.clone()) }, &options);
@@ -109,12 +119,7 @@ impl Proxy {
         let connection = lab.runtime.block_on(client.connect());
         pin_thread(LOAD_CORE)?;
         let mut connection = connection?;
-        lab.runtime.block_on(connection.call(&Update {
-            generation: 1,
-            is_full: true,
-            services,
-            ..Update::default()
-        }))?;
+        lab.runtime.block_on(connection.call(&Update { generation: 1, is_full: true, ..update }))?;
         daemon.pid = Some(find_process(&daemon.directory)?);
         Ok((Self { contender: Contender::Meshctl, ports, server: Server::Ingress(daemon) }, connection))
     }

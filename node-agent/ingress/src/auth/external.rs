@@ -190,7 +190,7 @@ impl AuthClient {
         }
         headers.remove_hop_by_hop();
         headers.remove_all(NameSet::of(&[name::CONTENT_LENGTH, name::TRAILER]));
-        Ok(Reply { status, headers, body: body.into() })
+        Ok(Reply { status, headers, body: body.into(), cause: None })
     }
 }
 
@@ -295,7 +295,7 @@ mod tests {
         for piece in [1, 7, 4096] {
             let client = client();
             let (reply, _service) = read(&client, answer, piece).await;
-            let Reply { status, headers, body } = reply.unwrap();
+            let Reply { status, headers, body, .. } = reply.unwrap();
             assert_eq!((status, headers, &body[..]), (401, Headers::from_iter([("x-a", "1")]), &b"no!"[..]));
             assert!(client.take_idle().is_some());
         }

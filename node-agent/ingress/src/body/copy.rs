@@ -1,6 +1,6 @@
 //! Moves a body from its source to a sink. Nothing is held back: the sink is flushed whenever the source has to wait.
 
-use crate::body::{Data, Sink, Source, StreamError};
+use crate::body::{Data, Replay, Sink, Source, StreamError};
 use crate::filters::{Compressor, Flush};
 use crate::transport::{Buffer, Reader, Writer};
 use http_codec::Framing;
@@ -55,6 +55,31 @@ pub async fn copy(source: &mut Source<'_>, sink: &mut Sink<'_>, progress: &Progr
     }
     sink.finish(source.trailers()).map_err(CopyError::Write)?;
     poll_fn(|cx| sink.poll_flush(cx)).await.map_err(CopyError::Write)
+}
+
+/// Like [`copy`], for a body that may have to be sent again. It begins with what earlier attempts have taken from the source.
+pub async fn copy_recorded(
+    source: &mut Source<'_>,
+    sink: &mut Sink<'_>,
+    progress: &Progress,
+    replay: &Replay,
+) -> Result<(), CopyError> {
+    let mut data = Data::Shared(replay.recorded());
+    let mut is_last = source.is_done() && source.trailers().is_none();
+    progress.bytes.set(0);
+    loop {
+        progress.add(data.len());
+        if let Some(data) = sink.try_send(data, is_last).map_err(CopyError::Write)? {
+            sink.send(data).await.map_err(CopyError::Write)?;
+        }
+        if source.is_done() || !replay.is_recording() {
+            return copy(source, sink, progress).await;
+        }
+        poll_fn(|cx| poll_source(cx, source, sink, progress)).await?;
+        is_last = source.has_ended() && source.trailers().is_none();
+        data = source.take();
+        replay.record(&data);
+    }
 }
 
 /// Waits for the source, and meanwhile flushes and watches the sink.
@@ -133,11 +158,13 @@ async fn send(sink: &mut Sink<'_>, output: &mut Buffer, progress: &Progress) -> 
     Ok(())
 }
 
-/// Copies in both directions until both have ended, or one fails. `to_client` counts what the client gets.
-pub async fn tunnel(client: (Reader<'_>, Writer<'_>), instance: (Reader<'_>, Writer<'_>), to_client: &Progress) {
-    let to_instance = Progress::default();
-    // Either side may end the connection as it likes.
-    let _ = tokio::try_join!(relay(client.0, instance.1, &to_instance), relay(instance.0, client.1, to_client));
+/// Copies in both directions until both have ended, or one fails.
+pub async fn tunnel(
+    client: (Reader<'_>, Writer<'_>),
+    instance: (Reader<'_>, Writer<'_>),
+    [uploaded, downloaded]: [&Progress; 2],
+) -> Result<(), CopyError> {
+    tokio::try_join!(relay(client.0, instance.1, uploaded), relay(instance.0, client.1, downloaded)).map(drop)
 }
 
 async fn relay(from: Reader<'_>, to: Writer<'_>, progress: &Progress) -> Result<(), CopyError> {

@@ -1,10 +1,12 @@
-//! Streams a body from one side to the other, in any combination of HTTP/1 and HTTP/2. No body is buffered as a whole.
+//! Streams a body from one side to the other, in any combination of HTTP/1 and HTTP/2. No body is held back.
 
 mod copy;
+mod replay;
 mod sink;
 mod source;
 
-pub use copy::{CopyError, Progress, copy, copy_compressed, tunnel};
+pub use copy::{CopyError, Progress, copy, copy_compressed, copy_recorded, tunnel};
+pub use replay::Replay;
 pub use sink::Sink;
 pub use source::{Data, Source};
 
@@ -24,6 +26,8 @@ pub enum StreamError {
     TooLarge,
     #[error("the peer closed the connection or stream")]
     Closed,
+    #[error("the request exceeded its time limit")]
+    Expired,
 }
 
 impl From<h2::Error> for StreamError {
@@ -33,6 +37,13 @@ impl From<h2::Error> for StreamError {
 }
 
 impl StreamError {
+    /// Whether an HTTP/2 server has said that it did not process the request (RFC 9113 section 8.7).
+    pub fn is_unprocessed(&self) -> bool {
+        let Self::Http2(error) = self else { return false };
+        let unprocessed = if error.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
+        error.is_remote() && error.reason() == Some(unprocessed)
+    }
+
     pub fn is_timeout(&self) -> bool {
         let error = match self {
             Self::Io(error) => Some(error),

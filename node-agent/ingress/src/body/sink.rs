@@ -37,6 +37,14 @@ impl<'a> Sink<'a> {
         Self::Http2 { stream, timer, has_ended: framing.is_empty() }
     }
 
+    /// Lets the receiver take as long as it likes.
+    pub fn remove_time_limit(&mut self) {
+        match self {
+            Self::Http1 { writer, .. } => writer.remove_time_limit(),
+            Self::Http2 { timer, .. } => *timer = StallTimer::default(),
+        }
+    }
+
     /// Accepts data without waiting, or gives it back. `is_last` says that neither data nor trailers follow.
     #[inline]
     pub fn try_send<'d>(&mut self, data: Data<'d>, is_last: bool) -> Result<Option<Data<'d>>, StreamError> {

@@ -1,17 +1,18 @@
-//! The admin port: `/health` and `/health/SERVICE` for load balancers, and `/api/routes` and `/metrics` only for
-//! this machine.
+//! The admin port: `/health` and `/health/SERVICE` for load balancers, and `/routes`, `/api/routes` and `/metrics`
+//! only for this machine.
 
 use crate::daemon::coordinator::Coordinator;
 use crate::daemon::health::Unhealthy;
+use crate::daemon::routes_page::{self, RoutesPage};
 use crate::downstream::preamble::skip_proxy_header;
 use crate::telemetry::stats::metric_families;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -60,7 +61,7 @@ async fn serve_connection(
     }
     let service = service_fn(move |request: Request<Incoming>| {
         let (coordinator, uri) = (Arc::clone(&coordinator), request.uri().clone());
-        async move { Ok::<_, Infallible>(handle(&coordinator, peer, uri.path()).await) }
+        async move { Ok::<_, Infallible>(handle(&coordinator, peer, &uri).await) }
     });
     let mut http = http1::Builder::new();
     let http = http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
@@ -73,7 +74,8 @@ async fn serve_connection(
     let _ = connection.await;
 }
 
-async fn handle(coordinator: &Coordinator, peer: SocketAddr, path: &str) -> Response<Full<Bytes>> {
+async fn handle(coordinator: &Coordinator, peer: SocketAddr, uri: &Uri) -> Response<Full<Bytes>> {
+    let path = uri.path();
     if let Some(service) = path.strip_prefix("/health/") {
         // The separator of namespaces is the only character of a name that clients may escape.
         let checked = async { coordinator.service_health(&service.replace("%40", "@"))?.check().await };
@@ -87,23 +89,52 @@ async fn handle(coordinator: &Coordinator, peer: SocketAddr, path: &str) -> Resp
             "text/plain",
             "forbidden: this endpoint is available only from a loopback address\n",
         ),
+        ("/routes", false) => text_response(
+            StatusCode::FORBIDDEN,
+            "text/plain",
+            "forbidden: this page is available only from a loopback address; forward the port with `ssh -L`, or open \
+             /ui/routes at a server\n",
+        ),
+        ("/routes", true) => routes_page(coordinator, uri.query().unwrap_or_default()),
+        // As in fabio.
+        ("/", true) => {
+            let mut response = text_response(StatusCode::SEE_OTHER, "text/plain", "see /routes\n");
+            response.headers_mut().insert(LOCATION, HeaderValue::from_static("/routes"));
+            response
+        }
         ("/api/routes", true) => match serde_json::to_string(&coordinator.routes()) {
             Ok(routes) => text_response(StatusCode::OK, "application/json", routes),
             Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string()),
         },
-        ("/metrics", true) => text_response(
-            StatusCode::OK,
-            "text/plain; version=0.0.4",
-            metrics::encode(
-                [metric_families(&coordinator.counts()), coordinator.certificates.report().metric_families()].concat(),
-            ),
-        ),
+        ("/metrics", true) => {
+            text_response(StatusCode::OK, "text/plain; version=0.0.4", metrics::encode(all_metrics(coordinator)))
+        }
         _ => text_response(
             StatusCode::NOT_FOUND,
             "text/plain",
-            "not found; the endpoints are /health, /health/SERVICE, /api/routes and /metrics\n",
+            "not found; the endpoints are /health, /health/SERVICE, /routes, /api/routes and /metrics\n",
         ),
     }
+}
+
+fn all_metrics(coordinator: &Coordinator) -> Vec<metrics::Family> {
+    let spans = coordinator.spans.report().map(|spans| spans.metric_families()).unwrap_or_default();
+    [metric_families(&coordinator.counts()), coordinator.certificates.report().metric_families(), spans].concat()
+}
+
+fn routes_page(coordinator: &Coordinator, query: &str) -> Response<Full<Bytes>> {
+    let table = coordinator.table.borrow().clone();
+    let page = RoutesPage {
+        routes: table.summaries(),
+        problems: coordinator.tag_problems(),
+        overrides: coordinator.overrides(),
+        traffic: coordinator.recent_traffic(),
+        filter: routes_page::filter(query),
+    };
+    let mut response = text_response(StatusCode::OK, "text/html; charset=utf-8", page.to_string());
+    response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(routes_page::POLICY));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
 }
 
 fn health(outcome: Result<(), Unhealthy>) -> Response<Full<Bytes>> {

@@ -3,11 +3,17 @@
 
 use crate::daemon::certificates::CertificateStore;
 use crate::daemon::health::{ServiceHealth, Unhealthy};
+use crate::daemon::ledger::{Ledger, Recent};
 use crate::daemon::pages::Pages;
-use crate::daemon::protocol::{LISTENING, NodeState, REPORT, Report, RouteEntry, UPDATE, Update};
+use crate::daemon::protocol::{
+    ADD_TRAFFIC, AllocationRanges, CLOSE_TAP, LISTENING, NodeState, OverrideList, READ_TAP, REPORT, ReadTap, Report,
+    RouteEntry, TAKE_TRAFFIC, UPDATE, Update,
+};
 use crate::filters::SharedFilters;
 use crate::options::Options;
+use crate::telemetry::spans::SpanExport;
 use crate::telemetry::stats::{Stats, StatsByRoute};
+use crate::telemetry::tap::{TAP_EVENTS_MAX, TapBatch};
 use drivers::daemon::{HandoverState, frame, json_frame};
 use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
@@ -17,6 +23,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Instant;
 use tokio::sync::watch;
 
 pub struct Coordinator {
@@ -27,8 +34,12 @@ pub struct Coordinator {
     pub table: watch::Sender<Table>,
     /// See [`NodeState::lost`]. Changes after `table`.
     pub lost_nodes: watch::Sender<BTreeSet<IpNet>>,
+    /// See [`NodeState::mesh_policy`].
+    pub mesh_policy: watch::Sender<u64>,
     pub pages: watch::Sender<Arc<Pages>>,
     pub certificates: CertificateStore,
+    pub spans: SpanExport,
+    ledger: Mutex<Ledger>,
     state: Mutex<State>,
 }
 
@@ -44,6 +55,8 @@ struct State {
     services: BTreeMap<String, ServiceTags>,
     health: BTreeMap<String, ServiceHealth>,
     node: NodeState,
+    allocation_ranges: AllocationRanges,
+    overrides: OverrideList,
 }
 
 impl State {
@@ -72,6 +85,9 @@ impl Coordinator {
             table,
             pages: watch::Sender::default(),
             lost_nodes: watch::Sender::default(),
+            mesh_policy: watch::Sender::default(),
+            spans: SpanExport::default(),
+            ledger: Mutex::new(Ledger::new(Instant::now())),
             state: Mutex::new(State { sockets, ..State::default() }),
             options,
         }
@@ -89,6 +105,17 @@ impl Coordinator {
                 Some(frame(UPDATE, &[]))
             }
             REPORT => json_frame(REPORT, &self.report()).ok(),
+            TAKE_TRAFFIC => json_frame(TAKE_TRAFFIC, &self.ledger().take_for_agent(Instant::now())).ok(),
+            ADD_TRAFFIC => {
+                self.ledger.lock().add(serde_json::from_slice::<Vec<_>>(body).ok()?, Instant::now());
+                Some(frame(ADD_TRAFFIC, &[]))
+            }
+            READ_TAP => json_frame(READ_TAP, &self.read_tap(&serde_json::from_slice(body).ok()?)).ok(),
+            CLOSE_TAP => {
+                let id = serde_json::from_slice(body).ok()?;
+                self.stats.iter().for_each(|stats| stats.lock().taps.close(id));
+                Some(frame(CLOSE_TAP, &[]))
+            }
             _ => None,
         }
     }
@@ -101,11 +128,20 @@ impl Coordinator {
         if let Some(pages) = update.pages {
             self.pages.send_replace(Arc::new(pages));
         }
+        if let Some(settings) = self.options.tracing.as_ref().filter(|_| update.is_full) {
+            self.spans.configure(settings, update.collector);
+        }
         let mut state = self.state();
+        if let Some(ranges) = update.allocation_ranges {
+            let shared: Arc<[IpNet]> = ranges.as_slice().into();
+            self.stats.iter().for_each(|stats| stats.lock().traffic.allocation_ranges = Arc::clone(&shared));
+            state.allocation_ranges = ranges;
+        }
         let mut table = if update.is_full { Table::new(self.options.matcher) } else { self.table.borrow().clone() };
         if update.is_full {
             state.services.clear();
             state.health.clear();
+            state.overrides = update.overrides;
         }
         for (service, health) in update.health {
             match health {
@@ -126,6 +162,9 @@ impl Coordinator {
         self.table.send_replace(table);
         if state.node.lost != update.node.lost {
             self.lost_nodes.send_replace(update.node.lost.clone());
+        }
+        if state.node.mesh_policy != update.node.mesh_policy {
+            self.mesh_policy.send_replace(update.node.mesh_policy);
         }
         state.node = update.node;
     }
@@ -163,6 +202,48 @@ impl Coordinator {
         counts
     }
 
+    /// The ledger, with everything that the workers have counted until now.
+    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        let mut ledger = self.ledger.lock();
+        ledger.add(self.stats.iter().flat_map(Stats::take_traffic), Instant::now());
+        ledger
+    }
+
+    pub fn recent_traffic(&self) -> Recent {
+        self.ledger().recent(Instant::now())
+    }
+
+    /// Empties the workers' counters even if no agent does, and closes the taps that nobody reads.
+    pub fn maintain(&self) {
+        drop(self.ledger());
+        let now = Instant::now();
+        self.stats.iter().for_each(|stats| stats.lock().taps.close_abandoned(now));
+    }
+
+    fn read_tap(&self, ReadTap { id, filter }: &ReadTap) -> Option<TapBatch> {
+        let (events_max, now) = (TAP_EVENTS_MAX.div_ceil(self.stats.len()), Instant::now());
+        let batches = self.stats.iter().map(|stats| stats.lock().taps.read(*id, filter, events_max, now));
+        batches.collect::<Option<Vec<_>>>().map(TapBatch::merge)
+    }
+
+    /// Why tags are not served as they are written.
+    pub fn tag_problems(&self) -> Vec<String> {
+        let (options, state) = (&self.options, self.state());
+        let of_service = |tags: &ServiceTags| {
+            let here =
+                tags.node_problems(options.secure.is_some(), &options.tcp_ports, |name| options.has_auth_scheme(name));
+            let problems = tags.problems().chain(here);
+            problems
+                .map(|(tag, problem)| format!("service {}, tag `{tag}`: {problem}", tags.service))
+                .collect::<Vec<_>>()
+        };
+        state.services.values().flat_map(of_service).collect()
+    }
+
+    pub fn overrides(&self) -> OverrideList {
+        self.state().overrides.clone()
+    }
+
     pub fn routes(&self) -> Vec<RouteEntry> {
         let table = self.table.borrow().clone();
         table.routes().flat_map(|route| RouteEntry::of(route)).collect()
@@ -172,10 +253,11 @@ impl Coordinator {
         let (routes, counts, is_health_only) = (self.routes(), self.counts(), self.options.is_health_only);
         let (tls, state) = (self.certificates.report(), self.state());
         let (generation, is_restored) = (state.generation, state.node.is_restored);
-        Report { generation, routes, counts, is_restored, is_health_only, tls }
+        Report { generation, routes, counts, is_restored, is_health_only, tls, spans: self.spans.report() }
     }
 
     pub fn handover_state(&self) -> io::Result<HandoverState> {
+        self.ledger.lock().hold_for_handover(Instant::now());
         let state = self.state();
         let listening: Vec<SocketAddr> = state.sockets.iter().map(|(address, _)| *address).collect();
         let services = state.services.values().cloned().collect();
@@ -191,6 +273,9 @@ impl Coordinator {
             node: state.node.clone(),
             certificates: Some(self.certificates.full_update()),
             pages: Some(Pages::clone(&self.pages.borrow())),
+            allocation_ranges: Some(state.allocation_ranges.clone()),
+            overrides: state.overrides.clone(),
+            collector: self.spans.collector(),
         };
         let sockets = state.sockets.iter().map(|(_, socket)| socket.try_clone().map(OwnedFd::from));
         let frames = [json_frame(LISTENING, &listening)?, json_frame(UPDATE, &update)?].concat();

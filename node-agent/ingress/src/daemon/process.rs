@@ -6,12 +6,12 @@
 
 use crate::daemon::admin;
 use crate::daemon::coordinator::Coordinator;
-use crate::daemon::protocol::{LISTENING, UPDATE};
+use crate::daemon::protocol::{AddTraffic, LISTENING, UPDATE};
 use crate::filters::SharedFilters;
 use crate::options::{Options, alternatives};
 use crate::telemetry::access_log::AccessLog;
 use crate::worker::{self, Listener, Protocol, WorkerConfig};
-use drivers::daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover};
+use drivers::daemon::{ControlEvent, ControlSocket, DaemonClient, DaemonDir, DaemonFailure, Handover};
 use pki::{CertificateError, Certificates};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -22,12 +22,16 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, interval, sleep};
+use tokio::time::{Instant, interval, sleep, timeout};
 
 /// Maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 4096;
 /// Interval for checking for changed certificates, passwords and exited threads.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for emptying the workers' counters.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time limit for a successor to accept this process's counts.
+const PASS_ON_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for active requests after the process was replaced. Remaining uploads and websockets are
 /// aborted.
 const REPLACED_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -79,7 +83,8 @@ pub fn run(directory: &Path, settings: &str) -> Result<(), DaemonFailure> {
         let workers = start(&coordinator, sockets)?;
         let terminated = context("install the signal handler", signal(SignalKind::terminate()))?;
         let events = context("take over the control socket", ControlSocket::take_over(directory, handover))?;
-        serve_control(&coordinator, events, terminated, workers, certificates.as_ref()).await;
+        serve_control(&coordinator, directory, events, terminated, workers, certificates.as_ref()).await;
+        coordinator.spans.flush();
         Ok(())
     })
 }
@@ -118,8 +123,10 @@ fn start(coordinator: &Arc<Coordinator>, sockets: Vec<(SocketAddr, TcpListener)>
             listeners,
             table: coordinator.table.subscribe(),
             lost_nodes: coordinator.lost_nodes.subscribe(),
+            mesh_policy: coordinator.mesh_policy.subscribe(),
             pages: coordinator.pages.subscribe(),
             shutdown: coordinator.shutdown.subscribe(),
+            exporter: coordinator.spans.exporter.subscribe(),
             stats: stats.clone(),
             filters: Arc::clone(&coordinator.filters),
         };
@@ -131,12 +138,13 @@ fn start(coordinator: &Arc<Coordinator>, sockets: Vec<(SocketAddr, TcpListener)>
 /// Handles control events until the last request has been answered, or the time limit for that has passed.
 async fn serve_control(
     coordinator: &Coordinator,
+    directory: &Path,
     mut events: mpsc::Receiver<ControlEvent>,
     terminated: Signal,
     workers: Vec<Worker>,
     certificates: Option<&Certificates>,
 ) {
-    let mut poll = interval(POLL_INTERVAL);
+    let (mut poll, mut maintenance) = (interval(POLL_INTERVAL), interval(MAINTENANCE_INTERVAL));
     let mut last_problem = None;
     let mut shutdown = pin!(wait_for_shutdown(coordinator, terminated));
     let limit = loop {
@@ -161,6 +169,7 @@ async fn serve_control(
                 events.close();
                 break Some(SHUTDOWN_DRAIN_TIMEOUT);
             }
+            _ = maintenance.tick() => coordinator.maintain(),
             _ = poll.tick() => {
                 if let Some(directory) = certificates {
                     if let Some(problem) = new_problem(directory, &mut last_problem) {
@@ -177,12 +186,30 @@ async fn serve_control(
         }
     };
     coordinator.stop();
-    match limit {
-        Some(limit) => join_workers(&workers, limit).await,
-        None => tokio::select! {
+    if let Some(limit) = limit {
+        return join_workers(&workers, limit).await;
+    }
+    let mut drained = pin!(async {
+        tokio::select! {
             () = join_workers(&workers, REPLACED_DRAIN_TIMEOUT) => {}
             () = shutdown => join_workers(&workers, SHUTDOWN_DRAIN_TIMEOUT).await,
-        },
+        }
+    });
+    while timeout(POLL_INTERVAL, drained.as_mut()).await.is_err() {
+        pass_on_traffic(coordinator, directory).await;
+    }
+    pass_on_traffic(coordinator, directory).await;
+}
+
+/// Gives the counts of this replaced process to the one from which the agent takes them now. They are never sent twice.
+async fn pass_on_traffic(coordinator: &Coordinator, directory: &Path) {
+    coordinator.maintain();
+    let dir = DaemonDir { directory: directory.to_owned(), node: String::new(), program: None };
+    let Some(mut successor) = DaemonClient::new(crate::DAEMON, dir).attach() else { return };
+    let entries = coordinator.ledger().take(Instant::now().into_std());
+    if !entries.is_empty() {
+        // A successor of an older release does not want them.
+        drop(timeout(PASS_ON_TIMEOUT, successor.call(&AddTraffic(entries))).await);
     }
 }
 

@@ -3,10 +3,14 @@
 use crate::daemon::certificates::{CertificateReport, CertificateUpdate};
 use crate::daemon::health::ServiceHealth;
 use crate::daemon::pages::Pages;
+use crate::telemetry::spans::SpanReport;
 use crate::telemetry::stats::StatsByRoute;
+use crate::telemetry::tap::{TapBatch, TapFilter};
+use crate::telemetry::traffic::TrafficEntry;
 use drivers::daemon::{Request, frame, json_frame};
 use ipnet::IpNet;
-use route_tags::{RouteNode, ServiceTags};
+use route_tags::{OverrideLine, RouteNode, ServiceTags};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,6 +21,11 @@ pub const UPDATE: u8 = 1;
 pub const REPORT: u8 = 2;
 /// The address of each socket that a successor receives.
 pub const LISTENING: u8 = 5;
+/// Each of these is answered with its own kind. An ingress of an older release closes the connection instead.
+pub const TAKE_TRAFFIC: u8 = 6;
+pub const ADD_TRAFFIC: u8 = 7;
+pub const READ_TAP: u8 = 8;
+pub const CLOSE_TAP: u8 = 9;
 
 /// An update of services' routes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -45,6 +54,26 @@ pub struct Update {
     /// `None` leaves the pages as they are.
     #[serde(default)]
     pub pages: Option<Pages>,
+    /// The address blocks of all nodes, which tell allocations from other clients. `None` leaves them as they are.
+    #[serde(default)]
+    pub allocation_ranges: Option<AllocationRanges>,
+    /// Only in a full update. The ingress displays them; the agent has applied them to `services`.
+    #[serde(default)]
+    pub overrides: OverrideList,
+    /// Where spans go. Only in a full update.
+    #[serde(default)]
+    pub collector: Option<otlp::Collector>,
+}
+
+/// Sorted and disjoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllocationRanges(#[serde(with = "crate::options::ranges")] Vec<IpNet>);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OverrideList {
+    pub lines: Vec<OverrideLine>,
+    pub problems: Vec<String>,
 }
 
 /// What is sent in full with every update.
@@ -58,6 +87,8 @@ pub struct NodeState {
     pub is_restored: bool,
     /// The kernel serves no ports and reaches no allocations, as after a reboot without a server.
     pub lacks_kernel_routes: bool,
+    /// Changes whenever the kernel may steer other connections through the service mesh than before.
+    pub mesh_policy: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -73,6 +104,9 @@ pub struct Report {
     pub is_health_only: bool,
     #[serde(default)]
     pub tls: CertificateReport,
+    /// `None` without a collector.
+    #[serde(default)]
+    pub spans: Option<SpanReport>,
 }
 
 /// A route to one instance, in the format of fabio's `/api/routes`.
@@ -95,6 +129,72 @@ pub struct RouteEntry {
 #[derive(Clone, Copy, Debug)]
 pub struct GetReport;
 
+/// Takes the traffic that was counted since the previous such request.
+#[derive(Clone, Copy, Debug)]
+pub struct TakeTraffic;
+
+/// Passes the traffic of a replaced process to its successor.
+#[derive(Clone, Debug)]
+pub(crate) struct AddTraffic(pub Vec<TrafficEntry>);
+
+/// Takes a tap's events, and opens it if `id` is new. The response is `None` if the node has too many taps.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReadTap {
+    pub id: u64,
+    pub filter: TapFilter,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct CloseTap(pub u64);
+
+impl Request for TakeTraffic {
+    type Response = Vec<TrafficEntry>;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(frame(TAKE_TRAFFIC, &[]))
+    }
+
+    fn decode(kind: u8, body: &[u8]) -> io::Result<Self::Response> {
+        decode(TAKE_TRAFFIC, kind, body)
+    }
+}
+
+impl Request for AddTraffic {
+    type Response = ();
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(ADD_TRAFFIC, &self.0)
+    }
+
+    fn decode(_: u8, _: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Request for ReadTap {
+    type Response = Option<TapBatch>;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(READ_TAP, self)
+    }
+
+    fn decode(kind: u8, body: &[u8]) -> io::Result<Self::Response> {
+        decode(READ_TAP, kind, body)
+    }
+}
+
+impl Request for CloseTap {
+    type Response = ();
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(CLOSE_TAP, &self.0)
+    }
+
+    fn decode(_: u8, _: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl Request for Update {
     type Response = ();
 
@@ -115,10 +215,24 @@ impl Request for GetReport {
     }
 
     fn decode(kind: u8, body: &[u8]) -> io::Result<Report> {
-        if kind != REPORT {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        Ok(serde_json::from_slice(body)?)
+        decode(REPORT, kind, body)
+    }
+}
+
+fn decode<T: DeserializeOwned>(expected: u8, kind: u8, body: &[u8]) -> io::Result<T> {
+    if kind != expected {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    Ok(serde_json::from_slice(body)?)
+}
+
+impl AllocationRanges {
+    pub fn new(blocks: impl IntoIterator<Item = IpNet>) -> Self {
+        Self(IpNet::aggregate(&blocks.into_iter().collect()))
+    }
+
+    pub fn as_slice(&self) -> &[IpNet] {
+        &self.0
     }
 }
 

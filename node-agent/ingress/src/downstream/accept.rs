@@ -4,6 +4,7 @@ use crate::downstream::preamble::{self, ClientHello};
 use crate::downstream::{http1, passthrough};
 use crate::http::forwarded::{Peer, Trust};
 use crate::telemetry::stats::Event;
+use crate::telemetry::traffic::Slot;
 use crate::transport::{Connection, Socket, Stream};
 use crate::worker::{Protocol, Worker};
 use route_tags::proxy_protocol::Endpoints;
@@ -74,7 +75,10 @@ async fn open(
             return Some((Stream::Layered(Box::new(stream)), ends.client));
         }
         (None, None) => {
-            worker.stats.record(&worker.no_route, 404, Duration::ZERO);
+            worker.stats.lock().record_status(&worker.no_route, 404, Duration::ZERO);
+            worker
+                .stats
+                .update_edge(worker.own_edge(None, ends.client.ip().to_canonical()), Slot::add_failed_connection);
             drop(timeout_at(deadline, hello.refuse()).await);
         }
     }

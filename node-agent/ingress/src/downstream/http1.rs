@@ -43,9 +43,9 @@ pub async fn serve(worker: &Rc<Worker>, peer: Peer, mut connection: Connection) 
 }
 
 async fn serve_requests(worker: &Worker, peer: &Peer, connection: &mut Connection) -> End {
-    let mut timer = IdleTimer::new(worker, peer.address.ip());
+    let mut timer = IdleTimer::new(worker, peer);
     let mut is_first = true;
-    while wait_for_request(connection.reader(), &mut timer).await {
+    while wait_for_request(connection.reader(), &mut timer, peer).await {
         let mut messages = worker.take_messages();
         let end = serve_request(worker, peer, connection, &mut messages, is_first).await;
         worker.put_messages(messages);
@@ -58,7 +58,11 @@ async fn serve_requests(worker: &Worker, peer: &Peer, connection: &mut Connectio
 }
 
 /// Waits for the first byte of a request. Returns false if the connection has ended, or has been idle for too long.
-fn wait_for_request<'a>(mut reader: Reader<'a>, timer: &'a mut IdleTimer<'_>) -> impl Future<Output = bool> {
+fn wait_for_request<'a>(
+    mut reader: Reader<'a>,
+    timer: &'a mut IdleTimer<'_>,
+    peer: &'a Peer,
+) -> impl Future<Output = bool> {
     let since = now();
     poll_fn(move |cx| {
         loop {
@@ -70,6 +74,9 @@ fn wait_for_request<'a>(mut reader: Reader<'a>, timer: &'a mut IdleTimer<'_>) ->
             match reader.poll_fill(cx) {
                 Poll::Ready(Ok(1..)) => {}
                 Poll::Ready(_) => return Poll::Ready(false),
+                Poll::Pending if peer.mirror().is_some_and(|session| session.upstreams.has_closed_idle(cx)) => {
+                    return Poll::Ready(false);
+                }
                 Poll::Pending => return timer.poll_expired(cx, || Some(since)).map(|()| false),
             }
         }

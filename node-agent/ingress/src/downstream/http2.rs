@@ -73,7 +73,7 @@ async fn run(session: &Rc<Session>, stream: BatchedStream) -> Result<(), StreamE
         return Ok(());
     };
     let mut connection = connection?;
-    let mut timer = IdleTimer::new(&session.worker, session.peer.address.ip());
+    let mut timer = IdleTimer::new(&session.worker, &session.peer);
     let mut goaway_since = None;
     poll_fn(|cx| {
         loop {

@@ -1,8 +1,8 @@
 //! Decides when a connection without a request is closed. One timer looks every few seconds, so a request sets none.
 
 use crate::clock::now;
+use crate::http::forwarded::Peer;
 use crate::worker::Worker;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -14,13 +14,13 @@ const IDLE_SECS_WHEN_FULL: u32 = 75;
 
 pub struct IdleTimer<'a> {
     worker: &'a Worker,
-    address: IpAddr,
+    peer: &'a Peer,
     sleep: Pin<Box<Sleep>>,
 }
 
 impl<'a> IdleTimer<'a> {
-    pub fn new(worker: &'a Worker, address: IpAddr) -> Self {
-        Self { worker, address, sleep: Box::pin(sleep(CHECK_INTERVAL)) }
+    pub fn new(worker: &'a Worker, peer: &'a Peer) -> Self {
+        Self { worker, peer, sleep: Box::pin(sleep(CHECK_INTERVAL)) }
     }
 
     /// Waits until the connection should be closed. `idle_since` tells since when it has had no request.
@@ -29,8 +29,9 @@ impl<'a> IdleTimer<'a> {
         loop {
             ready!(self.sleep.as_mut().poll(cx));
             self.sleep.as_mut().reset(Instant::now() + CHECK_INTERVAL);
-            let limit = limit(self.worker.options.idle_max(self.address), self.worker.is_full());
-            if self.worker.is_closing() || idle_since().is_some_and(|since| now() - since > limit) {
+            let limit = limit(self.worker.options.idle_max(self.peer.address.ip()), self.worker.is_full());
+            let is_idle = idle_since().is_some_and(|since| now() - since > limit);
+            if is_idle || self.worker.is_closing() || self.peer.is_obsolete() {
                 return Poll::Ready(());
             }
         }

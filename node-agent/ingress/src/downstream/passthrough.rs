@@ -2,62 +2,101 @@
 //! directions.
 
 use crate::body::{Progress, tunnel};
-use crate::telemetry::access_log::Record;
+use crate::telemetry::record::{Cause, Edge, Record};
 use crate::telemetry::stats::Event;
+use crate::telemetry::traffic::Slot;
+use crate::telemetry::tunnel::metered;
 use crate::transport::{Connection, Stream};
 use crate::upstream::Lease;
 use crate::worker::Worker;
 use route_tags::proxy_protocol::Endpoints;
 use route_tags::{RouteNode, Target};
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::time::Instant;
 
-/// Connects the client to an instance, and returns when both have finished. Counted as a request, with the equivalent
-/// status. Connections beyond the passthrough limit are closed.
+/// Why no instance has got the connection.
+struct Refusal<'r> {
+    /// The equivalent in HTTP.
+    status: u16,
+    cause: Cause,
+    edge: Edge<'r>,
+}
+
+/// Connects the client to an instance, and returns when both have finished. In metrics and the log, it is a request with
+/// the equivalent status. Connections beyond the passthrough limit are closed.
 pub async fn serve(worker: &Worker, route: &RouteNode, endpoints: Endpoints, mut client: Connection) {
-    let (started, to_client) = (Instant::now(), Progress::default());
+    let (started, uploaded, downloaded) = (Instant::now(), Progress::default(), Progress::default());
     let peer = SocketAddr::new(endpoints.client.ip().to_canonical(), endpoints.client.port());
-    let permit = worker.passthrough_permits.try_acquire();
-    let connected = if permit.is_ok() { connect(worker, route, peer.ip()).await } else { Err(503) };
-    let (status, target) = match connected {
-        Err(status) => (status, None),
-        Ok((target, stream, _lease)) => {
+    let (permit, mut retries) = (worker.passthrough_permits.try_acquire(), 0);
+    let connected = match permit {
+        Ok(_) => connect(worker, route, peer.ip(), &mut retries).await,
+        Err(_) => {
+            Err(Refusal { status: 503, cause: Cause::PassthroughLimit, edge: worker.own_edge(Some(route), peer.ip()) })
+        }
+    };
+    let (status, cause, edge, target) = match connected {
+        Err(Refusal { status, cause, edge }) => {
+            worker.stats.update_edge(edge, Slot::add_failed_connection);
+            (status, Some(cause), edge, None)
+        }
+        Ok((target, stream, lease)) => {
+            let edge = Edge { is_steered: lease.is_steered(), ..Edge::to(&route.name, target, peer.ip()) };
+            let progress = [&uploaded, &downloaded];
+            worker.stats.update_edge(edge, |slot| slot.counters.connections += 1);
             let mut instance = Connection::new(stream);
             let (reader, mut writer) = instance.split();
             if target.rules.proxy_protocol {
                 writer.output().extend_from_slice(endpoints.header().as_bytes());
             }
-            tunnel(client.split(), (reader, writer), &to_client).await;
-            (200, Some(target))
+            let tunnel = pin!(tunnel(client.split(), (reader, writer), progress));
+            (200, metered(&worker.stats, edge, progress, tunnel).await, edge, Some(target))
         }
     };
-    let took = started.elapsed();
-    worker.stats.record(&route.name, status, took);
-    if let Some(log) = &worker.log {
-        let (host, route, body_bytes) = (&route.host, &route.name, to_client.bytes.get());
-        log.write(&Record { peer, is_secure: false, request: None, host, route, target, status, body_bytes, took });
-    }
+    worker.record(&Record {
+        peer,
+        client: peer.ip(),
+        is_secure: false,
+        request: None,
+        host: &route.host,
+        edge,
+        target,
+        status,
+        grpc_status: None,
+        cause,
+        retries,
+        request_bytes: uploaded.bytes.get(),
+        response_bytes: downloaded.bytes.get(),
+        took: started.elapsed(),
+        span: None,
+    });
 }
 
-/// The error is a status.
 async fn connect<'r>(
-    worker: &Worker,
+    worker: &'r Worker,
     route: &'r RouteNode,
     client: IpAddr,
-) -> Result<(&'r Target, Stream, Lease), u16> {
+    retries: &mut u8,
+) -> Result<(&'r Target, Stream, Lease), Refusal<'r>> {
     let mut tried = Vec::new();
     loop {
-        let target = worker.balancer().choose(route, None, &tried).ok_or(503_u16)?;
+        let Some(target) = worker.balancer().choose(route, None, &tried) else {
+            return Err(Refusal { status: 503, cause: Cause::NoInstance, edge: worker.own_edge(Some(route), client) });
+        };
+        let edge = Edge::to(&route.name, target, client);
         if !target.rules.allows(client, std::iter::empty()) {
-            return Err(403);
+            return Err(Refusal { status: 403, cause: Cause::AccessDenied, edge: Edge { instance: None, ..edge } });
         }
-        if let Ok((stream, lease)) = worker.upstreams.open(target).await {
-            return Ok((target, stream, lease));
-        }
+        let error = match worker.upstreams.open(target).await {
+            Ok((stream, lease)) => return Ok((target, stream, lease)),
+            Err(error) => error,
+        };
         worker.stats.count(&route.name, Event::ConnectFailed);
         tried.push(target.address);
         if !worker.balancer().can_retry(route, &tried, None, false) {
-            return Err(502);
+            return Err(Refusal { status: 502, cause: Cause::Connect(error.kind()), edge });
         }
+        worker.stats.update_edge(edge, Slot::add_failed_connection);
+        *retries += 1;
     }
 }

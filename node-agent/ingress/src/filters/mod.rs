@@ -24,17 +24,18 @@ pub use gzip::{Compressor, Flush};
 use crate::auth::{AuthError, Authenticators, Schemes};
 use crate::http::reply::Reply;
 use crate::options::Options;
+use crate::telemetry::record::Cause;
 use crate::telemetry::stats::{Event, Stats};
 use ejection::Outliers;
 use gzip::{Gzip, GzipSettings};
 use http_codec::{Headers, RequestHead, ResponseHead, name};
 use rate_limit::RateLimiter;
 use retry_budget::RetryBudget;
-use route_tags::{RouteNode, Rules, Table, Target};
+use route_tags::{RouteNode, Rules, Target};
 use sharded::Sharded;
 use std::collections::HashMap;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -128,12 +129,6 @@ impl Filters {
         self.applies_to_all || target.rules.filters.is_some() || target.rules.auth.is_some()
     }
 
-    /// The instance that the request's cookie names.
-    #[inline]
-    pub fn sticky_target<'r>(&self, route: &'r RouteNode, request: &RequestHead) -> Option<&'r Target> {
-        sticky::find(route.sticky.as_ref()?, &route.targets, &request.headers)
-    }
-
     #[inline]
     pub fn is_ejected(&self, route: &RouteNode, target: &Target) -> bool {
         route.has_ejection && self.shared.with_state(route, |state, now| state.outliers.is_ejected(target.address, now))
@@ -179,7 +174,7 @@ impl Filters {
 
     fn refuse(&self, route: &RouteNode, event: Event, reply: Reply) -> Reply {
         self.stats.count(&route.name, event);
-        reply
+        reply.because(Cause::Event(event))
     }
 
     /// Edits an instance's response. If its body is to be compressed, the headers already say so.
@@ -244,7 +239,7 @@ impl Filters {
     }
 
     /// Takes a retry from the route's budget, if it has one. `target` is the instance that has failed.
-    pub fn may_retry(&self, route: &RouteNode, target: &Target, _attempts: usize) -> bool {
+    pub fn may_retry(&self, route: &RouteNode, target: &Target) -> bool {
         let Some(percent) = option(target, |filters| filters.retry_budget) else { return true };
         let is_allowed = self.shared.with_state(route, |state, now| state.budget.try_retry(percent, now));
         if !is_allowed {
@@ -262,13 +257,13 @@ impl Filters {
     }
 
     /// Frees the state of routes, instances and clients that are gone.
-    pub fn maintain(&self, table: &Table) {
+    pub fn maintain(&self, has_route: impl Fn(&str) -> bool, has_address: impl Fn(SocketAddr) -> bool) {
         let now = self.shared.now();
         self.authenticators.close_idle();
         self.shared.limiter.prune(now);
         self.shared.routes.for_each(|routes| {
-            routes.retain(|name, _| table.has_route(name));
-            routes.values_mut().for_each(|state| state.outliers.retain(|address| table.has_address(address)));
+            routes.retain(|name, _| has_route(name));
+            routes.values_mut().for_each(|state| state.outliers.retain(&has_address));
         });
     }
 }

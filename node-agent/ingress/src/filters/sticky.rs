@@ -6,27 +6,15 @@
 use http_codec::{Headers, name};
 use route_tags::{Sticky, Target};
 
-/// The target that the request's cookie names, if it still gets requests.
-pub fn find<'a>(sticky: &Sticky, targets: &'a [Target], request: &Headers) -> Option<&'a Target> {
-    let id = requested_id(sticky, request)?;
-    let is_sticky = |target: &Target| target.rules.filters.as_ref().is_some_and(|filters| filters.sticky.is_some());
-    targets.iter().find(|target| target.sticky_id == id && target.share > 0.0 && is_sticky(target))
-}
-
 /// Names the target that has answered, unless the client's cookie does so already.
 pub fn set_cookie(sticky: &Sticky, target: &Target, request: &Headers, is_secure: bool, response: &mut Headers) {
-    if requested_id(sticky, request) == Some(target.sticky_id) {
+    if sticky.requested_id(request) == Some(target.sticky_id) {
         return;
     }
     let max_age = sticky.max_age.map(|age| format!("; Max-Age={}", age.as_secs())).unwrap_or_default();
     let secure = if is_secure { "; Secure" } else { "" };
     let (cookie, id) = (&sticky.cookie, target.sticky_id);
     response.append(name::SET_COOKIE, format!("{cookie}={id:016x}; Path=/{max_age}; HttpOnly; SameSite=Lax{secure}"));
-}
-
-fn requested_id(sticky: &Sticky, request: &Headers) -> Option<u64> {
-    let mut values = route_tags::cookies(request).filter(|(name, _)| *name == sticky.cookie.as_bytes());
-    values.find_map(|(_, value)| u64::from_str_radix(str::from_utf8(value).ok()?, 16).ok())
 }
 
 #[cfg(test)]
@@ -58,7 +46,7 @@ mod tests {
             ("lb=", None),
         ] {
             let request = Headers::from_iter([("cookie", cookie)]);
-            assert_eq!(find(&sticky(), &targets, &request).map(|target| target.sticky_id), expected, "{cookie}");
+            assert_eq!(sticky().find(&targets, &request).map(|target| target.sticky_id), expected, "{cookie}");
         }
     }
 

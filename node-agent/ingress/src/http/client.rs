@@ -64,6 +64,13 @@ impl<'a> Responder<'a> {
         }
     }
 
+    /// Ends an HTTP/2 stream without a response. With HTTP/1, closing the connection does.
+    pub fn abort(&mut self, reason: h2::Reason) {
+        if let Self::Http2(stream) = self {
+            stream.send_reset(reason);
+        }
+    }
+
     /// Sends a response with a status from 100 to 199.
     pub async fn inform(&mut self, response: &mut ResponseHead) -> Result<(), StreamError> {
         match self {

@@ -3,13 +3,18 @@
 use crate::body::{Data, Progress, StreamError};
 use crate::filters::Context;
 use crate::http::client::{Client, Disposition};
-use crate::http::forward::forward;
+use crate::http::forward::{forward, take_upgrade};
 use crate::http::forwarded::{Peer, read_hops};
+use crate::http::plan::Plan;
 use crate::http::reply::Reply;
-use crate::telemetry::access_log::Record;
+use crate::http::session::{Decision, Session};
+use crate::telemetry::record::{Cause, Edge, Record};
 use crate::telemetry::stats::Event;
+use crate::telemetry::trace_context::SpanContext;
+use crate::transport::StallTimer;
+use crate::upstream::balancer::Balancer;
 use crate::worker::Worker;
-use http_codec::{Framing, ParseError, RequestHead, ResponseHead, Version, name};
+use http_codec::{Framing, Headers, ParseError, RequestHead, ResponseHead, Version, name};
 use route_tags::{RouteMatch, RouteNode, RouteRequest, Target};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -20,6 +25,7 @@ pub const CLIENT_CLOSED_REQUEST: u16 = 499;
 /// The largest body that is read and thrown away to keep a connection open, as by servers written in Go.
 pub const DISCARDED_BYTES_MAX: u64 = 256 << 10;
 const GRPC_STATUS: &str = "grpc-status";
+const GRPC_UNKNOWN: u8 = 2;
 const ACME_CHALLENGES: &str = "/.well-known/acme-challenge/";
 
 /// The memory that a request needs. A worker uses it for one request after another.
@@ -53,7 +59,23 @@ pub struct Exchange<'a> {
     pub downloaded: Progress,
     /// The client waits for `100 Continue` before it sends the body.
     pub awaits_continue: bool,
-    started: Instant,
+    pub ending: Ending,
+    pub span: Option<SpanContext>,
+    /// Only for the requests of a [`Session`].
+    pub plan: Option<Box<Plan>>,
+    pub started: Instant,
+}
+
+/// How a request has ended, beyond its status.
+#[derive(Default)]
+pub struct Ending {
+    /// Whether the status is the result of an attempt at the last instance that was chosen.
+    pub is_by_instance: bool,
+    /// Whether that instance is reached through the service mesh.
+    pub is_steered: bool,
+    pub retries: u8,
+    pub grpc_status: Option<u8>,
+    pub cause: Option<Cause>,
 }
 
 impl<'a> Exchange<'a> {
@@ -71,13 +93,20 @@ impl<'a> Exchange<'a> {
             uploaded: Progress::default(),
             downloaded: Progress::default(),
             awaits_continue,
+            ending: Ending::default(),
+            span: None,
+            plan: None,
             started: Instant::now(),
         }
     }
 
     /// Answers the request.
     pub async fn run(&mut self, client: &mut Client<'_>) -> Disposition {
-        let routing = self.route();
+        let routing = match &self.peer.session {
+            None => self.route(),
+            Some(session) => self.route_in(session, client),
+        };
+        self.span = self.worker.begin_span(&self.messages.request.headers);
         read_hops(&self.messages.request.headers, &mut self.messages.hops);
         match routing {
             Ok(route) => {
@@ -92,7 +121,7 @@ impl<'a> Exchange<'a> {
     async fn answer_locally(&mut self, client: &mut Client<'_>, local: Local) -> Disposition {
         let (mut reply, route) = match local {
             Local::Reply(reply) => (reply, None),
-            Local::NotFound => (self.no_route(), None),
+            Local::NotFound => (self.no_route().because(Cause::NoRoute), None),
             Local::Redirect { reply, route, target } => {
                 let mut reply = self.authorize_redirect(&route, &target).await.err().unwrap_or(reply);
                 self.worker.filters.on_redirect(&target.rules, self.is_secure, &mut reply);
@@ -102,9 +131,9 @@ impl<'a> Exchange<'a> {
         if route.is_none() {
             self.worker.filters.on_unrouted_reply(self.is_secure, &mut reply);
         }
-        let is_grpc_error = reply.headers.contains(GRPC_STATUS);
+        self.ending.grpc_status = grpc_status(&reply.headers);
         let disposition = self.reply(client, reply).await;
-        if is_grpc_error {
+        if self.ending.grpc_status.is_some() {
             self.status = self.worker.options.noroute_status;
         }
         self.finish(route.as_deref(), None);
@@ -127,7 +156,7 @@ impl<'a> Exchange<'a> {
     #[inline]
     pub fn check_access(&self, target: &Target) -> Result<(), Reply> {
         let is_allowed = target.rules.allows(self.peer.address.ip(), self.messages.hops.iter().copied());
-        if is_allowed { Ok(()) } else { Err(Reply::text(403, "access denied\n")) }
+        if is_allowed { Ok(()) } else { Err(Reply::text(403, "access denied\n").because(Cause::AccessDenied)) }
     }
 
     /// The request as filters see it.
@@ -139,6 +168,7 @@ impl<'a> Exchange<'a> {
     /// Answers a request whose head could not be read.
     pub async fn refuse(&mut self, client: &mut Client<'_>, error: &StreamError) {
         self.messages.request = RequestHead::default();
+        self.messages.hops.clear();
         if let Some(reply) = self.client_error(&self.worker.no_route, error) {
             self.reply(client, reply).await;
             self.finish(None, None);
@@ -155,11 +185,12 @@ impl<'a> Exchange<'a> {
             _ => return None,
         };
         self.worker.stats.count(route, event);
-        Some(match status {
+        let reply = match status {
             408 => Reply::text(status, "timed out waiting for the request\n"),
             413 => Reply::text(status, "request body too large\n"),
             _ => Reply::text(status, format!("{error}\n")),
-        })
+        };
+        Some(reply.because(Cause::Event(event)))
     }
 
     fn route(&self) -> Result<Arc<RouteNode>, Box<Local>> {
@@ -184,11 +215,51 @@ impl<'a> Exchange<'a> {
         }
     }
 
+    /// The router sees the headers as the instance will, so `Connection` cannot remove one that has decided.
+    #[inline(never)]
+    fn route_in(&mut self, session: &Session, client: &mut Client<'_>) -> Result<Arc<RouteNode>, Box<Local>> {
+        let request = &mut self.messages.request;
+        if request.method == "CONNECT" {
+            return Err(Box::new(Local::Reply(no_connect())));
+        }
+        if self.peer.is_internal() {
+            client.body.timer = StallTimer::default();
+        }
+        // Until a plain connection carries it.
+        self.ending.is_steered = true;
+        let upgrade = take_upgrade(request);
+        let routed = session.router.route(request, self.worker.random.next());
+        let Decision { route, policy } = routed.map_err(|refusal| Box::new(Local::Reply(refusal.into())))?;
+        self.plan = Some(Box::new(Plan::new(policy, request, upgrade, &route)));
+        Ok(route)
+    }
+
+    /// Chooses among the instances, and holds the connections to them.
+    #[inline]
+    pub fn balancer(&self) -> Balancer<'a> {
+        match (&self.peer.session, &self.plan) {
+            (Some(session), Some(plan)) => {
+                Balancer { strategy: plan.policy.strategy, upstreams: &session.upstreams, ..self.worker.balancer() }
+            }
+            _ => self.worker.balancer(),
+        }
+    }
+
+    /// The edge to an instance.
+    #[inline]
+    pub fn edge<'e>(&self, route: &'e RouteNode, target: &'e Target) -> Edge<'e>
+    where
+        'a: 'e,
+    {
+        let edge = Edge::to(self.peer.label(&route.name), target, self.peer.address.ip());
+        Edge { is_steered: self.ending.is_steered, ..edge }
+    }
+
     /// Answers what is addressed to the ingress itself.
     #[inline]
     fn reply_for_server(&self, path: &str) -> Option<Reply> {
         match (self.messages.request.method.as_str(), path) {
-            ("CONNECT", _) => Some(Reply::text(405, "CONNECT is not supported\n")),
+            ("CONNECT", _) => Some(no_connect()),
             ("OPTIONS", "*") => Some(Reply::empty(200)),
             _ => {
                 let token = path.strip_prefix(ACME_CHALLENGES)?;
@@ -213,11 +284,12 @@ impl<'a> Exchange<'a> {
     }
 
     /// Sends a response of the ingress.
-    pub async fn reply(&mut self, client: &mut Client<'_>, Reply { status, headers, body }: Reply) -> Disposition {
+    pub async fn reply(&mut self, client: &mut Client<'_>, reply: Reply) -> Disposition {
+        let Reply { status, headers, body, cause } = reply;
         // Nothing here has to wait, so a client that pipelines requests could otherwise keep the thread to itself.
         tokio::task::consume_budget().await;
         let may_keep = !matches!(status, 400 | 408) && (client.body.is_done() || self.can_discard_body());
-        let may_keep = may_keep && !self.worker.is_shutting_down();
+        let may_keep = may_keep && !self.worker.is_shutting_down() && !self.peer.is_obsolete();
         let Messages { request, response, .. } = &mut *self.messages;
         *response =
             ResponseHead { status, headers, framing: Framing::Length(body.len() as u64), ..ResponseHead::default() };
@@ -226,7 +298,7 @@ impl<'a> Exchange<'a> {
             response.framing = Framing::Empty;
         }
         let body = if response.framing.is_empty() { bytes::Bytes::new() } else { body };
-        self.status = status;
+        (self.status, self.ending.cause) = (status, cause);
         self.downloaded.bytes.set(body.len() as u64);
         let sent = async {
             let mut sink = client.responder.start(request, response, may_keep)?;
@@ -245,23 +317,37 @@ impl<'a> Exchange<'a> {
     }
 
     fn finish(&self, route: Option<&RouteNode>, target: Option<&Target>) {
-        let (worker, status, took) = (self.worker, self.status, self.started.elapsed());
-        let route = route.map_or(&worker.no_route, |route| &route.name);
-        worker.stats.record(route, status, took);
-        if let Some(log) = &worker.log {
-            let request = &self.messages.request;
-            log.write(&Record {
-                peer: self.peer.address,
-                is_secure: self.is_secure,
-                request: Some(request),
-                host: &request.host,
-                route,
-                target,
-                status,
-                body_bytes: self.downloaded.bytes.get(),
-                took,
-            });
+        if self.peer.mirror().is_some() {
+            return;
         }
+        let (worker, peer, Messages { request, hops, .. }) = (self.worker, self.peer.address, &*self.messages);
+        let Ending { is_by_instance, retries, grpc_status, cause, .. } = self.ending;
+        let edge = match route.zip(target) {
+            Some((route, target)) => {
+                Edge { instance: is_by_instance.then_some(target.address), ..self.edge(route, target) }
+            }
+            None => {
+                let edge = worker.own_edge(route, peer.ip());
+                Edge { route: self.peer.label(edge.route), ..edge }
+            }
+        };
+        worker.record(&Record {
+            peer,
+            client: self.peer.client(hops, &worker.options),
+            is_secure: self.is_secure,
+            request: Some(request),
+            host: &request.host,
+            edge,
+            target,
+            status: self.status,
+            grpc_status,
+            cause: cause.or((self.status == CLIENT_CLOSED_REQUEST).then_some(Cause::ClientClosed)),
+            retries,
+            request_bytes: self.uploaded.bytes.get(),
+            response_bytes: self.downloaded.bytes.get(),
+            took: self.started.elapsed(),
+            span: self.span.as_ref(),
+        });
     }
 }
 
@@ -277,9 +363,19 @@ enum Local {
     },
 }
 
+fn no_connect() -> Reply {
+    Reply::text(405, "CONNECT is not supported\n")
+}
+
 #[inline]
 pub fn is_grpc(request: &RequestHead) -> bool {
     request.headers.get(name::CONTENT_TYPE).is_some_and(|kind| kind.starts_with(b"application/grpc"))
+}
+
+/// The status in the trailers of a gRPC call, or in a head that has no body.
+pub fn grpc_status(headers: &Headers) -> Option<u8> {
+    let code = str::from_utf8(headers.get(GRPC_STATUS)?).ok().and_then(|code| code.parse().ok());
+    Some(code.unwrap_or(GRPC_UNKNOWN))
 }
 
 pub fn is_discardable(framing: Framing, uploaded: &Progress) -> bool {

@@ -3,6 +3,7 @@
 //! Forwarding headers from a client are trusted only if its address is in a range configured for load balancers in
 //! front of this proxy. Any other client could claim any address.
 
+use crate::http::session::{Role, Session};
 use crate::options::Options;
 use http_codec::name::{
     FORWARDED, NameSet, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX, X_FORWARDED_PROTO,
@@ -11,6 +12,7 @@ use http_codec::name::{
 use http_codec::{Headers, Name};
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 /// What load balancers pass on as their client has sent it.
 const DERIVED: NameSet =
@@ -37,9 +39,10 @@ impl Trust {
 }
 
 /// Properties of a client connection that are the same for all of its requests.
-#[derive(Clone, Debug)]
 pub struct Peer {
     pub address: SocketAddr,
+    /// `None` in the ingress itself.
+    pub session: Option<Box<Session>>,
     trust: Trust,
     has_tls: bool,
     /// The IP address as text, and then the peer's element of `Forwarded` for HTTPS.
@@ -54,7 +57,34 @@ impl Peer {
         write_address(ip, &mut text);
         let address_length = text.len();
         write_element(ip, "https", &mut text);
-        Self { address: SocketAddr::new(ip, address.port()), trust, has_tls, text, address_length }
+        Self { address: SocketAddr::new(ip, address.port()), session: None, trust, has_tls, text, address_length }
+    }
+
+    /// Whether the client is a program of the cluster, which must notice as little of the proxy as possible.
+    #[inline]
+    pub fn is_internal(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| !matches!(session.role, Role::Gateway(_)))
+    }
+
+    /// Whether the connection is to close between two requests.
+    #[inline]
+    pub fn is_obsolete(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| session.router.is_obsolete())
+    }
+
+    /// The session, if its connection stands for one connection to an instance.
+    #[inline]
+    pub fn mirror(&self) -> Option<&Session> {
+        self.session.as_deref().filter(|session| matches!(session.role, Role::Server))
+    }
+
+    /// The name under which a request on `route` is counted.
+    #[inline]
+    pub fn label<'a>(&'a self, route: &'a Arc<str>) -> &'a Arc<str> {
+        match self.session.as_ref().map(|session| &session.role) {
+            Some(Role::Client(caller) | Role::Gateway(caller)) => caller,
+            Some(Role::Server) | None => route,
+        }
     }
 
     /// Whether the client uses TLS, to this proxy or to the load balancer in front of it.

@@ -1,5 +1,6 @@
 //! Responses that the ingress makes itself.
 
+use crate::telemetry::record::Cause;
 use bytes::Bytes;
 use http::StatusCode;
 use http_codec::{Headers, name};
@@ -9,11 +10,13 @@ pub struct Reply {
     pub status: u16,
     pub headers: Headers,
     pub body: Bytes,
+    /// Why the request has failed, or is refused.
+    pub cause: Option<Cause>,
 }
 
 impl Reply {
     pub fn empty(status: u16) -> Self {
-        Self { status, headers: Headers::default(), body: Bytes::new() }
+        Self { status, headers: Headers::default(), body: Bytes::new(), cause: None }
     }
 
     pub fn text(status: u16, text: impl Into<Bytes>) -> Self {
@@ -38,7 +41,11 @@ impl Reply {
         reply
     }
 
+    pub fn because(self, cause: Cause) -> Self {
+        Self { cause: Some(cause), ..self }
+    }
+
     fn with_type(status: u16, content_type: &str, body: Bytes) -> Self {
-        Self { status, headers: Headers::from_iter([(name::CONTENT_TYPE, content_type)]), body }
+        Self { status, headers: Headers::from_iter([(name::CONTENT_TYPE, content_type)]), body, cause: None }
     }
 }

@@ -3,18 +3,23 @@
 //! The client's task does all of it, and owns the instance's connection meanwhile. The upload runs beside the download,
 //! because an instance may answer before it has read the request, or, as with gRPC, while it does.
 
-use crate::body::{CopyError, Progress, Sink, Source, StreamError, copy, copy_compressed, tunnel};
+use crate::body::{
+    CopyError, Progress, Replay, Sink, Source, StreamError, copy, copy_compressed, copy_recorded, tunnel,
+};
 use crate::filters::Context;
 use crate::http::client::{Client, Disposition, Responder};
-use crate::http::exchange::{Exchange, Messages, is_discardable, is_grpc};
+use crate::http::exchange::{Exchange, Messages, grpc_status, is_discardable, is_grpc};
+use crate::http::plan::Plan;
+use crate::telemetry::record::{Cause, http_equivalent};
 use crate::telemetry::stats::Event;
+use crate::telemetry::tunnel::metered;
 use crate::transport::StallTimer;
 use crate::upstream::{Link, Receiver};
 use http_codec::{Framing, Headers, OutgoingRequest, ParseError, RequestHead, ResponseHead, Version, name};
-use route_tags::{HostHeader, RouteNode, Target};
-use std::borrow::Cow;
+use route_tags::{RouteNode, Target};
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
+use std::io::ErrorKind;
 use std::pin::{Pin, pin};
 use std::task::{self, Poll, ready};
 use std::time::Duration;
@@ -33,14 +38,18 @@ pub struct Attempt<'a> {
     pub has_filters: bool,
     /// Time limit for the response's head.
     pub timeout: Option<Duration>,
+    /// The number of attempts before this one.
+    pub earlier: usize,
 }
 
 /// Why an attempt has ended before the client got a response.
 pub enum Failure {
     /// Nothing has reached the instance.
-    Unsent,
+    Unsent(ErrorKind),
     Instance(StreamError),
     Timeout,
+    /// The instance has answered with a status for which the request is sent again.
+    Retriable(u16),
     Client(StreamError),
 }
 
@@ -64,6 +73,7 @@ pub async fn transfer(
     attempt: &Attempt<'_>,
     mut link: Link,
 ) -> Result<Disposition, Failure> {
+    exchange.ending.is_steered = link.lease.is_steered();
     if std::mem::take(&mut exchange.awaits_continue) {
         Box::pin(send_continue(&mut client.responder)).await.map_err(Failure::Client)?;
     }
@@ -83,7 +93,7 @@ pub async fn transfer(
             }
             Ok(disposition)
         }
-        Outcome::SwitchesProtocols => Box::pin(switch_protocols(exchange, client, link)).await,
+        Outcome::SwitchesProtocols => Box::pin(switch_protocols(exchange, client, attempt, link)).await,
     }
 }
 
@@ -98,18 +108,14 @@ fn send_head<'l>(
     attempt: &Attempt<'_>,
 ) -> Result<(Sink<'l>, Receiver<'l>), Failure> {
     let Attempt { target, headers, .. } = attempt;
-    let host = match &target.rules.host {
-        HostHeader::Original if !request.host.is_empty() => Cow::Borrowed(request.host.as_str()),
-        HostHeader::Original | HostHeader::Destination => target.address.to_string().into(),
-        HostHeader::Named(name) => name.into(),
-    };
+    let host = target.host_header(&request.host);
     let (path, query) = request.path_and_query();
     let (path, headers) = (target.rules.path(path), headers.unwrap_or(&request.headers));
     let outgoing =
         OutgoingRequest { method: &request.method, host: &host, path: &path, query, headers, framing: request.framing };
     link.send_head(&outgoing, target).map_err(|error| match error {
         StreamError::Malformed(_) => Failure::Client(error),
-        _ => Failure::Unsent,
+        _ => Failure::Unsent(ErrorKind::ConnectionAborted),
     })
 }
 
@@ -120,16 +126,24 @@ async fn stream(
     to_instance: &mut Sink<'_>,
     mut receiver: Receiver<'_>,
 ) -> Result<Outcome, Failure> {
-    let Exchange { worker, peer, messages, is_secure, status, uploaded, downloaded, .. } = exchange;
+    let Exchange { worker, peer, messages, is_secure, status, uploaded, downloaded, ending, plan, .. } = exchange;
+    let (uploaded, downloaded, plan) = (&*uploaded, &*downloaded, plan.as_deref());
     let (Messages { request, response, hops }, Attempt { route, target, .. }) = (&mut **messages, *attempt);
     let state = Cell::new(Upload::Running);
-    let mut upload = pin!(upload(&mut client.body, to_instance, uploaded, &state));
+    let replay = plan.map(|plan| &plan.replay).filter(|replay| replay.is_recording());
+    let mut sending = pin!(upload(&mut client.body, to_instance, uploaded, &state, replay));
+    let mut limits = plan.and_then(Plan::time_limits);
+    let mut upload = pin!(poll_fn(|cx| match (sending.as_mut().poll(cx), &mut limits) {
+        (Poll::Pending, Some(limits)) => limits.poll_expired(cx, [uploaded, downloaded]).map(|()| StreamError::Expired),
+        (polled, _) => polled,
+    }));
 
     let mut timer = attempt.timeout.map(ResponseTimer::new);
     for count in 0.. {
         let head = poll_fn(|cx| {
             if let Poll::Ready(error) = upload.as_mut().poll(cx) {
-                return Poll::Ready(Err(Failure::Client(error)));
+                let is_expired = matches!(error, StreamError::Expired);
+                return Poll::Ready(Err(if is_expired { Failure::Timeout } else { Failure::Client(error) }));
             }
             if let Poll::Ready(head) = receiver.poll_head(cx, &request.method, response) {
                 return Poll::Ready(head.map_err(Failure::Instance));
@@ -156,9 +170,17 @@ async fn stream(
     let (instance_keeps_alive, framing) = (response.keep_alive, response.framing);
     let protocol = response.headers.get(name::UPGRADE).filter(|_| response.status == 101).map(<[u8]>::to_vec);
     response.headers.remove_hop_by_hop();
+    let mut result = response.status;
+    if let Some(plan) = plan {
+        result = grpc_status(&response.headers).filter(|_| result == 200).map_or(result, http_equivalent);
+        if plan.retries_after(response, attempt.earlier) && worker.filters.may_retry(route, target) {
+            return Err(Failure::Retriable(result));
+        }
+        plan.accept(response);
+    }
     let mut compressor = None;
     if attempt.has_filters {
-        worker.filters.on_result(route, target, response.status);
+        worker.filters.on_result(route, target, result);
         let context = Context {
             route,
             target,
@@ -184,8 +206,12 @@ async fn stream(
     // An instance that accepts a request and keeps its connection is going to read the rest.
     let wants_body = response.status < 300 && instance_keeps_alive;
     let gets_body = state.get() == Upload::Complete || wants_body || is_discardable(request.framing, uploaded);
-    let may_keep = gets_body && !worker.is_shutting_down();
+    let is_last = worker.is_shutting_down() || peer.is_obsolete() || (!instance_keeps_alive && peer.mirror().is_some());
+    let may_keep = gets_body && !is_last;
     let mut to_client = client.responder.start(request, response, may_keep).map_err(Failure::Client)?;
+    if peer.is_internal() {
+        to_client.remove_time_limit();
+    }
     *status = response.status;
     let mut body = receiver.into_body(framing);
     let copied = match &mut compressor {
@@ -195,7 +221,11 @@ async fn stream(
             beside(upload.as_mut(), download.as_mut()).await
         }
     };
+    if target.rules.upstream.is_http2() {
+        ending.grpc_status = grpc_status(body.trailers().unwrap_or(&response.headers));
+    }
     if let Err(error) = copied {
+        ending.cause = Some(cause_of(&error));
         let (CopyError::Read(cause) | CopyError::Write(cause)) = &error;
         to_client.abort(cause);
         if let CopyError::Read(_) = error {
@@ -222,9 +252,30 @@ async fn stream(
     Ok(Outcome::Answered { disposition, is_reusable: instance_keeps_alive && state.get() == Upload::Complete })
 }
 
+/// Why a response has not reached its end.
+fn cause_of(error: &CopyError) -> Cause {
+    match error {
+        CopyError::Read(_) => Cause::Event(Event::TruncatedResponse),
+        CopyError::Write(StreamError::Malformed(_)) => Cause::Event(Event::MalformedRequest),
+        CopyError::Write(StreamError::TooLarge) => Cause::Event(Event::RequestTooLarge),
+        CopyError::Write(StreamError::Expired) => Cause::ResponseTimeout,
+        CopyError::Write(error) if error.is_timeout() => Cause::Event(Event::SlowClient),
+        CopyError::Write(_) => Cause::ClientClosed,
+    }
+}
+
 /// Sends the request's body, and then watches the client. Returns only if that fails or leaves.
-async fn upload(body: &mut Source<'_>, sink: &mut Sink<'_>, progress: &Progress, state: &Cell<Upload>) -> StreamError {
-    let copied = copy(body, sink, progress).await;
+async fn upload(
+    body: &mut Source<'_>,
+    sink: &mut Sink<'_>,
+    progress: &Progress,
+    state: &Cell<Upload>,
+    replay: Option<&Replay>,
+) -> StreamError {
+    let copied = match replay {
+        None => copy(body, sink, progress).await,
+        Some(replay) => Box::pin(copy_recorded(body, sink, progress, replay)).await,
+    };
     progress.is_reading.set(false);
     match copied {
         Ok(()) => state.set(Upload::Complete),
@@ -253,14 +304,24 @@ fn beside<'a>(
 async fn switch_protocols(
     exchange: &mut Exchange<'_>,
     client: &mut Client<'_>,
+    attempt: &Attempt<'_>,
     mut link: Link,
 ) -> Result<Disposition, Failure> {
     client.responder.inform(&mut exchange.messages.response).await.map_err(Failure::Client)?;
     exchange.status = 101;
+    let (stats, edge) = (&exchange.worker.stats, exchange.edge(attempt.route, attempt.target));
+    // The latency is that of the handshake.
+    stats.update_edge(edge, |slot| slot.add_request(exchange.started.elapsed()));
     if let (Some(reader), Responder::Http1(writer), Some(instance)) =
         (client.body.reader(), &client.responder, link.connection())
     {
-        tunnel((reader.reborrow(), writer.for_client()), instance.split(), &exchange.downloaded).await;
+        let progress = [&exchange.uploaded, &exchange.downloaded];
+        let mut writer = writer.for_client();
+        if exchange.peer.is_internal() {
+            writer.remove_time_limit();
+        }
+        let tunnel = pin!(tunnel((reader.reborrow(), writer), instance.split(), progress));
+        exchange.ending.cause = metered(stats, edge, progress, tunnel).await;
     }
     Ok(Disposition::Close)
 }

@@ -1,6 +1,9 @@
-//! Request counts by route and status. Each thread has its own, so its lock is contended only while
-//! metrics are being read.
+//! Request counts by route and status, and the lock that also guards the worker's traffic and taps. Each thread has its
+//! own, so it is contended only while the main thread reads.
 
+use crate::telemetry::record::Edge;
+use crate::telemetry::tap::Taps;
+use crate::telemetry::traffic::{Slot, Traffic, TrafficEntry};
 use foldhash::HashMap;
 use metrics::{Family, Histogram};
 use parking_lot::{Mutex, MutexGuard};
@@ -95,40 +98,58 @@ impl RouteStats {
 pub type StatsByRoute = BTreeMap<String, RouteStats>;
 
 #[derive(Clone, Debug, Default)]
-pub struct Stats {
-    routes: Arc<Mutex<HashMap<Arc<str>, RouteStats>>>,
+pub struct Stats(Arc<Mutex<Counts>>);
+
+#[derive(Debug, Default)]
+pub struct Counts {
+    routes: HashMap<Arc<str>, RouteStats>,
+    pub traffic: Traffic,
+    pub taps: Taps,
 }
 
 impl Stats {
-    pub fn record(&self, route: &Arc<str>, status: u16, took: Duration) {
-        let mut routes = self.lock();
-        let count = match routes.get_mut(route) {
-            Some(count) => count,
-            None => routes.entry(Arc::clone(route)).or_default(),
-        };
-        *count.requests.entry(status).or_default() += 1;
-        count.seconds += took.as_secs_f64();
-        let bucket = BUCKETS.iter().position(|bound| took <= Duration::from_millis(u64::from(*bound)));
-        count.buckets[bucket.unwrap_or(BUCKETS.len())] += 1;
+    pub fn update_edge(&self, edge: Edge<'_>, update: impl FnOnce(&mut Slot)) {
+        update(self.lock().traffic.slot(edge));
+    }
+
+    /// The worker waits only while the counts are copied, not while they are converted.
+    pub fn take_traffic(&self) -> Vec<TrafficEntry> {
+        let slots = self.lock().traffic.take();
+        slots.into_iter().map(Slot::into_entry).collect()
     }
 
     pub fn count(&self, route: &Arc<str>, event: Event) {
-        *self.lock().entry(Arc::clone(route)).or_default().events.entry(event.name().to_owned()).or_default() += 1;
+        let routes = &mut self.lock().routes;
+        *routes.entry(Arc::clone(route)).or_default().events.entry(event.name().to_owned()).or_default() += 1;
     }
 
     pub fn add_to(&self, counts: &mut StatsByRoute) {
-        for (route, count) in &*self.lock() {
+        for (route, count) in &self.lock().routes {
             counts.entry(route.to_string()).or_default().add(count);
         }
     }
 
     /// Removes routes that no longer exist.
     pub fn retain(&self, is_known: impl Fn(&str) -> bool) {
-        self.lock().retain(|route, _| route.is_empty() || is_known(route));
+        self.lock().routes.retain(|route, _| route.is_empty() || is_known(route));
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, RouteStats>> {
-        self.routes.lock()
+    #[inline]
+    pub fn lock(&self) -> MutexGuard<'_, Counts> {
+        self.0.lock()
+    }
+}
+
+impl Counts {
+    pub fn record_status(&mut self, route: &Arc<str>, status: u16, took: Duration) {
+        let count = match self.routes.get_mut(route) {
+            Some(count) => count,
+            None => self.routes.entry(Arc::clone(route)).or_default(),
+        };
+        *count.requests.entry(status).or_default() += 1;
+        count.seconds += took.as_secs_f64();
+        let bucket = BUCKETS.iter().position(|bound| took <= Duration::from_millis(u64::from(*bound)));
+        count.buckets[bucket.unwrap_or(BUCKETS.len())] += 1;
     }
 }
 

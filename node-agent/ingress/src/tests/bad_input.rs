@@ -283,12 +283,14 @@ impl PausedWorker {
         let tags = [("urlprefix-/ dial_timeout=1m".to_owned(), instances)].into();
         table.update(&ServiceTags { service: "web".to_owned(), tags, ..ServiceTags::default() });
         let config = WorkerConfig {
+            exporter: tokio::sync::watch::channel(None).1,
             filters: Arc::new(SharedFilters::new(&options).unwrap()),
             options: Arc::new(options),
             listeners: Vec::new(),
             table: watch::channel(table).1,
             pages: watch::Sender::default().subscribe(),
             lost_nodes: watch::Sender::default().subscribe(),
+            mesh_policy: watch::Sender::default().subscribe(),
             shutdown: watch::Sender::default().subscribe(),
             stats: Stats::default(),
         };

@@ -6,6 +6,7 @@ use crate::options::Options;
 use crate::telemetry::stats::{Event, Stats, StatsByRoute};
 use crate::worker::{Listener, Protocol, WorkerConfig, run};
 use ipnet::IpNet;
+use otlp::{Exporter, Span};
 use route_tags::{Instance, ServiceTags, Table};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -21,6 +22,7 @@ pub struct Proxy {
     pub table: watch::Sender<Table>,
     pub pages: watch::Sender<Arc<Pages>>,
     pub lost: watch::Sender<BTreeSet<IpNet>>,
+    pub mesh_policy: watch::Sender<u64>,
     pub stats: Stats,
     pub ending: watch::Sender<bool>,
     worker: Option<thread::JoinHandle<()>>,
@@ -32,24 +34,30 @@ impl Proxy {
     }
 
     pub fn with(options: Options, protocol: Protocol) -> Self {
+        Self::with_exporter(options, protocol, None)
+    }
+
+    pub fn with_exporter(options: Options, protocol: Protocol, exporter: Option<Exporter<Span>>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap();
         let (table, tables) = watch::channel(Table::default());
         let (ending, stats) = (watch::Sender::new(false), Stats::default());
-        let (lost, pages) = (watch::Sender::default(), watch::Sender::default());
+        let (lost, pages, mesh_policy) = (watch::Sender::default(), watch::Sender::default(), watch::Sender::default());
         let config = WorkerConfig {
             lost_nodes: lost.subscribe(),
+            mesh_policy: mesh_policy.subscribe(),
             filters: Arc::new(SharedFilters::new(&options).unwrap()),
             pages: pages.subscribe(),
             options: Arc::new(options),
             listeners: vec![Listener { socket: listener, protocol }],
             table: tables,
             shutdown: ending.subscribe(),
+            exporter: watch::channel(exporter).1,
             stats: stats.clone(),
         };
         let worker = thread::spawn(move || run(config).unwrap());
-        Self { address, table, pages, lost, stats, ending, worker: Some(worker) }
+        Self { address, table, pages, lost, mesh_policy, stats, ending, worker: Some(worker) }
     }
 
     pub fn route(&self, tag: &str, instances: &[SocketAddr]) {

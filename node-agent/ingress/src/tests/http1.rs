@@ -240,3 +240,14 @@ fn requests_stop_waiting_for_a_lost_node() {
     instance.get_mut().write_all(ok("").unwrap().as_bytes()).unwrap();
     assert_eq!(answer(&mut client).0, 200, "a route that still leads there is served");
 }
+
+#[test]
+fn a_busy_connection_to_an_instance_is_replaced_when_the_mesh_policy_changes() {
+    let proxy = Proxy::start(Options::default());
+    proxy.route("/", &[instance(|_, stream| ok(&stream.get_ref().peer_addr().ok()?.to_string()))]);
+    let connection = || proxy.get("/").1.rsplit_once('\n').unwrap().1.to_owned();
+    let before = connection();
+    assert_eq!(connection(), before);
+    proxy.mesh_policy.send_replace(1);
+    assert!((0..100).any(|_| connection() != before));
+}

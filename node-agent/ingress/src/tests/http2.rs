@@ -11,7 +11,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 use tokio::net::{TcpListener, TcpStream};
 
-async fn connect(proxy: &Proxy) -> SendRequest<Bytes> {
+pub async fn connect(proxy: &Proxy) -> SendRequest<Bytes> {
     let (sender, connection) = h2::client::handshake(TcpStream::connect(proxy.address).await.unwrap()).await.unwrap();
     tokio::spawn(connection);
     sender.ready().await.unwrap()
@@ -22,7 +22,7 @@ async fn next(body: &mut RecvStream) -> Option<Result<Bytes, h2::Error>> {
     Some(data.inspect(|data| drop(body.flow_control().release_capacity(data.len()))))
 }
 
-async fn collect(body: &mut RecvStream) -> Result<Vec<u8>, h2::Error> {
+pub async fn collect(body: &mut RecvStream) -> Result<Vec<u8>, h2::Error> {
     let mut all = Vec::new();
     while let Some(data) = next(body).await {
         all.extend(data?);
@@ -30,7 +30,7 @@ async fn collect(body: &mut RecvStream) -> Result<Vec<u8>, h2::Error> {
     Ok(all)
 }
 
-fn grpc(path: &str) -> Request<()> {
+pub fn grpc(path: &str) -> Request<()> {
     Request::post(format!("http://h{path}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -38,8 +38,9 @@ fn grpc(path: &str) -> Request<()> {
         .unwrap()
 }
 
-/// Sends each message back at once, and then trailers. `/details` gets only a long head, which repeats the target.
-async fn grpc_instance() -> SocketAddr {
+/// Sends each message back at once, and then trailers with the status in `x-status`, or 0. `/details`
+/// gets only a long head, which repeats the target.
+pub async fn grpc_instance() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -58,7 +59,8 @@ async fn grpc_instance() -> SocketAddr {
                 while let Some(Ok(data)) = next(request.body_mut()).await {
                     stream.send_data(data, false).unwrap();
                 }
-                stream.send_trailers(HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())])).unwrap();
+                let status = request.headers().get("x-status").cloned().unwrap_or(0.into());
+                stream.send_trailers(HeaderMap::from_iter([("grpc-status".parse().unwrap(), status)])).unwrap();
             });
         }
     });

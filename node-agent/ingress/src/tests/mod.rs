@@ -2,9 +2,11 @@
 
 mod bad_input;
 mod differential;
+mod embed;
 mod filters;
 mod harness;
 mod http1;
 mod http2;
 mod streaming;
+mod telemetry;
 mod tls;

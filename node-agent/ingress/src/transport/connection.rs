@@ -8,11 +8,14 @@ use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
 
 /// A byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 
+/// A connection to a client or an instance.
 pub enum Stream {
     Tcp(Socket),
     /// One whose bytes have to pass through this process, as with TLS.
@@ -156,6 +159,10 @@ impl<'a> Writer<'a> {
         Writer { stream: self.stream, output: Buffer::default(), timer: StallTimer::for_client(), is_last: false }
     }
 
+    pub fn remove_time_limit(&mut self) {
+        self.timer = StallTimer::default();
+    }
+
     /// What the next write begins with.
     #[inline]
     pub fn output(&mut self) -> &mut Vec<u8> {
@@ -232,7 +239,18 @@ impl<'a> Writer<'a> {
     }
 }
 
+impl From<TcpStream> for Stream {
+    fn from(stream: TcpStream) -> Self {
+        Self::Tcp(Socket::new(stream))
+    }
+}
+
 impl Stream {
+    /// A connection whose operations fail instead of waiting, once the signal has come.
+    pub fn abortable(stream: TcpStream, signal: oneshot::Receiver<()>) -> Self {
+        Self::Tcp(Socket::abortable(stream, signal))
+    }
+
     /// Writes and flushes all of `output`, and releases it.
     #[inline]
     pub(super) fn poll_write_buffer(

@@ -14,10 +14,10 @@ use tokio::task::coop::unconstrained;
 
 /// Maximum number of idle connections per instance and thread.
 const IDLE_CONNECTIONS_MAX: usize = 256;
-const IDLE_SECONDS_MAX: u32 = 60;
+pub(super) const IDLE_SECONDS_MAX: u32 = 60;
 /// Requests that cannot be repeated only use connections that were active this recently. Many servers close idle
 /// connections after a few seconds, and the request could be lost.
-const FRESH_SECONDS_MAX: u32 = 1;
+pub(super) const FRESH_SECONDS_MAX: u32 = 1;
 /// Longest time for which a refusing instance is ejected. It begins with one second and doubles each time.
 const EJECTION_SECONDS_MAX: u32 = 16;
 
@@ -26,6 +26,8 @@ pub struct Endpoint {
     failures: Cell<u32>,
     ejected_until: Cell<u32>,
     active: Cell<u32>,
+    /// Whether the latest connection goes through the service mesh.
+    pub(super) is_steered: Cell<bool>,
     /// Nearly always one.
     pools: RefCell<Vec<Rc<Pool>>>,
 }
@@ -43,6 +45,8 @@ pub struct Pool {
     /// With the time of their last use; the most recent one is last.
     idle: RefCell<Vec<(Box<Connection>, u32)>>,
     http2: RefCell<Vec<Http2Connection>>,
+    /// Its connections close after their current requests.
+    is_retired: Cell<bool>,
 }
 
 impl Endpoint {
@@ -79,6 +83,7 @@ impl Endpoint {
             accepts_address,
             idle,
             http2,
+            is_retired: Cell::new(false),
         });
         pools.push(Rc::clone(&pool));
         pool
@@ -86,6 +91,22 @@ impl Endpoint {
 
     pub fn prune(&self, is_known: bool, now: u32) {
         self.pools.borrow_mut().retain(|pool| is_known && (pool.prune(now) || self.active() > 0));
+    }
+
+    pub fn retire_connections(&self) {
+        for pool in self.pools.take() {
+            pool.is_retired.set(true);
+            pool.idle.take();
+            pool.http2.take();
+        }
+    }
+
+    /// Whether the instance has closed an idle HTTP/1 connection. If not, the task is woken when it does.
+    pub fn has_closed_idle(&self, cx: &mut Context<'_>) -> bool {
+        let mut has_closed = |pool: &Rc<Pool>| {
+            pool.idle.borrow_mut().iter_mut().any(|(connection, _)| connection.reader().poll_fill(cx).is_ready())
+        };
+        self.pools.borrow().iter().any(&mut has_closed)
     }
 
     pub fn is_in_use(&self, now: u32) -> bool {
@@ -97,6 +118,12 @@ impl Lease {
     pub(super) fn of(endpoint: &Rc<Endpoint>) -> Self {
         endpoint.active.update(|active| active + 1);
         Self(Rc::clone(endpoint))
+    }
+
+    /// Whether the instance is reached through the service mesh.
+    #[inline]
+    pub fn is_steered(&self) -> bool {
+        self.0.is_steered.get()
     }
 
     pub(super) fn endpoint(&self) -> &Endpoint {
@@ -111,12 +138,12 @@ impl Drop for Lease {
 }
 
 impl Pool {
-    /// An HTTP/2 connection with capacity for another request, or the most recently used idle one that is still open.
-    pub fn take(&self, can_repeat: bool) -> Option<Channel> {
+    /// An HTTP/2 connection with capacity for another request, or the most recently used idle one that is still open and
+    /// has been idle for at most `seconds_max`.
+    pub fn take(&self, seconds_max: u32) -> Option<Channel> {
         if self.upstream.is_http2() {
             return self.http2.borrow().iter().find_map(Http2Connection::channel);
         }
-        let seconds_max = if can_repeat { IDLE_SECONDS_MAX } else { FRESH_SECONDS_MAX };
         let mut idle = self.idle.borrow_mut();
         loop {
             let (mut connection, _) = idle.pop_if(|(_, since)| now() - *since <= seconds_max)?;
@@ -128,6 +155,9 @@ impl Pool {
 
     /// Keeps a connection whose response has been read.
     pub fn put(&self, connection: Box<Connection>) {
+        if self.is_retired.get() {
+            return;
+        }
         let mut idle = self.idle.borrow_mut();
         if idle.len() == IDLE_CONNECTIONS_MAX {
             idle.remove(0);

@@ -28,7 +28,7 @@ const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 pub struct Link {
     channel: Channel,
     pool: Rc<Pool>,
-    _lease: Lease,
+    pub lease: Lease,
 }
 
 pub enum Channel {
@@ -39,7 +39,7 @@ pub enum Channel {
 impl Link {
     #[inline]
     pub(super) fn new(channel: Channel, pool: Rc<Pool>, lease: Lease) -> Self {
-        Self { channel, pool, _lease: lease }
+        Self { channel, pool, lease }
     }
 
     /// Begins a request. With HTTP/1, the head is sent with the first flush of the sink.

@@ -4,16 +4,15 @@
 mod text;
 
 use crate::options::{LogFormat, Options};
-use http_codec::RequestHead;
-use route_tags::Target;
+use crate::telemetry::record::Record;
 use serde::Serialize;
 use std::cell::RefCell;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 /// Buffered bytes after which lines are written; otherwise they are written periodically.
 const BUFFER_BYTES_MAX: usize = 32 << 10;
@@ -23,23 +22,6 @@ pub struct AccessLog {
     format: LogFormat,
     file: RefCell<File>,
     buffer: RefCell<Vec<u8>>,
-}
-
-/// A request or passthrough connection that has just ended.
-#[derive(Clone, Copy)]
-pub struct Record<'a> {
-    pub peer: SocketAddr,
-    pub is_secure: bool,
-    /// `None` for a passthrough connection, whose requests are not visible.
-    pub request: Option<&'a RequestHead>,
-    pub host: &'a str,
-    pub route: &'a str,
-    /// The instance that was tried last.
-    pub target: Option<&'a Target>,
-    pub status: u16,
-    /// The size of the response's body, as far as it was sent.
-    pub body_bytes: u64,
-    pub took: Duration,
 }
 
 #[derive(Serialize)]
@@ -53,6 +35,8 @@ struct JsonLine<'a> {
     route: &'a str,
     status: u16,
     ms: f64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trace_id: Option<String>,
 }
 
 impl AccessLog {
@@ -109,9 +93,10 @@ impl<'a> JsonLine<'a> {
             method: record.request.map_or("", |request| &request.method),
             host: record.host,
             path: record.request.map_or("", |request| &request.target),
-            route: record.route,
+            route: record.edge.route,
             status: record.status,
             ms: (record.took.as_secs_f64() * 1e6).round() / 1000.0,
+            trace_id: record.trace_id().map(|id| id.to_string()),
         }
     }
 }

@@ -1,8 +1,12 @@
 //! The lines of each format.
 
 use super::*;
-use route_tags::{Rules, Upstream};
+use crate::telemetry::record::Edge;
+use http_codec::RequestHead;
+use route_tags::{Rules, Target, Upstream};
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 const REQUEST: &[u8] = b"GET /api/a?q=1 HTTP/1.1\r\nHost: shop\r\nReferer: https://b/\r\nUser-Agent: curl/8\r\n\r\n";
 
@@ -16,15 +20,22 @@ fn line(format: &str, peer: &str, request: Option<&[u8]>) -> String {
     let rules = Arc::new(Rules { strip: "/api".to_owned(), upstream: Upstream::Https, ..Rules::default() });
     let target =
         Target { service: "web".into(), address: ([10, 0, 0, 7], 8443).into(), rules, share: 1.0, sticky_id: 0 };
+    let (peer, route): (SocketAddr, _) = (peer.parse().unwrap(), "shop/api".into());
     let record = Record {
-        peer: peer.parse().unwrap(),
+        peer,
+        client: peer.ip(),
         is_secure: false,
         request: request.as_ref(),
         host: "shop",
-        route: "shop/api",
+        edge: Edge::to(&route, &target, peer.ip()),
         target: Some(&target),
         status: 200,
-        body_bytes: 1234,
+        grpc_status: None,
+        cause: None,
+        retries: 0,
+        request_bytes: 0,
+        response_bytes: 1234,
+        span: None,
         took: Duration::new(1, 2_003_004),
     };
     let (now, mut line) = (humantime::parse_rfc3339("2025-12-03T04:05:06.007008009Z").unwrap(), Vec::new());
@@ -73,4 +84,13 @@ fn a_client_cannot_end_a_field_or_line() {
     let request = b"GET /\"\\\xe2\x80\xa8 HTTP/1.1\r\nHost: h\r\nUser-Agent: a\" 200\t\x85\r\n b\r\n\r\n";
     let written = line(r#""$request_uri" "$header.User-Agent""#, "192.0.2.1:1", Some(request));
     assert_eq!(written, r#""/\x22\x5C\xE2\x80\xA8" "a\x22 200\x09\x85 b""#);
+}
+
+#[test]
+fn the_id_of_a_valid_trace_is_logged() {
+    let id = "5d1f0c7a9be2483d8c16f0a47e3b92c5";
+    let request = format!("GET / HTTP/1.1\r\nHost: h\r\ntraceparent: 00-{id}-71c4e09a3f6b28d5-01\r\n\r\n");
+    assert_eq!(line("<$trace_id>", "192.0.2.1:1", Some(request.as_bytes())), format!("<{id}>"));
+    assert!(line("json", "192.0.2.1:1", Some(request.as_bytes())).ends_with(&format!(r#","trace_id":"{id}"}}"#)));
+    assert_eq!(line("<$trace_id>", "192.0.2.1:1", Some(REQUEST)), "<>");
 }

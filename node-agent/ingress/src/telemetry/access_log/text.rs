@@ -2,8 +2,8 @@
 //!
 //! Unlike fabio, it escapes text from clients and tags as nginx does, so that nobody can end a line or a quoted field.
 
-use super::Record;
 use crate::options::{LogField, LogPart};
+use crate::telemetry::record::Record;
 use http_codec::RequestHead;
 use humantime::{format_rfc3339_micros, format_rfc3339_millis, format_rfc3339_nanos, format_rfc3339_seconds};
 use route_tags::Target;
@@ -33,7 +33,7 @@ fn write_field(field: LogField, record: &Record<'_>, now: SystemTime, to: &mut E
         (RemoteHost, ..) => write_host(peer, to),
         (RemotePort, ..) => write!(to, "{}", peer.port()),
         (RequestHost, ..) => write!(to, "{}", record.host),
-        (ResponseBodySize, ..) => write!(to, "{}", record.body_bytes),
+        (ResponseBodySize, ..) => write!(to, "{}", record.response_bytes),
         (ResponseStatus, ..) => write!(to, "{}", record.status),
         (ResponseTimeMs, ..) => write!(to, "{}.{:03}", took.as_secs(), took.subsec_millis()),
         (ResponseTimeUs, ..) => write!(to, "{}.{:06}", took.as_secs(), took.subsec_micros()),
@@ -46,6 +46,7 @@ fn write_field(field: LogField, record: &Record<'_>, now: SystemTime, to: &mut E
         (TimeUnixMs, ..) => write!(to, "{}", unix.as_millis()),
         (TimeUnixUs, ..) => write!(to, "{}", unix.as_micros()),
         (TimeUnixNs, ..) => write!(to, "{}", unix.as_nanos()),
+        (TraceId, ..) => record.trace_id().map_or(Ok(()), |id| write!(to, "{id}")),
         (Request, Some(head), _) => write!(to, "{} {} {}", head.method, head.target, head.version.as_str()),
         (RequestArgs, Some(head), _) => write!(to, "{}", head.query().unwrap_or_default()),
         (RequestMethod, Some(head), _) => write!(to, "{}", head.method),
