@@ -1,32 +1,42 @@
 //! The service mesh of a node: connects services with mutual TLS, without a proxy in each allocation.
 //!
 //! ```text
-//!   allocation of `web`                                             allocation of `db`
-//!   program ─127.0.0.1:5432─> outbound ══ TLS 1.3, mutual auth ═════> inbound ─127.0.0.1:5432─> program
-//!                                 │  one thread each, in the allocation's network  │
-//!                                 └──── Context: instances, intentions, keys ─────┘
-//!                                                        ^
-//!                         agent ── DaemonClient ── control socket ── Process
+//!   allocation of `web`                                                      allocation of `db`
+//!   program ─ steered, or 127.0.0.1:5432 ─> outbound ══ pooled tunnel ══> inbound ──> program
+//!                                              │    workers, one for each core   │
+//!                                              └─ Tables: instances, intentions ─┘
+//!                                                               ^
+//!                                agent ── DaemonClient ── control socket ── Process
 //! ```
 //!
 //! It is a daemon ([`drivers::daemon`]), `meshctl connect`, which keeps serving its last state while the agent is
 //! down. Private keys are generated here and never leave the process, except to its successor.
-//!
-//! A thread per allocation is simpler than sharing threads, because a socket belongs to the network namespace of the
-//! thread that opens it. It also keeps allocations from slowing each other down.
 
-mod alloc_proxy;
-mod balancer;
-mod connection;
-mod handshake_limit;
-mod keys;
+mod counters;
+mod http;
+mod inbound;
+mod listeners;
+mod net;
+mod outbound;
 mod process;
 mod protocol;
+mod shared;
 mod stats;
+mod tables;
 #[cfg(test)]
 mod tests;
+mod tls;
+mod tunnel;
+mod worker;
 
-pub use protocol::{AllocListeners, ConnectionStats, Endpoint, Exposed, Inbound, Outbound, Status, Update};
+pub use http::protocol::{
+    ExposedPath, External, GatewayListener, GatewayService, HttpEvents, HttpInstance, HttpService, HttpUpdate,
+};
+pub use protocol::{
+    AllocListeners, Changes, ConnectionStats, Endpoint, Exposed, HOST, HostListeners, Inbound, Instance, Mode, Node,
+    Outbound, ProxyOptions, Service, Settings, Status, TUNNEL_PORT, TakeRefusals, TakeTraffic, Target, TrafficCounts,
+    TrafficEntry, Update,
+};
 pub use stats::metric_families;
 
 /// The daemon's description. It has no settings.

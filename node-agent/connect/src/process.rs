@@ -1,171 +1,348 @@
-//! The `meshctl connect` process: holds the state that the agent has sent, and runs a proxy thread for each allocation.
+//! The control thread of the `meshctl connect` process: applies what the agent sends, and hands over to a successor.
 
-use crate::alloc_proxy::{AllocProxy, Context, MeshConfig};
-use crate::keys::{KeyStore, StoredKey};
-use crate::protocol::{AllocListeners, Endpoint, STATE, Status, UPDATE, Update};
-use crate::stats::Stats;
+use crate::counters;
+use crate::http::{self, HttpState};
+use crate::listeners::{self, Inherited, Listeners};
+use crate::net::{Host, Netns, OpenSteering, open_pinned};
+use crate::protocol::{
+    AllocListeners, Endpoint, HOST, HostListeners, STATE, Status, TAKE_REFUSALS, TAKE_TRAFFIC, UPDATE, Update,
+};
+use crate::shared::Shared;
+use crate::tables::{Destination, Identities, Intentions, Local, Tables};
+use crate::tls::{KeyStore, StoredKey};
+use crate::worker::Workers;
 use drivers::daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, json_frame};
-use model::ConnectRules;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, RandomState};
 use std::io;
+use std::net::TcpListener;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::{Instant, SystemTime};
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+/// Interval for retrying to listen, and for looking whether the namespaces of former allocations are gone.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a connection may take to arrive that the kernel has steered here before a successor listened.
+const STEERING_GRACE: Duration = Duration::from_secs(1);
 
 pub fn run(directory: &Path, _: &str) -> Result<(), DaemonFailure> {
-    let handover = Handover::request(directory);
+    run_with(directory, Box::new(open_pinned))
+}
+
+pub fn run_with(directory: &Path, open_steering: OpenSteering) -> Result<(), DaemonFailure> {
+    let mut handover = Handover::request(directory);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let frame = handover.frames.iter().find(|(kind, _)| *kind == STATE);
-        let mut process =
-            Process::new(frame.and_then(|(_, state)| serde_json::from_slice(state).ok()).unwrap_or_default());
+        let state =
+            frame.map_or_else(|| Ok(State::default()), |(_, state)| State::parse(state)).unwrap_or_else(|error| {
+                drivers::complain!("failed to read the previous process's state; starting without it: {error}");
+                State::default()
+            });
+        let sockets = handover.sockets.drain(..).map(TcpListener::from);
+        let inherited = sockets.filter_map(|socket| Some((socket.local_addr().ok()?, socket))).collect();
         // The predecessor stops listening when its control socket is taken.
-        process.sync_proxies().await;
+        let process = Process::new(state, inherited, open_steering)?;
         let events = ControlSocket::take_over(directory, handover)?;
         process.serve_control(events).await;
         Ok(())
     })
 }
 
-/// Everything that a successor needs.
+/// Everything that a successor needs. Older releases write and read some of the same fields.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct State {
-    allocs: BTreeMap<String, AllocListeners>,
-    destinations: BTreeMap<String, Vec<Endpoint>>,
-    rules: Vec<(String, String, bool)>,
-    authorities: String,
+    #[serde(flatten, skip_deserializing)]
+    update: Update,
     keys: BTreeMap<String, StoredKey>,
 }
 
+impl State {
+    /// In two passes, because serde reads no map with numbers as keys inside a flattened field.
+    fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        Ok(Self { update: serde_json::from_slice(json)?, ..serde_json::from_slice(json)? })
+    }
+}
+
 struct Process {
-    /// Without `authorities` and `keys`, which are in `keys`.
-    state: State,
+    allocs: BTreeMap<String, Alloc>,
+    host: (HostListeners, Listeners),
+    destinations: BTreeMap<String, Vec<Endpoint>>,
+    rules: Vec<(String, String, bool)>,
     keys: KeyStore,
-    config: watch::Sender<Arc<MeshConfig>>,
-    context: Arc<Context>,
-    proxies: BTreeMap<String, AllocProxy>,
+    http: HttpState,
+    /// The next snapshot.
+    tables: Tables,
+    shared: Arc<Shared>,
+    workers: Workers,
+    host_netns: Arc<Host>,
+    open_steering: OpenSteering,
+    inherited: Inherited,
+    /// The namespaces of former allocations, while connections use them.
+    departed: Vec<Weak<Netns>>,
+}
+
+struct Alloc {
+    desired: AllocListeners,
+    /// An error if its namespace cannot be opened.
+    listeners: io::Result<Listeners>,
+    is_applied: bool,
 }
 
 impl Process {
-    fn new(mut state: State) -> Self {
-        let keys = KeyStore::restore(std::mem::take(&mut state.authorities), std::mem::take(&mut state.keys));
-        let (config, receiver) = watch::channel(Arc::default());
-        let context = Arc::new(Context::new(receiver, Arc::new(Stats::default()), RandomState::new().hash_one(0)));
-        Self { state, keys, config, context, proxies: BTreeMap::new() }
+    fn new(state: State, inherited: Inherited, open_steering: OpenSteering) -> io::Result<Self> {
+        let (host_netns, http) = (Host::open()?, HttpState::default());
+        let shared = Arc::new(Shared::new(Netns::of_host(&host_netns)));
+        let mut process = Self {
+            allocs: BTreeMap::new(),
+            host: (HostListeners::default(), Listeners::new(Arc::clone(&shared.host))),
+            destinations: BTreeMap::new(),
+            rules: Vec::new(),
+            keys: KeyStore::restore(state.update.authorities.clone(), state.keys),
+            workers: Workers::start(&shared, &http)?,
+            http,
+            tables: Tables::default(),
+            shared,
+            host_netns,
+            open_steering,
+            inherited,
+            departed: Vec::new(),
+        };
+        process.apply(state.update);
+        process.inherited.clear();
+        Ok(process)
     }
 
     async fn serve_control(mut self, mut events: mpsc::Receiver<ControlEvent>) {
-        while let Some(event) = events.recv().await {
-            match event {
-                // The sender may have disconnected meanwhile.
-                ControlEvent::Request { kind: UPDATE, body, reply } => {
-                    let Ok(change) = serde_json::from_slice(&body) else { continue };
-                    let status = self.apply(change).await;
-                    drop(json_frame(UPDATE, &status).map(|status| reply.send(status)));
+        let mut retries = interval(RETRY_INTERVAL);
+        retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                event = events.recv() => match event {
+                    // The sender may have disconnected meanwhile.
+                    Some(ControlEvent::Request { kind, body, reply }) => {
+                        drop(self.on_request(kind, &body).map(|response| reply.send(response)));
+                    }
+                    Some(ControlEvent::HandOver(successor)) => {
+                        drop(self.handover_state().map(|state| successor.send(state)));
+                    }
+                    Some(ControlEvent::Replaced) => return self.drain().await,
+                    Some(ControlEvent::Stop) | None => return,
+                },
+                _ = retries.tick() => {
+                    self.check_departed();
+                    self.listen();
                 }
-                ControlEvent::Request { .. } => {}
-                ControlEvent::HandOver(successor) => drop(self.handover_state().map(|state| successor.send(state))),
-                ControlEvent::Replaced => return self.drain().await,
-                ControlEvent::Stop => return,
             }
         }
     }
 
-    async fn apply(&mut self, change: Update) -> Status {
-        let Update { allocs, destinations, rules, authorities, certificates } = change;
-        let mut before = std::mem::take(&mut self.state.allocs);
-        let listeners = |(id, listeners): (String, Option<AllocListeners>)| {
-            let listeners = listeners.or_else(|| before.remove(&id))?;
-            Some((id, listeners))
-        };
-        self.state.allocs = allocs.into_iter().filter_map(listeners).collect();
-        self.state.rules = rules.unwrap_or_else(|| std::mem::take(&mut self.state.rules));
-        if let Some(destinations) = destinations {
-            let before = std::mem::replace(&mut self.state.destinations, destinations);
-            // Allocations that the agent has not set up again yet keep their upstreams.
-            let used: BTreeSet<&String> = self.outbound().collect();
-            let kept: Vec<_> = before.into_iter().filter(|(name, _)| used.contains(name)).collect();
-            for (name, instances) in kept {
-                self.state.destinations.entry(name).or_insert(instances);
+    fn on_request(&mut self, kind: u8, body: &[u8]) -> io::Result<Vec<u8>> {
+        match kind {
+            UPDATE => json_frame(kind, &self.apply(serde_json::from_slice(body)?)),
+            TAKE_TRAFFIC => {
+                json_frame(kind, &[counters::take(self.workers.counters()), self.http.take_traffic()].concat())
+            }
+            TAKE_REFUSALS => json_frame(kind, &self.shared.refusals.lock().take()),
+            _ => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    fn apply(&mut self, update: Update) -> Status {
+        let Update { allocs, destinations, rules, authorities, certificates, settings, host, services, nodes, http } =
+            update;
+        let (has_new_rules, has_new_host) = (rules.is_some() || settings.is_some(), host.is_some());
+        self.rules = rules.unwrap_or_else(|| std::mem::take(&mut self.rules));
+        self.host.0 = host.unwrap_or_else(|| std::mem::take(&mut self.host.0));
+        if let Some(settings) = settings {
+            self.tables.settings = Arc::new(settings);
+        }
+        if has_new_rules {
+            let has_wildcard_intention = self.tables.settings.has_wildcard_intention;
+            self.tables.intentions = Arc::new(Intentions::new(&self.rules, has_wildcard_intention));
+        }
+        if nodes.replace || !nodes.entries.is_empty() {
+            self.tables.nodes = Arc::new(self.tables.nodes.with(nodes));
+        }
+        self.tables.services.apply(services);
+        self.tables.http.apply(http);
+        if self.set_allocs(allocs) || has_new_host {
+            self.tables.local = Arc::new(self.local());
+        }
+        destinations.into_iter().for_each(|destinations| self.set_destinations(destinations));
+        let identities = self.identities();
+        self.set_keys(&identities, &authorities, certificates);
+        // Before anything listens that needs them.
+        self.shared.tables.send_replace(Arc::new(self.tables.clone()));
+        self.listen();
+        let status = self.status();
+        self.shared.stats.retain(&identities, Instant::now());
+        status
+    }
+
+    /// Returns whether anything has changed.
+    fn set_allocs(&mut self, desired: BTreeMap<String, Option<AllocListeners>>) -> bool {
+        let mut before = std::mem::take(&mut self.allocs);
+        let mut has_changed = false;
+        for (id, desired) in desired {
+            let is_reusable = |alloc: &Alloc| match (&desired, &alloc.listeners) {
+                (Some(desired), Ok(listeners)) => listeners.netns.is_at(&desired.netns),
+                (_, listeners) => listeners.is_ok(),
+            };
+            let kept = if before.get(&id).is_some_and(is_reusable) { before.remove(&id) } else { None };
+            let desired = desired.or_else(|| Some(before.get(&id)?.desired.clone()));
+            let alloc = match (kept, desired) {
+                (Some(alloc), Some(desired)) if alloc.desired != desired => {
+                    Alloc { desired, is_applied: false, ..alloc }
+                }
+                (Some(alloc), _) => alloc,
+                (None, Some(desired)) => {
+                    let netns = Netns::open(&self.host_netns, &desired.netns);
+                    Alloc { desired, listeners: netns.map(Arc::new).map(Listeners::new), is_applied: false }
+                }
+                (None, None) => continue,
+            };
+            has_changed |= !alloc.is_applied;
+            self.allocs.insert(id, alloc);
+        }
+        has_changed |= !before.is_empty();
+        self.depart(before);
+        has_changed
+    }
+
+    /// Closes the listeners of allocations. They may only have left the mesh, so their connections go on for as long as
+    /// their namespaces exist.
+    fn depart(&mut self, allocs: BTreeMap<String, Alloc>) {
+        let listeners = allocs.into_values().filter_map(|alloc| alloc.listeners.ok());
+        self.departed.extend(listeners.map(|listeners| Arc::downgrade(&listeners.netns)));
+    }
+
+    fn check_departed(&mut self) {
+        self.departed.retain(|netns| netns.upgrade().inspect(|netns| netns.check_path()).is_some());
+    }
+
+    fn local(&self) -> Local {
+        let mut local = Local::default();
+        local.add(&self.shared.host, None, &self.host.0.targets);
+        for Alloc { desired, listeners, .. } in self.allocs.values() {
+            let Ok(Listeners { netns, .. }) = listeners else { continue };
+            local.add(netns, desired.address.filter(|_| !netns.is_host()), &desired.targets);
+        }
+        local
+    }
+
+    fn set_destinations(&mut self, destinations: BTreeMap<String, Vec<Endpoint>>) {
+        let mut before = std::mem::replace(&mut self.destinations, destinations);
+        // Allocations that the agent has not set up again yet keep their upstreams.
+        for upstream in self.allocs.values().flat_map(|alloc| &alloc.desired.outbound) {
+            if let Some((name, endpoints)) = before.remove_entry(&upstream.destination) {
+                self.destinations.entry(name).or_insert(endpoints);
             }
         }
-        self.keys.set_authorities(&authorities);
+        let upstream = |(name, endpoints): (&String, &Vec<Endpoint>)| {
+            let name = Arc::from(name.as_str());
+            let instances =
+                endpoints.iter().map(|one| Arc::new(Destination::of_endpoint(&name, one.clone()))).collect();
+            (name, instances)
+        };
+        self.tables.upstreams = Arc::new(self.destinations.iter().map(upstream).collect());
+    }
+
+    /// Those for which this node needs a certificate.
+    fn identities(&self) -> BTreeSet<String> {
+        let mut identities = BTreeSet::new();
+        for Alloc { desired, .. } in self.allocs.values() {
+            identities.extend(desired.inbound.iter().map(|listener| listener.service.clone()));
+            identities.extend(desired.outbound.iter().map(|listener| listener.service.clone()));
+            identities.extend(desired.targets.iter().map(|target| target.service.clone()));
+            identities.extend(desired.identities.iter().cloned().chain(http::identities(desired)));
+        }
+        let (host, _) = &self.host;
+        identities.extend(host.callers.values().flatten().cloned());
+        identities.extend((host.tunnel.is_some() || host.steered).then(|| self.tables.settings.node_identity.clone()));
+        identities
+    }
+
+    fn set_keys(&mut self, identities: &BTreeSet<String>, authorities: &str, certificates: BTreeMap<String, String>) {
+        self.keys.set_authorities(authorities);
         for (service, certificate) in certificates {
             if let Err(reason) = self.keys.install_certificate(&service, certificate) {
                 drivers::complain!("{service}: failed to install a certificate: {reason}");
             }
         }
-        let problems = self.sync_proxies().await;
-        let (has_rules, counts) = (!self.state.rules.is_empty(), self.context.stats.snapshot());
-        let mut status = Status { problems, has_rules, counts, ..Status::default() };
+        self.keys.retain(identities);
+        self.tables.identities = Arc::new(Identities::new(self.keys.identities()));
+    }
+
+    /// Opens the listeners that have changed or failed.
+    fn listen(&mut self) {
+        let settings = &self.tables.settings;
+        if let (None, Some(pins)) = (self.host_netns.steering.get(), &settings.pin_dir) {
+            // Until it succeeds, the listeners for steered connections report that.
+            drop((self.open_steering)(pins).map(|steering| self.host_netns.steering.set(steering)));
+        }
+        let (host, listeners) = &mut self.host;
+        listeners.update(listeners::of_host(host, &settings.node_identity), &self.workers, &mut self.inherited);
+        for Alloc { desired, listeners, is_applied } in self.allocs.values_mut().filter(|alloc| !alloc.is_applied) {
+            let Ok(listeners) = listeners else { continue };
+            listeners.update(listeners::of_alloc(desired), &self.workers, &mut self.inherited);
+            *is_applied = listeners.problem.is_none();
+        }
+    }
+
+    fn status(&mut self) -> Status {
+        let problem = |(id, alloc): (&String, &Alloc)| match &alloc.listeners {
+            Ok(listeners) => Some((id.clone(), listeners.problem.clone()?)),
+            Err(error) => Some((id.clone(), format!("failed to open the allocation's network namespace: {error}"))),
+        };
+        let of_host = self.host.1.problem.clone().map(|problem| (HOST.to_owned(), problem));
+        let problems = self.allocs.iter().filter_map(problem).chain(of_host).collect();
+        let (has_rules, counts) = (self.tables.intentions.are_known(), self.shared.stats.snapshot());
+        let mut status = Status { problems, has_rules, counts, http_events: self.http.events(), ..Status::default() };
         self.keys.add_signing_requests(SystemTime::now(), &mut status);
-        self.context.stats.retain(&self.services(), Instant::now());
         status
     }
 
-    /// This node's services in the mesh.
-    fn services(&self) -> BTreeSet<String> {
-        let of_alloc = |listeners: &AllocListeners| {
-            let inbound = listeners.inbound.iter().map(|listener| listener.service.clone());
-            inbound.chain(listeners.outbound.iter().map(|listener| listener.service.clone())).collect::<Vec<_>>()
-        };
-        self.state.allocs.values().flat_map(of_alloc).collect()
+    fn all_listeners(&mut self) -> impl Iterator<Item = &mut Listeners> {
+        self.allocs.values_mut().flat_map(|alloc| &mut alloc.listeners).chain([&mut self.host.1])
     }
 
-    fn outbound(&self) -> impl Iterator<Item = &String> {
-        self.state.allocs.values().flat_map(|listeners| &listeners.outbound).map(|listener| &listener.destination)
-    }
-
-    /// Applies the state. Returns the problems by allocation.
-    async fn sync_proxies(&mut self) -> BTreeMap<String, String> {
-        self.keys.retain(&self.services());
-        self.config.send_replace(Arc::new(MeshConfig {
-            rules: ConnectRules::of(self.state.rules.iter().cloned().map(|(from, to, allow)| ((from, to), allow))),
-            destinations: self.state.destinations.clone(),
-            tls: self.keys.tls(),
-        }));
-        let mut problems = BTreeMap::new();
-        self.proxies
-            .retain(|id, proxy| self.state.allocs.get(id).is_some_and(|listeners| proxy.is_in(&listeners.netns)));
-        for (id, listeners) in &self.state.allocs {
-            match self.proxies.get(id) {
-                Some(proxy) => proxy.update(listeners),
-                None => match AllocProxy::start(listeners.clone(), Arc::clone(&self.context)) {
-                    Ok(proxy) => drop(self.proxies.insert(id.clone(), proxy)),
-                    Err(error) => drop(problems.insert(
-                        id.clone(),
-                        format!("failed to start the proxy in the allocation's network namespace: {error}"),
-                    )),
-                },
-            }
-        }
-        for (id, proxy) in &mut self.proxies {
-            problems.extend(proxy.wait_applied().await.map(|problem| (id.clone(), problem)));
-        }
-        problems
-    }
-
-    fn handover_state(&self) -> io::Result<HandoverState> {
+    fn handover_state(&mut self) -> io::Result<HandoverState> {
         let (authorities, keys) = self.keys.export();
-        let State { allocs, destinations, rules, .. } = &self.state;
-        let state = State {
-            allocs: allocs.clone(),
-            destinations: destinations.clone(),
-            rules: rules.clone(),
+        let update = Update {
+            allocs: self.allocs.iter().map(|(id, alloc)| (id.clone(), Some(alloc.desired.clone()))).collect(),
+            destinations: Some(self.destinations.clone()),
+            rules: Some(self.rules.clone()),
             authorities,
-            keys,
+            certificates: BTreeMap::new(),
+            settings: Some((*self.tables.settings).clone()),
+            host: Some(self.host.0.clone()),
+            services: self.tables.services.export(),
+            nodes: self.tables.nodes.export(),
+            http: self.tables.http.export(),
         };
-        Ok(HandoverState { sockets: Vec::new(), frames: json_frame(STATE, &state)? })
+        let sockets = self.all_listeners().flat_map(|listeners| Listeners::sockets_for_successor(listeners));
+        Ok(HandoverState {
+            sockets: sockets.collect::<io::Result<_>>()?,
+            frames: json_frame(STATE, &State { update, keys })?,
+        })
     }
 
     /// Serves the open connections until they end, without a timeout.
-    async fn drain(self) {
-        let mut draining: JoinSet<()> = self.proxies.into_values().map(AllocProxy::drain).collect();
-        while draining.join_next().await.is_some() {}
+    async fn drain(mut self) {
+        if self.all_listeners().map(Listeners::close_unless_steered).filter(|is_steered| *is_steered).count() > 0 {
+            sleep(STEERING_GRACE).await;
+        }
+        let allocs = std::mem::take(&mut self.allocs);
+        self.depart(allocs);
+        self.host.1.update(Vec::new(), &self.workers, &mut self.inherited);
+        self.workers.drain();
+        while !self.workers.are_done() {
+            sleep(RETRY_INTERVAL).await;
+            self.check_departed();
+        }
     }
 }

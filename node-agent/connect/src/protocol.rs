@@ -1,16 +1,27 @@
 //! Messages between the agent and the service mesh daemon: frames of the daemon protocol with JSON.
 
+use crate::http::protocol::{ExposedPath, External, GatewayListener, HttpEvents, HttpUpdate};
 use drivers::daemon::{Request, json_frame};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use traffic::{RefusalEntry, Transport};
 
 /// An [`Update`]. Answered with the same kind and a [`Status`] once it is in effect.
 pub const UPDATE: u8 = 1;
 /// The state that is handed over to a successor.
 pub const STATE: u8 = 5;
+/// [`TakeTraffic`]. An older daemon closes the connection instead of answering.
+pub const TAKE_TRAFFIC: u8 = 6;
+/// [`TakeRefusals`]. An older daemon closes the connection instead of answering.
+pub const TAKE_REFUSALS: u8 = 7;
+
+/// The port at a node's overlay address at which it accepts tunnels.
+pub const TUNNEL_PORT: u16 = 15008;
+/// The key in [`Status::problems`] of the listeners in the node's own network namespace.
+pub const HOST: &str = "host";
 
 /// The desired state. Service names have the form of [`model::namespace::key()`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -26,16 +37,161 @@ pub struct Update {
     pub authorities: String,
     /// Signed certificates, in response to [`Status::requests`].
     pub certificates: BTreeMap<String, String>,
+    /// `None`: unchanged.
+    pub settings: Option<Settings>,
+    /// `None`: unchanged.
+    pub host: Option<HostListeners>,
+    /// The services that connections are steered to, and those with options for their intentions.
+    pub services: Changes<Service>,
+    /// All nodes by id, this one included.
+    pub nodes: Changes<Node>,
+    pub http: HttpUpdate,
+}
+
+/// Changes to a table. The default changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Changes<T> {
+    /// Whether the entries that are not named here are removed.
+    pub replace: bool,
+    /// `None` removes an entry.
+    pub entries: BTreeMap<String, Option<T>>,
+}
+
+impl<T> Default for Changes<T> {
+    fn default() -> Self {
+        Self { replace: false, entries: BTreeMap::new() }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// For steered connections to ports that are no service's.
+    pub mode: Mode,
+    /// The identity of this node's processes, under which it also answers for ports that are no service's.
+    pub node_identity: String,
+    /// Whether the rule from `*` to `*` is an intention, and not just the default.
+    pub has_wildcard_intention: bool,
+    /// The prefix of the overlay's mapped IPv6 addresses.
+    pub ipv6_prefix: Option<[u8; 12]>,
+    /// See [`bpf_loader::mesh_pins`].
+    pub pin_dir: Option<PathBuf>,
+}
+
+/// How callers reach a destination on another node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Mode {
+    /// Without TLS. Such connections are steered only for the sake of HTTP rules.
+    Off,
+    /// Through a tunnel, or without TLS if one of the two nodes is not ready for that.
+    Permissive,
+    /// Through a tunnel or not at all.
+    #[default]
+    Strict,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Service {
+    pub mode: Mode,
+    pub vips: Vec<IpAddr>,
+    pub instances: Vec<Instance>,
+    /// Connections that no intention allows are counted and let through.
+    pub audit: bool,
+    /// Open connections end when intentions no longer allow them.
+    pub close_denied: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Instance {
+    /// As the kernel's backend has it, and not as a mapped IPv6 address. Port 0 stands for all ports that are not listed.
+    pub address: SocketAddr,
+    /// The key in [`Update::nodes`]. Empty for an instance outside the cluster, which is reached without TLS.
+    pub node: String,
+    /// For retries. With 0, it only gets connections that are addressed to it.
+    pub weight: u16,
+    /// The identity under which it answers, if that is not the service that lists it.
+    pub service: Option<String>,
+    /// Its [`Inbound`] listener, if it has one.
+    pub sidecar: Option<SocketAddr>,
+    /// Whether the program at `address` speaks the mesh's TLS itself.
+    pub native: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    /// Its overlay address.
+    pub address: IpAddr,
+    /// `None` if it takes no tunnels.
+    pub tunnel_port: Option<u16>,
+    /// Its [`Settings::node_identity`].
+    pub identity: String,
+    /// The addresses of its allocations, with the lengths of their prefixes.
+    pub blocks: Vec<(Ipv4Addr, u8)>,
 }
 
 /// The listeners of an allocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AllocListeners {
+    /// Empty for the node's own network namespace.
     pub netns: PathBuf,
     pub inbound: Vec<Inbound>,
     pub outbound: Vec<Outbound>,
     pub exposed: Vec<Exposed>,
+    pub exposed_paths: Vec<ExposedPath>,
+    /// The listeners of its ingress gateways.
+    pub ingress: Vec<GatewayListener>,
+    /// Its overlay address. Tunnels reach all ports there.
+    pub address: Option<IpAddr>,
+    /// Steered connections are made as the first of these that intentions allow.
+    pub identities: Vec<String>,
+    /// Whether to listen for the connections that the kernel steers.
+    pub steered: bool,
+    pub targets: Vec<Target>,
+}
+
+/// The listeners in the node's own network namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostListeners {
+    /// Where tunnels are accepted.
+    pub tunnel: Option<SocketAddr>,
+    /// Whether to listen for the connections of the node's processes that the kernel steers.
+    pub steered: bool,
+    /// Identities by the id of a caller's cgroup. All other callers are [`Settings::node_identity`].
+    pub callers: BTreeMap<u64, Vec<String>>,
+    pub targets: Vec<Target>,
+}
+
+/// An instance on this node that tunnels can reach.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    /// Its [`Instance::address`].
+    pub address: SocketAddr,
+    pub service: String,
+    /// Where it listens, as seen from its network namespace. Port 0 is the one that the caller has dialled.
+    pub to: SocketAddr,
+    pub to_ipv6: Option<SocketAddr>,
+    /// Whether the cluster's default applies to callers that match no intention. Otherwise they are allowed.
+    pub enforce: bool,
+    /// Set if this is a terminating gateway, which leads there and not to `to`.
+    #[serde(default)]
+    pub external: Option<External>,
+}
+
+/// What a job's `proxy { config }` and `upstreams { config }` set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProxyOptions {
+    pub protocol: Option<String>,
+    pub connect_timeout_ms: Option<u64>,
+    pub request_timeout_ms: Option<u64>,
+    pub idle_timeout_ms: Option<u64>,
+    /// Open connections at the listener. More wait.
+    pub max_connections: Option<u32>,
+    pub max_failures: Option<u32>,
 }
 
 /// Forwards the node's health checks, unencrypted, to a service that listens only on 127.0.0.1.
@@ -53,6 +209,8 @@ pub struct Inbound {
     pub service: String,
     /// Where the service listens.
     pub to: SocketAddr,
+    #[serde(default)]
+    pub settings: ProxyOptions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -63,6 +221,8 @@ pub struct Outbound {
     pub destination: String,
     /// `None`: any.
     pub datacenter: Option<String>,
+    #[serde(default)]
+    pub settings: ProxyOptions,
 }
 
 /// An instance that may get connections.
@@ -71,6 +231,12 @@ pub struct Endpoint {
     pub address: SocketAddr,
     pub weight: u16,
     pub datacenter: String,
+    /// As in [`Instance`].
+    #[serde(default)]
+    pub native: bool,
+    /// As in [`Instance`].
+    #[serde(default)]
+    pub service: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +251,7 @@ pub struct Status {
     /// Problems by allocation.
     pub problems: BTreeMap<String, String>,
     pub counts: Vec<ConnectionStats>,
+    pub http_events: HttpEvents,
 }
 
 /// Connections since the process started, or since there were none for a day.
@@ -111,6 +278,70 @@ impl Request for Update {
     }
 
     fn decode(_: u8, body: &[u8]) -> io::Result<Status> {
+        Ok(serde_json::from_slice(body)?)
+    }
+}
+
+/// Asks for what has been counted since the last such request.
+#[derive(Clone, Copy, Debug)]
+pub struct TakeTraffic;
+
+/// Connections from a service of this node to one instance.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrafficEntry {
+    pub source: String,
+    /// Empty for a port that is no service's.
+    pub destination: String,
+    /// `None` if no instance was tried.
+    pub instance: Option<SocketAddr>,
+    pub transport: Transport,
+    pub counts: TrafficCounts,
+    /// Requests, if the connections were balanced by request.
+    pub http: traffic::Stats,
+}
+
+/// Each attempt counts for its instance, also if the client's connection then succeeds with another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrafficCounts {
+    pub established: u64,
+    pub failed: u64,
+    pub no_instance: u64,
+    pub denied: u64,
+    /// Established connections that the instance's end has broken off.
+    pub resets: u64,
+    /// The time that the established ones took to connect, with the handshake.
+    pub connect_us: u64,
+    /// Plain bytes to the instance, and from it.
+    pub bytes_in: u64,
+    pub bytes_out: u64,
+}
+
+impl Request for TakeTraffic {
+    type Response = Vec<TrafficEntry>;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(TAKE_TRAFFIC, &())
+    }
+
+    fn decode(_: u8, body: &[u8]) -> io::Result<Self::Response> {
+        Ok(serde_json::from_slice(body)?)
+    }
+}
+
+/// Asks for the connections that were refused since the last such request.
+#[derive(Clone, Copy, Debug)]
+pub struct TakeRefusals;
+
+impl Request for TakeRefusals {
+    type Response = Vec<RefusalEntry>;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(TAKE_REFUSALS, &())
+    }
+
+    fn decode(_: u8, body: &[u8]) -> io::Result<Self::Response> {
         Ok(serde_json::from_slice(body)?)
     }
 }

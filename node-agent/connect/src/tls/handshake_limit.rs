@@ -6,14 +6,18 @@ use std::collections::VecDeque;
 use std::future::Future;
 use tokio::sync::oneshot;
 
-/// Far below the connection limit of a listener, so that handshakes cannot exhaust that.
-const HANDSHAKES_MAX: usize = 512;
-
-/// The handshakes at one address, the oldest first. Dropping a sender aborts the handshake.
-#[derive(Default)]
-pub struct HandshakeLimit(Mutex<VecDeque<oneshot::Sender<()>>>);
+/// The handshakes of one kind of client at one address.
+pub struct HandshakeLimit {
+    /// The oldest first. Dropping a sender aborts the handshake.
+    slots: Mutex<VecDeque<oneshot::Sender<()>>>,
+    max: usize,
+}
 
 impl HandshakeLimit {
+    pub fn new(max: usize) -> Self {
+        Self { slots: Mutex::default(), max }
+    }
+
     /// Runs a handshake. `None` if it was evicted by newer ones; legitimate handshakes take milliseconds.
     pub async fn run<T>(&self, handshake: impl Future<Output = T>) -> Option<T> {
         let evicted = self.register();
@@ -25,11 +29,11 @@ impl HandshakeLimit {
 
     fn register(&self) -> oneshot::Receiver<()> {
         let (slot, evicted) = oneshot::channel();
-        let mut slots = self.0.lock();
-        if slots.len() >= HANDSHAKES_MAX {
+        let mut slots = self.slots.lock();
+        if slots.len() >= self.max {
             slots.retain(|slot| !slot.is_closed());
         }
-        if slots.len() >= HANDSHAKES_MAX {
+        if slots.len() >= self.max {
             slots.pop_front();
         }
         slots.push_back(slot);
@@ -43,9 +47,11 @@ mod tests {
     use std::future::{pending, ready};
     use tokio::sync::oneshot::error::TryRecvError;
 
+    const HANDSHAKES_MAX: usize = 512;
+
     #[tokio::test]
     async fn stalled_handshakes_are_evicted_oldest_first() {
-        let handshakes = HandshakeLimit::default();
+        let handshakes = HandshakeLimit::new(HANDSHAKES_MAX);
         let mut stalled: Vec<_> = (0..HANDSHAKES_MAX).map(|_| handshakes.register()).collect();
         for _ in 0..3 {
             assert_eq!(handshakes.run(ready("shaken")).await, Some("shaken"));

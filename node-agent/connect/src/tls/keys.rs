@@ -6,6 +6,7 @@ use pki::{
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 /// Why a signed certificate cannot be installed.
@@ -40,7 +41,17 @@ struct ServiceKey {
 struct Leaf {
     stored: StoredKey,
     credentials: Credentials,
-    tls: MtlsConfigs,
+    identity: Arc<Identity>,
+    is_trusted: bool,
+    /// After half of its lifetime plus jitter, or at once after a CA rotation.
+    renew_at: SystemTime,
+}
+
+/// A certificate with the CAs that peers are checked against. It is replaced when either changes, and tunnels that were
+/// made with the previous one then carry no further connection.
+pub struct Identity {
+    pub name: Arc<str>,
+    pub tls: MtlsConfigs,
 }
 
 /// A key with its certificate, in PEM.
@@ -88,28 +99,24 @@ impl KeyStore {
         let key = self.services.get_mut(service).ok_or(InstallError::UnknownService)?;
         let pending = key.pending.take().ok_or(InstallError::NotRequested)?;
         let leaf = Leaf::new(&self.authorities, StoredKey { key: pending.key_pem, certificate })?;
-        let identity = service_of(&leaf.credentials.leaf)?;
-        if identity.service_key() != service {
-            return Err(InstallError::WrongService(identity.service_key()));
+        if *leaf.identity.name != *service {
+            return Err(InstallError::WrongService(leaf.identity.name.to_string()));
         }
         key.current = Some(leaf);
         Ok(())
     }
 
-    pub fn tls(&self) -> BTreeMap<String, MtlsConfigs> {
-        let leaf =
-            self.services.iter().filter_map(|(name, key)| Some((name.clone(), key.current.as_ref()?.tls.clone())));
-        leaf.collect()
+    pub fn identities(&self) -> impl Iterator<Item = &Arc<Identity>> {
+        self.services.values().filter_map(|key| Some(&key.current.as_ref()?.identity))
     }
 
     /// Adds the services without a valid certificate to the status, and signing requests for those that need a new one.
     pub fn add_signing_requests(&mut self, now: SystemTime, status: &mut Status) {
         for (name, key) in &mut self.services {
-            if !key.current.as_ref().is_some_and(|leaf| leaf.is_valid(now)) {
-                status.uncertified.push(name.clone());
-            }
-            if key.current.as_ref().is_some_and(|leaf| !leaf.needs_renewal(now)) {
-                continue;
+            match key.current.as_ref().filter(|leaf| leaf.is_valid(now)) {
+                Some(leaf) if now < leaf.renew_at => continue,
+                Some(_) => {}
+                None => status.uncertified.push(name.clone()),
             }
             if key.pending.is_none() {
                 match KeyAndRequest::generate() {
@@ -123,20 +130,17 @@ impl KeyStore {
 }
 
 impl Leaf {
-    fn new(authorities: &str, stored: StoredKey) -> Result<Self, CredentialsError> {
+    fn new(authorities: &str, stored: StoredKey) -> Result<Self, InstallError> {
         let credentials = Credentials::from_pem(authorities, &stored.certificate, &stored.key)?;
-        let tls = credentials.service_mtls()?;
-        Ok(Self { stored, credentials, tls })
+        let name = service_of(&credentials.leaf)?.service_key().into();
+        let identity = Arc::new(Identity { name, tls: credentials.service_mtls()? });
+        let jitter = f64::from(sha256(&credentials.leaf)[0]) / 256.0;
+        let due = renew_at(&credentials.leaf, jitter).ok().filter(|_| credentials.is_issued_by_active_ca());
+        let is_trusted = credentials.is_issued_by_trusted_ca();
+        Ok(Self { stored, credentials, identity, is_trusted, renew_at: due.unwrap_or(SystemTime::UNIX_EPOCH) })
     }
 
     fn is_valid(&self, now: SystemTime) -> bool {
-        is_valid_at(&self.credentials.leaf, now).unwrap_or(false) && self.credentials.is_issued_by_trusted_ca()
-    }
-
-    /// Whether the certificate is due for renewal: after half of its lifetime plus jitter, or after a CA rotation.
-    fn needs_renewal(&self, now: SystemTime) -> bool {
-        let jitter = f64::from(sha256(&self.credentials.leaf)[0]) / 256.0;
-        let is_old = renew_at(&self.credentials.leaf, jitter).map_or(true, |due| due <= now);
-        is_old || !self.is_valid(now) || !self.credentials.is_issued_by_active_ca()
+        self.is_trusted && is_valid_at(&self.credentials.leaf, now).unwrap_or(false)
     }
 }

@@ -1,0 +1,200 @@
+//! The instance's side: applies intentions to each request of a tunnel's connection.
+//!
+//! This happens for every service that speaks HTTP, also while it has no path intention. Callers keep their connections for
+//! as long as they are busy, so a later intention would not reach them otherwise.
+
+use crate::http::external::{Connected, Connector};
+use crate::http::request::RequestView;
+use crate::http::table::protocol_of;
+use crate::http::{HttpEngine, relay};
+use crate::inbound::LocalInstance;
+use crate::protocol::ProxyOptions;
+use crate::shared::Shared;
+use crate::stats::Outcome;
+use crate::tables::{Protection, Tables, Verdict};
+use crate::tunnel::{Answer, TunnelStream};
+use http_codec::{RequestHead, Version};
+use ingress::embed::{Accepted, Decision, Dialer, Dialing, Policy, Rejection, Router, Stream};
+use mesh_config::Protocol;
+use model::service::connect::ANY;
+use route_tags::{Filters, HostHeader, Instance, RouteNode, Rules, Target, Upstream};
+use std::cell::{Cell, OnceCell};
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::net::TcpStream;
+use traffic::Refusal;
+
+const DENIED: Rejection = Rejection { status: 403, text: "denied by intentions\n" };
+/// Longer than the dialers' own limits.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// An instance may close a connection on which no request arrives.
+const FIRST_CONNECTION_KEPT_FOR: Duration = Duration::from_secs(1);
+
+/// The connection with which an instance has accepted a caller.
+pub enum FirstConnection {
+    Local(TcpStream),
+    External(Connected),
+}
+
+/// Decides about the requests of one caller to one instance.
+struct Authorizer {
+    shared: Arc<Shared>,
+    source: Arc<str>,
+    instance: Rc<LocalInstance>,
+    /// For a service behind a terminating gateway: whether it speaks HTTP/2, and the name by which it is reached.
+    external: Option<(bool, HostHeader)>,
+    /// All requests of a connection have the same version.
+    route: OnceCell<Arc<RouteNode>>,
+}
+
+struct InstanceDialer {
+    instance: Rc<LocalInstance>,
+    first: Cell<Option<(Stream, Instant)>>,
+    /// Behind a terminating gateway, with the host of the first connection.
+    external: Option<(Rc<Connector>, (String, u16))>,
+}
+
+impl HttpEngine {
+    /// Whether intentions are applied to each request to the service.
+    pub fn authorizes(&self, service: &str, options: &ProxyOptions) -> bool {
+        let table = &self.dialer.shared.tables.borrow().http;
+        table.protocol(service).or(protocol_of(options)).is_some_and(Protocol::is_http)
+            || table.entries.has_permissions(service)
+    }
+
+    /// Opens the first connection for a caller, and counts it.
+    pub async fn accept(&self, instance: &LocalInstance, source: &str) -> Result<FirstConnection, Answer> {
+        let Some(external) = instance.external() else {
+            return instance.accept(source).await.map(FirstConnection::Local);
+        };
+        let service = &instance.protection.service;
+        let connected = Box::pin(self.external.connect(external, &instance.netns, self.is_http2(service))).await;
+        let outcome =
+            connected.as_ref().map_or_else(|error| Outcome::Failed(error.to_string()), |_| Outcome::Connected);
+        self.dialer.shared.stats.record(source, service, false, outcome);
+        connected.map(FirstConnection::External).map_err(|_| Answer::Unreachable)
+    }
+
+    /// Serves a connection that is HTTP, or else leads to a service behind a terminating gateway.
+    pub async fn serve_inbound(
+        &self,
+        client: TunnelStream,
+        source: Arc<str>,
+        instance: LocalInstance,
+        first: FirstConnection,
+        is_http: bool,
+    ) {
+        let (first, host) = match first {
+            FirstConnection::Local(stream) => (stream.into(), None),
+            FirstConnection::External(Connected { stream, instance }) => (stream, Some(instance)),
+        };
+        if !is_http {
+            return relay(client, first, None).await;
+        }
+        let (instance, shared) = (Rc::new(instance), Arc::clone(&self.dialer.shared));
+        let external = host.as_ref().map(|host| (self.is_http2(&instance.protection.service), host_header(host)));
+        let router = Authorizer { shared, source, instance: Rc::clone(&instance), external, route: OnceCell::new() };
+        let (stream, peer) = (Stream::Layered(Box::new(client)), SocketAddr::new(instance.peer, 0));
+        let (first, external) =
+            (Cell::new(Some((first, Instant::now()))), host.map(|host| (Rc::clone(&self.external), host)));
+        let dialer = Box::new(InstanceDialer { instance, first, external });
+        self.engine().serve_instance(Accepted { stream, peer, router: Box::new(router) }, dialer).await;
+    }
+
+    fn is_http2(&self, service: &str) -> bool {
+        matches!(self.dialer.shared.tables.borrow().http.protocol(service), Some(Protocol::Http2 | Protocol::Grpc))
+    }
+}
+
+/// What intentions say about a request.
+pub fn verdict(tables: &Tables, source: &str, port: &Protection, request: &RequestHead) -> Verdict {
+    let is_exempt = port.admits_infrastructure && model::is_infrastructure(source);
+    let Some(permissions) = tables.http.entries.permissions(source, &port.service).filter(|_| !is_exempt) else {
+        return tables.verdict(source, port);
+    };
+    let (audits, intentions) = (tables.audits(&port.service), &tables.intentions);
+    // As for connections, audit mode also counts what only the default allows.
+    let default = intentions.of(ANY, ANY).unwrap_or(!audits && intentions.allows_unmatched(port.enforce));
+    match (permissions.allows(&RequestView(request), default), audits) {
+        (true, _) => Verdict::Allow,
+        (false, true) => Verdict::WouldDeny,
+        (false, false) => Verdict::Deny,
+    }
+}
+
+/// A server outside knows itself by its own name, and not by the service's.
+fn host_header((host, port): &(String, u16)) -> HostHeader {
+    match port {
+        _ if host.parse::<IpAddr>().is_ok() => HostHeader::Original,
+        80 | 443 => HostHeader::Named(host.clone()),
+        _ => HostHeader::Named(format!("{host}:{port}")),
+    }
+}
+
+impl Authorizer {
+    #[cold]
+    fn count(&self, reason: Refusal, request: &RequestHead) {
+        let (service, detail) = (&self.instance.protection.service, format!("{} {}", request.method, request.path()));
+        self.shared.refusals.lock().record(&self.source, service, reason, Some(self.instance.peer), &detail);
+        if reason == Refusal::Denied {
+            self.shared.stats.record(&self.source, service, false, Outcome::Denied);
+        }
+    }
+
+    /// An instance on this node gets the version of HTTP that the caller has sent.
+    fn new_route(&self, version: Version) -> Arc<RouteNode> {
+        let (is_http2, host) = self.external.clone().unwrap_or((version == Version::Http2, HostHeader::Original));
+        let is_slow = self.external.is_some() || self.instance.settings.connect_timeout_ms.is_some();
+        let filters = is_slow.then(|| Arc::new(Filters { dial_timeout: Some(DIAL_TIMEOUT), ..Filters::default() }));
+        let upstream = if is_http2 { Upstream::Grpc } else { Upstream::Http };
+        let rules = Rules { upstream, host, filters, ..Rules::default() };
+        Arc::new(RouteNode::to_service("", "", rules, vec![Instance { address: self.instance.address, weight: 1 }]))
+    }
+}
+
+impl Router for Authorizer {
+    fn route(&self, request: &mut RequestHead, _: u64) -> Result<Decision, Rejection> {
+        let LocalInstance { protection, settings, .. } = &*self.instance;
+        let (verdict, timeout, idle_timeout) = {
+            let tables = self.shared.tables.borrow();
+            let timeout = tables.http.entries.local_request_timeout(&protection.service);
+            let idle_timeout = tables.http.entries.local_idle_timeout(&protection.service);
+            (verdict(&tables, &self.source, protection, request), timeout, idle_timeout)
+        };
+        match verdict {
+            Verdict::Allow => {}
+            Verdict::WouldDeny => self.count(Refusal::WouldDeny, request),
+            Verdict::Deny => {
+                self.count(Refusal::Denied, request);
+                return Err(DENIED);
+            }
+        }
+        let is_limit = |limit: &Duration| !limit.is_zero();
+        let policy = Policy {
+            timeout: settings.request_timeout_ms.map(Duration::from_millis).or(timeout).filter(is_limit),
+            idle_timeout: settings.idle_timeout_ms.map(Duration::from_millis).or(idle_timeout).filter(is_limit),
+            ..Policy::default()
+        };
+        Ok(Decision { route: Arc::clone(self.route.get_or_init(|| self.new_route(request.version))), policy })
+    }
+}
+
+impl Dialer for InstanceDialer {
+    fn dial<'a>(&'a self, target: &'a Target) -> Dialing<'a> {
+        Box::pin(async move {
+            if let Some((first, _)) =
+                self.first.take().filter(|(_, opened)| opened.elapsed() < FIRST_CONNECTION_KEPT_FOR)
+            {
+                return Ok(first);
+            }
+            match self.external.as_ref().zip(self.instance.external()) {
+                Some(((connector, host), external)) => {
+                    connector.connect_to(external, host, &self.instance.netns, target.rules.upstream.is_http2()).await
+                }
+                None => self.instance.connect().await.map(Stream::from),
+            }
+        })
+    }
+}

@@ -1,0 +1,114 @@
+//! The caller's side: serves a program's connection request by request, with a pool that only this caller uses.
+
+use crate::http::HttpEngine;
+use crate::http::chain::ChainRouter;
+use crate::http::departure::Departures;
+use crate::http::table::Source;
+use crate::outbound::{Caller, DialError, Dialer};
+use crate::stats::Outcome;
+use crate::tables::Tables;
+use foldhash::HashMap;
+use ingress::embed::{self, Accepted, Dialing, Engine, Pool};
+use route_tags::Target;
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use tokio::net::TcpStream;
+
+/// How often the state of instances that are gone is freed.
+const PRUNE_SECONDS: u32 = 10;
+
+/// The connections of one worker to instances.
+#[derive(Default)]
+pub struct Pools {
+    by_caller: RefCell<HashMap<PoolKey, (Weak<Caller>, Pool)>>,
+    departures: Rc<Departures>,
+    mesh_policy: Cell<u64>,
+    seconds: Cell<u32>,
+}
+
+/// [`Caller::id`], and the identity that it has for a service.
+type PoolKey = (u64, Arc<str>);
+
+struct MeshDialer {
+    dialer: Rc<Dialer>,
+    departures: Rc<Departures>,
+    /// The pool must not keep the caller's network namespace open.
+    caller: Weak<Caller>,
+}
+
+impl HttpEngine {
+    /// Whether the caller's connections to the service's virtual address or upstream are read as HTTP.
+    pub fn routes(&self, caller: &Caller, service: &str) -> bool {
+        let table = &self.dialer.shared.tables().http;
+        table.services.contains_key(service)
+            && table.destination(&self.dialer.identity(caller, service), service, &caller.settings).is_some()
+    }
+
+    /// `vip_port` is the port that the client has dialled, unless that is an upstream's.
+    pub async fn serve_outbound(
+        &self,
+        client: TcpStream,
+        caller: Rc<Caller>,
+        service: Arc<str>,
+        vip_port: Option<u16>,
+    ) {
+        let identity = self.dialer.identity(&caller, &service);
+        let peer = SocketAddr::new(caller.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0);
+        let (datacenter, options) = (caller.datacenter.clone(), caller.settings.clone());
+        let pool = self.pool(&caller, &identity);
+        let source = Source { identity, address: peer.ip(), vip_port, datacenter, options };
+        let router = Box::new(ChainRouter::new(service, source, self.dialer.shared.tables.subscribe()));
+        self.engine().serve_client(Accepted { stream: client.into(), peer, router }, pool).await;
+    }
+
+    pub(super) fn pool(&self, caller: &Rc<Caller>, identity: &Arc<str>) -> Pool {
+        let mut pools = self.pools.by_caller.borrow_mut();
+        let (_, pool) = pools.entry((caller.id(), Arc::clone(identity))).or_insert_with(|| {
+            let (dialer, departures) = (Rc::clone(&self.dialer), Rc::clone(&self.pools.departures));
+            let dialer = MeshDialer { dialer, departures, caller: Rc::downgrade(caller) };
+            (Rc::downgrade(caller), self.engine().pool(identity, Box::new(dialer)))
+        });
+        pool.clone()
+    }
+}
+
+impl Pools {
+    pub fn on_second(&self, engine: &Engine, tables: &Tables) {
+        let table = &tables.http;
+        self.departures.on_second(tables);
+        self.by_caller.borrow_mut().retain(|_, (caller, _)| caller.strong_count() > 0);
+        // A busy connection would otherwise stay as plain as it was opened.
+        if self.mesh_policy.replace(table.mesh_policy) != table.mesh_policy {
+            engine.retire_connections();
+        }
+        if self.seconds.replace((self.seconds.get() + 1) % PRUNE_SECONDS) == 0 {
+            let (routes, addresses) = table.contents();
+            engine.retain(|route| routes.contains(route), |address| addresses.contains(&address));
+        }
+    }
+}
+
+impl embed::Dialer for MeshDialer {
+    fn dial<'a>(&'a self, target: &'a Target) -> Dialing<'a> {
+        Box::pin(async move {
+            let caller = self.caller.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+            let dialed = self.dialer.dial(&caller, &target.service, target.address).await;
+            let outcome = match &dialed {
+                Ok(_) => Outcome::Connected,
+                Err(error) if error.is_denied() => Outcome::Denied,
+                Err(error) => Outcome::Failed(error.to_string()),
+            };
+            let source = self.dialer.identity(&caller, &target.service);
+            self.dialer.shared.stats.record(&source, &target.service, true, outcome);
+            Ok(self.departures.watch(dialed.map_err(io_error)?, &target.service, target.address))
+        })
+    }
+}
+
+fn io_error(error: DialError) -> io::Error {
+    let kind = if error.is_denied() { io::ErrorKind::PermissionDenied } else { io::ErrorKind::ConnectionRefused };
+    io::Error::new(kind, error)
+}

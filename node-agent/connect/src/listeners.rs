@@ -1,0 +1,136 @@
+//! Opens and closes the listeners of one network namespace.
+
+use crate::http;
+use crate::net::{Netns, socket};
+use crate::protocol::{AllocListeners, HostListeners};
+use crate::worker::{Callers, Listener, Purpose, Workers};
+use rustix::net::{bind, listen, sockopt};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+/// Connections that wait for being accepted, per socket.
+const BACKLOG: i32 = 4096;
+
+/// Dropping it closes the listeners. Their connections go on.
+pub struct Listeners {
+    pub netns: Arc<Netns>,
+    /// By [`Purpose::address`].
+    open: BTreeMap<Option<SocketAddr>, Open>,
+    pub problem: Option<String>,
+}
+
+struct Open {
+    listener: Arc<Listener>,
+    /// Copies of what the workers watch, so that a changed listener misses no connection.
+    sockets: Vec<TcpListener>,
+}
+
+/// Sockets in the node's own namespace that a predecessor has handed over.
+pub type Inherited = BTreeMap<SocketAddr, TcpListener>;
+
+pub fn of_alloc(alloc: &AllocListeners) -> Vec<Purpose> {
+    let inbound = alloc.inbound.iter().cloned().map(Purpose::Inbound);
+    let outbound = alloc.outbound.iter().cloned().map(Purpose::Outbound);
+    let exposed = alloc.exposed.iter().cloned().map(Purpose::Exposed);
+    let callers = Callers { by_cgroup: BTreeMap::new(), others: alloc.identities.clone() };
+    // The node's own namespace has one listener for all of its callers.
+    let steered = (alloc.steered && !alloc.netns.as_os_str().is_empty()).then_some(Purpose::Steered(callers));
+    inbound
+        .chain(outbound)
+        .chain(exposed)
+        .chain(http::listeners(alloc).into_iter().map(Purpose::Http))
+        .chain(steered)
+        .collect()
+}
+
+pub fn of_host(host: &HostListeners, node_identity: &str) -> Vec<Purpose> {
+    let callers = Callers { by_cgroup: host.callers.clone(), others: vec![node_identity.to_owned()] };
+    host.tunnel.map(Purpose::Tunnels).into_iter().chain(host.steered.then_some(Purpose::Steered(callers))).collect()
+}
+
+impl Listeners {
+    pub fn new(netns: Arc<Netns>) -> Self {
+        Self { netns, open: BTreeMap::new(), problem: None }
+    }
+
+    /// Listens for exactly these purposes, as far as that is possible: a program may have taken a port.
+    pub fn update(&mut self, purposes: Vec<Purpose>, workers: &Workers, inherited: &mut Inherited) {
+        self.problem = None;
+        self.open.retain(|address, _| purposes.iter().any(|purpose| purpose.address() == *address));
+        for purpose in purposes {
+            let address = purpose.address();
+            if let Err(error) = self.listen(purpose, workers, inherited) {
+                self.problem = Some(match address {
+                    Some(address) => format!("failed to listen on {address}: {error}"),
+                    None => format!("failed to listen for steered connections: {error}"),
+                });
+            }
+        }
+    }
+
+    /// What a successor cannot open while this process has it.
+    pub fn sockets_for_successor(&self) -> impl Iterator<Item = io::Result<OwnedFd>> {
+        let bound = self.open.iter().filter(|(address, _)| address.is_some() && self.netns.is_host());
+        bound.flat_map(|(_, open)| &open.sockets).map(|socket| socket.try_clone().map(OwnedFd::from))
+    }
+
+    /// Closes all listeners but that for steered connections. Returns whether there is one.
+    pub fn close_unless_steered(&mut self) -> bool {
+        self.open.retain(|address, _| address.is_none());
+        !self.open.is_empty()
+    }
+
+    fn listen(&mut self, purpose: Purpose, workers: &Workers, inherited: &mut Inherited) -> io::Result<()> {
+        let address = purpose.address();
+        let copy = |sockets: &[TcpListener]| sockets.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>();
+        let sockets = match (self.open.get(&address), address) {
+            (Some(open), _) if open.listener.purpose == purpose => return Ok(()),
+            (Some(open), _) => copy(&open.sockets)?,
+            (None, Some(address)) => {
+                let inherited = if self.netns.is_host() { inherited.remove(&address) } else { None };
+                vec![inherited.map_or_else(|| self.bind(address), Ok)?]
+            }
+            (None, None) => self.listen_for_steered()?,
+        };
+        let listener = Arc::new(Listener::new(purpose, Arc::clone(&self.netns)));
+        for socket in copy(&sockets)? {
+            workers.listen(Arc::clone(&listener), socket);
+        }
+        self.open.insert(address, Open { listener, sockets });
+        Ok(())
+    }
+
+    fn bind(&self, address: SocketAddr) -> io::Result<TcpListener> {
+        let socket = self.netns.socket_for(address)?;
+        socket::keep_alive(&socket)?;
+        sockopt::set_socket_reuseaddr(&socket, true)?;
+        if !self.netns.is_host() {
+            // A successor listens on the same port before this process stops. A connection may arrive between a
+            // listener's last accept and its close; with this parameter, the kernel moves it to the other listener.
+            sockopt::set_socket_reuseport(&socket, true)?;
+            if let Err(error) = self.netns.enter(|| fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1")) {
+                drivers::complain!("failed to set tcp_migrate_req; a handover may reset a new connection: {error}");
+            }
+        }
+        bind(&socket, &address)?;
+        listen(&socket, BACKLOG)?;
+        Ok(socket.into())
+    }
+
+    fn listen_for_steered(&self) -> io::Result<Vec<TcpListener>> {
+        let steering = self.netns.steering().ok_or_else(|| io::Error::other("the data path is not attached yet"))?;
+        let sockets = self.netns.enter(|| steering.listen())?;
+        sockets.iter().try_for_each(|socket| sockopt::set_tcp_nodelay(socket, true))?;
+        Ok(sockets)
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.listener.close();
+    }
+}

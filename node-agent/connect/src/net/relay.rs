@@ -1,0 +1,114 @@
+//! Copies between two plain connections.
+
+use crate::counters::Counter;
+use crate::net::{Buffer, socket};
+use std::future::poll_fn;
+use std::io;
+use std::ops::Range;
+use std::task::{Context, Poll, ready};
+use tokio::net::TcpStream;
+
+/// Copies in both directions until both are closed, which may stay half-closed for a long time. If one connection
+/// fails or the future is dropped, both are reset.
+pub async fn relay(client: TcpStream, server: TcpStream, counter: Option<&Counter>) {
+    let (mut request, mut response) = (Direction::new(&client, &server), Direction::new(&server, &client));
+    poll_fn(|cx| {
+        request.advance(cx, |length| counter.iter().for_each(|counter| counter.add_sent(length)));
+        response.is_source_reset |= request.state == State::SinkReset;
+        response.advance(cx, |length| counter.iter().for_each(|counter| counter.add_received(length)));
+        request.is_source_reset |= response.state == State::SinkReset;
+        let is_over = request.is_over(&response) || response.is_over(&request);
+        if is_over { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    if let (Some(counter), State::SourceFailed) = (counter, response.state) {
+        counter.counts.lock().resets += 1;
+    }
+}
+
+struct Direction<'a> {
+    from: &'a TcpStream,
+    to: &'a TcpStream,
+    buffer: Buffer,
+    unsent: Range<usize>,
+    state: State,
+    /// The other direction has taken the error from `from`, whose end then looks like a regular one.
+    is_source_reset: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Open,
+    Finished,
+    SourceFailed,
+    SinkFailed,
+    SinkReset,
+}
+
+impl<'a> Direction<'a> {
+    fn new(from: &'a TcpStream, to: &'a TcpStream) -> Self {
+        Self { from, to, buffer: Buffer::default(), unsent: 0..0, state: State::Open, is_source_reset: false }
+    }
+
+    /// Whether the state of this direction ends the relay.
+    fn is_over(&self, other: &Self) -> bool {
+        match self.state {
+            State::Open => false,
+            State::SourceFailed => true,
+            State::Finished => other.state != State::Open,
+            // What the failed connection has sent before is still passed on, unless its receiver does not read.
+            State::SinkFailed | State::SinkReset => other.state != State::Open || !other.unsent.is_empty(),
+        }
+    }
+
+    fn advance(&mut self, cx: &mut Context<'_>, count: impl Fn(usize)) {
+        if self.state == State::Open
+            && let Poll::Ready(end) = self.poll_copy(cx, count)
+        {
+            self.state = end;
+        }
+        if self.unsent.is_empty() {
+            self.buffer.release();
+        }
+    }
+
+    fn poll_copy(&mut self, cx: &mut Context<'_>, count: impl Fn(usize)) -> Poll<State> {
+        loop {
+            while !self.unsent.is_empty() {
+                match ready!(socket::poll_write(self.to, cx, &self.buffer[self.unsent.clone()])) {
+                    Ok(sent) => self.unsent.start += sent,
+                    Err(error) if socket::is_after_fin(&error) => return Poll::Ready(State::SinkFailed),
+                    Err(_) => return Poll::Ready(State::SinkReset),
+                }
+            }
+            match ready!(self.poll_fill(cx)) {
+                Ok(0) if self.is_source_reset => return Poll::Ready(State::SourceFailed),
+                Ok(0) => {
+                    socket::shutdown(self.to);
+                    return Poll::Ready(State::Finished);
+                }
+                Ok(length) => {
+                    count(length);
+                    self.unsent = 0..length;
+                }
+                Err(_) => return Poll::Ready(State::SourceFailed),
+            }
+        }
+    }
+
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let Self { from, buffer, .. } = self;
+        socket::poll_read(from, cx, || {
+            buffer.acquire();
+            socket::receive(from, buffer)
+        })
+    }
+}
+
+impl Drop for Direction<'_> {
+    fn drop(&mut self) {
+        if self.state != State::Finished {
+            socket::reset_on_close(self.to);
+        }
+    }
+}

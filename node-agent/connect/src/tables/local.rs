@@ -1,0 +1,46 @@
+//! What tunnels can reach on this node.
+
+use crate::net::Netns;
+use crate::protocol::Target;
+use crate::tables::{Protection, every_port};
+use foldhash::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+#[derive(Default)]
+pub struct Local {
+    /// Several services may share a port.
+    targets: HashMap<SocketAddr, Vec<Arc<LocalTarget>>>,
+    allocs: HashMap<IpAddr, Arc<Netns>>,
+}
+
+pub struct LocalTarget {
+    pub target: Target,
+    pub protection: Protection,
+    pub netns: Arc<Netns>,
+}
+
+impl Local {
+    /// Adds the instances of a namespace, and its address if it has one.
+    pub fn add(&mut self, netns: &Arc<Netns>, address: Option<IpAddr>, targets: &[Target]) {
+        self.allocs.extend(address.map(|address| (address, Arc::clone(netns))));
+        for target in targets {
+            let service = target.service.as_str().into();
+            let protection = Protection { service, enforce: target.enforce, admits_infrastructure: true };
+            let local = Arc::new(LocalTarget { target: target.clone(), protection, netns: Arc::clone(netns) });
+            // An instance that is listed at a host port must not be open to everybody at the port behind it.
+            if target.to != target.address && Some(target.to.ip()) == address {
+                self.targets.entry(target.to).or_default().push(Arc::clone(&local));
+            }
+            self.targets.entry(target.address).or_default().push(local);
+        }
+    }
+
+    pub fn targets_at(&self, address: SocketAddr) -> &[Arc<LocalTarget>] {
+        self.targets.get(&address).or_else(|| self.targets.get(&every_port(address))).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn alloc_at(&self, address: IpAddr) -> Option<&Arc<Netns>> {
+        self.allocs.get(&address)
+    }
+}

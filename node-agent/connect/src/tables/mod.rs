@@ -1,0 +1,106 @@
+//! What the agent has sent, indexed for the lookups of a connection. Workers read snapshots, which share all that has
+//! not changed.
+
+mod intentions;
+mod local;
+mod routing;
+
+pub use intentions::{Intentions, Verdict};
+pub use local::{Local, LocalTarget};
+pub use routing::{Destination, Nodes, ServiceEntry, Services};
+
+use crate::http;
+use crate::protocol::Settings;
+use crate::tls::{Identity, server_name};
+use foldhash::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+#[derive(Clone, Default)]
+pub struct Tables {
+    pub settings: Arc<Settings>,
+    pub intentions: Arc<Intentions>,
+    pub services: Services,
+    pub nodes: Arc<Nodes>,
+    /// The instances of explicit upstreams.
+    pub upstreams: Arc<HashMap<Arc<str>, Vec<Arc<Destination>>>>,
+    pub local: Arc<Local>,
+    pub identities: Arc<Identities>,
+    pub http: http::Table,
+}
+
+/// Those of this node that have a certificate.
+#[derive(Default)]
+pub struct Identities {
+    by_name: HashMap<Arc<str>, Arc<Identity>>,
+    by_server_name: HashMap<String, Arc<Identity>>,
+}
+
+/// Which intentions apply to the callers of a port.
+#[derive(Clone, Debug)]
+pub struct Protection {
+    /// Empty if the port is no service's.
+    pub service: Arc<str>,
+    /// Whether callers that match no intention get the cluster's default. Otherwise they are allowed.
+    pub enforce: bool,
+    /// Whether nodes and the ingress may always connect.
+    pub admits_infrastructure: bool,
+}
+
+impl Tables {
+    /// Whether a connection is let through.
+    pub fn verdict(&self, source: &str, port: &Protection) -> Verdict {
+        if port.service.is_empty() || (port.admits_infrastructure && model::is_infrastructure(source)) {
+            return Verdict::Allow;
+        }
+        match self.intentions.of(source, &port.service) {
+            Some(true) => Verdict::Allow,
+            _ if self.audits(&port.service) => Verdict::WouldDeny,
+            None if self.intentions.allows_unmatched(port.enforce) => Verdict::Allow,
+            _ => Verdict::Deny,
+        }
+    }
+
+    /// Whether the pair's requests are decided one by one. The verdict on a connection is then that on a caller whose
+    /// requests cannot be read.
+    pub fn has_path_intention(&self, source: &str, service: &str) -> bool {
+        self.http.entries.permissions(source, service).is_some()
+    }
+
+    pub fn audits(&self, service: &str) -> bool {
+        self.services.get(service).is_some_and(|entry| entry.service.audit)
+    }
+}
+
+impl Identities {
+    pub fn new<'a>(identities: impl IntoIterator<Item = &'a Arc<Identity>>) -> Self {
+        let mut all = Self::default();
+        for identity in identities {
+            all.by_name.insert(Arc::clone(&identity.name), Arc::clone(identity));
+            all.by_server_name.insert(server_name(&identity.name), Arc::clone(identity));
+        }
+        all
+    }
+
+    pub fn get(&self, name: &str) -> Option<&Arc<Identity>> {
+        self.by_name.get(name)
+    }
+
+    pub fn by_server_name(&self, name: &str) -> Option<&Arc<Identity>> {
+        self.by_server_name.get(name)
+    }
+
+    pub fn is_current(&self, identity: &Arc<Identity>) -> bool {
+        self.get(&identity.name).is_some_and(|current| Arc::ptr_eq(current, identity))
+    }
+}
+
+/// How an instance is listed that takes connections at all ports of an address.
+pub fn every_port(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip(), 0)
+}
+
+/// The address of an instance that a caller has dialled at `port`.
+pub fn at_port(listed: SocketAddr, port: u16) -> SocketAddr {
+    if listed.port() == 0 { SocketAddr::new(listed.ip(), port) } else { listed }
+}

@@ -1,0 +1,8 @@
+//! Whole processes, with allocations that share their test's network namespace. They need root.
+
+mod certificates;
+mod compatibility;
+mod explicit;
+mod harness;
+mod http;
+mod steered;

@@ -1,0 +1,170 @@
+//! The record layer of an established TLS 1.3 connection (RFC 8446 section 5), with key updates (section 4.6.3).
+
+use ring::aead::{self, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use rustls::client::ClientConnectionData;
+use rustls::kernel::KernelConnection;
+use rustls::server::ServerConnectionData;
+use rustls::{AlertDescription, ConnectionTrafficSecrets, ExtractedSecrets};
+use std::io;
+
+pub const HEADER_BYTES: usize = 5;
+const TAG_BYTES: usize = 16;
+/// What a record adds to its content: the header, the content's type and the tag.
+pub const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
+pub const CONTENT_BYTES_MAX: usize = 1 << 14;
+/// The longest record that a peer may send.
+pub const RECORD_BYTES_MAX: usize = HEADER_BYTES + CONTENT_BYTES_MAX + 256;
+
+pub const ALERT: u8 = 21;
+pub const HANDSHAKE: u8 = 22;
+pub const APPLICATION_DATA: u8 = 23;
+
+const NEW_SESSION_TICKET: u8 = 4;
+const KEY_UPDATE: u8 = 24;
+/// A key update that does not ask for one in return.
+const KEY_UPDATE_MESSAGE: [u8; 5] = [KEY_UPDATE, 0, 0, 1, 0];
+pub const CLOSE_NOTIFY: [u8; 2] = [1, 0];
+
+/// AES-GCM is safe for 2^24.5 records with one key (section 5.5).
+const RECORDS_PER_KEY: u64 = if cfg!(test) { 64 } else { 1 << 23 };
+
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    #[error("received an invalid TLS record")]
+    Invalid,
+    #[error("failed to decrypt a TLS record")]
+    Decrypt,
+    #[error("failed to derive a TLS key")]
+    Key,
+    #[error("the peer sent the TLS alert {0:?}")]
+    Alert(AlertDescription),
+}
+
+/// Derives the next keys.
+pub enum KeySchedule {
+    Client(KernelConnection<ClientConnectionData>),
+    Server(KernelConnection<ServerConnectionData>),
+}
+
+/// The keys of both directions.
+pub struct Cipher {
+    schedule: KeySchedule,
+    tx: Key,
+    rx: Key,
+    is_update_requested: bool,
+    /// What is still to come of a session ticket that spans records.
+    ticket_bytes_left: usize,
+}
+
+struct Key {
+    key: LessSafeKey,
+    iv: [u8; NONCE_LEN],
+    sequence: u64,
+}
+
+impl From<RecordError> for io::Error {
+    fn from(error: RecordError) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
+    }
+}
+
+/// The length of the record that `bytes` begin with, including its header. `None` if the header is incomplete.
+pub fn length_of(bytes: &[u8]) -> Result<Option<usize>, RecordError> {
+    let Some([kind, _, _, high, low]) = bytes.first_chunk() else { return Ok(None) };
+    let length = HEADER_BYTES + usize::from(u16::from_be_bytes([*high, *low]));
+    let is_valid = (20..=APPLICATION_DATA).contains(kind) && length <= RECORD_BYTES_MAX;
+    if is_valid { Ok(Some(length)) } else { Err(RecordError::Invalid) }
+}
+
+impl Cipher {
+    pub fn new(secrets: ExtractedSecrets, schedule: KeySchedule) -> Result<Self, RecordError> {
+        let (tx, rx) = (Key::new(secrets.tx)?, Key::new(secrets.rx)?);
+        Ok(Self { schedule, tx, rx, is_update_requested: false, ticket_bytes_left: 0 })
+    }
+
+    /// Makes a record of `length` bytes of content that follow the room for its header. Returns the record's length.
+    pub fn seal(&mut self, record: &mut [u8], kind: u8, length: usize) -> usize {
+        let [high, low] = ((length + OVERHEAD_BYTES - HEADER_BYTES) as u16).to_be_bytes();
+        let header = [APPLICATION_DATA, 3, 3, high, low];
+        record[..HEADER_BYTES].copy_from_slice(&header);
+        let (content, rest) = record[HEADER_BYTES..].split_at_mut(length + 1);
+        content[length] = kind;
+        let nonce = self.tx.next_nonce();
+        let tag = self.tx.key.seal_in_place_separate_tag(nonce, Aad::from(header), content);
+        rest[..TAG_BYTES].copy_from_slice(tag.expect("a record is far below the cipher's limit").as_ref());
+        length + OVERHEAD_BYTES
+    }
+
+    /// Decrypts the record that takes `bytes[start..]`, and moves its content to the front of `bytes` in the same pass.
+    /// Returns the content's type and length.
+    pub fn open(&mut self, bytes: &mut [u8], start: usize) -> Result<(u8, usize), RecordError> {
+        let header: [u8; HEADER_BYTES] = *bytes[start..].first_chunk().ok_or(RecordError::Invalid)?;
+        let nonce = self.rx.next_nonce();
+        let opened = self.rx.key.open_within(nonce, Aad::from(header), bytes, start + HEADER_BYTES..);
+        let padded = opened.map_err(|_| RecordError::Decrypt)?;
+        let length = padded.iter().rposition(|byte| *byte != 0).filter(|length| *length <= CONTENT_BYTES_MAX);
+        length.map(|length| (padded[length], length)).ok_or(RecordError::Invalid)
+    }
+
+    pub fn is_update_due(&self) -> bool {
+        self.is_update_requested || self.tx.sequence >= RECORDS_PER_KEY
+    }
+
+    /// Writes the record that announces the next key, and changes to that key. Returns the record's length.
+    pub fn seal_key_update(&mut self, record: &mut [u8]) -> Result<usize, RecordError> {
+        let next = match &mut self.schedule {
+            KeySchedule::Client(schedule) => schedule.update_tx_secret(),
+            KeySchedule::Server(schedule) => schedule.update_tx_secret(),
+        };
+        let next = Key::new(next.map_err(|_| RecordError::Key)?)?;
+        record[HEADER_BYTES..][..KEY_UPDATE_MESSAGE.len()].copy_from_slice(&KEY_UPDATE_MESSAGE);
+        let length = self.seal(record, HANDSHAKE, KEY_UPDATE_MESSAGE.len());
+        (self.tx, self.is_update_requested) = (next, false);
+        Ok(length)
+    }
+
+    /// Handles the content of a handshake record. Session tickets are ignored, as sessions are never resumed.
+    pub fn on_handshake(&mut self, mut messages: &[u8]) -> Result<(), RecordError> {
+        loop {
+            let skipped = self.ticket_bytes_left.min(messages.len());
+            self.ticket_bytes_left -= skipped;
+            match (&messages[skipped..], &mut self.schedule) {
+                ([], _) => return Ok(()),
+                ([NEW_SESSION_TICKET, a, b, c, rest @ ..], KeySchedule::Client(_)) => {
+                    self.ticket_bytes_left = u32::from_be_bytes([0, *a, *b, *c]) as usize;
+                    messages = rest;
+                }
+                ([KEY_UPDATE, 0, 0, 1, request @ (0 | 1)], schedule) => {
+                    let next = match schedule {
+                        KeySchedule::Client(schedule) => schedule.update_rx_secret(),
+                        KeySchedule::Server(schedule) => schedule.update_rx_secret(),
+                    };
+                    self.rx = Key::new(next.map_err(|_| RecordError::Key)?)?;
+                    self.is_update_requested |= *request == 1;
+                    return Ok(());
+                }
+                _ => return Err(RecordError::Invalid),
+            }
+        }
+    }
+}
+
+impl Key {
+    fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Result<Self, RecordError> {
+        let (algorithm, key, iv) = match secrets {
+            ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&aead::AES_128_GCM, key, iv),
+            ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&aead::AES_256_GCM, key, iv),
+            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&aead::CHACHA20_POLY1305, key, iv),
+            _ => return Err(RecordError::Key),
+        };
+        let key = UnboundKey::new(algorithm, key.as_ref()).map_err(|_| RecordError::Key)?;
+        Ok(Self { key: LessSafeKey::new(key), iv: iv.as_ref().try_into().map_err(|_| RecordError::Key)?, sequence })
+    }
+
+    fn next_nonce(&mut self) -> Nonce {
+        let mut nonce = self.iv;
+        nonce[NONCE_LEN - 8..].iter_mut().zip(self.sequence.to_be_bytes()).for_each(|(byte, count)| *byte ^= count);
+        self.sequence += 1;
+        Nonce::assume_unique_for_key(nonce)
+    }
+}

@@ -1,0 +1,168 @@
+//! The frames of a tunnel. Each is one TLS record, whose last byte is the frame's kind.
+//!
+//! ```text
+//! client: Open ─────────> Data … Fin or Reset, then the next Open
+//! server:       Answer ─> Data … Fin or Reset
+//! ```
+//!
+//! A `Reset` may follow a `Fin`, and is ignored if the receiver is done with that connection.
+
+use crate::tls::record::RecordError;
+use std::net::{IpAddr, SocketAddr};
+
+pub const DATA: u8 = 0;
+const OPEN: u8 = 1;
+const ANSWER: u8 = 2;
+const FIN: u8 = 3;
+const RESET: u8 = 4;
+
+/// The longest frame that is no data.
+pub const CONTROL_BYTES_MAX: usize = 2 * (1 + 16 + 2) + 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Frame {
+    Open(Open),
+    Answer(Answer),
+    /// The sender has no more data for this connection.
+    Fin,
+    /// The sender's end of the connection has failed.
+    Reset,
+}
+
+/// Begins a connection. Receivers ignore bytes after the fields that they know.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Open {
+    /// The instance. `None` at a listener that has only one.
+    pub target: Option<SocketAddr>,
+    /// The caller, if it is an allocation with an address of its own.
+    pub source: Option<SocketAddr>,
+    /// Whether the caller has dialled an IPv6 address.
+    pub is_ipv6: bool,
+}
+
+/// The first three are also the status byte of [`crate::tls::Protocol::Single`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Answer {
+    #[error("the instance has accepted the connection")]
+    Accepted = 0,
+    #[error("denied by intentions")]
+    Denied = 1,
+    #[error("its proxy failed to connect to its local service")]
+    Unreachable = 2,
+    #[error("its node does not know the instance, or has no intentions yet")]
+    NotReady = 3,
+    #[error("its node has another service at that address")]
+    WrongTarget = 4,
+    #[error("this node's certificate has expired; check its clock, and that it reaches the servers")]
+    Expired = 5,
+    #[error("the caller's address belongs to another node")]
+    ForgedSource = 6,
+}
+
+impl Answer {
+    /// A reason that only a later release knows is [`Self::Unreachable`].
+    pub fn from_byte(byte: u8) -> Self {
+        let known =
+            [Self::Accepted, Self::Denied, Self::NotReady, Self::WrongTarget, Self::Expired, Self::ForgedSource];
+        known.into_iter().find(|answer| *answer as u8 == byte).unwrap_or(Self::Unreachable)
+    }
+}
+
+impl Frame {
+    /// Returns the frame's length.
+    pub fn encode(self, space: &mut [u8]) -> usize {
+        let mut length = 0;
+        let mut put = |bytes: &[u8]| {
+            space[length..][..bytes.len()].copy_from_slice(bytes);
+            length += bytes.len();
+        };
+        match self {
+            Self::Open(Open { target, source, is_ipv6 }) => {
+                put(&[u8::from(is_ipv6)]);
+                put_address(target, &mut put);
+                put_address(source, &mut put);
+                put(&[OPEN]);
+            }
+            Self::Answer(answer) => put(&[answer as u8, ANSWER]),
+            Self::Fin => put(&[FIN]),
+            Self::Reset => put(&[RESET]),
+        }
+        length
+    }
+
+    pub fn decode(frame: &[u8]) -> Result<Self, RecordError> {
+        match frame {
+            [flags, fields @ .., OPEN] => {
+                let mut rest = fields;
+                let (target, source) = (take_address(&mut rest)?, take_address(&mut rest)?);
+                Ok(Self::Open(Open { target, source, is_ipv6: flags & 1 != 0 }))
+            }
+            [answer, .., ANSWER] => Ok(Self::Answer(Answer::from_byte(*answer))),
+            [FIN] => Ok(Self::Fin),
+            [RESET] => Ok(Self::Reset),
+            _ => Err(RecordError::Invalid),
+        }
+    }
+}
+
+fn put_address(address: Option<SocketAddr>, put: &mut impl FnMut(&[u8])) {
+    let Some(address) = address else { return put(&[0]) };
+    put(&[if address.is_ipv4() { 4 } else { 6 }]);
+    match address.ip() {
+        IpAddr::V4(ip) => put(&ip.octets()),
+        IpAddr::V6(ip) => put(&ip.octets()),
+    }
+    put(&address.port().to_be_bytes());
+}
+
+fn take_address(rest: &mut &[u8]) -> Result<Option<SocketAddr>, RecordError> {
+    let ip = match take(rest)? {
+        [0] => return Ok(None),
+        [4] => IpAddr::from(take::<4>(rest)?),
+        [6] => IpAddr::from(take::<16>(rest)?),
+        _ => return Err(RecordError::Invalid),
+    };
+    Ok(Some(SocketAddr::new(ip, u16::from_be_bytes(take(rest)?))))
+}
+
+fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], RecordError> {
+    let (taken, left) = rest.split_first_chunk().ok_or(RecordError::Invalid)?;
+    *rest = left;
+    Ok(*taken)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encoded(frame: Frame) -> Vec<u8> {
+        let mut space = [0; CONTROL_BYTES_MAX];
+        let length = frame.encode(&mut space);
+        space[..length].to_vec()
+    }
+
+    #[test]
+    fn frames_round_trip() {
+        let (v4, v6) = ("10.64.0.2:80".parse().ok(), "[fd00::1]:65535".parse().ok());
+        let opens = [(None, None, false), (v4, v6, false), (v6, v6, true)];
+        let opens = opens.map(|(target, source, is_ipv6)| Frame::Open(Open { target, source, is_ipv6 }));
+        let answers = (0..=6).map(|byte| Frame::Answer(Answer::from_byte(byte)));
+        for frame in opens.into_iter().chain(answers).chain([Frame::Fin, Frame::Reset]) {
+            assert_eq!(Frame::decode(&encoded(frame)).ok(), Some(frame));
+        }
+    }
+
+    #[test]
+    fn a_later_release_may_add_fields_and_reasons_but_not_omit_any() {
+        let open = Frame::Open(Open { target: "10.64.0.2:80".parse().ok(), ..Open::default() });
+        let bytes = encoded(open);
+        assert_eq!(bytes, [0, 4, 10, 64, 0, 2, 0, 80, 0, OPEN]);
+        let fields = &bytes[..bytes.len() - 1];
+        assert_eq!(Frame::decode(&[fields, b"more", &[OPEN]].concat()).ok(), Some(open));
+        assert_eq!(Frame::decode(&[200, ANSWER]).ok(), Some(Frame::Answer(Answer::Unreachable)));
+        for length in 0..fields.len() {
+            assert!(Frame::decode(&[&fields[..length], &[OPEN]].concat()).is_err(), "{length}");
+        }
+        assert!(Frame::decode(&[]).is_err() && Frame::decode(&[9]).is_err());
+    }
+}

@@ -1,0 +1,146 @@
+//! What is to be sent into a tunnel. Data is read straight to its place in the records, and encrypted there.
+
+use crate::net::Buffer;
+use crate::net::socket::{self, Received};
+use crate::tls::Protocol;
+use crate::tls::record::{self, CONTENT_BYTES_MAX, Cipher, HEADER_BYTES, OVERHEAD_BYTES};
+use crate::tunnel::frame::{CONTROL_BYTES_MAX, DATA, Frame};
+use rustix::net::{RecvAncillaryBuffer, RecvFlags, recvmsg};
+use std::io::{self, IoSliceMut};
+use std::ops::Range;
+use std::task::{Context, Poll, ready};
+use tokio::net::TcpStream;
+
+/// The space that a full record takes.
+const SLOT_BYTES: usize = CONTENT_BYTES_MAX + OVERHEAD_BYTES;
+const SLOTS_PER_READ: usize = 8;
+/// Kept free of data, for a key update and the frames that end a connection.
+const RESERVED_BYTES: usize = 4 * (CONTROL_BYTES_MAX + OVERHEAD_BYTES);
+
+pub struct Output {
+    buffer: Buffer,
+    sealed: Range<usize>,
+    /// The length of the data in the record after `sealed`, which may still grow.
+    unsealed: usize,
+    is_framed: bool,
+}
+
+impl Output {
+    pub fn new(protocol: Protocol) -> Self {
+        Self { buffer: Buffer::default(), sealed: 0..0, unsealed: 0, is_framed: protocol == Protocol::Tunnel }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.sealed.is_empty() && self.unsealed == 0
+    }
+
+    /// Whether more data can be added before a flush.
+    pub fn has_room(&self) -> bool {
+        self.buffer.is_empty() || self.sealed.end + SLOT_BYTES + RESERVED_BYTES <= self.buffer.len()
+    }
+
+    /// Adds what one system call reads. There has to be room.
+    pub fn read(&mut self, from: &TcpStream, cipher: &mut Cipher) -> io::Result<Received> {
+        self.seal_data(cipher);
+        let received = self.receive(from);
+        let mut left = received.as_ref().map_or(0, |received| received.length);
+        while left > 0 {
+            self.unsealed = left.min(self.data_bytes_max());
+            left -= self.unsealed;
+            self.seal_data(cipher);
+        }
+        self.release_if_empty();
+        self.update_key_if_due(cipher)?;
+        received
+    }
+
+    fn receive(&mut self, from: &TcpStream) -> io::Result<Received> {
+        self.buffer.acquire();
+        let (end, data_bytes_max) = (self.buffer.len() - RESERVED_BYTES, self.data_bytes_max());
+        let mut slots = self.buffer[self.sealed.end..end].chunks_exact_mut(SLOT_BYTES);
+        let count = slots.len().min(SLOTS_PER_READ);
+        let mut parts: [IoSliceMut<'_>; SLOTS_PER_READ] = std::array::from_fn(|_| {
+            IoSliceMut::new(slots.next().map(|slot| &mut slot[HEADER_BYTES..][..data_bytes_max]).unwrap_or_default())
+        });
+        let message = recvmsg(from, &mut parts[..count], &mut RecvAncillaryBuffer::default(), RecvFlags::empty())?;
+        Ok(Received { length: message.bytes, room: count * data_bytes_max })
+    }
+
+    /// Adds as much of `data` as fits, and returns how much that is.
+    pub fn write(&mut self, data: &[u8], cipher: &mut Cipher) -> io::Result<usize> {
+        let mut written = 0;
+        while written < data.len() && self.has_room() {
+            self.buffer.acquire();
+            let length = (data.len() - written).min(self.data_bytes_max() - self.unsealed);
+            let start = self.sealed.end + HEADER_BYTES + self.unsealed;
+            self.buffer[start..][..length].copy_from_slice(&data[written..][..length]);
+            (written, self.unsealed) = (written + length, self.unsealed + length);
+            if self.unsealed == self.data_bytes_max() {
+                self.seal_data(cipher);
+            }
+        }
+        self.update_key_if_due(cipher)?;
+        Ok(written)
+    }
+
+    pub fn push_frame(&mut self, frame: Frame, cipher: &mut Cipher) {
+        self.push(cipher, record::APPLICATION_DATA, |space| frame.encode(space));
+    }
+
+    pub fn push_close_notify(&mut self, cipher: &mut Cipher) {
+        self.push(cipher, record::ALERT, |space| {
+            space[..record::CLOSE_NOTIFY.len()].copy_from_slice(&record::CLOSE_NOTIFY);
+            record::CLOSE_NOTIFY.len()
+        });
+    }
+
+    pub fn poll_flush(&mut self, to: &TcpStream, cx: &mut Context<'_>, cipher: &mut Cipher) -> Poll<io::Result<()>> {
+        self.seal_data(cipher);
+        while !self.sealed.is_empty() {
+            self.sealed.start += ready!(socket::poll_write(to, cx, &self.buffer[self.sealed.clone()]))?;
+        }
+        self.release_if_empty();
+        Poll::Ready(Ok(()))
+    }
+
+    fn push(&mut self, cipher: &mut Cipher, kind: u8, encode: impl FnOnce(&mut [u8]) -> usize) {
+        self.seal_data(cipher);
+        self.buffer.acquire();
+        let record = &mut self.buffer[self.sealed.end..];
+        let length = encode(&mut record[HEADER_BYTES..]);
+        self.sealed.end += cipher.seal(record, kind, length);
+    }
+
+    fn seal_data(&mut self, cipher: &mut Cipher) {
+        let length = std::mem::take(&mut self.unsealed);
+        if length > 0 {
+            let record = &mut self.buffer[self.sealed.end..];
+            // Without frames, the content's type takes this place.
+            record[HEADER_BYTES + length] = DATA;
+            self.sealed.end += cipher.seal(record, record::APPLICATION_DATA, length + usize::from(self.is_framed));
+        }
+    }
+
+    /// A peer can ask for any number of updates, so none is added while the reserve is in use.
+    fn update_key_if_due(&mut self, cipher: &mut Cipher) -> io::Result<()> {
+        if cipher.is_update_due() {
+            self.seal_data(cipher);
+            self.buffer.acquire();
+            if self.sealed.end + RESERVED_BYTES <= self.buffer.len() {
+                self.sealed.end += cipher.seal_key_update(&mut self.buffer[self.sealed.end..])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn data_bytes_max(&self) -> usize {
+        CONTENT_BYTES_MAX - usize::from(self.is_framed)
+    }
+
+    fn release_if_empty(&mut self) {
+        if self.is_empty() {
+            self.sealed = 0..0;
+            self.buffer.release();
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The threads that serve connections, one for each core. A connection stays on one of them, with its tunnel.
+//!
+//! Each listening socket is watched by one worker, which passes connections on while another has clearly fewer. So an
+//! allocation costs the same however many cores there are, and can still use all of them.
+
+mod connections;
+mod listener;
+
+pub use connections::{Activity, Connection};
+pub use listener::{Callers, Listener, Purpose};
+
+use crate::counters::Counters;
+use crate::http::{HttpEngine, HttpState, serve_listener};
+use crate::inbound::{serve_exposed, serve_tunnel};
+use crate::outbound::{Caller, Dialer, serve_steered, serve_upstream};
+use crate::protocol::ProxyOptions;
+use crate::shared::Shared;
+use crate::tables::Destination;
+use bpf_loader::Steered;
+use connections::Connections;
+use foldhash::HashMap;
+use listener::Incoming;
+use std::cell::{Cell, RefCell};
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::thread;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, LocalOptions};
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
+use tokio::time::{MissedTickBehavior, interval};
+
+const WORKERS_MAX: usize = 16;
+
+/// The control thread's handle. Dropping it ends the workers and their connections.
+pub struct Workers {
+    mailboxes: Arc<[Mailbox]>,
+    next: Cell<usize>,
+}
+
+/// What other threads see of a worker. It has a cache line of its own.
+#[repr(align(128))]
+struct Mailbox {
+    commands: mpsc::UnboundedSender<Command>,
+    connections: AtomicUsize,
+    listeners: AtomicUsize,
+    counters: Counters,
+}
+
+enum Command {
+    Listen(Arc<Listener>, TcpListener),
+    Serve(Incoming),
+    Drain,
+    Stop,
+}
+
+pub struct Worker {
+    pub shared: Arc<Shared>,
+    pub dialer: Rc<Dialer>,
+    pub http: HttpEngine,
+    mailboxes: Arc<[Mailbox]>,
+    index: usize,
+    connections: Rc<Connections>,
+    callers: RefCell<CallerCache>,
+    seed: Cell<u64>,
+}
+
+/// By the listener's address in memory, which its entry keeps in use, and the cgroup if that matters.
+type CallerCache = HashMap<(usize, Option<u64>), (Arc<Listener>, Rc<Caller>)>;
+
+/// A connection that a worker serves.
+pub struct Accepted<'a> {
+    pub socket: TcpStream,
+    pub peer: SocketAddr,
+    pub listener: &'a Arc<Listener>,
+    pub connection: &'a Connection,
+}
+
+/// Counts a connection for its worker until it is dropped.
+struct Counted(Rc<Worker>);
+
+impl Workers {
+    pub fn start(shared: &Arc<Shared>, http: &HttpState) -> io::Result<Self> {
+        let count = thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX);
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..count).map(|_| mpsc::unbounded_channel()).unzip();
+        let mailbox =
+            |commands| Mailbox { commands, connections: 0.into(), listeners: 0.into(), counters: Counters::default() };
+        let workers = Self { mailboxes: senders.into_iter().map(mailbox).collect(), next: Cell::new(0) };
+        for (index, commands) in receivers.into_iter().enumerate() {
+            let (shared, http, mailboxes) = (Arc::clone(shared), http.clone(), Arc::clone(&workers.mailboxes));
+            let (report, started) = std::sync::mpsc::channel();
+            thread::Builder::new().name("worker".to_owned()).spawn(move || {
+                match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
+                    Ok(runtime) => {
+                        drop(report);
+                        runtime.block_on(async { Worker::new(shared, http, mailboxes, index).run(commands).await });
+                    }
+                    Err(error) => drop(report.send(error)),
+                }
+            })?;
+            started.recv().map_or(Ok(()), Err)?;
+        }
+        Ok(workers)
+    }
+
+    /// Has the socket served until the listener is closed.
+    pub fn listen(&self, listener: Arc<Listener>, socket: TcpListener) {
+        let mailbox = &self.mailboxes[self.next.replace((self.next.get() + 1) % self.mailboxes.len())];
+        mailbox.listeners.fetch_add(1, Relaxed);
+        mailbox.send(Command::Listen(listener, socket));
+    }
+
+    /// Ends the connections that are between two requests or two uses.
+    pub fn drain(&self) {
+        self.mailboxes.iter().for_each(|mailbox| mailbox.send(Command::Drain));
+    }
+
+    /// Whether no listener and no connection is left.
+    pub fn are_done(&self) -> bool {
+        // In this order, as a listener may add a connection to any worker.
+        self.mailboxes.iter().all(|mailbox| mailbox.listeners.load(Acquire) == 0)
+            && self.mailboxes.iter().all(|mailbox| mailbox.connections.load(Relaxed) == 0)
+    }
+
+    pub fn counters(&self) -> impl Iterator<Item = &Counters> {
+        self.mailboxes.iter().map(|mailbox| &mailbox.counters)
+    }
+}
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        self.mailboxes.iter().for_each(|mailbox| mailbox.send(Command::Stop));
+    }
+}
+
+impl Mailbox {
+    fn send(&self, command: Command) {
+        // It fails only after the worker was stopped.
+        let _ = self.commands.send(command);
+    }
+}
+
+impl Worker {
+    fn new(shared: Arc<Shared>, http: HttpState, mailboxes: Arc<[Mailbox]>, index: usize) -> Rc<Self> {
+        let dialer = Rc::new(Dialer::new(Arc::clone(&shared)));
+        Rc::new(Self {
+            shared,
+            http: HttpEngine::new(http, Rc::clone(&dialer)),
+            dialer,
+            mailboxes,
+            index,
+            connections: Rc::default(),
+            callers: RefCell::default(),
+            // Random, so that nodes do not choose the same instances.
+            seed: Cell::new(RandomState::new().hash_one(index)),
+        })
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.mailboxes[self.index].counters
+    }
+
+    /// Differs at each call.
+    pub fn seed(&self) -> u64 {
+        // An odd step far from those of the generator that this seeds.
+        self.seed.replace(self.seed.get().wrapping_add(0xd134_2543_de82_ef95))
+    }
+
+    /// Whether the instance's node has to look at each request, if that is this node.
+    pub fn needs_engine(&self, destination: &Destination) -> bool {
+        let tables = self.shared.tables.borrow();
+        let mut targets = tables.local.targets_at(destination.instance.address).iter();
+        targets.any(|local| {
+            local.target.external.is_some() || self.http.authorizes(&local.protection.service, &ProxyOptions::default())
+        })
+    }
+
+    /// Who has connected to a listener.
+    pub fn caller(&self, listener: &Arc<Listener>, steered: Option<&Steered>) -> Rc<Caller> {
+        let cgroup = match (&listener.purpose, steered) {
+            (Purpose::Steered(callers), Some(Steered { cgroup, .. })) if callers.by_cgroup.contains_key(cgroup) => {
+                Some(*cgroup)
+            }
+            _ => None,
+        };
+        let mut callers = self.callers.borrow_mut();
+        let (_, caller) = callers.entry((Arc::as_ptr(listener).addr(), cgroup)).or_insert_with(|| {
+            let address = steered.map(|steered| steered.source.into());
+            (Arc::clone(listener), Rc::new(Caller { address, ..listener.caller(cgroup, self.seed()) }))
+        });
+        Rc::clone(caller)
+    }
+
+    async fn run(self: Rc<Self>, mut commands: mpsc::UnboundedReceiver<Command>) {
+        spawn_local(Rc::clone(&self).maintain());
+        while let Some(command) = commands.recv().await {
+            match command {
+                Command::Listen(listener, socket) => drop(spawn_local(Rc::clone(&self).listen(listener, socket))),
+                Command::Serve(incoming) => self.serve(incoming),
+                Command::Drain => {
+                    self.http.drain();
+                    self.connections.close_idle();
+                }
+                Command::Stop => return,
+            }
+        }
+    }
+
+    async fn maintain(self: Rc<Self>) {
+        let mut seconds = interval(Duration::from_secs(1));
+        seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            seconds.tick().await;
+            let tables = self.shared.tables();
+            self.connections.on_second(&self.shared, &tables);
+            self.http.on_second();
+            self.dialer.pool.on_second(&tables.identities);
+            self.callers.borrow_mut().retain(|_, (listener, _)| !listener.is_closed());
+        }
+    }
+
+    async fn listen(self: Rc<Self>, listener: Arc<Listener>, socket: TcpListener) {
+        if let Err(error) = listener.accept(socket, |incoming| self.dispatch(incoming)).await {
+            drivers::complain!("failed to watch a listening socket: {error}");
+        }
+        self.mailboxes[self.index].listeners.fetch_sub(1, Release);
+    }
+
+    fn dispatch(self: &Rc<Self>, incoming: Incoming) {
+        let load = |index: usize| self.mailboxes[index].connections.load(Relaxed);
+        let (least, index) = (0..self.mailboxes.len()).map(|index| (load(index), index)).min().unwrap_or_default();
+        // Passing a connection on wakes another thread, which a small difference is not worth.
+        if load(self.index) <= least + least / 8 {
+            self.mailboxes[self.index].connections.fetch_add(1, Relaxed);
+            return self.serve(incoming);
+        }
+        self.mailboxes[index].connections.fetch_add(1, Relaxed);
+        self.mailboxes[index].send(Command::Serve(incoming));
+    }
+
+    fn serve(self: &Rc<Self>, Incoming { socket, peer, listener, permit }: Incoming) {
+        let worker = Counted(Rc::clone(self));
+        self.connections.spawn(Arc::clone(&listener.netns), |connection| async move {
+            let (worker, _permit) = (worker, permit);
+            let Ok(socket) = TcpStream::from_std(socket.into()) else { return };
+            worker.0.serve_accepted(Accepted { socket, peer, listener: &listener, connection: &connection }).await;
+        });
+    }
+
+    /// Each kind has its own allocation, so that a task is only as large as its kind needs.
+    async fn serve_accepted(&self, accepted: Accepted<'_>) {
+        let listener = accepted.listener;
+        match &listener.purpose {
+            Purpose::Tunnels(_) => Box::pin(serve_tunnel(self, accepted, None)).await,
+            Purpose::Inbound(sidecar) => Box::pin(serve_tunnel(self, accepted, Some(sidecar))).await,
+            Purpose::Steered(_) => Box::pin(serve_steered(self, accepted)).await,
+            Purpose::Outbound(upstream) => Box::pin(serve_upstream(self, accepted, &upstream.destination)).await,
+            Purpose::Exposed(exposed) => Box::pin(serve_exposed(accepted, exposed)).await,
+            Purpose::Http(http) => Box::pin(serve_listener(self, accepted, http)).await,
+        }
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.mailboxes[self.0.index].connections.fetch_sub(1, Relaxed);
+    }
+}
