@@ -20,8 +20,9 @@
 //! | [`net`] | the data path: BPF maps, uplink, overlay, network namespaces |
 //! | [`allocs`] | allocations and their tasks, files and volumes |
 //! | `registry` | services that programs register through Consul's API |
+//! | `traffic` | traffic and resource usage: collecting them, and reporting them to the servers |
 //! | `http` | the HTTP APIs and metrics |
-//! | `lifecycle`, [`preflight`], [`doctor`], `purge` | the node's start, shutdown and removal |
+//! | `lifecycle`, [`preflight`], [`doctor`], [`handover`], `purge` | the node's start, shutdown, move and removal |
 //! | `runtime` | starts all of these, and gives each the handles that it needs |
 //!
 //! Each piece of state is owned by one task: the session owns its stream and the choice of server, the manager the
@@ -39,6 +40,7 @@ pub mod config;
 pub mod daemons;
 pub mod datapath;
 pub mod doctor;
+pub mod handover;
 mod http;
 mod lifecycle;
 pub mod net;
@@ -47,15 +49,22 @@ pub mod preflight;
 mod purge;
 mod registry;
 mod runtime;
+mod traffic;
 pub mod util;
 
 pub use self::config::{
-    AgentConfig, CniDirectories, GcLimits, HostLabel, LifecycleConfig, NetworkRule, NodeLimits, Recursion, Telemetry,
-    VaultConfig,
+    AgentConfig, AgentMode, CniDirectories, DynamicVolumes, GcLimits, HostLabel, JoinRequest, LifecycleConfig,
+    NetworkRule, NodeLimits, Recursion, Telemetry, VaultConfig,
 };
+pub use self::config::{ConsulConfig, Definition, NomadServerPorts, ScriptChecks};
 pub use drivers::daemon::DaemonDir;
 pub use drivers::{DockerOptions, RegistryCredentials};
-pub use http::{ApiState, Reloader, router, with_metrics};
-pub use ingress::{ExternalAuth, Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy};
+pub use http::{ApiState, Reloader, merge_with_server, router, with_metrics};
+pub use http_util::{ListenerOptions, UnixSocket};
+pub use ingress::{
+    ExternalAuth, Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy, Tracing as IngressTracing,
+};
+pub use pki::{JoinCertificate, JoinKey, JoinSecrets};
 pub use purge::{PurgeError, check_data, detach, kill_tasks, purge, purge_node};
-pub use runtime::{Agent, AgentError, hidden_main, run};
+pub use registry::DefinitionError;
+pub use runtime::{Agent, AgentError, Ended, Stop, hidden_main, run};

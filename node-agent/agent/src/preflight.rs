@@ -75,20 +75,33 @@ pub fn check(config: &AgentConfig) -> Result<(), PreflightError> {
     check_values(config)?;
     check_machine(config)?;
     let data_dir = DataDir::inspect(&config.data_dir)?;
-    if config.token.is_none() && !data_dir.has_certificate() {
+    // In compatibility mode, the agent waits in the background and says why it cannot join.
+    let may_join = config.token.is_some() || !config.join_secrets.is_empty() || config.compatibility_mode;
+    if !may_join && !data_dir.has_certificate() {
         return Err(PreflightError::NoToken);
     }
     Ok(())
 }
 
 fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
-    if !is_label(&config.name) {
+    // Nomad and Consul name a node after its host by default, with the domain.
+    let is_host_name = || config.compatibility_mode && config.name.len() <= 253 && config.name.split('.').all(is_label);
+    if !is_label(&config.name) && !is_host_name() {
         return Err(PreflightError::Name(config.name.clone()));
     }
-    let listeners = config.http_bind.map(|address| ("http_bind", address)).into_iter();
-    for (key, address) in listeners.chain([("consul_bind", config.consul_bind)]) {
-        let checked = http_util::TlsFiles::check(config.http_tls.as_ref(), address, config.acl);
-        checked.map_err(|exposed| PreflightError::Exposed { key, exposed })?;
+    let exposed = |key| move |exposed| PreflightError::Exposed { key, exposed };
+    let needs_tokens = config.acl.protects_nomad_api();
+    config
+        .http_options
+        .check(config.http_bind, config.http_tls.as_ref(), needs_tokens)
+        .map_err(exposed("http_bind"))?;
+    let needs_tokens = config.acl.protects_consul_api();
+    config
+        .consul_options
+        .check(config.consul_bind, config.consul_tls(), needs_tokens)
+        .map_err(exposed("consul_bind"))?;
+    if let Some((address, tls)) = &config.consul_https {
+        config.consul_options.check(Some(*address), Some(tls), needs_tokens).map_err(exposed("consul_https"))?;
     }
     let mut ports: Vec<u16> = config.ingress.iter().flat_map(|own| own.addresses()).map(|own| own.port()).collect();
     ports.sort_unstable();
@@ -100,10 +113,10 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
             return Err(PreflightError::OwnDns { key, server });
         }
     }
-    if config.address.is_ipv6() {
+    if config.address.is_ipv6() && config.mode.has_data_path() {
         return Err(PreflightError::NotIpv4(config.address));
     }
-    if config.servers.is_empty() {
+    if config.servers.is_empty() && !config.compatibility_mode {
         return Err(PreflightError::NoServers);
     }
     Ok(())
@@ -111,24 +124,38 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
 
 /// Whether this agent would forward queries to itself.
 fn is_own_dns(config: &AgentConfig, server: SocketAddr) -> bool {
-    let (own, ip) = (config.dns_bind, server.ip());
-    let is_here = ip == own.ip() || own.ip().is_unspecified() && (ip.is_loopback() || ip == config.address);
-    is_here && server.port() == own.port()
+    let ip = server.ip();
+    config.dns_addresses().any(|own| {
+        let is_here = ip == own.ip() || own.ip().is_unspecified() && (ip.is_loopback() || ip == config.address);
+        is_here && server.port() == own.port()
+    })
 }
 
 fn check_machine(config: &AgentConfig) -> Result<(), PreflightError> {
+    if config.mode.has_data_path() {
+        check_data_path_support(config)?;
+    }
+    if config.mode.runs_tasks() && !config.supervisor.is_file() {
+        return Err(PreflightError::NoSupervisor(config.supervisor.clone()));
+    }
+    for files in config.http_tls.iter().chain(config.consul_https.iter().map(|(_, files)| files)) {
+        files.read().map_err(PreflightError::Tls)?;
+    }
+    check_addresses(config)
+}
+
+/// Whether this process, on this machine, can attach the data path.
+pub(crate) fn check_data_path_support(config: &AgentConfig) -> Result<(), PreflightError> {
     if !nix::unistd::geteuid().is_root() {
         return Err(PreflightError::NotRoot);
     }
-    check_kernel()?;
-    if !config.supervisor.is_file() {
-        return Err(PreflightError::NoSupervisor(config.supervisor.clone()));
+    if config.address.is_ipv6() {
+        return Err(PreflightError::NotIpv4(config.address));
     }
-    config.http_tls.as_ref().map(http_util::TlsFiles::read).transpose().map_err(PreflightError::Tls)?;
+    check_kernel()?;
     check_bpffs(&config.pin_root)?;
     config.uplink.as_deref().map_or(Ok(()), |uplink| check_uplink(uplink, config.address))?;
-    check_datapath(config)?;
-    check_addresses(config)
+    check_datapath(config)
 }
 
 fn check_uplink(name: &str, address: IpAddr) -> Result<(), PreflightError> {
@@ -159,6 +186,7 @@ fn check_datapath(config: &AgentConfig) -> Result<(), PreflightError> {
         cgroup_root,
         sizes: bpf_loader::Sizes::default(),
         snat_port_min: config.external_ports_from,
+        counting: bpf_loader::Counting::Packets,
         dns: None,
         features: bpf_loader::Features::default(),
     })?)
@@ -185,7 +213,10 @@ pub(crate) fn is_on_bpffs(pin_root: &Path) -> bool {
 
 fn check_addresses(config: &AgentConfig) -> Result<(), PreflightError> {
     let address = config.address;
-    UdpSocket::bind((address, 0)).map_err(|source| PreflightError::ForeignAddress { address, source })?;
+    // Without tunnels, the address may be one that a NAT translates.
+    if config.mode.has_data_path() {
+        UdpSocket::bind((address, 0)).map_err(|source| PreflightError::ForeignAddress { address, source })?;
+    }
     let in_use = |key, address| move |source| PreflightError::PortInUse { key, address, source };
     if let Some(http_bind) = config.http_bind {
         TcpListener::bind(http_bind).map_err(in_use("http_bind", http_bind))?;
@@ -194,8 +225,10 @@ fn check_addresses(config: &AgentConfig) -> Result<(), PreflightError> {
         // A resolver started by an earlier agent is already listening there.
         return Ok(());
     }
-    UdpSocket::bind(config.dns_bind).map_err(in_use("dns_bind", config.dns_bind))?;
-    TcpListener::bind(config.dns_bind).map_err(in_use("dns_bind", config.dns_bind))?;
+    if let Some(dns_bind) = config.dns_bind {
+        UdpSocket::bind(dns_bind).map_err(in_use("dns_bind", dns_bind))?;
+        TcpListener::bind(dns_bind).map_err(in_use("dns_bind", dns_bind))?;
+    }
     Ok(())
 }
 
@@ -216,7 +249,7 @@ mod tests {
         config.servers = vec!["127.0.0.1:4647".to_owned()];
         config.token = Some("mesh1.x".to_owned());
         config.http_bind = Some(([127, 0, 0, 1], 0).into());
-        config.dns_bind = ([127, 0, 0, 1], 0).into();
+        config.dns_bind = Some(([127, 0, 0, 1], 0).into());
         config
     }
 
@@ -230,16 +263,28 @@ mod tests {
     }
 
     #[test]
+    fn reduced_modes_need_no_bpf_and_compatibility_mode_no_servers() {
+        let dir = tempfile::tempdir().unwrap();
+        let base = AgentConfig { pin_root: "/tmp/pins".into(), address: [192, 0, 2, 1].into(), ..config(dir.path()) };
+        for mode in [crate::AgentMode::NoDataPath, crate::AgentMode::NoTasks] {
+            let alone = AgentConfig { mode, token: None, servers: Vec::new(), ..base.clone() };
+            assert!(matches!(check(&alone), Err(PreflightError::NoServers)));
+            check(&AgentConfig { compatibility_mode: true, ..alone }).unwrap();
+        }
+    }
+
+    #[test]
     fn every_error_names_its_key() {
         let in_use = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = in_use.local_addr().unwrap();
         let message = error_for(|config| config.http_bind = Some(address));
         assert!(message.starts_with("http_bind: ") && message.contains("`-http` or `ports`"), "{message}");
         assert!(error_for(|config| config.http_bind = Some(([0, 0, 0, 0], 4646).into())).contains("require TLS"));
-        assert!(error_for(|config| config.dns_bind = address).starts_with("dns_bind: "), "in use for TCP only");
-        assert!(error_for(|config| config.dns_consul = vec![config.dns_bind]).starts_with("dns.consul: "));
+        assert!(error_for(|config| config.dns_bind = Some(address)).starts_with("dns_bind: "), "in use for TCP only");
+        assert!(error_for(|config| config.dns_consul = config.dns_addresses().collect()).starts_with("dns.consul: "));
         assert!(
-            error_for(|config| config.dns_recursion.servers = vec![config.dns_bind]).starts_with("dns.recursors: ")
+            error_for(|config| config.dns_recursion.servers = config.dns_addresses().collect())
+                .starts_with("dns.recursors: ")
         );
         assert!(error_for(|config| config.uplink = Some("nosuch0".to_owned())).contains("`nosuch0`"));
         assert!(error_for(|config| config.uplink = Some("lo".to_owned())).contains("not an Ethernet interface"));

@@ -7,15 +7,15 @@
 
 use crate::allocs::cni::Cni;
 use crate::allocs::{csi, task_files};
-use crate::config::AgentConfig;
+use crate::config::{AgentConfig, AgentMode};
 use crate::daemons::{ingress, resolver, service_mesh};
-use crate::net;
 use crate::node::data_dir::{DataDir, DataDirError, task_dirs};
 use crate::node::store::{Store, StoreError};
+use crate::{net, preflight};
 use bpf_loader::one_line;
 use drivers::{HandleError, Isolation, TaskHandle, TaskSpec};
+use futures::future::join_all;
 use model::NodeId;
-use pki::Credentials;
 use std::collections::BTreeSet;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -72,6 +72,9 @@ pub fn other_nodes_hint(pin_root: &Path, own: Option<NodeId>) -> String {
 pub async fn purge(config: &AgentConfig) -> Result<(), PurgeError> {
     let data = DataDir::inspect(&config.data_dir)?;
     wait_for_agent_exit(&data).await?;
+    if !config.mode.runs_tasks() {
+        return Ok(());
+    }
     wait_for_networking_exit(&data).await;
     let engines = engines(config, &data);
     let mut leftovers = kill_tasks(&data).await;
@@ -113,11 +116,20 @@ pub async fn purge_node(config: &AgentConfig, id: NodeId) -> Result<(), PurgeErr
 
 /// Removes a node's network and cgroups. Returns what could not be removed.
 async fn remove_kernel_state(config: &AgentConfig, id: NodeId) -> Vec<String> {
-    let network = net::purge(id, &config.pin_root).await;
+    let network = if may_have_data_path(config, id) { net::purge(id, &config.pin_root).await } else { Ok(()) };
     let network = network.err().map(|error| format!("the network of node {id} ({})", one_line(&error)));
     let cgroups = drivers::cgroup::remove_node(&id.short());
     let cgroups = cgroups.err().map(|error| format!("cgroups of node {id} ({})", one_line(&error)));
     network.into_iter().chain(cgroups).collect()
+}
+
+fn may_have_data_path(config: &AgentConfig, id: NodeId) -> bool {
+    match config.mode {
+        AgentMode::Full => true,
+        _ if config.pin_root.join(id.to_string()).exists() => true,
+        AgentMode::Auto => preflight::check_data_path_support(config).is_ok(),
+        AgentMode::NoDataPath | AgentMode::NoTasks => false,
+    }
 }
 
 /// Removes the data path of a stopped agent, including the networks of its allocations: programs, maps,
@@ -128,7 +140,7 @@ pub async fn detach(config: &AgentConfig) -> Result<(), PurgeError> {
     wait_for_agent_exit(&data).await?;
     let mut leftovers = stop_daemons(&data);
     leftovers.extend(Cni::new(data.root(), config.cni.clone()).detach_all().await);
-    if let Some(id) = node_id(&data) {
+    if let Some(id) = node_id(&data).filter(|id| may_have_data_path(config, *id)) {
         let network = net::purge(id, &config.pin_root).await;
         leftovers.extend(network.err().map(|error| format!("the network of node {id} ({})", one_line(&error))));
     }
@@ -196,26 +208,20 @@ async fn wait_for_networking_exit(data: &DataDir) {
 /// Kills every task of the data directory and removes its supervisor, cgroup and secrets. Returns what
 /// could not be removed.
 pub async fn kill_tasks(data: &DataDir) -> Vec<String> {
-    let mut leftovers = Vec::new();
-    for control in control_directories(&data.allocs()) {
-        if let Err(error) = kill_task(&control).await {
-            leftovers.push(format!("the task at {} ({})", control.display(), one_line(&error)));
-        }
-    }
+    let kill = async |control: PathBuf| {
+        let error = kill_task(&control).await.err()?;
+        Some(format!("the task at {} ({})", control.display(), one_line(&error)))
+    };
+    let failures = join_all(control_directories(&data.allocs()).into_iter().map(kill)).await;
     task_files::unmount_secrets_of_ended(&data.allocs(), |_| false);
-    leftovers
+    failures.into_iter().flatten().collect()
 }
 
 /// The node's id from the state file or, if that is damaged, from the certificate. `None` for a node
 /// that never started.
 fn node_id(data: &DataDir) -> Option<NodeId> {
     let from_state = || Store::open_existing(&data.state_file()).ok()?.known_node_id().ok()?;
-    let from_certificate = || {
-        let files = data.read_certificate().ok()?;
-        let credentials = Credentials::from_pem(&files.ca, &files.certificate, &files.key).ok()?;
-        credentials.identity().ok()?.1.parse().ok()
-    };
-    from_state().or_else(from_certificate)
+    from_state().or_else(|| data.certified_node_id())
 }
 
 /// All directories `alloc/<id>/<task>/control`.

@@ -183,6 +183,7 @@ fn alloc_context(data: &DataDir, node: NodeId) -> AllocContext {
         cni: Cni::new(data.root(), agent::CniDirectories::default()),
         service_mesh: Default::default(),
         task_api: TaskApi::new().0,
+        log_shipper: Default::default(),
         sources: Sources {
             routing: watch::channel(None).1,
             cluster: None,

@@ -78,11 +78,9 @@ impl Engine {
         Ok(Self { docker, socket: socket.to_owned(), version })
     }
 
-    /// Whether the engine uses the cgroupfs driver, and so accepts any parent cgroup. The systemd driver accepts only
-    /// slices.
-    pub async fn uses_cgroupfs(&self) -> Result<bool, EngineError> {
-        let response = raw_http::get(&self.socket, "query the cgroup driver", "/info").await?;
-        Ok(response["CgroupDriver"] == "cgroupfs")
+    /// The engine's description of itself and its machine, as `docker info` shows it.
+    pub async fn info(&self) -> Result<serde_json::Value, EngineError> {
+        raw_http::get(&self.socket, "query the engine's properties", "/info").await
     }
 
     /// Creates a task's container. A leftover with the same name from an earlier attempt is removed first,

@@ -1,7 +1,7 @@
 //! Answers a single DNS question.
 
 use crate::name::{self, Labels, NonTerminal, ServiceLookup, Target};
-use crate::nodes::{NodeAddress, NodeEntry, NodeKind};
+use crate::nodes::{NodeAddress, NodeEntry, NodeKind, host_name};
 use crate::random::shuffle;
 use crate::zone::{Zone, is_listed, lower};
 use hickory_proto::op::{Query, ResponseCode};
@@ -51,7 +51,7 @@ pub fn answer(question: &Query, zone: &Zone, seed: u64) -> Answer {
 }
 
 pub(crate) fn resolve(question: &Query, zone: &Zone, seed: u64) -> (Answer, Basis) {
-    let (mut answer, basis) = look_up(question, zone, seed);
+    let (mut answer, mut basis) = look_up(question, zone, seed);
     for _ in 0..ALIASES_MAX {
         let Some(RData::CNAME(target)) = answer.answers.last().map(|record| &record.data) else { break };
         let is_loop = answer.answers.iter().any(|record| record.name == target.0);
@@ -60,6 +60,8 @@ pub(crate) fn resolve(question: &Query, zone: &Zone, seed: u64) -> (Answer, Basi
         }
         let (found, _) = look_up(&Query::query(target.0.clone(), question.query_type()), zone, seed);
         answer.answers.extend(found.answers);
+        // The answer now depends on the alias's target, too.
+        basis = Basis::Other;
     }
     (answer, basis)
 }
@@ -154,7 +156,7 @@ impl AnswerBuilder<'_> {
             Target::Server => self.fill_server(),
             Target::Vip(service) => self.fill_vip(service, seed),
             Target::Service(lookup) => match zone.service(&lookup.name) {
-                Some(service) => self.fill_instances(matching(service, lookup).collect(), seed),
+                Some(service) => self.fill_instances(matching(self.zone, service, lookup).collect(), seed),
                 None => self.fill_ingress(zone.ingress_named(&lookup.name), lookup),
             },
             Target::Connect(lookup) => self.fill_connect(lookup, seed),
@@ -186,10 +188,13 @@ impl AnswerBuilder<'_> {
     }
 
     /// Adds the service's virtual address. If no instance has a port there, as with dynamic ports, nothing
-    /// listens on it, and the instances' addresses are returned instead.
+    /// listens on it, and the instances' addresses are returned instead. Without instances, the job's ports decide:
+    /// callers of a crashed service are refused there and counted, and cache no negative answer.
     fn fill_vip(&mut self, name: &str, seed: u64) -> Existence {
         let Some(service) = self.zone.service(name) else { return Existence::Unknown };
-        if !service.instances.iter().any(|instance| instance.vip_port.is_some()) {
+        let has_port = service.instances.iter().any(|instance| instance.vip_port.is_some())
+            || service.instances.is_empty() && !service.ports.is_empty();
+        if !self.zone.has_vips || !has_port {
             self.fill_instances(
                 service.instances.iter().map(AsRef::as_ref).filter(|one| is_listed(one)).collect(),
                 seed,
@@ -205,9 +210,9 @@ impl AnswerBuilder<'_> {
     fn fill_connect(&mut self, lookup: &ServiceLookup, seed: u64) -> Existence {
         let Some(service) = self.zone.service(&lookup.name) else { return Existence::Unknown };
         let proxy = |instance: &Instance| {
-            Some(Instance { port: instance.connect_port?, advertised_addr: None, ..instance.clone() })
+            Some(Instance { port: instance.mesh_port()?, advertised_addr: None, ..instance.clone() })
         };
-        let proxies: Vec<Instance> = matching(service, lookup).filter_map(proxy).collect();
+        let proxies: Vec<Instance> = matching(self.zone, service, lookup).filter_map(proxy).collect();
         self.fill_instances(proxies.iter().collect(), seed)
     }
 
@@ -222,8 +227,9 @@ impl AnswerBuilder<'_> {
 
     /// Adds the address of the node with an ingress.
     fn fill_ingress(&mut self, node: Option<&RoutedNode>, lookup: &ServiceLookup) -> Existence {
-        let is_here =
-            |node: &&RoutedNode| lookup.datacenter.as_ref().is_none_or(|name| lower(&node.datacenter) == *name);
+        let is_here = |node: &&RoutedNode| {
+            lookup.datacenter.as_ref().is_none_or(|name| NodeEntry::of(node).datacenters.contains(name))
+        };
         match node.filter(is_here) {
             Some(node) if lookup.tag.is_none() => {
                 self.push_address(node.address, Families::Ipv4, INSTANCE_TTL);
@@ -251,7 +257,7 @@ impl AnswerBuilder<'_> {
     }
 
     fn fill_node(&mut self, name: &str, datacenter: Option<&str>) -> Existence {
-        let here = |node: &NodeEntry| datacenter.is_none_or(|datacenter| node.datacenter == datacenter);
+        let here = |node: &NodeEntry| datacenter.is_none_or(|wanted| node.datacenters.iter().any(|own| own == wanted));
         let Some(node) = self.zone.node(name).filter(here) else { return Existence::Unknown };
         match (&node.address, &node.kind) {
             (Some(NodeAddress::Ip(address)), NodeKind::Agent(_)) => {
@@ -281,20 +287,34 @@ impl AnswerBuilder<'_> {
         Existence::Exists
     }
 
+    /// An alias must be the only record of its name, so a host name is answered only if no instance has an address.
     fn push_addresses(&mut self, instances: &[&Instance], ttl: u32) {
         let mut seen = BTreeSet::new();
-        for instance in instances.iter().filter(|instance| seen.insert(instance.advertised_addr().ip())) {
+        let with_address = instances.iter().filter(|instance| instance.advertised_host().is_none());
+        for instance in with_address.filter(|instance| seen.insert(instance.advertised_addr().ip())) {
             self.push_address(instance.advertised_addr().ip(), self.served_families(instance.steering.families), ttl);
+        }
+        if seen.is_empty() && self.question.query_type() != RecordType::TXT {
+            let host = instances.iter().find_map(|instance| host_name(instance.advertised_host()?));
+            let alias = host.map(|host| self.record(RData::CNAME(CNAME(host)), ttl));
+            self.answer.answers.extend(alias);
         }
     }
 
     fn push_services(&mut self, instances: &[&Instance], ttl: u32) {
         let (mut seen, mut seen_glue) = (BTreeSet::new(), BTreeSet::new());
-        for instance in instances.iter().filter(|instance| seen.insert(instance.advertised_addr())) {
-            let (target, address) = self.srv_target(instance);
+        for instance in instances.iter().filter(|one| seen.insert((one.advertised_addr(), one.advertised_host()))) {
+            let (target, address) = match instance.advertised_host().map(host_name) {
+                Some(Some(host)) => (host, None),
+                Some(None) => continue,
+                None => {
+                    let (target, address) = self.srv_target(instance);
+                    (target, Some(address))
+                }
+            };
             let data = SRV::new(1, instance.weight, instance.advertised_addr().port(), target.clone());
             self.answer.answers.push(self.record(RData::SRV(data), ttl));
-            if seen_glue.insert((address, name::wire(&target))) {
+            if let Some(address) = address.filter(|address| seen_glue.insert((*address, name::wire(&target)))) {
                 self.answer.additionals.push(address_record(target, address, ttl));
             }
         }
@@ -304,7 +324,7 @@ impl AnswerBuilder<'_> {
     /// node's address. Otherwise, or if it listens only on the mapped IPv6 address, the name is derived from the
     /// address.
     fn srv_target(&self, instance: &Instance) -> (Name, IpAddr) {
-        let (node_name, datacenter) = (lower(&instance.node_name), lower(&instance.datacenter));
+        let (node_name, datacenter) = (lower(&instance.node_name), lower(self.zone.consul_datacenter(instance)));
         let address = instance.advertised_addr().ip();
         let by_address = |address| self.in_zone(&[&name::hex(address), "addr", &datacenter]);
         match instance.network {
@@ -312,6 +332,7 @@ impl AnswerBuilder<'_> {
                 let mapped = self.mapped_ipv6(address).unwrap_or(address);
                 (by_address(mapped), mapped)
             }
+            _ if instance.address.is_unspecified() => (by_address(address), address),
             InstanceNetwork::Bridge | InstanceNetwork::External if instance.advertised_addr.is_none() => {
                 (by_address(address), address)
             }
@@ -394,12 +415,16 @@ impl Answer {
 }
 
 /// The listed instances that have the lookup's tag and datacenter.
-fn matching<'a>(service: &'a RoutedService, lookup: &ServiceLookup) -> impl Iterator<Item = &'a Instance> {
+fn matching<'a>(
+    zone: &'a Zone,
+    service: &'a RoutedService,
+    lookup: &ServiceLookup,
+) -> impl Iterator<Item = &'a Instance> {
     let ServiceLookup { tag, datacenter, .. } = lookup;
     service.instances.iter().map(AsRef::as_ref).filter(move |instance| {
         is_listed(instance)
             && tag.as_ref().is_none_or(|tag| instance.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)))
-            && datacenter.as_ref().is_none_or(|datacenter| instance.datacenter.eq_ignore_ascii_case(datacenter))
+            && datacenter.as_ref().is_none_or(|datacenter| zone.is_in_datacenter(instance, datacenter))
     })
 }
 

@@ -14,6 +14,7 @@
 mod alias;
 mod answer;
 mod bounded_map;
+mod builtin;
 mod forward;
 mod kernel_table;
 mod name;
@@ -22,6 +23,7 @@ mod plain_query;
 mod prebuilt;
 mod prepared_query;
 mod random;
+mod resolved;
 mod respond;
 mod reverse;
 mod scopes;
@@ -30,8 +32,10 @@ mod tests;
 mod zone;
 
 pub use answer::{Answer, answer};
-pub use forward::{ForwardedQuery, ResponseCache, is_conclusive};
+pub use builtin::server_services;
+pub use forward::{ForwardedQuery, ResponseCache, has_no_answers, is_conclusive};
 pub use kernel_table::{Addresses, NameTable};
 pub use prebuilt::{ConsulFallback, PrebuiltAnswers};
+pub use resolved::Resolved;
 pub use respond::{Transport, respond, unavailable};
 pub use zone::{Zone, ZoneError};

@@ -17,13 +17,16 @@ pub(crate) struct Nodes {
     /// The server's own datacenter, and those with agents.
     pub datacenters: BTreeSet<String>,
     pub external_datacenters: BTreeSet<String>,
+    /// Of the nodes for which Consul's configuration names another datacenter than Nomad's.
+    pub consul_datacenters: BTreeMap<NodeId, String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct NodeEntry {
     /// `None` if an external node's address is neither an IP address nor a host name.
     pub address: Option<NodeAddress>,
-    pub datacenter: String,
+    /// Nomad's and Consul's.
+    pub datacenters: [String; 2],
     pub kind: NodeKind,
 }
 
@@ -49,8 +52,11 @@ impl Nodes {
             _ => None,
         };
         let endings = all.iter().flat_map(|(name, _)| name.match_indices('.').map(|(at, _)| lower(&name[at + 1..])));
-        let datacenters = routing.named_nodes().map(|node| lower(&node.datacenter));
+        let datacenters =
+            routing.named_nodes().flat_map(|node| [lower(&node.datacenter), lower(node.consul_datacenter())]);
+        let renamed = routing.nodes.iter().filter(|node| node.consul_datacenter() != node.datacenter);
         Self {
+            consul_datacenters: renamed.map(|node| (node.id, lower(node.consul_datacenter()))).collect(),
             by_address: all.iter().filter_map(address).collect(),
             name_endings: endings.collect(),
             datacenters: datacenters.chain([own_datacenter.to_owned()]).collect(),
@@ -63,16 +69,24 @@ impl Nodes {
 impl NodeEntry {
     pub fn of(node: &RoutedNode) -> Self {
         let address = Some(NodeAddress::Ip(node.address));
-        Self { address, datacenter: lower(&node.datacenter), kind: NodeKind::Agent(node.id) }
+        Self {
+            address,
+            datacenters: [&node.datacenter, node.consul_datacenter()].map(lower),
+            kind: NodeKind::Agent(node.id),
+        }
     }
 
     fn of_external(node: &Arc<ExternalNode>) -> Self {
-        let host = || {
-            let mut name = Name::from_ascii(&node.address).ok().filter(|name| name.iter().count() > 0)?;
-            name.set_fqdn(true);
-            Some(NodeAddress::Host(Box::new(name)))
-        };
+        let host = || host_name(&node.address).map(|name| NodeAddress::Host(Box::new(name)));
         let address = node.address.parse().ok().map(NodeAddress::Ip).or_else(host);
-        Self { address, datacenter: lower(&node.datacenter), kind: NodeKind::External(Arc::clone(node)) }
+        let datacenters = [lower(&node.datacenter), lower(&node.datacenter)];
+        Self { address, datacenters, kind: NodeKind::External(Arc::clone(node)) }
     }
+}
+
+/// `None` if the text cannot be a name in DNS.
+pub(crate) fn host_name(text: &str) -> Option<Name> {
+    let mut name = Name::from_ascii(text).ok().filter(|name| name.iter().count() > 0)?;
+    name.set_fqdn(true);
+    Some(name)
 }

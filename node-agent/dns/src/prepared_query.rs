@@ -9,7 +9,7 @@ use hickory_proto::op::ResponseCode;
 use model::{Instance, PreparedQuery, RoutedNode, service::prepared_query};
 use std::collections::BTreeMap;
 
-/// Node metadata of external nodes.
+/// Node metadata of instances that have only an address.
 static NO_META: BTreeMap<String, String> = BTreeMap::new();
 
 impl Zone {
@@ -46,7 +46,10 @@ impl Zone {
         }
         let Some(service) = self.service(&lower(&query.service)) else { return Vec::new() };
         let node = |instance: &Instance| self.node_by_id(instance.node_id);
-        let fits = |instance: &&Instance| query.matches(instance, node(instance).map_or(&NO_META, |node| &node.meta));
+        let external_meta =
+            |instance: &Instance| self.routing.external_nodes.get(&instance.node_name).map(|node| &node.meta);
+        let meta = |instance: &Instance| node(instance).map(|node| &node.meta).or_else(|| external_meta(instance));
+        let fits = |instance: &&Instance| query.matches(instance, meta(instance).unwrap_or(&NO_META));
         let mut fitting: Vec<&Instance> = service.instances.iter().map(AsRef::as_ref).filter(fits).collect();
         shuffle(&mut fitting, seed);
         if let Some(near) = self.near(&query.near) {
@@ -54,7 +57,7 @@ impl Zone {
         }
         let others: Vec<String> = self.datacenters().map(str::to_owned).collect();
         let is_there = |instance: &Instance, candidate: Option<&str>| {
-            candidate.is_none_or(|datacenter| instance.datacenter.eq_ignore_ascii_case(datacenter))
+            candidate.is_none_or(|datacenter| self.is_in_datacenter(instance, datacenter))
         };
         let mut candidates = query.datacenters_to_try(datacenter_hint, self.datacenter(), &others).into_iter();
         let found = candidates.find(|candidate| fitting.iter().any(|instance| is_there(instance, *candidate)));
@@ -70,20 +73,22 @@ impl Zone {
         }
     }
 
-    /// The name of the prepared query that the request is for, if `answer` says that nothing was found, and datacenters
-    /// of other regions may have something.
+    /// The name of the prepared query that the request is for, if only the servers can answer it: because it ignores
+    /// single checks, or because `answer` says that nothing was found, and other regions may have something.
     pub fn failover_query(&self, request: &[u8], answer: &[u8]) -> Option<String> {
         let is_empty =
             has_no_answers(answer) && matches!(code_of(answer)?, ResponseCode::NXDomain | ResponseCode::NoError);
-        if self.routing.queries.is_empty() || !is_empty {
+        if self.routing.queries.is_empty() || !is_empty && !self.has_query_with_ignored_checks {
             return None;
         }
-        let (question, _) = question_of(request).filter(|(question, _)| self.finds_nothing(question))?;
+        let (question, _) = question_of(request)?;
         let target = Labels::new(question.name(), self.origin_of(question.name())?).targets(self).into_iter().next();
         let Some(Target::Query { name, datacenter: None }) = target else { return None };
-        let failover = self.query(&name)?.failover;
+        let PreparedQuery { failover, details, .. } = self.query(&name)?;
         let is_foreign = |candidate: &String| !self.has_datacenter(&lower(candidate));
-        (failover.nearest > 0 || failover.datacenters.iter().any(is_foreign)).then_some(name)
+        let may_fail_over = failover.nearest > 0 || failover.datacenters.iter().any(is_foreign);
+        let fails_over = is_empty && may_fail_over && self.finds_nothing(&question);
+        (fails_over || !details.ignored_checks.is_empty()).then_some(name)
     }
 
     /// A zone for answering one request with the instances that a failover has found in another region.

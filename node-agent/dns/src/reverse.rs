@@ -47,7 +47,12 @@ fn overlay_addresses(service: &RoutedService) -> BTreeSet<IpAddr> {
 fn outside_addresses(service: &RoutedService) -> BTreeSet<IpAddr> {
     let is_outside =
         |instance: &&Arc<Instance>| instance.network == InstanceNetwork::External || instance.advertised_addr.is_some();
-    service.instances.iter().filter(is_outside).map(|instance| instance.advertised_addr().ip()).collect()
+    service
+        .instances
+        .iter()
+        .filter(|one| is_outside(one) && one.advertised_host().is_none())
+        .map(|instance| instance.advertised_addr().ip())
+        .collect()
 }
 
 fn from(address: IpAddr) -> RangeFrom<Holder> {

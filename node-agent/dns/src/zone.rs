@@ -1,10 +1,12 @@
 //! The zone's data, derived from the pushed routing.
 
 use crate::alias::{self, Aliases};
+use crate::builtin;
 use crate::nodes::{NodeEntry, NodeKind, Nodes};
 use crate::reverse::ReverseIndex;
 use crate::scopes::Scopes;
 use hickory_proto::rr::Name;
+use model::service::consul_node::{ID_KEY, consul_meta};
 use model::service::prepared_query::{self, Pattern};
 use model::{
     Health, Instance, MappedIpv6Prefix, NodeId, QueryId, RoutedNode, RoutedService, RoutingSnapshot, namespace,
@@ -26,6 +28,7 @@ pub struct Zone {
     pub(crate) server: Option<IpAddr>,
     /// Whether the server's node has an ingress.
     pub(crate) has_ingress: bool,
+    pub(crate) has_vips: bool,
     pub(crate) routing: RoutingSnapshot,
     /// Names of services with upper-case letters, by their lower-case form.
     mixed_case_names: Arc<BTreeMap<String, String>>,
@@ -33,11 +36,14 @@ pub struct Zone {
     pub(crate) aliases: Aliases,
     pub(crate) nodes: Arc<Nodes>,
     scopes: Scopes,
+    /// Answered for unless the routing has a service of the same name.
+    builtin: Vec<Arc<RoutedService>>,
     /// Replaced whenever the same name of an unchanged service may get another answer: when the domains, the
     /// datacenters, the namespaces or the IPv6 prefix change.
     pub(crate) layout: Arc<()>,
     /// The patterns of templates, compiled.
     pub(crate) patterns: Arc<BTreeMap<QueryId, Pattern>>,
+    pub(crate) has_query_with_ignored_checks: bool,
     /// The instances that the servers have found for a prepared query in another region.
     pub(crate) failover_instances: Option<Vec<Instance>>,
 }
@@ -56,14 +62,17 @@ impl Zone {
             consul_domain: None,
             server: None,
             has_ingress: true,
+            has_vips: true,
             routing: RoutingSnapshot::default(),
             mixed_case_names: Arc::default(),
             reverse_index: ReverseIndex::default(),
             aliases: Aliases::default(),
             nodes: Arc::new(Nodes::of(&RoutingSnapshot::default(), &datacenter)),
             scopes: Scopes::default(),
+            builtin: Vec::new(),
             layout: Arc::default(),
             patterns: Arc::default(),
+            has_query_with_ignored_checks: false,
             failover_instances: None,
             datacenter,
         };
@@ -89,7 +98,12 @@ impl Zone {
         if self.routing.nodes != routing.nodes || self.routing.external_nodes != routing.external_nodes {
             let before = std::mem::replace(&mut self.nodes, Arc::new(Nodes::of(routing, &self.datacenter)));
             layout_changed |= before.datacenters != self.nodes.datacenters
-                || before.external_datacenters != self.nodes.external_datacenters;
+                || before.external_datacenters != self.nodes.external_datacenters
+                || before.consul_datacenters != self.nodes.consul_datacenters;
+        }
+        if self.routing.nodes != routing.nodes || self.routing.servers != routing.servers {
+            let before = std::mem::replace(&mut self.builtin, builtin::server_services(routing, &self.datacenter));
+            layout_changed |= before != self.builtin;
         }
         if layout_changed {
             self.layout = Arc::default();
@@ -97,6 +111,8 @@ impl Zone {
         if self.routing.queries != routing.queries {
             let patterns = routing.queries.values().filter_map(|one| Some((one.id, prepared_query::compile(one)?)));
             self.patterns = Arc::new(patterns.collect());
+            self.has_query_with_ignored_checks =
+                routing.queries.values().any(|one| !one.details.ignored_checks.is_empty());
         }
         self.routing = routing.clone();
     }
@@ -116,6 +132,12 @@ impl Zone {
     /// Without an ingress on the server's node, its aliases do not exist.
     pub fn with_ingress(mut self, has_ingress: bool) -> Self {
         self.has_ingress = has_ingress;
+        self
+    }
+
+    /// Virtual addresses need the data path on the server's node. Without it, names of services resolve to instances.
+    pub fn with_vips(mut self, has_vips: bool) -> Self {
+        self.has_vips = has_vips;
         self
     }
 
@@ -151,12 +173,28 @@ impl Zone {
     /// Finds a service by its lower-case name.
     pub(crate) fn service(&self, name: &str) -> Option<&Arc<RoutedService>> {
         let services = &self.routing.services;
-        services.get(name).or_else(|| services.get(self.mixed_case_names.get(name)?))
+        let registered = services.get(name).or_else(|| services.get(self.mixed_case_names.get(name)?));
+        registered.or_else(|| self.builtin.iter().find(|service| service.name == name))
+    }
+
+    /// The instance's datacenter as Consul's clients know it.
+    pub(crate) fn consul_datacenter<'a>(&'a self, instance: &'a Instance) -> &'a str {
+        self.nodes.consul_datacenters.get(&instance.node_id).unwrap_or(&instance.datacenter)
+    }
+
+    /// Whether the instance is in the datacenter, by Nomad's name for it or by Consul's.
+    pub(crate) fn is_in_datacenter(&self, instance: &Instance, datacenter: &str) -> bool {
+        [&instance.datacenter, self.consul_datacenter(instance)].iter().any(|own| own.eq_ignore_ascii_case(datacenter))
     }
 
     /// Finds a node by its lower-case name or, as Consul does, by its id.
     pub(crate) fn node(&self, name: &str) -> Option<NodeEntry> {
-        let by_id = || self.node_by_id(name.parse().ok()?).map(NodeEntry::of);
+        let by_id = || {
+            let id: NodeId = name.parse().ok()?;
+            let by_consul_id =
+                || self.routing.named_nodes().find(|node| node.meta.get(ID_KEY).is_some_and(|id| id == name));
+            self.node_by_id(id).or_else(by_consul_id).map(NodeEntry::of)
+        };
         self.nodes.by_name.get(name).cloned().or_else(by_id)
     }
 
@@ -182,7 +220,7 @@ impl Zone {
             NodeKind::Agent(id) => self.node_by_id(*id).map(|node| &node.meta),
             NodeKind::External(node) => Some(&node.meta),
         };
-        meta.into_iter().flatten().map(|(key, value)| (key.as_str(), value.as_str()))
+        meta.into_iter().flat_map(consul_meta)
     }
 
     pub(crate) fn node_names(&self) -> impl Iterator<Item = &str> {

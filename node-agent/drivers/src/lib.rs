@@ -46,15 +46,17 @@ pub use driver::env::{API_SOCKET, EnvInputs, task_env};
 pub use driver::java::Java;
 pub use driver::qemu::Qemu;
 pub use driver::resources::core_list;
-pub use driver::{Driver, Exec, FetchError, IsLive, Launch, PrepareError, RawExec};
+pub use driver::{Driver, Exec, FetchError, IsLive, Launch, PrepareError, RawExec, RawExecWithoutCgroup, may_mount};
+pub use init::landlock_version;
 pub use task::exec::{ExecInput, ExecOutput, ExecReceiver, ExecRequest, ExecSender, ExecStreams};
 pub use task::handle::{HandleError, Launcher, StartError, TaskHandle};
+pub use task::session::{Process, Session};
 pub use task::spec::{
     ContainerTask, CpuQuota, Directories, Isolation, Limits, LogLimits, RootSpec, Sharing, SpecError, TaskSpec,
     VolumeBind, parse_signal,
 };
 pub use task::state::{ContainerRef, ExitStatus, Outcome, Phase, State, now_ns};
-pub use users::{Identity, UserError, resolve as resolve_user};
+pub use users::{Identity, UserError, resolve as resolve_user, switch_to as switch_to_user};
 
 use std::ffi::OsString;
 use std::path::Path;

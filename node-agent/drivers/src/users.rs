@@ -1,7 +1,7 @@
 //! Looks up users and groups in `/etc/passwd` and `/etc/group`, because a static binary has no other
 //! name service.
 
-use nix::unistd::{AccessFlags, access};
+use nix::unistd::{AccessFlags, access, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -33,6 +33,8 @@ pub enum UserError {
     Unknown(String),
     #[error("failed to read /etc/passwd")]
     Unreadable(#[source] io::Error),
+    #[error("cannot run the task as user `{0}`: the agent does not run as root; remove `user` from the task")]
+    NotPermitted(String),
 }
 
 /// Resolves `name`, `uid` or `uid:gid`.
@@ -41,6 +43,18 @@ pub fn resolve(user: &str) -> Result<Identity, UserError> {
     // Without the file there are no supplementary groups, which only reduces permissions.
     let group = fs::read_to_string("/etc/group").unwrap_or_default();
     find(user, &passwd, &group).ok_or_else(|| UserError::Unknown(user.to_owned()))
+}
+
+/// The identity that a task of this user has to change to. `None` if an agent without root is that user already.
+pub fn switch_to(user: &str) -> Result<Option<Identity>, UserError> {
+    let (identity, own) = (resolve(user)?, geteuid());
+    if own.is_root() {
+        Ok(Some(identity))
+    } else if own.as_raw() == identity.uid {
+        Ok(None)
+    } else {
+        Err(UserError::NotPermitted(user.to_owned()))
+    }
 }
 
 /// Whether the user may write to the path, as decided by the kernel, including access control lists.

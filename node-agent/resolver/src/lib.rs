@@ -12,6 +12,8 @@
 //! recursors, and their responses are cached.
 
 mod client_limit;
+mod egress;
+mod embedded;
 mod forwarder;
 mod framing;
 mod listener;
@@ -25,8 +27,10 @@ mod tcp;
 mod tests;
 mod udp;
 
+pub use egress::ListedNames;
+pub use embedded::{Counters, EmbeddedResolver};
 pub use process::empty_zone;
-pub use protocol::{BindErrors, GetStats, Recursion, Settings, names_frame, snapshot_frame};
+pub use protocol::{BindErrors, EgressNames, GetStats, Recursion, Settings, names_frame, snapshot_frame};
 pub use stats::Stats;
 
 use drivers::daemon::DaemonKind;

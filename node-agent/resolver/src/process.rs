@@ -3,11 +3,14 @@
 use crate::forwarder::{Forwarder, nameservers};
 use crate::listener::{Listener, Sockets};
 use crate::protocol::{
-    ADDRESSES, BIND_ERRORS, BindErrors, NAMES, SETTINGS, STATS, Settings, decode_names, snapshot_frame,
+    ADDRESSES, BIND_ERRORS, BindErrors, EGRESS, EgressNames, NAMES, SETTINGS, STATS, Settings, decode_names,
+    snapshot_frame,
 };
 use crate::responder::{ResolverState, Responder};
 use dns::{Zone, ZoneError};
-use drivers::daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, json_frame};
+use drivers::daemon::{
+    ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, Request, frame, json_frame,
+};
 use ipnet::IpNet;
 use model::RoutingSnapshot;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,36 +48,49 @@ pub fn run(directory: &Path, _: &str) -> Result<(), DaemonFailure> {
     })
 }
 
-struct Process {
+pub(crate) struct Process {
     settings: Option<Settings>,
     names: Option<RoutingSnapshot>,
+    egress: EgressNames,
     /// The zone for the configured domains; updated when the names change.
     zone: Option<Zone>,
     state: watch::Sender<Option<Arc<ResolverState>>>,
-    responder: Responder,
+    pub responder: Responder,
+    has_vips: bool,
     serving: BTreeMap<SocketAddr, Listener>,
     tasks: JoinSet<()>,
 }
 
 impl Process {
-    /// Continues from the state of the previous process. If this version understands only a part of
-    /// that state, the agent sends all of it again.
-    fn restore(handover: &Handover, directory: &Path) -> io::Result<Self> {
+    pub fn new(directory: &Path) -> Self {
         let (state_tx, state) = watch::channel(None);
-        let mut process = Self {
+        Self {
             settings: None,
             names: None,
+            egress: EgressNames::default(),
             zone: None,
             state: state_tx,
             responder: Responder::new(state, Forwarder::new(nameservers), directory),
+            has_vips: true,
             serving: BTreeMap::new(),
             tasks: JoinSet::new(),
-        };
+        }
+    }
+
+    pub fn without_vips(self) -> Self {
+        Self { has_vips: false, ..self }
+    }
+
+    /// Continues from the state of the previous process. If this version understands only a part of
+    /// that state, the agent sends all of it again.
+    fn restore(handover: &Handover, directory: &Path) -> io::Result<Self> {
+        let mut process = Self::new(directory);
         let mut addresses = Vec::new();
         for (kind, body) in &handover.frames {
             match *kind {
                 ADDRESSES => addresses = serde_json::from_slice(body)?,
                 SETTINGS => process.settings = serde_json::from_slice(body).ok(),
+                EGRESS => process.egress = EgressNames::parse(body).unwrap_or_default(),
                 NAMES => {
                     if let Ok(ServerMessage::Routing(names)) = decode_names(body) {
                         process.names = Some(names);
@@ -123,12 +139,16 @@ impl Process {
         match kind {
             SETTINGS => json_frame(BIND_ERRORS, &self.apply_settings(serde_json::from_slice(body).ok()?)).ok(),
             NAMES => self.apply_names(decode_names(body).ok()?).then(Vec::new),
+            EGRESS => {
+                self.apply_egress(EgressNames::parse(body)?);
+                Some(frame(EGRESS, &[]))
+            }
             STATS => json_frame(STATS, &self.responder.stats()).ok(),
             _ => None,
         }
     }
 
-    fn apply_settings(&mut self, settings: Settings) -> BindErrors {
+    pub fn apply_settings(&mut self, settings: Settings) -> BindErrors {
         let domains = |settings: &Settings| (settings.domain.clone(), settings.datacenter.clone());
         if self.settings.as_ref().map(domains) != Some(domains(&settings)) {
             self.zone = None;
@@ -145,7 +165,7 @@ impl Process {
         self.listen()
     }
 
-    fn apply_names(&mut self, names: ServerMessage) -> bool {
+    pub fn apply_names(&mut self, names: ServerMessage) -> bool {
         let applied = match (names, &mut self.names) {
             (ServerMessage::Routing(snapshot), names) => {
                 *names = Some(snapshot);
@@ -158,6 +178,14 @@ impl Process {
         applied
     }
 
+    fn apply_egress(&mut self, mut egress: EgressNames) {
+        for (address, listed) in egress.0.iter_mut().filter(|(_, listed)| listed.is_none()) {
+            *listed = self.egress.of(*address).cloned();
+        }
+        self.egress = egress;
+        self.publish();
+    }
+
     fn publish(&mut self) {
         let Some(settings) = &self.settings else { return };
         let zone = self.zone.take().map_or_else(|| empty_zone(&settings.domain, &settings.datacenter), Ok);
@@ -168,14 +196,16 @@ impl Process {
                 }
                 // Programs here may come from the node's address, though the resolver listens on all.
                 let own = settings.addresses.iter().map(SocketAddr::ip).chain([settings.server]).collect();
+                let served = zone.clone().with_server(settings.server).with_ingress(settings.has_ingress);
                 let state = ResolverState {
-                    zone: Arc::new(zone.clone().with_server(settings.server).with_ingress(settings.has_ingress)),
+                    zone: Arc::new(served.with_vips(self.has_vips)),
                     has_names: self.names.is_some(),
                     own_addresses: own,
                     allocs: ranges(&settings.allocs),
                     consul: settings.without_self(&settings.consul),
                     recursors: settings.without_self(&settings.recursion.servers),
                     recursion_clients: ranges(&settings.recursion.clients),
+                    egress: self.egress.clone(),
                 };
                 self.state.send_replace(Some(Arc::new(state)));
                 self.zone = Some(zone);
@@ -208,6 +238,7 @@ impl Process {
         if let Some(settings) = &self.settings {
             frames.extend(json_frame(SETTINGS, settings)?);
         }
+        frames.extend(self.egress.encode()?);
         frames.extend(self.names.as_ref().map(snapshot_frame).unwrap_or_default());
         let sockets = self.serving.values().map(Listener::sockets);
         let sockets = sockets.flat_map(|pair| [pair.udp.as_fd(), pair.tcp.as_fd()]);

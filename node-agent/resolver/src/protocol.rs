@@ -1,12 +1,14 @@
 //! Messages between agent and resolver, sent as frames of the daemon protocol.
 
+use crate::egress::ListedNames;
 use crate::stats::Stats;
 use drivers::daemon::{Request, frame, json_frame};
 use model::RoutingSnapshot;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use wire::session::ServerMessage;
 
 /// [`Settings`] as JSON; answered with [`BIND_ERRORS`].
@@ -19,6 +21,8 @@ pub const BIND_ERRORS: u8 = 5;
 pub const ADDRESSES: u8 = 6;
 /// Empty; answered with [`Stats`] as JSON.
 pub const STATS: u8 = 7;
+/// [`EgressNames`] as JSON; answered with an empty frame of this kind.
+pub const EGRESS: u8 = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
@@ -72,6 +76,35 @@ impl Request for Settings {
             return Err(io::ErrorKind::InvalidData.into());
         }
         Ok(serde_json::from_slice(body)?)
+    }
+}
+
+/// The names in egress policies, by the address of their allocation. `None`: the agent has restarted and does not know
+/// them yet, so the resolver keeps those that it has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EgressNames(pub BTreeMap<Ipv4Addr, Option<Arc<ListedNames>>>);
+
+impl EgressNames {
+    pub(crate) fn parse(body: &[u8]) -> Option<Self> {
+        let names: BTreeMap<Ipv4Addr, Option<ListedNames>> = serde_json::from_slice(body).ok()?;
+        Some(Self(names.into_iter().map(|(address, listed)| (address, listed.map(Arc::new))).collect()))
+    }
+
+    pub fn of(&self, client: Ipv4Addr) -> Option<&Arc<ListedNames>> {
+        self.0.get(&client)?.as_ref()
+    }
+}
+
+impl Request for EgressNames {
+    type Response = ();
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        let names: BTreeMap<_, _> = self.0.iter().map(|(address, listed)| (address, listed.as_deref())).collect();
+        json_frame(EGRESS, &names)
+    }
+
+    fn decode(kind: u8, _: &[u8]) -> io::Result<()> {
+        if kind == EGRESS { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
 }
 

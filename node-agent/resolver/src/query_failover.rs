@@ -48,7 +48,8 @@ impl FailoverQuery {
             Err(_) => "timed out".to_owned(),
         };
         tracing::debug!(query = self.name, failed, "failed to execute a prepared query on the servers");
-        dns::unavailable(&self.request).unwrap_or(self.fallback)
+        // The zone's own records, if it has any, are a part of what the servers would have found.
+        dns::unavailable(&self.request).filter(|_| dns::has_no_answers(&self.fallback)).unwrap_or(self.fallback)
     }
 }
 

@@ -1,6 +1,8 @@
 //! Decides who answers a query: the newest zone, another nameserver, or the servers.
 
+use crate::egress::Granter;
 use crate::forwarder::{Forwarded, Forwarder, PendingForward, Upstream};
+use crate::protocol::EgressNames;
 use crate::query_failover::FailoverQuery;
 use crate::stats::Stats;
 use dns::{ConsulFallback, ForwardedQuery, PrebuiltAnswers, Transport, Zone};
@@ -28,6 +30,7 @@ pub struct ResolverState {
     pub recursors: Vec<SocketAddr>,
     /// Clients besides allocations and the machine itself that may use the recursors.
     pub recursion_clients: Vec<IpNet>,
+    pub egress: EgressNames,
 }
 
 /// The newest data; `None` until the agent has sent its settings.
@@ -39,6 +42,12 @@ impl ResolverState {
     pub fn respond_prebuilt(&self, prebuilt: &mut PrebuiltAnswers, request: &[u8], out: &mut Vec<u8>) -> bool {
         let fallback = if self.consul.is_empty() { ConsulFallback::Off } else { ConsulFallback::On };
         self.has_names && prebuilt.respond(request, &self.zone, fallback, out)
+    }
+
+    /// `None` unless the client has an egress policy with names.
+    fn granter(&self, client: IpAddr) -> Option<Granter> {
+        let IpAddr::V4(client) = client else { return None };
+        Some(Granter { client, listed: Arc::clone(self.egress.of(client)?), zone: Arc::clone(&self.zone) })
     }
 
     /// Whether the client is an allocation. The node itself is not, although its overlay address lies in the
@@ -70,7 +79,7 @@ pub struct Responder {
 pub enum Reply {
     Ready(Vec<u8>),
     /// The query has to be forwarded.
-    Forwarded(PendingForward),
+    Forwarded(PendingForward, Option<Granter>),
     /// The servers have to execute a prepared query.
     Failover(Box<FailoverQuery>),
 }
@@ -108,8 +117,8 @@ impl Responder {
         // The cache is behind this check, so nobody else learns what is in it.
         let is_recursive = state.is_recursive_for(client);
         let forward = |query, upstream| match self.forwarder.forward(query, upstream, client, transport) {
-            Forwarded::Ready(response) => Some(Reply::Ready(response)),
-            Forwarded::Pending(pending) => Some(Reply::Forwarded(pending)),
+            Forwarded::Ready(response) => Some(Reply::Ready(granted(response, state.granter(client)))),
+            Forwarded::Pending(pending) => Some(Reply::Forwarded(pending, state.granter(client))),
         };
         if is_recursive && let Some(query) = ForwardedQuery::external(request, zone) {
             return forward(query, Upstream::Recursors(&state.recursors));
@@ -140,10 +149,18 @@ impl Responder {
     pub async fn finish(&self, reply: Reply, transport: Transport) -> Vec<u8> {
         match reply {
             Reply::Ready(response) => response,
-            Reply::Forwarded(pending) => pending.answer(transport, self.seed() as u16).await,
+            Reply::Forwarded(pending, granter) => granted(pending.answer(transport, self.seed() as u16).await, granter),
             Reply::Failover(pending) => pending.answer(transport, self.seed()).await,
         }
     }
+}
+
+/// The response, once its client may reach the addresses in it.
+fn granted(response: Vec<u8>, granter: Option<Granter>) -> Vec<u8> {
+    if let Some(granter) = granter {
+        granter.on_response(&response);
+    }
+    response
 }
 
 /// Generates unpredictable seeds by hashing a counter with the process's random keys.

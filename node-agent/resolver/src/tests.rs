@@ -38,6 +38,7 @@ fn resolver_state() -> Arc<ResolverState> {
         consul: mock_nameservers(),
         recursors: Vec::new(),
         recursion_clients: Vec::new(),
+        egress: crate::EgressNames::default(),
     })
 }
 

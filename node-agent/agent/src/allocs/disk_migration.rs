@@ -6,7 +6,7 @@
 
 use super::{AllocContext, EventMessage};
 use crate::cluster::client::{DiskTransferError, ServerClient};
-use crate::node::data_dir::{DataDir, task_dirs};
+use crate::node::data_dir::{DataDir, has_tasks};
 use crate::node::disk_usage;
 use artifact::ArtifactError;
 use bpf_loader::one_line;
@@ -101,7 +101,7 @@ fn overlaps_previous(alloc: &Allocation) -> bool {
 
 /// Waits until no task uses the disk any more.
 async fn wait_for_previous(data: &DataDir, alloc: &Allocation) {
-    while !overlaps_previous(alloc) && sources(data, alloc).iter().any(|previous| is_in_use(previous)) {
+    while !overlaps_previous(alloc) && sources(data, alloc).iter().any(|previous| has_tasks(previous)) {
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -109,18 +109,12 @@ async fn wait_for_previous(data: &DataDir, alloc: &Allocation) {
 /// Moves the data of allocations on this node. One that is still running keeps its data.
 fn move_local(data: &DataDir, alloc: &Allocation) -> io::Result<()> {
     let sources = sources(data, alloc);
-    sources.iter().filter(|previous| !is_in_use(previous)).try_for_each(|previous| move_dirs(previous, data, alloc))
+    sources.iter().filter(|previous| !has_tasks(previous)).try_for_each(|previous| move_dirs(previous, data, alloc))
 }
 
 fn move_dirs(from: &Path, data: &DataDir, alloc: &Allocation) -> io::Result<()> {
     let alloc_dir = data.alloc(alloc.id);
     migrated_dirs(alloc).iter().try_for_each(|part| move_dir(&from.join(part), &alloc_dir.join(part)))
-}
-
-/// Whether tasks still use the directory: a task's control directory exists until its end has been
-/// recorded.
-fn is_in_use(alloc: &Path) -> bool {
-    task_dirs(alloc).iter().any(|task| task.join("control").exists())
 }
 
 /// The directories that are migrated, relative to the allocation's.

@@ -14,6 +14,8 @@ mod disk_migration;
 #[cfg(test)]
 pub mod fixtures;
 pub mod fs;
+pub(crate) mod host_volumes;
+mod log_shipping;
 mod manager;
 mod runner;
 mod state_machine;
@@ -38,6 +40,7 @@ use cni::Cni;
 use csi::Csi;
 use drivers::{Driver, Launcher};
 use http_util::HttpError;
+use log_shipper::{LogShipper, SinkStats};
 use manager::{Inbox, Manager};
 use model::{AllocId, AllocUpdate, Allocation, Generation, Node};
 use runner::{AllocRequest, ShutdownGuard};
@@ -75,6 +78,7 @@ pub struct AllocContext {
     pub cni: Cni,
     pub service_mesh: ServiceMesh,
     pub task_api: TaskApi,
+    pub log_shipper: LogShipper,
     /// Data sources of templates and artifacts.
     pub sources: Sources,
     /// The machine's new boot id if it rebooted since the last agent ran. Tasks that vanished with the
@@ -103,6 +107,7 @@ pub struct Allocs {
     node_requests: mpsc::Sender<NodeRequest>,
     connected: watch::Sender<bool>,
     reports: watch::Receiver<AllocReports>,
+    log_shipper: LogShipper,
     /// Ends the manager and the runners when the last clone is dropped.
     _work: Arc<JoinSet<()>>,
 }
@@ -133,6 +138,7 @@ impl Allocs {
         let (connected_tx, connected) = watch::channel(false);
         let (published, reports) = watch::channel(AllocReports::default());
         let inbox = Inbox { pushes, alloc_requests, node_requests, connected };
+        let log_shipper = context.log_shipper.clone();
         let manager = Manager::start(context, store, inbox, published).await?;
         let mut work = JoinSet::new();
         work.spawn(manager.run().in_current_span());
@@ -142,6 +148,7 @@ impl Allocs {
             node_requests: node_requests_tx,
             connected: connected_tx,
             reports,
+            log_shipper,
             _work: Arc::new(work),
         })
     }
@@ -159,6 +166,11 @@ impl Allocs {
 
     pub fn reports(&self) -> watch::Receiver<AllocReports> {
         self.reports.clone()
+    }
+
+    /// What each log sink has shipped and lost, by its name.
+    pub fn log_sink_stats(&self) -> BTreeMap<String, SinkStats> {
+        self.log_shipper.stats()
     }
 
     /// Sets whether the node has a session with a server; `stop_on_client_after` depends on it.

@@ -1,6 +1,7 @@
 //! Reads a task's resource usage from its cgroup: version 1 files where the cgroup has them, else
 //! version 2. On machines with both, engines' containers are only in version 1 cgroups.
 
+use drivers::Process;
 use drivers::cgroup::Cgroup;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -74,6 +75,33 @@ impl CpuPercent {
 }
 
 impl Usage {
+    pub fn of_task(state: &drivers::State) -> Self {
+        let Some(session) = &state.session else { return Self::read(&state.cgroup) };
+        let mut usage = Self::default();
+        for Process { cpu_user, cpu_system, rss_bytes, .. } in session.processes() {
+            let cpu = Self { cpu: cpu_user + cpu_system, cpu_user, cpu_system, ..Self::default() };
+            usage.add(&Self { memory_bytes: rss_bytes, memory_rss_bytes: rss_bytes, pids: 1, ..cpu });
+        }
+        usage
+    }
+
+    /// Only [`Self::cpu`] and [`Self::memory_bytes`], which take two files. `processes` lists all of the machine, for a
+    /// task without a cgroup.
+    pub fn cpu_and_memory<'a>(state: &drivers::State, processes: impl FnOnce() -> &'a [Process]) -> (Duration, u64) {
+        if let Some(session) = &state.session {
+            let add = |(cpu, memory), one: Process| (cpu + one.cpu_user + one.cpu_system, memory + one.rss_bytes);
+            return session.members(processes().to_vec()).into_iter().fold((Duration::ZERO, 0), add);
+        }
+        let Cgroup { v1, v2 } = &state.cgroup;
+        let cpu = match (v1.get("cpuacct"), v2) {
+            (Some(dir), _) => Duration::from_nanos(number(&dir.join("cpuacct.usage"))),
+            (None, Some(dir)) => Duration::from_micros(table(&dir.join("cpu.stat")).remove("usage_usec").unwrap_or(0)),
+            (None, None) => Duration::ZERO,
+        };
+        let memory = v1.get("memory").map(|dir| dir.join("memory.usage_in_bytes"));
+        (cpu, memory.or_else(|| Some(v2.as_ref()?.join("memory.current"))).map_or(0, |file| number(&file)))
+    }
+
     pub fn read(cgroup: &Cgroup) -> Self {
         let file =
             |controller: &str, v1: &str| cgroup.v1.get(controller).map(|dir| dir.join(v1)).filter(|file| file.exists());
@@ -170,6 +198,9 @@ impl Usage {
                 "Swap": self.swap_bytes,
                 "Usage": self.memory_bytes,
                 "MaxUsage": self.memory_max_bytes,
+                "MappedFile": 0,
+                "KernelUsage": 0,
+                "KernelMaxUsage": 0,
                 "Measured": ["RSS", "Cache", "Swap", "Usage", "Max Usage"],
             },
             "DeviceStats": [],

@@ -39,6 +39,8 @@ pub enum ProbeError {
     GrpcServiceNotFound { target: SocketAddr, service: String },
     #[error("gRPC {target}: {}", grpc::describe(status))]
     Grpc { target: SocketAddr, status: tonic::Status },
+    #[error("failed to run `{program}`")]
+    Command { program: String, source: io::Error },
     #[error("the script's task is not running")]
     TaskNotRunning,
     #[error(transparent)]

@@ -3,6 +3,7 @@
 //!
 //! No probe outlives its timeout, and responses are bounded in size.
 
+mod command;
 mod connect;
 mod error;
 mod grpc;
@@ -14,7 +15,7 @@ mod tests;
 mod tracker;
 
 pub use plan::{CheckPlan, CheckProtocol};
-pub use tracker::{CHECK_OUTPUT_BYTES_MAX, CheckTracker};
+pub use tracker::{CHECK_OUTPUT_BYTES_MAX, CheckTracker, NO_RESULT_YET};
 
 use crate::util::clock::human;
 use drivers::TaskHandle;
@@ -229,7 +230,11 @@ impl Pool {
 
     fn on_probed(&mut self, run: u64, health: Health) {
         if let Some(entry) = self.entries.get_mut(&run) {
-            let delay = entry.pace.next_delay(&entry.plan.check, health);
+            let delay = match entry.plan.protocol {
+                // A node's scripts may be expensive, and are often meant to run only now and then.
+                CheckProtocol::Command(_) => entry.plan.check.interval,
+                _ => entry.pace.next_delay(&entry.plan.check, health),
+            };
             self.schedule(run, delay);
         }
     }

@@ -1,5 +1,6 @@
 //! What a check probes, and how.
 
+use crate::config::ScriptChecks;
 use model::job::environment::{References, Scope, has_references};
 use model::{Allocation, Check, CheckTls, MappedIpv6Prefix, Node};
 use std::net::{IpAddr, SocketAddr};
@@ -34,6 +35,8 @@ pub enum CheckProtocol {
     Tls(CheckTls),
     /// An HTTP/2 ping.
     Http2Ping(Option<CheckTls>),
+    /// The check's script, on the node instead of in a task.
+    Command(ScriptChecks),
 }
 
 impl CheckPlan {
@@ -46,6 +49,11 @@ impl CheckPlan {
             let task = tasks.find(|task| Some(&task.name) == self.task.as_ref());
             let references = References::of(&Scope { node, alloc, task, address });
             templated.iter_mut().for_each(|text| **text = references.interpolate(text));
+        }
+        if let model::CheckKind::Http { path, .. } = &mut self.check.kind
+            && !path.starts_with('/')
+        {
+            path.insert(0, '/');
         }
         self
     }

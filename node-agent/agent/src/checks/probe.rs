@@ -23,7 +23,7 @@ pub async fn probe(plan: &CheckPlan, task: Option<&TaskHandle>) -> ProbeResult {
             None => plan.target,
         };
         match (&plan.protocol, target) {
-            (CheckProtocol::FromKind, _) => {}
+            (CheckProtocol::FromKind | CheckProtocol::Command(_), _) => {}
             (_, None) => return Err(ProbeError::NoTarget),
             (CheckProtocol::Udp, Some(target)) => return udp(target, plan.check.timeout / 2).await,
             (CheckProtocol::Tls(tls), Some(target)) => {
@@ -39,9 +39,10 @@ pub async fn probe(plan: &CheckPlan, task: Option<&TaskHandle>) -> ProbeResult {
                 HttpProbe { target, method, path, headers, body, tls: tls.as_ref(), redirects_max }.run().await
             }
             (CheckKind::Grpc { service, tls }, Some(target)) => grpc::check(target, service, tls.as_ref()).await,
-            (CheckKind::Script { command, args }, _) => match task {
-                Some(task) => Ok(script_result(task_exec::run(task, std::iter::once(command).chain(args)).await?)),
-                None => Err(ProbeError::TaskNotRunning),
+            (CheckKind::Script { command, args }, _) => match (&plan.protocol, task) {
+                (CheckProtocol::Command(settings), _) => super::command::run(command, args, *settings).await,
+                (_, Some(task)) => Ok(script_result(task_exec::run(task, std::iter::once(command).chain(args)).await?)),
+                (_, None) => Err(ProbeError::TaskNotRunning),
             },
             (CheckKind::Ttl, _) | (_, None) => Err(ProbeError::NoTarget),
         }

@@ -10,9 +10,11 @@ pub const CHECK_OUTPUT_BYTES_MAX: usize = 4096;
 
 const NO_STREAK: (Ordering, u32) = (Ordering::Equal, 0);
 
-// These outputs are stored, and identify the phase when a check is restored.
-const NO_RESULT_YET: &str = "no result yet";
-const NOT_RUNNING: &str = "not all tasks of the service are running";
+pub const NO_RESULT_YET: &str = CheckState::NO_RESULT_YET;
+
+/// Each new output of a failing check is a write to the servers' log, and some outputs differ every time. So the pause
+/// between two doubles, up to this, which is Consul's `check_update_interval`.
+const OUTPUT_PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// State of one check of one allocation.
 #[derive(Clone, Debug, PartialEq)]
@@ -22,6 +24,8 @@ pub struct CheckTracker {
     /// Direction and number of consecutive results that differ from the reported health.
     streak: (Ordering, u32),
     failing_since: Option<Timestamp>,
+    /// When the output was last replaced without a change of health, and how long it then stays at least.
+    output_pause: (Timestamp, Duration),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +39,7 @@ enum Phase {
 
 impl CheckTracker {
     pub fn new(check: &Check, runs: bool, now: Timestamp) -> Self {
-        let mut run = Self { state: off(now), phase: Phase::Off, streak: NO_STREAK, failing_since: None };
+        let mut run = Self::restore(off(now, None));
         if runs {
             run.turn_on(check, now);
         }
@@ -45,11 +49,11 @@ impl CheckTracker {
     /// Restores a check from what an earlier run of the agent reported.
     pub fn restore(state: CheckState) -> Self {
         let phase = match state.output.as_str() {
-            NOT_RUNNING => Phase::Off,
+            output if output.starts_with(CheckState::NOT_RUNNING) => Phase::Off,
             NO_RESULT_YET => Phase::Unknown,
             _ => Phase::Known,
         };
-        Self { state, phase, streak: NO_STREAK, failing_since: None }
+        Self { state, phase, streak: NO_STREAK, failing_since: None, output_pause: Default::default() }
     }
 
     /// Adjusts the check to whether its tasks run. When one does not, the check is critical at once: the
@@ -58,7 +62,8 @@ impl CheckTracker {
         match (runs, self.phase) {
             (true, Phase::Off) => self.turn_on(check, now),
             (false, Phase::Unknown | Phase::Known) => {
-                *self = Self { state: off(now), phase: Phase::Off, streak: NO_STREAK, failing_since: None };
+                let was_failing = self.phase == Phase::Known && self.state.health != Health::Passing;
+                *self = Self::restore(off(now, was_failing.then_some(&self.state.output)));
             }
             _ => {}
         }
@@ -96,6 +101,18 @@ impl CheckTracker {
         }
     }
 
+    /// Keeps the output of a failing check current: a task that refused connections at its start may answer 404 by now.
+    pub fn update_output(&mut self, now: Timestamp, health: Health, output: &str) {
+        let (output, (updated_at, pause)) = (bounded(output), self.output_pause);
+        let still_fails = self.phase == Phase::Known && health == self.state.health && health != Health::Passing;
+        // A change of health starts over, and so does a clock that was set back.
+        let pause = if (self.state.changed_at..=now).contains(&updated_at) { pause } else { Duration::ZERO };
+        if still_fails && output != self.state.output && now.since(updated_at) >= pause {
+            output.clone_into(&mut self.state.output);
+            self.output_pause = (now, (pause * 2).clamp(Duration::from_secs(1), OUTPUT_PAUSE_MAX));
+        }
+    }
+
     fn reaches_warning_threshold(&self, check: &Check, health: Health) -> bool {
         let threshold = check.failures_before_warning;
         let fails = health == Health::Critical && self.state.health == Health::Passing;
@@ -128,8 +145,15 @@ impl CheckTracker {
     }
 }
 
-fn off(now: Timestamp) -> CheckState {
-    CheckState { health: Health::Critical, output: NOT_RUNNING.to_owned(), changed_at: now }
+/// The state of a check whose tasks do not run. It keeps the last failure, which may be why they were stopped.
+fn off(now: Timestamp, failure: Option<&str>) -> CheckState {
+    let failure = failure.map(|output| [CheckState::LAST_RESULT, output].concat()).unwrap_or_default();
+    let output = bounded(&[CheckState::NOT_RUNNING, &failure].concat()).to_owned();
+    CheckState { health: Health::Critical, output, changed_at: now }
+}
+
+fn bounded(output: &str) -> &str {
+    &output[..output.floor_char_boundary(CHECK_OUTPUT_BYTES_MAX)]
 }
 
 #[cfg(test)]
@@ -196,6 +220,42 @@ mod tests {
         assert_eq!(run.state.health, CRIT);
         run.refresh(&hopeful, true, at(3));
         assert_eq!(run.state.health, PASS);
+    }
+
+    #[test]
+    fn a_failing_check_reports_its_new_output_without_changing_its_time() {
+        let mut run = CheckTracker::new(&check(), true, at(0));
+        run.on_result(&check(), at(1), CRIT, "refused".to_owned());
+        run.update_output(at(2), CRIT, "404");
+        assert_eq!((run.state.output.as_str(), run.state.changed_at), ("404", at(1)));
+        run.on_result(&check(), at(9), PASS, "200".to_owned());
+        run.update_output(at(20), PASS, "204");
+        assert_eq!(run.state.output, "200", "a passing check costs no writes");
+    }
+
+    #[test]
+    fn an_output_that_always_differs_is_reported_ever_more_rarely() {
+        let mut run = CheckTracker::new(&check(), true, at(0));
+        run.on_result(&check(), at(0), CRIT, String::new());
+        let is_reported = |secs: &u64| {
+            run.update_output(at(*secs), CRIT, &secs.to_string());
+            run.state.output == secs.to_string()
+        };
+        let reported: Vec<u64> = (1..1200).filter(is_reported).collect();
+        assert_eq!(reported, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 812, 1112]);
+    }
+
+    #[test]
+    fn the_last_failure_outlasts_the_task() {
+        let output_after = |health| {
+            let mut run = CheckTracker::new(&check(), true, at(0));
+            run.on_result(&check(), at(1), health, "result".to_owned());
+            run.refresh(&check(), false, at(2));
+            assert_eq!(CheckTracker::restore(run.state.clone()).phase, Phase::Off);
+            run.state.output
+        };
+        assert_eq!(output_after(CRIT), "not all tasks of the service are running; last result: result");
+        assert_eq!(output_after(PASS), "not all tasks of the service are running");
     }
 
     #[test]

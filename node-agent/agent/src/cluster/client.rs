@@ -13,7 +13,7 @@ use pki::ConnectionPool;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use template::EntryMetadata;
 use tokio::sync::watch;
@@ -26,6 +26,8 @@ use wire::pb::watch_request::What;
 
 /// Prefix of the keys in which operators override HTTP routes.
 pub const ROUTE_OVERRIDES_PREFIX: &str = "fabio/config";
+
+const NOT_ENROLLED: &str = "this node has not joined a cluster yet";
 
 /// Added to the timeout of a blocking query for network latency.
 const QUERY_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
@@ -70,8 +72,8 @@ pub enum Lookup {
         checks: bool,
         alloc_id: AllocId,
     },
-    /// The access rules for callers without a token.
-    Anonymous,
+    /// The access rules that decide which names DNS reveals: those of the token, or of callers without one.
+    DnsRules(Option<String>),
     /// Whether this node is being drained: if so, the result has entries.
     Drained,
     /// Which services may connect to which: `<source> <destination>` with `allow` or `deny`.
@@ -85,7 +87,7 @@ impl Lookup {
             Self::RouteOverrides => "route overrides",
             Self::Variable { .. } | Self::Variables { .. } => "variables",
             Self::Service { .. } => "service",
-            Self::Anonymous => "anonymous policy",
+            Self::DnsRules(_) => "DNS rules",
             Self::Drained => "drain status",
             Self::Intentions => "intentions",
         }
@@ -143,7 +145,8 @@ impl From<Status> for DiskTransferError {
 /// Client for the servers' data. Clones share their connections.
 #[derive(Clone, Debug)]
 pub struct ServerClient {
-    credentials: NodeCredentials,
+    /// Empty until the node has enrolled.
+    credentials: Arc<OnceLock<NodeCredentials>>,
     session: watch::Receiver<SessionStatus>,
     /// Connections by server and this node's certificate.
     connections: ConnectionPool<(SocketAddr, Vec<u8>), Channel>,
@@ -151,7 +154,32 @@ pub struct ServerClient {
 
 impl ServerClient {
     pub fn new(credentials: NodeCredentials, session_rx: watch::Receiver<SessionStatus>) -> Self {
-        Self { credentials, session: session_rx, connections: ConnectionPool::default() }
+        let client = Self::unenrolled(session_rx);
+        client.set_credentials(credentials);
+        client
+    }
+
+    /// A client whose calls fail until [`ServerClient::set_credentials`].
+    pub(crate) fn unenrolled(session_rx: watch::Receiver<SessionStatus>) -> Self {
+        Self { credentials: Arc::default(), session: session_rx, connections: ConnectionPool::default() }
+    }
+
+    /// Only the first call counts: credentials renew themselves.
+    pub(crate) fn set_credentials(&self, credentials: NodeCredentials) {
+        let _ = self.credentials.set(credentials);
+    }
+
+    pub fn is_enrolled(&self) -> bool {
+        self.credentials.get().is_some()
+    }
+
+    /// Whether there is a server that this node could ask.
+    pub fn has_servers(&self) -> bool {
+        self.is_enrolled() && !self.servers().is_empty()
+    }
+
+    fn credentials(&self) -> Result<&NodeCredentials, Status> {
+        self.credentials.get().ok_or_else(|| Status::unavailable(NOT_ENROLLED))
     }
 
     /// Looks up a value. Returns at once if `index` is 0, otherwise when there is a newer version
@@ -231,16 +259,17 @@ impl ServerClient {
         reply.await.map(|reply| reply.token)
     }
 
-    /// Requests a certificate for a service of an allocation on this node.
+    /// Requests a certificate for an identity of an allocation on this node or, without one, of the node itself.
     pub async fn sign_service_certificate(
         &self,
-        alloc_id: AllocId,
-        service: &str,
+        alloc_id: Option<AllocId>,
+        identity: &str,
         request_pem: &str,
     ) -> Result<String, RpcError> {
         let message = pb::CertifyRequest {
-            alloc_id: alloc_id.0.as_bytes().to_vec(),
-            service: service.to_owned(),
+            alloc_id: alloc_id.map(|id| id.0.as_bytes().to_vec()).unwrap_or_default(),
+            service: model::namespace::split(identity).1.to_owned(),
+            identity: identity.to_owned(),
             csr_pem: request_pem.to_owned(),
         };
         let reply = self.call(|mut client| {
@@ -252,7 +281,12 @@ impl ServerClient {
 
     /// The cluster's CAs in PEM, the signing one first.
     pub fn ca_pem(&self) -> String {
-        self.credentials.ca_pem()
+        self.credentials.get().map(NodeCredentials::ca_pem).unwrap_or_default()
+    }
+
+    /// Changes when [`Self::ca_pem`] may have. `None` until the node has enrolled.
+    pub fn trust_changes(&self) -> Option<watch::Receiver<Option<Duration>>> {
+        self.credentials.get().map(NodeCredentials::trust_changes)
     }
 
     /// Streams the previous allocation's disk from another node, as an archive in chunks.
@@ -264,7 +298,7 @@ impl ServerClient {
         let server = server.ok_or_else(|| DiskTransferError::Unreachable("no server is known".to_owned()))?;
         // Use a separate connection, so that a large disk does not delay other calls.
         let channel =
-            self.credentials.channel(server).map_err(|error| DiskTransferError::Unreachable(error.to_string()))?;
+            self.credentials()?.channel(server).map_err(|error| DiskTransferError::Unreachable(error.to_string()))?;
         let message = pb::InheritRequest { alloc_id: alloc_id.0.as_bytes().to_vec() };
         let chunks = AgentsClient::new(channel).inherit(message).await?.into_inner();
         Ok(chunks
@@ -309,10 +343,11 @@ impl ServerClient {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        let credentials = self.credentials()?;
         let mut last = Status::unavailable("no server is known");
         for server in self.servers() {
-            let connection = self.connections.acquire((server, self.credentials.certificate()), || {
-                self.credentials.channel(server).map_err(|error| Status::unavailable(error.to_string()))
+            let connection = self.connections.acquire((server, credentials.certificate()), || {
+                credentials.channel(server).map_err(|error| Status::unavailable(error.to_string()))
             })?;
             match call(Channel::clone(&connection)).await {
                 Ok(reply) => return Ok((reply.into_inner(), connection)),
@@ -353,7 +388,7 @@ fn request_of(what: &Lookup, index: u64, wait: Duration) -> pb::WatchRequest {
         Lookup::Key { key, .. } => What::Key(key),
         Lookup::Keys { prefix, .. } => What::Prefix(prefix),
         Lookup::RouteOverrides => What::Prefix(ROUTE_OVERRIDES_PREFIX.to_owned()),
-        Lookup::Anonymous => What::Anonymous(pb::Done {}),
+        Lookup::DnsRules(token) => What::Anonymous(pb::DnsRules { token }),
         Lookup::Drained => What::Drained(pb::Done {}),
         Lookup::Intentions => What::Intentions(pb::Done {}),
         Lookup::Variable { path, alloc_id } => {

@@ -4,6 +4,7 @@ use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -12,7 +13,7 @@ type Resolved = Vec<(String, std::io::Result<Vec<SocketAddr>>)>;
 /// The configured servers (`host:port` or a cloud query each) with their last known addresses.
 #[derive(Debug)]
 pub struct ServerDiscovery {
-    names: Vec<String>,
+    names: watch::Receiver<Vec<String>>,
     known: BTreeMap<String, Vec<SocketAddr>>,
     /// Names whose last resolution failed.
     unresolved: BTreeSet<String>,
@@ -22,13 +23,25 @@ pub struct ServerDiscovery {
 
 impl ServerDiscovery {
     pub fn new(names: Vec<String>) -> Self {
+        Self::following(watch::channel(names).1)
+    }
+
+    /// For a list of servers that may change while the agent runs.
+    pub fn following(names: watch::Receiver<Vec<String>>) -> Self {
         Self { names, known: BTreeMap::new(), unresolved: BTreeSet::new(), running: None }
+    }
+
+    /// Waits until the list differs from the one that was resolved last.
+    pub async fn changed(&mut self) {
+        if self.names.changed().await.is_err() {
+            std::future::pending().await
+        }
     }
 
     /// Resolves all names again and returns the addresses, or the previous ones if that takes longer than `limit`.
     pub async fn resolve(&mut self, limit: Duration) -> Vec<SocketAddr> {
-        let names = &self.names;
-        let running = self.running.get_or_insert_with(|| tokio::spawn(resolve_all(names.clone())));
+        let names = &mut self.names;
+        let running = self.running.get_or_insert_with(|| tokio::spawn(resolve_all(names.borrow_and_update().clone())));
         if let Ok(results) = timeout(limit, running).await {
             self.running = None;
             self.apply(results.unwrap_or_default());
@@ -54,7 +67,7 @@ impl ServerDiscovery {
     }
 
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.names.iter().filter_map(|name| self.known.get(name)).flatten().copied().collect()
+        self.names.borrow().iter().filter_map(|name| self.known.get(name)).flatten().copied().collect()
     }
 }
 

@@ -13,6 +13,7 @@ mod status;
 pub(crate) mod tunnels;
 
 pub use client::ServerClient;
+pub use session::mesh::{MeshProgress, MeshTrust};
 pub use status::SessionStatus;
 
 use model::{AllocId, AllocUpdate, Allocation, Generation};

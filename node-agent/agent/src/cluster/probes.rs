@@ -115,7 +115,8 @@ impl ProbeLoop {
         let nodes = self.routing.borrow_and_update().as_ref().map(|routing| Arc::clone(&routing.nodes));
         let Some(nodes) = nodes.filter(|nodes| *nodes != self.nodes) else { return };
         let addresses: BTreeMap<NodeId, IpAddr> = nodes.iter().map(|node| (node.id, node.address)).collect();
-        let targets = Ring::new(nodes.iter().map(|node| (node.id, node.status))).targets(self.own);
+        let members = nodes.iter().filter(|node| node.has_data_path());
+        let targets = Ring::new(members.map(|node| (node.id, node.status))).targets(self.own);
         self.nodes = nodes;
         self.targets = targets.into_iter().filter_map(|id| Some((id, *addresses.get(&id)?))).collect();
         let ids: Vec<NodeId> = self.targets.keys().copied().collect();

@@ -57,32 +57,49 @@ impl LatestRouting {
 /// a pause is forwarded at once.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Time after which a routing that the data path has failed to apply is forwarded again, unless a newer one comes first.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Forwards the routing to the data path in the background: publishing takes a while, and heartbeats
-/// must not wait for it. Newer states replace a waiting one.
-pub fn forward(data_path: Arc<dyn DataPath>, receiver: watch::Receiver<Option<RoutingSnapshot>>) {
-    tokio::spawn(throttle(receiver, move |snapshot| {
+/// must not wait for it. Newer states replace a waiting one. Returns the generation that the data path has applied.
+pub fn forward(
+    data_path: Arc<dyn DataPath>,
+    receiver: watch::Receiver<Option<RoutingSnapshot>>,
+) -> watch::Receiver<Generation> {
+    let (applied_tx, applied) = watch::channel(Generation(0));
+    tokio::spawn(throttle(receiver, applied_tx, move |snapshot| {
         let (data_path, generation) = (Arc::clone(&data_path), snapshot.generation);
         async move {
-            if let Err(error) = data_path.set_routing(snapshot).await {
+            let outcome = data_path.set_routing(snapshot).await;
+            if let Err(error) = &outcome {
                 tracing::error!(
                     %generation,
-                    error = one_line(&error),
+                    error = one_line(error),
                     "failed to apply the routing to the data path; will retry"
                 );
             }
+            outcome.is_ok()
         }
     }));
+    applied
 }
 
-async fn throttle<F: Future<Output = ()>>(
+/// `publish` returns whether it has succeeded.
+async fn throttle<F: Future<Output = bool>>(
     mut receiver: watch::Receiver<Option<RoutingSnapshot>>,
+    applied: watch::Sender<Generation>,
     publish: impl Fn(RoutingSnapshot) -> F,
 ) {
     let mut ticks = every(MIN_INTERVAL);
     while receiver.changed().await.is_ok() {
         ticks.tick().await;
         let Some(snapshot) = receiver.borrow_and_update().clone() else { continue };
-        publish(snapshot).await;
+        let generation = snapshot.generation;
+        if publish(snapshot).await {
+            applied.send_replace(generation);
+        } else if !matches!(tokio::time::timeout(RETRY_INTERVAL, receiver.changed()).await, Ok(Err(_))) {
+            receiver.mark_changed();
+        }
     }
 }
 
@@ -109,13 +126,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_routing_counts_as_applied_once_a_retry_has_succeeded() {
+        let (began, (sender, receiver)) = (Instant::now(), watch::channel(None));
+        let (applied_tx, mut applied) = watch::channel(Generation(0));
+        tokio::spawn(throttle(receiver, applied_tx, move |_| ready(began.elapsed() >= RETRY_INTERVAL)));
+        sender.send_replace(Some(state(7)));
+        applied.changed().await.expect("it is still running");
+        assert_eq!((*applied.borrow(), began.elapsed().as_secs()), (Generation(7), RETRY_INTERVAL.as_secs()));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn bursts_are_coalesced_and_a_change_after_a_pause_is_immediate() {
         let (began, (sender, receiver)) = (Instant::now(), watch::channel(None));
         let forwarded = Arc::<Mutex<Vec<_>>>::default();
         let seen = Arc::clone(&forwarded);
-        let forwarding = tokio::spawn(throttle(receiver, move |snapshot| {
+        let forwarding = tokio::spawn(throttle(receiver, watch::Sender::new(Generation(0)), move |snapshot| {
             seen.lock().push((began.elapsed().as_millis(), snapshot.generation.0));
-            ready(())
+            ready(true)
         }));
         for change in 1..=9 {
             sleep(Duration::from_millis(3)).await;

@@ -5,6 +5,7 @@ use ipnet::Ipv4Net;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 pub use vault::VaultConfig;
 
@@ -16,6 +17,16 @@ pub struct JoinConfig {
     /// RPC addresses of servers, as `host:port` or cloud queries.
     pub servers: Vec<String>,
     pub token: Option<String>,
+    pub secrets: pki::JoinSecrets,
+}
+
+/// Asks the server of this node to join the cluster of another one.
+#[derive(Debug)]
+pub struct JoinRequest {
+    /// As `host:port`.
+    pub address: String,
+    /// The error is the message for the client.
+    pub reply: oneshot::Sender<Result<(), String>>,
 }
 
 /// How much of the machine tasks may use.
@@ -103,4 +114,15 @@ pub enum HostLabel {
     Hostname,
     NodeName,
     None,
+}
+
+/// Where dynamic host volumes and their plugins are.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DynamicVolumes {
+    /// `None`: `host_volumes` in the data directory.
+    pub volumes_dir: Option<PathBuf>,
+    /// `None`: `host_volume_plugins` in the data directory.
+    pub plugin_dir: Option<PathBuf>,
+    /// Only directories below these may be registered as volumes.
+    pub register_dirs: Vec<PathBuf>,
 }

@@ -15,6 +15,8 @@ pub enum NetError {
     #[error(transparent)]
     Interface(#[from] bpf_loader::InterfaceError),
     #[error(transparent)]
+    Hook(#[from] bpf_loader::HookError),
+    #[error(transparent)]
     Zone(#[from] dns::ZoneError),
     #[error("no cgroup2 hierarchy is mounted; mount one with `mount -t cgroup2 cgroup2 /sys/fs/cgroup`")]
     NoCgroup2,
@@ -36,6 +38,8 @@ pub enum NetError {
     },
     #[error("failed to start the DNS resolver; see resolver/log in the data directory")]
     Resolver(#[source] DaemonError),
+    #[error("timed out passing the names in mesh.egress to the DNS resolver; see resolver/log in the data directory")]
+    EgressNames,
     #[error("failed to read /dev/urandom")]
     Entropy(#[source] io::Error),
     #[error("failed to start the network thread")]
@@ -63,7 +67,7 @@ pub enum NetError {
          drops --json`"
     )]
     InvalidVerdict(String),
-    #[error("this node has no data path")]
+    #[error("this node has no data path; run its agent as root, with `client.mode` set to `full` or `auto`")]
     Unsupported,
     #[error("the network thread has stopped; restart the agent")]
     Stopped,

@@ -5,9 +5,12 @@ mod error;
 
 pub use error::NetError;
 
+use bpf_loader::TrafficTable;
+use dataplane::EdgePort;
 use futures::future::BoxFuture;
 use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,6 +40,8 @@ pub struct NetworkRequest {
     pub disable_socket_lb: bool,
     /// The ports whose clients are checked against intentions.
     pub guards: Vec<PortGuard>,
+    /// `None`: it may reach everything.
+    pub egress: Option<model::EgressPolicy>,
 }
 
 /// Operations of the data path. Errors appear in task events or in the log.
@@ -92,6 +97,23 @@ pub trait DataPath: Send + Sync {
     /// Reports what happens to packets from now on, until the receiver is dropped.
     fn subscribe(&self, _query: EventQuery) -> BoxFuture<'_, Result<mpsc::Receiver<RouteEvent>, NetError>> {
         Box::pin(async { Err(NetError::Unsupported) })
+    }
+    /// The kernel's counters by caller, service and instance.
+    fn traffic_table(&self) -> BoxFuture<'_, Result<TrafficTable, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
+    }
+    /// The service that has each edge port.
+    fn edge_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
+    }
+    /// The number of open plain connections from other nodes to this node's ports in the service mesh. It takes a
+    /// millisecond or more for each port.
+    fn plain_connections(&self) -> BoxFuture<'_, Result<u64, NetError>> {
+        Box::pin(async { Ok(0) })
+    }
+    /// The counters of a DNS resolver in this process.
+    fn dns_stats(&self) -> Option<resolver::Stats> {
+        None
     }
     /// Predicts what the data path would do with a packet.
     fn trace(&self, _query: TraceQuery) -> BoxFuture<'_, Result<TraceReport, NetError>> {

@@ -178,12 +178,13 @@ fn ports(config: &AgentConfig) -> Vec<Port> {
     let tunnel = SocketAddr::from((Ipv4Addr::UNSPECIFIED, TUNNEL_PORT));
     let ingress = config.ingress.iter().flat_map(|ingress| ingress.addresses());
     [
-        needed(http, "HTTP", tcp(http)),
-        needed(config.dns_bind, "DNS", tcp(config.dns_bind) && udp(config.dns_bind)),
-        Port { is_held_by_agent: false, ..needed(tunnel, "the overlay tunnel", udp(tunnel)) },
-        useful(config.consul_bind, "Consul's API"),
+        Some(needed(http, "HTTP", tcp(http))),
+        config.dns_bind.map(|dns| needed(dns, "DNS", tcp(dns) && udp(dns))),
+        Some(Port { is_held_by_agent: false, ..needed(tunnel, "the overlay tunnel", udp(tunnel)) }),
+        config.consul_bind.map(|consul| useful(consul, "Consul's API")),
     ]
     .into_iter()
+    .flatten()
     .chain(ingress.map(|address| useful(address, "HTTP routes")))
     .collect()
 }

@@ -90,18 +90,8 @@ pub(super) async fn control_volumes(State(agent): Shared, Path(plugin): Path<Str
     json(&response.map_err(|error| HttpError::internal(one_line(&error)))?)
 }
 
-pub(super) async fn monitor(params: QueryParams) -> HttpResult {
-    http_util::monitor::monitor(params.get("log_level"), params.flag("plain", false)?)
-}
-
-pub(super) async fn host_info(State(agent): Shared) -> HttpResult {
-    let host_data = tokio::task::spawn_blocking(http_util::host::describe).await;
-    let host_data = host_data.map_err(|error| HttpError::internal(error.to_string()))?;
-    json(&json_value!({ "AgentID": agent.description.node().id.to_string(), "HostData": host_data }))
-}
-
 pub(super) async fn metadata(State(agent): Shared) -> HttpResult {
-    json(&meta_json(&agent.description.meta()))
+    json(&meta_json(&agent.description.meta(), agent.config().compatibility_mode))
 }
 
 /// Changes of metadata; `null` removes a key.
@@ -113,17 +103,26 @@ struct MetaBody {
 
 pub(super) async fn change_metadata(State(agent): Shared, body: Bytes) -> HttpResult {
     let MetaBody { meta } = read_body(&body)?;
+    let is_compatible = agent.config().compatibility_mode;
+    if is_compatible && meta.is_empty() {
+        return Err(HttpError::bad_request("missing required Meta object; set at least one key"));
+    }
     let changed = tokio::task::spawn_blocking(move || agent.description.change_meta(meta)).await;
     let changed = changed.map_err(|error| HttpError::internal(error.to_string()))?;
     let changed = changed.map_err(|error| match error {
         MetaError::Store(_) => HttpError::internal(one_line(&error)),
         MetaError::InvalidKey(_) | MetaError::TooLarge => HttpError::bad_request(error.to_string()),
     });
-    json(&meta_json(&changed?))
+    json(&meta_json(&changed?, is_compatible))
 }
 
-fn meta_json(meta: &Meta) -> Value {
-    json_value!({ "Meta": meta.effective, "Dynamic": meta.changes, "Static": meta.configured })
+fn meta_json(meta: &Meta, is_compatible: bool) -> Value {
+    let (mut effective, mut configured) = (meta.effective.clone(), meta.configured.clone());
+    if is_compatible {
+        nomad_api::add_default_meta(&mut effective);
+        nomad_api::add_default_meta(&mut configured);
+    }
+    json_value!({ "Meta": effective, "Dynamic": meta.changes, "Static": configured })
 }
 
 /// Go's client expects no body at all, not even an empty object.
@@ -132,7 +131,8 @@ pub(super) async fn collect_all(State(agent): Shared) {
 }
 
 pub(super) async fn collect_garbage(State(agent): Shared, Path(id): Path<String>) -> HttpResult {
-    run_action(&agent, &id, AllocAction::CollectGarbage).await
+    let response = run_action(&agent, &id, AllocAction::CollectGarbage).await?;
+    Ok(if agent.config().compatibility_mode { ().into_response() } else { response })
 }
 
 /// Sets the status of a ttl check, as reported by its task.
@@ -149,8 +149,15 @@ pub(super) async fn set_check(
 }
 
 async fn run_action(agent: &ApiState, id: &str, action: AllocAction) -> HttpResult {
-    agent.allocs.perform(alloc_id(id)?, action).await?;
-    json(&json_value!({}))
+    let is_signal_or_restart = matches!(action, AllocAction::Signal { .. } | AllocAction::Restart { .. });
+    let is_rejected_as_in_nomad =
+        agent.config().compatibility_mode && (is_signal_or_restart || matches!(action, AllocAction::CollectGarbage));
+    match agent.allocs.perform(alloc_id(id)?, action).await {
+        Ok(_) if is_signal_or_restart => json(&json_value!({ "Index": 0 })),
+        Ok(_) => json(&json_value!({})),
+        Err(error) if is_rejected_as_in_nomad => Err(HttpError::internal(error.text())),
+        Err(error) => Err(error),
+    }
 }
 
 fn non_empty(task: String) -> Option<String> {

@@ -33,6 +33,10 @@ pub async fn open(
     until: Option<Extension<Revocation>>,
     upgrade: WebSocketUpgrade,
 ) -> HttpResult {
+    if agent.config().disable_remote_exec {
+        let reason = "remote exec is disabled on this node; see `client.disable_remote_exec`";
+        return Err(HttpError::forbidden(format!("Permission denied: {reason}")));
+    }
     let request = ExecRequest { argv: argv(&params)?, tty: params.flag("tty", false)?, ..ExecRequest::default() };
     let permit = agent.acquire_reader_permit()?;
     let task = agent.allocs.task(alloc_id(&id)?, params.get("task").map(str::to_owned)).await?;
@@ -140,7 +144,9 @@ struct Stdin {
     close: bool,
 }
 
-#[derive(Deserialize)]
+/// Clients omit a dimension that is zero.
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Size {
     width: u16,
     height: u16,
@@ -177,6 +183,7 @@ mod tests {
         check(r#"{"tty_size":{"height":24,"width":80}}"#, &[ExecInput::Resize { width: 80, height: 24 }]);
         check(r#"{"signal":"SIGINT"}"#, &[ExecInput::Signal("SIGINT".to_owned())]);
         check(r#"{"version":1,"auth_token":""}"#, &[]);
+        check(r#"{"tty_size":{}}"#, &[ExecInput::Resize { width: 0, height: 0 }]);
         check("{}", &[]);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::params::{HttpResult, QueryParams, alloc_id, json};
 use crate::allocs::fs::browse::{AllocFs, BrowseError, Entry};
-use crate::allocs::fs::logs::{Chunk, Extent, Origin, PlainFile, Source, TaskLog, body};
+use crate::allocs::fs::logs::{Chunk, Extent, Origin, PlainFile, Source, TaskLog, UntilEnd, body};
 use crate::allocs::migrated_dirs_in;
 use crate::http::ApiState;
 use axum::body::{Body, Bytes};
@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use http_util::HttpError;
 use model::{AllocId, Timestamp};
 use serde_json::{Value, json as json_value};
-use std::io::{self, BufWriter};
+use std::io::{self, BufWriter, Read};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -28,7 +28,26 @@ pub async fn list(State(agent): Shared, Path(id): Path<String>, params: QueryPar
 
 pub async fn stat(State(agent): Shared, Path(id): Path<String>, params: QueryParams) -> HttpResult {
     let path = path_of(&params)?;
-    json(&entry_json(&with_alloc_dir(&agent, &id, move |tree| tree.stat(&path)).await?))
+    let described = with_alloc_dir(&agent, &id, move |tree| {
+        let mut entry = entry_json(&tree.stat(&path)?);
+        let mut start = Vec::new();
+        let is_read = tree.file(&path).is_ok_and(|file| file.take(SNIFFED_BYTES).read_to_end(&mut start).is_ok());
+        entry["ContentType"] = content_type(&path, is_read.then_some(&start)).into();
+        Ok(entry)
+    });
+    json(&described.await?)
+}
+
+const SNIFFED_BYTES: u64 = 512;
+
+/// Guesses whether a file can be shown as text, from its first bytes if they can be read.
+fn content_type(path: &str, start: Option<&[u8]>) -> &'static str {
+    let is_binary = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace() && *byte != b'\x1b';
+    match start {
+        Some(_) if path.ends_with(".json") => "application/json",
+        Some(start) if !start.iter().any(is_binary) => "text/plain; charset=utf-8",
+        _ => "application/octet-stream",
+    }
 }
 
 pub async fn cat(State(agent): Shared, Path(id): Path<String>, params: QueryParams) -> HttpResult {
@@ -47,25 +66,35 @@ pub async fn read_at(State(agent): Shared, Path(id): Path<String>, params: Query
 pub async fn stream(State(agent): Shared, Path(id): Path<String>, params: QueryParams) -> HttpResult {
     let extent = Extent { bytes_max: params.limit()?, follow: params.flag("follow", true)? };
     let file = open(&agent, &id, path_of(&params)?, params.origin()?).await?;
-    Ok(respond(file, extent, Format::of(&params)?, agent.acquire_reader_permit()?))
+    Ok(respond(file, extent, Format::of(&params, "")?, agent.acquire_reader_permit()?))
 }
 
 pub async fn logs(State(agent): Shared, Path(id): Path<String>, params: QueryParams) -> HttpResult {
     let id = alloc_id(&id)?;
     let kind = match params.get("type").unwrap_or("stdout") {
         kind @ ("stdout" | "stderr") => kind.to_owned(),
-        other => return Err(HttpError::bad_request(format!("invalid type `{other}`: expected stdout or stderr"))),
+        other => return Err(HttpError::bad_request(format!("must provide log type (stdout/stderr), not `{other}`"))),
     };
     let task = task_of(&agent, id, params.get("task"))?;
     let (origin, follow) = (params.origin()?, params.flag("follow", false)?);
+    // Nomad treats the offset 0 like this, and its `alloc logs -f` depends on it.
+    let is_whole_file = origin == Origin::End(0) && agent.config().compatibility_mode;
+    let origin = if is_whole_file { Origin::NewestFile } else { origin };
     let dir = agent.data_dir.logs(id);
-    let log = blocking(move || TaskLog::open(&dir, &task, &kind, origin, follow)).await?;
-    let log = log.map_err(|error| match error.kind() {
+    let (resume, is_until_end) = (params.resume()?, params.flag("until_end", false)?);
+    let log = blocking(move || {
+        let mut log = TaskLog::open(&dir, &task, &kind, origin, follow)?;
+        resume.map_or(Ok(()), |(file, offset)| log.resume(file, offset)).map(|()| log)
+    });
+    let log = log.await?.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => HttpError::not_found(error.to_string()),
         _ => HttpError::internal(format!("failed to read the log: {error}")),
     })?;
     let extent = Extent { bytes_max: params.limit()?, follow };
-    Ok(respond(log, extent, Format::of(&params)?, agent.acquire_reader_permit()?))
+    let directory = if agent.config().compatibility_mode { "alloc/logs/" } else { "" };
+    let reports = agent.reports.clone();
+    let has_ended = move || is_until_end && reports.borrow().get(&id).is_none_or(|report| report.client.is_terminal());
+    Ok(respond(UntilEnd::new(log, has_ended), extent, Format::of(&params, directory)?, agent.acquire_reader_permit()?))
 }
 
 /// Streams the allocation's disk to its successor on another node.
@@ -112,24 +141,25 @@ impl io::Write for ChannelWriter {
 #[derive(Clone, Copy)]
 enum Format {
     Plain,
-    Framed,
+    /// Contains what precedes the names of the files.
+    Framed(&'static str),
 }
 
 impl Format {
-    fn of(params: &QueryParams) -> Result<Self, HttpError> {
-        Ok(if params.flag("plain", false)? { Format::Plain } else { Format::Framed })
+    fn of(params: &QueryParams, directory: &'static str) -> Result<Self, HttpError> {
+        Ok(if params.flag("plain", false)? { Format::Plain } else { Format::Framed(directory) })
     }
 
     fn write(self, chunk: Chunk) -> Bytes {
         match self {
             Format::Plain => Bytes::from(chunk.data),
-            Format::Framed => Bytes::from(frame(&chunk).to_string()),
+            Format::Framed(directory) => Bytes::from(frame(&chunk, directory).to_string()),
         }
     }
 }
 
-fn frame(chunk: &Chunk) -> Value {
-    let mut frame = json_value!({ "File": chunk.file, "Offset": chunk.offset });
+fn frame(chunk: &Chunk, directory: &str) -> Value {
+    let mut frame = json_value!({ "File": format!("{directory}{}", chunk.file), "Offset": chunk.offset });
     if !chunk.data.is_empty() {
         frame["Data"] = STANDARD.encode(&chunk.data).into();
     }
@@ -142,7 +172,7 @@ fn frame(chunk: &Chunk) -> Value {
 fn respond(source: impl Source, extent: Extent, format: Format, permit: OwnedSemaphorePermit) -> Response {
     let content_type = match format {
         Format::Plain => "text/plain; charset=utf-8",
-        Format::Framed => "application/json",
+        Format::Framed(_) => "application/json",
     };
     let body = body(source, extent, move |chunk| format.write(chunk), permit);
     ([(header::CONTENT_TYPE, content_type)], body).into_response()
@@ -152,7 +182,7 @@ fn path_of(params: &QueryParams) -> Result<String, HttpError> {
     params
         .get("path")
         .map(str::to_owned)
-        .ok_or_else(|| HttpError::bad_request("missing path: expected a file of the allocation"))
+        .ok_or_else(|| HttpError::bad_request("must provide a file name: set `path` to a file of the allocation"))
 }
 
 /// The named task, or the only one of the allocation.
@@ -163,9 +193,13 @@ fn task_of(agent: &ApiState, id: AllocId, requested: Option<&str>) -> Result<Str
         // Only files are left of an allocation that ended long ago, so any name is accepted.
         (Some(name), []) => Ok(name.to_owned()),
         (Some(name), tasks) if tasks.iter().any(|task| *task == name) => Ok(name.to_owned()),
-        (Some(name), _) => Err(HttpError::not_found(format!("task `{name}` not found in this allocation"))),
+        (Some(name), _) => {
+            let status =
+                if agent.config().compatibility_mode { StatusCode::BAD_REQUEST } else { StatusCode::NOT_FOUND };
+            Err(HttpError::new(status, format!("unknown task name {name:?}: task not found in this allocation")))
+        }
         (None, [only]) => Ok((*only).clone()),
-        (None, _) => Err(HttpError::bad_request("missing task: expected the name of one of the allocation's tasks")),
+        (None, _) => Err(HttpError::bad_request("must provide task name: set `task` to one of the allocation's tasks")),
     }
 }
 
@@ -222,6 +256,19 @@ fn entry_json(entry: &Entry) -> Value {
         "IsDir": entry.is_dir,
         "Size": entry.size,
         "FileMode": entry.mode,
+        "ContentType": "",
         "ModTime": nomad_api::rfc3339(modified).unwrap_or_else(|| "0001-01-01T00:00:00Z".to_owned()),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_told_from_binary_content() {
+        assert_eq!(content_type("a.log", Some(b"\x1b[1mok\n")), "text/plain; charset=utf-8");
+        assert_eq!(content_type("a.json", Some(b"{}")), "application/json");
+        assert_eq!([content_type("a", Some(b"\x7fELF\0")), content_type("dir", None)], ["application/octet-stream"; 2]);
+    }
 }

@@ -6,12 +6,16 @@
 //!                                                 └─────► server ◄───────┘ no such route here
 //! ```
 
+mod acl_tokens;
 mod authz;
 mod client;
 pub(crate) mod consul;
 mod datapath;
+mod diagnostics;
 mod exec;
 mod fs;
+mod host_volumes;
+mod merged;
 mod metrics;
 mod params;
 mod peer;
@@ -21,19 +25,24 @@ mod routes;
 mod state;
 mod status;
 
+pub(crate) use acl_tokens::AgentTokens;
 pub(crate) use authz::Authorizer;
+pub(crate) use consul::background::run as serve_registry;
+pub(crate) use consul::membership::deregister;
 pub(crate) use consul::port::serve_once_free;
 pub(crate) use consul::{prepared_query_router, router as consul};
+pub use merged::merge_with_server;
 pub use metrics::with_metrics;
 pub(crate) use state::READERS_MAX;
 pub use state::{ApiState, Reloader};
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Router};
 use http_util::HttpError;
+use model::acl::Api;
 use serde::Serialize;
 use tracing::Instrument;
 
@@ -83,7 +92,8 @@ const SERVER_ROUTES: [&str; 40] = [
 
 /// The routes that servers do not have. `meshctl dev` merges them with those of its server.
 pub fn router(agent: ApiState) -> Router {
-    routes::router([routes::data_path()]).layer(from_fn(in_request_span)).with_state(agent)
+    let layers = (from_fn(in_request_span), Extension(datapath::BesideServer));
+    routes::router([routes::data_path()]).layer(layers).with_state(agent)
 }
 
 /// Nomad's API of an agent that has its own listener.
@@ -104,12 +114,16 @@ pub(crate) fn tunnel_router(agent: ApiState) -> Router {
 
 /// The routes at a task's socket, which always require a token.
 pub(crate) fn task_api_router(agent: ApiState) -> Router {
-    standalone(agent.clone()).layer(from_fn_with_state(agent, authz::authenticate_task))
+    let for_consul = from_fn_with_state((agent.clone(), Api::Consul), authz::authenticate_task);
+    let for_nomad = from_fn_with_state((agent.clone(), Api::Nomad), authz::authenticate_task);
+    // The fallback of the inner router must stay inside its layer.
+    let nomad = standalone(agent.clone()).layer(for_nomad);
+    consul::native_service_router(agent).route_layer(for_consul).fallback_service(nomad)
 }
 
 /// Protects the routes of a listener that other machines can reach.
-pub(crate) fn with_remote_authorization(routes: Router, agent: ApiState) -> Router {
-    routes.layer(from_fn_with_state(agent.authorizer, authz::authorize_remote))
+pub(crate) fn with_remote_authorization(routes: Router, api: Api, agent: ApiState) -> Router {
+    routes.layer(from_fn_with_state((agent, api), authz::authorize_remote))
 }
 
 /// The span has no query string, which may contain a token.
@@ -123,8 +137,14 @@ async fn forward_to_servers(State(agent): State<ApiState>, request: Request) -> 
     if !is_server_route(request.uri().path()) {
         return Err(HttpError::not_found("no such route"));
     }
+    if !agent.servers.has_servers() {
+        return Err(HttpError::internal(format!("no servers: {}", agent.why_no_servers())));
+    }
     let (mut parts, body) = request.into_parts();
     agent.authorizer.prepare_forward(&mut parts);
+    let prefix = authz::caller_prefix(&agent, &parts).await?;
+    let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
+    parts.uri = format!("{prefix}{path}").parse().map_err(|_| HttpError::bad_request("the path is too long"))?;
     http_util::forward(agent.servers.open_http_stream().await?, Request::from_parts(parts, body)).await
 }
 

@@ -57,8 +57,19 @@ impl QueryParams {
             (Some("end"), Some(lines)) => Ok(Origin::Lines(lines)),
             (None | Some("start"), _) => Ok(Origin::Start(offset)),
             (Some("end"), None) => Ok(Origin::End(offset)),
-            (Some(other), _) => Err(HttpError::bad_request(format!("invalid origin `{other}`: expected start or end"))),
+            (Some(other), _) => Err(HttpError::bad_request(format!("origin must be start or end, not `{other}`"))),
         }
+    }
+
+    /// The number of a log file and an offset in it, as a frame gave them. Not part of Nomad's API.
+    pub fn resume(&self) -> Result<Option<(u64, u64)>, HttpError> {
+        let parse = |text: &str| {
+            let position = text.split_once('.').and_then(|(file, offset)| file.parse().ok().zip(offset.parse().ok()));
+            position.ok_or_else(|| {
+                HttpError::bad_request(format!("invalid resume `{text}`: expected FILE.OFFSET, such as 0.512"))
+            })
+        };
+        self.get("resume").map(parse).transpose()
     }
 }
 
@@ -86,7 +97,7 @@ mod tests {
             params(&[("follow", "yes")]).flag("follow", false).unwrap_err().text().starts_with("invalid follow `yes`")
         );
         assert!(params(&[("offset", "-1")]).number("offset").unwrap_err().text().starts_with("invalid offset `-1`"));
-        assert!(params(&[("origin", "middle")]).origin().unwrap_err().text().starts_with("invalid origin `middle`"));
+        assert!(params(&[("origin", "middle")]).origin().unwrap_err().text().ends_with("not `middle`"));
         assert_eq!(params(&[("origin", "end"), ("offset", "7")]).origin(), Ok(Origin::End(7)));
         assert_eq!(params(&[("follow", "")]).flag("follow", true), Ok(true));
     }

@@ -6,12 +6,11 @@
 
 use crate::http::ApiState;
 use crate::node::data_dir::processes;
+use http_util::local_peer::client_inode;
 use http_util::{Endpoints, Offload};
 use model::AllocId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Callers without a token cause these searches.
@@ -47,29 +46,6 @@ fn inode_in_containers(pids: &BTreeSet<u32>, endpoints: Endpoints) -> Option<u64
     let by_namespace: BTreeMap<_, _> =
         processes.filter_map(|process| Some((fs::read_link(process.join("ns/net")).ok()?, process))).collect();
     by_namespace.values().find_map(|process| client_inode(process, endpoints))
-}
-
-/// The inode of the client's socket, if that is in the network namespace of the process with this directory in `/proc`.
-fn client_inode(process: &Path, Endpoints { client, server }: Endpoints) -> Option<u64> {
-    let wanted = [client, server].map(|end| Some(SocketAddr::new(end.ip().to_canonical(), end.port())));
-    let tables = ["net/tcp", "net/tcp6"].into_iter().flat_map(|table| File::open(process.join(table)));
-    tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok)).find_map(|line| {
-        let mut fields = line.split_whitespace().skip(1);
-        let ends = [fields.next()?, fields.next()?].map(parse_address);
-        // Closed connections have the inode 0.
-        fields.nth(6).filter(|_| ends == wanted)?.parse().ok().filter(|inode| *inode != 0)
-    })
-}
-
-/// Parses `0100007F:1226`: the address as 32-bit words in the machine's byte order, and the port.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (address, port) = text.split_once(':')?;
-    let word = |at: usize| Some(u32::from_str_radix(address.get(8 * at..8 * at + 8)?, 16).ok()?.to_ne_bytes());
-    let address = match address.len() {
-        8 => IpAddr::from(word(0)?),
-        _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(1)?, word(2)?, word(3)?].as_flattened()).ok()?),
-    };
-    Some(SocketAddr::new(address.to_canonical(), u16::from_str_radix(port, 16).ok()?))
 }
 
 #[cfg(test)]
@@ -110,18 +86,5 @@ mod tests {
             process.wait().unwrap();
             assert_eq!(found, is_found, "{address}");
         }
-    }
-
-    #[test]
-    #[cfg(target_endian = "little")]
-    fn addresses_are_parsed_as_the_kernel_prints_them() {
-        for (text, address) in [
-            ("0100007F:1226", "127.0.0.1:4646"),
-            ("0000000000000000FFFF00000100007F:1226", "127.0.0.1:4646"),
-            ("00000000000000000000000001000000:0050", "[::1]:80"),
-        ] {
-            assert_eq!(parse_address(text), address.parse().ok(), "{text}");
-        }
-        assert_eq!(parse_address("local_address"), None);
     }
 }

@@ -1,11 +1,12 @@
 //! All routes that the agent handles itself. `docs/reference/agent-api.md` is generated from these tables, and the
 //! servers' table has the permission that each of them needs.
 
-use super::{ApiState, client, consul, datapath, exec, fs, metrics, status};
+use super::{ApiState, acl_tokens, client, consul, datapath, diagnostics, exec, fs, host_volumes, metrics, status};
 use axum::Router;
 use axum::handler::Handler;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use consul::services;
+use consul::{agent_info, membership};
 
 pub(super) struct Route {
     path: &'static str,
@@ -40,6 +41,8 @@ pub(super) fn router(tables: impl IntoIterator<Item = Vec<Route>>) -> Router<Api
 pub(super) fn agent() -> Vec<Route> {
     vec![
         route(GET, "/v1/agent/self", status::agent_self, "The node's name, version and servers."),
+        route(GET, "/v1/agent/servers", status::servers, "The servers' RPC addresses."),
+        route(WRITE, "/v1/agent/servers", status::set_servers, "Replaces the configured servers with `?address`."),
         route(GET, "/v1/agent/health", status::health, "200 while there is a session with a server, else 500."),
         route(GET, "/v1/metrics", metrics::read, "Metrics as JSON, or as text with `?format=prometheus`."),
     ]
@@ -51,6 +54,8 @@ pub(super) fn data_path() -> Vec<Route> {
         route(GET, "/v1/mesh/trace", datapath::trace, "The path that a packet would take."),
         route(GET, "/v1/mesh/flows", datapath::flows, "Tracked connections."),
         route(GET, "/v1/mesh/events", datapath::events, "A stream of packet events, one JSON object per line."),
+        route(GET, "/v1/mesh/tap", datapath::tap::follow, "A stream of requests and flows, one JSON object per line."),
+        route(GET, "/v1/mesh/trace-url", datapath::trace_url::explain, "What the ingress would do with a request."),
     ]
 }
 
@@ -60,13 +65,22 @@ pub(super) fn nomad_client() -> Vec<Route> {
         route(WRITE, "/v1/client/allocation/{id}/restart", client::restart, "Restarts one or all tasks."),
         route(WRITE, "/v1/client/allocation/{id}/signal", client::signal, "Sends a signal to one or all tasks."),
         route(GET, "/v1/client/allocation/{id}/stats", client::stats, "Resource usage of the tasks."),
-        route(GET, "/v1/client/allocation/{id}/gc", client::collect_garbage, "Deletes a terminal allocation's files."),
+        route(
+            GET_OR_WRITE,
+            "/v1/client/allocation/{id}/gc",
+            client::collect_garbage,
+            "Deletes a terminal allocation's files.",
+        ),
         route(WRITE, "/v1/client/allocation/{id}/check/{service}/{check}", client::set_check, "Updates a TTL check."),
         route(GET, "/v1/client/allocation/{id}/exec", exec::open, "Runs a command in a task, over a websocket."),
         route(GET, "/v1/client/stats", client::host_stats, "CPU, memory and disk usage of the node."),
         route(GET, "/v1/client/routes", datapath::routes, "The same as `/v1/mesh/routes`."),
-        route(GET, "/v1/agent/monitor", client::monitor, "Streams the agent's log at `?log_level`."),
-        route(GET, "/v1/agent/host", client::host_info, "Kernel, addresses, disks and environment."),
+        route(GET, "/v1/client/trace", datapath::trace, "The same as `/v1/mesh/trace`."),
+        route(GET, "/v1/client/flows", datapath::flows, "The same as `/v1/mesh/flows`."),
+        route(GET, "/v1/client/events", datapath::events, "The same as `/v1/mesh/events`."),
+        route(GET, "/v1/agent/monitor", diagnostics::monitor, "Streams the agent's log at `?log_level`."),
+        route(GET, "/v1/agent/host", diagnostics::host, "Kernel, addresses, disks and environment."),
+        route(GET, "/v1/agent/pprof/{profile}", diagnostics::profile, "CPU time or number of the agent's threads."),
         route(GET_OR_WRITE, "/v1/client/gc", client::collect_all, "Deletes the files of all terminal allocations."),
         route(GET, "/v1/client/metadata", client::metadata, "The node's static and dynamic metadata."),
         route(WRITE, "/v1/client/metadata", client::change_metadata, "Sets dynamic metadata; `null` removes a key."),
@@ -75,25 +89,40 @@ pub(super) fn nomad_client() -> Vec<Route> {
         route(GET, "/v1/client/fs/cat/{id}", fs::cat, "The file `?path`."),
         route(GET, "/v1/client/fs/readat/{id}", fs::read_at, "`?limit` bytes of the file `?path`, from `?offset`."),
         route(GET, "/v1/client/fs/stream/{id}", fs::stream, "Streams the file `?path` as it grows."),
-        route(GET, "/v1/client/fs/logs/{id}", fs::logs, "The stdout or stderr (`?type`) of `?task`."),
+        route(
+            GET,
+            "/v1/client/fs/logs/{id}",
+            fs::logs,
+            "The stdout or stderr (`?type`) of `?task`. `?until_end` ends `?follow` with the allocation, and \
+             `?resume=FILE.OFFSET` continues after a frame.",
+        ),
     ]
 }
 
 pub(super) fn tunnel_only() -> Vec<Route> {
     vec![
         route(POST, "/v1/client/csi/{plugin}", client::control_volumes, "Calls a CSI controller plugin."),
+        route(POST, "/v1/client/host-volume/{id}/put", host_volumes::put, "Creates or registers a host volume."),
+        route(POST, "/v1/client/host-volume/{id}/delete", host_volumes::delete, "Deletes a host volume."),
         route(GET, "/v1/client/allocation/{id}/snapshot", fs::snapshot, "The ephemeral disk as tar, for migration."),
         route(GET, "/v1/client/usage", client::usage, "Resource usage of the node and of all its allocations."),
+        route(GET, "/v1/client/tap", datapath::tap::follow, "The same as `/v1/mesh/tap`."),
+        route(GET, "/v1/client/trace-url", datapath::trace_url::explain, "The same as `/v1/mesh/trace-url`."),
     ]
 }
 
 pub(super) fn consul_agent() -> Vec<Route> {
     vec![
-        route(GET, "/v1/agent/self", consul::agent_self, "The node as a Consul agent."),
+        route(GET, "/v1/agent/self", agent_info::agent_self, "The node as a Consul agent."),
+        route(GET, "/v1/agent/monitor", agent_info::monitor, "Streams the agent's log at `?loglevel`."),
+        route(PUT, "/v1/agent/join/{address}", membership::join, "Joins the cluster of the server at the address."),
+        route(PUT, "/v1/agent/leave", membership::leave, "Leaves the cluster and ends the process."),
         route(GET, "/v1/agent/version", consul::version, "The version of meshctl."),
         route(GET, "/v1/agent/host", consul::host, "CPU, memory and disks of the node."),
         route(PUT, "/v1/agent/reload", consul::reload, "Reloads the configuration files, as SIGHUP does."),
         route(GET, "/v1/agent/metrics", metrics::read, "The same as `/v1/metrics` of Nomad's API."),
+        route(PUT, "/v1/agent/token/{kind}", acl_tokens::set, "Sets the default, DNS or recovery token."),
+        route(GET, consul::LEAF_PATH, consul::leaf_cache::read, "A service's certificate and key. Takes `?index`."),
         route(GET, "/v1/agent/services", services::list, "The node's services by id. Supports `?filter`."),
         route(GET, "/v1/agent/service/{id}", services::read, "One service. With `?hash`, blocks until it changes."),
         route(GET, "/v1/agent/checks", services::list_checks, "The node's checks by id. Supports `?filter`."),

@@ -15,15 +15,17 @@
 //! - `allocs`: addresses and endpoints of local allocations
 //! - `connections`: draining, rebalancing and closing of established connections
 //! - `host`: the node's firewall, ports and host networks
+//! - `host_only`: replaces the stack on nodes without a data path
 //! - `maps`: writing the BPF maps, and their usage
 //! - `overlay`: the node's overlay address, next hops and plain routes
-//! - `policy`: intentions and the ACL for DNS, from the servers
+//! - `policy`: intentions, the service mesh and the ACL for DNS, from the servers
 //! - `report`: `meshctl route` and its subcommands
 //! - `uplink`: the interface with the node's address
 
 mod allocs;
 mod connections;
 mod host;
+mod host_only;
 mod maps;
 mod overlay;
 mod policy;
@@ -36,8 +38,11 @@ mod uplink;
 
 use crate::config::{NetworkRule, Recursion};
 use crate::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest};
+use bpf_loader::TrafficTable;
+use dataplane::EdgePort;
 use drivers::daemon::DaemonDir;
 use futures::future::BoxFuture;
+pub use host_only::HostOnly;
 use ipnet::IpNet;
 use model::{AllocId, NodeId, RoutingSnapshot};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
@@ -76,6 +81,8 @@ pub struct NetConfig {
     pub plain_routes: bool,
     /// Whether to change the uplink's settings to what its driver needs for native XDP.
     pub tune_uplink: bool,
+    /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
+    pub inspect_traffic: bool,
     /// Clients that may reach virtual addresses through this node, besides the overlay and its nodes.
     pub vip_clients: Vec<IpNet>,
     /// Number of concurrent connections that the kernel's tables are sized for. `None` derives it from the
@@ -85,6 +92,7 @@ pub struct NetConfig {
     pub external_port_min: u16,
     pub pin_root: PathBuf,
     pub dns_bind: Option<SocketAddr>,
+    pub dns_more_addresses: Vec<SocketAddr>,
     pub dns_domain: String,
     /// Where Consul answers for names in its domain that the cluster does not have.
     pub dns_consul: Vec<SocketAddr>,
@@ -103,6 +111,10 @@ pub struct NetConfig {
 }
 
 impl NetConfig {
+    fn dns_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.dns_bind.into_iter().chain(self.dns_more_addresses.iter().copied())
+    }
+
     fn uplink_config(&self) -> UplinkConfig {
         UplinkConfig {
             name: self.uplink.clone(),
@@ -232,6 +244,18 @@ impl DataPath for NetStack {
 
     fn subscribe(&self, query: EventQuery) -> BoxFuture<'_, Result<mpsc::Receiver<RouteEvent>, NetError>> {
         self.call(move |reply| Command::Subscribe { query, reply })
+    }
+
+    fn traffic_table(&self) -> BoxFuture<'_, Result<TrafficTable, NetError>> {
+        self.call(|reply| Command::TrafficTable { reply })
+    }
+
+    fn edge_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
+        self.call(|reply| Command::EdgePorts { reply })
+    }
+
+    fn plain_connections(&self) -> BoxFuture<'_, Result<u64, NetError>> {
+        self.call(|reply| Command::PlainConnections { reply })
     }
 
     fn trace(&self, query: TraceQuery) -> BoxFuture<'_, Result<TraceReport, NetError>> {

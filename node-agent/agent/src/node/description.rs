@@ -9,6 +9,7 @@ use crate::node::host_resources::{DirProber, HostResources};
 use crate::node::store::{MetaChanges, Store, StoreError};
 use crate::node::{disk_usage, driver_set, host_networks};
 use model::node::CNI_ATTRIBUTE_PREFIX;
+use model::node::dynamic_volume::plugin_attribute;
 use model::validation::DEFAULT_DISK_MB;
 use model::{CsiPlugin, Inventory, Node, NodeId};
 use parking_lot::Mutex;
@@ -68,7 +69,7 @@ impl NodeDescription {
         let mut node = fingerprint::node(config, id, found, &machine.host_resources);
         node.attributes.extend(attributes);
         let disk_mb = for_allocations_mb(&config.data_dir, &store)?;
-        if disk_mb < DEFAULT_DISK_MB {
+        if disk_mb < DEFAULT_DISK_MB && config.mode.runs_tasks() {
             let data_dir = config.data_dir.display();
             tracing::warn!(%data_dir, disk_mb, "disk is nearly full; no allocations are placed on this node until space is freed");
         }
@@ -124,6 +125,10 @@ impl NodeDescription {
         let needing_restart = state.config.changes_needing_restart(&reloaded_config);
         state.config = AgentConfig {
             meta: reloaded_config.meta,
+            consul: crate::config::ConsulConfig {
+                node_meta: reloaded_config.consul.node_meta,
+                ..state.config.consul.clone()
+            },
             class: reloaded_config.class,
             limits: reloaded_config.limits,
             host_volumes: reloaded_config.host_volumes,
@@ -144,6 +149,19 @@ impl NodeDescription {
     /// Sets the CSI plugins that the node's tasks serve.
     pub fn set_plugins(&self, plugins: BTreeMap<String, CsiPlugin>) {
         self.publish(|node| node.inventory.plugins = plugins);
+    }
+
+    pub fn set_dynamic_volumes(&self, volumes: BTreeMap<String, model::OfferedVolume>) {
+        self.publish(|node| node.inventory.dynamic_volumes = volumes);
+    }
+
+    /// Sets the host volume plugins that work, with their versions.
+    pub fn set_host_volume_plugins(&self, versions: BTreeMap<String, String>) {
+        let attribute = |(plugin, version): (String, String)| (plugin_attribute(&plugin), version);
+        self.publish(|node| {
+            node.attributes.retain(|key, _| !key.starts_with("plugins.host_volume."));
+            node.attributes.extend(versions.into_iter().map(attribute));
+        });
     }
 
     /// Updates the state of the drivers: a container engine may have come or gone.
@@ -211,7 +229,7 @@ impl NodeDescription {
     /// the agent started. Small changes are ignored, because each one is a message to the servers.
     fn with_freed_space(&self, data_dir: &Path, disk_mb: u64) -> u64 {
         let threshold_mb = (disk_mb / 10).max(DISK_CHANGE_MB_MIN);
-        if fingerprint::free_disk_mb(data_dir) >= disk_mb.saturating_add(threshold_mb) {
+        if fingerprint::free_disk_mb(&data_dir.join("alloc")) >= disk_mb.saturating_add(threshold_mb) {
             for_allocations_mb(data_dir, &self.store).unwrap_or(disk_mb)
         } else {
             disk_mb
@@ -234,9 +252,10 @@ impl NodeDescription {
     }
 }
 
-/// Replaces everything but the CSI plugins, which tasks serve.
+/// Replaces everything but the CSI plugins, which tasks serve, and the dynamic host volumes.
 fn replace_inventory(known: &mut Inventory, found: Inventory) {
-    *known = Inventory { plugins: std::mem::take(&mut known.plugins), ..found };
+    let Inventory { plugins, dynamic_volumes, .. } = std::mem::take(known);
+    *known = Inventory { plugins, dynamic_volumes, ..found };
 }
 
 impl State {
@@ -249,6 +268,7 @@ impl State {
                 None => drop(effective.remove(key)),
             }
         }
+        effective.extend(self.config.consul.reserved_meta());
         Meta { effective, configured, changes }
     }
 }
@@ -256,7 +276,7 @@ impl State {
 /// Free space plus what live allocations use already: the servers subtract those allocations' full reservations.
 fn for_allocations_mb(data_dir: &Path, store: &Store) -> Result<u64, StoreError> {
     let used_mb = disk_usage::used_by_live_allocs_mb(data_dir, &store.allocs()?);
-    Ok(fingerprint::free_disk_mb(data_dir).saturating_add(used_mb))
+    Ok(fingerprint::free_disk_mb(&data_dir.join("alloc")).saturating_add(used_mb))
 }
 
 fn is_key(key: &str) -> bool {

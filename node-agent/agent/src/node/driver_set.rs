@@ -2,23 +2,31 @@
 
 use crate::config::AgentConfig;
 use bpf_loader::one_line;
-use drivers::{Docker, DockerOptions, Driver, Exec, IsLive, Java, Qemu, RawExec};
+use drivers::{Docker, DockerOptions, Driver, Exec, IsLive, Java, Qemu, RawExec, RawExecWithoutCgroup};
 use model::{AllocId, Allocation, DriverStatus, Plugin};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub type Drivers = Vec<Box<dyn Driver>>;
 
+/// The drivers that the node offers.
 pub fn from_config(config: &AgentConfig) -> Drivers {
+    if !config.mode.runs_tasks() {
+        return Drivers::new();
+    }
     let images = config.data_dir.join("images");
     let engine = |options: &DockerOptions| DockerOptions { images: images.clone(), ..options.clone() };
-    vec![
+    let raw_exec = RawExec { enabled: config.raw_exec };
+    let has_cgroups = config.mode.has_data_path() || drivers::cgroup::unusable_reason().is_none();
+    let mut all: Drivers = vec![
         Box::new(Exec),
-        Box::new(RawExec { enabled: config.raw_exec }),
+        if has_cgroups { Box::new(raw_exec) } else { Box::new(RawExecWithoutCgroup(raw_exec)) },
         Box::new(Docker::new(Plugin::Docker, engine(&config.docker))),
         Box::new(Docker::new(Plugin::Podman, engine(&config.podman))),
         Box::new(Java),
         Box::new(Qemu),
-    ]
+    ];
+    all.retain(|driver| config.drivers.allows(driver.name()));
+    all
 }
 
 /// The state of each driver, and the node attributes that the available ones add.

@@ -2,7 +2,7 @@
 
 use crate::config::{AgentConfig, NodeLimits};
 use crate::node::host_resources::{DirProber, HostResources};
-use crate::node::{cni_config, host_networks};
+use crate::node::{attributes, cni_config, host_networks};
 use crate::util::system::hostname;
 use model::node::cni_attribute;
 use model::{
@@ -28,11 +28,11 @@ pub fn node(
 ) -> Node {
     let mut attributes = machine_attributes(config);
     attributes.extend(driver_attributes(&drivers));
-    attributes.extend(kernel_features().map(|(name, there)| (format!("kernel.features.{name}"), there.to_string())));
+    attributes.extend(attributes::of_agent(config));
+    if config.mode.runs_tasks() {
+        attributes.extend(kernel_attributes(config));
+    }
     attributes.insert("unique.hostname".to_owned(), hostname());
-    // Many jobs choose their node by its name in Consul.
-    attributes.insert("unique.consul.name".to_owned(), config.name.clone());
-    attributes.insert("consul.datacenter".to_owned(), config.datacenter.clone());
     attributes.insert("unique.network.ip-address".to_owned(), config.address.to_string());
     Node {
         id,
@@ -43,13 +43,14 @@ pub fn node(
         address: config.address,
         attributes,
         meta: config.meta.clone(),
-        resources: resources(free_disk_mb(&config.data_dir), &config.limits),
+        resources: resources(free_disk_mb(config.storage_dir()), &config.limits),
         inventory: inventory(config, host_resources),
         drivers,
         status: NodeStatus::Initializing,
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch: Epoch(0),
         blocks: Vec::new(),
         version: model::VERSION.to_owned(),
@@ -76,81 +77,97 @@ pub struct Machine {
 
 impl Machine {
     pub fn detect(config: &AgentConfig, prober: &DirProber) -> Self {
-        let disk = storage(&config.data_dir).1;
+        let disk = storage(config.storage_dir()).1;
         Self {
             cores: usable_cores(),
             memory_mb: memory_mb(&read("/proc/meminfo")),
             disk_mb: disk.map_or(0, |found| found.blocks().saturating_mul(found.fragment_size()) >> 20),
             uplink: config.uplink.iter().flat_map(|uplink| network_attributes(uplink)).collect(),
             networks: host_networks::inventory(config).0,
-            cni_networks: cni_config::networks(&config.cni),
+            cni_networks: cni_networks(config),
             host_resources: HostResources::detect(config, prober),
         }
     }
 }
 
-/// Node attributes: those derived from a [`Machine`], and constant ones.
+/// The node attributes that are derived from a [`Machine`].
 pub fn machine_attributes(config: &AgentConfig) -> BTreeMap<String, String> {
     let mut attributes = system_attributes();
-    attributes.extend(nomad_attributes());
-    attributes.extend(storage_attributes(&config.data_dir));
-    attributes.extend(cni_config::networks(&config.cni).iter().map(|name| (cni_attribute(name), "true".to_owned())));
+    attributes.extend(core_attributes(config));
+    attributes.extend(storage_attributes(config));
+    attributes.extend(cni_networks(config).iter().map(|name| (cni_attribute(name), "true".to_owned())));
     attributes.extend(config.uplink.iter().flat_map(|uplink| network_attributes(uplink)));
     attributes
 }
 
-/// Versions of Nomad, Consul and CNI whose interfaces this node provides, for constraints in job files.
-/// Its own version is `meshctl.version`.
-const NOMAD_VERSION: &str = "1.10.0";
-const CONSUL_VERSION: &str = "1.20.0";
-const CNI_VERSION: &str = "1.6.0";
+/// Their namespaces are created by the data path.
+fn cni_networks(config: &AgentConfig) -> BTreeSet<String> {
+    if config.mode.has_data_path() { cni_config::networks(&config.cni) } else { BTreeSet::new() }
+}
 
-/// Attributes that Nomad's servers implicitly require for some jobs; exported jobs contain such
-/// constraints.
-fn nomad_attributes() -> impl Iterator<Item = (String, String)> {
-    let own = [
-        ("nomad.version", NOMAD_VERSION.to_owned()),
-        ("nomad.service_discovery", "true".to_owned()),
-        ("consul.version", CONSUL_VERSION.to_owned()),
-        // Jobs with `connect` require these; the service mesh needs no such port.
-        ("consul.connect", "true".to_owned()),
-        ("consul.grpc", "8502".to_owned()),
-        ("consul.partition", "default".to_owned()),
-        ("os.signals", model::validation::SIGNALS.join(",")),
-        ("meshctl.version", model::VERSION.to_owned()),
-        // Services that want intentions enforced are placed only where the agent does that.
-        ("mesh.intentions", "true".to_owned()),
-        (model::node::IDENTITIES_ATTRIBUTE, "true".to_owned()),
-        // Agents without this attribute would start tasks with unresolved secret references.
-        ("meshctl.secrets", "true".to_owned()),
+/// What tasks can use of the processors, and their NUMA nodes.
+fn core_attributes(config: &AgentConfig) -> Vec<(String, String)> {
+    let reservable = usable_cores().difference(&config.reserved_cores).count();
+    let numa_cores = |node: usize| {
+        let cores = fs::read_to_string(format!("/sys/devices/system/node/node{node}/cpulist")).ok()?;
+        Some((format!("numa.node{node}.cores"), cores.trim().to_owned()))
+    };
+    let mut attributes: Vec<_> = (0..).map_while(numa_cores).collect();
+    attributes.extend([
+        ("numa.node.count".to_owned(), attributes.len().max(1).to_string()),
+        ("cpu.reservablecores".to_owned(), reservable.to_string()),
+        ("cpu.usablecompute".to_owned(), resources(0, &config.limits).cpu_mhz.to_string()),
+    ]);
+    attributes
+}
+
+/// What the kernel offers for isolating tasks.
+fn kernel_attributes(config: &AgentConfig) -> impl Iterator<Item = (String, String)> {
+    let is_unified = Path::new(UNIFIED_CGROUPS).exists();
+    let mounts = drivers::cgroup::Hierarchies::detect().unwrap_or_default();
+    let mount = mounts.v1.get("cpu").or(mounts.v2.as_ref()).map(|mount| mount.display().to_string());
+    let tcx = config.mode.has_data_path().then(|| bpf_loader::Features::probe().tcx.to_string());
+    let version = if is_unified { 2 } else { 1 };
+    let pairs = [
+        ("unique.cgroup.version", Some(format!("v{version}"))),
+        ("unique.cgroup.mountpoint", mount),
+        ("os.cgroups.version", Some(version.to_string())),
+        ("kernel.landlock", drivers::landlock_version().map(|version| format!("v{version}"))),
+        ("kernel.features.tcx", tcx),
     ];
-    // Network mode `bridge` does not need these plugins here.
-    let plugins = ["bridge", "firewall", "host-local", "loopback", "portmap"].into_iter();
-    let plugins = plugins.map(|plugin| (format!("plugins.cni.version.{plugin}"), CNI_VERSION.to_owned()));
-    own.into_iter().map(|(key, value)| (key.to_owned(), value)).chain(plugins)
+    let features = kernel_features().map(|(name, there)| (format!("kernel.features.{name}"), there.to_string()));
+    pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).chain(features)
 }
 
 /// Exists only if the machine uses cgroups version 2 alone.
 const UNIFIED_CGROUPS: &str = "/sys/fs/cgroup/cgroup.controllers";
 
 /// Attributes of the file system with the allocations' files.
-fn storage_attributes(data_dir: &Path) -> impl Iterator<Item = (String, String)> {
-    let (existing, found) = storage(data_dir);
+fn storage_attributes(config: &AgentConfig) -> impl Iterator<Item = (String, String)> {
+    let (existing, found) = storage(config.storage_dir());
     let bytes = |blocks: u64, found: &Statvfs| blocks.saturating_mul(found.fragment_size()).to_string();
     let sizes = found.into_iter().flat_map(move |found| {
         let (total, free) = (bytes(found.blocks(), &found), bytes(found.blocks_available(), &found));
         [("bytestotal", total), ("bytesfree", free)]
     });
-    let volume = ("volume", existing.display().to_string());
+    // Nomad names the device.
+    let device = config.compatibility_mode.then(|| device_of(&existing.canonicalize().ok()?, &read("/proc/mounts")));
+    let volume = ("volume", device.flatten().unwrap_or_else(|| existing.display().to_string()));
     [volume].into_iter().chain(sizes).map(|(key, value)| (format!("unique.storage.{key}"), value))
 }
 
+/// The source of the innermost mount that contains the path.
+fn device_of(path: &Path, mounts: &str) -> Option<String> {
+    let mounts = mounts.lines().filter_map(|line| line.split(' ').next().zip(line.split(' ').nth(1)));
+    let (device, _) = mounts.filter(|(_, point)| path.starts_with(point)).max_by_key(|(_, point)| point.len())?;
+    Some(device.to_owned())
+}
+
 /// Features that some distributions disable in kernels of the same version.
-fn kernel_features() -> [(&'static str, bool); 4] {
+fn kernel_features() -> [(&'static str, bool); 3] {
     [
         ("btf", Path::new("/sys/kernel/btf/vmlinux").exists()),
         ("seccomp", Path::new("/proc/sys/kernel/seccomp").exists()),
-        ("tcx", bpf_loader::Features::probe().tcx),
         (
             "user_namespaces",
             read("/proc/sys/user/max_user_namespaces").trim().parse::<u64>().is_ok_and(|most| most > 0),
@@ -209,7 +226,6 @@ fn system_attributes() -> BTreeMap<String, String> {
         ("memory.totalbytes", (memory_mb(&read("/proc/meminfo")) << 20).to_string()),
         ("os.name", os.name),
         ("os.version", os.version),
-        ("unique.cgroup.version", if Path::new(UNIFIED_CGROUPS).exists() { "v2" } else { "v1" }.to_owned()),
     ];
     pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
@@ -368,6 +384,13 @@ pub mod tests {
         assert_eq!(memory_mb("garbage"), 0);
         let os = parse_os_release("PRETTY_NAME=\"Debian\"\nID=debian\nVERSION_ID=\"12\"\n");
         assert_eq!((os.name.as_str(), os.version.as_str()), ("debian", "12"));
+    }
+
+    #[test]
+    fn the_volume_is_the_device_of_the_innermost_mount() {
+        let mounts = "/dev/vda / ext4 rw 0 0\n/dev/vdb /var/lib ext4 rw 0 0\ntmpfs /var/li tmpfs rw 0 0\n";
+        let device = |path| device_of(Path::new(path), mounts).unwrap();
+        assert_eq!(["/var/lib/nomad", "/var/lit"].map(device), ["/dev/vdb", "/dev/vda"]);
     }
 
     #[test]

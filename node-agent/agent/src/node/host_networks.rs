@@ -6,6 +6,7 @@ use crate::node::fingerprint::routable_address;
 use ipnet::IpNet;
 use model::{HostNetwork, NodePorts};
 use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use template::InterfaceAddress;
@@ -70,11 +71,12 @@ fn addresses() -> Vec<BoundAddress> {
     all.filter_map(|entry| found(entry.address?.as_sockaddr_in()?.ip(), &entry.interface_name)).collect()
 }
 
-/// The machine's addresses as templates of tasks see them. Those of the overlay are left out, and link-local ones: they
+/// The machine's addresses as address templates see them. Those of the overlay are left out, and link-local ones: they
 /// come and go with allocations.
 pub fn for_templates() -> Vec<InterfaceAddress> {
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let all = getifaddrs().into_iter().flatten().filter_map(|entry| {
+    let up = getifaddrs().into_iter().flatten().filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP));
+    let all = up.filter_map(|entry| {
         let interface = interface_of(&entry.interface_name)?.to_owned();
         let (address, mask) = (routable_address(&entry.address?)?, routable_address(&entry.netmask?)?);
         let is_default = default_interfaces(&routes).any(|name| name == interface);

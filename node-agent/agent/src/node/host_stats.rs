@@ -45,6 +45,21 @@ pub struct Disk {
     pub inodes_percent: f64,
 }
 
+/// Measures the machine's usage from one sample to the next.
+#[derive(Debug, Default)]
+pub struct NodeMeter(BTreeMap<String, CpuTicks>);
+
+impl NodeMeter {
+    /// The share of all processors' time that was used, from 0 to 1, and the used memory in bytes. The first sample
+    /// covers the time since the boot.
+    pub fn sample(&mut self) -> (f64, u64) {
+        let before = std::mem::replace(&mut self.0, processors(&read("/proc/stat")));
+        let busy = |(name, now): (&String, &CpuTicks)| now.since(&before.get(name).copied().unwrap_or_default()).busy();
+        let percent = self.0.iter().map(busy).sum::<f64>() / self.0.len().max(1) as f64;
+        (percent / 100.0, Memory::parse(&read("/proc/meminfo")).used())
+    }
+}
+
 /// Megahertz that one core of the node counts as.
 pub fn core_mhz(node: &Node) -> f64 {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -88,6 +103,7 @@ impl HostStats {
             "CPUTicksConsumed": busy / 100.0 * core_mhz,
             "Memory": { "Total": total, "Available": available, "Free": free, "Used": self.memory.used() },
             "DiskStats": self.disks.iter().map(Disk::to_json).collect::<Vec<_>>(),
+            "DeviceStats": null,
             "AllocDirStats": self.data.as_ref().map(Disk::to_json),
         })
     }

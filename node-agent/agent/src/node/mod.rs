@@ -1,5 +1,6 @@
 //! This machine: the data directory and state file, and the fingerprint with which the node registers.
 
+mod attributes;
 pub(crate) mod cni_config;
 pub mod data_dir;
 pub mod description;
@@ -11,3 +12,5 @@ pub(crate) mod host_resources;
 pub(crate) mod host_stats;
 pub(crate) mod listeners;
 pub mod store;
+
+pub use host_networks::for_templates as interface_addresses;

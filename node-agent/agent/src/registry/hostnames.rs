@@ -7,18 +7,19 @@ use crate::cluster::client::ServerClient;
 use crate::util::system::hostname;
 use axum::http::StatusCode;
 use bpf_loader::one_line;
-use consul_api::ServiceRegistration;
+use consul_api::{ServiceRegistration, Style};
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-
 use std::time::Duration;
 use tokio::time::timeout;
 use wire::pb::{CheckReply, CheckRequest};
 
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Consul does not resolve names, so its clients expect a registration to take no time.
+const COMPATIBLE_RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 const RESOLVE_CONCURRENCY: usize = 16;
 
 /// A request whose address has been resolved.
@@ -26,6 +27,14 @@ pub struct ResolvedRegistration {
     /// Has an IP address, or none for the node's own.
     pub request: ServiceRegistration,
     pub(super) name: Option<HostName>,
+    /// The address as it was given.
+    pub(super) given: String,
+}
+
+impl ResolvedRegistration {
+    pub(super) fn into_parts(self) -> (ServiceRegistration, Option<HostName>, String) {
+        (self.request, self.name, self.given)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -39,32 +48,52 @@ pub struct HostName {
 impl Registry {
     /// Replaces the address in the request, which may be a host name, with an IP address, or with
     /// none for the node's own.
-    pub async fn resolve_address(
-        &self,
-        mut request: ServiceRegistration,
-    ) -> Result<ResolvedRegistration, RegistryError> {
-        let address = std::mem::take(&mut request.address);
-        if address.is_empty() {
-            return Ok(ResolvedRegistration { request, name: None });
-        }
-        let is_name = address.parse::<IpAddr>().is_err();
-        if is_name && !is_host_name(&address) {
-            return Err(RequestError::Address(address).into());
-        }
-        let error = match self.resolve(&address).await {
-            Ok(found) => {
-                request.address = self.select_address(&found, "");
-                None
+    pub async fn resolve_address(&self, request: ServiceRegistration) -> Result<ResolvedRegistration, RegistryError> {
+        let mut resolved = self.without_resolving(request);
+        let ResolvedRegistration { request, name, given } = &mut resolved;
+        let is_unspecified = given.parse().is_ok_and(|address: IpAddr| address.is_unspecified());
+        match (name, self.style) {
+            (None, Style::Consul) if is_unspecified => {
+                return Err(RequestError::UnspecifiedAddress(given.clone()).into());
             }
-            // Often the machine itself does not know its own name.
-            Err(_) if address.eq_ignore_ascii_case(&hostname()) => None,
-            Err(error) => Some(format!("failed to resolve `{address}`: {error}")),
-        };
-        Ok(ResolvedRegistration { request, name: is_name.then_some(HostName { name: address, error }) })
+            (Some(_), Style::Native) if !is_host_name(given) => return Err(RequestError::Address(given.clone()).into()),
+            (Some(host), style) if is_host_name(given) => {
+                let limit = if style == Style::Consul { COMPATIBLE_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT };
+                match self.resolve(given, limit).await {
+                    Ok(found) => (request.address, host.error) = (self.select_address(&found, ""), None),
+                    Err(error) if host.error.is_some() => {
+                        host.error = Some(format!("failed to resolve `{given}`: {error}"))
+                    }
+                    Err(_) => {}
+                }
+            }
+            _ => {}
+        }
+        Ok(resolved)
     }
 
-    async fn resolve(&self, name: &str) -> std::io::Result<Vec<IpAddr>> {
-        let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((name, 0))).await??;
+    /// As [`Registry::resolve_address`], but a host name stays unresolved until the next refresh.
+    pub(super) fn without_resolving(&self, mut request: ServiceRegistration) -> ResolvedRegistration {
+        let (given, mut name) = (std::mem::take(&mut request.address), None);
+        match given.parse::<IpAddr>().map(|address| address.to_canonical()) {
+            // In Consul, this is a service that only its own machine can reach. The servers list it without routing to it.
+            Ok(address) if self.style == Style::Consul && address.is_loopback() && address != self.address => {
+                request.address = address.to_string();
+            }
+            Ok(address) => request.address = self.select_address(&[address], ""),
+            Err(_) if given.is_empty() => {}
+            Err(_) => {
+                // Often the machine itself does not know its own name.
+                let is_own = given.eq_ignore_ascii_case(&hostname());
+                let error = (!is_own).then(|| format!("`{given}` is not resolved yet"));
+                name = Some(HostName { name: given.clone(), error });
+            }
+        }
+        ResolvedRegistration { request, name, given }
+    }
+
+    async fn resolve(&self, name: &str, limit: Duration) -> std::io::Result<Vec<IpAddr>> {
+        let found = timeout(limit, tokio::net::lookup_host((name, 0))).await??;
         Ok(found.map(|found| found.ip().to_canonical()).collect())
     }
 
@@ -83,7 +112,10 @@ impl Registry {
     pub async fn refresh_hostnames(self, servers: ServerClient) {
         let mut ticks = tokio::time::interval(RESOLVE_INTERVAL);
         loop {
-            ticks.tick().await;
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = self.unresolved.notified() => {}
+            }
             let names: BTreeSet<(String, String)> =
                 self.lock().services().values().filter_map(RegisteredService::hostname_and_address).collect();
             let refresh = |(name, current)| self.refresh_hostname(&servers, name, current);
@@ -92,7 +124,7 @@ impl Registry {
     }
 
     async fn refresh_hostname(&self, servers: &ServerClient, name: String, current: String) {
-        let Ok(found) = self.resolve(&name).await else { return };
+        let Ok(found) = self.resolve(&name, RESOLVE_TIMEOUT).await else { return };
         let address = self.select_address(&found, &current);
         // The servers would drop a service with an invalid address, while the current one may still work.
         let is_valid = check_service_address(servers, &address).await.is_ok();
@@ -122,7 +154,7 @@ pub async fn check_service_address(servers: &ServerClient, address: &str) -> Res
 impl RegisteredService {
     /// The service's host name and its address.
     fn hostname_and_address(&self) -> Option<(String, String)> {
-        Some((self.name.as_ref()?.name.clone(), self.request.address.clone()))
+        Some((self.name.as_ref().filter(|host| is_host_name(&host.name))?.name.clone(), self.request.address.clone()))
     }
 }
 

@@ -1,28 +1,35 @@
-//! Services that programs register with this agent through Consul's API, their checks, and the checks of the node.
+//! Services that programs register with this agent through Consul's API, or that its configuration files define, their
+//! checks, and the checks of the node.
 //!
 //! A change is sent to the servers at once, and acknowledged when it is on the disk.
 
+mod aliases;
+mod definitions;
 mod hostnames;
 mod recent;
 mod records;
 mod request;
+mod sidecar;
 mod state;
 mod storage;
 
+pub use definitions::{Admission, DefinitionError};
 pub use hostnames::{ResolvedRegistration, check_service_address};
 pub use recent::RecentChanges;
 pub use request::RequestError;
 
-use crate::checks::{CheckPool, CheckResult, CheckTracker};
+use crate::checks::{CheckPool, CheckResult, CheckTracker, NO_RESULT_YET};
 use crate::node::store::{Store, StoreError};
 use crate::util::clock::now;
 use bpf_loader::one_line;
-use consul_api::{CheckRegistration, ServiceRegistration, parse_status};
-use model::{CheckState, Health, NodeId, NodeService, RegistrationSet, Registrations, Timestamp, validation};
+use consul_api::{CheckRegistration, NodeSummary, ServiceRegistration, Style};
+use model::{CheckState, Health, NodeId, NodeService, RegistrationSet, Registrations, validation};
 use parking_lot::{Mutex, MutexGuard};
 use records::{Record, StoredCheck};
 use request::{ALIAS, CheckSpec, initial_check, to_node_service, with_defaults};
-use state::{ActiveCheck, NODE, RegisteredService, State, node_maintenance};
+use state::{
+    ActiveCheck, NODE, NODE_MAINTENANCE, RegisteredService, SERVICE_MAINTENANCE_PREFIX, Source, State, node_maintenance,
+};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -60,17 +67,24 @@ pub struct Registry {
     /// The node's own name and address.
     name: Arc<str>,
     address: IpAddr,
+    style: Style,
     storage: Arc<Storage>,
     pool: CheckPool,
     results: (mpsc::Sender<Box<CheckResult>>, Arc<tokio::sync::Mutex<Results>>),
     state: Arc<Mutex<State>>,
     published: Arc<watch::Sender<RegistrationSet>>,
     recent: Arc<RecentChanges>,
+    /// Wakes the task that persists changes for which no request waits.
+    unsaved: Arc<Notify>,
+    /// Wakes the task that resolves host names.
+    unresolved: Arc<Notify>,
+    admissions: Arc<watch::Sender<Arc<[Admission]>>>,
+    aliased_nodes: Arc<watch::Sender<Vec<String>>>,
 }
 
 impl Registry {
     /// Restores the services of an earlier agent. Must be called in a Tokio runtime.
-    pub fn start(node_id: NodeId, name: &str, address: IpAddr, store: Store) -> Result<Self, StoreError> {
+    pub fn start(node_id: NodeId, name: &str, address: IpAddr, style: Style, store: Store) -> Result<Self, StoreError> {
         let (mut stored, legacy) = (store.registrations()?, store.legacy_registrations()?);
         // Every write removes the document of earlier releases. If it is there, it is newer than any record.
         let (records, outdated) = match legacy.and_then(|bytes| parsed(records::decode_legacy(&bytes))) {
@@ -86,12 +100,17 @@ impl Registry {
             node_id,
             name: name.into(),
             address,
+            style,
             storage: Arc::new(Storage::new(store, stored)),
             pool: CheckPool::start(),
             results: (sender, Arc::new(tokio::sync::Mutex::new(inbox))),
-            state: Arc::default(),
+            state: Arc::new(Mutex::new(State::new(style))),
             published: Arc::default(),
             recent: Arc::default(),
+            unsaved: Arc::default(),
+            unresolved: Arc::default(),
+            admissions: Arc::default(),
+            aliased_nodes: Arc::default(),
         };
         registry.storage.mark(outdated);
         records.into_iter().for_each(|record| registry.restore(record));
@@ -112,10 +131,10 @@ impl Registry {
     pub fn select(&self, is_wanted: impl Fn(&NodeService) -> bool) -> Registrations {
         let state = self.lock();
         let wanted = state.services().values().filter(|registered| is_wanted(&registered.service));
-        let mut services: Vec<NodeService> = wanted.map(|registered| state.with_checks(registered)).collect();
-        let mut checks = state.node_checks();
+        let mut services: Vec<NodeService> = wanted.map(|registered| state.with_checks(registered, |_| true)).collect();
+        let mut checks = state.node_checks(|_| true);
         for check in services.iter_mut().flat_map(|service| &mut service.checks).chain(&mut checks) {
-            if let Some(active) = state.checks().get(&check.id) {
+            if let Some(active) = state.checks().get(&check.id).filter(|active| active.latest != NO_RESULT_YET) {
                 check.output.clone_from(&active.latest);
             }
         }
@@ -125,14 +144,16 @@ impl Registry {
     /// Registers a service, replacing one with the same id. Existing checks that the request does
     /// not name are kept, unless `replace_checks` is set.
     pub async fn register(&self, resolved: ResolvedRegistration, replace_checks: bool) -> Result<(), RegistryError> {
-        let ResolvedRegistration { request, mut name } = resolved;
+        let (request, mut name, given) = resolved.into_parts();
+        if self.style == Style::Consul && request.weights.is_some_and(|weights| weights.passing == 0) {
+            return Err(RequestError::ZeroWeight.into());
+        }
         let (mut request, checks) = with_defaults(request)?;
         let checks = checks.into_iter().map(with_spec).collect::<Result<Vec<_>, _>>()?;
-        checks.iter().try_for_each(|(check, _)| self.check_alias(check))?;
         {
             let mut state = self.lock();
             state.keep_address(&mut request, &mut name);
-            let service = to_node_service(&request, self.node_id)?;
+            let service = to_node_service(&request, &given, self.node_id)?;
             let existing = state.services().get(&request.id);
             if existing.is_none() && state.services().len() >= validation::NODE_SERVICES_MAX {
                 return Err(RequestError::Limit { what: "services", max: validation::NODE_SERVICES_MAX }.into());
@@ -140,13 +161,11 @@ impl Registry {
             let maintenance = existing.and_then(|existing| existing.maintenance.clone());
             state.check_limits(checks.iter().map(|(check, _)| check))?;
             let named: BTreeSet<String> = checks.iter().map(|(check, _)| check.id.clone()).collect();
-            for (request, spec) in checks {
-                self.insert_check(&mut state, request, spec, None);
-            }
+            checks.into_iter().for_each(|check| self.insert_check(&mut state, check, None, Source::Api));
             if replace_checks {
                 state.retain_checks(&request.id, |id| named.contains(id));
             }
-            state.insert_service(RegisteredService { request, service, maintenance, name });
+            state.insert_service(RegisteredService { request, service, maintenance, name, source: Source::Api });
         }
         self.publish().await
     }
@@ -164,7 +183,7 @@ impl Registry {
                     port: http.port(),
                     ..ServiceRegistration::default()
                 };
-                self.register(ResolvedRegistration { request, name: None }, true).await
+                self.register(self.without_resolving(request), true).await
             }
             None if is_registered => self.deregister(AGENT_SERVICE_ID).await,
             None => Ok(()),
@@ -181,8 +200,10 @@ impl Registry {
         if request.id.is_empty() {
             request.id.clone_from(&request.name);
         }
+        if request.id.is_empty() {
+            return Err(RequestError::NoName("check").into());
+        }
         let (request, spec) = with_spec(request)?;
-        self.check_alias(&request)?;
         if request.service_id.is_empty() {
             // One invalid check would make the servers reject all checks of the node.
             validation::node_check(&initial_check(&request, spec.kind)).map_err(RequestError::from)?;
@@ -193,13 +214,22 @@ impl Registry {
                 state.service(&request.service_id)?;
             }
             state.check_limits([&request])?;
-            self.insert_check(&mut state, request, spec, None);
+            self.insert_check(&mut state, (request, spec), None, Source::Api);
         }
         self.publish().await
     }
 
+    /// As in Consul, removing the check that stands for maintenance mode ends that.
     pub async fn deregister_check(&self, id: &str) -> Result<(), RegistryError> {
-        self.lock().remove_check(id).ok_or_else(|| unknown("check", id))?;
+        {
+            let mut state = self.lock();
+            match (state.remove_check(id), maintained_owner(&state, id)) {
+                (Some(_), _) => {}
+                (None, Some(NODE)) => state.set_maintenance(None),
+                (None, Some(service)) => state.service_mut(service)?.maintenance = None,
+                (None, None) => return Err(unknown("check", id)),
+            }
+        }
         self.publish().await
     }
 
@@ -233,19 +263,22 @@ impl Registry {
         self.publish().await
     }
 
-    /// An alias check can only mirror checks of this node.
-    fn check_alias(&self, request: &CheckRegistration) -> Result<(), RegistryError> {
-        let node = &request.alias_node;
-        if node.is_empty() || node.eq_ignore_ascii_case(&self.name) {
-            Ok(())
-        } else {
-            Err(RequestError::RemoteAlias(node.clone()).into())
-        }
+    /// The other nodes that alias checks mirror.
+    pub fn aliased_nodes(&self) -> watch::Receiver<Vec<String>> {
+        self.aliased_nodes.subscribe()
     }
 
-    /// Whether the service was registered with `EnableTagOverride`.
-    pub fn enables_tag_override(&self, id: &str) -> bool {
-        self.lock().services().get(id).is_some_and(|existing| existing.request.enable_tag_override)
+    /// Updates the alias checks of another node from what the servers list for it.
+    pub fn set_aliased_node(&self, name: &str, listed: Result<NodeSummary, String>) {
+        self.lock().set_aliased_node(name, listed);
+        self.broadcast();
+        self.unsaved.notify_one();
+    }
+
+    /// The interval and timeout of a check as they were given.
+    pub fn check_times(&self, id: &str) -> (String, String) {
+        let times = |check: &ActiveCheck| (check.request.interval.clone(), check.request.timeout.clone());
+        self.lock().checks().get(id).map(times).unwrap_or_default()
     }
 
     /// Everything that the registration would affect: its own service, and whatever currently has its ids.
@@ -253,9 +286,26 @@ impl Registry {
         let (request, checks) = with_defaults(request.clone())?;
         let state = self.lock();
         let of_checks = checks.iter().filter_map(|check| state.checks().get(&check.id));
-        let of_checks = of_checks.filter_map(|check| state.subject(&check.request).ok());
+        let of_checks = of_checks.filter_map(|check| state.subject(&check.request.service_id).ok());
         let existing = state.services().get(&request.id).map(|existing| Some(existing.service.service.clone()));
-        Ok(of_checks.chain(existing).chain([Some(request.name.clone())]).collect())
+        Ok(of_checks
+            .chain(existing)
+            .chain([Some(request.name.clone())])
+            .chain(request.extras().proxied_service().map(Some))
+            .collect())
+    }
+
+    /// The service and, if it asks for one, its sidecar. That is validated here, before the service is registered.
+    pub fn with_sidecar(&self, mut request: ServiceRegistration) -> Result<Vec<ServiceRegistration>, RegistryError> {
+        let state = self.lock();
+        let port_of = |id: &str| Some(state.services().get(id)?.service.port);
+        let is_used = |port| state.services().values().any(|registered| registered.service.port == port);
+        let Some(sidecar) = sidecar::split(&mut request, port_of, is_used)? else { return Ok(vec![request]) };
+        // The address may be a host name, which is resolved later.
+        let (service, checks) = with_defaults(ServiceRegistration { address: String::new(), ..sidecar.clone() })?;
+        to_node_service(&service, "", self.node_id)?;
+        checks.iter().try_for_each(|check| CheckSpec::new(check).map(drop))?;
+        Ok(vec![request, sidecar])
     }
 
     /// The name of the service with this id.
@@ -266,10 +316,18 @@ impl Registry {
     /// What the check with this id is about.
     pub fn subject_of_check(&self, id: &str) -> Result<Subject, RegistryError> {
         let state = self.lock();
-        state.subject(&state.checks().get(id).ok_or_else(|| unknown("check", id))?.request)
+        let owner =
+            state.checks().get(id).map(|check| check.request.service_id.as_str()).or(maintained_owner(&state, id));
+        state.subject(owner.ok_or_else(|| unknown("check", id))?)
     }
 
-    fn insert_check(&self, table: &mut State, request: CheckRegistration, spec: CheckSpec, before: Option<CheckState>) {
+    fn insert_check(
+        &self,
+        table: &mut State,
+        (request, spec): (CheckRegistration, CheckSpec),
+        before: Option<CheckState>,
+        source: Source,
+    ) {
         // Many programs register again whenever they start. As in Consul, they keep their health even if the check has
         // changed; otherwise they would lose their traffic until the next result.
         let existing =
@@ -290,28 +348,43 @@ impl Registry {
         let watch = || self.pool.watch(spec.plan.clone(), existing, None, stagger, results);
         let running = (spec.kind != ALIAS).then(watch);
         let latest = run.state.output.clone();
-        table.insert_check(ActiveCheck { request, spec, run, latest, running });
+        let is_remote =
+            |node: &&String| spec.kind == ALIAS && !node.is_empty() && !node.eq_ignore_ascii_case(&self.name);
+        let remote_node = Some(&request.alias_node).filter(is_remote).cloned();
+        table.insert_check(ActiveCheck { request, spec, run, latest, running, source, remote_node });
     }
 
     /// Restores a service or the node. Entries of a newer agent that this version does not understand are skipped and
     /// logged.
-    fn restore(&self, Record { service, name, maintenance, checks }: Record) {
+    fn restore(&self, mut record: Record) {
         let mut table = self.lock();
-        match service.map(|request| (to_node_service(&request, self.node_id), request)) {
-            Some((Ok(service), request)) => {
-                table.insert_service(RegisteredService { request, service, maintenance, name })
-            }
-            Some((Err(error), request)) => {
-                return tracing::warn!(service = request.id, %error, "failed to restore a registered service");
-            }
-            None => table.set_maintenance(maintenance),
+        let defined_id = record.defined.as_ref().map(|defined| defined.id.clone());
+        let owner =
+            defined_id.clone().or(record.service.as_ref().map(|service| service.id.clone())).unwrap_or_default();
+        table.keep_dormant_checks(&owner, std::mem::take(&mut record.defined_checks));
+        if let Some(id) = defined_id {
+            return table.keep_dormant(id, record);
         }
+        let Record { service, name, maintenance, checks, given_address, .. } = record;
+        let Some(request) = service else {
+            table.set_maintenance(maintenance);
+            return self.restore_checks(&mut table, checks);
+        };
+        let given = given_address.or(name.as_ref().map(|host| host.name.clone())).unwrap_or(request.address.clone());
+        match to_node_service(&request, &given, self.node_id) {
+            Ok(service) => {
+                table.insert_service(RegisteredService { request, service, maintenance, name, source: Source::Api });
+                self.restore_checks(&mut table, checks);
+            }
+            Err(error) => tracing::warn!(service = request.id, %error, "failed to restore a registered service"),
+        }
+    }
+
+    fn restore_checks(&self, table: &mut State, checks: Vec<StoredCheck>) {
         for StoredCheck { request, status, output, changed_at } in checks {
-            let health = parse_status(&status).unwrap_or(Health::Critical);
-            let state = CheckState { health, output, changed_at: Timestamp(changed_at) };
-            let id = request.id.clone();
+            let (id, state) = (request.id.clone(), records::check_state(&status, output, changed_at));
             match with_spec(request) {
-                Ok((request, spec)) => self.insert_check(&mut table, request, spec, Some(state)),
+                Ok(check) => self.insert_check(table, check, Some(state), Source::Api),
                 Err(error) => tracing::warn!(check = id, %error, "failed to restore a registered check"),
             }
         }
@@ -319,12 +392,11 @@ impl Registry {
 
     /// Processes check results for as long as the agent runs.
     pub async fn run(self) {
-        let changed = Notify::new();
-        tokio::join!(self.process_results(&changed), self.persist_changes(&changed));
+        tokio::join!(self.process_results(), self.persist_changes());
     }
 
     /// Receives check results; never waits for the disk.
-    async fn process_results(&self, changed: &Notify) {
+    async fn process_results(&self) {
         let mut results = self.results.1.lock().await;
         let mut ticks = tokio::time::interval(REAP_INTERVAL);
         loop {
@@ -334,14 +406,14 @@ impl Registry {
             };
             if has_changed {
                 self.broadcast();
-                changed.notify_one();
+                self.unsaved.notify_one();
             }
         }
     }
 
-    async fn persist_changes(&self, changed: &Notify) {
+    async fn persist_changes(&self) {
         loop {
-            changed.notified().await;
+            self.unsaved.notified().await;
             if let Err(error) = self.persist().await {
                 tracing::warn!(error = one_line(&error), "failed to persist registered services");
             }
@@ -370,6 +442,9 @@ impl Registry {
             has_changed
         });
         self.storage.mark(owners);
+        if !state.aliased_nodes().eq(self.aliased_nodes.borrow().iter()) {
+            self.aliased_nodes.send_replace(state.aliased_nodes().cloned().collect());
+        }
     }
 
     /// Without a service before and after, the change is one of the node.
@@ -388,6 +463,15 @@ impl Registry {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
+}
+
+/// The owner in maintenance mode for which the check with this id stands.
+fn maintained_owner<'a>(state: &State, id: &'a str) -> Option<&'a str> {
+    if id == NODE_MAINTENANCE {
+        return state.maintenance().map(|_| NODE);
+    }
+    let is_maintained = |id: &&str| state.services().get(*id).is_some_and(|service| service.maintenance.is_some());
+    id.strip_prefix(SERVICE_MAINTENANCE_PREFIX).filter(is_maintained)
 }
 
 fn with_spec(request: CheckRegistration) -> Result<(CheckRegistration, CheckSpec), RegistryError> {

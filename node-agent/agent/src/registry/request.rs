@@ -1,19 +1,25 @@
 //! Validates registrations in the format of Consul's agent, and converts them to services and checks. No I/O.
 
 use crate::checks::{CheckPlan, CheckProtocol};
+use crate::config::ScriptChecks;
 use axum::http::Uri;
-use consul_api::{CheckRegistration, InvalidStatus, ServiceRegistration, StrictAddress, VIRTUAL_ADDRESS, parse_status};
-use model::{
-    Check, CheckKind, CheckTls, Health, NodeCheck, NodeId, NodeService, TaggedAddress, ValidationError, Weights,
-    validation,
+use consul_api::{
+    CheckRegistration, ExtrasError, InvalidStatus, ServiceRegistration, StrictAddress, VIRTUAL_ADDRESS, parse_status,
 };
-use serde_json::Value;
+use model::service::verbatim::VERBATIM_BYTES_MAX;
+use model::{
+    Check, CheckKind, CheckTls, Health, NodeCheck, NodeId, NodeService, TaggedAddress, ValidationError, Verbatim,
+    Weights, validation,
+};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The type of checks that mirror the health of another service.
 pub const ALIAS: &str = "alias";
+const SCRIPT: &str = "script";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum time for which a service has to be critical before it is deregistered.
 const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
 
@@ -23,30 +29,42 @@ pub enum RequestError {
     #[error("{0} is not supported yet; omit it")]
     Unsupported(&'static str),
     #[error(
-        "script checks (Args) are not supported, as any client could run commands as the agent; run the script in a \
-         task, or use a TTL check"
+        "Scripts are disabled on this agent from remote calls: any client could run commands as the agent; define the \
+         check (Args) in a configuration file, or use a TTL check"
     )]
     Script,
+    #[error("Scripts are disabled on this agent; to enable, set enable_local_script_checks = true")]
+    ScriptsDisabled,
+    #[error("A SidecarService {0}")]
+    Sidecar(String),
+    #[error("Missing {0} name")]
+    NoName(&'static str),
+    #[error("Invalid service address `{0}`; omit it to use this node's address")]
+    UnspecifiedAddress(String),
+    #[error("Invalid Weights: Passing must be greater than 0")]
+    ZeroWeight,
+    #[error("Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks")]
+    NoInterval,
+    #[error("Request decode failed: {field}: time: invalid duration {text:?}; expected a duration such as 10s")]
+    Duration { field: &'static str, text: String },
     #[error("invalid Address `{0}`: expected an IP address or a host name; omit it to use this node's address")]
     Address(String),
-    #[error("invalid Address `{0}`: expected an IP address that other nodes can reach; omit it to use this node's")]
-    UnreachableAddress(String),
     /// Has the message of the server.
     #[error("{0}")]
     AddressRejected(String),
-    #[error("invalid check `{0}`: expected exactly one of HTTP, TCP, UDP, GRPC, H2PING, TTL and AliasService")]
+    #[error("Invalid check `{0}`: expected exactly one of HTTP, TCP, UDP, GRPC, H2PING, TTL, AliasService and Args")]
     CheckType(String),
     #[error("invalid {field} `{value}`: expected {expected}")]
     Field { field: &'static str, value: String, expected: &'static str },
-    #[error("invalid AliasNode `{0}`: only checks of this node can be aliased; register the check on that node")]
-    RemoteAlias(String),
     /// Consul's wording, which clients match on.
     #[error("CheckID \"{0}\" does not have associated TTL")]
     NotTtl(String),
     #[error("too many {what}: a node may have {max}")]
     Limit { what: &'static str, max: usize },
+    #[error("Status for checks must 'passing', 'warning', 'critical': {0}")]
+    Status(InvalidStatus),
     #[error(transparent)]
-    Status(#[from] InvalidStatus),
+    Extras(#[from] ExtrasError),
     #[error(transparent)]
     Validation(#[from] ValidationError),
 }
@@ -65,13 +83,10 @@ pub struct CheckSpec {
 pub fn with_defaults(
     mut request: ServiceRegistration,
 ) -> Result<(ServiceRegistration, Vec<CheckRegistration>), RequestError> {
-    let is_set = |value: &Value| !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty());
+    if request.name.is_empty() {
+        return Err(RequestError::NoName("service"));
+    }
     reject_unsupported(&[
-        ("Kind", !request.kind.is_empty()),
-        ("SocketPath", !request.socket_path.is_empty()),
-        ("Proxy", is_set(&request.proxy)),
-        ("Connect", is_set(&request.connect)),
-        ("Locality", is_set(&request.locality)),
         ("Namespace", !is_default(&request.namespace)),
         ("Partition", !is_default(&request.partition)),
     ])?;
@@ -95,15 +110,26 @@ pub fn with_defaults(
     Ok((request, checks))
 }
 
-/// Converts the request to a service without checks.
-pub fn to_node_service(request: &ServiceRegistration, node_id: NodeId) -> Result<NodeService, RequestError> {
+/// Converts the request to a service without checks. Its address has been resolved from the one that was `given`.
+pub fn to_node_service(
+    request: &ServiceRegistration,
+    given: &str,
+    node_id: NodeId,
+) -> Result<NodeService, RequestError> {
     let address = match request.address.as_str() {
-        "" | "0.0.0.0" | "::" => None,
-        text => {
-            let address = text.parse::<IpAddr>().ok().filter(|address| !address.is_loopback());
-            Some(address.ok_or_else(|| RequestError::UnreachableAddress(text.to_owned()))?)
-        }
+        "" => None,
+        text => Some(text.parse::<IpAddr>().map_err(|_| RequestError::Address(text.to_owned()))?),
     };
+    let extras = request.extras().checked(request.port)?;
+    let verbatim = Verbatim {
+        address: given.to_owned(),
+        enable_tag_override: request.enable_tag_override,
+        overridden_tags: None,
+        extras: extras.encode(),
+    };
+    if verbatim.bytes() > VERBATIM_BYTES_MAX {
+        return Err(ValidationError::new("Address, Proxy and similar fields exceed the limit of 16 KiB").into());
+    }
     let weights = request.weights.map(|weights| Weights { passing: weights.passing, warning: weights.warning });
     // The servers add the virtual address, and clients send back what they have read.
     let tagged = request.tagged_addresses.clone().into_iter().filter(|(name, _)| name != VIRTUAL_ADDRESS);
@@ -115,10 +141,11 @@ pub fn to_node_service(request: &ServiceRegistration, node_id: NodeId) -> Result
         tags: request.tags.clone(),
         meta: request.meta.clone(),
         address,
-        port: request.port,
+        port: extras.default_port().unwrap_or(request.port),
         weights: weights.unwrap_or_default(),
         checks: Vec::new(),
         tagged_addresses: tagged.collect(),
+        verbatim: (verbatim != Verbatim::default()).then(|| Arc::new(verbatim)),
     };
     validation::node_service(&service)?;
     Ok(service)
@@ -137,25 +164,40 @@ pub fn initial_check(request: &CheckRegistration, kind: &str) -> NodeCheck {
 }
 
 impl CheckSpec {
+    /// For a request of the API, or one that was stored. It never runs a script.
     pub fn new(request: &CheckRegistration) -> Result<Self, RequestError> {
         if !request.args.is_empty() || !request.shell.is_empty() || !request.docker_container_id.is_empty() {
             return Err(RequestError::Script);
         }
+        Self::with_scripts(request, None)
+    }
+
+    /// For a definition in a configuration file.
+    pub fn with_scripts(request: &CheckRegistration, scripts: Option<ScriptChecks>) -> Result<Self, RequestError> {
         reject_unsupported(&[
+            ("DockerContainerID", !request.docker_container_id.is_empty() || !request.shell.is_empty()),
             ("OSService", !request.os_service.is_empty()),
             ("Namespace", !is_default(&request.namespace)),
             ("Partition", !is_default(&request.partition)),
         ])?;
-        let Probe { kind, check_kind, protocol, target } = Probe::new(request)?;
+        let Probe { kind, check_kind, protocol, target } = Probe::new(request, scripts)?;
         let interval = match kind {
             "ttl" => parse_duration("TTL", &request.ttl)?,
             ALIAS => validation::CHECK_TIME_MIN,
+            _ if request.interval.is_empty() => return Err(RequestError::NoInterval),
             _ => parse_duration("Interval", &request.interval)?,
         };
-        let timeout =
-            if request.timeout.is_empty() { DEFAULT_TIMEOUT } else { parse_duration("Timeout", &request.timeout)? };
+        let timeout = match (request.timeout.as_str(), kind) {
+            ("", SCRIPT) => DEFAULT_SCRIPT_TIMEOUT,
+            ("", _) => DEFAULT_TIMEOUT,
+            (text, _) => parse_duration("Timeout", text)?,
+        };
         let mut check = Check::named(&request.name, check_kind, interval, timeout);
-        check.initial = if request.status.is_empty() { None } else { Some(parse_status(&request.status)?) };
+        check.initial = if request.status.is_empty() {
+            None
+        } else {
+            Some(parse_status(&request.status).map_err(RequestError::Status)?)
+        };
         check.successes_before_passing = request.success_before_passing;
         check.failures_before_critical = request.failures_before_critical;
         check.failures_before_warning = request.failures_before_warning;
@@ -207,7 +249,8 @@ struct Probe {
 }
 
 impl Probe {
-    fn new(request: &CheckRegistration) -> Result<Self, RequestError> {
+    fn new(request: &CheckRegistration, scripts: Option<ScriptChecks>) -> Result<Self, RequestError> {
+        let no_program = String::new();
         let alias = if request.alias_service.is_empty() { &request.alias_node } else { &request.alias_service };
         let all = [
             ("http", &request.http),
@@ -217,6 +260,7 @@ impl Probe {
             ("h2ping", &request.h2_ping),
             ("ttl", &request.ttl),
             (ALIAS, alias),
+            (SCRIPT, request.args.first().unwrap_or(&no_program)),
         ];
         let provided: Vec<_> = all.into_iter().filter(|(_, text)| !text.is_empty()).collect();
         let [(kind, text)] = provided[..] else { return Err(RequestError::CheckType(request.name.clone())) };
@@ -224,6 +268,11 @@ impl Probe {
         match kind {
             "http" => Self::http(request),
             "grpc" => Self::grpc(request),
+            SCRIPT => {
+                let check_kind = CheckKind::Script { command: text.clone(), args: request.args[1..].to_vec() };
+                let protocol = CheckProtocol::Command(scripts.ok_or(RequestError::ScriptsDisabled)?);
+                Ok(Self { kind, check_kind, protocol, target: None })
+            }
             "tcp" => {
                 let target = parse_target("TCP", text)?;
                 let tls = request.tcp_use_tls.then(|| target.tls(request));
@@ -312,7 +361,8 @@ fn parse_url(text: &str) -> Result<(bool, Target, String), RequestError> {
 }
 
 fn parse_duration(field: &'static str, text: &str) -> Result<Duration, RequestError> {
-    let duration = usertext::scalar::duration(text).map_err(|_| invalid(field, text, "a duration such as 10s"))?;
+    let duration =
+        usertext::scalar::duration(text).map_err(|_| RequestError::Duration { field, text: text.to_owned() })?;
     Ok(duration.max(validation::CHECK_TIME_MIN))
 }
 
@@ -410,7 +460,5 @@ mod tests {
             let error = check(text).expect_err(text);
             assert!(error.contains(word), "{text}: {error}");
         }
-        let proxied = ServiceRegistration { kind: "connect-proxy".to_owned(), ..ServiceRegistration::default() };
-        assert!(with_defaults(proxied).unwrap_err().to_string().contains("Kind"));
     }
 }

@@ -4,14 +4,18 @@
 //! by the empty id. Only the owners that have changed are reported and stored, so a change costs the same however many
 //! services there are.
 
+use super::aliases::AliasHealth;
+use super::definitions::Target;
 use super::hostnames::HostName;
+use super::records::{DefinedCheck, Record};
 use super::request::{ALIAS, CheckSpec, initial_check};
 use super::{RegistryError, RequestError, Subject, unknown};
-use crate::checks::{CHECK_OUTPUT_BYTES_MAX, CheckResult, CheckTracker, RunningCheck};
+use crate::checks::{CHECK_OUTPUT_BYTES_MAX, CheckResult, CheckTracker, NO_RESULT_YET, RunningCheck};
 use crate::util::clock::now;
-use consul_api::{CheckRegistration, ServiceRegistration};
+use consul_api::{CheckRegistration, NodeSummary, ServiceRegistration, Style};
 use model::{CheckState, Health, NodeCheck, NodeService, RegistrationSet, Timestamp, validation};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 /// The owner of the checks of the whole node.
@@ -19,12 +23,13 @@ pub const NODE: &str = "";
 const CHECKS_MAX: usize = 4 * validation::NODE_SERVICES_MAX;
 /// One less than the servers accept, to leave one for maintenance mode.
 pub const NODE_CHECKS_MAX: usize = validation::NODE_CHECKS_MAX - 1;
-const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
+pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 const SERVICE_ADDRESS_PREFIX: &str = "_service_address:";
 
 #[derive(Default)]
 pub struct State {
+    style: Style,
     services: BTreeMap<String, RegisteredService>,
     /// Checks by their id, which is unique on the node.
     checks: BTreeMap<String, ActiveCheck>,
@@ -33,6 +38,14 @@ pub struct State {
     checks_by_owner: CheckIndex,
     /// Alias checks, by the owner that they mirror.
     aliases_by_target: CheckIndex,
+    /// Alias checks of other nodes, by that node.
+    remote_aliases: CheckIndex,
+    /// What the servers list for those nodes, or why they list nothing.
+    aliased_nodes: BTreeMap<String, Result<NodeSummary, String>>,
+    /// Stored records of services that configuration files defined, by id, until the files define them again.
+    dormant: BTreeMap<String, Record>,
+    /// The same for checks, with the ids of their owners.
+    dormant_checks: BTreeMap<String, (String, DefinedCheck)>,
     /// The owners that may have changed since [`State::take_changes`].
     changed: BTreeSet<String>,
 }
@@ -44,6 +57,23 @@ pub struct RegisteredService {
     pub maintenance: Option<String>,
     /// Set if the program gave a host name as its address.
     pub name: Option<HostName>,
+    pub source: Source,
+}
+
+/// Where a service or check comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    Api,
+    /// A configuration file.
+    Definition {
+        is_admitted: bool,
+    },
+}
+
+impl Source {
+    pub fn is_reported(self) -> bool {
+        self != Source::Definition { is_admitted: false }
+    }
 }
 
 pub struct ActiveCheck {
@@ -55,6 +85,9 @@ pub struct ActiveCheck {
     pub latest: String,
     /// `None` for an alias check.
     pub running: Option<RunningCheck>,
+    pub source: Source,
+    /// The node that an alias check mirrors, unless that is this one.
+    pub remote_node: Option<String>,
 }
 
 /// Ids of checks, by an owner.
@@ -62,6 +95,10 @@ pub struct ActiveCheck {
 struct CheckIndex(BTreeMap<String, BTreeSet<String>>);
 
 impl State {
+    pub fn new(style: Style) -> Self {
+        Self { style, ..Self::default() }
+    }
+
     pub fn services(&self) -> &BTreeMap<String, RegisteredService> {
         &self.services
     }
@@ -82,8 +119,8 @@ impl State {
         self.checks_by_owner.get(owner).filter_map(|id| self.checks.get(id))
     }
 
-    pub fn subject(&self, check: &CheckRegistration) -> Result<Subject, RegistryError> {
-        match check.service_id.as_str() {
+    pub fn subject(&self, owner: &str) -> Result<Subject, RegistryError> {
+        match owner {
             NODE => Ok(None),
             id => self.service(id).map(|registered| Some(registered.service.service.clone())),
         }
@@ -127,6 +164,10 @@ impl State {
         self.services.remove(id).ok_or_else(|| unknown("service", id))?;
         self.changed.insert(id.to_owned());
         self.retain_checks(id, |_| false);
+        let sidecar = super::sidecar::sidecar_of(id);
+        if self.services.get(&sidecar).is_some_and(|found| found.request.locally_registered_as_sidecar) {
+            self.remove_service(&sidecar)?;
+        }
         Ok(())
     }
 
@@ -141,8 +182,10 @@ impl State {
         self.remove_check(id);
         self.changed.insert(service_id.clone());
         self.checks_by_owner.insert(service_id, id);
-        if check.is_alias() {
-            self.aliases_by_target.insert(alias_service, id);
+        match &check.remote_node {
+            Some(node) => self.remote_aliases.insert(node, id),
+            None if check.is_alias() => self.aliases_by_target.insert(alias_service, id),
+            None => {}
         }
         self.checks.insert(id.clone(), check);
     }
@@ -158,6 +201,9 @@ impl State {
         self.changed.insert(check.request.service_id.clone());
         self.checks_by_owner.remove(&check.request.service_id, id);
         self.aliases_by_target.remove(&check.request.alias_service, id);
+        if let Some(node) = &check.remote_node {
+            self.remote_aliases.remove(node, id);
+        }
         Some(check)
     }
 
@@ -165,6 +211,64 @@ impl State {
     pub fn retain_checks(&mut self, owner: &str, keep: impl Fn(&str) -> bool) {
         let others: Vec<String> = self.checks_by_owner.get(owner).filter(|id| !keep(id)).cloned().collect();
         others.iter().for_each(|id| drop(self.remove_check(id)));
+    }
+
+    /// Removes the services and checks of configuration files, except those with these ids.
+    pub fn remove_definitions_except(&mut self, services: &BTreeSet<&str>, checks: &BTreeSet<&str>) {
+        let is_gone = |id: &str, source: Source, kept: &BTreeSet<&str>| source != Source::Api && !kept.contains(id);
+        let gone = self.checks.iter().filter(|(id, check)| is_gone(id, check.source, checks));
+        let gone: Vec<String> = gone.map(|(id, _)| id.clone()).collect();
+        gone.iter().for_each(|id| drop(self.remove_check(id)));
+        let gone = self.services.iter().filter(|(id, service)| is_gone(id, service.source, services));
+        let gone: Vec<String> = gone.map(|(id, _)| id.clone()).collect();
+        gone.iter().for_each(|id| drop(self.remove_service(id)));
+    }
+
+    /// Has no effect if a registration through the API has replaced the definition.
+    pub fn set_admitted(&mut self, target: &Target, is_admitted: bool) {
+        let source = match target {
+            Target::Service(id) => self.service_mut(id).map(|service| &mut service.source),
+            Target::Check(id) => self.check_mut(id).map(|check| &mut check.source),
+        };
+        if let Ok(source @ Source::Definition { .. }) = source {
+            *source = Source::Definition { is_admitted };
+        }
+    }
+
+    pub fn keep_dormant(&mut self, id: String, record: Record) {
+        self.dormant.insert(id, record);
+    }
+
+    pub fn keep_dormant_checks(&mut self, owner: &str, checks: Vec<DefinedCheck>) {
+        self.dormant_checks.extend(checks.into_iter().map(|check| (check.id.clone(), (owner.to_owned(), check))));
+    }
+
+    pub fn take_dormant(&mut self, id: &str, name: &str) -> Option<Record> {
+        self.dormant.remove(id).filter(|record| record.defined.as_ref().is_some_and(|defined| defined.name == name))
+    }
+
+    pub fn take_dormant_check(&mut self, request: &CheckRegistration) -> Option<CheckState> {
+        let (owner, check) = self.dormant_checks.remove(&request.id)?;
+        self.changed.insert(owner.clone());
+        (owner == request.service_id).then(|| check.into_state())
+    }
+
+    /// Lets the records go that no definition has taken.
+    pub fn forget_dormant(&mut self) {
+        self.changed.extend(std::mem::take(&mut self.dormant).into_keys());
+        self.changed.extend(std::mem::take(&mut self.dormant_checks).into_values().map(|(owner, _)| owner));
+    }
+
+    /// The other nodes that alias checks mirror.
+    pub fn aliased_nodes(&self) -> impl Iterator<Item = &String> {
+        self.remote_aliases.0.keys()
+    }
+
+    pub fn set_aliased_node(&mut self, name: &str, listed: Result<NodeSummary, String>) {
+        self.aliased_nodes.insert(name.to_owned(), listed);
+        self.aliased_nodes.retain(|name, _| self.remote_aliases.0.contains_key(name));
+        let aliases = self.remote_aliases.get(name).filter_map(|id| self.checks.get(id));
+        self.changed.extend(aliases.map(|alias| alias.request.service_id.clone()));
     }
 
     /// Applies a check result; returns whether the reported status has changed.
@@ -199,7 +303,7 @@ impl State {
     /// Brings the alias checks up to date, and returns the owners that may have changed since the last call.
     pub fn take_changes(&mut self) -> BTreeSet<String> {
         for id in self.affected_aliases() {
-            let target = self.checks.get(&id).map(|alias| self.alias_health(&alias.request.alias_service));
+            let target = self.checks.get(&id).and_then(|alias| self.target_health(alias));
             if let Some((alias, AliasHealth { health, output })) = self.checks.get_mut(&id).zip(target)
                 && alias.record_result(health, &output)
             {
@@ -212,10 +316,11 @@ impl State {
     /// Updates the owner in `reported`; returns whether that has changed anything.
     pub fn report(&self, owner: &str, reported: &mut RegistrationSet) -> bool {
         if owner == NODE {
-            let checks: Arc<[NodeCheck]> = self.node_checks().into();
+            let checks: Arc<[NodeCheck]> = self.node_checks(|check| check.source.is_reported()).into();
             return std::mem::replace(&mut reported.checks, Arc::clone(&checks)) != checks;
         }
-        match self.services.get(owner).map(|service| Arc::new(self.with_checks(service))) {
+        let service = self.services.get(owner).filter(|service| service.source.is_reported());
+        match service.map(|service| Arc::new(self.with_checks(service, |check| check.source.is_reported()))) {
             Some(service) if reported.services.get(owner) == Some(&service) => false,
             Some(service) => {
                 reported.services.insert(owner.to_owned(), service);
@@ -225,27 +330,35 @@ impl State {
         }
     }
 
-    /// The checks of the whole node, as they are reported to the servers.
-    pub fn node_checks(&self) -> Vec<NodeCheck> {
+    /// The checks of the whole node that `is_wanted` selects, and its maintenance mode.
+    pub fn node_checks(&self, is_wanted: fn(&&ActiveCheck) -> bool) -> Vec<NodeCheck> {
         let maintenance = self.maintenance.as_deref().map(node_maintenance).into_iter();
-        maintenance.chain(self.checks_of(NODE).map(ActiveCheck::to_node_check)).collect()
+        maintenance.chain(self.checks_of(NODE).filter(is_wanted).map(ActiveCheck::to_node_check)).collect()
     }
 
-    /// The service as it is reported to the servers.
-    pub fn with_checks(&self, registered: &RegisteredService) -> NodeService {
-        let mut service = registered.to_node_service();
-        service.checks.extend(self.checks_of(&service.id).map(ActiveCheck::to_node_check));
+    /// The service with the checks that `is_wanted` selects.
+    pub fn with_checks(&self, registered: &RegisteredService, is_wanted: fn(&&ActiveCheck) -> bool) -> NodeService {
+        let mut service = registered.to_node_service(self.style);
+        service.checks.extend(self.checks_of(&service.id).filter(is_wanted).map(ActiveCheck::to_node_check));
         service
     }
 
-    /// The aliases that may be new, or whose target has changed. The node's health is part of every target's.
+    /// The aliases that may be new, or whose target has changed. The node's health is part of every local target's.
     fn affected_aliases(&self) -> BTreeSet<String> {
-        if self.changed.contains(NODE) {
-            return self.aliases_by_target.0.values().flatten().cloned().collect();
-        }
         let own = self.changed.iter().flat_map(|owner| self.checks_of(owner)).filter(|check| check.is_alias());
         let mirroring = self.changed.iter().flat_map(|owner| self.aliases_by_target.get(owner));
-        own.map(|check| &check.request.id).chain(mirroring).cloned().collect()
+        let all_local = self.changed.contains(NODE).then(|| self.aliases_by_target.0.values().flatten());
+        own.map(|check| &check.request.id).chain(mirroring).chain(all_local.into_iter().flatten()).cloned().collect()
+    }
+
+    /// `None` until the servers have answered about another node.
+    fn target_health(&self, alias: &ActiveCheck) -> Option<AliasHealth> {
+        let service = &alias.request.alias_service;
+        let Some(node) = &alias.remote_node else { return Some(self.alias_health(service)) };
+        Some(match self.aliased_nodes.get(node)? {
+            Ok(listed) => AliasHealth::of_remote(listed, service),
+            Err(reason) => AliasHealth::critical(reason.clone()),
+        })
     }
 
     /// As in Consul, a service is no healthier than its node.
@@ -254,10 +367,7 @@ impl State {
         let of_service = match self.services.get(target) {
             Some(service) => self.worst_of(target, "Service Maintenance Mode", service.maintenance.as_ref()),
             None if target == NODE => return of_node,
-            None => {
-                let output = format!("service {target} is not registered on this node");
-                return AliasHealth { health: Health::Critical, output };
-            }
+            None => return AliasHealth::critical(format!("service {target} is not registered on this node")),
         };
         if of_node.health > of_service.health { of_node } else { of_service }
     }
@@ -305,8 +415,9 @@ pub fn node_maintenance(reason: &str) -> NodeCheck {
 
 impl RegisteredService {
     /// The service as reported to the servers, without its checks. Maintenance mode is reported as a
-    /// critical check, and so is a host name without an address.
-    fn to_node_service(&self) -> NodeService {
+    /// critical check, and so is a host name without an address. In Consul's style, that is listed by its name instead,
+    /// and not routed.
+    fn to_node_service(&self, style: Style) -> NodeService {
         let critical = |prefix: &str, name: &str, kind: &str, notes: &str| NodeCheck {
             id: format!("{prefix}{}", self.service.id),
             name: name.to_owned(),
@@ -320,26 +431,12 @@ impl RegisteredService {
             .iter()
             .map(|reason| critical(SERVICE_MAINTENANCE_PREFIX, "Service Maintenance Mode", "maintenance", reason));
         let unresolved = self.name.iter().filter_map(|name| name.error.as_ref());
+        if style == Style::Consul && unresolved.clone().next().is_some() {
+            let address = Some(Ipv4Addr::UNSPECIFIED.into());
+            return NodeService { address, checks: maintenance.collect(), ..self.service.clone() };
+        }
         let unresolved = unresolved.map(|reason| critical(SERVICE_ADDRESS_PREFIX, "Service Address", "", reason));
         NodeService { checks: maintenance.chain(unresolved).collect(), ..self.service.clone() }
-    }
-}
-
-/// The health of an alias check's target. The passing output is Consul's.
-struct AliasHealth {
-    health: Health,
-    output: String,
-}
-
-impl Default for AliasHealth {
-    fn default() -> Self {
-        Self { health: Health::Passing, output: "All checks passing.".to_owned() }
-    }
-}
-
-impl AliasHealth {
-    fn failing(check: &str, output: &str) -> Self {
-        Self { health: Health::Critical, output: format!("check \"{check}\" is failing: {output}") }
     }
 }
 
@@ -360,6 +457,7 @@ impl ActiveCheck {
 
     fn to_node_check(&self) -> NodeCheck {
         let CheckState { health, output, .. } = self.run.state.clone();
+        let output = if output == NO_RESULT_YET { String::new() } else { output };
         NodeCheck { health, output, ..initial_check(&self.request, self.spec.kind) }
     }
 }

@@ -1,11 +1,14 @@
 use super::hostnames::HostName;
-use super::state::{NODE_CHECKS_MAX, NODE_MAINTENANCE};
+use super::state::NODE_CHECKS_MAX;
 use super::*;
+use crate::config::{ConsulConfig, Definition, ScriptChecks};
 use http_util::read_body;
+use model::Timestamp;
+use serde_json::json;
 
 fn registry(dir: &tempfile::TempDir) -> Registry {
     let store = Store::open(&dir.path().join("state.redb")).expect("it opens");
-    Registry::start(NodeId::from_random(1), "n1", [10, 0, 0, 1].into(), store).expect("it starts")
+    Registry::start(NodeId::from_random(1), "n1", [10, 0, 0, 1].into(), Style::Native, store).expect("it starts")
 }
 
 async fn register(registry: &Registry, body: &str) -> Result<(), RegistryError> {
@@ -67,10 +70,7 @@ async fn a_check_keeps_its_state_across_registrations_and_has_the_latest_output(
         registry.set_check("service:web-1", Health::Warning, output.to_owned()).await.expect("is set");
     }
     let request = read_body(WEB.as_bytes()).expect("valid JSON");
-    registry
-        .register(ResolvedRegistration { request, name: None }, true)
-        .await
-        .expect("registers and replaces all checks");
+    registry.register(registry.without_resolving(request), true).await.expect("registers and replaces all checks");
     let services = all(&registry).services;
     let checks: Vec<_> = services[0].checks.iter().map(|check| (check.id.as_str(), check.health)).collect();
     assert_eq!(checks, [("service:web-1", Health::Warning)]);
@@ -200,7 +200,10 @@ async fn a_service_gets_traffic_once_its_host_name_has_an_address_and_follows_it
         let registry = registry(&dir);
         let name = HostName { name: "app-1.example".to_owned(), error: Some("no such host".to_owned()) };
         let request = read_body(br#"{"Name": "web", "Port": 80}"#).expect("valid JSON");
-        registry.register(ResolvedRegistration { request, name: Some(name) }, false).await.expect("registers");
+        registry
+            .register(ResolvedRegistration { request, given: name.name.clone(), name: Some(name) }, false)
+            .await
+            .expect("registers");
     }
     let registry = registry(&dir);
     assert_eq!(all(&registry).services[0].checks[0].notes, "no such host");
@@ -208,7 +211,7 @@ async fn a_service_gets_traffic_once_its_host_name_has_an_address_and_follows_it
     assert!(!state.update_address("other.example", "", "192.0.2.1"));
     for (from, to) in [("", "192.0.2.1"), ("192.0.2.1", "192.0.2.2")] {
         assert!(state.update_address("app-1.example", from, to));
-        let service = state.with_checks(&state.services()["web"]);
+        let service = state.with_checks(&state.services()["web"], |_| true);
         assert_eq!((service.address, service.health()), (to.parse().ok(), Health::Passing));
     }
     assert!(!state.update_address("app-1.example", "192.0.2.2", "192.0.2.2"));
@@ -221,9 +224,9 @@ async fn a_new_registration_keeps_the_address_while_the_hostname_does_not_resolv
     let register = async |name: &str, address: &str| {
         let body = format!(r#"{{"Name": "web", "Port": 80, "Address": "{address}", "EnableTagOverride": true}}"#);
         let error = address.is_empty().then(|| "timed out".to_owned());
-        let name = Some(HostName { name: name.to_owned(), error });
+        let (given, name) = (name.to_owned(), Some(HostName { name: name.to_owned(), error }));
         let request = read_body(body.as_bytes()).expect("valid JSON");
-        registry.register(ResolvedRegistration { request, name }, false).await.expect("registers");
+        registry.register(ResolvedRegistration { request, name, given }, false).await.expect("registers");
         let service = all(&registry).services.remove(0);
         (service.address, service.health())
     };
@@ -235,7 +238,7 @@ async fn a_new_registration_keeps_the_address_while_the_hostname_does_not_resolv
         (None, Health::Critical),
         "another name does not inherit the address"
     );
-    assert!(registry.enables_tag_override("web"));
+    assert!(all(&registry).services[0].verbatim_or_default().enable_tag_override);
 }
 
 #[tokio::test]
@@ -301,8 +304,146 @@ async fn an_alias_check_mirrors_its_target() {
     registry.set_check("service:web-1", Health::Passing, String::new()).await.expect("is set");
     registry.set_node_maintenance(Some("new memory".to_owned())).await.expect("enters maintenance");
     assert!(alias().health() == Health::Critical && output().contains("new memory"), "{}", output());
-    let elsewhere = r#"{"Name": "b", "Check": {"AliasNode": "n2", "AliasService": "web-1"}}"#;
-    assert!(register(&registry, elsewhere).await.is_err_and(|error| error.to_string().contains("n2")));
+}
+
+#[tokio::test]
+async fn an_alias_check_of_another_node_mirrors_what_the_servers_list() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let registry = registry(&dir);
+    let proxy = r#"{"Name": "proxy", "Check": {"AliasNode": "n2", "AliasService": "db"}}"#;
+    register(&registry, proxy).await.expect("registers");
+    assert_eq!(*registry.aliased_nodes().borrow(), ["n2"]);
+    let check = |service: &str, status: &str| json!({ "ServiceID": service, "Status": status });
+    for (service, checks, health) in [
+        ("db", [check("db", "passing"), check("other", "critical")], Health::Passing),
+        ("db", [check("db", "passing"), check("", "warning")], Health::Warning),
+        ("other", [check("", "passing"), check("other", "passing")], Health::Critical),
+    ] {
+        let listed = serde_json::from_value(json!({ "Node": "n2", "Services": [{ "ID": service }], "Checks": checks }));
+        registry.set_aliased_node("n2", Ok(listed.expect("a node")));
+        assert_eq!(states(&registry), [("proxy".to_owned(), health)]);
+    }
+    registry.deregister("proxy").await.expect("is gone");
+    assert!(registry.aliased_nodes().borrow().is_empty());
+}
+
+#[tokio::test]
+async fn addresses_are_kept_as_given_and_only_reachable_ones_are_routed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let start = || Registry::start(NodeId::from_random(1), "n1", [10, 0, 0, 1].into(), Style::Consul, store(&dir));
+    let cases = [
+        ("", None),
+        ("10.0.0.1", None),
+        ("10.0.0.2", Some([10, 0, 0, 2].into())),
+        ("127.0.0.1", Some([127, 0, 0, 1].into())),
+        ("not a name", Some([0, 0, 0, 0].into())),
+    ];
+    {
+        let registry = start().expect("it starts");
+        for (number, (given, _)) in cases.iter().enumerate() {
+            register(&registry, &json!({ "Name": number.to_string(), "Address": given }).to_string())
+                .await
+                .expect(given);
+        }
+    }
+    for (service, (given, routed)) in all(&start().expect("it starts again")).services.iter().zip(cases) {
+        assert_eq!((service.verbatim_or_default().address.as_str(), service.address), (given, routed));
+        assert_eq!(service.health(), Health::Passing);
+    }
+}
+
+fn definitions(services: &[serde_json::Value], checks: &[serde_json::Value]) -> ConsulConfig {
+    let all = |bodies: &[serde_json::Value]| {
+        bodies.iter().map(|body| Definition { source: "web.hcl".to_owned(), json: body.to_string() }).collect()
+    };
+    ConsulConfig { services: all(services), checks: all(checks), ..ConsulConfig::default() }
+}
+
+fn admit_all(registry: &Registry) {
+    let admissions = registry.admissions().borrow().clone();
+    admissions.iter().for_each(|admission| registry.admit(&admission.target, true));
+}
+
+#[tokio::test]
+async fn definitions_are_reported_once_admitted_and_replaced_as_a_whole() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let registry = registry(&dir);
+    let reported = || registry.watch().borrow().services.keys().cloned().collect::<Vec<_>>();
+    register(&registry, r#"{"Name": "by-api"}"#).await.expect("registers");
+    let web = json!({ "name": "web", "token": "secret", "enable_tag_override": true, "check": [{ "ttl": "1h" }] });
+    let disk = json!({ "name": "disk", "ttl": "1h", "service_id": "web" });
+    registry.define(&definitions(&[web.clone(), json!({ "name": "db" })], &[disk])).expect("are valid");
+    assert_eq!((all(&registry).services.len(), reported()), (3, vec!["by-api".to_owned()]));
+    let tokens: Vec<_> = registry.admissions().borrow().iter().map(|admission| admission.token.clone()).collect();
+    assert_eq!(tokens, [Some("secret".to_owned()), None, None]);
+    admit_all(&registry);
+    assert_eq!(registry.watch().borrow().services["web"].checks.len(), 2);
+
+    registry.set_check("service:web", Health::Passing, String::new()).await.expect("is set");
+    registry.define(&definitions(&[web], &[])).expect("are valid");
+    assert_eq!(reported(), ["by-api", "web"]);
+    assert_eq!(registry.watch().borrow().services["web"].health(), Health::Passing);
+    assert!(registry.define(&definitions(&[json!({ "name": "db" }), json!({ "nmae": "x" })], &[])).is_err());
+    assert_eq!(reported(), ["by-api", "web"], "an invalid definition changes nothing");
+}
+
+#[tokio::test]
+async fn only_the_state_of_a_definition_survives_a_restart() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let web = json!({ "name": "web", "checks": [{ "id": "ttl", "ttl": "1h" }] });
+    let script = json!({ "name": "script", "args": ["/no/such/program"], "interval": "1h" });
+    let config = ConsulConfig { script_checks: Some(ScriptChecks::default()), ..definitions(&[web], &[script]) };
+    {
+        let registry = registry(&dir);
+        registry.define(&config).expect("are valid");
+        admit_all(&registry);
+        registry.set_check("ttl", Health::Passing, String::new()).await.expect("is set");
+    }
+    assert!(
+        store(&dir)
+            .registrations()
+            .expect("reads")
+            .values()
+            .all(|record| !String::from_utf8_lossy(record).contains("/no/"))
+    );
+    {
+        let registry = registry(&dir);
+        assert_eq!(all(&registry), Registrations::default());
+        registry.define(&config).expect("are valid");
+        assert_eq!(registry.watch().borrow().services["web"].health(), Health::Passing);
+    }
+    {
+        let registry = registry(&dir);
+        registry.define(&ConsulConfig::default()).expect("are valid");
+        registry.persist().await.expect("persists");
+    }
+    assert!(store(&dir).registrations().expect("reads").is_empty());
+}
+
+#[tokio::test]
+async fn a_defined_sidecar_is_a_service_that_goes_with_its_own() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let registry = registry(&dir);
+    let web = json!({ "name": "web", "port": 80, "connect": { "sidecar_service": {} } });
+    registry.define(&definitions(&[web], &[])).expect("is valid");
+    let ports = || registry.select(|_| true).services.iter().map(|service| service.port).collect::<Vec<_>>();
+    assert_eq!(ports(), [80, 21000]);
+    registry.deregister("web").await.expect("is known");
+    assert!(ports().is_empty());
+}
+
+#[test]
+fn an_invalid_definition_is_named_with_its_file() {
+    for (service, check, word) in [
+        (json!({ "name": "web", "prot": 80 }), json!({}), "Prot"),
+        (json!({ "name": "web", "check": { "args": ["true"], "interval": "1s" } }), json!({}), "enable_local_script"),
+        (json!({ "name": "web", "connect": { "sidecar_service": { "id": "x" } } }), json!({}), "SidecarService"),
+        (json!({ "name": "web" }), json!({ "name": "web", "ttl": "1s", "service_id": "db" }), "`db`"),
+        (json!({ "name": "web" }), json!({ "name": "web", "args": ["a"], "docker_container_id": "b" }), "Docker"),
+    ] {
+        let error = definitions(&[service], &[check]).validate().expect_err(word).to_string();
+        assert!(error.starts_with("web.hcl: ") && error.contains("`web`") && error.contains(word), "{error}");
+    }
 }
 
 fn store(dir: &tempfile::TempDir) -> Store {
@@ -313,7 +454,8 @@ fn store(dir: &tempfile::TempDir) -> Store {
 async fn a_change_reports_and_stores_only_what_it_affects() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = store(&dir);
-    let registry = Registry::start(NodeId::from_random(1), "n1", [10, 0, 0, 1].into(), store.clone()).expect("starts");
+    let registry = Registry::start(NodeId::from_random(1), "n1", [10, 0, 0, 1].into(), Style::Native, store.clone())
+        .expect("starts");
     for body in [WEB, r#"{"Name": "db"}"#, r#"{"Name": "proxy", "Check": {"AliasService": "web-1"}}"#] {
         register(&registry, body).await.expect("registers");
     }
@@ -375,7 +517,8 @@ async fn a_registration_is_acknowledged_only_when_stored_even_if_its_writer_was_
     use futures::FutureExt;
     let dir = tempfile::tempdir().expect("a directory");
     let store = store(&dir);
-    let registry = Registry::start(NodeId::from_random(1), "n1", [10, 0, 0, 1].into(), store.clone()).expect("starts");
+    let registry = Registry::start(NodeId::from_random(1), "n1", [10, 0, 0, 1].into(), Style::Native, store.clone())
+        .expect("starts");
     let busy = registry.storage.on_disk.lock().await;
     let mut first = Box::pin(register(&registry, WEB));
     let mut second = Box::pin(register(&registry, r#"{"Name": "db"}"#));

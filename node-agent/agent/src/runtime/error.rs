@@ -2,17 +2,20 @@
 
 use crate::cluster::enroll::EnrollError;
 use crate::cluster::session::RegistrationRefused;
+use crate::config::AgentMode;
 use crate::datapath::NetError;
 use crate::node::data_dir::DataDirError;
 use crate::node::store::StoreError;
 use crate::preflight::PreflightError;
 use bpf_loader::one_line;
+use model::NodeId;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
+    #[error(transparent)]
+    Definition(#[from] crate::registry::DefinitionError),
     #[error("failed to install signal handlers")]
     Signals(#[source] io::Error),
     #[error(transparent)]
@@ -27,12 +30,25 @@ pub enum AgentError {
     BootId(#[source] io::Error),
     #[error(transparent)]
     Enroll(#[from] EnrollError),
+    #[error(transparent)]
+    LogSink(#[from] log_shipper::StartError),
     #[error("vault: invalid TLS configuration")]
     VaultTls(#[source] pki::external::TlsConfigError),
     #[error("tls: failed to load the certificate")]
     Tls(#[source] pki::CertificateError),
-    #[error("http_bind: failed to listen on {address}")]
-    Listen { address: SocketAddr, source: io::Error },
+    #[error("{key}: failed to listen on {address}")]
+    Listen { key: &'static str, address: String, source: io::Error },
+    #[error(
+        "node_id: the data directory belongs to node {stored}, not {configured}; correct or remove the setting, or use \
+         another directory"
+    )]
+    OtherNodeId { stored: NodeId, configured: NodeId },
+    #[error(
+        "client.mode: `{}` cannot continue the allocations that still run on this node; drain the node in its former \
+         mode first, or run `meshctl agent purge`",
+        .0.as_str()
+    )]
+    LiveAllocations(AgentMode),
     #[error(transparent)]
     Net(#[from] NetError),
     #[error("failed to attach the data path: {}{hint}", one_line(&**error))]

@@ -1,6 +1,10 @@
 //! The running agent: starts the subsystems, connects them, and handles signals, reloads and shutdown.
 
+mod enrollment;
 mod error;
+mod listen;
+mod mode;
+mod mode_check;
 mod start;
 mod watchers;
 
@@ -9,15 +13,13 @@ pub use error::AgentError;
 use crate::allocs::Allocs;
 use crate::cluster::SessionStatus;
 use crate::cluster::session::RegistrationRefused;
-use crate::config::AgentConfig;
+use crate::config::{AgentConfig, AgentMode};
 use crate::daemons::{ingress, resolver, service_mesh};
 use crate::datapath::DataPath;
-use crate::http::{self, ApiState, Reloader};
+use crate::http::{ApiState, Reloader};
 use crate::lifecycle::{self, Lifecycle};
 use crate::node::description::NodeDescription;
 use crate::purge;
-use axum::Router;
-use http_util::{ConnectionLimiter, Listener, TlsFiles};
 use std::ffi::OsString;
 use std::os::unix::net::UnixDatagram;
 use std::process::ExitCode;
@@ -30,6 +32,26 @@ use tracing::{Instrument, Span};
 
 /// How long an agent waits for a server to accept it before it reports readiness anyway.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for the answer to a request to leave to reach its client.
+const LEAVE_GRACE: Duration = Duration::from_millis(100);
+
+/// Why an agent is to stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// As on SIGTERM.
+    Terminate,
+    /// As on SIGINT.
+    Interrupt,
+    /// Another agent takes over, so the node is not drained.
+    Restart,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ended {
+    Stopped,
+    /// The node has left the cluster on a request to its API.
+    Left,
+}
 
 /// Runs a helper daemon if the process was started as one. Call this in `main`, before any thread exists.
 pub fn hidden_main(args: impl IntoIterator<Item = OsString> + Clone) -> Option<ExitCode> {
@@ -55,58 +77,32 @@ pub async fn run(
 
 async fn run_until_signal(
     config: AgentConfig,
-    mut reloads: mpsc::Receiver<AgentConfig>,
+    reloads: mpsc::Receiver<AgentConfig>,
     reloader: Reloader,
     ready: impl Fn(),
 ) -> Result<(), AgentError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(AgentError::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(AgentError::Signals)?;
-    let start = async { Agent::start(lifecycle::with_join_token(config).await?, Some(reloader)).await };
+    let mut next_signal = async || {
+        tokio::select! {
+            _ = terminate.recv() => Stop::Terminate,
+            _ = interrupt.recv() => Stop::Interrupt,
+        }
+    };
     let mut agent = tokio::select! {
-        agent = start => agent?,
-        _ = terminate.recv() => return Ok(()),
-        _ = interrupt.recv() => return Ok(()),
+        agent = Agent::start(config, Some(reloader)) => agent?,
+        _ = next_signal() => return Ok(()),
     };
     agent.listen().await?;
-    let first_session = accepted(agent.api.session.clone());
-    let mut report_ready = std::pin::pin!(async {
-        first_session.await;
-        ready();
-        std::future::pending::<()>().await
-    });
-    let leave_on = agent.config.lifecycle.leave_on;
-    let (servers, session) = (agent.api.servers.clone(), agent.api.session.clone());
-    let lifecycle = Lifecycle::new(agent.config.lifecycle.clone(), servers, session, &agent.config.data_dir);
-    let mut follow_notices = std::pin::pin!(lifecycle.run());
-    let leaves = loop {
-        tokio::select! {
-            () = &mut report_ready => {}
-            never = &mut follow_notices => match never {},
-            _ = terminate.recv() => break leave_on.terminate,
-            _ = interrupt.recv() => break leave_on.interrupt,
-            error = agent.failed() => return Err(error),
-            Some(config) = reloads.recv() => agent.reload(config),
-        }
+    let (stop_tx, stop) = oneshot::channel();
+    let second_signal = async {
+        let _ = stop_tx.send(next_signal().await);
+        next_signal().await;
     };
-    let is_host_shutting_down = lifecycle::is_host_shutting_down("systemctl").await;
-    if leaves || is_host_shutting_down {
-        tokio::select! {
-            () = lifecycle.drain_for_shutdown() => {}
-            _ = terminate.recv() => return Ok(()),
-            _ = interrupt.recv() => return Ok(()),
-        }
+    tokio::select! {
+        ended = agent.serve(reloads, async { stop.await.unwrap_or(Stop::Restart) }, ready) => ended.map(drop),
+        () = second_signal => Ok(()),
     }
-    if is_host_shutting_down {
-        tracing::info!("the machine is shutting down; deregistering services and stopping tasks");
-        tokio::select! {
-            () = agent.allocs.shut_down() => {}
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        return Ok(());
-    }
-    tracing::info!("agent exiting; tasks and the data path keep running");
-    Ok(())
 }
 
 /// The root span of the agent's log lines. Like the spans of allocations and tasks, it has level `ERROR`, so that it is
@@ -117,64 +113,113 @@ fn node_span(config: &AgentConfig) -> Span {
 
 /// A running agent. Dropping it stops only the agent's own work; tasks and the data path keep running.
 pub struct Agent {
+    /// With the mode resolved.
     config: AgentConfig,
+    requested_mode: AgentMode,
     description: Arc<NodeDescription>,
     data_path: Arc<dyn DataPath>,
     allocs: Allocs,
     api: ApiState,
     refusal: oneshot::Receiver<RegistrationRefused>,
     work: JoinSet<()>,
-    /// Makes [`purge::purge_node`] refuse this node. `None` if another process holds the claim.
-    _claim: Option<Arc<UnixDatagram>>,
+    /// The first makes [`purge::purge_node`] refuse this node; the second keeps other agents in mode `auto` from
+    /// attaching a data path. `None` if another process holds the claim.
+    _claims: (Option<Arc<UnixDatagram>>, Option<UnixDatagram>),
 }
 
 impl Agent {
-    /// The state for the routes of [`http::router`].
+    /// The state for the routes of [`crate::router`].
     pub fn handle(&self) -> ApiState {
         self.api.clone()
     }
 
+    /// Never [`AgentMode::Auto`].
+    pub fn mode(&self) -> AgentMode {
+        self.config.mode
+    }
+
+    /// Runs the agent until `stop` resolves, the node has left, or the agent has [failed](Agent::failed). Dropping the
+    /// future cuts a drain short. The other arguments are those of [`run`].
+    pub async fn serve(
+        self,
+        reloads: mpsc::Receiver<AgentConfig>,
+        stop: impl Future<Output = Stop>,
+        ready: impl FnOnce(),
+    ) -> Result<Ended, AgentError> {
+        let span = node_span(&self.config);
+        self.serve_until(reloads, stop, ready).instrument(span).await
+    }
+
+    async fn serve_until(
+        mut self,
+        mut reloads: mpsc::Receiver<AgentConfig>,
+        stop: impl Future<Output = Stop>,
+        ready: impl FnOnce(),
+    ) -> Result<Ended, AgentError> {
+        let api = self.handle();
+        let mut report_ready = std::pin::pin!(async {
+            let has_no_servers = api.server_names.borrow().is_empty() && api.session.borrow().servers.is_empty();
+            if !has_no_servers {
+                accepted(api.session.clone()).await;
+            }
+            ready();
+            std::future::pending::<()>().await
+        });
+        let (servers, session) = (api.servers.clone(), api.session.clone());
+        let lifecycle = Lifecycle::new(self.config.lifecycle.clone(), servers, session, &self.config.data_dir);
+        let (mut follow_notices, mut stop) = (std::pin::pin!(lifecycle.run()), std::pin::pin!(stop));
+        let stop = loop {
+            tokio::select! {
+                () = &mut report_ready => {}
+                never = &mut follow_notices => match never {},
+                stop = &mut stop => break Some(stop),
+                () = api.has_left.notified() => break None,
+                error = self.failed() => return Err(error),
+                Some(config) = reloads.recv() => self.reload(config),
+            }
+        };
+        let leave_on = self.config.lifecycle.leave_on;
+        match stop {
+            Some(Stop::Terminate) => self.wind_down(&lifecycle, leave_on.terminate).await,
+            Some(Stop::Interrupt) => self.wind_down(&lifecycle, leave_on.interrupt).await,
+            Some(Stop::Restart) => {}
+            None => tokio::time::sleep(LEAVE_GRACE).await,
+        }
+        Ok(stop.map_or(Ended::Left, |_| Ended::Stopped))
+    }
+
+    /// Drains the node if it `leaves` or the machine shuts down, and stops its tasks in the latter case.
+    async fn wind_down(&mut self, lifecycle: &Lifecycle, leaves: bool) {
+        if !self.config.mode.runs_tasks() {
+            if leaves {
+                crate::http::deregister(&self.api).await;
+            }
+            return;
+        }
+        let is_host_shutting_down = lifecycle::is_host_shutting_down("systemctl").await;
+        if leaves || is_host_shutting_down {
+            lifecycle.drain_for_shutdown().await;
+        }
+        if is_host_shutting_down {
+            tracing::info!("the machine is shutting down; deregistering services and stopping tasks");
+            self.allocs.shut_down().await;
+        } else {
+            tracing::info!("agent exiting; tasks and the data path keep running");
+        }
+    }
+
     fn reload(&self, config: AgentConfig) {
+        let mode = if config.mode == self.requested_mode { self.config.mode } else { config.mode };
+        let config = mode::with_mode(config, mode);
+        if let Err(error) = self.api.registry.define(&config.consul) {
+            tracing::error!(%error, "failed to reload services and checks; keeping the earlier ones");
+        }
         let needing_restart = self.description.reload(config);
         watchers::limit_tasks(&self.description.node());
         tracing::info!("reloaded the configuration");
         if !needing_restart.is_empty() {
             tracing::warn!(keys = needing_restart.join(", "), "changed settings take effect only after a restart");
         }
-    }
-
-    /// Serves Consul's API, and the agent's HTTP API if the configuration has an address for it. `dev` merges
-    /// [`http::router`] into the server's API instead.
-    pub async fn listen(&mut self) -> Result<(), AgentError> {
-        let tls = self.config.http_tls.as_ref().map(TlsFiles::read).transpose().map_err(AgentError::Tls)?;
-        if let Some(address) = self.config.http_bind {
-            let listener = Listener::bind(address, tls.clone()).await;
-            let listener = listener.map_err(|source| AgentError::Listen { address, source })?;
-            self.api.authorizer.publish_key(listener.local);
-            self.serve(listener, http::standalone(self.handle()));
-        }
-        let address = self.config.consul_bind;
-        match Listener::bind(address, tls.clone()).await {
-            Ok(listener) => self.serve(listener, http::consul(self.handle())),
-            // Consul itself may still be running, with clients of its own.
-            Err(error) => {
-                tracing::warn!(%address, %error, "failed to listen for Consul's API; will retry once the port has been free for a minute, or choose another address with `--consul`");
-                let router = http::with_remote_authorization(http::consul(self.handle()), self.handle());
-                self.work
-                    .spawn(http::serve_once_free(address, tls, router, self.connection_limiter()).in_current_span());
-            }
-        }
-        Ok(())
-    }
-
-    fn serve(&mut self, listener: Listener, router: Router) {
-        let router = http::with_remote_authorization(router, self.handle());
-        self.work.spawn(listener.serve(router, self.connection_limiter()).in_current_span());
-    }
-
-    /// Each listener counts its connections separately.
-    fn connection_limiter(&self) -> Arc<ConnectionLimiter> {
-        Arc::new(ConnectionLimiter::with_per_client_max(self.config.http_per_client_max))
     }
 
     /// Resolves if the agent cannot continue: the data path could not be attached or has failed, a server refused the

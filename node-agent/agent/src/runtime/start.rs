@@ -1,15 +1,17 @@
 //! Starts an agent: opens its state on this machine, and then starts the data path, the allocations and, last,
 //! the session with the servers.
 
-use super::{Agent, AgentError, node_span, watchers};
+use super::enrollment::Enrollment;
+use super::{Agent, AgentError, mode, mode_check, node_span, watchers};
 use crate::allocs::cni::Cni;
 use crate::allocs::csi::Csi;
+use crate::allocs::host_volumes::HostVolumes;
 use crate::allocs::task_files::Sources;
 use crate::allocs::{AllocContext, Allocs, Cores, LaunchLimiter};
 use crate::checks::CheckPool;
 use crate::cluster::client::ServerClient;
 use crate::cluster::discovery::ServerDiscovery;
-use crate::cluster::enroll::{self, NodeCredentials};
+use crate::cluster::enroll::NodeCredentials;
 use crate::cluster::session::{self, RegistrationRefused, Session};
 use crate::cluster::tunnels::Tunnels;
 use crate::cluster::{AllocReports, SessionStatus, routing};
@@ -19,19 +21,21 @@ use crate::daemons::resolver;
 use crate::daemons::service_mesh::{self, ServiceMesh};
 use crate::datapath::DataPath;
 use crate::http::{self, ApiState, Reloader};
-use crate::net::{self, NetConfig, NetStack};
+use crate::net::{self, HostOnly, NetConfig, NetStack};
 use crate::node::data_dir::DataDir;
 use crate::node::description::NodeDescription;
 use crate::node::driver_set;
 use crate::node::store::Store;
 use crate::registry::Registry;
+use crate::traffic::{Collector, LiveTotals, TrafficTotals};
 use crate::util::api_socket::{TaskApi, TaskConnections, TaskSocket};
 use crate::util::random::{Jitter, random_bits};
 use crate::util::system::boot_id;
-use crate::{preflight, purge};
+use crate::{lifecycle, preflight, purge};
 use bpf_loader::one_line;
 use drivers::Launcher;
 use drivers::daemon::DaemonDir;
+use log_shipper::{LogShipper, NodeLabels};
 use model::{Node, NodeId, RoutingSnapshot};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
@@ -45,32 +49,40 @@ use vault::VaultClient;
 
 impl Agent {
     /// Starts an agent: checks the machine, joins the cluster if necessary, adopts running tasks, and then keeps a
-    /// session with the servers.
+    /// session with the servers. In compatibility mode, it joins in the background.
     pub async fn start(config: AgentConfig, reloader: Option<Reloader>) -> Result<Self, AgentError> {
         let span = node_span(&config);
         Self::start_subsystems(config, reloader).instrument(span).await
     }
 
     async fn start_subsystems(config: AgentConfig, reloader: Option<Reloader>) -> Result<Self, AgentError> {
+        let requested_mode = config.mode;
+        let (config, data_path_claim) = mode::resolve(lifecycle::with_join_token(config).await?);
         preflight::check(&config)?;
         raise_file_limit();
         let local = LocalNode::open(&config)?;
         let claim = claim_node(local.id);
-        let credentials = enroll::enroll(&config.join(), &local.data_dir, local.id).await?;
+        let (server_names, servers) = watch::channel(config.servers.clone());
+        let discovery = ServerDiscovery::following(servers.clone());
+        let enrollment = Enrollment { join: config.join(), data_dir: local.data_dir.clone(), id: local.id, servers };
+        let credentials = enrollment.at_start(&config).await?;
         let description = Arc::new(NodeDescription::new(&config, local.id, local.store.clone())?);
         watchers::limit_tasks(&description.node());
-        tracing::info!(id = %local.id, "starting the agent");
+        tracing::info!(id = %local.id, mode = config.mode.as_str(), "starting the agent");
+        log_unavailable_drivers(&description.node());
 
         let vault = config.vault.clone().map(VaultClient::new).transpose().map_err(AgentError::VaultTls)?;
-        let cluster = ClusterHandles::new(&config, &local.store, credentials).await?;
+        let cluster = ClusterHandles::new(&config, &local.store, discovery, credentials.clone()).await?;
         let mut work = JoinSet::new();
-        let data_path = start_data_path(&config, local.id, claim.clone(), &cluster, &mut work).await?;
+        let tokens = http::AgentTokens::load(&config.acl, &local.store)?;
+        let dns_token = tokens.watch_dns_token();
+        let data_path = start_data_path(&config, local.id, claim.clone(), &cluster, dns_token, &mut work).await?;
+        let host_volumes = HostVolumes::start(&config, Arc::clone(&description), &mut work).await;
         let csi = Csi::new(local.data_dir.root(), Some(cluster.client.clone()));
-        let mesh_dir = daemon_dir(&config, local.id, service_mesh::directory(&config.data_dir));
-        let service_mesh = ServiceMesh::start(mesh_dir, &cluster.client, &cluster.routing, &mut work);
+        let service_mesh = start_service_mesh(&config, &local, &description, &cluster, &data_path, &mut work);
         let (node, sources) = (description.watch(), cluster.sources(&config, vault.clone()));
         let (context, task_connections) =
-            alloc_context(&config, &local, node, &data_path, sources, csi.clone(), service_mesh.clone());
+            alloc_context(&config, &local, node, &data_path, sources, csi.clone(), service_mesh.clone())?;
         let allocs = Allocs::start(context, local.store.clone()).await?;
         let registry = start_registry(&config, &local).await?;
         let ingress = start_ingress(&config, local.id, &cluster, &data_path, allocs.reports(), &mut work);
@@ -81,43 +93,51 @@ impl Agent {
         work.spawn(registry.clone().refresh_hostnames(cluster.client.clone()).in_current_span());
 
         let api = ApiState {
+            config: Arc::new(config.clone()),
+            server_names,
+            has_left: Arc::default(),
             description: Arc::clone(&description),
             data_path: Arc::clone(&data_path),
             reports: allocs.reports(),
             ingress,
             servers: cluster.client.clone(),
-            authorizer: Arc::new(http::Authorizer::new(cluster.client.clone(), config.acl)),
+            authorizer: Arc::new(http::Authorizer::new(cluster.client.clone(), &config.acl, &config.name, tokens)),
             session: cluster.status.clone(),
             routing: cluster.routing.clone(),
             allocs: allocs.clone(),
             csi,
+            host_volumes,
             service_mesh,
             data_dir: local.data_dir,
             registry: registry.clone(),
             telemetry: config.telemetry,
+            traffic: TrafficTotals::default(),
+            live_traffic: LiveTotals::default(),
             reloader,
+            leaves: Arc::default(),
             readers: Arc::new(Semaphore::new(http::READERS_MAX)),
         };
         work.spawn(task_connections.serve(http::task_api_router(api.clone())));
+        work.spawn(http::serve_registry(api.clone()).in_current_span());
+        work.spawn(collector(&api).run().in_current_span());
         serve_resolver(&config, &api, &mut work);
 
-        let session = Session {
-            node: description.watch(),
-            tunnels: Tunnels::new(cluster.credentials.clone(), http::tunnel_router(api.clone())),
-            credentials: cluster.credentials,
-            discovery: cluster.discovery,
-            stored_servers: cluster.stored_servers,
-            store: local.store,
-            assignments: allocs.assignments(),
-            reports: allocs.reports(),
-            services: registry.watch(),
-            jitter: local.jitter.fork(1),
-            status: cluster.status_tx,
-            routing: cluster.routing_tx,
-        };
         let (refusal_tx, refusal) = oneshot::channel();
-        work.spawn(run_session(session, Arc::clone(&data_path), config.uplink.is_some(), refusal_tx).in_current_span());
-        Ok(Self { config, description, data_path, allocs, api, refusal, work, _claim: claim })
+        let session =
+            SessionStart { api: api.clone(), cluster, store: local.store, jitter: local.jitter, refusal: refusal_tx };
+        work.spawn(session.run(credentials, enrollment).in_current_span());
+        let claims = (claim, data_path_claim);
+        Ok(Self { config, requested_mode, description, data_path, allocs, api, refusal, work, _claims: claims })
+    }
+}
+
+/// Says once why a node without a data path offers fewer drivers than others.
+fn log_unavailable_drivers(node: &Node) {
+    let is_reduced = node.runs_tasks() && !node.has_data_path();
+    if let Some(exec) = node.drivers.get("exec").filter(|exec| is_reduced && !exec.healthy) {
+        let available = node.drivers.iter().filter(|(_, status)| status.healthy).map(|(name, _)| name.as_str());
+        let available = available.collect::<Vec<_>>().join(",");
+        tracing::warn!(reason = exec.description, available, "the drivers exec, java and qemu are unavailable");
     }
 }
 
@@ -136,7 +156,12 @@ impl LocalNode {
         let data_dir = DataDir::open(&config.data_dir)?;
         let store = Store::open(&data_dir.state_file())?;
         let random = random_bits().map_err(AgentError::Random)?;
-        let (id, rebooted) = (store.node_id(random)?, rebooted(&store)?);
+        let id = store.node_id_or(config.node_id.unwrap_or(NodeId::from_random(random)))?;
+        if let Some(configured) = config.node_id.filter(|configured| *configured != id) {
+            return Err(AgentError::OtherNodeId { stored: id, configured });
+        }
+        let (data_dir, rebooted) = (data_dir.with_alloc_dir(config.alloc_dir.as_deref(), id)?, rebooted(&store)?);
+        mode_check::check(config.mode, &store, &data_dir)?;
         Ok(Self { data_dir, store, id, jitter: Jitter::seeded((random >> 64) as u64), rebooted })
     }
 }
@@ -172,11 +197,12 @@ fn raise_file_limit() {
 
 /// How long the start waits for the servers' addresses. Later ones are found while the agent runs.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same in compatibility mode, where the ports have to answer at once.
+const DISCOVERY_TIMEOUT_SHORT: Duration = Duration::from_millis(200);
 
 /// Handles for talking to the servers. The session gets the sending ends of the channels, other subsystems the
 /// receiving ends.
 struct ClusterHandles {
-    credentials: NodeCredentials,
     discovery: ServerDiscovery,
     /// The servers' addresses, as an earlier run of the agent knew them.
     stored_servers: Vec<SocketAddr>,
@@ -188,14 +214,20 @@ struct ClusterHandles {
 }
 
 impl ClusterHandles {
-    async fn new(config: &AgentConfig, store: &Store, credentials: NodeCredentials) -> Result<Self, AgentError> {
+    async fn new(
+        config: &AgentConfig,
+        store: &Store,
+        mut discovery: ServerDiscovery,
+        credentials: Option<NodeCredentials>,
+    ) -> Result<Self, AgentError> {
         let stored_servers = store.servers()?;
-        let mut discovery = ServerDiscovery::new(config.servers.clone());
-        let servers = session::merge_unique(&discovery.resolve(DISCOVERY_TIMEOUT).await, &stored_servers);
+        let limit = if config.compatibility_mode { DISCOVERY_TIMEOUT_SHORT } else { DISCOVERY_TIMEOUT };
+        let servers = session::merge_unique(&discovery.resolve(limit).await, &stored_servers);
         let (status_tx, status) = watch::channel(SessionStatus { servers, ..SessionStatus::default() });
         let (routing_tx, routing) = watch::channel(None);
-        let cluster = ServerClient::new(credentials.clone(), status.clone());
-        Ok(Self { credentials, discovery, stored_servers, status_tx, status, routing_tx, routing, client: cluster })
+        let client = ServerClient::unenrolled(status.clone());
+        credentials.into_iter().for_each(|credentials| client.set_credentials(credentials));
+        Ok(Self { discovery, stored_servers, status_tx, status, routing_tx, routing, client })
     }
 
     /// The data sources of templates and artifacts.
@@ -214,22 +246,73 @@ async fn start_data_path(
     id: NodeId,
     claim: Option<Arc<UnixDatagram>>,
     cluster: &ClusterHandles,
+    dns_token: watch::Receiver<Option<String>>,
     work: &mut JoinSet<()>,
 ) -> Result<Arc<dyn DataPath>, AgentError> {
     let (dns_acl_tx, dns_acl) = watch::channel(None);
+    work.spawn(net::watch_dns_acl(cluster.client.clone(), dns_token, dns_acl_tx).in_current_span());
+    if !config.mode.has_data_path() {
+        let directory = resolver::directory(&config.data_dir);
+        // The resolver of an earlier agent with a data path would keep the port.
+        if let Err(error) = resolver::DAEMON.stop(&directory, None) {
+            tracing::warn!(%error, "failed to stop the DNS resolver of an earlier agent");
+        }
+        return Ok(Arc::new(HostOnly::start(dns_settings(config), &directory, dns_acl, work)?));
+    }
     let (intentions_tx, intentions) = watch::channel(None);
     let stack = NetStack::start(net_config(config, id, dns_acl, intentions), claim).await?;
-    work.spawn(net::watch_dns_acl(cluster.client.clone(), dns_acl_tx).in_current_span());
     work.spawn(net::watch_intentions(cluster.client.clone(), cluster.routing.clone(), intentions_tx).in_current_span());
     Ok(Arc::new(stack))
 }
 
+/// For the resolver of a node without a data path.
+fn dns_settings(config: &AgentConfig) -> resolver::Settings {
+    resolver::Settings {
+        domain: config.dns_domain.clone(),
+        datacenter: config.consul_datacenter().to_owned(),
+        server: config.address,
+        addresses: config.dns_addresses().collect(),
+        allocs: Default::default(),
+        consul: config.dns_consul.clone(),
+        recursion: config.dns_recursion.clone(),
+        has_ingress: false,
+    }
+}
+
 async fn start_registry(config: &AgentConfig, local: &LocalNode) -> Result<Registry, AgentError> {
-    let registry = Registry::start(local.id, &config.name, config.address, local.store.clone())?;
-    if let Err(error) = registry.register_agent(config.http_bind).await {
+    let style = consul_api::Style::of(config.compatibility_mode);
+    let registry = Registry::start(local.id, &config.name, config.address, style, local.store.clone())?;
+    registry.define(&config.consul)?;
+    if let Err(error) = registry.register_agent(config.nomad_api().filter(|_| config.mode.runs_tasks())).await {
         tracing::warn!(error = one_line(&error), "failed to register this node in the service nomad-client");
     }
     Ok(registry)
+}
+
+fn start_service_mesh(
+    config: &AgentConfig,
+    local: &LocalNode,
+    description: &NodeDescription,
+    cluster: &ClusterHandles,
+    data_path: &Arc<dyn DataPath>,
+    work: &mut JoinSet<()>,
+) -> ServiceMesh {
+    if !config.mode.has_data_path() {
+        return ServiceMesh::default();
+    }
+    let dir = daemon_dir(config, local.id, service_mesh::directory(&config.data_dir));
+    let ingress_cgroup =
+        config.ingress.as_ref().and_then(|_| drivers::cgroup::group_dir(&dir.node, ingress::DAEMON.command));
+    let sources = service_mesh::Sources {
+        node: description.watch(),
+        routing: cluster.routing.clone(),
+        servers: cluster.client.clone(),
+        data_path: Arc::clone(data_path),
+        allocs_dir: local.data_dir.allocs(),
+        pin_dir: bpf_loader::mesh_pins(&config.pin_root, &local.id.to_string()),
+        ingress_cgroup,
+    };
+    ServiceMesh::start(dir, sources, work)
 }
 
 fn start_ingress(
@@ -254,6 +337,9 @@ fn start_ingress(
 
 /// Serves the prepared queries that the resolver forwards to other regions. All other DNS queries work without this.
 fn serve_resolver(config: &AgentConfig, api: &ApiState, work: &mut JoinSet<()>) {
+    if !config.mode.has_data_path() && config.dns_addresses().next().is_none() {
+        return;
+    }
     let (acceptor, connections) = TaskApi::new();
     match TaskSocket::open(&resolver::directory(&config.data_dir)) {
         Ok(socket) => {
@@ -267,17 +353,67 @@ fn serve_resolver(config: &AgentConfig, api: &ApiState, work: &mut JoinSet<()>) 
     }
 }
 
-/// Keeps the session with the servers. Other nodes send packets to a node with an uplink as soon as it
-/// registers, so its data path has to be ready before.
-async fn run_session(
-    session: Session,
-    data_path: Arc<dyn DataPath>,
-    has_uplink: bool,
+/// What the session needs besides the node's credentials.
+struct SessionStart {
+    api: ApiState,
+    cluster: ClusterHandles,
+    store: Store,
+    jitter: Jitter,
     refusal: oneshot::Sender<RegistrationRefused>,
-) {
-    if !has_uplink || data_path.attached().await.is_ok() {
-        routing::forward(data_path, session.routing.subscribe());
+}
+
+impl SessionStart {
+    /// Completes the enrollment, and keeps the session with the servers. Other nodes send packets to a node with an
+    /// uplink as soon as it registers, so its data path has to be ready before.
+    async fn run(self, credentials: Option<NodeCredentials>, enrollment: Enrollment) {
+        let Self { api, mut cluster, store, jitter, refusal } = self;
+        let credentials = match credentials {
+            Some(credentials) => credentials,
+            None => {
+                let credentials = enrollment.keep_trying(&cluster.status_tx).await;
+                let servers = cluster.discovery.resolve(DISCOVERY_TIMEOUT).await;
+                let servers = session::merge_unique(&servers, &cluster.stored_servers);
+                cluster.status_tx.send_replace(SessionStatus { servers, ..SessionStatus::default() });
+                cluster.client.set_credentials(credentials.clone());
+                credentials
+            }
+        };
+        if api.config.uplink.is_some() && api.data_path.attached().await.is_err() {
+            return;
+        }
+        let applied_routing = routing::forward(Arc::clone(&api.data_path), cluster.routing_tx.subscribe());
+        let session = Session {
+            node: api.description.watch(),
+            tunnels: Tunnels::new(credentials.clone(), http::tunnel_router(api.clone())),
+            credentials,
+            discovery: cluster.discovery,
+            stored_servers: cluster.stored_servers,
+            store,
+            assignments: api.allocs.assignments(),
+            reports: api.allocs.reports(),
+            services: api.registry.watch(),
+            jitter: jitter.fork(1),
+            status: cluster.status_tx,
+            routing: cluster.routing_tx,
+            applied_routing,
+            mesh: api.service_mesh.progress(),
+        };
         session.run(refusal).await;
+    }
+}
+
+fn collector(api: &ApiState) -> Collector {
+    Collector {
+        data_path: Arc::clone(&api.data_path),
+        ingress: api.ingress.clone(),
+        service_mesh: api.service_mesh.clone(),
+        allocs: api.allocs.clone(),
+        node: api.description.watch(),
+        routing: api.routing.clone(),
+        servers: api.servers.clone(),
+        session: api.session.clone(),
+        totals: api.traffic.clone(),
+        live: api.live_traffic.clone(),
     }
 }
 
@@ -295,18 +431,20 @@ fn net_config(
     NetConfig {
         node_id,
         node_name: config.name.clone(),
-        datacenter: config.datacenter.clone(),
+        datacenter: config.consul_datacenter().to_owned(),
         address: config.address,
         host_networks: config.host_networks.clone(),
         uplink: config.uplink.clone(),
         follows_uplink: config.follows_uplink,
         plain_routes: config.plain_routes,
         tune_uplink: config.tune_uplink,
+        inspect_traffic: config.inspect_traffic,
         vip_clients: config.vip_clients.clone(),
         flows: config.flows,
         external_port_min: config.external_ports_from,
         pin_root: config.pin_root.clone(),
-        dns_bind: Some(config.dns_bind),
+        dns_bind: config.dns_bind,
+        dns_more_addresses: config.dns_more_addresses.clone(),
         dns_domain: config.dns_domain.clone(),
         dns_consul: config.dns_consul.clone(),
         dns_recursion: config.dns_recursion.clone(),
@@ -314,9 +452,11 @@ fn net_config(
         has_ingress: config.ingress.is_some(),
         resolver: daemon_dir(config, node_id, resolver::directory(&config.data_dir)),
         binds: config
-            .http_bind
+            .nomad_api()
             .into_iter()
-            .chain([config.consul_bind])
+            .chain(config.consul_bind)
+            .chain(config.consul_https.iter().map(|(address, _)| *address))
+            .chain(config.http_options.more_addresses.iter().chain(&config.consul_options.more_addresses).copied())
             .chain(config.ingress.iter().flat_map(|ingress| ingress.addresses()))
             .collect(),
         withheld_ports: config.ports.reserved.clone(),
@@ -334,7 +474,8 @@ fn alloc_context(
     sources: Sources,
     csi: Csi,
     service_mesh: ServiceMesh,
-) -> (AllocContext, TaskConnections) {
+) -> Result<(AllocContext, TaskConnections), AgentError> {
+    let labels = NodeLabels { id: local.id.to_string(), name: config.name.clone() };
     let (task_api, connections) = TaskApi::new();
     let context = AllocContext {
         node,
@@ -356,8 +497,9 @@ fn alloc_context(
         cni: Cni::new(local.data_dir.root(), config.cni.clone()),
         service_mesh,
         task_api,
+        log_shipper: LogShipper::start(&config.log_sinks, &labels, &local.data_dir.allocs())?,
         sources,
         rebooted: local.rebooted.clone(),
     };
-    (context, connections)
+    Ok((context, connections))
 }

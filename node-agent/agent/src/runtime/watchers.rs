@@ -82,10 +82,10 @@ async fn fetch_cloud_attributes(cloud: Cloud, description: Arc<NodeDescription>)
 async fn fingerprint_vault(vault: VaultClient, description: Arc<NodeDescription>) {
     loop {
         let pause = match vault.health().await {
-            Ok((version, cluster_name)) => {
-                let found = [("vault.version", version), ("vault.cluster_name", cluster_name)];
+            Ok(found) => {
                 let found = found.into_iter().filter(|(_, value)| !value.is_empty());
-                description.add_attributes(found.map(|(key, value)| (key.to_owned(), value)).collect());
+                let found = found.chain([("accessible", "true".to_owned())]);
+                description.add_attributes(found.map(|(key, value)| (format!("vault.{key}"), value)).collect());
                 VAULT_CHECK_INTERVAL
             }
             Err(error) => {
@@ -111,6 +111,9 @@ async fn follow_plugins(description: Arc<NodeDescription>, csi: Csi) {
 
 /// Limits the memory of all tasks together, so that what is reserved stays available to the system.
 pub(super) fn limit_tasks(node: &Node) {
+    if !node.runs_tasks() || (!node.has_data_path() && drivers::cgroup::unusable_reason().is_some()) {
+        return;
+    }
     if let Err(error) = drivers::cgroup::limit_node(&node.id.short(), node.resources.memory_mb.saturating_mul(1 << 20))
     {
         tracing::warn!(

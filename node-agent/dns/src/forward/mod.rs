@@ -67,7 +67,7 @@ impl ForwardedQuery {
     /// Accepts a request for addresses if the zone's own `answer` ends with an alias for a name outside the zone. C
     /// libraries do not follow aliases themselves.
     pub fn alias_target(request: &[u8], answer: &[u8], zone: &Zone, transport: Transport) -> Option<Self> {
-        if zone.routing.external_nodes.is_empty() {
+        if !begins_with_alias(answer) {
             return None;
         }
         let RData::CNAME(target) = Message::from_vec(answer).ok()?.answers.pop()?.data else { return None };
@@ -124,6 +124,18 @@ impl ForwardedQuery {
     }
 }
 
+/// Whether the response's first record is an alias. Few are, and parsing all responses would take long.
+fn begins_with_alias(response: &[u8]) -> bool {
+    let first_type = || {
+        let mut decoder = BinDecoder::new(response);
+        decoder.read_slice(HEADER_LEN).ok()?;
+        Query::read(&mut decoder).ok()?;
+        hickory_proto::rr::Name::read(&mut decoder).ok()?;
+        RecordType::read(&mut decoder).ok()
+    };
+    !has_no_answers(response) && first_type() == Some(RecordType::CNAME)
+}
+
 fn with_answers_of(response: &[u8], found: &[u8], size_max: usize) -> Option<Vec<u8>> {
     let (mut response, found) = (Message::from_vec(response).ok()?, Message::from_vec(found).ok()?);
     response.metadata.recursion_available = true;
@@ -151,7 +163,7 @@ pub fn is_conclusive(answer: &[u8]) -> bool {
     !matches!(code_of(answer), None | Some(ResponseCode::ServFail | ResponseCode::NotImp | ResponseCode::Refused))
 }
 
-pub(crate) fn has_no_answers(response: &[u8]) -> bool {
+pub fn has_no_answers(response: &[u8]) -> bool {
     response.get(6..8) == Some(&[0, 0])
 }
 

@@ -12,6 +12,7 @@ fn external_node(name: &str, address: &str, datacenter: &str) -> (String, Arc<Ex
         tagged_addresses: Default::default(),
         created_at_index: Index(1),
         modified_at_index: Index(1),
+        id: String::new(),
     };
     (name.to_owned(), Arc::new(node))
 }
@@ -239,4 +240,64 @@ fn every_ancestor_of_an_existing_name_exists() {
         }
     });
     assert!(!is_free_address(&Name::from_ascii("0a400102.addr.dc1.consul.").expect("a name")));
+}
+
+#[test]
+fn the_servers_are_found_as_consul_and_nomad_unless_a_service_has_the_name() {
+    let addresses =
+        vec![("n1".to_owned(), ([10, 77, 0, 11], 8300).into()), ("s2".to_owned(), ([192, 0, 2, 2], 8300).into())];
+    let mut routing = zone().routing;
+    routing.servers = Arc::new(model::service::builtin::RoutedServers { addresses, serves_nomad: true });
+    let mut zone = zone();
+    zone.update(&routing);
+    for name in ["consul.service.consul.", "rpc.nomad.service.dc1.consul.", "nomad.cluster."] {
+        assert_eq!(lookup(&zone, name, RecordType::A), "10.77.0.11, 192.0.2.2", "{name}");
+    }
+    assert!(lookup(&zone, "consul.service.consul.", RecordType::SRV).contains("8300 c0000202.addr.dc1.consul."));
+
+    routing.nodes = [Arc::new(RoutedNode { status: NodeStatus::Down, ..node(1, "dc1") })].into();
+    routing.services.extend(RoutedService::by_name([service("nomad", 9, vec![instance(1, 40, &[])])]));
+    zone.update(&routing);
+    assert_eq!(lookup(&zone, "consul.service.consul.", RecordType::A), "192.0.2.2");
+    assert_eq!(lookup(&zone, "nomad.service.consul.", RecordType::A), "10.64.1.40");
+}
+
+#[test]
+fn an_instance_at_a_host_name_is_an_alias_unless_another_has_an_address() {
+    let at = |host, address| instance(1, host, &[]).unrouted(address);
+    let zone = zone_of(vec![
+        service("named", 1, vec![at(1, "db.example")]),
+        service("mixed", 2, vec![at(1, "db.example"), at(2, "127.0.0.2")]),
+        service("odd", 3, vec![at(1, "no..name")]),
+    ]);
+    for (name, kind, expected) in [
+        ("named", RecordType::A, "db.example."),
+        ("named", RecordType::SRV, "1 1 8080 db.example."),
+        ("mixed", RecordType::A, "127.0.0.2"),
+        ("mixed", RecordType::SRV, "1 1 8080 7f000002.addr.dc1.consul., 1 1 8080 db.example."),
+        ("odd", RecordType::A, "NoError"),
+    ] {
+        assert_eq!(lookup(&zone, &format!("{name}.service.consul."), kind), expected, "{name} {kind}");
+    }
+    let request = request("named.service.consul.", RecordType::A).to_vec().expect("encodes");
+    let answer = respond(&request, &zone, Transport::Udp, 0).expect("is answered");
+    assert!(crate::ForwardedQuery::alias_target(&request, &answer, &zone, Transport::Udp).is_some());
+}
+
+#[test]
+fn a_node_is_in_its_datacenter_by_nomads_name_and_by_consuls() {
+    let meta = [("consul.datacenter", "east"), ("consul.meta.rack", "r1")];
+    let renamed =
+        RoutedNode { meta: meta.map(|(key, value)| (key.to_owned(), value.to_owned())).into(), ..node(1, "dc1") };
+    let mut zone = zone();
+    zone.update(&RoutingSnapshot { nodes: [renamed, node(2, "dc1")].map(Arc::new).into(), ..zone.routing.clone() });
+    for (name, kind, expected) in [
+        ("web.service.east", RecordType::A, "10.64.1.2"),
+        ("web.service.dc1", RecordType::A, "10.64.1.2, 10.64.2.2"),
+        ("n1.node.east", RecordType::A, "10.77.0.11"),
+        ("n2.node.east", RecordType::A, "NXDomain"),
+        ("n1.node", RecordType::TXT, "rack=r1"),
+    ] {
+        assert_eq!(lookup(&zone, &format!("{name}.consul."), kind), expected, "{name}");
+    }
 }

@@ -127,6 +127,7 @@ fn prepared(number: u128, name: &str, service: &str) -> PreparedQuery {
         ttl: Duration::from_secs(10),
         created_at_index: Index(1),
         modified_at_index: Index(1),
+        details: Default::default(),
     }
 }
 
@@ -241,6 +242,15 @@ fn external_queries_are_forwarded_and_responses_validated() {
     for (name, kind) in [("nobody.cluster.", RecordType::A), ("consul.", RecordType::A), ("org.", RecordType::AXFR)] {
         assert_eq!(external(&request(name, kind)), None, "{name}");
     }
+}
+
+#[test]
+fn a_service_without_instances_keeps_its_vip_if_its_job_declares_a_port() {
+    let ports = vec![model::VipPort { port: 80, accepts_udp: false }];
+    let zone = zone_of(vec![RoutedService { ports, ..service("crashed", 5, vec![]) }, service("dynamic", 6, vec![])]);
+    let found = |name| addresses(&send(&zone, &request(name, RecordType::A), Transport::Udp).answers);
+    assert_eq!(found("crashed.cluster."), ["10.43.0.5".to_owned()].into());
+    assert_eq!(found("dynamic.cluster."), BTreeSet::new());
 }
 
 #[test]

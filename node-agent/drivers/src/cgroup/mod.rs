@@ -10,7 +10,7 @@ use crate::task::spec::{CpuQuota, Limits};
 use bpf_loader::DeviceRule;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{AccessFlags, Pid, access};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -339,6 +339,20 @@ impl Cgroup {
     }
 }
 
+/// Why this process cannot give tasks their cgroups, or `None` if it can.
+pub fn unusable_reason() -> Option<String> {
+    let found = match Hierarchies::detect() {
+        Ok(found) => found,
+        Err(error) => return Some(bpf_loader::one_line(&error)),
+    };
+    if let Some(name) = found.missing() {
+        return Some(format!("no cgroup hierarchy for {name} is mounted"));
+    }
+    // The top of a version 1 hierarchy has mode 0555, which root may write to nevertheless.
+    let denied = found.v2.iter().chain(found.v1.values()).find(|mount| access(*mount, AccessFlags::W_OK).is_err());
+    denied.map(|mount| format!("the agent may not create cgroups in {}", mount.display()))
+}
+
 fn mountinfo() -> Result<String, CgroupError> {
     let path = Path::new("/proc/self/mountinfo");
     fs::read_to_string(path).map_err(io_error(path, "read"))
@@ -406,6 +420,11 @@ pub fn clear_container(node: &str, name: &str) -> Result<(), CgroupError> {
     Hierarchies::detect()?.at(&path).kill_all()?;
     // Engines use hierarchies that we do not.
     mounts(&mountinfo()?).try_for_each(|(mount, ..)| remove_dir(&mount.join(&path)))
+}
+
+/// The version 2 directory of one of the node's own groups, whether or not it exists yet.
+pub fn group_dir(node: &str, group: &str) -> Option<PathBuf> {
+    Some(Hierarchies::detect().ok()?.v2?.join(TOP).join(node).join(group))
 }
 
 /// Kills all processes of one of the node's own groups.

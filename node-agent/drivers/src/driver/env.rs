@@ -46,7 +46,13 @@ fn resource_env(inputs: &EnvInputs<'_>) -> Values {
     let EnvInputs { node, alloc, task, .. } = inputs;
     let cores = alloc.grants.as_ref().and_then(|grants| grants.cores_of(&task.name));
     let memory_max_mb = Some(task.resources.memory_max_signed()).filter(|limit| *limit != 0);
+    let socket = format!("unix://{}", inputs.secrets_dir.join(API_SOCKET).display());
+    // Outside the node's network, the task of a native service cannot reach Consul's API at its default address.
+    let needs_socket = alloc.task_group().is_some_and(|group| {
+        group.network_mode() != model::NetworkMode::Host && group.native_services_of(task).next().is_some()
+    });
     let optional = [
+        ("CONSUL_HTTP_ADDR", needs_socket.then(|| socket.clone())),
         ("NOMAD_CPU_CORES", cores.map(core_list)),
         ("NOMAD_MEMORY_MAX_LIMIT", memory_max_mb.map(|limit| limit.to_string())),
     ];
@@ -54,7 +60,7 @@ fn resource_env(inputs: &EnvInputs<'_>) -> Values {
         ("NOMAD_ALLOC_DIR", inputs.alloc_dir.display().to_string()),
         ("NOMAD_TASK_DIR", inputs.task_dir.display().to_string()),
         ("NOMAD_SECRETS_DIR", inputs.secrets_dir.display().to_string()),
-        ("NOMAD_UNIX_ADDR", format!("unix://{}", inputs.secrets_dir.join(API_SOCKET).display())),
+        ("NOMAD_UNIX_ADDR", socket),
         ("NOMAD_CPU_LIMIT", alloc.cpu_mhz_of(task).to_string()),
         ("NOMAD_MEMORY_LIMIT", task.resources.memory_mb.to_string()),
         ("NOMAD_PARENT_CGROUP", cgroup::of_node(&node.id.short())),

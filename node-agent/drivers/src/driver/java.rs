@@ -23,6 +23,8 @@ struct Runtime {
     program: PathBuf,
     version: String,
     implementor: String,
+    /// The version with its build number.
+    build: String,
 }
 
 impl Driver for Java {
@@ -41,7 +43,13 @@ impl Driver for Java {
 
     fn attributes(&self) -> BTreeMap<String, String> {
         let Some(found) = runtime() else { return BTreeMap::new() };
-        let pairs = [("driver.java.version", found.version), ("driver.java.runtime", found.implementor)];
+        let build = if found.build.is_empty() { &found.version } else { &found.build };
+        let vm = format!("{} (build {build})", found.implementor).trim_start().to_owned();
+        let pairs = [
+            ("driver.java.version", found.version),
+            ("driver.java.runtime", found.implementor),
+            ("driver.java.vm", vm),
+        ];
         pairs.into_iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
@@ -130,6 +138,11 @@ fn runtime() -> Option<Runtime> {
         };
         let version =
             Some(value("JAVA_VERSION")).filter(|version| !version.is_empty()).unwrap_or_else(|| "unknown".to_owned());
-        Some(Runtime { program: path.to_owned(), version, implementor: value("IMPLEMENTOR") })
+        Some(Runtime {
+            program: path.to_owned(),
+            version,
+            implementor: value("IMPLEMENTOR"),
+            build: value("JAVA_RUNTIME_VERSION"),
+        })
     })
 }

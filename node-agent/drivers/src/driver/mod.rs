@@ -8,7 +8,7 @@ pub(crate) mod java;
 pub(crate) mod qemu;
 pub(crate) mod resources;
 
-use crate::cgroup::Hierarchies;
+use crate::cgroup;
 use crate::driver::env::{EnvInputs, full_task_env};
 use crate::driver::etc_files::EtcFiles;
 use crate::init::DEFAULT_CAPABILITIES;
@@ -147,6 +147,10 @@ pub struct RawExec {
     pub enabled: bool,
 }
 
+/// The `raw_exec` driver of an agent that cannot create cgroups. The limits of its tasks are not enforced.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RawExecWithoutCgroup(pub RawExec);
+
 impl Driver for Exec {
     fn name(&self) -> &'static str {
         "exec"
@@ -173,7 +177,7 @@ impl Driver for RawExec {
 
     fn fingerprint(&self) -> DriverStatus {
         if self.enabled {
-            status(missing_for_raw_exec(), "plain processes with a cgroup")
+            status(cgroup::unusable_reason(), "plain processes with a cgroup")
         } else {
             DriverStatus { detected: false, healthy: false, description: "disabled".to_owned() }
         }
@@ -192,6 +196,20 @@ impl Driver for RawExec {
         let dirs = Directories::under(launch.root, &launch.task.name);
         let paths = TaskPaths { alloc: dirs.alloc, local: dirs.local, secrets: dirs.secrets };
         Ok(exec_spec(launch, config, Interpolator::of(launch, &paths), Isolation::Raw)?)
+    }
+}
+
+impl Driver for RawExecWithoutCgroup {
+    fn name(&self) -> &'static str {
+        self.0.name()
+    }
+
+    fn fingerprint(&self) -> DriverStatus {
+        if self.0.enabled { status(None, "plain processes without resource limits") } else { self.0.fingerprint() }
+    }
+
+    fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError> {
+        Ok(TaskSpec { without_cgroup: true, ..self.0.prepare(launch)? })
     }
 }
 
@@ -336,6 +354,7 @@ pub(crate) fn task_spec(
         user: task.user.as_ref().map(|user| interpolate(user, &env, &values)),
         env,
         limits: limits(launch),
+        without_cgroup: false,
         netns: launch.netns.clone(),
         isolation,
         work_dir: None,
@@ -395,14 +414,12 @@ fn missing_for_exec() -> Option<String> {
         return Some(format!("the kernel has no {name} namespaces"));
     }
     missing_capability(&[Capability::CAP_SYS_ADMIN, Capability::CAP_SETUID, Capability::CAP_SETGID])
-        .or_else(missing_for_raw_exec)
+        .or_else(cgroup::unusable_reason)
 }
 
-fn missing_for_raw_exec() -> Option<String> {
-    match Hierarchies::detect() {
-        Ok(found) => found.missing().map(|name| format!("no cgroup hierarchy for {name} is mounted")),
-        Err(error) => Some(bpf_loader::one_line(&error)),
-    }
+/// Whether this process has the capability for mount(2).
+pub fn may_mount() -> bool {
+    missing_capability(&[Capability::CAP_SYS_ADMIN]).is_none()
 }
 
 fn missing_capability(needed: &[Capability]) -> Option<String> {

@@ -6,8 +6,13 @@ use crate::driver::{
 use crate::task::spec::{Isolation, TaskSpec};
 use model::job::environment::interpolate;
 use model::{DriverStatus, Plugin, PluginConfig, TaskDriver};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
 use std::path::Path;
+use std::time::SystemTime;
 
 /// Paths at which tasks find the emulator, within what they see of the node.
 const QEMU_PATHS: [&str; 3] = ["/usr/local/bin/qemu-system-x86_64", "/usr/bin/qemu-system-x86_64", "/usr/bin/qemu-kvm"];
@@ -29,6 +34,10 @@ impl Driver for Qemu {
             Some(found) => status(None, &format!("QEMU at {found}")),
             None => status(Some("QEMU not found; install one such as qemu-system-x86".to_owned()), ""),
         }
+    }
+
+    fn attributes(&self) -> BTreeMap<String, String> {
+        program().and_then(version).map(|version| ("driver.qemu.version".to_owned(), version)).into_iter().collect()
     }
 
     fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError> {
@@ -53,6 +62,26 @@ impl Driver for Qemu {
 
 fn program() -> Option<&'static str> {
     QEMU_PATHS.into_iter().find(|path| Path::new(path).exists())
+}
+
+/// Reads the version from the program's file, once for each state of that file. The agent starts no foreign programs
+/// but tasks.
+fn version(program: &str) -> Option<String> {
+    static KNOWN: Mutex<Option<(SystemTime, Option<String>)>> = Mutex::new(None);
+    let modified = fs::metadata(program).and_then(|meta| meta.modified()).ok()?;
+    let mut known = KNOWN.lock();
+    known.take_if(|(at, _)| *at != modified);
+    let read = || version_in(BufReader::new(File::open(program).ok()?));
+    known.get_or_insert_with(|| (modified, read())).1.clone()
+}
+
+/// Finds the text that `--version` prints among the strings of a binary.
+fn version_in(binary: impl BufRead) -> Option<String> {
+    binary.split(b'Q').map_while(Result::ok).find_map(|text| {
+        let rest = text.strip_prefix(b"EMU emulator version ")?;
+        let digits = rest.iter().take_while(|byte| byte.is_ascii_digit() || **byte == b'.');
+        Some(digits.map(|byte| char::from(*byte)).collect::<String>()).filter(|version| !version.is_empty())
+    })
 }
 
 /// Images are named relative to the task's directory, which a task sees as its root.
@@ -127,7 +156,13 @@ fn network(launch: &Launch<'_>, config: &PluginConfig) -> Result<Option<String>,
 
 #[cfg(test)]
 mod tests {
-    use super::guest_mb;
+    use super::{guest_mb, version_in};
+
+    #[test]
+    fn the_version_is_found_in_the_binary() {
+        let binary = b"\x7fELF\0Q\0QEMU emulator version %s\0QEMU emulator version 7.2.22 (Debian)\n\0";
+        assert_eq!((version_in(&binary[..]).as_deref(), version_in(&b"Q"[..])), (Some("7.2.22"), None));
+    }
 
     #[test]
     fn the_guest_leaves_room_for_its_emulator() {

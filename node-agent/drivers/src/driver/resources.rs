@@ -3,7 +3,7 @@
 
 use crate::driver::{Launch, PrepareError};
 use crate::task::spec::VolumeBind;
-use model::{HostVolume, VolumeKind, VolumeMount, validation};
+use model::{VolumeKind, VolumeMount, validation};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -48,10 +48,14 @@ fn host_volume(launch: &Launch<'_>, mount: &VolumeMount) -> Result<VolumeBind, P
     let request = group.and_then(|group| group.volumes.iter().find(|volume| volume.name == mount.volume));
     let request = request.ok_or_else(|| invalid("is not declared in the group".to_owned()))?;
     let source = request.source_of(launch.alloc.slot);
-    let HostVolume { path, read_only } = launch.node.inventory.volumes.get(&source).ok_or_else(|| {
-        invalid(format!("needs host volume `{source}`, which this node does not have; add it to the agent's configuration, or stop the job"))
+    let inventory = &launch.node.inventory;
+    let configured = inventory.volumes.get(&source).map(|volume| (&volume.path, volume.read_only));
+    let dynamic = inventory.dynamic_volumes.get(&source);
+    let dynamic = dynamic.filter(|volume| volume.namespace == launch.alloc.job_id().namespace());
+    let (path, read_only) = configured.or(dynamic.map(|volume| (&volume.path, false))).ok_or_else(|| {
+        invalid(format!("needs host volume `{source}`, which this node does not have; create it or add it to the agent's configuration, or stop the job"))
     })?;
-    let read_only = *read_only || mount.read_only || !request.writes();
+    let read_only = read_only || mount.read_only || !request.writes();
     volume_problem(Path::new(path), read_only).map_or(Ok(()), |problem| Err(invalid(problem)))?;
     Ok(VolumeBind {
         source: PathBuf::from(path),

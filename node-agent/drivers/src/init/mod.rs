@@ -21,7 +21,7 @@ use crate::task::spec::{Isolation, RootSpec, TaskSpec, VolumeBind};
 use crate::users::Identity;
 use bpf_loader::one_line;
 use caps::{CapSet, Capability, CapsHashSet};
-use landlock::{Ruleset, RulesetAttr, RulesetError, Scope};
+use landlock::{AccessFs, LandlockStatus, Ruleset, RulesetAttr, RulesetError, Scope};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
@@ -433,6 +433,16 @@ fn check_files(spec: &TaskSpec) -> Result<(), InitError> {
 fn restrict_abstract_sockets() -> Result<(), InitError> {
     let rules = Ruleset::default().scope(Scope::AbstractUnixSocket)?.create()?;
     Ok(rules.restrict_self().map(drop)?)
+}
+
+/// The version of Landlock's ABI, if the kernel has it enabled.
+pub fn landlock_version() -> Option<i32> {
+    // The library reports it only when it restricts a thread, so one is spent on that.
+    let probe = || Ruleset::default().handle_access(AccessFs::MakeBlock)?.create()?.restrict_self();
+    match std::thread::Builder::new().spawn(probe).ok()?.join().ok()?.ok()?.landlock {
+        LandlockStatus::Available { effective_abi, kernel_abi } => Some(kernel_abi.unwrap_or(effective_abi as i32)),
+        LandlockStatus::NotEnabled | LandlockStatus::NotImplemented => None,
+    }
 }
 
 fn exec_program(spec: &TaskSpec, identity: Option<&Identity>) -> Result<Never, InitError> {

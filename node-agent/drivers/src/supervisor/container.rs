@@ -357,7 +357,7 @@ async fn record_running(
     }
     let shared = Arc::clone(shared);
     // On a separate thread, because it waits for the engine.
-    let _ = tokio::task::spawn_blocking(move || shared.apply_pending_kill(&Cgroup::default())).await;
+    let _ = tokio::task::spawn_blocking(move || shared.apply_pending_kill()).await;
     Ok(())
 }
 
@@ -547,10 +547,9 @@ async fn chown_directories(engine: &Engine, id: &str, user: &str, dirs: &Directo
             users::find(name, &passwd, &group).ok_or_else(missing)?
         }
     };
-    step(
-        "change the owner of the task's directories",
-        dirs.chown_to(&found).and_then(|()| dirs.make_writable_for_task()),
-    )?;
+    // Only root may give files away. The directories are writable for the container's user either way.
+    let owned = if nix::unistd::geteuid().is_root() { dirs.chown_to(&found) } else { Ok(()) };
+    step("change the owner of the task's directories", owned.and_then(|()| dirs.make_writable_for_task()))?;
     Ok(found)
 }
 

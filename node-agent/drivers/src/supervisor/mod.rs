@@ -24,6 +24,7 @@ use crate::protocol::{self, Reply, Request, read_frame, write_frame};
 use crate::supervisor::logs::{Rotator, spawn_copier};
 use crate::supervisor::shared_state::{Inner, LONG_POLL_TIMEOUT, STACK, SharedState, SignalError, Target};
 use crate::task::lock::Lock;
+use crate::task::session::Session;
 use crate::task::spec::{Isolation, SpecError, TaskSpec};
 use crate::task::state::{ExitStatus, Outcome, Phase, State, now_ns};
 use crate::users::{self, Identity, UserError};
@@ -106,7 +107,9 @@ fn run(control: &Path) -> Result<(), SuperviseError> {
     if act("read the state", State::read(control))?.is_some() {
         return Err(SuperviseError::AlreadyStarted(control.to_owned()));
     }
-    leave_agent_cgroups(&spec.node);
+    if !spec.without_cgroup && nix::unistd::geteuid().is_root() {
+        leave_agent_cgroups(&spec.node);
+    }
     let shared = Arc::new(act("write the state", SharedState::open(control))?);
     act("listen on the control socket", serve(&shared))?;
     let status = match &spec.isolation {
@@ -181,11 +184,7 @@ struct Prepared {
 
 fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchError> {
     let identity = identity(spec)?;
-    let hierarchies = Hierarchies::detect()?;
-    let path = spec.cgroup_path();
-    let cgroup = Cgroup::claim(&hierarchies, &path)?;
-    step("write the state", shared.record(|state| state.cgroup = cgroup.clone()))?;
-    cgroup.create(&hierarchies, &path, &spec.limits)?;
+    let cgroup = if spec.without_cgroup { Cgroup::default() } else { create_cgroup(spec, shared)? };
     step(
         "change the owner of the task's directories",
         identity.as_ref().map_or(Ok(()), |user| spec.dirs.chown_to(user)),
@@ -200,12 +199,22 @@ fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchErro
     Ok(Prepared { request, stdout, stderr, pumps: first.into_iter().chain(second).collect() })
 }
 
+fn create_cgroup(spec: &TaskSpec, shared: &SharedState) -> Result<Cgroup, LaunchError> {
+    let hierarchies = Hierarchies::detect()?;
+    let path = spec.cgroup_path();
+    let cgroup = Cgroup::claim(&hierarchies, &path)?;
+    step("write the state", shared.record(|state| state.cgroup = cgroup.clone()))?;
+    cgroup.create(&hierarchies, &path, &spec.limits)?;
+    Ok(cgroup)
+}
+
 pub(crate) fn identity(spec: &TaskSpec) -> Result<Option<Identity>, UserError> {
     let default = match spec.isolation {
         Isolation::Exec(_) => Some("nobody"),
         Isolation::Raw | Isolation::Container(_) => None,
     };
-    spec.user.as_deref().or(default).map(users::resolve).transpose()
+    let user = spec.user.as_deref().or(default);
+    Ok(user.map(users::switch_to).transpose()?.flatten())
 }
 
 /// An output stream for the task, and the thread that copies it to the log files.
@@ -221,16 +230,14 @@ fn log(spec: &TaskSpec, stream: &str) -> io::Result<(Stdio, Option<JoinHandle<()
 fn supervise(prepared: Prepared, shared: &Arc<SharedState>) -> Result<Outcome, LaunchError> {
     let Prepared { request, stdout, stderr, pumps } = prepared;
     let parent = {
-        let (shared, request) = (Arc::clone(shared), request.clone());
+        let shared = Arc::clone(shared);
         thread::Builder::new().stack_size(STACK).spawn(move || run_init(&request, stdout, stderr, &shared))
     };
     let outcome = step("start a thread", parent)?.join();
     let outcome =
         outcome.unwrap_or_else(|_| Err(LaunchError::Reported("the supervisor's task thread panicked".to_owned())));
     // Processes left behind by the task would keep the pipes open.
-    if let Err(error) = request.cgroup.kill_all() {
-        complain!("{}", one_line(&error));
-    }
+    shared.kill_processes();
     drain(pumps);
     outcome
 }
@@ -265,15 +272,20 @@ fn run_init(request: &InitRequest, stdout: Stdio, stderr: Stdio, shared: &Shared
     }
     let pid = child.id().cast_signed();
     shared.set_main(Some(Target::Process(Pid::from_raw(pid))));
-    if let Err(error) = shared.record(|state| state.phase = Phase::Running { pid, started_at_ns: now_ns() }) {
+    let session = request.spec.without_cgroup.then(|| Session::led_by(pid)).flatten();
+    let running = shared.record(|state| {
+        (state.phase, state.session) = (Phase::Running { pid, started_at_ns: now_ns() }, session.clone());
+    });
+    if let Err(error) = running {
         // Without a persisted state, nobody could find the task after this supervisor's death, so it must not
         // run.
         shared.set_main(None);
+        session.iter().for_each(Session::kill_all);
         let _ = request.cgroup.kill_all();
         let _ = child.wait();
         return step("write the state", Err(error));
     }
-    shared.apply_pending_kill(&request.cgroup);
+    shared.apply_pending_kill();
     let reported = if isolated { read_frame(&reports).ok() } else { None };
     step("wait for the task", collect(&mut child, reported, shared))
 }

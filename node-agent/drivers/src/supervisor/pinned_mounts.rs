@@ -56,6 +56,10 @@ impl<'a> PinnedMounts<'a> {
         let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS;
         let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(resolve);
         let opened = File::from(openat2(File::open(root)?, inner, how)?);
+        if !crate::may_mount() {
+            let reason = "mounting a part of the shared directory needs an agent that runs as root; use /alloc instead";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        }
         let dir = self.dirs.control.join(DIRECTORY);
         fs::create_dir_all(&dir)?;
         let target = dir.join(self.count.to_string());

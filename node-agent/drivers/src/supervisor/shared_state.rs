@@ -115,7 +115,7 @@ impl SharedState {
     }
 
     pub fn open(control: &Path) -> io::Result<Self> {
-        let state = State { phase: Phase::Starting, cgroup: Cgroup::default(), container: None };
+        let state = State { phase: Phase::Starting, cgroup: Cgroup::default(), container: None, session: None };
         state.write(control)?;
         let (pending, force_killed, kill_requested, forgotten) = (None, false, false, false);
         let inner = Inner { state, main: None, pending, force_killed, kill_requested, clients: 0, execs: 0, forgotten };
@@ -234,7 +234,7 @@ impl SharedState {
             return;
         }
         inner.force_killed = true;
-        let (cgroup, container) = (inner.state.cgroup.clone(), inner.state.container.clone());
+        let container = inner.state.container.clone();
         drop(inner);
         self.changed.notify_all();
         match container {
@@ -242,11 +242,15 @@ impl SharedState {
                 let inner = self.lock();
                 (!inner.is_over()).then(|| inner.state.cgroup.clone())
             }),
-            None => {
-                if let Err(error) = cgroup.kill_all() {
-                    complain!("failed to kill the task: {}", one_line(&error));
-                }
-            }
+            None => self.kill_processes(),
+        }
+    }
+
+    /// Kills all processes of a task that is not a container.
+    pub fn kill_processes(&self) {
+        let state = self.lock().state.clone();
+        if let Err(error) = state.kill_processes() {
+            complain!("failed to kill the task: {}", one_line(&error));
         }
     }
 
@@ -262,17 +266,18 @@ impl SharedState {
     }
 
     /// Performs a kill that was requested while the task was starting.
-    pub fn apply_pending_kill(&self, cgroup: &Cgroup) {
+    pub fn apply_pending_kill(&self) {
         let mut inner = self.lock();
         let (main, pending, force_killed) = (inner.main.clone(), inner.pending.take(), inner.force_killed);
+        let is_container = inner.state.container.is_some();
         drop(inner);
         if let (Some(main), Some(signal)) = (main, pending)
             && let Err(error) = main.signal(signal)
         {
             complain!("failed to kill the task: {}", one_line(&error));
         }
-        if force_killed && let Err(error) = cgroup.kill_all() {
-            complain!("failed to kill the task: {}", one_line(&error));
+        if force_killed && !is_container {
+            self.kill_processes();
         }
     }
 }
@@ -328,7 +333,7 @@ mod tests {
         shared.kill("SIGTERM", Duration::from_secs(60)).unwrap();
         shared.set_main(Some(Target::Process(Pid::from_raw(pid))));
         shared.record(|state| state.phase = Phase::Running { pid, started_at_ns: 1 }).unwrap();
-        shared.apply_pending_kill(&Cgroup::default());
+        shared.apply_pending_kill();
         assert_eq!(child.wait().unwrap().signal(), Some(Signal::SIGTERM as i32));
         shared.set_main(None);
         assert!(!shared.is_start_cancelled());

@@ -1,12 +1,11 @@
 //! The agent's side of a task: starts it, finds it again, and determines how it ended, even if its
 //! supervisor has died.
 
-use crate::cgroup::Cgroup;
 use crate::protocol::{self, Reply, Request};
 use crate::supervisor::container;
 use crate::task::lock::Lock;
 use crate::task::spec::{Limits, SpecError, TaskSpec};
-use crate::task::state::{ContainerRef, ExitStatus, Outcome, Phase, State};
+use crate::task::state::{ExitStatus, Outcome, Phase, State};
 use bpf_loader::one_line;
 use std::fs::{self, File};
 use std::io;
@@ -208,7 +207,7 @@ impl TaskHandle {
     /// memory is in use.
     pub async fn resize(&self, limits: &Limits) -> Result<bool, HandleError> {
         let refused = |reason: String| HandleError::Resize { control: self.control.clone(), reason };
-        let State { phase, cgroup, container } = self.status().await?;
+        let State { phase, cgroup, container, .. } = self.status().await?;
         let spec = self.spec().map_err(|error| refused(error.to_string()))?;
         let (Phase::Running { .. }, Some(mut spec)) = (phase, spec) else { return Ok(false) };
         let Limits { cpu_mhz, cpu_quota, memory_bytes, memory_max_bytes, .. } = *limits;
@@ -396,7 +395,7 @@ impl TaskHandle {
             Phase::Running { started_at_ns, .. } => started_at_ns,
             Phase::Starting => 0,
         };
-        self.clear(&state.cgroup, state.container.as_ref())?;
+        self.clear(&state)?;
         let outcome = Outcome::Lost("its supervisor died; the task's remaining processes were killed".to_owned());
         let state = State { cgroup: state.cgroup, container: state.container, ..State::ended(outcome, started_at_ns) };
         state.write(&self.control).map_err(self.io("write the task state"))?;
@@ -411,9 +410,9 @@ impl TaskHandle {
         line.map_or("the supervisor or the agent exited before the task started".to_owned(), str::to_owned)
     }
 
-    fn clear(&self, cgroup: &Cgroup, container: Option<&ContainerRef>) -> Result<(), HandleError> {
+    fn clear(&self, state: &State) -> Result<(), HandleError> {
         let control = self.control.clone();
-        match container {
+        match &state.container {
             Some(container) => {
                 crate::supervisor::pinned_mounts::release(&control)
                     .map_err(self.io("unmount the shared directories"))?;
@@ -421,7 +420,7 @@ impl TaskHandle {
                     .map_err(|source| HandleError::Container { control, source })
             }
             None => {
-                let cleared = cgroup.kill_all().and_then(|()| cgroup.remove());
+                let cleared = state.kill_processes().and_then(|()| state.cgroup.remove());
                 cleared.map_err(|source| HandleError::Cgroup { control, source })
             }
         }

@@ -4,5 +4,6 @@
 pub(crate) mod exec;
 pub(crate) mod handle;
 pub(crate) mod lock;
+pub(crate) mod session;
 pub(crate) mod spec;
 pub(crate) mod state;

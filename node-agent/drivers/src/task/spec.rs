@@ -32,6 +32,9 @@ pub struct TaskSpec {
     /// raw_exec.
     pub user: Option<String>,
     pub limits: Limits,
+    /// The task gets no cgroup, so its limits are not enforced. Only for [`Isolation::Raw`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_cgroup: bool,
     /// The network namespace to join; `None` for the agent's own.
     pub netns: Option<PathBuf>,
     pub isolation: Isolation,
@@ -421,6 +424,7 @@ mod tests {
             env: BTreeMap::new(),
             user: None,
             limits: Limits { cpu_mhz: 100, memory_bytes: 64 << 20, pids_max: 64, ..Limits::default() },
+            without_cgroup: false,
             netns: None,
             isolation: Isolation::Raw,
             work_dir: None,

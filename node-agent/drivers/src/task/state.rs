@@ -1,6 +1,7 @@
 //! The persisted state of a task. Every state is written before it is reported, and an exit is also synced to disk.
 
-use crate::cgroup::Cgroup;
+use crate::cgroup::{Cgroup, CgroupError};
+use crate::task::session::Session;
 use nix::fcntl::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -22,6 +23,9 @@ pub struct State {
     /// Set if the task is a container, which then has to be removed. Its cgroup is managed by the engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerRef>,
+    /// Set if the task runs without a cgroup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<Session>,
 }
 
 /// Identifies a container, also for processes that did not start it.
@@ -102,12 +106,18 @@ impl fmt::Display for ExitStatus {
 }
 
 impl State {
+    /// Kills all processes of a task that is not a container, and returns when none is left.
+    pub(crate) fn kill_processes(&self) -> Result<(), CgroupError> {
+        self.session.iter().for_each(Session::kill_all);
+        self.cgroup.kill_all()
+    }
+
     /// The state of a task whose exit was not observed.
     pub(crate) fn ended(outcome: Outcome, started_at_ns: u64) -> Self {
         let finished_at_ns = now_ns();
         let (oom_killed, suspicion, interrupted) = (false, None, false);
         let status = ExitStatus { outcome, oom_killed, started_at_ns, finished_at_ns, suspicion, interrupted };
-        Self { phase: Phase::Exited(status), cgroup: Cgroup::default(), container: None }
+        Self { phase: Phase::Exited(status), cgroup: Cgroup::default(), container: None, session: None }
     }
 
     /// Writes the state atomically, and reserves disk space for the next write, so that a full disk does

@@ -297,6 +297,7 @@ fn node(id: NodeId) -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        events: Vec::new(),
         epoch: Epoch(1),
         blocks: Vec::new(),
         version: VERSION.into(),

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 type Pairs<'a> = Vec<(&'a str, ConfigValue)>;
 
@@ -136,6 +136,36 @@ async fn shared_directories_can_be_mounted(driver: &Docker) {
     assert_eq!(out, "shared\nshared\nread-only\nread-only\n");
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("reads");
     assert!(!mounts.contains(&bench.dirs().control.display().to_string()), "{mounts}");
+}
+
+#[tokio::test]
+async fn the_engines_own_command_shows_a_bounded_copy_of_the_log() {
+    let engines = [
+        (engines::docker(), Plugin::Docker, "-H", engines::docker_socket()),
+        (engines::podman(), Plugin::Podman, "--url", engines::podman_socket()),
+    ];
+    for (driver, engine, flag, socket) in engines {
+        let bench = Bench::new();
+        let script = "echo err >&2; echo out; exec sleep 600";
+        let spec = bench.prepare(&driver, task(plugin(engine, &shell(script)))).expect("prepares");
+        let handle = bench.start(&spec).await;
+        bench.saw("out").await;
+        let ask = |args: &[&str]| {
+            let mut command = Command::new(driver.name());
+            command.args([flag, &format!("unix://{}", socket.display())]).args(args);
+            let done = command.arg(format!("meshctl-t-{}", bench.alloc_id)).output().expect("runs");
+            [done.stdout, done.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+        };
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while ask(&["logs"]) != ["out\n", "err\n"] {
+            assert!(Instant::now() < deadline, "{}: {:?}", driver.name(), ask(&["logs"]));
+        }
+        let [settings, _] = ask(&["inspect", "--format", "{{json .HostConfig.LogConfig}}"]);
+        assert!(settings.to_lowercase().contains(":\"2m"), "{settings}");
+        handle.kill("SIGKILL", Duration::ZERO).await.expect("kills");
+        handle.wait().await.expect("waits");
+        assert_eq!([bench.log("stdout", 0), bench.log("stderr", 0)], ["out\n", "err\n"]);
+    }
 }
 
 #[test]
@@ -590,7 +620,10 @@ async fn a_kill_ends_a_start_that_waits_for_its_image() {
 #[test]
 fn the_engine_is_found_with_its_version() {
     let driver = engines::docker();
+    assert!(driver.fingerprint().healthy);
     let attributes = driver.attributes();
+    assert_eq!(attributes["driver.docker.os_type"], "linux");
+    assert!(attributes["driver.docker.runtimes"].split(',').any(|runtime| runtime == "runc"), "{attributes:?}");
     assert!(attributes.contains_key("driver.docker.version"), "{attributes:?}");
     assert_eq!(attributes.get("driver.docker.privileged.enabled"), None);
     let _: BTreeMap<String, String> = attributes;

@@ -109,6 +109,10 @@ impl Drop for OwnDocker {
 }
 
 pub fn podman() -> Docker {
+    known(Docker::new(Plugin::Podman, options(Plugin::Podman, &podman_socket())))
+}
+
+pub fn podman_socket() -> PathBuf {
     static SOCKET: OnceLock<PathBuf> = OnceLock::new();
     let socket = SOCKET.get_or_init(|| {
         let dir = scratch("podman");
@@ -139,7 +143,7 @@ pub fn podman() -> Docker {
         import(&[&podman[..], &["import", "-", IMAGE]].concat());
         socket
     });
-    known(Docker::new(Plugin::Podman, options(Plugin::Podman, socket)))
+    socket.clone()
 }
 
 pub fn options(plugin: Plugin, socket: &Path) -> DockerOptions {

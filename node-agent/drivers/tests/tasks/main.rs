@@ -13,3 +13,4 @@ mod qemu;
 mod recovery;
 mod registry;
 mod resources;
+mod without_cgroup;

@@ -16,6 +16,9 @@ use std::time::Duration;
 /// Removes leftovers and returns log lines of what was removed and what could not be. May take minutes,
 /// because container engines and plugins are called.
 pub async fn remove_all(context: &AllocContext, owners: &Owners) -> Vec<String> {
+    if !context.node().runs_tasks() {
+        return Vec::new();
+    }
     let mut lines = kill_orphans(&context.data_dir.allocs(), owners).await;
     let (node, all_owners) = (context.node().id.short(), owners.clone());
     let cgroups = tokio::task::spawn_blocking(move || clear_cgroups(&node, &all_owners)).await;

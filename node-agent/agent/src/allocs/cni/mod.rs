@@ -319,15 +319,15 @@ impl Record {
 
 /// The process group of a program and of what it starts, such as an IPAM plugin. Dropping it kills them all: one
 /// that stayed could still take an address after `DEL`.
-struct ProcessGroup(Option<Pid>);
+pub(super) struct ProcessGroup(Option<Pid>);
 
 impl ProcessGroup {
-    fn led_by(leader: &Child) -> Self {
+    pub(super) fn led_by(leader: &Child) -> Self {
         Self(leader.id().map(|id| Pid::from_raw(id.cast_signed())))
     }
 
     /// Disarms the guard. Once its leader has been waited for, another group may get its number.
-    fn release(mut self) {
+    pub(super) fn release(mut self) {
         self.0 = None;
     }
 }

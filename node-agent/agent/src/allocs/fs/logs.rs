@@ -24,6 +24,8 @@ pub enum Origin {
     End(u64),
     /// This many lines before the end.
     Lines(u64),
+    /// At the start of the newest file.
+    NewestFile,
 }
 
 /// How much to read, and whether to wait for more.
@@ -130,6 +132,7 @@ impl PlainFile {
             // An offset beyond the end yields nothing; it must not wrap around to the beginning.
             Origin::Start(offset) => offset.min(length),
             Origin::End(back) => length.saturating_sub(back),
+            Origin::NewestFile => 0,
             Origin::Lines(mut lines) => line_start(&file, length, true, &mut lines)?.unwrap_or(0),
         };
         file.seek(SeekFrom::Start(offset))?;
@@ -192,10 +195,17 @@ impl TaskLog {
         let offset = match origin {
             Origin::Start(offset) => offset,
             Origin::End(back) => log.length(&numbers)?.saturating_sub(back),
+            Origin::NewestFile => log.length(&numbers[..numbers.len().saturating_sub(1)])?,
             Origin::Lines(lines) => log.last_lines(&numbers, lines)?,
         };
         log.seek(&numbers, offset)?;
         Ok(log)
+    }
+
+    /// Continues at an offset in the file with this number, or with the next file if that one is gone.
+    pub fn resume(&mut self, number: u64, offset: u64) -> io::Result<()> {
+        let numbers: Vec<u64> = self.numbers()?.into_iter().filter(|found| *found >= number).collect();
+        self.seek(&numbers, if numbers.first() == Some(&number) { offset } else { 0 })
     }
 
     fn length(&self, numbers: &[u64]) -> io::Result<u64> {
@@ -301,6 +311,31 @@ impl Source for TaskLog {
     /// Always, because the task may be started again.
     fn may_grow(&self) -> bool {
         true
+    }
+}
+
+/// A source that stops growing once `has_ended` says so.
+pub struct UntilEnd<S, F> {
+    source: S,
+    has_ended: F,
+    /// As of before the last read, so that nothing written just before the end is missed.
+    had_ended: bool,
+}
+
+impl<S, F> UntilEnd<S, F> {
+    pub fn new(source: S, has_ended: F) -> Self {
+        Self { source, has_ended, had_ended: false }
+    }
+}
+
+impl<S: Source, F: Fn() -> bool + Send + 'static> Source for UntilEnd<S, F> {
+    fn read(&mut self, bytes_max: usize) -> io::Result<Chunk> {
+        self.had_ended = (self.has_ended)();
+        self.source.read(bytes_max)
+    }
+
+    fn may_grow(&self) -> bool {
+        !self.had_ended && self.source.may_grow()
     }
 }
 
@@ -423,6 +458,19 @@ mod tests {
         harness.write(1, "three");
         assert_eq!(next(&mut body).await, "server.stdout.1 5 5\n");
         assert!(tokio::time::timeout(FOLLOW_INTERVAL * 2, body.frame()).await.is_err(), "there is no more for now");
+    }
+
+    #[tokio::test]
+    async fn a_follower_resumes_where_it_was_and_ends_with_the_allocation() {
+        let harness = Harness::new();
+        harness.write(3, "abc");
+        harness.write(4, "def");
+        for (number, offset, expect) in [(3, 1, "bcdef"), (3, 3, "def"), (4, 2, "f"), (2, 1, "abcdef"), (9, 0, "")] {
+            let mut log = harness.open("server", Origin::Lines(0), true).expect("it opens");
+            log.resume(number, offset).expect("it seeks");
+            let body = body(UntilEnd::new(log, || true), Extent { follow: true, ..ALL }, |chunk| chunk.data.into(), ());
+            assert_eq!(body.collect().await.expect("no error").to_bytes(), expect);
+        }
     }
 
     #[tokio::test]

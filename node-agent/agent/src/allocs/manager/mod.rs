@@ -11,7 +11,7 @@ mod tests;
 use super::cleanup::owners::Owners;
 use super::runner::{self, AllocAction, AllocRequest, Report, RestoreGuard, RunnerCommand, ShutdownGuard, catch_panic};
 use super::state_machine::AllocStateMachine;
-use super::{AllocContext, AllocSnapshot, NodeRequest, disk_migration};
+use super::{AllocContext, AllocSnapshot, NodeRequest, disk_migration, log_shipping};
 use crate::cluster::{AllocReports, Assignment};
 use crate::node::store::{Store, StoreError, StoredAlloc};
 use crate::util::clock::{every, now};
@@ -248,6 +248,10 @@ impl Manager {
             if ended && self.context.data_dir.alloc(id).is_dir() {
                 self.restrict_directory(&stored.alloc);
             }
+            self.context.log_shipper.follow(|| log_shipping::describe(&stored.alloc));
+            if ended {
+                self.context.log_shipper.finish(id);
+            }
             let machine = self.state_machine_for(&stored);
             let report = Arc::new(machine.report());
             let runner =
@@ -255,6 +259,7 @@ impl Manager {
             self.entries.insert(id, Entry { alloc: stored.alloc, ended, report, runner, unlisted: false });
         }
         drop(settling);
+        self.context.log_shipper.finish_forgotten();
         self.persist_boot_id(settled);
         self.update_shared_cores().await;
         self.publish();
@@ -370,6 +375,7 @@ impl Manager {
         }
         for alloc in allocs {
             tracing::info!(alloc = %alloc.id, name = alloc.name(), "starting allocation");
+            self.context.log_shipper.follow(|| log_shipping::describe(&alloc));
             let machine =
                 AllocStateMachine::new(alloc.clone(), self.context.node().address, self.context.drain_grace, now());
             let report = Arc::new(machine.report());
@@ -454,6 +460,9 @@ impl Manager {
             let Some(entry) = self.entries.get_mut(&id) else { continue };
             entry.ended = update.client.is_terminal();
             entry.report = update;
+            if entry.ended {
+                self.context.log_shipper.finish(id);
+            }
             if entry.ended && entry.unlisted {
                 finished.push(id);
             }
@@ -533,5 +542,10 @@ async fn blocking<T: Send + 'static>(
     call: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
     let store = store.clone();
-    tokio::task::spawn_blocking(move || call(&store)).await.expect("store calls neither panic nor are canceled")
+    match tokio::task::spawn_blocking(move || call(&store)).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down, and is about to drop the caller.
+        Err(Err(_)) => std::future::pending().await,
+    }
 }

@@ -120,6 +120,7 @@ impl Harness {
             cni: Cni::new(data.root(), CniDirectories::default()),
             service_mesh: ServiceMesh::default(),
             task_api: TaskApi::new().0,
+            log_shipper: Default::default(),
             sources: Sources {
                 routing: watch::channel(None).1,
                 cluster: None,

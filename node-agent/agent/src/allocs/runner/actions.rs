@@ -78,7 +78,7 @@ impl Runner {
                     drop(reply.send(self.set_check(&check, health, output)));
                 }
                 AllocAction::CollectGarbage => {
-                    let reason = "the allocation is not terminal; stop it first";
+                    let reason = "No such allocation on client, or allocation not eligible for GC: the allocation is not terminal; stop it first";
                     drop(reply.send(Err(HttpError::bad_request(reason))));
                 }
             },
@@ -95,7 +95,9 @@ impl Runner {
             }
         };
         if let RestartScope::Task(name) = &scope {
-            self.require_task(name)?;
+            let unknown =
+                format!("Could not find task runner for task: {name}; task {name} not found in the allocation");
+            self.require_task(name).map_err(|error| HttpError::new(error.status(), unknown))?;
         }
         let actions =
             self.machine.request_restart(now(), &scope).map_err(|error| HttpError::bad_request(error.to_string()))?;
@@ -143,7 +145,7 @@ impl Runner {
         let found: Vec<_> = selected.map(|(name, handle)| (name.clone(), handle.clone())).collect();
         match (found.is_empty(), task) {
             (false, _) => Ok(found),
-            (true, Some(task)) => Err(HttpError::bad_request(format!("task {task} is not running"))),
+            (true, Some(task)) => Err(HttpError::bad_request(format!("Task not running: task {task} is not running"))),
             (true, None) => Err(HttpError::bad_request("the allocation has no running tasks")),
         }
     }
@@ -160,7 +162,7 @@ impl Runner {
     }
 
     fn require_task(&self, task: &str) -> Result<(), HttpError> {
-        let unknown = || HttpError::not_found(format!("task {task} not found in the allocation"));
+        let unknown = || HttpError::not_found(format!("Task not found: task {task} not found in the allocation"));
         task_of(self.machine.alloc(), task).map(drop).ok_or_else(unknown)
     }
 
@@ -209,7 +211,7 @@ impl Runner {
             // A task that is just ending has no usage to report.
             let Ok(state) = handle.status().await else { continue };
             let Phase::Running { pid, started_at_ns } = state.phase else { continue };
-            let (usage, at) = (Usage::read(&state.cgroup), now());
+            let (usage, at) = (Usage::of_task(&state), now());
             let shares = self.meters.entry(task.clone()).or_default().sample(at.0, started_at_ns, &usage);
             used.push(TaskUsage { task, pid, at, usage, shares });
         }

@@ -125,7 +125,11 @@ impl TaskLaunch {
         };
         let mut spec = self.spec(prepared)?;
         spec.mark_fetched();
+        let announced = self.context.service_mesh.announce_task(self.alloc.id, &spec).await;
         let launched = self.context.launcher.start(&spec).await;
+        if let Some(cgroup) = announced.filter(|_| launched.is_err()) {
+            drop(std::fs::remove_dir(cgroup));
+        }
         drop(permit);
         match launched {
             Ok(handle) => Ok(StartedTask { handle, api_socket }),
@@ -161,6 +165,7 @@ impl TaskLaunch {
         let api_socket = TaskSocket::open(&Directories::under(&inputs.root, &task.name).secrets)
             .map_err(LaunchFailure::retryable_error)?;
         self.fetch(prepared.clone(), emit_note).await?;
+        self.context.service_mesh.wait_until_ready(&self.alloc).await.map_err(LaunchFailure::retryable_error)?;
         self.wait_for_intentions().await?;
         Ok((prepared, api_socket, self.context.launches.acquire(task.driver.name()).await?))
     }
@@ -272,10 +277,12 @@ fn missing_device<'a>(alloc: &'a Allocation, task: &'a str) -> Option<&'a String
 
 /// Input for preparing a task's files.
 pub fn task_inputs(context: &AllocContext, alloc: &Allocation, task: &Task, network: &AllocNetwork) -> TaskInputs {
+    let mut task = task.clone();
+    task.identities.extend(alloc.task_group().and_then(|group| group.native_identity(&task)));
     TaskInputs {
         node: Node::clone(&context.node()),
         alloc: alloc.clone(),
-        task: task.clone(),
+        task,
         root: context.data_dir.alloc(alloc.id),
         address: network.address,
     }

@@ -4,10 +4,11 @@ use super::setup::SetupError;
 use super::{Message, Runner, task_of};
 use crate::allocs::AllocContext;
 use crate::allocs::state_machine::Event;
+use crate::daemons::service_mesh::{ServiceMesh, TaskCaller};
 use crate::datapath::{AllocNetwork, NetworkRequest};
 use bpf_loader::one_line;
 use drivers::{Phase, State, TaskHandle};
-use model::{Allocation, NetworkMode, Task, TaskDriver, TaskGroup};
+use model::{AllocId, Allocation, NetworkMode, Task, TaskDriver, TaskGroup};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -34,7 +35,12 @@ impl Runner {
             TaskDriver::Plugin(config) => matches!(config.text("network_mode"), None | Some("" | "default" | "bridge")),
             _ => false,
         };
-        if in_nodes_network && task_of(alloc, task).is_some_and(is_in_default) {
+        let (id, is_in_default) = (alloc.id, task_of(alloc, task).is_some_and(is_in_default));
+        if in_nodes_network {
+            let mesh = self.context.service_mesh.clone();
+            self.spawn(identify_to_mesh(mesh, id, task.to_owned(), handle.clone(), is_in_default));
+        }
+        if in_nodes_network && is_in_default {
             self.spawn(attach_container(Arc::clone(&self.context), handle));
         }
     }
@@ -63,7 +69,7 @@ pub async fn set_up_network(
     let started = Instant::now();
     loop {
         let result = match mode {
-            NetworkMode::Host => return Ok(AllocNetwork::default()),
+            NetworkMode::Host => host(context, alloc).await,
             NetworkMode::Bridge => bridge(context, alloc).await,
             NetworkMode::None => context.data_path.create_netns(alloc.id).await.map_err(SetupError::from),
             NetworkMode::Cni => cni(context, alloc).await,
@@ -77,6 +83,12 @@ pub async fn set_up_network(
     }
 }
 
+async fn host(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, SetupError> {
+    let network = AllocNetwork::default();
+    context.service_mesh.join(alloc, &network).await?;
+    Ok(network)
+}
+
 async fn bridge(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, SetupError> {
     let network = context.data_path.create_network(alloc.id, network_request(alloc)).await?;
     context.service_mesh.join(alloc, &network).await?;
@@ -88,12 +100,15 @@ async fn cni(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork,
     let network = context.data_path.create_netns(alloc.id).await?;
     let netns = network.netns.as_ref().ok_or(SetupError::NoNetns)?;
     let attachment = context.cni.attach(alloc, netns).await?;
-    Ok(AllocNetwork { address: Some(attachment.address), dns: attachment.dns, ..network })
+    let network = AllocNetwork { address: Some(attachment.address), dns: attachment.dns, ..network };
+    context.service_mesh.join(alloc, &network).await?;
+    Ok(network)
 }
 
 fn network_request(alloc: &Allocation) -> NetworkRequest {
     let keeps_sockets = alloc.task_group().is_some_and(TaskGroup::socket_lb_disabled);
-    NetworkRequest { ports: alloc.ports.clone(), disable_socket_lb: keeps_sockets, guards: alloc.port_guards() }
+    let egress = alloc.task_group().and_then(|group| group.egress_policy(alloc.job_id().namespace()));
+    NetworkRequest { egress, ports: alloc.ports.clone(), disable_socket_lb: keeps_sockets, guards: alloc.port_guards() }
 }
 
 async fn attach_container(context: Arc<AllocContext>, handle: TaskHandle) {
@@ -108,6 +123,18 @@ async fn attach_container(context: Arc<AllocContext>, handle: TaskHandle) {
         }
         sleep(RETRY).await;
     }
+}
+
+/// Tells the service mesh how to recognize the connections of a task that has no allocation's namespace around it.
+async fn identify_to_mesh(mesh: ServiceMesh, id: AllocId, task: String, handle: TaskHandle, has_own_netns: bool) {
+    let Some((pid, state)) = wait_for_pid(&handle).await else { return };
+    let caller = if has_own_netns && state.container.is_some() {
+        TaskCaller::Netns(format!("/proc/{pid}/ns/net").into())
+    } else {
+        // The id of a version 2 cgroup is the inode number of its directory.
+        TaskCaller::Cgroup(state.cgroup.v2.and_then(|dir| dir.metadata().ok()).map(|dir| dir.ino()))
+    };
+    mesh.on_task_started(id, task, caller);
 }
 
 /// Waits until the task has a first process, which an adopted container may lack while its engine

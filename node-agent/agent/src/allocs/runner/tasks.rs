@@ -127,9 +127,10 @@ impl Runner {
         self.serve_api_socket(task, api_socket);
         self.monitor_csi_plugin(task);
         self.attach_container(task, handle.clone());
-        let task = task.to_owned();
+        let (task, mesh, id) = (task.to_owned(), self.context.service_mesh.clone(), self.machine.alloc().id);
         self.background(async move {
             let end = wait_for_exit(&handle).await;
+            mesh.on_task_ended(id, &task);
             Message::Ended { task, end }
         });
     }

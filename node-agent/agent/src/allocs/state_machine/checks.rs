@@ -29,6 +29,7 @@ impl AllocStateMachine {
         let Some((check, tasks)) = self.scope_of(id) else { return Vec::new() };
         let started = tasks.iter().filter_map(|task| self.tasks.get(task)).map(|run| run.state.started_at).max();
         let Some(run) = self.checks.get_mut(id) else { return Vec::new() };
+        run.update_output(now, health, &output);
         run.on_result(&check, now, health, output);
         let Some(failed_for) = run.restart_due(&check, now, started.unwrap_or_default()) else { return Vec::new() };
         let reason = format!("check `{}` unhealthy for {:.0}s", check.name, failed_for.as_secs_f64());
@@ -92,7 +93,7 @@ impl AllocStateMachine {
             return Some(SocketAddr::new(self.address?, self.alloc.exposed_port(scoped.service, scoped.check)?));
         }
         let label = scoped.check.port_label.as_ref().or(scoped.service.port_label.as_ref())?;
-        let port = self.alloc.port(label)?;
+        let port = self.alloc.service_port(label)?;
         let bridged = self.alloc.task_group().is_some_and(|group| group.network_mode().has_address());
         let bridged = bridged && scoped.check.address_mode != AddressMode::Host;
         match (bridged, self.address) {

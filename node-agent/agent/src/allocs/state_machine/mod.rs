@@ -287,6 +287,7 @@ impl AllocStateMachine {
         let resized = resized(&self.alloc, &updated);
         let limit = |updated: &Allocation| updated.task_group().and_then(|group| group.max_run_duration);
         let has_other_limit = limit(&self.alloc) != limit(&updated);
+        let is_hurried = updated.no_shutdown_delay && !self.alloc.no_shutdown_delay;
         self.alloc = updated;
         if let Some(group) = self.alloc.task_group() {
             for task in &group.tasks {
@@ -304,7 +305,11 @@ impl AllocStateMachine {
         if let Some(termination) = &mut self.termination {
             termination.restart = false;
         }
-        if matches!(self.stage, Stage::SettingUp | Stage::Running) { self.drain(now) } else { Vec::new() }
+        match self.stage {
+            Stage::SettingUp | Stage::Running => self.drain(now),
+            Stage::Draining if is_hurried => self.drain(now),
+            _ => Vec::new(),
+        }
     }
 
     /// Limits the allocation's time if its group has a `max_run_duration` and it has begun.

@@ -21,7 +21,7 @@ pub enum RestartError {
     Terminal,
     #[error("the allocation has no running tasks")]
     NoRunningTasks,
-    #[error("task {0} not found in the allocation")]
+    #[error("Could not find task runner for task: {0}; it is not a task of the allocation")]
     TaskNotFound(String),
     #[error("task {0} is not running")]
     TaskNotRunning(String),

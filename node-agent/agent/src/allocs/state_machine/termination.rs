@@ -41,8 +41,10 @@ impl AllocStateMachine {
         if let Some(name) = find_task(&|run| dead(run) && run.leader) {
             return Some(Termination::new("Leader Task Dead", format!("Leader task {name} is dead")));
         }
-        let mut main = self.non_poststop_tasks().filter(|run| run.role == Role::Main).peekable();
-        let over = main.peek().is_some() && main.all(dead);
+        // Without main tasks, the group is done when the hooks are.
+        let has_main = self.non_poststop_tasks().any(|run| run.role == Role::Main);
+        let deciding: &[Role] = if has_main { &[Role::Main] } else { &[Role::Prestart, Role::Poststart] };
+        let over = self.non_poststop_tasks().filter(|run| deciding.contains(&run.role)).all(dead);
         let is_under_way = |run: &TaskRun| match run.stage {
             TaskStage::Dead => false,
             // It was cut off, as by a shutdown of the machine, and starts again.
@@ -58,7 +60,8 @@ impl AllocStateMachine {
         self.description = self.alloc.desired_description.clone();
         let group = self.alloc.task_group();
         let serves = group.is_some_and(|group| group.all_services().next().is_some());
-        let delay = group.map_or(Duration::ZERO, |group| group.shutdown_delay);
+        let delay =
+            group.filter(|_| !self.alloc.no_shutdown_delay).map_or(Duration::ZERO, |group| group.shutdown_delay);
         let wait = if serves { delay.max(self.drain_grace) } else { delay };
         let running: Vec<&mut TaskRun> =
             self.tasks.values_mut().filter(|run| run.stage == TaskStage::Running).collect();
@@ -220,7 +223,7 @@ impl AllocStateMachine {
         run.killing = true;
         // Persisted for the next agent, which would otherwise treat a task that has exited by then as complete.
         run.state.leaving = restarts && run.is_up();
-        let task_delay = run.shutdown_delay;
+        let task_delay = if self.alloc.no_shutdown_delay { Duration::ZERO } else { run.shutdown_delay };
         if run.stage != TaskStage::Starting && !task_delay.is_zero() {
             let text = format!("Waiting for shutdown_delay of {} before killing the task", human(task_delay));
             run.record_event(now, "Waiting for shutdown delay", &text);

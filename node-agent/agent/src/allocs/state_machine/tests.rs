@@ -323,7 +323,7 @@ fn an_ipv6_only_service_is_checked_over_ipv6() {
 }
 
 #[test]
-fn a_check_reports_changes_only_and_bounded() {
+fn a_check_reports_its_current_failure_and_bounded() {
     let mut script = Script::running(allocation(1));
     let mut result = |health, output: &str| {
         script.on(Event::Checked { id: "web/alive".to_owned(), health, output: output.to_owned() });
@@ -331,7 +331,7 @@ fn a_check_reports_changes_only_and_bounded() {
     };
     let first = result(Health::Critical, "connection refused");
     assert_eq!(first.output, "connection refused");
-    assert_eq!(result(Health::Critical, "another text"), first);
+    assert_eq!(result(Health::Critical, "404"), model::CheckState { output: "404".to_owned(), ..first });
     assert_eq!(result(Health::Passing, &"ä".repeat(4096)).output.len(), CHECK_OUTPUT_BYTES_MAX);
 }
 
@@ -477,6 +477,18 @@ fn sidecars_of_a_batch_job_end_with_its_work() {
 }
 
 #[test]
+fn a_group_without_main_tasks_ends_with_its_hooks() {
+    let tasks = vec![hooked("before", LifecycleHook::Prestart, false), hooked("after", LifecycleHook::Poststop, false)];
+    let mut script = Script::of(of_kind(JobKind::Batch, tasks));
+    assert_eq!(script.on(Event::SetupDone { address: None }), [start("before")]);
+    assert_eq!(script.started("before"), []);
+    assert_eq!(script.ended("before", DONE), [start("after")]);
+    script.started("after");
+    assert_eq!(script.ended("after", DONE), [Action::TearDown]);
+    assert_eq!(script.status(), ClientStatus::Complete);
+}
+
+#[test]
 fn shutdown_delays_of_group_and_task_come_before_the_signal() {
     let (group, own) = (Duration::from_secs(7), Duration::from_secs(3));
     let mut spec = job(vec![Task { shutdown_delay: own, ..task("slow") }, task("quick")], vec![]);
@@ -491,6 +503,21 @@ fn shutdown_delays_of_group_and_task_come_before_the_signal() {
     assert_eq!(script.ended("slow", KILLED), [Action::TearDown]);
     assert_eq!(script.on(due()), []);
     assert!(script.kinds("slow").contains(&"Waiting for shutdown delay".to_owned()));
+}
+
+#[test]
+fn a_stop_without_delay_skips_and_cuts_short_the_shutdown_delays() {
+    let delay = Duration::from_secs(7);
+    let mut spec = job(vec![Task { shutdown_delay: delay, ..task("slow") }], vec![]);
+    spec.groups[0].shutdown_delay = delay;
+    let alloc = allocation_of(1, spec);
+    let hurried = Allocation { desired: DesiredStatus::Stop, no_shutdown_delay: true, ..alloc.clone() };
+    let hurry = || Event::Updated(Box::new(hurried.clone()));
+    assert_eq!(Script::running(alloc.clone()).on(hurry()), [kill("slow")]);
+    let mut waiting = Script::running(alloc);
+    assert_eq!(waiting.request_stop(), [Action::DrainFor(delay)]);
+    assert_eq!(waiting.on(hurry()), [kill("slow")]);
+    assert_eq!(waiting.on(Event::DrainFinished), []);
 }
 
 #[test]

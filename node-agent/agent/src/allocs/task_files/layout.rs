@@ -125,9 +125,9 @@ impl TaskLayout {
     }
 
     pub fn owner(&self) -> Result<(u32, u32), PrepareFailure> {
-        let Some(user) = &self.user else { return Ok((0, 0)) };
-        let found = drivers::resolve_user(user).map_err(|error| fatal(error.to_string()))?;
-        Ok((found.uid, found.gid))
+        let Some(user) = &self.user else { return Ok(agents_user()) };
+        let found = drivers::switch_to_user(user).map_err(|error| fatal(error.to_string()))?;
+        Ok(found.map_or_else(agents_user, |found| (found.uid, found.gid)))
     }
 
     /// Creates the task's directories, but not the supervisor's control directory: its existence means that
@@ -138,7 +138,7 @@ impl TaskLayout {
         if self.root == RootKind::Driver {
             dirs.create_root().map_err(|error| retryable(one_line(&error)))?;
         }
-        let (uid, gid) = if self.root == RootKind::Image { (0, 0) } else { self.owner()? };
+        let (uid, gid) = if self.root == RootKind::Image { agents_user() } else { self.owner()? };
         if let (RootKind::Node, Some(root)) = (self.root, self.dirs.alloc.parent()) {
             let granted = access::grant(root, &[User { uid, gid }].into());
             granted.map_err(|error| {
@@ -293,6 +293,10 @@ impl TaskLayout {
     }
 }
 
+fn agents_user() -> (u32, u32) {
+    (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
+}
+
 fn private_tmpfs_dir(task: &Path) -> PathBuf {
     task.join("private/tokens")
 }
@@ -312,12 +316,16 @@ fn marker_text(artifacts: &[Artifact]) -> String {
 }
 
 /// Mounts an in-memory file system for secrets that only the task's user can read. An existing one is
-/// kept.
+/// kept. An agent that may not mount makes a plain directory instead, as Nomad does.
 fn mount_secrets(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     if is_tmpfs(dir) {
         return Ok(());
     }
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    if !drivers::may_mount() {
+        let is_given_away = nix::unistd::geteuid().is_root();
+        return if is_given_away { std::os::unix::fs::lchown(dir, Some(uid), Some(gid)) } else { Ok(()) };
+    }
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     let options = format!("mode=0700,size={SECRETS_BYTES_MAX},uid={uid},gid={gid}");
     mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(options.as_str()))?;
@@ -335,12 +343,20 @@ fn is_tmpfs(dir: &Path) -> bool {
 pub fn unmount_secrets(root: &Path) {
     for task in task_dirs(root) {
         for secrets in [task.join("secrets"), private_tmpfs_dir(&task)] {
-            if is_tmpfs(&secrets)
-                && let Err(error) = umount2(&secrets, MntFlags::MNT_DETACH)
-            {
+            if let Err(error) = remove_secrets(&secrets) {
                 tracing::warn!(path = %secrets.display(), %error, "failed to unmount a task's secrets; will retry");
             }
         }
+    }
+}
+
+fn remove_secrets(dir: &Path) -> io::Result<()> {
+    if is_tmpfs(dir) {
+        Ok(umount2(dir, MntFlags::MNT_DETACH)?)
+    } else if dir.exists() && !drivers::may_mount() {
+        std::fs::remove_dir_all(dir)
+    } else {
+        Ok(())
     }
 }
 

@@ -16,7 +16,6 @@ use model::{AllocId, Health, Instance, NodeId, NodeStatus, RoutedNode, RoutedSer
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 use template::{Content, Data, Dependency, Fetched, KeyValue, NodeEntry, Scope, ServiceEntry};
@@ -380,19 +379,20 @@ impl TemplateData {
         };
         match dependency {
             Dependency::Service { name, any } => {
-                services(routing, &self.key_of(name), *any, |instance| Some(instance.advertised_addr()))
+                services(routing, &self.key_of(name), *any, |instance| Some(advertised(instance)))
             }
             Dependency::Connect { name, any } => services(routing, &self.key_of(name), *any, |instance| {
-                Some(SocketAddr::new(instance.address, instance.connect_port?))
+                Some((instance.address.to_string(), instance.mesh_port()?))
             }),
             Dependency::Services => service_names(routing, &self.namespace, None),
             Dependency::ServicesIn { namespace, datacenter } => {
                 service_names(routing, namespace, datacenter.as_deref())
             }
             Dependency::Datacenters => {
-                let mut names = BTreeSet::from([&self.datacenter]);
-                names.extend(routing.nodes.iter().map(|node| &node.datacenter));
-                Fetched::Found(Content::Datacenters(names.into_iter().cloned().collect()))
+                let own = routing.nodes.iter().find(|node| node.id == self.node_id);
+                let mut names = BTreeSet::from([own.map_or(self.datacenter.as_str(), |node| node.consul_datacenter())]);
+                names.extend(routing.nodes.iter().map(|node| node.consul_datacenter()));
+                Fetched::Found(Content::Datacenters(names.into_iter().map(str::to_owned).collect()))
             }
             Dependency::NodeServices(id) => node_services(routing, &self.namespace, id),
             Dependency::Nodes => Fetched::Found(Content::Nodes(routing.named_nodes().map(node_entry).collect())),
@@ -546,15 +546,17 @@ fn node_services(routing: &RoutingSnapshot, namespace: &str, node_id: &str) -> F
     let services = routing.services.values().filter(|service| namespace::split(&service.name).0 == namespace);
     let instances =
         services.flat_map(|service| &service.instances).filter(|one| one.node_id == node_id && !one.draining);
-    Fetched::Found(Content::Services(instances.map(|one| service_entry(routing, one, one.advertised_addr())).collect()))
+    Fetched::Found(Content::Services(instances.map(|one| service_entry(routing, one, advertised(one))).collect()))
 }
 
 /// The services of a namespace that have instances, in one datacenter or any, with the tags of those.
 fn service_names(routing: &RoutingSnapshot, namespace: &str, datacenter: Option<&str>) -> Fetched {
     let entry = |service: &RoutedService| {
         let (its_namespace, name) = namespace::split(&service.name);
-        let instances =
-            service.instances.iter().filter(|one| datacenter.is_none_or(|dependency| one.datacenter == dependency));
+        let instances = service
+            .instances
+            .iter()
+            .filter(|one| datacenter.is_none_or(|wanted| consul_datacenter(routing, one) == wanted));
         if its_namespace != namespace || instances.clone().next().is_none() {
             return None;
         }
@@ -569,22 +571,38 @@ fn services(
     routing: &RoutingSnapshot,
     name: &str,
     any: bool,
-    address_of: fn(&Instance) -> Option<SocketAddr>,
+    address_of: fn(&Instance) -> Option<(String, u16)>,
 ) -> Fetched {
-    let Some(service) = routing.services.get(name) else { return Fetched::Absent };
+    let of_servers = || {
+        let datacenter = routing.nodes.first().map_or("", |node| node.consul_datacenter());
+        dns::server_services(routing, datacenter).into_iter().find(|service| service.name == name)
+    };
+    let Some(service) = routing.services.get(name).cloned().or_else(of_servers) else { return Fetched::Absent };
     let used =
         service.instances.iter().filter(|instance| any || instance.health == Health::Passing && !instance.draining);
     let entries = used.filter_map(|instance| Some(service_entry(routing, instance, address_of(instance)?)));
     Fetched::Found(Content::Services(entries.collect()))
 }
 
-fn service_entry(routing: &RoutingSnapshot, instance: &Instance, address: SocketAddr) -> ServiceEntry {
+/// Queries name datacenters as Consul does.
+fn consul_datacenter<'a>(routing: &'a RoutingSnapshot, instance: &'a Instance) -> &'a str {
+    let at = routing.nodes.binary_search_by_key(&instance.node_id, |node| node.id).ok();
+    let renamed = at.and_then(|at| routing.nodes[at].meta.get(model::service::consul_node::DATACENTER_KEY));
+    renamed.unwrap_or(&instance.datacenter)
+}
+
+/// The advertised host name or IP address, and the port.
+fn advertised(instance: &Instance) -> (String, u16) {
+    (instance.advertised_text(), instance.advertised_addr().port())
+}
+
+fn service_entry(routing: &RoutingSnapshot, instance: &Instance, (address, port): (String, u16)) -> ServiceEntry {
     let node = routing.nodes.iter().find(|node| node.id == instance.node_id);
     ServiceEntry {
         id: instance.id(),
         name: instance.service_name().to_owned(),
-        address: address.ip().to_string(),
-        port: address.port(),
+        address,
+        port,
         tags: instance.tags.clone(),
         meta: instance.meta.clone(),
         status: match instance.health {
@@ -596,9 +614,9 @@ fn service_entry(routing: &RoutingSnapshot, instance: &Instance, address: Socket
         .to_owned(),
         node: instance.node_name.clone(),
         node_address: node.map(|node| node.address.to_string()).unwrap_or_default(),
-        node_meta: node.map(|node| node.meta.clone()).unwrap_or_default(),
+        node_meta: node.map(|node| consul_api::Node::meta_of(&node.meta, false)).unwrap_or_default(),
         node_id: instance.node_id.to_string(),
-        datacenter: instance.datacenter.clone(),
+        datacenter: consul_datacenter(routing, instance).to_owned(),
         alloc_id: instance.alloc_id.to_string(),
         job_id: instance.job_id.name().to_owned(),
     }
@@ -609,7 +627,7 @@ fn node_entry(node: &RoutedNode) -> NodeEntry {
         id: node.id.to_string(),
         name: node.name.clone(),
         address: node.address.to_string(),
-        datacenter: node.datacenter.clone(),
-        meta: node.meta.clone(),
+        datacenter: node.consul_datacenter().to_owned(),
+        meta: consul_api::Node::meta_of(&node.meta, false),
     }
 }

@@ -1,12 +1,15 @@
 //! Enrolls a node in a cluster and keeps its certificate valid. The module `join` gets the first certificate with a
-//! join token.
+//! join token, which `secret` gets from a server if none is configured.
 //!
 //! Later starts use the stored certificate. A running agent renews it at half of its lifetime. If it has expired
 //! because the node or the servers were down, the servers recognize the node by the certificate's key.
 
 mod join;
+mod secret;
 #[cfg(test)]
 pub mod tests;
+
+pub use secret::check_admission;
 
 use crate::cluster::SessionStatus;
 use crate::cluster::discovery::ServerDiscovery;
@@ -41,6 +44,15 @@ pub enum EnrollError {
     WrongRole { role: Role },
     #[error("server {server} refused the join: {reason}")]
     Refused { server: SocketAddr, reason: String },
+    #[error(
+        "joining the server {server} on another machine needs a secret; set `join.keys` (or Consul's `encrypt`) to the \
+         servers' `encrypt` key, enable TLS for RPCs, or join with a token"
+    )]
+    NoSecret { server: SocketAddr },
+    #[error("server {server} has another join key or CA, or the connection was intercepted; check both configurations")]
+    InvalidProof { server: SocketAddr },
+    #[error("join")]
+    JoinCertificate(#[from] pki::JoinCertificateError),
     #[error(transparent)]
     FirstContact(FirstContactError),
     #[error("failed to join within {} s: {last}; check `servers` and that a leader is elected", JOIN_DEADLINE.as_secs())]
@@ -136,16 +148,14 @@ pub async fn enroll(config: &JoinConfig, data: &DataDir, id: NodeId) -> Result<N
     let mut credentials = NodeCredentials::open(config, data, id)?;
     let own = credentials.live.current();
     let must_join = if has_expired(&own)? {
-        !credentials.try_renew_expired(config).await && config.token.is_some()
+        !credentials.try_renew_expired(config).await && (config.token.is_some() || !config.secrets.is_empty())
     } else {
         is_cluster_replaced(config, &own).await
     };
     if !must_join {
         return Ok(credentials);
     }
-    tracing::warn!(
-        "the servers do not accept this node's certificate; rejoining with the token under the same node id"
-    );
+    tracing::warn!("the servers do not accept this node's certificate; rejoining under the same node id");
     match join(config, id, Some(&own)).await {
         Ok((_, files)) => data.write_certificate(&files)?,
         // Configurations often still have a token that was used long ago.

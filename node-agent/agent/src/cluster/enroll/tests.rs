@@ -6,7 +6,7 @@ use crate::node::data_dir::CertificateFiles;
 use pki::Token;
 
 fn join_config() -> JoinConfig {
-    JoinConfig { name: "n1".to_owned(), servers: Vec::new(), token: None }
+    JoinConfig { name: "n1".to_owned(), servers: Vec::new(), token: None, secrets: pki::JoinSecrets::default() }
 }
 
 /// The credentials of a node whose cluster has no servers.

@@ -6,6 +6,7 @@
 
 mod assigned;
 mod dialer;
+pub(super) mod mesh;
 mod reports;
 mod services;
 
@@ -24,6 +25,7 @@ use assigned::AssignedAllocs;
 use bpf_loader::one_line;
 use dialer::Dialer;
 use liveness::Report;
+use mesh::{Due, MeshProgress, ProgressReporter};
 use model::{AllocUpdate, Epoch, Generation, Node, RegistrationSet, RoutingSnapshot};
 use reports::ReportTracker;
 use services::ServiceReporter;
@@ -32,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
-use tokio::time::{Instant, interval_at, sleep, timeout};
+use tokio::time::{Instant, interval_at, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use wire::chunks::Reassembler;
@@ -65,6 +67,9 @@ pub struct Session {
     pub status: watch::Sender<SessionStatus>,
     /// Publishes the newest routing.
     pub routing: watch::Sender<Option<RoutingSnapshot>>,
+    /// The routing that the data path has applied, which heartbeats report.
+    pub applied_routing: watch::Receiver<Generation>,
+    pub mesh: watch::Receiver<MeshProgress>,
 }
 
 /// A server refused this node and gave a reason.
@@ -173,12 +178,18 @@ impl Session {
     }
 
     /// Waits before the next attempt. Meanwhile, the configured names are looked up again: the servers may have moved.
+    /// A server that is added ends the wait.
     async fn pause(&mut self, dialer: &mut Dialer) {
         let delay = dialer.delay(self.jitter.fraction());
-        if !delay.is_zero() {
-            let (configured, ()) = tokio::join!(self.discovery.resolve(delay), sleep(delay));
-            dialer.on_resolved(configured);
+        if delay.is_zero() {
+            return;
         }
+        let resume_at = Instant::now() + delay;
+        let mut configured = self.discovery.resolve(delay).await;
+        if timeout_at(resume_at, self.discovery.changed()).await.is_ok() {
+            configured = self.discovery.resolve(HELLO_TIMEOUT).await;
+        }
+        dialer.on_resolved(configured);
     }
 
     /// Logs why a connection ended, unless the error repeats: without servers, a node retries every second.
@@ -299,6 +310,8 @@ impl Session {
         let mut may_report = Instant::now();
         let mut assigned = AssignedAllocs::default();
         let mut trust_changes = self.credentials.trust_changes();
+        let mut progress =
+            ProgressReporter::new(self.mesh.clone(), self.applied_routing.clone(), self.routing.subscribe());
         loop {
             let step = tokio::select! {
                 message = receive(&mut inbound) => match message {
@@ -307,8 +320,12 @@ impl Session {
                     Err(error) => return SessionEnd::Broken(error),
                 },
                 Ok(()) = self.node.changed() => return SessionEnd::NodeChanged,
-                _ = heartbeats.tick() => outbound.send(AgentMessage::Heartbeat).await,
-                Ok(()) = trust_changes.changed() => outbound.send(self.credentials.trust_message()).await,
+                _ = heartbeats.tick() => outbound.send(progress.heartbeat()).await,
+                Ok(()) = trust_changes.changed() => self.report_trust(&progress, &mut outbound).await,
+                due = progress.next() => match due {
+                    Due::Heartbeat => outbound.send(progress.heartbeat()).await,
+                    Due::Trust => self.report_trust(&progress, &mut outbound).await,
+                },
                 services = outbound.services.next() => match services {
                     Ok(message) => outbound.send(message).await,
                     Err(error) => {
@@ -328,6 +345,13 @@ impl Session {
             if let Err(error) = step {
                 return SessionEnd::Lost(error);
             }
+        }
+    }
+
+    async fn report_trust(&self, progress: &ProgressReporter, outbound: &mut Outbound) -> Result<(), SessionError> {
+        match progress.trusted(self.credentials.trust_message(), &self.credentials.ca_pem()) {
+            Some(message) => outbound.send(message).await,
+            None => Ok(()),
         }
     }
 

@@ -114,6 +114,7 @@ mod tests {
             weights: Weights::default(),
             checks: vec![check],
             tagged_addresses: BTreeMap::new(),
+            verbatim: None,
         }
     }
 

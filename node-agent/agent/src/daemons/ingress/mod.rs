@@ -15,6 +15,7 @@ mod inputs;
 mod routing_cache;
 mod state;
 mod supervisor;
+mod tap;
 #[cfg(test)]
 mod tests;
 
@@ -27,12 +28,14 @@ pub(crate) use assets::cache_path as saved_assets;
 use bpf_loader::one_line;
 use drivers::daemon::{DaemonClient, DaemonDir};
 pub(crate) use ingress::DAEMON;
-use ingress::{CertificateStatus, GetReport, Options, Report, RouteStats};
+use ingress::{
+    CertificateStatus, GetReport, Options, Report, RouteStats, SpanReport, TakeTraffic, TapFilter, TrafficEntry,
+};
 use inputs::{CacheFallback, ServerInputs};
 use model::RoutingSnapshot;
 use nomad_api::routes::{HttpRoute, RouteCertificate, RouteReport, RouteService};
 use route_tags::tag::Excerpt;
-use route_tags::{ServiceTags, TagProblem, host_conflicts};
+use route_tags::{ServiceTags, Table, TagProblem, host_conflicts};
 pub(crate) use routing_cache::path as saved_routing;
 use state::IngressState;
 pub use state::OwnNode;
@@ -40,6 +43,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use supervisor::Supervisor;
+pub use tap::{Tap, TapError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -142,6 +146,8 @@ impl Ingress {
         report.notices.extend(state.iter().flat_map(|state| state.overrides.parsed.problems.iter().cloned()));
         report.ingress = self.daemon.as_ref().map(|daemon| daemon.options.features()).unwrap_or_default();
         let daemon_report = self.report().await;
+        let export_problem = daemon_report.spans.as_ref().and_then(|spans| spans.problem.as_ref());
+        report.notices.extend(export_problem.map(|problem| format!("the ingress fails to export spans: {problem}")));
         let mut services = by_service(&daemon_report);
         report.certificates = daemon_report.tls.certificates.into_iter().map(route_certificate).collect();
         let all_tags = state.as_ref().map(IngressState::service_routes).unwrap_or_default();
@@ -187,7 +193,26 @@ impl Ingress {
 
     pub async fn metric_families(&self) -> Vec<metrics::Family> {
         let report = self.report().await;
-        ingress::metric_families(&report.counts).into_iter().chain(report.tls.metric_families()).collect()
+        let spans = report.spans.as_ref().map(SpanReport::metric_families).unwrap_or_default();
+        [ingress::metric_families(&report.counts), report.tls.metric_families(), spans].concat()
+    }
+
+    /// The traffic since the previous call. Empty if the ingress is disabled, down or of an older release.
+    pub async fn take_traffic(&self) -> Vec<TrafficEntry> {
+        let Some(daemon) = &self.daemon else { return Vec::new() };
+        daemon.client().query(&TakeTraffic).await.unwrap_or_default()
+    }
+
+    /// Follows finished requests until the result is dropped.
+    pub fn tap(&self, filter: TapFilter) -> Tap {
+        Tap::start(self.daemon.as_ref().map(IngressDaemon::client), filter)
+    }
+
+    /// The routing table as the ingress has it; `None` until there is a routing.
+    pub fn table(&self) -> Option<Table> {
+        let state = self.state.borrow().clone()?;
+        let matcher = self.daemon.as_ref().map(|daemon| daemon.options.matcher).unwrap_or_default();
+        Some(Table::of(matcher, state.service_routes()))
     }
 
     async fn report(&self) -> Report {

@@ -2,7 +2,7 @@
 
 use crate::cluster::client::Entries;
 use crate::datapath::TUNNEL_PORT;
-use ingress::{NodeState, ServiceHealth, Update};
+use ingress::{AllocationRanges, NodeState, OverrideList, ServiceHealth, Update};
 use ipnet::IpNet;
 use model::{Instance, InstanceNetwork, NodeId, RoutedNode, RoutingSnapshot};
 use route_tags::{Overrides, ServiceTags};
@@ -56,7 +56,15 @@ impl IngressState {
     /// The message that replaces whatever the ingress has.
     pub fn full_update(&self) -> Update {
         let health = self.names().into_iter().map(|name| (name.to_owned(), self.health(name))).collect();
-        Update { is_full: true, services: self.service_routes(), health, ..self.empty_update() }
+        let parsed = &self.overrides.parsed;
+        Update {
+            is_full: true,
+            services: self.service_routes(),
+            health,
+            allocation_ranges: Some(self.allocation_ranges()),
+            overrides: OverrideList { lines: parsed.lines().to_vec(), problems: parsed.problems.clone() },
+            ..self.empty_update()
+        }
     }
 
     /// The message for an ingress that has `older`; `None` if nothing has changed for it.
@@ -77,9 +85,14 @@ impl IngressState {
                 update.health.insert(name.to_owned(), health);
             }
         }
+        let (old, new) = (&previous.routing, &self.routing);
+        if !Arc::ptr_eq(&old.nodes, &new.nodes) || old.ipv6_prefix != new.ipv6_prefix {
+            update.allocation_ranges =
+                Some(self.allocation_ranges()).filter(|ranges| *ranges != previous.allocation_ranges());
+        }
         let has_same_services = update.services.is_empty() && update.removed.is_empty() && update.health.is_empty();
         let has_same_node = previous.is_drained == self.is_drained && previous.node_state() == update.node;
-        (!has_same_services || !has_same_node).then_some(update)
+        (!has_same_services || !has_same_node || update.allocation_ranges.is_some()).then_some(update)
     }
 
     /// The message that changes no route.
@@ -93,7 +106,13 @@ impl IngressState {
             lost: self.unreachable_ranges(),
             is_restored: self.is_restored,
             lacks_kernel_routes: self.lacks_kernel_routes,
+            mesh_policy: self.routing.mesh.policy.index.0,
         }
+    }
+
+    fn allocation_ranges(&self) -> AllocationRanges {
+        let mapped = self.routing.ipv6_prefix.map(|prefix| prefix.network().into());
+        AllocationRanges::new(self.routing.nodes.iter().flat_map(|node| node.blocks.iter().copied()).chain(mapped))
     }
 
     fn names(&self) -> BTreeSet<&str> {

@@ -187,6 +187,9 @@ impl Supervisor {
         }
         // In one message, so that a new process does not report itself healthy before it has its certificates.
         let (has_routes, mut update) = (update.is_some(), update.unwrap_or_else(|| last.empty_update()));
+        if update.is_full {
+            update.collector = self.daemon.options.tracing.as_ref().and_then(|tracing| tracing.collector.clone());
+        }
         if assets.add_changes(&daemon.assets, &mut update) || has_routes {
             daemon.connection.call(&update).await?;
             (daemon.is_synced, daemon.has_earlier_routes) = (true, false);

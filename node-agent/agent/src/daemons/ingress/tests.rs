@@ -101,6 +101,19 @@ fn unreachable_nodes_are_reported_unless_their_address_is_taken_over() {
 }
 
 #[test]
+fn the_ranges_of_allocations_are_sent_when_they_change() {
+    let with_nodes = |numbers: &[u8]| {
+        let mut state = ingress_state([]);
+        state.routing.nodes = numbers.iter().map(|number| Arc::new(node(*number, NodeStatus::Ready))).collect();
+        state
+    };
+    let ranges = with_nodes(&[2, 1]).update_from(&with_nodes(&[1])).unwrap().allocation_ranges.unwrap();
+    assert_eq!(ranges.as_slice(), ["10.64.1.0/26", "10.64.2.0/26"].map(|range| range.parse().unwrap()));
+    assert_eq!(with_nodes(&[1, 2]).full_update().allocation_ranges, Some(ranges));
+    assert!(with_nodes(&[1]).update_from(&with_nodes(&[1])).is_none());
+}
+
+#[test]
 fn the_cache_is_loaded_unless_corrupt() {
     let dir = tempfile::tempdir().unwrap();
     let path = routing_cache::path(dir.path());

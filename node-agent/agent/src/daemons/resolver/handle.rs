@@ -4,9 +4,9 @@ use bpf_loader::one_line;
 use drivers::daemon::{DaemonClient, DaemonConnection, DaemonDir, DaemonError};
 use ipnet::IpNet;
 use model::RoutingSnapshot;
-use resolver::{BindErrors, DAEMON, Settings, names_frame, snapshot_frame};
+use resolver::{BindErrors, DAEMON, EgressNames, Settings, names_frame, snapshot_frame};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -19,6 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct Resolver {
     desired: watch::Sender<DesiredState>,
+    applied_egress: watch::Receiver<EgressNames>,
 }
 
 #[derive(Clone, Debug)]
@@ -27,6 +28,7 @@ struct DesiredState {
     names: Option<RoutingSnapshot>,
     /// Incremented whenever the names change, because comparing them all would be slow.
     version: u64,
+    egress: EgressNames,
 }
 
 impl Resolver {
@@ -36,9 +38,11 @@ impl Resolver {
         let daemon = DaemonClient::new(DAEMON, dir);
         let mut sync = DaemonSync::open(&daemon).await?;
         let bind_errors = sync.send_settings(&settings).await?;
-        let (desired, updates) = watch::channel(DesiredState { settings, names: None, version: 0 });
-        tokio::spawn(keep_in_sync(daemon, sync, updates));
-        Ok((Self { desired }, bind_errors))
+        let state = DesiredState { settings, names: None, version: 0, egress: EgressNames::default() };
+        let ((desired, updates), (applied, applied_egress)) =
+            (watch::channel(state), watch::channel(sync.egress.clone()));
+        tokio::spawn(keep_in_sync(daemon, sync, updates, applied));
+        Ok((Self { desired, applied_egress }, bind_errors))
     }
 
     /// Makes the resolver listen on exactly these addresses, as soon as possible.
@@ -62,12 +66,29 @@ impl Resolver {
             desired.version += 1;
         });
     }
+
+    /// Sets the names whose addresses allocations with an egress policy may reach.
+    pub fn set_egress_names(&self, names: EgressNames) {
+        self.desired.send_if_modified(|desired| std::mem::replace(&mut desired.egress, names) != desired.egress);
+    }
+
+    /// Waits until the resolver has the names that were last set for this allocation.
+    pub async fn egress_names_applied(&self, alloc: Ipv4Addr) {
+        let Some(listed) = self.desired.borrow().egress.of(alloc).cloned() else { return };
+        // The sender lasts as long as this handle.
+        let _ = self.applied_egress.clone().wait_for(|applied| applied.of(alloc) == Some(&listed)).await;
+    }
 }
 
 /// Keeps the resolver up to date until the handle is dropped.
-async fn keep_in_sync(daemon: DaemonClient, mut sync: DaemonSync, mut desired: watch::Receiver<DesiredState>) {
+async fn keep_in_sync(
+    daemon: DaemonClient,
+    mut sync: DaemonSync,
+    mut desired: watch::Receiver<DesiredState>,
+    applied_egress: watch::Sender<EgressNames>,
+) {
     loop {
-        let Err(error) = sync.run(&mut desired).await else { return };
+        let Err(error) = sync.run(&mut desired, &applied_egress).await else { return };
         tracing::warn!(error = one_line(&error), "lost the DNS resolver process; restarting it");
         sync = loop {
             match DaemonSync::open(&daemon).await {
@@ -84,20 +105,30 @@ struct DaemonSync {
     connection: DaemonConnection,
     settings: Option<Settings>,
     names: Option<(u64, RoutingSnapshot)>,
+    egress: EgressNames,
 }
 
 impl DaemonSync {
     async fn open(daemon: &DaemonClient) -> Result<Self, DaemonError> {
         let connection = daemon.connect().await?;
-        Ok(Self { connection, settings: None, names: None })
+        Ok(Self { connection, settings: None, names: None, egress: EgressNames::default() })
     }
 
     /// Sends changes; returns without an error when the handle is dropped.
-    async fn run(&mut self, desired: &mut watch::Receiver<DesiredState>) -> Result<(), DaemonError> {
+    async fn run(
+        &mut self,
+        desired: &mut watch::Receiver<DesiredState>,
+        applied_egress: &watch::Sender<EgressNames>,
+    ) -> Result<(), DaemonError> {
         loop {
-            let DesiredState { settings, names, version } = desired.borrow_and_update().clone();
+            let DesiredState { settings, names, version, egress } = desired.borrow_and_update().clone();
             if self.settings.as_ref() != Some(&settings) {
                 self.send_settings(&settings).await?;
+            }
+            if self.egress != egress {
+                self.connection.call(&egress).await?;
+                applied_egress.send_replace(egress.clone());
+                self.egress = egress;
             }
             if let Some(names) = names {
                 self.send_names(version, names).await?;

@@ -1,25 +1,46 @@
-//! Keeps the node's service mesh up to date: which allocations are in it, where their upstreams are, who may connect
-//! to whom, and certificates. The mesh is a process of its own ([`connect`]). It is started with the first
-//! allocation that needs it, and adopted after a restart of the agent.
+//! Keeps the node's service mesh up to date: its allocations, where services are, who may connect to whom, and
+//! certificates. The mesh is a process of its own ([`connect`]). It is started when an allocation or the cluster first
+//! needs it, and adopted after a restart of the agent.
+//!
+//! ```text
+//! allocations ──> members ──┐
+//! routing ──> services, http ├──> feed ──Update──> process ──Status──> readiness of tasks, heartbeats
+//! intentions ───────────────┘                         └── signing requests ──> certificates ──> servers
+//! ```
 
+mod certificates;
+mod connect_blocks;
+mod feed;
+mod http;
+mod members;
 mod reconciler;
+mod services;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use connect::DAEMON;
+pub use members::TaskCaller;
+pub use reconciler::Sources;
 
+use crate::cluster::MeshProgress;
 use crate::cluster::client::{Entries, ServerClient};
 use crate::datapath::AllocNetwork;
-use connect::{AllocListeners, ConnectionStats, Exposed, Inbound, Outbound};
+use connect::{ConnectionStats, TakeRefusals, TakeTraffic, TrafficEntry};
+use drivers::cgroup::Hierarchies;
 use drivers::daemon::{DaemonClient, DaemonDir};
-use model::{AllocId, Allocation, RoutingSnapshot, TaskGroup, namespace};
+use drivers::{Isolation, TaskSpec};
+use members::{Member, Members};
+use model::{AllocId, Allocation, MtlsStage, RoutingSnapshot, TaskGroup, namespace};
 use reconciler::Reconciler;
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use traffic::RefusalEntry;
 
 /// How long an allocation waits for its listeners and certificates.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,107 +66,153 @@ pub enum JoinError {
     TimedOut,
 }
 
-/// Handle to the node's mesh; clones share it.
-#[derive(Clone)]
-pub struct ServiceMesh {
-    desired: Arc<watch::Sender<DesiredState>>,
-    status: watch::Receiver<MeshStatus>,
-}
-
+/// Handle to the node's mesh; clones share it. The default has no process, and refuses allocations that need one.
 #[derive(Clone, Default)]
-struct DesiredState {
-    /// `None` for allocations that an earlier agent has set up and this one has not yet.
-    allocs: BTreeMap<AllocId, Option<Arc<MeshAlloc>>>,
-    /// Whether `allocs` is complete. Until then, no update may be sent: it would close the listeners of the missing
-    /// ones.
-    is_complete: bool,
+pub struct ServiceMesh {
+    members: watch::Sender<Members>,
+    status: watch::Sender<MeshStatus>,
+    progress: watch::Sender<MeshProgress>,
+    /// `None` on a node without a data path.
+    link: Option<Arc<Link>>,
 }
 
-struct MeshAlloc {
-    alloc: Allocation,
-    listeners: AllocListeners,
+struct Link {
+    daemon: DaemonClient,
+    servers: ServerClient,
+    routing: watch::Receiver<Option<RoutingSnapshot>>,
 }
 
 /// What the daemon has reported.
 #[derive(Clone, Default)]
 struct MeshStatus {
     /// Whether each allocation is ready, or why not.
-    outcomes: BTreeMap<AllocId, (Arc<MeshAlloc>, Result<(), JoinError>)>,
+    outcomes: BTreeMap<AllocId, (Arc<Member>, Result<(), JoinError>)>,
+    /// Whether the outcomes cover steered connections.
+    is_steering: bool,
+    /// The cgroups whose identities the process knows.
+    callers: BTreeSet<u64>,
     /// `None` before the first status, because the process may be older than the agent.
     counts: Option<Vec<ConnectionStats>>,
+    http_events: connect::HttpEvents,
 }
 
 impl ServiceMesh {
     /// Must be called in a Tokio runtime.
-    pub fn start(
-        dir: DaemonDir,
-        servers: &ServerClient,
-        routing: &watch::Receiver<Option<RoutingSnapshot>>,
-        tasks: &mut JoinSet<()>,
-    ) -> Self {
-        let (mesh, reconciler) = Self::unconnected();
-        tasks.spawn(reconciler.run(DaemonClient::new(DAEMON, dir), servers.clone(), routing.clone()));
+    pub fn start(dir: DaemonDir, sources: Sources, tasks: &mut JoinSet<()>) -> Self {
+        let daemon = DaemonClient::new(DAEMON, dir);
+        let link = Link { daemon: daemon.clone(), servers: sources.servers.clone(), routing: sources.routing.clone() };
+        let mesh = Self { link: Some(Arc::new(link)), ..Self::default() };
+        let (members, status, progress) = (mesh.members.subscribe(), mesh.status.clone(), mesh.progress.clone());
+        tasks.spawn(Reconciler { daemon, sources, members, status, progress }.run());
         mesh
-    }
-
-    fn unconnected() -> (Self, Reconciler) {
-        let (desired_tx, desired) = watch::channel(DesiredState::default());
-        let (status_tx, status) = watch::channel(MeshStatus::default());
-        (Self { desired: Arc::new(desired_tx), status }, Reconciler { desired, status: status_tx })
     }
 
     /// Names the allocations that were on the node when the agent started. All others leave the mesh.
     pub fn adopt<'a>(&self, allocs: impl IntoIterator<Item = &'a Allocation>) {
-        let is_member =
-            |alloc: &&Allocation| alloc.task_group().is_some_and(|group| group.connect_services().next().is_some());
-        self.desired.send_modify(|desired| {
-            for alloc in allocs.into_iter().filter(is_member) {
-                desired.allocs.entry(alloc.id).or_default();
-            }
-            desired.is_complete = true;
-        });
+        self.members.send_modify(|members| members.adopt(allocs));
     }
 
-    /// Adds an allocation to the mesh if its job asks for that, and waits until it is ready.
+    /// Adds an allocation. One with `connect` blocks waits until it is ready, as it cannot work without the mesh.
     pub async fn join(&self, alloc: &Allocation, network: &AllocNetwork) -> Result<(), JoinError> {
-        if !self.update(alloc, network) {
-            return Ok(());
+        self.update(alloc, network);
+        if alloc.task_group().is_some_and(TaskGroup::has_connect_blocks) {
+            self.wait_for_outcome(alloc.id, |_| true).await?;
         }
-        let mut status = self.status.clone();
-        let id = alloc.id;
-        let is_settled = |status: &MeshStatus| {
-            let desired = self.desired.borrow().allocs.get(&id).cloned().flatten();
-            let found =
-                status.outcomes.get(&id).zip(desired).filter(|((entry, _), desired)| Arc::ptr_eq(entry, desired));
-            found.map(|((_, outcome), _)| outcome.clone())
-        };
-        let settled = timeout(JOIN_TIMEOUT, status.wait_for(|status| is_settled(status) == Some(Ok(())))).await;
-        if let Ok(Ok(_)) = settled {
-            return Ok(());
-        }
-        Err(is_settled(&self.status.borrow()).and_then(Result::err).unwrap_or(JoinError::TimedOut))
+        Ok(())
     }
 
-    /// Applies a changed job. Returns whether the allocation is in the mesh.
-    pub fn update(&self, alloc: &Allocation, network: &AllocNetwork) -> bool {
-        let listeners = listeners_of(alloc, network);
-        let is_known = |entry: Option<&Option<Arc<MeshAlloc>>>| {
-            entry.and_then(Option::as_ref).is_some_and(|entry| Some(&entry.listeners) == listeners.as_ref())
+    /// Waits until the first connection of a task would be encrypted, if the cluster asks for that. Fails only if some
+    /// service is strict: otherwise the task's connections work without the mesh.
+    pub async fn wait_until_ready(&self, alloc: &Allocation) -> Result<(), JoinError> {
+        let Some(link) = self.link.as_ref().filter(|_| self.members.borrow().get(alloc.id).is_some()) else {
+            return Ok(());
         };
-        self.desired.send_if_modified(|desired| match &listeners {
-            Some(_) if is_known(desired.allocs.get(&alloc.id)) => false,
-            Some(listeners) => {
-                let entry = MeshAlloc { alloc: alloc.clone(), listeners: listeners.clone() };
-                desired.allocs.insert(alloc.id, Some(Arc::new(entry)));
-                true
+        let mut routing = link.routing.clone();
+        // The routing follows a new node's allocations, and a job with `transparent_proxy` starts its own rollout.
+        if link.servers.has_session() {
+            let is_current = |routing: &Option<_>| routing.as_ref().is_some_and(|known| has_own_modes(alloc, known));
+            drop(timeout(JOIN_TIMEOUT, routing.wait_for(is_current)).await);
+        }
+        let stage = routing.borrow().as_ref().and_then(|routing| routing.mesh.policy.stages.values().max());
+        match stage.unwrap_or_default() {
+            MtlsStage::Off => Ok(()),
+            MtlsStage::Strict => self.wait_for_outcome(alloc.id, |status| status.is_steering).await,
+            MtlsStage::Accepting | MtlsStage::Permissive => {
+                if let Err(error) = self.wait_for_outcome(alloc.id, |status| status.is_steering).await {
+                    tracing::warn!(%error, "starting a task whose connections may be plain at first");
+                }
+                Ok(())
             }
-            None => desired.allocs.remove(&alloc.id).is_some(),
-        });
-        listeners.is_some()
+        }
+    }
+
+    async fn wait_for_outcome(&self, id: AllocId, is_recent: impl Fn(&MeshStatus) -> bool) -> Result<(), JoinError> {
+        let outcome = |status: &MeshStatus| {
+            let (member, outcome) = status.outcomes.get(&id).filter(|_| is_recent(status))?;
+            Arc::ptr_eq(member, self.members.borrow().get(id)?).then(|| outcome.clone())
+        };
+        let mut status = self.status.subscribe();
+        if let Ok(Ok(_)) = timeout(JOIN_TIMEOUT, status.wait_for(|status| outcome(status) == Some(Ok(())))).await {
+            return Ok(());
+        }
+        outcome(&self.status.borrow()).unwrap_or(Err(JoinError::TimedOut))
+    }
+
+    /// Applies a changed job.
+    pub fn update(&self, alloc: &Allocation, network: &AllocNetwork) {
+        self.members.send_if_modified(|members| members.set(alloc, network));
+    }
+
+    /// Creates the cgroup of a task in network mode `host` ahead of its supervisor, and waits until the process knows it.
+    /// The task's first connections would otherwise be its node's, which intentions do not restrict. Returns the
+    /// directory, which the caller removes if the task does not start.
+    pub async fn announce_task(&self, id: AllocId, spec: &TaskSpec) -> Option<PathBuf> {
+        // A container's cgroup is its engine's.
+        let is_container = matches!(spec.isolation, Isolation::Container(_));
+        if is_container || !self.status.borrow().is_steering || !self.members.borrow().is_in_host_network(id) {
+            return None;
+        }
+        let dir = Hierarchies::detect().ok()?.v2?.join(spec.cgroup_path());
+        let cgroup = std::fs::create_dir_all(&dir).and_then(|()| dir.metadata()).ok()?.ino();
+        self.on_task_started(id, spec.task.clone(), TaskCaller::Cgroup(Some(cgroup)));
+        let mut status = self.status.subscribe();
+        let is_known = |status: &MeshStatus| !status.is_steering || status.callers.contains(&cgroup);
+        drop(timeout(JOIN_TIMEOUT, status.wait_for(is_known)).await);
+        Some(dir)
+    }
+
+    /// For tasks in network mode `host`.
+    pub fn on_task_started(&self, id: AllocId, task: String, caller: TaskCaller) {
+        self.members.send_if_modified(|members| members.set_task(id, task, Some(caller)));
+    }
+
+    pub fn on_task_ended(&self, id: AllocId, task: &str) {
+        self.members.send_if_modified(|members| members.set_task(id, task.to_owned(), None));
     }
 
     pub fn leave(&self, id: AllocId) {
-        self.desired.send_if_modified(|desired| desired.allocs.remove(&id).is_some());
+        self.members.send_if_modified(|members| members.remove(id));
+    }
+
+    /// What the session tells the servers.
+    pub fn progress(&self) -> watch::Receiver<MeshProgress> {
+        self.progress.subscribe()
+    }
+
+    /// The outbound traffic since the last call. Empty if the process is not running, or is of an older release.
+    pub async fn take_traffic(&self) -> Vec<TrafficEntry> {
+        let Some(link) = &self.link else { return Vec::new() };
+        link.daemon.query(&TakeTraffic).await.unwrap_or_default()
+    }
+
+    /// The same for what the process has refused.
+    pub async fn take_refusals(&self) -> Vec<RefusalEntry> {
+        let Some(link) = &self.link else { return Vec::new() };
+        link.daemon.query(&TakeRefusals).await.unwrap_or_default()
+    }
+
+    pub fn http_events(&self) -> connect::HttpEvents {
+        self.status.borrow().http_events.clone()
     }
 
     /// Connections between services, with the source or the destination on this node.
@@ -154,42 +221,12 @@ impl ServiceMesh {
     }
 }
 
-/// A mesh without a process. It refuses allocations that need one.
-impl Default for ServiceMesh {
-    fn default() -> Self {
-        Self::unconnected().0
-    }
-}
-
-/// The allocation's listeners; `None` if it has none.
-fn listeners_of(alloc: &Allocation, network: &AllocNetwork) -> Option<AllocListeners> {
-    let (netns, address) = (network.netns.clone()?, network.address?);
-    let own = alloc.job_id().namespace();
-    let mut listeners = AllocListeners { netns, ..AllocListeners::default() };
-    for (service, connect, _) in alloc.task_group().into_iter().flat_map(TaskGroup::connect_services) {
-        let name = namespace::key(own, &service.name);
-        let local_target = alloc.connect_port(service).zip(alloc.local_service_addr(service));
-        listeners.inbound.extend(local_target.map(|(port, to)| Inbound {
-            listen: (address, port).into(),
-            service: name.clone().into_owned(),
-            to,
-        }));
-        listeners.outbound.extend(connect.upstreams.iter().map(|upstream| Outbound {
-            listen: upstream.local_bind_addr(),
-            service: name.clone().into_owned(),
-            destination: upstream.service_key(own),
-            datacenter: upstream.datacenter.clone(),
-        }));
-    }
-    let group = alloc.task_group()?;
-    listeners.exposed.extend(group.exposed_checks().filter_map(|(service, check, port)| {
-        let label = check.port_label.as_ref().or(service.port_label.as_ref())?;
-        let local_target = service.connect.as_ref()?.local_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
-        let (listen, to) = ((address, port).into(), (local_target, alloc.port(label)?.to).into());
-        // The node's processes reach its allocations from there.
-        Some(Exposed { listen, to, clients: vec![network.resolver?] })
-    }));
-    (!listeners.inbound.is_empty() || !listeners.outbound.is_empty()).then_some(listeners)
+/// Whether the services with `transparent_proxy` are encrypted already.
+fn has_own_modes(alloc: &Allocation, routing: &RoutingSnapshot) -> bool {
+    let sidecars = alloc.task_group().into_iter().flat_map(TaskGroup::connect_services);
+    let mut transparent = sidecars.filter(|(_, sidecar, _)| sidecar.transparent.is_some());
+    let stage = |name: &str| routing.mesh.policy.stage(&namespace::key(alloc.job_id().namespace(), name));
+    transparent.all(|(service, ..)| stage(&service.name).encrypts())
 }
 
 /// Source, destination, and whether the one may connect to the other.

@@ -1,43 +1,81 @@
-//! Keeps the service mesh daemon in sync with the desired state, and relays its signing requests to the servers.
+//! Keeps the service mesh daemon in sync with the node and the cluster, and tells tasks and servers how far it is.
 
-use super::{DesiredState, IntentionList, JoinError, MeshAlloc, MeshStatus, parse_intentions};
+use super::certificates::Signer;
+use super::feed::{self, Feed, Inputs, Takeover, identities_of};
+use super::members::Members;
+use super::{IntentionList, JoinError, MeshStatus, parse_intentions};
 use crate::cluster::client::{Entries, Lookup, ServerClient};
-use connect::{AllocListeners, ConnectionStats, Endpoint, Status, Update};
+use crate::cluster::{MeshProgress, MeshTrust};
+use crate::datapath::DataPath;
+use connect::{ConnectionStats, Status, Update};
 use drivers::daemon::{DaemonClient, DaemonConnection, DaemonError};
-use futures::future::join_all;
-use model::{AllocId, RoutingSnapshot, TaskGroup, namespace};
-use std::collections::{BTreeMap, BTreeSet};
+use mesh_config::ConfigEntries;
+use model::{MeshPolicy, MeshReport, Node, RoutedMesh, RoutingSnapshot};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Interval for retrying what does not work yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Interval for renewing certificates and reading counters.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum time between two updates, so that a burst of changes is sent as one.
+const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(5);
+/// How long after the agent's start the tasks of an earlier one may take to be found.
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A busy data path must not hold up the updates for longer.
+const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Keeps the daemon in sync with the desired state.
+/// What the mesh needs of the rest of the agent.
+pub struct Sources {
+    pub node: watch::Receiver<Arc<Node>>,
+    pub routing: watch::Receiver<Option<RoutingSnapshot>>,
+    pub servers: ServerClient,
+    pub data_path: Arc<dyn DataPath>,
+    /// The directory of the allocations' directories.
+    pub allocs_dir: PathBuf,
+    /// See [`bpf_loader::mesh_pins`].
+    pub pin_dir: PathBuf,
+    /// The ingress's version 2 cgroup, if the node has an ingress.
+    pub ingress_cgroup: Option<PathBuf>,
+}
+
 pub(super) struct Reconciler {
-    pub desired: watch::Receiver<DesiredState>,
+    pub daemon: DaemonClient,
+    pub sources: Sources,
+    pub members: watch::Receiver<Members>,
     pub status: watch::Sender<MeshStatus>,
+    pub progress: watch::Sender<MeshProgress>,
+}
+
+/// The connection to the mesh process, with what has passed over it.
+struct Link {
+    connection: DaemonConnection,
+    feed: Feed,
+    signer: Signer,
+    authorities: String,
+    /// Until when it need not be asked, unless something changes.
+    due: Instant,
+}
+
+/// The config entries of the newest routing, which are parsed only when they change.
+#[derive(Default)]
+struct EntryCache {
+    source: RoutedMesh,
+    entries: ConfigEntries,
 }
 
 impl Reconciler {
     /// Updates the mesh for as long as the agent runs; the process itself outlives the agent.
-    pub async fn run(
-        mut self,
-        daemon: DaemonClient,
-        servers: ServerClient,
-        routing: watch::Receiver<Option<RoutingSnapshot>>,
-    ) {
-        let is_needed =
-            |desired: &DesiredState| desired.is_complete && (!desired.allocs.is_empty() || daemon.is_running());
-        if self.desired.wait_for(is_needed).await.is_err() {
+    pub async fn run(mut self) {
+        let (was_running, mut cache) = (self.daemon.is_running(), EntryCache::default());
+        if self.wait_until_needed(was_running, &mut cache).await.is_err() {
             return;
         }
-        let (rules_tx, rules) = watch::channel(None);
+        let ((rules_tx, rules), servers) = (watch::channel(None), self.sources.servers.clone());
         // If a server does not support the lookup, the daemon keeps the intentions that it has.
         let on_update = |found: Option<Entries>| {
             let Some(fresh) = found.as_ref().map(parse_intentions) else { return };
@@ -45,100 +83,253 @@ impl Reconciler {
         };
         tokio::select! {
             () = servers.follow(&Lookup::Intentions, on_update) => {}
-            () = self.reconcile(daemon, &servers, routing, rules) => {}
+            _ = self.reconcile(was_running.then(Instant::now), cache, rules) => {}
         }
     }
 
+    async fn wait_until_needed(
+        &mut self,
+        is_running: bool,
+        cache: &mut EntryCache,
+    ) -> Result<(), watch::error::RecvError> {
+        self.members.wait_for(Members::is_complete).await?;
+        let mut is_needed = is_running || self.members.borrow().have_connect_blocks();
+        self.sources.routing.mark_changed();
+        while !is_needed {
+            is_needed = tokio::select! {
+                changed = self.members.changed() => changed.map(|()| self.members.borrow().have_connect_blocks())?,
+                changed = self.sources.routing.changed() => {
+                    changed?;
+                    let routing = self.sources.routing.borrow().clone();
+                    routing.is_some_and(|routing| feed::is_steering(&routing, cache.of(&routing.mesh)))
+                }
+            };
+        }
+        Ok(())
+    }
+
+    /// `adopted_at` is set if an earlier agent has left a process.
     async fn reconcile(
         &mut self,
-        daemon: DaemonClient,
-        servers: &ServerClient,
-        mut routing: watch::Receiver<Option<RoutingSnapshot>>,
+        mut adopted_at: Option<Instant>,
+        mut cache: EntryCache,
         mut rules: watch::Receiver<Option<IntentionList>>,
-    ) {
-        let mut sync = DaemonSync::default();
+    ) -> Result<(), watch::error::RecvError> {
+        let mut link = None;
         loop {
-            let desired = self.desired.borrow_and_update().clone();
-            let inputs = Inputs {
-                destinations: routing.borrow_and_update().as_ref().map(|routing| destinations(&desired, routing)),
-                rules: rules.borrow_and_update().clone(),
+            let mut trust = self.sources.servers.trust_changes();
+            let takeover = match adopted_at {
+                None => Takeover::Fresh,
+                Some(at) if at.elapsed() < EXAMINE_TIMEOUT => Takeover::ExaminingTasks,
+                Some(_) => Takeover::Adopted,
             };
-            let is_settled = match sync.sync(&daemon, servers, &desired, inputs).await {
-                Ok(response) => self.on_status(&desired, response),
+            let current = rules.borrow_and_update().clone();
+            let synced = match self.sync(link.take(), &mut cache, current.as_ref(), takeover).await {
+                Ok(synced) => link.insert(synced),
                 Err(error) => {
-                    let reason = bpf_loader::one_line(&error);
-                    tracing::warn!(reason, "failed to update the service mesh daemon; will retry");
-                    sync = DaemonSync::default();
+                    self.on_failure(&error);
                     sleep(RETRY_INTERVAL).await;
                     continue;
                 }
             };
-            tokio::select! {
-                changed = self.desired.changed() => if changed.is_err() { return },
-                changed = routing.changed() => if changed.is_err() { return },
-                changed = rules.changed() => if changed.is_err() { return },
-                () = sync.closed() => {
-                    tracing::warn!("the service mesh daemon has exited; restarting it");
-                    sync = DaemonSync::default();
-                }
-                () = sleep(if is_settled { POLL_INTERVAL } else { RETRY_INTERVAL }) => {}
+            sleep(UPDATE_INTERVAL_MIN).await;
+            let is_closed = tokio::select! {
+                changed = self.members.changed() => changed.map(|()| false)?,
+                changed = self.sources.routing.changed() => changed.map(|()| false)?,
+                changed = rules.changed() => changed.map(|()| false)?,
+                Some(()) = async { trust.as_mut()?.changed().await.ok() } => false,
+                () = sleep_until(synced.due) => false,
+                () = synced.connection.closed() => true,
+            };
+            if is_closed {
+                tracing::warn!("the service mesh daemon has exited; restarting it");
+                (link, adopted_at) = (None, None);
             }
         }
     }
 
-    /// Returns whether all allocations are ready.
-    fn on_status(&self, desired: &DesiredState, response: Status) -> bool {
-        self.status.send_modify(|status| {
-            status.counts.iter().for_each(|before| log_failures(before, &response.counts));
-            let entries = desired.allocs.iter().filter_map(|(id, entry)| Some((*id, Arc::clone(entry.as_ref()?))));
-            let with_outcome = |(id, entry): (AllocId, Arc<MeshAlloc>)| {
-                let outcome = readiness(id, &entry.listeners, &response);
-                (id, (entry, outcome))
-            };
-            status.outcomes = entries.map(with_outcome).collect();
-            status.counts = Some(response.counts);
+    async fn sync(
+        &mut self,
+        link: Option<Link>,
+        cache: &mut EntryCache,
+        rules: Option<&IntentionList>,
+        takeover: Takeover,
+    ) -> Result<Link, DaemonError> {
+        let mut link = match link {
+            Some(link) => link,
+            None => Link::new(self.daemon.connect().await?),
+        };
+        let (members, routing) =
+            (self.members.borrow_and_update().clone(), self.sources.routing.borrow_and_update().clone());
+        let (node, authorities) = (Arc::clone(&self.sources.node.borrow()), self.sources.servers.ca_pem());
+        let mesh = routing.as_ref().map(|routing| routing.mesh.clone()).unwrap_or_default();
+        let ingress = self.sources.ingress_cgroup.as_ref().filter(|_| mesh.is_used());
+        let (update, is_change) = link.feed.next(&Inputs {
+            node: &node,
+            members: &members,
+            routing: routing.as_ref(),
+            entries: cache.of(&mesh),
+            rules,
+            allocs_dir: &self.sources.allocs_dir,
+            pin_dir: &self.sources.pin_dir,
+            ingress_cgroup: ingress.and_then(|dir| dir.metadata().ok()).map(|dir| dir.ino()),
+            takeover,
         });
-        self.status.borrow().outcomes.values().all(|(_, outcome)| outcome.is_ok())
+        let is_due = link.due <= Instant::now();
+        if !is_change && !is_due && link.authorities == authorities && self.has_outcomes(&members) {
+            return Ok(link);
+        }
+        link.authorities = authorities;
+        let response = link.exchange(update, &self.sources.servers, &members).await?;
+        let problem = node_problem(&link.feed, &members, &response);
+        let is_settled = problem.is_none() && response.requests.is_empty() && takeover != Takeover::ExaminingTasks;
+        let next = Instant::now() + if is_settled { POLL_INTERVAL } else { RETRY_INTERVAL };
+        link.due = if is_due { next } else { link.due.min(next) };
+        let trust = MeshTrust { authorities: link.authorities.clone(), is_renewed: response.requests.is_empty() };
+        self.publish_outcomes(&link.feed, &members, response);
+        let report = self.report(&mesh.policy, problem, is_due).await;
+        self.publish_progress(MeshProgress { report, trust: Some(trust) });
+        Ok(link)
+    }
+
+    fn has_outcomes(&self, members: &Members) -> bool {
+        let status = self.status.borrow();
+        members
+            .joined()
+            .all(|member| status.outcomes.get(&member.alloc.id).is_some_and(|(of, _)| Arc::ptr_eq(of, member)))
+    }
+
+    fn publish_outcomes(&self, feed: &Feed, members: &Members, response: Status) {
+        let outcomes = members.joined().map(|member| {
+            let id = member.alloc.id;
+            (id, (Arc::clone(member), readiness(&id.to_string(), feed, &response)))
+        });
+        let outcomes = outcomes.collect();
+        let status = MeshStatus {
+            outcomes,
+            is_steering: feed.is_steering(),
+            callers: feed.callers(),
+            counts: Some(response.counts),
+            http_events: response.http_events,
+        };
+        if let Some((before, now)) = self.status.borrow().counts.as_ref().zip(status.counts.as_ref()) {
+            log_failures(before, now);
+        }
+        self.status.send_replace(status);
+    }
+
+    /// `None` while the cluster has no rollout. Connections are counted at each step of one, and if `recounts`.
+    async fn report(&self, policy: &MeshPolicy, problem: Option<String>, recounts: bool) -> Option<MeshReport> {
+        let before = policy.is_active().then(|| self.progress.borrow().report.clone().unwrap_or_default())?;
+        let ready = if problem.is_none() { policy.index } else { before.ready };
+        let mut plain_connections = before.plain_connections;
+        if recounts || ready != before.ready {
+            let counted = timeout(COUNT_TIMEOUT, self.sources.data_path.plain_connections()).await;
+            plain_connections = counted.ok().and_then(Result::ok).unwrap_or(plain_connections);
+        }
+        Some(MeshReport { ready, problem: problem.unwrap_or_default(), plain_connections })
+    }
+
+    fn on_failure(&self, error: &DaemonError) {
+        let reason = bpf_loader::one_line(error);
+        tracing::warn!(reason, "failed to update the service mesh daemon; will retry");
+        let before = self.progress.borrow().report.clone().unwrap_or_default();
+        // The next process gets the current authorities, so a rotation need not wait for it.
+        self.publish_progress(MeshProgress { report: Some(MeshReport { problem: reason, ..before }), trust: None });
+    }
+
+    fn publish_progress(&self, progress: MeshProgress) {
+        self.progress.send_if_modified(|current| std::mem::replace(current, progress.clone()) != progress);
     }
 }
 
-/// The instances that may get connections, by upstream.
-fn destinations(desired: &DesiredState, routing: &RoutingSnapshot) -> BTreeMap<String, Vec<Endpoint>> {
-    let entries = desired.allocs.values().flatten();
-    let names: BTreeSet<&String> =
-        entries.flat_map(|entry| &entry.listeners.outbound).map(|one| &one.destination).collect();
-    let instances = |name: &String| {
-        let instances = routing.services.get(name).into_iter().flat_map(|service| &service.instances);
-        let active = instances.filter(|instance| instance.is_active());
-        let endpoints = active.filter_map(|instance| {
-            let address = (instance.address, instance.connect_port?).into();
-            Some(Endpoint { address, weight: instance.weight, datacenter: instance.datacenter.clone() })
-        });
-        endpoints.collect()
-    };
-    names.into_iter().map(|name| (name.clone(), instances(name))).collect()
+impl Link {
+    fn new(connection: DaemonConnection) -> Self {
+        Self {
+            connection,
+            feed: Feed::default(),
+            signer: Signer::default(),
+            authorities: String::new(),
+            due: Instant::now(),
+        }
+    }
+
+    /// Sends the update, and then the certificates that the process asks for.
+    async fn exchange(
+        &mut self,
+        update: Update,
+        servers: &ServerClient,
+        members: &Members,
+    ) -> Result<Status, DaemonError> {
+        let update = Update { authorities: self.authorities.clone(), ..update };
+        let response = self.connection.call(&update).await?;
+        let certificates = self.signer.sign(servers, (members, &self.feed), &response).await;
+        if certificates.is_empty() {
+            return Ok(response);
+        }
+        let allocs = update.allocs.into_keys().map(|key| (key, None)).collect();
+        self.connection
+            .call(&Update { allocs, authorities: update.authorities, certificates, ..Update::default() })
+            .await
+    }
 }
 
-fn readiness(id: AllocId, listeners: &AllocListeners, response: &Status) -> Result<(), JoinError> {
-    if let Some(problem) = response.problems.get(&id.to_string()) {
+impl EntryCache {
+    fn of(&mut self, mesh: &RoutedMesh) -> &ConfigEntries {
+        if (&self.source.entries, &self.source.intentions) != (&mesh.entries, &mesh.intentions) {
+            let (entries, errors) = ConfigEntries::from_mesh(mesh);
+            for error in errors {
+                tracing::warn!(%error, "ignored a config entry; it may be of a newer release");
+            }
+            (self.entries, self.source) = (entries, RoutedMesh { allocs: Default::default(), ..mesh.clone() });
+        }
+        &self.entries
+    }
+}
+
+fn readiness(key: &str, feed: &Feed, response: &Status) -> Result<(), JoinError> {
+    if let Some(problem) = response.problems.get(key) {
         return Err(JoinError::Listeners(problem.clone()));
     }
     if !response.has_rules {
         return Err(JoinError::NoIntentions);
     }
-    let inbound = listeners.inbound.iter().map(|one| &one.service);
-    let mut services = inbound.chain(listeners.outbound.iter().map(|one| &one.service));
-    match services.find(|service| response.uncertified.contains(service)) {
-        Some(service) => Err(JoinError::NoCertificate(service.clone())),
+    // Tunnels to it, and the connections of a task in the node's network, arrive at the node's listeners.
+    let listeners = feed.listeners(key);
+    if let Some(problem) =
+        response.problems.get(connect::HOST).filter(|_| listeners.is_some_and(|own| !own.identities.is_empty()))
+    {
+        return Err(JoinError::Listeners(problem.clone()));
+    }
+    match listeners.into_iter().flat_map(identities_of).find(|identity| response.uncertified.contains(identity)) {
+        Some(identity) => Err(JoinError::NoCertificate(identity.clone())),
         None => Ok(()),
     }
 }
 
+/// Why some connection from or to this node could not be encrypted now.
+fn node_problem(feed: &Feed, members: &Members, response: &Status) -> Option<String> {
+    if let Some((key, problem)) = response.problems.iter().next() {
+        return Some(if key == connect::HOST { problem.clone() } else { format!("allocation {key}: {problem}") });
+    }
+    if let Some(identity) = response.uncertified.first() {
+        return Some(format!("no server has signed a certificate for `{identity}` yet"));
+    }
+    if let Some(id) = members.pending().filter(|_| feed.is_steering()) {
+        return Some(format!("allocation {id} is not set up again yet"));
+    }
+    let is_waiting = !response.has_rules || feed.is_steering() && !feed.has_tunnel_listener();
+    is_waiting.then(|| "it is setting up its listeners".to_owned())
+}
+
 /// Logs connections that were denied or failed since the last status, once for each pair of services.
 fn log_failures(before: &[ConnectionStats], now: &[ConnectionStats]) {
-    let sides = |count: &ConnectionStats| (count.source.clone(), count.destination.clone(), count.outbound);
+    fn sides(count: &ConnectionStats) -> (&str, &str, bool) {
+        (&count.source, &count.destination, count.outbound)
+    }
+    let before: std::collections::BTreeMap<_, _> = before.iter().map(|count| (sides(count), count)).collect();
     for count in now {
-        let previous = before.iter().find(|previous| sides(previous) == sides(count));
+        let previous = before.get(&sides(count)).copied();
         let since = |of: fn(&ConnectionStats) -> u64| of(count).saturating_sub(previous.map_or(0, of));
         let (denied, failed) = (since(|count| count.denied), since(|count| count.failed));
         let ConnectionStats { source, destination, reason, .. } = count;
@@ -149,82 +340,4 @@ fn log_failures(before: &[ConnectionStats], now: &[ConnectionStats]) {
             tracing::warn!(source, destination, failed, reason, "connections between services failed");
         }
     }
-}
-
-struct Inputs {
-    destinations: Option<BTreeMap<String, Vec<Endpoint>>>,
-    rules: Option<IntentionList>,
-}
-
-/// The connection to the mesh process, with what was sent over it.
-#[derive(Default)]
-struct DaemonSync {
-    connection: Option<DaemonConnection>,
-    destinations: Option<BTreeMap<String, Vec<Endpoint>>>,
-    rules: Option<IntentionList>,
-}
-
-impl DaemonSync {
-    async fn sync(
-        &mut self,
-        daemon: &DaemonClient,
-        servers: &ServerClient,
-        desired: &DesiredState,
-        inputs: Inputs,
-    ) -> Result<Status, DaemonError> {
-        let connection = match &mut self.connection {
-            Some(connection) => connection,
-            None => self.connection.insert(daemon.connect().await?),
-        };
-        let listeners = |(id, entry): (&AllocId, &Option<Arc<MeshAlloc>>)| {
-            (id.to_string(), entry.as_ref().map(|entry| entry.listeners.clone()))
-        };
-        let mut update = Update {
-            allocs: desired.allocs.iter().map(listeners).collect(),
-            destinations: inputs.destinations.clone().filter(|_| inputs.destinations != self.destinations),
-            rules: inputs.rules.clone().filter(|_| inputs.rules != self.rules),
-            authorities: servers.ca_pem(),
-            certificates: BTreeMap::new(),
-        };
-        let response = connection.call(&update).await?;
-        (self.destinations, self.rules) = (inputs.destinations, inputs.rules);
-        update.certificates = sign_certificates(servers, desired, &response).await;
-        if update.certificates.is_empty() {
-            return Ok(response);
-        }
-        (update.destinations, update.rules) = (None, None);
-        connection.call(&update).await
-    }
-
-    async fn closed(&self) {
-        match &self.connection {
-            Some(connection) => connection.closed().await,
-            None => std::future::pending().await,
-        }
-    }
-}
-
-/// Has the servers sign the requested certificates. Those that fail are requested again.
-async fn sign_certificates(
-    servers: &ServerClient,
-    desired: &DesiredState,
-    response: &Status,
-) -> BTreeMap<String, String> {
-    let signed = response.requests.iter().map(|(service, request)| async move {
-        let (namespace, name) = namespace::split(service);
-        let runs_service = |entry: &&Arc<MeshAlloc>| {
-            let alloc = &entry.alloc;
-            let mut connected = alloc.task_group().into_iter().flat_map(TaskGroup::connect_services);
-            alloc.job_id().namespace() == namespace && connected.any(|(service, ..)| service.name == name)
-        };
-        let entry = desired.allocs.values().flatten().find(runs_service)?;
-        match servers.sign_service_certificate(entry.alloc.id, name, request).await {
-            Ok(certificate) => Some((service.clone(), certificate)),
-            Err(error) => {
-                tracing::warn!(service, %error, "failed to get a service certificate signed; will retry");
-                None
-            }
-        }
-    });
-    join_all(signed).await.into_iter().flatten().collect()
 }

@@ -8,12 +8,12 @@ use crate::allocs::AllocSnapshot;
 use crate::cluster::SessionStatus;
 use crate::http::ApiState;
 use crate::http::authz::{Caller, Resource};
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::Request;
-use axum::http::header;
-use consul_api::{AgentServiceHealth, CatalogNode, HealthCheck, InstanceDetails, Service};
+use axum::http::{Method, StatusCode, header};
+use consul_api::{AgentServiceHealth, CatalogNode, HealthCheck, InstanceDetails, Service, Style};
 use http_util::HttpError;
-use model::{Allocation, Health, Instance, Node, NodeService, Registrations, RoutingSnapshot};
+use model::{Allocation, Health, Index, Instance, Node, NodeService, Registrations, RoutingSnapshot};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,10 +43,10 @@ impl LocalCatalog {
         let mut catalog = Self::of_allocs(agent, &node, caller.and_then(Caller::secret)).await;
         let Registrations { services, checks } = agent.registry.select(is_wanted);
         if !checks.is_empty() && agent.authorizer.can_read(caller, Resource::Node(node.id)).await? {
-            catalog.add_checks(checks.iter().map(|check| HealthCheck::from_node_check(&node.name, check)));
+            catalog.add_checks(checks.iter().map(|check| registered_check(agent, &node, check)));
         }
         for service in agent.authorizer.filter_readable(caller, services).await? {
-            catalog.add_registered(&node, &service, agent.registry.enables_tag_override(&service.id));
+            catalog.add_registered(agent, &node, &service);
         }
         Ok(catalog)
     }
@@ -92,8 +92,10 @@ impl LocalCatalog {
     /// Empty while no server can be reached.
     async fn from_servers(agent: &ApiState, node: &Node, secret: Option<&str>) -> Self {
         let (of_node, of_checks) = (format!("/v1/catalog/node/{}", node.id), format!("/v1/health/node/{}", node.id));
-        let CatalogNode { mut services, .. } = get_from_servers(agent, secret, &of_node).await.unwrap_or_default();
-        let checks: Vec<HealthCheck> = get_from_servers(agent, secret, &of_checks).await.unwrap_or_default();
+        let services = get_from_servers(agent, secret, &of_node).await.and_then(|reply| reply.json());
+        let checks = get_from_servers(agent, secret, &of_checks).await.and_then(|reply| reply.json());
+        let (CatalogNode { mut services, .. }, checks): (_, Vec<HealthCheck>) =
+            (services.unwrap_or_default(), checks.unwrap_or_default());
         services.retain(|id, _| id.starts_with(ALLOC_SERVICE_PREFIX));
         let mut catalog = Self { services, ..Self::default() };
         catalog.add_checks(checks.into_iter().filter(|check| check.service_id.starts_with(ALLOC_SERVICE_PREFIX)));
@@ -106,7 +108,7 @@ impl LocalCatalog {
         let tagged_addresses = declared.map(|service| alloc.tagged_addresses(node, service, instance));
         let details = InstanceDetails {
             id: instance.id(),
-            datacenter: &node.datacenter,
+            datacenter: node.consul_datacenter(),
             weights: declared.map(|service| service.weights).unwrap_or_default(),
             tagged_addresses: tagged_addresses.unwrap_or_default(),
             vip: Some(vip),
@@ -117,11 +119,12 @@ impl LocalCatalog {
         }
     }
 
-    fn add_registered(&mut self, node: &Node, registered: &NodeService, enable_tag_override: bool) {
-        let checks = registered.checks.iter().map(|check| HealthCheck::from_node_check(&node.name, check));
+    fn add_registered(&mut self, agent: &ApiState, node: &Node, registered: &NodeService) {
+        let checks = registered.checks.iter().map(|check| registered_check(agent, node, check));
         self.add_checks(checks.map(|check| check.for_service(&registered.id, &registered.service, &registered.tags)));
-        let service = Service::from_node_service(registered, &node.datacenter, node.address);
-        self.services.insert(registered.id.clone(), Service { enable_tag_override, ..service });
+        let style = Style::of(agent.config.compatibility_mode);
+        let service = Service::from_node_service(registered, node.consul_datacenter(), node.address, style);
+        self.services.insert(registered.id.clone(), service);
     }
 
     fn add_checks(&mut self, checks: impl IntoIterator<Item = HealthCheck>) {
@@ -129,25 +132,56 @@ impl LocalCatalog {
     }
 }
 
-/// Fetches one of Consul's paths from a server. `None` if that fails for any reason.
-async fn get_from_servers<T: DeserializeOwned>(agent: &ApiState, secret: Option<&str>, path: &str) -> Option<T> {
+/// As in Consul, an agent's own checks have the index 0.
+fn registered_check(agent: &ApiState, node: &Node, check: &model::NodeCheck) -> HealthCheck {
+    let (interval, timeout) = agent.registry.check_times(&check.id);
+    HealthCheck { interval, timeout, ..HealthCheck::from_node_check(&node.name, check) }.in_catalog(Index(0))
+}
+
+pub(super) struct ServerReply {
+    pub status: StatusCode,
+    /// 0 if it has none.
+    pub index: u64,
+    pub body: Bytes,
+}
+
+impl ServerReply {
+    pub fn json<T: DeserializeOwned>(&self) -> Option<T> {
+        serde_json::from_slice(&self.body).ok()
+    }
+}
+
+/// Fetches one of Consul's paths from a server. `None` if none answers.
+pub(super) async fn get_from_servers(agent: &ApiState, secret: Option<&str>, path: &str) -> Option<ServerReply> {
+    send_to_servers(agent, Method::GET, secret, path, Body::empty()).await
+}
+
+pub(super) async fn send_to_servers(
+    agent: &ApiState,
+    method: Method,
+    secret: Option<&str>,
+    path: &str,
+    body: Body,
+) -> Option<ServerReply> {
     // Without a session, the request would only time out.
     agent.session.borrow().connected_to?;
-    let mut request = Request::builder().uri(format!("{PREFIX}{path}")).header(header::HOST, "servers");
+    let mut request = Request::builder().method(method).uri(format!("{PREFIX}{path}")).header(header::HOST, "servers");
     if let Some(secret) = secret {
         request = request.header("x-consul-token", secret);
     }
-    let request = request.body(Body::empty()).ok()?;
+    let request = request.body(body).ok()?;
     let response = http_util::forward(agent.servers.open_http_stream().await.ok()?, request).await.ok()?;
+    let index = response.headers().get("x-consul-index").and_then(|index| index.to_str().ok()?.parse().ok());
+    let status = response.status();
     let body = axum::body::to_bytes(response.into_body(), RESPONSE_BYTES_MAX).await.ok()?;
-    serde_json::from_slice(&body).ok()
+    Some(ServerReply { status, index: index.unwrap_or_default(), body })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::allocs::fixtures::{allocation_of, job, service, task};
-    use model::{AllocId, AllocUpdate, CheckState, ClientStatus, Index, InstanceNetwork, RoutedService, Timestamp};
+    use model::{AllocId, AllocUpdate, CheckState, ClientStatus, InstanceNetwork, RoutedService, Timestamp};
     use serde_json::json;
     use std::sync::Arc;
 

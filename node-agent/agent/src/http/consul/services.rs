@@ -8,13 +8,14 @@ use crate::registry::{RegistryError, Subject, check_service_address};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Extension, Path, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bpf_loader::one_line;
-use consul_api::{AgentServiceHealth, CheckRegistration, CheckUpdate, Service, ServiceRegistration, parse_status};
-use http_util::{Filter, HttpError, Offload, WAIT_MAX, read_body};
+use consul_api::{AgentServiceHealth, CheckRegistration, CheckUpdate, Service, parse_status};
+use http_util::{Filter, HttpError, Offload, WAIT_MAX, parse_bool, read_body};
 use model::Health;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Map;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -24,6 +25,7 @@ use tokio::time::{Instant, timeout_at};
 type Shared = State<ApiState>;
 type MaybeCaller = Option<Extension<Caller>>;
 
+const REASON_HEADER: &str = "x-consul-reason";
 /// How often a blocking query looks for changes in the services of allocations.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -38,6 +40,10 @@ impl From<RegistryError> for HttpError {
     }
 }
 
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpError> {
+    read_body(body).map_err(|error| HttpError::bad_request(format!("Request decode failed: {}", error.text())))
+}
+
 /// Consul's response to a successful request without a result: 200 with an empty body.
 fn empty_ok() -> HttpResult {
     Ok(StatusCode::OK.into_response())
@@ -49,13 +55,25 @@ pub(in crate::http) async fn register(
     params: QueryParams,
     body: Bytes,
 ) -> HttpResult {
-    let request: ServiceRegistration = read_body(&body)?;
-    for subject in agent.registry.affected_subjects(&request)? {
-        authorize_write(&agent, caller.clone(), &subject).await?;
+    let replace_checks = params.flag("replace-existing-checks", false)?;
+    let requests = agent.registry.with_sidecar(decode(&body)?)?;
+    for request in &requests {
+        for subject in agent.registry.affected_subjects(request)? {
+            authorize_write(&agent, caller.clone(), &subject).await?;
+        }
     }
-    let resolved = agent.registry.resolve_address(request).await?;
-    check_service_address(&agent.servers, &resolved.request.address).await?;
-    agent.registry.register(resolved, params.flag("replace-existing-checks", false)?).await?;
+    let mut registrations = Vec::new();
+    for request in requests {
+        let resolved = agent.registry.resolve_address(request).await?;
+        // Consul accepts any address. The servers list one that they cannot route to, and leave it at that.
+        if !agent.config.compatibility_mode {
+            check_service_address(&agent.servers, &resolved.request.address).await?;
+        }
+        registrations.push(resolved);
+    }
+    for resolved in registrations {
+        agent.registry.register(resolved, replace_checks).await?;
+    }
     empty_ok()
 }
 
@@ -77,7 +95,7 @@ pub(in crate::http) async fn maintenance(
     params: QueryParams,
 ) -> HttpResult {
     reject_alloc_service(&agent, &id)?;
-    let reason = maintenance_reason(&params)?;
+    let reason = maintenance_reason(&agent, &params, "service")?;
     authorize_write(&agent, caller, &Some(agent.registry.service_name(&id)?)).await?;
     agent.registry.set_service_maintenance(&id, reason).await?;
     empty_ok()
@@ -88,23 +106,30 @@ pub(in crate::http) async fn node_maintenance(
     caller: MaybeCaller,
     params: QueryParams,
 ) -> HttpResult {
-    let reason = maintenance_reason(&params)?;
+    let reason = maintenance_reason(&agent, &params, "node")?;
     authorize_write(&agent, caller, &None).await?;
     agent.registry.set_node_maintenance(reason).await?;
     empty_ok()
 }
 
 /// The reason for maintenance mode; `None` if the request ends it.
-fn maintenance_reason(params: &QueryParams) -> Result<Option<String>, HttpError> {
-    if params.get("enable").is_none() {
-        return Err(HttpError::bad_request("Missing value for enable"));
-    }
-    let reason = params.get("reason").unwrap_or("no reason given").to_owned();
-    Ok(params.flag("enable", true)?.then_some(reason))
+fn maintenance_reason(agent: &ApiState, params: &QueryParams, what: &str) -> Result<Option<String>, HttpError> {
+    let text = params.get("enable").ok_or_else(|| HttpError::bad_request("Missing value for enable"))?;
+    let invalid = || HttpError::bad_request(format!("Invalid value for enable: {text:?}; expected true or false"));
+    let reason = match params.get("reason") {
+        Some(reason) => reason.to_owned(),
+        None if agent.config.compatibility_mode => {
+            format!(
+                "Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message."
+            )
+        }
+        None => "no reason given".to_owned(),
+    };
+    Ok(parse_bool(text).ok_or_else(invalid)?.then_some(reason))
 }
 
 pub(in crate::http) async fn register_check(State(agent): Shared, caller: MaybeCaller, body: Bytes) -> HttpResult {
-    let request: CheckRegistration = read_body(&body)?;
+    let request: CheckRegistration = decode(&body)?;
     let subject = match request.service_id.as_str() {
         "" => None,
         id => Some(agent.registry.service_name(id)?),
@@ -157,8 +182,10 @@ pub(in crate::http) async fn fail(
 }
 
 pub(in crate::http) async fn update(agent: Shared, caller: MaybeCaller, id: Path<String>, body: Bytes) -> HttpResult {
-    let CheckUpdate { status, output } = read_body(&body)?;
-    let health = parse_status(&status).map_err(|error| HttpError::bad_request(error.to_string()))?;
+    let CheckUpdate { status, output } = decode(&body)?;
+    let invalid =
+        |_| HttpError::bad_request(format!("Invalid check status: '{status}'; expected passing, warning or critical"));
+    let health = parse_status(&status).map_err(invalid)?;
     update_ttl_check(agent, caller, id, health, &output).await
 }
 
@@ -246,9 +273,9 @@ pub(in crate::http) async fn read(
     }
 }
 
-fn wait(params: &QueryParams) -> Result<Duration, HttpError> {
+pub(super) fn wait(params: &QueryParams) -> Result<Duration, HttpError> {
     let Some(text) = params.get("wait") else { return Ok(WAIT_MAX) };
-    let invalid = || HttpError::bad_request(format!("invalid wait `{text}`: expected a duration such as 10s"));
+    let invalid = || HttpError::bad_request(format!("Invalid wait time `{text}`: expected a duration such as 10s"));
     usertext::scalar::duration(text).map(|wait| wait.min(WAIT_MAX)).map_err(|_| invalid())
 }
 
@@ -263,10 +290,18 @@ pub(in crate::http) async fn health_by_id(
     caller: MaybeCaller,
     Path(id): Path<String>,
     params: QueryParams,
+    headers: HeaderMap,
 ) -> HttpResult {
     let health = LocalCatalog::collect(&agent, caller.as_deref(), |service| service.id == id).await?.health(&id);
-    let health = health.ok_or_else(|| HttpError::not_found(format!("ServiceId {id} not found")))?;
-    Ok(health_response(&health, &health, &params))
+    match (health, wants_text(&params, &headers)) {
+        (Some(health), true) => Ok(health_response(&health, health.aggregated_status.clone())),
+        (Some(health), false) => Ok(health_response(&health, Json(&health))),
+        (None, false) if agent.config.compatibility_mode => {
+            let body = serde_json::json!({ "AggregatedStatus": "critical", "Service": null, "Checks": null });
+            Ok((StatusCode::NOT_FOUND, [(REASON_HEADER, "not found")], Json(body)).into_response())
+        }
+        (None, _) => Err(HttpError::not_found(format!("ServiceId {id} not found"))),
+    }
 }
 
 /// Returns the health of a service by name: the worst status of its instances on this node.
@@ -275,21 +310,28 @@ pub(in crate::http) async fn health_by_name(
     caller: MaybeCaller,
     Path(name): Path<String>,
     params: QueryParams,
+    headers: HeaderMap,
 ) -> HttpResult {
     let catalog = LocalCatalog::collect(&agent, caller.as_deref(), |service| service.service == name).await?;
     let named = catalog.services.iter().filter(|(_, service)| service.service == name);
     let instances: Vec<AgentServiceHealth> = named.filter_map(|(id, _)| catalog.health(id)).collect();
-    let worst = instances.iter().max_by_key(|health| http_status(health));
-    let worst = worst.ok_or_else(|| HttpError::not_found(format!("ServiceName {name} not found")))?;
-    Ok(health_response(worst, &instances, &params))
+    match (instances.iter().max_by_key(|health| http_status(health)), wants_text(&params, &headers)) {
+        (Some(worst), true) => Ok(health_response(worst, worst.aggregated_status.clone())),
+        (Some(worst), false) => Ok(health_response(worst, Json(&instances))),
+        (None, false) if agent.config.compatibility_mode => {
+            Ok((StatusCode::NOT_FOUND, [(REASON_HEADER, "not found")], Json(&instances)).into_response())
+        }
+        (None, _) => Err(HttpError::not_found(format!("ServiceName {name} Not Found"))),
+    }
 }
 
-/// Load balancers use only the HTTP status, or request a single word with `?format=text`.
-fn health_response(worst: &AgentServiceHealth, body: &impl Serialize, params: &QueryParams) -> Response {
-    match params.get("format") {
-        Some("text") => (http_status(worst), worst.aggregated_status.clone()).into_response(),
-        _ => (http_status(worst), Json(body)).into_response(),
-    }
+fn health_response(worst: &AgentServiceHealth, body: impl IntoResponse) -> Response {
+    (http_status(worst), [(REASON_HEADER, worst.aggregated_status.clone())], body).into_response()
+}
+
+/// Load balancers use only the HTTP status, or request a single word.
+fn wants_text(params: &QueryParams, headers: &HeaderMap) -> bool {
+    params.get("format") == Some("text") || headers.get(header::ACCEPT).is_some_and(|accepted| accepted == "text/plain")
 }
 
 fn http_status(health: &AgentServiceHealth) -> StatusCode {

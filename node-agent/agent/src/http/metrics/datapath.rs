@@ -120,6 +120,7 @@ pub(super) mod tests {
             proto: "tcp".to_owned(),
             weight: 1,
             state: "active".to_owned(),
+            reason: String::new(),
             ring_share: 0.5,
             packets: 0,
             bytes: 0,

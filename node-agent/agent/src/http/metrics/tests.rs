@@ -9,7 +9,7 @@ use nomad_api::routes::{RouteReport, RouteService, TableFill};
 use std::collections::BTreeSet;
 
 /// All families under their headings, with every label that they can have.
-fn sections() -> [(&'static str, Vec<Family>); 7] {
+fn sections() -> [(&'static str, Vec<Family>); 11] {
     let service = RouteService { backends: vec![datapath::tests::backend("a1", "")], ..RouteService::default() };
     let report = RouteReport {
         services: vec![service],
@@ -25,9 +25,16 @@ fn sections() -> [(&'static str, Vec<Family>); 7] {
     [
         ("Data path", datapath::families(&report)),
         ("Ingress", ingress::metric_families(&[("web".to_owned(), route)].into())),
+        ("Spans of the ingress", ingress::SpanReport::default().metric_families()),
         ("Certificates of the ingress", certificates.metric_families()),
         ("DNS", resolver::Stats::default().metric_families()),
         ("Service mesh", connect::metric_families(&[connect::ConnectionStats::default()])),
+        ("HTTP in the service mesh", {
+            let events = connect::HttpEvents([(String::new(), [(String::new(), 1)].into())].into());
+            events.metric_family().into_iter().collect()
+        }),
+        ("Log sinks", log_shipper::metric_families(&[("loki".to_owned(), Default::default())].into())),
+        ("Traffic of services", crate::traffic::TrafficTotals::example().metric_families()),
         ("Tasks", of_tasks),
         ("Node", of_node),
     ]
@@ -54,7 +61,8 @@ fn the_reference_is_up_to_date() {
          `/v1/metrics?format=prometheus` serves these in Prometheus's text format, and `/v1/metrics` in Nomad's JSON\n\
          format, in which names that begin with `nomad` have dots. The `telemetry` block of the configuration enables\n\
          the metrics of tasks and of the node, and sets their label `host`. Only tasks of dispatched and periodic jobs\n\
-         have `parent_id`, and `dispatch_id` or `periodic_id`. Servers have [other metrics](metrics-server.md).\n\n\
+         have `parent_id`, and `dispatch_id` or `periodic_id`. Servers have [other metrics](metrics-server.md). A type that\n\
+         contradicts its name is [written as `untyped`](../monitoring.md#names-and-promtool).\n\n\
          {}## Packet reasons\n\n\
          The labels of `meshctl_route_reasons_total`.\n\n\
          | kind | description |\n|---|---|\n{kinds}\n\

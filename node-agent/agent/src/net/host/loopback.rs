@@ -31,7 +31,9 @@ pub fn use_overlay_address(routing: &mut RoutingSnapshot, node: NodeId) -> BTree
 
 /// Returns the instance's new address if it has to be forwarded to a program on the node.
 fn readdress(instance: &mut Instance, overlay_address: Ipv4Addr) -> Option<SocketAddrV4> {
-    if let Some(advertised) = instance.advertised_addr.as_mut().filter(|at| at.ip() == Ipv4Addr::LOCALHOST) {
+    if let Some(model::Advertised::Address(advertised)) = &mut instance.advertised_addr
+        && advertised.ip() == Ipv4Addr::LOCALHOST
+    {
         advertised.set_ip(overlay_address.into());
     }
     if instance.address != Ipv4Addr::LOCALHOST {

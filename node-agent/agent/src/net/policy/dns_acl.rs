@@ -1,5 +1,5 @@
-//! Which names DNS reveals. DNS queries carry no token, so the policy for anonymous access applies.
-//! Without such a policy all names are public, because tasks use them to find each other.
+//! Which names DNS reveals. DNS queries carry no token, so the agent's token for DNS applies, or else the rules for
+//! anonymous access. The servers decide, and send the texts of the policies.
 
 use crate::cluster::client::{Entries, Lookup, ServerClient};
 use acl::{Acl, Kind, Permission, Verb};
@@ -18,19 +18,42 @@ pub enum DnsAcl {
     Policy(Acl),
 }
 
-/// Watches the servers' policy for anonymous access.
-pub async fn watch_dns_acl(servers: ServerClient, names: watch::Sender<Option<DnsAcl>>) {
+/// Watches the rules of the current token.
+pub async fn watch_dns_acl(
+    servers: ServerClient,
+    mut token: watch::Receiver<Option<String>>,
+    names: watch::Sender<Option<DnsAcl>>,
+) {
     let on_update = |found: Option<Entries>| {
-        let rules = found.and_then(|mut entries| entries.remove("rules"));
-        let fresh = Some(rules.map_or(DnsAcl::AllowAll, |rules| DnsAcl::Policy(parse_policy(&rules))));
+        let fresh = Some(found.map_or(DnsAcl::AllowAll, |entries| DnsAcl::Policy(parse_rules(&entries))));
         names.send_if_modified(|current| std::mem::replace(current, fresh.clone()) != fresh);
     };
-    servers.follow(&Lookup::Anonymous, on_update).await;
+    loop {
+        let lookup = Lookup::DnsRules(token.borrow_and_update().clone());
+        tokio::select! {
+            () = servers.follow(&lookup, on_update) => return,
+            Ok(()) = token.changed() => {}
+        }
+    }
 }
 
-/// Parses the policy. One that cannot be read allows nothing, because it could contain a denial.
-fn parse_policy(rules: &[u8]) -> Acl {
-    acl::parse_policy(&String::from_utf8_lossy(rules)).unwrap_or_default()
+/// Merges the policies. If one cannot be read, nothing is allowed, because it could contain a denial.
+fn parse_rules(entries: &Entries) -> Acl {
+    let mut rights = Acl::default();
+    for (key, text) in entries {
+        let text = String::from_utf8_lossy(text);
+        let part = match key.split('/').next() {
+            Some("default") => {
+                rights = rights.allowing_by_default();
+                continue;
+            }
+            Some("consul") => acl::parse_consul_rules(&text),
+            _ => acl::parse_policy(&text),
+        };
+        let Ok(part) = part else { return Acl::default() };
+        rights.add(part);
+    }
+    rights
 }
 
 impl DnsAcl {
@@ -40,6 +63,7 @@ impl DnsAcl {
             rights.may(Permission::Service { namespace: model::namespace::split(name).0, name, verb: Verb::Read })
         };
         let services = routing.services.iter().filter(|(name, _)| may(name));
+        let servers = if may(model::service::builtin::CONSUL) { Arc::clone(&routing.servers) } else { Arc::default() };
         let may = |name: &str| rights.may(Permission::Resource { kind: Kind::Node, name, verb: Verb::Read });
         let nodes = routing.nodes.iter().filter(|node| may(&node.name));
         let external_nodes = routing.external_nodes.iter().filter(|(name, _)| may(name));
@@ -47,6 +71,7 @@ impl DnsAcl {
             external_nodes: external_nodes.map(|(name, node)| (name.clone(), Arc::clone(node))).collect(),
             services: services.map(|(name, service)| (name.clone(), Arc::clone(service))).collect(),
             nodes: nodes.cloned().collect(),
+            servers,
             ..routing.clone()
         })
     }
@@ -56,6 +81,10 @@ impl DnsAcl {
 mod tests {
     use super::*;
     use model::RoutedService;
+
+    fn parse_policy(rules: &[u8]) -> Acl {
+        parse_rules(&[("rules".to_owned(), rules.to_vec())].into())
+    }
 
     #[test]
     fn external_nodes_need_the_right_to_read_nodes() {
@@ -67,6 +96,7 @@ mod tests {
             tagged_addresses: Default::default(),
             created_at_index: model::Index(1),
             modified_at_index: model::Index(1),
+            id: String::new(),
         };
         let external_nodes = ["db", "web"].into_iter().map(|name| (name.to_owned(), Arc::new(node(name)))).collect();
         let routing = RoutingSnapshot { external_nodes, ..RoutingSnapshot::default() };
@@ -83,5 +113,8 @@ mod tests {
         assert_eq!(names(DnsAcl::AllowAll), ["db", "web"]);
         assert_eq!(names(DnsAcl::Policy(parse_policy(b"service_prefix \"w\" { policy = \"read\" }"))), ["web"]);
         assert!(names(DnsAcl::Policy(parse_policy(b"servce"))).is_empty());
+        let entries = [("consul/0", "service \"db\" { policy = \"deny\" }"), ("default", "allow"), ("rules", "")];
+        let entries = entries.map(|(key, text)| (key.to_owned(), text.as_bytes().to_vec())).into();
+        assert_eq!(names(DnsAcl::Policy(parse_rules(&entries))), ["web"]);
     }
 }

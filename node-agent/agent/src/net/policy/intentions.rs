@@ -9,14 +9,15 @@ use tokio::sync::watch;
 /// `None` until a server has sent them.
 pub type IntentionsWatch = watch::Receiver<Option<Arc<ConnectRules>>>;
 
-/// Watches the servers' intentions from the moment that some service wants them enforced.
+/// Watches the servers' intentions from the moment that some service wants them enforced, or the mesh is used.
 pub async fn watch_intentions(
     servers: ServerClient,
     mut routing: watch::Receiver<Option<RoutingSnapshot>>,
     rules: watch::Sender<Option<Arc<ConnectRules>>>,
 ) {
-    let is_needed =
-        |routing: &Option<RoutingSnapshot>| routing.as_ref().is_some_and(|routing| !routing.allocs.is_empty());
+    let is_needed = |routing: &Option<RoutingSnapshot>| {
+        routing.as_ref().is_some_and(|routing| !routing.allocs.is_empty() || routing.mesh.is_used())
+    };
     if routing.wait_for(is_needed).await.is_err() {
         return;
     }

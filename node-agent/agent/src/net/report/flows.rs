@@ -46,6 +46,7 @@ fn to_route_flow(context: &AddressContext<'_>, key: &FlowKey, flow: &Flow) -> Ro
     let entered_here = is_external || flow.entry.is_zero() || v4(flow.entry) == own;
     RouteFlow {
         proto: if key.proto == Proto::Udp.number() { "udp" } else { "tcp" }.to_owned(),
+        service: String::new(),
         client: client.map(IpAddr::V4).or(seen.map(|seen| (*seen.client.ip()).into())),
         client_port: flow.original_port.get(),
         seen_port: port(key.client_port.get(), seen.map_or(flow.original_port.get(), |seen| seen.client.port())),

@@ -2,6 +2,7 @@
 
 pub mod events;
 pub mod flows;
+pub mod mesh_trace;
 pub mod routes;
 pub mod socket_lb;
 pub mod trace;

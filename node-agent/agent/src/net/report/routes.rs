@@ -34,11 +34,8 @@ pub fn report(
         services,
         drops: counters.drops.iter().map(named).collect(),
         drop_kinds: counters.drops.keys().map(kind).collect(),
-        notices: Vec::new(),
-        uplink_mode: String::new(),
-        certificates: Vec::new(),
-        ingress: Default::default(),
         tables,
+        ..routes::RouteReport::default()
     }
 }
 
@@ -97,8 +94,8 @@ fn report_service(service: &ServiceRoutes, compilation: &Compilation, counters: 
         frontends: compilation.frontends_of(service).map(report_frontend).collect(),
         backends: service.backends.iter().map(backend).collect(),
         resets: frontends.into_iter().map(counters.resets).sum(),
-        http: Vec::new(),
         problems: problems_of(&compilation.problems, &service.name),
+        ..routes::RouteService::default()
     }
 }
 
@@ -135,6 +132,7 @@ fn report_backend(
         proto: backend.proto.as_str().to_owned(),
         weight: backend.weight,
         state: backend.state.as_str().to_owned(),
+        reason: String::new(),
         ring_share: service.ring_share(backend, compilation.image()),
         packets: counted.packets,
         bytes: counted.bytes,

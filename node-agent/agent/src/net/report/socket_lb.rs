@@ -109,6 +109,7 @@ fn merge(
 fn to_route_flow(socket: &SocketLbConnection, surrogates: &Surrogates) -> RouteFlow {
     RouteFlow {
         proto: "tcp".to_owned(),
+        service: String::new(),
         client: Some(socket.client.ip()),
         client_port: socket.client.port(),
         seen_port: socket.client.port(),
@@ -138,6 +139,7 @@ mod tests {
             proto: "tcp".to_owned(),
             weight: 1,
             state: "active".to_owned(),
+            reason: String::new(),
             ring_share: 0.5,
             packets: *packets,
             bytes: packets * 100,

@@ -1,9 +1,10 @@
 //! `meshctl route trace`: explains step by step what the kernel program would do with a packet.
 
 use crate::datapath::NetError;
-use bpf_loader::{Reason, Simulation, TraceAction, TraceQuery as TestPacket};
+use bpf_loader::{Reason, ReasonKind, Simulation, TraceAction, TraceQuery as TestPacket};
 use dataplane::{Compilation, MapImage, Observed, Proto, explain, is_refused};
 use nomad_api::routes::{TraceQuery, TraceReport, TraceStep};
+use std::net::SocketAddr;
 
 /// Translates the request for the kernel; unsupported protocols are refused by name.
 pub fn test_packet(query: &TraceQuery) -> Result<TestPacket, NetError> {
@@ -46,7 +47,15 @@ pub fn report(
         steps: tracer.steps(),
         verdict: tracer.verdict(),
         side_effects: "none: the loaded program ran on this node's maps, with copies of the flow tables".to_owned(),
+        mesh: None,
     }
+}
+
+/// The address that the packet is for after load balancing. `None` if its source may not reach the frontend.
+pub fn target(query: &TraceQuery, packet: &TestPacket, run: &Simulation, image: &MapImage) -> Option<SocketAddr> {
+    let tracer = Tracer { packet, proto: proto(query).ok()?, run, image, compilation: None };
+    let backend = || dataplane::trace::backend(&tracer.observed(), image).unwrap_or(packet.dst);
+    (!run.reasons.contains(&Reason::SourceDenied)).then(backend)
 }
 
 struct Tracer<'a> {
@@ -115,8 +124,28 @@ impl Tracer<'_> {
             (TraceAction::Transmitted, None) => format!("sent out of the uplink: {ends}"),
             (TraceAction::Redirected, _) => format!("delivered to the allocation: {ends}"),
             (TraceAction::ToStack, _) => format!("passed to this node's network stack: {ends}"),
-            (TraceAction::Dropped, _) => "dropped".to_owned(),
+            (TraceAction::Dropped, _) => dropped(&self.run.reasons),
             (TraceAction::Aborted, _) => "the program failed: please report this".to_owned(),
         }
+    }
+}
+
+/// The verdict for a dropped packet, with its cause.
+fn dropped(counted: &[Reason]) -> String {
+    let cause = counted.iter().find(|reason| matches!(reason.kind(), ReasonKind::Dropped | ReasonKind::Answered));
+    cause
+        .map_or_else(|| "dropped".to_owned(), |reason| format!("dropped ({}): {}", reason.name(), reason.description()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drop_names_its_cause() {
+        assert_eq!(
+            dropped(&[Reason::EntryMiss, Reason::SourceDenied]),
+            "dropped (source_refused): The client's address is not allowed to reach the service."
+        );
     }
 }

@@ -61,6 +61,7 @@ impl Stack {
         let address = self.address_for(id).await?;
         let attachment = self.overlay.attachment(id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
         let attached = self.network.attach(&attachment).await?;
+        self.limit_egress(id, address, &attached, spec.egress.clone()).await?;
         // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO.
         bpf_loader::set_gro(&attached.netns, ALLOC_LINK, true)?;
         self.datapath.attach_veth(attached.ifindex)?;
@@ -74,7 +75,7 @@ impl Stack {
         // Without an uplink the programs on veths do nothing, so redirecting sockets is the only way to reach
         // services.
         if spec.disable_socket_lb && self.uplink.get().is_some() {
-            self.datapath.forbid_netns(cookie)?
+            self.datapath.allow_netns_in_mesh(cookie, address)?
         } else {
             self.datapath.allow_netns(cookie, address)?
         }
@@ -128,7 +129,7 @@ impl Stack {
         if let Some(existing) = found.get(short_id) {
             self.delete_network(existing).await?;
         }
-        Ok(())
+        self.remove_egress(|other| other == short_id)
     }
 
     /// Removes the networks of all other allocations. One that cannot be removed does not block the rest. Returns the
@@ -143,6 +144,7 @@ impl Stack {
             tracing::info!(alloc = existing.short_id, "removing the network of a deleted allocation");
             done = done.and(self.delete_network(existing).await);
         }
+        let done = done.and_then(|()| self.remove_egress(|short_id| !ids.contains(short_id)));
         done.and(self.revoke_stale_namespaces())
     }
 

@@ -5,6 +5,7 @@ use crate::datapath::NetError;
 use crate::net::Reply;
 use model::{AllocId, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 #[derive(Default)]
 pub struct Enforcement {
@@ -27,14 +28,16 @@ impl Enforcement {
 }
 
 impl Stack {
-    /// Attaches the program that enforces intentions, now that its tables are written.
+    /// Attaches the program that enforces intentions and strict ports, now that its tables are written.
     pub(super) fn attach_enforcement(&mut self) -> Result<(), NetError> {
         let Some(compilation) = self.publisher.compilation().filter(|compilation| compilation.knows_intentions())
         else {
             return Ok(());
         };
         let protected = self.allocs.all().filter(|alloc| compilation.protects_any_at(alloc.address));
-        let desired: BTreeMap<_, _> = protected.map(|alloc| (alloc.ifindex, alloc.netns.as_path())).collect();
+        let mut desired: BTreeMap<_, _> = protected.map(|alloc| (alloc.ifindex, alloc.netns.clone())).collect();
+        desired.extend(self.strict_namespaces());
+        let desired: BTreeMap<u32, &Path> = desired.iter().map(|(index, netns)| (*index, netns.as_path())).collect();
         let attached = desired.keys().copied().collect();
         if self.enforcement.attached.as_ref() != Some(&attached) {
             self.enforcement.attached = None;
@@ -71,7 +74,14 @@ impl Stack {
         };
         let is_settled = self.publisher.compilation().is_some_and(|compilation| compilation.knows_intentions());
         let is_needed = waiter.enforces_intentions || !routing.allocs.is_empty();
-        !is_needed || is_settled && self.enforcement.attached.is_some() && self.is_in_routing(routing, waiter.id)
+        let is_enforced = is_settled && self.enforcement.attached.is_some();
+        (!is_needed || is_enforced && self.is_in_routing(routing, waiter.id))
+            && (!routing.mesh.is_used() || is_enforced && self.is_in_mesh(routing, waiter.id))
+    }
+
+    fn is_in_mesh(&self, routing: &RoutingSnapshot, id: AllocId) -> bool {
+        let own = self.allocs.get(&id.short()).map(|alloc| alloc.address);
+        own.is_some() && own == routing.mesh.allocs.get(&id).and_then(|routed| routed.address)
     }
 
     /// Whether the routing has the allocation's present address, which may change when the machine restarts.

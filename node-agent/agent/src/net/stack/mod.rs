@@ -2,10 +2,12 @@
 //! and regular maintenance one after the other.
 //!
 //! The submodules handle allocations' networks (`allocs`), the routing and the uplink (`nodes`), the enforcement of
-//! intentions (`intentions`), and reports (`reports`).
+//! intentions (`intentions`), the service mesh (`mesh`), and reports (`reports`).
 
 mod allocs;
+mod egress;
 mod intentions;
+mod mesh;
 mod nodes;
 mod reports;
 
@@ -23,6 +25,9 @@ use super::overlay::interface::OverlayInterface;
 use super::overlay::next_hops::NextHops;
 use super::overlay::plain_routes::PlainRoutes;
 use super::overlay::source_check::SourceCheck;
+use super::policy::egress::EgressPolicies;
+use super::policy::mesh::MeshPublisher;
+use super::problem::Problem;
 use super::report::events::Subscribers;
 use super::report::routes::{describe_uplink_mode, unknown_pins};
 use super::report::socket_lb::TrafficTotals;
@@ -32,7 +37,7 @@ use crate::daemons::resolver::{self, Resolver, Settings};
 use crate::datapath::{AllocNetwork, NetError, NetworkRequest};
 use crate::util::clock::{every, now};
 use allocs::CreateRequest;
-use bpf_loader::{Datapath, one_line};
+use bpf_loader::{Counting, Datapath, TrafficTable, one_line};
 use dataplane::{EdgePort, MapDelta, MapImage, Proto, RouteProblem, RouteProblemKind, Snapshot};
 use intentions::Enforcement;
 use ipnet::IpNet;
@@ -40,7 +45,7 @@ use model::{AllocId, RoutingSnapshot};
 use netlink::{Changes, Network, Uplink};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::iter::from_fn;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -61,7 +66,6 @@ pub(super) const ALLOC_LINK: &str = "eth0";
 /// The node's own network namespace, in which the stack's thread was started.
 pub const OWN_NETNS: &str = "/proc/thread-self/ns/net";
 
-#[derive(Debug)]
 pub enum Command {
     Create {
         id: AllocId,
@@ -112,6 +116,15 @@ pub enum Command {
     Subscribe {
         query: EventQuery,
         reply: Reply<mpsc::Receiver<RouteEvent>>,
+    },
+    TrafficTable {
+        reply: Reply<TrafficTable>,
+    },
+    EdgePorts {
+        reply: Reply<BTreeMap<EdgePort, String>>,
+    },
+    PlainConnections {
+        reply: Reply<u64>,
     },
     Connections(connections::Request),
 }
@@ -177,7 +190,7 @@ async fn start_resolver(config: &NetConfig, network: &Network) -> Result<Resolve
         domain: config.dns_domain.clone(),
         datacenter: config.datacenter.clone(),
         server: config.address,
-        addresses: config.dns_bind.into_iter().chain(overlay).collect(),
+        addresses: config.dns_addresses().chain(overlay).collect(),
         allocs: allocs.map(|address| (address, IpNet::from(address).prefix_len())).collect(),
         consul: config.dns_consul.clone(),
         recursion: config.dns_recursion.clone(),
@@ -216,7 +229,10 @@ struct Stack {
     containers: ContainerNamespaces,
     connections: Connections,
     enforcement: Enforcement,
+    egress: EgressPolicies,
+    egress_problem: Problem,
     publisher: Publisher,
+    mesh: MeshPublisher,
     orphans: OrphanedSockets,
     subscribers: Subscribers,
     usage_alerts: usage::UsageAlerts,
@@ -244,6 +260,7 @@ impl Stack {
             connections: Connections::start(config.node_id)?,
             host_networks: HostNetworkAddresses::new(config.host_networks.clone(), config.address),
             publisher: Publisher::adopt(image),
+            mesh: MeshPublisher::adopt(&datapath)?,
             dns_names: DnsNameWriter::new(
                 resolver::empty_zone(&config.dns_domain, &config.datacenter)?.with_ingress(config.has_ingress),
             ),
@@ -263,6 +280,8 @@ impl Stack {
             pending_creates: Vec::new(),
             containers: ContainerNamespaces::default(),
             enforcement: Enforcement::default(),
+            egress: EgressPolicies::adopt(&kernel)?,
+            egress_problem: Problem::default(),
             orphans,
             subscribers: Subscribers::default(),
             usage_alerts: usage::UsageAlerts::default(),
@@ -355,7 +374,16 @@ impl Stack {
             }
             Command::Flows { query, reply } => self.on_flows(query, reply),
             Command::Subscribe { query, reply } => send_reply(reply, self.subscribe(query)),
-            Command::Trace { query, reply } => send_reply(reply, self.trace(&query)),
+            Command::Trace { query, reply } => {
+                let report = self.trace(&query);
+                send_reply(reply, report.map(|report| self.trace_egress(&query, report)));
+            }
+            Command::TrafficTable { reply } => send_reply(reply, self.datapath.traffic_table().map_err(Into::into)),
+            Command::EdgePorts { reply } => {
+                let ports = self.publisher.compilation().map(dataplane::Compilation::edge_port_services);
+                send_reply(reply, Ok(ports.unwrap_or_default()));
+            }
+            Command::PlainConnections { reply } => self.count_plain_connections(reply),
             Command::Connections(request) => self.connections.send(request),
         }
     }
@@ -375,6 +403,7 @@ impl Stack {
     /// Does what cannot wait for [`Self::poll`], and retries what has failed.
     async fn on_tick(&mut self) {
         self.check_dns_acl();
+        self.check_egress();
         self.check_intentions();
         for address in self.datapath.take_unresolved() {
             self.next_hops.resolve_dropped(&self.network, address).await;
@@ -449,6 +478,8 @@ impl Stack {
     fn publish(&mut self) -> Result<(), NetError> {
         self.publisher.read_back(|| self.datapath.load_image())?;
         let Some(snapshot) = self.snapshot() else { return Ok(()) };
+        // Before the rings, so that no connection reaches a new backend without the mesh.
+        self.publish_mesh()?;
         let delta = self.publisher.compile(&snapshot);
         if let Some(compilation) = self.publisher.compilation() {
             self.firewall.reserve_ports(&self.network, compilation.node_ports(self.config.external_port_min));
@@ -461,6 +492,7 @@ impl Stack {
         self.write(&delta)?;
         // After the rings, so that a client that reconnects through this node is sent elsewhere.
         self.connections.update(self.node_view(snapshot.routing));
+        self.close_revoked();
         self.attach_enforcement()
     }
 
@@ -610,6 +642,7 @@ fn kernel_config(config: &NetConfig) -> Result<bpf_loader::Config, NetError> {
         cgroup_root: cgroup2_root().ok_or(NetError::NoCgroup2)?,
         sizes: config.flows.map(bpf_loader::Sizes::of).unwrap_or_default(),
         snat_port_min: config.external_port_min,
+        counting: if config.inspect_traffic { Counting::Packets } else { Counting::Connections },
         dns: config.dns_bind.zip(config.dns_xdp_rate_limit).and_then(|(bind, limit)| xdp_listener(bind, limit)),
         features: bpf_loader::Features::default(),
     })

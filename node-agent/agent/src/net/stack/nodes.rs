@@ -21,6 +21,7 @@ impl Stack {
         if self.is_loopback_only() {
             self.loopback = loopback::use_overlay_address(&mut routing, self.config.node_id);
         }
+        self.prepare_egress(&routing);
         let same_nodes =
             |current: &RoutingSnapshot| current.nodes == routing.nodes && current.ipv6_prefix == routing.ipv6_prefix;
         let has_new_nodes = !self.routing.as_ref().is_some_and(same_nodes);
@@ -35,8 +36,10 @@ impl Stack {
         let affected = self.allocs.all().filter(|alloc| alloc.is_guarded_by_any(&changed.services));
         changed.endpoints.extend(affected.map(|alloc| alloc.address));
         self.publisher.changed.nodes |= has_new_nodes;
-        self.publisher.changed.intentions |=
-            !self.routing.as_ref().is_some_and(|current| current.allocs.ptr_eq(&routing.allocs));
+        self.publisher.changed.intentions |= !self
+            .routing
+            .as_ref()
+            .is_some_and(|current| current.allocs.ptr_eq(&routing.allocs) && current.mesh == routing.mesh);
         if has_new_nodes {
             self.on_nodes(&routing).await;
         }
@@ -55,8 +58,12 @@ impl Stack {
     fn publish_zone(&mut self, routing: &RoutingSnapshot) {
         if let Some(names) = &*self.config.dns_acl.borrow_and_update() {
             let server = self.overlay.address().unwrap_or(self.config.address);
-            // DNS does not need the allocations.
-            let named = RoutingSnapshot { allocs: RoutedAllocs::default(), ..names.filter(routing).into_owned() };
+            // DNS needs neither the allocations nor the mesh.
+            let named = RoutingSnapshot {
+                allocs: RoutedAllocs::default(),
+                mesh: Default::default(),
+                ..names.filter(routing).into_owned()
+            };
             self.dns_names.set_names(named.clone(), server);
             self.resolver.set_names(named, server);
         }
@@ -103,7 +110,7 @@ impl Stack {
 
     fn peers<'a>(&self, routing: &'a RoutingSnapshot) -> impl Iterator<Item = &'a RoutedNode> + use<'a> {
         let own = self.config.node_id;
-        routing.nodes.iter().map(AsRef::as_ref).filter(move |node| node.id != own)
+        routing.nodes.iter().map(AsRef::as_ref).filter(move |node| node.id != own && node.has_data_path())
     }
 
     /// Assigns the node's addresses in the overlay, logging failures. They are retried at every tick; the data
@@ -155,7 +162,7 @@ impl Stack {
     async fn assign_overlay_address(&mut self) -> Result<(), NetError> {
         if let Some(address) = self.overlay.assign_address(&self.network).await? {
             let own = SocketAddr::new(address, DNS_PORT);
-            self.resolver.listen(self.config.dns_bind.into_iter().chain([own]));
+            self.resolver.listen(self.config.dns_addresses().chain([own]));
             // The overlay address is part of the node's entry in the kernel's maps.
             self.publisher.changed.nodes = true;
             if self.is_loopback_only() {

@@ -4,7 +4,7 @@ use super::super::Reply;
 use super::super::maps::usage;
 use super::super::report::routes::{self, Counters, describe_uplink_mode, report, unknown_pins};
 use super::super::report::socket_lb::SocketLister;
-use super::super::report::{flows, socket_lb, trace};
+use super::super::report::{flows, mesh_trace, socket_lb, trace};
 use super::{Stack, send_reply};
 use crate::datapath::NetError;
 use crate::util::clock::now;
@@ -62,6 +62,7 @@ impl Stack {
         let (_, slow) = describe_uplink_mode(self.datapath.uplink_mode());
         let unknown = unknown_pins(&self.datapath.unknown_pins());
         let notices = self.firewall.notices().into_iter().chain(self.plain_routes.notices().iter().cloned());
+        let notices = notices.chain(self.egress_problem.notice());
         let notices = notices.chain(usage::notices(tables).into_values()).chain(slow).chain(self.ports.notice());
         notices.chain(self.uplink.notices()).chain(self.source_check.notices()).chain(unknown).collect()
     }
@@ -105,7 +106,13 @@ impl Stack {
         let packet = trace::test_packet(query)?;
         let run = self.datapath.simulate(&packet)?;
         let (image, compilation) = (self.publisher.image(), self.publisher.compilation());
-        Ok(trace::report(&self.config.node_name, query, &packet, &run, image, compilation))
+        let mut report = trace::report(&self.config.node_name, query, &packet, &run, image, compilation);
+        if let Some((routing, target)) = self.routing.as_ref().zip(trace::target(query, &packet, &run, image)) {
+            let rules = self.config.intentions.borrow().clone();
+            let tables = mesh_trace::Tables { node: self.config.node_id, routing, rules: rules.as_deref() };
+            mesh_trace::add(&mut report, query, target, &tables);
+        }
+        Ok(report)
     }
 
     pub(super) fn subscribe(&mut self, query: EventQuery) -> Result<mpsc::Receiver<RouteEvent>, NetError> {

@@ -8,6 +8,7 @@
 //! ```
 
 mod connections;
+mod egress;
 
 mod nics;
 
@@ -123,11 +124,13 @@ impl Lab {
             host_networks: BTreeMap::new(),
             plain_routes: false,
             tune_uplink: false,
+            inspect_traffic: true,
             vip_clients: Vec::new(),
             flows: None,
             external_port_min: bpf_loader::SNAT_PORT_MIN,
             pin_root: self.pins(),
             dns_bind: None,
+            dns_more_addresses: Vec::new(),
             dns_domain: "cluster".to_owned(),
             dns_consul: Vec::new(),
             dns_recursion: Default::default(),
@@ -781,11 +784,13 @@ async fn an_uplink_without_the_nodes_address_is_refused() {
         host_networks: BTreeMap::new(),
         plain_routes: false,
         tune_uplink: false,
+        inspect_traffic: true,
         vip_clients: Vec::new(),
         flows: None,
         external_port_min: bpf_loader::SNAT_PORT_MIN,
         pin_root: "/sys/fs/bpf/none".into(),
         dns_bind: None,
+        dns_more_addresses: Vec::new(),
         dns_domain: "cluster".to_owned(),
         dns_consul: Vec::new(),
         dns_recursion: Default::default(),
@@ -911,6 +916,9 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
         dst: direct.parse().expect("an address"),
         proto: "tcp".to_owned(),
         established: false,
+        path: None,
+        method: None,
+        headers: String::new(),
     };
     let traced = two.trace(query).await.expect("a trace");
     assert!(

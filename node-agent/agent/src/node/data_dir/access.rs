@@ -50,7 +50,7 @@ struct Entry {
 /// Lets the users pass through the directory, besides those who have an ACL entry already, and nobody else.
 pub fn grant(dir: &Path, users: &BTreeSet<User>) -> io::Result<()> {
     let _update = UPDATE.lock();
-    let users: Vec<User> = users.iter().copied().filter(|user| user.uid != 0).collect();
+    let users: Vec<User> = users.iter().copied().filter(|user| user.uid != nix::unistd::geteuid().as_raw()).collect();
     let mut acl = vec![0; ACL_BYTES_MAX];
     let length = match getxattr(dir, ACL, &mut acl[..]) {
         Ok(length) => length,

@@ -7,6 +7,8 @@
 //!                                           legacy key.pem is read until the first renewal
 //!            alloc/<allocation id>/alloc/{data,logs,tmp}
 //!                                  <task>/{control,local,secrets}     created by `drivers::Directories`
+//!                                  .log-sinks/                        checkpoints of `log_shipper`
+//!                               `alloc` is a link if `alloc_dir` is configured
 //!            contact            its modification time is the last contact to a server, for `stop_on_client_after`
 //!            self-drain         from a drain that the node started itself until it is eligible again
 //!            routing.cache      the last routes, for a start without servers, see `daemons::ingress`
@@ -15,6 +17,7 @@
 //!            connect/           socket and log of the service mesh
 //!            csi/               sockets and mounts of storage plugins, see `allocs::csi::paths`
 //!            cni/               how CNI plugins connected allocations, see `allocs::cni`
+//!            host_volume…/      dynamic host volumes, their records and plugins, see `allocs::host_volumes`
 //!            images/            locks and records of container images
 //! ```
 
@@ -22,7 +25,7 @@ pub(crate) mod access;
 pub(crate) mod processes;
 
 use drivers::Directories;
-use model::{AllocId, Allocation, Task, TaskDriver};
+use model::{AllocId, Allocation, NodeId, Task, TaskDriver};
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
@@ -43,6 +46,11 @@ pub enum DataDirError {
          that wrote it"
     )]
     Format { path: PathBuf, found: String },
+    #[error(
+        "alloc_dir: {0} still has files of allocations; restore the former setting, drain the node and run `meshctl \
+         agent purge` before changing it"
+    )]
+    AllocsElsewhere(PathBuf),
     #[error("data_dir: failed to access {path}")]
     Io { path: PathBuf, source: io::Error },
 }
@@ -50,6 +58,7 @@ pub enum DataDirError {
 #[derive(Clone, Debug)]
 pub struct DataDir {
     root: PathBuf,
+    allocs: PathBuf,
 }
 
 impl DataDir {
@@ -63,12 +72,42 @@ impl DataDir {
             return Err(DataDirError::NotADirectory(path()));
         }
         match fs::read_to_string(root.join("format")) {
-            Ok(found) if found.trim() == FORMAT => Ok(Self { root: path() }),
+            Ok(found) if found.trim() == FORMAT => Ok(Self::at(root)),
             Ok(found) => Err(DataDirError::Format { path: path(), found: found.trim().to_owned() }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound && is_empty(root) => Ok(Self { root: path() }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && is_empty(root) => Ok(Self::at(root)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(DataDirError::Foreign(path())),
             Err(source) => Err(DataDirError::Io { path: path(), source }),
         }
+    }
+
+    fn at(root: &Path) -> Self {
+        let allocs = root.join("alloc");
+        Self { root: root.to_owned(), allocs: fs::read_link(&allocs).unwrap_or(allocs) }
+    }
+
+    /// Keeps the allocations' files below `alloc_dir` from now on, or in the data directory. They get a subdirectory,
+    /// because everything in it that belongs to no allocation of this node is deleted.
+    pub fn with_alloc_dir(self, alloc_dir: Option<&Path>, node: NodeId) -> Result<Self, DataDirError> {
+        let link = self.root.join("alloc");
+        let wanted = alloc_dir.map_or_else(|| link.clone(), |dir| dir.join(format!("meshctl-{}", node.short())));
+        if wanted == self.allocs {
+            return Ok(self);
+        }
+        if !wanted.is_absolute() {
+            return Err(DataDirError::NotAbsolute(wanted));
+        }
+        if fs::read_dir(&self.allocs).is_ok_and(|mut entries| entries.next().is_some()) {
+            return Err(DataDirError::AllocsElsewhere(self.allocs));
+        }
+        let relink = || {
+            fs::remove_dir(&self.allocs)?;
+            if self.allocs != link {
+                fs::remove_file(&link)?;
+            }
+            if wanted == link { Ok(()) } else { std::os::unix::fs::symlink(&wanted, &link) }
+        };
+        relink().map_err(|source| DataDirError::Io { path: link.clone(), source })?;
+        Self::open(&self.root)
     }
 
     /// Whether no agent has ever used this directory.
@@ -107,7 +146,7 @@ impl DataDir {
     }
 
     pub fn allocs(&self) -> PathBuf {
-        self.root.join("alloc")
+        self.allocs.clone()
     }
 
     pub fn alloc(&self, id: AllocId) -> PathBuf {
@@ -151,6 +190,18 @@ impl DataDir {
         self.root.join("certificate.pem").exists()
     }
 
+    /// The node that the stored certificate names.
+    pub fn certified_node_id(&self) -> Option<NodeId> {
+        self.read_certificate().ok()?.node_id()
+    }
+
+    pub fn remove_certificate(&self) -> io::Result<()> {
+        match fs::remove_file(self.root.join("certificate.pem")) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Reads the CA, certificate and key as they were written.
     pub fn read_certificate(&self) -> io::Result<CertificateFiles> {
         let read = |name: &str| fs::read_to_string(self.root.join(name));
@@ -189,6 +240,15 @@ pub struct CertificateFiles {
     pub key: String,
 }
 
+impl CertificateFiles {
+    /// `None` unless the files are valid credentials of an agent.
+    pub fn node_id(&self) -> Option<NodeId> {
+        let credentials = pki::Credentials::from_pem(&self.ca, &self.certificate, &self.key).ok()?;
+        let (role, name) = credentials.identity().ok()?;
+        name.parse().ok().filter(|_| role == model::Role::Agent)
+    }
+}
+
 /// The directories of an allocation's tasks. The shared directory and disk downloads are excluded: tasks and other
 /// nodes write there, so a `control` or `secrets` entry in them cannot be trusted.
 pub(crate) fn task_dirs(alloc: &Path) -> Vec<PathBuf> {
@@ -196,6 +256,11 @@ pub(crate) fn task_dirs(alloc: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(alloc).into_iter().flatten().flatten();
     let named = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
     named.map(|entry| entry.path()).filter(|path| *path != shared).collect()
+}
+
+/// Whether tasks still use an allocation's directory: a task's control directory exists until its end has been recorded.
+pub(crate) fn has_tasks(alloc: &Path) -> bool {
+    task_dirs(alloc).iter().any(|task| task.join("control").exists())
 }
 
 /// Whether the task opens its files by their paths on the node. All other tasks have their directories mounted by root.
@@ -286,5 +351,19 @@ mod tests {
         assert_eq!((again.certificate.as_str(), again.key.as_str()), ("bPRIVATE KEY d", "bPRIVATE KEY d"));
         assert!(!data.root().join("key.pem").exists());
         assert_eq!(mode(&data.root().join("certificate.pem")), 0o600);
+    }
+
+    #[test]
+    fn allocations_move_to_a_subdirectory_of_alloc_dir_only_while_there_are_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, other, node) = (dir.path().join("data"), dir.path().join("other"), NodeId::from_random(1));
+        let open = |alloc_dir| DataDir::open(&root).unwrap().with_alloc_dir(alloc_dir, node);
+        let allocs = open(Some(&other)).unwrap().allocs();
+        assert!(allocs.is_dir() && allocs.parent() == Some(&other), "{allocs:?}");
+        assert_eq!(DataDir::inspect(&root).unwrap().allocs(), allocs, "a purge finds it without the setting");
+        fs::create_dir(allocs.join("one")).unwrap();
+        assert!(matches!(open(None), Err(DataDirError::AllocsElsewhere(_))));
+        fs::remove_dir(allocs.join("one")).unwrap();
+        assert_eq!((open(None).unwrap().allocs(), allocs.exists()), (root.join("alloc"), false));
     }
 }

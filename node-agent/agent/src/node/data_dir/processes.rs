@@ -1,4 +1,4 @@
-//! Lists the processes of tasks, from the cgroups that their supervisors have recorded.
+//! Lists the processes of tasks, from the cgroups or sessions that their supervisors have recorded.
 
 use super::task_dirs;
 use std::collections::BTreeSet;
@@ -17,6 +17,8 @@ pub fn of_task(control: &Path) -> BTreeSet<u32> {
         && matches!(state.phase, drivers::Phase::Running { .. })
     {
         state.cgroup.v2.iter().chain(state.cgroup.v1.values()).for_each(|cgroup| add_processes(cgroup, &mut pids));
+        let of_session = state.session.iter().flat_map(drivers::Session::processes);
+        pids.extend(of_session.map(|process| process.pid.cast_unsigned()));
     }
     pids
 }

@@ -8,10 +8,12 @@
 //! that fill the disk can still be stored. When the reserve is used up, the database is reopened at the next call,
 //! because redb refuses all calls after an I/O error.
 
+mod portable;
 mod records;
 #[cfg(test)]
 pub mod tests;
 
+pub use portable::PortableState;
 pub use records::{LocalState, MetaChanges, RestartCount, StoredAlloc};
 
 use crc32fast::hash as crc32;
@@ -148,10 +150,14 @@ impl Store {
 
     /// The node's id. The first call creates it from `random`.
     pub fn node_id(&self, random: u128) -> Result<NodeId, StoreError> {
+        self.node_id_or(NodeId::from_random(random))
+    }
+
+    /// The node's id. The first call stores `id`.
+    pub fn node_id_or(&self, id: NodeId) -> Result<NodeId, StoreError> {
         if let Some(known) = self.known_node_id()? {
             return Ok(known);
         }
-        let id = NodeId::from_random(random);
         self.set_meta("node_id", id.0.as_bytes())?;
         Ok(id)
     }
@@ -182,6 +188,17 @@ impl Store {
     pub fn save_meta_changes(&self, changes: &MetaChanges) -> Result<(), StoreError> {
         let text = serde_json::to_vec(changes).map_err(|_| self.damaged("failed to encode node metadata"))?;
         self.set_meta("meta_changes", &text)
+    }
+
+    /// The Consul tokens that were set through the agent's API, by their kind.
+    pub fn acl_tokens(&self) -> Result<BTreeMap<String, String>, StoreError> {
+        let read = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|_| self.damaged("invalid ACL tokens"));
+        Ok(self.meta("acl_tokens")?.map(read).transpose()?.unwrap_or_default())
+    }
+
+    pub fn save_acl_tokens(&self, tokens: &BTreeMap<String, String>) -> Result<(), StoreError> {
+        let text = serde_json::to_vec(tokens).map_err(|_| self.damaged("failed to encode the ACL tokens"))?;
+        self.set_meta("acl_tokens", &text)
     }
 
     /// The records of what programs have registered.

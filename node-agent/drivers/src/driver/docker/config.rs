@@ -26,7 +26,7 @@ const NAMED_VOLUME_OPTIONS: [&str; 1] = ["nocopy"];
 
 const PULL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Nomad's limits for the log that Docker keeps for `docker logs` and for collectors.
+/// Nomad's limits for the log that the engine keeps for `docker logs` or `podman logs`, and for collectors.
 const DEFAULT_LOG_OPTIONS: [(&str, &str); 2] = [("max-file", "2"), ("max-size", "2m")];
 
 /// Reads a task's `config` with variables replaced.
@@ -87,7 +87,7 @@ impl ConfigReader<'_> {
             uts_mode: self.namespace("uts_mode")?,
             userns_mode: self.namespace("userns_mode")?,
             cgroupns: self.cgroupns()?,
-            runtime: self.text("runtime"),
+            runtime: self.runtime()?,
             oom_score_adj: self.oom_score_adj()?,
             logging: self.logging()?,
             endpoint: self.endpoint(&network)?,
@@ -185,7 +185,7 @@ impl ConfigReader<'_> {
     fn logging(&self) -> Read<Option<Logging>> {
         let Some(block) = self.block("logging") else {
             let options = DEFAULT_LOG_OPTIONS.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            let is_kept = self.plugin == Plugin::Docker && !self.launch.task.logs.disabled;
+            let is_kept = !self.launch.task.logs.disabled;
             return Ok(is_kept.then(|| Logging { driver: "json-file".to_owned(), options }));
         };
         let named = ["type", "driver"].map(|key| self.field(block, key)).into_iter().find(|name| !name.is_empty());
@@ -280,8 +280,36 @@ impl ConfigReader<'_> {
             ("com.hashicorp.nomad.alloc_id", alloc),
         ];
         let mut labels = self.map("labels");
+        labels.extend(self.extra_labels());
         labels.extend(own.map(|(key, value)| (key.to_owned(), value)));
         labels
+    }
+
+    /// The labels that the node's `extra_labels` selects.
+    fn extra_labels(&self) -> impl Iterator<Item = (String, String)> {
+        let variable = |name: &str| self.env.get(name).cloned();
+        let all = [
+            ("job_name", variable("NOMAD_JOB_NAME")),
+            ("job_id", variable("NOMAD_JOB_ID")),
+            ("parent_job_id", variable("NOMAD_JOB_PARENT_ID")),
+            ("task_group_name", variable("NOMAD_GROUP_NAME")),
+            ("task_name", Some(self.launch.task.name.clone())),
+            ("namespace", variable("NOMAD_NAMESPACE")),
+            ("node_name", Some(self.launch.node.name.to_string())),
+            ("node_id", Some(self.launch.node.id.to_string())),
+        ];
+        let selected = all.into_iter().filter(|(name, _)| selects(&self.options.extra_labels, name));
+        selected.filter_map(|(name, value)| Some((format!("com.hashicorp.nomad.{name}"), value?)))
+    }
+
+    fn runtime(&self) -> Read<Option<String>> {
+        match (self.text("runtime"), &self.options.allow_runtimes) {
+            (Some(runtime), Some(allowed)) if !allowed.contains(&runtime) => {
+                Err(self
+                    .invalid("runtime", &format!("`{runtime}` is not in this node's `allow_runtimes`; add it there")))
+            }
+            (runtime, _) => Ok(runtime),
+        }
     }
 
     fn dirs(&self) -> Directories {
@@ -685,9 +713,25 @@ fn positive_duration(text: &str) -> Option<Duration> {
     usertext::scalar::go_duration(text.trim()).ok().filter(|duration| !duration.is_zero())
 }
 
+/// Whether one of the patterns, which may have one `*`, matches the name.
+fn selects(patterns: &[String], name: &str) -> bool {
+    patterns.iter().any(|pattern| match pattern.split_once('*') {
+        Some((start, end)) => name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+        None => pattern == name,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn extra_labels_are_selected_by_name_or_pattern() {
+        let patterns = ["job_name", "task*", "*_id"].map(str::to_owned);
+        let selected =
+            ["job_name", "task_group_name", "node_id", "node_name", "namespace"].map(|name| selects(&patterns, name));
+        assert_eq!(selected, [true, true, true, false, false]);
+    }
 
     #[test]
     fn a_container_is_named_after_its_task() {

@@ -17,6 +17,7 @@ use containers::{
 use futures::future::BoxFuture;
 use model::{AllocId, DriverStatus, Plugin, TaskDriver};
 use parking_lot::Mutex;
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -46,6 +47,10 @@ pub struct DockerOptions {
     pub image_unused: Option<Duration>,
     /// Registry credentials for tasks that have none of their own.
     pub credentials: RegistryCredentials,
+    /// The OCI runtimes that tasks may choose; `None` allows any.
+    pub allow_runtimes: Option<BTreeSet<String>>,
+    /// Which of Nomad's optional labels containers get: names such as `job_name`, or patterns with one `*`.
+    pub extra_labels: Vec<String>,
 }
 
 impl DockerOptions {
@@ -61,6 +66,8 @@ impl DockerOptions {
             allow_capabilities: BTreeSet::new(),
             image_unused: Some(Duration::from_secs(180)),
             credentials: RegistryCredentials::default(),
+            allow_runtimes: None,
+            extra_labels: Vec::new(),
         }
     }
 
@@ -78,15 +85,14 @@ impl DockerOptions {
 pub struct Docker {
     plugin: Plugin,
     options: DockerOptions,
-    /// Whether the engine uses the cgroupfs driver, so that the cgroups' location can be chosen; `None` until it has
-    /// responded.
-    uses_cgroupfs: Arc<Mutex<Option<bool>>>,
+    /// What the engine says about itself; `None` until it has answered.
+    info: Arc<Mutex<Option<Value>>>,
 }
 
 impl Docker {
     /// Creates the driver `docker`, or `podman`, which uses Podman's Docker-compatible API.
     pub fn new(plugin: Plugin, options: DockerOptions) -> Self {
-        Self { plugin, options, uses_cgroupfs: Arc::default() }
+        Self { plugin, options, info: Arc::default() }
     }
 
     fn version(&self) -> Result<containers::Version, EngineError> {
@@ -95,19 +101,34 @@ impl Docker {
     }
 
     /// Asks the engine for its properties once after it has come up, because Podman takes long to answer.
-    fn detect_cgroup_driver(&self, is_reachable: bool) {
-        let mut known = self.uses_cgroupfs.lock();
-        *known = known.filter(|_| is_reachable);
+    fn refresh_info(&self, is_reachable: bool) {
+        let mut known = self.info.lock();
+        known.take_if(|_| !is_reachable);
         if is_reachable && known.is_none() {
             let socket = self.options.socket.clone();
-            *known = blocking(async move { Engine::open(&socket).await?.uses_cgroupfs().await }).ok();
+            *known = blocking(async move { Engine::open(&socket).await?.info().await }).ok();
         }
     }
 
-    /// Parent cgroup of containers: that of the node's other tasks, so that they share its limits.
+    /// The attributes that Nomad's driver for this engine derives from its properties, without their prefix.
+    fn properties(&self) -> Vec<(&'static str, String)> {
+        let Some(info) = &*self.info.lock() else { return Vec::new() };
+        let text = |key: &str| info[key].as_str().unwrap_or_default().to_owned();
+        if self.plugin == Plugin::Docker {
+            let runtimes = info["Runtimes"].as_object().into_iter().flat_map(|runtimes| runtimes.keys().cloned());
+            return vec![("os_type", text("OSType")), ("runtimes", runtimes.collect::<Vec<_>>().join(","))];
+        }
+        let mut options = info["SecurityOptions"].as_array().into_iter().flatten();
+        let is_rootless = info["Rootless"] == true || options.any(|option| option == "name=rootless");
+        vec![("rootless", is_rootless.to_string()), ("cgroupVersion", format!("v{}", text("CgroupVersion")))]
+    }
+
+    /// Parent cgroup of containers: that of the node's other tasks, so that they share its limits. Only root could
+    /// remove it again.
     fn cgroup_parent(&self, node: &str) -> Option<String> {
-        let known = *self.uses_cgroupfs.lock();
-        (known == Some(true)).then(|| cgroup::of_node(node))
+        // The systemd driver accepts only slices.
+        let uses_cgroupfs = self.info.lock().as_ref().is_some_and(|info| info["CgroupDriver"] == "cgroupfs");
+        (uses_cgroupfs && nix::unistd::geteuid().is_root()).then(|| cgroup::of_node(node))
     }
 
     /// The node's registry credentials, for a task that has none.
@@ -181,7 +202,7 @@ impl Driver for Docker {
 
     fn fingerprint(&self) -> DriverStatus {
         let version = self.version();
-        self.detect_cgroup_driver(version.is_ok());
+        self.refresh_info(version.is_ok());
         match version {
             Ok(found) => status(None, &format!("{} {}", found.name, found.version)),
             Err(error) => status(Some(bpf_loader::one_line(&error)), ""),
@@ -195,7 +216,9 @@ impl Driver for Docker {
         let flags =
             [flag("privileged.enabled", self.options.allow_privileged), flag("volumes.enabled", self.options.volumes)];
         // Permissions are reported only if the engine is available.
-        version.into_iter().flat_map(|version| flags.clone().into_iter().flatten().chain([version])).collect()
+        let Some(version) = version else { return BTreeMap::new() };
+        let properties = self.properties().into_iter().map(|(key, value)| (format!("driver.{name}.{key}"), value));
+        flags.into_iter().flatten().chain([version]).chain(properties).collect()
     }
 
     fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError> {

@@ -80,7 +80,7 @@ fn render(list: &[u8], selection: &Selection) -> Result<(Vec<u8>, bool), RenderE
     if let Some(near) = &selection.near {
         // Only nodes with an agent have an id.
         rows.sort_by_key(|(_, ServiceEntry { node, .. })| {
-            near.distance(Some((&node.id, &node.meta)).filter(|(id, _)| !id.is_empty()))
+            near.distance(Some((&node.id, &*node.meta)).filter(|(id, _)| !id.is_empty()))
         });
     }
     let (texts, entries): (Vec<&[u8]>, Vec<ServiceEntry>) = rows.into_iter().unzip();

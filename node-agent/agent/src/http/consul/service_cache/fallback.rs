@@ -66,7 +66,7 @@ fn entry(routing: &RoutingSnapshot, service: &RoutedService, instance: &Instance
         Health::Warning => Weights { warning: instance.weight, ..Weights::default() },
         Health::Critical => Weights::default(),
     };
-    let (id, datacenter, vip) = (instance.id(), &instance.datacenter, Some(service.vip));
+    let (id, datacenter, vip) = (instance.id(), &node.datacenter, Some(service.vip));
     let check = HealthCheck {
         node: node.node.clone(),
         check_id: format!("service:{id}"),
@@ -77,19 +77,21 @@ fn entry(routing: &RoutingSnapshot, service: &RoutedService, instance: &Instance
     };
     let checks = vec![check.for_service(&id, &instance.service, &instance.tags).in_catalog(Index(INDEX))];
     let details = InstanceDetails { id, datacenter, weights, tagged_addresses: Default::default(), vip };
-    ServiceEntry { node, service: Service::from_instance(instance, details), checks }
+    let service = Service::from_instance(instance, details);
+    ServiceEntry { node, service, checks }
 }
 
 /// A machine without an agent is known only by the instance's address.
 fn node(routed: Option<&RoutedNode>, instance: &Instance) -> Node {
-    let address = routed.map_or(instance.address, |node| node.address).to_string();
+    let address = routed.map_or_else(|| instance.advertised_text(), |node| node.address.to_string());
     Node {
-        id: routed.map(|node| node.id.to_string()).unwrap_or_default(),
+        id: routed.map(RoutedNode::consul_id).unwrap_or_default(),
         node: routed.map_or_else(|| address.clone(), |node| node.name.clone()),
-        datacenter: instance.datacenter.clone(),
-        tagged_addresses: Node::default_addresses(&address),
+        datacenter: routed.map_or(instance.datacenter.as_str(), RoutedNode::consul_datacenter).to_owned(),
+        tagged_addresses: Node::default_addresses(&address).into(),
         address,
-        meta: routed.map(|node| node.meta.clone()).unwrap_or_default(),
+        meta: routed.map(|node| Node::meta_of(&node.meta, false)).unwrap_or_default().into(),
+        locality: None,
         create_index: INDEX,
         modify_index: INDEX,
     }

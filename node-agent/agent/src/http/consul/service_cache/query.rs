@@ -68,7 +68,7 @@ impl Read {
         let only_passing = parameters.flag("passing")? && format == Format::Health;
         let selection = Selection {
             format,
-            instances: InstanceFilter::from_query(&parameters.0).ok()?,
+            instances: InstanceFilter::from_query(&parameters.0),
             only_passing,
             filter: parameters.value("filter").map(str::to_owned),
             datacenter: parameters.parsed("dc", |name| nodes.has_datacenter(name).then(|| name.to_owned()))?,
@@ -132,15 +132,19 @@ impl Parameters {
 }
 
 impl Nodes {
-    /// Other datacenters may belong to another region, or to none.
+    /// Other datacenters may belong to another region, or to none. Only servers select by Nomad's name for a datacenter
+    /// that has another one in responses.
     fn has_datacenter(&self, name: &str) -> bool {
-        self.routing.borrow().iter().flat_map(|routing| routing.nodes.iter()).any(|node| node.datacenter == name)
+        let routing = self.routing.borrow();
+        let nodes = || routing.iter().flat_map(|routing| routing.nodes.iter());
+        nodes().any(|node| node.consul_datacenter() == name)
+            && nodes().all(|node| node.datacenter != name || node.consul_datacenter() == name)
     }
 
     /// `Some(None)` if there is no such node, and `None` if only the servers know which node is meant.
     fn near(&self, name: &str) -> Option<Option<Near<String>>> {
         let nodes = self.routing.borrow().as_ref()?.nodes.clone();
-        let near = |node: &RoutedNode| Near::new(node.id.to_string(), &node.meta);
+        let near = |node: &RoutedNode| Near::new(node.consul_id(), &node.meta);
         if is_near_agent(name) {
             return nodes.binary_search_by_key(&self.own, |node| node.id).ok().map(|at| Some(near(&nodes[at])));
         }

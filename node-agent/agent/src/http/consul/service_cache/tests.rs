@@ -63,7 +63,7 @@ fn routed_nodes() -> [RoutedNode; 3] {
 fn entry(id: &str, node: &RoutedNode, tag: &str, status: &str) -> ServiceEntry {
     let RoutedNode { id: node_id, name, datacenter, meta, .. } = node.clone();
     ServiceEntry {
-        node: Node { id: node_id.to_string(), node: name, datacenter, meta, ..Node::default() },
+        node: Node { id: node_id.to_string(), node: name, datacenter, meta: meta.into(), ..Node::default() },
         service: Service { id: id.to_owned(), tags: vec![tag.to_owned()], ..Service::default() },
         checks: vec![HealthCheck { status: status.to_owned(), output: "],[\"".to_owned(), ..HealthCheck::default() }],
     }
@@ -84,6 +84,7 @@ fn routed_db() -> RoutedService {
             weights: Default::default(),
             checks: Vec::new(),
             tagged_addresses: Default::default(),
+            verbatim: None,
         };
         Arc::new(model::Instance { draining: port == 3, ..service.instance(&node, health, Index(4)) })
     };
@@ -230,7 +231,7 @@ async fn what_the_node_cannot_answer_exactly_is_forwarded_as_it_is() {
     let fixture = Fixture::new();
     let long = format!("stale&tag={}", "x".repeat(query::URI_BYTES_MAX));
     let others = ["", "passing", "stale=false", "stale=maybe", "stale&consistent", "cached&leader", "stale&dc=far"];
-    let invalid = ["stale&per_page=1", "stale&ns=x", "stale&wait=soon", "stale&index=-1", "stale&node-meta=x", &long];
+    let invalid = ["stale&per_page=1", "stale&ns=x", "stale&wait=soon", "stale&index=-1", &long];
     for query in others.into_iter().chain(invalid) {
         assert!(fixture.get(&format!("web?{query}")).await.is_forwarded(), "{query}");
         assert_eq!(fixture.take_received(), [query]);
