@@ -1,10 +1,16 @@
 // One allocation: its tasks with what they use, their events, checks and logs.
 
 import { html, useEffect, useState } from "./preact.js";
-import { at, pause, send, useHistory, useLive, usePolled, useSeen } from "./api.js";
+import { at, pause, send, useLive, usePolled, useSeen } from "./api.js";
 import {
-  Act, Ago, AllocationLink, Chart, Choice, Facts, JobLink, NodeLink, Shown, Status, Table, Tail, bytes, short,
+  Act, Ago, AllocationLink, Bar, Choice, Facts, JobLink, NodeLink, Status, bytes, jobPath, short,
 } from "./look.js";
+import { LogView } from "./components/log-view.js";
+import { PageHeader, Section } from "./components/page.js";
+import { Loaded } from "./components/states.js";
+import { Table } from "./components/table.js";
+import { Causes } from "./job/causes.js";
+import { AllocationCharts } from "./traffic/allocation-charts.js";
 
 /** Characters of a log that the page keeps; older ones are dropped. */
 const LOG_MAX = 200_000;
@@ -16,19 +22,31 @@ export function Allocation({ name }) {
     return { allocation, checks: Object.values(checks) };
   });
   return html`
-    <h1>Allocation ${short(name)}</h1>
-    <${Shown} state=${state}>${({ allocation, checks }) => html`<${Details} of=${allocation} checks=${checks} />`}<//>`;
+    ${!state.data && html`<${PageHeader} title="Allocation ${short(name)}" />`}
+    <${Loaded} what="this allocation" state=${state}>${({ allocation, checks }) => html`
+      <${Details} of=${allocation} checks=${checks} />`}
+    <//>`;
 }
 
 function Details({ of, checks }) {
   const isRunning = of.ClientStatus === "running";
   const { data: usage } = usePolled(isRunning ? `/v1/client/allocation/${of.ID}/stats` : undefined);
-  const history = useHistory(usage);
+  const { data: health } = usePolled(`/v1/mesh/allocation/${of.ID}/health`);
   const post = (path) => send(path, { method: "POST", body: { AllTasks: true } });
-  const tasks = Object.entries(of.TaskStates ?? {});
+  const tasks = Object.entries(of.TaskStates ?? {}).map(([name, task]) => ({ name, ...task, ...used(usage, name) }));
   return html`
+    <${PageHeader} title="Allocation ${short(of.ID)}" badge=${html`<${Status} of=${of.ClientStatus} />`}
+      parents=${[["Jobs", "/ui/jobs"], [of.JobID, jobPath(of.JobID, of.Namespace)]]}
+      description=${of.ClientDescription}>
+      <a class="button" href="/ui/allocations/${of.ID}/fs/">Files</a>
+      ${isRunning && html`
+        <${Act} question="Restart all tasks?" act=${() => post(`/v1/client/allocation/${of.ID}/restart`)}>Restart<//>`}
+      ${(isRunning || of.ClientStatus === "pending") && html`
+        <${Act} isDanger question="Stop this allocation? It will be rescheduled."
+          act=${() => post(`/v1/allocation/${of.ID}/stop`)}>Stop<//>`}
+    <//>
+    ${health && html`<${Causes} of=${health} />`}
     <${Facts} of=${[
-      ["Status", html`<${Status} of=${of.ClientStatus} /> ${of.ClientDescription}`],
       ["Job", html`<${JobLink} id=${of.JobID} namespace=${of.Namespace} />`], ["Name", of.Name],
       ["Node", html`<${NodeLink} id=${of.NodeID} name=${of.NodeName} />`],
       ["Address", of.NetworkStatus?.Address],
@@ -37,30 +55,39 @@ function Details({ of, checks }) {
       ["Replaces", of.PreviousAllocation && html`<${AllocationLink} id=${of.PreviousAllocation} />`],
       ["Replaced by", of.NextAllocation && html`<${AllocationLink} id=${of.NextAllocation} />`],
     ]} />
-    <div class="actions">
-      ${isRunning && html`
-        <${Act} question="Restart all tasks?" act=${() => post(`/v1/client/allocation/${of.ID}/restart`)}>Restart<//>`}
-      ${(isRunning || of.ClientStatus === "pending") && html`
-        <${Act} question="Stop this allocation? It will be rescheduled."
-          act=${() => post(`/v1/allocation/${of.ID}/stop`)}>Stop<//>`}
-      <a class="button" href="/ui/allocations/${of.ID}/fs/">Files</a>
-    </div>
-    <h2>Tasks</h2>
-    <${Table} columns=${["Task", "Status", "#Restarts", "#CPU", "#Memory", "Started", ""]}
-      rows=${tasks.map(([name, task]) => [
-        name, html`<${Status} of=${task.Failed ? "failed" : task.State} />`, task.Restarts, ...used(history, name),
-        html`<${Ago} time=${task.StartedAt} />`,
-        task.State === "running" && html`
-          <a class="button" target="_blank" rel="opener" href=${terminalOf(of, name)}>Terminal</a>`,
-      ])} />
+    <${Section} title="Tasks">
+      <${Table} label="Tasks" rows=${tasks} empty="No task has started yet." columns=${[
+        { title: "Task", value: (task) => task.name },
+        { title: "Status", value: (task) => task.State,
+          cell: (task) => html`<${Status} of=${task.Failed ? "failed" : task.State} />` },
+        { title: "Restarts", numeric: true, value: (task) => task.Restarts },
+        { title: "CPU", numeric: true, secondary: true, value: (task) => task.mhz, cell: (task) => task.cpuBar },
+        { title: "Memory", numeric: true, secondary: true, value: (task) => task.memory,
+          cell: (task) => task.memoryBar },
+        { title: "Started", numeric: true, secondary: true, value: (task) => task.StartedAt,
+          cell: (task) => html`<${Ago} time=${task.StartedAt} />` },
+        { title: "", numeric: true, cell: (task) => task.State === "running" && html`
+          <a class="button" target="_blank" rel="opener" href=${terminalOf(of, task.name)}>Terminal</a>` },
+      ]} />
+    <//>
     ${checks.length > 0 && html`
-      <h2>Checks</h2>
-      <${Table} columns=${["Service", "Check", "Status", ""]} rows=${checks.map((check) => [
-        check.Service, check.Check, html`<${Status} of=${check.Health} />`, check.Output,
-      ])} />`}
+      <${Section} title="Checks">
+        <${Table} label="Checks" rows=${checks} columns=${[
+          { title: "Service", value: (check) => check.Service }, { title: "Check", value: (check) => check.Check },
+          { title: "Status", value: (check) => check.Health, cell: (check) => html`<${Status} of=${check.Health} />` },
+          { title: "Output", wrap: true, value: (check) => check.Output },
+        ]} />
+      <//>`}
     <${Logs} id=${of.ID} tasks=${of.TaskStates ?? {}} />
-    <h2>Events</h2>
-    <${Table} columns=${["Time", "Task", "Event", ""]} rows=${events(tasks)} />`;
+    <${AllocationCharts} allocation=${of} />
+    <${Section} title="Events">
+      <${Table} label="Events" rows=${events(tasks)} sort="Time" descending columns=${[
+        { title: "Time", value: (event) => event.Time, cell: (event) => html`<${Ago} time=${event.Time} />` },
+        { title: "Task", secondary: true, value: (event) => event.name },
+        { title: "Event", value: (event) => event.Type },
+        { title: "Message", wrap: true, value: (event) => event.DisplayMessage },
+      ]} />
+    <//>`;
 }
 
 function ports({ AllocatedResources }) {
@@ -74,26 +101,21 @@ function terminalOf({ ID, JobID, Namespace, TaskGroup }, task) {
   return at(`/ui/exec/${names}`, { allocation: ID, namespace: Namespace });
 }
 
-/** CPU and memory of a task over the last minutes, and how much it may use. */
-function used(history, name) {
-  const tasks = history.map((usage) => usage.Tasks?.[name]).filter(Boolean);
-  const newest = tasks.at(-1);
-  if (!newest) return ["", ""];
-  const mhz = tasks.map((task) => task.ResourceUsage.CpuStats.TotalTicks);
-  const memory = tasks.map((task) => task.ResourceUsage.MemoryStats.Usage);
-  const { CpuMhz, MemoryMB } = newest.Allowed;
+/** CPU and memory of a task, and how much it may use. */
+function used(usage, name) {
+  const task = usage?.Tasks?.[name];
+  if (!task) return {};
+  const mhz = task.ResourceUsage.CpuStats.TotalTicks;
+  const memory = task.ResourceUsage.MemoryStats.Usage;
+  const { CpuMhz, MemoryMB } = task.Allowed;
   const most = MemoryMB * 2 ** 20;
-  return [
-    html`<${Chart} label="CPU" values=${mhz} most=${CpuMhz} /> ${Math.round(mhz.at(-1))} of ${CpuMhz} MHz`,
-    html`<${Chart} label="Memory" values=${memory} most=${most} /> ${bytes(memory.at(-1))} of ${MemoryMB} MiB`,
-  ];
+  return {
+    mhz, cpuBar: html`${Math.round(mhz)} of ${CpuMhz} MHz <${Bar} label="CPU" used=${mhz} of=${CpuMhz} />`,
+    memory, memoryBar: html`${bytes(memory)} of ${MemoryMB} MiB <${Bar} label="Memory" used=${memory} of=${most} />`,
+  };
 }
 
-function events(tasks) {
-  const all = tasks.flatMap(([name, task]) => task.Events.map((event) => ({ name, ...event })));
-  return all.sort((one, other) => other.Time - one.Time)
-    .map((event) => [html`<${Ago} time=${event.Time} />`, event.name, event.Type, event.DisplayMessage]);
-}
+const events = (tasks) => tasks.flatMap(({ name, Events }) => Events.map((event) => ({ name, ...event })));
 
 function Logs({ id, tasks }) {
   const names = Object.keys(tasks);
@@ -112,12 +134,12 @@ function Logs({ id, tasks }) {
     return () => stop.abort();
   }, [id, task, type, hasStarted, isSeen]);
   return html`
-    <div class="heading">
-      <h2>Log</h2>
-      <${Choice} name="Task" value=${task} choices=${names} set=${setTask} />
-      <${Choice} name="Output" value=${type} choices=${["stdout", "stderr"]} set=${setType} />
-    </div>
-    <${Tail} text=${text || "No output yet."} label="Log" />`;
+    <${Section} title="Log">
+      <${LogView} text=${text || "No output yet."} label="Log">
+        <${Choice} name="Task" value=${task} choices=${names} set=${setTask} />
+        <${Choice} name="Output" value=${type} choices=${["stdout", "stderr"]} set=${setType} />
+      <//>
+    <//>`;
 }
 
 /** Shows a task's newest output, and what it writes from now on, also after the server or the agent was away. */

@@ -1,19 +1,22 @@
 // Requests to the server that sent this page: once, again after each change, or again and again.
 
-import { useEffect, useRef, useState } from "./preact.js";
+import { useEffect, useState } from "./preact.js";
+import { currentRegion, inRegion } from "./app/scope.js";
 
 const TOKEN = "meshctl-token";
 /** The accessor of a token that was made for this browser alone. */
 const MADE = "meshctl-token-made";
 
-/** The token for the API. It is kept for this tab only. */
+/** The token for the API. It is kept for this tab only. Other regions have tokens of their own. */
 export const token = {
-  read: () => sessionStorage.getItem(TOKEN) ?? "",
+  read: () => sessionStorage.getItem(TOKEN + regionSuffix()) ?? "",
   write: (secret, made = "") => {
-    sessionStorage.setItem(TOKEN, secret);
-    sessionStorage.setItem(MADE, made);
+    sessionStorage.setItem(TOKEN + regionSuffix(), secret);
+    sessionStorage.setItem(MADE + regionSuffix(), made);
   },
 };
+
+const regionSuffix = () => currentRegion() && `@${currentRegion()}`;
 
 /** Signs in with a one-time token. A token that this tab still has may have expired, and would be refused. */
 export async function exchange(oneTime) {
@@ -23,10 +26,10 @@ export async function exchange(oneTime) {
   token.write(Token.SecretID, MeshForBrowser ? Token.AccessorID : "");
 }
 
-/** Forgets the token. One that was made for this browser ends; others are people's own. */
+/** Forgets all tokens. One that was made for this browser ends; others are people's own. */
 export async function signOut() {
   const [secret, made] = [token.read(), sessionStorage.getItem(MADE)];
-  token.write("");
+  sessionStorage.clear();
   if (!made) return;
   const options = { method: "DELETE", secret, signal: AbortSignal.timeout(5000) };
   await send(`/v1/acl/token/${made}`, options).catch(({ status, message }) => {
@@ -67,7 +70,7 @@ const INDEX = "X-Nomad-Index";
 /** `body` is sent as JSON, `text` as it is. */
 export async function send(path, { method = "GET", body, text, signal, secret = token.read() } = {}) {
   const headers = secret ? { "X-Nomad-Token": secret } : {};
-  const answer = await fetch(path, { method, headers, signal, body: text ?? (body && JSON.stringify(body)) })
+  const answer = await fetch(inRegion(path), { method, headers, signal, body: text ?? (body && JSON.stringify(body)) })
     .catch(unreached);
   if (!answer.ok) throw new Refusal(answer.status, (await answer.text()).trim(), answer.headers.get(INDEX));
   return answer;
@@ -189,17 +192,6 @@ async function poll(path, rest, show, signal) {
     if (state.problem?.status === 403) return;
     await pause(rest);
   }
-}
-
-/** Five minutes of what is polled. */
-const READINGS_MAX = 100;
-
-/** The newest readings of something that is polled, oldest first. */
-export function useHistory(reading) {
-  const readings = useRef([]);
-  const last = readings.current.at(-1);
-  if (reading && reading !== last) readings.current = [...readings.current, reading].slice(-READINGS_MAX);
-  return readings.current;
 }
 
 /** Whether somebody may be looking at the page. Streams that go on in the background keep other tabs from the server. */

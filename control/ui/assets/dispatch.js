@@ -2,7 +2,9 @@
 
 import { html, useState } from "./preact.js";
 import { ask, at, base64, useAsked } from "./api.js";
-import { Act, JobTabs, Shown, go, jobPath, placeOf } from "./look.js";
+import { Act, go, jobPath, placeOf } from "./look.js";
+import { JobHeader } from "./components/job-header.js";
+import { Loaded } from "./components/states.js";
 
 export function Dispatch({ name }) {
   const { name: id, namespace } = placeOf(name);
@@ -12,9 +14,8 @@ export function Dispatch({ name }) {
     go(jobPath(DispatchedJobID, namespace));
   };
   return html`
-    <h1>${id}</h1>
-    <${JobTabs} name=${name} />
-    <${Shown} state=${useAsked(at(path, { namespace }))}>${(job) => job.ParameterizedJob
+    <${JobHeader} name=${name} />
+    <${Loaded} what="this job" state=${useAsked(at(path, { namespace }))}>${(job) => job.ParameterizedJob
       ? html`<${Form} of=${job.ParameterizedJob} run=${run} />`
       : html`<p>Only parameterized jobs can be dispatched.</p>`}
     <//>`;

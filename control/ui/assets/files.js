@@ -2,7 +2,12 @@
 
 import { html, useEffect, useState } from "./preact.js";
 import { at, send, token, useAsked, usePolled } from "./api.js";
-import { Act, Ago, AllocationLink, Shown, Table, Tail, bytes } from "./look.js";
+import { inRegion } from "./app/scope.js";
+import { Act, Ago, bytes, short } from "./look.js";
+import { LogView } from "./components/log-view.js";
+import { PageHeader } from "./components/page.js";
+import { Loaded } from "./components/states.js";
+import { Table } from "./components/table.js";
 
 /** Bytes at the end of a file that are shown. */
 const SHOWN_MAX = 100_000;
@@ -13,12 +18,13 @@ export function Files({ name, rest }) {
   const path = `/${parts.join("/")}`;
   const state = useAsked(at(`/v1/client/fs/stat/${name}`, { path }));
   return html`
-    <h1>Files of <${AllocationLink} id=${name} /></h1>
+    <${PageHeader} title="Files"
+      parents=${[["Allocations", "/ui/allocations"], [short(name), `/ui/allocations/${name}`]]} />
     <nav class="path" aria-label="Directories">
       <a href=${pathOf(name, [])}>files</a>
       ${parts.map((part, i) => html` / <a href=${pathOf(name, parts.slice(0, i + 1))}>${part}</a>`)}
     </nav>
-    <${Shown} state=${state}>${(entry) => entry.IsDir
+    <${Loaded} what="files" state=${state}>${(entry) => entry.IsDir
       ? html`<${Directory} id=${name} path=${path} parts=${parts} />`
       : html`<${File} id=${name} path=${path} name=${parts.at(-1)} />`}
     <//>`;
@@ -29,13 +35,17 @@ const pathOf = (id, parts) => `/ui/allocations/${id}/fs/${parts.map(encodeURICom
 function Directory({ id, path, parts }) {
   const state = usePolled(at(`/v1/client/fs/ls/${id}`, { path }));
   const inOrder = (one, other) => other.IsDir - one.IsDir || one.Name.localeCompare(other.Name);
-  return html`<${Shown} state=${state}>${(entries) => html`
-    <${Table} columns=${["Name", "#Size", "Mode", "Modified"]} empty="The directory is empty."
-      rows=${[...entries].sort(inOrder).map((entry) => [
-        html`<a href=${pathOf(id, [...parts, entry.Name])}>${entry.Name}${entry.IsDir ? "/" : ""}</a>`,
-        entry.IsDir ? "" : bytes(entry.Size), html`<code>${entry.FileMode}</code>`,
-        html`<${Ago} time=${entry.ModTime} />`,
-      ])} />`}
+  return html`<${Loaded} what="files" state=${state}>${(entries) => html`
+    <${Table} label="Files" rows=${[...entries].sort(inOrder)} empty="The directory is empty." columns=${[
+      { title: "Name", value: (entry) => entry.Name, cell: (entry) => html`
+        <a href=${pathOf(id, [...parts, entry.Name])}>${entry.Name}${entry.IsDir ? "/" : ""}</a>` },
+      { title: "Size", numeric: true, value: (entry) => entry.IsDir ? "" : entry.Size,
+        cell: (entry) => entry.IsDir ? "" : bytes(entry.Size) },
+      { title: "Mode", secondary: true, value: (entry) => entry.FileMode,
+        cell: (entry) => html`<code>${entry.FileMode}</code>` },
+      { title: "Modified", numeric: true, value: (entry) => Date.parse(entry.ModTime),
+        cell: (entry) => html`<${Ago} time=${entry.ModTime} />` },
+    ]} />`}
   <//>`;
 }
 
@@ -52,13 +62,13 @@ function File({ id, path, name }) {
     send(at(`/v1/client/fs/readat/${id}`, end)).then((answer) => answer.arrayBuffer())
       .then((data) => answer(asText(data)), ({ message }) => answer(message));
   }, [Size, ModTime]);
-  return html`<${Shown} state=${state}>${() => html`
+  return html`<${Loaded} what="files" state=${state}>${() => html`
     <div class="actions">
       <${Act} act=${() => download(id, path, name)}>Download<//>
       <span>${bytes(Size)}, modified <${Ago} time=${ModTime} /></span>
       ${Size > SHOWN_MAX && html`<span>Only the end is shown.</span>`}
     </div>
-    ${content && html`<${Tail} text=${content.text || "The file is empty."} label=${name} />`}`}
+    ${content && html`<${LogView} text=${content.text || "The file is empty."} label=${name} />`}`}
   <//>`;
 }
 
@@ -68,7 +78,7 @@ function asText(data) {
 
 /** Only requests of this page can show the token, so with one the file passes through it. */
 async function download(id, path, name) {
-  const source = at(`/v1/client/fs/cat/${id}`, { path });
+  const source = inRegion(at(`/v1/client/fs/cat/${id}`, { path }));
   const address = token.read() ? URL.createObjectURL(await (await send(source)).blob()) : source;
   Object.assign(document.createElement("a"), { href: address, download: name }).click();
   if (address !== source) setTimeout(() => URL.revokeObjectURL(address), 60_000);

@@ -2,7 +2,10 @@
 
 import { html, useState } from "./preact.js";
 import { ask, at, bytesOf, useAsked, useLive } from "./api.js";
-import { Act, Shown, Table, go } from "./look.js";
+import { Act, go } from "./look.js";
+import { PageHeader } from "./components/page.js";
+import { Empty, Loaded } from "./components/states.js";
+import { Table } from "./components/table.js";
 
 const escaped = (key) => key.split("/").map(encodeURIComponent).join("/");
 
@@ -14,16 +17,18 @@ export function Keys({ name }) {
   // A folder without keys is unknown to the servers.
   const none = (refusal) => { if (refusal.status !== 404) throw refusal; return []; };
   const state = useLive(name, (news) => news(`/v1/kv/${escaped(name)}`, { keys: true, separator: "/" }).catch(none));
+  const empty = html`
+    <${Empty} icon="folder" title="No keys here" command="meshctl kv put app/color blue">
+      This is Consul's key/value store. Templates read it with <code>key</code>.
+    <//>`;
   return html`
-    <div class="heading">
-      <h1>Keys</h1>
-      <a class="button" href="/ui/keys/new?in=${encodeURIComponent(name)}">New key</a>
-    </div>
+    <${PageHeader} title="Keys">
+      <a class="button main" href="/ui/keys/new?in=${encodeURIComponent(name)}">New key</a>
+    <//>
     <${Folders} of=${name} />
-    <${Shown} state=${state}>${(keys) => html`
-      <${Table} columns=${["Key"]} rows=${keys.map((key) => [
-        html`<a href=${pageOf(key)}>${key.slice(name.length) || key}</a>`,
-      ])} />`}
+    <${Loaded} what="keys" state=${state}>${(keys) => html`
+      <${Table} label="Keys" rows=${keys} empty=${empty} columns=${[{ title: "Key", value: (key) => key,
+        cell: (key) => html`<a href=${pageOf(key)}>${key.slice(name.length) || key}</a>` }]} />`}
     <//>`;
 }
 
@@ -39,12 +44,12 @@ export function Key({ name }) {
   const state = useAsked(path);
   if (!name) {
     const folder = new URLSearchParams(location.search).get("in") ?? "";
-    return html`<h1>New key</h1><${Editor} of=${{ Key: folder, ModifyIndex: 0 }} isNew />`;
+    return html`<${PageHeader} title="New key" /><${Editor} of=${{ Key: folder, ModifyIndex: 0 }} isNew />`;
   }
   return html`
-    <h1>${name.split("/").at(-1)}</h1>
+    <${PageHeader} title=${name.split("/").at(-1)} />
     <${Folders} of=${name} />
-    <${Shown} state=${state}>${([entry]) => html`<${Editor} of=${entry} />`}<//>`;
+    <${Loaded} what="this key" state=${state}>${([entry]) => html`<${Editor} of=${entry} />`}<//>`;
 }
 
 /** The data as text, unless saving that would change it. */
@@ -93,6 +98,6 @@ function Editor({ of, isNew }) {
       : html`<p>Binary value of ${data.length} bytes. Use \`meshctl kv get\` to save it to a file.</p>`}
     <div class="actions">
       ${isText && html`<${Act} isMain act=${save}>Save<//>`}
-      ${!isNew && html`<${Act} question="Delete ${key}?" act=${remove}>Delete<//>`}
+      ${!isNew && html`<${Act} isDanger question="Delete ${key}?" act=${remove}>Delete<//>`}
     </div>`;
 }

@@ -3,9 +3,12 @@
 import { html } from "./preact.js";
 import { at, send, useLive, usePolled } from "./api.js";
 import { Routes } from "./routes.js";
-import {
-  Act, AllocationLink, Facts, JobLink, NodeLink, Search, Shown, Status, Table, bytes, nodeStatus, useKept,
-} from "./look.js";
+import { Act, Facts, NodeLink, Search, Status, bytes, nodeStatus, useKept } from "./look.js";
+import { Allocations } from "./components/allocations.js";
+import { PageHeader, Section } from "./components/page.js";
+import { Empty, Loaded } from "./components/states.js";
+import { Table } from "./components/table.js";
+import { Charts } from "./traffic/charts/charts.js";
 
 /** Nanoseconds that allocations have to move before a drain stops them. */
 const DRAIN_DEADLINE = 3600e9;
@@ -14,69 +17,70 @@ export function Nodes() {
   const [wanted, want] = useKept("wanted", "");
   const state = useLive("nodes", (news) => news("/v1/nodes"));
   const meant = (nodes) => nodes.filter(({ Name, Address }) => Name.includes(wanted) || Address.includes(wanted));
+  const empty = wanted ? "No matching nodes." : html`
+    <${Empty} icon="node" title="No node has joined" command="meshctl token create -role agent">
+      Create a join token, and pass it to <code>meshctl agent join</code> on the new node:
+    <//>`;
   return html`
-    <div class="heading">
-      <h1>Nodes</h1>
+    <${PageHeader} title="Nodes">
       <${Search} wanted=${wanted} want=${want} what="Filter by name or address" />
       <a class="button" href="/ui/topology">Utilization</a>
-    </div>
-    <${Shown} state=${state}>${(nodes) => html`
-      <${Table} columns=${["Node", "Status", "Address", "Datacenter", "Pool", "Class", "Drivers", "Version"]}
-        empty=${wanted ? "No matching nodes." : "No node has joined. \`meshctl agent join\` adds one."}
-        rows=${meant(nodes).map((node) => [
-          html`<${NodeLink} id=${node.ID} name=${node.Name} />`, html`<${Status} of=${nodeStatus(node)} />`,
-          node.Address, node.Datacenter, node.NodePool, node.NodeClass, drivers(node).join(", "), node.Version,
-        ])} />`}
+    <//>
+    <${Loaded} state=${state} what="nodes">${(nodes) => html`
+      <${Table} label="Nodes" rows=${meant(nodes)} rowKey=${(node) => node.ID} sort="Node" empty=${empty} columns=${[
+        {
+          title: "Node", value: (node) => node.Name,
+          cell: (node) => html`<${NodeLink} id=${node.ID} name=${node.Name} />`,
+        },
+        { title: "Status", value: nodeStatus, cell: (node) => html`<${Status} of=${nodeStatus(node)} />` },
+        { title: "Address", value: (node) => node.Address },
+        { title: "Datacenter", secondary: true, value: (node) => node.Datacenter },
+        { title: "Pool", secondary: true, value: (node) => node.NodePool },
+        { title: "Class", secondary: true, value: (node) => node.NodeClass },
+        { title: "Drivers", secondary: true, value: (node) => drivers(node).join(", ") },
+        { title: "Version", secondary: true, value: (node) => node.Version },
+      ]} />`}
     <//>`;
 }
 
 const drivers = (node) => Object.keys(node.Drivers ?? {}).filter((name) => node.Drivers[name].Healthy);
 
 export function Node({ name }) {
-  const state = useLive(name, async (news, read) => {
-    const allocations = await news(`/v1/node/${name}/allocations`);
-    return { allocations, node: await read(`/v1/node/${name}`) };
-  });
-  return html`<${Shown} state=${state}>${(data) => html`<${Details} ...${data} />`}<//>`;
+  const state = useLive(name, (news) => news(`/v1/node/${name}`));
+  return html`<${Loaded} state=${state} what="this node">${(node) => html`<${Details} node=${node} />`}<//>`;
 }
 
-function Details({ node, allocations }) {
+function Details({ node }) {
   const isReady = node.Status === "ready";
   const { data: usage } = usePolled(isReady ? at("/v1/client/stats", { node_id: node.ID }) : undefined);
-  const present = allocations.filter(({ ClientStatus }) => ClientStatus === "running" || ClientStatus === "pending");
   return html`
-    <h1>${node.Name}</h1>
+    <${PageHeader} title=${node.Name} parents=${[["Nodes", "/ui/clients"]]} description=${node.StatusDescription}
+      badge=${html`<${Status} of=${nodeStatus(node)} />`}>
+      <${Switches} node=${node} />
+    <//>
     <${Facts} of=${[
-      ["Status", html`<${Status} of=${nodeStatus(node)} /> ${node.StatusDescription}`],
       ["Datacenter", node.Datacenter], ["Node pool", node.NodePool], ["Class", node.NodeClass],
       ["CPU", usage && `${Math.round(busy(usage))} % of ${node.NodeResources.Cpu.CpuShares} MHz`],
       ["Memory", usage && `${bytes(usage.Memory.Used)} of ${bytes(usage.Memory.Total)}`],
       ["Disk", usage?.AllocDirStats && `${bytes(usage.AllocDirStats.Used)} of ${bytes(usage.AllocDirStats.Size)}`],
     ]} />
-    <${Switches} node=${node} />
-    <h2>Allocations</h2>
-    <${Table} columns=${["Allocation", "Job", "Namespace", "Group", "Status", "#CPU", "#Memory"]}
-      empty="No running allocations." rows=${present.map((allocation) => [
-        html`<${AllocationLink} id=${allocation.ID} />`,
-        html`<${JobLink} id=${allocation.JobID} namespace=${allocation.Namespace} />`,
-        allocation.Namespace, allocation.TaskGroup, html`<${Status} of=${allocation.ClientStatus} />`,
-        `${taken(allocation, ({ Cpu }) => Cpu.CpuShares)} MHz`,
-        `${taken(allocation, ({ Memory }) => Memory.MemoryMB)} MiB`,
-      ])} />
+    <${Charts} title="Traffic and usage" hint="the traffic that this node observed"
+      scope=${{ node: node.ID, namespace: "*" }} />
+    <${Section} title="Allocations"><${Allocations} node=${node.ID} /><//>
     ${isReady && html`<${Routes} node=${node.ID} />`}
-    <h2>Drivers</h2>
-    <${Table} columns=${["Driver", "Status", ""]} rows=${Object.entries(node.Drivers).map(([name, driver]) => [
-      name, html`<${Status} of=${driver.Healthy ? "healthy" : "unavailable"} />`, driver.HealthDescription,
-    ])} />
+    <${Section} title="Drivers">
+      <${Table} label="Drivers" rows=${Object.entries(node.Drivers)} columns=${[
+        { title: "Driver", value: ([name]) => name },
+        { title: "Status", cell: ([, driver]) => html`<${Status} of=${driver.Healthy ? "healthy" : "unavailable"} />` },
+        { title: "Description", wrap: true, cell: ([, driver]) => driver.HealthDescription },
+      ]} />
+    <//>
     <details>
       <summary>Attributes and metadata</summary>
-      <${Table} columns=${["Name", "Value"]} rows=${Object.entries({ ...node.Attributes, ...node.Meta })} />
+      <${Table} label="Attributes" rows=${Object.entries({ ...node.Attributes, ...node.Meta })} columns=${[
+        { title: "Name", value: ([name]) => name }, { title: "Value", wrap: true, value: ([, value]) => value },
+      ]} />
     </details>`;
-}
-
-/** What the tasks of an allocation have reserved. */
-function taken({ AllocatedResources }, of) {
-  return Object.values(AllocatedResources?.Tasks ?? {}).reduce((sum, task) => sum + of(task), 0);
 }
 
 const busy = ({ CPU }) => CPU.reduce((sum, core) => sum + core.TotalPercent, 0) / CPU.length;

@@ -2,13 +2,17 @@
 
 import { html, useEffect, useRef, useState } from "./preact.js";
 import { ask, at, useAsked } from "./api.js";
-import { Act, JobTabs, Shown, counted, go, jobPath, placeOf } from "./look.js";
+import { pickedNamespace } from "./app/scope.js";
+import { Act, counted, go, jobPath, placeOf } from "./look.js";
+import { JobHeader } from "./components/job-header.js";
+import { PageHeader } from "./components/page.js";
+import { Unplaced } from "./components/placement.js";
+import { Loaded } from "./components/states.js";
 import { Difference } from "./diff.js";
-import { Unplaced } from "./job.js";
 
 export const Run = () => html`
-  <h1>Run a job</h1>
-  <${Editor} source="" variables="" />`;
+  <${PageHeader} title="Run a job" parents=${[["Jobs", "/ui/jobs"]]} />
+  <${Editor} source="" variables="" namespace=${pickedNamespace()} />`;
 
 /** The file that a job was submitted as, to be changed and run again. */
 export function Definition({ name }) {
@@ -19,9 +23,8 @@ export function Definition({ name }) {
   const hasFile = submission.problem?.status !== 404;
   const job = useAsked(hasFile ? undefined : at(path, { namespace }));
   return html`
-    <h1>${id}</h1>
-    <${JobTabs} name=${name} />
-    <${Shown} state=${hasFile ? submission : job}>${(data) => hasFile
+    <${JobHeader} name=${name} />
+    <${Loaded} what="this job" state=${hasFile ? submission : job}>${(data) => hasFile
       ? html`<${Editor} source=${data.Source} variables=${variablesOf(data)} namespace=${namespace} />`
       : html`
         <p>This job was registered without its source. This is its JSON definition:</p>

@@ -2,7 +2,8 @@
 
 import { html, useEffect, useRef, useState } from "./preact.js";
 import { ask, at, base64, bytesOf, send, token } from "./api.js";
-import { SignIn } from "./look.js";
+import { inRegion } from "./app/scope.js";
+import { SignIn } from "./components/states.js";
 
 /** Most tasks have it. */
 const SHELL = "/bin/sh";
@@ -53,7 +54,7 @@ async function open(place, { job, group, task, query, command, tell, fail }) {
   screen.focus();
   const words = JSON.stringify(command.trim().split(/\s+/));
   const path = at(`/v1/client/allocation/${encodeURIComponent(id)}/exec`, { task, command: words, tty: true });
-  const socket = new WebSocket(location.origin.replace("http", "ws") + path, protocols());
+  const socket = new WebSocket(location.origin.replace("http", "ws") + inRegion(path), protocols());
   connect(screen, socket, place, tell);
   socket.addEventListener("error", () => whyNot(path).then(fail));
   const fitting = new ResizeObserver(() => fit(screen, place));

@@ -2,7 +2,9 @@
 
 import { html, useMemo, useState } from "./preact.js";
 import { useLive } from "./api.js";
-import { Bar, Choice, Facts, NodeLink, Search, Shown, Status, bytes, counted, nodeStatus, useKept } from "./look.js";
+import { Bar, Choice, Facts, NodeLink, Search, Status, bytes, counted, nodeStatus, useKept } from "./look.js";
+import { PageHeader } from "./components/page.js";
+import { Loaded } from "./components/states.js";
 
 /** Up to this many nodes are shown with their figures. More are small fields in their order. */
 const DETAILED_MAX = 120;
@@ -23,12 +25,12 @@ export function Topology() {
   const [measure, choose] = useState("Memory");
   const state = useLive("topology", (news) => news("/v1/mesh/nodes"), rest);
   return html`
-    <div class="heading">
-      <h1>Topology</h1>
+    <${PageHeader} title="Topology" description="How much of each node is allocated." />
+    <div class="toolbar">
       <${Search} wanted=${wanted} want=${want} />
       <${Choice} name="Resource" value=${measure} choices=${Object.keys(MEASURES)} set=${choose} />
     </div>
-    <${Shown} state=${state}>${(nodes) => html`
+    <${Loaded} what="nodes" state=${state}>${(nodes) => html`
       <${Groups} nodes=${nodes} wanted=${wanted} measure=${MEASURES[measure]} />`}
     <//>`;
 }

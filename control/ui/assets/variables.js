@@ -2,7 +2,11 @@
 
 import { html, useState } from "./preact.js";
 import { at, send, useAsked, useLive } from "./api.js";
-import { Act, Ago, Search, Shown, Table, go, placed, placeOf, useKept } from "./look.js";
+import { currentNamespace, pickedNamespace } from "./app/scope.js";
+import { Act, Ago, Search, go, placed, placeOf, useKept } from "./look.js";
+import { PageHeader } from "./components/page.js";
+import { Empty, Loaded } from "./components/states.js";
+import { Table } from "./components/table.js";
 
 const SHOWN_MAX = 500;
 
@@ -10,28 +14,36 @@ const pathOf = (path, namespace) => `/ui/variables/var/${placed(path, namespace)
 
 export function Variables() {
   const [prefix, want] = useKept("prefix", "");
-  const state = useLive(prefix, (news) => news("/v1/vars", { namespace: "*", prefix, per_page: SHOWN_MAX }));
+  const query = { namespace: currentNamespace(), prefix, per_page: SHOWN_MAX };
+  const state = useLive(prefix, (news) => news("/v1/vars", query));
+  const none = html`
+    <${Empty} icon="variable" title="No variables yet" command="meshctl var put nomad/jobs/web password=secret">
+      Variables hold secrets and settings, which tasks read in templates.
+    <//>`;
   return html`
-    <div class="heading">
-      <h1>Variables</h1>
-      <${Search} wanted=${prefix} want=${want} what="Path prefix" />
-      <a class="button" href="/ui/variables/new">New variable</a>
-    </div>
-    <${Shown} state=${state}>${(variables) => html`
-      <${Table} columns=${["Path", "Namespace", "Modified"]} empty=${prefix ? "No matching variables." : undefined}
-        rows=${variables.map(({ Path, Namespace, ModifyTime }) => [
-          html`<a href=${pathOf(Path, Namespace)}>${Path}</a>`, Namespace, html`<${Ago} time=${ModifyTime} />`,
-        ])} />
+    <${PageHeader} title="Variables"><a class="button main" href="/ui/variables/new">New variable</a><//>
+    <div class="toolbar"><${Search} wanted=${prefix} want=${want} what="Path prefix" /></div>
+    <${Loaded} what="variables" state=${state}>${(variables) => html`
+      <${Table} label="Variables" rows=${variables} empty=${prefix ? "No matching variables." : none} columns=${[
+        { title: "Path", value: ({ Path }) => Path,
+          cell: ({ Path, Namespace }) => html`<a href=${pathOf(Path, Namespace)}>${Path}</a>` },
+        { title: "Namespace", value: ({ Namespace }) => Namespace },
+        { title: "Modified", numeric: true, value: ({ ModifyTime }) => ModifyTime,
+          cell: ({ ModifyTime }) => html`<${Ago} time=${ModifyTime} />` },
+      ]} />
       ${variables.length === SHOWN_MAX && html`<p>Showing the first ${SHOWN_MAX}.</p>`}`}
     <//>`;
 }
 
 /** `name` is the path and namespace of a variable; a new one has none. */
 export function Variable({ name }) {
-  if (!name) return html`<h1>New variable</h1><${Editor} variable=${{ ModifyIndex: 0, Items: {} }} />`;
+  const header = (title) => html`<${PageHeader} title=${title} parents=${[["Variables", "/ui/variables"]]} />`;
+  if (!name) return html`${header("New variable")}<${Editor} variable=${{ ModifyIndex: 0, Items: {} }} />`;
   const { name: path, namespace } = placeOf(name);
   const state = useAsked(at(addressOf(path), { namespace }));
-  return html`<h1>${path}</h1><${Shown} state=${state}>${(variable) => html`<${Editor} variable=${variable} />`}<//>`;
+  return html`
+    ${header(path)}
+    <${Loaded} what="this variable" state=${state}>${(variable) => html`<${Editor} variable=${variable} />`}<//>`;
 }
 
 const addressOf = (path) => `/v1/var/${path.split("/").map(encodeURIComponent).join("/")}`;
@@ -41,7 +53,7 @@ function Editor({ variable }) {
   const isNew = !variable.Path;
   const [index, setIndex] = useState(variable.ModifyIndex);
   const [path, setPath] = useState(variable.Path ?? "");
-  const [namespace, setNamespace] = useState(variable.Namespace ?? "default");
+  const [namespace, setNamespace] = useState(variable.Namespace ?? pickedNamespace() ?? "default");
   const [items, setItems] = useState(() => [...Object.entries(variable.Items), ...(isNew ? [["", ""]] : [])]);
   const [isShown, show] = useState(isNew);
   const edit = (at, item) => setItems(items.map((old, i) => i === at ? item : old));
@@ -86,7 +98,7 @@ function Editor({ variable }) {
         <button type="button" onClick=${() => show(!isShown)}>${isShown ? "Hide" : "Show"} values</button>`}
       <button type="button" onClick=${() => { show(true); setItems([...items, ["", ""]]); }}>Add an item</button>
       <${Act} isMain act=${save}>Save<//>
-      ${!isNew && html`<${Act} question="Delete ${path}?" act=${remove}>Delete<//>`}
+      ${!isNew && html`<${Act} isDanger question="Delete ${path}?" act=${remove}>Delete<//>`}
     </div>`;
 }
 

@@ -2,7 +2,9 @@
 
 import { html } from "./preact.js";
 import { at, send, useLive } from "./api.js";
-import { Act, Ago, JobTabs, Shown, Status, placeOf } from "./look.js";
+import { Act, Ago, Status, placeOf } from "./look.js";
+import { JobHeader } from "./components/job-header.js";
+import { Loaded } from "./components/states.js";
 import { Difference } from "./diff.js";
 
 export function Versions({ name }) {
@@ -12,9 +14,8 @@ export function Versions({ name }) {
   const revert = (version) => () =>
     send(at(`${path}/revert`, { namespace }), { method: "POST", body: { JobID: id, JobVersion: version } });
   return html`
-    <h1>${id}</h1>
-    <${JobTabs} name=${name} />
-    <${Shown} state=${state}>${({ Versions, Diffs }) => Versions.map((one, i) => html`
+    <${JobHeader} name=${name} />
+    <${Loaded} what="this job" state=${state}>${({ Versions, Diffs }) => Versions.map((one, i) => html`
       <section class="version" key=${one.Version}>
         <div class="heading">
           <h2>Version ${one.Version}</h2>

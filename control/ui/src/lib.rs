@@ -1,11 +1,13 @@
 //! The files of the web interface. They use the same API as every other client, so this crate knows nothing of it.
 //!
 //! ```text
-//! index.html ── app.js: which page an address shows ─┬─ cluster, jobs, allocation, topology, variables, …
-//!                                                    └─ api.js: requests, live data    look.js: shared elements
+//! index.html ── app/: frame, search, which page an address shows
+//!                 └─ pages/, traffic/, job/, and the pages directly in assets/
+//!                      └─ components/, look.js: shared elements    api.js: requests, live data
 //! ```
 //!
-//! They are served as written: there is no build step. Only `preact.js` and `xterm.*` are vendored.
+//! They are served as written: there is no build step. `preact.js`, `xterm.*` and `vendor/` are vendored.
+//! `cargo xtask ui-lint` checks the modules in the other folders.
 
 /// The interface's URL prefix. Its files are under `assets/`; every other path is one of its pages.
 pub const ROOT: &str = "/ui/";
@@ -27,48 +29,22 @@ const IMAGE: &str = "image/svg+xml";
 
 const INDEX: File = File { content_type: HTML, text: include_str!("../assets/index.html") };
 
-macro_rules! files {
-    ($($name:literal: $content_type:ident),* $(,)?) => {
-        &[$(($name, File { content_type: $content_type, text: include_str!(concat!("../assets/", $name)) })),*]
-    };
-}
-
-const FILES: &[(&str, File)] = files![
-    "allocation.js": SCRIPT,
-    "api.js": SCRIPT,
-    "app.js": SCRIPT,
-    "cluster.js": SCRIPT,
-    "diff.js": SCRIPT,
-    "dispatch.js": SCRIPT,
-    "files.js": SCRIPT,
-    "icon.svg": IMAGE,
-    "job.js": SCRIPT,
-    "jobs.js": SCRIPT,
-    "keys.js": SCRIPT,
-    "licences.txt": PLAIN,
-    "look.js": SCRIPT,
-    "nodes.js": SCRIPT,
-    "preact.js": SCRIPT,
-    "routes.js": SCRIPT,
-    "run.js": SCRIPT,
-    "search.js": SCRIPT,
-    "services.js": SCRIPT,
-    "style.css": CSS,
-    "terminal.js": SCRIPT,
-    "topology.js": SCRIPT,
-    "variables.js": SCRIPT,
-    "versions.js": SCRIPT,
-    "xterm.css": CSS,
-    "xterm.js": SCRIPT,
-];
+/// The text of each file, by its path below [`ROOT`].
+const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
 
 /// The file for a path below [`ROOT`]. `None` if it names a file that does not exist.
 pub fn file(path: &str) -> Option<File> {
-    let name = path.strip_prefix("assets/");
-    match name {
-        Some(name) => FILES.iter().find(|(known, _)| *known == name).map(|(_, file)| *file),
-        None => Some(INDEX),
+    if !path.starts_with("assets/") {
+        return Some(INDEX);
     }
+    let (_, text) = FILES.iter().find(|(known, _)| *known == path)?;
+    let content_type = match path.rsplit('.').next() {
+        Some("css") => CSS,
+        Some("js") => SCRIPT,
+        Some("svg") => IMAGE,
+        _ => PLAIN,
+    };
+    Some(File { content_type, text })
 }
 
 macro_rules! policy {
@@ -90,15 +66,14 @@ pub fn content_security_policy(path: &str) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
 
     #[test]
     fn page_paths_serve_the_index_and_unknown_assets_are_not_found() {
         for page in ["", "jobs", "jobs/web@default", "jobs/100%", "allocations/1.2", "assets"] {
             assert_eq!(file(page), Some(INDEX), "{page}");
         }
-        assert_eq!(file("assets/app.js").map(|file| file.content_type), Some(SCRIPT));
-        assert_eq!(file("assets/../Cargo.toml"), None);
+        assert_eq!(file("assets/app/main.js").map(|file| file.content_type), Some(SCRIPT));
+        assert_eq!((file("assets/../Cargo.toml"), file("assets/api.d.ts")), (None, None));
     }
 
     #[test]
@@ -108,19 +83,50 @@ mod tests {
         assert!(allows("exec/web/web/httpd", "'unsafe-inline'") && !allows("jobs/exec/", "'unsafe-inline'"));
     }
 
-    /// A file that is not in the list would only be missed in a browser.
-    #[test]
-    fn every_asset_is_served_and_every_import_exists() {
-        let on_disk: BTreeSet<String> = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/assets"))
-            .unwrap()
-            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-            .filter(|name| name != "index.html")
-            .collect();
-        assert_eq!(on_disk, FILES.iter().map(|(name, _)| (*name).to_owned()).collect());
-        for (name, File { text, .. }) in FILES.iter().filter(|(name, _)| !["preact.js", "xterm.js"].contains(name)) {
-            for import in text.split(['(', ' ']).filter_map(|word| word.strip_prefix("\"./")?.split('"').next()) {
-                assert!(on_disk.contains(import), "{name} imports {import}");
+    fn quoted(text: &str) -> impl Iterator<Item = &str> {
+        text.split(['(', ' ', '=']).filter_map(|word| word.strip_prefix('"')?.split('"').next())
+    }
+
+    fn resolve(importer: &str, import: &str) -> String {
+        let mut path: Vec<&str> = importer.split('/').collect();
+        path.pop();
+        for part in import.split('/') {
+            match part {
+                "." => {}
+                ".." => drop(path.pop()),
+                name => path.push(name),
             }
+        }
+        path.join("/")
+    }
+
+    /// A missing file would only be noticed in a browser, on the page that needs it.
+    #[test]
+    fn every_import_exists() {
+        for (name, text) in FILES.iter().filter(|(name, _)| !name.ends_with("xterm.js")) {
+            let is_module = |word: &&str| word.starts_with('.') && word.contains('/') && word.ends_with(".js");
+            // JSDoc tags also import declaration files, which are not served.
+            let code = text.lines().filter(|line| !line.contains("* @"));
+            for import in code.flat_map(quoted).filter(is_module) {
+                assert!(file(&resolve(name, import)).is_some_and(|file| file != INDEX), "{name} imports {import}");
+            }
+        }
+        for path in quoted(INDEX.text).filter_map(|word| word.strip_prefix(ROOT)) {
+            assert!(file(path).is_some(), "index.html links to {path}");
+        }
+    }
+
+    #[test]
+    fn every_page_is_exported_by_its_module() {
+        let table = file("assets/app/pages.js").unwrap().text;
+        let pages: Vec<Vec<&str>> =
+            table.lines().filter(|line| line.starts_with("  [/")).map(|line| quoted(line).collect()).collect();
+        assert!(!pages.is_empty());
+        for page in pages {
+            let [module, component] = page[..] else { panic!("unexpected entry {page:?}") };
+            let text = file(&format!("assets/{module}")).map_or("", |file| file.text);
+            let exports = [format!("export function {component}("), format!("export const {component} =")];
+            assert!(exports.iter().any(|export| text.contains(export)), "{module} does not export {component}");
         }
     }
 }
