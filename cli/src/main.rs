@@ -1,7 +1,7 @@
 //! The `meshctl` binary: the server, the agent, and every client command, under Nomad's and Consul's names.
 //!
 //! ```text
-//! commands -> daemon (runs servers and agents) -> client (HTTP API) -> output (tables, JSON, templates)
+//! commands -> daemon (runs servers and agents) -> client (HTTP API) -> output (tables, JSON, templates) -> program
 //! ```
 //!
 //! A module imports only from those to its right.
@@ -13,9 +13,11 @@ mod output;
 mod client;
 mod commands;
 mod daemon;
+mod program;
 
 use clap::Parser;
 use commands::{Cli, args, help, unsupported};
+use program::Program;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
@@ -27,12 +29,20 @@ fn main() -> ExitCode {
     if let Some(code) = hidden {
         return code;
     }
+    let program = Program::current();
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    if let Some(code) = daemon::drop_in::run(program, &words) {
+        return code;
+    }
+    exit_quietly_on_broken_pipe();
+    if program == Program::Consul {
+        return commands::consul::run(&words);
+    }
     let arguments = args::normalize(std::env::args());
     if let Some(message) = unsupported::command_error(&arguments) {
         eprintln!("{message}");
         return ExitCode::FAILURE;
     }
-    exit_quietly_on_broken_pipe();
     match Cli::try_parse_from(&arguments) {
         Ok(cli) => commands::run(cli).unwrap_or_else(|error| {
             eprintln!("Error: {error:#}");

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::fs::File;
-use std::io::{BufReader, Read};
+use std::io::{BufRead, BufReader, Read};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -149,6 +149,11 @@ impl Endpoint {
         self.namespace.clone().into_iter().chain(from_environment).find(|name| !name.is_empty())
     }
 
+    /// The namespace on the command line, whatever the environment says.
+    pub fn namespace_flag(&self) -> Option<String> {
+        self.namespace.clone().filter(|name| !name.is_empty())
+    }
+
     pub fn is_all_namespaces(&self) -> bool {
         self.namespace().as_deref() == Some("*")
     }
@@ -179,13 +184,7 @@ impl Endpoint {
 
     /// The path with the requested namespace and region.
     pub fn with_scope(&self, path: &str) -> String {
-        let scope = [("namespace", self.namespace()), ("region", self.region())];
-        let mut target = path.to_owned();
-        for (name, value) in scope.into_iter().filter_map(|(name, value)| Some((name, value?))) {
-            let separator = if target.contains('?') { '&' } else { '?' };
-            target += &format!("{separator}{name}={}", encode(&value));
-        }
-        target
+        with_query(path, [("namespace", self.namespace().as_deref()), ("region", self.region().as_deref())])
     }
 
     fn read_url(&self, path: &str) -> String {
@@ -208,6 +207,15 @@ impl Endpoint {
 
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         read_json(path, self.open(path)?)
+    }
+
+    /// As [`Endpoint::get`], with the token for the next page of a list if there is one.
+    pub fn get_page<T: DeserializeOwned>(&self, path: &str) -> Result<(T, Option<String>)> {
+        let response = self.request("GET", path, &[], ())?;
+        let next = response.headers().get("X-Nomad-NextToken").and_then(|token| token.to_str().ok());
+        let next = next.filter(|token| !token.is_empty()).map(str::to_owned);
+        let body = success_body(response).map_err(|error| with_token_source(error, self.token_env_var()))?;
+        Ok((read_json(path, body)?, next))
     }
 
     /// As [`Endpoint::get`], but `None` for status 404.
@@ -353,8 +361,9 @@ fn has_token_header(headers: &[(String, String)]) -> bool {
 /// Adds the source of a token that the cluster does not know. During a migration it is often a Nomad or Consul token,
 /// which also keeps root from using the machine's root key.
 fn with_token_source(error: anyhow::Error, source: Option<&str>) -> anyhow::Error {
-    let is_unknown =
-        |api_error: &ApiError| api_error.status == 403 && UNKNOWN_TOKEN_MESSAGES.contains(&api_error.body.as_str());
+    let is_unknown = |api_error: &ApiError| {
+        api_error.status == 403 && UNKNOWN_TOKEN_MESSAGES.iter().any(|text| api_error.body.ends_with(text))
+    };
     let is_unknown = error.downcast_ref::<ApiError>().is_some_and(is_unknown);
     match source.filter(|_| is_unknown) {
         Some(name) => error
@@ -366,6 +375,16 @@ fn with_token_source(error: anyhow::Error, source: Option<&str>) -> anyhow::Erro
 /// Whether the API responded with status 404.
 pub fn is_not_found(error: &anyhow::Error) -> bool {
     status_of(error) == Some(404)
+}
+
+/// Whether the API responded with status 403.
+pub fn is_forbidden(error: &anyhow::Error) -> bool {
+    status_of(error) == Some(403)
+}
+
+/// Whether the API responded with status 409.
+pub fn is_conflict(error: &anyhow::Error) -> bool {
+    status_of(error) == Some(409)
 }
 
 /// Whether a retry may succeed.
@@ -390,6 +409,16 @@ fn loopback_address(url: &str) -> Option<SocketAddr> {
 pub fn encode(text: &str) -> PercentEncode<'_> {
     const PUNCTUATION: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
     utf8_percent_encode(text, PUNCTUATION)
+}
+
+/// The path with those of the parameters that have a value.
+pub fn with_query<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str, Option<&'a str>)>) -> String {
+    let mut target = path.to_owned();
+    for (name, value) in parameters.into_iter().filter_map(|(name, value)| Some((name, value?))) {
+        let separator = if target.contains('?') { '&' } else { '?' };
+        target += &format!("{separator}{name}={}", encode(value));
+    }
+    target
 }
 
 /// Escapes a key or a variable's path, whose slashes stay.
@@ -439,7 +468,9 @@ fn read_json<T: DeserializeOwned>(path: &str, body: impl Read) -> Result<T> {
 
 fn read_json_limited<T: DeserializeOwned>(limit: u64, path: &str, body: impl Read) -> Result<T> {
     let mut body = BufReader::new(body.take(limit));
-    let read = serde_json::from_reader(&mut body);
+    // In compatibility mode, a write without a result has no body.
+    let is_empty = body.fill_buf().with_context(|| decode_error(path))?.is_empty();
+    let read = if is_empty { T::deserialize(Value::Null) } else { serde_json::from_reader(&mut body) };
     if read.is_err() && body.get_ref().limit() == 0 {
         bail!("the response to {path} is larger than {} MiB; narrow the request", limit >> 20);
     }

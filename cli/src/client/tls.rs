@@ -14,6 +14,9 @@ pub struct TlsOptions {
     /// system's CAs]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Connection")]
     ca_cert: Option<PathBuf>,
+    /// A directory of such files [env: NOMAD_CAPATH, then CONSUL_CAPATH]
+    #[arg(long, global = true, value_name = "DIRECTORY", help_heading = "Connection")]
+    ca_path: Option<PathBuf>,
     /// A client certificate file for mutual TLS [env: NOMAD_CLIENT_CERT, then CONSUL_CLIENT_CERT]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Connection")]
     client_cert: Option<PathBuf>,
@@ -46,7 +49,9 @@ impl TlsOptions {
         let config = if self.tls_skip_verify || env_var("NOMAD_SKIP_VERIFY").is_some_and(is_true) {
             external::insecure_client_config_with(client_identity.as_ref())
         } else {
-            external::client_config(file(&self.ca_cert, "CACERT").as_deref(), client_identity.as_ref())
+            let flag = self.ca_cert.clone().or_else(|| self.ca_path.clone());
+            let cas = file(&flag, "CACERT").or_else(|| file(&None, "CAPATH"));
+            external::client_config(cas.as_deref(), client_identity.as_ref())
         };
         let named = || env_var("NOMAD_TLS_SERVER_NAME").or_else(|| env_var("CONSUL_TLS_SERVER_NAME"));
         let name = self.tls_server_name.clone().or_else(named).unwrap_or_else(|| host(authority).to_owned());

@@ -1,12 +1,22 @@
 //! Rewrites arguments before they are parsed: Nomad's flags have one dash (`-json`, `-address=…`), ours are
 //! accepted with one or two. Also keeps secrets among them out of errors.
 
+use crate::program::Program;
 use clap::error::{ContextKind, ContextValue};
 use clap::{ArgAction, CommandFactory};
 use config::CloudQuery;
 
 /// Flags that may come before a program's name and take the next word as their value.
-const FLAGS_WITH_VALUE: [&str; 19] = [
+const FLAGS_WITH_VALUE: [&str; 28] = [
+    "ca-cert",
+    "ca-path",
+    "client-cert",
+    "client-key",
+    "tls-server-name",
+    "ttl",
+    "delay",
+    "max-retry",
+    "backoff",
     "address",
     "http-addr",
     "token",
@@ -41,6 +51,25 @@ pub const SHORTCUTS: [(&str, &str); 10] = [
     ("stop", "job"),
     ("validate", "job"),
 ];
+
+/// Nomad's other names for commands, most of them from before it had command groups.
+pub const ALIASES: [(&str, &str); 12] = [
+    ("alloc-status", "alloc status"),
+    ("client-config", "node config"),
+    ("debug", "operator debug"),
+    ("eval-status", "eval status"),
+    ("keygen", "operator gossip keyring generate"),
+    ("node-drain", "node drain"),
+    ("node-status", "node status"),
+    ("operator keygen", "operator gossip keyring generate"),
+    ("operator root keyring", "operator keyring"),
+    ("server-force-leave", "server force-leave"),
+    ("server-join", "server join-peer"),
+    ("server-members", "server members"),
+];
+
+/// Under the name `meshctl`, `server join` starts a server.
+const ALIAS_UNDER_NOMAD: (&str, &str) = ("server join", "server join-peer");
 
 /// The error without the keys to a cloud, which a query for servers may hold.
 pub fn redact_secrets(mut error: clap::Error) -> clap::Error {
@@ -81,7 +110,20 @@ fn expand_shortcut(mut arguments: Vec<String>) -> Vec<String> {
     arguments
 }
 
-/// Puts the command group before a short name, and turns `-word` into `--word`. Single letters, numbers,
+fn expand_alias(mut arguments: Vec<String>, program: Program) -> Vec<String> {
+    let indices: Vec<usize> = positional_indices(&arguments).take(3).collect();
+    for (alias, command) in ALIASES.into_iter().chain((program == Program::Nomad).then_some(ALIAS_UNDER_NOMAD)) {
+        let Some(words) = indices.get(..alias.split(' ').count()) else { continue };
+        if words.iter().map(|at| arguments[*at].as_str()).eq(alias.split(' ')) {
+            words.iter().rev().for_each(|at| drop(arguments.remove(*at)));
+            arguments.splice(words[0]..words[0], command.split(' ').map(str::to_owned));
+            break;
+        }
+    }
+    arguments
+}
+
+/// Replaces an alias, puts the command group before a short name, and turns `-word` into `--word`. Single letters, numbers,
 /// everything after `--`, and the command line of a program to run (`alloc exec`, `lock`, `watch`) stay as they are.
 /// `-t` is the template for JSON output.
 pub fn normalize(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
@@ -110,7 +152,10 @@ pub fn normalize(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
             None => vec![argument],
         }
     };
-    expand_shortcut(arguments.into_iter().collect()).into_iter().flat_map(&mut read).collect()
+    expand_shortcut(expand_alias(arguments.into_iter().collect(), Program::current()))
+        .into_iter()
+        .flat_map(&mut read)
+        .collect()
 }
 
 /// What `--detach=true` sets a switch to. Nomad's and Consul's commands take such a value after every switch; ours are
@@ -138,7 +183,7 @@ fn template<'a>(argument: &'a str, words: &[String]) -> Option<&'a str> {
 
 fn is_program_next(words: &[String]) -> bool {
     match words {
-        [_, group, verb, _] => group == "alloc" && verb == "exec",
+        [_, group, verb, _] => matches!((group.as_str(), verb.as_str()), ("alloc", "exec") | ("var", "lock")),
         [_, verb, _] => verb == "lock" || verb == "watch",
         _ => false,
     }
@@ -212,6 +257,17 @@ mod tests {
             &["meshctl", "job", "action", "--job", "web", "-t=false", "flush"],
         );
         check(&["meshctl", "server", "init"], &["meshctl", "server", "init"]);
+    }
+
+    #[test]
+    fn aliases_expand_and_server_join_depends_on_the_name() {
+        let expand =
+            |line: &str, program| expand_alias(line.split(' ').map(str::to_owned).collect(), program).join(" ");
+        assert_eq!(expand("x -region eu node-status -self", Program::Meshctl), "x -region eu node status -self");
+        assert_eq!(expand("x operator root keyring list", Program::Nomad), "x operator keyring list");
+        assert_eq!(expand("x server join 10.0.0.1", Program::Nomad), "x server join-peer 10.0.0.1");
+        assert_eq!(expand("x server join -servers a", Program::Meshctl), "x server join -servers a");
+        assert_eq!(expand("x job status debug", Program::Nomad), "x job status debug");
     }
 
     #[test]

@@ -3,15 +3,21 @@
 mod access;
 pub mod args;
 mod cluster;
+pub mod consul;
 #[cfg(test)]
 mod docs_tests;
 pub mod help;
 mod input;
+mod lookup;
+mod migrate;
+mod page;
+mod prompt;
 mod services;
 mod spec_file;
 mod store;
 mod tools;
 pub mod unsupported;
+mod wording;
 mod workloads;
 
 use crate::client::Endpoint;
@@ -20,8 +26,8 @@ use crate::output;
 use access::{acl, namespace, quota};
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use cluster::{monitor, node, operator, region, server, status, system, token, top, ui};
-use services::{catalog, dns, intention, maint, route, service};
+use cluster::{agent_info, monitor, node, operator, region, server, status, system, token, top, ui};
+use services::{catalog, dns, intention, maint, mesh, route, service};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use store::{event, kv, lock, var, watch};
@@ -46,12 +52,15 @@ pub struct Cli {
     /// The template for JSON output, written as `-t`
     #[arg(long, global = true, hide = true)]
     template: Option<String>,
-    /// Ignored, for compatibility with Nomad: this command asks no questions
+    /// Answer yes to all questions
     #[arg(long, global = true, hide = true)]
     yes: bool,
     /// Ignored, for compatibility with Nomad: nothing is coloured
     #[arg(long, global = true, hide = true)]
     no_color: bool,
+    /// Ignored, for compatibility with Nomad: nothing is coloured
+    #[arg(long, global = true, hide = true)]
+    force_color: bool,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -73,7 +82,7 @@ pub enum Command {
     /// Inspect and drain nodes, and set their eligibility
     #[command(subcommand)]
     Node(node::Command),
-    /// Show evaluations
+    /// Show and delete evaluations
     #[command(subcommand)]
     Eval(eval::Command),
     /// Show CPU and memory usage of nodes and allocations
@@ -84,7 +93,7 @@ pub enum Command {
     /// List services, nodes and datacenters, like `consul catalog`
     #[command(subcommand)]
     Catalog(catalog::Command),
-    /// Show how this node forwards traffic: frontends, backends, shares, counters, drops
+    /// Show the routes of the cluster or of one node, with rates, errors and latency
     Route(route::Options),
     /// Read and write the KV store
     #[command(subcommand)]
@@ -103,7 +112,7 @@ pub enum Command {
     /// Read and write variables, which are stored encrypted
     #[command(subcommand)]
     Var(var::Command),
-    /// Manage CSI volumes
+    /// Manage CSI volumes and dynamic host volumes
     #[command(subcommand)]
     Volume(volume::Command),
     /// Inspect CSI plugins
@@ -115,6 +124,9 @@ pub enum Command {
     /// Manage quotas, which limit the resources of namespaces
     #[command(subcommand)]
     Quota(quota::Command),
+    /// Switch mutual TLS between services on and off, and audit intentions
+    #[command(subcommand)]
+    Mesh(mesh::Command),
     /// Manage intentions, which authorize service mesh connections
     #[command(subcommand)]
     Intention(intention::Command),
@@ -141,6 +153,12 @@ pub enum Command {
     /// Run a node's agent, or clean up after one
     #[command(subcommand)]
     Agent(daemon::AgentCommand),
+    /// Show the statistics of a server or agent
+    AgentInfo {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// List jobs, or show the object that an id belongs to
     Status {
         /// Print JSON
@@ -151,9 +169,12 @@ pub enum Command {
     },
     /// Open the web interface
     Ui(ui::Options),
-    /// Check configuration files
+    /// Manage the service mesh's config entries, and check configuration files
     #[command(subcommand)]
     Config(config::Command),
+    /// Move from Nomad, Consul and fabio: translate their configuration, and copy their data
+    #[command(subcommand)]
+    Migrate(migrate::Command),
     /// Format job files and configuration files
     Fmt(fmt::Options),
     /// Show which Nomad, Consul and fabio features are supported, or check files
@@ -188,6 +209,9 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
     if cli.verbose {
         output::show_full_ids();
     }
+    if cli.yes {
+        prompt::assume_yes();
+    }
     cli.template.as_deref().map_or(Ok(()), output::go_template::set_template)?;
     if matches!(cli.command, Command::Agent(_) | Command::Dev(_)) {
         daemon::umask::reset();
@@ -198,7 +222,7 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Deployment(command) => deployment::run(&endpoint, command),
         Command::Scaling(command) => success(scaling::run(&endpoint, command)),
         Command::Node(command) => success(node::run(&endpoint, command)),
-        Command::Eval(command) => success(eval::run(&endpoint, command)),
+        Command::Eval(command) => eval::run(&endpoint, command),
         Command::Top(options) => success(top::run(&endpoint, &options)),
         Command::Service(command) => success(service::run(&endpoint, command)),
         Command::Catalog(command) => success(catalog::run(&endpoint.for_consul_api(), &command)),
@@ -209,11 +233,12 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Event(command) => success(event::run(&endpoint, &command)),
         Command::Dns(options) => dns::run(&endpoint.for_consul_api(), &options),
         Command::Maint(options) => success(maint::run(&endpoint.for_consul_api(), &options)),
-        Command::Var(command) => success(var::run(&endpoint, command)),
+        Command::Var(command) => var::run(&endpoint, command),
         Command::Volume(command) => success(volume::run(&endpoint, command)),
         Command::Plugin(command) => success(volume::run_plugin(&endpoint, command)),
         Command::Namespace(command) => success(namespace::run(&endpoint, command)),
         Command::Quota(command) => success(quota::run(&endpoint, command)),
+        Command::Mesh(command) => success(mesh::run(&endpoint, command)),
         Command::Intention(command) => intention::run(&endpoint, command),
         Command::Region(command) => success(region::run(&endpoint, command)),
         Command::Acl(command) => success(acl::run(&endpoint, command)),
@@ -223,9 +248,11 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::System(command) => success(system::run(&endpoint, &command)),
         Command::Server(command) => success(server::run(&endpoint, command)),
         Command::Agent(command) => success(daemon::agent(command)),
+        Command::AgentInfo { json } => success(agent_info::run(&endpoint, json)),
         Command::Status { json, id } => success(status::run(&endpoint, id, json)),
         Command::Ui(options) => success(ui::run(&endpoint, &options)),
-        Command::Config(command) => success(config::run(&command)),
+        Command::Config(command) => success(config::run(&endpoint, command)),
+        Command::Migrate(command) => migrate::run(&endpoint, &command),
         Command::Fmt(options) => fmt::run(&options),
         Command::Compat(options) => compat::run(&options),
         Command::Doctor(options) => doctor::run(&options),
@@ -332,6 +359,15 @@ mod tests {
             "meshctl plugin status -type=csi ebs",
             "meshctl acl bootstrap secret.txt",
             "meshctl var get -out=hcl app/db",
+            "meshctl job restart -batch-size=25% -batch-wait=ask -group a -group b -on-error=fail -yes web",
+            "meshctl job tag apply -name golden -version 0 web",
+            "meshctl job history -p -diff-tag golden web",
+            "meshctl job revert -vault-token x web golden",
+            "meshctl eval delete -filter x==y -yes",
+            "meshctl node-status -quiet -per-page 2",
+            "meshctl operator root keyring rotate -full",
+            "meshctl var lock -ttl 20s -shell=false app/leader ls -lah",
+            "meshctl operator debug -duration=5s -interval=5s -log-level=TRACE -stale=true -event-topic=all",
             "meshctl var put -out=none app/db a=b",
             "meshctl var put -out=go-template -template {{.Path}} app/db a=b",
         ] {

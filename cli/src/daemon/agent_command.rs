@@ -3,6 +3,7 @@
 use super::agent_options::AgentOptions;
 use super::config_files::ConfigFiles;
 use super::logging::{init_from_config, log_to_stderr};
+use super::pid_file::PidFile;
 use super::{reload_on_request, runtime, sd_notify};
 use agent::AgentConfig;
 use anyhow::{Context, Result};
@@ -60,7 +61,8 @@ impl CleanupOptions {
     fn merge(self, settings: Settings) -> AgentConfig {
         let mut config = AgentConfig::for_address(IpAddr::V4(Ipv4Addr::LOCALHOST));
         let client = settings.client.unwrap_or_default();
-        config.data_dir = self.data_dir.or(settings.data_dir).unwrap_or(config.data_dir);
+        config.data_dir = self.data_dir.or(client.state_dir).or(settings.data_dir).unwrap_or(config.data_dir);
+        config.alloc_dir = client.alloc_dir;
         config.pin_root = self.pin_root.or(client.pin_root).unwrap_or(config.pin_root);
         config.docker.socket = settings.plugins.docker.socket.unwrap_or(config.docker.socket);
         config.podman.socket = settings.plugins.podman.socket.unwrap_or(config.podman.socket);
@@ -76,7 +78,8 @@ pub fn agent(command: AgentCommand) -> Result<()> {
     if let AgentCommand::Run(options) = command {
         let files = options.files.clone();
         let settings = files.read()?;
-        let set_level = init_from_config(&settings);
+        let set_level = init_from_config(&settings)?;
+        let _pid_file = PidFile::create(&settings)?;
         let config = options.clone().config(&settings)?;
         malloc::keep_one();
         let runtime = runtime()?;

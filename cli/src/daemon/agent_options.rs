@@ -1,7 +1,9 @@
 //! The options of `meshctl agent run`, and the configuration that they make with the files.
 
-use super::{http_address, join_addresses, parse_key_value, per_client_max, read_secret, tls_files};
+use super::{acl_config, join_secrets, listeners, users};
+use super::{join_addresses, parse_key_value, read_secret};
 use crate::daemon::config_files::{ConfigFiles, resolve};
+use agent::AgentMode;
 use agent::{AgentConfig, AuthScheme, HostLabel, IngressOptions, Matcher, Recursion, Secure, Strategy, VaultConfig};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -138,13 +140,29 @@ impl AgentOptions {
         let engine = |options, socket, file: &ContainerEngine| {
             engine(options, socket, file, self.docker_volumes, self.docker_allow_privileged)
         };
-        let listen_address = |default: SocketAddr, address: Option<IpAddr>, port: Option<u16>| {
-            SocketAddr::new(address.unwrap_or(default.ip()), port.unwrap_or(default.port()))
-        };
-        let (addresses, ports) = (settings.addresses, settings.ports);
+        let data_dir = self.data_dir.or(section.state_dir).or_else(|| settings.data_dir.clone());
+        let with_own_port =
+            |address: SocketAddr| SocketAddr::new(address.ip(), section.http_port.unwrap_or(address.port()));
+        let http_bind = self.http.or_else(|| listeners::http_address(settings).map(with_own_port));
+        let (dns_bind, dns_more_addresses) = listeners::dns_addresses(settings);
+        let name = self.name.or_else(|| settings.name.clone()).unwrap_or(defaults.name);
         Ok(AgentConfig {
-            data_dir: self.data_dir.or_else(|| settings.data_dir.clone()).unwrap_or(defaults.data_dir),
-            name: self.name.or_else(|| settings.name.clone()).unwrap_or(defaults.name),
+            data_dir: data_dir.unwrap_or(defaults.data_dir),
+            alloc_dir: section.alloc_dir,
+            compatibility_mode: settings.compatibility_mode == Some(true),
+            mode: section.mode.as_deref().and_then(AgentMode::parse).unwrap_or_default(),
+            node_id: section.node_id.as_deref().map(str::parse).transpose().context("client.node_id")?,
+            region: settings.region.clone().unwrap_or(defaults.region),
+            join_secrets: join_secrets(settings)?,
+            consul: consul_config(settings)?,
+            drivers: section.drivers,
+            disable_remote_exec: section.disable_remote_exec,
+            dynamic_volumes: agent::DynamicVolumes {
+                volumes_dir: section.host_volumes_dir,
+                plugin_dir: section.host_volume_plugin_dir,
+                register_dirs: section.host_volume_register_dirs,
+            },
+            name: name.clone(),
             datacenter: self.datacenter.or_else(|| settings.datacenter.clone()).unwrap_or(defaults.datacenter),
             class: self.class.or(section.class).unwrap_or(defaults.class),
             pool: self.pool.or(section.pool).unwrap_or(defaults.pool),
@@ -166,6 +184,7 @@ impl AgentOptions {
             },
             devices: group_devices(self.devices),
             telemetry: telemetry(settings.telemetry),
+            log_sinks: super::telemetry::log_sinks(section.log_sinks),
             gc: gc_limits(&section.gc, defaults.gc),
             vault: vault(settings)?,
             cloud: self.cloud.or(section.cloud.as_deref().and_then(Cloud::parse)),
@@ -182,17 +201,22 @@ impl AgentOptions {
             follows_uplink: explicit_address.is_none(),
             plain_routes: section.plain_routes.unwrap_or(defaults.plain_routes),
             tune_uplink: section.tune_uplink.unwrap_or(defaults.tune_uplink),
+            inspect_traffic: section.inspect_traffic.unwrap_or(defaults.inspect_traffic),
             vip_clients: section.vip_clients,
             flows: section.flows,
             external_ports_from: section.min_outside_port.unwrap_or(defaults.external_ports_from),
             pin_root: self.pin_root.or(section.pin_root).unwrap_or(defaults.pin_root),
-            http_bind: Some(self.http.unwrap_or_else(|| http_address(settings))),
-            http_tls: tls_files(settings),
-            http_per_client_max: per_client_max(settings),
-            acl: settings.acl.unwrap_or(defaults.acl),
-            consul_bind: self.consul.unwrap_or(listen_address(defaults.consul_bind, addresses.consul, ports.consul)),
-            dns_bind: self.dns.unwrap_or(listen_address(defaults.dns_bind, addresses.dns, ports.dns)),
-            ingress: ingress(settings, self.ingress, self.ingress_admin),
+            http_bind,
+            http_options: listeners::http_options(settings, http_bind.map_or(0, |address| address.port())),
+            http_tls: settings.tls.as_ref().map(listeners::tls_files),
+            http_per_client_max: listeners::per_client_max(settings),
+            acl: acl_config(settings),
+            consul_bind: self.consul.or_else(|| listeners::consul_address(settings)),
+            consul_options: listeners::consul_options(settings),
+            consul_https: listeners::consul_https(settings),
+            dns_bind: self.dns.or(dns_bind),
+            dns_more_addresses,
+            ingress: ingress(settings, &name, self.ingress, self.ingress_admin),
             dns_domain: settings.dns.domain.clone().unwrap_or(defaults.dns_domain),
             dns_consul: resolve_consul_dns(&settings.dns.consul),
             dns_xdp_rate_limit: (settings.dns.xdp_rate_limit.or(defaults.dns_xdp_rate_limit))
@@ -245,7 +269,12 @@ pub(super) fn vault(settings: &Settings) -> Result<Option<VaultConfig>> {
 }
 
 /// The ingress: flags take precedence over files, and files over defaults. `None` if the files disable it.
-fn ingress(settings: &Settings, listen: Option<SocketAddr>, admin: Option<SocketAddr>) -> Option<IngressOptions> {
+fn ingress(
+    settings: &Settings,
+    node_name: &str,
+    listen: Option<SocketAddr>,
+    admin: Option<SocketAddr>,
+) -> Option<IngressOptions> {
     let (file, defaults) = (settings.ingress.clone(), IngressOptions::default());
     let listen_address = |default: SocketAddr, address: Option<IpAddr>, port: Option<u16>| {
         SocketAddr::new(address.unwrap_or(default.ip()), port.unwrap_or(default.port()))
@@ -266,6 +295,7 @@ fn ingress(settings: &Settings, listen: Option<SocketAddr>, admin: Option<Socket
         trusted: file.trusted_proxies.unwrap_or(defaults.trusted),
         derives_forwarded: file.forwarded_headers.as_deref() == Some("derive"),
         is_health_only: false,
+        counts_traffic: true,
         auth: file.auth.into_iter().map(auth_scheme).collect(),
         external_auth: file.external_auth.into_iter().map(external_auth).collect(),
         gzip_content_type: file.gzip_content_type,
@@ -279,6 +309,7 @@ fn ingress(settings: &Settings, listen: Option<SocketAddr>, admin: Option<Socket
         access_log: file.access_log,
         access_log_format: file.access_log_format.unwrap_or_default(),
         shutdown_delay: file.shutdown_delay.unwrap_or(defaults.shutdown_delay),
+        tracing: file.tracing.map(|tracing| super::telemetry::tracing(tracing, node_name)),
     };
     (file.enabled != Some(false)).then_some(options)
 }
@@ -353,6 +384,8 @@ fn engine(
         allow_capabilities: file.allow_caps.clone().unwrap_or(defaults.allow_capabilities),
         image_unused: file.image_gc_delay.unwrap_or(defaults.image_unused),
         images: defaults.images,
+        allow_runtimes: file.allow_runtimes.clone(),
+        extra_labels: file.extra_labels.clone(),
         credentials: agent::RegistryCredentials { config: file.auth_config.clone(), helper: file.auth_helper.clone() },
     }
 }
@@ -407,6 +440,26 @@ const HOST_MASK: Ipv4Addr = Ipv4Addr::BROADCAST;
 fn preferred_address(addresses: impl Iterator<Item = (Ipv4Addr, Option<Ipv4Addr>)>) -> Option<Ipv4Addr> {
     let rank = |(address, mask): &(Ipv4Addr, Option<Ipv4Addr>)| (address.is_link_local(), *mask == Some(HOST_MASK));
     addresses.min_by_key(rank).map(|(address, _)| address)
+}
+
+/// What Consul's API gets from the configuration: the node's names, and definitions of services and checks.
+pub(super) fn consul_config(settings: &Settings) -> Result<agent::ConsulConfig> {
+    let api = settings.consul_api.clone();
+    let definitions = |all: Vec<config::Definition>| {
+        all.into_iter().map(|config::Definition { source, json }| agent::Definition { source, json }).collect()
+    };
+    let find_user = |name: &str| users::find(name).with_context(|| format!("script_check_user: unknown user `{name}`"));
+    let run_as = api.script_check_user.as_deref().map(find_user).transpose()?;
+    Ok(agent::ConsulConfig {
+        datacenter: api.datacenter,
+        node_id: api.node_id,
+        node_meta: api.node_meta,
+        nomad_server: None,
+        services: definitions(api.services),
+        checks: definitions(api.checks),
+        script_checks: api.enable_local_script_checks.then_some(agent::ScriptChecks { run_as }),
+        registration_token: api.registration_token.map(|token| token.reveal().to_owned()),
+    })
 }
 
 #[cfg(test)]

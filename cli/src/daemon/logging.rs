@@ -1,5 +1,8 @@
-//! The log of servers and agents, on standard error.
+//! The log of servers and agents.
 
+use super::log_file::LogFile;
+use crate::program::Program;
+use anyhow::Result;
 use serde_json::{Map, Value};
 use std::fmt;
 use std::io::IsTerminal;
@@ -8,6 +11,7 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
@@ -33,28 +37,33 @@ fn level_filter(level: &str) -> EnvFilter {
 
 /// Logs text from `level` on. If RUST_LOG is set, it decides alone.
 pub fn log_to_stderr(level: Option<&str>) -> SetLevel {
-    install(
-        level,
-        tracing_subscriber::fmt::layer()
-            .fmt_fields(EscapedFields)
-            .with_ansi(std::io::stderr().is_terminal())
-            .with_writer(std::io::stderr),
-    )
+    install_text(level, BoxMakeWriter::new(std::io::stderr), std::io::stderr().is_terminal())
 }
 
-/// Logs as the configuration says, in text or in JSON.
-pub fn init_from_config(settings: &config::Settings) -> SetLevel {
+/// Logs as the configuration says: in text or in JSON, and also to a file. Under the names of Nomad and Consul the log
+/// goes to standard output, as theirs does.
+pub fn init_from_config(settings: &config::Settings) -> Result<SetLevel> {
+    let (console, is_terminal) = match Program::current() {
+        Program::Meshctl => (BoxMakeWriter::new(std::io::stderr), std::io::stderr().is_terminal()),
+        Program::Nomad | Program::Consul => (BoxMakeWriter::new(std::io::stdout), std::io::stdout().is_terminal()),
+    };
+    let (writer, is_colored) = match settings.log_file.as_ref().map(LogFile::open).transpose()? {
+        Some(file) => (BoxMakeWriter::new(console.and(move || file.clone())), false),
+        None => (console, is_terminal),
+    };
     let level = settings.log_level.as_deref();
-    match settings.log_json {
-        Some(true) => install(
+    Ok(if settings.log_json == Some(true) {
+        install(
             level,
-            tracing_subscriber::fmt::layer()
-                .fmt_fields(JsonFormat)
-                .event_format(JsonFormat)
-                .with_writer(std::io::stderr),
-        ),
-        _ => log_to_stderr(level),
-    }
+            tracing_subscriber::fmt::layer().fmt_fields(JsonFormat).event_format(JsonFormat).with_writer(writer),
+        )
+    } else {
+        install_text(level, writer, is_colored)
+    })
+}
+
+fn install_text(level: Option<&str>, writer: BoxMakeWriter, is_colored: bool) -> SetLevel {
+    install(level, tracing_subscriber::fmt::layer().fmt_fields(EscapedFields).with_ansi(is_colored).with_writer(writer))
 }
 
 fn install(level: Option<&str>, layer: impl Layer<tracing_subscriber::Registry> + Send + Sync) -> SetLevel {

@@ -2,49 +2,60 @@
 
 mod agent_command;
 mod agent_options;
+mod bpffs;
 pub mod config_files;
 pub mod dev;
+pub mod drop_in;
+pub mod host_facts;
+mod listeners;
+mod log_file;
 pub mod logging;
+mod pid_file;
 mod sd_notify;
 mod server_command;
+mod telemetry;
 pub mod umask;
+mod users;
 
 pub use agent_command::{AgentCommand, agent};
 pub use agent_options::AgentOptions;
 pub use server_command::{ServerCommand, server};
 
+use crate::program::Program;
 use anyhow::{Context, Result, ensure};
 use config::{JoinAddress, Settings};
 use config_files::{ConfigFiles, host_port_text};
-use http_util::TlsFiles;
 use logging::{DEFAULT_LEVEL, SetLevel};
+use pki::{JoinCertificate, JoinKey, JoinSecrets};
 use server::RPC_PORT;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, oneshot};
 
-/// The address of the HTTP API. Without TLS it listens on loopback, whatever `bind_addr` says.
-fn http_address(settings: &Settings) -> SocketAddr {
-    let default = match &settings.tls {
-        Some(_) => settings.bind.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-        None => IpAddr::V4(Ipv4Addr::LOCALHOST),
-    };
-    SocketAddr::new(settings.addresses.http.unwrap_or(default), settings.ports.http.unwrap_or(server::HTTP_PORT))
+/// The secrets with which servers and agents join without a token.
+fn join_secrets(settings: &Settings) -> Result<JoinSecrets> {
+    let join = &settings.join;
+    let inline = join.keys.iter().map(|key| JoinKey::parse(key.reveal()).context("join: invalid key"));
+    let files = join.key_files.iter().map(|path| {
+        let text = read_secret(path, "join.key_files")?;
+        JoinKey::parse(text.trim()).with_context(|| format!("join.key_files: invalid key in {}", path.display()))
+    });
+    let certificates = join.certificates.iter().cloned().map(|files| JoinCertificate {
+        ca_file: files.ca_file,
+        cert_file: files.cert_file,
+        key_file: files.key_file,
+        server_name: files.server_name,
+        agent_name: files.agent_name,
+    });
+    let keys = inline.chain(files).collect::<Result<_>>()?;
+    Ok(JoinSecrets { keys, certificates: certificates.collect(), local: join.local })
 }
 
-fn tls_files(settings: &Settings) -> Option<TlsFiles> {
-    let tls = settings.tls.clone()?;
-    Some(TlsFiles { certificate: tls.certificate, key: tls.key, authorities: tls.client_ca })
-}
-
-/// How many connections one client may have; Nomad's 0 is no limit.
-fn per_client_max(settings: &Settings) -> usize {
-    match settings.limits.http_max_conns_per_client {
-        None => http_util::CONNECTIONS_PER_CLIENT_MAX,
-        Some(0) => usize::MAX,
-        Some(limit) => limit as usize,
-    }
+/// Under the name meshctl, an API for which the files say nothing requires tokens. Under the two other names, it follows
+/// the servers that have a setting.
+fn acl_config(settings: &Settings) -> config::AclConfig {
+    let acl = settings.acl.clone();
+    if Program::current() == Program::Meshctl { acl.with_native_defaults() } else { acl }
 }
 
 /// The servers as `host:port` or as cloud queries, to be resolved when connecting.
@@ -119,6 +130,7 @@ mod tests {
     use agent::node::data_dir::DataDir;
     use model::NodeId;
     use server::{Mode, Server, ServerConfig, TokenRequest};
+    use std::net::Ipv4Addr;
     use std::time::{Duration, SystemTime};
 
     #[test]

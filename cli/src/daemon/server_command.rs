@@ -2,9 +2,9 @@
 
 use super::config_files::{ConfigFiles, resolve, resolve_servers};
 use super::logging::init_from_config;
+use super::pid_file::PidFile;
 use super::{
-    hostname, http_address, join_addresses, per_client_max, read_secret, reload_on_request, runtime, sd_notify,
-    tls_files,
+    acl_config, hostname, join_addresses, join_secrets, listeners, read_secret, reload_on_request, runtime, sd_notify,
 };
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
@@ -101,7 +101,7 @@ pub struct AddressRanges {
     vip_range: Option<IpNet>,
 }
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct ServerOptions {
     #[command(flatten)]
     files: ConfigFiles,
@@ -178,7 +178,8 @@ impl ServerOptions {
             "both `secret_file` and `aws.cluster_secret` are set; remove one of them"
         );
         let aws_client = AwsClient::from_env(aws.region.clone());
-        let data_dir = self.data_dir.or_else(|| settings.data_dir.clone());
+        let data_dir = self.data_dir.or(file.data_dir).or_else(|| settings.data_dir.clone());
+        let http_bind = self.http.or_else(|| listeners::http_address(settings));
         let defaults = ServerConfig::new(data_dir.unwrap_or_else(|| SERVER_DIR.into()), name, mode);
         let timing = server::Timing {
             storm_share: storm_share.unwrap_or(defaults.timing.storm_share),
@@ -193,7 +194,13 @@ impl ServerOptions {
             timing,
             node_api: self.node_api.or(file.node_api.as_deref().and_then(NodeApi::parse)).unwrap_or_default(),
             node_keys: self.node_keys.or(file.node_keys),
-            acl: settings.acl.unwrap_or(defaults.acl),
+            acl: acl_config(settings),
+            compatibility_mode: settings.compatibility_mode == Some(true),
+            join_secrets: join_secrets(settings)?,
+            rpc_aliases: file.rpc_aliases,
+            enabled_schedulers: file.enabled_schedulers,
+            scheduler_defaults: file.scheduler_defaults,
+            mesh_mtls: file.mesh_mtls,
             region: self.region.or_else(|| settings.region.clone()).unwrap_or(defaults.region),
             datacenter: self.datacenter.or_else(|| settings.datacenter.clone()).unwrap_or(defaults.datacenter),
             rpc_bind: self.rpc.map_or_else(|| rpc_address(settings), Ok)?,
@@ -201,9 +208,10 @@ impl ServerOptions {
                 (None, Some(peer)) => resolve(peer, RPC_PORT).context("advertise")?.first().copied(),
                 (flag, _) => flag,
             },
-            http_bind: Some(self.http.unwrap_or_else(|| http_address(settings))),
-            http_tls: tls_files(settings),
-            http_per_client_max: per_client_max(settings),
+            http_bind,
+            http_options: listeners::http_options(settings, http_bind.map_or(0, |address| address.port())),
+            http_tls: settings.tls.as_ref().map(listeners::tls_files),
+            http_per_client_max: listeners::per_client_max(settings),
             request_bytes_max: settings
                 .limits
                 .http_max_req_len
@@ -300,6 +308,13 @@ fn address_ranges(settings: &Settings, ranges: &AddressRanges) -> (IpNet, IpNet)
     (alloc_range, range(ranges.vip_range, file.vip_range, "10.43.0.0/16"))
 }
 
+/// The configuration of a server that has no flags, and forms or joins a cluster by itself.
+pub(super) fn forming_config(settings: &Settings) -> Result<ServerConfig> {
+    let expect = settings.server.as_ref().and_then(|file| file.bootstrap_expect).unwrap_or(0);
+    let mode = form_mode(settings, Some(expect), &AddressRanges { alloc_range: None, vip_range: None })?;
+    Ok(ServerConfig { retry_join: retry_join(settings, &[]), ..ServerOptions::default().config(settings, mode)? })
+}
+
 pub fn server(command: ServerCommand) -> Result<()> {
     let mut join = Vec::new();
     let (options, mode) = match command {
@@ -331,11 +346,12 @@ pub fn server(command: ServerCommand) -> Result<()> {
     let config = ServerConfig { retry_join: retry_join(&settings, &join), ..options.config(&settings, mode)? };
     if matches!(config.mode, Mode::Form { .. }) {
         ensure!(
-            config.cluster_secret.is_some() || config.aws.cluster_secret.is_some(),
+            config.cluster_secret.is_some() || config.aws.cluster_secret.is_some() || !config.join_secrets.is_empty(),
             "secret-file: not set; forming a cluster requires a shared secret from `meshctl server secret`"
         );
     }
-    let set_level = init_from_config(&settings);
+    let set_level = init_from_config(&settings)?;
+    let _pid_file = PidFile::create(&settings)?;
     malloc::grow_at_once();
     malloc::merge_when_freed();
     runtime()?.block_on(async {
@@ -370,6 +386,10 @@ impl StartMode {
             // With `bootstrap_expect` in a file, every start works like `form`.
             StartMode::Restart if expects => {
                 form_mode(settings, None, &AddressRanges { alloc_range: None, vip_range: None })
+            }
+            // Nomad and Consul let such a server join a cluster, or learn the number from its peers.
+            StartMode::Restart if settings.compatibility_mode == Some(true) => {
+                form_mode(settings, Some(0), &AddressRanges { alloc_range: None, vip_range: None })
             }
             StartMode::Restart => Ok(Mode::Resume),
             StartMode::Mode(mode) => Ok(mode),

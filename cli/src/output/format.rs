@@ -39,6 +39,19 @@ pub fn time(nanos: u64) -> String {
     }
 }
 
+/// A time from the API without its fraction of a second; empty for none.
+pub fn api_time(text: Option<impl AsRef<str>>) -> String {
+    let text = text.as_ref().map_or("", AsRef::as_ref);
+    let Some((whole, rest)) = text.split_once('.') else { return text.to_owned() };
+    format!("{whole}{}", rest.trim_start_matches(|character: char| character.is_ascii_digit()))
+}
+
+/// `10.0.0.1:80`, or `[2001:db8::1]:80`.
+pub fn host_port(host: impl Display, port: impl Display) -> String {
+    let host = host.to_string();
+    if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
 /// The current time in nanoseconds since the epoch.
 pub fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -79,6 +92,18 @@ mod tests {
     fn times_are_utc_dates() {
         assert_eq!(time(1_767_225_599_000_000_000), "2025-12-31T23:59:59Z");
         assert_eq!(ago(1_000_000_000, 193_000_000_000), "3m12s ago");
+    }
+
+    #[test]
+    fn times_from_the_api_lose_their_nanoseconds() {
+        let times = [Some("2026-01-31T23:59:59.123456789Z"), Some("2026-01-31T23:59:59.5+01:00"), Some("N/A"), None];
+        assert_eq!(times.map(api_time), ["2026-01-31T23:59:59Z", "2026-01-31T23:59:59+01:00", "N/A", ""]);
+    }
+
+    #[test]
+    fn ipv6_hosts_get_brackets_once() {
+        let addresses = ["10.0.0.1", "db.example", "fd00::1", "[fd00::1]"].map(|host| host_port(host, 80));
+        assert_eq!(addresses, ["10.0.0.1:80", "db.example:80", "[fd00::1]:80", "[fd00::1]:80"]);
     }
 
     #[test]

@@ -31,7 +31,9 @@ mod json;
 mod stream;
 mod table;
 
-pub use format::{ago, human_bytes, now, or_empty, or_placeholder, short_id, show_full_ids, time, timestamp};
+pub use format::{
+    ago, api_time, host_port, human_bytes, now, or_empty, or_placeholder, short_id, show_full_ids, time, timestamp,
+};
 pub use json::{Reply, print_json};
 pub use stream::{CopyEnd, copy, print_raw};
 pub use table::{columns, key_values, map_table, row, table};

@@ -2,7 +2,7 @@
 
 use super::quota;
 use crate::client::{Endpoint, encode};
-use crate::commands::spec_file;
+use crate::commands::{lookup, spec_file};
 use crate::output::{Reply, key_values, map_table, or_empty, or_placeholder, print_json, table};
 use anyhow::Result;
 use clap::Subcommand;
@@ -82,10 +82,11 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             println!("Successfully deleted namespace \"{name}\"!");
         }
         Command::Inspect { name, .. } | Command::Status { json: true, name } => {
-            print_json(&endpoint.get(&path_of(&name))?)
+            print_json(&endpoint.get(&path_of(&lookup::NAMESPACE.find(endpoint, &name)?.name))?)
         }
         Command::Status { json: false, name } => {
-            let namespace: nomad_api::Namespace = endpoint.get(&path_of(&name))?;
+            let namespace: nomad_api::Namespace =
+                endpoint.get(&path_of(&lookup::NAMESPACE.find(endpoint, &name)?.name))?;
             println!("{}", describe(&namespace));
             if let Some(name) = namespace.quota.filter(|name| !name.is_empty()) {
                 println!("\nQuota Limits\n{}", quota::limits_of(endpoint, &name)?);

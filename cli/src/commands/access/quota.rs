@@ -2,8 +2,9 @@
 
 use crate::client::{Endpoint, encode};
 use crate::commands::input::write_example;
-use crate::commands::spec_file;
+use crate::commands::{lookup, spec_file};
 use crate::output::{Reply, key_values, or_empty, print_json, table};
+use crate::program::Program;
 use anyhow::Result;
 use clap::Subcommand;
 use config::document::{Reader, Section};
@@ -16,9 +17,11 @@ use std::path::PathBuf;
 pub enum Command {
     /// Create an example quota specification
     Init {
-        /// The file to create
-        #[arg(default_value = "quota.hcl")]
-        file: PathBuf,
+        /// Write JSON instead of HCL
+        #[arg(long)]
+        json: bool,
+        /// The file to create [default: quota.hcl or quota.json; under the name `nomad`, spec.hcl or spec.json]
+        file: Option<PathBuf>,
     },
     /// Create or update a quota; `namespace apply -quota` assigns it to a namespace
     Apply {
@@ -58,11 +61,9 @@ pub enum Command {
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
+    let find = |prefix: &str| lookup::QUOTA.find(endpoint, prefix).map(|found| found.name);
     match command {
-        Command::Init { file } => {
-            write_example(&file, include_bytes!("../../../../examples/quota.hcl"))?;
-            println!("Example quota specification written to {}", file.display());
-        }
+        Command::Init { json, file } => init(json, file)?,
         Command::Apply { json, file } => {
             let quota: QuotaSpec = spec_file::read(&file, json, "quota", parse_quota)?;
             endpoint.put::<IgnoredAny>("/v1/quota", &quota)?;
@@ -72,9 +73,10 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             endpoint.delete::<IgnoredAny>(&spec_path(&name))?;
             println!("Successfully deleted quota \"{name}\"!");
         }
-        Command::Inspect { name, .. } => print_json(&endpoint.get(&spec_path(&name))?),
-        Command::Status { json: true, name } => print_json(&endpoint.get(&usage_path(&name))?),
+        Command::Inspect { name, .. } => print_json(&endpoint.get(&spec_path(&find(&name)?))?),
+        Command::Status { json: true, name } => print_json(&endpoint.get(&usage_path(&find(&name)?))?),
         Command::Status { json: false, name } => {
+            let name = find(&name)?;
             let (usage, spec): (QuotaUsage, QuotaSpec) =
                 (endpoint.get(&usage_path(&name))?, endpoint.get(&spec_path(&name))?);
             let limits = limit_table(&spec, &usage);
@@ -86,6 +88,19 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             table(["Name", "Description"], all.into_iter().map(|quota| [quota.name, quota.description].map(or_empty)))
         })?,
     }
+    Ok(())
+}
+
+fn init(json: bool, file: Option<PathBuf>) -> Result<()> {
+    let stem = if Program::current() == Program::Nomad { "spec" } else { "quota" };
+    let file = file.unwrap_or_else(|| format!("{stem}.{}", if json { "json" } else { "hcl" }).into());
+    let mut text = include_str!("../../../../examples/quota.hcl").to_owned();
+    if json {
+        let example = spec_file::from_hcl(String::new(), text, "quota", parse_quota)?;
+        text = serde_json::to_string_pretty(&QuotaSpec::from(&example))? + "\n";
+    }
+    write_example(&file, text.as_bytes())?;
+    println!("Example quota specification written to {}", file.display());
     Ok(())
 }
 

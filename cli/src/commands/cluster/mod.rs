@@ -1,5 +1,6 @@
 //! Commands for servers, nodes and the cluster as a whole.
 
+pub mod agent_info;
 pub mod monitor;
 pub mod node;
 pub mod operator;

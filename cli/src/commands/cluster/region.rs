@@ -2,7 +2,7 @@
 
 use crate::client::{Endpoint, encode};
 use crate::daemon::config_files::resolve_servers;
-use crate::output::{Reply, or_empty, print_json, table};
+use crate::output::{Reply, api_time, or_empty, print_json, table};
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use config::HostPort;
@@ -74,7 +74,7 @@ fn invite(endpoint: &Endpoint, ttl: Duration, json: bool) -> Result<()> {
         print_json(&json!({ "Token": token, "Servers": servers, "ExpiresAt": expires_at }));
         return Ok(());
     }
-    println!("Run this on a server of the other region, before {}:\n", or_empty(expires_at));
+    println!("Run this on a server of the other region, before {}:\n", api_time(expires_at));
     println!("meshctl region join -servers {} {token}", servers.join(","));
     Ok(())
 }
@@ -85,7 +85,7 @@ fn region_table(regions: Vec<RegionStatus>) -> String {
     }
     let rows = regions.into_iter().map(|region| {
         let servers: Vec<String> = region.servers.iter().map(ToString::to_string).collect();
-        cells![region.name, region.status, or_empty(region.since), servers.join(","), or_empty(region.reason)]
+        cells![region.name, region.status, api_time(region.since), servers.join(","), or_empty(region.reason)]
     });
     table(["Region", "Status", "Since", "Servers", "Reason"], rows)
 }

@@ -1,8 +1,8 @@
-//! `meshctl server`: lists the servers. The commands that run one are in [`crate::daemon`].
+//! `meshctl server`: lists, joins and removes servers. The commands that run one are in [`crate::daemon`].
 
-use crate::client::Endpoint;
+use crate::client::{Endpoint, with_query};
 use crate::daemon;
-use crate::output::{or_empty, print_json, table};
+use crate::output::{host_port, or_empty, print_json, table};
 use anyhow::Result;
 use clap::Subcommand;
 use nomad_api::{AgentMember, AgentMembers};
@@ -13,11 +13,28 @@ use serde_json::Value;
 pub enum Command {
     #[command(flatten)]
     Daemon(Box<daemon::ServerCommand>),
+    /// Make the running server that the address leads to join other servers; under the name `nomad`, `server join`
+    JoinPeer {
+        /// The other servers
+        #[arg(required = true, value_name = "HOST[:PORT]")]
+        addresses: Vec<String>,
+    },
+    /// Remove a server that has failed
+    ForceLeave {
+        /// Ignored, for compatibility with Nomad: the server always disappears from the list at once
+        #[arg(long, hide = true)]
+        prune: bool,
+        /// The server's name
+        name: String,
+    },
     /// List the servers
     Members {
         /// Print JSON
         #[arg(long)]
         json: bool,
+        /// Also show each server's tags
+        #[arg(long)]
+        verbose: bool,
         /// Ignored, for compatibility with Nomad: the table is always the detailed one
         #[arg(long, hide = true)]
         detailed: bool,
@@ -27,8 +44,27 @@ pub enum Command {
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     match command {
         Command::Daemon(command) => daemon::server(*command),
-        Command::Members { json, .. } => members(endpoint, json),
+        Command::JoinPeer { addresses } => join_peers(endpoint, &addresses),
+        Command::ForceLeave { name, .. } => endpoint
+            .send("PUT", &with_query("/v1/agent/force-leave", [("node", Some(name.as_str()))]), &[], ())
+            .map(drop),
+        Command::Members { json, verbose, .. } => members(endpoint, json, verbose),
     }
+}
+
+#[derive(Deserialize)]
+struct Joined {
+    num_joined: usize,
+    #[serde(default)]
+    error: String,
+}
+
+fn join_peers(endpoint: &Endpoint, addresses: &[String]) -> Result<()> {
+    let path = with_query("/v1/agent/join", addresses.iter().map(|address| ("address", Some(address.as_str()))));
+    let Joined { num_joined, error } = endpoint.put_bytes(&path, ())?;
+    anyhow::ensure!(error.is_empty(), "{error}");
+    println!("Joined {num_joined} servers successfully");
+    Ok(())
 }
 
 /// An [`AgentMembers`] whose members are left as the server sent them.
@@ -38,21 +74,29 @@ struct RawMembers {
     members: Value,
 }
 
-fn members(endpoint: &Endpoint, json: bool) -> Result<()> {
+fn members(endpoint: &Endpoint, json: bool, verbose: bool) -> Result<()> {
     const PATH: &str = "/v1/agent/members";
     if json {
         print_json(&endpoint.get::<RawMembers>(PATH)?.members);
         return Ok(());
     }
     let reply: AgentMembers = endpoint.get(PATH)?;
-    let leader: Option<String> = endpoint.get("/v1/status/leader")?;
+    let leader: Option<String> = endpoint.get("/v1/status/leader?stale")?;
     let rows = reply.members.iter().map(|AgentMember { name, addr, port, status, tags, .. }| {
-        let is_leader = leader == Some(format!("{addr}:{port}"));
+        let is_leader = leader == Some(host_port(addr, port));
         let tag = |key: &str| or_empty(tags.get(key));
-        cells![name, addr, port, status, is_leader, tag("build"), tag("feature_level"), tag("dc"), tag("region")]
+        // In compatibility mode, `build` is the release of Nomad that the server stands in for.
+        let build = or_empty(tags.get("meshctl_build").or(tags.get("build")));
+        cells![name, addr, port, status, is_leader, build, tag("feature_level"), tag("dc"), tag("region")]
     });
     let heading = ["Name", "Address", "Port", "Status", "Leader", "Build", "Level", "Datacenter", "Region"];
     println!("{}", table(heading, rows));
+    if verbose {
+        let rows = reply.members.iter().map(|AgentMember { name, tags, .. }| {
+            cells![name, tags.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")]
+        });
+        println!("\n{}", table(["Name", "Tags"], rows));
+    }
     if let Some(notice) = upgrade_notice(&reply) {
         println!("\n{notice}");
     }

@@ -10,9 +10,21 @@ use serde_json::json;
 pub enum Command {
     /// Remove terminal jobs, evaluations, allocations, deployments and nodes now, regardless of their GC thresholds
     Gc,
+    /// Recompute derived state
+    #[command(subcommand)]
+    Reconcile(Reconcile),
+}
+
+#[derive(Subcommand)]
+pub enum Reconcile {
+    /// Recompute the summaries of jobs, for scripts written for Nomad; here they are never out of date
+    Summaries,
 }
 
 pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
-    let Command::Gc = command;
-    endpoint.put::<IgnoredAny>("/v1/system/gc", &json!({})).map(drop)
+    let path = match command {
+        Command::Gc => "/v1/system/gc",
+        Command::Reconcile(Reconcile::Summaries) => "/v1/system/reconcile/summaries",
+    };
+    endpoint.put::<IgnoredAny>(path, &json!({})).map(drop)
 }

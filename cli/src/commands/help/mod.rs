@@ -22,16 +22,16 @@ short for `job ...`, and logs, exec and fs for `alloc ...`.
 To try it on this machine, run `meshctl dev -example` as root.";
 
 /// Commands to which the connection options do not apply.
-const OFFLINE: [&str; 8] = ["agent", "compat", "completion", "config", "dev", "doctor", "fmt", "version"];
+const OFFLINE: [&str; 7] = ["agent", "compat", "completion", "dev", "doctor", "fmt", "version"];
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "doctor", "compat", "status", "ui"]),
     ("Jobs", &["job", "alloc", "deployment", "eval", "scaling", "volume", "plugin"]),
-    ("Services and traffic", &["service", "catalog", "route", "dns", "intention", "maint"]),
+    ("Services and traffic", &["service", "catalog", "route", "dns", "mesh", "intention", "config", "maint"]),
     ("Keys, variables and events", &["kv", "var", "lock", "watch", "event"]),
-    ("Cluster", &["server", "agent", "node", "token", "region", "operator", "system", "top", "monitor"]),
+    ("Cluster", &["server", "agent", "node", "token", "region", "operator", "system", "top", "monitor", "agent-info"]),
     ("Access control", &["acl", "namespace", "quota"]),
-    ("Tools", &["config", "fmt", "completion", "version"]),
+    ("Tools", &["migrate", "fmt", "completion", "version"]),
 ];
 
 /// Replaces a parser's request to show help by the laid-out help. Other errors are returned unchanged. Laying out needs

@@ -15,7 +15,9 @@ const INTRODUCTION: &str = "\
 
 - Flags take one dash or two. A switch also takes a value: `-detach=false`.
 - `-t TEMPLATE` formats the output of a command that has `-json` with a Go template. `-verbose` shows full IDs.
-- `-yes` and `-no-color` are accepted everywhere and have no effect.
+- `-yes` answers every question in advance. `-no-color` and `-force-color` are accepted and have no effect.
+- A job, namespace, node pool, quota, volume or plugin can be named by a prefix; an exact match wins. A command that changes
+  it asks first, and needs the full name with `-yes` or without a terminal. Under the name `nomad`, it acts as Nomad's does.
 - The exit code is 0 after success and 1 after an error, unless a command says otherwise.
 - `meshctl compat` lists the commands of Nomad and Consul that are not supported.
 ";

@@ -1,21 +1,29 @@
 //! `meshctl dns`: queries a node's DNS server, and explains the answer from the catalog.
 
+use super::route;
+use super::service_name::ServiceName;
 use crate::client::{Endpoint, encode};
-use crate::output::{Reply, columns, print_json, row, table};
+use crate::output::{Reply, columns, or_placeholder, print_json, row, table};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use consul_api::ServiceEntry;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use nomad_api::routes::RouteService;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::process::ExitCode;
 use std::time::Duration;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPTS: usize = 2;
+/// Where a node's agent serves its routes by default. Root needs no token for them.
+const AGENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4646);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+const HIDDEN: &str = "This token may not read the catalog's entry of this name; pass one that may with -token";
+const ABSENT: &str = "The catalog has no entry with this name, or none that this token may read";
 
 #[derive(Args)]
 pub struct Options {
@@ -48,7 +56,8 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     let default_type = if address.is_some() { RecordType::PTR } else { RecordType::A };
     let reply = query(options.server, &name, options.kind.unwrap_or(default_type))?;
     let code = reply.metadata.response_code;
-    let catalog = catalog_entries(endpoint, &Subject::of(&options.name));
+    let subject = Subject::of(&options.name);
+    let catalog = catalog_entries(endpoint, &subject);
     if options.json {
         let records: Vec<String> = reply.answers.iter().map(ToString::to_string).collect();
         print_json(
@@ -57,7 +66,12 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     } else {
         println!("{}\n", answer_text(&reply));
         match catalog.and_then(|entries| entries.decode()) {
-            Ok(entries) => println!("{}", catalog_text(entries.as_deref())),
+            Ok(None) => println!("The name does not refer to a service or node of the cluster"),
+            Ok(Some(entries)) if entries.is_empty() => {
+                let known = options.server.ip().is_loopback().then(|| known_to_node(&subject)).flatten();
+                println!("{}", empty_catalog_text(&reply, known.as_ref()));
+            }
+            Ok(Some(entries)) => println!("{}", catalog_text(&entries)),
             Err(error) => println!("Failed to query the catalog: {error:#}"),
         }
     }
@@ -120,18 +134,12 @@ fn answer_text(reply: &Message) -> String {
 }
 
 impl Subject {
-    /// The forms are `[tag.]service.service…`, `_service._tag…`, `node.node…` and `service.domain`.
     fn of(name: &str) -> Self {
         let name = name.trim_end_matches('.').to_lowercase();
-        let labels: Vec<&str> = name.split('.').collect();
-        let branch = labels.iter().skip(1).position(|label| ["service", "node"].contains(label)).map(|at| at + 1);
-        match (branch, labels.as_slice()) {
-            _ if name.parse::<IpAddr>().is_ok() => Self::Other,
-            (_, [first, ..]) if first.starts_with('_') => Self::Service(first[1..].to_owned()),
-            (Some(at), labels) if labels[at] == "node" => Self::Node(labels[..at].join(".")),
-            (Some(at), labels) => Self::Service(labels[at - 1].to_owned()),
-            (None, [service, _]) => Self::Service((*service).to_owned()),
-            _ => Self::Other,
+        match (name.split_once(".node."), ServiceName::in_dns(&name)) {
+            (_, Some(service)) => Self::Service(service.key(None)),
+            (Some((node, _)), None) => Self::Node(node.to_owned()),
+            (None, None) => Self::Other,
         }
     }
 }
@@ -157,12 +165,28 @@ fn catalog_entries(endpoint: &Endpoint, subject: &Subject) -> Result<Reply<Optio
     Ok(serde_json::from_value(entries)?)
 }
 
-fn catalog_text(entries: Option<&[ServiceEntry]>) -> String {
-    let entries = match entries {
-        None => return "The name does not refer to a service or node of the cluster".to_owned(),
-        Some([]) => return "The catalog has no entry with this name".to_owned(),
-        Some(entries) => entries,
-    };
+/// The service as the agent on this machine routes it.
+fn known_to_node(subject: &Subject) -> Option<RouteService> {
+    let Subject::Service(key) = subject else { return None };
+    let report = route::own_report(&Endpoint::local(AGENT_ADDRESS).with_timeout(AGENT_TIMEOUT)).ok()??;
+    report.services.into_iter().find(|service| service.name.eq_ignore_ascii_case(key))
+}
+
+/// The catalog answers with an empty list also to a token that may not read the name, and so to root on a node.
+fn empty_catalog_text(reply: &Message, known: Option<&RouteService>) -> String {
+    let Some(service) = known else { return if reply.answers.is_empty() { ABSENT } else { HIDDEN }.to_owned() };
+    if service.backends.is_empty() {
+        return "The service has no instance with a port".to_owned();
+    }
+    let rows = service.backends.iter().filter(|backend| backend.proto == "tcp").map(|backend| {
+        let is_in_use = ["active", "slow-start"].contains(&backend.state.as_str());
+        let reason = if is_in_use { String::new() } else { or_placeholder(&backend.reason, &backend.state) };
+        cells![backend.node, backend.address, backend.port, if is_in_use { "yes" } else { "no" }, reason]
+    });
+    table(["Node", "Address", "Port", "In Use", "Reason"], rows)
+}
+
+fn catalog_text(entries: &[ServiceEntry]) -> String {
     let rows = entries.iter().map(|ServiceEntry { node, service, checks }| {
         let critical = checks.iter().find(|check| check.status == "critical");
         cells![
@@ -171,7 +195,7 @@ fn catalog_text(entries: Option<&[ServiceEntry]>) -> String {
             if service.port == 0 { String::new() } else { service.port.to_string() },
             service.tags.join(","),
             if critical.is_some() { "no" } else { "yes" },
-            critical.map_or_else(String::new, |check| format!("`{}` is critical", check.name)),
+            critical.map_or_else(String::new, |check| job_health::describe_check(&check.name, &check.output)),
         ]
     });
     table(["Node", "Address", "Port", "Tags", "In Use", "Reason"], rows)
@@ -190,6 +214,7 @@ mod tests {
             ("V2.Web.service.dc1.consul.", service("web")),
             ("_web._tcp.service.cluster", service("web")),
             ("web.cluster", service("web")),
+            ("web.service.dev.ns.cluster", service("web@dev")),
             ("rack1.n1.node.cluster", Subject::Node("rack1.n1".to_owned())),
             ("www.example.org", Subject::Other),
             ("10.0.0.1", Subject::Other),
@@ -219,13 +244,28 @@ mod tests {
     fn excluded_instances_show_the_failing_check() {
         let instance = |status: &str| {
             json!({ "Node": { "Node": "n1", "Address": "10.0.0.1" }, "Service": { "Port": 80, "Tags": ["a"] },
-                    "Checks": [{ "Name": "alive", "Status": status }] })
+                    "Checks": [{ "Name": "alive", "Status": status, "Output": "" }] })
         };
         let expected = "Node  Address   Port  Tags  In Use  Reason\n\
                         n1    10.0.0.1  80    a     yes\n\
-                        n1    10.0.0.1  80    a     no      `alive` is critical";
+                        n1    10.0.0.1  80    a     no      ";
         let entries: Vec<ServiceEntry> =
             crate::client::mock::decode(json!([instance("passing"), instance("critical")]));
-        assert_eq!(catalog_text(Some(&entries)), expected);
+        assert_eq!(catalog_text(&entries), format!("{expected}{}", job_health::describe_check("alive", "")));
+    }
+
+    #[test]
+    fn a_name_that_resolves_is_never_called_unknown() {
+        let mut reply = Message::query();
+        assert_eq!(empty_catalog_text(&reply, None), ABSENT);
+        reply.answers.push(Record::from_rdata(Name::root(), 5, RData::A(rdata::A::new(10, 64, 0, 1))));
+        assert_eq!(empty_catalog_text(&reply, None), HIDDEN);
+        let backend = json!({ "alloc_id": "", "node": "n1", "address": "10.64.0.1", "port": 80, "weight": 1,
+            "state": "critical", "reason": "check `alive` is failing", "ring_share": 0, "packets": 0, "bytes": 0,
+            "flows": 0 });
+        let service = RouteService { backends: vec![crate::client::mock::decode(backend)], ..RouteService::default() };
+        let expected = "Node  Address    Port  In Use  Reason\n\
+                        n1    10.64.0.1  80    no      check `alive` is failing";
+        assert_eq!(empty_catalog_text(&reply, Some(&service)), expected);
     }
 }

@@ -1,5 +1,6 @@
 //! `meshctl intention`: controls which services may connect to each other through the service mesh.
 
+use super::intention_suggest;
 use crate::client::{Endpoint, encode};
 use crate::output::{Reply, table};
 use anyhow::{Result, bail};
@@ -52,6 +53,8 @@ pub enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Print the intentions that observed traffic needs, and what audit mode would deny
+    Suggest(intention_suggest::Options),
 }
 
 impl ServicePair {
@@ -88,6 +91,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
             }
             println!("Allowed");
         }
+        Command::Suggest(options) => intention_suggest::run(endpoint, &options)?,
         Command::List { json } => {
             endpoint.get::<Reply<Vec<Intention>>>("/v1/connect/intentions")?.print(json, intention_table)?
         }
@@ -103,7 +107,11 @@ fn intention_table(intentions: Vec<Intention>) -> String {
     let rows = intentions.iter().map(|intention| {
         let source = qualified(&intention.source_ns, &intention.source_name);
         let destination = qualified(&intention.destination_ns, &intention.destination_name);
-        cells![source, intention.action, destination, intention.precedence, intention.description]
+        let action = match intention.permissions.len() {
+            0 => intention.action.clone(),
+            _ => "by request".to_owned(),
+        };
+        cells![source, action, destination, intention.precedence, intention.description]
     });
     table(["Source", "Action", "Destination", "Precedence", "Description"], rows)
 }

@@ -1,9 +1,12 @@
 //! Commands for service discovery and traffic.
 
 pub mod catalog;
-mod certificates;
+pub mod config_entry;
 pub mod dns;
 pub mod intention;
+mod intention_suggest;
 pub mod maint;
+pub mod mesh;
 pub mod route;
 pub mod service;
+mod service_name;

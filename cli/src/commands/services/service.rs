@@ -1,7 +1,9 @@
 //! `meshctl service`: shows the catalog's services, and registers external instances.
 
 use crate::client::{Endpoint, encode};
-use crate::output::{Reply, columns, row, short_id, table};
+use crate::commands::page::Page;
+use crate::output::{Reply, columns, host_port, row, short_id, table};
+use crate::program::Program;
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use nomad_api::ServiceRegistrationListStub;
@@ -20,11 +22,20 @@ pub enum Command {
     },
     /// List a service's instances
     Info {
+        #[command(flatten)]
+        page: Page,
         /// Print JSON
         #[arg(long)]
         json: bool,
         /// The service's name
         name: String,
+    },
+    /// Remove an instance by its ID
+    Delete {
+        /// The service's name
+        name: String,
+        /// The instance's ID, as `service info -json` shows it
+        id: String,
     },
     /// Register an external instance: an address at which no agent runs
     Register {
@@ -60,8 +71,10 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             let reply: Reply<Vec<ServiceRegistrationListStub>> = endpoint.get("/v1/services")?;
             reply.print(json, |namespaces| service_table(&namespaces, endpoint.is_all_namespaces()))?;
         }
-        Command::Info { json, name } => {
-            endpoint.get::<Reply<Vec<ServiceInstance>>>(&path_of(&name))?.print(json, instance_table)?
+        Command::Info { page, json, name } => page.print(endpoint, &path_of(&name), json, instance_table)?,
+        Command::Delete { name, id } => {
+            endpoint.delete_without_reply(&format!("{}/{}", path_of(&name), encode(&id)))?;
+            println!("Successfully deleted service registration");
         }
         Command::Register { name, instance, vip_port, tags, weight } => {
             let (address, port) = (instance.ip(), instance.port());
@@ -94,8 +107,11 @@ fn service_table(namespaces: &[ServiceRegistrationListStub], with_namespaces: bo
 }
 
 fn instance_table(instances: Vec<ServiceInstance>) -> String {
+    if instances.is_empty() && Program::current() == Program::Nomad {
+        return "No service registrations found".to_owned();
+    }
     let rows = instances.iter().map(|instance| {
-        let address = format!("{}:{}", instance.address, instance.port);
+        let address = host_port(&instance.address, instance.port);
         cells![
             instance.job_id,
             address,

@@ -222,7 +222,7 @@ fn key_and_value(pair: &KvPair) -> Result<Vec<u8>> {
 }
 
 /// Key, flags and value of each entry of an export. An error in one of them means that nothing is set.
-fn parse_export(export: &str) -> Result<Vec<(String, u64, Vec<u8>)>> {
+pub fn parse_export(export: &str) -> Result<Vec<(String, u64, Vec<u8>)>> {
     let entries = usertext::json::parse(export).and_then(serde_json::from_value::<Vec<Value>>);
     let entries = entries.context("invalid import file: expected the output of `kv export`")?;
     let read = |(entry, number)| parse_entry(entry).with_context(|| format!("invalid entry {number}"));

@@ -22,14 +22,14 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Name of the locked key below the prefix.
 const LOCK_KEY: &str = ".lock";
-const TTL: Duration = Duration::from_secs(15);
-const RENEW_INTERVAL: Duration = Duration::from_secs(3);
+pub const TTL: Duration = Duration::from_secs(15);
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const CHILD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time between SIGTERM and SIGKILL for the child.
 const CHILD_GRACE: Duration = Duration::from_secs(5);
 /// How long after the last renewal the program may run. What is left of the TTL is enough to end it.
 const LOCK_VALID_FOR: Duration = Duration::from_secs(9);
-const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
+pub const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of any request. Includes [`HELD_WAIT`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long one request waits for a change of the key. Must be shorter than the session's TTL.
@@ -114,10 +114,8 @@ impl Session {
         self.acquire(&key, options.timeout)?;
         let held = self.with_short_timeout();
         let renewed = held.renew()?;
-        let shares_group = has_terminal() || options.pass_stdin;
-        let termination = termination_signals(shares_group)?;
         log("Lock acquired; starting the child process");
-        let status = supervise(start(options, shares_group)?, renewed, &held.spawn_renewer(), &termination);
+        let status = run_child(child_command(&options.program)?, options.pass_stdin, renewed, &held.spawn_renewer());
         let status = status.with_context(|| key.clone())?;
         self.put(&key, "release")?;
         Ok(status)
@@ -187,6 +185,34 @@ impl Session {
     }
 }
 
+/// Runs a program, without standard input, under a lock that was last renewed at `renewed`.
+pub(super) fn run_while_held(
+    words: &[String],
+    renewed: Instant,
+    renewals: &Receiver<Result<Instant>>,
+) -> Result<ExitStatus> {
+    run_child(child_command(words)?, false, renewed, renewals)
+}
+
+/// The outcome of a renewal that found the lock in other hands.
+#[derive(Debug, thiserror::Error)]
+#[error("the key no longer names this session")]
+pub struct LockLost;
+
+/// Runs a program for as long as a lock is held. `renewals` has the time at which each renewal was sent.
+pub fn run_child(
+    mut command: Command,
+    pass_stdin: bool,
+    renewed: Instant,
+    renewals: &Receiver<Result<Instant>>,
+) -> Result<ExitStatus> {
+    let shares_group = has_terminal() || pass_stdin;
+    let termination = termination_signals(shares_group)?;
+    command.stdin(if pass_stdin { Stdio::inherit() } else { Stdio::null() });
+    let failed = format!("failed to start `{}`", command.get_program().display());
+    supervise(ChildProcess::start(command, shares_group).context(failed)?, renewed, renewals, &termination)
+}
+
 /// Waits for the child to exit. Terminates it at a termination signal, and before the lock could pass to another
 /// session, even while a renewal is pending.
 fn supervise(
@@ -204,7 +230,7 @@ fn supervise(
         }
         match renewals.recv_timeout(CHILD_POLL_INTERVAL) {
             Ok(Ok(sent)) => renewed = sent,
-            Ok(Err(error)) if is_not_found(&error) => {
+            Ok(Err(error)) if is_not_found(&error) || crate::client::is_conflict(&error) || error.is::<LockLost>() => {
                 program.terminate()?;
                 return Err(error.context("lost the lock; the child process was terminated"));
             }
@@ -220,7 +246,7 @@ fn supervise(
 }
 
 /// Reports termination signals, except those that this process was started to ignore, as by `nohup`.
-fn termination_signals(shares_group: bool) -> Result<Receiver<()>> {
+pub fn termination_signals(shares_group: bool) -> Result<Receiver<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let entered = runtime.enter();
     let ignored = ignored_signals();
@@ -248,13 +274,6 @@ fn ignored_signals() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap_or_default();
     u64::from_str_radix(mask.trim(), 16).unwrap_or_default()
-}
-
-fn start(options: &Options, shares_group: bool) -> Result<ChildProcess> {
-    let mut command = child_command(&options.program)?;
-    command.stdin(if options.pass_stdin { Stdio::inherit() } else { Stdio::null() });
-    let started = ChildProcess::start(command, shares_group);
-    started.with_context(|| format!("failed to start `{}`", options.program[0]))
 }
 
 /// How to run a program with its arguments; a single word is given to the shell.

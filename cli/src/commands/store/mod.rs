@@ -4,5 +4,6 @@ pub mod event;
 pub mod kv;
 pub mod lock;
 pub mod var;
+mod var_lock;
 mod var_spec;
 pub mod watch;

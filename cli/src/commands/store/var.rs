@@ -1,14 +1,21 @@
 //! `meshctl var`: variables, which the cluster stores encrypted.
 
+use super::var_lock;
 use super::var_spec::{Format, VariableSpec};
 use crate::client::{Endpoint, encode, encode_path};
-use crate::output::{Reply, key_values, map_table, print_json, print_raw, table};
+use crate::commands::input::write_example;
+use crate::commands::page::Page;
+use crate::commands::success;
+use crate::output::{Reply, key_values, lines, map_table, print_json, print_raw, table};
+use crate::program::Program;
 use anyhow::{Context, Result};
 use clap::{Subcommand, ValueEnum};
 use nomad_api::replies::Variable;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, stdout};
+use std::path::PathBuf;
+use std::process::ExitCode;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -58,10 +65,29 @@ pub enum Command {
         /// Only entries with this prefix
         #[arg(default_value = "")]
         prefix: String,
+        #[command(flatten)]
+        page: Page,
+        /// The output format; `terse` prints only paths [default: `table`; under the name `nomad`, `json` unless in a
+        /// terminal]
+        #[arg(long, value_name = "FORMAT", value_parser = ["table", "json", "go-template", "terse"])]
+        out: Option<String>,
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
+    /// Create an example variable specification
+    Init {
+        /// The format
+        #[arg(long, value_name = "FORMAT", default_value = "hcl", value_parser = ["hcl", "json"])]
+        out: String,
+        /// Print nothing
+        #[arg(long)]
+        quiet: bool,
+        /// The file to create [default: spec.nv.hcl, or spec.nv.json]
+        file: Option<PathBuf>,
+    },
+    /// Run a command while holding a variable's lock; the exit code is the command's
+    Lock(var_lock::Options),
     /// Delete a variable
     Purge {
         /// The variable's path
@@ -82,8 +108,23 @@ pub enum OutputFormat {
     None,
 }
 
-pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
-    match command {
+const HCL_EXAMPLE: &str = "path = \"path/to/variable\"\n\nitems {\n  key1 = \"value 1\"\n  key2 = \"value 2\"\n}\n";
+
+pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
+    success(match command {
+        Command::Lock(options) => return var_lock::run(endpoint, &options),
+        Command::Init { out, quiet, file } => {
+            let file = file.unwrap_or_else(|| format!("spec.nv.{out}").into());
+            let example = json!({ "Path": "path/to/variable", "Items": { "key1": "value 1", "key2": "value 2" } });
+            write_example(
+                &file,
+                if out == "json" { format!("{example:#}\n") } else { HCL_EXAMPLE.to_owned() }.as_bytes(),
+            )?;
+            if !quiet {
+                println!("Example variable specification written to {}", file.display());
+            }
+            Ok(())
+        }
         Command::Get { path, item: Some(name), .. } => {
             let items = endpoint.get::<Variable>(&var_path(&path, None))?.items.unwrap_or_default();
             print_raw(items.get(&name).with_context(|| format!("variable {path} has no item \"{name}\""))?.as_bytes())
@@ -103,20 +144,39 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             }
             items.extend(spec.items);
             let cas = check_index.or(spec.modify_index.filter(|_| !force)).or(read_index);
-            let reply = endpoint.put(&var_path(&spec.path, cas), &json!({ "Path": spec.path, "Items": items }))?;
+            let reply = endpoint.put(&var_path(&spec.path, cas), &json!({ "Path": spec.path, "Items": items }));
+            // The answer to a conflict is the current variable with its items, which must not end up in a log.
+            let reply = reply.map_err(without_items)?;
             print(&reply, out.or(json.then_some(OutputFormat::Json)))
         }
-        Command::List { prefix, json } => {
-            endpoint.get::<Reply<Vec<Variable>>>(&format!("/v1/vars?prefix={}", encode(&prefix)))?.print(json, |all| {
+        Command::List { prefix, page, out, json } => {
+            let is_json = json || Program::current() == Program::Nomad && !stdout().is_terminal();
+            let out = out.as_deref().unwrap_or(if is_json { "json" } else { "table" });
+            let path = format!("/v1/vars?prefix={}", encode(&prefix));
+            page.print(endpoint, &path, matches!(out, "json" | "go-template"), |all: Vec<Variable>| {
+                if out == "terse" {
+                    return lines(&all.into_iter().map(|variable| variable.path).collect::<Vec<_>>());
+                }
+                if all.is_empty() && Program::current() == Program::Nomad {
+                    return "No matching variables found".to_owned();
+                }
                 let rows = all.iter().map(|variable| cells![variable.namespace, variable.path, variable.modify_index]);
                 table(["Namespace", "Path", "Modify Index"], rows)
             })
         }
         Command::Purge { path, check_index } => {
-            endpoint.delete_without_reply(&var_path(&path, check_index))?;
+            endpoint.delete_without_reply(&var_path(&path, check_index)).map_err(without_items)?;
             println!("Successfully purged variable \"{path}\"!");
             Ok(())
         }
+    })
+}
+
+fn without_items(error: anyhow::Error) -> anyhow::Error {
+    if crate::client::is_conflict(&error) {
+        anyhow::anyhow!("Check-and-Set conflict: the variable has another modify index, or is locked (409 Conflict)")
+    } else {
+        error
     }
 }
 

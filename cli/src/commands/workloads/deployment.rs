@@ -1,11 +1,14 @@
 //! `meshctl deployment`: shows and monitors deployments, and promotes, fails, pauses or resumes them.
 
-use super::eval;
+use super::{eval, health};
 use crate::client::{Endpoint, encode};
+use crate::commands::page::Page;
 use crate::commands::success;
-use crate::output::{Reply, columns, key_values, or_empty, short_id, table, timestamp};
+use crate::commands::wording;
+use crate::output::{Reply, api_time, columns, key_values, short_id, table, timestamp};
 use anyhow::{Result, bail};
 use clap::Subcommand;
+use nomad_api::replies::DeploymentHealth;
 use nomad_api::{
     Deployment, DeploymentPauseRequest, DeploymentPromoteRequest, DeploymentState, DeploymentUpdateResponse,
 };
@@ -22,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub enum Command {
     /// List deployments
     List {
+        #[command(flatten)]
+        page: Page,
         /// Print JSON
         #[arg(long)]
         json: bool,
@@ -34,8 +39,12 @@ pub enum Command {
         /// Monitor the deployment until it is finished
         #[arg(long, conflicts_with = "json")]
         monitor: bool,
-        /// The ID or a prefix of it
-        id: String,
+        /// Ignored, for compatibility with Nomad: a monitored deployment is read twice a second
+        #[arg(long, hide = true, value_parser = usertext::scalar::duration)]
+        wait: Option<Duration>,
+        /// The ID or a prefix of it [default: list all]
+        #[arg(required_if_eq("monitor", "true"))]
+        id: Option<String>,
     },
     /// Promote a deployment's canaries
     Promote {
@@ -63,6 +72,9 @@ pub enum Command {
     },
     /// Resume a paused deployment
     Resume {
+        /// Ignored, for compatibility with Nomad: the command returns immediately
+        #[arg(long, hide = true)]
+        detach: bool,
         /// The deployment ID or a prefix of it
         id: String,
     },
@@ -70,18 +82,24 @@ pub enum Command {
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
     match command {
-        Command::List { json } => success(list(endpoint, "/v1/deployments", json)),
+        Command::List { page, json } => success(page.print(endpoint, "/v1/deployments", json, list_text)),
+        Command::Status { json, id: None, .. } => success(list(endpoint, "/v1/deployments", json)),
         // As in Nomad, the exit code does not depend on the outcome.
-        Command::Status { monitor: true, id, .. } => success(monitor(endpoint, &resolve_id(endpoint, &id)?).map(drop)),
-        Command::Status { json, id, .. } => success(status(endpoint, &id, json)),
+        Command::Status { monitor: true, id: Some(id), .. } => {
+            success(monitor(endpoint, &resolve_id(endpoint, &id)?).map(drop))
+        }
+        Command::Status { json, id: Some(id), .. } => success(status(endpoint, &id, json)),
         Command::Promote { group, detach, id } => {
             eval::monitor(endpoint, &promote(endpoint, &resolve_id(endpoint, &id)?, &group)?, detach)
         }
         Command::Fail { detach, id } => {
-            eval::monitor(endpoint, &update(endpoint, "fail", &resolve_id(endpoint, &id)?, &json!({}))?, detach)
+            let id = resolve_id(endpoint, &id)?;
+            let eval_id = update(endpoint, "fail", &id, &json!({}))?;
+            wording::print_for_nomad(&format!("Deployment \"{id}\" failed\n"));
+            eval::monitor(endpoint, &eval_id, detach)
         }
         Command::Pause { id } => success(pause(endpoint, &id, true)),
-        Command::Resume { id } => success(pause(endpoint, &id, false)),
+        Command::Resume { id, .. } => success(pause(endpoint, &id, false)),
     }
 }
 
@@ -91,15 +109,22 @@ pub fn status(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
 
 /// Prints the deployments at an API path.
 pub fn list(endpoint: &Endpoint, path: &str, json: bool) -> Result<()> {
-    endpoint.get::<Reply<Vec<Deployment>>>(path)?.print(json, |deployments| {
-        if deployments.is_empty() { "No deployments found".to_owned() } else { deployment_table(&deployments) }
-    })
+    endpoint.get::<Reply<Vec<Deployment>>>(path)?.print(json, list_text)
+}
+
+fn list_text(deployments: Vec<Deployment>) -> String {
+    if deployments.is_empty() { "No deployments found".to_owned() } else { deployment_table(&deployments) }
 }
 
 /// Prints the deployment at an API path.
 pub fn show(endpoint: &Endpoint, path: &str, json: bool) -> Result<()> {
     let reply: Reply<Option<Deployment>> = endpoint.get(path)?;
-    reply.print(json, |deployment| deployment.as_ref().map_or_else(|| "No deployment found".to_owned(), describe))
+    let id = reply.decode()?.map(|deployment| deployment.id).filter(|_| !json);
+    reply.print(json, |deployment| deployment.as_ref().map_or_else(|| "No deployment found".to_owned(), describe))?;
+    let health = id.and_then(|id| health::read(endpoint, &format!("/v1/mesh/deployment/{id}/health")));
+    let DeploymentHealth { causes, omitted_causes, analyses, .. } = health.unwrap_or_default();
+    health::print_last(health::sections(endpoint, &causes, omitted_causes, &analyses));
+    Ok(())
 }
 
 pub fn latest_of_job(endpoint: &Endpoint, job_id: &str) -> Result<Option<Deployment>> {
@@ -111,10 +136,10 @@ pub fn promote(endpoint: &Endpoint, id: &str, groups: &[String]) -> Result<Strin
     update(endpoint, "promote", id, &DeploymentPromoteRequest { all: groups.is_empty(), groups: Some(groups.to_vec()) })
 }
 
-/// Prints the deployment's progress until it is finished. Returns whether it succeeded.
+/// Prints the deployment's progress, and what holds it up, until it is finished. Returns whether it succeeded.
 pub fn monitor(endpoint: &Endpoint, id: &str) -> Result<bool> {
     println!("==> {}: Monitoring deployment \"{}\"", timestamp(), short_id(id));
-    let mut printed = String::new();
+    let (mut printed, mut progress) = (String::new(), health::Progress::default());
     loop {
         let deployment: Deployment = endpoint.get(&format!("/v1/deployment/{}", encode(id)))?;
         let text = describe(&deployment);
@@ -122,10 +147,15 @@ pub fn monitor(endpoint: &Endpoint, id: &str) -> Result<bool> {
             println!("\n{}", text.lines().map(|line| format!("    {line}\n")).collect::<String>());
             printed = text;
         }
-        match deployment.status.as_str() {
-            "running" | "paused" | "pending" => std::thread::sleep(POLL_INTERVAL),
-            status => return Ok(status == "successful"),
+        if deployment.status == "successful" {
+            return Ok(true);
         }
+        let has_ended = !matches!(deployment.status.as_str(), "running" | "paused" | "pending");
+        progress.report(endpoint, &deployment.id, has_ended);
+        if has_ended {
+            return Ok(false);
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -183,7 +213,7 @@ fn groups_table(groups: &BTreeMap<String, DeploymentState>) -> String {
             "Placed" => group.placed_allocs,
             "Healthy" => group.healthy_allocs,
             "Unhealthy" => group.unhealthy_allocs,
-            "Progress Deadline" => or_empty(group.require_progress_by.as_ref()),
+            "Progress Deadline" => api_time(group.require_progress_by.as_ref()),
         ];
         fields.retain(|(title, _)| match *title {
             "Auto Revert" => reverts,

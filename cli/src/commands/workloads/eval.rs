@@ -1,11 +1,17 @@
-//! `meshctl eval`: shows and monitors evaluations, which are requests to reconcile a job.
+//! `meshctl eval`: shows, monitors and deletes evaluations, which are requests to reconcile a job.
 
 use super::placement::failures;
-use crate::client::{Endpoint, encode};
+use crate::client::{Endpoint, with_query};
+use crate::commands::page::Page;
+use crate::commands::wording;
+use crate::commands::{prompt, success};
 use crate::output::{Reply, key_values, print_json, short_id, table, timestamp};
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use nomad_api::{AllocationListStub, Evaluation};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
 use std::cmp::Reverse;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,6 +19,7 @@ use std::time::Duration;
 /// The exit code if a job was accepted, but not all of its allocations could be placed.
 const EXIT_UNPLACED: u8 = 2;
 
+const LIST: &str = "/v1/evaluations";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Subcommand)]
@@ -25,6 +32,8 @@ pub enum Command {
         /// Only evaluations with this status, such as `blocked`
         #[arg(long)]
         status: Option<String>,
+        #[command(flatten)]
+        page: Page,
         /// Print JSON
         #[arg(long)]
         json: bool,
@@ -34,33 +43,81 @@ pub enum Command {
         /// Print JSON
         #[arg(long)]
         json: bool,
+        /// Monitor the evaluation until it is finished; the exit code is 2 if allocations could not be placed
+        #[arg(long, conflicts_with = "json")]
+        monitor: bool,
         /// The ID or a prefix of it
-        id: String,
+        #[arg(required_unless_present = "json")]
+        id: Option<String>,
+    },
+    /// Delete evaluations, while the evaluation broker is paused; those with live allocations stay
+    Delete {
+        /// Delete all that match this expression, in every namespace
+        #[arg(long, value_name = "EXPRESSION")]
+        filter: Option<String>,
+        /// The full ID
+        #[arg(required_unless_present = "filter", conflicts_with = "filter")]
+        ids: Vec<String>,
     },
 }
 
-pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
+pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
     match command {
-        Command::List { job, status, json } => {
-            let filters = [("job", job), ("status", status)];
-            let filters = filters.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", encode(&value?))));
-            let path = format!("/v1/evaluations?{}", filters.collect::<Vec<_>>().join("&"));
-            endpoint.get::<Reply<Vec<Evaluation>>>(&path)?.print(json, |evals| eval_table(&evals))
+        Command::List { job, status, page, json } => {
+            let path = with_query(LIST, [("job", job.as_deref()), ("status", status.as_deref())]);
+            success(page.print(endpoint, &path, json, |evals: Vec<Evaluation>| eval_table(&evals)))
         }
-        Command::Status { json, id } => status(endpoint, &id, json),
+        Command::Status { id: None, .. } => success(endpoint.get(LIST).map(|evals| print_json(&evals))),
+        Command::Status { monitor: true, id: Some(id), .. } => {
+            monitor(endpoint, &find(endpoint, &id)?.decode()?.id, false)
+        }
+        Command::Status { json, id: Some(id), .. } => success(status(endpoint, &id, json)),
+        Command::Delete { filter, ids } => success(delete(endpoint, filter.as_deref(), &ids)),
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Count {
+    count: u64,
+}
+
+fn delete(endpoint: &Endpoint, filter: Option<&str>, ids: &[String]) -> Result<()> {
+    if let Some(filter) = filter.filter(|_| !prompt::assumes_yes()) {
+        let mut count = 0;
+        endpoint.with_namespace("*").for_each(&with_query(LIST, [("filter", Some(filter))]), |IgnoredAny| {
+            count += 1;
+            Ok(())
+        })?;
+        if count > 0 && !prompt::confirm(&format!("Are you sure you want to delete {count} evals?"))? {
+            println!("Cancelling eval deletion");
+            return Ok(());
+        }
+    }
+    let request = json!({ "EvalIDs": ids, "Filter": filter }).to_string();
+    let reply = serde_json::from_reader(endpoint.send("DELETE", LIST, &[], request.into_bytes())?);
+    match reply.context("failed to decode the response")? {
+        Count { count: 0 } => println!("No evaluations were deleted"),
+        Count { count: 1 } => println!("Successfully deleted 1 evaluation"),
+        Count { count } => println!("Successfully deleted {count} evaluations"),
+    }
+    Ok(())
+}
+
+fn find(endpoint: &Endpoint, id: &str) -> Result<Reply<Evaluation>> {
+    let mut matches: Vec<Reply<Evaluation>> = endpoint.get(&with_query(LIST, [("prefix", Some(id))]))?;
+    match matches.len() {
+        0 => Err(wording::no_match("evaluation", id, "`meshctl eval list`")),
+        1 => Ok(matches.remove(0)),
+        _ => {
+            let evals = matches.iter().map(Reply::decode).collect::<Result<Vec<_>>>()?;
+            bail!("prefix \"{id}\" matches multiple evaluations:\n{}", eval_table(&evals))
+        }
     }
 }
 
 pub fn status(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
-    let matches: Vec<Reply<Evaluation>> = endpoint.get(&format!("/v1/evaluations?prefix={}", encode(id)))?;
-    let reply = match matches.as_slice() {
-        [reply] => reply,
-        [] => bail!("no evaluation found with ID or prefix \"{id}\"; see `meshctl eval list`"),
-        several => {
-            let evals = several.iter().map(Reply::decode).collect::<Result<Vec<_>>>()?;
-            bail!("prefix \"{id}\" matches multiple evaluations:\n{}", eval_table(&evals))
-        }
-    };
+    let reply = find(endpoint, id)?;
     if json {
         print_json(reply.json());
         return Ok(());
@@ -109,7 +166,9 @@ pub fn monitor(endpoint: &Endpoint, id: &str, detach: bool) -> Result<ExitCode> 
         let (alloc_id, node_id, group) = (short_id(&alloc.id), short_id(&alloc.node_id), alloc.task_group);
         println!("    Allocation \"{alloc_id}\" created: node \"{node_id}\", group \"{group}\"");
     }
-    println!("==> {}: Evaluation \"{}\" finished with status \"{}\"", timestamp(), short_id(id), eval.status);
+    let is_partial = eval.failed_tg_allocs.as_ref().is_some_and(|failed| !failed.is_empty());
+    let rest = if is_partial { wording::pick("", " but failed to place all allocations:") } else { "" };
+    println!("==> {}: Evaluation \"{}\" finished with status \"{}\"{rest}", timestamp(), short_id(id), eval.status);
     Ok(report_outcome(&eval))
 }
 

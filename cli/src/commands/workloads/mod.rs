@@ -3,6 +3,8 @@
 pub mod alloc;
 pub mod deployment;
 pub mod eval;
+mod health;
+mod host_volume;
 pub mod job;
 pub mod placement;
 pub mod scaling;

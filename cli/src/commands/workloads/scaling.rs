@@ -1,6 +1,6 @@
 //! `meshctl scaling` and `job scaling-events`: scaling policies, and the history of group counts.
 
-use crate::client::{Endpoint, encode};
+use crate::client::{Endpoint, encode, with_query};
 use crate::output::{Reply, key_values, or_empty, print_json, short_id, table, time};
 use anyhow::{Result, bail};
 use clap::Subcommand;
@@ -27,6 +27,9 @@ pub enum PolicyCommand {
         /// Only policies of this job
         #[arg(long)]
         job: Option<String>,
+        /// Only policies of this type, such as `horizontal`
+        #[arg(long = "type", value_name = "TYPE")]
+        kind: Option<String>,
     },
     /// Show a policy
     Info {
@@ -40,8 +43,8 @@ pub enum PolicyCommand {
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     match command {
-        Command::Policy(PolicyCommand::List { json, job }) => {
-            let query = job.map(|job| format!("?job={}", encode(&job))).unwrap_or_default();
+        Command::Policy(PolicyCommand::List { json, job, kind }) => {
+            let query = with_query("", [("job", job.as_deref()), ("type", kind.as_deref())]);
             let reply: Reply<Vec<ScalingPolicy>> = endpoint.get(&format!("/v1/scaling/policies{query}"))?;
             reply.print(json, |all| if all.is_empty() { "No policies found".to_owned() } else { policy_table(&all) })
         }
@@ -54,8 +57,9 @@ fn policy_table(policies: &[ScalingPolicy]) -> String {
     table(["ID", "Enabled", "Target"], rows)
 }
 
-fn target(ScalingTarget { namespace, job, group }: &ScalingTarget) -> String {
+fn target(ScalingTarget { namespace, job, group, task }: &ScalingTarget) -> String {
     format!("Namespace:{namespace},Job:{job},Group:{group}")
+        + &task.as_ref().map(|task| format!(",Task:{task}")).unwrap_or_default()
 }
 
 fn info(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {

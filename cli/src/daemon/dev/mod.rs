@@ -7,12 +7,11 @@ pub mod example_server;
 use super::agent_command::PIN_ROOT;
 use super::agent_options::interface_address;
 use super::logging::log_to_stderr;
-use super::runtime;
+use super::{bpffs, runtime};
 use agent::{Agent, AgentConfig};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use http_util::Listener;
-use rustix::mount::{MountFlags, mount};
 use server::{Mode, NodeApi, Server, ServerConfig, TokenRequest};
 use std::convert::Infallible;
 use std::fs;
@@ -25,11 +24,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The file that marks a directory which `dev` may empty.
 const MARKER_FILE: &str = "emptied-by-meshctl-dev";
-
-/// Where distributions mount the BPF file system.
-const BPFFS: &str = "/sys/fs/bpf";
-/// `BPF_FS_MAGIC` in linux/magic.h.
-const BPFFS_MAGIC: rustix::fs::FsWord = 0xcafe_4a11;
 
 const TOKEN_TTL: Duration = Duration::from_secs(600);
 
@@ -88,7 +82,9 @@ pub fn run(options: &Options) -> Result<()> {
     }
     // Keeps the example's output from being buried in log lines.
     drop(log_to_stderr(options.example.then_some("warn")));
-    mount_bpffs(&options.pin_root)?;
+    if bpffs::mount_for(&options.pin_root)? {
+        print_status(&format!("mounted the BPF file system at {}", bpffs::MOUNT_POINT));
+    }
     let config = agent_config(options)?;
     let main_runtime = runtime()?;
     let listener = main_runtime.block_on(prepare(options, &config))?;
@@ -103,18 +99,6 @@ pub fn run(options: &Options) -> Result<()> {
 /// The binary's full path, for commands to paste: `sudo` does not search `~/.cargo/bin`.
 fn executable_path() -> String {
     std::env::current_exe().map_or_else(|_| "meshctl".to_owned(), |path| path.display().to_string())
-}
-
-/// Mounts the BPF file system at its usual place if the pins are to go there. It stays, as others may start to use it.
-fn mount_bpffs(pin_root: &Path) -> Result<()> {
-    if !pin_root.starts_with(BPFFS) || rustix::fs::statfs(BPFFS).is_ok_and(|found| found.f_type == BPFFS_MAGIC) {
-        return Ok(());
-    }
-    mount("bpf", BPFFS, "bpf", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, c"mode=700").with_context(
-        || format!("failed to mount the BPF file system at {BPFFS} (a container must be privileged for that)"),
-    )?;
-    print_status(&format!("mounted the BPF file system at {BPFFS}"));
-    Ok(())
 }
 
 /// Prints a status line. A closed terminal or pipe must not prevent the cleanup.
@@ -158,8 +142,8 @@ fn agent_config(options: &Options) -> Result<AgentConfig> {
         uplink: options.uplink.clone(),
         pin_root: options.pin_root.clone(),
         http_bind: None,
-        consul_bind: options.consul,
-        dns_bind: options.dns,
+        consul_bind: Some(options.consul),
+        dns_bind: Some(options.dns),
         ingress: Some(agent::IngressOptions {
             listen: options.ingress,
             admin: options.ingress_admin,
@@ -185,7 +169,7 @@ async fn serve(options: &Options, mut config: AgentConfig, listener: Listener) -
         rpc_bind: options.rpc,
         http_bind: None,
         node_api: NodeApi::Everything,
-        acl: false,
+        acl: false.into(),
         ..server_config
     };
     let server = Server::start(server_config, http_api::new).await?;

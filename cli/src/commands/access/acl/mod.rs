@@ -8,6 +8,7 @@ use crate::client::Endpoint;
 use crate::commands::input::read_file;
 use anyhow::Result;
 use clap::Subcommand;
+use nomad_api::replies::AclPolicyListStub;
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -18,7 +19,7 @@ pub enum Command {
         /// Print JSON
         #[arg(long)]
         json: bool,
-        /// A file with the token's secret, a UUID; `-` reads standard input [default: a generated one]
+        /// A file with the token's secret; `-` reads standard input [default: a generated one]
         file: Option<PathBuf>,
     },
     /// Manage ACL policies
@@ -42,5 +43,16 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Policy(command) => policy::run(endpoint, command),
         Command::Token(command) => token::run(endpoint, command),
         Command::Role(command) => role::run(endpoint, command),
+    }
+}
+
+/// Tokens and roles may name policies that are written later, so the servers accept a typo.
+fn warn_of_missing_policies(endpoint: &Endpoint, names: &[String]) {
+    if names.is_empty() {
+        return;
+    }
+    let Ok(known) = endpoint.get::<Vec<AclPolicyListStub>>("/v1/acl/policies") else { return };
+    for name in names.iter().filter(|name| known.iter().all(|policy| policy.name != **name)) {
+        eprintln!("warning: policy {name:?} does not exist; it grants nothing until `acl policy apply` creates it");
     }
 }

@@ -1,7 +1,9 @@
 //! `meshctl acl role`.
 
+use super::warn_of_missing_policies;
 use crate::client::{Endpoint, encode};
 use crate::output::{Reply, key_values, table};
+use crate::program::Program;
 use anyhow::Result;
 use clap::Subcommand;
 use nomad_api::replies::{AclPolicyLink, AclRole};
@@ -51,9 +53,15 @@ pub enum Command {
         /// The new description
         #[arg(long)]
         description: Option<String>,
-        /// Replaces the role's policies; may be repeated
+        /// Replaces the role's policies, or under the name `nomad` adds to them; may be repeated
         #[arg(long = "policy", value_name = "NAME")]
         policies: Vec<String>,
+        /// Keep nothing of the role's present fields
+        #[arg(long, requires_all = ["name", "policies"])]
+        no_merge: bool,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
         /// The role's ID
         id: String,
     },
@@ -69,6 +77,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     match command {
         Command::Create { name, description, policies, json } => {
             let request = json!({ "Name": name, "Description": description, "Policies": links(&policies) });
+            warn_of_missing_policies(endpoint, &policies);
             endpoint.put::<Reply<AclRole>>("/v1/acl/role", &request)?.print(json, describe)
         }
         Command::List { json } => endpoint.get::<Reply<Vec<AclRole>>>("/v1/acl/roles")?.print(json, |roles| {
@@ -78,17 +87,21 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             let path = if by_name { format!("/v1/acl/role/name/{}", encode(&id)) } else { path_of(&id) };
             endpoint.get::<Reply<AclRole>>(&path)?.print(json, describe)
         }
-        Command::Update { name, description, policies, id } => {
+        Command::Update { name, description, policies, no_merge, json, id } => {
             let update = |current: AclRole| {
+                let mut current = if no_merge { AclRole::default() } else { current };
+                let keeps_policies = policies.is_empty() || Program::current() == Program::Nomad;
+                current.policies.retain(|policy| keeps_policies && !policies.contains(&policy.name));
+                current.policies.extend(links(&policies));
                 json!({
                     "ID": id,
                     "Name": name.clone().unwrap_or(current.name),
                     "Description": description.clone().unwrap_or(current.description),
-                    "Policies": if policies.is_empty() { current.policies } else { links(&policies) },
+                    "Policies": current.policies,
                 })
             };
-            println!("{}", describe(endpoint.update_with_cas(&path_of(&id), update)?));
-            Ok(())
+            warn_of_missing_policies(endpoint, &policies);
+            endpoint.update_with_cas::<_, _, Reply<AclRole>>(&path_of(&id), update)?.print(json, describe)
         }
         Command::Delete { id } => {
             endpoint.delete::<IgnoredAny>(&path_of(&id))?;

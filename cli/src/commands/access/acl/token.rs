@@ -1,8 +1,10 @@
 //! `meshctl acl token`.
 
+use super::warn_of_missing_policies;
 use crate::client::{Endpoint, encode};
 use crate::commands::input::read_text_argument;
-use crate::output::{Reply, key_values, or_empty, or_placeholder, table};
+use crate::output::{Reply, api_time, key_values, or_placeholder, table};
+use crate::program::Program;
 use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use nomad_api::replies::AclToken;
@@ -11,7 +13,7 @@ use serde_json::{Value, json};
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Create a token and print it; its secret is shown only this once
+    /// Create a token and print it; unless the servers store secrets, its secret is shown only this once
     Create {
         /// A human-readable name
         #[arg(long, default_value = "")]
@@ -53,8 +55,14 @@ pub enum Command {
         /// The token's accessor ID
         accessor: String,
     },
-    /// Replace a token's name, policies and roles
+    /// Replace a token's name, policies and roles; under the name `nomad`, those without a flag stay
     Update {
+        /// The new type
+        #[arg(long = "type", value_parser = ["client", "management"])]
+        kind: Option<String>,
+        /// For compatibility with Nomad: fails unless the token is global already
+        #[arg(long, hide = true)]
+        global: bool,
         /// The new name
         #[arg(long)]
         name: Option<String>,
@@ -123,19 +131,27 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
                 "SecretID": secret.trim(),
                 "AccessorID": accessor.unwrap_or_default(),
             });
+            warn_of_missing_policies(endpoint, &grants.policies);
             print(&endpoint.put("/v1/acl/token", &request)?, json)
         }
         Command::List { json } => endpoint.get::<Reply<Vec<AclToken>>>("/v1/acl/tokens")?.print(json, token_table),
         Command::Info { json, accessor } => print(&endpoint.get(&path_of(&accessor))?, json),
-        Command::Update { name, grants, accessor } => {
+        Command::Update { kind, global, name, grants, accessor } => {
+            let is_global = || endpoint.get::<AclToken>(&path_of(&accessor)).map(|token| token.global);
+            anyhow::ensure!(!global || is_global()?, "a token cannot become global; create another one");
+            let keeps = Program::current() == Program::Nomad && kind.as_deref() != Some("management");
             let update = |current: AclToken| {
+                let roles = grants.roles();
                 json!({
                     "AccessorID": accessor,
                     "Name": name.clone().unwrap_or(current.name),
-                    "Policies": grants.policies,
-                    "Roles": grants.roles(),
+                    "Type": kind.clone().unwrap_or(current.kind),
+                    "Global": current.global,
+                    "Policies": if keeps && grants.policies.is_empty() { json!(current.policies) } else { json!(grants.policies) },
+                    "Roles": if keeps && roles.is_empty() { json!(current.roles) } else { json!(roles) },
                 })
             };
+            warn_of_missing_policies(endpoint, &grants.policies);
             print(&endpoint.update_with_cas(&path_of(&accessor), update)?, false)
         }
         Command::Delete { accessor } => {
@@ -155,7 +171,6 @@ fn describe(token: AclToken) -> String {
     let roles: Vec<String> = token.roles.into_iter().flatten().map(|role| role.name).collect();
     let none = if token.kind == "management" { "n/a" } else { "<none>" };
     let mut fields = fields!["Accessor ID" => token.accessor_id];
-    // The secret is only known right after the token was created.
     if !token.secret_id.is_empty() {
         fields.push(("Secret ID", token.secret_id));
     }
@@ -163,8 +178,8 @@ fn describe(token: AclToken) -> String {
         "Name" => token.name,
         "Type" => token.kind,
         "Global" => token.global,
-        "Create Time" => or_empty(token.create_time),
-        "Expiry Time" => token.expiration_time.as_deref().unwrap_or("<none>"),
+        "Create Time" => api_time(token.create_time),
+        "Expiry Time" => or_placeholder(api_time(token.expiration_time), "<none>"),
         "Create Index" => token.create_index,
         "Modify Index" => token.modify_index,
         "Policies" => or_placeholder(token.policies.unwrap_or_default().join(","), none),
@@ -175,7 +190,7 @@ fn describe(token: AclToken) -> String {
 
 fn token_table(tokens: Vec<AclToken>) -> String {
     let rows = tokens.into_iter().map(|AclToken { name, kind, global, accessor_id, expiration_time, .. }| {
-        cells![name, kind, global, accessor_id, or_empty(expiration_time)]
+        cells![name, kind, global, accessor_id, api_time(expiration_time)]
     });
     table(["Name", "Type", "Global", "Accessor ID", "Expires"], rows)
 }

@@ -2,6 +2,7 @@
 
 use super::resolve_or_local;
 use crate::client::{Endpoint, encode};
+use crate::commands::wording;
 use crate::output::{short_id, timestamp};
 use anyhow::{Result, bail};
 use clap::Args;
@@ -115,7 +116,10 @@ fn report_outcome(node: &Node) -> Result<()> {
     let id = short_id(&node.id);
     match node.last_drain.as_ref().map(|drain| drain.status.as_str()) {
         Some("canceled") => bail!("the drain of node {id} was canceled before all allocations had moved"),
-        Some(_) => println!("{}: Drain complete for node {id}", timestamp()),
+        Some(_) => {
+            println!("{}: Drain complete for node {id}", timestamp());
+            wording::print_for_nomad(&format!("{}: All allocations on node \"{}\" have stopped", timestamp(), node.id));
+        }
         None => println!("{}: Node {id} is not draining", timestamp()),
     }
     Ok(())

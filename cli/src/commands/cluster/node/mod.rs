@@ -5,8 +5,9 @@ mod meta;
 mod pool;
 pub mod status;
 
-use crate::client::{Endpoint, encode};
-use crate::output::short_id;
+use crate::client::{Endpoint, encode, with_query};
+use crate::commands::wording;
+use crate::output::{lines, short_id};
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use nomad_api::replies::{AgentSelf, NodeBarResponse};
@@ -42,6 +43,19 @@ pub enum Command {
         /// The node's name, ID or ID prefix
         id: Option<String>,
     },
+    /// Print or replace the server addresses of the agent that the address leads to
+    #[command(group = clap::ArgGroup::new("switch").required(true).args(["servers", "update_servers"]))]
+    Config {
+        /// Print the addresses
+        #[arg(long)]
+        servers: bool,
+        /// Replace them, until the agent restarts
+        #[arg(long, requires = "addresses")]
+        update_servers: bool,
+        /// The servers' RPC addresses
+        #[arg(value_name = "HOST:PORT", conflicts_with = "servers")]
+        addresses: Vec<String>,
+    },
     /// Permanently revoke a node whose certificate may be compromised; its allocations are rescheduled
     Bar {
         /// The node's name, ID or ID prefix
@@ -60,7 +74,19 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             let eligibility = if enable { "eligible" } else { "ineligible" };
             let request = NodeEligibilityRequest { eligibility: eligibility.to_owned() };
             endpoint.put::<IgnoredAny>(&format!("/v1/node/{}/eligibility", encode(&id)), &request)?;
-            println!("Node \"{}\" is {eligibility} for new allocations", short_id(&id));
+            let ours = format!("Node \"{}\" is {eligibility} for new allocations", short_id(&id));
+            let nomads = format!("Node \"{id}\" scheduling eligibility set: {eligibility} for scheduling");
+            println!("{}", wording::pick(ours, nomads));
+            Ok(())
+        }
+        Command::Config { servers: true, .. } => {
+            println!("{}", lines(&endpoint.get::<Vec<String>>("/v1/agent/servers")?));
+            Ok(())
+        }
+        Command::Config { addresses, .. } => {
+            let query = addresses.iter().map(|address| ("address", Some(address.as_str())));
+            endpoint.send("PUT", &with_query("/v1/agent/servers", query), &[], ())?;
+            println!("Updated server list");
             Ok(())
         }
         Command::Bar { id } => {
@@ -96,7 +122,7 @@ fn local_node_id(endpoint: &Endpoint) -> Result<String> {
 }
 
 /// The full id of the node with this name or id prefix.
-fn resolve_id(endpoint: &Endpoint, name_or_id: &str) -> Result<String> {
+pub fn resolve_id(endpoint: &Endpoint, name_or_id: &str) -> Result<String> {
     let filter = format!("Name == {}", json!(name_or_id));
     let by_name = endpoint.get(&format!("/v1/nodes?filter={}", encode(&filter)))?;
     let by_id = endpoint.get(&format!("/v1/nodes?prefix={}", encode(name_or_id)))?;

@@ -2,11 +2,12 @@
 
 use super::resolve_or_local;
 use crate::client::{Endpoint, encode};
+use crate::commands::page::Page;
 use crate::commands::workloads::alloc::status::{alloc_table, to_stub};
 use crate::output::{
-    Reply, ago, columns, key_values, map_table, now, or_empty, print_json, row, short_id, table, time,
+    Reply, ago, api_time, columns, key_values, map_table, now, or_empty, print_json, row, short_id, table, time,
 };
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use nomad_api::replies::{DrainMetadata, HostStats};
 use nomad_api::{Allocation, AllocationListStub, Node, NodeListStub, NodeResources};
@@ -29,9 +30,14 @@ pub struct Options {
     /// In the list of nodes, count the running allocations of each
     #[arg(long)]
     allocs: bool,
-    /// A filter expression for the list, such as 'Status == "ready"'
-    #[arg(long, value_name = "EXPRESSION", conflicts_with_all = ["id", "own"])]
-    filter: Option<String>,
+    #[command(flatten)]
+    page: Page,
+    /// In the list of nodes, show the operating system of each
+    #[arg(long)]
+    os: bool,
+    /// List only the nodes' full IDs
+    #[arg(long, conflicts_with_all = ["json", "verbose", "id", "own"])]
+    quiet: bool,
     /// Also show attributes and metadata, and full ids
     #[arg(long)]
     verbose: bool,
@@ -49,6 +55,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     if options.id.is_none() && !options.own {
         return list(endpoint, options);
     }
+    ensure!(!options.page.is_set(), "-filter, -per-page and -page-token are for the list of nodes; name no node");
     let id = resolve_or_local(endpoint, options.id.as_deref())?;
     let reply: Reply<Node> = endpoint.get(&format!("/v1/node/{}", encode(&id)))?;
     if options.json {
@@ -75,14 +82,26 @@ pub fn status_of<'a>(mesh_status: &'a str, status: &'a str) -> &'a str {
 }
 
 fn list(endpoint: &Endpoint, options: &Options) -> Result<()> {
-    let query = options.filter.as_deref().map(|filter| format!("?filter={}", encode(filter))).unwrap_or_default();
-    let reply: Reply<Vec<NodeListStub>> = endpoint.get(&format!("/v1/nodes{query}"))?;
+    let path = if options.os { "/v1/nodes?os=true" } else { "/v1/nodes" };
+    options.page.show(endpoint, path, |reply| print_list(endpoint, options, &reply))
+}
+
+fn print_list(endpoint: &Endpoint, options: &Options, reply: &Reply<Vec<NodeListStub>>) -> Result<()> {
     if options.json {
         print_json(reply.json());
         return Ok(());
     }
     let nodes = reply.decode()?;
+    if options.quiet {
+        nodes.iter().for_each(|node| println!("{}", node.id));
+        return Ok(());
+    }
     let mut rows = node_rows(&nodes, options.verbose);
+    if options.os {
+        let name = |at: usize| or_empty(reply.json()[at]["Attributes"]["os.name"].as_str());
+        let column = std::iter::once("OS".to_owned()).chain((0..nodes.len()).map(name));
+        rows.iter_mut().zip(column).for_each(|(row, cell)| row.push(cell));
+    }
     if options.allocs {
         let path = format!("/v1/allocations?filter={}", encode("ClientStatus == \"running\""));
         add_alloc_counts(&mut rows, &nodes, &endpoint.with_namespace("*").get::<Vec<_>>(&path)?);
@@ -155,7 +174,7 @@ fn status_fields(node: &Node) -> Vec<(&'static str, String)> {
 fn last_drain(drain: &DrainMetadata) -> String {
     let meta: Vec<String> = drain.meta.iter().map(|(key, value)| format!("{key}: {value}")).collect();
     let meta = if meta.is_empty() { String::new() } else { format!(" ({})", meta.join(", ")) };
-    format!("{} at {}{meta}", drain.status, or_empty(drain.updated_at.as_ref()))
+    format!("{} at {}{meta}", drain.status, api_time(drain.updated_at.as_ref()))
 }
 
 fn print_details(endpoint: &Endpoint, node: &Node, allocs: &[Allocation], options: &Options) {
@@ -163,6 +182,12 @@ fn print_details(endpoint: &Endpoint, node: &Node, allocs: &[Allocation], option
     let drivers =
         node.drivers.iter().map(|(name, info)| cells![name, info.detected, info.healthy, info.health_description]);
     println!("Drivers\n{}\n", table(["Driver", "Detected", "Healthy", "Message"], drivers));
+    let events = node
+        .events
+        .iter()
+        .rev()
+        .map(|event| cells![api_time(event.timestamp.as_ref()), event.subsystem, event.message]);
+    println!("Node Events\n{}\n", table(["Time", "Subsystem", "Message"], events));
     println!("Allocated Resources\n{}\n", allocated(resources, allocs));
     match endpoint.get::<HostStats>(&format!("/v1/client/stats?node_id={}", node.id)) {
         Ok(stats) => {

@@ -1,6 +1,6 @@
 //! `meshctl operator api`: sends any request to the HTTP API.
 
-use crate::client::Endpoint;
+use crate::client::{Endpoint, with_query};
 use crate::commands::input::read_argument;
 use crate::output::print_json;
 use anyhow::{Context, Result, ensure};
@@ -20,6 +20,12 @@ pub struct Options {
     /// or PATCH]
     #[arg(short = 'd', value_name = "BODY")]
     body: Option<String>,
+    /// A filter expression for a list
+    #[arg(long, value_name = "EXPRESSION")]
+    filter: Option<String>,
+    /// Print the request as a curl command instead of sending it; the token is left to NOMAD_TOKEN
+    #[arg(long)]
+    dryrun: bool,
     /// The path with its parameters, e.g. /v1/jobs?prefix=web
     path: String,
 }
@@ -48,9 +54,25 @@ impl Options {
 
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     ensure!(options.path.starts_with("/v1/"), "the path must start with /v1/, such as /v1/jobs");
-    let method = options.method();
+    let (method, path) = (options.method(), with_query(&options.path, [("filter", options.filter.as_deref())]));
+    if options.dryrun {
+        println!("{}", curl_command(endpoint, options, &method, &path));
+        return Ok(());
+    }
     let body = options.body(&method)?;
-    print_response(endpoint.send(&method, &options.path, &options.headers, &body[..])?)
+    print_response(endpoint.send(&method, &path, &options.headers, &body[..])?)
+}
+
+fn curl_command(endpoint: &Endpoint, options: &Options, method: &str, path: &str) -> String {
+    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    let mut words = vec!["curl".to_owned(), format!("-X {}", quoted(method))];
+    words.extend(options.headers.iter().map(|(name, value)| format!("-H {}", quoted(&format!("{name}: {value}")))));
+    words.extend(endpoint.token().map(|_| r#"-H "X-Nomad-Token: ${NOMAD_TOKEN}""#.to_owned()));
+    let piped = matches!(method, "POST" | "PUT" | "PATCH").then_some("-");
+    let body = options.body.as_deref().or(piped).map(|body| if body == "-" { "@-" } else { body });
+    words.extend(body.map(|body| format!("--data-binary {}", quoted(body))));
+    words.push(quoted(&format!("{}{}", endpoint.url(), endpoint.with_scope(path))));
+    words.join(" \\\n  ")
 }
 
 pub fn print_response(mut from: Box<dyn Read>) -> Result<()> {
@@ -71,6 +93,8 @@ mod tests {
 
     fn options(method: Option<&str>, headers: &[&str], body: Option<&str>) -> Options {
         Options {
+            filter: None,
+            dryrun: false,
             method: method.map(str::to_owned),
             headers: headers.iter().map(|text| parse_header(text).unwrap()).collect(),
             body: body.map(str::to_owned),

@@ -1,7 +1,7 @@
 //! `meshctl operator ca`: the certificate authority of servers and nodes.
 
 use crate::client::Endpoint;
-use crate::output::{Reply, key_values, or_empty, table};
+use crate::output::{Reply, api_time, key_values, or_empty, table};
 use anyhow::Result;
 use clap::Subcommand;
 use nomad_api::replies::CaStatus;
@@ -38,7 +38,7 @@ fn describe(status: CaStatus) -> String {
         None => return authorities,
         Some("announced") => "distributing the new CA; it becomes active once all members trust it".to_owned(),
         Some("issuing") => "the new CA is active; servers are renewing their certificates".to_owned(),
-        Some(_) => format!("the old CA is trusted until {}", or_empty(status.old_until)),
+        Some(_) => format!("the old CA is trusted until {}", api_time(status.old_until)),
     };
     let mut fields = vec![("Rotation", rotation)];
     match status.waiting_for {

@@ -1,12 +1,15 @@
-//! `meshctl operator keyring`: the keys that sign workload identities.
+//! `meshctl operator keyring`: the keys that sign workload identities. `operator gossip keyring`: keys for `encrypt`.
 
 use crate::client::{Endpoint, encode};
 use crate::output::{Reply, table, time};
-use anyhow::Result;
+use anyhow::{Context, Result};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use clap::Subcommand;
 use nomad_api::replies::KeyMeta;
 use serde::de::IgnoredAny;
 use serde_json::json;
+use std::io::Read;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -17,7 +20,14 @@ pub enum Command {
         json: bool,
     },
     /// Rotate the signing key; identities signed by the old one stay valid while allocations may hold them
-    Rotate,
+    Rotate {
+        /// Ignored, for compatibility with Nomad: variables are not encrypted with these keys
+        #[arg(long, hide = true)]
+        full: bool,
+        /// Ignored, for compatibility with Nomad: the new key always signs at once
+        #[arg(long, hide = true)]
+        now: bool,
+    },
     /// Remove an inactive key, which invalidates the identities that it signed
     Remove {
         /// The key ID
@@ -25,10 +35,31 @@ pub enum Command {
     },
 }
 
+#[derive(Subcommand)]
+pub enum GossipCommand {
+    /// Generate a key for `encrypt`
+    #[command(subcommand)]
+    Keyring(GossipKeyringCommand),
+}
+
+#[derive(Subcommand)]
+pub enum GossipKeyringCommand {
+    /// Print a new key, with which machines that share it join a cluster
+    Generate,
+}
+
+pub fn generate() -> Result<()> {
+    let mut key = [0; 32];
+    let read = std::fs::File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut key));
+    read.context("failed to read /dev/urandom")?;
+    println!("{}", BASE64_STANDARD.encode(key));
+    Ok(())
+}
+
 pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
     match command {
         Command::List { .. } => {}
-        Command::Rotate => {
+        Command::Rotate { .. } => {
             endpoint.put::<IgnoredAny>("/v1/operator/keyring/rotate", &json!({}))?;
         }
         Command::Remove { key_id } => {

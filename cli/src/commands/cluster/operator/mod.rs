@@ -3,6 +3,7 @@
 mod api;
 mod autopilot;
 mod ca;
+mod debug;
 mod keyring;
 mod raft;
 mod scheduler;
@@ -21,6 +22,11 @@ use serde_json::json;
 pub enum Command {
     /// Send a request to the HTTP API and print the response
     Api(api::Options),
+    /// Record logs and the cluster's state in an archive, without job definitions, keys, variables and tokens
+    Debug(Box<debug::Options>),
+    /// Generate a key for `encrypt`
+    #[command(subcommand)]
+    Gossip(keyring::GossipCommand),
     /// Print the metrics of a server or agent
     Metrics {
         /// The output format
@@ -76,6 +82,8 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Metrics { format: MetricsFormat::Prometheus, .. } => {
             api::print_response(endpoint.open("/v1/metrics?format=prometheus")?)
         }
+        Command::Debug(options) => debug::run(endpoint, &options),
+        Command::Gossip(_) => keyring::generate(),
         Command::Snapshot(command) => snapshot::run(endpoint, command),
         Command::Raft(command) => raft::run(endpoint, &command),
         Command::Ca(command) => ca::run(endpoint, &command),

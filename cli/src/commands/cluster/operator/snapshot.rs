@@ -1,7 +1,7 @@
 //! `meshctl operator snapshot`: saves, inspects and restores snapshots of the servers' state.
 
 use crate::client::Endpoint;
-use crate::output::{columns, print_json};
+use crate::output::{api_time, columns, print_json};
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use nomad_api::replies::SnapshotRestoreResponse;
@@ -44,7 +44,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             let meta = inspect(&file)?;
             let reply: SnapshotRestoreResponse =
                 endpoint.put_file(&format!("/v1/operator/snapshot?force={force}"), &file)?;
-            println!("Restored the state of {} at index {}", meta.taken_at, reply.index);
+            println!("Restored the state of {} at index {}", api_time(Some(&meta.taken_at)), reply.index);
         }
     }
     Ok(())
@@ -80,7 +80,7 @@ fn inspect(file: &Path) -> Result<SnapshotMeta> {
 
 fn describe(meta: &SnapshotMeta) -> String {
     let mut rows = vec![
-        vec!["Created".to_owned(), meta.taken_at.clone()],
+        vec!["Created".to_owned(), api_time(Some(&meta.taken_at))],
         vec!["Index".to_owned(), meta.index.to_string()],
         vec!["Term".to_owned(), meta.term.to_string()],
         vec!["Version".to_owned(), meta.version.clone()],

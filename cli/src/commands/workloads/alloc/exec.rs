@@ -3,7 +3,7 @@
 //! Nomad's websocket carries JSON frames in both directions. Reading and writing run concurrently: a program
 //! that is blocked on its output reads no input.
 
-use super::{resolve_alloc_or_job, single_task};
+use super::{Access, resolve_alloc_or_job, single_task};
 use crate::client::{Endpoint, connect_error_text, encode, socket};
 use crate::daemon::runtime;
 use anyhow::{Context, Result, bail, ensure};
@@ -77,7 +77,7 @@ enum Input {
 
 /// Runs the program, and exits with its exit code.
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
-    let alloc = resolve_alloc_or_job(endpoint, &options.id, options.job)?;
+    let alloc = resolve_alloc_or_job(endpoint, &options.id, options.job, Access::Change)?;
     let task = options.task.clone().map_or_else(|| single_task(&alloc), Ok)?;
     let command = serde_json::to_string(&options.command)?;
     let (id, task, command) = (&alloc.id, encode(&task), encode(&command));

@@ -1,8 +1,8 @@
 //! `meshctl alloc fs` and `meshctl alloc logs`: files in an allocation's directory, and its tasks' output.
 
-use super::{resolve_alloc_or_job, single_task};
+use super::{Access, resolve_alloc_or_job, single_task};
 use crate::client::{Endpoint, encode};
-use crate::output::{CopyEnd, copy, human_bytes, table};
+use crate::output::{CopyEnd, api_time, copy, human_bytes, table};
 use anyhow::{Result, bail};
 use clap::Args;
 use nomad_api::replies::AllocFileInfo;
@@ -82,7 +82,7 @@ impl TailOptions {
 }
 
 pub fn logs(endpoint: &Endpoint, options: &LogOptions) -> Result<()> {
-    let alloc = resolve_alloc_or_job(endpoint, &options.id, options.job)?;
+    let alloc = resolve_alloc_or_job(endpoint, &options.id, options.job, Access::Read)?;
     let requested = options.named.clone().or_else(|| options.task.clone());
     let task = requested.map_or_else(|| single_task(&alloc), Ok)?;
     let path = |kind: &str| {
@@ -107,7 +107,7 @@ pub fn logs(endpoint: &Endpoint, options: &LogOptions) -> Result<()> {
 }
 
 pub fn show(endpoint: &Endpoint, options: &FsOptions) -> Result<()> {
-    let id = resolve_alloc_or_job(endpoint, &options.id, options.job)?.id;
+    let id = resolve_alloc_or_job(endpoint, &options.id, options.job, Access::Read)?.id;
     let path = encode(&options.path);
     let file: AllocFileInfo = endpoint.get(&format!("/v1/client/fs/stat/{id}?path={path}"))?;
     if options.stat {
@@ -126,7 +126,7 @@ fn listing(files: &[AllocFileInfo], plain: bool) -> String {
     let rows = files.iter().map(|file| {
         let name = format!("{}{}", file.name.trim_end_matches('/'), if file.is_dir { "/" } else { "" });
         let size = if plain { file.size.to_string() } else { human_bytes(file.size) };
-        cells![file.file_mode, size, file.mod_time, name]
+        cells![file.file_mode, size, api_time(Some(&file.mod_time)), name]
     });
     table(["Mode", "Size", "Modified Time", "Name"], rows)
 }

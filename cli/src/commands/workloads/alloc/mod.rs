@@ -6,7 +6,9 @@ pub mod status;
 
 use super::eval;
 use crate::client::{Endpoint, encode};
+use crate::commands::lookup::{self, Access};
 use crate::commands::success;
+use crate::commands::wording;
 use crate::output::Reply;
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
@@ -57,6 +59,9 @@ pub enum Command {
         /// Return immediately instead of monitoring the evaluation
         #[arg(long)]
         detach: bool,
+        /// Do not wait for `shutdown_delay`; open connections fail
+        #[arg(long)]
+        no_shutdown_delay: bool,
         /// The allocation ID or a prefix of it
         id: String,
     },
@@ -84,8 +89,9 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
             let request = json!({ "Task": named.or(task).unwrap_or_default(), "Signal": s });
             success(send_to_node(endpoint, &id, "signal", &request))
         }
-        Command::Stop { detach, id } => {
-            let path = format!("/v1/allocation/{}/stop", resolve_id(endpoint, &id)?);
+        Command::Stop { detach, no_shutdown_delay, id } => {
+            let path =
+                format!("/v1/allocation/{}/stop?no_shutdown_delay={no_shutdown_delay}", resolve_id(endpoint, &id)?);
             eval::monitor(endpoint, &endpoint.put::<AllocStopResponse>(&path, &json!({}))?.eval_id, detach)
         }
         Command::Checks { json, id } => success(status::checks(endpoint, &resolve_id(endpoint, &id)?, json)),
@@ -105,7 +111,7 @@ pub fn resolve(endpoint: &Endpoint, id: &str) -> Result<Reply<Allocation>> {
         matches => matches?,
     };
     match matches.as_slice() {
-        [] => bail!("no allocation found with ID or prefix \"{id}\"; see `meshctl job status NAME`"),
+        [] => Err(wording::no_match("allocation", id, "`meshctl job status NAME`")),
         [stub] => endpoint.get(&format!("/v1/allocation/{}", stub.id)),
         several => {
             let ids: Vec<&str> = several.iter().map(|stub| stub.id.as_str()).collect();
@@ -119,8 +125,12 @@ fn resolve_id(endpoint: &Endpoint, id: &str) -> Result<String> {
 }
 
 /// The allocation with this id or, with `is_job`, an allocation of the job with this id.
-fn resolve_alloc_or_job(endpoint: &Endpoint, id: &str, is_job: bool) -> Result<Allocation> {
-    if is_job { pick_from_job(endpoint, id, None) } else { resolve(endpoint, id)?.decode() }
+fn resolve_alloc_or_job(endpoint: &Endpoint, id: &str, is_job: bool, access: Access) -> Result<Allocation> {
+    if !is_job {
+        return resolve(endpoint, id)?.decode();
+    }
+    let job = lookup::JOB.find_for(access, endpoint, id)?;
+    pick_from_job(&job.endpoint, &job.name, None)
 }
 
 /// The newest allocation of a job or of one of its groups, preferring running ones.

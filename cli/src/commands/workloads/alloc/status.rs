@@ -2,13 +2,17 @@
 
 use super::resolve;
 use crate::client::{Endpoint, encode};
+use crate::commands::workloads::health;
 use crate::commands::workloads::placement::{metric_lines, score_table};
 use crate::output::{
-    Reply, ago, columns, key_values, now, or_empty, or_placeholder, print_json, short_id, table, time,
+    Reply, ago, api_time, columns, host_port, key_values, now, or_empty, or_placeholder, print_json, short_id, table,
+    time,
 };
 use anyhow::Result;
 use clap::Args;
-use nomad_api::replies::{AllocCheckStatus, AllocResourceUsage, CpuStats, MemoryStats, NetworkStats, NodeScore};
+use nomad_api::replies::{
+    AllocCheckStatus, AllocHealth, AllocResourceUsage, CpuStats, MemoryStats, NetworkStats, NodeScore,
+};
 use nomad_api::{Allocation, AllocationListStub, AllocationMetric, Node, NodeScoreMeta, TaskState};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -54,6 +58,9 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     let alloc = reply.decode()?;
     println!("{}", overview(&alloc));
     println!("{}", addresses(&alloc));
+    let health = health::read(endpoint, &format!("/v1/mesh/allocation/{}/health", alloc.id));
+    let AllocHealth { causes, omitted_causes, .. } = health.unwrap_or_default();
+    health::print_last(health::sections(endpoint, &causes, omitted_causes, &[]));
     if options.short {
         println!("\nTasks\n{}", task_table(&alloc.task_states));
     } else {
@@ -274,8 +281,8 @@ fn addresses(alloc: &Allocation) -> String {
         return if ip.is_empty() { String::new() } else { format!("\nAllocation Address = {ip}") };
     }
     let rows = ports.iter().map(|port| {
-        let host = format!("{}:{}", port.host_ip, port.value);
-        let address = if ip.is_empty() { host.clone() } else { format!("{ip}:{}", port.to) };
+        let host = host_port(&port.host_ip, port.value);
+        let address = if ip.is_empty() { host.clone() } else { host_port(ip, port.to) };
         cells![port.label, host, port.to, address]
     });
     format!("\nAllocation Addresses:\n{}", table(["Label", "Node Address", "Port", "Address"], rows))
@@ -283,10 +290,10 @@ fn addresses(alloc: &Allocation) -> String {
 
 fn task_text(task: &str, state: &TaskState) -> String {
     let fields = key_values(&fields![
-        "Started At" => state.started_at.as_deref().unwrap_or("N/A"),
-        "Finished At" => state.finished_at.as_deref().unwrap_or("N/A"),
+        "Started At" => or_placeholder(api_time(state.started_at.as_ref()), "N/A"),
+        "Finished At" => or_placeholder(api_time(state.finished_at.as_ref()), "N/A"),
         "Total Restarts" => state.restarts,
-        "Last Restart" => state.last_restart.as_deref().unwrap_or("N/A"),
+        "Last Restart" => or_placeholder(api_time(state.last_restart.as_ref()), "N/A"),
     ]);
     let events = state.events.iter().rev().map(|event| cells![time(event.time), event.kind, event.display_message]);
     let events = table(["Time", "Type", "Description"], events);

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 pub struct Options {
     /// The job; required unless -alloc is set
     #[arg(long, value_name = "NAME", required_unless_present = "alloc")]
-    job: Option<String>,
+    pub(super) job: Option<String>,
     /// The allocation ID or a prefix of it [default: one of the job's allocations]
     #[arg(long, value_name = "ID")]
     alloc: Option<String>,

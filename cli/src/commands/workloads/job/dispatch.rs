@@ -29,7 +29,7 @@ pub struct Options {
     #[arg(long)]
     detach: bool,
     /// The job ID
-    id: String,
+    pub(super) id: String,
     /// A file with the payload, at most 16 KiB, or `-` for standard input
     payload: Option<PathBuf>,
 }

@@ -30,10 +30,36 @@ pub struct Variables {
     strict: Option<bool>,
 }
 
+/// The submitter's tokens, which Nomad checked before it had workload identities.
+#[derive(Args, Clone, Debug, Default)]
+pub struct LegacyTokens {
+    /// Ignored, for compatibility with Nomad: tasks use their own identities
+    #[arg(long, hide = true)]
+    consul_token: Option<String>,
+    /// Ignored, for compatibility with Nomad: tasks use their own identities
+    #[arg(long, hide = true)]
+    vault_token: Option<String>,
+}
+
+impl LegacyTokens {
+    pub fn warn(&self) {
+        for (flag, token) in [("consul-token", &self.consul_token), ("vault-token", &self.vault_token)] {
+            if token.as_ref().is_some_and(|token| !token.is_empty()) {
+                eprintln!("Warning: -{flag} has no effect and is not sent: tasks use their own identities");
+            }
+        }
+    }
+}
+
 #[derive(Args, Clone, Debug)]
 pub struct JobFile {
     #[command(flatten)]
+    tokens: LegacyTokens,
+    #[command(flatten)]
     variables: Variables,
+    /// Read the file as HCL1, even if it is valid HCL2
+    #[arg(long, conflicts_with_all = ["json", "vars", "var_files"])]
+    hcl1: bool,
     /// The file is JSON, as `job run -output` and `job inspect` print it
     #[arg(long, conflicts_with_all = ["vars", "var_files"])]
     json: bool,
@@ -44,6 +70,7 @@ pub struct JobFile {
 impl JobFile {
     /// Reads the job. If it names no namespace, the requested one is used.
     pub fn read(&self, endpoint: &Endpoint) -> Result<model::Job> {
+        self.tokens.warn();
         let (name, source) = read_file(&self.file)?;
         if self.json {
             let job = from_json(&name, &source, endpoint.namespace())?;
@@ -53,28 +80,32 @@ impl JobFile {
         }
         let mut inputs = self.variables.inputs(&self.file)?;
         inputs.namespace = endpoint.namespace().unwrap_or_default();
+        inputs.is_hcl1 = self.hcl1;
         let parsed = jobspec::parse_hcl_with(&name, &source, &inputs);
         let parsed = parsed.map_err(|error| anyhow::anyhow!("invalid job file:\n{error}"))?;
         warn(&[parsed.warnings, invalid_route_tags(&parsed.job)].concat());
-        Ok(model::Job { source: Some(Arc::new(self.source(source)?)), ..parsed.job })
+        Ok(model::Job {
+            source: Some(Arc::new(self.source(source, if parsed.is_hcl1 { "hcl1" } else { "hcl2" })?)),
+            ..parsed.job
+        })
     }
 
     /// The submission that the cluster stores, for `job inspect -hcl`.
-    fn source(&self, text: String) -> Result<JobSource> {
+    fn source(&self, text: String, format: &str) -> Result<JobSource> {
         let Variables { vars, var_files, .. } = &self.variables;
         let files =
             var_files.iter().map(|file| read_file(file).map(|(_, text)| as_hcl(text))).collect::<Result<Vec<_>>>()?;
         let pair =
             |assignment: &String| assignment.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         let variables = vars.iter().filter_map(pair).collect();
-        Ok(JobSource { text, format: "hcl2".to_owned(), variable_files: files.join("\n"), variables })
+        Ok(JobSource { text, format: format.to_owned(), variable_files: files.join("\n"), variables })
     }
 
     /// The arguments as the user wrote them, for suggested commands.
     pub fn arguments(&self) -> String {
         let vars = self.variables.vars.iter().map(|var| format!("-var '{}' ", var.replace('\'', r"'\''")));
         let files = self.variables.var_files.iter().map(|file| format!("-var-file {} ", file.display()));
-        let json = self.json.then(|| "-json ".to_owned());
+        let json = self.json.then_some("-json ").or(self.hcl1.then_some("-hcl1 ")).map(str::to_owned);
         let lenient = self.variables.is_lenient().then(|| "-hcl2-strict=false ".to_owned());
         let flags: String = json.into_iter().chain(lenient).chain(files).chain(vars).collect();
         format!("{flags}{}", self.file.display())
@@ -163,6 +194,7 @@ pub fn from_json(name: &str, text: &str, namespace: Option<String>) -> Result<mo
     let mut job: nomad_api::Job =
         serde_json::from_value(job).with_context(|| format!("failed to parse {name} as a job"))?;
     job.namespace = job.namespace.or(namespace);
+    warn(&job.warnings());
     model::Job::try_from(job).map_err(|error| anyhow::anyhow!("invalid job file:\n{error}"))
 }
 

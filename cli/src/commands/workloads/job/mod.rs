@@ -3,16 +3,22 @@
 mod action;
 mod dispatch;
 pub mod file;
+mod history;
+mod logs;
 mod plan;
 mod register;
+mod restart;
 pub mod status;
 
 use super::{deployment, eval, scaling};
-use crate::client::{Endpoint, encode};
+use crate::client::{Endpoint, encode, with_query};
 use crate::commands::input::write_example;
-use crate::commands::success;
-use anyhow::{Context, Result, bail};
-use clap::{ArgAction, Subcommand};
+use crate::commands::lookup::{self, Access};
+use crate::commands::wording;
+use crate::commands::{prompt, success};
+use crate::program::Program;
+use anyhow::{Context, Result, bail, ensure};
+use clap::{ArgAction, Args, Subcommand};
 use file::JobFile;
 use nomad_api::JobDeregisterResponse;
 use nomad_api::replies::JobEvalResponse;
@@ -43,6 +49,9 @@ pub enum Command {
         /// Keep the current counts, as in `job run`
         #[arg(long)]
         preserve_counts: bool,
+        /// Ignored, for compatibility with Nomad: Sentinel policies are not supported
+        #[arg(long, hide = true)]
+        policy_override: bool,
         #[command(flatten)]
         file: JobFile,
     },
@@ -76,8 +85,8 @@ pub enum Command {
         /// Also print the values of the file's variables
         #[arg(long, requires = "hcl")]
         with_vars: bool,
-        /// The version whose file to print [default: the newest]
-        #[arg(long, requires = "hcl")]
+        /// The version to print [default: the newest]
+        #[arg(long)]
         version: Option<u64>,
         /// The job ID
         id: String,
@@ -93,24 +102,10 @@ pub enum Command {
         /// The job ID
         id: String,
     },
+    /// Print or follow the output of all of a job's allocations
+    Logs(logs::Options),
     /// Stop jobs
-    Stop {
-        /// Also remove the jobs from the cluster's state
-        #[arg(long)]
-        purge: bool,
-        /// The evaluation's priority, from 1 to 100 [default: the job's priority]
-        #[arg(long, value_name = "PRIORITY")]
-        eval_priority: Option<u8>,
-        /// Return immediately instead of monitoring the evaluation
-        #[arg(long)]
-        detach: bool,
-        /// Ignored, for compatibility with Nomad: a job is in one region
-        #[arg(long, hide = true)]
-        global: bool,
-        /// The job IDs
-        #[arg(required = true, value_name = "ID")]
-        ids: Vec<String>,
-    },
+    Stop(StopOptions),
     /// Start a stopped job again
     Start {
         /// Return immediately instead of monitoring the evaluation
@@ -143,22 +138,18 @@ pub enum Command {
         /// Return immediately instead of monitoring the evaluation
         #[arg(long)]
         detach: bool,
+        #[command(flatten)]
+        tokens: file::LegacyTokens,
         /// The job ID
         id: String,
-        /// The version to return to, as `job history` lists it
-        version: u64,
+        /// The version to return to, or its tag, as `job history` lists them
+        version: String,
     },
     /// List a job's versions
-    History {
-        /// Show what each version changed
-        #[arg(short)]
-        patch: bool,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-        /// The job ID
-        id: String,
-    },
+    History(history::Options),
+    /// Tag a job's versions
+    #[command(subcommand)]
+    Tag(history::TagCommand),
     /// Promote the canaries of a job's latest deployment
     Promote {
         /// Only these groups
@@ -186,14 +177,9 @@ pub enum Command {
         /// The job ID
         id: String,
     },
-    /// Replace all of a job's allocations according to its update policy, without changing the job
-    Restart {
-        /// Return immediately instead of monitoring the evaluation
-        #[arg(long)]
-        detach: bool,
-        /// The job ID
-        id: String,
-    },
+    /// Replace all of a job's allocations according to its update policy; with a flag for batches, or under the name
+    /// `nomad`, restart their tasks in place
+    Restart(restart::Options),
     /// Run one of a job's actions in one of its allocations
     Action(action::Options),
     /// List a job's deployments
@@ -224,10 +210,66 @@ pub enum Periodic {
     },
 }
 
-pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
+#[derive(Args, Default)]
+pub struct StopOptions {
+    /// Also remove the jobs from the cluster's state
+    #[arg(long)]
+    purge: bool,
+    /// The evaluation's priority, from 1 to 100 [default: the job's priority]
+    #[arg(long, value_name = "PRIORITY")]
+    eval_priority: Option<u8>,
+    /// Do not wait for `shutdown_delay`; open connections fail
+    #[arg(long)]
+    no_shutdown_delay: bool,
+    /// Return immediately instead of monitoring the evaluation
+    #[arg(long)]
+    detach: bool,
+    /// Ignored, for compatibility with Nomad: a job is in one region
+    #[arg(long, hide = true)]
+    global: bool,
+    /// The job IDs
+    #[arg(required = true, value_name = "ID")]
+    ids: Vec<String>,
+}
+
+impl Command {
+    /// The one job that the command is about, which may be given as a prefix.
+    fn job_id(&mut self) -> Option<(&mut String, Access)> {
+        use history::TagCommand::{Apply, Unset};
+        match self {
+            Self::Inspect { id, .. }
+            | Self::Allocs { id, .. }
+            | Self::ScalingEvents { id, .. }
+            | Self::Deployments { id, .. }
+            | Self::Logs(logs::Options { id, .. })
+            | Self::History(history::Options { id, .. }) => Some((id, Access::Read)),
+            Self::Status(options) => Some((options.id.as_mut()?, Access::Read)),
+            Self::Start { id, .. }
+            | Self::Scale { id, .. }
+            | Self::Revert { id, .. }
+            | Self::Promote { id, .. }
+            | Self::Eval { id, .. }
+            | Self::Periodic(Periodic::Force { id, .. })
+            | Self::Tag(Apply { id, .. } | Unset { id, .. })
+            | Self::Dispatch(dispatch::Options { id, .. })
+            | Self::Restart(restart::Options { id, .. }) => Some((id, Access::Change)),
+            Self::Action(options) => Some((options.job.as_mut()?, Access::Change)),
+            Self::Run(_) | Self::Plan { .. } | Self::Validate { .. } | Self::Init { .. } | Self::Stop(_) => None,
+        }
+    }
+}
+
+pub fn run(endpoint: &Endpoint, mut command: Command) -> Result<ExitCode> {
+    let Some((id, access)) = command.job_id() else { return run_resolved(endpoint, command) };
+    let found = lookup::JOB.find_for(access, endpoint, id)?;
+    *id = found.name;
+    run_resolved(&found.endpoint, command)
+}
+
+fn run_resolved(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
     match command {
         Command::Run(options) => register::run(endpoint, &options),
-        Command::Plan { diff, no_diff, verbose, preserve_counts, file } => {
+        Command::Plan { diff, no_diff, verbose, preserve_counts, file, .. } => {
             Ok(plan::run(endpoint, &file, plan::Sections { diff: diff && !no_diff, scores: verbose }, preserve_counts))
         }
         Command::Validate { file } => success(register::validate(endpoint, &file)),
@@ -236,30 +278,33 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
         Command::Inspect { hcl: true, with_vars, version, id, .. } => {
             success(status::inspect_source(endpoint, &id, version, with_vars))
         }
-        Command::Inspect { json, id, .. } => success(status::inspect(endpoint, &id, json)),
+        Command::Inspect { json, version, id, .. } => success(status::inspect(endpoint, &id, version, json)),
         Command::Allocs { json, id, .. } => success(status::allocs(endpoint, &id, json)),
-        Command::Stop { purge, eval_priority, detach, ids, .. } => {
-            Ok(stop(endpoint, &ids, purge, eval_priority, detach))
-        }
+        Command::Logs(options) => success(logs::run(endpoint, &options)),
+        Command::Stop(options) => Ok(stop(endpoint, &options)),
         Command::Start { detach, id } => register::start(endpoint, &id, detach),
         Command::Scale { detach, id, group_and_count } => scale(endpoint, &id, &group_and_count, detach),
         Command::ScalingEvents { json, id } => success(scaling::events(endpoint, &id, json)),
-        Command::Revert { detach, id, version } => register::revert(endpoint, &id, version, detach),
-        Command::History { patch, json, id } => success(plan::history(endpoint, &id, patch, json)),
+        Command::Revert { detach, tokens, id, version } => {
+            tokens.warn();
+            register::revert(endpoint, &id, history::resolve_version(endpoint, &id, &version)?, detach)
+        }
+        Command::History(options) => success(history::run(endpoint, &options)),
+        Command::Tag(command) => success(history::tag(endpoint, &command)),
         Command::Promote { group, detach, id } => promote(endpoint, &id, &group, detach),
         Command::Dispatch(options) => dispatch::run(endpoint, &options),
         Command::Periodic(Periodic::Force { detach, id }) => {
             let eval_id = create_eval(endpoint, &job_path(&id, "/periodic/force"), &json!({ "JobID": id }))?;
+            if detach {
+                wording::print_for_nomad("Force periodic successful");
+            }
             eval::monitor(endpoint, &eval_id, detach)
         }
         Command::Eval { force_reschedule, detach, id } => {
             let request = json!({ "JobID": id, "EvalOptions": { "ForceReschedule": force_reschedule } });
             eval::monitor(endpoint, &create_eval(endpoint, &job_path(&id, "/evaluate"), &request)?, detach)
         }
-        Command::Restart { detach, id } => {
-            let eval_id = create_eval(endpoint, &format!("/v1/mesh/job/{}/restart", encode(&id)), &json!({}))?;
-            register::monitor_eval_and_deployment(endpoint, &eval_id, detach)
-        }
+        Command::Restart(options) => restart::run(endpoint, &options),
         Command::Action(options) => action::run(endpoint, &options),
         Command::Deployments { json, latest: true, id, .. } => {
             success(deployment::show(endpoint, &job_path(&id, "/deployment"), json))
@@ -293,7 +338,9 @@ fn scale(endpoint: &Endpoint, id: &str, group_and_count: &[String], detach: bool
     };
     let count: u32 = count.parse().with_context(|| format!("invalid count `{count}`"))?;
     let target: BTreeMap<&str, &String> = group.into_iter().map(|group| ("Group", group)).collect();
-    let eval_id = create_eval(endpoint, &job_path(id, "/scale"), &json!({ "Count": count, "Target": target }))?;
+    let message = wording::pick("", "submitted using the Nomad CLI");
+    let request = json!({ "Count": count, "Target": target, "Message": message });
+    let eval_id = create_eval(endpoint, &job_path(id, "/scale"), &request)?;
     register::monitor_eval_and_deployment(endpoint, &eval_id, detach)
 }
 
@@ -305,18 +352,33 @@ fn promote(endpoint: &Endpoint, id: &str, groups: &[String], detach: bool) -> Re
 
 /// Stops all jobs before monitoring the first. A failure does not affect the other jobs; the exit code is that of the
 /// first failure.
-fn stop(endpoint: &Endpoint, ids: &[String], purge: bool, eval_priority: Option<u8>, detach: bool) -> ExitCode {
-    let priority = eval_priority.map(|priority| format!("&eval_priority={priority}")).unwrap_or_default();
-    let query = format!("?purge={purge}{priority}");
-    let replies: Vec<Result<JobDeregisterResponse>> =
-        ids.iter().map(|id| endpoint.delete(&job_path(id, &query))).collect();
-    let monitor = |(id, reply): (&String, Result<JobDeregisterResponse>)| {
-        reply.and_then(|reply| eval::monitor(endpoint, &reply.eval_id, detach)).unwrap_or_else(|error| {
+fn stop(endpoint: &Endpoint, options: &StopOptions) -> ExitCode {
+    let priority = options.eval_priority.map(|priority| priority.to_string());
+    let query =
+        [("eval_priority", priority.as_deref()), ("no_shutdown_delay", options.no_shutdown_delay.then_some("true"))];
+    let query = with_query(&format!("?purge={}", options.purge), query);
+    let deregister = |id: &String| {
+        let found = lookup::JOB.find_for(Access::Change, endpoint, id)?;
+        // Under the name `meshctl`, the lookup has asked already.
+        let must_ask = found.name != *id && Program::current() == Program::Nomad;
+        if must_ask && !prompt::confirm(&format!("Are you sure you want to stop job {:?}?", found.name))? {
+            println!("Cancelling job stop");
+            return Ok(None);
+        }
+        let reply: JobDeregisterResponse = found.endpoint.delete(&job_path(&found.name, &query))?;
+        // In compatibility mode, stopping an unknown job succeeds without effect.
+        ensure!(!reply.eval_id.is_empty() || reply.job_modify_index > 0, "job not found");
+        Ok(Some(reply.eval_id).filter(|id| !id.is_empty()))
+    };
+    let evals: Vec<Result<Option<String>>> = options.ids.iter().map(deregister).collect();
+    let monitor = |(id, eval): (&String, Result<Option<String>>)| {
+        let monitor = |eval_id: String| eval::monitor(endpoint, &eval_id, options.detach);
+        eval.and_then(|eval| eval.map_or(Ok(ExitCode::SUCCESS), monitor)).unwrap_or_else(|error| {
             eprintln!("Error: {id}: {error:#}");
             ExitCode::FAILURE
         })
     };
-    let codes: Vec<ExitCode> = ids.iter().zip(replies).map(monitor).collect();
+    let codes: Vec<ExitCode> = options.ids.iter().zip(evals).map(monitor).collect();
     codes.into_iter().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS)
 }
 
@@ -329,7 +391,9 @@ mod tests {
     fn failing_to_stop_one_job_does_not_affect_the_others() {
         let (endpoint, requests) =
             recording_api_with(&[("404 Not Found", "job not found"), ("200 OK", r#"{ "EvalID": "1a" }"#)]);
-        assert_eq!(stop(&endpoint, &["web", "db"].map(str::to_owned), true, Some(80), true), ExitCode::FAILURE);
+        let ids = ["web", "db"].map(str::to_owned).into();
+        let options = StopOptions { ids, purge: true, eval_priority: Some(80), detach: true, ..StopOptions::default() };
+        assert_eq!(stop(&endpoint, &options), ExitCode::FAILURE);
         let lines: Vec<String> = requests.iter().map(|text| text.lines().next().unwrap_or_default().into()).collect();
         assert_eq!(lines, ["web", "db"].map(|id| format!("DELETE /v1/job/{id}?purge=true&eval_priority=80 HTTP/1.1")));
     }

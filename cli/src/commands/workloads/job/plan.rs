@@ -1,16 +1,13 @@
-//! `meshctl job plan` and `job history`: the differences between job versions, and what the scheduler would do.
+//! `meshctl job plan`: the differences between job versions, and what the scheduler would do.
 
 use super::file::JobFile;
 use super::job_path;
-use super::status::submit_date;
 use crate::client::Endpoint;
 use crate::commands::workloads::placement::{failures, score_table};
-use crate::output::{self, key_values, or_empty, print_json, short_id, table};
+use crate::output::{self, short_id, table};
+use crate::program::Program;
 use anyhow::Result;
-use nomad_api::replies::JobVersionsResponse;
 use nomad_api::{DesiredUpdates, DiffType, FieldDiff, Job, JobDiff, JobPlanRequest, JobPlanResponse, ObjectDiff};
-use serde::Deserialize;
-use serde_json::Value;
 use std::process::ExitCode;
 
 const EXIT_CHANGES: u8 = 1;
@@ -50,7 +47,7 @@ fn plan(endpoint: &Endpoint, file: &JobFile, sections: Sections, preserve_counts
     let scope = [("namespace", endpoint.namespace()), ("region", endpoint.region())];
     let scope: String = scope.into_iter().filter_map(|(flag, name)| Some(format!("-{flag} {} ", name?))).collect();
     let counts = if preserve_counts { "-preserve-counts " } else { "" };
-    println!("meshctl job run {scope}{counts}-check-index {index} {}\n", file.arguments());
+    println!("{} job run {scope}{counts}-check-index {index} {}\n", Program::current(), file.arguments());
     println!(
         "When running the job with the check-index flag, the job will only be run if the\n\
          job modify index given matches the server-side version. If the index has\n\
@@ -89,38 +86,7 @@ fn has_changes(plan: &JobPlanResponse) -> bool {
         || plan.diff.as_ref().is_some_and(|diff| diff.kind != DiffType::None)
 }
 
-/// A [`JobVersionsResponse`] whose versions are left as the server sent them.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RawVersions {
-    versions: Value,
-}
-
-/// Prints the versions of a job, newest first.
-pub fn history(endpoint: &Endpoint, id: &str, patch: bool, json: bool) -> Result<()> {
-    let path = job_path(id, "/versions?diffs=true");
-    if json {
-        print_json(&endpoint.get::<RawVersions>(&path)?.versions);
-        return Ok(());
-    }
-    let JobVersionsResponse { versions, diffs } = endpoint.get(&path)?;
-    let diffs = diffs.filter(|_| patch).unwrap_or_default();
-    for (position, job) in versions.iter().enumerate() {
-        let separator = if position == 0 { "" } else { "\n" };
-        let fields = fields![
-            "Version" => or_empty(job.version),
-            "Stable" => or_empty(job.stable),
-            "Submit Date" => submit_date(job),
-        ];
-        println!("{separator}{}", key_values(&fields));
-        if let Some(diff) = diffs.get(position) {
-            println!("Diff        =\n{}", render_diff(diff));
-        }
-    }
-    Ok(())
-}
-
-fn render_diff(diff: &JobDiff) -> String {
+pub(super) fn render_diff(diff: &JobDiff) -> String {
     let annotated = |notes: String| if notes.is_empty() { notes } else { format!(" ({notes})") };
     let mut lines = vec![format!("{}Job: \"{}\"", marker(diff.kind), diff.id)];
     lines.extend(body(diff.kind, &diff.fields, &diff.objects, 1));

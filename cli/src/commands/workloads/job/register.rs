@@ -1,14 +1,15 @@
 //! `meshctl job run`, `validate`, `revert` and `start`: register a job version and monitor its deployment.
 
 use super::file::JobFile;
-use super::job_path;
-use crate::client::Endpoint;
-use crate::commands::workloads::{deployment, eval};
+use super::{job_path, status};
+use crate::client::{Endpoint, is_not_found};
+use crate::commands::wording;
+use crate::commands::workloads::{deployment, eval, health};
 use crate::output::print_json;
 use anyhow::{Result, ensure};
 use clap::Args;
 use model::JobSource;
-use nomad_api::replies::JobValidateResponse;
+use nomad_api::replies::{JobHealth, JobValidateResponse};
 use nomad_api::{
     Evaluation, Job, JobRegisterRequest, JobRegisterResponse, JobRevertRequest, JobSubmission, JobSummary,
 };
@@ -29,9 +30,15 @@ pub struct Options {
     /// Keep the groups' current counts instead of those in the file
     #[arg(long)]
     preserve_counts: bool,
+    /// Keep the tasks' current resources instead of those in the file
+    #[arg(long)]
+    preserve_resources: bool,
     /// The evaluation's priority, from 1 to 100 [default: the job's priority]
     #[arg(long, value_name = "PRIORITY")]
     eval_priority: Option<u8>,
+    /// Ignored, for compatibility with Nomad: Sentinel policies are not supported
+    #[arg(long, hide = true)]
+    policy_override: bool,
     #[command(flatten)]
     file: JobFile,
 }
@@ -39,13 +46,19 @@ pub struct Options {
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     let job = options.file.read(endpoint)?;
     let endpoint = &endpoint.for_job(&job);
+    if !options.output {
+        check_analysis_support(endpoint, &job)?;
+    }
     let (source, job) = (job.source.clone().unwrap_or_default(), Job::as_written(&job));
     if options.output {
         print_json(&json!({ "Job": job }));
         return Ok(ExitCode::SUCCESS);
     }
     let id = job.id.clone().unwrap_or_default();
+    // Reading the file has printed these, with their positions.
+    let printed = job.warnings();
     let request = JobRegisterRequest {
+        preserve_resources: options.preserve_resources,
         job: Some(job),
         enforce_index: options.check_index.is_some(),
         job_modify_index: options.check_index.unwrap_or(0),
@@ -53,7 +66,10 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
         eval_priority: options.eval_priority.unwrap_or(0).into(),
         submission: submission(&source),
     };
-    monitor_registration(endpoint, &id, &endpoint.put("/v1/jobs", &request)?, options.detach)
+    let mut reply: JobRegisterResponse = endpoint.put("/v1/jobs", &request)?;
+    let further: Vec<&str> = reply.warnings.lines().filter(|line| !printed.iter().any(|known| known == line)).collect();
+    reply.warnings = further.join("\n");
+    monitor_registration(endpoint, &id, &reply, options.detach)
 }
 
 pub fn revert(endpoint: &Endpoint, id: &str, version: u64, detach: bool) -> Result<ExitCode> {
@@ -85,8 +101,27 @@ pub fn monitor_eval_and_deployment(endpoint: &Endpoint, eval_id: &str, detach: b
     let endpoint = &endpoint.with_namespace(&eval.namespace);
     let job: Job = endpoint.get(&job_path(&eval.job_id, ""))?;
     let latest = deployment::latest_of_job(endpoint, &eval.job_id)?;
-    let Some(latest) = latest.filter(|latest| Some(latest.job_version) == job.version) else { return Ok(code) };
+    let Some(latest) = latest.filter(|latest| Some(latest.job_version) == job.version) else {
+        if code != ExitCode::SUCCESS {
+            let JobHealth { causes, omitted_causes, .. } =
+                status::read_health(endpoint, &eval.job_id).unwrap_or_default();
+            health::print_last(health::sections(endpoint, &causes, omitted_causes, &[]));
+        }
+        return Ok(code);
+    };
     Ok(if deployment::monitor(endpoint, &latest.id)? { code } else { ExitCode::FAILURE })
+}
+
+/// Older servers ignore fields that they do not know, and would promote the canaries without a look at their traffic.
+/// They also lack the list of job states.
+fn check_analysis_support(endpoint: &Endpoint, job: &model::Job) -> Result<()> {
+    let is_needed = job.groups.iter().any(|group| group.analysis().is_some());
+    let is_missing = || endpoint.open("/v1/mesh/jobs/health?prefix=%20").is_err_and(|error| is_not_found(&error));
+    ensure!(
+        !(is_needed && is_missing()),
+        "the server does not support `analysis` in `update`; upgrade all servers, or remove the block"
+    );
+    Ok(())
 }
 
 /// The job file for the servers to store. `None` if it is over their limit: together with a large job, it could exceed
@@ -111,12 +146,16 @@ fn monitor_registration(endpoint: &Endpoint, id: &str, reply: &JobRegisterRespon
         eprintln!("Job Warnings:\n{}\n", reply.warnings);
     }
     if !reply.eval_id.is_empty() {
+        if detach {
+            wording::print_for_nomad("Job registration successful");
+        }
         return monitor_eval_and_deployment(endpoint, &reply.eval_id, detach);
     }
     println!("Job registration successful");
+    let label = wording::pick("Next launch", "Approximate next launch time");
     // The job is registered, whether or not its next launch can be read.
     match endpoint.get::<JobSummary>(&job_path(id, "/summary")) {
-        Ok(summary) => summary.next_periodic_launch.iter().for_each(|next| println!("Next launch: {next}")),
+        Ok(summary) => summary.next_periodic_launch.iter().for_each(|next| println!("{label}: {next}")),
         Err(error) => eprintln!("Warning: failed to read the next launch time: {error}"),
     }
     Ok(ExitCode::SUCCESS)
@@ -151,6 +190,15 @@ mod tests {
         let request = requests.iter().nth(1).expect("a second request");
         assert!(request.starts_with("PUT /v1/job/web/revert ") && request.contains("\"JobVersion\":3"), "{request}");
         assert!(start(&mock_api("200 OK", r#"{ "Stop": false }"#), "web", true).is_err());
+    }
+
+    #[test]
+    fn a_job_with_an_analysis_is_not_sent_to_a_server_that_would_drop_it() {
+        let update = model::UpdatePolicy { analysis: Some(Default::default()), ..Default::default() };
+        let group = model::TaskGroup { update: Some(update), ..model::TaskGroup::named("g") };
+        let job = model::Job { groups: vec![group], ..model::Job::named("web") };
+        let is_sent = |status| check_analysis_support(&mock_api(status, "[]"), &job).is_ok();
+        assert_eq!(["200 OK", "403 Forbidden", "404 Not Found"].map(is_sent), [true, true, false]);
     }
 
     #[test]

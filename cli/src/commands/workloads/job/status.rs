@@ -2,14 +2,22 @@
 
 use super::job_path;
 use crate::client::{Endpoint, encode};
+use crate::commands::wording;
 use crate::commands::workloads::alloc::status::alloc_table;
-use crate::commands::workloads::{deployment, eval, placement};
+use crate::commands::workloads::{deployment, eval, health, placement};
 use crate::output::{self, Reply, columns, key_values, or_empty, or_placeholder, print_json, row, table, time};
 use anyhow::{Context, Result};
 use clap::Args;
-use nomad_api::replies::JobSubmissionResponse;
+use nomad_api::replies::{JobHealth, JobHealthStub, JobSubmissionResponse};
 use nomad_api::{AllocationListStub, Evaluation, Job, JobChildrenSummary, JobListStub, JobSummary};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// The longest cause in a table. `job status ID` prints all of it.
+const CAUSE_CHARS_MAX: usize = 80;
+
+/// The states of jobs, by namespace and id.
+type States = BTreeMap<(String, String), JobHealthStub>;
 
 #[derive(Args, Default)]
 pub struct Options {
@@ -26,7 +34,7 @@ pub struct Options {
     #[arg(long, hide = true)]
     all_allocs: bool,
     /// The job to show [default: list all jobs]
-    id: Option<String>,
+    pub(super) id: Option<String>,
 }
 
 impl Options {
@@ -40,7 +48,10 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         return show(endpoint, id, options);
     }
     endpoint.get::<Reply<Vec<JobListStub>>>("/v1/jobs")?.print(options.json, |jobs| {
-        if jobs.is_empty() { "No running jobs".to_owned() } else { job_table(&jobs, endpoint.is_all_namespaces()) }
+        if jobs.is_empty() {
+            return "No running jobs".to_owned();
+        }
+        job_table(&jobs, &states(endpoint, ""), endpoint.is_all_namespaces())
     })
 }
 
@@ -51,8 +62,11 @@ pub fn allocs(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
 }
 
 /// Prints the job as JSON: bare, or inside the object that `job run -json` takes.
-pub fn inspect(endpoint: &Endpoint, id: &str, bare: bool) -> Result<()> {
-    let job: Value = endpoint.get(&job_path(id, ""))?;
+pub fn inspect(endpoint: &Endpoint, id: &str, version: Option<u64>, bare: bool) -> Result<()> {
+    let job: Value = match version {
+        Some(version) => super::history::read_version(endpoint, id, version)?,
+        None => endpoint.get(&job_path(id, ""))?,
+    };
     print_json(&if bare { job } else { json!({ "Job": job }) });
     Ok(())
 }
@@ -81,12 +95,38 @@ pub fn status_text(status: &str, is_stopped: bool) -> String {
     }
 }
 
-fn job_table(jobs: &[JobListStub], with_namespaces: bool) -> String {
+/// The job's state and causes, if the server has them.
+pub(super) fn read_health(endpoint: &Endpoint, id: &str) -> Option<JobHealth> {
+    health::read(endpoint, &format!("/v1/mesh/job/{}/health", encode(id)))
+}
+
+/// Empty under the name `nomad`, whose tables have Nomad's columns.
+fn states(endpoint: &Endpoint, prefix: &str) -> States {
+    let path = wording::pick(Some(format!("/v1/mesh/jobs/health?prefix={}", encode(prefix))), None);
+    let stubs: Vec<JobHealthStub> = path.and_then(|path| health::read(endpoint, &path)).unwrap_or_default();
+    stubs.into_iter().map(|stub| ((stub.namespace.clone(), stub.id.clone()), stub)).collect()
+}
+
+/// Appends the columns for state and cause to a table that has a heading and a row for each of `jobs`.
+fn add_states<'a>(rows: &mut [Vec<String>], jobs: impl Iterator<Item = &'a JobListStub>, states: &States) {
+    let Some((heading, rows)) = rows.split_first_mut().filter(|_| !states.is_empty()) else { return };
+    heading.extend(row(["State", "Cause"]));
+    for (row, job) in rows.iter_mut().zip(jobs) {
+        let Some(JobHealthStub { state, cause, .. }) = states.get(&(job.namespace.clone(), job.id.clone())) else {
+            continue;
+        };
+        let end = cause.char_indices().nth(CAUSE_CHARS_MAX).map(|(end, _)| end);
+        row.extend([state.clone(), end.map_or_else(|| cause.clone(), |end| format!("{}…", &cause[..end]))]);
+    }
+}
+
+fn job_table(jobs: &[JobListStub], states: &States, with_namespaces: bool) -> String {
     let mut rows = vec![row(["ID", "Namespace", "Type", "Priority", "Status", "Submit Date"])];
     for job in jobs {
         let status = status_text(&job.status, job.stop);
         rows.push(cells![job.id, job.namespace, job.kind, job.priority, status, time(job.submit_time)].into());
     }
+    add_states(&mut rows, jobs.iter(), states);
     if !with_namespaces {
         rows.iter_mut().for_each(|row| drop(row.remove(1)));
     }
@@ -100,17 +140,22 @@ fn show(endpoint: &Endpoint, id: &str, options: &Options) -> Result<()> {
         return Ok(());
     }
     let (job, summary): (Job, JobSummary) = (reply.decode()?, endpoint.get(&job_path(id, "/summary"))?);
-    println!("{}", describe(&job, &summary));
+    let health = read_health(endpoint, id);
+    println!("{}", describe(&job, &summary, wording::pick(health.as_ref(), None)));
     if options.short {
         return Ok(());
     }
     println!();
+    let JobHealth { causes, omitted_causes, analyses, .. } = health.unwrap_or_default();
+    health::print(&health::sections(endpoint, &causes, omitted_causes, &analyses));
     if job.periodic.is_some() || job.parameterized_job.is_some() {
         let parent = job.id.unwrap_or_default();
         let jobs: Vec<JobListStub> = endpoint.get(&format!("/v1/jobs?prefix={}", encode(&format!("{parent}/"))))?;
         let JobChildrenSummary { pending, running, dead } = summary.children;
-        println!("Children Job Summary\n{}\n", table(["Pending", "Running", "Dead"], [cells![pending, running, dead]]));
-        println!("Launched Jobs\n{}", children_table(&jobs, &parent));
+        let of_dispatched = wording::pick(None, job.parameterized_job.as_ref());
+        let (counts, list) = of_dispatched.map_or(("Children", "Launched"), |_| ("Parameterized", "Dispatched"));
+        println!("{counts} Job Summary\n{}\n", table(["Pending", "Running", "Dead"], [cells![pending, running, dead]]));
+        println!("{list} Jobs\n{}", children_table(&jobs, &states(endpoint, &format!("{parent}/")), &parent));
         return Ok(());
     }
     println!("Summary\n{}\n", summary_table(&summary));
@@ -128,7 +173,7 @@ fn show(endpoint: &Endpoint, id: &str, options: &Options) -> Result<()> {
     allocs(endpoint, id, false)
 }
 
-fn describe(job: &Job, summary: &JobSummary) -> String {
+fn describe(job: &Job, summary: &JobSummary, health: Option<&JobHealth>) -> String {
     let joined = |names: &Option<Vec<String>>| names.as_deref().unwrap_or_default().join(",");
     let mut fields = fields![
         "ID" => or_empty(job.id.as_ref()),
@@ -140,9 +185,9 @@ fn describe(job: &Job, summary: &JobSummary) -> String {
         "Namespace" => or_empty(job.namespace.as_ref()),
         "Node Pool" => or_empty(job.node_pool.as_ref()),
         "Status" => status_text(job.status.as_deref().unwrap_or_default(), job.stop == Some(true)),
-        "Periodic" => job.periodic.is_some(),
-        "Parameterized" => job.parameterized_job.is_some(),
     ];
+    fields.extend(health.map(|health| ("State", state_text(health))));
+    fields.extend(fields!["Periodic" => job.periodic.is_some(), "Parameterized" => job.parameterized_job.is_some()]);
     if job.periodic.is_some() {
         fields.extend(fields!["Next Periodic Launch" => summary.next_periodic_launch.as_deref().unwrap_or("<none>")]);
     }
@@ -156,15 +201,21 @@ fn describe(job: &Job, summary: &JobSummary) -> String {
     key_values(&fields)
 }
 
+fn state_text(JobHealth { state, healthy, desired, .. }: &JobHealth) -> String {
+    if healthy < desired { format!("{state} ({healthy} of {desired} allocations healthy)") } else { state.clone() }
+}
+
 pub(super) fn submit_date(job: &Job) -> String {
     time(job.submit_time.and_then(|nanos| u64::try_from(nanos).ok()).unwrap_or(0))
 }
 
 /// The jobs that a periodic or parameterized job has launched.
-fn children_table(jobs: &[JobListStub], parent: &str) -> String {
+fn children_table(jobs: &[JobListStub], states: &States, parent: &str) -> String {
     let children = jobs.iter().filter(|job| job.parent_id == parent);
-    let rows: Vec<_> = children.map(|job| cells![job.id, status_text(&job.status, job.stop)]).collect();
-    if rows.is_empty() { "None".to_owned() } else { table(["ID", "Status"], rows) }
+    let mut rows = vec![row(["ID", "Status"])];
+    rows.extend(children.clone().map(|job| cells![job.id, status_text(&job.status, job.stop)].into()));
+    add_states(&mut rows, children, states);
+    if rows.len() == 1 { "None".to_owned() } else { columns(&rows) }
 }
 
 fn summary_table(summary: &JobSummary) -> String {
@@ -183,19 +234,31 @@ mod tests {
     fn a_stopped_job_is_marked_as_stopping_or_stopped() {
         assert_eq!([status_text("dead", false), status_text("dead", true)], ["dead", "dead (stopped)"]);
         assert_eq!(status_text("running", true), "running (stopping)");
-        let listed = job_table(&[decode(json!({ "ID": "web", "Stop": true, "Status": "dead" }))], false);
+        let listed =
+            job_table(&[decode(json!({ "ID": "web", "Stop": true, "Status": "dead" }))], &States::new(), false);
         assert!(listed.contains("  dead (stopped)  "), "{listed}");
+    }
+
+    #[test]
+    fn state_and_cause_follow_the_columns_that_scripts_know() {
+        let job = |namespace| json!({ "ID": "web", "Namespace": namespace, "Type": "service", "Status": "running" });
+        let stub = decode(json!({ "State": "Failed", "Cause": "task `a` printed \u{1b}[2J" }));
+        let states = States::from([(("team".to_owned(), "web".to_owned()), stub)]);
+        let expected = "ID   Type     Priority  Status   Submit Date  State   Cause\n\
+                        web  service  0         running  N/A\n\
+                        web  service  0         running  N/A          Failed  task `a` printed \\u001b[2J";
+        assert_eq!(job_table(&[decode(job("default")), decode(job("team"))], &states, false), expected);
     }
 
     #[test]
     fn parent_jobs_show_their_schedule_parameters_and_children() {
         let summary = decode(json!({ "NextPeriodicLaunch": "2026-03-02T00:00:00Z" }));
-        let periodic = describe(&decode(json!({ "Periodic": {} })), &summary);
+        let periodic = describe(&decode(json!({ "Periodic": {} })), &summary, None);
         assert!(periodic.contains("\nNext Periodic Launch = 2026-03-02T00:00:00Z"), "{periodic}");
         let parameters = json!({ "Payload": "required", "MetaRequired": ["day"], "MetaOptional": [] });
-        let text = describe(&decode(json!({ "ParameterizedJob": parameters })), &JobSummary::default());
+        let text = describe(&decode(json!({ "ParameterizedJob": parameters })), &JobSummary::default(), None);
         assert!(text.ends_with("= required\nRequired Metadata = day\nOptional Metadata = <none>"), "{text}");
         let jobs = json!([{ "ID": "a/1", "ParentID": "a", "Status": "dead" }, { "ID": "a/b", "Status": "running" }]);
-        assert_eq!(children_table(&decode::<Vec<_>>(jobs), "a"), "ID   Status\na/1  dead");
+        assert_eq!(children_table(&decode::<Vec<_>>(jobs), &States::new(), "a"), "ID   Status\na/1  dead");
     }
 }

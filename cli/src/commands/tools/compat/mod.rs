@@ -1,13 +1,17 @@
 //! `meshctl compat`: which features of Nomad, Consul and fabio are supported. Without files, it lists the features;
 //! with files, it reports what in them would be rejected.
 
+mod areas;
+mod features;
+#[cfg(test)]
+mod reference;
+
 use crate::commands::input::{list_files, read_file};
-use crate::commands::unsupported;
 use crate::commands::workloads::job::file::{self as job_file, Variables};
 use crate::output::{columns, print_json, row};
 use anyhow::{Context, Result, bail, ensure};
-use clap::{Args, CommandFactory};
-use jobspec::Support;
+use clap::Args;
+use features::{Feature, features};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -23,20 +27,10 @@ pub struct Options {
     words: bool,
     #[command(flatten)]
     variables: Variables,
-    /// Job files, Nomad agent configurations or directories of job files to check; or words to search the feature list
-    /// for
+    /// Job files, directories of them, or configuration files of Nomad, Consul or fabio to check; or words to search the
+    /// feature list for
     #[arg(value_name = "FILE|WORD")]
     arguments: Vec<String>,
-}
-
-/// A command, route, key or tag of Nomad, Consul or fabio, and whether it is supported.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Feature {
-    kind: &'static str,
-    name: String,
-    support: &'static str,
-    instead: String,
 }
 
 /// The result of checking one file.
@@ -87,7 +81,8 @@ fn is_word(file: &str) -> bool {
 
 /// Lists the features that contain all of the words.
 fn list(words: &[String], json: bool) -> Result<bool> {
-    let looks_like_a_file = |word: &&String| [".hcl", ".nomad", ".json"].iter().any(|end| word.ends_with(end));
+    let looks_like_a_file =
+        |word: &&String| [".hcl", ".nomad", ".json", ".properties"].iter().any(|end| word.ends_with(end));
     if let Some(missing) = words.iter().find(looks_like_a_file) {
         bail!("{missing}: no such file");
     }
@@ -111,44 +106,6 @@ fn table(features: &[Feature]) -> String {
     let mut rows = vec![row(["Kind", "Name", "Support", "Instead"])];
     rows.extend(features.iter().map(|feature| row([feature.kind, &feature.name, feature.support, &feature.instead])));
     columns(&rows)
-}
-
-/// All features, from the subsystems' own tables.
-fn features() -> Vec<Feature> {
-    let mut features: Vec<Feature> = supported_commands(&crate::commands::Cli::command(), "");
-    features.extend(unsupported::commands().map(|(name, instead)| feature("command", name.to_owned(), Some(instead))));
-    features.extend(http_api::routes().into_iter().map(|(route, instead)| feature("route", route, instead)));
-    features.extend(jobspec::known_keys().into_iter().map(|(name, support)| match support {
-        Support::Supported => feature("job file", name, None),
-        Support::Unsupported(instead) => feature("job file", name, Some(&instead)),
-        Support::Ignored => Feature { support: "no effect", ..feature("job file", name, None) },
-    }));
-    let tags = route_tags::FORMS.into_iter().chain(dataplane::tags::FORMS);
-    features.extend(tags.map(|tag| feature("tag", tag.to_owned(), None)));
-    features.extend(config::known_keys().into_iter().map(|(name, instead)| feature("setting", name, instead)));
-    features
-}
-
-/// `instead`: `None` if the feature is supported, and empty if it has no alternative.
-fn feature(kind: &'static str, name: String, instead: Option<&str>) -> Feature {
-    let support = match instead {
-        None => "works",
-        Some("") => "not yet",
-        Some(_) => "refused",
-    };
-    Feature { kind, name, support, instead: instead.unwrap_or_default().to_owned() }
-}
-
-fn supported_commands(group: &clap::Command, path: &str) -> Vec<Feature> {
-    let inner = group.get_subcommands().filter(|command| !command.is_hide_set()).flat_map(|command| {
-        let path = format!("{path} {}", command.get_name()).trim_start().to_owned();
-        if command.has_subcommands() {
-            supported_commands(command, &path)
-        } else {
-            vec![feature("command", path, None)]
-        }
-    });
-    inner.collect()
 }
 
 fn check_paths(paths: &[PathBuf], options: &Options) -> Result<bool> {
@@ -193,7 +150,7 @@ fn check_file(path: &Path, variables: &Variables) -> Result<FileReport> {
         return check_json(file, text);
     }
     if !jobspec::is_job(&text) {
-        return Ok(check_config(file, text));
+        return check_config(file, &text);
     }
     let (problems, warnings) = job_file::check(path, &file, &text, variables)?;
     let problems =
@@ -206,7 +163,7 @@ fn check_json(file: String, text: String) -> Result<FileReport> {
     let fields = value.as_object().into_iter().flatten();
     if !fields.into_iter().any(|(name, _)| name.eq_ignore_ascii_case("Job") || name.eq_ignore_ascii_case("TaskGroups"))
     {
-        return Ok(check_config(file, text));
+        return check_config(file, &text);
     }
     let (problems, warnings) = match job_file::from_json(&file, &text, None) {
         Ok(job) => (Vec::new(), job_file::invalid_route_tags(&job)),
@@ -215,12 +172,19 @@ fn check_json(file: String, text: String) -> Result<FileReport> {
     Ok(FileReport { kind: "job", problems, warnings, file })
 }
 
-fn check_config(file: String, text: String) -> FileReport {
-    let error = config::read(&[(file.clone(), text)]).err();
-    let problems = error.into_iter().flat_map(|error| error.problems);
-    let problems =
-        problems.map(|found| FileProblem::at((found.line, found.column), found.message, found.hint)).collect();
-    FileReport { kind: "settings", problems, warnings: Vec::new(), file }
+fn check_config(file: String, text: &str) -> Result<FileReport> {
+    let (problems, warnings) = match config::compat::check(&file, text, &crate::daemon::host_facts::collect()?) {
+        Ok(loaded) => {
+            let invalid = crate::daemon::config_files::validate(&loaded.settings).err();
+            let invalid = invalid.map(|error| FileProblem::at((0, 0), format!("{error:#}"), None));
+            (Vec::from_iter(invalid), loaded.warnings.iter().map(ToString::to_string).collect())
+        }
+        Err(error) => {
+            let at = |found: config::Problem| FileProblem::at((found.line, found.column), found.message, found.hint);
+            (error.problems.into_iter().map(at).collect(), Vec::new())
+        }
+    };
+    Ok(FileReport { kind: "settings", problems, warnings, file })
 }
 
 impl FileProblem {
@@ -262,20 +226,16 @@ mod tests {
 
     #[test]
     fn each_kind_of_file_is_checked_by_its_own_parser() {
-        let job = include_str!("../../../../examples/web.nomad.hcl");
+        let job = include_str!("../../../../../examples/web.nomad.hcl");
         let accepted = check("web.hcl", job);
         assert_eq!((accepted.kind, accepted.problems.as_slice()), ("job", [].as_slice()));
         let rejected = check("web.hcl", &job.replacen("{\n", "{\n  multiregion {}\n", 1));
         let expected =
             FileProblem::at((rejected.problems[0].line, 3), "block `multiregion` is not supported yet".into(), None);
         assert_eq!(rejected.problems, [expected]);
-        let settings = check("client.hcl", "client {\n  state_dir = \"/opt\"\n}\n");
-        assert_eq!(settings.kind, "settings");
-        assert!(
-            settings.text().ends_with(
-                "client.hcl:2:3: `state_dir` is not supported yet\n  it is always under `data_dir`: remove it"
-            )
-        );
+        let settings = check("client.hcl", "client {\n  enabled = 3\n}\n");
+        assert_eq!((settings.kind, settings.problems[0].line), ("settings", 2));
+        assert_eq!(check("fabio.properties", "proxy.addr = :9999\n").problems, []);
         assert_eq!(check("a.json", "{\"client\": {\"enabled\": true}}").kind, "settings");
         let json = check("a.json", "{\"Job\": {\"ID\": \"a\", \"TaskGroups\": []}}");
         assert_eq!((json.kind, json.problems.len()), ("job", 1));
@@ -292,30 +252,5 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let error = check_directory(dir.path(), &Variables::default()).unwrap_err();
         assert!(error.to_string().ends_with(WORDS_HINT), "{error}");
-    }
-
-    #[test]
-    fn features_come_from_every_subsystem() {
-        let all = features();
-        let find = |kind: &str, name: &str| {
-            let found = all.iter().find(|known| known.kind == kind && known.name == name);
-            found.map(|known| known.support)
-        };
-        for (kind, name, support) in [
-            ("command", "job run", "works"),
-            ("command", "members", "refused"),
-            ("command", "license", "not yet"),
-            ("route", "GET /v1/jobs", "works"),
-            ("job file", "group.count", "works"),
-            ("job file", "network.mbits", "no effect"),
-            ("tag", "urlprefix-HOST/PATH auth=NAME", "works"),
-            ("tag", "urlprefix-HOST/ proto=tcp pxyproto=true", "works"),
-            ("tag", "urlprefix-:PORT proto=tcp", "works"),
-            ("setting", "client.enabled", "works"),
-            ("setting", "ingress.proxy_protocol", "works"),
-            ("setting", "consul", "refused"),
-        ] {
-            assert_eq!(find(kind, name), Some(support), "{kind} {name}");
-        }
     }
 }
