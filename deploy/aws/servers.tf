@@ -69,6 +69,7 @@ module "servers" {
     server_query = local.server_query
     alloc_range  = var.alloc_range
     vip_range    = var.vip_range
+    mesh_mtls    = var.mesh_mtls
     snapshots    = var.snapshots
     snapshot_url = "s3://${aws_s3_bucket.this["snapshots"].id}/${local.snapshot_prefix}"
   })

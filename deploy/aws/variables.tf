@@ -203,6 +203,17 @@ variable "vip_range" {
   default     = "10.43.0.0/16"
 }
 
+variable "mesh_mtls" {
+  description = "Whether TCP between nodes uses mutual TLS: off, permissive or strict. `meshctl mesh mode` overrides it."
+  type        = string
+  default     = "strict"
+
+  validation {
+    condition     = contains(["off", "permissive", "strict"], var.mesh_mtls)
+    error_message = "Write mesh_mtls as \"off\", \"permissive\" or \"strict\"."
+  }
+}
+
 variable "force_destroy" {
   description = "Lets `destroy` delete snapshots and artifacts, and delete the secrets without a recovery window."
   type        = bool

@@ -32,13 +32,14 @@ run "invalid_values" {
     name      = "Not_A_Name"
     servers   = { count = 2 }
     snapshots = { retain = 0 }
+    mesh_mtls = "on"
 
     load_balancers = {
       web = { datacenters = ["absent"], subnet_ids = ["subnet-1"] }
     }
   }
 
-  expect_failures = [var.name, var.servers, var.snapshots, var.load_balancers]
+  expect_failures = [var.name, var.servers, var.snapshots, var.mesh_mtls, var.load_balancers]
 }
 
 run "overlapping_range_and_a_single_zone" {
