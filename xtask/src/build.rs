@@ -34,9 +34,10 @@ pub fn meshctl(build: Build) -> Result<PathBuf> {
     Ok(binary(Arch::HOST, directory))
 }
 
-/// Builds the application of `netns::alb`, with the same features of libraries as the tests have.
-pub fn lab_app() -> Result<()> {
-    run(cargo().args(["build", "--locked", "--workspace", "--bin", "lab-app"]))
+/// Builds the programs that tests start, with the same features of libraries as the tests have: the application of
+/// `netns::alb`, and the CSI plugin.
+pub fn lab_programs() -> Result<()> {
+    run(cargo().args(["build", "--locked", "--workspace", "--bin", "lab-app", "--bin", "storage"]))
 }
 
 /// Line tables make a build slower, so only releases for others get them.
@@ -79,6 +80,12 @@ fn binary(arch: Arch, profile_directory: &str) -> PathBuf {
 /// would otherwise be rebuilt, with everything that depends on it, after each build by hand.
 pub fn cargo() -> Command {
     in_workspace(Command::new(cargo_program()))
+}
+
+/// The output of `cargo metadata`.
+pub fn metadata() -> Result<serde_json::Value> {
+    let output = cargo().args(["metadata", "--format-version", "1", "--locked"]).output().context("cargo metadata")?;
+    serde_json::from_slice(&output.stdout).context("cargo metadata printed no JSON (is Cargo.lock up to date?)")
 }
 
 /// Like [`cargo`], but it gets only the CPU time that nothing else wants.

@@ -2,7 +2,7 @@
 
 use crate::build::{self, Build, cargo, run};
 use crate::setup::{self, Package};
-use crate::{ebpf, suite, tidy};
+use crate::{differential, ebpf, suite, tidy, ui_lint};
 use anyhow::Result;
 use netns::stress::StressTest;
 use std::process::Command;
@@ -12,6 +12,7 @@ pub fn tidy() -> Result<()> {
     run(cargo().args(["fmt", "--all", "--check"]))?;
     run(cargo().args(["fmt", "--check"]).current_dir(build::root().join("ebpf/programs")))?;
     lint_shell_scripts()?;
+    differential::check_sources()?;
     ebpf::check_sources()?;
     tidy::run()
 }
@@ -20,6 +21,7 @@ pub fn tidy() -> Result<()> {
 pub fn check() -> Result<()> {
     tidy()?;
     ebpf::check()?;
+    ui_lint::run()?;
     run(cargo().args(["clippy", "--quiet", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]))?;
     let docs = ["doc", "--quiet", "--workspace", "--no-deps", "--locked", "--document-private-items"];
     run(cargo().args(docs).env("RUSTDOCFLAGS", "-D warnings"))?;
@@ -52,6 +54,7 @@ pub fn test(arguments: &[String]) -> Result<()> {
     std::thread::scope(|scope| {
         let installed = scope.spawn(install_test_tools);
         build::meshctl(Build::Tests)?;
+        build::lab_programs()?;
         installed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
     if arguments.is_empty() {
@@ -70,18 +73,21 @@ fn install_test_tools() -> Result<()> {
     setup::foreign_clients()?;
     setup::ensure_installed(&[Package::new("chromium-driver", "chromedriver", "tests the web interface")])?;
     setup::vault()?;
+    setup::prometheus()?;
     ebpf::lab_objects()
 }
 
 /// Runs the tests that compare docs/reference/ with the code, and lets them rewrite it.
 pub fn docs() -> Result<()> {
     let tests = ["test", "--locked", "--workspace", "--lib", "--bins", "reference"];
-    run(cargo().args(tests).env("MESHCTL_WRITE_DOCS", "1"))
+    run(cargo().args(tests).env("MESHCTL_WRITE_DOCS", "1"))?;
+    differential::write_docs()
 }
 
-/// Runs the tests marked `#[ignore]`.
+/// Runs the tests marked `#[ignore]`, and the differential test.
 pub fn slow_tests() -> Result<()> {
-    test(&["--tests", "--", "--ignored"].map(str::to_owned))
+    test(&["--tests", "--", "--ignored"].map(str::to_owned))?;
+    differential::run(&[])
 }
 
 const SIM: [&str; 6] = ["run", "--quiet", "--locked", "--package", "sim", "--"];

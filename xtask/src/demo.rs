@@ -3,6 +3,7 @@
 
 mod datapath;
 mod failures;
+mod mesh;
 mod tasks;
 
 use crate::progress::step;
@@ -33,7 +34,7 @@ pub fn run(keep: bool) -> Result<()> {
     step("prepare the machine", || setup::run().map(|()| String::new()))?;
     ebpf::lab_objects()?;
     build::meshctl(build::Build::Tests)?;
-    build::lab_app()?;
+    build::lab_programs()?;
     step("remove what killed or kept labs left behind", || {
         let reaped = [Lab::reap_dead()?, Lab::reap_kept()?].concat();
         Ok(if reaped.is_empty() { "nothing was left".to_owned() } else { reaped.join(", ") })
@@ -115,9 +116,11 @@ impl Demo {
         step("add a server and remove it again, under writes", || self.change_servers(&load))?;
         step("kill -9 the Raft leader", || self.kill_leader(&load))?;
         drop(load);
-        step("in a second lab, behind HAProxy set up as an ALB: no POST fails on a kernel port or the ingress", || {
-            Ok(Scenario { rate: 200, exit: Exit::Abrupt, is_declared: true }.run()?.check()?.to_string())
-        })
+        step(
+            "in a second lab, behind HAProxy set up as an ALB: no POST fails on a kernel port or the ingress",
+            || Ok(Scenario { rate: 200, exit: Exit::Abrupt, is_declared: true }.run()?.check()?.to_string()),
+        )?;
+        mesh::show()
     }
 
     fn updates(&self, load: &Load) -> Result<()> {

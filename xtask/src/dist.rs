@@ -2,6 +2,7 @@
 //! their checksums.
 
 pub(crate) mod acceptance;
+mod drop_in;
 mod image;
 mod notices;
 
@@ -73,8 +74,13 @@ pub fn run(architectures: &[Arch]) -> Result<()> {
         image::write(&release)?;
         println!("{}: the stripped binary has {:.1} MB", arch.debian(), fs::metadata(&binary)?.len() as f64 / 1e6);
     }
+    drop_in::write(&work.join("drop-in"), &directory(), &commit_time()?)?;
     copy(&root().join("packaging/install.sh"), &directory().join("install.sh"))?;
     write_checksums()
+}
+
+fn maintainer() -> String {
+    std::env::var("MESHCTL_MAINTAINER").unwrap_or_else(|_| MAINTAINER.to_owned())
 }
 
 pub fn hex(bytes: &[u8]) -> String {
@@ -121,7 +127,7 @@ impl Release {
         copy_directory(share, &self.stage.join("root/usr/share"))?;
         copy_directory(&self.stage.join("systemd"), &self.stage.join("root/usr/lib/systemd/system"))?;
         copy_directory(&self.stage.join("etc"), &self.stage.join("root/etc/meshctl"))?;
-        let maintainer = std::env::var("MESHCTL_MAINTAINER").unwrap_or_else(|_| MAINTAINER.to_owned());
+        let maintainer = maintainer();
         let manifest = fs::read_to_string(self.stage.join("packages.toml"))?;
         let manifest = manifest.replace("@VERSION@", VERSION).replace("@MAINTAINER@", &maintainer);
         fs::write(self.stage.join("Cargo.toml"), manifest)?;

@@ -136,11 +136,14 @@ fn is_source(path: &Path) -> bool {
         && path.extension().is_none_or(|extension| extension == "rs")
 }
 
-/// Compiles the objects that are checked in, and returns them with their paths. The HTTP programs need no barriers, so
-/// one object serves both architectures.
+/// Compiles the objects that are checked in, and returns them with their paths. Only the data path's programs need barriers,
+/// and so an object for each architecture.
 fn fresh_objects() -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let path = |name: &str| root().join(OBJECTS).join(format!("{name}.bpf.o"));
-    let mut objects = vec![(path("http"), compile("http", "")?)];
+    let mut objects = Vec::new();
+    for name in ["egress", "http"] {
+        objects.push((path(name), compile(name, "")?));
+    }
     for &arch in Arch::value_variants() {
         objects.push((path(arch.machine()), compile("meshctl", features(arch))?));
     }

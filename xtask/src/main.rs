@@ -1,19 +1,23 @@
 //! The project's own commands. `dev` shows a first request, `test` runs the tests, `dist` makes a release. Each installs
-//! what it needs. Only `fix` and `docs` change the tree, and whatever rebuilds the checked-in eBPF objects after their sources changed.
+//! what it needs. Only `fix`, `docs` and `screenshots` change the tree, and whatever rebuilds the checked-in eBPF objects
+//! after their sources changed.
 
 mod aws;
 mod bench;
 mod build;
 mod ci;
 mod demo;
+mod differential;
 mod dist;
 mod ebpf;
 mod fuzz;
 mod progress;
+mod screenshots;
 mod setup;
 mod suite;
 mod tidy;
 mod torture;
+mod ui_lint;
 mod upgrade;
 mod vm;
 
@@ -85,10 +89,20 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Compare the APIs with the real Nomad's and Consul's, and run their commands against meshctl. Needs micromamba.
+    Differential {
+        /// Only the scenarios whose names contain one of these; `--help` lists the options.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
+    /// Check the web interface's JavaScript: types, lints and unit tests.
+    UiLint,
     /// Generate docs/reference/ from the code.
     Docs,
+    /// Take the screenshots in docs/images/ again, of a lab with real traffic: about five minutes.
+    Screenshots,
     /// Run the tests that `test` leaves out because they take minutes: podman's containers, 10 GB of output, an agent
-    /// killed 200 times.
+    /// killed 200 times, and `differential`.
     SlowTests,
     /// Run tests of the kernel programs, and a job, on the kernels of Debian 12 and 13, in a virtual machine: some minutes
     /// for each.
@@ -182,7 +196,10 @@ fn main() -> Result<ExitCode> {
         Command::Vm { kernel, arch: Arch::Arm64 } => vm::run_arm64(&kernel),
         Command::Bench { name, parts } => return bench::run(name, &parts),
         Command::Fuzz { seconds, target } => fuzz::run(seconds, target.as_deref()),
+        Command::Differential { arguments } => differential::run(&arguments),
+        Command::UiLint => ui_lint::run(),
         Command::Docs => ci::docs(),
+        Command::Screenshots => screenshots::run(),
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
         Command::Mutations => ci::mutations(),
         Command::Torture { kills } => torture::run(kills),

@@ -36,7 +36,7 @@ const LAB: [Package; 8] = [
 ];
 
 /// What the tests, the demo and the benchmarks run besides.
-const WORKLOADS: [Package; 17] = [
+const WORKLOADS: [Package; 18] = [
     Package::new("openssh-client", "ssh", "the test of an artifact's sshkey"),
     Package::new("bzip2", "bzip2", "compresses test artifacts"),
     Package::new("xz-utils", "xz", "compresses test artifacts"),
@@ -53,11 +53,14 @@ const WORKLOADS: [Package; 17] = [
     Package::new("openjdk-17-jdk-headless", "javac", "the compiler and runtime of the java driver's tests"),
     Package::new("containernetworking-plugins", "/usr/lib/cni/bridge", "the network of a test's allocation"),
     Package::new("qemu-system-x86", "qemu-system-x86_64", "the emulator of the qemu driver's tests"),
+    Package::new("prometheus", "promtool", "runs the rules and the dashboards' queries of deploy/"),
     Package::new("pebble", "pebble", "the ACME server of the certificate tests"),
 ];
 
 const BPF_LINKER: &str = "0.13.0";
 const CARGO_FUZZ: &str = "0.13.2";
+/// `netns::artifacts::prometheus` has it, too.
+const PROMETHEUS: &str = "2.34.0";
 const VAULT: &str = "2.0.1";
 
 /// Prepares the machine for tests, the demo and benchmarks.
@@ -118,6 +121,35 @@ pub fn cargo_tool(name: &str, version: &str) -> Result<PathBuf> {
     Ok(program)
 }
 
+/// Installs a program that Debian lacks from conda-forge into target/tools, and returns its path.
+pub fn conda_tool(name: &str, version: &str) -> Result<PathBuf> {
+    let home = crate::build::root().join("target/tools").join(format!("{name}-{version}"));
+    let program = home.join("bin").join(name);
+    if !program.exists() {
+        println!("installing {name} {version} into target/tools");
+        let mut create = Command::new("micromamba");
+        create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
+        call(create.arg(&home).arg(format!("{name}={version}")).stdout(Stdio::null())).with_context(|| {
+            format!("failed to install {name}; install micromamba, or put the program at {}", program.display())
+        })?;
+    }
+    Ok(program)
+}
+
+/// Installs a program from PyPI into target/tools, and returns its path.
+pub fn python_tool(name: &str, version: &str) -> Result<PathBuf> {
+    let home = crate::build::root().join("target/tools").join(format!("{name}-{version}"));
+    let program = home.join("bin").join(name);
+    if !program.exists() {
+        ensure_installed(&[Package::new("python3-venv", "/usr/bin/python3", "installs the linter for Python")])?;
+        println!("installing {name} {version} into target/tools");
+        call(Command::new("/usr/bin/python3").args(["-m", "venv", "--clear"]).arg(&home))?;
+        let install = ["install", "--quiet", "--disable-pip-version-check"];
+        call(Command::new(home.join("bin/pip")).args(install).arg(format!("{name}=={version}")))?;
+    }
+    Ok(program)
+}
+
 /// Installs third-party API clients for the tests, in the versions given in tests/conformance.
 pub fn foreign_clients() -> Result<()> {
     ensure_installed(&[Package::new("python3-venv", "/usr/bin/python3", "runs Python clients of Nomad and Consul")])?;
@@ -143,8 +175,7 @@ pub fn vault() -> Result<()> {
     if netns::artifacts::vault().is_some() {
         return Ok(());
     }
-    if !Command::new("micromamba").arg("--version").stdout(Stdio::null()).status().is_ok_and(|status| status.success())
-    {
+    if !has_micromamba() {
         println!("skipped 1 test: there is no Vault (put `vault` or `bao` on the PATH, or install micromamba)");
         return Ok(());
     }
@@ -152,6 +183,15 @@ pub fn vault() -> Result<()> {
     let home = crate::build::root().join("target/vault");
     let create = ["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"];
     call(Command::new("micromamba").args(create).arg(&home).arg(format!("vault={VAULT}")).stdout(Stdio::null()))
+}
+
+/// Installs a Prometheus that has Consul's service discovery, which Debian's lacks. Without one, the tests use Debian's.
+pub fn prometheus() -> Result<()> {
+    if has_micromamba() { conda_tool("prometheus", PROMETHEUS).map(drop) } else { Ok(()) }
+}
+
+fn has_micromamba() -> bool {
+    Command::new("micromamba").arg("--version").stdout(Stdio::null()).status().is_ok_and(|status| status.success())
 }
 
 fn bpf_linker_version() -> Option<String> {

@@ -3,26 +3,32 @@
 //! all, run one after the other, and look for documentation tests, of which there are none (`cargo xtask tidy` sees to
 //! that).
 
-use crate::build::{cargo, idle_cargo, root};
+use crate::build::{cargo, idle_cargo, metadata, root};
 use anyhow::{Context, Result, bail, ensure};
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
-use std::time::Instant;
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
 
 /// Number of test programs that run at a time. More of them would make some wait longer than they allow.
 const AT_ONCE: usize = 2;
 
+/// A program that takes longer has a test that hangs. The longest needs a quarter of this.
+const TIME_LIMIT: Duration = Duration::from_secs(900);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Integration tests that mostly wait, the longest first. They are built before all others, and run while those
 /// compile.
-const WAITING: [&str; 15] = [
+const WAITING: [&str; 17] = [
     "dataplane",
     "cluster",
     "alb",
+    "traffic",
+    "mesh",
     "tasks",
     "dev",
     "stress",
@@ -81,7 +87,7 @@ pub fn build(packages: &[&str]) -> Result<Vec<Program>> {
     Ok(programs)
 }
 
-/// Passes on each test program when it is built, until `on_built` breaks off.
+/// Passes on each test program when it can run, until `on_built` breaks off.
 fn build_each(
     mut cargo: Command,
     targets: &[&str],
@@ -89,18 +95,55 @@ fn build_each(
 ) -> Result<()> {
     cargo.args(["test", "--locked", "--no-run", "--message-format", "json-render-diagnostics"]).args(targets);
     let mut child = cargo.stdout(Stdio::piped()).spawn().with_context(|| format!("failed to start {cargo:?}"))?;
-    let mut programs = 0;
+    let (mut programs, mut gate) = (0, BinaryGate::new(&metadata()?));
     for line in BufReader::new(child.stdout.take().context("cargo has no output")?).lines() {
-        let Some(program) = Program::of(&serde_json::from_str(&line?)?) else { continue };
-        programs += 1;
-        if on_built(program).is_break() {
+        let runnable = gate.on_message(&serde_json::from_str(&line?)?);
+        programs += runnable.len();
+        if runnable.into_iter().try_for_each(&mut on_built).is_break() {
             child.kill().and_then(|()| child.wait()).context("failed to stop cargo")?;
             bail!("the remaining tests were not built");
         }
     }
     ensure!(child.wait()?.success(), "failed to build the tests");
     ensure!(programs > 0, "cargo named no test program");
+    ensure!(gate.held.is_empty(), "cargo did not build the binaries that these tests start: {:?}", gate.held);
     Ok(())
+}
+
+/// Holds integration tests back until the binaries of their package exist: cargo builds both in any order.
+struct BinaryGate {
+    /// The binaries that are not built yet: each one's manifest and name.
+    missing: BTreeSet<(PathBuf, String)>,
+    held: Vec<Program>,
+}
+
+impl BinaryGate {
+    fn new(metadata: &Value) -> Self {
+        let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
+        let binaries = |package: Value| {
+            items(&package["targets"]).into_iter().filter_map(move |target| Self::binary(&package, &target))
+        };
+        Self { missing: items(&metadata["packages"]).into_iter().flat_map(binaries).collect(), held: Vec::new() }
+    }
+
+    /// Returns the programs that can run after this message of cargo.
+    fn on_message(&mut self, message: &Value) -> Vec<Program> {
+        if let Some(program) = Program::of(message) {
+            self.held.push(program);
+        } else if message["executable"].is_string()
+            && let Some(binary) = Self::binary(message, &message["target"])
+        {
+            self.missing.remove(&binary);
+        }
+        let lacks_binary =
+            |program: &Program| self.missing.iter().any(|(manifest, _)| manifest.parent() == Some(&program.package));
+        self.held.extract_if(.., |program| program.is_unit_tests || !lacks_binary(program)).collect()
+    }
+
+    fn binary(package: &Value, target: &Value) -> Option<(PathBuf, String)> {
+        let name = target["name"].as_str().filter(|_| target["kind"][0] == "bin")?;
+        Some((package["manifest_path"].as_str()?.into(), name.to_owned()))
+    }
 }
 
 /// The programs that are built and have not been started.
@@ -176,18 +219,31 @@ impl Program {
         let mut command = Command::new(&self.path);
         command.current_dir(&self.package).env("CARGO_MANIFEST_DIR", &self.package).stdin(Stdio::null());
         command.env(PROPTEST_SEED, std::env::var_os(PROPTEST_SEED).unwrap_or("1".into()));
-        let output = command.output().with_context(|| format!("failed to start {}", self.path.display()))?;
-        let source = self.source.strip_prefix(root()).unwrap_or(&self.source);
-        print(source, &output, began);
-        ensure!(output.status.success(), "{} exited with {}", source.display(), output.status);
+        // A file, because a pipe would stay open as long as any process that a test has left behind.
+        let output = tempfile::NamedTempFile::new()?;
+        command.stdout(output.as_file().try_clone()?).stderr(output.as_file().try_clone()?);
+        let status = wait(command.spawn().with_context(|| format!("failed to start {}", self.path.display()))?)?;
+        let source = self.source.strip_prefix(root()).unwrap_or(&self.source).display();
+        // All at once, so that programs which run together do not mix their output.
+        let output = String::from_utf8_lossy(&std::fs::read(output.path())?).into_owned();
+        println!("     Running {source} ({:.1} s)\n{output}", began.elapsed().as_secs_f64());
+        let status = status.with_context(|| format!("{source} was killed after {TIME_LIMIT:?}"))?;
+        ensure!(status.success(), "{source} exited with {status}");
         Ok(())
     }
 }
 
-/// Prints the whole output at once, so that programs which run together do not mix theirs.
-fn print(source: &Path, Output { stdout, stderr, .. }: &Output, began: Instant) {
-    let (output, complained) = (String::from_utf8_lossy(stdout), String::from_utf8_lossy(stderr));
-    println!("     Running {} ({:.1} s)\n{complained}{output}", source.display(), began.elapsed().as_secs_f64());
+/// `None` if the program was killed at the time limit.
+fn wait(mut child: Child) -> Result<Option<ExitStatus>> {
+    let deadline = Instant::now() + TIME_LIMIT;
+    while Instant::now() < deadline {
+        if let Some(status) = child.try_wait()? {
+            return Ok(Some(status));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    child.kill().and_then(|()| child.wait())?;
+    Ok(None)
 }
 
 #[cfg(test)]
@@ -217,6 +273,22 @@ mod tests {
         queue.record(Err(anyhow::anyhow!("a test failed")));
         assert!(queue.push(program("a/src/lib.rs")).is_break());
         assert_eq!(queue.next(), None);
+    }
+
+    #[test]
+    fn an_integration_test_waits_for_the_binaries_of_its_package() {
+        let (manifest, binary) = ("/w/drivers/Cargo.toml", json!({ "kind": ["bin"], "name": "task" }));
+        let mut gate = BinaryGate::new(&json!({ "packages": [{ "manifest_path": manifest, "targets": [binary] }] }));
+        let mut built = |kind: &str, name: &str, is_test: bool| {
+            let target = json!({ "kind": [kind], "name": name, "src_path": name });
+            let profile = json!({ "test": is_test });
+            let message =
+                json!({ "manifest_path": manifest, "target": target, "profile": profile, "executable": name });
+            gate.on_message(&message).into_iter().map(|program| program.path).collect::<Vec<_>>()
+        };
+        assert!(built("test", "tasks", true).is_empty());
+        assert_eq!(built("bin", "task", true), [PathBuf::from("task")], "its unit tests are not the binary");
+        assert_eq!(built("bin", "task", false), [PathBuf::from("tasks")]);
     }
 
     #[test]

@@ -9,7 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Pure crates: they compute values from values, without IO.
-const PURE: [&str; 19] = [
+const PURE: [&str; 25] = [
+    "bexpr",
+    "mesh-config",
+    "traffic",
+    "job-health",
+    "artifact-source",
     "nomad-api",
     "consul-api",
     "scalar",
@@ -26,6 +31,7 @@ const PURE: [&str; 19] = [
     "scheduler",
     "dataplane",
     "dns",
+    "hcl1",
     "http-codec",
     "route-tags",
     "template",
@@ -58,7 +64,8 @@ const USERS_ONLY: [(&str, &[&str]); 5] = [
     ("server", &["http-api", "meshctl"]),
     ("http-api", &["meshctl"]),
     ("agent", &["meshctl"]),
-    ("bpf-loader", &["agent", "drivers"]),
+    // The daemons only open pinned maps.
+    ("bpf-loader", &["agent", "drivers", "connect", "resolver"]),
     ("netns", &["xtask"]),
 ];
 
@@ -99,7 +106,7 @@ const JOINING_WORDS: [&str; 7] = [
 ];
 
 pub fn run() -> Result<()> {
-    let metadata = metadata()?;
+    let metadata = build::metadata()?;
     let graph = Graph::read(&metadata)?;
     let mut violations = dependency_violations(&graph);
     violations.extend(layer_violations(&graph));
@@ -171,12 +178,6 @@ fn array(value: &Value) -> &[Value] {
 
 fn is_normal(dep: &&Value) -> bool {
     array(&dep["dep_kinds"]).iter().any(|kind| kind["kind"].is_null())
-}
-
-fn metadata() -> Result<Value> {
-    let mut cargo = build::cargo();
-    let output = cargo.args(["metadata", "--format-version", "1", "--locked"]).output().context("cargo metadata")?;
-    serde_json::from_slice(&output.stdout).context("cargo metadata printed no JSON (is Cargo.lock up to date?)")
 }
 
 fn dependency_violations(graph: &Graph) -> Vec<String> {

@@ -16,7 +16,7 @@ mod report;
 pub use report::{Outcome, Report};
 
 use crate::http::Connection;
-use crate::{Cluster, ClusterOptions, artifacts, wait_for};
+use crate::{Cluster, artifacts, wait_for};
 use anyhow::{Context, Result, ensure};
 use balancer::Balancer;
 use job::Job;
@@ -118,13 +118,7 @@ struct Trial {
 
 impl Trial {
     fn start(scenario: Scenario) -> Result<Trial> {
-        let mut cluster = Cluster::create("alb", ClusterOptions { servers: 1, nodes: 3 })?;
-        let settings = cluster.lab.dir().join("volume.hcl");
-        std::fs::write(&settings, Job::agent_settings()?)?;
-        cluster.agent_flags = vec!["--config".to_owned(), settings.display().to_string()];
-        cluster.stop_captures();
-        cluster.start_servers()?;
-        cluster.start_agents()?;
+        let cluster = crate::app::start_cluster("alb", 3)?;
         let job = Job { scenario, count: 2, release: 1, canaries: 0 };
         job.submit(&cluster)?;
         job.wait_until_deployed(&cluster)?;

@@ -53,6 +53,11 @@ pub fn vault() -> Option<String> {
     std::iter::once(own).chain(on_path).find(|file| Path::new(file).is_file())
 }
 
+/// The Prometheus that `cargo xtask test` installs if it can. Unlike Debian's, it has Consul's service discovery.
+pub fn prometheus() -> Option<String> {
+    Some(built("tools/prometheus-2.34.0/bin/prometheus")).filter(|file| Path::new(file).is_file())
+}
+
 /// A file of the repository.
 pub fn repository_file(path: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path).to_string_lossy().into_owned()

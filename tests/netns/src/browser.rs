@@ -3,10 +3,17 @@
 use crate::{Lab, Machine, Process, wait_for};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 const DRIVER: &str = "http://127.0.0.1:9515/session";
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+// WebDriver's characters for keys.
+pub const TAB: char = '\u{e004}';
+pub const ENTER: char = '\u{e007}';
+pub const ARROW_DOWN: char = '\u{e015}';
 
 pub struct Browser {
     machine: Machine,
@@ -19,7 +26,9 @@ impl Browser {
     pub fn open(lab: &Lab, machine: &Machine) -> Result<Browser> {
         let driver = lab.spawn(machine, "browser", &["chromedriver", "--port=9515"])?;
         let profile = format!("--user-data-dir={}", lab.dir().join("browser").display());
-        let options = json!({ "args": ["--headless=new", "--no-sandbox", "--disable-gpu", profile] });
+        // The usual first page asks the internet, and commands would wait until that times out.
+        let blank = json!({ "session": { "restore_on_startup": 4, "startup_urls": ["about:blank"] } });
+        let options = json!({ "args": ["--headless=new", "--no-sandbox", "--disable-gpu", profile], "prefs": blank });
         let wanted = json!({
             "goog:chromeOptions": options,
             "goog:loggingPrefs": { "browser": "SEVERE" },
@@ -55,14 +64,54 @@ impl Browser {
         wait_for(text, TIMEOUT, || Ok((self.evaluate(&click)? == json!(true)).then_some(())))
     }
 
-    /// Enters a value into the first field that a CSS selector finds.
+    /// Enters a value into the first field that a CSS selector finds, once there is one.
     pub fn enter(&self, selector: &str, value: &str) -> Result<()> {
         let (selector, value) = (json!(selector), json!(value));
-        let enter = format!(
-            "(() => {{ const field = document.querySelector({selector}); field.value = {value}; \
-             for (const name of ['input', 'change']) field.dispatchEvent(new Event(name, {{ bubbles: true }})); }})()"
-        );
-        self.evaluate(&enter).map(drop)
+        self.wait_until(&format!(
+            "(() => {{ const field = document.querySelector({selector}); if (!field) return false; \
+             field.focus(); field.value = {value}; \
+             for (const name of ['input', 'change']) field.dispatchEvent(new Event(name, {{ bubbles: true }})); \
+             return true; }})()"
+        ))
+    }
+
+    /// Waits until a JavaScript expression is `true`.
+    pub fn wait_until(&self, expression: &str) -> Result<()> {
+        let held = wait_for(expression, TIMEOUT, || Ok((self.evaluate(expression)? == json!(true)).then_some(())));
+        held.with_context(|| {
+            format!("the page shows:\n{}", self.evaluate("document.body.innerText").unwrap_or_default())
+        })
+    }
+
+    /// Presses a key where the focus is: a character, or one such as [`ENTER`].
+    pub fn press(&self, key: char) -> Result<()> {
+        let actions = ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key }));
+        self.command("actions", &json!({ "actions": [{ "type": "key", "id": "keys", "actions": actions }] })).map(drop)
+    }
+
+    /// Sets the size of the viewport, in CSS pixels.
+    pub fn resize(&self, width: u32, height: u32) -> Result<()> {
+        let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.devtools("Emulation.setDeviceMetricsOverride", &metrics).map(drop)
+    }
+
+    pub fn prefer_dark(&self, is_dark: bool) -> Result<()> {
+        let scheme = json!({ "name": "prefers-color-scheme", "value": if is_dark { "dark" } else { "light" } });
+        self.devtools("Emulation.setEmulatedMedia", &json!({ "features": [scheme] })).map(drop)
+    }
+
+    /// Saves the viewport as a PNG file.
+    pub fn screenshot(&self, path: &Path) -> Result<()> {
+        let picture = self.devtools("Page.captureScreenshot", &json!({}))?;
+        let encoded = path.with_extension("base64");
+        std::fs::write(&encoded, picture["data"].as_str().context("the browser sent no picture")?)?;
+        crate::run(Command::new("base64").arg("--decode").arg(&encoded).stdout(std::fs::File::create(path)?))?;
+        Ok(std::fs::remove_file(encoded)?)
+    }
+
+    /// Runs a script in every page from now on, before the page's own.
+    pub fn prepare_pages(&self, script: &str) -> Result<()> {
+        self.devtools("Page.addScriptToEvaluateOnNewDocument", &json!({ "source": script })).map(drop)
     }
 
     /// The value of a JavaScript expression.
@@ -75,6 +124,20 @@ impl Browser {
         let log = self.command("se/log", &json!({ "type": "browser" }))?;
         ensure!(log.as_array().is_some_and(Vec::is_empty), "the browser's console has {log}");
         Ok(())
+    }
+
+    /// Like [`Browser::has_no_errors`], after requests that the server was meant to refuse.
+    pub fn has_only_refusals(&self) -> Result<()> {
+        let log = self.command("se/log", &json!({ "type": "browser" }))?;
+        let is_refusal = |entry: &Value| {
+            entry["message"].as_str().is_some_and(|text| text.contains("/v1/") && text.contains("with a status of 4"))
+        };
+        ensure!(log.as_array().is_some_and(|log| log.iter().all(is_refusal)), "the browser's console has {log}");
+        Ok(())
+    }
+
+    fn devtools(&self, method: &str, parameters: &Value) -> Result<Value> {
+        self.command("goog/cdp/execute", &json!({ "cmd": method, "params": parameters }))
     }
 
     fn command(&self, path: &str, body: &Value) -> Result<Value> {

@@ -12,7 +12,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const START_TIMEOUT: Duration = Duration::from_secs(90);
+/// An agent is ready once the kernel has verified its programs, which takes long on a busy machine.
+pub const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Keeps agents from deleting files of terminated tasks, however full the machine's disk is: tests look at
 /// them.

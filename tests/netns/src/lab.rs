@@ -197,12 +197,13 @@ fn purge_agents(name: &str, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Machines, with the data directories of their agents: `<machine>-agent`, or `<machine>-dev/agent` for
-/// `dev`.
+/// Machines, with the data directories of their agents: `<machine>-agent`, or those that `dev` and
+/// `nomad agent` make in `<machine>-dev` and `<machine>-nomad`.
 fn agents(dir: &Path) -> Vec<(String, PathBuf)> {
     let agent = |entry: &String| {
-        let own = entry.strip_suffix("-agent").map(|machine| (machine.to_owned(), dir.join(entry)));
-        own.or_else(|| Some((entry.strip_suffix("-dev")?.to_owned(), dir.join(entry).join("agent"))))
+        let kinds = [("-agent", ""), ("-dev", "agent"), ("-nomad", "meshctl/agent")];
+        let found = |(suffix, below)| Some((entry.strip_suffix(suffix)?.to_owned(), dir.join(entry).join(below)));
+        kinds.into_iter().find_map(found)
     };
     list(&dir.to_string_lossy()).iter().filter_map(agent).filter(|(_, data_dir)| data_dir.exists()).collect()
 }

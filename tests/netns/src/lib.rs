@@ -12,6 +12,7 @@
 //! labs may run side by side.
 
 pub mod alb;
+pub mod app;
 pub mod artifacts;
 pub mod background;
 pub mod browser;
@@ -22,7 +23,10 @@ pub mod instances;
 mod lab;
 mod link;
 mod machine;
+pub mod mesh;
 mod process;
+pub mod prometheus;
+pub mod scenarios;
 pub mod stress;
 pub mod tasks;
 pub mod traffic;

@@ -1,6 +1,8 @@
 //! `meshctl dev` on an unprepared machine: after one command and one job, the service answers at its address
 //! and by name.
 
+mod web_objects;
+
 use anyhow::{Context, Result, ensure};
 use netns::browser::Browser;
 use netns::{Lab, Machine, artifacts, wait_for};
@@ -217,8 +219,7 @@ impl Dev {
 
     /// Looks at a job, scales it, reads a log, runs a program in a task, runs a changed job file,
     /// stores a variable and stops the job, all with a browser.
-    fn use_the_web_interface(&self) -> Result<()> {
-        let browser = Browser::open(&self.lab, &self.machine)?;
+    fn use_the_web_interface(&self, browser: &Browser) -> Result<()> {
         browser.visit("http://127.0.0.1:4646/")?;
         browser.see("1 of 1")?;
         browser.click("Jobs")?;
@@ -258,14 +259,14 @@ impl Dev {
         browser.see("1 allocation")?;
         browser.click("Services")?;
         browser.click("web")?;
-        browser.see("/tcp service")?;
+        browser.see("/tcp")?;
         browser.see("passing")?;
         browser.visit("http://127.0.0.1:4646/ui/services/100%")?;
         browser.see("100%")?;
-        self.keep_a_secret(&browser)?;
+        self.keep_a_secret(browser)?;
         browser.visit("http://127.0.0.1:4646/ui/jobs/web@default")?;
         browser.click("Stop")?;
-        browser.see("stopped")?;
+        browser.see("Stopped")?;
         browser.has_no_errors()
     }
 
@@ -279,7 +280,7 @@ impl Dev {
         browser.enter("main textarea", "one")?;
         browser.click("Add an item")?;
         let second = ".items div:nth-child(2) input";
-        wait_for("the second item", TIMEOUT, || Ok(browser.enter(second, "password").ok()))?;
+        browser.enter(second, "password")?;
         browser.click("Save")?;
         browser.see("Two items have the name password")?;
         browser.enter(second, "")?;
@@ -481,7 +482,11 @@ fn the_web_interface_shows_what_runs_and_changes_it() -> Result<()> {
     let mut dev = Dev::set_up()?;
     let process = dev.start()?;
     dev.run_web()?;
-    dev.use_the_web_interface()?;
+    let browser = Browser::open(&dev.lab, &dev.machine)?;
+    browser.resize(1440, 900)?;
+    dev.use_the_web_interface(&browser)?;
+    web_objects::check(&dev, &browser)?;
+    drop(browser);
     process.stop()?;
     dev.lab.passed();
     Ok(())

@@ -2,6 +2,8 @@
 
 #[path = "servers/consul_reads.rs"]
 mod consul_reads;
+#[path = "servers/drop_in.rs"]
+mod drop_in;
 
 use netns::cluster::Server;
 use netns::traffic::kv_writes::Writes;
@@ -63,7 +65,7 @@ fn another_certificate_authority_takes_over_without_a_refused_handshake() {
         let status = cluster.meshctl(&["node", "status"])?;
         Ok((status.lines().filter(|line| line.contains("ready")).count() == nodes).then_some(()))
     };
-    wait_for("the node to be ready", Duration::from_secs(30), || ready(&cluster, 1)).unwrap();
+    wait_for("the node to be ready", netns::cluster::START_TIMEOUT, || ready(&cluster, 1)).unwrap();
     let writes = Writes::start(&cluster.servers, "ca").unwrap();
     let before = rejected_handshakes(&cluster).unwrap();
 
@@ -86,7 +88,7 @@ fn another_certificate_authority_takes_over_without_a_refused_handshake() {
     cluster.start_agent(1, Some(&older)).unwrap();
     cluster.nodes[0].agent.take().unwrap().kill().unwrap();
     cluster.start_agent(0, None).unwrap();
-    wait_for("both nodes to be ready", Duration::from_secs(30), || ready(&cluster, 2)).unwrap();
+    wait_for("both nodes to be ready", netns::cluster::START_TIMEOUT, || ready(&cluster, 2)).unwrap();
     let retired = || {
         let leader = cluster.servers[cluster.leader()?].machine.clone();
         Ok(cluster.meshctl_on(&leader, &["operator", "ca", "retire"]).ok())

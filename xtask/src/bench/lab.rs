@@ -21,6 +21,7 @@
 //! they cost little more than the machine in question: the entry node, nftables or a router in its place, or a machine
 //! that sends them straight back.
 
+use super::web::{self, LARGE_BYTES, WEB_CONFIG, WEB_PORT};
 use crate::progress::step;
 use crate::setup;
 use crate::setup::Package;
@@ -39,30 +40,6 @@ pub const PACKAGES: [Package; 2] = [
     Package::new("haproxy", "haproxy", "a baseline: the balancer in user space"),
 ];
 
-/// The configuration of the web server at the end of every way. nginx deletes its pid file when it ends, so that file
-/// must be one of its own.
-const WEB_CONFIG: &str = r#"
-daemon off;
-master_process off;
-pid /tmp/meshctl-lab-nginx.pid;
-error_log stderr;
-events { worker_connections 4096; }
-http {
-  client_body_temp_path /tmp;
-  proxy_temp_path /tmp;
-  fastcgi_temp_path /tmp;
-  uwsgi_temp_path /tmp;
-  scgi_temp_path /tmp;
-  access_log off;
-  keepalive_requests 1000000;
-  server {
-    listen 8080 backlog=4096;
-    location / { return 200 "ok"; }
-    location = /large { sendfile on; alias LARGE_FILE; }
-  }
-}
-"#;
-const LARGE_BYTES: usize = 1_000_000;
 const BALANCER: &str = "10.77.0.31";
 const BACKEND: &str = "10.77.0.32";
 const DISTANT: &str = "10.77.0.35";
@@ -70,7 +47,6 @@ const HOP: &str = "10.77.0.33";
 const MIRROR: &str = "10.77.0.36";
 const FAR: &str = "10.77.0.34";
 const INNER: &str = "10.79.0.2";
-const WEB_PORT: u16 = 8080;
 const DNS_PORT: u16 = 53;
 const FLOOD_PORT: u16 = 7009;
 const FLOOD: Duration = Duration::from_millis(500);
@@ -305,27 +281,14 @@ impl Bench {
     }
 
     fn rate(&self, route: Route, load: &Load) -> Result<Sample> {
+        let url = format!("http://{}/{}", self.target(route)?, load.path);
+        let run_wrk = || web::wrk(&self.cluster.client, &url, load.arguments, load.seconds);
         if route != Route::LongNftablesWithoutOffload {
-            return self.run_wrk(self.target(route)?, load);
+            return run_wrk();
         }
         self.inner.sh("ethtool -K eth0 tx off")?;
-        let sample = self.run_wrk(self.target(route)?, load);
+        let sample = run_wrk();
         self.inner.sh("ethtool -K eth0 tx on").and(sample)
-    }
-
-    /// The CPU time is the whole machine's: the kernel forwards packets in whichever process sends them.
-    fn run_wrk(&self, target: SocketAddr, load: &Load) -> Result<Sample> {
-        let url = format!("http://{target}/{}", load.path);
-        // wrk itself counts in whole seconds. It reports when interrupted.
-        let wrk = ["timeout", "--preserve-status", "--signal=INT", load.seconds, "wrk", "-t1", "-d9s"];
-        let before = busy_time()?;
-        let output = self.cluster.client.run(&[&wrk[..], load.arguments, &[&url]].concat())?;
-        let busy = busy_time()?.saturating_sub(before);
-        let rate = output.lines().find_map(|line| line.strip_prefix("Requests/sec:")?.trim().parse().ok());
-        let requests = output.lines().find_map(|line| line.split_once(" requests in ")?.0.trim().parse().ok());
-        let counted = rate.zip(requests).filter(|(_, requests)| *requests > 0 && !output.contains("Non-2xx"));
-        let (rate, requests) = counted.with_context(|| format!("unexpected output of wrk for {url}: {output}"))?;
-        Ok(Sample::new(rate).with_cpu(busy, requests))
     }
 
     /// How many small datagrams each of [`FORWARDERS`] passes on. The best of several runs counts: other load on the
@@ -436,46 +399,6 @@ fn service(name: &str, port: &str, tag: &str) -> String {
     format!("service {{\n name = \"{name}\"\n port = \"{port}\"\n tags = [\"{tag}\"]\n}}\n")
 }
 
-/// A job with the web server on the second node.
-fn job(name: &str, services: &str) -> String {
-    let config = WEB_CONFIG.replace("LARGE_FILE", "/local/large");
-    format!(
-        r#"
-job "{name}" {{
-  group "web" {{
-    constraint {{
-      attribute = "${{node.unique.name}}"
-      value     = "n2"
-    }}
-    network {{
-      mode = "bridge"
-      port "http" {{ to = {WEB_PORT} }}
-      port "names" {{ to = {DNS_PORT} }}
-      port "flood" {{ to = {FLOOD_PORT} }}
-    }}
-{services}
-    task "nginx" {{
-      driver = "exec"
-      config {{
-        command = "/bin/sh"
-        args    = ["-c", "head -c {LARGE_BYTES} /dev/zero > /local/large && exec /usr/sbin/nginx -e stderr -c /local/nginx.conf"]
-      }}
-      template {{
-        destination = "local/nginx.conf"
-        data        = <<CONF{config}CONF
-      }}
-      # As much weight as the other ways' servers, which run outside any cgroup.
-      resources {{
-        cpu    = 1024
-        memory = 64
-      }}
-    }}
-  }}
-}}
-"#
-    )
-}
-
 /// Runs web servers for port 80 of every node, and for port 81 if that is among the routes. The first also has services
 /// for UDP; returns its network namespace.
 fn run_job(cluster: &Cluster, routes: &[Route]) -> Result<PathBuf> {
@@ -486,9 +409,10 @@ fn run_job(cluster: &Cluster, routes: &[Route]) -> Result<PathBuf> {
     ];
     let declared = service("declared", "http", "urlprefix-:81 proto=tcp app_protocol=http");
     let declared = routes.contains(&Route::OursHttp).then_some(("declared", declared));
+    let ports = format!("port \"names\" {{ to = {DNS_PORT} }}\nport \"flood\" {{ to = {FLOOD_PORT} }}");
     for (name, services) in [("bench", services.concat())].into_iter().chain(declared) {
         let file = cluster.lab.dir().join(format!("{name}.nomad.hcl"));
-        std::fs::write(&file, job(name, &services))?;
+        std::fs::write(&file, web::job(name, &ports, &services))?;
         cluster.meshctl(&["job", "run", &file.to_string_lossy()])?;
     }
     let allocations: Value =
@@ -523,17 +447,6 @@ fn connect_time(target: SocketAddr) -> std::io::Result<f64> {
         socket.connect(target)?;
     }
     Ok(started.elapsed().as_nanos() as f64 / f64::from(CONNECTS))
-}
-
-/// The time that all CPUs have worked for this machine.
-fn busy_time() -> Result<Duration> {
-    /// The columns user, nice, system, irq and softirq.
-    const BUSY: [usize; 5] = [1, 2, 3, 6, 7];
-    const TICK: Duration = Duration::from_millis(10);
-    let stat = std::fs::read_to_string("/proc/stat").context("failed to read /proc/stat")?;
-    let columns: Vec<&str> = stat.split_whitespace().collect();
-    let ticks: Option<u64> = BUSY.iter().map(|column| columns.get(*column)?.parse::<u64>().ok()).sum();
-    Ok(TICK.mul_f64(ticks.context("unexpected format of /proc/stat")? as f64))
 }
 
 /// Each way's samples, of which the one at the quantile `counts` does.

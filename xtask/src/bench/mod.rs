@@ -6,6 +6,8 @@ mod alb;
 mod consul;
 mod dns;
 mod lab;
+mod mesh;
+mod web;
 
 use crate::build::{self, Build, cargo};
 use crate::ci::with_binary;
@@ -26,6 +28,8 @@ pub enum Benchmark {
     Consul,
     /// Writes, watches and restarts of three servers.
     Control,
+    /// What the kernel's traffic counters cost a request.
+    Counters,
     /// The cost of a packet.
     Datapath,
     /// DNS queries.
@@ -36,12 +40,18 @@ pub enum Benchmark {
     Lab,
     /// How soon costly filters, templates and job files are refused.
     Limits,
+    /// Requests between services with mutual TLS.
+    Mesh,
     /// How fast changes reach the kernel's maps.
     Publish,
     /// Lookups and updates in the ingress's routing table.
     Routes,
     /// Placements.
     Scheduler,
+    /// The memory of a server's traffic figures, with 5,000 nodes and 10,000 services.
+    Traffic,
+    /// How soon the pages of the web interface appear, with 10,000 allocations.
+    Ui,
     /// Generic XDP against TC at the uplink.
     Uplink,
 }
@@ -63,15 +73,17 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
     Report::remove(name)?;
     match benchmark {
         Benchmark::Agent => with_optimised_binary().and_then(|()| agent::run(parts)),
-        Benchmark::Alb => with_optimised_binary().and_then(|()| build::lab_app()).and_then(|()| alb::run(parts)),
+        Benchmark::Alb => with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| alb::run(parts)),
         Benchmark::Consul if consul::given_binary().is_some() => consul::run(parts),
         Benchmark::Consul => with_optimised_binary().and_then(|()| consul::run(parts)),
         Benchmark::Dns => with_optimised_binary().and_then(|()| dns::run(parts)),
-        // These three measure code in the kernel, so their own processes need not be optimised.
+        Benchmark::Mesh => with_optimised_binary().and_then(|()| mesh::run(parts)),
+        // These measure code in the kernel, so their own processes need not be optimised.
         Benchmark::Lab => with_binary(Build::Tests).and_then(|()| lab::run(parts)),
         Benchmark::Datapath | Benchmark::Uplink => {
             with_programs().and_then(|()| ebpf::bench_object()).and_then(|()| programs("dev", &["bpf-loader"]))
         }
+        Benchmark::Counters => with_programs().and_then(|()| programs("dev", &["bpf-loader"])),
         Benchmark::Control => programs("release", &["server"]),
         Benchmark::Ingress => {
             setup::ensure_installed(&INGRESS_PACKAGES).and_then(|()| programs("release", &["ingress"]))
@@ -79,6 +91,11 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         Benchmark::Limits => programs("release", &["http-util", "template", "jobspec"]),
         // The second program measures the whole way, from a server's message to the kernel.
         Benchmark::Publish => with_programs().and_then(|()| programs("release", &["dataplane", "agent"])),
+        Benchmark::Ui => {
+            setup::ensure_installed(&[Package::new("chromium-driver", "chromedriver", "shows the web interface")])
+                .and_then(|()| programs("release", &["server"]))
+        }
+        Benchmark::Traffic => programs("release", &["traffic"]),
         Benchmark::Routes => programs("release", &["route-tags"]),
         // The second program adds broker, workers, Raft and HTTP.
         Benchmark::Scheduler => programs("release", &["scheduler", "server"]),

@@ -2,7 +2,7 @@
 
 use super::{Exit, Scenario, TIMEOUT};
 use crate::instances::active_backends;
-use crate::{Cluster, artifacts, wait_for};
+use crate::{Cluster, wait_for};
 use anyhow::{Context, Result};
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -18,13 +18,6 @@ pub struct Job {
 }
 
 impl Job {
-    /// An agent's settings for the volume with the application's binary.
-    pub fn agent_settings() -> Result<String> {
-        let app = std::fs::canonicalize(artifacts::lab_app()).context("lab-app is missing: use `cargo xtask`")?;
-        let directory = app.parent().context("lab-app is in no directory")?;
-        Ok(format!("client {{\n  host_volume \"lab\" {{\n    path = {directory:?}\n    read_only = true\n  }}\n}}\n"))
-    }
-
     pub fn submit(&self, cluster: &Cluster) -> Result<()> {
         let file = cluster.lab.dir().join("shop.nomad.hcl");
         std::fs::write(&file, self.text())?;

@@ -1,35 +1,57 @@
-//! The HTTP/1.1 server that runs behind the load balancer of `netns::alb`, on port 8080.
+//! The HTTP/1.1 server that labs run as a task, on port 8080.
 //!
 //! | request | answer |
 //! |---|---|
-//! | `POST /work/MILLISECONDS` | after so long: the allocation's id, the number of the connection, and the request's body |
-//! | `GET /health` | the same at once |
+//! | `GET /health` | the allocation's id, the number of the connection, and the request's body |
 //! | `POST /fail`, `POST /recover` | the same; between the two, all answers have status 500 |
+//! | `POST /crash` | none: it exits with code 3, now and whenever the task is restarted |
+//! | `GET /headers` | the request's header lines, in lower case |
+//! | `POST /work/MILLISECONDS` | as for any other path, after so long |
+//! | any other path | as for `/health`, after the work below |
+//!
+//! | variable | work |
+//! |---|---|
+//! | `LAB_DELAY_MS` | waits so long |
+//! | `LAB_CALLS` | calls these services, separated by spaces, each on a new connection; the status is 502 if one fails |
+//! | `LAB_STATUS` | answers with this status |
 //!
 //! On SIGTERM it exits at once with the argument `abrupt`. With `graceful` it does what nginx and Go's server do: it
 //! stops listening, closes idle connections, and finishes open requests.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use netns::http::Connection;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::socket::{Shutdown, shutdown};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, ToSocketAddrs};
 use std::os::fd::AsRawFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
 struct Server {
     alloc_id: String,
+    work: Work,
     is_failing: AtomicBool,
     is_stopping: AtomicBool,
     connections: Mutex<BTreeMap<usize, Arc<TcpStream>>>,
 }
 
+/// What the environment asks for on each request.
+struct Work {
+    delay: Duration,
+    calls: Vec<String>,
+    status: u16,
+}
+
 struct Request {
     path: String,
+    headers: Vec<String>,
     body: String,
     keeps_alive: bool,
 }
@@ -40,15 +62,20 @@ fn main() -> Result<()> {
         Some("abrupt") => false,
         _ => bail!("usage: lab-app graceful|abrupt"),
     };
+    if crash_marker()?.exists() {
+        crash();
+    }
     let signals = SigSet::from(Signal::SIGTERM);
     signals.thread_block()?;
     let server = Server {
         alloc_id: std::env::var("NOMAD_ALLOC_ID").context("NOMAD_ALLOC_ID is not set: run this as a task")?,
+        work: Work::from_env()?,
         is_failing: AtomicBool::new(false),
         is_stopping: AtomicBool::new(false),
         connections: Mutex::default(),
     };
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080))?;
+    println!("listening on port 8080");
     std::thread::scope(|scope| {
         let (server, listener) = (&server, &listener);
         let acceptor = scope.spawn(move || {
@@ -83,25 +110,87 @@ impl Server {
         let mut reader = BufReader::new(stream);
         loop {
             let request = read_request(&mut reader)?;
-            match request.path.as_str() {
-                "/health" => {}
-                "/fail" => self.is_failing.store(true, Ordering::Relaxed),
-                "/recover" => self.is_failing.store(false, Ordering::Relaxed),
-                path => std::thread::sleep(Duration::from_millis(path.trim_start_matches("/work/").parse()?)),
-            }
+            let status = self.handle(&request.path)?;
+            let status = if self.is_failing.load(Ordering::Relaxed) { 500 } else { status };
+            let reason = if status == 200 { "OK" } else { "Error" };
             let closes = !request.keeps_alive || self.is_stopping.load(Ordering::Relaxed);
-            let status = if self.is_failing.load(Ordering::Relaxed) { "500 Internal Server Error" } else { "200 OK" };
-            let body = format!("{} {number} {}", self.alloc_id, request.body);
+            let body = match request.path.as_str() {
+                "/headers" => request.headers.join("\n"),
+                _ => format!("{} {number} {}", self.alloc_id, request.body),
+            };
             let (date, length) = (httpdate::fmt_http_date(SystemTime::now()), body.len());
             let connection = if closes { "Connection: close\r\n" } else { "" };
             let headers =
                 format!("Content-Type: text/plain\r\nDate: {date}\r\nContent-Length: {length}\r\n{connection}");
-            stream.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n{body}").as_bytes())?;
+            stream.write_all(format!("HTTP/1.1 {status} {reason}\r\n{headers}\r\n{body}").as_bytes())?;
             if closes {
                 return Ok(());
             }
         }
     }
+
+    /// Returns the status of the answer.
+    fn handle(&self, path: &str) -> Result<u16> {
+        match path {
+            "/health" | "/headers" => {}
+            "/fail" => self.is_failing.store(true, Ordering::Relaxed),
+            "/recover" => self.is_failing.store(false, Ordering::Relaxed),
+            "/crash" => {
+                std::fs::write(crash_marker()?, "")?;
+                crash();
+            }
+            _ => {
+                let milliseconds = path.strip_prefix("/work/").map_or(Ok(0), str::parse)?;
+                std::thread::sleep(Duration::from_millis(milliseconds));
+                return Ok(self.work.perform());
+            }
+        }
+        Ok(200)
+    }
+}
+
+impl Work {
+    fn from_env() -> Result<Work> {
+        let value = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
+        Ok(Work {
+            delay: Duration::from_millis(value("LAB_DELAY_MS", "0").parse().context("invalid LAB_DELAY_MS")?),
+            calls: value("LAB_CALLS", "").split_whitespace().map(str::to_owned).collect(),
+            status: value("LAB_STATUS", "200").parse().context("invalid LAB_STATUS")?,
+        })
+    }
+
+    fn perform(&self) -> u16 {
+        std::thread::sleep(self.delay);
+        let mut status = self.status;
+        for service in &self.calls {
+            if let Err(error) = call(service) {
+                eprintln!("failed to call {service}: {error:#}");
+                status = 502;
+            }
+        }
+        status
+    }
+}
+
+fn call(service: &str) -> Result<()> {
+    let mut addresses = (format!("{service}.cluster"), 80).to_socket_addrs()?;
+    let address = addresses.find(|address| address.is_ipv4()).context("it has no IPv4 address")?;
+    let status = Connection::open(address, CALL_TIMEOUT)?.get("/")?.status;
+    ensure!(status == 200, "status {status}");
+    Ok(())
+}
+
+/// A file that outlasts restarts of the task.
+fn crash_marker() -> Result<PathBuf> {
+    let directory = std::env::var_os("NOMAD_TASK_DIR").context("NOMAD_TASK_DIR is not set: run this as a task")?;
+    Ok(PathBuf::from(directory).join("crashed"))
+}
+
+/// The markup shows whether a reader of the log treats it as text.
+fn crash() -> ! {
+    eprintln!("opening the ledger");
+    eprintln!("fatal: failed to open <ledger.db>: checksum mismatch");
+    std::process::exit(3)
 }
 
 /// Fails when the client has closed the connection.
@@ -109,7 +198,7 @@ fn read_request(reader: &mut impl BufRead) -> Result<Request> {
     let mut lines = reader.lines();
     let first = lines.next().context("the connection is closed")??;
     let path = first.split(' ').nth(1).context("invalid request line")?.to_owned();
-    let (mut length, mut keeps_alive) = (0, first.ends_with("HTTP/1.1"));
+    let (mut length, mut keeps_alive, mut headers) = (0, first.ends_with("HTTP/1.1"), Vec::new());
     loop {
         let line = lines.next().context("the request ended early")??.to_ascii_lowercase();
         match line.split_once(':').map(|(name, value)| (name, value.trim())) {
@@ -118,8 +207,9 @@ fn read_request(reader: &mut impl BufRead) -> Result<Request> {
             Some(_) => {}
             None => break,
         }
+        headers.push(line);
     }
     let mut body = String::new();
     reader.take(length).read_to_string(&mut body)?;
-    Ok(Request { path, body, keeps_alive })
+    Ok(Request { path, headers, body, keeps_alive })
 }

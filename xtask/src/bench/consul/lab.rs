@@ -1,12 +1,11 @@
 //! Starts a server and an agent of each product, on four machines with the same kind of link.
 
-use crate::build;
+use crate::setup;
 use anyhow::{Context, Result};
 use bench_report::cpu_time;
 use netns::{Cluster, ClusterOptions, Lab, Machine, Process, pids_with_argument};
 use serde_json::{Value, json};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// The release that the targets refer to.
@@ -30,7 +29,7 @@ pub struct Contender {
 
 impl ConsulLab {
     pub fn start(binary: Option<String>) -> Result<Self> {
-        let program = install_consul()?;
+        let program = setup::conda_tool("consul", CONSUL)?;
         Lab::reap_dead()?;
         let mut cluster = Cluster::create("consul", ClusterOptions { servers: 2, nodes: 2 })?;
         cluster.stop_captures();
@@ -100,19 +99,4 @@ fn start_meshctl(cluster: &mut Cluster) -> Result<Contender> {
     cluster.start_agents()?;
     let directories = [cluster.server_dir(0), cluster.agent_dir(0)];
     Ok(Contender { name: "meshctl", node: cluster.nodes[0].machine.clone(), directories })
-}
-
-/// Debian has no Consul, so this needs micromamba.
-fn install_consul() -> Result<PathBuf> {
-    let home = build::root().join("target/tools").join(format!("consul-{CONSUL}"));
-    let program = home.join("bin/consul");
-    if !program.exists() {
-        println!("installing Consul {CONSUL} into target/tools");
-        let mut create = Command::new("micromamba");
-        create.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]).arg(&home);
-        build::run(create.arg(format!("consul={CONSUL}")).stdout(Stdio::null())).with_context(|| {
-            format!("failed to install Consul; install micromamba, or put it at {}", program.display())
-        })?;
-    }
-    Ok(program)
 }

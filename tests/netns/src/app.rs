@@ -1,0 +1,202 @@
+//! Jobs that run `lab-app`: HTTP services that call each other by name.
+
+use crate::instances::wait_for_backends;
+use crate::{Cluster, ClusterOptions, Machine, artifacts};
+use anyhow::{Context, Result};
+use serde_json::Value;
+use std::net::SocketAddr;
+
+/// A job, its only group and its service, which all have one name. The task is `app`, and its check `alive`.
+#[derive(Clone, Copy)]
+pub struct App<'a> {
+    pub name: &'a str,
+    pub count: usize,
+    pub tags: &'a [&'a str],
+    /// The services that it calls for each request.
+    pub calls: &'a [&'a str],
+    /// See `lab-app` for the variables that it reads.
+    pub env: &'a [(&'a str, &'a str)],
+    /// Further HCL for the group.
+    pub group: &'a str,
+    /// The service's name, if it is not the group's.
+    pub service: Option<&'a str>,
+    /// The service's meta, besides `vip_port = "80"`.
+    pub meta: &'a [(&'a str, &'a str)],
+    /// Further HCL for the service.
+    pub service_hcl: &'a str,
+    /// The name of the node that runs all instances. `None`: they are spread.
+    pub node: Option<&'a str>,
+}
+
+/// A running instance of a service.
+pub struct Instance {
+    pub alloc_id: String,
+    pub address: SocketAddr,
+    /// The allocation's network namespace. Sockets that are opened there are the allocation's.
+    pub network: Machine,
+}
+
+/// An agent's settings for the volume with the application's binary.
+pub fn volume_settings() -> Result<String> {
+    let app = std::fs::canonicalize(artifacts::lab_app()).context("lab-app is missing: use `cargo xtask`")?;
+    let directory = app.parent().context("lab-app is in no directory")?;
+    Ok(format!("client {{\n  host_volume \"lab\" {{\n    path = {directory:?}\n    read_only = true\n  }}\n}}\n"))
+}
+
+/// Starts one server, and nodes that can run the application.
+pub fn start_cluster(purpose: &str, nodes: usize) -> Result<Cluster> {
+    let mut cluster = Cluster::create(purpose, ClusterOptions { servers: 1, nodes })?;
+    let settings = cluster.lab.dir().join("volume.hcl");
+    std::fs::write(&settings, volume_settings()?)?;
+    cluster.agent_flags = vec!["--config".to_owned(), settings.display().to_string()];
+    cluster.stop_captures();
+    cluster.start_servers()?;
+    cluster.start_agents()?;
+    Ok(cluster)
+}
+
+/// Submits one job with a group for each of these.
+pub fn submit_together(cluster: &Cluster, job: &str, apps: &[App<'_>]) -> Result<()> {
+    cluster.meshctl(&["job", "run", "-detach", &write_job(cluster, job, apps)?]).map(drop)
+}
+
+fn write_job(cluster: &Cluster, job: &str, apps: &[App<'_>]) -> Result<String> {
+    let file = cluster.lab.dir().join(format!("{job}.nomad.hcl"));
+    let groups: String = apps.iter().map(App::group_text).collect();
+    std::fs::write(&file, format!("job {job:?} {{\n  update {{\n    min_healthy_time = \"1s\"\n  }}\n{groups}}}\n"))?;
+    Ok(file.display().to_string())
+}
+
+/// The instances of a service in network mode `bridge`.
+pub fn instances(cluster: &Cluster, service: &str) -> Result<Vec<Instance>> {
+    let found: Vec<Value> =
+        serde_json::from_str(&cluster.meshctl(&["operator", "api", &format!("/v1/service/{service}")])?)?;
+    let instance = |found: &Value| {
+        let (alloc_id, node) = (found["AllocID"].as_str()?, found["NodeID"].as_str()?);
+        let address = format!("{}:{}", found["Address"].as_str()?, found["Port"]).parse().ok()?;
+        let network = Machine::new(&format!("meshctl-{}", node.get(..8)?), alloc_id.get(..8)?);
+        Some(Instance { alloc_id: alloc_id.to_owned(), address, network })
+    };
+    found.iter().map(|found| instance(found).with_context(|| format!("unexpected instance: {found}"))).collect()
+}
+
+/// Port 80 of a service's virtual address.
+pub fn vip(cluster: &Cluster, service: &str) -> Result<SocketAddr> {
+    let routes: Value =
+        serde_json::from_str(&cluster.meshctl_on(&cluster.nodes[0].machine, &["route", "--json", service])?)?;
+    let vip = routes["services"][0]["vip"].as_str().with_context(|| format!("{service} has no virtual address"))?;
+    Ok(SocketAddr::new(vip.parse()?, 80))
+}
+
+/// Makes an instance of a service exit with code 3, and again after each restart.
+pub fn crash(cluster: &Cluster, service: &str) -> Result<()> {
+    let instances: Value =
+        serde_json::from_str(&cluster.meshctl(&["operator", "api", &format!("/v1/service/{service}")])?)?;
+    let address = instances[0]["Address"].as_str().with_context(|| format!("{service} has no instance"))?;
+    let url = format!("http://{address}:{}/crash", instances[0]["Port"]);
+    let curl = cluster.nodes[0].machine.command(&["curl", "-sS", "--max-time", "10", "-X", "POST", &url]).output()?;
+    // It exits without an answer, which curl calls an empty reply (52) or a reset (56).
+    anyhow::ensure!(matches!(curl.status.code(), Some(52 | 56)), "{url} gave {curl:?}");
+    Ok(())
+}
+
+impl<'a> App<'a> {
+    /// One instance that calls nobody.
+    pub const fn named(name: &'a str) -> App<'a> {
+        App {
+            name,
+            count: 1,
+            tags: &[],
+            calls: &[],
+            env: &[],
+            group: "",
+            service: None,
+            meta: &[],
+            service_hcl: "",
+            node: None,
+        }
+    }
+
+    /// Writes the job file, and returns its path.
+    pub fn write(&self, cluster: &Cluster) -> Result<String> {
+        write_job(cluster, self.name, &[*self])
+    }
+
+    pub fn submit(&self, cluster: &Cluster) -> Result<()> {
+        cluster.meshctl(&["job", "run", "-detach", &self.write(cluster)?]).map(drop)
+    }
+
+    /// Waits until every node sends connections to all instances.
+    pub fn wait_until_routed(&self, cluster: &Cluster) -> Result<()> {
+        wait_for_backends(cluster, self.service.unwrap_or(self.name), self.count)
+            .with_context(|| format!("{} did not start", self.name))
+    }
+
+    fn group_text(&self) -> String {
+        let App { name, count, tags, group, service_hcl, .. } = self;
+        let service = self.service.unwrap_or(name);
+        let meta: String = self.meta.iter().map(|(key, value)| format!("\n        {key:?} = {value:?}")).collect();
+        let on_node = |node| format!("constraint {{\n attribute = \"${{node.unique.name}}\"\n value = {node:?}\n}}");
+        let constraint = self.node.map(on_node).unwrap_or_default();
+        let calls = self.calls.join(" ");
+        let env: String = self.env.iter().map(|(name, value)| format!("\n        {name} = {value:?}")).collect();
+        format!(
+            r#"  group "{name}" {{
+    count = {count}
+    {group}
+    {constraint}
+    spread {{
+      attribute = "${{node.unique.name}}"
+    }}
+    restart {{
+      attempts = 100
+      delay    = "3s"
+    }}
+    network {{
+      mode = "bridge"
+      port "http" {{ to = 8080 }}
+    }}
+    volume "lab" {{
+      type      = "host"
+      source    = "lab"
+      read_only = true
+    }}
+    service {{
+      name = "{service}"
+      port = "http"
+      tags = {tags:?}
+      meta = {{
+        vip_port = "80"{meta}
+      }}
+      {service_hcl}
+      check {{
+        name     = "alive"
+        type     = "http"
+        path     = "/health"
+        interval = "1s"
+        timeout  = "10s"
+      }}
+    }}
+    task "app" {{
+      driver = "exec"
+      config {{
+        command = "/lab/lab-app"
+        args    = ["graceful"]
+      }}
+      env {{
+        LAB_CALLS = "{calls}"{env}
+      }}
+      volume_mount {{
+        volume      = "lab"
+        destination = "/lab"
+      }}
+      resources {{
+        cpu    = 50
+        memory = 64
+      }}
+    }}
+  }}
+"#
+        )
+    }
+}

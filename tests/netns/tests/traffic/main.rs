@@ -1,0 +1,66 @@
+//! What operators see of a cluster's traffic and failures, with real processes from the kernel to the browser.
+//!
+//! The scenarios mostly wait for the servers' steps of ten seconds, so they share one cluster and run side by side.
+//! `SCENARIO=word` runs only those whose name contains the word.
+
+mod callers;
+mod delay;
+mod deployments;
+mod monitoring;
+mod route;
+mod screenshots;
+mod session;
+mod shop;
+mod task_logs;
+mod web;
+
+use anyhow::{Result, ensure};
+use netns::scenarios::run;
+use shop::Shop;
+
+type Scenario = netns::scenarios::Scenario<Shop>;
+
+/// These only look at the shop.
+const WHILE_HEALTHY: &[Scenario] = &[
+    ("route: routes and top", route::shows_routes_and_rates_of_all_nodes),
+    ("route: a node's kernel", route::reads_a_nodes_kernel),
+    ("route: trace and tap", route::explains_and_follows_requests),
+    ("monitoring: promtool on metrics", monitoring::promtool_accepts_all_metrics),
+    ("monitoring: alert rules", monitoring::alerts_fire_when_they_should),
+    ("web interface of a healthy shop", web::shows_who_calls_whom),
+];
+
+/// These follow, once `payments` exits with code 3 whenever it starts.
+const ONCE_BROKEN: &[Scenario] = &[
+    ("route: the failing edge", route::shows_the_failing_edge_and_its_cause),
+    ("cause in job status", deployments::job_status_names_the_exit_code_with_log_lines),
+    ("web interface of a broken shop", web::finds_the_failing_edge_and_its_cause),
+];
+
+/// These run beside the others, and leave the shop's jobs and routes alone.
+const WITH_OWN_JOBS: &[Scenario] = &[
+    ("callers in the host network", callers::jobs_and_processes_of_the_node_are_counted_exactly),
+    ("canary with errors", deployments::a_canary_with_errors_is_reverted),
+    ("canary without errors", deployments::a_good_canary_is_promoted),
+    ("monitoring: Prometheus", monitoring::dashboards_and_rules_find_their_data),
+    ("logs: sink", task_logs::a_short_task_reaches_a_sink_that_was_absent),
+    ("logs: job logs", task_logs::job_logs_follows_old_and_new_allocations),
+];
+
+#[test]
+fn traffic_and_failures_are_visible_from_anywhere() -> Result<()> {
+    let mut shop = Shop::open()?;
+    let failures = std::thread::scope(|scope| {
+        let others = scope.spawn(|| run(&shop, WITH_OWN_JOBS));
+        let mut failures = run(&shop, WHILE_HEALTHY);
+        match netns::app::crash(&shop.cluster, "payments") {
+            Ok(()) => failures.extend(run(&shop, ONCE_BROKEN)),
+            Err(error) => failures.push(format!("failed to break payments: {error:#}")),
+        }
+        failures.extend(others.join().expect("`run` catches panics"));
+        failures
+    });
+    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+    shop.cluster.lab.passed();
+    Ok(())
+}

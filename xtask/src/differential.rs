@@ -1,0 +1,39 @@
+//! Runs tests/conformance/differential, which compares meshctl with the real Nomad and Consul.
+
+use crate::build::{self, Build, run as call};
+use crate::setup;
+use anyhow::Result;
+use std::process::Command;
+
+const DIRECTORY: &str = "tests/conformance/differential";
+const PYTHON: &str = "/usr/bin/python3";
+/// The last releases on conda-forge that are under the MPL.
+const NOMAD: &str = "1.6.3";
+const CONSUL: &str = "1.7.3";
+const RUFF: &str = "0.17.8";
+
+pub fn run(arguments: &[String]) -> Result<()> {
+    setup::run()?;
+    let (nomad, consul) = (setup::conda_tool("nomad", NOMAD)?, setup::conda_tool("consul", CONSUL)?);
+    let meshctl = build::meshctl(Build::Tests)?;
+    build::lab_programs()?;
+    let mut test = setup::as_root(PYTHON);
+    with_script(&mut test).arg("--meshctl").arg(meshctl).arg("--nomad").arg(nomad).arg("--consul").arg(consul);
+    call(test.args(arguments))
+}
+
+/// Lints the test, and checks that the manual's list of differences is current.
+pub fn check_sources() -> Result<()> {
+    let ruff = setup::python_tool("ruff", RUFF)?;
+    call(Command::new(&ruff).args(["check", "--quiet", "--no-cache", DIRECTORY]))?;
+    call(Command::new(&ruff).args(["format", "--check", "--quiet", "--no-cache", DIRECTORY]))?;
+    call(with_script(&mut Command::new(PYTHON)).args(["--docs", "check"]))
+}
+
+pub fn write_docs() -> Result<()> {
+    call(with_script(&mut Command::new(PYTHON)).args(["--docs", "write"]))
+}
+
+fn with_script(python: &mut Command) -> &mut Command {
+    python.arg("-B").arg(format!("{DIRECTORY}/run.py"))
+}
