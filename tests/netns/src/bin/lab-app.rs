@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `GET /health` | the allocation's id, the number of the connection, and the request's body |
 //! | `POST /fail`, `POST /recover` | the same; between the two, all answers have status 500 |
+//! | `POST /fail-work` | as for `/fail`, but checks still pass: only "any other path" gets status 500 |
 //! | `POST /crash` | none: it exits with code 3, now and whenever the task is restarted |
 //! | `GET /headers` | the request's header lines, in lower case |
 //! | `POST /work/MILLISECONDS` | as for any other path, after so long |
@@ -38,6 +39,7 @@ struct Server {
     alloc_id: String,
     work: Work,
     is_failing: AtomicBool,
+    is_work_failing: AtomicBool,
     is_stopping: AtomicBool,
     connections: Mutex<BTreeMap<usize, Arc<TcpStream>>>,
 }
@@ -71,6 +73,7 @@ fn main() -> Result<()> {
         alloc_id: std::env::var("NOMAD_ALLOC_ID").context("NOMAD_ALLOC_ID is not set: run this as a task")?,
         work: Work::from_env()?,
         is_failing: AtomicBool::new(false),
+        is_work_failing: AtomicBool::new(false),
         is_stopping: AtomicBool::new(false),
         connections: Mutex::default(),
     };
@@ -134,11 +137,16 @@ impl Server {
         match path {
             "/health" | "/headers" => {}
             "/fail" => self.is_failing.store(true, Ordering::Relaxed),
-            "/recover" => self.is_failing.store(false, Ordering::Relaxed),
+            "/fail-work" => self.is_work_failing.store(true, Ordering::Relaxed),
+            "/recover" => {
+                self.is_failing.store(false, Ordering::Relaxed);
+                self.is_work_failing.store(false, Ordering::Relaxed);
+            }
             "/crash" => {
                 std::fs::write(crash_marker()?, "")?;
                 crash();
             }
+            _ if self.is_work_failing.load(Ordering::Relaxed) => return Ok(500),
             _ => {
                 let milliseconds = path.strip_prefix("/work/").map_or(Ok(0), str::parse)?;
                 std::thread::sleep(Duration::from_millis(milliseconds));

@@ -141,7 +141,8 @@ impl<'a> Shop<'a> {
     }
 
     fn retry(&self) -> Result<()> {
-        requests(&self.v1.network, self.v1.address, "POST", "/fail", 1)?;
+        // A failed check would take the instance out of its subset, possibly only after it has recovered.
+        requests(&self.v1.network, self.v1.address, "POST", "/fail-work", 1)?;
         let share = self.share_of_v2("POST", "/retried", 4);
         requests(&self.v1.network, self.v1.address, "POST", "/recover", 1)?;
         ensure!(share? == 4, "the failing instance has answered");
