@@ -200,6 +200,7 @@ impl AgentOptions {
             uplink: Some(uplink),
             follows_uplink: explicit_address.is_none(),
             plain_routes: section.plain_routes.unwrap_or(defaults.plain_routes),
+            wireguard: section.wireguard.unwrap_or(defaults.wireguard),
             tune_uplink: section.tune_uplink.unwrap_or(defaults.tune_uplink),
             inspect_traffic: section.inspect_traffic.unwrap_or(defaults.inspect_traffic),
             vip_clients: section.vip_clients,

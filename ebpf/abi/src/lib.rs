@@ -943,6 +943,12 @@ pub mod programs {
     pub const TC_DROP_ALL: &str = "tc_drop_all";
     /// TC ingress at the uplink: attached while the node's own network has strict ports.
     pub const TC_STRICT: &str = "tc_strict";
+    /// TC ingress at the WireGuard device. It and the next two are attached only if the node uses WireGuard.
+    pub const TC_WIREGUARD_DECRYPTED: &str = "tc_wireguard_decrypted";
+    /// TC ingress at the end of the WireGuard veth pair that has no XDP program.
+    pub const TC_WIREGUARD_SENT: &str = "tc_wireguard_sent";
+    /// TC ingress at the end of that pair that has [`XDP_UPLINK`].
+    pub const TC_WIREGUARD_PASSED: &str = "tc_wireguard_passed";
     /// cgroup `connect4`.
     pub const CONNECT4: &str = "connect4";
     /// cgroup `sendmsg4`.

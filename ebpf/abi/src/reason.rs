@@ -171,4 +171,6 @@ reasons! {
     MeshSteered = 49, "mesh_steered", Noted;
     /// The egress policy of the allocation does not list the destination; TCP connections are refused at once.
     EgressDenied = 50, "egress_denied", Dropped;
+    /// A tunnelled packet arrived unencrypted at a node that requires WireGuard.
+    TunnelUnencrypted = 51, "tunnel_unencrypted", Dropped;
 }

@@ -144,6 +144,7 @@ async fn start() -> Result<NetStack> {
         uplink: Some("up0".to_owned()),
         host_networks: Default::default(),
         plain_routes: false,
+        wireguard: false,
         tune_uplink: false,
         inspect_traffic: true,
         vip_clients: Vec::new(),

@@ -41,6 +41,10 @@ pub enum PreflightError {
     ForeignAddress { address: std::net::IpAddr, source: io::Error },
     #[error("address: {0} is an IPv6 address, which is not supported yet; use an IPv4 address")]
     NotIpv4(std::net::IpAddr),
+    #[error(
+        "client.wireguard: `client.plain_routes` would send packets between nodes unencrypted; turn one of them off"
+    )]
+    WireguardWithPlainRoutes,
     #[error("uplink: interface `{0}` not found; list the interfaces with `ip link`")]
     NoInterface(String),
     #[error(
@@ -116,6 +120,9 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
     if config.address.is_ipv6() && config.mode.has_data_path() {
         return Err(PreflightError::NotIpv4(config.address));
     }
+    if config.wireguard && config.plain_routes {
+        return Err(PreflightError::WireguardWithPlainRoutes);
+    }
     if config.servers.is_empty() && !config.compatibility_mode {
         return Err(PreflightError::NoServers);
     }
@@ -187,6 +194,7 @@ fn check_datapath(config: &AgentConfig) -> Result<(), PreflightError> {
         sizes: bpf_loader::Sizes::default(),
         snat_port_min: config.external_ports_from,
         counting: bpf_loader::Counting::Packets,
+        wireguard: None,
         dns: None,
         features: bpf_loader::Features::default(),
     })?)

@@ -9,6 +9,7 @@ pub(crate) mod pins;
 pub(crate) mod strict_ingress;
 pub(crate) mod tc_link;
 pub(crate) mod vlans;
+pub(crate) mod wireguard;
 
 use parking_lot::Mutex;
 use std::{
@@ -483,6 +484,11 @@ fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> R
     loader.override_global("DNS_RATE_LIMIT", &dns_rate_limit, true);
     let agent_cgroup = own_cgroup(&config.cgroup_root).unwrap_or_default();
     loader.override_global("AGENT_CGROUP", &agent_cgroup, true);
+    if let Some(wireguard) = &config.wireguard {
+        loader.override_global("WIREGUARD_DEVICE", &wireguard.device, true);
+        loader.override_global("WIREGUARD_TC_END", &wireguard.tc_end, true);
+        loader.override_global("WIREGUARD_XDP_END", &wireguard.xdp_end, true);
+    }
     for map in pins::persistent_maps() {
         loader.map_pin_path(map, pins.map(map));
     }

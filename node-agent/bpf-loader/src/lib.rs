@@ -37,6 +37,7 @@ pub use datapath::config::{Config, DnsListener, OLDEST_KERNEL, PreflightError, S
 pub use datapath::features::Features;
 pub use datapath::pins::{detach_all, process_using_maps, program_of, uses_generic_xdp};
 pub use datapath::strict_ingress::HOST_NETNS;
+pub use datapath::wireguard::WireguardInterfaces;
 pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
 pub use device_cgroup::{DeviceRule, allow_devices};
 pub use egress::{EgressFilters, EgressGrants, FilteredAlloc};

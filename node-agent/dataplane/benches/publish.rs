@@ -126,6 +126,7 @@ fn snapshot(services: u32, instances: u32) -> Snapshot {
             host_veth: 0,
             host_veth_peer: 0,
             no_direct_replies: false,
+            encryption_overhead: 0,
         }),
         overlay_address: None,
         endpoints: BTreeMap::new(),

@@ -49,6 +49,8 @@ pub struct Uplink {
     pub ifindex: u32,
     pub mac: Mac,
     pub mtu: u16,
+    /// How many bytes of each node's MTU the encryption of tunnels takes; zero without encryption.
+    pub encryption_overhead: u16,
     /// Ports that the node itself listens on, which no route can take.
     pub reserved_ports: BTreeSet<EdgePort>,
     /// Ports withheld from jobs: tags cannot open them, but an allocation that already has one keeps it.
@@ -83,6 +85,7 @@ impl Uplink {
             ifindex: 0,
             mac: Mac::default(),
             mtu: 0,
+            encryption_overhead: 0,
             reserved_ports: BTreeSet::new(),
             withheld_ports: Vec::new(),
             held_ports: BTreeSet::new(),

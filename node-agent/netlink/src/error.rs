@@ -54,6 +54,20 @@ pub enum Error {
          replacement gets a new id"
     )]
     NameConflict { link: String, owner: String },
+    #[error(
+        "client.wireguard: this kernel has no WireGuard; load it with `modprobe wireguard`, use a kernel with \
+         CONFIG_WIREGUARD, or turn the setting off on all nodes"
+    )]
+    NoWireguard,
+    #[error("client.wireguard: UDP port {0} is in use; stop the program that `ss -lunp sport = :{0}` shows")]
+    WireguardPortInUse(u16),
+    #[error("failed to {action} the WireGuard device {device}")]
+    Wireguard {
+        action: &'static str,
+        device: String,
+        #[source]
+        source: io::Error,
+    },
     #[error("no route to {0}")]
     NoRoute(IpAddr),
     #[error("{0} is an IPv6 address, which is not supported yet")]

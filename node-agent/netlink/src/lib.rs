@@ -31,6 +31,7 @@ pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
 pub use neighbours::{Changes, Neighbour, NextHop, Watch};
 pub use node::Uplink;
 pub use overlay::link::OverlayLink;
+pub use overlay::wireguard::{WireguardKey, WireguardLinks, WireguardPeer, WireguardState};
 pub use sysctl_drift::RequiredSysctls;
 
 use error::unless_exists;

@@ -301,6 +301,29 @@ fn blocks_of_neighbours_are_routed_by_them_and_only_out_of_the_uplink() {
     });
 }
 
+#[test]
+fn a_block_is_unreachable_only_while_no_route_leads_into_the_overlay() {
+    in_fresh_namespace(|network| async move {
+        prepared(&network).await;
+        let _world = world(&network);
+        sh("ip route replace default via 192.0.2.2");
+        let link = network.create_overlay_link(1_500, 1_438).await.expect("makes");
+        let blocks = ["10.64.1.0/26".parse().expect("a block")].into();
+        let route = || {
+            let output = std::process::Command::new("ip").args(["route", "get", "10.64.1.9"]).output();
+            String::from_utf8_lossy(&output.expect("ip of iproute2").stdout).into_owned()
+        };
+        network.route_blocks(&link, &blocks, ip(OVERLAY)).await.expect("routes");
+        network.set_unreachable_routes(&blocks).await.expect("adds");
+        assert!(route().contains(&link.entry), "{}", route());
+        network.route_blocks(&link, &[].into(), ip(OVERLAY)).await.expect("removes");
+        network.remove_plain_routes().await.expect("there are none");
+        assert_eq!(route(), "");
+        network.remove_wireguard().await.expect("removes");
+        assert!(route().contains("via 192.0.2.2"), "{}", route());
+    });
+}
+
 fn sh(line: &str) {
     let output = std::process::Command::new("sh").args(["-ec", line]).output().expect("a shell");
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));

@@ -35,6 +35,8 @@ pub struct Client {
     pub network_interface: Option<String>,
     /// Whether nodes on the same link route to each other's allocations without a tunnel.
     pub plain_routes: Option<bool>,
+    /// Whether the overlay between nodes is encrypted with WireGuard.
+    pub wireguard: Option<bool>,
     /// Whether the agent changes the uplink's MTU, queues and offloads to what its driver needs for native XDP.
     pub tune_uplink: Option<bool>,
     /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
@@ -163,6 +165,7 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         token_file: reader.path(&mut section, "token_file"),
         network_interface: reader.text(&mut section, "network_interface"),
         plain_routes: reader.flag(&mut section, "plain_routes"),
+        wireguard: reader.flag(&mut section, "wireguard"),
         tune_uplink: reader.flag(&mut section, "tune_uplink"),
         inspect_traffic: reader.flag(&mut section, "inspect_traffic"),
         vip_clients: reader.cidrs(&mut section, "vip_clients").unwrap_or_default(),

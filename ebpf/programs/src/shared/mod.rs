@@ -17,3 +17,4 @@ pub mod metrics;
 pub mod mtu;
 pub mod policy;
 pub mod snat;
+pub mod wireguard;

@@ -7,6 +7,7 @@
 //!   ├─ tc_dns                                                queries to the node's name server
 //!   └─ tc_options, tc_icmp_frag, tc_fragment, tc_local_reply, tc_snat, tc_v6*
 //! tc_uplink    packets from the node's own stack (tc_icmp_error, tc_v6_uplink)
+//! tc_wireguard_*    frames on their way to and from the WireGuard device
 //! ```
 
 mod dns;
@@ -22,6 +23,7 @@ mod service;
 mod snat;
 mod uplink;
 pub mod veth;
+mod wireguard;
 
 use crate::shared::{
     flow_table::FlowEntry,

@@ -79,7 +79,7 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
         return Ok(TC_ACT_UNSPEC);
     }
     tc::encapsulate_reply(ctx, Payload::ipv4(&ip), &ReturnPath::of(&ip, &l4, &flow, uplink), uplink)
-        .map(|()| TC_ACT_UNSPEC)
+        .map(|()| tc::wireguard::encrypt_or_pass())
 }
 
 /// The packet's header, if the resolver's socket has sent it and it leaves by the uplink. A packet that the node only

@@ -10,7 +10,7 @@ use crate::{
         ip::AF_INET,
         lookup::{self, endpoint},
         maps::{BLOCKS, NODES},
-        mtu,
+        mtu, wireguard,
     },
     tc::{self, Payload, ReturnPath, Skb, offload, pmtu, service},
 };
@@ -172,7 +172,8 @@ pub fn on_other(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reas
     }
     check_ttl(ip)?;
     let peer = NODES.get(node).ok_or(Reason::NodeUnresolved)?;
-    let is_routed = peer.flags & NODE_ROUTED != 0;
+    // Until the first routing, the maps may be those of an agent that had plain routes.
+    let is_routed = peer.flags & NODE_ROUTED != 0 && !wireguard::is_enabled();
     // The node's own packet is leaving by the plain route already. Sent to the uplink again, it would come back here.
     if is_routed && ip.src == uplink.addr && tc::ifindex(ctx) == uplink.ifindex {
         return Ok(TC_ACT_UNSPEC);
@@ -202,9 +203,13 @@ fn hash_of(skb: &Skb<'_>, ip: &Ipv4) -> FlowHash {
     FlowHash::of(ip.src, src_port, ip.dst, dst_port)
 }
 
-/// Sends a frame to another node's tunnel, marked for the uplink's program as this node's own.
+/// Sends a frame to another node's tunnel: through WireGuard, or marked for the uplink's program as this node's own.
 #[inline(always)]
 pub fn send_tunnelled(ctx: &TcContext, uplink: &Uplink) -> i32 {
+    if wireguard::is_enabled() {
+        // SAFETY: the helper has no preconditions.
+        return unsafe { bpf_redirect(wireguard::device(), 0) as i32 };
+    }
     ctx.set_mark(tc::TUNNELLED);
     // SAFETY: the helper has no preconditions.
     unsafe { bpf_redirect(uplink.ifindex, 0) as i32 }

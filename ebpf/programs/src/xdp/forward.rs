@@ -4,7 +4,7 @@ use crate::{
     shared::{
         ip::{AF_INET, redirect},
         lookup::{self, endpoint},
-        metrics,
+        metrics, wireguard,
     },
     xdp::{frame::Frame, vlan},
 };
@@ -82,6 +82,10 @@ pub fn send_to_node(
 pub fn encapsulate(frame: &mut Frame<'_>, outer: &Outer) -> Result<u32, Reason> {
     frame.adjust_head(-(OUTER as i32)).ok_or(Reason::AdjustRoomFailed)?;
     packet::Bytes::put(frame, 0, outer.bytes()).ok_or(Reason::AdjustRoomFailed)?;
+    if wireguard::is_enabled() {
+        packet::Bytes::put(frame, 0, wireguard::ENCRYPT_MAC).ok_or(Reason::AdjustRoomFailed)?;
+        return Ok(redirect(wireguard::xdp_end()));
+    }
     Ok(XDP_TX)
 }
 

@@ -52,6 +52,13 @@ impl<'a> Frame<'a> {
         self.ctx
     }
 
+    /// The interface that the frame came in by.
+    #[inline(always)]
+    pub fn ingress_ifindex(&self) -> u32 {
+        // SAFETY: the context is the one the program was called with.
+        unsafe { (&raw const (*self.ctx.ctx).ingress_ifindex).read_volatile() }
+    }
+
     /// Moves the frame's start by `by` bytes. Negative: makes room in front.
     #[inline(always)]
     pub fn adjust_head(&mut self, by: i32) -> Option<()> {

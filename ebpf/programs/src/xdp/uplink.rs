@@ -7,7 +7,7 @@ use crate::{
         ip::redirect,
         lookup::{self, endpoint, uplink},
         maps::{BACKENDS, NODES},
-        metrics, mtu, snat,
+        metrics, mtu, snat, wireguard,
     },
     xdp::{
         fast_path,
@@ -43,7 +43,12 @@ pub fn run(ctx: &XdpContext) -> u32 {
 
 #[inline(always)]
 fn try_xdp_uplink(ctx: &XdpContext) -> Result<u32, Reason> {
-    if let Some(done) = fast_path::forward(&mut Frame::new(ctx)) {
+    if wireguard::is_enabled() {
+        // The fast path would send its frames unencrypted.
+        if packet::Bytes::get::<6>(&Frame::new(ctx), 6) == Some(wireguard::PASSED_MAC) {
+            return Ok(XDP_PASS);
+        }
+    } else if let Some(done) = fast_path::forward(&mut Frame::new(ctx)) {
         return done;
     }
     events::clear_packet();
@@ -233,6 +238,9 @@ fn on_tunnel(frame: &mut Frame<'_>, outer: &Ipv4, uplink: &'static Uplink) -> Re
     if matches!(inner.kind, Kind::Probe) {
         make_probe_reply(frame).ok_or(Reason::Truncated)?;
         return vlan::transmit(frame).map(Next::Done);
+    }
+    if wireguard::is_enabled() && frame.ingress_ifindex() != wireguard::xdp_end() {
+        return Err(Reason::TunnelUnencrypted);
     }
     let neighbour = word_of_mac(packet::Bytes::get::<6>(frame, 6).ok_or(Reason::Truncated)?);
     let half = dsr_half_index(frame);

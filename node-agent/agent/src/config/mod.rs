@@ -67,6 +67,8 @@ pub struct AgentConfig {
     pub follows_uplink: bool,
     /// Whether allocations reach nodes on the uplink's own link without a tunnel.
     pub plain_routes: bool,
+    /// Whether tunnels to other nodes are encrypted with WireGuard.
+    pub wireguard: bool,
     /// Whether to change the uplink's settings to what its driver needs for native XDP.
     pub tune_uplink: bool,
     /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
@@ -210,6 +212,7 @@ impl AgentConfig {
             ("client.servers", self.servers != other.servers),
             ("client.network_interface", (&self.uplink, self.address) != (&other.uplink, other.address)),
             ("client.plain_routes", self.plain_routes != other.plain_routes),
+            ("client.wireguard", self.wireguard != other.wireguard),
             ("client.inspect_traffic", self.inspect_traffic != other.inspect_traffic),
             ("client.tune_uplink", self.tune_uplink != other.tune_uplink),
             ("client.vip_clients", self.vip_clients != other.vip_clients),
@@ -276,6 +279,7 @@ impl AgentConfig {
             uplink: None,
             follows_uplink: false,
             plain_routes: false,
+            wireguard: false,
             tune_uplink: false,
             inspect_traffic: true,
             vip_clients: Vec::new(),

@@ -3,6 +3,7 @@
 use drivers::daemon::DaemonError;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Why an operation of the [`super::DataPath`] has failed. The cause is the error's source.
@@ -40,6 +41,17 @@ pub enum NetError {
     Resolver(#[source] DaemonError),
     #[error("timed out passing the names in mesh.egress to the DNS resolver; see resolver/log in the data directory")]
     EgressNames,
+    #[error("failed to read or create the WireGuard key {path}; if it is damaged, delete it to get a new one")]
+    WireguardKey {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error(
+        "the WireGuard device or its veth pair was removed; the agent must be restarted to create them, which a \
+         service manager does automatically; tasks keep running"
+    )]
+    WireguardRemoved,
     #[error("failed to read /dev/urandom")]
     Entropy(#[source] io::Error),
     #[error("failed to start the network thread")]

@@ -19,6 +19,10 @@ use tokio::sync::mpsc;
 
 /// UDP port of the tunnels between nodes (Geneve).
 pub(crate) const TUNNEL_PORT: u16 = 6081;
+/// The UDP port at which nodes that use WireGuard exchange packets. Its usual one is left to the operator's own.
+pub(crate) const WIREGUARD_PORT: u16 = 6082;
+/// The node's meta value that holds its public WireGuard key, because the routing carries meta to every node.
+pub(crate) const WIREGUARD_META_KEY: &str = "unique.wireguard.public_key";
 
 /// An allocation's network. All fields are empty in host mode, all but `netns` in mode
 /// `none`.

@@ -111,7 +111,9 @@ pub(super) async fn change_metadata(State(agent): Shared, body: Bytes) -> HttpRe
     let changed = changed.map_err(|error| HttpError::internal(error.to_string()))?;
     let changed = changed.map_err(|error| match error {
         MetaError::Store(_) => HttpError::internal(one_line(&error)),
-        MetaError::InvalidKey(_) | MetaError::TooLarge => HttpError::bad_request(error.to_string()),
+        MetaError::InvalidKey(_) | MetaError::ReservedKey(_) | MetaError::TooLarge => {
+            HttpError::bad_request(error.to_string())
+        }
     });
     json(&meta_json(&changed?, is_compatible))
 }

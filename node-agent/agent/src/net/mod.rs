@@ -17,7 +17,7 @@
 //! - `host`: the node's firewall, ports and host networks
 //! - `host_only`: replaces the stack on nodes without a data path
 //! - `maps`: writing the BPF maps, and their usage
-//! - `overlay`: the node's overlay address, next hops and plain routes
+//! - `overlay`: the node's overlay address, next hops, plain routes and WireGuard
 //! - `policy`: intentions, the service mesh and the ACL for DNS, from the servers
 //! - `report`: `meshctl route` and its subcommands
 //! - `uplink`: the interface with the node's address
@@ -46,6 +46,7 @@ pub use host_only::HostOnly;
 use ipnet::IpNet;
 use model::{AllocId, NodeId, RoutingSnapshot};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
+pub(crate) use overlay::wireguard::create_device as create_wireguard_device;
 pub use policy::dns_acl::{DnsAcl, DnsAclWatch, watch_dns_acl};
 pub use policy::intentions::{IntentionsWatch, watch_intentions};
 use stack::Command;
@@ -79,6 +80,8 @@ pub struct NetConfig {
     /// Whether to send allocations' packets to nodes on the uplink's own link without a tunnel; those nodes
     /// need the same setting.
     pub plain_routes: bool,
+    /// Whether tunnels pass through the node's WireGuard device, which must exist.
+    pub wireguard: bool,
     /// Whether to change the uplink's settings to what its driver needs for native XDP.
     pub tune_uplink: bool,
     /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
@@ -121,6 +124,7 @@ impl NetConfig {
             address: self.address,
             follows_address: self.follows_uplink,
             tune: self.tune_uplink,
+            encryption_overhead: if self.wireguard { overlay::wireguard::OVERHEAD } else { 0 },
         }
     }
 }
@@ -274,6 +278,7 @@ pub async fn purge(node_id: NodeId, pin_root: &Path) -> Result<(), NetError> {
         network.remove_existing(existing).await?;
     }
     network.remove_overlay_link().await?;
+    network.remove_wireguard().await?;
     network.remove_plain_routes().await?;
     network.remove_overlay_addresses().await?;
     uplink::offloads::restore(&network.disabled_offloads().unwrap_or_default());

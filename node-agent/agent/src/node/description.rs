@@ -4,6 +4,7 @@
 //! Changes are published on a watch channel; the session passes them on at once.
 
 use crate::config::AgentConfig;
+use crate::datapath::WIREGUARD_META_KEY;
 use crate::node::fingerprint::{self, Machine};
 use crate::node::host_resources::{DirProber, HostResources};
 use crate::node::store::{MetaChanges, Store, StoreError};
@@ -38,6 +39,8 @@ struct State {
     /// adjusted for space that was added or cleared since.
     disk_mb: u64,
     machine: Machine,
+    /// The public key, if the node uses WireGuard.
+    wireguard_key: Option<String>,
 }
 
 /// A node's metadata and its origin.
@@ -52,6 +55,8 @@ pub struct Meta {
 pub enum MetaError {
     #[error("invalid key `{0}`: expected 1 to 128 letters, digits, `.`, `_` and `-`")]
     InvalidKey(String),
+    #[error("`{0}` is set by the agent and cannot be changed; choose another key")]
+    ReservedKey(&'static str),
     #[error("too much dynamic metadata: the limit is {META_KEYS_MAX} keys and {META_BYTES_MAX} bytes")]
     TooLarge,
     #[error("failed to persist node metadata: {0}")]
@@ -79,7 +84,8 @@ impl NodeDescription {
                 "host_network matches no address of this machine; jobs that require it are not placed here"
             );
         }
-        let state = State { config: config.clone(), changes: store.meta_changes()?, disk_mb, machine };
+        let changes = store.meta_changes()?;
+        let state = State { config: config.clone(), changes, disk_mb, machine, wireguard_key: None };
         (node.meta, node.resources) = (state.meta().effective, fingerprint::resources(disk_mb, &config.limits));
         Ok(Self { state: Mutex::new(state), node: watch::Sender::new(Arc::new(node)), store, prober })
     }
@@ -100,6 +106,9 @@ impl NodeDescription {
     pub fn change_meta(&self, requested: MetaChanges) -> Result<Meta, MetaError> {
         if let Some(key) = requested.keys().find(|key| !is_key(key)) {
             return Err(MetaError::InvalidKey(key.clone()));
+        }
+        if requested.contains_key(WIREGUARD_META_KEY) {
+            return Err(MetaError::ReservedKey(WIREGUARD_META_KEY));
         }
         let mut state = self.state.lock();
         let mut changes = state.changes.clone();
@@ -144,6 +153,13 @@ impl NodeDescription {
             replace_inventory(&mut node.inventory, inventory);
         });
         needing_restart
+    }
+
+    /// Announces the node's public WireGuard key to the other nodes.
+    pub fn set_wireguard_key(&self, key: String) {
+        let mut state = self.state.lock();
+        state.wireguard_key = Some(key);
+        self.publish(|node| node.meta = state.meta().effective);
     }
 
     /// Sets the CSI plugins that the node's tasks serve.
@@ -269,6 +285,8 @@ impl State {
             }
         }
         effective.extend(self.config.consul.reserved_meta());
+        effective.remove(WIREGUARD_META_KEY);
+        effective.extend(self.wireguard_key.clone().map(|key| (WIREGUARD_META_KEY.to_owned(), key)));
         Meta { effective, configured, changes }
     }
 }
@@ -319,6 +337,17 @@ mod tests {
         assert!(matches!(after.change_meta(changes(&[("a b", None)])), Err(MetaError::InvalidKey(_))));
         let long = "x".repeat(META_BYTES_MAX);
         assert!(matches!(after.change_meta(changes(&[("a", Some(&long))])), Err(MetaError::TooLarge)));
+    }
+
+    #[test]
+    fn only_the_agent_sets_the_wireguard_key() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let description = description(dir.path());
+        description.set_wireguard_key("own".to_owned());
+        let refused = description.change_meta(changes(&[(WIREGUARD_META_KEY, Some("other"))]));
+        assert!(matches!(refused, Err(MetaError::ReservedKey(_))));
+        description.change_meta(changes(&[("rack", None)])).expect("the change is valid");
+        assert_eq!(description.node().meta[WIREGUARD_META_KEY], "own");
     }
 
     #[test]

@@ -62,11 +62,15 @@ impl Agent {
         raise_file_limit();
         let local = LocalNode::open(&config)?;
         let claim = claim_node(local.id);
+        let wireguard_key = start_wireguard(&config, &local).await?;
         let (server_names, servers) = watch::channel(config.servers.clone());
         let discovery = ServerDiscovery::following(servers.clone());
         let enrollment = Enrollment { join: config.join(), data_dir: local.data_dir.clone(), id: local.id, servers };
         let credentials = enrollment.at_start(&config).await?;
         let description = Arc::new(NodeDescription::new(&config, local.id, local.store.clone())?);
+        if let Some(key) = wireguard_key {
+            description.set_wireguard_key(key);
+        }
         watchers::limit_tasks(&description.node());
         tracing::info!(id = %local.id, mode = config.mode.as_str(), "starting the agent");
         log_unavailable_drivers(&description.node());
@@ -239,6 +243,18 @@ impl ClusterHandles {
         };
         Sources { routing: self.routing.clone(), cluster: Some(self.client.clone()), policy, vault }
     }
+}
+
+/// Returns the public key, if the node uses WireGuard. A kernel without it is noticed before the node joins.
+async fn start_wireguard(config: &AgentConfig, local: &LocalNode) -> Result<Option<String>, AgentError> {
+    if !config.wireguard {
+        return Ok(None);
+    }
+    if !config.mode.has_data_path() || config.uplink.is_none() {
+        tracing::warn!("client.wireguard has no effect, because this node is not part of the overlay between nodes");
+        return Ok(None);
+    }
+    Ok(Some(net::create_wireguard_device(local.id, local.data_dir.root()).await?))
 }
 
 async fn start_data_path(
@@ -437,6 +453,7 @@ fn net_config(
         uplink: config.uplink.clone(),
         follows_uplink: config.follows_uplink,
         plain_routes: config.plain_routes,
+        wireguard: config.wireguard && config.uplink.is_some(),
         tune_uplink: config.tune_uplink,
         inspect_traffic: config.inspect_traffic,
         vip_clients: config.vip_clients.clone(),

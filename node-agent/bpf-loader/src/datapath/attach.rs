@@ -43,6 +43,7 @@ impl Datapath {
             self.attach_hook(hook)?;
         }
         self.reattach_intentions_hooks()?;
+        self.sync_wireguard()?;
         self.reattach_veths()?;
         match self.config.uplink.clone() {
             Some(uplink) => self.reattach_uplink(&uplink)?,
@@ -294,7 +295,12 @@ fn open_cgroup(root: &Path, hook: &'static str) -> Result<(File, String), Kernel
     Ok((cgroup, to))
 }
 
-fn attach_xdp(program: &mut Xdp, ifindex: u32, interface: &str, mode: XdpMode) -> Result<FdLink, KernelError> {
+pub(super) fn attach_xdp(
+    program: &mut Xdp,
+    ifindex: u32,
+    interface: &str,
+    mode: XdpMode,
+) -> Result<FdLink, KernelError> {
     let failed = |e| error::attach(name::XDP_UPLINK, interface, e);
     let link = program.attach_to_if_index(ifindex, mode).map_err(failed)?;
     let link = program.take_link(link).map_err(failed)?;

@@ -7,7 +7,7 @@ use std::{
 
 use nix::sys::{statfs::statfs, utsname::uname};
 
-use crate::{Counting, Features, sys};
+use crate::{Counting, Features, WireguardInterfaces, sys};
 
 /// Configuration for attaching the data path.
 #[derive(Clone, Debug)]
@@ -27,6 +27,8 @@ pub struct Config {
     pub dns: Option<DnsListener>,
     /// How much traffic is counted by caller, service and instance.
     pub counting: Counting,
+    /// Where tunnelled frames are encrypted; unencrypted ones are then dropped. `None`: they use the uplink.
+    pub wireguard: Option<WireguardInterfaces>,
     /// Kernel features to use; by default, they are detected.
     pub features: Features,
 }
@@ -152,6 +154,7 @@ mod tests {
             sizes: Sizes::default(),
             snat_port_min: crate::SNAT_PORT_MIN,
             counting: Counting::Packets,
+            wireguard: None,
             dns: None,
             features: Features { tcx: true, multi_buffer: true, set_retval: true },
         }

@@ -51,6 +51,7 @@ impl Rig {
             snat_port_min: bpf_loader::SNAT_PORT_MIN,
             dns: None,
             counting: bpf_loader::Counting::Packets,
+            wireguard: None,
             features: bpf_loader::Features::default(),
         };
         Self { config }

@@ -217,7 +217,7 @@ impl<'a> Compiler<'a> {
             ifindex: uplink.ifindex,
             flags: ready | no_direct | routed | edges,
             mac: uplink.mac,
-            mtu: uplink.mtu,
+            mtu: uplink.mtu.saturating_sub(uplink.encryption_overhead),
             seed: uplink.seed,
             ipv6_prefix,
             external_ipv6: uplink.address_ipv6.map(Into::into).unwrap_or_default(),
@@ -268,9 +268,10 @@ impl<'a> Compiler<'a> {
         let is_routed = self.snapshot.routed.as_ref().is_some_and(|routed| routed.contains(&node.address));
         let entry = Node { addr, dmac, flags: if is_routed { abi::NODE_ROUTED } else { 0 } };
         // A node that reports no MTU is taken to have this node's.
-        let own_mtu = self.snapshot.uplink.as_ref().map_or(0, |uplink| uplink.mtu);
+        let (own_mtu, overhead) =
+            self.snapshot.uplink.as_ref().map_or((0, 0), |own| (own.mtu, own.encryption_overhead));
         let mtu = node.mtu.and_then(|mtu| u16::try_from(mtu.get()).ok()).unwrap_or(own_mtu);
-        self.image.nodes.insert(index, entry.with_mtu(mtu, own_mtu));
+        self.image.nodes.insert(index, entry.with_mtu(mtu.saturating_sub(overhead), own_mtu.saturating_sub(overhead)));
         self.image.node_by_addr.insert(addr, index);
         Some(index)
     }

@@ -107,6 +107,7 @@ fn snapshot(services: Vec<RoutedService>) -> Snapshot {
             host_veth: 0,
             host_veth_peer: 0,
             no_direct_replies: false,
+            encryption_overhead: 0,
         }),
         overlay_address: Some(ip("10.64.1.1")),
         endpoints: BTreeMap::new(),
@@ -187,6 +188,18 @@ fn plain_routes_set_the_routed_flags() {
     let routed = image.nodes.values().filter(|node| node.flags == abi::NODE_ROUTED).map(|node| node.addr);
     assert_eq!(routed.collect::<Vec<_>>(), [addr("10.77.0.12")]);
     assert_eq!(image.uplink.flags, abi::UPLINK_READY | abi::UPLINK_ROUTED);
+}
+
+#[test]
+fn encryption_takes_its_overhead_from_every_mtu() {
+    let mut snapshot = snapshot(web());
+    snapshot.uplink.as_mut().expect("an uplink").encryption_overhead = 60;
+    let mtu = std::num::NonZeroU32::new(1_400);
+    snapshot.routing.nodes = [node(1), RoutedNode { mtu, ..node(2) }, node(3)].map(Arc::new).into();
+    let compilation = fresh(&snapshot);
+    let image = compilation.image();
+    let mtu_to = |address| image.nodes[&image.node_by_addr[&addr(address)]].mtu(&image.uplink);
+    assert_eq!([image.uplink.mtu, mtu_to("10.77.0.12"), mtu_to("10.77.0.13")], [1_440, 1_340, 1_440]);
 }
 
 #[test]

@@ -88,7 +88,7 @@ impl Network {
 
     /// Configures one end. ARP is disabled, because nobody would answer it, and the program replaces the
     /// Ethernet header anyway.
-    async fn set_up_end(&self, name: &str, mtu: u32) -> Result<u32, Error> {
+    pub(super) async fn set_up_end(&self, name: &str, mtu: u32) -> Result<u32, Error> {
         let link = self.find_link(name).await?.ok_or_else(|| Error::NoInterface(name.to_owned()))?;
         forward_from(name)?;
         let up = LinkUnspec::new_with_index(link.header.index).mtu(mtu).arp(false).up().build();
@@ -122,7 +122,7 @@ fn route_to(block: Ipv4Net, ifindex: u32) -> RouteMessageBuilder<Ipv4Addr> {
         .scope(RouteScope::Link)
 }
 
-fn v4_block(block: &IpNet) -> Option<Ipv4Net> {
+pub(super) fn v4_block(block: &IpNet) -> Option<Ipv4Net> {
     match block {
         IpNet::V4(block) => Some(block.trunc()),
         IpNet::V6(_) => None,

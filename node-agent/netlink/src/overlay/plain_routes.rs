@@ -18,7 +18,7 @@ impl Network {
     /// Creates direct routes through the uplink for exactly these blocks, each with the neighbour that has
     /// it.
     pub async fn set_plain_routes(&self, uplink: u32, blocks: &BTreeMap<IpNet, IpAddr>) -> Result<(), Error> {
-        let mut present = self.plain_routes().await?;
+        let mut present = self.routes_with_metric(self.metric()).await?;
         for (block, neighbour) in blocks {
             let IpNet::V4(block) = block else { continue };
             let route = RouteMessageBuilder::<Ipv4Addr>::new()
@@ -34,10 +34,10 @@ impl Network {
     }
 
     pub async fn remove_plain_routes(&self) -> Result<(), Error> {
-        self.remove_routes(self.plain_routes().await?).await
+        self.remove_routes(self.routes_with_metric(self.metric()).await?).await
     }
 
-    async fn remove_routes(&self, routes: BTreeMap<Ipv4Net, RouteMessage>) -> Result<(), Error> {
+    pub(super) async fn remove_routes(&self, routes: BTreeMap<Ipv4Net, RouteMessage>) -> Result<(), Error> {
         for (block, route) in routes {
             let removed = self.handle.route().del(route).execute().await;
             removed.map_err(Error::netlink(format!("remove the route to {block}")))?;
@@ -45,17 +45,17 @@ impl Network {
         Ok(())
     }
 
-    async fn plain_routes(&self) -> Result<BTreeMap<Ipv4Net, RouteMessage>, Error> {
+    pub(super) async fn routes_with_metric(&self, metric: u32) -> Result<BTreeMap<Ipv4Net, RouteMessage>, Error> {
         let all = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
         let all: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the routes"))?;
-        let own = RouteAttribute::Priority(self.metric());
+        let own = RouteAttribute::Priority(metric);
         let own = all.into_iter().filter(|route| route.attributes.contains(&own));
         Ok(own.filter_map(|route| Some((destination(&route)?, route))).collect())
     }
 
     /// Metric of this node's routes. It is higher than those in common use, so that any other route takes
     /// precedence.
-    fn metric(&self) -> u32 {
+    pub(super) fn metric(&self) -> u32 {
         u32::from_str_radix(&self.node, 16).unwrap_or(0) | 1 << 31
     }
 }

@@ -187,6 +187,8 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         key("client.host_network.NAME.reserved_ports", "string", "", "Ports of this address that tasks never get."),
         extension("client.plain_routes", "bool", "`false`",
             "Route to nodes on the same link directly instead of through the tunnel."),
+        extension("client.wireguard", "bool", "`false`",
+            "Encrypt the overlay between nodes with [WireGuard](../security.md#wireguard). Set it on all nodes or none."),
         extension("client.inspect_traffic", "bool", "`true`",
             "Count HTTP requests and the bytes of open connections [in the kernel](../design/datapath.md#traffic-counters)."),
         extension("client.tune_uplink", "bool", "`false`",

@@ -145,7 +145,7 @@ fn try_tc_v6_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     if back.entry.is_zero() || back.entry == uplink.addr {
         return Ok(TC_ACT_UNSPEC);
     }
-    tc::encapsulate_reply(ctx, payload_v6(&ip), &back, uplink).map(|()| TC_ACT_UNSPEC)
+    tc::encapsulate_reply(ctx, payload_v6(&ip), &back, uplink).map(|()| tc::wireguard::encrypt_or_pass())
 }
 
 /// Whether this is an ICMPv6 error (RFC 4443, section 2.1). It may be about a packet for a backend.

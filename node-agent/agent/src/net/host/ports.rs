@@ -1,6 +1,6 @@
 //! Ports of the node that neither tags nor jobs can take: its own, and those on which other programs listen.
 
-use crate::datapath::TUNNEL_PORT;
+use crate::datapath::{TUNNEL_PORT, WIREGUARD_PORT};
 use crate::net::problem::Problem;
 use crate::node::listeners::Listeners;
 use dataplane::{EdgePort, MapImage, Proto};
@@ -34,6 +34,10 @@ impl NodePorts {
     pub fn new(address: IpAddr, dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> Self {
         let (held, shadowed_problem) = (HeldPorts::default(), Problem::default());
         Self { address, reserved: reserved(dns_bind, binds), held, shadowed_problem }
+    }
+
+    pub fn reserve_for_wireguard(&mut self) {
+        self.reserved.insert(EdgePort { port: WIREGUARD_PORT, proto: Proto::Udp });
     }
 
     /// Ports on which the node itself is reachable.

@@ -25,6 +25,7 @@ use super::overlay::interface::OverlayInterface;
 use super::overlay::next_hops::NextHops;
 use super::overlay::plain_routes::PlainRoutes;
 use super::overlay::source_check::SourceCheck;
+use super::overlay::wireguard::Wireguard;
 use super::policy::egress::EgressPolicies;
 use super::policy::mesh::MeshPublisher;
 use super::problem::Problem;
@@ -220,6 +221,7 @@ struct Stack {
     next_hops: NextHops,
     plain_routes: PlainRoutes,
     source_check: SourceCheck,
+    wireguard: Wireguard,
     firewall: Firewall,
     ports: NodePorts,
     host_networks: HostNetworkAddresses,
@@ -241,11 +243,18 @@ struct Stack {
 
 impl Stack {
     async fn attach(prerequisites: Prerequisites) -> Result<Self, NetError> {
-        let Prerequisites { config, kernel, network, uplink, resolver } = prerequisites;
+        let Prerequisites { config, mut kernel, network, uplink, resolver } = prerequisites;
         let firewall = Firewall::start(&network, config.uplink.as_deref()).await;
         let mut uplink = WatchedUplink::new(config.uplink_config(), uplink, &network);
         uplink.tune();
+        let wireguard =
+            if config.wireguard { Wireguard::connect(&network, uplink.mtu()).await? } else { Wireguard::default() };
+        kernel.wireguard = wireguard.interfaces();
         let mut datapath = Datapath::attach(&kernel)?;
+        if !config.wireguard {
+            // Only now, because an earlier agent's programs may have sent packets there.
+            network.remove_wireguard().await?;
+        }
         // The map may be stale: a version that does not maintain it may have run since it was written.
         datapath.dns_table().clear()?;
         datapath.allow_netns(bpf_loader::netns_cookie(Path::new(OWN_NETNS))?, config.address)?;
@@ -275,6 +284,7 @@ impl Stack {
             next_hops: NextHops::default(),
             plain_routes: PlainRoutes::default(),
             source_check: SourceCheck::default(),
+            wireguard,
             firewall,
             allocs,
             pending_creates: Vec::new(),
@@ -287,6 +297,9 @@ impl Stack {
             usage_alerts: usage::UsageAlerts::default(),
             traffic: Arc::default(),
         };
+        if stack.config.wireguard {
+            stack.ports.reserve_for_wireguard();
+        }
         stack.sync_offloads().await;
         stack.check_ports_in_use();
         stack.assign_addresses().await;
@@ -420,6 +433,7 @@ impl Stack {
     /// Checks what may change without an event.
     async fn poll(&mut self) -> Result<(), NetError> {
         self.check_uplink().await?;
+        self.wireguard.check(&self.network)?;
         if let Err(error) = self.restore_overlay_address().await {
             tracing::error!(
                 error = one_line(&error),
@@ -558,6 +572,7 @@ impl Stack {
             ifindex: uplink.ifindex,
             mac: uplink.mac,
             mtu: u16::try_from(uplink.mtu).unwrap_or(u16::MAX),
+            encryption_overhead: self.uplink.encryption_overhead(),
             reserved_ports: self.ports.reserved().clone(),
             withheld_ports: self.config.withheld_ports.clone(),
             held_ports: self.ports.held(),
@@ -643,6 +658,7 @@ fn kernel_config(config: &NetConfig) -> Result<bpf_loader::Config, NetError> {
         sizes: config.flows.map(bpf_loader::Sizes::of).unwrap_or_default(),
         snat_port_min: config.external_port_min,
         counting: if config.inspect_traffic { Counting::Packets } else { Counting::Connections },
+        wireguard: None,
         dns: config.dns_bind.zip(config.dns_xdp_rate_limit).and_then(|(bind, limit)| xdp_listener(bind, limit)),
         features: bpf_loader::Features::default(),
     })

@@ -91,6 +91,8 @@ impl Stack {
         if self.uplink.get().is_some() {
             let peers: Vec<IpAddr> = self.peers(routing).map(|node| node.address).collect();
             self.publisher.changed.nodes |= self.next_hops.set_nodes(&self.network, &peers).await;
+            let reachable = self.peers(routing).filter(|node| node.status.is_reachable());
+            self.wireguard.set_nodes(&self.network, reachable);
         }
         self.route_overlay(routing).await;
         self.create_pending().await;
@@ -98,6 +100,15 @@ impl Stack {
 
     /// Updates the routes to other nodes' allocations, for the node's own processes.
     async fn route_overlay(&self, routing: &RoutingSnapshot) {
+        if self.config.wireguard {
+            let blocks = self.peers(routing).flat_map(|node| node.blocks.iter().copied()).collect();
+            if let Err(error) = self.network.set_unreachable_routes(&blocks).await {
+                tracing::error!(
+                    error = one_line(&error),
+                    "failed to add unreachable routes; packets for nodes that are down may leave unencrypted"
+                );
+            }
+        }
         let reachable = self.peers(routing).filter(|node| node.status.is_reachable());
         let blocks = reachable.flat_map(|node| node.blocks.iter().copied()).collect();
         if let Err(error) = self.overlay.route(&self.network, &blocks).await {
@@ -260,6 +271,9 @@ impl Stack {
     /// Applies the uplink's new MTU.
     async fn update_mtu(&mut self) {
         self.update_alloc_mtus().await;
+        if let Err(error) = self.wireguard.update_mtu(&self.network, self.uplink.mtu()).await {
+            tracing::error!(error = one_line(&error), "failed to update the MTU of the WireGuard device");
+        }
         if let Err(error) = self.overlay.update_mtu(&self.network, &self.uplink).await {
             tracing::error!(error = one_line(&error), "failed to update the MTU of the overlay link");
         }

@@ -62,7 +62,7 @@ impl Stack {
         let (_, slow) = describe_uplink_mode(self.datapath.uplink_mode());
         let unknown = unknown_pins(&self.datapath.unknown_pins());
         let notices = self.firewall.notices().into_iter().chain(self.plain_routes.notices().iter().cloned());
-        let notices = notices.chain(self.egress_problem.notice());
+        let notices = notices.chain(self.egress_problem.notice()).chain(self.wireguard.notices());
         let notices = notices.chain(usage::notices(tables).into_values()).chain(slow).chain(self.ports.notice());
         notices.chain(self.uplink.notices()).chain(self.source_check.notices()).chain(unknown).collect()
     }

@@ -42,6 +42,8 @@ pub struct UplinkConfig {
     pub follows_address: bool,
     /// Whether to change the uplink's settings to what its driver needs for native XDP.
     pub tune: bool,
+    /// How much longer encryption makes a tunnelled packet.
+    pub encryption_overhead: u16,
 }
 
 #[derive(Debug)]
@@ -99,7 +101,11 @@ impl WatchedUplink {
 
     /// Largest packet that fits into the tunnel.
     pub fn path_mtu(&self) -> u32 {
-        self.mtu().saturating_sub(TUNNEL_OVERHEAD)
+        self.mtu().saturating_sub(TUNNEL_OVERHEAD + u32::from(self.encryption_overhead()))
+    }
+
+    pub fn encryption_overhead(&self) -> u16 {
+        self.config.encryption_overhead
     }
 
     /// Reads the interface again, and returns what has changed. Nothing does while it is unusable. Fails if the node

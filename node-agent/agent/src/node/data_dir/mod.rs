@@ -10,6 +10,7 @@
 //!                                  .log-sinks/                        checkpoints of `log_shipper`
 //!                               `alloc` is a link if `alloc_dir` is configured
 //!            contact            its modification time is the last contact to a server, for `stop_on_client_after`
+//!            wireguard.key      the private key, if the node uses WireGuard
 //!            self-drain         from a drain that the node started itself until it is eligible again
 //!            routing.cache      the last routes, for a start without servers, see `daemons::ingress`
 //!            resolver/          socket and log of the DNS daemon
