@@ -46,7 +46,8 @@ impl Entry {
         set_identity(kind, &mut canonical, namespace)?;
         check_meta(&canonical["Meta"])?;
         fill_in_defaults(kind, &mut canonical);
-        let entry = Self::from_canonical(&canonical)?;
+        // From the text, because blocks become lists, and so may be nested deeper than a reader of JSON allows.
+        let entry = Self::from_stored(&canonical.to_string())?;
         if entry.stored.len() > ConfigEntry::BYTES_MAX {
             return Err(EntryError::TooLarge { bytes_max: ConfigEntry::BYTES_MAX });
         }

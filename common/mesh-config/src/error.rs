@@ -1,6 +1,7 @@
 //! Why an entry is refused: by itself, or together with the others.
 
-use crate::kind::{Kind, Protocol};
+use crate::kind::Kind;
+use crate::protocol::Protocol;
 use thiserror::Error;
 
 /// An entry is invalid by itself.

@@ -1,7 +1,6 @@
-//! The kinds of config entries, and the protocols that they declare.
+//! The kinds of config entries.
 
 use crate::error::{EntryError, invalid, quoted};
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
@@ -17,17 +16,6 @@ pub enum Kind {
     ServiceIntentions,
     IngressGateway,
     TerminatingGateway,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Protocol {
-    #[default]
-    #[serde(alias = "")]
-    Tcp,
-    Http,
-    Http2,
-    Grpc,
 }
 
 impl Kind {
@@ -79,38 +67,6 @@ impl FromStr for Kind {
 }
 
 impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl Protocol {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Http => "http",
-            Self::Http2 => "http2",
-            Self::Grpc => "grpc",
-        }
-    }
-
-    pub fn is_http(self) -> bool {
-        self != Self::Tcp
-    }
-}
-
-impl FromStr for Protocol {
-    type Err = EntryError;
-
-    fn from_str(text: &str) -> Result<Self, EntryError> {
-        let all = [Self::Tcp, Self::Http, Self::Http2, Self::Grpc];
-        all.into_iter().find(|protocol| protocol.as_str().eq_ignore_ascii_case(text)).map(Ok).unwrap_or_else(|| {
-            invalid("Protocol", format!("invalid value {}; expected tcp, http, http2 or grpc", quoted(text)))
-        })
-    }
-}
-
-impl fmt::Display for Protocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }

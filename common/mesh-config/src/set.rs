@@ -2,7 +2,8 @@
 
 use crate::entry::Entry;
 use crate::error::EntryError;
-use crate::kind::{Kind, Protocol};
+use crate::kind::Kind;
+use crate::protocol::Protocol;
 use crate::request::Permissions;
 use crate::spec::Spec;
 use crate::spec::defaults::{Defaults, Settings, UpstreamSettings};

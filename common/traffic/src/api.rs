@@ -2,7 +2,7 @@
 
 use crate::refusal::Refusal;
 use crate::report::{Caller, OTHER, Source};
-use crate::stats::{Stats, Usage};
+use crate::stats::{Counters, Stats, Usage};
 use crate::transport::{Encryption, Transport};
 use model::namespace;
 use serde::{Deserialize, Serialize};
@@ -23,25 +23,9 @@ pub struct Figures {
     pub p50_ms: Option<f64>,
     pub p90_ms: Option<f64>,
     pub p99_ms: Option<f64>,
-    pub requests: u64,
-    pub status_4xx: u64,
-    pub status_5xx: u64,
-    pub unavailable: u64,
-    pub timeouts: u64,
-    pub connections: u64,
-    pub connections_failed: u64,
-    pub resets: u64,
-    pub drops: u64,
-    pub bytes_in: u64,
-    pub bytes_out: u64,
+    #[serde(flatten)]
+    pub counters: Counters,
     pub errors: u64,
-    pub denied: u64,
-    pub would_deny: u64,
-    pub refused_plain: u64,
-    pub forged_source: u64,
-    pub wrong_identity: u64,
-    pub expired_certificate: u64,
-    pub untrusted_certificate: u64,
     /// `None` if no call reached an instance, and in sums that are not kept by transport, such as an instance's.
     pub encryption: Option<Encryption>,
     pub transports: Vec<Transport>,
@@ -303,25 +287,8 @@ impl Figures {
             p50_ms: quantile_ms(0.5),
             p90_ms: quantile_ms(0.9),
             p99_ms: quantile_ms(0.99),
-            requests: counters.requests,
-            status_4xx: counters.status_4xx,
-            status_5xx: counters.status_5xx,
-            unavailable: counters.unavailable,
-            timeouts: counters.timeouts,
-            connections: counters.connections,
-            connections_failed: counters.connections_failed,
-            resets: counters.resets,
-            drops: counters.drops,
-            bytes_in: counters.bytes_in,
-            bytes_out: counters.bytes_out,
+            counters: *counters,
             errors: counters.errors(),
-            denied: counters.denied,
-            would_deny: counters.would_deny,
-            refused_plain: counters.refused_plain,
-            forged_source: counters.forged_source,
-            wrong_identity: counters.wrong_identity,
-            expired_certificate: counters.expired_certificate,
-            untrusted_certificate: counters.untrusted_certificate,
             encryption: None,
             transports: Vec::new(),
         }
@@ -329,16 +296,8 @@ impl Figures {
 
     /// The reasons that occurred, with their counts.
     pub fn refusals(&self) -> impl Iterator<Item = (Refusal, u64)> + use<> {
-        let counts = [
-            self.denied,
-            self.would_deny,
-            self.refused_plain,
-            self.forged_source,
-            self.wrong_identity,
-            self.expired_certificate,
-            self.untrusted_certificate,
-        ];
-        Refusal::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0)
+        let counts = Refusal::ALL.map(|reason| (reason, reason.count_in(&self.counters)));
+        counts.into_iter().filter(|(_, count)| *count > 0)
     }
 }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// Traffic to a service during some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "PascalCase", default)]
 pub struct Counters {
     /// HTTP and gRPC requests, whatever their outcome.
     pub requests: u64,

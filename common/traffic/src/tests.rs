@@ -175,7 +175,7 @@ fn each_family_has_every_call_once() {
     let view = server.settled();
     for family in [Family::Paths, Family::Instances, Family::Namespaces, Family::Nodes] {
         let figures = view.total(MINUTE, |key| key.family() == family).figures();
-        assert_eq!((figures.requests, figures.errors, figures.error_ratio), (35, 6, 0.1714), "{family:?}");
+        assert_eq!((figures.counters.requests, figures.errors, figures.error_ratio), (35, 6, 0.1714), "{family:?}");
     }
     assert_eq!(routes(&view), [("web /a".to_owned(), 30), ("web /b".to_owned(), 5)].into());
 }

@@ -2,7 +2,8 @@
 
 use super::{ChainOptions, Split, Target, WEIGHT_TOTAL};
 use crate::error::ChainError;
-use crate::kind::{Kind, Protocol};
+use crate::kind::Kind;
+use crate::protocol::Protocol;
 use crate::set::ConfigEntries;
 use crate::spec::Reference;
 use crate::spec::resolver::Resolver;

@@ -6,7 +6,7 @@ mod compile;
 mod reply;
 
 use crate::error::ChainError;
-use crate::kind::Protocol;
+use crate::protocol::{self, Protocol};
 use crate::request::{HttpMatch, Request, normalize, replace_prefix};
 use crate::set::ConfigEntries;
 use crate::spec::headers::HeaderModifiers;
@@ -36,6 +36,7 @@ pub struct ChainOptions {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chain {
     pub service: String,
+    #[serde(with = "protocol")]
     pub protocol: Protocol,
     /// No router, splitter or resolver applies.
     pub is_default: bool,

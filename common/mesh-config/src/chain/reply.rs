@@ -4,7 +4,8 @@ use super::compile::{Compiled, Next, Resolved};
 use super::{ChainOptions, Split};
 use crate::duration;
 use crate::error::{ChainError, EntryError};
-use crate::kind::{Kind, Protocol};
+use crate::kind::Kind;
+use crate::protocol::{self, Protocol};
 use crate::schema::{self, tables};
 use crate::set::ConfigEntries;
 use crate::spec::splitter::percentage;
@@ -22,6 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ChainRequest {
+    #[serde(deserialize_with = "protocol::optional")]
     override_protocol: Option<Protocol>,
     #[serde(deserialize_with = "duration::optional")]
     override_connect_timeout: Option<Duration>,
@@ -42,6 +44,7 @@ struct Graph {
     /// Set if the request's overrides have changed the chain.
     #[serde(skip_serializing_if = "Option::is_none")]
     customization_hash: Option<String>,
+    #[serde(with = "protocol")]
     protocol: Protocol,
     start_node: String,
     nodes: BTreeMap<String, Node>,

@@ -3,22 +3,22 @@
 use super::or_default;
 use crate::duration;
 use crate::error::{EntryError, each, require};
-use crate::kind::Protocol;
+use crate::protocol::{self, Protocol};
 use model::MtlsMode;
 use model::namespace::{key, split};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How a caller treats one of the services that it calls. `None` leaves a setting to the proxy.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UpstreamSettings {
     pub protocol: Option<Protocol>,
     pub connect_timeout: Option<Duration>,
     pub outlier_detection: OutlierDetection,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OutlierDetection {
     /// Consecutive failures after which an instance is ejected.
     pub max_failures: Option<u32>,
@@ -51,7 +51,7 @@ pub(crate) struct Defaults {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
-    #[serde(alias = "Protocol", deserialize_with = "declared")]
+    #[serde(alias = "Protocol", deserialize_with = "protocol::optional")]
     pub protocol: Option<Protocol>,
     #[serde(alias = "MaxInboundConnections")]
     pub max_inbound_connections: Option<u32>,
@@ -75,6 +75,7 @@ struct UpstreamConfig {
 struct Upstream {
     name: String,
     namespace: Option<String>,
+    #[serde(deserialize_with = "protocol::optional")]
     protocol: Option<Protocol>,
     #[serde(deserialize_with = "duration::optional_millis")]
     connect_timeout_ms: Option<Duration>,
@@ -161,9 +162,4 @@ impl PassiveHealthCheck {
         let Self { max_failures, base_ejection_time, enforcing_consecutive_5xx: enforcing_percent } = *self;
         OutlierDetection { max_failures, base_ejection_time, enforcing_percent }
     }
-}
-
-fn declared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Protocol>, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    (!text.is_empty()).then(|| text.parse()).transpose().map_err(serde::de::Error::custom)
 }

@@ -3,7 +3,7 @@
 use super::headers::HeaderModifiers;
 use super::{or_default, typed};
 use crate::error::{EntryError, each, require};
-use crate::kind::Protocol;
+use crate::protocol::{self, Protocol};
 use model::namespace::{key, split};
 use model::service::connect::ANY;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,7 @@ pub struct IngressGateway {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngressListener {
     pub port: u16,
+    #[serde(with = "protocol")]
     pub protocol: Protocol,
     /// Set by the listener or by its gateway.
     pub tls: bool,
@@ -72,6 +73,7 @@ struct GatewaySpec {
 #[serde(rename_all = "PascalCase", default)]
 struct ListenerSpec {
     port: u16,
+    #[serde(with = "protocol")]
     protocol: Protocol,
     #[serde(rename = "TLS")]
     tls: Tls,

@@ -204,3 +204,15 @@ fn an_entry_of_intentions_is_rebuilt_from_its_sources() {
     assert_eq!(rebuilt.to_value(), expected);
     assert_eq!(entry(rebuilt.stored()).intentions(), rebuilt.intentions());
 }
+
+#[test]
+fn an_entry_that_could_not_be_read_back_is_refused() {
+    let nested = |depth: usize| {
+        let arguments = format!("{}1{}", r#"{"a":"#.repeat(depth), "}".repeat(depth));
+        let text =
+            format!(r#"{{"Kind": "service-defaults", "Name": "a", "EnvoyExtensions": {{"Arguments": {arguments}}}}}"#);
+        Entry::parse(&text, None)
+    };
+    assert!(Entry::from_stored(&nested(124).unwrap().without_sources()).is_ok());
+    assert_contains(nested(125).unwrap_err(), "failed to read config entry: recursion limit");
+}

@@ -403,6 +403,11 @@ impl Check {
 }
 
 impl Instance {
+    /// Whether it was registered through an API, and so is no job's.
+    pub fn is_registered(&self) -> bool {
+        self.job_id.name().is_empty()
+    }
+
     /// Whether the instance may get new connections.
     pub fn is_active(&self) -> bool {
         self.health != Health::Critical && !self.draining

@@ -50,7 +50,8 @@ fn render(report: &ClusterRoutes, all: usize) -> String {
     let edges = report.services.iter().flat_map(|service| service.callers.iter().map(move |edge| (service, edge)));
     let rows = edges.map(|(service, edge)| {
         let (name, traffic) = (format!("{} -> {}", caller_name(&edge.caller), key_of(service)), &edge.traffic);
-        let (rate, bytes) = (figures::rate(traffic.rate), human_bytes(traffic.bytes_in + traffic.bytes_out));
+        let (rate, bytes) =
+            (figures::rate(traffic.rate), human_bytes(traffic.counters.bytes_in + traffic.counters.bytes_out));
         cells![name, figures::encryption(Some(traffic)), service.mesh_mode, rate, bytes, edge.plain_cause]
     });
     match rows.collect::<Vec<_>>() {

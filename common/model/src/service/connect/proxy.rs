@@ -3,11 +3,14 @@
 use super::schema::{Fields, blocks, number, text};
 use crate::job::driver::ConfigValue;
 use crate::validation::{ValidationError, invalid};
+use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 /// The protocol that a service speaks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ProxyProtocol {
+    #[default]
     Tcp,
     Http,
     Http2,
@@ -15,8 +18,6 @@ pub enum ProxyProtocol {
 }
 
 impl ProxyProtocol {
-    pub const ALL: [Self; 4] = [Self::Tcp, Self::Http, Self::Http2, Self::Grpc];
-
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -26,8 +27,26 @@ impl ProxyProtocol {
         }
     }
 
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|protocol| protocol.as_str().eq_ignore_ascii_case(text))
+    pub fn is_http(self) -> bool {
+        self != Self::Tcp
+    }
+}
+
+impl FromStr for ProxyProtocol {
+    type Err = ValidationError;
+
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
+        let all = [Self::Tcp, Self::Http, Self::Http2, Self::Grpc];
+        let found = all.into_iter().find(|protocol| protocol.as_str().eq_ignore_ascii_case(text));
+        found.ok_or_else(|| {
+            ValidationError::new(format!("invalid protocol {text:?}: expected tcp, http, http2 or grpc"))
+        })
+    }
+}
+
+impl fmt::Display for ProxyProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
     }
 }
 
@@ -101,7 +120,7 @@ impl ProxyConfig {
             side.numbers().map(|path| self.number(path?).flatten());
         let millis = |ms: u32| Duration::from_millis(ms.into());
         ProxySettings {
-            protocol: text(&self.0, PROTOCOL).and_then(ProxyProtocol::parse),
+            protocol: text(&self.0, PROTOCOL).and_then(|text| text.parse().ok()),
             connect_timeout: connect_ms.filter(|ms| *ms > 0).map(millis),
             request_timeout: request_ms.filter(|ms| *ms > 0).map(millis),
             idle_timeout: idle_ms.filter(|ms| *ms > 0).map(millis),

@@ -77,7 +77,8 @@ pub(super) fn of_edge(traffic: &Figures, destination: &Destination<'_>) -> Strin
     if !destination.cause.is_empty() {
         return destination.cause.to_owned();
     }
-    if destination.denies_caller || (traffic.denied > 0 && traffic.connections_failed > 0) {
+    let counters = &traffic.counters;
+    if destination.denies_caller || (counters.denied > 0 && counters.connections_failed > 0) {
         return "no intention allows these connections; see `meshctl intention check`".to_owned();
     }
     let refusals = traffic.refusals().filter(|(reason, _)| !matches!(reason, Refusal::Denied | Refusal::WouldDeny));
@@ -85,14 +86,14 @@ pub(super) fn of_edge(traffic: &Figures, destination: &Destination<'_>) -> Strin
         return reason.explanation().to_owned();
     }
     let symptoms = [
-        (traffic.timeouts, "requests time out"),
-        (traffic.unavailable, "requests get no response from an instance"),
-        (traffic.connections_failed, "connections are refused or time out"),
-        (traffic.status_5xx, "instances answer with 5xx"),
+        (counters.timeouts, "requests time out"),
+        (counters.unavailable, "requests get no response from an instance"),
+        (counters.connections_failed, "connections are refused or time out"),
+        (counters.status_5xx, "instances answer with 5xx"),
     ];
     let symptom = symptoms.iter().max_by_key(|(count, _)| *count).map_or("", |(_, text)| text);
     match destination {
-        Destination { failing_dependencies: names @ [_, ..], .. } if traffic.status_5xx + traffic.timeouts > 0 => {
+        Destination { failing_dependencies: names @ [_, ..], .. } if counters.status_5xx + counters.timeouts > 0 => {
             format!("{symptom}; their own calls to `{}` fail", names.join("`, `"))
         }
         Destination { degradation: "", .. } => symptom.to_owned(),

@@ -208,7 +208,7 @@ impl<'a> Reporter<'a> {
             let traffic = total.figures();
             // Nodes of release 161ecebe refuse without reporting it.
             let denies_caller = matches!(caller, Some(traffic::Caller::Service(source))
-                if is_guarded && traffic.connections_failed > 0 && !self.sources.intentions.allow(source, key));
+                if is_guarded && traffic.counters.connections_failed > 0 && !self.sources.intentions.allow(source, key));
             let plain_cause = why_plain(&traffic, caller, key, instances, &self.policy);
             let failing = causes::is_failing(&traffic);
             let cause = failing.then(|| causes::of_edge(&traffic, &Destination { denies_caller, ..*destination }));

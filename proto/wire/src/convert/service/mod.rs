@@ -553,7 +553,7 @@ impl ToModel<Steering> for pb::Steering {
             allow: list(self.allow, "allow")?,
             per_packet: self.packets,
             connect: connect::mode(self.connect),
-            protocol: self.protocol.as_deref().and_then(model::ProxyProtocol::parse),
+            protocol: self.protocol.and_then(|text| text.parse().ok()),
         })
     }
 }

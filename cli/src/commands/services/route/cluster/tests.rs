@@ -94,7 +94,7 @@ fn the_overview_has_routes_instances_and_callers_and_ends_with_what_fails() {
 #[test]
 fn refusals_are_listed_also_if_no_call_failed() {
     let mut report = shop();
-    report.services[0].callers[0].traffic.would_deny = 12;
+    report.services[0].callers[0].traffic.counters.would_deny = 12;
     let text = render(&report, false);
     assert!(text.contains("<ingress> -> orders  would_deny  12     audit mode"), "{text}");
 }
