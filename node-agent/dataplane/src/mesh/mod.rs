@@ -71,6 +71,8 @@ pub trait ServiceConfig {
     /// Whether all its callers have to go through the mesh process.
     fn is_routed(&self, service: &str) -> bool;
     fn is_http(&self, service: &str) -> bool;
+    /// Whether a terminating gateway's entry names it, perhaps by `*`.
+    fn has_gateway(&self, service: &str) -> bool;
 }
 
 pub struct MeshInput<'a> {

@@ -31,6 +31,8 @@ pub(super) struct LocalService {
     pub name: String,
     /// The cluster's default applies to callers that no intention matches.
     pub is_enforced: bool,
+    /// The instance is no job's.
+    pub is_registered: bool,
     /// The edge ports at which its tags publish it.
     pub published: Vec<u16>,
     pub allow: Vec<IpNet>,
@@ -134,7 +136,10 @@ impl Planner<'_> {
         let is_strict = self.input.routing.mesh.policy.stage(&service.name) == MtlsStage::Strict;
         // No entry may cover all ports of a node, so such an instance's other ports are known by the virtual address.
         let has_whole_node = |one: &Instance| one.network == InstanceNetwork::Host && one.vip_port == Some(EVERY_PORT);
-        let steered = flag(self.input.config.is_routed(&service.name), PORT_ROUTED)
+        // A service with instances in the cluster is reached directly.
+        let is_outside = service.instances.iter().all(|one| one.network == InstanceNetwork::External || one.port == 0);
+        let has_gateway = is_outside && self.input.config.has_gateway(&service.name);
+        let steered = flag(has_gateway || self.input.config.is_routed(&service.name), PORT_ROUTED)
             | flag(is_strict && service.instances.iter().any(|one| has_whole_node(one)), PORT_TUNNEL);
         if let Some(vip) = be32(service.vip).filter(|_| steered != 0) {
             claims.push((range_prefix(vip, 32), Claim::with(steered | PORT_VIRTUAL | flag(is_strict, PORT_STRICT))));
@@ -186,6 +191,7 @@ impl Planner<'_> {
             let routes = instance.tags.iter().filter_map(|tag| tags::parse(tag)?.ok());
             local.published =
                 routes.filter(|route| route.port.proto == Proto::Tcp).map(|route| route.port.port).collect();
+            local.is_registered = instance.is_registered();
             local.allow.clone_from(&instance.steering.allow);
             local.is_enforced = instance.connect_port.is_some() || enforces_intentions(&instance.meta);
         }

@@ -18,7 +18,7 @@ pub(super) fn compile(input: &MeshInput<'_>, claims: &Claims) -> Option<BTreeMap
     let denying = mesh.intentions.values().filter(|intention| !intention.allow);
     let denying: BTreeSet<&str> = denying.map(|intention| intention.destination.as_str()).collect();
     let mut rules = BTreeMap::new();
-    for ((port, _), services) in claims.local() {
+    for ((port, _), mut services) in claims.local() {
         if input.rules.is_none() && services.iter().any(|service| service.is_enforced) {
             return None;
         }
@@ -29,6 +29,10 @@ pub(super) fn compile(input: &MeshInput<'_>, claims: &Claims) -> Option<BTreeMap
         for service in &services {
             service.published.iter().for_each(|at| add(RULE_PUBLISHED, [u32::from(*at), 0, 0, 0], 32, VERDICT_ALLOW));
             service.allow.iter().map(subject_of).for_each(|(range, len)| add(RULE_SOURCE, range, len, VERDICT_ALLOW));
+        }
+        // Anybody can register a service at a job's port, which must not get callers past the job's intentions.
+        if services.iter().any(|service| !service.is_registered) {
+            services.retain(|service| !service.is_registered);
         }
         let default = verdict(input, [ANY], &services);
         let may_deny = denying.contains(ANY) || services.iter().any(|service| denying.contains(service.name.as_str()));

@@ -5,7 +5,7 @@ use crate::mesh::{MeshImage, MeshInput, MeshTables, MeshWrite, PortPolicy, Servi
 use abi::mesh::{PORT_PUBLIC, RULE_PUBLISHED, RULE_RESTRICTED, RULE_SOURCE};
 use model::{ConnectRules, MeshAlloc, MeshPort, MeshScope, MtlsStage, RoutedIntention};
 
-/// Only the service `routed` has routing rules.
+/// Only the service `routed` has routing rules, and a terminating gateway names only `linked`.
 struct Config;
 
 impl ServiceConfig for Config {
@@ -15,6 +15,10 @@ impl ServiceConfig for Config {
 
     fn is_http(&self, service: &str) -> bool {
         self.is_routed(service)
+    }
+
+    fn has_gateway(&self, service: &str) -> bool {
+        service == "linked"
     }
 }
 
@@ -49,7 +53,7 @@ impl Cluster {
             identities: vec![instance.service.clone()],
             ports: vec![port(20_000, 8080, Some(instance.service.clone())), port(21_000, 9000, None)],
         };
-        if instance.network == InstanceNetwork::Bridge {
+        if instance.network == InstanceNetwork::Bridge && !instance.is_registered() {
             self.routing.mesh.allocs.insert(alloc.id, Arc::new(alloc));
         }
         let (name, vip) = (instance.service.clone(), instance.service.len() as u8);
@@ -175,6 +179,30 @@ fn a_routed_service_is_steered_on_one_node_and_without_instances() {
     assert_eq!(cluster.ways(["10.64.1.2:8080", "10.43.0.6:80"]), ["routed"; 2]);
     cluster.stop(instance("", 1, 2).alloc_id);
     assert_eq!(cluster.ways(["10.64.1.2:8080", "10.43.0.6:80"]), ["plain", "routed"]);
+}
+
+#[test]
+fn a_terminating_gateway_leaves_a_service_in_the_cluster_alone() {
+    let mut cluster = Cluster::new(&[of_service("other", MtlsStage::Accepting)]);
+    cluster.intend("*", "*", false);
+    cluster.run(Instance { network: InstanceNetwork::External, ..instance("linked", 2, 9) });
+    assert_eq!(cluster.ways(["10.43.0.6:80"]), ["routed"]);
+    cluster.run(instance("linked", 1, 2));
+    assert_eq!(cluster.image(), MeshImage::default());
+}
+
+#[test]
+fn a_service_that_is_registered_at_a_jobs_port_does_not_open_it() {
+    let mut cluster = Cluster::new(&[(MeshScope::Cluster, MtlsStage::Strict)]);
+    let (job_id, alloc_id) = (JobId::in_default(""), AllocId::from_random(77));
+    cluster.run(Instance { job_id, alloc_id, ..instance("registered", 1, 2) });
+    cluster.run(instance("web", 1, 3));
+    cluster.intend("web", "registered", false);
+    assert_eq!(cluster.verdicts([3]), [Verdict::Deny], "alone at the port, it has its own intentions");
+    cluster.run(instance("db", 1, 2));
+    cluster.intend("web", "registered", true);
+    cluster.intend("web", "db", false);
+    assert_eq!(cluster.verdicts([3]), [Verdict::Deny]);
 }
 
 #[test]

@@ -21,6 +21,14 @@ pub struct MeshTrust {
     pub is_renewed: bool,
 }
 
+impl MeshProgress {
+    /// For a process that an earlier agent has left. It may have older CAs and certificates than this one, so a rotation
+    /// has to wait until it has been asked.
+    pub fn adopted() -> Self {
+        Self { report: None, trust: Some(MeshTrust { authorities: String::new(), is_renewed: false }) }
+    }
+}
+
 /// Remembers what one session has been told.
 pub(super) struct ProgressReporter {
     mesh: watch::Receiver<MeshProgress>,
@@ -119,5 +127,7 @@ mod tests {
         assert_eq!(confirms(Some(("old", true))), None);
         assert_eq!(confirms(Some(("new", false))), Some(trusted(false)));
         assert_eq!(confirms(Some(("new", true))), Some(trusted(true)));
+        mesh.send_replace(MeshProgress::adopted());
+        assert_eq!(reporter.trusted(trusted(true), "new"), None);
     }
 }

@@ -4,6 +4,7 @@ use connect::{AllocListeners, Changes, HttpInstance, HttpService, HttpUpdate, Ou
 use mesh_config::{ChainOptions, ConfigEntries, Protocol, Target};
 use model::{ConnectionPolicy, EVERY_PORT, Instance, MtlsStage, NodeId, RoutedService, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 
 /// Remembers what one mesh process has been told.
@@ -59,11 +60,12 @@ impl HttpFeed {
             }
         }
         let previous = self.previous.replace((routing.clone(), entries.clone(), upstreams.clone()));
-        let policy = routing.mesh.policy.index;
+        let has_new_entries = previous.as_ref().is_none_or(|(_, sent, _)| sent != entries);
+        let has_new_policy = previous.is_none_or(|(sent, ..)| sent.mesh.policy.index != routing.mesh.policy.index);
         HttpUpdate {
-            entries: previous.as_ref().is_none_or(|(_, sent, _)| sent != entries).then(|| entries.clone()),
+            entries: has_new_entries.then(|| entries.clone()),
             services,
-            mesh_policy: previous.is_none_or(|(sent, ..)| sent.mesh.policy.index != policy).then_some(policy.0),
+            mesh_policy: (has_new_entries || has_new_policy).then(|| tunnels_digest(routing, entries)),
         }
     }
 
@@ -134,6 +136,15 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
         };
         (self.instances_of)(&target.service).into_iter().filter_map(convert).collect()
     }
+}
+
+/// Changes with what decides whether a connection takes a tunnel. The process then empties its pools.
+fn tunnels_digest(routing: &RoutingSnapshot, entries: &ConfigEntries) -> u64 {
+    let mut with_permissions = entries.proxied_services();
+    with_permissions.retain(|service| entries.has_permissions(service));
+    let mut hasher = DefaultHasher::new();
+    (routing.mesh.policy.index.0, with_permissions).hash(&mut hasher);
+    hasher.finish()
 }
 
 fn address(instance: &Instance) -> SocketAddr {

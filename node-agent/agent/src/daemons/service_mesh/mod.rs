@@ -103,7 +103,11 @@ impl ServiceMesh {
         let link = Link { daemon: daemon.clone(), servers: sources.servers.clone(), routing: sources.routing.clone() };
         let mesh = Self { link: Some(Arc::new(link)), ..Self::default() };
         let (members, status, progress) = (mesh.members.subscribe(), mesh.status.clone(), mesh.progress.clone());
-        tasks.spawn(Reconciler { daemon, sources, members, status, progress }.run());
+        let was_running = daemon.is_running();
+        if was_running {
+            progress.send_replace(MeshProgress::adopted());
+        }
+        tasks.spawn(Reconciler { daemon, sources, members, status, progress }.run(was_running));
         mesh
     }
 

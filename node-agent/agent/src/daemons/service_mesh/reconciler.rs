@@ -70,8 +70,8 @@ struct EntryCache {
 
 impl Reconciler {
     /// Updates the mesh for as long as the agent runs; the process itself outlives the agent.
-    pub async fn run(mut self) {
-        let (was_running, mut cache) = (self.daemon.is_running(), EntryCache::default());
+    pub async fn run(mut self, was_running: bool) {
+        let mut cache = EntryCache::default();
         if self.wait_until_needed(was_running, &mut cache).await.is_err() {
             return;
         }

@@ -44,7 +44,7 @@ impl<'a> Directory<'a> {
         }));
         let is_linked = chosen.iter().any(|backend| backend.is_gateway);
         connect::Service {
-            mode: if is_linked { Mode::Strict } else { mode(policy.stage(name).max(policy.stage(&resolved))) },
+            mode: if is_linked { Mode::Strict } else { self.mode_of(name).max(self.mode_of(&resolved)) },
             vips: self.routing.services.get(name).map(|service| service.vip).into_iter().collect(),
             instances,
             audit: policy.audits(name),
@@ -83,6 +83,12 @@ impl<'a> Directory<'a> {
     /// Whether what is known of the service follows from other services, too.
     pub fn is_derived(self, name: &str) -> bool {
         self.entries.needs_proxy(name) || !self.entries.gateways_of(name).is_empty()
+    }
+
+    /// Intentions by path need a tunnel in every mode, because the instance's node applies them.
+    fn mode_of(self, name: &str) -> Mode {
+        let least = if self.entries.has_permissions(name) { Mode::Permissive } else { Mode::Off };
+        mode(self.routing.mesh.policy.stage(name)).max(least)
     }
 
     /// The service that TCP connections end at, and its instances that the resolver selects.
@@ -151,10 +157,11 @@ impl<'a> Directory<'a> {
         instance.network == InstanceNetwork::External && !ports.any(|port| port.host_address == Some(instance.address))
     }
 
-    /// Whether the instance is only registered at its node's agent. The node has no certificate of its service.
+    /// Whether the instance is only registered at its node's agent, with the node's address or an allocation's. The node
+    /// has no certificate of its service.
     pub fn answers_as_node(self, instance: &Instance) -> bool {
         let mesh = &self.routing.mesh;
-        instance.network == InstanceNetwork::Host && mesh.is_used() && !mesh.allocs.contains_key(&instance.alloc_id)
+        instance.network != InstanceNetwork::External && mesh.is_used() && !mesh.allocs.contains_key(&instance.alloc_id)
     }
 
     fn node(self, id: NodeId) -> Option<&'a RoutedNode> {

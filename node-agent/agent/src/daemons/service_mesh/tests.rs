@@ -91,7 +91,7 @@ impl World {
 
     fn set_service(&mut self, name: &str, instances: Vec<Instance>) {
         let routing = self.routing.as_mut().unwrap();
-        for own in instances.iter().filter(|own| own.network == InstanceNetwork::Bridge) {
+        for own in instances.iter().filter(|own| own.network == InstanceNetwork::Bridge && !own.is_registered()) {
             let (id, node_id, namespace, identities) = (own.alloc_id, own.node_id, String::new(), Vec::new());
             let alloc = MeshAlloc { id, node_id, namespace, address: Some(own.address), identities, ports: Vec::new() };
             routing.mesh.allocs.insert(id, Arc::new(alloc));
@@ -222,4 +222,33 @@ fn a_service_that_is_registered_at_an_agent_answers_as_its_node() {
     let (update, _) = world.next();
     assert_eq!(update.services.entries["legacy"].as_ref().unwrap().instances[0].service, Some(node_identity(node_id)));
     assert_eq!(update.host.unwrap().targets[0].address, address("192.0.2.1:80"));
+}
+
+#[test]
+fn a_service_that_is_registered_with_an_allocations_address_answers_as_its_node() {
+    let (mut world, node_id) = (World::strict(), NodeId::from_random(1));
+    let own = Instance { node_id, address: [10, 64, 1, 5].into(), ..instance("legacy", 9) };
+    world.set_service("legacy", vec![Instance { job_id: JobId::in_default(""), ..own }]);
+    let (update, _) = world.next();
+    assert_eq!(update.services.entries["legacy"].as_ref().unwrap().instances[0].service, Some(node_identity(node_id)));
+    assert_eq!(update.host.unwrap().targets[0].address, address("10.64.1.5:80"));
+}
+
+#[test]
+fn an_intention_by_path_takes_callers_off_their_plain_connections_in_mode_off() {
+    let mut world = World::new(&[]);
+    world.set_service("api", vec![instance("api", 2)]);
+    world.write_entry(r#"{"Kind": "service-defaults", "Name": "api", "Protocol": "http"}"#);
+    let pools = world.next().0.http.mesh_policy.unwrap();
+    world.write_entry(r#"{"Kind": "service-resolver", "Name": "api"}"#);
+    let (update, _) = world.next();
+    assert_eq!(update.services.entries["api"].as_ref().unwrap().mode, Mode::Off);
+    assert_eq!(update.http.mesh_policy, Some(pools));
+    world.write_entry(
+        r#"{"Kind": "service-intentions", "Name": "api", "Sources": [
+            {"Name": "web", "Permissions": [{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}]}]}"#,
+    );
+    let (update, _) = world.next();
+    assert_eq!(update.services.entries["api"].as_ref().unwrap().mode, Mode::Permissive);
+    assert!(update.http.mesh_policy.is_some_and(|now| now != pools));
 }

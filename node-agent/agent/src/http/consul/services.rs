@@ -11,7 +11,7 @@ use axum::extract::{Extension, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bpf_loader::one_line;
-use consul_api::{AgentServiceHealth, CheckRegistration, CheckUpdate, Service, parse_status};
+use consul_api::{AgentServiceHealth, CheckRegistration, CheckUpdate, Service, ServiceRegistration, parse_status};
 use http_util::{Filter, HttpError, Offload, WAIT_MAX, parse_bool, read_body};
 use model::Health;
 use serde::Serialize;
@@ -62,6 +62,7 @@ pub(in crate::http) async fn register(
             authorize_write(&agent, caller.clone(), &subject).await?;
         }
     }
+    let warning = proxy_warning(&requests).map(|text| [(header::WARNING, text)]);
     let mut registrations = Vec::new();
     for request in requests {
         let resolved = agent.registry.resolve_address(request).await?;
@@ -74,7 +75,12 @@ pub(in crate::http) async fn register(
     for resolved in registrations {
         agent.registry.register(resolved, replace_checks).await?;
     }
-    empty_ok()
+    Ok((warning, ()).into_response())
+}
+
+fn proxy_warning(requests: &[ServiceRegistration]) -> Option<&'static str> {
+    let text = r#"299 - "Proxy is stored but has no effect: run that proxy yourself, or use `connect` in a job""#;
+    requests.iter().any(|request| !request.proxy.is_empty()).then_some(text)
 }
 
 pub(in crate::http) async fn deregister(
@@ -345,6 +351,13 @@ fn http_status(health: &AgentServiceHealth) -> StatusCode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_registration_with_a_proxy_gets_a_warning() {
+        let warns = |json: &str| proxy_warning(&[decode(json.as_bytes()).unwrap()]).is_some();
+        assert!(warns(r#"{"Name": "p", "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}}"#));
+        assert!(!warns(r#"{"Name": "web"}"#));
+    }
 
     #[test]
     fn filters_for_proxies_match_no_service() {

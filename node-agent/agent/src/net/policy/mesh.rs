@@ -26,11 +26,15 @@ struct Entries(ConfigEntries);
 
 impl ServiceConfig for Entries {
     fn is_routed(&self, service: &str) -> bool {
-        self.0.needs_proxy(service) || !self.0.gateways_of(service).is_empty()
+        self.0.needs_proxy(service)
     }
 
     fn is_http(&self, service: &str) -> bool {
         self.0.protocol(service).is_http()
+    }
+
+    fn has_gateway(&self, service: &str) -> bool {
+        !self.0.gateways_of(service).is_empty()
     }
 }
 
