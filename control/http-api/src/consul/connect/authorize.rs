@@ -29,8 +29,17 @@ pub(crate) async fn authorize(State(state): AppState, options: QueryOptions, bod
     write_json(&state, &options, catalog.index(), &decide(&catalog, &client.service_key(), &target, allows_by_default))
 }
 
-/// An intention with rules for requests denies, as nothing here sees them.
+/// In audit mode, intentions deny nothing.
 fn decide(catalog: &Catalog, source: &str, destination: &str, allows_by_default: bool) -> Authorization {
+    let verdict = by_intentions(catalog, source, destination, allows_by_default);
+    if verdict.authorized || catalog.mesh_settings().audit.of_service(destination) != Some(true) {
+        return verdict;
+    }
+    Authorization { authorized: true, reason: format!("Allowed by audit mode only. {}", verdict.reason) }
+}
+
+/// An intention with rules for requests denies, as nothing here sees them.
+fn by_intentions(catalog: &Catalog, source: &str, destination: &str, allows_by_default: bool) -> Authorization {
     let by_precedence = [(source, destination), (ANY, destination), (source, ANY), (ANY, ANY)];
     let Some(intention) = by_precedence.into_iter().find_map(|(from, to)| catalog.intention(from, to)) else {
         let reason = format!(
@@ -52,4 +61,20 @@ fn decide(catalog: &Catalog, source: &str, destination: &str, allows_by_default:
         intention.precedence(),
     );
     Authorization { authorized: intention.allow, reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{CatalogImage, MeshScope, MeshSettings, MeshState};
+    use std::sync::Arc;
+
+    #[test]
+    fn audit_mode_denies_nothing_to_its_services() {
+        let audit = [(MeshScope::Service("db".to_owned()), true)].into_iter().collect();
+        let settings = Arc::new(MeshSettings { audit, ..MeshSettings::default() });
+        let mesh = MeshState { settings, ..MeshState::default() };
+        let catalog = Catalog::from_image(CatalogImage { mesh, ..CatalogImage::default() });
+        assert_eq!(["db", "api"].map(|to| decide(&catalog, "web", to, false).authorized), [true, false]);
+    }
 }

@@ -3,7 +3,8 @@
 use catalog::Catalog;
 use mesh_config::ConfigEntries;
 use model::{GatewayKind, Job, MeshScope, MtlsMode, Scoped, Service, namespace};
-use std::collections::BTreeSet;
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Where a mode comes from. Within one scope, a later one overrides an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +50,7 @@ fn of_jobs(catalog: &Catalog, inherited: impl Fn(&MeshScope) -> MtlsMode) -> Vec
     let is_transparent = |service: &Service| service.connect.as_ref().is_some_and(|own| own.transparent.is_some());
     let transparent = catalog.connect_jobs().filter(|job| services(job).any(is_transparent));
     let namespaces: BTreeSet<&str> = transparent.map(|job| job.id.namespace()).collect();
-    let mut modes = Vec::new();
+    let mut modes = BTreeMap::new();
     for job in catalog.connect_jobs() {
         for service in services(job) {
             let scope = MeshScope::Service(namespace::key(job.id.namespace(), &service.name).into_owned());
@@ -64,24 +65,42 @@ fn of_jobs(catalog: &Catalog, inherited: impl Fn(&MeshScope) -> MtlsMode) -> Vec
                 }
                 _ => current,
             };
-            modes.extend((mode != current).then_some((scope, mode)));
+            // Of two jobs with one service, the stricter one counts.
+            modes.entry(scope).and_modify(|other: &mut MtlsMode| *other = mode.max(*other)).or_insert(mode);
         }
     }
-    // Of two jobs with one service, the stricter one counts.
-    modes.sort_by_key(|(_, mode)| *mode);
-    modes
+    modes.retain(|scope, mode| match (*mode).cmp(&inherited(scope)) {
+        Ordering::Less => !has_other_than_gateways(catalog, scope),
+        Ordering::Equal => false,
+        Ordering::Greater => true,
+    });
+    modes.into_iter().collect()
+}
+
+/// Whether some job has the service other than as an ingress gateway. A gateway of the same name must not weaken it.
+fn has_other_than_gateways(catalog: &Catalog, scope: &MeshScope) -> bool {
+    let MeshScope::Service(key) = scope else { return false };
+    let (namespace, name) = namespace::split(key);
+    let jobs = catalog.jobs().filter(|job| !job.stopped && job.id.namespace() == namespace);
+    let mut services = jobs.flat_map(|job| &job.groups).flat_map(|group| group.all_services());
+    services.any(|one| one.name == name && one.gateway.as_ref().is_none_or(|own| own.kind != GatewayKind::Ingress))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use mesh_config::Entry;
-    use model::{CatalogImage, Connect, Index, JobId, JobRecord, MeshSettings, MeshState, TaskGroup, Timestamp};
+    use model::{
+        CatalogImage, Connect, Gateway, Index, JobId, JobRecord, MeshSettings, MeshState, TaskGroup, Timestamp,
+    };
     use std::sync::Arc;
 
     fn job(namespace: &str, name: &str, connect: Connect) -> Arc<JobRecord> {
-        let services = vec![Service { connect: Some(connect), ..Service::named(name, Some("80")) }];
-        let groups = vec![TaskGroup { services, ..TaskGroup::named("main") }];
+        job_with(namespace, name, Service { connect: Some(connect), ..Service::named(name, Some("80")) })
+    }
+
+    fn job_with(namespace: &str, name: &str, service: Service) -> Arc<JobRecord> {
+        let groups = vec![TaskGroup { services: vec![service], ..TaskGroup::named("main") }];
         Arc::new(JobRecord {
             versions: vec![Arc::new(Job { id: JobId::new(namespace, name), groups, ..Job::named(name) })],
             purge: false,
@@ -117,6 +136,23 @@ mod tests {
         let strict = MeshSettings { default_mode: Some(MtlsMode::Strict), ..MeshSettings::default() };
         let modes = requested(&catalog(strict), &ConfigEntries::default());
         assert_eq!(modes.of_service("db"), Some((MtlsMode::Strict, ModeSource::Configuration)), "no job weakens it");
+    }
+
+    #[test]
+    fn an_ingress_gateway_weakens_no_other_service_of_its_name() {
+        let gateway = Gateway { kind: GatewayKind::Ingress, entry: Default::default(), proxy: Default::default() };
+        let edge =
+            job_with("default", "edge", Service { gateway: Some(Box::new(gateway)), ..Service::named("db", None) });
+        let mode = |other: Option<Arc<JobRecord>>| {
+            let jobs: Vec<_> = other.into_iter().chain([Arc::clone(&edge)]).collect();
+            let settings = Arc::new(MeshSettings { default_mode: Some(MtlsMode::Strict), ..MeshSettings::default() });
+            let mesh = MeshState { settings, ..MeshState::default() };
+            let catalog = Catalog::from_image(CatalogImage { jobs, mesh, ..CatalogImage::default() });
+            requested(&catalog, &ConfigEntries::default()).of_service("db").map(|(mode, _)| mode)
+        };
+        assert_eq!(mode(None), Some(MtlsMode::Permissive));
+        assert_eq!(mode(Some(job("default", "db", Connect::default()))), Some(MtlsMode::Strict));
+        assert_eq!(mode(Some(job_with("default", "db", Service::named("db", None)))), Some(MtlsMode::Strict));
     }
 
     #[test]
