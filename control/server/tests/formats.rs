@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 use support::{FakeAgent, config, enrol, eventually, get, node, put, raw, running, token};
 use wire::session::{AgentMessage, ServerMessage};
 
-/// The first fixtures that contain a linked region, and the records of level 7.
+/// The first fixtures that contain a linked region, the records of level 7, and the service mesh's state.
 const LEVEL_WITH_REGIONS: u32 = 6;
 const LEVEL_WITH_TRANSACTIONS: u32 = 7;
+const LEVEL_WITH_MESH: u32 = 11;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 /// A server keeps its address, so the fixtures use one that nothing else has.
@@ -84,6 +85,7 @@ async fn live(server: &Server, dir: &Path) {
         assert_eq!(raw(server, "PUT", path, b"10").await, (200, b"true".to_vec()), "{path}");
     }
     share_cluster(server).await;
+    configure_mesh(server).await;
     register_at_node(server, &session).await;
     // Snapshots are restored in chunks.
     let (_, snapshot) = raw(server, "GET", "/v1/operator/snapshot", b"").await;
@@ -123,6 +125,28 @@ async fn share_cluster(server: &Server) {
         ("/v1/operator/keyring/rotate", json!({})),
     ];
     put_all(server, request).await;
+}
+
+/// Modes with their rollout, config entries, and an intention with permissions.
+async fn configure_mesh(server: &Server) {
+    let subsets = json!({ "v1": { "Filter": "Service.Meta.version == v1" }, "v2": {} });
+    let splits = json!([{ "Weight": 90, "ServiceSubset": "v1" }, { "Weight": 10, "ServiceSubset": "v2" }]);
+    let source = json!({ "Name": "worker", "Permissions": [{ "Action": "deny", "HTTP": { "PathPrefix": "/admin" } }] });
+    let request = [
+        ("/v1/mesh/mtls/mode", json!({ "Mode": "permissive" })),
+        ("/v1/mesh/mtls/mode", json!({ "Scope": { "Namespace": "dev" }, "Mode": "off" })),
+        ("/v1/mesh/mtls/audit", json!({ "Scope": { "Service": "api" }, "Audit": "on" })),
+        ("/v1/mesh/mtls/revocation", json!({ "ClosesRevoked": true })),
+        ("/v1/config", json!({ "Kind": "service-defaults", "Name": "api", "Protocol": "http" })),
+        ("/v1/config", json!({ "Kind": "service-resolver", "Name": "api", "Subsets": subsets })),
+        ("/v1/config", json!({ "Kind": "service-splitter", "Name": "api", "Splits": splits })),
+        ("/v1/config", json!({ "Kind": "service-intentions", "Name": "api", "Sources": [source] })),
+    ];
+    put_all(server, request).await;
+    eventually("the mode is in effect", || async {
+        (get(server, "/v1/mesh/mtls").await.json()["Modes"][0]["Stage"] == "permissive").then_some(())
+    })
+    .await;
 }
 
 /// Registers a service as a program does at its node's agent.
@@ -174,6 +198,21 @@ async fn assert_lived(server: &Server, level: u32) {
     if level >= LEVEL_WITH_TRANSACTIONS {
         assert_eq!(read("/v1/kv/app/step").await[0]["Value"], "MTA=");
     }
+    if level >= LEVEL_WITH_MESH {
+        assert_mesh(server).await;
+    }
+}
+
+async fn assert_mesh(server: &Server) {
+    let read = async |path: &str| get(server, path).await.json();
+    let status = read("/v1/mesh/mtls").await;
+    let modes = [&status["Modes"][0], &status["Modes"][1]].map(|one| [&one["Mode"], &one["Stage"]]);
+    assert_eq!(modes, [["permissive"; 2], ["off"; 2]], "{status}");
+    assert!(status["Audit"][0]["Audit"] == true && status["ClosesRevoked"] == true, "{status}");
+    let chain = read("/v1/discovery-chain/api").await;
+    assert_eq!(chain["Chain"]["Nodes"]["splitter:api.default"]["Splits"][0]["Weight"], 90, "{chain}");
+    let intentions = read("/v1/config/service-intentions/api").await;
+    assert_eq!(intentions["Sources"][0]["Permissions"][0]["HTTP"]["PathPrefix"], "/admin", "{intentions}");
 }
 
 async fn assert_shared(server: &Server) {

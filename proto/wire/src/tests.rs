@@ -253,3 +253,11 @@ fn fixtures_of_every_level_survive_reencoding() {
         assert!(again == stored, "{name} changed when it was encoded again");
     }
 }
+
+#[test]
+fn the_snapshot_of_level_11_has_the_state_of_the_service_mesh() {
+    let stored = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/snapshot-11.bin"));
+    let image = snapshot::decode(&stored.expect("is there")).expect("decodes");
+    assert!(!image.mesh.settings.modes.is_empty() && image.mesh.rollout.is_active() && !image.mesh.entries.is_empty());
+    assert!(image.intentions.iter().any(|intention| intention.permissions().is_some()));
+}

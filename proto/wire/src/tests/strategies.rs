@@ -699,14 +699,7 @@ fn command() -> impl Strategy<Value = Command> {
         }),
         any::<u64>().prop_map(|number| Command::ChangeMesh(mesh::change(number))),
         any::<u64>().prop_map(|number| {
-            let details = service::connect::IntentionDetails {
-                id: ids::IntentionId::from_random(number.into()),
-                meta: BTreeMap::new(),
-                permissions: r#"[{"Action":"allow"}]"#.to_owned(),
-                created_at: Timestamp(number),
-                updated_at: Timestamp(number),
-            };
-            let intention = Intention { details: Some(details), ..intention(number) };
+            let intention = intention_with_permissions(number);
             Command::ChangeConfig(mesh::config_change(number, IntentionChange::Set(intention)))
         }),
         (any::<u64>(), 0..3u8).prop_map(|(number, kind)| {
@@ -1008,6 +1001,17 @@ fn intention(number: u64) -> Intention {
         created_at_index: Index(number),
         modified_at_index: Index(number),
     }
+}
+
+fn intention_with_permissions(number: u64) -> Intention {
+    let details = service::connect::IntentionDetails {
+        id: ids::IntentionId::from_random(number.into()),
+        meta: BTreeMap::new(),
+        permissions: r#"[{"Action":"allow"}]"#.to_owned(),
+        created_at: Timestamp(number),
+        updated_at: Timestamp(number),
+    };
+    Intention { details: Some(details), ..intention(number) }
 }
 
 fn link(number: u64) -> RegionLink {
@@ -1350,7 +1354,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             },
             namespaces: (0..numbers.0 % 3).map(namespace).collect(),
             quotas: (0..numbers.0 % 3).map(quota).collect(),
-            intentions: (0..numbers.2 % 3).map(intention).collect(),
+            intentions: (0..numbers.2 % 3).map(intention).chain([intention_with_permissions(3)]).collect(),
             mesh: mesh::state(numbers.2),
             links: (0..numbers.2 % 3).map(link).collect(),
             queries: (0..numbers.2 % 3).map(query).map(Arc::new).collect(),
@@ -1637,7 +1641,9 @@ pub(super) fn sampled_commands() -> BTreeMap<String, Vec<u8>> {
 }
 
 pub(super) fn sampled_image() -> Vec<u8> {
-    let samples = samples(image(), 200).map(|image| crate::snapshot::encode(&image));
+    let samples = samples(image(), 200)
+        .filter(|image| !image.mesh.entries.is_empty())
+        .map(|image| crate::snapshot::encode(&image));
     nearest_to(8000, samples.collect()).expect("there are samples")
 }
 
