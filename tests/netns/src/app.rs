@@ -1,7 +1,8 @@
 //! Jobs that run `lab-app`: HTTP services that call each other by name.
 
+use crate::cluster::START_TIMEOUT;
 use crate::instances::wait_for_backends;
-use crate::{Cluster, ClusterOptions, Machine, artifacts};
+use crate::{Cluster, ClusterOptions, Machine, artifacts, wait_for};
 use anyhow::{Context, Result};
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -45,19 +46,32 @@ pub fn volume_settings() -> Result<String> {
 
 /// Starts one server, and nodes that can run the application.
 pub fn start_cluster(purpose: &str, nodes: usize) -> Result<Cluster> {
+    let mut cluster = start_without_agents(purpose, nodes)?;
+    cluster.start_agents()?;
+    Ok(cluster)
+}
+
+/// As [`start_cluster`], for a caller that starts the agents itself.
+pub fn start_without_agents(purpose: &str, nodes: usize) -> Result<Cluster> {
     let mut cluster = Cluster::create(purpose, ClusterOptions { servers: 1, nodes })?;
     let settings = cluster.lab.dir().join("volume.hcl");
     std::fs::write(&settings, volume_settings()?)?;
     cluster.agent_flags = vec!["--config".to_owned(), settings.display().to_string()];
     cluster.stop_captures();
     cluster.start_servers()?;
-    cluster.start_agents()?;
     Ok(cluster)
 }
 
 /// Submits one job with a group for each of these.
 pub fn submit_together(cluster: &Cluster, job: &str, apps: &[App<'_>]) -> Result<()> {
     cluster.meshctl(&["job", "run", "-detach", &write_job(cluster, job, apps)?]).map(drop)
+}
+
+/// Submits a job file with this text.
+pub fn submit_text(cluster: &Cluster, job: &str, text: &str) -> Result<()> {
+    let file = cluster.lab.dir().join(format!("{job}.nomad.hcl"));
+    std::fs::write(&file, text)?;
+    cluster.meshctl(&["job", "run", "-detach", &file.display().to_string()]).map(drop)
 }
 
 fn write_job(cluster: &Cluster, job: &str, apps: &[App<'_>]) -> Result<String> {
@@ -78,6 +92,17 @@ pub fn instances(cluster: &Cluster, service: &str) -> Result<Vec<Instance>> {
         Some(Instance { alloc_id: alloc_id.to_owned(), address, network })
     };
     found.iter().map(|found| instance(found).with_context(|| format!("unexpected instance: {found}"))).collect()
+}
+
+/// Waits until a service in network mode `bridge` has an instance, and returns it.
+pub fn instance(cluster: &Cluster, service: &str) -> Result<Instance> {
+    wait_for(&format!("an instance of {service}"), START_TIMEOUT, || Ok(instances(cluster, service)?.pop()))
+}
+
+/// The host port of an allocation's first port.
+pub fn host_port(cluster: &Cluster, alloc_id: &str) -> Result<u16> {
+    let alloc = crate::mesh::api(cluster, &format!("/v1/allocation/{alloc_id}"))?;
+    Ok(alloc["AllocatedResources"]["Shared"]["Ports"][0]["Value"].as_u64().context("no host port")?.try_into()?)
 }
 
 /// Port 80 of a service's virtual address.

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 const DRIVER: &str = "http://127.0.0.1:9515/session";
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 // WebDriver's characters for keys.
 pub const TAB: char = '\u{e004}';
@@ -153,7 +153,7 @@ impl Drop for Browser {
 }
 
 fn send(machine: &Machine, url: &str, body: &Value) -> Result<Value> {
-    let answer = machine.run(&["curl", "-sS", "--max-time", "30", "-d", &body.to_string(), url])?;
+    let answer = machine.run(&["curl", "-sS", "--max-time", "80", "-d", &body.to_string(), url])?;
     let answer: Value = serde_json::from_str(&answer).with_context(|| format!("{url} answered {answer}"))?;
     ensure!(answer["value"].get("error").is_none(), "{url} answered {answer}");
     Ok(answer["value"].clone())

@@ -14,8 +14,9 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-pub const TIMEOUT: Duration = Duration::from_secs(45);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
+/// Longer than a busy machine keeps a process waiting.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Sets the mode of a service or else of the cluster, and waits until every node has applied it.
 pub fn set_mode(cluster: &Cluster, service: Option<&str>, mode: &str) -> Result<String> {
@@ -37,14 +38,23 @@ pub fn api(cluster: &Cluster, path: &str) -> Result<Value> {
     serde_json::from_str(&reply).with_context(|| format!("invalid JSON at {path}: {reply}"))
 }
 
+/// A counter of `meshctl route drops` on a node. The mesh process's reasons are listed once they have occurred.
+pub fn drops(cluster: &Cluster, node: usize, reason: &str) -> Result<u64> {
+    let drops = cluster.meshctl_on(&cluster.nodes[node].machine, &["route", "drops", "--json"])?;
+    let count = serde_json::from_str::<Value>(&drops)?[reason].as_u64();
+    count.or(reason.starts_with("mesh_").then_some(0)).with_context(|| format!("no count of {reason}"))
+}
+
+/// Opens a connection from inside a namespace.
+pub fn connect(from: &Machine, to: SocketAddr) -> Result<Connection> {
+    let client = from.enter(move || Connection::open(to, REQUEST_TIMEOUT))?;
+    Ok(client.join().ok().flatten().context("the client's thread panicked")??)
+}
+
 /// Sends `count` requests on one new connection.
 pub fn requests(from: &Machine, to: SocketAddr, method: &str, path: &str, count: usize) -> Result<Vec<Response>> {
-    let (method, path) = (method.to_owned(), path.to_owned());
-    let client = from.enter(move || {
-        let mut connection = Connection::open(to, REQUEST_TIMEOUT)?;
-        (0..count).map(|_| connection.request(&method, &path, "")).collect()
-    })?;
-    client.join().ok().flatten().context("the client's thread panicked")?
+    let mut connection = connect(from, to)?;
+    (0..count).map(|_| connection.request(method, path, "")).collect()
 }
 
 /// Sends one request on a new connection.

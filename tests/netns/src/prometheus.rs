@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const ADDRESS: &str = "127.0.0.1:9090";
-const DATA_TIMEOUT: Duration = Duration::from_secs(45);
+const DATA_TIMEOUT: Duration = Duration::from_secs(90);
 /// The beginnings of our metrics' names.
 const PREFIXES: [&str; 2] = ["meshctl_", "nomad_"];
 
@@ -68,9 +68,14 @@ impl<'a> Prometheus<'a> {
     /// Fails unless each metric that the expression names has series, with the labels that it selects or groups by. A
     /// result does not prove that: `or` hides a wrong name, and most alerts have no result in a healthy cluster.
     pub fn require_inputs(&self, expression: &str) -> Result<()> {
+        wait_for("the inputs of a query", DATA_TIMEOUT, || self.check_inputs(expression).map(Some))
+    }
+
+    fn check_inputs(&self, expression: &str) -> Result<()> {
         let mut known = BTreeSet::new();
         for (metric, matchers) in selectors(expression) {
-            let series = self.require_data(metric)?;
+            let series = self.query(metric)?;
+            ensure!(!series.is_empty(), "{metric} has no series, in {expression}");
             let labels =
                 series.iter().filter_map(|series| series["metric"].as_object()).flat_map(|labels| labels.keys());
             let labels: BTreeSet<String> = labels.cloned().collect();

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 const CLIENTS: u32 = 40;
 const REQUEST_LIMIT: Duration = Duration::from_secs(3);
+const PATIENT_LIMIT: Duration = Duration::from_secs(15);
 
 /// Traffic that runs until [`Load::stop`].
 pub struct Load {
@@ -45,6 +46,15 @@ impl Load {
 
     /// As [`Load::start`], with at most `clients` requests under way at a time.
     pub fn of_clients(clients: u32, machine: &Machine, target: SocketAddr, rate: u32) -> Result<Load> {
+        Self::with_limit(REQUEST_LIMIT, clients, machine, target, rate)
+    }
+
+    /// As [`Load::of_clients`], for tests of whether requests fail, and not of how long a busy machine delays them.
+    pub fn patient(clients: u32, machine: &Machine, target: SocketAddr, rate: u32) -> Result<Load> {
+        Self::with_limit(PATIENT_LIMIT, clients, machine, target, rate)
+    }
+
+    fn with_limit(limit: Duration, clients: u32, machine: &Machine, target: SocketAddr, rate: u32) -> Result<Load> {
         let stop = Arc::new(AtomicBool::new(false));
         let counts = Arc::new(Mutex::new(Counts { last_success: Some(Instant::now()), ..Counts::default() }));
         let pause = Duration::from_secs(1) * clients / rate;
@@ -52,7 +62,7 @@ impl Load {
         for number in 0..clients {
             let (stop, counts) = (Arc::clone(&stop), Arc::clone(&counts));
             let first = pause * number / clients;
-            let worker = Worker { target, pause, kept: number < clients / 2, stop, counts };
+            let worker = Worker { target, limit, pause, kept: number < clients / 2, stop, counts };
             threads.push(machine.enter(move || worker.run(first))?);
         }
         Ok(Load { stop, threads, counts })
@@ -115,6 +125,7 @@ impl Counts {
 
 struct Worker {
     target: SocketAddr,
+    limit: Duration,
     pause: Duration,
     kept: bool,
     stop: Arc<AtomicBool>,
@@ -153,7 +164,7 @@ impl Worker {
     fn exchange(&self, connection: &mut Option<Connection>) -> Result<()> {
         let connection = match connection {
             Some(connection) => connection,
-            None => connection.insert(Connection::open(self.target, REQUEST_LIMIT)?),
+            None => connection.insert(Connection::open(self.target, self.limit)?),
         };
         let response = connection.get("/")?;
         anyhow::ensure!(response.status == 200, "status {}", response.status);

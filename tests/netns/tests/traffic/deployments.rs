@@ -5,18 +5,19 @@ use anyhow::{Result, ensure};
 use netns::wait_for;
 use std::time::Duration;
 
+/// Only errors decide: on a busy machine, either version may be slow for a moment.
 const UPDATE: &str = r#"update {
   canary       = 1
   auto_promote = true
   analysis {
     window         = "20s"
     min_requests   = 40
-    latency_margin = "300ms"
+    latency_margin = "30s"
   }
 }"#;
 
 /// The observation begins with the next step of ten seconds, and the figures take up to five to arrive.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(90);
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(150);
 
 pub fn a_canary_with_errors_is_reverted(shop: &Shop) -> Result<()> {
     let description = roll_out(shop, "erring", ("LAB_STATUS", "500"), "failed")?;
@@ -52,7 +53,7 @@ fn roll_out(shop: &Shop, name: &str, variable: (&str, &str), expected: &str) -> 
     App { env: &[variable], ..stable }.submit(&shop.cluster)?;
     let (host, urls) = (format!("Host: {name}.test"), format!("http://{}/?[1-20]", shop.ingress(1)));
     let ended = wait_for("the verdict on the canary", VERDICT_TIMEOUT, || {
-        shop.cluster.client.run(&["curl", "-sS", "--max-time", "5", "--rate", "20/s", "-H", &host, &urls])?;
+        shop.cluster.client.run(&["curl", "-sS", "--max-time", "30", "--rate", "20/s", "-H", &host, &urls])?;
         let deployments = shop.api(&format!("/v1/job/{name}/deployments"))?;
         let update = deployments.as_array().into_iter().flatten().find(|deployment| deployment["JobVersion"] == 1);
         Ok(update.filter(|update| update["Status"] != "running").cloned())

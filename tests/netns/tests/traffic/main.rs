@@ -20,13 +20,17 @@ use shop::Shop;
 
 type Scenario = netns::scenarios::Scenario<Shop>;
 
+/// A packet's trace and a tap of flows load kernel programs. Until the verifier is done, the node applies no routing and
+/// serves no metrics, which takes long beside all other scenarios. So this runs before them, and [`LAST`] after them.
+const FIRST: &[Scenario] = &[("route: a node's kernel", route::reads_a_nodes_kernel)];
+
+const LAST: &[Scenario] = &[("route: tap of failed connections", route::follows_failed_connections)];
+
 /// These only look at the shop.
 const WHILE_HEALTHY: &[Scenario] = &[
     ("route: routes and top", route::shows_routes_and_rates_of_all_nodes),
-    ("route: a node's kernel", route::reads_a_nodes_kernel),
     ("route: trace and tap", route::explains_and_follows_requests),
     ("monitoring: promtool on metrics", monitoring::promtool_accepts_all_metrics),
-    ("monitoring: alert rules", monitoring::alerts_fire_when_they_should),
     ("web interface of a healthy shop", web::shows_who_calls_whom),
 ];
 
@@ -37,12 +41,13 @@ const ONCE_BROKEN: &[Scenario] = &[
     ("web interface of a broken shop", web::finds_the_failing_edge_and_its_cause),
 ];
 
-/// These run beside the others, and leave the shop's jobs and routes alone.
+/// These run beside the others, and leave the shop's jobs and routes alone. No two scenarios may share a job's name.
 const WITH_OWN_JOBS: &[Scenario] = &[
     ("callers in the host network", callers::jobs_and_processes_of_the_node_are_counted_exactly),
     ("canary with errors", deployments::a_canary_with_errors_is_reverted),
     ("canary without errors", deployments::a_good_canary_is_promoted),
     ("monitoring: Prometheus", monitoring::dashboards_and_rules_find_their_data),
+    ("monitoring: alert rules", monitoring::alerts_fire_when_they_should),
     ("logs: sink", task_logs::a_short_task_reaches_a_sink_that_was_absent),
     ("logs: job logs", task_logs::job_logs_follows_old_and_new_allocations),
 ];
@@ -50,16 +55,19 @@ const WITH_OWN_JOBS: &[Scenario] = &[
 #[test]
 fn traffic_and_failures_are_visible_from_anywhere() -> Result<()> {
     let mut shop = Shop::open()?;
-    let failures = std::thread::scope(|scope| {
+    let mut failures = run(&shop, FIRST);
+    std::thread::scope(|scope| {
         let others = scope.spawn(|| run(&shop, WITH_OWN_JOBS));
-        let mut failures = run(&shop, WHILE_HEALTHY);
-        match netns::app::crash(&shop.cluster, "payments") {
+        failures.extend(run(&shop, WHILE_HEALTHY));
+        let crashed = netns::app::crash(&shop.cluster, "payments");
+        shop.broken.get_or_init(|| ());
+        match crashed {
             Ok(()) => failures.extend(run(&shop, ONCE_BROKEN)),
             Err(error) => failures.push(format!("failed to break payments: {error:#}")),
         }
         failures.extend(others.join().expect("`run` catches panics"));
-        failures
     });
+    failures.extend(run(&shop, LAST));
     ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
     shop.cluster.lab.passed();
     Ok(())

@@ -1,18 +1,15 @@
 //! The files in deploy/prometheus and deploy/grafana, with a real Prometheus that scrapes the shop's cluster.
 
-use crate::shop::{Shop, TIMEOUT};
+use crate::shop::{App, Shop, TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use netns::prometheus::Prometheus;
-use netns::{Cluster, Machine, artifacts, run, wait_for};
+use netns::{Cluster, Machine, app, artifacts, mesh, run, wait_for};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 const CERTIFICATE: &str = "api.pem";
-/// Until `payments` is broken, and Prometheus has seen that.
-const BREAKAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Settings with which servers and agents serve their metrics to other machines.
 pub fn tls_settings(cluster: &Cluster) -> Result<String> {
@@ -38,7 +35,8 @@ pub fn agent_settings(cluster: &Cluster) -> Result<String> {
 }
 
 pub fn alerts_fire_when_they_should(_: &Shop) -> Result<()> {
-    run(Command::new("promtool").args(["test", "rules"]).arg(deploy("prometheus/alerts_test.yml")))?;
+    // It has no deadline, unlike the scenarios beside it.
+    run(Command::new("nice").args(["promtool", "test", "rules"]).arg(deploy("prometheus/alerts_test.yml")))?;
     let cases = fs::read_to_string(deploy("prometheus/alerts_test.yml"))?;
     for line in fs::read_to_string(deploy("prometheus/alerts.yml"))?.lines() {
         let alert = line.trim().strip_prefix("- alert: ");
@@ -70,9 +68,11 @@ pub fn dashboards_and_rules_find_their_data(shop: &Shop) -> Result<()> {
         ensure!(up.len() == 3, "{}", prometheus.get("targets")?);
         Ok(Some(()))
     })?;
+    provoke_a_refusal(shop, &prometheus)?;
+    shop.broken.wait();
     for alert in ["MeshctlServiceUnreachable", "MeshctlJobUnhealthy"] {
         let query = format!("ALERTS{{alertname=\"{alert}\"}}");
-        wait_for(&format!("{alert} about payments"), BREAKAGE_TIMEOUT, || {
+        wait_for(&format!("{alert} about payments"), TIMEOUT, || {
             let alerts = prometheus.query(&query)?;
             Ok(alerts.iter().any(|alert| alert["metric"].to_string().contains("\"payments\"")).then_some(()))
         })?;
@@ -88,15 +88,22 @@ pub fn dashboards_and_rules_find_their_data(shop: &Shop) -> Result<()> {
     for rule in rules {
         ensure!(rule["health"] != "err", "{rule}");
         let query = rule["query"].as_str().context("a rule without a query")?;
-        // This metric has a series for each reason that has occurred, and the shop refuses nobody.
-        if query.contains("meshctl_service_refusals_total") {
-            continue;
-        }
         // `up` is Prometheus's own.
         let inputs = query.strip_suffix(" == 0").filter(|query| query.starts_with("up{"));
         inputs.map_or_else(|| prometheus.require_inputs(query), |up| prometheus.require_data(up).map(drop))?;
     }
     Ok(())
+}
+
+/// The metric has a series only for reasons that have occurred.
+fn provoke_a_refusal(shop: &Shop, prometheus: &Prometheus<'_>) -> Result<()> {
+    let apps = [App { meta: &[("mesh.intentions", "enforce")], ..App::named("safe") }, App::named("stranger")];
+    shop.meshctl(&["intention", "create", "-deny", "stranger", "safe"])?;
+    app::submit_together(&shop.cluster, "refusal", &apps)?;
+    apps.iter().try_for_each(|app| app.wait_until_routed(&shop.cluster))?;
+    let (stranger, safe) = (app::instance(&shop.cluster, "stranger")?.network, app::vip(&shop.cluster, "safe")?);
+    wait_for("a connection to be denied", TIMEOUT, || Ok(mesh::connect(&stranger, safe).err().map(drop)))?;
+    prometheus.require_data(r#"meshctl_service_refusals_total{service="safe",reason="denied"} > 0"#).map(drop)
 }
 
 fn deploy(path: &str) -> PathBuf {

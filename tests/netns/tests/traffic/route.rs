@@ -30,10 +30,11 @@ fn has_requests(sample: &str) -> bool {
 
 pub fn shows_routes_and_rates_of_all_nodes(shop: &Shop) -> Result<()> {
     wait_for_output(shop, "top -count 1 -json storefront", has_requests)?;
-    let report: Value = serde_json::from_str(&route(shop, "-json storefront.service.consul")?)?;
-    let http = &report["Routes"][0];
-    ensure!(http["Name"] == "/" && http["Active"] == 2 && http["Traffic"]["P50Ms"].is_f64(), "{report:#}");
-    ensure!(report["LaggingNodes"] == Value::Array(Vec::new()), "{report:#}");
+    wait_for_output(shop, "-json storefront.service.consul", |text| {
+        let report: Value = serde_json::from_str(text).unwrap_or_default();
+        let (http, is_current) = (&report["Routes"][0], report["LaggingNodes"] == Value::Array(Vec::new()));
+        http["Name"] == "/" && http["Active"] == 2 && http["Traffic"]["P50Ms"].is_f64() && is_current
+    })?;
     wait_for_output(shop, "orders.cluster", |text| text.lines().any(|line| line.starts_with("  storefront  ")))?;
     let node = &shop.cluster.nodes[0].name;
     wait_for_output(shop, &format!("top -node {node} -count 1 -json storefront"), has_requests).map(drop)
@@ -71,10 +72,14 @@ pub fn explains_and_follows_requests(shop: &Shop) -> Result<()> {
             "{trace}"
         );
     }
-    let lines = json_lines(&route(shop, "tap -json -limit 3 -duration 20s -status 2xx storefront")?)?;
     let is_served = |line: &&Value| line["Node"] == **node && line["Status"] == 200 && line["Instance"].is_string();
-    ensure!(lines[0]["Message"] == "following 2 nodes" && lines.iter().filter(is_served).count() == 3, "{lines:#?}");
-    Ok(())
+    // A node may be without a session for a moment.
+    wait_for("a tap on both nodes", TIMEOUT, || {
+        let lines = json_lines(&route(shop, "tap -json -limit 3 -duration 20s -status 2xx storefront")?)?;
+        let has_both = lines.first().is_some_and(|line| line["Message"] == "following 2 nodes");
+        ensure!(has_both && lines.iter().filter(is_served).count() == 3, "{lines:#?}");
+        Ok(Some(()))
+    })
 }
 
 pub fn shows_the_failing_edge_and_its_cause(shop: &Shop) -> Result<()> {
@@ -85,11 +90,11 @@ pub fn shows_the_failing_edge_and_its_cause(shop: &Shop) -> Result<()> {
     wait_for_output(shop, "", |text| {
         has_edge(text, "orders -> payments ", "task `app` exited with code 3")
             && has_edge(text, "storefront -> orders ", "calls to `payments` fail")
-    })?;
-    let tap = route(shop, "tap -failed -limit 1 -duration 20s payments.cluster")?;
-    ensure!(
-        tap.contains("  orders (") && tap.trim_end().ends_with("failed: connect_refused"),
-        "the tap printed {tap:?}"
-    );
-    Ok(())
+    })
+    .map(drop)
+}
+
+pub fn follows_failed_connections(shop: &Shop) -> Result<()> {
+    let is_refused = |tap: &str| tap.contains("  orders (") && tap.trim_end().ends_with("failed: connect_refused");
+    wait_for_output(shop, "tap -failed -limit 1 -duration 20s payments.cluster", is_refused).map(drop)
 }

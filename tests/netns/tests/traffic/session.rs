@@ -46,9 +46,8 @@ impl Session {
 
     /// Waits for an element, and gives it the focus and a click.
     pub fn select(&self, selector: &str) -> Result<()> {
-        self.text_of(selector)?;
         let element = format!("document.querySelector({})", json!(selector));
-        self.browser.evaluate(&format!("({element}.focus(), {element}.click())")).map(drop)
+        self.browser.wait_until(&format!("((one) => (one?.focus(), one?.click(), Boolean(one)))({element})"))
     }
 }
 

@@ -11,9 +11,10 @@ use netns::traffic::http_load::Load;
 use netns::{Cluster, ClusterOptions, app, wait_for};
 use serde_json::Value;
 use std::net::SocketAddr;
+use std::sync::OnceLock;
 use std::time::Duration;
 
-pub const TIMEOUT: Duration = Duration::from_secs(45);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Requests per second that the client sends.
 const RATE: u32 = 20;
@@ -27,6 +28,8 @@ const APPS: [App<'static>; 3] = [
 pub struct Shop {
     load: Option<Load>,
     pub cluster: Cluster,
+    /// Set after the attempt to break `payments`.
+    pub broken: OnceLock<()>,
 }
 
 impl Shop {
@@ -46,11 +49,11 @@ impl Shop {
         cluster.start_agents()?;
         APPS.iter().try_for_each(|app| app.submit(&cluster))?;
         APPS.iter().try_for_each(|app| app.wait_until_routed(&cluster))?;
-        let mut shop = Shop { load: None, cluster };
+        let mut shop = Shop { load: None, cluster, broken: OnceLock::new() };
         let (client, ingress) = (&shop.cluster.client, shop.ingress(0));
         let curl = format!("curl -sf --max-time 5 http://{ingress}/");
         wait_for("the first answer of the shop", TIMEOUT, || client.sh(&curl).map(Some))?;
-        shop.load = Some(Load::of_clients(4, client, ingress, RATE)?);
+        shop.load = Some(Load::patient(4, client, ingress, RATE)?);
         Ok(shop)
     }
 

@@ -21,9 +21,9 @@ pub fn a_short_task_reaches_a_sink_that_was_absent(shop: &Shop) -> Result<()> {
     submit(shop, "brief", "batch", 1, "echo first; echo oops >&2; printf last")?;
     let (mut received, mut buffer) = (Vec::new(), [0; 8192]);
     wait_for("the lines of the job `brief`", TIMEOUT, || {
-        while let Ok(count) = socket.recv(&mut buffer) {
-            received.push(String::from_utf8_lossy(&buffer[..count]).into_owned());
-        }
+        // A broken shop logs without a pause.
+        let next = || socket.recv(&mut buffer).ok().map(|count| String::from_utf8_lossy(&buffer[..count]).into_owned());
+        received.extend(std::iter::from_fn(next).take(100));
         let has = |job: &str, end: &str| {
             let labels = format!("namespace=\"default\" job=\"{job}\" group=\"{job}\" task=\"app\" alloc_id=");
             received.iter().any(|message| message.contains(&labels) && message.ends_with(end))

@@ -47,8 +47,11 @@ fn look_at_the_map(session: &Session) -> Result<()> {
     session.browser.click("Focus")?;
     session.find("h1", "orders")?;
     session.text_of(&edge("service:storefront", "service:orders"))?;
-    let nodes = session.texts(".map-node b")?;
-    ensure!(nodes == ["storefront", "orders", "payments"], "the map of orders has {nodes:?}");
+    wait_for("the map of orders", TIMEOUT, || {
+        let nodes = session.texts(".map-node b")?;
+        ensure!(nodes == ["storefront", "orders", "payments"], "it has {nodes:?}");
+        Ok(Some(()))
+    })?;
     session.select("[data-node='service:orders']")?;
     session.browser.press(TAB)?;
     session.browser.press(ENTER)?;
@@ -107,8 +110,11 @@ pub fn finds_the_failing_edge_and_its_cause(shop: &Shop) -> Result<()> {
     session.browser.click("Job payments")?;
     session.find(".causes", "task app exited with code 3")?;
     session.find(".causes pre", "fatal: failed to open <ledger.db>: checksum mismatch")?;
-    let header = session.text_of(".page-header")?;
-    ensure!(header.contains("Failed") || header.contains("Degraded"), "the job's header is {header:?}");
+    wait_for("the job's state", TIMEOUT, || {
+        let header = session.text_of(".page-header")?;
+        ensure!(header.contains("Failed") || header.contains("Degraded"), "the job's header is {header:?}");
+        Ok(Some(()))
+    })?;
 
     session.visit("")?;
     session.find("table[aria-label='Jobs that need attention'] tr", "exited with code 3")?;
