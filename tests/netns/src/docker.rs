@@ -1,7 +1,8 @@
 //! A container engine for a lab: dockerd on its own socket, with one small image. It ends when its value is
 //! dropped, or at the latest with this process, and leaves nothing behind.
 
-use crate::{run, wait_for};
+use crate::cluster::START_TIMEOUT;
+use crate::{Machine, run, wait_for};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -10,7 +11,6 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 /// An image with Debian's static busybox under a few of its names.
 pub const IMAGE: &str = "localhost/lab:1";
@@ -30,17 +30,26 @@ pub struct Engine {
 impl Engine {
     /// Must be called from the main thread: the parent-death signal is tied to the thread that starts a process.
     pub fn start() -> Result<Engine> {
-        let dir = std::env::temp_dir().join(format!("meshctl-engine-{}", std::process::id()));
+        Self::spawn("", &["dockerd", "--iptables=false", "--bridge=none"])
+    }
+
+    /// As [`Engine::start`], inside a machine, where it sets up its default network and its firewall rules.
+    pub fn start_on(machine: &Machine) -> Result<Engine> {
+        Self::spawn(machine.name(), &["nsenter", &format!("--net={}", machine.path().display()), "dockerd"])
+    }
+
+    fn spawn(name: &str, dockerd: &[&str]) -> Result<Engine> {
+        let dir = std::env::temp_dir().join(format!("meshctl-engine-{}{name}", std::process::id()));
         fs::create_dir_all(&dir)?;
         let at = |name: &str| dir.join(name).display().to_string();
         let socket = format!("unix://{}", at("sock"));
         let options = ["--data-root", &at("data"), "--exec-root", &at("exec"), "-p", &at("pid"), "-H", &socket];
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "TERM", "sh", "-c", WATCHDOG, "sh"]).arg(&dir).arg("dockerd").args(options);
-        command.args(["--iptables=false", "--bridge=none"]).stdin(Stdio::null()).stdout(Stdio::null());
+        command.args(["--pdeathsig", "TERM", "sh", "-c", WATCHDOG, "sh"]).arg(&dir).args(dockerd).args(options);
+        command.stdin(Stdio::null()).stdout(Stdio::null());
         let engine =
             Engine { watchdog: command.stderr(Stdio::null()).spawn().context("no setpriv of util-linux")?, dir };
-        wait_for("dockerd", Duration::from_secs(30), || Ok(UnixStream::connect(engine.socket()).is_ok().then_some(())))
+        wait_for("dockerd", START_TIMEOUT, || Ok(UnixStream::connect(engine.socket()).is_ok().then_some(())))
             .with_context(|| fs::read_to_string(engine.dir.join("log")).unwrap_or_default())?;
         engine.import()?;
         Ok(engine)

@@ -78,7 +78,7 @@ impl<'a> Rollout<'a> {
         let ingress = SocketAddr::new(cluster.nodes[0].address.parse()?, 9999);
         wait_for_status(&cluster.client, ingress, "/", 200)?;
         let front = app::instances(cluster, "front")?.pop().context("front has no instance")?.network;
-        let load = Load::of_clients(4, &cluster.client, ingress, RATE)?;
+        let load = Load::patient(4, &cluster.client, ingress, RATE)?;
         Ok(Self { cluster, load, front, back: app::vip(cluster, "back")? })
     }
 
@@ -90,8 +90,13 @@ impl<'a> Rollout<'a> {
 
     pub fn switch_to_strict(&self) -> Result<String> {
         let switched = set_mode(self.cluster, None, "strict")?;
-        // The ingress ends its connections from before the switch between two requests.
-        self.load.wait_for(REQUESTS_RECORDED, TIMEOUT)?;
+        // The ingress ends them between two requests, and the command does not wait for that.
+        let front = app::instance(self.cluster, "front")?.address;
+        wait_for("the ingress's connections from before the switch to end", TIMEOUT, || {
+            let open = self.cluster.nodes[0].machine.sh(&format!("ss -Htn state established dst {front}"))?;
+            ensure!(open.is_empty(), "{open}");
+            Ok(Some(()))
+        })?;
         let recording = self.record("strict")?;
         ensure!(recording.count(PLAIN_TEXT) == 0, "{}", describe(&recording));
         ensure!(recording.bytes() as u64 > REQUESTS_RECORDED * 500, "too little: {}", describe(&recording));

@@ -3,7 +3,6 @@
 use anyhow::{Context, Result, ensure};
 use netns::app::{self, App};
 use netns::{Cluster, mesh};
-use serde_json::Value;
 
 pub fn a_service_reaches_only_what_it_lists(cluster: &Cluster) -> Result<()> {
     let on = |name, node| App { node: Some(node), ..App::named(name) };
@@ -16,10 +15,7 @@ pub fn a_service_reaches_only_what_it_lists(cluster: &Cluster) -> Result<()> {
     let instance = |service| app::instances(cluster, service)?.pop().context("no instance");
     let (web, other) = (instance("egress-web")?, instance("egress-other")?);
     let (other_vip, node) = (app::vip(cluster, "egress-other")?, &cluster.nodes[0].machine);
-    let denied = || -> Result<u64> {
-        let drops: Value = serde_json::from_str(&cluster.meshctl_on(node, &["route", "drops", "--json"])?)?;
-        drops["egress_denied"].as_u64().context("no count of egress_denied")
-    };
+    let denied = || mesh::drops(cluster, 0, "egress_denied");
 
     for mode in ["off", "strict"] {
         for service in ["egress-db", "egress-other"] {
@@ -29,7 +25,9 @@ pub fn a_service_reaches_only_what_it_lists(cluster: &Cluster) -> Result<()> {
         mesh::wait_for_status(&other.network, web.address, "/", 200)?;
         for to in [other_vip, other.address] {
             let before = denied()?;
-            ensure!(mesh::get(&web.network, to, "/").is_err(), "{to} is reached in mode {mode}");
+            // Denied packets get no answer, so only the count tells a denial from a busy machine.
+            let called = web.network.sh(&format!("curl -sS --connect-timeout 1 -m 15 http://{to}/"));
+            ensure!(called.is_err(), "{to} is reached in mode {mode}");
             ensure!(denied()? > before, "the denial of {to} is not counted in mode {mode}");
         }
     }

@@ -1,8 +1,8 @@
 //! The edges of the mesh: a native program, both kinds of gateways, an exposed path and `transparent_proxy`.
 
 use anyhow::{Context, Result, ensure};
-use netns::app::{App, instances, submit_together, vip};
-use netns::mesh::{TIMEOUT, api, get, wait_for_status};
+use netns::app::{App, Instance, host_port, instances, submit_together};
+use netns::mesh::{TIMEOUT, Wiretap, api, get, wait_for_status};
 use netns::{Cluster, Machine, wait_for};
 use std::net::SocketAddr;
 
@@ -88,7 +88,7 @@ job "gw-edges" {
         destination = "local/consul"
         data        = <<SCRIPT
 path=$1; shift
-exec curl -sS -m 10 --unix-socket "$(echo $CONSUL_HTTP_ADDR | cut -c8-)" -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "$@" "http://localhost$path"
+exec curl -sS -m 30 --unix-socket "$(echo $CONSUL_HTTP_ADDR | cut -c8-)" -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "$@" "http://localhost$path"
 SCRIPT
       }
       template {
@@ -134,11 +134,32 @@ pub fn outsiders_and_native_programs_meet_the_mesh(cluster: &Cluster) -> Result<
     ensure!(linked["Services"][0]["Name"] == "gw-outside", "{linked}");
 
     native_program(cluster, &shop.network, &shop.alloc_id)?;
-    // The caller has no upstream and speaks no TLS.
-    let by_name = format!("curl -sS -m 5 http://{}/health", vip(cluster, "gw-shop")?);
-    wait_for("a transparent connection", TIMEOUT, || {
-        Ok(in_native(cluster, &by_name)?.contains(&shop.alloc_id).then_some(()))
-    })
+    transparent_proxy(cluster, &shop)
+}
+
+/// The block alone makes the service strict. The caller, on the other node, has no upstream and speaks no TLS.
+fn transparent_proxy(cluster: &Cluster, shop: &Instance) -> Result<()> {
+    const PATH: &str = "/called-by-name";
+    wait_for("the job's mode to be in effect", TIMEOUT, || {
+        let status = api(cluster, "/v1/mesh/mtls")?;
+        let mut modes = status["Modes"].as_array().into_iter().flatten();
+        let own = modes.find(|mode| mode["Scope"]["Service"] == "gw-shop").context("it has no mode")?;
+        ensure!(own["Stage"] == "strict" && own["Source"] == "job" && status["Settled"] == true, "{status}");
+        Ok(Some(()))
+    })?;
+    let wiretap = Wiretap::start(cluster, "gw-shop")?;
+    for host in ["gw-shop.cluster", "gw-shop.virtual.consul", &shop.address.to_string()] {
+        // The intention has just been created again.
+        wait_for(&format!("a connection to {host}"), TIMEOUT, || {
+            let answer = in_native(cluster, &format!("curl -sS -m 15 http://{host}{PATH}"))?;
+            Ok(answer.contains(&shop.alloc_id).then_some(()))
+        })?;
+    }
+    ensure!(wiretap.stop()?.count(PATH) == 0, "a request was readable on the wire");
+
+    let published = SocketAddr::new(cluster.nodes[1].address.parse()?, host_port(cluster, &shop.alloc_id)?);
+    ensure!(get(&cluster.client, published, PATH).is_err(), "a plain connection was accepted");
+    Ok(())
 }
 
 fn native_program(cluster: &Cluster, shop: &Machine, shop_id: &str) -> Result<()> {

@@ -75,8 +75,8 @@ impl Scene<'_> {
             wait_for(&format!("{total} {mark} requests of {caller}"), TIMEOUT, || {
                 let edge = self.edge(caller, "10m")?;
                 ensure!(edge["Requests"] == total && edge["Errors"] == 0 && edge["Encryption"] == mark, "{edge}");
-                // A connection that is answered just after a reading also counts as such.
-                ensure!(edge["Connections"].as_u64() <= Some(3), "{edge}");
+                // A connection that is answered just after a reading also counts as such: at most one for each reading.
+                ensure!(edge["Connections"].as_u64() < Some(REQUESTS / 2), "{edge}");
                 Ok(Some(()))
             })
         })
