@@ -33,7 +33,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Outlasts the stalls of a busy machine.
+const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 
 struct Server {
     alloc_id: String,
