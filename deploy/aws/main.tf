@@ -25,10 +25,11 @@ locals {
   server_query = "provider=aws region=${data.aws_region.current.region} tag_key=${local.server_tag} tag_value=${var.name}"
 
   ports = {
-    api     = 4646
-    rpc     = 4647
-    tunnel  = 6081
-    health  = 9998
-    ingress = 9999
+    api       = 4646
+    rpc       = 4647
+    tunnel    = 6081
+    wireguard = 6082
+    health    = 9998
+    ingress   = 9999
   }
 }

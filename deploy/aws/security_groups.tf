@@ -22,7 +22,7 @@ resource "aws_vpc_security_group_ingress_rule" "cluster" {
   for_each = {
     "Raft and RPC"      = { from = "servers", to = "servers", protocol = "tcp", ports = [local.ports.rpc] }
     "RPC"               = { from = "nodes", to = "servers", protocol = "tcp", ports = [local.ports.rpc] }
-    "Tunnel"            = { from = "nodes", to = "nodes", protocol = "udp", ports = [local.ports.tunnel] }
+    "Tunnel"            = { from = "nodes", to = "nodes", protocol = "udp", ports = [local.ports.tunnel, local.ports.wireguard] }
     "Liveness probes"   = { from = "nodes", to = "nodes", protocol = "tcp", ports = [local.ports.tunnel] }
     "Dynamic TCP ports" = { from = "nodes", to = "nodes", protocol = "tcp", ports = [20000, 32000] }
     "Dynamic UDP ports" = { from = "nodes", to = "nodes", protocol = "udp", ports = [20000, 32000] }
