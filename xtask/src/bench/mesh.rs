@@ -18,13 +18,13 @@ use netns::instances::wait_for_backends;
 use netns::mesh::{set_mode, wait_for_status, write_config};
 use netns::{Cluster, ClusterOptions, Lab, Machine, Process, app};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 const PARTS: [&str; 5] = ["keep-alive", "large", "close", "outside", "memory"];
 const TURNS: usize = 9;
 /// The length of a sample.
-const SECONDS: &str = "1";
-const KEEP_ALIVE: &[&str] = &["-c64"];
-const CLOSE: &[&str] = &["-c64", "-H", "Connection: close"];
+const SECONDS: u64 = 1;
+const KEEP_ALIVE: Load = Load::Kept { connections: 64 };
 
 const PAIR_TARGET: f64 = 1.2;
 const CLOSE_TARGET: f64 = 0.3;
@@ -36,6 +36,12 @@ const CALLERS: usize = 40;
 
 /// The services in strict mode. The second is declared as HTTP.
 const MESHED: [&str; 2] = ["meshed", "meshed-http"];
+
+#[derive(Clone, Copy)]
+enum Load {
+    Kept { connections: u32 },
+    ConnectionPerRequest,
+}
 
 /// A name, and the address that the client dials.
 #[derive(Clone, Copy)]
@@ -59,15 +65,15 @@ pub fn run(selected: &[String]) -> Result<()> {
     let mut report = Report::new("mesh");
     let against_pairs = [
         ("keep-alive", "1 KB requests, kept connections", "kilobyte", KEEP_ALIVE),
-        ("large", "1 MB bodies", "large", &["-c8"]),
+        ("large", "1 MB bodies", "large", Load::Kept { connections: 8 }),
     ];
-    for (_, name, path, arguments) in against_pairs.into_iter().filter(|(part, ..)| parts.has(part)) {
-        let [mesh, http, plain, pair, large_pair] = bench.rates(path, arguments)?;
+    for (_, name, path, load) in against_pairs.into_iter().filter(|(part, ..)| parts.has(part)) {
+        let [mesh, http, plain, pair, large_pair] = bench.rates(path, load)?;
         let row = Row::rate(name, "requests/s", mesh).baseline(pair).baseline(large_pair);
         report.add(row.reference(http).reference(plain).target_ratio(PAIR_TARGET));
     }
     if parts.has("close") {
-        let [mesh, http, plain, pair, _] = bench.rates("kilobyte", CLOSE)?;
+        let [mesh, http, plain, pair, _] = bench.rates("kilobyte", Load::ConnectionPerRequest)?;
         let row = Row::rate("a connection per request", "requests/s", mesh).baseline(plain);
         report.add(row.reference(http).reference(pair).target_ratio(CLOSE_TARGET));
     }
@@ -113,14 +119,22 @@ impl Bench {
         MESHED.into_iter().try_for_each(|service| set_mode(&self.cluster, Some(service), mode).map(drop))
     }
 
-    fn sample(&self, Way(_, address): Way, path: &str, arguments: &[&str]) -> Result<Sample> {
-        web::wrk(&self.client, &format!("http://{address}/{path}"), arguments, SECONDS)
+    fn sample(&self, Way(_, address): Way, path: &str, load: Load) -> Result<Sample> {
+        let url = format!("http://{address}/{path}");
+        match load {
+            Load::Kept { connections } => {
+                web::wrk_when_connected(&self.client, &url, connections, Duration::from_secs(SECONDS))
+            }
+            Load::ConnectionPerRequest => {
+                web::wrk(&self.client, &url, &["-c64", "-H", "Connection: close"], &SECONDS.to_string())
+            }
+        }
     }
 
     /// A series for each of [`Self::ways`].
-    fn rates(&self, path: &str, arguments: &[&str]) -> Result<[Series; 5]> {
+    fn rates(&self, path: &str, load: Load) -> Result<[Series; 5]> {
         let ways = self.ways();
-        let samples = alternate(TURNS, &ways, |way| self.sample(*way, path, arguments))?;
+        let samples = alternate(TURNS, &ways, |way| self.sample(*way, path, load))?;
         Ok(std::array::from_fn(|index| Series::new(ways[index].0, &samples[index])))
     }
 
@@ -128,7 +142,8 @@ impl Bench {
     fn outside(&self) -> Result<[Row; 2]> {
         let samples = alternate(TURNS, &["strict", "off"], |mode| {
             self.set_mode(mode)?;
-            anyhow::Ok([self.sample(self.plain, "kilobyte", KEEP_ALIVE)?, self.sample(self.plain, "kilobyte", CLOSE)?])
+            let sample = |load| self.sample(self.plain, "kilobyte", load);
+            anyhow::Ok([sample(KEEP_ALIVE)?, sample(Load::ConnectionPerRequest)?])
         })?;
         self.set_mode("strict")?;
         let names = ["outside the mesh, kept connections", "outside the mesh, a connection per request"];

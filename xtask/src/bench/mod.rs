@@ -121,7 +121,8 @@ fn run_programs(name: &str, profile: &str, packages: &[&str], parts: &[String]) 
     packages.iter().try_for_each(|package| {
         let mut command = cargo();
         command.args(["bench", "--quiet", "--locked", "--profile", profile, "--package", package, "--bench", name]);
-        command.args(["--package", "features"]); // as the binary is built, so that libraries are compiled once
+        // As the binary is built, so that libraries are compiled once.
+        command.args(["--package", "meshctl", "--package", "features"]);
         build::run(command.arg("--").args(parts).env(CONTINUE_ENV, "1"))
     })
 }

@@ -1,9 +1,10 @@
 //! The web server and the HTTP load of the benchmarks that run in a lab.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bench_report::Sample;
 use netns::Machine;
-use std::time::Duration;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 /// The configuration of the web server at the end of every way. nginx deletes its pid file when it ends, so that file
 /// must be one of its own.
@@ -84,6 +85,34 @@ pub fn wrk(client: &Machine, url: &str, arguments: &[&str], seconds: &str) -> Re
     let counted = rate.zip(requests).filter(|(_, requests)| *requests > 0 && !output.contains("Non-2xx"));
     let (rate, requests) = counted.with_context(|| format!("unexpected output of wrk for {url}: {output}"))?;
     Ok(Sample::new(rate).with_cpu(busy, requests))
+}
+
+/// Like [`wrk`] with kept connections, but without the time that opening them takes: a baseline's TLS handshakes can fill
+/// most of a short sample.
+pub fn wrk_when_connected(client: &Machine, url: &str, connections: u32, length: Duration) -> Result<Sample> {
+    /// Enough for a handshake with client certificates in OpenSSL 3.0.
+    const WARM_UP_EACH: Duration = Duration::from_millis(25);
+    let mut command = client.command(&["wrk", "-t1", "-d9s", &format!("-c{connections}"), url]);
+    let wrk = command.stdout(Stdio::piped()).spawn().context("failed to start wrk")?;
+    let progress = |after| {
+        std::thread::sleep(after);
+        anyhow::Ok((Instant::now(), write_calls(wrk.id())?, busy_time()?))
+    };
+    let (before, after) = (progress(WARM_UP_EACH * connections), progress(length));
+    netns::sh(&format!("kill -INT {}", wrk.id()))?;
+    let output = String::from_utf8(wrk.wait_with_output()?.stdout)?;
+    let (before, after) = (before?, after?);
+    let (time, requests, busy) = (after.0 - before.0, after.1 - before.1, after.2.saturating_sub(before.2));
+    let has_failures = output.contains("Non-2xx") || output.contains("Socket errors");
+    ensure!(requests > 0 && !has_failures, "unexpected output of wrk for {url}: {output}");
+    Ok(Sample::new(requests as f64 / time.as_secs_f64()).with_cpu(busy, requests))
+}
+
+/// wrk makes one for each request.
+fn write_calls(pid: u32) -> Result<u64> {
+    let io = std::fs::read_to_string(format!("/proc/{pid}/io")).context("failed to read wrk's counters")?;
+    let calls = io.lines().find_map(|line| line.strip_prefix("syscw: ")?.parse().ok());
+    calls.with_context(|| format!("unexpected format of /proc/{pid}/io"))
 }
 
 /// The time that all CPUs have worked for this machine.
