@@ -1,5 +1,5 @@
 //! Runs tests of the kernel programs, and then `meshctl dev` and two nodes with a job, on the kernels of Debian. The
-//! nodes' uplinks are a VLAN and a bond, which not every kernel has.
+//! nodes' uplinks are a VLAN and a bond, and they switch to WireGuard: not every kernel has these.
 //!
 //! Each kernel boots in a virtual machine without disk or network, from an archive that holds busybox, the kernel's
 //! modules, the test programs and `meshctl`, which are all static. The machine is emulated, because KVM fails in many
@@ -44,11 +44,20 @@ const TESTS: [(&str, &[&str]); 4] = [
 ];
 
 /// Modules that the tests may ask for, as files or directories.
-const MODULES: [&str; 7] =
-    ["net", "lib", "crypto", "drivers/net/veth", "drivers/net/dummy", "drivers/net/ifb", "drivers/net/bonding"];
+const MODULES: [&str; 9] = [
+    "net",
+    "lib",
+    "crypto",
+    "arch",
+    "drivers/net/veth",
+    "drivers/net/dummy",
+    "drivers/net/ifb",
+    "drivers/net/bonding",
+    "drivers/net/wireguard",
+];
 
-/// This machine's programs that set up the nodes' networks.
-const PROGRAMS: [&str; 2] = ["/usr/sbin/ip", "/usr/sbin/ethtool"];
+/// This machine's programs that set up and watch the nodes' networks.
+const PROGRAMS: [&str; 3] = ["/usr/sbin/ip", "/usr/sbin/ethtool", "/usr/bin/tcpdump"];
 
 /// Runs the tests on these kernels, or on all.
 pub fn run(kernels: &[Kernel]) -> Result<()> {
@@ -187,6 +196,7 @@ fn pack(packages: &Path, tests: &[suite::Program], tree: &Path, archive: &Path) 
     strip(&root().join("target/x86_64-unknown-linux-gnu/debug/meshctl"), Path::new("bin/meshctl"))?;
     fs::write(tree.join("web.nomad.hcl"), job()?)?;
     fs::write(tree.join("uplinks.sh"), include_str!("vm/uplinks.sh"))?;
+    fs::write(tree.join("wireguard.sh"), include_str!("vm/wireguard.sh"))?;
     fs::copy(root().join("target/bpf/pass.bpf.o"), tree.join("pass.bpf.o"))?;
     PROGRAMS.iter().try_for_each(|program| copy_program(program, tree))?;
     for (program, chosen) in TESTS {

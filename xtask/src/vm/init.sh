@@ -30,8 +30,9 @@ ip address add 10.5.0.1/24 dev up0
 ip link set up0 up
 ip link set veth0 up
 echo nameserver 127.0.0.1 >/etc/resolv.conf
-# The user whom tasks run as.
+# The users whom tasks and tcpdump run as.
 echo nobody:x:65534:65534:nobody:/:/bin/sh >/etc/passwd
+echo root:x:0:0:root:/:/bin/sh >>/etc/passwd
 echo nogroup:x:65534: >/etc/group
 meshctl dev --uplink up0 --dns 127.0.0.1:53 >/tmp/log 2>&1 &
 dev=$!
@@ -45,7 +46,7 @@ done
 kill $dev
 wait $dev
 
-echo "Running nodes whose uplinks are a VLAN and a bond on kernel $kernel"
+echo "Running nodes whose uplinks are a VLAN and a bond, also with WireGuard, on kernel $kernel"
 sh /uplinks.sh || { tail -n 30 /tmp/*.log; failed=1; }
 echo ended ${failed:-0}
 poweroff -f

@@ -45,7 +45,7 @@ impl Qemu<'_> {
         };
         setup::ensure_installed(&[package])?;
         let mut qemu = Command::new("timeout");
-        qemu.args(["--foreground", "1800", &format!("qemu-system-{}", self.arch.machine())]).args(hardware);
+        qemu.args(["--foreground", "3600", &format!("qemu-system-{}", self.arch.machine())]).args(hardware);
         qemu.args(["-accel", "tcg", "-smp", "2", "-m", "3G"]);
         qemu.args(["-nodefaults", "-display", "none", "-serial", "stdio"]);
         qemu.arg("-kernel").arg(self.kernel).arg("-initrd").arg(self.initramfs);

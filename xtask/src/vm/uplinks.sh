@@ -80,11 +80,19 @@ make_token() {
   at s meshctl token create --role agent --uses 2 --ttl 10m >/tmp/token 2>/dev/null
 }
 patiently make_token
-for node in "n1 10.77.0.11 eth0.100" "n2 10.77.0.12 bond0"; do
-  set -- $node
-  at $1 meshctl agent run --data-dir /tmp/$1 --name $1 --advertise $2 --uplink $3 --pin-root /sys/fs/bpf/uplinks \
-    --servers 10.77.0.21:4647 --token $(cat /tmp/token) >/tmp/$1.log 2>&1 &
-done
+start_agent() { # NODE FLAG...
+  node=$1
+  shift
+  case $node in
+  n1) set -- --advertise 10.77.0.11 --uplink eth0.100 "$@" ;;
+  n2) set -- --advertise 10.77.0.12 --uplink bond0 "$@" ;;
+  esac
+  nsenter --net=/run/netns/$node meshctl agent run --data-dir /tmp/$node --name $node --pin-root /sys/fs/bpf/uplinks \
+    --servers 10.77.0.21:4647 --token $(cat /tmp/token) "$@" >/tmp/$node.log 2>&1 &
+  echo $! >/tmp/$node.pid
+}
+start_agent n1
+start_agent n2
 nodes_are_ready() {
   [ "$(at s meshctl node status 2>/dev/null | grep -c ready)" = 2 ]
 }
@@ -92,17 +100,19 @@ patiently nodes_are_ready
 at s timeout 300 meshctl job run /web.nomad.hcl
 
 for node in n1 n2; do at $node meshctl route; done
-ask() { # MACHINE ADDRESS: both instances answer, one of them through the tunnel, and large pages come whole
-  for try in $(seq 20); do at $1 timeout 20 wget -q -O - http://$2:8081/; done >/tmp/pages
+ask() { # MACHINE ADDRESS:PORT: both instances answer, one of them through the tunnel, and large pages come whole
+  for try in $(seq 20); do at $1 timeout 20 wget -q -O - http://$2/; done >/tmp/pages
   for instance in 'web\[0\]' 'web\[1\]'; do
     grep -q "$instance" /tmp/pages || { echo "$1 had no answer of $instance from $2"; exit 1; }
   done
   for try in 1 2 3 4; do
-    bytes=$(at $1 timeout 60 wget -q -O - http://$2:8081/large | wc -c)
+    bytes=$(at $1 timeout 60 wget -q -O - http://$2/large | wc -c)
     [ "$bytes" = 1000000 ] || { echo "$1 got $bytes bytes from $2"; exit 1; }
   done
   echo "$1 reaches both instances by $2"
 }
-ask client 10.77.0.11
-ask client 10.77.0.12
-ask guest 10.77.0.12
+ask client 10.77.0.11:8081
+ask client 10.77.0.12:8081
+ask guest 10.77.0.12:8081
+
+. /wireguard.sh
