@@ -211,11 +211,14 @@ pub(crate) fn pinned(path: &Path) -> io::Result<OwnedFd> {
 /// Attaches a program for socket lookups to a network namespace, by a link that is pinned at `path`. aya does not let
 /// such a link be pinned.
 pub(crate) fn attach_to_netns(netns: impl AsFd, program: impl AsFd, path: &Path) -> io::Result<()> {
-    let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = LinkCreate { program: raw(&program), target: raw(&netns), kind: BPF_SK_LOOKUP, flags: 0 };
     let fd = bpf(BPF_LINK_CREATE, &mut attr)?;
     // SAFETY: the call returned a new descriptor that nothing else owns.
-    let link = unsafe { OwnedFd::from_raw_fd(fd) };
+    pin_link(unsafe { OwnedFd::from_raw_fd(fd) }, path)
+}
+
+pub(crate) fn pin_link(link: impl AsFd, path: &Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = ObjGet { path: path.as_ptr() as u64, fd: raw(&link), ..ObjGet::default() };
     bpf(BPF_OBJ_PIN, &mut attr).map(drop)
 }
