@@ -118,7 +118,9 @@ fn a_node_restarts_without_a_server(cluster: &mut Cluster) -> Result<()> {
     let mut services = report["services"].as_array().into_iter().flatten();
     let service = services.find(|service| service["name"] == "port-only").with_context(|| report.to_string())?;
     let has_edge = service["frontends"].as_array().into_iter().flatten().any(|frontend| frontend["port"] == 80);
-    ensure!(has_edge && service["backends"][0]["node"] == "n1", "{report}");
+    // The kernel may still have the lost node's instance, too.
+    let has_own = service["backends"].as_array().into_iter().flatten().any(|backend| backend["node"] == "n1");
+    ensure!(has_edge && has_own, "{report}");
     ensure!(report["notices"].to_string().contains("no server"), "{report}");
     Ok(())
 }
