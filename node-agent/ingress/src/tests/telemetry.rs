@@ -51,7 +51,7 @@ fn counted(proxy: &Proxy) -> BTreeMap<(String, Option<SocketAddr>), String> {
     }
     let describe = |counters: Counters| {
         let fields: BTreeMap<String, u64> = serde_json::from_value(serde_json::to_value(counters).unwrap()).unwrap();
-        let fields = fields.into_iter().filter(|(name, count)| *count > 0 && !name.starts_with("bytes"));
+        let fields = fields.into_iter().filter(|(name, count)| *count > 0 && !name.starts_with("Bytes"));
         fields.map(|(name, count)| format!("{name}={count}")).collect::<Vec<_>>().join(" ")
     };
     sums.into_iter().map(|(key, counters)| (key, describe(counters))).collect()
@@ -127,17 +127,17 @@ fn failures_count_against_the_instance_and_refusals_do_not() {
         assert_eq!((event.status, event.cause.as_deref()), (status, cause), "{path}");
     }
     let expected = expect([
-        ("/web", Some(web), "requests=3 status_4xx=1 status_5xx=1"),
-        ("/closed", Some(closed), "requests=1 unavailable=1"),
-        ("/dying", Some(dying), "requests=1 resets=1 unavailable=1"),
-        ("/silent", Some(silent), "requests=1 timeouts=1"),
-        ("/short", Some(short), "requests=1 resets=1 unavailable=1"),
-        ("/limited", Some(web), "requests=1"),
-        ("/limited", None, "requests=1 status_4xx=1"),
-        ("/denied", None, "requests=1 status_4xx=1"),
-        ("/moved", None, "requests=1"),
-        ("/empty", None, "requests=1 unavailable=1"),
-        ("", None, "requests=1 status_4xx=1"),
+        ("/web", Some(web), "Requests=3 Status4xx=1 Status5xx=1"),
+        ("/closed", Some(closed), "Requests=1 Unavailable=1"),
+        ("/dying", Some(dying), "Requests=1 Resets=1 Unavailable=1"),
+        ("/silent", Some(silent), "Requests=1 Timeouts=1"),
+        ("/short", Some(short), "Requests=1 Resets=1 Unavailable=1"),
+        ("/limited", Some(web), "Requests=1"),
+        ("/limited", None, "Requests=1 Status4xx=1"),
+        ("/denied", None, "Requests=1 Status4xx=1"),
+        ("/moved", None, "Requests=1"),
+        ("/empty", None, "Requests=1 Unavailable=1"),
+        ("", None, "Requests=1 Status4xx=1"),
     ]);
     assert_eq!(counted(&proxy), expected);
 }
@@ -148,8 +148,8 @@ fn a_retried_attempt_counts_against_its_instance_but_not_as_a_request() {
     proxy.route("/", &[good, bad]);
     assert!((0..40).all(|_| proxy.get("/200").0 == 200));
     let retries: u8 = finished(&proxy, 40).iter().map(|event| event.retries).sum();
-    let failed = format!("connections={retries} connections_failed={retries}");
-    assert_eq!(counted(&proxy), expect([("/", Some(good), "requests=40"), ("/", Some(bad), &failed)]));
+    let failed = format!("Connections={retries} ConnectionsFailed={retries}");
+    assert_eq!(counted(&proxy), expect([("/", Some(good), "Requests=40"), ("/", Some(bad), &failed)]));
 }
 
 #[tokio::test]
@@ -165,7 +165,7 @@ async fn a_grpc_call_is_counted_by_its_own_status() {
     }
     let seen: Vec<_> = finished(&proxy, 3).into_iter().map(|one| (one.protocol, one.status, one.grpc_status)).collect();
     assert_eq!(seen, [0, 14, 3].map(|code| ("gRPC".to_owned(), 200, Some(code))));
-    assert_eq!(counted(&proxy), expect([("/", Some(service), "requests=3 status_4xx=1 status_5xx=1")]));
+    assert_eq!(counted(&proxy), expect([("/", Some(service), "Requests=3 Status4xx=1 Status5xx=1")]));
     proxy.detach();
 }
 
