@@ -100,7 +100,9 @@ impl Listeners {
         for socket in copy(&sockets)? {
             workers.listen(Arc::clone(&listener), socket);
         }
-        self.open.insert(address, Open { listener, sockets });
+        if let Some(previous) = self.open.insert(address, Open { listener, sockets }) {
+            previous.listener.hand_over();
+        }
         Ok(())
     }
 

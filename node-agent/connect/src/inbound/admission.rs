@@ -5,9 +5,10 @@ use crate::net::Netns;
 use crate::protocol::{Inbound, ProxyOptions};
 use crate::shared::Shared;
 use crate::stats::Outcome;
-use crate::tables::{LocalTarget, Protection, Tables, Verdict, at_port, every_port};
+use crate::tables::{LocalTarget, Protection, Tables, Verdict, at_port};
 use crate::tunnel::{Answer, Open};
 use model::MappedIpv6Prefix;
+use std::cmp::Reverse;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -173,17 +174,17 @@ fn choose_target<'a>(
     address: SocketAddr,
 ) -> Result<Option<&'a Arc<LocalTarget>>, Answer> {
     let Request { source, destination, peer, .. } = request;
-    let targets = tables.local.targets_at(address);
-    let is_named = |local: &&Arc<LocalTarget>| *local.protection.service == **destination;
-    if let Some(found) = targets.iter().find(is_named) {
-        return Ok(Some(found));
+    let targets = || tables.local.targets_at(address);
+    let named = targets().find(|local| *local.protection.service == **destination);
+    if named.is_some_and(|local| local.target.address.port() != 0) {
+        return Ok(named);
     }
-    let has_every_port = || tables.local.targets_at(every_port(address)).iter().any(|local| is_named(&local));
-    if *destination == tables.settings.node_identity || has_every_port() {
-        // Asking for these must not get a caller past the intentions of any service at the port.
-        return Ok(targets.iter().max_by_key(|local| tables.verdict(source, &local.protection)));
+    if named.is_some() || *destination == tables.settings.node_identity {
+        // Asking for every port or for the node must not get a caller past the intentions of any service at the port.
+        let strictness = |local: &&Arc<LocalTarget>| Reverse(tables.verdict(source, &local.protection));
+        return Ok(named.into_iter().chain(targets()).min_by_key(strictness));
     }
-    let other = &targets.first().ok_or(Answer::NotReady)?.protection.service;
+    let other = &targets().next().ok_or(Answer::NotReady)?.protection.service;
     let detail = format!("asked for {address}, which is an instance of `{other}`");
     shared.refusals.lock().record(source, destination, Refusal::WrongIdentity, Some(peer.ip()), &detail);
     Err(Answer::WrongTarget)

@@ -162,7 +162,7 @@ impl Server<'_> {
                 LocalInstance::find(shared, &shared.tables(), &request)?
             }
         };
-        let is_http = self.worker.http.authorizes(&instance.protection.service, &instance.settings);
+        let is_http = open.is_http || self.worker.http.authorizes(&instance.protection.service, &instance.settings);
         let has_path_intention = || shared.tables.borrow().has_path_intention(source, &instance.protection.service);
         if !is_http || (instance.verdict(source) == Verdict::Deny && !has_path_intention()) {
             instance.authorize(source)?;

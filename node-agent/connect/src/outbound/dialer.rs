@@ -67,6 +67,8 @@ pub(super) struct Origin {
     pub is_ipv6: bool,
     /// Whether an instance on this node is reached through a tunnel too, so that its requests are authorized.
     pub needs_tunnel: bool,
+    /// See [`Open::is_http`].
+    pub is_http: bool,
 }
 
 impl Attempt<'_> {
@@ -92,7 +94,9 @@ impl Dialer {
     pub async fn dial(&self, caller: &Caller, service: &str, instance: SocketAddr) -> Result<Upstream, DialError> {
         let destination = self.shared.tables.borrow().services.instance_of(service, instance).cloned();
         let destination = destination.ok_or(DialError::NoInstance)?;
-        let (source, origin) = (self.identity(caller, service), Origin { needs_tunnel: true, ..Origin::default() });
+        let is_http = self.shared.tables.borrow().http.protocol(service).is_some();
+        let origin = Origin { needs_tunnel: true, is_http, ..Origin::default() };
+        let source = self.identity(caller, service);
         let attempt = Attempt { caller, source: &source, destination: &destination, origin };
         Ok(self.stream(self.connect(&attempt).await?.0))
     }
@@ -125,6 +129,12 @@ impl Dialer {
         match self.open(&tables, attempt, route, listener).await {
             Ok(lease) => Ok((Link::Tunnel(lease), transport)),
             Err(error) if may_fall_back && error.is_not_ready() => self.connect_plain(&tables, attempt).await,
+            // The first route of a cluster is steered before the node's certificates are signed.
+            Err(error)
+                if error.is_not_ready() && matches!(route, Route::Local(_)) && !needs_engine(&tables, attempt) =>
+            {
+                Box::pin(self.connect_local(&tables, attempt)).await
+            }
             Err(error) => Err(error),
         }
     }
@@ -233,7 +243,14 @@ fn header(tables: &Tables, attempt: &Attempt<'_>) -> Open {
         tables.nodes.owner_of(*address).is_some_and(|(_, node)| node.identity == tables.settings.node_identity)
     };
     let source = attempt.caller.address.filter(is_own).map(|address| SocketAddr::new(address, attempt.origin.port));
-    Open { target: Some(attempt.address()), source, is_ipv6: attempt.origin.is_ipv6 }
+    Open { target: Some(attempt.address()), source, is_ipv6: attempt.origin.is_ipv6, is_http: attempt.origin.is_http }
+}
+
+/// Whether only the engine can serve the caller at this instance of the node, as things are now.
+fn needs_engine(tables: &Tables, attempt: &Attempt<'_>) -> bool {
+    tables.local.targets_at(attempt.address()).any(|local| {
+        local.target.external.is_some() || tables.has_path_intention(attempt.source, &local.protection.service)
+    })
 }
 
 /// The job's setting wins over those of config entries.

@@ -99,7 +99,7 @@ pub async fn serve_steered(worker: &Worker, accepted: Accepted<'_>) {
     };
     let caller: Rc<Caller> = worker.caller(listener, Some(&steered));
     let backend_port = steered.backend.unwrap_or(steered.dialled).port();
-    let origin = Origin { port: peer.port(), backend_port, is_ipv6: steered.is_ipv6, needs_tunnel: false };
+    let origin = Origin { port: peer.port(), backend_port, is_ipv6: steered.is_ipv6, ..Origin::default() };
     let call = |service: &Arc<str>| Call { worker, caller: &caller, service: Arc::clone(service), origin };
     let (entry, chosen) = match resolve(worker, &steered).await {
         Some(Resolved::Service(entry, chosen)) => (entry, chosen),

@@ -36,8 +36,10 @@ impl Local {
         }
     }
 
-    pub fn targets_at(&self, address: SocketAddr) -> &[Arc<LocalTarget>] {
-        self.targets.get(&address).or_else(|| self.targets.get(&every_port(address))).map_or(&[], Vec::as_slice)
+    /// Those of this port, and then those that have every port of the address.
+    pub fn targets_at(&self, address: SocketAddr) -> impl Iterator<Item = &Arc<LocalTarget>> {
+        let places = (address.port() != 0).then_some(address).into_iter().chain([every_port(address)]);
+        places.filter_map(|place| self.targets.get(&place)).flatten()
     }
 
     pub fn alloc_at(&self, address: IpAddr) -> Option<&Arc<Netns>> {

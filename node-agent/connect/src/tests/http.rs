@@ -1,7 +1,7 @@
 //! Requests from `web` on one node to `db` on another, and through gateways.
 
 use super::harness::*;
-use super::steered::Cluster;
+use super::steered::{Cluster, db_on, target};
 use crate::http::protocol::*;
 use crate::protocol::*;
 use mesh_config::{ChainOptions, ConfigEntries, Entry, HeaderModifiers};
@@ -111,6 +111,34 @@ async fn a_new_path_intention_holds_on_open_connections_and_past_the_callers_eng
     }
     assert!((3..=4).contains(&sum.requests) && sum.status_4xx == 1, "{sum:?}");
     assert_eq!(cluster.server.traffic().await, []);
+}
+
+#[tokio::test]
+async fn a_path_intention_holds_on_a_connection_from_before_the_instances_node_knew_the_protocol() {
+    let (mut cluster, db) = Cluster::new().await;
+    serve(db);
+    declare(&mut cluster, &[]);
+    cluster.server.update.http = HttpUpdate::default();
+    cluster.sync().await;
+    let mut stream = dial(&cluster, vip()).await;
+    assert_eq!(get(&mut stream, "db", "/admin").await.0, 200);
+    declare(&mut cluster, &[NO_ADMIN]);
+    cluster.sync().await;
+    assert_eq!(get(&mut stream, "db", "/admin").await.0, 403);
+}
+
+#[tokio::test]
+async fn an_instance_on_the_callers_node_needs_a_certificate_only_for_path_intentions() {
+    for (entries, status) in [(&[][..], 200), (&[NO_ADMIN][..], 502)] {
+        let (mut cluster, db) = Cluster::new().await;
+        serve(db);
+        declare(&mut cluster, entries);
+        let local = target(cluster.db, "db");
+        cluster.caller.alloc("db").targets.push(local);
+        db_on(&mut cluster.caller).instances[0].node = "n0".to_owned();
+        cluster.caller.send().await;
+        assert_eq!(get(dial(&cluster, vip()).await, "db", "/admin").await.0, status);
+    }
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ fn instance(address: SocketAddr) -> Instance {
     Instance { address, node: "n1".to_owned(), weight: 1, service: None, sidecar: None, native: false }
 }
 
-fn target(address: SocketAddr, service: &str) -> Target {
+pub fn target(address: SocketAddr, service: &str) -> Target {
     Target { address, service: service.to_owned(), to: address, to_ipv6: None, enforce: false, external: None }
 }
 
@@ -100,7 +100,7 @@ impl Cluster {
     }
 }
 
-fn db_on(node: &mut TestNode) -> &mut Service {
+pub fn db_on(node: &mut TestNode) -> &mut Service {
     node.update.services.entries.get_mut("db").and_then(Option::as_mut).expect("is listed")
 }
 
@@ -258,6 +258,9 @@ async fn a_node_answers_for_ports_of_no_service_without_opening_those_of_service
     cluster.server.alloc("db").targets.push(target((DB, 0).into(), "db"));
     cluster.sync().await;
     assert!(cluster.call_instance((DB, 9000).into()).await.is_err(), "the service has every port");
+    cluster.server.alloc("db").targets.push(target((DB, 9000).into(), "open"));
+    cluster.sync().await;
+    assert!(cluster.call_instance((DB, 9000).into()).await.is_err(), "another service at the port does not open it");
     cluster.server.allow("web", "db", true);
     cluster.sync().await;
     cluster.call_instance((DB, 9000).into()).await.expect("is allowed");

@@ -38,6 +38,8 @@ pub struct Open {
     pub source: Option<SocketAddr>,
     /// Whether the caller has dialled an IPv6 address.
     pub is_ipv6: bool,
+    /// Whether the caller's node knows the service as HTTP, which it may learn before the instance's node does.
+    pub is_http: bool,
 }
 
 /// The first three are also the status byte of [`crate::tls::Protocol::Single`].
@@ -77,8 +79,8 @@ impl Frame {
             length += bytes.len();
         };
         match self {
-            Self::Open(Open { target, source, is_ipv6 }) => {
-                put(&[u8::from(is_ipv6)]);
+            Self::Open(Open { target, source, is_ipv6, is_http }) => {
+                put(&[u8::from(is_ipv6) | u8::from(is_http) << 1]);
                 put_address(target, &mut put);
                 put_address(source, &mut put);
                 put(&[OPEN]);
@@ -95,7 +97,7 @@ impl Frame {
             [flags, fields @ .., OPEN] => {
                 let mut rest = fields;
                 let (target, source) = (take_address(&mut rest)?, take_address(&mut rest)?);
-                Ok(Self::Open(Open { target, source, is_ipv6: flags & 1 != 0 }))
+                Ok(Self::Open(Open { target, source, is_ipv6: flags & 1 != 0, is_http: flags & 2 != 0 }))
             }
             [answer, .., ANSWER] => Ok(Self::Answer(Answer::from_byte(*answer))),
             [FIN] => Ok(Self::Fin),
@@ -144,8 +146,9 @@ mod tests {
     #[test]
     fn frames_round_trip() {
         let (v4, v6) = ("10.64.0.2:80".parse().ok(), "[fd00::1]:65535".parse().ok());
-        let opens = [(None, None, false), (v4, v6, false), (v6, v6, true)];
-        let opens = opens.map(|(target, source, is_ipv6)| Frame::Open(Open { target, source, is_ipv6 }));
+        let opens = [(None, None, false, false), (v4, v6, false, true), (v6, v6, true, false)];
+        let opens =
+            opens.map(|(target, source, is_ipv6, is_http)| Frame::Open(Open { target, source, is_ipv6, is_http }));
         let answers = (0..=6).map(|byte| Frame::Answer(Answer::from_byte(byte)));
         for frame in opens.into_iter().chain(answers).chain([Frame::Fin, Frame::Reset]) {
             assert_eq!(Frame::decode(&encoded(frame)).ok(), Some(frame));

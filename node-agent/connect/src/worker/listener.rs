@@ -12,6 +12,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -55,6 +56,7 @@ pub struct Listener {
     /// Those of other nodes' processes are limited apart, so that a flood from elsewhere evicts none of them.
     handshakes: [HandshakeLimit; 2],
     closed: watch::Sender<bool>,
+    is_replaced: AtomicBool,
 }
 
 /// A connection that no worker has yet.
@@ -100,6 +102,7 @@ impl Listener {
             netns,
             handshakes: [HANDSHAKES_MAX, NODE_HANDSHAKES_MAX].map(HandshakeLimit::new),
             closed: watch::Sender::new(false),
+            is_replaced: AtomicBool::new(false),
         }
     }
 
@@ -139,6 +142,12 @@ impl Listener {
         self.closed.send_replace(true);
     }
 
+    /// Leaves the backlog to the listener that now has the same sockets. This one's identities may have no certificates
+    /// any more.
+    pub fn hand_over(&self) {
+        self.is_replaced.store(true, Relaxed);
+    }
+
     pub fn is_closed(&self) -> bool {
         *self.closed.borrow()
     }
@@ -152,6 +161,9 @@ impl Listener {
             // The permit is taken last: another socket of this listener may need it first.
             while let Ok(mut readable) = socket.readable().await {
                 let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
+                if self.is_replaced.load(Relaxed) {
+                    return;
+                }
                 match accept_one(socket.get_ref()) {
                     Ok(accepted) => serve(accepted, permit),
                     Err(Errno::AGAIN) => readable.clear_ready(),
@@ -165,6 +177,9 @@ impl Listener {
         tokio::select! {
             () = accepting => {}
             _ = closed.wait_for(|closed| *closed) => {}
+        }
+        if self.is_replaced.load(Relaxed) {
+            return Ok(());
         }
         // If the socket stays open for a successor, clients could keep this going.
         for accepted in std::iter::from_fn(|| accept_one(socket.get_ref()).ok()).take(CONNECTIONS_MAX) {

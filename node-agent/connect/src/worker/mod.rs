@@ -175,8 +175,7 @@ impl Worker {
     /// Whether the instance's node has to look at each request, if that is this node.
     pub fn needs_engine(&self, destination: &Destination) -> bool {
         let tables = self.shared.tables.borrow();
-        let mut targets = tables.local.targets_at(destination.instance.address).iter();
-        targets.any(|local| {
+        tables.local.targets_at(destination.instance.address).any(|local| {
             local.target.external.is_some() || self.http.authorizes(&local.protection.service, &ProxyOptions::default())
         })
     }
