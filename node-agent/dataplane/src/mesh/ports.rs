@@ -20,8 +20,10 @@ use std::net::IpAddr;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Claim {
     entry: MeshPort,
-    /// The port has TLS of its own, so the mesh leaves it alone whatever others claim.
+    /// The port has TLS of its own, so the mesh leaves it alone.
     is_exempt: bool,
+    /// Whose claim it is, at a port of a node's own network.
+    host_service: Option<Box<str>>,
     pub local: Option<Box<LocalService>>,
 }
 
@@ -73,7 +75,7 @@ impl Claims {
     /// The strictest claim decides. A port that is itself in the mesh leads to no other.
     pub fn entry(&self, prefix: PortPrefix) -> Option<MeshPort> {
         let claims = self.by_port.get(&prefix)?;
-        if claims.iter().any(|claim| claim.is_exempt) {
+        if claims.iter().any(|claim| claim.is_exempt && !claims.iter().any(|other| claim.is_rival_of(other))) {
             return Some(MeshPort::default());
         }
         let flags = claims.iter().fold(0, |flags, claim| flags | claim.entry.flags);
@@ -182,8 +184,10 @@ impl Planner<'_> {
 
     fn add_instance(&self, service: &str, instance: &Instance, claims: &mut Claimed) {
         let Some(addr) = be32(instance.address).filter(|_| !instance.address.is_unspecified()) else { return };
-        claims.extend(instance.mesh_port().map(|port| (port_prefix(addr, port), Claim::exempt())));
-        let mut claim = self.claim_of(service, instance.node_id);
+        let host_service = (instance.network == InstanceNetwork::Host).then(|| service.into());
+        let exempt = || Claim { host_service: host_service.clone(), ..Claim::exempt() };
+        claims.extend(instance.mesh_port().map(|port| (port_prefix(addr, port), exempt())));
+        let mut claim = Claim { host_service, ..self.claim_of(service, instance.node_id) };
         if claim.entry.flags != 0 && policy_of(instance).is_http {
             claim.entry.flags |= PORT_HTTP;
         }
@@ -268,6 +272,12 @@ impl Claim {
 
     fn exempt() -> Self {
         Self { is_exempt: true, ..Self::default() }
+    }
+
+    /// Any job in a node's network can name another's port, which must not take that out of the mesh.
+    fn is_rival_of(&self, other: &Self) -> bool {
+        let services = self.host_service.as_ref().zip(other.host_service.as_ref());
+        other.entry.flags & PORT_STRICT != 0 && services.is_some_and(|(own, other)| own != other)
     }
 }
 

@@ -173,6 +173,15 @@ fn an_instance_in_a_nodes_network_is_covered_at_both_addresses_but_never_takes_t
 }
 
 #[test]
+fn a_service_with_its_own_tls_cannot_take_anothers_port_out_of_the_mesh() {
+    let mut cluster = Cluster::new(&[(MeshScope::Cluster, MtlsStage::Strict)]);
+    cluster.run(Instance { connect_port: Some(5000), ..in_host_network("other", 2, 5000) });
+    assert_eq!(cluster.ways(["10.77.0.12:5000"]), ["plain"]);
+    cluster.run(in_host_network("web", 2, 5000));
+    assert_eq!(cluster.ways(["10.77.0.12:5000"]), ["tunnel strict"]);
+}
+
+#[test]
 fn a_routed_service_is_steered_on_one_node_and_without_instances() {
     let mut cluster = Cluster::new(&[of_service("other", MtlsStage::Accepting)]);
     cluster.run(instance("routed", 1, 2));
