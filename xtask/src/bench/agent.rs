@@ -3,7 +3,7 @@
 //! machine.
 
 use anyhow::{Context, Result, ensure};
-use bench_report::{Parts, Report, Row, Series};
+use bench_report::{Parts, Report, Row, Series, cpu_time};
 use netns::docker::{Engine, IMAGE};
 use netns::{Cluster, ClusterOptions, Lab, artifacts, wait_for};
 use serde_json::Value;
@@ -19,6 +19,8 @@ const SAMPLES: usize = 15;
 const LOG_MB: u64 = 512;
 /// A sleep time that no other process on the machine uses, by which ours are recognized.
 const OWN_SLEEP: &str = "36007";
+/// Several intervals of the agent's traffic reports.
+const IDLE_TIME: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 type Part = fn(&mut Bench) -> Result<()>;
@@ -69,6 +71,11 @@ impl Bench {
         std::thread::sleep(Duration::from_secs(5));
         let idle = self.agent_memory()?;
         self.report.add(Row::cost("idle agent, RSS", "MB", Series::one("meshctl", idle)).target(40.0));
+        let pid = self.cluster.nodes[0].agent.as_ref().context("the agent is not running")?.pid();
+        let before = cpu_time(pid)?;
+        std::thread::sleep(IDLE_TIME);
+        let percent = 100.0 * cpu_time(pid)?.saturating_sub(before).div_duration_f64(IDLE_TIME);
+        self.report.add(Row::cost("idle agent, CPU time", "% of a core", Series::one("meshctl", percent)).target(1.0));
         Ok(())
     }
 
