@@ -3,11 +3,14 @@
 use parking_lot::Mutex;
 use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 use tokio::sync::oneshot;
 use traffic::Store;
 
 /// The nice(2) value of the threads.
 const NICENESS: i32 = 10;
+/// How long jobs gather after the first. Waking the thread for each of a thousand reports a second delays Raft's threads.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// `None` ends the thread.
 type Job = Option<Box<dyn FnOnce(&mut Store) + Send>>;
@@ -36,7 +39,8 @@ impl StoreThread {
     pub async fn run(&self) -> io::Result<()> {
         let Some((mut store, jobs)) = self.unstarted.lock().take() else { return Ok(()) };
         let _stop = StopOnDrop(&self.jobs);
-        run_in_background("traffic", move || jobs.iter().map_while(|job| job).for_each(|job| job(&mut store))).await
+        run_in_background("traffic", move || in_batches(&jobs).map_while(|job| job).for_each(|job| job(&mut store)))
+            .await
     }
 
     pub fn send(&self, job: impl FnOnce(&mut Store) + Send + 'static) {
@@ -52,6 +56,14 @@ impl StoreThread {
             Err(_) => std::future::pending().await,
         }
     }
+}
+
+/// Senders need not wake the thread while it sleeps or works.
+fn in_batches(jobs: &Receiver<Job>) -> impl Iterator<Item = Job> {
+    jobs.iter().flat_map(|first| {
+        std::thread::sleep(BATCH_DELAY);
+        std::iter::once(first).chain(jobs.try_iter())
+    })
 }
 
 /// Runs `work` on a new thread of low priority.
