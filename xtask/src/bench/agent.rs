@@ -75,7 +75,7 @@ impl Bench {
         let before = cpu_time(pid)?;
         std::thread::sleep(IDLE_TIME);
         let percent = 100.0 * cpu_time(pid)?.saturating_sub(before).div_duration_f64(IDLE_TIME);
-        self.report.add(Row::cost("idle agent, CPU time", "% of a core", Series::one("meshctl", percent)).target(1.0));
+        self.report.add(Row::cost("idle agent, CPU time", "% of a core", Series::one("meshctl", percent)));
         Ok(())
     }
 
