@@ -6,7 +6,7 @@
 //!            └───────────────────────────────────────── nginx         a service outside the mesh
 //! ```
 //!
-//! The HAProxies are the cheapest sidecars: TCP mode, one thread, TLS 1.3 with AES-128-GCM and resumed sessions. One pair
+//! The HAProxies are the cheapest sidecars: TCP mode, one thread, TLS 1.3 with AES-128-GCM. One pair
 //! has the default buffers and one has large ones; the faster counts. All processes share the machine's cores.
 
 use super::lab::PACKAGES;
