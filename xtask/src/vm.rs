@@ -212,11 +212,14 @@ fn archive_tree(tree: &Path, archive: &Path) -> Result<()> {
     call(Command::new("sh").args(["-c", list]).current_dir(tree).stdout(archive).stderr(Stdio::null()))
 }
 
-/// The example with a port at the edge and a page that takes many packets.
+/// The example with a port at the edge, a page that takes many packets, and a check that outlasts the emulator's stalls.
 fn job() -> Result<String> {
     const SERVER: &str = "exec /bin/busybox httpd";
+    const TIMEOUT: &str = "timeout  = \"1s\"";
     let job = fs::read_to_string(root().join("examples/web.nomad.hcl"))?;
-    ensure!(job.contains("\"demo\"") && job.contains(SERVER), "the example has no tag or server as expected");
+    let is_as_expected = ["\"demo\"", SERVER, TIMEOUT].iter().all(|text| job.contains(text));
+    ensure!(is_as_expected, "the example has no tag, server or timeout as expected");
+    let job = job.replace(TIMEOUT, "timeout = \"30s\"");
     let page = format!("head -c 1000000 /dev/zero >/local/www/large\n{SERVER}");
     Ok(job.replace("\"demo\"", "\"urlprefix-:8081 proto=tcp\"").replace(SERVER, &page))
 }

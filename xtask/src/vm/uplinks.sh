@@ -91,8 +91,10 @@ start_agent() { # NODE FLAG...
     --servers 10.77.0.21:4647 --token $(cat /tmp/token) "$@" >/tmp/$node.log 2>&1 &
   echo $! >/tmp/$node.pid
 }
-start_agent n1
-start_agent n2
+for node in n1 n2; do
+  start_agent $node
+  patiently grep -qs 'data path attached' /tmp/$node.log
+done
 nodes_are_ready() {
   [ "$(at s meshctl node status 2>/dev/null | grep -c ready)" = 2 ]
 }

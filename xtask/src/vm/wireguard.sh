@@ -105,7 +105,9 @@ for marker in $MARKERS; do ! grep -q $marker /tmp/wire.pcap || fail "$marker is 
 [ $(packets "$TUNNELLED") = 0 ] || fail "tunnelled packets are on the wire"
 [ $(packets 'ip[6:2] & 0x3fff != 0') = 0 ] || fail "encrypted packets do not fit the MTU"
 [ $(packets 'udp port 6082') -gt 1000 ] || fail "the capture misses the encrypted packets"
-for node in n1 n2; do ! reports $node '[wW]ire[gG]uard' || fail "$node reports a problem with WireGuard"; done
+for node in n1 n2; do
+  ! at $node meshctl route | grep -i '^notice:.*wireguard' || fail "$node reports a problem with WireGuard"
+done
 echo "with WireGuard, the wire has $(packets 'udp port 6082') encrypted packets, no tunnelled one and no marker"
 
 key=$(cat /tmp/n2/wireguard.key)
