@@ -195,6 +195,7 @@ impl ServerOptions {
             node_api: self.node_api.or(file.node_api.as_deref().and_then(NodeApi::parse)).unwrap_or_default(),
             node_keys: self.node_keys.or(file.node_keys),
             acl: acl_config(settings),
+            audit: settings.audit.clone(),
             compatibility_mode: settings.compatibility_mode == Some(true),
             join_secrets: join_secrets(settings)?,
             rpc_aliases: file.rpc_aliases,
@@ -226,6 +227,7 @@ impl ServerOptions {
             aws: AwsConfig::new(&aws_client, &aws),
             snapshots: file.snapshots.as_ref().map(|snapshots| SnapshotSchedule::new(&aws_client, snapshots)),
             certificates: file.certificates,
+            federation: file.federation,
             vault: super::agent_options::vault(settings)?,
             schedulers: self
                 .num_schedulers

@@ -28,11 +28,15 @@ pub mod document {
 
 pub use acl::{AclConfig, ConsulTokens};
 pub use address::{AddressError, HostPort, JoinAddress};
+pub use blocks::audit::{Audit, AuditFile, AuditFilter};
 pub use blocks::aws::Aws;
 pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPki};
-pub use blocks::client::{Client, ClientGc, DiskLimits, DriverFilter, HostNetwork, HostVolume, Reserved};
+pub use blocks::client::{
+    Client, ClientGateway, ClientGc, DiskLimits, DriverFilter, HostNetwork, HostVolume, Reserved,
+};
 pub use blocks::consul_api::{ConsulApi, Definition};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};
+pub use blocks::federation::Federation;
 pub use blocks::ingress::{AuthScheme, ExternalAuth, Ingress};
 pub use blocks::join::{Join, JoinCertificate, Secret};
 pub use blocks::listeners::{Addresses, Listener, Listeners, Ports, UnixSockets};
@@ -82,6 +86,7 @@ pub struct Settings {
     pub autopilot: Option<Autopilot>,
     pub plugins: Plugins,
     pub acl: AclConfig,
+    pub audit: Audit,
     pub telemetry: Telemetry,
     pub limits: Limits,
     pub vault: Option<Vault>,

@@ -2,6 +2,7 @@
 //! alerts and dashboards use. Nomad's JSON lists all of them as gauges, except those of [`operations`].
 
 pub(crate) mod operations;
+mod regions;
 mod traffic;
 
 use crate::nomad::jobs::{job_summary, status};
@@ -33,6 +34,7 @@ pub(crate) async fn read(State(state): State<Arc<ServerState>>, options: QueryOp
     let catalog = state.snapshot();
     let mut families = [of_server(&ServerStats::collect(&state)), of_cluster(&catalog)].concat();
     families.extend(traffic::families(state.traffic().view().snapshot().stats, state.traffic().report_counts()));
+    families.extend(regions::families(&regions::collect(&state, &catalog)));
     if state.is_leader() {
         families.extend(of_duties(state.duty_stats()));
         let voters = state.membership().health_of_servers().await.into_iter().filter(|server| server.is_voter);
@@ -377,8 +379,13 @@ mod tests {
         let jobs = jobs.into_iter().chain([Arc::new(job_record(vec![Arc::new(Job::named("report"))]))]);
         let catalog = Catalog::from_image(CatalogImage { jobs: jobs.collect(), ..CatalogImage::default() });
         (
-            [of_server(&stats), of_cluster(&catalog), traffic::families(Default::default(), Default::default())]
-                .concat(),
+            [
+                of_server(&stats),
+                of_cluster(&catalog),
+                traffic::families(Default::default(), Default::default()),
+                regions::families(&[Default::default()]),
+            ]
+            .concat(),
             [
                 of_duties(&DutyStats::default()),
                 of_autopilot(&[]),

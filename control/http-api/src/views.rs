@@ -16,13 +16,31 @@ pub(crate) fn is_registered(instance: &&Instance) -> bool {
     !instance.draining
 }
 
-/// The servers, and which of them are alive.
+/// The servers of all regions, and which of them are alive.
 pub(crate) async fn known_servers(state: &ServerState) -> Vec<nomad_api::AgentMember> {
     let servers: Vec<ServerRecord> = state.snapshot().servers().cloned().collect();
-    join_all(servers.iter().map(|server| agent_member(state, server))).await
+    let mut members = join_all(servers.iter().map(|server| agent_member(state, server))).await;
+    for route in state.regions().known() {
+        members.extend(route.region.servers.iter().map(|server| remote_member(state, &route, server)));
+    }
+    members
 }
 
-/// A server as an agent member. There is no gossip, so each server is asked for its status and release.
+/// A server of another region. As in Nomad, its name ends with the region.
+fn remote_member(state: &ServerState, route: &gossip::Route, server: &gossip::Server) -> nomad_api::AgentMember {
+    let (config, region) = (state.config(), &route.region);
+    let tags = [
+        ("region", region.name.clone()),
+        ("dc", server.datacenter.clone()),
+        ("build", nomad_version(config, &region.version).to_owned()),
+        ("meshctl_build", region.version.clone()),
+    ];
+    let status = if route.is_alive(server) { "alive" } else { "failed" };
+    let member = nomad_member(config, &server.name, server.address, status, tags);
+    nomad_api::AgentMember { name: format!("{}.{}", server.name, region.name), ..member }
+}
+
+/// A server as an agent member. There is no gossip within a region, so each server is asked for its status and release.
 pub(crate) async fn agent_member(state: &ServerState, server: &ServerRecord) -> nomad_api::AgentMember {
     let hello = state.membership().hello_of_any(server.id).await;
     let status = if hello.is_some() { "alive" } else { "failed" };

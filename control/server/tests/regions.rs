@@ -1,9 +1,18 @@
-//! Two clusters in one process that are linked as regions of each other.
+//! Clusters in one process that are linked as regions of each other. The modules use the helpers here.
 
 #![expect(clippy::unwrap_used, reason = "a test fails where it unwraps")]
 
 #[expect(dead_code, reason = "the other tests use the rest")]
 mod support;
+
+#[path = "linked/access.rs"]
+mod access;
+#[path = "linked/exports.rs"]
+mod exports;
+#[path = "linked/membership.rs"]
+mod membership;
+#[path = "linked/multiregion.rs"]
+mod multiregion;
 
 use model::Role;
 use serde_json::{Value, json};

@@ -18,6 +18,7 @@ pub mod agents;
 pub mod chaos;
 pub mod clients;
 pub mod failover;
+pub mod federation;
 pub mod invariants;
 pub mod liveness;
 pub mod network;

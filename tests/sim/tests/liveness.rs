@@ -1,5 +1,5 @@
-//! Failure detection when the servers work: with thousands of nodes, and when most are lost at once. `tests/faults.rs` has
-//! the rest.
+//! Failure detection when the servers work: with thousands of nodes, when most are lost at once, and between regions.
+//! `tests/faults.rs` has the rest.
 #![expect(clippy::panic, reason = "a test stops at the first surprise")]
 
 use sim::Violation;
@@ -27,4 +27,14 @@ fn it_is_the_same_with_thousands_of_nodes_and_each_sends_as_few_probes() {
 fn mass_failure_delays_replacement() {
     each_seed(8, run_mass_failure);
     each_seed(2, |seed| run_lasting_mass_failure(seed, 10));
+}
+
+#[test]
+fn twenty_regions_admit_each_other_and_converge_after_faults() {
+    each_seed(1, sim::federation::run_transitive);
+}
+
+#[test]
+fn twenty_regions_know_each_other_without_links_between_them() {
+    each_seed(3, sim::federation::run_explicit);
 }

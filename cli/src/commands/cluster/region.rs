@@ -1,12 +1,15 @@
 //! `meshctl region`: links clusters as regions, so that each forwards requests to the other.
 
+mod list;
+
 use crate::client::{Endpoint, encode};
+use crate::commands::services::exports;
 use crate::daemon::config_files::resolve_servers;
-use crate::output::{Reply, api_time, or_empty, print_json, table};
+use crate::output::{api_time, print_json};
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use config::HostPort;
-use nomad_api::replies::{JoinTokenResponse, RegionLeaveResponse, RegionLink, RegionStatus};
+use nomad_api::replies::{JoinTokenResponse, RegionLeaveResponse, RegionLink};
 use serde_json::json;
 use std::time::Duration;
 
@@ -30,17 +33,24 @@ pub enum Command {
         #[arg(value_name = "TOKEN")]
         invitation: String,
     },
-    /// Remove the link with another region, on both sides
+    /// Remove the link with another region, on both sides, and refuse its introduction from now on
     Leave {
         /// The other region's name
         name: String,
     },
-    /// List the linked regions and their reachability
+    /// Let members introduce a region again that `region leave` has revoked
+    Forget {
+        /// The revoked region's name
+        name: String,
+    },
+    /// List the other regions with their state, round-trip times, traffic and problems
     List {
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
+    #[command(flatten)]
+    Services(exports::Command),
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
@@ -58,18 +68,23 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
                 println!("Failed to notify the other region: {error}\nRun `meshctl region leave` there as well.");
             }
         }
-        Command::List { json } => {
-            endpoint.get::<Reply<Vec<RegionStatus>>>("/v1/mesh/regions")?.print(json, region_table)?
+        Command::Forget { name } => {
+            let _: serde_json::Value = endpoint.delete(&format!("/v1/mesh/region/{}/revocation", encode(&name)))?;
+            println!("No longer revoked: {name}");
         }
+        Command::List { json } => list::run(endpoint, json)?,
+        Command::Services(command) => exports::run(endpoint, command)?,
     }
     Ok(())
 }
 
 fn invite(endpoint: &Endpoint, ttl: Duration, json: bool) -> Result<()> {
-    let servers: Vec<String> = endpoint.get("/v1/status/peers")?;
-    ensure!(!servers.is_empty(), "no server addresses are known yet because the cluster is starting; try again");
+    let peers: Vec<String> = endpoint.get("/v1/status/peers")?;
+    ensure!(!peers.is_empty(), "no server addresses are known yet because the cluster is starting; try again");
     let request = json!({ "Role": "region", "TTL": u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX) });
-    let JoinTokenResponse { token, expires_at, .. } = endpoint.put("/v1/mesh/tokens", &request)?;
+    let JoinTokenResponse { token, expires_at, servers, .. } = endpoint.put("/v1/mesh/tokens", &request)?;
+    // Servers of older releases do not name their addresses.
+    let servers = if servers.is_empty() { peers } else { servers };
     if json {
         print_json(&json!({ "Token": token, "Servers": servers, "ExpiresAt": expires_at }));
         return Ok(());
@@ -77,15 +92,4 @@ fn invite(endpoint: &Endpoint, ttl: Duration, json: bool) -> Result<()> {
     println!("Run this on a server of the other region, before {}:\n", api_time(expires_at));
     println!("meshctl region join -servers {} {token}", servers.join(","));
     Ok(())
-}
-
-fn region_table(regions: Vec<RegionStatus>) -> String {
-    if regions.is_empty() {
-        return "No linked regions; `meshctl region invite` starts a link".to_owned();
-    }
-    let rows = regions.into_iter().map(|region| {
-        let servers: Vec<String> = region.servers.iter().map(ToString::to_string).collect();
-        cells![region.name, region.status, api_time(region.since), servers.join(","), or_empty(region.reason)]
-    });
-    table(["Region", "Status", "Since", "Servers", "Reason"], rows)
 }

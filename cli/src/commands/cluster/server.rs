@@ -83,7 +83,9 @@ fn members(endpoint: &Endpoint, json: bool, verbose: bool) -> Result<()> {
     let reply: AgentMembers = endpoint.get(PATH)?;
     let leader: Option<String> = endpoint.get("/v1/status/leader?stale")?;
     let rows = reply.members.iter().map(|AgentMember { name, addr, port, status, tags, .. }| {
-        let is_leader = leader == Some(host_port(addr, port));
+        // Other regions may use the same addresses.
+        let is_local = tags.get("region").is_none_or(|region| *region == reply.server_region);
+        let is_leader = if is_local { (leader == Some(host_port(addr, port))).to_string() } else { "-".to_owned() };
         let tag = |key: &str| or_empty(tags.get(key));
         // In compatibility mode, `build` is the release of Nomad that the server stands in for.
         let build = or_empty(tags.get("meshctl_build").or(tags.get("build")));

@@ -1,11 +1,13 @@
 //! One parser for each block of the configuration.
 
 pub(crate) mod acl;
+pub(crate) mod audit;
 pub(crate) mod aws;
 pub(crate) mod certificates;
 pub(crate) mod client;
 pub(crate) mod consul_api;
 pub(crate) mod drain;
+pub(crate) mod federation;
 pub(crate) mod ingress;
 pub(crate) mod join;
 pub(crate) mod listeners;

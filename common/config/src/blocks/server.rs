@@ -45,6 +45,7 @@ pub struct Server {
     pub oidc_issuer: Option<String>,
     pub snapshots: Option<crate::Snapshots>,
     pub certificates: crate::Certificates,
+    pub federation: crate::Federation,
 }
 
 /// `default_scheduler_config {}`: the initial scheduler settings of a new cluster.
@@ -134,6 +135,7 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         oidc_issuer: reader.text(&mut section, "oidc_issuer"),
         snapshots: crate::blocks::snapshots::snapshots(&mut section, reader),
         certificates: crate::blocks::certificates::certificates(&mut section, reader),
+        federation: crate::blocks::federation::federation(&mut section, reader),
         gc: ServerGc {
             interval: reader.parsed(&mut section, "job_gc_interval", "a duration of at least 1s", None, |text| {
                 usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))

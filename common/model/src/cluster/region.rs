@@ -1,5 +1,6 @@
 //! Links to other clusters. Each cluster is a region; linked ones answer for each other.
 
+use crate::features;
 use crate::ids::{Index, LinkId};
 use std::net::SocketAddr;
 
@@ -16,15 +17,40 @@ pub struct RegionLink {
     pub certificate_pem: String,
     /// The certificate's private key, sealed like that of the authority.
     pub sealed_key: Vec<u8>,
+    /// `None` if operators made the link with an invitation.
+    pub introduction: Option<Introduction>,
     pub created_at_index: Index,
     pub modified_at_index: Index,
 }
 
+/// How a link came about without an invitation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Introduction {
+    /// The region that vouched for the other one.
+    pub by: String,
+    /// Whether the two regions have exchanged a hello directly. Until then, the introducer may replace the link.
+    pub is_confirmed: bool,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkChange {
-    /// Refused if the region is linked already.
+    /// Refused if the region is linked already, or if it is introduced and revoked. An invitation ends a revocation.
     Add(RegionLink),
     /// Refused if the link was removed, so that an update from the other side cannot recreate it.
     Update(RegionLink),
     Remove(LinkId),
+    /// Removes the link to this region, if there is one, and refuses its introduction from now on.
+    Revoke(String),
+    /// Ends the revocation of this region.
+    Forget(String),
+}
+
+impl LinkChange {
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            Self::Add(link) | Self::Update(link) if link.introduction.is_some() => features::REGION_INTRODUCTIONS,
+            Self::Revoke(_) | Self::Forget(_) => features::REGION_INTRODUCTIONS,
+            Self::Add(_) | Self::Update(_) | Self::Remove(_) => features::BASELINE,
+        }
+    }
 }

@@ -7,6 +7,9 @@ use model::{LinkChange, LinkId, REGION_DEFAULT, Refusal, RegionLink, Table};
 use std::sync::Arc;
 
 const LINKS_MAX: usize = 64;
+/// Introductions must leave room for the links that operators make.
+const INTRODUCED_LINKS_MAX: usize = 48;
+const REVOKED_REGIONS_MAX: usize = 256;
 
 impl Catalog {
     pub fn links(&self) -> impl Iterator<Item = &Arc<RegionLink>> {
@@ -21,10 +24,18 @@ impl Catalog {
         self.links.values().find(|link| link.region == region)
     }
 
+    /// The regions that an operator has removed here, and that no introduction links again.
+    pub fn revoked_regions(&self) -> impl Iterator<Item = &String> {
+        self.revoked_regions.iter()
+    }
+
     pub(crate) fn change_link(&mut self, at: ApplyContext, change: &LinkChange) -> Result<(), Refusal> {
         match change {
             LinkChange::Add(link) => {
                 self.check_region_free(&link.region)?;
+                if link.introduction.is_some() {
+                    self.check_introduction(&link.region)?;
+                }
                 // The other side chooses the id.
                 if self.links.contains_key(&link.id) {
                     return Err(invalid(
@@ -32,6 +43,7 @@ impl Catalog {
                         "the link id belongs to another region; create a new invitation",
                     ));
                 }
+                self.revoked_regions.remove(&link.region);
                 let link = RegionLink { created_at_index: at.index, modified_at_index: at.index, ..link.clone() };
                 self.links.insert(link.id, Arc::new(link));
             }
@@ -44,8 +56,38 @@ impl Catalog {
             LinkChange::Remove(id) => {
                 self.links.remove(id).ok_or_else(|| not_linked(&id.to_string()))?;
             }
+            LinkChange::Revoke(region) => self.revoke_region(region)?,
+            LinkChange::Forget(region) => {
+                let not_revoked = || invalid(region, "region is not revoked; see `meshctl region list`");
+                self.revoked_regions.remove(region).ok_or_else(not_revoked)?;
+            }
         }
         self.touch(Table::Cluster, at);
+        Ok(())
+    }
+
+    fn revoke_region(&mut self, region: &str) -> Result<(), Refusal> {
+        check_name(region)?;
+        if self.revoked_regions.len() >= REVOKED_REGIONS_MAX && !self.revoked_regions.contains(region) {
+            let reason = format!(
+                "reached the limit of {REVOKED_REGIONS_MAX} revoked regions; remove one with `meshctl region forget`"
+            );
+            return Err(invalid(region, &reason));
+        }
+        if let Some(id) = self.link_to(region).map(|link| link.id) {
+            self.links.remove(&id);
+        }
+        self.revoked_regions.insert(region.to_owned());
+        Ok(())
+    }
+
+    fn check_introduction(&self, region: &str) -> Result<(), Refusal> {
+        if self.revoked_regions.contains(region) {
+            return Err(invalid(region, "region is revoked; only an invitation links it again"));
+        }
+        if self.links().filter(|link| link.introduction.is_some()).count() >= INTRODUCED_LINKS_MAX {
+            return Err(invalid(region, &format!("reached the limit of {INTRODUCED_LINKS_MAX} introduced regions")));
+        }
         Ok(())
     }
 

@@ -10,6 +10,7 @@ pub(super) fn link(id: u128, region: &str) -> RegionLink {
         servers: vec![([10, 0, 0, 1], 4647).into()],
         certificate_pem: String::new(),
         sealed_key: vec![2],
+        introduction: None,
         created_at_index: Index(0),
         modified_at_index: Index(0),
     }
@@ -38,6 +39,28 @@ fn a_region_is_linked_once_and_updates_do_not_recreate_it() {
     log.refused(change(LinkChange::Update(signed.clone())));
     log.refused(change(LinkChange::Remove(signed.id)));
     log.must(change(LinkChange::Add(link(2, "us"))));
+}
+
+#[test]
+fn a_revoked_region_is_linked_again_only_by_an_invitation() {
+    let mut log = Log::ready();
+    let introduced = |id, region: &str| {
+        let introduction = Some(model::Introduction { by: "hub".to_owned(), is_confirmed: false });
+        change(LinkChange::Add(RegionLink { introduction, ..link(id, region) }))
+    };
+    log.must(introduced(1, "us"));
+    log.must(change(LinkChange::Revoke("us".to_owned())));
+    let restored = Catalog::from_image(log.state.image());
+    assert!(restored.link_to("us").is_none() && restored.revoked_regions().eq(["us"]));
+    log.refused(introduced(2, "us"));
+    log.must(change(LinkChange::Add(link(2, "us"))));
+    log.refused(change(LinkChange::Forget("us".to_owned())));
+
+    for id in 3..51 {
+        log.must(introduced(id, &format!("r{id}")));
+    }
+    log.refused(introduced(51, "eu"));
+    log.must(change(LinkChange::Add(link(51, "eu"))));
 }
 
 #[test]

@@ -195,7 +195,7 @@ impl<'a> Listing<'a> {
 pub(crate) async fn datacenters(State(state): AppState, params: ConsulParams) -> ApiResult {
     respond(&state, &params, &[Table::Nodes], |catalog| {
         let own = datacenters::all(catalog, state.datacenter()).into_iter().map(str::to_owned);
-        own.chain(state.regions().datacenters()).collect::<BTreeSet<_>>()
+        own.chain(state.regions().known_datacenters()).collect::<BTreeSet<_>>()
     })
     .await
 }

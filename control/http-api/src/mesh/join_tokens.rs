@@ -38,6 +38,7 @@ pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: 
         role: record.role.as_str().to_owned(),
         uses: record.uses_left,
         expires_at: nomad_api::rfc3339(record.expires_at),
+        servers: if record.role == Role::Region { state.regions().advertised_addresses() } else { Vec::new() },
     };
     Ok(json_response(&state, &options, Index::default(), &response))
 }

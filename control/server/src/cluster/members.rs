@@ -1,4 +1,4 @@
-//! Servers as members in Nomad's API. Servers do not gossip, so the port of a member is its RPC port.
+//! Servers as members in Nomad's API. Gossip has no port of its own, so the port of a member is its RPC port.
 
 use crate::config::ServerConfig;
 use std::net::SocketAddr;

@@ -6,12 +6,16 @@
 //!
 //! Only the Join service works without a client certificate. Handlers that belong to no other subsystem are here too.
 
+mod acl_replication;
 mod authn;
 pub(crate) mod connections;
 mod disk_migration;
 pub(crate) mod http;
 mod ingress;
 pub mod limits;
+mod link_scope;
+mod multiregion;
+mod regions;
 mod self_drain;
 mod services;
 mod traffic;
@@ -39,7 +43,6 @@ use tonic::service::interceptor::InterceptedService;
 use wire::pb::agents_server::AgentsServer;
 use wire::pb::ingress_server::IngressServer;
 use wire::pb::join_server::JoinServer;
-use wire::pb::regions_server::RegionsServer;
 use wire::pb::self_drain_server::SelfDrainServer;
 use wire::pb::servers_server::ServersServer;
 use wire::pb::traffic_mirror_server::TrafficMirrorServer;
@@ -63,7 +66,8 @@ pub(crate) async fn serve(
     let tls = Arc::clone(&state.replica().peers().tls().server);
     let incoming =
         connections::incoming(sockets, tls, connections::ServerPhase::Member, Arc::clone(state.rejections()));
-    let services = services(Service::new(Arc::clone(&state), http));
+    let service = Service::new(Arc::clone(&state), http);
+    let services = regions::region_services(services(service.clone()), &service);
     let serve = |connections, flow: FlowControl| {
         tonic::transport::Server::builder()
             .trace_fn(request_span)
@@ -101,6 +105,7 @@ pub(crate) async fn serve(
     tokio::select! {
         ended = served => if let Err(error) = ended { tracing::error!(%error, "the RPC listener failed") },
         () = dispatched => {}
+        () = regions::serve_reverse_connections(service) => {}
         () = async { util::stopped(stop.clone()).await; tokio::time::sleep(GRACE).await } => {}
     }
 }
@@ -121,7 +126,6 @@ fn services(service: Service) -> Routes {
     let servers = ServersServer::new(service.clone())
         .max_decoding_message_size(RPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(RPC_MESSAGE_BYTES_MAX);
-    let regions = RegionsServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let join = JoinServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let drains = SelfDrainServer::new(service.clone()).max_decoding_message_size(SELF_DRAIN_BYTES_MAX);
     let rejections = &Arc::clone(service.state.rejections());
@@ -145,10 +149,6 @@ fn services(service: Service) -> Routes {
         .add_service(InterceptedService::new(
             Counted::new(mirror, rejections),
             require_role(Role::Server, service.clone()),
-        ))
-        .add_service(InterceptedService::new(
-            Counted::new(regions, rejections),
-            require_role(Role::Region, service.clone()),
         ))
         .add_service(InterceptedService::new(Counted::new(servers, rejections), require_role(Role::Server, service)))
 }

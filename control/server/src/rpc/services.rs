@@ -6,6 +6,7 @@ use super::http::{ForwardedHttp, HttpApi, NodePlace};
 use super::watch::{self, WatchContext};
 use super::{disk_migration, self_drain};
 use crate::auth::{connect, renewal, revocation};
+use crate::cluster::regions::calling_link;
 use crate::cluster::{enrollment, introduction};
 use crate::config::is_valid_name;
 use crate::nodes::sessions::{self, Outbound, SessionContext};
@@ -96,17 +97,17 @@ impl Regions for Service {
     type ApiStream = TunnelStream;
 
     async fn greet(&self, request: Request<pb::RegionHello>) -> Result<Response<pb::RegionHello>, Status> {
-        let link = self.require_link(&request).await?;
+        let link = calling_link(&request)?;
         Ok(Response::new(self.state.regions().on_hello(link.id, request.into_inner()).await?))
     }
 
     async fn api(&self, request: Request<Streaming<pb::TunnelPart>>) -> Result<Response<TunnelStream>, Status> {
-        let link = self.require_link(&request).await?;
+        let link = calling_link(&request)?;
         Ok(Response::new(self.forwarded.serve_region(link.id, request.into_inner())))
     }
 
     async fn part(&self, request: Request<pb::Done>) -> Result<Response<pb::Done>, Status> {
-        let link = self.require_link(&request).await?;
+        let link = calling_link(&request)?;
         Ok(Response::new(self.state.regions().on_unlink(&link).await?))
     }
 }
@@ -137,7 +138,8 @@ impl Agents for Service {
 
     async fn certify(&self, request: Request<pb::CertifyRequest>) -> Result<Response<pb::RenewReply>, Status> {
         let node_id = self.require_node(&request)?;
-        let certificate_pem = connect::certify(self.state.pki(), node_id, request.into_inner()).await?;
+        let gateways = &self.state.config().federation.gateways;
+        let certificate_pem = connect::certify(self.state.pki(), gateways, node_id, request.into_inner()).await?;
         Ok(Response::new(pb::RenewReply { certificate_pem }))
     }
 

@@ -32,6 +32,7 @@ export const PAGES = [
 
   [/^\/ui\/clients\/?$/, "nodes.js", "Nodes"],
   [/^\/ui\/clients\/([\w-]+)/, "nodes.js", "Node"],
+  [/^\/ui\/regions/, "pages/regions.js", "Regions"],
   [/^\/ui\/topology/, "topology.js", "Topology"],
   [/^\/ui\/(?:storage\/)?volumes\/csi\/(.+)/, "pages/storage/volume.js", "CsiVolume"],
   [/^\/ui\/(?:storage\/)?volumes\/host\/(.+)/, "pages/storage/volume.js", "HostVolume"],
@@ -50,6 +51,7 @@ export const PAGES = [
   [/^\/ui\/(?:administration\/)?tokens/, "pages/access/tokens.js", "Tokens"],
   [/^\/ui\/policies\/(?:new$|name\/(.+))/, "pages/access/policies.js", "Policy"],
   [/^\/ui\/(?:administration\/)?policies/, "pages/access/policies.js", "Policies"],
+  [/^\/ui\/audit\/?$/, "pages/access/audit.js", "Audit"],
 
   [/^\/ui\/search/, "pages/search.js", "SearchResults"],
   [/^\/ui\/(?:sign-in|settings\/tokens)$/, "pages/sign-in.js", "SignInPage"],
@@ -83,6 +85,7 @@ export const MENU = [
     items: [
       { title: "Nodes", path: "/ui/clients", icon: "node" },
       { title: "Topology", path: "/ui/topology", icon: "topology" },
+      { title: "Regions", path: "/ui/regions", icon: "service" },
       { title: "Volumes", path: "/ui/volumes", icon: "volume" },
     ],
   },
@@ -93,6 +96,7 @@ export const MENU = [
       { title: "Intentions", path: "/ui/intentions", icon: "intention" },
       { title: "Tokens", path: "/ui/tokens", icon: "token" },
       { title: "Policies", path: "/ui/policies", icon: "policy" },
+      { title: "Audit log", path: "/ui/audit", icon: "evaluation" },
     ],
   },
 ];

@@ -143,6 +143,9 @@ reply! {
         role: String,
         uses: u32,
         expires_at: Option<String>,
+        /// For a region's token: where other regions reach the servers.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        servers: Vec<String>,
     }
 }
 
@@ -165,8 +168,36 @@ reply! {
         /// When the region became unreachable.
         since: Option<String>,
         reason: Option<String>,
+        /// `invited`, `introduced`, `known` (by gossip alone) or `revoked`.
+        admission: String,
+        /// The region that introduced it, or through which it is known.
+        via: Option<String>,
+        /// `direct`, or `reverse` if only the other region can open connections.
+        connection: Option<String>,
+        round_trip_ms: Option<f64>,
+        version: String,
+        datacenters: Vec<String>,
+        members: Vec<RegionMember>,
+        /// How many services this region exports to it.
+        exports: usize,
+        /// How many services this region imports from it.
+        imports: usize,
+        /// Bytes of its servers' calls to the server that answers, and of the responses.
+        control_bytes_received: u64,
+        control_bytes_sent: u64,
+        problems: Vec<String>,
         create_index: u64,
         modify_index: u64,
+    }
+}
+
+reply! {
+    /// A server of another region.
+    RegionMember {
+        name: String,
+        address: String,
+        /// `alive` or `failed`.
+        status: String,
     }
 }
 

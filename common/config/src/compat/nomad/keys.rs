@@ -23,8 +23,6 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     ignored("", "reporting", ENTERPRISE),
     ignored("", "rpc", FIXED),
     ignored("", "ui", "the web interface is always served, and has no settings"),
-    refused("audit", "enabled", "meshctl has no audit log yet: remove the block to run without one").unless(&["false"]),
-    ignored("", "audit", "the audit log is not enabled"),
     refused("", "sentinel", "Sentinel policies would not be enforced: remove the block to run without them"),
     refused("", "keyring", "the seal key is kept in the data directory, or in `aws.seal_key_secret`: remove the block"),
 

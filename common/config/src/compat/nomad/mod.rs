@@ -86,7 +86,7 @@ pub(super) fn translate(context: &mut Context<'_>, files: &[usize]) -> Document 
     drivers::translate(context, &mut document);
     context.make_absolute(&mut document, &PATHS);
     network::translate(context, &mut document, is_dev);
-    regions(context, &mut document);
+    regions(&mut document);
     vault(context, &mut document);
     logging(&mut document, "nomad.log");
     if context.is_original() {
@@ -115,16 +115,11 @@ fn roles(context: &mut Context<'_>, document: &mut Document, is_dev: bool) {
     }
 }
 
-/// ACLs are not replicated between regions.
-fn regions(context: &mut Context<'_>, document: &mut Document) {
+/// Nomad's authoritative region usually names itself, too, which has no effect.
+fn regions(document: &mut Document) {
     let Some(authority) = document.take("server.authoritative_region") else { return };
     if !authority.equals(document.text("region").unwrap_or("global")) {
-        let hint = "each region has its own policies, tokens and namespaces: create them here, and remove the key";
-        context.reader.problem(
-            authority.at,
-            "`server.authoritative_region` names another region",
-            Some(hint.to_owned()),
-        );
+        document.insert_default("server.federation.authoritative_region", authority);
     }
 }
 

@@ -1,5 +1,5 @@
-//! The members of Consul's gossip pools, which do not exist here: the nodes stand for the LAN pool, and the servers for
-//! the WAN pool.
+//! The members of Consul's gossip pools, which do not exist here: the nodes stand for the LAN pool, and the servers of
+//! all regions for the WAN pool.
 
 use super::{OperatorRequest, consul_version, require_trusted_nodes};
 use crate::operator::raft;
@@ -37,7 +37,11 @@ pub(crate) async fn list(State(state): AppState, request: OperatorRequest) -> Ap
 async fn list_servers(state: &ServerState, request: &OperatorRequest) -> ApiResult {
     let catalog = state.snapshot();
     let visible = catalog.servers().filter(|server| request.can_read_node(&server.name));
-    let members = join_all(visible.map(|server| wan_member(state, server, &request.datacenter))).await;
+    let mut members = join_all(visible.map(|server| wan_member(state, server, &request.datacenter))).await;
+    for route in state.regions().known() {
+        let visible = route.region.servers.iter().filter(|server| request.can_read_node(&server.name));
+        members.extend(visible.map(|server| remote_member(state, &route, server)));
+    }
     Ok(json_response(state, &request.options, catalog.table_index(Table::Servers), &members))
 }
 
@@ -156,4 +160,15 @@ async fn wan_member(state: &ServerState, server: &ServerRecord, datacenter: &str
     ];
     tags.extend(more.map(|(name, value)| (name.to_owned(), value)));
     AgentMember::new(format!("{}.{datacenter}", server.name), address.ip().to_string(), address.port(), tags, is_alive)
+}
+
+fn remote_member(state: &ServerState, route: &gossip::Route, server: &gossip::Server) -> AgentMember {
+    let (region, address) = (&route.region, server.address);
+    // A region of an older release does not tell where its servers are.
+    let datacenter = if server.datacenter.is_empty() { &region.name } else { &server.datacenter };
+    let mut tags = AgentMember::tags(datacenter, format!("{}.{}", server.name, region.name), address.port(), true);
+    tags.insert("build".to_owned(), consul_version(state, &region.version).to_owned());
+    tags.insert("region".to_owned(), region.name.clone());
+    let name = format!("{}.{datacenter}", server.name);
+    AgentMember::new(name, address.ip().to_string(), address.port(), tags, route.is_alive(server))
 }

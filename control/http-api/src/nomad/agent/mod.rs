@@ -91,7 +91,7 @@ pub(crate) async fn agent_self(State(state): AppState, options: QueryOptions) ->
                 "leader": state.is_leader().to_string(),
                 "leader_addr": state.leader_address().map(|address| address.to_string()).unwrap_or_default(),
                 "bootstrap": matches!(state.config().mode, server::Mode::Form { expect: 1, .. }).to_string(),
-                "known_regions": (catalog.links().count() + 1).to_string(),
+                "known_regions": (state.regions().known().len() + 1).to_string(),
             },
             "raft": raft_stats(&state),
             "runtime": http_util::host::runtime_stats(model::VERSION),

@@ -166,6 +166,7 @@ fn operator_topics_are_selected_by_name() {
         servers: vec![([10, 0, 0, 1], 4647).into()],
         certificate_pem: "secret".to_owned(),
         sealed_key: vec![1],
+        introduction: None,
         created_at_index: model::Index(3),
         modified_at_index: model::Index(3),
     });

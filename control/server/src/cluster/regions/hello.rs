@@ -6,22 +6,24 @@ use crate::config::is_valid_name;
 use crate::raft::ProposeError;
 use crate::state::watch::Topic;
 use catalog::Catalog;
-use futures::future::join_all;
-use model::{Command, LinkChange, LinkId, Refusal, RegionLink, Role, Table};
+use model::{Command, Introduction, LinkChange, LinkId, Refusal, RegionLink, Role, Table};
 use pki::{Credentials, KeyAndRequest, Subject};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tonic::transport::Channel;
 use wire::pb::RegionHello;
+use wire::pb::regions_client::RegionsClient;
 
-/// How often each server sends a hello to the other regions. It also keeps a connection open for requests.
+/// How often each server sends a hello to the other regions.
 const HELLO_INTERVAL: Duration = Duration::from_secs(10);
 /// How soon a local change is sent. Several often follow each other.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// How long certificates for other regions are valid. Longer than others, so that a link survives an outage of
 /// weeks: what revokes them is the link's removal.
 const VALIDITY: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Clocks that are further apart are reported. Certificates bear an hour.
+const SKEW_REPORTED: Duration = Duration::from_secs(60);
 
 /// Limits for another region's hello. Clusters have at most nine servers and two authorities.
 const SERVERS_MAX: usize = 16;
@@ -37,6 +39,7 @@ pub(super) struct RemoteRegion {
     pub csr_pem: Option<String>,
     pub certificate_pem: Option<String>,
     pub datacenters: BTreeSet<String>,
+    clock_ms: Option<u64>,
 }
 
 impl RemoteRegion {
@@ -68,6 +71,7 @@ impl RemoteRegion {
                 csr_pem: hello.csr_pem,
                 certificate_pem: hello.certificate_pem,
                 datacenters: hello.datacenters.into_iter().collect(),
+                clock_ms: hello.clock_ms,
             }),
         }
     }
@@ -78,8 +82,18 @@ impl RemoteRegion {
             authorities_der: self.authorities_der.clone(),
             servers: self.servers.clone(),
             certificate_pem: self.certificate_pem.as_ref().unwrap_or(&link.certificate_pem).clone(),
+            introduction: link.introduction.clone().map(|made| Introduction { is_confirmed: true, ..made }),
             ..link.clone()
         }
+    }
+
+    fn clock_problem(&self) -> Option<String> {
+        let (theirs, own) = (self.clock_ms?, clock_ms());
+        let (skew, side) = (Duration::from_millis(theirs.abs_diff(own)), if theirs > own { "ahead" } else { "behind" });
+        let minutes = (skew.as_secs() + 30) / 60;
+        (skew > SKEW_REPORTED).then(|| {
+            format!("it is {minutes} min {side}; synchronize the clocks, since new certificates fail beyond 60 min")
+        })
     }
 }
 
@@ -90,8 +104,17 @@ impl Regions {
         let authorities = catalog.authorities().map(|known| known.certificate_der.clone()).collect();
         let datacenters = self.own_datacenters(&catalog).into_iter().filter(|name| is_valid_name(name));
         let datacenters = datacenters.take(DATACENTERS_MAX).map(str::to_owned).collect();
-        let servers = self.replica.peers().addresses().into_values().collect();
-        RegionHello { region: self.region.clone(), authorities, servers, csr_pem, certificate_pem, datacenters }
+        let (region, servers, clock_ms) = (self.region.clone(), self.advertised_addresses(), Some(clock_ms()));
+        RegionHello { region, authorities, servers, csr_pem, certificate_pem, datacenters, clock_ms }
+    }
+
+    /// Where other regions reach the servers of this one.
+    pub fn advertised_addresses(&self) -> Vec<String> {
+        if self.settings.advertise.is_empty() {
+            self.replica.peers().addresses().into_values().collect()
+        } else {
+            self.settings.advertise.iter().map(ToString::to_string).collect()
+        }
     }
 
     /// The datacenters of the servers and nodes here.
@@ -126,13 +149,14 @@ impl Regions {
                  sides and join again"
             )));
         }
-        self.on_datacenters(link.id, &remote.datacenters);
+        self.contacts.with(link.id, |contact| contact.datacenters.clone_from(&remote.datacenters));
+        self.report(link.id, "clock", remote.clock_problem());
         let next = remote.applied_to(link);
         if next != *link {
             if remote.certificate_pem.is_some() {
                 self.check_certificate(&next)?;
             }
-            if !self.admit_change(link.id) {
+            if !self.contacts.with(link.id, |contact| contact.changes.spend()) {
                 let text = "too many changes from the other region; further ones are accepted in a minute";
                 return Err(RegionError::Invalid(text.to_owned()));
             }
@@ -168,9 +192,9 @@ impl Regions {
         for _ in 0..2 {
             let Some(link) = self.replica.snapshot().link(id).cloned() else { return Ok(()) };
             let message = self.hello(self.renewal_request(&link)?, certificate_pem);
-            let call = |mut client: wire::pb::regions_client::RegionsClient<_>| {
+            let call = |channel: Channel| {
                 let message = message.clone();
-                async move { client.greet(message).await }
+                async move { RegionsClient::new(channel).greet(message).await }
             };
             let (response, _) = self.call(&link, call).await?;
             certificate_pem = self.update_link(&link, &RemoteRegion::parse(Some(response))?).await?;
@@ -187,32 +211,38 @@ impl Regions {
         let known =
             || self.replica.snapshot().link(id).cloned().ok_or_else(|| RegionError::NotLinked(self.region.clone()));
         let link = known()?;
-        let certificate_pem = self.update_link(&link, &RemoteRegion::parse(Some(message))?).await?;
+        let updated = async { self.update_link(&link, &RemoteRegion::parse(Some(message))?).await }.await;
+        self.report(id, "its hello", updated.as_ref().err().map(ToString::to_string));
+        let certificate_pem = updated?;
         let link = known()?;
         Ok(self.hello(self.renewal_request(&link)?, certificate_pem))
     }
 
-    /// Exchanges hellos with every linked region periodically, and soon after the cluster has changed.
-    pub(crate) async fn exchange_hellos(self: Arc<Self>) {
+    /// Exchanges hellos with a linked region periodically, and soon after the cluster has changed.
+    pub(super) async fn exchange_hellos(&self, id: LinkId) {
         let changes =
             self.replica.watches().subscribe(vec![Topic::Table(Table::Cluster), Topic::Table(Table::Servers)]);
-        loop {
-            let links: Vec<Arc<RegionLink>> = self.replica.snapshot().links().cloned().collect();
-            self.retain_links(&links);
-            join_all(links.iter().map(|link| self.exchange_hello_or_log(link))).await;
+        while let Some(link) = self.link(id) {
+            let problem = match self.exchange_hello(id).await {
+                // An unreachable region is shown as such. Without a leader here, there is nothing to send.
+                Ok(()) | Err(RegionError::Read(_)) => None,
+                Err(_) if !self.health(id).is_reachable => None,
+                Err(error) => {
+                    tracing::warn!(region = link.region, %error, "failed to update a linked region; will retry");
+                    Some(error.to_string())
+                }
+            };
+            self.report(id, "link", problem);
             if tokio::time::timeout(HELLO_INTERVAL, changes.changed()).await.is_ok() {
                 tokio::time::sleep(DEBOUNCE).await;
             }
         }
     }
+}
 
-    async fn exchange_hello_or_log(&self, link: &RegionLink) {
-        match self.exchange_hello(link.id).await {
-            // An unreachable region is logged by its contact. Without a leader here, there is nothing to send.
-            Ok(()) | Err(RegionError::Unreachable { .. } | RegionError::Read(_)) => {}
-            Err(error) => tracing::warn!(region = link.region, %error, "failed to update a linked region; will retry"),
-        }
-    }
+fn clock_ms() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn is_current(own: &Credentials, now: SystemTime) -> bool {

@@ -6,13 +6,15 @@ use crate::auth::ca;
 use crate::clock;
 use crate::cluster::join;
 use crate::config::is_valid_name;
-use model::{Command, Index, LinkChange, LinkId, REGION_DEFAULT, RegionLink, Role};
+use model::{Command, Index, LinkChange, LinkId, REGION_DEFAULT, RegionLink, Role, features};
 use pki::{KeyAndRequest, SERVER_NAME, Token};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::timeout;
+use tonic::transport::Channel;
 use tonic::{Response, Status};
 use wire::pb::join_client::JoinClient;
+use wire::pb::regions_client::RegionsClient;
 use wire::pb::{Done, LinkReply, LinkRequest};
 
 const LINK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -73,7 +75,7 @@ impl Regions {
         Ok(link)
     }
 
-    fn new_link(&self, id: LinkId, remote: &RemoteRegion, key_pem: &str) -> Result<RegionLink, RegionError> {
+    pub(super) fn new_link(&self, id: LinkId, remote: &RemoteRegion, key_pem: &str) -> Result<RegionLink, RegionError> {
         let sealed_key = self.pki.seal().seal_as(KEY_PURPOSE, key_pem.as_bytes());
         Ok(RegionLink {
             id,
@@ -82,6 +84,7 @@ impl Regions {
             servers: remote.servers.clone(),
             certificate_pem: remote.certificate_pem.clone().unwrap_or_default(),
             sealed_key: sealed_key.map_err(|error| RegionError::Credentials(error.into()))?,
+            introduction: None,
             created_at_index: Index(0),
             modified_at_index: Index(0),
         })
@@ -110,18 +113,36 @@ impl Regions {
         Ok(LinkReply { link: id.0.as_bytes().to_vec(), hello: Some(self.hello(None, Some(certificate_pem))) })
     }
 
-    /// Ends a link on both sides. Returns why the other side could not be notified, if so.
+    /// Ends a link on both sides, and revokes the region, so that no introduction links it again. It may also be a region
+    /// that is known by gossip alone. Returns why the other side could not be notified, if so.
     pub async fn leave(&self, region: &str) -> Result<Option<String>, RegionError> {
         self.replica.read_barrier().await?;
-        let link = self.find(region)?;
-        let notified = self.notify_unlink(&link).await;
-        self.replica.propose(Command::ChangeLink(LinkChange::Remove(link.id))).await?;
+        let (mut change, mut notified) = (LinkChange::Revoke(region.to_owned()), Ok(()));
+        match self.find(region) {
+            Ok(link) => {
+                notified = self.notify_unlink(&link).await;
+                if self.replica.snapshot().feature_level() < features::REGION_INTRODUCTIONS {
+                    change = LinkChange::Remove(link.id);
+                }
+            }
+            Err(_) if self.known().iter().any(|route| route.region.name == region) => {}
+            Err(error) => return Err(error),
+        }
+        self.replica.propose(Command::ChangeLink(change)).await?;
         tracing::info!(region, "region unlinked");
         Ok(notified.err().map(|error| error.to_string()))
     }
 
+    /// Ends a region's revocation.
+    pub async fn forget(&self, region: &str) -> Result<(), RegionError> {
+        self.replica.propose(Command::ChangeLink(LinkChange::Forget(region.to_owned()))).await?;
+        Ok(())
+    }
+
     async fn notify_unlink(&self, link: &RegionLink) -> Result<(), RegionError> {
-        self.call(link, |mut client| async move { ignore_already_unlinked(client.part(Done {}).await) }).await.map(drop)
+        let call =
+            |channel: Channel| async move { ignore_already_unlinked(RegionsClient::new(channel).part(Done {}).await) };
+        self.call(link, call).await.map(drop)
     }
 
     /// The other region has ended the link.

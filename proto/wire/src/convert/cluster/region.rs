@@ -4,7 +4,7 @@ use crate::convert::scalar::{socket_addr, to_endpoint, to_uuid, uuid};
 use crate::convert::{Result, ToModel, ToPb, present};
 use crate::pb;
 use crate::pb::link_change::Change;
-use model::{Index, LinkChange, RegionLink};
+use model::{Index, Introduction, LinkChange, RegionLink};
 
 impl ToPb<pb::RegionLink> for RegionLink {
     fn to_pb(&self) -> pb::RegionLink {
@@ -15,6 +15,10 @@ impl ToPb<pb::RegionLink> for RegionLink {
             servers: self.servers.iter().map(to_endpoint).collect(),
             certificate_pem: self.certificate_pem.clone(),
             sealed_key: self.sealed_key.clone(),
+            introduction: self
+                .introduction
+                .clone()
+                .map(|Introduction { by, is_confirmed }| pb::LinkIntroduction { by, is_confirmed }),
             created_at_index: self.created_at_index.0,
             modified_at_index: self.modified_at_index.0,
         }
@@ -32,6 +36,9 @@ impl ToModel<RegionLink> for pb::RegionLink {
             servers: servers?,
             certificate_pem: self.certificate_pem,
             sealed_key: self.sealed_key,
+            introduction: self
+                .introduction
+                .map(|pb::LinkIntroduction { by, is_confirmed }| Introduction { by, is_confirmed }),
             created_at_index: Index(self.created_at_index),
             modified_at_index: Index(self.modified_at_index),
         })
@@ -45,6 +52,8 @@ impl ToPb<pb::LinkChange> for LinkChange {
                 LinkChange::Add(link) => Change::Add(link.to_pb()),
                 LinkChange::Update(link) => Change::Update(link.to_pb()),
                 LinkChange::Remove(id) => Change::Remove(to_uuid(id.0)),
+                LinkChange::Revoke(region) => Change::Revoke(region.clone()),
+                LinkChange::Forget(region) => Change::Forget(region.clone()),
             }),
         }
     }
@@ -56,6 +65,8 @@ impl ToModel<LinkChange> for pb::LinkChange {
             Change::Add(link) => LinkChange::Add(link.to_model()?),
             Change::Update(link) => LinkChange::Update(link.to_model()?),
             Change::Remove(id) => LinkChange::Remove(uuid(&id, "remove")?),
+            Change::Revoke(region) => LinkChange::Revoke(region),
+            Change::Forget(region) => LinkChange::Forget(region),
         })
     }
 }

@@ -146,7 +146,8 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
 
 /// Fails if the API cannot be reached at all, or if a named server or node does not exist.
 fn targets(endpoint: &Endpoint, options: &Options) -> Result<Vec<Target>> {
-    let AgentMembers { members, .. } = endpoint.get("/v1/agent/members")?;
+    let AgentMembers { mut members, server_region, .. } = endpoint.get("/v1/agent/members")?;
+    members.retain(|member| member.tags.get("region").is_none_or(|region| *region == server_region));
     let leader = endpoint.get::<Option<String>>("/v1/status/leader").ok().flatten();
     let servers = select(&members, &options.server_id, "server", |member, name| {
         let is_named = member.name.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
