@@ -130,7 +130,7 @@ impl Entry {
                 gateway.listeners.iter().flat_map(|one| &one.services).map(|one| one.service.clone()).collect()
             }
             Spec::Terminating(gateway) => gateway.services.iter().map(|linked| linked.service.clone()).collect(),
-            Spec::Mesh(_) | Spec::Defaults(_) | Spec::Intentions(_) => BTreeSet::new(),
+            Spec::Mesh(_) | Spec::Defaults(_) | Spec::Intentions(_) | Spec::Exports(_) => BTreeSet::new(),
         };
         related.remove(&self.key);
         related

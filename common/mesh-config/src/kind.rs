@@ -16,10 +16,11 @@ pub enum Kind {
     ServiceIntentions,
     IngressGateway,
     TerminatingGateway,
+    ExportedServices,
 }
 
 impl Kind {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Mesh,
         Self::ProxyDefaults,
         Self::ServiceDefaults,
@@ -29,6 +30,7 @@ impl Kind {
         Self::ServiceIntentions,
         Self::IngressGateway,
         Self::TerminatingGateway,
+        Self::ExportedServices,
     ];
 
     pub fn as_str(self) -> &'static str {
@@ -42,6 +44,7 @@ impl Kind {
             Self::ServiceIntentions => "service-intentions",
             Self::IngressGateway => "ingress-gateway",
             Self::TerminatingGateway => "terminating-gateway",
+            Self::ExportedServices => "exported-services",
         }
     }
 
@@ -50,6 +53,7 @@ impl Kind {
         match self {
             Self::Mesh => Some("mesh"),
             Self::ProxyDefaults => Some("global"),
+            Self::ExportedServices => Some("default"),
             _ => None,
         }
     }

@@ -16,6 +16,7 @@ mod graph;
 mod input;
 mod kind;
 mod protocol;
+mod regions;
 mod request;
 mod schema;
 mod set;

@@ -7,6 +7,7 @@ use crate::protocol::Protocol;
 use crate::request::Permissions;
 use crate::spec::Spec;
 use crate::spec::defaults::{Defaults, Settings, UpstreamSettings};
+use crate::spec::exports::Exports;
 use crate::spec::gateways::{IngressGateway, TerminatingGateway};
 use crate::spec::intentions::{Intentions, SourceIntention};
 use crate::spec::resolver::Resolver;
@@ -84,6 +85,7 @@ impl ConfigEntries {
         pub(crate) fn router -> Router: ServiceRouter, Router;
         pub(crate) fn splitter -> Splitter: ServiceSplitter, Splitter;
         pub(crate) fn resolver -> Resolver: ServiceResolver, Resolver;
+        pub(crate) fn exports -> Exports: ExportedServices, Exports;
         fn intentions -> Intentions: ServiceIntentions, Intentions;
         fn service_defaults -> Defaults: ServiceDefaults, Defaults;
         fn proxy_defaults -> Defaults: ProxyDefaults, Defaults;

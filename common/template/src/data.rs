@@ -62,6 +62,13 @@ pub enum Dependency {
     NodeServices(String),
     /// The indexes and times of the keys or variables that another dependency of the same rendering has found.
     Metadata(Box<Dependency>),
+    /// Like `Service`, for what another region exports. `place` is its name, or that of one of its datacenters. Absent
+    /// only if no region is linked.
+    Imported {
+        name: String,
+        any: bool,
+        place: String,
+    },
 }
 
 impl Dependency {
@@ -84,6 +91,7 @@ impl fmt::Display for Dependency {
             Dependency::Key(path) => write!(f, "key {path}"),
             Dependency::KeyPrefix(path) => write!(f, "keys below {path}"),
             Dependency::Service { name, .. } => write!(f, "service {name}"),
+            Dependency::Imported { name, place, .. } => write!(f, "service {name}@{place}"),
             Dependency::Connect { name, .. } => write!(f, "mesh service {name}"),
             Dependency::Services | Dependency::ServicesIn { .. } => f.write_str("the list of services"),
             Dependency::Datacenters => f.write_str("the list of datacenters"),

@@ -7,6 +7,7 @@ use crate::zone::{Zone, is_listed, lower};
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use model::node::topology::is_stand_in;
 use model::{Families, Instance, InstanceNetwork, RoutedNode, RoutedService};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -164,6 +165,14 @@ impl AnswerBuilder<'_> {
             Target::Query { name, datacenter } => self.fill_query(name, datacenter.as_deref(), seed),
             Target::Node { name, datacenter } => self.fill_node(name, datacenter.as_deref()),
             Target::Address(address) => self.fill_address(*address),
+            Target::Import(lookup, remote) => {
+                self.fill_instances(zone.imported_matching(lookup, remote).iter().collect(), seed)
+            }
+            Target::ImportVip(service, remote) => {
+                let Some(vip) = zone.imported_vip(service, remote) else { return Existence::Unknown };
+                self.push_address(vip, self.served_families(Families::Both), VIP_TTL);
+                Existence::Exists
+            }
         }
     }
 
@@ -193,7 +202,7 @@ impl AnswerBuilder<'_> {
     fn fill_vip(&mut self, name: &str, seed: u64) -> Existence {
         let Some(service) = self.zone.service(name) else { return Existence::Unknown };
         let has_port = service.instances.iter().any(|instance| instance.vip_port.is_some())
-            || service.instances.is_empty() && !service.ports.is_empty();
+            || service.instances.is_empty() && (!service.ports.is_empty() || self.zone.steered.contains(&service.name));
         if !self.zone.has_vips || !has_port {
             self.fill_instances(
                 service.instances.iter().map(AsRef::as_ref).filter(|one| is_listed(one)).collect(),
@@ -220,6 +229,10 @@ impl AnswerBuilder<'_> {
         if instances.is_empty() {
             return Existence::Unknown;
         }
+        // Instances in other networks are only for when no nearer one is left.
+        if !instances.iter().all(|instance| is_stand_in(instance)) {
+            instances.retain(|instance| !is_stand_in(instance));
+        }
         shuffle(&mut instances, seed);
         self.push_instances(&instances, INSTANCE_TTL);
         Existence::Exists
@@ -245,6 +258,7 @@ impl AnswerBuilder<'_> {
         if instances.is_empty() {
             return Existence::Unknown;
         }
+        let instances: Vec<&Instance> = instances.iter().map(AsRef::as_ref).collect();
         self.push_instances(&instances, u32::try_from(query.ttl.as_secs()).unwrap_or(u32::MAX));
         Existence::Exists
     }

@@ -16,6 +16,7 @@ mod answer;
 mod bounded_map;
 mod builtin;
 mod forward;
+mod imports;
 mod kernel_table;
 mod name;
 mod nodes;

@@ -1,12 +1,14 @@
-//! Answers prepared queries from the pushed routing. Those with failover may find more in other regions, which only the
-//! servers can ask.
+//! Answers prepared queries from the pushed routing. Those with failover also look among other regions' exports. For
+//! what is not exported, only the servers can ask.
 
 use crate::forward::{code_of, has_no_answers, question_of};
+use crate::imports::Remote;
 use crate::name::{Labels, Target, is_below};
 use crate::random::shuffle;
 use crate::zone::{Zone, lower};
 use hickory_proto::op::ResponseCode;
 use model::{Instance, PreparedQuery, RoutedNode, service::prepared_query};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// Node metadata of instances that have only an address.
@@ -40,28 +42,41 @@ impl Zone {
         query: &PreparedQuery,
         datacenter_hint: Option<&str>,
         seed: u64,
-    ) -> Vec<&Instance> {
+    ) -> Vec<Cow<'_, Instance>> {
         if let Some(found) = &self.failover_instances {
-            return found.iter().collect();
+            return found.iter().map(Cow::Borrowed).collect();
         }
-        let Some(service) = self.service(&lower(&query.service)) else { return Vec::new() };
+        let name = lower(&query.service);
         let node = |instance: &Instance| self.node_by_id(instance.node_id);
         let external_meta =
             |instance: &Instance| self.routing.external_nodes.get(&instance.node_name).map(|node| &node.meta);
         let meta = |instance: &Instance| node(instance).map(|node| &node.meta).or_else(|| external_meta(instance));
         let fits = |instance: &&Instance| query.matches(instance, meta(instance).unwrap_or(&NO_META));
-        let mut fitting: Vec<&Instance> = service.instances.iter().map(AsRef::as_ref).filter(fits).collect();
+        let local = self.service(&name).into_iter().flat_map(|service| &service.instances);
+        let mut fitting: Vec<&Instance> = local.map(AsRef::as_ref).filter(fits).collect();
         shuffle(&mut fitting, seed);
         if let Some(near) = self.near(&query.near) {
             fitting.sort_by_key(|instance| node(instance).map_or(u8::MAX, |node| near.distance_to(node)));
         }
-        let others: Vec<String> = self.datacenters().map(str::to_owned).collect();
+        let remote = self.routing.federation.datacenters().cloned();
+        let others: Vec<String> = self.datacenters().map(str::to_owned).chain(remote).collect();
         let is_there = |instance: &Instance, candidate: Option<&str>| {
             candidate.is_none_or(|datacenter| self.is_in_datacenter(instance, datacenter))
         };
-        let mut candidates = query.datacenters_to_try(datacenter_hint, self.datacenter(), &others).into_iter();
-        let found = candidates.find(|candidate| fitting.iter().any(|instance| is_there(instance, *candidate)));
-        found.map_or_else(Vec::new, |candidate| fitting.into_iter().filter(|one| is_there(one, candidate)).collect())
+        let found_in = |candidate: Option<&str>| {
+            let Some(remote) = candidate.map(lower).filter(|place| self.names_remote(place)) else {
+                return fitting
+                    .iter()
+                    .copied()
+                    .filter(|one| is_there(one, candidate))
+                    .map(Cow::Borrowed)
+                    .collect::<Vec<_>>();
+            };
+            let imported = self.imported(&name, &Remote::Named(remote)).into_iter();
+            imported.filter(|instance| query.matches(instance, &NO_META)).map(Cow::Owned).collect()
+        };
+        let candidates = query.datacenters_to_try(datacenter_hint, self.datacenter(), &others).into_iter();
+        candidates.map(found_in).find(|found| !found.is_empty()).unwrap_or_default()
     }
 
     /// The node whose neighbours a query prefers. Clients are assumed to be on or near this server's node.

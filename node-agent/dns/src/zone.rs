@@ -2,6 +2,7 @@
 
 use crate::alias::{self, Aliases};
 use crate::builtin;
+use crate::imports;
 use crate::nodes::{NodeEntry, NodeKind, Nodes};
 use crate::reverse::ReverseIndex;
 use crate::scopes::Scopes;
@@ -11,7 +12,7 @@ use model::service::prepared_query::{self, Pattern};
 use model::{
     Health, Instance, MappedIpv6Prefix, NodeId, QueryId, RoutedNode, RoutedService, RoutingSnapshot, namespace,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use thiserror::Error;
@@ -36,6 +37,10 @@ pub struct Zone {
     pub(crate) aliases: Aliases,
     pub(crate) nodes: Arc<Nodes>,
     scopes: Scopes,
+    /// See [`imports::namespaces`].
+    imported_namespaces: Arc<BTreeSet<String>>,
+    /// See [`imports::steered`].
+    pub(crate) steered: Arc<BTreeSet<String>>,
     /// Answered for unless the routing has a service of the same name.
     builtin: Vec<Arc<RoutedService>>,
     /// Replaced whenever the same name of an unchanged service may get another answer: when the domains, the
@@ -69,6 +74,8 @@ impl Zone {
             aliases: Aliases::default(),
             nodes: Arc::new(Nodes::of(&RoutingSnapshot::default(), &datacenter)),
             scopes: Scopes::default(),
+            imported_namespaces: Arc::default(),
+            steered: Arc::default(),
             builtin: Vec::new(),
             layout: Arc::default(),
             patterns: Arc::default(),
@@ -104,6 +111,11 @@ impl Zone {
         if self.routing.nodes != routing.nodes || self.routing.servers != routing.servers {
             let before = std::mem::replace(&mut self.builtin, builtin::server_services(routing, &self.datacenter));
             layout_changed |= before != self.builtin;
+        }
+        if self.routing.federation != routing.federation || self.routing.mesh.entries != routing.mesh.entries {
+            self.imported_namespaces = Arc::new(imports::namespaces(routing));
+            let before = std::mem::replace(&mut self.steered, Arc::new(imports::steered(routing)));
+            layout_changed |= before != self.steered;
         }
         if layout_changed {
             self.layout = Arc::default();
@@ -241,6 +253,7 @@ impl Zone {
             == (&before.domain, &before.consul_domain, &before.datacenter)
             && (self.server, self.routing.ipv6_prefix) == (before.server, before.routing.ipv6_prefix)
             && self.nodes.datacenters == before.nodes.datacenters
+            && self.steered == before.steered
     }
 
     /// The server's own datacenter, in lower case like the others.
@@ -264,7 +277,9 @@ impl Zone {
     }
 
     pub(crate) fn has_namespace(&self, name: &str) -> bool {
-        name == namespace::DEFAULT || self.scopes.namespaces.contains_key(name)
+        name == namespace::DEFAULT
+            || self.scopes.namespaces.contains_key(name)
+            || self.imported_namespaces.contains(name)
     }
 }
 

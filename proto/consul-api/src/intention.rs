@@ -15,6 +15,9 @@ pub struct Intention {
     #[serde(rename = "DestinationNS")]
     pub destination_ns: String,
     pub destination_name: String,
+    /// The source's region, if that is another.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub source_peer: String,
     pub source_type: String,
     /// `allow` or `deny`; empty if `permissions` decide.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -56,8 +59,9 @@ pub struct IntentionRequest {
     pub destination_ns: String,
     pub destination_name: String,
     pub meta: BTreeMap<String, String>,
-    /// Peers, partitions and sameness groups are not supported.
+    /// The source's region, if that is another.
     pub source_peer: String,
+    /// Partitions and sameness groups are not supported.
     pub source_sameness_group: String,
     pub source_partition: String,
     pub destination_partition: String,

@@ -1,5 +1,6 @@
 //! Encoding and decoding are inverse, and no input makes a decoder panic.
 
+mod federation;
 mod legacy_jobs;
 mod mesh;
 mod nomad_json;

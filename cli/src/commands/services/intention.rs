@@ -12,6 +12,9 @@ use std::process::ExitCode;
 
 #[derive(Args)]
 pub struct ServicePair {
+    /// The source is a service of this other region
+    #[arg(long, value_name = "REGION")]
+    source_region: Option<String>,
     /// The source: `service`, `namespace/service`, or `*` for all
     source: String,
     /// The destination service
@@ -59,12 +62,17 @@ pub enum Command {
 
 impl ServicePair {
     fn path(&self, route: &str) -> String {
-        let (source, destination) = (encode(&self.source), encode(&self.destination));
+        let source = self.full_source();
+        let (source, destination) = (encode(&source), encode(&self.destination));
         format!("/v1/connect/intentions/{route}?source={source}&destination={destination}")
     }
 
     fn label(&self) -> String {
-        format!("{} => {}", self.source, self.destination)
+        format!("{} => {}", self.full_source(), self.destination)
+    }
+
+    fn full_source(&self) -> String {
+        in_region(self.source_region.as_deref().unwrap_or_default(), &self.source)
     }
 }
 
@@ -99,13 +107,18 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// A source as the API takes it. `region` is empty for the own one.
+fn in_region(region: &str, source: &str) -> String {
+    if region.is_empty() { source.to_owned() } else { format!("peer:{region}/{source}") }
+}
+
 fn intention_table(intentions: Vec<Intention>) -> String {
     let qualified = |namespace: &str, name: &str| match namespace {
         "default" => name.to_owned(),
         _ => format!("{namespace}/{name}"),
     };
     let rows = intentions.iter().map(|intention| {
-        let source = qualified(&intention.source_ns, &intention.source_name);
+        let source = in_region(&intention.source_peer, &qualified(&intention.source_ns, &intention.source_name));
         let destination = qualified(&intention.destination_ns, &intention.destination_name);
         let action = match intention.permissions.len() {
             0 => intention.action.clone(),

@@ -3,6 +3,7 @@
 pub mod catalog;
 pub mod config_entry;
 pub mod dns;
+pub mod exports;
 pub mod intention;
 mod intention_suggest;
 pub mod maint;

@@ -51,6 +51,8 @@ struct Address {
     service: String,
     subset: Option<String>,
     datacenter: Option<String>,
+    /// Local entries do not apply to a service of another region.
+    region: Option<String>,
 }
 
 struct Compiler<'a, 'b> {
@@ -96,7 +98,7 @@ impl Compiled<'_> {
 
 impl<'a> Compiler<'a, '_> {
     fn run(mut self) -> Result<Compiled<'a>, ChainError> {
-        let own = Address { service: self.service.to_owned(), subset: None, datacenter: None };
+        let own = Address { service: self.service.to_owned(), subset: None, datacenter: None, region: None };
         let router = self.entries.router(self.service).filter(|_| self.looks_at_requests());
         if let Some(router) = router {
             self.compiled.has_router = true;
@@ -175,7 +177,8 @@ impl<'a> Compiler<'a, '_> {
 
     fn primary_target(&mut self, to: Address, origin: &str) -> Result<usize, ChainError> {
         let mut address = self.resolve(to, origin)?;
-        let by_subset = self.entries.resolver(&address.service).map(|resolver| &resolver.failover);
+        let by_subset = self.entries.resolver(&address.service).filter(|_| address.region.is_none());
+        let by_subset = by_subset.map(|resolver| &resolver.failover);
         let failover =
             [address.subset.as_deref().unwrap_or("*"), "*"].into_iter().find_map(|key| by_subset?.get_key_value(key));
         let origin =
@@ -205,6 +208,9 @@ impl<'a> Compiler<'a, '_> {
     fn resolve(&mut self, mut address: Address, origin: &str) -> Result<Address, ChainError> {
         let (mut visited, mut origin) = (Vec::new(), origin.to_owned());
         loop {
+            if address.region.is_some() {
+                return Ok(address);
+            }
             self.record_protocol(&address.service, &origin)?;
             let is_circular = visited.contains(&address);
             visited.push(address.clone());
@@ -250,6 +256,7 @@ impl<'a> Compiler<'a, '_> {
             service: address.service.clone(),
             subset,
             datacenter: address.datacenter.clone(),
+            region: address.region.clone(),
             connect_timeout: self.options.connect_timeout.or_else(|| resolver?.connect_timeout),
             load_balancer: resolver.map(Resolver::load_balancer).unwrap_or_default(),
             failover: Vec::new(),
@@ -285,16 +292,23 @@ impl Address {
     /// A subset belongs to its service, so a reference to another service drops it.
     fn rewritten(&self, reference: &Reference) -> Self {
         let service = reference.service_key(&self.service);
+        if reference.peer.is_some() {
+            return Self { service, subset: None, datacenter: None, region: reference.peer.clone() };
+        }
         let kept_subset = self.subset.clone().filter(|_| service == self.service);
         Self {
             service,
             subset: reference.service_subset.clone().or(kept_subset),
             datacenter: reference.datacenter.clone().or_else(|| self.datacenter.clone()),
+            region: None,
         }
     }
 
     fn id(&self, local_datacenter: &str) -> String {
         let (namespace, name) = split(&self.service);
+        if let Some(region) = &self.region {
+            return format!("{name}.{namespace}.external.{region}");
+        }
         let datacenter = self.datacenter.as_deref().unwrap_or(local_datacenter);
         let parts = [self.subset.as_deref().unwrap_or_default(), name, namespace, datacenter];
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(".")

@@ -89,6 +89,9 @@ pub struct Target {
     pub subset: Option<Subset>,
     /// `None`: all datacenters.
     pub datacenter: Option<String>,
+    /// `None`: the own region, unless the datacenter is another's; see [`Target::remote`].
+    #[serde(default)]
+    pub region: Option<String>,
     pub connect_timeout: Option<Duration>,
     pub load_balancer: LoadBalancer,
     /// The targets to try, in order, while this one has no healthy instance. Their own failover does not apply.
@@ -164,7 +167,8 @@ impl Target {
         let Ok(filter) = text.map(bexpr::Filter::parse).transpose() else { return Vec::new() };
         let only_passing = self.subset.as_ref().is_some_and(|subset| subset.only_passing);
         let is_selected = |instance: &&Instance| {
-            self.datacenter.as_ref().is_none_or(|datacenter| *datacenter == instance.datacenter)
+            self.region.is_none()
+                && self.datacenter.as_ref().is_none_or(|datacenter| *datacenter == instance.datacenter)
                 && (!only_passing || instance.health == Health::Passing)
                 && filter.as_ref().is_none_or(|filter| subset::selects(filter, instance, node_meta(instance.node_id)))
         };

@@ -114,7 +114,9 @@ struct GraphTarget {
     service_subset: Option<String>,
     namespace: String,
     datacenter: String,
-    /// Always empty: no target is reached through a mesh gateway.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer: Option<String>,
+    /// Always empty: gateways are not chosen per target.
     mesh_gateway: Map<String, Value>,
     subset: GraphSubset,
     #[serde(rename = "SNI")]
@@ -236,6 +238,7 @@ fn to_target(Resolved { target, .. }: &Resolved<'_>, options: &ChainOptions, tru
         service_subset: subset.map(|subset| subset.name.clone()),
         namespace: namespace.to_owned(),
         datacenter: target.datacenter.clone().unwrap_or_else(|| options.datacenter.clone()),
+        peer: target.region.clone(),
         mesh_gateway: Map::new(),
         subset: GraphSubset {
             filter: subset.map(|subset| subset.filter.clone()).unwrap_or_default(),

@@ -33,6 +33,7 @@ pub(crate) fn of(kind: Kind) -> Type {
         Kind::ServiceIntentions => SERVICE_INTENTIONS,
         Kind::IngressGateway => INGRESS_GATEWAY,
         Kind::TerminatingGateway => TERMINATING_GATEWAY,
+        Kind::ExportedServices => EXPORTED_SERVICES,
     }
 }
 
@@ -57,7 +58,7 @@ const SERVICE: Field = field("Service", NAME);
 const SERVICE_SUBSET: Field = field("ServiceSubset", SUBSET);
 const NAMESPACE: Field = field("Namespace", Type::Text(Text::Namespace));
 const PARTITION: Field = field("Partition", Unsupported("admin partitions"));
-const PEER: Field = field("Peer", Unsupported("cluster peers"));
+const PEER: Field = field("Peer", NAME);
 const SAMENESS_GROUP: Field = field("SamenessGroup", Unsupported("sameness groups"));
 const JWT: Field = field("JWT", Unsupported("JWT requirements"));
 
@@ -104,7 +105,7 @@ const UPSTREAM: Type = Object(&[
     field("Name", NAME),
     NAMESPACE,
     PARTITION,
-    PEER,
+    field("Peer", Unsupported("upstreams by peer")),
     field("Protocol", PROTOCOL),
     field("ConnectTimeoutMs", COUNT),
     field("PassiveHealthCheck", PASSIVE_HEALTH_CHECK),
@@ -365,6 +366,11 @@ const LINKED_SERVICE: Type = Object(&[
     inert("DisableAutoHostRewrite", Bool),
 ]);
 const TERMINATING_GATEWAY: Type = entry![field("Services", List(&LINKED_SERVICE)).shown()];
+
+const CONSUMER: Type = Object(&[field("Peer", NAME_OR_WILDCARD), PARTITION, SAMENESS_GROUP]);
+const EXPORTED_SERVICE: Type =
+    Object(&[field("Name", NAME_OR_WILDCARD), NAMESPACE, field("Consumers", List(&CONSUMER))]);
+const EXPORTED_SERVICES: Type = entry![field("Services", LongList(&EXPORTED_SERVICE))];
 
 const MESH_TLS: Type = Object(&[TLS_MIN_VERSION, TLS_MAX_VERSION, CIPHER_SUITES]);
 const REQUEST_NORMALIZATION: Type = Object(&[

@@ -4,6 +4,8 @@
 use super::typed;
 use crate::error::{EntryError, each, invalid, require};
 use crate::request::Permissions;
+use model::federation::caller::own_wildcard;
+use model::federation::{remote_caller, split_caller};
 use model::namespace::{DEFAULT, key, split};
 use model::service::connect::ANY;
 use serde::Deserialize;
@@ -13,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One source of an entry, as the catalog keeps it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceIntention {
-    /// A key, or `*`.
+    /// A key or `*`, which may be qualified by a region; see [`model::federation::caller`].
     pub source: String,
     /// Never with `permissions`, so that whatever cannot look at requests denies.
     pub allow: bool,
@@ -34,6 +36,7 @@ pub(crate) struct Intentions {
 struct Source {
     name: String,
     namespace: Option<String>,
+    peer: Option<String>,
     action: String,
     permissions: Option<Permissions>,
     description: String,
@@ -49,7 +52,8 @@ impl Intentions {
         let mut intentions: Self = typed(canonical)?;
         for (index, source) in intentions.sources.iter_mut().enumerate() {
             let namespace = source.namespace.get_or_insert_with(|| namespace.to_owned());
-            source.key = if source.name == ANY { ANY.to_owned() } else { key(namespace, &source.name).into_owned() };
+            let key = if source.name == ANY { ANY.to_owned() } else { key(namespace, &source.name).into_owned() };
+            source.key = source.peer.as_ref().map(|region| remote_caller(region, &key)).unwrap_or(key);
             let permissions = canonical["Sources"][index].get("Permissions");
             source.permissions_json = permissions.map(Value::to_string).unwrap_or_default();
         }
@@ -63,7 +67,7 @@ impl Intentions {
     /// Those of the intention that decides about the source.
     pub(crate) fn permissions(&self, source: &str) -> Option<&Permissions> {
         let find = |wanted: &str| self.sources.iter().find(|source| source.key == wanted);
-        find(source).or_else(|| find(ANY))?.permissions.as_ref()
+        find(source).or_else(|| find(&own_wildcard(source)))?.permissions.as_ref()
     }
 
     pub(crate) fn sources(&self) -> impl Iterator<Item = SourceIntention> {
@@ -109,14 +113,17 @@ impl Source {
 
 /// The `Sources` of a destination, in the order in which they decide.
 pub(crate) fn to_sources(destination: &str, mut intentions: Vec<SourceIntention>) -> Result<Value, EntryError> {
-    intentions.sort_by_key(|intention| intention.source == ANY);
+    intentions.sort_by_key(|intention| split_caller(&intention.source).1 == ANY);
     let to_source = |intention: SourceIntention| {
-        let is_any = intention.source == ANY;
-        let (namespace, name) = split(&intention.source);
+        let (region, key) = split_caller(&intention.source);
+        let (is_any, (namespace, name)) = (key == ANY, split(key));
         let precedence = if destination == ANY { 6 } else { 9 } - u8::from(is_any);
         let mut source = json!({ "Name": name, "Precedence": precedence, "Type": "consul" });
         if namespace != DEFAULT || split(destination).0 != DEFAULT {
             source["Namespace"] = if is_any { ANY } else { namespace }.into();
+        }
+        if let Some(region) = region {
+            source["Peer"] = region.into();
         }
         match intention.permissions.as_str() {
             "" => source["Action"] = if intention.allow { "allow" } else { "deny" }.into(),

@@ -3,6 +3,7 @@
 //! These types are read from canonical JSON and ignore unknown fields, so a node reads what a newer server has stored.
 
 pub(crate) mod defaults;
+pub(crate) mod exports;
 pub(crate) mod gateways;
 pub(crate) mod headers;
 pub(crate) mod intentions;
@@ -27,6 +28,7 @@ pub(crate) enum Spec {
     Intentions(intentions::Intentions),
     Ingress(gateways::IngressGateway),
     Terminating(gateways::TerminatingGateway),
+    Exports(exports::Exports),
 }
 
 /// Where an entry sends traffic. What it leaves out stays as it was.
@@ -37,6 +39,8 @@ pub(crate) struct Reference {
     pub service_subset: Option<String>,
     pub namespace: Option<String>,
     pub datacenter: Option<String>,
+    /// Another region.
+    pub peer: Option<String>,
 }
 
 impl Spec {
@@ -50,6 +54,7 @@ impl Spec {
             Kind::ServiceIntentions => Self::Intentions(intentions::Intentions::read(namespace, canonical)?),
             Kind::IngressGateway => Self::Ingress(gateways::IngressGateway::read(namespace, canonical)?),
             Kind::TerminatingGateway => Self::Terminating(gateways::TerminatingGateway::read(namespace, canonical)?),
+            Kind::ExportedServices => Self::Exports(typed::<exports::Exports>(canonical)?.indexed()),
         })
     }
 
@@ -64,6 +69,7 @@ impl Spec {
             Self::Intentions(intentions) => intentions.check(service),
             Self::Ingress(gateway) => gateway.check(),
             Self::Terminating(gateway) => gateway.check(),
+            Self::Exports(exports) => exports.check(),
         }
     }
 }

@@ -123,12 +123,12 @@ impl Resolver {
             require(
                 *redirect != Reference::default(),
                 "Redirect",
-                "is empty; name a service, namespace or datacenter",
+                "is empty; name a service, namespace, datacenter or peer",
             )?;
             require(self.failover.is_empty(), "Redirect", "cannot be set together with Failover; remove one")?;
             let names_service = redirect.service.is_some() || redirect.service_subset.is_none();
             require(names_service, "Redirect.ServiceSubset", "needs Redirect.Service; or use DefaultSubset")?;
-            self.check_own_subset(own, redirect, "Redirect")?;
+            self.check_reference(own, redirect, "Redirect")?;
         }
         for (subset, failover) in &self.failover {
             let at = format!("Failover.{subset}");
@@ -136,16 +136,19 @@ impl Resolver {
             let is_direct = failover.to != Reference::default() || !failover.datacenters.is_empty();
             let reason = "needs either Targets, or one of Service, ServiceSubset, Namespace and Datacenters";
             require(is_direct == failover.targets.is_empty(), &at, reason)?;
-            self.check_own_subset(own, &failover.to, &at)?;
+            self.check_reference(own, &failover.to, &at)?;
             each(&format!("{at}.Targets"), &failover.targets, |at, target| {
-                require(*target != Reference::default(), at, "is empty; name a service, subset or datacenter")?;
-                self.check_own_subset(own, target, at)
+                require(*target != Reference::default(), at, "is empty; name a service, subset, datacenter or peer")?;
+                self.check_reference(own, target, at)
             })?;
         }
         self.load_balancer.check()
     }
 
-    fn check_own_subset(&self, own: &str, reference: &Reference, at: &str) -> Result<(), EntryError> {
+    fn check_reference(&self, own: &str, reference: &Reference, at: &str) -> Result<(), EntryError> {
+        let is_whole = reference.service_subset.is_none() && reference.datacenter.is_none();
+        let reason = "cannot be set together with ServiceSubset or Datacenter; remove one";
+        require(is_whole || reference.peer.is_none(), &format!("{at}.Peer"), reason)?;
         let subset = reference.service_subset.as_deref().filter(|_| reference.service_key(own) == own);
         self.check_subset(subset, &format!("{at}.ServiceSubset"))
     }

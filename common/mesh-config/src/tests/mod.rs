@@ -3,6 +3,7 @@
 mod chains;
 mod graph;
 mod reading;
+mod regions;
 mod requests;
 
 use crate::{ConfigEntries, Entry};

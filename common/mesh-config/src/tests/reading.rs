@@ -119,7 +119,7 @@ fn invalid_entries_are_refused_with_the_field() {
             "selector \"Service.meta.v\" is not supported",
         ),
         (resolver("Redirect {}"), "Redirect: is empty"),
-        (resolver("Redirect { Peer = \"east\" }"), "Redirect.Peer: cluster peers are not supported"),
+        (resolver("Redirect { Partition = \"east\" }"), "Redirect.Partition: admin partitions are not supported"),
         (resolver("Failover \"*\" {}"), "Failover.*: needs either"),
         (resolver("Failover \"*\" { ServiceSubset = \"v2\" }"), "Failover.*.ServiceSubset: \"v2\" is not"),
         (resolver("LoadBalancer { HashPolicies { SourceIP = true } }"), "needs the Policy ring_hash"),

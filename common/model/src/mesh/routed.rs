@@ -5,6 +5,7 @@ use super::rollout::{MtlsStage, Rollout};
 use super::scope::Scoped;
 use super::settings::MeshSettings;
 use crate::alloc::{AllocatedPort, Allocation, ClientStatus};
+use crate::federation::caller::deciding;
 use crate::ids::{AllocId, Index, NodeId};
 use crate::job::NetworkMode;
 use crate::node::Node;
@@ -20,9 +21,10 @@ use std::sync::Arc;
 pub struct RoutedMesh {
     pub policy: Arc<MeshPolicy>,
     pub entries: StoredEntries,
-    /// By source and destination: those that exist, without a default. Empty unless the mesh [is used](Self::is_used).
+    /// By source and destination: those that exist, without a default. Empty unless the mesh [is used](Self::is_used)
+    /// or a node is a gateway.
     pub intentions: OrdMap<(String, String), Arc<RoutedIntention>>,
-    /// Empty unless the mesh is used.
+    /// Empty unless the mesh is used or a node is a gateway.
     pub allocs: OrdMap<AllocId, Arc<MeshAlloc>>,
 }
 
@@ -154,13 +156,10 @@ impl RoutedMesh {
         self.policy.is_active() || !self.entries.is_empty() || self.policy.audit.values().any(|audits| audits)
     }
 
-    /// The intention that decides. An exact destination counts for more than an exact source.
+    /// The intention that decides; see [`deciding`].
     pub fn intention(&self, source: &str, destination: &str) -> Option<&RoutedIntention> {
-        let sides = [(source, destination), (ANY, destination), (source, ANY), (ANY, ANY)];
-        sides
-            .iter()
-            .find_map(|(from, to)| self.intentions.get(&((*from).to_owned(), (*to).to_owned())))
-            .map(Arc::as_ref)
+        let find = |from: &str, to: &str| self.intentions.get(&(from.to_owned(), to.to_owned())).map(Arc::as_ref);
+        deciding(source, destination, find, |intention| intention.allow)
     }
 
     /// The rules for services that have not asked for intentions: encryption alone denies nothing.

@@ -12,6 +12,8 @@ pub use proxy::{ExposePath, ProxyConfig, ProxyProtocol, ProxySettings, ProxySide
 
 use crate::alloc::Allocation;
 use crate::features;
+use crate::federation::caller::{deciding, split_caller};
+use crate::federation::policy::is_place_name;
 use crate::ids::{Index, IntentionId};
 use crate::job::{NetworkMode, TaskGroup};
 use crate::namespace::{DEFAULT, check_name, key, split};
@@ -375,7 +377,7 @@ impl ServiceIdentity {
 
 impl Intention {
     pub fn check(&self) -> Result<(), ValidationError> {
-        check_endpoint(&self.source)
+        check_source(&self.source)
             .map_err(|reason| ValidationError::new(format!("source {:?}: {reason}", self.source)))?;
         check_endpoint(&self.destination)
             .map_err(|reason| ValidationError::new(format!("destination {:?}: {reason}", self.destination)))?;
@@ -393,7 +395,7 @@ impl Intention {
 
     /// As in Consul: the higher one decides.
     pub fn precedence(&self) -> u8 {
-        match (self.source == ANY, self.destination == ANY) {
+        match (split_caller(&self.source).1 == ANY, self.destination == ANY) {
             (false, false) => 9,
             (true, false) => 8,
             (false, true) => 6,
@@ -405,6 +407,7 @@ impl Intention {
 impl IntentionChange {
     pub fn feature_level(&self) -> u32 {
         match self {
+            Self::Set(intention) if split_caller(&intention.source).0.is_some() => features::REGION_SERVICES,
             Self::Set(Intention { details: None, .. }) | Self::Delete { .. } => features::BASELINE,
             Self::Set(_) | Self::Replace { .. } => features::INTENTION_DETAILS,
         }
@@ -421,6 +424,13 @@ fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), ValidationError> {
         "meta exceeds the limits: {META_PAIRS_MAX} keys, {META_KEY_BYTES_MAX} bytes for a key and \
          {META_VALUE_BYTES_MAX} for a value"
     ))
+}
+
+fn check_source(source: &str) -> Result<(), ValidationError> {
+    match split_caller(source) {
+        (Some(region), _) if !is_place_name(region) => invalid("must begin with the name of a region"),
+        (_, key) => check_endpoint(key),
+    }
 }
 
 fn check_endpoint(side: &str) -> Result<(), ValidationError> {
@@ -453,11 +463,10 @@ impl ConnectRules {
         self.0.iter().map(|((source, destination), allow)| (source.as_str(), destination.as_str(), *allow))
     }
 
-    /// Whether one service may connect to another. An exact destination counts for more than an exact source.
+    /// Whether one service may connect to another; see [`deciding`].
     pub fn allow(&self, source: &str, destination: &str) -> bool {
-        let sides = [(source, destination), (ANY, destination), (source, ANY), (ANY, ANY)];
-        let mut found = sides.iter().filter_map(|(from, to)| self.0.get(&((*from).to_owned(), (*to).to_owned())));
-        found.next().copied().unwrap_or(false)
+        let find = |from: &str, to: &str| self.0.get(&(from.to_owned(), to.to_owned())).copied();
+        deciding(source, destination, find, |allow| *allow).unwrap_or(false)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Routing data for agents, from which they answer DNS queries and fill the data path: a consistent picture
 //! of one generation.
 
+use crate::federation::{FederationDelta, RoutedFederation};
 use crate::ids::{AllocId, Generation, NodeId, QueryId};
 use crate::mesh::routed::{MeshDelta, RoutedMesh};
 use crate::node::NodeStatus;
@@ -33,6 +34,7 @@ pub struct RoutingSnapshot {
     /// Only DNS uses them.
     pub servers: Arc<RoutedServers>,
     pub mesh: RoutedMesh,
+    pub federation: RoutedFederation,
     /// `None` from a server without IPv6 support; agents then use no IPv6.
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
 }
@@ -106,6 +108,7 @@ pub struct RoutingDelta {
     /// Set if they have changed.
     pub servers: Option<Arc<RoutedServers>>,
     pub mesh: MeshDelta,
+    pub federation: FederationDelta,
     /// Never changes, but is repeated for agents that got the base from an older server.
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
 }
@@ -139,10 +142,11 @@ impl RoutedNode {
         self.address == address || self.blocks.iter().any(|block| block.contains(&address))
     }
 
-    /// 0 for the same node, 1 for one of the same zone, and 2 for others.
+    /// 0 for the same node, 1 for one of the same zone, 2 for others of the same network, and 3 for the rest.
     pub fn distance_to(&self, other: &RoutedNode) -> u8 {
         match self {
             _ if self.id == other.id => 0,
+            _ if self.network() != other.network() => 3,
             _ if !self.zone.is_empty() && self.zone == other.zone => 1,
             _ => 2,
         }
@@ -232,6 +236,7 @@ impl RoutingSnapshot {
             removed_external_nodes,
             servers: (self.servers != newer.servers).then(|| Arc::clone(&newer.servers)),
             mesh: self.mesh.delta_to(&newer.mesh),
+            federation: self.federation.delta_to(&newer.federation),
             ipv6_prefix: newer.ipv6_prefix,
         }
     }
@@ -280,6 +285,7 @@ impl RoutingSnapshot {
             self.servers = servers;
         }
         self.mesh.apply(delta.mesh);
+        self.federation.apply(delta.federation);
         self.generation = delta.generation;
         self.ipv6_prefix = delta.ipv6_prefix.or(self.ipv6_prefix);
         true

@@ -12,8 +12,9 @@
 //! | `mesh.intentions` | `enforce`, `off` | intentions apply to every connection, not only to those through the service mesh |
 //! | `mesh.sockets` | `on`, `off` | allocations' traffic is balanced per connection, as sockets dial, or per packet |
 //!
-//! The keys of [`ConnectionPolicy`] and of [`egress`] have the same prefix, and are validated here.
+//! The keys of [`ConnectionPolicy`], [`RegionPolicy`] and [`egress`] have the same prefix, and are validated here.
 
+use crate::federation::RegionPolicy;
 use crate::service::connect::{ConnectMode, ProxyProtocol};
 use crate::service::connection_policy::ConnectionPolicy;
 use crate::service::egress;
@@ -94,6 +95,8 @@ const ALLOW: &str = "allow";
 const SOCKETS: &str = "sockets";
 const INTENTIONS: &str = "intentions";
 const EGRESS: &str = "egress";
+const FAILOVER: &str = "failover";
+const REGIONS: &str = "regions";
 
 /// Longer times are probably mistakes: the share would hardly grow.
 const SLOW_START_MAX: Duration = Duration::from_secs(3600);
@@ -145,6 +148,7 @@ impl Steering {
                 (INTENTIONS, "enforce" | "off") => {}
                 (INTENTIONS, _) => return invalid("expected \"enforce\" or \"off\""),
                 (EGRESS, _) => egress::check_meta(meta)?,
+                (FAILOVER | REGIONS, _) => drop(RegionPolicy::parse(meta)?),
                 _ if ConnectionPolicy::KEYS.contains(&key) => {
                     if let Err(error) = ConnectionPolicy::default().with(key, value) {
                         return validation::invalid(format!("{PREFIX}{key}: invalid value `{value}`: {error}"));
@@ -153,7 +157,8 @@ impl Steering {
                 _ => {
                     let keys =
                         [ZONE, ZONE_SPILL, SLOW_START, FAMILIES, MODE, AFFINITY, ALLOW, SOCKETS, INTENTIONS, EGRESS];
-                    let keys = keys.into_iter().chain(ConnectionPolicy::KEYS).map(|key| format!("{PREFIX}{key}"));
+                    let keys = keys.into_iter().chain(ConnectionPolicy::KEYS).chain([FAILOVER, REGIONS]);
+                    let keys = keys.map(|key| format!("{PREFIX}{key}"));
                     let keys = keys.collect::<Vec<_>>().join(", ");
                     return validation::invalid(format!("unknown key {PREFIX}{key}: expected one of {keys}"));
                 }
@@ -315,6 +320,11 @@ mod tests {
             ("mesh.allow", "office"),
             ("mesh.sockets", "no"),
             ("mesh.intentions", "allow"),
+            ("mesh.failover", "eu,,us"),
+            ("mesh.failover", "eu, eu"),
+            ("mesh.regions", "local=90, eu"),
+            ("mesh.regions", "local=0"),
+            ("mesh.regions", "local=10001"),
             ("mesh.colour", "red"),
         ] {
             let error = parse(&[(key, value)]).expect_err(value);

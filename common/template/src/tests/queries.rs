@@ -37,6 +37,10 @@ fn store() -> Store {
         (named("api.prod.ns", false), Content::Services(healthy[..1].to_vec())),
         (named("api", false), Content::Services(healthy)),
         (named("api", true), Content::Services(all)),
+        (
+            Dependency::Imported { name: "api".to_owned(), any: false, place: "eu".to_owned() },
+            Content::Services(vec![on(&b, 80, &["v1"]), on(&c, 80, &[])]),
+        ),
         (services_in("prod", None), names("of-prod")),
         (services_in("dev", Some("dc2")), names("of-dc2")),
         (Dependency::Node(None), Content::Nodes(vec![c.clone()])),
@@ -58,6 +62,8 @@ fn every_part_of_a_service_query_selects_or_sorts() {
     for (query, nodes) in [
         ("api", "abc"),
         ("api@dc2", "bc"),
+        ("api@eu", "bc"),
+        ("v1.api@eu", "b"),
         ("api~_agent", "cba"),
         ("api~b", "bca"),
         ("v1.2.api", "c"),
@@ -111,7 +117,7 @@ fn unsupported_query_parts_are_errors() {
         (r#"service "api@""#, "expected a name after `@`"),
         (r#"service "api~_agent@dc1""#, "expected a name after `~`"),
         (r#"service "api@dc1?ns=prod""#, "expected a name after `@`"),
-        (r#"service "api?peer=east""#, "peering are not supported"),
+        (r#"service "api?peer=east""#, "NAME@east"),
         (r#"service "api?tag=v1""#, "invalid query parameter"),
         (r#"service "api?ns=a&ns=b""#, "invalid query parameter"),
         (r#"service "api.a.ns?ns=b""#, "two namespaces"),

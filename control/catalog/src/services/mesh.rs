@@ -38,10 +38,12 @@ impl Catalog {
         self.mesh.config_index
     }
 
-    /// Whether agents get intentions and allocations with the routing; see [`model::RoutedMesh::is_used`].
+    /// Whether agents get intentions and allocations with the routing; see [`model::RoutedMesh::intentions`].
     pub fn routes_mesh(&self) -> bool {
         let mesh = &self.mesh;
-        mesh.rollout.is_active() || !mesh.entries.is_empty() || mesh.settings.audit.values().any(|audits| audits)
+        let has_gateways = self.feature_level >= features::REGION_SERVICES && self.node_index.has_gateways();
+        let audits = || mesh.settings.audit.values().any(|audits| audits);
+        mesh.rollout.is_active() || !mesh.entries.is_empty() || audits() || has_gateways
     }
 
     /// The jobs that are not stopped and have sidecars or gateways.
@@ -112,6 +114,7 @@ impl Catalog {
         change.set.iter().try_for_each(|entry| self.put_config_entry(at, entry))?;
         change.intentions.iter().try_for_each(|intention| self.change_intention(at, intention))?;
         self.check_config_size()?;
+        self.assign_steered_vips();
         if was_routed {
             self.routing_modified = at.index;
         }

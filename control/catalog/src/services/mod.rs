@@ -5,10 +5,13 @@
 //! advances when instances really differ, and not with every task event.
 
 pub(crate) mod external;
+mod import_vips;
+mod imports;
 pub(crate) mod intentions;
 mod mesh;
 pub(crate) mod node_services;
 pub(crate) mod prepared_queries;
+mod region_routing;
 pub(crate) mod routing;
 mod verbatim;
 
@@ -112,6 +115,7 @@ impl Catalog {
 
     pub(crate) fn assign_vips_to(&mut self, names: BTreeSet<Cow<'_, str>>) -> Result<(), Refusal> {
         let new: Vec<_> = names.iter().filter(|name| !self.vips.contains_key(name.as_ref())).collect();
+        let mut may_displace_imports = false;
         for name in new {
             let vip = match self.free_vip() {
                 Some(vip) => vip,
@@ -121,6 +125,10 @@ impl Catalog {
                 }
             };
             self.vips.insert(name.to_string(), vip);
+            may_displace_imports |= self.may_be_imported(vip);
+        }
+        if may_displace_imports {
+            self.yield_import_vips();
         }
         Ok(())
     }
@@ -154,6 +162,7 @@ impl Catalog {
         if self.feature_level() >= model::features::NOMAD_JOB_FORMS {
             used.extend(self.instances().map(|instance| instance.service.clone()));
         }
+        used.extend(self.steered_services().cloned());
         self.vips = std::mem::take(&mut self.vips).into_iter().filter(|(name, _)| used.contains(name)).collect();
         self.has_dense_vips = false;
         let registered = std::mem::take(&mut self.by_service).into_iter();

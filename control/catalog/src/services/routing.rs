@@ -2,6 +2,7 @@
 //! on what changed. Only the first one covers everything.
 
 use crate::services::intentions::intention_key;
+use crate::services::region_routing::{DeclaringJobs, RegionRouting};
 use crate::services::{routed_node, vip_ports};
 use crate::watch::changes::diff_rows;
 use crate::{ApplyContext, Catalog, Row};
@@ -9,8 +10,8 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use model::service::builtin::RoutedServers;
 use model::{
-    AllocId, ExternalNode, JobId, JobRecord, MappedIpv6Prefix, MeshDelta, NodeId, PreparedQuery, RoutedAlloc,
-    RoutedNode, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort, features,
+    AllocId, ExternalNode, JobRecord, MappedIpv6Prefix, MeshDelta, NodeId, PreparedQuery, RoutedAlloc, RoutedNode,
+    RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort, features,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,8 +23,8 @@ pub struct Routing {
     state: RoutingSnapshot,
     /// The catalog from which `state` was made.
     seen: Catalog,
-    /// For each service, the running jobs that declare it, with the ports that each declares.
-    declared: BTreeMap<String, BTreeMap<JobId, BTreeSet<VipPort>>>,
+    declared: DeclaringJobs,
+    regions: RegionRouting,
 }
 
 impl Catalog {
@@ -70,7 +71,9 @@ impl Routing {
         };
         (delta.nodes, delta.removed_nodes) = self.nodes(catalog);
         for (name, allocs) in self.affected_services(catalog) {
-            let exists = self.declared.contains_key(&name) || catalog.instances_of_service(&name).next().is_some();
+            let exists = self.declared.contains_key(&name)
+                || catalog.instances_of_service(&name).next().is_some()
+                || catalog.is_steered(&name);
             match catalog.vip(&name).filter(|_| exists) {
                 Some(vip) => delta.services.extend(self.service(catalog, name, vip, allocs)),
                 None if self.state.services.contains_key(&name) => delta.removed_services.push(name),
@@ -84,6 +87,9 @@ impl Routing {
         });
         (delta.external_nodes, delta.removed_external_nodes) = self.external_nodes(catalog);
         delta.mesh = self.mesh(catalog);
+        let mut federation = self.state.federation.clone();
+        self.regions.update(&mut federation, (&self.seen, catalog), &delta, &self.declared);
+        delta.federation = self.state.federation.delta_to(&federation);
         let have_nodes_changed = !delta.nodes.is_empty() || !delta.removed_nodes.is_empty();
         let is_same_level = self.seen.feature_level == catalog.feature_level;
         if have_nodes_changed || !is_same_level || self.seen.servers != catalog.servers {
@@ -179,6 +185,12 @@ impl Routing {
             DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => name,
         }) {
             affected.entry(name.clone()).or_default();
+        }
+        let is_linked = |of: &Catalog| !of.imports.regions.is_empty();
+        if self.seen.mesh.config_index != catalog.mesh.config_index || is_linked(&self.seen) != is_linked(catalog) {
+            for name in self.seen.steered_services().chain(catalog.steered_services()) {
+                affected.entry(name.clone()).or_default();
+            }
         }
         diff_rows(&self.seen.instances, &catalog.instances, |row| {
             for instance in row.before.iter().chain(&row.after).flat_map(|instances| instances.iter()) {

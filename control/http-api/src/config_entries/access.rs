@@ -5,6 +5,7 @@ use crate::response::HttpError;
 use acl::{Permission, Verb};
 use mesh_config::{Entry, Kind};
 use model::acl::ConsulAclMode;
+use model::federation::split_caller;
 use model::namespace::split;
 use model::service::connect::ANY;
 use server::ServerState;
@@ -38,8 +39,11 @@ impl<'a> IntentionAccess<'a> {
         self.require(permission, verb)
     }
 
-    /// An intention is shown to the readers of either of its services.
+    /// An intention is shown to the readers of either of its services. A service of another region has none here.
     pub fn require_read(&self, source: &str, destination: &str) -> Result<(), HttpError> {
+        if split_caller(source).0.is_some() {
+            return self.require_for(destination, Verb::Read);
+        }
         self.require_for(source, Verb::Read).or_else(|_| self.require_for(destination, Verb::Read))
     }
 }
@@ -55,6 +59,9 @@ pub(crate) fn require(
     match (kind, verb) {
         (Kind::ServiceIntentions, _) => access.require_for(key, verb),
         (Kind::Mesh | Kind::ProxyDefaults, Verb::Read) => Ok(()),
+        (Kind::ExportedServices, _) => {
+            access.require(Permission::Resource { kind: acl::Kind::Mesh, name: "", verb }, verb)
+        }
         // A gateway opens services to others, or acts under their identities.
         (Kind::Mesh | Kind::ProxyDefaults | Kind::IngressGateway | Kind::TerminatingGateway, Verb::Write) => {
             options.require(Permission::Resource { kind: acl::Kind::Mesh, name: "", verb })

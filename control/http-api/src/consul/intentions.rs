@@ -1,4 +1,5 @@
-//! Intentions under Consul's routes. Services of other namespaces than `default` are written `namespace/name`.
+//! Intentions under Consul's routes. Services of other namespaces than `default` are written `namespace/name`, and
+//! a source in another region has `peer:REGION/` in front.
 
 use super::acl::{NO_TIME, as_consul, invalid, parse_id};
 use crate::config_entries::{IntentionAccess, change_intention};
@@ -14,6 +15,7 @@ use catalog::Catalog;
 use consul_api::{Created, IntentionCheck, IntentionRequest};
 use http_util::read_body;
 use mesh_config::Permissions;
+use model::federation::{remote_caller, split_caller};
 use model::ids::IntentionId;
 use model::namespace::{DEFAULT, split};
 use model::service::connect::{ANY, IntentionDetails};
@@ -211,12 +213,13 @@ fn from_request(
     IntentionAccess::new(state, options).require_for(&destination, Verb::Write)?;
     let IntentionRequest { action, description, source_type, permissions, meta, .. } = body;
     let is_foreign = |partition: &String| !["", DEFAULT].contains(&partition.as_str());
-    if !(body.source_peer + &body.source_sameness_group).is_empty()
+    if !body.source_peer.is_empty() && split_caller(&source).0 != Some(body.source_peer.as_str()) {
+        return Err(invalid(options, "SourcePeer is not the source's region; write the source as `peer:REGION/NAME`"));
+    }
+    if !body.source_sameness_group.is_empty()
         || [&body.source_partition, &body.destination_partition].into_iter().any(is_foreign)
     {
-        return Err(HttpError::not_implemented(
-            "peers, partitions and sameness groups are not supported; leave them out",
-        ));
+        return Err(HttpError::not_implemented("partitions and sameness groups are not supported; leave them out"));
     }
     let refuse = |reason: &str| invalid(options, &format!("1 error occurred: {reason}"));
     if !["", "consul"].contains(&source_type.as_str()) {
@@ -273,10 +276,22 @@ fn required<'a>(options: &'a QueryOptions, name: &str) -> Result<&'a str, HttpEr
 }
 
 fn source_and_destination(options: &QueryOptions) -> Result<(String, String), HttpError> {
-    let side = |name: &str| {
-        parse_service(required(options, name)?).map_err(|error| invalid(options, &format!("invalid {name}: {error}")))
+    let side = |name: &str, text: &str| {
+        parse_service(text).map_err(|error| invalid(options, &format!("invalid {name}: {error}")))
     };
-    Ok((side("source")?, side("destination")?))
+    let source = required(options, "source")?;
+    let (region, source) = source.strip_prefix("peer:").and_then(|rest| rest.split_once('/')).unwrap_or(("", source));
+    let source = in_region(options, region, side("source", source)?)?;
+    Ok((source, side("destination", required(options, "destination")?)?))
+}
+
+/// `region` is empty for the own one.
+fn in_region(options: &QueryOptions, region: &str, source: String) -> Result<String, HttpError> {
+    // What is left of `namespace/*` must not be read as a region's wildcard.
+    if split_caller(&source).0.is_some() {
+        return Err(invalid(options, &format!("invalid source {source:?}: expected NAME, NAMESPACE/NAME or `*`")));
+    }
+    Ok(if region.is_empty() { source } else { remote_caller(region, &source) })
 }
 
 fn services_of(options: &QueryOptions, body: &IntentionRequest) -> Result<(String, String), HttpError> {
@@ -284,7 +299,7 @@ fn services_of(options: &QueryOptions, body: &IntentionRequest) -> Result<(Strin
         let text = if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") };
         parse_service(&text).map_err(|error| invalid(options, &format!("1 error occurred: {field}: {error}")))
     };
-    let source = side("SourceName", &body.source_ns, &body.source_name)?;
+    let source = in_region(options, &body.source_peer, side("SourceName", &body.source_ns, &body.source_name)?)?;
     Ok((source, side("DestinationName", &body.destination_ns, &body.destination_name)?))
 }
 
@@ -298,7 +313,8 @@ fn parse_service(text: &str) -> Result<String, InvalidIdentifier> {
 }
 
 pub(crate) fn to_intention(intention: &Intention) -> consul_api::Intention {
-    let (source_namespace, source) = split_namespace(&intention.source);
+    let (region, source) = split_caller(&intention.source);
+    let (source_namespace, source) = split_namespace(source);
     let (destination_namespace, destination) = split_namespace(&intention.destination);
     let details = intention.details.as_ref();
     let time = |at: Option<Timestamp>| at.and_then(rfc3339).unwrap_or_else(|| NO_TIME.to_owned());
@@ -314,6 +330,7 @@ pub(crate) fn to_intention(intention: &Intention) -> consul_api::Intention {
         source_name: source.to_owned(),
         destination_ns: destination_namespace.to_owned(),
         destination_name: destination.to_owned(),
+        source_peer: region.unwrap_or_default().to_owned(),
         source_type: "consul".to_owned(),
         action: action.to_owned(),
         permissions: intention.permissions().and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default(),

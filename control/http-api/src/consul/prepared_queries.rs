@@ -4,7 +4,7 @@ use super::datacenters;
 use super::discovery::of_service;
 use super::errors::{as_server_error, decode, invalid_duration};
 use super::params::{ConsulParams, query_meta};
-use super::view::Registration;
+use super::view::{Host, Registration};
 use crate::federation::query_datacenter;
 use crate::request::AppState;
 use crate::request::body::RequestBody;
@@ -17,14 +17,17 @@ use axum::extract::{Extension, Path, State};
 use axum::response::IntoResponse;
 use catalog::Catalog;
 use consul_api::{
-    Created, FailoverRequest, HealthCheck, PreparedQueryRequest, QueryDns, QueryExecution, QueryExplanation,
-    QueryFailover, QueryService, QueryServiceRequest, QueryTemplate, ServiceEntry, Style, parse_status,
+    Created, FailoverRequest, HealthCheck, InstanceDetails, PreparedQueryRequest, QueryDns, QueryExecution,
+    QueryExplanation, QueryFailover, QueryService, QueryServiceRequest, QueryTemplate, Service, ServiceEntry, Style,
+    parse_status,
 };
 use http_util::parse_duration;
+use model::federation::ImportScope;
+use model::federation::import::imports_of;
 use model::service::prepared_query::{compile, find};
 use model::{
-    Command, Failover, Index, LockSessionId, NameTemplate, PreparedQuery, QueryChange, QueryDetails, QueryId, Table,
-    validation,
+    Command, Failover, Index, Instance, LockSessionId, NameTemplate, PreparedQuery, QueryChange, QueryDetails, QueryId,
+    Table, Weights, validation,
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
@@ -52,7 +55,6 @@ fn reject_unsupported(request: &PreparedQueryRequest) -> Result<(), HttpError> {
         ("Service.Namespace", is_other(namespace)),
         ("Service.Partition", is_other(partition)),
         ("Service.Peer", !peer.is_empty()),
-        ("Failover.Targets.Peer", targets.iter().any(|target| !target.peer.is_empty())),
         ("Failover.Targets.Partition", targets.iter().any(|target| is_other(&target.partition))),
         ("Failover.Targets.Namespace", targets.iter().any(|target| is_other(&target.namespace))),
     ];
@@ -66,7 +68,11 @@ fn parse_query(request: PreparedQueryRequest, id: QueryId) -> Result<PreparedQue
     reject_unsupported(&request)?;
     let PreparedQueryRequest { name, session, template, service, dns, .. } = request;
     let FailoverRequest { nearest_n: nearest, mut datacenters, targets } = service.failover;
-    datacenters.extend(targets.into_iter().map(|target| target.datacenter));
+    if targets.iter().any(|target| !target.peer.is_empty() && !target.datacenter.is_empty()) {
+        return Err(HttpError::bad_request("Failover.Targets: a target has Peer and Datacenter; remove one"));
+    }
+    // A region's name stands for all of its datacenters.
+    datacenters.extend(targets.into_iter().map(|target| target.datacenter + &target.peer));
     let ttl = parse_ttl(&dns.ttl)?;
     let details = QueryDetails {
         ignored_checks: service.ignore_check_ids,
@@ -299,7 +305,10 @@ pub(crate) async fn execute(
     let params = params.near_by_default(&query.near);
     let own: Vec<String> = datacenters::all(&catalog, state.datacenter()).into_iter().map(str::to_owned).collect();
     // A request from another region is not forwarded again.
-    let linked = if from_region.is_none() { state.regions().datacenters() } else { Default::default() };
+    let mut linked = if from_region.is_none() { state.regions().datacenters() } else { Default::default() };
+    if from_region.is_none() {
+        linked.extend(catalog.imports().regions.values().flat_map(|record| record.profile.datacenters.iter().cloned()));
+    }
     let others: Vec<String> = own.iter().cloned().chain(linked).collect();
     let of_servers = || datacenters::consul_name(&catalog, state.datacenter());
     let client = params.client_node(&catalog).map_or_else(of_servers, |node| node.consul_datacenter());
@@ -307,10 +316,12 @@ pub(crate) async fn execute(
     for (number, datacenter) in query.datacenters_to_try(params.datacenter(), client, &others).into_iter().enumerate() {
         nodes = match datacenter.filter(|datacenter| !datacenters::is_known(&catalog, state.datacenter(), datacenter)) {
             None => local_instances(&state, &catalog, &params, &query, datacenter),
-            Some(datacenter) if others.iter().any(|other| other == datacenter) => {
-                remote_instances(&state, &query, datacenter).await
-            }
-            Some(_) => Vec::new(),
+            Some(_) if from_region.is_some() => Vec::new(),
+            Some(place) => match imported_instances(&catalog, &params, &query, place) {
+                Some(imported) => imported,
+                None if others.iter().any(|other| other == place) => remote_instances(&state, &query, place).await,
+                None => Vec::new(),
+            },
         };
         if !nodes.is_empty() {
             (failovers, found_in) = (number, datacenter.unwrap_or(client));
@@ -365,6 +376,46 @@ fn local_instances(
     }
     params.sort_by_distance(catalog, &mut matching, |registration| registration.host);
     matching.iter().map(|registration| serde_json::json!(registration.to_service_entry(params.style))).collect()
+}
+
+/// The instances that another region, or one of its datacenters, exports. `None` if it does not export the service.
+fn imported_instances(
+    catalog: &Catalog,
+    params: &ConsulParams,
+    query: &PreparedQuery,
+    place: &str,
+) -> Option<Vec<Value>> {
+    let (all, local) = (catalog.imports(), catalog.local_datacenters());
+    let (region, datacenter) = match all.regions.get(place) {
+        Some(region) => (region, None),
+        None => {
+            let region = all.regions.values().find(|one| catalog.datacenters_of(one, &local).contains(place))?;
+            (region, Some(place.to_owned()))
+        }
+    };
+    let import =
+        imports_of(&all.imports, &region.region).find(|one| one.service.eq_ignore_ascii_case(&query.service))?;
+    let instances = import.instances(&ImportScope { datacenter, tags: None });
+    let matching = instances.iter().filter(|one| params.can_read_service(one) && query.matches(one, &BTreeMap::new()));
+    Some(matching.map(|instance| serde_json::json!(to_imported_entry(instance, params.style))).collect())
+}
+
+fn to_imported_entry(instance: &Instance, style: Style) -> ServiceEntry {
+    let details = InstanceDetails {
+        id: instance.id(),
+        datacenter: &instance.datacenter,
+        weights: Weights { passing: instance.weight, warning: instance.weight },
+        tagged_addresses: BTreeMap::new(),
+        vip: Some(instance.address),
+    };
+    let check = HealthCheck {
+        check_id: "exported".to_owned(),
+        name: format!("Health in region {}", instance.node_name),
+        status: instance.health.as_str().to_owned(),
+        ..HealthCheck::default()
+    };
+    let service = Service::from_instance(instance, details).in_catalog(style);
+    ServiceEntry { node: Host::AddressOnly(instance).to_node(style), service, checks: vec![check] }
 }
 
 /// The instances in a datacenter of another region, which treats this request as anonymous.
@@ -423,7 +474,7 @@ mod tests {
             (r#"{"Template": {"Type": "regex"}}"#, "Template.Type"),
             (r#"{"Template": {"Type": "name_prefix_match", "Regexp": "("}}"#, "Template.Regexp"),
             (r#"{"DNS": {"TTL": "soon"}}"#, "DNS TTL"),
-            (r#"{"Service": {"Failover": {"Targets": [{"Peer": "b"}]}}}"#, "Peer"),
+            (r#"{"Service": {"Failover": {"Targets": [{"Partition": "b"}]}}}"#, "Partition"),
             (r#"{"Servce": {}}"#, "Servce"),
             (r#"{"Service": {"Service": "web"}}"#, "needs a Session"),
         ] {

@@ -106,6 +106,7 @@ fn weight(state: &RoutingSnapshot) -> usize {
         + state.mesh.allocs.len()
         + state.mesh.entries.len()
         + state.mesh.intentions.len()
+        + state.federation.imports.len()
         + state.services.values().map(|service| 1 + service.instances.len()).sum::<usize>()
 }
 
@@ -115,7 +116,7 @@ impl Delta {
         let allocs = delta.allocs.len() + delta.removed_allocs.len();
         let nodes = delta.nodes.len() + delta.removed_nodes.len();
         let external_nodes = delta.external_nodes.len() + delta.removed_external_nodes.len();
-        let mesh = delta.mesh.rows();
+        let mesh = delta.mesh.rows() + delta.federation.rows();
         let weight = nodes + external_nodes + allocs + mesh + delta.removed_services.len() + services.sum::<usize>();
         let (base, generation) = (delta.base, delta.generation);
         Self { base, generation, weight, message: ServerMessage::RoutingDelta(delta).into() }

@@ -2,9 +2,11 @@
 //!
 //! ```text
 //! dc1    dc1.dc    dev.ns    default.ap     each at most once, in any order
+//! eu.peer                                   another region, in place of a datacenter
 //! dev.dc1                                   Consul's older notation for a namespace
 //! ```
 
+use crate::imports::Remote;
 use crate::zone::Zone;
 use model::namespace;
 
@@ -14,6 +16,8 @@ const PARTITION: &str = "default";
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Locality<'a> {
     pub datacenter: Option<&'a str>,
+    /// Whether `datacenter` was given as a region.
+    is_peer: bool,
     namespace: Option<&'a str>,
     has_partition: bool,
 }
@@ -29,9 +33,10 @@ pub(super) fn splits<'a>(labels: &'a [&'a str], zone: &Zone) -> Vec<(&'a [&'a st
     }
     if let [front @ .., namespace, datacenter] = labels
         && zone.has_namespace(namespace)
-        && zone.names_datacenter(datacenter)
+        && is_place(zone, datacenter)
     {
-        let older = Locality { datacenter: Some(datacenter), namespace: Some(namespace), has_partition: true };
+        let older =
+            Locality { datacenter: Some(datacenter), namespace: Some(namespace), has_partition: true, is_peer: false };
         splits.push((front, older));
     }
     splits
@@ -43,6 +48,15 @@ impl<'a> Locality<'a> {
         namespace::key(self.namespace.unwrap_or(namespace::DEFAULT), service).into_owned()
     }
 
+    /// `None` if it is in this region.
+    pub fn remote(&self, zone: &Zone) -> Option<Remote> {
+        let name = self.datacenter?;
+        if self.is_peer {
+            return Some(Remote::Peer(name.to_owned()));
+        }
+        (!zone.names_datacenter(name)).then(|| Remote::Named(name.to_owned()))
+    }
+
     /// Nodes and prepared queries exist only there.
     pub fn is_default_namespace(&self) -> bool {
         self.namespace.is_none_or(|name| name == namespace::DEFAULT)
@@ -51,7 +65,7 @@ impl<'a> Locality<'a> {
     /// Whether `marker` ends a part that this locality does not have yet.
     pub fn lacks(&self, marker: &str) -> bool {
         match marker {
-            "dc" => self.datacenter.is_none(),
+            "dc" | "peer" => self.datacenter.is_none(),
             "ns" => self.namespace.is_none(),
             "ap" => !self.has_partition,
             _ => false,
@@ -62,8 +76,9 @@ impl<'a> Locality<'a> {
     fn extensions(self, labels: &'a [&'a str], zone: &Zone) -> impl Iterator<Item = (&'a [&'a str], Self)> + use<'a> {
         let marked = match labels {
             [.., marker] if !self.lacks(marker) => None,
-            [front @ .., name, "dc"] if zone.names_datacenter(name) => {
-                Some((front, Self { datacenter: Some(name), ..self }))
+            [front @ .., name, "dc"] if is_place(zone, name) => Some((front, Self { datacenter: Some(name), ..self })),
+            [front @ .., name, "peer"] if zone.names_region(name) => {
+                Some((front, Self { datacenter: Some(name), is_peer: true, ..self }))
             }
             [front @ .., name, "ns"] if zone.has_namespace(name) => {
                 Some((front, Self { namespace: Some(name), ..self }))
@@ -71,7 +86,11 @@ impl<'a> Locality<'a> {
             [front @ .., PARTITION, "ap"] => Some((front, Self { has_partition: true, ..self })),
             _ => None,
         };
-        let bare = labels.split_last().filter(|(name, _)| self.datacenter.is_none() && zone.names_datacenter(name));
+        let bare = labels.split_last().filter(|(name, _)| self.datacenter.is_none() && is_place(zone, name));
         bare.map(|(name, front)| (front, Self { datacenter: Some(name), ..self })).into_iter().chain(marked)
     }
+}
+
+fn is_place(zone: &Zone, name: &str) -> bool {
+    zone.names_datacenter(name) || zone.names_remote(name)
 }

@@ -5,6 +5,7 @@ mod non_terminal;
 
 pub(crate) use non_terminal::NonTerminal;
 
+use crate::imports::Remote;
 use crate::zone::{Zone, lower};
 use hickory_proto::rr::Name;
 use locality::{Locality, splits};
@@ -36,6 +37,9 @@ pub(crate) enum Target {
         datacenter: Option<String>,
     },
     Address(IpAddr),
+    /// The instances of another region's service.
+    Import(ServiceLookup, Remote),
+    ImportVip(String, Remote),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +64,13 @@ impl Labels {
     pub fn targets(&self, zone: &Zone) -> Vec<Target> {
         let labels = self.as_strs();
         let splits = splits(&labels, zone);
-        let mut targets: Vec<Target> = splits.into_iter().flat_map(|(front, at)| targets_of(front, at)).collect();
+        let mut targets = Vec::new();
+        for (front, at) in splits {
+            match at.remote(zone) {
+                None => targets.extend(targets_of(front, at)),
+                Some(remote) => targets.extend(targets_of(front, at).into_iter().filter_map(|one| one.abroad(&remote))),
+            }
+        }
         targets.extend(match labels[..] {
             [] => Some(Target::Apex),
             ["ns"] => Some(Target::Server),
@@ -73,6 +83,18 @@ impl Labels {
 
     fn as_strs(&self) -> Vec<&str> {
         self.0.iter().map(String::as_str).collect()
+    }
+}
+
+impl Target {
+    /// The same in another region, which has only its exports here.
+    fn abroad(self, remote: &Remote) -> Option<Self> {
+        match self {
+            Self::Service(lookup) => Some(Self::Import(lookup, remote.clone())),
+            Self::Vip(service) => Some(Self::ImportVip(service, remote.clone())),
+            Self::Query { .. } if matches!(remote, Remote::Named(_)) => Some(self),
+            _ => None,
+        }
     }
 }
 

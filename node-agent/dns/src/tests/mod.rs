@@ -3,6 +3,7 @@
 mod cache;
 mod consul_names;
 mod prebuilt;
+mod regions;
 
 use crate::{ForwardedQuery, Transport, Zone, is_conclusive, respond};
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};

@@ -61,8 +61,12 @@ fn source(value: &Value) -> Result<&Dependency, EvalError> {
 
 /// One field of an instance's details.
 fn detail(context: &mut Context<'_>, instance: &Value, key: &str, convert: fn(&Json) -> Outcome) -> Outcome {
-    let (Dependency::Service { name, .. } | Dependency::Connect { name, .. }) = source(instance)? else {
-        return Err(EvalError::unexpected_content());
+    let name = match source(instance)? {
+        Dependency::Service { name, .. } | Dependency::Connect { name, .. } => name,
+        Dependency::Imported { .. } => {
+            return Err(EvalError::new("not known for services of other regions; remove it"));
+        }
+        _ => return Err(EvalError::unexpected_content()),
     };
     context.budget.step(20 + name.len() / 8)?;
     let wanted = Dependency::InstanceDetails { name: name.clone(), checks: key == "Checks" };

@@ -118,8 +118,13 @@ fn namespace_of(parameters: &str) -> Result<Option<&str>, EvalError> {
         match parameter.split_once('=') {
             Some(("ns", name)) if namespace.is_none() && is_name(name, "_-") => namespace = Some(name),
             Some(("partition", "default")) => {}
-            Some(("partition" | "peer" | "sameness-group", _)) => {
-                return Err(EvalError(format!("admin partitions and peering are not supported; remove {parameter:?}")));
+            Some(("peer", region)) => {
+                return Err(EvalError(format!("`peer=` is not supported; write `service \"NAME@{region}\"` instead")));
+            }
+            Some(("partition" | "sameness-group", _)) => {
+                return Err(EvalError(format!(
+                    "admin partitions and sameness groups are not supported; remove {parameter:?}"
+                )));
             }
             _ => return Err(EvalError(format!("invalid query parameter {parameter:?}: expected one ns=NAME"))),
         }

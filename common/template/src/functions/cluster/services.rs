@@ -1,7 +1,7 @@
 //! Functions that read services and their instances.
 
 use super::nodes::{Origin, tagged_addresses};
-use super::query::{Query, check_region, is_name, optional, scope};
+use super::query::{Query, check_region, datacenters, is_name, optional, scope};
 use crate::data::{Content, Dependency, ServiceEntry};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
@@ -71,17 +71,31 @@ fn states<'a>(query: &Query<'a>, argument: Option<&'a Value>) -> Result<Vec<&'st
 fn health(context: &mut Context<'_>, args: &[Value], dependency: fn(String, bool) -> Dependency) -> Outcome {
     let query = Query::parse(string(&args[0])?, "?@~|")?;
     let ((tag, name), states) = (tag_and_name(&query)?, states(&query, args.get(1))?);
-    query.check_datacenter(context)?;
-    let source = Arc::new(dependency(name, states != ["passing"]));
+    let source = Arc::new(located(context, &query, dependency(name, states != ["passing"]))?);
+    let is_imported = matches!(*source, Dependency::Imported { .. });
     let (found, origin) = (instances(context, &source)?, Origin::of(context, &query)?);
     let is_wanted = |entry: &&ServiceEntry| {
         (states.contains(&"any") || states.contains(&entry.status.as_str()))
             && tag.is_none_or(|tag| entry.tags.iter().any(|has| has.eq_ignore_ascii_case(tag)))
-            && query.is_in_datacenter(&entry.datacenter)
+            && (is_imported || query.is_in_datacenter(&entry.datacenter))
     };
     let mut found: Vec<&ServiceEntry> = found.iter().filter(is_wanted).collect();
     found.sort_by_key(|entry| (origin.distance(&entry.node_id, &entry.node_meta), &entry.node, &entry.id));
     list_of(found.into_iter().map(|entry| health_record(entry).with_source(&source)).collect())
+}
+
+/// What to read for a query's `@`. Once regions are linked, an unknown name finds nothing and is no error: another
+/// region must not be able to fail a task by giving up a datacenter.
+fn located(context: &mut Context<'_>, query: &Query<'_>, local: Dependency) -> Result<Dependency, EvalError> {
+    if let (Some(place), Dependency::Service { name, any }) = (query.location.filter(|place| *place != "*"), &local)
+        && datacenters(context)?.is_some_and(|known| !known.iter().any(|name| name == place))
+    {
+        let imported = Dependency::Imported { name: name.clone(), any: *any, place: place.to_owned() };
+        if context.fetch(&imported)?.is_some() {
+            return Ok(imported);
+        }
+    }
+    query.check_datacenter(context).map(|()| local)
 }
 
 fn health_record(entry: &ServiceEntry) -> Value {

@@ -11,7 +11,7 @@ import { requestsOf } from "./permissions.js";
 
 /**
  * @typedef {{ ID: string, SourceNS: string, SourceName: string, DestinationNS: string, DestinationName: string,
- *   Action?: string, Permissions?: import("./permissions.js").Permission[], Description?: string,
+ *   SourcePeer?: string, Action?: string, Permissions?: import("./permissions.js").Permission[], Description?: string,
  *   Meta?: Record<string, string>, Precedence?: number, ModifyIndex: number }} Reply
  */
 
@@ -21,7 +21,8 @@ const API = "/v1/connect/intentions";
 /** @type {(namespace: string, name: string) => string} */
 const qualified = (namespace, name) => namespace === "default" ? name : `${namespace}/${name}`;
 /** @param {Reply} intention */
-const sourceOf = ({ SourceNS, SourceName }) => qualified(SourceNS, SourceName);
+const sourceOf = ({ SourcePeer, SourceNS, SourceName }) =>
+  (SourcePeer ? `peer:${SourcePeer}/` : "") + qualified(SourceNS, SourceName);
 /** @param {Reply} intention */
 const destinationOf = ({ DestinationNS, DestinationName }) => qualified(DestinationNS, DestinationName);
 /** @param {string} service */
@@ -99,7 +100,7 @@ function Editor({ intention }) {
   const save = () => send(path, { method: "PUT", body }).then(() => go(LIST));
   const remove = () => send(path, { method: "DELETE" }).then(() => go(LIST));
   const actions = !isNew && html`<${Act} isDanger question="Delete this intention?" act=${remove}>Delete<//>`;
-  const hint = "A service, as name or namespace/name, or * for all.";
+  const hint = "A service, as name or namespace/name, or * for all. For another region's, put peer:REGION/ in front.";
   return html`
     <${Form} submit=${save} verb=${isNew ? "Create" : "Save"} actions=${actions}>
       ${isNew && html`

@@ -384,6 +384,7 @@ impl TemplateData {
             Dependency::Connect { name, any } => services(routing, &self.key_of(name), *any, |instance| {
                 Some((instance.address.to_string(), instance.mesh_port()?))
             }),
+            Dependency::Imported { name, any, place } => imported(routing, &self.key_of(name), *any, place),
             Dependency::Services => service_names(routing, &self.namespace, None),
             Dependency::ServicesIn { namespace, datacenter } => {
                 service_names(routing, namespace, datacenter.as_deref())
@@ -582,6 +583,18 @@ fn services(
         service.instances.iter().filter(|instance| any || instance.health == Health::Passing && !instance.draining);
     let entries = used.filter_map(|instance| Some(service_entry(routing, instance, address_of(instance)?)));
     Fetched::Found(Content::Services(entries.collect()))
+}
+
+/// The instances of another region's service, at their virtual addresses in this one.
+fn imported(routing: &RoutingSnapshot, name: &str, any: bool, place: &str) -> Fetched {
+    let federation = &routing.federation;
+    if federation.regions.is_empty() {
+        return Fetched::Absent;
+    }
+    let instances =
+        federation.target_named(name, place).map(|target| federation.instances(&target)).unwrap_or_default();
+    let used = instances.iter().filter(|instance| any || instance.health == Health::Passing);
+    Fetched::Found(Content::Services(used.map(|one| service_entry(routing, one, advertised(one))).collect()))
 }
 
 /// Queries name datacenters as Consul does.

@@ -63,6 +63,8 @@ impl DnsAcl {
             rights.may(Permission::Service { namespace: model::namespace::split(name).0, name, verb: Verb::Read })
         };
         let services = routing.services.iter().filter(|(name, _)| may(name));
+        let imports = routing.federation.imports.values().filter(|import| may(&import.service));
+        let imports = imports.map(|import| (import.key(), Arc::clone(import))).collect();
         let servers = if may(model::service::builtin::CONSUL) { Arc::clone(&routing.servers) } else { Arc::default() };
         let may = |name: &str| rights.may(Permission::Resource { kind: Kind::Node, name, verb: Verb::Read });
         let nodes = routing.nodes.iter().filter(|node| may(&node.name));
@@ -72,6 +74,7 @@ impl DnsAcl {
             services: services.map(|(name, service)| (name.clone(), Arc::clone(service))).collect(),
             nodes: nodes.cloned().collect(),
             servers,
+            federation: model::federation::RoutedFederation { imports, ..routing.federation.clone() },
             ..routing.clone()
         })
     }

@@ -1,6 +1,7 @@
 //! Conversions of services, checks and instances.
 
 pub(crate) mod connect;
+mod federation;
 mod mesh;
 pub(crate) mod prepared_query;
 pub(crate) mod routing;

@@ -28,6 +28,7 @@ impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
             external_nodes: self.external_nodes.values().map(|node| node.to_pb()).collect(),
             servers: (*self.servers != RoutedServers::default()).then(|| self.servers.to_pb()),
             mesh: self.mesh.to_pb(),
+            federation: self.federation.to_pb(),
         }
     }
 }
@@ -46,6 +47,7 @@ impl ToModel<RoutingSnapshot> for pb::RoutingSnapshot {
             external_nodes: external_nodes.map(|node| (node.name.clone(), Arc::new(node))).collect(),
             servers: optional::<_, RoutedServers>(self.servers, "servers")?.map(Arc::new).unwrap_or_default(),
             mesh: optional(self.mesh, "mesh")?.unwrap_or_default(),
+            federation: optional(self.federation, "federation")?.unwrap_or_default(),
             ipv6_prefix: ipv6_prefix(&self.ipv6_prefix)?,
         })
     }
@@ -101,6 +103,7 @@ impl ToPb<pb::RoutingDelta> for RoutingDelta {
             removed_external_nodes: self.removed_external_nodes.clone(),
             servers: self.servers.as_deref().map(ToPb::to_pb),
             mesh: self.mesh.to_pb(),
+            federation: self.federation.to_pb(),
             queries: all(&self.queries),
             removed_queries: self.removed_queries.iter().map(|id| to_uuid(id.0)).collect(),
         }
@@ -138,6 +141,7 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
                 .map(|id| uuid(id, "removed_queries"))
                 .collect::<Result<_>>()?,
             mesh: optional(self.mesh, "mesh")?.unwrap_or_default(),
+            federation: optional(self.federation, "federation")?.unwrap_or_default(),
             ipv6_prefix: ipv6_prefix(&self.ipv6_prefix)?,
         })
     }
