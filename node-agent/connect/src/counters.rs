@@ -2,11 +2,13 @@
 //! node does not count them again.
 
 use crate::protocol::{TrafficCounts, TrafficEntry};
+use crate::stats::of_whole_region;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Instant;
 use traffic::Transport;
 
 /// While there are this many entries, new ones have no instance.
@@ -39,6 +41,7 @@ impl Counters {
         let mut entries = self.0.lock();
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&edge) {
             edge.instance = None;
+            edge.source = of_whole_region(&edge.source).map_or(edge.source, Arc::from);
         }
         Arc::clone(entries.entry(edge).or_default())
     }
@@ -63,6 +66,17 @@ pub fn take<'a>(workers: impl IntoIterator<Item = &'a Counters>) -> Vec<TrafficE
 }
 
 impl Counter {
+    pub fn on_established(&self, began: Instant) {
+        let mut counts = self.counts.lock();
+        counts.established += 1;
+        counts.connect_us += began.elapsed().as_micros() as u64;
+    }
+
+    /// Those sent and those received.
+    pub fn bytes(&self) -> (u64, u64) {
+        (self.bytes_in.load(Relaxed), self.bytes_out.load(Relaxed))
+    }
+
     /// Bytes from the caller.
     pub fn add_sent(&self, length: usize) {
         self.bytes_in.fetch_add(length as u64, Relaxed);

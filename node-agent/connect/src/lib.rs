@@ -13,6 +13,7 @@
 //! down. Private keys are generated here and never leave the process, except to its successor.
 
 mod counters;
+mod gateway;
 mod http;
 mod inbound;
 mod listeners;
@@ -29,6 +30,10 @@ mod tls;
 mod tunnel;
 mod worker;
 
+pub use gateway::protocol::{
+    Export, ExportedInstance, GatewayRole, GatewayUpdate, Gateways, Peer, PeerGatewayStatus, Remote, Site, SiteCounts,
+    SiteStatus,
+};
 pub use http::protocol::{
     ExposedPath, External, GatewayListener, GatewayService, HttpEvents, HttpInstance, HttpService, HttpUpdate,
 };

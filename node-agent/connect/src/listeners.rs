@@ -47,9 +47,10 @@ pub fn of_alloc(alloc: &AllocListeners) -> Vec<Purpose> {
         .collect()
 }
 
-pub fn of_host(host: &HostListeners, node_identity: &str) -> Vec<Purpose> {
+pub fn of_host(host: &HostListeners, node_identity: &str, gateway: Option<SocketAddr>) -> Vec<Purpose> {
     let callers = Callers { by_cgroup: host.callers.clone(), others: vec![node_identity.to_owned()] };
-    host.tunnel.map(Purpose::Tunnels).into_iter().chain(host.steered.then_some(Purpose::Steered(callers))).collect()
+    let steered = host.steered.then_some(Purpose::Steered(callers));
+    [host.tunnel.map(Purpose::Tunnels), gateway.map(Purpose::Gateway), steered].into_iter().flatten().collect()
 }
 
 impl Listeners {

@@ -5,7 +5,8 @@ use crate::http::{self, HttpState};
 use crate::listeners::{self, Inherited, Listeners};
 use crate::net::{Host, Netns, OpenSteering, open_pinned};
 use crate::protocol::{
-    AllocListeners, Endpoint, HOST, HostListeners, STATE, Status, TAKE_REFUSALS, TAKE_TRAFFIC, UPDATE, Update,
+    AllocListeners, Endpoint, HOST, HostListeners, STATE, Status, TAKE_REFUSALS, TAKE_TRAFFIC, TrafficEntry, UPDATE,
+    Update,
 };
 use crate::shared::Shared;
 use crate::tables::{Destination, Identities, Intentions, Local, Tables};
@@ -143,17 +144,36 @@ impl Process {
     fn on_request(&mut self, kind: u8, body: &[u8]) -> io::Result<Vec<u8>> {
         match kind {
             UPDATE => json_frame(kind, &self.apply(serde_json::from_slice(body)?)),
-            TAKE_TRAFFIC => {
-                json_frame(kind, &[counters::take(self.workers.counters()), self.http.take_traffic()].concat())
-            }
+            TAKE_TRAFFIC => json_frame(kind, &self.take_traffic()),
             TAKE_REFUSALS => json_frame(kind, &self.shared.refusals.lock().take()),
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
+    fn take_traffic(&self) -> Vec<TrafficEntry> {
+        let mut entries = [counters::take(self.workers.counters()), self.http.take_traffic()].concat();
+        for entry in &mut entries {
+            if let Some(stand_in) = entry.instance.and_then(|address| self.tables.gateways.stand_in(address)) {
+                entry.region.clone_from(&stand_in.remote.region);
+            }
+        }
+        entries
+    }
+
     fn apply(&mut self, update: Update) -> Status {
-        let Update { allocs, destinations, rules, authorities, certificates, settings, host, services, nodes, http } =
-            update;
+        let Update {
+            allocs,
+            destinations,
+            rules,
+            authorities,
+            certificates,
+            settings,
+            host,
+            services,
+            nodes,
+            http,
+            gateway,
+        } = update;
         let (has_new_rules, has_new_host) = (rules.is_some() || settings.is_some(), host.is_some());
         self.rules = rules.unwrap_or_else(|| std::mem::take(&mut self.rules));
         self.host.0 = host.unwrap_or_else(|| std::mem::take(&mut self.host.0));
@@ -169,6 +189,7 @@ impl Process {
         }
         self.tables.services.apply(services);
         self.tables.http.apply(http);
+        self.tables.gateways.apply(gateway, &self.tables.settings, &self.tables.nodes);
         if self.set_allocs(allocs) || has_new_host {
             self.tables.local = Arc::new(self.local());
         }
@@ -262,7 +283,9 @@ impl Process {
         }
         let (host, _) = &self.host;
         identities.extend(host.callers.values().flatten().cloned());
-        identities.extend((host.tunnel.is_some() || host.steered).then(|| self.tables.settings.node_identity.clone()));
+        let needs_own = host.tunnel.is_some() || host.steered || self.tables.gateways.has_paths();
+        identities.extend(needs_own.then(|| self.tables.settings.node_identity.clone()));
+        identities.extend(self.tables.gateways.identity.as_deref().map(str::to_owned));
         identities
     }
 
@@ -275,6 +298,7 @@ impl Process {
         }
         self.keys.retain(identities);
         self.tables.identities = Arc::new(Identities::new(self.keys.identities()));
+        self.tables.gateways.set_keys(&self.keys, &self.tables.identities);
     }
 
     /// Opens the listeners that have changed or failed.
@@ -285,7 +309,8 @@ impl Process {
             drop((self.open_steering)(pins).map(|steering| self.host_netns.steering.set(steering)));
         }
         let (host, listeners) = &mut self.host;
-        listeners.update(listeners::of_host(host, &settings.node_identity), &self.workers, &mut self.inherited);
+        let purposes = listeners::of_host(host, &settings.node_identity, self.tables.gateways.listener());
+        listeners.update(purposes, &self.workers, &mut self.inherited);
         for Alloc { desired, listeners, is_applied } in self.allocs.values_mut().filter(|alloc| !alloc.is_applied) {
             let Ok(listeners) = listeners else { continue };
             listeners.update(listeners::of_alloc(desired), &self.workers, &mut self.inherited);
@@ -301,7 +326,8 @@ impl Process {
         let of_host = self.host.1.problem.clone().map(|problem| (HOST.to_owned(), problem));
         let problems = self.allocs.iter().filter_map(problem).chain(of_host).collect();
         let (has_rules, counts) = (self.tables.intentions.are_known(), self.shared.stats.snapshot());
-        let mut status = Status { problems, has_rules, counts, http_events: self.http.events(), ..Status::default() };
+        let (http_events, sites) = (self.http.events(), self.tables.gateways.status());
+        let mut status = Status { problems, has_rules, counts, http_events, sites, ..Status::default() };
         self.keys.add_signing_requests(SystemTime::now(), &mut status);
         status
     }
@@ -323,6 +349,7 @@ impl Process {
             services: self.tables.services.export(),
             nodes: self.tables.nodes.export(),
             http: self.tables.http.export(),
+            gateway: self.tables.gateways.export(),
         };
         let sockets = self.all_listeners().flat_map(|listeners| Listeners::sockets_for_successor(listeners));
         Ok(HandoverState {
@@ -333,6 +360,7 @@ impl Process {
 
     /// Serves the open connections until they end, without a timeout.
     async fn drain(mut self) {
+        self.shared.set_replaced();
         if self.all_listeners().map(Listeners::close_unless_steered).filter(|is_steered| *is_steered).count() > 0 {
             sleep(STEERING_GRACE).await;
         }

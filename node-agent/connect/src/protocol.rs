@@ -1,5 +1,6 @@
 //! Messages between the agent and the service mesh daemon: frames of the daemon protocol with JSON.
 
+use crate::gateway::protocol::{GatewayUpdate, SiteStatus};
 use crate::http::protocol::{ExposedPath, External, GatewayListener, HttpEvents, HttpUpdate};
 use drivers::daemon::{Request, json_frame};
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,7 @@ pub struct Update {
     /// All nodes by id, this one included.
     pub nodes: Changes<Node>,
     pub http: HttpUpdate,
+    pub gateway: GatewayUpdate,
 }
 
 /// Changes to a table. The default changes nothing.
@@ -76,6 +78,8 @@ pub struct Settings {
     pub ipv6_prefix: Option<[u8; 12]>,
     /// See [`bpf_loader::mesh_pins`].
     pub pin_dir: Option<PathBuf>,
+    /// This node's [`Node::network`].
+    pub network: String,
 }
 
 /// How callers reach a destination on another node.
@@ -117,6 +121,9 @@ pub struct Instance {
     pub sidecar: Option<SocketAddr>,
     /// Whether the program at `address` speaks the mesh's TLS itself.
     pub native: bool,
+    /// The port of the virtual address that leads to it, or 0 for all. It matters where this process picks the instance.
+    #[serde(default)]
+    pub vip_port: Option<u16>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,6 +136,9 @@ pub struct Node {
     pub identity: String,
     /// The addresses of its allocations, with the lengths of their prefixes.
     pub blocks: Vec<(Ipv4Addr, u8)>,
+    /// If it is not this node's, `address` and `blocks` are reached only through gateways.
+    #[serde(default)]
+    pub network: String,
 }
 
 /// The listeners of an allocation.
@@ -237,6 +247,9 @@ pub struct Endpoint {
     /// As in [`Instance`].
     #[serde(default)]
     pub service: Option<String>,
+    /// Whether it is only for upstreams that name its datacenter.
+    #[serde(default)]
+    pub named_only: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -252,6 +265,8 @@ pub struct Status {
     pub problems: BTreeMap<String, String>,
     pub counts: Vec<ConnectionStats>,
     pub http_events: HttpEvents,
+    /// On a gateway: its peers.
+    pub sites: Vec<SiteStatus>,
 }
 
 /// Connections since the process started, or since there were none for a day.
@@ -299,6 +314,9 @@ pub struct TrafficEntry {
     pub counts: TrafficCounts,
     /// Requests, if the connections were balanced by request.
     pub http: traffic::Stats,
+    /// The region that `instance` stands in for, or empty. A gateway also counts the connections that arrive from other
+    /// regions: their `source` has the form of [`model::federation::remote_caller`], and this is empty.
+    pub region: String,
 }
 
 /// Each attempt counts for its instance, also if the client's connection then succeeds with another.

@@ -5,6 +5,7 @@ use crate::stats::Stats;
 use crate::tables::Tables;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::sync::watch;
 use traffic::RefusalLog;
 
@@ -15,12 +16,28 @@ pub struct Shared {
     pub host: Arc<Netns>,
     pub stats: Stats,
     pub refusals: Mutex<RefusalLog>,
+    is_replaced: AtomicBool,
 }
 
 impl Shared {
     pub fn new(host: Netns) -> Self {
         let tables = watch::Sender::default();
-        Self { tables, host: Arc::new(host), stats: Stats::default(), refusals: Mutex::default() }
+        Self {
+            tables,
+            host: Arc::new(host),
+            stats: Stats::default(),
+            refusals: Mutex::default(),
+            is_replaced: false.into(),
+        }
+    }
+
+    /// Whether a successor has taken over.
+    pub fn is_replaced(&self) -> bool {
+        self.is_replaced.load(Relaxed)
+    }
+
+    pub fn set_replaced(&self) {
+        self.is_replaced.store(true, Relaxed);
     }
 
     pub fn tables(&self) -> Arc<Tables> {

@@ -2,6 +2,8 @@
 
 use crate::protocol::ConnectionStats;
 use metrics::{Family, Labels};
+use model::federation::{remote_caller, split_caller};
+use model::service::connect::ANY;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,6 +11,9 @@ use std::time::{Duration, Instant};
 /// How long the counters of a pair of services are kept after its last connection. Short-lived services, such as those
 /// of a branch, would otherwise accumulate.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
+
+/// Beyond this many pairs, new callers from other regions are counted by region. A region can make up any number of them.
+const PAIRS_MAX: usize = 4096;
 
 /// Outcome of an attempt to connect two services.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +33,10 @@ pub struct Stats(Mutex<BTreeMap<ServicePair, (ConnectionStats, Instant)>>);
 impl Stats {
     pub fn record(&self, source: &str, destination: &str, outbound: bool, outcome: Outcome) {
         let mut counts = self.0.lock();
-        let (pair, now) = ((source.to_owned(), destination.to_owned(), outbound), Instant::now());
+        let (mut pair, now) = ((source.to_owned(), destination.to_owned(), outbound), Instant::now());
+        if counts.len() >= PAIRS_MAX && !counts.contains_key(&pair) {
+            pair.0 = of_whole_region(source).unwrap_or(pair.0);
+        }
         let (count, last) = counts.entry(pair).or_insert_with(|| (ConnectionStats::default(), now));
         *last = now;
         match outcome {
@@ -60,6 +68,11 @@ impl Stats {
         });
         named.collect()
     }
+}
+
+/// The name for all callers of this one's region. `None` for a local caller.
+pub fn of_whole_region(source: &str) -> Option<String> {
+    split_caller(source).0.map(|region| remote_caller(region, ANY))
 }
 
 /// The counters as metrics; none if there have been no connections.

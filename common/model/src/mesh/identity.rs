@@ -13,10 +13,22 @@ use std::fmt::Write;
 pub const INGRESS_IDENTITY: &str = "_ingress";
 const NODE_PREFIX: &str = "_node.";
 const JOB_PREFIX: &str = "_job.";
+const GATEWAY_SUFFIX: &str = ".gateway";
 
 /// A node's own processes, and whatever listens there without an allocation.
 pub fn node_identity(id: NodeId) -> String {
     format!("{NODE_PREFIX}{}", id.0)
+}
+
+/// A node's second identity, if it is a gateway to other regions and networks. Its holder may name the callers on whose
+/// behalf it connects.
+pub fn gateway_identity(node_identity: &str) -> String {
+    format!("{node_identity}{GATEWAY_SUFFIX}")
+}
+
+/// The [`node_identity`] that a [`gateway_identity`] was made of. `None` for all other identities.
+pub fn node_of_gateway(identity: &str) -> Option<&str> {
+    identity.strip_suffix(GATEWAY_SUFFIX).filter(|node| node.starts_with(NODE_PREFIX) && is_infrastructure(identity))
 }
 
 /// Allocations without a service. Dispatched and periodic jobs share their parent's.
@@ -105,5 +117,14 @@ mod tests {
     fn only_nodes_and_the_ingress_are_infrastructure() {
         assert!(is_infrastructure(&node_identity(NodeId::from_random(1))) && is_infrastructure(INGRESS_IDENTITY));
         assert!(!["ingress", "_ingress@blue", "_ingress2", "_node.1@blue"].into_iter().any(is_infrastructure));
+    }
+
+    #[test]
+    fn no_service_or_job_can_pass_for_a_gateway() {
+        let node = node_identity(NodeId::from_random(1));
+        assert_eq!(node_of_gateway(&gateway_identity(&node)), Some(node.as_str()));
+        for other in [&node, "web.gateway", "_job.a.gateway", "_node.1@blue.gateway", "eu/_node.1.gateway"] {
+            assert_eq!(node_of_gateway(other), None, "{other}");
+        }
     }
 }

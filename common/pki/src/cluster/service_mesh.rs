@@ -3,15 +3,17 @@
 //! The cluster's CA signs them as it signs those of machines, but the two are not interchangeable: a machine is
 //! identified by its `mesh://` URI and a server also by its DNS name, a service by its SPIFFE URI.
 
-use crate::cluster::ca::{CertificateAuthority, SignError, service_params};
-use crate::cluster::credentials::{Credentials, CredentialsError, MtlsConfigs, provider, root_store, server_builder};
+use crate::cluster::ca::{CLOCK_SKEW, CertificateAuthority, SignError, service_params};
+use crate::cluster::credentials::{
+    Credentials, CredentialsError, MtlsConfigs, certificates_from_pem, provider, root_store, server_builder,
+};
 use crate::cluster::peer::{PeerError, uris};
 use model::ServiceIdentity;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::server::danger::ClientCertVerifier;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{CipherSuite, ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::{CertificateError, CipherSuite, ClientConfig, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,9 +46,17 @@ impl Credentials {
     /// For connections between services. Both sides verify that the cluster's CA signed the other's certificate;
     /// callers have to check with [`service_of`] whose it is before they send anything.
     pub fn service_mtls(&self) -> Result<MtlsConfigs, CredentialsError> {
-        let roots = root_store(&self.roots)?;
-        let peers = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
-        let peers = peers.map_err(CredentialsError::Verifier)?;
+        self.mtls_with(verifier(&self.roots)?)
+    }
+
+    /// Like [`Self::service_mtls`], for a gateway's connections to those of one region or network. It trusts only these
+    /// CAs, and bears with clocks that are further apart.
+    pub fn gateway_mtls(&self, peer_authorities_pem: &str) -> Result<MtlsConfigs, CredentialsError> {
+        let roots = certificates_from_pem("peer's CA", peer_authorities_pem)?;
+        self.mtls_with(Arc::new(SkewTolerant(verifier(&roots)?)))
+    }
+
+    fn mtls_with(&self, peers: Arc<dyn ClientCertVerifier>) -> Result<MtlsConfigs, CredentialsError> {
         let mut server = server_builder(Arc::clone(&peers))
             .with_single_cert(self.client_chain(), self.key())
             .map_err(CredentialsError::KeyPair)?;
@@ -71,6 +81,61 @@ impl Credentials {
         client.enable_sni = false;
         client.enable_secret_extraction = true;
         Ok(MtlsConfigs { server: Arc::new(server), client: Arc::new(client) })
+    }
+}
+
+fn verifier(roots: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, CredentialsError> {
+    let builder = WebPkiClientVerifier::builder_with_provider(root_store(roots)?, provider());
+    builder.build().map_err(CredentialsError::Verifier)
+}
+
+/// Also accepts a certificate that becomes valid within [`CLOCK_SKEW`], but never one that has expired. It names no CA to
+/// clients, which may be anybody on the internet.
+#[derive(Debug)]
+struct SkewTolerant(Arc<dyn ClientCertVerifier>);
+
+impl ClientCertVerifier for SkewTolerant {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        match self.0.verify_client_cert(end_entity, intermediates, now) {
+            Err(rustls::Error::InvalidCertificate(
+                CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
+            )) => {
+                let later = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + CLOCK_SKEW);
+                self.0.verify_client_cert(end_entity, intermediates, later)
+            }
+            verified => verified,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
     }
 }
 

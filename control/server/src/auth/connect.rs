@@ -7,6 +7,8 @@ use super::{Pki, ca};
 use crate::util::hex;
 use catalog::Catalog;
 use mesh_config::ConfigEntries;
+use model::job::placement::matches_glob;
+use model::mesh::identity::gateway_identity;
 use model::{
     Allocation, ConnectRules, GatewayKind, INGRESS_IDENTITY, Node, NodeId, ServiceIdentity, is_reserved, namespace,
     node_identity,
@@ -18,20 +20,30 @@ use wire::pb;
 /// How long a service's certificate is valid at most: a revoked node keeps those that it has.
 pub(super) const VALIDITY_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Signs a certificate for something that runs on the calling node.
-pub(crate) async fn certify(pki: &Pki, node_id: NodeId, request: pb::CertifyRequest) -> Result<String, Status> {
+/// Signs a certificate for something that runs on the calling node. `gateways` is the setting `federation.gateways`.
+pub(crate) async fn certify(
+    pki: &Pki,
+    gateways: &[String],
+    node_id: NodeId,
+    request: pb::CertifyRequest,
+) -> Result<String, Status> {
     pki.replica.read_barrier().await?;
     let catalog = pki.replica.snapshot();
-    let service = identity_of(&catalog, node_id, &request)?;
+    let service = identity_of(&catalog, gateways, node_id, &request)?;
     let authority = pki.authority().await?;
     let validity = pki.certificate_validity().min(VALIDITY_MAX);
     let signed = authority.sign_service(&request.csr_pem, &service, validity);
     signed.map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-fn identity_of(catalog: &Catalog, node_id: NodeId, request: &pb::CertifyRequest) -> Result<ServiceIdentity, Status> {
+fn identity_of(
+    catalog: &Catalog,
+    gateways: &[String],
+    node_id: NodeId,
+    request: &pb::CertifyRequest,
+) -> Result<ServiceIdentity, Status> {
     let node = catalog.node(node_id).ok_or_else(|| Status::permission_denied("node not found"))?;
-    let key = permitted_key(catalog, node, request)?;
+    let key = permitted_key(catalog, gateways, node, request)?;
     let (namespace, service) = namespace::split(&key);
     let identity = ServiceIdentity {
         trust_domain: trust_domain(catalog),
@@ -52,12 +64,21 @@ fn identity_of(catalog: &Catalog, node_id: NodeId, request: &pb::CertifyRequest)
 
 /// The requested identity, if the node has a right to it. Services that are only registered at its agent give none: a
 /// node could claim any name in that way.
-fn permitted_key(catalog: &Catalog, node: &Node, request: &pb::CertifyRequest) -> Result<String, Status> {
+fn permitted_key(
+    catalog: &Catalog,
+    gateways: &[String],
+    node: &Node,
+    request: &pb::CertifyRequest,
+) -> Result<String, Status> {
     let pb::CertifyRequest { alloc_id, service, identity, .. } = request;
     if is_revoked(catalog, node.id) {
         return Err(Status::permission_denied(REVOKED));
     }
-    if catalog.routes_mesh() && (identity == INGRESS_IDENTITY || *identity == node_identity(node.id)) {
+    let own = node_identity(node.id);
+    if *identity == gateway_identity(&own) {
+        return check_gateway(gateways, node).map(|()| identity.clone());
+    }
+    if (identity == INGRESS_IDENTITY || *identity == own) && steers(catalog) {
         return Ok(identity.clone());
     }
     let alloc = live_alloc(catalog, node.id, alloc_id)?;
@@ -68,13 +89,34 @@ fn permitted_key(catalog: &Catalog, node: &Node, request: &pb::CertifyRequest) -
     Err(Status::permission_denied(format!("allocation {} has no service `{key}` in the mesh", alloc.id)))
 }
 
+/// A gateway names the callers on whose behalf it connects, so no node becomes one just by saying so.
+fn check_gateway(gateways: &[String], node: &Node) -> Result<(), Status> {
+    let (name, id) = (&node.name, node.id.0.to_string());
+    if node.gateway().is_none() {
+        return Err(Status::permission_denied(format!("node `{name}` is no gateway; set `client.gateway.enabled`")));
+    }
+    // A node chooses its name, which must not match another node's id.
+    let is_match = |entry: &String| *entry == id || (entry.parse::<NodeId>().is_err() && matches_glob(entry, name));
+    if gateways.iter().any(is_match) {
+        return Ok(());
+    }
+    Err(Status::permission_denied(format!(
+        "node `{name}` is not allowed to be a gateway; add its name or its id {id} to `federation.gateways` on all servers"
+    )))
+}
+
+/// Whether callers without a `connect` block need certificates. Through gateways they do, whatever the mesh's mode.
+fn steers(catalog: &Catalog) -> bool {
+    catalog.routes_mesh() || catalog.nodes().any(|node| node.gateway().is_some())
+}
+
 fn may_use(catalog: &Catalog, node: &Node, alloc: &Allocation, key: &str) -> bool {
     let Some(group) = alloc.task_group() else { return false };
     let mut with_proxy = group.services.iter().filter(|service| service.connect.is_some() || service.gateway.is_some());
     let terminating = group.gateways().filter(|(_, gateway)| gateway.kind == GatewayKind::Terminating);
     let mut terminating = terminating.filter_map(|(service, _)| alloc.service_identity(node, service));
     with_proxy.any(|service| alloc.service_identity(node, service).as_deref() == Some(key))
-        || catalog.routes_mesh() && alloc.identities(node).iter().any(|own| own == key)
+        || alloc.identities(node).iter().any(|own| own == key) && steers(catalog)
         || terminating.any(|gateway| links(catalog, &gateway, key))
 }
 
@@ -122,13 +164,30 @@ mod tests {
         let ask = |by: u128, alloc: usize, service: &str| {
             let (alloc_id, service) = (ids[alloc].clone(), service.to_owned());
             let request = pb::CertifyRequest { alloc_id, service, ..Default::default() };
-            identity_of(&catalog, NodeId::from_random(by), &request).map(|identity| identity.uri())
+            identity_of(&catalog, &[], NodeId::from_random(by), &request).map(|identity| identity.uri())
         };
         assert_eq!(ask(1, 0, "web").unwrap(), "spiffe://.mesh/ns/blue/dc/dc1/svc/web");
         for (by, alloc, service) in [(1, 1, "web"), (1, 0, "plain"), (1, 0, "other"), (1, 0, ""), (4, 0, "web")] {
             assert!(ask(by, alloc, service).is_err(), "node {by}, allocation {alloc}, service {service:?}");
         }
         assert!(ask(3, 2, "web").unwrap_err().message().contains("datacenter"));
+    }
+
+    #[test]
+    fn only_configured_gateways_that_the_operator_allows_get_a_gateways_certificate() {
+        let meta = [(model::node::topology::GATEWAY_PORT_KEY.to_owned(), "8443".to_owned())];
+        let gateway = |id, name: &str| Node { name: name.to_owned(), meta: meta.clone().into(), ..node(id) };
+        let id_of = |node| NodeId::from_random(node).0.to_string();
+        let plain = Node { name: "gw-plain".to_owned(), ..node(5) };
+        let nodes = [gateway(1, "gw-1"), gateway(2, "edge"), gateway(3, "other"), gateway(4, &id_of(2)), plain];
+        let catalog = Catalog::from_image(CatalogImage { nodes: nodes.map(Arc::new).into(), ..Default::default() });
+        let is_signed = |by: u128, of: u128| {
+            let identity = gateway_identity(&node_identity(NodeId::from_random(of)));
+            let request = pb::CertifyRequest { identity, ..Default::default() };
+            identity_of(&catalog, &["gw-*".to_owned(), id_of(2)], NodeId::from_random(by), &request).is_ok()
+        };
+        assert_eq!([1, 2, 3, 4, 5].map(|node| is_signed(node, node)), [true, true, false, false, false]);
+        assert!(!is_signed(1, 2));
     }
 
     #[test]
@@ -158,7 +217,7 @@ mod tests {
         let is_signed = |by: u128, alloc: usize, identity: &str| {
             let (alloc_id, identity) = (allocs[alloc].id.0.as_bytes().to_vec(), identity.to_owned());
             let request = pb::CertifyRequest { alloc_id, identity: identity.clone(), ..Default::default() };
-            identity_of(&catalog, NodeId::from_random(by), &request)
+            identity_of(&catalog, &[], NodeId::from_random(by), &request)
                 .is_ok_and(|signed| signed.service_key() == identity)
         };
         let (own, other) = (node_identity(NodeId::from_random(1)), node_identity(NodeId::from_random(2)));

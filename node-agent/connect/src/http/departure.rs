@@ -45,8 +45,7 @@ impl Departures {
     /// As for other connections, the instance has to be missing twice in a row, from a service that is still in the mesh.
     pub fn on_second(&self, tables: &Tables) {
         let has_ended = |one: &mut Watched| {
-            let is_missing =
-                tables.services.instance_at(one.instance).is_none() && tables.services.get(&one.service).is_some();
+            let is_missing = tables.is_missing(&one.service, one.instance);
             (std::mem::replace(&mut one.was_missing, is_missing) && is_missing) || one.abort.is_closed()
         };
         for ended in self.0.borrow_mut().extract_if(.., has_ended) {

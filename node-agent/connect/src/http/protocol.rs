@@ -37,6 +37,9 @@ pub struct HttpInstance {
     pub datacenter: String,
     /// The port of the virtual address that leads to it.
     pub vip_port: Option<u16>,
+    /// Whether it is only for upstreams that name its datacenter.
+    #[serde(default)]
+    pub named_only: bool,
 }
 
 /// Retries, ejections and failures of this node's requests: counts by the id of a chain's target, and by event.

@@ -180,7 +180,7 @@ impl Destination {
         let port = tuning.vip_port.filter(|port| all.iter().any(|instance| instance.vip_port == Some(*port)));
         let instances = all.iter().filter(|instance| {
             instance.weight > 0
-                && datacenter.is_none_or(|wanted| instance.datacenter == *wanted)
+                && datacenter.map_or(!instance.named_only, |wanted| instance.datacenter == *wanted)
                 && (port.is_none() || instance.vip_port == port)
         });
         instances.map(|instance| Instance { address: instance.address, weight: instance.weight }).collect()

@@ -24,7 +24,13 @@ fn entries(texts: &[&str]) -> ConfigEntries {
 }
 
 fn instance(port: u16) -> HttpInstance {
-    HttpInstance { address: ([10, 64, 0, 2], port).into(), weight: 1, datacenter: "dc1".to_owned(), vip_port: Some(80) }
+    HttpInstance {
+        address: ([10, 64, 0, 2], port).into(),
+        weight: 1,
+        datacenter: "dc1".to_owned(),
+        vip_port: Some(80),
+        named_only: false,
+    }
 }
 
 /// Tables with the service `api`. Each of `instances` belongs to the targets whose id begins with its text.

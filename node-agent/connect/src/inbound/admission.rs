@@ -8,6 +8,7 @@ use crate::stats::Outcome;
 use crate::tables::{LocalTarget, Protection, Tables, Verdict, at_port};
 use crate::tunnel::{Answer, Open};
 use model::MappedIpv6Prefix;
+use model::federation::split_caller;
 use std::cmp::Reverse;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -179,7 +180,10 @@ fn choose_target<'a>(
     if named.is_some_and(|local| local.target.address.port() != 0) {
         return Ok(named);
     }
-    if named.is_some() || *destination == tables.settings.node_identity {
+    // Exporting every port of a service does not export the other services of its allocation.
+    let is_confined =
+        split_caller(source).0.is_some() && named.is_some() && targets().any(|local| local.target.address.port() != 0);
+    if !is_confined && (named.is_some() || *destination == tables.settings.node_identity) {
         // Asking for every port or for the node must not get a caller past the intentions of any service at the port.
         let strictness = |local: &&Arc<LocalTarget>| Reverse(tables.verdict(source, &local.protection));
         return Ok(named.into_iter().chain(targets()).min_by_key(strictness));

@@ -5,13 +5,15 @@ mod admission;
 
 pub use admission::{LocalInstance, Request};
 
+use crate::gateway::{self, Forward};
 use crate::http::FirstConnection;
 use crate::net::{self, socket};
 use crate::protocol::{Exposed, Inbound};
 use crate::tables::Verdict;
 use crate::tls::{ClientHello, HandshakeError, Identity, Protocol, Session};
-use crate::tunnel::{self, Answer, Open, Tunnel, TunnelStream};
+use crate::tunnel::{self, Answer, Frame, Open, Tunnel, TunnelStream};
 use crate::worker::{Accepted, Activity, Connection, Listener, Worker};
+use model::mesh::identity::node_of_gateway;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -41,6 +43,9 @@ pub async fn serve_tunnel(worker: &Worker, accepted: Accepted<'_>, sidecar: Opti
     let server = Server { worker, listener, sidecar, peer, connection };
     // Handshakes are rare, and their state is large.
     let Some((own, mut tunnel, mut open)) = Box::pin(server.establish(socket)).await else { return };
+    if let (Frame::Signal(first), Some(_)) = (&open, node_of_gateway(&own.name)) {
+        return Box::pin(gateway::answer_node(tunnel, *first, connection)).await;
+    }
     loop {
         let Some(returned) = server.serve(&own, tunnel, open).await else { return };
         tunnel = returned;
@@ -48,7 +53,7 @@ pub async fn serve_tunnel(worker: &Worker, accepted: Accepted<'_>, sidecar: Opti
             return;
         }
         connection.set(Activity::Idle { seconds: 0 }, None);
-        let Ok(next) = tunnel.next_open().await else { return };
+        let Ok(next) = tunnel.next_frame().await else { return };
         // The client then makes a new tunnel, with the current certificate, CAs and listener.
         if listener.is_closed() || !worker.shared.tables.borrow().identities.is_current(&own) {
             return;
@@ -69,12 +74,12 @@ pub async fn serve_exposed(accepted: Accepted<'_>, exposed: &Exposed) {
 }
 
 impl Server<'_> {
-    async fn establish(&self, mut socket: TcpStream) -> Option<(Arc<Identity>, Box<Tunnel>, Open)> {
+    async fn establish(&self, mut socket: TcpStream) -> Option<(Arc<Identity>, Box<Tunnel>, Frame)> {
         let is_node = self.worker.shared.tables.borrow().nodes.is_overlay_address(self.peer.ip());
         let first_open = async {
             let (own, session) = self.handshake(&mut socket).await?;
             let mut tunnel = Tunnel::new(socket, session);
-            let open = tunnel.next_open().await.ok()?;
+            let open = tunnel.next_frame().await.ok()?;
             Some((own, tunnel, open))
         };
         timeout(HANDSHAKE_TIMEOUT, self.listener.handshakes(is_node).run(first_open)).await.ok()??
@@ -112,15 +117,70 @@ impl Server<'_> {
     }
 
     /// Serves one connection. Returns the tunnel when that has ended.
-    async fn serve(&self, own: &Identity, mut tunnel: Box<Tunnel>, open: Open) -> Option<Box<Tunnel>> {
-        let source = Arc::clone(&tunnel.peer.identity);
+    async fn serve(&self, own: &Identity, mut tunnel: Box<Tunnel>, first: Frame) -> Option<Box<Tunnel>> {
         self.connection.set(Activity::Busy, None);
-        let (instance, service, is_http) = match self.admit(own, &tunnel, open).await {
-            Ok(admitted) => admitted,
-            Err(answer) => {
-                tunnel.answer(answer).await.ok()?;
-                return (answer != Answer::Expired).then_some(tunnel);
+        if self.has_expired(own, &tunnel) {
+            drop(tunnel.answer(Answer::Expired).await);
+            return None;
+        }
+        let requested = match first {
+            Frame::Open(open) => Ok((Arc::clone(&tunnel.peer.identity), open)),
+            Frame::Forward(json) if node_of_gateway(&own.name).is_some() => {
+                let call = Forward::decode(&json)?;
+                Box::pin(gateway::serve_local(self.worker, &mut tunnel, call, self.connection)).await;
+                return Some(tunnel);
             }
+            Frame::Forward(json) if self.sidecar.is_none() => self.vouched(own, &tunnel, Forward::decode(&json)?),
+            _ => return None,
+        };
+        match requested {
+            Ok((source, open)) => self.serve_caller(own, tunnel, source, open).await,
+            Err(answer) => tunnel.answer(answer).await.ok().map(|()| tunnel),
+        }
+    }
+
+    fn has_expired(&self, own: &Identity, tunnel: &Tunnel) -> bool {
+        let has_expired = tunnel.peer.valid_until < SystemTime::now();
+        if has_expired {
+            self.record(own, tunnel, Refusal::ExpiredCertificate, "expired while its tunnel was open");
+        }
+        has_expired
+    }
+
+    /// The caller that a gateway of this network names.
+    fn vouched(&self, own: &Identity, tunnel: &Tunnel, call: Forward) -> Result<(Arc<str>, Open), Answer> {
+        let Forward { caller, instance: target, is_ipv6, is_http, .. } = call;
+        if self.worker.shared.tables.borrow().gateways.is_voucher(&tunnel.peer.identity) {
+            return Ok((caller.into(), Open { target, source: None, is_ipv6, is_http }));
+        }
+        // This node may not have learnt of the gateway yet.
+        if node_of_gateway(&tunnel.peer.identity).is_some() {
+            return Err(Answer::NotReady);
+        }
+        self.record(own, tunnel, Refusal::ForgedSource, "named another caller, and is no gateway");
+        Err(Answer::ForgedSource)
+    }
+
+    fn record(&self, own: &Identity, tunnel: &Tunnel, reason: Refusal, detail: &str) {
+        self.worker.shared.refusals.lock().record(
+            &tunnel.peer.identity,
+            &own.name,
+            reason,
+            Some(self.peer.ip()),
+            detail,
+        );
+    }
+
+    async fn serve_caller(
+        &self,
+        own: &Identity,
+        mut tunnel: Box<Tunnel>,
+        source: Arc<str>,
+        open: Open,
+    ) -> Option<Box<Tunnel>> {
+        let (instance, service, is_http) = match self.admit(own, &source, open).await {
+            Ok(admitted) => admitted,
+            Err(answer) => return tunnel.answer(answer).await.ok().map(|()| tunnel),
         };
         if tunnel.answer(Answer::Accepted).await.is_err() {
             if let FirstConnection::Local(service) = &service {
@@ -128,14 +188,14 @@ impl Server<'_> {
             }
             return None;
         }
-        let admitted = Activity::Admitted { source, protection: instance.protection.clone() };
+        let admitted = Activity::Admitted { source: Arc::clone(&source), protection: instance.protection.clone() };
         self.connection.set(admitted, Some(&instance.netns));
         match service {
             FirstConnection::Local(service) if !is_http => {
                 drop(instance);
                 tunnel::relay(service, &mut tunnel, None).await;
             }
-            first => tunnel = Box::pin(self.serve_stream(tunnel, instance, first, is_http)).await?,
+            first => tunnel = Box::pin(self.serve_stream(tunnel, source, instance, first, is_http)).await?,
         }
         self.connection.set(Activity::Busy, None);
         tunnel.settle().await;
@@ -146,15 +206,10 @@ impl Server<'_> {
     async fn admit(
         &self,
         own: &Identity,
-        tunnel: &Tunnel,
+        source: &str,
         open: Open,
     ) -> Result<(LocalInstance, FirstConnection, bool), Answer> {
-        let (shared, source) = (&self.worker.shared, &*tunnel.peer.identity);
-        if tunnel.peer.valid_until < SystemTime::now() {
-            let (reason, detail) = (Refusal::ExpiredCertificate, "expired while its tunnel was open");
-            shared.refusals.lock().record(source, &own.name, reason, Some(self.peer.ip()), detail);
-            return Err(Answer::Expired);
-        }
+        let shared = &self.worker.shared;
         let instance = match self.sidecar {
             Some(sidecar) => LocalInstance::of_sidecar(shared, sidecar, &self.listener.netns, self.peer.ip()),
             None => {
@@ -174,11 +229,11 @@ impl Server<'_> {
     async fn serve_stream(
         &self,
         tunnel: Box<Tunnel>,
+        source: Arc<str>,
         instance: LocalInstance,
         first: FirstConnection,
         is_http: bool,
     ) -> Option<Box<Tunnel>> {
-        let source = Arc::clone(&tunnel.peer.identity);
         let (give_back, returned) = oneshot::channel();
         let client = TunnelStream::new(tunnel, |tunnel| drop(give_back.send(tunnel)));
         self.worker.http.serve_inbound(client, source, instance, first, is_http).await;

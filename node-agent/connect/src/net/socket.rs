@@ -13,6 +13,8 @@ use tokio::net::TcpStream;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES: u32 = 4;
+const NAT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const NAT_KEEPALIVE_PROBES: u32 = 8;
 
 /// The outcome of one read.
 #[derive(Clone, Copy)]
@@ -79,6 +81,19 @@ pub fn shutdown(socket: &TcpStream) {
 /// A truncated stream must not look complete, so the application gets a reset instead of a FIN.
 pub fn reset_on_close(socket: impl AsFd) {
     let _ = sockopt::set_socket_linger(socket, Some(Duration::ZERO));
+}
+
+/// Undoes [`reset_on_close`].
+pub fn finish_on_close(socket: impl AsFd) {
+    let _ = sockopt::set_socket_linger(socket, None);
+}
+
+/// For tunnels between gateways. Some NAT tables forget a connection after 30 s without a packet.
+pub fn keep_alive_across_nat(socket: impl AsFd) -> io::Result<()> {
+    sockopt::set_socket_keepalive(&socket, true)?;
+    sockopt::set_tcp_keepidle(&socket, NAT_KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(&socket, NAT_KEEPALIVE_INTERVAL)?;
+    Ok(sockopt::set_tcp_keepcnt(&socket, NAT_KEEPALIVE_PROBES)?)
 }
 
 /// For connections that leave the node. Those that a listener accepts inherit this.

@@ -1,15 +1,16 @@
 //! One attempt to reach one instance.
 
+use crate::gateway::{self, Forward, protocol::Site};
 use crate::inbound::{LocalInstance, Request};
 use crate::net::Netns;
-use crate::outbound::pool::{Lease, Pool, PoolKey};
+use crate::outbound::pool::{Home, Lease, Pool, PoolKey};
 use crate::outbound::route::{self, Route};
 use crate::outbound::{Caller, DialError};
 use crate::protocol::Mode;
 use crate::shared::Shared;
 use crate::tables::{Destination, Tables, at_port};
 use crate::tls::{self, Identity, Protocol};
-use crate::tunnel::{Answer, Open, Tunnel, TunnelStream};
+use crate::tunnel::{Answer, Frame, Open, Tunnel, TunnelStream};
 use model::MappedIpv6Prefix;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -44,7 +45,7 @@ pub enum Upstream {
 }
 
 /// Like [`Upstream`], for a relay.
-pub(super) enum Link {
+pub enum Link {
     Plain(TcpStream),
     Local(TcpStream, Box<LocalInstance>),
     Tunnel(Lease),
@@ -55,6 +56,8 @@ pub(super) struct Attempt<'a> {
     pub source: &'a Arc<str>,
     pub destination: &'a Destination,
     pub origin: Origin,
+    /// This node's identity as a gateway, if it connects on behalf of a source at another site.
+    pub voucher: Option<&'a Arc<str>>,
 }
 
 /// What is known of the caller's own connection.
@@ -69,6 +72,8 @@ pub(super) struct Origin {
     pub needs_tunnel: bool,
     /// See [`Open::is_http`].
     pub is_http: bool,
+    /// See [`Forward::is_pooled`].
+    pub is_pooled: bool,
 }
 
 impl Attempt<'_> {
@@ -92,30 +97,42 @@ impl Dialer {
 
     /// Connects to an instance of a service for the HTTP engine, which counts the traffic itself.
     pub async fn dial(&self, caller: &Caller, service: &str, instance: SocketAddr) -> Result<Upstream, DialError> {
-        let destination = self.shared.tables.borrow().services.instance_of(service, instance).cloned();
+        let destination = {
+            let tables = self.shared.tables.borrow();
+            let stand_in = || tables.gateways.stand_in(instance).map(|stand_in| &stand_in.destination);
+            tables.services.instance_of(service, instance).or_else(stand_in).cloned()
+        };
         let destination = destination.ok_or(DialError::NoInstance)?;
         let is_http = self.shared.tables.borrow().http.protocol(service).is_some();
-        let origin = Origin { needs_tunnel: true, is_http, ..Origin::default() };
+        let origin = Origin { needs_tunnel: true, is_http, is_pooled: true, ..Origin::default() };
         let source = self.identity(caller, service);
-        let attempt = Attempt { caller, source: &source, destination: &destination, origin };
+        let attempt = Attempt { caller, source: &source, destination: &destination, origin, voucher: None };
         Ok(self.stream(self.connect(&attempt).await?.0))
     }
 
     pub(super) fn stream(&self, link: Link) -> Upstream {
         match link {
             Link::Plain(stream) | Link::Local(stream, _) => Upstream::Plain(stream),
-            Link::Tunnel(Lease { tunnel, key, own }) => {
+            Link::Tunnel(Lease { tunnel, home, own }) => {
                 let recycler = self.recycler.clone();
                 Upstream::Tunnel(TunnelStream::new(tunnel, move |tunnel| {
-                    drop(recycler.send(Lease { tunnel, key, own }))
+                    drop(recycler.send(Lease { tunnel, home, own }))
                 }))
             }
         }
     }
 
+    /// Settles the tunnel's connection in the background, and puts it into the pool.
+    pub fn recycle(&self, lease: Lease) {
+        drop(self.recycler.send(lease));
+    }
+
     pub(super) async fn connect(&self, attempt: &Attempt<'_>) -> Result<(Link, Transport), DialError> {
         let Attempt { caller, destination, origin, .. } = attempt;
         let tables = self.shared.tables();
+        if let Some((site, call)) = other_site(&tables, attempt) {
+            return Ok((Link::Tunnel(Box::pin(self.connect_to_site(attempt, site, call)).await?), Transport::Mtls));
+        }
         let route = if caller.is_explicit { route::of_upstream } else { route::of_steered }(&tables, destination)?;
         let (listener, transport) = match route {
             Route::Plain => return self.connect_plain(&tables, attempt).await,
@@ -136,6 +153,18 @@ impl Dialer {
                 Box::pin(self.connect_local(&tables, attempt)).await
             }
             Err(error) => Err(error),
+        }
+    }
+
+    async fn connect_to_site(&self, attempt: &Attempt<'_>, site: Site, call: Forward) -> Result<Lease, DialError> {
+        let Attempt { source, origin: Origin { is_ipv6, is_http, .. }, .. } = *attempt;
+        let call = Forward { is_ipv6, is_http, is_pooled: attempt.origin.is_pooled, ..call };
+        match (attempt.voucher, &site) {
+            (None, _) => gateway::leave(self, source, site, call).await,
+            (Some(_), Site::Network(_)) => {
+                gateway::cross(self, &site, &Forward { caller: source.to_string(), is_last_resort: true, ..call }).await
+            }
+            (Some(_), Site::Region(_)) => Err(DialError::NoInstance),
         }
     }
 
@@ -170,20 +199,20 @@ impl Dialer {
         route: Route,
         listener: SocketAddr,
     ) -> Result<Lease, DialError> {
-        let own = tables.identities.get(attempt.source).ok_or(DialError::NoCertificate)?;
-        let (source, destination) = (Arc::clone(attempt.source), Arc::clone(&attempt.destination.identity));
+        let own = tables.identities.get(attempt.voucher.unwrap_or(attempt.source)).ok_or(DialError::NoCertificate)?;
+        let (source, destination) = (Arc::clone(&own.name), Arc::clone(&attempt.destination.identity));
         let netns = self.netns_for(attempt.caller, route).id();
-        let (key, open) = (PoolKey { source, destination, listener, netns }, header(tables, attempt));
+        let (key, open) = (PoolKey { source, destination, listener, netns }, first_frame(tables, attempt));
         if let Some(mut lease) = self.pool.take(&key, own) {
-            match within(POOLED_ANSWER_TIMEOUT, lease.tunnel.open(open)).await {
+            match within(POOLED_ANSWER_TIMEOUT, lease.tunnel.open(&open)).await {
                 Ok(answer) => return self.on_answer(lease, answer, attempt),
                 Err(_) => self.pool.discard(&key),
             }
         }
         // Handshakes are rare, and their state is large.
         let tunnel = Box::pin(self.establish(own, attempt, route, listener)).await?;
-        let mut lease = Lease { tunnel, key, own: Arc::clone(own) };
-        let answer = within(ANSWER_TIMEOUT, lease.tunnel.open(open)).await;
+        let mut lease = Lease { tunnel, home: Home::Pool(key), own: Arc::clone(own) };
+        let answer = within(ANSWER_TIMEOUT, lease.tunnel.open(&open)).await;
         self.on_answer(lease, answer.map_err(|source| DialError::Open { address: listener, source })?, attempt)
     }
 
@@ -236,6 +265,27 @@ impl Dialer {
             }
         }
     }
+}
+
+/// The site that the instance is at, and what to ask for there. `None` if it is at this one.
+fn other_site(tables: &Tables, attempt: &Attempt<'_>) -> Option<(Site, Forward)> {
+    let (listed, address) = (attempt.destination.instance.address, attempt.address());
+    if let Some(stand_in) = tables.gateways.stand_in(listed) {
+        return Some((Site::Region(stand_in.remote.region.clone()), stand_in.call(address.port())));
+    }
+    let site = Site::Network(tables.far_network(address)?.to_owned());
+    Some((
+        site,
+        Forward { service: attempt.destination.identity.to_string(), instance: Some(address), ..Forward::default() },
+    ))
+}
+
+fn first_frame(tables: &Tables, attempt: &Attempt<'_>) -> Frame {
+    let open @ Open { target: instance, is_ipv6, is_http, .. } = header(tables, attempt);
+    if attempt.voucher.is_none() {
+        return Frame::Open(open);
+    }
+    Forward { caller: attempt.source.to_string(), instance, is_ipv6, is_http, ..Forward::default() }.frame()
 }
 
 fn header(tables: &Tables, attempt: &Attempt<'_>) -> Open {

@@ -1,5 +1,6 @@
 //! Why a connection has not reached an instance.
 
+use crate::gateway::protocol::Site;
 use crate::tls::HandshakeError;
 use crate::tunnel::Answer;
 use std::io;
@@ -24,12 +25,30 @@ pub enum DialError {
     Open { address: SocketAddr, source: io::Error },
     #[error("the connection to {address} was refused: {answer}")]
     Refused { address: SocketAddr, answer: Answer },
+    #[error("failed to reach {site}: {reason}")]
+    NoGateway { site: Site, reason: String },
+    #[error("the connection to {site} was refused: {answer}")]
+    RefusedAt { site: Site, answer: Answer },
 }
 
 impl DialError {
     /// Whether intentions deny it, as they would at any other instance.
     pub fn is_denied(&self) -> bool {
-        matches!(self, Self::Refused { answer: Answer::Denied, .. })
+        self.answer() == Answer::Denied
+    }
+
+    /// How a gateway passes it on.
+    pub fn answer(&self) -> Answer {
+        match self {
+            Self::Refused { answer, .. } | Self::RefusedAt { answer, .. } => *answer,
+            Self::NoInstance => Answer::NoInstance,
+            _ => Answer::NoRoute,
+        }
+    }
+
+    /// Whether another gateway may do better.
+    pub fn is_of_gateway(&self) -> bool {
+        matches!(self.answer(), Answer::NoRoute | Answer::NotReady | Answer::Expired)
     }
 
     /// Whether one of the two nodes is not set up for a tunnel, as opposed to refusing this one.

@@ -6,10 +6,13 @@ mod error;
 mod pool;
 mod route;
 
-pub use dialer::{Dialer, Upstream};
+pub use balancer::weighted_order;
+pub use dialer::{Dialer, Link, Upstream};
 pub use error::DialError;
+pub use pool::{Home, Lease, PoolKey};
 
 use crate::counters::{Counter, Edge};
+use crate::gateway::Forward;
 use crate::http;
 use crate::net::{self, Netns, socket};
 use crate::protocol::{Mode, ProxyOptions};
@@ -18,7 +21,7 @@ use crate::tables::{Destination, ServiceEntry, Tables};
 use crate::tunnel;
 use crate::worker::{Accepted, Activity, Connection, Worker};
 use bpf_loader::Steered;
-use dialer::{Attempt, Link, Origin};
+use dialer::{Attempt, Origin};
 use ingress::embed::Io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
@@ -30,7 +33,7 @@ use tokio::time::timeout;
 use traffic::Transport;
 
 /// Instances to try before the client is refused.
-const ATTEMPTS_MAX: usize = 3;
+pub const ATTEMPTS_MAX: usize = 3;
 /// The kernel may learn of an instance a moment before this process does.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -113,21 +116,64 @@ pub async fn serve_steered(worker: &Worker, accepted: Accepted<'_>) {
         let (service, port) = (Arc::clone(&entry.name), Some(steered.dialled.port()));
         return Box::pin(worker.http.serve_outbound(client, Rc::clone(&caller), service, port)).await;
     }
+    let stand_in = worker.shared.tables.borrow().gateways.stand_in(steered.dialled.into()).cloned();
+    if let Some(stand_in) = stand_in {
+        return call(&entry.name).serve(client, connection, [Arc::clone(&stand_in.destination)]).await;
+    }
     // The kernel knows nothing of a resolver's subsets and redirects.
     let chosen = chosen.filter(|_| is_other_port || !steered.is_routed);
     let is_alternative = |one: &&Arc<Destination>| {
         let is_chosen = chosen.as_ref().is_some_and(|chosen| Arc::ptr_eq(chosen, one));
-        one.instance.weight > 0 && one.has_every_port() == is_other_port && !is_chosen
+        one.instance.weight > 0 && !is_chosen
     };
-    let others = std::iter::once_with(|| in_order(worker, entry.destinations.iter().filter(is_alternative)));
+    let candidates = || at_vip_port(&entry, steered.dialled.port(), is_other_port).filter(is_alternative);
+    let others = std::iter::once_with(|| in_order(worker, candidates()));
     call(&entry.name).serve(client, connection, chosen.clone().into_iter().chain(others.flatten())).await;
+}
+
+/// The instances that a port of the service's virtual address leads to. If none has that port, all do.
+fn at_vip_port(entry: &ServiceEntry, port: u16, is_other_port: bool) -> impl Iterator<Item = &Arc<Destination>> {
+    let has_port = move |one: &Destination| {
+        one.instance.vip_port.is_some_and(|own| own == port || (own == 0 && one.instance.address.port() == port))
+    };
+    let serving = || entry.destinations.iter().filter(|one| one.instance.weight > 0);
+    let is_listed = !is_other_port && serving().any(|one| has_port(one) && !one.has_every_port());
+    let takes_all = is_other_port || (!is_listed && serving().any(|one| one.has_every_port()));
+    entry.destinations.iter().filter(move |one| one.has_every_port() == takes_all && (!is_listed || has_port(one)))
+}
+
+/// Connects this gateway to an instance, on behalf of a source at another site.
+pub async fn connect_for(
+    worker: &Worker,
+    source: &Arc<str>,
+    destination: &Destination,
+    call: &Forward,
+) -> Result<(Link, Transport), DialError> {
+    let gateway = worker.shared.tables.borrow().gateways.identity.clone().ok_or(DialError::NoCertificate)?;
+    let caller = Caller {
+        identities: Arc::default(),
+        address: None,
+        datacenter: None,
+        settings: ProxyOptions::default(),
+        netns: Arc::clone(&worker.shared.host),
+        is_explicit: false,
+        id: 0,
+    };
+    let Forward { is_ipv6, is_http, is_pooled, .. } = *call;
+    let (backend_port, needs_tunnel) = (call.port.unwrap_or_default(), is_http || worker.needs_engine(destination));
+    let origin = Origin { port: 0, backend_port, is_ipv6, needs_tunnel, is_http, is_pooled };
+    worker.dialer.connect(&Attempt { caller: &caller, source, destination, origin, voucher: Some(&gateway) }).await
 }
 
 /// The instances to try for an explicit upstream.
 fn upstream_instances(worker: &Worker, caller: &Caller, service: &str) -> Vec<Arc<Destination>> {
     let tables = worker.shared.tables.borrow();
-    if let Some(endpoints) = tables.upstreams.get(service).filter(|endpoints| !endpoints.is_empty()) {
-        let is_wanted = |one: &&Arc<Destination>| caller.datacenter.is_none() || one.datacenter == caller.datacenter;
+    let is_wanted = |one: &&Arc<Destination>| match &caller.datacenter {
+        Some(_) => one.datacenter == caller.datacenter,
+        None => !one.named_only,
+    };
+    let applies = |one: &Arc<Destination>| !one.named_only || is_wanted(&one);
+    if let Some(endpoints) = tables.upstreams.get(service).filter(|endpoints| endpoints.iter().any(applies)) {
         return in_order(worker, endpoints.iter().filter(is_wanted));
     }
     // Those without a sidecar port, such as terminating gateways, are reached through their nodes.
@@ -148,11 +194,16 @@ async fn resolve(worker: &Worker, steered: &Steered) -> Option<Resolved> {
 
 fn look_up(tables: &Tables, steered: &Steered) -> Option<Resolved> {
     let backend = steered.backend.map(SocketAddr::V4);
+    let stand_in = [steered.dialled.into()].into_iter().chain(backend).find_map(|at| tables.gateways.stand_in(at));
+    let stand_in = stand_in.map(|stand_in| &stand_in.destination);
     if let Some(entry) = tables.services.at_vip(IpAddr::V4(*steered.dialled.ip())) {
-        let listed = backend.and_then(|address| tables.services.instance_of(&entry.name, address));
+        let listed = backend.and_then(|address| tables.services.instance_of(&entry.name, address)).or(stand_in);
         let has_others = entry.destinations.iter().any(|one| one.instance.weight > 0);
         let is_known = listed.is_some() || backend.is_none() || has_others;
         return is_known.then(|| Resolved::Service(Arc::clone(entry), listed.cloned()));
+    }
+    if let Some(stand_in) = stand_in {
+        return Some(Resolved::Instance(Arc::clone(stand_in)));
     }
     let address = backend?;
     if let Some(listed) = tables.services.instance_at(address) {
@@ -211,17 +262,15 @@ impl Call<'_> {
         for destination in order.into_iter().take(ATTEMPTS_MAX) {
             let source = &*source.insert(worker.dialer.identity(caller, &destination.identity));
             let needs_tunnel = worker.needs_engine(&destination);
-            let attempt =
-                Attempt { caller, source, destination: &destination, origin: Origin { needs_tunnel, ..*origin } };
+            let origin = Origin { needs_tunnel, is_pooled: **source == *model::INGRESS_IDENTITY, ..*origin };
+            let attempt = Attempt { caller, source, destination: &destination, origin, voucher: None };
             let (instance, began) = (Some(attempt.address()), Instant::now());
             match worker.dialer.connect(&attempt).await {
                 Ok((link, transport)) => {
                     let counter = self.counter(source, instance, transport);
-                    let mut counts = counter.counts.lock();
-                    counts.established += 1;
-                    counts.connect_us += began.elapsed().as_micros() as u64;
+                    counter.on_established(began);
                     record(source, Outcome::Connected);
-                    return Some((link, Arc::clone(&counter), Arc::clone(source), Arc::clone(&destination)));
+                    return Some((link, counter, Arc::clone(source), Arc::clone(&destination)));
                 }
                 Err(error) if error.is_denied() => {
                     self.counter(source, instance, Transport::Unknown).counts.lock().denied += 1;

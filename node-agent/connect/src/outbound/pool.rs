@@ -1,5 +1,6 @@
 //! A worker's idle tunnels.
 
+use crate::gateway::Path;
 use crate::net::NetnsId;
 use crate::tables::Identities;
 use crate::tls::Identity;
@@ -8,7 +9,7 @@ use foldhash::HashMap;
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 /// Each takes a few kilobytes and a port.
 const IDLE_MAX: usize = 1024;
@@ -27,9 +28,16 @@ pub struct PoolKey {
 /// A tunnel, with what is needed to put it into the pool.
 pub struct Lease {
     pub tunnel: Box<Tunnel>,
-    pub key: PoolKey,
+    pub home: Home,
     /// The certificate that it was made with.
     pub own: Arc<Identity>,
+}
+
+/// Where a tunnel waits for its next connection.
+pub enum Home {
+    Pool(PoolKey),
+    /// Among the spares for another site's gateway, with the time at which it was made.
+    Path(Arc<Path>, Instant),
 }
 
 #[derive(Default)]
@@ -55,10 +63,15 @@ impl Pool {
     }
 
     /// The tunnel's connection has to be settled.
-    pub fn put(&self, lease: Lease) {
+    pub fn put(&self, mut lease: Lease) {
+        let key = match &lease.home {
+            Home::Pool(key) => key.clone(),
+            Home::Path(path, made_at) => return path.spares.put(*lease.tunnel, lease.own, *made_at),
+        };
         if lease.tunnel.is_reusable() && self.count.get() < IDLE_MAX {
+            lease.tunnel.clear_guard();
             self.count.set(self.count.get() + 1);
-            self.idle.borrow_mut().entry(lease.key.clone()).or_default().push((lease, self.second.get()));
+            self.idle.borrow_mut().entry(key).or_default().push((lease, self.second.get()));
         }
     }
 

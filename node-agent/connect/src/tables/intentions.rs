@@ -1,6 +1,7 @@
 //! Intentions by destination and source.
 
 use foldhash::HashMap;
+use model::federation::caller::{deciding, split_caller};
 use model::service::connect::ANY;
 
 /// The more restrictive one is greater.
@@ -41,6 +42,10 @@ impl Intentions {
 
     /// What the intention that decides says. An exact destination counts for more than an exact source.
     pub fn of(&self, source: &str, destination: &str) -> Option<bool> {
+        if split_caller(source).0.is_some() {
+            let find = |from: &str, to: &str| self.by_destination.get(to)?.get(from).copied();
+            return deciding(source, destination, find, |allows| *allows);
+        }
         let mut candidates = [destination, ANY].into_iter().filter_map(|name| self.by_destination.get(name));
         candidates.find_map(|sources| sources.get(source).or_else(|| sources.get(ANY))).copied()
     }

@@ -9,6 +9,7 @@ pub use intentions::{Intentions, Verdict};
 pub use local::{Local, LocalTarget};
 pub use routing::{Destination, Nodes, ServiceEntry, Services};
 
+use crate::gateway::{self, protocol::Site};
 use crate::http;
 use crate::protocol::Settings;
 use crate::tls::{Identity, server_name};
@@ -27,6 +28,7 @@ pub struct Tables {
     pub local: Arc<Local>,
     pub identities: Arc<Identities>,
     pub http: http::Table,
+    pub gateways: gateway::Table,
 }
 
 /// Those of this node that have a certificate.
@@ -65,6 +67,28 @@ impl Tables {
     /// requests cannot be read.
     pub fn has_path_intention(&self, source: &str, service: &str) -> bool {
         self.http.entries.permissions(source, service).is_some()
+    }
+
+    /// The network that has this address, unless it is this node's.
+    pub fn far_network(&self, address: SocketAddr) -> Option<&str> {
+        let (_, node) = self.nodes.has_networks().then(|| self.nodes.owner_of(address.ip()))??;
+        (node.network != self.settings.network).then_some(&node.network)
+    }
+
+    /// The site as which a peer knows this node.
+    pub fn own_site(&self, peer: &Site) -> Site {
+        match peer {
+            Site::Region(_) => Site::Region(self.gateways.region().to_owned()),
+            Site::Network(_) => Site::Network(self.settings.network.clone()),
+        }
+    }
+
+    /// Whether a connection's instance is not listed any more. A service that leaves the mesh is not listed at all, and
+    /// keeps its connections. So does a stand-in that the service has stopped using.
+    pub fn is_missing(&self, service: &str, instance: SocketAddr) -> bool {
+        self.services.instance_at(instance).is_none()
+            && self.services.get(service).is_some()
+            && self.gateways.stand_in(instance).is_none()
     }
 
     pub fn audits(&self, service: &str) -> bool {

@@ -19,6 +19,8 @@ pub struct Destination {
     pub instance: Instance,
     /// Only known for explicit upstreams.
     pub datacenter: Option<String>,
+    /// See [`Endpoint::named_only`].
+    pub named_only: bool,
 }
 
 #[derive(Debug)]
@@ -43,19 +45,21 @@ pub struct Nodes {
     /// The last address and the node's key, by the first address.
     blocks: BTreeMap<u32, (u32, String)>,
     by_address: HashMap<IpAddr, String>,
+    by_identity: HashMap<String, String>,
+    has_networks: bool,
 }
 
 impl Destination {
-    fn new(service: &Arc<str>, mode: Mode, instance: Instance) -> Self {
+    pub fn new(service: &Arc<str>, mode: Mode, instance: Instance) -> Self {
         let identity = instance.service.as_deref().map_or_else(|| Arc::clone(service), Arc::from);
-        Self { service: Arc::clone(service), identity, mode, instance, datacenter: None }
+        Self { service: Arc::clone(service), identity, mode, instance, datacenter: None, named_only: false }
     }
 
     pub fn of_endpoint(service: &Arc<str>, endpoint: Endpoint) -> Self {
-        let Endpoint { address, weight, datacenter, native, service: identity } = endpoint;
+        let Endpoint { address, weight, datacenter, native, service: identity, named_only } = endpoint;
         let (sidecar, node) = (Some(address), String::new());
-        let instance = Instance { address, node, weight, service: identity, sidecar, native };
-        Self { datacenter: Some(datacenter), ..Self::new(service, Mode::Strict, instance) }
+        let instance = Instance { address, node, weight, service: identity, sidecar, native, vip_port: None };
+        Self { datacenter: Some(datacenter), named_only, ..Self::new(service, Mode::Strict, instance) }
     }
 
     pub fn has_every_port(&self) -> bool {
@@ -65,7 +69,15 @@ impl Destination {
     /// A port for which the node itself answers.
     pub fn of_node(address: SocketAddr, key: &str, node: &Node, mode: Mode) -> Self {
         let service = Some(node.identity.clone());
-        let instance = Instance { address, node: key.to_owned(), weight: 0, service, sidecar: None, native: false };
+        let instance = Instance {
+            address,
+            node: key.to_owned(),
+            weight: 0,
+            service,
+            sidecar: None,
+            native: false,
+            vip_port: None,
+        };
         Self::new(&Arc::default(), mode, instance)
     }
 }
@@ -159,7 +171,9 @@ impl Nodes {
         };
         let blocks = by_key.iter().flat_map(|(key, node)| node.blocks.iter().map(move |one| block(one, key))).collect();
         let by_address = by_key.iter().map(|(key, node)| (node.address, key.clone())).collect();
-        Self { by_key, blocks, by_address }
+        let by_identity = by_key.iter().map(|(key, node)| (node.identity.clone(), key.clone())).collect();
+        let has_networks = by_key.values().any(|node| !node.network.is_empty());
+        Self { by_key, blocks, by_address, by_identity, has_networks }
     }
 
     pub fn export(&self) -> Changes<Node> {
@@ -169,6 +183,15 @@ impl Nodes {
 
     pub fn get(&self, key: &str) -> Option<&Node> {
         self.by_key.get(key)
+    }
+
+    pub fn with_identity(&self, identity: &str) -> Option<&Node> {
+        self.get(self.by_identity.get(identity)?)
+    }
+
+    /// Whether any node names a network.
+    pub fn has_networks(&self) -> bool {
+        self.has_networks
     }
 
     pub fn is_overlay_address(&self, address: IpAddr) -> bool {
@@ -199,6 +222,7 @@ mod tests {
             service: None,
             sidecar: None,
             native: false,
+            vip_port: None,
         };
         let (vips, instances) = (vec![[10, 96, 0, vip].into()], ports.iter().map(instance).collect());
         Some(Service { mode, vips, instances, ..Service::default() })
@@ -228,7 +252,7 @@ mod tests {
     fn an_address_belongs_to_the_node_with_its_block() {
         let node = |third: u8| {
             let (address, blocks) = ([10, 64, third, 1].into(), vec![([10, 64, third, 0].into(), 24)]);
-            Some(Node { address, tunnel_port: None, identity: String::new(), blocks })
+            Some(Node { address, tunnel_port: None, identity: String::new(), blocks, network: String::new() })
         };
         let nodes = Nodes::default().with(changes([("n1", node(1)), ("n3", node(3))]));
         let owner = |nodes: &Nodes, address: [u8; 4]| nodes.owner_of(address.into()).map(|(key, _)| key.to_owned());

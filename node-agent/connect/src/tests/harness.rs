@@ -114,7 +114,14 @@ impl TestNode {
 
     pub fn add_endpoint(&mut self, destination: &str, address: SocketAddr) -> &mut Endpoint {
         let endpoints = self.update.destinations.get_or_insert_default().entry(destination.to_owned()).or_default();
-        endpoints.push(Endpoint { address, weight: 1, datacenter: "dc1".to_owned(), native: false, service: None });
+        endpoints.push(Endpoint {
+            address,
+            weight: 1,
+            datacenter: "dc1".to_owned(),
+            native: false,
+            service: None,
+            named_only: false,
+        });
         endpoints.last_mut().expect("just added")
     }
 

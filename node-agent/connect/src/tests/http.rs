@@ -22,7 +22,13 @@ fn declare(cluster: &mut Cluster, more: &[&str]) {
     let add = |all: ConfigEntries, text: &&str| all.with(Entry::parse(text, None).unwrap()).unwrap();
     let entries = [DEFAULTS].iter().chain(more).fold(ConfigEntries::default(), add);
     let chain = entries.chain("db", &ChainOptions::default()).unwrap();
-    let instance = HttpInstance { address: cluster.db, weight: 1, datacenter: "dc1".to_owned(), vip_port: None };
+    let instance = HttpInstance {
+        address: cluster.db,
+        weight: 1,
+        datacenter: "dc1".to_owned(),
+        vip_port: None,
+        named_only: false,
+    };
     let service = HttpService { chain, instances: vec![vec![instance]], is_declared: true };
     let services = Changes { replace: true, entries: [("db".to_owned(), Some(service))].into() };
     let update = HttpUpdate { entries: Some(entries), services, mesh_policy: None };
@@ -49,7 +55,7 @@ async fn echo_heads(stream: impl AsyncRead + AsyncWrite + Unpin, number: usize) 
     }
 }
 
-fn serve(listener: TcpListener) {
+pub fn serve(listener: TcpListener) {
     tokio::spawn(async move {
         for number in 0.. {
             tokio::spawn(echo_heads(listener.accept().await.unwrap().0, number));
@@ -58,7 +64,7 @@ fn serve(listener: TcpListener) {
 }
 
 /// The status, and the response's head and body.
-async fn get(stream: impl AsyncRead + AsyncWrite + Unpin, host: &str, path: &str) -> (u16, String) {
+pub async fn get(stream: impl AsyncRead + AsyncWrite + Unpin, host: &str, path: &str) -> (u16, String) {
     let mut stream = BufReader::new(stream);
     stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).await.unwrap();
     let head = soon(head(&mut stream)).await.expect("a response").to_lowercase();

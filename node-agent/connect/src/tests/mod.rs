@@ -3,6 +3,7 @@
 mod certificates;
 mod compatibility;
 mod explicit;
+mod gateways;
 mod harness;
 mod http;
 mod steered;

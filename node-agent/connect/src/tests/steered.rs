@@ -23,7 +23,7 @@ pub struct Cluster {
 }
 
 fn instance(address: SocketAddr) -> Instance {
-    Instance { address, node: "n1".to_owned(), weight: 1, service: None, sidecar: None, native: false }
+    Instance { address, node: "n1".to_owned(), weight: 1, service: None, sidecar: None, native: false, vip_port: None }
 }
 
 pub fn target(address: SocketAddr, service: &str) -> Target {
@@ -49,6 +49,7 @@ impl Cluster {
             tunnel_port: Some(TUNNEL_PORT),
             identity: model::node_identity(model::NodeId::from_random(number.into())),
             blocks: vec![([127, 0, number, 0].into(), 24)],
+            network: String::new(),
         });
         for (process, own) in [&mut caller, &mut server].into_iter().zip(&nodes) {
             let (node_identity, pin_dir) = (own.identity.clone(), Some("pins".into()));
@@ -283,7 +284,13 @@ async fn an_instance_of_another_service_is_refused() {
 async fn a_node_cannot_name_an_address_of_another_as_the_source() {
     let mut cluster = Cluster::running().await;
     let blocks = vec![(WEB, 32)];
-    let owner = Node { address: [127, 0, 2, 1].into(), tunnel_port: None, identity: "other".to_owned(), blocks };
+    let owner = Node {
+        address: [127, 0, 2, 1].into(),
+        tunnel_port: None,
+        identity: "other".to_owned(),
+        blocks,
+        network: String::new(),
+    };
     cluster.server.update.nodes.entries.insert("n2".to_owned(), Some(owner));
     cluster.sync().await;
     assert!(cluster.call().await.is_err());

@@ -110,6 +110,13 @@ impl KeyStore {
         self.services.values().filter_map(|key| Some(&key.current.as_ref()?.identity))
     }
 
+    /// A gateway's certificate for its connections to another region with these CAs, or else to another network.
+    pub fn gateway_identity(&self, name: &str, foreign_authorities: Option<&str>) -> Result<Identity, InstallError> {
+        let leaf = self.services.get(name).and_then(|key| key.current.as_ref()).ok_or(InstallError::UnknownService)?;
+        let tls = leaf.credentials.gateway_mtls(foreign_authorities.unwrap_or(&self.authorities))?;
+        Ok(Identity { name: Arc::clone(&leaf.identity.name), tls })
+    }
+
     /// Adds the services without a valid certificate to the status, and signing requests for those that need a new one.
     pub fn add_signing_requests(&mut self, now: SystemTime, status: &mut Status) {
         for (name, key) in &mut self.services {

@@ -5,7 +5,8 @@
 //! server:       Answer ─> Data … Fin or Reset
 //! ```
 //!
-//! A `Reset` may follow a `Fin`, and is ignored if the receiver is done with that connection.
+//! A `Reset` may follow a `Fin`, and is ignored if the receiver is done with that connection. On the way
+//! through gateways, `Forward` takes the place of `Open`. A tunnel that begins with a `Signal` carries nothing else.
 
 use crate::tls::record::RecordError;
 use std::net::{IpAddr, SocketAddr};
@@ -15,18 +16,47 @@ const OPEN: u8 = 1;
 const ANSWER: u8 = 2;
 const FIN: u8 = 3;
 const RESET: u8 = 4;
+const FORWARD: u8 = 5;
+const PING: u8 = 6;
+const PONG: u8 = 7;
+const WANT: u8 = 8;
+const RENEW: u8 = 9;
 
-/// The longest frame that is no data.
+/// For the content of [`Frame::Forward`].
+pub const FORWARD_BYTES_MAX: usize = 4096;
+/// The longest of the other frames that are no data.
 pub const CONTROL_BYTES_MAX: usize = 2 * (1 + 16 + 2) + 2;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
     Open(Open),
+    /// A [`crate::gateway::Forward`]. An older node closes the tunnel, and so never takes the gateway for the caller.
+    Forward(Vec<u8>),
+    Signal(Signal),
     Answer(Answer),
     /// The sender has no more data for this connection.
     Fin,
     /// The sender's end of the connection has failed.
     Reset,
+}
+
+/// The frames of a heartbeat connection to a gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Signal {
+    /// With the last round-trip time that the sender has measured.
+    Ping {
+        stamp: u32,
+        round_trip_us: u32,
+    },
+    Pong {
+        stamp: u32,
+    },
+    /// Asks for reverse tunnels.
+    Want {
+        tunnels: u32,
+    },
+    /// Asks for a new heartbeat connection, because the certificate or the trusted CAs have changed.
+    Renew,
 }
 
 /// Begins a connection. Receivers ignore bytes after the fields that they know.
@@ -59,6 +89,12 @@ pub enum Answer {
     Expired = 5,
     #[error("the caller's address belongs to another node")]
     ForgedSource = 6,
+    #[error("no local gateway reaches one of its gateways; see `meshctl region list`")]
+    NoRoute = 7,
+    #[error("the service is not exported to this region")]
+    NotExported = 8,
+    #[error("it has no healthy instance")]
+    NoInstance = 9,
 }
 
 impl Answer {
@@ -66,25 +102,35 @@ impl Answer {
     pub fn from_byte(byte: u8) -> Self {
         let known =
             [Self::Accepted, Self::Denied, Self::NotReady, Self::WrongTarget, Self::Expired, Self::ForgedSource];
-        known.into_iter().find(|answer| *answer as u8 == byte).unwrap_or(Self::Unreachable)
+        let of_gateways = [Self::NoRoute, Self::NotExported, Self::NoInstance];
+        known.into_iter().chain(of_gateways).find(|answer| *answer as u8 == byte).unwrap_or(Self::Unreachable)
     }
 }
 
 impl Frame {
     /// Returns the frame's length.
-    pub fn encode(self, space: &mut [u8]) -> usize {
+    pub fn encode(&self, space: &mut [u8]) -> usize {
         let mut length = 0;
         let mut put = |bytes: &[u8]| {
             space[length..][..bytes.len()].copy_from_slice(bytes);
             length += bytes.len();
         };
-        match self {
+        match *self {
             Self::Open(Open { target, source, is_ipv6, is_http }) => {
                 put(&[u8::from(is_ipv6) | u8::from(is_http) << 1]);
                 put_address(target, &mut put);
                 put_address(source, &mut put);
                 put(&[OPEN]);
             }
+            Self::Forward(ref json) => [&json[..], &[FORWARD]].into_iter().for_each(&mut put),
+            Self::Signal(Signal::Ping { stamp, round_trip_us }) => {
+                [&stamp.to_be_bytes()[..], &round_trip_us.to_be_bytes(), &[PING]].into_iter().for_each(&mut put);
+            }
+            Self::Signal(Signal::Pong { stamp }) => [&stamp.to_be_bytes()[..], &[PONG]].into_iter().for_each(&mut put),
+            Self::Signal(Signal::Want { tunnels }) => {
+                [&tunnels.to_be_bytes()[..], &[WANT]].into_iter().for_each(&mut put);
+            }
+            Self::Signal(Signal::Renew) => put(&[RENEW]),
             Self::Answer(answer) => put(&[answer as u8, ANSWER]),
             Self::Fin => put(&[FIN]),
             Self::Reset => put(&[RESET]),
@@ -100,6 +146,17 @@ impl Frame {
                 Ok(Self::Open(Open { target, source, is_ipv6: flags & 1 != 0, is_http: flags & 2 != 0 }))
             }
             [answer, .., ANSWER] => Ok(Self::Answer(Answer::from_byte(*answer))),
+            [json @ .., FORWARD] if json.len() <= FORWARD_BYTES_MAX => Ok(Self::Forward(json.to_vec())),
+            [fields @ .., kind @ (PING | PONG | WANT | RENEW)] => {
+                let mut rest = fields;
+                let mut number = || take(&mut rest).map(u32::from_be_bytes);
+                Ok(Self::Signal(match *kind {
+                    PING => Signal::Ping { stamp: number()?, round_trip_us: number()? },
+                    PONG => Signal::Pong { stamp: number()? },
+                    WANT => Signal::Want { tunnels: number()? },
+                    _ => Signal::Renew,
+                }))
+            }
             [FIN] => Ok(Self::Fin),
             [RESET] => Ok(Self::Reset),
             _ => Err(RecordError::Invalid),
@@ -137,7 +194,7 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], RecordError> {
 mod tests {
     use super::*;
 
-    fn encoded(frame: Frame) -> Vec<u8> {
+    fn encoded(frame: &Frame) -> Vec<u8> {
         let mut space = [0; CONTROL_BYTES_MAX];
         let length = frame.encode(&mut space);
         space[..length].to_vec()
@@ -149,16 +206,19 @@ mod tests {
         let opens = [(None, None, false, false), (v4, v6, false, true), (v6, v6, true, false)];
         let opens =
             opens.map(|(target, source, is_ipv6, is_http)| Frame::Open(Open { target, source, is_ipv6, is_http }));
-        let answers = (0..=6).map(|byte| Frame::Answer(Answer::from_byte(byte)));
-        for frame in opens.into_iter().chain(answers).chain([Frame::Fin, Frame::Reset]) {
-            assert_eq!(Frame::decode(&encoded(frame)).ok(), Some(frame));
+        let answers = (0..=9).map(|byte| Frame::Answer(Answer::from_byte(byte)));
+        let signals =
+            [Signal::Ping { stamp: 1, round_trip_us: 2 }, Signal::Pong { stamp: 3 }, Signal::Want { tunnels: 4 }];
+        let others = [Frame::Signal(Signal::Renew), Frame::Forward(b"{}".to_vec()), Frame::Fin, Frame::Reset];
+        for frame in opens.into_iter().chain(answers).chain(signals.map(Frame::Signal)).chain(others) {
+            assert_eq!(Frame::decode(&encoded(&frame)).ok(), Some(frame));
         }
     }
 
     #[test]
     fn a_later_release_may_add_fields_and_reasons_but_not_omit_any() {
         let open = Frame::Open(Open { target: "10.64.0.2:80".parse().ok(), ..Open::default() });
-        let bytes = encoded(open);
+        let bytes = encoded(&open);
         assert_eq!(bytes, [0, 4, 10, 64, 0, 2, 0, 80, 0, OPEN]);
         let fields = &bytes[..bytes.len() - 1];
         assert_eq!(Frame::decode(&[fields, b"more", &[OPEN]].concat()).ok(), Some(open));
@@ -166,6 +226,6 @@ mod tests {
         for length in 0..fields.len() {
             assert!(Frame::decode(&[&fields[..length], &[OPEN]].concat()).is_err(), "{length}");
         }
-        assert!(Frame::decode(&[]).is_err() && Frame::decode(&[9]).is_err());
+        assert!(Frame::decode(&[]).is_err() && Frame::decode(&[99]).is_err());
     }
 }

@@ -34,6 +34,10 @@ impl Input {
         self.next.take()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.data.is_empty() && self.sealed.is_empty() && self.next.is_none()
+    }
+
     pub fn is_within_record(&self) -> bool {
         !self.sealed.is_empty()
     }

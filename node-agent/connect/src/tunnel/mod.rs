@@ -6,21 +6,28 @@
 mod frame;
 mod input;
 mod output;
+mod parked;
 mod relay;
+mod splice;
 mod stream;
 
-pub use frame::{Answer, Open};
-pub use relay::relay;
+pub use frame::{Answer, Frame, Open, Signal};
+pub use parked::Parked;
+pub use relay::{relay, relay_to_instance};
+pub use splice::splice;
 pub use stream::TunnelStream;
 
+use crate::counters::Counter;
 use crate::net::socket;
 use crate::tls::record::{Cipher, RecordError};
 use crate::tls::{Peer, Protocol, Session};
-use frame::Frame;
+use frame::FORWARD_BYTES_MAX;
 use input::Input;
 use output::Output;
 use std::future::poll_fn;
 use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -41,6 +48,16 @@ pub struct Tunnel {
     sent: Option<End>,
     received: Option<End>,
     is_broken: bool,
+    guard: Guard,
+    /// Counts the bytes on the wire.
+    meter: Option<Arc<Counter>>,
+}
+
+/// Tells of a peer that is gone without a word.
+enum Guard {
+    None,
+    Watching(Pin<Box<dyn Future<Output = ()>>>),
+    Fired,
 }
 
 /// How one side has ended the current connection.
@@ -60,15 +77,32 @@ enum Event {
 impl Tunnel {
     pub fn new(socket: TcpStream, Session { cipher, protocol, peer }: Session) -> Box<Self> {
         let (input, output) = (Input::default(), Output::new(protocol));
-        Box::new(Self { socket, cipher, protocol, peer, input, output, sent: None, received: None, is_broken: false })
+        if protocol == Protocol::Native {
+            socket::reset_on_close(&socket);
+        }
+        let (sent, received, guard, meter) = (None, None, Guard::None, None);
+        Box::new(Self { socket, cipher, protocol, peer, input, output, sent, received, is_broken: false, guard, meter })
+    }
+
+    /// Once `lost` has completed, the tunnel fails instead of waiting.
+    pub fn end_with(&mut self, lost: impl Future<Output = ()> + 'static) {
+        self.guard = Guard::Watching(Box::pin(lost));
+    }
+
+    /// Undoes [`Self::end_with`].
+    pub fn clear_guard(&mut self) {
+        self.guard = Guard::None;
     }
 
     /// The client's side of a connection's beginning. No data is sent before the answer, so another tunnel can be tried
     /// after any failure, and no instance gets the same bytes twice.
-    pub async fn open(&mut self, open: Open) -> io::Result<Answer> {
+    pub async fn open(&mut self, open: &Frame) -> io::Result<Answer> {
+        if matches!(open, Frame::Forward(json) if json.len() > FORWARD_BYTES_MAX) {
+            return Ok(Answer::WrongTarget);
+        }
         match self.protocol {
             Protocol::Tunnel => {
-                self.output.push_frame(Frame::Open(open), &mut self.cipher);
+                self.output.push_frame(open, &mut self.cipher);
                 // If the peer has refused the certificate, its alert says more than the failed write.
                 let sent = self.flush().await;
                 let Frame::Answer(answer) = self.next_between_connections().await? else {
@@ -88,20 +122,22 @@ impl Tunnel {
         }
     }
 
-    /// Waits until the client begins a connection.
-    pub async fn next_open(&mut self) -> io::Result<Open> {
+    /// Waits until the peer begins a connection, or sends a signal. Nothing is lost if the future is dropped.
+    pub async fn next_frame(&mut self) -> io::Result<Frame> {
         if self.protocol != Protocol::Tunnel {
-            return Ok(Open::default());
+            return Ok(Frame::Open(Open::default()));
         }
-        match self.next_between_connections().await? {
-            Frame::Open(open) => Ok(open),
-            _ => Err(RecordError::Invalid.into()),
-        }
+        self.next_between_connections().await
+    }
+
+    pub async fn signal(&mut self, signal: Signal) -> io::Result<()> {
+        self.output.push_frame(&Frame::Signal(signal), &mut self.cipher);
+        self.flush().await
     }
 
     pub async fn answer(&mut self, answer: Answer) -> io::Result<()> {
         match self.protocol {
-            Protocol::Tunnel => self.output.push_frame(Frame::Answer(answer), &mut self.cipher),
+            Protocol::Tunnel => self.output.push_frame(&Frame::Answer(answer), &mut self.cipher),
             Protocol::Single => drop(self.output.write(&[answer as u8], &mut self.cipher)?),
             Protocol::Native => {}
         }
@@ -149,8 +185,11 @@ impl Tunnel {
     pub fn finish(&mut self) {
         if self.sent.is_none() {
             self.sent = Some(End::Fin);
+            if self.protocol == Protocol::Native {
+                socket::finish_on_close(&self.socket);
+            }
             match self.protocol {
-                Protocol::Tunnel => self.output.push_frame(Frame::Fin, &mut self.cipher),
+                Protocol::Tunnel => self.output.push_frame(&Frame::Fin, &mut self.cipher),
                 Protocol::Single | Protocol::Native => self.output.push_close_notify(&mut self.cipher),
             }
         }
@@ -158,8 +197,10 @@ impl Tunnel {
 
     /// Without frames, the peer learns of a reset when the socket is closed.
     fn reset(&mut self) {
-        if self.sent.replace(End::Reset) != Some(End::Reset) && self.protocol == Protocol::Tunnel {
-            self.output.push_frame(Frame::Reset, &mut self.cipher);
+        match (self.sent.replace(End::Reset), self.protocol) {
+            (None | Some(End::Fin), Protocol::Tunnel) => self.output.push_frame(&Frame::Reset, &mut self.cipher),
+            (Some(End::Fin), Protocol::Native) => socket::reset_on_close(&self.socket),
+            _ => {}
         }
     }
 
@@ -168,9 +209,26 @@ impl Tunnel {
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = ready!(self.output.poll_flush(&self.socket, cx, &mut self.cipher));
-        self.is_broken |= flushed.is_err();
-        Poll::Ready(flushed)
+        let flushed = self.output.poll_flush(&self.socket, cx, &mut self.cipher, self.meter.as_deref());
+        self.check(cx, flushed)
+    }
+
+    /// Remembers a failure, and fails instead of waiting for a peer that is gone.
+    fn check<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        let outcome = match (polled, &mut self.guard) {
+            (Poll::Ready(outcome), _) => outcome,
+            (Poll::Pending, Guard::None) => return Poll::Pending,
+            (Poll::Pending, Guard::Watching(lost)) => {
+                ready!(lost.as_mut().poll(cx));
+                self.guard = Guard::Fired;
+                // The other direction may be waiting already.
+                cx.waker().wake_by_ref();
+                Err(gone())
+            }
+            (Poll::Pending, Guard::Fired) => Err(gone()),
+        };
+        self.is_broken |= outcome.is_err();
+        Poll::Ready(outcome)
     }
 
     /// Skips a late reset of the previous connection, and forgets how that has ended.
@@ -200,13 +258,12 @@ impl Tunnel {
 
     /// `None` while there is data.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Frame>>> {
-        let polled = ready!(self.poll_input(cx));
-        self.is_broken |= polled.is_err();
-        Poll::Ready(polled)
+        let polled = self.poll_input(cx);
+        self.check(cx, polled)
     }
 
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Frame>>> {
-        let Self { socket, cipher, protocol, input, .. } = self;
+        let Self { socket, cipher, protocol, input, meter, .. } = self;
         loop {
             input.decrypt(cipher, *protocol);
             if !input.data().is_empty() {
@@ -215,7 +272,9 @@ impl Tunnel {
             if let Some(frame) = input.take_frame() {
                 return Poll::Ready(Ok(Some(frame?)));
             }
-            if ready!(socket::poll_read(socket, cx, || input.read(socket)))? == 0 {
+            let length = ready!(socket::poll_read(socket, cx, || input.read(socket)))?;
+            meter.iter().for_each(|meter| meter.add_received(length));
+            if length == 0 {
                 // Many programs close without TLS's closure alert, and Consul's proxies take that as the end.
                 let is_end = *protocol == Protocol::Native && !input.is_within_record() && !self.is_broken;
                 return Poll::Ready(if is_end { Ok(Some(Frame::Fin)) } else { Err(closed()) });
@@ -224,12 +283,8 @@ impl Tunnel {
     }
 }
 
-impl Drop for Tunnel {
-    fn drop(&mut self) {
-        if self.protocol == Protocol::Native && self.sent != Some(End::Fin) {
-            socket::reset_on_close(&self.socket);
-        }
-    }
+fn gone() -> io::Error {
+    io::Error::new(io::ErrorKind::HostUnreachable, "the gateway is gone")
 }
 
 fn closed() -> io::Error {

@@ -1,5 +1,6 @@
 //! What is to be sent into a tunnel. Data is read straight to its place in the records, and encrypted there.
 
+use crate::counters::Counter;
 use crate::net::Buffer;
 use crate::net::socket::{self, Received};
 use crate::tls::Protocol;
@@ -83,7 +84,7 @@ impl Output {
         Ok(written)
     }
 
-    pub fn push_frame(&mut self, frame: Frame, cipher: &mut Cipher) {
+    pub fn push_frame(&mut self, frame: &Frame, cipher: &mut Cipher) {
         self.push(cipher, record::APPLICATION_DATA, |space| frame.encode(space));
     }
 
@@ -94,10 +95,18 @@ impl Output {
         });
     }
 
-    pub fn poll_flush(&mut self, to: &TcpStream, cx: &mut Context<'_>, cipher: &mut Cipher) -> Poll<io::Result<()>> {
+    pub fn poll_flush(
+        &mut self,
+        to: &TcpStream,
+        cx: &mut Context<'_>,
+        cipher: &mut Cipher,
+        meter: Option<&Counter>,
+    ) -> Poll<io::Result<()>> {
         self.seal_data(cipher);
         while !self.sealed.is_empty() {
-            self.sealed.start += ready!(socket::poll_write(to, cx, &self.buffer[self.sealed.clone()]))?;
+            let length = ready!(socket::poll_write(to, cx, &self.buffer[self.sealed.clone()]))?;
+            self.sealed.start += length;
+            meter.iter().for_each(|meter| meter.add_sent(length));
         }
         self.release_if_empty();
         Poll::Ready(Ok(()))

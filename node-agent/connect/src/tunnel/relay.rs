@@ -12,7 +12,13 @@ use tokio::net::TcpStream;
 /// Copies in both directions until both are closed, which may stay half-closed for a long time. The tunnel then has to
 /// be [settled](Tunnel::settle). If the peer's data is cut short, or the future is dropped, `plain` is reset.
 pub async fn relay(plain: TcpStream, tunnel: &mut Tunnel, counter: Option<&Counter>) {
-    let mut relay = Relay { plain, tunnel, counter, has_fin: false, write_error: None };
+    let mut relay = Relay { plain, tunnel, counter, is_instance: false, has_fin: false, write_error: None };
+    poll_fn(|cx| relay.poll(cx)).await;
+}
+
+/// Like [`relay`], but counts `plain` as the instance's end, and not as the caller's.
+pub async fn relay_to_instance(plain: TcpStream, tunnel: &mut Tunnel, counter: Option<&Counter>) {
+    let mut relay = Relay { plain, tunnel, counter, is_instance: true, has_fin: false, write_error: None };
     poll_fn(|cx| relay.poll(cx)).await;
 }
 
@@ -20,6 +26,7 @@ struct Relay<'a> {
     plain: TcpStream,
     tunnel: &'a mut Tunnel,
     counter: Option<&'a Counter>,
+    is_instance: bool,
     /// All of the peer's data has been passed on.
     has_fin: bool,
     /// Why the program takes no more data. What it has sent before is still passed on: that may be its explanation.
@@ -29,7 +36,7 @@ struct Relay<'a> {
 impl Relay<'_> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Poll::Ready(Err(_)) = self.poll_receive(cx) {
-            self.counter.iter().for_each(|counter| counter.counts.lock().resets += 1);
+            self.counter.iter().filter(|_| !self.is_instance).for_each(|counter| counter.counts.lock().resets += 1);
             return Poll::Ready(());
         }
         // If sending has failed, receiving does so too, after what has arrived.
@@ -58,12 +65,13 @@ impl Relay<'_> {
 
     /// Ready when the output is full, or the program's data has ended.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Self { plain, tunnel, counter, write_error, .. } = self;
+        let Self { plain, tunnel, counter, is_instance, write_error, .. } = self;
+        let count = if *is_instance { Counter::add_received } else { Counter::add_sent };
         while tunnel.sent.is_none() && tunnel.output.has_room() {
             match ready!(socket::poll_read(plain, cx, || tunnel.output.read(plain, &mut tunnel.cipher))) {
                 Ok(0) if write_error.as_ref().is_none_or(socket::is_after_fin) => tunnel.finish(),
                 Ok(0) | Err(_) => tunnel.reset(),
-                Ok(length) => counter.iter().for_each(|counter| counter.add_sent(length)),
+                Ok(length) => counter.iter().for_each(|counter| count(counter, length)),
             }
         }
         Poll::Ready(())
@@ -97,7 +105,8 @@ impl Relay<'_> {
                 Err(error) => self.write_error = Some(error),
             }
         }
-        self.counter.iter().for_each(|counter| counter.add_received(length));
+        let count = if self.is_instance { Counter::add_sent } else { Counter::add_received };
+        self.counter.iter().for_each(|counter| count(counter, length));
         self.tunnel.input.consume(length);
         Poll::Ready(())
     }

@@ -1,9 +1,11 @@
 //! A worker's open connections. They are checked once a second, so that none of them needs a timer or has to watch for
 //! changes. A connection is ended by aborting its task, which resets its sockets.
 
+use crate::gateway::{ExportedConnection, Peer};
 use crate::net::Netns;
 use crate::shared::Shared;
 use crate::tables::{Destination, Protection, Tables, Verdict};
+use crate::tls::Identity;
 use foldhash::HashMap;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -50,6 +52,13 @@ pub enum Activity {
         destination: Arc<Destination>,
         was_missing: bool,
     },
+    /// Another site's tunnel between two connections, with the certificates that it was made with.
+    Spare {
+        peer: Arc<Peer>,
+        own: Arc<Identity>,
+    },
+    /// It has come from another region, and is also what the second says.
+    Exported(Box<(ExportedConnection, Activity)>),
 }
 
 impl Connections {
@@ -73,7 +82,7 @@ impl Connections {
     }
 
     pub fn close_idle(&self) {
-        self.abort_if(|state| matches!(state.activity.borrow().0, Activity::Idle { .. }));
+        self.abort_if(|state| matches!(state.activity.borrow().0, Activity::Idle { .. } | Activity::Spare { .. }));
     }
 
     fn abort_if(&self, has_to_end: impl Fn(&State) -> bool) {
@@ -114,13 +123,12 @@ impl Activity {
                 is_revoked
             }
             // As without the mesh, it ends a second after its instance is gone, whose node may not be able to say so.
-            // A service that leaves the mesh is not listed at all, and keeps its connections.
             Self::Connected { destination, was_missing } => {
-                let Destination { service, instance, .. } = &**destination;
-                let is_missing =
-                    tables.services.instance_at(instance.address).is_none() && tables.services.get(service).is_some();
+                let is_missing = tables.is_missing(&destination.service, destination.instance.address);
                 std::mem::replace(was_missing, is_missing) && is_missing
             }
+            Self::Spare { peer, own } => !peer.is_current(own),
+            Self::Exported(both) => both.0.has_to_end(tables) || both.1.has_to_end(shared, tables),
         }
     }
 }

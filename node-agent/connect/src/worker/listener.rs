@@ -35,6 +35,8 @@ const NODE_HANDSHAKES_MAX: usize = 8192;
 pub enum Purpose {
     /// The node's listener for tunnels.
     Tunnels(SocketAddr),
+    /// A gateway's listener for other sites.
+    Gateway(SocketAddr),
     Steered(Callers),
     Inbound(Inbound),
     Outbound(Outbound),
@@ -71,7 +73,7 @@ impl Purpose {
     /// `None` if the kernel chooses it.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
-            Self::Tunnels(address) => Some(*address),
+            Self::Tunnels(address) | Self::Gateway(address) => Some(*address),
             Self::Steered(_) => None,
             Self::Inbound(inbound) => Some(inbound.listen),
             Self::Outbound(outbound) => Some(outbound.listen),
@@ -89,6 +91,8 @@ impl Purpose {
             // See [`Listener::is_crowded`].
             Self::Inbound(inbound) => configured(inbound.settings.max_connections).unwrap_or(2 * CONNECTIONS_MAX),
             Self::Outbound(outbound) => configured(outbound.settings.max_connections).unwrap_or(CONNECTIONS_MAX),
+            // Its connections are handshakes and heartbeats. Tunnels count for their sites.
+            Self::Gateway(_) => STEERED_CONNECTIONS_MAX,
             Self::Exposed(_) | Self::Http(_) => CONNECTIONS_MAX,
         }
     }
@@ -115,7 +119,7 @@ impl Listener {
             }
             Purpose::Outbound(upstream) => (names(std::slice::from_ref(&upstream.service)), Some(upstream)),
             Purpose::Http(listener) => (listener.identity().into_iter().map(Arc::from).collect(), None),
-            Purpose::Tunnels(_) | Purpose::Inbound(_) | Purpose::Exposed(_) => (names(&[]), None),
+            Purpose::Tunnels(_) | Purpose::Gateway(_) | Purpose::Inbound(_) | Purpose::Exposed(_) => (names(&[]), None),
         };
         Caller {
             identities,

@@ -2,6 +2,8 @@
 //!
 //! Each listening socket is watched by one worker, which passes connections on while another has clearly fewer. So an
 //! allocation costs the same however many cores there are, and can still use all of them.
+//!
+//! One more worker, the last, gets none of these connections. It keeps the links to gateways.
 
 mod connections;
 mod listener;
@@ -10,6 +12,7 @@ pub use connections::{Activity, Connection};
 pub use listener::{Callers, Listener, Purpose};
 
 use crate::counters::Counters;
+use crate::gateway::{self, PeerTunnel};
 use crate::http::{HttpEngine, HttpState, serve_listener};
 use crate::inbound::{serve_exposed, serve_tunnel};
 use crate::outbound::{Caller, Dialer, serve_steered, serve_upstream};
@@ -56,6 +59,7 @@ struct Mailbox {
 enum Command {
     Listen(Arc<Listener>, TcpListener),
     Serve(Incoming),
+    ServePeer(PeerTunnel),
     Drain,
     Stop,
 }
@@ -88,7 +92,7 @@ struct Counted(Rc<Worker>);
 impl Workers {
     pub fn start(shared: &Arc<Shared>, http: &HttpState) -> io::Result<Self> {
         let count = thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX);
-        let (senders, receivers): (Vec<_>, Vec<_>) = (0..count).map(|_| mpsc::unbounded_channel()).unzip();
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..=count).map(|_| mpsc::unbounded_channel()).unzip();
         let mailbox =
             |commands| Mailbox { commands, connections: 0.into(), listeners: 0.into(), counters: Counters::default() };
         let workers = Self { mailboxes: senders.into_iter().map(mailbox).collect(), next: Cell::new(0) };
@@ -111,7 +115,10 @@ impl Workers {
 
     /// Has the socket served until the listener is closed.
     pub fn listen(&self, listener: Arc<Listener>, socket: TcpListener) {
-        let mailbox = &self.mailboxes[self.next.replace((self.next.get() + 1) % self.mailboxes.len())];
+        let links = self.mailboxes.len() - 1;
+        let is_for_links = matches!(listener.purpose, Purpose::Gateway(_));
+        let mailbox =
+            &self.mailboxes[if is_for_links { links } else { self.next.replace((self.next.get() + 1) % links) }];
         mailbox.listeners.fetch_add(1, Relaxed);
         mailbox.send(Command::Listen(listener, socket));
     }
@@ -196,12 +203,33 @@ impl Worker {
         Rc::clone(caller)
     }
 
+    /// Has the least busy worker serve another site's tunnel.
+    pub fn hand_off(&self, tunnel: PeerTunnel) {
+        let mailbox = &self.mailboxes[self.least_busy().1];
+        mailbox.connections.fetch_add(1, Relaxed);
+        mailbox.send(Command::ServePeer(tunnel));
+    }
+
+    /// Its number of connections, and its index.
+    fn least_busy(&self) -> (usize, usize) {
+        let loads = self.mailboxes.iter().map(|mailbox| mailbox.connections.load(Relaxed));
+        loads.zip(0..self.mailboxes.len() - 1).min().unwrap_or_default()
+    }
+
+    fn keeps_links(&self) -> bool {
+        self.index == self.mailboxes.len() - 1
+    }
+
     async fn run(self: Rc<Self>, mut commands: mpsc::UnboundedReceiver<Command>) {
         spawn_local(Rc::clone(&self).maintain());
+        if self.keeps_links() {
+            spawn_local(gateway::supervise(Rc::clone(&self)));
+        }
         while let Some(command) = commands.recv().await {
             match command {
                 Command::Listen(listener, socket) => drop(spawn_local(Rc::clone(&self).listen(listener, socket))),
                 Command::Serve(incoming) => self.serve(incoming),
+                Command::ServePeer(tunnel) => self.serve_peer(tunnel),
                 Command::Drain => {
                     self.http.drain();
                     self.connections.close_idle();
@@ -232,10 +260,9 @@ impl Worker {
     }
 
     fn dispatch(self: &Rc<Self>, incoming: Incoming) {
-        let load = |index: usize| self.mailboxes[index].connections.load(Relaxed);
-        let (least, index) = (0..self.mailboxes.len()).map(|index| (load(index), index)).min().unwrap_or_default();
+        let (least, index) = self.least_busy();
         // Passing a connection on wakes another thread, which a small difference is not worth.
-        if load(self.index) <= least + least / 8 {
+        if self.keeps_links() || self.mailboxes[self.index].connections.load(Relaxed) <= least + least / 8 {
             self.mailboxes[self.index].connections.fetch_add(1, Relaxed);
             return self.serve(incoming);
         }
@@ -252,11 +279,20 @@ impl Worker {
         });
     }
 
+    fn serve_peer(self: &Rc<Self>, tunnel: PeerTunnel) {
+        let worker = Counted(Rc::clone(self));
+        self.connections.spawn(Arc::clone(&self.shared.host), |connection| async move {
+            let worker = worker;
+            gateway::serve_peer(&worker.0, tunnel, &connection).await;
+        });
+    }
+
     /// Each kind has its own allocation, so that a task is only as large as its kind needs.
     async fn serve_accepted(&self, accepted: Accepted<'_>) {
         let listener = accepted.listener;
         match &listener.purpose {
             Purpose::Tunnels(_) => Box::pin(serve_tunnel(self, accepted, None)).await,
+            Purpose::Gateway(_) => Box::pin(gateway::accept(self, accepted)).await,
             Purpose::Inbound(sidecar) => Box::pin(serve_tunnel(self, accepted, Some(sidecar))).await,
             Purpose::Steered(_) => Box::pin(serve_steered(self, accepted)).await,
             Purpose::Outbound(upstream) => Box::pin(serve_upstream(self, accepted, &upstream.destination)).await,
