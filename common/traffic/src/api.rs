@@ -103,6 +103,8 @@ pub enum PeerKind {
     Ingress,
     Node,
     Outside,
+    /// Another region.
+    Region,
     Other,
     /// Callers that the token may not read.
     Hidden,
@@ -112,7 +114,7 @@ pub enum PeerKind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Peer {
-    /// `service:KEY`, `job:KEY`, or the kind.
+    /// `service:KEY`, `job:KEY`, `region:NAME`, or the kind.
     #[serde(rename = "ID")]
     pub id: String,
     pub kind: PeerKind,
@@ -178,7 +180,20 @@ pub struct TopRow {
     pub alloc_id: Option<String>,
     #[serde(rename = "NodeID", skip_serializing_if = "Option::is_none")]
     pub node_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub direction: Option<Direction>,
     pub traffic: Figures,
+}
+
+/// Which way the calls between this region and another one go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Direction {
+    /// To the other region.
+    Out,
+    In,
 }
 
 /// The reply of `status`.
@@ -249,8 +264,13 @@ impl Peer {
             Caller::Ingress => Self::of_kind(PeerKind::Ingress, "ingress"),
             Caller::Node => Self::of_kind(PeerKind::Node, "node"),
             Caller::Outside => Self::of_kind(PeerKind::Outside, "outside"),
+            Caller::Region(name) => Self::of_region(name),
             Caller::Other => Self { name: OTHER.into(), ..Self::of_kind(PeerKind::Other, "other") },
         }
+    }
+
+    pub fn of_region(name: &str) -> Self {
+        Self { id: format!("region:{name}"), ..Self::of_kind(PeerKind::Region, name) }
     }
 
     pub fn hidden() -> Self {

@@ -36,6 +36,8 @@ pub struct PathKey {
     pub service: Arc<str>,
     pub route: Option<Arc<str>>,
     pub transport: Transport,
+    /// The other region that the calls went to.
+    pub region: Option<Arc<str>>,
 }
 
 /// The kinds of series. Each call is in a family once, so sums must not mix them.
@@ -77,8 +79,8 @@ impl SeriesKey {
     /// The length of the names that the key does not share with the catalog.
     pub(crate) fn name_bytes(&self) -> usize {
         match self {
-            Self::Path(PathKey { caller, service, route, .. }) => {
-                caller.name_bytes() + service.len() + route.as_deref().map_or(0, str::len)
+            Self::Path(PathKey { caller, service, route, region, .. }) => {
+                caller.name_bytes() + service.len() + route.iter().chain(region).map(|name| name.len()).sum::<usize>()
             }
             Self::Instance { service: name, .. } | Self::Namespace(name) => name.len(),
             Self::Node(_) | Self::Alloc { .. } => 0,
@@ -88,8 +90,8 @@ impl SeriesKey {
 
 impl FlowKey {
     pub fn path(&self) -> PathKey {
-        let Self { source, caller, service, route, transport, instance: _ } = self.clone();
-        PathKey { source, caller, service, route, transport }
+        let Self { source, caller, service, route, transport, region, instance: _ } = self.clone();
+        PathKey { source, caller, service, route, transport, region }
     }
 }
 

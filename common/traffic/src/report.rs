@@ -44,6 +44,8 @@ pub enum Caller {
     Node,
     /// A client outside the cluster.
     Outside,
+    /// Any caller in this other region.
+    Region(Arc<str>),
     /// Folded or unknown callers.
     Other,
 }
@@ -60,6 +62,8 @@ pub struct FlowKey {
     /// `None` if no instance was chosen.
     pub instance: Option<AllocId>,
     pub transport: Transport,
+    /// The other region that the calls went to.
+    pub region: Option<Arc<str>>,
 }
 
 /// A node's traffic since its previous report, and its present resource usage.
@@ -106,7 +110,8 @@ impl Report {
 impl FlowKey {
     /// Traffic without a route, an instance or a known transport.
     pub fn new(source: Source, caller: Caller, service: impl Into<Arc<str>>) -> Self {
-        Self { source, caller, service: service.into(), route: None, instance: None, transport: Transport::Unknown }
+        let (service, transport) = (service.into(), Transport::Unknown);
+        Self { source, caller, service, route: None, instance: None, transport, region: None }
     }
 
     /// The key without the labels of which a service can have many.
@@ -118,17 +123,22 @@ impl FlowKey {
             route: self.route.as_ref().map(|_| OTHER.into()),
             instance: None,
             transport: self.transport,
+            region: None,
         }
     }
 
     fn longest_name(&self) -> usize {
-        self.caller.name_bytes().max(self.service.len()).max(self.route.as_deref().map_or(0, str::len))
+        let [route, region] = [&self.route, &self.region].map(|name| name.as_deref().map_or(0, str::len));
+        self.caller.name_bytes().max(self.service.len()).max(route).max(region)
     }
 }
 
 impl Caller {
     /// The caller that has this identity in the service mesh; see [`model::mesh::identity`].
     pub fn of_identity(identity: &str) -> Self {
+        if let (Some(region), _) = model::federation::split_caller(identity) {
+            return Self::Region(region.into());
+        }
         match identity {
             "" | OTHER => Self::Other,
             INGRESS_IDENTITY => Self::Ingress,
@@ -140,7 +150,7 @@ impl Caller {
 
     pub(crate) fn name_bytes(&self) -> usize {
         match self {
-            Self::Service(key) => key.len(),
+            Self::Service(key) | Self::Region(key) => key.len(),
             Self::Job(id) => id.name().len() + id.namespace().len(),
             _ => 0,
         }

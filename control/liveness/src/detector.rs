@@ -6,7 +6,7 @@
 //! lasts and its agent is silent too, it is down and its allocations are replaced. If many nodes are lost at once (a
 //! mass failure), replacement is held, because the fault is probably on the servers' side.
 //!
-//! Nodes without a data path neither probe nor are probed, so only their link counts.
+//! Nodes probe only those of their own network. Nodes without a data path neither probe nor are probed, so only their link counts.
 //!
 //! Nodes known only from a restored snapshot have not joined yet, so silence proves nothing. The time
 //! they are given starts when the first node has a session.
@@ -94,6 +94,8 @@ pub struct NodeObservation {
     pub id: NodeId,
     pub epoch: Epoch,
     pub mode: NodeMode,
+    /// See [`Node::network`].
+    pub network: String,
     /// Status in the catalog.
     pub status: NodeStatus,
     /// Reason for the status, in the catalog.
@@ -112,6 +114,7 @@ impl NodeObservation {
             id: node.id,
             epoch: node.epoch,
             mode: node.mode(),
+            network: node.network().to_owned(),
             status: node.status,
             reason: reason.to_owned(),
             link: link.map(|link| link.state),
@@ -133,9 +136,10 @@ pub struct MassFailure {
 pub struct FailureDetector {
     config: Config,
     started: Duration,
-    ring: Ring,
+    /// By network.
+    rings: BTreeMap<String, Ring>,
     /// The nodes that count towards a mass failure.
-    members: BTreeMap<NodeId, (NodeStatus, NodeMode)>,
+    members: BTreeMap<NodeId, (NodeStatus, NodeMode, String)>,
     /// When the node, with this epoch, lost its link, and when it became disconnected.
     gone_since: BTreeMap<(NodeId, Epoch), Duration>,
     disconnected_since: BTreeMap<(NodeId, Epoch), Duration>,
@@ -173,7 +177,7 @@ impl FailureDetector {
         FailureDetector {
             config,
             started: now,
-            ring: Ring::default(),
+            rings: BTreeMap::new(),
             members: BTreeMap::new(),
             gone_since: BTreeMap::new(),
             disconnected_since: BTreeMap::new(),
@@ -195,8 +199,7 @@ impl FailureDetector {
         let reports: BTreeMap<NodeId, &Report> = nodes.iter().filter_map(report_of).collect();
         self.track_missing_results(now, nodes, &reports);
         self.track_doubted_probers(now, nodes);
-        let mut summaries: Vec<ProbeSummary> =
-            nodes.iter().map(|node| self.summarize(now, node.id, &reports)).collect();
+        let mut summaries: Vec<ProbeSummary> = nodes.iter().map(|node| self.summarize(now, node, &reports)).collect();
         self.delay_single_reports(now, nodes, &mut summaries);
         self.track_answers(now, nodes, &summaries);
         self.track_mass_failure(now, nodes, &summaries);
@@ -221,13 +224,24 @@ impl FailureDetector {
         let is_member = |node: &&NodeObservation| {
             node.mode != NodeMode::NoTasks && !matches!(node.status, NodeStatus::Down | NodeStatus::Initializing)
         };
-        let members: BTreeMap<_, _> =
-            nodes.iter().filter(is_member).map(|node| (node.id, (node.status, node.mode))).collect();
+        let members: BTreeMap<_, _> = nodes
+            .iter()
+            .filter(is_member)
+            .map(|node| (node.id, (node.status, node.mode, node.network.clone())))
+            .collect();
         if members != self.members {
-            let probed = members.iter().filter(|(_, (_, mode))| *mode == NodeMode::Full);
-            self.ring = Ring::new(probed.map(|(id, (status, _))| (*id, *status)));
+            let mut by_network = BTreeMap::<&str, Vec<_>>::new();
+            for (id, (status, _, network)) in members.iter().filter(|(_, (_, mode, _))| *mode == NodeMode::Full) {
+                by_network.entry(network).or_default().push((*id, *status));
+            }
+            self.rings =
+                by_network.into_iter().map(|(network, nodes)| (network.to_owned(), Ring::new(nodes))).collect();
             self.members = members;
         }
+    }
+
+    fn probers(&self, node: &NodeObservation) -> Vec<NodeId> {
+        self.rings.get(&node.network).map(|ring| ring.probers(node.id)).unwrap_or_default()
     }
 
     fn track_links(&mut self, now: Duration, nodes: &[NodeObservation]) {
@@ -243,7 +257,7 @@ impl FailureDetector {
     fn track_missing_results(&mut self, now: Duration, nodes: &[NodeObservation], reports: &BTreeMap<NodeId, &Report>) {
         let mut pairs = BTreeSet::new();
         for node in nodes.iter().filter(|node| node.link.is_none()) {
-            let probers = self.ring.probers(node.id);
+            let probers = self.probers(node);
             let without_result = probers
                 .iter()
                 .filter(|id| reports.get(id).is_some_and(|existing| probe_result(existing, node.id).is_none()));
@@ -307,8 +321,8 @@ impl FailureDetector {
         self.last_answer_at.retain(|key, _| self.gone_since.contains_key(key));
     }
 
-    fn summarize(&self, now: Duration, node: NodeId, reports: &BTreeMap<NodeId, &Report>) -> ProbeSummary {
-        let probers = self.ring.probers(node);
+    fn summarize(&self, now: Duration, node: &NodeObservation, reports: &BTreeMap<NodeId, &Report>) -> ProbeSummary {
+        let (probers, node) = (self.probers(node), node.id);
         let results = probers.iter().filter_map(|prober| Some((*prober, probe_result(reports.get(prober)?, node)?)));
         let (answered, unanswered): (Vec<_>, Vec<_>) = results.partition(|(_, answers)| *answers);
         let doubted = unanswered.iter().filter(|(prober, _)| self.is_doubted(now, *prober)).count();
@@ -557,6 +571,7 @@ mod tests {
             id: id(number),
             epoch: Epoch(1),
             mode: NodeMode::Full,
+            network: String::new(),
             status: NodeStatus::Suspect,
             reason: AWAITING_REJOIN.to_owned(),
             link: None,
@@ -581,6 +596,23 @@ mod tests {
             }
         }
         nodes.iter().map(|node| node.status).collect()
+    }
+
+    #[test]
+    fn only_the_nodes_of_its_own_network_judge_a_node() {
+        let ready = |(at, node): (usize, NodeObservation)| {
+            // The first node is alone in its network, and reaches none of the others.
+            let (network, link) = (if at == 0 { "near" } else { "far" }.to_owned(), Some(LinkState::Live));
+            NodeObservation { network, link, status: NodeStatus::Ready, reason: String::new(), ..node }
+        };
+        let mut nodes: Vec<_> = restored(&[]).into_iter().enumerate().map(ready).collect();
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        let minute = Duration::from_secs(60);
+        assert_eq!(evaluated(&mut detector, &mut nodes, Duration::ZERO, minute), [NodeStatus::Ready; 4]);
+        let (answering, unreachable) = ([nodes[2].id].into(), [nodes[3].id].into());
+        (nodes[1].report, nodes[3].link) = (Some(Report { answering, unreachable }), None);
+        let statuses = evaluated(&mut detector, &mut nodes, minute, minute + Duration::from_secs(10));
+        assert_eq!(statuses[2..], [NodeStatus::Ready, NodeStatus::Down]);
     }
 
     #[test]

@@ -45,6 +45,8 @@ pub enum PreflightError {
         "client.wireguard: `client.plain_routes` would send packets between nodes unencrypted; turn one of them off"
     )]
     WireguardWithPlainRoutes,
+    #[error("client.gateway: a gateway needs the data path; run the agent as root, in mode `full`")]
+    GatewayWithoutDataPath,
     #[error("uplink: interface `{0}` not found; list the interfaces with `ip link`")]
     NoInterface(String),
     #[error(
@@ -122,6 +124,9 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
     }
     if config.wireguard && config.plain_routes {
         return Err(PreflightError::WireguardWithPlainRoutes);
+    }
+    if config.topology.gateway.is_some() && !config.mode.has_data_path() {
+        return Err(PreflightError::GatewayWithoutDataPath);
     }
     if config.servers.is_empty() && !config.compatibility_mode {
         return Err(PreflightError::NoServers);

@@ -20,6 +20,7 @@ pub mod mesh;
 pub mod problem;
 pub mod routes;
 pub mod shares;
+pub mod sites;
 pub mod snapshot;
 #[cfg(test)]
 mod tests;

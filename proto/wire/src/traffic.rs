@@ -41,9 +41,9 @@ pub fn decode_report(message: &pb::TrafficReport) -> Result<Report> {
         if flow.buckets.len() != flow.counts.len() {
             return Err(ConvertError::new("counts", ConvertErrorKind::Invalid("expected one for each bucket")));
         }
-        let PathKey { source, caller, service, route, transport } = required(flow.path, "path")?;
+        let PathKey { source, caller, service, route, transport, region } = required(flow.path, "path")?;
         let instance = optional_alloc(&flow.instance, "instance")?;
-        let key = FlowKey { source, caller, service, route, instance, transport };
+        let key = FlowKey { source, caller, service, route, instance, transport, region };
         let counters = Counters::from_array(std::array::from_fn(|at| flow.counters.get(at).copied().unwrap_or(0)));
         let latency = flow.buckets.into_iter().map(usize::from).zip(flow.counts).collect();
         report.record(key, &Stats { counters, latency });
@@ -121,19 +121,21 @@ const TRANSPORTS: [(Transport, pb::TrafficTransport); 4] = [
     (Transport::PlainUdp, pb::TrafficTransport::PlainUdp),
 ];
 
-fn to_path(PathKey { source, caller, service, route, transport }: &PathKey) -> pb::TrafficPath {
+fn to_path(PathKey { source, caller, service, route, transport, region }: &PathKey) -> pb::TrafficPath {
     let (caller, caller_name) = match caller {
         Caller::Service(key) => (pb::TrafficCaller::Service, key.to_string()),
         Caller::Job(id) => (pb::TrafficCaller::Job, id.to_text()),
         Caller::Ingress => (pb::TrafficCaller::Ingress, String::new()),
         Caller::Node => (pb::TrafficCaller::Node, String::new()),
         Caller::Outside => (pb::TrafficCaller::Outside, String::new()),
+        Caller::Region(name) => (pb::TrafficCaller::Outside, name.to_string()),
         Caller::Other => (pb::TrafficCaller::Other, String::new()),
     };
     let source: pb::TrafficSource = source.to_pb();
     let (service, route) = (service.to_string(), route.as_deref().map(str::to_owned));
     let transport = TRANSPORTS.iter().find(|(known, _)| known == transport).map_or(0, |(_, found)| (*found).into());
-    pb::TrafficPath { source: source.into(), caller: caller.into(), caller_name, service, route, transport }
+    let region = region.as_deref().map(str::to_owned);
+    pb::TrafficPath { source: source.into(), caller: caller.into(), caller_name, service, route, transport, region }
 }
 
 impl ToModel<PathKey> for pb::TrafficPath {
@@ -143,7 +145,8 @@ impl ToModel<PathKey> for pb::TrafficPath {
             Ok(pb::TrafficCaller::Job) => Caller::Job(JobId::from_text(self.caller_name)),
             Ok(pb::TrafficCaller::Ingress) => Caller::Ingress,
             Ok(pb::TrafficCaller::Node) => Caller::Node,
-            Ok(pb::TrafficCaller::Outside) => Caller::Outside,
+            Ok(pb::TrafficCaller::Outside) if self.caller_name.is_empty() => Caller::Outside,
+            Ok(pb::TrafficCaller::Outside) => Caller::Region(self.caller_name.into()),
             Ok(pb::TrafficCaller::Other) => Caller::Other,
             Ok(pb::TrafficCaller::Unspecified) | Err(_) => {
                 return Err(ConvertError::new("caller", ConvertErrorKind::UnknownEnum(self.caller)));
@@ -153,7 +156,8 @@ impl ToModel<PathKey> for pb::TrafficPath {
         // A later release may know more transports, and its counts are still wanted.
         let transport = TRANSPORTS.iter().find(|(_, known)| i32::from(*known) == self.transport);
         let transport = transport.map_or(Transport::Unknown, |(found, _)| *found);
-        Ok(PathKey { source, caller, service: self.service.into(), route: self.route.map(Arc::from), transport })
+        let (route, region) = (self.route.map(Arc::from), self.region.map(Arc::from));
+        Ok(PathKey { source, caller, service: self.service.into(), route, transport, region })
     }
 }
 
@@ -234,7 +238,8 @@ mod tests {
             counters: Counters::from_array(std::array::from_fn(|at| at as u64 + 1)),
             latency: Histogram::from_iter([(0, 1), (175, 9)]),
         };
-        let named = [Caller::Service("web@shop".into()), Caller::Job(JobId::new("shop", "batch"))];
+        let named =
+            [Caller::Service("web@shop".into()), Caller::Job(JobId::new("shop", "batch")), Caller::Region("eu".into())];
         for caller in named.into_iter().chain([Caller::Ingress, Caller::Node, Caller::Outside, Caller::Other]) {
             let key = FlowKey::new(Source::Ingress, caller, "db");
             for (transport, _) in TRANSPORTS {
@@ -244,6 +249,7 @@ mod tests {
                 FlowKey { route: Some("/".into()), instance: Some(AllocId::from_random(1)), ..key.clone() },
                 &stats,
             );
+            report.record(FlowKey { region: Some("us".into()), ..key.clone() }, &stats);
             report.record(key, &stats);
         }
         report.node_usage = Some(Usage { cpu_mhz: 1, memory_bytes: 2 });

@@ -4,7 +4,9 @@ use crate::JoinAddress;
 use crate::reader::Reader;
 use crate::section::Section;
 use ipnet::{IpNet, Ipv4Net};
+use model::node::topology::{GATEWAY_PORT_DEFAULT, GatewayRole, is_network_name};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,6 +35,9 @@ pub struct Client {
     pub token_file: Option<PathBuf>,
     /// The uplink's name.
     pub network_interface: Option<String>,
+    /// The name of the network in which nodes reach each other directly.
+    pub network: Option<String>,
+    pub gateway: ClientGateway,
     /// Whether nodes on the same link route to each other's allocations without a tunnel.
     pub plain_routes: Option<bool>,
     /// Whether the overlay between nodes is encrypted with WireGuard.
@@ -79,6 +84,32 @@ pub struct Client {
     pub drain_on_shutdown: Option<crate::DrainOnShutdown>,
     /// Where the tasks' output is shipped, by name.
     pub log_sinks: BTreeMap<String, crate::LogSink>,
+}
+
+/// `gateway {}`: the node carries traffic to and from other networks and regions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClientGateway {
+    /// True if there is a block that does not say otherwise.
+    pub enabled: bool,
+    pub port: Option<u16>,
+    /// Port 0 stands for `port`.
+    pub advertise: Option<SocketAddr>,
+}
+
+impl ClientGateway {
+    /// Parses `IP` or `IP:PORT`. Nobody can dial the unspecified address.
+    pub fn parse_advertise(text: &str) -> Option<SocketAddr> {
+        let with_port = text.parse::<SocketAddr>().ok().filter(|address| address.port() != 0);
+        let address = with_port.or_else(|| Some(SocketAddr::new(text.parse::<IpAddr>().ok()?, 0)));
+        address.filter(|address| !address.ip().is_unspecified())
+    }
+
+    /// `None` unless it is enabled.
+    pub fn role(self) -> Option<GatewayRole> {
+        let port = self.port.unwrap_or(GATEWAY_PORT_DEFAULT);
+        let advertise = self.advertise.map(|given| if given.port() == 0 { (given.ip(), port).into() } else { given });
+        self.enabled.then_some(GatewayRole { port, advertise })
+    }
 }
 
 /// Which task drivers a node offers.
@@ -164,6 +195,8 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         meta: reader.text_map(&mut section, "meta"),
         token_file: reader.path(&mut section, "token_file"),
         network_interface: reader.text(&mut section, "network_interface"),
+        network: network(&mut section, reader),
+        gateway: gateway(&mut section, reader),
         plain_routes: reader.flag(&mut section, "plain_routes"),
         wireguard: reader.flag(&mut section, "wireguard"),
         tune_uplink: reader.flag(&mut section, "tune_uplink"),
@@ -211,6 +244,23 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
     }
     reader.finish(section, &[]);
     Some(client)
+}
+
+fn network(section: &mut Section, reader: &mut Reader<'_>) -> Option<String> {
+    let hint = Some("use 1 to 63 lower-case letters, digits and `-`".to_owned());
+    reader.parsed(section, "network", "a network's name", hint, |text| is_network_name(text).then(|| text.to_owned()))
+}
+
+fn gateway(client: &mut Section, reader: &mut Reader<'_>) -> ClientGateway {
+    let Some(mut section) = reader.section(client, "gateway") else { return ClientGateway::default() };
+    let hint = Some("for example \"203.0.113.7\" or \"203.0.113.7:8443\"".to_owned());
+    let gateway = ClientGateway {
+        enabled: reader.flag(&mut section, "enabled").unwrap_or(true),
+        port: reader.number(&mut section, "port", 1, u16::MAX),
+        advertise: reader.parsed(&mut section, "advertise", "an IP address", hint, ClientGateway::parse_advertise),
+    };
+    reader.finish(section, &[]);
+    gateway
 }
 
 fn drivers(client: &mut Section, reader: &mut Reader<'_>) -> DriverFilter {

@@ -4,6 +4,7 @@ pub mod dynamic_volume;
 pub mod event;
 pub mod inventory;
 mod mode;
+pub mod topology;
 
 pub use mode::{MODE_ATTRIBUTE, NodeMode};
 
@@ -128,6 +129,7 @@ pub struct LastDrain {
     pub status: DrainStatus,
     /// Metadata from the drain request, such as a `message`.
     pub meta: BTreeMap<String, String>,
+    pub authors: crate::attribution::DrainAuthors,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 use crate::cluster::BLOCK_PREFIX;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net};
+use model::node::topology::NETWORKS_LEVEL;
 use model::{Node, NodeId, NodeStatus, Refusal};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -12,9 +13,11 @@ use std::net::{IpAddr, Ipv4Addr};
 pub(crate) struct NodeIndex {
     /// Names of nodes that are not down.
     names: OrdMap<String, NodeId>,
-    /// Addresses of those of them that have address blocks.
-    addresses: OrdMap<IpAddr, NodeId>,
+    /// Addresses of those of them that have address blocks, with their networks.
+    addresses: OrdMap<(IpAddr, String), NodeId>,
     blocks: OrdSet<IpNet>,
+    /// The nodes that are configured as gateways, whatever their status.
+    gateways: OrdSet<NodeId>,
     /// All blocks below this address are taken.
     free_from: u32,
 }
@@ -24,19 +27,21 @@ impl NodeIndex {
         if node.status != NodeStatus::Down {
             self.names.insert(node.name.clone(), node.id);
             if !node.blocks.is_empty() {
-                self.addresses.insert(node.address, node.id);
+                self.addresses.insert(endpoint(node), node.id);
             }
         }
         self.blocks.extend(node.blocks.iter().copied());
+        self.gateways.extend(node.gateway().map(|_| node.id));
     }
 
     pub(crate) fn remove(&mut self, node: &Node) {
         if self.names.get(&node.name) == Some(&node.id) {
             self.names.remove(&node.name);
         }
-        if self.addresses.get(&node.address) == Some(&node.id) {
-            self.addresses.remove(&node.address);
+        if self.addresses.get(&endpoint(node)) == Some(&node.id) {
+            self.addresses.remove(&endpoint(node));
         }
+        self.gateways.remove(&node.id);
         for block in &node.blocks {
             self.blocks.remove(block);
             if let IpNet::V4(block) = block {
@@ -45,24 +50,32 @@ impl NodeIndex {
         }
     }
 
+    pub(crate) fn has_gateways(&self) -> bool {
+        !self.gateways.is_empty()
+    }
+
     /// The node with this name, among those that are not down.
     pub(crate) fn named(&self, name: &str) -> Option<NodeId> {
         self.names.get(name).copied()
     }
 
     /// Checks that no other node that is not down has the same name or address. Names are used for
-    /// DNS, addresses as tunnel endpoints, so nodes without address blocks may share theirs.
-    pub(crate) fn check(&self, node: &Node) -> Result<(), Refusal> {
-        self.check_new(node, !node.blocks.is_empty())
+    /// DNS, addresses as tunnel endpoints, so nodes without address blocks may share theirs, and so may nodes of
+    /// different networks.
+    pub(crate) fn check(&self, node: &Node, feature_level: u32) -> Result<(), Refusal> {
+        self.check_new(node, !node.blocks.is_empty(), feature_level)
     }
 
     /// Like [`Self::check`], for a node that has not got its blocks yet.
-    pub(crate) fn check_new(&self, node: &Node, is_in_overlay: bool) -> Result<(), Refusal> {
+    pub(crate) fn check_new(&self, node: &Node, is_in_overlay: bool, feature_level: u32) -> Result<(), Refusal> {
         let by_another = |holder: Option<&NodeId>| holder.is_some_and(|id| *id != node.id);
         if by_another(self.names.get(&node.name)) {
             return Err(Refusal::NameTaken { name: node.name.clone() });
         }
-        if is_in_overlay && by_another(self.addresses.get(&node.address)) {
+        let from_address = self.addresses.range((node.address, String::new())..);
+        let mut holders = from_address.take_while(|((address, _), _)| *address == node.address);
+        let is_same_network = |network: &str| feature_level < NETWORKS_LEVEL || network == node.network();
+        if is_in_overlay && holders.any(|((_, network), id)| is_same_network(network) && *id != node.id) {
             return Err(Refusal::AddressTaken { address: node.address });
         }
         Ok(())
@@ -83,4 +96,8 @@ impl NodeIndex {
         self.free_from = start;
         Ok(block)
     }
+}
+
+fn endpoint(node: &Node) -> (IpAddr, String) {
+    (node.address, node.network().to_owned())
 }

@@ -73,7 +73,7 @@ export interface DeploymentMark {
 
 export interface Peer {
   ID: string;
-  Kind: "service" | "job" | "ingress" | "node" | "outside" | "other" | "hidden";
+  Kind: "service" | "job" | "ingress" | "node" | "outside" | "region" | "other" | "hidden";
   Name: string;
   Namespace: string;
 }

@@ -9,6 +9,7 @@ pub mod enroll;
 pub(crate) mod probes;
 pub mod routing;
 pub(crate) mod session;
+pub mod sites;
 mod status;
 pub(crate) mod tunnels;
 

@@ -115,7 +115,8 @@ impl ProbeLoop {
         let nodes = self.routing.borrow_and_update().as_ref().map(|routing| Arc::clone(&routing.nodes));
         let Some(nodes) = nodes.filter(|nodes| *nodes != self.nodes) else { return };
         let addresses: BTreeMap<NodeId, IpAddr> = nodes.iter().map(|node| (node.id, node.address)).collect();
-        let members = nodes.iter().filter(|node| node.has_data_path());
+        let network = nodes.iter().find(|node| node.id == self.own).map(|own| own.network());
+        let members = nodes.iter().filter(|node| node.has_data_path() && Some(node.network()) == network);
         let targets = Ring::new(members.map(|node| (node.id, node.status))).targets(self.own);
         self.nodes = nodes;
         self.targets = targets.into_iter().filter_map(|id| Some((id, *addresses.get(&id)?))).collect();

@@ -17,6 +17,7 @@ use cloud::Cloud;
 use drivers::DockerOptions;
 use http_util::{ListenerOptions, TlsFiles};
 use ipnet::IpNet;
+use model::node::topology::Topology;
 use model::{Device, DeviceName, HostVolume, NodeId, NodePorts, Plugin};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -65,6 +66,8 @@ pub struct AgentConfig {
     /// Whether `address` was taken from the uplink at startup. If the uplink's address changes, the agent exits, so
     /// that it is restarted with the new one.
     pub follows_uplink: bool,
+    /// The node's network, and whether it is a gateway.
+    pub topology: Topology,
     /// Whether allocations reach nodes on the uplink's own link without a tunnel.
     pub plain_routes: bool,
     /// Whether tunnels to other nodes are encrypted with WireGuard.
@@ -145,6 +148,7 @@ pub struct AgentConfig {
     pub devices: BTreeMap<DeviceName, Device>,
     /// Which metrics are exported under Nomad's names.
     pub telemetry: Telemetry,
+    pub audit: config::Audit,
     /// Where the tasks' output is shipped, by name.
     pub log_sinks: BTreeMap<String, log_shipper::SinkConfig>,
     /// Where tasks get secrets from. `None`: jobs that need Vault run on other nodes.
@@ -211,6 +215,7 @@ impl AgentConfig {
             ("client.cloud", self.cloud != other.cloud),
             ("client.servers", self.servers != other.servers),
             ("client.network_interface", (&self.uplink, self.address) != (&other.uplink, other.address)),
+            ("client.network, client.gateway", self.topology != other.topology),
             ("client.plain_routes", self.plain_routes != other.plain_routes),
             ("client.wireguard", self.wireguard != other.wireguard),
             ("client.inspect_traffic", self.inspect_traffic != other.inspect_traffic),
@@ -278,6 +283,7 @@ impl AgentConfig {
             address,
             uplink: None,
             follows_uplink: false,
+            topology: Topology::default(),
             plain_routes: false,
             wireguard: false,
             tune_uplink: false,
@@ -319,6 +325,7 @@ impl AgentConfig {
             cni: CniDirectories::default(),
             devices: BTreeMap::new(),
             telemetry: Telemetry::default(),
+            audit: config::Audit::default(),
             log_sinks: BTreeMap::new(),
             vault: None,
             gc: GcLimits::default(),

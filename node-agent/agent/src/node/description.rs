@@ -11,6 +11,7 @@ use crate::node::store::{MetaChanges, Store, StoreError};
 use crate::node::{disk_usage, driver_set, host_networks};
 use model::node::CNI_ATTRIBUTE_PREFIX;
 use model::node::dynamic_volume::plugin_attribute;
+use model::node::topology::TOPOLOGY_KEYS;
 use model::validation::DEFAULT_DISK_MB;
 use model::{CsiPlugin, Inventory, Node, NodeId};
 use parking_lot::Mutex;
@@ -107,8 +108,9 @@ impl NodeDescription {
         if let Some(key) = requested.keys().find(|key| !is_key(key)) {
             return Err(MetaError::InvalidKey(key.clone()));
         }
-        if requested.contains_key(WIREGUARD_META_KEY) {
-            return Err(MetaError::ReservedKey(WIREGUARD_META_KEY));
+        let mut reserved = TOPOLOGY_KEYS.into_iter().chain([WIREGUARD_META_KEY]);
+        if let Some(key) = reserved.find(|key| requested.contains_key(*key)) {
+            return Err(MetaError::ReservedKey(key));
         }
         let mut state = self.state.lock();
         let mut changes = state.changes.clone();
@@ -285,7 +287,8 @@ impl State {
             }
         }
         effective.extend(self.config.consul.reserved_meta());
-        effective.remove(WIREGUARD_META_KEY);
+        effective.retain(|key, _| key != WIREGUARD_META_KEY && !TOPOLOGY_KEYS.contains(&key.as_str()));
+        effective.extend(self.config.topology.meta());
         effective.extend(self.wireguard_key.clone().map(|key| (WIREGUARD_META_KEY.to_owned(), key)));
         Meta { effective, configured, changes }
     }

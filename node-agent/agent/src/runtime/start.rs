@@ -13,6 +13,7 @@ use crate::cluster::client::ServerClient;
 use crate::cluster::discovery::ServerDiscovery;
 use crate::cluster::enroll::NodeCredentials;
 use crate::cluster::session::{self, RegistrationRefused, Session};
+use crate::cluster::sites::{self, Views};
 use crate::cluster::tunnels::Tunnels;
 use crate::cluster::{AllocReports, SessionStatus, routing};
 use crate::config::AgentConfig;
@@ -76,8 +77,8 @@ impl Agent {
         log_unavailable_drivers(&description.node());
 
         let vault = config.vault.clone().map(VaultClient::new).transpose().map_err(AgentError::VaultTls)?;
-        let cluster = ClusterHandles::new(&config, &local.store, discovery, credentials.clone()).await?;
         let mut work = JoinSet::new();
+        let cluster = ClusterHandles::new(&config, &local, discovery, credentials.clone(), &mut work).await?;
         let tokens = http::AgentTokens::load(&config.acl, &local.store)?;
         let dns_token = tokens.watch_dns_token();
         let data_path = start_data_path(&config, local.id, claim.clone(), &cluster, dns_token, &mut work).await?;
@@ -119,11 +120,13 @@ impl Agent {
             live_traffic: LiveTotals::default(),
             reloader,
             leaves: Arc::default(),
+            audit: Arc::default(),
             readers: Arc::new(Semaphore::new(http::READERS_MAX)),
         };
         work.spawn(task_connections.serve(http::task_api_router(api.clone())));
         work.spawn(http::serve_registry(api.clone()).in_current_span());
-        work.spawn(collector(&api).run().in_current_span());
+        work.spawn(http::send_audit_reports(api.clone()).in_current_span());
+        work.spawn(collector(&api, &cluster.views).run().in_current_span());
         serve_resolver(&config, &api, &mut work);
 
         let (refusal_tx, refusal) = oneshot::channel();
@@ -214,24 +217,28 @@ struct ClusterHandles {
     status: watch::Receiver<SessionStatus>,
     routing_tx: watch::Sender<Option<RoutingSnapshot>>,
     routing: watch::Receiver<Option<RoutingSnapshot>>,
+    views: Views,
     client: ServerClient,
 }
 
 impl ClusterHandles {
     async fn new(
         config: &AgentConfig,
-        store: &Store,
+        local: &LocalNode,
         mut discovery: ServerDiscovery,
         credentials: Option<NodeCredentials>,
+        work: &mut JoinSet<()>,
     ) -> Result<Self, AgentError> {
-        let stored_servers = store.servers()?;
+        let stored_servers = local.store.servers()?;
         let limit = if config.compatibility_mode { DISCOVERY_TIMEOUT_SHORT } else { DISCOVERY_TIMEOUT };
         let servers = session::merge_unique(&discovery.resolve(limit).await, &stored_servers);
         let (status_tx, status) = watch::channel(SessionStatus { servers, ..SessionStatus::default() });
         let (routing_tx, routing) = watch::channel(None);
+        let (views, following) = sites::follow(local.id, routing.clone());
+        work.spawn(following);
         let client = ServerClient::unenrolled(status.clone());
         credentials.into_iter().for_each(|credentials| client.set_credentials(credentials));
-        Ok(Self { discovery, stored_servers, status_tx, status, routing_tx, routing, client })
+        Ok(Self { discovery, stored_servers, status_tx, status, routing_tx, routing, views, client })
     }
 
     /// The data sources of templates and artifacts.
@@ -241,7 +248,7 @@ impl ClusterHandles {
             proxies: http_client::Proxies::from_env(),
             ..artifact::Policy::default()
         };
-        Sources { routing: self.routing.clone(), cluster: Some(self.client.clone()), policy, vault }
+        Sources { routing: self.views.regional.clone(), cluster: Some(self.client.clone()), policy, vault }
     }
 }
 
@@ -321,7 +328,7 @@ fn start_service_mesh(
         config.ingress.as_ref().and_then(|_| drivers::cgroup::group_dir(&dir.node, ingress::DAEMON.command));
     let sources = service_mesh::Sources {
         node: description.watch(),
-        routing: cluster.routing.clone(),
+        view: cluster.views.whole.clone(),
         servers: cluster.client.clone(),
         data_path: Arc::clone(data_path),
         allocs_dir: local.data_dir.allocs(),
@@ -342,7 +349,7 @@ fn start_ingress(
     let sources = ingress::RouteSources {
         own: ingress::OwnNode { id, is_loopback_only: config.address.is_loopback() },
         data_dir: &config.data_dir,
-        routing: cluster.routing.clone(),
+        routing: cluster.views.balanced.clone(),
         cluster: &cluster.client,
         link: cluster.status.clone(),
         data_path: Arc::clone(data_path),
@@ -418,14 +425,14 @@ impl SessionStart {
     }
 }
 
-fn collector(api: &ApiState) -> Collector {
+fn collector(api: &ApiState, views: &Views) -> Collector {
     Collector {
         data_path: Arc::clone(&api.data_path),
         ingress: api.ingress.clone(),
         service_mesh: api.service_mesh.clone(),
         allocs: api.allocs.clone(),
         node: api.description.watch(),
-        routing: api.routing.clone(),
+        routing: views.regional.clone(),
         servers: api.servers.clone(),
         session: api.session.clone(),
         totals: api.traffic.clone(),
@@ -475,6 +482,7 @@ fn net_config(
             .chain(config.consul_https.iter().map(|(address, _)| *address))
             .chain(config.http_options.more_addresses.iter().chain(&config.consul_options.more_addresses).copied())
             .chain(config.ingress.iter().flat_map(|ingress| ingress.addresses()))
+            .chain(config.topology.gateway.map(|gateway| SocketAddr::new(config.address, gateway.port)))
             .collect(),
         withheld_ports: config.ports.reserved.clone(),
         dns_acl,

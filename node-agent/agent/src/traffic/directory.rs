@@ -16,6 +16,8 @@ pub struct Directory<'a> {
 struct Entry<'a> {
     /// The service whose virtual address this is.
     service: Option<&'a RoutedService>,
+    /// The region whose service has this virtual address here.
+    region: Option<&'a str>,
     /// Ordered by service.
     instances: Vec<&'a Instance>,
 }
@@ -36,7 +38,16 @@ impl<'a> Directory<'a> {
                 by_address.entry(instance.address).and_modify(|entry| entry.instances.push(instance));
             }
         }
+        for import in routing.federation.imports.values() {
+            for vip in import.vips.values() {
+                by_address.entry(*vip).and_modify(|entry| entry.region = Some(import.region.as_str()));
+            }
+        }
         Self { routing, by_address }
+    }
+
+    pub fn region_at(&self, vip: IpAddr) -> Option<&'a str> {
+        self.by_address.get(&vip)?.region
     }
 
     pub fn service_at(&self, vip: IpAddr) -> Option<&'a RoutedService> {

@@ -156,6 +156,7 @@ impl Tracked {
             route,
             instance,
             transport: self.transport,
+            region: None,
         })
     }
 }

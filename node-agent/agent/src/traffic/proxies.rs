@@ -43,6 +43,7 @@ fn from_ingress(entry: ingress::TrafficEntry, directory: &Directory<'_>, local: 
         route: (!entry.route.is_empty()).then(|| entry.route.into()),
         instance: instance.map(|instance| instance.alloc_id),
         transport: direct.map_or(Transport::Unknown, |address| unencrypted(address, directory, node)),
+        region: entry.instance.and_then(|address| directory.region_at(address.ip())).map(Into::into),
     };
     let Counters { connections, connections_failed: failed, .. } = entry.stats.counters;
     let connections = Connections { established: connections.saturating_sub(failed), failed, ..Connections::default() };
@@ -67,7 +68,8 @@ fn from_mesh(entry: connect::TrafficEntry, directory: &Directory<'_>, node: Node
     };
     let instance = entry.instance.and_then(|address| directory.instance_of(&entry.destination, address));
     let key = FlowKey::new(Source::Mesh, Caller::of_identity(&entry.source), entry.destination);
-    let key = FlowKey { instance: instance.map(|instance| instance.alloc_id), transport, ..key };
+    let region = (!entry.region.is_empty()).then(|| entry.region.into());
+    let key = FlowKey { instance: instance.map(|instance| instance.alloc_id), transport, region, ..key };
     Some(Observation { connections, ..Observation::new(key, stats) })
 }
 

@@ -33,7 +33,9 @@ impl Steered {
             (key.source, &key.caller) != (Source::Mesh, &Caller::Ingress) || stats.counters.has_only_refusals()
         });
         for Observation { key, stats, is_steered, .. } in observations {
-            if *is_steered {
+            if *is_steered && key.region.is_some() {
+                key.transport = Transport::Mtls;
+            } else if *is_steered {
                 let known = key.instance.and_then(|instance| self.transports.get(&instance));
                 key.transport = known.map_or(Transport::Unknown, |(transport, _)| *transport);
             } else if key.source == Source::Mesh && self.http.contains_key(&edge(key)) {

@@ -224,6 +224,7 @@ fn labels((service, caller, source): &SeriesKey) -> Labels {
         Caller::Ingress => "ingress".to_owned(),
         Caller::Node => "node".to_owned(),
         Caller::Outside => "outside".to_owned(),
+        Caller::Region(name) => format!("region:{name}"),
         Caller::Other => "other".to_owned(),
     };
     let source = match source {

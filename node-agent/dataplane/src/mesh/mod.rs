@@ -11,13 +11,15 @@
 mod ports;
 mod rules;
 
+use crate::sites::{Layout, Sites};
 use abi::mesh::{
     PORT_AUDITED, PORT_BITS, PORT_LOCAL, PORT_ROUTED, PORT_STRICT, PORT_TUNNEL, PORT_WILDCARD, RULE_BITS, RULE_CALLER,
     VERDICT_ALLOW, VERDICT_AUDIT, VERDICT_DENY,
 };
 use abi::{Be16, Be32, MeshPort, MeshPortKey, MeshRuleKey};
-use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
+use imbl::{OrdMap, OrdSet};
+use model::federation::RoutedFederation;
 use model::{ConnectRules, NodeId, RoutedMesh, RoutedNodes, RoutedServices, RoutingSnapshot};
 use ports::{Claim, Claims, NodeAddresses, Planner};
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,7 +79,9 @@ pub trait ServiceConfig {
 
 pub struct MeshInput<'a> {
     pub node_id: NodeId,
+    /// See [`crate::sites::View::direct`].
     pub routing: &'a RoutingSnapshot,
+    pub sites: &'a Sites,
     pub config: &'a dyn ServiceConfig,
     /// The intentions with the cluster's default. `None` until a server has sent them.
     pub rules: Option<Arc<ConnectRules>>,
@@ -99,6 +103,9 @@ struct LastInput {
     mesh: RoutedMesh,
     services: RoutedServices,
     nodes: RoutedNodes,
+    federation: RoutedFederation,
+    layout: Arc<Layout>,
+    steered: OrdSet<String>,
     addresses: Arc<BTreeMap<NodeId, NodeAddresses>>,
     rules: Option<Arc<ConnectRules>>,
     node_ports: Vec<RangeInclusive<u16>>,
@@ -118,7 +125,7 @@ impl MeshTables {
     /// without its exceptions.
     pub fn update(&mut self, input: &MeshInput<'_>) -> Vec<MeshWrite> {
         let RoutingSnapshot { mesh, services, nodes, .. } = input.routing;
-        if !mesh.is_used() {
+        if !mesh.is_used() && !input.sites.layout.has_gateways() {
             let before = std::mem::take(self).image;
             return ordered(diff(&before.ports, &BTreeMap::new()), diff(&before.rules, &BTreeMap::new()));
         }
@@ -142,6 +149,9 @@ impl MeshTables {
             mesh: mesh.clone(),
             services: services.clone(),
             nodes: Arc::clone(nodes),
+            federation: input.routing.federation.clone(),
+            layout: Arc::clone(&input.sites.layout),
+            steered: input.sites.steered.clone(),
             addresses,
             rules: input.rules.clone(),
             node_ports: input.node_ports.clone(),
@@ -152,10 +162,12 @@ impl MeshTables {
     /// Returns the ports that may have changed.
     fn replace_claims(&mut self, planner: &Planner<'_>) -> BTreeSet<PortPrefix> {
         let routing = planner.input.routing;
-        let of_services = routing.services.values().flat_map(|service| planner.of_service(service));
+        let steered = &planner.input.sites.steered;
+        let of_services = routing.services.values().flat_map(|service| planner.of_service(service, steered));
+        let of_imports = routing.federation.imports.values().flat_map(|import| ports::of_import(import));
         let of_allocs = routing.mesh.allocs.values().flat_map(|alloc| planner.of_alloc(alloc));
         self.claims = Claims::default();
-        for (prefix, claim) in planner.of_nodes().into_iter().chain(of_services).chain(of_allocs) {
+        for (prefix, claim) in planner.of_nodes().into_iter().chain(of_services).chain(of_allocs).chain(of_imports) {
             self.claims.add(prefix, claim);
         }
         self.claims.prefixes().chain(self.image.ports.keys().copied()).collect()
@@ -165,9 +177,20 @@ impl MeshTables {
     fn update_claims(&mut self, planner: &Planner<'_>, last: &LastInput) -> (BTreeSet<PortPrefix>, bool) {
         let routing = planner.input.routing;
         let (mut removed, mut added, mut is_local) = (Vec::new(), Vec::new(), false);
-        for (old, new) in changes(&last.services, &routing.services) {
-            removed.extend(old.into_iter().flat_map(|service| planner.of_service(service)));
-            added.extend(new.into_iter().flat_map(|service| planner.of_service(service)));
+        let steered = &planner.input.sites.steered;
+        let mut names: BTreeSet<&String> =
+            changes(&last.services, &routing.services).filter_map(|(old, new)| Some(&new.or(old)?.name)).collect();
+        if last.steered != *steered {
+            let has_changed = |name: &&String| last.steered.contains(*name) != steered.contains(*name);
+            names.extend(last.steered.iter().chain(steered).filter(has_changed));
+        }
+        for name in names {
+            removed.extend(last.services.get(name).into_iter().flat_map(|old| planner.of_service(old, &last.steered)));
+            added.extend(routing.services.get(name).into_iter().flat_map(|new| planner.of_service(new, steered)));
+        }
+        for (old, new) in changes(&last.federation.imports, &routing.federation.imports) {
+            removed.extend(old.into_iter().flat_map(ports::of_import));
+            added.extend(new.into_iter().flat_map(ports::of_import));
         }
         for (old, new) in changes(&last.mesh.allocs, &routing.mesh.allocs) {
             is_local |= old.into_iter().chain(new).any(|alloc| alloc.node_id == planner.input.node_id);
@@ -202,6 +225,7 @@ impl LastInput {
             && self.mesh.entries == mesh.entries
             && self.mesh.intentions == mesh.intentions
             && self.addresses == *addresses
+            && (Arc::ptr_eq(&self.layout, &input.sites.layout) || self.layout.far == input.sites.layout.far)
             && self.node_ports == input.node_ports
     }
 }

@@ -9,7 +9,9 @@ use abi::mesh::{
     PORT_WILDCARD,
 };
 use abi::{Be16, Be32, MeshPort};
+use imbl::OrdSet;
 use ipnet::IpNet;
+use model::federation::Import;
 use model::service::steering::enforces_intentions;
 use model::{
     EVERY_PORT, Instance, InstanceNetwork, MeshAlloc, MtlsStage, NodeId, RoutedNode, RoutedService, overlay_address,
@@ -113,11 +115,21 @@ pub(super) struct Planner<'a> {
 
 type Claimed = Vec<(PortPrefix, Claim)>;
 
+/// For addresses of other sites: without the mesh process, connections are refused.
+const THROUGH_GATEWAYS: u16 = PORT_TUNNEL | PORT_STRICT;
+
+pub(super) fn of_import(import: &Import) -> Claimed {
+    let vips = import.vips.values().filter_map(|vip| be32(*vip));
+    vips.map(|vip| (range_prefix(vip, 32), Claim::with(THROUGH_GATEWAYS))).collect()
+}
+
 impl Planner<'_> {
     /// The cluster's mode covers all ports of all allocations. A node's own overlay address has the tunnels' port.
     pub fn of_nodes(&self) -> Claimed {
         let stage = self.input.routing.mesh.policy.cluster_stage();
-        let mut claims = Vec::new();
+        let far = self.input.sites.layout.far_blocks();
+        let far = far.filter_map(|block| Some(range_prefix(be32(block.addr())?, block.prefix_len())));
+        let mut claims: Claimed = far.map(|block| (block, Claim::with(THROUGH_GATEWAYS))).collect();
         for (id, node) in self.nodes.iter().filter(|_| stage.encrypts()) {
             let flags = self.flags_without_service(stage, *id) | PORT_WILDCARD;
             let blocks =
@@ -130,21 +142,28 @@ impl Planner<'_> {
         claims
     }
 
-    pub fn of_service(&self, service: &RoutedService) -> Claimed {
-        let mut claims = Vec::new();
+    /// `steered`: see [`crate::sites::Sites::steered`].
+    pub fn of_service(&self, service: &RoutedService, steered: &OrdSet<String>) -> Claimed {
+        let (mut claims, uses_sites) = (Vec::new(), steered.contains(&service.name));
         let instances =
             service.instances.iter().filter(|one| one.network != InstanceNetwork::External && one.port != 0);
         instances.for_each(|instance| self.add_instance(&service.name, instance, &mut claims));
+        // The hooks look at the virtual address only if the backend that they have chosen is outside the mesh.
+        for (_, claim) in claims.iter_mut().filter(|(_, claim)| uses_sites && claim.entry.flags != 0) {
+            claim.entry.flags |= PORT_ROUTED;
+        }
         let is_strict = self.input.routing.mesh.policy.stage(&service.name) == MtlsStage::Strict;
+        let has_only_sites = uses_sites && !service.instances.iter().any(|instance| instance.is_active());
         // No entry may cover all ports of a node, so such an instance's other ports are known by the virtual address.
         let has_whole_node = |one: &Instance| one.network == InstanceNetwork::Host && one.vip_port == Some(EVERY_PORT);
         // A service with instances in the cluster is reached directly.
         let is_outside = service.instances.iter().all(|one| one.network == InstanceNetwork::External || one.port == 0);
         let has_gateway = is_outside && self.input.config.has_gateway(&service.name);
-        let steered = flag(has_gateway || self.input.config.is_routed(&service.name), PORT_ROUTED)
+        let steered = flag(uses_sites || has_gateway || self.input.config.is_routed(&service.name), PORT_ROUTED)
             | flag(is_strict && service.instances.iter().any(|one| has_whole_node(one)), PORT_TUNNEL);
         if let Some(vip) = be32(service.vip).filter(|_| steered != 0) {
-            claims.push((range_prefix(vip, 32), Claim::with(steered | PORT_VIRTUAL | flag(is_strict, PORT_STRICT))));
+            let strict = flag(is_strict || has_only_sites, PORT_STRICT);
+            claims.push((range_prefix(vip, 32), Claim::with(steered | PORT_VIRTUAL | strict)));
         }
         claims
     }

@@ -78,7 +78,15 @@ impl Cluster {
     fn update(&self, tables: &mut MeshTables) -> Vec<MeshWrite> {
         let rules = self.default_allows.map(|default| Arc::new(ConnectRules::new([], default)));
         let routing = &self.routing;
-        tables.update(&MeshInput { node_id: node(1).id, routing, config: &Config, rules, node_ports: vec![22..=22] })
+        let sites = &crate::sites::Sites::default();
+        tables.update(&MeshInput {
+            node_id: node(1).id,
+            routing,
+            sites,
+            config: &Config,
+            rules,
+            node_ports: vec![22..=22],
+        })
     }
 
     fn image(&self) -> MeshImage {

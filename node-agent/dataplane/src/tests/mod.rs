@@ -4,6 +4,7 @@ mod adopted;
 mod egress;
 mod intentions;
 mod mesh;
+mod sites;
 
 use crate::indices::{FLOW_GRACE, READER_GRACE};
 use crate::*;

@@ -1,5 +1,5 @@
 //! Routes that keep packets for other nodes' allocations from taking the default route, unencrypted, while such a node is
-//! down. They have a lower priority than the routes into the overlay link.
+//! down, and those for other networks and regions at any time. They have a lower priority than the routes into the overlay link.
 
 use crate::Network;
 use crate::error::Error;

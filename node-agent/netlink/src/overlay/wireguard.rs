@@ -102,8 +102,13 @@ impl Network {
 
     /// Removes the device, the veth pair and the unreachable routes, as far as they exist.
     pub async fn remove_wireguard(&self) -> Result<(), Error> {
-        let [device, tc_end, _] = self.wireguard_names();
         self.set_unreachable_routes(&BTreeSet::new()).await?;
+        self.remove_wireguard_links().await
+    }
+
+    /// Leaves the unreachable routes, which also serve other purposes.
+    pub async fn remove_wireguard_links(&self) -> Result<(), Error> {
+        let [device, tc_end, _] = self.wireguard_names();
         self.remove_link(&tc_end).await?;
         self.remove_link(&device).await
     }

@@ -3,6 +3,7 @@
 //! Figures are `None` where nothing was measured in the window.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use traffic::api::{Figures, Peer};
 
@@ -132,6 +133,21 @@ pub struct Service {
     pub mesh_audit: bool,
     /// Failing ones first, then the busiest.
     pub callers: Vec<Edge>,
+    /// `None` while all of its connections stay in this region.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<RemoteShares>,
+}
+
+/// Which of a service's new connections leave this region, or a node's network.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RemoteShares {
+    /// They leave because no nearer instance is healthy, and not because of weights.
+    pub failed_over: bool,
+    /// Shares from 0 to 1, by region.
+    pub regions: BTreeMap<String, f64>,
+    /// The same for the other networks of this region. Only nodes report them.
+    pub networks: BTreeMap<String, f64>,
 }
 
 /// The calls of one caller to a service.

@@ -135,6 +135,9 @@ pub struct RouteService {
     /// With `?reasons=true`: what protected the calls that this node has counted in the last minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<traffic::Encryption>,
+    /// `None` while all of its connections stay in this node's network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<super::cluster::RemoteShares>,
     /// Parts of the service's configuration that were ignored, and why.
     pub problems: Vec<String>,
 }

@@ -8,6 +8,7 @@ mod flows;
 mod node;
 mod plain;
 mod rates;
+mod regions;
 mod scope;
 mod tap;
 mod trace;
@@ -120,11 +121,16 @@ pub(super) fn own_report(endpoint: &Endpoint) -> Result<Option<RouteReport>> {
 
 fn show(endpoint: &Endpoint, view: &ViewOptions, service: Option<&str>) -> Result<()> {
     let render = |routes: &ClusterRoutes| cluster::render(routes, service.is_some());
-    match view.fetch(endpoint, &cluster::Query { service, ..cluster::Query::default() })? {
+    let fetched = view.fetch(endpoint, &cluster::Query { service, ..cluster::Query::default() })?;
+    let shows_regions = service.is_none() && !view.json && !matches!(fetched, View::Node(_));
+    match fetched {
         View::Cluster(routes) => routes.print(view.json, |routes| render(&routes))?,
         View::Node(report) if view.json => print_json(&serde_json::to_value(&report)?),
         View::Node(report) => println!("{}", node::render(&report)),
         View::Both(report, routes) => println!("{}\n\n{}", node::render_additions(&report, &routes), render(&routes)),
+    }
+    if let Some(regions) = shows_regions.then(|| regions::overview(endpoint)).flatten() {
+        println!("\n{regions}");
     }
     Ok(())
 }

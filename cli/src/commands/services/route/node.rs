@@ -1,6 +1,6 @@
 //! The routes of one node, as its agent reads them from the kernel's maps and from its ingress.
 
-use super::{certificates, drops};
+use super::{certificates, drops, regions};
 use crate::client::Endpoint;
 use crate::commands::services::service_name::ServiceName;
 use crate::output::{columns, host_port, human_bytes, lines, row, short_id};
@@ -36,7 +36,9 @@ pub fn render(report: &RouteReport) -> String {
 pub fn render_additions(report: &RouteReport, cluster: &ClusterRoutes) -> String {
     let known: HashSet<&String> = cluster.services.iter().flat_map(|service| &service.problems).collect();
     let mut additions = Vec::new();
-    for RouteService { name, frontends, problems, .. } in &report.services {
+    for RouteService { name, frontends, problems, remote, .. } in &report.services {
+        let to_networks = remote.as_ref().filter(|shares| !shares.networks.is_empty());
+        additions.extend(to_networks.map(|shares| format!("{name}: {}", regions::describe(shares))));
         let own = frontends.iter().filter(|frontend| frontend.source == FrontendSource::Edge).map(render_frontend);
         let own = own.collect::<Vec<_>>().join("  ");
         additions.extend((!own.is_empty()).then(|| format!("{name}: {own}")));
@@ -133,11 +135,12 @@ fn render_service(service: &RouteService) -> String {
     let http = service.http.iter().map(|route| render_http_route(route, service));
     let problems = service.problems.iter().map(|problem| format!("\nproblem: {}", single_line(problem)));
     format!(
-        "{}  VIP {}  {}{}\n{}{}{}",
+        "{}  VIP {}  {}{}{}\n{}{}{}",
         single_line(&service.name),
         service.vip.map_or("<none>".to_owned(), |vip| vip.to_string()),
         frontends.join("  "),
         render_mesh(service),
+        regions::suffix(service.remote.as_ref()),
         columns(&rows),
         http.collect::<String>(),
         problems.collect::<String>()

@@ -13,6 +13,7 @@ mod encryption;
 mod figures;
 pub(crate) mod lag;
 mod layout;
+mod remote;
 mod report;
 pub(crate) mod tap;
 #[cfg(test)]

@@ -76,7 +76,12 @@ pub(super) fn build(
     let routed: BTreeSet<&str> = layout.routes.iter().flat_map(|route| &route.services).map(String::as_str).collect();
     let keys = reporter.topology.service_keys().into_iter();
     let keys = keys.filter(|key| is_wanted(key) && (selection.route.is_none() || routed.contains(key)));
-    let services = keys.map(|key| reporter.service(key, layout.problems.remove(key).unwrap_or_default())).collect();
+    let mut remote = super::remote::shares(routing);
+    let service = |key| Service {
+        remote: remote.remove(key),
+        ..reporter.service(key, layout.problems.remove(key).unwrap_or_default())
+    };
+    let services = keys.map(service).collect();
     let route = |layout| {
         let mut route = reporter.route(layout);
         route.targets.truncate(selection.targets_max.unwrap_or(usize::MAX));
@@ -195,6 +200,7 @@ impl<'a> Reporter<'a> {
             mesh_mode: self.policy.mode_name(key).to_owned(),
             mesh_audit: self.policy.audits(key),
             callers,
+            remote: None,
         }
     }
 

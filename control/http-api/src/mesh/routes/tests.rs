@@ -77,7 +77,8 @@ impl World {
     fn call(&mut self, caller: Caller, service: &str, route: Option<&str>, counters: Counters) {
         let source = if caller == Caller::Ingress { Source::Ingress } else { Source::Kernel };
         let transport = if counters.calls() > counters.errors() { Transport::Plain } else { Transport::Unknown };
-        let path = PathKey { source, caller, service: service.into(), route: route.map(Arc::from), transport };
+        let path =
+            PathKey { source, caller, service: service.into(), route: route.map(Arc::from), transport, region: None };
         self.measured.add(path, &Total { stats: counters.into(), seconds: 10.0, transports: transport.into() });
     }
 

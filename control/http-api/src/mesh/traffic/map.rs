@@ -37,6 +37,9 @@ pub(super) fn build(view: &View, access: &Access, service: Option<&str>, window:
         SeriesKey::Path(path) => Some(Peer::of_service(&path.service)).filter(|peer| peers.contains(peer)),
         _ => None,
     });
+    for ((_, region), edge) in edges.iter().filter(|((_, to), _)| to.kind == PeerKind::Region) {
+        incoming.entry(region.clone()).or_default().add(&edge.total);
+    }
     let mut peers = peers;
     let (outside, ingress) = (Peer::of_caller(&Caller::Outside), Peer::of_caller(&Caller::Ingress));
     if peers.contains(&ingress) {
@@ -73,8 +76,16 @@ fn edges(view: &View, access: &Access, service: Option<&str>, window: Duration) 
         }
         _ => None,
     });
+    // What another region has answered for a service continues from that service.
+    let to_regions = view.group(Family::Paths, window, |key| match key {
+        SeriesKey::Path(path) if is_wanted(&path.service) && access.service(&path.service) => {
+            let region = Peer::of_region(path.region.as_ref()?);
+            Some(((Peer::of_service(&path.service), region), path.source))
+        }
+        _ => None,
+    });
     let mut edges: BTreeMap<(Peer, Peer), Edge> = BTreeMap::new();
-    for ((ends, source), total) in by_source {
+    for ((ends, source), total) in by_source.into_iter().chain(to_regions) {
         let edge = edges.entry(ends).or_default();
         edge.sources.insert(source);
         edge.total.add(&total);

@@ -1,4 +1,4 @@
-//! Lists of services, routes, instances, edges, jobs, allocations or nodes with their current traffic.
+//! Lists of services, routes, instances, edges, jobs, allocations, nodes or other regions with their current traffic.
 
 use super::access::Access;
 use super::scope::Scope;
@@ -8,8 +8,8 @@ use catalog::Catalog;
 use model::{AllocId, JobId, NodeId, namespace};
 use std::sync::Arc;
 use std::time::Duration;
-use traffic::api::{Figures, Peer, Top, TopRow};
-use traffic::{Family, OTHER, SeriesKey, View};
+use traffic::api::{Direction, Figures, Peer, Top, TopRow};
+use traffic::{Caller, Family, OTHER, SeriesKey, View};
 
 #[derive(Clone, Copy)]
 enum GroupBy {
@@ -20,9 +20,10 @@ enum GroupBy {
     Job,
     Alloc,
     Node,
+    Region,
 }
 
-const GROUPS: [(&str, GroupBy); 7] = [
+const GROUPS: [(&str, GroupBy); 8] = [
     ("service", GroupBy::Service),
     ("route", GroupBy::Route),
     ("instance", GroupBy::Instance),
@@ -30,6 +31,7 @@ const GROUPS: [(&str, GroupBy); 7] = [
     ("job", GroupBy::Job),
     ("alloc", GroupBy::Alloc),
     ("node", GroupBy::Node),
+    ("region", GroupBy::Region),
 ];
 
 type SortKey = fn(&Figures) -> f64;
@@ -57,12 +59,13 @@ struct Labels {
     /// `Some(None)` for folded instances.
     alloc: Option<Option<AllocId>>,
     node: Option<NodeId>,
+    region: Option<(Arc<str>, Direction)>,
 }
 
 impl GroupBy {
     fn family(self) -> Family {
         match self {
-            Self::Service | Self::Route | Self::Edge => Family::Paths,
+            Self::Service | Self::Route | Self::Edge | Self::Region => Family::Paths,
             Self::Instance | Self::Job | Self::Alloc => Family::Instances,
             Self::Node => Family::Nodes,
         }
@@ -122,6 +125,13 @@ impl TopQuery {
                 Labels { alloc: Some(*alloc), job: Some(job.clone()?), ..Labels::default() }
             }
             (GroupBy::Node, SeriesKey::Node(id)) => Labels { node: Some(*id), ..Labels::default() },
+            (GroupBy::Region, SeriesKey::Path(path)) => {
+                let region = match &path.caller {
+                    Caller::Region(name) => (Arc::clone(name), Direction::In),
+                    _ => (path.region.clone()?, Direction::Out),
+                };
+                Labels { region: Some(region), ..Labels::default() }
+            }
             _ => return None,
         })
     }
@@ -138,6 +148,8 @@ impl Labels {
             job_id: self.job.as_ref().map(|job| job.name().to_owned()),
             alloc_id: self.alloc.map(|alloc| alloc.map_or_else(|| OTHER.to_owned(), |id| id.to_string())),
             node_id: self.node.map(|id| id.to_string()),
+            region: self.region.as_ref().map(|(name, _)| name.to_string()),
+            direction: self.region.map(|(_, direction)| direction),
             traffic,
         }
     }

@@ -51,8 +51,7 @@ pub(super) async fn accept(
     }
     // A reinstalled machine replaces the node of a lost cluster that has the same name or address.
     let replaced = give_up_awaited(&context.replica, |node| {
-        let has_same_endpoint =
-            node.address == hello.node.address && node.has_data_path() && hello.node.has_data_path();
+        let has_same_endpoint = is_same_place(node, &hello.node) && node.has_data_path() && hello.node.has_data_path();
         node.id != node_id && (node.name == hello.node.name || has_same_endpoint)
     });
     replaced.await.map_err(|error| proposal_failed(context, error))?;
@@ -80,8 +79,13 @@ pub(super) async fn accept(
 /// their sessions would replace the other's, and all nodes would alternate between the two addresses. A node that only
 /// got another address is silent at the old one.
 async fn duplicate_of(context: &SessionContext, catalog: &Catalog, node: &Node) -> Option<IpAddr> {
-    let known = catalog.node(node.id).filter(|known| known.address != node.address && known.status.is_reachable())?;
+    let known = catalog.node(node.id).filter(|known| !is_same_place(known, node) && known.status.is_reachable())?;
     context.sessions.is_agent_alive(node.id, context.heartbeat_interval).await.then_some(known.address)
+}
+
+/// Private addresses may repeat between networks.
+fn is_same_place(one: &Node, other: &Node) -> bool {
+    one.address == other.address && one.network() == other.network()
 }
 
 fn duplicate_message(other: IpAddr) -> String {

@@ -16,10 +16,11 @@ import { isNamed, titleOf } from "./peers.js";
 
 const ICONS = {
   service: "job", job: "allocation", ingress: "route", node: "node", outside: "service", other: "info", hidden: "lock",
+  region: "node",
 };
 
 /** @type {Record<string, string | undefined>} What a node that receives nothing says instead of a rate. */
-const ROLES = { job: "job", outside: "clients" };
+const ROLES = { job: "job", outside: "clients", region: "region" };
 
 /** The least height of the frame, in pixels. The style sheet has the most. */
 const HEIGHT_MIN = 200;

@@ -18,7 +18,10 @@ const PLACEHOLDERS = new Map([
 ]);
 
 /** @param {Peer} peer */
-const wording = ({ Kind, Name }) => Kind === "service" || Kind === "job" ? PLACEHOLDERS.get(Name) : KINDS[Kind];
+function wording({ Kind, Name }) {
+  if (Kind === "region") return [`Region ${Name}`, "Another region, which is reached through gateways."];
+  return Kind === "service" || Kind === "job" ? PLACEHOLDERS.get(Name) : KINDS[Kind];
+}
 
 /**
  * Whether it is a service or a job, and so has a page.

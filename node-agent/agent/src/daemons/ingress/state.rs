@@ -4,6 +4,7 @@ use crate::cluster::client::Entries;
 use crate::datapath::TUNNEL_PORT;
 use ingress::{AllocationRanges, NodeState, OverrideList, ServiceHealth, Update};
 use ipnet::IpNet;
+use model::node::topology::is_stand_in;
 use model::{Instance, InstanceNetwork, NodeId, RoutedNode, RoutingSnapshot};
 use route_tags::{Overrides, ServiceTags};
 use std::collections::{BTreeMap, BTreeSet};
@@ -143,7 +144,7 @@ impl IngressState {
     /// One address on each of a few nodes, this one first. Only the overlay is probed: outside it, firewalls commonly
     /// drop what is sent to closed ports.
     fn probes(&self, healthy: &[&Instance]) -> Vec<SocketAddr> {
-        if healthy.iter().any(|instance| instance.network != InstanceNetwork::Bridge) {
+        if healthy.iter().any(|instance| instance.network != InstanceNetwork::Bridge || is_stand_in(instance)) {
             return Vec::new();
         }
         let by_node: BTreeMap<_, _> = healthy

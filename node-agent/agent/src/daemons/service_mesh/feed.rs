@@ -3,15 +3,17 @@
 //! The work for a change of the routing depends on the services that have changed, not on the size of the cluster.
 
 use super::IntentionList;
+use super::gateways::GatewayFeed;
 use super::http::{self, HttpFeed};
 use super::members::{Environment, LocalListeners, Members};
 use super::services::{self, Directory};
 use connect::{AllocListeners, Changes, Endpoint, HostListeners, Settings, TUNNEL_PORT, Target, Update};
+use dataplane::sites::Sites;
 use mesh_config::ConfigEntries;
 use model::service::connect::ANY;
 use model::{INGRESS_IDENTITY, MtlsStage, Node, RoutingSnapshot, node_identity, overlay_address};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 #[derive(Clone, Copy)]
@@ -20,6 +22,7 @@ pub(super) struct Inputs<'a> {
     pub members: &'a Members,
     /// `None` until a server has sent it.
     pub routing: Option<&'a RoutingSnapshot>,
+    pub sites: &'a Sites,
     /// Those of `routing`.
     pub entries: &'a ConfigEntries,
     /// The intentions with the cluster's default. `None` until a server has sent them.
@@ -54,6 +57,7 @@ pub(super) struct Feed {
     has_replaced: bool,
     nodes: BTreeMap<String, connect::Node>,
     http: HttpFeed,
+    gateways: GatewayFeed,
     /// The instances that are only registered at this node's agent, by service.
     registered: BTreeMap<String, Vec<Target>>,
     /// From which `services`, `nodes` and `registered` were built.
@@ -62,6 +66,7 @@ pub(super) struct Feed {
 
 struct Previous {
     routing: RoutingSnapshot,
+    sites: Sites,
     entries: ConfigEntries,
     /// The services that this node's listeners name.
     local: BTreeSet<String>,
@@ -70,9 +75,10 @@ struct Previous {
 }
 
 /// Whether the kernel may steer connections to the process, which then has to listen for them.
-pub(super) fn is_steering(routing: &RoutingSnapshot, entries: &ConfigEntries) -> bool {
+pub(super) fn is_steering(routing: &RoutingSnapshot, sites: &Sites, entries: &ConfigEntries) -> bool {
     let mesh = &routing.mesh;
     mesh.policy.is_active()
+        || sites.layout.has_gateways()
         || mesh.policy.audit.values().any(|audits| audits)
         || !entries.proxied_services().is_empty()
         || entries.terminating_gateways().next().is_some()
@@ -81,12 +87,14 @@ pub(super) fn is_steering(routing: &RoutingSnapshot, entries: &ConfigEntries) ->
 impl Feed {
     /// Returns the update, without certificates, and whether it changes anything.
     pub fn next(&mut self, inputs: &Inputs<'_>) -> (Update, bool) {
-        let (Inputs { node, entries, allocs_dir, .. }, unknown) = (*inputs, RoutingSnapshot::default());
+        let (Inputs { node, sites, entries, allocs_dir, .. }, unknown) = (*inputs, RoutingSnapshot::default());
         let routing = inputs.routing.unwrap_or(&unknown);
-        let is_steering = is_steering(routing, entries);
+        let is_steering = is_steering(routing, sites, entries);
         let environment = Environment { node, allocs_dir, routing, entries, is_steering };
         let keeps_adopted = inputs.routing.is_none() && inputs.takeover != Takeover::Fresh;
-        let LocalListeners { by_key, callers, unnamed_ports } = inputs.members.listeners(&environment, keeps_adopted);
+        let LocalListeners { mut by_key, callers, unnamed_ports } =
+            inputs.members.listeners(&environment, keeps_adopted);
+        by_key.values_mut().flatten().for_each(|listeners| add_far_targets(&mut listeners.targets, inputs));
         let changed = |(key, own): (&String, &Option<AllocListeners>)| {
             (key.clone(), own.as_ref().filter(|_| self.allocs.get(key) != Some(own)).cloned())
         };
@@ -97,9 +105,9 @@ impl Feed {
             update.rules = inputs.rules.and_then(|rules| if_changed(&mut self.rules, with_routed(rules, routing)));
         }
         if inputs.routing.is_some() {
-            self.add_cluster(&mut update, inputs, Directory { routing, entries, datacenter: &node.datacenter });
+            self.add_cluster(&mut update, inputs, Directory { routing, sites, entries, datacenter: &node.datacenter });
             let host = if is_steering {
-                self.host_listeners(inputs, routing, callers, &unnamed_ports)
+                self.host_listeners(inputs, callers, &unnamed_ports)
             } else {
                 HostListeners::default()
             };
@@ -119,7 +127,9 @@ impl Feed {
 
     /// Whether the process has been told to listen for steered connections.
     pub fn is_steering(&self) -> bool {
-        self.previous.as_ref().is_some_and(|previous| is_steering(&previous.routing, &previous.entries))
+        self.previous
+            .as_ref()
+            .is_some_and(|previous| is_steering(&previous.routing, &previous.sites, &previous.entries))
     }
 
     pub fn callers(&self) -> BTreeSet<u64> {
@@ -131,8 +141,10 @@ impl Feed {
     }
 
     fn add_cluster(&mut self, update: &mut Update, inputs: &Inputs<'_>, directory: Directory<'_>) {
-        let Directory { routing, entries, .. } = directory;
+        let Directory { routing, sites, entries, .. } = directory;
+        update.gateway = self.gateways.next(inputs.node.id, directory);
         let settings = Settings {
+            network: inputs.node.network().to_owned(),
             mode: services::mode(routing.mesh.policy.cluster_stage()),
             node_identity: node_identity(inputs.node.id),
             has_wildcard_intention: routing.mesh.intentions.contains_key(&(ANY.to_owned(), ANY.to_owned())),
@@ -147,9 +159,10 @@ impl Feed {
         let declared = http::declared_by_callers(listeners(), entries);
         update.destinations = if_changed(&mut self.destinations, destinations);
         self.http.datacenter.clone_from(&inputs.node.datacenter);
+        self.http.sites = sites.clone();
         update.http = self.http.next(routing, entries, &declared, |name| directory.instances_of(name));
         let previous = self.previous.take();
-        update.nodes = self.changed_nodes(previous.as_ref(), routing);
+        update.nodes = self.changed_nodes(previous.as_ref(), routing, inputs.node.network());
         let named = match previous.as_ref().filter(|previous| (&previous.local, &previous.entries) == (&local, entries))
         {
             Some(previous) => previous.named.clone(),
@@ -158,7 +171,8 @@ impl Feed {
                 roots.flat_map(|name| directory.targets_of(name)).collect()
             }
         };
-        let current = Previous { routing: routing.clone(), entries: entries.clone(), local, named };
+        let current =
+            Previous { routing: routing.clone(), sites: sites.clone(), entries: entries.clone(), local, named };
         // Allocations that are not set up again yet still need the services of their upstreams.
         update.services.replace = !self.has_replaced && inputs.members.pending().is_none();
         let previous = previous.filter(|_| !update.services.replace);
@@ -179,10 +193,14 @@ impl Feed {
         current: &Previous,
         directory: Directory<'_>,
     ) -> BTreeSet<String> {
-        let Previous { routing, entries, named, .. } = current;
+        let Previous { routing, sites, entries, named, .. } = current;
         let is_same_policy = |previous: &&Previous| {
             let (before, now) = (&previous.routing.mesh, &routing.mesh);
-            previous.entries == *entries && before.policy == now.policy && before.is_used() == now.is_used()
+            let has_same_role = previous.sites.layout.has_gateways() == sites.layout.has_gateways();
+            previous.entries == *entries
+                && before.policy == now.policy
+                && before.is_used() == now.is_used()
+                && has_same_role
         };
         let Some(previous) = previous.filter(is_same_policy) else {
             let known = self.services.keys().chain(self.registered.keys());
@@ -190,6 +208,7 @@ impl Feed {
         };
         let changed = previous.routing.services_changed(routing).filter_map(|(old, new)| new.or(old));
         let mut stale: BTreeSet<String> = changed.map(|service| service.name.clone()).collect();
+        stale.extend(sites.changed_since(&previous.sites).cloned());
         if !entries.is_empty() && (!stale.is_empty() || previous.routing.nodes != routing.nodes) {
             stale.extend(self.services.keys().filter(|name| directory.is_derived(name)).cloned());
         }
@@ -197,14 +216,19 @@ impl Feed {
         stale
     }
 
-    fn changed_nodes(&mut self, previous: Option<&Previous>, routing: &RoutingSnapshot) -> Changes<connect::Node> {
+    fn changed_nodes(
+        &mut self,
+        previous: Option<&Previous>,
+        routing: &RoutingSnapshot,
+        network: &str,
+    ) -> Changes<connect::Node> {
         let mut changes = Changes { replace: previous.is_none(), ..Changes::default() };
         let is_same =
             |before: &RoutingSnapshot| before.nodes == routing.nodes && before.mesh.policy == routing.mesh.policy;
         if previous.is_some_and(|previous| is_same(&previous.routing)) {
             return changes;
         }
-        let described = |node| services::describe_node(node, &routing.mesh.policy);
+        let described = |node| services::describe_node(node, &routing.mesh.policy, network);
         let mut nodes: BTreeMap<_, _> = self.nodes.keys().map(|id| (id.clone(), None)).collect();
         nodes.extend(routing.nodes.iter().map(|node| (node.id.to_string(), described(node))));
         nodes.into_iter().for_each(|(id, node)| record(&mut self.nodes, &mut changes, id, node));
@@ -225,20 +249,15 @@ impl Feed {
     fn host_listeners(
         &self,
         inputs: &Inputs<'_>,
-        routing: &RoutingSnapshot,
         mut callers: BTreeMap<u64, Vec<String>>,
         unnamed_ports: &[SocketAddr],
     ) -> HostListeners {
-        let own = routing.nodes.binary_search_by_key(&inputs.node.id, |node| node.id).ok();
-        let address = own.and_then(|position| overlay_address(&routing.nodes[position].blocks));
         callers.extend(inputs.ingress_cgroup.map(|cgroup| (cgroup, vec![INGRESS_IDENTITY.to_owned()])));
         let unnamed = unnamed_ports.iter().map(|address| host_target(*address, ""));
-        HostListeners {
-            tunnel: address.map(|address| (address, TUNNEL_PORT).into()),
-            steered: true,
-            callers,
-            targets: self.registered.values().flatten().cloned().chain(unnamed).collect(),
-        }
+        let mut targets = self.registered.values().flatten().cloned().chain(unnamed).collect();
+        add_far_targets(&mut targets, inputs);
+        let tunnel = own_overlay_address(inputs).map(|address| (address, TUNNEL_PORT).into());
+        HostListeners { tunnel, steered: true, callers, targets }
     }
 }
 
@@ -247,7 +266,10 @@ impl Previous {
     fn lists(&self, name: &str) -> bool {
         let policy = &self.routing.mesh.policy;
         let is_affected = || {
-            policy.stage(name) != MtlsStage::Off || policy.audits(name) || !self.entries.gateways_of(name).is_empty()
+            policy.stage(name) != MtlsStage::Off
+                || policy.audits(name)
+                || !self.entries.gateways_of(name).is_empty()
+                || self.sites.services.contains_key(name)
         };
         self.named.contains(name) || self.routing.services.contains_key(name) && is_affected()
     }
@@ -260,6 +282,20 @@ pub(super) fn identities_of(listeners: &AllocListeners) -> impl Iterator<Item = 
     let of_gateways = listeners.ingress.iter().map(|one| &one.gateway);
     let of_targets = listeners.targets.iter().map(|one| &one.service);
     of_inbound.chain(of_outbound).chain(of_gateways).chain(of_targets).chain(&listeners.identities)
+}
+
+fn own_overlay_address(inputs: &Inputs<'_>) -> Option<IpAddr> {
+    let nodes = &inputs.routing?.nodes;
+    overlay_address(&nodes[nodes.binary_search_by_key(&inputs.node.id, |node| node.id).ok()?].blocks)
+}
+
+/// Other networks know the ports of this node's own address by its overlay address, which is unique in the region.
+fn add_far_targets(targets: &mut Vec<Target>, inputs: &Inputs<'_>) {
+    let Some(overlay) = own_overlay_address(inputs).filter(|_| !inputs.sites.layout.far.is_empty()) else { return };
+    let of_host = targets.iter().filter(|target| target.address.ip() == inputs.node.address);
+    let renamed = |target: &Target| Target { address: (overlay, target.address.port()).into(), ..target.clone() };
+    let more: Vec<Target> = of_host.map(renamed).collect();
+    targets.extend(more);
 }
 
 /// A port for which the node answers itself.
@@ -283,12 +319,17 @@ fn with_routed(rules: &IntentionList, routing: &RoutingSnapshot) -> IntentionLis
     default.cloned().chain(routed).collect()
 }
 
-fn if_changed<T: Clone + PartialEq>(sent: &mut Option<T>, value: T) -> Option<T> {
+pub(super) fn if_changed<T: Clone + PartialEq>(sent: &mut Option<T>, value: T) -> Option<T> {
     (sent.as_ref() != Some(&value)).then(|| sent.insert(value).clone())
 }
 
 /// Adds a row to `changes` if it differs from the one that was sent.
-fn record<T: Clone + PartialEq>(sent: &mut BTreeMap<String, T>, changes: &mut Changes<T>, key: String, row: Option<T>) {
+pub(super) fn record<T: Clone + PartialEq>(
+    sent: &mut BTreeMap<String, T>,
+    changes: &mut Changes<T>,
+    key: String,
+    row: Option<T>,
+) {
     if sent.get(&key) == row.as_ref() {
         return;
     }

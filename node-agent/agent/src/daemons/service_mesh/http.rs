@@ -1,7 +1,9 @@
 //! Tells the mesh process which services speak HTTP, with their discovery chains and the instances of each target. Pure.
 
+use super::services::Directory;
 use connect::{AllocListeners, Changes, HttpInstance, HttpService, HttpUpdate, Outbound};
-use mesh_config::{ChainOptions, ConfigEntries, Protocol, Target};
+use dataplane::sites::{self, Sites};
+use mesh_config::{Chain, ChainOptions, ConfigEntries, Protocol, Target};
 use model::{ConnectionPolicy, EVERY_PORT, Instance, MtlsStage, NodeId, RoutedService, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,13 +14,16 @@ use std::net::SocketAddr;
 pub(super) struct HttpFeed {
     /// This node's, in which a failover to other datacenters begins.
     pub datacenter: String,
+    pub sites: Sites,
     /// The inputs of the last update.
     previous: Option<(RoutingSnapshot, ConfigEntries, BTreeMap<String, Protocol>)>,
+    previous_sites: Sites,
     sent: BTreeMap<String, HttpService>,
 }
 
 struct Inputs<'a, F> {
     datacenter: String,
+    sites: Sites,
     routing: &'a RoutingSnapshot,
     entries: &'a ConfigEntries,
     upstreams: &'a BTreeMap<String, Protocol>,
@@ -47,7 +52,8 @@ impl HttpFeed {
         upstreams: &BTreeMap<String, Protocol>,
         instances_of: impl Fn(&str) -> Vec<connect::Instance>,
     ) -> HttpUpdate {
-        let inputs = Inputs { datacenter: self.datacenter.clone(), routing, entries, upstreams, instances_of };
+        let (datacenter, sites) = (self.datacenter.clone(), self.sites.clone());
+        let inputs = Inputs { datacenter, sites, routing, entries, upstreams, instances_of };
         let mut services = Changes { replace: self.previous.is_none(), entries: BTreeMap::new() };
         for name in self.stale(&inputs) {
             let service = inputs.service(&name);
@@ -59,6 +65,7 @@ impl HttpFeed {
                 services.entries.insert(name, service);
             }
         }
+        self.previous_sites = inputs.sites;
         let previous = self.previous.replace((routing.clone(), entries.clone(), upstreams.clone()));
         let has_new_entries = previous.as_ref().is_none_or(|(_, sent, _)| sent != entries);
         let has_new_policy = previous.is_none_or(|(sent, ..)| sent.mesh.policy.index != routing.mesh.policy.index);
@@ -78,7 +85,11 @@ impl HttpFeed {
                 && before.nodes == routing.nodes
         }) {
             let changed = before.services_changed(routing).filter_map(|(old, new)| new.or(old));
-            let changed: BTreeSet<String> = changed.map(|service| service.name.clone()).collect();
+            let mut changed: BTreeSet<String> = changed.map(|service| service.name.clone()).collect();
+            changed.extend(self.sites.changed_since(&self.previous_sites).cloned());
+            if before.federation != routing.federation {
+                changed.extend(self.sent.keys().cloned());
+            }
             // A terminating gateway's instances stand for those of other services.
             if changed.iter().all(|name| entries.terminating_gateway(name).is_none()) {
                 let has_changed = |target: &Target| changed.contains(&target.service);
@@ -99,19 +110,46 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
         if routed.is_some_and(|service| service.ports.iter().any(|port| port.port == EVERY_PORT)) {
             return None;
         }
-        let is_meshed = self.routing.mesh.policy.stage(name) != MtlsStage::Off;
+        let is_meshed =
+            self.routing.mesh.policy.stage(name) != MtlsStage::Off || self.sites.services.contains_key(name);
         let by_meta = || routed.filter(|service| is_meshed && declares_http(service)).map(|_| Protocol::Http);
         let by_job = routed.and_then(|service| proxy_protocol(service)).or_else(by_meta);
         let declared = self.entries.declared_protocol(name).or(by_job).filter(|protocol| protocol.is_http());
         let protocol = declared.or(self.upstreams.get(name).copied())?;
         let options =
             ChainOptions { datacenter: self.datacenter.clone(), protocol: Some(protocol), connect_timeout: None };
-        let chain = self.entries.chain(name, &options).ok()?;
-        let instances = chain.targets.iter().map(|target| self.instances(target)).collect();
+        let mut chain = self.entries.chain(name, &options).ok()?;
+        self.try_silent_regions_last(&mut chain);
+        let instances = chain.targets.iter().map(|target| self.with_sites(&chain, target)).collect();
         Some(HttpService { chain, instances, is_declared: declared.is_some() })
     }
 
-    fn instances(&self, target: &Target) -> Vec<HttpInstance> {
+    /// What is known of a region whose servers do not answer may be outdated.
+    fn try_silent_regions_last(&self, chain: &mut Chain) {
+        let federation = &self.routing.federation;
+        let is_silent =
+            |target: &Target| target.remote(federation).is_some_and(|to| !federation.is_reachable(&to.region));
+        let silent: Vec<bool> = chain.targets.iter().map(is_silent).collect();
+        chain.targets.iter_mut().for_each(|target| target.failover.sort_by_key(|next| silent.get(*next).copied()));
+    }
+
+    /// A chain that names other regions splits and fails over by itself. Otherwise a service's shares apply.
+    fn with_sites(&self, chain: &Chain, target: &Target) -> Vec<HttpInstance> {
+        let (federation, datacenter) = (&self.routing.federation, self.datacenter.as_str());
+        let directory = Directory { routing: self.routing, sites: &self.sites, entries: self.entries, datacenter };
+        if let Some(remote) = target.remote(federation) {
+            return directory.stand_ins(&chain.service, &remote).iter().map(|one| stand_in(one, false)).collect();
+        }
+        let names_regions = chain.targets.iter().any(|target| target.remote(federation).is_some());
+        let shares = self.sites.services.get(&target.service).filter(|_| !names_regions);
+        let mut instances = self.instances(target, shares.and_then(|shares| shares.own_region));
+        instances.extend(shares.iter().flat_map(|shares| &shares.stand_ins).map(|one| stand_in(one, false)));
+        instances.extend(directory.imported(&target.service).iter().map(|one| stand_in(one, true)));
+        instances
+    }
+
+    /// See [`sites::weights`] for `own_region`.
+    fn instances(&self, target: &Target, own_region: Option<u16>) -> Vec<HttpInstance> {
         let node = |id: NodeId| {
             let position = self.routing.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
             Some(&self.routing.nodes[position])
@@ -119,7 +157,12 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
         let own = || self.routing.services.get(&target.service).into_iter().flat_map(|service| &service.instances);
         let by_address: BTreeMap<_, _> = own().map(|instance| (address(instance), instance)).collect();
         let selected = target.select(own().map(|instance| &**instance), |id| node(id).map(|node| &node.meta));
-        let selected: BTreeSet<_> = selected.into_iter().map(address).collect();
+        let mut shares = BTreeMap::<SocketAddr, u16>::new();
+        for (instance, weight) in selected.iter().zip(sites::weights(&selected, own_region)) {
+            let known = shares.entry(address(instance)).or_default();
+            *known = weight.max(*known);
+        }
+        let uses_sites = self.sites.services.contains_key(&target.service);
         let convert = |reachable: connect::Instance| {
             let connect::Instance { address, weight, .. } = reachable;
             let Some(instance) = by_address.get(&address) else {
@@ -129,10 +172,13 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
                     weight,
                     datacenter: datacenter.unwrap_or_default(),
                     vip_port: None,
+                    named_only: false,
                 });
             };
             let (datacenter, vip_port) = (instance.datacenter.clone(), instance.vip_port);
-            selected.contains(&address).then_some(HttpInstance { address, weight, datacenter, vip_port })
+            let share = Some(*shares.get(&address)?).filter(|_| uses_sites && weight > 0);
+            let weight = share.filter(|share| *share > 0).unwrap_or(weight);
+            Some(HttpInstance { address, weight, datacenter, vip_port, named_only: share == Some(0) })
         };
         (self.instances_of)(&target.service).into_iter().filter_map(convert).collect()
     }
@@ -145,6 +191,11 @@ fn tunnels_digest(routing: &RoutingSnapshot, entries: &ConfigEntries) -> u64 {
     let mut hasher = DefaultHasher::new();
     (routing.mesh.policy.index.0, with_permissions).hash(&mut hasher);
     hasher.finish()
+}
+
+fn stand_in(instance: &Instance, named_only: bool) -> HttpInstance {
+    let Instance { weight, vip_port, .. } = *instance;
+    HttpInstance { address: address(instance), weight, datacenter: instance.datacenter.clone(), vip_port, named_only }
 }
 
 fn address(instance: &Instance) -> SocketAddr {
@@ -170,7 +221,6 @@ fn declares_http(service: &RoutedService) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::services::Directory;
     use super::super::tests::instance;
     use super::*;
     use mesh_config::Entry;
@@ -199,7 +249,7 @@ mod tests {
         entries: &ConfigEntries,
     ) -> Vec<(String, Option<Vec<u16>>)> {
         let update = feed.next(routing, entries, &BTreeMap::new(), |name| {
-            Directory { routing, entries, datacenter: "" }.instances_of(name)
+            Directory { routing, sites: &Sites::default(), entries, datacenter: "" }.instances_of(name)
         });
         let weights = |service: HttpService| service.instances.iter().flatten().map(|one| one.weight).collect();
         update.services.entries.into_iter().map(|(name, service)| (name, service.map(weights))).collect()

@@ -11,6 +11,7 @@
 mod certificates;
 mod connect_blocks;
 mod feed;
+mod gateways;
 mod http;
 mod members;
 mod reconciler;
@@ -26,6 +27,7 @@ use crate::cluster::MeshProgress;
 use crate::cluster::client::{Entries, ServerClient};
 use crate::datapath::AllocNetwork;
 use connect::{ConnectionStats, TakeRefusals, TakeTraffic, TrafficEntry};
+use dataplane::sites::View;
 use drivers::cgroup::Hierarchies;
 use drivers::daemon::{DaemonClient, DaemonDir};
 use drivers::{Isolation, TaskSpec};
@@ -79,7 +81,7 @@ pub struct ServiceMesh {
 struct Link {
     daemon: DaemonClient,
     servers: ServerClient,
-    routing: watch::Receiver<Option<RoutingSnapshot>>,
+    view: watch::Receiver<Option<View>>,
 }
 
 /// What the daemon has reported.
@@ -94,13 +96,14 @@ struct MeshStatus {
     /// `None` before the first status, because the process may be older than the agent.
     counts: Option<Vec<ConnectionStats>>,
     http_events: connect::HttpEvents,
+    sites: Vec<connect::SiteStatus>,
 }
 
 impl ServiceMesh {
     /// Must be called in a Tokio runtime.
     pub fn start(dir: DaemonDir, sources: Sources, tasks: &mut JoinSet<()>) -> Self {
         let daemon = DaemonClient::new(DAEMON, dir);
-        let link = Link { daemon: daemon.clone(), servers: sources.servers.clone(), routing: sources.routing.clone() };
+        let link = Link { daemon: daemon.clone(), servers: sources.servers.clone(), view: sources.view.clone() };
         let mesh = Self { link: Some(Arc::new(link)), ..Self::default() };
         let (members, status, progress) = (mesh.members.subscribe(), mesh.status.clone(), mesh.progress.clone());
         let was_running = daemon.is_running();
@@ -131,13 +134,17 @@ impl ServiceMesh {
         let Some(link) = self.link.as_ref().filter(|_| self.members.borrow().get(alloc.id).is_some()) else {
             return Ok(());
         };
-        let mut routing = link.routing.clone();
+        let mut view = link.view.clone();
         // The routing follows a new node's allocations, and a job with `transparent_proxy` starts its own rollout.
         if link.servers.has_session() {
-            let is_current = |routing: &Option<_>| routing.as_ref().is_some_and(|known| has_own_modes(alloc, known));
-            drop(timeout(JOIN_TIMEOUT, routing.wait_for(is_current)).await);
+            let is_current = |view: &Option<View>| view.as_ref().is_some_and(|it| has_own_modes(alloc, &it.regional));
+            drop(timeout(JOIN_TIMEOUT, view.wait_for(is_current)).await);
         }
-        let stage = routing.borrow().as_ref().and_then(|routing| routing.mesh.policy.stages.values().max());
+        // Connections to other sites need the process in every mode.
+        let stage = view.borrow().as_ref().and_then(|view| {
+            let for_sites = view.sites.layout.has_gateways().then_some(MtlsStage::Accepting);
+            view.regional.mesh.policy.stages.values().max().max(for_sites)
+        });
         match stage.unwrap_or_default() {
             MtlsStage::Off => Ok(()),
             MtlsStage::Strict => self.wait_for_outcome(alloc.id, |status| status.is_steering).await,
@@ -217,6 +224,13 @@ impl ServiceMesh {
 
     pub fn http_events(&self) -> connect::HttpEvents {
         self.status.borrow().http_events.clone()
+    }
+
+    /// On a gateway: why it cannot reach other sites.
+    pub fn gateway_problems(&self) -> Vec<String> {
+        let status = self.status.borrow();
+        let failing = status.sites.iter().filter(|site| !site.problem.is_empty());
+        failing.map(|site| format!("this gateway cannot reach {}: {}", site.site, site.problem)).collect()
     }
 
     /// Connections between services, with the source or the destination on this node.

@@ -8,9 +8,11 @@ use crate::cluster::client::{Entries, Lookup, ServerClient};
 use crate::cluster::{MeshProgress, MeshTrust};
 use crate::datapath::DataPath;
 use connect::{ConnectionStats, Status, Update};
+use dataplane::sites::View;
 use drivers::daemon::{DaemonClient, DaemonConnection, DaemonError};
 use mesh_config::ConfigEntries;
-use model::{MeshPolicy, MeshReport, Node, RoutedMesh, RoutingSnapshot};
+use model::mesh::identity::node_of_gateway;
+use model::{MeshPolicy, MeshReport, Node, RoutedMesh};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,7 +34,7 @@ const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// What the mesh needs of the rest of the agent.
 pub struct Sources {
     pub node: watch::Receiver<Arc<Node>>,
-    pub routing: watch::Receiver<Option<RoutingSnapshot>>,
+    pub view: watch::Receiver<Option<View>>,
     pub servers: ServerClient,
     pub data_path: Arc<dyn DataPath>,
     /// The directory of the allocations' directories.
@@ -94,14 +96,14 @@ impl Reconciler {
     ) -> Result<(), watch::error::RecvError> {
         self.members.wait_for(Members::is_complete).await?;
         let mut is_needed = is_running || self.members.borrow().have_connect_blocks();
-        self.sources.routing.mark_changed();
+        self.sources.view.mark_changed();
         while !is_needed {
             is_needed = tokio::select! {
                 changed = self.members.changed() => changed.map(|()| self.members.borrow().have_connect_blocks())?,
-                changed = self.sources.routing.changed() => {
+                changed = self.sources.view.changed() => {
                     changed?;
-                    let routing = self.sources.routing.borrow().clone();
-                    routing.is_some_and(|routing| feed::is_steering(&routing, cache.of(&routing.mesh)))
+                    let view = self.sources.view.borrow().clone();
+                    view.is_some_and(|view| feed::is_steering(&view.regional, &view.sites, cache.of(&view.regional.mesh)))
                 }
             };
         }
@@ -135,7 +137,7 @@ impl Reconciler {
             sleep(UPDATE_INTERVAL_MIN).await;
             let is_closed = tokio::select! {
                 changed = self.members.changed() => changed.map(|()| false)?,
-                changed = self.sources.routing.changed() => changed.map(|()| false)?,
+                changed = self.sources.view.changed() => changed.map(|()| false)?,
                 changed = rules.changed() => changed.map(|()| false)?,
                 Some(()) = async { trust.as_mut()?.changed().await.ok() } => false,
                 () = sleep_until(synced.due) => false,
@@ -159,15 +161,16 @@ impl Reconciler {
             Some(link) => link,
             None => Link::new(self.daemon.connect().await?),
         };
-        let (members, routing) =
-            (self.members.borrow_and_update().clone(), self.sources.routing.borrow_and_update().clone());
+        let (members, view) = (self.members.borrow_and_update().clone(), self.sources.view.borrow_and_update().clone());
+        let (routing, sites) = view.map(|view| (Some(view.regional), view.sites)).unwrap_or_default();
         let (node, authorities) = (Arc::clone(&self.sources.node.borrow()), self.sources.servers.ca_pem());
         let mesh = routing.as_ref().map(|routing| routing.mesh.clone()).unwrap_or_default();
-        let ingress = self.sources.ingress_cgroup.as_ref().filter(|_| mesh.is_used());
+        let ingress = self.sources.ingress_cgroup.as_ref().filter(|_| mesh.is_used() || sites.layout.has_gateways());
         let (update, is_change) = link.feed.next(&Inputs {
             node: &node,
             members: &members,
             routing: routing.as_ref(),
+            sites: &sites,
             entries: cache.of(&mesh),
             rules,
             allocs_dir: &self.sources.allocs_dir,
@@ -180,9 +183,11 @@ impl Reconciler {
             return Ok(link);
         }
         link.authorities = authorities;
-        let response = link.exchange(update, &self.sources.servers, &members).await?;
+        let mut response = link.exchange(update, &self.sources.servers, &members).await?;
+        let is_signed = response.requests.is_empty();
+        forget_refused_gateway(&mut response);
         let problem = node_problem(&link.feed, &members, &response);
-        let is_settled = problem.is_none() && response.requests.is_empty() && takeover != Takeover::ExaminingTasks;
+        let is_settled = problem.is_none() && is_signed && takeover != Takeover::ExaminingTasks;
         let next = Instant::now() + if is_settled { POLL_INTERVAL } else { RETRY_INTERVAL };
         link.due = if is_due { next } else { link.due.min(next) };
         let trust = MeshTrust { authorities: link.authorities.clone(), is_renewed: response.requests.is_empty() };
@@ -211,6 +216,7 @@ impl Reconciler {
             callers: feed.callers(),
             counts: Some(response.counts),
             http_events: response.http_events,
+            sites: response.sites,
         };
         if let Some((before, now)) = self.status.borrow().counts.as_ref().zip(status.counts.as_ref()) {
             log_failures(before, now);
@@ -284,6 +290,13 @@ impl EntryCache {
             (self.entries, self.source) = (entries, RoutedMesh { allocs: Default::default(), ..mesh.clone() });
         }
         &self.entries
+    }
+}
+
+/// The servers may never allow this node to be a gateway. That must hold up neither a rollout nor a change of the CA.
+fn forget_refused_gateway(response: &mut Status) {
+    if let Some(at) = response.uncertified.iter().position(|identity| node_of_gateway(identity).is_some()) {
+        response.requests.remove(&response.uncertified.remove(at));
     }
 }
 

@@ -1,19 +1,24 @@
 //! Where the mesh process reaches services, after resolvers and terminating gateways. Pure.
 
 use connect::{Endpoint, Mode, TUNNEL_PORT};
+use dataplane::sites::{self, Sites};
 use ipnet::IpNet;
 use mesh_config::{ChainOptions, ConfigEntries, Protocol, Target};
+use model::federation::RemoteTarget;
+use model::node::topology::is_stand_in;
 use model::{
-    EVERY_PORT, Instance, InstanceNetwork, MeshPolicy, MtlsStage, NodeId, NodeStatus, RoutedNode, RoutingSnapshot,
-    node_identity, overlay_address,
+    EVERY_PORT, Instance, InstanceNetwork, MeshPolicy, MtlsStage, NodeId, NodeStatus, RoutedNode, RoutedService,
+    RoutingSnapshot, node_identity, overlay_address,
 };
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 #[derive(Clone, Copy)]
 pub(super) struct Directory<'a> {
+    /// See [`sites::View::regional`].
     pub routing: &'a RoutingSnapshot,
+    pub sites: &'a Sites,
     pub entries: &'a ConfigEntries,
     /// This node's.
     pub datacenter: &'a str,
@@ -32,16 +37,27 @@ impl<'a> Directory<'a> {
         let policy = &self.routing.mesh.policy;
         let (resolved, chosen) = self.resolve(name);
         let mut instances: Vec<_> = chosen.iter().map(|backend| self.describe(*backend, &resolved, name)).collect();
+        if let Some(shares) = self.sites.services.get(&resolved) {
+            instances.iter_mut().zip(self.weights(&resolved, &chosen)).for_each(|(one, weight)| one.weight = weight);
+            instances.extend(shares.stand_ins.iter().map(|stand_in| self.describe_own(stand_in)));
+        }
         // The others still take connections that are addressed to them.
         let listed: BTreeSet<SocketAddr> = instances.iter().map(|instance| instance.address).collect();
         let others = self.instances_of(name).into_iter().filter(|own| !listed.contains(&own.address));
         instances.extend(others.map(|own| connect::Instance { weight: 0, ..own }));
         let serves_all = self.own(name).filter(|own| own.vip_port == Some(EVERY_PORT));
-        instances.extend(serves_all.map(|instance| connect::Instance {
+        // The kernel chooses among these, but it knows none of another network.
+        let far_weight = |own: &Instance| {
+            let listed = instances.iter().find(|one| one.address == (own.address, own.port).into());
+            listed.map_or(0, |one| one.weight)
+        };
+        let of_other_ports = serves_all.map(|instance| connect::Instance {
             address: (instance.address, EVERY_PORT).into(),
-            weight: 0,
+            weight: if is_stand_in(instance) { far_weight(instance) } else { 0 },
             ..self.describe(Backend { instance, is_gateway: false }, name, name)
-        }));
+        });
+        let of_other_ports: Vec<_> = of_other_ports.collect();
+        instances.extend(of_other_ports);
         let is_linked = chosen.iter().any(|backend| backend.is_gateway);
         connect::Service {
             mode: if is_linked { Mode::Strict } else { self.mode_of(name).max(self.mode_of(&resolved)) },
@@ -60,17 +76,67 @@ impl<'a> Directory<'a> {
     /// The sidecars and native instances that may get the connections of an upstream.
     pub fn endpoints(self, name: &str) -> Vec<Endpoint> {
         let (resolved, chosen) = self.resolve(name);
-        let active = chosen.iter().filter(|backend| !backend.is_gateway && backend.instance.is_active());
-        let endpoints = active.filter_map(|Backend { instance, .. }| {
+        let weighted = chosen.iter().zip(self.weights(&resolved, &chosen));
+        let active = weighted.filter(|(backend, _)| !backend.is_gateway && backend.instance.is_active());
+        let endpoints = active.filter_map(|(Backend { instance, .. }, weight)| {
+            // Gateways lead to an instance's node, and not to its sidecar.
+            let port = instance.mesh_port().map(|port| if is_stand_in(instance) { instance.port } else { port })?;
             Some(Endpoint {
-                address: (instance.address, instance.mesh_port()?).into(),
-                weight: instance.weight,
+                address: (instance.address, port).into(),
+                weight: if weight == 0 { instance.weight } else { weight },
+                named_only: weight == 0 && instance.weight > 0,
                 datacenter: instance.datacenter.clone(),
                 native: instance.is_native(),
                 service: (resolved != name).then(|| resolved.clone()),
             })
         });
-        endpoints.collect()
+        let mut endpoints: Vec<Endpoint> = endpoints.collect();
+        let endpoint = |instance: &Instance, named_only| Endpoint {
+            address: (instance.address, instance.port).into(),
+            weight: instance.weight,
+            datacenter: instance.datacenter.clone(),
+            native: false,
+            service: None,
+            named_only,
+        };
+        // Without endpoints, the process uses the service's instances, which include these.
+        let shares = self.sites.services.get(&resolved).filter(|_| !endpoints.is_empty());
+        let stand_ins = shares.into_iter().flat_map(|shares| &shares.stand_ins).filter(|one| sites::is_serving(one));
+        endpoints.extend(stand_ins.filter(|one| one.port != EVERY_PORT).map(|stand_in| endpoint(stand_in, false)));
+        endpoints.extend(self.imported(name).iter().map(|stand_in| endpoint(stand_in, true)));
+        endpoints
+    }
+
+    /// Healthy stand-ins for each region and datacenter that exports the service, with its name as their datacenter.
+    pub fn imported(self, name: &str) -> Vec<Instance> {
+        let federation = &self.routing.federation;
+        let mut found = Vec::new();
+        for import in federation.regions.keys().filter_map(|region| federation.import(region, name)) {
+            for scope in import.vips.keys().filter(|scope| scope.tags.is_none()) {
+                let place = scope.datacenter.as_ref().unwrap_or(&import.region);
+                let target = federation.target_named(name, place).filter(|named| named.region == import.region);
+                let stand_ins = target.into_iter().flat_map(|target| self.stand_ins(name, &target));
+                found.extend(stand_ins.map(|stand_in| Instance { datacenter: place.clone(), ..stand_in }));
+            }
+        }
+        found.retain(|one| sites::is_serving(one) && one.port != EVERY_PORT);
+        found
+    }
+
+    /// The way from a local service to a target in another region.
+    pub fn stand_ins(self, name: &str, target: &RemoteTarget) -> Vec<Instance> {
+        let unknown = RoutedService::new(name, Ipv4Addr::UNSPECIFIED, []);
+        let service = self.routing.services.get(name).map_or(&unknown, |service| &**service);
+        sites::stand_ins(service, target, &self.routing.federation, 1)
+    }
+
+    /// An instance of a service, or a stand-in for one, as that service lists it.
+    pub fn describe_own(self, instance: &Instance) -> connect::Instance {
+        self.describe(Backend { instance, is_gateway: false }, &instance.service, &instance.service)
+    }
+
+    fn weights(self, service: &str, backends: &[Backend<'_>]) -> Vec<u16> {
+        self.sites.weights(service, &backends.iter().map(|backend| backend.instance).collect::<Vec<_>>())
     }
 
     /// The services that a connection or a request for this one may end at, itself included.
@@ -99,9 +165,15 @@ impl<'a> Directory<'a> {
             ..Default::default()
         };
         let chain = self.entries.needs_proxy(name).then(|| self.entries.chain(name, &options()).ok()).flatten();
-        let first = chain.as_ref().and_then(|chain| chain.targets.get(chain.routes.last()?.splits.first()?.target));
+        // The service's shares say what goes to other regions.
+        let is_local = |target: &&Target| target.remote(&self.routing.federation).is_none();
+        let first = chain.as_ref().and_then(|chain| {
+            chain.routes.last()?.splits.iter().filter_map(|split| chain.targets.get(split.target)).find(is_local)
+        });
         let (Some(chain), Some(first)) = (&chain, first) else { return (name.to_owned(), self.backends(name)) };
         let failover = first.failover.iter().filter_map(|position| chain.targets.get(*position));
+        let has_left = self.sites.services.get(name).is_some_and(|shares| shares.own_region == Some(0));
+        let failover = failover.take_while(|target| !has_left || is_local(target));
         let mut candidates = [first].into_iter().chain(failover).map(|target| (target, self.select(target)));
         let healthy = candidates.find(|(_, found)| found.iter().any(|backend| backend.instance.is_active()));
         let (target, found) = healthy.unwrap_or((first, Vec::new()));
@@ -128,7 +200,7 @@ impl<'a> Directory<'a> {
         listening.map(|instance| Backend { instance, is_gateway: true }).collect()
     }
 
-    fn own(self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+    pub fn own(self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let instances = self.routing.services.get(name).into_iter().flat_map(|service| &service.instances);
         instances.map(Arc::as_ref).filter(|instance| instance.port != 0)
     }
@@ -146,8 +218,9 @@ impl<'a> Directory<'a> {
             } else {
                 (service != listed_as).then(|| service.to_owned())
             },
-            sidecar: instance.connect_port.filter(|_| !is_gateway).map(at),
+            sidecar: instance.connect_port.filter(|_| !is_gateway && !is_stand_in(instance)).map(at),
             native: instance.is_native(),
+            vip_port: instance.vip_port.filter(|_| !is_gateway),
         }
     }
 
@@ -161,7 +234,8 @@ impl<'a> Directory<'a> {
     /// has no certificate of its service.
     pub fn answers_as_node(self, instance: &Instance) -> bool {
         let mesh = &self.routing.mesh;
-        instance.network != InstanceNetwork::External && mesh.is_used() && !mesh.allocs.contains_key(&instance.alloc_id)
+        let knows_allocs = mesh.is_used() || self.sites.layout.has_gateways();
+        instance.network != InstanceNetwork::External && knows_allocs && !mesh.allocs.contains_key(&instance.alloc_id)
     }
 
     fn node(self, id: NodeId) -> Option<&'a RoutedNode> {
@@ -179,18 +253,20 @@ pub(super) fn mode(stage: MtlsStage) -> Mode {
     }
 }
 
-/// `None` for a node outside the overlay.
-pub(super) fn describe_node(node: &RoutedNode, policy: &MeshPolicy) -> Option<connect::Node> {
+/// `None` for a node outside the overlay. `network` is this node's.
+pub(super) fn describe_node(node: &RoutedNode, policy: &MeshPolicy, network: &str) -> Option<connect::Node> {
     let block = |block: IpNet| match block {
         IpNet::V4(block) => Some((block.network(), block.prefix_len())),
         IpNet::V6(_) => None,
     };
-    // Its own address has the ports of allocations in its network. Another node may have it once this one is down.
-    let own = (node.status != NodeStatus::Down).then(|| IpNet::from(node.address));
+    // Its own address has the ports of allocations in its network. Another node may have it once this one is down,
+    // or in another network.
+    let own = (node.status != NodeStatus::Down && node.network() == network).then(|| IpNet::from(node.address));
     Some(connect::Node {
         address: overlay_address(&node.blocks)?,
         tunnel_port: policy.takes_tunnels(node.id).then_some(TUNNEL_PORT),
         identity: node_identity(node.id),
+        network: node.network().to_owned(),
         blocks: node.blocks.iter().copied().chain(own).filter_map(block).collect(),
     })
 }

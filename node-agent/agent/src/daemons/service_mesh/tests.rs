@@ -108,6 +108,7 @@ impl World {
             node: &self.node,
             members: &self.members,
             routing: self.routing.as_ref(),
+            sites: &Default::default(),
             entries: &self.entries,
             rules: Some(&vec![("*".to_owned(), "*".to_owned(), false)]),
             allocs_dir: Path::new("/allocs"),

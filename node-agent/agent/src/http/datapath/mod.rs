@@ -66,6 +66,7 @@ pub(super) async fn routes(
         Err(error) => return (StatusCode::INTERNAL_SERVER_ERROR, one_line(&error)).into_response(),
     };
     agent.ingress.add_to_report(&mut report).await;
+    report.notices.extend(agent.service_mesh.gateway_problems());
     report.has_server = server.is_some();
     if query.reasons {
         reasons::add(&agent, &mut report).await;

@@ -3,6 +3,7 @@
 use crate::datapath::NetError;
 use bpf_loader::Datapath;
 use dataplane::mesh::{MeshImage, MeshInput, MeshTables, ServiceConfig};
+use dataplane::sites::Sites;
 use mesh_config::ConfigEntries;
 use model::{ConnectRules, NodeId, RoutedMesh, RoutingSnapshot};
 use std::ops::RangeInclusive;
@@ -52,7 +53,7 @@ impl MeshPublisher {
     pub fn publish(
         &mut self,
         datapath: &mut Datapath,
-        (node_id, routing): (NodeId, &RoutingSnapshot),
+        (node_id, routing, sites): (NodeId, &RoutingSnapshot, &Sites),
         rules: Option<Arc<ConnectRules>>,
         node_ports: Vec<RangeInclusive<u16>>,
     ) -> Result<(), NetError> {
@@ -67,7 +68,8 @@ impl MeshPublisher {
         }
         self.may_revoke |= has_new_config || self.mesh.policy != mesh.policy || self.rules != rules;
         (self.mesh, self.rules) = (mesh.clone(), rules.clone());
-        let writes = self.tables.update(&MeshInput { node_id, routing, config: &self.config, rules, node_ports });
+        let input = MeshInput { node_id, routing, sites, config: &self.config, rules, node_ports };
+        let writes = self.tables.update(&input);
         let written = datapath.publish_mesh(&writes);
         self.is_stale = written.is_err();
         Ok(written?)

@@ -29,7 +29,7 @@ impl Stack {
         if !has_policy {
             return Ok(());
         }
-        let extended = self.extend_egress(self.routing.clone().as_ref());
+        let extended = self.extend_egress(self.sites.regional.clone().as_ref());
         if !self.egress.is_complete(address) {
             return Err(extended.err().map_or(NetError::NoAddressBlock, NetError::from));
         }
@@ -37,9 +37,9 @@ impl Stack {
     }
 
     /// Allows the new instances of a routing that is about to be published.
-    pub(super) fn prepare_egress(&mut self, routing: &RoutingSnapshot) {
+    pub(super) fn prepare_egress(&mut self) {
         // `check_egress` retries, and reports the error.
-        let _ = self.extend_egress(Some(routing));
+        let _ = self.extend_egress(self.sites.regional.clone().as_ref());
     }
 
     /// Removes outdated rules, and retries what has failed.
@@ -48,7 +48,7 @@ impl Stack {
             return;
         }
         let pruned = self.egress.prune();
-        let outcome = self.extend_egress(self.routing.clone().as_ref()).and(pruned);
+        let outcome = self.extend_egress(self.sites.regional.clone().as_ref()).and(pruned);
         self.egress_problem.record(outcome, "failed to write egress rules, so some listed destinations are denied");
     }
 

@@ -7,18 +7,19 @@ use crate::net::Reply;
 use bpf_loader::{AcceptedSocket, HOST_NETNS, accepted_sockets, one_line, reset_sockets};
 use dataplane::Proto;
 use dataplane::mesh::Verdict;
+use dataplane::sites::Sites;
 use model::{InstanceNetwork, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
 impl Stack {
-    pub(super) fn publish_mesh(&mut self) -> Result<(), NetError> {
+    pub(super) fn publish_mesh(&mut self, sites: &Sites) -> Result<(), NetError> {
         let Some(routing) = &self.routing else { return Ok(()) };
         let own = self.ports.reserved().iter().filter(|own| own.proto == Proto::Tcp).map(|own| own.port..=own.port);
         let node_ports = own.chain(self.config.withheld_ports.iter().cloned()).collect();
         let rules = self.config.intentions.borrow().clone();
-        self.mesh.publish(&mut self.datapath, (self.config.node_id, routing), rules, node_ports)
+        self.mesh.publish(&mut self.datapath, (self.config.node_id, routing, sites), rules, node_ports)
     }
 
     /// The network namespaces that have strict ports. None on a node that no other machine reaches.

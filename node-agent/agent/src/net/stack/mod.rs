@@ -2,7 +2,7 @@
 //! and regular maintenance one after the other.
 //!
 //! The submodules handle allocations' networks (`allocs`), the routing and the uplink (`nodes`), the enforcement of
-//! intentions (`intentions`), the service mesh (`mesh`), and reports (`reports`).
+//! intentions (`intentions`), the service mesh (`mesh`), other networks and regions (`sites`), and reports (`reports`).
 
 mod allocs;
 mod egress;
@@ -10,6 +10,7 @@ mod intentions;
 mod mesh;
 mod nodes;
 mod reports;
+mod sites;
 
 use super::allocs::containers::ContainerNamespaces;
 use super::allocs::endpoints::LocalAllocs;
@@ -213,7 +214,9 @@ struct Stack {
     dns_names: DnsNameWriter,
     /// Hash key for the programs' digests of IPv6 clients.
     seed: u64,
+    /// Has the nodes and instances of this network only.
     routing: Option<RoutingSnapshot>,
+    sites: sites::RemoteSites,
     /// Addresses in `routing` that stand for ports of 127.0.0.1; see [`super::host::loopback`].
     loopback: BTreeSet<SocketAddrV4>,
     uplink: WatchedUplink,
@@ -253,7 +256,7 @@ impl Stack {
         let mut datapath = Datapath::attach(&kernel)?;
         if !config.wireguard {
             // Only now, because an earlier agent's programs may have sent packets there.
-            network.remove_wireguard().await?;
+            network.remove_wireguard_links().await?;
         }
         // The map may be stale: a version that does not maintain it may have run since it was written.
         datapath.dns_table().clear()?;
@@ -269,6 +272,7 @@ impl Stack {
             connections: Connections::start(config.node_id)?,
             host_networks: HostNetworkAddresses::new(config.host_networks.clone(), config.address),
             publisher: Publisher::adopt(image),
+            sites: sites::RemoteSites::new(config.node_id),
             mesh: MeshPublisher::adopt(&datapath)?,
             dns_names: DnsNameWriter::new(
                 resolver::empty_zone(&config.dns_domain, &config.datacenter)?.with_ingress(config.has_ingress),
@@ -477,6 +481,7 @@ impl Stack {
         self.next_hops.release_clients(&self.network).await;
         self.next_hops.resolve_default_routers(&self.network).await;
         self.resolve_peers_again().await;
+        self.restore_unreachable_routes().await;
         self.next_hops.mark_stale();
     }
 
@@ -493,7 +498,7 @@ impl Stack {
         self.publisher.read_back(|| self.datapath.load_image())?;
         let Some(snapshot) = self.snapshot() else { return Ok(()) };
         // Before the rings, so that no connection reaches a new backend without the mesh.
-        self.publish_mesh()?;
+        self.publish_mesh(&self.sites.in_transition())?;
         let delta = self.publisher.compile(&snapshot);
         if let Some(compilation) = self.publisher.compilation() {
             self.firewall.reserve_ports(&self.network, compilation.node_ports(self.config.external_port_min));
@@ -504,6 +509,9 @@ impl Stack {
             self.firewall.forward_to_loopback(&self.network, self.loopback.clone());
         }
         self.write(&delta)?;
+        if let Some(sites) = self.sites.on_rings_written() {
+            self.publish_mesh(&sites)?;
+        }
         // After the rings, so that a client that reconnects through this node is sent elsewhere.
         self.connections.update(self.node_view(snapshot.routing));
         self.close_revoked();

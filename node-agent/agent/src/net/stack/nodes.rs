@@ -21,7 +21,8 @@ impl Stack {
         if self.is_loopback_only() {
             self.loopback = loopback::use_overlay_address(&mut routing, self.config.node_id);
         }
-        self.prepare_egress(&routing);
+        let (routing, has_new_sites) = self.sites.update(&routing);
+        self.prepare_egress();
         let same_nodes =
             |current: &RoutingSnapshot| current.nodes == routing.nodes && current.ipv6_prefix == routing.ipv6_prefix;
         let has_new_nodes = !self.routing.as_ref().is_some_and(same_nodes);
@@ -40,10 +41,15 @@ impl Stack {
             .routing
             .as_ref()
             .is_some_and(|current| current.allocs.ptr_eq(&routing.allocs) && current.mesh == routing.mesh);
+        // Any change has the mesh's tables updated, and this one is the cheapest.
+        self.publisher.changed.intentions |= has_new_sites;
+        if has_new_nodes || has_new_sites {
+            self.sync_unreachable_routes(&routing).await;
+        }
         if has_new_nodes {
             self.on_nodes(&routing).await;
         }
-        self.publish_zone(&routing);
+        self.publish_zone();
         self.routing = Some(routing);
         if has_new_nodes {
             self.sync_plain_routes().await;
@@ -55,7 +61,8 @@ impl Stack {
 
     /// Passes the names to the resolver, once it is known which of them may be revealed: the resolver
     /// answers with everything that it has.
-    fn publish_zone(&mut self, routing: &RoutingSnapshot) {
+    fn publish_zone(&mut self) {
+        let Some(routing) = &self.sites.regional else { return };
         if let Some(names) = &*self.config.dns_acl.borrow_and_update() {
             let server = self.overlay.address().unwrap_or(self.config.address);
             // DNS needs neither the allocations nor the mesh.
@@ -71,10 +78,8 @@ impl Stack {
 
     /// Publishes the names again after the policy for them has changed.
     pub(super) fn check_dns_acl(&mut self) {
-        if self.config.dns_acl.has_changed().unwrap_or(false)
-            && let Some(routing) = self.routing.clone()
-        {
-            self.publish_zone(&routing);
+        if self.config.dns_acl.has_changed().unwrap_or(false) {
+            self.publish_zone();
         }
     }
 
@@ -100,15 +105,6 @@ impl Stack {
 
     /// Updates the routes to other nodes' allocations, for the node's own processes.
     async fn route_overlay(&self, routing: &RoutingSnapshot) {
-        if self.config.wireguard {
-            let blocks = self.peers(routing).flat_map(|node| node.blocks.iter().copied()).collect();
-            if let Err(error) = self.network.set_unreachable_routes(&blocks).await {
-                tracing::error!(
-                    error = one_line(&error),
-                    "failed to add unreachable routes; packets for nodes that are down may leave unencrypted"
-                );
-            }
-        }
         let reachable = self.peers(routing).filter(|node| node.status.is_reachable());
         let blocks = reachable.flat_map(|node| node.blocks.iter().copied()).collect();
         if let Err(error) = self.overlay.route(&self.network, &blocks).await {
@@ -119,7 +115,7 @@ impl Stack {
         }
     }
 
-    fn peers<'a>(&self, routing: &'a RoutingSnapshot) -> impl Iterator<Item = &'a RoutedNode> + use<'a> {
+    pub(super) fn peers<'a>(&self, routing: &'a RoutingSnapshot) -> impl Iterator<Item = &'a RoutedNode> + use<'a> {
         let own = self.config.node_id;
         routing.nodes.iter().map(AsRef::as_ref).filter(move |node| node.id != own && node.has_data_path())
     }

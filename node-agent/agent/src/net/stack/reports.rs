@@ -54,7 +54,9 @@ impl Stack {
         let compilation = self.publisher.compilation().or(adopted);
         let mut report = report(&self.config.node_name, generation, compilation, &counters, tables);
         self.uplink.add_tx_errors(&mut report);
-        Ok(RouteReport { notices, uplink_mode: uplink_mode.to_owned(), ..report })
+        (report.notices, report.uplink_mode) = (notices, uplink_mode.to_owned());
+        self.sites.add_to_report(&mut report);
+        Ok(report)
     }
 
     /// Messages for the operator.

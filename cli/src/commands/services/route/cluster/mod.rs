@@ -1,6 +1,7 @@
 //! The routes of the whole cluster, as a server reports them. What needs attention comes last, next to the prompt.
 
 use super::figures::{self, percent};
+use super::regions;
 use super::scope::{widest, with_upgrade_hint};
 use crate::client::{Endpoint, with_query};
 use crate::commands::services::service_name::ServiceName;
@@ -90,6 +91,8 @@ pub fn render_list(report: &ClusterRoutes) -> String {
         let causes = service.callers.iter().map(|edge| &edge.cause);
         let mut problems = [&service.cause].into_iter().chain(causes).chain(&service.problems);
         let problem = problems.find(|text| !text.is_empty()).cloned().unwrap_or_default();
+        let remote = service.remote.as_ref().map(regions::describe);
+        let problem = remote.into_iter().chain((!problem.is_empty()).then_some(problem)).collect::<Vec<_>>().join("; ");
         rows.push([&first[..], &figures::cells(service.traffic.as_ref()), &[problem]].concat());
     }
     [tidy(rows)].into_iter().chain(render_lagging(&report.lagging_nodes)).collect::<Vec<_>>().join("\n\n")
@@ -98,11 +101,12 @@ pub fn render_list(report: &ClusterRoutes) -> String {
 fn render_service(service: &Service, routes: &[&Route], limit: usize) -> String {
     let vip = service.vip.map_or("<none>".to_owned(), |vip| vip.to_string());
     let title = format!(
-        "{}  VIP {vip}  {}/{} instances  mTLS {}",
+        "{}  VIP {vip}  {}/{} instances  mTLS {}{}",
         key_of(service),
         service.active,
         service.instances,
-        mode(service)
+        mode(service),
+        regions::suffix(service.remote.as_ref())
     );
     let instances = instances_of(service, routes);
     let route_row = |route: &&Route| {

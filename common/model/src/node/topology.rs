@@ -1,0 +1,97 @@
+//! Where a node is: the network in which it reaches other nodes directly, and whether it is a gateway to other
+//! networks and regions.
+//!
+//! The agent announces both as reserved meta values, which every node gets with the routing.
+
+use super::Node;
+use crate::{Instance, RoutedNode};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+/// The meta key of `client.network`.
+pub const NETWORK_KEY: &str = "meshctl.network";
+/// The meta key of `client.gateway.port`. Only gateways have it.
+pub const GATEWAY_PORT_KEY: &str = "meshctl.gateway.port";
+/// The meta key of `client.gateway.advertise`.
+pub const GATEWAY_ADVERTISE_KEY: &str = "meshctl.gateway.advertise";
+/// The meta keys that only the agent's configuration sets.
+pub const TOPOLOGY_KEYS: [&str; 3] = [NETWORK_KEY, GATEWAY_PORT_KEY, GATEWAY_ADVERTISE_KEY];
+
+/// The meta key of the instances that an agent makes up for those of other networks and regions. Its value names the
+/// place. It only affects preferences, so a job gains nothing by setting it.
+pub const SITE_KEY: &str = "meshctl.site";
+
+/// The feature level from which nodes of different networks may have the same address.
+pub const NETWORKS_LEVEL: u32 = 11;
+
+pub const GATEWAY_PORT_DEFAULT: u16 = 8443;
+
+/// How a gateway node is reached by the gateways of other networks and regions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GatewayRole {
+    /// The port that it listens at.
+    pub port: u16,
+    /// The address that others dial. `None`: it is behind NAT, and only dials out.
+    pub advertise: Option<SocketAddr>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Topology {
+    /// Empty for the default network.
+    pub network: String,
+    pub gateway: Option<GatewayRole>,
+}
+
+impl Topology {
+    /// The meta values that announce it.
+    pub fn meta(&self) -> impl Iterator<Item = (String, String)> + use<> {
+        let values = [
+            (!self.network.is_empty()).then(|| self.network.clone()),
+            self.gateway.map(|gateway| gateway.port.to_string()),
+            self.gateway.and_then(|gateway| gateway.advertise).map(|address| address.to_string()),
+        ];
+        TOPOLOGY_KEYS.into_iter().zip(values).filter_map(|(key, value)| Some((key.to_owned(), value?)))
+    }
+}
+
+/// Whether the text may name a network: 1 to 63 lower-case letters, digits and `-`.
+pub fn is_network_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    (1..=63).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
+/// Whether the instance is reached through gateways; see [`SITE_KEY`].
+pub fn is_stand_in(instance: &Instance) -> bool {
+    instance.meta.contains_key(SITE_KEY)
+}
+
+impl Node {
+    /// Nodes reach each other directly only if this is equal. Empty for the default network.
+    pub fn network(&self) -> &str {
+        network(&self.meta)
+    }
+
+    pub fn gateway(&self) -> Option<GatewayRole> {
+        gateway(&self.meta)
+    }
+}
+
+impl RoutedNode {
+    /// See [`Node::network`].
+    pub fn network(&self) -> &str {
+        network(&self.meta)
+    }
+
+    pub fn gateway(&self) -> Option<GatewayRole> {
+        gateway(&self.meta)
+    }
+}
+
+fn network(meta: &BTreeMap<String, String>) -> &str {
+    meta.get(NETWORK_KEY).map_or("", String::as_str)
+}
+
+fn gateway(meta: &BTreeMap<String, String>) -> Option<GatewayRole> {
+    let port = meta.get(GATEWAY_PORT_KEY)?.parse().ok()?;
+    Some(GatewayRole { port, advertise: meta.get(GATEWAY_ADVERTISE_KEY).and_then(|text| text.parse().ok()) })
+}

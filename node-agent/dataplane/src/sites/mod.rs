@@ -1,0 +1,263 @@
+//! The routing as one node uses it when other networks and regions have a part in it. Those are its *sites*: places
+//! that it reaches only through gateways.
+//!
+//! ```text
+//!                              ┌─ direct:   this network alone ──────────> rings, overlay
+//! routing, plans ─ Localizer ──┼─ regional: with other networks ─────────> DNS, templates, mesh process
+//!                              ├─ balanced: with other regions, weighted ─> ingress
+//!                              └─ sites:    shares by service ───────────> steering, mesh process, reports
+//! ```
+//!
+//! No ring has an instance of another site, so the kernel cannot send one a plain packet. The socket hooks steer such a
+//! service's whole virtual address to the mesh process instead, which chooses.
+//!
+//! An update costs time in proportion to the services that have changed. Without sites, all three are the routing itself.
+
+mod layout;
+mod networks;
+mod regions;
+
+pub use layout::{FarNode, Gateway, Layout};
+pub use networks::is_serving;
+pub use regions::{WHOLE, stand_ins};
+
+use imbl::ordmap::DiffItem;
+use imbl::{OrdMap, OrdSet};
+use ipnet::IpNet;
+use model::federation::{Destination, RegionPlan, RoutedFederation};
+use model::node::topology::{SITE_KEY, is_stand_in};
+use model::{Instance, NodeId, RoutedService, RoutedServices, RoutingSnapshot};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+/// Failover and weights, by service.
+pub type Plans = Arc<BTreeMap<String, RegionPlan>>;
+
+const ROUTE_TAG_PREFIX: &str = "urlprefix-";
+
+/// Cheap to clone and to compare, as are its parts.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct View {
+    pub direct: RoutingSnapshot,
+    pub regional: RoutingSnapshot,
+    pub balanced: RoutingSnapshot,
+    pub sites: Sites,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Sites {
+    pub layout: Arc<Layout>,
+    /// The services whose connections may go to another site, whether or not any do now.
+    pub services: OrdMap<String, Arc<Shares>>,
+    /// Those of them for which some do.
+    pub steered: OrdSet<String>,
+}
+
+/// Where a service's new connections go. Shares are parts of [`WHOLE`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Shares {
+    /// What stays in this region. `None` while other regions get nothing.
+    pub own_region: Option<u16>,
+    /// For every region that it may use; with weight 0 while it does not, so that open connections stay.
+    pub stand_ins: Vec<Instance>,
+    /// Only those that get something.
+    pub regions: BTreeMap<String, u16>,
+    pub networks: BTreeMap<String, u16>,
+    /// Connections leave because no nearer instance is healthy.
+    pub is_failed_over: bool,
+}
+
+/// Keeps a node's view up to date.
+#[derive(Debug)]
+pub struct Localizer {
+    node_id: NodeId,
+    routing: RoutingSnapshot,
+    plans: Plans,
+    view: View,
+}
+
+impl Sites {
+    /// Each instance's weight for new connections, among these that were selected for the service, and beside its
+    /// [`Shares::stand_ins`].
+    pub fn weights(&self, service: &str, instances: &[&Instance]) -> Vec<u16> {
+        weights(instances, self.services.get(service).and_then(|shares| shares.own_region))
+    }
+
+    /// The services whose shares differ.
+    pub fn changed_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a String> {
+        before.services.diff(&self.services).map(|change| match change {
+            DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => name,
+        })
+    }
+
+    /// The addresses for which no packet may leave the node.
+    pub fn remote_ranges(&self, federation: &RoutedFederation) -> BTreeSet<IpNet> {
+        let vips = federation.imports.values().flat_map(|import| import.vips.values()).map(|vip| IpNet::from(*vip));
+        IpNet::aggregate(&vips.collect()).into_iter().chain(self.layout.far_blocks()).collect()
+    }
+}
+
+/// Like [`Sites::weights`]. `own_region` is what they add up to, for each port; without it, they keep their size.
+pub fn weights(instances: &[&Instance], own_region: Option<u16>) -> Vec<u16> {
+    let near = networks::near_weights(instances);
+    let Some(share) = own_region else { return near };
+    let mut totals = BTreeMap::<Option<u16>, u64>::new();
+    for (instance, weight) in instances.iter().zip(&near) {
+        *totals.entry(instance.vip_port).or_default() += u64::from(*weight);
+    }
+    instances.iter().zip(near).map(|(one, weight)| regions::part(share, weight.into(), totals[&one.vip_port])).collect()
+}
+
+impl Localizer {
+    pub fn new(node_id: NodeId) -> Self {
+        Self { node_id, routing: RoutingSnapshot::default(), plans: Plans::default(), view: View::default() }
+    }
+
+    pub fn update(&mut self, routing: &RoutingSnapshot, plans: &Plans) -> View {
+        let (before, mut view) =
+            (std::mem::replace(&mut self.routing, routing.clone()), std::mem::take(&mut self.view));
+        let old_plans = std::mem::replace(&mut self.plans, Arc::clone(plans));
+        let (old_layout, mut near) = (Arc::clone(&view.sites.layout), Arc::clone(&view.direct.nodes));
+        if !Arc::ptr_eq(&before.nodes, &routing.nodes) {
+            let layout = Layout::of(self.node_id, &routing.nodes);
+            near = Arc::clone(&routing.nodes);
+            if !layout.far.is_empty() {
+                near = near.iter().filter(|node| !layout.far.contains_key(&node.id)).cloned().collect();
+            }
+            if layout != *old_layout {
+                view.sites.layout = Arc::new(layout);
+            }
+        }
+        let mut stale = BTreeSet::<&String>::new();
+        let is_plain = |layout: &Layout| *layout == Layout::default();
+        if is_plain(&view.sites.layout) || is_plain(&old_layout) {
+            for part in [&mut view.direct, &mut view.regional, &mut view.balanced] {
+                part.services = routing.services.clone();
+            }
+            view.sites = Sites { layout: Arc::clone(&view.sites.layout), ..Sites::default() };
+        }
+        if !is_plain(&view.sites.layout) {
+            stale.extend(before.services_changed(routing).filter_map(|(old, new)| Some(&new.or(old)?.name)));
+            let has_new_layout = !Arc::ptr_eq(&old_layout, &view.sites.layout);
+            if has_new_layout {
+                stale.extend(routing.services.keys());
+            }
+            if has_new_layout || before.federation != routing.federation || old_plans != *plans {
+                stale.extend(old_plans.keys().chain(plans.keys()));
+            }
+        }
+        stale.into_iter().for_each(|name| view.update_service(name, routing, plans.get(name)));
+        let with = |nodes, services| RoutingSnapshot { nodes, services, ..routing.clone() };
+        self.view = View {
+            direct: with(Arc::clone(&near), view.direct.services),
+            regional: with(Arc::clone(&routing.nodes), view.regional.services),
+            balanced: with(near, view.balanced.services),
+            sites: view.sites,
+        };
+        self.view.clone()
+    }
+}
+
+impl View {
+    fn update_service(&mut self, name: &str, routing: &RoutingSnapshot, plan: Option<&RegionPlan>) {
+        let (layout, original) = (Arc::clone(&self.sites.layout), routing.services.get(name));
+        let mut instances = original.iter().flat_map(|service| &service.instances);
+        let has_far = instances.any(|instance| networks::far_node(instance, &layout).is_some());
+        let (mut direct, mut regional, mut balanced) = (original.cloned(), original.cloned(), original.cloned());
+        let mut shares = None;
+        if has_far || plan.is_some() {
+            let unknown = RoutedService::new(name, Ipv4Addr::UNSPECIFIED, []);
+            let service = networks::with_stand_ins(original.map_or(&unknown, |service| &**service), &layout);
+            let found = Shares::of(&service, plan, &routing.federation, &layout);
+            if has_far {
+                direct = original.map(|service| Arc::new(networks::without_far(service, &layout)));
+            }
+            balanced = Some(Arc::new(found.balance(&service)));
+            (regional, shares) = (original.map(|_| Arc::new(service)), Some(Arc::new(found)));
+        }
+        set(&mut self.direct.services, name, direct);
+        set(&mut self.regional.services, name, regional);
+        set(&mut self.balanced.services, name, balanced);
+        let is_steered = shares.as_ref().is_some_and(|shares| shares.leaves_network());
+        if is_steered && !self.sites.steered.contains(name) {
+            self.sites.steered.insert(name.to_owned());
+        } else if !is_steered && self.sites.steered.contains(name) {
+            self.sites.steered.remove(name);
+        }
+        match shares {
+            Some(shares) => drop(self.sites.services.insert(name.to_owned(), shares)),
+            None => drop(self.sites.services.remove(name)),
+        }
+    }
+}
+
+impl Shares {
+    pub fn leaves_network(&self) -> bool {
+        !self.regions.is_empty() || !self.networks.is_empty()
+    }
+
+    /// `service` has its stand-ins for other networks.
+    fn of(service: &RoutedService, plan: Option<&RegionPlan>, federation: &RoutedFederation, layout: &Layout) -> Self {
+        let instances: Vec<&Instance> = service.instances.iter().map(Arc::as_ref).collect();
+        let has_healthy = instances.iter().any(|instance| is_serving(instance));
+        let chosen = plan.map(|plan| regions::shares(plan, has_healthy, federation, layout)).unwrap_or_default();
+        let mut shares = Self::default();
+        for target in plan.into_iter().flat_map(RegionPlan::targets).collect::<BTreeSet<_>>() {
+            let share = chosen.get(&Destination::Remote(target.clone())).copied().unwrap_or(0);
+            shares.stand_ins.extend(stand_ins(service, target, federation, share));
+            if share > 0 {
+                add(&mut shares.regions, &target.region, share);
+            }
+        }
+        if !shares.regions.is_empty() {
+            shares.own_region = Some(chosen.get(&Destination::Local).copied().unwrap_or(0));
+        }
+        for (instance, weight) in instances.iter().zip(weights(&instances, Some(shares.own_region.unwrap_or(WHOLE)))) {
+            if let Some(network) = instance.meta.get(SITE_KEY).filter(|_| weight > 0) {
+                add(&mut shares.networks, network, weight);
+            }
+        }
+        shares.is_failed_over = !shares.networks.is_empty() || !shares.regions.is_empty() && !has_healthy;
+        shares
+    }
+
+    /// The service as the ingress is to route it. An instance in another network keeps those routes that no near one has.
+    fn balance(&self, service: &RoutedService) -> RoutedService {
+        let own: Vec<&Instance> = service.instances.iter().map(Arc::as_ref).collect();
+        let near = own.iter().filter(|instance| is_serving(instance) && !is_stand_in(instance));
+        let near_tags: BTreeSet<&String> = near.flat_map(|instance| &instance.tags).collect();
+        let is_unserved = |tag: &&String| tag.starts_with(ROUTE_TAG_PREFIX) && !near_tags.contains(tag);
+        let weigh = |(instance, weight): (&Arc<Instance>, u16)| {
+            if weight == instance.weight || !is_serving(instance) {
+                return Arc::clone(instance);
+            }
+            let tags: Vec<String> = instance.tags.iter().filter(is_unserved).cloned().collect();
+            Arc::new(if weight == 0 && self.own_region != Some(0) && !tags.is_empty() {
+                Instance { tags, ..Instance::clone(instance) }
+            } else {
+                // A tag's own `weight=` would give requests to an instance without a weight.
+                Instance { weight, draining: weight == 0, ..Instance::clone(instance) }
+            })
+        };
+        let mut instances: Vec<_> = service.instances.iter().zip(weights(&own, self.own_region)).map(weigh).collect();
+        let idle = |one: &Instance| Arc::new(Instance { draining: one.weight == 0, ..one.clone() });
+        instances.extend(self.stand_ins.iter().map(idle));
+        instances.sort_by_key(|instance| (instance.alloc_id, instance.port));
+        networks::with_instances(service, instances)
+    }
+}
+
+fn add(shares: &mut BTreeMap<String, u16>, name: &str, share: u16) {
+    let sum = shares.entry(name.to_owned()).or_default();
+    *sum = sum.saturating_add(share);
+}
+
+/// Leaves an equal service alone, so that two states keep sharing it.
+fn set(services: &mut RoutedServices, name: &str, service: Option<Arc<RoutedService>>) {
+    match service {
+        service if services.get(name) == service.as_ref() => {}
+        Some(service) => drop(services.insert(name.to_owned(), service)),
+        None => drop(services.remove(name)),
+    }
+}
