@@ -237,7 +237,7 @@ fn latest_per_slot(catalog: &Catalog, id: &JobId) -> BTreeSet<AllocId> {
     let follows_nodes = job.kind == JobKind::System;
     let mut newest = BTreeMap::new();
     for alloc in catalog.allocs_of_job(id) {
-        let exists = job.group(&alloc.group).is_some_and(|group| is_system || alloc.slot < group.count);
+        let exists = job.group(&alloc.group).is_some_and(|group| is_system || catalog.has_slot(id, group, alloc.slot));
         if exists && (!follows_nodes || catalog.nodes.contains_key(&alloc.node_id)) {
             let slot = (alloc.group.as_str(), alloc.slot, is_system.then_some(alloc.node_id));
             let age = (alloc.created_at_index, alloc.id);

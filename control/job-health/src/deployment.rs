@@ -36,6 +36,16 @@ pub(crate) fn pause(job: &Job, deployment: &Deployment) -> Option<Cause> {
         let hint = format!("continue it with {}", command("resume"));
         return Some(waiting(CauseKind::Deployment, "the deployment is paused").with_hint(hint));
     }
+    let others = format!("`meshctl job status {}` shows them", job.id.name());
+    if deployment.status == DeploymentStatus::Pending {
+        let hint = format!("{others}; {} starts it without them", command("resume"));
+        return Some(waiting(CauseKind::Deployment, "the deployment waits for other regions").with_hint(hint));
+    }
+    if deployment.status == DeploymentStatus::Blocked {
+        let hint = format!("{others}; {} ends it without them", command("unblock"));
+        let message = "the deployment is complete here and waits for other regions";
+        return Some(waiting(CauseKind::Deployment, message).with_hint(hint));
+    }
     if !is_promotable(deployment) {
         return None;
     }

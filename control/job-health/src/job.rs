@@ -65,7 +65,7 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
 
 fn desired(catalog: &Catalog, job: &Job, survey: &Survey) -> u32 {
     if !job.kind.is_system() {
-        return job.groups.iter().map(|group| group.count).fold(0, u32::saturating_add);
+        return job.groups.iter().map(|group| catalog.slots(job, group)).fold(0, u32::saturating_add);
     }
     let queued = blocked_eval(catalog, job).into_iter().flat_map(|eval| eval.queued.values().copied());
     queued.fold(survey.slots, u32::saturating_add)

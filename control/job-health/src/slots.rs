@@ -50,7 +50,7 @@ pub(crate) fn survey<'a>(
 fn has_slot(catalog: &Catalog, job: &Job, alloc: &Allocation) -> bool {
     let Some(group) = job.group(&alloc.group) else { return false };
     if !job.kind.is_system() {
-        return alloc.slot < group.count;
+        return alloc.slot < catalog.slots(job, group);
     }
     let is_available = || catalog.node(alloc.node_id).is_some_and(|node| node.is_schedulable());
     alloc.is_live() || job.kind.is_batch() || is_available()

@@ -8,6 +8,7 @@ mod group;
 mod identity;
 mod json;
 mod mesh_blocks;
+mod multiregion;
 mod placement;
 mod policy;
 mod scaling;
@@ -54,12 +55,13 @@ pub(crate) const JOB: BlockSchema = BlockSchema {
         "reschedule",
         "periodic",
         "parameterized",
+        "multiregion",
         "depends_on",
         "disruption",
         "vault",
         "secret",
     ],
-    unsupported: &["multiregion", "consul_namespace", "vault_namespace"],
+    unsupported: &["consul_namespace", "vault_namespace"],
     default_only: &[],
 };
 
@@ -153,7 +155,9 @@ impl Reader<'_, '_, '_> {
         let name = self.nonempty(section.get("name")).unwrap_or_else(|| id.clone());
         let meta = self.strings_by_name(&section, "meta");
         let parameterized = self.parameterized(&section);
-        let shared = SharedValues::of_job(&job_id, &name, &meta, parameterized.as_ref());
+        let multiregion = self.multiregion(&section);
+        let known_meta = multiregion.as_ref().map(|block| block.known_meta(&meta, None));
+        let shared = SharedValues::of_job(&job_id, &name, known_meta.as_ref().unwrap_or(&meta), parameterized.as_ref());
         let inherited = self.inherited(&section, &meta);
         let groups: Vec<TaskGroup> = section.all("group").map(|group| self.group(group, &shared, &inherited)).collect();
         if groups.is_empty() {
@@ -180,6 +184,7 @@ impl Reader<'_, '_, '_> {
             all_at_once: self.flag(section.get("all_at_once"), false),
             periodic: self.periodic(&section),
             parameterized,
+            multiregion,
             depends_on: self.dependencies(&section),
             disruption: self.disruption(&section),
             ..Job::named(&id)

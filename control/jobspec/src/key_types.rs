@@ -27,7 +27,7 @@ const MAPS: &str = "canary_meta env headers meta tagged_addresses";
 /// The type of a key outside a driver's `config` and a scaling `policy`.
 pub(crate) fn key_type(block: &str, key: &str) -> KeyType {
     match (block, key) {
-        ("wait", "min" | "max") | ("analysis", "window" | "latency_margin") => KeyType::Duration,
+        ("wait", "min" | "max") | ("analysis", "window" | "latency_margin") | ("takeover", _) => KeyType::Duration,
         ("analysis", "min_requests" | "latency_percentile") => KeyType::Integer,
         ("identity" | "template" | "vault", "env") | ("identity", "file") => KeyType::Bool,
         ("artifact", "options") | ("cni", "args") => KeyType::Map,

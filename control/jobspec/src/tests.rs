@@ -4,6 +4,7 @@ mod constructs;
 mod cost;
 mod encodings;
 mod hcl1_files;
+mod multiregion;
 mod nomad_forms;
 
 use crate::{Inputs, ParseError};
@@ -452,8 +453,6 @@ fn an_action_has_a_plain_name_and_a_command() {
 #[test]
 fn every_block_that_nomad_knows_is_known_here() {
     check(&around("", "schedule {}"), &["5:1: block `schedule` is not supported yet"]);
-    let text = MINIMAL.replace("  group", "multiregion {}\n  group");
-    check(&text, &["3:1: block `multiregion` is not supported yet"]);
 }
 
 /// Parses a job that may use unsupported features. Any other problem fails the test.

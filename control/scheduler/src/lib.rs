@@ -33,6 +33,7 @@ pub use rebalance::{GAIN_MIN, Move, rebalance};
 pub use reconcile::GroupChanges;
 pub use reconcile::dependencies::unmet_dependencies;
 pub use reconcile::job_diff::{GroupChange, group_change, keeps_task};
+pub use reconcile::regional::RegionalView;
 
 use model::{AllocId, Allocation, Deployment, Evaluation, Job, Plan, QuotaBudget, SchedulerSettings, Timestamp};
 use std::collections::BTreeMap;
@@ -61,6 +62,7 @@ pub struct ClusterView<'a> {
     pub clock_jump: ClockJump,
     /// Whether a drain stops allocations that cannot be placed elsewhere before its deadline, as in Nomad.
     pub drains_without_capacity: bool,
+    pub regional: RegionalView,
 }
 
 impl<'a> ClusterView<'a> {
@@ -83,6 +85,7 @@ impl<'a> ClusterView<'a> {
             quota: None,
             clock_jump: ClockJump::default(),
             drains_without_capacity: false,
+            regional: RegionalView::default(),
         }
     }
 }
@@ -109,7 +112,11 @@ pub fn explain(
     match job {
         Some(job) if !job.stopped && job.id == eval.job_id => {
             let mut plan = empty_plan(view, eval);
-            let changes = reconcile::reconcile(&mut plan, view, job, now, seed);
+            let changes = if view.regional.is_held {
+                reconcile::regional::hold(&mut plan, view, job, now, seed)
+            } else {
+                reconcile::reconcile(&mut plan, view, job, now, seed)
+            };
             (plan, changes)
         }
         Some(_) => (stop_all(view, eval, "the job is stopped", now), BTreeMap::new()),

@@ -62,6 +62,9 @@ api_struct! {
         modify_index: u64,
         create_time: u64,
         modify_time: u64,
+        /// Who created its version of the job, and who changed the deployment; oldest first.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        changes: Vec<crate::replies::JobChange>,
     }
 }
 
@@ -99,7 +102,8 @@ impl From<&model::Deployment> for Deployment {
             modify_index: deployment.modified_at_index.0,
             create_time: deployment.created_at.0,
             modify_time: deployment.modified_at.0,
-            is_multiregion: false,
+            changes: Vec::new(),
+            is_multiregion: deployment.is_multiregion,
             eval_priority: model::validation::DEFAULT_PRIORITY,
         }
     }

@@ -1,4 +1,4 @@
-//! `meshctl deployment`: shows and monitors deployments, and promotes, fails, pauses or resumes them.
+//! `meshctl deployment`: shows and monitors deployments, and promotes, fails, pauses, resumes or unblocks them.
 
 use super::{eval, health};
 use crate::client::{Endpoint, encode};
@@ -70,10 +70,18 @@ pub enum Command {
         /// The deployment ID or a prefix of it
         id: String,
     },
-    /// Resume a paused deployment
+    /// Resume a paused deployment, or start one that is pending without waiting for other regions
     Resume {
         /// Ignored, for compatibility with Nomad: the command returns immediately
         #[arg(long, hide = true)]
+        detach: bool,
+        /// The deployment ID or a prefix of it
+        id: String,
+    },
+    /// Mark a multiregion deployment that waits for other regions as successful, in one region
+    Unblock {
+        /// Return immediately instead of monitoring the evaluation
+        #[arg(long)]
         detach: bool,
         /// The deployment ID or a prefix of it
         id: String,
@@ -100,6 +108,12 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
         }
         Command::Pause { id } => success(pause(endpoint, &id, true)),
         Command::Resume { id, .. } => success(pause(endpoint, &id, false)),
+        Command::Unblock { detach, id } => {
+            let id = resolve_id(endpoint, &id)?;
+            let eval_id = update(endpoint, "unblock", &id, &json!({}))?;
+            println!("Deployment \"{}\" unblocked\n", short_id(&id));
+            eval::monitor(endpoint, &eval_id, detach)
+        }
     }
 }
 
@@ -147,7 +161,8 @@ pub fn monitor(endpoint: &Endpoint, id: &str) -> Result<bool> {
             println!("\n{}", text.lines().map(|line| format!("    {line}\n")).collect::<String>());
             printed = text;
         }
-        if deployment.status == "successful" {
+        // A blocked deployment is complete in its region, and may wait for others for ever.
+        if matches!(deployment.status.as_str(), "successful" | "blocked" | "unblocking") {
             return Ok(true);
         }
         let has_ended = !matches!(deployment.status.as_str(), "running" | "paused" | "pending");
@@ -160,13 +175,15 @@ pub fn monitor(endpoint: &Endpoint, id: &str) -> Result<bool> {
 }
 
 pub fn describe(deployment: &Deployment) -> String {
-    let fields = fields![
+    let mut fields = fields![
         "ID" => short_id(&deployment.id),
         "Job ID" => deployment.job_id,
         "Job Version" => deployment.job_version,
         "Status" => deployment.status,
         "Description" => deployment.status_description,
     ];
+    let changes = deployment.changes.iter();
+    fields.extend(changes.map(|change| ("Change", format!("{} {change}", crate::output::time(change.time)))));
     format!("{}\n\nDeployed\n{}", key_values(&fields), groups_table(&deployment.task_groups))
 }
 

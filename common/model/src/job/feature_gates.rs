@@ -1,6 +1,7 @@
 //! Which feature level a job needs, and how a submitted job is adapted to the level of its cluster.
 
 use crate::features;
+use crate::federation::RegionPolicy;
 use crate::job::environment::has_references;
 use crate::job::{Job, TaskGroup};
 use crate::service::connection_policy::ConnectionPolicy;
@@ -14,7 +15,11 @@ impl Job {
         let has_policy =
             |service: &Service| [&service.meta, &service.canary_meta].into_iter().any(ConnectionPolicy::is_in);
         let repeats_dispatches = self.periodic.is_some() && (self.parameterized.is_some() || self.parent.is_some());
-        if self.groups.iter().any(|group| group.analysis().is_some()) {
+        if self.multiregion.is_some() {
+            features::MULTIREGION_JOBS
+        } else if self.services().any(|one| [&one.meta, &one.canary_meta].into_iter().any(RegionPolicy::is_in)) {
+            features::REGION_SERVICES
+        } else if self.groups.iter().any(|group| group.analysis().is_some()) {
             features::CANARY_ANALYSIS
         } else if self.groups.iter().any(TaskGroup::has_egress_policy) {
             features::EGRESS_POLICIES

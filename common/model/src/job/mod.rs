@@ -7,6 +7,7 @@ mod feature_gates;
 pub mod files;
 pub mod launch;
 pub mod legacy;
+pub mod multiregion;
 pub mod placement;
 pub mod policy;
 pub mod scaling;
@@ -21,6 +22,7 @@ use crate::ids::JobId;
 use crate::job::driver::TaskDriver;
 use crate::job::files::{Artifact, Template, VolumeKind, VolumeMount, VolumeRequest};
 use crate::job::launch::{Parameterized, Periodic};
+use crate::job::multiregion::Multiregion;
 use crate::job::placement::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Spread};
 use crate::job::policy::{DisconnectPolicy, MigratePolicy, ReschedulePolicy, RestartPolicy, UpdatePolicy};
 use crate::job::scaling::{Scaling, TaskScaling};
@@ -58,6 +60,8 @@ pub struct Job {
     pub periodic: Option<Periodic>,
     /// The job is a template that users dispatch. It is never placed itself.
     pub parameterized: Option<Parameterized>,
+    /// The job runs in several regions.
+    pub multiregion: Option<Box<Multiregion>>,
     /// The periodic or parameterized job that this one was made from.
     pub parent: Option<JobId>,
     /// The payload of a dispatch; at most [`validation::PAYLOAD_BYTES_MAX`].
@@ -292,6 +296,7 @@ impl Job {
             groups: Vec::new(),
             periodic: None,
             parameterized: None,
+            multiregion: None,
             parent: None,
             payload: Vec::new(),
             dispatch_token: String::new(),

@@ -16,6 +16,8 @@ pub struct Deployment {
     pub job_version: u64,
     /// The job's indices when the deployment began.
     pub job_indices: JobIndices,
+    /// It is part of a rollout in several regions, which decides when it starts and when it is successful.
+    pub is_multiregion: bool,
     pub status: DeploymentStatus,
     pub status_description: String,
     /// The groups with an `update` policy, by name.
@@ -28,9 +30,15 @@ pub struct Deployment {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeploymentStatus {
+    /// Waits for its turn among the job's regions. The previous version keeps running.
+    Pending,
     Running,
     /// No allocations are placed or replaced until the deployment is resumed.
     Paused,
+    /// Complete in this region; waits for the others.
+    Blocked,
+    /// Complete in all regions; waits until those that are blocked have noticed.
+    Unblocking,
     Successful,
     Failed,
     /// A newer version replaced it, or the job was stopped.
@@ -90,8 +98,9 @@ impl Deployment {
             job_id: job.id.clone(),
             job_version: job.version,
             job_indices: JobIndices::default(),
+            is_multiregion: false,
             status: DeploymentStatus::Running,
-            status_description: "Deployment is running".to_owned(),
+            status_description: DeploymentStatus::Running.description().to_owned(),
             groups,
             created_at: now,
             modified_at: now,
@@ -102,7 +111,7 @@ impl Deployment {
 
     /// Whether the deployment is still in progress.
     pub fn is_active(&self) -> bool {
-        matches!(self.status, DeploymentStatus::Running | DeploymentStatus::Paused)
+        !matches!(self.status, DeploymentStatus::Successful | DeploymentStatus::Failed | DeploymentStatus::Cancelled)
     }
 
     /// Whether its canaries wait for promotion.
@@ -151,6 +160,12 @@ impl DeploymentUpdate {
         }
     }
 
+    /// Sets the status, with its usual description.
+    pub fn set_status(&mut self, status: DeploymentStatus) {
+        self.status = Some(status);
+        status.description().clone_into(&mut self.status_description);
+    }
+
     pub fn changes_nothing(&self) -> bool {
         *self == Self::of(self.id)
     }
@@ -159,11 +174,28 @@ impl DeploymentUpdate {
 impl DeploymentStatus {
     pub fn as_str(self) -> &'static str {
         match self {
+            DeploymentStatus::Pending => "pending",
             DeploymentStatus::Running => "running",
             DeploymentStatus::Paused => "paused",
+            DeploymentStatus::Blocked => "blocked",
+            DeploymentStatus::Unblocking => "unblocking",
             DeploymentStatus::Successful => "successful",
             DeploymentStatus::Failed => "failed",
             DeploymentStatus::Cancelled => "cancelled",
+        }
+    }
+
+    /// The description of a deployment that has this status for no particular reason.
+    pub fn description(self) -> &'static str {
+        match self {
+            DeploymentStatus::Pending => "Deployment is pending, waiting for peer region",
+            DeploymentStatus::Running => "Deployment is running",
+            DeploymentStatus::Paused => "Deployment is paused",
+            DeploymentStatus::Blocked => "Deployment is complete but waiting for peer region",
+            DeploymentStatus::Unblocking => "Deployment is unblocking remaining regions",
+            DeploymentStatus::Successful => "Deployment completed successfully",
+            DeploymentStatus::Failed => "Deployment marked as failed",
+            DeploymentStatus::Cancelled => "Deployment is cancelled",
         }
     }
 }

@@ -11,6 +11,9 @@ use crate::job::{Job, JobKind, TaskGroup, version};
 
 /// Validates the combination of a job's blocks.
 pub fn job(job: &Job) -> Rule {
+    if let Some(multiregion) = &job.multiregion {
+        super::multiregion::multiregion(job, multiregion)?;
+    }
     let service_like = !job.kind.is_batch();
     let checks = [
         (job.periodic.is_none() || !service_like, "only batch and sysbatch jobs can be periodic"),

@@ -4,6 +4,7 @@
 mod analysis;
 mod group;
 mod job;
+mod multiregion;
 mod service;
 mod volume;
 
@@ -13,6 +14,7 @@ pub use job::{
     affinity_weight, alloc_total, constraint, job, max_run_duration, migrate, reschedule, restart, scaling, spread,
     task_scaling, update,
 };
+pub use multiregion::region_names;
 pub use service::{
     node_check, node_checks, node_service, requested_vip_port, service_address, service_meta, service_tags_and_meta,
     thresholds,

@@ -229,7 +229,7 @@ impl Catalog {
 
     fn slot_exists(&self, alloc: &Allocation) -> bool {
         let group = self.job(alloc.job_id()).and_then(|job| job.group(&alloc.group));
-        group.is_some_and(|group| alloc.slot < group.count)
+        group.is_some_and(|group| self.has_slot(alloc.job_id(), group, alloc.slot))
     }
 }
 

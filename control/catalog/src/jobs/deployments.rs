@@ -31,6 +31,7 @@ impl Catalog {
         if self.rules().resets_progress_deadlines {
             reset_deadlines(&mut started, at);
         }
+        self.resize_deployment(at, &mut started);
         self.put_deployment(at, started);
         self.prune_deployments(at, job_id);
     }
@@ -55,7 +56,7 @@ impl Catalog {
         self.promote(at, &mut next, &update.promote)?;
         if let Some(status) = update.status {
             if self.rules().resets_progress_deadlines
-                && existing.status == DeploymentStatus::Paused
+                && matches!(existing.status, DeploymentStatus::Paused | DeploymentStatus::Pending)
                 && status == DeploymentStatus::Running
             {
                 reset_deadlines(&mut next, at);
@@ -201,7 +202,8 @@ impl Catalog {
         self.deployments_of_job(job_id).find(|deployment| deployment.is_active())
     }
 
-    fn put_deployment(&mut self, at: ApplyContext, mut deployment: Deployment) {
+    pub(crate) fn put_deployment(&mut self, at: ApplyContext, mut deployment: Deployment) {
+        self.follow_deployment(at, &deployment);
         deployment.modified_at = at.time;
         deployment.modified_at_index = at.index;
         self.insert_deployment(Arc::new(deployment));

@@ -4,6 +4,7 @@ pub(crate) mod allocs;
 pub(crate) mod deployments;
 pub(crate) mod eval_deletion;
 pub(crate) mod evals;
+pub(crate) mod multiregion;
 pub(crate) mod plans;
 pub(crate) mod scaling;
 pub(crate) mod tags;
@@ -40,6 +41,12 @@ impl Catalog {
         if submitted.source.is_some() {
             requested.to_mut().source = None;
         }
+        let rollout = submitted.multiregion.as_ref().and_then(|multiregion| multiregion.rollout.as_ref());
+        if let Some(multiregion) = rollout.and_then(|_| requested.to_mut().multiregion.as_mut()) {
+            multiregion.rollout = None;
+        }
+        let current = self.jobs.get(&requested.id).and_then(|existing| existing.regional.rollout.as_ref());
+        let new_rollout = rollout.filter(|rollout| current.is_none_or(|current| current.id != rollout.id));
         let requested = &*requested;
         check_job(requested)?;
         check_source(submitted)?;
@@ -56,6 +63,18 @@ impl Catalog {
         };
         let version = stored.newest().version;
         let is_new = self.job(&requested.id).is_none_or(|existing| existing.version != version);
+        if let Some(rollout) = new_rollout {
+            // The job has changed in some region, so it gets a version and a deployment in all of them.
+            if !is_new {
+                let restarts = stored.newest().restarts;
+                let again = Job { version: version + 1, restarts, stable: false, ..requested.clone() };
+                stored = with_version(stored, again, at.index, self.rules());
+            }
+            multiregion::begin_rollout(&mut stored, rollout);
+        } else if is_new {
+            multiregion::abandon_rollout(&mut stored);
+        }
+        let version = stored.newest().version;
         match &submitted.source {
             Some(source) => drop(stored.sources.insert(version, Arc::clone(source))),
             None if is_new => drop(stored.sources.remove(&version)),
@@ -159,6 +178,7 @@ impl Catalog {
         if newest.stopped || newest.is_template() {
             return refuse("cannot restart a stopped, periodic or parameterized job");
         }
+        self.check_not_held(id)?;
         let restarts = newest.restarts.wrapping_add(1);
         let again = Job { version: newest.version + 1, restarts, submitted_at: at.time, ..Job::clone(newest) };
         let stored = with_version(JobRecord::clone(existing), Job { stable: false, ..again }, at.index, self.rules());
@@ -232,10 +252,11 @@ impl Catalog {
 
     pub(crate) fn put_job(&mut self, at: ApplyContext, mut stored: JobRecord) {
         stored.modified_at_index = at.index;
+        multiregion::limit_takeover(&mut stored);
         let id = stored.newest().id.clone();
         let rules = self.rules();
         let before = self.jobs.get(&id).map(|existing| declared(existing.newest(), rules)).unwrap_or_default();
-        if before != declared(stored.newest(), rules) {
+        if before != declared(stored.newest(), rules) || self.changes_region_policies(stored.newest()) {
             self.on_services_changed(at);
         }
         self.insert_job(Arc::new(stored));
@@ -296,6 +317,7 @@ fn declared(job: &Job, rules: LevelRules) -> BTreeMap<String, BTreeSet<VipPort>>
 }
 
 fn mark_stopped(stored: &mut JobRecord, index: Index) {
+    multiregion::abandon_rollout(stored);
     if !stored.newest().stopped {
         stored.versions[0] = Arc::new(Job { stopped: true, ..Job::clone(stored.newest()) });
         stored.job_modified_at_index = index;
@@ -318,6 +340,8 @@ fn first_registration(requested: &Job, index: Index) -> JobRecord {
         scaling_events: Vec::new(),
         sources: BTreeMap::new(),
         tags: BTreeMap::new(),
+        regional: model::RegionalState::default(),
+        changes: Vec::new(),
     }
 }
 

@@ -277,7 +277,7 @@ impl Catalog {
         planned: &Allocation,
         holders: &SlotHolders,
     ) -> Option<Allocation> {
-        let group = job.group(&planned.group).filter(|group| planned.slot < group.count)?;
+        let group = job.group(&planned.group).filter(|group| self.has_slot(&job.id, group, planned.slot))?;
         let node = self.nodes.get(&planned.node_id).filter(|node| node.is_schedulable())?;
         if self.allocs.contains_key(&planned.id) || !holders.admits(group, planned) || !self.fits(node, group, planned)
         {

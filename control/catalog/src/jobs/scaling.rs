@@ -29,6 +29,7 @@ impl Catalog {
             }
             Some(count) => {
                 within_bounds(group, count).or_else(|error| refuse(error.into()))?;
+                self.check_not_held(id)?;
                 self.check_no_pending_canaries(id)?;
                 let scaled = with_count(existing.newest(), &event.group, count);
                 check_job(&scaled)?;

@@ -1,4 +1,4 @@
-//! Deployments: list, read, promote, pause, resume, fail, and set the health of allocations.
+//! Deployments: list, read, promote, pause, resume, unblock, fail, and set the health of allocations.
 
 use crate::nomad::allocations::to_alloc_stubs;
 use crate::nomad::errors::{check_same_id, invalid, or_none, refused, rejected};
@@ -105,14 +105,34 @@ pub(crate) async fn pause(
     body: RequestBody,
 ) -> ApiResult {
     let request: nomad_api::DeploymentPauseRequest = read_request(&options, &id, &body)?;
-    let (verb, status, text) = if request.pause {
-        ("pause", DeploymentStatus::Paused, "Deployment is paused")
-    } else {
-        ("resume", DeploymentStatus::Running, "Deployment is running")
-    };
-    update_deployment(&state, &options, &id, verb, |_, _, update| {
-        update.status = Some(status);
-        update.status_description = text.to_owned();
+    let (verb, status) =
+        if request.pause { ("pause", DeploymentStatus::Paused) } else { ("resume", DeploymentStatus::Running) };
+    update_deployment(&state, &options, &id, verb, |_, deployment, update| {
+        // Resuming a pending deployment starts it without waiting for other regions.
+        let is_possible = matches!(deployment.status, DeploymentStatus::Running | DeploymentStatus::Paused)
+            || (deployment.status == DeploymentStatus::Pending && !request.pause);
+        if !is_possible {
+            let current = deployment.status.as_str();
+            return Err(HttpError::bad_request(format!(
+                "can't {verb} {current} deployment: it waits for other regions"
+            )));
+        }
+        update.set_status(status);
+        Ok(())
+    })
+    .await
+}
+
+/// Marks a deployment that waits for other regions as successful, in this region.
+pub(crate) async fn unblock(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    update_deployment(&state, &options, &id, "unblock", |_, deployment, update| {
+        if !matches!(deployment.status, DeploymentStatus::Blocked | DeploymentStatus::Unblocking) {
+            return Err(HttpError::bad_request(format!(
+                "can't unblock {} deployment; `meshctl deployment resume` starts one that is pending or paused",
+                deployment.status.as_str()
+            )));
+        }
+        update.set_status(DeploymentStatus::Successful);
         Ok(())
     })
     .await
@@ -120,8 +140,7 @@ pub(crate) async fn pause(
 
 pub(crate) async fn fail(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
     update_deployment(&state, &options, &id, "fail", |_, _, update| {
-        update.status = Some(DeploymentStatus::Failed);
-        update.status_description = "Deployment marked as failed".to_owned();
+        update.set_status(DeploymentStatus::Failed);
         Ok(())
     })
     .await
@@ -231,6 +250,7 @@ fn build_update(
 
 pub(super) fn to_deployment(catalog: &Catalog, deployment: &Deployment, is_compatible: bool) -> nomad_api::Deployment {
     let mut converted = nomad_api::Deployment::from(deployment);
+    converted.changes = catalog.deployment_changes(deployment).map(Into::into).collect();
     converted.eval_priority = catalog.job(&deployment.job_id).map_or(converted.eval_priority, |job| job.priority);
     if is_compatible {
         converted.describe_as_nomad();

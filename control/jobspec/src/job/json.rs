@@ -68,7 +68,7 @@ const FIELDS: [(&str, &str, &str); 52] = [
 ];
 
 /// Blocks that may repeat: name, the field with their list, and the field for their label if they have one.
-const REPEATED: [(&str, &str, &str); 18] = [
+const REPEATED: [(&str, &str, &str); 19] = [
     ("action", "Actions", "Name"),
     ("affinity", "Affinities", ""),
     ("artifact", "Artifacts", ""),
@@ -79,6 +79,7 @@ const REPEATED: [(&str, &str, &str); 18] = [
     ("group", "TaskGroups", "Name"),
     ("network", "Networks", ""),
     ("port", "DynamicPorts", "Label"),
+    ("region", "Regions", "Name"),
     ("secret", "Secrets", "Name"),
     ("service", "Services", ""),
     ("spread", "Spreads", ""),

@@ -1,10 +1,12 @@
 //! The schemas of all blocks in job files and volume specifications.
 
-use super::{FILE, JOB, connect, files, group, identity, placement, policy, scaling, service, task, update, volume};
+use super::{
+    FILE, JOB, connect, files, group, identity, multiregion, placement, policy, scaling, service, task, update, volume,
+};
 use crate::section::BlockSchema;
 use crate::{dynamic, variables};
 
-pub(crate) const SCHEMAS: [&BlockSchema; 60] = [
+pub(crate) const SCHEMAS: [&BlockSchema; 64] = [
     &FILE,
     &JOB,
     &group::GROUP,
@@ -46,6 +48,10 @@ pub(crate) const SCHEMAS: [&BlockSchema; 60] = [
     &update::MIGRATE,
     &policy::PERIODIC,
     &policy::PARAMETERIZED,
+    &multiregion::MULTIREGION,
+    &multiregion::STRATEGY,
+    &multiregion::TAKEOVER,
+    &multiregion::REGION,
     &scaling::SCALING,
     &group::DISK,
     &files::VOLUME,
@@ -81,6 +87,7 @@ mod tests {
             include_str!("connect.rs"),
             include_str!("files.rs"),
             include_str!("group.rs"),
+            include_str!("multiregion.rs"),
             include_str!("placement.rs"),
             include_str!("policy.rs"),
             include_str!("scaling.rs"),

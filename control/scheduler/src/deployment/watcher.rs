@@ -45,8 +45,8 @@ pub fn watch_deployment<'a>(
         return update;
     }
     if after.is_complete() {
-        update.status = Some(DeploymentStatus::Successful);
-        update.status_description = "Deployment completed successfully".to_owned();
+        let waits = deployment.is_multiregion;
+        update.set_status(if waits { DeploymentStatus::Blocked } else { DeploymentStatus::Successful });
     } else if !versions.first().is_some_and(|job| awaits_analysis(deployment, job)) {
         update.promote = after.to_promote();
     }

@@ -158,7 +158,7 @@ impl<'a> Reconciler<'_, 'a> {
     /// How many healthy allocations the job's disruption budget allows to stop now.
     fn disruptions_allowed(&self) -> u32 {
         let Some(budget) = self.job.disruption else { return u32::MAX };
-        let wanted: u32 = self.job.groups.iter().map(|group| group.count).sum();
+        let wanted: u32 = self.job.groups.iter().map(|group| self.regional.slots(group)).sum();
         let unavailable = wanted.saturating_sub(self.proposed.state.healthy(&self.job.id)) + self.disrupted;
         budget.max_unavailable.saturating_sub(unavailable)
     }

@@ -10,6 +10,7 @@ mod disconnect;
 pub(crate) mod job_diff;
 mod migrate;
 mod preempt;
+pub(crate) mod regional;
 pub(crate) mod slots;
 mod system;
 
@@ -22,11 +23,12 @@ use crate::placement::{Placement, PlacementRequest, PlacementResult};
 use crate::random::Random;
 use crate::reconcile::job_diff::{GroupChange, group_change};
 use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
-use crate::{ClockJump, ClusterView};
+use crate::{ClockJump, ClusterView, RegionalView};
 use disconnect::{Connectivity, connectivity};
 use model::{
-    AllocDeployment, AllocId, Allocation, ClientStatus, Deployment, DeploymentId, DesiredStatus, Job, JobKind,
-    NodeCounts, NodeId, PlacementFailure, Plan, PlannedStop, SchedulerSettings, TaskGroup, Timestamp, UpdateOrder,
+    AllocDeployment, AllocId, Allocation, ClientStatus, Deployment, DeploymentId, DeploymentStatus, DesiredStatus, Job,
+    JobKind, NodeCounts, NodeId, PlacementFailure, Plan, PlannedStop, SchedulerSettings, TaskGroup, Timestamp,
+    UpdateOrder,
 };
 use preempt::AfterStops;
 use std::collections::BTreeMap;
@@ -64,6 +66,7 @@ struct Reconciler<'p, 'a> {
     unmet_dependencies: &'a [String],
     rebalance_allocs: &'a [AllocId],
     versions: &'a [Arc<Job>],
+    regional: &'a RegionalView,
     /// The cluster as it will be once everything that is stopping has ended. Computed only for preemption.
     expected: Option<AfterStops<'a>>,
     victims: Victims,
@@ -151,6 +154,7 @@ pub(crate) fn reconcile<'a>(
         unmet_dependencies: if is_blocked { &view.unmet_dependencies } else { &[] },
         rebalance_allocs: &view.rebalance_allocs,
         versions: view.versions,
+        regional: &view.regional,
         expected: None,
         victims: Victims::default(),
         disrupted: 0,
@@ -182,7 +186,7 @@ impl<'a> Reconciler<'_, 'a> {
         };
         let deployment = self.deployment(job, scope, view);
         for (group, slots_of) in job.groups.iter().zip(slots_of) {
-            let update = GroupUpdate::of(group, deployment.as_ref());
+            let update = self.group_update(group, deployment.as_ref());
             self.reconcile_group(job, group, slots_of, &update, view);
         }
         self.start_deployment(deployment);
@@ -190,14 +194,28 @@ impl<'a> Reconciler<'_, 'a> {
 
     /// The deployment of the job's newest version, existing or new.
     fn deployment(&self, job: &Job, scope: impl Fn(&str) -> Scope, view: &ClusterView<'_>) -> Option<Deployment> {
-        deployment_of(job, self.versions, view.deployment, self.deployment_id(), scope, self.now)
+        if self.keeps_previous() {
+            return None;
+        }
+        let deployment = deployment_of(job, self.versions, view.deployment, self.deployment_id(), scope, self.now)?;
+        if self.regional.rollout.is_none() || deployment.id != self.deployment_id() {
+            return Some(deployment);
+        }
+        let status = if self.regional.is_held { DeploymentStatus::Pending } else { DeploymentStatus::Running };
+        Some(Deployment { is_multiregion: true, status, status_description: status.description().into(), ..deployment })
     }
 
-    /// Adds a new deployment to the plan, once a plan places, updates or fails to place something for it.
+    fn group_update(&self, group: &TaskGroup, deployment: Option<&Deployment>) -> GroupUpdate {
+        let update = GroupUpdate::of(group, deployment);
+        if self.regional.is_held { GroupUpdate { stage: Stage::Paused, ..update } } else { update }
+    }
+
+    /// Adds a new deployment to the plan, once a plan places, updates or fails to place something for it. Other
+    /// regions wait for that of a multiregion job in any case.
     fn start_deployment(&mut self, deployment: Option<Deployment>) {
         let is_new = deployment.as_ref().is_some_and(|deployment| deployment.id == self.deployment_id());
         let does_something = !self.plan.placements.is_empty() || !self.plan.in_place.is_empty();
-        if is_new && (does_something || !self.plan.failures.is_empty()) {
+        if is_new && (does_something || !self.plan.failures.is_empty() || self.regional.rollout.is_some()) {
             self.plan.deployment = deployment;
         }
     }
@@ -210,7 +228,7 @@ impl<'a> Reconciler<'_, 'a> {
     /// Assigns the group's allocations to slots and stops those without one. Allocations that need
     /// no restart adopt the newest version.
     fn assign_slots(&mut self, group: &'a TaskGroup, running: &[&'a Allocation]) -> GroupSlots<'a> {
-        let mut slots = vec![Slot::default(); group.count as usize];
+        let mut slots = vec![Slot::default(); self.regional.slots(group) as usize];
         let mut of_group: Vec<&Allocation> =
             running.iter().copied().filter(|alloc| alloc.group == group.name).collect();
         let (state, time) = (self.proposed.state, (self.now, self.clock_jump));
@@ -270,7 +288,7 @@ impl<'a> Reconciler<'_, 'a> {
     }
 
     fn update_in_place(&mut self, alloc: &Allocation) {
-        if alloc.job.version != self.job.version {
+        if alloc.job.version != self.job.version && !self.keeps_previous() {
             if alloc.task_group().map(TaskGroup::resources) != self.job.group(&alloc.group).map(TaskGroup::resources) {
                 self.proposed.resize(alloc, &self.updated(alloc));
             }
@@ -379,15 +397,16 @@ impl<'a> Reconciler<'_, 'a> {
             let before = || self.job_to_refill(*number, established.get(number).copied(), update);
             slot.alone().is_some_and(Allocation::is_canary) && before().version < self.job.version
         };
-        let slots = (0..group.count).zip(&slots_of.slots);
+        let slots = (0..).zip(&slots_of.slots);
         let empty = slots.filter(|(number, slot)| slot.is_empty() || lacks_old(number, slot)).map(|(number, _)| number);
         for slot in empty.collect::<Vec<u32>>() {
             let last = established.get(&slot).copied();
-            if last.is_none() && matches!(update.stage, Stage::Canaries(_) | Stage::Paused) {
+            let of_takeover = self.job_for_takeover(group, slot, update);
+            if last.is_none() && of_takeover.is_none() && matches!(update.stage, Stage::Canaries(_) | Stage::Paused) {
                 // An empty slot without history could only run the version that is being tested or paused.
                 continue;
             }
-            let job = self.job_to_refill(slot, last, update);
+            let job = of_takeover.unwrap_or_else(|| self.job_to_refill(slot, last, update));
             match self.history.refill(slot, last, &job) {
                 Refill::Now(empty) => {
                     self.changes(&group.name).place += 1;
@@ -436,7 +455,7 @@ impl<'a> Reconciler<'_, 'a> {
             let older = || self.versions.iter().filter(|job| job.version < self.job.version);
             let same = older().find(|job| job.version == last.job.version);
             let known = same.or_else(|| older().find(|job| job.stable))?;
-            known.group(&last.group).filter(|group| slot < group.count).map(|_| known)
+            known.group(&last.group).filter(|group| slot < self.regional.slots(group)).map(|_| known)
         });
         Arc::clone(before.unwrap_or(&self.job))
     }

@@ -44,7 +44,7 @@ impl<'a> Reconciler<'_, 'a> {
         };
         let deployment = self.deployment(job, scope, view);
         for (group, allocs) in job.groups.iter().zip(by_group) {
-            let update = GroupUpdate::of(group, deployment.as_ref());
+            let update = self.group_update(group, deployment.as_ref());
             self.reconcile_system_group(job, group, &allocs, &update, view);
         }
         self.start_deployment(deployment);

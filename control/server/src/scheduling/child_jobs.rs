@@ -109,6 +109,8 @@ fn child(job: &Job, id: String) -> Job {
         name: id.clone(),
         id: job.id.sibling(id),
         parent: Some(job.id.clone()),
+        // Each region launches its own.
+        multiregion: None,
         version: 0,
         stable: false,
         submitted_at: clock::now(),

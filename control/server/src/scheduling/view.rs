@@ -11,7 +11,7 @@ use model::{
     Allocation, Constraint, DesiredStatus, EvalStatus, EvalTrigger, Evaluation, Job, JobId, Node, NodeId, Plan,
     TaskGroup, Timestamp,
 };
-use scheduler::{ClusterState, ClusterView, GroupChanges};
+use scheduler::{ClusterState, ClusterView, GroupChanges, RegionalView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -222,6 +222,7 @@ fn with_view<T>(
         force_reschedule: covered(catalog, eval, time.now).any(|eval| eval.force_reschedule),
         quota: catalog.quota_budget(eval.job_id.namespace()),
         clock_jump: time.ahead,
+        regional: catalog.job_record(&eval.job_id).map(|stored| RegionalView::of(stored)).unwrap_or_default(),
         ..ClusterView::new(state, catalog.job_versions(&eval.job_id), allocs, deployment)
     };
     plan(view, job)

@@ -5,7 +5,6 @@ use crate::job::*;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use model::{AddressMode, ChangeMode, CheckKind, CheckTls, JobId, OnNewToken, TemplateSource};
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -44,6 +43,7 @@ impl From<&model::Job> for Job {
             task_groups: each(&job.groups),
             periodic: job.periodic.as_ref().map(PeriodicConfig::from),
             parameterized_job: job.parameterized.as_ref().map(ParameterizedJobConfig::from),
+            multiregion: job.multiregion.as_deref().map(Multiregion::from),
             depends_on: (!job.depends_on.is_empty()).then(|| job.depends_on.iter().map(Dependency::from).collect()),
             disruption: job.disruption.map(Disruption::from),
             parent_id: Some(job.parent.as_ref().map_or("", JobId::name).to_owned()),
@@ -59,10 +59,10 @@ impl From<&model::Job> for Job {
             create_index: None,
             modify_index: None,
             job_modify_index: None,
-            others: UnknownFields::from_iter([
-                ("Multiregion".to_owned(), Value::Null),
-                ("DispatchIdempotencyToken".to_owned(), job.dispatch_token.as_str().into()),
-            ]),
+            others: UnknownFields::from_iter([(
+                "DispatchIdempotencyToken".to_owned(),
+                job.dispatch_token.as_str().into(),
+            )]),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Requests and responses of the job routes.
 
-use crate::job::{Job, JobDiff};
+use crate::job::{Job, JobDiff, Multiregion, RolloutStep};
 use crate::replies::NodeScore;
 use crate::{AllocationListStub, AllocationMetric, Evaluation};
 use std::collections::BTreeMap;
@@ -18,6 +18,12 @@ api_struct! {
         eval_priority: i64,
         #[serde(skip_serializing_if = "Option::is_none")]
         submission: Option<JobSubmission>,
+        /// Not in Nomad: register a multiregion job although some of its regions cannot be reached.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        skip_unreachable: bool,
+        /// Not in Nomad: the request concerns only the region that gets it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        rollout: Option<RolloutStep>,
     }
 }
 
@@ -42,6 +48,9 @@ api_struct! {
         last_contact: u64,
         known_leader: bool,
         next_token: String,
+        /// Not in Nomad: the rollout of a multiregion job.
+        #[serde(rename = "RolloutID", skip_serializing_if = "String::is_empty")]
+        rollout_id: String,
     }
 }
 
@@ -160,8 +169,7 @@ api_struct! {
         priority: i64,
         periodic: bool,
         parameterized_job: bool,
-        /// Always `None`: jobs run in one region.
-        multiregion: Option<serde_json::Value>,
+        multiregion: Option<Multiregion>,
         stop: bool,
         status: String,
         status_description: String,

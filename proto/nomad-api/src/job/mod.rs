@@ -8,6 +8,7 @@ mod from_model;
 mod legacy;
 mod mesh_blocks;
 mod messages;
+mod multiregion;
 mod parsed;
 mod reply;
 mod shared_references;
@@ -17,6 +18,7 @@ mod warnings;
 pub use diff::{DiffType, FieldDiff, GroupDiff, JobDiff, ObjectDiff, TaskDiff, diff_jobs};
 pub use mesh_blocks::block_to_json;
 pub use messages::*;
+pub use multiregion::*;
 pub use parsed::{canonicalized, with_unset_fields};
 pub use to_model::JobValidationError;
 
@@ -64,6 +66,7 @@ nomad_struct!(Job {
     task_groups: Vec<TaskGroup>,
     periodic: PeriodicConfig,
     parameterized_job: ParameterizedJobConfig,
+    multiregion: Multiregion,
     /// Not in Nomad: jobs that must be healthy first.
     depends_on: Vec<Dependency>,
     /// Not in Nomad.

@@ -334,13 +334,11 @@ fn a_job_has_at_most_a_hundred_different_regular_expressions() {
 #[test]
 fn unsupported_fields_are_refused_by_their_path() {
     let mut job = minimal();
-    job["Multiregion"] = json!({ "Regions": [{ "Name": "eu" }] });
     job["TaskGroups"][0]["Consul"] = json!({ "Namespace": "a" });
     job["TaskGroups"][0]["Tasks"][0]["Kind"] = json!("a");
     job["TaskGroups"][0]["Networks"] = json!([{ "Mode": "weave" }]);
     job["TaskGroups"][0]["Tasks"][0]["Driver"] = json!("lxc");
     let expected = [
-        "Job.Multiregion is not supported yet; remove it",
         "Job.TaskGroups[0].Networks[0].Mode \"weave\" is not supported yet; remove it",
         "Job.TaskGroups[0].Consul is not supported yet; remove it",
         "Job.TaskGroups[0].Tasks[0].Driver \"lxc\" is not supported yet; remove it",

@@ -229,9 +229,9 @@ mod tests {
         let job = include_str!("../../../../../examples/web.nomad.hcl");
         let accepted = check("web.hcl", job);
         assert_eq!((accepted.kind, accepted.problems.as_slice()), ("job", [].as_slice()));
-        let rejected = check("web.hcl", &job.replacen("{\n", "{\n  multiregion {}\n", 1));
+        let rejected = check("web.hcl", &job.replacen("{\n", "{\n  vault_namespace = \"a\"\n", 1));
         let expected =
-            FileProblem::at((rejected.problems[0].line, 3), "block `multiregion` is not supported yet".into(), None);
+            FileProblem::at((rejected.problems[0].line, 3), "key `vault_namespace` is not supported yet".into(), None);
         assert_eq!(rejected.problems, [expected]);
         let settings = check("client.hcl", "client {\n  enabled = 3\n}\n");
         assert_eq!((settings.kind, settings.problems[0].line), ("settings", 2));

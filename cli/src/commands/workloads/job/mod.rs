@@ -6,6 +6,7 @@ pub mod file;
 mod history;
 mod logs;
 mod plan;
+mod regions;
 mod register;
 mod restart;
 pub mod status;
@@ -224,8 +225,8 @@ pub struct StopOptions {
     /// Return immediately instead of monitoring the evaluation
     #[arg(long)]
     detach: bool,
-    /// Ignored, for compatibility with Nomad: a job is in one region
-    #[arg(long, hide = true)]
+    /// Stop a multiregion job in all of its regions
+    #[arg(long)]
     global: bool,
     /// The job IDs
     #[arg(required = true, value_name = "ID")]
@@ -354,8 +355,11 @@ fn promote(endpoint: &Endpoint, id: &str, groups: &[String], detach: bool) -> Re
 /// first failure.
 fn stop(endpoint: &Endpoint, options: &StopOptions) -> ExitCode {
     let priority = options.eval_priority.map(|priority| priority.to_string());
-    let query =
-        [("eval_priority", priority.as_deref()), ("no_shutdown_delay", options.no_shutdown_delay.then_some("true"))];
+    let query = [
+        ("eval_priority", priority.as_deref()),
+        ("no_shutdown_delay", options.no_shutdown_delay.then_some("true")),
+        ("global", options.global.then_some("true")),
+    ];
     let query = with_query(&format!("?purge={}", options.purge), query);
     let deregister = |id: &String| {
         let found = lookup::JOB.find_for(Access::Change, endpoint, id)?;

@@ -6,7 +6,7 @@ use crate::client::Endpoint;
 use crate::commands::workloads::placement::{failures, score_table};
 use crate::output::{self, short_id, table};
 use crate::program::Program;
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use nomad_api::{DesiredUpdates, DiffType, FieldDiff, Job, JobDiff, JobPlanRequest, JobPlanResponse, ObjectDiff};
 use std::process::ExitCode;
 
@@ -36,11 +36,18 @@ fn plan(endpoint: &Endpoint, file: &JobFile, sections: Sections, preserve_counts
     let job = file.read(endpoint)?;
     let request = JobPlanRequest { job: Some(Job::as_written(&job)), diff: sections.diff, preserve_counts };
     let path = job_path(job.id.name(), &format!("/plan?scores={}", sections.scores));
-    let plan: JobPlanResponse = endpoint.for_job(&job).put(&path, &request)?;
-    if let Some(diff) = plan.diff.as_ref().filter(|_| sections.diff) {
-        println!("{}\n", render_diff(diff));
+    let print_plan = |endpoint: &Endpoint| -> Result<JobPlanResponse> {
+        let plan: JobPlanResponse = endpoint.put(&path, &request)?;
+        if let Some(diff) = plan.diff.as_ref().filter(|_| sections.diff) {
+            println!("{}\n", render_diff(diff));
+        }
+        print_dry_run(&plan);
+        Ok(plan)
+    };
+    if let Some(block) = &job.multiregion {
+        return plan_regions(&endpoint.for_job(&job), block, print_plan);
     }
-    print_dry_run(&plan);
+    let plan = print_plan(&endpoint.for_job(&job))?;
     let index = plan.job_modify_index;
     println!("Job Modify Index: {index}");
     println!("To submit the job with version verification run:\n");
@@ -55,6 +62,30 @@ fn plan(endpoint: &Endpoint, file: &JobFile, sections: Sections, preserve_counts
          potentially invalid."
     );
     Ok(has_changes(&plan))
+}
+
+/// Prints the plan of each region, also after one has failed.
+fn plan_regions(
+    endpoint: &Endpoint,
+    block: &model::Multiregion,
+    print_plan: impl Fn(&Endpoint) -> Result<JobPlanResponse>,
+) -> Result<bool> {
+    let (mut changes, mut failed) = (false, Vec::new());
+    for region in &block.regions {
+        println!("Region: \"{}\"", region.name);
+        match print_plan(&endpoint.with_region(&region.name)) {
+            Ok(plan) => {
+                println!("Job Modify Index: {}\n", plan.job_modify_index);
+                changes |= has_changes(&plan);
+            }
+            Err(error) => {
+                eprintln!("Error: {error:#}\n");
+                failed.push(region.name.as_str());
+            }
+        }
+    }
+    ensure!(failed.is_empty(), "failed to plan the job in {}", failed.join(", "));
+    Ok(changes)
 }
 
 fn print_dry_run(plan: &JobPlanResponse) {

@@ -1,7 +1,7 @@
 //! `meshctl job run`, `validate`, `revert` and `start`: register a job version and monitor its deployment.
 
 use super::file::JobFile;
-use super::{job_path, status};
+use super::{job_path, regions, status};
 use crate::client::{Endpoint, is_not_found};
 use crate::commands::wording;
 use crate::commands::workloads::{deployment, eval, health};
@@ -33,6 +33,9 @@ pub struct Options {
     /// Keep the tasks' current resources instead of those in the file
     #[arg(long)]
     preserve_resources: bool,
+    /// Register a multiregion job in the regions that can be reached, and leave out the others
+    #[arg(long)]
+    skip_unreachable: bool,
     /// The evaluation's priority, from 1 to 100 [default: the job's priority]
     #[arg(long, value_name = "PRIORITY")]
     eval_priority: Option<u8>,
@@ -49,6 +52,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     if !options.output {
         check_analysis_support(endpoint, &job)?;
     }
+    let multiregion = job.multiregion.clone();
     let (source, job) = (job.source.clone().unwrap_or_default(), Job::as_written(&job));
     if options.output {
         print_json(&json!({ "Job": job }));
@@ -65,11 +69,41 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
         preserve_counts: options.preserve_counts,
         eval_priority: options.eval_priority.unwrap_or(0).into(),
         submission: submission(&source),
+        skip_unreachable: options.skip_unreachable,
+        rollout: None,
     };
     let mut reply: JobRegisterResponse = endpoint.put("/v1/jobs", &request)?;
     let further: Vec<&str> = reply.warnings.lines().filter(|line| !printed.iter().any(|known| known == line)).collect();
     reply.warnings = further.join("\n");
-    monitor_registration(endpoint, &id, &reply, options.detach)
+    match multiregion {
+        Some(block) => monitor_rollout(endpoint, &id, &reply, &block, options.detach),
+        None => monitor_registration(endpoint, &id, &reply, options.detach),
+    }
+}
+
+/// Monitors the evaluation in the addressed region, if that has one, and then all regions.
+fn monitor_rollout(
+    endpoint: &Endpoint,
+    id: &str,
+    reply: &JobRegisterResponse,
+    block: &model::Multiregion,
+    detach: bool,
+) -> Result<ExitCode> {
+    print_warnings(reply);
+    println!("Job registration successful");
+    let code =
+        if reply.eval_id.is_empty() { ExitCode::SUCCESS } else { eval::monitor(endpoint, &reply.eval_id, detach)? };
+    if detach || code == ExitCode::FAILURE {
+        return Ok(code);
+    }
+    let endpoint = regions::endpoint_with_rollout(endpoint, id, &reply.rollout_id, block);
+    Ok(if regions::monitor(&endpoint, id, &reply.rollout_id, block.on_failure)? { code } else { ExitCode::FAILURE })
+}
+
+fn print_warnings(reply: &JobRegisterResponse) {
+    if !reply.warnings.is_empty() {
+        eprintln!("Job Warnings:\n{}\n", reply.warnings);
+    }
 }
 
 pub fn revert(endpoint: &Endpoint, id: &str, version: u64, detach: bool) -> Result<ExitCode> {
@@ -142,9 +176,7 @@ fn submission(source: &JobSource) -> Option<JobSubmission> {
 /// Prints a registration's warnings, and monitors its evaluation and deployment. Periodic and parameterized jobs have
 /// neither.
 fn monitor_registration(endpoint: &Endpoint, id: &str, reply: &JobRegisterResponse, detach: bool) -> Result<ExitCode> {
-    if !reply.warnings.is_empty() {
-        eprintln!("Job Warnings:\n{}\n", reply.warnings);
-    }
+    print_warnings(reply);
     if !reply.eval_id.is_empty() {
         if detach {
             wording::print_for_nomad("Job registration successful");

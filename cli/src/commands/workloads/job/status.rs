@@ -1,6 +1,6 @@
 //! `meshctl job status`, `allocs` and `inspect`.
 
-use super::job_path;
+use super::{job_path, regions};
 use crate::client::{Endpoint, encode};
 use crate::commands::wording;
 use crate::commands::workloads::alloc::status::alloc_table;
@@ -148,6 +148,9 @@ fn show(endpoint: &Endpoint, id: &str, options: &Options) -> Result<()> {
     println!();
     let JobHealth { causes, omitted_causes, analyses, .. } = health.unwrap_or_default();
     health::print(&health::sections(endpoint, &causes, omitted_causes, &analyses));
+    if job.multiregion.is_some() {
+        println!("Regions\n{}\n", regions::table(&regions::read(endpoint, id)?));
+    }
     if job.periodic.is_some() || job.parameterized_job.is_some() {
         let parent = job.id.unwrap_or_default();
         let jobs: Vec<JobListStub> = endpoint.get(&format!("/v1/jobs?prefix={}", encode(&format!("{parent}/"))))?;

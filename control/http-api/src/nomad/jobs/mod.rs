@@ -2,6 +2,7 @@
 
 pub(crate) mod actions;
 mod gateways;
+pub(crate) mod multiregion;
 pub(crate) mod operations;
 mod parsing;
 mod permissions;
@@ -19,7 +20,9 @@ use crate::federation::check_job_region;
 use crate::nomad::allocations::to_alloc_stubs;
 use crate::nomad::errors::{if_not_found, invalid, or_none, prefixed, refused, rejected};
 use crate::nomad::evaluations::to_evaluations_as;
+use crate::region_client::RegionClient;
 use crate::request::AppState;
+use crate::request::audit::AuditNote;
 use crate::request::body::{RequestBody, read_body};
 use crate::request::identifiers::Name;
 use crate::request::offload;
@@ -85,7 +88,8 @@ pub(crate) async fn versions(State(state): AppState, Path(id): Path<Name>, optio
             .iter()
             .map(|job| to_reply(catalog, job, options.compatibility_mode))
             .collect();
-        Ok(WithQueryMeta::new(&state, &options, index, replies::JobVersionsResponse { versions, diffs }))
+        let changes = catalog.job_changes(&job.id).iter().map(Into::into).collect();
+        Ok(WithQueryMeta::new(&state, &options, index, replies::JobVersionsResponse { versions, diffs, changes }))
     })
     .await
 }
@@ -156,29 +160,70 @@ pub(crate) async fn evaluations(State(state): AppState, Path(id): Path<Name>, op
     .await
 }
 
-pub(crate) async fn register(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
-    let request: nomad_api::JobRegisterRequest = read_body(&body)?;
-    register_job(&state, &options, request).await
+pub(crate) async fn register(
+    State(state): AppState,
+    options: QueryOptions,
+    client: RegionClient,
+    audit: AuditNote,
+    body: RequestBody,
+) -> ApiResult {
+    register_job(&state, &options, &client, &audit, read_body(&body)?).await
 }
 
 pub(crate) async fn register_by_id(
     State(state): AppState,
     Path(id): Path<String>,
     options: QueryOptions,
+    client: RegionClient,
+    audit: AuditNote,
     body: RequestBody,
 ) -> ApiResult {
     let request: nomad_api::JobRegisterRequest = read_body(&body)?;
     match request.job.as_ref().and_then(|job| job.id.as_ref()) {
         Some(named) if *named != id => Err(HttpError::bad_request("Job ID does not match name")),
-        _ => register_job(&state, &options, request).await,
+        _ => register_job(&state, &options, &client, &audit, request).await,
     }
 }
 
 async fn register_job(
     state: &ServerState,
     options: &QueryOptions,
-    request: nomad_api::JobRegisterRequest,
+    client: &RegionClient,
+    audit: &AuditNote,
+    mut request: nomad_api::JobRegisterRequest,
 ) -> ApiResult {
+    if let Some(job) = &request.job {
+        audit.object(job.id.as_deref().unwrap_or_default());
+        audit.namespace(namespace_of(options, job));
+    }
+    let response = match request.rollout.take() {
+        Some(step) if step.id.is_empty() => {
+            let check = Box::pin(multiregion::step::check(state, options, request)).await?;
+            return Ok(json_response(state, options, state.snapshot().table_index(Table::Jobs), &check));
+        }
+        Some(step) => Box::pin(multiregion::step::register(state, options, request, step)).await?,
+        None if request.job.as_ref().is_some_and(is_multiregion) => {
+            Box::pin(multiregion::submit::submit(state, options, client, request)).await?
+        }
+        None => propose_job(state, options, read_registration(state, options, request).await?).await?,
+    };
+    Ok(json_response(state, options, Index(response.index), &response))
+}
+
+/// A valid job, and how to register it.
+struct Registration {
+    job: Job,
+    enforce_index: Option<Index>,
+    /// That of the evaluation.
+    priority: Option<u8>,
+    warnings: Vec<String>,
+}
+
+async fn read_registration(
+    state: &ServerState,
+    options: &QueryOptions,
+    request: nomad_api::JobRegisterRequest,
+) -> Result<Registration, HttpError> {
     let priority = eval_priority(request.eval_priority)?;
     let mut warnings = request.job.as_ref().map(nomad_api::Job::warnings).unwrap_or_default();
     let mut job = validate_job(state, options, request.job, Capability::RegisterJob).await?;
@@ -194,8 +239,16 @@ async fn register_job(
         enforce_index = enforce_index.or(Some(seen));
     }
     warnings.extend(submission::attach_source(&mut job, request.submission));
-    let warning = Some(warnings.join("\n")).filter(|text| !text.is_empty());
-    propose_job(state, options, job, enforce_index, priority, warning).await
+    Ok(Registration { job, enforce_index, priority, warnings })
+}
+
+fn is_multiregion(job: &nomad_api::Job) -> bool {
+    job.multiregion.as_ref().is_some_and(|block| !block.is_empty())
+}
+
+/// As in Nomad, the namespace in the query overrides that of the job.
+fn namespace_of<'a>(options: &'a QueryOptions, job: &'a nomad_api::Job) -> &'a str {
+    options.get("namespace").or(job.namespace.as_deref()).filter(|name| !name.is_empty()).unwrap_or(DEFAULT)
 }
 
 /// The requested priority of the evaluation. `None` means the job's priority.
@@ -216,27 +269,24 @@ fn new_job_eval(job: &Job, trigger: EvalTrigger, priority: Option<u8>) -> Evalua
     Evaluation { priority: priority.unwrap_or(job.priority), ..evals::for_job(job, trigger) }
 }
 
+/// Completes the job with the cluster's settings, and checks what the catalog does not. Returns warnings.
+fn prepare_job(state: &ServerState, options: &QueryOptions, job: &mut Job) -> Result<String, HttpError> {
+    authorize_volumes(options, job)?;
+    let catalog = state.snapshot();
+    scheduler::check_accepts_jobs(&catalog)?;
+    namespaces::apply_defaults(&catalog, options, job);
+    check_pool(&catalog, options, job)?;
+    Ok(scheduler::apply_cluster_settings(&catalog, job))
+}
+
 async fn propose_job(
     state: &ServerState,
     options: &QueryOptions,
-    mut job: Job,
-    enforce_index: Option<Index>,
-    priority: Option<u8>,
-    warning: Option<String>,
-) -> ApiResult {
-    authorize_volumes(options, &job)?;
-    let warnings = {
-        let catalog = state.snapshot();
-        scheduler::check_accepts_jobs(&catalog)?;
-        namespaces::apply_defaults(&catalog, options, &mut job);
-        check_pool(&catalog, options, &job)?;
-        let settings_warnings = scheduler::apply_cluster_settings(&catalog, &mut job);
-        warning
-            .into_iter()
-            .chain(Some(settings_warnings).filter(|text| !text.is_empty()))
-            .collect::<Vec<_>>()
-            .join("\n")
-    };
+    registration: Registration,
+) -> Result<nomad_api::JobRegisterResponse, HttpError> {
+    let Registration { mut job, enforce_index, priority, mut warnings } = registration;
+    warnings.push(prepare_job(state, options, &mut job)?);
+    warnings.retain(|text| !text.is_empty());
     let gateways = gateways::entries(&state.snapshot(), &job)?;
     job.submitted_at = clock::now();
     let template = job.is_template();
@@ -259,16 +309,15 @@ async fn propose_job(
             prefixed("the job is registered, but its gateway is not configured; submit it again", &error)
         })?;
     }
-    let response = nomad_api::JobRegisterResponse {
+    Ok(nomad_api::JobRegisterResponse {
         eval_id,
         eval_create_index: if template { 0 } else { index.0 },
         job_modify_index: index.0,
-        warnings,
+        warnings: warnings.join("\n"),
         index: index.0,
         known_leader: true,
         ..Default::default()
-    };
-    Ok(json_response(state, options, index, &response))
+    })
 }
 
 /// Nomad's words for why the catalog may refuse the job.
@@ -301,16 +350,39 @@ fn check_pool(catalog: &Catalog, options: &QueryOptions, job: &Job) -> Result<()
     Err(invalid(options, format!("job {name:?} is in nonexistent node pool {pool:?}; {next_step}")))
 }
 
-pub(crate) async fn deregister(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
+pub(crate) async fn deregister(
+    State(state): AppState,
+    Path(id): Path<Name>,
+    options: QueryOptions,
+    client: RegionClient,
+) -> ApiResult {
+    let response = if options.get("global").is_some() && options.is_true_by_default("global")? {
+        Box::pin(multiregion::stop::stop_everywhere(&state, &options, &client, &id)).await?
+    } else {
+        deregister_here(&state, &options, &id, options.get(multiregion::stop::PEER_PARAMETER)).await?
+    };
+    let index = Some(Index(response.index)).filter(|index| index.0 > 0);
+    Ok(json_response(&state, &options, index.unwrap_or_else(|| state.snapshot().table_index(Table::Jobs)), &response))
+}
+
+/// With `peer`, only a multiregion job that names that region is stopped.
+async fn deregister_here(
+    state: &ServerState,
+    options: &QueryOptions,
+    id: &Name,
+    peer: Option<&str>,
+) -> Result<nomad_api::JobDeregisterResponse, HttpError> {
     let invalid = |text: &str| HttpError::bad_request(format!("invalid eval_priority `{text}`: expected an integer"));
     let requested: Option<i64> =
         options.get("eval_priority").map(|text| text.parse().map_err(|_| invalid(text))).transpose()?;
     let priority = eval_priority(requested.unwrap_or(0))?;
     state.read_barrier().await?;
-    let Some(job) = or_none(&options, find(&state.snapshot(), &options, &id).cloned())? else {
-        let response = nomad_api::JobDeregisterResponse::default();
-        return Ok(json_response(&state, &options, state.snapshot().table_index(Table::Jobs), &response));
+    let Some(job) = or_none(options, find(&state.snapshot(), options, id).cloned())? else {
+        return Ok(nomad_api::JobDeregisterResponse::default());
     };
+    if peer.is_some_and(|peer| job.multiregion.as_ref().is_none_or(|block| block.region(peer).is_none())) {
+        return Err(HttpError::not_found("job not found: the job with this id does not name that region"));
+    }
     let (eval, purge) = (new_job_eval(&job, EvalTrigger::JobDeregister, priority), options.is_true("purge"));
     let eval_id = if options.compatibility_mode && job.is_template() { String::new() } else { eval.id.to_string() };
     let command = if options.is_true("no_shutdown_delay") {
@@ -319,15 +391,14 @@ pub(crate) async fn deregister(State(state): AppState, Path(id): Path<Name>, opt
         Command::DeregisterJob { job_id: job.id.clone(), purge, eval }
     };
     let index = state.propose(command).await?.index;
-    let response = nomad_api::JobDeregisterResponse {
+    Ok(nomad_api::JobDeregisterResponse {
         eval_id,
         eval_create_index: index.0,
         job_modify_index: index.0,
         index: index.0,
         known_leader: true,
         ..Default::default()
-    };
-    Ok(json_response(&state, &options, index, &response))
+    })
 }
 
 pub(crate) async fn validate(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
@@ -372,7 +443,8 @@ async fn validate_job(
 ) -> Result<Job, HttpError> {
     let mut job = job.ok_or_else(|| HttpError::bad_request("Job must be specified"))?;
     job.namespace = options.get("namespace").map(str::to_owned).or(job.namespace);
-    job.region = options.get("region").map(str::to_owned).or(job.region);
+    let region = if is_multiregion(&job) { Some(state.region()) } else { options.get("region") };
+    job.region = region.map(str::to_owned).or(job.region);
     let stopped = job.stop == Some(true);
     let (cluster, needed) = (state.snapshot().feature_level(), model::features::STOPPED_REGISTRATION);
     if stopped && cluster < needed {
@@ -382,8 +454,7 @@ async fn validate_job(
         ));
     }
     let has_id = job.id.as_ref().is_some_and(|id| !id.is_empty());
-    let namespace = job.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT);
-    options.require(Permission::Namespace { namespace, capability })?;
+    options.require(Permission::Namespace { namespace: namespace_of(options, &job), capability })?;
     let validated = offload::JOBS.run(move || {
         let job = Job::try_from(job).map_err(|error| HttpError::bad_request(error.to_string()))?;
         check_periodic(&job).map(|()| job)
@@ -392,7 +463,7 @@ async fn validate_job(
         if has_id { rejected(options, error) } else { prefixed("Job ID hasn't been provided", &error) }
     })?;
     check_job_region(state.region(), &job.region)?;
-    Ok(Job { region: state.region().to_owned(), stopped, ..job })
+    multiregion::step::localize(state, Job { region: state.region().to_owned(), stopped, ..job })
 }
 
 pub(crate) fn find<'a>(catalog: &'a Catalog, options: &QueryOptions, name: &Name) -> Result<&'a Arc<Job>, HttpError> {
@@ -455,6 +526,7 @@ fn list_stub(catalog: &Catalog, job: &Job) -> nomad_api::JobListStub {
         parent_id: job.parent.as_ref().map_or("", JobId::name).to_owned(),
         periodic: job.periodic.is_some(),
         parameterized_job: job.parameterized.is_some(),
+        multiregion: job.multiregion.as_deref().map(Into::into),
         stop: job.stopped,
         status: status(catalog, job).to_owned(),
         version: job.version,
@@ -477,11 +549,16 @@ pub(crate) fn status(catalog: &Catalog, job: &Job) -> &'static str {
         "dead"
     } else if job.is_template() {
         "running"
-    } else if catalog.evals_of_job(&job.id).any(|eval| is_waiting(eval.status)) {
+    } else if catalog.evals_of_job(&job.id).any(|eval| is_waiting(eval.status)) || waits_for_regions(catalog, job) {
         "pending"
     } else {
         "dead"
     }
+}
+
+fn waits_for_regions(catalog: &Catalog, job: &Job) -> bool {
+    let is_pending = |latest: &Arc<model::Deployment>| latest.status == model::DeploymentStatus::Pending;
+    job.multiregion.is_some() && catalog.latest_deployment(&job.id).is_some_and(is_pending)
 }
 
 pub(crate) fn job_summary(catalog: &Catalog, job: &Job) -> nomad_api::JobSummary {

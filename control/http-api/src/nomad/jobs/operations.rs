@@ -1,7 +1,7 @@
 //! Operations on a job: dispatch, forced periodic launch, evaluate, mark as stable, and revert.
 
 use crate::nomad::errors::{check_same_id, if_not_found, invalid, prefixed, refused, rejected};
-use crate::nomad::jobs::find;
+use crate::nomad::jobs::{Registration, find, propose_job};
 use crate::request::AppState;
 use crate::request::body::{RequestBody, read_body};
 use crate::request::identifiers::Name;
@@ -233,5 +233,9 @@ async fn change_job(
         let index = catalog.job_indices(&job.id).map(|indices| indices.job_modified);
         (derive(&catalog, job).map_err(|error| rejected(options, error))?, index)
     };
-    crate::nomad::jobs::propose_job(state, options, job, index, None, None).await
+    let only_here = || format!("This changes the multiregion job only in region `{}`.", state.region());
+    let warnings = job.multiregion.is_some().then(only_here).into_iter().collect();
+    let response =
+        propose_job(state, options, Registration { job, enforce_index: index, priority: None, warnings }).await?;
+    Ok(json_response(state, options, model::Index(response.index), &response))
 }

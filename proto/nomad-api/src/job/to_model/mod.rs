@@ -42,7 +42,6 @@ impl TryFrom<Job> for ModelJob {
     }
 }
 
-const UNSUPPORTED_JOB_FIELDS: [&str; 1] = ["Multiregion"];
 const UNSUPPORTED_GROUP_FIELDS: [&str; 2] = ["Consul", "PreventRescheduleOnLost"];
 
 /// Copies the secrets of the job and the group to each task, unless the task has its own of the same name.
@@ -61,7 +60,6 @@ fn inherit_secrets(job_secrets: Vec<Secret>, groups: &mut [TaskGroup]) {
 
 impl Reader {
     fn job(&mut self, job: Job) -> ModelJob {
-        self.reject_unsupported("Job", &UNSUPPORTED_JOB_FIELDS, &job.others);
         let id = self.text(job.id, "Job.ID");
         self.rule("Job.ID", validation::job_id(if id.is_empty() { "-" } else { &id }));
         let kind = self.kind(job.kind.as_deref());
@@ -75,7 +73,9 @@ impl Reader {
         let name = job.name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.clone());
         let meta = job.meta.unwrap_or_default();
         let parameterized = job.parameterized_job.and_then(|parameterized| self.parameterized(parameterized));
-        let shared = SharedValues::of_job(&job_id, &name, &meta, parameterized.as_ref());
+        let multiregion = self.multiregion(job.multiregion);
+        let known_meta = multiregion.as_ref().map(|block| block.known_meta(&meta, job.region.as_deref()));
+        let shared = SharedValues::of_job(&job_id, &name, known_meta.as_ref().unwrap_or(&meta), parameterized.as_ref());
         let mut groups: Vec<TaskGroup> = job.task_groups.unwrap_or_default();
         inherit_secrets(job.secrets.unwrap_or_default(), &mut groups);
         if groups.is_empty() {
@@ -106,6 +106,7 @@ impl Reader {
             groups,
             periodic: job.periodic.and_then(|periodic| self.periodic(periodic)),
             parameterized,
+            multiregion,
             all_at_once: job.all_at_once.unwrap_or(false),
             depends_on: self.dependencies(job.depends_on),
             disruption: self.disruption(job.disruption),

@@ -2,6 +2,7 @@
 
 pub(crate) mod driver;
 pub(crate) mod files;
+pub(crate) mod multiregion;
 pub(crate) mod placement;
 pub(crate) mod policy;
 pub(crate) mod scaling;
@@ -43,6 +44,7 @@ impl ToPb<pb::Job> for Job {
             spreads: all(&self.spreads),
             periodic: self.periodic.as_ref().map(ToPb::to_pb),
             parameterized: self.parameterized.as_ref().map(ToPb::to_pb),
+            multiregion: self.multiregion.as_deref().map(ToPb::to_pb),
             parent: self.parent.as_ref().map(|parent| parent.to_text()),
             payload: self.payload.clone(),
             dispatch_token: self.dispatch_token.clone(),
@@ -81,6 +83,7 @@ impl ToModel<Job> for pb::Job {
             spreads: list(self.spreads, "spreads")?,
             periodic: optional(self.periodic, "periodic")?,
             parameterized: optional(self.parameterized, "parameterized")?,
+            multiregion: optional(self.multiregion, "multiregion")?.map(Box::new),
             parent: self.parent.map(JobId::from_text),
             payload: self.payload,
             dispatch_token: self.dispatch_token,

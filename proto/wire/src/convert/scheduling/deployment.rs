@@ -13,6 +13,7 @@ impl ToPb<pb::Deployment> for Deployment {
             id: to_uuid(self.id.0),
             job_id: self.job_id.to_text(),
             job_version: self.job_version,
+            is_multiregion: self.is_multiregion,
             status: self.status.to_pb().into(),
             status_description: self.status_description.clone(),
             groups: all_by_name(&self.groups),
@@ -32,6 +33,7 @@ impl ToModel<Deployment> for pb::Deployment {
             job_id: JobId::from_text(self.job_id),
             job_version: self.job_version,
             job_indices: self.job_indices.map(ToModel::to_model).transpose()?.unwrap_or_default(),
+            is_multiregion: self.is_multiregion,
             status: enumeration::<pb::DeploymentStatus, _>(self.status, "status")?,
             status_description: self.status_description,
             groups: map(self.groups, "groups")?,
@@ -143,4 +145,15 @@ fn ids(ids: &[Vec<u8>], field: &str) -> Result<Vec<AllocId>> {
     ids.iter().enumerate().map(|(position, id)| uuid(id, &format!("{field}[{position}]"))).collect()
 }
 
-enum_pairs!(DeploymentStatus, pb::DeploymentStatus, Running, Paused, Successful, Failed, Cancelled);
+enum_pairs!(
+    DeploymentStatus,
+    pb::DeploymentStatus,
+    Pending,
+    Running,
+    Paused,
+    Blocked,
+    Unblocking,
+    Successful,
+    Failed,
+    Cancelled
+);

@@ -1,0 +1,130 @@
+//! This region's state of multiregion jobs: its phase in a rollout, which follows its deployment, and the allocations
+//! that it runs in place of other regions. The decisions are made elsewhere.
+
+use crate::jobs::check_eval;
+use crate::{ApplyContext, Catalog};
+use model::{
+    Deployment, DeploymentStatus, Evaluation, Job, JobId, JobRecord, Refusal, RegionalRollout, RolloutPhase, TaskGroup,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+impl Catalog {
+    pub fn job_record(&self, id: &JobId) -> Option<&Arc<JobRecord>> {
+        self.jobs.get(id)
+    }
+
+    pub fn multiregion_jobs(&self) -> impl Iterator<Item = &Arc<JobRecord>> {
+        self.jobs.values().filter(|stored| stored.newest().multiregion.is_some())
+    }
+
+    /// How many allocations a group of the job should have, with those in place of other regions.
+    pub fn slots(&self, job: &Job, group: &TaskGroup) -> u32 {
+        let stored = job.multiregion.as_ref().and_then(|_| self.jobs.get(&job.id));
+        stored.map_or(group.count, |stored| stored.slots(group))
+    }
+
+    /// Whether an allocation of this group, which may be that of an older version, may be placed in the slot.
+    pub(crate) fn has_slot(&self, id: &JobId, group: &TaskGroup, slot: u32) -> bool {
+        let is_taken_over = |stored: &Arc<JobRecord>| {
+            let newest = stored.newest().group(&group.name).map_or(0, |newest| newest.count);
+            let extra = stored.extra_slots(&group.name);
+            extra > 0 && slot < group.count.max(newest).saturating_add(extra)
+        };
+        slot < group.count || self.jobs.get(id).is_some_and(is_taken_over)
+    }
+
+    /// Changes the number of slots, but not the job's version, so that running allocations stay as they are.
+    pub(crate) fn set_takeover(
+        &mut self,
+        at: ApplyContext,
+        id: &JobId,
+        shares: &BTreeMap<String, u32>,
+        eval: &Evaluation,
+    ) -> Result<(), Refusal> {
+        check_eval(id, eval)?;
+        let existing = self.jobs.get(id).ok_or_else(|| Refusal::JobUnknown { id: id.clone() })?;
+        let mut stored = JobRecord::clone(existing);
+        stored.regional.taken_over.clone_from(shares);
+        self.put_job(at, stored);
+        if let Some(mut deployment) = self.active_deployment(id).map(|active| Deployment::clone(active)) {
+            self.resize_deployment(at, &mut deployment);
+            self.put_deployment(at, deployment);
+        }
+        self.upsert_eval(at, eval);
+        Ok(())
+    }
+
+    /// Makes a deployment of a job with `takeover` wait for as many allocations as its groups have slots now.
+    pub(crate) fn resize_deployment(&self, at: ApplyContext, deployment: &mut Deployment) {
+        let takes_over = |job: &&Arc<Job>| job.multiregion.as_ref().is_some_and(|block| block.takeover.is_some());
+        let Some(job) = self.job(&deployment.job_id).filter(takes_over) else { return };
+        for group in &job.groups {
+            let slots = self.slots(job, group);
+            if let Some(state) = deployment.groups.get_mut(&group.name).filter(|state| state.desired_total != slots) {
+                state.desired_total = slots;
+                state.desired_canaries = state.desired_canaries.min(slots);
+                state.require_progress_by = at.time.plus(state.progress_deadline);
+            }
+        }
+    }
+
+    /// Updates the phase of the rollout that the deployment is part of.
+    pub(crate) fn follow_deployment(&mut self, at: ApplyContext, deployment: &Deployment) {
+        let is_current =
+            |stored: &&Arc<JobRecord>| deployment.is_multiregion && stored.newest().version == deployment.job_version;
+        let Some(existing) = self.jobs.get(&deployment.job_id).filter(is_current) else { return };
+        let Some(rollout) = &existing.regional.rollout else { return };
+        let phase = rollout.phase.after(deployment.status);
+        if phase != rollout.phase {
+            let mut stored = JobRecord::clone(existing);
+            stored.regional.rollout = Some(RegionalRollout { phase, ..rollout.clone() });
+            self.put_job(at, stored);
+        }
+    }
+
+    /// Refuses to derive a version from one that must not start here yet.
+    pub(crate) fn check_not_held(&self, id: &JobId) -> Result<(), Refusal> {
+        if !self.jobs.get(id).is_some_and(|stored| stored.is_held()) {
+            return Ok(());
+        }
+        let reason = "its newest version has not started in this region; wait for the other regions, start a pending \
+                      deployment with `meshctl deployment resume`, or revert the job";
+        Err(Refusal::JobInvalid { id: id.clone(), reason: reason.to_owned() })
+    }
+}
+
+/// Makes the newest version, which is not shared yet, the subject of a rollout. Without deployments there is nothing to
+/// wait for.
+pub(super) fn begin_rollout(stored: &mut JobRecord, requested: &RegionalRollout) {
+    let (registered, version) = (stored.newest().version, stored.newest().version.max(requested.version));
+    Arc::make_mut(&mut stored.versions[0]).version = version;
+    if let Some(source) = stored.sources.remove(&registered) {
+        stored.sources.insert(version, source);
+    }
+    let phase = if stored.newest().deploys() { RolloutPhase::Pending } else { RolloutPhase::Successful };
+    stored.regional.rollout = Some(RegionalRollout { version, phase, ..requested.clone() });
+}
+
+/// The job was stopped or replaced in this region alone. For the others, its rollout has failed here.
+pub(super) fn abandon_rollout(stored: &mut JobRecord) {
+    if let Some(rollout) = &mut stored.regional.rollout {
+        let is_complete = rollout.phase == RolloutPhase::Unblocking;
+        rollout.phase =
+            rollout.phase.after(if is_complete { DeploymentStatus::Successful } else { DeploymentStatus::Failed });
+    }
+}
+
+/// Limits the shares to what the newest version allows, whatever was decided for an older one.
+pub(super) fn limit_takeover(stored: &mut JobRecord) {
+    if stored.regional.taken_over.is_empty() {
+        return;
+    }
+    let job = Arc::clone(stored.newest());
+    let multiregion = job.multiregion.as_deref().filter(|block| block.takeover.is_some() && !job.stopped);
+    stored.regional.taken_over.retain(|name, share| {
+        let region = multiregion.and_then(|block| block.region(name)).filter(|region| region.name != job.region);
+        *share = region.map_or(0, |region| region.count.min(*share));
+        *share > 0
+    });
+}

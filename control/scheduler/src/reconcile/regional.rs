@@ -1,0 +1,86 @@
+//! Multiregion jobs: a version that has to wait for other regions, and slots in place of lost regions.
+
+use super::{GroupChanges, Reconciler, live_of_job, reconcile};
+use crate::ClusterView;
+use crate::deployment::stage::{GroupUpdate, Stage};
+use model::{Allocation, DesiredStatus, Job, JobRecord, Plan, RolloutPhase, TaskGroup, Timestamp};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What a region's state of a multiregion job means for its plans. The default is that of other jobs.
+#[derive(Clone, Debug, Default)]
+pub struct RegionalView {
+    /// The phase of a rollout that is in progress.
+    pub(crate) rollout: Option<RolloutPhase>,
+    /// See [`JobRecord::is_held`].
+    pub(crate) is_held: bool,
+    /// By group.
+    extra_slots: BTreeMap<String, u32>,
+}
+
+impl RegionalView {
+    pub fn of(stored: &JobRecord) -> Self {
+        let counted = stored.newest().multiregion.iter().flat_map(|block| &block.counted_groups);
+        Self {
+            rollout: stored.regional.rollout.as_ref().map(|rollout| rollout.phase).filter(|phase| phase.is_active()),
+            is_held: stored.is_held(),
+            extra_slots: counted.map(|group| (group.clone(), stored.extra_slots(group))).collect(),
+        }
+    }
+
+    /// How many allocations the group should have.
+    pub(crate) fn slots(&self, group: &TaskGroup) -> u32 {
+        group.count.saturating_add(self.extra_slots.get(&group.name).copied().unwrap_or(0))
+    }
+}
+
+/// Keeps the previous version running as it is, and adds the pending deployment of `job`.
+pub(crate) fn hold(
+    plan: &mut Plan,
+    view: &ClusterView<'_>,
+    job: &Job,
+    now: Timestamp,
+    seed: u64,
+) -> BTreeMap<String, GroupChanges> {
+    let mut deployment = None;
+    if view.deployment.is_none_or(|latest| latest.job_version != job.version) {
+        // What the deployment has to replace is known only from a plan of its version.
+        let mut trial = plan.clone();
+        reconcile(&mut trial, view, job, now, seed);
+        deployment = trial.deployment;
+    }
+    let previous = previous_version(plan, view, job);
+    let changes = previous.map(|previous| reconcile(plan, view, previous, now, seed)).unwrap_or_default();
+    plan.deployment = deployment;
+    changes
+}
+
+/// The newest version that runs, apart from canaries; if none does, the newest stable one. The versions from before the
+/// job was last stopped do not count.
+fn previous_version<'a>(plan: &Plan, view: &ClusterView<'a>, job: &Job) -> Option<&'a Job> {
+    let is_established = |alloc: &&Allocation| alloc.desired == DesiredStatus::Run && !alloc.is_canary();
+    let running = live_of_job(plan, view).into_iter().filter(is_established).map(|alloc| alloc.job.version).max();
+    let mut older = view.versions.iter().filter(|older| older.version < job.version && !older.stopped);
+    let found = match running {
+        Some(version) => older.rfind(|older| older.version == version),
+        None => older.find(|older| older.stable && older.restarts == job.restarts),
+    };
+    found.map(AsRef::as_ref)
+}
+
+impl Reconciler<'_, '_> {
+    /// Whether the plan maintains an older version, because the newest one is held.
+    pub(super) fn keeps_previous(&self) -> bool {
+        self.regional.is_held && self.versions.first().is_some_and(|newest| newest.version != self.job.version)
+    }
+
+    /// The version for a slot in place of another region, while the newest one is being tested, is paused or has failed.
+    pub(super) fn job_for_takeover(&self, group: &TaskGroup, slot: u32, update: &GroupUpdate) -> Option<Arc<Job>> {
+        if slot < group.count || update.stage == Stage::Rolling {
+            return None;
+        }
+        let is_proven = |job: &&Arc<Job>| job.stable && job.version <= self.job.version && !job.stopped;
+        let stable = self.versions.iter().filter(is_proven).find(|job| job.group(&group.name).is_some());
+        stable.or(Some(&self.job).filter(|_| update.stage == Stage::Paused)).cloned()
+    }
+}
