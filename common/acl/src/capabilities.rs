@@ -7,7 +7,7 @@ use Capability::{
     DeregisterJob, DispatchJob, EvaluateJob, FailDeployment, ForcePeriodicJob, ListJobs, ListVolumes, MountVolume,
     ParseJob, PauseDeployment, PlanJob, PromoteDeployment, ReadFs, ReadHostVolume, ReadJob, ReadLogs, ReadScaling,
     ReadVolume, RegisterHostVolume, RegisterJob, RegisterPlugin, RevertJob, ScaleJob, SetAllocHealth, StableJob,
-    TagJobVersion, WriteVolume,
+    TagJobVersion, UnblockDeployment, WriteVolume,
 };
 use Verb::{Destroy, List, Read, Write};
 
@@ -20,6 +20,8 @@ macro_rules! named {
         }
 
         impl $name {
+            pub const ALL: &[Self] = &[$(Self::$variant),+];
+
             pub fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$variant => $text),+
@@ -45,6 +47,7 @@ Capability {
     PromoteDeployment = "submit-job",
     PauseDeployment = "submit-job",
     FailDeployment = "submit-job",
+    UnblockDeployment = "submit-job",
     SetAllocHealth = "submit-job",
     CollectAllocation = "submit-job",
     DeleteService = "submit-job",
@@ -101,6 +104,7 @@ const SUBMIT: &[Capability] = &[
     PromoteDeployment,
     PauseDeployment,
     FailDeployment,
+    UnblockDeployment,
     SetAllocHealth,
     CollectAllocation,
     DeleteService,
@@ -151,7 +155,7 @@ pub(crate) const CAPABILITIES: &[(&str, &[Capability])] = &[
     ("submit-job", SUBMIT),
     ("submit-recommendation", &[]),
     ("tag-job-version", &[TagJobVersion]),
-    ("unblock-deployment", &[]),
+    ("unblock-deployment", &[UnblockDeployment]),
 ];
 
 /// The capabilities that each `policy` value grants in a namespace. Running programs on the node itself (`raw_exec`)

@@ -9,6 +9,8 @@
 //! permissions are merged, and a deny wins.
 
 mod capabilities;
+mod decision;
+mod explain;
 mod parse;
 mod scope;
 mod templates;
@@ -16,6 +18,7 @@ mod templates;
 mod tests;
 
 pub use capabilities::{Capability, Kind, Verb};
+pub use explain::{Explanation, Reason, UnknownAction};
 pub use parse::{parse_consul_policy, parse_consul_rules, parse_policy};
 pub use templates::PolicyTemplate;
 
@@ -103,43 +106,7 @@ impl Acl {
     }
 
     pub fn may(&self, permission: Permission<'_>) -> bool {
-        self.is_management
-            || match permission {
-                Permission::Namespace { namespace, capability } => {
-                    self.namespaces.decide(namespace, capability) == Some(true)
-                }
-                Permission::AnyNamespace { capability } => self.namespaces.allows_any(capability),
-                Permission::NamespaceAccess { namespace } => self.namespaces.allows_something(namespace),
-                Permission::Resource { kind, name, verb } => self.decide(kind, name, verb) == Some(true),
-                Permission::AnyResource { kind, verb } => {
-                    self.is_allowed_by_default(kind)
-                        || self.resources.get(&kind).is_some_and(|rules| rules.allows_any(verb))
-                }
-                Permission::Prefix { kind, prefix, verb } => {
-                    let default = self.is_allowed_by_default(kind);
-                    self.resources.get(&kind).map_or(default, |rules| rules.allows_below(prefix, verb, default))
-                }
-                Permission::Variable { namespace, path, verb } => {
-                    self.decide(Kind::Variable, &variable_key(namespace, path), verb) == Some(true)
-                }
-                Permission::Service { namespace, name, verb } => {
-                    self.decide(Kind::Service, name, verb).unwrap_or_else(|| self.may(job_permission(namespace, verb)))
-                }
-                Permission::Management => false,
-            }
-    }
-
-    fn decide(&self, kind: Kind, name: &str, verb: Verb) -> Option<bool> {
-        let by_rule = self.resources.get(&kind).and_then(|rules| rules.decide(name, verb));
-        by_rule.or_else(|| match kind {
-            // As in Consul, where `mesh` was split off from `operator`.
-            Kind::Mesh => self.decide(Kind::Operator, name, verb),
-            _ => self.is_allowed_by_default(kind).then_some(true),
-        })
-    }
-
-    fn is_allowed_by_default(&self, kind: Kind) -> bool {
-        self.allows_by_default && kind != Kind::Acl
+        self.decide(permission).allows()
     }
 
     fn allow(&mut self, kind: Kind, scope: Scope, grant: Grant<Verb>) {
@@ -150,14 +117,6 @@ impl Acl {
 /// Joins namespace and path into one name, so that one pattern can match both.
 fn variable_key(namespace: &str, path: &str) -> String {
     format!("{namespace}\0{path}")
-}
-
-fn job_permission(namespace: &str, verb: Verb) -> Permission<'_> {
-    let capability = match verb {
-        Verb::List | Verb::Read => Capability::ReadJob,
-        Verb::Write | Verb::Destroy => Capability::DeleteService,
-    };
-    Permission::Namespace { namespace, capability }
 }
 
 impl fmt::Display for Permission<'_> {

@@ -250,7 +250,7 @@ fn add_capabilities<T: Ord + Copy, M>(
     }
 }
 
-fn suggest<M>(keyword: &str, known: &[(&str, M)]) -> Option<String> {
+pub(crate) fn suggest<M>(keyword: &str, known: &[(&str, M)]) -> Option<String> {
     let distance = |known: &&str| strsim::damerau_levenshtein(known, keyword);
     let suggest = known.iter().map(|(known, _)| *known).min_by_key(distance);
     let close = suggest.filter(|known| keyword.len() <= 64 && distance(known) <= 3);

@@ -20,6 +20,8 @@ pub(crate) struct Grant<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RuleSet<T>(BTreeMap<Scope, Grant<T>>);
 
+pub(crate) type Match<'a, T> = (&'a Scope, &'a Grant<T>);
+
 impl Scope {
     /// The number of characters that match literally. `None` if the rule does not match.
     fn specificity(&self, name: &str) -> Option<usize> {
@@ -79,6 +81,14 @@ impl<T: Ord + Copy> Grant<T> {
     pub fn allows(&self, action: T) -> bool {
         !self.is_denied && self.allowed.contains(&action)
     }
+
+    pub fn allows_something(&self) -> bool {
+        !self.is_denied && !self.allowed.is_empty()
+    }
+
+    pub fn is_denied(&self) -> bool {
+        self.is_denied
+    }
 }
 
 impl<T> Default for RuleSet<T> {
@@ -96,33 +106,28 @@ impl<T: Ord + Copy> RuleSet<T> {
         other.0.into_iter().for_each(|(scope, grant)| self.add(scope, grant));
     }
 
-    /// Whether the most specific rule for the name allows the action. `None` if no rule matches the name.
-    pub fn decide(&self, name: &str, action: T) -> Option<bool> {
-        self.most_specific(name).map(|grant| grant.allows(action))
+    pub fn get(&self, scope: &Scope) -> Option<&Grant<T>> {
+        self.0.get(scope)
     }
 
-    pub fn allows_something(&self, name: &str) -> bool {
-        self.most_specific(name).is_some_and(|grant| !grant.is_denied && !grant.allowed.is_empty())
+    /// The rule that decides for the name.
+    pub fn most_specific(&self, name: &str) -> Option<Match<'_, T>> {
+        let matching = self.0.iter().filter_map(|rule| Some((rule.0.specificity(name)?, rule)));
+        matching.max_by_key(|(specificity, (_, grant))| (*specificity, grant.is_denied)).map(|(_, rule)| rule)
     }
 
-    fn most_specific(&self, name: &str) -> Option<&Grant<T>> {
-        let matching = self.0.iter().filter_map(|(scope, grant)| Some((scope.specificity(name)?, grant)));
-        matching.max_by_key(|(specificity, grant)| (*specificity, grant.is_denied)).map(|(_, grant)| grant)
+    pub fn any_allowing(&self, action: T) -> Option<Match<'_, T>> {
+        self.0.iter().find(|(_, grant)| grant.allows(action))
     }
 
-    pub fn allows_any(&self, action: T) -> bool {
-        self.0.values().any(|grant| grant.allows(action))
-    }
-
-    /// Whether the action is allowed on every name with this prefix: by the most specific rule that covers the whole
-    /// prefix, or else by `default`, and by every rule for a part of it.
-    pub fn allows_below(&self, prefix: &str, action: T, default: bool) -> bool {
+    /// The rule that decides for all names with this prefix: one for a part of them that does not allow the action, or
+    /// else the most specific one that covers the whole prefix.
+    pub fn deciding_below(&self, prefix: &str, action: T) -> Option<Match<'_, T>> {
         let covering =
             self.0.iter().filter(|(scope, _)| matches!(scope, Scope::Prefix(text) if prefix.starts_with(text)));
         let most_specific = covering.max_by_key(|(scope, _)| scope.literal_prefix().len());
         let mut within = self.0.iter().filter(|(scope, _)| scope.literal_prefix().starts_with(prefix));
-        most_specific.map_or(default, |(_, grant)| grant.allows(action))
-            && within.all(|(_, grant)| grant.allows(action))
+        within.find(|(_, grant)| !grant.allows(action)).or(most_specific)
     }
 }
 

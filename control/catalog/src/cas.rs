@@ -73,6 +73,9 @@ impl Catalog {
             | AclChange::AddToken(_)
             | AclChange::DeleteTokens(_)
             | AclChange::Consul(_)
+            | AclChange::Sso(_)
+            | AclChange::Login { .. }
+            | AclChange::Replicate(_)
             | AclChange::PublishSettings { .. } => return None,
         })
     }

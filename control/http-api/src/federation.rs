@@ -37,7 +37,9 @@ pub(crate) async fn forward(state: &ServerState, region: &str, prefix: &str, req
         ))
     })?;
     // A local token is useless in the other region, which could replay it here.
-    if let Some(token) = token.filter(|token| !state.callers().is_local_secret(&state.snapshot(), token)) {
+    let is_replica = state.acl_replication().serves(region);
+    let is_local = |token: &String| state.callers().is_local_secret(&state.snapshot(), token, region, is_replica);
+    if let Some(token) = token.filter(|token| !is_local(token)) {
         http_util::set_token(&mut parts, &token);
     }
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());

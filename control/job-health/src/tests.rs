@@ -150,6 +150,8 @@ fn record(versions: Vec<Arc<Job>>) -> JobRecord {
         scaling_events: Vec::new(),
         sources: Default::default(),
         tags: Default::default(),
+        changes: Vec::new(),
+        regional: Default::default(),
     }
 }
 

@@ -60,6 +60,8 @@ function Details({ node }) {
     <//>
     <${Facts} of=${[
       ["Datacenter", node.Datacenter], ["Node pool", node.NodePool], ["Class", node.NodeClass],
+      ["Last drain", node.LastDrain?.Status], ["Drain started by", node.LastDrain?.StartedBy?.Label],
+      ["Drain changed by", node.LastDrain?.UpdatedBy?.Label],
       ["CPU", usage && `${Math.round(busy(usage))} % of ${node.NodeResources.Cpu.CpuShares} MHz`],
       ["Memory", usage && `${bytes(usage.Memory.Used)} of ${bytes(usage.Memory.Total)}`],
       ["Disk", usage?.AllocDirStats && `${bytes(usage.AllocDirStats.Used)} of ${bytes(usage.AllocDirStats.Size)}`],

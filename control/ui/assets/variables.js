@@ -4,7 +4,7 @@ import { html, useState } from "./preact.js";
 import { at, send, useAsked, useLive } from "./api.js";
 import { currentNamespace, pickedNamespace } from "./app/scope.js";
 import { Act, Ago, Search, go, placed, placeOf, useKept } from "./look.js";
-import { PageHeader } from "./components/page.js";
+import { PageHeader, Section } from "./components/page.js";
 import { Empty, Loaded } from "./components/states.js";
 import { Table } from "./components/table.js";
 
@@ -30,6 +30,7 @@ export function Variables() {
         { title: "Namespace", value: ({ Namespace }) => Namespace },
         { title: "Modified", numeric: true, value: ({ ModifyTime }) => ModifyTime,
           cell: ({ ModifyTime }) => html`<${Ago} time=${ModifyTime} />` },
+        { title: "Modified by", secondary: true, value: ({ ModifiedBy }) => ModifiedBy?.Label ?? "" },
       ]} />
       ${variables.length === SHOWN_MAX && html`<p>Showing the first ${SHOWN_MAX}.</p>`}`}
     <//>`;
@@ -43,10 +44,31 @@ export function Variable({ name }) {
   const state = useAsked(at(addressOf(path), { namespace }));
   return html`
     ${header(path)}
-    <${Loaded} what="this variable" state=${state}>${(variable) => html`<${Editor} variable=${variable} />`}<//>`;
+    <${Loaded} what="this variable" state=${state}>${(variable) => html`
+      <${Editor} variable=${variable} />
+      <${History} path=${path} namespace=${namespace} />`}
+    <//>`;
 }
 
-const addressOf = (path) => `/v1/var/${path.split("/").map(encodeURIComponent).join("/")}`;
+/** The versions that are kept, newest first. */
+function History({ path, namespace }) {
+  const { data: versions } = useLive(path, (news) => news(addressOf(path, "var-history"), { namespace }));
+  // The editor holds the items that were replaced.
+  const revert = (version) => () => send(at(addressOf(path, "var-revert"), { namespace, version }), { method: "PUT" })
+    .catch(explained).then(() => location.reload());
+  return versions && html`
+    <${Section} title="History">
+      <${Table} label="Versions" rows=${versions} columns=${[
+        { title: "Version", numeric: true, cell: ({ Version }) => String(Version) },
+        { title: "Modified", cell: ({ ModifyTime }) => html`<${Ago} time=${ModifyTime} />` },
+        { title: "Modified by", cell: ({ ModifiedBy }) => ModifiedBy?.Label ?? "" },
+        { title: "Action", cell: ({ Version }) => Version === versions[0].Version ? "current" : html`
+          <${Act} question="Revert to version ${Version}?" act=${revert(Version)}>Revert<//>` },
+      ]} />
+    <//>`;
+}
+
+const addressOf = (path, route = "var") => `/v1/${route}/${path.split("/").map(encodeURIComponent).join("/")}`;
 
 /** Items are pairs here, as two may have the same name while somebody edits them. */
 function Editor({ variable }) {

@@ -3,6 +3,7 @@
 import { html } from "./preact.js";
 import { at, send, useLive } from "./api.js";
 import { Act, Ago, Status, placeOf } from "./look.js";
+import { Changes } from "./components/changes.js";
 import { JobHeader } from "./components/job-header.js";
 import { Loaded } from "./components/states.js";
 import { Difference } from "./diff.js";
@@ -15,7 +16,7 @@ export function Versions({ name }) {
     send(at(`${path}/revert`, { namespace }), { method: "POST", body: { JobID: id, JobVersion: version } });
   return html`
     <${JobHeader} name=${name} />
-    <${Loaded} what="this job" state=${state}>${({ Versions, Diffs }) => Versions.map((one, i) => html`
+    <${Loaded} what="this job" state=${state}>${({ Versions, Diffs, Changes: changes }) => Versions.map((one, i) => html`
       <section class="version" key=${one.Version}>
         <div class="heading">
           <h2>Version ${one.Version}</h2>
@@ -25,6 +26,7 @@ export function Versions({ name }) {
           ${(i > 0 || one.Stop) && html`
             <${Act} question="Revert to version ${one.Version}?" act=${revert(one.Version)}>Revert<//>`}
         </div>
+        <${Changes} of=${changes?.filter(({ Version }) => Version === one.Version)} />
         ${Diffs?.[i] && html`<${Difference} of=${Diffs[i]} />`}
       </section>`)}
     <//>`;

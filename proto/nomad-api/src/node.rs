@@ -429,11 +429,15 @@ fn drain_strategy(drain: &model::Drain) -> DrainStrategy {
 }
 
 fn last_drain(drain: &model::LastDrain) -> DrainMetadata {
+    let (started_by, updated_by) = (drain.authors.started_by.as_deref(), drain.authors.updated_by.as_deref());
+    let token = updated_by.or(started_by).filter(|author| author.kind == model::ActorKind::Token);
     DrainMetadata {
         started_at: rfc3339(drain.started_at),
         updated_at: rfc3339(drain.updated_at),
         status: drain.status.as_str().to_owned(),
-        accessor_id: String::new(),
+        accessor_id: token.map(|token| token.id.clone()).unwrap_or_default(),
+        started_by: started_by.map(Into::into),
+        updated_by: updated_by.map(Into::into),
         meta: drain.meta.clone(),
     }
 }

@@ -1,7 +1,7 @@
 //! `meshctl var`: variables, which the cluster stores encrypted.
 
-use super::var_lock;
 use super::var_spec::{Format, VariableSpec};
+use super::{var_history, var_lock};
 use crate::client::{Endpoint, encode, encode_path};
 use crate::commands::input::write_example;
 use crate::commands::page::Page;
@@ -88,7 +88,28 @@ pub enum Command {
     },
     /// Run a command while holding a variable's lock; the exit code is the command's
     Lock(var_lock::Options),
-    /// Delete a variable
+    /// Show a variable's last versions, and who wrote them
+    History {
+        /// The variable's path
+        path: String,
+        /// Only this version, with its items
+        #[arg(long)]
+        version: Option<u64>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Write the items of an earlier version again
+    Revert {
+        /// The variable's path
+        path: String,
+        /// A version from `var history`
+        version: u64,
+        /// Write only if the variable has this modify index
+        #[arg(long, value_name = "INDEX")]
+        check_index: Option<u64>,
+    },
+    /// Delete a variable with all its versions
     Purge {
         /// The variable's path
         path: String,
@@ -164,6 +185,10 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
                 table(["Namespace", "Path", "Modify Index"], rows)
             })
         }
+        Command::History { path, version, json } => var_history::history(endpoint, &path, version, json),
+        Command::Revert { path, version, check_index } => {
+            var_history::revert(endpoint, &path, version, check_index).map_err(without_items)
+        }
         Command::Purge { path, check_index } => {
             endpoint.delete_without_reply(&var_path(&path, check_index)).map_err(without_items)?;
             println!("Successfully purged variable \"{path}\"!");
@@ -196,12 +221,13 @@ fn print(reply: &Reply<Variable>, format: Option<OutputFormat>) -> Result<()> {
 }
 
 fn describe(variable: Variable) -> String {
-    let metadata = fields![
+    let mut metadata = fields![
         "Namespace" => variable.namespace,
         "Path" => variable.path,
         "CreateIndex" => variable.create_index,
         "ModifyIndex" => variable.modify_index,
     ];
+    metadata.extend(variable.modified_by.map(|author| ("ModifiedBy", author.label)));
     format!("{}\n\nItems\n{}", key_values(&metadata), map_table(&variable.items.unwrap_or_default()))
 }
 

@@ -15,8 +15,10 @@ pub struct ConsulToken {
     pub description: String,
     pub grants: Grants,
     pub roles: Vec<RoleId>,
-    /// Stored for clients that set it. It has no effect, as each region has tokens of its own.
+    /// If set, the regions that replicate from this one do not get it.
     pub is_local: bool,
+    /// Set if an auth method has issued the token.
+    pub login: Option<Box<super::sso::Login>>,
     pub created_at: Timestamp,
     /// `NEVER`: the token is valid until it is deleted.
     pub expires_at: Timestamp,
@@ -115,6 +117,7 @@ impl ConsulToken {
             grants: Grants::default(),
             roles: Vec::new(),
             is_local: false,
+            login: None,
             created_at: Timestamp::NEVER,
             expires_at: Timestamp::NEVER,
             created_at_index: BUILT_IN_INDEX,

@@ -2,6 +2,8 @@
 
 pub mod consul;
 mod enforcement;
+pub mod replication;
+pub mod sso;
 
 pub use enforcement::{AclSettings, Api, ConsulAclMode};
 
@@ -9,6 +11,7 @@ use crate::features;
 use crate::ids::{AccessorId, Index, RoleId, ServerId};
 use crate::time::Timestamp;
 use consul::{ConsulAclChange, ConsulAclRecords};
+use replication::{ReplicationChange, ReplicationRecords};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -27,7 +30,7 @@ pub struct AclToken {
     pub name: String,
     /// A management token may do everything, so it has neither policies nor roles.
     pub is_management: bool,
-    /// Stored for clients that set it. It has no effect, as each region has tokens of its own.
+    /// Whether the regions that replicate from this one get it.
     pub is_global: bool,
     /// Names of policies. One that does not exist grants nothing.
     pub policies: BTreeSet<String>,
@@ -37,6 +40,8 @@ pub struct AclToken {
     pub expires_at: Timestamp,
     /// The lifetime that the token was created with, for clients that read it back; zero if none was given.
     pub ttl: Duration,
+    /// Set if an auth method has issued the token.
+    pub login: Option<Box<sso::Login>>,
     pub created_at_index: Index,
     pub modified_at_index: Index,
 }
@@ -104,6 +109,13 @@ pub enum AclChange {
         server: ServerId,
         settings: AclSettings,
     },
+    Sso(sso::SsoChange),
+    /// Adds the token of a login, unless its flow has been used before.
+    Login {
+        flow: Option<sso::UsedFlow>,
+        token: Box<sso::LoginToken>,
+    },
+    Replicate(ReplicationChange),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -125,6 +137,8 @@ pub struct AclRecords {
     pub consul: ConsulAclRecords,
     /// What servers have published.
     pub settings: Vec<(ServerId, AclSettings)>,
+    pub sso: sso::SsoRecords,
+    pub replication: ReplicationRecords,
 }
 
 /// Checks a secret that a user has chosen. It must pass through an HTTP header unchanged.
@@ -138,9 +152,12 @@ pub fn check_secret(secret: &str) -> Result<(), SecretError> {
 impl AclChange {
     pub fn feature_level(&self) -> u32 {
         match self {
-            Self::Consul(_) | Self::PublishSettings { .. } => features::CONSUL_ACLS,
+            Self::Consul(_) | Self::PublishSettings { .. } | Self::Sso(_) | Self::Login { .. } => features::CONSUL_ACLS,
+            Self::Replicate(_) => features::ACL_REPLICATION,
             Self::RetypeToken(_) => features::ACL_TOKEN_DETAILS,
-            Self::Bootstrap(token) | Self::AddToken(token) if token.sealed_secret.is_some() || !token.ttl.is_zero() => {
+            Self::Bootstrap(token) | Self::AddToken(token)
+                if token.sealed_secret.is_some() || !token.ttl.is_zero() || token.login.is_some() =>
+            {
                 features::ACL_TOKEN_DETAILS
             }
             Self::Bootstrap(_)
@@ -183,6 +200,7 @@ impl AclToken {
             created_at: Timestamp::NEVER,
             expires_at: Timestamp::NEVER,
             ttl: Duration::ZERO,
+            login: None,
             created_at_index: Index(0),
             modified_at_index: Index(0),
         }

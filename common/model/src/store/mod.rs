@@ -4,10 +4,12 @@
 
 pub mod lock;
 pub mod user_event;
+pub mod variable_history;
 
 use crate::ids::{Index, LockSessionId};
 use crate::service::external::{ExternalOp, ExternalRecord};
 use crate::store::lock::LockedWrite;
+use crate::store::variable_history::VariableHistory;
 use crate::time::Timestamp;
 use std::sync::Arc;
 
@@ -117,6 +119,7 @@ pub struct Variable {
     pub modified_at: Timestamp,
     pub created_at_index: Index,
     pub modified_at_index: Index,
+    pub history: VariableHistory,
 }
 
 /// A change of a variable. Refused while somebody else holds its lock. `cas` works as for keys.

@@ -1,6 +1,8 @@
 //! ACL tokens, policies and roles of Nomad's kind, and the ACL settings that servers have published.
 
 use super::consul_acl::{self, ConsulAclTables};
+use super::replication::Copies;
+use super::sso::SsoTables;
 use crate::store::invalid;
 use crate::watch::changes::diff_rows;
 use crate::{ApplyContext, Catalog, Change};
@@ -19,14 +21,16 @@ const TEXT_BYTES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AclTables {
-    tokens: OrdMap<AccessorId, Arc<AclToken>>,
-    policies: OrdMap<String, Arc<AclPolicy>>,
-    roles: OrdMap<RoleId, Arc<AclRole>>,
+    pub(super) tokens: OrdMap<AccessorId, Arc<AclToken>>,
+    pub(super) policies: OrdMap<String, Arc<AclPolicy>>,
+    pub(super) roles: OrdMap<RoleId, Arc<AclRole>>,
     bootstrapped_at: Index,
     /// Derived from the tokens.
     by_digest: OrdMap<[u8; 32], AccessorId>,
     pub(super) consul: ConsulAclTables,
     settings: OrdMap<ServerId, AclSettings>,
+    pub(super) sso: SsoTables,
+    pub(super) copies: Copies,
 }
 
 impl Catalog {
@@ -84,6 +88,7 @@ impl Catalog {
     }
 
     pub(crate) fn change_acl(&mut self, at: ApplyContext, change: &AclChange) -> Result<(), Refusal> {
+        self.check_local_change(change)?;
         match change {
             AclChange::Bootstrap(token) => {
                 if self.acl.bootstrapped_at != Index(0) {
@@ -103,15 +108,16 @@ impl Catalog {
                 self.edit_acl_token(at, accessor, edit)?;
             }
             AclChange::DeleteTokens(accessors) => {
-                for token in accessors.iter().filter_map(|accessor| self.acl.tokens.remove(accessor)) {
-                    self.acl.by_digest.remove(&token.digest);
-                }
+                accessors.iter().for_each(|accessor| self.acl.remove_token(*accessor))
             }
             AclChange::SetPolicy(policy) => self.set_acl_policy(at, policy)?,
             AclChange::DeletePolicy { name } => drop(self.acl.policies.remove(name)),
             AclChange::SetRole(role) => self.set_acl_role(at, role)?,
             AclChange::DeleteRole { id } => drop(self.acl.roles.remove(id)),
             AclChange::Consul(change) => self.change_consul_acl(at, change)?,
+            AclChange::Sso(change) => self.change_sso(at, change)?,
+            AclChange::Login { flow, token } => self.log_in(at, flow.as_ref(), token)?,
+            AclChange::Replicate(change) => self.change_replication(at, change)?,
             AclChange::PublishSettings { server, settings } => {
                 self.acl.settings = self.acl_settings_with(*server, *settings);
             }
@@ -151,14 +157,7 @@ impl Catalog {
     }
 
     fn check_acl_token(&self, token: &AclToken) -> Result<(), Refusal> {
-        check_text(&token.name, &token.name)?;
-        let has_grants = !token.policies.is_empty() || !token.roles.is_empty();
-        if token.is_management && has_grants {
-            return Err(invalid(&token.name, "a management token cannot have policies or roles"));
-        }
-        if !token.is_management && !has_grants {
-            return Err(invalid(&token.name, "a client token requires at least one policy or role"));
-        }
+        check_token(token)?;
         self.check_references(&token.policies, &token.roles)
     }
 
@@ -174,7 +173,7 @@ impl Catalog {
         }
     }
 
-    fn set_acl_policy(&mut self, at: ApplyContext, policy: &AclPolicy) -> Result<(), Refusal> {
+    pub(super) fn set_acl_policy(&mut self, at: ApplyContext, policy: &AclPolicy) -> Result<(), Refusal> {
         check_name(&policy.name)?;
         check_text(&policy.name, &policy.description)?;
         if policy.rules.len() > RULES_BYTES_MAX {
@@ -192,11 +191,7 @@ impl Catalog {
     }
 
     fn set_acl_role(&mut self, at: ApplyContext, role: &AclRole) -> Result<(), Refusal> {
-        check_name(&role.name)?;
-        check_text(&role.name, &role.description)?;
-        if role.policies.is_empty() {
-            return Err(invalid(&role.name, "a role requires at least one policy"));
-        }
+        check_role(role)?;
         if self.acl_roles().any(|existing| existing.name == role.name && existing.id != role.id) {
             return Err(invalid(&role.name, "another role has this name"));
         }
@@ -213,7 +208,13 @@ impl Catalog {
 }
 
 impl AclTables {
-    fn insert(&mut self, token: AclToken) {
+    pub(super) fn remove_token(&mut self, accessor: AccessorId) {
+        if let Some(token) = self.tokens.remove(&accessor) {
+            self.by_digest.remove(&token.digest);
+        }
+    }
+
+    pub(super) fn insert(&mut self, token: AclToken) {
         self.by_digest.insert(token.digest, token.accessor);
         self.tokens.insert(token.accessor, Arc::new(token));
     }
@@ -237,6 +238,8 @@ impl AclTables {
             bootstrapped_at: self.bootstrapped_at,
             consul: self.consul.records(),
             settings: self.settings.iter().map(|(server, settings)| (*server, *settings)).collect(),
+            sso: self.sso.records(),
+            replication: self.copies.records(),
         }
     }
 
@@ -247,11 +250,34 @@ impl AclTables {
             bootstrapped_at: records.bootstrapped_at,
             consul: ConsulAclTables::from_records(records.consul),
             settings: records.settings.into_iter().collect(),
+            sso: SsoTables::from_records(records.sso),
+            copies: Copies::from_records(records.replication),
             ..AclTables::default()
         };
         records.tokens.into_iter().for_each(|token| acl.insert(token));
         acl
     }
+}
+
+pub(super) fn check_token(token: &AclToken) -> Result<(), Refusal> {
+    check_text(&token.name, &token.name)?;
+    let has_grants = !token.policies.is_empty() || !token.roles.is_empty();
+    if token.is_management && has_grants {
+        return Err(invalid(&token.name, "a management token cannot have policies or roles"));
+    }
+    if !token.is_management && !has_grants {
+        return Err(invalid(&token.name, "a client token requires at least one policy or role"));
+    }
+    Ok(())
+}
+
+pub(super) fn check_role(role: &AclRole) -> Result<(), Refusal> {
+    check_name(&role.name)?;
+    check_text(&role.name, &role.description)?;
+    if role.policies.is_empty() {
+        return Err(invalid(&role.name, "a role requires at least one policy"));
+    }
+    Ok(())
 }
 
 fn check_name(name: &str) -> Result<(), Refusal> {
@@ -286,6 +312,7 @@ fn check_text(name: &str, text: &str) -> Result<(), Refusal> {
 /// Adjusts the indices of restored records, so that none is later than the restore.
 pub(crate) fn rebase_indexes(at: Index, records: &mut AclRecords) {
     consul_acl::rebase_indexes(at, &mut records.consul);
+    super::sso::rebase_indexes(at, &mut records.sso);
     let past = |index: Index| index.min(at);
     for token in &mut records.tokens {
         (token.created_at_index, token.modified_at_index) = (past(token.created_at_index), at);

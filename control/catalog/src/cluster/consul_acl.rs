@@ -15,9 +15,9 @@ const LINKS_MAX: usize = 1024;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ConsulAclTables {
-    tokens: OrdMap<AccessorId, Arc<ConsulToken>>,
-    policies: OrdMap<PolicyId, Arc<ConsulPolicy>>,
-    roles: OrdMap<RoleId, Arc<ConsulRole>>,
+    pub(super) tokens: OrdMap<AccessorId, Arc<ConsulToken>>,
+    pub(super) policies: OrdMap<PolicyId, Arc<ConsulPolicy>>,
+    pub(super) roles: OrdMap<RoleId, Arc<ConsulRole>>,
     bootstrapped_at: Index,
     /// Derived from the tokens.
     by_digest: OrdMap<[u8; 32], AccessorId>,
@@ -82,10 +82,7 @@ impl Catalog {
                 return Err(invalid("anonymous", "the anonymous token cannot be deleted; remove its policies instead"));
             }
             ConsulAclChange::DeleteTokens(accessors) => {
-                let tables = &mut self.acl.consul;
-                for token in accessors.iter().filter_map(|accessor| tables.tokens.remove(accessor)) {
-                    tables.by_digest.remove(&token.digest);
-                }
+                accessors.iter().for_each(|accessor| self.acl.consul.remove_token(*accessor));
             }
             ConsulAclChange::SetPolicy(policy) => self.set_consul_policy(at, policy)?,
             ConsulAclChange::DeletePolicy(ConsulPolicy::GLOBAL_MANAGEMENT) => {
@@ -133,10 +130,7 @@ impl Catalog {
 
     fn set_consul_policy(&mut self, at: ApplyContext, policy: &ConsulPolicy) -> Result<(), Refusal> {
         let name = &policy.name;
-        check_description(name, &policy.description)?;
-        if policy.rules.len() > RULES_BYTES_MAX {
-            return Err(invalid(name, "rules exceed the limit of 64 KiB"));
-        }
+        check_policy(policy)?;
         if self.consul_policy_named(name).is_some_and(|other| other.id != policy.id) {
             return Err(invalid(name, "another policy has this name"));
         }
@@ -170,10 +164,7 @@ impl Catalog {
     }
 
     fn check_consul_links(&self, name: &str, text: &str, grants: &Grants, roles: &[RoleId]) -> Result<(), Refusal> {
-        check_description(name, text)?;
-        if grants.policies.len() + grants.identities.len() + roles.len() > LINKS_MAX {
-            return Err(invalid(name, "policies, roles and identities exceed the limit of 1024; combine policies"));
-        }
+        check_sizes(name, text, grants, roles)?;
         if let Some(missing) = grants.policies.iter().find(|id| self.consul_policy(**id).is_none()) {
             return Err(invalid(&missing.to_string(), "ACL policy not found; create it first"));
         }
@@ -185,7 +176,13 @@ impl Catalog {
 }
 
 impl ConsulAclTables {
-    fn insert(&mut self, token: ConsulToken) {
+    pub(super) fn remove_token(&mut self, accessor: AccessorId) {
+        if let Some(token) = self.tokens.remove(&accessor) {
+            self.by_digest.remove(&token.digest);
+        }
+    }
+
+    pub(super) fn insert(&mut self, token: ConsulToken) {
         self.by_digest.insert(token.digest, token.accessor);
         self.tokens.insert(token.accessor, Arc::new(token));
     }
@@ -219,6 +216,22 @@ impl Default for ConsulAclTables {
     fn default() -> Self {
         Self::from_records(ConsulAclRecords::default())
     }
+}
+
+pub(super) fn check_policy(policy: &ConsulPolicy) -> Result<(), Refusal> {
+    check_description(&policy.name, &policy.description)?;
+    if policy.rules.len() > RULES_BYTES_MAX {
+        return Err(invalid(&policy.name, "rules exceed the limit of 64 KiB"));
+    }
+    Ok(())
+}
+
+pub(super) fn check_sizes(name: &str, text: &str, grants: &Grants, roles: &[RoleId]) -> Result<(), Refusal> {
+    check_description(name, text)?;
+    if grants.policies.len() + grants.identities.len() + roles.len() > LINKS_MAX {
+        return Err(invalid(name, "policies, roles and identities exceed the limit of 1024; combine policies"));
+    }
+    Ok(())
 }
 
 fn check_description(name: &str, text: &str) -> Result<(), Refusal> {

@@ -3,12 +3,13 @@
 use crate::store::invalid;
 use crate::{ApplyContext, Catalog};
 use model::ValidationError;
+use model::acl::replication::ReplicatedKey;
 use model::namespace::{self, DEFAULT};
 use model::{Job, JobId, Namespace, NamespaceChange, Refusal, Table};
 use std::sync::Arc;
 
 /// Maximum number of namespaces, so that a runaway client is stopped here and not by the server's memory.
-const NAMESPACES_MAX: usize = 1 << 12;
+pub(super) const NAMESPACES_MAX: usize = 1 << 12;
 
 impl Catalog {
     /// The namespace with this name. `default` exists even if it was never configured.
@@ -31,6 +32,11 @@ impl Catalog {
     }
 
     pub(crate) fn change_namespace(&mut self, at: ApplyContext, change: &NamespaceChange) -> Result<(), Refusal> {
+        let name = match change {
+            NamespaceChange::Set(namespace) => &namespace.name,
+            NamespaceChange::Delete { name } => name,
+        };
+        self.check_not_replicated(&ReplicatedKey::Namespace(name.clone()))?;
         match change {
             NamespaceChange::Set(namespace) => self.set_namespace(at, namespace)?,
             NamespaceChange::Delete { name } => self.delete_namespace(at, name)?,
@@ -39,7 +45,7 @@ impl Catalog {
         Ok(())
     }
 
-    fn set_namespace(&mut self, at: ApplyContext, requested: &Namespace) -> Result<(), Refusal> {
+    pub(super) fn set_namespace(&mut self, at: ApplyContext, requested: &Namespace) -> Result<(), Refusal> {
         let name = &requested.name;
         requested.check().map_err(|reason| invalid(name, reason.as_str()))?;
         // DNS names are case-insensitive, so such namespaces could not be told apart.
@@ -65,7 +71,7 @@ impl Catalog {
         Ok(())
     }
 
-    fn delete_namespace(&mut self, at: ApplyContext, name: &str) -> Result<(), Refusal> {
+    pub(super) fn delete_namespace(&mut self, at: ApplyContext, name: &str) -> Result<(), Refusal> {
         if name == DEFAULT {
             return Err(invalid(name, "the default namespace cannot be deleted"));
         }

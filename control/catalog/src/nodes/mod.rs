@@ -22,7 +22,7 @@ impl Catalog {
     pub(crate) fn register_node(&mut self, at: ApplyContext, requested: &Node) -> Result<(), Refusal> {
         check_name(&requested.name)?;
         let is_in_overlay = requested.has_data_path() || self.feature_level < model::features::NODES_WITHOUT_DATA_PATH;
-        self.node_index.check_new(requested, is_in_overlay)?;
+        self.node_index.check_new(requested, is_in_overlay, self.feature_level)?;
         let existing = self.nodes.get(&requested.id).cloned();
         let mut node = match &existing {
             Some(existing) => reregistered(existing, requested)?,
@@ -67,7 +67,7 @@ impl Catalog {
             return Ok(());
         }
         if existing.status == NodeStatus::Down {
-            self.node_index.check(&existing)?;
+            self.node_index.check(&existing, self.feature_level)?;
         }
         self.set_node_reason(id, reason);
         let status_changed_at = if existing.status == status { existing.status_changed_at } else { at.time };
@@ -130,7 +130,13 @@ impl Catalog {
         let before = node.last_drain.as_deref().filter(|_| node.drain.is_some());
         let started_at = before.map_or(newest.started_at, |before| before.started_at);
         let kept_meta = before.filter(|_| meta.is_empty()).map_or(meta, |before| &before.meta);
-        Some(LastDrain { started_at, updated_at: at.time, status, meta: kept_meta.clone() })
+        Some(LastDrain {
+            started_at,
+            updated_at: at.time,
+            status,
+            meta: kept_meta.clone(),
+            authors: Default::default(),
+        })
     }
 
     /// The reason for the node's status; empty if there is none.

@@ -217,6 +217,7 @@ fn written(
         modified_at: at.time,
         created_at_index: existing.map_or(at.index, |existing| existing.created_at_index),
         modified_at_index: at.index,
+        history: Default::default(),
     })
 }
 

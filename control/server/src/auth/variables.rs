@@ -55,6 +55,7 @@ mod tests {
             modified_at: Timestamp(1),
             created_at_index: Index(1),
             modified_at_index: Index(1),
+            history: Default::default(),
         };
         assert_eq!(open(&seal, &at("a")).unwrap()["k"], "v");
         assert!(matches!(open(&seal, &at("b")), Err(VariableError::Decrypt { .. })));

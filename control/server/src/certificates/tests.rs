@@ -52,6 +52,7 @@ fn image(seal: &SealKey, variables: &[(&str, &str, &Items)]) -> CatalogImage {
             modified_at: Timestamp(1),
             created_at_index: Index(at),
             modified_at_index: Index(at),
+            history: Default::default(),
         })
     };
     let variables = (1..).zip(variables).map(variable).collect();

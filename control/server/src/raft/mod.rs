@@ -5,6 +5,7 @@
 //!                                         transport <──> peers <──> other servers
 //! ```
 
+mod author;
 mod chunked_restore;
 mod error;
 mod network_thread;
@@ -17,6 +18,7 @@ pub(crate) mod snapshot_transfer;
 pub(crate) mod state_machine;
 mod transport;
 
+pub use author::{current_author, with_author};
 pub use error::{ProposeError, ReadUnavailable};
 pub use propose::REQUEST_BYTES_MAX;
 pub(crate) use propose::{COMMAND_BYTES_MAX, PlannedRegistration, RegistrationPlanner};

@@ -64,6 +64,8 @@ enum AttemptError {
 impl Replica {
     /// Proposes a command through the leader and waits for the result of applying it.
     pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
+        let records_authors = self.catalog.borrow().feature_level() >= features::ATTRIBUTION;
+        let command = command.attributed_to(super::current_author().filter(|_| records_authors));
         let feature_level = command.feature_level();
         self.require_feature_level(feature_level).await?;
         let pending = self.pending.register(clock::now());
@@ -137,7 +139,7 @@ impl Replica {
         bytes: Vec<u8>,
     ) -> Result<(u64, Vec<u8>), consensus::ProposeError> {
         self.timings().count("nomad.raft.apply");
-        if matches!(envelope.command, Command::RegisterJob { .. })
+        if matches!(envelope.command.split_author().1, Command::RegisterJob { .. })
             && let Some(planner) = self.registration_planner()
             && let Some(PlannedRegistration { envelope, on_outcome }) = planner.plan_registration(envelope).await
         {
@@ -265,7 +267,7 @@ impl Replica {
 /// Whether a job was registered by this command. The leader may have replaced it by one that includes the job's first
 /// plan, but has the same evaluation.
 fn registered(catalog: &Catalog, command: &Command) -> Option<Applied> {
-    let Command::RegisterJob { eval, .. } = command else { return None };
+    let Command::RegisterJob { eval, .. } = command.split_author().1 else { return None };
     let index = catalog.eval(eval.id)?.created_at_index;
     Some(Applied { index, ..Applied::default() })
 }
@@ -298,7 +300,7 @@ fn bytes_max(command: &Command) -> usize {
     match command {
         // As large as the state.
         Command::RestoreCatalog { .. } => usize::MAX,
-        Command::CheckAndSet { change, .. } => bytes_max(change),
+        Command::CheckAndSet { change, .. } | Command::Attributed { change, .. } => bytes_max(change),
         // They have a whole job or keys as a client has sent them, which may be a little shorter as JSON.
         Command::RegisterJob { .. }
         | Command::PlaceJob { .. }

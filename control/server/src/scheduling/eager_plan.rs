@@ -56,7 +56,7 @@ impl Planner {
     /// Plans the job that the command registers. Returns `None` if the command should be proposed
     /// without a plan.
     async fn plan_eagerly(self: &Arc<Self>, envelope: &Envelope) -> Option<EagerPlan> {
-        let Command::RegisterJob { job, .. } = &envelope.command else { return None };
+        let Command::RegisterJob { job, .. } = envelope.command.split_author().1 else { return None };
         if !self.may_plan_eagerly(job) || count(job) > plan_chunks::CHANGES_MAX as u64 {
             return None;
         }
@@ -74,7 +74,7 @@ impl Planner {
             let view = self.view();
             let mut next = view.catalog.clone();
             next.apply(next.index().next(), &registration).ok()?;
-            let Command::RegisterJob { eval, .. } = &registration.command else { return None };
+            let Command::RegisterJob { eval, .. } = registration.command.split_author().1 else { return None };
             // A template itself has no allocations, so there is no evaluation.
             let eval = next.eval(eval.id)?;
             let started_at = std::time::Instant::now();
@@ -100,8 +100,13 @@ impl Planner {
 }
 
 fn with_plan(registration: Envelope, plan: Plan) -> Option<Envelope> {
-    let Command::RegisterJob { job, eval, enforce_index } = registration.command else { return None };
+    let (author, command) = match registration.command {
+        Command::Attributed { author, change } => (Some(author), *change),
+        command => (None, command),
+    };
+    let Command::RegisterJob { job, eval, enforce_index } = command else { return None };
     let command = Command::PlaceJob { job, eval, enforce_index, plan: Box::new(plan_chunks::without_names(plan)) };
+    let command = command.attributed_to(author);
     Some(Envelope { feature_level: command.feature_level(), command, ..registration })
 }
 

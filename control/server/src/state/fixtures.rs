@@ -46,6 +46,8 @@ pub fn job_record(versions: Vec<Arc<Job>>) -> JobRecord {
         scaling_events: Vec::new(),
         sources: BTreeMap::new(),
         tags: BTreeMap::new(),
+        changes: Vec::new(),
+        regional: Default::default(),
     }
 }
 

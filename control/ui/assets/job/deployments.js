@@ -3,6 +3,7 @@
 import { html } from "../preact.js";
 import { useLive } from "../api.js";
 import { Ago, placeOf, short } from "../look.js";
+import { authorOf } from "../components/changes.js";
 import { JobHeader } from "../components/job-header.js";
 import { Empty, Loaded } from "../components/states.js";
 import { Table } from "../components/table.js";
@@ -24,6 +25,7 @@ const COLUMNS = [
     title: "Started", numeric: true, secondary: true, value: (row) => row.CreateIndex,
     cell: (row) => html`<${Ago} time=${row.CreateTime} />`,
   },
+  { title: "Last change by", secondary: true, value: (row) => row.Changes?.map(authorOf).at(-1) ?? "" },
   { title: "Description", wrap: true, secondary: true, value: (row) => row.StatusDescription },
 ];
 

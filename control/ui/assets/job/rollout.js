@@ -3,6 +3,7 @@
 import { html } from "../preact.js";
 import { at, send } from "../api.js";
 import { Act, counted } from "../look.js";
+import { Changes } from "../components/changes.js";
 import { Badge } from "../components/page.js";
 import { TrafficAnalysis } from "./analysis.js";
 import { DeploymentStatus } from "./deployment-status.js";
@@ -27,6 +28,7 @@ export const Rollout = ({ deployment, analyses }) => html`
       ${isActive(deployment) && html`<${Decisions} deployment=${deployment} analyses=${analyses} />`}
     </div>
     <p class="quiet">${deployment.StatusDescription}</p>
+    <${Changes} of=${deployment.Changes} />
     ${Object.entries(deployment.TaskGroups).map(([name, group]) => html`
       <div class="rollout-group" key=${name}>
         <${Progress} name=${name} group=${group} />
@@ -78,7 +80,14 @@ function Decisions({ deployment: { ID, Namespace, JobID, Status: status, TaskGro
           question=${isUnproven && "The canaries have not passed the traffic analysis. Promote them anyway?"}>
           Promote canaries
         <//>`}
-      <${Act} act=${change("pause", { Pause: !isPaused })}>${isPaused ? "Resume" : "Pause"}<//>
+      ${(isPaused || status === "running") && html`
+        <${Act} act=${change("pause", { Pause: !isPaused })}>${isPaused ? "Resume" : "Pause"}<//>`}
+      ${status === "pending" && html`
+        <${Act} question="Start it without waiting for the other regions?" act=${change("pause", { Pause: false })}>
+          Start
+        <//>`}
+      ${status === "blocked" && html`
+        <${Act} question="Mark it as successful without the other regions?" act=${change("unblock", {})}>Unblock<//>`}
       <${Act} isDanger question="Mark this deployment of ${JobID} as failed?" act=${change("fail", {})}>Fail<//>
     </div>`;
 }

@@ -57,7 +57,15 @@ export interface Analysis {
   LatencyLimitMs: number | null;
 }
 
+export interface JobChange {
+  Time: number;
+  Action: string;
+  Version: number;
+  Author: { Label: string } | null;
+}
+
 export interface Deployment {
+  Changes?: JobChange[];
   ID: string;
   Namespace: string;
   JobID: string;

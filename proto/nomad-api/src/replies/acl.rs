@@ -114,3 +114,25 @@ reply! {
         modify_index: u64,
     }
 }
+
+reply! {
+    /// `GET /v1/acl/explain`.
+    AclExplanation {
+        allowed: bool,
+        token: super::Actor,
+        permission: String,
+        reason: String,
+        /// The rule that decides, if one does.
+        rule: Option<String>,
+        sources: Vec<AclRuleSource>,
+    }
+}
+
+reply! {
+    /// A policy in which the deciding rule has the deciding effect, and how the token has that policy.
+    AclRuleSource {
+        policy: String,
+        direct: bool,
+        roles: Vec<String>,
+    }
+}

@@ -41,6 +41,8 @@ reply! {
         versions: Vec<Job>,
         /// Each version against the one before it. Only with `diffs=true`.
         diffs: Option<Vec<JobDiff>>,
+        /// Who changed the job and its deployments, oldest first.
+        changes: Vec<super::JobChange>,
     }
 }
 

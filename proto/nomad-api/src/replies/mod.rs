@@ -5,6 +5,7 @@
 
 mod acl;
 mod allocs;
+mod attribution;
 mod client;
 mod csi;
 mod events;
@@ -17,6 +18,7 @@ mod variables;
 
 pub use acl::*;
 pub use allocs::*;
+pub use attribution::*;
 pub use client::*;
 pub use csi::*;
 pub use events::*;

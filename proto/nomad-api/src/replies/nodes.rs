@@ -20,9 +20,14 @@ reply! {
         started_at: Option<String>,
         updated_at: Option<String>,
         status: String,
-        /// Always empty: drains do not record who requested them.
+        /// Of the token that last changed the drain.
         #[serde(rename = "AccessorID")]
         accessor_id: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        started_by: Option<super::Actor>,
+        /// Who last changed or canceled it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        updated_by: Option<super::Actor>,
         meta: BTreeMap<String, String>,
     }
 }

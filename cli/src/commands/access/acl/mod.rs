@@ -1,16 +1,22 @@
 //! `meshctl acl`: tokens, policies and roles.
 
+mod explain;
 mod policy;
 mod role;
 mod token;
 
+pub use token::print as print_token;
+
+use super::sso;
 use crate::client::Endpoint;
 use crate::commands::input::read_file;
+use crate::commands::success;
 use anyhow::Result;
 use clap::Subcommand;
 use nomad_api::replies::AclPolicyListStub;
 use serde_json::json;
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -31,10 +37,19 @@ pub enum Command {
     /// Manage ACL roles, which are named sets of policies
     #[command(subcommand)]
     Role(role::Command),
+    /// Manage auth methods, which let people and CI jobs log in through an identity provider
+    #[command(subcommand)]
+    AuthMethod(sso::methods::Command),
+    /// Manage binding rules, which give roles and policies to logins
+    #[command(subcommand)]
+    BindingRule(sso::rules::Command),
+    /// Say whether a token may do something, and which rule decides; the exit code is 2 if it may not
+    Explain(explain::Options),
 }
 
-pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
-    match command {
+pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
+    success(match command {
+        Command::Explain(options) => return explain::run(endpoint, &options),
         Command::Bootstrap { json, file } => {
             let secret = file.map(|file| read_file(&file)).transpose()?;
             let request = secret.map_or_else(|| json!({}), |(_, secret)| json!({ "BootstrapSecret": secret.trim() }));
@@ -43,7 +58,9 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Policy(command) => policy::run(endpoint, command),
         Command::Token(command) => token::run(endpoint, command),
         Command::Role(command) => role::run(endpoint, command),
-    }
+        Command::AuthMethod(command) => sso::methods::run(endpoint, command),
+        Command::BindingRule(command) => sso::rules::run(endpoint, command),
+    })
 }
 
 /// Tokens and roles may name policies that are written later, so the servers accept a typo.

@@ -26,8 +26,8 @@ pub enum Command {
         /// How long the token is valid, e.g. 8h [default: until it is deleted]
         #[arg(long)]
         ttl: Option<String>,
-        /// Only recorded, for compatibility with Nomad: tokens are not replicated between regions
-        #[arg(long, hide = true)]
+        /// Make the token valid in the regions that replicate from this one, too
+        #[arg(long)]
         global: bool,
         /// The Secret ID, to import a token from another cluster; `-` reads standard input, `@file` a file [default: a
         /// generated one]

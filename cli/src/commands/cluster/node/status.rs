@@ -174,7 +174,14 @@ fn status_fields(node: &Node) -> Vec<(&'static str, String)> {
 fn last_drain(drain: &DrainMetadata) -> String {
     let meta: Vec<String> = drain.meta.iter().map(|(key, value)| format!("{key}: {value}")).collect();
     let meta = if meta.is_empty() { String::new() } else { format!(" ({})", meta.join(", ")) };
-    format!("{} at {}{meta}", drain.status, api_time(drain.updated_at.as_ref()))
+    let authors = [
+        ("started", &drain.started_by),
+        (if drain.status == "canceled" { "canceled" } else { "changed" }, &drain.updated_by),
+    ];
+    let authors =
+        authors.into_iter().filter_map(|(verb, author)| Some(format!("; {verb} by {}", author.as_ref()?.label)));
+    let authors: String = authors.collect();
+    format!("{} at {}{meta}{authors}", drain.status, api_time(drain.updated_at.as_ref()))
 }
 
 fn print_details(endpoint: &Endpoint, node: &Node, allocs: &[Allocation], options: &Options) {

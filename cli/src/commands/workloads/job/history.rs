@@ -4,11 +4,11 @@ use super::job_path;
 use super::plan::render_diff;
 use super::status::submit_date;
 use crate::client::{Endpoint, encode, with_query};
-use crate::output::{Reply, key_values, or_empty, print_json};
+use crate::output::{Reply, key_values, or_empty, print_json, time};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use nomad_api::Job;
-use nomad_api::replies::JobVersionsResponse;
+use nomad_api::replies::{JobChange, JobVersionsResponse};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
@@ -67,10 +67,14 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     let base = options.diff_version.map(|version| version.to_string());
     let query = [("diffs", Some("true")), ("diff_tag", options.diff_tag.as_deref()), ("diff_version", base.as_deref())];
     let reply: Reply<JobVersionsResponse> = endpoint.get(&with_query(&job_path(&options.id, "/versions"), query))?;
-    let (JobVersionsResponse { versions, diffs }, raw) = (reply.decode()?, &reply.json()["Versions"]);
+    let (JobVersionsResponse { versions, diffs, changes }, raw) = (reply.decode()?, &reply.json()["Versions"]);
     let only = options.version.map(|version| position(&versions, version, &options.id)).transpose()?;
     if options.json {
-        print_json(only.map_or(raw, |position| &raw[position]));
+        let mut raw = raw.clone();
+        for (version, job) in raw.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut).zip(&versions) {
+            version.insert("Changes".to_owned(), json!(changes_of(job, &changes).collect::<Vec<_>>()));
+        }
+        print_json(only.map_or(&raw, |position| &raw[position]));
         return Ok(());
     }
     let shows_diffs = options.patch || options.diff_tag.is_some() || base.is_some();
@@ -78,7 +82,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     let describe = |(position, job): (usize, &Job)| {
         let diff = diffs.get(position).map(|diff| format!("\nDiff        =\n{}", render_diff(diff)));
         let full = options.full.then(|| format!("\nFull        = JSON Job:\n{:#}", raw[position]));
-        format!("{}{}{}", summary(job), or_empty(diff), or_empty(full))
+        format!("{}{}{}", summary(job, &changes), or_empty(diff), or_empty(full))
     };
     let shown = versions.iter().enumerate().filter(|(position, _)| only.is_none_or(|only| only == *position));
     println!("{}", shown.map(describe).collect::<Vec<_>>().join("\n\n"));
@@ -124,12 +128,17 @@ fn position(versions: &[Job], version: u64, id: &str) -> Result<usize> {
     found.with_context(|| format!("job {id} has no version {version}; see `meshctl job history {id}`"))
 }
 
-fn summary(job: &Job) -> String {
+fn changes_of<'a>(job: &'a Job, changes: &'a [JobChange]) -> impl Iterator<Item = &'a JobChange> {
+    changes.iter().filter(|change| Some(change.version) == job.version)
+}
+
+fn summary(job: &Job, changes: &[JobChange]) -> String {
     let mut fields = fields!["Version" => or_empty(job.version), "Stable" => or_empty(job.stable), "Submit Date" => submit_date(job)];
     if let Some(tag) = &job.version_tag {
         fields.extend(fields!["Tag Name" => or_empty(tag.name.as_ref())]);
         fields.extend(tag.description.clone().filter(|text| !text.is_empty()).map(|text| ("Tag Description", text)));
     }
+    fields.extend(changes_of(job, changes).map(|change| ("Change", format!("{} {change}", time(change.time)))));
     key_values(&fields)
 }
 

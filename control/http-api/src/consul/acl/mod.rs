@@ -10,11 +10,11 @@ use super::params::ConsulParams;
 use crate::request::AppState;
 use crate::request::body::RequestBody;
 use crate::request::params::QueryOptions;
-use crate::response::{ApiResult, HttpError, blocking_query, json_response};
+use crate::response::{ApiResult, HttpError, json_response};
 use acl::{Kind, Permission, Verb};
 use axum::extract::State;
 use axum::http::StatusCode;
-use consul_api::acl::{AccessCheck, ReplicationStatus};
+use consul_api::acl::AccessCheck;
 use model::acl::AclChange;
 use model::acl::consul::ConsulAclChange;
 use model::{Command, Index, Table};
@@ -26,17 +26,6 @@ use std::str::FromStr;
 pub(super) const NO_TIME: &str = "0001-01-01T00:00:00Z";
 const ACL_WRITE: Permission<'_> = Permission::Resource { kind: Kind::Acl, name: "", verb: Verb::Write };
 const ACCESS_CHECKS_MAX: usize = 64;
-
-pub(crate) async fn replication(State(state): AppState, ConsulParams { options, .. }: ConsulParams) -> ApiResult {
-    let status =
-        ReplicationStatus { last_success: NO_TIME.to_owned(), last_error: NO_TIME.to_owned(), ..Default::default() };
-    Ok(json_response(&state, &options, state.snapshot().table_index(Table::Access), &status))
-}
-
-/// Auth methods and binding rules are not supported, so their lists are empty.
-pub(crate) async fn empty_list(State(state): AppState, ConsulParams { options, .. }: ConsulParams) -> ApiResult {
-    blocking_query(&state, &options, &[Table::Access], |_| Ok([(); 0])).await
-}
 
 /// Says which of the listed accesses the caller has.
 pub(crate) async fn authorize(

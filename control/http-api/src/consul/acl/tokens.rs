@@ -97,6 +97,7 @@ pub(crate) async fn create(
     let catalog = state.snapshot();
     let secret =
         NewSecret::new(&state, "SecretID", body.secret_id.clone()).map_err(|error| as_consul(&options, error))?;
+    check_locality(&catalog, &options, body.local)?;
     let mut token = ConsulToken { is_local: body.local, expires_at, ..new_token(&secret) };
     if !body.accessor_id.is_empty() {
         token.accessor = parse_id(&options, &body.accessor_id)?;
@@ -158,8 +159,9 @@ pub(crate) async fn clone(
     state.read_barrier().await?;
     let catalog = state.snapshot();
     let original = find(&catalog, parse_id(&options, &accessor)?).ok_or_else(not_found)?;
+    check_locality(&catalog, &options, original.is_local)?;
     let secret = NewSecret::new(&state, "SecretID", String::new())?;
-    let mut fields = to_token(&catalog, original, "");
+    let mut fields = Token { auth_method: String::new(), ..to_token(&catalog, original, "") };
     if !description.is_empty() {
         fields.description = description;
     }
@@ -255,7 +257,7 @@ pub(crate) async fn list(
             IdentityKind::Template(name) => name == acl::PolicyTemplate::SERVICE.name,
             kind => *kind == IdentityKind::Service,
         };
-        method.is_none()
+        method.is_none_or(|name| token.login.as_ref().is_some_and(|login| login.auth_method == name))
             && !token.has_expired(clock::now())
             && policy.is_none_or(|id| token.grants.policies.iter().any(|linked| linked.to_string() == id))
             && role.is_none_or(|id| token.roles.iter().any(|linked| linked.to_string() == id))
@@ -281,6 +283,18 @@ fn secret_of(state: &ServerState, options: &QueryOptions, caller_secret: &Caller
     caller_secret.reveal(state, &token.digest, sealed).unwrap_or_else(|| HIDDEN.to_owned())
 }
 
+/// Empty unless the token is from a login.
+fn auth_method_of(token: &ConsulToken) -> &str {
+    token.login.as_ref().map_or("", |login| &login.auth_method)
+}
+
+/// A global token can be created only in the authoritative region, which would not know of this one otherwise.
+fn check_locality(catalog: &Catalog, options: &QueryOptions, is_local: bool) -> Result<(), HttpError> {
+    let Some(region) = catalog.authoritative_region().filter(|_| !is_local) else { return Ok(()) };
+    let next = "create it in a datacenter of that region, or create a local token with -local";
+    Err(invalid(options, &format!("global tokens are copied from the authoritative region {region:?}; {next}")))
+}
+
 /// A token without rights.
 fn new_token(secret: &NewSecret) -> ConsulToken {
     ConsulToken {
@@ -302,7 +316,7 @@ fn with_fields(
     if !body.rules.is_empty() {
         return Err(invalid(options, "Rules cannot be specified for this token; put them into a policy"));
     }
-    if !body.auth_method.is_empty() {
+    if !["", auth_method_of(&token)].contains(&body.auth_method.as_str()) {
         return Err(invalid(options, "AuthMethod field is disallowed outside of Login"));
     }
     if let Some(scoped) = service_identities.iter().find(|one| token.is_local && !one.datacenters.is_empty()) {
@@ -355,7 +369,7 @@ async fn store(
     Ok((index, to_token(&catalog, stored, secret)))
 }
 
-fn to_token(catalog: &Catalog, token: &ConsulToken, secret: &str) -> Token {
+pub(crate) fn to_token(catalog: &Catalog, token: &ConsulToken, secret: &str) -> Token {
     let GrantFields { policies, service_identities, node_identities, templated_policies } =
         GrantFields::of(catalog, &token.grants);
     let roles = token.roles.iter().filter_map(|id| catalog.consul_role(*id));
@@ -372,6 +386,7 @@ fn to_token(catalog: &Catalog, token: &ConsulToken, secret: &str) -> Token {
         node_identities,
         templated_policies,
         local: token.is_local,
+        auth_method: auth_method_of(token).to_owned(),
         expiration_time: rfc3339(token.expires_at),
         create_time: rfc3339(token.created_at).unwrap_or_else(|| NO_TIME.to_owned()),
         create_index: token.created_at_index.0,

@@ -1,6 +1,5 @@
 //! ACL tokens, policies and roles.
 
-pub(crate) mod auth_methods;
 pub(crate) mod one_time;
 pub(crate) mod policies;
 pub(crate) mod roles;

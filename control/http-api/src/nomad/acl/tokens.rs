@@ -127,6 +127,10 @@ pub(crate) async fn create(
         return change(&state, &caller_secret, &options, existing, body).await;
     }
     let (is_management, expiration) = (body.is_management(None)?, body.expiration()?);
+    if let Some(region) = catalog.authoritative_region().filter(|_| body.global == Some(true)) {
+        let next = format!("create it there with -region {region}, or create a local token");
+        return Err(invalid("token", &format!("global tokens are copied from the authoritative region; {next}")));
+    }
     let limits = &state.config().acl;
     let expires_at = expiration.deadline(clock::now(), limits.token_ttl_min, limits.token_ttl_max);
     let expires_at = expires_at.map_err(|error| invalid("token", &format!("expiration time {error}")))?;

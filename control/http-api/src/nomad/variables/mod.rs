@@ -1,5 +1,6 @@
 //! Nomad's variables. The server that handles a request encrypts and decrypts them.
 
+pub(crate) mod history;
 mod locks;
 
 use crate::nomad::errors::{invalid, prefixed, rejected};
@@ -199,6 +200,8 @@ pub(crate) fn to_metadata(variable: &Variable) -> replies::Variable {
         create_time: variable.created_at.0,
         modify_index: variable.modified_at_index.0,
         modify_time: variable.modified_at.0,
+        version: variable.history.version,
+        modified_by: variable.history.author.as_deref().map(Into::into),
         lock: None,
         items: None,
     }

@@ -6,12 +6,14 @@
 
 mod enforcement;
 mod expiry;
+mod explain;
 mod rights;
 #[cfg(test)]
 mod tests;
 
 pub use enforcement::Enforcement;
 pub(crate) use expiry::delete_expired_tokens;
+pub use explain::{RuleSource, Verdict};
 pub use rights::{Rules, grants_of, identity_rules, policies_of};
 
 use super::task_identity::{IdentityError, TaskIdentity, is_identity};
@@ -21,7 +23,9 @@ use catalog::Catalog;
 use config::AclConfig;
 use http_util::RootKey;
 use model::acl::consul::ConsulToken;
-use model::acl::{AclPolicy, AclSettings, AclToken, Api, ConsulAclMode, SECRET_BYTES_MAX};
+use model::acl::replication::ReplicatedObject;
+use model::acl::{AclPolicy, AclSettings, AclToken, Api, ConsulAclMode, SECRET_BYTES_MAX, TaskScope};
+use model::attribution::{Actor, ActorKind};
 use model::{Index, Table, Timestamp};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
@@ -100,6 +104,22 @@ impl Caller {
             Some(_) if TaskIdentity::is_barred_from(ask) => false,
             task => self.rights.may(ask) || task.is_some_and(|task| task.may(ask)),
         }
+    }
+
+    /// The caller's identity, as it is recorded with what the caller does.
+    pub fn actor(&self) -> Actor {
+        let (kind, id, name, login) = match &self.principal {
+            Principal::Anonymous => return Actor::new(ActorKind::Anonymous, String::new(), ""),
+            Principal::Unrestricted => return Actor::new(ActorKind::Unrestricted, String::new(), ""),
+            Principal::Root => return Actor::new(ActorKind::Root, String::new(), ""),
+            Principal::Task(TaskIdentity { task: TaskScope { namespace, job, group, task }, alloc_id, .. }) => {
+                return Actor::new(ActorKind::Task, alloc_id.to_string(), &format!("{namespace}/{job}/{group}/{task}"));
+            }
+            Principal::Token(token) => (ActorKind::Token, token.accessor, &token.name, &token.login),
+            Principal::ConsulToken(token) => (ActorKind::ConsulToken, token.accessor, &token.description, &token.login),
+        };
+        let auth_method = login.as_ref().map(|login| login.auth_method.clone()).unwrap_or_default();
+        Actor { auth_method, ..Actor::new(kind, id.to_string(), login.as_ref().map_or(name, |login| &login.user)) }
     }
 
     /// Time until the caller's token expires.
@@ -183,12 +203,17 @@ impl Callers {
         Enforcement::of(self.settings, catalog)
     }
 
-    /// Whether the secret is the key of this machine's root, or a token of this cluster.
-    pub fn is_local_secret(&self, catalog: &Catalog, secret: &str) -> bool {
+    /// Whether the secret is the key of this machine's root, or a token of this cluster that `region` does not have.
+    /// `is_replica` says whether that region gets this one's global tokens.
+    pub fn is_local_secret(&self, catalog: &Catalog, secret: &str, region: &str, is_replica: bool) -> bool {
         let digest = pki::sha256(secret.as_bytes());
-        self.is_root(secret)
-            || catalog.acl_token_by_digest(&digest).is_some()
-            || catalog.consul_token_by_digest(&digest).is_some()
+        let nomad = catalog.acl_token_by_digest(&digest).cloned().map(ReplicatedObject::Token);
+        let consul = catalog.consul_token_by_digest(&digest).cloned().map(ReplicatedObject::ConsulToken);
+        let is_shared = |token: ReplicatedObject| {
+            is_replica && token.is_global()
+                || catalog.authoritative_region() == Some(region) && catalog.is_replicated(&token.key())
+        };
+        self.is_root(secret) || !nomad.into_iter().chain(consul).all(is_shared)
     }
 
     pub fn find(&self, catalog: &Catalog, api: Api, secret: Option<&str>) -> Result<Arc<Caller>, TokenError> {
@@ -232,15 +257,27 @@ impl Callers {
         self.root.get().is_some_and(|key| key.matches(secret))
     }
 
+    /// The mode of Consul's API, or none on Nomad's.
+    fn mode_of(&self, catalog: &Catalog, api: Api) -> Option<ConsulAclMode> {
+        // While Consul's ACLs are disabled, only a task's request gets here, and it is limited as on Nomad's API.
+        (api == Api::Consul).then(|| match self.enforcement(catalog).consul {
+            ConsulAclMode::Disabled => ConsulAclMode::Shared,
+            mode => mode,
+        })
+    }
+
+    fn rules_of(&self, catalog: &Catalog, mode: Option<ConsulAclMode>, principal: &Principal) -> Rules {
+        match mode {
+            None => Rules::on_nomad_api(catalog, principal),
+            Some(mode) => Rules::on_consul_api(catalog, principal, mode, &self.datacenter),
+        }
+    }
+
     fn resolve(&self, catalog: &Catalog, api: Api, secret: Option<&str>) -> Result<Arc<Caller>, TokenError> {
         if secret.is_some_and(|secret| secret.len() > SECRET_BYTES_MAX && !is_identity(secret)) {
             return Err(TokenError::Unknown);
         }
-        // While Consul's ACLs are disabled, only a task's request gets here, and it is limited as on Nomad's API.
-        let mode = (api == Api::Consul).then(|| match self.enforcement(catalog).consul {
-            ConsulAclMode::Disabled => ConsulAclMode::Shared,
-            mode => mode,
-        });
+        let mode = self.mode_of(catalog, api);
         let key = (mode, secret.map(|secret| pki::sha256(secret.as_bytes())));
         let index = catalog.table_index(Table::Access);
         let mut cache = self.cache.lock();
@@ -251,10 +288,7 @@ impl Callers {
             Some(caller) => Arc::clone(caller),
             None => {
                 let principal = secret.map_or(Ok(Principal::Anonymous), |secret| principal_of(catalog, api, secret))?;
-                let rules = match mode {
-                    None => Rules::on_nomad_api(catalog, &principal),
-                    Some(mode) => Rules::on_consul_api(catalog, &principal, mode, &self.datacenter),
-                };
+                let rules = self.rules_of(catalog, mode, &principal);
                 Arc::clone(cache.callers.entry(key).or_insert(Arc::new(Caller { principal, rights: rules.to_acl() })))
             }
         };

@@ -5,6 +5,7 @@ use acl::{Acl, PolicyTemplate};
 use catalog::Catalog;
 use model::acl::consul::{ConsulPolicy, ConsulToken, Grants, Identity, IdentityKind};
 use model::acl::{AclPolicy, AclToken, ConsulAclMode};
+use model::ids::PolicyId;
 use std::collections::BTreeSet;
 
 /// The texts of a caller's policies.
@@ -16,22 +17,34 @@ pub struct Rules {
     /// Policies of which only the rules in Consul's language count.
     pub consul: Vec<String>,
     pub allows_by_default: bool,
+    /// Where each of `whole` and then of `consul` comes from.
+    pub(super) origins: Vec<Origin>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Policy(String),
+    ConsulPolicy(PolicyId),
+    Identity(Identity),
+    NativeService,
 }
 
 impl Rules {
     pub(super) fn on_nomad_api(catalog: &Catalog, principal: &Principal) -> Self {
+        let part = |policy: &AclPolicy| (Origin::Policy(policy.name.clone()), policy.rules.clone());
         let named = |names: BTreeSet<&str>| {
-            names.into_iter().filter_map(|name| catalog.acl_policy(name)).map(|policy| policy.rules.clone()).collect()
+            names.into_iter().filter_map(|name| catalog.acl_policy(name)).map(|policy| part(policy)).collect()
         };
-        let whole = match principal {
+        let parts: Vec<(Origin, String)> = match principal {
             Principal::Unrestricted | Principal::Root => return Self::management(),
             Principal::Token(token) if token.is_management => return Self::management(),
             Principal::Token(token) => named(policies_of(catalog, token)),
-            Principal::Task(task) => task.policies(catalog).map(|policy| policy.rules.clone()).collect(),
+            Principal::Task(task) => task.policies(catalog).map(part).collect(),
             Principal::Anonymous => named([AclPolicy::ANONYMOUS].into()),
             Principal::ConsulToken(_) => Vec::new(),
         };
-        Self { whole, ..Self::default() }
+        let (origins, whole) = parts.into_iter().unzip();
+        Self { whole, origins, ..Self::default() }
     }
 
     pub(super) fn on_consul_api(
@@ -46,7 +59,7 @@ impl Rules {
         }
         // Consul's API lists an instance only for those who may also read its node.
         if matches!(principal, Principal::Task(task) if !crate::auth::leaf::native_services(catalog, task).is_empty()) {
-            rules.consul.push("node_prefix \"\" { policy = \"read\" }".to_owned());
+            rules.add(Origin::NativeService, "node_prefix \"\" { policy = \"read\" }".to_owned());
         }
         rules.allows_by_default = mode == ConsulAclMode::Allow;
         let token = match principal {
@@ -71,9 +84,26 @@ impl Rules {
         // Beside another policy, a `deny` in that one would win.
         self.is_management = ids.iter().eq([&ConsulPolicy::GLOBAL_MANAGEMENT]);
         let policies = ids.into_iter().filter_map(|id| catalog.consul_policy(id));
-        self.consul.extend(policies.filter(|policy| applies(&policy.datacenters)).map(|policy| policy.rules.clone()));
+        for policy in policies.filter(|policy| applies(&policy.datacenters)) {
+            self.add(Origin::ConsulPolicy(policy.id), policy.rules.clone());
+        }
         let identities: BTreeSet<_> = grants_of(catalog, token).flat_map(|grants| &grants.identities).collect();
-        self.consul.extend(identities.into_iter().filter(|one| applies(&one.datacenters)).filter_map(identity_rules));
+        for identity in identities.into_iter().filter(|one| applies(&one.datacenters)) {
+            if let Some(rules) = identity_rules(identity) {
+                self.add(Origin::Identity(identity.clone()), rules);
+            }
+        }
+    }
+
+    fn add(&mut self, origin: Origin, consul_rules: String) {
+        self.origins.push(origin);
+        self.consul.push(consul_rules);
+    }
+
+    /// Each policy by itself, in the order of `origins`.
+    pub(super) fn parsed(&self) -> Result<Vec<Acl>, config::ConfigError> {
+        let whole = self.whole.iter().map(|text| acl::parse_policy(text));
+        whole.chain(self.consul.iter().map(|text| acl::parse_consul_rules(text))).collect()
     }
 
     /// Rules are validated before they are stored, so one that cannot be read comes from a newer release. It may deny
@@ -82,16 +112,12 @@ impl Rules {
         if self.is_management {
             return Acl::all();
         }
-        let whole = self.whole.iter().map(|text| acl::parse_policy(text));
-        let parts = whole.chain(self.consul.iter().map(|text| acl::parse_consul_rules(text)));
         let mut rights = if self.allows_by_default { Acl::default().allowing_by_default() } else { Acl::default() };
-        for part in parts {
-            match part {
-                Ok(part) => rights.add(part),
-                Err(error) => {
-                    tracing::error!(%error, "failed to parse an ACL policy; its tokens are denied everything");
-                    return Acl::default();
-                }
+        match self.parsed() {
+            Ok(parts) => parts.into_iter().for_each(|part| rights.add(part)),
+            Err(error) => {
+                tracing::error!(%error, "failed to parse an ACL policy; its tokens are denied everything");
+                return Acl::default();
             }
         }
         rights

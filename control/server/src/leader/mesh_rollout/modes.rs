@@ -111,6 +111,8 @@ mod tests {
             scaling_events: Vec::new(),
             sources: Default::default(),
             tags: Default::default(),
+            changes: Vec::new(),
+            regional: Default::default(),
         })
     }
 

@@ -7,6 +7,8 @@ use crate::convert::{
 };
 use crate::pb;
 use model::acl::consul::ConsulAclRecords;
+use model::acl::replication::ReplicationRecords;
+use model::acl::sso::SsoRecords;
 use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclSettings, AclToken, ConsulAclMode, TaskScope};
 use model::{Index, RoleId, ServerId};
 use std::collections::BTreeSet;
@@ -25,6 +27,7 @@ impl ToPb<pb::AclToken> for AclToken {
             created_at: self.created_at.0,
             expires_at: self.expires_at.0,
             ttl: to_span_unless_zero(self.ttl),
+            login: self.login.as_deref().map(ToPb::to_pb),
             created_at_index: self.created_at_index.0,
             modified_at_index: self.modified_at_index.0,
         }
@@ -45,6 +48,7 @@ impl ToModel<AclToken> for pb::AclToken {
             created_at: time(self.created_at),
             expires_at: time(self.expires_at),
             ttl: span_or_zero(self.ttl, "ttl")?,
+            login: optional(self.login, "login")?.map(Box::new),
             created_at_index: Index(self.created_at_index),
             modified_at_index: Index(self.modified_at_index),
         })
@@ -147,6 +151,9 @@ impl ToPb<pb::AclChange> for AclChange {
             AclChange::DeleteRole { id } => Change::DeleteRole(to_uuid(id.0)),
             AclChange::Consul(change) => Change::Consul(change.to_pb()),
             AclChange::PublishSettings { server, settings } => Change::PublishSettings((*server, *settings).to_pb()),
+            AclChange::Sso(change) => Change::Sso(change.to_pb()),
+            AclChange::Login { flow, token } => Change::Login(super::sso::to_login(flow.as_ref(), token)),
+            AclChange::Replicate(change) => Change::Replicate(change.to_pb()),
         };
         pb::AclChange { change: Some(change) }
     }
@@ -173,6 +180,9 @@ impl ToModel<AclChange> for pb::AclChange {
             Change::SetRole(role) => AclChange::SetRole(role.to_model().at("set_role")?),
             Change::DeleteRole(id) => AclChange::DeleteRole { id: uuid(&id, "delete_role")? },
             Change::Consul(change) => AclChange::Consul(change.to_model().at("consul")?),
+            Change::Sso(change) => AclChange::Sso(change.to_model().at("sso")?),
+            Change::Login(login) => super::sso::login(login).at("login")?,
+            Change::Replicate(change) => AclChange::Replicate(change.to_model().at("replicate")?),
             Change::PublishSettings(settings) => {
                 let (server, settings) = settings.to_model().at("publish_settings")?;
                 AclChange::PublishSettings { server, settings }
@@ -190,6 +200,8 @@ impl ToPb<pb::AclRecords> for AclRecords {
             bootstrapped_at: self.bootstrapped_at.0,
             consul: (self.consul != ConsulAclRecords::default()).then(|| self.consul.to_pb()),
             settings: all(&self.settings),
+            sso: (self.sso != SsoRecords::default()).then(|| self.sso.to_pb()),
+            replication: (self.replication != ReplicationRecords::default()).then(|| self.replication.to_pb()),
         }
     }
 }
@@ -203,6 +215,8 @@ impl ToModel<AclRecords> for pb::AclRecords {
             bootstrapped_at: Index(self.bootstrapped_at),
             consul: optional(self.consul, "consul")?.unwrap_or_default(),
             settings: list(self.settings, "settings")?,
+            sso: optional(self.sso, "sso")?.unwrap_or_default(),
+            replication: optional(self.replication, "replication")?.unwrap_or_default(),
         })
     }
 }

@@ -10,6 +10,7 @@ use super::{
     Result, ToModel, ToPb, all, all_by_name, enum_pairs, enumeration, list, map, optional, required, to_uuid, uuid,
 };
 use crate::pb;
+use model::attribution::DrainAuthors;
 use model::{
     Drain, DrainStatus, DriverStatus, Eligibility, Epoch, Index, Inventory, LastDrain, Node, NodeResources, NodeStatus,
 };
@@ -93,6 +94,7 @@ impl ToPb<pb::LastDrain> for LastDrain {
             updated_at: self.updated_at.0,
             status: self.status.to_pb().into(),
             meta: self.meta.clone(),
+            authors: (self.authors != DrainAuthors::default()).then(|| self.authors.to_pb()),
         }
     }
 }
@@ -104,6 +106,7 @@ impl ToModel<LastDrain> for pb::LastDrain {
             updated_at: time(self.updated_at),
             status: enumeration::<pb::DrainStatus, _>(self.status, "status")?,
             meta: self.meta,
+            authors: optional(self.authors, "authors")?.unwrap_or_default(),
         })
     }
 }

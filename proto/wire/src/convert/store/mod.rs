@@ -5,6 +5,7 @@ pub(crate) mod lock;
 use super::scalar::time;
 use super::{FieldContext, Result, ToModel, ToPb, optional, present, required, to_uuid, uuid};
 use crate::pb;
+use model::store::variable_history::VariableHistory;
 use model::{
     Autopilot, ExternalId, ExternalOp, ExternalRecord, Index, KvChange, KvEntry, NodeId, TxnOp, Variable,
     VariableChange,
@@ -174,6 +175,7 @@ impl ToPb<pb::Variable> for Variable {
             sealed: self.sealed.clone(),
             created_at: self.created_at.0,
             modified_at: self.modified_at.0,
+            history: (self.history != VariableHistory::default()).then(|| self.history.to_pb()),
             created_at_index: self.created_at_index.0,
             modified_at_index: self.modified_at_index.0,
         }
@@ -188,6 +190,7 @@ impl ToModel<Variable> for pb::Variable {
             sealed: self.sealed,
             created_at: time(self.created_at),
             modified_at: time(self.modified_at),
+            history: optional(self.history, "history")?.unwrap_or_default(),
             created_at_index: Index(self.created_at_index),
             modified_at_index: Index(self.modified_at_index),
         })
