@@ -3,6 +3,7 @@
 mod json_stream;
 #[cfg(test)]
 pub mod mock;
+pub mod saved_login;
 pub mod socket;
 mod tls;
 
@@ -11,6 +12,7 @@ use clap::Args;
 use http_client::blocking::{Body, Client, ResponseBody};
 use http_client::{Request, Response, StatusCode, Tls};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
+use saved_login::SavedLogin;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -47,8 +49,8 @@ pub struct Endpoint {
     /// http://127.0.0.1:4646, or http://127.0.0.1:8500 for those four]
     #[arg(long, alias = "http-addr", global = true, value_name = "URL", help_heading = "Connection")]
     address: Option<String>,
-    /// The ACL token [env: MESHCTL_TOKEN, NOMAD_TOKEN, then CONSUL_HTTP_TOKEN] [default: for root and a local address,
-    /// the machine's root key]
+    /// The ACL token [env: MESHCTL_TOKEN, NOMAD_TOKEN, then CONSUL_HTTP_TOKEN] [default: that of `meshctl login`
+    /// at this address; then for root and a local address, the machine's root key]
     #[arg(long, global = true, value_name = "SECRET", help_heading = "Connection")]
     token: Option<String>,
     /// The namespace of jobs, allocations, services, variables and volumes; `*` lists those of all namespaces
@@ -163,6 +165,11 @@ impl Endpoint {
         Self { namespace: Some(namespace.to_owned()), ..self.clone() }
     }
 
+    /// The same endpoint for another region.
+    pub fn with_region(&self, region: &str) -> Self {
+        Self { region: Some(region.to_owned()), ..self.clone() }
+    }
+
     /// The same endpoint for the namespace of a job, and for its region if none is requested.
     pub fn for_job(&self, job: &model::Job) -> Self {
         let of_job = Some(job.region.clone()).filter(|region| region != model::REGION_DEFAULT);
@@ -196,7 +203,33 @@ impl Endpoint {
     pub fn token(&self) -> Option<String> {
         let from_environment = TOKEN_ENV_VARS.into_iter().filter_map(env_var);
         let explicit = self.token.clone().into_iter().chain(from_environment).find(|token| !token.is_empty());
-        explicit.or_else(|| http_util::root_key(loopback_address(&self.url())?))
+        let root_key = || http_util::root_key(loopback_address(&self.url())?);
+        // An expired login is sent as the last resort, so that the error says what has happened.
+        explicit.or_else(|| match SavedLogin::load(&self.url()) {
+            Some(login) if login.has_expired() => root_key().or(Some(login.secret)),
+            Some(login) => Some(login.secret),
+            None => root_key(),
+        })
+    }
+
+    /// The same endpoint with this token and for this region, whatever else is set.
+    pub fn for_login(&self, login: &SavedLogin) -> Self {
+        Self { token: Some(login.secret.clone()), region: login.region.clone(), ..self.clone() }
+    }
+
+    /// Whether a flag or a variable has a token, which wins over a saved login.
+    pub fn has_explicit_token(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| !token.is_empty()) || self.token_env_var().is_some()
+    }
+
+    /// Says what to do about a token that the cluster has rejected.
+    fn with_token_hint(&self, error: anyhow::Error) -> anyhow::Error {
+        let is_rejected = |text: &str| text.ends_with("ACL token expired") || is_unknown_token(text);
+        let is_rejected = error.downcast_ref::<ApiError>().is_some_and(|error| is_rejected(&error.body));
+        if is_rejected && !self.has_explicit_token() && SavedLogin::load(&self.url()).is_some() {
+            return error.context("the saved login has ended; run `meshctl login` again, or `meshctl logout`");
+        }
+        with_token_source(error, self.token_env_var())
     }
 
     /// The variable that the token comes from, if it comes from one.
@@ -214,7 +247,7 @@ impl Endpoint {
         let response = self.request("GET", path, &[], ())?;
         let next = response.headers().get("X-Nomad-NextToken").and_then(|token| token.to_str().ok());
         let next = next.filter(|token| !token.is_empty()).map(str::to_owned);
-        let body = success_body(response).map_err(|error| with_token_source(error, self.token_env_var()))?;
+        let body = success_body(response).map_err(|error| self.with_token_hint(error))?;
         Ok((read_json(path, body)?, next))
     }
 
@@ -296,8 +329,8 @@ impl Endpoint {
         headers: &[(String, String)],
         body: impl Into<Body>,
     ) -> Result<Box<dyn Read + Send>> {
-        let source = self.token_env_var().filter(|_| !has_token_header(headers));
-        success_body(self.request(method, path, headers, body)?).map_err(|error| with_token_source(error, source))
+        let with_hint = |error| if has_token_header(headers) { error } else { self.with_token_hint(error) };
+        success_body(self.request(method, path, headers, body)?).map_err(with_hint)
     }
 
     fn request(
@@ -333,6 +366,18 @@ impl Endpoint {
         self.put_bytes(path, serde_json::to_vec(body).context("failed to encode the request")?)
     }
 
+    /// As [`Endpoint::put`], and prints the warnings of the response.
+    pub fn put_with_warnings<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T> {
+        let response = self.request("PUT", path, &[], body.to_string())?;
+        print_warnings(&response);
+        read_json(path, success_body(response).map_err(|error| self.with_token_hint(error))?)
+    }
+
+    /// A request of a login. It has no token, as an expired one would be refused.
+    pub fn without_token<T: DeserializeOwned>(&self, method: &str, path: &str, body: impl Into<Body>) -> Result<T> {
+        read_json(path, self.send(method, path, &[(TOKEN_HEADER.to_owned(), String::new())], body)?)
+    }
+
     /// Sends a file of any size as the body.
     pub fn put_file<T: DeserializeOwned>(&self, path: &str, file: &Path) -> Result<T> {
         self.put_bytes(path, File::open(file).with_context(|| format!("failed to read {}", file.display()))?)
@@ -361,14 +406,25 @@ fn has_token_header(headers: &[(String, String)]) -> bool {
 /// Adds the source of a token that the cluster does not know. During a migration it is often a Nomad or Consul token,
 /// which also keeps root from using the machine's root key.
 fn with_token_source(error: anyhow::Error, source: Option<&str>) -> anyhow::Error {
-    let is_unknown = |api_error: &ApiError| {
-        api_error.status == 403 && UNKNOWN_TOKEN_MESSAGES.iter().any(|text| api_error.body.ends_with(text))
-    };
+    let is_unknown = |api_error: &ApiError| api_error.status == 403 && is_unknown_token(&api_error.body);
     let is_unknown = error.downcast_ref::<ApiError>().is_some_and(is_unknown);
     match source.filter(|_| is_unknown) {
         Some(name) => error
             .context(format!("the token in {name} is unknown to this cluster; unset it, or pass another with -token")),
         None => error,
+    }
+}
+
+fn is_unknown_token(message: &str) -> bool {
+    UNKNOWN_TOKEN_MESSAGES.iter().any(|text| message.ends_with(text))
+}
+
+/// Prints the `Warning` headers of a response.
+pub fn print_warnings(response: &Response<ResponseBody>) {
+    for value in response.headers().get_all(http_client::header::WARNING) {
+        let value = String::from_utf8_lossy(value.as_bytes());
+        let quoted = value.trim_start_matches("299 - ");
+        eprintln!("warning: {}", serde_json::from_str::<String>(quoted).unwrap_or_else(|_| quoted.to_owned()));
     }
 }
 

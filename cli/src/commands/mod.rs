@@ -23,7 +23,7 @@ mod workloads;
 use crate::client::Endpoint;
 use crate::daemon::{self, dev};
 use crate::output;
-use access::{acl, namespace, quota};
+use access::{acl, audit_log, namespace, quota, sso};
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use cluster::{agent_info, monitor, node, operator, region, server, status, system, token, top, ui};
@@ -136,6 +136,12 @@ pub enum Command {
     /// Manage access to the API: tokens, policies and roles
     #[command(subcommand)]
     Acl(acl::Command),
+    /// Search the audit log for who did what, and verify it
+    Audit(audit_log::Options),
+    /// Sign in through an auth method, and keep the token for other commands
+    Login(sso::login::Options),
+    /// Delete the token of a login
+    Logout,
     /// Create join tokens
     #[command(subcommand)]
     Token(token::Command),
@@ -241,7 +247,10 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Mesh(command) => success(mesh::run(&endpoint, command)),
         Command::Intention(command) => intention::run(&endpoint, command),
         Command::Region(command) => success(region::run(&endpoint, command)),
-        Command::Acl(command) => success(acl::run(&endpoint, command)),
+        Command::Audit(options) => audit_log::run(&endpoint, &options),
+        Command::Acl(command) => acl::run(&endpoint, command),
+        Command::Login(options) => success(sso::login::log_in(&endpoint, &options)),
+        Command::Logout => success(sso::login::log_out(&endpoint)),
         Command::Token(command) => success(token::run(&endpoint, &command)),
         Command::Operator(command) => success(operator::run(&endpoint, command)),
         Command::Monitor(options) => success(monitor::run(&endpoint, &options)),

@@ -8,7 +8,6 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 const NO_GOSSIP: &str =
     "servers do not gossip; `encrypt` only admits machines, so change it in the configuration files";
-const NO_SSO: &str = "single sign-on is not supported yet; `meshctl acl token create` creates a token";
 const OTHER_FORMAT: &str =
     "the stored state has another format; `meshctl operator snapshot inspect` describes a snapshot";
 const ENTERPRISE: &str = "it is a feature of Nomad Enterprise";
@@ -16,17 +15,10 @@ const AS_CONSUL: &str = "it is one of Consul's commands; run it under the name `
 
 /// Nomad's commands, each with the reason and what to use instead.
 pub const NOMAD: &[(&str, &str)] = &[
-    ("acl auth-method", NO_SSO),
-    ("acl binding-rule", NO_SSO),
     ("alloc pause", ENTERPRISE),
     ("check", "`meshctl operator api /v1/agent/health` fails unless the server or agent is healthy"),
-    (
-        "deployment unblock",
-        "deployments are never blocked on other regions; `meshctl deployment resume` resumes a paused one",
-    ),
     ("keyring", NO_GOSSIP),
     ("license", ENTERPRISE),
-    ("login", NO_SSO),
     ("operator client-state", "the stored state has another format; `meshctl node status -self` shows the node"),
     ("operator gossip keyring install", NO_GOSSIP),
     ("operator gossip keyring list", NO_GOSSIP),

@@ -98,13 +98,16 @@ impl Filter {
         selectors
     }
 
-    /// Returns the rows that match the filter. All calls share one budget.
-    pub fn keep(&self, rows: Vec<Value>) -> Result<Vec<Value>, FilterError> {
+    /// Whether one row matches the filter. All calls share one budget.
+    pub fn matches(&self, row: &Value) -> Result<bool, FilterError> {
         let mut budget = self.budget.lock();
-        let wanted = rows.into_iter().map(|row| {
-            budget.begin_row();
-            Ok(self.expression.matches(&row, &mut budget)?.then_some(row))
-        });
+        budget.begin_row();
+        self.expression.matches(row, &mut budget)
+    }
+
+    /// Returns the rows that match the filter.
+    pub fn keep(&self, rows: Vec<Value>) -> Result<Vec<Value>, FilterError> {
+        let wanted = rows.into_iter().map(|row| Ok(self.matches(&row)?.then_some(row)));
         wanted.filter_map(Result::transpose).collect()
     }
 }

@@ -27,6 +27,7 @@ export class Refusal extends Error {
 }
 
 export const token: { read(): string; write(secret: string, made?: string): void };
+export const BY_LOGIN: string;
 export function exchange(oneTime: string): Promise<void>;
 export function signOut(): Promise<void>;
 

@@ -4,8 +4,9 @@ import { useEffect, useState } from "./preact.js";
 import { currentRegion, inRegion } from "./app/scope.js";
 
 const TOKEN = "meshctl-token";
-/** The accessor of a token that was made for this browser alone. */
+/** The accessor of a token that was made for this browser alone, or `BY_LOGIN`. */
 const MADE = "meshctl-token-made";
+export const BY_LOGIN = "login";
 
 /** The token for the API. It is kept for this tab only. Other regions have tokens of their own. */
 export const token = {
@@ -26,16 +27,22 @@ export async function exchange(oneTime) {
   token.write(Token.SecretID, MeshForBrowser ? Token.AccessorID : "");
 }
 
-/** Forgets all tokens. One that was made for this browser ends; others are people's own. */
+/** Forgets all tokens. Those that were made for this browser end; others are people's own. */
 export async function signOut() {
-  const [secret, made] = [token.read(), sessionStorage.getItem(MADE)];
+  const stored = { ...sessionStorage };
   sessionStorage.clear();
+  const suffixes = Object.keys(stored).filter((key) => key.startsWith(MADE)).map((key) => key.slice(MADE.length));
+  await Promise.all(suffixes.map((suffix) => revoke(stored[TOKEN + suffix], stored[MADE + suffix], suffix.slice(1))));
+}
+
+async function revoke(secret, made, region) {
   if (!made) return;
-  const options = { method: "DELETE", secret, signal: AbortSignal.timeout(5000) };
-  await send(`/v1/acl/token/${made}`, options).catch(({ status, message }) => {
+  const [method, path] = made === BY_LOGIN ? ["POST", "/v1/acl/logout"] : ["DELETE", `/v1/acl/token/${made}`];
+  const options = { method, secret, signal: AbortSignal.timeout(5000) };
+  await send(at(path, { region }), options).catch(({ status, message }) => {
     // It has ended already.
     if (status === 403) return;
-    const help = `\`meshctl acl token delete ${made}\` revokes it`;
+    const help = `\`meshctl acl token delete ${made === BY_LOGIN ? "ACCESSOR-ID" : made}\` revokes it`;
     throw new Error(`The token may still be valid for some hours; ${help}: ${message}`);
   });
 }

@@ -58,6 +58,11 @@ pub fn prometheus() -> Option<String> {
     Some(built("tools/prometheus-2.34.0/bin/prometheus")).filter(|file| Path::new(file).is_file())
 }
 
+/// The directory into which `cargo xtask test` installs the npm package `oidc-provider`.
+pub fn oidc_provider() -> Option<String> {
+    Some(built("tools/oidc-provider")).filter(|home| Path::new(home).join("node_modules/oidc-provider").is_dir())
+}
+
 /// A file of the repository.
 pub fn repository_file(path: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path).to_string_lossy().into_owned()

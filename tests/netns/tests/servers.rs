@@ -4,6 +4,8 @@
 mod consul_reads;
 #[path = "servers/drop_in.rs"]
 mod drop_in;
+#[path = "servers/sso.rs"]
+mod sso;
 
 use netns::cluster::Server;
 use netns::traffic::kv_writes::Writes;

@@ -77,6 +77,18 @@ impl Api {
         Self { token: token.map(str::to_owned).or_else(|| self.token.clone()), ..self.clone() }
     }
 
+    /// For a login, at which an expired token would be refused.
+    pub fn without_token(&self) -> Self {
+        Self { token: None, ..self.clone() }
+    }
+
+    /// As [`Api::put`], and prints the warnings of the response.
+    pub fn put_with_warnings(&self, path: &str, body: &Value) -> Result<Value> {
+        let response = self.request("PUT", path, body.to_string())?;
+        crate::client::print_warnings(&response);
+        json(body_of(response)?)
+    }
+
     pub fn get(&self, path: &str) -> Result<Value> {
         json(self.send("GET", path, ())?)
     }

@@ -1,12 +1,9 @@
 //! Consul's commands that are refused by name.
 
-const NO_AUTH_METHODS: &str = "auth methods are not supported yet; create tokens with `consul acl token create`";
 const ENTERPRISE: &str = "it is a feature of Consul Enterprise";
 
 /// Each with its reason. A name also stands for its subcommands.
 pub const UNSUPPORTED: &[(&str, &str)] = &[
-    ("acl auth-method", NO_AUTH_METHODS),
-    ("acl binding-rule", NO_AUTH_METHODS),
     ("acl templated-policy", "use service and node identities, or write a policy"),
     ("acl translate-rules", "Consul removed legacy rules in 1.11; translate them with your Consul before moving"),
     ("connect", "the service mesh needs no sidecar proxy; give the job's service a `connect` block"),
@@ -14,8 +11,6 @@ pub const UNSUPPORTED: &[(&str, &str)] = &[
     ("exec", "nodes run no commands on request; submit a `sysbatch` job"),
     ("keyring", "traffic between nodes uses mutual TLS instead of gossip keys; see `meshctl operator ca rotate`"),
     ("license", ENTERPRISE),
-    ("login", NO_AUTH_METHODS),
-    ("logout", NO_AUTH_METHODS),
     ("namespace", ENTERPRISE),
     ("operator area", ENTERPRISE),
     ("operator autopilot state", "`meshctl operator autopilot health` shows the servers' health"),
@@ -24,7 +19,7 @@ pub const UNSUPPORTED: &[(&str, &str)] = &[
     ("peering", "cluster peering is not supported yet; `meshctl region` links clusters"),
     ("resource", "Consul's resource API is not supported"),
     ("services export", "cluster peering is not supported yet"),
-    ("services exported-services", "cluster peering is not supported yet"),
+    ("services exported-services", "`meshctl region exports` lists them"),
     ("snapshot agent", "the `snapshots` block of a server's configuration takes snapshots periodically"),
     ("snapshot decode", "`consul snapshot inspect` summarizes a snapshot"),
     ("tls", "the cluster issues its own certificates; those for the HTTP API may come from any CA"),

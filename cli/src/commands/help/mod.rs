@@ -30,7 +30,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Services and traffic", &["service", "catalog", "route", "dns", "mesh", "intention", "config", "maint"]),
     ("Keys, variables and events", &["kv", "var", "lock", "watch", "event"]),
     ("Cluster", &["server", "agent", "node", "token", "region", "operator", "system", "top", "monitor", "agent-info"]),
-    ("Access control", &["acl", "namespace", "quota"]),
+    ("Access control", &["acl", "login", "logout", "audit", "namespace", "quota"]),
     ("Tools", &["migrate", "fmt", "completion", "version"]),
 ];
 

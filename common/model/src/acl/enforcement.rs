@@ -1,7 +1,7 @@
 //! Which of the two HTTP APIs require tokens.
 
 /// One of the two HTTP APIs. meshctl's own routes count as Nomad's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Api {
     Nomad,
     Consul,

@@ -64,6 +64,13 @@ pub fn client_config(
     build_client_config(client_cert, Arc::new(store))
 }
 
+/// Trusts only the CAs in this PEM text. `name` stands for it in errors.
+pub fn client_config_for_pem(name: &str, pem: &[u8]) -> Result<ClientConfig, TlsConfigError> {
+    let (roots, certificates) = parse_cas(Path::new(name), pem)?;
+    let store = TrustStore::new(roots, &certificates);
+    build_client_config(None, Arc::new(store.map_err(|cause| TlsConfigError::Verifier { path: name.into(), cause })?))
+}
+
 /// Accepts any certificate, for users who have disabled verification.
 pub fn insecure_client_config() -> ClientConfig {
     insecure_client_config_with(None).expect("only a client certificate can be invalid")
@@ -113,7 +120,11 @@ fn read_cas(path: &Path) -> Result<(RootCertStore, Vec<CertificateDer<'static>>)
         Err(_) => vec![path.to_owned()],
     };
     let pem = files.iter().map(|file| read_pem(file)).collect::<Result<Vec<_>, _>>()?.join(&b'\n');
-    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).filter_map(Result::ok).collect();
+    parse_cas(path, &pem)
+}
+
+fn parse_cas(path: &Path, pem: &[u8]) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), TlsConfigError> {
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
     if roots.is_empty() { Err(TlsConfigError::NoCa(path.to_owned())) } else { Ok((roots, certificates)) }

@@ -12,7 +12,7 @@ pub(crate) mod external_services;
 pub(crate) mod intentions;
 pub(crate) mod kv;
 pub(crate) mod operator;
-mod params;
+pub(crate) mod params;
 pub(crate) mod prepared_queries;
 pub(crate) mod register;
 mod server_services;

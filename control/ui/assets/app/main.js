@@ -8,6 +8,7 @@ import { Empty, Skeleton } from "../components/states.js";
 import { Frame } from "./frame.js";
 import { PAGES } from "./pages.js";
 import { scoped } from "./scope.js";
+import { completeSignIn } from "./sso.js";
 import { followTheme } from "./theme.js";
 
 /** @typedef {(props: { name: string, rest: string }) => import("../preact.js").Child} Page */
@@ -101,4 +102,5 @@ followTheme();
 addEventListener("click", followLink);
 for (const name of ["pointerdown", "focusin"]) addEventListener(name, scopeLink);
 await signInByLink();
+await completeSignIn();
 render(html`<${App} />`, document.body);

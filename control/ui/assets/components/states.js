@@ -1,8 +1,9 @@
 // What a page shows instead of data: that it is loading, that there is none, or why it cannot be read.
 
 import { html, useEffect, useState } from "../preact.js";
-import { token } from "../api.js";
+import { ask, token, useOnce } from "../api.js";
 import { currentRegion, scoped } from "../app/scope.js";
+import { beginSignIn } from "../app/sso.js";
 import { Icon } from "./icons.js";
 import { Notice } from "./page.js";
 
@@ -79,8 +80,33 @@ const Denied = ({ problem, what }) => html`
     <${SignIn} />
   </div>`;
 
-/** Stores a token, and loads the page again with it, or else the page `next`. @param {{ next?: string }} props */
+/** @typedef {{ Name: string, Type: string, DisplayName?: string, Default: boolean }} AuthMethod */
+
+/**
+ * A button for each provider, the default one first.
+ * @param {{ methods: AuthMethod[], next?: string }} props
+ */
+function Providers({ methods, next }) {
+  const [failure, setFailure] = useState("");
+  /** @param {string} name */
+  const begin = (name) => beginSignIn(name, scoped(next ?? location.href)).catch(({ message }) => setFailure(message));
+  const sorted = [...methods].sort((one, other) => Number(other.Default) - Number(one.Default));
+  return html`
+    <div class="providers">
+      ${sorted.map(({ Name, DisplayName }) => html`
+        <button type="button" class="main" onClick=${() => begin(Name)}>Sign in with ${DisplayName ?? Name}</button>`)}
+    </div>
+    ${failure && html`<${Notice} tone="bad" title="Failed to sign in">${failure}<//>`}
+    <p>Or enter a token:</p>`;
+}
+
+/**
+ * Gets or stores a token, and loads the page again with it, or else the page `next`.
+ * @param {{ next?: string }} props
+ */
 export function SignIn({ next }) {
+  const { data = [] } = useOnce("auth-methods", (signal) => ask("/v1/acl/auth-methods", { signal, secret: "" }));
+  const methods = /** @type {AuthMethod[]} */ (data).filter(({ Type }) => Type === "OIDC");
   const [secret, setSecret] = useState("");
   /** @param {Event} event */
   const submit = (event) => {
@@ -90,10 +116,11 @@ export function SignIn({ next }) {
     else location.reload();
   };
   return html`
+    ${methods.length > 0 && html`<${Providers} methods=${methods} next=${next} />`}
     <form class="sign-in" onSubmit=${submit}>
       <input name="secret" type="password" aria-label="Token" placeholder="Secret ID of a token" autocomplete="off"
         required pattern="[ -~]+"
         onInput=${(/** @type {{ target: HTMLInputElement }} */ { target }) => setSecret(target.value)} />
-      <button class="main">Sign in</button>
+      <button class=${methods.length ? "" : "main"}>Sign in</button>
     </form>`;
 }

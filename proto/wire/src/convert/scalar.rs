@@ -3,7 +3,7 @@
 use super::{ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, present};
 use crate::pb;
 use ipnet::IpNet;
-use model::ids::{IntentionId, PolicyId};
+use model::ids::{BindingRuleId, IntentionId, PolicyId};
 use model::{
     AccessorId, AllocId, DeploymentId, EvalId, EventId, HostVolumeId, LinkId, LockSessionId, NodeId, QueryId, RoleId,
     Timestamp,
@@ -36,6 +36,7 @@ macro_rules! from_uuid {
 }
 from_uuid!(
     AccessorId,
+    BindingRuleId,
     IntentionId,
     PolicyId,
     AllocId,

@@ -43,7 +43,6 @@ def routes(api: Client) -> None:
     role = roles(api)
     tokens(api, role)
     one_time_tokens(api)
-    auth_methods(api)
 
 
 def policies(api: Client) -> None:
@@ -162,17 +161,6 @@ def one_time_tokens(api: Client) -> None:
     api.put("/v1/acl/token/onetime", token=UNKNOWN, name="unknown token")
 
 
-def auth_methods(api: Client) -> None:
-    for kind, name in (("auth-method", "okta"), ("binding-rule", UNKNOWN)):
-        api.get(f"/v1/acl/{kind}s")
-        api.get(f"/v1/acl/{kind}s", token="", name="no token")
-        api.put(f"/v1/acl/{kind}", {}, text="")
-        for method in ("GET", "PUT", "DELETE"):
-            api.request(method, f"/v1/acl/{kind}/{{id}}", {} if method == "PUT" else None, id=name, text="")
-    for path in ("login", "oidc/auth-url", "oidc/complete-auth"):
-        api.post(f"/v1/acl/{path}", {}, token="", text="")
-
-
 @scenario("nomad", acl=True)
 def permissions(api: Client) -> None:
     bootstrap(api)
@@ -260,6 +248,3 @@ def commands(api: Client) -> None:
     api.cli("acl", "token", "delete", accessor)
     api.cli("acl", "role", "delete", role)
     api.cli("acl", "policy", "delete", "nodes")
-    api.cli("acl", "auth-method", "list")
-    api.cli("acl", "binding-rule", "list")
-    api.cli("login", "-method", "okta", token="")

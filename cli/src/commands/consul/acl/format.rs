@@ -52,6 +52,7 @@ pub fn token(token: &Value, output: Output) -> Vec<String> {
     let mut fields = fields!["AccessorID" => text(&token["AccessorID"])];
     fields.extend(present("SecretID", "SecretID"));
     fields.extend(fields!["Description" => text(&token["Description"]), "Local" => token["Local"] == true]);
+    fields.extend(present("Auth Method", "AuthMethod"));
     let times = [present("Create Time", "CreateTime"), present("Expiration Time", "ExpirationTime")];
     fields.extend(times.into_iter().flatten().map(|(label, time)| (label, go_time(&time))));
     fields.extend(output.meta(token));
@@ -73,6 +74,36 @@ pub fn role(role: &Value, output: Output) -> Vec<String> {
 
 pub fn listed_role(role: &Value, output: Output) -> Vec<String> {
     as_list_entry(role, [named(role, None, output), grants(role)].concat())
+}
+
+pub fn auth_method(method: &Value, output: Output) -> Vec<String> {
+    let config = indented_json(&method["Config"], "  ").unwrap_or_default();
+    [method_fields(method, output), vec!["Config:".to_owned()], config.lines().map(str::to_owned).collect()].concat()
+}
+
+pub fn listed_auth_method(method: &Value, output: Output) -> Vec<String> {
+    as_list_entry(method, method_fields(method, output))
+}
+
+fn method_fields(method: &Value, output: Output) -> Vec<String> {
+    let names = ["Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality"];
+    let mut fields = Vec::from(names.map(|field| (field, text(&method[field]))));
+    fields.retain(|(field, value)| *field == "Description" || !value.is_empty());
+    fields.extend(output.meta(method).into_iter().skip(1));
+    labeled(&fields, 15)
+}
+
+pub fn binding_rule(rule: &Value, output: Output) -> Vec<String> {
+    let names = ["ID", "AuthMethod", "Description", "BindType", "BindName", "Selector"];
+    let mut fields = Vec::from(names.map(|field| (field, text(&rule[field]))));
+    fields.extend(rule.get("BindVars").map(|variables| ("BindVars", format!("Name={}", text(&variables["Name"])))));
+    fields.extend(output.meta(rule).into_iter().skip(1));
+    labeled(&fields, 14)
+}
+
+pub fn listed_binding_rule(rule: &Value, output: Output) -> Vec<String> {
+    let others = binding_rule(rule, output).into_iter().skip(1).map(|line| format!("   {line}"));
+    [format!("{}:", text(&rule["ID"]))].into_iter().chain(others).collect()
 }
 
 /// The first lines of a policy or role.

@@ -1,6 +1,9 @@
 //! `consul acl`: bootstrapping, the agent's tokens, and what the commands for tokens, policies and roles share.
 
+mod auth_method;
+mod binding_rule;
 mod format;
+mod login;
 mod policy;
 mod role;
 mod token;
@@ -14,7 +17,15 @@ use anyhow::{Context, Result, bail, ensure};
 use format::{OUTPUT, Output};
 use serde_json::{Value, json};
 
-pub(super) const COMMANDS: [&[Command]; 4] = [OWN_COMMANDS, policy::COMMANDS, role::COMMANDS, token::COMMANDS];
+pub(super) const COMMANDS: [&[Command]; 7] = [
+    OWN_COMMANDS,
+    auth_method::COMMANDS,
+    binding_rule::COMMANDS,
+    login::COMMANDS,
+    policy::COMMANDS,
+    role::COMMANDS,
+    token::COMMANDS,
+];
 
 const OWN_COMMANDS: &[Command] = &[
     Command {
@@ -78,6 +89,8 @@ struct Kind {
 
 const TOKEN: Kind = Kind { name: "token", plural: "tokens", id_field: "AccessorID" };
 const POLICY: Kind = Kind { name: "policy", plural: "policies", id_field: "ID" };
+const AUTH_METHOD: Kind = Kind { name: "auth-method", plural: "auth-methods", id_field: "Name" };
+const BINDING_RULE: Kind = Kind { name: "binding-rule", plural: "binding-rules", id_field: "ID" };
 const ROLE: Kind = Kind { name: "role", plural: "roles", id_field: "ID" };
 
 impl Kind {
@@ -146,6 +159,16 @@ impl Kind {
         let by_name = flag("name").iter().map(|name| Ok(json!({ "Name": name })));
         by_name.chain(flag("id").iter().map(|id| Ok(json!({ "ID": self.full_id(api, id)? })))).collect()
     }
+}
+
+/// Sets the fields whose flags are given, each pair being a flag and its field.
+fn with_texts(mut object: Value, arguments: &Arguments, fields: &[(&str, &str)]) -> Value {
+    for (flag, field) in fields {
+        if let Some(text) = arguments.given(flag) {
+            object[field] = text.into();
+        }
+    }
+    object
 }
 
 /// The fields for [`GRANTS`], from the flags with this prefix.

@@ -1,0 +1,55 @@
+//! Installs npm packages into target/tools, at the versions of a lock file.
+
+use super::{Package, ensure_installed};
+use crate::build::{self, root};
+use anyhow::{Context, Result};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+const LOCK_FILE: &str = "package-lock.json";
+/// The oldest major version of Node.js on which `oidc-provider` runs.
+const PROVIDER_NODE_MIN: u32 = 20;
+
+/// Installs the identity provider of the test of single sign-on.
+pub fn oidc_provider() -> Result<()> {
+    ensure_npm()?;
+    let version = Command::new("node").arg("--version").output().context("failed to run node")?.stdout;
+    let major =
+        String::from_utf8_lossy(&version).trim_start_matches('v').split('.').next().and_then(|one| one.parse().ok());
+    if major.is_none_or(|major: u32| major < PROVIDER_NODE_MIN) {
+        println!("skipped 1 test: oidc-provider needs Node.js {PROVIDER_NODE_MIN} or later");
+        return Ok(());
+    }
+    install(&root().join("tests/netns/oidc"), "oidc-provider", "oidc-provider").map(drop)
+}
+
+/// Installs the packages of `source` unless those of its lock file are there, and returns their directory.
+pub fn install(source: &Path, name: &str, what: &str) -> Result<PathBuf> {
+    ensure_npm()?;
+    let home = root().join("target/tools").join(name);
+    let modules = home.join("node_modules");
+    // `npm ci` removes this directory first, so the copy exists only after a complete installation.
+    let installed = modules.join(LOCK_FILE);
+    let wanted = fs::read(source.join(LOCK_FILE)).with_context(|| format!("failed to read the lock file of {what}"))?;
+    if fs::read(&installed).is_ok_and(|installed| installed == wanted) {
+        return Ok(modules);
+    }
+    println!("installing {what} into target/tools");
+    fs::create_dir_all(&home).with_context(|| format!("failed to create {}", home.display()))?;
+    for name in ["package.json", LOCK_FILE] {
+        fs::copy(source.join(name), home.join(name)).with_context(|| format!("failed to copy {name}"))?;
+    }
+    let install = ["ci", "--include=dev", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"];
+    build::run(Command::new("npm").args(install).current_dir(&home).stdout(Stdio::null()))?;
+    fs::write(installed, wanted).with_context(|| format!("failed to note the installed versions of {what}"))?;
+    Ok(modules)
+}
+
+/// Node.js from other sources than Debian comes with npm, and conflicts with Debian's package.
+fn ensure_npm() -> Result<()> {
+    if Command::new("npm").arg("--version").stdout(Stdio::null()).status().is_ok_and(|status| status.success()) {
+        return Ok(());
+    }
+    ensure_installed(&[Package::new("npm", "npm", "installs the web interface's linters and an OIDC provider")])
+}
