@@ -11,6 +11,10 @@ pub struct HttpError {
     text: String,
 }
 
+/// An extension of a response with status 401 or 403: why the request was refused, for the audit log.
+#[derive(Clone, Debug)]
+pub struct RefusalReason(pub String);
+
 impl HttpError {
     pub fn new(status: StatusCode, text: impl Into<String>) -> Self {
         Self { status, text: text.into() }
@@ -22,6 +26,12 @@ impl HttpError {
 
     pub fn text(&self) -> &str {
         &self.text
+    }
+
+    /// The text without its hint, if the error is a refusal. Unlike other errors, those quote only names.
+    pub fn refusal_reason(&self) -> Option<&str> {
+        let is_refusal = matches!(self.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+        self.text.split("; ").next().filter(|_| is_refusal)
     }
 
     pub fn bad_request(text: impl Into<String>) -> Self {
@@ -53,6 +63,7 @@ impl From<FilterError> for HttpError {
 
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
-        (self.status, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], self.text).into_response()
+        let reason = self.refusal_reason().map(|reason| axum::Extension(RefusalReason(reason.to_owned())));
+        (self.status, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], reason, self.text).into_response()
     }
 }

@@ -9,6 +9,7 @@
 //! them. Files, followed logs and terminals are ordinary HTTP all the way, and a slow reader does not slow down others.
 
 mod auth;
+mod body_copy;
 mod error;
 mod go_syntax;
 pub mod host;
@@ -17,6 +18,7 @@ pub mod monitor;
 mod offload;
 pub mod profile;
 mod server;
+mod source;
 mod tunnel;
 
 pub use auth::local_peer;
@@ -25,7 +27,8 @@ pub use auth::revocation::Revocation;
 pub use auth::root_key::{RootKey, root_key};
 pub use auth::token::{OPEN_AGENT_ROUTES, set_token, take_token};
 pub use bexpr::{Filter, FilterError};
-pub use error::HttpError;
+pub use body_copy::BodyCopy;
+pub use error::{HttpError, RefusalReason};
 pub use go_syntax::{parse_bool, parse_duration};
 pub use json_body::{encode_json, read_body};
 pub use offload::Offload;
@@ -35,5 +38,6 @@ pub use server::listener::{Endpoints, InsecureRemote, ListenError, Listener, cov
 pub use server::options::ListenerOptions;
 pub use server::tls::{InsecureListenerError, Tls, TlsConnection, TlsFiles};
 pub use server::unix_socket::{UnixPeer, UnixSocket};
+pub use source::Source;
 pub use tunnel::forward::{WAIT_MAX, forward, serve_connection};
 pub use tunnel::grpc_stream::byte_stream;

@@ -6,12 +6,16 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on has nothing to report")]
 
+#[path = "control/access.rs"]
+mod access;
 #[path = "control/agents.rs"]
 mod agents;
 #[path = "control/echo.rs"]
 mod echo;
 #[path = "control/floor.rs"]
 mod floor;
+#[path = "../tests/support/jwt.rs"]
+mod jwt;
 #[path = "../tests/support/mod.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod support;
@@ -39,7 +43,7 @@ use wire::pb;
 
 const NAME: &str = "control";
 /// Each runs in a process of its own. In the memory that another part has freed, ten thousand queries seem to need none.
-const PARTS: [&str; 8] = ["idle", "writes", "agents", "instances", "waiting", "relayed", "traffic", "large"];
+const PARTS: [&str; 9] = ["idle", "writes", "access", "agents", "instances", "waiting", "relayed", "traffic", "large"];
 /// Agents that run the allocations.
 const FLEET: u128 = 20;
 /// Rates are measured in turns with their baselines, each for this long.
@@ -93,6 +97,7 @@ fn measure(part: &str) -> Result<(), bench_report::Error> {
         match part {
             "idle" => idle(&mut report).await,
             "writes" => writes(&mut report, &cluster).await,
+            "access" => access::measure(&mut report).await,
             "agents" => agents(&mut report, &cluster).await,
             "instances" => instances(&mut report, &cluster, "", Row::target).await,
             "waiting" => waiting(&mut report, &cluster).await,
@@ -118,7 +123,16 @@ struct Cluster {
 
 impl Cluster {
     async fn of_three() -> Self {
+        Self::configured(|_| {}).await
+    }
+
+    async fn configured(adjust: impl Fn(&mut server::ServerConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
+        let config = |dir: &Path, name: &str, mode| {
+            let mut config = config(dir, name, mode);
+            adjust(&mut config);
+            config
+        };
         let mut servers = vec![Server::start(config(dir.path(), "s1", Mode::init()), http_api::new).await.unwrap()];
         for name in ["s2", "s3"] {
             let token = support::token(&servers[0], model::Role::Server).await;
@@ -126,8 +140,7 @@ impl Cluster {
             servers.push(Server::start(config(dir.path(), name, mode), http_api::new).await.unwrap());
         }
         support::eventually("three servers vote", || async {
-            let peers = support::get(&servers[0], "/v1/operator/raft/configuration").await.json();
-            (peers["Servers"].as_array()?.iter().filter(|server| server["Voter"] == true).count() == 3).then_some(())
+            (support::get(&servers[0], "/v1/status/peers").await.json().as_array()?.len() == 3).then_some(())
         })
         .await;
         Self { servers, dir }

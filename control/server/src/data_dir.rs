@@ -87,6 +87,9 @@ pub(crate) struct BootstrapFile {
     pub vip_range: String,
 }
 
+/// Where the audit log is by default.
+pub(crate) const AUDIT_DIR: &str = "audit";
+
 /// A server's credentials.
 pub(crate) struct StoredCredentials {
     pub ca_pem: String,
@@ -311,11 +314,12 @@ impl DataDir {
         }
     }
 
-    /// The directory's entries, except `lost+found`, which exists if it is the root of a file system.
+    /// The directory's entries, except `lost+found`, which exists if it is the root of a file system, and the audit
+    /// log, which outlasts the server's membership.
     fn entries(&self) -> Result<Vec<PathBuf>, DataDirError> {
         let entries = fs::read_dir(&self.root).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let paths = entries.map_err(|error| self.io("list", "", error))?.into_iter().map(|entry| entry.path());
-        Ok(paths.filter(|path| !path.ends_with("lost+found")).collect())
+        Ok(paths.filter(|path| !path.ends_with("lost+found") && !path.ends_with(AUDIT_DIR)).collect())
     }
 
     fn read(&self, name: &str) -> Result<Vec<u8>, DataDirError> {

@@ -79,10 +79,10 @@ fn log_sink(section: &mut Section, reader: &mut Reader<'_>) -> Option<LogSink> {
     }
 }
 
-fn syslog(section: &mut Section, reader: &mut Reader<'_>) -> Option<LogSink> {
+pub(super) fn syslog(section: &mut Section, reader: &mut Reader<'_>) -> Option<LogSink> {
     let hint = || Some("for example \"tcp://logs.example:514\"".to_owned());
     if !section.has("endpoint") {
-        reader.problem(section.at, "`log_sink` requires `endpoint`", hint());
+        reader.problem(section.at, format!("`{}` requires `endpoint`", section.name), hint());
     }
     let expected = "udp://, tcp:// or tls:// with HOST[:PORT], or unix:// with a path";
     let mut endpoint = reader.parsed(section, "endpoint", expected, hint(), syslog_endpoint);

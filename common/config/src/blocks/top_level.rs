@@ -1,6 +1,6 @@
 //! The top level of the configuration, and its small blocks.
 
-use super::{acl, aws, client, consul_api, drain, ingress, join, listeners, plugins, server, tls, vault};
+use super::{acl, audit, aws, client, consul_api, drain, ingress, join, listeners, plugins, server, tls, vault};
 use crate::reader::Reader;
 use crate::section::Section;
 use crate::{Advertise, Dns, Limits, LogFile, Settings, Telemetry};
@@ -40,6 +40,7 @@ pub(crate) fn settings(mut top: Section, reader: &mut Reader<'_>) -> Settings {
     };
     // These are checked against the others.
     settings.aws = aws::aws(&mut top, reader, &settings);
+    settings.audit = audit::audit(&mut top, reader, &settings);
     settings.leave_on = drain::leave_on(&mut top, reader, &settings);
     settings.consul_api = consul_api::consul_api(&mut top, reader, &settings);
     settings.acl.consul_datacenter.clone_from(&settings.consul_api.datacenter);

@@ -9,7 +9,15 @@ use crate::syntax::{Grammar, print};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Blocks that take a label.
-const LABELLED: [&str; 5] = ["plugin", "client.host_volume", "client.host_network", "ingress.auth", "join.certificate"];
+const LABELLED: [&str; 7] = [
+    "audit.filter",
+    "audit.sink",
+    "plugin",
+    "client.host_volume",
+    "client.host_network",
+    "ingress.auth",
+    "join.certificate",
+];
 
 /// Blocks whose keys are the user's own names.
 const MAPS: [&str; 8] = [

@@ -66,6 +66,7 @@ pub async fn forward(
     }
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("localhost"));
     request.headers_mut().remove(header::ORIGIN);
+    crate::Source::set_header(&mut request);
     let (mut sender, connection) =
         client::handshake(TokioIo::new(EarlyResponse { stream, is_upgrade })).await.map_err(failed)?;
     let connection = Connection(tokio::spawn(async move { drop(connection.with_upgrades().await) }));

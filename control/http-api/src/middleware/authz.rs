@@ -7,6 +7,8 @@
 //! Blocking queries and streams are aborted when the caller's token changes or expires.
 
 use super::access_request::AccessRequest;
+use super::audit_trail::{Namespace, Trail};
+use super::author;
 use super::is_abortable;
 use super::node_access::denial_for_nodes;
 use super::request_span;
@@ -41,7 +43,10 @@ use wire::pb;
 pub(crate) struct AsTask;
 
 /// The routes on which Nomad and Consul do not look at the token, so that an invalid one does no harm.
-const WITHOUT_TOKEN: [&str; 8] = [
+const WITHOUT_TOKEN: [&str; 11] = [
+    "/v1/acl/login",
+    "/v1/acl/oidc/",
+    "/v1/acl/auth-methods",
     "/v1/status/",
     "/v1/regions",
     "/v1/agent/health",
@@ -72,25 +77,53 @@ struct Authorization {
 }
 
 /// Middleware that authorizes requests to Consul's API. [`super::admission`] does so for Nomad's.
-pub(crate) fn check(State(state): AppState, request: Request, next: Next) -> impl Future<Output = Response> {
+pub(crate) fn check(State(state): AppState, mut request: Request, next: Next) -> impl Future<Output = Response> {
     let span = request_span(&request);
     // Boxed, so that thousands of blocking queries do not hold memory for its locals.
-    let authorized = Box::pin(authorize(state, Port::Consul, request));
+    let admitted = Box::pin(async move {
+        let mut trail = Box::new(Trail::begin(&state, Port::Consul, &mut request));
+        let authorized = authorize(state, Port::Consul, request, &mut trail).await;
+        conclude(authorized, trail).await
+    });
     async move {
-        match authorized.await {
-            Ok((request, watch)) if offload::has_filter(&request) => Box::pin(run_filtered(request, watch, next)).await,
-            Ok((request, None)) => next.run(request).await,
-            Ok((request, Some(watch))) => watch.run(request, next).await,
-            Err(error) => error.into_response(),
-        }
+        let (request, watch, trail) = match admitted.await {
+            Ok(admitted) => admitted,
+            Err(error) => return error.into_response(),
+        };
+        let response = match watch {
+            watch if offload::has_filter(&request) => Box::pin(run_filtered(request, watch, next)).await,
+            None => author::run(request, next).await,
+            Some(watch) => watch.run(request, next).await,
+        };
+        trail.finish(response).await
     }
     .instrument(span)
+}
+
+/// A request that may reach its handler.
+pub(super) type Admitted = (Request, Option<TokenWatch>, Box<Trail>);
+
+/// Tells the audit log what [`authorize`] has decided.
+pub(super) async fn conclude(
+    authorized: Result<(Request, Option<TokenWatch>), HttpError>,
+    mut trail: Box<Trail>,
+) -> Result<Admitted, HttpError> {
+    match authorized {
+        Ok((request, watch)) => {
+            trail.announce().await?;
+            Ok((request, watch, trail))
+        }
+        Err(error) => {
+            trail.reject(&error);
+            Err(error)
+        }
+    }
 }
 
 /// Runs the handler of an authorized request that has a filter, off the runtime's worker threads.
 pub(super) async fn run_filtered(request: Request, watch: Option<TokenWatch>, next: Next) -> Response {
     match watch {
-        None => offload::FILTERS.drive(next.run(request)).await,
+        None => offload::FILTERS.drive(author::run(request, next)).await,
         Some(watch) => offload::FILTERS.drive(watch.run(request, next)).await,
     }
 }
@@ -116,10 +149,11 @@ impl TokenWatch {
 }
 
 /// Authorizes the request and attaches its [`Caller`].
-pub(crate) async fn authorize(
+pub(super) async fn authorize(
     state: Arc<ServerState>,
     port: Port,
     request: Request,
+    trail: &mut Trail,
 ) -> Result<(Request, Option<TokenWatch>), HttpError> {
     identifiers::check_path(request.uri().path())?;
     let (mut parts, body) = request.into_parts();
@@ -138,10 +172,13 @@ pub(crate) async fn authorize(
         check_acl_routes_are_served(&state, enforcement, api)?;
     }
     let requirement = routes::requirement_of(api, &parts.method, &route).unwrap_or(Requirement::Management);
+    if matches!(requirement, Requirement::Namespace(_) | Requirement::BodyNamespace(_) | Requirement::Variable(_)) {
+        trail.namespace = Namespace::Requested;
+    }
     // Without a route, the fallback handler responds.
     if matched.is_none() || !as_task && !is_guarded(enforcement, api, requirement) {
         let caller = if enforcement.is_enabled(api) { Caller::anonymous() } else { Caller::unrestricted() };
-        parts.extensions.insert(Arc::new(caller));
+        parts.extensions.insert(Arc::clone(trail.caller.insert(Arc::new(caller))));
         return Ok((Request::from_parts(parts, body), None));
     }
     let is_public = state.compatibility_mode() && WITHOUT_TOKEN.iter().any(|area| route.starts_with(area));
@@ -153,10 +190,16 @@ pub(crate) async fn authorize(
     }
     let authorization = Arc::new(Authorization { state, secret, as_task, access, api });
     let callers = authorization.callers().await?;
+    trail.caller = Some(Arc::clone(&callers.own));
     if let Some(ForwardedBy(node_id)) = parts.extensions.get() {
         callers.all().try_for_each(|caller| check_origin(&authorization.state.snapshot(), caller, *node_id))?;
     }
     authorization.find_job().await?;
+    if authorization.access.has_owning_job()
+        && let Some(job) = authorization.access.job(&authorization.state.snapshot())
+    {
+        trail.namespace = Namespace::Of(job.namespace().into());
+    }
     authorization.check(&callers)?;
     parts.extensions.insert(Arc::clone(&callers.own));
     if is_acl_route {

@@ -6,10 +6,13 @@
 //! from a region ── region_forwarding (link) ───┘
 //! ```
 //!
-//! Consul's API, which only nodes and regions forward, skips `admission` and calls `authz` directly.
+//! Consul's API, which only nodes and regions forward, skips `admission` and calls `authz` directly. Both
+//! keep an `audit_trail` of the request.
 
 mod access_request;
 pub(crate) mod admission;
+pub(crate) mod audit_trail;
+mod author;
 pub(crate) mod authz;
 pub(crate) mod consul;
 pub(crate) mod node_access;

@@ -1,5 +1,6 @@
 //! Limits on the requests that nodes forward: the servers' `-node-api` and `-node-keys` settings, and revoked nodes.
 
+use super::audit_trail::{self, Via};
 use super::{authz, is_abortable};
 use crate::request::origin::FromLocalProcess;
 use crate::response::HttpError;
@@ -8,8 +9,8 @@ use axum::extract::{Request, State};
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use http_util::Revocation;
 use http_util::local_peer::LOCAL_PROCESS_PREFIX;
+use http_util::{Revocation, Source};
 use model::NodeId;
 use server::auth::revocation::{REVOKED, is_revoked, when_revoked};
 use server::auth::task_identity::is_identity;
@@ -20,21 +21,27 @@ use tonic::codegen::Service;
 pub(super) const NODE_KEYS_DISABLED: &str = "requests for keys, sessions, queries, events and registrations are not \
      allowed through nodes; start the servers with `-node-keys true`, or enable ACLs";
 
+/// Marks a request that nodes may not forward. It is refused once it is routed, so that the audit log knows its route.
+#[derive(Clone, Copy)]
+pub(super) struct Denied(pub &'static str);
+
 /// Serves the requests that nodes may forward. A task may make other requests through its own node, limited to what its
 /// identity allows, even while ACLs are disabled.
 pub(crate) async fn serve_if_allowed(
     State((state, mut api)): State<(Arc<ServerState>, Router)>,
     request: Request,
-) -> Result<Response, HttpError> {
+) -> Response {
     let (mut parts, body) = request.into_parts();
     if let Some(hint) = denial_for_nodes(&state, &parts.method, parts.uri.path()) {
-        let token = http_util::take_token(&mut parts).filter(|token| is_identity(token));
-        let token = token.ok_or_else(|| HttpError::forbidden(hint))?;
-        http_util::set_token(&mut parts, &token);
-        parts.extensions.insert(authz::AsTask);
+        if let Some(token) = http_util::take_token(&mut parts).filter(|token| is_identity(token)) {
+            http_util::set_token(&mut parts, &token);
+            parts.extensions.insert(authz::AsTask);
+        } else {
+            parts.extensions.insert(Denied(hint));
+        }
     }
     let Ok(response) = api.call(Request::from_parts(parts, body)).await;
-    Ok(response)
+    response
 }
 
 /// Why nodes may not forward this request; `None` if they may.
@@ -78,8 +85,10 @@ pub(crate) async fn admit(
     next: Next,
 ) -> Response {
     let rejection = || HttpError::forbidden(REVOKED).into_response();
+    Source::adopt_forwarded(&mut request);
+    request.extensions_mut().insert(Via::Node(node_id));
     if is_revoked(&state.snapshot(), node_id) {
-        return rejection();
+        return audit_trail::refuse(&state, request, HttpError::forbidden(REVOKED));
     }
     mark_local_process(&mut request, place);
     if !is_abortable(request.method(), request.uri().path()) {
@@ -112,6 +121,7 @@ fn is_readable_by_nodes(method: &Method, path: &str) -> bool {
         // A GET that deletes.
         "/v1/client/gc",
         "/v1/mesh/tokens",
+        "/v1/mesh/audit",
         // The requests that other nodes serve.
         "/v1/mesh/cluster/tap",
         "/v1/mesh/consul",

@@ -3,6 +3,7 @@
 //! A request for another region is forwarded before any local check, and without this region's tokens: the target
 //! region authorizes it, and local permissions do not apply. A request is forwarded at most once.
 
+use super::audit_trail::{self, Via};
 use super::is_abortable;
 use crate::federation::{forward, is_local_region, region_of_datacenter};
 use crate::request::AppState;
@@ -14,7 +15,7 @@ use axum::extract::{Query, Request, State};
 use axum::http::{Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use http_util::{Revocation, read_body};
+use http_util::{Revocation, Source, read_body};
 use model::LinkId;
 use serde::Deserialize;
 use server::ServerState;
@@ -33,6 +34,10 @@ pub(super) async fn forward_if_remote(state: &ServerState, request: Request) -> 
 
 /// The remote region that the request is for, if any. A job's own region applies if the query names none.
 async fn target_region(state: &ServerState, request: Request) -> Result<(Option<String>, Request), HttpError> {
+    let (spans_regions, request) = crate::region_client::prepare(state, request).await?;
+    if spans_regions {
+        return Ok((None, request));
+    }
     let is_remote = |region: &String| !is_local_region(state.region(), region);
     if let Some(region) = query_param(request.uri(), "region") {
         return Ok((Some(region).filter(is_remote), request));
@@ -97,8 +102,10 @@ pub(crate) async fn require_link(
     next: Next,
 ) -> Response {
     let rejection = || HttpError::forbidden(ENDED).into_response();
+    Source::adopt_forwarded(&mut request);
+    request.extensions_mut().insert(Via::Region(link));
     if state.snapshot().link(link).is_none() {
-        return rejection();
+        return audit_trail::refuse(&state, request, HttpError::forbidden(ENDED));
     }
     request.extensions_mut().insert(FromRegion);
     if !is_abortable(request.method(), request.uri().path()) {

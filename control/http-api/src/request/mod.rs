@@ -1,5 +1,6 @@
 //! Extractors and parsers for requests: bodies, query parameters, names, id prefixes and origin.
 
+pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod denial;
 pub(crate) mod id_prefix;

@@ -57,6 +57,7 @@ pub(crate) fn user_data(catalog: &Catalog) -> Option<&'static str> {
         feature_level: empty.feature_level,
         bootstrap: None,
         servers: Vec::new(),
+        audit_checkpoints: Vec::new(),
         tokens: Vec::new(),
         nodes: Vec::new(),
         node_reasons: Vec::new(),

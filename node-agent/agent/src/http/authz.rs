@@ -175,7 +175,7 @@ impl Authorizer {
         }
     }
 
-    fn is_root(&self, secret: &str) -> bool {
+    pub(super) fn is_root(&self, secret: &str) -> bool {
         self.root.get().is_some_and(|key| key.matches(secret))
     }
 

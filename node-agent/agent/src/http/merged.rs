@@ -1,7 +1,7 @@
 //! One port for Nomad's API of a server and an agent in the same process. The server answers, except for the data
 //! path's routes and the agent's list of servers; the agent adds itself to what the server says about the process.
 
-use super::{ApiState, authz, datapath, in_request_span, node_id_in_query, routes, status};
+use super::{ApiState, audit_trail, authz, datapath, in_request_span, node_id_in_query, routes, status};
 use super::{with_metrics, with_remote_authorization};
 use axum::Router;
 use axum::body::Body;
@@ -27,6 +27,7 @@ pub fn merge_with_server(server: Router, agent: ApiState) -> Router {
         .route_layer(axum::Extension(datapath::BesideServer))
         .route("/v1/agent/servers", servers)
         .route_layer(from_fn_with_state(agent.clone(), authz::authorize_request))
+        .route_layer(from_fn_with_state((agent.clone(), model::acl::Api::Nomad), audit_trail::record))
         .route_layer(from_fn(http_util::reject_cross_origin))
         .route_layer(from_fn(in_request_span))
         .with_state(agent.clone());

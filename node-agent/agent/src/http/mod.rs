@@ -7,6 +7,7 @@
 //! ```
 
 mod acl_tokens;
+mod audit_trail;
 mod authz;
 mod client;
 pub(crate) mod consul;
@@ -26,6 +27,7 @@ mod state;
 mod status;
 
 pub(crate) use acl_tokens::AgentTokens;
+pub(crate) use audit_trail::send_reports as send_audit_reports;
 pub(crate) use authz::Authorizer;
 pub(crate) use consul::background::run as serve_registry;
 pub(crate) use consul::membership::deregister;
@@ -101,6 +103,7 @@ pub(crate) fn standalone(agent: ApiState) -> Router {
     routes::router([routes::agent(), routes::data_path(), routes::nomad_client()])
         .fallback(forward_to_servers)
         .layer(from_fn_with_state(agent.clone(), authz::authorize_request))
+        .layer(from_fn_with_state((agent.clone(), Api::Nomad), audit_trail::record))
         .layer(from_fn_with_state(agent.clone(), forward_if_remote))
         .layer(from_fn(http_util::reject_cross_origin))
         .layer(from_fn(in_request_span))

@@ -48,6 +48,7 @@ pub struct ApiState {
     pub(crate) service_mesh: ServiceMesh,
     pub(crate) servers: ServerClient,
     pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) audit: Arc<super::audit_trail::AuditQueue>,
     pub(crate) telemetry: Telemetry,
     pub(crate) traffic: TrafficTotals,
     pub(crate) live_traffic: LiveTotals,

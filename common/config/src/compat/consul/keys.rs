@@ -6,6 +6,7 @@ const TLS_BLOCKS: &str = "tls.defaults tls.https tls.internal_rpc";
 const TLS_UP_TO_1_2: &[&str] = &["tls10", "tls11", "tls12", "TLS_AUTO", "TLSv1_0", "TLSv1_1", "TLSv1_2"];
 
 const ENTERPRISE: &str = "it configures Consul Enterprise";
+const AUDIT: &str = "the servers keep one audit log for both APIs, which Nomad's or meshctl's files configure";
 const FIXED: &str = "meshctl does not need this tuning";
 const GOSSIP: &str = "meshctl uses no gossip";
 const WAN: &str = "datacenters are not federated";
@@ -39,8 +40,8 @@ pub(in crate::compat) const RULES: &[Rule] = &[
         check_reap_interval check_deregister_interval_min sync_coordinate_interval_min sync_coordinate_rate_target \
         segment_limit segment_name_limit", "it overrides a constant of Consul, for tests"),
     ignored("", "cloud experiments locality", "meshctl has no such feature"),
-    refused("audit", "enabled", "meshctl has no audit log yet: remove the block to run without one").unless(&["false"]),
-    ignored("", "audit", "the audit log is not enabled"),
+    ignored("audit", "enabled", AUDIT).unless(&["true"]),
+    ignored("audit", "sink rpc_enabled", AUDIT),
     refused("", "partition", "admin partitions are not supported: remove the key").unless(&["default"]),
     refused("", "segment segments", "network segments are not supported: remove the key"),
     refused("", "non_voting_server read_replica", "every server becomes a voter: remove the key").unless(&["false"]),

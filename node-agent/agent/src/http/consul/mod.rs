@@ -11,7 +11,7 @@ pub(crate) mod port;
 mod service_cache;
 pub(super) mod services;
 
-use super::{ApiState, authz, in_request_span, json_body, routes};
+use super::{ApiState, audit_trail, authz, in_request_span, json_body, routes};
 use crate::node::host_stats;
 use axum::Router;
 use axum::extract::{Request, State};
@@ -46,6 +46,7 @@ pub(crate) fn router(agent: ApiState) -> Router {
         .method_not_allowed_fallback(method_not_allowed)
         .fallback(forward_to_servers)
         .layer(from_fn_with_state(agent.clone(), authz::authorize_consul_request))
+        .layer(from_fn_with_state((agent.clone(), model::acl::Api::Consul), audit_trail::record))
         .layer(from_fn(http_util::reject_cross_origin))
         .layer(from_fn(in_request_span))
         .with_state(agent.clone());
