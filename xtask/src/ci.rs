@@ -73,6 +73,7 @@ fn install_test_tools() -> Result<()> {
     setup::foreign_clients()?;
     setup::ensure_installed(&[Package::new("chromium-driver", "chromedriver", "tests the web interface")])?;
     setup::vault()?;
+    setup::npm::oidc_provider()?;
     setup::prometheus()?;
     ebpf::lab_objects()
 }

@@ -4,6 +4,7 @@
 mod datapath;
 mod failures;
 mod mesh;
+pub mod regions;
 mod tasks;
 
 use crate::progress::step;
@@ -31,14 +32,7 @@ const CLIENT: &str = "10.78.0.2";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run(keep: bool) -> Result<()> {
-    step("prepare the machine", || setup::run().map(|()| String::new()))?;
-    ebpf::lab_objects()?;
-    build::meshctl(build::Build::Tests)?;
-    build::lab_programs()?;
-    step("remove what killed or kept labs left behind", || {
-        let reaped = [Lab::reap_dead()?, Lab::reap_kept()?].concat();
-        Ok(if reaped.is_empty() { "nothing was left".to_owned() } else { reaped.join(", ") })
-    })?;
+    prepare()?;
     let started = Instant::now();
     let mut demo = Demo::set_up()?;
     let result = demo.show();
@@ -49,6 +43,17 @@ pub fn run(keep: bool) -> Result<()> {
     let ended = if keep { demo.keep() } else { step("clean up, and nothing is left behind", || demo.end()) };
     println!("the demo took {:.1} s after the build", started.elapsed().as_secs_f64());
     result.and(ended)
+}
+
+fn prepare() -> Result<()> {
+    step("prepare the machine", || setup::run().map(|()| String::new()))?;
+    ebpf::lab_objects()?;
+    build::meshctl(build::Build::Tests)?;
+    build::lab_programs()?;
+    step("remove what killed or kept labs left behind", || {
+        let reaped = [Lab::reap_dead()?, Lab::reap_kept()?].concat();
+        Ok(if reaped.is_empty() { "nothing was left".to_owned() } else { reaped.join(", ") })
+    })
 }
 
 fn joined<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {

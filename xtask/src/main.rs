@@ -82,6 +82,9 @@ enum Command {
         /// Leave the lab up and print how to enter it; the next demo removes it.
         #[arg(long)]
         keep: bool,
+        /// Instead, run one job in two regions, and stop one of them under load.
+        #[arg(long, conflicts_with = "keep")]
+        regions: bool,
     },
     /// Run all tests but those of `slow-tests`, with everything real that they need.
     Test {
@@ -189,7 +192,8 @@ fn main() -> Result<ExitCode> {
         Command::Dist { arch } => dist::run(&arch),
         Command::Acceptance { checks } => dist::acceptance::run(&checks),
         Command::Aws { stage, binary } => aws::run(stage, binary),
-        Command::Demo { keep } => demo::run(keep),
+        Command::Demo { regions: true, .. } => demo::regions::run(),
+        Command::Demo { keep, .. } => demo::run(keep),
         Command::Test { arguments } => ci::test(&arguments),
         Command::SlowTests => ci::slow_tests(),
         Command::Vm { kernel, arch: Arch::Amd64 } => vm::run(&kernel),

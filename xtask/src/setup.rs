@@ -1,6 +1,7 @@
 //! Installs what tests, labs and the eBPF compiler need, and says why. A second run finds nothing to do. Building the
 //! binary needs none of this.
 
+pub mod npm;
 mod packages;
 
 pub use packages::{Package, as_root, ensure_installed, is_root};
@@ -36,7 +37,7 @@ const LAB: [Package; 8] = [
 ];
 
 /// What the tests, the demo and the benchmarks run besides.
-const WORKLOADS: [Package; 18] = [
+const WORKLOADS: [Package; 20] = [
     Package::new("openssh-client", "ssh", "the test of an artifact's sshkey"),
     Package::new("bzip2", "bzip2", "compresses test artifacts"),
     Package::new("xz-utils", "xz", "compresses test artifacts"),
@@ -46,6 +47,8 @@ const WORKLOADS: [Package; 18] = [
     Package::new("haproxy", "haproxy", "stands in for an Application Load Balancer"),
     Package::new("iperf3", "iperf3", "throughput through the data path"),
     Package::new("nftables", "nft", "firewall rules beside the agent's"),
+    Package::new("vde-switch", "vde_switch", "one end of a delayed link between regions"),
+    Package::new("vde-wirefilter", "wirefilter", "delays packets between regions"),
     Package::new("iputils-ping", "ping", "echoes through the data path"),
     Package::new("docker.io", "dockerd", "the engine that the docker driver's tests start"),
     Package::new("podman", "podman", "the engine that the podman driver's tests start"),

@@ -23,12 +23,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Integration tests that mostly wait, the longest first. They are built before all others, and run while those
 /// compile.
-const WAITING: [&str; 17] = [
+const WAITING: [&str; 18] = [
     "dataplane",
     "cluster",
     "alb",
     "traffic",
     "mesh",
+    "federation",
     "tasks",
     "dev",
     "stress",

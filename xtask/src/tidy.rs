@@ -9,12 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Pure crates: they compute values from values, without IO.
-const PURE: [&str; 25] = [
+const PURE: &[&str] = &[
     "bexpr",
     "mesh-config",
     "traffic",
     "job-health",
+    "exports",
+    "audit",
+    "multiregion",
     "artifact-source",
+    "sso",
     "nomad-api",
     "consul-api",
     "scalar",
@@ -28,6 +32,7 @@ const PURE: [&str; 25] = [
     "jobspec",
     "catalog",
     "liveness",
+    "gossip",
     "scheduler",
     "dataplane",
     "dns",
@@ -182,7 +187,7 @@ fn is_normal(dep: &&Value) -> bool {
 
 fn dependency_violations(graph: &Graph) -> Vec<String> {
     let mut violations = Vec::new();
-    for pure in PURE {
+    for &pure in PURE {
         let reach = graph.reach(pure);
         for impure in IMPURE.iter().filter(|impure| reach.contains(**impure)) {
             violations.push(format!("{pure} is pure and must not depend on {impure}"));

@@ -33,6 +33,8 @@ pub struct Cluster {
     pub router: Machine,
     pub servers: Vec<Server>,
     pub nodes: Vec<Node>,
+    /// Additional flags for every server.
+    pub server_flags: Vec<String>,
     /// Additional flags for every agent.
     pub agent_flags: Vec<String>,
     /// The binary of servers and agents that are started from now on. `None`: the one that was built last.
@@ -142,8 +144,9 @@ impl Cluster {
         if apart > 0 {
             captures.push(lab.capture(&router, "br1", "far-segment")?);
         }
-        let (servers, nodes, agent_flags) = (Vec::new(), Vec::new(), Vec::new());
-        let mut cluster = Cluster { client, router, servers, nodes, agent_flags, binary: None, captures, lab };
+        let (servers, nodes, server_flags, agent_flags) = Default::default();
+        let mut cluster =
+            Cluster { client, router, servers, nodes, server_flags, agent_flags, binary: None, captures, lab };
         for number in 1..=options.servers {
             let (name, address) = (format!("s{number}"), format!("10.77.0.{}", 20 + number));
             let machine = cluster.member(&name, &address)?;
@@ -273,6 +276,7 @@ impl Cluster {
         let mut words = [wrap, &[&*binary, "server"]].concat();
         words.extend(mode.iter().map(String::as_str));
         words.extend(["--data-dir", &data_dir, "--name", &server.name, "--rpc", &rpc]);
+        words.extend(self.server_flags.iter().map(String::as_str));
         let process = self.lab.spawn(&server.machine, &server.name, &words)?;
         self.servers[index].process = Some(process);
         Ok(())

@@ -18,6 +18,7 @@ pub mod background;
 pub mod browser;
 pub mod cluster;
 pub mod docker;
+pub mod federation;
 pub mod http;
 pub mod instances;
 mod lab;

@@ -9,12 +9,13 @@
 //! The HAProxies are the cheapest sidecars: TCP mode, one thread, TLS 1.3 with AES-128-GCM. One pair
 //! has the default buffers and one has large ones; the faster counts. All processes share the machine's cores.
 
+use super::haproxy::Pair;
+use super::jobs::{run_callers, run_web_server};
 use super::lab::PACKAGES;
 use super::web::{self, WEB_PORT};
 use crate::setup;
 use anyhow::{Context, Result, ensure};
 use bench_report::{Parts, Report, Row, Sample, Series, alternate};
-use netns::instances::wait_for_backends;
 use netns::mesh::{set_mode, wait_for_status, write_config};
 use netns::{Cluster, ClusterOptions, Lab, Machine, Process, app};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -94,12 +95,12 @@ impl Bench {
         cluster.stop_captures();
         cluster.start_servers()?;
         cluster.start_agents()?;
-        let client = run_callers(&cluster, "client", 1)?.remove(0);
+        let client = run_callers(&cluster, "client", "n1", 1)?.remove(0);
         // With a new connection per request, tens of thousands of ports are in TIME-WAIT.
         client.run(&["sysctl", "-qw", "net.ipv4.ip_local_port_range=1024 65535", "net.ipv4.tcp_tw_reuse=1"])?;
-        let mesh = Way("meshctl", run_web_server(&cluster, MESHED[0])?);
-        let http = Way("meshctl, as HTTP", run_web_server(&cluster, MESHED[1])?);
-        let plain = Way("unencrypted", run_web_server(&cluster, "plain")?);
+        let mesh = Way("meshctl", run_web_server(&cluster, MESHED[0], "n2")?);
+        let http = Way("meshctl, as HTTP", run_web_server(&cluster, MESHED[1], "n2")?);
+        let plain = Way("unencrypted", run_web_server(&cluster, "plain", "n2")?);
         write_config(&cluster, r#"{"Kind": "service-defaults", "Name": "meshed-http", "Protocol": "http"}"#)?;
         let sidecars = [start_pair(&cluster, &client, 901, 16 << 10)?, start_pair(&cluster, &client, 902, 256 << 10)?];
         let pairs = [("HAProxy pair", 901), ("HAProxy pair, large buffers", 902)]
@@ -164,7 +165,7 @@ impl Bench {
         wait_for_status(&self.client, self.mesh.1, "/", 200)?;
         let pid = self.mesh_pid()?;
         let before = anonymous_kb(pid)?;
-        for caller in run_callers(&self.cluster, "caller", CALLERS)? {
+        for caller in run_callers(&self.cluster, "caller", "n1", CALLERS)? {
             wait_for_status(&caller, self.mesh.1, "/kilobyte", 200)?;
         }
         let each = (anonymous_kb(pid)? - before) / CALLERS as f64;
@@ -188,87 +189,9 @@ fn anonymous_kb(pid: u32) -> Result<f64> {
     kb.with_context(|| format!("process {pid} has no RssAnon"))
 }
 
-fn run_job(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
-    let file = cluster.lab.dir().join(format!("{name}.nomad.hcl"));
-    std::fs::write(&file, text)?;
-    cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()]).map(drop)
-}
-
-fn service(name: &str) -> String {
-    format!("service {{\n name = {name:?}\n port = \"http\"\n meta {{ vip_port = \"80\" }}\n}}\n")
-}
-
-/// Returns the service's virtual address.
-fn run_web_server(cluster: &Cluster, name: &str) -> Result<SocketAddr> {
-    run_job(cluster, name, &web::job(name, "", &service(name)))?;
-    wait_for_backends(cluster, name, 1)?;
-    app::vip(cluster, name)
-}
-
-/// Runs idle allocations on the first node, each with a service of its own, and returns their networks.
-fn run_callers(cluster: &Cluster, job: &str, count: usize) -> Result<Vec<Machine>> {
-    let names: Vec<String> = (0..count).map(|number| format!("{job}-{number}")).collect();
-    let group = |name: &String| {
-        let service = service(name);
-        format!(
-            r#"group "{name}" {{
-  constraint {{
-    attribute = "${{node.unique.name}}"
-    value     = "n1"
-  }}
-  network {{
-    mode = "bridge"
-    port "http" {{ to = {WEB_PORT} }}
-  }}
-  ephemeral_disk {{ size = 110 }}
-  {service}
-  task "idle" {{
-    driver = "exec"
-    config {{
-      command = "/bin/sleep"
-      args    = ["3600"]
-    }}
-    resources {{
-      cpu    = 10
-      memory = 16
-    }}
-  }}
-}}
-"#
-        )
-    };
-    run_job(cluster, job, &format!("job {job:?} {{\n{}}}\n", names.iter().map(group).collect::<String>()))?;
-    let network = |name: &String| {
-        wait_for_backends(cluster, name, 1)?;
-        Ok(app::instances(cluster, name)?.pop().context("the service has no instance")?.network)
-    };
-    names.iter().map(network).collect()
-}
-
 /// Starts sidecars for the service `plain`. The client's listens on this port of localhost.
 fn start_pair(cluster: &Cluster, client: &Machine, port: u16, buffer_bytes: usize) -> Result<[Process; 2]> {
     let server = app::instances(cluster, "plain")?.pop().context("the service has no instance")?;
-    let pem = cluster.lab.dir().join(format!("sidecar-{port}.pem")).display().to_string();
-    let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
-    netns::sh(&format!("openssl req -x509 {key} -subj /CN=sidecar -keyout {pem} -out {pem}.crt"))?;
-    std::fs::write(&pem, [std::fs::read(format!("{pem}.crt"))?, std::fs::read(&pem)?].concat())?;
-    let tls = format!(
-        "ssl crt {pem} ca-file {pem}.crt verify required ssl-min-ver TLSv1.3 ciphersuites TLS_AES_128_GCM_SHA256"
-    );
-    let start = |machine: &Machine, side: &str, bind: String, target: String| {
-        let config = format!(
-            "global\n  nbthread 1\n  maxconn 4096\n  tune.bufsize {buffer_bytes}\ndefaults\n  mode tcp\n  \
-             timeout connect 2s\n  timeout client 30s\n  timeout server 30s\nlisten web\n  bind {bind}\n  \
-             server a {target}\n"
-        );
-        let name = format!("haproxy-{side}-{port}");
-        let file = cluster.lab.dir().join(format!("{name}.cfg"));
-        std::fs::write(&file, config)?;
-        cluster.lab.spawn(machine, &name, &["haproxy", "-db", "-f", &file.to_string_lossy()])
-    };
-    let inbound = format!("{}:{port} {tls}", server.address.ip());
-    Ok([
-        start(client, "outbound", format!("127.0.0.1:{port}"), inbound.clone())?,
-        start(&server.network, "inbound", inbound, format!("127.0.0.1:{WEB_PORT}"))?,
-    ])
+    let pair = Pair { client, server: &server.network, server_address: server.address.ip(), port, buffer_bytes };
+    pair.start(&cluster.lab, (Ipv4Addr::LOCALHOST, WEB_PORT).into())
 }

@@ -5,6 +5,9 @@ mod agent;
 mod alb;
 mod consul;
 mod dns;
+mod federation;
+mod haproxy;
+mod jobs;
 mod lab;
 mod mesh;
 mod web;
@@ -34,6 +37,8 @@ pub enum Benchmark {
     Datapath,
     /// DNS queries.
     Dns,
+    /// Changes, failover and throughput between regions.
+    Federation,
     /// HTTP, gRPC and TLS through the ingress.
     Ingress,
     /// Requests through a kernel port.
@@ -77,6 +82,9 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         Benchmark::Consul if consul::given_binary().is_some() => consul::run(parts),
         Benchmark::Consul => with_optimised_binary().and_then(|()| consul::run(parts)),
         Benchmark::Dns => with_optimised_binary().and_then(|()| dns::run(parts)),
+        Benchmark::Federation => {
+            with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| federation::run(parts))
+        }
         Benchmark::Mesh => with_optimised_binary().and_then(|()| mesh::run(parts)),
         // These measure code in the kernel, so their own processes need not be optimised.
         Benchmark::Lab => with_binary(Build::Tests).and_then(|()| lab::run(parts)),

@@ -46,6 +46,11 @@ impl DnsLoad {
     }
 }
 
+/// Whether the node in whose namespace this thread runs has an address for the name.
+pub fn has_address(name: &str) -> Result<bool> {
+    is_answered(&query(name))
+}
+
 /// A query for A records (RFC 1035, section 4.1).
 fn query(name: &str) -> Vec<u8> {
     let header = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
