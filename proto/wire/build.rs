@@ -1,8 +1,23 @@
 //! Generates `wire::pb` and `wire::csi` from the .proto files. Maps become ordered maps, so that encoding is
 //! deterministic.
 
-const FILES: [&str; 10] =
-    ["mesh", "model", "access", "command", "state", "session", "rpc", "events", "ingress", "traffic"];
+const FILES: &[&str] = &[
+    "gossip",
+    "exports",
+    "mesh",
+    "attribution",
+    "model",
+    "sso",
+    "access",
+    "command",
+    "state",
+    "session",
+    "rpc",
+    "events",
+    "ingress",
+    "traffic",
+    "multiregion",
+];
 /// Fields that hold encoded messages or parts of them. They share the memory of the message that they came in.
 const ENCODED: [&str; 7] = [
     "ServerMessage.routing",

@@ -8,8 +8,9 @@ use agent::{AgentConfig, AuthScheme, HostLabel, IngressOptions, Matcher, Recursi
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use cloud::Cloud;
-use config::{ClientGc, ContainerEngine, HostPort, JoinAddress, Settings};
+use config::{ClientGateway, ClientGc, ContainerEngine, HostPort, JoinAddress, Settings};
 use model::NodePorts;
+use model::node::topology::{Topology, is_network_name};
 use model::scheduling::capacity::DYNAMIC_PORTS;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -55,6 +56,18 @@ pub struct AgentOptions {
     /// changes]
     #[arg(long, value_name = "IP")]
     advertise: Option<IpAddr>,
+    /// The network in which this node reaches other nodes directly; traffic to other networks takes gateways
+    #[arg(long, value_name = "NAME", value_parser = parse_network)]
+    network: Option<String>,
+    /// Make this node a gateway to other regions and networks
+    #[arg(long)]
+    gateway: bool,
+    /// The gateway's TCP port; implies -gateway [default: 8443]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    gateway_port: Option<u16>,
+    /// The address that other gateways dial; implies -gateway [default: none; the gateway only dials out]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_gateway_address)]
+    gateway_advertise: Option<SocketAddr>,
     /// A directory on bpffs for maps and links, which stay when the agent stops [default: /sys/fs/bpf/meshctl]
     #[arg(long)]
     pin_root: Option<PathBuf>,
@@ -146,6 +159,12 @@ impl AgentOptions {
         let http_bind = self.http.or_else(|| listeners::http_address(settings).map(with_own_port));
         let (dns_bind, dns_more_addresses) = listeners::dns_addresses(settings);
         let name = self.name.or_else(|| settings.name.clone()).unwrap_or(defaults.name);
+        let has_gateway_flag = self.gateway || self.gateway_port.is_some() || self.gateway_advertise.is_some();
+        let gateway = ClientGateway {
+            enabled: has_gateway_flag || section.gateway.enabled,
+            port: self.gateway_port.or(section.gateway.port),
+            advertise: self.gateway_advertise.or(section.gateway.advertise),
+        };
         Ok(AgentConfig {
             data_dir: data_dir.unwrap_or(defaults.data_dir),
             alloc_dir: section.alloc_dir,
@@ -199,6 +218,10 @@ impl AgentOptions {
             },
             uplink: Some(uplink),
             follows_uplink: explicit_address.is_none(),
+            topology: Topology {
+                network: self.network.or(section.network).unwrap_or_default(),
+                gateway: gateway.role(),
+            },
             plain_routes: section.plain_routes.unwrap_or(defaults.plain_routes),
             wireguard: section.wireguard.unwrap_or(defaults.wireguard),
             tune_uplink: section.tune_uplink.unwrap_or(defaults.tune_uplink),
@@ -212,6 +235,7 @@ impl AgentOptions {
             http_tls: settings.tls.as_ref().map(listeners::tls_files),
             http_per_client_max: listeners::per_client_max(settings),
             acl: acl_config(settings),
+            audit: settings.audit.clone(),
             consul_bind: self.consul.or_else(|| listeners::consul_address(settings)),
             consul_options: listeners::consul_options(settings),
             consul_https: listeners::consul_https(settings),
@@ -235,6 +259,15 @@ impl AgentOptions {
             ..defaults
         })
     }
+}
+
+fn parse_network(text: &str) -> Result<String> {
+    ensure!(is_network_name(text), "expected 1 to 63 lower-case letters, digits and `-`");
+    Ok(text.to_owned())
+}
+
+fn parse_gateway_address(text: &str) -> Result<SocketAddr> {
+    ClientGateway::parse_advertise(text).context("expected an IP address with an optional port")
 }
 
 fn token(flag: Option<String>, file: Option<&Path>) -> Result<Option<String>> {

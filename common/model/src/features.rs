@@ -64,3 +64,16 @@ pub const MESH_CONFIG: u32 = 11;
 pub const CONNECT_JOB_FORMS: u32 = 11;
 /// A service's meta may have `mesh.egress`. Older servers would place it on nodes that do not enforce it.
 pub const EGRESS_POLICIES: u32 = 11;
+/// Other regions' services are imported, intentions name regions, and a service's meta may have `mesh.failover` and
+/// `mesh.regions`.
+pub const REGION_SERVICES: u32 = 11;
+/// A link to a region may come from an introduction, and a region that an operator has removed stays revoked.
+pub const REGION_INTRODUCTIONS: u32 = 11;
+/// The catalog has a checkpoint of each server's audit log.
+pub const AUDIT_CHECKPOINTS: u32 = 11;
+/// Jobs may have a `multiregion` block, and their deployments wait for other regions.
+pub const MULTIREGION_JOBS: u32 = 11;
+/// Jobs, drains and variables record who changed them, and variables keep their last versions.
+pub const ATTRIBUTION: u32 = 11;
+/// Namespaces, policies, roles and tokens may be copies from an authoritative region.
+pub const ACL_REPLICATION: u32 = 11;

@@ -79,6 +79,9 @@ uuid_id!(/// A [`crate::DynamicVolume`].
 uuid_id!(/// An ACL role.
     #[derive(PartialOrd, Ord)]
     RoleId);
+uuid_id!(/// A [`crate::acl::sso::BindingRule`].
+    #[derive(PartialOrd, Ord)]
+    BindingRuleId);
 uuid_id!(/// One of Consul's ACL policies. Nomad's have only names.
     #[derive(PartialOrd, Ord)]
     PolicyId);

@@ -5,10 +5,12 @@
 
 pub mod acl;
 pub mod alloc;
+pub mod attribution;
 mod by_name;
 pub mod cluster;
 pub mod csi;
 pub mod features;
+pub mod federation;
 pub mod ids;
 pub mod job;
 pub mod mesh;
@@ -26,10 +28,11 @@ pub use alloc::{
     AllocUpdate, AllocatedPort, Allocation, CheckState, ClientStatus, DesiredStatus, Health, STOPPED_AFTER_DISCONNECT,
     TaskEvent, TaskExit, TaskPhase, TaskState,
 };
+pub use attribution::{Actor, ActorKind};
 pub use by_name::ByName;
 pub use cluster::ca::{CaChange, CaRotation, CaState, RotationStage};
 pub use cluster::quota::{Limits, OverQuota, Quota, QuotaBudget, QuotaChange, QuotaUsage};
-pub use cluster::region::{LinkChange, RegionLink};
+pub use cluster::region::{Introduction, LinkChange, RegionLink};
 pub use csi::{
     Attachment, CsiController, CsiNode, CsiPlugin, CsiRole, CsiService, CsiVolume, Topology, VolumeChange, VolumeSpec,
 };
@@ -47,6 +50,9 @@ pub use job::files::{
     VolumeAccess, VolumeKind, VolumeMount, VolumeRequest,
 };
 pub use job::launch::{Parameterized, PayloadRule, Periodic};
+pub use job::multiregion::{
+    JobRegion, Multiregion, OnFailure, RegionalRollout, RegionalState, RolloutId, RolloutPhase, TakeoverPolicy,
+};
 pub use job::placement::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Operator, Spread};
 pub use job::policy::{
     DelayFunction, DisconnectPolicy, HealthCheck, MigratePolicy, Reconcile, RescheduleOverrides, ReschedulePolicy,

@@ -10,6 +10,7 @@
 //!                            └──> image() <──> from_image() for snapshots
 //! ```
 
+mod attribution;
 mod cas;
 mod cluster;
 mod gc;
@@ -23,6 +24,7 @@ mod store;
 mod tests;
 mod watch;
 
+pub use cluster::replication::ReplicationPlan;
 pub use services::Declaration;
 pub use services::routing::Routing;
 pub use store::lock_timers::LockTimers;
@@ -31,6 +33,7 @@ pub use watch::feed::{Batch, Feed, Lagged};
 
 use imbl::{OrdMap, OrdSet};
 use model::csi::Claims;
+use model::federation::ImportState;
 use model::store::lock::{LockDelay, LockSession};
 use model::{
     AllocId, Allocation, Applied, Autopilot, BootstrapRecord, CaState, Command, CsiVolume, Deployment, DeploymentId,
@@ -74,6 +77,8 @@ pub struct Catalog {
     mesh: MeshState,
     /// At most one to each region.
     links: OrdMap<LinkId, Arc<RegionLink>>,
+    imports: ImportState,
+    revoked_regions: imbl::OrdSet<String>,
     queries: OrdMap<QueryId, Arc<PreparedQuery>>,
     /// The most recent events, by index.
     user_events: OrdMap<Index, Arc<UserEvent>>,
@@ -95,6 +100,7 @@ pub struct Catalog {
     signing_keys: Arc<Vec<SigningKey>>,
     pending_restore: Option<snapshot::chunked_restore::RestoreChunks>,
     node_reasons: OrdMap<NodeId, String>,
+    audit_checkpoints: OrdMap<model::ServerId, model::cluster::audit::AuditCheckpoint>,
     lock_sessions: OrdMap<LockSessionId, Arc<LockSession>>,
     /// Keys that cannot be locked yet, because their last holder's session has just ended (`lock_delay`).
     lock_delays: OrdMap<String, Arc<LockDelay>>,
@@ -181,6 +187,8 @@ impl Default for Catalog {
             intentions: OrdMap::new(),
             mesh: MeshState::default(),
             links: OrdMap::new(),
+            imports: ImportState::default(),
+            revoked_regions: imbl::OrdSet::new(),
             queries: OrdMap::new(),
             user_events: OrdMap::new(),
             usage_by_namespace: OrdMap::new(),
@@ -197,6 +205,7 @@ impl Default for Catalog {
             signing_keys: Arc::default(),
             pending_restore: None,
             node_reasons: OrdMap::new(),
+            audit_checkpoints: OrdMap::new(),
             lock_sessions: OrdMap::new(),
             lock_delays: OrdMap::new(),
             tables: Default::default(),
@@ -248,7 +257,10 @@ impl Catalog {
             _ => next.dispatch(ApplyContext { index, time: envelope.proposed_at }, &envelope.command),
         };
         match outcome {
-            Ok(applied) => (next, Ok(Applied { index, ..applied })),
+            Ok(applied) => {
+                next.record_author(self, envelope);
+                (next, Ok(Applied { index, ..applied }))
+            }
             // The command may have been refused halfway.
             Err(refusal) => (Catalog { index, ..self.clone() }, Err(refusal)),
         }
@@ -290,6 +302,7 @@ impl Catalog {
                 return Ok(Applied { results: self.apply_transaction(at, steps)?, ..Applied::default() });
             }
             Command::FireEvent(event) => self.fire_event(at, event)?,
+            Command::SetAuditCheckpoint(checkpoint) => self.set_audit_checkpoint(*checkpoint)?,
             Command::ChangeQuery(change) => self.change_query(at, change)?,
             Command::ChangeVariable(change) => self.change_variable(at, change)?,
             Command::SetAutopilot { autopilot, cas } => self.set_autopilot(at, autopilot, *cas)?,
@@ -316,7 +329,12 @@ impl Catalog {
             Command::ChangeIntention(change) => self.change_intention(at, change)?,
             Command::ChangeConfig(change) => self.change_config(at, change)?,
             Command::ChangeMesh(change) => self.change_mesh(at, change)?,
-            Command::ChangeLink(change) => self.change_link(at, change)?,
+            Command::ChangeLink(change) => {
+                self.change_link(at, change)?;
+                self.on_links_changed(at);
+            }
+            Command::ChangeImports(change) => self.change_imports(at, change)?,
+            Command::Attributed { change, .. } => return self.dispatch(at, change),
             Command::CheckAndSet { since, change } => {
                 self.check_unchanged(*since, change)?;
                 return self.dispatch(at, change);
@@ -350,6 +368,7 @@ impl Catalog {
             Command::MarkStable { job_id, version, stable } => self.mark_version(at, job_id, *version, *stable)?,
             Command::RestartJob { job_id, eval } => self.restart_job(at, job_id, eval)?,
             Command::ScaleJob { job_id, event, eval } => self.scale_job(at, job_id, event, eval)?,
+            Command::SetTakeover { job_id, shares, eval } => self.set_takeover(at, job_id, shares, eval)?,
             Command::CollectGarbage(garbage) => self.collect_garbage(at, garbage),
             Command::StopWithoutDelay { target, eval } => self.stop_without_delay(at, *target, eval)?,
             Command::PurgeNode { node_id, evals } => {

@@ -2,6 +2,7 @@
 //! refused commands change nothing.
 
 mod acl;
+mod attribution;
 mod ca;
 mod cas;
 mod eval_deletion;
@@ -16,6 +17,7 @@ mod node_history;
 mod node_modes;
 mod properties;
 mod regions;
+mod replication;
 mod stops;
 mod store;
 mod tags;

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `middleware` | authorization, forwarding to other regions, and limits on what nodes forward |
 //! | `routes` | the table of all routes, with their handlers and required permissions |
+//! | `login` | single sign-on for both APIs: auth methods, binding rules and logins |
 //! | `ui`, `metrics`, `mesh`, `nomad`, `consul` | the handlers |
 //! | `operator` | Raft, autopilot and snapshots, for both APIs |
 //! | `views`, `federation`, `tokens` | what handlers of several APIs share: views, requests to other regions, new ACL tokens |
@@ -19,11 +20,13 @@
 mod config_entries;
 mod consul;
 mod federation;
+mod login;
 mod mesh;
 mod metrics;
 mod middleware;
 mod nomad;
 mod operator;
+mod region_client;
 mod request;
 mod response;
 mod routes;
@@ -56,6 +59,10 @@ pub fn new(state: Arc<ServerState>) -> Arc<dyn HttpApi> {
     let failing_checks = axum::routing::get(mesh::routes::causes::answer_node).with_state(Arc::clone(&state));
     let restricted = Router::new()
         .route(nomad_api::routes::FAILING_CHECKS_PATH, failing_checks)
+        .route(
+            audit::REPORT_PATH,
+            axum::routing::post(middleware::audit_trail::record_report).with_state(Arc::clone(&state)),
+        )
         .fallback(node_access::serve_if_allowed)
         .with_state((Arc::clone(&state), main.clone()));
     Arc::new(Api {

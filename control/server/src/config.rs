@@ -44,6 +44,7 @@ pub struct ServerConfig {
     pub http_per_client_max: usize,
     /// Maximum size of an HTTP request's body. The snapshots that operators restore have none.
     pub request_bytes_max: usize,
+    pub audit: config::Audit,
     pub mode: Mode,
     /// Addresses where other servers may be, as `host:port` or a query to a cloud. They are
     /// looked up each time they are needed, because machines come and go.
@@ -89,6 +90,8 @@ pub struct ServerConfig {
     pub snapshots: Option<SnapshotSchedule>,
     /// Where the ingress's certificates come from while this server leads.
     pub certificates: config::Certificates,
+    /// How other regions are admitted, and what they may copy.
+    pub federation: config::Federation,
     /// Required if some come from Vault.
     pub vault: Option<vault::VaultConfig>,
     /// Whether the HTTP APIs follow Nomad and Consul even where that could break a program written for meshctl.
@@ -214,6 +217,7 @@ impl ServerConfig {
             http_options: http_util::ListenerOptions::default(),
             http_per_client_max: http_util::CONNECTIONS_PER_CLIENT_MAX,
             request_bytes_max: REQUEST_BYTES_DEFAULT,
+            audit: config::Audit::default(),
             mode,
             retry_join: Vec::new(),
             cluster_secret: None,
@@ -236,6 +240,7 @@ impl ServerConfig {
             aws: AwsConfig::default(),
             snapshots: None,
             certificates: config::Certificates::default(),
+            federation: config::Federation::default(),
             vault: None,
             compatibility_mode: false,
         }

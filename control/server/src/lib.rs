@@ -20,6 +20,7 @@
 //! | `server_state` | [`ServerState`], which wires the subsystems together |
 //! | [`leader`] | what runs only on the leader: failure detection, autopilot, deployments, drains, GC |
 //! | [`mod@traffic`] | the figures that nodes report, and their copies on the other servers |
+//! | [`audit_log`] | the files of the audit log, its checkpoints and exports |
 //! | [`certificates`] | the ingress's certificates: variables, Vault, ACME |
 //! | [`scheduling`] | evaluations to plans; periodic and parameterized jobs |
 //! | [`nodes`] | agent sessions, routing data, tunnels, node status, CSI volumes |
@@ -31,6 +32,7 @@
 //! | [`raft`] | the replica: proposing, consistent reads, the state machine, transport |
 //! | [`state`], [`stats`], `data_dir`, [`clock`], [`util`] | watches and events, counters, files, time |
 
+pub mod audit_log;
 pub mod auth;
 pub mod certificates;
 pub mod clock;

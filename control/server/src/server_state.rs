@@ -2,15 +2,18 @@
 //!
 //! No subsystem knows [`ServerState`]. Each gets the handles that it needs when it is created here.
 
+use crate::audit_log::AuditLog;
 use crate::auth::Pki;
 use crate::auth::acl::{Callers, Enforcement};
 use crate::auth::workload_identity::{IdentityConfig, WorkloadKeys};
 use crate::certificates::CertificateManager;
 use crate::certificates::feed::CertificateFeed;
 use crate::clock::{ClockReading, WallClock};
+use crate::cluster::acl_replication::AclReplication;
 use crate::cluster::aws::publish::Publisher;
 use crate::cluster::join::JoinGate;
 use crate::cluster::membership::Membership;
+use crate::cluster::multiregion::MultiregionJobs;
 use crate::cluster::regions::Regions;
 use crate::cluster::trust::JoinTrust;
 use crate::config::{NodeApi, ServerConfig};
@@ -48,6 +51,8 @@ pub struct ServerState {
     workload_keys: Arc<WorkloadKeys>,
     membership: Arc<Membership>,
     regions: Arc<Regions>,
+    multiregion_jobs: Arc<MultiregionJobs>,
+    acl_replication: Arc<AclReplication>,
     tunnels: Arc<Tunnels>,
     coordinates: Coordinates,
     volumes: Arc<VolumeManager>,
@@ -63,6 +68,7 @@ pub struct ServerState {
     snapshots: Option<Arc<SnapshotSaver>>,
     certificates: Arc<CertificateManager>,
     traffic: Arc<Traffic>,
+    audit_log: Arc<AuditLog>,
     config: ServerConfig,
     started_at: model::Timestamp,
     stop: watch::Receiver<bool>,
@@ -114,12 +120,16 @@ impl ServerState {
         let kinds = config.enabled_schedulers.as_ref().filter(|names| !names.is_empty());
         let kinds =
             kinds.and_then(|names| JobKinds::parse(names.iter().map(String::as_str)).ok()).unwrap_or(JobKinds::ALL);
+        let regions = Arc::new(Regions::new(replica.clone(), pki.clone(), join_gate.clone(), &config));
         Self {
             callers: Arc::new(callers),
             certificates: Arc::new(certificates),
             traffic: Arc::new(Traffic::new(replica.clone())),
+            audit_log: Arc::new(AuditLog::new(&config, &seal)),
             workload_keys,
-            regions: Arc::new(Regions::new(replica.clone(), pki.clone(), join_gate.clone(), &config)),
+            acl_replication: Arc::new(AclReplication::new(replica.clone(), regions.clone())),
+            multiregion_jobs: Arc::new(MultiregionJobs::new(replica.clone(), regions.clone())),
+            regions,
             volumes: Arc::new(VolumeManager::new(replica.clone(), tunnels.clone(), seal.clone())),
             scheduler: Arc::new(
                 Scheduler::new(replica.clone(), clock.clone(), config.schedulers, kinds)
@@ -166,6 +176,7 @@ impl ServerState {
             volumes: self.volumes.clone(),
             ca_rotation: self.ca_rotation.clone(),
             secrets: Arc::new(secrets),
+            acl_replication: self.acl_replication.clone(),
             snapshots: self.snapshots.clone(),
             certificates: self.certificates.clone(),
             traffic: self.traffic.clone(),
@@ -214,6 +225,14 @@ impl ServerState {
         &self.regions
     }
 
+    pub(crate) fn multiregion_jobs(&self) -> &Arc<MultiregionJobs> {
+        &self.multiregion_jobs
+    }
+
+    pub fn acl_replication(&self) -> &AclReplication {
+        &self.acl_replication
+    }
+
     pub fn tunnels(&self) -> &Arc<Tunnels> {
         &self.tunnels
     }
@@ -232,6 +251,10 @@ impl ServerState {
 
     pub fn ca_rotation(&self) -> &Arc<CaRotator> {
         &self.ca_rotation
+    }
+
+    pub fn audit_log(&self) -> &Arc<AuditLog> {
+        &self.audit_log
     }
 
     pub fn traffic(&self) -> &Arc<Traffic> {

@@ -4,8 +4,10 @@
 #![expect(clippy::unwrap_used, reason = "a test fails where it unwraps")]
 
 mod acls;
+mod audit_log;
 mod config_entries;
 mod joining;
+mod logins;
 mod mesh_rollout;
 mod support;
 mod traffic_figures;
@@ -545,7 +547,7 @@ async fn http_follows_nomads_conventions() {
     };
     check(get(&server, "/v1/nonsense").await, 404, "no such route");
     assert_eq!(get(&server, "/v1/acl/auth-methods").await.json(), json!([]));
-    check(put(&server, "/v1/acl/auth-method", &json!({})).await, 501, "not supported yet");
+    check(put(&server, "/v1/acl/auth-method", &json!({})).await, 400, "invalid auth method");
     check(put(&server, "/v1/acl/token/onetime", &json!({})).await, 400, "ACL support disabled");
     check(put(&server, "/v1/deployment/unblock/1", &json!({})).await, 501, "not supported yet");
     let gone = delete(&server, "/v1/connect/intentions/exact?source=web&destination=db").await;

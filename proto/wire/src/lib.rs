@@ -27,7 +27,9 @@ pub mod csi {
 pub mod chunks;
 pub mod command;
 mod convert;
+pub mod exports;
 pub mod outcome;
+pub mod replication;
 pub mod session;
 pub mod snapshot;
 pub mod traffic;

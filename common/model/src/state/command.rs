@@ -12,6 +12,7 @@ use crate::cluster::quota::QuotaChange;
 use crate::cluster::region::LinkChange;
 use crate::csi::VolumeChange;
 use crate::features;
+use crate::federation::ImportChange;
 use crate::ids::{AllocId, Epoch, EvalId, Index, JobId, NodeId, ServerId};
 use crate::job::Job;
 use crate::job::scaling::ScalingEvent;
@@ -237,6 +238,12 @@ pub enum Command {
         /// Added only if the count changes.
         eval: Evaluation,
     },
+    /// Sets how many allocations of a multiregion job run here in place of other regions, by region.
+    SetTakeover {
+        job_id: JobId,
+        shares: BTreeMap<String, u32>,
+        eval: Evaluation,
+    },
     ChangeCa(CaChange),
     ChunkedRestore(RestoreStep),
     /// Replaces all services and checks that are registered at the node's agent.
@@ -257,15 +264,23 @@ pub enum Command {
     ChangeIntention(IntentionChange),
     ChangeConfig(ConfigChange),
     ChangeMesh(MeshChange),
+    ChangeImports(Box<ImportChange>),
     ChangeLink(LinkChange),
     /// Changes keys and external services atomically.
     Transaction(Vec<TxnOp>),
     ChangeQuery(QueryChange),
     FireEvent(UserEvent),
+    /// Records how far a server has written its audit log.
+    SetAuditCheckpoint(crate::cluster::audit::AuditCheckpoint),
     /// Changes a namespace, quota, node pool, policy, role, token, intention or link. Refused unless that was last
     /// changed at this index; 0: unless it does not exist yet.
     CheckAndSet {
         since: Index,
+        change: Box<Command>,
+    },
+    /// A command that somebody has requested. The catalog records the author with what it changes.
+    Attributed {
+        author: std::sync::Arc<crate::Actor>,
         change: Box<Command>,
     },
 }
@@ -287,6 +302,7 @@ impl Command {
             | Command::UpsertServer(_)
             | Command::RemoveServer { .. }
             | Command::SetFeatureLevel { .. } => features::INITIAL,
+            Command::ChangeLink(change) => change.feature_level(),
             Command::RegisterJob { job, .. }
             | Command::PlaceJob { job, .. }
             | Command::DispatchJob { child: job, .. }
@@ -300,13 +316,17 @@ impl Command {
             Command::RegisterNode(node) if !node.inventory.dynamic_volumes.is_empty() => features::DYNAMIC_HOST_VOLUMES,
             Command::ChangeHostVolume(_) => features::DYNAMIC_HOST_VOLUMES,
             Command::TagJobVersion { .. } => features::VERSION_TAGS,
+            Command::SetTakeover { .. } => features::MULTIREGION_JOBS,
+            Command::SetAuditCheckpoint(_) => features::AUDIT_CHECKPOINTS,
             Command::DeleteEvals { .. } => features::EVAL_DELETION,
             Command::StopWithoutDelay { .. } => features::STOP_WITHOUT_DELAY,
             Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
             Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,
+            Command::ChangeImports(_) => features::REGION_SERVICES,
             Command::ChangeAcl(change) => change.feature_level(),
             Command::ChangeIntention(change) => change.feature_level(),
             Command::CheckAndSet { change, .. } => change.feature_level().max(features::BASELINE),
+            Command::Attributed { change, .. } => change.feature_level().max(features::ATTRIBUTION),
             // No `_` here: an older server halts on a command that it does not know, so the compiler must ask for the
             // level of each new one.
             Command::CreateToken(_)
@@ -344,7 +364,6 @@ impl Command {
             | Command::ChangeQuota(_)
             | Command::ChangeCa(_)
             | Command::ChangeSigningKeys(_)
-            | Command::ChangeLink(_)
             | Command::ChangeQuery(_)
             | Command::FireEvent(_) => features::BASELINE,
         }

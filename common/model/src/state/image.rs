@@ -6,6 +6,7 @@ use crate::cluster::ca::CaState;
 use crate::cluster::quota::Quota;
 use crate::cluster::region::RegionLink;
 use crate::csi::CsiVolume;
+use crate::federation::ImportState;
 use crate::ids::{AllocId, Index, NodeId};
 use crate::job::Job;
 use crate::job::scaling::ScalingEvent;
@@ -42,6 +43,7 @@ pub struct CatalogImage {
     pub feature_level: u32,
     pub bootstrap: Option<BootstrapRecord>,
     pub servers: Vec<ServerRecord>,
+    pub audit_checkpoints: Vec<crate::cluster::audit::AuditCheckpoint>,
     pub tokens: Vec<JoinToken>,
     pub nodes: Vec<Arc<Node>>,
     pub jobs: Vec<Arc<JobRecord>>,
@@ -87,6 +89,9 @@ pub struct CatalogImage {
     pub intentions: Vec<Intention>,
     pub mesh: MeshState,
     pub links: Vec<RegionLink>,
+    pub imports: ImportState,
+    /// The regions that operators have removed.
+    pub revoked_regions: Vec<String>,
     pub queries: Vec<Arc<PreparedQuery>>,
     /// Oldest first.
     pub user_events: Vec<Arc<UserEvent>>,
@@ -125,6 +130,9 @@ pub struct JobRecord {
     pub sources: BTreeMap<u64, Arc<JobSource>>,
     /// By version.
     pub tags: BTreeMap<u64, VersionTag>,
+    /// Who changed the job and its deployments, oldest first.
+    pub changes: Vec<crate::attribution::JobChange>,
+    pub regional: crate::RegionalState,
 }
 
 /// The indices at which a job was created, last changed in any way, and last changed in its specification or

@@ -1,13 +1,16 @@
 //! State of the cluster as a whole: its bootstrap record, servers, join tokens and feature level.
 
 pub(crate) mod acl;
+mod audit;
 pub(crate) mod ca;
 mod consul_acl;
 pub(crate) mod namespaces;
 pub(crate) mod quotas;
 pub(crate) mod regions;
+pub(crate) mod replication;
 pub(crate) mod scheduler_settings;
 pub(crate) mod signing_keys;
+mod sso;
 
 use crate::{ApplyContext, Catalog};
 use ipnet::IpNet;
@@ -60,6 +63,7 @@ impl Catalog {
 
     pub(crate) fn remove_server(&mut self, at: ApplyContext, id: ServerId) -> Result<(), Refusal> {
         self.servers.remove(&id).ok_or(Refusal::ServerUnknown { id })?;
+        self.audit_checkpoints.remove(&id);
         self.touch(Table::Servers, at);
         self.on_routed_servers_changed(at);
         Ok(())

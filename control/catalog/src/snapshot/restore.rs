@@ -50,7 +50,9 @@ impl Catalog {
         restored.ca = self.ca.clone();
         restored.signing_keys = self.signing_keys.clone();
         restored.links = self.links.clone();
+        restored.revoked_regions = self.revoked_regions.clone();
         restored.servers = self.servers.clone();
+        restored.audit_checkpoints = self.audit_checkpoints.clone();
         restored.acl.keep_settings(&self.acl);
         restored.tokens = self.tokens.clone();
         restored.kv_deleted = at.index;
@@ -60,6 +62,7 @@ impl Catalog {
         Table::ALL.into_iter().for_each(|table| restored.touch(table, at));
         restored.invalidate_sessions_of_lost_nodes(at);
         restored.keep_vips(self);
+        restored.keep_imports(self);
         restored.keep_host_volumes(at, self);
         restored.keep_node_services(at, self);
         restored.invalidate_restored_sessions(at);
@@ -130,7 +133,9 @@ impl Catalog {
             return BTreeSet::new();
         }
         let may_rejoin = |node: &&Arc<Node>| {
-            node.status != NodeStatus::Down && !self.nodes.contains_key(&node.id) && self.node_index.check(node).is_ok()
+            node.status != NodeStatus::Down
+                && !self.nodes.contains_key(&node.id)
+                && self.node_index.check(node, self.feature_level).is_ok()
         };
         image.nodes.iter().filter(may_rejoin).map(|node| node.id).collect()
     }

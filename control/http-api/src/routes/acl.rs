@@ -2,8 +2,9 @@
 
 use super::Section;
 use crate::consul::{acl as consul, config, intentions};
-use crate::nomad::acl::{auth_methods, one_time, policies, roles, tokens};
-use crate::routes::Requirement::{All, Bootstrap, Open, Unsupported};
+use crate::mesh::access;
+use crate::nomad::acl::{one_time, policies, roles, tokens};
+use crate::routes::Requirement::{All, Bootstrap, Open};
 use acl::Kind;
 use acl::Verb::{Read, Write};
 
@@ -32,8 +33,9 @@ pub(super) const NOMAD: &[Section] = sections! {
         WRITE "/v1/acl/role/{id}" => roles::update, All(Kind::Acl, Write), "Updates a role.";
         DELETE "/v1/acl/role/{id}" => roles::delete, All(Kind::Acl, Write), "Deletes a role.";
         GET "/v1/acl/role/name/{name}" => roles::read_by_name, Open, "Reads a role by name, under the same rule.";
-        GET "/v1/acl/auth-methods" => auth_methods::list, Open, "An empty list: auth methods are not supported.";
-        GET "/v1/acl/binding-rules" => auth_methods::list, All(Kind::Acl, Read), "The same.";
+        GET "/v1/acl/explain" => access::explain_nomad, Open,
+            "Says whether the caller, or with `acl:read` the token `?accessor`, may do `?action` to `?name`, and why.";
+        GET "/v1/acl/replication" => access::replication, Open, "Reports how ACLs are copied from the authoritative region.";
     }
 };
 
@@ -68,12 +70,9 @@ pub(super) const CONSUL: &[Section] = sections! {
             "Reads a templated policy.";
         POST "/v1/acl/templated-policy/preview/{*name}" => consul::templates::preview, All(Kind::Acl, Read),
             "Renders a templated policy.";
-        GET "/v1/acl/replication" => consul::replication, Open, "Reports that ACLs are not replicated between regions.";
+        GET "/v1/acl/replication" => access::replication, Open, "Reports how ACLs are copied from the authoritative region.";
+        GET "/v1/acl/explain" => access::explain_consul, Open, "As on Nomad's API, for this one.";
         POST "/v1/internal/acl/authorize" => consul::authorize, Open, "Checks permissions of the caller's token.";
-        GET "/v1/acl/auth-methods" => consul::empty_list, All(Kind::Acl, Read),
-            "An empty list: auth methods are not supported.";
-        GET "/v1/acl/binding-rules" => consul::empty_list, All(Kind::Acl, Read), "The same.";
-        POST "/v1/acl/login" => super::not_supported, Unsupported, "Exchanges a third party's token for an ACL token.";
     }
     "Intentions" on [Main, ConsulIntentions] {
         GET "/v1/connect/intentions" => intentions::list, Open,

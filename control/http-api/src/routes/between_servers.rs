@@ -19,6 +19,10 @@ pub(crate) fn for_servers(state: Arc<ServerState>) -> Router {
         .route(coordinates::LEADER_PATH, post(coordinates::answer_server))
         .route(lag::LEADER_PATH, get(lag::answer_server))
         .route(mtls::LEADER_PATH, get(mtls::answer_server))
+        .route(crate::mesh::regions::LEADER_PATH, get(crate::mesh::regions::answer_server))
+        .route(audit::SEARCH_PATH, post(crate::mesh::audit_log::search_own))
+        .route(audit::VERIFY_PATH, post(crate::mesh::audit_log::verify_own))
+        .route(crate::mesh::access::LEADER_PATH, get(crate::mesh::access::answer_server))
         .layer(Extension(FromServer))
         .with_state(state)
 }

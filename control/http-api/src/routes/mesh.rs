@@ -4,7 +4,7 @@ use super::Section;
 use crate::consul::{discovery, external_services};
 use crate::mesh::{health, jobs, join_tokens, lists, mtls, nodes, placement, regions, routes, traffic};
 use crate::routes::Requirement::{
-    All, Alloc, AnyOf, Cluster, ClusterManagement, Deployment, Namespace, Node, Service, ServiceList,
+    All, Alloc, AnyOf, Cluster, ClusterManagement, Deployment, Namespace, Node, Open, Service, ServiceList,
 };
 use acl::Capability::{ListJobs, ReadJob, ReadLogs, RegisterJob};
 use acl::Kind;
@@ -22,6 +22,10 @@ pub(super) const SECTIONS: &[Section] = sections! {
             "Returns a job's `State`, `Desired`, `Healthy`, `Causes`, `OmittedCauses`, and the `Analyses` of its \
              canaries. A cause has `Kind`, `Severity`, `Message`, `Hint`, `Group`, `Task`, `Count`, `AllocID`, \
              `NodeName`, `JobVersion`, `Time` and `HasLogs`. Takes `?namespace`.";
+        GET "/v1/mesh/job/{id}/regions" => crate::nomad::jobs::multiregion::status::list, Namespace(ReadJob),
+            "Lists the regions of a multiregion job with `Region`, `Status`, `Error`, `Stop`, `Version`, `RolloutID`, \
+             `Rollout`, `Skipped`, `DeploymentID`, `Description`, `Desired`, `Healthy` and `TakenOver`. Each region \
+             checks the token itself. Takes `?namespace`, and `?local=true` for only the region that answers.";
         GET "/v1/mesh/deployment/{id}/health" => health::deployment, Deployment(ReadJob),
             "Returns what holds a deployment up or made it fail: `Causes`, `OmittedCauses` and `Analyses`. An analysis \
              has `Group`, `Verdict`, `Message`, and the figures of `Canary` and `Stable`.";
@@ -56,12 +60,29 @@ pub(super) const SECTIONS: &[Section] = sections! {
             "Creates a join token. The body has `Role` (`server`, `agent` or `region`), and optionally `Uses` (1) and \
              `TTL` (`1h`). Returns `Token`, `Role`, `Uses` and `ExpiresAt`.";
         GET "/v1/mesh/regions" => regions::list, All(Kind::Operator, Read),
-            "Lists linked regions: `Name`, `Servers`, `Status`, and for an unreachable one `Since` and `Reason`.";
+            "Lists linked regions: `Name`, `Servers`, `Status`, `Admission`, `Via`, `Connection`, `RoundTripMs`, `Members`, \
+             `Exports`, `Imports`, `Problems`, and for an unreachable one `Since` and `Reason`. With `?all`, also those \
+             that are known by gossip alone, and revoked ones.";
+        GET "/v1/mesh/imports" => crate::mesh::imports::list, Open,
+            "Lists the services that other regions export to this one and that the token may read: `Region`, `Service`, \
+             `Namespace`, the virtual `Address` here, `Ports`, `Datacenters`, how many of its `Instances` are `Healthy`, \
+             and whether the region is `Reachable`, so that these are current.";
         WRITE "/v1/mesh/regions" => regions::join, ClusterManagement,
             "Links with another region. The body has its join `Token` and the RPC addresses of its `Servers`. Returns \
              the link as in the list.";
         DELETE "/v1/mesh/region/{name}" => regions::leave, ClusterManagement,
-            "Removes a link. Returns `Untold`: why the other region could not be notified, or `null`.";
+            "Removes a link, and revokes the region. Returns `Untold`: why it could not be notified, or `null`.";
+        DELETE "/v1/mesh/region/{name}/revocation" => regions::forget, ClusterManagement,
+            "Lets members introduce a revoked region again. Returns `null`.";
+    }
+    "Audit log" on [Main] {
+        GET "/v1/mesh/audit" => crate::mesh::audit_log::search, ClusterManagement,
+            "Searches the logs of all servers. Takes `?since`, `?until`, `?kind`, `?result`, `?identity`, `?namespace`, \
+             `?object`, `?source`, `?server`, `?text` and `?limit` (100, at most 1000). Returns `Lines`, newest first, \
+             the `until` of the `Next` page, and the servers that left it `Unanswered`.";
+        GET "/v1/mesh/audit/verify" => crate::mesh::audit_log::verify, ClusterManagement,
+            "Verifies the log of each server, or of `?server`. Returns `Servers`, each with its `Problems`, and those \
+             that left it `Unanswered`.";
     }
     "Service mesh" on [Main] {
         GET "/v1/mesh/mtls" => mtls::status, All(Kind::Operator, Read),

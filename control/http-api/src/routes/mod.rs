@@ -46,6 +46,7 @@ mod nomad;
 #[cfg(test)]
 mod reference;
 mod requirement;
+mod sso;
 #[cfg(test)]
 mod tests;
 pub(crate) mod unsupported;
@@ -120,6 +121,8 @@ fn sections() -> impl Iterator<Item = &'static Section> {
         nomad::SECTIONS,
         acl::NOMAD,
         acl::CONSUL,
+        sso::NOMAD,
+        sso::CONSUL,
         mesh::SECTIONS,
         consul::SECTIONS,
         connect::SECTIONS,
@@ -213,9 +216,4 @@ pub(crate) async fn method_not_allowed(method: Method, uri: Uri) -> HttpError {
         StatusCode::METHOD_NOT_ALLOWED,
         format!("Invalid method: {method} is not allowed for {}", uri.path()),
     )
-}
-
-/// The handler of an unsupported route whose path has other, supported methods.
-async fn not_supported(method: Method, uri: Uri) -> HttpError {
-    unsupported::not_supported(&method, uri.path())
 }

@@ -18,7 +18,7 @@ use acl::Capability::{
     AllocLifecycle, CreateHostVolume, DeleteHostVolume, DeregisterJob, DispatchJob, EvaluateJob, FailDeployment,
     ForcePeriodicJob, ListJobs, MountVolume, ParseJob, PauseDeployment, PlanJob, PromoteDeployment, ReadHostVolume,
     ReadJob, ReadScaling, ReadVolume, RegisterHostVolume, RegisterJob, RevertJob, ScaleJob, SetAllocHealth, StableJob,
-    TagJobVersion, WriteVolume,
+    TagJobVersion, UnblockDeployment, WriteVolume,
 };
 use acl::Kind;
 use acl::Verb::{Destroy, List, Read, Write};
@@ -85,6 +85,8 @@ pub(super) const SECTIONS: &[Section] = sections! {
         WRITE "/v1/deployment/pause/{id}" => deployments::pause, Deployment(PauseDeployment),
             "Pauses or resumes a deployment.";
         WRITE "/v1/deployment/fail/{id}" => deployments::fail, Deployment(FailDeployment), "Fails a deployment.";
+        WRITE "/v1/deployment/unblock/{id}" => deployments::unblock, Deployment(UnblockDeployment),
+            "Marks a deployment that waits for other regions as successful, in this region.";
         WRITE "/v1/deployment/allocation-health/{id}" => deployments::set_health, Deployment(SetAllocHealth),
             "Sets the health of allocations.";
     }
@@ -152,6 +154,10 @@ pub(super) const SECTIONS: &[Section] = sections! {
         WRITE "/v1/var/{*path}" => variables::set, Variable(Write),
             "Writes a variable, or acquires, renews or releases its lock.";
         DELETE "/v1/var/{*path}" => variables::delete, Variable(Destroy), "Deletes a variable.";
+        GET "/v1/var-history/{*path}" => variables::history::list, Variable(Read),
+            "Lists a variable's last versions. `?version` reads one with its items, and also needs `write`.";
+        WRITE "/v1/var-revert/{*path}" => variables::history::revert, Variable(Write),
+            "Writes the items of `?version` again; also needs `read`, and takes `?cas`.";
     }
     "Volumes and CSI plugins" on [Main] {
         GET "/v1/volumes" => volumes::list, Open,

@@ -9,9 +9,11 @@ fn render() -> String {
     let chapters = [
         ("Nomad API", nomad::SECTIONS),
         ("Nomad API: access control", super::acl::NOMAD),
+        ("Nomad API: logins", super::sso::NOMAD),
         ("meshctl API", mesh::SECTIONS),
         ("Consul API", consul::SECTIONS),
         ("Consul API: access control and intentions", super::acl::CONSUL),
+        ("Consul API: logins", super::sso::CONSUL),
         ("Consul API: the cluster", super::consul_operator::SECTIONS),
         ("Permissions of agent routes", agent::SECTIONS),
     ];

@@ -102,7 +102,6 @@ fn listed_routes_say_whether_they_are_supported() {
     let find = |name: &str| all.iter().find(|(route, _)| route == name).map(|(_, hint)| *hint);
     assert_eq!(find("GET /v1/job/{id}"), Some(None));
     assert_eq!(find("DELETE /v1/operator/keyring"), Some(Some("")));
-    let unblock = find("/v1/deployment/unblock/* (Nomad's API)");
-    assert_eq!(unblock, Some(Some("multi-region deployments are not supported")));
+    assert!(find("/v1/agent/keyring/** (Nomad's API)").is_some_and(|hint| hint.is_some_and(|hint| !hint.is_empty())));
     assert!(find("/v1/peerings (Consul's API)").is_some_and(|hint| hint.is_some()));
 }

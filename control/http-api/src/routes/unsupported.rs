@@ -7,10 +7,8 @@ use axum::http::{Method, StatusCode};
 /// A path pattern and a hint, which may be empty. `*` matches one segment, a trailing `**` any number of them.
 pub(crate) type UnsupportedRoute = (&'static str, &'static str);
 
-pub(super) const NOMAD: [UnsupportedRoute; 5] = [
-    ("/v1/deployment/unblock/*", "multi-region deployments are not supported"),
+pub(super) const NOMAD: [UnsupportedRoute; 3] = [
     ("/v1/agent/keyring/**", "the key is used only for joining; change `encrypt` in the servers' configuration"),
-    ("/v1/acl/**", "auth methods and binding rules are not supported; create tokens with /v1/acl/token"),
     ("/v1/volume/**", ""),
     ("/v1/volumes/**", ""),
 ];
@@ -18,7 +16,7 @@ pub(super) const NOMAD: [UnsupportedRoute; 5] = [
 pub(crate) const CONSUL: [UnsupportedRoute; 6] = [
     ("/ui/**", "the web interface is served by the servers; run `meshctl ui`"),
     ("/v1/agent/**", ""),
-    ("/v1/acl/**", "auth methods, binding rules and legacy tokens are not supported; create tokens with /v1/acl/token"),
+    ("/v1/acl/**", "legacy tokens are not supported; create tokens with /v1/acl/token"),
     ("/v1/internal/**", "only /v1/internal/ui/services, nodes and node/NAME are supported"),
     ("/v1/peering/**", "`meshctl region invite` links clusters"),
     ("/v1/peerings", "`meshctl region list` shows the linked clusters"),
@@ -34,7 +32,7 @@ pub(crate) fn unknown_route(unsupported: &[UnsupportedRoute], method: &Method, p
     }
 }
 
-pub(super) fn not_supported(method: &Method, path: &str) -> HttpError {
+fn not_supported(method: &Method, path: &str) -> HttpError {
     HttpError::not_implemented(format!("{method} {path} is not supported yet in meshctl {}", model::VERSION))
 }
 
@@ -58,7 +56,7 @@ mod tests {
     #[test]
     fn unsupported_routes_get_501_and_unknown_ones_404() {
         let status = |path: &str| unknown_route(&NOMAD, &Method::GET, path).status();
-        for path in ["/v1/volumes/snapshot", "/v1/acl/a/b/c", "/v1/agent/keyring/use"] {
+        for path in ["/v1/volumes/snapshot", "/v1/volume/a/b/c", "/v1/agent/keyring/use"] {
             assert_eq!(status(path), StatusCode::NOT_IMPLEMENTED, "{path}");
         }
         for path in ["/", "/v1", "/v1/job/web/plans", "/v2/volumes", "/v1/volumesx", "/v1/deployment/unblock/", "/uid"]

@@ -57,6 +57,7 @@ pub(crate) struct Leader {
     pub volumes: Arc<VolumeManager>,
     pub ca_rotation: Arc<CaRotator>,
     pub secrets: Arc<Publisher>,
+    pub acl_replication: Arc<crate::cluster::acl_replication::AclReplication>,
     pub snapshots: Option<Arc<SnapshotSaver>>,
     pub certificates: Arc<CertificateManager>,
 }
@@ -124,6 +125,7 @@ impl Duties {
         });
         duties.spawn("lock expiry", async |leader| lock_expiry::run(&leader.replica).await);
         duties.spawn("token expiry", async |leader| crate::auth::acl::delete_expired_tokens(&leader.replica).await);
+        duties.spawn("ACL replication", async |leader| leader.acl_replication.run().await);
         duties.spawn("CA rotation", async |leader| leader.ca_rotation.run().await);
         duties.spawn("secrets", |leader| publish::run(leader.secrets.clone()));
         duties.spawn("ingress certificates", |leader| leader.certificates.clone().run());

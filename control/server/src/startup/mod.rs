@@ -199,6 +199,7 @@ impl Server {
         for task in self.tasks {
             let _ = task.await;
         }
+        self.state.audit_log().close().await;
         let raft = self.state.raft().clone();
         let _ = tokio::task::spawn_blocking(move || raft.shutdown()).await;
     }
@@ -293,8 +294,11 @@ impl Server {
             remote_workers::run(state.scheduler().clone()).boxed(),
             renewal::run(state.pki().clone()).boxed(),
             renewal::follow_ca(state.pki().clone()).boxed(),
-            state.regions().clone().exchange_hellos().boxed(),
+            state.regions().clone().run().boxed(),
+            state.regions().clone().import_services().boxed(),
+            state.multiregion_jobs().clone().run().boxed(),
             state.traffic().clone().run().boxed(),
+            state.audit_log().clone().run(state.replica().clone()).boxed(),
             membership::watch_for_removal(state.membership().clone(), set_removed).boxed(),
         ];
         let mut tasks = vec![tokio::spawn(rpc::serve(Arc::clone(&state), Arc::clone(&http), rpc, stopped.clone()))];

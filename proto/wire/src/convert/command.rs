@@ -96,6 +96,11 @@ impl ToPb<Pb> for Command {
                 event: Some(event.to_pb()),
                 eval: Some(eval.to_pb()),
             }),
+            Command::SetTakeover { job_id, shares, eval } => Pb::SetTakeover(pb::SetTakeover {
+                job_id: job_id.to_text(),
+                shares: shares.clone(),
+                eval: Some(eval.to_pb()),
+            }),
             Command::RestartJob { job_id, eval } => {
                 Pb::RestartJob(pb::RestartJob { job_id: job_id.to_text(), eval: Some(eval.to_pb()) })
             }
@@ -172,10 +177,19 @@ impl ToPb<Pb> for Command {
             Command::ChangeIntention(change) => Pb::ChangeIntention(change.to_pb()),
             Command::ChangeConfig(change) => Pb::ChangeConfig(change.to_pb()),
             Command::ChangeMesh(change) => Pb::ChangeMesh(change.to_pb()),
+            Command::ChangeImports(change) => Pb::ChangeImports(change.to_pb()),
             Command::ChangeLink(change) => Pb::ChangeLink(change.to_pb()),
             Command::FireEvent(event) => Pb::FireEvent(event.to_pb()),
+            Command::SetAuditCheckpoint(checkpoint) => Pb::SetAuditCheckpoint(checkpoint.to_pb()),
             Command::ChangeQuery(change) => Pb::ChangeQuery(change.to_pb()),
             Command::Transaction(steps) => Pb::Transaction(pb::Transaction { steps: all(steps) }),
+            Command::Attributed { author, change } => {
+                let change = pb::Envelope { command: Some(change.to_pb()), ..Default::default() };
+                Pb::Attributed(Box::new(pb::Attributed {
+                    author: Some(author.to_pb()),
+                    change: Some(Box::new(change)),
+                }))
+            }
             Command::CheckAndSet { since, change } => {
                 let change = pb::Envelope { command: Some(change.to_pb()), ..Default::default() };
                 Pb::CheckAndSet(Box::new(pb::CheckAndSet { since: since.0, change: Some(Box::new(change)) }))
@@ -276,6 +290,11 @@ impl ToModel<Command> for Pb {
                 event: required(command.event, "event")?,
                 eval: required(command.eval, "eval")?,
             },
+            Pb::SetTakeover(command) => Command::SetTakeover {
+                job_id: JobId::from_text(command.job_id),
+                shares: command.shares,
+                eval: required(command.eval, "eval")?,
+            },
             Pb::RestartJob(command) => {
                 Command::RestartJob { job_id: JobId::from_text(command.job_id), eval: required(command.eval, "eval")? }
             }
@@ -353,10 +372,19 @@ impl ToModel<Command> for Pb {
             Pb::ChangeIntention(change) => Command::ChangeIntention(change.to_model()?),
             Pb::ChangeConfig(change) => Command::ChangeConfig(change.to_model()?),
             Pb::ChangeMesh(change) => Command::ChangeMesh(change.to_model()?),
+            Pb::ChangeImports(change) => Command::ChangeImports(Box::new(change.to_model()?)),
             Pb::ChangeLink(change) => Command::ChangeLink(change.to_model()?),
             Pb::FireEvent(event) => Command::FireEvent(event.to_model()?),
+            Pb::SetAuditCheckpoint(checkpoint) => Command::SetAuditCheckpoint(checkpoint.to_model()?),
             Pb::ChangeQuery(change) => Command::ChangeQuery(change.to_model()?),
             Pb::Transaction(pb::Transaction { steps }) => Command::Transaction(list(steps, "steps")?),
+            Pb::Attributed(command) => {
+                let change = present(command.change.and_then(|envelope| envelope.command), "change")?;
+                Command::Attributed {
+                    author: required(command.author, "author")?,
+                    change: Box::new(change.to_model()?),
+                }
+            }
             Pb::CheckAndSet(command) => {
                 let change = present(command.change.and_then(|envelope| envelope.command), "change")?;
                 Command::CheckAndSet { since: Index(command.since), change: Box::new(change.to_model()?) }

@@ -3,6 +3,7 @@
 //! All use two small traits. Encoding ([`ToPb`]) cannot fail. Decoding ([`ToModel`]) can fail anywhere, and
 //! [`ConvertError`] says where and why.
 
+mod attribution;
 pub(crate) mod cluster;
 mod command;
 pub(crate) mod job;

@@ -414,6 +414,7 @@ fn deployment(number: u64) -> Deployment {
         job_version: number,
         job_indices: JobIndices { created: Index(4), modified: Index(number), job_modified: Index(5) },
         status: DeploymentStatus::Paused,
+        is_multiregion: false,
         status_description: "because".to_owned(),
         groups: BTreeMap::from([("web".to_owned(), group)]),
         created_at: Timestamp(number),
@@ -531,6 +532,7 @@ fn node() -> impl Strategy<Value = Node> {
                     status: [DrainStatus::Draining, DrainStatus::Complete, DrainStatus::Canceled]
                         [numbers[1] as usize % 3],
                     meta: BTreeMap::from([("message".to_owned(), "new kernel".to_owned())]),
+                    authors: Default::default(),
                 })
             }),
             epoch: Epoch(numbers[3]),
@@ -698,14 +700,18 @@ fn command() -> impl Strategy<Value = Command> {
             })
         }),
         any::<u64>().prop_map(|number| Command::ChangeMesh(mesh::change(number))),
+        any::<u64>().prop_map(|number| Command::ChangeImports(Box::new(super::federation::change(number)))),
+        any::<u64>().prop_map(|number| Command::SetAuditCheckpoint(audit_checkpoint(number))),
         any::<u64>().prop_map(|number| {
             let intention = intention_with_permissions(number);
             Command::ChangeConfig(mesh::config_change(number, IntentionChange::Set(intention)))
         }),
-        (any::<u64>(), 0..3u8).prop_map(|(number, kind)| {
+        (any::<u64>(), 0..5u8).prop_map(|(number, kind)| {
             Command::ChangeLink(match kind {
                 0 => LinkChange::Add(link(number)),
                 1 => LinkChange::Update(link(number)),
+                2 => LinkChange::Revoke(link(number).region),
+                3 => LinkChange::Forget(link(number).region),
                 _ => LinkChange::Remove(link(number).id),
             })
         }),
@@ -766,6 +772,7 @@ fn command() -> impl Strategy<Value = Command> {
             })
         }),
         prop::sample::select(crate::convert::cluster::consul_acl::tests::changes()).prop_map(Command::ChangeAcl),
+        prop::sample::select(crate::convert::cluster::sso::tests::changes()).prop_map(Command::ChangeAcl),
         any::<u128>().prop_map(|number| {
             let volume = fixed_host_volume(number);
             Command::ChangeHostVolume(match number % 4 {
@@ -1022,6 +1029,7 @@ fn link(number: u64) -> RegionLink {
         servers: vec![([10, 0, 0, 1], 4647).into()],
         certificate_pem: "pem".to_owned(),
         sealed_key: vec![number as u8],
+        introduction: (number % 5 == 4).then(|| model::Introduction { by: "hub".to_owned(), is_confirmed: true }),
         created_at_index: Index(number),
         modified_at_index: Index(number),
     }
@@ -1197,6 +1205,7 @@ fn access_token(number: u64) -> AclToken {
         expires_at: Timestamp(number / 2),
         ttl: std::time::Duration::ZERO,
         sealed_secret: None,
+        login: None,
         created_at_index: Index(number),
         modified_at_index: Index(number / 2),
     }
@@ -1272,6 +1281,7 @@ fn variable(number: u64) -> Variable {
         namespace: "default".to_owned(),
         path: format!("app/{number}"),
         sealed: vec![7; 20],
+        history: Default::default(),
         created_at: Timestamp(number),
         modified_at: Timestamp(number + 1),
         created_at_index: Index(number),
@@ -1299,6 +1309,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
     });
     let record = (vec(valid_job(), 1..3), any::<(bool, [u64; 3])>(), vec(scaling_event(), 0..2));
     let record = record.prop_map(|(versions, (purge, at), scalings)| JobRecord {
+        changes: Vec::new(),
         versions: versions.into_iter().map(Arc::new).collect(),
         scaling_events: scalings,
         sources: [(at[0], Arc::new(job_source("job")))].into(),
@@ -1309,6 +1320,15 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
         modified_at_index: Index(at[1]),
         job_modified_at_index: Index(at[2]),
         last_launch: Timestamp(at[0]),
+        regional: model::RegionalState {
+            rollout: purge.then(|| model::RegionalRollout {
+                id: model::RolloutId(at[0]),
+                version: at[1],
+                skipped: ["ap".to_owned()].into(),
+                phase: model::RolloutPhase::Blocked,
+            }),
+            taken_over: purge.then(|| ("eu".to_owned(), 2)).into_iter().collect(),
+        },
     });
     let members = (vec(server(), 0..2), vec(token(), 0..2), vec(node(), 0..2));
     let work = (vec(record, 0..2), vec(alloc(), 0..3), vec(eval(), 0..2));
@@ -1356,7 +1376,10 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             quotas: (0..numbers.0 % 3).map(quota).collect(),
             intentions: (0..numbers.2 % 3).map(intention).chain([intention_with_permissions(3)]).collect(),
             mesh: mesh::state(numbers.2),
+            imports: super::federation::state(numbers.2),
             links: (0..numbers.2 % 3).map(link).collect(),
+            audit_checkpoints: (0..numbers.2 % 3).map(audit_checkpoint).collect(),
+            revoked_regions: (0..numbers.0 % 3).map(|number| format!("gone-{number}")).collect(),
             queries: (0..numbers.2 % 3).map(query).map(Arc::new).collect(),
             user_events: (0..numbers.2 % 3).map(user_event).map(Arc::new).collect(),
             ca: ca_state(numbers.0),
@@ -1551,6 +1574,7 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
                 .map(|node| (node.name.clone(), Arc::new(node)))
                 .collect(),
             mesh: mesh::routed(generation),
+            federation: super::federation::routed(generation),
             ipv6_prefix: (generation % 2 == 0).then(|| MappedIpv6Prefix::of_cluster(&generation.to_le_bytes())),
             servers: model::service::builtin::RoutedServers {
                 addresses: vec![("s1".to_owned(), SocketAddr::from(([192, 0, 2, 1], 4647)))],
@@ -1606,6 +1630,7 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
                 external_nodes: state.external_nodes.values().map(|node| ExternalNode::clone(node)).collect(),
                 removed_external_nodes: state.external_nodes.keys().cloned().collect(),
                 mesh: mesh::delta(base),
+                federation: super::federation::routed(base).delta_to(&state.federation),
                 ipv6_prefix: state.ipv6_prefix,
                 servers: Some(
                     model::service::builtin::RoutedServers {
@@ -1950,12 +1975,14 @@ pub(super) fn fixed_commands() -> Vec<(&'static str, Envelope)> {
 pub(super) fn fixed_image() -> CatalogImage {
     let job = Arc::new(fixed_job());
     let record = JobRecord {
+        changes: Vec::new(),
         versions: shared(vec![fixed_job(), Job { version: 2, ..fixed_job() }]),
         purge: false,
         created_at_index: Index(1),
         modified_at_index: Index(2),
         job_modified_at_index: Index(3),
         last_launch: Timestamp::NEVER,
+        regional: Default::default(),
         scaling_events: Vec::new(),
         sources: Default::default(),
         tags: Default::default(),
@@ -1965,6 +1992,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         feature_level: 1,
         bootstrap: Some(fixed_bootstrap()),
         servers: vec![fixed_server()],
+        audit_checkpoints: Vec::new(),
         tokens: vec![fixed_token()],
         nodes: shared(vec![fixed_node()]),
         jobs: shared(vec![record]),
@@ -1997,7 +2025,9 @@ pub(super) fn fixed_image() -> CatalogImage {
         quotas: Vec::new(),
         intentions: Vec::new(),
         mesh: MeshState::default(),
+        imports: Default::default(),
         links: Vec::new(),
+        revoked_regions: Vec::new(),
         queries: Vec::new(),
         user_events: Vec::new(),
         ca: CaState::default(),
@@ -2288,4 +2318,9 @@ pub(super) fn fixed_host_volume(number: u128) -> model::DynamicVolume {
         modified_at_index: Index(7),
         ..model::DynamicVolume::new(id, "prod".to_owned(), node_id, spec)
     }
+}
+
+fn audit_checkpoint(number: u64) -> model::cluster::audit::AuditCheckpoint {
+    let mac = std::array::from_fn(|at| (number as u8).wrapping_add(at as u8));
+    model::cluster::audit::AuditCheckpoint { server: model::ServerId(number), seq: number / 2, mac, time: Timestamp(7) }
 }
