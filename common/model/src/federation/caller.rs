@@ -34,5 +34,6 @@ pub fn deciding<T>(
     let any = own_wildcard(source);
     let sides = [(source, destination), (&*any, destination), (source, ANY), (&*any, ANY)];
     let of_own_region = sides.into_iter().find_map(|(from, to)| find(from, to));
-    of_own_region.or_else(|| [destination, ANY].into_iter().filter_map(|to| find(ANY, to)).min_by_key(&allows))
+    // The intention between all services is the default, which also holds for other regions.
+    of_own_region.or_else(|| find(ANY, destination).filter(|local| !allows(local))).or_else(|| find(ANY, ANY))
 }

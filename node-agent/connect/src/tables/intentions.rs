@@ -73,7 +73,8 @@ mod tests {
             let expected = ConnectRules::of(rules.iter().cloned().map(|(from, to, allow)| ((from, to), allow)));
             for has_wildcard_intention in [false, true] {
                 let intentions = Intentions::new(&rules, has_wildcard_intention);
-                for (source, destination) in [("web", "db"), ("api", "db"), ("web", "cache"), ("api", "cache")] {
+                let sources = ["web", "api", "eu/web"].into_iter();
+                for (source, destination) in sources.flat_map(|source| [(source, "db"), (source, "cache")]) {
                     let found = intentions.of(source, destination).unwrap_or(intentions.allows_unmatched(true));
                     assert_eq!(found, expected.allow(source, destination), "{source} to {destination}: {rules:?}");
                 }
