@@ -37,7 +37,7 @@ pub(crate) async fn forward(state: &ServerState, region: &str, prefix: &str, req
         ))
     })?;
     // A local token is useless in the other region, which could replay it here.
-    let is_replica = state.acl_replication().serves(region);
+    let is_replica = state.acl_replication().is_replica(region);
     let is_local = |token: &String| state.callers().is_local_secret(&state.snapshot(), token, region, is_replica);
     if let Some(token) = token.filter(|token| !is_local(token)) {
         http_util::set_token(&mut parts, &token);

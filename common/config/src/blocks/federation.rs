@@ -18,7 +18,7 @@ pub struct Federation {
     pub advertise: Vec<SocketAddr>,
     /// The region from which this one copies ACLs and namespaces.
     pub authoritative_region: Option<String>,
-    /// The regions that may copy them from this one.
+    /// The regions that may copy them from this one, and to which requests carry global tokens.
     pub replicas: Vec<String>,
     /// The nodes that may be gateways, by name or id. `*` in a name matches any text.
     pub gateways: Vec<String>,

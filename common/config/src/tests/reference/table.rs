@@ -351,7 +351,7 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         extension("server.federation.gateways", "list of strings", "none",
             "The nodes that may be gateways, by name or id. `*` in a name matches any text."),
         extension("server.federation.replicas", "list of strings", "none",
-            "The linked regions that may copy this region's ACLs and namespaces; `*` for all."),
+            "The linked regions that may copy this region's ACLs and namespaces, and get its global tokens; `*` for all."),
         extension("server.lease_reads", "bool", "`false`",
             "Serve reads under a leader lease. Unsafe on machines that may be suspended or migrated."),
         key("server.num_schedulers", "number", "one per core, at least 2",

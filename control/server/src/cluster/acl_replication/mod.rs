@@ -92,8 +92,13 @@ impl AclReplication {
     }
 
     /// Whether this region gives its objects to that one. Copies are not passed on, so there are no cycles.
-    pub fn serves(&self, region: &str) -> bool {
-        self.source().is_none() && self.regions.settings().allows_replica(region)
+    fn serves(&self, region: &str) -> bool {
+        self.source().is_none() && self.is_replica(region)
+    }
+
+    /// Whether the operator trusts that region with global tokens. A replica cannot tell otherwise who else is one.
+    pub fn is_replica(&self, region: &str) -> bool {
+        self.regions.settings().allows_replica(region)
     }
 
     /// Runs while this server leads.
