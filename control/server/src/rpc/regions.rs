@@ -33,7 +33,6 @@ pub(super) fn region_services(routes: Routes, service: &Service) -> Routes {
     RegionRoutes { routes, service }
         .with(RegionsServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .with(RegionGossipServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX))
-        .with(wire::pb::acl_replication_server::AclReplicationServer::new(service.clone()))
         .with(MultiregionJobsServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .with(AclReplicationServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .with(crate::cluster::regions::ExportService::server(service.state.replica().clone()))
