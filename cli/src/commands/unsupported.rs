@@ -46,7 +46,6 @@ const CONSUL: &[(&str, &str)] = &[
     ("info", "`meshctl agent-info` describes the agent or server"),
     ("join", "`meshctl server join` adds a server; agents find the servers by `servers` in their configuration"),
     ("leave", "`meshctl node drain -enable -self` moves allocations to other nodes; then stop the agent"),
-    ("logout", "`meshctl acl token delete ACCESSOR` revokes a token"),
     ("members", "`meshctl server members` lists the servers, `meshctl node status` the nodes"),
     ("peering", "`meshctl region invite` links clusters"),
     ("reload", "`systemctl reload meshctl` sends SIGHUP, which reloads the configuration"),

@@ -31,10 +31,11 @@ pub struct Token {
     pub hash: String,
     pub create_index: u64,
     pub modify_index: u64,
-    /// Only in requests, which are then refused: the rules of a legacy token, and the method that issued a token.
+    /// Only in requests, which are then refused: the rules of a legacy token.
     #[serde(skip_serializing)]
     pub rules: String,
-    #[serde(skip_serializing)]
+    /// The method that issued the token. A request cannot change it.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub auth_method: String,
 }
 
