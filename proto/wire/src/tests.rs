@@ -256,9 +256,11 @@ fn fixtures_of_every_level_survive_reencoding() {
 }
 
 #[test]
-fn the_snapshot_of_level_11_has_the_state_of_the_service_mesh() {
+fn the_snapshot_of_level_11_has_what_that_level_adds() {
     let stored = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/snapshot-11.bin"));
     let image = snapshot::decode(&stored.expect("is there")).expect("decodes");
     assert!(!image.mesh.settings.modes.is_empty() && image.mesh.rollout.is_active() && !image.mesh.entries.is_empty());
     assert!(image.intentions.iter().any(|intention| intention.permissions().is_some()));
+    assert!(!image.imports.imports.is_empty() && !image.audit_checkpoints.is_empty());
+    assert!(!image.acl.sso.methods.is_empty() && !image.revoked_regions.is_empty());
 }

@@ -1370,6 +1370,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
                 policies: (0..numbers.0 % 2).map(access_policy).collect(),
                 roles: (0..numbers.2 % 2).map(access_role).collect(),
                 bootstrapped_at: Index(numbers.0 % 7),
+                sso: crate::convert::cluster::sso::tests::records(),
                 ..AclRecords::default()
             },
             namespaces: (0..numbers.0 % 3).map(namespace).collect(),
@@ -1667,7 +1668,8 @@ pub(super) fn sampled_commands() -> BTreeMap<String, Vec<u8>> {
 
 pub(super) fn sampled_image() -> Vec<u8> {
     let samples = samples(image(), 200)
-        .filter(|image| !image.mesh.entries.is_empty())
+        .filter(|image| !image.mesh.entries.is_empty() && !image.imports.imports.is_empty())
+        .filter(|image| !image.audit_checkpoints.is_empty() && !image.revoked_regions.is_empty())
         .map(|image| crate::snapshot::encode(&image));
     nearest_to(8000, samples.collect()).expect("there are samples")
 }

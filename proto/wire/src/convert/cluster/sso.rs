@@ -263,7 +263,7 @@ pub(crate) mod tests {
     use model::{AccessorId, Timestamp};
     use std::time::Duration;
 
-    fn records() -> SsoRecords {
+    pub(crate) fn records() -> SsoRecords {
         let (text, texts) = (|text: &str| text.to_owned(), |text: &str| vec![text.to_owned()]);
         let revision = Revision {
             created_at: Timestamp(1),
