@@ -83,7 +83,14 @@ impl Region {
         let eval = Evaluation::pending(EvalId::from_random(1), web(), 50, EvalTrigger::JobRegister, Timestamp(1));
         let command = Command::RegisterJob { job: Box::new(job), eval, enforce_index: None };
         let mut catalog = Catalog::from_image(CatalogImage { feature_level: FEATURE_LEVEL, ..Default::default() });
-        catalog.apply(Index(1), &Envelope { proposed_at: Timestamp(1), feature_level: 1, command }).unwrap();
+        let bootstrap = Command::Bootstrap {
+            authority: model::CertificateAuthority { certificate_der: Vec::new(), sealed_key: Vec::new() },
+            alloc_range: "10.64.0.0/11".parse().unwrap(),
+            vip_range: "10.43.0.0/16".parse().unwrap(),
+        };
+        for (index, command) in (1..).zip([bootstrap, command]) {
+            catalog.apply(Index(index), &Envelope { proposed_at: Timestamp(1), feature_level: 1, command }).unwrap();
+        }
         let stored = JobRecord::clone(catalog.job_record(&web()).unwrap());
         Self { catalog, stored, peers: Peers::default(), now: Duration::ZERO }
     }

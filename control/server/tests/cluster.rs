@@ -549,7 +549,7 @@ async fn http_follows_nomads_conventions() {
     assert_eq!(get(&server, "/v1/acl/auth-methods").await.json(), json!([]));
     check(put(&server, "/v1/acl/auth-method", &json!({})).await, 400, "invalid auth method");
     check(put(&server, "/v1/acl/token/onetime", &json!({})).await, 400, "ACL support disabled");
-    check(put(&server, "/v1/deployment/unblock/1", &json!({})).await, 501, "not supported yet");
+    check(put(&server, "/v1/deployment/unblock/1", &json!({})).await, 404, "deployment not found");
     let gone = delete(&server, "/v1/connect/intentions/exact?source=web&destination=db").await;
     assert_eq!((gone.status, gone.body.trim()), (200, "true"), "as in Consul");
     assert_eq!(get(&server, "/v1/acl/policy/self").await.json(), json!([]));

@@ -6,7 +6,7 @@ use netns::federation::{Access, Failover, Federation, Quality, RegionOptions};
 
 pub fn run() -> Result<()> {
     super::prepare()?;
-    let region = |name, access| RegionOptions { name, access, gateways: &[true], settings: "" };
+    let region = |name, access| RegionOptions { name, access, gateways: &[true] };
     let options = [region("us", Access::Public), region("eu", Access::BehindNat)];
     let mut federation = Federation::start(Quality::DISTANT, &options)?;
     let [us, eu] = federation.regions.get_disjoint_mut([0, 1])?;

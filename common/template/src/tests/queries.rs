@@ -110,7 +110,9 @@ fn other_queries_select_by_the_same_syntax() {
 
 #[test]
 fn unsupported_query_parts_are_errors() {
-    let store = store();
+    let mut store = store();
+    let imported = Dependency::Imported { name: "api".to_owned(), any: false, place: "dc9".to_owned() };
+    store.known.insert(imported, Fetched::Absent);
     for (call, reason) in [
         (r#"service "api@dc9""#, "unknown datacenter \"dc9\"; this cluster has dc1, dc2"),
         (r#"service "api@*""#, "unknown datacenter"),

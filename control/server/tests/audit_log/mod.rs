@@ -75,7 +75,12 @@ async fn requests_on_every_path_get_a_line_without_their_secrets() {
     let node =
         enrol(s1.rpc_address(), &token(&s1, Role::Agent).await, "n1", Some(NodeId::from_random(1))).await.unwrap();
 
-    let rules = "key_prefix \"\" { policy = \"write\" }\nnamespace \"default\" { policy = \"write\" }";
+    let rules = r#"
+        key_prefix "" { policy = "write" }
+        namespace "default" {
+          policy = "write"
+          variables { path "*" { capabilities = ["read", "write"] } }
+        }"#;
     assert_eq!(as_root(&s1, "PUT", "/v1/acl/policy/dev", json!({ "Rules": rules })).await.status, 200);
     let made =
         as_root(&s1, "PUT", "/v1/acl/token", json!({ "Name": "alice", "Type": "client", "Policies": ["dev"] })).await;

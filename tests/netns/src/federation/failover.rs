@@ -30,7 +30,7 @@ impl<'a> Failover<'a> {
         ("meshctl job run: one job in both regions, and half of eu's clients go to us", |lab| lab.run_job()),
         ("stop us under load: eu answers every request, and runs the share of us", |lab| lab.stop_us()),
         ("start us again: it gets its share and its clients back", |lab| lab.resume_us()),
-        ("stop the job in eu: us answers eu's clients", |lab| lab.stop_job_in_eu()),
+        ("scale the job to 0 in eu: us answers eu's clients", |lab| lab.empty_eu()),
         ("run it there again, without weights: eu's clients stay in eu", |lab| lab.return_to_eu()),
     ];
 
@@ -68,8 +68,8 @@ impl<'a> Failover<'a> {
         self.eu.meshctl("region list")
     }
 
-    fn stop_job_in_eu(&mut self) -> Result<String> {
-        self.eu.meshctl(&format!("job stop -detach {NAME}"))?;
+    fn empty_eu(&mut self) -> Result<String> {
+        self.eu.meshctl(&format!("job scale -detach {NAME} {GROUP} 0"))?;
         self.wait_for_answers_from(&["us"])?;
         self.eu.cluster.meshctl_on(self.eu.node(0), &["route"])
     }

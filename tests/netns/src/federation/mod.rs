@@ -21,14 +21,14 @@ pub struct RegionOptions {
     pub access: Access,
     /// For each node, whether it is a gateway.
     pub gateways: &'static [bool],
-    /// Further keys for the server's block `federation`.
-    pub settings: &'static str,
 }
 
 pub struct Region {
     pub options: RegionOptions,
     pub uplink: Uplink,
     pub cluster: Cluster,
+    /// A global management token, once the regions are linked.
+    token: Option<String>,
 }
 
 pub struct Federation {
@@ -37,17 +37,25 @@ pub struct Federation {
 }
 
 impl Federation {
-    /// Starts all regions, and joins each of the others to the first, which must be public.
+    /// Starts all regions, and joins each of the others to the first, which must be public. They replicate its tokens.
     pub fn start(quality: Quality, options: &[RegionOptions]) -> Result<Federation> {
         let mut wan = Wan::create(quality)?;
         let regions = options.iter().map(|options| Region::create(*options, &mut wan)).collect::<Result<_>>()?;
         let mut federation = Federation { regions, wan };
+        let authoritative = options.first().context("there is no region")?.name;
         std::thread::scope(|scope| {
-            let threads: Vec<_> = federation.regions.iter_mut().map(|region| scope.spawn(|| region.start())).collect();
+            let regions = federation.regions.iter_mut();
+            let threads: Vec<_> = regions.map(|region| scope.spawn(|| region.start(authoritative))).collect();
             threads.into_iter().try_for_each(|thread| thread.join().ok().context("a region's thread panicked")?)
         })?;
         let (first, others) = federation.regions.split_first().context("there is no region")?;
         others.iter().try_for_each(|region| region.join(first))?;
+        let token = first.meshctl("acl token create -global -type management -json")?;
+        let token: serde_json::Value = serde_json::from_str(&token)?;
+        for region in &mut federation.regions {
+            region.token = Some(token["SecretID"].as_str().context("no SecretID")?.to_owned());
+            wait_for("the global token to arrive", mesh::TIMEOUT, || region.meshctl("acl token self").map(Some))?;
+        }
         Ok(federation)
     }
 
@@ -63,14 +71,22 @@ impl Region {
         let mut cluster = Cluster::create(options.name, ClusterOptions { servers: 1, nodes: options.gateways.len() })?;
         cluster.stop_captures();
         let uplink = wan.connect(&cluster, options.access)?;
-        Ok(Region { options, uplink, cluster })
+        Ok(Region { options, uplink, cluster, token: None })
     }
 
-    fn start(&mut self) -> Result<()> {
-        let RegionOptions { name, settings, .. } = self.options;
+    fn start(&mut self, authoritative: &str) -> Result<()> {
+        let name = self.options.name;
         let advertise = self.server_address().map(|address| format!("advertise = [{address:?}]")).unwrap_or_default();
         let settings = format!(
-            "server {{\n federation {{\n transitive = true\n gateways = [\"n*\"]\n {advertise}\n {settings}\n }}\n}}\n"
+            r#"server {{
+                 federation {{
+                   transitive = true
+                   gateways = ["n*"]
+                   authoritative_region = "{authoritative}"
+                   replicas = ["*"]
+                   {advertise}
+                 }}
+               }}"#
         );
         let settings = self.write("federation.hcl", &settings)?;
         self.cluster.server_flags = words(&format!("--region {name} --datacenter {name}1 --config {settings}"));
@@ -112,7 +128,8 @@ impl Region {
 
     /// Splits `line` at white space, and runs `meshctl` with it on the server.
     pub fn meshctl(&self, line: &str) -> Result<String> {
-        self.cluster.meshctl(&line.split_whitespace().collect::<Vec<_>>())
+        let token = self.token.iter().flat_map(|token| ["-token", token]);
+        self.cluster.meshctl(&token.chain(line.split_whitespace()).collect::<Vec<_>>())
     }
 
     /// Writes a file into the region's lab, and returns its path.

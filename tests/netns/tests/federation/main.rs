@@ -16,9 +16,9 @@ const EU: usize = 1;
 const AP: usize = 2;
 
 const REGIONS: [RegionOptions; 3] = [
-    RegionOptions { name: "us", access: Access::Public, gateways: &[false, true, true], settings: "" },
-    RegionOptions { name: "eu", access: Access::BehindNat, gateways: &[true], settings: "" },
-    RegionOptions { name: "ap", access: Access::Public, gateways: &[true], settings: "" },
+    RegionOptions { name: "us", access: Access::Public, gateways: &[false, true, true] },
+    RegionOptions { name: "eu", access: Access::BehindNat, gateways: &[true] },
+    RegionOptions { name: "ap", access: Access::Public, gateways: &[true] },
 ];
 
 /// Each leaves all machines connected and their processes running.

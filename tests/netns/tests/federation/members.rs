@@ -19,7 +19,8 @@ pub fn a_region_that_joins_one_knows_all(federation: &mut Federation) -> Result<
     // Only `eu` can open a connection between these two.
     for (from, to) in [(AP, "eu"), (EU, "ap")] {
         wait_for(&format!("{to} to answer"), TIMEOUT, || {
-            let own = api(&federation.regions[from].cluster, &format!("/v1/agent/self?region={to}"))?;
+            let own = federation.regions[from].meshctl(&format!("operator api /v1/agent/self?region={to}"))?;
+            let own: serde_json::Value = serde_json::from_str(&own)?;
             ensure!(own["config"]["Region"] == to, "the answer is {own}");
             Ok(Some(()))
         })?;

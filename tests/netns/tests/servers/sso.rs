@@ -11,7 +11,7 @@ const PROVIDER: &str = "http://127.0.0.1:9400";
 const UI: &str = "http://127.0.0.1:4646/ui";
 
 fn job(name: &str, namespace: &str) -> String {
-    let task = "task \"t\" {\ndriver = \"raw_exec\"\nconfig { command = \"/bin/true\" }\n}";
+    let task = "task \"t\" {\ndriver = \"exec\"\nconfig { command = \"/bin/true\" }\n}";
     format!("job \"{name}\" {{\nnamespace = \"{namespace}\"\ntype = \"batch\"\ngroup \"g\" {{\n{task}\n}}\n}}\n")
 }
 

@@ -33,8 +33,8 @@ pub struct Distant {
 
 impl Distant {
     pub fn start() -> Result<Distant> {
-        let us = RegionOptions { name: "us", access: Access::Public, gateways: &[false, true, true], settings: "" };
-        let eu = RegionOptions { name: "eu", access: Access::BehindNat, gateways: &[true], settings: "" };
+        let us = RegionOptions { name: "us", access: Access::Public, gateways: &[false, true, true] };
+        let eu = RegionOptions { name: "eu", access: Access::BehindNat, gateways: &[true] };
         let federation = Federation::start(Quality::DISTANT, &[us, eu])?;
         let web = App { meta: &[("mesh.failover", "us, eu")], node: Some("n1"), ..App::named("web") };
         for region in &federation.regions {

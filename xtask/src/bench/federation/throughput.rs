@@ -31,7 +31,7 @@ struct Way {
 }
 
 pub fn rows() -> Result<Vec<Row>> {
-    let region = |name| RegionOptions { name, access: Access::Public, gateways: &[true, false], settings: "" };
+    let region = |name| RegionOptions { name, access: Access::Public, gateways: &[true, false] };
     let mut federation = Federation::start(Quality::PERFECT, &[region("us"), region("eu")])?;
     let (us, eu) = (&federation.regions[0], &federation.regions[1]);
     let mut ways = vec![way("meshctl", us, eu, "n1")?, way("meshctl, from and to other nodes", us, eu, "n2")?];
