@@ -77,7 +77,8 @@ export function Audit() {
   });
   const state = useOnce(`${search.round} ${path}`, (signal) => ask(path, { signal }));
   /** @param {{ kind?: string, result?: string }} change */
-  const restart = (change) => setSearch({ ...search, ...change, text: typed.trim(), pages: [], round: search.round + 1 });
+  const restart = (change) =>
+    setSearch({ ...search, ...change, text: typed.trim(), pages: [], round: search.round + 1 });
   /** @param {Event} event */
   const submit = (event) => {
     event.preventDefault();
