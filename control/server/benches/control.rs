@@ -14,6 +14,7 @@ mod agents;
 mod echo;
 #[path = "control/floor.rs"]
 mod floor;
+#[expect(dead_code, reason = "the benchmark serves no key set")]
 #[path = "../tests/support/jwt.rs"]
 mod jwt;
 #[path = "../tests/support/mod.rs"]
