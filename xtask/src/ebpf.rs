@@ -16,6 +16,7 @@ use std::process::Command;
 const OBJECTS: &str = "node-agent/bpf-loader/objects";
 const RECORD: &str = "node-agent/bpf-loader/objects/built-from.txt";
 const PROGRAMS: &str = "ebpf/programs";
+const OBJCOPY: &str = "/usr/lib/llvm-22/bin/llvm-objcopy";
 const ADVICE: &str = "run `cargo xtask ebpf` and commit the result";
 
 /// Everything in the repository that the objects are made of.
@@ -74,10 +75,20 @@ pub fn check() -> Result<()> {
         return Ok(());
     }
     for (path, object) in fresh_objects()? {
-        ensure!(fs::read(&path)? == object, "{} differs from a fresh build: {ADVICE}", path.display());
+        let stored = fs::read(&path)?;
+        let is_equal = stored.len() == object.len() && without_btf(&stored)? == without_btf(&object)?;
+        ensure!(is_equal, "{} differs from a fresh build: {ADVICE}", path.display());
     }
     println!("ebpf: the checked-in objects equal a fresh build");
     Ok(())
+}
+
+/// bpf-linker does not write the forward declarations of types in a fixed order, so equal sources give different BTF.
+fn without_btf(object: &[u8]) -> Result<Vec<u8>> {
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(file.path(), object)?;
+    run(Command::new(OBJCOPY).args(["--remove-section=.BTF", "--remove-section=.BTF.ext"]).arg(file.path()))?;
+    Ok(fs::read(file.path())?)
 }
 
 /// Builds the programs that tests attach to a lab's links, into target/bpf/.
@@ -164,7 +175,7 @@ fn compile(name: &str, features: &str) -> Result<Vec<u8>> {
     run(bpf_cargo("build")?.args(["--bin", name, "--features", features]))?;
     let linked = root().join("target/bpf/build/bpfel-unknown-none/release").join(name);
     let stripped = linked.with_extension("stripped");
-    run(Command::new("/usr/lib/llvm-22/bin/llvm-objcopy").arg("--strip-debug").args([&linked, &stripped]))?;
+    run(Command::new(OBJCOPY).arg("--strip-debug").args([&linked, &stripped]))?;
     Ok(fs::read(stripped)?)
 }
 
