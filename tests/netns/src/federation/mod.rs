@@ -42,13 +42,13 @@ impl Federation {
         let mut wan = Wan::create(quality)?;
         let regions = options.iter().map(|options| Region::create(*options, &mut wan)).collect::<Result<_>>()?;
         let mut federation = Federation { regions, wan };
-        let authoritative = options.first().context("there is no region")?.name;
+        let authoritative = options.first().context("expected at least one region")?.name;
         std::thread::scope(|scope| {
             let regions = federation.regions.iter_mut();
             let threads: Vec<_> = regions.map(|region| scope.spawn(|| region.start(authoritative))).collect();
             threads.into_iter().try_for_each(|thread| thread.join().ok().context("a region's thread panicked")?)
         })?;
-        let (first, others) = federation.regions.split_first().context("there is no region")?;
+        let (first, others) = federation.regions.split_first().context("expected at least one region")?;
         others.iter().try_for_each(|region| region.join(first))?;
         let token = first.meshctl("acl token create -global -type management -json")?;
         let token: serde_json::Value = serde_json::from_str(&token)?;
