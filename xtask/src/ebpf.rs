@@ -87,7 +87,7 @@ pub fn check() -> Result<()> {
 fn without_btf(object: &[u8]) -> Result<Vec<u8>> {
     let file = tempfile::NamedTempFile::new()?;
     fs::write(file.path(), object)?;
-    run(Command::new(OBJCOPY).args(["--remove-section=.BTF", "--remove-section=.BTF.ext"]).arg(file.path()))?;
+    run(Command::new(OBJCOPY).arg("--remove-section=.BTF").arg(file.path()))?;
     Ok(fs::read(file.path())?)
 }
 
