@@ -342,7 +342,11 @@ fn mount_kernel(root: &Path) -> Result<(), RootError> {
 
 fn mask(path: &Path) -> Result<(), RootError> {
     match fs::metadata(path) {
-        Ok(meta) if meta.is_dir() => mount_fs("tmpfs", path, DATA | MsFlags::MS_RDONLY, "size=0"),
+        Ok(meta) if meta.is_dir() => match mount_fs("tmpfs", path, DATA | MsFlags::MS_RDONLY, "size=0") {
+            // The node has removed the directory since it was bound. It is empty, and can never get an entry.
+            Err(error) if error.source.kind() == io::ErrorKind::NotFound => Ok(()),
+            masked => masked,
+        },
         Ok(_) => bind(Path::new("/dev/null"), path, MsFlags::empty()),
         Err(_) => Ok(()),
     }
@@ -440,6 +444,23 @@ mod tests {
         assert_eq!(check("/etc/a"), Some(dir.path().join("run/stub")));
         assert_eq!(check("/etc/b"), Some(dir.path().join("run/x")));
         assert_eq!(check("/etc/c"), None);
+    }
+
+    #[test]
+    fn a_directory_that_the_node_has_removed_needs_no_mask() {
+        let dir = tempfile::tempdir().expect("dir");
+        let (source, target) = (dir.path().join("source"), dir.path().join("target"));
+        let in_own_namespace = std::thread::spawn(move || {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("needs root");
+            make_mounts_private().expect("separates");
+            make_dir(&source).expect("makes");
+            bind_entry(&source, &target).expect("binds");
+            fs::remove_dir(&source).expect("removes");
+            mask(&target).expect("masks");
+            fs::create_dir_all(source.join("secret")).expect("makes");
+            fs::read_dir(&target).map_or(0, Iterator::count)
+        });
+        assert_eq!(in_own_namespace.join().expect("runs"), 0);
     }
 
     #[test]
