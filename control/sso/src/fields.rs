@@ -15,7 +15,11 @@ const READ_ONLY: [&str; 5] = ["Hash", "CreateTime", "ModifyTime", "CreateIndex",
 const DESCRIPTION_BYTES_MAX: usize = 256;
 
 /// The fields of an object that are set and have not been read yet.
-pub(crate) struct Body(Fields);
+pub(crate) struct Body {
+    fields: Fields,
+    /// Objects with nothing but zero values. Go's clients send a struct that they do not use like this.
+    blank: Vec<String>,
+}
 
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -26,11 +30,14 @@ enum OneOrMany {
 
 impl Body {
     pub fn new(value: Value) -> Result<Self, InvalidInput> {
-        Ok(Self(Fields::new(without_zeros(value))?))
+        let value = without_zeros(value);
+        let entries = value.as_object().into_iter().flatten();
+        let blank = entries.filter(|(_, value)| is_blank(value)).map(|(name, _)| name.clone()).collect();
+        Ok(Self { fields: Fields::new(value)?, blank })
     }
 
     pub fn optional<T: DeserializeOwned>(&mut self, name: &'static str) -> Result<Option<T>, InvalidInput> {
-        Ok(self.0.take(name)?)
+        Ok(self.fields.take(name)?)
     }
 
     pub fn take<T: DeserializeOwned + Default>(&mut self, name: &'static str) -> Result<T, InvalidInput> {
@@ -66,7 +73,7 @@ impl Body {
             let is_default = self.optional::<String>(scope)?.is_none_or(|name| name == "default");
             require(is_default, &format!("the field {scope} is not supported; remove it"))?;
         }
-        match self.0.unknown(&READ_ONLY).first() {
+        match self.fields.unknown(&READ_ONLY).iter().find(|name| !self.blank.contains(name)) {
             Some(name) => Err(InvalidInput(format!("the field {:?} is not supported; remove it", excerpt(name)))),
             None => Ok(()),
         }
@@ -80,8 +87,12 @@ fn is_zero(value: &Value) -> bool {
         Value::Number(number) => number.as_u64() == Some(0),
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(is_zero),
+        Value::Object(fields) => fields.is_empty(),
     }
+}
+
+fn is_blank(value: &Value) -> bool {
+    value.as_object().map_or_else(|| is_zero(value), |fields| fields.values().all(is_blank))
 }
 
 /// Whether it may name an auth method, a role or a policy.

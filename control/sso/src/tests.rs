@@ -216,6 +216,8 @@ fn invalid_methods_and_rules_are_refused_with_a_reason() {
         ("JWT", json!({ "BoundAudience": ["typo"] }), "\"BoundAudience\" is not supported"),
         ("JWT", json!({ "ExpirationLeeway": "soon" }), "invalid ExpirationLeeway"),
         ("JWT", json!({ "ClaimMappings": { "a": "same", "b": "same" } }), "invalid ClaimMappings"),
+        ("JWT", json!({ "ClaimMappings": { "a": "" } }), "invalid ClaimMappings"),
+        ("JWT", json!({ "ListClaimMappings": { "groups": null } }), "ListClaimMappings"),
         ("OIDC", json!({ "AllowedRedirectURIs": null }), "requires AllowedRedirectURIs"),
         ("OIDC", json!({ "OIDCClientAssertion": { "KeySource": "nomad" } }), "is not supported"),
         ("OIDC", json!({ "OIDCClientSecret": "redacted" }), "no secret is stored"),
@@ -239,7 +241,7 @@ fn invalid_methods_and_rules_are_refused_with_a_reason() {
 
 #[test]
 fn a_method_reads_back_and_keeps_its_secret_only_for_its_provider() {
-    let changes = json!({ "OIDCClientSecret": "s3cret", "OIDCEnablePKCE": false, "VerboseLogging": true, "New": null });
+    let changes = json!({ "OIDCClientSecret": "s3cret", "OIDCEnablePKCE": false, "VerboseLogging": true, "New": null, "Unused": { "Key": "" } });
     let created = method::read(Api::Nomad, request("OIDC", changes), None).unwrap();
     assert_eq!((created.client_secret.as_deref(), created.warnings.len()), (Some("s3cret"), 2));
     for api in [Api::Nomad, Api::Consul] {
