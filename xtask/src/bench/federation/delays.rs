@@ -65,7 +65,15 @@ impl Distant {
         let mut api = api(eu)?;
         register(&mut api, 0, "probe", true)?;
         eu.meshctl("region export probe")?;
-        let vip = us.wait_for_name(NAME)?;
+        us.wait_for_name(NAME)?;
+        // The kernel knows of another region's health where a local service fails over to it.
+        App { meta: &[("mesh.failover", "eu")], ..App::named("probe") }.submit(&us.cluster)?;
+        app::instance(&us.cluster, "probe")?;
+        let vip = app::vip(&us.cluster, "probe")?;
+        us.meshctl("job scale -detach probe 0")?;
+        wait_for("the local instance to stop", TIMEOUT, || {
+            Ok(us.meshctl("job allocs probe")?.contains("complete").then_some(()))
+        })?;
         let mut times = [Vec::new(), Vec::new()];
         for is_healthy in [false, true].into_iter().cycle().take(CHANGES) {
             let in_dns = when(us.node(0), move || dns::has_address(NAME).is_ok_and(|found| found == is_healthy))?;
@@ -73,8 +81,9 @@ impl Distant {
             let in_maps = when(us.node(0), move || TcpStream::connect(vip).is_ok() == is_healthy)?;
             let began = Instant::now();
             register(&mut api, 0, "probe", is_healthy)?;
-            for (times, thread) in times.iter_mut().zip([in_dns, in_maps]) {
-                let seen = thread.join().ok().flatten().flatten().context("a change did not arrive")?;
+            for (times, (place, thread)) in times.iter_mut().zip([("DNS", in_dns), ("the maps", in_maps)]) {
+                let seen = thread.join().ok().flatten().flatten();
+                let seen = seen.with_context(|| format!("change {} did not reach {place}", times.len() + 1))?;
                 times.push(milliseconds(seen.checked_duration_since(began).context("seen before it was made")?));
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -164,10 +173,10 @@ fn round_trip_ms(from: &Region, to: &Region) -> Result<f64> {
     mean.with_context(|| format!("unexpected output of ping: {output}"))
 }
 
+/// Consul's API at a node.
 fn api(region: &Region) -> Result<Connection> {
-    let server = &region.cluster.servers[0];
-    let mut api = connect(&server.machine, (Ipv4Addr::LOCALHOST, 4646).into())?;
-    api.token = Some(server.management_token()?);
+    let mut api = connect(region.node(0), (Ipv4Addr::LOCALHOST, 8500).into())?;
+    api.token = Some(region.cluster.servers[0].management_token()?);
     Ok(api)
 }
 
