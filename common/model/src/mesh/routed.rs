@@ -9,7 +9,7 @@ use crate::federation::caller::deciding;
 use crate::ids::{AllocId, Index, NodeId};
 use crate::job::NetworkMode;
 use crate::node::Node;
-use crate::service::connect::{ANY, ConnectRules, Intention};
+use crate::service::connect::Intention;
 use crate::service::routing::changed;
 use imbl::OrdMap;
 use std::collections::BTreeSet;
@@ -160,13 +160,6 @@ impl RoutedMesh {
     pub fn intention(&self, source: &str, destination: &str) -> Option<&RoutedIntention> {
         let find = |from: &str, to: &str| self.intentions.get(&(from.to_owned(), to.to_owned())).map(Arc::as_ref);
         deciding(source, destination, find, |intention| intention.allow)
-    }
-
-    /// The rules for services that have not asked for intentions: encryption alone denies nothing.
-    pub fn transparent_rules(&self) -> ConnectRules {
-        let default = ((ANY.to_owned(), ANY.to_owned()), true);
-        let own = self.intentions.iter().map(|(sides, intention)| (sides.clone(), intention.allow));
-        ConnectRules::of([default].into_iter().chain(own))
     }
 
     pub fn delta_to(&self, newer: &RoutedMesh) -> MeshDelta {

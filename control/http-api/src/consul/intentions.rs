@@ -21,7 +21,7 @@ use model::namespace::{DEFAULT, split};
 use model::service::connect::{ANY, IntentionDetails};
 use model::{Index, Intention, IntentionChange, Table, Timestamp, features};
 use nomad_api::rfc3339;
-use server::auth::connect::rules;
+use server::auth::connect::rules_of_service;
 use server::{ServerState, clock};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -104,8 +104,9 @@ pub(crate) async fn check(State(state): AppState, options: QueryOptions) -> ApiR
     let service =
         Permission::Service { namespace: split_namespace(&destination).0, name: &destination, verb: Verb::Read };
     IntentionAccess::new(&state, &options).require(service, Verb::Read)?;
-    blocking_query(&state, &options, &[Table::Cluster], |catalog| {
-        Ok(IntentionCheck { allowed: rules(state.callers(), catalog).allow(&source, &destination) })
+    blocking_query(&state, &options, &[Table::Cluster, Table::Services], |catalog| {
+        let rules = rules_of_service(state.callers(), catalog, &destination);
+        Ok(IntentionCheck { allowed: rules.allow(&source, &destination) })
     })
     .await
 }

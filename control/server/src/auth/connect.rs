@@ -9,6 +9,7 @@ use catalog::Catalog;
 use mesh_config::ConfigEntries;
 use model::job::placement::matches_glob;
 use model::mesh::identity::gateway_identity;
+use model::service::steering::enforces_intentions;
 use model::{
     Allocation, ConnectRules, GatewayKind, INGRESS_IDENTITY, Node, NodeId, ServiceIdentity, is_reserved, namespace,
     node_identity,
@@ -140,6 +141,22 @@ pub fn rules(callers: &Callers, catalog: &Catalog) -> ConnectRules {
     ConnectRules::new(catalog.intentions().map(AsRef::as_ref), !callers.enforcement(catalog).consul.denies_by_default())
 }
 
+/// The rules that nodes apply to connections to this service.
+pub fn rules_of_service(callers: &Callers, catalog: &Catalog, service: &str) -> ConnectRules {
+    if is_only_encrypted(catalog, service) {
+        return ConnectRules::new(catalog.intentions().map(AsRef::as_ref), true);
+    }
+    rules(callers, catalog)
+}
+
+/// Whether the service is in the mesh by its mode alone, so that what matches no intention is allowed.
+fn is_only_encrypted(catalog: &Catalog, service: &str) -> bool {
+    let mut instances = catalog.instances_of_service(service).peekable();
+    catalog.mesh_policy().stage(service).encrypts()
+        && instances.peek().is_some()
+        && instances.all(|instance| instance.mesh_port().is_none() && !enforces_intentions(&instance.meta))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,6 +188,32 @@ mod tests {
             assert!(ask(by, alloc, service).is_err(), "node {by}, allocation {alloc}, service {service:?}");
         }
         assert!(ask(3, 2, "web").unwrap_err().message().contains("datacenter"));
+    }
+
+    #[test]
+    fn encryption_alone_does_not_bring_in_the_clusters_default() {
+        let meta = [("mesh.intentions".to_owned(), "enforce".to_owned())].into();
+        let services = vec![
+            Service::named("plain", Some("9001")),
+            Service::named("off", Some("9002")),
+            Service { meta, ..Service::named("enforcing", Some("9003")) },
+            Service { connect: Some(Connect::default()), ..Service::named("sidecar", Some("9004")) },
+        ];
+        let network = Some(model::Network::of(model::NetworkMode::Bridge, Vec::new()));
+        let groups = vec![TaskGroup { services, network, ..TaskGroup::named("main") }];
+        let job = Arc::new(Job { groups, ..Job::named("shop") });
+        let mut rollout = model::Rollout::default();
+        rollout.stages.set(model::MeshScope::Cluster, Some(model::MtlsStage::Strict));
+        rollout.stages.set(model::MeshScope::Service("off".to_owned()), Some(model::MtlsStage::Off));
+        let catalog = Catalog::from_image(CatalogImage {
+            nodes: vec![Arc::new(node(1))],
+            allocs: vec![Arc::new(Allocation { address: Some([10, 64, 0, 2].into()), ..alloc(1, &job, &node(1)) })],
+            mesh: MeshState { rollout: Arc::new(rollout), ..MeshState::default() },
+            ..CatalogImage::default()
+        });
+        assert_eq!(catalog.instances().count(), 4);
+        let found = ["plain", "off", "enforcing", "sidecar", "unknown"].map(|name| is_only_encrypted(&catalog, name));
+        assert_eq!(found, [true, false, false, false, false]);
     }
 
     #[test]
