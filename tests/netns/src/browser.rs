@@ -44,6 +44,14 @@ impl Browser {
         self.command("url", &json!({ "url": url })).map(drop)
     }
 
+    /// Signs in to the web interface at this URL with a token's secret.
+    pub fn sign_in(&self, ui: &str, secret: &str) -> Result<()> {
+        self.visit(&format!("{ui}/sign-in"))?;
+        self.enter("main input[name=secret]", secret)?;
+        self.press(ENTER)?;
+        self.see("Sign out")
+    }
+
     /// Waits until the page shows a text. Cells of a table are separated by tabs.
     pub fn see(&self, text: &str) -> Result<()> {
         let mut shown = String::new();

@@ -6,6 +6,7 @@ mod failover;
 mod far;
 mod members;
 mod services;
+mod web;
 
 use anyhow::{Result, ensure};
 use netns::federation::{Access, Federation, Quality, RegionOptions};
@@ -25,6 +26,7 @@ const REGIONS: [RegionOptions; 3] = [
 const SCENARIOS: &[(&str, Scenario)] = &[
     ("members: join one, know all", members::a_region_that_joins_one_knows_all),
     ("services: exports, traffic, intentions, gateways", services::exported_services_are_reached_through_gateways),
+    ("web: the page of regions", web::the_web_interface_shows_the_regions),
     ("failover: weights, a lost region, a lost service", failover::another_region_answers_for_a_lost_one),
     ("far: a datacenter behind NAT", far::a_far_datacenter_is_reached_through_gateways),
 ];

@@ -130,6 +130,17 @@ impl Site {
         self.run_as(user, &["logout"]).map(drop)
     }
 
+    fn search_the_audit_page(&self, browser: &Browser) -> Result<()> {
+        browser.sign_in(UI, &self.0.servers[0].management_token()?)?;
+        browser.visit(&format!("{UI}/audit?namespace=*"))?;
+        browser.see("from-browser")?;
+        browser.screenshot(&self.0.lab.dir().join("audit.png"))?;
+        browser.enter("main select[aria-label=Result]", "refused")?;
+        browser.wait_until("!document.body.innerText.includes('complete-auth')")?;
+        browser.see("namespace billing")?;
+        browser.has_only_refusals()
+    }
+
     fn check_the_audit_log(&self) -> Result<()> {
         let printed = self.0.meshctl(&["audit", "-json", "-limit", "500"])?;
         let log: Value = serde_json::from_str(&printed)?;
@@ -183,6 +194,7 @@ fn people_and_ci_jobs_log_in_get_their_roles_and_are_audited() -> Result<()> {
     let browser = Browser::open(&site.0.lab, &machine)?;
     browser.resize(1280, 720)?;
     site.use_the_browser(&browser)?;
+    site.search_the_audit_page(&browser)?;
     site.log_in_as_ada(&browser)?;
     site.log_in_as_ci()?;
     // Tokens work without the provider.
