@@ -202,12 +202,16 @@ mod tests {
         let network = Some(model::Network::of(model::NetworkMode::Bridge, Vec::new()));
         let groups = vec![TaskGroup { services, network, ..TaskGroup::named("main") }];
         let job = Arc::new(Job { groups, ..Job::named("shop") });
+        let port = |to: u16| model::AllocatedPort { label: to.to_string(), host_port: to, to, address: None };
+        let (address, ports) = (Some([10, 64, 0, 2].into()), (9001..=9004).map(port).collect());
+        let alloc = Allocation { address, ports, ..alloc(1, &job, &node(1)) };
         let mut rollout = model::Rollout::default();
         rollout.stages.set(model::MeshScope::Cluster, Some(model::MtlsStage::Strict));
         rollout.stages.set(model::MeshScope::Service("off".to_owned()), Some(model::MtlsStage::Off));
         let catalog = Catalog::from_image(CatalogImage {
             nodes: vec![Arc::new(node(1))],
-            allocs: vec![Arc::new(Allocation { address: Some([10, 64, 0, 2].into()), ..alloc(1, &job, &node(1)) })],
+            instances_modified: vec![(alloc.id, Index(1))],
+            allocs: vec![Arc::new(alloc)],
             mesh: MeshState { rollout: Arc::new(rollout), ..MeshState::default() },
             ..CatalogImage::default()
         });
