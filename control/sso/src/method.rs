@@ -295,7 +295,7 @@ fn add_details(view: &mut Value, method: &AuthMethod) {
 fn config_view(method: &AuthMethod) -> Value {
     let (config, is_nomad) = (&method.config, method.api == Api::Nomad);
     let leeway = |leeway: Option<Duration>| match leeway {
-        None => if is_nomad { "0s" } else { "" }.to_owned(),
+        None => String::new(),
         Some(Duration::ZERO) => "-1s".to_owned(),
         Some(leeway) => go_duration(leeway),
     };
@@ -326,5 +326,11 @@ fn config_view(method: &AuthMethod) -> Value {
     let [discovery_cas, algorithms, _] = field_names(method.api);
     view[discovery_cas] = list(&config.discovery_ca_pems);
     view[algorithms] = json!(config.algorithms);
-    if is_nomad { view } else { without_zeros(view) }
+    if !is_nomad {
+        return without_zeros(view);
+    }
+    // Nomad shows a list that is not set as null.
+    let fields = view.as_object_mut().into_iter().flatten();
+    fields.filter(|(_, value)| **value == json!([])).for_each(|(_, value)| *value = Value::Null);
+    view
 }

@@ -137,6 +137,6 @@ fn describe(method: Value) -> String {
     let mut fields = Vec::from(labels.map(|(label, field)| (label, show(&method[field]))));
     fields.retain(|(_, value)| !value.is_empty());
     let config = method["Config"].as_object().into_iter().flatten().map(|(field, value)| (field.as_str(), show(value)));
-    let config: Vec<_> = config.filter(|(_, value)| !["", "false", "0s"].contains(&value.as_str())).collect();
+    let config: Vec<_> = config.filter(|(_, value)| !["", "false"].contains(&value.as_str())).collect();
     format!("{}\n\nAuth Method Config\n{}", key_values(&fields), key_values(&config))
 }
