@@ -223,8 +223,9 @@ impl Raft {
         self.send(Input::Subscribe(watcher));
     }
 
-    /// Stops and joins the threads; waiting requests fail with `Stopped`. Blocks until a write in
-    /// progress has ended. Must not be called from a watcher or the state machine.
+    /// Stops and joins the threads; waiting requests fail with `Stopped`. Blocks until a write to the log has ended.
+    /// A snapshot that is being written or received is abandoned. Must not be called from a watcher or the state
+    /// machine.
     pub fn shutdown(&self) {
         self.send(Input::Stop);
         let threads = std::mem::take(&mut *self.shared.threads.lock());
@@ -232,6 +233,7 @@ impl Raft {
             // A panic was already reported through `on_fatal`.
             let _ = thread.join();
         }
+        self.shared.states.close();
     }
 
     fn request<T, E>(&self, overloaded: E, stopped: E, input: impl FnOnce(Responder<T, E>) -> Input) -> Pending<T, E> {

@@ -12,9 +12,11 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use protobuf_raft::Message as _;
 use raft::eraftpb::Message;
 use tempfile::NamedTempFile;
@@ -39,6 +41,25 @@ const DATA_LOST_MARKER: &str = "raft.lost";
 #[derive(Clone)]
 pub(crate) struct StateFiles {
     directory: PathBuf,
+    gate: Gate,
+}
+
+/// Keeps writers on other threads out of the directory after a shutdown, when it may be deleted or opened again.
+#[derive(Clone, Default)]
+struct Gate {
+    is_closed: Arc<RwLock<bool>>,
+}
+
+impl Gate {
+    /// Runs `change` unless the gate is closed. Closing waits for it.
+    fn pass<T>(&self, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let is_closed = self.is_closed.read();
+        if *is_closed { Err(io::Error::other("the server has stopped")) } else { change() }
+    }
+
+    fn check_open(&self) -> io::Result<()> {
+        self.pass(|| Ok(()))
+    }
 }
 
 impl StateFiles {
@@ -46,7 +67,12 @@ impl StateFiles {
     pub(crate) fn open(directory: &Path) -> Result<StateFiles, StoreError> {
         fs::create_dir_all(directory).map_err(files::io("create", directory))?;
         files::remove_where(directory, |name| name.starts_with(TEMP_PREFIX));
-        Ok(StateFiles { directory: directory.to_owned() })
+        Ok(StateFiles { directory: directory.to_owned(), gate: Gate::default() })
+    }
+
+    /// Makes the writes in progress and all later ones fail. No file appears in the directory after this returns.
+    pub(crate) fn close(&self) {
+        *self.gate.is_closed.write() = true;
     }
 
     /// Records that this server must not start again.
@@ -80,6 +106,7 @@ impl StateFiles {
         let mut needed = CHUNK_BYTES;
         loop {
             while !files::has_space(&self.directory, needed, RESERVES) {
+                self.gate.check_open().map_err(files::io("write", &self.directory))?;
                 thread::sleep(SPACE_CHECK_INTERVAL);
             }
             let mut writer = self.writer(at)?;
@@ -134,8 +161,9 @@ impl StateFiles {
             file.write_all(&[0; SUM_BYTES as usize])?;
             Ok(file)
         };
-        let file = begin().map_err(files::io("write", &target))?;
-        Ok(StateWriter { file, target, sum: crc32fast::Hasher::new(), bytes: 0, unsynced: 0, expected: None })
+        let file = self.gate.pass(begin).map_err(files::io("write", &target))?;
+        let (gate, sum) = (self.gate.clone(), crc32fast::Hasher::new());
+        Ok(StateWriter { file, target, gate, sum, bytes: 0, unsynced: 0, expected: None })
     }
 }
 
@@ -143,6 +171,7 @@ impl StateFiles {
 pub struct StateWriter {
     file: NamedTempFile,
     target: PathBuf,
+    gate: Gate,
     sum: crc32fast::Hasher,
     bytes: u64,
     unsynced: usize,
@@ -168,11 +197,11 @@ impl StateWriter {
 
     /// Syncs the file and gives it its final name. Returns the size of the state.
     pub fn finish(self) -> Result<u64, StoreError> {
-        let StateWriter { file, target, sum, bytes, .. } = self;
+        let StateWriter { file, target, gate, sum, bytes, .. } = self;
         let finish = || {
             file.as_file().write_all_at(&sum.finalize().to_le_bytes(), 0)?;
             file.as_file().sync_all()?;
-            file.persist(&target).map_err(|error| error.error)
+            gate.pass(|| file.persist(&target).map_err(|error| error.error))
         };
         finish().map_err(files::io("write", &target))?;
         files::sync_parent(&target)?;
@@ -183,8 +212,11 @@ impl StateWriter {
 impl Write for StateWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES - self.unsynced)];
-        if self.unsynced == 0 && !files::has_space(self.file.path(), CHUNK_BYTES, RESERVES) {
-            return Err(ErrorKind::StorageFull.into());
+        if self.unsynced == 0 {
+            self.gate.check_open()?;
+            if !files::has_space(self.file.path(), CHUNK_BYTES, RESERVES) {
+                return Err(ErrorKind::StorageFull.into());
+            }
         }
         self.file.write_all(chunk)?;
         self.sum.update(chunk);
@@ -299,6 +331,21 @@ mod tests {
     fn a_state_is_read_as_written() {
         let directory = tempfile::tempdir().unwrap();
         assert!(read(&written(directory.path())).unwrap() == state());
+    }
+
+    #[test]
+    fn no_file_appears_after_closing() {
+        let directory = tempfile::tempdir().unwrap();
+        let states = StateFiles::open(directory.path()).unwrap();
+        let (mut begun, mut written) = (states.writer(AT).unwrap(), states.writer(AT).unwrap());
+        written.write_all(b"abc").unwrap();
+        states.close();
+        assert!(begun.write_all(b"abc").is_err());
+        drop(begun);
+        assert!(written.finish().is_err());
+        let state: SnapshotWriter = Box::new(|to| to.write_all(b"abc"));
+        assert!(states.write_out(AT, &state).is_err());
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
     }
 
     #[test]
