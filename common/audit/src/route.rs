@@ -148,6 +148,12 @@ impl BodyNames {
     }
 }
 
+/// The object of a request that creates a token. The accessor comes first, where no name can imitate or cut it.
+pub fn with_new_token(object: &str, accessor: &str) -> String {
+    let short = &accessor[..accessor.floor_char_boundary(SHORT_ID_BYTES)];
+    if object.is_empty() { short.to_owned() } else { format!("{short}/{object}") }
+}
+
 fn reveals_secret(route: &str) -> bool {
     let areas = ["var/", "var-history/", "acl/auth-method/", "agent/connect/ca/leaf/"];
     let routes = [

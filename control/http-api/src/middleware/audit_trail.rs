@@ -182,6 +182,9 @@ impl Trail {
         if let Some(object) = notes.object.or_else(|| self.body.as_ref()?.parse().map(BodyNames::object)) {
             entry.object = object;
         }
+        if let Some(accessor) = notes.new_token {
+            entry.object = route::with_new_token(&entry.object, &accessor.to_string());
+        }
         match (notes.namespace, &self.namespace) {
             (Some(name), _) => entry.namespace = name,
             (None, Namespace::Of(name)) => entry.namespace = name.to_string(),

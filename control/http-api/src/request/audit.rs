@@ -2,6 +2,7 @@
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use model::AccessorId;
 use model::attribution::Actor;
 use parking_lot::Mutex;
 use std::convert::Infallible;
@@ -16,6 +17,7 @@ pub(crate) struct AuditNote(Option<Arc<Mutex<Notes>>>);
 pub(crate) struct Notes {
     pub actor: Option<Actor>,
     pub object: Option<String>,
+    pub new_token: Option<AccessorId>,
     pub namespace: Option<String>,
     pub reason: Option<String>,
 }
@@ -32,6 +34,11 @@ impl AuditNote {
 
     pub fn object(&self, name: &str) {
         self.edit(|notes| notes.object = Some(name.to_owned()));
+    }
+
+    /// The token that the request creates. Its name may be empty, or that of another token.
+    pub fn new_token(&self, accessor: AccessorId) {
+        self.edit(|notes| notes.new_token = Some(accessor));
     }
 
     pub fn namespace(&self, name: &str) {

@@ -124,7 +124,12 @@ async fn requests_on_every_path_get_a_line_without_their_secrets() {
             &format!("alice write DELETE /v1/acl/token/{{accessor}} {short} refused"),
         ]
     );
-    assert_eq!(lines(&s2, "identity=root", "server source object").await, ["s1 127.0.0.1 dev", "s1 127.0.0.1 alice"]);
+    let nameless = as_root(&s1, "PUT", "/v1/acl/token", json!({ "Type": "management" })).await;
+    let [named, nameless] = [made, nameless].map(|token| token.json()["AccessorID"].as_str().unwrap()[..8].to_owned());
+    assert_eq!(
+        lines(&s2, "identity=root", "server source object").await,
+        ["dev", &format!("{named}/alice"), &nameless].map(|object| format!("s1 127.0.0.1 {object}"))
+    );
     assert_eq!(
         lines(&s2, "text=node%20&server=s1", "identity/kind api source route object result").await,
         [

@@ -6,6 +6,7 @@ use super::roles::to_role;
 use super::{ACL_WRITE, NO_TIME, as_consul, bad_request, decode, invalid, not_found, parse_id, propose};
 use crate::consul::params::ConsulParams;
 use crate::request::AppState;
+use crate::request::audit::AuditNote;
 use crate::request::body::RequestBody;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, blocking_query, json_response};
@@ -44,6 +45,7 @@ pub(crate) async fn bootstrap(
     State(state): AppState,
     request: BootstrapRequest,
     ConsulParams { options, .. }: ConsulParams,
+    audit: AuditNote,
     body: RequestBody,
 ) -> ApiResult {
     if !allows_local_bootstrap(&state) {
@@ -66,6 +68,7 @@ pub(crate) async fn bootstrap(
     let secret = NewSecret::new(&state, "BootstrapSecret", body.bootstrap_secret)?;
     let description = "Bootstrap Token (Global Management)".to_owned();
     let token = ConsulToken { description, grants: Grants::global_management(), ..new_token(&secret) };
+    audit.new_token(token.accessor);
     let (index, stored) = store(&state, &options, ConsulAclChange::Bootstrap, token, &secret.text).await?;
     let mut response = json!(stored);
     // Where the legacy API had the secret.
@@ -89,6 +92,7 @@ fn owned_since(state: &ServerState, catalog: &Catalog) -> Option<Index> {
 pub(crate) async fn create(
     State(state): AppState,
     ConsulParams { options, .. }: ConsulParams,
+    audit: AuditNote,
     body: RequestBody,
 ) -> ApiResult {
     let body: Token = decode("Token", &body)?;
@@ -110,6 +114,7 @@ pub(crate) async fn create(
         format!("UUIDs with the prefix {RESERVED_PREFIX:?} are reserved")
     } else {
         let token = with_fields(&catalog, &options, token, body)?;
+        audit.new_token(token.accessor);
         let (index, stored) = store(&state, &options, ConsulAclChange::AddToken, token, &secret.text).await?;
         return Ok(json_response(&state, &options, index, &stored));
     };
@@ -153,6 +158,7 @@ pub(crate) async fn clone(
     State(state): AppState,
     Path(accessor): Path<String>,
     ConsulParams { options, .. }: ConsulParams,
+    audit: AuditNote,
     body: RequestBody,
 ) -> ApiResult {
     let Token { description, .. } = if body.is_empty() { Token::default() } else { decode("Token", &body)? };
@@ -167,6 +173,7 @@ pub(crate) async fn clone(
     }
     let token = ConsulToken { is_local: original.is_local, expires_at: original.expires_at, ..new_token(&secret) };
     let token = with_fields(&catalog, &options, token, fields)?;
+    audit.new_token(token.accessor);
     let (index, stored) = store(&state, &options, ConsulAclChange::AddToken, token, &secret.text).await?;
     Ok(json_response(&state, &options, index, &stored))
 }

@@ -2,6 +2,7 @@
 
 use super::{ACL_READ, ACL_WRITE, invalid, missing, to_job_acl};
 use crate::request::AppState;
+use crate::request::audit::AuditNote;
 use crate::request::body::{RequestBody, read_body};
 use crate::request::denial::permission_denied;
 use crate::request::params::{QueryOptions, cas};
@@ -67,6 +68,7 @@ pub(crate) async fn bootstrap(
     State(state): AppState,
     request: BootstrapRequest,
     options: QueryOptions,
+    audit: AuditNote,
     body: RequestBody,
 ) -> ApiResult {
     if !allows_local_bootstrap(&state) {
@@ -94,6 +96,7 @@ pub(crate) async fn bootstrap(
     let secret = NewSecret::new(&state, "BootstrapSecret", bootstrap_secret)?;
     let token = AclToken { is_global: true, ..new_token(&secret, "Bootstrap Token") };
     let accessor = token.accessor;
+    audit.new_token(accessor);
     let index = state.propose(Command::ChangeAcl(AclChange::Bootstrap(token))).await?.index;
     let catalog = state.snapshot();
     let mut response = json!(to_token(&catalog, committed_token(&catalog, accessor)?, &secret.text));
@@ -114,6 +117,7 @@ pub(crate) async fn create(
     State(state): AppState,
     caller_secret: CallerSecret,
     options: QueryOptions,
+    audit: AuditNote,
     body: RequestBody,
 ) -> ApiResult {
     let body: TokenBody = read_body(&body)?;
@@ -151,6 +155,7 @@ pub(crate) async fn create(
         ..defaults
     };
     let accessor = token.accessor;
+    audit.new_token(accessor);
     let index = state.propose(Command::ChangeAcl(AclChange::AddToken(token))).await?.index;
     let catalog = state.snapshot();
     Ok(json_response(&state, &options, index, &to_token(&catalog, committed_token(&catalog, accessor)?, &secret.text)))
