@@ -101,6 +101,8 @@ pub enum LinkCredentialsError {
     CorruptKey,
     #[error("its connection has closed")]
     Closed,
+    #[error("a server of this region has the same address; set `federation.advertise` in the other region")]
+    OwnAddress,
     #[error(transparent)]
     Ca(#[from] CaError),
     #[error(transparent)]
