@@ -50,7 +50,9 @@ function calls(title, direction, flows) {
     value: (region) => figures(region)?.Rate ?? 0,
     cell: (region) => {
       const found = figures(region);
-      return found ? `${perSecond(found.Rate)}, ${throughput(found.BytesInRate + found.BytesOutRate)}` : NONE;
+      return found
+        ? html`${perSecond(found.Rate)}<div class="quiet">${throughput(found.BytesInRate + found.BytesOutRate)}</div>`
+        : NONE;
     },
   };
 }

@@ -33,7 +33,7 @@ function caller({ identity }) {
   if (!identity) return "";
   const { kind, name, id, auth_method: method } = identity;
   const holder = `${kind} ${short(id ?? "")}`;
-  return name ? withDetails(name, [holder, method && `via ${method}`]) : holder;
+  return name ? html`${withDetails(name, [holder])}${method && html`<div class="quiet">via ${method}</div>`}` : holder;
 }
 
 /** @param {Line} line */
@@ -51,7 +51,7 @@ const COLUMNS = [
         ${new Date(time).toLocaleString(undefined, { dateStyle: "short", timeStyle: "medium" })}
       </span>`, [server]),
   },
-  { title: "Identity", wrap: true, cell: caller },
+  { title: "Identity", cell: caller },
   { title: "Source", secondary: true, cell: ({ source, via }) => withDetails(source, [via && `via ${via}`]) },
   {
     title: "Request", wrap: true,
