@@ -18,7 +18,7 @@ pub const UNSUPPORTED: &[(&str, &str)] = &[
     ("partition", ENTERPRISE),
     ("peering", "cluster peering is not supported yet; `meshctl region` links clusters"),
     ("resource", "Consul's resource API is not supported"),
-    ("services export", "cluster peering is not supported yet"),
+    ("services export", "`meshctl region export` shares a service with other regions"),
     ("services exported-services", "`meshctl region exports` lists them"),
     ("snapshot agent", "the `snapshots` block of a server's configuration takes snapshots periodically"),
     ("snapshot decode", "`consul snapshot inspect` summarizes a snapshot"),

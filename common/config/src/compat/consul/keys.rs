@@ -8,8 +8,9 @@ const TLS_UP_TO_1_2: &[&str] = &["tls10", "tls11", "tls12", "TLS_AUTO", "TLSv1_0
 const ENTERPRISE: &str = "it configures Consul Enterprise";
 const AUDIT: &str = "the servers keep one audit log for both APIs, which Nomad's or meshctl's files configure";
 const FIXED: &str = "meshctl does not need this tuning";
-const GOSSIP: &str = "meshctl uses no gossip";
-const WAN: &str = "datacenters are not federated";
+const GOSSIP: &str = "meshctl uses no gossip within a region";
+const WAN: &str = "regions are linked with `meshctl region invite`, and set up in the `federation` block";
+pub(super) const LINK_REGIONS: &str = "remove the key, then link the datacenters with `meshctl region invite`";
 const ENVOY: &str = "the service mesh has a built-in proxy, so Envoy's API is not served";
 const CIPHERS: &str = "only AEAD suites with forward secrecy are offered";
 const TLS_VERSION: &str = "TLS 1.2 and 1.3 are always accepted: remove the key";
@@ -64,10 +65,9 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     ignored("", "advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 serf_wan gossip_wan \
         reconnect_timeout_wan retry_interval_wan retry_max_wan translate_wan_addrs tagged_addresses \
         primary_gateways_interval", WAN),
-    refused("", "retry_join_wan start_join_wan primary_gateways",
-        "federation is not supported yet: remove the key to run this datacenter by itself"),
+    refused("", "retry_join_wan start_join_wan primary_gateways", LINK_REGIONS),
     refused("", "serf_lan_allowed_cidrs serf_wan_allowed_cidrs", "limit the port with a firewall, and remove the key"),
-    ignored("", "peering", "clusters cannot be peered"),
+    ignored("", "peering", "clusters are linked with `meshctl region invite`"),
 
     ignored("", "raft_protocol raft_boltdb raft_logstore raft_prevote_disabled raft_snapshot_interval \
         raft_snapshot_threshold raft_trailing_logs performance", "meshctl has its own Raft implementation"),

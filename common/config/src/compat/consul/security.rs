@@ -72,7 +72,7 @@ fn acl(context: &mut Context<'_>, source: &mut Document, native: &mut Document, 
         if let Some(primary) = source.take(key).filter(|primary| !primary.equals(&role.datacenter))
             && (context.is_original() || native.has("datacenter"))
         {
-            let hint = "federation is not supported yet: remove the key to run this datacenter by itself".to_owned();
+            let hint = super::keys::LINK_REGIONS.to_owned();
             context.reader.problem(primary.at, format!("`{key}` names another datacenter"), Some(hint));
         }
     }

@@ -27,7 +27,7 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     refused("", "keyring", "the seal key is kept in the data directory, or in `aws.seal_key_secret`: remove the block"),
 
     read("addresses ports", "serf"),
-    ignored("advertise", "serf", "meshctl uses no gossip"),
+    ignored("advertise", "serf", "meshctl uses no gossip within a region"),
 
     ignored("acl", "token_ttl policy_ttl role_ttl", "changes to tokens, policies and roles apply without this delay"),
     ignored("acl", "replication_token", "ACLs are not replicated between regions"),

@@ -62,7 +62,7 @@ fn serf(context: &mut Context<'_>, document: &mut Document) {
     let at = document.position("ports.serf");
     let port = context.take_port(document, "ports.serf");
     if port.is_some() {
-        context.reader.warn(at, "`ports.serf`: meshctl uses no gossip; a server accepts only joins on this port");
+        context.reader.warn(at, "`ports.serf`: a server accepts only joins on this port, and no gossip");
     }
     let address = context.take_ip(document, "addresses.serf");
     let joins = document.get(SERVER_JOIN).map(Node::items).unwrap_or_default();
