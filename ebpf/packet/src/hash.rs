@@ -20,6 +20,13 @@ impl FlowHash {
         Self(mixed ^ mixed >> 33)
     }
 
+    /// The hash of an unconnected UDP socket's datagrams to a frontend. Cookies count up from one, so the socket stands for
+    /// a client whose address begins with a zero: no flow has it.
+    #[inline(always)]
+    pub const fn of_socket(cookie: u64, frontend: u16) -> Self {
+        Self::of(Be32::new((cookie >> 16) as u32), Be16::new(cookie as u16), Be32::new(0), Be16::new(frontend))
+    }
+
     /// Uses a word that is a hash already.
     #[inline(always)]
     pub(crate) const fn from_hash(word: u64) -> Self {

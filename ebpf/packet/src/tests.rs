@@ -190,6 +190,15 @@ fn hash_spreads_neighbouring_ports_and_dialled_addresses() {
 }
 
 #[test]
+fn hash_spreads_sockets_whose_cookies_advance_in_fixed_steps() {
+    for step in 1..=256 {
+        let mut quarters = [0; 4];
+        (0..200).for_each(|at| quarters[(FlowHash::of_socket(4097 + at * step, 3).slot() >> 30) as usize] += 1);
+        assert!(quarters.iter().all(|sockets| (20..80).contains(sockets)), "step {step}: {quarters:?}");
+    }
+}
+
+#[test]
 fn tunnel_ports_are_ephemeral() {
     for port in 0..1000 {
         assert!(FlowHash::of(CLIENT, Be16::new(port), VIP, Be16::new(80)).tunnel_port().get() >= 0xc000);

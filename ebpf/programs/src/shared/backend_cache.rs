@@ -15,8 +15,8 @@ use crate::shared::{
     metrics,
 };
 use abi::{
-    BACKEND_CRITICAL, BACKEND_DOWN, BACKEND_DRAINING, Backend, Be16, Be32, CacheBucket, CacheEntry, CachedBackend,
-    NODE_SELF, PROTO_UDP, Reason, RingHead, Slots, Stamp, TailCallState, Uplink, VipKey, VipValue, maps::POLICIES_MAX,
+    BACKEND_CRITICAL, BACKEND_DOWN, BACKEND_DRAINING, Backend, Be16, CacheBucket, CacheEntry, CachedBackend, NODE_SELF,
+    PROTO_UDP, Reason, RingHead, Slots, Stamp, TailCallState, Uplink, VipKey, VipValue, maps::POLICIES_MAX,
 };
 use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 use packet::{
@@ -248,10 +248,13 @@ impl CacheHandle {
         const IPV6: u16 = 1 << 15;
         const { assert!(POLICIES_MAX <= IPV6 as u32, "no frontend's number has the bit") };
         let frontend = if is_ipv6 { vip.frontend | IPV6 } else { vip.frontend };
-        // Cookies count up from one, so the key is that of a client whose address begins with a zero: no flow has it.
-        let key = cookie << 16 | frontend as u64;
-        let (client, port) = (Be32::new((key >> 32) as u32), Be16::new((key >> 16) as u16));
-        Self::of(FlowHash::of(client, port, Be32::default(), Be16::new(frontend)), key)
+        Self::of(FlowHash::of_socket(cookie, frontend), cookie << 16 | frontend as u64)
+    }
+
+    /// The hash that selects the socket's slot of a ring.
+    #[inline(always)]
+    pub fn slot(&self) -> u32 {
+        self.hash.slot()
     }
 
     /// The id of the backend that got the socket's last datagram, while it is healthy; otherwise of the one that `pick`

@@ -201,13 +201,13 @@ fn is_udp_reconnect(ctx: &SockAddrContext) -> bool {
 #[inline(always)]
 pub fn on_sendmsg<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
     let Some(service) = service::<N>(ctx) else { return check_intentions::<N>(ctx) };
-    let socket = cookie(ctx);
-    let mut hash = socket as u32;
+    let cache = CacheHandle::of_socket(cookie(ctx), &service.vip, N::is_ipv6(ctx));
+    // Not the cookie itself: cookies and a backend's slots both advance in fixed steps, which can coincide.
+    let mut hash = cache.slot();
     let next = || {
         hash = hash.wrapping_mul(0x9e37_79b1).wrapping_add(0x7f4a_7c15);
         hash
     };
-    let cache = CacheHandle::of_socket(socket, &service.vip, N::is_ipv6(ctx));
     translate::<N>(
         ctx,
         &service,

@@ -149,12 +149,13 @@ fn names(instances: &[Instance]) -> BTreeSet<String> {
     instances.iter().map(|instance| instance.name.clone()).collect()
 }
 
-/// The names of the instances that answer thirty requests. The first may be delayed by address resolution.
+/// The replies to so many requests that one of three instances gets none in only one of 25 million cases. The first may be
+/// delayed by address resolution.
 fn answering(what: &str, mut ask: impl FnMut(u16) -> Result<EchoReply>) -> Result<Vec<EchoReply>> {
     wait_for(what, TIMEOUT, || ask(0).map(Some))?;
     // A machine may stall for longer than a question waits, so each may be repeated once, from the same port.
     let mut twice = |port| ask(port).or_else(|_| ask(port));
-    (0..30).map(|number| twice(22_000 + number).with_context(|| format!("{what}, question {number}"))).collect()
+    (0..45).map(|number| twice(22_000 + number).with_context(|| format!("{what}, question {number}"))).collect()
 }
 
 fn served_by(reply: &[EchoReply]) -> BTreeSet<String> {
