@@ -23,7 +23,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 mod acl_setup;
@@ -75,6 +75,8 @@ struct HttpPort {
     clients: Arc<ConnectionLimiter>,
     /// Never ends.
     serving: BoxFuture<'static, ()>,
+    /// Closes when a new cluster is bootstrapped, before which it would refuse writes. Clients wait in the backlog.
+    bootstrapped: Option<oneshot::Receiver<()>>,
 }
 
 impl HttpPort {
@@ -87,7 +89,20 @@ impl HttpPort {
             Some(listener) => listener.serve_latest(latest, Arc::clone(&clients)).boxed(),
             None => std::future::pending().boxed(),
         };
-        Self { address, router, clients, serving }
+        Self { address, router, clients, serving, bootstrapped: None }
+    }
+
+    fn serve(self, api: Router) -> BoxFuture<'static, ()> {
+        let Self { router, serving, bootstrapped, .. } = self;
+        let Some(bootstrapped) = bootstrapped else {
+            drop(router.send_replace(api));
+            return serving;
+        };
+        Box::pin(async move {
+            let _ = bootstrapped.await;
+            drop(router.send_replace(api));
+            serving.await;
+        })
     }
 }
 
@@ -131,12 +146,15 @@ impl Server {
         }
         let identity = provision::load_identity(&config, data_dir.clone(), server_file)?;
         let mode = config.mode.clone();
+        let (bootstrapping, bootstrapped) = oneshot::channel();
+        http.bootstrapped = data_dir.bootstrap_file()?.map(|_| bootstrapped);
         let server = Self::spawn(config, identity, rpc, http, new_http_api)?;
         let mut guard = StopOnCancel(Some(server.state.raft().clone()));
         if let Err(error) = server.initialize(&data_dir).await {
             server.shutdown().await;
             return Err(error);
         }
+        drop(bootstrapping);
         server.wait_for_state().await;
         guard.0 = None;
         server.warn_of_unused_ranges(&mode);
@@ -279,14 +297,13 @@ impl Server {
         let callers = Callers::new(&config.acl, &config.datacenter, http_address);
         let options = ReplicaOptions { pending_max: config.pending_max, lease_reads: config.lease_reads };
         let replica = Replica::start(&identity.data_dir, &identity.server, identity.credentials.mtls()?, options)?;
-        let state = Arc::new(ServerState::new(config, identity, replica, callers, http_port.clients, stopped.clone()));
+        let clients = Arc::clone(&http_port.clients);
+        let state = Arc::new(ServerState::new(config, identity, replica, callers, clients, stopped.clone()));
         let http = new_http_api(Arc::clone(&state));
-
-        drop(http_port.router.send_replace(http.router()));
 
         let background = vec![
             // A stop aborts the requests in progress, because blocking queries would delay it by minutes.
-            http_port.serving,
+            http_port.serve(http.router()),
             serve_joins(Arc::clone(&state)).boxed(),
             acl_setup::run(Arc::clone(&state)).boxed(),
             leader::supervise(state.leader_context()).boxed(),

@@ -5,6 +5,7 @@ use crate::{agent, free_ports, register, voters};
 use model::Role;
 use serde_json::json;
 use server::{ClusterSecret, JoinKey, JoinSecrets, Mode, NodeApi, Server, ServerConfig, StartError};
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 use tonic::{Code, Status};
@@ -53,6 +54,26 @@ async fn request_token(server: SocketAddr, secrets: &JoinSecrets) -> Result<(Str
     let reply = pb::join_client::JoinClient::new(channel).enroll(request).await?.into_inner();
     let is_proven = secrets.verify(Role::Server, &enrollment.reply(&reply.token), &reply.proofs);
     Ok((reply.token, is_proven))
+}
+
+#[tokio::test]
+async fn a_new_cluster_accepts_a_write_that_was_sent_before_its_bootstrap() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path(), "s1", Mode::init());
+    let write = async {
+        let connect = || std::net::TcpStream::connect(config.http_bind.unwrap());
+        let mut tcp = loop {
+            match connect() {
+                Ok(tcp) => break tcp,
+                Err(_) => tokio::task::yield_now().await,
+            }
+        };
+        tcp.write_all(b"PUT /v1/kv/a HTTP/1.0\r\nHost: localhost\r\nContent-Length: 1\r\n\r\n1").unwrap();
+        tokio::task::spawn_blocking(move || std::io::read_to_string(tcp).unwrap()).await.unwrap()
+    };
+    let (server, response) = tokio::join!(async { start(&config).await.unwrap() }, write);
+    assert!(response.contains(" 200 OK"), "{response}");
+    server.shutdown().await;
 }
 
 #[tokio::test]
