@@ -171,8 +171,14 @@ async fn logins_yield_tokens_and_bad_ones_are_refused_with_a_reason() {
     let token = site.outlive_keys_and_the_provider().await;
     site.log_in_to_consul().await;
 
-    assert!(is_on_disk(dir.path(), CALLBACK) && !is_on_disk(dir.path(), "s3cret"));
     site.manage("DELETE", "/v1/acl/auth-method/corp", json!({})).await.json();
     expect(&site.send(&token, "GET", "/v1/jobs", json!({})).await, 403, "not found");
     assert_eq!(site.manage("GET", "/v1/acl/binding-rules", json!({})).await.json(), json!([]));
+
+    // The journal masks its contents. A shutdown moves the log's entries into the database, which does not.
+    for server in site.servers.into_iter().rev() {
+        server.shutdown().await;
+    }
+    assert!(is_on_disk(dir.path(), CALLBACK), "the search finds the auth method");
+    assert!(!is_on_disk(dir.path(), "s3cret"));
 }
