@@ -80,8 +80,11 @@ def dns(name, kind=1):
 
 
 def dns_once_known(name, kind=1):
-    """A node learns of a change a moment after the servers. One that is starting first attaches its data path."""
+    """A node learns of a change a moment after the servers. One that is starting answers SERVFAIL (2) at first."""
     deadline = time.monotonic() + 15
+    while dns(name, kind)["code"] == 2 and time.monotonic() < deadline:
+        time.sleep(0.05)
+    deadline = time.monotonic() + 3
     while not (reply := dns(name, kind))["answers"] and time.monotonic() < deadline:
         time.sleep(0.05)
     return reply
