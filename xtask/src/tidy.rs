@@ -26,6 +26,7 @@ const PURE: &[&str] = &[
     "acl",
     "model",
     "config",
+    "document",
     "abi",
     "packet",
     "broker",
@@ -70,7 +71,7 @@ const USERS_ONLY: [(&str, &[&str]); 5] = [
     ("http-api", &["meshctl"]),
     ("agent", &["meshctl"]),
     // The daemons only open pinned maps.
-    ("bpf-loader", &["agent", "drivers", "connect", "resolver"]),
+    ("bpf-loader", &["agent", "connect", "resolver"]),
     ("netns", &["xtask"]),
 ];
 
@@ -93,7 +94,8 @@ const BANNED: [(&str, &str); 3] = [
 ];
 
 /// Directories whose sources may contain `unsafe`.
-const UNSAFE_ALLOWED: [&str; 4] = ["ebpf/abi", "ebpf/programs", "node-agent/bpf-loader", "common/malloc"];
+const UNSAFE_ALLOWED: [&str; 5] =
+    ["ebpf/abi", "ebpf/programs", "node-agent/bpf-loader", "node-agent/syscalls", "common/malloc"];
 
 /// Directories whose sources may use the generated protobuf types.
 const PROTOBUF_ALLOWED: [&str; 6] =

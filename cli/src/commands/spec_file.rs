@@ -2,7 +2,7 @@
 
 use super::input::read_file;
 use anyhow::{Context, Result, bail};
-use config::document::Reader;
+use document::Reader;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use std::path::Path;

@@ -5,8 +5,8 @@ use crate::capabilities::{
 };
 use crate::scope::{Grant, Scope};
 use crate::{Acl, Kind, Verb, variable_key};
-use config::ConfigError;
-use config::document::{Entry, Position, Reader, Section, Shape, Value};
+use document::syntax::tree::{Entry, Kind as Shape, Position, Value};
+use document::{ConfigError, Reader, Section};
 
 /// How a rule's label selects resources.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,7 +91,7 @@ pub fn parse_consul_policy(text: &str) -> Result<Acl, ConfigError> {
 }
 
 fn parse(text: &str, check: impl FnOnce(&Rules, &mut Reader<'_>)) -> Result<Rules, ConfigError> {
-    let name = if config::document::is_json(text) { "rules.json" } else { "rules.hcl" };
+    let name = if usertext::json::is_object(text) { "rules.json" } else { "rules.hcl" };
     let files = [(name.to_owned(), text.to_owned())];
     let mut reader = Reader::new(&files);
     let mut top = reader.top();

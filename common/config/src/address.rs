@@ -1,6 +1,7 @@
 //! Addresses of servers: a host with an optional port, or a cloud auto-join query.
 
 use crate::cloud_query::{CloudQuery, CloudQueryError};
+use document::{Reader, Section};
 use std::net::Ipv6Addr;
 
 /// A host name or IP address, with an optional port.
@@ -54,4 +55,21 @@ impl HostPort {
         }
         Ok(Self { host: host.to_owned(), port })
     }
+}
+
+pub(crate) fn host_ports(reader: &mut Reader<'_>, section: &mut Section, key: &'static str) -> Option<Vec<HostPort>> {
+    reader.parsed_list(section, key, HostPort::parse)
+}
+
+pub(crate) fn join_addresses(
+    reader: &mut Reader<'_>,
+    section: &mut Section,
+    key: &'static str,
+) -> Option<Vec<JoinAddress>> {
+    reader.parsed_list(section, key, JoinAddress::parse)
+}
+
+pub(crate) fn host_port(reader: &mut Reader<'_>, section: &mut Section, key: &'static str) -> Option<HostPort> {
+    let hint = Some("for example \"10.0.0.1\" or \"server1.example:4647\"".to_owned());
+    reader.parsed(section, key, "a host name or IP address", hint, |text| HostPort::parse(text).ok())
 }

@@ -1,7 +1,7 @@
 //! Consul's service and check definitions. HCL cannot tell one block from a list of them, and Consul converts between
 //! strings and numbers; this settles both, so that a definition has the shape of a registration in the HTTP API.
 
-use crate::syntax::tree::{Entry, Kind, Position, Value};
+use document::syntax::tree::{Entry, Kind, Position, Value};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Reads the configuration files of servers and agents: meshctl's own, and those of Nomad, Consul and fabio.
 //!
 //! ```text
-//! files -> syntax (one tree, with positions) -> [compat (to native keys)] -> blocks (one parser each) -> Settings
+//! files -> document (one tree, with positions) -> [compat (to native keys)] -> blocks (one parser each) -> Settings
 //! ```
 //!
 //! Several files make one configuration: a key in a later file overrides the same key in an earlier one, and blocks are
@@ -14,17 +14,6 @@ mod cloud_query;
 pub mod compat;
 mod definitions;
 mod known_keys;
-mod reader;
-mod section;
-mod syntax;
-
-pub mod document {
-    //! Reads other documents in the same syntax, block by block, and reports every problem with its position.
-    pub use crate::reader::Reader;
-    pub use crate::section::Section;
-    pub use crate::syntax::tree::{Entry, Kind as Shape, Position, Value};
-    pub use usertext::json::is_object as is_json;
-}
 
 pub use acl::{AclConfig, ConsulTokens};
 pub use address::{AddressError, HostPort, JoinAddress};
@@ -48,9 +37,9 @@ pub use blocks::snapshots::{SnapshotDestination, Snapshots};
 pub use blocks::tls::Tls;
 pub use blocks::vault::{DefaultIdentity, Vault};
 pub use cloud_query::{CloudQuery, CloudQueryError, Provider};
+pub use document::{ConfigError, Problem};
 
 use ipnet::IpNet;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -148,47 +137,10 @@ pub struct Advertise {
     pub rpc: Option<HostPort>,
 }
 
-/// Why the configuration is invalid. Problems are sorted by position.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct ConfigError {
-    pub problems: Vec<Problem>,
-}
-
-/// Lines and columns count from 1, columns in characters.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Problem {
-    pub file: String,
-    pub line: usize,
-    pub column: usize,
-    pub message: String,
-    pub hint: Option<String>,
-}
-
-/// One line, as for a warning in a log.
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}: {}", self.file, self.line, self.column, self.message)?;
-        self.hint.as_ref().map_or(Ok(()), |hint| write!(f, "; {hint}"))
-    }
-}
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, problem) in self.problems.iter().enumerate() {
-            let separator = if position == 0 { "" } else { "\n" };
-            write!(f, "{separator}{}:{}:{}: {}", problem.file, problem.line, problem.column, problem.message)?;
-            if let Some(hint) = &problem.hint {
-                write!(f, "\n  {hint}")?;
-            }
-        }
-        Ok(())
-    }
-}
-
 /// Reads files with native keys only, given as name and text, as one configuration. Files that start with `{` or whose
 /// names end in `.json` are parsed as JSON, all others as HCL. [`compat::load`] also takes the keys of other programs.
 pub fn read(files: &[(String, String)]) -> Result<Settings, ConfigError> {
-    let mut reader = reader::Reader::new(files);
+    let mut reader = document::Reader::new(files);
     let top = reader.top();
     let settings = blocks::top_level::settings(top, &mut reader);
     reader.into_result().map(|_| settings)

@@ -1,6 +1,10 @@
 //! Settings of the C library's allocator (mallopt(3)): agents save memory, and servers time. Call these before starting
 //! any thread, because a thread's first allocation creates its arena.
-#![expect(unsafe_code, reason = "no library wraps mallopt")]
+#![expect(unsafe_code, reason = "no library wraps mallopt or malloc_trim")]
+
+mod release;
+
+pub use release::release_memory;
 
 use nix::libc;
 

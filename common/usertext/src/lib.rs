@@ -4,7 +4,9 @@
 //! one.
 
 pub mod encoding;
+mod error;
 pub mod escape;
 pub mod json;
 
+pub use error::one_line;
 pub use scalar;

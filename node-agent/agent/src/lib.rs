@@ -57,7 +57,7 @@ pub use self::config::{
     NetworkRule, NodeLimits, Recursion, Telemetry, VaultConfig,
 };
 pub use self::config::{ConsulConfig, Definition, NomadServerPorts, ScriptChecks};
-pub use drivers::daemon::DaemonDir;
+pub use daemon::DaemonDir;
 pub use drivers::{DockerOptions, RegistryCredentials};
 pub use http::{ApiState, Reloader, merge_with_server, router, with_metrics};
 pub use http_util::{ListenerOptions, UnixSocket};

@@ -234,7 +234,7 @@ fn check_addresses(config: &AgentConfig) -> Result<(), PreflightError> {
     if let Some(http_bind) = config.http_bind {
         TcpListener::bind(http_bind).map_err(in_use("http_bind", http_bind))?;
     }
-    if drivers::daemon::is_running(&crate::daemons::resolver::directory(&config.data_dir)) {
+    if daemon::is_running(&crate::daemons::resolver::directory(&config.data_dir)) {
         // A resolver started by an earlier agent is already listening there.
         return Ok(());
     }

@@ -12,7 +12,6 @@ use crate::daemons::{ingress, resolver, service_mesh};
 use crate::node::data_dir::{DataDir, DataDirError, task_dirs};
 use crate::node::store::{Store, StoreError};
 use crate::{net, preflight};
-use bpf_loader::one_line;
 use drivers::{HandleError, Isolation, TaskHandle, TaskSpec};
 use futures::future::join_all;
 use model::NodeId;
@@ -23,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 use tokio::time::{Instant, sleep};
+use usertext::one_line;
 
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The agent's networking thread may be waiting for the verifier.
@@ -108,7 +108,7 @@ pub async fn purge_node(config: &AgentConfig, id: NodeId) -> Result<(), PurgeErr
     }
     let engines = [config.docker.socket.clone(), config.podman.socket.clone()].into();
     let mut leftovers = remove_containers(&engines, &id.short()).await;
-    let ended = drivers::cgroup::kill_node(&id.short());
+    let ended = cgroups::kill_node(&id.short());
     leftovers.extend(ended.err().map(|error| format!("processes of node {id} ({})", one_line(&error))));
     leftovers.extend(remove_kernel_state(config, id).await);
     if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
@@ -118,7 +118,7 @@ pub async fn purge_node(config: &AgentConfig, id: NodeId) -> Result<(), PurgeErr
 async fn remove_kernel_state(config: &AgentConfig, id: NodeId) -> Vec<String> {
     let network = if may_have_data_path(config, id) { net::purge(id, &config.pin_root).await } else { Ok(()) };
     let network = network.err().map(|error| format!("the network of node {id} ({})", one_line(&error)));
-    let cgroups = drivers::cgroup::remove_node(&id.short());
+    let cgroups = cgroups::remove_node(&id.short());
     let cgroups = cgroups.err().map(|error| format!("cgroups of node {id} ({})", one_line(&error)));
     network.into_iter().chain(cgroups).collect()
 }

@@ -254,7 +254,7 @@ impl Drop for Harness {
             for left in agent::kill_tasks(&self.data).await {
                 eprintln!("left behind in {}: {left}", self.dir.path().display());
             }
-            drivers::cgroup::remove_node(&NodeId::from_random(self.bits(0)).short()).unwrap();
+            cgroups::remove_node(&NodeId::from_random(self.bits(0)).short()).unwrap();
         });
     }
 }

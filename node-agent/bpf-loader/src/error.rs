@@ -87,12 +87,6 @@ fn list_command(program: &str) -> &'static str {
     }
 }
 
-/// An error with its causes on one line, for logs and reports.
-pub fn one_line(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
-
 impl From<EbpfError> for KernelError {
     fn from(error: EbpfError) -> Self {
         Self::Object(Box::new(error))

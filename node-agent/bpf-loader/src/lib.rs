@@ -11,12 +11,12 @@
 //! is recreated: the old programs continue with the old one until the first [`Datapath::publish`] has filled it. Flow
 //! tables are migrated.
 //!
-//! Invariant: `unsafe` code is confined to `maps::mmap` and `sys`.
+//! Invariant: `unsafe` code is confined to `maps::mmap`; raw system calls are in the crate `syscalls`.
 
 use std::borrow::Cow;
+use syscalls as sys;
 
 mod datapath;
-mod device_cgroup;
 mod egress;
 mod error;
 mod http_hooks;
@@ -25,7 +25,6 @@ mod mesh_sockets;
 pub mod netdev;
 mod netlink;
 mod sock_diag;
-mod sys;
 mod trace;
 
 pub use abi::http::Listener as HttpListener;
@@ -39,9 +38,8 @@ pub use datapath::pins::{detach_all, process_using_maps, program_of, uses_generi
 pub use datapath::strict_ingress::HOST_NETNS;
 pub use datapath::wireguard::WireguardInterfaces;
 pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
-pub use device_cgroup::{DeviceRule, allow_devices};
 pub use egress::{EgressFilters, EgressGrants, FilteredAlloc};
-pub use error::{KernelError, one_line};
+pub use error::KernelError;
 pub use http_hooks::{HookError, HookedInterface, HttpHooks, HttpPhase, remove_stale_http_filters};
 pub use maps::dns::DnsTable;
 pub use maps::events::EventSelector;
@@ -59,7 +57,6 @@ pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};
 pub use sock_diag::ipv6_clients::{Ipv6Client, Ipv6Clients};
 pub use sock_diag::socket_lb::{SocketLbConnection, SocketLbConnections};
 pub use sock_diag::udp_reconnect::{Reconnected, StaleUdpPeers, reconnect_udp};
-pub use sys::{clock_error, release_memory, reset_signal_handlers};
 pub use trace::query::TraceQuery;
 pub use trace::{Simulation, Tunnel};
 

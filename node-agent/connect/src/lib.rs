@@ -9,7 +9,7 @@
 //!                                agent ── DaemonClient ── control socket ── Process
 //! ```
 //!
-//! It is a daemon ([`drivers::daemon`]), `meshctl connect`, which keeps serving its last state while the agent is
+//! It is a daemon ([`daemon`]), `meshctl connect`, which keeps serving its last state while the agent is
 //! down. Private keys are generated here and never leave the process, except to its successor.
 
 mod counters;
@@ -45,4 +45,4 @@ pub use protocol::{
 pub use stats::metric_families;
 
 /// The daemon's description. It has no settings.
-pub const DAEMON: drivers::daemon::DaemonKind = drivers::daemon::DaemonKind { command: "connect", run: process::run };
+pub const DAEMON: daemon::DaemonKind = daemon::DaemonKind { command: "connect", run: process::run };

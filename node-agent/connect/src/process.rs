@@ -12,7 +12,7 @@ use crate::shared::Shared;
 use crate::tables::{Destination, Identities, Intentions, Local, Tables};
 use crate::tls::{KeyStore, StoredKey};
 use crate::worker::Workers;
-use drivers::daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, json_frame};
+use daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, json_frame};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,7 +39,7 @@ pub fn run_with(directory: &Path, open_steering: OpenSteering) -> Result<(), Dae
         let frame = handover.frames.iter().find(|(kind, _)| *kind == STATE);
         let state =
             frame.map_or_else(|| Ok(State::default()), |(_, state)| State::parse(state)).unwrap_or_else(|error| {
-                drivers::complain!("failed to read the previous process's state; starting without it: {error}");
+                daemon::complain!("failed to read the previous process's state; starting without it: {error}");
                 State::default()
             });
         let sockets = handover.sockets.drain(..).map(TcpListener::from);
@@ -293,7 +293,7 @@ impl Process {
         self.keys.set_authorities(authorities);
         for (service, certificate) in certificates {
             if let Err(reason) = self.keys.install_certificate(&service, certificate) {
-                drivers::complain!("{service}: failed to install a certificate: {reason}");
+                daemon::complain!("{service}: failed to install a certificate: {reason}");
             }
         }
         self.keys.retain(identities);

@@ -2,7 +2,7 @@
 
 use crate::gateway::protocol::{GatewayUpdate, SiteStatus};
 use crate::http::protocol::{ExposedPath, External, GatewayListener, HttpEvents, HttpUpdate};
-use drivers::daemon::{Request, json_frame};
+use daemon::{Request, json_frame};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;

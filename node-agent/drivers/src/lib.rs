@@ -17,22 +17,6 @@
 
 #![deny(clippy::print_stderr, reason = "eprintln! panics when the disk is full; use complain!")]
 
-/// Like `eprintln!`, but does not panic if writing fails: a process that outlives the agent must
-/// survive a full disk.
-#[macro_export]
-macro_rules! complain {
-    ($($args:tt)*) => {{
-        use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), "{}", $crate::single_line(&format!($($args)*)));
-    }};
-}
-
-#[doc(hidden)]
-pub use usertext::escape::single_line;
-
-pub mod cgroup;
-pub mod daemon;
-mod detach;
 mod driver;
 pub mod init;
 pub mod protocol;
@@ -42,7 +26,7 @@ mod users;
 
 pub use containers::{CredentialsError, EngineError, RegistryCredentials};
 pub use driver::docker::{Docker, DockerOptions, clear_engine};
-pub use driver::env::{API_SOCKET, EnvInputs, task_env};
+pub use driver::env::{EnvInputs, task_env};
 pub use driver::java::Java;
 pub use driver::qemu::Qemu;
 pub use driver::resources::core_list;

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 /// Supported protocol versions; the newest is that of this build's supervisors. Raise the oldest only
@@ -117,13 +116,7 @@ pub(crate) fn read_frame<T: DeserializeOwned>(mut from: impl Read) -> io::Result
 /// A path for the socket that fits into `sockaddr_un`, however deep the directory is. Valid while the
 /// returned file is open.
 pub(crate) fn socket_path(control: &Path) -> io::Result<(File, PathBuf)> {
-    short_path(control, SOCKET)
-}
-
-pub(crate) fn short_path(directory: &Path, name: &str) -> io::Result<(File, PathBuf)> {
-    let dir = File::open(directory)?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
-    Ok((dir, path))
+    daemon::short_path(control, SOCKET)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 //!
 //! TLS connections are passed through unmodified if their server name has a route for that.
 //!
-//! It is a daemon ([`drivers::daemon`]), `meshctl ingress`, which keeps serving its last routing table while the agent
+//! It is a daemon ([`daemon`]), `meshctl ingress`, which keeps serving its last routing table while the agent
 //! is down. The crate `route-tags` makes the routing decisions. The service mesh runs the same engine with routes and
 //! connections of its own, through [`embed`].
 
@@ -44,7 +44,7 @@ pub use telemetry::stats::{RouteStats, StatsByRoute, metric_families};
 pub use telemetry::tap::{TAPS_MAX, TapBatch, TapEvent, TapFilter};
 pub use telemetry::traffic::{Caller, TrafficEntry};
 
-use drivers::daemon::{DaemonClient, DaemonDir, DaemonKind};
+use ::daemon::{DaemonClient, DaemonDir, DaemonKind};
 
 /// The daemon's description. Its settings are [`Options`] as JSON.
 pub const DAEMON: DaemonKind = DaemonKind { command: "ingress", run: daemon::process::run };

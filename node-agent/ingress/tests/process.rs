@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test, though one with its own main")]
 
-use drivers::daemon::DaemonDir;
+use daemon::DaemonDir;
 use ingress::{
     CertificateUpdate, ClusterCertificate, GetReport, Options, Pages, Secure, ServiceHealth, Strategy, TakeTraffic,
     Tracing, Update,
@@ -108,7 +108,7 @@ async fn health_is_served_before_any_route_and_says_why_it_fails() {
     // The replaced process closes the admin port a moment after its control connection.
     assert!((0..2000).any(|_| ask(options.admin, "/health/web").is_ok_and(|status| status == "200")));
     ingress::DAEMON.remove(&own, Some(&node)).unwrap();
-    drivers::cgroup::remove_node(&node).unwrap();
+    cgroups::remove_node(&node).unwrap();
 }
 
 async fn health_checks_fail_before_shutdown() {
@@ -141,7 +141,7 @@ async fn health_checks_fail_before_shutdown() {
     await_routes(options.listen);
     assert_eq!(says(), status("200"));
     ingress::DAEMON.remove(&own, Some(&node)).unwrap();
-    drivers::cgroup::remove_node(&node).unwrap();
+    cgroups::remove_node(&node).unwrap();
 }
 
 async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
@@ -188,7 +188,7 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
 
     ingress::DAEMON.remove(&own, Some(&node)).unwrap();
     assert!(ask(options.listen, "/").is_err() && pids(&own).is_empty() && !own.exists());
-    drivers::cgroup::remove_node(&node).unwrap();
+    cgroups::remove_node(&node).unwrap();
 }
 
 async fn a_successor_gets_the_counts_and_the_collector() {
@@ -230,7 +230,7 @@ async fn a_successor_gets_the_counts_and_the_collector() {
     }
     assert!(!collector.spans().is_empty());
     ingress::DAEMON.remove(&own, Some(&node)).unwrap();
-    drivers::cgroup::remove_node(&node).unwrap();
+    cgroups::remove_node(&node).unwrap();
 }
 
 fn free() -> SocketAddr {

@@ -9,7 +9,7 @@
 
 use anyhow::{Context, Result, ensure};
 use bench_report::{Parts, Report, Row, Sample, Series, TURNS, alternate, cpu_time, on_core, pin_thread};
-use drivers::daemon::{DaemonClient, DaemonDir};
+use daemon::{DaemonClient, DaemonDir};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use model::{ExternalService, Health, Index, Instance, InstanceNetwork, RoutedService, RoutingSnapshot, Weights};

@@ -1,6 +1,6 @@
 //! Lets an allocation with an egress policy reach the addresses of its listed names, before it has the answer.
 
-use bpf_loader::{EgressGrants, KernelError, one_line};
+use bpf_loader::{EgressGrants, KernelError};
 use dns::{Resolved, Zone};
 use model::service::egress::name_matches;
 use serde::{Deserialize, Serialize};
@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use usertext::one_line;
 
 const TTL_S_MAX: u32 = 3_600;
 /// Programs use an answer beyond its TTL: the JVM, for one, keeps each for 30 s.
@@ -34,7 +35,7 @@ impl Granter {
     pub fn on_response(&self, response: &[u8]) {
         let Some(resolved) = Resolved::of(response, &self.zone) else { return };
         if let Err(error) = self.write(&self.listed.grants_for(&resolved)) {
-            drivers::complain!("dns: failed to allow resolved addresses for {}: {}", self.client, one_line(&error));
+            daemon::complain!("dns: failed to allow resolved addresses for {}: {}", self.client, one_line(&error));
         }
     }
 

@@ -1,4 +1,4 @@
-//! The process that serves a node's DNS. It is a daemon ([`drivers::daemon`]), so that names can be resolved while the
+//! The process that serves a node's DNS. It is a daemon ([`daemon`]), so that names can be resolved while the
 //! agent is down: it answers with the data that it received last. The crate `dns` decides what the answers are.
 //!
 //! ```text
@@ -33,6 +33,6 @@ pub use process::empty_zone;
 pub use protocol::{BindErrors, EgressNames, GetStats, Recursion, Settings, names_frame, snapshot_frame};
 pub use stats::Stats;
 
-use drivers::daemon::DaemonKind;
+use daemon::DaemonKind;
 
 pub const DAEMON: DaemonKind = DaemonKind { command: "resolve", run: process::run };

@@ -7,10 +7,8 @@ use crate::protocol::{
     snapshot_frame,
 };
 use crate::responder::{ResolverState, Responder};
+use daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, Request, frame, json_frame};
 use dns::{Zone, ZoneError};
-use drivers::daemon::{
-    ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, Request, frame, json_frame,
-};
 use ipnet::IpNet;
 use model::RoutingSnapshot;
 use std::collections::{BTreeMap, BTreeSet};
@@ -156,7 +154,7 @@ impl Process {
         for own in
             settings.consul.iter().chain(&settings.recursion.servers).filter(|own| settings.addresses.contains(*own))
         {
-            drivers::complain!(
+            daemon::complain!(
                 "dns: ignoring the upstream server {own}, which is this resolver's own address; configure another one"
             );
         }
@@ -210,7 +208,7 @@ impl Process {
                 self.state.send_replace(Some(Arc::new(state)));
                 self.zone = Some(zone);
             }
-            Err(error) => drivers::complain!("{error}"),
+            Err(error) => daemon::complain!("{error}"),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::egress::ListedNames;
 use crate::stats::Stats;
-use drivers::daemon::{Request, frame, json_frame};
+use daemon::{Request, frame, json_frame};
 use model::RoutingSnapshot;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

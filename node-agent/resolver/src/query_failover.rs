@@ -64,7 +64,7 @@ pub async fn execute(name: &str, socket_dir: &Path) -> io::Result<Vec<Instance>>
 async fn get(path: &str, socket_dir: &Path) -> io::Result<Bytes> {
     // Paths of sockets have at most 107 bytes, and the directory's own may be longer.
     let dir = File::open(socket_dir)?;
-    let stream = UnixStream::connect(format!("/proc/self/fd/{}/{}", dir.as_raw_fd(), drivers::API_SOCKET)).await?;
+    let stream = UnixStream::connect(format!("/proc/self/fd/{}/{}", dir.as_raw_fd(), daemon::API_SOCKET)).await?;
     let request = Request::get(path).header(header::HOST, "localhost").body(Empty::<Bytes>::new());
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     // The connection ends when this has dropped `sender`.

@@ -322,7 +322,7 @@ async fn the_cache_answers_only_clients_that_get_recursion() {
 #[tokio::test]
 async fn a_failover_reads_the_instances_from_the_agents_socket() {
     let dir = tempfile::tempdir().expect("dir");
-    let agent = tokio::net::UnixListener::bind(dir.path().join(drivers::API_SOCKET)).expect("binds");
+    let agent = tokio::net::UnixListener::bind(dir.path().join(daemon::API_SOCKET)).expect("binds");
     tokio::spawn(async move {
         let (mut stream, mut request) = (agent.accept().await.expect("accepts").0, [0; 512]);
         let length = stream.read(&mut request).await.expect("reads");

@@ -6,7 +6,7 @@ use crate::commands::{lookup, spec_file};
 use crate::output::{Reply, key_values, map_table, or_empty, or_placeholder, print_json, table};
 use anyhow::Result;
 use clap::Subcommand;
-use config::document::{Reader, Section};
+use document::{Reader, Section};
 use model::{AllowDenyList, Namespace};
 use serde::de::IgnoredAny;
 use std::collections::BTreeSet;

@@ -7,7 +7,7 @@ use crate::output::{Reply, key_values, or_empty, print_json, table};
 use crate::program::Program;
 use anyhow::Result;
 use clap::Subcommand;
-use config::document::{Reader, Section};
+use document::{Reader, Section};
 use model::{Limits, Quota};
 use nomad_api::{QuotaSpec, QuotaUsage};
 use serde::de::IgnoredAny;

@@ -4,7 +4,7 @@ use crate::commands::input::{read_argument, read_file};
 use crate::commands::spec_file;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use config::document::Reader;
+use document::Reader;
 use std::collections::BTreeMap;
 use std::path::Path;
 use usertext::encoding::has_extension;

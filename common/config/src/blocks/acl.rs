@@ -1,8 +1,8 @@
 //! `acl {}`: access control of both APIs.
 
-use crate::reader::Reader;
-use crate::section::Section;
 use crate::{AclConfig, ConsulTokens};
+use document::Reader;
+use document::Section;
 use model::acl::{ConsulAclMode, check_secret};
 
 pub(crate) fn acl(top: &mut Section, reader: &mut Reader<'_>) -> AclConfig {

@@ -3,8 +3,8 @@
 use super::log_sinks::{self, LogSink};
 use super::otlp;
 use crate::Settings;
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;

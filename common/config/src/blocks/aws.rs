@@ -1,9 +1,9 @@
 //! `aws {}`: the secrets in Secrets Manager, and the Auto Scaling group of this machine.
 
 use crate::Settings;
-use crate::reader::Reader;
-use crate::section::Section;
-use crate::syntax::tree::Position;
+use document::Reader;
+use document::Section;
+use document::syntax::tree::Position;
 use std::time::Duration;
 
 /// Secrets are given by name or ARN.

@@ -1,7 +1,7 @@
 //! `server { certificates {} }`: where the leader gets certificates for the ingress of all nodes.
 
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Agent settings: `client {}`.
 
 use crate::JoinAddress;
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use ipnet::{IpNet, Ipv4Net};
 use model::node::topology::{GATEWAY_PORT_DEFAULT, GatewayRole, is_network_name};
 use std::collections::{BTreeMap, BTreeSet};
@@ -189,7 +189,7 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         http_port: reader.number(&mut section, "http_port", 1, u16::MAX),
         drivers: drivers(&mut section, reader),
         disable_remote_exec: reader.flag(&mut section, "disable_remote_exec").unwrap_or_default(),
-        servers: reader.join_addresses(&mut section, "servers").unwrap_or_default(),
+        servers: crate::address::join_addresses(reader, &mut section, "servers").unwrap_or_default(),
         class: reader.text(&mut section, "node_class"),
         pool: reader.text(&mut section, "node_pool"),
         meta: reader.text_map(&mut section, "meta"),
@@ -293,7 +293,7 @@ fn dynamic_ports(section: &mut Section, reader: &mut Reader<'_>) -> Option<Range
 /// `server_join { retry_join = [...] }`, which servers accept as well.
 pub(crate) fn retry_join(section: &mut Section, reader: &mut Reader<'_>) -> Vec<JoinAddress> {
     let Some(mut join) = reader.section(section, "server_join") else { return Vec::new() };
-    let addresses = reader.join_addresses(&mut join, "retry_join").unwrap_or_default();
+    let addresses = crate::address::join_addresses(reader, &mut join, "retry_join").unwrap_or_default();
     reader.finish(join, &[]);
     addresses
 }

@@ -2,9 +2,9 @@
 
 use super::listeners::response_headers;
 use super::tls::{Tls, tls};
-use crate::reader::Reader;
-use crate::section::Section;
 use crate::{Secret, Settings, definitions};
+use document::Reader;
+use document::Section;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! `client { drain_on_shutdown {} }`, and the signals that count as a shutdown.
 
 use crate::Settings;
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use std::time::Duration;
 
 /// Nomad's default.

@@ -1,7 +1,7 @@
 //! How servers treat other regions: `server { federation {} }`.
 
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use std::net::SocketAddr;
 
 /// Stands for every linked region in a list of regions.

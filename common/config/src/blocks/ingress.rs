@@ -1,7 +1,7 @@
 //! Ingress settings, `ingress {}`: how a node serves HTTP for services with `urlprefix-` tags.
 
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use ipnet::IpNet;
 use route_tags::Sts;
 use route_tags::header::{is_reserved, is_token};

@@ -1,7 +1,7 @@
 //! `join {}`: shared secrets with which servers and agents join a cluster without a token.
 
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use std::fmt;
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! Where servers and agents listen: `addresses {}`, `ports {}` and `unix_sockets {}`.
 
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use route_tags::header::is_token;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

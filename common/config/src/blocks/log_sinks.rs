@@ -2,8 +2,8 @@
 
 use super::otlp::{self, ClientTls, OtlpCollector};
 use crate::HostPort;
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;

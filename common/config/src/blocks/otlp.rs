@@ -1,7 +1,7 @@
 //! The keys that describe an OpenTelemetry collector, and `ingress { tracing {} }`, which has them.
 
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use route_tags::header::{is_reserved, is_token};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Task drivers: `plugin "NAME" { config { … } }`.
 
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -2,8 +2,8 @@
 
 use crate::JoinAddress;
 use crate::blocks::client::retry_join;
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use ipnet::IpNet;
 use model::MtlsMode;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! `server { snapshots {} }`: where and how often the leader saves snapshots.
 
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use std::path::PathBuf;
 use std::time::Duration;
 

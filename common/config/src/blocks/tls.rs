@@ -1,7 +1,7 @@
 //! `tls {}`: the certificate of the HTTP APIs. RPC always uses the cluster's own certificates.
 
-use crate::reader::Reader;
-use crate::section::Section;
+use document::Reader;
+use document::Section;
 use std::path::PathBuf;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,9 +1,9 @@
 //! The top level of the configuration, and its small blocks.
 
 use super::{acl, audit, aws, client, consul_api, drain, ingress, join, listeners, plugins, server, tls, vault};
-use crate::reader::Reader;
-use crate::section::Section;
 use crate::{Advertise, Dns, Limits, LogFile, Settings, Telemetry};
+use document::Reader;
+use document::Section;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -67,8 +67,10 @@ fn log_file(top: &mut Section, reader: &mut Reader<'_>) -> Option<LogFile> {
 
 fn advertise(top: &mut Section, reader: &mut Reader<'_>) -> Advertise {
     let Some(mut section) = reader.section(top, "advertise") else { return Advertise::default() };
-    let advertise =
-        Advertise { http: reader.host_port(&mut section, "http"), rpc: reader.host_port(&mut section, "rpc") };
+    let advertise = Advertise {
+        http: crate::address::host_port(reader, &mut section, "http"),
+        rpc: crate::address::host_port(reader, &mut section, "rpc"),
+    };
     reader.finish(section, &[]);
     advertise
 }
@@ -77,7 +79,7 @@ fn dns(top: &mut Section, reader: &mut Reader<'_>) -> Dns {
     let Some(mut section) = reader.section(top, "dns") else { return Dns::default() };
     let dns = Dns {
         domain: reader.text(&mut section, "domain"),
-        consul: reader.host_ports(&mut section, "consul").unwrap_or_default(),
+        consul: crate::address::host_ports(reader, &mut section, "consul").unwrap_or_default(),
         recursors: nameservers(&mut section, reader, "recursors"),
         allow_recursion: reader.cidrs(&mut section, "allow_recursion").unwrap_or_default(),
         xdp: reader.flag(&mut section, "xdp"),

@@ -1,8 +1,8 @@
 //! `vault {}`: where Vault is, for nodes, and how the servers identify tasks there.
 
-use crate::reader::Reader;
-use crate::section::Section;
-use crate::syntax::tree::Kind;
+use document::Reader;
+use document::Section;
+use document::syntax::tree::Kind;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;

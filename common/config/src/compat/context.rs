@@ -1,10 +1,10 @@
 //! What all translations share: typed access to a document's values, templates, paths and common defaults.
 
-use super::document::{Content, Document, Node};
 use super::host::{Host, TemplateError};
-use crate::reader::Reader;
-use crate::syntax::tree::{Kind, Position, Value};
+use super::merged_tree::{Content, Document, Node};
 use crate::{CloudQuery, HostPort};
+use document::Reader;
+use document::syntax::tree::{Kind, Position, Value};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 pub(super) const ANY: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);

@@ -1,9 +1,8 @@
 //! Tells which program a file was written for, by its name and by keys that only one of them has.
 
-use super::document::{Content, Document};
+use super::merged_tree::{Content, Document};
 use super::{Dialect, NATIVE, consul, nomad, rules};
-use crate::known_keys::Blocks;
-use crate::reader::Reader;
+use document::Reader;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::LazyLock;
@@ -25,7 +24,7 @@ static VOCABULARY: LazyLock<Vocabulary> = LazyLock::new(|| {
     let consul = rules::paths(consul::RULES).chain(CONSUL_TELEMETRY.map(str::to_owned));
     Vocabulary {
         consul: consul.flat_map(levels).collect(),
-        nomad: rules::paths(nomad::RULES).chain(Blocks::discover().paths()).flat_map(levels).collect(),
+        nomad: rules::paths(nomad::RULES).chain(crate::known_keys::discover().paths()).flat_map(levels).collect(),
     }
 });
 

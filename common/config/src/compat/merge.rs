@@ -1,9 +1,9 @@
 //! Combines the translations of Consul's, Nomad's and fabio's files into the configuration of one node.
 
 use super::context::{ANY, parse_ip};
-use super::document::{Content, Document, Node};
-use crate::known_keys::join;
-use crate::reader::Reader;
+use super::merged_tree::{Content, Document, Node};
+use document::Reader;
+use document::blocks::join;
 use std::net::{IpAddr, SocketAddr};
 
 const CLIENT_JOIN: &str = "client.servers";

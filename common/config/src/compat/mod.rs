@@ -14,10 +14,10 @@
 mod consul;
 mod context;
 mod detect;
-mod document;
 mod fabio;
 mod host;
 mod merge;
+mod merged_tree;
 mod nomad;
 mod rules;
 #[cfg(test)]
@@ -27,14 +27,14 @@ pub use detect::detect;
 pub use host::Host;
 pub use rules::Treatment;
 
-use crate::known_keys::{Blocks, TOP};
-use crate::reader::Reader;
-use crate::section::Section;
-use crate::syntax::Grammar;
-use crate::syntax::tree::Position;
 use crate::{ConfigError, Problem, Settings};
 use context::{Context, Profile};
-use document::{Document, Layout};
+use document::Reader;
+use document::Section;
+use document::blocks::TOP;
+use document::syntax::Grammar;
+use document::syntax::tree::Position;
+use merged_tree::{Document, Layout};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -153,7 +153,7 @@ pub fn check_consul_keys(native: &str) -> Result<(), ConfigError> {
 pub fn keys(dialect: Dialect) -> Vec<(String, Treatment)> {
     let (table, native) = match dialect {
         Dialect::Consul => (consul::RULES, Vec::new()),
-        Dialect::Nomad => (nomad::RULES, Blocks::discover().leaves().collect()),
+        Dialect::Nomad => (nomad::RULES, crate::known_keys::discover().leaves().collect()),
         Dialect::Fabio => (fabio::RULES, Vec::new()),
     };
     let native = native.into_iter().map(|path| (path, Treatment::Supported));

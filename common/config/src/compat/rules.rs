@@ -1,8 +1,8 @@
 //! The rows of a dialect's table of keys, and how they are applied.
 
-use super::document::{Document, Node};
-use crate::known_keys::join;
-use crate::reader::Reader;
+use super::merged_tree::{Document, Node};
+use document::Reader;
+use document::blocks::join;
 
 /// What becomes of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

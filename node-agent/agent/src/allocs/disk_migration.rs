@@ -9,7 +9,6 @@ use crate::cluster::client::{DiskTransferError, ServerClient};
 use crate::node::data_dir::{DataDir, has_tasks};
 use crate::node::disk_usage;
 use artifact::ArtifactError;
-use bpf_loader::one_line;
 use drivers::Directories;
 use futures::{Stream, StreamExt};
 use model::{AllocId, Allocation, UpdateOrder};
@@ -19,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
+use usertext::one_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

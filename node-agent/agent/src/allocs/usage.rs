@@ -1,8 +1,8 @@
 //! Reads a task's resource usage from its cgroup: version 1 files where the cgroup has them, else
 //! version 2. On machines with both, engines' containers are only in version 1 cgroups.
 
+use cgroups::Cgroup;
 use drivers::Process;
-use drivers::cgroup::Cgroup;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;

@@ -4,7 +4,6 @@
 use super::ProbeResult;
 use super::connect::connect;
 use super::error::ProbeError;
-use bpf_loader::one_line;
 use http_client::Io;
 use hyper_util::rt::TokioIo;
 use model::CheckTls;
@@ -20,6 +19,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
+use usertext::one_line;
 
 /// Largest response that is read; a valid one contains a single number.
 const RESPONSE_BYTES_MAX: usize = 1024;

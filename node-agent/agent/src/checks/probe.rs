@@ -6,7 +6,6 @@ use super::http::{HttpProbe, REDIRECTS_MAX};
 use super::{CheckPlan, CheckProtocol, ProbeResult, grpc};
 use crate::util::clock::human;
 use crate::util::task_exec::{self, ExecResult};
-use bpf_loader::one_line;
 use drivers::TaskHandle;
 use model::{CheckKind, CheckTls, Health};
 use std::io;
@@ -14,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
+use usertext::one_line;
 
 /// Probes once; returns at the latest after the check's timeout.
 pub async fn probe(plan: &CheckPlan, task: Option<&TaskHandle>) -> ProbeResult {

@@ -2,11 +2,11 @@
 
 use crate::datapath::DataPath;
 use crate::util::clock::every;
-use bpf_loader::one_line;
 use model::{Generation, RoutingDelta, RoutingSnapshot};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use usertext::one_line;
 
 /// Holds the newest routing, whichever server it came from. Older states are ignored.
 #[derive(Debug)]

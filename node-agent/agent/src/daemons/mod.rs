@@ -1,5 +1,5 @@
 //! The agent's side of the node's daemons: processes that keep serving their last state while the agent is down. Each
-//! module starts its daemon through a [`drivers::daemon::DaemonClient`] and keeps it up to date.
+//! module starts its daemon through a [`daemon::DaemonClient`] and keeps it up to date.
 //!
 //! The processes themselves are the crates `resolver`, `ingress` and `connect`.
 

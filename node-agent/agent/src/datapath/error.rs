@@ -1,6 +1,6 @@
 //! Errors of the data path.
 
-use drivers::daemon::DaemonError;
+use daemon::DaemonError;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

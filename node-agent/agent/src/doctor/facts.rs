@@ -6,7 +6,7 @@ use crate::node::host_resources::{DirProber, HostResources};
 use crate::node::{driver_set, host_networks};
 use crate::preflight;
 use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
-use drivers::cgroup::Hierarchies;
+use cgroups::Hierarchies;
 use model::DriverStatus;
 use nix::sys::resource::{Resource, getrlimit};
 use std::collections::BTreeMap;
@@ -95,7 +95,7 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
         pin_root: config.pin_root.clone(),
         has_bpffs: preflight::is_on_bpffs(&config.pin_root),
         cgroup_problem: cgroup_problem(),
-        clock_error: bpf_loader::clock_error(),
+        clock_error: syscalls::clock_error(),
         uplink: uplink_name.map(|name| uplink(&name, &config.pin_root, try_xdp)),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
         files_max: getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(_, hard)| hard),

@@ -4,7 +4,7 @@ use super::evaluate::Finding;
 use super::facts::Uplink;
 use crate::net::limits::{self, Adjustment, Support};
 use bpf_loader::netdev::nic::{NativeXdpTrial, Nic, XdpMode};
-use bpf_loader::one_line;
+use usertext::one_line;
 
 const CHECK: &str = "xdp";
 const TRY: &str = "`meshctl doctor -try-xdp`";

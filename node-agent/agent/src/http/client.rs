@@ -12,13 +12,13 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};
 use axum::http::header;
 use axum::response::IntoResponse;
-use bpf_loader::one_line;
 use futures::future::join_all;
 use http_util::{HttpError, read_body};
 use model::AllocId;
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::collections::BTreeMap;
+use usertext::one_line;
 
 type Shared = State<ApiState>;
 

@@ -42,7 +42,7 @@ pub async fn open(
     let task = agent.allocs.task(alloc_id(&id)?, params.get("task").map(str::to_owned)).await?;
     let streams = task.exec(&request).await.map_err(|error| match error {
         HandleError::Refused(reason) => HttpError::bad_request(reason),
-        error => HttpError::internal(bpf_loader::one_line(&error)),
+        error => HttpError::internal(usertext::one_line(&error)),
     })?;
     Ok(upgrade.max_message_size(FRAME_BYTES_MAX).on_upgrade(async move |socket| {
         let Extension(until) = until.unwrap_or_else(|| Extension(Revocation::never()));

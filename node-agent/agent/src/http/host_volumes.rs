@@ -6,10 +6,10 @@ use crate::http::ApiState;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use bpf_loader::one_line;
 use http_util::{HttpError, read_body};
 use model::HostVolumeId;
 use nomad_api::NodeVolume;
+use usertext::one_line;
 
 pub(super) async fn put(State(agent): State<ApiState>, Path(id): Path<String>, body: Bytes) -> HttpResult {
     let (id, volume) = parse(&id, &body)?;

@@ -142,11 +142,11 @@ pub(super) async fn check_server(agent: &ApiState, name: &str) -> Result<(), Str
                 pki::FirstContactError::UnknownCa { .. } => "it belongs to another cluster than this node; to move \
                     the node, stop its agent and empty its data directory"
                     .to_owned(),
-                error => bpf_loader::one_line(&error),
+                error => usertext::one_line(&error),
             })
         } else {
             let admission = crate::cluster::enroll::check_admission(&agent.config().join(), address).await;
-            admission.map_err(|error| bpf_loader::one_line(&error))
+            admission.map_err(|error| usertext::one_line(&error))
         };
         match checked {
             Ok(()) => return Ok(()),

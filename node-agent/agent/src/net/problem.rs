@@ -1,7 +1,7 @@
 //! Problems of the node's network, as the operator sees them.
 
-use bpf_loader::one_line;
 use std::error::Error;
+use usertext::one_line;
 
 /// A problem that is logged when it appears or changes, and listed in reports for as long as it lasts.
 #[derive(Debug, Default)]

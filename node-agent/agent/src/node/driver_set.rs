@@ -1,10 +1,10 @@
 //! The node's drivers according to its configuration, and operations on all of them.
 
 use crate::config::AgentConfig;
-use bpf_loader::one_line;
 use drivers::{Docker, DockerOptions, Driver, Exec, IsLive, Java, Qemu, RawExec, RawExecWithoutCgroup};
 use model::{AllocId, Allocation, DriverStatus, Plugin};
 use std::collections::{BTreeMap, BTreeSet};
+use usertext::one_line;
 
 pub type Drivers = Vec<Box<dyn Driver>>;
 
@@ -16,7 +16,7 @@ pub fn from_config(config: &AgentConfig) -> Drivers {
     let images = config.data_dir.join("images");
     let engine = |options: &DockerOptions| DockerOptions { images: images.clone(), ..options.clone() };
     let raw_exec = RawExec { enabled: config.raw_exec };
-    let has_cgroups = config.mode.has_data_path() || drivers::cgroup::unusable_reason().is_none();
+    let has_cgroups = config.mode.has_data_path() || cgroups::unusable_reason().is_none();
     let mut all: Drivers = vec![
         Box::new(Exec),
         if has_cgroups { Box::new(raw_exec) } else { Box::new(RawExecWithoutCgroup(raw_exec)) },

@@ -124,7 +124,7 @@ fn core_attributes(config: &AgentConfig) -> Vec<(String, String)> {
 /// What the kernel offers for isolating tasks.
 fn kernel_attributes(config: &AgentConfig) -> impl Iterator<Item = (String, String)> {
     let is_unified = Path::new(UNIFIED_CGROUPS).exists();
-    let mounts = drivers::cgroup::Hierarchies::detect().unwrap_or_default();
+    let mounts = cgroups::Hierarchies::detect().unwrap_or_default();
     let mount = mounts.v1.get("cpu").or(mounts.v2.as_ref()).map(|mount| mount.display().to_string());
     let tcx = config.mode.has_data_path().then(|| bpf_loader::Features::probe().tcx.to_string());
     let version = if is_unified { 2 } else { 1 };

@@ -6,7 +6,6 @@ use super::{Registry, RegistryError, RequestError};
 use crate::cluster::client::ServerClient;
 use crate::util::system::hostname;
 use axum::http::StatusCode;
-use bpf_loader::one_line;
 use consul_api::{ServiceRegistration, Style};
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -14,6 +13,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::timeout;
+use usertext::one_line;
 use wire::pb::{CheckReply, CheckRequest};
 
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);

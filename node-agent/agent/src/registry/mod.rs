@@ -21,7 +21,6 @@ pub use request::RequestError;
 use crate::checks::{CheckPool, CheckResult, CheckTracker, NO_RESULT_YET};
 use crate::node::store::{Store, StoreError};
 use crate::util::clock::now;
-use bpf_loader::one_line;
 use consul_api::{CheckRegistration, NodeSummary, ServiceRegistration, Style};
 use model::{CheckState, Health, NodeId, NodeService, RegistrationSet, Registrations, validation};
 use parking_lot::{Mutex, MutexGuard};
@@ -36,6 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use storage::Storage;
 use tokio::sync::{Notify, mpsc, watch};
+use usertext::one_line;
 
 /// Interval for removing services that have been critical for too long.
 const REAP_INTERVAL: Duration = Duration::from_secs(10);

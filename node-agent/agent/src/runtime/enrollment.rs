@@ -5,11 +5,11 @@ use crate::cluster::SessionStatus;
 use crate::cluster::enroll::{self, EnrollError, NodeCredentials};
 use crate::config::{AgentConfig, JoinConfig};
 use crate::node::data_dir::DataDir;
-use bpf_loader::one_line;
 use model::NodeId;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use usertext::one_line;
 
 /// How long the start waits for a stored certificate to be checked, so that adopted tasks find the cluster's CAs.
 const STORED_TIMEOUT: Duration = Duration::from_millis(500);

@@ -7,10 +7,10 @@ use crate::datapath::NetError;
 use crate::node::data_dir::DataDirError;
 use crate::node::store::StoreError;
 use crate::preflight::PreflightError;
-use bpf_loader::one_line;
 use model::NodeId;
 use std::io;
 use std::sync::Arc;
+use usertext::one_line;
 
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {

@@ -4,9 +4,9 @@
 
 use crate::config::{AgentConfig, AgentMode};
 use crate::{handover, preflight};
-use bpf_loader::one_line;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use usertext::one_line;
 
 /// Abstract sockets belong to a network namespace, and vanish with their process.
 const CLAIM: &str = "meshctl-data-path";

@@ -33,9 +33,8 @@ use crate::util::api_socket::{TaskApi, TaskConnections, TaskSocket};
 use crate::util::random::{Jitter, random_bits};
 use crate::util::system::boot_id;
 use crate::{lifecycle, preflight, purge};
-use bpf_loader::one_line;
+use daemon::DaemonDir;
 use drivers::Launcher;
-use drivers::daemon::DaemonDir;
 use log_shipper::{LogShipper, NodeLabels};
 use model::{Node, NodeId, RoutingSnapshot};
 use std::net::SocketAddr;
@@ -46,6 +45,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::Instrument;
+use usertext::one_line;
 use vault::VaultClient;
 
 impl Agent {
@@ -324,8 +324,7 @@ fn start_service_mesh(
         return ServiceMesh::default();
     }
     let dir = daemon_dir(config, local.id, service_mesh::directory(&config.data_dir));
-    let ingress_cgroup =
-        config.ingress.as_ref().and_then(|_| drivers::cgroup::group_dir(&dir.node, ingress::DAEMON.command));
+    let ingress_cgroup = config.ingress.as_ref().and_then(|_| cgroups::group_dir(&dir.node, ingress::DAEMON.command));
     let sources = service_mesh::Sources {
         node: description.watch(),
         view: cluster.views.whole.clone(),

@@ -4,7 +4,6 @@ use crate::allocs::Allocs;
 use crate::allocs::csi::Csi;
 use crate::cluster::SessionStatus;
 use crate::node::description::NodeDescription;
-use bpf_loader::one_line;
 use cloud::Cloud;
 use model::Node;
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{Instrument, Span};
+use usertext::one_line;
 use vault::VaultClient;
 
 /// Interval for checking the machine's hardware and container engines.
@@ -111,11 +111,10 @@ async fn follow_plugins(description: Arc<NodeDescription>, csi: Csi) {
 
 /// Limits the memory of all tasks together, so that what is reserved stays available to the system.
 pub(super) fn limit_tasks(node: &Node) {
-    if !node.runs_tasks() || (!node.has_data_path() && drivers::cgroup::unusable_reason().is_some()) {
+    if !node.runs_tasks() || (!node.has_data_path() && cgroups::unusable_reason().is_some()) {
         return;
     }
-    if let Err(error) = drivers::cgroup::limit_node(&node.id.short(), node.resources.memory_mb.saturating_mul(1 << 20))
-    {
+    if let Err(error) = cgroups::limit_node(&node.id.short(), node.resources.memory_mb.saturating_mul(1 << 20)) {
         tracing::warn!(
             error = one_line(&error),
             "failed to limit the total memory of tasks; they may use reserved memory"

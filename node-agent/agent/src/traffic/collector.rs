@@ -14,7 +14,7 @@ use crate::daemons::ingress::Ingress;
 use crate::daemons::service_mesh::ServiceMesh;
 use crate::datapath::{DataPath, NetError};
 use crate::util::clock::now;
-use bpf_loader::{KernelError, TrafficTable, one_line};
+use bpf_loader::{KernelError, TrafficTable};
 use dataplane::EdgePort;
 use model::{Node, NodeId, RoutingSnapshot};
 use parking_lot::Mutex;
@@ -26,6 +26,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::Instrument;
 use traffic::{REPORT_INTERVAL, Report};
+use usertext::one_line;
 
 /// How long a daemon or the data path may take to answer.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(2);

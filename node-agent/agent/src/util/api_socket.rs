@@ -8,7 +8,7 @@
 //! connections.
 
 use axum::Router;
-use drivers::API_SOCKET;
+use daemon::API_SOCKET;
 use nix::fcntl::{OFlag, open, openat, renameat};
 use nix::sys::stat::{Mode, SFlag, fstat};
 use nix::unistd::{UnlinkatFlags, unlinkat};

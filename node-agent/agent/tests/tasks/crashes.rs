@@ -207,7 +207,7 @@ impl Servers<'_> {
     /// Control directories and cgroups of allocations that are not wanted.
     fn left_over(&self) -> Vec<PathBuf> {
         let node = NodeId::from_random(self.harness.bits(0)).short();
-        let mounts = drivers::cgroup::Hierarchies::detect().unwrap();
+        let mounts = cgroups::Hierarchies::detect().unwrap();
         let groups =
             mounts.v1.values().chain(&mounts.v2).flat_map(|mount| children(&mount.join("meshctl").join(&node)));
         let groups = groups.filter(|path| path.is_dir() && !path.ends_with("supervisors"));

@@ -221,7 +221,7 @@ impl Datapath {
             Err(refused) => {
                 let fd = program.fd().map_err(|e| error::load(name::XDP_UPLINK, e))?;
                 let reason =
-                    rtnetlink::native_xdp_error(ifindex, fd.as_fd()).unwrap_or_else(|| error::one_line(&refused));
+                    rtnetlink::native_xdp_error(ifindex, fd.as_fd()).unwrap_or_else(|| usertext::one_line(&refused));
                 let link = attach_xdp(program, ifindex, interface, XdpMode::Skb)?;
                 self.pins.record_native_xdp_error(&settings, &reason)?;
                 (UplinkMode::Generic { reason }, link)

@@ -23,7 +23,6 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 use crate::{
     netdev::in_netns,
     netlink::{DUMP, REQUEST, message},
-    one_line,
     sock_diag::{AF_INET, AF_INET6, SOCK_DIAG_BY_FAMILY, SOCKID_LEN, exchange, ipv4_keys, open_sock_diag},
 };
 
@@ -127,7 +126,9 @@ pub fn reconnect_udp(namespaces: &[PathBuf], peers: &BTreeSet<SocketAddrV4>) -> 
                 stale.extend(found);
                 owners.extend(inode(netns));
             }
-            Err(error) => tracing::debug!(error = one_line(&error), netns = %netns.display(), "failed to list sockets"),
+            Err(error) => {
+                tracing::debug!(error = usertext::one_line(&error), netns = %netns.display(), "failed to list sockets")
+            }
         }
     }
     if stale.is_empty() {

@@ -64,7 +64,7 @@ fn tick(worker: &Rc<Worker>, group: &Arc<Group>, peer: Option<&Arc<Peer>>) {
     for status in group.on_tick().iter().filter_map(|path| path.status()) {
         let site = peer.map_or_else(|| "this network".to_owned(), |peer| peer.site.to_string());
         let state = if status.is_up { "up".to_owned() } else { format!("down: {}", status.problem) };
-        drivers::complain!("gateway {} of {site} is {state}", status.address);
+        daemon::complain!("gateway {} of {site} is {state}", status.address);
     }
     let current = peer.and_then(|peer| peer.tls());
     for path in group.paths() {

@@ -169,7 +169,7 @@ impl Table {
             match (address.parse(), remote) {
                 (Ok(address), Some(remote)) => drop(self.stand_ins.insert(address, StandIn::new(address, remote))),
                 (Ok(address), None) => drop(self.stand_ins.remove::<SocketAddr>(&address)),
-                (Err(error), _) => drivers::complain!("ignoring the stand-in address `{address}`: {error}"),
+                (Err(error), _) => daemon::complain!("ignoring the stand-in address `{address}`: {error}"),
             }
         }
     }

@@ -4,7 +4,7 @@ use crate::net::Steering;
 use crate::protocol::*;
 use crate::{DAEMON, process};
 use bpf_loader::Steered;
-use drivers::daemon::{DaemonClient, DaemonConnection, DaemonDir};
+use daemon::{DaemonClient, DaemonConnection, DaemonDir};
 use model::{ServiceIdentity, namespace};
 use parking_lot::Mutex;
 use pki::{CertificateAuthority, Credentials, KeyAndRequest};

@@ -254,7 +254,7 @@ impl Worker {
 
     async fn listen(self: Rc<Self>, listener: Arc<Listener>, socket: TcpListener) {
         if let Err(error) = listener.accept(socket, |incoming| self.dispatch(incoming)).await {
-            drivers::complain!("failed to watch a listening socket: {error}");
+            daemon::complain!("failed to watch a listening socket: {error}");
         }
         self.mailboxes[self.index].listeners.fetch_sub(1, Release);
     }

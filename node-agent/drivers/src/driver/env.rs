@@ -1,14 +1,11 @@
 //! Builds a task's environment with Nomad's variable names.
 
-use crate::cgroup;
 use crate::driver::resources::core_list;
+use daemon::API_SOCKET;
 use model::job::environment::{Scope, Values, node_values, variable_name, with_task_env};
 use model::{Allocation, Node, Task};
 use std::net::IpAddr;
 use std::path::Path;
-
-/// The socket of the task API, in the task's directory of secrets.
-pub const API_SOCKET: &str = "api.sock";
 
 /// Input for the variables. Directories are given as the task sees them.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +60,7 @@ fn resource_env(inputs: &EnvInputs<'_>) -> Values {
         ("NOMAD_UNIX_ADDR", socket),
         ("NOMAD_CPU_LIMIT", alloc.cpu_mhz_of(task).to_string()),
         ("NOMAD_MEMORY_LIMIT", task.resources.memory_mb.to_string()),
-        ("NOMAD_PARENT_CGROUP", cgroup::of_node(&node.id.short())),
+        ("NOMAD_PARENT_CGROUP", cgroups::of_node(&node.id.short())),
     ]
     .into_iter()
     .chain(optional.into_iter().filter_map(|(key, value)| Some((key, value?))))

@@ -8,7 +8,6 @@ pub(crate) mod java;
 pub(crate) mod qemu;
 pub(crate) mod resources;
 
-use crate::cgroup;
 use crate::driver::env::{EnvInputs, full_task_env};
 use crate::driver::etc_files::EtcFiles;
 use crate::init::DEFAULT_CAPABILITIES;
@@ -177,7 +176,7 @@ impl Driver for RawExec {
 
     fn fingerprint(&self) -> DriverStatus {
         if self.enabled {
-            status(cgroup::unusable_reason(), "plain processes with a cgroup")
+            status(cgroups::unusable_reason(), "plain processes with a cgroup")
         } else {
             DriverStatus { detected: false, healthy: false, description: "disabled".to_owned() }
         }
@@ -414,7 +413,7 @@ fn missing_for_exec() -> Option<String> {
         return Some(format!("the kernel has no {name} namespaces"));
     }
     missing_capability(&[Capability::CAP_SYS_ADMIN, Capability::CAP_SETUID, Capability::CAP_SETGID])
-        .or_else(cgroup::unusable_reason)
+        .or_else(cgroups::unusable_reason)
 }
 
 /// Whether this process has the capability for mount(2).

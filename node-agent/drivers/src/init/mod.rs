@@ -13,14 +13,14 @@
 pub(crate) mod rootfs;
 pub(crate) mod seccomp;
 
-use crate::cgroup::{Cgroup, CgroupError};
 use crate::init::rootfs::RootError;
 use crate::protocol::{read_frame, write_frame};
 use crate::supervisor::exec::JoinRequest;
 use crate::task::spec::{Isolation, RootSpec, TaskSpec, VolumeBind};
 use crate::users::Identity;
-use bpf_loader::one_line;
 use caps::{CapSet, Capability, CapsHashSet};
+use cgroups::{Cgroup, CgroupError};
+use daemon::complain;
 use landlock::{AccessFs, LandlockStatus, Ruleset, RulesetAttr, RulesetError, Scope};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -39,6 +39,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
+use usertext::one_line;
 
 /// Capabilities needed to become the task's user. `CAP_SETPCAP` allows narrowing the bounding set.
 const SETUID_CAPABILITIES: [Capability; 3] = [Capability::CAP_SETGID, Capability::CAP_SETUID, Capability::CAP_SETPCAP];

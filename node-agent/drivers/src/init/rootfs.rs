@@ -286,7 +286,7 @@ fn remount_below(top: &Path, more: MsFlags) -> Result<(), RootError> {
 /// Parses a mount point, and the flags that a remount has to repeat.
 fn mount_of(line: &str) -> Option<(PathBuf, MsFlags)> {
     let mut fields = line.split(' ').skip(4);
-    let path = crate::cgroup::unescape(fields.next()?);
+    let path = cgroups::unescape(fields.next()?);
     let flags = fields.next()?.split(',').map(|option| match option {
         "ro" => MsFlags::MS_RDONLY,
         "noexec" => MsFlags::MS_NOEXEC,

@@ -8,7 +8,6 @@
 //! is alive. If that ends as well and no engine returns to report the exit status, the task counts as
 //! lost. Signals reach the container even without the engine.
 
-use crate::cgroup::{self, Cgroup, Hierarchies, PODMAN_PREFIX};
 use crate::supervisor::logs::Rotator;
 use crate::supervisor::mount_check::check_mount_sources;
 use crate::supervisor::pinned_mounts::PinnedMounts;
@@ -17,8 +16,9 @@ use crate::supervisor::{LaunchError, exit_status, step};
 use crate::task::spec::{ContainerTask, Directories, Limits, TaskSpec, is_real_time, parse_signal};
 use crate::task::state::{ContainerRef, ExitStatus, Outcome, Phase, now_ns};
 use crate::users::{self, Identity};
-use bpf_loader::one_line;
+use cgroups::{Cgroup, Hierarchies, PODMAN_PREFIX};
 use containers::{ContainerSpec, Engine, EngineError, Frames, Mount, MountKind, Network, Output, Status};
+use daemon::complain;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
@@ -30,6 +30,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use usertext::one_line;
 
 /// How long to wait for an engine that disappeared together with its container, before the task counts as lost.
 const ENGINE_OUTAGE_MAX: Duration = Duration::from_secs(30);
@@ -435,7 +436,7 @@ impl Monitor<'_> {
 /// not know about.
 fn clear_groups(node: &str, id: &str) {
     for name in [id.to_owned(), format!("{PODMAN_PREFIX}{id}")] {
-        cgroup::clear_container(node, &name).unwrap_or_else(|error| complain!("{}", one_line(&error)));
+        cgroups::clear_container(node, &name).unwrap_or_else(|error| complain!("{}", one_line(&error)));
     }
 }
 

@@ -50,7 +50,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct JoinRequest {
     pub spec: TaskSpec,
     pub identity: Option<Identity>,
-    pub cgroup: crate::cgroup::Cgroup,
+    pub cgroup: cgroups::Cgroup,
     /// A process of the task whose namespaces the command enters. It is already in the pid namespace.
     pub beside: Option<i32>,
     /// Whether standard input is a terminal, which becomes the controlling one.
@@ -106,7 +106,7 @@ fn start_process(shared: &SharedState, spec: TaskSpec, main: Pid, request: &Exec
     if shared.lock().main != Some(Target::Process(main)) {
         return Err(io::Error::other("the task has just exited"));
     }
-    let identity = identity(&spec).map_err(|error| io::Error::other(bpf_loader::one_line(&error)))?;
+    let identity = identity(&spec).map_err(|error| io::Error::other(usertext::one_line(&error)))?;
     let pty = if request.tty { Some(open_terminal(isolated.then_some(main), identity.as_ref())?) } else { None };
     let mut env = spec.env.clone();
     if request.tty {

@@ -2,6 +2,7 @@
 //! the next number follows, and the lowest ones are deleted.
 
 use crate::task::spec::LogLimits;
+use daemon::complain;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc::O_NOFOLLOW;
 use std::fs::{self, File, OpenOptions};

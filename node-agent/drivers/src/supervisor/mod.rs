@@ -17,8 +17,6 @@ pub(crate) mod oom;
 pub(crate) mod pinned_mounts;
 pub(crate) mod shared_state;
 
-use crate::cgroup::{Cgroup, CgroupError, Hierarchies, SUPERVISORS};
-use crate::detach;
 use crate::init::{ENTER, ISOLATE, InitRequest, Report};
 use crate::protocol::{self, Reply, Request, read_frame, write_frame};
 use crate::supervisor::logs::{Rotator, spawn_copier};
@@ -28,7 +26,9 @@ use crate::task::session::Session;
 use crate::task::spec::{Isolation, SpecError, TaskSpec};
 use crate::task::state::{ExitStatus, Outcome, Phase, State, now_ns};
 use crate::users::{self, Identity, UserError};
-use bpf_loader::one_line;
+use cgroups::{Cgroup, CgroupError, Hierarchies, SUPERVISORS};
+use daemon::complain;
+use daemon::detach;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
@@ -43,6 +43,7 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
+use usertext::one_line;
 
 const CLIENTS_MAX: usize = 64;
 /// Connections that may be exec sessions; the others are reserved for stopping the task.

@@ -7,6 +7,7 @@
 
 use crate::task::spec::Directories;
 use containers::{ContainerSpec, MountKind};
+use daemon::complain;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};

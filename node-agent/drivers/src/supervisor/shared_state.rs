@@ -1,11 +1,11 @@
 //! State shared by a supervisor's threads: the task's state, which is persisted before anyone sees it,
 //! and the target of signals.
 
-use crate::cgroup::Cgroup;
 use crate::supervisor::container::{self, Running};
 use crate::task::spec::{is_real_time, parse_signal};
 use crate::task::state::{ExitStatus, Outcome, Phase, State};
-use bpf_loader::one_line;
+use cgroups::Cgroup;
+use daemon::complain;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
+use usertext::one_line;
 
 /// How long the supervisor stays after the task's end, for connected agents. Afterwards the state on
 /// disk has all information.

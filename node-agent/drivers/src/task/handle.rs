@@ -6,7 +6,6 @@ use crate::supervisor::container;
 use crate::task::lock::Lock;
 use crate::task::spec::{Limits, SpecError, TaskSpec};
 use crate::task::state::{ExitStatus, Outcome, Phase, State};
-use bpf_loader::one_line;
 use std::fs::{self, File};
 use std::io;
 use std::ops::RangeInclusive;
@@ -18,6 +17,7 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
+use usertext::one_line;
 
 /// How long to wait for a new supervisor; even a busy machine needs at most a second.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,7 +83,7 @@ pub enum HandleError {
     Cgroup {
         control: PathBuf,
         #[source]
-        source: crate::cgroup::CgroupError,
+        source: cgroups::CgroupError,
     },
     #[error("failed to remove the container of the task in {control}")]
     Container {

@@ -1,7 +1,7 @@
 //! The persisted state of a task. Every state is written before it is reported, and an exit is also synced to disk.
 
-use crate::cgroup::{Cgroup, CgroupError};
 use crate::task::session::Session;
+use cgroups::{Cgroup, CgroupError};
 use nix::fcntl::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,9 +1,7 @@
 //! A node with an allocation for starting real tasks, which is always cleaned up.
 
 use crate::engines::IMAGE;
-use drivers::{
-    Directories, Driver, Exec, Launch, Launcher, PrepareError, RawExec, State, TaskHandle, TaskSpec, cgroup,
-};
+use drivers::{Directories, Driver, Exec, Launch, Launcher, PrepareError, RawExec, State, TaskHandle, TaskSpec};
 use model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -218,7 +216,7 @@ impl Drop for Bench {
         let deadline = Instant::now() + Duration::from_secs(3);
         let mut gone = false;
         while !gone && Instant::now() < deadline {
-            gone = cgroup::remove_node(&self.node.id.short()).is_ok();
+            gone = cgroups::remove_node(&self.node.id.short()).is_ok();
         }
         assert!(gone || std::thread::panicking(), "the node's cgroups are left");
     }

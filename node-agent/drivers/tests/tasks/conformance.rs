@@ -1,7 +1,7 @@
 //! Tests that every driver must pass.
 
 use crate::common::{Bench, each_driver, runs, supervisors, task};
-use drivers::cgroup::Cgroup;
+use cgroups::Cgroup;
 use drivers::{
     CpuQuota, Driver, ExecInput, ExecOutput, ExecRequest, HandleError, Outcome, Phase, StartError, TaskHandle, TaskSpec,
 };

@@ -2,7 +2,7 @@
 //! behind.
 
 use crate::common::{Bench, each_driver, processes_drivers, runs, supervisors};
-use drivers::cgroup::{Cgroup, Hierarchies};
+use cgroups::{Cgroup, Hierarchies};
 use drivers::{Launcher, Limits, Outcome, Phase, RawExec, TaskHandle};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

@@ -6,7 +6,7 @@ use crate::peers;
 use crate::settings::Settings;
 use anyhow::{Context, Result};
 use bench_report::pin_thread;
-use drivers::daemon::{DaemonConnection, DaemonDir};
+use daemon::{DaemonConnection, DaemonDir};
 use ingress::{Options, Secure, Update};
 use route_tags::{Instance, ServiceTags};
 use std::fs;
@@ -136,7 +136,7 @@ impl Proxy {
 impl Drop for Daemon {
     fn drop(&mut self) {
         let removed = ingress::DAEMON.remove(&self.directory, Some(&self.node)).map_err(anyhow::Error::from);
-        if let Err(error) = removed.and_then(|()| Ok(drivers::cgroup::remove_node(&self.node)?)) {
+        if let Err(error) = removed.and_then(|()| Ok(cgroups::remove_node(&self.node)?)) {
             eprintln!("failed to remove the ingress in {}: {error}", self.directory.display());
         }
     }

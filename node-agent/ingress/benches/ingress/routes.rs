@@ -11,7 +11,7 @@ use crate::settings::Settings;
 use crate::throughput::{KEPT, SECONDS};
 use anyhow::{Result, anyhow, ensure};
 use bench_report::{Row, Sample, Series, alternate};
-use drivers::daemon::DaemonConnection;
+use daemon::DaemonConnection;
 use ingress::Update;
 use route_tags::ServiceTags;
 use std::thread;

@@ -13,7 +13,7 @@ use crate::settings::Settings;
 use crate::throughput::{KEPT, SECONDS};
 use anyhow::{Context, Result, anyhow, ensure};
 use bench_report::{Row, Series, alternate};
-use drivers::daemon::DaemonConnection;
+use daemon::DaemonConnection;
 use ingress::{AllocationRanges, GetReport, Options, ReadTap, TakeTraffic, TapFilter, Tracing, Update};
 use parking_lot::Mutex;
 use std::thread;

@@ -131,7 +131,7 @@ impl AuthService {
         if last.is_none_or(|last| now - last >= LOG_INTERVAL) {
             *last = Some(now);
             let (name, endpoint) = (&self.name, &self.settings.endpoint);
-            drivers::complain!("auth \"{name}\": {endpoint}: {error}; requests are refused until the service answers");
+            daemon::complain!("auth \"{name}\": {endpoint}: {error}; requests are refused until the service answers");
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::options::Options;
 use crate::telemetry::spans::SpanExport;
 use crate::telemetry::stats::{Stats, StatsByRoute};
 use crate::telemetry::tap::{TAP_EVENTS_MAX, TapBatch};
-use drivers::daemon::{HandoverState, frame, json_frame};
+use daemon::{HandoverState, frame, json_frame};
 use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
 use route_tags::{ServiceTags, Table};

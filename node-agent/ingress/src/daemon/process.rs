@@ -11,7 +11,7 @@ use crate::filters::SharedFilters;
 use crate::options::{Options, alternatives};
 use crate::telemetry::access_log::AccessLog;
 use crate::worker::{self, Listener, Protocol, WorkerConfig};
-use drivers::daemon::{ControlEvent, ControlSocket, DaemonClient, DaemonDir, DaemonFailure, Handover};
+use daemon::{ControlEvent, ControlSocket, DaemonClient, DaemonDir, DaemonFailure, Handover};
 use pki::{CertificateError, Certificates};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -173,14 +173,14 @@ async fn serve_control(
             _ = poll.tick() => {
                 if let Some(directory) = certificates {
                     if let Some(problem) = new_problem(directory, &mut last_problem) {
-                        drivers::complain!("{problem}");
+                        daemon::complain!("{problem}");
                     }
                     coordinator.certificates.set_directory(directory.leaves(), last_problem.clone());
                 }
                 coordinator.filters.reload();
                 if workers.iter().any(Worker::is_finished) {
                     // The agent starts another process.
-                    return drivers::complain!("a worker thread exited unexpectedly");
+                    return daemon::complain!("a worker thread exited unexpectedly");
                 }
             }
         }

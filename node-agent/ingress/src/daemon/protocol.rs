@@ -7,7 +7,7 @@ use crate::telemetry::spans::SpanReport;
 use crate::telemetry::stats::StatsByRoute;
 use crate::telemetry::tap::{TapBatch, TapFilter};
 use crate::telemetry::traffic::TrafficEntry;
-use drivers::daemon::{Request, frame, json_frame};
+use daemon::{Request, frame, json_frame};
 use ipnet::IpNet;
 use route_tags::{OverrideLine, RouteNode, ServiceTags};
 use serde::de::DeserializeOwned;

@@ -10,7 +10,7 @@ use crate::output::{Reply, key_values, map_table, table};
 use crate::program::Program;
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
-use config::document::Reader;
+use document::Reader;
 use nomad_api::replies::NodePool;
 use nomad_api::{JobListStub, NodeListStub};
 use serde::de::IgnoredAny;

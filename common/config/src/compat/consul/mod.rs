@@ -7,12 +7,12 @@ mod security;
 pub(super) use keys::RULES;
 
 use super::context::{Context, DISABLED, logging, own_directory};
-use super::document::{Content, Document, Layout, Node};
+use super::merged_tree::{Content, Document, Layout, Node};
 use super::rules;
-use crate::reader::{PROBLEMS_MAX, Reader};
-use crate::section::nearest;
-use crate::syntax::Grammar;
-use crate::syntax::tree::Value;
+use document::nearest;
+use document::syntax::Grammar;
+use document::syntax::tree::Value;
+use document::{PROBLEMS_MAX, Reader};
 
 const LAYOUT: Layout = Layout {
     grammar: Grammar::Hcl1,

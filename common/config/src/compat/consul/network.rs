@@ -2,7 +2,7 @@
 
 use super::Role;
 use crate::compat::context::{ANY, Context, DISABLED, LOOPBACK, complete_join_addresses, parse_ip};
-use crate::compat::document::{Document, Node};
+use crate::compat::merged_tree::{Document, Node};
 use std::net::{IpAddr, SocketAddr};
 
 const HTTP_PORT: i32 = 8500;

@@ -2,7 +2,7 @@
 
 use super::Role;
 use crate::compat::context::Context;
-use crate::compat::document::{Document, Node};
+use crate::compat::merged_tree::{Document, Node};
 
 /// Keys that were at the top level before Consul 1.12, and where they are now.
 const LEGACY_TLS: [(&str, &str); 9] = [

@@ -3,8 +3,8 @@
 
 use super::properties::{Options, Properties};
 use crate::compat::context::{Context, LOOPBACK, parse_ip};
-use crate::compat::document::{Document, Node};
-use crate::syntax::tree::Position;
+use crate::compat::merged_tree::{Document, Node};
+use document::syntax::tree::Position;
 use std::collections::BTreeMap;
 
 const TLS_UP_TO_1_2: [&str; 8] = ["ssl30", "tls10", "tls11", "tls12", "0x0300", "0x0301", "0x0302", "0x0303"];

@@ -7,11 +7,11 @@ mod properties;
 pub(super) use keys::RULES;
 
 use super::context::Context;
-use super::document::{Document, Node};
+use super::merged_tree::{Document, Node};
 use super::rules;
-use crate::known_keys::join;
-use crate::reader::PROBLEMS_MAX;
-use crate::section::nearest;
+use document::PROBLEMS_MAX;
+use document::blocks::join;
+use document::nearest;
 use properties::{Options, Properties};
 
 pub(super) fn translate(context: &mut Context<'_>, files: &[usize]) -> Document {

@@ -3,11 +3,11 @@
 
 use super::RULES;
 use crate::compat::context::Context;
-use crate::compat::document::Node;
+use crate::compat::merged_tree::Node;
 use crate::compat::rules;
-use crate::reader::Reader;
-use crate::syntax::properties::{Property, parse};
-use crate::syntax::tree::Position;
+use document::Reader;
+use document::syntax::properties::{Property, parse};
+use document::syntax::tree::Position;
 use std::collections::BTreeMap;
 
 /// Bounds the work for references, which may be circular or multiply.

@@ -1,7 +1,7 @@
 //! Nomad's settings of task drivers: `plugin` blocks, and their older form in `client.options`.
 
 use crate::compat::context::{Context, edit_texts};
-use crate::compat::document::{Document, Node};
+use crate::compat::merged_tree::{Document, Node};
 
 /// Options, and the keys that replaced them.
 const OPTIONS: [(&str, &str); 9] = [

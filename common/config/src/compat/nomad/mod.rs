@@ -8,9 +8,9 @@ mod network;
 pub(super) use keys::RULES;
 
 use super::context::{Context, DISABLED, logging, own_directory};
-use super::document::{Content, Document, Layout, Node};
+use super::merged_tree::{Content, Document, Layout, Node};
 use super::rules;
-use crate::syntax::Grammar;
+use document::syntax::Grammar;
 
 /// As Nomad combines files: it adds to lists of addresses, and `false` does not switch off what a file has switched on.
 const ORIGINAL: Layout = Layout {

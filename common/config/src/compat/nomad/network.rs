@@ -2,7 +2,7 @@
 
 use crate::HostPort;
 use crate::compat::context::{ANY, Context, LOOPBACK, complete_join_addresses, edit_texts, parse_ip, with_port};
-use crate::compat::document::{Document, Node};
+use crate::compat::merged_tree::{Document, Node};
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 

@@ -3,7 +3,6 @@
 mod table;
 
 use crate::compat::{self, Dialect, Treatment};
-use crate::known_keys::Blocks;
 use std::collections::{BTreeMap, BTreeSet};
 use table::{Key, SECTIONS};
 
@@ -29,7 +28,7 @@ explanations.
 
 /// The path of every key that is not a block.
 fn parser_keys() -> BTreeSet<String> {
-    let blocks = Blocks::discover();
+    let blocks = crate::known_keys::discover();
     for (path, keys) in blocks.known.iter().filter(|(path, _)| path.starts_with("plugin.docker")) {
         assert_eq!(Some(keys), blocks.known.get(&path.replace("docker", "podman")), "{path}");
     }

@@ -7,12 +7,12 @@
 use super::owners::Owners;
 use crate::allocs::task_files;
 use crate::config::GcLimits;
-use bpf_loader::one_line;
 use nix::sys::statvfs::statvfs;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+use usertext::one_line;
 
 /// Free bytes below which a task cannot be started.
 const FREE_BYTES_MIN: u64 = 1 << 20;

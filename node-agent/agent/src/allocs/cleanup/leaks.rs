@@ -5,13 +5,13 @@ use super::owners::Owners;
 use crate::allocs::{AllocContext, task_files};
 use crate::node::data_dir::task_dirs;
 use crate::node::driver_set;
-use bpf_loader::one_line;
-use drivers::cgroup::{Cgroup, Hierarchies};
+use cgroups::{Cgroup, Hierarchies};
 use drivers::{HandleError, TaskHandle};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use usertext::one_line;
 
 /// Removes leftovers and returns log lines of what was removed and what could not be. May take minutes,
 /// because container engines and plugins are called.

@@ -19,7 +19,6 @@ use crate::node::cni_config::{CniConfigError, NetworkConfig, files, offered_vers
 use crate::node::data_dir::write_private;
 use crate::util::clock::human;
 use crate::util::system::boot_id;
-use bpf_loader::one_line;
 use model::{AllocId, Allocation};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -32,6 +31,7 @@ use std::{fs, io};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
+use usertext::one_line;
 
 /// The interface's name inside the allocation.
 const INTERFACE: &str = "eth0";

@@ -21,7 +21,6 @@ pub use paths::release_all;
 use super::EventMessage;
 use crate::cluster::client::ServerClient;
 use crate::util::clock::human;
-use bpf_loader::one_line;
 use client::Client;
 use drivers::{Sharing, VolumeBind};
 use locks::Locks;
@@ -38,6 +37,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+use usertext::one_line;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Pause between probes while a plugin does not answer.

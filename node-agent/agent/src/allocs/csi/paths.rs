@@ -7,7 +7,7 @@
 //!                claims/<allocation>/<volume>        the responsible plugin, written before it is asked
 //! ```
 
-use drivers::cgroup::unescape;
+use cgroups::unescape;
 use model::{AllocId, CsiService, validation};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,6 @@ use super::client::Mount;
 use super::paths::{Record, is_mount};
 use super::{Csi, CsiError};
 use crate::allocs::EventMessage;
-use bpf_loader::one_line;
 use drivers::IsLive;
 use model::{AllocId, Allocation, CsiPlugin, TaskGroup, VolumeRequest, validation};
 use nomad_api::storage::Usage;
@@ -13,6 +12,7 @@ use std::future::Future;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use usertext::one_line;
 
 const RETRY_FIRST: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(10);

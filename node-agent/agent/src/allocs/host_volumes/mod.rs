@@ -16,7 +16,6 @@ mod tests;
 use crate::config::AgentConfig;
 use crate::node::data_dir::write_private;
 use crate::node::description::NodeDescription;
-use bpf_loader::one_line;
 use futures::future::join_all;
 use model::node::dynamic_volume::MKDIR_PLUGIN;
 use model::{HostVolumeId, OfferedVolume};
@@ -33,6 +32,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
+use usertext::one_line;
 
 /// How long the agent's start waits for volumes, which tasks need after a reboot.
 const RESTORE_WAIT: Duration = Duration::from_secs(5);

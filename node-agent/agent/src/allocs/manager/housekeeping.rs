@@ -9,7 +9,6 @@ use crate::allocs::{AllocContext, disk_migration};
 use crate::config::GcLimits;
 use crate::node::{disk_usage, driver_set};
 use crate::util::clock::every;
-use bpf_loader::one_line;
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use http_util::HttpError;
@@ -21,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, Interval, sleep_until};
 use tracing::{Instrument, Span};
+use usertext::one_line;
 
 /// How long an ended allocation's disk is kept for its successor, even if the node's disk is full. After a failure, the
 /// successor comes with the delay that the job's `reschedule` asks for.
@@ -143,7 +143,7 @@ impl Manager {
         if self.busy_at.is_some_and(|at| at.elapsed() >= IDLE_BEFORE_TRIM) {
             self.busy_at = None;
             // Nothing waits for the result.
-            drop(tokio::task::spawn_blocking(bpf_loader::release_memory));
+            drop(tokio::task::spawn_blocking(malloc::release_memory));
         }
     }
 

@@ -15,7 +15,6 @@ use super::{AllocContext, AllocSnapshot, NodeRequest, disk_migration, log_shippi
 use crate::cluster::{AllocReports, Assignment};
 use crate::node::store::{Store, StoreError, StoredAlloc};
 use crate::util::clock::{every, now};
-use bpf_loader::one_line;
 use housekeeping::Housekeeping;
 use last_contact::LastContact;
 use model::{
@@ -33,6 +32,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use tracing::Instrument;
+use usertext::one_line;
 
 /// Interval for checking how long no server has been reached.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,12 +6,12 @@ use crate::allocs::state_machine::{Event, RestartScope};
 use crate::allocs::usage::{CpuPercent, Usage, network_stats};
 use crate::node::host_stats;
 use crate::util::clock::now;
-use bpf_loader::one_line;
 use drivers::{Phase, TaskHandle, parse_signal};
 use http_util::HttpError;
 use model::{CheckKind, Health, Resources, Timestamp};
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
+use usertext::one_line;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AllocAction {

@@ -3,13 +3,13 @@
 use super::{Message, Report, Runner, SUPERVISOR_RETRY};
 use crate::allocs::state_machine::{Event, Expected, TaskEnd};
 use crate::util::clock::now;
-use bpf_loader::one_line;
 use drivers::{HandleError, Outcome, Phase, TaskHandle};
 use model::{TaskGroup, Timestamp};
 use std::future::pending;
 use std::path::Path;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
+use usertext::one_line;
 
 /// A task that has a supervisor.
 pub struct FoundTask {

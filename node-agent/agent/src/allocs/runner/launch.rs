@@ -6,7 +6,6 @@ use crate::allocs::task_files::{self, PrepareFailure, Prepared, TaskInputs};
 use crate::allocs::{AllocContext, EventMessage};
 use crate::datapath::AllocNetwork;
 use crate::util::api_socket::TaskSocket;
-use bpf_loader::one_line;
 use drivers::{Directories, Driver, HandleError, Launch, PrepareError, StartError, TaskHandle, TaskSpec};
 use model::{Allocation, NetworkMode, Node, Task};
 use std::future::Future;
@@ -16,6 +15,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
+use usertext::one_line;
 
 /// After this delay the task history says that something is being downloaded.
 const DOWNLOAD_EVENT_DELAY: Duration = Duration::from_secs(3);

@@ -22,7 +22,6 @@ use crate::node::store::LocalState;
 use crate::util::clock::now;
 use crate::util::random::Jitter;
 use adopt::FoundTask;
-use bpf_loader::one_line;
 use drivers::{Directories, HandleError, TaskHandle};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -38,6 +37,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tracing::{Instrument, Span};
+use usertext::one_line;
 
 /// Pause before a supervisor that did not answer is asked again.
 const SUPERVISOR_RETRY: Duration = Duration::from_millis(500);

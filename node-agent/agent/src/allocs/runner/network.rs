@@ -6,7 +6,6 @@ use crate::allocs::AllocContext;
 use crate::allocs::state_machine::Event;
 use crate::daemons::service_mesh::{ServiceMesh, TaskCaller};
 use crate::datapath::{AllocNetwork, NetworkRequest};
-use bpf_loader::one_line;
 use drivers::{Phase, State, TaskHandle};
 use model::{AllocId, Allocation, NetworkMode, Task, TaskDriver, TaskGroup};
 use std::os::unix::fs::MetadataExt;
@@ -14,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use usertext::one_line;
 
 /// How long a container may be refused by the data path, which may still be starting.
 const ATTACH_CONTAINER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -11,7 +11,6 @@ use crate::daemons::service_mesh;
 use crate::datapath::{AllocNetwork, NetError};
 use crate::node::data_dir::DataDir;
 use crate::node::driver_set;
-use bpf_loader::one_line;
 use drivers::{Directories, TaskHandle};
 use model::Allocation;
 use std::io;
@@ -20,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
+use usertext::one_line;
 
 /// How long to retry creating the network: it may have to wait for the first routing push, which brings
 /// the node its address block.

@@ -7,7 +7,6 @@ use crate::allocs::state_machine::{Event, TaskEnd};
 use crate::allocs::{EventMessage, task_files};
 use crate::node::listeners;
 use crate::util::api_socket::TaskSocket;
-use bpf_loader::one_line;
 use drivers::{ExitStatus, Outcome, TaskHandle};
 use model::{DesiredStatus, Task, TaskExit};
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
+use usertext::one_line;
 
 const DEFAULT_KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const KILL_RETRY_MAX: Duration = Duration::from_secs(30);

@@ -4,7 +4,6 @@ use super::{PrepareFailure, TaskInputs, fatal, retryable};
 use crate::node::data_dir::access::{self, User};
 use crate::node::data_dir::task_dirs;
 use artifact::{Beneath, BeneathError};
-use bpf_loader::one_line;
 use drivers::{Directories, EnvInputs, RootSpec, task_env};
 use model::job::environment::{interpolate, node_values};
 use model::{Artifact, TaskDriver};
@@ -16,6 +15,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
+use usertext::one_line;
 
 /// Size of the in-memory file system for secrets, which are never written to disk.
 const SECRETS_BYTES_MAX: u64 = 1 << 20;

@@ -28,7 +28,6 @@ pub use template_data::Sources;
 
 use super::EventMessage;
 use artifact::Request;
-use bpf_loader::one_line;
 use drivers::TaskHandle;
 use layout::{ConfinedPath, TaskLayout};
 use model::{Allocation, Node, Task};
@@ -38,6 +37,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use templates::{follow_templates, render_all};
 use tokens::Tokens;
+use usertext::one_line;
 
 /// A task of an allocation, with the locations of its files.
 #[derive(Clone, Debug)]

@@ -9,7 +9,6 @@ use super::vault_secrets::{self, Secret};
 use crate::cluster::client::{Lookup, LookupResult, ServerClient};
 use crate::node::host_networks;
 use crate::util::random::Jitter;
-use bpf_loader::one_line;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::{AllocId, Health, Instance, NodeId, NodeStatus, RoutedNode, RoutedService, RoutingSnapshot, namespace};
@@ -22,6 +21,7 @@ use template::{Content, Data, Dependency, Fetched, KeyValue, NodeEntry, Scope, S
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
+use usertext::one_line;
 use vault::{VaultAuth, VaultClient, VaultError};
 
 const LOOKUP_WAIT: Duration = Duration::from_secs(60);

@@ -9,7 +9,6 @@ use crate::allocs::EventMessage;
 use crate::util::clock::human;
 use crate::util::task_exec::{self, ExecError, ExecResult};
 use artifact::BeneathError;
-use bpf_loader::one_line;
 use drivers::TaskHandle;
 use model::{ChangeMode, ChangeScript, TemplateSource};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +16,7 @@ use std::future::{Future, pending};
 use std::time::Duration;
 use template::{Delimiters, Dependency, Inputs, Outcome, SOURCE_BYTES_MAX, Template, env_file};
 use tokio::time::{Instant, sleep, sleep_until};
+use usertext::one_line;
 
 /// How long data must have been unchanged before templates are rendered again, and how long to wait at
 /// most. Applies unless the template has its own `wait`.

@@ -14,7 +14,6 @@ use super::{PrepareFailure, Sources, TaskInputs, fatal, retryable, vault_secrets
 use crate::allocs::EventMessage;
 use crate::util::backoff::Backoff;
 use crate::util::random::Jitter;
-use bpf_loader::one_line;
 use drivers::TaskHandle;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -25,6 +24,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
+use usertext::one_line;
 use vault::{Lease, VaultAuth, VaultClient, VaultError};
 
 /// Where the task finds its Vault token.

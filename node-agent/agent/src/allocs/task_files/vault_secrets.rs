@@ -6,13 +6,13 @@
 
 use super::layout::TaskLayout;
 use super::tokens::VaultHandle;
-use bpf_loader::one_line;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use template::{Content, Dependency, Fetched};
 use tokio::time::sleep;
+use usertext::one_line;
 use vault::{Lease, VaultAuth, VaultClient, VaultError};
 
 /// How long a secret without a lease is used before it is read again, as in consul-template.

@@ -163,7 +163,7 @@ pub async fn enroll(config: &JoinConfig, data: &DataDir, id: NodeId) -> Result<N
             if matches!(error, EnrollError::NoServer { .. }) {
                 credentials.untried_token = Some(Arc::new(config.clone()));
             }
-            let error = bpf_loader::one_line(&error);
+            let error = usertext::one_line(&error);
             tracing::warn!(error, "failed to rejoin with the token; will keep trying to renew the certificate");
             return Ok(credentials);
         }

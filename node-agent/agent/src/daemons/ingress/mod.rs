@@ -25,8 +25,7 @@ use crate::datapath::DataPath;
 use asset_fetcher::AssetFetcher;
 use assets::Assets;
 pub(crate) use assets::cache_path as saved_assets;
-use bpf_loader::one_line;
-use drivers::daemon::{DaemonClient, DaemonDir};
+use daemon::{DaemonClient, DaemonDir};
 pub(crate) use ingress::DAEMON;
 use ingress::{
     CertificateStatus, GetReport, Options, Report, RouteStats, SpanReport, TakeTraffic, TapFilter, TrafficEntry,
@@ -46,6 +45,7 @@ use supervisor::Supervisor;
 pub use tap::{Tap, TapError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use usertext::one_line;
 
 /// The ingress process's directory.
 pub(crate) fn directory(data: &Path) -> PathBuf {

@@ -7,14 +7,14 @@ use super::IngressDaemon;
 use super::assets::Assets;
 use super::backoff::{Backoff, PortGrace};
 use super::state::IngressState;
-use bpf_loader::one_line;
-use drivers::daemon::{DaemonConnection, DaemonError};
+use daemon::{DaemonConnection, DaemonError};
 use ingress::{Pages, Update};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+use usertext::one_line;
 
 pub struct Supervisor {
     daemon: IngressDaemon,

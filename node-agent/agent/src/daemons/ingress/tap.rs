@@ -1,7 +1,7 @@
 //! Follows the ingress's finished requests. A task reads the ingress at a steady pace, whatever the pace of the tap's
 //! reader, and counts what that has no room for.
 
-use drivers::daemon::DaemonClient;
+use daemon::DaemonClient;
 use ingress::{CloseTap, GetReport, ReadTap, TAPS_MAX, TapBatch, TapFilter};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;

@@ -1,7 +1,6 @@
 //! The agent's side of the resolver: sends it the names and the addresses to listen on, and restarts it if it exits.
 
-use bpf_loader::one_line;
-use drivers::daemon::{DaemonClient, DaemonConnection, DaemonDir, DaemonError};
+use daemon::{DaemonClient, DaemonConnection, DaemonDir, DaemonError};
 use ipnet::IpNet;
 use model::RoutingSnapshot;
 use resolver::{BindErrors, DAEMON, EgressNames, Settings, names_frame, snapshot_frame};
@@ -10,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use usertext::one_line;
 use wire::session::ServerMessage;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

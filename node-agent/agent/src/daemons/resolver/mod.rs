@@ -15,7 +15,7 @@ mod tests;
 pub use handle::Resolver;
 pub use resolver::{DAEMON, Settings, empty_zone};
 
-use drivers::daemon::{DaemonClient, DaemonDir};
+use daemon::{DaemonClient, DaemonDir};
 use resolver::{GetStats, Stats};
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,5 @@
 use super::*;
-use drivers::daemon::{DaemonDir, is_running};
+use daemon::{DaemonDir, is_running};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use model::{Generation, RoutedService, RoutingSnapshot};

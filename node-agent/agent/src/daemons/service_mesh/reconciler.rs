@@ -8,8 +8,8 @@ use crate::cluster::client::{Entries, Lookup, ServerClient};
 use crate::cluster::{MeshProgress, MeshTrust};
 use crate::datapath::DataPath;
 use connect::{ConnectionStats, Status, Update};
+use daemon::{DaemonClient, DaemonConnection, DaemonError};
 use dataplane::sites::View;
-use drivers::daemon::{DaemonClient, DaemonConnection, DaemonError};
 use mesh_config::ConfigEntries;
 use model::mesh::identity::node_of_gateway;
 use model::{MeshPolicy, MeshReport, Node, RoutedMesh};
@@ -237,7 +237,7 @@ impl Reconciler {
     }
 
     fn on_failure(&self, error: &DaemonError) {
-        let reason = bpf_loader::one_line(error);
+        let reason = usertext::one_line(error);
         tracing::warn!(reason, "failed to update the service mesh daemon; will retry");
         let before = self.progress.borrow().report.clone().unwrap_or_default();
         // The next process gets the current authorities, so a rotation need not wait for it.

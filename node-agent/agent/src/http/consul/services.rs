@@ -10,7 +10,6 @@ use axum::body::Bytes;
 use axum::extract::{Extension, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use bpf_loader::one_line;
 use consul_api::{AgentServiceHealth, CheckRegistration, CheckUpdate, Service, ServiceRegistration, parse_status};
 use http_util::{Filter, HttpError, Offload, WAIT_MAX, parse_bool, read_body};
 use model::Health;
@@ -21,6 +20,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use usertext::one_line;
 
 type Shared = State<ApiState>;
 type MaybeCaller = Option<Extension<Caller>>;

@@ -13,7 +13,6 @@ use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use bpf_loader::one_line;
 use directory::Directory;
 use futures::{Stream, StreamExt, TryFutureExt};
 use model::AllocId;
@@ -24,6 +23,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
 use traffic::{Source, Stats};
+use usertext::one_line;
 
 /// Marks the routes of an agent that shares its listener with a server.
 #[derive(Clone, Copy)]

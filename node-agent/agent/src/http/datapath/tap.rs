@@ -12,7 +12,7 @@ use axum::Extension;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use bpf_loader::{Reason, ReasonKind, one_line};
+use bpf_loader::{Reason, ReasonKind};
 use futures::stream::{self, BoxStream, StreamExt};
 use http_util::HttpError;
 use ingress::{TapEvent, TapFilter};
@@ -22,6 +22,7 @@ use std::future::ready;
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
+use usertext::one_line;
 
 const TAPS_MAX: usize = 8;
 /// Time between two attempts to follow an ingress that is not running.

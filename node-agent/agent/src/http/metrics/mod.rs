@@ -16,11 +16,11 @@ use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use bpf_loader::one_line;
 use http_util::HttpError;
 use metrics::{Family, Names, Sample};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use usertext::one_line;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 

@@ -1,6 +1,6 @@
 //! Sockets whose backends are gone: TCP connections are closed, and UDP sockets are connected to another backend.
 
-use bpf_loader::{Reconnected, SocketTerminator, StaleUdpPeers, one_line};
+use bpf_loader::{Reconnected, SocketTerminator, StaleUdpPeers};
 use dataplane::{MapDelta, MapImage, Proto};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
+use usertext::one_line;
 
 /// How long connections stay open after their backend has gone, so that pending FINs and RSTs still arrive.
 const CLOSE_GRACE: Duration = Duration::from_secs(1);

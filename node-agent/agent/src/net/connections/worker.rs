@@ -7,7 +7,7 @@ use crate::net::Reply;
 use crate::net::problem::Problem;
 use crate::net::stack::{ALLOC_LINK, OWN_NETNS};
 use crate::util::clock::every;
-use bpf_loader::{Features, HookError, HookedInterface, HttpHooks, one_line};
+use bpf_loader::{Features, HookError, HookedInterface, HttpHooks};
 use dataplane::BackendState;
 use dataplane::connections::{self, Load, ManagedInstance, Peer};
 use model::{AllocId, NodeId, overlay_address};
@@ -21,6 +21,7 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use usertext::one_line;
 
 /// Interval for listing the connections of instances whose stop waits for them.
 const DRAIN_POLL: Duration = Duration::from_millis(200);

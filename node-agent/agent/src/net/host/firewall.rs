@@ -5,10 +5,10 @@
 //! and when the rules are flushed. Remaining obstacles appear in every report.
 
 use crate::net::problem::Problem;
-use bpf_loader::one_line;
 use netlink::{BlockingChain, ForwardedPort, Network, RequiredSysctls, SavedState};
 use std::collections::BTreeSet;
 use std::net::SocketAddrV4;
+use usertext::one_line;
 
 /// The node's firewall rules and sysctls, and known problems with them.
 #[derive(Debug, Default)]

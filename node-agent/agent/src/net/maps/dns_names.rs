@@ -1,13 +1,14 @@
 //! Keeps the map from which the kernel answers DNS queries in sync with the resolver's zone, and says where the
 //! kernel answers clients outside the node.
 
-use bpf_loader::{DnsListener, DnsTable, KernelError, one_line};
+use bpf_loader::{DnsListener, DnsTable, KernelError};
 use dns::Zone;
 use hickory_proto::rr::Name;
 use model::RoutingSnapshot;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 use tokio::time::Instant;
+use usertext::one_line;
 
 /// Names that are written in one turn. It takes a few milliseconds, in which the stack does nothing else.
 const BATCH: usize = 500;

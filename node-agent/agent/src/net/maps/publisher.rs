@@ -2,9 +2,10 @@
 
 use crate::datapath::NetError;
 use crate::util::clock::now;
-use bpf_loader::{Datapath, KernelError, one_line};
+use bpf_loader::{Datapath, KernelError};
 use dataplane::{Changes, Compilation, Indices, MapDelta, MapImage, RouteProblem, Snapshot, compile, diff, update};
 use std::sync::Arc;
+use usertext::one_line;
 
 type Reply = Box<dyn FnOnce(Result<(), NetError>)>;
 

@@ -4,12 +4,12 @@
 //! address themselves. So the kernel is made to keep every next hop resolved that they need.
 
 use super::client_hops::ClientHops;
-use bpf_loader::one_line;
 use netlink::{Mac, Neighbour, Network, NextHop};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 use tokio::time::Instant;
+use usertext::one_line;
 
 /// An arbitrary external address. Its next hop is the default router, behind which clients are.
 pub const DEFAULT_ROUTE_PROBE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));

@@ -2,11 +2,12 @@
 //! when they close, so reports add the traffic of those that are still open.
 
 use super::flows::{Surrogates, matches_query, original};
-use bpf_loader::{BackendCounters, SocketLbConnection, SocketLbConnections, one_line};
+use bpf_loader::{BackendCounters, SocketLbConnection, SocketLbConnections};
 use nomad_api::routes::{FlowQuery, FlowReport, RouteFlow, RouteReport};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
+use usertext::one_line;
 
 /// After listing the sockets, reports wait this many times the duration of the listing before they list them again. On
 /// a node with very many sockets, a listing takes a large fraction of a second.

@@ -5,13 +5,13 @@ use crate::datapath::{AllocNetwork, NetError, NetworkRequest};
 use crate::net::Reply;
 use crate::net::allocs::endpoints::LocalAlloc;
 use crate::net::connections::orphans;
-use bpf_loader::one_line;
 use model::AllocId;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
+use usertext::one_line;
 
 /// How long a request waits for the first routing, which brings the node its address block.
 const ADDRESS_BLOCK_TIMEOUT: Duration = Duration::from_secs(15);

@@ -4,7 +4,7 @@
 use super::{OWN_NETNS, Stack, send_reply};
 use crate::datapath::NetError;
 use crate::net::Reply;
-use bpf_loader::{AcceptedSocket, HOST_NETNS, accepted_sockets, one_line, reset_sockets};
+use bpf_loader::{AcceptedSocket, HOST_NETNS, accepted_sockets, reset_sockets};
 use dataplane::Proto;
 use dataplane::mesh::Verdict;
 use dataplane::sites::Sites;
@@ -12,6 +12,7 @@ use model::{InstanceNetwork, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
+use usertext::one_line;
 
 impl Stack {
     pub(super) fn publish_mesh(&mut self, sites: &Sites) -> Result<(), NetError> {

@@ -39,7 +39,7 @@ use crate::daemons::resolver::{self, Resolver, Settings};
 use crate::datapath::{AllocNetwork, NetError, NetworkRequest};
 use crate::util::clock::{every, now};
 use allocs::CreateRequest;
-use bpf_loader::{Counting, Datapath, TrafficTable, one_line};
+use bpf_loader::{Counting, Datapath, TrafficTable};
 use dataplane::{EdgePort, MapDelta, MapImage, Proto, RouteProblem, RouteProblemKind, Snapshot};
 use intentions::Enforcement;
 use ipnet::IpNet;
@@ -55,6 +55,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
+use usertext::one_line;
 
 /// Interval for resolving next hops that packets were dropped for, and for retrying what has failed.
 const TICK: Duration = Duration::from_millis(250);

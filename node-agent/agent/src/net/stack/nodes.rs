@@ -6,11 +6,11 @@ use crate::net::Reply;
 use crate::net::host::loopback;
 use crate::net::overlay::source_check::{Origin, ipv4};
 use crate::net::uplink::Change;
-use bpf_loader::one_line;
 use model::{RoutedAllocs, RoutedNode, RoutedService, RoutingSnapshot};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use usertext::one_line;
 
 impl Stack {
     pub(super) async fn on_routing(&mut self, mut routing: RoutingSnapshot, reply: Reply<()>) {

@@ -8,10 +8,10 @@ use super::super::report::{flows, mesh_trace, socket_lb, trace};
 use super::{Stack, send_reply};
 use crate::datapath::NetError;
 use crate::util::clock::now;
-use bpf_loader::one_line;
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
 use std::path::PathBuf;
 use tokio::sync::mpsc;
+use usertext::one_line;
 
 impl Stack {
     /// Reads the counters before the sockets, so that no connection is counted twice. The sockets are read on another

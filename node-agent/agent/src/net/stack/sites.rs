@@ -2,13 +2,13 @@
 
 use super::Stack;
 use crate::cluster::sites::Viewer;
-use bpf_loader::one_line;
 use dataplane::sites::{Sites, WHOLE};
 use ipnet::IpNet;
 use model::{NodeId, RoutingSnapshot};
 use nomad_api::routes::RouteReport;
 use nomad_api::routes::cluster::RemoteShares;
 use std::collections::{BTreeMap, BTreeSet};
+use usertext::one_line;
 
 pub struct RemoteSites {
     viewer: Viewer,

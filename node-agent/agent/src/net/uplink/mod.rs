@@ -9,7 +9,7 @@ mod tx_errors;
 
 use super::problem::Problem;
 use crate::datapath::NetError;
-use bpf_loader::{Datapath, ReasonKind, one_line};
+use bpf_loader::{Datapath, ReasonKind};
 use netlink::{Network, Uplink};
 use nomad_api::routes::RouteReport;
 use offloads::{AttachedUplink, Offloads};
@@ -18,6 +18,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::Instant;
 use tuning::Tuner;
+use usertext::one_line;
 
 /// Size of the tunnel headers: outer Ethernet, IPv4, UDP, Geneve and its option.
 const TUNNEL_OVERHEAD: u32 = 62;

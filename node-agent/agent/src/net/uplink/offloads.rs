@@ -8,10 +8,11 @@
 
 use crate::datapath::NetError;
 use crate::net::problem::Problem;
-use bpf_loader::{InterfaceError, UplinkMode, one_line};
+use bpf_loader::{InterfaceError, UplinkMode};
 use netlink::{Network, Offload};
 use nix::net::if_::if_nametoindex;
 use std::collections::BTreeSet;
+use usertext::one_line;
 
 /// Features that merge segments: in the kernel and in the card. The kernel itself disables `rx-lro`
 /// when an XDP program is attached.

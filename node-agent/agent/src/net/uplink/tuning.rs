@@ -3,8 +3,9 @@
 
 use super::limits::{self, Adjustment, Limits, Support};
 use crate::net::problem::Problem;
+use bpf_loader::InterfaceError;
 use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
-use bpf_loader::{InterfaceError, one_line};
+use usertext::one_line;
 
 #[derive(Debug, thiserror::Error)]
 enum TuneError {

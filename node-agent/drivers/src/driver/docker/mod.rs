@@ -3,12 +3,12 @@
 
 mod config;
 
-use crate::cgroup::{self, PODMAN_PREFIX};
 use crate::driver::{
     Driver, FetchError, IsLive, Launch, PrepareError, TaskPaths, status, task_env_of, task_spec, wrong_driver,
 };
 use crate::supervisor::container::blocking;
 use crate::task::spec::{Isolation, TaskSpec};
+use cgroups::PODMAN_PREFIX;
 use config::{ConfigReader, MOUNT_POINTS};
 use containers::{
     Auth, ContainerSpec, Engine, EngineError, LABEL_ALLOC, RegistryCredentials, clear_locks, collect_images,
@@ -128,7 +128,7 @@ impl Docker {
     fn cgroup_parent(&self, node: &str) -> Option<String> {
         // The systemd driver accepts only slices.
         let uses_cgroupfs = self.info.lock().as_ref().is_some_and(|info| info["CgroupDriver"] == "cgroupfs");
-        (uses_cgroupfs && nix::unistd::geteuid().is_root()).then(|| cgroup::of_node(node))
+        (uses_cgroupfs && nix::unistd::geteuid().is_root()).then(|| cgroups::of_node(node))
     }
 
     /// The node's registry credentials, for a task that has none.
@@ -143,7 +143,7 @@ impl Docker {
         let engine = Engine::open(&self.options.socket).await?;
         let mut done = Vec::new();
         // Listed before asking the engine: containers that it starts after this are not in the list.
-        let mut unknown = cgroup::containers(node).unwrap_or_default();
+        let mut unknown = cgroups::containers(node).unwrap_or_default();
         unknown.retain(|name| name.starts_with(PODMAN_PREFIX) == (self.plugin == Plugin::Podman));
         for found in engine.list(node).await? {
             unknown.retain(|name| !name.ends_with(&found.id));
@@ -154,9 +154,9 @@ impl Docker {
             }
         }
         for name in unknown {
-            done.push(match cgroup::clear_container(node, &name) {
+            done.push(match cgroups::clear_container(node, &name) {
                 Ok(()) => format!("killed the remaining processes of container {name}, which is unknown to its engine"),
-                Err(error) => bpf_loader::one_line(&error),
+                Err(error) => usertext::one_line(&error),
             });
         }
         clear_locks(&self.options.images, LOCK_RETENTION)?;
@@ -175,7 +175,7 @@ fn outcome(what: &str, removed: Result<(), EngineError>) -> Result<String, Engin
     match removed {
         Ok(()) => Ok(format!("removed {what}")),
         Err(error) if error.is_unavailable() => Err(error),
-        Err(error) => Ok(format!("failed to remove {what}: {}", bpf_loader::one_line(&error))),
+        Err(error) => Ok(format!("failed to remove {what}: {}", usertext::one_line(&error))),
     }
 }
 
@@ -205,7 +205,7 @@ impl Driver for Docker {
         self.refresh_info(version.is_ok());
         match version {
             Ok(found) => status(None, &format!("{} {}", found.name, found.version)),
-            Err(error) => status(Some(bpf_loader::one_line(&error)), ""),
+            Err(error) => status(Some(usertext::one_line(&error)), ""),
         }
     }
 
@@ -289,7 +289,7 @@ impl Driver for Docker {
             if !self.options.socket.exists() {
                 return Vec::new();
             }
-            self.remove_orphans(node, is_live).await.unwrap_or_else(|error| vec![bpf_loader::one_line(&error)])
+            self.remove_orphans(node, is_live).await.unwrap_or_else(|error| vec![usertext::one_line(&error)])
         })
     }
 }

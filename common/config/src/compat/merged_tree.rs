@@ -2,10 +2,10 @@
 //! `client.servers`.
 
 use super::rules::{self, Rule};
-use crate::known_keys::{join, labelled_path};
-use crate::reader::Reader;
-use crate::syntax::tree::{Entry, Kind, Position, Value};
-use crate::syntax::{Grammar, print};
+use document::Reader;
+use document::blocks::{join, labelled_path};
+use document::syntax::tree::{Entry, Kind, Position, Value};
+use document::syntax::{Grammar, print};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Blocks that take a label.
@@ -336,28 +336,4 @@ fn block_entries(value: Value) -> Result<Vec<Entry>, Value> {
         Kind::List(items) => items.into_iter().flat_map(block_entries).flatten().collect(),
         _ => Vec::new(),
     })
-}
-
-impl From<bool> for Kind {
-    fn from(flag: bool) -> Self {
-        Self::Bool(flag)
-    }
-}
-
-impl From<i32> for Kind {
-    fn from(number: i32) -> Self {
-        Self::Number(number.to_string())
-    }
-}
-
-impl From<&str> for Kind {
-    fn from(text: &str) -> Self {
-        Self::Text(text.to_owned())
-    }
-}
-
-impl From<String> for Kind {
-    fn from(text: String) -> Self {
-        Self::Text(text)
-    }
 }

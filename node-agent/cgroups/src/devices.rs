@@ -1,6 +1,6 @@
 //! Device files in the form that cgroups need.
 
-use bpf_loader::DeviceRule;
+use crate::device_program::DeviceRule;
 use nix::sys::stat::{SFlag, major, minor, stat};
 use std::path::Path;
 

@@ -3,29 +3,29 @@
 mod hcl1;
 mod hcl2;
 mod json;
-pub(crate) mod print;
-pub(crate) mod properties;
-pub(crate) mod tree;
+pub mod print;
+pub mod properties;
+pub mod tree;
 
 use tree::{Entry, Kind, Value};
 
 /// Why a file is not valid.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct SyntaxError {
-    pub(crate) at: tree::Position,
-    pub(crate) message: String,
+pub struct SyntaxError {
+    pub at: tree::Position,
+    pub message: String,
 }
 
 /// The two versions of HCL. A text that is valid in both can differ in meaning: only HCL2 reads `$${` as `${`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Grammar {
+pub enum Grammar {
     Hcl1,
     Hcl2,
 }
 
 /// Parses a file as `preferred`, or else as the other version.
-pub(crate) fn parse_hcl(file: usize, text: &str, preferred: Grammar) -> Result<Vec<Entry>, SyntaxError> {
+pub fn parse_hcl(file: usize, text: &str, preferred: Grammar) -> Result<Vec<Entry>, SyntaxError> {
     let parse = |grammar| match grammar {
         Grammar::Hcl1 => hcl1::parse(file, text),
         Grammar::Hcl2 => hcl2::parse(file, text),
@@ -39,7 +39,7 @@ pub(crate) fn parse_hcl(file: usize, text: &str, preferred: Grammar) -> Result<V
     parse(preferred).or_else(|first| parse(other).map_err(|second| furthest(first, second)))
 }
 
-pub(crate) fn parse_json(file: usize, text: &str) -> Result<Vec<Entry>, SyntaxError> {
+pub fn parse_json(file: usize, text: &str) -> Result<Vec<Entry>, SyntaxError> {
     // HCL2's expression syntax is JSON with comments and trailing commas, which hand-written files have.
     match json::parse(file, text).or_else(|error| hcl2::parse_expression(file, text).ok_or(error))? {
         Value { kind: Kind::Map(entries), .. } => Ok(entries),

@@ -12,8 +12,24 @@
 //! it was replaced there, it finishes its active work and exits. So no coordination is needed, and a
 //! successor that fails to start changes nothing.
 
+#![deny(clippy::print_stderr, reason = "eprintln! panics when the disk is full; use complain!")]
+
+/// Like `eprintln!`, but does not panic if writing fails: a process that outlives the agent must
+/// survive a full disk.
+#[macro_export]
+macro_rules! complain {
+    ($($args:tt)*) => {{
+        use std::io::Write as _;
+        let _ = writeln!(std::io::stderr(), "{}", $crate::single_line(&format!($($args)*)));
+    }};
+}
+
+#[doc(hidden)]
+pub use usertext::escape::single_line;
+
 mod client;
 mod control;
+pub mod detach;
 mod frame;
 mod handover;
 
@@ -22,21 +38,23 @@ pub use control::{ControlEvent, ControlSocket, HandoverState};
 pub use frame::{frame, json_frame};
 pub use handover::Handover;
 
-use crate::protocol::short_path;
-use crate::{cgroup, detach};
-use bpf_loader::one_line;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::error::Error;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+use usertext::one_line;
+
+/// The socket on which the agent serves its API in a directory: a task's secrets directory, or that of a daemon.
+pub const API_SOCKET: &str = "api.sock";
 
 const SOCKET: &str = "socket";
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,7 +111,7 @@ impl DaemonKind {
             }
         }
         if let Some(node) = node {
-            cgroup::kill_group(node, self.command).map_err(io::Error::other)?;
+            cgroups::kill_group(node, self.command).map_err(io::Error::other)?;
         }
         // A daemon that is still starting has no socket yet and is not in its cgroup.
         for process in processes_of(self.command, directory) {
@@ -131,6 +149,14 @@ fn connect(directory: &Path) -> io::Result<UnixStream> {
 
 fn socket_path(directory: &Path) -> io::Result<(File, PathBuf)> {
     short_path(directory, SOCKET)
+}
+
+/// Returns a path to `name` in `directory` that fits into a socket address (108 bytes), however long the directory's own
+/// path is. The path is valid while the returned file stays open.
+pub fn short_path(directory: &Path, name: &str) -> io::Result<(File, PathBuf)> {
+    let dir = File::open(directory)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
+    Ok((dir, path))
 }
 
 #[cfg(test)]

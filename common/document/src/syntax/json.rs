@@ -6,7 +6,7 @@ use crate::syntax::tree::{Entry, Kind, Position, Value};
 use serde_json::Value as Json;
 
 /// Parses a whole file.
-pub(crate) fn parse(file: usize, text: &str) -> Result<Value, SyntaxError> {
+pub fn parse(file: usize, text: &str) -> Result<Value, SyntaxError> {
     let invalid = |error: serde_json::Error| {
         let line_start: usize = text.split_inclusive('\n').take(error.line().saturating_sub(1)).map(str::len).sum();
         let offset = text.floor_char_boundary(line_start + error.column().saturating_sub(1));

@@ -4,10 +4,13 @@
 //! limit it, the one used for killing it (`cgroup.kill` of version 2, else the version 1 freezer), and
 //! those by which systemd would count it as part of the agent's unit.
 
-pub(crate) mod devices;
+mod device_program;
+mod devices;
+mod limits;
 
-use crate::task::spec::{CpuQuota, Limits};
-use bpf_loader::DeviceRule;
+pub use limits::{CpuQuota, Limits};
+
+use device_program::DeviceRule;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
@@ -29,7 +32,7 @@ pub const SUPERVISORS: &str = "supervisors";
 const PODMAN_CONMON: &str = "conmon";
 
 /// Podman's prefix for the names of its containers' cgroups, followed by the container's id.
-pub(crate) const PODMAN_PREFIX: &str = "libpod-";
+pub const PODMAN_PREFIX: &str = "libpod-";
 
 /// Length of a container id.
 const CONTAINER_ID: usize = 64;
@@ -266,7 +269,7 @@ impl Cgroup {
                 rules.iter().try_for_each(|rule| write(&dir.join("devices.allow"), &devices::line(rule)))
             }
             (None, Some(dir)) => {
-                bpf_loader::allow_devices(dir, &rules).map_err(io_error(dir, "restrict the devices of"))
+                device_program::allow_devices(dir, &rules).map_err(io_error(dir, "restrict the devices of"))
             }
             (None, None) => Ok(()),
         }
@@ -343,7 +346,7 @@ impl Cgroup {
 pub fn unusable_reason() -> Option<String> {
     let found = match Hierarchies::detect() {
         Ok(found) => found,
-        Err(error) => return Some(bpf_loader::one_line(&error)),
+        Err(error) => return Some(usertext::one_line(&error)),
     };
     if let Some(name) = found.missing() {
         return Some(format!("no cgroup hierarchy for {name} is mounted"));

@@ -1,12 +1,11 @@
 //! System calls that the libraries in use do not provide.
 #![expect(unsafe_code, reason = "system calls")]
 
-pub(crate) mod nic;
+pub mod nic;
 
 use std::{
     ffi::CString,
     fs, io,
-    ops::Range,
     os::{
         fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
         unix::ffi::OsStrExt,
@@ -92,7 +91,7 @@ pub fn clock_error() -> Option<Duration> {
 }
 
 /// Reads an IPv4 socket option. `value` contains the request and is overwritten by the result.
-pub(crate) fn get_ip_sockopt(socket: impl AsFd, option: libc::c_int, value: &mut [u8]) -> io::Result<()> {
+pub fn get_ip_sockopt(socket: impl AsFd, option: libc::c_int, value: &mut [u8]) -> io::Result<()> {
     let mut length = libc::socklen_t::try_from(value.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let (socket, start, length) = (socket.as_fd().as_raw_fd(), value.as_mut_ptr().cast(), &raw mut length);
     // SAFETY: the kernel writes at most `length` bytes to the slice.
@@ -103,7 +102,7 @@ pub(crate) fn get_ip_sockopt(socket: impl AsFd, option: libc::c_int, value: &mut
 }
 
 /// Length of the kernel's clock tick in nanoseconds, which is the resolution of its coarse clocks.
-pub(crate) fn jiffy() -> u64 {
+pub fn jiffy() -> u64 {
     let mut tick = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel writes only to the struct; for an unknown clock it leaves it unchanged.
     unsafe { libc::clock_getres(libc::CLOCK_MONOTONIC_COARSE, &raw mut tick) };
@@ -111,45 +110,11 @@ pub(crate) fn jiffy() -> u64 {
 }
 
 /// Seconds of the clock that the programs read.
-pub(crate) fn seconds() -> u32 {
+pub fn seconds() -> u32 {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel writes to the struct and to nothing else.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut now) };
     now.tv_sec as u32
-}
-
-/// Returns memory to the kernel after a burst of work: unused heap pages that the allocator keeps, and
-/// the program's own code pages. The kernel loads code again from the page cache when needed.
-pub fn release_memory() {
-    // SAFETY: it may be called at any time and by any thread.
-    unsafe { libc::malloc_trim(0) };
-    for part in unwritten_parts(
-        &fs::read_to_string("/proc/self/maps").unwrap_or_default(),
-        release_memory as *const () as usize,
-    ) {
-        // SAFETY: this is a read-only mapping of the executable, so its pages can be loaded again.
-        unsafe { libc::madvise(std::ptr::with_exposed_provenance_mut(part.start), part.len(), libc::MADV_DONTNEED) };
-    }
-}
-
-/// Mappings of the executable that are never written: the code, which contains the address `here`, and
-/// the constants before it. The sections after the code were modified by the loader.
-fn unwritten_parts(maps: &str, here: usize) -> Vec<Range<usize>> {
-    let mapped = |line: &str| {
-        let [range, permissions, offset, device, inode] =
-            *line.split_ascii_whitespace().take(5).collect::<Vec<_>>().first_chunk()?;
-        let (start, end) = range.split_once('-')?;
-        let [start, end] = [start, end].map(|at| usize::from_str_radix(at, 16));
-        let is_unwritten = permissions == "r-xp" || permissions == "r--p" && offset.bytes().all(|digit| digit == b'0');
-        Some((start.ok()?..end.ok()?, is_unwritten, format!("{device} {inode}")))
-    };
-    let mapped: Vec<_> = maps.lines().filter_map(mapped).collect();
-    let Some((.., program)) = mapped.iter().find(|(range, ..)| range.contains(&here)) else { return Vec::new() };
-    mapped
-        .iter()
-        .filter(|(_, unwritten, file)| *unwritten && file == program)
-        .map(|(range, ..)| range.clone())
-        .collect()
 }
 
 /// Resets ignored signals to their default. `nohup` and shells may start this process with ignored
@@ -183,7 +148,7 @@ struct ProgAttach {
 }
 
 /// Loads a short BPF program.
-pub(crate) fn load_program(kind: u32, instructions: &[u64]) -> io::Result<OwnedFd> {
+pub fn load_program(kind: u32, instructions: &[u64]) -> io::Result<OwnedFd> {
     let len = u32::try_from(instructions.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let license = c"Apache-2.0".as_ptr() as u64;
     let mut attr = ProgLoad { kind, len, instructions: instructions.as_ptr() as u64, license };
@@ -193,14 +158,14 @@ pub(crate) fn load_program(kind: u32, instructions: &[u64]) -> io::Result<OwnedF
 }
 
 /// Attaches a program to a cgroup, in addition to existing ones, until the cgroup is removed.
-pub(crate) fn attach_to_cgroup(cgroup: impl AsFd, program: impl AsFd, kind: u32) -> io::Result<()> {
+pub fn attach_to_cgroup(cgroup: impl AsFd, program: impl AsFd, kind: u32) -> io::Result<()> {
     const ALLOW_MULTI: u32 = 2;
     let mut attr = ProgAttach { target: raw(&cgroup), program: raw(&program), kind, flags: ALLOW_MULTI };
     bpf(BPF_PROG_ATTACH, &mut attr).map(drop)
 }
 
 /// Opens the object pinned at `path`.
-pub(crate) fn pinned(path: &Path) -> io::Result<OwnedFd> {
+pub fn pinned(path: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = ObjGet { path: path.as_ptr() as u64, ..ObjGet::default() };
     let fd = bpf(BPF_OBJ_GET, &mut attr)?;
@@ -210,37 +175,37 @@ pub(crate) fn pinned(path: &Path) -> io::Result<OwnedFd> {
 
 /// Attaches a program for socket lookups to a network namespace, by a link that is pinned at `path`. aya does not let
 /// such a link be pinned.
-pub(crate) fn attach_to_netns(netns: impl AsFd, program: impl AsFd, path: &Path) -> io::Result<()> {
+pub fn attach_to_netns(netns: impl AsFd, program: impl AsFd, path: &Path) -> io::Result<()> {
     let mut attr = LinkCreate { program: raw(&program), target: raw(&netns), kind: BPF_SK_LOOKUP, flags: 0 };
     let fd = bpf(BPF_LINK_CREATE, &mut attr)?;
     // SAFETY: the call returned a new descriptor that nothing else owns.
     pin_link(unsafe { OwnedFd::from_raw_fd(fd) }, path)
 }
 
-pub(crate) fn pin_link(link: impl AsFd, path: &Path) -> io::Result<()> {
+pub fn pin_link(link: impl AsFd, path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = ObjGet { path: path.as_ptr() as u64, fd: raw(&link), ..ObjGet::default() };
     bpf(BPF_OBJ_PIN, &mut attr).map(drop)
 }
 
 /// Atomically replaces the program of a link.
-pub(crate) fn update_link(link: impl AsFd, program: impl AsFd) -> io::Result<()> {
+pub fn update_link(link: impl AsFd, program: impl AsFd) -> io::Result<()> {
     let mut attr = LinkUpdate { link: raw(&link), program: raw(&program), ..LinkUpdate::default() };
     bpf(BPF_LINK_UPDATE, &mut attr).map(drop)
 }
 
 /// Detaches an XDP or tcx link immediately, even if other processes hold it.
-pub(crate) fn detach_link(link: impl AsFd) -> io::Result<()> {
+pub fn detach_link(link: impl AsFd) -> io::Result<()> {
     bpf(BPF_LINK_DETACH, &mut raw(&link)).map(drop)
 }
 
 /// The interface that an XDP or tcx link is attached to; 0 once that interface is gone.
-pub(crate) fn link_ifindex(link: impl AsFd) -> io::Result<u32> {
+pub fn link_ifindex(link: impl AsFd) -> io::Result<u32> {
     link_info(link).map(|info| info.ifindex)
 }
 
 /// Id of a link's program.
-pub(crate) fn link_program(link: impl AsFd) -> io::Result<u32> {
+pub fn link_program(link: impl AsFd) -> io::Result<u32> {
     link_info(link).map(|info| info.program)
 }
 
@@ -263,7 +228,7 @@ struct Element {
 
 /// Reads an entry of a map whose keys and values have these types. Unlike aya's maps, this and [`map_update`] need no
 /// exclusive access, so threads can share a descriptor.
-pub(crate) fn map_lookup<K: Pod, V: Pod + Default>(map: impl AsFd, key: &K) -> io::Result<Option<V>> {
+pub fn map_lookup<K: Pod, V: Pod + Default>(map: impl AsFd, key: &K) -> io::Result<Option<V>> {
     let mut value = V::default();
     let mut attr =
         Element { map: raw(&map), key: &raw const *key as u64, value: &raw mut value as u64, ..Element::default() };
@@ -274,7 +239,7 @@ pub(crate) fn map_lookup<K: Pod, V: Pod + Default>(map: impl AsFd, key: &K) -> i
     }
 }
 
-pub(crate) fn map_update<K: Pod, V: Pod>(map: impl AsFd, key: &K, value: &V) -> io::Result<()> {
+pub fn map_update<K: Pod, V: Pod>(map: impl AsFd, key: &K, value: &V) -> io::Result<()> {
     let (key, value) = (&raw const *key as u64, &raw const *value as u64);
     bpf(BPF_MAP_UPDATE_ELEM, &mut Element { map: raw(&map), key, value, ..Element::default() }).map(drop)
 }
@@ -293,7 +258,7 @@ struct Batch {
 
 /// Reads a hash table in batches until `enough` entries were seen. Returns the number of buckets read: the kernel's
 /// batch cursor is the index of the next bucket. One call for each entry would take seconds for a large table.
-pub(crate) fn each_entry<K: Pod + Default, V: Pod + Default>(
+pub fn each_entry<K: Pod + Default, V: Pod + Default>(
     map: impl AsFd,
     enough: usize,
     mut visit: impl FnMut(K, V),
@@ -337,14 +302,14 @@ fn bpf<T>(command: libc::c_long, attr: &mut T) -> io::Result<i32> {
 }
 
 /// Effective capabilities of this thread as a bit set; empty if `/proc` cannot be read.
-pub(crate) fn effective_capabilities() -> u64 {
+pub fn effective_capabilities() -> u64 {
     let status = fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     line.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
 }
 
 /// Cookie of the network namespace that `socket` is in.
-pub(crate) fn socket_netns_cookie(socket: impl AsFd) -> io::Result<u64> {
+pub fn socket_netns_cookie(socket: impl AsFd) -> io::Result<u64> {
     let mut cookie = 0_u64;
     let mut len = size_of::<u64>() as libc::socklen_t;
     let fd = socket.as_fd().as_raw_fd();
@@ -357,7 +322,7 @@ pub(crate) fn socket_netns_cookie(socket: impl AsFd) -> io::Result<u64> {
 
 /// Requests error messages from the kernel for this netlink socket, without a copy of the failed
 /// request.
-pub(crate) fn enable_extended_ack(socket: impl AsFd) -> io::Result<()> {
+pub fn enable_extended_ack(socket: impl AsFd) -> io::Result<()> {
     let (on, fd) = (1_i32, socket.as_fd().as_raw_fd());
     [libc::NETLINK_EXT_ACK, libc::NETLINK_CAP_ACK].into_iter().try_for_each(|option| {
         // SAFETY: the value is a number of the given size, and lives across the call.
@@ -369,7 +334,7 @@ pub(crate) fn enable_extended_ack(socket: impl AsFd) -> io::Result<()> {
 }
 
 /// Sets an ethtool option that has a single value.
-pub(crate) fn ethtool_set(socket: impl AsFd, interface: &str, command: u32, value: u32) -> io::Result<()> {
+pub fn ethtool_set(socket: impl AsFd, interface: &str, command: u32, value: u32) -> io::Result<()> {
     #[repr(C)]
     struct Value {
         command: u32,
@@ -380,7 +345,7 @@ pub(crate) fn ethtool_set(socket: impl AsFd, interface: &str, command: u32, valu
 
 /// Packet fields by which an interface distributes UDP flows over its queues: `RXH_` bits of
 /// linux/ethtool.h.
-pub(crate) fn ethtool_udp_rss_fields(socket: impl AsFd, interface: &str) -> io::Result<u64> {
+pub fn ethtool_udp_rss_fields(socket: impl AsFd, interface: &str) -> io::Result<u64> {
     const GET_RX_FLOW_HASH: u32 = 0x29;
     const UDP_OVER_IPV4: u32 = 2;
     /// Beginning of `struct ethtool_rxnfc`, the only part that this command uses.
@@ -399,7 +364,7 @@ const WORDS: usize = 2;
 
 /// The enabled offloads of an interface as bits.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Offloads(pub [u32; WORDS]);
+pub struct Offloads(pub [u32; WORDS]);
 
 impl Offloads {
     pub fn has(&self, bit: usize) -> bool {
@@ -407,7 +372,7 @@ impl Offloads {
     }
 }
 
-pub(crate) fn ethtool_offloads(socket: impl AsFd, interface: &str) -> io::Result<Offloads> {
+pub fn ethtool_offloads(socket: impl AsFd, interface: &str) -> io::Result<Offloads> {
     const GET_FEATURES: u32 = 0x3a;
     /// `struct ethtool_gfeatures` with all blocks of current kernels. The third word of each contains the
     /// enabled features.
@@ -422,7 +387,7 @@ pub(crate) fn ethtool_offloads(socket: impl AsFd, interface: &str) -> io::Result
 }
 
 /// Names of the offloads, in the order of their bits.
-pub(crate) fn ethtool_feature_names(socket: impl AsFd + Copy, interface: &str) -> io::Result<Vec<String>> {
+pub fn ethtool_feature_names(socket: impl AsFd + Copy, interface: &str) -> io::Result<Vec<String>> {
     const GET_SET_INFO: u32 = 0x37;
     const GET_STRINGS: u32 = 0x1b;
     const FEATURES: u32 = 4;
@@ -455,7 +420,7 @@ pub(crate) fn ethtool_feature_names(socket: impl AsFd + Copy, interface: &str) -
 }
 
 /// Asks for features to be on or off, by their bits. The kernel reports success even if the driver does not allow a change.
-pub(crate) fn ethtool_set_features(
+pub fn ethtool_set_features(
     socket: impl AsFd,
     interface: &str,
     changes: impl IntoIterator<Item = (usize, bool)>,
@@ -477,7 +442,7 @@ pub(crate) fn ethtool_set_features(
     ethtool(socket, interface, &mut features)
 }
 
-pub(crate) fn interface_mtu(socket: impl AsFd, interface: &str) -> io::Result<i32> {
+pub fn interface_mtu(socket: impl AsFd, interface: &str) -> io::Result<i32> {
     let mut of_interface = request_for(interface)?;
     // SAFETY: the request lives across the call, which fills the field that is read.
     unsafe {
@@ -507,35 +472,4 @@ fn ethtool<T>(socket: impl AsFd, interface: &str, request: &mut T) -> io::Result
     // SAFETY: the request and what it points to live across the call.
     let result = unsafe { libc::ioctl(fd, libc::SIOCETHTOOL as libc::Ioctl, &raw mut of_interface) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_read_only_mappings_of_the_executable_are_released() {
-        let maps = "\
-7f0000000000-7f0000100000 r--p 00000000 fe:00 7 /usr/bin/meshctl
-7f0000100000-7f0000300000 r-xp 00100000 fe:00 7 /usr/bin/meshctl
-7f0000300000-7f0000310000 r--p 00300000 fe:00 7 /usr/bin/meshctl
-7f0000310000-7f0000320000 rw-p 00310000 fe:00 7 /usr/bin/meshctl
-7f0000400000-7f0000500000 r-xp 00000000 fe:00 8 /usr/lib/other.so
-7f0000600000-7f0000700000 r-xp 00000000 00:00 0 [vdso]";
-        let parts = unwritten_parts(maps, 0x7f00_0010_0010);
-        assert_eq!(parts, [0x7f00_0000_0000..0x7f00_0010_0000, 0x7f00_0010_0000..0x7f00_0030_0000]);
-        assert!(unwritten_parts(maps, 0).is_empty());
-    }
-
-    #[test]
-    fn process_continues_after_releasing_its_pages() {
-        let of_files = || {
-            let status = fs::read_to_string("/proc/self/status").unwrap();
-            let line = status.lines().find_map(|line| line.strip_prefix("RssFile:")).unwrap();
-            line.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
-        };
-        let before = of_files();
-        release_memory();
-        assert!(of_files() < before);
-    }
 }

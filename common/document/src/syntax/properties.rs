@@ -6,14 +6,14 @@ use super::tree::Position;
 const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Property {
-    pub(crate) key: String,
-    pub(crate) value: String,
-    pub(crate) at: Position,
+pub struct Property {
+    pub key: String,
+    pub value: String,
+    pub at: Position,
 }
 
 /// Parses a whole file. Repeated keys are all returned.
-pub(crate) fn parse(file: usize, text: &str) -> Result<Vec<Property>, SyntaxError> {
+pub fn parse(file: usize, text: &str) -> Result<Vec<Property>, SyntaxError> {
     let mut properties = Vec::new();
     let mut lines = text.split_inclusive('\n').scan(0, |offset, line| {
         *offset += line.len();

@@ -7,10 +7,10 @@ pub struct Section {
     pub name: &'static str,
     pub at: Position,
     /// The enclosing blocks and this one, such as `client.reserved`. Empty for the top level.
-    pub(crate) path: String,
+    pub path: String,
     entries: Vec<Entry>,
     /// Every key that was asked for so far: used to suggest corrections.
-    pub(crate) known: Vec<&'static str>,
+    pub known: Vec<&'static str>,
 }
 
 impl Section {
@@ -19,7 +19,7 @@ impl Section {
         Self { name, at, path: String::new(), entries, known: Vec::new() }
     }
 
-    pub(crate) fn at_path(self, path: String) -> Self {
+    pub fn at_path(self, path: String) -> Self {
         Self { path, ..self }
     }
 
@@ -28,7 +28,7 @@ impl Section {
     }
 
     /// Where the key is first set, or else where this section begins.
-    pub(crate) fn position_of(&self, key: &str) -> Position {
+    pub fn position_of(&self, key: &str) -> Position {
         self.entries.iter().find(|entry| entry.is(key)).map_or(self.at, |entry| entry.at)
     }
 
@@ -50,7 +50,7 @@ impl Section {
 }
 
 /// The candidate that is most similar to a misspelt key.
-pub(crate) fn nearest<'a>(candidates: impl Iterator<Item = &'a str>, key: &str) -> Option<&'a str> {
+pub fn nearest<'a>(candidates: impl Iterator<Item = &'a str>, key: &str) -> Option<&'a str> {
     const KEY_BYTES_MAX: usize = 64;
     if key.len() > KEY_BYTES_MAX {
         return None;
@@ -60,7 +60,7 @@ pub(crate) fn nearest<'a>(candidates: impl Iterator<Item = &'a str>, key: &str) 
 }
 
 /// Merges the maps of one key. The error is the position of a value that is not a map.
-pub(crate) fn merge_maps(entries: Vec<Entry>) -> Result<Vec<Entry>, Position> {
+pub fn merge_maps(entries: Vec<Entry>) -> Result<Vec<Entry>, Position> {
     let mut merged = Vec::new();
     for entry in entries {
         flatten(entry.value, &mut merged)?;

@@ -1,13 +1,13 @@
 //! Prints a tree as HCL2.
 
 use super::tree::{Entry, Kind, Value};
-use crate::known_keys::join;
+use crate::blocks::join;
 
 const INDENT: &str = "  ";
 
 /// Prints entries with unique keys: attributes first, aligned, and then blocks. The keys of the blocks whose paths are
 /// in `labelled` are printed as labels.
-pub(crate) fn hcl(entries: &[Entry], labelled: &[&str]) -> String {
+pub fn hcl(entries: &[Entry], labelled: &[&str]) -> String {
     let mut printer = Printer { text: String::new(), labelled };
     printer.body(entries, "", 0);
     printer.text

@@ -47,11 +47,35 @@ pub enum Kind {
 
 impl Value {
     /// A string, number or boolean as text.
-    pub(crate) fn scalar(&self) -> Option<&str> {
+    pub fn scalar(&self) -> Option<&str> {
         match &self.kind {
             Kind::Text(text) | Kind::Number(text) | Kind::Template(text) => Some(text),
             Kind::Bool(flag) => Some(if *flag { "true" } else { "false" }),
             Kind::List(_) | Kind::Map(_) | Kind::Computed => None,
         }
+    }
+}
+
+impl From<bool> for Kind {
+    fn from(flag: bool) -> Self {
+        Self::Bool(flag)
+    }
+}
+
+impl From<i32> for Kind {
+    fn from(number: i32) -> Self {
+        Self::Number(number.to_string())
+    }
+}
+
+impl From<&str> for Kind {
+    fn from(text: &str) -> Self {
+        Self::Text(text.to_owned())
+    }
+}
+
+impl From<String> for Kind {
+    fn from(text: String) -> Self {
+        Self::Text(text)
     }
 }

@@ -1,16 +1,16 @@
 //! Detaches a process from the agent that started it, so that it can outlive the agent. Closes
 //! inherited files and leaves the agent's cgroups, which end with its systemd unit.
 
-use crate::cgroup::{Cgroup, Hierarchies};
-use bpf_loader::one_line;
+use cgroups::{Cgroup, Hierarchies};
 use nix::unistd::setsid;
 use std::fs;
 use std::io;
+use usertext::one_line;
 
 /// Call this before opening any files.
 pub fn detach() -> io::Result<()> {
     close_inherited();
-    bpf_loader::reset_signal_handlers();
+    syscalls::reset_signal_handlers();
     std::env::set_current_dir("/")?;
     // Fails for a process group leader, which means that the process was started manually.
     let _ = setsid();

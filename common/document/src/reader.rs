@@ -1,10 +1,10 @@
 //! Reads typed values from sections, and collects the problems.
 
-use crate::known_keys::{self, Blocks, TOP};
+use crate::blocks::{self, Blocks, TOP};
 use crate::section::{Section, merge_maps};
 use crate::syntax::tree::{Entry, Kind, Position, Value};
 use crate::syntax::{self, Grammar, SyntaxError};
-use crate::{ConfigError, HostPort, JoinAddress, Problem};
+use crate::{ConfigError, Problem};
 use ipnet::IpNet;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,15 +14,15 @@ use std::time::Duration;
 use usertext::encoding::{has_extension, lookalike_hint, normalize};
 
 /// How many problems are reported at most.
-pub(crate) const PROBLEMS_MAX: usize = 100;
+pub const PROBLEMS_MAX: usize = 100;
 
 pub struct Reader<'a> {
     /// Names and normalized texts.
     files: Vec<(&'a str, Cow<'a, str>)>,
     problems: Vec<Problem>,
     warnings: Vec<Problem>,
-    /// The blocks that were read, for [`crate::known_keys`].
-    pub(crate) blocks: Blocks,
+    /// The blocks that were read.
+    pub blocks: Blocks,
 }
 
 impl<'a> Reader<'a> {
@@ -38,7 +38,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The top level of one file, which is empty after a syntax error. HCL is tried as `preferred` first.
-    pub(crate) fn parse(&mut self, file: usize, preferred: Grammar) -> Vec<Entry> {
+    pub fn parse(&mut self, file: usize, preferred: Grammar) -> Vec<Entry> {
         let (name, text) = &self.files[file];
         let is_json = has_extension(name, &["json"]) || usertext::json::is_object(text);
         let parsed = if is_json { syntax::parse_json(file, text) } else { syntax::parse_hcl(file, text, preferred) };
@@ -50,11 +50,11 @@ impl<'a> Reader<'a> {
         })
     }
 
-    pub(crate) fn name_of(&self, file: usize) -> &str {
+    pub fn name_of(&self, file: usize) -> &str {
         self.files.get(file).map_or("", |(name, _)| name)
     }
 
-    pub(crate) fn text_of(&self, file: usize) -> &str {
+    pub fn text_of(&self, file: usize) -> &str {
         self.files.get(file).map_or("", |(_, text)| text)
     }
 
@@ -62,12 +62,12 @@ impl<'a> Reader<'a> {
         sorted(self.problems)
     }
 
-    pub(crate) fn has_problems(&self) -> bool {
+    pub fn has_problems(&self) -> bool {
         !self.problems.is_empty()
     }
 
     /// The warnings, unless there are problems.
-    pub(crate) fn into_result(self) -> Result<Vec<Problem>, ConfigError> {
+    pub fn into_result(self) -> Result<Vec<Problem>, ConfigError> {
         if self.has_problems() {
             Err(ConfigError { problems: sorted(self.problems) })
         } else {
@@ -81,7 +81,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(crate) fn warn(&mut self, at: Position, message: impl Into<String>) {
+    pub fn warn(&mut self, at: Position, message: impl Into<String>) {
         if self.warnings.len() < PROBLEMS_MAX {
             self.warnings.extend(self.locate(at, message.into(), None));
         }
@@ -117,7 +117,7 @@ impl<'a> Reader<'a> {
         let entries = parent.take(key);
         let at = entries.first()?.at;
         match merge_maps(entries) {
-            Ok(entries) => Some(Section::new(key, at, entries).at_path(known_keys::join(&parent.path, key))),
+            Ok(entries) => Some(Section::new(key, at, entries).at_path(blocks::join(&parent.path, key))),
             Err(at) => {
                 self.problem(at, format!("`{key}` must be a block"), Some(format!("write `{key} {{ … }}`")));
                 None
@@ -127,7 +127,7 @@ impl<'a> Reader<'a> {
 
     /// Blocks with a label, by label; those with the same label are merged.
     pub fn labelled(&mut self, parent: &mut Section, key: &'static str) -> BTreeMap<String, Section> {
-        self.blocks.labelled.insert(known_keys::join(&parent.path, key));
+        self.blocks.labelled.insert(blocks::join(&parent.path, key));
         let Some(mut named) = self.section(parent, key) else { return BTreeMap::new() };
         let mut groups: BTreeMap<String, (Position, Vec<Entry>)> = BTreeMap::new();
         for entry in named.take_remaining() {
@@ -137,7 +137,7 @@ impl<'a> Reader<'a> {
         for (label, (at, entries)) in groups {
             match merge_maps(entries) {
                 Ok(entries) => {
-                    let path = known_keys::labelled_path(&named.path, &label);
+                    let path = blocks::labelled_path(&named.path, &label);
                     sections.insert(label, Section::new(key, at, entries).at_path(path));
                 }
                 Err(at) => {
@@ -240,7 +240,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A string that `read` can parse, whose error says what is wrong.
-    pub(crate) fn checked<T, E: std::fmt::Display>(
+    pub fn checked<T, E: std::fmt::Display>(
         &mut self,
         section: &mut Section,
         key: &'static str,
@@ -263,11 +263,11 @@ impl<'a> Reader<'a> {
         Some(texts.collect())
     }
 
-    pub(crate) fn strings(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<String>> {
+    pub fn strings(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<String>> {
         Some(self.texts(section, key)?.into_iter().map(|(_, text)| text).collect())
     }
 
-    pub(crate) fn paths(&mut self, section: &mut Section, key: &'static str) -> Vec<PathBuf> {
+    pub fn paths(&mut self, section: &mut Section, key: &'static str) -> Vec<PathBuf> {
         let mut paths = Vec::new();
         for (at, text) in self.texts(section, key).unwrap_or_default() {
             if text.starts_with('/') {
@@ -279,13 +279,13 @@ impl<'a> Reader<'a> {
         paths
     }
 
-    pub(crate) fn one_of(&mut self, section: &mut Section, key: &'static str, known: &[&str]) -> Option<String> {
+    pub fn one_of(&mut self, section: &mut Section, key: &'static str, known: &[&str]) -> Option<String> {
         let hint = Some(format!("use one of {}", known.join(", ")));
         self.parsed(section, key, "a supported value", hint, |text| known.contains(&text).then(|| text.to_owned()))
     }
 
     /// A UUID, in lower case.
-    pub(crate) fn uuid(&mut self, section: &mut Section, key: &'static str) -> Option<String> {
+    pub fn uuid(&mut self, section: &mut Section, key: &'static str) -> Option<String> {
         self.parsed(section, key, "a UUID", Some("`uuidgen` prints one".to_owned()), |text| {
             let is_hex = text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
             (is_hex && text.split('-').map(str::len).eq([8, 4, 4, 4, 12])).then(|| text.to_ascii_lowercase())
@@ -322,16 +322,8 @@ impl<'a> Reader<'a> {
         map
     }
 
-    pub fn host_ports(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<HostPort>> {
-        self.parsed_list(section, key, HostPort::parse)
-    }
-
-    pub fn join_addresses(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<JoinAddress>> {
-        self.parsed_list(section, key, JoinAddress::parse)
-    }
-
     /// A list of strings that `read` can parse.
-    pub(crate) fn parsed_list<T, E: std::fmt::Display>(
+    pub fn parsed_list<T, E: std::fmt::Display>(
         &mut self,
         section: &mut Section,
         key: &'static str,
@@ -347,12 +339,7 @@ impl<'a> Reader<'a> {
         Some(found)
     }
 
-    pub(crate) fn host_port(&mut self, section: &mut Section, key: &'static str) -> Option<HostPort> {
-        let hint = Some("for example \"10.0.0.1\" or \"server1.example:4647\"".to_owned());
-        self.parsed(section, key, "a host name or IP address", hint, |text| HostPort::parse(text).ok())
-    }
-
-    pub(crate) fn address<T: FromStr>(&mut self, section: &mut Section, key: &'static str) -> Option<T> {
+    pub fn address<T: FromStr>(&mut self, section: &mut Section, key: &'static str) -> Option<T> {
         self.parsed(section, key, "an IP address", None, |text| text.parse().ok())
     }
 }

@@ -2,8 +2,6 @@
 
 use std::{fs::File, io, path::Path};
 
-use crate::sys;
-
 /// A device file by its numbers; `minor` of `None` stands for all minor numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeviceRule {
@@ -31,8 +29,8 @@ const CHARACTER: i32 = 2;
 /// Restricts the cgroup to these devices, and forbids creating device files. Applies to current and
 /// future processes, until the cgroup is removed.
 pub fn allow_devices(cgroup: &Path, allowed: &[DeviceRule]) -> io::Result<()> {
-    let program = sys::load_program(PROG_TYPE_CGROUP_DEVICE, &program(allowed))?;
-    sys::attach_to_cgroup(File::open(cgroup)?, program, ATTACH_CGROUP_DEVICE)
+    let program = syscalls::load_program(PROG_TYPE_CGROUP_DEVICE, &program(allowed))?;
+    syscalls::attach_to_cgroup(File::open(cgroup)?, program, ATTACH_CGROUP_DEVICE)
 }
 
 /// Generates the program, which returns 1 for allowed accesses. Its context (register 1) consists of

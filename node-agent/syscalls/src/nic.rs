@@ -23,7 +23,7 @@ const STATISTICS_MAX: usize = 1 << 17;
 /// `struct ethtool_drvinfo`.
 #[repr(C)]
 #[derive(Default)]
-pub(crate) struct DriverInfo {
+pub struct DriverInfo {
     command: u32,
     driver: [u8; STRING_BYTES],
     version: [u8; STRING_BYTES],
@@ -51,7 +51,7 @@ impl DriverInfo {
 /// `struct ethtool_channels`. The counts are in the order receive, transmit, other, combined.
 #[repr(C)]
 #[derive(Default)]
-pub(crate) struct Channels {
+pub struct Channels {
     command: u32,
     pub max: [u32; 4],
     pub used: [u32; 4],
@@ -69,7 +69,7 @@ impl Channels {
 }
 
 /// The driver's counters by name, as `ethtool -S` lists them.
-pub(crate) fn statistics(socket: impl AsFd + Copy, interface: &str) -> io::Result<Vec<(String, u64)>> {
+pub fn statistics(socket: impl AsFd + Copy, interface: &str) -> io::Result<Vec<(String, u64)>> {
     match DriverInfo::read(socket, interface)?.statistics as usize {
         0 => return Ok(Vec::new()),
         count if count > STATISTICS_MAX / 2 => return Err(io::ErrorKind::Unsupported.into()),
@@ -103,7 +103,7 @@ fn text(bytes: &[u8; STRING_BYTES]) -> String {
 }
 
 /// Loads an XDP program that passes every frame. `has_frags`: it declares that it handles multi-buffer frames.
-pub(crate) fn load_xdp_pass(has_frags: bool) -> io::Result<OwnedFd> {
+pub fn load_xdp_pass(has_frags: bool) -> io::Result<OwnedFd> {
     const TYPE_XDP: u32 = 6;
     const HAS_FRAGS: u32 = 1 << 5;
     /// `r0 = XDP_PASS; exit`
@@ -123,7 +123,7 @@ pub(crate) fn load_xdp_pass(has_frags: bool) -> io::Result<OwnedFd> {
 }
 
 /// Attaches an XDP program in native mode until the returned link is closed. Never replaces another program.
-pub(crate) fn link_native_xdp(ifindex: u32, program: impl AsFd) -> io::Result<OwnedFd> {
+pub fn link_native_xdp(ifindex: u32, program: impl AsFd) -> io::Result<OwnedFd> {
     const ATTACH_XDP: u32 = 37;
     const DRIVER_MODE: u32 = 1 << 2;
     let mut attr = LinkCreate { program: raw(&program), target: ifindex, kind: ATTACH_XDP, flags: DRIVER_MODE };
