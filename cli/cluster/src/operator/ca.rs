@@ -1,0 +1,50 @@
+//! `meshctl operator ca`: the certificate authority of servers and nodes.
+
+use anyhow::Result;
+use clap::Subcommand;
+use cli_base::client::Endpoint;
+use cli_base::output::{Reply, api_time, key_values, or_empty, table};
+use nomad_api::replies::CaStatus;
+use serde_json::json;
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Show the trusted CAs and the progress of a rotation
+    Status {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Replace the CA with a new one, without downtime
+    Rotate,
+    /// Stop trusting the old CA before its last certificate expires; nodes that missed the rotation must join again
+    Retire,
+}
+
+pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
+    let reply: Reply<CaStatus> = match command {
+        Command::Status { .. } => endpoint.get("/v1/operator/ca")?,
+        Command::Rotate => endpoint.put("/v1/operator/ca/rotate", &json!({}))?,
+        Command::Retire => endpoint.put("/v1/operator/ca/retire", &json!({}))?,
+    };
+    reply.print(matches!(command, Command::Status { json: true }), describe)
+}
+
+fn describe(status: CaStatus) -> String {
+    let rows = status.authorities.into_iter().enumerate();
+    let rows = rows.map(|(position, ca)| cells![ca.digest, position == 0, or_empty(ca.valid_until)]);
+    let authorities = table(["CA", "Active", "Valid Until"], rows);
+    let rotation = match status.rotation.as_deref() {
+        None => return authorities,
+        Some("announced") => "distributing the new CA; it becomes active once all members trust it".to_owned(),
+        Some("issuing") => "the new CA is active; servers are renewing their certificates".to_owned(),
+        Some(_) => format!("the old CA is trusted until {}", api_time(status.old_until)),
+    };
+    let mut fields = vec![("Rotation", rotation)];
+    match status.waiting_for {
+        None => fields.push(("Waiting For", "unknown (query the leader)".to_owned())),
+        Some(members) if members.is_empty() => {}
+        Some(members) => fields.push(("Waiting For", members.join(", "))),
+    }
+    format!("{authorities}\n\n{}", key_values(&fields))
+}

@@ -1,0 +1,137 @@
+//! `meshctl agent`: runs a node's agent, or removes what one left.
+
+use super::agent_options::AgentOptions;
+use super::config_files::ConfigFiles;
+use super::logging::{init_from_config, log_to_stderr};
+use super::pid_file::PidFile;
+use super::{reload_on_request, sd_notify};
+use agent::AgentConfig;
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
+use cli_base::host::runtime;
+use config::Settings;
+use model::NodeId;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+#[derive(Subcommand)]
+pub enum AgentCommand {
+    /// Run this node's agent, which joins the cluster with a token at its first start
+    Run(Box<AgentOptions>),
+    /// Remove a stopped agent's data path: programs, maps, interfaces and firewall rules. Tasks keep running without a
+    /// network
+    Detach(CleanupOptions),
+    /// Remove everything a stopped agent left on this machine: tasks, namespaces, cgroups, links and pins
+    Purge {
+        #[command(flatten)]
+        remains: CleanupOptions,
+        /// Purge this node instead, whose data directory is gone; its agent must not be running
+        #[arg(long, value_name = "ID")]
+        node: Option<NodeId>,
+    },
+}
+
+#[derive(Args)]
+pub struct CleanupOptions {
+    #[command(flatten)]
+    files: ConfigFiles,
+    /// The data directory [default: /var/lib/meshctl/agent]
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// The directory of pinned maps and links [default: /sys/fs/bpf/meshctl]
+    #[arg(long)]
+    pin_root: Option<PathBuf>,
+}
+
+impl CleanupOptions {
+    /// The configuration of a data directory that exists.
+    fn existing_config(self) -> Result<AgentConfig> {
+        let config = self.cleanup_config()?;
+        agent::check_data(&config)?;
+        Ok(config)
+    }
+
+    fn cleanup_config(self) -> Result<AgentConfig> {
+        let settings = self.files.read()?;
+        Ok(self.merge(settings))
+    }
+
+    /// The parts of the configuration that locate an agent's resources.
+    fn merge(self, settings: Settings) -> AgentConfig {
+        let mut config = AgentConfig::for_address(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let client = settings.client.unwrap_or_default();
+        config.data_dir = self.data_dir.or(client.state_dir).or(settings.data_dir).unwrap_or(config.data_dir);
+        config.alloc_dir = client.alloc_dir;
+        config.pin_root = self.pin_root.or(client.pin_root).unwrap_or(config.pin_root);
+        config.docker.socket = settings.plugins.docker.socket.unwrap_or(config.docker.socket);
+        config.podman.socket = settings.plugins.podman.socket.unwrap_or(config.podman.socket);
+        config.cni.networks = client.cni_config_dir.unwrap_or(config.cni.networks);
+        config.cni.plugins = client.cni_path.unwrap_or(config.cni.plugins);
+        config
+    }
+}
+
+pub const PIN_ROOT: &str = "/sys/fs/bpf/meshctl";
+
+pub fn agent(command: AgentCommand) -> Result<()> {
+    if let AgentCommand::Run(options) = command {
+        let files = options.files.clone();
+        let settings = files.read()?;
+        let set_level = init_from_config(&settings)?;
+        let _pid_file = PidFile::create(&settings)?;
+        let config = options.clone().config(&settings)?;
+        malloc::keep_one();
+        let runtime = runtime()?;
+        let result = runtime.block_on(async {
+            let (config_sender, reloads) = mpsc::channel(1);
+            let apply = move |settings: &Settings| {
+                let config = options.clone().config(settings)?;
+                config_sender.try_send(config).context("the previous reload is still in progress")
+            };
+            let (reloader, reload_requests) = mpsc::channel(1);
+            tokio::spawn(reload_on_request(signal(SignalKind::hangup())?, reload_requests, files, set_level, apply));
+            Ok(agent::run(config, reloads, reloader, sd_notify::ready).await?)
+        });
+        // Background work may wait for a disk that hangs.
+        runtime.shutdown_background();
+        return result;
+    }
+    drop(log_to_stderr(None));
+    match command {
+        AgentCommand::Run(_) => Ok(()),
+        AgentCommand::Detach(remains) => Ok(runtime()?.block_on(agent::detach(&remains.existing_config()?))?),
+        AgentCommand::Purge { remains, node: Some(node) } => {
+            runtime()?.block_on(agent::purge_node(&remains.cleanup_config()?, node))?;
+            println!("Purged node {node} from this machine.");
+            Ok(())
+        }
+        AgentCommand::Purge { remains, node: None } => {
+            let config = remains.existing_config()?;
+            runtime()?.block_on(agent::purge(&config))?;
+            println!(
+                "Purged the node's allocations and data path. Its key and certificate remain in {} and still authenticate as the \
+                 node; delete the directory to retire this machine.",
+                config.data_dir.display()
+            );
+            Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn purge_uses_the_configured_engines_and_cni_directories() {
+        let mut settings = Settings::default();
+        settings.plugins.docker.socket = Some("/srv/docker.sock".into());
+        settings.plugins.podman.socket = Some("/srv/podman.sock".into());
+        settings.client.get_or_insert_default().cni_config_dir = Some("/srv/cni".into());
+        let config = CleanupOptions { files: ConfigFiles::default(), data_dir: None, pin_root: None }.merge(settings);
+        let found = [config.docker.socket, config.podman.socket, config.cni.networks];
+        assert_eq!(found, ["/srv/docker.sock", "/srv/podman.sock", "/srv/cni"].map(PathBuf::from));
+    }
+}

@@ -1,0 +1,127 @@
+//! `meshctl doctor`: checks whether this machine can be a node, and recommends fixes.
+
+use crate::AgentOptions;
+use crate::config_files::ConfigFiles;
+use crate::logging::log_to_stderr;
+use agent::doctor::{Finding, Level, evaluate, gather};
+use anyhow::Result;
+use clap::Args;
+use cli_base::client::Endpoint;
+use cli_base::output::{columns, print_json, row};
+use config::JoinAddress;
+use nomad_api::routes::RouteReport;
+use serde_json::{Value, json};
+use std::process::ExitCode;
+
+#[derive(Args)]
+pub struct Options {
+    #[command(flatten)]
+    files: ConfigFiles,
+    /// The interface that reaches other machines [default: that of the default route]
+    #[arg(long)]
+    uplink: Option<String>,
+    /// Names or addresses of servers that must be reachable, separated by commas
+    #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = JoinAddress::parse)]
+    servers: Vec<JoinAddress>,
+    /// Also attach a native XDP program to the uplink for a moment, unless it has a program. Most drivers take the link
+    /// down briefly for this
+    #[arg(long)]
+    try_xdp: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Exits with 1 if a node would not work here.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    drop(log_to_stderr(Some("warn")));
+    let settings = options.files.read()?;
+    let config = AgentOptions::doctor_config(&settings, options.uplink.clone(), options.servers.clone())?;
+    let running = config.http_bind.map(Endpoint::local);
+    let running = running.filter(|endpoint| endpoint.get::<Value>("/v1/agent/self").is_ok());
+    let mut findings = evaluate(&gather(&config, running.is_some(), options.try_xdp));
+    // Servers have no data path, and some users may not read it.
+    let routes = running.and_then(|endpoint| endpoint.get_optional::<RouteReport>("/v1/mesh/routes").ok().flatten());
+    findings.extend(routes.into_iter().flat_map(|report| report.notices).map(notice_finding));
+    if options.json {
+        print_json(&findings.iter().map(finding_json).collect());
+    } else {
+        println!("{}", report(&findings));
+    }
+    let has_problem = findings.iter().any(|finding| finding.level == Level::Problem);
+    Ok(if has_problem { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// A notice of the running agent, such as about a firewall that blocks allocations. Its text includes the fix.
+fn notice_finding(notice: String) -> Finding {
+    Finding {
+        check: "data path".to_owned(),
+        level: Level::Warning,
+        found: "the running agent reports a problem".to_owned(),
+        advice: notice,
+    }
+}
+
+fn level_name(level: Level) -> &'static str {
+    match level {
+        Level::Good => "ok",
+        Level::Warning => "warning",
+        Level::Problem => "problem",
+    }
+}
+
+fn finding_json(finding: &Finding) -> Value {
+    json!({
+        "Check": finding.check,
+        "Status": level_name(finding.level),
+        "Found": finding.found,
+        "Advice": finding.advice,
+    })
+}
+
+/// A table of all findings, followed by the remedies, worst problems first.
+fn report(findings: &[Finding]) -> String {
+    let mut rows = vec![row(["Check", "Status", "Result"])];
+    rows.extend(
+        findings
+            .iter()
+            .map(|finding| vec![finding.check.clone(), level_name(finding.level).to_owned(), finding.found.clone()]),
+    );
+    let mut issues: Vec<&Finding> = findings.iter().filter(|finding| finding.level != Level::Good).collect();
+    issues.sort_by_key(|finding| std::cmp::Reverse(finding.level));
+    let advice = |finding: &Finding| format!("  {}: {}", finding.check, finding.advice);
+    let advice: Vec<String> = issues.into_iter().map(advice).collect();
+    if advice.is_empty() {
+        format!("{}\n\nAll checks passed.", columns(&rows))
+    } else {
+        format!("{}\n\nRecommendations:\n{}", columns(&rows), advice.join("\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_is_ordered_by_severity() {
+        let finding = |check: &str, level, advice: &str| Finding {
+            check: check.to_owned(),
+            level,
+            found: "x".to_owned(),
+            advice: advice.to_owned(),
+        };
+        let findings = [
+            finding("mtu", Level::Warning, "raise it"),
+            finding("kernel", Level::Problem, "upgrade"),
+            finding("clock", Level::Good, ""),
+        ];
+        assert!(
+            report(&findings).ends_with("Recommendations:\n  kernel: upgrade\n  mtu: raise it"),
+            "{}",
+            report(&findings)
+        );
+        assert!(report(&findings[2..]).ends_with("All checks passed."));
+        let text = report(&[notice_finding("chain forward refuses".to_owned())]);
+        assert!(text.ends_with("Recommendations:\n  data path: chain forward refuses"), "{text}");
+    }
+}

@@ -1,0 +1,5 @@
+//! Commands that run no server or agent, but need their code to examine a file or this machine.
+
+pub mod doctor;
+pub mod migrate_config;
+pub mod snapshot;

@@ -1,0 +1,164 @@
+//! `meshctl volume` for dynamic host volumes.
+
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use cli_base::client::{Endpoint, encode, with_query};
+use cli_base::lookup::Access;
+use cli_base::output::{Reply, human_bytes, key_values, or_empty, short_id, table};
+use model::HostVolumeRequest;
+use nomad_api::{HostVolume, HostVolumeMessage, HostVolumeStub};
+use serde::de::IgnoredAny;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The node has the volume already, and only has to report it.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The flags of `create` and `register` that apply to host volumes.
+#[derive(Args)]
+pub struct PutOptions {
+    /// Update the host volume with this ID or ID prefix
+    #[arg(long)]
+    pub id: Option<String>,
+    /// Return without waiting until the host volume is ready
+    #[arg(long)]
+    detach: bool,
+    /// Ignored, for compatibility with Nomad: Sentinel policies are not supported
+    #[arg(long, hide = true)]
+    policy_override: bool,
+}
+
+/// Which host volumes to list.
+#[derive(Args)]
+pub struct ListOptions {
+    /// Only the host volumes of the node with this ID or ID prefix
+    #[arg(long, value_name = "ID")]
+    node: Option<String>,
+    /// Only the host volumes in this node pool
+    #[arg(long, value_name = "NAME")]
+    node_pool: Option<String>,
+}
+
+impl ListOptions {
+    pub fn is_set(&self) -> bool {
+        self.node.is_some() || self.node_pool.is_some()
+    }
+}
+
+/// `verb`: `create` or `register`.
+pub fn put(endpoint: &Endpoint, verb: &str, mut request: HostVolumeRequest, options: &PutOptions) -> Result<()> {
+    let endpoint = &request.namespace.as_ref().map_or_else(|| endpoint.clone(), |name| endpoint.with_namespace(name));
+    if let Some(id) = &options.id {
+        request.id = Some(find(endpoint, id, Access::Change)?.id.parse()?);
+    }
+    let message = HostVolumeMessage::from(HostVolume::from(&request));
+    let reply: HostVolumeMessage = endpoint.put(&format!("/v1/volume/host/{verb}"), &message)?;
+    let id = reply.volume.and_then(|volume| volume.id).context("the response has no volume ID")?;
+    let done = if verb == "create" { "Created" } else { "Registered" };
+    println!("==> {done} host volume {} with ID {id}", request.spec.name);
+    if !options.detach {
+        println!("{}", describe(&wait_until_ready(endpoint, &id)?));
+    }
+    Ok(())
+}
+
+pub fn delete(endpoint: &Endpoint, id: &str, force: bool) -> Result<()> {
+    let HostVolumeStub { id, namespace, .. } = find(endpoint, id, Access::Change)?;
+    endpoint.with_namespace(&namespace).delete::<IgnoredAny>(&format!("{}?force={force}", path_of(&id)))?;
+    println!("Successfully deleted volume \"{id}\"!");
+    Ok(())
+}
+
+pub fn show(endpoint: &Endpoint, text: &str, json: bool) -> Result<()> {
+    let HostVolumeStub { id, namespace, .. } = find(endpoint, text, Access::Read)?;
+    endpoint.with_namespace(&namespace).get::<Reply<HostVolume>>(&path_of(&id))?.print(json, |volume| describe(&volume))
+}
+
+pub fn list(endpoint: &Endpoint, options: &ListOptions, json: bool) -> Result<()> {
+    let query = [("type", Some("host")), ("node_pool", options.node_pool.as_deref())];
+    let filter = options.node.as_ref().map(|node| format!("NodeID matches {}", serde_json::json!(format!("^{node}"))));
+    let path = with_query(&with_query("/v1/volumes", query), [("filter", filter.as_deref())]);
+    endpoint.get::<Reply<Vec<HostVolumeStub>>>(&path)?.print(json, |volumes| {
+        if volumes.is_empty() { "No dynamic host volumes".to_owned() } else { volume_table(&volumes) }
+    })
+}
+
+/// The volumes whose ID or name has this prefix.
+pub fn matches(endpoint: &Endpoint, prefix: &str) -> Result<Vec<HostVolumeStub>> {
+    endpoint.get(&format!("/v1/volumes?type=host&prefix={}", encode(prefix)))
+}
+
+pub fn volume_table(volumes: &[HostVolumeStub]) -> String {
+    let rows =
+        volumes.iter().map(|HostVolumeStub { id, name, namespace, plugin_id, node_id, node_pool, state, .. }| {
+            cells![short_id(id), name, namespace, plugin_id, short_id(node_id), node_pool, state]
+        });
+    table(["ID", "Name", "Namespace", "Plugin ID", "Node ID", "Node Pool", "State"], rows)
+}
+
+/// A volume is changed only by its ID, of which at least the eight characters that tables show are required: a name
+/// such as `db` is also the beginning of IDs.
+fn find(endpoint: &Endpoint, text: &str, access: Access) -> Result<HostVolumeStub> {
+    let mut volumes = matches(endpoint, text)?;
+    if access == Access::Change {
+        volumes.retain(|volume| text.len() >= 8 && volume.id.starts_with(text));
+    } else if volumes.iter().any(|volume| volume.name == text) {
+        volumes.retain(|volume| volume.name == text);
+    }
+    match volumes.len() {
+        0 => bail!("no host volume found with ID \"{text}\"; see `meshctl volume status -type host`"),
+        1 => Ok(volumes.remove(0)),
+        _ => bail!("\"{text}\" matches multiple host volumes:\n{}", volume_table(&volumes)),
+    }
+}
+
+fn path_of(id: &str) -> String {
+    format!("/v1/volume/host/{}", encode(id))
+}
+
+fn wait_until_ready(endpoint: &Endpoint, id: &str) -> Result<HostVolume> {
+    let started = Instant::now();
+    loop {
+        let volume: HostVolume = endpoint.get(&path_of(id))?;
+        match volume.state.as_deref().unwrap_or_default() {
+            "ready" => return Ok(volume),
+            state if started.elapsed() > READY_TIMEOUT => {
+                bail!("host volume {id} is still {state}; see its node's log")
+            }
+            _ => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+fn describe(volume: &HostVolume) -> String {
+    let modes = volume.requested_capabilities.iter().flatten().map(|mode| or_empty(mode.access_mode.as_ref()));
+    let summary = key_values(&fields![
+        "ID" => or_empty(volume.id.as_ref()),
+        "Name" => or_empty(volume.name.as_ref()),
+        "Namespace" => or_empty(volume.namespace.as_ref()),
+        "Plugin ID" => or_empty(volume.plugin_id.as_ref()),
+        "Node ID" => or_empty(volume.node_id.as_ref()),
+        "Node Pool" => or_empty(volume.node_pool.as_ref()),
+        "Capacity" => human_bytes(volume.capacity_bytes.unwrap_or(0).unsigned_abs()),
+        "State" => or_empty(volume.state.as_ref()),
+        "Host Path" => or_empty(volume.host_path.as_ref()),
+        "Capabilities" => modes.collect::<Vec<_>>().join(", "),
+    ]);
+    let Some(allocs) = volume.allocations.as_ref().filter(|allocs| !allocs.is_empty()) else { return summary };
+    format!("{summary}\n\nAllocations\n{}", super::alloc::status::alloc_table(allocs))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cli_base::client::mock::mock_api;
+
+    #[test]
+    fn a_name_is_not_taken_for_the_id_of_a_volume_to_delete() {
+        let volumes = r#"[{ "ID": "db01a2b3-0000", "Name": "logs" }, { "ID": "5e6f7a8b-0000", "Name": "db" }]"#;
+        let name = |text, access| find(&mock_api("200 OK", volumes), text, access).ok().map(|volume| volume.name);
+        assert_eq!(name("db", Access::Read).as_deref(), Some("db"));
+        assert_eq!(name("db", Access::Change), None);
+        assert_eq!(name("db01a2b3", Access::Change).as_deref(), Some("logs"));
+    }
+}
