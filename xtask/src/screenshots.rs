@@ -12,7 +12,7 @@ const CHOSEN: [(&str, &str); 2] =
 pub fn run() -> Result<()> {
     let font = Package::new("fonts-inter", "/usr/share/fonts/opentype/inter", "is the font of the screenshots");
     setup::ensure_installed(&[font])?;
-    ci::test(&["--test", "traffic", "--", "--ignored", "screenshots"].map(str::to_owned))?;
+    ci::test(&["--test", "labs", "--", "--ignored", "traffic::screenshots"].map(str::to_owned))?;
     let (taken, images) = (root().join("target/screenshots"), root().join("docs/images"));
     for (from, to) in CHOSEN {
         std::fs::copy(taken.join(from), images.join(to)).with_context(|| format!("failed to copy {from}"))?;

@@ -64,7 +64,7 @@ fn soak(length: Duration, from: Option<u64>, consensus_only: bool) -> ExitCode {
         ];
         if let Some((test, (seed, violation))) = found.into_iter().find_map(|(test, found)| Some((test, found?))) {
             println!("seed {seed}: {}: {}", violation.invariant, violation.what);
-            println!("repeat with: SEED={seed} cargo test -p sim --test {test}");
+            println!("repeat with: SEED={seed} cargo test -p sim --test seeds {test}::");
             return ExitCode::FAILURE;
         }
         next += SEEDS_PER_ROUND;

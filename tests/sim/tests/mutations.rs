@@ -1,4 +1,5 @@
 //! Servers with deliberate bugs: the simulator must detect each one, or its invariants prove nothing.
+//! This test replaces the panic hook of its process, so it is a program of its own.
 
 use sim::runs::run_many;
 use sim::{MUTATIONS, Plan};

@@ -1,0 +1,23 @@
+//! Tests with real processes in network namespaces. They need root and the binary: run them with `cargo xtask test`,
+//! which starts this program once for each module.
+
+mod alb;
+mod aws_groups;
+mod connect;
+mod connected_udp;
+mod dataplane;
+mod dev;
+mod federation;
+mod host_networks;
+mod https;
+mod ingress;
+mod installer;
+mod invalid_input;
+mod lab_cleanup;
+mod mesh;
+mod mtu;
+mod servers;
+mod stress;
+mod task_api;
+mod traffic;
+mod vault;

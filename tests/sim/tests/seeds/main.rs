@@ -1,0 +1,5 @@
+//! Runs each simulation with fixed seeds. `SEED=N` repeats a single run.
+
+mod faults;
+mod liveness;
+mod scheduling;
