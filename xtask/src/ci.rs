@@ -2,8 +2,8 @@
 
 use crate::build::{self, Build, cargo, run};
 use crate::setup::{self, Package};
-use crate::{differential, ebpf, suite, tidy, ui_lint};
-use anyhow::Result;
+use crate::{differential, ebpf, suite, tidy, ui_lint, workspace};
+use anyhow::{Context, Result};
 use netns::stress::StressTest;
 use std::process::Command;
 
@@ -48,6 +48,70 @@ fn deny() -> Result<()> {
 
 /// Runs every test, or those that `arguments` select, as for `cargo test`.
 pub fn test(arguments: &[String]) -> Result<()> {
+    let packages = workspace::packages()?;
+    if let Some(selected) = whole_packages(arguments, &packages)? {
+        return test_packages(&selected);
+    }
+    prepare_labs()?;
+    let mut tests = cargo();
+    tests.args(["test", "--locked", "--no-fail-fast"]);
+    if !arguments.iter().any(|argument| is_package_flag(argument)) {
+        tests.arg("--workspace");
+    }
+    run(tests.args(arguments))
+}
+
+/// Runs the tests that the changes since a revision can affect.
+pub fn test_changed(revision: &str) -> Result<()> {
+    // A change of the kernel programs reaches the tests through their objects.
+    ebpf::update()?;
+    let packages = workspace::packages()?;
+    let affected = suite::changed::since(revision, &packages)?;
+    if affected.is_empty() {
+        println!("no test depends on what has changed since {revision}");
+        return Ok(());
+    }
+    let names: Vec<&str> = affected.iter().map(|package| package.name.as_str()).collect();
+    println!("testing {}", names.join(", "));
+    test_packages(&affected)
+}
+
+/// The packages that `arguments` name with `-p`, or all if there are no arguments. `None` if there is any other argument.
+fn whole_packages<'a>(
+    arguments: &[String],
+    packages: &'a [workspace::Package],
+) -> Result<Option<Vec<&'a workspace::Package>>> {
+    if arguments.is_empty() {
+        return Ok(Some(packages.iter().collect()));
+    }
+    let mut selected = Vec::new();
+    for pair in arguments.chunks(2) {
+        let [flag, name] = pair else { return Ok(None) };
+        if !is_package_flag(flag) {
+            return Ok(None);
+        }
+        let package = packages.iter().find(|package| package.name == *name);
+        selected.push(package.with_context(|| format!("no package is named {name}; ARCHITECTURE.md lists them"))?);
+    }
+    Ok(Some(selected))
+}
+
+fn is_package_flag(argument: &str) -> bool {
+    argument == "-p" || argument == "--package"
+}
+
+fn test_packages(packages: &[&workspace::Package]) -> Result<()> {
+    if packages.iter().any(|package| suite::changed::runs_binary(package)) {
+        prepare_labs()?;
+    } else {
+        ebpf::update()?;
+        install_test_tools()?;
+    }
+    suite::run(packages)
+}
+
+/// Installs the tools, and builds the programs that labs start.
+fn prepare_labs() -> Result<()> {
     setup::check_machine()?;
     ebpf::update()?;
     // Installing mostly waits for downloads, and building the binary needs none of them.
@@ -56,16 +120,7 @@ pub fn test(arguments: &[String]) -> Result<()> {
         build::meshctl(Build::Tests)?;
         build::lab_programs()?;
         installed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })?;
-    if arguments.is_empty() {
-        return suite::run();
-    }
-    let mut tests = cargo();
-    tests.args(["test", "--locked"]);
-    if !arguments.iter().any(|argument| argument == "-p" || argument == "--package") {
-        tests.arg("--workspace");
-    }
-    run(tests.args(arguments))
+    })
 }
 
 fn install_test_tools() -> Result<()> {

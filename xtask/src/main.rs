@@ -20,6 +20,7 @@ mod torture;
 mod ui_lint;
 mod upgrade;
 mod vm;
+mod workspace;
 
 use anyhow::Result;
 use build::arch::Arch;
@@ -88,6 +89,9 @@ enum Command {
     },
     /// Run all tests but those of `slow-tests`, with everything real that they need.
     Test {
+        /// Only the tests that the changes since this revision can affect; by default, the uncommitted changes.
+        #[arg(long, value_name = "REVISION", num_args = 0..=1, default_missing_value = "HEAD", conflicts_with = "arguments")]
+        changed: Option<String>,
         /// Passed on to `cargo test`, e.g. `-p scheduler`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
@@ -194,7 +198,8 @@ fn main() -> Result<ExitCode> {
         Command::Aws { stage, binary } => aws::run(stage, binary),
         Command::Demo { regions: true, .. } => demo::regions::run(),
         Command::Demo { keep, .. } => demo::run(keep),
-        Command::Test { arguments } => ci::test(&arguments),
+        Command::Test { changed: Some(revision), .. } => ci::test_changed(&revision),
+        Command::Test { changed: None, arguments } => ci::test(&arguments),
         Command::SlowTests => ci::slow_tests(),
         Command::Vm { kernel, arch: Arch::Amd64 } => vm::run(&kernel),
         Command::Vm { kernel, arch: Arch::Arm64 } => vm::run_arm64(&kernel),

@@ -1,0 +1,146 @@
+//! Finds the packages whose tests a change can affect. When in doubt, a package is included.
+
+use crate::workspace::{self, Package, Source, git_paths, owner};
+use anyhow::{Context, Result};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// Files that decide how every package is built.
+const BUILD_SETTINGS: [&str; 4] = ["Cargo.toml", "Cargo.lock", "rust-toolchain.toml", ".cargo"];
+
+/// Folders of a package that no other package is built from.
+const TEST_FOLDERS: [&str; 3] = ["tests", "benches", "fuzz"];
+
+/// The packages to test after the changes since a revision, including those that are not committed.
+pub fn since<'a>(revision: &str, packages: &'a [Package]) -> Result<Vec<&'a Package>> {
+    let mut files = git_paths(&["diff", "-z", "--name-only", "--no-renames", "--end-of-options", revision, "--"])
+        .with_context(|| format!("failed to list the changes since {revision}"))?;
+    files.extend(git_paths(&["ls-files", "-z", "--others", "--exclude-standard"])?);
+    Ok(affected(&files, packages, &workspace::sources()?))
+}
+
+/// Whether the tests of a package start the `meshctl` binary, on which cargo knows no dependency.
+pub fn runs_binary(package: &Package) -> bool {
+    matches!(package.name.as_str(), "netns" | "storage")
+}
+
+fn affected<'a>(files: &[PathBuf], packages: &'a [Package], sources: &[Source]) -> Vec<&'a Package> {
+    // Packages whose code has changed, and those of which only the tests or their inputs have.
+    let mut rebuilt = BTreeSet::new();
+    let mut retested = BTreeSet::new();
+    for file in files {
+        if BUILD_SETTINGS.iter().any(|name| file.starts_with(name)) {
+            return packages.iter().collect();
+        }
+        match owner(packages, file) {
+            Some(package) if is_only_for_tests(package, file) => retested.insert(&package.name),
+            Some(package) => rebuilt.insert(&package.name),
+            None => false,
+        };
+        // Code may also read a file, or embed it, from anywhere in the repository.
+        for (source, line) in mentions(file, sources) {
+            let Some(package) = owner(packages, source) else { continue };
+            if line.contains("include_") && !is_only_for_tests(package, source) {
+                rebuilt.insert(&package.name);
+            } else {
+                retested.insert(&package.name);
+            }
+        }
+    }
+
+    // Whatever depends on rebuilt code is rebuilt, too.
+    while let Some(dependent) = packages.iter().find(|package| {
+        !rebuilt.contains(&package.name) && package.dependencies.iter().any(|name| rebuilt.contains(name))
+    }) {
+        rebuilt.insert(&dependent.name);
+    }
+
+    let is_binary_rebuilt = rebuilt.iter().any(|name| *name == "meshctl");
+    let is_affected = |package: &&Package| {
+        rebuilt.contains(&package.name)
+            || retested.contains(&package.name)
+            || rebuilt.iter().any(|name| package.depends_on(name))
+            || is_binary_rebuilt && runs_binary(package)
+    };
+    packages.iter().filter(is_affected).collect()
+}
+
+fn is_only_for_tests(package: &Package, file: &Path) -> bool {
+    let inside = file.strip_prefix(&package.directory).unwrap_or(file);
+    workspace::is_test(inside) || TEST_FOLDERS.iter().any(|folder| inside.starts_with(folder))
+}
+
+/// The lines of code with a path that may lead to a file: one that names the file or a folder above it.
+fn mentions<'a>(file: &Path, sources: &'a [Source]) -> Vec<(&'a Path, &'a str)> {
+    if file.extension().is_some_and(|extension| extension == "rs") {
+        return Vec::new();
+    }
+    let mut patterns = Vec::new();
+    for path in file.ancestors().filter(|path| !path.as_os_str().is_empty()) {
+        for start in ["\"", "../"] {
+            for end in ["\"", "/\"", "/{"] {
+                patterns.push(format!("{start}{}{end}", path.display()));
+            }
+        }
+    }
+    let lines = sources.iter().flat_map(|(source, text)| text.lines().map(move |line| (source.as_path(), line)));
+    lines.filter(|(_, line)| line.contains('"') && patterns.iter().any(|pattern| line.contains(pattern))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn package(name: &str, directory: &str, dependencies: &[&str], dev_dependencies: &[&str]) -> Package {
+        let set = |names: &[&str]| names.iter().map(|name| name.to_string()).collect();
+        Package {
+            name: name.into(),
+            directory: directory.into(),
+            dependencies: set(dependencies),
+            dev_dependencies: set(dev_dependencies),
+            ..Package::default()
+        }
+    }
+
+    fn check(file: &str, expected: &[&str]) {
+        let packages = [
+            package("meshctl", "cli", &["commands"], &[]),
+            package("commands", "cli/commands", &["jobspec"], &[]),
+            package("jobspec", "control/jobspec", &["model"], &["fixtures"]),
+            package("model", "common/model", &[], &[]),
+            package("fixtures", "tests/fixtures", &[], &[]),
+            package("netns", "tests/netns", &[], &[]),
+        ];
+        let sources = [
+            ("control/jobspec/src/tests.rs".into(), r#"read_dir("../../examples")"#.into()),
+            ("cli/commands/src/init.rs".into(), r#"include_str!("../../../examples/web.hcl")"#.into()),
+        ];
+        let found = affected(&[file.into()], &packages, &sources);
+        assert_eq!(found.iter().map(|package| package.name.as_str()).collect::<Vec<_>>(), expected, "{file}");
+    }
+
+    #[test]
+    fn code_affects_its_dependents_and_the_labs_that_run_the_binary() {
+        check("control/jobspec/src/lib.rs", &["meshctl", "commands", "jobspec", "netns"]);
+        check("cli/commands/src/lib.rs", &["meshctl", "commands", "netns"]);
+    }
+
+    #[test]
+    fn tests_and_their_libraries_do_not_affect_dependents() {
+        check("common/model/tests/codec.rs", &["model"]);
+        check("common/model/src/job/tests.rs", &["model"]);
+        check("tests/fixtures/src/lib.rs", &["jobspec", "fixtures"]);
+    }
+
+    #[test]
+    fn other_files_affect_the_packages_that_read_or_embed_them() {
+        check("examples/batch.hcl", &["jobspec"]);
+        check("examples/web.hcl", &["meshctl", "commands", "jobspec", "netns"]);
+        check("LICENSE", &[]);
+    }
+
+    #[test]
+    fn build_settings_affect_everything() {
+        check("Cargo.lock", &["meshctl", "commands", "jobspec", "model", "fixtures", "netns"]);
+    }
+}

@@ -1,0 +1,216 @@
+//! A job is one process that runs tests: a whole test program, or one module of the labs.
+
+use super::Program;
+use crate::build::root;
+use anyhow::{Context, Result};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+/// The program with the tests in network namespaces. Each of its modules is a job.
+pub(super) const LABS: &str = "labs";
+
+/// The programs and lab modules that take longest, in that order. They start first, so that none runs alone at the end.
+const LONGEST: [&str; 18] = [
+    "dataplane",
+    "cluster",
+    "alb",
+    "traffic",
+    "mesh",
+    "federation",
+    "tasks",
+    "dev",
+    "stress",
+    "aws_groups",
+    "volumes",
+    "connect",
+    "vault",
+    "servers",
+    "ingress",
+    "connected_udp",
+    "host_networks",
+    "task_api",
+];
+
+/// A job that takes longer has a test that hangs. The longest needs a quarter of this.
+const TIME_LIMIT: Duration = Duration::from_secs(900);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Property tests get a fixed seed, so that a result can be repeated. Under `cargo test` they draw a new one.
+const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Job {
+    pub program: Program,
+    /// `None` for the whole program.
+    pub module: Option<Module>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Module {
+    name: String,
+    tests: Vec<String>,
+}
+
+/// The results of one or more jobs.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Tally {
+    passed: usize,
+    skipped: usize,
+    /// A line for each failed test, and for each job that failed without naming a test.
+    pub failures: Vec<String>,
+}
+
+impl Job {
+    /// The jobs that together run every test of a program.
+    pub fn split(program: Program) -> Result<Vec<Job>> {
+        if !program.is(LABS) {
+            return Ok(vec![Job { program, module: None }]);
+        }
+        let modules = modules(program.test_names()?).into_iter();
+        Ok(modules.map(|module| Job { program: program.clone(), module: Some(module) }).collect())
+    }
+
+    /// Jobs with a lower rank start first.
+    pub fn rank(&self) -> impl Ord + use<> {
+        let position = LONGEST.iter().position(|name| match &self.module {
+            Some(module) => module.name == *name,
+            None => self.program.is(name),
+        });
+        (position.unwrap_or(LONGEST.len()), self.program.is_unit_tests)
+    }
+
+    /// Runs the job, and prints its output at the end, so that concurrent jobs do not mix their lines.
+    pub fn run(&self) -> Tally {
+        let began = Instant::now();
+        match self.execute() {
+            Ok((status, output)) => {
+                println!("     Running {self} ({:.1} s)\n{output}", began.elapsed().as_secs_f64());
+                Tally::of(&self.to_string(), status, &output)
+            }
+            Err(error) => Tally { failures: vec![format!("{self}: {error:#}")], ..Tally::default() },
+        }
+    }
+
+    /// Returns the exit status, which is `None` if the process was killed at the time limit, and the output.
+    fn execute(&self) -> Result<(Option<ExitStatus>, String)> {
+        let Program { path, package, .. } = &self.program;
+        let mut command = Command::new(path);
+        if let Some(module) = &self.module {
+            command.arg("--exact").args(&module.tests);
+        }
+        command.current_dir(package).env("CARGO_MANIFEST_DIR", package).stdin(Stdio::null());
+        command.env(PROPTEST_SEED, std::env::var_os(PROPTEST_SEED).unwrap_or("1".into()));
+        // A file, because a pipe would stay open as long as any process that a test has left behind.
+        let output = tempfile::NamedTempFile::new()?;
+        command.stdout(output.as_file().try_clone()?).stderr(output.as_file().try_clone()?);
+        let child = command.spawn().with_context(|| format!("failed to start {}", path.display()))?;
+        let status = wait(child)?;
+        Ok((status, String::from_utf8_lossy(&std::fs::read(output.path())?).into_owned()))
+    }
+}
+
+impl fmt::Display for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let source = &self.program.source;
+        write!(f, "{}", source.strip_prefix(root()).unwrap_or(source).display())?;
+        match &self.module {
+            Some(module) => write!(f, " {}", module.name),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Tally {
+    pub fn add(&mut self, other: Tally) {
+        self.passed += other.passed;
+        self.skipped += other.skipped;
+        self.failures.extend(other.failures);
+    }
+
+    /// Reads the output of Rust's test harness. Only the exit status decides whether the job has failed.
+    fn of(job: &str, status: Option<ExitStatus>, output: &str) -> Tally {
+        // The last summary counts: a test may start its own program again.
+        let summary = output.lines().rfind(|line| line.starts_with("test result: ")).unwrap_or_default();
+        let failed_tests = output.lines().filter_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
+        let mut failures: Vec<String> = failed_tests.map(|test| format!("{job}: {test}")).collect();
+        match status {
+            None => failures.push(format!("{job}: killed after {TIME_LIMIT:?}")),
+            Some(status) if status.success() => failures.clear(),
+            Some(status) if failures.is_empty() => failures.push(format!("{job}: {status}")),
+            Some(_) => {}
+        }
+        Tally { passed: number_before(" passed;", summary), skipped: number_before(" ignored;", summary), failures }
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} passed, {} failed, {} skipped", self.passed, self.failures.len(), self.skipped)
+    }
+}
+
+fn number_before(word: &str, summary: &str) -> usize {
+    let number = summary.split_once(word).and_then(|(before, _)| before.rsplit(' ').next()?.parse().ok());
+    number.unwrap_or(0)
+}
+
+/// Groups tests by the first part of their names.
+fn modules(tests: Vec<String>) -> Vec<Module> {
+    let mut by_module: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for test in tests {
+        let module = test.split("::").next().unwrap_or_default().to_owned();
+        by_module.entry(module).or_default().push(test);
+    }
+    by_module.into_iter().map(|(name, tests)| Module { name, tests }).collect()
+}
+
+/// `None` if the process was killed at the time limit.
+fn wait(mut child: Child) -> Result<Option<ExitStatus>> {
+    let deadline = Instant::now() + TIME_LIMIT;
+    while Instant::now() < deadline {
+        if let Some(status) = child.try_wait()? {
+            return Ok(Some(status));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    child.kill()?;
+    child.wait()?;
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::process::ExitStatusExt;
+
+    const OUTPUT: &str =
+        "test a ... ok\ntest b::c ... FAILED\n\ntest result: FAILED. 12 passed; 1 failed; 3 ignored; 0";
+
+    #[test]
+    fn each_test_is_in_the_job_of_its_top_level_module() {
+        let found = modules(["mesh::ingress::a", "ingress::b", "mesh::c"].map(String::from).into());
+        let found: Vec<String> =
+            found.iter().map(|module| format!("{}={}", module.name, module.tests.join(","))).collect();
+        assert_eq!(found, ["ingress=ingress::b", "mesh=mesh::ingress::a,mesh::c"]);
+    }
+
+    #[test]
+    fn the_results_of_later_jobs_are_added_to_a_failure() {
+        let mut tally = Tally::of("first", Some(ExitStatus::from_raw(101 << 8)), OUTPUT);
+        tally.add(Tally::of(
+            "second",
+            Some(ExitStatus::from_raw(0)),
+            "test result: ok. 5 passed; 0 failed; 0 ignored;",
+        ));
+        assert_eq!(tally.failures, ["first: b::c"]);
+        assert_eq!(tally.to_string(), "17 passed, 1 failed, 3 skipped");
+    }
+
+    #[test]
+    fn a_crash_and_a_hang_are_failures_although_they_name_no_test() {
+        assert_eq!(Tally::of("job", Some(ExitStatus::from_raw(11)), "").failures, ["job: signal: 11 (SIGSEGV)"]);
+        assert_eq!(Tally::of("job", None, "test a ... ok").failures, ["job: killed after 900s"]);
+    }
+}
