@@ -4,7 +4,7 @@ pub(crate) mod arch;
 pub(crate) mod cross;
 
 use crate::build::arch::Arch;
-use crate::ebpf;
+use crate::{ebpf, weight};
 use anyhow::{Context, Result, ensure};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -51,16 +51,22 @@ pub enum DebugInfo {
 pub fn release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
     ebpf::update()?;
     let mut cargo = if arch == Arch::HOST { cargo() } else { cross::cargo(arch)? };
-    cargo.args(["build", "--locked", "--release", "--package", "meshctl", "--target", arch.triple()]);
+    cargo.args(["build", "--locked", "--release", "--timings", "--package", "meshctl", "--target", arch.triple()]);
     // The binary is linked at a fixed address (cli/build.rs), so its code need not be position-independent.
     cargo.args(["--config", r#"target.'cfg(target_os = "linux")'.rustflags=["-Crelocation-model=static"]"#]);
     if let DebugInfo::LineTables = debug_info {
         cargo.args(["--config", r#"profile.release.debug="line-tables-only""#]);
     }
     run(&mut cargo)?;
-    let stripped = root().join("target/release-binaries").join(arch.debian()).join("meshctl");
+    let stripped = stripped_binary(arch);
     split_debug_information(arch, &binary(arch, "release"), &stripped)?;
+    weight::record_compile_times()?;
     Ok(stripped)
+}
+
+/// Where [`release`] puts its result.
+pub fn stripped_binary(arch: Arch) -> PathBuf {
+    root().join("target/release-binaries").join(arch.debian()).join("meshctl")
 }
 
 fn split_debug_information(arch: Arch, linked: &Path, stripped: &Path) -> Result<()> {

@@ -20,6 +20,7 @@ mod torture;
 mod ui_lint;
 mod upgrade;
 mod vm;
+mod weight;
 mod workspace;
 
 use anyhow::Result;
@@ -178,6 +179,8 @@ enum Command {
     /// Check the format, and rules that no compiler checks: dependencies between crates, and where `unsafe`, clocks and
     /// IO are allowed.
     Tidy,
+    /// Print the product's lines by crate and, after a release build, the size of the binary and the slowest crates.
+    Weight,
     /// Format, lints, docs, rules and licences.
     Check,
     /// Format, and apply clippy's automatic fixes.
@@ -216,6 +219,7 @@ fn main() -> Result<ExitCode> {
         Command::TorturePath { kills, packets } => ci::torture_path(kills, packets),
         Command::Upgrade { revision, first } => upgrade::run(&revision, first),
         Command::Tidy => ci::tidy(),
+        Command::Weight => weight::run(),
         Command::Check => ci::check(),
         Command::Fix => ci::fix(),
     }?;

@@ -2,7 +2,8 @@
 
 mod module_cycles;
 
-use crate::build;
+use crate::workspace::{self, array, is_test};
+use crate::{build, weight};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,6 +87,9 @@ const LAYERS: [(&str, &[&str]); 4] = [
 /// Crates whose top-level modules must not import each other in a cycle.
 const ACYCLIC: [&str; 4] = ["control/server", "control/http-api", "node-agent/agent", "cli"];
 
+/// One thread compiles most of a crate, so a large one keeps the other cores waiting.
+const PRODUCT_LINES_MAX: usize = 20_000;
+
 /// Packages that must not be anywhere in the dependency tree.
 const BANNED: [(&str, &str); 3] = [
     ("aws-lc-sys", "takes minutes to build; rustls runs on ring"),
@@ -117,11 +121,12 @@ pub fn run() -> Result<()> {
     let graph = Graph::read(&metadata)?;
     let mut violations = dependency_violations(&graph);
     violations.extend(layer_violations(&graph));
-    let sources = sources()?;
+    let sources = workspace::sources()?;
     violations.extend(sources.iter().flat_map(|(file, text)| source_violations(file, text)));
     for directory in ACYCLIC {
         violations.extend(cycle_violations(&Path::new(directory).join("src"), &sources)?);
     }
+    violations.extend(size_violations(&weight::product_lines(&workspace::packages()?, &sources)));
     violations.extend(manifest_violations()?);
     if violations.is_empty() {
         println!("tidy: ok");
@@ -179,10 +184,6 @@ impl Graph {
     }
 }
 
-fn array(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
 fn is_normal(dep: &&Value) -> bool {
     array(&dep["dep_kinds"]).iter().any(|kind| kind["kind"].is_null())
 }
@@ -226,24 +227,20 @@ fn layer_violations(graph: &Graph) -> Vec<String> {
     violations
 }
 
+fn size_violations(crates: &[(PathBuf, usize)]) -> Vec<String> {
+    let too_large = crates.iter().filter(|(_, lines)| *lines > PRODUCT_LINES_MAX);
+    too_large
+        .map(|(path, lines)| {
+            format!("{} has {lines} product lines, over {PRODUCT_LINES_MAX}: split it", path.display())
+        })
+        .collect()
+}
+
 fn cycle_violations(src: &Path, sources: &[(PathBuf, String)]) -> Result<Vec<String>> {
     let relative = |(file, text): &(PathBuf, String)| Some((file.strip_prefix(src).ok()?.to_owned(), text.clone()));
     let files: Vec<_> = sources.iter().filter_map(relative).collect();
     ensure!(!files.is_empty(), "{} has no sources", src.display());
     Ok(module_cycles::find(&files)?.into_iter().map(|line| format!("{}/{line}", src.display())).collect())
-}
-
-/// All Rust sources of this repository, with their paths relative to its root.
-fn sources() -> Result<Vec<(PathBuf, String)>> {
-    let mut git = std::process::Command::new("git");
-    git.args(["ls-files", "--cached", "--others", "--exclude-standard", "*.rs"]).current_dir(build::root());
-    let listing = String::from_utf8(git.output().context("failed to run git ls-files")?.stdout)?;
-    let files = listing.lines().filter(|file| build::root().join(file).exists());
-    files.map(|file| Ok((file.into(), std::fs::read_to_string(build::root().join(file))?))).collect()
-}
-
-fn is_test(file: &Path) -> bool {
-    file.iter().any(|part| part == "tests") || file.to_string_lossy().ends_with("tests.rs")
 }
 
 fn source_violations(file: &Path, text: &str) -> Vec<String> {
@@ -350,6 +347,12 @@ mod tests {
     fn the_control_plane_must_not_depend_on_node_crates() {
         let edges = [("control/jobspec", "node-agent/template"), ("node-agent/template", "control/liveness")];
         assert_eq!(layer_violations(&graph(&edges)), ["control/jobspec must not depend on node-agent/template"]);
+    }
+
+    #[test]
+    fn a_crate_over_the_line_limit_is_named() {
+        let crates = [("cli".into(), 20_001), ("common/model".into(), 20_000)];
+        assert_eq!(size_violations(&crates), ["cli has 20001 product lines, over 20000: split it"]);
     }
 
     #[test]
