@@ -4,8 +4,8 @@
 //! The agents of both directories must be stopped, and all functions block. The value may come from a process of
 //! another user, so it is validated first, and it contains no paths.
 
-use crate::node::data_dir::{CertificateFiles, DataDir, DataDirError};
-use crate::node::store::{PortableState, Store, StoreError};
+use agent_core::node::data_dir::{CertificateFiles, DataDir, DataDirError};
+use agent_core::node::store::{PortableState, Store, StoreError};
 use model::NodeId;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -126,7 +126,7 @@ fn failed(data: &DataDir) -> impl Fn(io::Error) -> HandoverError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::allocs::fixtures::allocation;
+    use agent_core::fixtures::allocation;
     use model::Epoch;
 
     fn store(dir: &Path) -> Store {
@@ -135,7 +135,7 @@ mod tests {
 
     /// An enrolled node with one session behind it, a server and a registration.
     async fn exported(dir: &Path) -> NodeIdentity {
-        crate::cluster::enroll::tests::credentials(dir).await;
+        agent_core::fixtures::credentials(dir).await;
         let store = store(dir);
         store.node_id(1).unwrap();
         store.next_epoch().unwrap();

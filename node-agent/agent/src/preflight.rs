@@ -1,9 +1,9 @@
 //! Checks that run before anything on the machine changes. Every error names the configuration key and
 //! the remedy.
 
-use crate::config::AgentConfig;
-use crate::node::data_dir::{DataDir, DataDirError};
-use crate::util::system::parse_kernel_version;
+use agent_core::config::AgentConfig;
+use agent_core::node::data_dir::{DataDir, DataDirError};
+use agent_core::util::system::parse_kernel_version;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -190,7 +190,7 @@ fn check_uplink(name: &str, address: IpAddr) -> Result<(), PreflightError> {
 fn check_datapath(config: &AgentConfig) -> Result<(), PreflightError> {
     let node_id = "unknown".to_owned();
     let (pin_root, uplink) = (config.pin_root.clone(), config.uplink.clone());
-    let cgroup_root = crate::net::cgroup2_root().ok_or(PreflightError::NoCgroup2)?;
+    let cgroup_root = agent_net::cgroup2_root().ok_or(PreflightError::NoCgroup2)?;
     Ok(bpf_loader::Datapath::preflight(&bpf_loader::Config {
         pin_root,
         node_id,
@@ -234,7 +234,7 @@ fn check_addresses(config: &AgentConfig) -> Result<(), PreflightError> {
     if let Some(http_bind) = config.http_bind {
         TcpListener::bind(http_bind).map_err(in_use("http_bind", http_bind))?;
     }
-    if daemon::is_running(&crate::daemons::resolver::directory(&config.data_dir)) {
+    if daemon::is_running(&agent_daemons::resolver::directory(&config.data_dir)) {
         // A resolver started by an earlier agent is already listening there.
         return Ok(());
     }

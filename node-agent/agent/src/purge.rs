@@ -5,15 +5,15 @@
 //! It examines the machine instead of the state file, so a damaged state file is no obstacle. If even the data
 //! directory was emptied, the node's id is all that is needed.
 
-use crate::allocs::cni::Cni;
-use crate::allocs::{csi, task_files};
-use crate::config::{AgentConfig, AgentMode};
-use crate::daemons::{ingress, resolver, service_mesh};
-use crate::node::data_dir::{DataDir, DataDirError, task_dirs};
-use crate::node::store::{Store, StoreError};
-use crate::{net, preflight};
-use drivers::{HandleError, Isolation, TaskHandle, TaskSpec};
-use futures::future::join_all;
+use crate::preflight;
+use agent_allocs::cni::Cni;
+use agent_allocs::{control_directories, csi, kill_tasks};
+use agent_core::config::{AgentConfig, AgentMode};
+use agent_core::node::data_dir::{DataDir, DataDirError};
+use agent_core::node::store::{Store, StoreError};
+use agent_daemons::{ingress, resolver, service_mesh};
+use drivers::{Isolation, TaskSpec};
+use futures::future::LocalBoxFuture;
 use model::NodeId;
 use std::collections::BTreeSet;
 use std::os::linux::net::SocketAddrExt;
@@ -69,28 +69,30 @@ pub fn other_nodes_hint(pin_root: &Path, own: Option<NodeId>) -> String {
 
 /// Removes everything. Needs `data_dir` and `pin_root` of the configuration; the agent must not be
 /// running. A failed step does not prevent the following ones.
-pub async fn purge(config: &AgentConfig) -> Result<(), PurgeError> {
-    let data = DataDir::inspect(&config.data_dir)?;
-    wait_for_agent_exit(&data).await?;
-    if !config.mode.runs_tasks() {
-        return Ok(());
-    }
-    wait_for_networking_exit(&data).await;
-    let engines = engines(config, &data);
-    let mut leftovers = kill_tasks(&data).await;
-    leftovers.extend(stop_daemons(&data));
-    leftovers.extend(csi::release_all(data.root()).err().map(|error| format!("CSI volumes ({error})")));
-    leftovers.extend(Cni::new(data.root(), config.cni.clone()).detach_all().await);
-    if let Some(id) = node_id(&data) {
-        leftovers.extend(remove_containers(&engines, &id.short()).await);
-        leftovers.extend(remove_kernel_state(config, id).await);
-    }
-    if leftovers.is_empty() {
-        leftovers.extend(
-            remove_alloc_data(&data).err().map(|error| format!("files in {} ({error})", data.root().display())),
-        );
-    }
-    if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
+pub fn purge(config: &AgentConfig) -> LocalBoxFuture<'_, Result<(), PurgeError>> {
+    Box::pin(async move {
+        let data = DataDir::inspect(&config.data_dir)?;
+        wait_for_agent_exit(&data).await?;
+        if !config.mode.runs_tasks() {
+            return Ok(());
+        }
+        wait_for_networking_exit(&data).await;
+        let engines = engines(config, &data);
+        let mut leftovers = kill_tasks(&data).await;
+        leftovers.extend(stop_daemons(&data));
+        leftovers.extend(csi::release_all(data.root()).err().map(|error| format!("CSI volumes ({error})")));
+        leftovers.extend(Cni::new(data.root(), config.cni.clone()).detach_all().await);
+        if let Some(id) = node_id(&data) {
+            leftovers.extend(remove_containers(&engines, &id.short()).await);
+            leftovers.extend(remove_kernel_state(config, id).await);
+        }
+        if leftovers.is_empty() {
+            leftovers.extend(
+                remove_alloc_data(&data).err().map(|error| format!("files in {} ({error})", data.root().display())),
+            );
+        }
+        if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
+    })
 }
 
 /// Claims a node for this process until the socket is dropped. This needs no file, so it also works for an agent whose
@@ -100,23 +102,25 @@ pub(crate) fn claim(id: NodeId) -> io::Result<UnixDatagram> {
 }
 
 /// Removes the tasks and network of a node whose data directory is gone.
-pub async fn purge_node(config: &AgentConfig, id: NodeId) -> Result<(), PurgeError> {
-    let _claim = claim(id).map_err(|_| PurgeError::Running(id))?;
-    // An agent that failed to bind its claim socket still has the maps open.
-    if bpf_loader::process_using_maps(&config.pin_root, &id.to_string()).is_some() {
-        return Err(PurgeError::Running(id));
-    }
-    let engines = [config.docker.socket.clone(), config.podman.socket.clone()].into();
-    let mut leftovers = remove_containers(&engines, &id.short()).await;
-    let ended = cgroups::kill_node(&id.short());
-    leftovers.extend(ended.err().map(|error| format!("processes of node {id} ({})", one_line(&error))));
-    leftovers.extend(remove_kernel_state(config, id).await);
-    if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
+pub fn purge_node(config: &AgentConfig, id: NodeId) -> LocalBoxFuture<'_, Result<(), PurgeError>> {
+    Box::pin(async move {
+        let _claim = claim(id).map_err(|_| PurgeError::Running(id))?;
+        // An agent that failed to bind its claim socket still has the maps open.
+        if bpf_loader::process_using_maps(&config.pin_root, &id.to_string()).is_some() {
+            return Err(PurgeError::Running(id));
+        }
+        let engines = [config.docker.socket.clone(), config.podman.socket.clone()].into();
+        let mut leftovers = remove_containers(&engines, &id.short()).await;
+        let ended = cgroups::kill_node(&id.short());
+        leftovers.extend(ended.err().map(|error| format!("processes of node {id} ({})", one_line(&error))));
+        leftovers.extend(remove_kernel_state(config, id).await);
+        if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
+    })
 }
 
 /// Removes a node's network and cgroups. Returns what could not be removed.
 async fn remove_kernel_state(config: &AgentConfig, id: NodeId) -> Vec<String> {
-    let network = if may_have_data_path(config, id) { net::purge(id, &config.pin_root).await } else { Ok(()) };
+    let network = if may_have_data_path(config, id) { agent_net::purge(id, &config.pin_root).await } else { Ok(()) };
     let network = network.err().map(|error| format!("the network of node {id} ({})", one_line(&error)));
     let cgroups = cgroups::remove_node(&id.short());
     let cgroups = cgroups.err().map(|error| format!("cgroups of node {id} ({})", one_line(&error)));
@@ -135,16 +139,18 @@ fn may_have_data_path(config: &AgentConfig, id: NodeId) -> bool {
 /// Removes the data path of a stopped agent, including the networks of its allocations: programs, maps,
 /// interfaces, addresses, firewall rules, DNS and the ingress. Tasks, files and the node's identity
 /// remain, and the next agent sets everything up again.
-pub async fn detach(config: &AgentConfig) -> Result<(), PurgeError> {
-    let data = DataDir::inspect(&config.data_dir)?;
-    wait_for_agent_exit(&data).await?;
-    let mut leftovers = stop_daemons(&data);
-    leftovers.extend(Cni::new(data.root(), config.cni.clone()).detach_all().await);
-    if let Some(id) = node_id(&data).filter(|id| may_have_data_path(config, *id)) {
-        let network = net::purge(id, &config.pin_root).await;
-        leftovers.extend(network.err().map(|error| format!("the network of node {id} ({})", one_line(&error))));
-    }
-    if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
+pub fn detach(config: &AgentConfig) -> LocalBoxFuture<'_, Result<(), PurgeError>> {
+    Box::pin(async move {
+        let data = DataDir::inspect(&config.data_dir)?;
+        wait_for_agent_exit(&data).await?;
+        let mut leftovers = stop_daemons(&data);
+        leftovers.extend(Cni::new(data.root(), config.cni.clone()).detach_all().await);
+        if let Some(id) = node_id(&data).filter(|id| may_have_data_path(config, *id)) {
+            let network = agent_net::purge(id, &config.pin_root).await;
+            leftovers.extend(network.err().map(|error| format!("the network of node {id} ({})", one_line(&error))));
+        }
+        if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
+    })
 }
 
 /// Sockets of all container engines that may have tasks of this node: the configured ones, and those
@@ -205,36 +211,11 @@ async fn wait_for_networking_exit(data: &DataDir) {
     }
 }
 
-/// Kills every task of the data directory and removes its supervisor, cgroup and secrets. Returns what
-/// could not be removed.
-pub async fn kill_tasks(data: &DataDir) -> Vec<String> {
-    let kill = async |control: PathBuf| {
-        let error = kill_task(&control).await.err()?;
-        Some(format!("the task at {} ({})", control.display(), one_line(&error)))
-    };
-    let failures = join_all(control_directories(&data.allocs()).into_iter().map(kill)).await;
-    task_files::unmount_secrets_of_ended(&data.allocs(), |_| false);
-    failures.into_iter().flatten().collect()
-}
-
 /// The node's id from the state file or, if that is damaged, from the certificate. `None` for a node
 /// that never started.
 fn node_id(data: &DataDir) -> Option<NodeId> {
     let from_state = || Store::open_existing(&data.state_file()).ok()?.known_node_id().ok()?;
     from_state().or_else(|| data.certified_node_id())
-}
-
-/// All directories `alloc/<id>/<task>/control`.
-fn control_directories(allocs: &Path) -> Vec<PathBuf> {
-    let allocs = fs::read_dir(allocs).into_iter().flatten().flatten();
-    let tasks = allocs.flat_map(|alloc| task_dirs(&alloc.path()));
-    tasks.map(|task| task.join("control")).filter(|control| control.is_dir()).collect()
-}
-
-async fn kill_task(control: &Path) -> Result<(), HandleError> {
-    let Some(handle) = TaskHandle::adopt(control).await? else { return Ok(()) };
-    handle.kill("SIGKILL", Duration::ZERO).await?;
-    handle.forget().await
 }
 
 /// Deletes the allocations' files and records. The node keeps its id and certificate. A damaged state

@@ -98,7 +98,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         }
         Benchmark::Limits => programs("release", &["http-util", "template", "jobspec"]),
         // The second program measures the whole way, from a server's message to the kernel.
-        Benchmark::Publish => with_programs().and_then(|()| programs("release", &["dataplane", "agent"])),
+        Benchmark::Publish => with_programs().and_then(|()| programs("release", &["dataplane", "agent-net"])),
         Benchmark::Ui => {
             setup::ensure_installed(&[Package::new("chromium-driver", "chromedriver", "shows the web interface")])
                 .and_then(|()| programs("release", &["server"]))

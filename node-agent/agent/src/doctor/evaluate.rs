@@ -2,9 +2,9 @@
 
 use super::facts::{Disk, Facts, Port, Uplink};
 use super::xdp;
-use crate::net::limits::{self, Adjustment, Support};
 use crate::preflight::KERNEL_MIN;
-use crate::util::system::parse_kernel_version;
+use agent_core::util::system::parse_kernel_version;
+use agent_net::limits::{self, Adjustment, Support};
 use bpf_loader::netdev::nic::Nic;
 use model::DriverStatus;
 use std::io;

@@ -1,10 +1,10 @@
 //! Collects facts about the machine.
 
-use crate::config::AgentConfig;
-use crate::datapath::TUNNEL_PORT;
-use crate::node::host_resources::{DirProber, HostResources};
-use crate::node::{driver_set, host_networks};
 use crate::preflight;
+use agent_core::config::AgentConfig;
+use agent_core::datapath::TUNNEL_PORT;
+use agent_core::node::host_resources::{DirProber, HostResources};
+use agent_core::node::{driver_set, host_networks};
 use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
 use cgroups::Hierarchies;
 use model::DriverStatus;
@@ -115,7 +115,7 @@ fn read(path: impl AsRef<Path>) -> Option<String> {
 }
 
 fn cgroup_problem() -> Option<String> {
-    if crate::net::cgroup2_root().is_none() {
+    if agent_net::cgroup2_root().is_none() {
         return Some("no cgroup2 hierarchy is mounted".to_owned());
     }
     match Hierarchies::detect() {

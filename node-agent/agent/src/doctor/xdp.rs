@@ -2,7 +2,7 @@
 
 use super::evaluate::Finding;
 use super::facts::Uplink;
-use crate::net::limits::{self, Adjustment, Support};
+use agent_net::limits::{self, Adjustment, Support};
 use bpf_loader::netdev::nic::{NativeXdpTrial, Nic, XdpMode};
 use usertext::one_line;
 

@@ -1,8 +1,8 @@
 //! Fetches the join token that the servers publish in Secrets Manager.
 
-use crate::config::AgentConfig;
-use crate::node::data_dir::{DataDir, DataDirError};
-use crate::util::clock::human;
+use agent_core::config::AgentConfig;
+use agent_core::node::data_dir::{DataDir, DataDirError};
+use agent_core::util::clock::human;
 use cloud::{AwsClient, Secret};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

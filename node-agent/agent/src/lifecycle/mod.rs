@@ -15,8 +15,8 @@ mod shutdown;
 pub(crate) use join_token::with_join_token;
 pub(crate) use shutdown::is_host_shutting_down;
 
-use crate::cluster::{ServerClient, SessionStatus};
-use crate::config::LifecycleConfig;
+use agent_core::cluster::{ServerClient, SessionStatus};
+use agent_core::config::LifecycleConfig;
 use cloud::{AwsClient, Instance, Notices};
 use config::DrainOnShutdown;
 use self_drain::{DrainSpec, SelfDrain};

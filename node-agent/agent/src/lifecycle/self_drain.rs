@@ -1,10 +1,10 @@
 //! Asks the servers to drain this node, and to make it eligible again at the next start. A file holds the drain's id in
 //! between.
 
-use crate::cluster::client::ServerClient;
-use crate::node::data_dir::write_private;
-use crate::util::clock::human;
-use crate::util::random::random_bits;
+use agent_core::cluster::client::ServerClient;
+use agent_core::node::data_dir::write_private;
+use agent_core::util::clock::human;
+use agent_core::util::random::random_bits;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};

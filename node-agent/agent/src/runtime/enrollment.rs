@@ -1,10 +1,10 @@
 //! Enrolls the node. In compatibility mode that goes on in the background until it succeeds, because Nomad and Consul
 //! start without servers and are told of them later.
 
-use crate::cluster::SessionStatus;
-use crate::cluster::enroll::{self, EnrollError, NodeCredentials};
-use crate::config::{AgentConfig, JoinConfig};
-use crate::node::data_dir::DataDir;
+use agent_core::cluster::SessionStatus;
+use agent_core::cluster::enroll::{self, EnrollError, NodeCredentials};
+use agent_core::config::{AgentConfig, JoinConfig};
+use agent_core::node::data_dir::DataDir;
 use model::NodeId;
 use std::time::Duration;
 use tokio::sync::watch;

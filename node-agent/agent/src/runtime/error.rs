@@ -1,12 +1,12 @@
 //! Why an agent cannot start or continue.
 
-use crate::cluster::enroll::EnrollError;
-use crate::cluster::session::RegistrationRefused;
-use crate::config::AgentMode;
-use crate::datapath::NetError;
-use crate::node::data_dir::DataDirError;
-use crate::node::store::StoreError;
 use crate::preflight::PreflightError;
+use agent_core::cluster::enroll::EnrollError;
+use agent_core::cluster::session::RegistrationRefused;
+use agent_core::config::AgentMode;
+use agent_core::datapath::NetError;
+use agent_core::node::data_dir::DataDirError;
+use agent_core::node::store::StoreError;
 use model::NodeId;
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use usertext::one_line;
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     #[error(transparent)]
-    Definition(#[from] crate::registry::DefinitionError),
+    Definition(#[from] agent_registry::DefinitionError),
     #[error("failed to install signal handlers")]
     Signals(#[source] io::Error),
     #[error(transparent)]

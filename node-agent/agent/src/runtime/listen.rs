@@ -1,8 +1,8 @@
 //! Opens the agent's HTTP listeners.
 
 use super::{Agent, AgentError};
-use crate::http;
 use axum::Router;
+use futures::future::LocalBoxFuture;
 use http_util::{ConnectionLimiter, ListenError, Listener, ListenerOptions, Tls, TlsFiles};
 use model::acl::Api;
 use std::net::SocketAddr;
@@ -11,10 +11,12 @@ use tracing::Instrument;
 
 impl Agent {
     /// Serves Nomad's and Consul's API at the addresses that the configuration has for them.
-    pub async fn listen(&mut self) -> Result<(), AgentError> {
-        self.listen_for_nomad().await?;
-        self.listen_for_consul().await?;
-        self.listen_for_consul_https().await
+    pub fn listen(&mut self) -> LocalBoxFuture<'_, Result<(), AgentError>> {
+        Box::pin(async move {
+            self.listen_for_nomad().await?;
+            self.listen_for_consul().await?;
+            self.listen_for_consul_https().await
+        })
     }
 
     async fn listen_for_nomad(&mut self) -> Result<(), AgentError> {
@@ -28,7 +30,7 @@ impl Agent {
         if let Some(address) = listener.tcp_address().filter(|_| nix::unistd::geteuid().is_root()) {
             self.api.authorizer.publish_key(address);
         }
-        self.spawn_listener(listener, Api::Nomad, http::standalone(self.handle()));
+        self.spawn_listener(listener, Api::Nomad, agent_http::standalone(self.handle()));
         Ok(())
     }
 
@@ -40,12 +42,16 @@ impl Agent {
         let tls = read(self.config.consul_tls())?;
         let may_wait = !self.config.compatibility_mode && !has_addresses(None, options);
         match (Listener::open(address, tls.clone(), options).await, address) {
-            (Ok(listener), _) => self.spawn_listener(listener, Api::Consul, http::consul(self.handle())),
+            (Ok(listener), _) => self.spawn_listener(listener, Api::Consul, agent_http::consul(self.handle())),
             // Consul itself may still be running, with clients of its own.
             (Err(ListenError { source: error, .. }), Some(address)) if may_wait => {
                 tracing::warn!(%address, %error, "failed to listen for Consul's API; will retry once the port has been free for a minute, or choose another address with `--consul`");
-                let router = http::with_remote_authorization(http::consul(self.handle()), Api::Consul, self.handle());
-                let serve = http::serve_once_free(address, tls, router, self.connection_limiter());
+                let router = agent_http::with_remote_authorization(
+                    agent_http::consul(self.handle()),
+                    Api::Consul,
+                    self.handle(),
+                );
+                let serve = agent_http::serve_once_free(address, tls, router, self.connection_limiter());
                 self.work.spawn(serve.in_current_span());
             }
             (Err(error), _) => return Err(failed("consul_bind")(error)),
@@ -60,12 +66,12 @@ impl Agent {
         let more_addresses = plain.more_addresses.iter().map(at_same_port).collect();
         let options = ListenerOptions { more_addresses, unix_sockets: Vec::new(), require_tls: true, ..plain.clone() };
         let listener = Listener::open(Some(*address), read(Some(files))?, &options).await;
-        self.spawn_listener(listener.map_err(failed("consul_https"))?, Api::Consul, http::consul(self.handle()));
+        self.spawn_listener(listener.map_err(failed("consul_https"))?, Api::Consul, agent_http::consul(self.handle()));
         Ok(())
     }
 
     fn spawn_listener(&mut self, listener: Listener, api: Api, router: Router) {
-        let router = http::with_remote_authorization(router, api, self.handle());
+        let router = agent_http::with_remote_authorization(router, api, self.handle());
         self.work.spawn(listener.serve(router, self.connection_limiter()).in_current_span());
     }
 

@@ -10,16 +10,17 @@ mod watchers;
 
 pub use error::AgentError;
 
-use crate::allocs::Allocs;
-use crate::cluster::SessionStatus;
-use crate::cluster::session::RegistrationRefused;
-use crate::config::{AgentConfig, AgentMode};
-use crate::daemons::{ingress, resolver, service_mesh};
-use crate::datapath::DataPath;
-use crate::http::{ApiState, Reloader};
 use crate::lifecycle::{self, Lifecycle};
-use crate::node::description::NodeDescription;
 use crate::purge;
+use agent_allocs::Allocs;
+use agent_core::cluster::SessionStatus;
+use agent_core::cluster::session::RegistrationRefused;
+use agent_core::config::{AgentConfig, AgentMode};
+use agent_core::datapath::DataPath;
+use agent_core::node::description::NodeDescription;
+use agent_daemons::{ingress, resolver, service_mesh};
+use agent_http::{ApiState, Reloader};
+use futures::future::LocalBoxFuture;
 use std::ffi::OsString;
 use std::os::unix::net::UnixDatagram;
 use std::process::ExitCode;
@@ -146,8 +147,18 @@ impl Agent {
         stop: impl Future<Output = Stop>,
         ready: impl FnOnce(),
     ) -> Result<Ended, AgentError> {
+        self.serve_boxed(reloads, Box::pin(stop), Box::new(ready)).await
+    }
+
+    /// Has no type parameters, so that the future is compiled once, in this crate.
+    fn serve_boxed<'a>(
+        self,
+        reloads: mpsc::Receiver<AgentConfig>,
+        stop: LocalBoxFuture<'a, Stop>,
+        ready: Box<dyn FnOnce() + 'a>,
+    ) -> LocalBoxFuture<'a, Result<Ended, AgentError>> {
         let span = node_span(&self.config);
-        self.serve_until(reloads, stop, ready).instrument(span).await
+        Box::pin(self.serve_until(reloads, stop, ready).instrument(span))
     }
 
     async fn serve_until(
@@ -192,7 +203,7 @@ impl Agent {
     async fn wind_down(&mut self, lifecycle: &Lifecycle, leaves: bool) {
         if !self.config.mode.runs_tasks() {
             if leaves {
-                crate::http::deregister(&self.api).await;
+                agent_http::deregister(&self.api).await;
             }
             return;
         }

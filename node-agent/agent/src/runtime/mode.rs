@@ -2,8 +2,8 @@
 //!
 //! A network namespace can hold only one data path: overlay addresses, routes and socket hooks of two would conflict.
 
-use crate::config::{AgentConfig, AgentMode};
 use crate::{handover, preflight};
+use agent_core::config::{AgentConfig, AgentMode};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use usertext::one_line;

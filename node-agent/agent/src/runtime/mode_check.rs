@@ -1,9 +1,9 @@
 //! Refuses a reduced mode that would abandon running tasks or their networks.
 
 use super::AgentError;
-use crate::config::AgentMode;
-use crate::node::data_dir::{DataDir, has_tasks};
-use crate::node::store::{Store, StoredAlloc};
+use agent_core::config::AgentMode;
+use agent_core::node::data_dir::{DataDir, has_tasks};
+use agent_core::node::store::{Store, StoredAlloc};
 use model::{NetworkMode, Timestamp};
 
 pub(super) fn check(mode: AgentMode, store: &Store, data_dir: &DataDir) -> Result<(), AgentError> {
@@ -26,7 +26,7 @@ pub(super) fn check(mode: AgentMode, store: &Store, data_dir: &DataDir) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::allocs::fixtures::allocation;
+    use agent_core::fixtures::allocation;
 
     #[test]
     fn only_started_tasks_keep_a_node_from_running_none() {

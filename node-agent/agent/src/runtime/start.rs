@@ -3,38 +3,39 @@
 
 use super::enrollment::Enrollment;
 use super::{Agent, AgentError, mode, mode_check, node_span, watchers};
-use crate::allocs::cni::Cni;
-use crate::allocs::csi::Csi;
-use crate::allocs::host_volumes::HostVolumes;
-use crate::allocs::task_files::Sources;
-use crate::allocs::{AllocContext, Allocs, Cores, LaunchLimiter};
-use crate::checks::CheckPool;
-use crate::cluster::client::ServerClient;
-use crate::cluster::discovery::ServerDiscovery;
-use crate::cluster::enroll::NodeCredentials;
-use crate::cluster::session::{self, RegistrationRefused, Session};
-use crate::cluster::sites::{self, Views};
-use crate::cluster::tunnels::Tunnels;
-use crate::cluster::{AllocReports, SessionStatus, routing};
-use crate::config::AgentConfig;
-use crate::daemons::ingress::{self, Ingress};
-use crate::daemons::resolver;
-use crate::daemons::service_mesh::{self, ServiceMesh};
-use crate::datapath::DataPath;
-use crate::http::{self, ApiState, Reloader};
-use crate::net::{self, HostOnly, NetConfig, NetStack};
-use crate::node::data_dir::DataDir;
-use crate::node::description::NodeDescription;
-use crate::node::driver_set;
-use crate::node::store::Store;
-use crate::registry::Registry;
-use crate::traffic::{Collector, LiveTotals, TrafficTotals};
-use crate::util::api_socket::{TaskApi, TaskConnections, TaskSocket};
-use crate::util::random::{Jitter, random_bits};
-use crate::util::system::boot_id;
 use crate::{lifecycle, preflight, purge};
+use agent_allocs::cni::Cni;
+use agent_allocs::csi::Csi;
+use agent_allocs::host_volumes::HostVolumes;
+use agent_allocs::task_files::Sources;
+use agent_allocs::{AllocContext, Allocs, Cores, LaunchLimiter};
+use agent_core::checks::CheckPool;
+use agent_core::cluster::client::ServerClient;
+use agent_core::cluster::discovery::ServerDiscovery;
+use agent_core::cluster::enroll::NodeCredentials;
+use agent_core::cluster::session::{self, RegistrationRefused, Session};
+use agent_core::cluster::sites::{self, Views};
+use agent_core::cluster::tunnels::Tunnels;
+use agent_core::cluster::{AllocReports, SessionStatus, routing};
+use agent_core::config::AgentConfig;
+use agent_core::datapath::DataPath;
+use agent_core::node::data_dir::DataDir;
+use agent_core::node::description::NodeDescription;
+use agent_core::node::driver_set;
+use agent_core::node::store::Store;
+use agent_core::util::api_socket::{TaskApi, TaskConnections, TaskSocket};
+use agent_core::util::random::{Jitter, random_bits};
+use agent_core::util::system::boot_id;
+use agent_daemons::ingress::{self, Ingress};
+use agent_daemons::resolver;
+use agent_daemons::service_mesh::{self, ServiceMesh};
+use agent_http::{ApiState, Reloader, Subsystems};
+use agent_net::{HostOnly, NetConfig, NetStack};
+use agent_registry::Registry;
+use agent_traffic::{Collector, LiveTotals, TrafficTotals};
 use daemon::DaemonDir;
 use drivers::Launcher;
+use futures::future::LocalBoxFuture;
 use log_shipper::{LogShipper, NodeLabels};
 use model::{Node, NodeId, RoutingSnapshot};
 use std::net::SocketAddr;
@@ -42,7 +43,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 use usertext::one_line;
@@ -51,9 +52,9 @@ use vault::VaultClient;
 impl Agent {
     /// Starts an agent: checks the machine, joins the cluster if necessary, adopts running tasks, and then keeps a
     /// session with the servers. In compatibility mode, it joins in the background.
-    pub async fn start(config: AgentConfig, reloader: Option<Reloader>) -> Result<Self, AgentError> {
+    pub fn start(config: AgentConfig, reloader: Option<Reloader>) -> LocalBoxFuture<'static, Result<Self, AgentError>> {
         let span = node_span(&config);
-        Self::start_subsystems(config, reloader).instrument(span).await
+        Box::pin(Self::start_subsystems(config, reloader).instrument(span))
     }
 
     async fn start_subsystems(config: AgentConfig, reloader: Option<Reloader>) -> Result<Self, AgentError> {
@@ -79,7 +80,7 @@ impl Agent {
         let vault = config.vault.clone().map(VaultClient::new).transpose().map_err(AgentError::VaultTls)?;
         let mut work = JoinSet::new();
         let cluster = ClusterHandles::new(&config, &local, discovery, credentials.clone(), &mut work).await?;
-        let tokens = http::AgentTokens::load(&config.acl, &local.store)?;
+        let tokens = agent_http::AgentTokens::load(&config.acl, &local.store)?;
         let dns_token = tokens.watch_dns_token();
         let data_path = start_data_path(&config, local.id, claim.clone(), &cluster, dns_token, &mut work).await?;
         let host_volumes = HostVolumes::start(&config, Arc::clone(&description), &mut work).await;
@@ -97,7 +98,7 @@ impl Agent {
         work.spawn(registry.clone().run().in_current_span());
         work.spawn(registry.clone().refresh_hostnames(cluster.client.clone()).in_current_span());
 
-        let api = ApiState {
+        let api = ApiState::new(Subsystems {
             config: Arc::new(config.clone()),
             server_names,
             has_left: Arc::default(),
@@ -106,7 +107,12 @@ impl Agent {
             reports: allocs.reports(),
             ingress,
             servers: cluster.client.clone(),
-            authorizer: Arc::new(http::Authorizer::new(cluster.client.clone(), &config.acl, &config.name, tokens)),
+            authorizer: Arc::new(agent_http::Authorizer::new(
+                cluster.client.clone(),
+                &config.acl,
+                &config.name,
+                tokens,
+            )),
             session: cluster.status.clone(),
             routing: cluster.routing.clone(),
             allocs: allocs.clone(),
@@ -119,13 +125,10 @@ impl Agent {
             traffic: TrafficTotals::default(),
             live_traffic: LiveTotals::default(),
             reloader,
-            leaves: Arc::default(),
-            audit: Arc::default(),
-            readers: Arc::new(Semaphore::new(http::READERS_MAX)),
-        };
-        work.spawn(task_connections.serve(http::task_api_router(api.clone())));
-        work.spawn(http::serve_registry(api.clone()).in_current_span());
-        work.spawn(http::send_audit_reports(api.clone()).in_current_span());
+        });
+        work.spawn(task_connections.serve(agent_http::task_api_router(api.clone())));
+        work.spawn(agent_http::serve_registry(api.clone()).in_current_span());
+        work.spawn(agent_http::send_audit_reports(api.clone()).in_current_span());
         work.spawn(collector(&api, &cluster.views).run().in_current_span());
         serve_resolver(&config, &api, &mut work);
 
@@ -261,7 +264,7 @@ async fn start_wireguard(config: &AgentConfig, local: &LocalNode) -> Result<Opti
         tracing::warn!("client.wireguard has no effect, because this node is not part of the overlay between nodes");
         return Ok(None);
     }
-    Ok(Some(net::create_wireguard_device(local.id, local.data_dir.root()).await?))
+    Ok(Some(agent_net::create_wireguard_device(local.id, local.data_dir.root()).await?))
 }
 
 async fn start_data_path(
@@ -273,7 +276,7 @@ async fn start_data_path(
     work: &mut JoinSet<()>,
 ) -> Result<Arc<dyn DataPath>, AgentError> {
     let (dns_acl_tx, dns_acl) = watch::channel(None);
-    work.spawn(net::watch_dns_acl(cluster.client.clone(), dns_token, dns_acl_tx).in_current_span());
+    work.spawn(agent_net::watch_dns_acl(cluster.client.clone(), dns_token, dns_acl_tx).in_current_span());
     if !config.mode.has_data_path() {
         let directory = resolver::directory(&config.data_dir);
         // The resolver of an earlier agent with a data path would keep the port.
@@ -284,7 +287,9 @@ async fn start_data_path(
     }
     let (intentions_tx, intentions) = watch::channel(None);
     let stack = NetStack::start(net_config(config, id, dns_acl, intentions), claim).await?;
-    work.spawn(net::watch_intentions(cluster.client.clone(), cluster.routing.clone(), intentions_tx).in_current_span());
+    work.spawn(
+        agent_net::watch_intentions(cluster.client.clone(), cluster.routing.clone(), intentions_tx).in_current_span(),
+    );
     Ok(Arc::new(stack))
 }
 
@@ -366,7 +371,7 @@ fn serve_resolver(config: &AgentConfig, api: &ApiState, work: &mut JoinSet<()>) 
     match TaskSocket::open(&resolver::directory(&config.data_dir)) {
         Ok(socket) => {
             work.spawn(acceptor.accept_loop(socket).in_current_span());
-            work.spawn(connections.serve(http::prepared_query_router(api.clone())));
+            work.spawn(connections.serve(agent_http::prepared_query_router(api.clone())));
         }
         Err(error) => tracing::warn!(
             error = one_line(&error),
@@ -406,7 +411,7 @@ impl SessionStart {
         let applied_routing = routing::forward(Arc::clone(&api.data_path), cluster.routing_tx.subscribe());
         let session = Session {
             node: api.description.watch(),
-            tunnels: Tunnels::new(credentials.clone(), http::tunnel_router(api.clone())),
+            tunnels: Tunnels::new(credentials.clone(), agent_http::tunnel_router(api.clone())),
             credentials,
             discovery: cluster.discovery,
             stored_servers: cluster.stored_servers,
@@ -447,8 +452,8 @@ fn daemon_dir(config: &AgentConfig, node_id: NodeId, directory: PathBuf) -> Daem
 fn net_config(
     config: &AgentConfig,
     node_id: NodeId,
-    dns_acl: net::DnsAclWatch,
-    intentions: net::IntentionsWatch,
+    dns_acl: agent_net::DnsAclWatch,
+    intentions: agent_net::IntentionsWatch,
 ) -> NetConfig {
     NetConfig {
         node_id,
@@ -519,7 +524,7 @@ fn alloc_context(
         container_disk_limits: config.container_disk_limits,
         csi,
         cni: Cni::new(local.data_dir.root(), config.cni.clone()),
-        service_mesh,
+        service_mesh: Arc::new(service_mesh),
         task_api,
         log_shipper: LogShipper::start(&config.log_sinks, &labels, &local.data_dir.allocs())?,
         sources,

@@ -1,9 +1,9 @@
 //! Background tasks that keep the node's description, and the allocation manager's view of the session, up to date.
 
-use crate::allocs::Allocs;
-use crate::allocs::csi::Csi;
-use crate::cluster::SessionStatus;
-use crate::node::description::NodeDescription;
+use agent_allocs::Allocs;
+use agent_allocs::csi::Csi;
+use agent_core::cluster::SessionStatus;
+use agent_core::node::description::NodeDescription;
 use cloud::Cloud;
 use model::Node;
 use std::sync::Arc;

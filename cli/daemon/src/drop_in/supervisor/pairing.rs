@@ -101,7 +101,7 @@ impl Supervisor<'_> {
             setup.server_config()?;
         }
         if setup.runs_node() {
-            self.agent_config(setup)?.consul.validate()?;
+            agent::validate_definitions(&self.agent_config(setup)?.consul)?;
         }
         Ok(())
     }

@@ -1,0 +1,328 @@
+//! The node's dynamic host volumes: creates, registers and deletes them at the servers' request, and offers them in
+//! the node's description.
+//!
+//! ```text
+//! <data_dir>/host_volume_state/<id>.json    what the servers requested, and the resulting path
+//!            host_volumes/<id>/             the volumes of the built-in plugin
+//!            host_volume_plugins/<plugin>   executables
+//! ```
+
+mod mkdir;
+mod plugin;
+mod registration;
+#[cfg(test)]
+mod tests;
+
+use agent_core::config::AgentConfig;
+use agent_core::node::data_dir::write_private;
+use agent_core::node::description::NodeDescription;
+use futures::future::BoxFuture;
+use futures::future::join_all;
+use model::node::dynamic_volume::MKDIR_PLUGIN;
+use model::{HostVolumeId, OfferedVolume};
+use nomad_api::NodeVolume;
+use parking_lot::Mutex;
+use plugin::Plugins;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::Instrument;
+use usertext::one_line;
+
+/// How long the agent's start waits for volumes, which tasks need after a reboot.
+const RESTORE_WAIT: Duration = Duration::from_secs(5);
+/// How often new plugins are looked for, and unavailable volumes tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(15);
+
+#[derive(Debug, thiserror::Error)]
+pub enum HostVolumeError {
+    #[error("another operation on host volume {0:?} is in progress on the node; retry when it has finished")]
+    Busy(String),
+    #[error("invalid parameter `{name}` of the mkdir plugin: {reason}")]
+    Parameter { name: String, reason: String },
+    #[error("cannot register {}: {reason}", path.display())]
+    Forbidden { path: PathBuf, reason: String },
+    #[error("host volume plugin {plugin} failed to {operation} the volume: {message}")]
+    Plugin { plugin: String, operation: &'static str, message: String },
+    #[error("failed to {operation} {}", path.display())]
+    Io { operation: &'static str, path: PathBuf, source: io::Error },
+}
+
+type Result<T> = std::result::Result<T, HostVolumeError>;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct HostVolumes(Arc<Shared>);
+
+struct Shared {
+    data_dir: PathBuf,
+    state_dir: PathBuf,
+    volumes_dir: PathBuf,
+    register_dirs: Vec<PathBuf>,
+    plugins: Plugins,
+    description: Arc<NodeDescription>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    records: BTreeMap<HostVolumeId, NodeVolume>,
+    /// The directories of the volumes that are available.
+    available: BTreeMap<HostVolumeId, PathBuf>,
+    /// The names of the volumes that an operation is working on.
+    busy: BTreeSet<String>,
+}
+
+/// The exclusive right to work on the volume of one name.
+struct NameLock<'a> {
+    state: &'a Mutex<State>,
+    name: String,
+}
+
+impl Drop for NameLock<'_> {
+    fn drop(&mut self) {
+        self.state.lock().busy.remove(&self.name);
+    }
+}
+
+impl HostVolumes {
+    /// Offers the volumes of earlier runs again, and keeps trying those that are unavailable.
+    pub fn start<'a>(
+        config: &'a AgentConfig,
+        description: Arc<NodeDescription>,
+        work: &'a mut JoinSet<()>,
+    ) -> BoxFuture<'a, Self> {
+        Box::pin(async move {
+            let volumes = Self::open(config, description);
+            let (restored_tx, restored) = oneshot::channel();
+            work.spawn(volumes.clone().run(restored_tx).in_current_span());
+            let _ = timeout(RESTORE_WAIT, restored).await;
+            volumes
+        })
+    }
+
+    fn open(config: &AgentConfig, description: Arc<NodeDescription>) -> Self {
+        let options = &config.dynamic_volumes;
+        let dir = |chosen: &Option<PathBuf>, name: &str| chosen.clone().unwrap_or_else(|| config.data_dir.join(name));
+        let (state_dir, volumes_dir) = (dir(&None, "host_volume_state"), dir(&options.volumes_dir, "host_volumes"));
+        Self(Arc::new(Shared {
+            data_dir: config.data_dir.clone(),
+            register_dirs: options.register_dirs.clone(),
+            plugins: Plugins::new(dir(&options.plugin_dir, "host_volume_plugins"), &volumes_dir, &description.node()),
+            state: Mutex::new(State { records: read_records(&state_dir), ..State::default() }),
+            state_dir,
+            volumes_dir,
+            description,
+        }))
+    }
+
+    async fn run(self, restored: oneshot::Sender<()>) {
+        let mut failures = self.refresh(&BTreeMap::new()).await;
+        let _ = restored.send(());
+        loop {
+            sleep(RETRY_INTERVAL).await;
+            failures = self.refresh(&failures).await;
+        }
+    }
+
+    /// Detects plugins and restores the unavailable volumes. Returns the errors, and logs those that are new.
+    async fn refresh(&self, logged: &BTreeMap<HostVolumeId, String>) -> BTreeMap<HostVolumeId, String> {
+        self.0.description.set_host_volume_plugins(self.0.plugins.versions().await);
+        let missing: Vec<(HostVolumeId, String)> = {
+            let state = self.0.state.lock();
+            let missing = state.records.iter().filter(|(id, _)| !state.available.contains_key(*id));
+            missing.map(|(id, volume)| (*id, volume.name.clone())).collect()
+        };
+        let restore = async |(id, name): (HostVolumeId, String)| {
+            let error = one_line(&self.restore(id, &name).await.err()?);
+            if logged.get(&id) != Some(&error) {
+                tracing::warn!(volume = name, error, "failed to restore a host volume; will retry");
+            }
+            Some((id, error))
+        };
+        join_all(missing.into_iter().map(restore)).await.into_iter().flatten().collect()
+    }
+
+    async fn restore(&self, id: HostVolumeId, name: &str) -> Result<()> {
+        let _lock = self.lock(name)?;
+        let Some(volume) = self.0.state.lock().records.get(&id).cloned() else { return Ok(()) };
+        let dir = match volume.plugin.as_str() {
+            "" => self.resolve_registered(id, &volume.path).await?,
+            // It is not created again: if its disk is not mounted yet, tasks would start on an empty directory.
+            MKDIR_PLUGIN => blocking(PathBuf::from(&volume.path), registration::existing_dir).await?,
+            _ => self.0.plugins.create(id, &volume).await?.path,
+        };
+        self.publish(|state| drop(state.available.insert(id, dir)));
+        Ok(())
+    }
+
+    /// Creates, registers or updates a volume. Returns it with its path and capacity.
+    pub async fn put(&self, id: HostVolumeId, mut volume: NodeVolume) -> Result<NodeVolume> {
+        let _lock = self.lock(&volume.name)?;
+        let is_new = !self.0.state.lock().records.contains_key(&id);
+        let stored = match self.provision(id, &mut volume).await {
+            Ok(dir) => self.store(id, &volume, dir).await,
+            Err(error) => Err(error),
+        };
+        if stored.is_err()
+            && is_new
+            && let Err(error) = self.destroy(id, &volume).await
+        {
+            tracing::warn!(volume = volume.name, error = one_line(&error), "failed to clean up a host volume");
+        }
+        stored.map(|()| volume)
+    }
+
+    /// Deletes a volume with its data; those of a registered directory stay. Succeeds if it is gone already.
+    pub async fn delete(&self, id: HostVolumeId, name: &str) -> Result<()> {
+        let _lock = self.lock(name)?;
+        let Some(volume) = self.0.state.lock().records.get(&id).cloned() else { return Ok(()) };
+        self.destroy(id, &volume).await?;
+        self.forget(id)
+    }
+
+    /// Returns the directory to mount.
+    async fn provision(&self, id: HostVolumeId, volume: &mut NodeVolume) -> Result<PathBuf> {
+        let dir = match volume.plugin.as_str() {
+            "" => return self.resolve_registered(id, &volume.path).await,
+            MKDIR_PLUGIN => {
+                let options = mkdir::Options::parse(&volume.parameters)?;
+                blocking(self.mkdir_path(id), move |dir| mkdir::create(dir, options)).await?
+            }
+            _ => {
+                create_private_dir(&self.0.volumes_dir)?;
+                let created = self.0.plugins.create(id, volume).await?;
+                volume.capacity = created.bytes;
+                created.path
+            }
+        };
+        volume.path = dir.display().to_string();
+        Ok(dir)
+    }
+
+    async fn destroy(&self, id: HostVolumeId, volume: &NodeVolume) -> Result<()> {
+        match volume.plugin.as_str() {
+            "" => Ok(()),
+            MKDIR_PLUGIN => blocking(self.mkdir_path(id), mkdir::delete).await,
+            _ => self.0.plugins.delete(id, volume).await,
+        }
+    }
+
+    /// A volume stays where it was created, even if `host_volumes_dir` has changed since.
+    fn mkdir_path(&self, id: HostVolumeId) -> PathBuf {
+        let known = self.0.state.lock().records.get(&id).map(|volume| PathBuf::from(&volume.path));
+        known.unwrap_or_else(|| self.0.volumes_dir.join(id.to_string()))
+    }
+
+    async fn resolve_registered(&self, id: HostVolumeId, path: &str) -> Result<PathBuf> {
+        let configured = self.0.description.node().inventory.volumes.clone();
+        let mut volumes: Vec<PathBuf> = configured.into_values().map(|volume| volume.path.into()).collect();
+        let available = self.0.state.lock().available.clone();
+        volumes.extend(available.into_iter().filter(|(other, _)| *other != id).map(|(_, dir)| dir));
+        let rules =
+            registration::Rules { allowed: self.0.register_dirs.clone(), data_dir: self.0.data_dir.clone(), volumes };
+        blocking(PathBuf::from(path), move |path| rules.resolve(path)).await
+    }
+
+    async fn store(&self, id: HostVolumeId, volume: &NodeVolume, dir: PathBuf) -> Result<()> {
+        create_private_dir(&self.0.state_dir)?;
+        let record = volume.clone();
+        let write = move |file: &Path| {
+            let written =
+                serde_json::to_vec(&record).map_err(io::Error::from).and_then(|json| write_private(file, &json));
+            written.map_err(io_error("write", file))
+        };
+        blocking(self.record_file(id), write).await?;
+        // The servers keep names unique, so another volume of this name was deleted by force. Its data stay.
+        let records = self.0.state.lock().records.clone();
+        for (other, replaced) in records.iter().filter(|(other, known)| **other != id && known.name == volume.name) {
+            tracing::warn!(volume = replaced.name, path = replaced.path, "leaving the data of a deleted host volume");
+            self.forget(*other)?;
+        }
+        self.publish(|state| {
+            state.records.insert(id, volume.clone());
+            state.available.insert(id, dir);
+        });
+        Ok(())
+    }
+
+    fn forget(&self, id: HostVolumeId) -> Result<()> {
+        let file = self.record_file(id);
+        ignore_missing(fs::remove_file(&file)).map_err(io_error("remove", &file))?;
+        self.publish(|state| {
+            state.records.remove(&id);
+            state.available.remove(&id);
+        });
+        Ok(())
+    }
+
+    fn record_file(&self, id: HostVolumeId) -> PathBuf {
+        self.0.state_dir.join(format!("{id}.json"))
+    }
+
+    fn lock(&self, name: &str) -> Result<NameLock<'_>> {
+        if self.0.state.lock().busy.insert(name.to_owned()) {
+            Ok(NameLock { state: &self.0.state, name: name.to_owned() })
+        } else {
+            Err(HostVolumeError::Busy(name.to_owned()))
+        }
+    }
+
+    /// Changes the state and the node's description under one lock, so that descriptions cannot overtake each other.
+    fn publish(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.0.state.lock();
+        change(&mut state);
+        let offer = |(id, dir): (&HostVolumeId, &PathBuf)| {
+            let NodeVolume { name, namespace, .. } = state.records.get(id)?.clone();
+            Some((name, OfferedVolume { id: *id, path: dir.display().to_string(), namespace, access: BTreeSet::new() }))
+        };
+        self.0.description.set_dynamic_volumes(state.available.iter().filter_map(offer).collect());
+    }
+}
+
+/// A damaged record costs its volume, not the agent's start.
+fn read_records(dir: &Path) -> BTreeMap<HostVolumeId, NodeVolume> {
+    let read = |entry: fs::DirEntry| {
+        let id = entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()?;
+        let record = fs::read(entry.path()).and_then(|json| Ok(serde_json::from_slice::<NodeVolume>(&json)?));
+        let record = record.and_then(|volume| {
+            let is_complete = !volume.name.is_empty() && volume.path.starts_with('/');
+            if is_complete { Ok(volume) } else { Err(io::Error::other("the name or the path is missing")) }
+        });
+        let log = |error: &io::Error| {
+            let file = entry.path();
+            tracing::warn!(file = %file.display(), %error, "failed to read a host volume; create it again with its ID");
+        };
+        Some((id, record.inspect_err(log).ok()?))
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()
+}
+
+/// Runs file operations off the runtime's threads: the path may be on a slow disk or a file server.
+async fn blocking<T: Send + 'static>(
+    path: PathBuf,
+    operation: impl FnOnce(&Path) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let failed = io_error("access", &path);
+    tokio::task::spawn_blocking(move || operation(&path)).await.map_err(|error| failed(io::Error::other(error)))?
+}
+
+/// Tasks get their volumes by bind mounts, and must not reach those of others by path.
+fn create_private_dir(dir: &Path) -> Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_error("create", dir))
+}
+
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> HostVolumeError + use<> {
+    let path = path.to_owned();
+    move |source| HostVolumeError::Io { operation, path, source }
+}
+
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}

@@ -1,0 +1,115 @@
+//! Compares the allocations that the servers pushed with those on this node: a pure function, in order
+//! of allocation id.
+
+use model::{AllocId, Allocation, DesiredStatus};
+use std::collections::BTreeMap;
+
+/// An allocation on this node.
+#[derive(Clone, Copy, Debug)]
+pub struct Existing<'a> {
+    /// As the servers last sent it.
+    pub alloc: &'a Allocation,
+    /// Its tasks have ended and will not start again.
+    pub ended: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Action {
+    /// New on this node: start it.
+    Start(Allocation),
+    /// The servers changed it, for example to stop it.
+    Update(Allocation),
+    /// It runs, but the servers do not know it (any more): stop it.
+    Stop(AllocId),
+    /// The servers want it stopped, but it is not here: it never was, or its record was lost. Report it as
+    /// ended, or the servers wait forever.
+    ReportStopped(Allocation),
+    /// It has ended and the servers have recorded that.
+    Forget(AllocId),
+}
+
+pub fn decide(existing: &BTreeMap<AllocId, Existing<'_>>, desired: &[Allocation]) -> Vec<Action> {
+    let desired: BTreeMap<AllocId, &Allocation> = desired.iter().map(|alloc| (alloc.id, alloc)).collect();
+    let gone = existing.iter().filter(|(id, _)| !desired.contains_key(id)).map(|(id, own)| unlisted(*id, own));
+    let changes = desired.iter().filter_map(|(id, alloc)| listed(existing.get(id), alloc));
+    gone.chain(changes).collect()
+}
+
+fn unlisted(id: AllocId, existing: &Existing<'_>) -> Action {
+    if existing.ended { Action::Forget(id) } else { Action::Stop(id) }
+}
+
+fn listed(existing: Option<&Existing<'_>>, alloc: &Allocation) -> Option<Action> {
+    match existing {
+        None if alloc.desired == DesiredStatus::Stop => Some(Action::ReportStopped(alloc.clone())),
+        None => Some(Action::Start(alloc.clone())),
+        Some(existing) if existing.ended || same_desired_state(existing.alloc, alloc) => None,
+        Some(_) => Some(Action::Update(alloc.clone())),
+    }
+}
+
+/// Whether both versions ask for the same thing. The servers' copy of our own reports (states, checks,
+/// indices) does not matter.
+fn same_desired_state(old: &Allocation, new: &Allocation) -> bool {
+    old.desired == new.desired && old.ports == new.ports && (old.job.version == new.job.version || old.job == new.job)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::fixtures::allocation;
+    use std::sync::Arc;
+
+    fn existing<'a>(allocs: &[(&'a Allocation, bool)]) -> BTreeMap<AllocId, Existing<'a>> {
+        allocs.iter().map(|&(alloc, ended)| (alloc.id, Existing { alloc, ended })).collect()
+    }
+
+    fn stopping(alloc: &Allocation) -> Allocation {
+        Allocation { desired: DesiredStatus::Stop, ..alloc.clone() }
+    }
+
+    #[test]
+    fn unknown_allocations_start() {
+        let new = allocation(1);
+        assert_eq!(decide(&existing(&[]), std::slice::from_ref(&new)), [Action::Start(new)]);
+    }
+
+    #[test]
+    fn unchanged_allocations_need_no_action() {
+        let alloc = allocation(1);
+        let mut echoed = alloc.clone();
+        echoed.client = model::ClientStatus::Running;
+        echoed.modified_at_index = model::Index(99);
+        assert_eq!(decide(&existing(&[(&alloc, false)]), &[echoed]), []);
+    }
+
+    #[test]
+    fn a_stop_and_a_new_job_version_are_updates() {
+        let alloc = allocation(1);
+        let mut newer = alloc.clone();
+        newer.job = Arc::new(model::Job { version: 7, priority: 51, ..(*alloc.job).clone() });
+        for changed in [stopping(&alloc), newer] {
+            let actions = decide(&existing(&[(&alloc, false)]), std::slice::from_ref(&changed));
+            assert_eq!(actions, [Action::Update(changed)]);
+        }
+    }
+
+    #[test]
+    fn unlisted_allocations_are_stopped_and_then_forgotten() {
+        let alloc = allocation(1);
+        assert_eq!(decide(&existing(&[(&alloc, false)]), &[]), [Action::Stop(alloc.id)]);
+        assert_eq!(decide(&existing(&[(&alloc, true)]), &[]), [Action::Forget(alloc.id)]);
+    }
+
+    #[test]
+    fn an_ended_allocation_never_starts_again() {
+        let alloc = allocation(1);
+        assert_eq!(decide(&existing(&[(&alloc, true)]), std::slice::from_ref(&alloc)), []);
+    }
+
+    #[test]
+    fn a_stop_for_an_unknown_allocation_is_reported_as_done() {
+        let gone = stopping(&allocation(1));
+        assert_eq!(decide(&existing(&[]), std::slice::from_ref(&gone)), [Action::ReportStopped(gone)]);
+    }
+}

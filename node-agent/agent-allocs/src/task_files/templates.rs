@@ -1,0 +1,348 @@
+//! Renders a task's templates before it starts, and again when their data changes, and applies their `change_mode`.
+
+use super::checksums::{self, Checksum};
+use super::layout::{ConfinedPath, TaskLayout};
+use super::template_data::{RENDERED_BYTES_MAX, TemplateData};
+use super::tokens::{Tokens, VaultHandle};
+use super::{PrepareFailure, Sources, TaskInputs, fatal, retryable};
+use crate::EventMessage;
+use agent_core::util::clock::human;
+use agent_core::util::task_exec::{self, ExecError, ExecResult};
+use artifact::BeneathError;
+use drivers::TaskHandle;
+use model::{ChangeMode, ChangeScript, TemplateSource};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::{Future, pending};
+use std::time::Duration;
+use template::{Delimiters, Dependency, Inputs, Outcome, SOURCE_BYTES_MAX, Template, env_file};
+use tokio::time::{Instant, sleep, sleep_until};
+use usertext::one_line;
+
+/// How long data must have been unchanged before templates are rendered again, and how long to wait at
+/// most. Applies unless the template has its own `wait`.
+const DEFAULT_WAIT: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+
+/// After this delay the task history says what a template is waiting for.
+const MISSING_EVENT_DELAY: Duration = Duration::from_secs(3);
+
+/// Renders all templates and writes their files, waiting for their data for as long as it takes.
+pub(super) async fn render_all<T: Future<Output = ()>>(
+    inputs: &TaskInputs,
+    sources: &Sources,
+    layout: &TaskLayout,
+    tokens: &Tokens,
+    emit: &impl Fn(EventMessage) -> T,
+) -> Result<BTreeMap<String, String>, PrepareFailure> {
+    let mut set = TemplateSet::new(inputs, sources, layout.clone(), tokens.access())?;
+    let started = Instant::now();
+    let mut has_reported = false;
+    loop {
+        let rendered = set.render().await?;
+        let missing: BTreeSet<Dependency> =
+            rendered.iter().flat_map(|rendered| rendered.text.as_ref().err()).flatten().cloned().collect();
+        if missing.is_empty() {
+            return set.write_all(rendered);
+        }
+        let report_at = started + MISSING_EVENT_DELAY;
+        tokio::select! {
+            () = set.data.changed() => {}
+            () = sleep_until(report_at), if !has_reported => {
+                has_reported = true;
+                let list: Vec<String> = missing.iter().map(|dependency| set.data.describe_missing(dependency)).collect();
+                emit(("Template", format!("Missing: {}", list.join(", ")))).await;
+            }
+        }
+    }
+}
+
+pub(super) async fn follow_templates<T: Future<Output = ()>>(
+    inputs: &TaskInputs,
+    sources: &Sources,
+    layout: TaskLayout,
+    access: Option<VaultHandle>,
+    handle: &TaskHandle,
+    fraction: f64,
+    emit: &impl Fn(EventMessage) -> T,
+) -> String {
+    if inputs.task.templates.iter().all(|template| template.once) {
+        return pending().await;
+    }
+    let mut set = match TemplateSet::new(inputs, sources, layout, access) {
+        Ok(set) => set,
+        Err(PrepareFailure { reason, .. }) => {
+            // The templates were valid when the task started, so the task itself has changed its files since.
+            emit(("Template", reason)).await;
+            return pending().await;
+        }
+    };
+    loop {
+        for change in set.rerender(emit).await {
+            sleep(change.splay.mul_f64(fraction)).await;
+            if let Some(reason) = apply_change_mode(change.mode, handle, &set, emit).await {
+                return reason;
+            }
+        }
+        // Recorded only after the change was acted on: an agent that dies in between leaves that to the next
+        // one.
+        set.store_checksums();
+        set.data.changed().await;
+        set.wait_for_quiescence().await;
+    }
+}
+
+/// Does what a template asks for after its file has changed. Returns a reason if the task has to be restarted.
+async fn apply_change_mode<T: Future<Output = ()>>(
+    mode: ChangeMode,
+    handle: &TaskHandle,
+    set: &TemplateSet,
+    emit: &impl Fn(EventMessage) -> T,
+) -> Option<String> {
+    match mode {
+        ChangeMode::Noop => None,
+        ChangeMode::Restart => Some("Template with change_mode restart re-rendered".to_owned()),
+        ChangeMode::Signal(signal) => {
+            let message = match handle.signal(&signal).await {
+                Ok(()) => format!("Template re-rendered: the task was sent {signal}"),
+                Err(error) => format!("Template re-rendered, but sending {signal} failed: {}", one_line(&error)),
+            };
+            emit(("Signaling", message)).await;
+            None
+        }
+        ChangeMode::Script(script) => {
+            let ran = run_script(handle, &script, set).await;
+            let needs_restart = ran.is_err() && script.fail_on_error;
+            let message = match ran {
+                Ok(()) => format!("Template re-rendered: ran {}", script.command),
+                Err(error) => format!(
+                    "Template re-rendered, but its change_script {} failed: {}",
+                    script.command,
+                    one_line(&error)
+                ),
+            };
+            emit(("Template", message.clone())).await;
+            needs_restart.then_some(message)
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ScriptError {
+    #[error("exit code {code}: {output}")]
+    Failed { code: i32, output: String },
+    #[error(transparent)]
+    Exec(#[from] ExecError),
+    #[error("timed out after {}", human(*.0))]
+    Timeout(Duration),
+}
+
+/// Runs a change script inside the task, within the script's time limit.
+async fn run_script(handle: &TaskHandle, script: &ChangeScript, set: &TemplateSet) -> Result<(), ScriptError> {
+    let argv: Vec<String> =
+        std::iter::once(&script.command).chain(&script.args).map(|text| set.data.interpolate(text)).collect();
+    let result = tokio::time::timeout(script.timeout, task_exec::run(handle, &argv)).await;
+    match result.map_err(|_| ScriptError::Timeout(script.timeout))?? {
+        ExecResult { code: 0, .. } => Ok(()),
+        ExecResult { code, output } => Err(ScriptError::Failed { code, output }),
+    }
+}
+
+struct ParsedTemplate {
+    template: Template,
+    spec: model::Template,
+    destination: ConfinedPath,
+    /// `None` if it is not known what the file was rendered from.
+    checksum: Option<Checksum>,
+}
+
+/// A rendered template, with a checksum of the data that it used.
+pub(super) struct Rendered {
+    pub(super) text: Text,
+    data: u32,
+}
+
+/// A changed file of a running task, and the action that its template asks for.
+pub(super) struct PendingChange {
+    pub(super) mode: ChangeMode,
+    splay: Duration,
+}
+
+/// A task's parsed templates.
+pub(super) struct TemplateSet {
+    templates: Vec<ParsedTemplate>,
+    pub(super) data: TemplateData,
+    env: BTreeMap<String, String>,
+}
+
+type Text = Result<Vec<u8>, BTreeSet<Dependency>>;
+
+impl TemplateSet {
+    pub(super) fn new(
+        inputs: &TaskInputs,
+        sources: &Sources,
+        layout: TaskLayout,
+        access: Option<VaultHandle>,
+    ) -> Result<Self, PrepareFailure> {
+        let last = layout.read_checksums();
+        let (mut templates, stored) = (Vec::new(), checksums::decode(&last));
+        for model in &inputs.task.templates {
+            let named = |reason: String| fatal(format!("template `{}`: {reason}", model.destination));
+            let destination =
+                layout.resolve(&layout.interpolate(&model.destination)).map_err(|error| named(error.to_string()))?;
+            let text = match &model.source {
+                TemplateSource::Inline(text) => text.clone(),
+                TemplateSource::File(path) => {
+                    let source = layout.resolve(&layout.interpolate(path)).map_err(|error| named(error.to_string()))?;
+                    let found = source.read(SOURCE_BYTES_MAX as u64).map_err(|error| named(one_line(&error)))?;
+                    let found = found
+                        .ok_or_else(|| named(format!("source file `{path}` not found; fetch it with an artifact")))?;
+                    String::from_utf8(found).map_err(|_| named(format!("source file `{path}` is not valid UTF-8")))?
+                }
+            };
+            let delimiters = Delimiters { left: &model.left_delimiter, right: &model.right_delimiter };
+            let template = Template::parse(&text, delimiters).map_err(|error| named(error.to_string()))?;
+            let checksum = stored.get(model.destination.as_str()).copied();
+            templates.push(ParsedTemplate { template, spec: model.clone(), destination, checksum });
+        }
+        let env = layout.template_env();
+        Ok(Self { templates, data: TemplateData::new(sources, inputs, layout, access), env })
+    }
+
+    /// Renders all templates from one state of the data. Repeats as long as they need values that had to be
+    /// looked up first.
+    pub(super) async fn render(&mut self) -> Result<Vec<Rendered>, PrepareFailure> {
+        loop {
+            self.data.pin_routing();
+            let mut dependencies = BTreeSet::new();
+            let mut all = Vec::new();
+            for parsed in &self.templates {
+                let now = agent_core::util::clock::now();
+                let error_on_missing_key = parsed.spec.error_on_missing_key;
+                let render_inputs = Inputs { env: &self.env, now, data: &self.data, error_on_missing_key };
+                let rendering = parsed.template.render(&render_inputs);
+                let data = checksums::checksum_of(&rendering.dependencies, &self.data);
+                dependencies.extend(rendering.dependencies);
+                let text = match rendering.outcome {
+                    Outcome::Text(text) => Ok(text),
+                    Outcome::Pending(missing) => Err(missing),
+                    Outcome::Failed(error) => {
+                        return Err(retryable(format!("template `{}`: {error}", parsed.spec.destination)));
+                    }
+                };
+                all.push(Rendered { text, data });
+            }
+            if !self.data.look_up(&dependencies).await {
+                return Ok(all);
+            }
+        }
+    }
+
+    fn write_all(&mut self, rendered: Vec<Rendered>) -> Result<BTreeMap<String, String>, PrepareFailure> {
+        let mut env = BTreeMap::new();
+        for (parsed, Rendered { text, data }) in self.templates.iter_mut().zip(rendered) {
+            let (destination, text) = (parsed.spec.destination.clone(), text.unwrap_or_default());
+            let named = |reason: String| format!("template `{destination}`: {reason}");
+            if parsed.spec.env {
+                env.extend(env_file::parse(&text).map_err(|error| fatal(named(error.to_string())))?);
+            }
+            parsed.write(&text).map_err(|error| retryable(named(one_line(&error))))?;
+            parsed.checksum = Some(Checksum::new(data, &text));
+        }
+        self.store_checksums();
+        Ok(env)
+    }
+
+    /// Stores the checksums. If that fails, the next start of the agent compares with the files themselves.
+    pub(super) fn store_checksums(&self) {
+        let stored =
+            self.templates.iter().filter_map(|parsed| Some((parsed.spec.destination.as_str(), parsed.checksum?)));
+        if let Err(error) = self.data.layout().write_checksums(&checksums::encode(stored)) {
+            tracing::warn!(
+                error = one_line(&error),
+                "failed to store template checksums in the task's secrets directory"
+            );
+        }
+    }
+
+    /// Writes the files whose data and text have changed. Returns the requested actions, the strongest
+    /// first.
+    pub(super) async fn rerender<T: Future<Output = ()>>(
+        &mut self,
+        emit: &impl Fn(EventMessage) -> T,
+    ) -> Vec<PendingChange> {
+        let rendered = match self.render().await {
+            Ok(rendered) => rendered,
+            Err(PrepareFailure { reason, .. }) => {
+                emit(("Template", format!("{reason}; keeping the current file"))).await;
+                return Vec::new();
+            }
+        };
+        let mut changes: Vec<PendingChange> = Vec::new();
+        for (parsed, rendered) in self.templates.iter_mut().zip(rendered) {
+            match parsed.update(rendered) {
+                Ok(false) => {}
+                Ok(true) => {
+                    changes.push(PendingChange { mode: parsed.spec.on_change.clone(), splay: parsed.spec.splay })
+                }
+                Err(error) => {
+                    let message = format!("failed to write `{}`: {}", parsed.spec.destination, one_line(&error));
+                    emit(("Template", message)).await;
+                }
+            }
+        }
+        changes.sort_by_key(|change| change.mode != ChangeMode::Restart);
+        changes.dedup_by(|a, b| a.mode == b.mode);
+        changes
+    }
+
+    /// Waits until the data has been unchanged for the minimum wait, or the maximum wait is over.
+    async fn wait_for_quiescence(&mut self) {
+        let waits = self.templates.iter().map(|parsed| parsed.spec.wait.unwrap_or(DEFAULT_WAIT));
+        let (quiet, longest) = waits.reduce(|a, b| (a.0.max(b.0), a.1.max(b.1))).unwrap_or(DEFAULT_WAIT);
+        let end = Instant::now() + longest;
+        loop {
+            tokio::select! {
+                () = sleep(quiet) => return,
+                () = sleep_until(end) => return,
+                () = self.data.changed() => {}
+            }
+        }
+    }
+}
+
+impl ParsedTemplate {
+    /// Writes the file if its data has changed and led to a different text. Returns whether it did.
+    fn update(&mut self, Rendered { text, data }: Rendered) -> Result<bool, BeneathError> {
+        let Ok(text) = text else { return Ok(false) };
+        if self.spec.once || self.checksum.is_some_and(|checksum| checksum.data == data) {
+            return Ok(false);
+        }
+        let fresh = Checksum::new(data, &text);
+        let is_same = self.checksum.map_or_else(|| self.is_written(&text), |before| before.text == fresh.text);
+        if !is_same {
+            self.write(&text)?;
+        }
+        self.checksum = Some(fresh);
+        Ok(!is_same)
+    }
+
+    fn write(&self, text: &[u8]) -> Result<(), BeneathError> {
+        let owner = match (self.spec.uid, self.spec.gid) {
+            (None, None) => None,
+            (uid, gid) => Some((uid.unwrap_or(0), gid.unwrap_or(0))),
+        };
+        self.destination.write(text, self.mode(text), owner)
+    }
+
+    /// A script with the default permissions may be run: Nomad makes the file that a task's `command` names executable,
+    /// so job files do not ask for it.
+    fn mode(&self, text: &[u8]) -> u32 {
+        match self.spec.perms {
+            0o644 if text.starts_with(b"#!") => 0o755,
+            perms => perms,
+        }
+    }
+
+    fn is_written(&self, text: &[u8]) -> bool {
+        self.destination.read(RENDERED_BYTES_MAX).is_ok_and(|found| found.as_deref() == Some(text))
+    }
+}

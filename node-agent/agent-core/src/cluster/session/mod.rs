@@ -1,0 +1,472 @@
+//! The agent's side of its session with the servers: dials a server, sends a Hello, follows
+//! redirections to the leader, reports state and receives pushes.
+//!
+//! Losing the session changes nothing on the node: tasks, checks and the data path continue with
+//! the last state they received. The next Hello carries everything that happened meanwhile.
+
+mod assigned;
+mod dialer;
+pub(super) mod mesh;
+mod reports;
+mod services;
+
+pub use dialer::merge_unique;
+
+use super::{AllocReports, Assignment, SessionStatus};
+use crate::cluster::discovery::ServerDiscovery;
+use crate::cluster::enroll::{EnrollError, NodeCredentials, TrustBundle};
+use crate::cluster::routing::{DeltaBaseMismatch, LatestRouting};
+use crate::cluster::tunnels::Tunnels;
+use crate::node::store::{Store, StoreError};
+use crate::util::clock::human;
+use crate::util::grpc;
+use crate::util::random::Jitter;
+use assigned::AssignedAllocs;
+use dialer::Dialer;
+use futures::future::BoxFuture;
+use liveness::Report;
+use mesh::{Due, MeshProgress, ProgressReporter};
+use model::{AllocUpdate, Epoch, Generation, Node, RegistrationSet, RoutingSnapshot};
+use reports::ReportTracker;
+use services::ServiceReporter;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinError;
+use tokio::time::{Instant, interval_at, timeout, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+use usertext::one_line;
+use wire::chunks::Reassembler;
+use wire::pb;
+use wire::session::{AgentMessage, Hello, ServerMessage};
+
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
+
+/// Minimum time between two reports. A node sends at most five per second, however many of its tasks flap.
+const REPORT_SPACING: Duration = Duration::from_millis(200);
+
+pub struct Session {
+    /// The node's current description. A change starts a new session.
+    pub node: watch::Receiver<Arc<Node>>,
+    pub credentials: NodeCredentials,
+    /// The servers from the configuration.
+    pub discovery: ServerDiscovery,
+    /// The servers known before the agent's last start. Those in the configuration may have been replaced since.
+    pub stored_servers: Vec<SocketAddr>,
+    /// Provides the number of each session, by which servers reject late messages of older sessions.
+    pub store: Store,
+    /// Receives the allocations that the servers assign.
+    pub assignments: mpsc::Sender<Assignment>,
+    pub reports: watch::Receiver<AllocReports>,
+    /// What programs have registered on this node.
+    pub services: watch::Receiver<RegistrationSet>,
+    pub tunnels: Tunnels,
+    pub jitter: Jitter,
+    pub status: watch::Sender<SessionStatus>,
+    /// Publishes the newest routing.
+    pub routing: watch::Sender<Option<RoutingSnapshot>>,
+    /// The routing that the data path has applied, which heartbeats report.
+    pub applied_routing: watch::Receiver<Generation>,
+    pub mesh: watch::Receiver<MeshProgress>,
+}
+
+/// A server refused this node and gave a reason.
+#[derive(Debug, thiserror::Error)]
+#[error("server {server} refused to register this node: {reason}")]
+pub struct RegistrationRefused {
+    pub server: SocketAddr,
+    pub reason: String,
+}
+
+/// Why a session could not be opened, or ended.
+#[derive(Debug, thiserror::Error)]
+enum SessionError {
+    #[error(transparent)]
+    Credentials(#[from] EnrollError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("failed to store the session epoch")]
+    StoreTask(#[from] JoinError),
+    #[error("{}", describe(.0))]
+    Rpc(Status),
+    #[error("timed out after {} waiting for {}", human(HELLO_TIMEOUT), .0)]
+    Timeout(&'static str),
+    #[error("the server closed the session")]
+    Closed,
+    #[error("the connection was closed")]
+    Disconnected,
+    #[error("the server is no longer the leader")]
+    NotLeader,
+    #[error("the server ended the session: {0}")]
+    Refused(String),
+    #[error("protocol error: {0}")]
+    Protocol(&'static str),
+    #[error("invalid message")]
+    InvalidMessage(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("received an allocation delta for generation {base}, but this node is at {current}")]
+    AllocDeltaBase { base: Generation, current: Generation },
+    #[error(transparent)]
+    RoutingDeltaBase(#[from] DeltaBaseMismatch),
+    #[error("the agent is shutting down")]
+    AgentStopping,
+}
+
+/// Why an established session ended.
+enum SessionEnd {
+    /// The node's description has changed, which only a new Hello can report.
+    NodeChanged,
+    Lost(SessionError),
+    /// The connection failed: the server or the network may be down.
+    Broken(SessionError),
+}
+
+/// Why one connection ended.
+enum ConnectionEnd {
+    Redirected(Option<SocketAddr>),
+    Refused(String),
+    Lost { error: SessionError, welcomed: bool },
+}
+
+impl Session {
+    /// Keeps a session for as long as the agent runs. If the very first Hello is refused, the
+    /// refusal is sent to `first_refusal`.
+    pub fn run(self, first_refusal: oneshot::Sender<RegistrationRefused>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (credentials, status_rx, jitter) =
+                (self.credentials.clone(), self.status.subscribe(), self.jitter.fork(1));
+            tokio::select! {
+                () = credentials.keep_valid(status_rx, jitter) => {}
+                () = self.keep_connected(first_refusal) => {}
+            }
+        })
+    }
+
+    /// Dials one server after the other, and again whenever a session has ended.
+    async fn keep_connected(mut self, first_refusal: oneshot::Sender<RegistrationRefused>) {
+        let mut first_refusal = Some(first_refusal);
+        let mut dialer = Dialer::new(self.discovery.addresses(), &self.stored_servers);
+        let routes = self.routing.clone();
+        let seed = (self.jitter.fork(2).fraction() * u64::MAX as f64) as u64;
+        let (id, address) = (self.node.borrow().id, self.node.borrow().address);
+        let probes = crate::cluster::probes::start(id, address, routes.subscribe(), seed);
+        let mut routing = LatestRouting::new(routes);
+        loop {
+            let Some(server) = dialer.next() else {
+                self.set_status(None, Some("servers: failed to resolve any server address".to_owned()), &dialer);
+                dialer.on_failure();
+                self.pause(&mut dialer).await;
+                continue;
+            };
+            match self.connect(server, &mut dialer, &mut routing, probes.clone()).await {
+                ConnectionEnd::Redirected(leader) => dialer.on_redirected(leader),
+                ConnectionEnd::Refused(reason) => {
+                    tracing::error!(%server, reason, "server refused to register this node");
+                    self.set_status(None, Some(format!("{server} refused this node: {reason}")), &dialer);
+                    dialer.on_failure();
+                    if !dialer.was_welcomed
+                        && let Some(sender) = first_refusal.take()
+                    {
+                        let _ = sender.send(RegistrationRefused { server, reason });
+                    }
+                }
+                ConnectionEnd::Lost { error, welcomed } => {
+                    self.log_lost(server, &error, welcomed, &dialer);
+                    dialer.on_failure();
+                }
+            }
+            self.pause(&mut dialer).await;
+        }
+    }
+
+    /// Waits before the next attempt. Meanwhile, the configured names are looked up again: the servers may have moved.
+    /// A server that is added ends the wait.
+    async fn pause(&mut self, dialer: &mut Dialer) {
+        let delay = dialer.delay(self.jitter.fraction());
+        if delay.is_zero() {
+            return;
+        }
+        let resume_at = Instant::now() + delay;
+        let mut configured = self.discovery.resolve(delay).await;
+        if timeout_at(resume_at, self.discovery.changed()).await.is_ok() {
+            configured = self.discovery.resolve(HELLO_TIMEOUT).await;
+        }
+        dialer.on_resolved(configured);
+    }
+
+    /// Logs why a connection ended, unless the error repeats: without servers, a node retries every second.
+    fn log_lost(&self, server: SocketAddr, error: &SessionError, welcomed: bool, dialer: &Dialer) {
+        let error = one_line(error);
+        let last_error = format!("{server}: {error}");
+        if welcomed {
+            tracing::warn!(%server, error, "lost the session; tasks and the data path keep running");
+        } else if self.status.borrow().last_error.as_ref() != Some(&last_error) {
+            tracing::warn!(%server, error, "failed to open a session; tasks and the data path keep running");
+        }
+        self.set_status(None, Some(last_error), dialer);
+    }
+
+    fn set_status(&self, connected_to: Option<SocketAddr>, last_error: Option<String>, dialer: &Dialer) {
+        let status = SessionStatus { connected_to, servers: dialer.servers.clone(), last_error };
+        self.status.send_replace(status);
+    }
+
+    /// Dials a server. If it accepts this node, keeps the session for as long as possible.
+    async fn connect(
+        &mut self,
+        server: SocketAddr,
+        dialer: &mut Dialer,
+        routing: &mut LatestRouting,
+        mut probes: watch::Receiver<Report>,
+    ) -> ConnectionEnd {
+        let lost = |error| ConnectionEnd::Lost { error, welcomed: false };
+        let mut reports = ReportTracker::new(self.reports.clone());
+        let (mut inbound, messages) = match timeout(HELLO_TIMEOUT, self.open(server, reports.take_unsent())).await {
+            Ok(Ok(streams)) => streams,
+            Ok(Err(error)) => return lost(error),
+            Err(_) => return lost(SessionError::Timeout("the connection")),
+        };
+        match timeout(HELLO_TIMEOUT, receive(&mut inbound)).await {
+            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, server_level, .. }))) => {
+                self.on_welcome(server, &servers, dialer).await;
+                // Send the current probe report at once.
+                probes.mark_changed();
+                let services = ServiceReporter::new(self.services.clone(), server_level);
+                let outbound = Outbound { messages, reports, probes, services };
+                match self.exchange(server, inbound, outbound, heartbeat_interval, routing).await {
+                    SessionEnd::NodeChanged => ConnectionEnd::Redirected(Some(server)),
+                    SessionEnd::Lost(error) => ConnectionEnd::Lost { error, welcomed: true },
+                    SessionEnd::Broken(error) => {
+                        dialer.on_broken(server);
+                        ConnectionEnd::Lost { error, welcomed: true }
+                    }
+                }
+            }
+            Ok(Ok(Some(ServerMessage::NotLeader { leader }))) => ConnectionEnd::Redirected(leader),
+            Ok(Ok(Some(ServerMessage::Refused { reason }))) => ConnectionEnd::Refused(reason),
+            Ok(Ok(None)) => lost(SessionError::Closed),
+            Ok(Ok(Some(_))) => lost(SessionError::Protocol("the first message is not a reply to the Hello")),
+            Ok(Err(error)) => lost(error),
+            Err(_) => lost(SessionError::Timeout("the Welcome")),
+        }
+    }
+
+    async fn on_welcome(&self, server: SocketAddr, servers: &[SocketAddr], dialer: &mut Dialer) {
+        self.store_servers(servers).await;
+        dialer.on_welcome(server, servers);
+        tracing::info!(%server, "session opened");
+        self.set_status(Some(server), None, dialer);
+    }
+
+    /// Opens the stream, and sends the Hello with these reports. Others may follow.
+    async fn open(
+        &mut self,
+        server: SocketAddr,
+        allocs: Vec<AllocUpdate>,
+    ) -> Result<(Inbound, mpsc::Sender<pb::AgentMessage>), SessionError> {
+        let channel = self.credentials.channel(server)?;
+        let (messages, queue) = mpsc::channel(64);
+        let epoch = self.next_epoch().await?;
+        let node = Node { epoch, ..Node::clone(&self.node.borrow_and_update()) };
+        let hello = Hello {
+            version: model::VERSION.to_owned(),
+            feature_level: model::FEATURE_LEVEL,
+            node,
+            allocs,
+            accepts_routing_deltas: true,
+        };
+        let hello = AgentMessage::Hello(Box::new(hello));
+        messages.send(timestamped(hello)).await.map_err(|_| SessionError::Disconnected)?;
+        let mut client = pb::agents_client::AgentsClient::new(channel)
+            .max_decoding_message_size(pki::RPC_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(pki::RPC_MESSAGE_BYTES_MAX);
+        let reply = client.session(ReceiverStream::new(queue)).await.map_err(SessionError::Rpc)?;
+        Ok((Inbound { stream: reply.into_inner(), chunks: Reassembler::default() }, messages))
+    }
+
+    /// Stores the servers for the agent's next start.
+    async fn store_servers(&self, servers: &[SocketAddr]) {
+        let (store, servers) = (self.store.clone(), servers.to_vec());
+        let stored = tokio::task::spawn_blocking(move || store.save_servers(&servers)).await;
+        if let Ok(Err(error)) = stored {
+            tracing::warn!(error = one_line(&error), "failed to store the server list");
+        }
+    }
+
+    async fn next_epoch(&self) -> Result<Epoch, SessionError> {
+        let store = self.store.clone();
+        Ok(tokio::task::spawn_blocking(move || store.next_epoch()).await??)
+    }
+
+    /// Sends and receives messages until the session ends.
+    async fn exchange(
+        &mut self,
+        server: SocketAddr,
+        mut inbound: Inbound,
+        mut outbound: Outbound,
+        heartbeat: Duration,
+        routing: &mut LatestRouting,
+    ) -> SessionEnd {
+        let heartbeat = heartbeat.max(HEARTBEAT_MIN);
+        let mut heartbeats = interval_at(Instant::now() + heartbeat, heartbeat);
+        let mut may_report = Instant::now();
+        let mut assigned = AssignedAllocs::default();
+        let mut trust_changes = self.credentials.trust_changes();
+        let mut progress =
+            ProgressReporter::new(self.mesh.clone(), self.applied_routing.clone(), self.routing.subscribe());
+        loop {
+            let step = tokio::select! {
+                message = receive(&mut inbound) => match message {
+                    Ok(Some(message)) => self.on_message(server, message, &mut assigned, routing).await,
+                    Ok(None) => Err(SessionError::Closed),
+                    Err(error) => return SessionEnd::Broken(error),
+                },
+                Ok(()) = self.node.changed() => return SessionEnd::NodeChanged,
+                _ = heartbeats.tick() => outbound.send(progress.heartbeat()).await,
+                Ok(()) = trust_changes.changed() => self.report_trust(&progress, &mut outbound).await,
+                due = progress.next() => match due {
+                    Due::Heartbeat => outbound.send(progress.heartbeat()).await,
+                    Due::Trust => self.report_trust(&progress, &mut outbound).await,
+                },
+                services = outbound.services.next() => match services {
+                    Ok(message) => outbound.send(message).await,
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to report registered services");
+                        Ok(())
+                    }
+                },
+                report = probe_report(&mut outbound.probes) => outbound.send(probe_message(report)).await,
+                updates = outbound.reports.next_updates(may_report) => {
+                    may_report = Instant::now() + REPORT_SPACING;
+                    match updates {
+                        Ok(updates) => outbound.send(AgentMessage::Allocs(updates)).await,
+                        Err(error) => Err(error),
+                    }
+                }
+            };
+            if let Err(error) = step {
+                return SessionEnd::Lost(error);
+            }
+        }
+    }
+
+    async fn report_trust(&self, progress: &ProgressReporter, outbound: &mut Outbound) -> Result<(), SessionError> {
+        match progress.trusted(self.credentials.trust_message(), &self.credentials.ca_pem()) {
+            Some(message) => outbound.send(message).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn on_message(
+        &mut self,
+        server: SocketAddr,
+        message: ServerMessage,
+        assigned: &mut AssignedAllocs,
+        routing: &mut LatestRouting,
+    ) -> Result<(), SessionError> {
+        match message {
+            ServerMessage::Allocations { generation, allocs } => {
+                assigned.replace(generation, allocs);
+                self.assign(generation, assigned).await;
+            }
+            ServerMessage::AllocationsDelta { base, generation, allocs, removed: gone } => {
+                assigned.apply_delta(base, generation, allocs, &gone)?;
+                self.assign(generation, assigned).await;
+            }
+            ServerMessage::Routing(snapshot) => routing.apply_snapshot(snapshot),
+            ServerMessage::RoutingDelta(delta) => routing.apply_delta(delta)?,
+            ServerMessage::OpenTunnel { id } => self.tunnels.open(server, id),
+            ServerMessage::NotLeader { .. } => return Err(SessionError::NotLeader),
+            ServerMessage::Refused { reason } => return Err(SessionError::Refused(reason)),
+            ServerMessage::Welcome { .. } => return Err(SessionError::Protocol("second Welcome")),
+            // Acknowledged only when the change is in effect: servers sign nothing with a new CA before every node
+            // trusts it.
+            ServerMessage::Trust { certificates_der, renew_within } => {
+                self.credentials.trust(TrustBundle { roots_der: certificates_der, renew_within });
+            }
+        }
+        Ok(())
+    }
+
+    async fn assign(&self, generation: Generation, assigned: &AssignedAllocs) {
+        // The receiver is dropped only when the agent exits.
+        let _ = self.assignments.send(Assignment { generation, allocs: assigned.to_vec() }).await;
+    }
+}
+
+/// Receives the next message; `None` if the server has ended the session.
+async fn receive(inbound: &mut Inbound) -> Result<Option<ServerMessage>, SessionError> {
+    while let Some(message) = inbound.stream.message().await.map_err(SessionError::Rpc)? {
+        if let Some(message) =
+            inbound.chunks.push(message).map_err(|error| SessionError::InvalidMessage(error.into()))?
+        {
+            return Ok(Some(message));
+        }
+    }
+    Ok(None)
+}
+
+/// Formats a status, with advice if the server belongs to another cluster.
+fn describe(status: &Status) -> String {
+    if pki::is_unknown_ca_error(status) {
+        return "the server belongs to another cluster; if that cluster has replaced this node's, create a token there with \
+                `meshctl token create -role agent` and start this agent with `-token`"
+            .to_owned();
+    }
+    grpc::describe(status)
+}
+
+fn probe_message(report: Report) -> AgentMessage {
+    let (answering, unreachable) = (report.answering, report.unreachable);
+    AgentMessage::Probes { answering: answering.into_iter().collect(), unreachable: unreachable.into_iter().collect() }
+}
+
+/// Waits for a new probe report.
+async fn probe_report(probes: &mut watch::Receiver<Report>) -> Report {
+    match probes.changed().await {
+        Ok(()) => probes.borrow_and_update().clone(),
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// The incoming half of the session.
+struct Inbound {
+    stream: Streaming<pb::ServerMessage>,
+    chunks: Reassembler,
+}
+
+/// The outgoing half of the session.
+struct Outbound {
+    messages: mpsc::Sender<pb::AgentMessage>,
+    services: ServiceReporter,
+    probes: watch::Receiver<Report>,
+    reports: ReportTracker,
+}
+
+impl Outbound {
+    async fn send(&self, message: AgentMessage) -> Result<(), SessionError> {
+        self.messages.send(timestamped(message)).await.map_err(|_| SessionError::Disconnected)
+    }
+}
+
+/// Adds the send time, from which servers estimate this node's clock skew.
+fn timestamped(message: AgentMessage) -> pb::AgentMessage {
+    pb::AgentMessage { sent_at: crate::util::clock::now().0, ..message.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_of_another_cluster_is_reported_with_advice() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = crate::fixtures::credentials(dir.path()).await;
+        let (server, _) = crate::cluster::enroll::tests::foreign_server().await;
+        let mut client = pb::agents_client::AgentsClient::new(own.channel(server).unwrap());
+        let refused = client.renew(pb::RenewRequest { csr_pem: String::new() }).await.unwrap_err();
+        assert!(describe(&refused).contains("meshctl token create"), "{refused:?}");
+    }
+}

@@ -1,0 +1,126 @@
+//! The data path as the rest of the agent sees it, so that everything else can run and be tested
+//! without one.
+
+mod error;
+
+pub use error::NetError;
+
+use bpf_loader::TrafficTable;
+use dataplane::EdgePort;
+use futures::future::BoxFuture;
+use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot};
+use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// UDP port of the tunnels between nodes (Geneve).
+pub const TUNNEL_PORT: u16 = 6081;
+/// The UDP port at which nodes that use WireGuard exchange packets. Its usual one is left to the operator's own.
+pub const WIREGUARD_PORT: u16 = 6082;
+/// The node's meta value that holds its public WireGuard key, because the routing carries meta to every node.
+pub const WIREGUARD_META_KEY: &str = "unique.wireguard.public_key";
+
+/// An allocation's network. All fields are empty in host mode, all but `netns` in mode
+/// `none`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AllocNetwork {
+    pub netns: Option<PathBuf>,
+    pub address: Option<IpAddr>,
+    pub resolver: Option<IpAddr>,
+    /// DNS settings from the network's CNI plugins.
+    pub dns: Option<DnsConfig>,
+}
+
+/// What an allocation in bridge mode needs from its network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NetworkRequest {
+    pub ports: Vec<AllocatedPort>,
+    /// Do not redirect the allocation's sockets to service instances when they connect; balance each packet
+    /// instead.
+    pub disable_socket_lb: bool,
+    /// The ports whose clients are checked against intentions.
+    pub guards: Vec<PortGuard>,
+    /// `None`: it may reach everything.
+    pub egress: Option<model::EgressPolicy>,
+}
+
+/// Operations of the data path. Errors appear in task events or in the log.
+pub trait DataPath: Send + Sync {
+    /// Resolves when the data path is ready, or with the reason why it never will be. Requests made before
+    /// wait for it.
+    fn attached(&self) -> BoxFuture<'_, Result<(), Arc<NetError>>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Resolves, with the reason, when the data path has failed for good.
+    fn failed(&self) -> BoxFuture<'_, Arc<NetError>> {
+        Box::pin(std::future::pending())
+    }
+    /// Creates the network of an allocation in bridge mode, or adopts the existing one.
+    fn create_network(&self, id: AllocId, request: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, NetError>>;
+    /// Creates a namespace with only a loopback interface, for an allocation in mode `none`, or adopts the
+    /// existing one.
+    fn create_netns(&self, id: AllocId) -> BoxFuture<'_, Result<AllocNetwork, NetError>>;
+    /// Lets processes in this network namespace reach services by name and port. Used for containers in
+    /// their engine's own network.
+    fn add_container_netns(&self, _netns: PathBuf) -> BoxFuture<'_, Result<(), NetError>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Waits until intentions are enforced for the allocation, as a client and for its own services. Returns at once if
+    /// no service of the cluster wants that. `enforces_intentions`: one of its own does.
+    fn wait_for_intentions(&self, _id: AllocId, _enforces_intentions: bool) -> BoxFuture<'_, Result<(), NetError>> {
+        Box::pin(async { Ok(()) })
+    }
+    fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), NetError>>;
+    /// Removes the networks of all allocations except these.
+    fn retain_networks(&self, ids: Vec<AllocId>) -> BoxFuture<'_, Result<(), NetError>>;
+    /// Replaces the routing. Snapshots are complete, so only the newest one matters.
+    fn set_routing(&self, routing: RoutingSnapshot) -> BoxFuture<'_, Result<(), NetError>>;
+    /// What the kernel's maps contain now, with their counters.
+    fn report(&self) -> BoxFuture<'_, Result<RouteReport, NetError>>;
+    /// Adds to a report how many connections the instances hold, which requires querying their nodes.
+    fn count_connections(&self, report: RouteReport) -> BoxFuture<'_, Result<RouteReport, NetError>> {
+        Box::pin(async { Ok(report) })
+    }
+    /// Waits until clients' HTTP connections have left the allocation's draining instances, or their `drain_timeout`
+    /// and then `grace` have passed. Returns at once if it declares no HTTP.
+    fn drain_connections(&self, _id: AllocId, _grace: Duration) -> BoxFuture<'_, Result<(), NetError>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Like `report`, for the maps as an earlier agent has left them. `names` is a routing that this node had then.
+    fn report_adopted(&self, _names: RoutingSnapshot) -> BoxFuture<'_, Result<RouteReport, NetError>> {
+        self.report()
+    }
+    /// Lists flows to this node's backends.
+    fn flows(&self, _query: FlowQuery) -> BoxFuture<'_, Result<FlowReport, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
+    }
+    /// Reports what happens to packets from now on, until the receiver is dropped.
+    fn subscribe(&self, _query: EventQuery) -> BoxFuture<'_, Result<mpsc::Receiver<RouteEvent>, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
+    }
+    /// The kernel's counters by caller, service and instance.
+    fn traffic_table(&self) -> BoxFuture<'_, Result<TrafficTable, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
+    }
+    /// The service that has each edge port.
+    fn edge_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
+    }
+    /// The number of open plain connections from other nodes to this node's ports in the service mesh. It takes a
+    /// millisecond or more for each port.
+    fn plain_connections(&self) -> BoxFuture<'_, Result<u64, NetError>> {
+        Box::pin(async { Ok(0) })
+    }
+    /// The counters of a DNS resolver in this process.
+    fn dns_stats(&self) -> Option<resolver::Stats> {
+        None
+    }
+    /// Predicts what the data path would do with a packet.
+    fn trace(&self, _query: TraceQuery) -> BoxFuture<'_, Result<TraceReport, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
+    }
+}

@@ -1,0 +1,9 @@
+//! Small helpers that depend on nothing else in this crate.
+
+pub mod api_socket;
+pub mod backoff;
+pub mod clock;
+pub mod grpc;
+pub mod random;
+pub mod system;
+pub mod task_exec;

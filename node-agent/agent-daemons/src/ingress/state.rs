@@ -1,0 +1,173 @@
+//! The inputs of the ingress as a value, and the message that takes the ingress from one such value to the next.
+
+use agent_core::cluster::client::Entries;
+use agent_core::datapath::TUNNEL_PORT;
+use ingress::{AllocationRanges, NodeState, OverrideList, ServiceHealth, Update};
+use ipnet::IpNet;
+use model::node::topology::is_stand_in;
+use model::{Instance, InstanceNetwork, NodeId, RoutedNode, RoutingSnapshot};
+use route_tags::{Overrides, ServiceTags};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// The number of nodes that `/health/SERVICE` tries to reach.
+const PROBES_MAX: usize = 3;
+
+/// Operators' route overrides, as stored and as parsed.
+#[derive(Debug, Default, PartialEq)]
+pub struct RouteOverrides {
+    pub entries: Entries,
+    pub parsed: Overrides,
+}
+
+/// The node whose ingress it is.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnNode {
+    pub id: NodeId,
+    /// Loopback is its only address.
+    pub is_loopback_only: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct IngressState {
+    pub own: OwnNode,
+    pub routing: RoutingSnapshot,
+    pub overrides: Arc<RouteOverrides>,
+    pub is_drained: bool,
+    /// Some of this was saved by an earlier run of the agent.
+    pub is_restored: bool,
+    pub lacks_kernel_routes: bool,
+}
+
+impl RouteOverrides {
+    pub fn parse(entries: Entries) -> Self {
+        let texts: Vec<_> = entries.iter().map(|(key, text)| (key, String::from_utf8_lossy(text))).collect();
+        let parsed = Overrides::parse(texts.iter().map(|(key, text)| (key.as_str(), &**text)));
+        Self { entries, parsed }
+    }
+}
+
+impl IngressState {
+    /// The HTTP routes of all services that have any.
+    pub fn service_routes(&self) -> Vec<ServiceTags> {
+        self.names().into_iter().filter_map(|name| self.routes_of(name)).collect()
+    }
+
+    /// The message that replaces whatever the ingress has.
+    pub fn full_update(&self) -> Update {
+        let health = self.names().into_iter().map(|name| (name.to_owned(), self.health(name))).collect();
+        let parsed = &self.overrides.parsed;
+        Update {
+            is_full: true,
+            services: self.service_routes(),
+            health,
+            allocation_ranges: Some(self.allocation_ranges()),
+            overrides: OverrideList { lines: parsed.lines().to_vec(), problems: parsed.problems.clone() },
+            ..self.empty_update()
+        }
+    }
+
+    /// The message for an ingress that has `older`; `None` if nothing has changed for it.
+    pub fn update_from(&self, previous: &IngressState) -> Option<Update> {
+        if previous.overrides != self.overrides {
+            return Some(self.full_update());
+        }
+        let mut update = self.empty_update();
+        for (old, new) in previous.routing.services_changed(&self.routing) {
+            let Some(name) = new.or(old).map(|service| service.name.as_str()) else { continue };
+            match (previous.routes_of(name), self.routes_of(name)) {
+                (old, Some(new)) if old.as_ref() != Some(&new) => update.services.push(new),
+                (Some(_), None) => update.removed.push(name.to_owned()),
+                _ => {}
+            }
+            let health = self.health(name);
+            if health != previous.health(name) {
+                update.health.insert(name.to_owned(), health);
+            }
+        }
+        let (old, new) = (&previous.routing, &self.routing);
+        if !Arc::ptr_eq(&old.nodes, &new.nodes) || old.ipv6_prefix != new.ipv6_prefix {
+            update.allocation_ranges =
+                Some(self.allocation_ranges()).filter(|ranges| *ranges != previous.allocation_ranges());
+        }
+        let has_same_services = update.services.is_empty() && update.removed.is_empty() && update.health.is_empty();
+        let has_same_node = previous.is_drained == self.is_drained && previous.node_state() == update.node;
+        (!has_same_services || !has_same_node || update.allocation_ranges.is_some()).then_some(update)
+    }
+
+    /// The message that changes no route.
+    pub fn empty_update(&self) -> Update {
+        let (generation, is_drained) = (self.routing.generation.0, self.is_drained);
+        Update { generation, is_drained, node: self.node_state(), ..Update::default() }
+    }
+
+    fn node_state(&self) -> NodeState {
+        NodeState {
+            lost: self.unreachable_ranges(),
+            is_restored: self.is_restored,
+            lacks_kernel_routes: self.lacks_kernel_routes,
+            mesh_policy: self.routing.mesh.policy.index.0,
+        }
+    }
+
+    fn allocation_ranges(&self) -> AllocationRanges {
+        let mapped = self.routing.ipv6_prefix.map(|prefix| prefix.network().into());
+        AllocationRanges::new(self.routing.nodes.iter().flat_map(|node| node.blocks.iter().copied()).chain(mapped))
+    }
+
+    fn names(&self) -> BTreeSet<&str> {
+        self.routing.services.keys().map(String::as_str).chain(self.overrides.parsed.services()).collect()
+    }
+
+    fn routes_of(&self, name: &str) -> Option<ServiceTags> {
+        let service = self.routing.services.get(name).map(|service| &**service);
+        ServiceTags::of(name, service, &self.overrides.parsed, self.own.is_loopback_only.then_some(self.own.id))
+    }
+
+    /// `None` if there is no such service.
+    fn health(&self, name: &str) -> Option<ServiceHealth> {
+        let Some(service) = self.routing.services.get(name) else {
+            // The service exists only in overrides, whose targets have no health checks.
+            let has_healthy_instance = self.routes_of(name)?.tags.values().any(|targets| !targets.is_empty());
+            return Some(ServiceHealth { has_healthy_instance, probes: Vec::new() });
+        };
+        let healthy: Vec<&Instance> = service
+            .instances
+            .iter()
+            .map(Arc::as_ref)
+            .filter(|instance| instance.is_active() && instance.weight > 0)
+            .collect();
+        Some(ServiceHealth { has_healthy_instance: !healthy.is_empty(), probes: self.probes(&healthy) })
+    }
+
+    /// One address on each of a few nodes, this one first. Only the overlay is probed: outside it, firewalls commonly
+    /// drop what is sent to closed ports.
+    fn probes(&self, healthy: &[&Instance]) -> Vec<SocketAddr> {
+        if healthy.iter().any(|instance| instance.network != InstanceNetwork::Bridge || is_stand_in(instance)) {
+            return Vec::new();
+        }
+        let by_node: BTreeMap<_, _> = healthy
+            .iter()
+            .map(|instance| ((instance.node_id != self.own.id, instance.node_id), instance.address))
+            .collect();
+        by_node.into_values().take(PROBES_MAX).map(|address| SocketAddr::new(address, TUNNEL_PORT)).collect()
+    }
+
+    /// The addresses of unreachable nodes, except those that other nodes have taken over.
+    fn unreachable_ranges(&self) -> BTreeSet<IpNet> {
+        let is_reachable = |node: &&Arc<RoutedNode>| node.status.is_reachable() || node.id == self.own.id;
+        let mut lost: BTreeSet<IpNet> =
+            self.routing.nodes.iter().filter(|node| !is_reachable(node)).flat_map(ranges).collect();
+        if !lost.is_empty() {
+            for range in self.routing.nodes.iter().filter(is_reachable).flat_map(ranges) {
+                lost.remove(&range);
+            }
+        }
+        lost
+    }
+}
+
+fn ranges(node: &Arc<RoutedNode>) -> impl Iterator<Item = IpNet> {
+    node.blocks.iter().copied().chain([IpNet::from(node.address)])
+}

@@ -1,0 +1,244 @@
+//! Keeps the node's service mesh up to date: its allocations, where services are, who may connect to whom, and
+//! certificates. The mesh is a process of its own ([`connect`]). It is started when an allocation or the cluster first
+//! needs it, and adopted after a restart of the agent.
+//!
+//! ```text
+//! allocations ──> members ──┐
+//! routing ──> services, http ├──> feed ──Update──> process ──Status──> readiness of tasks, heartbeats
+//! intentions ───────────────┘                         └── signing requests ──> certificates ──> servers
+//! ```
+
+mod certificates;
+mod connect_blocks;
+mod feed;
+mod gateways;
+mod http;
+mod members;
+mod reconciler;
+mod services;
+#[cfg(test)]
+mod tests;
+
+pub use connect::DAEMON;
+pub use reconciler::Sources;
+
+use agent_core::cluster::MeshProgress;
+use agent_core::cluster::client::{Entries, ServerClient};
+use agent_core::datapath::AllocNetwork;
+use agent_core::mesh::{JoinError, MeshMembership, TaskCaller};
+use cgroups::Hierarchies;
+use connect::{ConnectionStats, TakeRefusals, TakeTraffic, TrafficEntry};
+use daemon::{DaemonClient, DaemonDir};
+use dataplane::sites::View;
+use drivers::{Isolation, TaskSpec};
+use futures::future::BoxFuture;
+use members::{Member, Members};
+use model::{AllocId, Allocation, MtlsStage, RoutingSnapshot, TaskGroup, namespace};
+use reconciler::Reconciler;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use traffic::RefusalEntry;
+
+/// How long an allocation waits for its listeners and certificates.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+type IntentionList = Vec<(String, String, bool)>;
+
+/// The mesh process's directory.
+pub fn directory(data: &Path) -> PathBuf {
+    data.join("connect")
+}
+
+/// Handle to the node's mesh; clones share it. The default has no process, and refuses allocations that need one.
+#[derive(Clone, Default)]
+pub struct ServiceMesh {
+    members: watch::Sender<Members>,
+    status: watch::Sender<MeshStatus>,
+    progress: watch::Sender<MeshProgress>,
+    /// `None` on a node without a data path.
+    link: Option<Arc<Link>>,
+}
+
+struct Link {
+    daemon: DaemonClient,
+    servers: ServerClient,
+    view: watch::Receiver<Option<View>>,
+}
+
+/// What the daemon has reported.
+#[derive(Clone, Default)]
+struct MeshStatus {
+    /// Whether each allocation is ready, or why not.
+    outcomes: BTreeMap<AllocId, (Arc<Member>, Result<(), JoinError>)>,
+    /// Whether the outcomes cover steered connections.
+    is_steering: bool,
+    /// The cgroups whose identities the process knows.
+    callers: BTreeSet<u64>,
+    /// `None` before the first status, because the process may be older than the agent.
+    counts: Option<Vec<ConnectionStats>>,
+    http_events: connect::HttpEvents,
+    sites: Vec<connect::SiteStatus>,
+}
+
+impl ServiceMesh {
+    /// Must be called in a Tokio runtime.
+    pub fn start(dir: DaemonDir, sources: Sources, tasks: &mut JoinSet<()>) -> Self {
+        let daemon = DaemonClient::new(DAEMON, dir);
+        let link = Link { daemon: daemon.clone(), servers: sources.servers.clone(), view: sources.view.clone() };
+        let mesh = Self { link: Some(Arc::new(link)), ..Self::default() };
+        let (members, status, progress) = (mesh.members.subscribe(), mesh.status.clone(), mesh.progress.clone());
+        let was_running = daemon.is_running();
+        if was_running {
+            progress.send_replace(MeshProgress::adopted());
+        }
+        tasks.spawn(Reconciler { daemon, sources, members, status, progress }.run(was_running));
+        mesh
+    }
+
+    async fn wait_for_outcome(&self, id: AllocId, is_recent: impl Fn(&MeshStatus) -> bool) -> Result<(), JoinError> {
+        let outcome = |status: &MeshStatus| {
+            let (member, outcome) = status.outcomes.get(&id).filter(|_| is_recent(status))?;
+            Arc::ptr_eq(member, self.members.borrow().get(id)?).then(|| outcome.clone())
+        };
+        let mut status = self.status.subscribe();
+        if let Ok(Ok(_)) = timeout(JOIN_TIMEOUT, status.wait_for(|status| outcome(status) == Some(Ok(())))).await {
+            return Ok(());
+        }
+        outcome(&self.status.borrow()).unwrap_or(Err(JoinError::TimedOut))
+    }
+
+    /// What the session tells the servers.
+    pub fn progress(&self) -> watch::Receiver<MeshProgress> {
+        self.progress.subscribe()
+    }
+
+    /// The outbound traffic since the last call. Empty if the process is not running, or is of an older release.
+    pub async fn take_traffic(&self) -> Vec<TrafficEntry> {
+        let Some(link) = &self.link else { return Vec::new() };
+        link.daemon.query(&TakeTraffic).await.unwrap_or_default()
+    }
+
+    /// The same for what the process has refused.
+    pub async fn take_refusals(&self) -> Vec<RefusalEntry> {
+        let Some(link) = &self.link else { return Vec::new() };
+        link.daemon.query(&TakeRefusals).await.unwrap_or_default()
+    }
+
+    pub fn http_events(&self) -> connect::HttpEvents {
+        self.status.borrow().http_events.clone()
+    }
+
+    /// On a gateway: why it cannot reach other sites.
+    pub fn gateway_problems(&self) -> Vec<String> {
+        let status = self.status.borrow();
+        let failing = status.sites.iter().filter(|site| !site.problem.is_empty());
+        failing.map(|site| format!("this gateway cannot reach {}: {}", site.site, site.problem)).collect()
+    }
+
+    /// Connections between services, with the source or the destination on this node.
+    pub fn counts(&self) -> Vec<ConnectionStats> {
+        self.status.borrow().counts.clone().unwrap_or_default()
+    }
+}
+
+impl MeshMembership for ServiceMesh {
+    fn adopt(&self, allocs: &[&Allocation]) {
+        self.members.send_modify(|members| members.adopt(allocs.iter().copied()));
+    }
+
+    fn join<'a>(&'a self, alloc: &'a Allocation, network: &'a AllocNetwork) -> BoxFuture<'a, Result<(), JoinError>> {
+        Box::pin(async move {
+            self.update(alloc, network);
+            if alloc.task_group().is_some_and(TaskGroup::has_connect_blocks) {
+                self.wait_for_outcome(alloc.id, |_| true).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn wait_until_ready<'a>(&'a self, alloc: &'a Allocation) -> BoxFuture<'a, Result<(), JoinError>> {
+        Box::pin(async move {
+            let Some(link) = self.link.as_ref().filter(|_| self.members.borrow().get(alloc.id).is_some()) else {
+                return Ok(());
+            };
+            let mut view = link.view.clone();
+            // The routing follows a new node's allocations, and a job with `transparent_proxy` starts its own rollout.
+            if link.servers.has_session() {
+                let is_current =
+                    |view: &Option<View>| view.as_ref().is_some_and(|it| has_own_modes(alloc, &it.regional));
+                drop(timeout(JOIN_TIMEOUT, view.wait_for(is_current)).await);
+            }
+            // Connections to other sites need the process in every mode.
+            let stage = view.borrow().as_ref().and_then(|view| {
+                let for_sites = view.sites.layout.has_gateways().then_some(MtlsStage::Accepting);
+                view.regional.mesh.policy.stages.values().max().max(for_sites)
+            });
+            match stage.unwrap_or_default() {
+                MtlsStage::Off => Ok(()),
+                MtlsStage::Strict => self.wait_for_outcome(alloc.id, |status| status.is_steering).await,
+                MtlsStage::Accepting | MtlsStage::Permissive => {
+                    if let Err(error) = self.wait_for_outcome(alloc.id, |status| status.is_steering).await {
+                        tracing::warn!(%error, "starting a task whose connections may be plain at first");
+                    }
+                    Ok(())
+                }
+            }
+        })
+    }
+
+    fn update(&self, alloc: &Allocation, network: &AllocNetwork) {
+        self.members.send_if_modified(|members| members.set(alloc, network));
+    }
+
+    fn announce_task<'a>(&'a self, id: AllocId, spec: &'a TaskSpec) -> BoxFuture<'a, Option<PathBuf>> {
+        Box::pin(async move {
+            // A container's cgroup is its engine's.
+            let is_container = matches!(spec.isolation, Isolation::Container(_));
+            if is_container || !self.status.borrow().is_steering || !self.members.borrow().is_in_host_network(id) {
+                return None;
+            }
+            let dir = Hierarchies::detect().ok()?.v2?.join(spec.cgroup_path());
+            let cgroup = std::fs::create_dir_all(&dir).and_then(|()| dir.metadata()).ok()?.ino();
+            self.on_task_started(id, spec.task.clone(), TaskCaller::Cgroup(Some(cgroup)));
+            let mut status = self.status.subscribe();
+            let is_known = |status: &MeshStatus| !status.is_steering || status.callers.contains(&cgroup);
+            drop(timeout(JOIN_TIMEOUT, status.wait_for(is_known)).await);
+            Some(dir)
+        })
+    }
+
+    fn on_task_started(&self, id: AllocId, task: String, caller: TaskCaller) {
+        self.members.send_if_modified(|members| members.set_task(id, task, Some(caller)));
+    }
+
+    fn on_task_ended(&self, id: AllocId, task: &str) {
+        self.members.send_if_modified(|members| members.set_task(id, task.to_owned(), None));
+    }
+
+    fn leave(&self, id: AllocId) {
+        self.members.send_if_modified(|members| members.remove(id));
+    }
+}
+
+/// Whether the services with `transparent_proxy` are encrypted already.
+fn has_own_modes(alloc: &Allocation, routing: &RoutingSnapshot) -> bool {
+    let sidecars = alloc.task_group().into_iter().flat_map(TaskGroup::connect_services);
+    let mut transparent = sidecars.filter(|(_, sidecar, _)| sidecar.transparent.is_some());
+    let stage = |name: &str| routing.mesh.policy.stage(&namespace::key(alloc.job_id().namespace(), name));
+    transparent.all(|(service, ..)| stage(&service.name).encrypts())
+}
+
+/// Source, destination, and whether the one may connect to the other.
+pub fn parse_intentions(entries: &Entries) -> IntentionList {
+    let read = |(sides, verdict): (&String, &Vec<u8>)| {
+        let (source, destination) = sides.split_once(' ')?;
+        Some((source.to_owned(), destination.to_owned(), verdict == b"allow"))
+    };
+    entries.iter().filter_map(read).collect()
+}

@@ -1,0 +1,111 @@
+//! This node's metrics, for Prometheus and in Nomad's JSON format.
+
+mod datapath;
+mod telemetry;
+#[cfg(test)]
+mod tests;
+
+use super::ApiState;
+use super::params::{HttpResult, json};
+use agent_core::datapath::NetError;
+use agent_core::util::clock::now;
+use agent_daemons::resolver;
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Query, Request, State};
+use axum::http::{StatusCode, header};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use http_util::HttpError;
+use metrics::{Family, Names, Sample};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use usertext::one_line;
+
+const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+#[derive(serde::Deserialize)]
+pub(super) struct MetricsQuery {
+    #[serde(default)]
+    format: String,
+    names: Option<String>,
+}
+
+impl MetricsQuery {
+    fn to_text(&self, agent: &ApiState, families: Vec<Family>) -> Result<String, HttpError> {
+        let names = Names::from_query(self.names.as_deref(), agent.config().compatibility_mode);
+        Ok(metrics::encode(names.map_err(|error| HttpError::bad_request(error.to_string()))?.apply(families)))
+    }
+}
+
+pub(super) async fn read(State(agent): State<ApiState>, Query(query): Query<MetricsQuery>) -> HttpResult {
+    let families = collect(&agent).await?;
+    match query.format.as_str() {
+        "prometheus" => Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], query.to_text(&agent, families)?).into_response()),
+        "" => json(&nomad_api::metrics(now(), families.into_iter().flat_map(Family::samples).map(gauge).collect())),
+        other => {
+            Err(HttpError::bad_request(format!("invalid format `{other}`: expected prometheus, or none for JSON")))
+        }
+    }
+}
+
+fn gauge(Sample { name, labels, value }: Sample) -> Value {
+    serde_json::json!({ "Name": name, "Value": value, "Labels": BTreeMap::from_iter(labels) })
+}
+
+async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
+    let mut families = match agent.data_path.report().await {
+        Ok(report) => datapath::families(&report),
+        Err(NetError::Unsupported) => Vec::new(),
+        Err(error) => return Err(HttpError::internal(one_line(&error))),
+    };
+    families.extend(agent.ingress.metric_families().await);
+    families.extend(connect::metric_families(&agent.service_mesh.counts()));
+    families.extend(agent.service_mesh.http_events().metric_family());
+    families.extend(agent.traffic.metric_families());
+    let dns = resolver::stats(agent.data_dir.root()).await.or_else(|| agent.data_path.dns_stats());
+    families.extend(dns.iter().flat_map(|stats| stats.metric_families()));
+    families.extend(log_shipper::metric_families(&agent.allocs.log_sink_stats()));
+    families.extend(telemetry::collect(agent).await);
+    Ok(families)
+}
+
+/// For a server in the same process: appends this node's metrics to its own, in compatibility mode also in JSON.
+pub fn with_metrics(server: Router, agent: ApiState) -> Router {
+    server.layer(from_fn_with_state(agent, append_metrics))
+}
+
+async fn append_metrics(State(agent): State<ApiState>, mut request: Request, next: Next) -> HttpResult {
+    let query =
+        (request.uri().path() == "/v1/metrics").then(|| Query::<MetricsQuery>::try_from_uri(request.uri()).ok());
+    let Some(Query(query)) = query.flatten() else { return Ok(next.run(request).await) };
+    let is_text = match query.format.as_str() {
+        "prometheus" => true,
+        "" if agent.config().compatibility_mode => false,
+        _ => return Ok(next.run(request).await),
+    };
+    // Nothing can be appended to a compressed response.
+    request.headers_mut().remove(header::ACCEPT_ENCODING);
+    let (mut parts, body) = next.run(request).await.into_parts();
+    if parts.status != StatusCode::OK {
+        return Ok(Response::from_parts(parts, body));
+    }
+    let of_server = axum::body::to_bytes(body, usize::MAX).await;
+    let of_server = of_server.map_err(|error| HttpError::internal(error.to_string()))?;
+    let of_node = collect(&agent).await?;
+    let both = if is_text {
+        [&of_server[..], query.to_text(&agent, of_node)?.as_bytes()].concat()
+    } else {
+        append_gauges(&of_server, of_node).map_err(|error| HttpError::internal(error.to_string()))?
+    };
+    parts.headers.remove(header::CONTENT_LENGTH);
+    Ok(Response::from_parts(parts, Body::from(both)))
+}
+
+fn append_gauges(of_server: &[u8], of_node: Vec<Family>) -> serde_json::Result<Vec<u8>> {
+    let mut body: Value = serde_json::from_slice(of_server)?;
+    if let Some(gauges) = body.get_mut("Gauges").and_then(Value::as_array_mut) {
+        gauges.extend(of_node.into_iter().flat_map(Family::samples).map(gauge));
+    }
+    serde_json::to_vec(&body)
+}

@@ -1,0 +1,200 @@
+//! Local allocations with a network, by the short id in the names of their interfaces.
+
+use super::ipam;
+use agent_core::datapath::NetworkRequest;
+use dataplane::{LocalEndpoint, MapImage};
+use ipnet::IpNet;
+use model::{AllocId, AllocatedPort, PortGuard, RoutedAlloc, RoutedAllocs, RoutingSnapshot};
+use netlink::{Attached, ExistingNetwork};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalAlloc {
+    /// `None` for an adopted network until the agent has requested it again.
+    pub id: Option<AllocId>,
+    pub address: IpAddr,
+    pub netns: PathBuf,
+    pub ifindex: u32,
+    pub mac: netlink::Mac,
+    pub host_mac: netlink::Mac,
+    /// Cookie of the network namespace, by which the socket programs recognize it.
+    pub cookie: Option<u64>,
+    pub ports: Vec<AllocatedPort>,
+    /// Access restrictions of its services. The routing takes precedence, but it omits an allocation whose tasks are
+    /// not all running yet, or that was declared lost, and its ports may be open nevertheless.
+    pub guards: Vec<PortGuard>,
+}
+
+impl LocalAlloc {
+    pub fn new(id: AllocId, address: IpAddr, attached: Attached, cookie: u64, request: NetworkRequest) -> Self {
+        let Attached { netns, ifindex, host_mac, mac, .. } = attached;
+        let NetworkRequest { ports, guards, .. } = request;
+        Self { id: Some(id), address, netns, ifindex, mac, host_mac, cookie: Some(cookie), ports, guards }
+    }
+
+    /// Whether one of these services restricts its clients.
+    pub fn is_guarded_by_any(&self, services: &BTreeSet<String>) -> bool {
+        self.guards.iter().any(|guard| services.contains(&guard.at.service))
+    }
+
+    pub fn is_enforcing(&self) -> bool {
+        self.guards.iter().any(|guard| guard.is_enforced)
+    }
+
+    /// The allowlists of services whose instances here are not in the routing, by port.
+    fn allow(&self, routing: &RoutingSnapshot) -> Vec<(u16, Vec<IpNet>)> {
+        let is_listed = |guard: &PortGuard| {
+            let service = routing.services.get(&guard.at.service);
+            service.is_some_and(|service| service.instances.iter().any(|one| Some(one.alloc_id) == self.id))
+        };
+        let unlisted = self.guards.iter().filter(|guard| !guard.allow.is_empty() && !is_listed(guard));
+        unlisted.map(|guard| (guard.at.port, guard.allow.clone())).collect()
+    }
+
+    /// The allocation as intentions see it, as far as they apply to its ports.
+    fn enforcing(&self) -> Option<RoutedAlloc> {
+        let guarded = self.guards.iter().filter(|guard| guard.is_enforced).map(|guard| guard.at.clone()).collect();
+        // Other nodes do not know its services as those of a client either.
+        let routed = RoutedAlloc { id: self.id?, address: self.address, services: Vec::new(), guarded };
+        Some(routed).filter(|routed| !routed.guarded.is_empty())
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct LocalAllocs {
+    by_id: BTreeMap<String, LocalAlloc>,
+    /// The address that was assigned last.
+    last_address: Option<IpAddr>,
+}
+
+impl LocalAllocs {
+    pub fn adopt(found: &BTreeMap<String, ExistingNetwork>, image: &MapImage) -> Self {
+        Self { by_id: adopt(found, image), last_address: None }
+    }
+
+    pub fn count(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub fn get(&self, short_id: &str) -> Option<&LocalAlloc> {
+        self.by_id.get(short_id)
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &LocalAlloc> {
+        self.by_id.values()
+    }
+
+    /// Adds or replaces an allocation. Returns whether that changes anything.
+    pub fn set(&mut self, id: AllocId, alloc: LocalAlloc) -> bool {
+        let before = self.by_id.insert(id.short(), alloc);
+        before.as_ref() != self.by_id.get(&id.short())
+    }
+
+    pub fn remove(&mut self, short_id: &str) -> Option<LocalAlloc> {
+        self.by_id.remove(short_id)
+    }
+
+    /// Short ids of all allocations except these.
+    pub fn others(&self, ids: &BTreeSet<String>) -> Vec<String> {
+        self.by_id.keys().filter(|short_id| !ids.contains(*short_id)).cloned().collect()
+    }
+
+    /// The address that `found`, what exists of any allocation's network, has for this one, or a free one.
+    /// `None` if all are in use.
+    pub fn choose_address(
+        &mut self,
+        id: AllocId,
+        found: &BTreeMap<String, ExistingNetwork>,
+        blocks: &[IpNet],
+    ) -> Option<IpAddr> {
+        if let Some(address) = found.get(&id.short()).and_then(|existing| existing.address) {
+            return Some(address);
+        }
+        // Addresses of incompletely removed networks are still in use.
+        let left = found.values().filter_map(|existing| existing.address);
+        let used = self.all().map(|alloc| alloc.address).chain(left).collect();
+        self.last_address = Some(ipam::next_free(blocks, &used, self.last_address)?);
+        self.last_address
+    }
+
+    /// The allocations that intentions have to know: those that the servers list, and this node's own whose ports they
+    /// protect.
+    pub fn routed(&self, listed: &RoutedAllocs) -> RoutedAllocs {
+        let mut all = listed.clone();
+        let own = self.all().filter_map(LocalAlloc::enforcing).filter(|own| !listed.contains_key(&own.id));
+        all.extend(own.map(|own| (own.id, Arc::new(own))));
+        all
+    }
+
+    /// The allocations in the form that the compiler needs.
+    pub fn endpoints(&self, routing: &RoutingSnapshot) -> BTreeMap<IpAddr, LocalEndpoint> {
+        let endpoint = |alloc: &LocalAlloc| LocalEndpoint {
+            alloc_id: alloc.id.unwrap_or(AllocId::from_random(0)),
+            ifindex: alloc.ifindex,
+            mac: alloc.mac,
+            host_mac: alloc.host_mac,
+            ports: alloc.ports.clone(),
+            allow: alloc.allow(routing),
+        };
+        self.all().map(|alloc| (alloc.address, endpoint(alloc))).collect()
+    }
+}
+
+/// Allocations of an earlier agent that can continue to be served, because the kernel's interfaces and
+/// the maps agree on them. Others are completed by their next `create_network` or removed by `retain_networks`.
+fn adopt(found: &BTreeMap<String, ExistingNetwork>, image: &MapImage) -> BTreeMap<String, LocalAlloc> {
+    let ports = dataplane::host_ports(image);
+    let adopted = found.iter().filter_map(|(short_id, existing)| {
+        let address = existing.address?;
+        let IpAddr::V4(v4) = address else { return None };
+        let (_, ifindex) = existing.link.as_ref()?;
+        let endpoint = image.endpoints.get(&v4.into()).filter(|endpoint| endpoint.ifindex == *ifindex)?;
+        let alloc = LocalAlloc {
+            id: None,
+            address,
+            netns: existing.netns.clone()?,
+            ifindex: *ifindex,
+            mac: endpoint.mac,
+            host_mac: endpoint.host_mac,
+            cookie: None,
+            ports: ports.get(&address).cloned().unwrap_or_default(),
+            guards: Vec::new(),
+        };
+        Some((short_id.clone(), alloc))
+    });
+    adopted.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use abi::Endpoint;
+    use std::net::Ipv4Addr;
+
+    fn existing_network(address: [u8; 4], ifindex: u32) -> ExistingNetwork {
+        ExistingNetwork {
+            short_id: "aaaaaaaa".to_owned(),
+            owner: None,
+            netns: Some("/run/netns/x".into()),
+            link: Some(("mcxxxxaaaaaaaa".to_owned(), ifindex)),
+            address: Some(IpAddr::from(address)),
+        }
+    }
+
+    fn image(address: [u8; 4], ifindex: u32) -> MapImage {
+        let endpoint = Endpoint { ifindex, mac: [2; 6], host_mac: [4; 6] };
+        MapImage { endpoints: BTreeMap::from([(Ipv4Addr::from(address).into(), endpoint)]), ..MapImage::default() }
+    }
+
+    #[test]
+    fn only_networks_that_match_the_maps_are_adopted() {
+        let found = BTreeMap::from([("aaaaaaaa".to_owned(), existing_network([10, 64, 0, 2], 9))]);
+        let adopted = adopt(&found, &image([10, 64, 0, 2], 9));
+        assert_eq!(adopted["aaaaaaaa"].mac, [2; 6]);
+        assert!(adopt(&found, &image([10, 64, 0, 2], 8)).is_empty(), "another interface has that index now");
+        assert!(adopt(&found, &image([10, 64, 0, 3], 9)).is_empty(), "the maps do not know the address");
+    }
+}

@@ -1,0 +1,246 @@
+//! Maintains the node's firewall rules for forwarded packets and the kernel parameters that the overlay
+//! needs.
+//!
+//! They are written at the start, and again when the uplink changes, when another program changes a parameter,
+//! and when the rules are flushed. Remaining obstacles appear in every report.
+
+use crate::problem::Problem;
+use netlink::{BlockingChain, ForwardedPort, Network, RequiredSysctls, SavedState};
+use std::collections::BTreeSet;
+use std::net::SocketAddrV4;
+use usertext::one_line;
+
+/// The node's firewall rules and sysctls, and known problems with them.
+#[derive(Debug, Default)]
+pub struct Firewall {
+    egress_link: Option<String>,
+    /// Whether `egress_link` also carries the tunnels.
+    is_uplink: bool,
+    /// Whether the machine forwarded IPv4 and IPv6 by itself when the rules were written.
+    is_router: [bool; 2],
+    /// Kernel parameters that could not be corrected.
+    uncorrectable: BTreeSet<String>,
+    /// Why replies from the overlay are dropped, if they are.
+    strict_reverse_path: Problem,
+    /// State that is stored in the firewall table, to restore it if the rules are flushed.
+    saved: SavedState,
+    /// Why the rules are not in place, if so.
+    ipv4_problem: Problem,
+    /// The same for the IPv6 rules; `None` while the overlay does not use IPv6.
+    ipv6_problem: Option<Problem>,
+    blocking_chains: Vec<BlockingChain>,
+    /// Ports of the node that are frontends; `None` until they are known.
+    reserved_ports: Option<BTreeSet<u16>>,
+    /// Why the node may use those ports for itself, if so.
+    reservation_problem: Problem,
+    /// Ports that are forwarded to allocations; `None` until they are known.
+    forwarded: Option<BTreeSet<ForwardedPort>>,
+    /// Why they are not, if so.
+    forwarding_problem: Problem,
+    /// Addresses that are forwarded to loopback; `None` unless that is the node's only address.
+    loopback: Option<BTreeSet<SocketAddrV4>>,
+    /// Why they are not, if so.
+    loopback_problem: Problem,
+    /// Why iptables' filter does not let traffic of the overlay pass, if so.
+    iptables_problem: Problem,
+    /// The chain of iptables-legacy that lacks a rule for the overlay.
+    legacy_chain: Option<&'static str>,
+}
+
+impl Firewall {
+    /// Writes the rules. Without an uplink, the interface of the default route is the egress interface.
+    pub async fn start(network: &Network, uplink: Option<&str>) -> Self {
+        let egress_link = match uplink {
+            Some(uplink) => Some(uplink.to_owned()),
+            None => network.egress_link(crate::overlay::next_hops::DEFAULT_ROUTE_PROBE).await.ok(),
+        };
+        let mut firewall = Self { egress_link, is_uplink: uplink.is_some(), ..Self::default() };
+        firewall.apply(network);
+        firewall
+    }
+
+    /// Writes the rules again; established connections continue.
+    pub fn apply(&mut self, network: &Network) {
+        self.is_router = network.is_router(self.egress_link.as_deref());
+        let outcome = network.restore(&self.saved).and_then(|()| network.apply_firewall(self.egress_link.as_deref()));
+        if outcome.is_err()
+            && let Some(Err(error)) = self.egress_link.as_deref().map(|uplink| network.forward_without_firewall(uplink))
+        {
+            tracing::error!(error = one_line(&error), "failed to enable forwarding on the uplink");
+        }
+        let effect = "failed to write the firewall rules, so allocations have no external connectivity and are not \
+             isolated from the node's neighbours";
+        self.ipv4_problem.record(outcome, effect);
+        if self.ipv6_problem.is_some() {
+            self.enable_ipv6(network);
+        }
+        self.relax_reverse_path_filter(network);
+        self.check_other_firewalls(network);
+        if let Some(ports) = self.reserved_ports.take() {
+            self.reserve_ports(network, ports);
+        }
+        if let Some(ports) = self.forwarded.take() {
+            self.forward_ports(network, ports);
+        }
+        if let Some(addresses) = self.loopback.take() {
+            self.forward_to_loopback(network, addresses);
+        }
+        self.save_state(network);
+        self.uncorrectable = self.drifted_sysctls(network);
+    }
+
+    /// Adapts to changed kernel parameters. Docker enables forwarding when it starts, and under the old
+    /// rules its containers would get no replies. Reapplied sysctl files disable what the overlay needs.
+    pub fn check_sysctls(&mut self, network: &Network) {
+        let is_router_as_before = network.is_router(self.egress_link.as_deref()) == self.is_router;
+        let drifted = self.drifted_sysctls(network);
+        if is_router_as_before && drifted.is_subset(&self.uncorrectable) {
+            return;
+        }
+        match drifted.first() {
+            None => tracing::info!("global IP forwarding was enabled or disabled; updating the firewall rules"),
+            Some(first) => tracing::warn!(
+                parameters = drifted.len(),
+                first,
+                "another program has changed sysctls that the overlay needs; restoring them"
+            ),
+        }
+        self.apply(network);
+    }
+
+    fn drifted_sysctls(&self, network: &Network) -> BTreeSet<String> {
+        network.drifted_sysctls(RequiredSysctls {
+            egress_link: self.egress_link.as_deref(),
+            is_uplink: self.is_uplink,
+            ipv6: self.ipv6_problem.is_some(),
+            ports: self.reserved_ports.as_ref(),
+            forwarded: self.forwarded.as_ref(),
+        })
+    }
+
+    /// Relaxes the reverse path filter for replies from the overlay: they arrive by the uplink, while packets
+    /// to their senders leave by the overlay link.
+    fn relax_reverse_path_filter(&mut self, network: &Network) {
+        let uplink = self.egress_link.as_deref().filter(|_| self.is_uplink);
+        let outcome = uplink.map_or(Ok(()), |uplink| network.loosen_reverse_path(uplink));
+        self.strict_reverse_path.record(
+            outcome,
+            "failed to relax rp_filter on the uplink, so this node's processes cannot reach services on other nodes",
+        );
+    }
+
+    /// Copies the state stored in the firewall table, to restore it if the rules are flushed.
+    pub fn save_state(&mut self, network: &Network) {
+        if self.ipv4_problem.is_clear()
+            && let Ok(saved) = network.saved_state()
+        {
+            self.saved = saved;
+        }
+    }
+
+    /// Excludes these ports from the source ports of the node's own and of masqueraded connections, because
+    /// packets to them are delivered to allocations.
+    pub fn reserve_ports(&mut self, network: &Network, ports: BTreeSet<u16>) {
+        if self.reserved_ports.as_ref() == Some(&ports) {
+            return;
+        }
+        let reserved = network.restore(&self.saved).and_then(|()| network.reserve_ports(&ports));
+        let effect =
+            "failed to reserve ports, so the node's outgoing connections may use a service port and get no replies";
+        self.reservation_problem.record(reserved, effect);
+        self.reserved_ports = Some(ports);
+        self.save_state(network);
+    }
+
+    /// Has the kernel forward these ports to allocations. Our programs do that for what comes in by the uplink.
+    pub fn forward_ports(&mut self, network: &Network, ports: BTreeSet<ForwardedPort>) {
+        if self.forwarded.as_ref() == Some(&ports) {
+            return;
+        }
+        let outcome = network.restore(&self.saved).and_then(|()| network.forward_ports(&ports));
+        let effect = "failed to forward host ports, so they are reachable only through the uplink";
+        self.forwarding_problem.record(outcome, effect);
+        self.forwarded = Some(ports);
+        self.save_state(network);
+    }
+
+    /// Has the kernel forward these addresses to loopback. Call it again when an allocation's interface was added.
+    pub fn forward_to_loopback(&mut self, network: &Network, addresses: BTreeSet<SocketAddrV4>) {
+        let is_written = self.loopback.as_ref() == Some(&addresses) && self.loopback_problem.is_clear();
+        let written = if is_written { Ok(()) } else { network.forward_to_loopback(&addresses) };
+        let effect =
+            "failed to forward ports to loopback, so services that listen on 127.0.0.1 are not reachable by name";
+        self.loopback_problem.record(written.and_then(|()| network.route_to_loopback()), effect);
+        self.loopback = Some(addresses);
+    }
+
+    /// Writes the same rules for IPv6, and maintains them from now on.
+    pub fn enable_ipv6(&mut self, network: &Network) {
+        let applied =
+            network.restore(&self.saved).and_then(|()| network.apply_firewall_ipv6(self.egress_link.as_deref()));
+        let effect = "failed to write the IPv6 firewall rules, so allocations have no external IPv6 connectivity and are \
+             not isolated";
+        self.ipv6_problem.get_or_insert_default().record(applied, effect);
+        self.save_state(network);
+    }
+
+    /// Restores the rules if they were removed.
+    pub fn check(&mut self, network: &Network) {
+        match network.has_firewall() {
+            Ok(true) if self.ipv4_problem.is_clear() => self.check_other_firewalls(network),
+            Ok(_) => {
+                tracing::warn!("the node's firewall rules were removed; restoring them");
+                self.apply(network);
+            }
+            Err(_) => self.apply(network),
+        }
+    }
+
+    /// Messages for the operator.
+    pub fn notices(&self) -> Vec<String> {
+        let ports = [&self.reservation_problem, &self.forwarding_problem, &self.loopback_problem];
+        let own = [&self.ipv4_problem, &self.strict_reverse_path, &self.iptables_problem].into_iter().chain(ports);
+        let own = own.chain(&self.ipv6_problem).filter_map(Problem::notice);
+        own.chain(self.blocking_chains.iter().map(explain)).chain(self.legacy_chain.map(explain_legacy)).collect()
+    }
+
+    /// Checks other firewalls again: Docker may have been started or have rewritten its rules.
+    fn check_other_firewalls(&mut self, network: &Network) {
+        self.iptables_problem.record(
+            network.add_iptables_rules(),
+            "failed to add rules to the iptables filter table, which may drop traffic from allocations",
+        );
+        let (blocking_chains, legacy) =
+            (network.blocking_chains().unwrap_or_default(), bpf_loader::legacy_chain_needing_rule("mc"));
+        if (&blocking_chains, legacy) != (&self.blocking_chains, self.legacy_chain) {
+            (self.blocking_chains, self.legacy_chain) = (blocking_chains, legacy);
+            self.notices().iter().for_each(|notice| tracing::warn!("{notice}"));
+        }
+    }
+}
+
+/// Explains how to open iptables-legacy manually: inserting a rule would require rewriting all of its
+/// tables.
+fn explain_legacy(chain: &str) -> String {
+    format!(
+        "iptables-legacy drops forwarded packets by default, so allocations have no external connectivity; allow \
+         them with `iptables-legacy -I {chain} -i mc+ -j ACCEPT` and `iptables-legacy -I {chain} -o mc+ -j ACCEPT`"
+    )
+}
+
+/// Explains what does not work for allocations because of a foreign firewall rule, and how to allow it.
+fn explain(blocking: &BlockingChain) -> String {
+    let (what, effect) = if blocking.is_input {
+        ("packets to the node", "cannot reach the node's DNS resolver")
+    } else {
+        ("forwarded packets", "have no external connectivity")
+    };
+    let remedy = if blocking.is_firewalld() {
+        "add the interfaces `mc+` to its trusted zone: `firewall-cmd --permanent --zone=trusted \
+         --add-interface=mc+`, then `firewall-cmd --reload`"
+    } else {
+        "add rules there that accept traffic from and to the interfaces `mc+`"
+    };
+    let BlockingChain { chain, table, .. } = blocking;
+    format!("chain {chain} of table {table} drops {what} by default, so allocations {effect}; {remedy}")
+}

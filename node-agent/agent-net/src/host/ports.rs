@@ -1,0 +1,250 @@
+//! Ports of the node that neither tags nor jobs can take: its own, and those on which other programs listen.
+
+use crate::problem::Problem;
+use agent_core::datapath::{TUNNEL_PORT, WIREGUARD_PORT};
+use agent_core::node::listeners::Listeners;
+use dataplane::{EdgePort, MapImage, Proto};
+use model::AllocatedPort;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Ports for administration and the servers' default ports.
+const ALWAYS_RESERVED: [u16; 4] = [22, 4646, 4647, 4648];
+
+/// How long a port stays held after its program has ended, so that a restarting program gets it
+/// back. A service that gets the port keeps it.
+const HOLD_TIME: Duration = Duration::from_secs(300);
+
+/// How many ports a notice names.
+const NAMED_MAX: usize = 5;
+
+#[derive(Debug)]
+pub struct NodePorts {
+    address: IpAddr,
+    reserved: BTreeSet<EdgePort>,
+    held: HeldPorts,
+    /// Programs that external clients cannot reach, because a service or allocation had their port first.
+    shadowed_problem: Problem,
+}
+
+impl NodePorts {
+    /// `binds` are the other addresses on which the agent listens.
+    pub fn new(address: IpAddr, dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> Self {
+        let (held, shadowed_problem) = (HeldPorts::default(), Problem::default());
+        Self { address, reserved: reserved(dns_bind, binds), held, shadowed_problem }
+    }
+
+    pub fn reserve_for_wireguard(&mut self) {
+        self.reserved.insert(EdgePort { port: WIREGUARD_PORT, proto: Proto::Udp });
+    }
+
+    /// Ports on which the node itself is reachable.
+    pub fn reserved(&self) -> &BTreeSet<EdgePort> {
+        &self.reserved
+    }
+
+    /// Ports that other programs hold, with the node's address at which they do.
+    pub fn held(&self) -> BTreeSet<(IpAddr, EdgePort)> {
+        self.held.held.keys().copied().collect()
+    }
+
+    /// Ports that other programs hold at a single IPv6 address.
+    pub fn held_ipv6(&self) -> BTreeSet<(Ipv6Addr, EdgePort)> {
+        self.held.held_ipv6.keys().copied().collect()
+    }
+
+    /// The first of an allocation's ports that is taken at its address.
+    pub fn conflict(&self, requested: &[AllocatedPort]) -> Option<u16> {
+        let address_of = |port: &AllocatedPort| port.socket_addr(self.address).ip();
+        let addresses: BTreeSet<IpAddr> = requested.iter().map(address_of).collect();
+        let holders = Listeners::read().without_transient_udp(self.held.previous.as_ref());
+        addresses.into_iter().find_map(|address| {
+            let held = holders.at(address);
+            let reserved = self.reserved.iter().filter(|port| port.proto == Proto::Tcp);
+            let taken: BTreeSet<u16> = held.iter().chain(reserved).map(|port| port.port).collect();
+            let here = requested.iter().filter(|port| address_of(port) == address);
+            here.map(|port| port.host_port).find(|port| taken.contains(port))
+        })
+    }
+
+    /// Checks on which ports programs listen now, and returns those that became free. `served` are the node's addresses
+    /// at which services and allocations may have ports, and `image` says which ones do.
+    pub fn refresh(&mut self, served: &[IpAddr], image: &MapImage) -> BTreeSet<EdgePort> {
+        let is_frontend = |address, port| dataplane::is_frontend(image, address, port);
+        let free = self.held.refresh(Instant::now(), Listeners::read(), served, is_frontend);
+        let listening = dataplane::instance_ports(image);
+        let shadowed = self.held.shadowed.iter().filter(|(address, _)| *address == self.address).map(|(_, port)| port);
+        self.shadowed_problem.set(explain(shadowed.filter(|port| !listening.contains(*port))));
+        free
+    }
+
+    /// A message for the operator.
+    pub fn notice(&self) -> Option<String> {
+        self.shadowed_problem.notice()
+    }
+}
+
+/// Describes listeners that are shadowed by frontends. Another scheduler, which chooses ports from the same range, is
+/// the likely cause.
+fn explain<'a>(ports: impl Iterator<Item = &'a EdgePort>) -> Option<String> {
+    let ports: BTreeSet<u16> = ports.map(|port| port.port).collect();
+    let first = ports.first()?;
+    let named: Vec<String> = ports.iter().take(NAMED_MAX).map(u16::to_string).collect();
+    let more = ports.len().checked_sub(named.len()).filter(|more| *more > 0);
+    Some(format!(
+        "external traffic to {} {}{} of this node goes to allocations that had {} first, not to the other programs \
+         that listen there (see `ss -ltunp sport = :{first}`); stop those programs, or give this scheduler and the \
+         other one (Nomad, for example) separate ranges with `min_dynamic_port` and `max_dynamic_port` in `client`",
+        if ports.len() == 1 { "port" } else { "ports" },
+        named.join(", "),
+        more.map(|more| format!(" and {more} more")).unwrap_or_default(),
+        if ports.len() == 1 { "it" } else { "them" },
+    ))
+}
+
+/// Listeners on loopback do not conflict with other ports.
+fn reserved(dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> BTreeSet<EdgePort> {
+    let non_loopback = |bind: &&SocketAddr| !bind.ip().is_loopback();
+    let of = |proto| move |port| EdgePort { port, proto };
+    let dns = || dns_bind.iter().filter(non_loopback).map(SocketAddr::port);
+    let binds = binds.iter().filter(non_loopback).map(SocketAddr::port).chain(dns());
+    let tcp = ALWAYS_RESERVED.into_iter().chain(binds).map(of(Proto::Tcp));
+    tcp.chain(dns().chain([TUNNEL_PORT]).map(of(Proto::Udp))).collect()
+}
+
+/// Ports on which other programs listen.
+#[derive(Debug, Default)]
+struct HeldPorts {
+    /// With the node's address, and the time when a listening program was last seen.
+    held: BTreeMap<(IpAddr, EdgePort), Instant>,
+    /// Likewise, at a single IPv6 address.
+    held_ipv6: BTreeMap<(Ipv6Addr, EdgePort), Instant>,
+    /// Ports of services and allocations on which programs listen, too.
+    shadowed: BTreeSet<(IpAddr, EdgePort)>,
+    /// At the last check.
+    previous: Option<Listeners>,
+}
+
+impl HeldPorts {
+    /// Updates the ports held at the node's `own` addresses, and returns those that became free at one. Programs that
+    /// listen on a port that `is_frontend` came later than the service that has it, and do not count. At a
+    /// single IPv6 address they do, as the service has the port at all others.
+    fn refresh(
+        &mut self,
+        now: Instant,
+        holders: Listeners,
+        own: &[IpAddr],
+        is_frontend: impl Fn(IpAddr, EdgePort) -> bool,
+    ) -> BTreeSet<EdgePort> {
+        let lasting = holders.without_transient_udp(self.previous.as_ref());
+        self.previous = Some(holders);
+        self.held_ipv6.extend(lasting.at_specific_ipv6().map(|held| (held, now)));
+        self.held_ipv6.retain(|_, seen| now.duration_since(*seen) < HOLD_TIME);
+        let here = own.iter().flat_map(|address| lasting.at(*address).into_iter().map(move |port| (*address, port)));
+        let (shadowed, held): (BTreeSet<_>, BTreeSet<_>) =
+            here.partition(|(address, port)| is_frontend(*address, *port));
+        self.shadowed = shadowed;
+        self.held.extend(held.into_iter().map(|held| (held, now)));
+        let is_free = |(address, port): &(IpAddr, EdgePort), seen: &mut Instant| {
+            is_frontend(*address, *port) || now.duration_since(*seen) >= HOLD_TIME
+        };
+        self.held.extract_if(.., is_free).map(|((_, port), _)| port).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::Ipv4Addr;
+
+    const OWN: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
+
+    #[test]
+    fn a_restarting_program_keeps_its_port() {
+        let (mut held, start) = (HeldPorts::default(), Instant::now());
+        let mut refresh = |secs, listened_on: &[u16], edges: &[u16]| {
+            let (now, holders) = (start + Duration::from_secs(secs), at(OWN, set(Proto::Tcp, listened_on)));
+            let free = held.refresh(now, holders, &[OWN.into()], |_, port| set(Proto::Tcp, edges).contains(&port));
+            [ports(&held), free].map(|ports| ports.into_iter().map(|port| port.port).collect::<Vec<_>>())
+        };
+        assert_eq!(refresh(0, &[22, 80], &[443]), [vec![22, 80], vec![]]);
+        assert_eq!(refresh(299, &[22], &[443]), [vec![22, 80], vec![]]);
+        assert_eq!(refresh(300, &[22], &[443]), [vec![22], vec![80]]);
+        assert_eq!(refresh(302, &[22, 80], &[80, 443]), [vec![22], vec![]], "too late");
+        assert!(held.shadowed.iter().eq(&[(IpAddr::V4(OWN), EdgePort { port: 80, proto: Proto::Tcp })]));
+    }
+
+    #[test]
+    fn a_frontend_on_one_address_does_not_shadow_the_others() {
+        let (mut held, floating) = (HeldPorts::default(), Ipv4Addr::new(203, 0, 113, 7));
+        let everywhere = at(Ipv4Addr::UNSPECIFIED, set(Proto::Tcp, &[443]));
+        held.refresh(Instant::now(), everywhere, &[OWN.into(), floating.into()], |address, _| address == floating);
+        let port = EdgePort { port: 443, proto: Proto::Tcp };
+        assert!(
+            held.held.keys().eq(&[(IpAddr::V4(OWN), port)]) && held.shadowed.iter().eq(&[(IpAddr::V4(floating), port)])
+        );
+    }
+
+    #[test]
+    fn shadowed_listeners_are_reported_in_one_message() {
+        let message = |ports: &[u16]| explain(set(Proto::Tcp, ports).union(&set(Proto::Udp, ports)));
+        assert_eq!(message(&[]), None);
+        let one = message(&[23_456]).expect("a message");
+        assert!(one.contains("to port 23456 of") && one.contains("max_dynamic_port"), "{one}");
+        let many = message(&(20_001..=20_030).collect::<Vec<_>>()).expect("a message");
+        assert!(many.contains("ports 20001, 20002, 20003, 20004, 20005 and 25 more of"), "{many}");
+    }
+
+    fn set(proto: Proto, ports: &[u16]) -> BTreeSet<EdgePort> {
+        ports.iter().map(|port| EdgePort { port: *port, proto }).collect()
+    }
+
+    fn ports(held: &HeldPorts) -> BTreeSet<EdgePort> {
+        held.held.keys().map(|(_, port)| *port).collect()
+    }
+
+    fn at(address: Ipv4Addr, ports: BTreeSet<EdgePort>) -> Listeners {
+        ports.into_iter().map(|port| (address.into(), port)).collect()
+    }
+
+    #[test]
+    fn a_program_at_one_ipv6_address_gets_its_port_even_from_a_service() {
+        let (mut held, start, https) = (HeldPorts::default(), Instant::now(), set(Proto::Tcp, &[443]));
+        let address: Ipv6Addr = "2001:db8::7".parse().expect("an address");
+        let listens = || https.iter().map(|port| (address.into(), *port)).collect();
+        let mut refresh = |secs, holders| {
+            held.refresh(start + Duration::from_secs(secs), holders, &[OWN.into()], |_, port| https.contains(&port));
+            (held.held.len(), held.held_ipv6.keys().map(|(address, _)| *address).collect::<Vec<_>>())
+        };
+        assert_eq!(refresh(0, listens()), (0, vec![address]));
+        assert_eq!(refresh(299, Listeners::default()), (0, vec![address]), "it may be restarting");
+        assert_eq!(refresh(300, Listeners::default()), (0, vec![]));
+    }
+
+    #[test]
+    fn only_long_lived_udp_sockets_hold_a_port() {
+        let (mut held, udp) = (HeldPorts::default(), |ports: &[u16]| set(Proto::Udp, ports));
+        for (listened_on, expected) in
+            [(&[51_820_u16][..], &[51_820_u16][..]), (&[4789, 40_000], &[51_820]), (&[4789], &[4789, 51_820])]
+        {
+            held.refresh(Instant::now(), at(OWN, udp(listened_on)), &[OWN.into()], |_, _| false);
+            assert_eq!(ports(&held), udp(expected));
+        }
+        assert_eq!(
+            at(OWN, udp(&[4789, 40_001])).without_transient_udp(held.previous.as_ref()).at(OWN.into()),
+            udp(&[4789])
+        );
+    }
+
+    #[test]
+    fn a_server_that_only_takes_datagrams_at_another_address_keeps_its_port_there() {
+        let (mut held, other) = (HeldPorts::default(), Ipv4Addr::new(192, 0, 2, 1));
+        let server = || at(other, set(Proto::Udp, &[5060]));
+        held.refresh(Instant::now(), server(), &[OWN.into()], |_, _| false);
+        let lasting = server().without_transient_udp(held.previous.as_ref());
+        assert_eq!(lasting.at(other.into()), set(Proto::Udp, &[5060]));
+        assert_eq!(lasting.at(OWN.into()), BTreeSet::new());
+    }
+}

@@ -1,0 +1,288 @@
+//! The node's networking: keeps the allocations' namespaces, the BPF maps and the DNS names in sync with the routing
+//! that the servers push.
+//!
+//! ```text
+//! DataPath calls ─────────┬─> Stack (one thread) ─┬─ netlink: namespaces, veths, next hops, firewall
+//! netlink events, timers ─┘                       ├─ dataplane: compile, diff ──> bpf-loader: write the maps
+//!                                                 └─ resolver daemon: DNS names
+//! ```
+//!
+//! The stack owns all of its state and runs on a separate thread, because computing rings must not delay anything
+//! else. Changes that arrive together are published together. When the agent exits, everything stays in the kernel.
+//!
+//! Only `stack` sees the whole [`NetConfig`] and connects the other modules:
+//!
+//! - `allocs`: addresses and endpoints of local allocations
+//! - `connections`: draining, rebalancing and closing of established connections
+//! - `host`: the node's firewall, ports and host networks
+//! - `host_only`: replaces the stack on nodes without a data path
+//! - `maps`: writing the BPF maps, and their usage
+//! - `overlay`: the node's overlay address, next hops, plain routes and WireGuard
+//! - `policy`: intentions, the service mesh and the ACL for DNS, from the servers
+//! - `report`: `meshctl route` and its subcommands
+//! - `uplink`: the interface with the node's address
+
+mod allocs;
+mod connections;
+mod host;
+mod host_only;
+mod maps;
+mod overlay;
+mod policy;
+mod problem;
+mod report;
+mod stack;
+#[cfg(test)]
+mod tests;
+mod uplink;
+
+use agent_core::config::{NetworkRule, Recursion};
+use agent_core::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest};
+use bpf_loader::TrafficTable;
+use daemon::DaemonDir;
+use dataplane::EdgePort;
+use futures::future::BoxFuture;
+pub use host_only::HostOnly;
+use ipnet::IpNet;
+use model::{AllocId, NodeId, RoutingSnapshot};
+use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
+pub use overlay::wireguard::create_device as create_wireguard_device;
+pub use policy::dns_acl::{DnsAcl, DnsAclWatch, watch_dns_acl};
+pub use policy::intentions::{IntentionsWatch, watch_intentions};
+use stack::Command;
+pub use stack::cgroup2_root;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use uplink::UplinkConfig;
+pub use uplink::limits;
+
+/// Commands that may wait while the stack is busy; further senders block.
+const QUEUE_MAX: usize = 256;
+
+#[derive(Clone, Debug)]
+pub struct NetConfig {
+    pub node_id: NodeId,
+    pub node_name: String,
+    pub datacenter: String,
+    /// The node's address, at which tunnels end and edge services and host ports listen.
+    pub address: IpAddr,
+    /// Networks at whose addresses other host ports listen, by name.
+    pub host_networks: BTreeMap<String, NetworkRule>,
+    /// The interface that carries `address`. Without one, only the socket programs, DNS and veths work.
+    pub uplink: Option<String>,
+    /// Whether `address` is just what the uplink had, so that the stack ends when that gets another one.
+    pub follows_uplink: bool,
+    /// Whether to send allocations' packets to nodes on the uplink's own link without a tunnel; those nodes
+    /// need the same setting.
+    pub plain_routes: bool,
+    /// Whether tunnels pass through the node's WireGuard device, which must exist.
+    pub wireguard: bool,
+    /// Whether to change the uplink's settings to what its driver needs for native XDP.
+    pub tune_uplink: bool,
+    /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
+    pub inspect_traffic: bool,
+    /// Clients that may reach virtual addresses through this node, besides the overlay and its nodes.
+    pub vip_clients: Vec<IpNet>,
+    /// Number of concurrent connections that the kernel's tables are sized for. `None` derives it from the
+    /// machine's size.
+    pub flows: Option<u32>,
+    /// The lowest source port for connections to external instances; all ports above it may be used.
+    pub external_port_min: u16,
+    pub pin_root: PathBuf,
+    pub dns_bind: Option<SocketAddr>,
+    pub dns_more_addresses: Vec<SocketAddr>,
+    pub dns_domain: String,
+    /// Where Consul answers for names in its domain that the cluster does not have.
+    pub dns_consul: Vec<SocketAddr>,
+    pub dns_recursion: Recursion,
+    /// Queries per second that the kernel answers at `dns_bind` for each client outside the node. `None`: none.
+    pub dns_xdp_rate_limit: Option<u32>,
+    pub has_ingress: bool,
+    pub resolver: DaemonDir,
+    /// Other addresses on which this agent listens.
+    pub binds: Vec<SocketAddr>,
+    /// Ports that the operator withholds from jobs.
+    pub withheld_ports: Vec<RangeInclusive<u16>>,
+    /// Which names DNS may reveal.
+    pub dns_acl: DnsAclWatch,
+    pub intentions: IntentionsWatch,
+}
+
+impl NetConfig {
+    fn dns_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.dns_bind.into_iter().chain(self.dns_more_addresses.iter().copied())
+    }
+
+    fn uplink_config(&self) -> UplinkConfig {
+        UplinkConfig {
+            name: self.uplink.clone(),
+            address: self.address,
+            follows_address: self.follows_uplink,
+            tune: self.tune_uplink,
+            encryption_overhead: if self.wireguard { overlay::wireguard::OVERHEAD } else { 0 },
+        }
+    }
+}
+
+/// Where the stack sends the outcome of a command.
+type Reply<T> = oneshot::Sender<Result<T, NetError>>;
+
+/// Whether the data path works, or why not; `None` while it is being attached.
+type AttachState = Option<Result<(), Arc<NetError>>>;
+
+/// Handle to the running network stack.
+#[derive(Clone, Debug)]
+pub struct NetStack {
+    commands: mpsc::Sender<Command>,
+    attached: watch::Receiver<AttachState>,
+}
+
+impl NetStack {
+    /// Starts the network stack. Returns once all checks have passed. Attaching the data path and adopting
+    /// what an earlier agent left then continues in the background. The kernel's verifier takes a second or
+    /// two for that, and commands wait for it.
+    ///
+    /// The stack's thread finishes what it is doing after the last handle is dropped. `on_exit` is dropped when it has.
+    pub async fn start(config: NetConfig, on_exit: impl Send + 'static) -> Result<Self, NetError> {
+        let (commands, queue) = mpsc::channel(QUEUE_MAX);
+        let (checked, check) = oneshot::channel();
+        let (outcome, attached) = watch::channel(None);
+        let thread = std::thread::Builder::new().name("net".to_owned());
+        let span = tracing::Span::current();
+        let run = move || {
+            let _span = span.enter();
+            stack::run(config, queue, checked, &outcome);
+            drop(on_exit);
+        };
+        thread.spawn(run).map_err(NetError::Thread)?;
+        check.await.map_err(|_| NetError::Stopped)??;
+        Ok(Self { commands, attached })
+    }
+
+    /// Sends a command to the stack's thread, and waits for its reply.
+    fn call<'a, T: Send + 'a>(
+        &'a self,
+        command: impl FnOnce(Reply<T>) -> Command + Send + 'a,
+    ) -> BoxFuture<'a, Result<T, NetError>> {
+        Box::pin(async move {
+            let (reply, response) = oneshot::channel();
+            self.commands.send(command(reply)).await.map_err(|_| NetError::Stopped)?;
+            response.await.map_err(|_| NetError::Stopped)?
+        })
+    }
+}
+
+impl DataPath for NetStack {
+    fn attached(&self) -> BoxFuture<'_, Result<(), Arc<NetError>>> {
+        let mut attached = self.attached.clone();
+        Box::pin(async move {
+            match attached.wait_for(Option::is_some).await {
+                Ok(outcome) => outcome.clone().unwrap_or(Ok(())),
+                Err(_) => Err(Arc::new(NetError::Stopped)),
+            }
+        })
+    }
+
+    fn failed(&self) -> BoxFuture<'_, Arc<NetError>> {
+        let mut attached = self.attached.clone();
+        Box::pin(async move {
+            match attached.wait_for(|outcome| matches!(outcome, Some(Err(_)))).await.as_deref() {
+                Ok(Some(Err(error))) => Arc::clone(error),
+                _ => Arc::new(NetError::Stopped),
+            }
+        })
+    }
+
+    fn create_network(&self, id: AllocId, request: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, NetError>> {
+        self.call(move |reply| Command::Create { id, request, reply })
+    }
+
+    fn create_netns(&self, id: AllocId) -> BoxFuture<'_, Result<AllocNetwork, NetError>> {
+        self.call(move |reply| Command::CreateNetns { id, reply })
+    }
+
+    fn add_container_netns(&self, netns: PathBuf) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::AddContainer { netns, reply })
+    }
+
+    fn wait_for_intentions(&self, id: AllocId, enforces_intentions: bool) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::WaitForIntentions { id, enforces_intentions, reply })
+    }
+
+    fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::Remove { id, reply })
+    }
+
+    fn retain_networks(&self, ids: Vec<AllocId>) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::Retain { ids: ids.iter().map(AllocId::short).collect(), reply })
+    }
+
+    fn set_routing(&self, routing: RoutingSnapshot) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::SetRouting { routing: Box::new(routing), reply })
+    }
+
+    fn report(&self) -> BoxFuture<'_, Result<RouteReport, NetError>> {
+        self.call(|reply| Command::Report { reply })
+    }
+
+    fn report_adopted(&self, names: RoutingSnapshot) -> BoxFuture<'_, Result<RouteReport, NetError>> {
+        self.call(move |reply| Command::ReportAdopted { names: Box::new(names), reply })
+    }
+
+    fn count_connections(&self, report: RouteReport) -> BoxFuture<'_, Result<RouteReport, NetError>> {
+        self.call(|reply| Command::Connections(connections::Request::Count { report: Box::new(report), reply }))
+    }
+
+    fn drain_connections(&self, alloc_id: AllocId, grace: Duration) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::Connections(connections::Request::Drain { alloc_id, grace, reply }))
+    }
+
+    fn flows(&self, query: FlowQuery) -> BoxFuture<'_, Result<FlowReport, NetError>> {
+        self.call(move |reply| Command::Flows { query, reply })
+    }
+
+    fn subscribe(&self, query: EventQuery) -> BoxFuture<'_, Result<mpsc::Receiver<RouteEvent>, NetError>> {
+        self.call(move |reply| Command::Subscribe { query, reply })
+    }
+
+    fn traffic_table(&self) -> BoxFuture<'_, Result<TrafficTable, NetError>> {
+        self.call(|reply| Command::TrafficTable { reply })
+    }
+
+    fn edge_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
+        self.call(|reply| Command::EdgePorts { reply })
+    }
+
+    fn plain_connections(&self) -> BoxFuture<'_, Result<u64, NetError>> {
+        self.call(|reply| Command::PlainConnections { reply })
+    }
+
+    fn trace(&self, query: TraceQuery) -> BoxFuture<'_, Result<TraceReport, NetError>> {
+        self.call(move |reply| Command::Trace { query, reply })
+    }
+}
+
+/// Removes everything of a node from the kernel: links, maps, namespaces, veths, the overlay address and
+/// firewall rules. Restores the forwarding and offload settings that were changed for it. The node's
+/// agent must not be running.
+pub fn purge(node_id: NodeId, pin_root: &Path) -> BoxFuture<'_, Result<(), NetError>> {
+    Box::pin(async move {
+        bpf_loader::detach_all(pin_root, &node_id.to_string())?;
+        bpf_loader::remove_stale_http_filters(&node_id.to_string(), bpf_loader::Features::probe());
+        let network = netlink::Network::open(node_id)?;
+        for existing in network.list().await?.values() {
+            network.remove_existing(existing).await?;
+        }
+        network.remove_overlay_link().await?;
+        network.remove_wireguard().await?;
+        network.remove_plain_routes().await?;
+        network.remove_overlay_addresses().await?;
+        uplink::offloads::restore(&network.disabled_offloads().unwrap_or_default());
+        Ok(network.remove_firewall()?)
+    })
+}

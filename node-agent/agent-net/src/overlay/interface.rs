@@ -1,0 +1,121 @@
+//! The node's own part in the overlay: its address blocks and addresses, and the link by which its processes
+//! reach allocations on other nodes.
+
+use crate::stack::OWN_NETNS;
+use crate::uplink::WatchedUplink;
+use agent_core::datapath::NetError;
+use bpf_loader::Datapath;
+use dataplane::MapImage;
+use ipnet::IpNet;
+use model::{AllocId, MappedIpv6Prefix, overlay_address};
+use netlink::{AllocIpv6, Attachment, Network, NodeIpv6, OverlayLink};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+
+#[derive(Debug)]
+pub struct OverlayInterface {
+    /// `None` without an uplink.
+    link: Option<OverlayLink>,
+    pub blocks: Vec<IpNet>,
+    /// The node's overlay address, once it is assigned.
+    address: Option<IpAddr>,
+    /// Prefix of the overlay's IPv6 addresses; `None` unless the overlay and this node's kernel support IPv6.
+    pub ipv6_prefix: Option<MappedIpv6Prefix>,
+    /// The node's IPv6 addresses, once they are assigned.
+    ipv6: Option<NodeIpv6>,
+}
+
+impl OverlayInterface {
+    /// Creates the link if there is an uplink. The rest is taken from the maps of an earlier agent.
+    pub async fn create(
+        network: &Network,
+        datapath: &mut Datapath,
+        uplink: &WatchedUplink,
+        image: &MapImage,
+    ) -> Result<Self, NetError> {
+        let link = match uplink.get() {
+            Some(_) => Some(create_link(network, datapath, uplink).await?),
+            None => None,
+        };
+        let ipv6_prefix = dataplane::ipv6_prefix(image).filter(|_| netlink::has_ipv6());
+        Ok(Self { link, blocks: dataplane::own_blocks(image), address: None, ipv6_prefix, ipv6: None })
+    }
+
+    pub fn address(&self) -> Option<IpAddr> {
+        self.address
+    }
+
+    pub fn has_ipv6(&self) -> bool {
+        self.ipv6.is_some()
+    }
+
+    /// Indices of the link's interfaces: the one that packets are routed to, and the one they come out of.
+    pub fn link_ends(&self) -> (u32, u32) {
+        self.link.as_ref().map_or((0, 0), |link| (link.entry_ifindex, link.exit_ifindex))
+    }
+
+    /// Assigns the overlay address to `lo`, and returns it if it is new.
+    pub async fn assign_address(&mut self, network: &Network) -> Result<Option<IpAddr>, NetError> {
+        let desired = overlay_address(&self.blocks).filter(|desired| self.address != Some(*desired));
+        if let Some(address) = desired {
+            network.add_overlay_address(address).await?;
+            self.address = desired;
+        }
+        Ok(desired)
+    }
+
+    /// Assigns the IPv6 addresses that are mapped from the node's overlay address and from `node`, its own address, and
+    /// sets up IPv6 routes. Returns whether they are new.
+    pub async fn assign_ipv6(&mut self, network: &Network, node: IpAddr) -> Result<bool, NetError> {
+        let Some(desired) = self.ipv6_addresses(node).filter(|desired| self.ipv6 != Some(*desired)) else {
+            return Ok(false);
+        };
+        match &self.link {
+            Some(link) => network.add_overlay_ipv6(link, &desired).await?,
+            None => network.add_loopback_ipv6(desired.overlay).await?,
+        }
+        self.ipv6 = Some(desired);
+        Ok(true)
+    }
+
+    fn ipv6_addresses(&self, node: IpAddr) -> Option<NodeIpv6> {
+        let prefix = self.ipv6_prefix?;
+        let (overlay, node) = (prefix.map_ip(self.address?)?, prefix.map_ip(node)?);
+        Some(NodeIpv6 { overlay, node, network: prefix.network() })
+    }
+
+    /// Routes other nodes' blocks into the link, for the node's own processes.
+    pub async fn route(&self, network: &Network, blocks: &BTreeSet<IpNet>) -> Result<(), NetError> {
+        let (Some(link), Some(address)) = (&self.link, self.address) else { return Ok(()) };
+        Ok(network.route_blocks(link, blocks, address).await?)
+    }
+
+    /// Applies the uplink's new MTU to the link. The routes through it have to be recreated.
+    pub async fn update_mtu(&mut self, network: &Network, uplink: &WatchedUplink) -> Result<(), NetError> {
+        self.ipv6 = None;
+        self.link = Some(network.create_overlay_link(uplink.mtu(), uplink.path_mtu()).await?);
+        Ok(())
+    }
+
+    /// How to attach an allocation; `None` before the node has its overlay address.
+    pub fn attachment(&self, alloc_id: AllocId, address: IpAddr, uplink: &WatchedUplink) -> Option<Attachment> {
+        let gateway = self.address?;
+        let mapped = |address| self.ipv6_prefix.and_then(|prefix| prefix.map_ip(address));
+        let ipv6 = mapped(address).zip(mapped(gateway)).map(|(address, gateway)| AllocIpv6 { address, gateway });
+        Some(Attachment { alloc_id, address, gateway, mtu: uplink.mtu(), path_mtu: uplink.path_mtu(), ipv6 })
+    }
+}
+
+async fn create_link(
+    network: &Network,
+    datapath: &mut Datapath,
+    uplink: &WatchedUplink,
+) -> Result<OverlayLink, NetError> {
+    let link = network.create_overlay_link(uplink.mtu(), uplink.path_mtu()).await?;
+    bpf_loader::set_tx_checksum_offload(Path::new(OWN_NETNS), &link.entry, false)?;
+    // The uplink's program sends packets into this link for fragmentation.
+    bpf_loader::set_gro(Path::new(OWN_NETNS), &link.exit, true)?;
+    datapath.attach_veth(link.exit_ifindex)?;
+    Ok(link)
+}

@@ -1,0 +1,126 @@
+//! Which names DNS reveals. DNS queries carry no token, so the agent's token for DNS applies, or else the rules for
+//! anonymous access. The servers decide, and send the texts of the policies.
+
+use acl::{Acl, Kind, Permission, Verb};
+use agent_core::cluster::client::{Entries, Lookup, ServerClient};
+use futures::future::BoxFuture;
+use model::RoutingSnapshot;
+use std::borrow::Cow;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// `None` until a server has sent the policy.
+pub type DnsAclWatch = watch::Receiver<Option<DnsAcl>>;
+
+/// The names that DNS may reveal.
+#[derive(Clone, Debug, PartialEq)]
+pub enum DnsAcl {
+    AllowAll,
+    Policy(Acl),
+}
+
+/// Watches the rules of the current token.
+pub fn watch_dns_acl(
+    servers: ServerClient,
+    mut token: watch::Receiver<Option<String>>,
+    names: watch::Sender<Option<DnsAcl>>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let on_update = |found: Option<Entries>| {
+            let fresh = Some(found.map_or(DnsAcl::AllowAll, |entries| DnsAcl::Policy(parse_rules(&entries))));
+            names.send_if_modified(|current| std::mem::replace(current, fresh.clone()) != fresh);
+        };
+        loop {
+            let lookup = Lookup::DnsRules(token.borrow_and_update().clone());
+            tokio::select! {
+                () = servers.follow(&lookup, on_update) => return,
+                Ok(()) = token.changed() => {}
+            }
+        }
+    })
+}
+
+/// Merges the policies. If one cannot be read, nothing is allowed, because it could contain a denial.
+fn parse_rules(entries: &Entries) -> Acl {
+    let mut rights = Acl::default();
+    for (key, text) in entries {
+        let text = String::from_utf8_lossy(text);
+        let part = match key.split('/').next() {
+            Some("default") => {
+                rights = rights.allowing_by_default();
+                continue;
+            }
+            Some("consul") => acl::parse_consul_rules(&text),
+            _ => acl::parse_policy(&text),
+        };
+        let Ok(part) = part else { return Acl::default() };
+        rights.add(part);
+    }
+    rights
+}
+
+impl DnsAcl {
+    pub fn filter<'a>(&self, routing: &'a RoutingSnapshot) -> Cow<'a, RoutingSnapshot> {
+        let Self::Policy(rights) = self else { return Cow::Borrowed(routing) };
+        let may = |name: &str| {
+            rights.may(Permission::Service { namespace: model::namespace::split(name).0, name, verb: Verb::Read })
+        };
+        let services = routing.services.iter().filter(|(name, _)| may(name));
+        let imports = routing.federation.imports.values().filter(|import| may(&import.service));
+        let imports = imports.map(|import| (import.key(), Arc::clone(import))).collect();
+        let servers = if may(model::service::builtin::CONSUL) { Arc::clone(&routing.servers) } else { Arc::default() };
+        let may = |name: &str| rights.may(Permission::Resource { kind: Kind::Node, name, verb: Verb::Read });
+        let nodes = routing.nodes.iter().filter(|node| may(&node.name));
+        let external_nodes = routing.external_nodes.iter().filter(|(name, _)| may(name));
+        Cow::Owned(RoutingSnapshot {
+            external_nodes: external_nodes.map(|(name, node)| (name.clone(), Arc::clone(node))).collect(),
+            services: services.map(|(name, service)| (name.clone(), Arc::clone(service))).collect(),
+            nodes: nodes.cloned().collect(),
+            servers,
+            federation: model::federation::RoutedFederation { imports, ..routing.federation.clone() },
+            ..routing.clone()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::RoutedService;
+
+    fn parse_policy(rules: &[u8]) -> Acl {
+        parse_rules(&[("rules".to_owned(), rules.to_vec())].into())
+    }
+
+    #[test]
+    fn external_nodes_need_the_right_to_read_nodes() {
+        let node = |name: &str| model::ExternalNode {
+            name: name.to_owned(),
+            address: "192.0.2.1".to_owned(),
+            datacenter: "dc1".to_owned(),
+            meta: Default::default(),
+            tagged_addresses: Default::default(),
+            created_at_index: model::Index(1),
+            modified_at_index: model::Index(1),
+            id: String::new(),
+        };
+        let external_nodes = ["db", "web"].into_iter().map(|name| (name.to_owned(), Arc::new(node(name)))).collect();
+        let routing = RoutingSnapshot { external_nodes, ..RoutingSnapshot::default() };
+        let acl = DnsAcl::Policy(parse_policy(b"node_prefix \"w\" { policy = \"read\" }"));
+        assert_eq!(Vec::from_iter(acl.filter(&routing).external_nodes.keys().cloned()), ["web"]);
+    }
+
+    #[test]
+    fn only_names_that_the_policy_allows_are_served() {
+        let service = |name: &str| RoutedService::new(name, [10, 43, 0, 1], []);
+        let services = RoutedService::by_name([service("db"), service("web")]);
+        let routing = RoutingSnapshot { services, ..RoutingSnapshot::default() };
+        let names = |acl: DnsAcl| -> Vec<String> { acl.filter(&routing).services.keys().cloned().collect() };
+        assert_eq!(names(DnsAcl::AllowAll), ["db", "web"]);
+        assert_eq!(names(DnsAcl::Policy(parse_policy(b"service_prefix \"w\" { policy = \"read\" }"))), ["web"]);
+        assert!(names(DnsAcl::Policy(parse_policy(b"servce"))).is_empty());
+        let entries = [("consul/0", "service \"db\" { policy = \"deny\" }"), ("default", "allow"), ("rules", "")];
+        let entries = entries.map(|(key, text)| (key.to_owned(), text.as_bytes().to_vec())).into();
+        assert_eq!(names(DnsAcl::Policy(parse_rules(&entries))), ["web"]);
+    }
+}

@@ -1,0 +1,216 @@
+//! Creates and removes the networks of allocations.
+
+use super::{ALLOC_LINK, OWN_NETNS, Stack, send_reply};
+use crate::Reply;
+use crate::allocs::endpoints::LocalAlloc;
+use crate::connections::orphans;
+use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest};
+use model::AllocId;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::Instant;
+use usertext::one_line;
+
+/// How long a request waits for the first routing, which brings the node its address block.
+const ADDRESS_BLOCK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A request for an allocation's network.
+pub struct CreateRequest {
+    since: Instant,
+    id: AllocId,
+    spec: NetworkRequest,
+    reply: Reply<AllocNetwork>,
+}
+
+impl CreateRequest {
+    pub fn new(id: AllocId, spec: NetworkRequest, reply: Reply<AllocNetwork>) -> Self {
+        Self { since: Instant::now(), id, spec, reply }
+    }
+}
+
+impl Stack {
+    pub(super) async fn on_create(&mut self, request: CreateRequest) {
+        if self.overlay.address().is_none() {
+            return self.pending_creates.push(request);
+        }
+        match self.create(request.id, request.spec).await {
+            Ok(network) => self.reply_after_publish(request.reply, network),
+            Err(error) => send_reply(request.reply, Err(error)),
+        }
+    }
+
+    pub(super) async fn create_pending(&mut self) {
+        for request in
+            std::mem::take(&mut self.pending_creates).into_iter().filter(|request| !request.reply.is_closed())
+        {
+            self.on_create(request).await;
+        }
+    }
+
+    /// Refuses requests that have waited too long.
+    pub(super) fn expire_pending(&mut self) {
+        for expired in self.pending_creates.extract_if(.., |request| request.since.elapsed() > ADDRESS_BLOCK_TIMEOUT) {
+            send_reply(expired.reply, Err(NetError::NoAddressBlock));
+        }
+    }
+
+    async fn create(&mut self, id: AllocId, spec: NetworkRequest) -> Result<AllocNetwork, NetError> {
+        self.check_ports(id, &spec)?;
+        let address = self.address_for(id).await?;
+        let attachment = self.overlay.attachment(id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
+        let attached = self.network.attach(&attachment).await?;
+        self.limit_egress(id, address, &attached, spec.egress.clone()).await?;
+        // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO.
+        bpf_loader::set_gro(&attached.netns, ALLOC_LINK, true)?;
+        self.datapath.attach_veth(attached.ifindex)?;
+        if self.datapath.is_migrating() {
+            // The programs of an older release may need complete checksums.
+            bpf_loader::set_tx_checksum_offload(&attached.netns, ALLOC_LINK, false)?;
+        } else {
+            bpf_loader::enable_tx_offloads(&attached.netns, ALLOC_LINK)?;
+        }
+        let cookie = bpf_loader::netns_cookie(&attached.netns)?;
+        // Without an uplink the programs on veths do nothing, so redirecting sockets is the only way to reach
+        // services.
+        if spec.disable_socket_lb && self.uplink.get().is_some() {
+            self.datapath.allow_netns_in_mesh(cookie, address)?
+        } else {
+            self.datapath.allow_netns(cookie, address)?
+        }
+        let netns = Some(attached.netns.clone());
+        let alloc = LocalAlloc::new(id, address, attached, cookie, spec);
+        let before = self.allocs.get(&id.short());
+        self.publisher.changed.intentions |= [Some(&alloc), before].into_iter().flatten().any(LocalAlloc::is_enforcing);
+        if self.allocs.set(id, alloc) {
+            self.publisher.changed.endpoints.insert(address);
+        }
+        Ok(AllocNetwork { netns, address: Some(address), resolver: self.overlay.address(), dns: None })
+    }
+
+    /// Refuses host ports on which another program listens, because packets to them would go to the
+    /// allocation instead. An allocation that already runs keeps its ports.
+    fn check_ports(&self, id: AllocId, spec: &NetworkRequest) -> Result<(), NetError> {
+        if self.uplink.get().is_none() || spec.ports.is_empty() || self.allocs.get(&id.short()).is_some() {
+            return Ok(());
+        }
+        self.ports.conflict(&spec.ports).map_or(Ok(()), |port| Err(NetError::PortInUse(port)))
+    }
+
+    /// The allocation's existing address, if anything of its network exists, or a free one.
+    async fn address_for(&mut self, id: AllocId) -> Result<IpAddr, NetError> {
+        if let Some(alloc) = self.allocs.get(&id.short()) {
+            return Ok(alloc.address);
+        }
+        let found = self.network.list().await?;
+        self.allocs.choose_address(id, &found, &self.overlay.blocks).ok_or(NetError::AddressesExhausted)
+    }
+
+    pub(super) async fn create_netns(&mut self, id: AllocId) -> Result<AllocNetwork, NetError> {
+        let netns = Some(self.network.create_isolated_netns(id).await?);
+        Ok(AllocNetwork { netns, ..AllocNetwork::default() })
+    }
+
+    pub(super) async fn remove(&mut self, id: AllocId) -> Result<(), NetError> {
+        for cancelled in self.pending_creates.extract_if(.., |request| request.id == id) {
+            send_reply(cancelled.reply, Err(NetError::Cancelled));
+        }
+        let short_id = &id.short();
+        let found = self.network.list().await?;
+        let known = self.allocs.get(short_id).and_then(|alloc| alloc.id);
+        let owner = known.or_else(|| found.get(short_id).and_then(|existing| existing.owner));
+        if owner.is_some_and(|owner| owner != id) {
+            // It belongs to another allocation whose id begins with the same characters.
+            return Ok(());
+        }
+        self.unregister(short_id)?;
+        self.publish_changes();
+        if let Some(existing) = found.get(short_id) {
+            self.delete_network(existing).await?;
+        }
+        self.remove_egress(|other| other == short_id)
+    }
+
+    /// Removes the networks of all other allocations. One that cannot be removed does not block the rest. Returns the
+    /// first error.
+    pub(super) async fn retain(&mut self, ids: &BTreeSet<String>) -> Result<(), NetError> {
+        let mut done = Ok(());
+        for short_id in self.allocs.others(ids) {
+            done = done.and(self.unregister(&short_id));
+        }
+        self.publish_changes();
+        for (_, existing) in self.network.list().await?.iter().filter(|(short_id, _)| !ids.contains(*short_id)) {
+            tracing::info!(alloc = existing.short_id, "removing the network of a deleted allocation");
+            done = done.and(self.delete_network(existing).await);
+        }
+        let done = done.and_then(|()| self.remove_egress(|short_id| !ids.contains(short_id)));
+        done.and(self.revoke_stale_namespaces())
+    }
+
+    fn unregister(&mut self, short_id: &str) -> Result<(), NetError> {
+        let Some(alloc) = self.allocs.remove(short_id) else { return Ok(()) };
+        self.publisher.changed.endpoints.insert(alloc.address);
+        self.publisher.changed.intentions |= alloc.is_enforcing();
+        let cookie = alloc.cookie.or_else(|| bpf_loader::netns_cookie(&alloc.netns).ok());
+        cookie.map_or(Ok(()), |cookie| Ok(self.datapath.forbid_netns(cookie)?))
+    }
+
+    async fn delete_network(&mut self, existing: &netlink::ExistingNetwork) -> Result<(), NetError> {
+        if let Some((_, ifindex)) = &existing.link {
+            self.datapath.detach_veth(*ifindex)?;
+        }
+        Ok(self.network.remove_existing(existing).await?)
+    }
+
+    /// Revokes the access of namespaces that no longer belong to this node's allocations or containers.
+    fn revoke_stale_namespaces(&mut self) -> Result<(), NetError> {
+        let ours: BTreeSet<u64> = self.namespaces().filter_map(|netns| bpf_loader::netns_cookie(netns).ok()).collect();
+        for cookie in self.datapath.allowed_netns()?.difference(&ours) {
+            self.datapath.forbid_netns(*cookie)?;
+        }
+        Ok(())
+    }
+
+    /// Closes or reconnects sockets whose backends are gone. If another service has the same instance, they stay.
+    pub(super) fn handle_orphans(&mut self) {
+        let backends = self.orphans.take_due(|backend| {
+            let (present, gone) = self.publisher.indices().backends_at(backend);
+            self.datapath.reassign_sockets(&gone, &present).unwrap_or(true) && present.is_empty()
+        });
+        let peers = self.orphans.take_udp_peers(self.publisher.image());
+        if !peers.is_empty() {
+            self.orphans.reconnect_udp(self.namespaces().map(PathBuf::from).collect(), peers);
+        }
+        if backends.is_empty() {
+            return;
+        }
+        match self.datapath.socket_terminator() {
+            Ok(closer) => orphans::close_tcp(closer, self.namespaces().map(PathBuf::from).collect(), backends),
+            Err(error) => tracing::warn!(error = one_line(&error), "failed to close sockets whose backend was removed"),
+        }
+    }
+
+    /// Network namespaces whose sockets reach services: the allocations', the containers' and the node's own.
+    pub(super) fn namespaces(&self) -> impl Iterator<Item = &Path> {
+        let own = [Path::new(OWN_NETNS)];
+        self.allocs.all().map(|alloc| alloc.netns.as_path()).chain(self.containers.namespaces()).chain(own)
+    }
+
+    /// Applies the uplink's new MTU to running allocations, whose packets could otherwise be too large for
+    /// the tunnel. Adopted ones that were not requested again since the restart get it when they are.
+    pub(super) async fn update_alloc_mtus(&self) {
+        for alloc in self.allocs.all() {
+            let attachment = alloc.id.and_then(|id| self.overlay.attachment(id, alloc.address, &self.uplink));
+            if let Some(attachment) = attachment
+                && let Err(error) = self.network.attach(&attachment).await
+            {
+                tracing::error!(
+                    error = one_line(&error),
+                    address = %alloc.address,
+                    "failed to update an allocation's MTU"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,685 @@
+//! The actor behind [`super::NetStack`]: owns the parts of the node's network, and serves commands, changes
+//! and regular maintenance one after the other.
+//!
+//! The submodules handle allocations' networks (`allocs`), the routing and the uplink (`nodes`), the enforcement of
+//! intentions (`intentions`), the service mesh (`mesh`), other networks and regions (`sites`), and reports (`reports`).
+
+mod allocs;
+mod egress;
+mod intentions;
+mod mesh;
+mod nodes;
+mod reports;
+mod sites;
+
+use super::allocs::containers::ContainerNamespaces;
+use super::allocs::endpoints::LocalAllocs;
+use super::connections::orphans::OrphanedSockets;
+use super::connections::{self, Connections, NodeView};
+use super::host::firewall::Firewall;
+use super::host::networks::HostNetworkAddresses;
+use super::host::ports::NodePorts;
+use super::maps::dns_names::{DnsNameWriter, xdp_listener};
+use super::maps::publisher::Publisher;
+use super::maps::usage;
+use super::overlay::interface::OverlayInterface;
+use super::overlay::next_hops::NextHops;
+use super::overlay::plain_routes::PlainRoutes;
+use super::overlay::source_check::SourceCheck;
+use super::overlay::wireguard::Wireguard;
+use super::policy::egress::EgressPolicies;
+use super::policy::mesh::MeshPublisher;
+use super::problem::Problem;
+use super::report::events::Subscribers;
+use super::report::routes::{describe_uplink_mode, unknown_pins};
+use super::report::socket_lb::TrafficTotals;
+use super::uplink::{self, WatchedUplink, addresses};
+use super::{AttachState, NetConfig, QUEUE_MAX, Reply};
+use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest};
+use agent_core::util::clock::{every, now};
+use agent_daemons::resolver::{self, Resolver, Settings};
+use allocs::CreateRequest;
+use bpf_loader::{Counting, Datapath, TrafficTable};
+use dataplane::{EdgePort, MapDelta, MapImage, Proto, RouteProblem, RouteProblemKind, Snapshot};
+use intentions::Enforcement;
+use ipnet::IpNet;
+use model::{AllocId, RoutingSnapshot};
+use netlink::{Changes, Network, Uplink};
+use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs;
+use std::iter::from_fn;
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use usertext::one_line;
+
+/// Interval for resolving next hops that packets were dropped for, and for retrying what has failed.
+const TICK: Duration = Duration::from_millis(250);
+/// Interval for checking the uplink, and what other programs may have changed.
+const POLL: Duration = Duration::from_secs(2);
+/// Interval for freeing the ids of removed backends, and for other slow maintenance.
+const SWEEP: Duration = Duration::from_secs(60);
+pub(super) const DNS_PORT: u16 = 53;
+/// The name of the interface in an allocation's network namespace.
+pub(super) const ALLOC_LINK: &str = "eth0";
+/// The node's own network namespace, in which the stack's thread was started.
+pub const OWN_NETNS: &str = "/proc/thread-self/ns/net";
+
+pub enum Command {
+    Create {
+        id: AllocId,
+        request: NetworkRequest,
+        reply: Reply<AllocNetwork>,
+    },
+    CreateNetns {
+        id: AllocId,
+        reply: Reply<AllocNetwork>,
+    },
+    AddContainer {
+        netns: PathBuf,
+        reply: Reply<()>,
+    },
+    WaitForIntentions {
+        id: AllocId,
+        enforces_intentions: bool,
+        reply: Reply<()>,
+    },
+    Remove {
+        id: AllocId,
+        reply: Reply<()>,
+    },
+    /// Keeps only the networks of allocations with these short ids.
+    Retain {
+        ids: BTreeSet<String>,
+        reply: Reply<()>,
+    },
+    SetRouting {
+        routing: Box<RoutingSnapshot>,
+        reply: Reply<()>,
+    },
+    Report {
+        reply: Reply<RouteReport>,
+    },
+    ReportAdopted {
+        names: Box<RoutingSnapshot>,
+        reply: Reply<RouteReport>,
+    },
+    Trace {
+        query: TraceQuery,
+        reply: Reply<TraceReport>,
+    },
+    Flows {
+        query: FlowQuery,
+        reply: Reply<FlowReport>,
+    },
+    Subscribe {
+        query: EventQuery,
+        reply: Reply<mpsc::Receiver<RouteEvent>>,
+    },
+    TrafficTable {
+        reply: Reply<TrafficTable>,
+    },
+    EdgePorts {
+        reply: Reply<BTreeMap<EdgePort, String>>,
+    },
+    PlainConnections {
+        reply: Reply<u64>,
+    },
+    Connections(connections::Request),
+}
+
+/// Main function of the stack's thread.
+pub fn run(
+    config: NetConfig,
+    queue: mpsc::Receiver<Command>,
+    checked: oneshot::Sender<Result<(), NetError>>,
+    attached: &watch::Sender<AttachState>,
+) {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return drop(checked.send(Err(NetError::Thread(error)))),
+    };
+    runtime.block_on(async {
+        let prerequisites = match Prerequisites::check(config).await {
+            Ok(prerequisites) => prerequisites,
+            Err(error) => return drop(checked.send(Err(error))),
+        };
+        if checked.send(Ok(())).is_err() {
+            return;
+        }
+        match Stack::attach(prerequisites).await {
+            Ok(stack) => {
+                attached.send_replace(Some(Ok(())));
+                if let Err(error) = stack.serve(queue).await {
+                    attached.send_replace(Some(Err(Arc::new(error))));
+                }
+            }
+            Err(error) => drop(attached.send_replace(Some(Err(Arc::new(error))))),
+        }
+    });
+}
+
+/// Prerequisites of a stack. Creating it performs all checks that can fail, and changes nothing on the
+/// machine.
+struct Prerequisites {
+    config: NetConfig,
+    kernel: bpf_loader::Config,
+    network: Network,
+    uplink: Option<Uplink>,
+    resolver: Resolver,
+}
+
+impl Prerequisites {
+    async fn check(config: NetConfig) -> Result<Self, NetError> {
+        dns::Zone::from_routing(&RoutingSnapshot::default(), &config.dns_domain, &config.datacenter)?;
+        let network = Network::open(config.node_id)?;
+        let uplink = uplink::find(&network, &config.uplink_config()).await?;
+        let kernel = kernel_config(&config)?;
+        Datapath::preflight(&kernel).map_err(bpf_loader::KernelError::from)?;
+        let resolver = start_resolver(&config, &network).await?;
+        Ok(Self { config, kernel, network, uplink, resolver })
+    }
+}
+
+async fn start_resolver(config: &NetConfig, network: &Network) -> Result<Resolver, NetError> {
+    // Allocations keep sending DNS queries to these addresses while the data path is being attached.
+    let overlay = network.overlay_addresses().await?.into_iter().map(|overlay| SocketAddr::new(overlay, DNS_PORT));
+    let allocs = network.list().await?.into_values().filter_map(|existing| existing.address);
+    let settings = Settings {
+        domain: config.dns_domain.clone(),
+        datacenter: config.datacenter.clone(),
+        server: config.address,
+        addresses: config.dns_addresses().chain(overlay).collect(),
+        allocs: allocs.map(|address| (address, IpNet::from(address).prefix_len())).collect(),
+        consul: config.dns_consul.clone(),
+        recursion: config.dns_recursion.clone(),
+        has_ingress: config.has_ingress,
+    };
+    let (resolver, bind_errors) =
+        Resolver::start(config.resolver.clone(), settings).await.map_err(NetError::Resolver)?;
+    match config.dns_bind.and_then(|address| Some((address, *bind_errors.get(&address)?))) {
+        Some((address, code)) => Err(NetError::DnsBind { address, source: std::io::Error::from_raw_os_error(code) }),
+        None => Ok(resolver),
+    }
+}
+
+struct Stack {
+    config: NetConfig,
+    network: Network,
+    datapath: Datapath,
+    resolver: Resolver,
+    dns_names: DnsNameWriter,
+    /// Hash key for the programs' digests of IPv6 clients.
+    seed: u64,
+    /// Has the nodes and instances of this network only.
+    routing: Option<RoutingSnapshot>,
+    sites: sites::RemoteSites,
+    /// Addresses in `routing` that stand for ports of 127.0.0.1; see [`super::host::loopback`].
+    loopback: BTreeSet<SocketAddrV4>,
+    uplink: WatchedUplink,
+    overlay: OverlayInterface,
+    next_hops: NextHops,
+    plain_routes: PlainRoutes,
+    source_check: SourceCheck,
+    wireguard: Wireguard,
+    firewall: Firewall,
+    ports: NodePorts,
+    host_networks: HostNetworkAddresses,
+    allocs: LocalAllocs,
+    /// Requests that came before the node had its address block.
+    pending_creates: Vec<CreateRequest>,
+    containers: ContainerNamespaces,
+    connections: Connections,
+    enforcement: Enforcement,
+    egress: EgressPolicies,
+    egress_problem: Problem,
+    publisher: Publisher,
+    mesh: MeshPublisher,
+    orphans: OrphanedSockets,
+    subscribers: Subscribers,
+    usage_alerts: usage::UsageAlerts,
+    traffic: Arc<Mutex<TrafficTotals>>,
+}
+
+impl Stack {
+    async fn attach(prerequisites: Prerequisites) -> Result<Self, NetError> {
+        let Prerequisites { config, mut kernel, network, uplink, resolver } = prerequisites;
+        let firewall = Firewall::start(&network, config.uplink.as_deref()).await;
+        let mut uplink = WatchedUplink::new(config.uplink_config(), uplink, &network);
+        uplink.tune();
+        let wireguard =
+            if config.wireguard { Wireguard::connect(&network, uplink.mtu()).await? } else { Wireguard::default() };
+        kernel.wireguard = wireguard.interfaces();
+        let mut datapath = Datapath::attach(&kernel)?;
+        if !config.wireguard {
+            // Only now, because an earlier agent's programs may have sent packets there.
+            network.remove_wireguard_links().await?;
+        }
+        // The map may be stale: a version that does not maintain it may have run since it was written.
+        datapath.dns_table().clear()?;
+        datapath.allow_netns(bpf_loader::netns_cookie(Path::new(OWN_NETNS))?, config.address)?;
+        let image = datapath.load_image()?;
+        let overlay = OverlayInterface::create(&network, &mut datapath, &uplink, &image).await?;
+        let allocs = LocalAllocs::adopt(&network.list().await?, &image);
+        log_attached(&datapath, kernel.features, allocs.count());
+        let orphans = OrphanedSockets::adopt(&image);
+        let mut stack = Self {
+            seed: seed(&image)?,
+            ports: NodePorts::new(config.address, config.dns_bind, &config.binds),
+            connections: Connections::start(config.node_id)?,
+            host_networks: HostNetworkAddresses::new(config.host_networks.clone(), config.address),
+            publisher: Publisher::adopt(image),
+            sites: sites::RemoteSites::new(config.node_id),
+            mesh: MeshPublisher::adopt(&datapath)?,
+            dns_names: DnsNameWriter::new(
+                resolver::empty_zone(&config.dns_domain, &config.datacenter)?.with_ingress(config.has_ingress),
+            ),
+            config,
+            network,
+            datapath,
+            resolver,
+            routing: None,
+            loopback: BTreeSet::new(),
+            uplink,
+            overlay,
+            next_hops: NextHops::default(),
+            plain_routes: PlainRoutes::default(),
+            source_check: SourceCheck::default(),
+            wireguard,
+            firewall,
+            allocs,
+            pending_creates: Vec::new(),
+            containers: ContainerNamespaces::default(),
+            enforcement: Enforcement::default(),
+            egress: EgressPolicies::adopt(&kernel)?,
+            egress_problem: Problem::default(),
+            orphans,
+            subscribers: Subscribers::default(),
+            usage_alerts: usage::UsageAlerts::default(),
+            traffic: Arc::default(),
+        };
+        if stack.config.wireguard {
+            stack.ports.reserve_for_wireguard();
+        }
+        stack.sync_offloads().await;
+        stack.check_ports_in_use();
+        stack.assign_addresses().await;
+        stack.next_hops.read(&stack.network).await;
+        stack.next_hops.resolve_default_routers(&stack.network).await;
+        // Tuning may have changed the MTU.
+        stack.check_uplink().await?;
+        Ok(stack)
+    }
+
+    /// Serves until all handles are dropped, or until the node needs a new agent.
+    async fn serve(mut self, mut queue: mpsc::Receiver<Command>) -> Result<(), NetError> {
+        let mut watch = self.watch();
+        let [mut ticks, mut polls, mut sweeps] = [TICK, POLL, SWEEP].map(every);
+        loop {
+            tokio::select! {
+                command = queue.recv() => match command {
+                    Some(command) => self.handle_all(command, &mut queue).await,
+                    None => return Ok(()),
+                },
+                changes = changed(&mut watch) => match changes {
+                    Some(changes) => self.on_netlink_event(changes).await?,
+                    None => watch = None,
+                },
+                () = self.dns_names.wait() => {}
+                _ = polls.tick() => self.poll().await?,
+                _ = sweeps.tick() => self.sweep().await,
+                _ = ticks.tick() => {
+                    if watch.is_none() {
+                        watch = self.watch();
+                        // Events were missed while nothing was watching.
+                        self.next_hops.mark_stale();
+                    }
+                    self.on_tick().await;
+                }
+            }
+            self.publish_changes();
+        }
+    }
+
+    fn watch(&self) -> Option<netlink::Watch> {
+        let watch = self.network.watch();
+        watch
+            .inspect_err(|error| {
+                tracing::debug!(error = one_line(error), "failed to subscribe to netlink events; will retry")
+            })
+            .ok()
+    }
+
+    /// Handles all waiting commands and publishes their changes together. A change of the routing goes first and is
+    /// published at once: namespaces take long to create and remove, and draining instances stop meanwhile. The first
+    /// routing waits its turn, behind the requests for what an earlier agent left.
+    async fn handle_all(&mut self, first: Command, queue: &mut mpsc::Receiver<Command>) {
+        let mut waiting = VecDeque::from([first]);
+        loop {
+            waiting.extend(from_fn(|| queue.try_recv().ok()).take(QUEUE_MAX - waiting.len()));
+            let urgent = waiting.iter().position(|command| matches!(command, Command::SetRouting { .. }));
+            if let Some(routing) = urgent.filter(|_| self.routing.is_some()).and_then(|at| waiting.remove(at)) {
+                self.handle(routing).await;
+                self.publish_changes();
+            }
+            // One other command in every round, however often the routing changes.
+            let Some(command) = waiting.pop_front() else { return };
+            self.handle(command).await;
+        }
+    }
+
+    async fn handle(&mut self, command: Command) {
+        match command {
+            Command::Create { id, request: needs, reply } => self.on_create(CreateRequest::new(id, needs, reply)).await,
+            Command::CreateNetns { id, reply } => send_reply(reply, self.create_netns(id).await),
+            Command::AddContainer { netns, reply } => {
+                send_reply(reply, self.containers.add(&mut self.datapath, netns, self.overlay.address()));
+            }
+            Command::WaitForIntentions { id, enforces_intentions, reply } => {
+                self.enforcement.wait(id, enforces_intentions, reply)
+            }
+            Command::Remove { id, reply } => send_reply(reply, self.remove(id).await),
+            Command::Retain { ids, reply } => send_reply(reply, self.retain(&ids).await),
+            Command::SetRouting { routing, reply } => self.on_routing(*routing, reply).await,
+            Command::Report { reply } => self.on_report(reply),
+            Command::ReportAdopted { names, reply } => {
+                let adopted = dataplane::Compilation::adopted(self.publisher.indices().clone(), &names);
+                send_reply(reply, self.report(Some(&adopted)));
+            }
+            Command::Flows { query, reply } => self.on_flows(query, reply),
+            Command::Subscribe { query, reply } => send_reply(reply, self.subscribe(query)),
+            Command::Trace { query, reply } => {
+                let report = self.trace(&query);
+                send_reply(reply, report.map(|report| self.trace_egress(&query, report)));
+            }
+            Command::TrafficTable { reply } => send_reply(reply, self.datapath.traffic_table().map_err(Into::into)),
+            Command::EdgePorts { reply } => {
+                let ports = self.publisher.compilation().map(dataplane::Compilation::edge_port_services);
+                send_reply(reply, Ok(ports.unwrap_or_default()));
+            }
+            Command::PlainConnections { reply } => self.count_plain_connections(reply),
+            Command::Connections(request) => self.connections.send(request),
+        }
+    }
+
+    /// Handles changes of addresses and neighbours. The uplink is checked at once, because a floating
+    /// address that moves to this node brings connections that the kernel's stack would reset.
+    async fn on_netlink_event(&mut self, changes: Changes) -> Result<(), NetError> {
+        if changes.addresses {
+            self.check_uplink().await?;
+        }
+        if changes.neighbours {
+            self.publisher.changed.nodes |= self.next_hops.on_changed(&self.network).await;
+        }
+        Ok(())
+    }
+
+    /// Does what cannot wait for [`Self::poll`], and retries what has failed.
+    async fn on_tick(&mut self) {
+        self.check_dns_acl();
+        self.check_egress();
+        self.check_intentions();
+        for address in self.datapath.take_unresolved() {
+            self.next_hops.resolve_dropped(&self.network, address).await;
+        }
+        self.retry_addresses().await;
+        self.check_sources();
+        self.publisher.changed.nodes |= self.next_hops.catch_up(&self.network).await;
+        self.dispatch_events();
+        self.publisher.mark_due();
+        self.expire_pending();
+        self.handle_orphans();
+    }
+
+    /// Checks what may change without an event.
+    async fn poll(&mut self) -> Result<(), NetError> {
+        self.check_uplink().await?;
+        self.wireguard.check(&self.network)?;
+        if let Err(error) = self.restore_overlay_address().await {
+            tracing::error!(
+                error = one_line(&error),
+                "failed to restore the overlay address; allocations may not reach the DNS resolver"
+            );
+        }
+        self.firewall.check_sysctls(&self.network);
+        self.sync_offloads().await;
+        if let Err(error) = self.datapath.refresh_vlans() {
+            tracing::error!(
+                error = one_line(&error),
+                "failed to sync the uplink's VLANs; clients in them may get no replies"
+            );
+        }
+        if let Err(error) = self.datapath.restore_egress() {
+            tracing::error!(
+                error = one_line(&error),
+                "failed to restore the egress program; services in the host network cannot reply to clients"
+            );
+        }
+        self.check_map_usage();
+        self.check_ports_in_use();
+        Ok(())
+    }
+
+    /// Frees what is no longer used, and repairs what others may have changed.
+    async fn sweep(&mut self) {
+        if let Some(delta) = self.publisher.sweep()
+            && let Err(error) = self.write(&delta)
+        {
+            tracing::error!(error = one_line(&error), "failed to free the ids of removed backends; will retry");
+        }
+        if let Err(error) = self.containers.remove_deleted(&mut self.datapath) {
+            tracing::warn!(
+                error = one_line(&error),
+                "failed to unregister the network namespaces of stopped containers"
+            );
+        }
+        self.dns_names.retry_skipped();
+        self.firewall.check(&self.network);
+        self.next_hops.release_clients(&self.network).await;
+        self.next_hops.resolve_default_routers(&self.network).await;
+        self.resolve_peers_again().await;
+        self.restore_unreachable_routes().await;
+        self.next_hops.mark_stale();
+    }
+
+    /// Writes pending changes to the kernel's maps, and sends the replies that wait for that. Before the first
+    /// routing arrives, the maps stay as an earlier agent left them.
+    fn publish_changes(&mut self) {
+        let outcome = if self.publisher.has_changes() { self.publish() } else { Ok(()) };
+        self.publisher.send_replies(outcome);
+        self.dns_names.write(self.datapath.dns_table());
+        self.release_waiters();
+    }
+
+    fn publish(&mut self) -> Result<(), NetError> {
+        self.publisher.read_back(|| self.datapath.load_image())?;
+        let Some(snapshot) = self.snapshot() else { return Ok(()) };
+        // Before the rings, so that no connection reaches a new backend without the mesh.
+        self.publish_mesh(&self.sites.in_transition())?;
+        let delta = self.publisher.compile(&snapshot);
+        if let Some(compilation) = self.publisher.compilation() {
+            self.firewall.reserve_ports(&self.network, compilation.node_ports(self.config.external_port_min));
+            let forwarded = self.uplink.get().map(|uplink| self.host_networks.forwarded_ports(compilation, uplink));
+            self.firewall.forward_ports(&self.network, forwarded.unwrap_or_default());
+        }
+        if self.is_loopback_only() {
+            self.firewall.forward_to_loopback(&self.network, self.loopback.clone());
+        }
+        self.write(&delta)?;
+        if let Some(sites) = self.sites.on_rings_written() {
+            self.publish_mesh(&sites)?;
+        }
+        // After the rings, so that a client that reconnects through this node is sent elsewhere.
+        self.connections.update(self.node_view(snapshot.routing));
+        self.close_revoked();
+        self.attach_enforcement()
+    }
+
+    fn node_view(&self, routing: RoutingSnapshot) -> NodeView {
+        const LOOPBACK: u32 = 1;
+        let external = self.uplink.get().map(|uplink| [uplink.ifindex, self.overlay.link_ends().0]);
+        NodeView {
+            routing,
+            namespaces: self.allocs.all().map(|alloc| (alloc.address, (alloc.netns.clone(), alloc.ifindex))).collect(),
+            host_interfaces: external.into_iter().flatten().chain([LOOPBACK]).collect(),
+            overlay_address: self.overlay.address(),
+        }
+    }
+
+    fn write(&mut self, delta: &MapDelta) -> Result<(), NetError> {
+        self.orphans.on_write(delta);
+        self.publisher.write(&mut self.datapath, delta)
+    }
+
+    fn snapshot(&self) -> Option<Snapshot> {
+        let routing = self.routing.as_ref()?;
+        Some(Snapshot {
+            node_id: self.config.node_id,
+            now: now(),
+            routing: RoutingSnapshot { allocs: self.allocs.routed(&routing.allocs), ..routing.clone() },
+            rules: self.config.intentions.borrow().clone(),
+            uplink: self.uplink.get().map(|uplink| self.uplink_settings(uplink)).or_else(|| self.local_uplink()),
+            overlay_address: self.overlay.address(),
+            endpoints: self.allocs.endpoints(routing),
+            neighbours: self.next_hops.macs().clone(),
+            routed: self.config.plain_routes.then(|| self.routed_nodes()),
+        })
+    }
+
+    /// Whether the node has neither an uplink nor an address that another machine could reach.
+    fn is_loopback_only(&self) -> bool {
+        self.config.uplink.is_none() && self.config.address.is_loopback()
+    }
+
+    /// On a loopback-only node, edge ports and host ports are opened at the overlay address, for local sockets.
+    fn local_uplink(&self) -> Option<dataplane::Uplink> {
+        let address = self.overlay.address().filter(|_| self.is_loopback_only())?;
+        let dns = [Proto::Tcp, Proto::Udp].map(|proto| EdgePort { port: DNS_PORT, proto });
+        Some(dataplane::Uplink {
+            reserved_ports: self.ports.reserved().iter().copied().chain(dns).collect(),
+            ..dataplane::Uplink::without_interface(address)
+        })
+    }
+
+    fn uplink_settings(&self, uplink: &Uplink) -> dataplane::Uplink {
+        let (host_veth, host_veth_peer) = self.overlay.link_ends();
+        let (address_ipv6, mut more_addresses_ipv6) = addresses::served_ipv6(&uplink.addresses, self.publisher.image());
+        if self.routing.as_ref().is_none_or(|routing| routing.ipv6_prefix.is_none()) {
+            more_addresses_ipv6.clear();
+        }
+        dataplane::Uplink {
+            address: self.config.address,
+            secondary_addresses: addresses::secondary_ipv4(self.config.address, &uplink.addresses),
+            network_addresses: self.host_networks.addresses(),
+            address_ipv6,
+            secondary_addresses_ipv6: more_addresses_ipv6,
+            seed: self.seed,
+            ifindex: uplink.ifindex,
+            mac: uplink.mac,
+            mtu: u16::try_from(uplink.mtu).unwrap_or(u16::MAX),
+            encryption_overhead: self.uplink.encryption_overhead(),
+            reserved_ports: self.ports.reserved().clone(),
+            withheld_ports: self.config.withheld_ports.clone(),
+            held_ports: self.ports.held(),
+            held_ipv6: self.ports.held_ipv6(),
+            vip_clients: self.config.vip_clients.clone(),
+            host_veth,
+            host_veth_peer,
+            no_direct_replies: !self.source_check.allows_direct_replies(),
+        }
+    }
+
+    fn check_map_usage(&mut self) {
+        let tables = self.tables().unwrap_or_default();
+        self.usage_alerts.check(&tables).iter().for_each(|notice| tracing::warn!("{notice}"));
+    }
+
+    /// Checks on which ports other programs listen. A port that became free triggers a compilation if a
+    /// service is waiting for it, and so does a program that takes or leaves a service's port at one IPv6 address.
+    fn check_ports_in_use(&mut self) {
+        let (edges, before) = (dataplane::edge_ports(self.publisher.image()), self.ports.held_ipv6());
+        let served = self.served_addresses();
+        let free = self.ports.refresh(&served, self.publisher.image());
+        let waits = |problem: &RouteProblem| match &problem.kind {
+            RouteProblemKind::PortHeld(port) => free.contains(port),
+            RouteProblemKind::PortHeldAt(at) => free.iter().any(|free| free.port == at.port()),
+            _ => false,
+        };
+        let is_unblocked = self.publisher.problems().iter().any(waits);
+        let has_moved = before.symmetric_difference(&self.ports.held_ipv6()).any(|(_, port)| edges.contains(port));
+        self.publisher.all_changed |= is_unblocked || has_moved;
+    }
+
+    /// The node's addresses at which services may have ports, now or as soon as the overlay has IPv6.
+    fn served_addresses(&self) -> Vec<IpAddr> {
+        let found = self.uplink.get().map_or(&[][..], |uplink| &uplink.addresses[..]);
+        let more = addresses::secondary_ipv4(self.config.address, found).into_iter().map(IpAddr::V4);
+        let more_ipv6 = addresses::served_ipv6(found, self.publisher.image()).1.into_iter().map(IpAddr::V6);
+        [self.config.address].into_iter().chain(more).chain(more_ipv6).collect()
+    }
+
+    fn reply_after_publish<T: 'static>(&mut self, reply: Reply<T>, value: T) {
+        self.publisher.reply_after_write(move |outcome| send_reply(reply, outcome.map(|()| value)));
+    }
+}
+
+/// The hash seed in the maps, because live flows were hashed with it, or a new one.
+fn seed(image: &MapImage) -> Result<u64, NetError> {
+    match image.uplink.seed {
+        0 => Ok(agent_core::util::random::random_bits().map_err(NetError::Entropy)? as u64),
+        existing => Ok(existing),
+    }
+}
+
+fn log_attached(datapath: &Datapath, features: bpf_loader::Features, adopted: usize) {
+    for part in features.missing() {
+        tracing::info!("this kernel has {part}");
+    }
+    let (mode, slow) = describe_uplink_mode(datapath.uplink_mode());
+    tracing::info!(adopted, mode, "data path attached");
+    for problem in slow.into_iter().chain(unknown_pins(&datapath.unknown_pins())) {
+        tracing::warn!("{problem}");
+    }
+}
+
+/// Sends a reply; the requester may have gone away.
+fn send_reply<T>(reply: Reply<T>, outcome: Result<T, NetError>) {
+    drop(reply.send(outcome));
+}
+
+async fn changed(watch: &mut Option<netlink::Watch>) -> Option<Changes> {
+    match watch {
+        Some(watch) => watch.changed().await,
+        None => std::future::pending().await,
+    }
+}
+
+fn kernel_config(config: &NetConfig) -> Result<bpf_loader::Config, NetError> {
+    Ok(bpf_loader::Config {
+        pin_root: config.pin_root.clone(),
+        node_id: config.node_id.to_string(),
+        uplink: config.uplink.clone(),
+        cgroup_root: cgroup2_root().ok_or(NetError::NoCgroup2)?,
+        sizes: config.flows.map(bpf_loader::Sizes::of).unwrap_or_default(),
+        snat_port_min: config.external_port_min,
+        counting: if config.inspect_traffic { Counting::Packets } else { Counting::Connections },
+        wireguard: None,
+        dns: config.dns_bind.zip(config.dns_xdp_rate_limit).and_then(|(bind, limit)| xdp_listener(bind, limit)),
+        features: bpf_loader::Features::default(),
+    })
+}
+
+/// Mount point of the version 2 cgroup hierarchy: `/sys/fs/cgroup`, or `/sys/fs/cgroup/unified` beside
+/// version 1 hierarchies.
+pub fn cgroup2_root() -> Option<PathBuf> {
+    let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
+    let mut fields = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
+    fields.find_map(|fields| match fields[..] {
+        [_, path, "cgroup2", ..] => Some(PathBuf::from(path)),
+        _ => None,
+    })
+}

@@ -1,0 +1,136 @@
+//! Serves the stack's read-only commands: the route report, flows, traces and event subscriptions.
+
+use super::super::Reply;
+use super::super::maps::usage;
+use super::super::report::routes::{self, Counters, describe_uplink_mode, report, unknown_pins};
+use super::super::report::socket_lb::SocketLister;
+use super::super::report::{flows, mesh_trace, socket_lb, trace};
+use super::{Stack, send_reply};
+use agent_core::datapath::NetError;
+use agent_core::util::clock::now;
+use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
+use std::path::PathBuf;
+use tokio::sync::mpsc;
+use usertext::one_line;
+
+impl Stack {
+    /// Reads the counters before the sockets, so that no connection is counted twice. The sockets are read on another
+    /// thread, because there may be very many.
+    pub(super) fn on_report(&mut self, reply: Reply<RouteReport>) {
+        let read = self.report(None).and_then(|report| Ok((report, self.socket_lister()?)));
+        let (mut report, lister) = match read {
+            Ok(read) => read,
+            Err(error) => return send_reply(reply, Err(error)),
+        };
+        let (ids, traffic) =
+            (self.publisher.compilation().map(routes::backend_ids).unwrap_or_default(), self.traffic.clone());
+        tokio::task::spawn_blocking(move || {
+            traffic.lock().add_open_sockets(&mut report, &ids, &lister);
+            send_reply(reply, Ok(report));
+        });
+    }
+
+    fn socket_lister(&self) -> Result<SocketLister, NetError> {
+        Ok(SocketLister {
+            sockets: self.datapath.socket_lb_connections()?,
+            namespaces: self.namespaces().map(PathBuf::from).collect(),
+        })
+    }
+
+    /// `adopted` is used while nothing has been compiled.
+    pub(super) fn report(&mut self, adopted: Option<&dataplane::Compilation>) -> Result<RouteReport, NetError> {
+        self.publish_changes();
+        let resets = |frontend| self.datapath.resets_of(frontend).unwrap_or_default();
+        let counters = Counters {
+            backends: self.datapath.backend_counters()?,
+            resets: &resets,
+            backend_resets: self.datapath.backend_resets(),
+            drops: self.datapath.drop_counters()?,
+        };
+        let generation = self.routing.as_ref().map_or(0, |routing| routing.generation.0);
+        let tables = self.tables()?;
+        let notices = self.notices(&tables);
+        let (uplink_mode, _) = describe_uplink_mode(self.datapath.uplink_mode());
+        let compilation = self.publisher.compilation().or(adopted);
+        let mut report = report(&self.config.node_name, generation, compilation, &counters, tables);
+        self.uplink.add_tx_errors(&mut report);
+        (report.notices, report.uplink_mode) = (notices, uplink_mode.to_owned());
+        self.sites.add_to_report(&mut report);
+        Ok(report)
+    }
+
+    /// Messages for the operator.
+    fn notices(&self, tables: &usage::Tables) -> Vec<String> {
+        let (_, slow) = describe_uplink_mode(self.datapath.uplink_mode());
+        let unknown = unknown_pins(&self.datapath.unknown_pins());
+        let notices = self.firewall.notices().into_iter().chain(self.plain_routes.notices().iter().cloned());
+        let notices = notices.chain(self.egress_problem.notice()).chain(self.wireguard.notices());
+        let notices = notices.chain(usage::notices(tables).into_values()).chain(slow).chain(self.ports.notice());
+        notices.chain(self.uplink.notices()).chain(self.source_check.notices()).chain(unknown).collect()
+    }
+
+    pub(super) fn tables(&self) -> Result<usage::Tables, NetError> {
+        let (flows, choices) = (self.datapath.flow_pressure()?, self.datapath.backend_cache_pressure()?);
+        let (external, affinities) = (self.datapath.snat_pressure()?, self.datapath.affinity_pressure()?);
+        let usage = usage::KernelUsage {
+            flows,
+            choices,
+            external_ports: external,
+            affinities,
+            names: self.datapath.dns_table_usage(),
+        };
+        Ok(usage::tables(self.publisher.image(), &usage))
+    }
+
+    pub(super) fn on_flows(&self, query: FlowQuery, reply: Reply<FlowReport>) {
+        let read = self.flows(&query).and_then(|report| Ok((report, self.socket_lister()?)));
+        let (mut report, lister) = match read {
+            Ok(read) => read,
+            Err(error) => return send_reply(reply, Err(error)),
+        };
+        let surrogates = flows::surrogates(self.publisher.image());
+        tokio::task::spawn_blocking(move || {
+            socket_lb::add_flows(&mut report, &query, &surrogates, &lister);
+            send_reply(reply, Ok(report));
+        });
+    }
+
+    fn flows(&self, query: &FlowQuery) -> Result<FlowReport, NetError> {
+        let table = self.datapath.flows()?;
+        let clients = self.datapath.clients_ipv6(&table, query.client, self.namespaces())?;
+        let surrogates = &flows::surrogates(self.publisher.image());
+        let names = flows::AddressContext { node_address: self.config.address, clients, surrogates };
+        Ok(flows::report(&self.config.node_name, &names, query, &table))
+    }
+
+    pub(super) fn trace(&mut self, query: &TraceQuery) -> Result<TraceReport, NetError> {
+        self.publish_changes();
+        let packet = trace::test_packet(query)?;
+        let run = self.datapath.simulate(&packet)?;
+        let (image, compilation) = (self.publisher.image(), self.publisher.compilation());
+        let mut report = trace::report(&self.config.node_name, query, &packet, &run, image, compilation);
+        if let Some((routing, target)) = self.routing.as_ref().zip(trace::target(query, &packet, &run, image)) {
+            let rules = self.config.intentions.borrow().clone();
+            let tables = mesh_trace::Tables { node: self.config.node_id, routing, rules: rules.as_deref() };
+            mesh_trace::add(&mut report, query, target, &tables);
+        }
+        Ok(report)
+    }
+
+    pub(super) fn subscribe(&mut self, query: EventQuery) -> Result<mpsc::Receiver<RouteEvent>, NetError> {
+        let events = self.subscribers.add(query)?;
+        self.datapath.set_event_filter(self.subscribers.filter().as_ref())?;
+        Ok(events)
+    }
+
+    pub(super) fn dispatch_events(&mut self) {
+        let events = self.datapath.take_events();
+        let (image, compilation) = (self.publisher.image(), self.publisher.compilation());
+        self.subscribers.dispatch(&events, now().0 / 1_000_000, image, compilation);
+        if self.subscribers.remove_closed()
+            && let Err(error) = self.datapath.set_event_filter(self.subscribers.filter().as_ref())
+        {
+            tracing::warn!(error = one_line(&error), "failed to update the event filter after a subscriber left");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Reads all sources at a steady interval, and passes what they have counted on.
+
+use super::kernel::{KernelTraffic, Names, Reading};
+use super::observation::Observation;
+use super::reporter::{self, Delivery};
+use super::steered::Steered;
+use super::usage::UsageMeter;
+use super::workloads::{self, Workloads};
+use super::{LiveTotals, TrafficTotals, proxies, refusals};
+use agent_allocs::Allocs;
+use agent_core::cluster::SessionStatus;
+use agent_core::cluster::client::ServerClient;
+use agent_core::datapath::{DataPath, NetError};
+use agent_core::util::clock::now;
+use agent_daemons::ingress::Ingress;
+use agent_daemons::service_mesh::ServiceMesh;
+use bpf_loader::{KernelError, TrafficTable};
+use dataplane::EdgePort;
+use futures::future::BoxFuture;
+use model::{Node, NodeId, RoutingSnapshot};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tracing::Instrument;
+use traffic::{REPORT_INTERVAL, Report};
+use usertext::one_line;
+
+/// How long a daemon or the data path may take to answer.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A report that covers more time than this would be a spike in the servers' series.
+const REPORT_SPAN_MAX: Duration = REPORT_INTERVAL.saturating_mul(3);
+
+/// The handles that collecting needs.
+pub struct Collector {
+    pub data_path: Arc<dyn DataPath>,
+    pub ingress: Ingress,
+    pub service_mesh: ServiceMesh,
+    pub allocs: Allocs,
+    pub node: watch::Receiver<Arc<Node>>,
+    pub routing: watch::Receiver<Option<RoutingSnapshot>>,
+    pub servers: ServerClient,
+    pub session: watch::Receiver<SessionStatus>,
+    pub totals: TrafficTotals,
+    pub live: LiveTotals,
+}
+
+/// The kernel's table, and what has been read of it.
+struct Kernel {
+    table: TrafficTable,
+    traffic: KernelTraffic,
+    /// As the data path last listed them.
+    edge_ports: BTreeMap<EdgePort, String>,
+}
+
+impl Collector {
+    /// Runs for as long as the agent does.
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut tasks = JoinSet::new();
+            let (workloads_tx, workloads) = watch::channel(Arc::default());
+            tasks.spawn(workloads::follow(self.allocs.clone(), self.node.clone(), workloads_tx).in_current_span());
+            let (reports, queue) = mpsc::channel(1);
+            let reporter = reporter::run(queue, self.servers.clone(), self.session.clone(), self.totals.clone());
+            tasks.spawn(reporter.in_current_span());
+
+            let (mut kernel, mut steered) = (self.open_kernel().await, Steered::default());
+            // What the daemons have counted while no agent ran.
+            self.observe_proxies(&Workloads::default()).await;
+            let meter = Arc::new(Mutex::new(UsageMeter::default()));
+            let (mut ticks, mut last_tick) = (interval(REPORT_INTERVAL), Instant::now());
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+            ticks.reset();
+            // A step of the servers' series has two reports, and needs one sample.
+            for has_usage in [true, false].into_iter().cycle() {
+                let mut observations = Vec::new();
+                loop {
+                    tokio::select! {
+                        biased;
+                        _ = ticks.tick() => break,
+                        () = self.live.wanted() => {}
+                    }
+                    let workloads = Arc::clone(&workloads.borrow());
+                    observations.extend(self.observe(&mut kernel, &mut steered, &workloads).await);
+                }
+                let is_late = std::mem::replace(&mut last_tick, Instant::now()).elapsed() > REPORT_SPAN_MAX;
+                let workloads = Arc::clone(&workloads.borrow());
+                observations.extend(self.observe(&mut kernel, &mut steered, &workloads).await);
+                self.totals.add(&observations, last_tick.into_std());
+                let mut report = if has_usage { self.sample_usage(&meter, workloads).await } else { Report::default() };
+                observations.into_iter().for_each(|observed| report.record(observed.key, &observed.stats));
+                if (has_usage || report.has_flows()) && (is_late || reports.try_send(report).is_err()) {
+                    self.totals.count_report(Delivery::Late);
+                }
+            }
+        })
+    }
+
+    /// `None` on a node without a data path.
+    async fn open_kernel(&self) -> Option<Kernel> {
+        let opened = self.data_path.traffic_table().await.and_then(|table| {
+            let traffic = KernelTraffic::new(read(&table)?);
+            Ok(Kernel { table, traffic, edge_ports: BTreeMap::new() })
+        });
+        if let Err(error) = &opened
+            && !matches!(error, NetError::Unsupported | NetError::Stopped)
+        {
+            let error = one_line(error);
+            tracing::error!(error, "failed to open the kernel's traffic counters; restart the agent to report them");
+        }
+        opened.ok()
+    }
+
+    /// What all sources have counted since the last call.
+    async fn observe(
+        &self,
+        kernel: &mut Option<Kernel>,
+        steered: &mut Steered,
+        workloads: &Arc<Workloads>,
+    ) -> Vec<Observation> {
+        let (mut observations, of_proxies) =
+            tokio::join!(self.observe_kernel(kernel, workloads), self.observe_proxies(workloads));
+        observations.extend(of_proxies);
+        steered.reconcile(&mut observations, Instant::now().into_std());
+        self.live.add(&observations);
+        observations
+    }
+
+    async fn observe_kernel(&self, slot: &mut Option<Kernel>, workloads: &Arc<Workloads>) -> Vec<Observation> {
+        let Some(mut kernel) = slot.take() else { return Vec::new() };
+        let (data_path, runtime) = (Arc::clone(&self.data_path), tokio::runtime::Handle::current());
+        let (node, routing, workloads) = (self.node.borrow().id, self.routing(), Arc::clone(workloads));
+        let observe = move || {
+            let edge_ports =
+                || runtime.block_on(async { timeout(SOURCE_TIMEOUT, data_path.edge_ports()).await.ok()?.ok() });
+            let observed = kernel.observe(node, &routing, &workloads, edge_ports);
+            (kernel, observed)
+        };
+        let Ok((kernel, observed)) = spawn_blocking(observe).await else { return Vec::new() };
+        *slot = Some(kernel);
+        let log = |error: &KernelError| tracing::warn!(error = one_line(error), "failed to read the traffic counters");
+        observed.inspect_err(log).unwrap_or_default()
+    }
+
+    async fn observe_proxies(&self, workloads: &Workloads) -> Vec<Observation> {
+        let (of_ingress, of_mesh, refused) = tokio::join!(
+            timeout(SOURCE_TIMEOUT, self.ingress.take_traffic()),
+            timeout(SOURCE_TIMEOUT, self.service_mesh.take_traffic()),
+            timeout(SOURCE_TIMEOUT, self.service_mesh.take_refusals()),
+        );
+        let (of_ingress, of_mesh) = (of_ingress.unwrap_or_default(), of_mesh.unwrap_or_default());
+        let (node, routing, refused) = (self.node.borrow().id, self.routing(), refused.unwrap_or_default());
+        let mut observations = proxies::observe(of_ingress, of_mesh, &routing, &workloads.callers, node);
+        observations.extend(refused.iter().map(|entry| refusals::observation(entry, &routing)));
+        self.totals.add_refusals(refused, Instant::now().into_std());
+        observations
+    }
+
+    async fn sample_usage(&self, meter: &Arc<Mutex<UsageMeter>>, workloads: Arc<Workloads>) -> Report {
+        let (meter, node) = (Arc::clone(meter), Arc::clone(&self.node.borrow()));
+        spawn_blocking(move || meter.lock().sample(&node, &workloads.tasks, now())).await.unwrap_or_default()
+    }
+
+    fn routing(&self) -> RoutingSnapshot {
+        self.routing.borrow().clone().unwrap_or_default()
+    }
+}
+
+impl Kernel {
+    /// Makes two system calls for each entry, and so blocks. `edge_ports` is called only if an entry needs them.
+    fn observe(
+        &mut self,
+        node: NodeId,
+        routing: &RoutingSnapshot,
+        workloads: &Workloads,
+        edge_ports: impl FnOnce() -> Option<BTreeMap<EdgePort, String>>,
+    ) -> Result<Vec<Observation>, KernelError> {
+        let reading = read(&self.table)?;
+        if let Some(listed) = reading.has_node_ports().then(edge_ports).flatten() {
+            self.edge_ports = listed;
+        }
+        let names = Names { node, routing, callers: &workloads.callers, edge_ports: &self.edge_ports };
+        let observations = self.traffic.observe(reading, &names);
+        self.traffic.remove_idle(|key| self.table.remove(key).is_ok());
+        Ok(observations)
+    }
+}
+
+fn read(table: &TrafficTable) -> Result<Reading, KernelError> {
+    Ok(Reading { entries: table.entries()?, other: table.other()? })
+}

@@ -1,0 +1,156 @@
+//! Follows this node's allocations: as whom they call, how the kernel knows their tasks, and where their resource usage
+//! is read. A task is examined once, when it has started, so that a short-lived one is known too.
+
+use agent_allocs::Allocs;
+use bpf_loader::KernelCaller;
+use drivers::{Phase, State};
+use model::{AllocId, AllocUpdate, Allocation, Node, TaskPhase, Timestamp};
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use traffic::Caller;
+
+/// How long a task is known as a caller after its end. Its last traffic is collected within this time.
+const RETENTION: Duration = Duration::from_secs(30);
+/// Timeout for asking a task's supervisor.
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval for examining again what could not be examined.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval for reading the allocations' services again: an in-place update changes them without a report.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum time between two updates, each of which takes time for every task.
+const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+pub type Callers = BTreeMap<KernelCaller, Caller>;
+
+#[derive(Clone, Debug, Default)]
+pub struct Workloads {
+    pub callers: Callers,
+    pub tasks: Vec<Arc<RunningTask>>,
+}
+
+/// One run of a task.
+#[derive(Debug)]
+pub struct RunningTask {
+    pub id: RunId,
+    pub state: State,
+    known_as: Vec<KernelCaller>,
+}
+
+/// The allocation, the task and its start.
+pub type RunId = (AllocId, String, Timestamp);
+
+/// Keeps `published` up to date until the allocation manager ends.
+pub async fn follow(allocs: Allocs, node: watch::Receiver<Arc<Node>>, published: watch::Sender<Arc<Workloads>>) {
+    let (mut reports, mut tracker) = (allocs.reports(), Tracker::default());
+    loop {
+        let current = Arc::clone(&reports.borrow_and_update());
+        let node = Arc::clone(&node.borrow());
+        let is_complete = tracker.update(&allocs, &node, current.values().map(Arc::as_ref).collect()).await;
+        published.send_replace(Arc::new(tracker.workloads()));
+        sleep(UPDATE_INTERVAL_MIN).await;
+        tokio::select! {
+            changed = reports.changed() => if changed.is_err() { return },
+            () = sleep(if is_complete { REFRESH_INTERVAL } else { RETRY_INTERVAL }) => {}
+        }
+    }
+}
+
+#[derive(Default)]
+struct Tracker {
+    /// The allocations on the node.
+    by_alloc: BTreeMap<AllocId, Caller>,
+    listed_at: Option<Instant>,
+    running: BTreeMap<RunId, Arc<RunningTask>>,
+    /// With the time at which each was last seen to run.
+    callers: BTreeMap<KernelCaller, (Caller, Instant)>,
+    /// What ran at the last update.
+    live: Callers,
+}
+
+impl Tracker {
+    /// Returns whether all running tasks are known.
+    async fn update(&mut self, allocs: &Allocs, node: &Node, reports: Vec<&AllocUpdate>) -> bool {
+        let runs: Vec<RunId> = reports.iter().copied().flat_map(runs_of).collect();
+        self.running.retain(|id, _| runs.binary_search(id).is_ok());
+        let is_stale = self.listed_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
+        if is_stale || !reports.iter().map(|report| &report.alloc_id).eq(self.by_alloc.keys()) {
+            self.listed_at = Some(Instant::now());
+            let listed = allocs.list().await;
+            self.by_alloc = listed.iter().map(|one| (one.alloc.id, caller_of(&one.alloc, node))).collect();
+        }
+        for id in &runs {
+            if !self.running.contains_key(id)
+                && let Ok(Some(task)) = timeout(EXAMINE_TIMEOUT, examine(allocs, id)).await
+            {
+                self.running.insert(id.clone(), Arc::new(task));
+            }
+        }
+        let live = reports.iter().filter(|report| !report.client.is_terminal());
+        let by_address = live.filter_map(|report| Some((KernelCaller::Address(report.address?), report.alloc_id)));
+        let by_task = self.running.values().flat_map(|task| task.known_as.iter().map(|seen| (*seen, task.id.0)));
+        let named = by_address.chain(by_task).filter_map(|(seen, id)| Some((seen, self.by_alloc.get(&id)?.clone())));
+        self.set_live(named.collect(), Instant::now());
+        self.running.len() == runs.len()
+    }
+
+    fn set_live(&mut self, live: Callers, now: Instant) {
+        let ended = std::mem::replace(&mut self.live, live);
+        self.callers.retain(|_, (_, seen_at)| now - *seen_at < RETENTION);
+        self.callers.extend(ended.into_iter().chain(self.live.clone()).map(|(seen, caller)| (seen, (caller, now))));
+    }
+
+    fn workloads(&self) -> Workloads {
+        let callers = self.callers.iter().map(|(seen, (caller, _))| (*seen, caller.clone())).collect();
+        Workloads { callers, tasks: self.running.values().cloned().collect() }
+    }
+}
+
+/// In ascending order.
+fn runs_of(report: &AllocUpdate) -> impl Iterator<Item = RunId> {
+    let running = report.task_states.iter().filter(|(_, state)| state.phase == TaskPhase::Running);
+    running.map(|(name, state)| (report.alloc_id, name.to_string(), state.started_at))
+}
+
+/// An allocation calls under the name that it has in the service mesh: its first service's, or its job's.
+fn caller_of(alloc: &Allocation, node: &Node) -> Caller {
+    alloc.identities(node).first().map_or(Caller::Other, |identity| Caller::of_identity(identity))
+}
+
+async fn examine(allocs: &Allocs, id: &RunId) -> Option<RunningTask> {
+    let state = allocs.task(id.0, Some(id.1.clone())).await.ok()?.status().await.ok()?;
+    let Phase::Running { pid, .. } = state.phase else { return None };
+    let id = id.clone();
+    let task = move || RunningTask { id, known_as: known_as(pid, &state), state };
+    tokio::task::spawn_blocking(task).await.ok()
+}
+
+/// The id of a version 2 cgroup is the inode number of its directory.
+fn known_as(pid: i32, state: &State) -> Vec<KernelCaller> {
+    let cgroup = state.cgroup.v2.as_ref().and_then(|dir| dir.metadata().ok()).map(|dir| dir.ino());
+    let netns = format!("/proc/{pid}/ns/net");
+    let cookie = state.container.as_ref().and_then(|_| bpf_loader::netns_cookie(Path::new(&netns)).ok());
+    cgroup.map(KernelCaller::Cgroup).into_iter().chain(cookie.map(KernelCaller::Netns)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ended_task_stays_known_for_a_while_and_its_address_goes_to_the_next() {
+        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        let (task, address) = (KernelCaller::Cgroup(7), KernelCaller::Address([10, 64, 0, 2].into()));
+        let [web, db] = ["web", "db"].map(|name| Caller::Service(name.into()));
+        tracker.set_live([(task, web.clone()), (address, web.clone())].into(), start);
+        let next = Callers::from([(address, db.clone())]);
+        tracker.set_live(next.clone(), start + 10 * RETENTION);
+        assert_eq!(tracker.workloads().callers, [(task, web), (address, db)].into());
+        tracker.set_live(next.clone(), start + 11 * RETENTION);
+        assert_eq!(tracker.workloads().callers, next);
+    }
+}

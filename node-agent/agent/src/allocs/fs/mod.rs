@@ -1,4 +1,0 @@
-//! Read access to an allocation's files and task logs, for Nomad's `client/fs` routes.
-
-pub(crate) mod browse;
-pub mod logs;
