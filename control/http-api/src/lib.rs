@@ -1,49 +1,32 @@
-//! The servers' HTTP API: Nomad's and Consul's routes, and `/v1/mesh/` for what neither has. A handler reads a catalog
-//! snapshot or proposes a command.
+//! The servers' HTTP API: Nomad's and Consul's routes, and `/v1/mesh/` for what neither has. This crate joins the route
+//! tables of the crates that have the handlers, and puts the middleware in front of them.
 //!
-//! A module imports only from those listed after it:
+//! ```text
+//!              ┌─> api-nomad ──┐
+//! http-api ────┼─> api-consul ─┼─> api-core ──> server
+//!              └─> api-mesh ───┘
+//! ```
 //!
 //! | module | contents |
 //! |---|---|
-//! | `middleware` | authorization, forwarding to other regions, and limits on what nodes forward |
-//! | `routes` | the table of all routes, with their handlers and required permissions |
-//! | `login` | single sign-on for both APIs: auth methods, binding rules and logins |
-//! | `ui`, `metrics`, `mesh`, `nomad`, `consul` | the handlers |
-//! | `operator` | Raft, autopilot and snapshots, for both APIs |
-//! | `views`, `federation`, `tokens` | what handlers of several APIs share: views, requests to other regions, new ACL tokens |
-//! | `config_entries` | reading, authorizing and committing config entries and intentions |
-//! | `response` | blocking queries, filtering and pagination |
-//! | `request` | extractors and parsers |
+//! | `middleware` | authorization, the audit trail, forwarding to other regions, and limits on what nodes forward |
+//! | `routes` | the table of all routes, and the routers that are built from it |
 //!
 //! The `server` crate does not depend on this one: the binary passes [`new`] to it.
 
-mod config_entries;
-mod consul;
-mod federation;
-mod login;
-mod mesh;
-mod metrics;
 mod middleware;
-mod nomad;
-mod operator;
-mod region_client;
-mod request;
-mod response;
 mod routes;
-mod tokens;
-mod ui;
-mod views;
 
 pub use routes::routes;
 
+use api_consul::discovery::template_fields;
+use api_core::request::origin::{CONSUL_PREFIX, ForwardedBy};
+use api_core::routes::Surface;
 use axum::middleware::from_fn_with_state;
 use axum::{Extension, Router};
 use catalog::Catalog;
-use consul::template_fields;
 use middleware::{admission, authz, node_access, region_forwarding};
 use model::{Instance, LinkId, NodeId};
-use request::origin::{CONSUL_PREFIX, ForwardedBy};
-use routes::Surface;
 use serde_json::Value;
 use server::{HttpApi, NodePlace, ServerState};
 use std::sync::Arc;
@@ -56,9 +39,12 @@ pub fn new(state: Arc<ServerState>) -> Arc<dyn HttpApi> {
         .method_not_allowed_fallback(routes::method_not_allowed)
         .layer(from_fn_with_state(Arc::clone(&state), admission::run))
         .with_state(Arc::clone(&state));
-    let failing_checks = axum::routing::get(mesh::routes::causes::answer_node).with_state(Arc::clone(&state));
+    let failing_checks = &api_mesh::routes::FAILING_CHECKS;
     let restricted = Router::new()
-        .route(nomad_api::routes::FAILING_CHECKS_PATH, failing_checks)
+        .route(
+            failing_checks.path,
+            failing_checks.methods.route_to(failing_checks.handler).with_state(Arc::clone(&state)),
+        )
         .route(
             audit::REPORT_PATH,
             axum::routing::post(middleware::audit_trail::record_report).with_state(Arc::clone(&state)),

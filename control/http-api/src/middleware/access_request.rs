@@ -1,21 +1,18 @@
 //! Turns a route's [`Requirement`] and a request's parameters into the permissions that the caller must have.
 
-use crate::nomad::allocations::find_alloc;
-use crate::nomad::deployments::find_deployment;
-use crate::nomad::evaluations::find_eval;
-use crate::nomad::jobs::actions;
-use crate::nomad::nodes::find_node;
-use crate::request::identifiers::{Name, NamespaceName};
-use crate::request::origin::FromRegion;
-use crate::request::params::ALL_NAMESPACES;
-use crate::routes::Requirement::{
-    AgentRoute, All, Alloc, AnyOf, BodyNamespace, Bootstrap, Cluster, ClusterManagement, Deployment, Eval, Exec, Key,
-    KeyPrefix, Management, Named, Namespace, Node, Open, OwnCheck, Service, ServiceList, Unsupported, Variable,
-};
-use crate::routes::{Requirement, requirement_of};
+use crate::routes::requirement_of;
 use acl::Capability::{AllocExec, AllocLifecycle, AllocNodeExec, ReadJob};
 use acl::Verb::{Read, Write};
 use acl::{Kind, Permission};
+use api_core::lookup::{find_alloc, find_deployment, find_eval, find_node};
+use api_core::request::identifiers::{Name, NamespaceName};
+use api_core::request::origin::FromRegion;
+use api_core::request::params::ALL_NAMESPACES;
+use api_core::routes::Requirement::{
+    self, AgentRoute, All, Alloc, AnyOf, BodyNamespace, Bootstrap, Cluster, ClusterManagement, Deployment, Eval, Exec,
+    Key, KeyPrefix, Management, Named, Namespace, Node, Open, OwnCheck, Service, ServiceList, Unsupported, Variable,
+};
+use api_nomad::jobs::actions;
 use axum::extract::{FromRequestParts, Query, RawPathParams};
 use axum::http::Method;
 use axum::http::request::Parts;

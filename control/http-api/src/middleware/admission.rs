@@ -4,9 +4,10 @@
 use super::audit_trail::Trail;
 use super::node_access::Denied;
 use super::{author, authz, region_forwarding, request_span};
-use crate::nomad::events::grpc;
-use crate::request::{AppState, offload};
-use crate::response::HttpError;
+use api_core::request::{AppState, offload};
+use api_core::response::HttpError;
+use api_mesh::metrics::operations::timing_of;
+use api_nomad::events::grpc;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -20,7 +21,7 @@ use tracing::Instrument;
 pub(crate) fn run(State(state): AppState, request: Request, next: Next) -> impl Future<Output = Response> {
     let span = request_span(&request);
     let route = request.extensions().get::<axum::extract::MatchedPath>();
-    let timing = route.and_then(|route| crate::metrics::operations::timing_of(request.method(), route.as_str()));
+    let timing = route.and_then(|route| timing_of(request.method(), route.as_str()));
     let started_at = std::time::Instant::now();
     state.replica().timings().count("nomad.nomad.rpc.request");
     let admitted = Box::pin(admit(Arc::clone(&state), request));

@@ -2,11 +2,11 @@
 //! secret read or an `exec`, or was refused. Also records the requests that agents report.
 
 use super::authz::Port;
-use crate::request::audit::{AuditNote, Notes};
-use crate::request::origin::{CONSUL_PREFIX, ForwardedBy};
-use crate::request::{AppState, body};
-use crate::response::HttpError;
 use crate::routes;
+use api_core::request::audit::{AuditNote, Notes};
+use api_core::request::origin::{CONSUL_PREFIX, ForwardedBy};
+use api_core::request::{AppState, body};
+use api_core::response::HttpError;
 use audit::route::{self, BodyNames};
 use audit::{Entry, Identity, Kind, LocalCaller, NodeReport, NodeRequest, Outcome};
 use axum::Extension;

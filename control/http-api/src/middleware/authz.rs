@@ -1,5 +1,5 @@
-//! Authorization: resolves a request's token and checks it against the [`Requirement`](crate::routes::Requirement)
-//! of its route, before the handler runs. Agents ask for the same check for their own routes.
+//! Authorization: resolves a request's token and checks it against the [`Requirement`] of its route, before the
+//! handler runs. Agents ask for the same check for their own routes.
 //!
 //! Each API has its own ACL setting, and a route follows that of the API it belongs to, on whichever port. A route that
 //! affects the whole cluster must be allowed on both.
@@ -8,18 +8,16 @@
 
 use super::access_request::AccessRequest;
 use super::audit_trail::{Namespace, Trail};
-use super::author;
-use super::is_abortable;
 use super::node_access::denial_for_nodes;
-use super::request_span;
-use crate::request::AppState;
-use crate::request::denial::permission_denied;
-use crate::request::identifiers;
-use crate::request::offload;
-use crate::request::origin::{CONSUL_PREFIX, ForwardedBy};
-use crate::response::HttpError;
-use crate::routes::{self, Requirement};
-use crate::tokens::CallerSecret;
+use super::{author, is_abortable, request_span};
+use crate::routes;
+use api_consul::routes::connect::FOR_NATIVE_SERVICES;
+use api_core::request::denial::permission_denied;
+use api_core::request::origin::{CONSUL_PREFIX, ForwardedBy};
+use api_core::request::{AppState, identifiers, offload};
+use api_core::response::HttpError;
+use api_core::routes::Requirement;
+use api_core::tokens::CallerSecret;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
@@ -165,7 +163,7 @@ pub(super) async fn authorize(
         Port::Consul => (Api::Consul, path.strip_prefix(CONSUL_PREFIX).unwrap_or(&path).into()),
     };
     let as_task = parts.extensions.remove::<AsTask>().is_some()
-        || routes::connect::FOR_NATIVE_SERVICES.contains(&&*route) && secret.as_deref().is_some_and(is_identity);
+        || FOR_NATIVE_SERVICES.contains(&&*route) && secret.as_deref().is_some_and(is_identity);
     let enforcement = state.acl_enforcement();
     let is_acl_route = route.starts_with("/v1/acl/") || route.starts_with("/v1/internal/acl/");
     if is_acl_route && !enforcement.is_enabled(api) {

@@ -2,10 +2,11 @@
 
 use super::node_access::{NODE_KEYS_DISABLED, requires_node_keys};
 use super::{authz, region_forwarding};
-use crate::consul::datacenters;
-use crate::request::AppState;
-use crate::response::HttpError;
-use crate::routes::{self, Surface, unsupported};
+use crate::routes::{self, unsupported};
+use api_consul::datacenters;
+use api_core::request::AppState;
+use api_core::response::HttpError;
+use api_core::routes::Surface;
 use axum::Router;
 use axum::extract::{Query, Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};

@@ -18,7 +18,7 @@ pub(crate) mod consul;
 pub(crate) mod node_access;
 pub(crate) mod region_forwarding;
 
-use crate::nomad::events::grpc;
+use api_nomad::events::grpc;
 use axum::extract::{MatchedPath, Request};
 use axum::http::Method;
 use tracing::Span;

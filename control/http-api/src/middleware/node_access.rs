@@ -2,8 +2,8 @@
 
 use super::audit_trail::{self, Via};
 use super::{authz, is_abortable};
-use crate::request::origin::FromLocalProcess;
-use crate::response::HttpError;
+use api_core::request::origin::FromLocalProcess;
+use api_core::response::HttpError;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::Method;
@@ -100,7 +100,8 @@ pub(crate) async fn admit(
         .unwrap_or_else(rejection)
 }
 
-/// Removes the prefix with which an agent vouches for its caller. It counts only from the machine of a server.
+/// Removes the prefix with which an agent marks its caller as a local process. It counts only from the machine
+/// of a server.
 fn mark_local_process(request: &mut Request, place: NodePlace) {
     let target = request.uri().path_and_query().and_then(|target| target.as_str().strip_prefix(LOCAL_PROCESS_PREFIX));
     let Some(uri) = target.and_then(|target| target.parse().ok()) else { return };
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_agent_of_a_servers_machine_can_vouch_for_a_caller() {
+    fn only_the_agent_of_a_servers_machine_can_mark_a_caller_as_local() {
         for (target, place, is_marked) in [
             ("/local/consul/v1/acl/bootstrap?pretty", NodePlace::ServerMachine, true),
             ("/local/consul/v1/acl/bootstrap?pretty", NodePlace::Elsewhere, false),

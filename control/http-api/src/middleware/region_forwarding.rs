@@ -5,11 +5,10 @@
 
 use super::audit_trail::{self, Via};
 use super::is_abortable;
-use crate::federation::{forward, is_local_region, region_of_datacenter};
-use crate::request::AppState;
-use crate::request::body;
-use crate::request::origin::{CONSUL_PREFIX, FromRegion};
-use crate::response::HttpError;
+use api_core::federation::{forward, is_local_region, region_of_datacenter};
+use api_core::request::origin::{CONSUL_PREFIX, FromRegion};
+use api_core::request::{AppState, body};
+use api_core::response::HttpError;
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
 use axum::http::{Method, Uri};
@@ -34,7 +33,7 @@ pub(super) async fn forward_if_remote(state: &ServerState, request: Request) -> 
 
 /// The remote region that the request is for, if any. A job's own region applies if the query names none.
 async fn target_region(state: &ServerState, request: Request) -> Result<(Option<String>, Request), HttpError> {
-    let (spans_regions, request) = crate::region_client::prepare(state, request).await?;
+    let (spans_regions, request) = api_core::region_client::prepare(state, request).await?;
     if spans_regions {
         return Ok((None, request));
     }

@@ -1,12 +1,13 @@
 //! Routes that only agents serve. They have no handler here, but agents have the servers authorize each request.
 
-use super::Section;
-use crate::routes::Requirement::{All, Alloc, Cluster, Exec, Open, OwnCheck, Service, ServiceList};
 use acl::Capability::{AllocLifecycle, CollectAllocation, ReadFs, ReadJob, ReadLogs};
 use acl::Kind;
 use acl::Verb::{Read, Write};
+use api_core::routes::Requirement::{All, Alloc, Cluster, Exec, Open, OwnCheck, Service, ServiceList};
+use api_core::routes::Section;
+use api_core::sections;
 
-pub(super) const SECTIONS: &[Section] = sections! {
+pub(super) static SECTIONS: &[Section] = sections! {
     "Allocations on a node" on [] {
         WRITE "/v1/client/allocation/{id}/restart", Alloc(AllocLifecycle), "Restarts tasks.";
         WRITE "/v1/client/allocation/{id}/signal", Alloc(AllocLifecycle), "Sends a signal to tasks.";

@@ -1,63 +1,21 @@
-//! The route table: the method, path, handler, required permission and summary of every route.
+//! The route table, joined from those of the crates that have the handlers.
 //!
 //! The routers, authorization and `docs/reference/http-api.md` are all derived from it. It also has the routes that
 //! only agents serve, because the servers authorize those too. A route that is not in the table requires a management
 //! token.
 
-/// Declares sections of the table. A row is `METHOD "path" => handler, requirement, "summary";`. Routes that only
-/// agents serve have no `=> handler`. `WRITE` is PUT and POST, as Nomad's clients use either.
-macro_rules! sections {
-    ($($title:literal on [$($surface:ident),*] {
-        $($method:ident $path:literal $(=> $handler:path)?, $requirement:expr, $summary:literal;)*
-    })*) => {
-        &[$($crate::routes::Section {
-            #[cfg(test)]
-            title: $title,
-            surfaces: &[$($crate::routes::Surface::$surface),*],
-            routes: &[$($crate::routes::Route {
-                methods: sections!(@methods $method),
-                path: $path,
-                handler: sections!(@handler $method $($handler)?),
-                requirement: $requirement,
-                #[cfg(test)]
-                summary: $summary,
-            }),*],
-        }),*]
-    };
-    (@methods WRITE) => { &["PUT", "POST"] };
-    (@methods $method:ident) => { &[stringify!($method)] };
-    (@handler $method:ident) => { None };
-    (@handler GET $handler:path) => { Some(|| axum::routing::get($handler)) };
-    (@handler PUT $handler:path) => { Some(|| axum::routing::put($handler)) };
-    (@handler POST $handler:path) => { Some(|| axum::routing::post($handler)) };
-    (@handler WRITE $handler:path) => { Some(|| axum::routing::put($handler).post($handler)) };
-    (@handler DELETE $handler:path) => { Some(|| axum::routing::delete($handler)) };
-    (@handler ANY $handler:path) => { Some(|| axum::routing::any($handler)) };
-}
-
-mod acl;
 mod agent;
-mod between_servers;
-pub(crate) mod connect;
-mod consul;
-mod consul_operator;
-mod mesh;
-mod nomad;
 #[cfg(test)]
 mod reference;
-mod requirement;
-mod sso;
 #[cfg(test)]
 mod tests;
 pub(crate) mod unsupported;
 
-pub(crate) use between_servers::for_servers;
-pub(crate) use requirement::Requirement;
-
-use crate::nomad::acl::one_time::{self, OneTimeTokens};
-use crate::response::HttpError;
+use api_core::operator::forwarding::FromServer;
+use api_core::response::HttpError;
+use api_core::routes::{Requirement, Route, Section, Surface};
+use api_nomad::acl::one_time::{self, OneTimeTokens};
 use axum::http::{Method, StatusCode, Uri};
-use axum::routing::MethodRouter;
 use axum::{Extension, Router};
 use model::acl::Api;
 use server::ServerState;
@@ -69,64 +27,20 @@ use unsupported::UnsupportedRoute;
 /// Replaces `/v1` in those of Consul's paths that mean something else on the server's HTTP port.
 const CONSUL_ON_MAIN: &str = "/v1/mesh/consul";
 
-/// Where a server offers a route.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Surface {
-    /// The server's HTTP port. Nodes and regions also forward requests to these routes.
-    Main,
-    /// Consul's API, for nodes and regions. Every agent receives this data anyway.
-    ConsulDiscovery,
-    /// Consul's API, for nodes if `-node-keys` allows it.
-    ConsulNodeKeys,
-    /// Consul's API, for nodes with `-node-api everything`.
-    ConsulIntentions,
-    /// Consul's ACL routes: for nodes if `-node-keys` allows it, and on the server's HTTP port below [`CONSUL_ON_MAIN`].
-    ConsulAcl,
-    /// Consul's API, served by agents themselves.
-    ConsulAgent,
-}
-
-struct Section {
-    #[cfg(test)]
-    title: &'static str,
-    /// Empty if only agents serve the routes.
-    surfaces: &'static [Surface],
-    routes: &'static [Route],
-}
-
-struct Route {
-    methods: &'static [&'static str],
-    path: &'static str,
-    handler: Option<fn() -> MethodRouter<Arc<ServerState>>>,
-    requirement: Requirement,
-    #[cfg(test)]
-    summary: &'static str,
-}
-
-impl Section {
-    /// The API whose ACLs apply.
-    fn api(&self) -> Api {
-        if self.surfaces.iter().all(|surface| *surface == Surface::Main) { Api::Nomad } else { Api::Consul }
-    }
-}
-
-impl Route {
-    fn key(&self) -> (&'static str, &'static str) {
-        (canonical_method(self.methods[0]), self.path)
-    }
-}
-
 fn sections() -> impl Iterator<Item = &'static Section> {
     [
-        nomad::SECTIONS,
-        acl::NOMAD,
-        acl::CONSUL,
-        sso::NOMAD,
-        sso::CONSUL,
-        mesh::SECTIONS,
-        consul::SECTIONS,
-        connect::SECTIONS,
-        consul_operator::SECTIONS,
+        api_nomad::routes::resources::SECTIONS,
+        api_mesh::routes::monitoring::SECTIONS,
+        api_nomad::routes::acl::SECTIONS,
+        api_consul::routes::acl::SECTIONS,
+        api_mesh::routes::sso::NOMAD,
+        api_mesh::routes::sso::CONSUL,
+        api_nomad::routes::extensions::SECTIONS,
+        api_consul::routes::extensions::SECTIONS,
+        api_mesh::routes::extensions::SECTIONS,
+        api_consul::routes::resources::SECTIONS,
+        api_consul::routes::connect::SECTIONS,
+        api_consul::routes::operator::SECTIONS,
         agent::SECTIONS,
     ]
     .into_iter()
@@ -141,8 +55,8 @@ fn all_routes() -> impl Iterator<Item = &'static Route> {
 /// may be empty. `*` stands for one path segment, and `**` for any number of them.
 pub fn routes() -> Vec<(String, Option<&'static str>)> {
     let mut seen = HashSet::new();
-    let known = all_routes().filter(|route| seen.insert(route.key())).map(|route| {
-        let (method, path) = route.key();
+    let known = all_routes().filter(|route| seen.insert(key_of(route))).map(|route| {
+        let (method, path) = key_of(route);
         (format!("{method} {path}"), (route.requirement == Requirement::Unsupported).then_some(""))
     });
     let patterns = |api: &'static str, routes: &'static [UnsupportedRoute]| {
@@ -157,19 +71,31 @@ pub(crate) fn router(surfaces: &[Surface]) -> Router<Arc<ServerState>> {
     let offered = sections().filter(|section| section.surfaces.iter().any(|surface| surfaces.contains(surface)));
     let mut router = Router::new();
     for route in offered.flat_map(|section| section.routes) {
-        let Some(mut handler) = route.handler.map(|build| build()) else { continue };
+        let Some(handler) = route.handler else { continue };
+        let mut by_method = route.methods.route_to(handler);
         if route.path.starts_with(one_time::CREATE_PATH) {
-            handler = handler.route_layer(Extension(Arc::clone(&one_time_tokens)));
+            by_method = by_method.route_layer(Extension(Arc::clone(&one_time_tokens)));
         }
-        router = router.route(route.path, handler);
+        router = router.route(route.path, by_method);
     }
     let renamed =
         sections().filter(|section| surfaces.contains(&Surface::Main) && section.surfaces == [Surface::ConsulAcl]);
     for route in renamed.flat_map(|section| section.routes) {
-        let Some(build) = route.handler else { continue };
-        router = router.route(&route.path.replacen("/v1", CONSUL_ON_MAIN, 1), build());
+        let Some(handler) = route.handler else { continue };
+        router = router.route(&route.path.replacen("/v1", CONSUL_ON_MAIN, 1), route.methods.route_to(handler));
     }
     router
+}
+
+/// Builds the router that one server offers to the others, for requests that only it can answer. The forwarding server
+/// has authorized them.
+pub(crate) fn for_servers(state: Arc<ServerState>) -> Router {
+    let tables = [api_nomad::routes::FOR_SERVERS, api_consul::routes::FOR_SERVERS, api_mesh::routes::FOR_SERVERS];
+    let mut router = Router::new();
+    for route in tables.into_iter().flatten() {
+        router = router.route(route.path, route.methods.route_to(route.handler));
+    }
+    router.layer(Extension(FromServer)).with_state(state)
 }
 
 /// The API of a path pattern on the server's HTTP port, and the pattern as that API has it.
@@ -190,12 +116,17 @@ pub(crate) fn locate_on_main(path: &str) -> (Api, Cow<'_, str>) {
 pub(crate) fn requirement_of(api: Api, method: &Method, path: &str) -> Option<Requirement> {
     static BY_ROUTE: LazyLock<HashMap<(Api, &str, &str), Requirement>> = LazyLock::new(|| {
         let routes = sections().flat_map(|section| section.routes.iter().map(|route| (section.api(), route)));
-        routes.map(|(api, route)| ((api, route.key().0, route.path), route.requirement)).collect()
+        routes.map(|(api, route)| ((api, key_of(route).0, route.path), route.requirement)).collect()
     });
     let methods = [canonical_method(method.as_str()), "ANY"];
     [api, api.other()]
         .into_iter()
         .find_map(|api| methods.iter().find_map(|method| BY_ROUTE.get(&(api, *method, path)).copied()))
+}
+
+/// The method and path that identify a route.
+fn key_of(route: &Route) -> (&'static str, &'static str) {
+    (canonical_method(route.methods.names()[0]), route.path)
 }
 
 /// POST requires the same as PUT, and HEAD the same as GET.

@@ -1,26 +1,29 @@
 //! Generates `docs/reference/http-api.md` from the route table, and checks that the file is current.
 
-use super::{Section, Surface, agent, consul, mesh, nomad, unsupported};
-use crate::routes::Requirement;
+use super::{agent, unsupported};
 use acl::{Kind, Verb};
+use api_consul::routes as consul;
+use api_core::routes::{Requirement, Section, Surface};
+use api_mesh::routes as mesh;
+use api_nomad::routes as nomad;
 use std::path::Path;
 
 fn render() -> String {
-    let chapters = [
-        ("Nomad API", nomad::SECTIONS),
-        ("Nomad API: access control", super::acl::NOMAD),
-        ("Nomad API: logins", super::sso::NOMAD),
-        ("meshctl API", mesh::SECTIONS),
-        ("Consul API", consul::SECTIONS),
-        ("Consul API: access control and intentions", super::acl::CONSUL),
-        ("Consul API: logins", super::sso::CONSUL),
-        ("Consul API: the cluster", super::consul_operator::SECTIONS),
-        ("Permissions of agent routes", agent::SECTIONS),
+    let chapters: [(&str, &[&[Section]]); _] = [
+        ("Nomad API", &[nomad::resources::SECTIONS, mesh::monitoring::SECTIONS]),
+        ("Nomad API: access control", &[nomad::acl::SECTIONS]),
+        ("Nomad API: logins", &[mesh::sso::NOMAD]),
+        ("meshctl API", &[nomad::extensions::SECTIONS, consul::extensions::SECTIONS, mesh::extensions::SECTIONS]),
+        ("Consul API", &[consul::resources::SECTIONS]),
+        ("Consul API: access control and intentions", &[consul::acl::SECTIONS]),
+        ("Consul API: logins", &[mesh::sso::CONSUL]),
+        ("Consul API: the cluster", &[consul::operator::SECTIONS]),
+        ("Permissions of agent routes", &[agent::SECTIONS]),
     ];
     let mut lines = vec![include_str!("reference_intro.md").to_owned()];
-    for (title, sections) in chapters {
+    for (title, tables) in chapters {
         lines.push(format!("## {title}\n"));
-        lines.extend(sections.iter().map(render_section));
+        lines.extend(tables.iter().copied().flatten().map(render_section));
     }
     lines.push("## Unsupported routes\n".to_owned());
     lines.push(
@@ -45,7 +48,8 @@ fn render_section(section: &Section) -> String {
     }
     lines.push("| Method | Path | Requires | Description |\n|---|---|---|---|".to_owned());
     lines.extend(section.routes.iter().map(|route| {
-        let (methods, requires) = (route.methods.join(", "), describe_requirement(route.requirement));
+        let methods = route.methods.names().join(", ");
+        let requires = describe_requirement(route.requirement);
         format!("| {methods} | `{}` | {requires} | {} |", route.path, route.summary)
     }));
     lines.join("\n") + "\n"

@@ -1,8 +1,9 @@
 //! Consistency of the route table, also with the agent's routers.
 
 use super::*;
-use crate::nomad::events::grpc::FOLLOW_PATH;
-use crate::nomad::jobs::actions::ACTION_PATH;
+use api_core::routes::Methods;
+use api_nomad::events::grpc::FOLLOW_PATH;
+use api_nomad::jobs::actions::ACTION_PATH;
 
 /// axum panics on a duplicate or conflicting route.
 #[test]
@@ -25,7 +26,7 @@ fn exactly_the_routes_that_servers_offer_have_handlers() {
 fn a_path_has_one_requirement_in_each_api() {
     for section in sections() {
         for route in section.routes {
-            for method in route.methods {
+            for method in route.methods.names() {
                 let found = requirement_of(section.api(), &method.parse().expect("a method"), route.path);
                 assert_eq!(found, Some(route.requirement), "{method} {}", route.path);
             }
@@ -50,7 +51,7 @@ fn consuls_routes_on_the_servers_port_keep_consuls_acls() {
 #[test]
 fn snapshots_and_changes_of_the_servers_need_both_apis() {
     for route in all_routes() {
-        let is_change = route.methods != ["GET"];
+        let is_change = route.methods != Methods::Get;
         let areas = ["/v1/operator/raft/", "/v1/operator/autopilot/", "/v1/agent/force-leave", "/v1/mesh/tokens"];
         let is_snapshot = ["/v1/snapshot", "/v1/operator/snapshot"].contains(&route.path);
         if is_snapshot || is_change && areas.iter().any(|area| route.path.starts_with(area)) {

@@ -1,7 +1,7 @@
 //! Routes of Nomad's and Consul's APIs that are known but not supported. They respond with 501 and a hint, so that
 //! clients mistake them neither for a typo nor for success.
 
-use crate::response::HttpError;
+use api_core::response::HttpError;
 use axum::http::{Method, StatusCode};
 
 /// A path pattern and a hint, which may be empty. `*` matches one segment, a trailing `**` any number of them.

@@ -1,0 +1,100 @@
+//! The services behind gateways, and the gateways in front of a service.
+
+use crate::discovery::{of_service, selected, service_entries};
+use crate::params::ConsulParams;
+use acl::{Permission, Verb};
+use api_core::config_entries;
+use api_core::request::AppState;
+use api_core::request::params::max_index;
+use api_core::response::{ApiResult, json_response};
+use axum::extract::{Path, State};
+use catalog::Catalog;
+use consul_api::{GatewayService, ServiceName};
+use mesh_config::ConfigEntries;
+use model::service::connect::ANY;
+use model::{GatewayKind, Table, namespace};
+use server::state::watch::Topic;
+use std::collections::BTreeSet;
+
+const TABLES: [Table; 3] = [Table::Cluster, Table::Services, Table::Nodes];
+
+pub(crate) async fn services(State(state): AppState, Path(gateway): Path<String>, params: ConsulParams) -> ApiResult {
+    let options = &params.options;
+    let read = |name| Permission::Service { namespace: namespace::split(name).0, name, verb: Verb::Read };
+    options.require(read(&gateway))?;
+    let catalog = options.wait_for_tables(&state, &TABLES).await?;
+    let all = services_of(&catalog, &config_entries::load(&catalog), &gateway);
+    let readable: Vec<&GatewayService> = all.iter().filter(|row| options.may(read(&row.service.name))).collect();
+    Ok(json_response(&state, options, max_index(&catalog, &TABLES), &readable))
+}
+
+/// The instances of the ingress gateways that lead to a service.
+pub(crate) async fn ingress_health(
+    State(state): AppState,
+    Path(name): Path<String>,
+    params: ConsulParams,
+) -> ApiResult {
+    let index = |catalog: &Catalog| max_index(catalog, &TABLES).max(catalog.checks_index());
+    let topics = TABLES.map(Topic::Table).into_iter().chain([Topic::Checks]).collect();
+    let catalog = params.options.wait_for_index(&state, topics, index).await?;
+    params.check_datacenter(&catalog, state.datacenter())?;
+    let entries = config_entries::load(&catalog);
+    let is_readable =
+        params.options.may(Permission::Service { namespace: namespace::split(&name).0, name: &name, verb: Verb::Read });
+    let leads_there = |gateway: &&str| {
+        let is_wanted = |row: &GatewayService| row.port.is_some() && row.service.name == name;
+        is_readable && services_of(&catalog, &entries, gateway).iter().any(is_wanted)
+    };
+    let gateways = entries.ingress_gateways().map(|(gateway, _)| gateway).filter(leads_there);
+    let instances = gateways.flat_map(|gateway| of_service(&catalog, gateway, state.datacenter()));
+    let rows = service_entries(&params, &selected(&catalog, &params, instances));
+    Ok(json_response(&state, &params.options, index(&catalog), &rows))
+}
+
+fn services_of(catalog: &Catalog, entries: &ConfigEntries, gateway: &str) -> Vec<GatewayService> {
+    let rows = |kind: GatewayKind, written: &str| {
+        let (of_namespace, name) = namespace::split(written);
+        let is_covered = |key: &&str| namespace::split(key).0 == of_namespace && *key != gateway;
+        let keys: BTreeSet<&str> = if name == ANY {
+            catalog.instances().map(|instance| instance.service.as_str()).filter(is_covered).collect()
+        } else {
+            [written].into()
+        };
+        let row = |key: &str| GatewayService {
+            gateway: ServiceName { name: gateway.to_owned() },
+            service: ServiceName { name: key.to_owned() },
+            gateway_kind: kind.consul_kind().to_owned(),
+            from_wildcard: name == ANY,
+            ..GatewayService::default()
+        };
+        keys.into_iter().map(row).collect::<Vec<_>>()
+    };
+    let mut all = Vec::new();
+    for listener in entries.ingress_gateway(gateway).into_iter().flat_map(|entry| &entry.listeners) {
+        for service in &listener.services {
+            let is_served = |row: &GatewayService| !row.from_wildcard || entries.protocol(&row.service.name).is_http();
+            all.extend(rows(GatewayKind::Ingress, &service.service).into_iter().filter(is_served).map(|row| {
+                GatewayService {
+                    port: Some(listener.port),
+                    protocol: Some(listener.protocol.as_str().to_owned()),
+                    hosts: service.hosts.clone(),
+                    ..row
+                }
+            }));
+        }
+    }
+    let Some(entry) = entries.terminating_gateway(gateway) else { return all };
+    for linked in &entry.services {
+        let is_decisive = |row: &GatewayService| entry.link(&row.service.name) == Some(linked);
+        all.extend(rows(GatewayKind::Terminating, &linked.service).into_iter().filter(is_decisive).map(|row| {
+            GatewayService {
+                ca_file: linked.ca_file.clone(),
+                cert_file: linked.cert_file.clone(),
+                key_file: linked.key_file.clone(),
+                sni: linked.sni.clone(),
+                ..row
+            }
+        }));
+    }
+    all
+}

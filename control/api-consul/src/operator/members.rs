@@ -1,0 +1,174 @@
+//! The members of Consul's gossip pools, which do not exist here: the nodes stand for the LAN pool, and the servers of
+//! all regions for the WAN pool.
+
+use super::{OperatorRequest, consul_version, require_trusted_nodes};
+use api_core::operator::raft;
+use api_core::request::AppState;
+use api_core::response::{ApiResult, HttpError, json_response};
+use api_core::views::cluster::raft_stats;
+use axum::extract::{Path, State};
+use axum::response::IntoResponse;
+use catalog::Catalog;
+use consul_api::AgentMember;
+use futures::future::join_all;
+use model::{Command, Garbage, Index, Node, NodeStatus, Retention, ServerRecord, Table};
+use serde_json::json;
+use server::{Mode, ServerState};
+
+pub(crate) async fn list(State(state): AppState, request: OperatorRequest) -> ApiResult {
+    if request.options.get("segment").is_some_and(|segment| segment != "_all") && state.compatibility_mode() {
+        return Err(HttpError::internal(
+            "Network segments are not supported in this version of Consul; omit `segment`",
+        ));
+    }
+    if request.options.is_set("wan") {
+        return list_servers(&state, &request).await;
+    }
+    // As in Consul, this works without a leader.
+    let has_leader = state.leader().is_some();
+    let catalog =
+        if has_leader { request.options.wait_for_tables(&state, &[Table::Nodes]).await? } else { state.snapshot() };
+    let is_wanted = |node: &Node| request.options.get("dc").is_none_or(|wanted| node.consul_datacenter() == wanted);
+    let visible = catalog.named_nodes().filter(|node| is_wanted(node) && request.can_read_node(&node.name));
+    let members: Vec<_> = visible.map(|node| node_member(&state, &catalog, node)).collect();
+    Ok(json_response(&state, &request.options, catalog.table_index(Table::Nodes), &members))
+}
+
+async fn list_servers(state: &ServerState, request: &OperatorRequest) -> ApiResult {
+    let catalog = state.snapshot();
+    let visible = catalog.servers().filter(|server| request.can_read_node(&server.name));
+    let mut members = join_all(visible.map(|server| wan_member(state, server, &request.datacenter))).await;
+    for route in state.regions().known() {
+        let visible = route.region.servers.iter().filter(|server| request.can_read_node(&server.name));
+        members.extend(visible.map(|server| remote_member(state, &route, server)));
+    }
+    Ok(json_response(state, &request.options, catalog.table_index(Table::Servers), &members))
+}
+
+/// What the servers contribute to `agent/self` of the node that asks.
+pub(crate) async fn describe_caller(State(state): AppState, request: OperatorRequest) -> ApiResult {
+    let node = request.node.ok_or_else(|| HttpError::not_found("the node has not registered yet"))?;
+    let catalog = state.snapshot();
+    let count = |is_alive: bool| catalog.named_nodes().filter(|node| node.status.is_reachable() == is_alive).count();
+    let server = server_of(&state, &catalog, &node);
+    let mut stats = json!({
+        "consul": {
+            "known_servers": catalog.servers().count().to_string(),
+            "known_datacenters": (catalog.links().count() + 1).to_string(),
+            "bootstrap": (server.is_some() && matches!(state.config().mode, Mode::Form { expect: 1, .. })).to_string(),
+            "leader": server.is_some_and(|server| state.leader() == Some(server.id)).to_string(),
+            "leader_addr": state.leader_address().map(|address| address.to_string()).unwrap_or_default(),
+        },
+        "serf_lan": {
+            "members": (count(true) + count(false)).to_string(),
+            "failed": count(false).to_string(),
+            "left": "0",
+            "encrypted": "true",
+        },
+    });
+    // The request may have reached another server than the node's own.
+    if server.is_some_and(|server| server.id == state.id()) {
+        stats["raft"] = raft_stats(&state);
+    } else if let Some(hello) = async { state.membership().hello_of(server?.id).await }.await {
+        let role = if state.leader().is_some_and(|leader| leader.0 == hello.id) { "Leader" } else { "Follower" };
+        let mut raft = raft_stats(&state);
+        (raft["state"], raft["applied_index"]) = (role.into(), hello.applied.to_string().into());
+        stats["raft"] = raft;
+    }
+    let reply = json!({ "Member": node_member(&state, &catalog, &node), "Stats": stats });
+    Ok(json_response(&state, &request.options, Index::default(), &reply))
+}
+
+/// Removes the node that asks, whose agent is about to exit. A node that runs tasks stays, as these keep running.
+pub(crate) async fn remove_caller(State(state): AppState, request: OperatorRequest) -> ApiResult {
+    if let Some(node) = request.node.filter(|node| !node.runs_tasks()) {
+        state.propose(Command::PurgeNode { node_id: node.id, evals: Vec::new() }).await?;
+    }
+    Ok(().into_response())
+}
+
+/// Removes a failed node, and a failed server of the same name. As in Consul, live ones stay.
+pub(crate) async fn force_leave(
+    State(state): AppState,
+    Path(name): Path<String>,
+    request: OperatorRequest,
+) -> ApiResult {
+    require_trusted_nodes(&state)?;
+    state.read_barrier().await?;
+    let catalog = state.snapshot();
+    let wan_name = name.strip_suffix(&format!(".{}", request.datacenter));
+    let server = catalog.servers().find(|server| server.name == name || Some(server.name.as_str()) == wan_name);
+    let node = catalog.node_named(&name);
+    if server.is_none() && node.is_none() {
+        return Err(HttpError::internal(format!("agent: No node found with name '{name}'; see `consul members`")));
+    }
+    if let Some(server) = server {
+        raft::remove_if_failed(&state, server).await?;
+    }
+    if let Some(node) = node.filter(|node| !matches!(node.status, NodeStatus::Ready | NodeStatus::Initializing)) {
+        remove_failed_node(&state, node).await?;
+    }
+    Ok(().into_response())
+}
+
+async fn remove_failed_node(state: &ServerState, node: &Node) -> Result<(), HttpError> {
+    let command = if node.runs_tasks() {
+        Command::CollectGarbage(Box::new(Garbage { nodes: vec![node.id], ..Garbage::none(Retention::NONE) }))
+    } else {
+        Command::PurgeNode { node_id: node.id, evals: Vec::new() }
+    };
+    state.propose(command).await?;
+    state.read_barrier().await?;
+    match state.snapshot().node(node.id) {
+        None => Ok(()),
+        Some(_) => Err(HttpError::internal(format!(
+            "failed to remove node `{}`: it may still run tasks; try again once it is down and its allocations \
+             have been replaced",
+            node.name
+        ))),
+    }
+}
+
+/// The server on a node's machine. Under Consul's name, both have the same name.
+fn server_of<'a>(state: &ServerState, catalog: &'a Catalog, node: &Node) -> Option<&'a ServerRecord> {
+    let is_here = |server: &&ServerRecord| server.rpc_address.ip() == node.address;
+    let by_name = catalog.servers().find(|server| server.name == node.name);
+    if state.compatibility_mode() {
+        by_name
+    } else {
+        by_name.filter(is_here).or_else(|| catalog.servers().find(is_here))
+    }
+}
+
+/// Clients compare a member's address and port with `/v1/status/leader`, to find out whether the leader is there.
+fn node_member(state: &ServerState, catalog: &Catalog, node: &Node) -> AgentMember {
+    let server = server_of(state, catalog, node);
+    let port = server.map_or(0, |server| server.rpc_address.port());
+    AgentMember::of_node(node, port, server.is_some() && state.compatibility_mode(), state.compatibility_mode())
+}
+
+/// As in Consul, the name ends with the datacenter.
+async fn wan_member(state: &ServerState, server: &ServerRecord, datacenter: &str) -> AgentMember {
+    let hello = state.membership().hello_of_any(server.id).await;
+    let (address, is_alive) = (server.rpc_address, hello.is_some());
+    let hello = hello.unwrap_or_default();
+    let mut tags = AgentMember::tags(datacenter, server.id.to_string(), address.port(), true);
+    let more = [
+        ("build", consul_version(state, &hello.version).to_owned()),
+        ("region", state.region().to_owned()),
+        ("feature_level", hello.feature_level.to_string()),
+    ];
+    tags.extend(more.map(|(name, value)| (name.to_owned(), value)));
+    AgentMember::new(format!("{}.{datacenter}", server.name), address.ip().to_string(), address.port(), tags, is_alive)
+}
+
+fn remote_member(state: &ServerState, route: &gossip::Route, server: &gossip::Server) -> AgentMember {
+    let (region, address) = (&route.region, server.address);
+    // A region of an older release does not tell where its servers are.
+    let datacenter = if server.datacenter.is_empty() { &region.name } else { &server.datacenter };
+    let mut tags = AgentMember::tags(datacenter, format!("{}.{}", server.name, region.name), address.port(), true);
+    tags.insert("build".to_owned(), consul_version(state, &region.version).to_owned());
+    tags.insert("region".to_owned(), region.name.clone());
+    let name = format!("{}.{datacenter}", server.name);
+    AgentMember::new(name, address.ip().to_string(), address.port(), tags, route.is_alive(server))
+}

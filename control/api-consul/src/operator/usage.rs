@@ -1,0 +1,30 @@
+//! How many nodes, services and instances the region has.
+
+use super::OperatorRequest;
+use api_core::request::AppState;
+use api_core::response::{ApiResult, blocking_query};
+use axum::extract::State;
+use model::Table;
+use serde_json::json;
+use std::collections::BTreeSet;
+
+/// The kinds of Connect proxies that Consul counts. The service mesh here registers none.
+const PROXY_KINDS: [&str; 6] =
+    ["api-gateway", "connect-native", "connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
+
+pub(crate) async fn read(State(state): AppState, request: OperatorRequest) -> ApiResult {
+    blocking_query(&state, &request.options, &[Table::Nodes, Table::Services], |catalog| {
+        let names: BTreeSet<_> = catalog.instances().map(|instance| &instance.service).collect();
+        let instances = catalog.instances().count();
+        let proxies: serde_json::Map<_, _> = PROXY_KINDS.iter().map(|kind| ((*kind).to_owned(), 0.into())).collect();
+        let usage = json!({
+            "Nodes": catalog.named_nodes().count() + catalog.external_nodes().count(),
+            "Services": names.len(),
+            "ServiceInstances": instances,
+            "BillableServiceInstances": instances,
+            "ConnectServiceInstances": proxies,
+        });
+        Ok(json!({ "Usage": { &request.datacenter: usage } }))
+    })
+    .await
+}

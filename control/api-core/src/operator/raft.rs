@@ -1,0 +1,109 @@
+//! The Raft configuration: listing and removing peers.
+
+use crate::request::params::QueryOptions;
+use crate::response::HttpError;
+use axum::http::StatusCode;
+use catalog::Catalog;
+use model::{ServerId, ServerRecord};
+use server::ServerState;
+use std::net::SocketAddr;
+
+pub fn configuration(state: &ServerState, catalog: &Catalog) -> nomad_api::RaftConfiguration {
+    let status = state.raft().status();
+    let servers = raft_servers(catalog, &status, |id| state.peer_address(id));
+    nomad_api::RaftConfiguration { servers, index: status.applied }
+}
+
+/// Removes a server given by `?id=` or `?address=`.
+pub async fn remove_peer(state: &ServerState, options: &QueryOptions) -> Result<(), HttpError> {
+    let id = requested_server(state, options).await?.ok_or_else(|| {
+        HttpError::bad_request(
+            "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove",
+        )
+    })?;
+    Ok(state.membership().remove_server(id).await?)
+}
+
+/// Removes a server if it does not respond. Returns whether it did.
+pub async fn remove_if_failed(state: &ServerState, server: &ServerRecord) -> Result<bool, HttpError> {
+    if state.membership().hello_of_any(server.id).await.is_some() {
+        return Ok(false);
+    }
+    state.membership().remove_server(server.id).await?;
+    Ok(true)
+}
+
+pub async fn requested_server(state: &ServerState, options: &QueryOptions) -> Result<Option<ServerId>, HttpError> {
+    let (key, value, status) = match (options.get("id"), options.get("address")) {
+        (Some(_), Some(_)) => return Err(HttpError::bad_request("Must specify only one of ?id or ?address")),
+        (Some(id), None) if id.parse::<u64>().is_err() => ("id", id, StatusCode::BAD_REQUEST),
+        // Removing and transferring each report an unknown id in their own way.
+        (Some(id), None) if !state.compatibility_mode() => return Ok(id.parse().ok().map(ServerId)),
+        (Some(id), None) => ("id", id, StatusCode::NOT_FOUND),
+        (None, Some(address)) => ("address", address, StatusCode::NOT_FOUND),
+        (None, None) => return Ok(None),
+    };
+    state.read_barrier().await?;
+    let is_wanted = |server: &&ServerRecord| {
+        if key == "id" { value.parse() == Ok(server.id.0) } else { server.rpc_address.to_string() == value }
+    };
+    let missing = || {
+        let status = if state.compatibility_mode() { StatusCode::INTERNAL_SERVER_ERROR } else { status };
+        let text =
+            format!("{key} {value:?} was not found in the Raft configuration; see `meshctl operator raft list-peers`");
+        HttpError::new(status, text)
+    };
+    state.snapshot().servers().find(is_wanted).map(|server| Some(server.id)).ok_or_else(missing)
+}
+
+/// The listed servers, and removed ones that still vote. Without the latter, clients could not
+/// determine the majority.
+fn raft_servers(
+    catalog: &Catalog,
+    status: &consensus::Status,
+    address: impl Fn(ServerId) -> Option<SocketAddr>,
+) -> Vec<nomad_api::RaftServer> {
+    let to_raft_server = |id: ServerId, node: &str, address: Option<SocketAddr>| nomad_api::RaftServer {
+        id: id.to_string(),
+        node: node.to_owned(),
+        address: address.map(|address| address.to_string()).unwrap_or_default(),
+        leader: status.leader == Some(id.0),
+        voter: status.voters.contains(&id.0),
+        raft_protocol: "3".to_owned(),
+    };
+    let listed = catalog.servers().map(|server| to_raft_server(server.id, &server.name, Some(server.rpc_address)));
+    let in_raft = status.voters.iter().chain(&status.learners).copied().map(ServerId);
+    let removed = in_raft.filter(|id| catalog.server(*id).is_none());
+    listed.chain(removed.map(|id| to_raft_server(id, "(removed)", address(id)))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::CatalogImage;
+
+    #[test]
+    fn removed_server_that_still_votes_is_listed() {
+        let at = |id: u64| SocketAddr::from(([10, 0, 0, id as u8], 4647));
+        let servers = [1, 2].map(|id| ServerRecord { id: ServerId(id), name: format!("s{id}"), rpc_address: at(id) });
+        let catalog = Catalog::from_image(CatalogImage { servers: servers.into(), ..CatalogImage::default() });
+        let status = consensus::Status {
+            id: 1,
+            leader: Some(1),
+            term: 1,
+            role: consensus::Role::Leader,
+            commit: 9,
+            applied: 9,
+            voters: vec![1, 3],
+            learners: vec![2, 4],
+        };
+        let servers = raft_servers(&catalog, &status, |id| (id.0 == 3).then(|| at(3)));
+        let servers = servers.iter().map(|server| (server.id.as_str(), server.node.as_str(), server.voter));
+        assert!(servers.eq([
+            ("1", "s1", true),
+            ("2", "s2", false),
+            ("3", "(removed)", true),
+            ("4", "(removed)", false)
+        ]));
+    }
+}

@@ -1,0 +1,120 @@
+//! Why an instance gets no traffic, and why the calls of an edge fail.
+
+use api_core::request::{AppState, offload};
+use api_core::response::ApiResult;
+use api_core::views::instances::failing_checks;
+use axum::Json;
+use axum::extract::State;
+use axum::response::IntoResponse;
+use catalog::Catalog;
+use model::{Health, Instance, Timestamp};
+use nomad_api::routes::FailingChecks;
+use nomad_api::routes::cluster::InstanceState;
+use traffic::Refusal;
+use traffic::api::Figures;
+
+/// The share of errors from which an edge counts as failing, here and on the service map.
+const FAILING_RATIO: f64 = 0.05;
+
+/// What is known about the service that an edge leads to.
+#[derive(Default)]
+pub(super) struct Destination<'a> {
+    /// Why it has no active instance; empty if it has one.
+    pub cause: &'a str,
+    /// Why some of its instances are out; empty if none is.
+    pub degradation: &'a str,
+    /// Whether intentions keep the edge's caller out.
+    pub denies_caller: bool,
+    /// The services to which its own calls fail.
+    pub failing_dependencies: &'a [&'a str],
+}
+
+pub(super) fn is_failing(traffic: &Figures) -> bool {
+    traffic.error_ratio >= FAILING_RATIO
+}
+
+pub(super) fn state_of(instance: &Instance) -> InstanceState {
+    match instance.health {
+        _ if instance.draining => InstanceState::Draining,
+        Health::Critical => InstanceState::Critical,
+        Health::Warning => InstanceState::Warning,
+        Health::Passing => InstanceState::Active,
+    }
+}
+
+/// The reason for an instance's state. `job_time` is the current time if the caller may read the instance's job, whose
+/// tasks then explain more than its checks.
+pub(super) fn of_instance(
+    catalog: &Catalog,
+    instance: &Instance,
+    state: InstanceState,
+    job_time: Option<Timestamp>,
+) -> String {
+    let of_alloc =
+        || job_health::why_unhealthy(catalog, catalog.alloc(instance.alloc_id)?, instance.service_name(), job_time?);
+    let of_check = || {
+        let worst = failing_checks(catalog, instance).into_iter().max_by_key(|check| check.status == "critical")?;
+        // The output of a node's check is not the service's to read.
+        let is_of_node = worst.service_id.is_empty();
+        Some(if is_of_node {
+            FailingChecks::describe(&[worst.name])
+        } else {
+            job_health::describe_check(&worst.name, &worst.output)
+        })
+    };
+    match state {
+        InstanceState::Critical | InstanceState::Warning => {
+            of_alloc().or_else(of_check).unwrap_or_else(|| FailingChecks::describe(&[]))
+        }
+        InstanceState::Active if instance.weight == 0 => "its weight is 0".to_owned(),
+        InstanceState::Active | InstanceState::Draining | InstanceState::Static => String::new(),
+    }
+}
+
+/// The most likely cause of a failing edge's errors. The catalog's knowledge comes before what the counters say.
+pub(super) fn of_edge(traffic: &Figures, destination: &Destination<'_>) -> String {
+    if !destination.cause.is_empty() {
+        return destination.cause.to_owned();
+    }
+    let counters = &traffic.counters;
+    if destination.denies_caller || (counters.denied > 0 && counters.connections_failed > 0) {
+        return "no intention allows these connections; see `meshctl intention check`".to_owned();
+    }
+    let refusals = traffic.refusals().filter(|(reason, _)| !matches!(reason, Refusal::Denied | Refusal::WouldDeny));
+    if let Some((reason, _)) = refusals.max_by_key(|(_, count)| *count) {
+        return reason.explanation().to_owned();
+    }
+    let symptoms = [
+        (counters.timeouts, "requests time out"),
+        (counters.unavailable, "requests get no response from an instance"),
+        (counters.connections_failed, "connections are refused or time out"),
+        (counters.status_5xx, "instances answer with 5xx"),
+    ];
+    let symptom = symptoms.iter().max_by_key(|(count, _)| *count).map_or("", |(_, text)| text);
+    match destination {
+        Destination { failing_dependencies: names @ [_, ..], .. } if counters.status_5xx + counters.timeouts > 0 => {
+            format!("{symptom}; their own calls to `{}` fail", names.join("`, `"))
+        }
+        Destination { degradation: "", .. } => symptom.to_owned(),
+        Destination { degradation, .. } => format!("{symptom}; {degradation}"),
+    }
+}
+
+/// Serves [`nomad_api::routes::FAILING_CHECKS_PATH`] to nodes, whose routing says which instances are critical but not
+/// why.
+pub(crate) async fn answer_node(State(state): AppState) -> ApiResult {
+    let catalog = state.snapshot();
+    let list = move || {
+        let describe = |instance: &Instance| {
+            let critical = failing_checks(&catalog, instance).into_iter().filter(|check| check.status == "critical");
+            FailingChecks {
+                service: instance.service.clone(),
+                alloc_id: instance.alloc_id.to_string(),
+                port: instance.port,
+                checks: critical.map(|check| check.name).collect(),
+            }
+        };
+        catalog.instances().filter(|instance| instance.health == Health::Critical).map(describe).collect::<Vec<_>>()
+    };
+    Ok(Json(offload::ROUTES.run(list).await?).into_response())
+}

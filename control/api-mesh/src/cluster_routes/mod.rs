@@ -1,0 +1,127 @@
+//! `/v1/mesh/cluster/`: the routes of the whole cluster, for `meshctl route` and the web interface.
+//!
+//! ```text
+//! routing, overrides ──► layout ──┐
+//! traffic store ───────► metrics ─┼─► report ──► ClusterRoutes ◄── lag ◄── the leader's sessions
+//! catalog ─────────────► causes ──┘
+//! ```
+//!
+//! [`tap`] and [`trace`] follow and explain single requests.
+
+pub(crate) mod causes;
+mod encryption;
+pub(crate) mod lag;
+mod layout;
+mod metrics;
+mod remote;
+mod report;
+pub(crate) mod tap;
+#[cfg(test)]
+mod tests;
+pub(crate) mod trace;
+
+use self::metrics::Measured;
+use crate::traffic::window;
+use acl::{Capability, Permission};
+use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
+use api_core::request::{AppState, offload};
+use api_core::response::{ApiResult, HttpError, json_response};
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use catalog::Catalog;
+use model::NodeId;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use report::{Selection, Sources};
+use route_tags::Overrides;
+use server::ServerState;
+use server::auth::connect::rules;
+use server::nodes::tunnels::TunnelError;
+use std::sync::Arc;
+
+/// The key in which, and below which, operators override routes.
+const OVERRIDES_KEY: &str = "fabio/config";
+
+/// Why a request to a node's agent has no response.
+#[derive(Debug, thiserror::Error)]
+enum NodeError {
+    #[error("its agent is of an earlier release; upgrade it")]
+    Outdated,
+    #[error(transparent)]
+    Tunnel(#[from] TunnelError),
+    #[error("{}", .0.text())]
+    Request(HttpError),
+}
+
+pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
+    let (window, selection) = (window(&options)?, Selection::parse(&options)?);
+    let catalog = options.wait_for_tables(&state, &[]).await?;
+    options.check_namespace(&catalog)?;
+    let (index, caller) = (catalog.index(), Arc::clone(&options.caller));
+    let (view, intentions) = (state.traffic().view(), rules(state.callers(), &catalog));
+    let build = offload::ROUTES.run(move || {
+        let (measured, now) = (Measured::read(&view, window), server::clock::now());
+        let may = &|permission: Permission<'_>| caller.may(permission);
+        let sources = Sources { catalog: &catalog, measured: &measured, intentions: &intentions, may, now };
+        report::build(&sources, &catalog.routing(), &overrides(&catalog, |_| true), &selection)
+    });
+    let (routes, lagging) = tokio::join!(build, lag::visible(&state, &options));
+    let mut routes = routes?;
+    routes.window_seconds = window.as_secs();
+    match lagging {
+        Ok(nodes) => routes.lagging_nodes = nodes,
+        Err(error) => routes.problems.push(format!("failed to find out which nodes lag: {}", error.text())),
+    }
+    Ok(json_response(&state, &options, index, &routes))
+}
+
+/// The overrides in those keys that are wanted.
+fn overrides(catalog: &Catalog, is_wanted: impl Fn(&str) -> bool) -> Overrides {
+    let is_override = |key: &str| key == OVERRIDES_KEY || key[OVERRIDES_KEY.len()..].starts_with('/');
+    let entries = catalog.kv_prefix(OVERRIDES_KEY).filter(|entry| is_override(&entry.key) && is_wanted(&entry.key));
+    let texts: Vec<_> = entries.map(|entry| (entry.key.as_str(), String::from_utf8_lossy(&entry.value))).collect();
+    Overrides::parse(texts.iter().map(|(key, text)| (*key, &**text)))
+}
+
+/// The requested namespaces in which the caller has the capability, separated by commas. `None` stands for all of them
+/// and for what belongs to none, which takes a management token.
+fn permitted_namespaces(
+    catalog: &Catalog,
+    options: &QueryOptions,
+    capability: Capability,
+) -> Result<Option<String>, HttpError> {
+    if options.namespace() == ALL_NAMESPACES && options.may(Permission::Management) {
+        return Ok(None);
+    }
+    let (scope, namespaces) = (options.namespace_scope(catalog, capability)?, catalog.namespaces());
+    let names: Vec<&str> = namespaces.iter().map(|one| one.name.as_str()).filter(|name| scope.contains(name)).collect();
+    Ok(Some(names.join(",")))
+}
+
+/// The path with those of the parameters that have a value.
+fn with_query(path: &str, parameters: impl IntoIterator<Item = (&'static str, Option<String>)>) -> String {
+    let pair = |(name, value): (&str, Option<String>)| {
+        Some(format!("{name}={}", utf8_percent_encode(&value?, NON_ALPHANUMERIC)))
+    };
+    format!("{path}?{}", parameters.into_iter().filter_map(pair).collect::<Vec<_>>().join("&"))
+}
+
+/// Requests a route of a node's agent that earlier releases lack.
+async fn ask_node(state: &ServerState, node_id: NodeId, target: &str) -> Result<Response, NodeError> {
+    let too_long = |_| NodeError::Request(HttpError::bad_request("the query is too long"));
+    let request = Request::get(target).body(Body::empty()).map_err(too_long)?;
+    let response = http_util::forward(state.tunnels().open_tunnel(node_id).await?, request).await;
+    let response = response.map_err(NodeError::Request)?;
+    if response.status() == StatusCode::NOT_FOUND { Err(NodeError::Outdated) } else { Ok(response) }
+}
+
+impl From<NodeError> for HttpError {
+    fn from(error: NodeError) -> Self {
+        match error {
+            NodeError::Outdated => Self::not_implemented(format!("failed to ask the node: {error}")),
+            NodeError::Tunnel(error) => error.into(),
+            NodeError::Request(error) => error,
+        }
+    }
+}

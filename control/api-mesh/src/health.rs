@@ -1,0 +1,185 @@
+//! The state of jobs, and the causes of failures of jobs, deployments and allocations.
+//!
+//! Replies name the task whose output may explain a cause, but have no log lines: clients read those from the route that
+//! checks the permission for them.
+
+use acl::{Capability, Permission};
+use api_core::lookup::{find_alloc, find_deployment, find_job};
+use api_core::request::AppState;
+use api_core::request::identifiers::Name;
+use api_core::request::params::QueryOptions;
+use api_core::response::{ApiResult, json_response};
+use axum::extract::{Path, State};
+use catalog::Catalog;
+use http_util::Offload;
+use job_health::{Cause, Causes, Severity};
+use model::{Deployment, Job, JobId, Timestamp};
+use nomad_api::replies;
+use scheduler::{Analysis, Sample};
+use server::ServerState;
+use server::clock;
+use server::leader::canary_analysis;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Lists and large jobs take a look at many allocations.
+static SURVEYS: Offload = Offload::new();
+
+pub(crate) async fn jobs(State(state): AppState, options: QueryOptions) -> ApiResult {
+    let catalog = options.wait_for_tables(&state, &[]).await?;
+    let with_children = options.is_true_by_default("include_children")?;
+    let listed: Vec<(Arc<Job>, bool)> = {
+        let scope = options.namespace_scope(&catalog, Capability::ListJobs)?;
+        let is_listed = |job: &&Arc<Job>| {
+            (with_children || job.parent.is_none())
+                && scope.contains(job.id.namespace())
+                && options.matches_prefix(job.id.name())
+        };
+        let may_read = |job: &Job| {
+            options.may(Permission::Namespace { namespace: job.id.namespace(), capability: Capability::ReadJob })
+        };
+        catalog.jobs().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect()
+    };
+    let (index, now) = (catalog.index(), clock::now());
+    let stubs = SURVEYS.run(move || {
+        let stubs = listed.iter().map(|(job, may_read)| {
+            let stub = to_stub(&catalog, job, now);
+            if *may_read { stub } else { replies::JobHealthStub { cause: String::new(), ..stub } }
+        });
+        stubs.collect::<Vec<_>>()
+    });
+    Ok(json_response(&state, &options, index, &stubs.await?))
+}
+
+pub(crate) async fn job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
+    let catalog = options.wait_for_tables(&state, &[]).await?;
+    let job = Arc::clone(find_job(&catalog, &options, &id)?);
+    let (index, latest) = (catalog.index(), catalog.latest_deployment(&job.id).cloned());
+    let analyses = match &latest {
+        Some(latest) => analyses(&state, &catalog, latest).await,
+        None => Vec::new(),
+    };
+    let reply = SURVEYS.run(move || {
+        let health = job_health::job_health(&catalog, &job, clock::now());
+        replies::JobHealth {
+            id: job.id.name().to_owned(),
+            namespace: job.id.namespace().to_owned(),
+            version: job.version,
+            state: health.state.as_str().to_owned(),
+            desired: health.desired,
+            healthy: health.healthy,
+            deployment_id: latest.map(|latest| latest.id.to_string()).unwrap_or_default(),
+            causes: to_causes(&health.causes),
+            omitted_causes: health.causes.omitted,
+            analyses,
+        }
+    });
+    Ok(json_response(&state, &options, index, &reply.await?))
+}
+
+pub(crate) async fn deployment(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    let catalog = options.wait_for_tables(&state, &[]).await?;
+    let deployment = Arc::clone(find_deployment(&catalog, &id)?);
+    let (index, analyses) = (catalog.index(), analyses(&state, &catalog, &deployment).await);
+    let reply = SURVEYS.run(move || {
+        let causes = job_health::deployment_causes(&catalog, &deployment, clock::now());
+        let id = deployment.id.to_string();
+        replies::DeploymentHealth { id, causes: to_causes(&causes), omitted_causes: causes.omitted, analyses }
+    });
+    Ok(json_response(&state, &options, index, &reply.await?))
+}
+
+pub(crate) async fn allocation(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    let catalog = options.wait_for_tables(&state, &[]).await?;
+    let alloc = find_alloc(&catalog, &id)?;
+    let causes = job_health::alloc_causes(&catalog, alloc, clock::now());
+    let reply =
+        replies::AllocHealth { id: alloc.id.to_string(), causes: to_causes(&causes), omitted_causes: causes.omitted };
+    Ok(json_response(&state, &options, catalog.index(), &reply))
+}
+
+async fn analyses(
+    state: &ServerState,
+    catalog: &Catalog,
+    deployment: &Arc<Deployment>,
+) -> Vec<replies::CanaryAnalysis> {
+    if !canary_analysis::is_analyzed(catalog, deployment) {
+        return Vec::new();
+    }
+    let (catalog, deployment) = (catalog.clone(), Arc::clone(deployment));
+    let analyses = state.traffic().query(move |view| canary_analysis::analyze(&catalog, &deployment, &view)).await;
+    analyses.into_iter().map(to_analysis).collect()
+}
+
+fn to_stub(catalog: &Catalog, job: &Job, now: Timestamp) -> replies::JobHealthStub {
+    let health = job_health::job_health(catalog, job, now);
+    let summary = |cause: &Cause| match cause.severity {
+        Severity::Past => format!("earlier: {}", cause.message),
+        Severity::Error | Severity::Waiting => cause.message.clone(),
+    };
+    replies::JobHealthStub {
+        id: job.id.name().to_owned(),
+        namespace: job.id.namespace().to_owned(),
+        name: job.name.clone(),
+        kind: job.kind.as_str().to_owned(),
+        priority: job.priority,
+        node_pool: job.node_pool.clone(),
+        version: job.version,
+        submit_time: job.submitted_at.0,
+        parent_id: job.parent.as_ref().map_or("", JobId::name).to_owned(),
+        periodic: job.periodic.is_some(),
+        parameterized_job: job.parameterized.is_some(),
+        state: health.state.as_str().to_owned(),
+        desired: health.desired,
+        healthy: health.healthy,
+        cause: health.causes.first().map(summary).unwrap_or_default(),
+    }
+}
+
+fn to_causes(causes: &Causes) -> Vec<replies::Cause> {
+    let to_cause = |cause: &Cause| {
+        let origin = cause.origin.as_ref();
+        replies::Cause {
+            kind: cause.kind.as_str().to_owned(),
+            severity: cause.severity.as_str().to_owned(),
+            message: cause.message.clone(),
+            hint: cause.hint.clone(),
+            group: cause.group.clone(),
+            task: cause.task.clone(),
+            count: cause.count,
+            alloc_id: origin.map(|origin| origin.alloc_id.to_string()).unwrap_or_default(),
+            node_name: origin.map(|origin| origin.node_name.clone()).unwrap_or_default(),
+            job_version: origin.map_or(0, |origin| origin.job_version),
+            time: cause.at.0,
+            has_logs: origin.is_some_and(|origin| origin.has_logs),
+        }
+    };
+    causes.listed.iter().map(to_cause).collect()
+}
+
+fn to_analysis(
+    Analysis { group, policy, verdict, message, observed, comparison }: Analysis,
+) -> replies::CanaryAnalysis {
+    let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+    let millis = |duration: Duration| duration.as_secs_f64() * 1000.0;
+    let to_sample = |sample: Sample| replies::TrafficSample {
+        requests: sample.calls,
+        errors: sample.errors,
+        error_rate: sample.error_rate(),
+        latency_ms: sample.latency.map(millis),
+    };
+    replies::CanaryAnalysis {
+        group,
+        verdict: verdict.as_str().to_owned(),
+        message,
+        unit: comparison.unit.as_str().to_owned(),
+        observed: nanos(observed),
+        window: nanos(policy.window),
+        min_requests: policy.min_requests,
+        latency_percentile: policy.latency_percentile,
+        canary: to_sample(comparison.canary),
+        stable: to_sample(comparison.stable),
+        error_rate_limit: comparison.error_rate_limit,
+        latency_limit_ms: comparison.latency_limit.map(millis),
+    }
+}

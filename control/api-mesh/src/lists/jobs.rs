@@ -1,0 +1,116 @@
+//! The list of jobs, with their states.
+
+use super::query::{Column, ListQuery, Listed, Search};
+use super::respond;
+use acl::{Capability, Permission};
+use api_core::request::AppState;
+use api_core::request::params::{QueryOptions, max_index};
+use api_core::response::ApiResult;
+use api_core::views::jobs::JOB_TABLES;
+use axum::extract::State;
+use job_health::{JobHealth, JobState, job_health};
+use model::Job;
+use serde::Serialize;
+use server::clock;
+use std::sync::Arc;
+
+/// The runs of a periodic or parameterized job may be hundreds, so only a search lists them.
+pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
+    let query = ListQuery::parse(&options)?;
+    let catalog = options.wait_for_tables(&state, &JOB_TABLES).await?;
+    let scope = options.namespace_scope(&catalog, Capability::ListJobs)?;
+    let with_children = options.get("search").is_some();
+    let is_listed = |job: &&Arc<Job>| (with_children || job.parent.is_none()) && scope.contains(job.id.namespace());
+    let may_read = |job: &Job| {
+        options.may(Permission::Namespace { namespace: job.id.namespace(), capability: Capability::ReadJob })
+    };
+    let jobs: Vec<_> = catalog.jobs().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect();
+    let (index, now) = (max_index(&catalog, &JOB_TABLES), clock::now());
+    let list = move || {
+        let assess = |(job, may_read): (Arc<Job>, bool)| {
+            let JobHealth { state, desired, healthy, causes } = job_health(&catalog, &job, now);
+            let cause = causes.first().filter(|_| may_read).map(|cause| cause.message.clone()).unwrap_or_default();
+            Assessed { job, state, desired, healthy, cause }
+        };
+        query.select(jobs.into_iter().map(assess).collect(), Row::new)
+    };
+    respond(&state, &options, index, list).await
+}
+
+struct Assessed {
+    job: Arc<Job>,
+    state: JobState,
+    desired: u32,
+    healthy: u32,
+    /// Empty for callers who may only list the job.
+    cause: String,
+}
+
+impl Listed for Assessed {
+    const COLUMNS: &'static [(&'static str, Column<Self>)] = &[
+        ("id", |one| (one.job.id.name(), 0)),
+        ("namespace", |one| (one.job.id.namespace(), 0)),
+        ("type", |one| (kind(&one.job), 0)),
+        ("status", |one| ("", worst_first(one.state))),
+        ("healthy", |one| ("", one.healthy.into())),
+        ("submitted", |one| ("", one.job.submitted_at.0.into())),
+    ];
+
+    fn status(&self) -> &'static str {
+        self.state.as_str()
+    }
+
+    fn matches(&self, search: &Search) -> bool {
+        search.is_in(self.job.id.name()) || search.is_in(&self.job.name)
+    }
+}
+
+fn worst_first(state: JobState) -> u128 {
+    match state {
+        JobState::Failed => 0,
+        JobState::Degraded => 1,
+        JobState::AwaitingPromotion => 2,
+        JobState::Deploying => 3,
+        JobState::Healthy => 4,
+        JobState::Complete => 5,
+        JobState::Stopped => 6,
+    }
+}
+
+fn kind(job: &Job) -> &'static str {
+    match (&job.periodic, &job.parameterized) {
+        (Some(_), _) => "periodic",
+        (_, Some(_)) => "parameterized",
+        _ => job.kind.as_str(),
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row {
+    #[serde(rename = "ID")]
+    id: String,
+    namespace: String,
+    #[serde(rename = "Type")]
+    kind: &'static str,
+    status: &'static str,
+    cause: String,
+    healthy: u32,
+    desired: u32,
+    submit_time: u64,
+}
+
+impl Row {
+    fn new(Assessed { job, state, desired, healthy, cause }: &Assessed) -> Self {
+        Self {
+            id: job.id.name().to_owned(),
+            namespace: job.id.namespace().to_owned(),
+            kind: kind(job),
+            status: state.as_str(),
+            cause: cause.clone(),
+            healthy: *healthy,
+            desired: *desired,
+            submit_time: job.submitted_at.0,
+        }
+    }
+}

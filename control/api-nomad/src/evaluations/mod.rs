@@ -1,0 +1,183 @@
+//! Evaluations. A stored evaluation that is blocked appears as two; see [`nomad_api::blocked_eval_id`].
+
+pub(crate) mod deletion;
+
+use crate::allocations::to_alloc_stubs;
+use crate::errors::or_none;
+use acl::Capability;
+use api_core::lookup::find_eval;
+use api_core::request::AppState;
+use api_core::request::id_prefix::IdPrefix;
+use api_core::request::params::QueryOptions;
+use api_core::response::{
+    ApiResult, HttpError, WithQueryMeta, apply_filter, blocking_list, blocking_query, blocking_query_on,
+};
+use axum::extract::{Path, State};
+use catalog::Catalog;
+use model::{Deployment, EvalId, EvalStatus, Evaluation, Job, Table};
+use nomad_api::blocked_eval_id;
+use serde_json::json;
+use server::state::watch::Topic;
+use std::sync::Arc;
+use uuid::Uuid;
+
+/// How many evaluations `?related` follows in each direction.
+const RELATED_MAX: usize = 64;
+
+pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
+    blocking_list(&state, &options, &[Table::Evals], |catalog| {
+        let mut evals = select(catalog, &options)?;
+        evals.sort_by_key(|eval| eval.create_index);
+        Ok(evals)
+    })
+    .await
+}
+
+pub(crate) async fn count(State(state): AppState, mut options: QueryOptions) -> ApiResult {
+    let filter = options.filter.take();
+    blocking_list(&state, &options, &[Table::Evals], |catalog| {
+        let count = if filter.is_some() || ["prefix", "job", "status"].iter().any(|name| options.has(name)) {
+            apply_filter(filter.as_ref(), select(catalog, &options)?.into_iter(), Clone::clone)?.len()
+        } else {
+            let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
+            let evals = catalog.evals().filter(|eval| scope.contains(eval.job_id.namespace()));
+            evals.map(|eval| 1 + usize::from(eval.status == EvalStatus::Blocked)).sum()
+        };
+        Ok(WithQueryMeta::new(&state, &options, catalog.table_index(Table::Evals), json!({ "Count": count })))
+    })
+    .await
+}
+
+/// The evaluations that `?namespace`, `?job`, `?prefix` and `?status` select.
+fn select(catalog: &Catalog, options: &QueryOptions) -> Result<Vec<nomad_api::Evaluation>, HttpError> {
+    let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
+    let is_in_scope = |eval: &&Arc<Evaluation>| {
+        scope.contains(eval.job_id.namespace()) && options.get("job").is_none_or(|job| eval.job_id.name() == job)
+    };
+    let is_listed = |eval: &nomad_api::Evaluation| {
+        options.matches_prefix(&eval.id) && options.get("status").is_none_or(|status| eval.status == status)
+    };
+    let evals = catalog.evals().filter(is_in_scope);
+    Ok(evals.flat_map(|eval| to_evaluations_as(catalog, eval, options.compatibility_mode)).filter(is_listed).collect())
+}
+
+pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    // With only a prefix of the id, wait for the whole table.
+    let rows = |id: Uuid| [id, blocked_eval_id(EvalId(id)).0].map(Topic::Row).into();
+    let topics = id.parse().map_or_else(|_| vec![Topic::Table(Table::Evals)], rows);
+    let index = |catalog: &Catalog| {
+        find_eval(catalog, &id).map_or_else(|_| catalog.table_index(Table::Evals), |eval| eval.modified_at_index)
+    };
+    blocking_query_on(&state, &options, topics, index, |catalog| {
+        let eval = find_eval(catalog, &id)?;
+        let is_own_id = IdPrefix::parse(&id).is_none_or(|prefix| prefix.matches(eval.id.0));
+        let own = if is_own_id { nomad_api::Evaluation::from_stored(eval).into_iter().next() } else { None };
+        let converted = own.unwrap_or_else(|| nomad_api::Evaluation::blocked(eval));
+        let mut converted = with_job_fields(catalog, eval, converted, options.compatibility_mode);
+        if options.is_set("related") {
+            let chain = chain_of(catalog, eval).into_iter();
+            let related = chain.flat_map(|other| to_evaluations_as(catalog, other, options.compatibility_mode));
+            converted.related_evals = Some(related.filter(|other| other.id != converted.id).collect());
+        }
+        Ok(converted)
+    })
+    .await
+}
+
+/// The evaluation with those that it follows up and that follow it up, oldest first.
+fn chain_of<'a>(catalog: &'a Catalog, eval: &'a Arc<Evaluation>) -> Vec<&'a Arc<Evaluation>> {
+    let earlier = std::iter::successors(Some(eval), |later| catalog.eval(later.previous?));
+    let next = |earlier: &&Arc<Evaluation>| {
+        catalog.evals_of_job(&eval.job_id).find(|later| later.previous == Some(earlier.id))
+    };
+    let mut chain: Vec<_> = earlier.take(RELATED_MAX).collect();
+    chain.reverse();
+    chain.extend(std::iter::successors(next(&eval), next).take(RELATED_MAX));
+    chain
+}
+
+pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    blocking_query(&state, &options, &[Table::Allocs, Table::Evals], |catalog| {
+        let Some(eval) = or_none(&options, find_eval(catalog, &id))? else { return Ok(Vec::new()) };
+        let allocs = catalog.allocs_of_job(&eval.job_id).filter(|alloc| alloc.eval_id == eval.id);
+        Ok(to_alloc_stubs(catalog, &options, allocs))
+    })
+    .await
+}
+
+/// The one or two API evaluations that represent a stored one, with meshctl's descriptions.
+pub(crate) fn to_evaluations(catalog: &Catalog, eval: &Evaluation) -> Vec<nomad_api::Evaluation> {
+    to_evaluations_as(catalog, eval, false)
+}
+
+pub(crate) fn to_evaluations_as(
+    catalog: &Catalog,
+    eval: &Evaluation,
+    is_compatible: bool,
+) -> Vec<nomad_api::Evaluation> {
+    let converted = nomad_api::Evaluation::from_stored(eval).into_iter();
+    converted.map(|converted| with_job_fields(catalog, eval, converted, is_compatible)).collect()
+}
+
+pub(crate) fn with_job_fields(
+    catalog: &Catalog,
+    eval: &Evaluation,
+    mut converted: nomad_api::Evaluation,
+    is_compatible: bool,
+) -> nomad_api::Evaluation {
+    converted.job_modify_index = catalog.job_indices(&eval.job_id).map_or(0, |indices| indices.job_modified.0);
+    converted.deployment_id =
+        deployment_of(catalog, eval).map(|deployment| deployment.id.to_string()).unwrap_or_default();
+    if is_compatible {
+        converted.describe_as_nomad();
+    }
+    let Some(job) = catalog.job(&eval.job_id) else { return converted };
+    converted.kind = job.kind.as_str().to_owned();
+    converted
+        .failed_tg_allocs
+        .iter_mut()
+        .flatten()
+        .for_each(|(group, metric)| add_context(catalog, job, group, metric));
+    if is_compatible && converted.status == EvalStatus::Complete.as_str() && !job.stopped {
+        for group in &job.groups {
+            converted.queued_allocations.entry(group.name.clone()).or_default();
+        }
+    }
+    let is_scaling = || catalog.scaling_events(&job.id).iter().any(|event| event.eval_id == Some(eval.id));
+    if converted.previous_eval.is_empty() && is_scaling() {
+        converted.triggered_by = "job-scaling".to_owned();
+    }
+    converted
+}
+
+/// Adds what the catalog does not store of a placement failure: the nodes that the job could use now, and what the
+/// group's tasks ask for of the exhausted resources.
+pub(crate) fn add_context(catalog: &Catalog, job: &Job, group: &str, metric: &mut nomad_api::AllocationMetric) {
+    let in_pool = catalog.nodes().filter(|node| job.node_pool == model::NodePool::ALL || node.pool == job.node_pool);
+    for node in in_pool.filter(|node| node.runs_tasks() && node.is_schedulable()) {
+        metric.nodes_in_pool += 1;
+        if job.datacenters.iter().any(|glob| model::job::placement::matches_glob(glob, &node.datacenter)) {
+            *metric.nodes_available.entry(node.datacenter.clone()).or_default() += 1;
+        }
+    }
+    let lacks = |name: &str| metric.dimension_exhausted.as_ref().is_some_and(|counts| counts.contains_key(name));
+    let (lacks_cpu, lacks_memory) = (lacks("cpu"), lacks("memory"));
+    let wanted = |task: &model::Task| nomad_api::LegacyResources {
+        cpu: if lacks_cpu { task.resources.cpu_mhz } else { 0 },
+        memory_mb: if lacks_memory { task.resources.memory_mb } else { 0 },
+        ..Default::default()
+    };
+    let group = job.group(group).filter(|_| lacks_cpu || lacks_memory);
+    metric.resources_exhausted =
+        group.map(|group| group.tasks.iter().map(|task| (task.name.clone(), wanted(task))).collect());
+}
+
+/// The deployment that the evaluation started or continued. Clients use it to monitor the deployment.
+fn deployment_of<'a>(catalog: &'a Catalog, eval: &Evaluation) -> Option<&'a Arc<Deployment>> {
+    let before = catalog
+        .deployments_of_job(&eval.job_id)
+        .filter(|deployment| deployment.created_at_index <= eval.modified_at_index);
+    let newest = before.max_by_key(|deployment| (deployment.created_at_index, deployment.id))?;
+    let is_current_version = || catalog.job(&eval.job_id).is_some_and(|job| job.version == newest.job_version);
+    (newest.created_at_index >= eval.created_at_index || is_current_version()).then_some(newest)
+}

@@ -1,0 +1,141 @@
+//! Services and their instances.
+
+use crate::errors::if_not_found;
+use acl::{Capability, Permission, Verb};
+use api_core::lookup::{find_alloc, find_job};
+use api_core::request::AppState;
+use api_core::request::identifiers::Name;
+use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
+use api_core::response::{ApiResult, HttpError, apply_filter, blocking_query, json_response, respond};
+use api_core::views::instances::is_registered;
+use axum::extract::{Path, State};
+use model::Command;
+use model::ExternalChange;
+use model::{Health, Instance, Table, namespace};
+use serde_json::Value;
+use server::state::watch::Topic;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The tags of each service, and the worst health of its instances.
+type Services<'a> = BTreeMap<&'a str, (BTreeSet<String>, Health)>;
+
+/// The services by namespace. A filter applies to each service, not to namespaces.
+pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> ApiResult {
+    let filter = options.filter.take();
+    blocking_query(&state, &options, &[Table::Services], |catalog| {
+        let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
+        let mut all: BTreeMap<&str, Services<'_>> = BTreeMap::new();
+        let is_listed = |instance: &&Instance| !(options.compatibility_mode && is_of_the_cluster(instance));
+        for instance in catalog.instances().filter(is_registered).filter(is_listed) {
+            let (namespace, name) = namespace::split(&instance.service);
+            let permission = Permission::Service { namespace, name: &instance.service, verb: Verb::Read };
+            if (options.namespace() == ALL_NAMESPACES || scope.contains(namespace)) && options.may(permission) {
+                let service = all.entry(namespace).or_default().entry(name);
+                let (tags, worst) = service.or_insert_with(|| (BTreeSet::new(), Health::Passing));
+                tags.extend(instance.tags.iter().cloned());
+                *worst = instance.health.max(*worst);
+            }
+        }
+        // Nomad has no entry for a namespace without services, but programs written for meshctl may expect one.
+        if options.namespace() != ALL_NAMESPACES && !options.compatibility_mode {
+            all.entry(options.namespace()).or_default();
+        }
+        let stub = |(name, (tags, worst)): (&str, (BTreeSet<String>, Health))| nomad_api::ServiceStub {
+            service_name: name.to_owned(),
+            tags: tags.into_iter().collect(),
+            mesh_status: worst.as_str().to_owned(),
+        };
+        let namespace_stub = |(namespace, services): (&str, Services<'_>)| {
+            let services = apply_filter(filter.as_ref(), services.into_iter().map(stub), Clone::clone)?;
+            Ok(nomad_api::ServiceRegistrationListStub { namespace: namespace.to_owned(), services })
+        };
+        let listed = all.into_iter().map(namespace_stub).collect::<Result<Vec<_>, HttpError>>()?;
+        let is_requested = |entry: &nomad_api::ServiceRegistrationListStub| entry.namespace == options.namespace();
+        Ok(listed.into_iter().filter(|entry| !entry.services.is_empty() || is_requested(entry)).collect::<Vec<_>>())
+    })
+    .await
+}
+
+/// Servers and agents are services only in Consul's catalog.
+fn is_of_the_cluster(instance: &Instance) -> bool {
+    instance.job_id.name().is_empty() && matches!(instance.service.as_str(), "consul" | "nomad" | "nomad-client")
+}
+
+pub(crate) async fn read(State(state): AppState, Path(name): Path<Name>, options: QueryOptions) -> ApiResult {
+    let name = options.key(&name);
+    let choice = options.get("choose").map(Choice::parse).transpose()?;
+    let catalog =
+        options.wait_for_index(&state, vec![Topic::service(&name)], |catalog| catalog.service_index(&name)).await?;
+    let mut instances: Vec<&Instance> = catalog.instances_of_service(&name).filter(is_registered).collect();
+    choice.iter().for_each(|choice| choice.apply(&mut instances));
+    Ok(json_response(&state, &options, catalog.service_index(&name), &registrations(instances)))
+}
+
+fn registrations<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<nomad_api::ServiceRegistration<'a>> {
+    instances.into_iter().filter(is_registered).map(nomad_api::ServiceRegistration::from).collect()
+}
+
+/// `?choose=2|key`: requests with the same key get the same instances, as long as these exist.
+struct Choice {
+    count: usize,
+    key: String,
+}
+
+impl Choice {
+    fn parse(text: &str) -> Result<Self, HttpError> {
+        let read = text
+            .split_once('|')
+            .and_then(|(count, key)| Some(Self { count: count.parse().ok()?, key: key.to_owned() }));
+        read.ok_or_else(|| {
+            HttpError::bad_request(format!("failed to choose services: Parameter for choose must be in form '<number>|<key>': invalid choose `{text}`"))
+        })
+    }
+
+    /// Chooses by rendezvous hashing: the rank of an instance for a key does not depend on the other instances.
+    fn apply(&self, instances: &mut Vec<&Instance>) {
+        instances.sort_by_cached_key(|instance| pki::sha256(format!("{}\0{}", self.key, instance.id()).as_bytes()));
+        instances.truncate(self.count);
+    }
+}
+
+pub(crate) async fn list_by_job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
+    let catalog = options.wait_for_tables(&state, &[Table::Services]).await?;
+    let instances = find_job(&catalog, &options, &id).map(|job| {
+        registrations(catalog.allocs_of_job(&job.id).flat_map(|alloc| catalog.instances_of_alloc(alloc.id)))
+    });
+    respond(&state, &options, catalog.table_index(Table::Services), instances)
+}
+
+pub(crate) async fn list_by_alloc(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    let catalog = options.wait_for_tables(&state, &[Table::Services]).await?;
+    let alloc = find_alloc(&catalog, &id).map_err(|error| if_not_found("allocation not found", error));
+    let instances = alloc.map(|alloc| registrations(catalog.instances_of_alloc(alloc.id)));
+    respond(&state, &options, catalog.table_index(Table::Services), instances)
+}
+
+/// Deregisters an instance. This works only for external instances, because others would be registered again at once.
+pub(crate) async fn deregister(
+    State(state): AppState,
+    Path((service, id)): Path<(Name, String)>,
+    options: QueryOptions,
+) -> ApiResult {
+    let service = options.key(&service);
+    state.read_barrier().await?;
+    let catalog = state.snapshot();
+    let found: Option<&Instance> = catalog.instances_of_service(&service).find(|instance| instance.id() == id);
+    let instance = found.ok_or_else(|| HttpError::not_found("service registration not found"))?;
+    if let Some(service) = catalog.node_service(instance) {
+        let message = format!(
+            "service {} is registered with the agent of node {}; deregister it there",
+            service.id, instance.node_name
+        );
+        return Err(HttpError::bad_request(message));
+    }
+    if catalog.alloc(instance.alloc_id).is_some() {
+        let message = format!("service {id} is managed by its allocation; stop the allocation or change its job");
+        return Err(HttpError::bad_request(message));
+    }
+    let change = ExternalChange::Deregister { id: instance.alloc_id };
+    let index = state.propose(Command::ChangeExternal(change)).await?.index;
+    Ok(json_response(&state, &options, index, &Value::Null))
+}
