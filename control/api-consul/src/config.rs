@@ -88,7 +88,7 @@ pub(crate) async fn chain(
     let (_, service) = authorize(&state, &options, Kind::ServiceResolver.as_str(), &name, Verb::Read)?;
     let request = ChainRequest::parse(text(&body)?).map_err(|error| undecodable(&error))?;
     let datacenter = options.get("compile-dc").or(options.get("dc")).unwrap_or(state.datacenter());
-    let catalog = options.wait_for_index(&state, topics(), Catalog::config_index).await?;
+    let catalog = options.wait_for_index(&state, topics(), &Catalog::config_index).await?;
     let index = catalog.config_index();
     let reply = config_entries::chain_reply(catalog, service, request.options(datacenter)).await;
     respond(&state, &options, index, reply.map_err(|error| as_consul(&options, error)))

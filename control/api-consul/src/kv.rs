@@ -30,7 +30,7 @@ pub(crate) async fn key(State(state): AppState, Path(key): Path<String>, options
         Some(entry) => entry.modified_at_index,
         None => catalog.kv_prefix_index(&key),
     };
-    let catalog = options.wait_for_index(&state, vec![Topic::Keys(key.clone())], index_of).await?;
+    let catalog = options.wait_for_index(&state, vec![Topic::Keys(key.clone())], &index_of).await?;
     let index = index_of(&catalog);
     match catalog.kv(&key) {
         None => empty_not_found(&state, &options, index),
@@ -63,7 +63,7 @@ pub(crate) async fn keys(State(state): AppState, options: QueryOptions) -> ApiRe
 
 async fn list(state: &ServerState, prefix: &str, options: &QueryOptions) -> ApiResult {
     let topics = vec![Topic::Keys(prefix.to_owned())];
-    let catalog = options.wait_for_index(state, topics, |catalog| catalog.kv_prefix_index(prefix)).await?;
+    let catalog = options.wait_for_index(state, topics, &|catalog| catalog.kv_prefix_index(prefix)).await?;
     let index = catalog.kv_prefix_index(prefix);
     let is_visible = |entry: &&Arc<KvEntry>| {
         options.may(Permission::Resource { kind: Kind::Key, name: &entry.key, verb: Verb::Read })

@@ -61,7 +61,7 @@ pub(crate) async fn list(State(state): AppState, params: ConsulParams) -> ApiRes
     let topics = vec![Topic::Table(Table::Cluster)];
     let catalog = params
         .options
-        .wait_for_index(&state, topics, |catalog| index(matching_events(&state, catalog, &params).next_back()))
+        .wait_for_index(&state, topics, &|catalog| index(matching_events(&state, catalog, &params).next_back()))
         .await?;
     let events: Vec<&Arc<UserEvent>> = matching_events(&state, &catalog, &params).collect();
     let body: Vec<_> = events.iter().map(|event| to_user_event(event)).collect();

@@ -65,7 +65,7 @@ pub(crate) async fn read(State(state): AppState, Path(name): Path<Name>, options
     let name = options.key(&name);
     let choice = options.get("choose").map(Choice::parse).transpose()?;
     let catalog =
-        options.wait_for_index(&state, vec![Topic::service(&name)], |catalog| catalog.service_index(&name)).await?;
+        options.wait_for_index(&state, vec![Topic::service(&name)], &|catalog| catalog.service_index(&name)).await?;
     let mut instances: Vec<&Instance> = catalog.instances_of_service(&name).filter(is_registered).collect();
     choice.iter().for_each(|choice| choice.apply(&mut instances));
     Ok(json_response(&state, &options, catalog.service_index(&name), &registrations(instances)))

@@ -36,7 +36,7 @@ pub(crate) async fn ingress_health(
 ) -> ApiResult {
     let index = |catalog: &Catalog| max_index(catalog, &TABLES).max(catalog.checks_index());
     let topics = TABLES.map(Topic::Table).into_iter().chain([Topic::Checks]).collect();
-    let catalog = params.options.wait_for_index(&state, topics, index).await?;
+    let catalog = params.options.wait_for_index(&state, topics, &index).await?;
     params.check_datacenter(&catalog, state.datacenter())?;
     let entries = config_entries::load(&catalog);
     let is_readable =

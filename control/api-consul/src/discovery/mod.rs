@@ -53,7 +53,7 @@ pub(crate) async fn respond_with_checks<T: Serialize>(
 pub(crate) async fn wait_for_checks(state: &ServerState, params: &ConsulParams) -> Result<(Catalog, Index), HttpError> {
     let index = |catalog: &Catalog| max_index(catalog, &TABLES).max(catalog.checks_index());
     let topics = TABLES.map(Topic::Table).into_iter().chain([Topic::Checks]).collect();
-    let catalog = params.options.wait_for_index(state, topics, index).await?;
+    let catalog = params.options.wait_for_index(state, topics, &index).await?;
     params.check_datacenter(&catalog, state.datacenter())?;
     let index = index(&catalog);
     Ok((catalog, index))
@@ -70,7 +70,7 @@ async fn respond_for_service<T: Serialize>(
     let tables = if server_services::named(name).is_some() { &[Table::Servers, Table::Nodes][..] } else { &[] };
     let index = |catalog: &Catalog| catalog.health_index(catalog.registered_name(name)).max(max_index(catalog, tables));
     let topics = tables.iter().copied().map(Topic::Table).chain([Topic::service(name)]).collect();
-    let catalog = params.options.wait_for_index(state, topics, index).await?;
+    let catalog = params.options.wait_for_index(state, topics, &index).await?;
     params.check_datacenter(&catalog, state.datacenter())?;
     let rows = view(selected(&catalog, params, of_service(&catalog, name, state.datacenter())));
     Ok(json_response(state, &params.options, index(&catalog), &rows))

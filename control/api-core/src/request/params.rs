@@ -245,7 +245,7 @@ impl QueryOptions {
     /// newer than `?index`, unless the wait timed out.
     pub async fn wait_for_tables(&self, state: &ServerState, tables: &[Table]) -> Result<Catalog, HttpError> {
         let topics = tables.iter().copied().map(Topic::Table).collect();
-        self.wait_for_index(state, topics, |catalog| max_index(catalog, tables)).await
+        self.wait_for_index(state, topics, &|catalog| max_index(catalog, tables)).await
     }
 
     /// Like [`QueryOptions::wait_for_tables`], for data with its own index, which changes only when one of `topics`
@@ -254,7 +254,7 @@ impl QueryOptions {
         &self,
         state: &ServerState,
         topics: Vec<Topic>,
-        index: impl Fn(&Catalog) -> Index,
+        index: &(dyn Fn(&Catalog) -> Index + Sync),
     ) -> Result<Catalog, HttpError> {
         if !self.stale {
             state.read_barrier().await?;

@@ -1,5 +1,9 @@
 //! HTTP responses: JSON with Nomad's headers, blocking queries, filtering and pagination. Errors are plain text.
+//!
+//! Hundreds of handlers call the generic functions here, and each call compiles a copy. So these functions only call
+//! the handler's closures, and leave the rest to functions that are not generic.
 
+mod json;
 mod pagination;
 
 use crate::request::params::{QueryOptions, max_index};
@@ -7,8 +11,10 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
+use futures::future::BoxFuture;
 use http_util::Filter;
 pub use http_util::HttpError;
+use json::{JsonBody, encoding_failed};
 use model::{Index, Table};
 use pagination::Page;
 use serde::Serialize;
@@ -18,6 +24,7 @@ use server::raft::api_index;
 use server::state::watch::Topic;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 
 pub type ApiResult = Result<Response, HttpError>;
 
@@ -29,8 +36,8 @@ pub async fn blocking_query<T: Serialize>(
     tables: &[Table],
     view: impl FnOnce(&Catalog) -> Result<T, HttpError>,
 ) -> ApiResult {
-    let topics = tables.iter().copied().map(Topic::Table).collect();
-    blocking_query_on(state, options, topics, |catalog| max_index(catalog, tables), view).await
+    let catalog = options.wait_for_tables(state, tables).await?;
+    respond(state, options, max_index(&catalog, tables), view(&catalog))
 }
 
 /// Like [`blocking_query`], for data with its own index, so that unrelated changes in the tables do not wake waiting
@@ -39,7 +46,7 @@ pub async fn blocking_query_on<T: Serialize>(
     state: &ServerState,
     options: &QueryOptions,
     topics: Vec<Topic>,
-    index: impl Fn(&Catalog) -> Index,
+    index: impl Fn(&Catalog) -> Index + Sync,
     view: impl FnOnce(&Catalog) -> Result<T, HttpError>,
 ) -> ApiResult {
     let catalog = options.wait_for_index(state, topics, &index).await?;
@@ -55,11 +62,15 @@ pub fn respond<T: Serialize>(
 ) -> ApiResult {
     match result {
         Ok(value) => render(state, options, index, &value),
-        Err(error) if error.status() == StatusCode::NOT_FOUND => {
-            Ok((query_headers(state, options, index), error).into_response())
-        }
-        Err(error) => Err(error),
+        Err(error) => render_error(state, options, index, error),
     }
+}
+
+fn render_error(state: &ServerState, options: &QueryOptions, index: Index, error: HttpError) -> ApiResult {
+    if error.status() != StatusCode::NOT_FOUND {
+        return Err(error);
+    }
+    Ok((query_headers(state, options, index), error).into_response())
 }
 
 fn query_headers(state: &ServerState, options: &QueryOptions, index: Index) -> [(&'static str, String); 3] {
@@ -78,8 +89,11 @@ pub async fn blocking_list<T: Serialize>(
     view: impl FnOnce(&Catalog) -> Result<T, HttpError>,
 ) -> ApiResult {
     let catalog = options.wait_for_tables(state, tables).await?;
-    let index = max_index(&catalog, tables);
-    let mut response = render(state, options, index, &view(&catalog)?)?;
+    render_list(state, options, max_index(&catalog, tables), &view(&catalog)?)
+}
+
+fn render_list(state: &ServerState, options: &QueryOptions, index: Index, rows: &dyn JsonBody) -> ApiResult {
+    let mut response = render(state, options, index, rows)?;
     response.headers_mut().insert("X-Nomad-Index", options.header_index(index).into());
     Ok(response)
 }
@@ -143,7 +157,7 @@ pub async fn blocking_query_record<R: Indexed, T: Serialize>(
     state: &ServerState,
     options: &QueryOptions,
     id: &str,
-    find: impl for<'a> Fn(&'a Catalog, &str) -> Result<&'a Arc<R>, HttpError>,
+    find: impl for<'a> Fn(&'a Catalog, &str) -> Result<&'a Arc<R>, HttpError> + Sync,
     view: impl FnOnce(&Catalog, &R) -> T,
 ) -> ApiResult {
     // With only a prefix of the id, wait for the whole table.
@@ -163,42 +177,53 @@ pub fn apply_filter<T, W: Serialize>(
     render_full: impl Fn(&T) -> W,
 ) -> Result<Vec<T>, HttpError> {
     let Some(filter) = filter else { return Ok(rows.collect()) };
-    let is_match = |row: &T| -> Result<bool, HttpError> {
-        let value = serde_json::to_value(render_full(row)).map_err(|error| HttpError::internal(error.to_string()))?;
-        Ok(!filter.keep(vec![value])?.is_empty())
-    };
-    rows.filter_map(|row| is_match(&row).map(|is_match| is_match.then_some(row)).transpose()).collect()
+    let mut matching = Vec::new();
+    for row in rows {
+        if matches_filter(filter, &render_full(&row))? {
+            matching.push(row);
+        }
+    }
+    Ok(matching)
+}
+
+fn matches_filter(filter: &Filter, row: &dyn JsonBody) -> Result<bool, HttpError> {
+    let row = row.to_tree().map_err(encoding_failed)?;
+    Ok(!filter.keep(vec![row])?.is_empty())
 }
 
 /// Renders a response. For a list, this applies `?filter`, `?per_page`, `?next_token` and `?reverse`.
 pub fn json_response(state: &ServerState, options: &QueryOptions, index: Index, value: &impl Serialize) -> Response {
-    render(state, options, index, value).unwrap_or_else(IntoResponse::into_response)
+    render_or_report(state, options, index, value)
 }
 
-fn render(state: &ServerState, options: &QueryOptions, index: Index, value: &impl Serialize) -> ApiResult {
+fn render_or_report(state: &ServerState, options: &QueryOptions, index: Index, value: &dyn JsonBody) -> Response {
+    render(state, options, index, value).into_response()
+}
+
+fn render(state: &ServerState, options: &QueryOptions, index: Index, value: &dyn JsonBody) -> ApiResult {
     let is_reversed = options.is_true("reverse");
     let is_page = options.per_page.is_some() || options.get("next_token").is_some() || is_reversed;
     if options.filter.is_none() && !is_page {
-        return write_json(state, options, index, value);
+        return render_unfiltered(state, options, index, value);
     }
-    let mut rows = match serde_json::to_value(value).map_err(|error| HttpError::internal(error.to_string()))? {
+    let mut rows = match value.to_tree().map_err(encoding_failed)? {
         Value::Array(rows) => rows,
         _ if options.filter.is_some() => {
             return Err(HttpError::not_implemented(
                 "filter is not supported on this route: the response is not a list",
             ));
         }
-        single => return write_json(state, options, index, &single),
+        single => return render_unfiltered(state, options, index, &single),
     };
     if let Some(filter) = &options.filter {
         rows = filter.keep(rows)?;
     }
     if !is_page {
-        return write_json(state, options, index, &rows);
+        return render_unfiltered(state, options, index, &rows);
     }
     let per_page = options.per_page.unwrap_or(usize::MAX);
     let (rows, next) = Page { token: options.get("next_token"), per_page, is_reversed }.select(rows);
-    let mut response = write_json(state, options, index, &rows)?;
+    let mut response = render_unfiltered(state, options, index, &rows)?;
     if let Some(next) = next.and_then(|next| HeaderValue::from_str(&next).ok()) {
         response.headers_mut().insert("X-Nomad-NextToken", next);
     }
@@ -207,7 +232,14 @@ fn render(state: &ServerState, options: &QueryOptions, index: Index, value: &imp
 
 /// Like [`json_response`], for data that are already filtered.
 pub fn write_json(state: &ServerState, options: &QueryOptions, index: Index, value: &impl Serialize) -> ApiResult {
-    let text = http_util::encode_json(value, options.pretty)?;
+    render_unfiltered(state, options, index, value)
+}
+
+fn render_unfiltered(state: &ServerState, options: &QueryOptions, index: Index, value: &dyn JsonBody) -> ApiResult {
+    let mut text = value.to_text().map_err(encoding_failed)?;
+    if options.pretty {
+        text = json::indent(&text);
+    }
     Ok(([(header::CONTENT_TYPE, "application/json")], query_headers(state, options, index), Body::from(text))
         .into_response())
 }
@@ -222,8 +254,13 @@ pub fn with_index(mut response: Response, index: Index) -> Response {
 
 /// Runs a request in its own task, so that it completes even if the client disconnects.
 pub async fn run_detached(request: impl Future<Output = ApiResult> + Send + 'static) -> ApiResult {
-    let done = tokio::spawn(request).await;
+    let done = spawn(Box::pin(request)).await;
     done.map_err(|_| HttpError::internal("request failed; see the server's log"))?
+}
+
+/// Takes a boxed future, because tokio's task is compiled once for each type of future.
+fn spawn(request: BoxFuture<'static, ApiResult>) -> JoinHandle<ApiResult> {
+    tokio::spawn(request)
 }
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ pub(crate) async fn summary(State(state): AppState, Path(id): Path<Name>, option
         let children = catalog.children(&job_id).map(|child| job_index(catalog, &child.id, &JOB_TABLES));
         children.fold(job_index(catalog, &job_id, &JOB_TABLES), Index::max)
     };
-    let catalog = options.wait_for_index(&state, vec![Topic::Job(job_id.clone())], index).await?;
+    let catalog = options.wait_for_index(&state, vec![Topic::Job(job_id.clone())], &index).await?;
     let job = match find_job(&catalog, &options, &id) {
         Ok(job) => job,
         Err(error) => return api_core::response::respond::<()>(&state, &options, index(&catalog), Err(error)),

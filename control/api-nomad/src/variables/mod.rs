@@ -50,7 +50,7 @@ pub(crate) async fn read(State(state): AppState, Path(path): Path<Name>, options
         Some(found) => found.modified_at_index,
         None => catalog.table_index(Table::Variables),
     };
-    let catalog = options.wait_for_index(&state, vec![Topic::Table(Table::Variables)], index_of).await?;
+    let catalog = options.wait_for_index(&state, vec![Topic::Table(Table::Variables)], &index_of).await?;
     let index = index_of(&catalog);
     match find(&catalog) {
         Some(found) => Ok(json_response(&state, &options, index, &to_decrypted(&state, &catalog, &found)?)),
