@@ -30,7 +30,7 @@
 //! | [`auth`] | ACL tokens, the certificate authority, workload identities |
 //! | [`snapshot`] | operator snapshots |
 //! | [`raft`] | the replica: proposing, consistent reads, the state machine, transport |
-//! | [`state`], [`stats`], `data_dir`, [`clock`], [`util`] | watches and events, counters, files, time |
+//! | [`state`], [`stats`], `data_dir`, `housekeeping`, [`clock`], [`util`] | watches and events, counters, files, time |
 
 pub mod audit_log;
 pub mod auth;
@@ -39,6 +39,7 @@ pub mod clock;
 pub mod cluster;
 pub mod config;
 mod data_dir;
+mod housekeeping;
 mod joiner;
 pub mod leader;
 pub mod nodes;

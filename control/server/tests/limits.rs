@@ -5,11 +5,13 @@
 #[expect(dead_code, reason = "the other tests use the rest")]
 mod support;
 
-use futures::future;
+use futures::{FutureExt, future};
 use model::{AllocId, Command, Envelope, NodeId, NodeService, RegistrationChanges, Registrations, Role, Timestamp};
-use server::{Mode, NodeApi, Server};
+use server::{HttpApi, Mode, NodeApi, Server, ServerState};
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, mpsc};
+use std::task::Poll;
 use std::time::Duration;
 use support::{
     FakeAgent, channel, config, credentials_of, enrol, eventually, get, init, join, node, request, running, token,
@@ -74,6 +76,77 @@ async fn an_overloaded_log_rejects_writes_but_not_heartbeats() {
     assert_eq!(get(&server, &format!("/v1/node/{id}")).await.json()["MeshStatus"], "ready");
     assert!(refused(&server).await["overloaded"] > 0);
     server.shutdown().await;
+}
+
+/// Keeps a server's Raft queue full until it is dropped.
+struct FullQueue {
+    _resume_driver: mpsc::Sender<()>,
+}
+
+impl FullQueue {
+    /// Blocks Raft's driver in a watcher, so that no request leaves the queue, and then takes every free place.
+    fn new(raft: &consensus::Raft) -> Self {
+        let (report_blocked, blocked) = mpsc::channel();
+        let (resume_driver, resumed) = mpsc::channel();
+        raft.subscribe(Box::new(move |_| {
+            let _ = report_blocked.send(());
+            let _ = resumed.recv();
+        }));
+        blocked.recv().unwrap();
+        while raft.peers().now_or_never().is_none() {}
+        Self { _resume_driver: resume_driver }
+    }
+}
+
+thread_local! {
+    /// The server that was last started on this thread with [`observed_http_api`].
+    static OBSERVED: Cell<Option<Arc<ServerState>>> = const { Cell::new(None) };
+}
+
+/// Lets a test reach a server's Raft, even before `Server::start` has returned.
+fn observed_http_api(state: Arc<ServerState>) -> Arc<dyn HttpApi> {
+    OBSERVED.set(Some(Arc::clone(&state)));
+    http_api::new(state)
+}
+
+#[tokio::test]
+async fn start_up_waits_for_room_in_a_full_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut start = Box::pin(Server::start(config(dir.path(), "s1", Mode::init()), observed_http_api));
+    let state = future::poll_fn(|context| {
+        assert!(start.poll_unpin(context).is_pending(), "the start ended before the cluster was bootstrapped");
+        OBSERVED.take().map_or(Poll::Pending, Poll::Ready)
+    })
+    .await;
+
+    // The start is waiting for a read, and proposes its first command next. Reads are answered in order.
+    state.read_barrier().await.unwrap();
+    let full_queue = FullQueue::new(state.raft());
+    if let Ok(ended) = timeout(Duration::from_millis(300), &mut start).await {
+        panic!("the start did not wait: {:?}", ended.err());
+    }
+    drop(full_queue);
+    start.await.unwrap().shutdown().await;
+}
+
+#[tokio::test]
+async fn a_full_queue_refuses_writes_of_clients_but_only_delays_those_of_servers() {
+    let dir = tempfile::tempdir().unwrap();
+    let leader = Server::start(config(dir.path(), "s1", Mode::init()), observed_http_api).await.unwrap();
+    let state = OBSERVED.take().unwrap();
+    let follower = join(dir.path(), "s2", &leader).await;
+    // The first token loads the certificate authority, which takes a read. Later ones are forwarded at once.
+    token(&follower, Role::Agent).await;
+
+    let full_queue = FullQueue::new(state.raft());
+    let release = async {
+        let is_refused = || async { refused(&leader).await.contains_key("overloaded").then_some(()) };
+        eventually("the leader refuses the forwarded command", is_refused).await;
+        assert_eq!(request(&leader, "PUT", "/v1/kv/a", "x", "127.0.0.1").await.status, 429);
+        drop(full_queue);
+    };
+    tokio::join!(token(&follower, Role::Agent), release);
+    tokio::join!(leader.shutdown(), follower.shutdown());
 }
 
 #[tokio::test]
@@ -170,7 +243,7 @@ async fn unread_data_is_not_buffered() {
     server.shutdown().await;
 }
 
-/// The only test here with two servers, as the log is that of the process.
+/// The only test here that loses a server, as the log is that of the process.
 #[tokio::test]
 async fn a_lost_server_is_reported_once_and_once_when_it_is_back() {
     let dir = tempfile::tempdir().unwrap();

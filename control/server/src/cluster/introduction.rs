@@ -8,6 +8,7 @@ use super::join::JoinGate;
 use super::trust::{JoinTrust, Proofs};
 use crate::auth::TokenRequest;
 use crate::config::is_valid_name;
+use crate::housekeeping;
 use crate::util::ErrorChain;
 use http_util::Endpoints;
 use model::Role;
@@ -117,7 +118,8 @@ pub(crate) async fn on_introduction(
 pub(super) async fn token_for(gate: &JoinGate, role: Role) -> Option<String> {
     let _place = gate.try_acquire().ok()?;
     let wanted = TokenRequest { role, uses: 1, ttl: Some(TOKEN_TTL) };
-    let reason = match tokio::time::timeout(TOKEN_TIMEOUT, gate.pki.create_join_token(wanted)).await {
+    let created = housekeeping::scope(gate.pki.create_join_token(wanted));
+    let reason = match tokio::time::timeout(TOKEN_TIMEOUT, created).await {
         Ok(Ok((token, _))) => return Some(token),
         Ok(Err(error)) => ErrorChain(&error).to_string(),
         Err(_) => "timed out waiting for a quorum: start the other servers or, if they are permanently lost, run \

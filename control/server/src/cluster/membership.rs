@@ -211,7 +211,7 @@ impl Membership {
     /// Like [`Membership::transfer_leadership`], on the leader.
     pub(crate) async fn transfer_leadership_local(&self, to: Option<ServerId>) -> Result<(), MembershipError> {
         self.require_leader()?;
-        let to = successor(&self.replica.raft().peers().await?, self.replica.id(), to)?;
+        let to = successor(&self.replica.raft_peers().await?, self.replica.id(), to)?;
         let mut status = self.replica.status().clone();
         for _ in 0..TRANSFER_ATTEMPTS {
             self.replica.raft().transfer_leader(to);

@@ -23,6 +23,7 @@ use crate::clock::WallClock;
 use crate::cluster::aws::publish::{self, Publisher};
 use crate::cluster::membership::Membership;
 use crate::config::Timing;
+use crate::housekeeping;
 use crate::nodes::routing::{self, RoutingFeed};
 use crate::nodes::sessions::Sessions;
 use crate::nodes::volumes::VolumeManager;
@@ -160,7 +161,7 @@ where
     loop {
         // A set, because dropping it ends the task.
         let mut running = JoinSet::new();
-        running.spawn(duty());
+        running.spawn(housekeeping::scope(duty()));
         running.join_next().await;
         tracing::error!(duty = name, "a leader duty exited unexpectedly; restarting it. This is a bug");
         tokio::time::sleep(RESTART_DELAY).await;

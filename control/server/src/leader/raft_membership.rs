@@ -33,7 +33,7 @@ pub(crate) async fn run(
         if let Some(defaults) = scheduler_defaults {
             super::initial_settings::apply_scheduler_defaults(replica, defaults).await;
         }
-        let Ok(peers) = replica.raft().peers().await else { continue };
+        let Ok(peers) = replica.raft_peers().await else { continue };
         let (health, actions) = tracker.evaluate(began.elapsed(), replica.id().0, &peers, catalog.autopilot());
         membership.set_health(health);
         if let Some(dead) = actions.remove.map(ServerId).filter(|id| catalog.server(*id).is_some()) {

@@ -6,7 +6,7 @@
 use super::pending_proposals::{PendingProposal, ProposalStatus};
 use super::replica::RETRY_DELAY;
 use super::{ProposeError, Replica};
-use crate::clock;
+use crate::{clock, housekeeping};
 use catalog::Catalog;
 use model::{Applied, Command, Envelope, Index, Refusal, RestoreStep, ServerId, features};
 use std::sync::Arc;
@@ -63,6 +63,10 @@ enum AttemptError {
 
 impl Replica {
     /// Proposes a command through the leader and waits for the result of applying it.
+    ///
+    /// If the leader's queue is full, a client's command fails at once with [`ProposeError::Overloaded`]. The server's
+    /// own housekeeping waits for room, but only for the usual time limit: a decision that is any older has to be made
+    /// again from the newest state.
     pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
         let records_authors = self.catalog.borrow().feature_level() >= features::ATTRIBUTION;
         let command = command.attributed_to(super::current_author().filter(|_| records_authors));
@@ -73,7 +77,9 @@ impl Replica {
         let bytes = Arc::new(wire::command::encode(&envelope));
         check_size(&envelope.command, bytes.len())?;
         pending.set_encoding(&bytes);
-        let deadline = Instant::now() + propose_timeout(&envelope.command);
+        let time_limit = propose_timeout(&envelope.command);
+        let waits_for_room_until = Instant::now() + time_limit;
+        let mut deadline = waits_for_room_until;
         let mut uncertain = false;
         loop {
             let tried_leader = self.leader();
@@ -87,6 +93,14 @@ impl Replica {
                 Err(failure) => failure,
             };
             let unsent = match failure {
+                AttemptError::Final(ProposeError::Overloaded)
+                    if housekeeping::is_current() && Instant::now() < waits_for_room_until =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    // A command that finds room late still gets the whole time to be committed.
+                    deadline = Instant::now() + time_limit;
+                    continue;
+                }
                 AttemptError::Final(error) => return Err(final_error(uncertain, error)),
                 // Servers that have no disk space even for an election stay without a leader.
                 AttemptError::NotSent(_) if self.raft.disk_full_for() > TRANSFER_TIMEOUT => {

@@ -12,7 +12,7 @@ use crate::data_dir::{DataDir, DataDirError, ServerFile};
 use crate::state::events::Events;
 use crate::state::watch::Watches;
 use catalog::Catalog;
-use consensus::{Raft, Role, Status};
+use consensus::{PeerState, Raft, Role, Status};
 use model::{Index, ServerId, features};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
@@ -110,6 +110,19 @@ impl Replica {
     /// Waits until the local catalog contains every write that was acknowledged before this call.
     pub async fn read_barrier(&self) -> Result<(), ReadUnavailable> {
         retry_read_index(|| self.raft.read_index()).await
+    }
+
+    /// The members of the Raft group as this server sees them. Like a read, this waits for room in Raft's queue.
+    pub(crate) async fn raft_peers(&self) -> Result<Vec<PeerState>, consensus::ReadError> {
+        let deadline = Instant::now() + READ_TIMEOUT;
+        loop {
+            match self.raft.peers().await {
+                Err(consensus::ReadError::Overloaded) if Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Resolves when the cluster's first server has set the feature level, which is the last step of bootstrapping.

@@ -9,6 +9,7 @@ use crate::auth::{connect, renewal, revocation};
 use crate::cluster::regions::calling_link;
 use crate::cluster::{enrollment, introduction};
 use crate::config::is_valid_name;
+use crate::housekeeping;
 use crate::nodes::sessions::{self, Outbound, SessionContext};
 use crate::nodes::tunnels::TunnelStream;
 use crate::raft::snapshot_transfer;
@@ -55,7 +56,8 @@ impl Join for Service {
         // The caller is not authenticated, so only a valid name is logged.
         let name = Some(request.name.clone()).filter(|name| is_valid_name(name));
         let role = request.role().as_str_name();
-        match self.state.join_gate().admit(request).await {
+        // The gate limits the number of concurrent joins, so they may wait for room in Raft's queue.
+        match housekeeping::scope(self.state.join_gate().admit(request)).await {
             Ok(reply) => Ok(Response::new(reply)),
             Err(error) => {
                 tracing::warn!(name, role,  from, reason = %error, "rejected a join request");
@@ -263,7 +265,8 @@ impl Servers for Service {
 
     async fn remove_server(&self, request: Request<pb::RemoveServerRequest>) -> Result<Response<pb::Done>, Status> {
         self.require_server(&request).await?;
-        self.state.membership().remove_server_local(ServerId(request.into_inner().id)).await?;
+        let id = ServerId(request.into_inner().id);
+        housekeeping::scope(self.state.membership().remove_server_local(id)).await?;
         Ok(Response::new(pb::Done {}))
     }
 

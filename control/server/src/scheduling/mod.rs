@@ -32,6 +32,7 @@ pub use job_kinds::{JobKinds, UnknownScheduler};
 pub use view::{explain, state_of};
 
 use crate::clock::{self, WallClock};
+use crate::housekeeping;
 use crate::raft::Replica;
 use crate::state::evals::new_eval;
 use crate::state::watch::Topic;
@@ -140,8 +141,10 @@ pub(crate) async fn run(scheduler: Arc<Scheduler>, term: u64) {
     };
     scheduler.set_planner(&planner);
     let mut workers = JoinSet::new();
-    let spawn_worker = |workers: &mut JoinSet<()>| drop(workers.spawn(worker::work(Arc::clone(&planner))));
-    (0..WORKERS).for_each(|_| spawn_worker(&mut workers));
+    let new_worker = || housekeeping::scope(worker::work(Arc::clone(&planner)));
+    for _ in 0..WORKERS {
+        workers.spawn(new_worker());
+    }
     let changes = scheduler.replica.watches().subscribe(WATCHED.map(Topic::Table).to_vec());
     let mut followed_up = Instant::now();
     loop {
@@ -155,7 +158,7 @@ pub(crate) async fn run(scheduler: Arc<Scheduler>, term: u64) {
             // The broker redelivers what it was working on.
             Some(_) = workers.join_next() => {
                 tracing::error!("a scheduler worker exited unexpectedly; restarting it. This is a bug");
-                spawn_worker(&mut workers);
+                workers.spawn(new_worker());
             }
             () = tokio::time::sleep(planner.until_next_due().min(SLEEP_MAX)) => {}
         }

@@ -7,11 +7,11 @@ use crate::cluster::aws::bootstrap::cluster_secret;
 use crate::cluster::{clock_check, membership, peer_join};
 use crate::config::{Mode, ServerConfig};
 use crate::data_dir::{DataDir, DataDirError};
-use crate::raft::{ProposeError, Replica, ReplicaOptions};
+use crate::raft::{ProposeError, ReadUnavailable, Replica, ReplicaOptions};
 use crate::rpc::http::{HttpApi, NoHttpApi};
 use crate::scheduling::remote_workers;
 use crate::server_state::{ServerIdentity, ServerState};
-use crate::{leader, rpc, util};
+use crate::{housekeeping, leader, rpc, util};
 use axum::Router;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -190,7 +190,8 @@ impl Server {
 
     /// Creates a join token. Its text is not stored anywhere.
     pub async fn create_token(&self, request: TokenRequest) -> Result<String, CreateTokenError> {
-        Ok(self.state.pki().create_join_token(request).await?.0)
+        let (token, _) = housekeeping::scope(self.state.pki().create_join_token(request)).await?;
+        Ok(token)
     }
 
     /// Resolves with a message for the operator when the cluster has removed this server.
@@ -226,7 +227,8 @@ impl Server {
     pub async fn leave(self) {
         let (data_dir, mut has_left) = (self.data_dir.clone(), false);
         if self.state.snapshot().servers().count() > 1 {
-            match tokio::time::timeout(LEAVE_TIMEOUT, self.state.membership().remove_server(self.id())).await {
+            let removal = housekeeping::scope(self.state.membership().remove_server(self.id()));
+            match tokio::time::timeout(LEAVE_TIMEOUT, removal).await {
                 Ok(Ok(())) => has_left = true,
                 Ok(Err(error)) => tracing::warn!(%error, "failed to leave the cluster; this server stays a member"),
                 Err(_) => tracing::warn!("timed out leaving the cluster; this server may still be a member"),
@@ -301,9 +303,7 @@ impl Server {
         let state = Arc::new(ServerState::new(config, identity, replica, callers, clients, stopped.clone()));
         let http = new_http_api(Arc::clone(&state));
 
-        let background = vec![
-            // A stop aborts the requests in progress, because blocking queries would delay it by minutes.
-            http_port.serve(http.router()),
+        let background = [
             serve_joins(Arc::clone(&state)).boxed(),
             acl_setup::run(Arc::clone(&state)).boxed(),
             leader::supervise(state.leader_context()).boxed(),
@@ -319,7 +319,11 @@ impl Server {
             membership::watch_for_removal(state.membership().clone(), set_removed).boxed(),
         ];
         let mut tasks = vec![tokio::spawn(rpc::serve(Arc::clone(&state), Arc::clone(&http), rpc, stopped.clone()))];
-        tasks.extend(background.into_iter().map(|task| tokio::spawn(util::until_stopped(stopped.clone(), task))));
+        // A stop aborts the requests in progress, because blocking queries would delay it by minutes.
+        tasks.push(tokio::spawn(util::until_stopped(stopped.clone(), http_port.serve(http.router()))));
+        for task in background {
+            tasks.push(tokio::spawn(util::until_stopped(stopped.clone(), housekeeping::scope(task))));
+        }
         tracing::info!(
             id = state.id().0,
             name = state.name(),
@@ -332,6 +336,18 @@ impl Server {
 
     /// Completes what needs a running Raft, before the server counts as started.
     async fn initialize(&self, data_dir: &DataDir) -> Result<(), StartError> {
+        loop {
+            match housekeeping::scope(self.try_initialize(data_dir)).await {
+                Err(StartError::Propose(ProposeError::Overloaded) | StartError::Read(ReadUnavailable::Overloaded)) => {
+                    tracing::warn!("timed out waiting for room in Raft's queue during start-up; will retry");
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Every step may be repeated, as it is after a start that was interrupted.
+    async fn try_initialize(&self, data_dir: &DataDir) -> Result<(), StartError> {
         renewal::renew_if_expired(self.state.pki()).await?;
         self.finish_bootstrap(data_dir).await?;
         if let (Some(defaults), true) = (&self.state.config().scheduler_defaults, self.is_leader()) {

@@ -9,7 +9,7 @@ use crate::data_dir::{DataDir, DataDirError};
 use crate::raft::{ProposeError, Replica};
 use crate::snapshot::StoreError;
 use crate::snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
-use crate::{AwsConfig, ServerConfig, clock};
+use crate::{AwsConfig, ServerConfig, clock, housekeeping};
 use bytes::Bytes;
 use model::{Command, EvalId, RestoreStep};
 use pki::SealKey;
@@ -113,7 +113,7 @@ async fn fetch(config: &ServerConfig, source: RestoreSource, seal: &SealKey) -> 
 
 async fn build(config: ServerConfig, chunks: Vec<Vec<u8>>) -> Result<(), RestoreError> {
     let server = Server::start_without_http(config).await?;
-    let replaced = replace_state(server.state().replica(), chunks).await;
+    let replaced = housekeeping::scope(replace_state(server.state().replica(), chunks)).await;
     server.shutdown().await;
     replaced
 }

@@ -1,5 +1,6 @@
 //! Background tasks, at most one for each key.
 
+use crate::housekeeping;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use tokio::task::{AbortHandle, JoinSet};
@@ -17,13 +18,13 @@ impl<K> Default for KeyedTasks<K> {
 }
 
 impl<K: Ord> KeyedTasks<K> {
-    /// Spawns `work`, unless the previous task for this key is still running.
+    /// Spawns `work` as housekeeping, unless the previous task for this key is still running.
     pub fn run(&mut self, key: K, work: impl Future<Output = ()> + Send + 'static) {
         while self.tasks.try_join_next().is_some() {}
         // This includes tasks that panicked.
         self.by_key.retain(|_, task| !task.is_finished());
         if let Entry::Vacant(entry) = self.by_key.entry(key) {
-            entry.insert(self.tasks.spawn(work));
+            entry.insert(self.tasks.spawn(housekeeping::scope(work)));
         }
     }
 }

@@ -2,6 +2,7 @@
 //! it votes, and an old one is terminated only when it has left.
 
 use crate::cluster::membership::{Membership, MembershipError};
+use crate::housekeeping;
 use crate::snapshot::SnapshotSaver;
 use cloud::Instance;
 use std::convert::Infallible;
@@ -45,7 +46,7 @@ pub(crate) async fn serve_until_terminated<'a>(
 pub(crate) async fn leave(membership: &Membership, instance: &Instance, snapshots: Option<&SnapshotSaver>) {
     tracing::info!("the Auto Scaling group terminates this instance; leaving the cluster");
     let leave = async {
-        if timeout(LEAVE_TIMEOUT, remove_self(membership)).await.is_ok() {
+        if timeout(LEAVE_TIMEOUT, housekeeping::scope(remove_self(membership))).await.is_ok() {
             return;
         }
         tracing::error!(
