@@ -1,16 +1,16 @@
 //! Configuration of a server, and the checks that need only its values.
 
-use crate::auth::workload_identity::IdentityConfig;
 use crate::joiner::Joiner;
-use crate::snapshot::SnapshotSchedule;
 use cloud::{AwsClient, Instance, Secret};
 use ipnet::IpNet;
 use model::Retention;
+use server_core::auth::workload_identity::IdentityConfig;
+use server_core::snapshot::SnapshotSchedule;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use crate::raft::REQUEST_BYTES_MAX;
+pub use server_core::raft::REQUEST_BYTES_MAX;
 
 pub const RPC_PORT: u16 = 4647;
 pub const HTTP_PORT: u16 = 4646;

@@ -1,9 +1,9 @@
 //! The handle through which `agent/join` reaches a server, whether that still waits for its peers or runs. It outlives
 //! restarts of the server within its process.
 
-use crate::util::ErrorChain;
 use parking_lot::Mutex;
 use serde::Serialize;
+use server_core::util::ErrorChain;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;

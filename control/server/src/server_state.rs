@@ -2,13 +2,6 @@
 //!
 //! No subsystem knows [`ServerState`]. Each gets the handles that it needs when it is created here.
 
-use crate::audit_log::AuditLog;
-use crate::auth::Pki;
-use crate::auth::acl::{Callers, Enforcement};
-use crate::auth::workload_identity::{IdentityConfig, WorkloadKeys};
-use crate::certificates::CertificateManager;
-use crate::certificates::feed::CertificateFeed;
-use crate::clock::{ClockReading, WallClock};
 use crate::cluster::acl_replication::AclReplication;
 use crate::cluster::aws::publish::Publisher;
 use crate::cluster::join::JoinGate;
@@ -17,28 +10,35 @@ use crate::cluster::multiregion::MultiregionJobs;
 use crate::cluster::regions::Regions;
 use crate::cluster::trust::JoinTrust;
 use crate::config::{NodeApi, ServerConfig};
-use crate::data_dir::{DataDir, ServerFile};
 use crate::leader::Leader;
 use crate::leader::ca_rotation::CaRotator;
-use crate::nodes::coordinates::Coordinates;
-use crate::nodes::routing::RoutingFeed;
-use crate::nodes::routing_lag::RoutingLag;
-use crate::nodes::sessions::{SessionContext, Sessions};
-use crate::nodes::tunnels::Tunnels;
-use crate::nodes::volumes::VolumeManager;
-use crate::raft::{ProposeError, ReadUnavailable, Replica};
-use crate::scheduling::{JobKinds, Scheduler};
-use crate::snapshot::SnapshotSaver;
-use crate::state::events::Events;
-use crate::state::watch::Watches;
-use crate::stats::duties::DutyStats;
-use crate::stats::rejections::Rejections;
-use crate::traffic::Traffic;
-use crate::util;
 use catalog::Catalog;
 use http_util::ConnectionLimiter;
 use model::{Applied, Command, ServerId};
 use pki::{LiveCredentials, SealKey};
+use server_core::audit_log::AuditLog;
+use server_core::auth::Pki;
+use server_core::auth::acl::{Callers, Enforcement};
+use server_core::auth::workload_identity::{IdentityConfig, WorkloadKeys};
+use server_core::clock::{ClockReading, WallClock};
+use server_core::data_dir::{DataDir, ServerFile};
+use server_core::raft::{ProposeError, ReadUnavailable, Replica};
+use server_core::snapshot::SnapshotSaver;
+use server_core::state::events::Events;
+use server_core::state::watch::Watches;
+use server_core::stats::duties::DutyStats;
+use server_core::stats::rejections::Rejections;
+use server_core::util;
+use server_workloads::certificates::CertificateManager;
+use server_workloads::certificates::feed::CertificateFeed;
+use server_workloads::nodes::coordinates::Coordinates;
+use server_workloads::nodes::routing::RoutingFeed;
+use server_workloads::nodes::routing_lag::RoutingLag;
+use server_workloads::nodes::sessions::{SessionContext, Sessions};
+use server_workloads::nodes::tunnels::Tunnels;
+use server_workloads::nodes::volumes::VolumeManager;
+use server_workloads::scheduling::{JobKinds, Scheduler};
+use server_workloads::traffic::Traffic;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -115,8 +115,14 @@ impl ServerState {
         let saver =
             |schedule| Arc::new(SnapshotSaver::new(replica.clone(), seal.clone(), schedule, duty_stats.clone()));
         let workload_keys = Arc::new(WorkloadKeys::new(replica.clone(), seal.clone(), config.identities.clone()));
-        let certificates =
-            CertificateManager::new(replica.clone(), seal.clone(), workload_keys.clone(), duty_stats.clone(), &config);
+        let certificates = CertificateManager::new(
+            replica.clone(),
+            seal.clone(),
+            workload_keys.clone(),
+            duty_stats.clone(),
+            config.certificates.clone(),
+            config.vault.clone(),
+        );
         let kinds = config.enabled_schedulers.as_ref().filter(|names| !names.is_empty());
         let kinds =
             kinds.and_then(|names| JobKinds::parse(names.iter().map(String::as_str)).ok()).unwrap_or(JobKinds::ALL);
@@ -125,7 +131,7 @@ impl ServerState {
             callers: Arc::new(callers),
             certificates: Arc::new(certificates),
             traffic: Arc::new(Traffic::new(replica.clone())),
-            audit_log: Arc::new(AuditLog::new(&config, &seal)),
+            audit_log: Arc::new(AuditLog::new(config.audit.clone(), &config.name, &config.data_dir, &seal)),
             workload_keys,
             acl_replication: Arc::new(AclReplication::new(replica.clone(), regions.clone())),
             multiregion_jobs: Arc::new(MultiregionJobs::new(replica.clone(), regions.clone())),
@@ -139,7 +145,7 @@ impl ServerState {
             snapshots: config.snapshots.clone().map(saver),
             rejections: Arc::default(),
             coordinates: Coordinates::new(tunnels.clone()),
-            started_at: crate::clock::now(),
+            started_at: server_core::clock::now(),
             clients,
             routing: Arc::default(),
             replica,

@@ -1,10 +1,10 @@
 //! Detects jumps of the wall clock, and asks the other servers whether the new time is correct.
 
 use super::membership::Membership;
-use crate::clock;
 use futures::future::join_all;
 use model::{ServerId, Timestamp};
 use scheduler::clock_agrees_with_majority;
+use server_core::clock;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -4,9 +4,9 @@ use super::introduction::token_for;
 use super::join::JoinGate;
 use super::trust::Proofs;
 use crate::config::is_valid_name;
-use crate::util::ErrorChain;
 use http_util::Endpoints;
 use model::Role;
+use server_core::util::ErrorChain;
 use tonic::Status;
 use wire::pb;
 

@@ -6,13 +6,13 @@
 
 use super::join::JoinGate;
 use super::trust::{JoinTrust, Proofs};
-use crate::auth::TokenRequest;
 use crate::config::is_valid_name;
-use crate::housekeeping;
-use crate::util::ErrorChain;
 use http_util::Endpoints;
 use model::Role;
 use pki::SERVER_NAME;
+use server_core::auth::TokenRequest;
+use server_core::housekeeping;
+use server_core::util::ErrorChain;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::Status;

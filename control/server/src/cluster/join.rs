@@ -2,15 +2,15 @@
 
 use super::membership::Membership;
 use super::trust::JoinTrust;
-use crate::auth::ca::{self, CERTIFICATE_UNTIL, CaError, unix_seconds};
-use crate::auth::{Pki, revocation};
-use crate::clock;
 use crate::config::is_valid_name;
-use crate::raft::{ProposeError, ReadUnavailable, Replica};
-use crate::util::ErrorChain;
 use catalog::Catalog;
 use model::{Command, JoinToken, NodeId, NodeStatus, Refusal, Role, ServerId, ServerRecord, Timestamp};
 use pki::{ExpiredIdentity, SignError, Subject, Token, TokenError};
+use server_core::auth::ca::{self, CERTIFICATE_UNTIL, CaError, unix_seconds};
+use server_core::auth::{Pki, revocation};
+use server_core::clock;
+use server_core::raft::{ProposeError, ReadUnavailable, Replica};
+use server_core::util::ErrorChain;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn a_key_older_than_the_last_session_cannot_rejoin() {
         let (ca, key) = (pki::CertificateAuthority::create().unwrap(), KeyAndRequest::generate().unwrap());
-        let (node, id) = (crate::state::fixtures::node(1), NodeId::from_random(1));
+        let (node, id) = (server_core::state::fixtures::node(1), NodeId::from_random(1));
         let certificate = ca.sign(&key.request_pem, Subject::Agent(id), pki::VALIDITY_DEFAULT).unwrap();
         let own = pki::Credentials::from_pem(&ca.certificate_pem(), &certificate, &key.key_pem).unwrap();
         let until = unix_seconds(pki::valid_until(&own.leaf).unwrap());

@@ -1,11 +1,11 @@
 //! The calling side of the Join RPC: how a new server requests admission to an existing cluster.
 
 use crate::config::ServerConfig;
-use crate::data_dir::{Peer, ServerFile, StoredCredentials};
-use crate::util::{ErrorChain, hex};
 use model::ServerRecord;
 use pki::{KeyAndRequest, SERVER_NAME, SealKey, SignError, Token, TokenError};
 use rustls_pki_types::CertificateDer;
+use server_core::data_dir::{Peer, ServerFile, StoredCredentials};
+use server_core::util::{ErrorChain, hex};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::Code;

@@ -3,16 +3,17 @@
 //! The catalog's list of servers is the desired state, and the leader adjusts Raft's membership to
 //! it (`leader::raft_membership`). So a removal is a command, which a later leader completes if necessary.
 
-use crate::auth::Pki;
-use crate::clock::WallClock;
-use crate::data_dir::{DataDir, ServerFile};
-use crate::raft::peers::{PeerClient, unknown_address};
-use crate::raft::{ProposeError, ReadUnavailable, Replica};
 use consensus::{ChangeError, MembershipChange, PeerState, Role};
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use http_util::HttpError;
 use model::{Command, Index, Refusal, ServerId, ServerRecord};
 use parking_lot::Mutex;
+use server_core::auth::Pki;
+use server_core::clock::WallClock;
+use server_core::data_dir::{DataDir, ServerFile};
+use server_core::raft::peers::{PeerClient, unknown_address};
+use server_core::raft::{ProposeError, ReadUnavailable, Replica};
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -149,31 +150,35 @@ impl Membership {
 
     /// Removes a server through the leader, and returns once it is no longer a Raft member. If the
     /// leader itself is removed, it transfers leadership first.
-    pub async fn remove_server(&self, id: ServerId) -> Result<(), MembershipError> {
-        self.at_leader(
-            || self.remove_server_local(id),
-            |mut client| async move {
-                let request = with_timeout(pb::RemoveServerRequest { id: id.0 });
-                client.remove_server(request).await.map(drop)
-            },
-        )
-        .await
-        .map_err(|error| match error {
-            MembershipError::Unknown(_) => MembershipError::Unknown(id),
-            error => error,
+    pub fn remove_server(&self, id: ServerId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            self.at_leader(
+                || self.remove_server_local(id),
+                |mut client| async move {
+                    let request = with_timeout(pb::RemoveServerRequest { id: id.0 });
+                    client.remove_server(request).await.map(drop)
+                },
+            )
+            .await
+            .map_err(|error| match error {
+                MembershipError::Unknown(_) => MembershipError::Unknown(id),
+                error => error,
+            })
         })
     }
 
     /// Transfers leadership to `to`, or to the voter with the most complete log.
-    pub async fn transfer_leadership(&self, to: Option<ServerId>) -> Result<(), MembershipError> {
-        self.at_leader(
-            || self.transfer_leadership_local(to),
-            |mut client| async move {
-                let request = with_timeout(pb::TransferLeadershipRequest { to: to.map(|id| id.0) });
-                client.transfer_leadership(request).await.map(drop)
-            },
-        )
-        .await
+    pub fn transfer_leadership(&self, to: Option<ServerId>) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            self.at_leader(
+                || self.transfer_leadership_local(to),
+                |mut client| async move {
+                    let request = with_timeout(pb::TransferLeadershipRequest { to: to.map(|id| id.0) });
+                    client.transfer_leadership(request).await.map(drop)
+                },
+            )
+            .await
+        })
     }
 
     /// Like [`Membership::remove_server`], on the leader.
@@ -293,8 +298,8 @@ impl Membership {
     }
 
     /// Another server's hello; `None` if it does not respond.
-    pub async fn hello_of(&self, id: ServerId) -> Option<pb::ServerHello> {
-        self.exchange_hello(self.replica.peers().client(id)).await.ok()
+    pub fn hello_of(&self, id: ServerId) -> BoxFuture<'_, Option<pb::ServerHello>> {
+        Box::pin(async move { self.exchange_hello(self.replica.peers().client(id)).await.ok() })
     }
 
     async fn exchange_hello(&self, client: Option<PeerClient>) -> Result<pb::ServerHello, Status> {

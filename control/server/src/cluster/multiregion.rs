@@ -4,13 +4,13 @@
 //! silent when it becomes the leader. Only the leader acts.
 
 use super::regions::{RegionError, Regions};
-use crate::raft::Replica;
-use crate::state::evals;
-use crate::util::KeyedTasks;
 use catalog::Catalog;
 use model::{EvalTrigger, Job, JobId, Multiregion, RolloutId};
 use multiregion::{Decision, Peers, Question, Report};
 use parking_lot::Mutex;
+use server_core::raft::Replica;
+use server_core::state::evals;
+use server_core::util::KeyedTasks;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -9,11 +9,11 @@
 use super::introduction::{Introduction, introduce};
 use super::join::JoinGate;
 use crate::joiner::{JoinPeerError, Joiner};
-use crate::util::ErrorChain;
 use catalog::Catalog;
 use http_util::host::is_own_address;
 use model::CatalogImage;
 use model::acl::AclRecords;
+use server_core::util::ErrorChain;
 use std::net::SocketAddr;
 
 pub(crate) async fn join(gate: &JoinGate, joiner: &Joiner, address: SocketAddr) -> Result<(), JoinPeerError> {

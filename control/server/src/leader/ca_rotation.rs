@@ -5,18 +5,18 @@
 //! rotation once everybody has completed the previous one; a new leader checks that again. Nodes that are offline are
 //! not waited for: cross-certificates lead them from the CA that they know to the new one.
 
-use crate::auth::Pki;
-use crate::auth::ca::{self, CaError};
-use crate::clock;
 use crate::cluster::membership::Membership;
-use crate::nodes::sessions::Sessions;
-use crate::raft::{ProposeError, ReadUnavailable, Replica};
-use crate::state::watch::Topic;
-use crate::util::ErrorChain;
 use axum::http::StatusCode;
 use futures::future::join_all;
 use http_util::HttpError;
 use model::{CaChange, CaRotation, Command, NodeId, NodeStatus, RotationStage, Table};
+use server_core::auth::Pki;
+use server_core::auth::ca::{self, CaError};
+use server_core::clock;
+use server_core::raft::{ProposeError, ReadUnavailable, Replica};
+use server_core::state::watch::Topic;
+use server_core::util::ErrorChain;
+use server_workloads::nodes::sessions::Sessions;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::pb;

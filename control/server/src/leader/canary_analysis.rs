@@ -1,11 +1,11 @@
 //! Promotes or reverts deployments by the traffic of their canaries. `scheduler` decides; this gives it the figures.
 
-use crate::raft::Replica;
-use crate::state::evals::new_eval;
-use crate::traffic::Traffic;
 use catalog::Catalog;
 use model::{Command, Deployment, EvalTrigger};
 use scheduler::{Analysis, Served};
+use server_core::raft::Replica;
+use server_core::state::evals::new_eval;
+use server_workloads::traffic::Traffic;
 use std::sync::Arc;
 use std::time::Duration;
 use traffic::View;

@@ -1,14 +1,14 @@
 //! Advances deployments and drains, and evaluates system jobs for new nodes. These commands become due because time has
 //! passed or a node has reported something; they are derived from a snapshot and the time.
 
-use crate::clock::{ClockReading, WallClock};
-use crate::raft::Replica;
-use crate::state::evals::{self, new_eval};
 use catalog::Catalog;
 use model::{
     Allocation, Command, Deployment, DesiredStatus, Drain, Eligibility, EvalStatus, EvalTrigger, Evaluation, Index,
     Job, JobId, JobKind, Node, NodeId, Timestamp,
 };
+use server_core::clock::{ClockReading, WallClock};
+use server_core::raft::Replica;
+use server_core::state::evals::{self, new_eval};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -197,10 +197,10 @@ fn drain_has_progressed(catalog: &Catalog, job: &Job, last_eval: LastEval, time:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::fixtures::job_record;
-    use crate::state::fixtures::{alloc, node};
     use model::{AllocDeployment, CatalogImage, DeploymentGroup, DeploymentId, TaskGroup, UpdatePolicy};
     use scheduler::ClockJump;
+    use server_core::state::fixtures::job_record;
+    use server_core::state::fixtures::{alloc, node};
 
     fn at(now: Timestamp) -> ClockReading {
         ClockReading { now, ahead: ClockJump::default() }

@@ -4,11 +4,11 @@
 //! The detector starts empty with every leader. Of earlier leaders, only the statuses in the catalog count.
 
 use crate::config::Timing;
-use crate::nodes::sessions::Sessions;
-use crate::nodes::status::set_statuses;
-use crate::raft::Replica;
 use catalog::Catalog;
 use liveness::{FailureDetector, MassFailure, NodeObservation};
+use server_core::raft::Replica;
+use server_workloads::nodes::sessions::Sessions;
+use server_workloads::nodes::status::set_statuses;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;

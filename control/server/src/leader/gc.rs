@@ -1,10 +1,10 @@
 //! Garbage collection of ended jobs, evaluations and other records: periodically on the leader, and on request.
 
-use crate::auth::workload_identity;
-use crate::clock;
 use crate::config::Timing;
-use crate::raft::{ProposeError, Replica};
 use model::{Command, Garbage, RestoreStep, Retention};
+use server_core::auth::workload_identity;
+use server_core::clock;
+use server_core::raft::{ProposeError, Replica};
 use std::sync::Arc;
 use std::time::Duration;
 

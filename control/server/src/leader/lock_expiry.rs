@@ -1,8 +1,8 @@
 //! Ends expired lock sessions and the lock delays of keys.
 
-use crate::raft::Replica;
 use catalog::LockTimers;
 use model::Command;
+use server_core::raft::Replica;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -18,21 +18,22 @@ mod lock_expiry;
 pub mod mesh_rollout;
 mod raft_membership;
 
-use crate::certificates::CertificateManager;
-use crate::clock::WallClock;
 use crate::cluster::aws::publish::{self, Publisher};
 use crate::cluster::membership::Membership;
 use crate::config::Timing;
-use crate::housekeeping;
-use crate::nodes::routing::{self, RoutingFeed};
-use crate::nodes::sessions::Sessions;
-use crate::nodes::volumes::VolumeManager;
-use crate::raft::Replica;
-use crate::scheduling::{self, Scheduler};
-use crate::snapshot::SnapshotSaver;
-use crate::traffic::Traffic;
 use ca_rotation::CaRotator;
 use consensus::Role;
+use futures::future::BoxFuture;
+use server_core::clock::WallClock;
+use server_core::housekeeping;
+use server_core::raft::Replica;
+use server_core::snapshot::SnapshotSaver;
+use server_workloads::certificates::CertificateManager;
+use server_workloads::nodes::routing::{self, RoutingFeed};
+use server_workloads::nodes::sessions::Sessions;
+use server_workloads::nodes::volumes::VolumeManager;
+use server_workloads::scheduling::{self, Scheduler};
+use server_workloads::traffic::Traffic;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -89,6 +90,9 @@ pub(crate) async fn supervise(leader: Leader) {
     }
 }
 
+/// Starts one run of a duty.
+type Duty = dyn Fn(Arc<Leader>) -> BoxFuture<'static, ()> + Send + Sync;
+
 /// Dropping it aborts the duties.
 struct Duties {
     leader: Arc<Leader>,
@@ -125,7 +129,8 @@ impl Duties {
             mesh_rollout::run(&leader.replica, &leader.sessions, leader.mesh_mtls).await;
         });
         duties.spawn("lock expiry", async |leader| lock_expiry::run(&leader.replica).await);
-        duties.spawn("token expiry", async |leader| crate::auth::acl::delete_expired_tokens(&leader.replica).await);
+        duties
+            .spawn("token expiry", async |leader| server_core::auth::acl::delete_expired_tokens(&leader.replica).await);
         duties.spawn("ACL replication", async |leader| leader.acl_replication.run().await);
         duties.spawn("CA rotation", async |leader| leader.ca_rotation.run().await);
         duties.spawn("secrets", |leader| publish::run(leader.secrets.clone()));
@@ -136,15 +141,21 @@ impl Duties {
         duties
     }
 
-    /// Each duty starts once this server has applied everything that earlier leaders committed, because decisions need
-    /// the newest state.
+    /// Boxes the duty's future, so that all duties share one copy of the code that runs them.
     fn spawn<F>(&mut self, name: &'static str, duty: impl Fn(Arc<Leader>) -> F + Send + Sync + 'static)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (leader, duty) = (Arc::clone(&self.leader), Arc::new(duty));
+        self.spawn_boxed(name, Arc::new(move |leader| Box::pin(duty(leader))));
+    }
+
+    /// Each duty starts once this server has applied everything that earlier leaders committed, because decisions need
+    /// the newest state.
+    fn spawn_boxed(&mut self, name: &'static str, duty: Arc<Duty>) {
+        let leader = Arc::clone(&self.leader);
         self.tasks.spawn(restart_on_exit(name, move || {
-            let (leader, duty) = (Arc::clone(&leader), Arc::clone(&duty));
+            let leader = Arc::clone(&leader);
+            let duty = Arc::clone(&duty);
             async move {
                 while leader.replica.read_barrier().await.is_err() {}
                 duty(leader).await;

@@ -3,11 +3,11 @@
 
 use super::autopilot::HealthTracker;
 use crate::cluster::membership::Membership;
-use crate::raft::Replica;
 use catalog::Catalog;
 use consensus::{ChangeError, MembershipChange};
 use futures::future::join_all;
 use model::{Autopilot, Command, Index, ServerId};
+use server_core::raft::Replica;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -2,10 +2,10 @@
 
 use super::connections::Peer;
 use super::services::Service;
-use crate::auth::revocation;
 use crate::cluster::regions;
-use crate::stats::rejections::Rejection;
 use model::{LinkId, NodeId, RegionLink, Role, ServerId};
+use server_core::auth::revocation;
+use server_core::stats::rejections::Rejection;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;

@@ -3,11 +3,11 @@
 //! with an agent's certificate are limited per node.
 
 use super::write_coalescing::WriteCoalescer;
-use crate::stats::rejections::{Rejection, Rejections};
-use crate::util::{KeyedLimit, Permit};
 use futures::Stream;
 use model::{NodeId, Role};
 use parking_lot::Mutex;
+use server_core::stats::rejections::{Rejection, Rejections};
+use server_core::util::{KeyedLimit, Permit};
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
 use std::io;

@@ -1,14 +1,14 @@
 //! The Inherit RPC, which migrates an ephemeral disk to an allocation's successor on another node. The successor's
 //! agent requests the files here, and the server fetches them from the agent of the old node.
 
-use crate::auth::node_scope::alloc_of;
-use crate::nodes::tunnels::{TunnelStream, Tunnels};
-use crate::raft::Replica;
 use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
 use catalog::Catalog;
 use futures::StreamExt;
 use model::{Allocation, ClientStatus, DesiredStatus, NodeId, NodeStatus};
+use server_core::auth::node_scope::alloc_of;
+use server_core::raft::Replica;
+use server_workloads::nodes::tunnels::{TunnelStream, Tunnels};
 use std::sync::Arc;
 use tonic::Status;
 use wire::pb;

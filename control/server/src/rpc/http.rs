@@ -1,12 +1,12 @@
 //! HTTP requests that nodes, other servers and other regions forward over RPC, and the interface of the HTTP API that serves them.
 
-use crate::nodes::tunnels::{self, TunnelStream};
-use crate::util::{KeyedLimit, Permit};
 use axum::Router;
 use axum::http::StatusCode;
 use catalog::Catalog;
 use model::{Instance, LinkId, NodeId, ServerId};
 use serde_json::Value;
+use server_core::util::{KeyedLimit, Permit};
+use server_workloads::nodes::tunnels::{self, TunnelStream};
 use std::hash::Hash;
 use std::sync::Arc;
 use tokio::sync::mpsc;

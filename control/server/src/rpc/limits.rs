@@ -2,10 +2,10 @@
 //! leader's memory, on which all others depend.
 
 use super::connections::Peer;
-use crate::util::KeyedLimit;
 use futures::future::{Either, Ready, ready};
 use http_body_util::BodyExt;
 use model::NodeId;
+use server_core::util::KeyedLimit;
 use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::body::Body;

@@ -3,12 +3,12 @@
 
 use super::services::Service;
 use crate::cluster::regions::{ByteCounters, ENDED, when_removed};
-use crate::stats::rejections::Rejection;
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either, select};
 use futures::{FutureExt, StreamExt};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use model::LinkId;
+use server_core::stats::rejections::Rejection;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -23,8 +23,6 @@ mod watch;
 mod write_coalescing;
 
 use crate::server_state::ServerState;
-use crate::stats::rejections::Counted;
-use crate::util::{self, KeyedLimit};
 use authn::require_role;
 use connections::{Connection, Peer};
 use futures::{FutureExt, StreamExt, future};
@@ -32,6 +30,8 @@ use http::HttpApi;
 use limits::{AgentLimits, FlowControl, MESSAGE_BYTES_MAX, SENDING_PER_NODE_MAX, SESSION_MESSAGE_BYTES_MAX};
 use model::Role;
 use pki::RPC_MESSAGE_BYTES_MAX;
+use server_core::stats::rejections::Counted;
+use server_core::util::{self, KeyedLimit};
 use services::Service;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Drains that a node starts itself before its machine goes away. A node can only shorten an operator's drain, and
 //! becomes eligible again only if its own drain made it ineligible.
 
-use crate::clock;
-use crate::raft::Replica;
-use crate::state::evals;
 use model::{Command, Drain, Eligibility, EvalTrigger, Node, NodeId, Timestamp};
+use server_core::clock;
+use server_core::raft::Replica;
+use server_core::state::evals;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::Status;
@@ -92,7 +92,7 @@ fn unavailable(error: impl ToString) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::fixtures::node;
+    use server_core::state::fixtures::node;
 
     fn until(seconds: u64) -> Drain {
         Drain { started_at: Timestamp(1), deadline: Timestamp::from_secs(seconds), ignore_system: false }

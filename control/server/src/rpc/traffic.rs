@@ -1,7 +1,7 @@
 //! The gRPC services for traffic figures: nodes' reports, and copies for other servers.
 
 use super::services::Service;
-use crate::traffic::ReportError;
+use server_workloads::traffic::ReportError;
 use tonic::{Request, Response, Status};
 use wire::pb;
 

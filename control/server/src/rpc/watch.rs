@@ -2,15 +2,15 @@
 //! the anonymous policy and intentions, and for whether their node is drained.
 
 use super::http::HttpApi;
-use crate::auth::acl::{Callers, Rules};
-use crate::auth::node_scope::{job_of, live_alloc, may_read};
-use crate::auth::revocation::{REVOKED, is_revoked};
-use crate::auth::{connect, variables};
-use crate::raft::{Replica, api_index};
-use crate::state::watch::Topic;
 use catalog::Catalog;
 use model::{AllocId, Allocation, Index, KvEntry, Namespace, NodeId, Table, Variable};
 use pki::SealKey;
+use server_core::auth::acl::{Callers, Rules};
+use server_core::auth::node_scope::{job_of, live_alloc, may_read};
+use server_core::auth::revocation::{REVOKED, is_revoked};
+use server_core::auth::{connect, variables};
+use server_core::raft::{Replica, api_index};
+use server_core::state::watch::Topic;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -273,9 +273,9 @@ fn variable_entry(variable: &Variable, key: &str, value: &[u8]) -> pb::KeyValue 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::fixtures::alloc;
-    use crate::state::fixtures::node;
     use model::{AllowDenyList, CatalogImage, Intention, Job, JobId, TaskGroup};
+    use server_core::state::fixtures::alloc;
+    use server_core::state::fixtures::node;
 
     fn job_in(namespace: &str) -> Arc<Job> {
         let groups = vec![TaskGroup::named("main")];

@@ -1,13 +1,14 @@
 //! Writes what this server's configuration says about ACLs to the catalog: its settings for the two APIs, and Consul's
 //! initial management token.
 
-use crate::raft::{ProposeError, ReadUnavailable};
-use crate::state::watch::Topic;
+use crate::ServerState;
 use crate::token_secrets::store_secret;
-use crate::{ServerState, clock};
 use model::acl::consul::{ConsulAclChange, ConsulToken, Grants};
 use model::acl::{AclChange, Api};
 use model::{AccessorId, Command, Index, Table, features};
+use server_core::clock;
+use server_core::raft::{ProposeError, ReadUnavailable};
+use server_core::state::watch::Topic;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
 //! Why a server failed to start.
 
 use super::bootstrap::BootstrapError;
-use crate::auth::renewal::RenewError;
 use crate::cluster::aws::bootstrap::{ClusterSecretError, SealKeyError};
 use crate::cluster::join_client::AdmissionError;
 use crate::config::ConfigError;
-use crate::data_dir::DataDirError;
-use crate::raft::{ProposeError, ReadUnavailable, ReplicaError};
+use server_core::auth::renewal::RenewError;
+use server_core::data_dir::DataDirError;
+use server_core::raft::{ProposeError, ReadUnavailable, ReplicaError};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 

@@ -1,17 +1,12 @@
 //! Starts and stops a server. Everything that can fail validation is checked before anything is changed; then the
 //! subsystems are created and their background tasks spawned.
 
-use crate::auth::acl::Callers;
-use crate::auth::{CreateTokenError, TokenRequest, renewal};
 use crate::cluster::aws::bootstrap::cluster_secret;
 use crate::cluster::{clock_check, membership, peer_join};
 use crate::config::{Mode, ServerConfig};
-use crate::data_dir::{DataDir, DataDirError};
-use crate::raft::{ProposeError, ReadUnavailable, Replica, ReplicaOptions};
 use crate::rpc::http::{HttpApi, NoHttpApi};
-use crate::scheduling::remote_workers;
 use crate::server_state::{ServerIdentity, ServerState};
-use crate::{housekeeping, leader, rpc, util};
+use crate::{leader, rpc};
 use axum::Router;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -19,6 +14,12 @@ use http_util::ConnectionLimiter;
 use listeners::Listeners;
 use model::{Command, Refusal, ServerId, ServerRecord};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use server_core::auth::acl::Callers;
+use server_core::auth::{CreateTokenError, TokenRequest, renewal};
+use server_core::data_dir::{DataDir, DataDirError};
+use server_core::raft::{ProposeError, ReadUnavailable, Replica, ReplicaOptions};
+use server_core::{housekeeping, util};
+use server_workloads::scheduling::remote_workers;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -118,47 +119,49 @@ impl Drop for StopOnCancel {
 impl Server {
     /// Starts a server in the configured mode, and returns once it serves requests. After an error nothing is left
     /// running.
-    pub async fn start(mut config: ServerConfig, new_http_api: NewHttpApi) -> Result<Server, StartError> {
-        config.check()?;
-        raise_file_limit();
-        if let Some(secret) = &config.aws.cluster_secret {
-            config.cluster_secret = Some(cluster_secret(secret, &config.data_dir).await?);
-        }
-        config.join_secrets.check(model::Role::Server)?;
-        if config.joiner.merge_target().borrow().is_some() {
-            config.mode = Mode::join_only();
-        }
-        if matches!(config.mode, Mode::Form { .. }) {
-            provision::wait_for_rejoin_delay(&config).await;
-        }
-        let Listeners { rpc, rpc_address, http } = Listeners::bind(&config).await?;
-        let advertise = *config.rpc_advertise.get_or_insert(rpc_address);
-        let mut http = HttpPort::new(&config, http);
-        // Only a server that may have to wait serves HTTP meanwhile. Clients of the others wait in the backlog.
-        let waits = waits_for_others(&config) && !is_alone(&config);
-        let (data_dir, server_file) = tokio::select! {
-            opened = provision::open_data_dir(&config, advertise, Arc::clone(&rpc)) => opened?,
-            () = &mut http.serving, if waits => unreachable!("a listener serves until it is dropped"),
-        };
-        config.joiner.merge_target().send_replace(None);
-        if let (Some(_), Some(secret)) = (&config.aws.cluster_secret, &config.cluster_secret) {
-            data_dir.store_cluster_secret(&secret.reveal())?;
-        }
-        let identity = provision::load_identity(&config, data_dir.clone(), server_file)?;
-        let mode = config.mode.clone();
-        let (bootstrapping, bootstrapped) = oneshot::channel();
-        http.bootstrapped = data_dir.bootstrap_file()?.map(|_| bootstrapped);
-        let server = Self::spawn(config, identity, rpc, http, new_http_api)?;
-        let mut guard = StopOnCancel(Some(server.state.raft().clone()));
-        if let Err(error) = server.initialize(&data_dir).await {
-            server.shutdown().await;
-            return Err(error);
-        }
-        drop(bootstrapping);
-        server.wait_for_state().await;
-        guard.0 = None;
-        server.warn_of_unused_ranges(&mode);
-        Ok(server)
+    pub fn start(mut config: ServerConfig, new_http_api: NewHttpApi) -> BoxFuture<'static, Result<Server, StartError>> {
+        Box::pin(async move {
+            config.check()?;
+            raise_file_limit();
+            if let Some(secret) = &config.aws.cluster_secret {
+                config.cluster_secret = Some(cluster_secret(secret, &config.data_dir).await?);
+            }
+            config.join_secrets.check(model::Role::Server)?;
+            if config.joiner.merge_target().borrow().is_some() {
+                config.mode = Mode::join_only();
+            }
+            if matches!(config.mode, Mode::Form { .. }) {
+                provision::wait_for_rejoin_delay(&config).await;
+            }
+            let Listeners { rpc, rpc_address, http } = Listeners::bind(&config).await?;
+            let advertise = *config.rpc_advertise.get_or_insert(rpc_address);
+            let mut http = HttpPort::new(&config, http);
+            // Only a server that may have to wait serves HTTP meanwhile. Clients of the others wait in the backlog.
+            let waits = waits_for_others(&config) && !is_alone(&config);
+            let (data_dir, server_file) = tokio::select! {
+                opened = provision::open_data_dir(&config, advertise, Arc::clone(&rpc)) => opened?,
+                () = &mut http.serving, if waits => unreachable!("a listener serves until it is dropped"),
+            };
+            config.joiner.merge_target().send_replace(None);
+            if let (Some(_), Some(secret)) = (&config.aws.cluster_secret, &config.cluster_secret) {
+                data_dir.store_cluster_secret(&secret.reveal())?;
+            }
+            let identity = provision::load_identity(&config, data_dir.clone(), server_file)?;
+            let mode = config.mode.clone();
+            let (bootstrapping, bootstrapped) = oneshot::channel();
+            http.bootstrapped = data_dir.bootstrap_file()?.map(|_| bootstrapped);
+            let server = Self::spawn(config, identity, rpc, http, new_http_api)?;
+            let mut guard = StopOnCancel(Some(server.state.raft().clone()));
+            if let Err(error) = server.initialize(&data_dir).await {
+                server.shutdown().await;
+                return Err(error);
+            }
+            drop(bootstrapping);
+            server.wait_for_state().await;
+            guard.0 = None;
+            server.warn_of_unused_ranges(&mode);
+            Ok(server)
+        })
     }
 
     /// The HTTP API, for use with the caller's own listener.
@@ -212,15 +215,17 @@ impl Server {
         self.stop().await;
     }
 
-    async fn stop(self) {
-        self.stop.send_replace(true);
-        self.state.sessions().close_all();
-        for task in self.tasks {
-            let _ = task.await;
-        }
-        self.state.audit_log().close().await;
-        let raft = self.state.raft().clone();
-        let _ = tokio::task::spawn_blocking(move || raft.shutdown()).await;
+    fn stop(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.stop.send_replace(true);
+            self.state.sessions().close_all();
+            for task in self.tasks {
+                let _ = task.await;
+            }
+            self.state.audit_log().close().await;
+            let raft = self.state.raft().clone();
+            let _ = tokio::task::spawn_blocking(move || raft.shutdown()).await;
+        })
     }
 
     /// Leaves the cluster if other servers remain in it, and shuts down. The next start joins it again as a new server.
@@ -308,14 +313,14 @@ impl Server {
             acl_setup::run(Arc::clone(&state)).boxed(),
             leader::supervise(state.leader_context()).boxed(),
             clock_check::detect_jumps(state.membership().clone()).boxed(),
-            remote_workers::run(state.scheduler().clone()).boxed(),
-            renewal::run(state.pki().clone()).boxed(),
-            renewal::follow_ca(state.pki().clone()).boxed(),
+            remote_workers::run(state.scheduler().clone()),
+            renewal::run(state.pki().clone()),
+            renewal::follow_ca(state.pki().clone()),
             state.regions().clone().run().boxed(),
             state.regions().clone().import_services().boxed(),
             state.multiregion_jobs().clone().run().boxed(),
-            state.traffic().clone().run().boxed(),
-            state.audit_log().clone().run(state.replica().clone()).boxed(),
+            state.traffic().clone().run(),
+            state.audit_log().clone().run(state.replica().clone()),
             membership::watch_for_removal(state.membership().clone(), set_removed).boxed(),
         ];
         let mut tasks = vec![tokio::spawn(rpc::serve(Arc::clone(&state), Arc::clone(&http), rpc, stopped.clone()))];

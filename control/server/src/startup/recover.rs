@@ -1,7 +1,7 @@
 //! Recovery from the loss of the quorum: makes a stopped server the only member of its cluster.
 
-use crate::data_dir::{DataDir, DataDirError};
-use crate::raft::state_machine::{CatalogMachine, halt_process};
+use server_core::data_dir::{DataDir, DataDirError};
+use server_core::raft::state_machine::{CatalogMachine, halt_process};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;

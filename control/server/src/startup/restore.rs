@@ -5,14 +5,16 @@
 
 use super::{Server, StartError};
 use crate::cluster::aws::bootstrap::{SealKeyError, stored_seal_key};
-use crate::data_dir::{DataDir, DataDirError};
-use crate::raft::{ProposeError, Replica};
-use crate::snapshot::StoreError;
-use crate::snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
-use crate::{AwsConfig, ServerConfig, clock, housekeeping};
+use crate::{AwsConfig, ServerConfig};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use model::{Command, EvalId, RestoreStep};
 use pki::SealKey;
+use server_core::data_dir::{DataDir, DataDirError};
+use server_core::raft::{ProposeError, Replica};
+use server_core::snapshot::StoreError;
+use server_core::snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
+use server_core::{clock, housekeeping};
 use std::path::PathBuf;
 
 /// Which snapshot to restore.
@@ -55,42 +57,44 @@ pub enum RestoreError {
 }
 
 /// Fills the empty data directory of a stopped server. The configuration's mode is [`crate::Mode::Init`].
-pub async fn restore(config: ServerConfig, source: RestoreSource) -> Result<SnapshotMeta, RestoreError> {
-    let data_dir = DataDir::open_empty(&config.data_dir)?;
-    let seal = match (&config.seal_key, &config.aws.seal_key) {
-        (Some(key), _) => key.clone(),
-        (None, Some(secret)) => stored_seal_key(secret).await?,
-        (None, None) => return Err(RestoreError::NoSealKey),
-    };
-    let mut chunks = Vec::new();
-    let meta = read_snapshot(&fetch(&config, source, &seal).await?[..], |chunk| {
-        chunks.push(chunk);
-        Ok(())
-    })?;
-    let key_matches = meta.seal.is_empty() || meta.seal == seal.fingerprint();
-    if !key_matches {
-        return Err(RestoreError::WrongSealKey);
-    }
-    if meta.feature_level > model::FEATURE_LEVEL {
-        return Err(RestoreError::NewerRelease(meta.version));
-    }
-    let config = ServerConfig {
-        data_dir: data_dir.staging_dir(),
-        seal_key: Some(seal),
-        cluster_secret: None,
-
-        aws: AwsConfig::default(),
-        snapshots: None,
-        ..config
-    };
-    match build(config, chunks).await {
-        Ok(()) => data_dir.adopt_staged()?,
-        Err(error) => {
-            data_dir.discard_staged();
-            return Err(error);
+pub fn restore(config: ServerConfig, source: RestoreSource) -> BoxFuture<'static, Result<SnapshotMeta, RestoreError>> {
+    Box::pin(async move {
+        let data_dir = DataDir::open_empty(&config.data_dir)?;
+        let seal = match (&config.seal_key, &config.aws.seal_key) {
+            (Some(key), _) => key.clone(),
+            (None, Some(secret)) => stored_seal_key(secret).await?,
+            (None, None) => return Err(RestoreError::NoSealKey),
+        };
+        let mut chunks = Vec::new();
+        let meta = read_snapshot(&fetch(&config, source, &seal).await?[..], |chunk| {
+            chunks.push(chunk);
+            Ok(())
+        })?;
+        let key_matches = meta.seal.is_empty() || meta.seal == seal.fingerprint();
+        if !key_matches {
+            return Err(RestoreError::WrongSealKey);
         }
-    }
-    Ok(meta)
+        if meta.feature_level > model::FEATURE_LEVEL {
+            return Err(RestoreError::NewerRelease(meta.version));
+        }
+        let config = ServerConfig {
+            data_dir: data_dir.staging_dir(),
+            seal_key: Some(seal),
+            cluster_secret: None,
+
+            aws: AwsConfig::default(),
+            snapshots: None,
+            ..config
+        };
+        match build(config, chunks).await {
+            Ok(()) => data_dir.adopt_staged()?,
+            Err(error) => {
+                data_dir.discard_staged();
+                return Err(error);
+            }
+        }
+        Ok(meta)
+    })
 }
 
 async fn fetch(config: &ServerConfig, source: RestoreSource, seal: &SealKey) -> Result<Bytes, RestoreError> {

@@ -11,14 +11,14 @@ mod source;
 mod wanted;
 
 use super::regions::{RegionError, Regions};
-use crate::clock;
-use crate::raft::{ProposeError, Replica};
-use crate::state::watch::Topic;
 use futures::StreamExt;
 use model::acl::AclChange;
 use model::acl::replication::{ReplicatedEdit, ReplicationChange};
 use model::{Command, Index, LinkId, RegionLink, Table, Timestamp};
 use parking_lot::Mutex;
+use server_core::clock;
+use server_core::raft::{ProposeError, Replica};
+use server_core::state::watch::Topic;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! The authoritative region's side: sends a replica all objects, and then each change as this server applies it.
 
 use super::{AclReplication, HEARTBEAT, batches};
-use crate::raft::Replica;
-use crate::state::watch::Topic;
 use catalog::Catalog;
 use model::acl::replication::ReplicationUpdate;
 use model::{RegionLink, Table};
+use server_core::raft::Replica;
+use server_core::state::watch::Topic;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;

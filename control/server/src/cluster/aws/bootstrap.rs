@@ -1,10 +1,10 @@
 //! The secrets that a server needs before it belongs to a cluster: the cluster secret and the seal key.
 
-use crate::data_dir::DataDir;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use cloud::{CloudError, Secret};
 use pki::{ClusterSecret, SealKey};
+use server_core::data_dir::DataDir;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};

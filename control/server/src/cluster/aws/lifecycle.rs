@@ -2,9 +2,9 @@
 //! it votes, and an old one is terminated only when it has left.
 
 use crate::cluster::membership::{Membership, MembershipError};
-use crate::housekeeping;
-use crate::snapshot::SnapshotSaver;
 use cloud::Instance;
+use server_core::housekeeping;
+use server_core::snapshot::SnapshotSaver;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

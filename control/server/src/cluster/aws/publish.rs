@@ -1,17 +1,17 @@
 //! A duty of the leader: keeps the seal key, a join token for nodes and a management token in Secrets Manager.
 
 use super::bootstrap::{SealKeyError, store_seal_key};
-use crate::auth::{CreateTokenError, Pki, TokenRequest, acl, ca};
-use crate::clock;
 use crate::config::AwsConfig;
-use crate::raft::{ProposeError, ReadUnavailable, Replica};
-use crate::stats::duties::DutyStats;
-use crate::util::ErrorChain;
 use catalog::Catalog;
 use cloud::Secret;
 use model::acl::{AclChange, AclToken};
 use model::{AccessorId, Command, JoinToken, Role, Timestamp};
 use pki::Token;
+use server_core::auth::{CreateTokenError, Pki, TokenRequest, acl, ca};
+use server_core::clock;
+use server_core::raft::{ProposeError, ReadUnavailable, Replica};
+use server_core::stats::duties::DutyStats;
+use server_core::util::ErrorChain;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -2,10 +2,10 @@
 
 use super::transport::{Path, Paths};
 use super::{Regions, printable};
-use crate::clock;
 use gossip::{Flaps, Violation};
 use model::{LinkId, RegionLink, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
+use server_core::clock;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,12 +1,12 @@
 //! Serves the stream of this region's exports. Any server can, for as long as it has a leader.
 
 use super::calling_link;
-use crate::raft::Replica;
-use crate::state::watch::{Topic, Watch};
-use crate::util::{KeyedLimit, Permit};
 use exports::{Exporter, Pace, limits};
 use futures::stream::{BoxStream, StreamExt, unfold};
 use model::{LinkId, Table};
+use server_core::raft::Replica;
+use server_core::state::watch::{Topic, Watch};
+use server_core::util::{KeyedLimit, Permit};
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status};

@@ -3,11 +3,11 @@
 
 use super::{RegionError, Regions};
 use crate::config::is_valid_name;
-use crate::raft::ProposeError;
-use crate::state::watch::Topic;
 use catalog::Catalog;
 use model::{Command, Introduction, LinkChange, LinkId, Refusal, RegionLink, Role, Table};
 use pki::{Credentials, KeyAndRequest, Subject};
+use server_core::raft::ProposeError;
+use server_core::state::watch::Topic;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

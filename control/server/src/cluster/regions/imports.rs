@@ -1,12 +1,12 @@
 //! The leader follows each linked region's stream of exports, and writes what it brings to the log.
 
 use super::{Lease, RegionError, Regions, when_removed};
-use crate::state::watch::Topic;
-use crate::util::KeyedTasks;
 use consensus::Role;
 use exports::{Importer, Pace, Violation, limits};
 use futures::FutureExt;
 use model::{Command, LinkId, Table, features};
+use server_core::state::watch::Topic;
+use server_core::util::KeyedTasks;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;

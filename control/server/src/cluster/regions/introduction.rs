@@ -10,10 +10,10 @@
 
 use super::hello::RemoteRegion;
 use super::{RegionError, Regions};
-use crate::clock;
 use futures::future::join_all;
 use model::{Command, Introduction, LinkChange, LinkId, RegionLink};
 use pki::KeyAndRequest;
+use server_core::clock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -2,12 +2,13 @@
 
 use super::hello::RemoteRegion;
 use super::{ENDED, KEY_PURPOSE, RegionError, Regions, cause_of};
-use crate::auth::ca;
-use crate::clock;
 use crate::cluster::join;
 use crate::config::is_valid_name;
+use futures::future::BoxFuture;
 use model::{Command, Index, LinkChange, LinkId, REGION_DEFAULT, RegionLink, Role, features};
 use pki::{KeyAndRequest, SERVER_NAME, Token};
+use server_core::auth::ca;
+use server_core::clock;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -36,43 +37,50 @@ impl Regions {
     }
 
     /// Links this cluster with the one that made the token, through the first of its servers that responds.
-    pub async fn join(&self, token: &str, servers: &[SocketAddr]) -> Result<RegionLink, RegionError> {
-        self.check_own_name()?;
-        self.replica.read_barrier().await?;
-        let parsed = Token::parse(token).map_err(|error| RegionError::Invalid(format!("token: {error}")))?;
-        if parsed.role != Role::Region {
-            let role = parsed.role.as_str();
-            return Err(RegionError::Invalid(format!(
-                "token: expected a region token, found role {role}; create one with `meshctl region invite`"
-            )));
-        }
-        if self.replica.snapshot().authorities().any(|own| ca::digest(own) == parsed.ca_digest) {
-            return Err(RegionError::Itself);
-        }
-        let key = KeyAndRequest::generate().map_err(|error| RegionError::Credentials(error.into()))?;
-        let hello = self.hello(Some(key.request_pem.clone()), None);
-        let request = LinkRequest { token: token.trim().to_owned(), hello: Some(hello) };
-        let reply = request_link(servers, parsed.ca_digest, request).await?;
-        let id = uuid::Uuid::from_slice(&reply.link).map(LinkId);
-        let id = id.map_err(|_| RegionError::Invalid("invalid link id in the other region's response".to_owned()))?;
-        let remote = RemoteRegion::parse(reply.hello)?;
-        let link = self.new_link(id, &remote, &key.key_pem)?;
-        let added = match self.check_certificate(&link) {
-            Ok(()) => {
-                self.replica.propose(Command::ChangeLink(LinkChange::Add(link.clone()))).await.map_err(Into::into)
+    pub fn join<'a>(
+        &'a self,
+        token: &'a str,
+        servers: &'a [SocketAddr],
+    ) -> BoxFuture<'a, Result<RegionLink, RegionError>> {
+        Box::pin(async move {
+            self.check_own_name()?;
+            self.replica.read_barrier().await?;
+            let parsed = Token::parse(token).map_err(|error| RegionError::Invalid(format!("token: {error}")))?;
+            if parsed.role != Role::Region {
+                let role = parsed.role.as_str();
+                return Err(RegionError::Invalid(format!(
+                    "token: expected a region token, found role {role}; create one with `meshctl region invite`"
+                )));
             }
-            Err(error) => Err(error),
-        };
-        if let Err(error) = added {
-            // The other side has the link already.
-            let _ = self.notify_unlink(&link).await;
-            return Err(error);
-        }
-        // The other side's certificate goes along. If it does not arrive now, it is sent again later.
-        if let Err(error) = self.exchange_hello(id).await {
-            tracing::warn!(region = link.region, %error, "region linked, but the first hello failed; will retry");
-        }
-        Ok(link)
+            if self.replica.snapshot().authorities().any(|own| ca::digest(own) == parsed.ca_digest) {
+                return Err(RegionError::Itself);
+            }
+            let key = KeyAndRequest::generate().map_err(|error| RegionError::Credentials(error.into()))?;
+            let hello = self.hello(Some(key.request_pem.clone()), None);
+            let request = LinkRequest { token: token.trim().to_owned(), hello: Some(hello) };
+            let reply = request_link(servers, parsed.ca_digest, request).await?;
+            let id = uuid::Uuid::from_slice(&reply.link).map(LinkId);
+            let id =
+                id.map_err(|_| RegionError::Invalid("invalid link id in the other region's response".to_owned()))?;
+            let remote = RemoteRegion::parse(reply.hello)?;
+            let link = self.new_link(id, &remote, &key.key_pem)?;
+            let added = match self.check_certificate(&link) {
+                Ok(()) => {
+                    self.replica.propose(Command::ChangeLink(LinkChange::Add(link.clone()))).await.map_err(Into::into)
+                }
+                Err(error) => Err(error),
+            };
+            if let Err(error) = added {
+                // The other side has the link already.
+                let _ = self.notify_unlink(&link).await;
+                return Err(error);
+            }
+            // The other side's certificate goes along. If it does not arrive now, it is sent again later.
+            if let Err(error) = self.exchange_hello(id).await {
+                tracing::warn!(region = link.region, %error, "region linked, but the first hello failed; will retry");
+            }
+            Ok(link)
+        })
     }
 
     pub(super) fn new_link(&self, id: LinkId, remote: &RemoteRegion, key_pem: &str) -> Result<RegionLink, RegionError> {
@@ -115,22 +123,24 @@ impl Regions {
 
     /// Ends a link on both sides, and revokes the region, so that no introduction links it again. It may also be a region
     /// that is known by gossip alone. Returns why the other side could not be notified, if so.
-    pub async fn leave(&self, region: &str) -> Result<Option<String>, RegionError> {
-        self.replica.read_barrier().await?;
-        let (mut change, mut notified) = (LinkChange::Revoke(region.to_owned()), Ok(()));
-        match self.find(region) {
-            Ok(link) => {
-                notified = self.notify_unlink(&link).await;
-                if self.replica.snapshot().feature_level() < features::REGION_INTRODUCTIONS {
-                    change = LinkChange::Remove(link.id);
+    pub fn leave<'a>(&'a self, region: &'a str) -> BoxFuture<'a, Result<Option<String>, RegionError>> {
+        Box::pin(async move {
+            self.replica.read_barrier().await?;
+            let (mut change, mut notified) = (LinkChange::Revoke(region.to_owned()), Ok(()));
+            match self.find(region) {
+                Ok(link) => {
+                    notified = self.notify_unlink(&link).await;
+                    if self.replica.snapshot().feature_level() < features::REGION_INTRODUCTIONS {
+                        change = LinkChange::Remove(link.id);
+                    }
                 }
+                Err(_) if self.known().iter().any(|route| route.region.name == region) => {}
+                Err(error) => return Err(error),
             }
-            Err(_) if self.known().iter().any(|route| route.region.name == region) => {}
-            Err(error) => return Err(error),
-        }
-        self.replica.propose(Command::ChangeLink(change)).await?;
-        tracing::info!(region, "region unlinked");
-        Ok(notified.err().map(|error| error.to_string()))
+            self.replica.propose(Command::ChangeLink(change)).await?;
+            tracing::info!(region, "region unlinked");
+            Ok(notified.err().map(|error| error.to_string()))
+        })
     }
 
     /// Ends a region's revocation.

@@ -1,14 +1,14 @@
 //! Runs `gossip` over the links: sends its datagrams, and pulls what each linked region knows.
 
 use super::{RegionError, Regions, advertisement};
-use crate::auth::ca;
-use crate::clock;
 use crate::config::{ServerConfig, is_valid_name};
-use crate::util::{KeyedLimit, hex};
 use catalog::Catalog;
 use gossip::{Advertisement, Directory, Packet, Route, ServerName, Swim};
 use model::{LinkId, RegionLink, features};
 use parking_lot::Mutex;
+use server_core::auth::ca;
+use server_core::clock;
+use server_core::util::{KeyedLimit, hex};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

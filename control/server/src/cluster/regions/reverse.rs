@@ -5,12 +5,12 @@
 
 use super::transport::{ATTEMPT_TIMEOUT, Path};
 use super::{CHUNKS_MAX, Regions, when_removed};
-use crate::clock;
 use crate::config::is_valid_name;
 use futures::StreamExt;
 use futures::future::{Ready, ready};
 use hyper_util::rt::TokioIo;
 use model::{LinkId, RegionLink};
+use server_core::clock;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -3,10 +3,10 @@
 use super::reverse::LINGER;
 use super::transport::credentials_digest;
 use super::{Regions, when_removed};
-use crate::state::watch::Topic;
-use crate::util::KeyedTasks;
 use futures::future::join_all;
 use model::{LinkId, RegionLink, Table};
+use server_core::state::watch::Topic;
+use server_core::util::KeyedTasks;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -2,9 +2,9 @@
 //! region has opened because it is behind NAT.
 
 use super::{CHUNKS_MAX, ENDED, KEY_PURPOSE, LinkCredentialsError, RegionError, Regions, cause_of};
-use crate::util::ErrorChain;
 use model::RegionLink;
 use pki::{Credentials, SERVER_NAME};
+use server_core::util::ErrorChain;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};

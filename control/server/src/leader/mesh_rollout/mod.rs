@@ -8,13 +8,13 @@ mod modes;
 
 pub use modes::ModeSource;
 
-use crate::nodes::sessions::{MeshProgress, Sessions};
-use crate::raft::Replica;
-use crate::state::watch::Topic;
 use catalog::Catalog;
 use mesh_config::ConfigEntries;
 use model::mesh::rollout::{Hold, NodeProgress};
 use model::{Command, MeshChange, MeshScope, MtlsMode, MtlsStage, NodeId, Rollout, Scoped, Table, features};
+use server_core::raft::Replica;
+use server_core::state::watch::Topic;
+use server_workloads::nodes::sessions::{MeshProgress, Sessions};
 use std::collections::HashMap;
 use std::time::Duration;
 

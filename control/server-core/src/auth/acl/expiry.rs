@@ -1,0 +1,79 @@
+//! Deletes expired tokens. They are rejected at once, and deleted by the leader a day later.
+
+use crate::clock;
+use crate::raft::Replica;
+use model::acl::AclChange;
+use model::acl::consul::ConsulAclChange;
+use model::acl::replication::ReplicatedKey;
+use model::{AccessorId, Command};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+const EXPIRY_TICK: Duration = Duration::from_secs(1);
+/// How long a token must have been expired, by the monotonic clock, before it is deleted. If the
+/// wall clock was wrong, the token becomes valid again when the clock is corrected.
+const EXPIRED_RETENTION: Duration = Duration::from_secs(24 * 3600);
+/// Maximum number of expired tokens that are kept for that time.
+const EXPIRED_MAX: usize = 1 << 14;
+/// Maximum number of tokens that one command deletes.
+const DELETES_MAX: usize = 1 << 14;
+
+/// Runs while this server leads.
+pub async fn delete_expired_tokens(replica: &Replica) {
+    let (mut nomad_since, mut consul_since) = (BTreeMap::new(), BTreeMap::new());
+    loop {
+        tokio::time::sleep(EXPIRY_TICK).await;
+        let (catalog, now) = (replica.snapshot(), clock::now());
+        let nomad = catalog.acl_tokens().filter(|token| token.has_expired(now)).map(|token| token.accessor);
+        // The authoritative region deletes its own.
+        let nomad = nomad.filter(|id| !catalog.is_replicated(&ReplicatedKey::Token(*id)));
+        let nomad = long_expired(&mut nomad_since, &nomad.collect(), Instant::now());
+        let consul = catalog.consul_tokens().filter(|token| token.has_expired(now)).map(|token| token.accessor);
+        let consul = consul.filter(|id| !catalog.is_replicated(&ReplicatedKey::ConsulToken(*id)));
+        let consul = long_expired(&mut consul_since, &consul.collect(), Instant::now());
+        let nomad = (!nomad.is_empty()).then_some(AclChange::DeleteTokens(nomad));
+        let consul = (!consul.is_empty()).then_some(AclChange::Consul(ConsulAclChange::DeleteTokens(consul)));
+        for change in nomad.into_iter().chain(consul) {
+            if let Err(error) = replica.propose(Command::ChangeAcl(change)).await {
+                tracing::warn!(%error, "failed to delete expired ACL tokens; will retry");
+            }
+        }
+    }
+}
+
+/// Returns the tokens to delete, as many as fit into one command. `since` records when each was first seen expired.
+fn long_expired(
+    since: &mut BTreeMap<AccessorId, Instant>,
+    expired: &BTreeSet<AccessorId>,
+    now: Instant,
+) -> Vec<AccessorId> {
+    since.retain(|accessor, _| expired.contains(accessor));
+    for accessor in expired {
+        since.entry(*accessor).or_insert(now);
+    }
+    let mut oldest: Vec<(Instant, AccessorId)> = since.iter().map(|(accessor, since)| (*since, *accessor)).collect();
+    oldest.sort_unstable();
+    let surplus = oldest.len().saturating_sub(EXPIRED_MAX);
+    let is_over =
+        |(at, (since, _)): &(usize, (Instant, AccessorId))| *at < surplus || now - *since >= EXPIRED_RETENTION;
+    oldest.into_iter().enumerate().filter(is_over).map(|(_, (_, accessor))| accessor).take(DELETES_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wall_clock_that_jumps_deletes_no_token() {
+        let (token, began, mut since) = (AccessorId::from_random(1), Instant::now(), BTreeMap::new());
+        let mut deletable =
+            |expired: &[AccessorId], after| long_expired(&mut since, &expired.iter().copied().collect(), began + after);
+        assert_eq!(deletable(&[token], Duration::ZERO), []);
+        assert_eq!(deletable(&[], EXPIRED_RETENTION / 2), [], "the clock was set right");
+        assert_eq!(deletable(&[token], EXPIRED_RETENTION), []);
+        assert_eq!(deletable(&[token], EXPIRED_RETENTION * 2), [token]);
+        let many: Vec<_> = (1..=EXPIRED_MAX as u128 + 2).map(AccessorId::from_random).collect();
+        assert_eq!(deletable(&many, EXPIRED_RETENTION * 2).len(), 2, "the others are retained");
+        assert_eq!(deletable(&many, EXPIRED_RETENTION * 3).len(), DELETES_MAX, "the others follow");
+    }
+}

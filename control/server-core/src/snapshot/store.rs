@@ -1,0 +1,124 @@
+//! Where scheduled snapshots are kept: a directory, or a prefix in an S3 bucket.
+
+use super::file::{ChunkWriter, SnapshotFile};
+use super::name::SnapshotName;
+use bytes::Bytes;
+use cloud::{AwsClient, Bucket, Upload};
+use config::SnapshotDestination;
+use std::fmt;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, BufWriter};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use tokio::task::spawn_blocking;
+
+#[derive(Clone)]
+pub enum SnapshotStore {
+    Directory(PathBuf),
+    S3(Bucket),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("failed to {action} snapshots in {store}: {reason}")]
+pub struct StoreError {
+    action: &'static str,
+    store: String,
+    reason: String,
+}
+
+impl SnapshotStore {
+    pub(crate) fn new(client: &AwsClient, destination: &SnapshotDestination) -> Self {
+        match destination {
+            SnapshotDestination::Directory(path) => Self::Directory(path.clone()),
+            SnapshotDestination::S3 { bucket, prefix } => Self::S3(Bucket::new(client, bucket, prefix)),
+        }
+    }
+
+    /// The snapshots of a seal key, oldest first.
+    pub async fn list(&self, seal: &str) -> Result<Vec<SnapshotName>, StoreError> {
+        let files = match self {
+            Self::Directory(path) => self.on_disk("list", path, list).await?,
+            Self::S3(bucket) => {
+                bucket.list(&SnapshotName::prefix(seal)).await.map_err(|error| self.failed("list", error))?
+            }
+        };
+        let mut names: Vec<_> = files.iter().filter_map(|file| SnapshotName::parse(seal, file)).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    pub async fn put(&self, name: &SnapshotName, snapshot: SnapshotFile) -> Result<(), StoreError> {
+        let name = name.to_string();
+        match self {
+            Self::Directory(path) => self.on_disk("write", path, move |path| write(path, &name, &snapshot)).await,
+            Self::S3(bucket) => {
+                let (writer, chunks) = ChunkWriter::buffered();
+                let upload = Upload { bytes: snapshot.bytes(), sha256: snapshot.digest, chunks };
+                // It ends early if the upload does. If it fails, the upload is too short, and S3 refuses it.
+                spawn_blocking(move || snapshot.write(writer));
+                bucket.put(&name, upload).await.map_err(|error| self.failed("write", error))
+            }
+        }
+    }
+
+    pub async fn get(&self, name: &str) -> Result<Bytes, StoreError> {
+        match self {
+            Self::Directory(path) => {
+                self.on_disk("read", &path.join(name), |file| fs::read(file)).await.map(Bytes::from)
+            }
+            Self::S3(bucket) => bucket.get(name).await.map_err(|error| self.failed("read", error)),
+        }
+    }
+
+    pub async fn delete(&self, name: &SnapshotName) -> Result<(), StoreError> {
+        let name = name.to_string();
+        match self {
+            Self::Directory(path) => self.on_disk("delete", &path.join(name), |file| fs::remove_file(file)).await,
+            Self::S3(bucket) => bucket.delete(&name).await.map_err(|error| self.failed("delete", error)),
+        }
+    }
+
+    pub fn failed(&self, action: &'static str, reason: impl fmt::Display) -> StoreError {
+        StoreError { action, store: self.to_string(), reason: reason.to_string() }
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        action: &'static str,
+        path: &Path,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let path = path.to_owned();
+        let done = spawn_blocking(move || work(&path)).await;
+        done.map_err(io::Error::other).flatten().map_err(|error| self.failed(action, error))
+    }
+}
+
+impl fmt::Display for SnapshotStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => write!(f, "{}", path.display()),
+            Self::S3(bucket) => write!(f, "{bucket}"),
+        }
+    }
+}
+
+fn list(directory: &Path) -> io::Result<Vec<String>> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
+    }
+}
+
+/// Writes the file under another name first, so that a crash leaves no snapshot that is cut off.
+fn write(directory: &Path, name: &str, snapshot: &SnapshotFile) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let partial = directory.join(format!("{name}.partial"));
+    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
+    let written = snapshot.write(BufWriter::new(&file)).and_then(|()| file.sync_all());
+    if let Err(error) = written.and_then(|()| fs::rename(&partial, directory.join(name))) {
+        let _ = fs::remove_file(&partial);
+        return Err(error);
+    }
+    File::open(directory)?.sync_all()
+}

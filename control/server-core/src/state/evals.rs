@@ -1,0 +1,28 @@
+//! Creates evaluations, which request the scheduler to process a job.
+
+use crate::clock;
+use catalog::Catalog;
+use model::{EvalId, EvalTrigger, Evaluation, Job, JobId, NodeId};
+use std::collections::BTreeSet;
+
+pub fn for_job(job: &Job, trigger: EvalTrigger) -> Evaluation {
+    new_eval(job.id.clone(), job.priority, trigger)
+}
+
+/// One evaluation for each job with live allocations on the node.
+pub fn for_node(catalog: &Catalog, id: NodeId, trigger: EvalTrigger) -> Vec<Evaluation> {
+    let evals = for_nodes(catalog, [id], trigger).into_iter();
+    evals.map(|eval| Evaluation { node_id: Some(id), ..eval }).collect()
+}
+
+/// One evaluation for each job with live allocations on any of the nodes.
+pub fn for_nodes(catalog: &Catalog, ids: impl IntoIterator<Item = NodeId>, trigger: EvalTrigger) -> Vec<Evaluation> {
+    let live = ids.into_iter().flat_map(|id| catalog.allocs_of_node(id)).filter(|alloc| alloc.is_live());
+    let jobs: BTreeSet<&JobId> = live.map(|alloc| alloc.job_id()).collect();
+    jobs.into_iter().filter_map(|job_id| catalog.job(job_id)).map(|job| for_job(job, trigger)).collect()
+}
+
+/// A pending evaluation that is due immediately.
+pub fn new_eval(job_id: JobId, priority: u8, trigger: EvalTrigger) -> Evaluation {
+    Evaluation::pending(EvalId::from_random(clock::random_bits()), job_id, priority, trigger, clock::now())
+}

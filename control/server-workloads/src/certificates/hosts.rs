@@ -1,0 +1,107 @@
+//! Which hosts need a certificate from a CA: those of the configuration and of the routes that no other one covers.
+
+use super::store::{self, Source, item};
+use catalog::Catalog;
+use config::IssuedHosts;
+use model::RoutingSnapshot;
+use model::namespace::{self, DEFAULT};
+use pki::SealKey;
+use pki::external::leaf::Leaf;
+use route_tags::{Overrides, Route, ServiceTags};
+use server_core::auth::variables;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The keys in which operators override routes.
+pub(super) const ROUTE_OVERRIDES: &str = "fabio/config";
+/// A supplied certificate stops covering its hosts this many seconds before it expires, so that there is no gap.
+const TAKEOVER_SECS: u64 = 3600;
+
+/// The hosts that one CA is responsible for.
+#[derive(Clone)]
+pub(super) struct Selection {
+    pub included: IssuedHosts,
+    /// Those of a CA that takes precedence.
+    pub excluded: Option<IssuedHosts>,
+}
+
+/// What the routes say about hosts.
+#[derive(Default)]
+pub(super) struct RoutedHosts {
+    /// The namespace to which each host belongs, and whether that has an HTTP route for it.
+    owners: BTreeMap<String, (String, bool)>,
+}
+
+/// The names in users' certificates, each with its namespace.
+#[derive(Default)]
+pub(super) struct SuppliedNames(pub BTreeSet<(String, String)>);
+
+impl Selection {
+    /// The hosts that need a certificate, those that the configuration names first.
+    pub fn wanted(&self, routed: &RoutedHosts, supplied: &SuppliedNames) -> Vec<String> {
+        // Without an HTTP route, no ingress listens.
+        let has_ingress = routed.owners.values().any(|(_, is_http)| *is_http);
+        let named = self.included.domains.iter().filter(|_| has_ingress);
+        let of_routes = routed.owners.iter().filter(|(_, (_, is_http))| *is_http).map(|(host, _)| host);
+        let is_wanted = |host: &&String| {
+            let owner = routed.owners.get(*host).map_or(DEFAULT, |(owner, _)| owner);
+            let is_excluded = self.excluded.as_ref().is_some_and(|other| other.includes(host));
+            self.included.includes(host) && !is_excluded && !supplied.covers(owner, host)
+        };
+        let mut seen = BTreeSet::new();
+        named.chain(of_routes).filter(is_wanted).filter(|host| seen.insert(*host)).cloned().collect()
+    }
+}
+
+impl RoutedHosts {
+    pub fn of(catalog: &Catalog, routing: &RoutingSnapshot) -> Self {
+        let is_override = |key: &str| key == ROUTE_OVERRIDES || key[ROUTE_OVERRIDES.len()..].starts_with('/');
+        let entries = catalog.kv_prefix(ROUTE_OVERRIDES).filter(|entry| is_override(&entry.key));
+        let texts: Vec<_> = entries.map(|entry| (entry.key.as_str(), String::from_utf8_lossy(&entry.value))).collect();
+        let overrides = Overrides::parse(texts.iter().map(|(key, text)| (*key, &**text)));
+        let names: BTreeSet<&str> = routing.services.keys().map(String::as_str).chain(overrides.services()).collect();
+        let mut hosts = Self::default();
+        for name in names {
+            let service = routing.services.get(name).map(|service| &**service);
+            for tags in ServiceTags::of(name, service, &overrides, None).iter() {
+                tags.tags.keys().for_each(|tag| hosts.add(name, tag));
+            }
+        }
+        hosts
+    }
+
+    /// A host belongs to `default` if that has a route for it, else to the first namespace in alphabetical order.
+    pub fn add(&mut self, service: &str, tag: &str) {
+        let Some(Ok(route)) = Route::parse(tag) else { return };
+        let (namespace, is_http) = (namespace::split(service).0, !route.is_passthrough);
+        let host = route.host.split(':').next().unwrap_or_default();
+        let (owner, has_http) = self.owners.entry(host.to_owned()).or_insert_with(|| (namespace.to_owned(), false));
+        if (namespace != DEFAULT, namespace) < (owner != DEFAULT, owner.as_str()) {
+            (*owner, *has_http) = (namespace.to_owned(), false);
+        }
+        *has_http |= is_http && owner == namespace;
+    }
+}
+
+impl SuppliedNames {
+    pub fn of(catalog: &Catalog, seal: &SealKey, now: u64) -> Self {
+        let mut names = BTreeSet::new();
+        for (source, variable) in store::published(catalog) {
+            if !matches!(source, Source::Variable | Source::VaultKv) {
+                continue;
+            }
+            let items = variables::open(seal, &variable).unwrap_or_default();
+            let Ok(leaf) = Leaf::from_pem(item(&items, "cert"), item(&items, "key")) else { continue };
+            if leaf.is_valid_at(now) && leaf.is_valid_at(now + TAKEOVER_SECS) {
+                names.extend(leaf.names.into_iter().map(|name| (variable.namespace.clone(), name)));
+            }
+        }
+        Self(names)
+    }
+
+    fn covers(&self, owner: &str, host: &str) -> bool {
+        let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+        let has =
+            |name: &str| [DEFAULT, owner].iter().any(|from| self.0.contains(&((*from).to_owned(), name.to_owned())));
+        has(host) || wildcard.is_some_and(|wildcard| has(&wildcard))
+    }
+}

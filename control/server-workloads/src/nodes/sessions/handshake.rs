@@ -1,0 +1,171 @@
+//! The start of a session: the agent sends a hello, and the node is registered with its allocations.
+
+use super::SessionContext;
+use super::reports::{decode, report};
+use crate::nodes::status::{give_up_awaited, revoke};
+use catalog::Catalog;
+use model::{Command, EvalTrigger, Evaluation, Node, NodeId, NodeStatus, Timestamp, features};
+use server_core::auth::ca::{CERTIFICATE_UNTIL, unix_seconds};
+use server_core::auth::revocation::{REVOKED, is_revoked};
+use server_core::clock;
+use server_core::raft::ProposeError;
+use server_core::state::evals;
+use server_core::stats::rejections::Rejection;
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime};
+use tonic::Streaming;
+use wire::pb;
+use wire::session::{AgentMessage, Hello, ServerMessage};
+
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a returning node has to report its allocations before its jobs are evaluated anyway.
+const FALLBACK_EVAL_DELAY: Duration = Duration::from_secs(15);
+
+/// Reads the hello and registers the node. An `Err` contains the message to send instead of a welcome.
+pub(super) async fn accept(
+    context: &SessionContext,
+    node_id: NodeId,
+    certificate_until: Option<SystemTime>,
+    inbound: &mut Streaming<pb::AgentMessage>,
+) -> Result<Hello, ServerMessage> {
+    if !context.replica.is_leader() {
+        return Err(not_leader(context));
+    }
+    let hello = read_hello(context, inbound).await.map_err(|error| reject(context, error.to_string()))?;
+    check_hello(node_id, &hello).map_err(|error| reject(context, error.to_string()))?;
+    let catalog = context.replica.snapshot();
+    if is_revoked(&catalog, node_id) {
+        return Err(reject(context, REVOKED.to_owned()));
+    }
+    if !hello.node.has_data_path() && catalog.feature_level() < features::NODES_WITHOUT_DATA_PATH {
+        return Err(reject(context, "nodes without a data path need newer servers; upgrade all servers".to_owned()));
+    }
+    if let Some(other) = duplicate_of(context, &catalog, &hello.node).await {
+        return Err(reject(context, duplicate_message(other)));
+    }
+    let was_unreachable = catalog.node(node_id).is_some_and(|node| !node.status.is_reachable());
+    if was_unreachable {
+        // If this handshake is interrupted, the next attempt finds a node that counts as back. The delayed evaluations
+        // make sure that its jobs are evaluated nevertheless.
+        evaluate_jobs(context, node_id, clock::now().plus(FALLBACK_EVAL_DELAY)).await?;
+    }
+    // A reinstalled machine replaces the node of a lost cluster that has the same name or address.
+    let replaced = give_up_awaited(&context.replica, |node| {
+        let has_same_endpoint = is_same_place(node, &hello.node) && node.has_data_path() && hello.node.has_data_path();
+        node.id != node_id && (node.name == hello.node.name || has_same_endpoint)
+    });
+    replaced.await.map_err(|error| proposal_failed(context, error))?;
+    let mut node = Node { status: NodeStatus::Ready, status_changed_at: clock::now(), ..hello.node.clone() };
+    node.attributes
+        .extend(certificate_until.map(|until| (CERTIFICATE_UNTIL.to_owned(), unix_seconds(until).to_string())));
+    let registered = context.replica.propose(Command::RegisterNode(Box::new(node))).await;
+    registered.map_err(|error| proposal_failed(context, error))?;
+    if is_revoked(&context.replica.snapshot(), node_id) {
+        // The node was revoked after the check above and before it was registered as ready, so it has to be marked down
+        // again.
+        let _ = revoke(&context.replica, node_id).await;
+        return Err(reject(context, REVOKED.to_owned()));
+    }
+    let reported = report(context, node_id, hello.node.epoch, &hello.allocs).await;
+    reported.map_err(|error| proposal_failed(context, error))?;
+    if was_unreachable {
+        // The node's allocations may have been replaced while it was unreachable.
+        evaluate_jobs(context, node_id, Timestamp::NEVER).await?;
+    }
+    Ok(hello)
+}
+
+/// The address of another machine whose agent claims the same node, as after a virtual machine was cloned. Each of
+/// their sessions would replace the other's, and all nodes would alternate between the two addresses. A node that only
+/// got another address is silent at the old one.
+async fn duplicate_of(context: &SessionContext, catalog: &Catalog, node: &Node) -> Option<IpAddr> {
+    let known = catalog.node(node.id).filter(|known| !is_same_place(known, node) && known.status.is_reachable())?;
+    context.sessions.is_agent_alive(node.id, context.heartbeat_interval).await.then_some(known.address)
+}
+
+/// Private addresses may repeat between networks.
+fn is_same_place(one: &Node, other: &Node) -> bool {
+    one.address == other.address && one.network() == other.network()
+}
+
+fn duplicate_message(other: IpAddr) -> String {
+    format!(
+        "another agent with the same identity is running at {other}. If one machine is a clone of the other: on \
+         the clone, stop the agent, run `meshctl agent purge`, delete the agent's data directory, and join with a \
+         new token"
+    )
+}
+
+/// Requests an evaluation of every job with live allocations on the node.
+async fn evaluate_jobs(context: &SessionContext, node_id: NodeId, wait_until: Timestamp) -> Result<(), ServerMessage> {
+    let evals = evals::for_node(&context.replica.snapshot(), node_id, EvalTrigger::NodeUpdate).into_iter();
+    let evals: Vec<Evaluation> = evals.map(|eval| Evaluation { wait_until, ..eval }).collect();
+    if evals.is_empty() {
+        return Ok(());
+    }
+    let result = context.replica.propose(Command::UpsertEvals(evals)).await;
+    result.map(drop).map_err(|error| proposal_failed(context, error))
+}
+
+/// Why an agent's hello is rejected. The agent is sent the text.
+#[derive(Debug, thiserror::Error)]
+enum HelloError {
+    #[error("the stream closed before the hello")]
+    Closed,
+    #[error("timed out after {} s waiting for the hello", HELLO_TIMEOUT.as_secs())]
+    TimedOut,
+    #[error("{}", .0.message())]
+    Stream(tonic::Status),
+    #[error(transparent)]
+    Decode(#[from] wire::ConvertError),
+    #[error("expected a hello as the first message; run the same release on agents and servers")]
+    Unexpected,
+    #[error(
+        "the certificate is for node {certificate}, but the hello is for node {hello}; an agent can register only its own node"
+    )]
+    WrongNode { certificate: NodeId, hello: NodeId },
+    #[error("invalid node: {0}")]
+    InvalidNode(model::ValidationError),
+    #[error("agent feature level {0} is not supported, the minimum is {min}; upgrade the agent", min = features::BASELINE)]
+    FeatureLevel(u32),
+}
+
+async fn read_hello(context: &SessionContext, inbound: &mut Streaming<pb::AgentMessage>) -> Result<Hello, HelloError> {
+    let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message()).await.map_err(|_| HelloError::TimedOut)?;
+    match decode(first.map_err(HelloError::Stream)?.ok_or(HelloError::Closed)?, context)? {
+        AgentMessage::Hello(hello) => Ok(*hello),
+        _ => Err(HelloError::Unexpected),
+    }
+}
+
+fn check_hello(node_id: NodeId, hello: &Hello) -> Result<(), HelloError> {
+    if hello.node.id != node_id {
+        return Err(HelloError::WrongNode { certificate: node_id, hello: hello.node.id });
+    }
+    hello.node.check_limits().map_err(HelloError::InvalidNode)?;
+    if hello.feature_level < features::BASELINE {
+        return Err(HelloError::FeatureLevel(hello.feature_level));
+    }
+    Ok(())
+}
+
+fn not_leader(context: &SessionContext) -> ServerMessage {
+    ServerMessage::NotLeader { leader: context.replica.leader_address() }
+}
+
+fn reject(context: &SessionContext, reason: String) -> ServerMessage {
+    context.rejections.count(Rejection::InvalidNode);
+
+    ServerMessage::Refused { reason }
+}
+
+/// The message for an agent whose command failed. A refusal is final, and so is a report that is
+/// too large for the log. After any other error the agent retries.
+fn proposal_failed(context: &SessionContext, error: ProposeError) -> ServerMessage {
+    match error {
+        ProposeError::Refused(refusal) => reject(context, refusal.to_string()),
+        ProposeError::TooLarge { reason } => reject(context, format!("the agent's report is too large: {reason}")),
+        _ if context.replica.is_leader() => ServerMessage::NotLeader { leader: None },
+        _ => not_leader(context),
+    }
+}

@@ -1,0 +1,219 @@
+//! The outgoing messages of a session. Each is built from the newest state when the connection can take it.
+
+use super::{Outbound, Session, SessionChannels, SessionContext};
+use crate::nodes::routing::RoutingHistory;
+use catalog::Catalog;
+use model::{AllocId, Allocation, CaState, Generation, Table};
+use server_core::state::watch::{Topic, Watch};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use wire::session::ServerMessage;
+use wire::{chunks, pb};
+
+/// The outgoing half of a session. It remembers what was sent last, so that only changes are sent.
+struct Outgoing {
+    context: Arc<SessionContext>,
+    session: Session,
+    channels: SessionChannels,
+    /// Wakes when certificate authorities or this node's assignments change.
+    changes: Watch,
+    /// Whether some of these changes may not have been sent yet.
+    has_changes: bool,
+    welcomed: bool,
+    /// The part of the last message about allocations or authorities that is still to be sent.
+    assignments_rest: Option<pb::ServerMessage>,
+    /// The generation sent last, with its allocations in the order of their ids.
+    allocs_sent: Option<(Generation, Vec<Arc<Allocation>>)>,
+    routing: watch::Receiver<Option<Arc<RoutingHistory>>>,
+    /// Routing data of earlier generations may contain an outdated entry for this node, and are not sent.
+    routing_since: Generation,
+    routing_sent: Option<Generation>,
+    /// The part of the last routing message that is still to be sent.
+    routing_rest: Option<pb::ServerMessage>,
+    /// Says which certificate authorities were last sent.
+    ca_state_sent: Arc<CaState>,
+}
+
+pub(super) fn messages(context: Arc<SessionContext>, session: Session, channels: SessionChannels) -> Outbound {
+    let topics = vec![Topic::AssignmentsOf(session.node_id), Topic::Table(Table::Cluster)];
+    let changes = context.replica.watches().subscribe(topics);
+    let (routing, routing_since) = (context.routing.subscribe(), context.replica.snapshot().routing_generation());
+    let state = Outgoing {
+        context,
+        session,
+        channels,
+        changes,
+        has_changes: true,
+        welcomed: false,
+        assignments_rest: None,
+        allocs_sent: None,
+        routing,
+        routing_since,
+        routing_sent: None,
+        routing_rest: None,
+        ca_state_sent: Arc::default(),
+    };
+    Box::pin(futures::stream::unfold(state, |mut state| async move {
+        let message = state.next().await?;
+        Some((Ok(message), state))
+    }))
+}
+
+impl Outgoing {
+    /// The next message, built from the newest state; `None` when the session is over.
+    async fn next(&mut self) -> Option<pb::ServerMessage> {
+        if !std::mem::replace(&mut self.welcomed, true) {
+            return Some(self.welcome().into());
+        }
+        loop {
+            if self.channels.canceled.has_changed().unwrap_or(true) {
+                return None;
+            }
+            // Most wake-ups are for routing, which needs no copy of the state.
+            let changed = self.has_changes.then(|| self.context.replica.snapshot());
+            // Only now, so that assignments never come from a state that this has not seen.
+            if self.context.replica.catalog().borrow().restored_at() > self.session.since {
+                tracing::info!(node = %self.session.node_id, "closing the session after a snapshot restore");
+                return None;
+            }
+            if let Some(message) = self.assignments(changed).or_else(|| self.routing()) {
+                return Some(message);
+            }
+            tokio::select! {
+                biased;
+                _ = self.channels.canceled.changed() => return None,
+                message = self.channels.control.recv() => return message.map(Into::into),
+                () = self.changes.changed() => self.has_changes = true,
+                changed = self.routing.changed() => if changed.is_err() { return None },
+            }
+        }
+    }
+
+    fn welcome(&self) -> ServerMessage {
+        let catalog = self.context.replica.snapshot();
+        let servers: Vec<SocketAddr> = catalog.servers().map(|server| server.rpc_address).collect();
+        ServerMessage::Welcome {
+            feature_level: catalog.feature_level(),
+            heartbeat_interval: self.context.heartbeat_interval,
+            servers,
+            server_level: model::FEATURE_LEVEL,
+        }
+    }
+
+    /// The next chunk of an update of the CAs or the node's allocations, if they may have changed.
+    fn assignments(&mut self, changed: Option<Catalog>) -> Option<pb::ServerMessage> {
+        let mut message = self.assignments_rest.take();
+        if let Some(catalog) = changed.filter(|_| message.is_none()) {
+            let newest = trust_update(&catalog, &mut self.ca_state_sent).or_else(|| self.allocations(&catalog));
+            self.has_changes = newest.is_some();
+            message = newest.map(Into::into).map(chunks::pack);
+        }
+        let (chunk, rest) = chunks::split(message?);
+        self.assignments_rest = rest;
+        Some(chunk)
+    }
+
+    /// What the node itself has reported of an allocation is no reason to send it again.
+    fn allocations(&mut self, catalog: &Catalog) -> Option<ServerMessage> {
+        let live: Vec<_> =
+            catalog.allocs_of_node(self.session.node_id).filter(|alloc| alloc.is_live()).cloned().collect();
+        let generation = Generation(catalog.index().0);
+        let full = || ServerMessage::Allocations { generation, allocs: live.iter().map(for_node).collect() };
+        let (generation, message) = match self.allocs_sent.take().map(|(base, sent)| (base, difference(&sent, &live))) {
+            Some((base, (allocs, removed))) if allocs.is_empty() && removed.is_empty() => (base, None),
+            Some((base, (allocs, removed))) => {
+                (generation, Some(ServerMessage::AllocationsDelta { base, generation, allocs, removed }))
+            }
+            None => (generation, Some(full())),
+        };
+        // The newest records in any case, so that older ones are freed.
+        self.allocs_sent = Some((generation, live));
+        message
+    }
+
+    fn routing(&mut self) -> Option<pb::ServerMessage> {
+        let message = self.routing_rest.take().or_else(|| self.newest_routing())?;
+        if !self.session.accepts_routing_deltas {
+            return Some(message);
+        }
+        let (chunk, rest) = chunks::split(message);
+        self.routing_rest = rest;
+        Some(chunk)
+    }
+
+    fn newest_routing(&mut self) -> Option<pb::ServerMessage> {
+        let history = self.routing.borrow_and_update().clone()?;
+        if self.routing_sent == Some(history.generation()) || history.generation() < self.routing_since {
+            return None;
+        }
+        let (generation, message) = if self.session.accepts_routing_deltas {
+            history.next(self.routing_sent)
+        } else {
+            (history.generation(), history.full())
+        };
+        self.routing_sent = Some(generation);
+        Some(message)
+    }
+}
+
+/// The allocations whose desired state has changed, and the ids of those that were removed. Both lists are in the order
+/// of ids.
+fn difference(sent: &[Arc<Allocation>], live: &[Arc<Allocation>]) -> (Vec<Allocation>, Vec<AllocId>) {
+    let (mut changed, mut removed, mut sent) = (Vec::new(), Vec::new(), sent.iter().peekable());
+    for alloc in live {
+        while let Some(before) = sent.next_if(|before| before.id < alloc.id) {
+            removed.push(before.id);
+        }
+        if !sent.next_if(|before| before.id == alloc.id).is_some_and(|before| before.has_same_desired_state(alloc)) {
+            changed.push(for_node(alloc));
+        }
+    }
+    removed.extend(sent.map(|before| before.id));
+    (changed, removed)
+}
+
+/// The allocation without the parts that a node does not need.
+fn for_node(alloc: &Arc<Allocation>) -> Allocation {
+    Allocation { metrics: None, ..Allocation::clone(alloc) }
+}
+
+/// Agents spread their certificate renewals over this time plus [`RENEWAL_TIME_PER_NODE`] per node.
+const RENEW_WITHIN: Duration = Duration::from_secs(1);
+const RENEWAL_TIME_PER_NODE: Duration = Duration::from_millis(10);
+
+/// The message that tells an agent which CAs to trust; `None` if they are as last `sent`. An agent that was sent
+/// nothing knows the cluster's first CA. Each message makes it write its files and respond, so thousands of agents must
+/// not get one for every change of the cluster's settings.
+fn trust_update(catalog: &Catalog, sent: &mut Arc<CaState>) -> Option<ServerMessage> {
+    let newest = catalog.ca_state();
+    if *sent == *newest {
+        return None;
+    }
+    *sent = Arc::clone(newest);
+    Some(ServerMessage::Trust {
+        certificates_der: catalog.authorities().map(|authority| authority.certificate_der.clone()).collect(),
+        renew_within: RENEW_WITHIN + RENEWAL_TIME_PER_NODE * catalog.nodes().count() as u32,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{CatalogImage, Index};
+
+    #[test]
+    fn trust_updates_are_sent_only_when_the_cas_change() {
+        let catalog = |successor: Option<u8>, index| {
+            let authority = |byte| model::CertificateAuthority { certificate_der: vec![byte], sealed_key: Vec::new() };
+            let ca = CaState { successor: successor.map(authority), rotation: None };
+            let tables = vec![(Table::Cluster, Index(index))];
+            Catalog::from_image(CatalogImage { ca, tables, ..CatalogImage::default() })
+        };
+        let mut sent = Arc::default();
+        let changes = [(None, 1), (None, 2), (Some(1), 3), (Some(1), 4), (Some(2), 5)];
+        let is_sent = changes.map(|(successor, index)| trust_update(&catalog(successor, index), &mut sent).is_some());
+        assert_eq!(is_sent, [false, false, true, false, true]);
+    }
+}

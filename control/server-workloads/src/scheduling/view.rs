@@ -1,0 +1,334 @@
+//! The state from which plans are made: a catalog with derived data, updated as the catalog
+//! changes, plus the placements of plans in progress.
+
+use broker::{Capacity, Class, Interest};
+use catalog::{Catalog, Change, Row};
+use model::scheduling::capacity::{demand_of, exceeded};
+use model::{
+    Allocation, Constraint, DesiredStatus, EvalStatus, EvalTrigger, Evaluation, Job, JobId, Node, NodeId, Plan,
+    TaskGroup, Timestamp,
+};
+use scheduler::{ClusterState, ClusterView, GroupChanges, RegionalView};
+use server_core::auth::ca::CERTIFICATE_UNTIL;
+use server_core::clock::ClockReading;
+use server_core::state::evals;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+
+pub(super) struct View {
+    pub(super) catalog: Catalog,
+    state: ClusterState,
+    classes: Classes,
+    /// See [`ClusterView::drains_without_capacity`].
+    drains_without_capacity: bool,
+}
+
+/// Groups nodes into classes of equivalent ones.
+#[derive(Default)]
+struct Classes {
+    of_node: BTreeMap<NodeId, Class>,
+    nodes: BTreeMap<Class, BTreeSet<NodeId>>,
+}
+
+impl View {
+    pub(super) fn of(catalog: Catalog, drains_without_capacity: bool) -> Self {
+        let state = state_of(&catalog);
+        let mut classes = Classes::default();
+        catalog.nodes().filter(|node| node.runs_tasks()).for_each(|node| classes.set(node.id, Some(node)));
+        Self { catalog, state, classes, drains_without_capacity }
+    }
+
+    /// Updates the view to `newest`, given the changes since its current state.
+    pub(super) fn follow(&mut self, newest: Catalog, changes: &[Change]) {
+        for change in changes {
+            match change {
+                Change::Node(Row { before, after }) => {
+                    let Some(id) = after.as_ref().or(before.as_ref()).map(|node| node.id) else { continue };
+                    let after = after.as_ref().filter(|node| node.runs_tasks());
+                    self.state.set_node(id, after);
+                    self.classes.set(id, after.map(AsRef::as_ref));
+                }
+                Change::Allocation(Row { before, after }) => self.state.change_alloc(before.as_ref(), after.as_ref()),
+                Change::Volume(Row { before, after }) => {
+                    let Some(id) = after.as_ref().or(before.as_ref()).map(|volume| &volume.id) else { continue };
+                    self.state.set_volume(id, after.as_ref());
+                }
+                _ => {}
+            }
+        }
+        self.state.index = newest.index();
+        if !newest.shares_node_reasons(&self.catalog) {
+            self.state.mass_failure_nodes = held_by_mass_failure(&newest);
+        }
+        self.catalog = newest;
+    }
+
+    /// The capacity that a change has freed, if any.
+    pub(super) fn capacity_in(&self, change: &Change) -> Option<Capacity> {
+        let node = match change {
+            Change::Node(Row { before, after: Some(after) }) if after.is_schedulable() => {
+                let same_capacity = |before: &Arc<Node>| before.is_schedulable() && offer_same_capacity(before, after);
+                (!before.as_ref().is_some_and(same_capacity)).then_some(after.id)
+            }
+            Change::Allocation(Row { before: Some(before), after }) if before.is_live() => {
+                let holds_as_much = |after: &Arc<Allocation>| {
+                    after.is_live() && exceeded(demand_of(before), demand_of(after)).next().is_none()
+                };
+                (!after.as_ref().is_some_and(holds_as_much)).then_some(before.node_id)
+            }
+            // The allocation was created and has ended since the last update, and others may have
+            // seen its resources in use.
+            Change::Allocation(Row { before: None, after: Some(after) }) if !after.is_live() => Some(after.node_id),
+            _ => None,
+        }?;
+        self.capacity_of(node)
+    }
+
+    /// The node as freed capacity, in the form in which the broker compares it with what evaluations wait for.
+    pub(super) fn capacity_of(&self, node: NodeId) -> Option<Capacity> {
+        Some(Capacity { node, class: self.classes.of_node.get(&node).copied()? })
+    }
+
+    /// The evaluation to plan in place of `id`: the newest one of the job, which covers the older ones.
+    pub(super) fn representative(&self, id: model::EvalId, now: Timestamp) -> Option<Arc<Evaluation>> {
+        let eval =
+            self.catalog.eval(id).filter(|eval| matches!(eval.status, EvalStatus::Pending | EvalStatus::Blocked))?;
+        let due = |other: &&Arc<Evaluation>| other.status == EvalStatus::Pending && other.wait_until <= now;
+        let newest =
+            self.catalog.evals_of_job(&eval.job_id).filter(due).max_by_key(|eval| (eval.created_at_index, eval.id));
+        Some(newest.unwrap_or(eval).clone())
+    }
+
+    pub(super) fn plan(&self, eval: &Evaluation, time: ClockReading, seed: u64) -> Plan {
+        self.plan_in(&self.catalog, eval, time, seed)
+    }
+
+    /// Plans from `catalog`, which must have the same nodes and allocations as the view's own.
+    pub(super) fn plan_in(&self, catalog: &Catalog, eval: &Evaluation, time: ClockReading, seed: u64) -> Plan {
+        let plan = with_view(&self.state, catalog, eval, time, |view, job| {
+            let view = ClusterView { drains_without_capacity: self.drains_without_capacity, ..view };
+            scheduler::plan(&view, eval, job, time.now, seed)
+        });
+        Plan { preemption_evals: self.evals_of_preempted(&plan), ..plan }
+    }
+
+    /// Evaluations for the other jobs whose allocations the plan stops, so that these are placed elsewhere.
+    fn evals_of_preempted(&self, plan: &Plan) -> Vec<Evaluation> {
+        let stopped = plan.stops.iter().filter_map(|stop| self.catalog.alloc(stop.alloc_id));
+        let others: BTreeSet<&JobId> = stopped.map(|alloc| alloc.job_id()).filter(|id| **id != plan.job_id).collect();
+        let jobs = others.into_iter().filter_map(|id| self.catalog.job(id));
+        jobs.map(|job| evals::for_job(job, EvalTrigger::Preemption)).collect()
+    }
+
+    /// Reserves resources for a plan in progress, so that other plans do not use them.
+    pub(super) fn reserve(&mut self, placements: &[Arc<Allocation>]) {
+        placements.iter().for_each(|alloc| self.state.change_alloc(None, Some(alloc)));
+    }
+
+    /// Resets placements that were not applied, or not as planned, to what the catalog says.
+    pub(super) fn release(&mut self, placements: &[Arc<Allocation>]) {
+        for alloc in placements {
+            self.state.change_alloc(Some(alloc), self.catalog.alloc(alloc.id));
+        }
+    }
+
+    /// What has to change before a blocked evaluation should be tried again.
+    pub(super) fn interest(&self, eval: &Evaluation) -> Interest {
+        let over = eval.failures.values().find_map(|failure| failure.over_quota.as_ref());
+        let Some(over) = over else { return self.interest_in_nodes(eval) };
+        let besides = eval.failures.values().any(|failure| failure.over_quota.is_none());
+        let besides = besides.then(|| Box::new(self.interest_in_nodes(eval)));
+        Interest::Quota { name: over.quota.clone(), besides }
+    }
+
+    fn interest_in_nodes(&self, eval: &Evaluation) -> Interest {
+        let Some(job) = self.catalog.job(&eval.job_id) else { return Interest::anything() };
+        let unplaced = eval.failures.iter().filter(|(_, failure)| failure.over_quota.is_none());
+        let groups: Vec<&TaskGroup> = unplaced.filter_map(|(name, _)| job.group(name)).collect();
+        // An allocation on any node may release the CSI volume.
+        let mounts = groups.iter().any(|group| group.csi_volumes().next().is_some());
+        if groups.is_empty() || mounts || names_single_nodes(job, &groups) {
+            return Interest::anything();
+        }
+        if job.kind.is_system() {
+            return Interest::Nodes(self.nodes_without(job, &groups));
+        }
+        let is_infeasible = |nodes: &BTreeSet<NodeId>| {
+            let representative = nodes.first().and_then(|id| self.catalog.node(*id));
+            !representative.is_some_and(|node| groups.iter().any(|group| scheduler::may_run(job, group, node)))
+        };
+        let excluded = self.classes.nodes.iter().filter(|(_, nodes)| is_infeasible(nodes));
+        Interest::AnyClassExcept(excluded.map(|(class, _)| *class).collect())
+    }
+
+    fn nodes_without(&self, job: &Job, groups: &[&TaskGroup]) -> BTreeSet<NodeId> {
+        let held: BTreeSet<(NodeId, &str)> = self
+            .catalog
+            .allocs_of_job(&job.id)
+            // An allocation that is being stopped frees capacity for its successor.
+            .filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run)
+            .map(|alloc| (alloc.node_id, alloc.group.as_str()))
+            .collect();
+        let wants = |node: &&Arc<Node>| {
+            let lacks = |group: &&&TaskGroup| !held.contains(&(node.id, group.name.as_str()));
+            groups.iter().filter(lacks).any(|group| scheduler::may_run(job, group, node))
+        };
+        self.catalog.nodes().filter(wants).map(|node| node.id).collect()
+    }
+}
+
+/// The plan with its effect on each group, for dry runs on any server.
+pub fn explain(
+    catalog: &Catalog,
+    eval: &Evaluation,
+    time: ClockReading,
+    seed: u64,
+) -> (Plan, BTreeMap<String, GroupChanges>) {
+    with_view(&state_of(catalog), catalog, eval, time, |view, job| scheduler::explain(&view, eval, job, time.now, seed))
+}
+
+pub fn state_of(catalog: &Catalog) -> ClusterState {
+    let live = catalog.allocs().filter(|alloc| alloc.is_live());
+    let nodes = catalog.nodes().filter(|node| node.runs_tasks());
+    let mut state = ClusterState::of(catalog.index(), nodes, live).with_volumes(catalog.volumes());
+    state.mass_failure_nodes = held_by_mass_failure(catalog);
+    state
+}
+
+fn held_by_mass_failure(catalog: &Catalog) -> BTreeSet<NodeId> {
+    catalog.node_reasons().filter(|(_, reason)| liveness::is_held(reason)).map(|(id, _)| id).collect()
+}
+
+/// Plans with what the scheduler has to see of the catalog for the evaluated job.
+fn with_view<T>(
+    state: &ClusterState,
+    catalog: &Catalog,
+    eval: &Evaluation,
+    time: ClockReading,
+    plan: impl FnOnce(ClusterView<'_>, Option<&Job>) -> T,
+) -> T {
+    let allocs = catalog.allocs_of_job(&eval.job_id).map(AsRef::as_ref).collect();
+    let deployment = catalog.latest_deployment(&eval.job_id).map(AsRef::as_ref);
+    let job = catalog.job(&eval.job_id).map(AsRef::as_ref);
+    let unmet = job.map(|job| unmet(catalog, job)).unwrap_or_default();
+    let settings = catalog.scheduler_settings_of(job.map_or("", |job| job.node_pool.as_str()));
+    let view = ClusterView {
+        unmet_dependencies: unmet,
+        settings,
+        rebalance_allocs: covered(catalog, eval, time.now)
+            .flat_map(|eval| eval.rebalance_allocs.iter().copied())
+            .collect(),
+        force_reschedule: covered(catalog, eval, time.now).any(|eval| eval.force_reschedule),
+        quota: catalog.quota_budget(eval.job_id.namespace()),
+        clock_jump: time.ahead,
+        regional: catalog.job_record(&eval.job_id).map(|stored| RegionalView::of(stored)).unwrap_or_default(),
+        ..ClusterView::new(state, catalog.job_versions(&eval.job_id), allocs, deployment)
+    };
+    plan(view, job)
+}
+
+/// The job's evaluations that a plan for `eval` covers, and whose requests it therefore carries out. Those that wait
+/// for a later time stay: if each plan until then retried failed allocations, it would be without the delay between
+/// attempts.
+fn covered<'a>(catalog: &'a Catalog, eval: &Evaluation, now: Timestamp) -> impl Iterator<Item = &'a Arc<Evaluation>> {
+    let own = eval.id;
+    catalog.evals_of_job(&eval.job_id).filter(move |other| match other.status {
+        EvalStatus::Pending => other.id == own || other.wait_until <= now,
+        status => status == EvalStatus::Blocked,
+    })
+}
+
+/// The job's unmet dependencies, as sentences.
+fn unmet(catalog: &Catalog, job: &Job) -> Vec<String> {
+    if job.depends_on.is_empty() {
+        return Vec::new();
+    }
+    scheduler::unmet_dependencies(job, |id| {
+        Some((catalog.job(id)?.as_ref(), catalog.allocs_of_job(id).map(AsRef::as_ref).collect()))
+    })
+}
+
+impl Classes {
+    fn set(&mut self, id: NodeId, node: Option<&Node>) {
+        let class = node.map(class_of);
+        if self.of_node.get(&id).copied() == class {
+            return;
+        }
+        if let Some(old) = self.of_node.remove(&id)
+            && let Some(nodes) = self.nodes.get_mut(&old)
+        {
+            nodes.remove(&id);
+            if nodes.is_empty() {
+                self.nodes.remove(&old);
+            }
+        }
+        if let Some(class) = class {
+            self.of_node.insert(id, class);
+            self.nodes.entry(class).or_default().insert(id);
+        }
+    }
+}
+
+/// The class of a node: a hash of everything a job may refer to, except what is unique to one node.
+fn class_of(node: &Node) -> Class {
+    let mut hasher = DefaultHasher::new();
+    (&node.datacenter, &node.pool, &node.class).hash(&mut hasher);
+    let shared = |(key, _): &(&String, &String)| !key.starts_with("unique.");
+    node.attributes.iter().filter(shared).for_each(|pair| pair.hash(&mut hasher));
+    node.meta.iter().filter(shared).for_each(|pair| pair.hash(&mut hasher));
+    for (name, driver) in &node.drivers {
+        (name, driver.detected, driver.healthy).hash(&mut hasher);
+    }
+    node.inventory.class_key().hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Whether both nodes offer the same, regardless of what runs on them. This includes attributes by
+/// which a job can ask for a single node.
+fn offer_same_capacity(a: &Node, b: &Node) -> bool {
+    let same_capacity = a.resources == b.resources && a.blocks == b.blocks;
+    class_of(a) == class_of(b) && same_capacity && offered(a).eq(offered(b)) && a.meta == b.meta
+}
+
+/// The attributes without the one that changes with every renewal of the node's certificate.
+fn offered(node: &Node) -> impl Iterator<Item = (&String, &String)> {
+    node.attributes.iter().filter(|(key, _)| *key != CERTIFICATE_UNTIL)
+}
+
+/// Whether a constraint refers to attributes unique to one node. Classes are not meaningful then.
+fn names_single_nodes(job: &Job, groups: &[&TaskGroup]) -> bool {
+    let unique = |constraint: &Constraint| {
+        [&constraint.attribute, &constraint.value].iter().any(|text| text.contains("unique."))
+    };
+    let of_groups = groups
+        .iter()
+        .flat_map(|group| group.constraints.iter().chain(group.tasks.iter().flat_map(|task| &task.constraints)));
+    job.constraints.iter().chain(of_groups).any(unique)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::CatalogImage;
+
+    #[test]
+    fn a_plan_covers_due_evaluations_but_not_delayed_ones() {
+        let now = Timestamp::from_secs(100);
+        let eval = |id: u128, status, wait_until| {
+            let (id, job_id) = (model::EvalId::from_random(id), JobId::in_default("web"));
+            let eval = Evaluation::pending(id, job_id, 50, EvalTrigger::JobRegister, now);
+            Arc::new(Evaluation { status, wait_until, ..eval })
+        };
+        let later = eval(3, EvalStatus::Pending, Timestamp::from_secs(200));
+        let evals = vec![
+            eval(1, EvalStatus::Pending, Timestamp::NEVER),
+            eval(2, EvalStatus::Blocked, Timestamp::NEVER),
+            Arc::clone(&later),
+            eval(4, EvalStatus::Failed, Timestamp::NEVER),
+        ];
+        let catalog = Catalog::from_image(CatalogImage { evals: evals.clone(), ..CatalogImage::default() });
+        let covered = |eval: &Evaluation| covered(&catalog, eval, now).count();
+        assert_eq!((covered(&evals[0]), covered(&later)), (2, 3));
+    }
+}
