@@ -10,28 +10,29 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on has nothing to report")]
 
+#[path = "shared/cluster.rs"]
+mod cluster;
 #[path = "../tests/support/mod.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod support;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bench_report::{Parts, Report, Row, Series, alternate};
+use cluster::{Cluster, keep_nodes_ready, propose};
 use futures::{StreamExt, stream};
-use model::{AllocUpdate, Command, Envelope, Epoch, Node, NodeId, NodeResources, NodeStatus};
+use model::{AllocUpdate, Command, Epoch, Node, NodeId, NodeResources, NodeStatus};
 use netns::browser::Browser;
 use netns::{Lab, Machine, wait_for};
 use serde_json::{Value, json};
-use server::{Mode, Server, Timing};
+use server::Server;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
-use wire::pb;
 
 const TARGET_MS: f64 = 1000.0;
-const TURNS: usize = 3;
+const ROUNDS: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(300);
-const WHOLE_DAY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Copy)]
 struct Shape {
@@ -94,11 +95,11 @@ fn main() -> Result<()> {
     browser.resize(1440, 900)?;
     browser.prepare_pages(STOPWATCH)?;
     let mut report = Report::new("ui");
-    let baseline = Cluster::start(&machine, BASELINE)?;
+    let baseline = Site::start(&machine, BASELINE)?;
     for (part, shape) in PARTS.into_iter().filter(|(name, _)| parts.has(name)) {
-        let large = Cluster::start(&machine, shape)?;
+        let large = Site::start(&machine, shape)?;
         for (page, element) in PAGES {
-            let times = alternate(TURNS, &[&large, &baseline], |cluster| time(&browser, &cluster.url(page), element))?;
+            let times = alternate(ROUNDS, &[&large, &baseline], |site| time(&browser, &site.url(page), element))?;
             let [ours, small] = [("10,000 allocations", &times[0]), ("1 allocation", &times[1])]
                 .map(|(name, times)| Series::values(name, times.iter().copied()));
             report.add(Row::cost(format!("{part}: /ui/{page}"), "ms", ours).baseline(small).target(TARGET_MS));
@@ -118,44 +119,34 @@ fn time(browser: &Browser, url: &str, element: &str) -> Result<f64> {
     browser.evaluate("window.shownAt")?.as_f64().context("the page has no time")
 }
 
-/// One server, in the machine's network namespace.
-struct Cluster {
-    server: Server,
+/// The web interface of a cluster with one server, in the machine's network namespace.
+struct Site {
+    cluster: Cluster,
     /// For the placeholders in [`PAGES`].
     ids: [(&'static str, String); 4],
     runtime: Runtime,
-    _dir: tempfile::TempDir,
 }
 
-impl Cluster {
+impl Site {
     fn start(machine: &Machine, shape: Shape) -> Result<Self> {
         // The runtime's threads inherit the namespace of the thread that starts them.
         let started = machine.enter(move || -> Result<Self> {
-            let (runtime, dir) = (Runtime::new()?, tempfile::tempdir()?);
-            let mut config = support::config(dir.path(), "s1", Mode::init());
-            // Nodes without a session stay ready for the whole benchmark.
-            config.timing = Timing {
-                heartbeat_interval: WHOLE_DAY,
-                session_grace: WHOLE_DAY,
-                node_down_after: WHOLE_DAY,
-                ..Timing::default()
-            };
-            let server = runtime.block_on(Server::start(config, http_api::new))?;
-            let credentials = support::credentials_of(dir.path(), "s1");
-            let channel = runtime.block_on(async { support::channel(server.rpc_address(), &credentials) });
-            let ids = fill(&runtime, &server, &channel, shape)?;
-            Ok(Self { server, ids, runtime, _dir: dir })
+            let runtime = Runtime::new()?;
+            let cluster = runtime.block_on(Cluster::start(1, keep_nodes_ready));
+            let channel = runtime.block_on(async { cluster.leader_channel() });
+            let ids = fill(&runtime, cluster.leader(), &channel, shape)?;
+            Ok(Self { cluster, ids, runtime })
         })?;
         started.join().ok().flatten().ok_or_else(|| anyhow!("failed to start the cluster"))?
     }
 
     fn url(&self, page: &str) -> String {
         let page = self.ids.iter().fold(page.to_owned(), |page, (name, id)| page.replace(name, id));
-        format!("http://{}/ui/{page}", self.server.http_address().unwrap())
+        format!("http://{}/ui/{page}", self.cluster.leader().http_address().unwrap())
     }
 
     fn stop(self) {
-        self.runtime.block_on(self.server.shutdown());
+        self.runtime.block_on(self.cluster.shutdown());
     }
 }
 
@@ -194,12 +185,8 @@ fn fill(runtime: &Runtime, server: &Server, channel: &Channel, shape: Shape) -> 
 }
 
 async fn propose_all(channel: &Channel, commands: impl Iterator<Item = Command>) {
-    let propose = |command: Command| async move {
-        let envelope = Envelope { proposed_at: server::clock::now(), feature_level: command.feature_level(), command };
-        let request = pb::ProposeRequest { envelope: wire::command::encode(&envelope) };
-        pb::servers_client::ServersClient::new(channel.clone()).propose(request).await.unwrap();
-    };
-    stream::iter(commands).for_each_concurrent(64, propose).await;
+    let send = |command| propose(channel.clone(), server::clock::now(), command);
+    stream::iter(commands).for_each_concurrent(64, send).await;
 }
 
 fn node(number: u32) -> Node {

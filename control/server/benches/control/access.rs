@@ -1,7 +1,7 @@
 //! What the audit log costs writes, and what checking the token of a login costs, through the HTTP API with ACLs.
 
-use super::{Cluster, SAMPLE, VALUE_BYTES, support};
-use crate::jwt::Issuer;
+use super::{Cluster, SAMPLE, VALUE_BYTES, set_timing, support};
+use crate::support::jwt::Issuer;
 use bench_report::{Report, Row, Series, median};
 use serde_json::json;
 use server::Server;
@@ -11,11 +11,16 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 /// More than elsewhere, because the differences in question are a few per cent.
-const TURNS: usize = 40;
+const ROUNDS: usize = 40;
 
 pub async fn measure(report: &mut Report) {
-    let start =
-        |is_audited| Cluster::configured(move |config| (config.acl, config.audit.enabled) = (true.into(), is_audited));
+    let start = |is_audited| {
+        Cluster::start(3, move |config| {
+            set_timing(config);
+            config.acl = true.into();
+            config.audit.enabled = is_audited;
+        })
+    };
     let (audited, plain) = (start(true).await, start(false).await);
     let (leader, other) = (&audited.servers[0], &plain.servers[0]);
     let (token, other_token) = (static_token(leader).await, static_token(other).await);
@@ -39,7 +44,7 @@ pub async fn measure(report: &mut Report) {
 fn compared(name: String, own: Vec<f64>, (baseline_name, baseline): (&str, Vec<f64>)) -> Row {
     let paired = median(own.iter().zip(&baseline).map(|(own, baseline)| own / baseline));
     let row = Row::rate(name, "1/s", Series::values("meshctl", own)).baseline(Series::values(baseline_name, baseline));
-    row.target_ratio(0.95).note(format!("median ratio of neighbouring turns: {paired:.3}"))
+    row.target_ratio(0.95).note(format!("median ratio of neighbouring rounds: {paired:.3}"))
 }
 
 async fn admin(server: &Server, path: &str, body: serde_json::Value) -> support::Reply {
@@ -117,8 +122,8 @@ async fn read_response(connection: &mut BufReader<TcpStream>) {
 /// The rates of two loads, which take turns in going first.
 async fn in_turns(clients: usize, loads: [Load; 2]) -> [Vec<f64>; 2] {
     let mut rates = [Vec::new(), Vec::new()];
-    for turn in 0..TURNS {
-        for which in [turn % 2, 1 - turn % 2] {
+    for round in 0..ROUNDS {
+        for which in [round % 2, 1 - round % 2] {
             let began = Instant::now();
             let clients = (0..clients).map(|client| tokio::spawn(loads[which].clone().repeat(client, began)));
             let total: u32 = futures::future::try_join_all(clients).await.unwrap().into_iter().sum();

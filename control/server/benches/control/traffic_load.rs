@@ -1,4 +1,4 @@
-//! What nodes' traffic reports cost Raft: the latency of writes with and without them, in alternating turns.
+//! What nodes' traffic reports cost Raft: the latency of writes with and without them, in alternating rounds.
 
 #[path = "../../../../common/traffic/benches/traffic/workload.rs"]
 mod workload;
@@ -17,7 +17,7 @@ use wire::pb;
 use wire::pb::traffic_client::TrafficClient;
 use workload::{INSTANCES, NODES, SERVICES, Workload, node_id};
 
-const TURNS: usize = 4;
+const ROUNDS: usize = 4;
 /// Groups in one job.
 const GROUPS: usize = 100;
 /// The pause between two writes, so that the writer leaves the processor to the others.
@@ -38,13 +38,13 @@ pub async fn measure(report: &mut Report, cluster: &Cluster) {
     elsewhere.spawn(send_reports(nodes, reporting));
 
     let (mut with, mut without) = (Vec::new(), Vec::new());
-    for _ in 0..TURNS {
+    for _ in 0..ROUNDS {
         tokio::time::sleep(SETTLE).await;
-        without.push(write_for(REPORT_INTERVAL, cluster.to_leader()).await);
+        without.push(write_for(REPORT_INTERVAL, cluster.leader_channel()).await);
         is_reporting.send_replace(true);
         // The first reports reach the followers only with the next flush.
         tokio::time::sleep(SETTLE).await;
-        with.push(write_for(REPORT_INTERVAL, cluster.to_leader()).await);
+        with.push(write_for(REPORT_INTERVAL, cluster.leader_channel()).await);
         is_reporting.send_replace(false);
     }
     elsewhere.shutdown_background();
@@ -54,7 +54,7 @@ pub async fn measure(report: &mut Report, cluster: &Cluster) {
 
     for (name, share) in [("median", 0.5), ("p99", 0.99)] {
         let series =
-            |name, turns: &mut [Vec<Duration>]| Series::values(name, turns.iter_mut().map(|took| at(took, share)));
+            |name, rounds: &mut [Vec<Duration>]| Series::values(name, rounds.iter_mut().map(|took| at(took, share)));
         let row = Row::cost(format!("5,000 nodes report traffic: a write, {name}"), "ms", series("meshctl", &mut with));
         report.add(row.baseline(series("without reports", &mut without)));
     }

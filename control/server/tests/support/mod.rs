@@ -1,5 +1,7 @@
 //! Test support: servers on loopback ports in this process, a minimal HTTP client, and a simulated agent.
 
+pub mod jwt;
+
 use model::{
     AllocUpdate, ByName, ClientStatus, DriverStatus, Eligibility, Epoch, Index, Node, NodeId, NodeResources,
     NodeStatus, Role, TaskPhase, TaskState, Timestamp,
