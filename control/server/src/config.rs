@@ -256,9 +256,9 @@ impl ServerConfig {
         if self.certificate_validity < CERTIFICATE_VALIDITY_MIN {
             return Err(ConfigError::CertificateValidity(self.certificate_validity));
         }
-        let dialled = self.rpc_advertise.unwrap_or(self.rpc_bind);
-        if dialled.ip().is_unspecified() {
-            return Err(ConfigError::Advertise(dialled));
+        let advertised = self.rpc_advertise.unwrap_or(self.rpc_bind);
+        if advertised.ip().is_unspecified() {
+            return Err(ConfigError::Advertise(advertised));
         }
         if self.vault.is_none() && (self.certificates.vault_kv.is_some() || self.certificates.vault_pki.is_some()) {
             return Err(ConfigError::NoVault);

@@ -79,7 +79,7 @@ fn permitted_key(
     if *identity == gateway_identity(&own) {
         return check_gateway(gateways, node).map(|()| identity.clone());
     }
-    if (identity == INGRESS_IDENTITY || *identity == own) && steers(catalog) {
+    if (identity == INGRESS_IDENTITY || *identity == own) && redirects_to_mesh(catalog) {
         return Ok(identity.clone());
     }
     let alloc = live_alloc(catalog, node.id, alloc_id)?;
@@ -107,7 +107,7 @@ fn check_gateway(gateways: &[String], node: &Node) -> Result<(), Status> {
 }
 
 /// Whether callers without a `connect` block need certificates. Through gateways they do, whatever the mesh's mode.
-fn steers(catalog: &Catalog) -> bool {
+fn redirects_to_mesh(catalog: &Catalog) -> bool {
     catalog.routes_mesh() || catalog.nodes().any(|node| node.gateway().is_some())
 }
 
@@ -117,7 +117,7 @@ fn may_use(catalog: &Catalog, node: &Node, alloc: &Allocation, key: &str) -> boo
     let terminating = group.gateways().filter(|(_, gateway)| gateway.kind == GatewayKind::Terminating);
     let mut terminating = terminating.filter_map(|(service, _)| alloc.service_identity(node, service));
     with_proxy.any(|service| alloc.service_identity(node, service).as_deref() == Some(key))
-        || alloc.identities(node).iter().any(|own| own == key) && steers(catalog)
+        || alloc.identities(node).iter().any(|own| own == key) && redirects_to_mesh(catalog)
         || terminating.any(|gateway| links(catalog, &gateway, key))
 }
 

@@ -41,7 +41,7 @@ struct Planned {
 }
 
 /// The outcome of proposing a plan.
-enum Outcome {
+enum PlanOutcome {
     Applied(Index),
     /// The plan took effect only in part or not at all. The state at index `seen` includes what did.
     Conflict {
@@ -92,7 +92,7 @@ pub(super) async fn process(
         let eval = Arc::clone(&planned.eval);
         let attempts_max = if planned.job_ends { ATTEMPTS_MAX_BATCH } else { ATTEMPTS_MAX };
         match submit(planner, planned).await {
-            Outcome::Applied(index) => {
+            PlanOutcome::Applied(index) => {
                 planner.sync_to(index).await;
                 // An empty plan of which the job was changed meanwhile drops nothing, but has concluded nothing either.
                 let known = planner.view().catalog.eval(eval.id).map(|eval| eval.status);
@@ -100,11 +100,11 @@ pub(super) async fn process(
                     return Some(broker::Outcome::Completed);
                 }
             }
-            Outcome::Covered if eval.id == id => return Some(broker::Outcome::Completed),
-            Outcome::Covered => planner.sync_to(eval.modified_at_index.next()).await,
-            Outcome::Failed(reason) => return fail(planner, id, &eval, Failure::Refused(reason)).await,
-            Outcome::Unknown => return None,
-            Outcome::Conflict { progress, seen } => {
+            PlanOutcome::Covered if eval.id == id => return Some(broker::Outcome::Completed),
+            PlanOutcome::Covered => planner.sync_to(eval.modified_at_index.next()).await,
+            PlanOutcome::Failed(reason) => return fail(planner, id, &eval, Failure::Refused(reason)).await,
+            PlanOutcome::Unknown => return None,
+            PlanOutcome::Conflict { progress, seen } => {
                 attempts = if progress { 0 } else { attempts };
                 planner.sync_to(seen).await;
             }
@@ -173,21 +173,21 @@ fn reasons(failure: &PlacementFailure) -> (Vec<String>, Vec<String>, Vec<String>
 }
 
 /// Proposes the plan chunk by chunk, and releases what it reserved but did not get.
-async fn submit(planner: &Arc<Planner>, planned: Planned) -> Outcome {
+async fn submit(planner: &Arc<Planner>, planned: Planned) -> PlanOutcome {
     let Planned { eval, plan, reserved, .. } = planned;
     let started_at = Instant::now();
     let (outcome, dropped) = propose(planner, &eval, plan).await;
     planner.scheduler.replica.timings().measure("nomad.nomad.plan.submit", started_at);
     let lost: Vec<Arc<Allocation>> = match &outcome {
-        Outcome::Applied(_) => Vec::new(),
-        Outcome::Conflict { .. } => reserved.into_iter().filter(|alloc| dropped.contains(&alloc.id)).collect(),
-        Outcome::Covered | Outcome::Failed(_) | Outcome::Unknown => reserved,
+        PlanOutcome::Applied(_) => Vec::new(),
+        PlanOutcome::Conflict { .. } => reserved.into_iter().filter(|alloc| dropped.contains(&alloc.id)).collect(),
+        PlanOutcome::Covered | PlanOutcome::Failed(_) | PlanOutcome::Unknown => reserved,
     };
     planner.release(lost).await;
     outcome
 }
 
-async fn propose(planner: &Planner, eval: &Evaluation, plan: Plan) -> (Outcome, BTreeSet<AllocId>) {
+async fn propose(planner: &Planner, eval: &Evaluation, plan: Plan) -> (PlanOutcome, BTreeSet<AllocId>) {
     let mut queue: Vec<Plan> = plan_chunks::split(plan, plan_chunks::CHANGES_MAX);
     queue.reverse();
     let mut applied = Index::default();
@@ -204,7 +204,7 @@ async fn propose(planner: &Planner, eval: &Evaluation, plan: Plan) -> (Outcome, 
                 progress |= dropped.len() < changes;
                 let unsent = queue.iter().flat_map(|chunk| &chunk.placements).map(|alloc| alloc.id);
                 let dropped = dropped.into_iter().chain(unsent).collect();
-                return (Outcome::Conflict { progress, seen: index }, dropped);
+                return (PlanOutcome::Conflict { progress, seen: index }, dropped);
             }
             Err(ProposeError::TooLarge { .. }) if changes > 1 => {
                 queue.extend(plan_chunks::split(chunk, changes.div_ceil(2)).into_iter().rev());
@@ -212,17 +212,17 @@ async fn propose(planner: &Planner, eval: &Evaluation, plan: Plan) -> (Outcome, 
             Err(error) => return (outcome_of(eval, error), BTreeSet::new()),
         }
     }
-    (Outcome::Applied(applied), BTreeSet::new())
+    (PlanOutcome::Applied(applied), BTreeSet::new())
 }
 
-fn outcome_of(eval: &Evaluation, error: ProposeError) -> Outcome {
+fn outcome_of(eval: &Evaluation, error: ProposeError) -> PlanOutcome {
     match error {
-        ProposeError::Refused(Refusal::EvalNotPending { .. } | Refusal::EvalUnknown { .. }) => Outcome::Covered,
-        ProposeError::Refused(refusal) => Outcome::Failed(format!("the plan was rejected: {refusal}")),
-        ProposeError::TooLarge { reason } => Outcome::Failed(format!("the plan is too large: {reason}")),
+        ProposeError::Refused(Refusal::EvalNotPending { .. } | Refusal::EvalUnknown { .. }) => PlanOutcome::Covered,
+        ProposeError::Refused(refusal) => PlanOutcome::Failed(format!("the plan was rejected: {refusal}")),
+        ProposeError::TooLarge { reason } => PlanOutcome::Failed(format!("the plan is too large: {reason}")),
         error => {
             tracing::warn!(eval = %eval.id, job = %eval.job_id, %error, "failed to commit a plan; will retry");
-            Outcome::Unknown
+            PlanOutcome::Unknown
         }
     }
 }

@@ -52,7 +52,7 @@ async fn backfill(traffic: &Traffic) {
     for id in traffic.replica.peers().known().into_iter().filter(|id| *id != traffic.replica.id()) {
         let fetched = async { Source::new(traffic, id)?.catch_up(traffic).await };
         if let Err(status) = fetched.await {
-            tracing::debug!(server = id.0, reason = status.message(), "failed to fetch earlier traffic figures");
+            tracing::debug!(server = id.0, reason = status.message(), "failed to fetch earlier traffic metrics");
         }
     }
 }
@@ -60,7 +60,7 @@ async fn backfill(traffic: &Traffic) {
 async fn follow(traffic: &Traffic, leader: ServerId) {
     loop {
         let Err(status) = poll(traffic, leader).await;
-        tracing::debug!(server = leader.0, reason = status.message(), "failed to fetch traffic figures; will retry");
+        tracing::debug!(server = leader.0, reason = status.message(), "failed to fetch traffic metrics; will retry");
         sleep(if status.code() == Code::Unimplemented { UNSUPPORTED_PAUSE } else { MIRROR_INTERVAL }).await;
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster's traffic figures, outside Raft. The `traffic` crate decides; this gives it a thread and the time.
+//! The cluster's traffic metrics, outside Raft. The `traffic` crate decides; this gives it a thread and the time.
 //!
 //! ```text
 //! agents' reports (leader) ──┐
@@ -83,7 +83,7 @@ impl Traffic {
         }
     }
 
-    /// The figures as they are now. Anything but a small query belongs in [`Traffic::query`].
+    /// The metrics as they are now. Anything but a small query belongs in [`Traffic::query`].
     pub fn view(&self) -> View {
         View::new(self.snapshot(), clock::now())
     }
@@ -149,7 +149,7 @@ impl Traffic {
                 () = mirror::run(&self) => Ok(()),
             };
             if let Err(error) = result {
-                tracing::error!(%error, "the traffic store has stopped; restart this server to get traffic figures again");
+                tracing::error!(%error, "the traffic store has stopped; restart this server to get traffic metrics again");
             }
         })
     }

@@ -1,4 +1,4 @@
-//! Promotes or reverts deployments by the traffic of their canaries. `scheduler` decides; this gives it the figures.
+//! Promotes or reverts deployments by the traffic of their canaries. `scheduler` decides; this gives it the metrics.
 
 use catalog::Catalog;
 use model::{Command, Deployment, EvalTrigger};
@@ -39,7 +39,7 @@ pub fn is_analyzed(catalog: &Catalog, deployment: &Deployment) -> bool {
         && catalog.job(&deployment.job_id).is_some_and(|job| scheduler::awaits_analysis(deployment, job))
 }
 
-/// The analysis as it stands. Every server has the figures for it, but only the leader acts on it.
+/// The analysis as it stands. Every server has the metrics for it, but only the leader acts on it.
 pub fn analyze(catalog: &Catalog, deployment: &Deployment, view: &View) -> Vec<Analysis> {
     let Some(job) = catalog.job(&deployment.job_id).filter(|_| is_analyzed(catalog, deployment)) else {
         return Vec::new();

@@ -190,9 +190,10 @@ mod tests {
         let duty = {
             let done = Arc::clone(&done);
             move || {
-                let (turn, done) = (begun.fetch_add(1, Ordering::Relaxed), Arc::clone(&done));
+                let run = begun.fetch_add(1, Ordering::Relaxed);
+                let done = Arc::clone(&done);
                 async move {
-                    assert!(turn > 0, "a bug");
+                    assert!(run > 0, "a bug");
                     done.notify_one();
                     std::future::pending().await
                 }

@@ -1,4 +1,4 @@
-//! The gRPC services for traffic figures: nodes' reports, and copies for other servers.
+//! The gRPC services for traffic metrics: nodes' reports, and copies for other servers.
 
 use super::services::Service;
 use server_workloads::traffic::ReportError;

@@ -73,7 +73,7 @@ pub enum BootstrapError {
 }
 
 /// The result of cluster formation.
-pub(crate) enum Outcome {
+pub(crate) enum BootstrapOutcome {
     /// This server has to create the cluster.
     CreateCluster,
     /// A cluster exists; join it through this server.
@@ -87,7 +87,7 @@ pub(crate) async fn run(
     sockets: Arc<[TcpListener]>,
     expect: u32,
     claim: BootstrapClaim<'_>,
-) -> Result<Outcome, BootstrapError> {
+) -> Result<BootstrapOutcome, BootstrapError> {
     let trust = JoinTrust::new(config);
     if expect != 1 && !trust.has_secret() {
         if !trust.trusts_local(Role::Server) || config.retry_join.iter().any(|query| query.contains("provider=")) {
@@ -159,7 +159,7 @@ impl Bootstrap {
         advertise: SocketAddr,
         retry_join: &[String],
         mut claim: BootstrapClaim<'_>,
-    ) -> Result<Outcome, BootstrapError> {
+    ) -> Result<BootstrapOutcome, BootstrapError> {
         let (mut failures, mut logged, mut discovery) = (FailureLog::default(), None, Discovery::default());
         loop {
             self.met().by_name.retain(|_, other| other.is_awaited(other.last_contact.elapsed()));
@@ -177,7 +177,7 @@ impl Bootstrap {
             let ask = async |address| (address, introduce(&self.trust, address, &introduction).await);
             for (address, response) in join_all(addresses.into_iter().map(ask)).await {
                 if let Some(token) = self.on_response(address, response, &mut failures)? {
-                    return Ok(Outcome::Join { server: address, token });
+                    return Ok(BootstrapOutcome::Join { server: address, token });
                 }
             }
             // There may be a cluster at an address that is still being looked up.
@@ -188,7 +188,7 @@ impl Bootstrap {
                 None => claim.blocker().await.inspect(|_| self.met().is_final = false),
                 blocker => blocker,
             };
-            let Some(reason) = blocker else { return Ok(Outcome::CreateCluster) };
+            let Some(reason) = blocker else { return Ok(BootstrapOutcome::CreateCluster) };
             if logged.as_ref() != Some(&reason) {
                 tracing::info!(reason, "waiting to bootstrap the cluster");
                 logged = Some(reason);

@@ -2,7 +2,7 @@
 //! with other servers.
 
 use super::StartError;
-use super::bootstrap::{self, Outcome};
+use super::bootstrap::{self, BootstrapOutcome};
 use crate::cluster::aws::bootstrap::{BootstrapClaim, SealKeyError, store_seal_key};
 use crate::cluster::join_client;
 use crate::config::{Mode, ServerConfig};
@@ -77,11 +77,11 @@ pub(super) async fn open_data_dir(
             let seal = new_seal_key(config)?;
             let claim = BootstrapClaim::new(config.aws.seal_key.as_ref(), &seal);
             match bootstrap::run(config, advertise, sockets, *expect, claim).await? {
-                Outcome::CreateCluster => {
+                BootstrapOutcome::CreateCluster => {
                     let record = create_cluster(config, &data_dir, advertise, seal, *alloc_range, *vip_range)?;
                     Ok((data_dir, record))
                 }
-                Outcome::Join { server, token } => join(config, data_dir, &[server], &token, advertise).await,
+                BootstrapOutcome::Join { server, token } => join(config, data_dir, &[server], &token, advertise).await,
             }
         }
     }

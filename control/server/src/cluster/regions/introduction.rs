@@ -1,5 +1,5 @@
 //! Links without a token, between two regions that both set `federation.transitive`. A region that is linked with both
-//! relays their hellos, and vouches for their names and authorities.
+//! relays their hellos, and verifies their names and authorities.
 //!
 //! ```text
 //! a ── request ──────► introducer ──► b    b stores the link, and replies with a's certificate and its own request
@@ -91,17 +91,17 @@ impl Regions {
     pub(crate) async fn on_relay(&self, from: &RegionLink, message: RelayedHello) -> Result<RegionHello, RegionError> {
         self.spend_introduction(from)?;
         let to = self.find(&message.region)?;
-        vouch(from, message.hello.as_ref())?;
+        verify_sender(from, message.hello.as_ref())?;
         let call = |channel: Channel| {
             let message = message.clone();
             async move { RegionGossipClient::new(channel).admit(message).await }
         };
         let (reply, _) = self.call(&to, call).await?;
-        vouch(&to, Some(&reply))?;
+        verify_sender(&to, Some(&reply))?;
         Ok(reply)
     }
 
-    /// Handles a hello for which a linked region vouches.
+    /// Handles a hello that a linked region has verified and relayed.
     pub(crate) async fn on_admit(&self, by: &RegionLink, message: RelayedHello) -> Result<RegionHello, RegionError> {
         self.spend_introduction(by)?;
         self.replica.read_barrier().await?;
@@ -174,7 +174,7 @@ impl Regions {
 }
 
 /// Checks that a hello has the name and the authorities that this region knows its sender by.
-fn vouch(sender: &RegionLink, hello: Option<&RegionHello>) -> Result<(), RegionError> {
+fn verify_sender(sender: &RegionLink, hello: Option<&RegionHello>) -> Result<(), RegionError> {
     if hello.is_some_and(|hello| hello.region == sender.region && hello.authorities == sender.authorities_der) {
         Ok(())
     } else {
