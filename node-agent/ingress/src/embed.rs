@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_local;
 
-/// Longer than programs keep their idle connections, so that a request does not arrive at one that is being closed.
+/// This is longer than programs keep their idle connections, so that no request arrives on one that is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// What the engines of a process share: retry budgets, ejected instances and counts.
@@ -67,7 +67,7 @@ pub struct Requests {
     pub service: String,
     /// `None` if no instance was tried.
     pub instance: Option<SocketAddr>,
-    /// Whether the dialer's stream that carried them is layered. `None` if they got no connection.
+    /// Whether the requests went over a layered stream, such as a tunnel. `None` if they got no connection.
     pub is_layered: Option<bool>,
     pub stats: traffic::Stats,
 }
@@ -95,21 +95,27 @@ impl Engines {
     /// How often each of the ingress's events has occurred, by the names of route and event.
     pub fn events(&self) -> impl Iterator<Item = (String, BTreeMap<String, u64>)> {
         let mut routes = StatsByRoute::new();
-        self.stats.lock().iter().for_each(|stats| stats.add_to(&mut routes));
+        for stats in self.stats.lock().iter() {
+            stats.add_to(&mut routes);
+        }
         let events = routes.into_iter().map(|(route, stats)| (route, stats.events));
         events.filter(|(route, events)| !route.is_empty() && !events.is_empty())
     }
 
-    /// What has been counted since the last call. Requests that a router has rejected have no service, and are left out.
+    /// Takes what has been counted since the last call.
     pub fn take_requests(&self) -> Vec<Requests> {
         let entries: Vec<_> = self.stats.lock().iter().flat_map(Stats::take_traffic).collect();
-        let named = entries.into_iter().filter(|entry| !entry.route.is_empty() && !entry.service.is_empty());
-        let requests = named.map(|entry| {
-            let is_layered = was_carried(&entry).then_some(entry.is_steered);
+        let mut requests = Vec::new();
+        for entry in entries {
+            // Requests that a router has rejected have no service, and are left out.
+            if entry.route.is_empty() || entry.service.is_empty() {
+                continue;
+            }
+            let is_layered = had_connection(&entry).then_some(entry.is_steered);
             let TrafficEntry { route: caller, service, instance, stats, .. } = entry;
-            Requests { caller, service, instance, is_layered, stats }
-        });
-        requests.collect()
+            requests.push(Requests { caller, service, instance, is_layered, stats });
+        }
+        requests
     }
 }
 
@@ -121,9 +127,9 @@ impl Engine {
         Pool { caller: caller.into(), upstreams }
     }
 
-    /// Serves a program of the cluster. Its requests get no further headers.
+    /// Serves the caller's side of the mesh: a program of the cluster, whose requests get no forwarding headers.
     pub async fn serve_client(&self, accepted: Accepted, pool: Pool) {
-        self.serve(accepted, Role::Client(pool.caller), pool.upstreams).await;
+        self.serve(accepted, Role::Outbound(pool.caller), pool.upstreams).await;
     }
 
     /// Serves a client from outside. Its requests get the ingress's forwarding headers; a layered stream counts as TLS.
@@ -131,10 +137,12 @@ impl Engine {
         self.serve(accepted, Role::Gateway(pool.caller), pool.upstreams).await;
     }
 
-    /// Stands before an instance, with connections that no other client shares. The client's ends when the instance
-    /// closes its own or fails. Nothing is retried or counted, so the routes must have empty names.
+    /// Serves the instance's side of the mesh, with connections to the instance that no other client shares.
+    ///
+    /// The client's connection ends when the instance closes its own or fails. Nothing is retried or counted, so the
+    /// routes must have empty names.
     pub async fn serve_instance(&self, accepted: Accepted, dialer: Box<dyn Dialer>) {
-        self.serve(accepted, Role::Server, Rc::new(Upstreams::dedicated(dialer))).await;
+        self.serve(accepted, Role::Inbound, Rc::new(Upstreams::dedicated(dialer))).await;
     }
 
     /// From now on, connections close between two requests.
@@ -144,7 +152,9 @@ impl Engine {
 
     /// Closes the connections of all pools, each after its current requests.
     pub fn retire_connections(&self) {
-        self.pools.borrow().iter().filter_map(Weak::upgrade).for_each(|pool| pool.retire_connections());
+        for pool in self.pools.borrow().iter().filter_map(Weak::upgrade) {
+            pool.retire_connections();
+        }
     }
 
     /// Frees the state of routes and instances that are gone, and closes idle connections to those.
@@ -161,13 +171,18 @@ impl Engine {
         http1::serve(&self.worker, peer, Connection::new(stream)).await;
     }
 
+    /// Prunes the pools that are still in use, and forgets those that were dropped.
     fn prune_pools(&self, has_address: impl Fn(SocketAddr) -> bool) {
-        self.pools.borrow_mut().retain(|pool| pool.upgrade().map(|pool| pool.prune(&has_address)).is_some());
+        self.pools.borrow_mut().retain(|pool| {
+            let Some(pool) = pool.upgrade() else { return false };
+            pool.prune(&has_address);
+            true
+        });
     }
 }
 
-/// Whether it has more than failed attempts.
-fn was_carried(entry: &TrafficEntry) -> bool {
+/// Whether the entry counts anything but failed attempts, so that it is known how its instance is reached.
+fn had_connection(entry: &TrafficEntry) -> bool {
     let traffic::Counters { requests, unavailable, timeouts, connections_failed, .. } = entry.stats.counters;
     entry.instance.is_some() && (requests > unavailable + timeouts || requests + connections_failed == 0)
 }

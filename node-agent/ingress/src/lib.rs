@@ -7,11 +7,31 @@
 //!                                              └─ filters, telemetry   └─ body ─> transport
 //! ```
 //!
-//! TLS connections are passed through unmodified if their server name has a route for that.
+//! The ingress is a daemon, `meshctl ingress`, which keeps serving its last routing table while the agent is down. The
+//! service mesh runs the same engine with routes and connections of its own, through [`embed`]. As in Envoy,
+//! "downstream" is the client's side of the proxy and "upstream" is the instance's side.
 //!
-//! It is a daemon ([`daemon`]), `meshctl ingress`, which keeps serving its last routing table while the agent
-//! is down. The crate `route-tags` makes the routing decisions. The service mesh runs the same engine with routes and
-//! connections of its own, through [`embed`].
+//! # The path of one request
+//!
+//! 1. `worker.rs` runs one thread with its own listeners. A connection never leaves the thread that accepted it.
+//! 2. `downstream/accept.rs` accepts the connection, and `downstream/preamble.rs` reads its PROXY header and TLS
+//!    ClientHello. If the port or server name has a passthrough route, `downstream/passthrough.rs` copies the bytes
+//!    unmodified, and the path ends there.
+//! 3. `downstream/http1.rs` reads the request's head. It hands a connection that begins with the HTTP/2 preface to
+//!    `downstream/http2.rs`. From here on, both versions share the same code (`http/client.rs`).
+//! 4. `http/exchange.rs` finds the route, with the crate `route-tags`, and answers redirects and unknown routes itself.
+//!    In the service mesh, a `Router` (`http/session.rs`) finds the route instead, and supplies the timeouts and retry
+//!    conditions of `http/plan.rs`.
+//! 5. `http/forward.rs` adds the forwarding headers (`http/forwarded.rs`), has `upstream/balancer.rs` choose an
+//!    instance, and applies the route's `filters` and `auth`.
+//! 6. `upstream/mod.rs` takes a keep-alive connection from the pool (`upstream/endpoint.rs`), or opens a new one.
+//! 7. `http/transfer.rs` makes one attempt: it sends the request and streams the response back. `body` copies the
+//!    bodies, and `transport` makes the system calls.
+//! 8. If the attempt fails before the client has a response, `http/forward.rs` decides whether to return to step 5.
+//! 9. `http/exchange.rs` passes the finished request to `telemetry`: metrics, access log, spans and taps.
+//!
+//! Every failure on this path is counted in the metrics or answered with a status, and is logged at a limited rate
+//! ([`log_failure!`]). A client that merely closes its connection is no failure.
 
 mod auth;
 mod body;
@@ -21,6 +41,8 @@ mod downstream;
 pub mod embed;
 mod filters;
 mod http;
+#[doc(hidden)]
+pub mod log;
 mod options;
 mod random;
 mod telemetry;

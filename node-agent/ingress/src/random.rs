@@ -8,14 +8,14 @@ const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
 pub struct Random {
     state: Cell<u64>,
-    turn: Cell<u64>,
+    position: Cell<u64>,
 }
 
 impl Random {
     /// Seeded with random bytes from the kernel.
     pub fn new() -> Self {
         let seed = || Cell::new(RandomState::new().build_hasher().finish());
-        Self { state: seed(), turn: seed() }
+        Self { state: seed(), position: seed() }
     }
 
     /// SplitMix64.
@@ -28,8 +28,8 @@ impl Random {
     }
 
     /// The next of a sequence that covers the range evenly at every length.
-    pub fn next_in_turn(&self) -> u32 {
-        self.turn.update(|turn| turn.wrapping_add(GOLDEN));
-        (self.turn.get() >> 32) as u32
+    pub fn next_round_robin(&self) -> u32 {
+        self.position.update(|position| position.wrapping_add(GOLDEN));
+        (self.position.get() >> 32) as u32
     }
 }

@@ -40,9 +40,11 @@ pub const HEAD_BYTES_MAX: usize = 64 << 10;
 const MAINTENANCE_SECONDS: u32 = 5;
 /// How long a worker that shuts down waits for idle clients. Clients that send another request get `Connection: close`.
 const SHUTDOWN_GRACE_SECONDS: u32 = 10;
+/// After a change of the mesh policy, the pools are emptied repeatedly, at pauses that double through this range.
 const MESH_POLICY_PAUSES: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(20);
 const SPARE_MESSAGES_MAX: usize = 1024;
 
+/// The state that all connections of one thread share.
 pub struct Worker {
     pub options: Arc<Options>,
     pub table: RefCell<Table>,
@@ -101,6 +103,7 @@ pub fn run(config: WorkerConfig) -> io::Result<()> {
 /// Like [`run`], on the caller's local runtime.
 pub async fn serve(mut config: WorkerConfig) -> io::Result<()> {
     let worker = Worker::start(&config)?;
+
     let mut acceptors = JoinSet::new();
     for Listener { socket, protocol } in config.listeners {
         // Accepted connections inherit these options.
@@ -111,20 +114,24 @@ pub async fn serve(mut config: WorkerConfig) -> io::Result<()> {
         rustix::net::sockopt::set_tcp_quickack(&socket, !begins_with_request)?;
         acceptors.spawn_local(accept(Rc::clone(&worker), TcpListener::from_std(socket)?, protocol));
     }
-    // A closed channel also means shutdown.
+
+    // Serve until shutdown, which a closed channel also means.
     let _ = config.shutdown.wait_for(|shutdown| *shutdown).await;
+
+    // Stop accepting, and wait for the open connections: each holds a permit until it ends.
     worker.begin_shutdown();
     acceptors.shutdown().await;
     let _ = worker.connection_permits.acquire_many(connections_max(&worker.options)).await;
-    worker.log.iter().for_each(AccessLog::flush);
+    worker.flush_access_log();
     Ok(())
 }
 
-/// The share of one thread.
+/// One thread's share of the connection limit.
 fn connections_max(options: &Options) -> u32 {
     options.connections_max.div_ceil(options.threads())
 }
 
+/// Copies each new routing table, set of lost nodes and span exporter into the worker.
 async fn watch_routes(
     worker: Rc<Worker>,
     mut tables: watch::Receiver<Table>,
@@ -145,8 +152,10 @@ async fn watch_routes(
     }
 }
 
-/// The kernel decides about the service mesh when a connection is opened, and a busy one would stay in the pool for ever.
-/// This is repeated, because the kernel may get the policy later than the ingress.
+/// Retires the pooled connections when the mesh policy changes.
+///
+/// The kernel decides whether to redirect a connection into the mesh when it is opened, and a busy connection would
+/// stay in the pool for ever. Retiring is repeated, because the kernel may get the policy later than the ingress.
 async fn follow_mesh_policy(worker: Rc<Worker>, mut policy: watch::Receiver<u64>) {
     while policy.changed().await.is_ok() {
         let mut pause = MESH_POLICY_PAUSES.start;
@@ -174,8 +183,9 @@ pub async fn keep_time(maintain: impl Fn()) {
     }
 }
 
+/// Flushes the access log, and frees the state of routes and instances that are gone.
 fn maintain(worker: &Worker) {
-    worker.log.iter().for_each(AccessLog::flush);
+    worker.flush_access_log();
     let table = worker.table.borrow();
     worker.upstreams.prune(|address| table.has_address(address));
     worker.stats.retain(|route| table.has_route(route));
@@ -228,7 +238,15 @@ impl Worker {
 
     /// From now on, connections close between two requests.
     pub fn begin_shutdown(&self) {
-        self.shutdown_since.set(self.shutdown_since.get().or(Some(clock::now())));
+        if !self.is_shutting_down() {
+            self.shutdown_since.set(Some(clock::now()));
+        }
+    }
+
+    fn flush_access_log(&self) {
+        if let Some(log) = &self.log {
+            log.flush();
+        }
     }
 
     #[inline]
@@ -246,16 +264,17 @@ impl Worker {
         self.shutdown_since.get().is_some()
     }
 
-    /// Whether idle connections are to be closed.
+    /// Whether the grace period of a shutdown is over, so that idle connections are to be closed.
     pub fn is_closing(&self) -> bool {
         self.shutdown_since.get().is_some_and(|since| clock::now() - since >= SHUTDOWN_GRACE_SECONDS)
     }
 
-    /// Whether clients may be waiting for a free connection.
-    pub fn is_full(&self) -> bool {
+    /// Whether no more connections are accepted, so that new clients may be waiting.
+    pub fn is_at_connection_limit(&self) -> bool {
         self.connection_permits.available_permits() == 0
     }
 
+    /// Lends out the buffers for one request. [`Self::put_messages`] takes them back.
     #[inline]
     pub fn take_messages(&self) -> Box<Messages> {
         self.spare_messages.borrow_mut().pop().unwrap_or_default()
@@ -276,7 +295,7 @@ impl Worker {
         Some(if self.exporter.borrow().is_some() { context } else { context.without_span() })
     }
 
-    /// The edge for what the ingress answers itself.
+    /// The edge of the service graph for a request that the ingress answers itself.
     pub fn own_edge<'a>(&'a self, route: Option<&'a RouteNode>, peer: IpAddr) -> Edge<'a> {
         let service = route.and_then(RouteNode::first_service).unwrap_or(&self.no_route);
         Edge {
@@ -284,7 +303,7 @@ impl Worker {
             service,
             instance: None,
             peer,
-            is_steered: false,
+            is_via_mesh: false,
         }
     }
 
@@ -294,8 +313,10 @@ impl Worker {
         if let Some(log) = &self.log {
             log.write(record);
         }
-        if let Some(context) = record.span.filter(|context| context.is_sampled())
-            && let (Some(request), Some(exporter)) = (record.request, &*self.exporter.borrow())
+        if let Some(context) = record.span
+            && context.is_sampled()
+            && let Some(request) = record.request
+            && let Some(exporter) = &*self.exporter.borrow()
         {
             exporter.send(span(record, request, context));
         }
@@ -308,6 +329,7 @@ impl Worker {
         counts.taps.offer(record);
     }
 
+    /// Sets the configured request ID header, if any, to a new random UUID.
     #[inline]
     pub fn add_request_id(&self, headers: &mut Headers) {
         if let Some(name) = &self.options.request_id {

@@ -46,7 +46,8 @@ fn update(is_drained: bool) -> Update {
 
 fn with_certificate_and_challenge(update: Update) -> Update {
     let made = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
-    let (chain_pem, key_pem) = (made.cert.pem(), made.signing_key.serialize_pem());
+    let chain_pem = made.cert.pem();
+    let key_pem = made.signing_key.serialize_pem();
     let changed = [("a".to_owned(), Some(ClusterCertificate { chain_pem, key_pem, ..Default::default() }))].into();
     let pages = Pages { acme_challenges: [("token".to_owned(), "token.thumbprint".to_owned())].into(), no_route: None };
     Update { certificates: Some(CertificateUpdate { is_full: true, changed }), pages: Some(pages), ..update }
@@ -65,7 +66,8 @@ async fn health_is_served_before_any_route_and_says_why_it_fails() {
     let dir = tempfile::tempdir().unwrap();
     let fabio = TcpListener::bind("127.0.0.1:0").unwrap();
     let options = Options { listen: fabio.local_addr().unwrap(), admin: free(), ..Options::default() };
-    let (own, node) = (dir.path().join("ingress"), format!("health{}", std::process::id()));
+    let own = dir.path().join("ingress");
+    let node = format!("health{}", std::process::id());
     let daemon_dir = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
     let daemon = ingress::client(daemon_dir.clone(), &options);
     let check = |path: &str, status: &str, text: &str| {
@@ -192,8 +194,10 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
 }
 
 async fn a_successor_gets_the_counts_and_the_collector() {
-    let (dir, collector) = (tempfile::tempdir().unwrap(), otlp::mock::MockCollector::start());
-    let (own, node) = (dir.path().join("ingress"), format!("counts{}", std::process::id()));
+    let dir = tempfile::tempdir().unwrap();
+    let collector = otlp::mock::MockCollector::start();
+    let own = dir.path().join("ingress");
+    let node = format!("counts{}", std::process::id());
     let options = Options { listen: free(), admin: free(), tracing: Some(Tracing::default()), ..Options::default() };
     let daemon = |strategy| {
         let dir = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
@@ -287,7 +291,8 @@ impl Load {
         let ending = Arc::new(AtomicBool::new(false));
         let reported = Arc::clone(&ending);
         let thread = thread::spawn(move || {
-            let (mut answered, mut failed) = (0, Vec::new());
+            let mut answered = 0;
+            let mut failed = Vec::new();
             let mut left = REQUESTS_AFTER_STOP;
             while left > 0 {
                 left -= usize::from(reported.load(Relaxed));

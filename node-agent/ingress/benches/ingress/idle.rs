@@ -1,4 +1,5 @@
-//! The memory of an idle kept connection: how much a new process grows for connections that made one request each.
+//! The memory of an idle keep-alive connection: how much a new process grows for connections that made one request
+//! each.
 //!
 //! The kernel's memory for the sockets is not included. Neither is what nginx allocates at its start for each of its
 //! `worker_connections`, so the peers are shown but are no baseline.
@@ -22,7 +23,7 @@ const TARGET_KB: f64 = 10.0;
 const IDLE: Duration = Duration::from_millis(500);
 
 pub fn plain(lab: &Lab, settings: &Settings) -> Result<Row> {
-    let name = "memory of an idle kept connection";
+    let name = "memory of an idle keep-alive connection";
     let row = measure(lab, settings, name, CONNECTIONS, |ports| connect(ports.http))?;
     Ok(if settings.contenders.contains(&Contender::Meshctl) { row.target(TARGET_KB) } else { row })
 }
@@ -33,7 +34,7 @@ pub fn tls(lab: &Lab, settings: &Settings) -> Result<Row> {
     let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let config =
         Arc::new(config.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth());
-    measure(lab, settings, "memory of an idle kept connection with TLS", TLS_CONNECTIONS, |ports| {
+    measure(lab, settings, "memory of an idle keep-alive connection with TLS", TLS_CONNECTIONS, |ports| {
         Ok(StreamOwned::new(ClientConnection::new(Arc::clone(&config), WEB_HOST.try_into()?)?, connect(ports.tls)?))
     })
 }
@@ -55,7 +56,7 @@ fn measure<S: Read + Write>(
         let mut connections = (0..count).map(|_| open_used()).collect::<Result<Vec<S>>>()?;
         std::thread::sleep(IDLE);
         let growth = anonymous_kb(pid)? - before;
-        connections.iter_mut().try_for_each(request).context("a connection was not kept")?;
+        connections.iter_mut().try_for_each(request).context("a connection was not kept alive")?;
         lab.check_interrupt()?;
         Ok(Series::one(contender.name(), growth / count as f64))
     };
@@ -74,7 +75,8 @@ fn connect(port: u16) -> Result<TcpStream> {
 
 fn request(stream: &mut (impl Read + Write)) -> Result<()> {
     stream.write_all(format!("GET {} HTTP/1.1\r\nHost: {WEB_HOST}\r\n\r\n", SMALL.path).as_bytes())?;
-    let (mut response, mut buffer) = (String::new(), [0; 4096]);
+    let mut response = String::new();
+    let mut buffer = [0; 4096];
     loop {
         let length = stream.read(&mut buffer)?;
         ensure!(length > 0, "the connection was closed after {response:?}");

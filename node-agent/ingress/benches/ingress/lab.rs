@@ -133,7 +133,8 @@ pub fn after<'a>(text: &'a str, label: &str) -> Result<&'a str> {
 
 fn watch_signals(runtime: &Runtime) -> Result<JoinHandle<()>> {
     let _context = runtime.enter();
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     Ok(runtime.spawn(async move {
         tokio::select! {
             _ = interrupt.recv() => {}

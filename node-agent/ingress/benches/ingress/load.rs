@@ -15,7 +15,7 @@ const STREAMS: u32 = 8;
 /// Roughly what h2load achieves, which turns a sample's length into a number of handshakes.
 const HANDSHAKES_PER_SECOND: u32 = 1000;
 
-/// wrk's own summary rounds the figures. A script without `request` and `response` costs nothing per request.
+/// wrk's own summary rounds the numbers. A script without `request` and `response` costs nothing per request.
 const WRK_SUMMARY: &str = r#"
 function done(summary)
   local e = summary.errors
@@ -73,7 +73,9 @@ impl Load {
             command.args(["-H", "Connection: close"]);
         }
         let cpu = || proxy.pid().map(cpu_time).transpose();
-        let (before, text, after) = (cpu()?, output(&mut command), cpu()?);
+        let before = cpu()?;
+        let text = output(&mut command);
+        let after = cpu()?;
         lab.check_interrupt()?;
         let text = text?;
         let totals =
@@ -141,17 +143,17 @@ impl Load {
             }
         }
         // The number before `name` on a line such as "requests: 7 done, 7 succeeded" or "traffic: 7KB (7168) data".
-        let figure = |label: &str, name: &str| -> Result<f64> {
+        let number = |label: &str, name: &str| -> Result<f64> {
             let field = after(text, label)?.split(", ").find_map(|field| field.strip_suffix(name));
             let number = field.and_then(|field| field.split_whitespace().last()?.trim_matches(['(', ')']).parse().ok());
             number.with_context(|| format!("no `{name}` after `{label}`"))
         };
         Ok(Totals {
-            succeeded: figure("requests:", "succeeded")? as u64,
+            succeeded: number("requests:", "succeeded")? as u64,
             // These include errors and timeouts, but not redirects.
-            failed: (figure("requests:", "failed")? + figure("status codes:", "3xx")?) as u64,
-            bytes: figure("traffic:", "data")? as u64,
-            per_second: figure("finished in", "req/s")?,
+            failed: (number("requests:", "failed")? + number("status codes:", "3xx")?) as u64,
+            bytes: number("traffic:", "data")? as u64,
+            per_second: number("finished in", "req/s")?,
         })
     }
 }
@@ -164,7 +166,7 @@ fn generator(program: &str, seconds: u32) -> Command {
 }
 
 fn parse_wrk(text: &str) -> Result<Totals> {
-    let figures = after(text, "summary:")?.split(' ').map(str::parse).collect::<Result<Vec<u64>, _>>()?;
-    let [succeeded, failed, bytes, duration_us] = figures[..] else { bail!("expected four figures after `summary:`") };
+    let numbers = after(text, "summary:")?.split(' ').map(str::parse).collect::<Result<Vec<u64>, _>>()?;
+    let [succeeded, failed, bytes, duration_us] = numbers[..] else { bail!("expected four numbers after `summary:`") };
     Ok(Totals { succeeded, failed, bytes, per_second: succeeded as f64 * 1e6 / duration_us as f64 })
 }

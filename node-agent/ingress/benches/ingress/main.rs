@@ -55,7 +55,9 @@ fn main() -> Result<ExitCode> {
         report.add(routes::measure(&lab, &settings)?);
     }
     if settings.parts.has("telemetry") {
-        telemetry::measure(&lab, &settings)?.into_iter().for_each(|row| report.add(row));
+        for row in telemetry::measure(&lab, &settings)? {
+            report.add(row);
+        }
     }
     report.finish()?;
     Ok(ExitCode::SUCCESS)

@@ -31,7 +31,8 @@ pub fn start(lab: &Lab) -> Result<Process> {
             tokio::spawn(serve_grpc(stream));
         }
     });
-    let (small, large) = ("x".repeat(SMALL.bytes), lab.write("large", vec![b'x'; LARGE.bytes])?);
+    let small = "x".repeat(SMALL.bytes);
+    let large = lab.write("large", vec![b'x'; LARGE.bytes])?;
     let http = format!(
         "sendfile on; tcp_nopush on; open_file_cache max=8;
         server {{

@@ -1,6 +1,6 @@
 //! The configurations of nginx and HAProxy.
 //!
-//! Both do the ingress's work: one worker, no access log, kept connections to the origin, the same six forwarding
+//! Both do the ingress's work: one worker, no access log, keep-alive connections to the origin, the same six forwarding
 //! headers, and TLS with session resumption enabled. Each gets the buffers that suit the size of the bodies, whereas
 //! the ingress always runs with its defaults.
 
@@ -29,14 +29,17 @@ pub fn nginx(lab: &Lab, body: Body) -> Result<Process> {
         .map(|header| format!("{directive} {header};\n"))
         .concat()
     };
-    let (proxy_headers, grpc_headers) = (headers("proxy_set_header"), headers("grpc_set_header"));
+    let proxy_headers = headers("proxy_set_header");
+    let grpc_headers = headers("grpc_set_header");
     let (buffers, stream_buffer) = if is_large(body) {
         ("proxy_buffering off; proxy_buffer_size 256k; proxy_buffers 4 256k; ssl_buffer_size 64k;", "256k")
     } else {
         ("", "16k")
     };
     let pool = "keepalive 256; keepalive_requests 1000000000;";
-    let (http_origin, grpc_origin, tls_origin) = (origin::HTTP_PORT, origin::GRPC_PORT, origin::TLS_PORT);
+    let http_origin = origin::HTTP_PORT;
+    let grpc_origin = origin::GRPC_PORT;
+    let tls_origin = origin::TLS_PORT;
     let http_block = format!(
         r#"{buffers}
         upstream web {{ server 127.0.0.1:{http_origin}; {pool} }}
@@ -65,7 +68,8 @@ pub fn nginx(lab: &Lab, body: Body) -> Result<Process> {
 
 /// Starts nginx as a single process, with these contents of its `http` and `stream` blocks.
 pub fn start_nginx(lab: &Lab, core: usize, http: &str, stream: Option<&str>, port: u16) -> Result<Process> {
-    let (directory, pem) = (lab.directory().display(), lab.pem());
+    let directory = lab.directory().display();
+    let pem = lab.pem();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary.map(|kind| format!("{kind}_temp_path {directory};")).concat();
     let (module, stream) =
@@ -100,11 +104,14 @@ pub fn haproxy(lab: &Lab, body: Body) -> Result<Process> {
             http-request set-header Forwarded "for=%[src]; proto={scheme}""#
         )
     };
-    let (http_headers, tls_headers, grpc_headers) =
-        (headers("http", http), headers("https", tls), headers("http", grpc));
+    let http_headers = headers("http", http);
+    let tls_headers = headers("https", tls);
+    let grpc_headers = headers("http", grpc);
     let (buffers, splice) =
         if is_large(body) { ("tune.bufsize 65536\ntune.pipesize 1048576", "option splice-response") } else { ("", "") };
-    let (http_origin, grpc_origin, tls_origin) = (origin::HTTP_PORT, origin::GRPC_PORT, origin::TLS_PORT);
+    let http_origin = origin::HTTP_PORT;
+    let grpc_origin = origin::GRPC_PORT;
+    let tls_origin = origin::TLS_PORT;
     let config = format!(
         "global
             nbthread 1

@@ -81,7 +81,9 @@ impl Contender {
             Self::Nginx => (peers::NGINX, Server::Peer(peers::nginx(lab, body)?)),
             Self::Haproxy => (peers::HAPROXY, Server::Peer(peers::haproxy(lab, body)?)),
             Self::Direct => {
-                let (http, grpc, tls) = (origin::HTTP_PORT, origin::GRPC_PORT, origin::TLS_PORT);
+                let http = origin::HTTP_PORT;
+                let grpc = origin::GRPC_PORT;
+                let tls = origin::TLS_PORT;
                 (Ports { http, grpc, tls, passthrough: tls }, Server::None)
             }
         };
@@ -111,7 +113,8 @@ impl Proxy {
         let ports = Ports { http: port, grpc: port, tls: port + 1, passthrough: port + 1 };
         let secure = Secure { listen: local(ports.tls), certificates: lab.pem().parent().map(Path::to_owned) };
         let options = Options { listen: local(port), secure: Some(secure), admin: local(port + 2), ..options };
-        let (directory, node) = (lab.path(&format!("ingress-{port}")), format!("bench{}p{port}", std::process::id()));
+        let directory = lab.path(&format!("ingress-{port}"));
+        let node = format!("bench{}p{port}", std::process::id());
         let mut daemon = Daemon { directory: directory.clone(), node: node.clone(), pid: None };
         let client = ingress::client(DaemonDir { directory, node, program: Some(settings.binary.clone()) }, &options);
         // The ingress inherits this thread's cores, and starts one worker for each.

@@ -8,7 +8,7 @@ use crate::load::Load;
 use crate::origin;
 use crate::proxy::{INGRESS_PORT, Proxy, service, web_service};
 use crate::settings::Settings;
-use crate::throughput::{KEPT, SECONDS};
+use crate::throughput::{KEEP_ALIVE, SECONDS};
 use anyhow::{Result, anyhow, ensure};
 use bench_report::{Row, Sample, Series, alternate};
 use daemon::DaemonConnection;
@@ -40,8 +40,8 @@ pub fn measure(lab: &Lab, settings: &Settings) -> Result<Row> {
     let (small, _) = Proxy::ingress(lab, settings, INGRESS_PORT + 10, vec![web_service()])?;
     let mut churn = Churn { connection, changes: 0 };
     let seconds = settings.seconds.unwrap_or(SECONDS);
-    let cases = [(&large, KEPT), (&small, KEPT), (&large, Load { script: SPREAD_SCRIPT, ..KEPT })];
-    let samples = alternate(settings.turns, &cases, |(proxy, load)| {
+    let cases = [(&large, KEEP_ALIVE), (&small, KEEP_ALIVE), (&large, Load { script: SPREAD_SCRIPT, ..KEEP_ALIVE })];
+    let samples = alternate(settings.rounds, &cases, |(proxy, load)| {
         let sample = || load.sample(lab, proxy, seconds);
         if proxy.pid() == large.pid() { churn.during(lab, sample) } else { sample() }
     })?;
@@ -59,7 +59,8 @@ impl Churn {
     /// Changes routes at a fixed rate while the sample is taken. Each call returns once the change is in effect.
     fn during(&mut self, lab: &Lab, sample: impl FnOnce() -> Result<Sample> + Send) -> Result<Sample> {
         thread::scope(|scope| {
-            let (load, start) = (scope.spawn(sample), Instant::now());
+            let load = scope.spawn(sample);
+            let start = Instant::now();
             let mut due = start;
             while !load.is_finished() {
                 let update = self.next_update();
@@ -75,7 +76,8 @@ impl Churn {
 
     /// Gives one service after the other a new weight, which rebuilds its route as a new instance would.
     fn next_update(&mut self) -> Update {
-        let (round, number) = (self.changes / (ROUTES - 1), self.changes % (ROUTES - 1) + 1);
+        let round = self.changes / (ROUTES - 1);
+        let number = self.changes % (ROUTES - 1) + 1;
         self.changes += 1;
         Update { generation: self.changes + 1, services: vec![app(number, 2 + round as u16)], ..Update::default() }
     }
@@ -83,6 +85,8 @@ impl Churn {
 
 fn app(number: u64, weight: u16) -> ServiceTags {
     let mut app = service(&format!("app-{number}"), &format!("app-{number}.example.test/"), origin::HTTP_PORT);
-    app.tags.values_mut().flatten().for_each(|instance| instance.weight = weight);
+    for instance in app.tags.values_mut().flatten() {
+        instance.weight = weight;
+    }
     app
 }

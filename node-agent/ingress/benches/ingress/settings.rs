@@ -10,21 +10,24 @@ pub struct Settings {
     pub parts: Parts,
     /// Never empty, has a proxy first, and is in the order of [`Contender::ALL`].
     pub contenders: Vec<Contender>,
-    pub turns: usize,
+    pub rounds: usize,
     pub seconds: Option<u32>,
     pub binary: PathBuf,
 }
 
 impl Settings {
     pub fn parse(mut words: impl Iterator<Item = String>, known_parts: &[&str]) -> Result<Self> {
-        let (mut parts, mut contenders) = (Vec::new(), Contender::ALL.to_vec());
-        let (mut turns, mut seconds, mut binary) = (TURNS, None, PathBuf::from("/proc/self/exe"));
+        let mut parts = Vec::new();
+        let mut contenders = Contender::ALL.to_vec();
+        let mut rounds = TURNS;
+        let mut seconds = None;
+        let mut binary = PathBuf::from("/proc/self/exe");
         while let Some(word) = words.next() {
             let mut value = || words.next().with_context(|| format!("{word} needs a value"));
             match word.as_str() {
                 "--bench" => {} // added by Cargo
                 "--only" => contenders = parse_contenders(&value()?)?,
-                "--turns" => turns = parse_count(&word, &value()?)? as usize,
+                "--turns" => rounds = parse_count(&word, &value()?)? as usize,
                 "--seconds" => seconds = Some(parse_count(&word, &value()?)?),
                 "--binary" => binary = parse_binary(&value()?)?,
                 _ if word.starts_with('-') => {
@@ -33,7 +36,7 @@ impl Settings {
                 _ => parts.push(word),
             }
         }
-        Ok(Self { parts: Parts::new(&parts, known_parts)?, contenders, turns, seconds, binary })
+        Ok(Self { parts: Parts::new(&parts, known_parts)?, contenders, rounds, seconds, binary })
     }
 }
 

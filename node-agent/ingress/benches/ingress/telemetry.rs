@@ -3,14 +3,14 @@
 //! The baseline counts only by route and status, for Prometheus. As the agent would, this program takes the counts, and
 //! reads the tap four times a second. The origin stands in for the collector.
 //!
-//! The first row measures the contenders in turn, like the other parts, and is judged. The second has them all under load at
-//! the same time, on the same core, so that changes of the machine's speed affect them alike.
+//! The first row measures the contenders in alternating rounds, like the other parts, and is judged. The second has
+//! them all under load at the same time, on the same core, so that changes of the machine's speed affect them alike.
 
 use crate::lab::Lab;
 use crate::origin;
 use crate::proxy::{INGRESS_PORT, Proxy, web_service};
 use crate::settings::Settings;
-use crate::throughput::{KEPT, SECONDS};
+use crate::throughput::{KEEP_ALIVE, SECONDS};
 use anyhow::{Context, Result, anyhow, ensure};
 use bench_report::{Row, Series, alternate};
 use daemon::DaemonConnection;
@@ -47,12 +47,12 @@ struct Contender {
 pub fn measure(lab: &Lab, settings: &Settings) -> Result<[Row; 2]> {
     let start = |((_, case), port)| Contender::start(lab, settings, case, port);
     let contenders = CASES.into_iter().zip((INGRESS_PORT..).step_by(10)).map(start).collect::<Result<Vec<_>>>()?;
-    let in_turn = alternate(settings.turns, &contenders, |one| one.sample(lab, settings.seconds.unwrap_or(1)))?;
-    let turns = (0..settings.turns).map(|_| sample_all(lab, &contenders, settings.seconds.unwrap_or(SECONDS)));
-    let turns = turns.collect::<Result<Vec<_>>>()?;
+    let alternating = alternate(settings.rounds, &contenders, |one| one.sample(lab, settings.seconds.unwrap_or(1)))?;
+    let rounds = (0..settings.rounds).map(|_| sample_all(lab, &contenders, settings.seconds.unwrap_or(SECONDS)));
+    let rounds = rounds.collect::<Result<Vec<_>>>()?;
     Ok([
-        row("counting traffic, HTTP/1.1, 1 KB", |index| in_turn[index].clone()).target_ratio(TARGET),
-        row("the same, all under load at once", |index| turns.iter().map(|turn| turn[index]).collect()),
+        row("counting traffic, HTTP/1.1, 1 KB", |index| alternating[index].clone()).target_ratio(TARGET),
+        row("the same, all under load at once", |index| rounds.iter().map(|round| round[index]).collect()),
     ])
 }
 
@@ -90,10 +90,12 @@ impl Contender {
 
     /// The CPU time of a request in microseconds. Fails if the feature in question has not seen the requests.
     fn sample(&self, lab: &Lab, seconds: u32) -> Result<f64> {
-        let (proxy, connection) = (&self.proxy, &mut *self.connection.lock());
-        let (tap, mut tapped) = (ReadTap { id: 1, filter: TapFilter::default() }, 0);
+        let proxy = &self.proxy;
+        let connection = &mut *self.connection.lock();
+        let tap = ReadTap { id: 1, filter: TapFilter::default() };
+        let mut tapped = 0;
         let sample = thread::scope(|scope| {
-            let load = scope.spawn(|| KEPT.sample(lab, proxy, seconds));
+            let load = scope.spawn(|| KEEP_ALIVE.sample(lab, proxy, seconds));
             while !load.is_finished() {
                 if let Case::Tap = self.case {
                     tapped += lab.runtime.block_on(connection.call(&tap))?.map_or(0, |batch| batch.events.len());

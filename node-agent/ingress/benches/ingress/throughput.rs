@@ -8,16 +8,20 @@ use crate::settings::Settings;
 use anyhow::{Context, Result};
 use bench_report::{Row, Series, alternate};
 
-pub const KEPT: Load = Load::new(Protocol::Http1, 64, SMALL);
+pub const KEEP_ALIVE: Load = Load::new(Protocol::Http1, 64, SMALL);
 pub const SECONDS: u32 = 2;
 
 pub const WORKLOADS: [Workload; 10] = [
-    Workload { target: 1.1, shows_direct: true, ..Workload::new("kept", "HTTP/1.1, 1 KB, 64 kept connections", KEPT) },
+    Workload {
+        target: 1.1,
+        shows_direct: true,
+        ..Workload::new("kept", "HTTP/1.1, 1 KB, 64 keep-alive connections", KEEP_ALIVE)
+    },
     Workload::new("single", "HTTP/1.1, 1 KB, one connection", Load::new(Protocol::Http1, 1, SMALL)),
-    Workload::new("close", "HTTP/1.1, 1 KB, a connection per request", KEPT.reconnecting()),
+    Workload::new("close", "HTTP/1.1, 1 KB, a connection per request", KEEP_ALIVE.reconnecting()),
     Workload {
         needs_less_cpu: true,
-        ..Workload::new("large", "HTTP/1.1, 1 MB, 16 kept connections", Load::new(Protocol::Http1, 16, LARGE))
+        ..Workload::new("large", "HTTP/1.1, 1 MB, 16 keep-alive connections", Load::new(Protocol::Http1, 16, LARGE))
     },
     Workload::new("http2", "HTTP/2 over TLS, 1 KB, 8 connections of 8 streams", Load::new(Protocol::Http2, 8, SMALL)),
     Workload::new("grpc", "gRPC, 1 KB each way, 8 connections of 8 streams", Load::new(Protocol::Grpc, 8, ECHO)),
@@ -26,13 +30,13 @@ pub const WORKLOADS: [Workload; 10] = [
         "TLS 1.3, a full handshake per request",
         Load::new(Protocol::Tls, 16, SMALL).reconnecting(),
     ),
-    Workload::new("tls-large", "TLS 1.3, 1 MB, 16 kept connections", Load::new(Protocol::Tls, 16, LARGE)),
+    Workload::new("tls-large", "TLS 1.3, 1 MB, 16 keep-alive connections", Load::new(Protocol::Tls, 16, LARGE)),
     // These two share the time of one row.
     Workload {
         seconds: SECONDS / 2,
         ..Workload::new(
             "passthrough",
-            "TLS passthrough, 1 KB, 64 kept connections",
+            "TLS passthrough, 1 KB, 64 keep-alive connections",
             Load::new(Protocol::Passthrough, 64, SMALL),
         )
     },
@@ -40,7 +44,7 @@ pub const WORKLOADS: [Workload; 10] = [
         seconds: SECONDS / 2,
         ..Workload::new(
             "passthrough-large",
-            "TLS passthrough, 1 MB, 16 kept connections",
+            "TLS passthrough, 1 MB, 16 keep-alive connections",
             Load::new(Protocol::Passthrough, 16, LARGE),
         )
     },
@@ -66,7 +70,7 @@ impl Workload {
         let contenders = settings.contenders.iter().filter(|one| self.shows_direct || **one != Contender::Direct);
         let proxies = contenders.map(|one| one.start(lab, settings, self.load.body)).collect::<Result<Vec<_>>>()?;
         let seconds = settings.seconds.unwrap_or(self.seconds);
-        let samples = alternate(settings.turns, &proxies, |proxy| self.load.sample(lab, proxy, seconds));
+        let samples = alternate(settings.rounds, &proxies, |proxy| self.load.sample(lab, proxy, seconds));
         let samples = samples.with_context(|| format!("failed to measure part `{}`", self.part))?;
         let series = |index: usize| Series::new(proxies[index].contender.name(), &samples[index]);
         let mut row = Row::rate(self.name, "requests/s", series(0));

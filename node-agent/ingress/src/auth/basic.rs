@@ -238,7 +238,8 @@ impl Login {
 
     fn is_valid(&self, users: &Users) -> bool {
         let Some(colon) = self.0.iter().position(|byte| *byte == b':') else { return false };
-        let (name, password) = (String::from_utf8_lossy(&self.0[..colon]), &self.0[colon + 1..]);
+        let name = String::from_utf8_lossy(&self.0[..colon]);
+        let password = &self.0[colon + 1..];
         // An unknown user takes as long as a wrong password, which prevents user enumeration, unless the file mixes
         // several kinds of hashes.
         let (is_known, hash) = match users.get(&*name) {
@@ -325,7 +326,9 @@ mod tests {
     fn the_cache_is_bounded_and_tied_to_the_current_users() {
         let mut cache = UserCache::default();
         let users = Arc::clone(&cache.users);
-        (0..2 * CACHED_MAX).for_each(|number| cache.insert(&users, number.to_be_bytes().to_vec(), false));
+        for number in 0..2 * CACHED_MAX {
+            cache.insert(&users, number.to_be_bytes().to_vec(), false);
+        }
         assert!(cache.invalid.len() <= CACHED_MAX && cache.valid.is_empty());
         cache.insert(&Arc::default(), Vec::new(), true);
         assert_eq!(cache.verdict(&Vec::new()), None);

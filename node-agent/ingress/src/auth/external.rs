@@ -1,7 +1,7 @@
 //! Forward authentication, which fabio calls `external`: a service decides about each request.
 //!
-//! It gets a GET with the request's headers, and the rest of its head in `X-Forwarded-Method`, `-Host` and `-Uri`. A 2xx
-//! admits the request, and any other answer goes to the client. Without a valid answer, nobody is admitted.
+//! It gets a GET with the request's headers, and the rest of its head in `X-Forwarded-Method`, `-Host` and `-Uri`. A
+//! 2xx admits the request, and any other answer goes to the client. Without a valid answer, nobody is admitted.
 
 use crate::auth::remove_with_aliases;
 use crate::http::reply::Reply;
@@ -54,7 +54,7 @@ struct IdleConnection {
     since: Instant,
 }
 
-pub enum Verdict {
+pub enum AuthDecision {
     Admitted,
     Refused(Reply),
     /// The check has failed.
@@ -103,7 +103,9 @@ impl AuthService {
             headers.append(&name, value);
         }
         let host = self.endpoint.authority().map_or("", |authority| authority.as_str());
-        let (path, query, mut question) = (self.endpoint.path(), self.endpoint.query(), Vec::new());
+        let path = self.endpoint.path();
+        let query = self.endpoint.query();
+        let mut question = Vec::new();
         OutgoingRequest { method: "GET", host, path, query, headers: &headers, framing: Framing::Empty }
             .encode(&mut question);
         question
@@ -111,9 +113,13 @@ impl AuthService {
 
     fn copy_headers(&self, answer: &Headers, request: &mut Headers) {
         let ExternalAuth { set_auth_headers, append_auth_headers, .. } = &self.settings;
-        set_auth_headers.iter().for_each(|name| remove_with_aliases(request, name));
+        for name in set_auth_headers {
+            remove_with_aliases(request, name);
+        }
         for name in set_auth_headers.iter().chain(append_auth_headers) {
-            answer.get_all(name).for_each(|value| request.append(name, value));
+            for value in answer.get_all(name) {
+                request.append(name, value);
+            }
         }
     }
 
@@ -127,10 +133,12 @@ impl AuthService {
     }
 
     fn log(&self, error: &CheckError) {
-        let (mut last, now) = (self.last_logged.lock(), Instant::now());
+        let mut last = self.last_logged.lock();
+        let now = Instant::now();
         if last.is_none_or(|last| now - last >= LOG_INTERVAL) {
             *last = Some(now);
-            let (name, endpoint) = (&self.name, &self.settings.endpoint);
+            let name = &self.name;
+            let endpoint = &self.settings.endpoint;
             daemon::complain!("auth \"{name}\": {endpoint}: {error}; requests are refused until the service answers");
         }
     }
@@ -142,17 +150,18 @@ impl AuthClient {
     }
 
     /// Asks the service. If it admits the request, the configured headers of its answer are copied to `headers`.
-    pub async fn check(&self, request: &RequestHead, headers: &mut Headers) -> Verdict {
-        let (question, limit) = (self.service.encode_question(request), self.service.settings.timeout);
+    pub async fn check(&self, request: &RequestHead, headers: &mut Headers) -> AuthDecision {
+        let question = self.service.encode_question(request);
+        let limit = self.service.settings.timeout;
         match timeout(limit, self.ask(&question)).await.unwrap_or(Err(CheckError::Timeout(limit))) {
             Ok(answer) if (200..300).contains(&answer.status) => {
                 self.service.copy_headers(&answer.headers, headers);
-                Verdict::Admitted
+                AuthDecision::Admitted
             }
-            Ok(answer) => Verdict::Refused(answer),
+            Ok(answer) => AuthDecision::Refused(answer),
             Err(error) => {
                 self.service.log(&error);
-                Verdict::Unknown
+                AuthDecision::Unknown
             }
         }
     }
@@ -184,10 +193,14 @@ impl AuthClient {
         let mut reader = AnswerReader { stream, bytes: Vec::new(), parsed: 0 };
         let ResponseHead { status, mut headers, framing, keep_alive, .. } = reader.head().await?;
         let body = reader.body(framing).await?;
+
+        // Reuse the connection only if nothing follows the answer, because that would be taken for the next answer.
         let mut idle = self.idle.borrow_mut();
         if keep_alive && reader.parsed == reader.bytes.len() && idle.len() < IDLE_CONNECTIONS_MAX {
             idle.push(IdleConnection { stream: reader.stream, since: Instant::now() });
         }
+
+        // The answer may be passed on to the client, with a framing of its own.
         headers.remove_hop_by_hop();
         headers.remove_all(NameSet::of(&[name::CONTENT_LENGTH, name::TRAILER]));
         Ok(Reply { status, headers, body: body.into(), cause: None })
@@ -196,7 +209,7 @@ impl AuthClient {
 
 /// Whether an idle connection is open and has received nothing. Whatever it had would be taken for the next answer.
 fn is_silent(stream: &mut Box<dyn Io>) -> bool {
-    // Once the task has used up its turn, any read would be pending.
+    // Bypass tokio's cooperative budget: once a task has used that up, every read is pending, even on a closed socket.
     pin!(unconstrained(stream.read_u8())).poll(&mut Context::from_waker(Waker::noop())).is_pending()
 }
 
@@ -210,23 +223,29 @@ struct AnswerReader {
 impl AnswerReader {
     /// Reads the final head, and skips informational ones.
     async fn head(&mut self) -> Result<ResponseHead, CheckError> {
-        let (mut head, mut searched) = (ResponseHead::default(), 0);
+        let mut head = ResponseHead::default();
+        let mut searched = 0;
         loop {
             let rest = &self.bytes[self.parsed..];
             let length = if has_empty_line(rest, searched) { head.parse(rest, "GET")? } else { None };
-            searched = if length.is_some() { 0 } else { rest.len() };
-            self.parsed += length.unwrap_or(0);
-            match length {
-                Some(_) if head.status >= 200 => return Ok(head),
-                Some(_) => {}
-                None if self.receive().await? => {}
-                None => return Err(CheckError::Closed),
+            if let Some(length) = length {
+                self.parsed += length;
+                searched = 0;
+                if head.status >= 200 {
+                    return Ok(head);
+                }
+            } else {
+                searched = rest.len();
+                if !self.receive().await? {
+                    return Err(CheckError::Closed);
+                }
             }
         }
     }
 
     async fn body(&mut self, framing: Framing) -> Result<Vec<u8>, CheckError> {
-        let (mut decoder, mut body) = (BodyDecoder::new(framing), Vec::new());
+        let mut decoder = BodyDecoder::new(framing);
+        let mut body = Vec::new();
         while !decoder.is_done() {
             let step = decoder.decode(&self.bytes[self.parsed..])?;
             body.extend_from_slice(&self.bytes[self.parsed + step.skip..][..step.data]);
@@ -303,7 +322,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_surplus_answer_is_never_taken_for_that_of_the_next_request() {
-        let (client, admits) = (client(), "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+        let client = client();
+        let admits = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
         let (reply, _service) = read(&client, &admits.repeat(2), 4096).await;
         assert!(reply.is_ok() && client.take_idle().is_none());
         let (reply, mut service) = read(&client, admits, 4096).await;
@@ -321,11 +341,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_for_a_turn_counts_towards_the_timeout() {
+    async fn waiting_for_a_permit_counts_towards_the_timeout() {
         let client = client();
         let _others = client.service.permits.try_acquire_many(CONCURRENT_MAX as u32).unwrap();
         let began = tokio::time::Instant::now();
-        assert!(matches!(client.check(&RequestHead::default(), &mut Headers::default()).await, Verdict::Unknown));
+        assert!(matches!(client.check(&RequestHead::default(), &mut Headers::default()).await, AuthDecision::Unknown));
         assert_eq!(began.elapsed().as_secs(), 5);
     }
 }

@@ -28,7 +28,8 @@ pub enum Hash {
 
 /// Parses a file. Also returns the numbers of invalid or unsupported lines.
 pub fn parse(text: &str) -> (BTreeMap<String, Hash>, Vec<usize>) {
-    let (mut users, mut problems) = (BTreeMap::new(), Vec::new());
+    let mut users = BTreeMap::new();
+    let mut problems = Vec::new();
     let text = usertext::encoding::normalize(text);
     for (number, line) in text.lines().enumerate().map(|(index, line)| (index + 1, line.trim())) {
         if line.is_empty() || line.starts_with('#') {

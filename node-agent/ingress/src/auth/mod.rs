@@ -10,7 +10,7 @@ pub use basic::Scheme;
 use crate::http::reply::Reply;
 use crate::options::Options;
 use basic::{BasicAuth, BasicError};
-use external::{AuthClient, AuthService, Verdict};
+use external::{AuthClient, AuthDecision, AuthService};
 use http_codec::{Headers, RequestHead, name};
 use std::collections::BTreeMap;
 use std::io;
@@ -71,15 +71,17 @@ impl Authenticators {
         };
         // Boxed, so that other requests do not pay for the size of this future.
         match Box::pin(external.check(request, headers)).await {
-            Verdict::Admitted => Ok(()),
-            Verdict::Refused(reply) => Err(AuthError::Refused(reply)),
-            Verdict::Unknown => Err(AuthError::Unavailable),
+            AuthDecision::Admitted => Ok(()),
+            AuthDecision::Refused(reply) => Err(AuthError::Refused(reply)),
+            AuthDecision::Unknown => Err(AuthError::Unavailable),
         }
     }
 
     /// Closes connections that have not been used for a while.
     pub fn close_idle(&self) {
-        self.external.values().for_each(AuthClient::close_idle);
+        for client in self.external.values() {
+            client.close_idle();
+        }
     }
 }
 
@@ -91,6 +93,10 @@ impl AuthError {
             Self::Refused(reply) => reply.status < 500,
             Self::Unavailable => false,
         }
+    }
+
+    pub fn is_unknown_scheme(&self) -> bool {
+        matches!(self, Self::Basic(BasicError::UnknownScheme))
     }
 
     pub fn into_reply(self) -> Reply {

@@ -12,13 +12,21 @@ use std::task::{Context, Poll, ready};
 const SPLICE_BYTES_MIN: usize = 16 << 10;
 /// A stream of unknown length is copied again once less than this arrives at a time.
 const TRICKLE_BYTES_MAX: usize = 4 << 10;
-/// Bytes that are compressed before other requests get their turn.
-const COMPRESSED_BYTES_PER_TURN: usize = 16 << 10;
+/// How many bytes are compressed before the task yields to other requests.
+const COMPRESSED_BYTES_PER_YIELD: usize = 16 << 10;
 
+/// Which side of a copy has failed.
 #[derive(Debug)]
 pub enum CopyError {
     Read(StreamError),
     Write(StreamError),
+}
+
+impl CopyError {
+    pub fn cause(&self) -> &StreamError {
+        let (Self::Read(cause) | Self::Write(cause)) = self;
+        cause
+    }
 }
 
 /// The state of a copy, for others to look at while it runs.
@@ -36,6 +44,7 @@ impl Progress {
     }
 }
 
+/// Copies a body to its end, with its trailers, and flushes the sink.
 pub async fn copy(source: &mut Source<'_>, sink: &mut Sink<'_>, progress: &Progress) -> Result<(), CopyError> {
     while !source.is_done() {
         poll_fn(|cx| poll_source(cx, source, sink, progress)).await?;
@@ -43,11 +52,14 @@ pub async fn copy(source: &mut Source<'_>, sink: &mut Sink<'_>, progress: &Progr
         let data = source.take();
         let length = data.len();
         progress.add(length);
+
+        // The sink usually takes the data at once, and otherwise hands it back to be sent with waiting.
         if let Some(data) = sink.try_send(data, is_last).map_err(CopyError::Write)? {
             sink.send(data).await.map_err(CopyError::Write)?;
         }
-        let is_bulk = |left: u64| left >= SPLICE_BYTES_MIN as u64 && (left < u64::MAX || length >= SPLICE_BYTES_MIN);
-        if source.spliceable().is_some_and(is_bulk)
+
+        // Between two plain sockets, the kernel can move the bulk of a large body without copying it through here.
+        if source.spliceable().is_some_and(|left| is_worth_splicing(left, length))
             && let Some(writer) = sink.splice_target()
         {
             Box::pin(splice(source, writer, progress)).await?;
@@ -57,7 +69,14 @@ pub async fn copy(source: &mut Source<'_>, sink: &mut Sink<'_>, progress: &Progr
     poll_fn(|cx| sink.poll_flush(cx)).await.map_err(CopyError::Write)
 }
 
-/// Like [`copy`], for a body that may have to be sent again. It begins with what earlier attempts have taken from the source.
+/// `left` is `u64::MAX` for a body of unknown length, which is judged by the size of its last read instead.
+#[inline]
+fn is_worth_splicing(left: u64, last_read: usize) -> bool {
+    if left == u64::MAX { last_read >= SPLICE_BYTES_MIN } else { left >= SPLICE_BYTES_MIN as u64 }
+}
+
+/// Like [`copy`], for a body that may have to be sent again. It begins with what earlier attempts have taken from the
+/// source.
 pub async fn copy_recorded(
     source: &mut Source<'_>,
     sink: &mut Sink<'_>,
@@ -72,6 +91,7 @@ pub async fn copy_recorded(
         if let Some(data) = sink.try_send(data, is_last).map_err(CopyError::Write)? {
             sink.send(data).await.map_err(CopyError::Write)?;
         }
+        // Recording stops when the body outgrows the limit, or when a response has been accepted.
         if source.is_done() || !replay.is_recording() {
             return copy(source, sink, progress).await;
         }
@@ -118,24 +138,30 @@ async fn splice(source: &mut Source<'_>, writer: &mut Writer<'_>, progress: &Pro
     Ok(())
 }
 
+/// Like [`copy`], but compresses the body on its way.
 pub async fn copy_compressed(
     source: &mut Source<'_>,
     sink: &mut Sink<'_>,
     compressor: &mut Compressor,
     progress: &Progress,
 ) -> Result<(), CopyError> {
-    let (mut output, mut in_turn) = (Buffer::default(), 0);
+    let mut output = Buffer::default();
+    let mut bytes_since_yield = 0;
     while !source.is_done() {
         poll_fn(|cx| poll_source(cx, source, sink, progress)).await?;
-        for part in source.take().chunks(COMPRESSED_BYTES_PER_TURN) {
+
+        // Compressing never waits, so a large body would otherwise keep the thread from all other requests.
+        for part in source.take().chunks(COMPRESSED_BYTES_PER_YIELD) {
             compressor.compress(part, Flush::No, output.bytes_mut());
             send(sink, &mut output, progress).await?;
-            in_turn += part.len();
-            if in_turn >= COMPRESSED_BYTES_PER_TURN {
-                in_turn = 0;
+            bytes_since_yield += part.len();
+            if bytes_since_yield >= COMPRESSED_BYTES_PER_YIELD {
+                bytes_since_yield = 0;
                 tokio::task::yield_now().await;
             }
         }
+
+        // If the source has nothing more right now, flush the compressor, so that a streamed response is not held back.
         match poll_fn(|cx| Poll::Ready(source.poll_ready(cx))).await {
             Poll::Ready(ready) => ready.map_err(CopyError::Read)?,
             Poll::Pending => {
@@ -144,6 +170,8 @@ pub async fn copy_compressed(
             }
         }
     }
+
+    // End the compressed stream. The source is done, so `copy` only sends the trailers and flushes.
     compressor.compress(&[], Flush::Finish, output.bytes_mut());
     send(sink, &mut output, progress).await?;
     copy(source, sink, progress).await
@@ -167,6 +195,7 @@ pub async fn tunnel(
     tokio::try_join!(relay(client.0, instance.1, uploaded), relay(instance.0, client.1, downloaded)).map(drop)
 }
 
+/// Copies one direction of a tunnel, and passes its end on as a half-close.
 async fn relay(from: Reader<'_>, to: Writer<'_>, progress: &Progress) -> Result<(), CopyError> {
     let mut sink = Sink::http1(to, Framing::UntilClose);
     let copied = copy(&mut Source::http1(from, Framing::UntilClose), &mut sink, progress).await;

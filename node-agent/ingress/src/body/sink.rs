@@ -16,8 +16,17 @@ const COLLECTED_BYTES_MAX: usize = 16 << 10;
 const UNTIMED_BYTES_MAX: usize = 4 << 10;
 
 pub enum Sink<'a> {
-    Http1 { writer: Writer<'a>, is_chunked: bool, closes: bool },
-    Http2 { stream: SendStream<Bytes>, timer: StallTimer, has_ended: bool },
+    /// `closes` says that this is the connection's last message, so that the FIN can travel with its last bytes.
+    Http1 {
+        writer: Writer<'a>,
+        is_chunked: bool,
+        closes: bool,
+    },
+    Http2 {
+        stream: SendStream<Bytes>,
+        timer: StallTimer,
+        has_ended: bool,
+    },
 }
 
 impl<'a> Sink<'a> {
@@ -27,7 +36,7 @@ impl<'a> Sink<'a> {
         Self::Http1 { writer, is_chunked: framing == Framing::Chunked, closes: false }
     }
 
-    /// The same for the last message of a connection.
+    /// Like [`Self::http1`], for the last message of a connection.
     pub fn closing(writer: Writer<'a>, framing: Framing) -> Self {
         Self::Http1 { writer, is_chunked: framing == Framing::Chunked, closes: true }
     }
@@ -49,7 +58,9 @@ impl<'a> Sink<'a> {
     #[inline]
     pub fn try_send<'d>(&mut self, data: Data<'d>, is_last: bool) -> Result<Option<Data<'d>>, StreamError> {
         match self {
+            // An empty chunk would end a chunked body.
             _ if data.is_empty() => {}
+            // Large data is given back, so that `send` writes it without copying it.
             Self::Http1 { writer, .. } if writer.pending() + data.len() > COLLECTED_BYTES_MAX => return Ok(Some(data)),
             Self::Http1 { writer, is_chunked: false, .. } => writer.output().extend_from_slice(&data),
             Self::Http1 { writer, is_chunked: true, .. } => {
@@ -79,6 +90,7 @@ impl<'a> Sink<'a> {
                 writer.write_through(&data, b"\r\n").await?;
             }
             Self::Http2 { stream, timer, .. } => {
+                // Hand the library only what the stream's window allows. It would buffer any more without a limit.
                 let mut data = shared(data);
                 while !data.is_empty() {
                     stream.reserve_capacity(data.len());
@@ -171,7 +183,11 @@ fn shared(data: Data<'_>) -> Bytes {
 fn poll_capacity(cx: &mut Context<'_>, stream: &mut SendStream<Bytes>) -> Poll<Result<usize, StreamError>> {
     loop {
         match stream.capacity() {
-            0 => _ = ready!(stream.poll_capacity(cx)).ok_or(StreamError::Closed)??,
+            0 => match ready!(stream.poll_capacity(cx)) {
+                Some(Ok(_)) => {}
+                Some(Err(error)) => return Poll::Ready(Err(error.into())),
+                None => return Poll::Ready(Err(StreamError::Closed)),
+            },
             capacity => return Poll::Ready(Ok(capacity)),
         }
     }

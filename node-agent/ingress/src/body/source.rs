@@ -10,7 +10,8 @@ use std::future::poll_fn;
 use std::ops::Deref;
 use std::task::{Context, Poll, ready};
 
-/// Up to this size, the last frames of all streams together take only a small part of a connection's window.
+/// A last DATA frame up to this size is not credited back to the sender at once. Even for all streams together, such
+/// frames take only a small part of a connection's window.
 const HELD_WINDOW_BYTES_MAX: usize = 1024;
 
 pub struct Source<'a> {
@@ -167,7 +168,8 @@ impl<'a> Source<'a> {
         Poll::Ready(Ok(filled.filter(|(_, length)| *length > 0)))
     }
 
-    /// After the body, waits until an HTTP/1 connection is closed. A sender of further data counts as present.
+    /// Waits, after the body, until the peer closes an HTTP/1 connection. A peer that has sent further data, such as a
+    /// pipelined request, counts as still present.
     #[inline]
     pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(reader) = self.reader().filter(|reader| reader.buffered().is_empty()) else { return Poll::Pending };
@@ -184,6 +186,7 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Reads until the buffer begins with data of the body, or the body has ended. Returns the length of that data.
 fn poll_http1(
     cx: &mut Context<'_>,
     reader: &mut Reader<'_>,

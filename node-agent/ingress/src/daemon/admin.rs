@@ -60,7 +60,8 @@ async fn serve_connection(
         let Ok(Ok(())) = timeout(IDLE_TIMEOUT, skip_proxy_header(&mut stream)).await else { return };
     }
     let service = service_fn(move |request: Request<Incoming>| {
-        let (coordinator, uri) = (Arc::clone(&coordinator), request.uri().clone());
+        let coordinator = Arc::clone(&coordinator);
+        let uri = request.uri().clone();
         async move { Ok::<_, Infallible>(handle(&coordinator, peer, &uri).await) }
     });
     let mut http = http1::Builder::new();

@@ -113,7 +113,9 @@ impl Coordinator {
             READ_TAP => json_frame(READ_TAP, &self.read_tap(&serde_json::from_slice(body).ok()?)).ok(),
             CLOSE_TAP => {
                 let id = serde_json::from_slice(body).ok()?;
-                self.stats.iter().for_each(|stats| stats.lock().taps.close(id));
+                for stats in self.stats.iter() {
+                    stats.lock().taps.close(id);
+                }
                 Some(frame(CLOSE_TAP, &[]))
             }
             _ => None,
@@ -134,7 +136,9 @@ impl Coordinator {
         let mut state = self.state();
         if let Some(ranges) = update.allocation_ranges {
             let shared: Arc<[IpNet]> = ranges.as_slice().into();
-            self.stats.iter().for_each(|stats| stats.lock().traffic.allocation_ranges = Arc::clone(&shared));
+            for stats in self.stats.iter() {
+                stats.lock().traffic.allocation_ranges = Arc::clone(&shared);
+            }
             state.allocation_ranges = ranges;
         }
         let mut table = if update.is_full { Table::new(self.options.matcher) } else { self.table.borrow().clone() };
@@ -198,7 +202,9 @@ impl Coordinator {
 
     pub fn counts(&self) -> StatsByRoute {
         let mut counts = StatsByRoute::new();
-        self.stats.iter().for_each(|stats| stats.add_to(&mut counts));
+        for stats in self.stats.iter() {
+            stats.add_to(&mut counts);
+        }
         counts
     }
 
@@ -217,18 +223,22 @@ impl Coordinator {
     pub fn maintain(&self) {
         drop(self.ledger());
         let now = Instant::now();
-        self.stats.iter().for_each(|stats| stats.lock().taps.close_abandoned(now));
+        for stats in self.stats.iter() {
+            stats.lock().taps.close_abandoned(now);
+        }
     }
 
     fn read_tap(&self, ReadTap { id, filter }: &ReadTap) -> Option<TapBatch> {
-        let (events_max, now) = (TAP_EVENTS_MAX.div_ceil(self.stats.len()), Instant::now());
+        let events_max = TAP_EVENTS_MAX.div_ceil(self.stats.len());
+        let now = Instant::now();
         let batches = self.stats.iter().map(|stats| stats.lock().taps.read(*id, filter, events_max, now));
         batches.collect::<Option<Vec<_>>>().map(TapBatch::merge)
     }
 
     /// Why tags are not served as they are written.
     pub fn tag_problems(&self) -> Vec<String> {
-        let (options, state) = (&self.options, self.state());
+        let options = &self.options;
+        let state = self.state();
         let of_service = |tags: &ServiceTags| {
             let here =
                 tags.node_problems(options.secure.is_some(), &options.tcp_ports, |name| options.has_auth_scheme(name));
@@ -250,9 +260,13 @@ impl Coordinator {
     }
 
     fn report(&self) -> Report {
-        let (routes, counts, is_health_only) = (self.routes(), self.counts(), self.options.is_health_only);
-        let (tls, state) = (self.certificates.report(), self.state());
-        let (generation, is_restored) = (state.generation, state.node.is_restored);
+        let routes = self.routes();
+        let counts = self.counts();
+        let is_health_only = self.options.is_health_only;
+        let tls = self.certificates.report();
+        let state = self.state();
+        let generation = state.generation;
+        let is_restored = state.node.is_restored;
         Report { generation, routes, counts, is_restored, is_health_only, tls, spans: self.spans.report() }
     }
 
@@ -261,7 +275,8 @@ impl Coordinator {
         let state = self.state();
         let listening: Vec<SocketAddr> = state.sockets.iter().map(|(address, _)| *address).collect();
         let services = state.services.values().cloned().collect();
-        let (generation, is_drained) = (state.generation, state.is_drained);
+        let generation = state.generation;
+        let is_drained = state.is_drained;
         let health = state.health.iter().map(|(service, health)| (service.clone(), Some(health.clone()))).collect();
         let update = Update {
             generation,

@@ -9,8 +9,8 @@ use traffic::{FLOWS_MAX, OTHER, Stats};
 
 /// Counts that the agent leaves for this long are discarded. They would appear as a spike.
 const UNTAKEN_MAX: Duration = Duration::from_secs(30);
-/// How long nothing can be taken once a successor has asked for the handover. The connection to the agent is about to be
-/// closed, and a response could be lost with it.
+/// How long nothing can be taken once a successor has asked for the handover. The connection to the agent is about to
+/// be closed, and a response could be lost with it.
 const HANDOVER_HOLD: Duration = Duration::from_secs(5);
 const PERIOD: Duration = Duration::from_secs(30);
 
@@ -90,7 +90,9 @@ impl Ledger {
         let mut stats = previous.stats.clone();
         for (route, instances) in &current.stats {
             let sums = stats.entry(route.clone()).or_default();
-            instances.iter().for_each(|(instance, more)| sums.entry(*instance).or_default().add(more));
+            for (instance, more) in instances.iter() {
+                sums.entry(*instance).or_default().add(more);
+            }
         }
         Recent { window: now.saturating_duration_since(previous.began), stats }
     }
@@ -147,7 +149,9 @@ mod tests {
     fn an_agent_that_was_down_gets_no_backlog() {
         let at = clock();
         let mut ledger = Ledger::new(at(0));
-        (1..=20).for_each(|step| ledger.add([entry("/a", 1)], at(5 * step)));
+        for step in 1..=20 {
+            ledger.add([entry("/a", 1)], at(5 * step));
+        }
         assert_eq!(ledger.take_for_agent(at(100)), [entry("/a", 1)]);
     }
 
@@ -162,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_recent_figures_cover_exactly_their_window() {
+    fn the_recent_metrics_cover_exactly_their_window() {
         let at = clock();
         let mut ledger = Ledger::new(at(0));
         for step in 1..=20 {

@@ -144,7 +144,8 @@ async fn serve_control(
     workers: Vec<Worker>,
     certificates: Option<&Certificates>,
 ) {
-    let (mut poll, mut maintenance) = (interval(POLL_INTERVAL), interval(MAINTENANCE_INTERVAL));
+    let mut poll = interval(POLL_INTERVAL);
+    let mut maintenance = interval(MAINTENANCE_INTERVAL);
     let mut last_problem = None;
     let mut shutdown = pin!(wait_for_shutdown(coordinator, terminated));
     let limit = loop {

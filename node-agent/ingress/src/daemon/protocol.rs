@@ -87,7 +87,7 @@ pub struct NodeState {
     pub is_restored: bool,
     /// The kernel serves no ports and reaches no allocations, as after a reboot without a server.
     pub lacks_kernel_routes: bool,
-    /// Changes whenever the kernel may steer other connections through the service mesh than before.
+    /// Changes whenever the kernel may redirect other connections through the service mesh than before.
     pub mesh_policy: u64,
 }
 

@@ -1,41 +1,54 @@
 //! Accepts connections, and decides by their first bytes who serves them.
 
-use crate::downstream::preamble::{self, ClientHello};
+use crate::downstream::preamble::{self, PendingHandshake};
 use crate::downstream::{http1, passthrough};
 use crate::http::forwarded::{Peer, Trust};
+use crate::log_failure;
 use crate::telemetry::stats::Event;
 use crate::telemetry::traffic::Slot;
 use crate::transport::{Connection, Socket, Stream};
 use crate::worker::{Protocol, Worker};
 use route_tags::proxy_protocol::Endpoints;
+use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout_at};
 
+/// The time limit for all that precedes the first request: the PROXY header, the ClientHello and the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Accepts connections while there is capacity for them, until it is dropped.
+/// Accepts connections until the future is dropped, and serves each in a task of its own.
 pub async fn accept(worker: Rc<Worker>, listener: TcpListener, protocol: Protocol) {
+    // The permit is taken first, so that at the connection limit new clients wait in the kernel's backlog.
     while let Ok(permit) = Arc::clone(&worker.connection_permits).acquire_owned().await {
-        let Ok((stream, address)) = listener.accept().await else {
-            // Out of file descriptors or memory; wait for other connections to end.
-            sleep(Duration::from_millis(20)).await;
-            continue;
+        let (stream, address) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                // The process is out of file descriptors or memory, so wait for other connections to end.
+                log_failure!("failed to accept a connection; will retry: {error}");
+                sleep(ACCEPT_RETRY_PAUSE).await;
+                continue;
+            }
         };
-        let (worker, protocol) = (Rc::clone(&worker), protocol.clone());
+        let worker = Rc::clone(&worker);
+        let protocol = protocol.clone();
         spawn_local(async move {
-            let opened = if matches!(protocol, Protocol::Http) && !worker.options.expects_proxy_header(address.ip()) {
-                Some((Stream::Tcp(Socket::new(stream)), address))
-            } else {
+            // A TLS handshake needs much state. It is boxed, so that the task does not keep that memory afterwards.
+            let has_preamble = !matches!(protocol, Protocol::Http) || worker.options.expects_proxy_header(address.ip());
+            let opened = if has_preamble {
                 Box::pin(open(&worker, stream, address, protocol)).await
+            } else {
+                Opened::Http(Stream::Tcp(Socket::new(stream)), address)
             };
-            if let Some((stream, address)) = opened {
+            if let Opened::Http(stream, client) = opened {
                 let has_tls = matches!(stream, Stream::Layered(_));
-                let peer = Peer::new(address, Trust::of(&worker.options, address.ip()), has_tls);
+                let peer = Peer::new(client, Trust::of(&worker.options, client.ip()), has_tls);
                 http1::serve(&worker, peer, Connection::new(stream)).await;
             }
             drop(permit);
@@ -43,62 +56,115 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener, protocol: Protoco
     }
 }
 
-/// Reads the PROXY header and the ClientHello, if any; clients that do not send them in time are disconnected. Returns
-/// the stream and the client's address for HTTP, and serves a passthrough connection itself.
-async fn open(
-    worker: &Worker,
-    mut stream: TcpStream,
-    address: SocketAddr,
-    protocol: Protocol,
-) -> Option<(Stream, SocketAddr)> {
-    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    let mut ends = Endpoints { client: address, destination: stream.local_addr().ok()? };
-    if worker.options.expects_proxy_header(address.ip()) {
-        let header = preamble::read_proxy_header(&mut stream);
-        ends = preamble_step(worker, deadline, header, Event::MalformedRequest).await?.unwrap_or(ends);
-    }
-    let tls = match protocol {
-        Protocol::Http => return Some((Stream::Tcp(Socket::new(stream)), ends.client)),
-        Protocol::Tls(tls) => tls,
-        Protocol::Passthrough(port) => {
-            let route = worker.table.borrow().find_port(port)?;
-            passthrough::serve(worker, &route, ends, Connection::new(Stream::Tcp(Socket::new(stream)))).await;
-            return None;
-        }
-    };
-    let hello = preamble_step(worker, deadline, ClientHello::read(stream), Event::TlsHandshakeFailed).await?;
-    let route = hello.server_name().and_then(|name| worker.table.borrow().find_passthrough(&name));
-    match (route, tls) {
-        (Some(route), _) => passthrough::serve(worker, &route, ends, hello.into_passthrough()).await,
-        (None, Some(tls)) => {
-            let stream = preamble_step(worker, deadline, hello.accept(tls), Event::TlsHandshakeFailed).await?;
-            return Some((Stream::Layered(Box::new(stream)), ends.client));
-        }
-        (None, None) => {
-            worker.stats.lock().record_status(&worker.no_route, 404, Duration::ZERO);
-            worker
-                .stats
-                .update_edge(worker.own_edge(None, ends.client.ip().to_canonical()), Slot::add_failed_connection);
-            drop(timeout_at(deadline, hello.refuse()).await);
-        }
-    }
-    None
+/// What is left to do for a connection after its preamble.
+enum Opened {
+    /// Serve HTTP on this stream, for the client with this address.
+    Http(Stream, SocketAddr),
+    /// Nothing: the connection was passed through to its end, was refused, or has failed.
+    Finished,
 }
 
-/// Counts a failure, unless the client has only closed the connection, as health checks do.
-async fn preamble_step<T>(
-    worker: &Worker,
-    deadline: Instant,
-    step: impl Future<Output = std::io::Result<T>>,
-    failure: Event,
-) -> Option<T> {
-    use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
-    let event = match timeout_at(deadline, step).await {
-        Ok(Ok(done)) => return Some(done),
-        Ok(Err(error)) if matches!(error.kind(), UnexpectedEof | ConnectionReset) => return None,
-        Ok(Err(_)) => failure,
-        Err(_) => Event::SlowClient,
+/// A step of the preamble, for counting and logging its failure.
+#[derive(Clone, Copy)]
+enum Step {
+    ProxyHeader,
+    ClientHello,
+    TlsHandshake,
+}
+
+/// Reads the PROXY header and the ClientHello, if any, and then passes the connection through or terminates its TLS.
+async fn open(worker: &Worker, mut stream: TcpStream, address: SocketAddr, protocol: Protocol) -> Opened {
+    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+    let mut endpoints = match stream.local_addr() {
+        Ok(destination) => Endpoints { client: address, destination },
+        Err(error) => {
+            log_failure!("failed to get the local address of a connection from {address}: {error}");
+            return Opened::Finished;
+        }
     };
-    worker.stats.count(&worker.no_route, event);
-    None
+
+    // A load balancer names the real client in the PROXY header. The header of its own health checks names nobody.
+    if worker.options.expects_proxy_header(address.ip()) {
+        let read = timeout_at(deadline, preamble::read_proxy_header(&mut stream)).await;
+        let Some(named) = Step::ProxyHeader.check(worker, address, read) else { return Opened::Finished };
+        endpoints = named.unwrap_or(endpoints);
+    }
+
+    let tls = match protocol {
+        Protocol::Http => return Opened::Http(Stream::Tcp(Socket::new(stream)), endpoints.client),
+        Protocol::Tls(tls) => tls,
+        Protocol::Passthrough(port) => {
+            let Some(route) = worker.table.borrow().find_port(port) else {
+                log_failure!("closed a connection from {}: port {port} has no route", endpoints.client);
+                return Opened::Finished;
+            };
+            passthrough::serve(worker, &route, endpoints, Connection::new(Stream::Tcp(Socket::new(stream)))).await;
+            return Opened::Finished;
+        }
+    };
+
+    // The server name in the ClientHello decides whether the instance or the ingress terminates TLS.
+    let read = timeout_at(deadline, PendingHandshake::read(stream)).await;
+    let Some(handshake) = Step::ClientHello.check(worker, endpoints.client, read) else { return Opened::Finished };
+    let passthrough_route = handshake.server_name().and_then(|name| worker.table.borrow().find_passthrough(&name));
+    match (passthrough_route, tls) {
+        (Some(route), _) => {
+            passthrough::serve(worker, &route, endpoints, handshake.into_passthrough()).await;
+            Opened::Finished
+        }
+        (None, Some(tls)) => {
+            let accepted = timeout_at(deadline, handshake.accept(tls)).await;
+            match Step::TlsHandshake.check(worker, endpoints.client, accepted) {
+                Some(stream) => Opened::Http(Stream::Layered(Box::new(stream)), endpoints.client),
+                None => Opened::Finished,
+            }
+        }
+        (None, None) => {
+            on_unknown_server_name(worker, endpoints.client);
+            // The connection is closed whether or not the alert gets through.
+            let _ = timeout_at(deadline, handshake.refuse()).await;
+            Opened::Finished
+        }
+    }
+}
+
+/// Counts a TLS connection that can be neither passed through nor terminated like a request without a route.
+fn on_unknown_server_name(worker: &Worker, client: SocketAddr) {
+    log_failure!("refused TLS from {client}: its server name has no passthrough route, and there is no certificate");
+    worker.stats.lock().record_status(&worker.no_route, 404, Duration::ZERO);
+    let edge = worker.own_edge(None, client.ip().to_canonical());
+    worker.stats.update_edge(edge, Slot::add_failed_connection);
+}
+
+impl Step {
+    /// Returns what the step has produced, or counts and logs its failure.
+    fn check<T>(self, worker: &Worker, client: SocketAddr, result: Result<io::Result<T>, Elapsed>) -> Option<T> {
+        let event = match (result, self) {
+            (Ok(Ok(output)), _) => return Some(output),
+            // A client that only connects and closes, as health checks do, has not failed.
+            (Ok(Err(error)), _) if is_closed_by_client(&error) => return None,
+            (Ok(Err(error)), Self::ProxyHeader) => {
+                log_failure!("failed to read the PROXY header from {client}: {error}");
+                Event::MalformedRequest
+            }
+            (Ok(Err(error)), Self::ClientHello) => {
+                log_failure!("failed to read the TLS ClientHello from {client}: {error}");
+                Event::TlsHandshakeFailed
+            }
+            (Ok(Err(error)), Self::TlsHandshake) => {
+                log_failure!("the TLS handshake with {client} failed: {error}");
+                Event::TlsHandshakeFailed
+            }
+            (Err(_), _) => {
+                log_failure!("timed out waiting for the PROXY header or TLS handshake of {client}");
+                Event::SlowClient
+            }
+        };
+        worker.stats.count(&worker.no_route, event);
+        None
+    }
+}
+
+fn is_closed_by_client(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
 }

@@ -1,4 +1,6 @@
-//! Decides when a connection without a request is closed. One timer looks every few seconds, so a request sets none.
+//! Decides when a connection without a request is closed.
+//!
+//! Each connection has one timer that checks every few seconds, so that a request does not have to set or reset any.
 
 use crate::clock::now;
 use crate::http::forwarded::Peer;
@@ -9,8 +11,8 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum idle time while other clients are waiting for a free connection; applies to all clients.
-const IDLE_SECS_WHEN_FULL: u32 = 75;
+/// The longest idle time of any client while the worker is at its connection limit, and new clients may be waiting.
+const IDLE_SECONDS_AT_CONNECTION_LIMIT: u32 = 75;
 
 pub struct IdleTimer<'a> {
     worker: &'a Worker,
@@ -23,13 +25,14 @@ impl<'a> IdleTimer<'a> {
         Self { worker, peer, sleep: Box::pin(sleep(CHECK_INTERVAL)) }
     }
 
-    /// Waits until the connection should be closed. `idle_since` tells since when it has had no request.
+    /// Is ready when the connection should be closed. `idle_since` returns `None` while the connection has a request.
     #[inline]
     pub fn poll_expired(&mut self, cx: &mut Context<'_>, idle_since: impl Fn() -> Option<u32>) -> Poll<()> {
         loop {
             ready!(self.sleep.as_mut().poll(cx));
             self.sleep.as_mut().reset(Instant::now() + CHECK_INTERVAL);
-            let limit = limit(self.worker.options.idle_max(self.peer.address.ip()), self.worker.is_full());
+            let configured = self.worker.options.idle_max(self.peer.address.ip());
+            let limit = limit(configured, self.worker.is_at_connection_limit());
             let is_idle = idle_since().is_some_and(|since| now() - since > limit);
             if is_idle || self.worker.is_closing() || self.peer.is_obsolete() {
                 return Poll::Ready(());
@@ -39,9 +42,9 @@ impl<'a> IdleTimer<'a> {
 }
 
 /// The maximum idle time in seconds.
-fn limit(configured: Duration, is_full: bool) -> u32 {
+fn limit(configured: Duration, is_at_connection_limit: bool) -> u32 {
     let seconds = u32::try_from(configured.as_secs()).unwrap_or(u32::MAX);
-    if is_full { seconds.min(IDLE_SECS_WHEN_FULL) } else { seconds }
+    if is_at_connection_limit { seconds.min(IDLE_SECONDS_AT_CONNECTION_LIMIT) } else { seconds }
 }
 
 #[cfg(test)]
@@ -50,7 +53,9 @@ mod tests {
 
     #[test]
     fn the_idle_timeout_is_shorter_at_the_connection_limit() {
-        let limits = |seconds| [false, true].map(|is_full| limit(Duration::from_secs(seconds), is_full));
+        let limits = |seconds| {
+            [false, true].map(|is_at_connection_limit| limit(Duration::from_secs(seconds), is_at_connection_limit))
+        };
         assert_eq!([limits(620), limits(5)], [[620, 75], [5, 5]]);
     }
 }

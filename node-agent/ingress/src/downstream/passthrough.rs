@@ -2,12 +2,14 @@
 //! directions.
 
 use crate::body::{Progress, tunnel};
+use crate::log_failure;
 use crate::telemetry::record::{Cause, Edge, Record};
 use crate::telemetry::stats::Event;
 use crate::telemetry::traffic::Slot;
 use crate::telemetry::tunnel::metered;
 use crate::transport::{Connection, Stream};
 use crate::upstream::Lease;
+use crate::upstream::balancer::{RetryLimit, SameInstance};
 use crate::worker::Worker;
 use route_tags::proxy_protocol::Endpoints;
 use route_tags::{RouteNode, Target};
@@ -16,41 +18,53 @@ use std::pin::pin;
 use std::time::Instant;
 
 /// Why no instance has got the connection.
-struct Refusal<'r> {
-    /// The equivalent in HTTP.
+struct Unforwarded<'r> {
+    /// The status that an HTTP request would have got.
     status: u16,
     cause: Cause,
     edge: Edge<'r>,
 }
 
-/// Connects the client to an instance, and returns when both have finished. In metrics and the log, it is a request with
-/// the equivalent status. Connections beyond the passthrough limit are closed.
+/// Connects the client to an instance, and returns when both have finished. In the metrics and the access log, the
+/// connection appears as a request with the equivalent status.
 pub async fn serve(worker: &Worker, route: &RouteNode, endpoints: Endpoints, mut client: Connection) {
-    let (started, uploaded, downloaded) = (Instant::now(), Progress::default(), Progress::default());
+    let started = Instant::now();
     let peer = SocketAddr::new(endpoints.client.ip().to_canonical(), endpoints.client.port());
-    let (permit, mut retries) = (worker.passthrough_permits.try_acquire(), 0);
-    let connected = match permit {
-        Ok(_) => connect(worker, route, peer.ip(), &mut retries).await,
-        Err(_) => {
-            Err(Refusal { status: 503, cause: Cause::PassthroughLimit, edge: worker.own_edge(Some(route), peer.ip()) })
-        }
+    let uploaded = Progress::default();
+    let downloaded = Progress::default();
+    let mut retries = 0;
+
+    // The permit is held until the connection ends.
+    let permit = worker.passthrough_permits.try_acquire();
+    let connected = if permit.is_ok() {
+        connect(worker, route, peer.ip(), &mut retries).await
+    } else {
+        log_failure!("closed a connection from {peer}: passthrough connections have used up their share of the limit");
+        let edge = worker.own_edge(Some(route), peer.ip());
+        Err(Unforwarded { status: 503, cause: Cause::PassthroughLimit, edge })
     };
+
     let (status, cause, edge, target) = match connected {
-        Err(Refusal { status, cause, edge }) => {
+        Err(Unforwarded { status, cause, edge }) => {
             worker.stats.update_edge(edge, Slot::add_failed_connection);
             (status, Some(cause), edge, None)
         }
         Ok((target, stream, lease)) => {
-            let edge = Edge { is_steered: lease.is_steered(), ..Edge::to(&route.name, target, peer.ip()) };
-            let progress = [&uploaded, &downloaded];
+            let edge = Edge { is_via_mesh: lease.is_via_mesh(), ..Edge::to(&route.name, target, peer.ip()) };
             worker.stats.update_edge(edge, |slot| slot.counters.connections += 1);
+
+            // No HTTP header can name the client here, so an instance can ask for a PROXY header instead.
             let mut instance = Connection::new(stream);
             let (reader, mut writer) = instance.split();
             if target.rules.proxy_protocol {
                 writer.output().extend_from_slice(endpoints.header().as_bytes());
             }
+
+            // Copy in both directions. The bytes are counted as they pass, because the connection may last for days.
+            let progress = [&uploaded, &downloaded];
             let tunnel = pin!(tunnel(client.split(), (reader, writer), progress));
-            (200, metered(&worker.stats, edge, progress, tunnel).await, edge, Some(target))
+            let cause = metered(&worker.stats, edge, progress, tunnel).await;
+            (200, cause, edge, Some(target))
         }
     };
     worker.record(&Record {
@@ -72,29 +86,35 @@ pub async fn serve(worker: &Worker, route: &RouteNode, endpoints: Endpoints, mut
     });
 }
 
+/// Tries the route's instances until one accepts a connection. Nothing has been sent yet, so every retry is safe.
 async fn connect<'r>(
     worker: &'r Worker,
     route: &'r RouteNode,
     client: IpAddr,
     retries: &mut u8,
-) -> Result<(&'r Target, Stream, Lease), Refusal<'r>> {
+) -> Result<(&'r Target, Stream, Lease), Unforwarded<'r>> {
     let mut tried = Vec::new();
     loop {
         let Some(target) = worker.balancer().choose(route, None, &tried) else {
-            return Err(Refusal { status: 503, cause: Cause::NoInstance, edge: worker.own_edge(Some(route), client) });
+            log_failure!("failed to pass a connection through: route `{}` has no healthy instance", route.name);
+            let edge = worker.own_edge(Some(route), client);
+            return Err(Unforwarded { status: 503, cause: Cause::NoInstance, edge });
         };
         let edge = Edge::to(&route.name, target, client);
         if !target.rules.allows(client, std::iter::empty()) {
-            return Err(Refusal { status: 403, cause: Cause::AccessDenied, edge: Edge { instance: None, ..edge } });
+            // A denial is not held against the instance.
+            let edge = Edge { instance: None, ..edge };
+            return Err(Unforwarded { status: 403, cause: Cause::AccessDenied, edge });
         }
+
         let error = match worker.upstreams.open(target).await {
             Ok((stream, lease)) => return Ok((target, stream, lease)),
             Err(error) => error,
         };
         worker.stats.count(&route.name, Event::ConnectFailed);
         tried.push(target.address);
-        if !worker.balancer().can_retry(route, &tried, None, false) {
-            return Err(Refusal { status: 502, cause: Cause::Connect(error.kind()), edge });
+        if !worker.balancer().can_retry(route, &tried, RetryLimit::Default, SameInstance::Excluded) {
+            return Err(Unforwarded { status: 502, cause: Cause::Connect(error.kind()), edge });
         }
         worker.stats.update_edge(edge, Slot::add_failed_connection);
         *retries += 1;

@@ -21,10 +21,11 @@ const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 /// A fatal alert: `unrecognized_name` (RFC 6066 section 3), in a record of TLS 1.2, which all versions read.
 const UNRECOGNIZED_NAME_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
-/// Reads the PROXY protocol header. `None` for the load balancer's own connections.
+/// Reads the PROXY protocol header. Returns `None` for the load balancer's own connections, which name no client.
 pub async fn read_proxy_header(stream: &mut TcpStream) -> io::Result<Option<Endpoints>> {
     let mut seen = [0; BYTES_MAX];
     loop {
+        // Peek, and then consume exactly the header, so that the bytes after it stay in the socket.
         let length = stream.peek(&mut seen).await?;
         if length == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -50,23 +51,26 @@ pub async fn skip_proxy_header(stream: &mut TcpStream) -> io::Result<()> {
 }
 
 /// A connection whose ClientHello has been read, but not answered.
-pub struct ClientHello {
+pub struct PendingHandshake {
     stream: TcpStream,
     accepted: Accepted,
-    /// Everything that the client has sent.
+    /// Everything that the client has sent, which the instance must get if the connection is passed through.
     sent: Vec<u8>,
 }
 
-impl ClientHello {
+impl PendingHandshake {
     /// Reads the ClientHello, which may span several segments. Clients that send anything else get an alert.
     pub async fn read(mut stream: TcpStream) -> io::Result<Self> {
-        let (mut acceptor, mut sent) = (Acceptor::default(), Vec::new());
+        let mut acceptor = Acceptor::default();
+        let mut sent = Vec::new();
         while sent.len() < HELLO_BYTES_MAX {
             let before = sent.len();
             sent.reserve(2048);
             if stream.read_buf(&mut sent).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
+            // Feed the new bytes to rustls, which may take them in several parts.
             let mut fresh = &sent[before..];
             while !fresh.is_empty() {
                 if acceptor.read_tls(&mut fresh)? == 0 {
@@ -101,6 +105,7 @@ impl ClientHello {
         Connection::with_read_ahead(Stream::Tcp(Socket::new(self.stream)), &self.sent)
     }
 
+    /// Tells the client that its server name is unknown here.
     pub async fn refuse(mut self) -> io::Result<()> {
         self.stream.write_all(&UNRECOGNIZED_NAME_ALERT).await
     }

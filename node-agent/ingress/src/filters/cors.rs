@@ -26,7 +26,9 @@ pub fn preflight(cors: &Cors, request: &Headers) -> Option<Reply> {
     match &cors.headers {
         Some(allowed) => headers.append("access-control-allow-headers", allowed),
         None => {
-            request.get_all(REQUEST_HEADERS).for_each(|asked| headers.append("access-control-allow-headers", asked));
+            for asked in request.get_all(REQUEST_HEADERS) {
+                headers.append("access-control-allow-headers", asked);
+            }
             add_vary(headers, "Access-Control-Request-Headers");
         }
     }
@@ -63,7 +65,8 @@ mod tests {
     use std::time::Duration;
 
     fn cors(origin: &str) -> Cors {
-        let (origins, methods) = (vec![origin.to_owned()], "GET, PUT".to_owned());
+        let origins = vec![origin.to_owned()];
+        let methods = "GET, PUT".to_owned();
         Cors { origins, methods, headers: None, expose_headers: None, credentials: false, max_age: None }
     }
 

@@ -30,7 +30,8 @@ impl Outliers {
         self.0.get(&address).is_some_and(|outlier| outlier.ejected_until > now)
     }
 
-    /// Records the status of an attempt, and returns whether it ejects the instance. `instances` are all that get requests.
+    /// Records the status of an attempt, and returns whether it ejects the instance. `instances` are all that get
+    /// requests.
     pub fn on_result(
         &mut self,
         ejection: Ejection,
@@ -77,7 +78,8 @@ impl Outliers {
 
 impl Outlier {
     fn eject(&mut self, first: Duration, now: Duration) {
-        (self.failures, self.ejections) = (0, GROWTH_MAX.min(self.ejections + 1));
+        self.failures = 0;
+        self.ejections = GROWTH_MAX.min(self.ejections + 1);
         let duration = first.saturating_mul(self.ejections);
         self.ejected_until = now.saturating_add(duration);
         self.probation_until = self.ejected_until.saturating_add(duration);
@@ -96,7 +98,8 @@ mod tests {
 
     /// Records answers of the instance with this port; returns whether one of them ejects it.
     fn answer(outliers: &mut Outliers, all: &[u16], port: u16, statuses: &[u16], second: u64) -> bool {
-        let (all, now) = (all.iter().copied().map(address), Duration::from_secs(second));
+        let all = all.iter().copied().map(address);
+        let now = Duration::from_secs(second);
         statuses.iter().filter(|status| outliers.on_result(EJECTION, address(port), **status, all.clone(), now)).count()
             > 0
     }

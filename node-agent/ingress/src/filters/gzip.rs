@@ -11,7 +11,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Maximum number of responses that the node compresses at a time, as each takes 300 KB. Further ones are sent as they are.
+/// Maximum number of responses that the node compresses at a time, as each takes 300 KB. Further ones are sent as they
+/// are.
 const CONCURRENT_MAX: usize = 512;
 /// Number of unused encoders that a worker keeps.
 const SPARE_MAX: usize = 4;
@@ -79,6 +80,8 @@ impl Gzip {
         if !self.is_compressible(&response.headers) {
             return None;
         }
+
+        // Caches must know that the encoding depends on the request, even if this response is not compressed.
         add_vary(&mut response.headers, "Accept-Encoding");
         let is_partial = response.status == 206 || response.headers.contains("content-range");
         let has_data = response.has_body(&request.method) && !response.framing.is_empty();
@@ -87,7 +90,9 @@ impl Gzip {
         }
         let compressor = self.compressor()?;
         response.headers.set(name::CONTENT_ENCODING, "gzip");
-        OUTDATED.into_iter().for_each(|name| response.headers.remove(name));
+        for name in OUTDATED {
+            response.headers.remove(name);
+        }
         if let Some(etag) = weakened_etag(&response.headers) {
             response.headers.set(name::ETAG, etag);
         }
@@ -155,9 +160,11 @@ impl Compressor {
 fn run(deflate: &mut Compress, mut input: &[u8], flush: FlushCompress, output: &mut Vec<u8>) {
     let mut buffer = [0; 8 << 10];
     loop {
-        let (read, written) = (deflate.total_in(), deflate.total_out());
+        let read_before = deflate.total_in();
+        let written_before = deflate.total_out();
         let status = deflate.compress(input, &mut buffer, flush).expect("any input can be compressed");
-        let (read, written) = ((deflate.total_in() - read) as usize, (deflate.total_out() - written) as usize);
+        let read = (deflate.total_in() - read_before) as usize;
+        let written = (deflate.total_out() - written_before) as usize;
         input = &input[read..];
         output.extend_from_slice(&buffer[..written]);
         let is_drained = flush != FlushCompress::Finish && input.is_empty() && written < buffer.len();
@@ -255,7 +262,9 @@ mod tests {
 
     #[test]
     fn the_content_type_selects_responses() {
-        let (usual, all, fabio) = (gzip(None), gzip(Some("")), gzip(Some("^(text/.*|application/json)(;.*)?$")));
+        let usual = gzip(None);
+        let all = gzip(Some(""));
+        let fabio = gzip(Some("^(text/.*|application/json)(;.*)?$"));
         for (kind, expected) in [
             ("application/json; charset=utf-8", [true, true, true]),
             ("Text/CSS", [true, true, false]),
@@ -290,7 +299,8 @@ mod tests {
 
     #[test]
     fn caches_can_tell_the_two_forms_apart() {
-        let (gzip, vary) = (gzip(None), ("vary", "Accept-Encoding"));
+        let gzip = gzip(None);
+        let vary = ("vary", "Accept-Encoding");
         let original = [HTML, ("etag", "\"1\""), ("accept-ranges", "bytes")];
         let compressed = Headers::from_iter([HTML, vary, ("content-encoding", "gzip"), ("etag", "W/\"1\"")]);
         assert_eq!(decide(&gzip, "GET", &[ACCEPTS], 200, &original), (true, compressed));
@@ -311,8 +321,9 @@ mod tests {
         let gzip = gzip(None);
         // Later rounds use the encoder of the first one again.
         for lengths in [&[5, 0, 8180, 8187, 8192, 31_000, 40_000, 100_000, 1][..], &[], &[70_000]] {
-            let (mut compressor, mut decoder, mut sent) =
-                (gzip.compressor().unwrap(), GzDecoder::new(Vec::new()), Vec::new());
+            let mut compressor = gzip.compressor().unwrap();
+            let mut decoder = GzDecoder::new(Vec::new());
+            let mut sent = Vec::new();
             let mut pass = |input: &[u8], flush| {
                 let mut output = Vec::new();
                 compressor.compress(input, flush, &mut output);

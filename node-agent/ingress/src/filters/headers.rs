@@ -5,7 +5,9 @@ use http_codec::{Headers, name};
 use route_tags::HeaderEdits;
 
 pub fn edit_request(edits: &HeaderEdits, headers: &mut Headers) {
-    edits.remove.iter().for_each(|name| remove_with_aliases(headers, name));
+    for name in &edits.remove {
+        remove_with_aliases(headers, name);
+    }
     for (name, value) in &edits.set {
         remove_with_aliases(headers, name);
         headers.append(name, value);
@@ -13,8 +15,12 @@ pub fn edit_request(edits: &HeaderEdits, headers: &mut Headers) {
 }
 
 pub fn edit_response(edits: &HeaderEdits, headers: &mut Headers) {
-    edits.remove.iter().for_each(|name| headers.remove(name));
-    edits.set.iter().for_each(|(name, value)| headers.set(name, value));
+    for name in &edits.remove {
+        headers.remove(name);
+    }
+    for (name, value) in &edits.set {
+        headers.set(name, value);
+    }
 }
 
 /// Tells caches that the response depends on this header of the request (RFC 9110 section 12.5.5).
@@ -32,7 +38,8 @@ mod tests {
     fn all_lines_of_a_name_are_edited_and_in_requests_also_its_aliases() {
         let edits = HeaderEdits { remove: vec!["X-Old".into()], set: vec![("X-Tenant".into(), "a".into())] };
         let before = [("x-old", "1"), ("X_Tenant", "b"), ("X-TENANT", "c"), ("x-tenant", "d"), ("X-Older", "2")];
-        let (mut request, mut response) = (Headers::from_iter(before), Headers::from_iter(before));
+        let mut request = Headers::from_iter(before);
+        let mut response = Headers::from_iter(before);
         edit_request(&edits, &mut request);
         edit_response(&edits, &mut response);
         assert_eq!(request, Headers::from_iter([("X-Older", "2"), ("X-Tenant", "a")]));

@@ -7,8 +7,8 @@
 //! response                 headers ─> cors ─> sticky ─> gzip
 //! ```
 //!
-//! Limits and ejections hold for the node, so their state is in [`SharedFilters`]. A request touches that state, and the
-//! clock, only for the options that its route has.
+//! Limits and ejections hold for the node, so their state is in [`SharedFilters`]. A request touches that state, and
+//! the clock, only for the options that its route has.
 
 mod cors;
 mod ejection;
@@ -23,6 +23,7 @@ pub use gzip::{Compressor, Flush};
 
 use crate::auth::{AuthError, Authenticators, Schemes};
 use crate::http::reply::Reply;
+use crate::log_failure;
 use crate::options::Options;
 use crate::telemetry::record::Cause;
 use crate::telemetry::stats::{Event, Stats};
@@ -134,7 +135,8 @@ impl Filters {
         route.has_ejection && self.shared.with_state(route, |state, now| state.outliers.is_ejected(target.address, now))
     }
 
-    /// Admits a request and edits the `headers` that its instance gets, or returns the reply that the client gets instead.
+    /// Admits a request and edits the `headers` that its instance gets, or returns the reply that the client gets
+    /// instead.
     pub async fn on_request(&self, context: Context<'_>, headers: &mut Headers) -> Result<(), Reply> {
         let rules = &context.target.rules;
         if let Some(filters) = &rules.filters {
@@ -150,17 +152,31 @@ impl Filters {
         Ok(())
     }
 
+    /// Applies the rate limits, and answers CORS preflight requests. The error is the reply that the client gets.
     fn admit(&self, context: Context<'_>, filters: &route_tags::Filters) -> Result<(), Reply> {
         let Context { route, request, client, is_retry, .. } = context;
+
+        // A request is charged to the rate limits only once, however many attempts it takes.
         let limits = rate_limit::Limits { route: filters.rate_limit, client: filters.client_rate_limit };
-        if !is_retry && (limits.route.is_some() || limits.client.is_some()) {
-            let taken = self.shared.limiter.take(&route.name, client, limits, self.shared.now());
-            taken.map_err(|wait| self.refuse(route, Event::RateLimited, rate_limit::refusal(wait)))?;
+        let has_limits = limits.route.is_some() || limits.client.is_some();
+        if has_limits
+            && !is_retry
+            && let Err(wait) = self.shared.limiter.take(&route.name, client, limits, self.shared.now())
+        {
+            return Err(self.refuse(route, Event::RateLimited, rate_limit::too_many_requests(wait)));
         }
-        if let Some(cors) = filters.cors.as_ref().filter(|_| cors::is_preflight(request)) {
-            let refusal = || self.refuse(route, Event::CorsDenied, Reply::text(403, "origin not allowed\n"));
-            return Err(cors::preflight(cors, &request.headers).unwrap_or_else(refusal));
+
+        // A preflight is answered before authentication, because browsers send no credentials with it.
+        if let Some(cors) = &filters.cors
+            && cors::is_preflight(request)
+        {
+            return Err(match cors::preflight(cors, &request.headers) {
+                Some(reply) => reply,
+                None => self.refuse(route, Event::CorsDenied, Reply::text(403, "origin not allowed\n")),
+            });
         }
+
+        // Each request earns its route a share of a retry.
         if !is_retry && filters.retry_budget.is_some() {
             self.shared.with_state(route, |state, now| state.budget.on_request(now));
         }
@@ -168,6 +184,9 @@ impl Filters {
     }
 
     fn refuse_auth(&self, route: &RouteNode, error: AuthError) -> Reply {
+        if error.is_unknown_scheme() {
+            log_failure!("refused a request: the auth scheme of route `{}` is not configured on this node", route.name);
+        }
         let event = if error.is_denial() { Event::AuthDenied } else { Event::AuthFailed };
         self.refuse(route, event, error.into_reply())
     }
@@ -192,8 +211,8 @@ impl Filters {
         if compresses { self.gzip.on_response(request, response) } else { None }
     }
 
-    /// Edits a reply that the ingress gives in place of an instance. Without the CORS headers, a script could not see its
-    /// status.
+    /// Edits a reply that the ingress gives in place of an instance. Without the CORS headers, a script could not see
+    /// its status.
     pub fn on_reply(&self, context: Context<'_>, reply: &mut Reply) {
         self.add_policies(context, &mut reply.headers);
     }
@@ -234,15 +253,18 @@ impl Filters {
             .shared
             .with_state(route, |state, now| state.outliers.on_result(ejection, target.address, status, instances, now));
         if is_ejected {
+            log_failure!("ejected instance {} from route `{}`: its requests keep failing", target.address, route.name);
             self.stats.count(&route.name, Event::InstanceEjected);
         }
     }
 
-    /// Takes a retry from the route's budget, if it has one. `target` is the instance that has failed.
-    pub fn may_retry(&self, route: &RouteNode, target: &Target) -> bool {
+    /// Charges a retry to the route's budget, if it has one. Returns false if the budget is exhausted. `target` is the
+    /// instance that has failed.
+    pub fn try_spend_retry_budget(&self, route: &RouteNode, target: &Target) -> bool {
         let Some(percent) = option(target, |filters| filters.retry_budget) else { return true };
         let is_allowed = self.shared.with_state(route, |state, now| state.budget.try_retry(percent, now));
         if !is_allowed {
+            log_failure!("not retrying a request: the retry budget of route `{}` is exhausted", route.name);
             self.stats.count(&route.name, Event::RetryBudgetExhausted);
         }
         is_allowed
@@ -263,7 +285,9 @@ impl Filters {
         self.shared.limiter.prune(now);
         self.shared.routes.for_each(|routes| {
             routes.retain(|name, _| has_route(name));
-            routes.values_mut().for_each(|state| state.outliers.retain(&has_address));
+            for state in routes.values_mut() {
+                state.outliers.retain(&has_address);
+            }
         });
     }
 }

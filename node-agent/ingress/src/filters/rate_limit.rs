@@ -52,13 +52,19 @@ struct Token<'a> {
 impl RateLimiter {
     /// Takes a token for each of the limits, or none. The error is the time until the missing one is available.
     pub fn take(&self, route: &str, client: IpAddr, limits: Limits, now: Duration) -> Result<(), Duration> {
-        let of_client = limits.client.map(|limit| {
-            Token::reserve(&self.clients, self.hasher.hash_one((route, limit, client_network(client))), limit, now)
-        });
-        let of_client = of_client.transpose()?;
-        let of_route =
-            limits.route.map(|limit| Token::reserve(&self.routes, self.hasher.hash_one((route, limit)), limit, now));
-        [of_route.transpose()?, of_client].into_iter().flatten().for_each(Token::take);
+        // Reserve both tokens before taking either, so that a refused request uses up neither limit.
+        let mut client_token = None;
+        if let Some(limit) = limits.client {
+            let key = self.hasher.hash_one((route, limit, client_network(client)));
+            client_token = Some(Token::reserve(&self.clients, key, limit, now)?);
+        }
+        if let Some(limit) = limits.route {
+            let key = self.hasher.hash_one((route, limit));
+            Token::reserve(&self.routes, key, limit, now)?.take();
+        }
+        if let Some(token) = client_token {
+            token.take();
+        }
         Ok(())
     }
 
@@ -74,11 +80,15 @@ impl<'a> Token<'a> {
     fn reserve(all: &'a Sharded<Buckets>, key: u64, limit: RateLimit, now: Duration) -> Result<Self, Duration> {
         let mut buckets = all.lock(key);
         let now = buckets.advance(now);
-        let interval = nanos(limit.period).div_ceil(limit.requests.into());
-        let missing =
-            buckets.full_at.get(&key).map_or(0, |full_at| full_at.saturating_sub(now)).saturating_add(interval);
-        match missing.saturating_sub(interval.saturating_mul(limit.burst.into())) {
-            0 => Ok(Self { buckets, key, full_at: now.saturating_add(missing) }),
+
+        // All amounts are in nanoseconds of refilling. The token is available if the bucket can hold the resulting
+        // debt.
+        let token = nanos(limit.period).div_ceil(limit.requests.into());
+        let capacity = token.saturating_mul(limit.burst.into());
+        let earlier_debt = buckets.full_at.get(&key).map_or(0, |full_at| full_at.saturating_sub(now));
+        let debt = earlier_debt.saturating_add(token);
+        match debt.saturating_sub(capacity) {
+            0 => Ok(Self { buckets, key, full_at: now.saturating_add(debt) }),
             wait => Err(Duration::from_nanos(wait)),
         }
     }
@@ -97,8 +107,8 @@ impl Buckets {
         self.now
     }
 
-    /// Forgets the half that will be full soonest. Those who send the most are therefore the last to be forgotten, and a
-    /// new client is never refused for lack of memory.
+    /// Forgets the half that will be full soonest. Those who send the most are therefore the last to be forgotten, and
+    /// a new client is never refused for lack of memory.
     fn evict(&mut self) {
         let mut buckets: Vec<(u64, u64)> = self.full_at.drain().collect();
         let half = buckets.len() / 2;
@@ -121,7 +131,7 @@ fn nanos(time: Duration) -> u64 {
 }
 
 /// The reply to a request that has come too early by this time (RFC 6585 section 4).
-pub fn refusal(wait: Duration) -> Reply {
+pub fn too_many_requests(wait: Duration) -> Reply {
     let mut reply = Reply::text(429, "rate limit exceeded\n");
     reply.headers.set(name::RETRY_AFTER, wait.as_nanos().div_ceil(1_000_000_000).to_string());
     reply
@@ -156,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_burst_is_admitted_and_then_the_rate() {
-        let (limiter, limits) = (RateLimiter::default(), Limits { route: per_second(10, 3), client: None });
+        let limiter = RateLimiter::default();
+        let limits = Limits { route: per_second(10, 3), client: None };
         let at = |time| admitted(&limiter, "192.0.2.1", limits, 20, ms(time));
         assert_eq!([0, 99, 100, 350, 60_000].map(at), [3, 0, 1, 2, 3]);
         assert_eq!(limiter.take("a/", CLIENT, limits, ms(60_030)), Err(ms(70)));
@@ -165,15 +176,16 @@ mod tests {
 
     #[test]
     fn a_client_is_an_ipv4_address_or_an_ipv6_network() {
-        let (limiter, limits) = (RateLimiter::default(), Limits { route: None, client: per_second(1, 1) });
+        let limiter = RateLimiter::default();
+        let limits = Limits { route: None, client: per_second(1, 1) };
         let clients = ["192.0.2.1", "::ffff:192.0.2.1", "192.0.2.2", "2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"];
         assert_eq!(clients.map(|client| admitted(&limiter, client, limits, 2, ms(0))), [1, 0, 1, 1, 0, 1]);
     }
 
     #[test]
     fn a_refused_request_takes_no_token_of_the_other_limit() {
-        let (limiter, limits) =
-            (RateLimiter::default(), Limits { route: per_second(1000, 3), client: per_second(1, 2) });
+        let limiter = RateLimiter::default();
+        let limits = Limits { route: per_second(1000, 3), client: per_second(1, 2) };
         assert_eq!(admitted(&limiter, "192.0.2.1", limits, 50, ms(0)), 2);
         assert_eq!(admitted(&limiter, "192.0.2.2", limits, 50, ms(0)), 1);
         assert_eq!(admitted(&limiter, "192.0.2.2", limits, 50, ms(10)), 1);
@@ -181,7 +193,8 @@ mod tests {
 
     #[test]
     fn threads_share_a_limit_exactly() {
-        let (limiter, limits) = (&RateLimiter::default(), Limits { route: per_second(1, 1000), client: None });
+        let limiter = &RateLimiter::default();
+        let limits = Limits { route: per_second(1, 1000), client: None };
         let total: usize = std::thread::scope(|scope| {
             let threads = [3, 2, 1, 0].map(|time| scope.spawn(move || admitted(limiter, "::1", limits, 600, ms(time))));
             threads.map(|thread| thread.join().unwrap()).iter().sum()
@@ -191,7 +204,8 @@ mod tests {
 
     #[test]
     fn many_clients_take_bounded_memory_and_do_not_free_a_heavy_one() {
-        let (limiter, limits) = (RateLimiter::default(), Limits { route: None, client: per_second(1, 5) });
+        let limiter = RateLimiter::default();
+        let limits = Limits { route: None, client: per_second(1, 5) };
         assert_eq!(admitted(&limiter, "192.0.2.1", limits, 9, ms(0)), 5);
         for number in 0..(BUCKETS_MAX + BUCKETS_MAX / 8) as u32 {
             assert_eq!(limiter.take("a/", Ipv4Addr::from_bits(number).into(), limits, ms(1)), Ok(()));
@@ -212,7 +226,7 @@ mod tests {
     #[test]
     fn retry_after_is_rounded_up() {
         for (wait, seconds) in [(1, "1"), (1000, "1"), (1001, "2")] {
-            assert_eq!(refusal(ms(wait)).headers.get(name::RETRY_AFTER), Some(seconds.as_bytes()));
+            assert_eq!(too_many_requests(ms(wait)).headers.get(name::RETRY_AFTER), Some(seconds.as_bytes()));
         }
     }
 }

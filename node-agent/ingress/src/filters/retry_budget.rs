@@ -28,7 +28,8 @@ impl RetryBudget {
     /// Counts a retry if the budget has room for it.
     pub fn try_retry(&mut self, percent: u8, now: Duration) -> bool {
         let recent = self.slots.iter().filter(|slot| slot.second + WINDOW_SECS as u64 > now.as_secs());
-        let (requests, retries) = recent.fold((0, 0), |sum, slot| (sum.0 + slot.requests, sum.1 + slot.retries));
+        let requests: u64 = recent.clone().map(|slot| slot.requests).sum();
+        let retries: u64 = recent.map(|slot| slot.retries).sum();
         let is_allowed = retries < RETRIES_MIN.max(requests * u64::from(percent) / 100);
         self.slot(now).retries += u64::from(is_allowed);
         is_allowed
@@ -51,7 +52,9 @@ mod tests {
     /// Counts the requests, and returns how many retries are then allowed at 20 %.
     fn retries(budget: &mut RetryBudget, requests: usize, second: u64) -> usize {
         let now = Duration::from_secs(second);
-        (0..requests).for_each(|_| budget.on_request(now));
+        for _ in 0..requests {
+            budget.on_request(now);
+        }
         (0..1000).filter(|_| budget.try_retry(20, now)).count()
     }
 
@@ -70,7 +73,9 @@ mod tests {
     #[test]
     fn an_unused_budget_expires() {
         let budget = &mut RetryBudget::default();
-        (0..5000).for_each(|_| budget.on_request(Duration::from_secs(3)));
+        for _ in 0..5000 {
+            budget.on_request(Duration::from_secs(3));
+        }
         assert_eq!(retries(budget, 0, 14), 10);
     }
 }

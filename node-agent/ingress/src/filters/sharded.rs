@@ -29,6 +29,8 @@ impl<T> Sharded<T> {
 
     /// Visits the shards, and locks one at a time.
     pub fn for_each(&self, mut visit: impl FnMut(&mut T)) {
-        self.shards.iter().for_each(|shard| visit(&mut shard.0.lock()));
+        for shard in self.shards.iter() {
+            visit(&mut shard.0.lock());
+        }
     }
 }

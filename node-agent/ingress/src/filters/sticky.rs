@@ -1,7 +1,7 @@
 //! Sticky cookies, which lead a client to the same instance again.
 //!
-//! The value is the instance's [`Target::sticky_id`]. It is the same on every node, so nothing is stored, and it does not
-//! reveal the instance's address.
+//! The value is the instance's [`Target::sticky_id`]. It is the same on every node, so nothing is stored, and it does
+//! not reveal the instance's address.
 
 use http_codec::{Headers, name};
 use route_tags::{Sticky, Target};
@@ -13,7 +13,8 @@ pub fn set_cookie(sticky: &Sticky, target: &Target, request: &Headers, is_secure
     }
     let max_age = sticky.max_age.map(|age| format!("; Max-Age={}", age.as_secs())).unwrap_or_default();
     let secure = if is_secure { "; Secure" } else { "" };
-    let (cookie, id) = (&sticky.cookie, target.sticky_id);
+    let cookie = &sticky.cookie;
+    let id = target.sticky_id;
     response.append(name::SET_COOKIE, format!("{cookie}={id:016x}; Path=/{max_age}; HttpOnly; SameSite=Lax{secure}"));
 }
 
@@ -53,7 +54,8 @@ mod tests {
     #[test]
     fn the_cookie_is_set_when_it_changes() {
         let response = |cookie: &str| {
-            let (request, mut response) = (Headers::from_iter([("cookie", cookie)]), Headers::default());
+            let request = Headers::from_iter([("cookie", cookie)]);
+            let mut response = Headers::default();
             set_cookie(&sticky(), &target(0xab, 1.0, Some(sticky())), &request, true, &mut response);
             response
         };

@@ -1,4 +1,4 @@
-//! The client's side of a request: its body, and the way back.
+//! The client's side of a request: the source of its body and the way to respond, alike for HTTP/1 and HTTP/2.
 
 use crate::body::{Sink, Source, StreamError};
 use crate::clock;
@@ -16,6 +16,7 @@ pub struct Client<'a> {
     pub responder: Responder<'a>,
 }
 
+/// Where the response goes: a whole connection with HTTP/1, and one stream with HTTP/2.
 pub enum Responder<'a> {
     Http1(Writer<'a>),
     Http2(SendResponse<Bytes>),
@@ -26,7 +27,7 @@ pub enum Responder<'a> {
 pub enum Disposition {
     KeepAlive,
     Close,
-    /// The response is incomplete, and the client would take the end of the connection for its end.
+    /// Send a TCP reset. The response is incomplete, and the client could take a regular close for its end.
     Reset,
 }
 
@@ -37,11 +38,12 @@ impl<'a> Client<'a> {
         Self { body, responder }
     }
 
-    /// Runs a step that precedes the upload; `None` if the client leaves first.
+    /// Runs a step that precedes the upload. Returns `None`, and cancels the step, if the client leaves first.
     pub async fn unless_closed<T>(&mut self, step: impl Future<Output = T>) -> Option<T> {
         let closed = poll_fn(|cx| {
-            let is_closed = self.responder.poll_closed(cx).is_ready();
-            if is_closed || (self.body.is_done() && self.body.poll_closed(cx).is_ready()) {
+            let is_reset = self.responder.poll_closed(cx).is_ready();
+            // The end of an HTTP/1 connection can be seen only once the body before it has been read.
+            if is_reset || (self.body.is_done() && self.body.poll_closed(cx).is_ready()) {
                 return Poll::Ready(());
             }
             Poll::Pending
@@ -64,7 +66,7 @@ impl<'a> Responder<'a> {
         }
     }
 
-    /// Ends an HTTP/2 stream without a response. With HTTP/1, closing the connection does.
+    /// Ends an HTTP/2 stream without a response. With HTTP/1, the caller has to close the connection instead.
     pub fn abort(&mut self, reason: h2::Reason) {
         if let Self::Http2(stream) = self {
             stream.send_reset(reason);
@@ -72,7 +74,7 @@ impl<'a> Responder<'a> {
     }
 
     /// Sends a response with a status from 100 to 199.
-    pub async fn inform(&mut self, response: &mut ResponseHead) -> Result<(), StreamError> {
+    pub async fn send_informational(&mut self, response: &mut ResponseHead) -> Result<(), StreamError> {
         match self {
             Self::Http1(writer) => {
                 let mut writer = writer.for_client();
@@ -84,24 +86,30 @@ impl<'a> Responder<'a> {
         }
     }
 
-    /// Begins the final response, and adapts its framing to the client. Afterwards `response.keep_alive` says whether
-    /// the client's connection stays open, which it does only if `may_keep` allows.
+    /// Begins the final response, and returns the sink for its body.
+    ///
+    /// Afterwards, `response.framing` is the framing towards the client, and `response.keep_alive` says whether the
+    /// client's connection stays open.
     pub fn start(
         &mut self,
         request: &RequestHead,
         response: &mut ResponseHead,
-        may_keep: bool,
+        may_keep_alive: bool,
     ) -> Result<Sink<'a>, StreamError> {
         if !response.headers.contains(name::DATE) {
             clock::with_date(|date| response.headers.append(name::DATE, date));
         }
         let writer = match self {
             Self::Http1(writer) => writer,
+            // HTTP/2 frames every body itself, and its connection does not depend on any one response.
             Self::Http2(stream) => {
                 let stream = stream.send_response(convert::response(response), response.framing.is_empty())?;
                 return Ok(Sink::http2(stream, response.framing, StallTimer::for_client()));
             }
         };
+
+        // Frame the body so that the connection can stay open. HTTP/1.0 has no chunks, so there a body of unknown
+        // length has to end with the connection.
         let is_http10 = request.version == Version::Http10;
         response.framing = match response.framing {
             Framing::Empty if response.has_body(&request.method) => Framing::Length(0),
@@ -109,23 +117,28 @@ impl<'a> Responder<'a> {
             Framing::UntilClose => Framing::Chunked,
             framing => framing,
         };
-        response.keep_alive = may_keep && request.keep_alive && response.framing != Framing::UntilClose;
+
+        // Tell the client what becomes of the connection. Only HTTP/1.1 keeps it open by default.
+        response.keep_alive = may_keep_alive && request.keep_alive && response.framing != Framing::UntilClose;
         if !response.keep_alive {
             response.headers.append(name::CONNECTION, "close");
         } else if is_http10 {
             response.headers.append(name::CONNECTION, "keep-alive");
         }
+
+        // The head is only buffered here, so that it leaves in one packet with the start of the body.
         add_reason(response);
         let mut writer = writer.for_client();
         response.encode(request.version, writer.output());
-        Ok(if response.keep_alive {
-            Sink::http1(writer, response.framing)
+        if response.keep_alive {
+            Ok(Sink::http1(writer, response.framing))
         } else {
-            Sink::closing(writer, response.framing)
-        })
+            Ok(Sink::closing(writer, response.framing))
+        }
     }
 }
 
+/// Adds the standard reason phrase to a response that has none, such as one from an HTTP/2 instance.
 #[inline]
 fn add_reason(response: &mut ResponseHead) {
     if response.reason.is_empty() {

@@ -1,4 +1,4 @@
-//! Converts between our heads and those of the HTTP/2 library.
+//! Converts between the heads of `http-codec`, which the proxy works on, and those of the HTTP/2 library.
 
 use http::header::{CONTENT_LENGTH, HeaderName, TE};
 use http::uri::{Authority, Parts, PathAndQuery, Scheme};
@@ -8,7 +8,7 @@ use http_codec::{Framing, Headers, OutgoingRequest, ParseError, RequestHead, Res
 use std::fmt::Write;
 use std::net::SocketAddr;
 
-/// What HTTP/2 forbids (RFC 9113 section 8.2.2), and what is derived from the other parts of a head.
+/// The headers that HTTP/2 forbids (RFC 9113 section 8.2.2), and those that are derived from other parts of a head.
 const NOT_COPIED: NameSet = NameSet::of(&[
     name::CONNECTION,
     name::CONTENT_LENGTH,
@@ -20,6 +20,7 @@ const NOT_COPIED: NameSet = NameSet::of(&[
     name::UPGRADE,
 ]);
 
+/// Fills `to` from an HTTP/2 request. `has_body` says whether the stream continues after the head.
 pub fn read_request(from: &http::request::Parts, has_body: bool, to: &mut RequestHead) -> Result<(), ParseError> {
     to.version = Version::Http2;
     to.keep_alive = true;
@@ -29,6 +30,7 @@ pub fn read_request(from: &http::request::Parts, has_body: bool, to: &mut Reques
     if to.headers.get_all(name::COOKIE).nth(1).is_some() {
         to.headers.join(name::COOKIE, b"; ", None);
     }
+    // A body without `content-length` has an unknown length, which HTTP/1 expresses with chunks.
     to.framing = if has_body { Framing::Chunked } else { Framing::Empty };
     to.framing = match to.content_length()? {
         Some(1..) if !has_body => return Err(ParseError::ContentLength),
@@ -38,7 +40,7 @@ pub fn read_request(from: &http::request::Parts, has_body: bool, to: &mut Reques
     to.set_target(authority, from.uri.path_and_query().map_or("", PathAndQuery::as_str).as_bytes())
 }
 
-/// `has_data` says that the stream continues behind the head.
+/// Fills `to` from an HTTP/2 response. `has_data` says whether the stream continues after the head.
 pub fn read_response(
     from: &http::response::Parts,
     has_data: bool,
@@ -69,9 +71,12 @@ pub fn trailers(from: &HeaderMap) -> Box<Headers> {
 
 fn read_headers(from: &HeaderMap, to: &mut Headers) {
     to.clear();
-    from.iter().for_each(|(name, value)| to.append(name.as_str(), value));
+    for (name, value) in from {
+        to.append(name.as_str(), value);
+    }
 }
 
+/// Builds the HTTP/2 request for an instance. Its `address` is the authority if the request has no valid host.
 pub fn request(from: &OutgoingRequest<'_>, has_tls: bool, address: SocketAddr) -> Result<Request<()>, http::Error> {
     let mut uri = Parts::default();
     uri.scheme = Some(if has_tls { Scheme::HTTPS } else { Scheme::HTTP });
@@ -91,20 +96,27 @@ pub fn request(from: &OutgoingRequest<'_>, has_tls: bool, address: SocketAddr) -
     Ok(request)
 }
 
-/// The library refuses some characters that HTTP/1 clients send as they are. They are percent-encoded.
+/// The library refuses some characters that HTTP/1 clients send unescaped, so those are percent-encoded if need be.
 fn path_and_query(from: &OutgoingRequest<'_>) -> Result<PathAndQuery, http::uri::InvalidUri> {
-    let whole = || from.query.map_or_else(|| from.path.to_owned(), |query| [from.path, "?", query].concat());
-    PathAndQuery::try_from(whole()).or_else(|_| {
-        let mut escaped = String::new();
-        for byte in whole().bytes() {
-            if byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
-                escaped.push(byte.into());
-            } else {
-                let _ = write!(escaped, "%{byte:02X}");
-            }
+    if let Ok(unchanged) = PathAndQuery::try_from(request_target(from)) {
+        return Ok(unchanged);
+    }
+    let mut escaped = String::new();
+    for byte in request_target(from).bytes() {
+        if byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
+            escaped.push(byte.into());
+        } else {
+            let _ = write!(escaped, "%{byte:02X}");
         }
-        PathAndQuery::try_from(escaped)
-    })
+    }
+    PathAndQuery::try_from(escaped)
+}
+
+fn request_target(from: &OutgoingRequest<'_>) -> String {
+    match from.query {
+        Some(query) => [from.path, "?", query].concat(),
+        None => from.path.to_owned(),
+    }
 }
 
 pub fn response(from: &ResponseHead) -> Response<()> {

@@ -1,4 +1,9 @@
-//! One request from its arrival to the end of its response: routing, the ingress's own replies, and accounting.
+//! One request from its arrival to the end of its response: routing, the proxy's own replies, and accounting.
+//!
+//! ```text
+//! run ─> route ─┬─> forward (an instance answers) ─┬─> record
+//!               └─> answer_locally ────────────────┘
+//! ```
 
 use crate::body::{Data, Progress, StreamError};
 use crate::filters::Context;
@@ -8,6 +13,7 @@ use crate::http::forwarded::{Peer, read_hops};
 use crate::http::plan::Plan;
 use crate::http::reply::Reply;
 use crate::http::session::{Decision, Session};
+use crate::log_failure;
 use crate::telemetry::record::{Cause, Edge, Record};
 use crate::telemetry::stats::Event;
 use crate::telemetry::trace_context::SpanContext;
@@ -20,15 +26,17 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Counted for requests whose client leaves before there is an answer, as by fabio and nginx.
+/// The status recorded for a request whose client leaves before there is a response, as in fabio and nginx.
 pub const CLIENT_CLOSED_REQUEST: u16 = 499;
-/// The largest body that is read and thrown away to keep a connection open, as by servers written in Go.
+/// The largest body that is read and thrown away to keep a connection open. Servers written in Go have the same limit.
 pub const DISCARDED_BYTES_MAX: u64 = 256 << 10;
 const GRPC_STATUS: &str = "grpc-status";
 const GRPC_UNKNOWN: u8 = 2;
 const ACME_CHALLENGES: &str = "/.well-known/acme-challenge/";
+/// [`Messages`] that have grown beyond this are freed instead of reused.
+const REUSED_BYTES_MAX: usize = 4096;
 
-/// The memory that a request needs. A worker uses it for one request after another.
+/// The heads of a request and its response. A worker reuses their memory, so that a typical request allocates none.
 #[derive(Default)]
 pub struct Messages {
     pub request: RequestHead,
@@ -38,30 +46,34 @@ pub struct Messages {
 }
 
 impl Messages {
-    /// Prepares for the next request. Returns false if an unusual one has made it too large to keep.
+    /// Prepares for the next request. Returns false if an unusual request has made the buffers too large to keep.
     #[inline]
     pub fn reset(&mut self) -> bool {
         self.request.headers.clear();
         self.response.headers.clear();
         let RequestHead { method, host, target, .. } = &self.request;
-        method.capacity() + host.capacity() + target.capacity() + self.hops.capacity() * size_of::<IpAddr>() <= 4096
+        let text_bytes = method.capacity() + host.capacity() + target.capacity();
+        let hop_bytes = self.hops.capacity() * size_of::<IpAddr>();
+        text_bytes + hop_bytes <= REUSED_BYTES_MAX
     }
 }
 
+/// A request in progress, and all that is recorded about it when it ends.
 pub struct Exchange<'a> {
     pub worker: &'a Worker,
     pub peer: &'a Peer,
     pub messages: &'a mut Messages,
+    /// Whether the client uses TLS, to this proxy or to a trusted load balancer in front of it.
     pub is_secure: bool,
-    /// What the client was told.
+    /// The status that the client was sent; [`CLIENT_CLOSED_REQUEST`] until then.
     pub status: u16,
     pub uploaded: Progress,
     pub downloaded: Progress,
-    /// The client waits for `100 Continue` before it sends the body.
+    /// Whether the client still waits for `100 Continue` before it sends the body.
     pub awaits_continue: bool,
     pub ending: Ending,
     pub span: Option<SpanContext>,
-    /// Only for the requests of a [`Session`].
+    /// Only the requests of a [`Session`], which are those of the service mesh, have a plan.
     pub plan: Option<Box<Plan>>,
     pub started: Instant,
 }
@@ -70,9 +82,9 @@ pub struct Exchange<'a> {
 #[derive(Default)]
 pub struct Ending {
     /// Whether the status is the result of an attempt at the last instance that was chosen.
-    pub is_by_instance: bool,
+    pub is_from_instance: bool,
     /// Whether that instance is reached through the service mesh.
-    pub is_steered: bool,
+    pub is_via_mesh: bool,
     pub retries: u8,
     pub grpc_status: Option<u8>,
     pub cause: Option<Cause>,
@@ -100,30 +112,35 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Answers the request.
+    /// Answers the request and records it. Returns what becomes of the client's connection.
     pub async fn run(&mut self, client: &mut Client<'_>) -> Disposition {
-        let routing = match &self.peer.session {
-            None => self.route(),
-            Some(session) => self.route_in(session, client),
+        let routed = match &self.peer.session {
+            None => self.route_by_table(),
+            Some(session) => self.route_by_session(session, client),
         };
         self.span = self.worker.begin_span(&self.messages.request.headers);
+        // Read `X-Forwarded-For` now, because forwarding rewrites it.
         read_hops(&self.messages.request.headers, &mut self.messages.hops);
-        match routing {
+        match routed {
             Ok(route) => {
                 let (disposition, target) = forward(self, client, &route).await;
-                self.finish(Some(&route), target);
+                self.record(Some(&route), target);
                 disposition
             }
-            Err(local) => Box::pin(self.answer_locally(client, *local)).await,
+            Err(answer) => Box::pin(self.answer_locally(client, *answer)).await,
         }
     }
 
-    async fn answer_locally(&mut self, client: &mut Client<'_>, local: Local) -> Disposition {
-        let (mut reply, route) = match local {
-            Local::Reply(reply) => (reply, None),
-            Local::NotFound => (self.no_route().because(Cause::NoRoute), None),
-            Local::Redirect { reply, route, target } => {
-                let mut reply = self.authorize_redirect(&route, &target).await.err().unwrap_or(reply);
+    /// Answers and records a request that routing has not sent to any instance.
+    async fn answer_locally(&mut self, client: &mut Client<'_>, answer: LocalAnswer) -> Disposition {
+        let (mut reply, route) = match answer {
+            LocalAnswer::Reply(reply) => (reply, None),
+            LocalAnswer::NotFound => (self.no_route_reply().because(Cause::NoRoute), None),
+            LocalAnswer::Redirect { reply, route, target } => {
+                let mut reply = match self.authorize_redirect(&route, &target).await {
+                    Ok(()) => reply,
+                    Err(denial) => denial,
+                };
                 self.worker.filters.on_redirect(&target.rules, self.is_secure, &mut reply);
                 (reply, Some(route))
             }
@@ -131,20 +148,25 @@ impl<'a> Exchange<'a> {
         if route.is_none() {
             self.worker.filters.on_unrouted_reply(self.is_secure, &mut reply);
         }
+
         self.ending.grpc_status = grpc_status(&reply.headers);
         let disposition = self.reply(client, reply).await;
+
+        // A gRPC call without a route is answered with 200, but is recorded like any other request without a route.
         if self.ending.grpc_status.is_some() {
             self.status = self.worker.options.noroute_status;
         }
-        self.finish(route.as_deref(), None);
+        self.record(route.as_deref(), None);
         disposition
     }
 
+    /// Applies a route's access rules to its redirect, so that only admitted clients learn the location.
     async fn authorize_redirect(&self, route: &RouteNode, target: &Target) -> Result<(), Reply> {
         self.check_access(target)?;
         if target.rules.auth.is_none() {
             return Ok(());
         }
+        // An authentication service must see the request as it would if the request were forwarded.
         let mut request = self.messages.request.clone();
         request.headers.remove_hop_by_hop();
         self.peer.add_forwarding_headers(&mut request.headers, &request.host, self.is_secure);
@@ -152,7 +174,7 @@ impl<'a> Exchange<'a> {
         self.worker.filters.on_request(context, &mut request.headers.clone()).await
     }
 
-    /// Applies the target's restrictions by address.
+    /// Applies the target's lists of allowed and denied addresses.
     #[inline]
     pub fn check_access(&self, target: &Target) -> Result<(), Reply> {
         let is_allowed = target.rules.allows(self.peer.address.ip(), self.messages.hops.iter().copied());
@@ -161,22 +183,23 @@ impl<'a> Exchange<'a> {
 
     /// The request as filters see it.
     pub fn context<'c>(&'c self, route: &'c RouteNode, target: &'c Target) -> Context<'c> {
-        let client = self.peer.client(&self.messages.hops, &self.worker.options);
+        let client = self.peer.client_address(&self.messages.hops, &self.worker.options);
         Context { route, target, request: &self.messages.request, client, is_secure: self.is_secure, is_retry: false }
     }
 
-    /// Answers a request whose head could not be read.
+    /// Answers a request whose head could not be read, unless the client has left.
     pub async fn refuse(&mut self, client: &mut Client<'_>, error: &StreamError) {
+        // The buffers hold half of this request or all of an earlier one, and neither must reach the access log.
         self.messages.request = RequestHead::default();
         self.messages.hops.clear();
-        if let Some(reply) = self.client_error(&self.worker.no_route, error) {
+        if let Some(reply) = self.on_client_error(&self.worker.no_route, error) {
             self.reply(client, reply).await;
-            self.finish(None, None);
+            self.record(None, None);
         }
     }
 
-    /// Counts a fault of the client. Returns the reply, unless it has left.
-    pub fn client_error(&self, route: &Arc<str>, error: &StreamError) -> Option<Reply> {
+    /// Counts and logs a fault of the client, and returns the reply. Returns `None` if the client has merely left.
+    pub fn on_client_error(&self, route: &Arc<str>, error: &StreamError) -> Option<Reply> {
         let (status, event) = match error {
             StreamError::Malformed(error @ ParseError::TooLarge) => (error.status(), Event::RequestTooLarge),
             StreamError::Malformed(error) => (error.status(), Event::MalformedRequest),
@@ -184,6 +207,7 @@ impl<'a> Exchange<'a> {
             _ if error.is_timeout() => (408, Event::SlowClient),
             _ => return None,
         };
+        log_failure!("refused a request from {} with status {status}: {error}", self.peer.address);
         self.worker.stats.count(route, event);
         let reply = match status {
             408 => Reply::text(status, "timed out waiting for the request\n"),
@@ -193,48 +217,57 @@ impl<'a> Exchange<'a> {
         Some(reply.because(Cause::Event(event)))
     }
 
-    fn route(&self) -> Result<Arc<RouteNode>, Box<Local>> {
+    /// Routes a request of the ingress, by the worker's routing table.
+    fn route_by_table(&self) -> Result<Arc<RouteNode>, Box<LocalAnswer>> {
         let RequestHead { host, headers, method, .. } = &self.messages.request;
         let (path, query) = self.messages.request.path_and_query();
         if let Some(reply) = self.reply_for_server(path) {
-            return Err(Box::new(Local::Reply(reply)));
+            return Err(Box::new(LocalAnswer::Reply(reply)));
         }
-        match self.worker.table.borrow().find(&RouteRequest { host, path, query, is_secure: self.is_secure, headers }) {
+        let request = RouteRequest { host, path, query, is_secure: self.is_secure, headers };
+        match self.worker.table.borrow().find(&request) {
             RouteMatch::Forward(route) => Ok(route),
-            RouteMatch::NotFound => Err(Box::new(Local::NotFound)),
+            RouteMatch::NotFound => Err(Box::new(LocalAnswer::NotFound)),
             RouteMatch::Redirect { status, location, route, rules } => {
-                let target = Target {
-                    service: "".into(),
-                    address: (Ipv4Addr::UNSPECIFIED, 0).into(),
-                    rules,
-                    share: 0.0,
-                    sticky_id: 0,
-                };
-                Err(Box::new(Local::Redirect { reply: Reply::redirect(status, &location, method), route, target }))
+                let reply = Reply::redirect(status, &location, method);
+                let address = (Ipv4Addr::UNSPECIFIED, 0).into();
+                let target = Target { service: "".into(), address, rules, share: 0.0, sticky_id: 0 };
+                Err(Box::new(LocalAnswer::Redirect { reply, route, target }))
             }
         }
     }
 
-    /// The router sees the headers as the instance will, so `Connection` cannot remove one that has decided.
+    /// Routes a request of the service mesh, by the session's router, and sets the request's plan.
     #[inline(never)]
-    fn route_in(&mut self, session: &Session, client: &mut Client<'_>) -> Result<Arc<RouteNode>, Box<Local>> {
+    fn route_by_session(
+        &mut self,
+        session: &Session,
+        client: &mut Client<'_>,
+    ) -> Result<Arc<RouteNode>, Box<LocalAnswer>> {
         let request = &mut self.messages.request;
         if request.method == "CONNECT" {
-            return Err(Box::new(Local::Reply(no_connect())));
+            return Err(Box::new(LocalAnswer::Reply(connect_not_supported())));
         }
+        // A program of the cluster may send as slowly as it could without the mesh.
         if self.peer.is_internal() {
             client.body.timer = StallTimer::default();
         }
-        // Until a plain connection carries it.
-        self.ending.is_steered = true;
+        // The request counts as one through the mesh unless an attempt gets a plain connection.
+        self.ending.is_via_mesh = true;
+
+        // Remove the hop-by-hop headers before routing, so that the router sees the headers that the instance will.
+        // Otherwise a client could satisfy an intention with a header, and name it in `Connection` to have it removed.
         let upgrade = take_upgrade(request);
-        let routed = session.router.route(request, self.worker.random.next());
-        let Decision { route, policy } = routed.map_err(|refusal| Box::new(Local::Reply(refusal.into())))?;
-        self.plan = Some(Box::new(Plan::new(policy, request, upgrade, &route)));
-        Ok(route)
+        match session.router.route(request, self.worker.random.next()) {
+            Ok(Decision { route, policy }) => {
+                self.plan = Some(Box::new(Plan::new(policy, request, upgrade, &route)));
+                Ok(route)
+            }
+            Err(rejection) => Err(Box::new(LocalAnswer::Reply(rejection.into()))),
+        }
     }
 
-    /// Chooses among the instances, and holds the connections to them.
+    /// The balancer for this request. A session has its own strategy and its own connection pool.
     #[inline]
     pub fn balancer(&self) -> Balancer<'a> {
         match (&self.peer.session, &self.plan) {
@@ -245,33 +278,34 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// The edge to an instance.
+    /// The edge of the service graph under which traffic to this instance is counted.
     #[inline]
     pub fn edge<'e>(&self, route: &'e RouteNode, target: &'e Target) -> Edge<'e>
     where
         'a: 'e,
     {
-        let edge = Edge::to(self.peer.label(&route.name), target, self.peer.address.ip());
-        Edge { is_steered: self.ending.is_steered, ..edge }
+        let edge = Edge::to(self.peer.metrics_label(&route.name), target, self.peer.address.ip());
+        Edge { is_via_mesh: self.ending.is_via_mesh, ..edge }
     }
 
-    /// Answers what is addressed to the ingress itself.
+    /// Answers a request that is addressed to the ingress itself, such as an ACME challenge.
     #[inline]
     fn reply_for_server(&self, path: &str) -> Option<Reply> {
         match (self.messages.request.method.as_str(), path) {
-            ("CONNECT", _) => Some(no_connect()),
+            ("CONNECT", _) => Some(connect_not_supported()),
             ("OPTIONS", "*") => Some(Reply::empty(200)),
             _ => {
                 let token = path.strip_prefix(ACME_CHALLENGES)?;
-                Some(Reply::text(200, self.worker.pages.borrow().acme_challenges.get(token)?.clone()))
+                let key_authorization = self.worker.pages.borrow().acme_challenges.get(token)?.clone();
+                Some(Reply::text(200, key_authorization))
             }
         }
     }
 
-    fn no_route(&self) -> Reply {
+    fn no_route_reply(&self) -> Reply {
         let request = &self.messages.request;
         if request.version == Version::Http2 && is_grpc(request) {
-            // NOT_FOUND. gRPC clients would report the status 404 as UNIMPLEMENTED.
+            // Answer with gRPC's own NOT_FOUND, because its clients would report the status 404 as UNIMPLEMENTED.
             let headers =
                 [("content-type", "application/grpc"), (GRPC_STATUS, "5"), ("grpc-message", "no route found")];
             return Reply { headers: headers.into_iter().collect(), ..Reply::empty(200) };
@@ -283,57 +317,74 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Sends a response of the ingress.
+    /// Sends a response that the proxy has made itself.
     pub async fn reply(&mut self, client: &mut Client<'_>, reply: Reply) -> Disposition {
         let Reply { status, headers, body, cause } = reply;
-        // Nothing here has to wait, so a client that pipelines requests could otherwise keep the thread to itself.
+        // Nothing below has to wait, so a client that pipelines requests could otherwise keep the thread to itself.
         tokio::task::consume_budget().await;
-        let may_keep = !matches!(status, 400 | 408) && (client.body.is_done() || self.can_discard_body());
-        let may_keep = may_keep && !self.worker.is_shutting_down() && !self.peer.is_obsolete();
+
+        // After a malformed or incomplete request, it is unknown where the next one begins.
+        let can_find_next_request = !matches!(status, 400 | 408) && (client.body.is_done() || self.can_discard_body());
+        let may_keep_alive = can_find_next_request && !self.worker.is_shutting_down() && !self.peer.is_obsolete();
+
+        // A response to HEAD announces the length of a body that it does not have.
         let Messages { request, response, .. } = &mut *self.messages;
-        *response =
-            ResponseHead { status, headers, framing: Framing::Length(body.len() as u64), ..ResponseHead::default() };
+        let framing = Framing::Length(body.len() as u64);
+        *response = ResponseHead { status, headers, framing, ..ResponseHead::default() };
         if !response.has_body(&request.method) {
             response.headers.set(name::CONTENT_LENGTH, body.len().to_string());
             response.framing = Framing::Empty;
         }
         let body = if response.framing.is_empty() { bytes::Bytes::new() } else { body };
-        (self.status, self.ending.cause) = (status, cause);
+
+        self.status = status;
+        self.ending.cause = cause;
         self.downloaded.bytes.set(body.len() as u64);
-        let sent = async {
-            let mut sink = client.responder.start(request, response, may_keep)?;
+        let sending = async {
+            let mut sink = client.responder.start(request, response, may_keep_alive)?;
             if let Some(data) = sink.try_send(Data::Shared(body), true)? {
                 sink.send(data).await?;
             }
             sink.finish(None)?;
             sink.flush().await
         };
-        if sent.await.is_ok() && response.keep_alive { Disposition::KeepAlive } else { Disposition::Close }
+        let is_sent = sending.await.is_ok();
+        if is_sent && response.keep_alive { Disposition::KeepAlive } else { Disposition::Close }
     }
 
-    /// Whether the rest of the request's body will arrive, and is small enough to be read for nothing.
+    /// Whether the client is going to send the rest of the request's body, and that rest is small enough to discard.
     pub fn can_discard_body(&self) -> bool {
         !self.awaits_continue && is_discardable(self.messages.request.framing, &self.uploaded)
     }
 
-    fn finish(&self, route: Option<&RouteNode>, target: Option<&Target>) {
-        if self.peer.mirror().is_some() {
+    /// Passes the finished request to the metrics, the access log, the spans and the taps.
+    fn record(&self, route: Option<&RouteNode>, target: Option<&Target>) {
+        // The caller's side of the mesh has recorded this request already.
+        if self.peer.inbound_session().is_some() {
             return;
         }
-        let (worker, peer, Messages { request, hops, .. }) = (self.worker, self.peer.address, &*self.messages);
-        let Ending { is_by_instance, retries, grpc_status, cause, .. } = self.ending;
-        let edge = match route.zip(target) {
-            Some((route, target)) => {
-                Edge { instance: is_by_instance.then_some(target.address), ..self.edge(route, target) }
+        let worker = self.worker;
+        let peer = self.peer.address;
+        let Messages { request, hops, .. } = &*self.messages;
+        let Ending { is_from_instance, retries, grpc_status, cause, .. } = self.ending;
+
+        // A reply of the proxy's own, such as a denial, is not held against the instance that was chosen.
+        let edge = match (route, target) {
+            (Some(route), Some(target)) => {
+                Edge { instance: is_from_instance.then_some(target.address), ..self.edge(route, target) }
             }
-            None => {
+            _ => {
                 let edge = worker.own_edge(route, peer.ip());
-                Edge { route: self.peer.label(edge.route), ..edge }
+                Edge { route: self.peer.metrics_label(edge.route), ..edge }
             }
+        };
+        let cause = match cause {
+            None if self.status == CLIENT_CLOSED_REQUEST => Some(Cause::ClientClosed),
+            cause => cause,
         };
         worker.record(&Record {
             peer,
-            client: self.peer.client(hops, &worker.options),
+            client: self.peer.client_address(hops, &worker.options),
             is_secure: self.is_secure,
             request: Some(request),
             host: &request.host,
@@ -341,7 +392,7 @@ impl<'a> Exchange<'a> {
             target,
             status: self.status,
             grpc_status,
-            cause: cause.or((self.status == CLIENT_CLOSED_REQUEST).then_some(Cause::ClientClosed)),
+            cause,
             retries,
             request_bytes: self.uploaded.bytes.get(),
             response_bytes: self.downloaded.bytes.get(),
@@ -351,11 +402,11 @@ impl<'a> Exchange<'a> {
     }
 }
 
-/// A request that no instance gets.
-enum Local {
+/// How the proxy answers a request that routing does not send to an instance.
+enum LocalAnswer {
     Reply(Reply),
     NotFound,
-    /// `target` has the redirect's rules, and no address.
+    /// `target` has no address. It only carries the redirect's rules to the filters.
     Redirect {
         reply: Reply,
         route: Arc<RouteNode>,
@@ -363,7 +414,7 @@ enum Local {
     },
 }
 
-fn no_connect() -> Reply {
+fn connect_not_supported() -> Reply {
     Reply::text(405, "CONNECT is not supported\n")
 }
 
@@ -378,6 +429,7 @@ pub fn grpc_status(headers: &Headers) -> Option<u8> {
     Some(code.unwrap_or(GRPC_UNKNOWN))
 }
 
+/// Whether the unread rest of a request's body is known to be small enough to read and throw away.
 pub fn is_discardable(framing: Framing, uploaded: &Progress) -> bool {
     matches!(framing, Framing::Length(length) if length.saturating_sub(uploaded.bytes.get()) <= DISCARDED_BYTES_MAX)
 }

@@ -1,19 +1,29 @@
-//! Forwards a request to an instance of its route and, if that fails, to another one.
+//! Forwards a request to an instance of its route, and decides whether a failed attempt is retried.
 //!
-//! A request is sent to another instance only if nothing of it has been sent yet, or if it may be repeated (an
-//! idempotent method without a body, RFC 9110 section 9.2.2) and no response has arrived. All other failures are
-//! reported to the client, unless the request's [`Plan`](crate::http::plan::Plan) says otherwise.
+//! ```text
+//! choose an instance ─> apply its rules ─> get a connection ─> transfer ─> the client has a response
+//!         ^                                       │ failure       │ failure
+//!         └─────────────── retry ──────────── on_failure <────────┘
+//!                                                 └─> Abort
+//! ```
+//!
+//! A request is always safe to retry if none of it has been sent, or if it is repeatable (an idempotent method without
+//! a body, RFC 9110 section 9.2.2) and no response has arrived. Any other failure is reported to the client, unless the
+//! request's [`Plan`] asks for more retries.
 
 use crate::body::StreamError;
 use crate::filters::Context;
 use crate::http::client::{Client, Disposition};
 use crate::http::exchange::Exchange;
+use crate::http::plan::Plan;
 use crate::http::reply::Reply;
 use crate::http::transfer::{Attempt, Failure, transfer};
+use crate::log_failure;
 use crate::telemetry::record::Cause;
 use crate::telemetry::stats::Event;
 use crate::telemetry::traffic::Slot;
-use crate::upstream::Link;
+use crate::upstream::PooledConnection;
+use crate::upstream::balancer::{RetryLimit, SameInstance};
 use h2::Reason;
 use http_codec::{Framing, Headers, RequestHead, Version, name};
 use route_tags::{RouteNode, Target};
@@ -27,22 +37,25 @@ struct Forwarding<'r> {
     route: &'r RouteNode,
     /// The instance of the latest attempt.
     target: Option<&'r Target>,
+    /// The instance of each failed attempt, in order.
     tried: Vec<SocketAddr>,
     /// The protocol that the client asks to switch to.
     upgrade: Option<Vec<u8>>,
-    /// The headers for `target`, if they differ from the request's.
+    /// The headers to send to `target`, if they differ from the request's.
     headers: Option<Box<Headers>>,
-    can_repeat: bool,
+    /// Whether it is harmless if two instances process the request.
+    is_repeatable: bool,
 }
 
-/// Why no instance has answered: the reply, or `None` if the client has left.
-type Refusal = Option<Box<Reply>>;
-
-fn refusal(status: u16, text: &'static str, cause: Cause) -> Refusal {
-    Some(Box::new(Reply::text(status, text).because(cause)))
+/// Why forwarding has ended without a response from an instance.
+enum Abort {
+    /// The client has closed its connection or stream, so there is nobody to answer.
+    ClientClosed,
+    /// The proxy answers the client itself.
+    Reply(Box<Reply>),
 }
 
-/// Answers the request. Also returns the last instance that was chosen.
+/// Answers the request, with an instance's response if possible. Also returns the last instance that was chosen.
 pub async fn forward<'r>(
     exchange: &mut Exchange<'_>,
     client: &mut Client<'_>,
@@ -51,33 +64,44 @@ pub async fn forward<'r>(
     let mut forwarding = Forwarding::new(exchange, route);
     let disposition = match forwarding.run(exchange, client).await {
         Ok(disposition) => disposition,
-        Err(None) => Disposition::Close,
-        Err(Some(reply)) if reply.status == 502 && exchange.peer.mirror().is_some() => {
-            let is_unsent = matches!(reply.cause, Some(Cause::Connect(_)));
-            client.responder.abort(if is_unsent { Reason::REFUSED_STREAM } else { Reason::INTERNAL_ERROR });
+        Err(Abort::ClientClosed) => Disposition::Close,
+        // The inbound side of the mesh fails as the instance did. The caller's side would take a 502 for the instance's
+        // own response, and would not try another instance.
+        Err(Abort::Reply(reply)) if reply.status == 502 && exchange.peer.inbound_session().is_some() => {
+            client.responder.abort(reset_reason(&reply));
             Disposition::Close
         }
-        Err(Some(mut reply)) => {
-            let filters = &exchange.worker.filters;
-            match forwarding.target.filter(|target| filters.apply_to(target)) {
-                Some(target) => filters.on_reply(exchange.context(route, target), &mut reply),
-                None => filters.on_unrouted_reply(exchange.is_secure, &mut reply),
-            }
+        Err(Abort::Reply(mut reply)) => {
+            forwarding.filter_reply(exchange, &mut reply);
             Box::pin(exchange.reply(client, *reply)).await
         }
     };
     (disposition, forwarding.target)
 }
 
+/// Removes the headers that are addressed to this proxy, and returns the protocol that the client asks to switch to.
+///
+/// `Expect` is among those headers, because the proxy sends `100 Continue` itself.
+#[inline]
+pub fn take_upgrade(request: &mut RequestHead) -> Option<Vec<u8>> {
+    let upgrade = requested_upgrade(request).map(<[u8]>::to_vec);
+    request.headers.remove_hop_by_hop();
+    request.headers.remove(name::EXPECT);
+    upgrade
+}
+
 impl<'r> Forwarding<'r> {
-    /// Turns the client's request into one from this proxy. Clients cannot use `Connection` to remove the headers that
-    /// identify them, because those are added afterwards.
+    /// Turns the client's request into a request from this proxy.
     fn new(exchange: &mut Exchange<'_>, route: &'r RouteNode) -> Self {
         let request = &mut exchange.messages.request;
+
+        // Remove the hop-by-hop headers first, so that a client cannot name the headers added below in `Connection` to
+        // have them removed. A request with a plan lost its hop-by-hop headers before it was routed.
         let upgrade = match &mut exchange.plan {
             None => take_upgrade(request),
             Some(plan) => plan.upgrade.take(),
         };
+
         if !exchange.peer.is_internal() {
             exchange.peer.add_forwarding_headers(&mut request.headers, &request.host, exchange.is_secure);
         }
@@ -85,79 +109,118 @@ impl<'r> Forwarding<'r> {
         if let Some(span) = &exchange.span {
             span.inject(&mut request.headers);
         }
-        let can_repeat = request.framing.is_empty() && request.is_idempotent() && upgrade.is_none();
-        Self { route, target: None, tried: Vec::new(), upgrade, headers: None, can_repeat }
+
+        let is_repeatable = request.framing.is_empty() && request.is_idempotent() && upgrade.is_none();
+        Self { route, target: None, tried: Vec::new(), upgrade, headers: None, is_repeatable }
     }
 
-    async fn run(&mut self, exchange: &mut Exchange<'_>, client: &mut Client<'_>) -> Result<Disposition, Refusal> {
-        let (worker, route) = (exchange.worker, self.route);
-        client.body.limit = worker.options.body_bytes_max.unwrap_or(u64::MAX);
-        if matches!(exchange.messages.request.framing, Framing::Length(length) if length > client.body.limit) {
-            return Err(exchange.client_error(&route.name, &StreamError::TooLarge).map(Box::new));
-        }
+    /// Makes attempts until the client has a response, or until a failure is not retried.
+    ///
+    /// This future is part of every connection's task. The steps that most requests skip are boxed to keep it small.
+    async fn run(&mut self, exchange: &mut Exchange<'_>, client: &mut Client<'_>) -> Result<Disposition, Abort> {
+        self.limit_body_size(exchange, client)?;
         loop {
-            let preferred = match &exchange.plan {
-                None => route.sticky_target(&exchange.messages.request.headers),
-                Some(plan) => plan.policy.preferred.and_then(|index| route.targets.get(index)),
-            };
-            let balancer = exchange.balancer();
-            let target = balancer.choose(route, preferred, &self.tried);
-            let target =
-                target.ok_or_else(|| refusal(503, "no healthy instance for this route\n", Cause::NoInstance))?;
-            let has_filters = worker.filters.apply_to(target);
-            if self.target.replace(target).is_none_or(|previous| !Arc::ptr_eq(&previous.rules, &target.rules)) {
+            let target = self.choose_target(exchange)?;
+            let has_filters = exchange.worker.filters.apply_to(target);
+
+            // Apply the instance's rules. The instances of a route usually share their rules, and then a retry is not
+            // authenticated or charged to a rate limit a second time.
+            let previous = self.target.replace(target);
+            if previous.is_none_or(|previous| !Arc::ptr_eq(&previous.rules, &target.rules)) {
                 self.headers = None;
-                exchange.check_access(target).map_err(|reply| Some(Box::new(reply)))?;
+                exchange.check_access(target)?;
                 if has_filters || !target.rules.strip.is_empty() || self.upgrade.is_some() {
                     self.headers = Some(Box::pin(self.headers_for(exchange, client, target)).await?);
                 }
             }
-            let timeout = has_filters.then(|| worker.filters.response_timeout(target)).flatten();
-            let timeout = timeout.or(worker.options.response_within);
-            exchange.ending.is_by_instance = true;
-            let link = match balancer.upstreams.reuse(target, self.can_repeat) {
-                Some(link) => Ok(link),
+
+            // Take a keep-alive connection from the pool, or else open a new one.
+            let route_timeout = if has_filters { exchange.worker.filters.response_timeout(target) } else { None };
+            let timeout = route_timeout.or(exchange.worker.options.response_within);
+            exchange.ending.is_from_instance = true;
+            let pooled = exchange.balancer().upstreams.reuse(target, self.is_repeatable);
+            let connected = match pooled {
+                Some(connection) => Ok(connection),
                 None => Box::pin(connect(exchange, client, target, timeout)).await,
             };
+
+            // Send the request, and stream the response to the client.
             let attempt = Attempt {
-                route,
+                route: self.route,
                 target,
                 headers: self.headers.as_deref(),
                 may_upgrade: self.upgrade.is_some(),
                 has_filters,
                 timeout,
-                earlier: self.tried.len(),
+                earlier_attempts: self.tried.len(),
             };
-            let failure = match link {
-                Ok(link) => match transfer(exchange, client, &attempt, link).await {
+            let failure = match connected {
+                Ok(connection) => match transfer(exchange, client, &attempt, connection).await {
                     Ok(disposition) => return Ok(disposition),
                     Err(failure) => failure,
                 },
                 Err(failure) => failure,
             };
-            if let Some(pause) = self.on_failure(exchange, target, failure)? {
-                Box::pin(client.unless_closed(tokio::time::sleep(pause))).await.ok_or(None)?;
+
+            // The client has no response yet, so the request can still be retried.
+            if let Some(backoff) = self.on_failure(exchange, target, failure)? {
+                Box::pin(client.unless_closed(tokio::time::sleep(backoff))).await.ok_or(Abort::ClientClosed)?;
             }
         }
     }
 
-    /// Applies the target's filters to a copy of the request's headers.
+    /// Refuses a body that is announced as too large. A body of unknown length fails when it reaches the limit.
+    #[inline]
+    fn limit_body_size(&self, exchange: &Exchange<'_>, client: &mut Client<'_>) -> Result<(), Abort> {
+        client.body.limit = exchange.worker.options.body_bytes_max.unwrap_or(u64::MAX);
+        match exchange.messages.request.framing {
+            Framing::Length(length) if length > client.body.limit => {
+                Err(self.on_client_error(exchange, &StreamError::TooLarge))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Chooses the instance for the next attempt, preferring the one that session affinity names.
+    #[inline]
+    fn choose_target(&self, exchange: &Exchange<'_>) -> Result<&'r Target, Abort> {
+        let route = self.route;
+        let preferred = match &exchange.plan {
+            None => route.sticky_target(&exchange.messages.request.headers),
+            Some(plan) => plan.policy.preferred.and_then(|index| route.targets.get(index)),
+        };
+        let Some(target) = exchange.balancer().choose(route, preferred, &self.tried) else {
+            log_failure!("failed to forward a request: route `{}` has no healthy instance", route.name);
+            return Err(Reply::text(503, "no healthy instance for this route\n").because(Cause::NoInstance).into());
+        };
+        Ok(target)
+    }
+
+    /// Builds the headers for this instance. It works on a copy, because a retry may reach an instance with other
+    /// rules.
     async fn headers_for(
         &self,
         exchange: &Exchange<'_>,
         client: &mut Client<'_>,
         target: &Target,
-    ) -> Result<Box<Headers>, Refusal> {
-        let (request, rules, filters) = (&exchange.messages.request, &target.rules, &exchange.worker.filters);
-        let mut headers = Box::new(request.headers.clone());
-        if !rules.strip.is_empty() {
-            headers.set(name::X_FORWARDED_PREFIX, &rules.strip);
+    ) -> Result<Box<Headers>, Abort> {
+        let mut headers = Box::new(exchange.messages.request.headers.clone());
+        if !target.rules.strip.is_empty() {
+            headers.set(name::X_FORWARDED_PREFIX, &target.rules.strip);
         }
+
+        // Filters may wait for an authentication service, and may answer the request themselves.
+        let filters = &exchange.worker.filters;
         if filters.apply_to(target) {
             let context = Context { is_retry: !self.tried.is_empty(), ..exchange.context(self.route, target) };
-            let filtered = filters.on_request(context, &mut headers);
-            client.unless_closed(filtered).await.ok_or(None)?.map_err(|reply| Some(Box::new(reply)))?;
+            match client.unless_closed(filters.on_request(context, &mut headers)).await {
+                Some(Ok(())) => {}
+                Some(Err(reply)) => return Err(reply.into()),
+                None => return Err(Abort::ClientClosed),
+            }
         }
+
+        // An upgrade is negotiated hop by hop, so the proxy asks the instance for it in its own name.
         if let Some(protocol) = &self.upgrade {
             headers.set(name::CONNECTION, "upgrade");
             headers.set(name::UPGRADE, protocol);
@@ -165,113 +228,212 @@ impl<'r> Forwarding<'r> {
         Ok(headers)
     }
 
-    /// Succeeds if another attempt is to be made, with the time to wait before it.
+    /// Accounts for a failed attempt. Succeeds if the request is to be retried, with the backoff to wait first, if any.
     #[cold]
     fn on_failure(
         &mut self,
         exchange: &mut Exchange<'_>,
         target: &Target,
         failure: Failure,
-    ) -> Result<Option<Duration>, Refusal> {
-        let (worker, route) = (exchange.worker, self.route);
-        let bad_gateway = (502, "failed to get a response from the instance\n");
-        let (event, (status, text)) = match &failure {
-            Failure::Client(error) => return Err(exchange.client_error(&route.name, error).map(Box::new)),
+    ) -> Result<Option<Duration>, Abort> {
+        const BAD_GATEWAY: &str = "failed to get a response from the instance\n";
+        let worker = exchange.worker;
+        let route = self.route;
+
+        // Classify the failure. The first two kinds are not the instance's fault, and no other instance would help.
+        let (event, status, text) = match &failure {
+            Failure::Client(error) => return Err(self.on_client_error(exchange, error)),
             Failure::Unsent(ErrorKind::PermissionDenied) if exchange.plan.is_some() => {
-                exchange.ending.is_by_instance = false;
-                return Err(refusal(403, "denied by intentions\n", Cause::AccessDenied));
+                exchange.ending.is_from_instance = false;
+                return Err(Reply::text(403, "denied by intentions\n").because(Cause::AccessDenied).into());
             }
-            Failure::Unsent(_) => (Some(Event::ConnectFailed), bad_gateway),
-            Failure::Instance(StreamError::Malformed(_)) => (Some(Event::MalformedResponse), bad_gateway),
-            Failure::Instance(_) => (Some(Event::NoResponse), bad_gateway),
-            Failure::Timeout => (Some(Event::NoResponse), (504, "timed out waiting for the instance\n")),
-            Failure::Retriable(status) => (None, (*status, "")),
+            Failure::Unsent(_) => (Some(Event::ConnectFailed), 502, BAD_GATEWAY),
+            Failure::Instance(StreamError::Malformed(_)) => (Some(Event::MalformedResponse), 502, BAD_GATEWAY),
+            Failure::Instance(_) => (Some(Event::NoResponse), 502, BAD_GATEWAY),
+            Failure::Timeout => (Some(Event::NoResponse), 504, "timed out waiting for the instance\n"),
+            Failure::RetriableStatus(status) => (None, *status, ""),
         };
-        event.into_iter().for_each(|event| worker.stats.count(&route.name, event));
+
+        // Hold the failure against the instance. The filters eject an instance that keeps failing.
+        log_instance_failure(target, &failure);
+        if let Some(event) = event {
+            worker.stats.count(&route.name, event);
+        }
         if worker.filters.apply_to(target) {
             worker.filters.on_result(route, target, status);
         }
         self.tried.push(target.address);
-        if !self.may_retry(exchange, target, &failure) {
+
+        if !self.claim_retry(exchange, target, &failure) {
             let cause = match failure {
                 Failure::Unsent(kind) => Cause::Connect(kind),
+                // The instance has not processed a refused HTTP/2 stream, so the mesh treats it like a failed connect.
                 Failure::Instance(error) if error.is_unprocessed() && exchange.plan.is_some() => {
                     Cause::Connect(ErrorKind::ConnectionAborted)
                 }
                 Failure::Timeout => Cause::ResponseTimeout,
                 _ => Cause::Event(event.unwrap_or(Event::NoResponse)),
             };
-            return Err(refusal(status, text, cause));
+            return Err(Reply::text(status, text).because(cause).into());
         }
+
+        // Count a retried attempt as a failed connection, not as a request: request counts must match what clients saw.
         worker.stats.count(&route.name, Event::Retried);
-        // Not as a request, so that their number and their statuses remain those that clients have seen.
         worker.stats.update_edge(exchange.edge(route, target), Slot::add_failed_connection);
-        (exchange.ending.is_by_instance, exchange.ending.is_steered) = (false, exchange.plan.is_some());
+
+        // Forget what was known about this instance, because the next attempt chooses again.
+        exchange.ending.is_from_instance = false;
+        exchange.ending.is_via_mesh = exchange.plan.is_some();
         exchange.ending.retries += 1;
         Ok(exchange.plan.as_ref().and_then(|plan| plan.backoff(self.tried.len(), worker.random.next())))
     }
 
-    /// Whether the failure of the last of `self.tried` gets another attempt. If so, that is taken from the budget.
-    fn may_retry(&self, exchange: &Exchange<'_>, target: &Target, failure: &Failure) -> bool {
-        let (filters, route) = (&exchange.worker.filters, self.route);
-        let can_retry =
-            |attempts_max, may_return| exchange.balancer().can_retry(route, &self.tried, attempts_max, may_return);
-        let is_in_budget = || filters.may_retry(route, target);
-        match (failure, exchange.plan.as_deref()) {
-            // The response has been dropped already, with the budget's consent.
-            (Failure::Retriable(_), _) => true,
-            (Failure::Timeout | Failure::Client(_), _) => false,
-            (_, Some(_)) if exchange.peer.mirror().is_some() => false,
-            (Failure::Unsent(_), None) => can_retry(filters.attempts_max(target), false) && is_in_budget(),
-            (Failure::Instance(_), None) => {
-                self.can_repeat && can_retry(filters.attempts_max(target), true) && is_in_budget()
+    fn on_client_error(&self, exchange: &Exchange<'_>, error: &StreamError) -> Abort {
+        match exchange.on_client_error(&self.route.name, error) {
+            Some(reply) => reply.into(),
+            None => Abort::ClientClosed,
+        }
+    }
+
+    /// Decides whether the latest failure is retried, and charges the retry to the route's budget if so.
+    fn claim_retry(&self, exchange: &Exchange<'_>, target: &Target, failure: &Failure) -> bool {
+        // `transfer` has already charged this retry to the budget, before it dropped the instance's response.
+        if matches!(failure, Failure::RetriableStatus(_)) {
+            return true;
+        }
+        let decision = match exchange.plan.as_deref() {
+            None => self.decide_by_route(exchange, target, failure),
+            // The inbound side of the mesh has only one instance. Retrying is left to the caller's side.
+            Some(_) if exchange.peer.inbound_session().is_some() => RetryDecision::GiveUp,
+            Some(plan) => self.decide_by_plan(exchange, plan, failure),
+        };
+        match decision {
+            RetryDecision::GiveUp => false,
+            RetryDecision::Retry => true,
+            RetryDecision::RetryWithinBudget => exchange.worker.filters.try_spend_retry_budget(self.route, target),
+        }
+    }
+
+    /// The retry rules of the ingress, which makes only the retries that are always safe.
+    fn decide_by_route(&self, exchange: &Exchange<'_>, target: &Target, failure: &Failure) -> RetryDecision {
+        let same_instance = match failure {
+            // An instance that has refused one connection would refuse the next one too.
+            Failure::Unsent(_) => SameInstance::Excluded,
+            // The instance may only have closed a keep-alive connection just as the request was sent.
+            Failure::Instance(_) if self.is_repeatable => SameInstance::Allowed,
+            _ => return RetryDecision::GiveUp,
+        };
+        let limit = exchange.worker.filters.attempts_max(target).map_or(RetryLimit::Default, RetryLimit::Attempts);
+        if self.can_retry(exchange, limit, same_instance) {
+            RetryDecision::RetryWithinBudget
+        } else {
+            RetryDecision::GiveUp
+        }
+    }
+
+    /// The retry rules of the service mesh: the retries that are always safe, and those that the plan asks for.
+    fn decide_by_plan(&self, exchange: &Exchange<'_>, plan: &Plan, failure: &Failure) -> RetryDecision {
+        let is_asked_for = match failure {
+            Failure::Unsent(_) => {
+                // Moving on to an untried instance adds no load, because the failed one has received nothing.
+                if self.can_retry(exchange, RetryLimit::Default, SameInstance::Excluded) {
+                    return RetryDecision::Retry;
+                }
+                plan.retry().is_some_and(|retry| retry.on_connect_failure)
             }
-            (Failure::Unsent(_), Some(plan)) => {
-                let is_asked_for = plan.retry().is_some_and(|retry| retry.on_connect_failure);
-                can_retry(None, false) || (is_asked_for && can_retry(plan.attempts_max(), true) && is_in_budget())
+            Failure::Instance(error) if plan.can_resend() => {
+                let is_safe = self.is_repeatable || error.is_unprocessed();
+                if is_safe && self.can_retry(exchange, RetryLimit::Default, SameInstance::Allowed) {
+                    return RetryDecision::RetryWithinBudget;
+                }
+                plan.retry().is_some_and(|retry| retry.on_reset)
             }
-            (Failure::Instance(error), Some(plan)) => {
-                let is_asked_for = plan.retry().is_some_and(|retry| retry.on_reset);
-                let is_safe = self.can_repeat || error.is_unprocessed();
-                let has_attempts =
-                    (is_safe && can_retry(None, true)) || (is_asked_for && can_retry(plan.attempts_max(), true));
-                plan.can_resend() && has_attempts && is_in_budget()
-            }
+            _ => return RetryDecision::GiveUp,
+        };
+        if is_asked_for && self.can_retry(exchange, plan.retry_limit(), SameInstance::Allowed) {
+            RetryDecision::RetryWithinBudget
+        } else {
+            RetryDecision::GiveUp
+        }
+    }
+
+    fn can_retry(&self, exchange: &Exchange<'_>, limit: RetryLimit, same_instance: SameInstance) -> bool {
+        exchange.balancer().can_retry(self.route, &self.tried, limit, same_instance)
+    }
+
+    /// Gives the proxy's own reply the headers that the filters add to responses, such as those for CORS.
+    fn filter_reply(&self, exchange: &Exchange<'_>, reply: &mut Reply) {
+        let filters = &exchange.worker.filters;
+        match self.target {
+            Some(target) if filters.apply_to(target) => filters.on_reply(exchange.context(self.route, target), reply),
+            _ => filters.on_unrouted_reply(exchange.is_secure, reply),
         }
     }
 }
 
-/// Removes the headers that are addressed to this proxy, which answers `Expect: 100-continue` itself. Returns the protocol
-/// that the client asks to switch to.
-#[inline]
-pub fn take_upgrade(request: &mut RequestHead) -> Option<Vec<u8>> {
-    let upgrade = upgrade(&request.headers).filter(|_| request.version == Version::Http11).map(<[u8]>::to_vec);
-    request.headers.remove_hop_by_hop();
-    request.headers.remove(name::EXPECT);
-    upgrade
+/// What the retry rules say about a failed attempt.
+enum RetryDecision {
+    GiveUp,
+    /// Retry without charging the route's retry budget.
+    Retry,
+    /// Retry unless the route's retry budget is exhausted.
+    RetryWithinBudget,
 }
 
-/// The protocol that the client asks to upgrade to. HTTP/2 is excluded, because clients can use it from the start.
-#[inline]
-fn upgrade(headers: &Headers) -> Option<&[u8]> {
-    let protocol = headers.get(name::UPGRADE)?;
-    let is_requested = headers.has_entry(name::CONNECTION, "upgrade") || protocol.eq_ignore_ascii_case(b"websocket");
-    (is_requested && !headers.has_entry(name::UPGRADE, "h2c")).then_some(protocol)
+impl From<Reply> for Abort {
+    fn from(reply: Reply) -> Self {
+        Self::Reply(Box::new(reply))
+    }
 }
 
+/// Opens a new connection to the instance, unless the client leaves or the request's time runs out first.
 async fn connect(
     exchange: &Exchange<'_>,
     client: &mut Client<'_>,
     target: &Target,
-    timeout: Option<Duration>,
-) -> Result<Link, Failure> {
-    let connected = async {
-        let connected = exchange.balancer().upstreams.connect(target);
-        match timeout.or_else(|| exchange.plan.as_ref()?.time_left()) {
-            Some(timeout) => tokio::time::timeout(timeout, connected).await.map_err(|_| Failure::Timeout)?,
-            None => connected.await,
-        }
-        .map_err(|error| Failure::Unsent(error.kind()))
+    response_timeout: Option<Duration>,
+) -> Result<PooledConnection, Failure> {
+    let connecting_in_time = async {
+        let connecting = exchange.balancer().upstreams.connect(target);
+        let limit = response_timeout.or_else(|| exchange.plan.as_ref()?.time_left());
+        let connected = match limit {
+            Some(limit) => tokio::time::timeout(limit, connecting).await.map_err(|_| Failure::Timeout)?,
+            None => connecting.await,
+        };
+        connected.map_err(|error| Failure::Unsent(error.kind()))
     };
-    client.unless_closed(connected).await.unwrap_or(Err(Failure::Client(StreamError::Closed)))
+    match client.unless_closed(connecting_in_time).await {
+        Some(connected) => connected,
+        None => Err(Failure::Client(StreamError::Closed)),
+    }
+}
+
+/// The protocol that the client asks to upgrade to. HTTP/2 is excluded, because clients can use it from the start.
+#[inline]
+fn requested_upgrade(request: &RequestHead) -> Option<&[u8]> {
+    let headers = &request.headers;
+    let protocol = headers.get(name::UPGRADE)?;
+    let is_requested = headers.has_entry(name::CONNECTION, "upgrade") || protocol.eq_ignore_ascii_case(b"websocket");
+    let is_supported = request.version == Version::Http11 && !headers.has_entry(name::UPGRADE, "h2c");
+    (is_requested && is_supported).then_some(protocol)
+}
+
+/// The code with which to reset an HTTP/2 stream. `REFUSED_STREAM` tells the caller's side that any request can be
+/// retried, because the instance has not processed it (RFC 9113 section 8.7).
+fn reset_reason(reply: &Reply) -> Reason {
+    match reply.cause {
+        Some(Cause::Connect(_)) => Reason::REFUSED_STREAM,
+        _ => Reason::INTERNAL_ERROR,
+    }
+}
+
+fn log_instance_failure(target: &Target, failure: &Failure) {
+    let address = target.address;
+    match failure {
+        Failure::Instance(error) => log_failure!("failed to get a response from instance {address}: {error}"),
+        Failure::Timeout => log_failure!("timed out waiting for a response from instance {address}"),
+        Failure::RetriableStatus(status) => log_failure!("instance {address} answered with status {status}; retrying"),
+        // These are logged where they occur, with details that `Failure` does not carry.
+        Failure::Unsent(_) | Failure::Client(_) => {}
+    }
 }

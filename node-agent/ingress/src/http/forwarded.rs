@@ -14,7 +14,7 @@ use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// What load balancers pass on as their client has sent it.
+/// The forwarding headers other than `X-Forwarded-For`. The proxy derives them anew unless it trusts the peer fully.
 const DERIVED: NameSet =
     NameSet::of(&[FORWARDED, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX, X_FORWARDED_PROTO, X_REAL_IP]);
 
@@ -22,8 +22,8 @@ const DERIVED: NameSet =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
     Nothing,
-    /// What load balancers write themselves: the last entries of `X-Forwarded-For` and `X-Forwarded-Proto`. They pass
-    /// the other headers on as their client has sent them.
+    /// Only the last entries of `X-Forwarded-For` and `X-Forwarded-Proto`, which a load balancer writes itself. It
+    /// passes the other headers on as its client has sent them.
     LastHop,
     Everything,
 }
@@ -41,12 +41,14 @@ impl Trust {
 /// Properties of a client connection that are the same for all of its requests.
 pub struct Peer {
     pub address: SocketAddr,
-    /// `None` in the ingress itself.
+    /// Set if the service mesh has accepted the connection, and `None` in the ingress itself.
     pub session: Option<Box<Session>>,
     trust: Trust,
     has_tls: bool,
-    /// The IP address as text, and then the peer's element of `Forwarded` for HTTPS.
+    /// The IP address as text, followed by the peer's element of `Forwarded` for HTTPS. Both are formatted once for all
+    /// requests of the connection.
     text: Vec<u8>,
+    /// Where the address ends in `text`.
     address_length: usize,
 }
 
@@ -72,18 +74,18 @@ impl Peer {
         self.session.as_ref().is_some_and(|session| session.router.is_obsolete())
     }
 
-    /// The session, if its connection stands for one connection to an instance.
+    /// The session, if this is the inbound side of the service mesh, where the proxy stands in front of one instance.
     #[inline]
-    pub fn mirror(&self) -> Option<&Session> {
-        self.session.as_deref().filter(|session| matches!(session.role, Role::Server))
+    pub fn inbound_session(&self) -> Option<&Session> {
+        self.session.as_deref().filter(|session| matches!(session.role, Role::Inbound))
     }
 
-    /// The name under which a request on `route` is counted.
+    /// The name under which a request on `route` is counted: the caller's in the mesh, and otherwise the route's.
     #[inline]
-    pub fn label<'a>(&'a self, route: &'a Arc<str>) -> &'a Arc<str> {
+    pub fn metrics_label<'a>(&'a self, route: &'a Arc<str>) -> &'a Arc<str> {
         match self.session.as_ref().map(|session| &session.role) {
-            Some(Role::Client(caller) | Role::Gateway(caller)) => caller,
-            Some(Role::Server) | None => route,
+            Some(Role::Outbound(caller) | Role::Gateway(caller)) => caller,
+            Some(Role::Inbound) | None => route,
         }
     }
 
@@ -97,12 +99,15 @@ impl Peer {
             Trust::LastHop => headers.list(X_FORWARDED_PROTO).next_back(),
             Trust::Everything => headers.list(X_FORWARDED_PROTO).next().or_else(|| forwarded_proto(headers)),
         };
-        scheme
-            .map_or(self.has_tls, |scheme| scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss"))
+        match scheme {
+            Some(scheme) => scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss"),
+            None => self.has_tls,
+        }
     }
 
-    /// The client behind trusted proxies: the last of the `hops` that is none of them, or else the last one.
-    pub fn client(&self, hops: &[IpAddr], options: &Options) -> IpAddr {
+    /// The address of the client behind trusted proxies: the last of the `hops` that is not a trusted proxy itself. If
+    /// all are trusted it is the last hop, and without hops it is the peer.
+    pub fn client_address(&self, hops: &[IpAddr], options: &Options) -> IpAddr {
         let hops = if self.trust == Trust::Nothing { &[] } else { hops };
         let client = hops.iter().rfind(|hop| !options.trusts(**hop)).or(hops.last());
         client.map_or(self.address.ip(), IpAddr::to_canonical)
@@ -111,24 +116,34 @@ impl Peer {
     /// Adds the headers that tell the instance about the client and the original request. All of them describe the same
     /// client and scheme.
     pub fn add_forwarding_headers(&self, headers: &mut Headers, host: &str, is_secure: bool) {
-        let (scheme, port) = if is_secure { ("https", "443") } else { ("http", "80") };
+        let scheme = if is_secure { "https" } else { "http" };
+        let default_port = if is_secure { "443" } else { "80" };
+
+        // Remove what the peer is not trusted to say.
         if self.trust == Trust::Nothing {
             headers.remove(X_FORWARDED_FOR);
         }
         if self.trust != Trust::Everything {
             headers.remove_all(DERIVED);
         }
-        let (address, element) = self.text.split_at(self.address_length);
+
+        // If a trusted load balancer has named its client, describe that client.
         if let Some(client) = last_forwarded_for(headers) {
             add_unless_present(headers, FORWARDED, |value| write_element(client, scheme, value));
             add_unless_present(headers, X_REAL_IP, |value| write_address(client, value));
         }
+
+        // Append the peer to the lists of hops. The prepared element ends in "https", and is cut short for "http".
+        let (address, https_element) = self.text.split_at(self.address_length);
+        let element = &https_element[..https_element.len() - "https".len() + scheme.len()];
         headers.join(X_FORWARDED_FOR, b", ", Some(address));
-        headers.join(FORWARDED, b", ", Some(&element[..element.len() - "https".len() + scheme.len()]));
+        headers.join(FORWARDED, b", ", Some(element));
+
+        // Fill in whatever is still missing from this connection and request.
+        let port = port_of(host).unwrap_or(default_port);
         add_unless_present(headers, X_REAL_IP, |value| value.extend_from_slice(address));
         add_unless_present(headers, X_FORWARDED_PROTO, |value| value.extend_from_slice(scheme.as_bytes()));
         add_unless_present(headers, X_FORWARDED_HOST, |value| value.extend_from_slice(host.as_bytes()));
-        let port = port_of(host).unwrap_or(port);
         add_unless_present(headers, X_FORWARDED_PORT, |value| value.extend_from_slice(port.as_bytes()));
     }
 }
@@ -164,6 +179,7 @@ fn forwarded_proto(headers: &Headers) -> Option<&[u8]> {
     pairs.find(|(name, _)| name.eq_ignore_ascii_case("proto")).map(|(_, scheme)| scheme.trim_matches('"').as_bytes())
 }
 
+/// Writes one element of `Forwarded`, in which an IPv6 address is quoted and bracketed (RFC 7239 section 6).
 fn write_element(address: IpAddr, scheme: &str, to: &mut Vec<u8>) {
     to.extend_from_slice(if address.is_ipv4() { b"for=" } else { b"for=\"[" });
     write_address(address, to);

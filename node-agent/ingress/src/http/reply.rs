@@ -30,8 +30,10 @@ impl Reply {
     /// A redirect with the body that servers written in Go send.
     pub fn redirect(status: u16, location: &str, method: &str) -> Self {
         let escapes = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
-        let link =
-            escapes.iter().fold(location.to_owned(), |link, (character, escape)| link.replace(*character, escape));
+        let mut link = location.to_owned();
+        for (character, escape) in escapes {
+            link = link.replace(character, escape);
+        }
         let reason = StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason()).unwrap_or_default();
         let mut reply = match method {
             "GET" | "HEAD" => Self::html(status, format!("<a href=\"{link}\">{reason}</a>.\n\n")),
@@ -41,6 +43,7 @@ impl Reply {
         reply
     }
 
+    /// Sets the cause that the access log and the metrics give for this reply.
     pub fn because(self, cause: Cause) -> Self {
         Self { cause: Some(cause), ..self }
     }

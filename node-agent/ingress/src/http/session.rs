@@ -1,4 +1,4 @@
-//! A connection that another process has accepted, and whose requests that process routes.
+//! A connection that the service mesh has accepted, and whose requests the mesh routes. See [`crate::embed`].
 
 use crate::http::plan::Policy;
 use crate::http::reply::Reply;
@@ -8,26 +8,28 @@ use route_tags::RouteNode;
 use std::rc::Rc;
 use std::sync::Arc;
 
+/// What replaces the ingress's routing table and connection pool for one connection.
 pub struct Session {
     pub role: Role,
     pub router: Box<dyn Router>,
     pub upstreams: Rc<Upstreams>,
 }
 
-/// Where the engine stands between a caller and an instance. Requests are counted under the caller's name.
+/// Where the engine stands between a caller and an instance.
 pub enum Role {
-    /// Beside a program, whose requests get no forwarding headers.
-    Client(Arc<str>),
-    /// Before clients from outside, as the ingress does.
+    /// The caller's side of the mesh. Requests get no forwarding headers, and are counted under this name.
+    Outbound(Arc<str>),
+    /// An ingress gateway. Requests come from outside, get forwarding headers, and are counted under this name.
     Gateway(Arc<str>),
-    /// Beside an instance. The connection behaves like one to the instance itself: it ends when the instance closes its
-    /// own or fails, so that the caller's side can try another. Nothing is retried or counted.
-    Server,
+    /// The instance's side of the mesh. The connection behaves like one to the instance itself: it ends when the
+    /// instance closes its own or fails, so that the caller's side can try another. Nothing is retried or counted.
+    Inbound,
 }
 
 /// Decides about the requests of one connection.
 pub trait Router {
-    /// May change the request, which has no hop-by-hop headers any more. `random` is for weighted choices.
+    /// Routes a request, and may change it. Its hop-by-hop headers are already removed. `random` is for weighted
+    /// choices.
     fn route(&self, request: &mut RequestHead, random: u64) -> Result<Decision, Rejection>;
 
     /// Whether the connection is to close between two requests, because a new one would be served differently.
@@ -36,8 +38,9 @@ pub trait Router {
     }
 }
 
+/// Where a router sends a request, and how.
 pub struct Decision {
-    /// Its name identifies its retry budget and its ejected instances, in all threads.
+    /// The route's name identifies its retry budget and its ejected instances, across all threads.
     pub route: Arc<RouteNode>,
     pub policy: Policy,
 }

@@ -45,7 +45,7 @@ pub struct Edge<'a> {
     /// The address that has connected to the ingress.
     pub peer: IpAddr,
     /// Whether the instance is reached through the service mesh.
-    pub is_steered: bool,
+    pub is_via_mesh: bool,
 }
 
 /// Why a request has failed, or was refused.
@@ -69,7 +69,8 @@ impl Record<'_> {
         self.span.map(SpanContext::trace_id).or_else(|| Some(TraceParent::read(&self.request?.headers)?.trace_id))
     }
 
-    /// The status that tells how the request went. That of a failed gRPC call, or of a response that breaks off, is 200.
+    /// The status that tells how the request went. That of a failed gRPC call, or of a response that breaks off, is
+    /// 200.
     #[inline]
     pub fn effective_status(&self) -> u16 {
         match (self.cause, self.grpc_status) {
@@ -84,7 +85,7 @@ impl Record<'_> {
 impl<'a> Edge<'a> {
     /// The edge to an instance.
     pub fn to(route: &'a Arc<str>, target: &'a Target, peer: IpAddr) -> Self {
-        Self { route, service: &target.service, instance: Some(target.address), peer, is_steered: false }
+        Self { route, service: &target.service, instance: Some(target.address), peer, is_via_mesh: false }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Turns a sampled request into a span with OpenTelemetry's semantic conventions for HTTP servers, and owns the exporter.
+//! Turns a sampled request into a span with OpenTelemetry's semantic conventions for HTTP servers, and owns the
+//! exporter.
 //!
 //! A span has no query string and, but for `User-Agent`, no header, because those may hold secrets.
 

@@ -90,7 +90,9 @@ impl RouteStats {
             *self.events.entry(event.clone()).or_default() += count;
         }
         self.seconds += other.seconds;
-        self.buckets.iter_mut().zip(other.buckets).for_each(|(bucket, more)| *bucket += more);
+        for (bucket, more) in self.buckets.iter_mut().zip(other.buckets) {
+            *bucket += more;
+        }
     }
 }
 

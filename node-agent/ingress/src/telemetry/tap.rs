@@ -1,6 +1,6 @@
 //! Taps: live streams of finished requests. Each worker keeps the matching ones in a bounded buffer, which the agent
-//! reads a few times a second. A read also opens or renews its tap, so a tap continues at a successor of this process, and
-//! ends by itself when its reader has gone.
+//! reads a few times a second. A read also opens or renews its tap, so a tap continues at a successor of this process,
+//! and ends by itself when its reader has gone.
 
 use crate::telemetry::excerpt;
 use crate::telemetry::record::{Cause, Record};
@@ -128,7 +128,8 @@ impl Taps {
 
 impl TapFilter {
     fn matches(&self, record: &Record<'_>) -> bool {
-        let (route, service) = (&**record.edge.route, &**record.edge.service);
+        let route = &**record.edge.route;
+        let service = &**record.edge.service;
         let (method, path) = record.request.map_or(("", ""), |request| (&request.method, request.path()));
         let has_status =
             |range: &RangeInclusive<u16>| range.contains(&record.status) || range.contains(&record.effective_status());

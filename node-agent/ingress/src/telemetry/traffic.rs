@@ -1,7 +1,7 @@
 //! One worker's traffic by route, instance and caller, since the main thread last took it.
 //!
-//! Counting is one lookup by the addresses of the names, which are neither hashed nor copied. Taking the counts keeps the
-//! memory, so only an edge beyond the most that the worker has ever had causes an allocation.
+//! Counting is one lookup by the addresses of the names, which are neither hashed nor copied. Taking the counts keeps
+//! the memory, so only an edge beyond the most that the worker has ever had causes an allocation.
 
 use crate::telemetry::record::{Cause, Edge, Record};
 use crate::telemetry::stats::Event;
@@ -52,15 +52,15 @@ pub struct Traffic {
     other: Arc<str>,
 }
 
-/// A slot holds its names, so no other name can get their addresses. A new routing table may have the same name at another
-/// address; such slots are summed later.
+/// A slot holds its names, so no other name can get their addresses. A new routing table may have the same name at
+/// another address; such slots are summed later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Key {
     route: usize,
     service: usize,
     instance: Option<SocketAddr>,
     caller: Caller,
-    is_steered: bool,
+    is_via_mesh: bool,
 }
 
 #[derive(Debug)]
@@ -69,7 +69,7 @@ pub struct Slot {
     service: Arc<str>,
     instance: Option<SocketAddr>,
     caller: Caller,
-    is_steered: bool,
+    is_via_mesh: bool,
     pub counters: Counters,
     latency: [u32; Histogram::BUCKETS],
 }
@@ -110,7 +110,7 @@ impl Traffic {
     #[inline]
     pub fn slot(&mut self, edge: Edge<'_>) -> &mut Slot {
         let key = Key::new(edge.route, edge.service, edge.instance, self.caller(edge.peer));
-        let key = Key { is_steered: edge.is_steered, ..key };
+        let key = Key { is_via_mesh: edge.is_via_mesh, ..key };
         let position = match self.positions.get(&key) {
             Some(position) => *position,
             None => self.insert(edge, key),
@@ -150,7 +150,7 @@ impl Traffic {
                 service: Arc::clone(service),
                 instance: key.instance,
                 caller: key.caller,
-                is_steered: key.is_steered,
+                is_via_mesh: key.is_via_mesh,
                 counters: Counters::default(),
                 latency: [0; Histogram::BUCKETS],
             });
@@ -162,7 +162,7 @@ impl Traffic {
 impl Key {
     #[inline]
     fn new(route: &Arc<str>, service: &Arc<str>, instance: Option<SocketAddr>, caller: Caller) -> Self {
-        Self { route: route.as_ptr().addr(), service: service.as_ptr().addr(), instance, caller, is_steered: false }
+        Self { route: route.as_ptr().addr(), service: service.as_ptr().addr(), instance, caller, is_via_mesh: false }
     }
 }
 
@@ -196,9 +196,16 @@ impl Slot {
     }
 
     pub fn into_entry(self) -> TrafficEntry {
-        let Self { route, service, instance, caller, is_steered, counters, latency } = self;
+        let Self { route, service, instance, caller, is_via_mesh, counters, latency } = self;
         let stats = traffic::Stats { counters, latency: latency.into_iter().map(u64::from).enumerate().collect() };
-        TrafficEntry { route: route.to_string(), service: service.to_string(), instance, caller, is_steered, stats }
+        TrafficEntry {
+            route: route.to_string(),
+            service: service.to_string(),
+            instance,
+            caller,
+            is_steered: is_via_mesh,
+            stats,
+        }
     }
 }
 
@@ -209,7 +216,7 @@ mod tests {
     fn count(traffic: &mut Traffic, name: &Arc<str>, port: u16, peer: IpAddr) {
         let instance = Some(SocketAddr::from(([10, 0, 0, 1], port)));
         traffic
-            .slot(Edge { route: name, service: name, instance, peer, is_steered: false })
+            .slot(Edge { route: name, service: name, instance, peer, is_via_mesh: false })
             .add_request(Duration::from_millis(1));
     }
 
@@ -230,13 +237,20 @@ mod tests {
 
     #[test]
     fn edges_beyond_the_limits_are_folded_and_no_request_is_lost() {
-        let (mut traffic, web) = (with_ranges(&["10.64.0.0/16"]), Arc::from("web"));
+        let mut traffic = with_ranges(&["10.64.0.0/16"]);
+        let web = Arc::from("web");
         let allocation = |number: u16| IpAddr::from([10, 64, (number >> 8) as u8, number as u8]);
-        (0..10_000).for_each(|number| count(&mut traffic, &web, 80, allocation(number)));
+        for number in 0..10_000 {
+            count(&mut traffic, &web, 80, allocation(number));
+        }
         assert_eq!(traffic.slots.len(), EDGES_WITH_CALLER_MAX + 1);
-        (1000..11_000).for_each(|port| count(&mut traffic, &web, port, allocation(0)));
+        for port in 1000..11_000 {
+            count(&mut traffic, &web, port, allocation(0));
+        }
         assert_eq!(traffic.slots.len(), EDGES_WITH_INSTANCE_MAX + 1);
-        (0..10_000).for_each(|number| count(&mut traffic, &format!("s{number}").into(), 80, allocation(0)));
+        for number in 0..10_000 {
+            count(&mut traffic, &format!("s{number}").into(), 80, allocation(0));
+        }
         count(&mut traffic, &web, 80, allocation(0));
 
         let entries: Vec<_> = traffic.take().into_iter().map(Slot::into_entry).collect();

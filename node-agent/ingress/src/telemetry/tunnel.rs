@@ -8,8 +8,8 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
-/// Runs `tunnel`, whose directions advance `uploaded` and `downloaded`. Returns why it has ended, unless both sides have
-/// closed it.
+/// Runs `tunnel`, whose directions advance `uploaded` and `downloaded`. Returns why it has ended, unless both sides
+/// have closed it.
 ///
 /// It sets no timer: bytes are counted when more arrive in a later second, and at the end.
 pub async fn metered(
@@ -18,7 +18,8 @@ pub async fn metered(
     [uploaded, downloaded]: [&Progress; 2],
     mut tunnel: Pin<&mut impl Future<Output = Result<(), CopyError>>>,
 ) -> Option<Cause> {
-    let (mut counted, mut counted_at) = ([0, 0], 0);
+    let mut counted = [0, 0];
+    let mut counted_at = 0;
     poll_fn(|cx| {
         let polled = tunnel.as_mut().poll(cx);
         if polled.is_ready() || counted_at != clock::now() {
@@ -28,7 +29,8 @@ pub async fn metered(
                 slot.counters.bytes_out += bytes[1] - counted[1];
                 slot.counters.resets += u64::from(matches!(polled, Poll::Ready(Err(_))));
             });
-            (counted, counted_at) = (bytes, clock::now());
+            counted = bytes;
+            counted_at = clock::now();
         }
         polled.map(|ended| ended.err().map(|_| Cause::Reset))
     })

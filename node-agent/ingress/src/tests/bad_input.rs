@@ -25,7 +25,8 @@ const GET: &str = "GET / HTTP/1.1\r\nHost: h\r\n\r\n";
 
 /// Sends the bytes, and returns all that comes back until the proxy ends the connection.
 fn converse(proxy: &Proxy, bytes: &[u8]) -> Vec<u8> {
-    let (mut client, mut received) = (proxy.open(), Vec::new());
+    let mut client = proxy.open();
+    let mut received = Vec::new();
     let mut sender = client.get_ref().try_clone().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(move || sender.write_all(bytes));
@@ -175,14 +176,15 @@ fn surplus_bytes_of_an_instance_reach_no_client() {
 #[test]
 fn an_upload_gets_none_of_the_many_connections_that_an_instance_has_closed() {
     raise_file_limit();
-    let (proxy, listener) = (Proxy::start(Options::default()), TcpListener::bind("127.0.0.1:0").unwrap());
+    let proxy = Proxy::start(Options::default());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     proxy.route("/", &[listener.local_addr().unwrap()]);
     let begin = |request: &str| {
         let mut client = proxy.open();
         client.get_mut().write_all(request.as_bytes()).unwrap();
         client
     };
-    // More than a task may read from in one turn.
+    // More than a task may read from before it has to yield.
     let mut pairs: Vec<_> = (0..150).map(|_| (begin(GET), BufReader::new(listener.accept().unwrap().0))).collect();
     for (client, instance) in &mut pairs {
         head(instance).unwrap();
@@ -238,7 +240,8 @@ fn request_frame(stream: u32, path: &str, flags: u8) -> Vec<u8> {
 #[test]
 fn a_flood_of_http2_frames_ends_its_connection() {
     raise_file_limit();
-    let (proxy, silent) = (Proxy::start(Options::default()), TcpListener::bind("127.0.0.1:0").unwrap());
+    let proxy = Proxy::start(Options::default());
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     proxy.route("/", &[instance(echo)]);
     proxy.route("/silent", &[silent.local_addr().unwrap()]);
     let streams = || (0..3000).map(|number| 2 * number + 1);
@@ -259,7 +262,8 @@ fn a_flood_of_http2_frames_ends_its_connection() {
 
 #[test]
 fn an_http2_client_cannot_hide_a_request_behind_a_wrong_length() {
-    let (proxy, listener) = (Proxy::start(Options::default()), TcpListener::bind("127.0.0.1:0").unwrap());
+    let proxy = Proxy::start(Options::default());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     proxy.route("/", &[listener.local_addr().unwrap()]);
     let content_length = [0x0f, 0x0d, 1, b'2'];
     let headers = frame(HEADERS, END_HEADERS, 1, &[&header_block("/")[..], &content_length].concat());
@@ -279,7 +283,8 @@ impl PausedWorker {
     async fn run(response: String, test: impl AsyncFnOnce(PausedWorker)) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let instances = vec![Instance { address: listener.local_addr().unwrap(), weight: 1 }];
-        let (mut table, options) = (Table::default(), Options::default());
+        let mut table = Table::default();
+        let options = Options::default();
         let tags = [("urlprefix-/ dial_timeout=1m".to_owned(), instances)].into();
         table.update(&ServiceTags { service: "web".to_owned(), tags, ..ServiceTags::default() });
         let config = WorkerConfig {

@@ -33,11 +33,13 @@ impl Message {
 
 /// The complete requests that we find, what we would send on, and the error that ended it.
 fn ours(mut input: &[u8]) -> (Vec<Message>, Vec<u8>, Option<ParseError>) {
-    let (mut messages, mut sent) = (Vec::new(), Vec::new());
+    let mut messages = Vec::new();
+    let mut sent = Vec::new();
     let mut next = || {
         let mut head = RequestHead::default();
         input = &input[head.parse(input)?.ok_or(ParseError::Truncated)?..];
-        let (mut decoder, mut body) = (BodyDecoder::new(head.framing), Vec::new());
+        let mut decoder = BodyDecoder::new(head.framing);
+        let mut body = Vec::new();
         while !decoder.is_done() {
             let step = decoder.decode(input)?;
             body.extend_from_slice(&input[step.skip..][..step.data]);

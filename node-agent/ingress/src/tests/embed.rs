@@ -71,13 +71,16 @@ impl Embedded {
         listener.set_nonblocking(true).unwrap();
         let (address, engines, (stop, stopped)) =
             (listener.local_addr().unwrap(), Arc::new(Engines::default()), oneshot::channel());
-        let (shared, is_client) = (Arc::clone(&engines), matches!(side, Side::Client));
+        let shared = Arc::clone(&engines);
+        let is_client = matches!(side, Side::Client);
         let serve = async move || {
-            let (engine, listener) = (shared.start(), tokio::net::TcpListener::from_std(listener).unwrap());
+            let engine = shared.start();
+            let listener = tokio::net::TcpListener::from_std(listener).unwrap();
             let pool = engine.pool("web", Box::new(Tcp));
             while let Ok((stream, peer)) = listener.accept().await {
                 let accepted = Accepted { stream: stream.into(), peer, router: Box::new(router.clone()) };
-                let (engine, pool) = (engine.clone(), pool.clone());
+                let engine = engine.clone();
+                let pool = pool.clone();
                 tokio::task::spawn_local(async move {
                     if is_client {
                         engine.serve_client(accepted, pool).await;
@@ -189,7 +192,8 @@ fn the_last_attempt_and_those_beyond_the_budget_reach_the_client() {
 fn a_failing_instance_is_ejected_and_each_request_is_counted_once() {
     let ejection = Some(Ejection { after: 2, duration: Duration::from_secs(600) });
     let rules = Rules { filters: Some(Arc::new(Filters { ejection, ..Filters::default() })), ..Rules::default() };
-    let (bad, good) = (instance(unavailable), instance(echo));
+    let bad = instance(unavailable);
+    let good = instance(echo);
     let engine = Embedded::start(Side::Client, rules, &[bad, good], Policy::default);
     let mut stream = engine.send(&[&GET.repeat(5), "GET /admin HTTP/1.1\r\nHost: h\r\n\r\n"].concat());
     assert_eq!([(); 6].map(|()| answer(&mut stream).0), [503, 503, 200, 200, 200, 403]);

@@ -102,7 +102,8 @@ fn responses_are_compressed_for_every_version_of_http() {
     assert_eq!(header(&head(&mut client).unwrap(), "content-length"), Some(&*page_text().len().to_string()));
 
     client.get_mut().write_all(format!("GET / HTTP/1.0\r\n{ACCEPTS_GZIP}\r\n").as_bytes()).unwrap();
-    let (_, mut compressed) = (head(&mut client), Vec::new());
+    let _ = head(&mut client);
+    let mut compressed = Vec::new();
     client.read_to_end(&mut compressed).unwrap();
     assert!(gunzip(&compressed) == page_text());
 
@@ -226,7 +227,8 @@ fn external_auth(service: SocketAddr) -> Options {
 
 /// Acts as the request's cookie says.
 fn auth_service(head: &str, stream: &mut BufReader<TcpStream>) -> Option<String> {
-    let (connection, uri) = (stream.get_ref().peer_addr().ok()?, header(head, "x-forwarded-uri")?);
+    let connection = stream.get_ref().peer_addr().ok()?;
+    let uri = header(head, "x-forwarded-uri")?;
     Some(match header(head, "cookie") {
         Some("crash") => return None,
         Some("junk") => "200 OK\r\n\r\n".to_owned(),
@@ -264,9 +266,11 @@ fn the_refusal_of_an_external_service_reaches_the_client() {
 
 #[test]
 fn without_an_answer_of_the_external_service_nobody_is_admitted() {
-    let (silent, mut options) = (TcpListener::bind("127.0.0.1:0").unwrap(), external_auth(instance(auth_service)));
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut options = external_auth(instance(auth_service));
     for (name, address) in [("down", refusing()), ("silent", silent.local_addr().unwrap())] {
-        let (endpoint, timeout) = (format!("http://{address}"), Duration::from_millis(30));
+        let endpoint = format!("http://{address}");
+        let timeout = Duration::from_millis(30);
         let scheme = ExternalAuth { endpoint, timeout, ..options.external_auth["sso"].clone() };
         options.external_auth.insert(name.to_owned(), scheme);
     }
@@ -282,11 +286,15 @@ fn without_an_answer_of_the_external_service_nobody_is_admitted() {
 
 #[test]
 fn a_sticky_cookie_works_on_every_node_until_its_instance_is_gone() {
-    let (instances, tag) = ([(); 4].map(|()| instance(names_itself)), "/ sticky=lb");
+    let instances = [(); 4].map(|()| instance(names_itself));
+    let tag = "/ sticky=lb";
     let nodes = [(); 2].map(|()| Proxy::start(Options::default()));
-    nodes.iter().for_each(|node| node.route(tag, &instances));
+    for node in nodes.iter() {
+        node.route(tag, &instances);
+    }
     let (_, first) = nodes[0].get("/");
-    let (cookie, port) = (header(&first, "set-cookie").unwrap().split(';').next().unwrap(), body(&first));
+    let cookie = header(&first, "set-cookie").unwrap().split(';').next().unwrap();
+    let port = body(&first);
     let again = |node| ask(node, "GET /", &format!("Cookie: a=1; {cookie}\r\n")).1;
     for response in nodes.iter().cycle().take(20).map(again) {
         assert_eq!((body(&response), header(&response, "set-cookie")), (port, None));
@@ -333,8 +341,10 @@ fn a_routes_timeout_replaces_that_of_the_node() {
 
 #[test]
 fn a_failing_instance_is_ejected_unless_it_is_needed() {
-    let (proxy, tag) = (Proxy::start(Options::default()), "/ eject_after=3 eject_for=1h");
-    let (bad, good) = (instance(fails), instance(names_itself));
+    let proxy = Proxy::start(Options::default());
+    let tag = "/ eject_after=3 eject_for=1h";
+    let bad = instance(fails);
+    let good = instance(names_itself);
     let failures = |requests| (0..requests).filter(|_| proxy.get("/").0 == 500).count();
     proxy.route(tag, &[bad, good]);
     assert_eq!((failures(100), proxy.events(Event::InstanceEjected)), (3, 1));
@@ -346,10 +356,12 @@ fn a_failing_instance_is_ejected_unless_it_is_needed() {
 
 #[test]
 fn the_access_log_has_the_configured_format() {
-    let (dir, address) = (tempfile::tempdir().unwrap(), instance(names_itself));
+    let dir = tempfile::tempdir().unwrap();
+    let address = instance(names_itself);
     let format =
         r#"$remote_host "$request" $response_status $response_body_size "$header.Referer" $upstream_request_url"#;
-    let (access_log, access_log_format) = (Some(dir.path().join("log")), format.parse().unwrap());
+    let access_log = Some(dir.path().join("log"));
+    let access_log_format = format.parse().unwrap();
     let proxy = Proxy::start(Options { access_log, access_log_format, ..Options::default() });
     proxy.route("/a strip=/a", &[address]);
     let mut client = proxy.open();

@@ -42,8 +42,11 @@ impl Proxy {
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap();
         let (table, tables) = watch::channel(Table::default());
-        let (ending, stats) = (watch::Sender::new(false), Stats::default());
-        let (lost, pages, mesh_policy) = (watch::Sender::default(), watch::Sender::default(), watch::Sender::default());
+        let ending = watch::Sender::new(false);
+        let stats = Stats::default();
+        let lost = watch::Sender::default();
+        let pages = watch::Sender::default();
+        let mesh_policy = watch::Sender::default();
         let config = WorkerConfig {
             lost_nodes: lost.subscribe(),
             mesh_policy: mesh_policy.subscribe(),

@@ -14,7 +14,8 @@ use std::time::Duration;
 #[test]
 fn requests_come_to_instances_as_their_route_says() {
     let dir = tempfile::tempdir().unwrap();
-    let (request_id, access_log) = (Some("X-Request-Id".to_owned()), Some(dir.path().join("log")));
+    let request_id = Some("X-Request-Id".to_owned());
+    let access_log = Some(dir.path().join("log"));
     let proxy = Proxy::start(Options { request_id, access_log, ..Options::default() });
     proxy.route("h/a strip=/a prepend=/b host=inner", &[instance(echo)]);
     proxy.route("h/closed allow=ip:192.0.2.1", &[instance(echo)]);

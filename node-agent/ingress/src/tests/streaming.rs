@@ -39,7 +39,8 @@ fn send_all(client: &BufReader<TcpStream>, bytes: Vec<u8>) -> thread::JoinHandle
 fn large_bodies_flow_in_both_directions_at_once_and_end_where_they_should() {
     let proxy = Proxy::start(Options::default());
     proxy.route("/", &[instance(echo_stream)]);
-    let (mut client, bodies) = (proxy.open(), [20_000_000, 1, 70_000, 0, 300_001].map(pattern));
+    let mut client = proxy.open();
+    let bodies = [20_000_000, 1, 70_000, 0, 300_001].map(pattern);
     let request = |body: &Vec<u8>| {
         [format!("PUT / HTTP/1.1\r\nHost: h\r\nContent-Length: {}\r\n\r\n", body.len()).as_bytes(), body].concat()
     };
@@ -63,7 +64,9 @@ fn a_tunnel_carries_early_and_bulk_data_and_a_half_close() {
         None
     });
     proxy.route("/", &[mirror]);
-    let (mut client, data, mut received) = (proxy.open(), pattern(5_000_000), Vec::new());
+    let mut client = proxy.open();
+    let data = pattern(5_000_000);
+    let mut received = Vec::new();
     let sender = send_all(&client, [b"GET / HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\n\r\n", &data[..]].concat());
     let closer = thread::spawn(|| sender.join().unwrap().shutdown(Shutdown::Write).unwrap());
     assert!(head(&mut client).unwrap().starts_with("HTTP/1.1 101 Switching Protocols\r\n"));
@@ -162,7 +165,8 @@ fn early_hints_and_trailers_pass_and_head_has_no_body() {
 
 #[test]
 fn a_client_that_leaves_frees_its_instance_and_counts_as_499() {
-    let (proxy, silent) = (Proxy::start(Options::default()), TcpListener::bind("127.0.0.1:0").unwrap());
+    let proxy = Proxy::start(Options::default());
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     proxy.route("/a", &[silent.local_addr().unwrap()]);
     for response in ["", "HTTP/1.1 200 OK\r\n\r\nevent"] {
         let mut client = proxy.open();

@@ -30,7 +30,8 @@ fn read_tap(proxy: &Proxy, id: u64, filter: &TapFilter) -> TapBatch {
 
 /// Waits for the next requests to end. A client may have its response before that.
 fn finished(proxy: &Proxy, count: usize) -> Vec<TapEvent> {
-    let (mut events, began) = (Vec::new(), Instant::now());
+    let mut events = Vec::new();
+    let began = Instant::now();
     while events.len() < count {
         assert!(began.elapsed() < DEADLINE, "{events:?}");
         events.extend(read_tap(proxy, 0, &TapFilter::default()).events);
@@ -73,7 +74,8 @@ fn by_path() -> SocketAddr {
 
 #[test]
 fn a_request_is_counted_with_its_bytes_and_caller() {
-    let (proxy, web) = (tapped(Proxy::start(Options::default())), instance(echo));
+    let proxy = tapped(Proxy::start(Options::default()));
+    let web = instance(echo);
     proxy.route("/", &[web]);
     let post = "POST /a?key=secret HTTP/1.1\r\nHost: h\r\nX-Forwarded-For: 192.0.2.7\r\nContent-Length: 5\r\n\r\nhello";
     let length = length(&proxy.ask(post).1) as u64;
@@ -92,7 +94,9 @@ fn a_request_is_counted_with_its_bytes_and_caller() {
 #[test]
 fn failures_count_against_the_instance_and_refusals_do_not() {
     let proxy = tapped(Proxy::start(Options::default()));
-    let (web, closed, dying) = (by_path(), refusing(), instance(dies));
+    let web = by_path();
+    let closed = refusing();
+    let dying = instance(dies);
     let silent = instance(|_, stream| stream.read(&mut [0]).ok().and(None));
     let short = instance(|_, stream| {
         stream.get_mut().write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nab").ok().and(None)
@@ -144,7 +148,9 @@ fn failures_count_against_the_instance_and_refusals_do_not() {
 
 #[test]
 fn a_retried_attempt_counts_against_its_instance_but_not_as_a_request() {
-    let (proxy, good, bad) = (tapped(Proxy::start(Options::default())), by_path(), instance(dies));
+    let proxy = tapped(Proxy::start(Options::default()));
+    let good = by_path();
+    let bad = instance(dies);
     proxy.route("/", &[good, bad]);
     assert!((0..40).all(|_| proxy.get("/200").0 == 200));
     let retries: u8 = finished(&proxy, 40).iter().map(|event| event.retries).sum();
@@ -154,7 +160,8 @@ fn a_retried_attempt_counts_against_its_instance_but_not_as_a_request() {
 
 #[tokio::test]
 async fn a_grpc_call_is_counted_by_its_own_status() {
-    let (proxy, service) = (tapped(Proxy::start(Options::default())), grpc_instance().await);
+    let proxy = tapped(Proxy::start(Options::default()));
+    let service = grpc_instance().await;
     proxy.route("/ proto=grpc", &[service]);
     let mut client = connect(&proxy).await;
     for (path, trailer) in [("/chat", "0"), ("/chat", "14"), ("/details", "")] {
@@ -187,14 +194,17 @@ fn a_tunnel_is_counted_when_it_opens_and_its_bytes_once() {
     client.get_mut().write_all(b"hello").unwrap();
     client.get_mut().shutdown(Shutdown::Write).unwrap();
     assert_eq!(finished(&proxy, 1)[0].status, 101);
-    proxy.stats.take_traffic().iter().for_each(|entry| total.add(&entry.stats));
+    for entry in proxy.stats.take_traffic().iter() {
+        total.add(&entry.stats);
+    }
     assert_eq!(total.counters, Counters { requests: 1, bytes_in: 5, bytes_out: 7, ..Counters::default() });
 }
 
 #[test]
 fn passthrough_is_counted_in_connections() {
     let proxy = tapped(Proxy::with(Options::default(), Protocol::Passthrough(5432)));
-    let (listener, closed) = (TcpListener::bind("127.0.0.1:0").unwrap(), refusing());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let closed = refusing();
     let database = listener.local_addr().unwrap();
     proxy.route(":5432 proto=tcp pxyproto=true", &[database]);
     let mut client = proxy.open();
@@ -220,7 +230,8 @@ fn passthrough_is_counted_in_connections() {
 
 #[test]
 fn each_filter_of_a_tap_selects_its_requests() {
-    let (proxy, all) = (tapped(Proxy::start(Options::default())), TapFilter::default);
+    let proxy = tapped(Proxy::start(Options::default()));
+    let all = TapFilter::default;
     proxy.route("/a", &[by_path()]);
     // The harness names a service after its tag.
     proxy.route("b.test/b strip=@team", &[by_path()]);
@@ -240,7 +251,9 @@ fn each_filter_of_a_tap_selects_its_requests() {
     for (filter, expected) in cases {
         let filter = serde_json::from_value(serde_json::to_value(filter).unwrap()).unwrap();
         read_tap(&proxy, 1, &filter);
-        ["/a/200?key=secret", "/a/500", "/none"].into_iter().for_each(|path| drop(proxy.get(path)));
+        for path in ["/a/200?key=secret", "/a/500", "/none"] {
+            drop(proxy.get(path));
+        }
         proxy.ask("PUT /b/201 HTTP/1.1\r\nHost: b.test\r\nX-Forwarded-For: 192.0.2.7\r\n\r\n");
         finished(&proxy, 4);
         let paths: Vec<_> = read_tap(&proxy, 1, &filter).events.into_iter().map(|event| event.path).collect();
@@ -251,10 +264,13 @@ fn each_filter_of_a_tap_selects_its_requests() {
 
 #[test]
 fn taps_are_bounded_in_number_size_and_time() {
-    let (proxy, now) = (tapped(Proxy::start(Options::default())), Instant::now());
+    let proxy = tapped(Proxy::start(Options::default()));
+    let now = Instant::now();
     let read = |id: usize, at| proxy.stats.lock().taps.read(id as u64, &TapFilter::default(), 2, at);
     assert!((1..TAPS_MAX).all(|id| read(id, now).is_some()) && read(TAPS_MAX, now).is_none());
-    (0..5).for_each(|_| drop(proxy.get(&format!("/{}", "é".repeat(5000)))));
+    for _ in 0..5 {
+        drop(proxy.get(&format!("/{}", "é".repeat(5000))));
+    }
     finished(&proxy, 5);
     let later = now + Duration::from_secs(3600);
     let batch = read(1, later).unwrap();
@@ -326,7 +342,8 @@ fn the_ingress_exports_the_span_between_the_client_and_the_instance() {
 fn a_collector_that_never_answers_costs_spans_but_no_request() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let (proxy, exporter) = traced(&format!("http://{}", silent.local_addr().unwrap()), 1.0);
-    let (mut client, began) = (proxy.open(), Instant::now());
+    let mut client = proxy.open();
+    let began = Instant::now();
     while exporter.counters().dropped_queue_full == 0 {
         assert!(began.elapsed() < DEADLINE);
         client.get_mut().write_all("GET / HTTP/1.1\r\nHost: h\r\n\r\n".repeat(100).as_bytes()).unwrap();

@@ -31,7 +31,8 @@ fn clients_get_the_certificate_of_the_name_they_ask_for_and_a_new_one_when_it_is
         std::fs::write(dir.path().join(file), made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
         made.cert.der().to_vec()
     };
-    let (first, wide) = (put("a.pem", "a.example"), put("b.pem", "*.b.example"));
+    let first = put("a.pem", "a.example");
+    let wide = put("b.pem", "*.b.example");
     let certificates = Certificates::read(dir.path()).unwrap();
     let proxy =
         Proxy::with(Options::default(), Protocol::Tls(Some(Arc::new(certificates.server(&["h2", "http/1.1"])))));

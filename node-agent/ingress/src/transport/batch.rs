@@ -12,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Less than a buffer holds, and a multiple of the size of a TLS record.
 const BATCH_BYTES_MAX: usize = 48 << 10;
 
-/// The library gets one handle, whose flushes do nothing. Its owner keeps another, and calls [`Self::poll_send`] whenever
-/// it has polled the library.
+/// The library gets one handle, whose flushes do nothing. Its owner keeps another, and calls [`Self::poll_send`]
+/// whenever it has polled the library.
 #[derive(Clone)]
 pub struct BatchedStream(Rc<RefCell<Inner>>);
 
@@ -67,7 +67,8 @@ impl AsyncWrite for BatchedStream {
             ready!(self.poll_send(cx))?;
         }
         let Inner { output, needs_flush, .. } = &mut *self.0.borrow_mut();
-        let (before, output) = (output.bytes().len(), output.bytes_mut());
+        let output = output.bytes_mut();
+        let before = output.len();
         for part in parts {
             output.extend_from_slice(&part[..part.len().min(BATCH_BYTES_MAX - output.len())]);
         }

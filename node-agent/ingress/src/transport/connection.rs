@@ -18,7 +18,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 /// A connection to a client or an instance.
 pub enum Stream {
     Tcp(Socket),
-    /// One whose bytes have to pass through this process, as with TLS.
+    /// A stream whose bytes have to pass through this process, as with TLS, so that they cannot be spliced.
     Layered(Box<dyn Io>),
 }
 
@@ -109,6 +109,7 @@ impl Reader<'_> {
     /// Reads more. Returns the number of bytes, or 0 at the end of the stream. The buffer grows if it is full, so the
     /// caller has to limit what it leaves there.
     pub fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        // Make room: give up an empty buffer, or move the unconsumed bytes to its front.
         if !self.release() {
             self.input.buffer.bytes_mut().drain(..std::mem::take(&mut self.input.start));
         }
@@ -140,7 +141,9 @@ impl Reader<'_> {
         self.release();
         let Stream::Tcp(socket) = &mut *self.stream.borrow_mut() else { return Poll::Ready(Ok(None)) };
         socket.poll_io(cx, Interest::READABLE, |socket| {
-            Pipe::take().map(|mut pipe| pipe.fill(socket, limit).map(|length| (pipe, length))).transpose()
+            let Some(mut pipe) = Pipe::take() else { return Ok(None) };
+            let length = pipe.fill(socket, limit)?;
+            Ok(Some((pipe, length)))
         })
     }
 }
@@ -163,7 +166,7 @@ impl<'a> Writer<'a> {
         self.timer = StallTimer::default();
     }
 
-    /// What the next write begins with.
+    /// The pending output, to append to. It is sent with the next flush or write.
     #[inline]
     pub fn output(&mut self) -> &mut Vec<u8> {
         self.output.bytes_mut()

@@ -1,5 +1,6 @@
 //! Moves data between two sockets without copying it (splice(2)).
 
+use crate::log_failure;
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -23,9 +24,13 @@ pub struct Pipe {
 }
 
 impl Pipe {
-    /// An empty pipe, if one is to be had.
+    /// Takes an empty pipe. Returns `None` if the thread has too many in use, or none can be opened.
     pub fn take() -> Option<Self> {
-        let ends = SPARE.with_borrow_mut(Vec::pop).or_else(|| (IN_USE.get() < PIPES_MAX).then(open)?)?;
+        let ends = match SPARE.with_borrow_mut(Vec::pop) {
+            Some(ends) => ends,
+            None if IN_USE.get() < PIPES_MAX => open()?,
+            None => return None,
+        };
         IN_USE.set(IN_USE.get() + 1);
         Some(Self { ends: Some(ends), length: 0 })
     }
@@ -52,14 +57,20 @@ impl Pipe {
 }
 
 fn open() -> Option<(OwnedFd, OwnedFd)> {
-    let ends = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
-    // A smaller pipe only needs more calls.
+    let ends = match pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK) {
+        Ok(ends) => ends,
+        Err(errno) => {
+            log_failure!("failed to open a pipe; copying instead of splicing: {errno}");
+            return None;
+        }
+    };
+    // If the size cannot be raised, splicing only takes more system calls.
     let _ = fcntl_setpipe_size(&ends.0, PIPE_BYTES);
     Some(ends)
 }
 
 impl Drop for Pipe {
-    /// A pipe with data in it is closed, so that no other connection gets that.
+    /// A pipe that still holds data is closed instead of reused, so that no other connection gets that data.
     fn drop(&mut self) {
         IN_USE.set(IN_USE.get() - 1);
         let ends = self.ends.take().filter(|_| self.length == 0);

@@ -60,7 +60,8 @@ impl Socket {
         loop {
             let ready = self.stream.poll_read_ready(cx);
             ready!(self.unless_aborted(cx, ready))?;
-            let (bytes, mut received) = (buffer.bytes_mut(), None);
+            let bytes = buffer.bytes_mut();
+            let mut received = None;
             bytes.reserve(1);
             let outcome = self.stream.try_io(Interest::READABLE, || {
                 received = Some(recv(&self.stream, spare_capacity(bytes), RecvFlags::empty())?.0);
@@ -117,7 +118,7 @@ impl Socket {
         if !matches!(self.state, State::Aborted) {
             return Poll::Pending;
         }
-        // Otherwise a request that has failed could be delivered when the node is back.
+        // Discard the unsent data. Otherwise the kernel could deliver a failed request when the node is back.
         self.reset_on_close();
         Poll::Ready(Err(node_lost()))
     }

@@ -1,8 +1,8 @@
-//! What a thread knows about one instance's address: its idle connections, its load, and whether it refuses.
+//! What a thread knows about one instance's address: its keep-alive connections, its load, and whether it is ejected.
 
 use crate::clock::now;
 use crate::transport::Connection;
-use crate::upstream::link::{Channel, Http2Connection};
+use crate::upstream::pooled::{Channel, Http2Connection};
 use crate::upstream::tls;
 use route_tags::{Rules, Upstream};
 use std::cell::{Cell, RefCell};
@@ -14,21 +14,25 @@ use tokio::task::coop::unconstrained;
 
 /// Maximum number of idle connections per instance and thread.
 const IDLE_CONNECTIONS_MAX: usize = 256;
+/// How long a connection may stay idle in the pool.
 pub(super) const IDLE_SECONDS_MAX: u32 = 60;
 /// Requests that cannot be repeated only use connections that were active this recently. Many servers close idle
 /// connections after a few seconds, and the request could be lost.
 pub(super) const FRESH_SECONDS_MAX: u32 = 1;
-/// Longest time for which a refusing instance is ejected. It begins with one second and doubles each time.
+/// The longest ejection of an instance that refuses connections. An ejection lasts one second at first, and doubles
+/// with each further failure.
 const EJECTION_SECONDS_MAX: u32 = 16;
 
 #[derive(Default)]
 pub struct Endpoint {
+    /// The number of connects that have failed in a row.
     failures: Cell<u32>,
     ejected_until: Cell<u32>,
+    /// The number of [`Lease`]s.
     active: Cell<u32>,
     /// Whether the latest connection goes through the service mesh.
-    pub(super) is_steered: Cell<bool>,
-    /// Nearly always one.
+    pub(super) is_via_mesh: Cell<bool>,
+    /// There is nearly always one pool. Routes that reach the same address with different settings have one each.
     pools: RefCell<Vec<Rc<Pool>>>,
 }
 
@@ -40,12 +44,13 @@ pub struct Pool {
     upstream: Upstream,
     skip_verify: bool,
     server_name: Option<String>,
-    /// The certificate may be for the address instead of the name.
+    /// Whether the certificate may be for the address instead of the name.
     accepts_address: bool,
-    /// With the time of their last use; the most recent one is last.
+    /// The idle HTTP/1 connections, each with the second of its last use. The most recently used one is last.
     idle: RefCell<Vec<(Box<Connection>, u32)>>,
+    /// The HTTP/2 connections, which stay here while requests use them.
     http2: RefCell<Vec<Http2Connection>>,
-    /// Its connections close after their current requests.
+    /// Whether the pool takes no connections back, so that they close after their current requests.
     is_retired: Cell<bool>,
 }
 
@@ -58,41 +63,44 @@ impl Endpoint {
         self.active.get()
     }
 
-    pub fn record_connect(&self, connected: bool, now: u32) {
-        let failures = self.failures.get();
-        self.ejected_until.set(if connected { 0 } else { now + (1 << failures.min(4)).min(EJECTION_SECONDS_MAX) });
-        self.failures.set(if connected { 0 } else { failures.saturating_add(1) });
+    /// Ends any ejection.
+    pub fn on_connected(&self) {
+        self.ejected_until.set(0);
+        self.failures.set(0);
     }
 
+    /// Ejects the instance, for longer with each failure in a row.
+    pub fn on_connect_failed(&self, now: u32) {
+        let failures = self.failures.get();
+        let seconds = EJECTION_SECONDS_MAX.min(1 << failures.min(4));
+        self.ejected_until.set(now + seconds);
+        self.failures.set(failures.saturating_add(1));
+    }
+
+    /// The pool for connections with these rules, which is created on first use.
     pub fn pool(&self, rules: &Rules) -> Rc<Pool> {
-        let (upstream, skip_verify, server_name) = (rules.upstream, rules.skip_verify, tls::server_name(rules));
-        let accepts_address = rules.server_name.is_none();
         let mut pools = self.pools.borrow_mut();
-        let fits = |pool: &&Rc<Pool>| {
-            (pool.upstream, pool.skip_verify, pool.server_name.as_deref(), pool.accepts_address)
-                == (upstream, skip_verify, server_name, accepts_address)
-        };
-        if let Some(pool) = pools.iter().find(fits) {
+        if let Some(pool) = pools.iter().find(|pool| pool.matches(rules)) {
             return Rc::clone(pool);
         }
-        let (idle, http2) = Default::default();
-        let pool = Rc::new(Pool {
-            upstream,
-            skip_verify,
-            server_name: server_name.map(str::to_owned),
-            accepts_address,
-            idle,
-            http2,
-            is_retired: Cell::new(false),
-        });
+        let pool = Rc::new(Pool::new(rules));
         pools.push(Rc::clone(&pool));
         pool
     }
 
-    pub fn prune(&self, is_known: bool, now: u32) {
-        self.pools.borrow_mut().retain(|pool| is_known && (pool.prune(now) || self.active() > 0));
+    /// Closes the connections that have been idle for too long, or all of them if no route has this address any more.
+    pub fn prune(&self, is_routed: bool, now: u32) {
+        self.pools.borrow_mut().retain(|pool| {
+            if !is_routed {
+                return false;
+            }
+            pool.prune(now);
+            // An active request is going to return its connection to the pool.
+            !pool.is_empty() || self.active() > 0
+        });
     }
 
+    /// Closes the idle connections now, and the others after their current requests.
     pub fn retire_connections(&self) {
         for pool in self.pools.take() {
             pool.is_retired.set(true);
@@ -103,10 +111,14 @@ impl Endpoint {
 
     /// Whether the instance has closed an idle HTTP/1 connection. If not, the task is woken when it does.
     pub fn has_closed_idle(&self, cx: &mut Context<'_>) -> bool {
-        let mut has_closed = |pool: &Rc<Pool>| {
-            pool.idle.borrow_mut().iter_mut().any(|(connection, _)| connection.reader().poll_fill(cx).is_ready())
-        };
-        self.pools.borrow().iter().any(&mut has_closed)
+        for pool in self.pools.borrow().iter() {
+            for (connection, _) in pool.idle.borrow_mut().iter_mut() {
+                if connection.reader().poll_fill(cx).is_ready() {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     pub fn is_in_use(&self, now: u32) -> bool {
@@ -122,8 +134,8 @@ impl Lease {
 
     /// Whether the instance is reached through the service mesh.
     #[inline]
-    pub fn is_steered(&self) -> bool {
-        self.0.is_steered.get()
+    pub fn is_via_mesh(&self) -> bool {
+        self.0.is_via_mesh.get()
     }
 
     pub(super) fn endpoint(&self) -> &Endpoint {
@@ -138,14 +150,39 @@ impl Drop for Lease {
 }
 
 impl Pool {
-    /// An HTTP/2 connection with capacity for another request, or the most recently used idle one that is still open and
-    /// has been idle for at most `seconds_max`.
+    fn new(rules: &Rules) -> Self {
+        Self {
+            upstream: rules.upstream,
+            skip_verify: rules.skip_verify,
+            server_name: tls::server_name(rules).map(str::to_owned),
+            accepts_address: rules.server_name.is_none(),
+            idle: RefCell::default(),
+            http2: RefCell::default(),
+            is_retired: Cell::new(false),
+        }
+    }
+
+    /// A route must not get a connection that speaks another protocol, or that was verified less strictly than it asks.
+    fn matches(&self, rules: &Rules) -> bool {
+        self.upstream == rules.upstream
+            && self.skip_verify == rules.skip_verify
+            && self.server_name.as_deref() == tls::server_name(rules)
+            && self.accepts_address == rules.server_name.is_none()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.idle.borrow().is_empty() && self.http2.borrow().is_empty()
+    }
+
+    /// Takes an HTTP/2 connection with capacity for another request, or the most recently used HTTP/1 connection that
+    /// is still open and has been idle for at most `seconds_max`.
     pub fn take(&self, seconds_max: u32) -> Option<Channel> {
         if self.upstream.is_http2() {
             return self.http2.borrow().iter().find_map(Http2Connection::channel);
         }
         let mut idle = self.idle.borrow_mut();
         loop {
+            // If the newest connection is too old, so are all others. Those that the instance has closed are dropped.
             let (mut connection, _) = idle.pop_if(|(_, since)| now() - *since <= seconds_max)?;
             if is_silent(&mut connection) {
                 return Some(Channel::Http1(connection));
@@ -153,7 +190,7 @@ impl Pool {
         }
     }
 
-    /// Keeps a connection whose response has been read.
+    /// Takes back a connection whose response has been read. A full pool closes its oldest connection.
     pub fn put(&self, connection: Box<Connection>) {
         if self.is_retired.get() {
             return;
@@ -172,17 +209,20 @@ impl Pool {
         Ok(channel)
     }
 
-    /// Returns whether any connection is left.
-    fn prune(&self, now: u32) -> bool {
-        let (mut idle, mut http2) = (self.idle.borrow_mut(), self.http2.borrow_mut());
+    /// Drops the connections that are closed, or that have been idle for too long.
+    fn prune(&self, now: u32) {
+        let mut idle = self.idle.borrow_mut();
         idle.retain_mut(|(connection, since)| now - *since <= IDLE_SECONDS_MAX && is_silent(connection));
-        // One connection without active requests is kept for the next one.
-        let mut spare = 0;
-        http2.retain(|connection| {
-            spare += usize::from(connection.streams() == 0);
-            !connection.is_closed() && (connection.streams() > 0 || spare == 1)
+
+        // Of the HTTP/2 connections without active requests, only the first is kept for the next request.
+        let mut unused_count = 0;
+        self.http2.borrow_mut().retain(|connection| {
+            let is_unused = connection.streams() == 0;
+            if is_unused {
+                unused_count += 1;
+            }
+            !connection.is_closed() && (!is_unused || unused_count == 1)
         });
-        !idle.is_empty() || !http2.is_empty()
     }
 }
 
@@ -190,6 +230,6 @@ impl Pool {
 /// system call.
 fn is_silent(connection: &mut Connection) -> bool {
     let mut reader = connection.reader();
-    // Once the task has used up its turn, any read would be pending.
+    // Bypass tokio's cooperative budget: once a task has used that up, every read is pending, even on a closed socket.
     pin!(unconstrained(reader.fill())).poll(&mut Context::from_waker(Waker::noop())).is_pending()
 }

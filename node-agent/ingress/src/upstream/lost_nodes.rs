@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 pub struct LostNodes {
     /// The addresses and address blocks of the lost nodes.
     ranges: RefCell<BTreeSet<IpNet>>,
+    /// The address of each open connection, and the channel that aborts it.
     connections: RefCell<Vec<(IpAddr, oneshot::Sender<()>)>>,
 }
 
@@ -32,7 +33,8 @@ impl LostNodes {
         let before = self.ranges.replace(ranges.clone());
         let new: Vec<&IpNet> = ranges.difference(&before).collect();
         let mut connections = self.connections.borrow_mut();
-        for (_, abort) in connections.extract_if(.., |(address, _)| new.iter().any(|range| range.contains(&*address))) {
+        let lost = connections.extract_if(.., |(address, _)| new.iter().any(|range| range.contains(&*address)));
+        for (_, abort) in lost {
             // The connection may have ended already.
             let _ = abort.send(());
         }

@@ -1,19 +1,24 @@
-//! Connections to instances. Each thread has its own pool, so that nothing is shared or locked.
+//! Connections to instances. Each thread has its own pools, so that nothing is shared or locked.
+//!
+//! ```text
+//! Upstreams ── by address ──> Endpoint ── by protocol and TLS settings ──> Pool ── take ──> PooledConnection
+//! ```
 
 pub(crate) mod balancer;
 mod endpoint;
-mod link;
 pub(crate) mod lost_nodes;
+mod pooled;
 mod tls;
 
 pub use endpoint::Lease;
-pub use link::{Link, Receiver};
+pub use pooled::{PooledConnection, Receiver};
 
 use crate::clock::now;
+use crate::log_failure;
 use crate::transport::{Connection, Socket, Stream, keep_alive};
 use crate::upstream::endpoint::{Endpoint, FRESH_SECONDS_MAX, IDLE_SECONDS_MAX};
-use crate::upstream::link::{Channel, Http2Connection};
 use crate::upstream::lost_nodes::LostNodes;
+use crate::upstream::pooled::{Channel, Http2Connection};
 use foldhash::HashMap;
 use route_tags::{Target, Upstream};
 use std::cell::RefCell;
@@ -30,27 +35,32 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens connections to instances, in place of plain TCP and TLS.
 pub trait Dialer {
-    /// An error of the kind `PermissionDenied` says that the caller may not reach the service, which no other instance
-    /// would change. A layered stream counts as one through the service mesh.
+    /// Connects to the target. A layered stream is counted as a connection through the service mesh.
+    ///
+    /// An error of the kind `PermissionDenied` means that the caller may not reach the service, so no other instance is
+    /// tried.
     fn dial<'a>(&'a self, target: &'a Target) -> Dialing<'a>;
 }
 
 pub type Dialing<'a> = Pin<Box<dyn Future<Output = io::Result<Stream>> + 'a>>;
 
+/// The connection pools of one worker, or of one caller in the service mesh.
 #[derive(Default)]
 pub struct Upstreams {
     endpoints: RefCell<HashMap<SocketAddr, Rc<Endpoint>>>,
     pub lost: LostNodes,
     dialer: Option<Box<dyn Dialer>>,
-    /// Whether they serve one client's connection, which ends when one of them does.
+    /// Whether the connections serve a single client connection, which ends when one of them does.
     is_dedicated: bool,
 }
 
 impl Upstreams {
+    /// Pools that many client connections share.
     pub fn shared(dialer: Box<dyn Dialer>) -> Self {
         Self { dialer: Some(dialer), ..Self::default() }
     }
 
+    /// Pools for one client connection, on the inbound side of the mesh.
     pub fn dedicated(dialer: Box<dyn Dialer>) -> Self {
         Self { is_dedicated: true, ..Self::shared(dialer) }
     }
@@ -70,21 +80,27 @@ impl Upstreams {
         self.endpoints.borrow().get(&address).map_or(0, |endpoint| endpoint.active())
     }
 
-    /// An open connection with capacity for a request.
-    pub fn reuse(&self, target: &Target, can_repeat: bool) -> Option<Link> {
+    /// Takes a keep-alive connection with capacity for a request from the pool, if there is one.
+    pub fn reuse(&self, target: &Target, is_repeatable: bool) -> Option<PooledConnection> {
         let endpoints = self.endpoints.borrow();
         let endpoint = endpoints.get(&target.address)?;
         let pool = endpoint.pool(&target.rules);
-        let seconds_max = match (self.is_dedicated, can_repeat) {
-            (true, _) => u32::MAX,
-            (false, true) => IDLE_SECONDS_MAX,
-            (false, false) => FRESH_SECONDS_MAX,
+
+        // The longer a connection has been idle, the likelier the instance closes it just as the request is sent. A
+        // repeatable request survives that. For a dedicated connection, the caller's side has already weighed the risk.
+        let idle_seconds_max = if self.is_dedicated {
+            u32::MAX
+        } else if is_repeatable {
+            IDLE_SECONDS_MAX
+        } else {
+            FRESH_SECONDS_MAX
         };
-        Some(Link::new(pool.take(seconds_max)?, pool, Lease::of(endpoint)))
+        let channel = pool.take(idle_seconds_max)?;
+        Some(PooledConnection::new(channel, pool, Lease::of(endpoint)))
     }
 
-    /// Opens a connection for requests.
-    pub async fn connect(&self, target: &Target) -> io::Result<Link> {
+    /// Opens a new connection for HTTP requests, which the pool gets afterwards.
+    pub async fn connect(&self, target: &Target) -> io::Result<PooledConnection> {
         let (stream, lease) = self.open(target).await?;
         let pool = lease.endpoint().pool(&target.rules);
         let channel = if target.rules.upstream.is_http2() {
@@ -92,49 +108,63 @@ impl Upstreams {
         } else {
             Channel::Http1(Box::new(Connection::new(stream)))
         };
-        Ok(Link::new(channel, pool, lease))
+        Ok(PooledConnection::new(channel, pool, lease))
     }
 
-    /// Opens a connection that the pool does not get.
+    /// Opens a connection outside the pool. If that fails, the instance is ejected for a while.
     pub async fn open(&self, target: &Target) -> io::Result<(Stream, Lease)> {
         let lease = Lease::of(self.endpoints.borrow_mut().entry(target.address).or_default());
         let limit = target.rules.filters.as_ref().and_then(|filters| filters.dial_timeout).unwrap_or(CONNECT_TIMEOUT);
-        let opened = timeout(limit, self.dial(target, lease.endpoint()))
-            .await
-            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        lease.endpoint().record_connect(opened.is_ok(), now());
-        Ok((opened?, lease))
+        let error = match timeout(limit, self.dial(target, lease.endpoint())).await {
+            Ok(Ok(stream)) => {
+                lease.endpoint().on_connected();
+                return Ok((stream, lease));
+            }
+            Ok(Err(error)) => error,
+            Err(_) => io::ErrorKind::TimedOut.into(),
+        };
+        log_failure!("failed to connect to instance {}: {error}", target.address);
+        lease.endpoint().on_connect_failed(now());
+        Err(error)
     }
 
+    /// Connects through the embedding process's dialer if there is one, and otherwise with TCP or TLS.
     async fn dial(&self, target: &Target, endpoint: &Endpoint) -> io::Result<Stream> {
         if let Some(dialer) = &self.dialer {
             let stream = dialer.dial(target).await?;
-            endpoint.is_steered.set(matches!(stream, Stream::Layered(_)));
+            endpoint.is_via_mesh.set(matches!(stream, Stream::Layered(_)));
             return Ok(stream);
         }
-        let Target { address, rules, .. } = target;
+        let rules = &target.rules;
         if !rules.upstream.has_tls() {
-            return self.dial_tcp(*address, rules.upstream, endpoint).await.map(Stream::Tcp);
+            return self.dial_tcp(target.address, rules.upstream, endpoint).await.map(Stream::Tcp);
         }
-        let protocol: &[u8] = if rules.upstream.is_http2() { b"h2" } else { b"http/1.1" };
-        let dial = async |name| {
-            let socket = self.dial_tcp(*address, rules.upstream, endpoint).await?;
-            Box::pin(tls::connect(socket, *address, name, rules.skip_verify, protocol)).await.map(Stream::Layered)
-        };
-        match dial(tls::server_name(rules)).await {
-            // With `host=`, a certificate for the instance's address will do as well.
-            Err(error) if tls::server_name(rules) != rules.server_name.as_deref() && tls::is_refusal(&error) => {
-                dial(None).await
-            }
-            dialed => dialed,
+
+        // If the name comes from `host=`, a certificate for the instance's address is accepted as well.
+        let server_name = tls::server_name(rules);
+        let is_name_optional = server_name != rules.server_name.as_deref();
+        match self.dial_tls(target, server_name, endpoint).await {
+            Err(error) if is_name_optional && tls::is_rejection(&error) => self.dial_tls(target, None, endpoint).await,
+            connected => connected,
         }
+    }
+
+    async fn dial_tls(&self, target: &Target, server_name: Option<&str>, endpoint: &Endpoint) -> io::Result<Stream> {
+        let Target { address, rules, .. } = target;
+        let socket = self.dial_tcp(*address, rules.upstream, endpoint).await?;
+        let alpn: &[u8] = if rules.upstream.is_http2() { b"h2" } else { b"http/1.1" };
+        let stream = Box::pin(tls::connect(socket, *address, server_name, rules.skip_verify, alpn)).await?;
+        Ok(Stream::Layered(stream))
     }
 
     async fn dial_tcp(&self, address: SocketAddr, upstream: Upstream, endpoint: &Endpoint) -> io::Result<Socket> {
         let socket = self.lost.connect(address).await?;
-        // The kernel steers a connection by leading it to the mesh process on the loopback interface.
+
+        // The kernel redirects a connection into the mesh by leading it to the mesh proxy on the loopback interface. So
+        // a loopback source for a destination elsewhere shows that it has.
         let is_local = socket.stream().local_addr()?.ip().to_canonical().is_loopback();
-        endpoint.is_steered.set(is_local && !address.ip().to_canonical().is_loopback());
+        endpoint.is_via_mesh.set(is_local && !address.ip().to_canonical().is_loopback());
+
         socket.stream().set_nodelay(true)?;
         keep_alive(socket.stream())?;
         // On a passthrough connection, the instance may legitimately stop reading for any length of time.
@@ -146,7 +176,9 @@ impl Upstreams {
 
     /// Closes all pooled connections, each after its current requests.
     pub fn retire_connections(&self) {
-        self.endpoints.borrow().values().for_each(|endpoint| endpoint.retire_connections());
+        for endpoint in self.endpoints.borrow().values() {
+            endpoint.retire_connections();
+        }
     }
 
     /// Closes connections that have been idle for long or whose instance is not in the routing table any more, and

@@ -19,8 +19,8 @@ pub fn server_name(rules: &Rules) -> Option<&str> {
     }
 }
 
-/// Whether one side has refused the other's name or certificate.
-pub fn is_refusal(error: &io::Error) -> bool {
+/// Whether one side has rejected the other's name or certificate.
+pub fn is_rejection(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     matches!(cause, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_)))
 }

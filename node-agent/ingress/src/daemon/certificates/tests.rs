@@ -12,8 +12,8 @@ const VALID: i32 = 3001;
 
 /// A variable of the default namespace.
 fn certificate(name: &str, host: &str, until_year: i32) -> ClusterCertificate {
-    let (mut params, key) =
-        (rcgen::CertificateParams::new([host.to_owned()]).unwrap(), rcgen::KeyPair::generate().unwrap());
+    let mut params = rcgen::CertificateParams::new([host.to_owned()]).unwrap();
+    let key = rcgen::KeyPair::generate().unwrap();
     params.not_after = rcgen::date_time_ymd(until_year, 1, 1);
     ClusterCertificate {
         source: "variable".to_owned(),
@@ -47,12 +47,13 @@ fn store(routes: &[(&str, &str)]) -> CertificateStore {
 fn handshake(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>, name: &str) -> Result<Connection, rustls::Error> {
     let client = ClientConnection::new(Arc::clone(client), name.to_owned().try_into().unwrap())?;
     let mut ends = [Connection::from(client), ServerConnection::new(Arc::clone(server))?.into()];
-    for turn in 0..6 {
+    for round in 0..6 {
         let mut sent = Vec::new();
-        while ends[turn % 2].wants_write() {
-            ends[turn % 2].write_tls(&mut sent).unwrap();
+        while ends[round % 2].wants_write() {
+            ends[round % 2].write_tls(&mut sent).unwrap();
         }
-        let (mut unread, receiver) = (sent.as_slice(), &mut ends[1 - turn % 2]);
+        let mut unread = sent.as_slice();
+        let receiver = &mut ends[1 - round % 2];
         while !unread.is_empty() {
             receiver.read_tls(&mut unread).unwrap();
             receiver.process_new_packets()?;
@@ -79,9 +80,12 @@ fn problems(store: &CertificateStore, name: &str) -> String {
 
 #[test]
 fn a_valid_certificate_wins_over_an_expired_one_and_an_exact_name_over_a_wildcard() {
-    let (old, new) = (certificate("1", "a.test", EXPIRED), certificate("2", "a.test", VALID));
-    let (wide, exact) = (certificate("3", "*.b.test", VALID + 1), certificate("4", "x.b.test", VALID));
-    let (covered, alone) = (certificate("5", "y.b.test", EXPIRED), certificate("6", "c.test", EXPIRED));
+    let old = certificate("1", "a.test", EXPIRED);
+    let new = certificate("2", "a.test", VALID);
+    let wide = certificate("3", "*.b.test", VALID + 1);
+    let exact = certificate("4", "x.b.test", VALID);
+    let covered = certificate("5", "y.b.test", EXPIRED);
+    let alone = certificate("6", "c.test", EXPIRED);
     let store = store(&[]);
     store.apply(all(&[&old, &new, &wide, &exact, &covered, &alone]));
     check(&store, &[("A.test", Some(&new)), ("x.b.test", Some(&exact)), ("y.b.test", Some(&wide))]);
@@ -106,7 +110,8 @@ fn a_mismatched_key_is_refused_and_affects_no_other_certificate() {
 #[test]
 fn a_namespace_has_certificates_only_for_its_own_hosts() {
     let of_blue = |name, host| ClusterCertificate { namespace: "blue".to_owned(), ..certificate(name, host, VALID) };
-    let (wide, stolen) = (of_blue("wide", "*.a.test"), of_blue("stolen", "shop.a.test"));
+    let wide = of_blue("wide", "*.a.test");
+    let stolen = of_blue("stolen", "shop.a.test");
     let store = store(&[
         ("shop", "urlprefix-shop.a.test/"),
         ("thief@blue", "urlprefix-shop.a.test/cart"),
@@ -119,7 +124,8 @@ fn a_namespace_has_certificates_only_for_its_own_hosts() {
 
 #[test]
 fn the_directory_comes_first_and_updates_apply_at_once() {
-    let (own, supplied) = (certificate("own", "a.test", VALID), certificate("supplied", "a.test", VALID + 1));
+    let own = certificate("own", "a.test", VALID);
+    let supplied = certificate("supplied", "a.test", VALID + 1);
     let issued = ClusterCertificate { source: "acme".to_owned(), ..certificate("issued", "a.test", VALID + 2) };
     let store = store(&[]);
     store.set_directory(vec![("/etc/own.pem".into(), leaf(&own))], Some("half a file".to_owned()));
@@ -139,8 +145,8 @@ fn the_directory_comes_first_and_updates_apply_at_once() {
 fn sessions_resume_with_one_ticket_and_use_aes_128() {
     let store = store(&[]);
     store.apply(all(&[&certificate("a", "a.test", VALID)]));
-    let (client, server) =
-        (Arc::new(pki::external::insecure_client_config()), Arc::new(store.server_config().unwrap()));
+    let client = Arc::new(pki::external::insecure_client_config());
+    let server = Arc::new(store.server_config().unwrap());
     for expected in [HandshakeKind::Full, HandshakeKind::Resumed, HandshakeKind::Resumed] {
         let Connection::Client(connection) = handshake(&client, &server, "a.test").unwrap() else { unreachable!() };
         assert_eq!((connection.handshake_kind(), connection.tls13_tickets_received()), (Some(expected), 1));

@@ -1,5 +1,5 @@
-//! The page at fabio's `/routes`: this node's routes with their shares, options, overrides and traffic. It has no script
-//! and loads nothing, so it also works while the agent and the servers are down.
+//! The page at fabio's `/routes`: this node's routes with their shares, options, overrides and traffic. It has no
+//! script and loads nothing, so it also works while the agent and the servers are down.
 
 #[cfg(test)]
 mod tests;
@@ -84,18 +84,21 @@ impl RoutesPage {
     fn write_route(&self, route: &RouteSummary, f: &mut Formatter<'_>) -> fmt::Result {
         let by_instance = self.traffic.stats.get(&route.route);
         let mut total = Stats::default();
-        by_instance.into_iter().flatten().for_each(|(_, stats)| total.add(stats));
-        let (name, services) = (Text(&route.route), route.services.join(", "));
+        for (_, stats) in by_instance.into_iter().flatten() {
+            total.add(stats);
+        }
+        let name = Text(&route.route);
+        let services = route.services.join(", ");
         write!(f, r#"<tbody><tr class="total"><th><code>{name}</code><td>{}<td colspan="2">"#, Text(&services))?;
         if route.redirects.is_empty() && route.targets.iter().all(|target| target.share == 0.0) {
             f.write_str(r#"<span class="badge bad">no instance</span>"#)?;
         }
-        self.write_figures(Some(&total), f)?;
+        self.write_metrics(Some(&total), f)?;
         for target in &route.targets {
             write!(f, "<tr><td><code>{}://{}</code>", Text(&target.protocol), target.address)?;
             write!(f, r#"<td class="quiet">{}<td class="share">{}"#, Text(&target.service), Share(target.share))?;
             write!(f, "<td><code>{}</code>", Text(&target.options))?;
-            self.write_figures(by_instance.and_then(|stats| stats.get(&Some(target.address))), f)?;
+            self.write_metrics(by_instance.and_then(|stats| stats.get(&Some(target.address))), f)?;
         }
         for redirect in &route.redirects {
             write!(f, "<tr><td>{} to <code>{}</code>", redirect.status, Text(&redirect.url))?;
@@ -112,12 +115,13 @@ impl RoutesPage {
         })
     }
 
-    fn write_figures(&self, stats: Option<&Stats>, f: &mut Formatter<'_>) -> fmt::Result {
+    fn write_metrics(&self, stats: Option<&Stats>, f: &mut Formatter<'_>) -> fmt::Result {
         const NONE: &str = r#"<td class="number quiet">–"#;
         let Some(Stats { counters, latency }) = stats.filter(|stats| stats.counters.calls() > 0) else {
             return f.write_str(&NONE.repeat(4));
         };
-        let (calls, tone) = (counters.calls() as f64, if counters.errors() > 0 { "bad" } else { "quiet" });
+        let calls = counters.calls() as f64;
+        let tone = if counters.errors() > 0 { "bad" } else { "quiet" };
         write!(f, r#"<td class="number">{}/s"#, Rounded(calls / self.traffic.window.as_secs_f64().max(1.0)))?;
         write!(f, r#"<td class="number {tone}">{} %"#, Rounded(100.0 * counters.errors() as f64 / calls))?;
         [0.5, 0.99].into_iter().try_for_each(|quantile| match latency.quantile(quantile) {

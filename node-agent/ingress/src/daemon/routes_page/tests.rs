@@ -35,7 +35,7 @@ fn rows(page: &RoutesPage) -> Vec<String> {
 }
 
 #[test]
-fn routes_are_listed_with_shares_options_and_figures() {
+fn routes_are_listed_with_shares_options_and_metrics() {
     let services =
         [service("web", "shop/ strip=/a", &[1]), service("next", "shop/ weight=0.1", &[2]), service("down", "x/", &[])];
     let mut page = page(&services, "");

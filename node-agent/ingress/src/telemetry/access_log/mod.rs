@@ -43,7 +43,8 @@ impl AccessLog {
     /// Returns `None` if the node has no access log.
     pub fn open(options: &Options) -> io::Result<Option<Self>> {
         let Some(path) = options.access_log.clone() else { return Ok(None) };
-        let (file, format) = (RefCell::new(append_to(&path)?), options.access_log_format.clone());
+        let file = RefCell::new(append_to(&path)?);
+        let format = options.access_log_format.clone();
         Ok(Some(Self { path, format, file, buffer: RefCell::default() }))
     }
 

@@ -38,7 +38,8 @@ fn line(format: &str, peer: &str, request: Option<&[u8]>) -> String {
         span: None,
         took: Duration::new(1, 2_003_004),
     };
-    let (now, mut line) = (humantime::parse_rfc3339("2025-12-03T04:05:06.007008009Z").unwrap(), Vec::new());
+    let now = humantime::parse_rfc3339("2025-12-03T04:05:06.007008009Z").unwrap();
+    let mut line = Vec::new();
     write_line(&format.parse().unwrap(), &record, now, &mut line).unwrap();
     String::from_utf8(line).unwrap().strip_suffix('\n').unwrap().to_owned()
 }

@@ -25,7 +25,8 @@ pub fn write(parts: &[LogPart], record: &Record<'_>, now: SystemTime, to: &mut V
 
 fn write_field(field: LogField, record: &Record<'_>, now: SystemTime, to: &mut Escaped<'_>) -> io::Result<()> {
     use LogField::*;
-    let (took, unix) = (record.took, now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+    let took = record.took;
+    let unix = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let peer = SocketAddr::new(record.peer.ip().to_canonical(), record.peer.port());
     // A request without a method could not be parsed.
     match (field, record.request.filter(|head| !head.method.is_empty()), record.target) {
@@ -87,7 +88,10 @@ fn write_upstream_uri(request: &RequestHead, target: &Target, to: &mut impl Writ
 /// As in `31/Dec/2025:23:59:59 +0000`.
 fn write_common_time(now: SystemTime, to: &mut impl Write) -> io::Result<()> {
     let text = format_rfc3339_seconds(now).to_string();
-    let (year, month, day, time) = (&text[..4], &text[5..7], &text[8..10], &text[11..19]);
+    let year = &text[..4];
+    let month = &text[5..7];
+    let day = &text[8..10];
+    let time = &text[11..19];
     let month = MONTHS[month.parse::<usize>().map_err(io::Error::other)? - 1];
     write!(to, "{day}/{month}/{year}:{time} +0000")
 }

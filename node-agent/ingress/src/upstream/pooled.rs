@@ -1,7 +1,8 @@
-//! A request's hold on a connection to an instance: a whole one with HTTP/1, a stream with HTTP/2.
+//! A request's hold on a connection to an instance: the whole connection with HTTP/1, and one stream with HTTP/2.
 
 use crate::body::{Sink, Source, StreamError};
 use crate::http::convert;
+use crate::log_failure;
 use crate::transport::{BatchedStream, Connection, Reader, StallTimer, Stream};
 use crate::upstream::endpoint::{Lease, Pool};
 use bytes::Bytes;
@@ -25,7 +26,9 @@ const STREAMS_MAX: u32 = 100;
 /// cannot hold up others.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-pub struct Link {
+/// A connection that one request has taken from the pool. Dropping it closes an HTTP/1 connection;
+/// [`release`](Self::release) returns the connection to the pool instead.
+pub struct PooledConnection {
     channel: Channel,
     pool: Rc<Pool>,
     pub lease: Lease,
@@ -33,10 +36,14 @@ pub struct Link {
 
 pub enum Channel {
     Http1(Box<Connection>),
-    Http2 { sender: SendRequest<Bytes>, _stream: Rc<()> },
+    /// `_stream` counts this request in [`Http2Connection::streams`] until it is dropped.
+    Http2 {
+        sender: SendRequest<Bytes>,
+        _stream: Rc<()>,
+    },
 }
 
-impl Link {
+impl PooledConnection {
     #[inline]
     pub(super) fn new(channel: Channel, pool: Rc<Pool>, lease: Lease) -> Self {
         Self { channel, pool, lease }
@@ -56,25 +63,24 @@ impl Link {
             }
             Channel::Http2 { sender, .. } => {
                 let head = convert::request(request, target.rules.upstream.has_tls(), target.address);
-                let (response, stream) =
-                    sender.send_request(head.map_err(|_| ParseError::Target)?, request.framing.is_empty())?;
-                Ok((
-                    Sink::http2(stream, request.framing, StallTimer::default()),
-                    Receiver::Http2 { response, body: None },
-                ))
+                let head = head.map_err(|_| ParseError::Target)?;
+                let (response, stream) = sender.send_request(head, request.framing.is_empty())?;
+                let sink = Sink::http2(stream, request.framing, StallTimer::default());
+                Ok((sink, Receiver::Http2 { response, body: None }))
             }
         }
     }
 
-    pub fn connection(&mut self) -> Option<&mut Connection> {
+    /// The whole connection, unless it is shared with other requests.
+    pub fn as_http1(&mut self) -> Option<&mut Connection> {
         match &mut self.channel {
             Channel::Http1(connection) => Some(connection),
             Channel::Http2 { .. } => None,
         }
     }
 
-    /// Returns the connection to the pool, once request and response are complete. Fails if the instance has sent more
-    /// than its response, which the next client must not get.
+    /// Returns the connection to the pool, once request and response are complete. Returns false, and closes the
+    /// connection instead, if the instance has sent more than its response: the next client must not get those bytes.
     pub fn release(self) -> bool {
         let Channel::Http1(mut connection) = self.channel else { return true };
         let is_clean = connection.reader().release();
@@ -108,6 +114,7 @@ impl<'a> Receiver<'a> {
     ) -> Poll<Result<(), StreamError>> {
         match self {
             Self::Http1 { reader, searched } => loop {
+                // A head nearly always arrives in one piece. If not, it is parsed again only once its end has arrived.
                 let bytes = reader.buffered();
                 if !bytes.is_empty()
                     && (*searched == 0 || has_empty_line(bytes, *searched))
@@ -125,6 +132,7 @@ impl<'a> Receiver<'a> {
                     return Poll::Ready(Err(StreamError::Closed));
                 }
             },
+            // The library yields only one head per stream, so a second one cannot follow.
             Self::Http2 { body: Some(_), .. } => Poll::Ready(Err(ParseError::StartLine.into())),
             Self::Http2 { response, body } => {
                 let (parts, stream) = ready!(Pin::new(response).poll(cx))?.into_parts();
@@ -152,29 +160,39 @@ pub struct Http2Connection {
 }
 
 impl Http2Connection {
+    /// Begins HTTP/2 on the stream, and starts the task that drives the connection.
     pub async fn handshake(stream: Stream) -> io::Result<Self> {
         let mut settings = h2::client::Builder::new();
-        settings
-            .enable_push(false)
-            .max_header_list_size(HTTP2_HEAD_BYTES_MAX)
-            .max_send_buffer_size(STREAM_WINDOW_BYTES as usize);
-        settings
-            .initial_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(STREAMS_MAX * STREAM_WINDOW_BYTES);
+        settings.enable_push(false);
+        settings.max_header_list_size(HTTP2_HEAD_BYTES_MAX);
+        settings.max_send_buffer_size(STREAM_WINDOW_BYTES as usize);
+        settings.initial_window_size(STREAM_WINDOW_BYTES);
+        settings.initial_connection_window_size(STREAMS_MAX * STREAM_WINDOW_BYTES);
         settings.initial_max_send_streams(STREAMS_MAX as usize);
+
         let stream = BatchedStream::new(stream, Bytes::new(), StallTimer::default());
-        let (sender, mut connection) = settings.handshake(stream.clone()).await.map_err(io::Error::other)?;
+        let (sender, mut connection) = match settings.handshake(stream.clone()).await {
+            Ok(halves) => halves,
+            Err(error) => {
+                log_failure!("the HTTP/2 handshake with an instance failed: {error}");
+                return Err(io::Error::other(error));
+            }
+        };
+
+        // An error of the connection reaches each of its requests, which report it.
         tokio::task::spawn_local(poll_fn(move |cx| {
-            let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
-            if has_ended || matches!(stream.poll_send(cx), Poll::Ready(Err(_))) {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
+            if Pin::new(&mut connection).poll(cx).is_ready() {
+                return Poll::Ready(());
+            }
+            match stream.poll_send(cx) {
+                Poll::Ready(Err(_)) => Poll::Ready(()),
+                Poll::Ready(Ok(_)) | Poll::Pending => Poll::Pending,
             }
         }));
         Ok(Self { sender, streams: Rc::default() })
     }
 
+    /// The number of requests that use the connection.
     pub fn streams(&self) -> usize {
         Rc::strong_count(&self.streams) - 1
     }
@@ -185,12 +203,19 @@ impl Http2Connection {
 
     /// A stream's hold on the connection, unless it is full or closed.
     pub fn channel(&self) -> Option<Channel> {
-        let sender = (self.streams() < STREAMS_MAX as usize).then(|| self.open_sender())??;
+        if self.streams() >= STREAMS_MAX as usize {
+            return None;
+        }
+        let sender = self.open_sender()?;
         Some(Channel::Http2 { sender, _stream: Rc::clone(&self.streams) })
     }
 
+    /// A handle for sending a request, unless the connection has failed or the instance has sent a GOAWAY.
     fn open_sender(&self) -> Option<SendRequest<Bytes>> {
         let mut sender = self.sender.clone();
-        matches!(sender.poll_ready(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(()))).then_some(sender)
+        match sender.poll_ready(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Ok(())) => Some(sender),
+            Poll::Ready(Err(_)) | Poll::Pending => None,
+        }
     }
 }
