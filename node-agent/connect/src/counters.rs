@@ -23,15 +23,15 @@ pub struct Edge {
     pub transport: Transport,
 }
 
-/// The counters of one worker, so that no two cores write to the same.
+/// The counters of one worker. Each worker has its own, so that no two cores write to the same memory.
 #[derive(Debug, Default)]
 pub struct Counters(Mutex<HashMap<Edge, Arc<Counter>>>);
 
 /// The counts of one entry. Open connections hold it.
 #[derive(Debug, Default)]
 pub struct Counter {
-    /// Without the bytes.
-    pub counts: Mutex<TrafficCounts>,
+    /// Everything but the bytes, which change far more often and so take no lock.
+    counts: Mutex<TrafficCounts>,
     bytes_in: AtomicU64,
     bytes_out: AtomicU64,
 }
@@ -52,17 +52,39 @@ pub fn take<'a>(workers: impl IntoIterator<Item = &'a Counters>) -> Vec<TrafficE
     let mut sums = HashMap::<Edge, TrafficCounts>::default();
     for counters in workers {
         counters.0.lock().retain(|edge, counter| {
-            // Before the counts are read: a connection may add to them and end meanwhile.
+            // Check this before reading the counts. Otherwise a connection could add to them and end in between.
             let is_in_use = Arc::strong_count(counter) > 1;
             counter.move_to(sums.entry(edge.clone()).or_default());
             is_in_use
         });
     }
-    let entry = |(Edge { source, destination, instance, transport }, counts)| {
-        let (source, destination) = (source.to_string(), destination.to_string());
-        TrafficEntry { source, destination, instance, transport, counts, ..TrafficEntry::default() }
-    };
-    sums.into_iter().filter(|(_, counts)| *counts != TrafficCounts::default()).map(entry).collect()
+    sums.into_iter()
+        .filter(|(_, counts)| *counts != TrafficCounts::default())
+        .map(|(edge, counts)| TrafficEntry {
+            source: edge.source.to_string(),
+            destination: edge.destination.to_string(),
+            instance: edge.instance,
+            transport: edge.transport,
+            counts,
+            ..TrafficEntry::default()
+        })
+        .collect()
+}
+
+/// Counts bytes from the caller, if the connection is counted on this node.
+#[inline]
+pub fn count_sent(counter: Option<&Counter>, length: usize) {
+    if let Some(counter) = counter {
+        counter.add_sent(length);
+    }
+}
+
+/// Counts bytes to the caller, if the connection is counted on this node.
+#[inline]
+pub fn count_received(counter: Option<&Counter>, length: usize) {
+    if let Some(counter) = counter {
+        counter.add_received(length);
+    }
 }
 
 impl Counter {
@@ -72,16 +94,34 @@ impl Counter {
         counts.connect_us += began.elapsed().as_micros() as u64;
     }
 
-    /// Those sent and those received.
+    pub fn on_failed(&self) {
+        self.counts.lock().failed += 1;
+    }
+
+    pub fn on_denied(&self) {
+        self.counts.lock().denied += 1;
+    }
+
+    pub fn on_no_instance(&self) {
+        self.counts.lock().no_instance += 1;
+    }
+
+    /// Counts an established connection that has failed on the instance's side.
+    pub fn on_reset(&self) {
+        self.counts.lock().resets += 1;
+    }
+
+    /// The bytes that callers have sent, and the bytes that they have received.
     pub fn bytes(&self) -> (u64, u64) {
         (self.bytes_in.load(Relaxed), self.bytes_out.load(Relaxed))
     }
 
-    /// Bytes from the caller.
+    /// Counts bytes from the caller.
     pub fn add_sent(&self, length: usize) {
         self.bytes_in.fetch_add(length as u64, Relaxed);
     }
 
+    /// Counts bytes to the caller.
     pub fn add_received(&self, length: usize) {
         self.bytes_out.fetch_add(length as u64, Relaxed);
     }

@@ -38,19 +38,19 @@ pub fn of_alloc(alloc: &AllocListeners) -> Vec<Purpose> {
     let exposed = alloc.exposed.iter().cloned().map(Purpose::Exposed);
     let callers = Callers { by_cgroup: BTreeMap::new(), others: alloc.identities.clone() };
     // The node's own namespace has one listener for all of its callers.
-    let steered = (alloc.steered && !alloc.netns.as_os_str().is_empty()).then_some(Purpose::Steered(callers));
+    let redirected = (alloc.steered && !alloc.netns.as_os_str().is_empty()).then_some(Purpose::Redirected(callers));
     inbound
         .chain(outbound)
         .chain(exposed)
         .chain(http::listeners(alloc).into_iter().map(Purpose::Http))
-        .chain(steered)
+        .chain(redirected)
         .collect()
 }
 
 pub fn of_host(host: &HostListeners, node_identity: &str, gateway: Option<SocketAddr>) -> Vec<Purpose> {
     let callers = Callers { by_cgroup: host.callers.clone(), others: vec![node_identity.to_owned()] };
-    let steered = host.steered.then_some(Purpose::Steered(callers));
-    [host.tunnel.map(Purpose::Tunnels), gateway.map(Purpose::Gateway), steered].into_iter().flatten().collect()
+    let redirected = host.steered.then_some(Purpose::Redirected(callers));
+    [host.tunnel.map(Purpose::Tunnels), gateway.map(Purpose::Gateway), redirected].into_iter().flatten().collect()
 }
 
 impl Listeners {
@@ -67,7 +67,7 @@ impl Listeners {
             if let Err(error) = self.listen(purpose, workers, inherited) {
                 self.problem = Some(match address {
                     Some(address) => format!("failed to listen on {address}: {error}"),
-                    None => format!("failed to listen for steered connections: {error}"),
+                    None => format!("failed to listen for redirected connections: {error}"),
                 });
             }
         }
@@ -79,8 +79,8 @@ impl Listeners {
         bound.flat_map(|(_, open)| &open.sockets).map(|socket| socket.try_clone().map(OwnedFd::from))
     }
 
-    /// Closes all listeners but that for steered connections. Returns whether there is one.
-    pub fn close_unless_steered(&mut self) -> bool {
+    /// Closes all listeners but that for redirected connections. Returns whether there is one.
+    pub fn close_unless_redirected(&mut self) -> bool {
         self.open.retain(|address, _| address.is_none());
         !self.open.is_empty()
     }
@@ -95,7 +95,7 @@ impl Listeners {
                 let inherited = if self.netns.is_host() { inherited.remove(&address) } else { None };
                 vec![inherited.map_or_else(|| self.bind(address), Ok)?]
             }
-            (None, None) => self.listen_for_steered()?,
+            (None, None) => self.listen_for_redirected()?,
         };
         let listener = Arc::new(Listener::new(purpose, Arc::clone(&self.netns)));
         for socket in copy(&sockets)? {
@@ -124,9 +124,9 @@ impl Listeners {
         Ok(socket.into())
     }
 
-    fn listen_for_steered(&self) -> io::Result<Vec<TcpListener>> {
-        let steering = self.netns.steering().ok_or_else(|| io::Error::other("the data path is not attached yet"))?;
-        let sockets = self.netns.enter(|| steering.listen())?;
+    fn listen_for_redirected(&self) -> io::Result<Vec<TcpListener>> {
+        let hooks = self.netns.redirect_hooks().ok_or_else(|| io::Error::other("the data path is not attached yet"))?;
+        let sockets = self.netns.enter(|| hooks.listen())?;
         sockets.iter().try_for_each(|socket| sockopt::set_tcp_nodelay(socket, true))?;
         Ok(sockets)
     }

@@ -3,7 +3,7 @@
 use crate::counters;
 use crate::http::{self, HttpState};
 use crate::listeners::{self, Inherited, Listeners};
-use crate::net::{Host, Netns, OpenSteering, open_pinned};
+use crate::net::{Host, Netns, OpenRedirectHooks, open_pinned};
 use crate::protocol::{
     AllocListeners, Endpoint, HOST, HostListeners, STATE, Status, TAKE_REFUSALS, TAKE_TRAFFIC, TrafficEntry, UPDATE,
     Update,
@@ -25,14 +25,14 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 /// Interval for retrying to listen, and for looking whether the namespaces of former allocations are gone.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a connection may take to arrive that the kernel has steered here before a successor listened.
-const STEERING_GRACE: Duration = Duration::from_secs(1);
+/// How long a connection may take to arrive that the kernel has redirected here before a successor listened.
+const REDIRECT_GRACE: Duration = Duration::from_secs(1);
 
 pub fn run(directory: &Path, _: &str) -> Result<(), DaemonFailure> {
     run_with(directory, Box::new(open_pinned))
 }
 
-pub fn run_with(directory: &Path, open_steering: OpenSteering) -> Result<(), DaemonFailure> {
+pub fn run_with(directory: &Path, open_redirect_hooks: OpenRedirectHooks) -> Result<(), DaemonFailure> {
     let mut handover = Handover::request(directory);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -45,7 +45,7 @@ pub fn run_with(directory: &Path, open_steering: OpenSteering) -> Result<(), Dae
         let sockets = handover.sockets.drain(..).map(TcpListener::from);
         let inherited = sockets.filter_map(|socket| Some((socket.local_addr().ok()?, socket))).collect();
         // The predecessor stops listening when its control socket is taken.
-        let process = Process::new(state, inherited, open_steering)?;
+        let process = Process::new(state, inherited, open_redirect_hooks)?;
         let events = ControlSocket::take_over(directory, handover)?;
         process.serve_control(events).await;
         Ok(())
@@ -80,7 +80,7 @@ struct Process {
     shared: Arc<Shared>,
     workers: Workers,
     host_netns: Arc<Host>,
-    open_steering: OpenSteering,
+    open_redirect_hooks: OpenRedirectHooks,
     inherited: Inherited,
     /// The namespaces of former allocations, while connections use them.
     departed: Vec<Weak<Netns>>,
@@ -94,8 +94,9 @@ struct Alloc {
 }
 
 impl Process {
-    fn new(state: State, inherited: Inherited, open_steering: OpenSteering) -> io::Result<Self> {
-        let (host_netns, http) = (Host::open()?, HttpState::default());
+    fn new(state: State, inherited: Inherited, open_redirect_hooks: OpenRedirectHooks) -> io::Result<Self> {
+        let host_netns = Host::open()?;
+        let http = HttpState::default();
         let shared = Arc::new(Shared::new(Netns::of_host(&host_netns)));
         let mut process = Self {
             allocs: BTreeMap::new(),
@@ -108,7 +109,7 @@ impl Process {
             tables: Tables::default(),
             shared,
             host_netns,
-            open_steering,
+            open_redirect_hooks,
             inherited,
             departed: Vec::new(),
         };
@@ -153,8 +154,10 @@ impl Process {
     fn take_traffic(&self) -> Vec<TrafficEntry> {
         let mut entries = [counters::take(self.workers.counters()), self.http.take_traffic()].concat();
         for entry in &mut entries {
-            if let Some(stand_in) = entry.instance.and_then(|address| self.tables.gateways.stand_in(address)) {
-                entry.region.clone_from(&stand_in.remote.region);
+            if let Some(remote_endpoint) =
+                entry.instance.and_then(|address| self.tables.gateways.remote_endpoint(address))
+            {
+                entry.region.clone_from(&remote_endpoint.remote.region);
             }
         }
         entries
@@ -174,7 +177,8 @@ impl Process {
             http,
             gateway,
         } = update;
-        let (has_new_rules, has_new_host) = (rules.is_some() || settings.is_some(), host.is_some());
+        let has_new_rules = rules.is_some() || settings.is_some();
+        let has_new_host = host.is_some();
         self.rules = rules.unwrap_or_else(|| std::mem::take(&mut self.rules));
         self.host.0 = host.unwrap_or_else(|| std::mem::take(&mut self.host.0));
         if let Some(settings) = settings {
@@ -193,7 +197,9 @@ impl Process {
         if self.set_allocs(allocs) || has_new_host {
             self.tables.local = Arc::new(self.local());
         }
-        destinations.into_iter().for_each(|destinations| self.set_destinations(destinations));
+        if let Some(destinations) = destinations {
+            self.set_destinations(destinations);
+        }
         let identities = self.identities();
         self.set_keys(&identities, &authorities, certificates);
         // Before anything listens that needs them.
@@ -304,9 +310,9 @@ impl Process {
     /// Opens the listeners that have changed or failed.
     fn listen(&mut self) {
         let settings = &self.tables.settings;
-        if let (None, Some(pins)) = (self.host_netns.steering.get(), &settings.pin_dir) {
-            // Until it succeeds, the listeners for steered connections report that.
-            drop((self.open_steering)(pins).map(|steering| self.host_netns.steering.set(steering)));
+        if let (None, Some(pins)) = (self.host_netns.redirect_hooks.get(), &settings.pin_dir) {
+            // Until it succeeds, the listeners for redirected connections report that.
+            drop((self.open_redirect_hooks)(pins).map(|hooks| self.host_netns.redirect_hooks.set(hooks)));
         }
         let (host, listeners) = &mut self.host;
         let purposes = listeners::of_host(host, &settings.node_identity, self.tables.gateways.listener());
@@ -325,8 +331,10 @@ impl Process {
         };
         let of_host = self.host.1.problem.clone().map(|problem| (HOST.to_owned(), problem));
         let problems = self.allocs.iter().filter_map(problem).chain(of_host).collect();
-        let (has_rules, counts) = (self.tables.intentions.are_known(), self.shared.stats.snapshot());
-        let (http_events, sites) = (self.http.events(), self.tables.gateways.status());
+        let has_rules = self.tables.intentions.are_known();
+        let counts = self.shared.stats.snapshot();
+        let http_events = self.http.events();
+        let sites = self.tables.gateways.status();
         let mut status = Status { problems, has_rules, counts, http_events, sites, ..Status::default() };
         self.keys.add_signing_requests(SystemTime::now(), &mut status);
         status
@@ -361,8 +369,10 @@ impl Process {
     /// Serves the open connections until they end, without a timeout.
     async fn drain(mut self) {
         self.shared.set_replaced();
-        if self.all_listeners().map(Listeners::close_unless_steered).filter(|is_steered| *is_steered).count() > 0 {
-            sleep(STEERING_GRACE).await;
+        if self.all_listeners().map(Listeners::close_unless_redirected).filter(|is_redirected| *is_redirected).count()
+            > 0
+        {
+            sleep(REDIRECT_GRACE).await;
         }
         let allocs = std::mem::take(&mut self.allocs);
         self.depart(allocs);

@@ -42,7 +42,7 @@ pub struct Update {
     pub settings: Option<Settings>,
     /// `None`: unchanged.
     pub host: Option<HostListeners>,
-    /// The services that connections are steered to, and those with options for their intentions.
+    /// The services that connections are redirected to, and those with options for their intentions.
     pub services: Changes<Service>,
     /// All nodes by id, this one included.
     pub nodes: Changes<Node>,
@@ -68,7 +68,7 @@ impl<T> Default for Changes<T> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// For steered connections to ports that are no service's.
+    /// For redirected connections to ports that are no service's.
     pub mode: Mode,
     /// The identity of this node's processes, under which it also answers for ports that are no service's.
     pub node_identity: String,
@@ -86,7 +86,7 @@ pub struct Settings {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
-    /// Without TLS. Such connections are steered only for the sake of HTTP rules.
+    /// Without TLS. Such connections are redirected only for the sake of HTTP rules.
     Off,
     /// Through a tunnel, or without TLS if one of the two nodes is not ready for that.
     Permissive,
@@ -109,7 +109,8 @@ pub struct Service {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
-    /// As the kernel's backend has it, and not as a mapped IPv6 address. Port 0 stands for all ports that are not listed.
+    /// As the kernel's backend has it, and not as a mapped IPv6 address. Port 0 stands for all ports that are not
+    /// listed.
     pub address: SocketAddr,
     /// The key in [`Update::nodes`]. Empty for an instance outside the cluster, which is reached without TLS.
     pub node: String,
@@ -121,7 +122,8 @@ pub struct Instance {
     pub sidecar: Option<SocketAddr>,
     /// Whether the program at `address` speaks the mesh's TLS itself.
     pub native: bool,
-    /// The port of the virtual address that leads to it, or 0 for all. It matters where this process picks the instance.
+    /// The port of the virtual address that leads to it, or 0 for all. It matters where this process picks the
+    /// instance.
     #[serde(default)]
     pub vip_port: Option<u16>,
 }
@@ -155,9 +157,9 @@ pub struct AllocListeners {
     pub ingress: Vec<GatewayListener>,
     /// Its overlay address. Tunnels reach all ports there.
     pub address: Option<IpAddr>,
-    /// Steered connections are made as the first of these that intentions allow.
+    /// Redirected connections are made as the first of these that intentions allow.
     pub identities: Vec<String>,
-    /// Whether to listen for the connections that the kernel steers.
+    /// Whether to listen for the connections that the kernel redirects.
     pub steered: bool,
     pub targets: Vec<Target>,
 }
@@ -168,7 +170,7 @@ pub struct AllocListeners {
 pub struct HostListeners {
     /// Where tunnels are accepted.
     pub tunnel: Option<SocketAddr>,
-    /// Whether to listen for the connections of the node's processes that the kernel steers.
+    /// Whether to listen for the connections of the node's processes that the kernel redirects.
     pub steered: bool,
     /// Identities by the id of a caller's cgroup. All other callers are [`Settings::node_identity`].
     pub callers: BTreeMap<u64, Vec<String>>,
@@ -181,7 +183,7 @@ pub struct Target {
     /// Its [`Instance::address`].
     pub address: SocketAddr,
     pub service: String,
-    /// Where it listens, as seen from its network namespace. Port 0 is the one that the caller has dialled.
+    /// Where it listens, as seen from its network namespace. Port 0 is that of the caller's original destination.
     pub to: SocketAddr,
     pub to_ipv6: Option<SocketAddr>,
     /// Whether the cluster's default applies to callers that match no intention. Otherwise they are allowed.

@@ -12,37 +12,48 @@ use std::time::{Duration, Instant};
 /// of a branch, would otherwise accumulate.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
-/// Beyond this many pairs, new callers from other regions are counted by region. A region can make up any number of them.
+/// Beyond this many pairs, new callers from other regions are counted by region. A region can make up any number of
+/// them.
 const PAIRS_MAX: usize = 4096;
 
-/// Outcome of an attempt to connect two services.
+/// How an attempt to connect two services has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ConnectionOutcome {
     Connected,
     Denied,
     Failed(String),
 }
 
+/// Which end of a connection this node is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// The caller is on this node.
+    Outbound,
+    /// The instance is on this node.
+    Inbound,
+}
+
 /// Source, destination, and whether the connection leaves this node's service.
 type ServicePair = (String, String, bool);
 
-/// With the time of the last connection.
+/// The counters of each pair of services, with the time of its last connection.
 #[derive(Debug, Default)]
 pub struct Stats(Mutex<BTreeMap<ServicePair, (ConnectionStats, Instant)>>);
 
 impl Stats {
-    pub fn record(&self, source: &str, destination: &str, outbound: bool, outcome: Outcome) {
+    pub fn record(&self, source: &str, destination: &str, side: Side, outcome: ConnectionOutcome) {
         let mut counts = self.0.lock();
-        let (mut pair, now) = ((source.to_owned(), destination.to_owned(), outbound), Instant::now());
+        let now = Instant::now();
+        let mut pair = (source.to_owned(), destination.to_owned(), side == Side::Outbound);
         if counts.len() >= PAIRS_MAX && !counts.contains_key(&pair) {
             pair.0 = of_whole_region(source).unwrap_or(pair.0);
         }
         let (count, last) = counts.entry(pair).or_insert_with(|| (ConnectionStats::default(), now));
         *last = now;
         match outcome {
-            Outcome::Connected => count.connections += 1,
-            Outcome::Denied => count.denied += 1,
-            Outcome::Failed(reason) => {
+            ConnectionOutcome::Connected => count.connections += 1,
+            ConnectionOutcome::Denied => count.denied += 1,
+            ConnectionOutcome::Failed(reason) => {
                 count.failed += 1;
                 count.reason = reason;
             }
@@ -105,9 +116,10 @@ mod tests {
 
     #[test]
     fn idle_service_pairs_expire() {
-        let (stats, now) = (Stats::default(), Instant::now());
+        let stats = Stats::default();
+        let now = Instant::now();
         for (source, destination) in [("web", "db"), ("db", "gone")] {
-            stats.record(source, destination, false, Outcome::Connected);
+            stats.record(source, destination, Side::Inbound, ConnectionOutcome::Connected);
         }
         let left = |now| {
             stats.retain(&["db".to_owned()].into(), now);

@@ -1,7 +1,9 @@
-//! What begins a connection on each hop through gateways. It is JSON, so later releases can add fields.
+//! The request that begins a connection on each hop through gateways. It is JSON, so that later releases can add
+//! fields.
 
 use crate::gateway::protocol::Site;
 use crate::tunnel::Frame;
+use ingress::log_failure;
 use model::federation::{remote_caller, split_caller};
 use model::service::connect::ANY;
 use serde::{Deserialize, Serialize};
@@ -10,18 +12,20 @@ use std::net::SocketAddr;
 /// Far more than the escaped name of a job takes.
 const CALLER_BYTES_MAX: usize = 1024;
 
+/// A call for a service at another site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Forward {
-    /// Where a local gateway is to pass it on. `None` on all later hops.
+    /// The site to which the local gateway is to pass the call. It is `None` on all later hops.
     pub site: Option<Site>,
-    /// On whose behalf a gateway connects. Empty on the first hop, where the certificate says it.
+    /// The forwarded identity: the caller on whose behalf a gateway connects. It is empty on the first hop, where the
+    /// certificate names the caller.
     pub caller: String,
     /// To another region: the exported service. To another network: the identity that has to answer.
     pub service: String,
-    /// Within a region, whose addresses are unique.
+    /// The instance, if the call stays within a region. Addresses are unique only there.
     pub instance: Option<SocketAddr>,
-    /// These three choose among a region's instances.
+    /// This field, `tags` and `port` narrow down the instances among which another region chooses.
     pub datacenter: Option<String>,
     /// See [`tags_digest`].
     pub tags: Option<u64>,
@@ -31,7 +35,8 @@ pub struct Forward {
     pub is_http: bool,
     /// Whether a proxy keeps the connection for requests of many clients, which all fail while it hangs.
     pub is_pooled: bool,
-    /// Whether the caller has no other gateway to try, so that this one is to wait for a link that has just gone silent.
+    /// Whether the caller has no other gateway to try, so that this one is to wait for a link that has just gone
+    /// silent.
     pub is_last_resort: bool,
 }
 
@@ -40,12 +45,19 @@ impl Forward {
         Frame::Forward(serde_json::to_vec(self).expect("it has no map"))
     }
 
+    /// Returns `None`, and logs the error, if the frame is malformed.
     pub fn decode(json: &[u8]) -> Option<Self> {
-        serde_json::from_slice(json).ok()
+        match serde_json::from_slice(json) {
+            Ok(call) => Some(call),
+            Err(error) => {
+                log_failure!("failed to decode a call through gateways; closing its tunnel: {error}");
+                None
+            }
+        }
     }
 
-    /// The identity under which this region knows the caller that a gateway of `site` names. Another region can name only
-    /// callers of its own. `None` if it is no identity.
+    /// The identity under which this region knows the caller that a gateway of `site` forwards. Returns `None` if that
+    /// is not a valid identity, or if another region forwards a caller that is not one of its own.
     pub fn caller_from(&self, site: &Site) -> Option<String> {
         let caller = &self.caller;
         let (region, key) = split_caller(caller);
@@ -78,7 +90,8 @@ mod tests {
     fn a_region_names_only_its_own_callers() {
         let from =
             |site: &Site, caller: &str| Forward { caller: caller.into(), ..Forward::default() }.caller_from(site);
-        let (region, network) = (Site::Region("eu".to_owned()), Site::Network("far".to_owned()));
+        let region = Site::Region("eu".to_owned());
+        let network = Site::Network("far".to_owned());
         assert_eq!(from(&region, "web@blue").as_deref(), Some("eu/web@blue"));
         assert!(from(&region, "_ingress").is_some_and(|caller| !model::is_infrastructure(&caller)));
         for caller in ["", "*", "us/web", "/web", "a b", "a\n", &"a".repeat(2000)] {

@@ -1,9 +1,9 @@
-//! Gateways that can stand in for each other, and which of them are alive.
+//! A group of interchangeable gateways, and which of them are alive.
 //!
 //! Silence is counted in ticks and not by the clock, so a process that was not scheduled for a while suspects nobody.
 
+use crate::gateway::idle_tunnels::IdleTunnels;
 use crate::gateway::protocol::PeerGatewayStatus;
-use crate::gateway::spares::Spares;
 use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -13,34 +13,35 @@ use tokio::sync::watch;
 
 /// The interval of heartbeats, and the unit of the limits below.
 pub const TICK: Duration = Duration::from_millis(250);
-/// After this, another gateway is preferred. Each heartbeat makes TCP repeat a lost one, so that takes four losses in a row.
+/// After this much silence, another gateway is preferred. Each heartbeat makes TCP retransmit a lost one, so reaching
+/// this limit takes four losses in a row.
 pub const SILENT: u32 = 5;
-/// After this, nothing waits for the gateway any more.
+/// After this much silence, no call waits for the gateway any more.
 pub const LOST: u32 = 12;
-/// Ends a program's open connections, if another gateway is alive.
+/// After this much silence, a program's open connections are ended, if another gateway is alive.
 const REPLACED: u32 = 40;
-/// Ends all open connections.
+/// After this much silence, all open connections are ended.
 const GONE: u32 = 240;
 /// A node stops the heartbeats to its gateways when it has not used them for this long.
 const UNUSED: u32 = 1200;
-/// Of each kind. It bounds what a peer can make this node dial and keep.
+/// The most paths of each kind. It bounds the connections that another site can make this node open and hold.
 const PATHS_MAX: usize = 16;
 
 /// The gateways of one other site, or those of this node's.
 pub struct Group {
     paths: Mutex<Vec<Arc<Path>>>,
-    /// Since any of them was heard.
+    /// The ticks since any of the gateways was heard.
     silence: AtomicU32,
-    /// Since it was last used.
+    /// The ticks since a call last used the group.
     unused: AtomicU32,
     /// Signals whatever may change a decision, and not each heartbeat.
     changed: watch::Sender<()>,
 }
 
-/// One way to one gateway.
+/// One way to reach one gateway. A gateway that both accepts and makes connections has a direct and a reverse path.
 pub struct Path {
     pub kind: Kind,
-    pub spares: Spares,
+    pub idle_tunnels: IdleTunnels,
     state: Mutex<State>,
 }
 
@@ -49,24 +50,26 @@ pub enum Kind {
     /// To the tunnel listener of a gateway in this node's network.
     Local,
     /// To the address that another site's gateway advertises.
-    Dialled,
+    Direct,
     /// Through the tunnels that another site's gateway makes to this one.
     Reverse,
 }
 
 struct State {
     address: SocketAddr,
-    /// Empty until a dialled gateway has answered.
+    /// On a direct path, this is empty until the gateway has answered.
     identity: Arc<str>,
     silence: u32,
-    /// Whether it has a heartbeat connection. A local gateway is taken to, until one has failed.
+    /// Whether there is a heartbeat connection. A local gateway is assumed to have one until one has failed.
     is_connected: bool,
-    /// Whether the same gateway can be dialled, so that it need not keep reverse tunnels.
+    /// Whether this is a reverse path to a gateway whose direct path is up, so that no reverse tunnels are needed.
     is_redundant: bool,
     is_closed: bool,
+    /// Whether a task maintains the heartbeat connection.
     has_monitor: bool,
     /// Counts a reverse path's heartbeat connections. Only the last one is used.
     session: u64,
+    /// Whether the path was up at the previous tick.
     was_up: bool,
     round_trip_us: u32,
     problem: String,
@@ -83,31 +86,32 @@ impl Group {
         self.paths.lock().clone()
     }
 
-    /// Keeps exactly these paths of the kind. An empty identity is any.
+    /// Keeps exactly these paths of the given kind. An empty identity matches any gateway at its address.
     pub fn set_paths(&self, kind: Kind, wanted: &[(SocketAddr, Arc<str>)]) {
         let wanted = &wanted[..wanted.len().min(PATHS_MAX)];
-        let is_same = |path: &Path, (address, identity): &(SocketAddr, Arc<str>)| {
-            path.kind == kind && path.address() == *address && (identity.is_empty() || path.identity() == *identity)
-        };
-        self.close_if(|path| path.kind == kind && !wanted.iter().any(|one| is_same(path, one)));
+        self.close_if(|path| {
+            path.kind == kind && !wanted.iter().any(|(address, identity)| path.leads_to(*address, identity))
+        });
         let mut paths = self.paths.lock();
-        for one in wanted {
-            if !paths.iter().any(|path| is_same(path, one)) {
-                paths.push(Path::new(kind, one.0, Arc::clone(&one.1)));
+        for (address, identity) in wanted {
+            if !paths.iter().any(|path| path.kind == kind && path.leads_to(*address, identity)) {
+                paths.push(Path::new(kind, *address, Arc::clone(identity)));
                 self.changed.send_replace(());
             }
         }
     }
 
-    /// The path of a gateway that has connected to this one. `None` if too many others are up.
+    /// Finds or adds the path of a gateway that has connected to this one. Returns `None` if too many others are alive.
     pub fn reverse_path(&self, identity: &Arc<str>, address: SocketAddr) -> Option<Arc<Path>> {
-        let reverse = || self.paths().into_iter().filter(|path| path.kind == Kind::Reverse);
-        if let Some(known) = reverse().find(|path| path.identity() == *identity) {
-            return Some(known);
+        let mut reverse_paths = self.paths();
+        reverse_paths.retain(|path| path.kind == Kind::Reverse);
+        if let Some(known) = reverse_paths.iter().find(|path| path.identity() == *identity) {
+            return Some(Arc::clone(known));
         }
-        if reverse().count() >= PATHS_MAX {
-            let silent = reverse().find(|path| path.state.lock().silence >= LOST)?;
-            self.close_if(|path| std::ptr::eq(path, &*silent));
+        // At the limit, a new gateway can only take the place of a lost one.
+        if reverse_paths.len() >= PATHS_MAX {
+            let lost = reverse_paths.iter().find(|path| path.state.lock().silence >= LOST)?;
+            self.close_if(|path| std::ptr::eq(path, &**lost));
         }
         let path = Path::new(Kind::Reverse, address, Arc::clone(identity));
         self.paths.lock().push(Arc::clone(&path));
@@ -119,7 +123,7 @@ impl Group {
         let removed: Vec<_> = self.paths.lock().extract_if(.., |path| is_removed(path)).collect();
         for path in removed {
             path.state.lock().is_closed = true;
-            path.spares.discard();
+            path.idle_tunnels.discard();
             self.changed.send_replace(());
         }
     }
@@ -132,8 +136,9 @@ impl Group {
             .any(|path| path.is_up() && path.address().ip().to_canonical() == address.to_canonical())
     }
 
-    /// A gateway that is up. The first attempt waits for one until all have been silent for `patience`.
-    pub async fn choose(&self, tried: &[Arc<Path>], patience: u32, seed: u64) -> Option<Arc<Path>> {
+    /// Chooses at random among the gateways that are up and were not `tried`. If there is none, a call's first attempt
+    /// waits for one, until the whole group has been silent for `silence_ticks_max`.
+    pub async fn choose(&self, tried: &[Arc<Path>], silence_ticks_max: u32, seed: u64) -> Option<Arc<Path>> {
         self.unused.store(0, Relaxed);
         let mut changed = self.changed.subscribe();
         loop {
@@ -143,73 +148,88 @@ impl Group {
                 let chosen = (seed >> 32) as usize % usable.len();
                 return Some(usable.swap_remove(chosen));
             }
-            if !tried.is_empty() || self.silence.load(Relaxed) >= patience {
+            if !tried.is_empty() || self.silence.load(Relaxed) >= silence_ticks_max {
                 return None;
             }
             changed.changed().await.ok()?;
         }
     }
 
-    /// Completes when a connection that is still being opened should take another way.
-    pub async fn abandoned(&self, path: &Path, patience: u32) {
-        let is_over = || path.is_silent_for(patience) || (!path.is_up() && self.has_other(path));
-        self.wait_until(is_over).await;
+    /// Completes when a connection that is still being opened on this path should try another path.
+    pub async fn abandoned(&self, path: &Path, silence_ticks_max: u32) {
+        self.wait_until(|| path.is_silent_for(silence_ticks_max) || (!path.is_up() && self.has_other(path))).await;
     }
 
-    /// Completes when an open connection is to end. The gateway may never say so itself.
+    /// Completes when an open connection on this path has to be ended, because a dead gateway sends no reset.
     pub async fn lost(self: Arc<Self>, path: Arc<Path>, is_pooled: bool) {
-        let (with_other, alone) = if is_pooled { (SILENT, LOST) } else { (REPLACED, GONE) };
-        self.wait_until(|| path.is_silent_for(alone) || (path.is_silent_for(with_other) && self.has_other(&path)))
-            .await;
+        // A proxy's keep-alive connection is cheap to replace, and holds up many clients while it hangs. A program's
+        // own connection may be precious, so it gets time to survive an outage.
+        let limit_with_alternative = if is_pooled { SILENT } else { REPLACED };
+        let limit = if is_pooled { LOST } else { GONE };
+        self.wait_until(|| {
+            path.is_silent_for(limit) || (path.is_silent_for(limit_with_alternative) && self.has_other(&path))
+        })
+        .await;
     }
 
-    /// A heartbeat has arrived.
+    /// Records that a heartbeat has arrived.
     pub fn on_heard(&self, path: &Path, round_trip_us: u32) {
         self.silence.store(0, Relaxed);
         self.update(path, |state| {
-            let known = u64::from(state.round_trip_us);
-            let smoothed = if known == 0 { round_trip_us.into() } else { (7 * known + u64::from(round_trip_us)) / 8 };
-            (state.silence, state.is_connected, state.round_trip_us) = (0, true, smoothed as u32);
+            state.silence = 0;
+            state.is_connected = true;
+            state.round_trip_us = smoothed(state.round_trip_us, round_trip_us);
             state.problem.clear();
         });
     }
 
     pub fn on_disconnected(&self, path: &Path, problem: String) {
-        self.update(path, |state| (state.is_connected, state.problem) = (false, problem));
+        self.update(path, |state| {
+            state.is_connected = false;
+            state.problem = problem;
+        });
     }
 
-    /// Returns the paths that have come up or gone down since the last tick.
+    /// Adds a tick of silence to the group and to each path. Returns the paths that have come up or gone down.
     pub fn on_tick(&self) -> Vec<Arc<Path>> {
-        let is_limit = |silence| [SILENT, LOST, REPLACED, GONE].contains(&silence);
         let silence = self.silence.load(Relaxed).saturating_add(1);
         self.silence.store(silence, Relaxed);
-        let (mut paths, mut has_changed) = (self.paths(), is_limit(silence));
-        let dialled: Vec<_> = paths
-            .iter()
-            .filter(|path| path.kind == Kind::Dialled && path.is_up())
-            .map(|path| path.identity())
-            .collect();
-        paths.retain(|path| {
+        let mut must_wake_waiters = is_silence_limit(silence);
+
+        let paths = self.paths();
+        let reached_directly: Vec<_> =
+            paths.iter().filter(|path| path.kind == Kind::Direct && path.is_up()).map(|path| path.identity()).collect();
+        let mut changed_paths = Vec::new();
+        for path in &paths {
             let mut state = path.state.lock();
             state.silence = state.silence.saturating_add(1);
-            let is_redundant = path.kind == Kind::Reverse && dialled.contains(&state.identity);
-            has_changed |= std::mem::replace(&mut state.is_redundant, is_redundant) != is_redundant;
-            has_changed |= is_limit(state.silence);
+            must_wake_waiters |= is_silence_limit(state.silence);
+
+            let is_redundant = path.kind == Kind::Reverse && reached_directly.contains(&state.identity);
+            must_wake_waiters |= state.is_redundant != is_redundant;
+            state.is_redundant = is_redundant;
+
+            // The tunnels to a silent gateway are probably dead, and each would cost a call a timeout.
             if state.silence == SILENT {
-                path.spares.discard();
+                path.idle_tunnels.discard();
             }
-            let is_up = state.is_up();
-            std::mem::replace(&mut state.was_up, is_up) != is_up
-        });
-        if has_changed {
+            if state.was_up != state.is_up() {
+                state.was_up = state.is_up();
+                changed_paths.push(Arc::clone(path));
+            }
+        }
+        if must_wake_waiters {
             self.changed.send_replace(());
         }
+
+        // No configuration lists reverse paths, so only silence removes them.
         self.close_if(|path| path.kind == Kind::Reverse && path.is_silent_for(GONE));
-        paths
+        changed_paths
     }
 
-    /// For the local gateways, before each tick. While they are not in use, nothing is known against any of them.
+    /// Returns whether the local gateways are in use, and so need heartbeats. Called before each tick.
     pub fn check_use(&self) -> bool {
+        // Each open connection through the group watches `changed`.
         if self.changed.receiver_count() > 0 {
             self.unused.store(0, Relaxed);
         }
@@ -217,9 +237,15 @@ impl Group {
             self.unused.fetch_add(1, Relaxed);
             return true;
         }
+
+        // Without heartbeats, silence means nothing. Assume that all gateways are up, so that the next call need not
+        // wait.
         self.silence.store(0, Relaxed);
         for path in self.paths() {
-            self.update(&path, |state| (state.silence, state.is_connected) = (0, true));
+            self.update(&path, |state| {
+                state.silence = 0;
+                state.is_connected = true;
+            });
         }
         false
     }
@@ -234,6 +260,7 @@ impl Group {
         self.changed.send_replace(());
     }
 
+    /// Whether a path other than this one is usable.
     fn has_other(&self, path: &Path) -> bool {
         self.paths.lock().iter().any(|other| !std::ptr::eq(&**other, path) && other.is_usable())
     }
@@ -243,13 +270,14 @@ impl Group {
         while !is_over() && changed.changed().await.is_ok() {}
     }
 
+    /// Changes a path's state, and wakes those who wait on it if the path has come up or gone down.
     fn update(&self, path: &Path, change: impl FnOnce(&mut State)) {
         let mut state = path.state.lock();
         let was_up = state.is_up();
         change(&mut state);
         if state.is_up() != was_up {
             self.changed.send_replace(());
-            path.spares.wake_supplier();
+            path.idle_tunnels.wake_supplier();
         }
     }
 }
@@ -269,7 +297,7 @@ impl Path {
             round_trip_us: 0,
             problem: String::new(),
         };
-        Arc::new(Self { kind, spares: Spares::default(), state: Mutex::new(state) })
+        Arc::new(Self { kind, idle_tunnels: IdleTunnels::default(), state: Mutex::new(state) })
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -297,15 +325,21 @@ impl Path {
         self.state.lock().is_closed
     }
 
-    /// Records whether a task keeps its heartbeat connection. Returns whether one did.
-    pub fn replace_monitored(&self, has_monitor: bool) -> bool {
-        std::mem::replace(&mut self.state.lock().has_monitor, has_monitor)
+    /// Claims the job of maintaining the heartbeat connection. Returns false if another task has it.
+    pub fn claim_monitor(&self) -> bool {
+        let was_claimed = std::mem::replace(&mut self.state.lock().has_monitor, true);
+        !was_claimed
+    }
+
+    pub fn release_monitor(&self) {
+        self.state.lock().has_monitor = false;
     }
 
     /// A new heartbeat connection has arrived from this address. Returns its number.
     pub fn begin_session(&self, address: SocketAddr) -> u64 {
         let mut state = self.state.lock();
-        (state.address, state.session) = (address, state.session + 1);
+        state.address = address;
+        state.session += 1;
         state.session
     }
 
@@ -313,7 +347,7 @@ impl Path {
         self.state.lock().session == session
     }
 
-    /// `None` for the second path to a gateway.
+    /// Returns `None` for a redundant path, so that each gateway is listed once.
     pub fn status(&self) -> Option<PeerGatewayStatus> {
         let state = self.state.lock();
         let problem = match (state.is_up(), state.problem.is_empty()) {
@@ -331,6 +365,10 @@ impl Path {
         })
     }
 
+    fn leads_to(&self, address: SocketAddr, identity: &str) -> bool {
+        self.address() == address && (identity.is_empty() || *self.identity() == *identity)
+    }
+
     fn is_silent_for(&self, ticks: u32) -> bool {
         let state = self.state.lock();
         state.is_closed || state.silence >= ticks
@@ -341,6 +379,19 @@ impl State {
     fn is_up(&self) -> bool {
         self.is_connected && self.silence < SILENT && !self.is_closed
     }
+}
+
+/// Whether some waiting connection may have to act at this much silence.
+fn is_silence_limit(ticks: u32) -> bool {
+    [SILENT, LOST, REPLACED, GONE].contains(&ticks)
+}
+
+/// Averages round-trip times as TCP does (RFC 6298 section 2). An average of 0 means that there is none yet.
+fn smoothed(average_us: u32, sample_us: u32) -> u32 {
+    if average_us == 0 {
+        return sample_us;
+    }
+    ((7 * u64::from(average_us) + u64::from(sample_us)) / 8) as u32
 }
 
 #[cfg(test)]
@@ -356,9 +407,11 @@ mod tests {
     /// Two gateways that are up.
     fn pair() -> (Arc<Group>, Vec<Arc<Path>>) {
         let group = Arc::<Group>::default();
-        group.set_paths(Kind::Dialled, &[1, 2].map(|host| (([10, 0, 0, host], 8443).into(), Arc::default())));
+        group.set_paths(Kind::Direct, &[1, 2].map(|host| (([10, 0, 0, host], 8443).into(), Arc::default())));
         let paths = group.paths();
-        paths.iter().for_each(|path| group.on_heard(path, 80_000));
+        for path in &paths {
+            group.on_heard(path, 80_000);
+        }
         (group, paths)
     }
 
@@ -386,7 +439,9 @@ mod tests {
     #[test]
     fn a_short_outage_of_the_link_ends_nothing_and_a_long_one_fails_calls_at_once() {
         let (group, paths) = pair();
-        (1..LOST).for_each(|_| drop(group.on_tick()));
+        for _ in 1..LOST {
+            group.on_tick();
+        }
         assert!(now(Arc::clone(&group).lost(Arc::clone(&paths[0]), true)).is_pending());
         assert!(now(group.choose(&[], LOST, 0)).is_pending());
         assert!(matches!(now(group.choose(&[], SILENT, 0)), Poll::Ready(None)));
@@ -400,7 +455,9 @@ mod tests {
         let group = Group::default();
         let join = |number: usize| group.reverse_path(&number.to_string().into(), ([10, 0, 0, 1], 1).into()).is_some();
         assert_eq!((0..100).filter(|number| join(*number)).count(), PATHS_MAX);
-        (0..LOST).for_each(|_| drop(group.on_tick()));
+        for _ in 0..LOST {
+            group.on_tick();
+        }
         assert!(join(100) && group.paths().len() == PATHS_MAX);
     }
 }

@@ -1,7 +1,7 @@
 //! Makes TLS connections to gateways, and explains why that fails.
 
 use crate::gateway::protocol::Site;
-use crate::net::Netns;
+use crate::net::{Netns, within};
 use crate::outbound::DialError;
 use crate::tls::record::RecordError;
 use crate::tls::{self, HandshakeError, Identity, Protocol, Session};
@@ -23,9 +23,9 @@ const AUTHORITIES: &str = "one side lacks the other's current CA; check their li
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Heartbeat,
-    /// The side that has dialled begins connections in it.
+    /// A tunnel in which the side that has connected sends calls.
     Forward,
-    /// The other side does.
+    /// A tunnel in which the side that has accepted sends calls. This is how a gateway behind NAT is reached.
     Reverse,
 }
 
@@ -54,11 +54,14 @@ pub async fn dial(
     server_name: String,
     is_expected: impl Fn(&str) -> bool,
 ) -> Result<(TcpStream, Session), DialError> {
-    let connected = timeout(CONNECT_TIMEOUT, host.connect(address)).await.unwrap_or_else(|late| Err(late.into()));
+    let connected = within(CONNECT_TIMEOUT, host.connect(address)).await;
     let mut socket = connected.map_err(|source| DialError::Connect { address, source })?;
     let handshake = timeout(HANDSHAKE_TIMEOUT, tls::connect(&mut socket, own, Some(server_name), &[Protocol::Tunnel]));
-    let session = handshake.await.unwrap_or_else(|late| Err(io::Error::from(late).into()));
-    let session = session.map_err(|source| DialError::Handshake { address, source })?;
+    let session = match handshake.await {
+        Ok(Ok(session)) => session,
+        Ok(Err(source)) => return Err(DialError::Handshake { address, source }),
+        Err(elapsed) => return Err(DialError::Handshake { address, source: io::Error::from(elapsed).into() }),
+    };
     if session.protocol != Protocol::Tunnel || !is_expected(&session.peer.identity) {
         return Err(DialError::WrongIdentity { address, expected: "a gateway".into(), found: session.peer.identity });
     }

@@ -23,7 +23,7 @@ pub struct Heartbeat {
     tunnel: Box<Tunnel>,
     ticks: Interval,
     began: Instant,
-    /// Since the other end has sent anything.
+    /// The ticks since the other end has sent anything.
     silence: u32,
 }
 
@@ -40,13 +40,16 @@ impl Heartbeat {
         Self { tunnel, ticks: ticks(), began: Instant::now(), silence: 0 }
     }
 
-    /// The next event at the end that pings. `round_trip_us` is passed on to the other end.
+    /// Runs the end that pings until its next event. Each tick sends a ping, which passes `round_trip_us` on.
     pub async fn ping(&mut self, round_trip_us: u32) -> io::Result<Event> {
         let signal = self.next().await?;
-        // It wraps around, which differences bear.
+        // The stamp wraps around after 71 minutes, which does no harm to the difference between two stamps.
         let now = self.began.elapsed().as_micros() as u32;
         match signal {
-            None => send(&mut self.tunnel, Signal::Ping { stamp: now, round_trip_us }).await.map(|()| Event::Tick),
+            None => {
+                send(&mut self.tunnel, Signal::Ping { stamp: now, round_trip_us }).await?;
+                Ok(Event::Tick)
+            }
             Some(Signal::Pong { stamp }) => Ok(Event::Answered { round_trip_us: now.wrapping_sub(stamp) }),
             Some(Signal::Want { tunnels }) => Ok(Event::TunnelsWanted(tunnels as usize)),
             Some(Signal::Renew) => Ok(Event::RenewalWanted),
@@ -54,11 +57,13 @@ impl Heartbeat {
         }
     }
 
-    /// The end at a gateway's listener. It also orders reverse tunnels, and returns when the connection is not needed.
+    /// Runs the end at a gateway's listener: answers pings, and orders reverse tunnels. Succeeds when the connection is
+    /// no longer needed.
     pub async fn answer(
         &mut self,
         shared: &Shared,
-        (peer, path): (&Peer, &Path),
+        peer: &Peer,
+        path: &Path,
         own: &Arc<Identity>,
         session: u64,
     ) -> io::Result<()> {
@@ -66,8 +71,8 @@ impl Heartbeat {
         while path.is_current_session(session) && !path.is_closed() && !shared.is_replaced() {
             let signal = tokio::select! {
                 signal = self.next() => signal?,
-                () = path.spares.demand() => {
-                    let tunnels = if path.is_usable() { path.spares.order() as u32 } else { 0 };
+                () = path.idle_tunnels.demand() => {
+                    let tunnels = if path.is_usable() { path.idle_tunnels.order() as u32 } else { 0 };
                     if tunnels > 0 {
                         send(&mut self.tunnel, Signal::Want { tunnels }).await?;
                     }
@@ -80,6 +85,8 @@ impl Heartbeat {
                     send(&mut self.tunnel, Signal::Pong { stamp }).await?;
                 }
                 Some(_) => return Err(RecordError::Invalid.into()),
+                // At each tick, check that the connection was made with the current certificate and CAs. If not, only
+                // the other gateway can replace it, and gets a limited time to do so.
                 None if peer.is_current(own) => {}
                 None if outdated_ticks == RENEWAL_TICKS => return Err(io::ErrorKind::TimedOut.into()),
                 None => {
@@ -91,8 +98,9 @@ impl Heartbeat {
         Ok(())
     }
 
-    /// `None` at a tick.
+    /// Waits for the next signal. Returns `None` at a tick, and fails if the other end has been silent for too long.
     async fn next(&mut self) -> io::Result<Option<Signal>> {
+        // A peer that floods this connection must not keep the thread from the other links.
         consume_budget().await;
         tokio::select! {
             frame = self.tunnel.next_frame() => {
@@ -114,7 +122,7 @@ impl Heartbeat {
     }
 }
 
-/// A gateway's answers to a node of its own network.
+/// Answers the pings of a node in this gateway's own network, until the node stops.
 pub async fn answer_node(mut tunnel: Box<Tunnel>, first: Signal, connection: &Connection) {
     let mut frame = Ok(Frame::Signal(first));
     while let Ok(Frame::Signal(Signal::Ping { stamp, .. })) = frame {
@@ -126,7 +134,7 @@ pub async fn answer_node(mut tunnel: Box<Tunnel>, first: Signal, connection: &Co
     }
 }
 
-/// The first is at once. Those that a stalled process has missed are not made up for.
+/// The first tick comes at once. Ticks that a stalled process has missed are not made up for.
 pub fn ticks() -> Interval {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,18 +1,20 @@
-//! The work of the thread that keeps the connections between gateways: it dials, accepts and performs all handshakes with
-//! other sites, so neither they nor the internet can take the workers' time with those.
+//! The thread that maintains the links between gateways: their heartbeat connections, and their supply of tunnels.
+//!
+//! This thread performs all handshakes with other sites, in both directions, so that neither those sites nor the
+//! internet can use handshakes to take time from the workers. A finished tunnel is parked and passed to a worker.
 
 use crate::gateway::group::{Group, Kind, Path};
 use crate::gateway::handshake::{self, HANDSHAKE_TIMEOUT, Role, explain};
 use crate::gateway::heartbeat::{self, Event, Heartbeat};
+use crate::gateway::idle_tunnels::ORDERED_MAX;
 use crate::gateway::inbound::PeerTunnel;
 use crate::gateway::peer::Peer;
-use crate::gateway::spares::ORDERED_MAX;
 use crate::net::socket;
 use crate::outbound::DialError;
-use crate::tables::Tables;
 use crate::tls::{self, ClientHello, Identity, Protocol, Session};
 use crate::tunnel::{Parked, Tunnel};
 use crate::worker::{Accepted, Worker};
+use ingress::log_failure;
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -23,16 +25,17 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-const REDIAL_PAUSE_MIN: Duration = Duration::from_millis(100);
-const REDIAL_PAUSE_MAX: Duration = Duration::from_secs(1);
+const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(100);
+const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// A gateway that this node dials.
-struct Link {
+/// The link to one gateway that this node connects to.
+struct GatewayLink {
     worker: Rc<Worker>,
     group: Arc<Group>,
-    /// `None` for a local gateway.
+    /// The gateway's site, or `None` for a gateway of this node's own network.
     peer: Option<Arc<Peer>>,
     path: Arc<Path>,
+    /// The latest measurement, which each ping passes on to the other end.
     round_trip_us: Cell<u32>,
 }
 
@@ -43,89 +46,117 @@ struct Established {
     own: Arc<Identity>,
 }
 
-/// Counts the ticks of all groups, and starts the tasks of new paths, until a successor has taken over.
+/// Advances the clock of all groups, and starts the tasks of new paths, until a successor has taken over.
 pub async fn supervise(worker: Rc<Worker>) {
-    let (mut ticks, mut updates) = (heartbeat::ticks(), worker.shared.tables.subscribe());
+    let mut ticks = heartbeat::ticks();
+    let mut updates = worker.shared.tables.subscribe();
+    // A node without gateways waits here, and does not wake up for ticks.
     while updates.wait_for(|tables| tables.gateways.has_paths()).await.is_ok() {
         ticks.tick().await;
         let tables = worker.shared.tables();
-        let (local, peers) = (&tables.gateways.local, tables.gateways.peers());
+        let gateways = &tables.gateways;
+
+        // Heartbeats end with the handover, so no call may go on waiting for one.
         if worker.shared.is_replaced() {
-            return peers.map(|peer| &peer.group).chain([local]).for_each(|group| group.stop_waiting());
+            for peer in gateways.peers() {
+                peer.group.stop_waiting();
+            }
+            gateways.local.stop_waiting();
+            return;
         }
-        if local.check_use() {
-            tick(&worker, local, None);
+
+        if gateways.local.check_use() {
+            tick(&worker, &gateways.local, None);
         }
-        peers.for_each(|peer| tick(&worker, &peer.group, Some(peer)));
+        for peer in gateways.peers() {
+            tick(&worker, &peer.group, Some(peer));
+        }
     }
 }
 
 fn tick(worker: &Rc<Worker>, group: &Arc<Group>, peer: Option<&Arc<Peer>>) {
+    // Log the gateways that have come up or gone down.
     for status in group.on_tick().iter().filter_map(|path| path.status()) {
         let site = peer.map_or_else(|| "this network".to_owned(), |peer| peer.site.to_string());
         let state = if status.is_up { "up".to_owned() } else { format!("down: {}", status.problem) };
         daemon::complain!("gateway {} of {site} is {state}", status.address);
     }
-    let current = peer.and_then(|peer| peer.tls());
+
+    let current_identity = peer.and_then(|peer| peer.tls());
     for path in group.paths() {
-        path.spares.on_tick(current.as_ref());
-        if path.kind != Kind::Reverse && !path.replace_monitored(true) {
-            let (worker, group, peer) = (Rc::clone(worker), Arc::clone(group), peer.cloned());
-            let link = Rc::new(Link { worker, group, peer, path, round_trip_us: Cell::new(0) });
-            if link.path.kind == Kind::Dialled {
-                spawn_local(Rc::clone(&link).supply());
-            }
-            spawn_local(link.monitor());
+        path.idle_tunnels.on_tick(current_identity.as_ref());
+
+        // Start a link for each path that has none. A reverse path is maintained by the gateway at its other end.
+        if path.kind == Kind::Reverse || !path.claim_monitor() {
+            continue;
         }
+        let link = Rc::new(GatewayLink {
+            worker: Rc::clone(worker),
+            group: Arc::clone(group),
+            peer: peer.cloned(),
+            path,
+            round_trip_us: Cell::new(0),
+        });
+        if link.path.kind == Kind::Direct {
+            spawn_local(Rc::clone(&link).supply_tunnels());
+        }
+        spawn_local(link.monitor());
     }
 }
 
-impl Link {
-    /// Keeps a heartbeat connection.
+impl GatewayLink {
+    /// Maintains a heartbeat connection for as long as the link is wanted, and reconnects with backoff.
     async fn monitor(self: Rc<Self>) {
-        let mut pause = REDIAL_PAUSE_MIN;
+        let mut pause = RECONNECT_PAUSE_MIN;
         while self.is_wanted() {
             let began = Instant::now();
-            let Err(error) = self.keep_connected().await else { break };
+            let Err(error) = self.exchange_heartbeats().await else { break };
             if self.worker.shared.is_replaced() {
                 break;
             }
-            // The gateway's successor is listening already, if it has one.
-            let has_lasted = self.path.is_up() && began.elapsed() > REDIAL_PAUSE_MAX;
+
+            // After a connection that has lasted, reconnect at once: if the gateway was upgraded, its successor is
+            // already listening. The error is logged by `tick`, if the gateway is still down then.
+            let has_lasted = self.path.is_up() && began.elapsed() > RECONNECT_PAUSE_MAX;
             self.group.on_disconnected(&self.path, explain(&error));
-            pause = if has_lasted { Duration::ZERO } else { (pause * 2).clamp(REDIAL_PAUSE_MIN, REDIAL_PAUSE_MAX) };
+            pause =
+                if has_lasted { Duration::ZERO } else { (pause * 2).clamp(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX) };
             sleep(pause).await;
         }
-        self.path.replace_monitored(false);
+        self.path.release_monitor();
     }
 
-    /// When certificates change, the old connection goes on until the new one is made.
-    async fn keep_connected(self: &Rc<Self>) -> Result<(), DialError> {
+    /// Pings the gateway until the connection fails, or succeeds when the link is no longer wanted.
+    async fn exchange_heartbeats(self: &Rc<Self>) -> Result<(), DialError> {
         let address = self.path.address();
         let mut established = self.dial(Role::Heartbeat).await?;
         loop {
             let Established { socket, session, own } = established;
             self.path.set_identity(&session.peer.identity);
+
+            // Ping until the certificates of either side change.
             let mut heartbeat = Heartbeat::new(Tunnel::new(socket, session));
-            while self.own().is_some_and(|current| Arc::ptr_eq(&current, &own)) && self.is_wanted() {
-                let event = heartbeat.ping(self.round_trip_us.get()).await;
-                match event.map_err(|source| DialError::Open { address, source })? {
-                    Event::RenewalWanted => break,
-                    event => self.on_event(event),
+            while self.own_identity().is_some_and(|current| Arc::ptr_eq(&current, &own)) && self.is_wanted() {
+                match heartbeat.ping(self.round_trip_us.get()).await {
+                    Ok(Event::RenewalWanted) => break,
+                    Ok(event) => self.on_event(event),
+                    Err(source) => return Err(DialError::Open { address, source }),
                 }
             }
             if !self.is_wanted() {
                 return Ok(());
             }
-            let mut next = pin!(self.dial(Role::Heartbeat));
-            let meanwhile = async {
+
+            // Make a new connection while the old one goes on, so that the gateway does not appear silent meanwhile.
+            let mut connecting = pin!(self.dial(Role::Heartbeat));
+            let pinging = async {
                 while let Ok(event) = heartbeat.ping(self.round_trip_us.get()).await {
                     self.on_event(event);
                 }
             };
             established = tokio::select! {
-                established = &mut next => established?,
-                () = meanwhile => next.await?,
+                established = &mut connecting => established?,
+                () = pinging => connecting.await?,
             };
         }
     }
@@ -141,110 +172,190 @@ impl Link {
         }
     }
 
-    /// Makes the tunnels that the path's spares lack. One that fails is ordered again.
-    async fn supply(self: Rc<Self>) {
+    /// Makes the tunnels that the path lacks for calls to the other site. A tunnel that fails is ordered again later.
+    async fn supply_tunnels(self: Rc<Self>) {
         while !self.path.is_closed() {
-            let count = if self.path.is_up() { self.path.spares.order() } else { 0 };
-            for link in std::iter::repeat_n(Rc::clone(&self), count) {
+            let count = if self.path.is_up() { self.path.idle_tunnels.order() } else { 0 };
+            for _ in 0..count {
+                let link = Rc::clone(&self);
                 spawn_local(async move {
-                    let Some((tunnel, own)) = link.dial_tunnel(Role::Forward).await else { return };
-                    link.path.spares.on_arrival(tunnel, own);
+                    if let Some((tunnel, own)) = link.dial_tunnel(Role::Forward).await {
+                        link.path.idle_tunnels.on_arrival(tunnel, own);
+                    }
                 });
             }
-            self.path.spares.demand().await;
+            self.path.idle_tunnels.demand().await;
         }
     }
 
+    /// Makes tunnels for calls from the other site, whose gateway has asked for them because it cannot connect here.
     fn add_reverse_tunnels(self: &Rc<Self>, count: usize) {
         let Some(peer) = &self.peer else { return };
         for _ in 0..count {
-            let permits = [&peer.dials, &peer.tunnels].map(|limit| Arc::clone(limit).try_acquire_owned());
-            let [Ok(dialling), Ok(permit)] = permits else { return };
-            let (link, peer) = (Rc::clone(self), Arc::clone(peer));
+            let dial_permit = Arc::clone(&peer.dials).try_acquire_owned();
+            let tunnel_permit = Arc::clone(&peer.tunnels).try_acquire_owned();
+            let (Ok(dial_permit), Ok(permit)) = (dial_permit, tunnel_permit) else {
+                return log_failure!("{} asks for more tunnels than its limits allow", peer.site);
+            };
+            let link = Rc::clone(self);
+            let peer = Arc::clone(peer);
             spawn_local(async move {
-                let dialled = link.dial_tunnel(Role::Reverse).await;
-                drop(dialling);
-                let Some((tunnel, own)) = dialled else { return };
-                link.worker.hand_off(PeerTunnel { tunnel, peer, path: Arc::clone(&link.path), own, permit });
+                let made = link.dial_tunnel(Role::Reverse).await;
+                drop(dial_permit);
+                if let Some((tunnel, own)) = made {
+                    let path = Arc::clone(&link.path);
+                    link.worker.dispatch_peer_tunnel(PeerTunnel { tunnel, peer, path, own, permit });
+                }
             });
         }
     }
 
+    /// Makes a tunnel that any worker can take. A failure is logged.
     async fn dial_tunnel(&self, role: Role) -> Option<(Parked, Arc<Identity>)> {
-        let Established { socket, session, own } = self.dial(role).await.ok()?;
-        socket::keep_alive_across_nat(&socket).ok()?;
-        Some((Parked::new(socket, session)?, own))
+        match self.dial(role).await {
+            Ok(Established { socket, session, own }) => Some((park(socket, session)?, own)),
+            Err(error) => {
+                log_failure!("failed to make a tunnel to gateway {}: {}", self.path.address(), explain(&error));
+                None
+            }
+        }
     }
 
     async fn dial(&self, role: Role) -> Result<Established, DialError> {
-        let (shared, own) = (&self.worker.shared, self.own().ok_or(DialError::NoCertificate)?);
+        let shared = &self.worker.shared;
+        let own = self.own_identity().ok_or(DialError::NoCertificate)?;
         let server_name = match &self.peer {
             Some(peer) => role.server_name(&shared.tables().own_site(&peer.site)),
             None => tls::server_name(&self.path.identity()),
         };
-        let is_expected = |identity: &str| match &self.peer {
-            Some(peer) => peer.is_gateway(&shared.tables(), identity),
-            None => *self.path.identity() == *identity,
-        };
+        let address = self.path.address();
         let (socket, session) =
-            handshake::dial(&shared.host, self.path.address(), &own, server_name, is_expected).await?;
+            handshake::dial(&shared.host, address, &own, server_name, |identity| self.is_expected(identity)).await?;
         Ok(Established { socket, session, own })
     }
 
-    fn own(&self) -> Option<Arc<Identity>> {
-        let of_node = |tables: Arc<Tables>| tables.identities.get(&tables.settings.node_identity).cloned();
-        self.peer.as_ref().map_or_else(|| of_node(self.worker.shared.tables()), |peer| peer.tls())
+    /// Any gateway of another site may answer at its address, but a local gateway is known by name.
+    fn is_expected(&self, identity: &str) -> bool {
+        match &self.peer {
+            Some(peer) => peer.is_gateway(&self.worker.shared.tables(), identity),
+            None => *self.path.identity() == *identity,
+        }
     }
 
+    /// The certificate to present: the gateway's towards another site, and the node's towards a local gateway.
+    fn own_identity(&self) -> Option<Arc<Identity>> {
+        if let Some(peer) = &self.peer {
+            return peer.tls();
+        }
+        let tables = self.worker.shared.tables();
+        tables.identities.get(&tables.settings.node_identity).cloned()
+    }
+
+    /// Links to other sites are always maintained, and those to local gateways only while this node uses them.
     fn is_wanted(&self) -> bool {
-        !self.path.is_closed() && !self.worker.shared.is_replaced() && (self.peer.is_some() || self.group.is_in_use())
+        let is_needed = self.peer.is_some() || self.group.is_in_use();
+        is_needed && !self.path.is_closed() && !self.worker.shared.is_replaced()
     }
 }
 
-/// Serves a connection to the gateway's listener, which may come from anybody.
+/// Serves a connection to the gateway's listener, which may come from anybody on the internet.
 pub async fn accept(worker: &Worker, accepted: Accepted<'_>) {
     let Accepted { socket, peer: address, listener, .. } = accepted;
+
+    // Handshakes from the address of a live gateway have their own limit, so that a flood cannot evict them.
     let known = worker.shared.tables().gateways.peers().find(|peer| peer.group.has_address(address.ip())).cloned();
-    let limit = known.as_ref().map_or(listener.handshakes(false), |peer| &peer.handshakes);
-    let handshake = timeout(HANDSHAKE_TIMEOUT, limit.run(verify(worker, socket, address))).await;
-    let Ok(Some(Some((peer, role, Established { socket, session, own })))) = handshake else { return };
-    let Some(path) = peer.group.reverse_path(&session.peer.identity, address) else { return };
-    if role == Role::Heartbeat {
-        let (mut heartbeat, session) = (Heartbeat::new(Tunnel::new(socket, session)), path.begin_session(address));
-        let ended = heartbeat.answer(&worker.shared, (&peer, &path), &own, session).await;
-        if path.is_current_session(session) {
-            let problem = ended.map_or_else(|error| error.to_string(), |()| "disconnected".to_owned());
-            peer.group.on_disconnected(&path, problem);
+    let limit = known.as_ref().map_or(&listener.other_handshakes, |peer| &peer.handshakes);
+    let authenticated = match timeout(HANDSHAKE_TIMEOUT, limit.run(authenticate(worker, socket, address))).await {
+        Ok(Some(authenticated)) => authenticated,
+        Ok(None) => return log_failure!("dropped the gateway handshake with {address}: too many are in progress"),
+        Err(_) => return log_failure!("timed out waiting for the gateway handshake of {address}"),
+    };
+    let Some((peer, role, Established { socket, session, own })) = authenticated else { return };
+    let Some(path) = peer.group.reverse_path(&session.peer.identity, address) else {
+        return log_failure!("refused gateway {address}: too many gateways of {} are connected", peer.site);
+    };
+
+    match role {
+        Role::Heartbeat => {
+            let mut heartbeat = Heartbeat::new(Tunnel::new(socket, session));
+            let session_number = path.begin_session(address);
+            let ended = heartbeat.answer(&worker.shared, &peer, &path, &own, session_number).await;
+            // If a newer connection has replaced this one, the gateway is still up.
+            if path.is_current_session(session_number) {
+                let problem = ended.map_or_else(|error| error.to_string(), |()| "disconnected".to_owned());
+                peer.group.on_disconnected(&path, problem);
+            }
         }
-        return;
-    }
-    let parked = socket::keep_alive_across_nat(&socket).ok().and_then(|()| Parked::new(socket, session));
-    let Some(tunnel) = parked else { return };
-    if role == Role::Reverse {
-        path.spares.on_arrival(tunnel, own);
-    } else if let Ok(permit) = Arc::clone(&peer.tunnels).try_acquire_owned() {
-        worker.hand_off(PeerTunnel { tunnel, peer, path, own, permit });
+        // This gateway has asked for the tunnel, to send its own calls through it.
+        Role::Reverse => {
+            if let Some(tunnel) = park(socket, session) {
+                path.idle_tunnels.on_arrival(tunnel, own);
+            }
+        }
+        // The other gateway is going to send calls, which a worker serves.
+        Role::Forward => {
+            let Some(tunnel) = park(socket, session) else { return };
+            match Arc::clone(&peer.tunnels).try_acquire_owned() {
+                Ok(permit) => worker.dispatch_peer_tunnel(PeerTunnel { tunnel, peer, path, own, permit }),
+                Err(_) => log_failure!("closed a tunnel from {}: that site has too many tunnels open", peer.site),
+            }
+        }
     }
 }
 
-/// The client says which site it is from, and only that site's CAs can then vouch for it.
-async fn verify(worker: &Worker, mut socket: TcpStream, address: SocketAddr) -> Option<(Arc<Peer>, Role, Established)> {
-    let hello = ClientHello::read(&mut socket).await.ok()?;
-    let named = hello.server_name.as_deref().and_then(|name| worker.shared.tables().gateways.peer_named(name));
-    let own = named.as_ref().and_then(|(peer, _)| peer.tls());
-    let (Some((peer, role)), Some(own), Some(protocol)) = (named, own, hello.choose(&[Protocol::Tunnel])) else {
+/// Performs the handshake with another site's gateway. Returns `None` after a failure, which it has reported.
+async fn authenticate(
+    worker: &Worker,
+    mut socket: TcpStream,
+    address: SocketAddr,
+) -> Option<(Arc<Peer>, Role, Established)> {
+    let hello = match ClientHello::read(&mut socket).await {
+        Ok(hello) => hello,
+        Err(error) if error.is_closed_by_peer() => return None,
+        Err(error) => {
+            log_failure!("failed to read the TLS ClientHello from {address} at the gateway's port: {error}");
+            return None;
+        }
+    };
+
+    // The server name says which site the client claims to be from. Its certificate is checked against the CAs of that
+    // site alone, so that one region cannot pass as another.
+    let claimed = hello.server_name.as_deref().and_then(|name| worker.shared.tables().gateways.peer_named(name));
+    let own = claimed.as_ref().and_then(|(peer, _)| peer.tls());
+    let (Some((peer, role)), Some(own), Some(protocol)) = (claimed, own, hello.choose(&[Protocol::Tunnel])) else {
+        log_failure!("declined TLS from {address}: it does not ask for a tunnel as a site that this gateway trusts");
         hello.decline(&mut socket).await;
         return None;
     };
+
     let error = match hello.accept(&mut socket, &own, protocol).await {
         Ok(session) if peer.is_gateway(&worker.shared.tables(), &session.peer.identity) => {
-            peer.refusal.lock().clear();
-            return peer.tls().map(|_| (peer, role, Established { socket, session, own }));
+            peer.handshake_problem.lock().clear();
+            // The site may have been removed during the handshake.
+            let is_still_trusted = peer.tls().is_some();
+            return is_still_trusted.then_some((peer, role, Established { socket, session, own }));
         }
         Ok(session) => DialError::WrongIdentity { address, expected: "a gateway".into(), found: session.peer.identity },
         Err(source) if source.refusal().is_some() => DialError::Handshake { address, source },
-        Err(_) => return None,
+        Err(error) if error.is_closed_by_peer() => return None,
+        Err(error) => {
+            log_failure!("the gateway handshake with {address} failed: {error}");
+            return None;
+        }
     };
-    *peer.refusal.lock() = explain(&error);
+
+    // A rejected certificate also shows in the site's status, where it may explain why the site has no link.
+    let problem = explain(&error);
+    log_failure!("refused a gateway of {}: {problem}", peer.site);
+    *peer.handshake_problem.lock() = problem;
     None
+}
+
+/// Prepares a new tunnel between gateways for waiting, idle, until a worker takes it. A failure is logged.
+fn park(socket: TcpStream, session: Session) -> Option<Parked> {
+    if let Err(error) = socket::keep_alive_across_nat(&socket) {
+        log_failure!("failed to enable TCP keepalive on a tunnel between gateways: {error}");
+        return None;
+    }
+    Parked::new(socket, session)
 }

@@ -2,8 +2,8 @@
 
 use crate::counters::Counter;
 use crate::gateway::group::Group;
+use crate::gateway::idle_tunnels::ORDERED_MAX;
 use crate::gateway::protocol::{Site, SiteCounts, SiteStatus};
-use crate::gateway::spares::ORDERED_MAX;
 use crate::tables::Tables;
 use crate::tls::{HandshakeLimit, Identity, KeyStore};
 use crate::tunnel::Answer;
@@ -14,24 +14,26 @@ use tokio::sync::Semaphore;
 
 /// The tunnels, open or idle, through which one site can call this gateway.
 const TUNNELS_MAX: usize = 8192;
-/// For each direction. It leaves room for the bursts of several gateways.
+/// The concurrent handshakes with one site, in each direction. It leaves room for the bursts of several gateways.
 const HANDSHAKES_MAX: usize = 4 * ORDERED_MAX;
 const NO_CERTIFICATE: &str = "this node has no gateway certificate; add it to `federation.gateways` on all servers";
 
+/// Another site, as this gateway sees it.
 pub struct Peer {
     pub site: Site,
     pub group: Arc<Group>,
+    /// Limits the tunnels through which the site calls this gateway.
     pub tunnels: Arc<Semaphore>,
-    /// Those from the addresses of its gateways, which a flood from elsewhere does not evict.
+    /// Limits the handshakes from the addresses of the site's gateways. A flood from elsewhere does not evict these.
     pub handshakes: HandshakeLimit,
-    /// For the reverse tunnels that are being made at its request.
+    /// Limits the reverse tunnels that are being made at the site's request.
     pub dials: Arc<Semaphore>,
-    /// Only its bytes are used.
+    /// Counts the bytes on the wire to and from the site.
     pub meter: Arc<Counter>,
     pub outbound: Mutex<SiteCounts>,
     pub inbound: Mutex<SiteCounts>,
-    /// Why the last handshake has failed that was begun in its name.
-    pub refusal: Mutex<String>,
+    /// Why this gateway rejected the last client that claimed to be from the site. It is empty after a success.
+    pub handshake_problem: Mutex<String>,
     trust: Mutex<Trust>,
 }
 
@@ -54,7 +56,7 @@ impl Peer {
             meter: Arc::default(),
             outbound: Mutex::default(),
             inbound: Mutex::default(),
-            refusal: Mutex::default(),
+            handshake_problem: Mutex::default(),
             trust: Mutex::default(),
         }
     }
@@ -68,6 +70,7 @@ impl Peer {
         self.trust.lock().tls.as_ref().is_some_and(|current| Arc::ptr_eq(current, tls))
     }
 
+    /// Rebuilds the TLS configuration for this site, unless the gateway's certificate and the site's CAs are unchanged.
     pub fn set_trust(&self, keys: &KeyStore, own: Option<&Arc<Identity>>, authorities: &str) {
         let mut trust = self.trust.lock();
         let Some(own) = own else {
@@ -77,6 +80,7 @@ impl Peer {
         if trust.source.as_ref().is_some_and(|(known, pem)| Arc::ptr_eq(known, own) && pem == authorities) {
             return;
         }
+        // Another network of this region shares this region's CAs.
         let foreign = matches!(self.site, Site::Region(_)).then_some(authorities);
         let (tls, problem) = match keys.gateway_identity(&own.name, foreign) {
             Ok(tls) => (Some(Arc::new(tls)), String::new()),
@@ -100,14 +104,21 @@ impl Peer {
         self.group.stop_waiting();
     }
 
-    /// Why none of its gateways can be used. Empty if one can.
+    /// Why none of the site's gateways can be used. It is empty if one can.
     pub fn problem(&self) -> String {
+        let trust_problem = self.trust.lock().problem.clone();
+        if !trust_problem.is_empty() {
+            return trust_problem;
+        }
         let gateways: Vec<_> = self.group.paths().iter().filter_map(|path| path.status()).collect();
-        let (of_trust, refusal) = (self.trust.lock().problem.clone(), self.refusal.lock().clone());
+        if gateways.iter().any(|gateway| gateway.is_up) {
+            return String::new();
+        }
+        let handshake_problem = self.handshake_problem.lock().clone();
+        if !handshake_problem.is_empty() {
+            return handshake_problem;
+        }
         match gateways.first() {
-            _ if !of_trust.is_empty() => of_trust,
-            _ if gateways.iter().any(|gateway| gateway.is_up) => String::new(),
-            _ if !refusal.is_empty() => refusal,
             Some(gateway) => format!("gateway {}: {}", gateway.address, gateway.problem),
             None => "no gateway of it advertises an address or has connected; one side needs `advertise`".to_owned(),
         }

@@ -1,4 +1,5 @@
-//! What the agent and the mesh process tell each other about other regions and networks, and the gateways that lead there.
+//! What the agent and the mesh process tell each other about other regions and networks, and the gateways that lead
+//! there.
 
 use crate::protocol::{Changes, Instance};
 use serde::{Deserialize, Serialize};
@@ -21,9 +22,12 @@ pub enum Site {
 pub struct GatewayUpdate {
     /// `None`: unchanged.
     pub gateways: Option<Gateways>,
-    /// By stand-in address, as text. Wherever that address is steered to or listed (as an [`Instance`] without a node, an
-    /// endpoint, or an HTTP instance), connections go through the gateways. Port 0 stands for all ports. Open connections
-    /// go on for as long as their entry is here, also if no service lists it any more.
+    /// The remote endpoints, by their address as text. A remote endpoint is an address that stands for instances in
+    /// another region; port 0 stands for all ports.
+    ///
+    /// Wherever such an address is redirected to or listed (as an [`Instance`] without a node, an endpoint, or an HTTP
+    /// instance), connections go through the gateways. Open connections go on for as long as their entry is here, even
+    /// if no service lists it any more.
     pub remotes: Changes<Remote>,
     /// By service, on gateways only: what callers from other regions can reach.
     pub exports: Changes<Export>,
@@ -32,8 +36,8 @@ pub struct GatewayUpdate {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Gateways {
-    /// Those of this node's region and network, by their keys in [`crate::Update::nodes`], perhaps with this node. Calls
-    /// leave through them, and only they may name another caller than themselves.
+    /// Those of this node's region and network, by their keys in [`crate::Update::nodes`], perhaps with this node.
+    /// Calls leave through them, and only they may name another caller than themselves.
     pub local: Vec<String>,
     /// Set if this node is a gateway.
     pub role: Option<GatewayRole>,
@@ -68,7 +72,7 @@ pub struct Remote {
     pub datacenter: Option<String>,
     /// Exactly these. `None`: any.
     pub tags: Option<Vec<String>>,
-    /// See [`ExportedInstance::port`]. `None`: any, or the dialled one if the stand-in has port 0.
+    /// See [`ExportedInstance::port`]. `None`: any, or that of the original destination if the endpoint has port 0.
     pub port: Option<u16>,
 }
 
@@ -112,7 +116,7 @@ pub struct SiteStatus {
 pub struct PeerGatewayStatus {
     /// The advertised one, or where its connections come from.
     pub address: String,
-    /// Whether it is reached through tunnels that it has dialled.
+    /// Whether it is reached through tunnels that it has opened itself.
     pub is_reverse: bool,
     pub is_up: bool,
     /// 0 until it is measured.

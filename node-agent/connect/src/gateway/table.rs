@@ -19,23 +19,23 @@ use std::sync::Arc;
 /// Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Table {
-    /// This node's, if it is a gateway.
+    /// This node's identity as a gateway, if it is one.
     pub identity: Option<Arc<str>>,
     /// The other gateways of this node's network.
     pub local: Arc<Group>,
     config: Arc<Gateways>,
     /// The identities of all gateways of this node's network.
-    vouchers: Arc<HashSet<Arc<str>>>,
+    trusted_forwarders: Arc<HashSet<Arc<str>>>,
     peers: Arc<BTreeMap<Site, Arc<Peer>>>,
     by_server_name: Arc<HashMap<String, (Arc<Peer>, Role)>>,
-    stand_ins: imbl::HashMap<SocketAddr, Arc<StandIn>>,
+    remote_endpoints: imbl::HashMap<SocketAddr, Arc<RemoteEndpoint>>,
     exports: imbl::HashMap<String, Arc<Exported>>,
 }
 
-/// An address that stands for instances in another region.
-pub struct StandIn {
+/// An address in this region that stands for instances in another region.
+pub struct RemoteEndpoint {
     pub remote: Remote,
-    /// For a connection to it that no service lists.
+    /// The destination for a connection to this endpoint that no service lists.
     pub destination: Arc<Destination>,
     tags: Option<u64>,
 }
@@ -43,13 +43,13 @@ pub struct StandIn {
 pub struct Exported {
     pub name: Arc<str>,
     export: Export,
-    /// For each of the export's instances, with the digest of its tags.
+    /// The destination for each of the export's instances, with the digest of its tags.
     destinations: Vec<(Arc<Destination>, u64)>,
     addresses: HashSet<SocketAddr>,
 }
 
 impl Table {
-    /// After the settings and nodes of the same update.
+    /// Must be called after the settings and nodes of the same update have been applied.
     pub fn apply(&mut self, update: GatewayUpdate, settings: &Settings, nodes: &Nodes) {
         let GatewayUpdate { gateways, remotes, exports } = update;
         if let Some(config) = gateways.filter(|config| *config != *self.config) {
@@ -57,7 +57,7 @@ impl Table {
             self.set_peers();
         }
         self.set_local(settings, nodes);
-        self.set_stand_ins(remotes);
+        self.set_remote_endpoints(remotes);
         if exports.replace {
             self.exports.clear();
         }
@@ -69,17 +69,20 @@ impl Table {
         }
     }
 
-    /// After the certificates of the same update.
+    /// Must be called after the certificates of the same update have been installed.
     pub fn set_keys(&self, keys: &KeyStore, identities: &Identities) {
         let own = self.identity.as_ref().and_then(|name| identities.get(name));
         for config in self.config.role.iter().flat_map(|role| &role.peers) {
-            self.peer(&config.site).into_iter().for_each(|peer| peer.set_trust(keys, own, &config.authorities));
+            if let Some(peer) = self.peer(&config.site) {
+                peer.set_trust(keys, own, &config.authorities);
+            }
         }
     }
 
     /// The update that leads from any table to this one.
     pub fn export(&self) -> GatewayUpdate {
-        let remotes = self.stand_ins.iter().map(|(address, one)| (address.to_string(), Some(one.remote.clone())));
+        let remotes =
+            self.remote_endpoints.iter().map(|(address, one)| (address.to_string(), Some(one.remote.clone())));
         let exports = self.exports.iter().map(|(name, one)| (name.clone(), Some(one.export.clone())));
         GatewayUpdate {
             gateways: Some((*self.config).clone()),
@@ -106,9 +109,9 @@ impl Table {
         !self.config.local.is_empty() || !self.peers.is_empty()
     }
 
-    /// Whether the holder of this certificate may name other callers.
-    pub fn is_voucher(&self, identity: &str) -> bool {
-        self.vouchers.contains(identity)
+    /// Whether the holder of this certificate may connect on behalf of other callers.
+    pub fn may_forward_identity(&self, identity: &str) -> bool {
+        self.trusted_forwarders.contains(identity)
     }
 
     pub fn peers(&self) -> impl Iterator<Item = &Arc<Peer>> {
@@ -119,16 +122,16 @@ impl Table {
         self.peers.get(site)
     }
 
-    /// See [`Role::server_name`].
+    /// The site and the role that a client claims with this server name. See [`Role::server_name`].
     pub fn peer_named(&self, server_name: &str) -> Option<(Arc<Peer>, Role)> {
         self.by_server_name.get(server_name).cloned()
     }
 
-    pub fn stand_in(&self, address: SocketAddr) -> Option<&Arc<StandIn>> {
-        if self.stand_ins.is_empty() {
+    pub fn remote_endpoint(&self, address: SocketAddr) -> Option<&Arc<RemoteEndpoint>> {
+        if self.remote_endpoints.is_empty() {
             return None;
         }
-        self.stand_ins.get(&address).or_else(|| self.stand_ins.get(&every_port(address)))
+        self.remote_endpoints.get(&address).or_else(|| self.remote_endpoints.get(&every_port(address)))
     }
 
     pub fn export_to(&self, region: &str, service: &str) -> Option<&Arc<Exported>> {
@@ -141,41 +144,57 @@ impl Table {
         for config in self.config.role.iter().flat_map(|role| &role.peers) {
             let peer = before.remove(&config.site).unwrap_or_else(|| Arc::new(Peer::new(config.site.clone())));
             let addresses: Vec<_> = config.addresses.iter().map(|address| (*address, Arc::default())).collect();
-            peer.group.set_paths(Kind::Dialled, &addresses);
+            peer.group.set_paths(Kind::Direct, &addresses);
             peers.insert(config.site.clone(), peer);
         }
-        before.values().for_each(|peer| peer.close());
-        let names = |peer: &Arc<Peer>| Role::ALL.map(|role| (role.server_name(&peer.site), (Arc::clone(peer), role)));
-        self.by_server_name = Arc::new(peers.values().flat_map(names).collect());
+        for removed in before.values() {
+            removed.close();
+        }
+
+        let mut by_server_name = HashMap::default();
+        for peer in peers.values() {
+            for role in Role::ALL {
+                by_server_name.insert(role.server_name(&peer.site), (Arc::clone(peer), role));
+            }
+        }
+        self.by_server_name = Arc::new(by_server_name);
         self.peers = Arc::new(peers);
     }
 
     fn set_local(&mut self, settings: &Settings, nodes: &Nodes) {
         self.identity = self.config.role.as_ref().map(|_| gateway_identity(&settings.node_identity).into());
-        let listed = || self.config.local.iter().filter_map(|key| nodes.get(key));
-        let others = listed().filter(|node| node.identity != settings.node_identity).filter_map(|node| {
-            Some((SocketAddr::new(node.address, node.tunnel_port?), gateway_identity(&node.identity).into()))
-        });
-        self.local.set_paths(Kind::Local, &others.collect::<Vec<_>>());
-        let vouchers = listed().map(|node| gateway_identity(&node.identity).into()).chain(self.identity.clone());
-        self.vouchers = Arc::new(vouchers.collect());
+        let mut trusted_forwarders: HashSet<_> = self.identity.iter().cloned().collect();
+        let mut other_gateways = Vec::new();
+        for node in self.config.local.iter().filter_map(|key| nodes.get(key)) {
+            let identity: Arc<str> = gateway_identity(&node.identity).into();
+            if node.identity != settings.node_identity
+                && let Some(port) = node.tunnel_port
+            {
+                other_gateways.push((SocketAddr::new(node.address, port), Arc::clone(&identity)));
+            }
+            trusted_forwarders.insert(identity);
+        }
+        self.local.set_paths(Kind::Local, &other_gateways);
+        self.trusted_forwarders = Arc::new(trusted_forwarders);
     }
 
-    fn set_stand_ins(&mut self, changes: Changes<Remote>) {
+    fn set_remote_endpoints(&mut self, changes: Changes<Remote>) {
         if changes.replace {
-            self.stand_ins.clear();
+            self.remote_endpoints.clear();
         }
         for (address, remote) in changes.entries {
             match (address.parse(), remote) {
-                (Ok(address), Some(remote)) => drop(self.stand_ins.insert(address, StandIn::new(address, remote))),
-                (Ok(address), None) => drop(self.stand_ins.remove::<SocketAddr>(&address)),
-                (Err(error), _) => daemon::complain!("ignoring the stand-in address `{address}`: {error}"),
+                (Ok(address), Some(remote)) => {
+                    drop(self.remote_endpoints.insert(address, RemoteEndpoint::new(address, remote)))
+                }
+                (Ok(address), None) => drop(self.remote_endpoints.remove::<SocketAddr>(&address)),
+                (Err(error), _) => daemon::complain!("ignoring the remote endpoint `{address}`: {error}"),
             }
         }
     }
 }
 
-impl StandIn {
+impl RemoteEndpoint {
     fn new(address: SocketAddr, remote: Remote) -> Arc<Self> {
         let instance = Instance {
             address,
@@ -222,21 +241,35 @@ impl Exported {
 
     /// The instances that the call asks for, in the order in which to try them.
     pub fn order(&self, tables: &Tables, call: &Forward, seed: u64) -> Vec<Arc<Destination>> {
-        let in_scope = self.export.instances.iter().zip(&self.destinations).filter(|(one, (_, tags))| {
-            one.instance.weight > 0
-                && call.datacenter.as_ref().is_none_or(|wanted| one.datacenter == *wanted)
+        let in_scope = self.export.instances.iter().zip(&self.destinations).filter(|(exported, (_, tags))| {
+            exported.instance.weight > 0
+                && call.datacenter.as_ref().is_none_or(|wanted| exported.datacenter == *wanted)
                 && call.tags.is_none_or(|wanted| *tags == wanted)
         });
-        let has_port = |one: &ExportedInstance| {
-            one.instance.address.port() != 0 && call.port.is_none_or(|wanted| one.port == wanted)
-        };
-        let is_listed = in_scope.clone().any(|(one, _)| has_port(one));
-        let takes_port =
-            |one: &ExportedInstance| one.instance.address.port() == 0 && call.port.is_some_and(|it| it != 0);
-        let matching = in_scope.filter(|(one, _)| if is_listed { has_port(one) } else { takes_port(one) });
+
+        // Instances that take every port get only the calls for a port that no instance declares.
+        let is_declared = in_scope.clone().any(|(exported, _)| declares_port(exported, call));
+        let matching =
+            in_scope.filter(
+                |(exported, _)| {
+                    if is_declared { declares_port(exported, call) } else { takes_any_port(exported, call) }
+                },
+            );
+
+        // Shuffle by weight, and then prefer this gateway's own network, because another one costs two more hops.
         let destinations = matching.map(|(_, (destination, _))| Arc::clone(destination));
-        let mut order = weighted_order(destinations, |one| one.instance.weight, seed);
-        order.sort_by_key(|one| tables.far_network(one.instance.address).is_some());
+        let mut order = weighted_order(destinations, |destination| destination.instance.weight, seed);
+        order.sort_by_key(|destination| tables.remote_network(destination.instance.address).is_some());
         order
     }
+}
+
+/// Whether the instance has a port of its own, and the call asks for that port or for none.
+fn declares_port(exported: &ExportedInstance, call: &Forward) -> bool {
+    exported.instance.address.port() != 0 && call.port.is_none_or(|wanted| exported.port == wanted)
+}
+
+/// Whether the instance takes every port, and the call names one.
+fn takes_any_port(exported: &ExportedInstance, call: &Forward) -> bool {
+    exported.instance.address.port() == 0 && call.port.is_some_and(|wanted| wanted != 0)
 }

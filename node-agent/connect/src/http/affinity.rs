@@ -1,7 +1,7 @@
 //! Hash policies: requests with the same key go to the same instance, from every node.
 //!
-//! This is weighted rendezvous hashing. Like a ring or a Maglev table, it moves only the keys of an instance that leaves,
-//! and it needs no table.
+//! This is weighted rendezvous hashing. Like a ring or a Maglev table, it moves only the keys of an instance that
+//! leaves, and it needs no table.
 
 use http_codec::RequestHead;
 use mesh_config::{HashKey, HashPolicy};
@@ -12,7 +12,10 @@ use std::net::IpAddr;
 pub fn choose(policies: &[HashPolicy], request: &RequestHead, source: IpAddr, targets: &[Target]) -> Option<usize> {
     let mut key = None;
     for policy in policies {
-        key = add(key.unwrap_or_default(), &policy.key, request, source).or(key);
+        // Each policy whose value the request has adds that value to the key.
+        if let Some(extended) = add(key.unwrap_or_default(), &policy.key, request, source) {
+            key = Some(extended);
+        }
         if policy.terminal && key.is_some() {
             break;
         }
@@ -95,7 +98,8 @@ mod tests {
 
     #[test]
     fn keys_are_shared_by_weight_and_only_those_of_a_lost_instance_move() {
-        let (before, after) = (ports(&[(1, 1), (2, 1), (3, 4), (4, 0)]), ports(&[(3, 4), (1, 1)]));
+        let before = ports(&[(1, 1), (2, 1), (3, 4), (4, 0)]);
+        let after = ports(&[(3, 4), (1, 1)]);
         let counts = [1, 2, 3, 4].map(|port| before.iter().filter(|other| **other == port).count());
         assert!(
             counts.iter().zip([500, 500, 2000, 0]).all(|(count, due)| count.abs_diff(due) <= due / 5),

@@ -1,5 +1,5 @@
-//! Ends the engine's connections to an instance that is gone. Its node may not be able to say so, and requests would then
-//! wait for minutes.
+//! Ends the engine's connections to an instance that is gone. Its node may not be able to say so, and requests would
+//! then wait for minutes.
 
 use crate::outbound::Upstream;
 use crate::tables::Tables;
@@ -10,7 +10,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 
@@ -25,10 +25,10 @@ struct Watched {
     abort: oneshot::Sender<()>,
 }
 
-/// Fails instead of waiting, once the signal has come.
+/// A tunnel's stream that fails instead of waiting, once the abort signal has come.
 struct Abortable {
     stream: TunnelStream,
-    /// `None` once it has come.
+    /// `None` once the signal has come.
     signal: Option<oneshot::Receiver<()>>,
 }
 
@@ -42,23 +42,28 @@ impl Departures {
         }
     }
 
-    /// As for other connections, the instance has to be missing twice in a row, from a service that is still in the mesh.
+    /// Aborts the connections whose instance has been missing at two checks in a row, and forgets closed connections.
     pub fn on_second(&self, tables: &Tables) {
-        let has_ended = |one: &mut Watched| {
-            let is_missing = tables.is_missing(&one.service, one.instance);
-            (std::mem::replace(&mut one.was_missing, is_missing) && is_missing) || one.abort.is_closed()
-        };
-        for ended in self.0.borrow_mut().extract_if(.., has_ended) {
-            // The connection may have ended already.
-            let _ = ended.abort.send(());
+        let mut connections = self.0.borrow_mut();
+        let ended = connections.extract_if(.., |watched| {
+            let is_missing = tables.is_missing(&watched.service, watched.instance);
+            let was_missing = std::mem::replace(&mut watched.was_missing, is_missing);
+            (was_missing && is_missing) || watched.abort.is_closed()
+        });
+        for watched in ended {
+            // Sending fails if the connection is already closed.
+            let _ = watched.abort.send(());
         }
     }
 }
 
 impl Abortable {
     fn check<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if polled.is_ready() || self.signal.as_mut().is_some_and(|signal| Pin::new(signal).poll(cx).is_pending()) {
+        if polled.is_ready() {
             return polled;
+        }
+        if let Some(signal) = &mut self.signal {
+            let _ = ready!(Pin::new(signal).poll(cx));
         }
         self.signal = None;
         Poll::Ready(Err(io::Error::new(io::ErrorKind::HostUnreachable, "the instance is gone")))

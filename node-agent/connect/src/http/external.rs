@@ -40,10 +40,11 @@ enum ExternalError {
     Tls(pki::external::TlsConfigError),
 }
 
-/// One for each worker.
+/// Opens one worker's connections to external services.
 #[derive(Default)]
 pub struct Connector {
-    turn: Cell<usize>,
+    round_robin: Cell<usize>,
+    /// The TLS configuration of each service, with the time at which its files were read.
     configs: RefCell<HashMap<External, (ClientConfig, Instant)>>,
 }
 
@@ -60,10 +61,10 @@ impl From<ExternalError> for io::Error {
 }
 
 impl Connector {
-    /// Connects to the next instance in turn, or else to one of those that follow it.
+    /// Connects to the next instance in round-robin order, or else to one of those that follow it.
     pub async fn connect(&self, external: &External, netns: &Netns, is_http2: bool) -> io::Result<Connected> {
         let count = external.instances.len();
-        let first = self.turn.replace(self.turn.get().wrapping_add(1)) % count.max(1);
+        let first = self.round_robin.replace(self.round_robin.get().wrapping_add(1)) % count.max(1);
         let mut last_error = ExternalError::NoInstance.into();
         for instance in external.instances.iter().cycle().skip(first).take(count.min(ATTEMPTS_MAX)) {
             match self.connect_to(external, instance, netns, is_http2).await {
@@ -83,7 +84,7 @@ impl Connector {
         is_http2: bool,
     ) -> io::Result<Stream> {
         let config = self.config(external).await?;
-        let connected = timeout(CONNECT_TIMEOUT, async {
+        let connecting = timeout(CONNECT_TIMEOUT, async {
             let stream = open(host, *port, netns).await?;
             let Some(mut config) = config else { return Ok(stream.into()) };
             config.alpn_protocols = is_http2.then(|| b"h2".to_vec()).into_iter().collect();
@@ -91,11 +92,11 @@ impl Connector {
             let stream = TlsConnector::from(std::sync::Arc::new(config)).connect(name, stream).await?;
             Ok(Stream::Layered(Box::new(stream)))
         });
-        let connected = connected.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let connected = connecting.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         Ok(connected.map_err(|cause| ExternalError::Connect { host: host.clone(), port: *port, cause })?)
     }
 
-    /// `None` without TLS.
+    /// The service's TLS configuration, or `None` if it is reached without TLS.
     async fn config(&self, external: &External) -> io::Result<Option<ClientConfig>> {
         let External { ca_file, cert_file, key_file, sni, .. } = external;
         if [ca_file, cert_file, key_file, sni].iter().all(|setting| setting.is_none()) {
@@ -112,10 +113,10 @@ impl Connector {
     }
 }
 
-/// Names are those of the node's resolver.
+/// Resolves the host with the node's resolver, and connects to the first of its addresses that accepts.
 async fn open(host: &str, port: u16, netns: &Netns) -> io::Result<TcpStream> {
     let mut addresses: Vec<_> = lookup_host((host, port)).await?.collect();
-    // An allocation's IPv6 address is only valid inside the cluster.
+    // Try IPv4 first, because an allocation's IPv6 address is only valid inside the cluster.
     addresses.sort_by_key(std::net::SocketAddr::is_ipv6);
     let mut last_error = io::ErrorKind::HostUnreachable.into();
     for address in addresses {
@@ -127,21 +128,34 @@ async fn open(host: &str, port: u16, netns: &Netns) -> io::Result<TcpStream> {
     Err(last_error)
 }
 
+/// Reads the service's TLS files from the gateway's allocation directory. This blocks.
 fn read_config(external: &External) -> Result<ClientConfig, ExternalError> {
-    let open = |path: Option<&String>| {
-        let failed = |path: &String, cause| ExternalError::File { path: path.clone(), cause };
-        path.map(|path| open_below(&external.alloc_dir, path).map_err(|cause| failed(path, cause))).transpose()
-    };
-    let is_own = |path: &&String| !SYSTEM_DIRECTORIES.iter().any(|directory| Path::new(path).starts_with(directory));
-    let ca = open(external.ca_file.as_ref().filter(is_own))?;
-    let (certificate, key) = (open(external.cert_file.as_ref())?, open(external.key_file.as_ref())?);
-    let path = |file: &File| PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    let ca = open_tls_file(external, external.ca_file.as_deref().filter(|path| !is_system_bundle(path)))?;
+    let certificate = open_tls_file(external, external.cert_file.as_deref())?;
+    let key = open_tls_file(external, external.key_file.as_deref())?;
     let pair = match (&certificate, &key) {
-        (Some(certificate), Some(key)) => Some((path(certificate), path(key))),
+        (Some(certificate), Some(key)) => Some((path_of(certificate), path_of(key))),
         (None, None) => None,
         _ => return Err(ExternalError::HalfKeyPair),
     };
-    pki::external::client_config(ca.as_ref().map(path).as_deref(), pair.as_ref()).map_err(ExternalError::Tls)
+    pki::external::client_config(ca.as_ref().map(path_of).as_deref(), pair.as_ref()).map_err(ExternalError::Tls)
+}
+
+fn is_system_bundle(path: &str) -> bool {
+    SYSTEM_DIRECTORIES.iter().any(|directory| Path::new(path).starts_with(directory))
+}
+
+fn open_tls_file(external: &External, path: Option<&str>) -> Result<Option<File>, ExternalError> {
+    let Some(path) = path else { return Ok(None) };
+    match open_below(&external.alloc_dir, path) {
+        Ok(file) => Ok(Some(file)),
+        Err(cause) => Err(ExternalError::File { path: path.to_owned(), cause }),
+    }
+}
+
+/// A path that leads to exactly this open file, whatever has happened to its name since it was checked.
+fn path_of(file: &File) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
 /// Whoever submits a job chooses the path and can make links there, so neither may lead to the node's own keys.
@@ -158,7 +172,8 @@ mod tests {
     #[test]
     fn files_outside_the_allocation_cannot_be_named() {
         let node = tempfile::tempdir().unwrap();
-        let (root, secret) = (node.path().join("gateway"), node.path().join("node.key"));
+        let root = node.path().join("gateway");
+        let secret = node.path().join("node.key");
         std::fs::create_dir_all(root.join("alloc")).unwrap();
         std::fs::write(&secret, "").unwrap();
         std::fs::write(root.join("alloc/own.key"), "").unwrap();

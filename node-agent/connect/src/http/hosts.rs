@@ -15,7 +15,7 @@ pub struct HostRouter {
     listener: Arc<GatewayListener>,
     source: Source,
     tables: watch::Receiver<Arc<Tables>>,
-    /// For the service of the latest request.
+    /// The router for the service of the latest request, which the next request nearly always wants too.
     chain: RefCell<Option<ChainRouter>>,
     is_replaced: Box<dyn Fn() -> bool>,
 }
@@ -36,16 +36,23 @@ impl Router for HostRouter {
     fn route(&self, request: &mut RequestHead, random: u64) -> Result<Decision, Rejection> {
         let position = find(&self.listener.services, &request.host).ok_or(NO_ROUTE)?;
         let GatewayService { service, request_headers, response_headers, .. } = &self.listener.services[position];
+
+        // Let the service's own discovery chain decide.
         let mut chain = self.chain.borrow_mut();
         chain.take_if(|chain| chain.service() != service);
         let chain = chain
             .get_or_insert_with(|| ChainRouter::new(service.as_str().into(), self.source.clone(), self.tables.clone()));
         let mut decision = chain.route(request, random)?;
+
+        // Apply the gateway's header edits after the chain's.
         edit_request(request_headers, &mut request.headers);
         if !response_headers.is_empty() {
-            let (listener, of_chain) = (Arc::clone(&self.listener), decision.policy.edit_response.take());
+            let listener = Arc::clone(&self.listener);
+            let of_chain = decision.policy.edit_response.take();
             decision.policy.edit_response = Some(Box::new(move |headers: &mut Headers| {
-                of_chain.iter().for_each(|edit| edit(headers));
+                if let Some(edit) = &of_chain {
+                    edit(headers);
+                }
                 edit_response(&listener.services[position].response_headers, headers);
             }));
         }
@@ -66,6 +73,7 @@ enum Fit {
     Exact { length: usize },
 }
 
+/// The position of the service whose pattern fits the host best.
 fn find(services: &[GatewayService], host: &str) -> Option<usize> {
     let host = host.to_ascii_lowercase();
     let fits = services.iter().enumerate().filter_map(|(position, service)| {
@@ -81,7 +89,8 @@ fn find(services: &[GatewayService], host: &str) -> Option<usize> {
 
 /// A pattern without a port fits every port.
 fn fit(pattern: &str, host: &str) -> Option<Fit> {
-    let (length, host) = (pattern.len(), if without_port(pattern) == pattern { without_port(host) } else { host });
+    let length = pattern.len();
+    let host = if without_port(pattern) == pattern { without_port(host) } else { host };
     match pattern.strip_prefix('*') {
         Some("") => Some(Fit::Any),
         Some(suffix) => {

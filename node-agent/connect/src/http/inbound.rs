@@ -1,7 +1,7 @@
 //! The instance's side: applies intentions to each request of a tunnel's connection.
 //!
-//! This happens for every service that speaks HTTP, also while it has no path intention. Callers keep their connections for
-//! as long as they are busy, so a later intention would not reach them otherwise.
+//! This happens for every service that speaks HTTP, also while it has no path intention. Callers keep their connections
+//! for as long as they are busy, so a later intention would not reach them otherwise.
 
 use crate::http::external::{Connected, Connector};
 use crate::http::request::RequestView;
@@ -10,11 +10,12 @@ use crate::http::{HttpEngine, relay};
 use crate::inbound::LocalInstance;
 use crate::protocol::ProxyOptions;
 use crate::shared::Shared;
-use crate::stats::Outcome;
-use crate::tables::{Protection, Tables, Verdict};
+use crate::stats::{ConnectionOutcome, Side};
+use crate::tables::{IntentionVerdict, Protection, Tables};
 use crate::tunnel::{Answer, TunnelStream};
 use http_codec::{RequestHead, Version};
 use ingress::embed::{Accepted, Decision, Dialer, Dialing, Policy, Rejection, Router, Stream};
+use ingress::log_failure;
 use mesh_config::Protocol;
 use model::service::connect::ANY;
 use route_tags::{Filters, HostHeader, Instance, RouteNode, Rules, Target, Upstream};
@@ -27,9 +28,9 @@ use tokio::net::TcpStream;
 use traffic::Refusal;
 
 const DENIED: Rejection = Rejection { status: 403, text: "denied by intentions\n" };
-/// Longer than the dialers' own limits.
+/// This is longer than the dialers' own limits, so that the engine's default does not cut them short.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// An instance may close a connection on which no request arrives.
+/// How long the first connection may wait for a request. An instance may close a connection on which none arrives.
 const FIRST_CONNECTION_KEPT_FOR: Duration = Duration::from_secs(1);
 
 /// The connection with which an instance has accepted a caller.
@@ -45,14 +46,16 @@ struct Authorizer {
     instance: Rc<LocalInstance>,
     /// For a service behind a terminating gateway: whether it speaks HTTP/2, and the name by which it is reached.
     external: Option<(bool, HostHeader)>,
-    /// All requests of a connection have the same version.
+    /// The route is built for the first request, because all requests of a connection have the same HTTP version.
     route: OnceCell<Arc<RouteNode>>,
 }
 
+/// Opens the engine's connections to one instance.
 struct InstanceDialer {
     instance: Rc<LocalInstance>,
+    /// The connection that was opened to admit the caller, and when. The first request uses it.
     first: Cell<Option<(Stream, Instant)>>,
-    /// Behind a terminating gateway, with the host of the first connection.
+    /// Set behind a terminating gateway, with the host and port that the first connection went to.
     external: Option<(Rc<Connector>, (String, u16))>,
 }
 
@@ -71,9 +74,14 @@ impl HttpEngine {
         };
         let service = &instance.protection.service;
         let connected = Box::pin(self.external.connect(external, &instance.netns, self.is_http2(service))).await;
-        let outcome =
-            connected.as_ref().map_or_else(|error| Outcome::Failed(error.to_string()), |_| Outcome::Connected);
-        self.dialer.shared.stats.record(source, service, false, outcome);
+        let outcome = match &connected {
+            Ok(_) => ConnectionOutcome::Connected,
+            Err(error) => {
+                log_failure!("failed to connect `{source}` to the external service `{service}`: {error}");
+                ConnectionOutcome::Failed(error.to_string())
+            }
+        };
+        self.dialer.shared.stats.record(source, service, Side::Inbound, outcome);
         connected.map(FirstConnection::External).map_err(|_| Answer::Unreachable)
     }
 
@@ -93,14 +101,24 @@ impl HttpEngine {
         if !is_http {
             return relay(client, first, None).await;
         }
-        let (instance, shared) = (Rc::new(instance), Arc::clone(&self.dialer.shared));
-        let external = host.as_ref().map(|host| (self.is_http2(&instance.protection.service), host_header(host)));
-        let router = Authorizer { shared, source, instance: Rc::clone(&instance), external, route: OnceCell::new() };
-        let (stream, peer) = (Stream::Layered(Box::new(client)), SocketAddr::new(instance.peer, 0));
-        let (first, external) =
-            (Cell::new(Some((first, Instant::now()))), host.map(|host| (Rc::clone(&self.external), host)));
-        let dialer = Box::new(InstanceDialer { instance, first, external });
-        self.engine().serve_instance(Accepted { stream, peer, router: Box::new(router) }, dialer).await;
+
+        // The engine gets a router that applies the intentions, and a dialer that reaches only this instance.
+        let instance = Rc::new(instance);
+        let router = Box::new(Authorizer {
+            shared: Arc::clone(&self.dialer.shared),
+            source,
+            instance: Rc::clone(&instance),
+            external: host.as_ref().map(|host| (self.is_http2(&instance.protection.service), host_header(host))),
+            route: OnceCell::new(),
+        });
+        let peer = SocketAddr::new(instance.peer, 0);
+        let dialer = Box::new(InstanceDialer {
+            instance,
+            first: Cell::new(Some((first, Instant::now()))),
+            external: host.map(|host| (Rc::clone(&self.external), host)),
+        });
+        let stream = Stream::Layered(Box::new(client));
+        self.engine().serve_instance(Accepted { stream, peer, router }, dialer).await;
     }
 
     fn is_http2(&self, service: &str) -> bool {
@@ -109,18 +127,21 @@ impl HttpEngine {
 }
 
 /// What intentions say about a request.
-pub fn verdict(tables: &Tables, source: &str, port: &Protection, request: &RequestHead) -> Verdict {
+pub fn verdict(tables: &Tables, source: &str, port: &Protection, request: &RequestHead) -> IntentionVerdict {
+    // Without a path intention for this pair, a request is decided like a connection.
     let is_exempt = port.admits_infrastructure && model::is_infrastructure(source);
     let Some(permissions) = tables.http.entries.permissions(source, &port.service).filter(|_| !is_exempt) else {
         return tables.verdict(source, port);
     };
-    let (audits, intentions) = (tables.audits(&port.service), &tables.intentions);
-    // As for connections, audit mode also counts what only the default allows.
+    let audits = tables.audits(&port.service);
+    let intentions = &tables.intentions;
+    // The default decides a request that matches no permission. As for connections, audit mode also reports the
+    // requests that only the cluster's default allows.
     let default = intentions.of(ANY, ANY).unwrap_or(!audits && intentions.allows_unmatched(port.enforce));
     match (permissions.allows(&RequestView(request), default), audits) {
-        (true, _) => Verdict::Allow,
-        (false, true) => Verdict::WouldDeny,
-        (false, false) => Verdict::Deny,
+        (true, _) => IntentionVerdict::Allow,
+        (false, true) => IntentionVerdict::WouldDeny,
+        (false, false) => IntentionVerdict::Deny,
     }
 }
 
@@ -136,10 +157,11 @@ fn host_header((host, port): &(String, u16)) -> HostHeader {
 impl Authorizer {
     #[cold]
     fn count(&self, reason: Refusal, request: &RequestHead) {
-        let (service, detail) = (&self.instance.protection.service, format!("{} {}", request.method, request.path()));
+        let service = &self.instance.protection.service;
+        let detail = format!("{} {}", request.method, request.path());
         self.shared.refusals.lock().record(&self.source, service, reason, Some(self.instance.peer), &detail);
         if reason == Refusal::Denied {
-            self.shared.stats.record(&self.source, service, false, Outcome::Denied);
+            self.shared.stats.record(&self.source, service, Side::Inbound, ConnectionOutcome::Denied);
         }
     }
 
@@ -164,28 +186,33 @@ impl Router for Authorizer {
             (verdict(&tables, &self.source, protection, request), timeout, idle_timeout)
         };
         match verdict {
-            Verdict::Allow => {}
-            Verdict::WouldDeny => self.count(Refusal::WouldDeny, request),
-            Verdict::Deny => {
+            IntentionVerdict::Allow => {}
+            IntentionVerdict::WouldDeny => self.count(Refusal::WouldDeny, request),
+            IntentionVerdict::Deny => {
                 self.count(Refusal::Denied, request);
                 return Err(DENIED);
             }
         }
-        let is_limit = |limit: &Duration| !limit.is_zero();
         let policy = Policy {
-            timeout: settings.request_timeout_ms.map(Duration::from_millis).or(timeout).filter(is_limit),
-            idle_timeout: settings.idle_timeout_ms.map(Duration::from_millis).or(idle_timeout).filter(is_limit),
+            timeout: time_limit(settings.request_timeout_ms, timeout),
+            idle_timeout: time_limit(settings.idle_timeout_ms, idle_timeout),
             ..Policy::default()
         };
-        Ok(Decision { route: Arc::clone(self.route.get_or_init(|| self.new_route(request.version))), policy })
+        let route = self.route.get_or_init(|| self.new_route(request.version));
+        Ok(Decision { route: Arc::clone(route), policy })
     }
+}
+
+/// The job's setting takes precedence over that of a config entry. A limit of zero means that there is none.
+fn time_limit(of_job_ms: Option<u64>, of_entries: Option<Duration>) -> Option<Duration> {
+    of_job_ms.map(Duration::from_millis).or(of_entries).filter(|limit| !limit.is_zero())
 }
 
 impl Dialer for InstanceDialer {
     fn dial<'a>(&'a self, target: &'a Target) -> Dialing<'a> {
         Box::pin(async move {
-            if let Some((first, _)) =
-                self.first.take().filter(|(_, opened)| opened.elapsed() < FIRST_CONNECTION_KEPT_FOR)
+            if let Some((first, opened_at)) = self.first.take()
+                && opened_at.elapsed() < FIRST_CONNECTION_KEPT_FOR
             {
                 return Ok(first);
             }

@@ -5,11 +5,13 @@ use crate::http::hosts::HostRouter;
 use crate::http::protocol::{ExposedPath, GatewayListener};
 use crate::http::table::Source;
 use crate::net::Netns;
+use crate::net::socket::is_closed_by_peer;
 use crate::outbound::{serve_layered, serve_upstream};
 use crate::protocol::{AllocListeners, ProxyOptions};
 use crate::worker::{Accepted, Worker};
 use http_codec::RequestHead;
 use ingress::embed::{self, Decision, Dialer, Dialing, Policy, Rejection, Router, Stream};
+use ingress::log_failure;
 use route_tags::{Instance, RouteNode, Rules, Target, Upstream};
 use rustls::ServerConfig;
 use rustls::server::NoServerSessionStorage;
@@ -29,18 +31,23 @@ pub enum Listener {
     Paths(SocketAddr, Arc<[ExposedPath]>),
 }
 
+/// Lets through only the requests for exposed paths.
 struct PathRouter(Arc<[ExposedPath]>);
 
+/// Connects, without TLS, within an allocation's network namespace.
 struct NetnsDialer(Arc<Netns>);
 
+/// The HTTP listeners of an allocation: one for each address with exposed paths, and those of its ingress gateways.
 pub fn listeners(alloc: &AllocListeners) -> Vec<Listener> {
     let mut paths = BTreeMap::<_, Vec<_>>::new();
-    alloc.exposed_paths.iter().for_each(|path| paths.entry(path.listen).or_default().push(path.clone()));
+    for path in &alloc.exposed_paths {
+        paths.entry(path.listen).or_default().push(path.clone());
+    }
     let paths = paths.into_iter().map(|(address, paths)| Listener::Paths(address, paths.into()));
     paths.chain(alloc.ingress.iter().map(|listener| Listener::Gateway(Arc::new(listener.clone())))).collect()
 }
 
-/// Those for which the listeners need a certificate.
+/// The identities for which the allocation's HTTP listeners need a certificate.
 pub fn identities(alloc: &AllocListeners) -> Vec<String> {
     alloc.ingress.iter().map(|listener| listener.gateway.clone()).collect()
 }
@@ -67,23 +74,31 @@ pub async fn serve_listener(worker: &Worker, accepted: Accepted<'_>, listener: &
         Listener::Gateway(gateway) => serve_gateway(worker, accepted, gateway).await,
         Listener::Paths(_, paths) => {
             let Accepted { socket, peer, listener, .. } = accepted;
-            let accepted =
-                embed::Accepted { stream: socket.into(), peer, router: Box::new(PathRouter(Arc::clone(paths))) };
-            worker.http.engine().serve_instance(accepted, Box::new(NetnsDialer(Arc::clone(&listener.netns)))).await;
+            let router = Box::new(PathRouter(Arc::clone(paths)));
+            let dialer = Box::new(NetnsDialer(Arc::clone(&listener.netns)));
+            worker.http.engine().serve_instance(embed::Accepted { stream: socket.into(), peer, router }, dialer).await;
         }
     }
 }
 
+/// Serves a client of an ingress gateway, which reaches services under the gateway's identity.
 async fn serve_gateway(worker: &Worker, accepted: Accepted<'_>, gateway: &Arc<GatewayListener>) {
+    // A TCP listener leads to exactly one service. Without TLS, it works just like an upstream that a job declares.
     let only_service = gateway.services.first().map_or("", |service| service.service.as_str());
     if !gateway.is_http && !gateway.has_tls {
         return serve_upstream(worker, accepted, only_service).await;
     }
+
     let Accepted { socket, peer, listener, .. } = accepted;
     let stream = if gateway.has_tls {
-        let handshake = timeout(HANDSHAKE_TIMEOUT, listener.handshakes(false).run(accept_tls(worker, gateway, socket)));
-        let Ok(Some(Some(stream))) = Box::pin(handshake).await else { return };
-        stream
+        let handshake = listener.other_handshakes.run(accept_tls(worker, gateway, socket, peer));
+        match Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake)).await {
+            Ok(Some(Some(stream))) => stream,
+            // `accept_tls` has logged its failure.
+            Ok(Some(None)) => return,
+            Ok(None) => return log_failure!("dropped the TLS handshake with {peer}: too many are in progress"),
+            Err(_) => return log_failure!("timed out waiting for the TLS handshake of {peer}"),
+        }
     } else {
         socket.into()
     };
@@ -91,34 +106,55 @@ async fn serve_gateway(worker: &Worker, accepted: Accepted<'_>, gateway: &Arc<Ga
     if !gateway.is_http {
         return serve_layered(worker, &caller, only_service, stream).await;
     }
-    let (identity, listener): (Arc<str>, _) = (gateway.gateway.as_str().into(), Arc::clone(listener));
+
+    // On an HTTP listener, each request's host chooses the service.
+    let identity: Arc<str> = gateway.gateway.as_str().into();
     let pool = worker.http.pool(&caller, &identity);
     let source =
         Source { identity, address: peer.ip(), vip_port: None, datacenter: None, options: ProxyOptions::default() };
-    let (tables, is_replaced) = (worker.shared.tables.subscribe(), Box::new(move || listener.is_closed()));
-    let router = Box::new(HostRouter::new(Arc::clone(gateway), source, tables, is_replaced));
+    let listener = Arc::clone(listener);
+    let is_replaced = Box::new(move || listener.is_closed());
+    let router = Box::new(HostRouter::new(Arc::clone(gateway), source, worker.shared.tables.subscribe(), is_replaced));
     worker.http.engine().serve_gateway(embed::Accepted { stream, peer, router }, pool).await;
 }
 
-/// Presents the certificate of the gateway's service, and asks the client for none.
-async fn accept_tls(worker: &Worker, gateway: &GatewayListener, socket: TcpStream) -> Option<Stream> {
+/// Terminates a client's TLS. Returns `None` after a failure, which it has logged.
+async fn accept_tls(worker: &Worker, gateway: &GatewayListener, socket: TcpStream, peer: SocketAddr) -> Option<Stream> {
+    let Some(config) = tls_config(worker, gateway) else {
+        log_failure!("declined TLS from {peer}: the gateway `{}` has no usable certificate yet", gateway.gateway);
+        return None;
+    };
+    match TlsAcceptor::from(config).accept(socket).await {
+        Ok(stream) => Some(Stream::Layered(Box::new(stream))),
+        Err(error) if is_closed_by_peer(&error) => None,
+        Err(error) => {
+            log_failure!("the TLS handshake of {peer} with the gateway `{}` failed: {error}", gateway.gateway);
+            None
+        }
+    }
+}
+
+/// Presents the mesh certificate of the gateway's service. The client is outside the mesh, so it is asked for none.
+fn tls_config(worker: &Worker, gateway: &GatewayListener) -> Option<Arc<ServerConfig>> {
     let mutual = Arc::clone(&worker.shared.tables.borrow().identities.get(&gateway.gateway)?.tls.server);
-    let builder = ServerConfig::builder_with_provider(Arc::clone(mutual.crypto_provider()));
-    let builder = builder.with_safe_default_protocol_versions().ok()?.with_no_client_auth();
-    let mut config = builder.with_cert_resolver(Arc::clone(&mutual.cert_resolver));
+    let mut config = ServerConfig::builder_with_provider(Arc::clone(mutual.crypto_provider()))
+        .with_safe_default_protocol_versions()
+        .ok()?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::clone(&mutual.cert_resolver));
     config.session_storage = Arc::new(NoServerSessionStorage {});
     if gateway.is_http {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     }
-    Some(Stream::Layered(Box::new(TlsAcceptor::from(Arc::new(config)).accept(socket).await.ok()?)))
+    Some(Arc::new(config))
 }
 
 impl Router for PathRouter {
     /// The path must be spelled exactly as it is exposed, so that the instance cannot read it as another.
     fn route(&self, request: &mut RequestHead, _: u64) -> Result<Decision, Rejection> {
         let exposed = self.0.iter().find(|exposed| exposed.path == request.path()).ok_or(NO_ROUTE)?;
-        let rules =
-            Rules { upstream: if exposed.is_http2 { Upstream::Grpc } else { Upstream::Http }, ..Rules::default() };
+        let upstream = if exposed.is_http2 { Upstream::Grpc } else { Upstream::Http };
+        let rules = Rules { upstream, ..Rules::default() };
         let route = RouteNode::to_service("", "", rules, vec![Instance { address: exposed.to, weight: 1 }]);
         Ok(Decision { route: Arc::new(route), policy: Policy::default() })
     }

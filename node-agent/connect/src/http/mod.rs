@@ -57,37 +57,39 @@ impl HttpState {
         HttpEvents(self.0.events().collect())
     }
 
-    /// The requests since the last call.
+    /// Takes the requests that were counted since the last call.
     pub fn take_traffic(&self) -> Vec<TrafficEntry> {
-        let entry = |Requests { caller, service, instance, is_layered, stats }| {
-            let transport = match is_layered {
-                Some(true) => Transport::Mtls,
-                Some(false) => Transport::Plain,
-                None => Transport::Unknown,
-            };
-            TrafficEntry {
-                source: caller,
-                destination: service,
-                instance,
-                transport,
-                http: stats,
-                ..Default::default()
-            }
-        };
-        self.0.take_requests().into_iter().map(entry).collect()
+        self.0.take_requests().into_iter().map(traffic_entry).collect()
     }
+}
+
+fn traffic_entry(Requests { caller, service, instance, is_layered, stats }: Requests) -> TrafficEntry {
+    let transport = match is_layered {
+        Some(true) => Transport::Mtls,
+        Some(false) => Transport::Plain,
+        None => Transport::Unknown,
+    };
+    TrafficEntry { source: caller, destination: service, instance, transport, http: stats, ..Default::default() }
 }
 
 impl HttpEngine {
     pub fn new(state: HttpState, dialer: Rc<Dialer>) -> Self {
-        let (engine, is_draining, pools, external) = Default::default();
-        Self { state, dialer, engine, is_draining, pools, external }
+        Self {
+            state,
+            dialer,
+            engine: OnceCell::new(),
+            is_draining: Cell::new(false),
+            pools: Pools::default(),
+            external: Rc::default(),
+        }
     }
 
     /// From now on, connections close between two requests.
     pub fn drain(&self) {
         self.is_draining.set(true);
-        self.engine.get().into_iter().for_each(|engine| engine.drain());
+        if let Some(engine) = self.engine.get() {
+            engine.drain();
+        }
     }
 
     /// Closes the pooled connections that are not needed any more.

@@ -5,7 +5,7 @@ use crate::http::chain::ChainRouter;
 use crate::http::departure::Departures;
 use crate::http::table::Source;
 use crate::outbound::{Caller, DialError, Dialer};
-use crate::stats::Outcome;
+use crate::stats::{ConnectionOutcome, Side};
 use crate::tables::Tables;
 use foldhash::HashMap;
 use ingress::embed::{self, Accepted, Dialing, Engine, Pool};
@@ -47,7 +47,8 @@ impl HttpEngine {
             && table.destination(&self.dialer.identity(caller, service), service, &caller.settings).is_some()
     }
 
-    /// `vip_port` is the port that the client has dialled, unless that is an upstream's.
+    /// Serves a program's connection as HTTP. `vip_port` is the port of the original destination, or `None` for an
+    /// upstream that the job declares.
     pub async fn serve_outbound(
         &self,
         client: TcpStream,
@@ -57,18 +58,24 @@ impl HttpEngine {
     ) {
         let identity = self.dialer.identity(&caller, &service);
         let peer = SocketAddr::new(caller.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0);
-        let (datacenter, options) = (caller.datacenter.clone(), caller.settings.clone());
+        let datacenter = caller.datacenter.clone();
+        let options = caller.settings.clone();
         let pool = self.pool(&caller, &identity);
         let source = Source { identity, address: peer.ip(), vip_port, datacenter, options };
         let router = Box::new(ChainRouter::new(service, source, self.dialer.shared.tables.subscribe()));
         self.engine().serve_client(Accepted { stream: client.into(), peer, router }, pool).await;
     }
 
+    /// The pool of one caller and identity. Callers share no connections, because the instance's node authorizes by
+    /// tunnel.
     pub(super) fn pool(&self, caller: &Rc<Caller>, identity: &Arc<str>) -> Pool {
         let mut pools = self.pools.by_caller.borrow_mut();
         let (_, pool) = pools.entry((caller.id(), Arc::clone(identity))).or_insert_with(|| {
-            let (dialer, departures) = (Rc::clone(&self.dialer), Rc::clone(&self.pools.departures));
-            let dialer = MeshDialer { dialer, departures, caller: Rc::downgrade(caller) };
+            let dialer = MeshDialer {
+                dialer: Rc::clone(&self.dialer),
+                departures: Rc::clone(&self.pools.departures),
+                caller: Rc::downgrade(caller),
+            };
             (Rc::downgrade(caller), self.engine().pool(identity, Box::new(dialer)))
         });
         pool.clone()
@@ -80,7 +87,7 @@ impl Pools {
         let table = &tables.http;
         self.departures.on_second(tables);
         self.by_caller.borrow_mut().retain(|_, (caller, _)| caller.strong_count() > 0);
-        // A busy connection would otherwise stay as plain as it was opened.
+        // Replace the connections when the mesh policy changes. A busy one could otherwise stay unencrypted for ever.
         if self.mesh_policy.replace(table.mesh_policy) != table.mesh_policy {
             engine.retire_connections();
         }
@@ -97,17 +104,19 @@ impl embed::Dialer for MeshDialer {
             let caller = self.caller.upgrade().ok_or(io::ErrorKind::NotConnected)?;
             let dialed = self.dialer.dial(&caller, &target.service, target.address).await;
             let outcome = match &dialed {
-                Ok(_) => Outcome::Connected,
-                Err(error) if error.is_denied() => Outcome::Denied,
-                Err(error) => Outcome::Failed(error.to_string()),
+                Ok(_) => ConnectionOutcome::Connected,
+                Err(error) if error.is_denied() => ConnectionOutcome::Denied,
+                Err(error) => ConnectionOutcome::Failed(error.to_string()),
             };
             let source = self.dialer.identity(&caller, &target.service);
-            self.dialer.shared.stats.record(&source, &target.service, true, outcome);
-            Ok(self.departures.watch(dialed.map_err(io_error)?, &target.service, target.address))
+            self.dialer.shared.stats.record(&source, &target.service, Side::Outbound, outcome);
+            let upstream = dialed.map_err(io_error)?;
+            Ok(self.departures.watch(upstream, &target.service, target.address))
         })
     }
 }
 
+/// The engine answers `PermissionDenied` with 403, and tries another instance after any other error.
 fn io_error(error: DialError) -> io::Error {
     let kind = if error.is_denied() { io::ErrorKind::PermissionDenied } else { io::ErrorKind::ConnectionRefused };
     io::Error::new(kind, error)

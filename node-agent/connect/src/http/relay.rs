@@ -1,6 +1,6 @@
 //! Copies between two streams of any kind, for gateways that add or remove a layer of TLS.
 
-use crate::counters::Counter;
+use crate::counters::{Counter, count_received, count_sent};
 use ingress::embed::Io;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
@@ -10,10 +10,10 @@ const BUFFER_BYTES: usize = 16 << 10;
 
 /// Returns when both directions have ended, or one has failed.
 pub async fn relay(client: impl Io, server: impl Io, counter: Option<&Counter>) {
-    let ((from_client, to_client), (from_server, to_server)) = (split(client), split(server));
-    let sent = copy(from_client, to_server, |length| counter.iter().for_each(|counter| counter.add_sent(length)));
-    let received =
-        copy(from_server, to_client, |length| counter.iter().for_each(|counter| counter.add_received(length)));
+    let (from_client, to_client) = split(client);
+    let (from_server, to_server) = split(server);
+    let sent = copy(from_client, to_server, |length| count_sent(counter, length));
+    let received = copy(from_server, to_client, |length| count_received(counter, length));
     // After a failure, the streams are dropped without their proper end, which tells their peers.
     let _ = tokio::try_join!(sent, received);
 }

@@ -29,18 +29,29 @@ impl mesh_config::Request for RequestView<'_> {
     }
 }
 
-/// What is removed or set is gone in every spelling, so a caller cannot pass it by another.
+/// A header that is removed or set is removed in every spelling, so that a caller cannot smuggle it in as `X_User`.
 pub fn edit_request(edits: &HeaderModifiers, headers: &mut Headers) {
-    edits.remove.iter().chain(edits.set.keys()).for_each(|name| remove_with_aliases(headers, name));
-    edits.set.iter().chain(&edits.add).for_each(|(name, value)| headers.append(name, value));
+    for name in edits.remove.iter().chain(edits.set.keys()) {
+        remove_with_aliases(headers, name);
+    }
+    for (name, value) in edits.set.iter().chain(&edits.add) {
+        headers.append(name, value);
+    }
 }
 
 pub fn edit_response(edits: &HeaderModifiers, headers: &mut Headers) {
-    edits.remove.iter().chain(edits.set.keys()).for_each(|name| headers.remove(name));
-    edits.set.iter().chain(&edits.add).for_each(|(name, value)| headers.append(name, value));
+    for name in edits.remove.iter().chain(edits.set.keys()) {
+        headers.remove(name);
+    }
+    for (name, value) in edits.set.iter().chain(&edits.add) {
+        headers.append(name, value);
+    }
 }
 
 pub fn set_path(request: &mut RequestHead, mut path: String) {
-    path.extend(request.query().into_iter().flat_map(|query| ["?", query]));
+    if let Some(query) = request.query() {
+        path.push('?');
+        path.push_str(query);
+    }
     request.target = path;
 }

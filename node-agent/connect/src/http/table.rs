@@ -43,7 +43,7 @@ pub struct Source {
     pub identity: Arc<str>,
     /// For the hash policy `SourceIP`.
     pub address: IpAddr,
-    /// The port of the virtual address that it has dialled.
+    /// The port of its original destination, if that is a VIP.
     pub vip_port: Option<u16>,
     pub datacenter: Option<String>,
     pub options: ProxyOptions,
@@ -120,7 +120,8 @@ pub fn protocol_of(options: &ProxyOptions) -> Option<Protocol> {
 impl Tuning {
     /// The job's options override the caller's `service-defaults`.
     pub fn new(upstream: &UpstreamSettings, source: &Source) -> Self {
-        let (detection, options) = (&upstream.outlier_detection, &source.options);
+        let detection = &upstream.outlier_detection;
+        let options = &source.options;
         let failures_max =
             options.max_failures.or(detection.max_failures).filter(|max| *max > 0).unwrap_or(FAILURES_MAX);
         Self {
@@ -173,7 +174,7 @@ impl Destination {
         RouteNode::to_service(&target.id, &target.service, rules, instances)
     }
 
-    /// A datacenter that an entry names overrides the caller's. The dialled port matters only if the target has it.
+    /// A datacenter that an entry names overrides the caller's. The VIP's port matters only if the target has it.
     fn instances(&self, target: usize, tuning: &Tuning) -> Vec<Instance> {
         let datacenter = tuning.datacenter.as_ref().filter(|_| self.service.chain.targets[target].datacenter.is_none());
         let all = self.service.instances.get(target).map_or(&[][..], Vec::as_slice);

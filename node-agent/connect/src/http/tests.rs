@@ -5,7 +5,7 @@ use super::inbound::verdict;
 use super::protocol::{HttpInstance, HttpService, HttpUpdate};
 use super::table::Source;
 use crate::protocol::{Changes, ProxyOptions, Service};
-use crate::tables::{Intentions, Protection, Tables, Verdict};
+use crate::tables::{IntentionVerdict, Intentions, Protection, Tables};
 use http_codec::{Headers, RequestHead};
 use ingress::embed::{Decision, Router};
 use mesh_config::{ChainOptions, ConfigEntries, Entry};
@@ -53,7 +53,8 @@ fn tables(texts: &[&str], instances: &[(&str, HttpInstance)]) -> Arc<Tables> {
 }
 
 fn web() -> Source {
-    let (address, options) = ([10, 64, 1, 2].into(), ProxyOptions::default());
+    let address = [10, 64, 1, 2].into();
+    let options = ProxyOptions::default();
     Source { identity: "web".into(), address, vip_port: None, datacenter: None, options }
 }
 
@@ -112,7 +113,8 @@ fn a_route_matches_rewrites_and_sets_the_policy() {
     let Decision { route, policy } = router.route(&mut sent, 0).unwrap();
     assert_eq!((sent.target.as_str(), &*route.targets[0].service), ("/a%20b?q=1", "search"));
     assert_eq!(sent.headers, Headers::from_iter([("Host", "api"), ("x-via", "api")]));
-    let (retry, mut response) = (policy.retry.unwrap(), Headers::from_iter([("x-by", "app")]));
+    let retry = policy.retry.unwrap();
+    let mut response = Headers::from_iter([("x-by", "app")]);
     assert_eq!(
         (retry.retries, &retry.on_statuses[..], &retry.on_grpc_statuses[..]),
         (3, &[502, 503, 504][..], &[14][..])
@@ -126,7 +128,8 @@ fn a_route_matches_rewrites_and_sets_the_policy() {
 fn a_subset_fails_over_only_while_it_has_no_healthy_instance() {
     let to_v2 = r#"{"Kind": "service-splitter", "Name": "api", "Splits": [{"Weight": 100, "ServiceSubset": "v2"}]}"#;
     let chosen = |own: u16, spare: u16| {
-        let (own, spare) = (HttpInstance { weight: own, ..instance(2) }, HttpInstance { weight: spare, ..instance(9) });
+        let own = HttpInstance { weight: own, ..instance(2) };
+        let spare = HttpInstance { weight: spare, ..instance(9) };
         let (router, _updates) = router(web(), tables(&[VERSIONS, to_v2], &[("v2.api", own), ("spare.", spare)]));
         let decision = router.route(&mut request("GET /"), 0).unwrap();
         (ports(&decision), decision.route.services().collect::<String>())
@@ -158,7 +161,7 @@ fn a_caller_gets_the_instances_of_its_port_and_datacenter_with_its_own_settings(
 
 #[test]
 fn permissions_decide_about_each_request_and_audit_mode_lets_it_through() {
-    use Verdict::{Allow, Deny, WouldDeny};
+    use IntentionVerdict::{Allow, Deny, WouldDeny};
     let intentions = r#"{"Kind": "service-intentions", "Name": "api", "Sources": [
         {"Name": "web", "Permissions": [
             {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},

@@ -2,11 +2,20 @@
 
 mod buffer;
 mod netns;
+mod redirect;
 mod relay;
 pub mod socket;
-mod steering;
 
 pub use buffer::Buffer;
 pub use netns::{Host, Netns, NetnsId};
+pub use redirect::{OpenRedirectHooks, RedirectHooks, open_pinned};
 pub use relay::relay;
-pub use steering::{OpenSteering, Steering, open_pinned};
+
+use std::io;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Limits the time of an IO operation. Exceeding the limit is an error of the kind `TimedOut`.
+pub async fn within<T>(limit: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(limit, operation).await?
+}

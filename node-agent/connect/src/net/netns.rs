@@ -1,7 +1,7 @@
 //! Network namespaces. A socket belongs to the namespace of the thread that opens it, so a thread enters another one
 //! just for that call.
 
-use crate::net::{Steering, socket};
+use crate::net::{RedirectHooks, socket};
 use nix::sched::{CloneFlags, setns};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with, sockopt};
@@ -19,8 +19,8 @@ use tokio::net::TcpStream;
 pub struct Host {
     file: File,
     id: NetnsId,
-    /// Set once the mesh steers connections.
-    pub steering: OnceLock<Box<dyn Steering>>,
+    /// Set once the mesh redirects connections.
+    pub redirect_hooks: OnceLock<Box<dyn RedirectHooks>>,
 }
 
 pub struct Netns {
@@ -37,7 +37,7 @@ pub type NetnsId = (u64, u64);
 impl Host {
     pub fn open() -> io::Result<Arc<Self>> {
         let file = File::open("/proc/thread-self/ns/net")?;
-        Ok(Arc::new(Self { id: id_of(&file.metadata()?), file, steering: OnceLock::new() }))
+        Ok(Arc::new(Self { id: id_of(&file.metadata()?), file, redirect_hooks: OnceLock::new() }))
     }
 }
 
@@ -84,8 +84,8 @@ impl Netns {
         self.is_gone.load(Relaxed)
     }
 
-    pub fn steering(&self) -> Option<&dyn Steering> {
-        self.host.steering.get().map(Box::as_ref)
+    pub fn redirect_hooks(&self) -> Option<&dyn RedirectHooks> {
+        self.host.redirect_hooks.get().map(Box::as_ref)
     }
 
     /// Runs `open` with the calling thread in this namespace.
@@ -110,7 +110,7 @@ impl Netns {
         Ok(socket)
     }
 
-    /// Connects past the data path's balancing and steering.
+    /// Connects past the data path's balancing and redirection.
     pub async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
         self.connect_as(to, None).await
     }
@@ -118,14 +118,17 @@ impl Netns {
     /// Like [`Self::connect`]. A program on this node that accepts the connection sees `caller` as its peer.
     pub async fn connect_as(&self, to: SocketAddr, caller: Option<SocketAddr>) -> io::Result<TcpStream> {
         let socket = self.socket_for(to)?;
-        if let Some(steering) = self.steering() {
-            steering.exempt(socket.as_fd(), caller)?;
+        if let Some(hooks) = self.redirect_hooks() {
+            hooks.exempt(socket.as_fd(), caller)?;
         }
-        // Within a namespace, the handshake is usually over when the first call returns.
-        let is_connected = match connect(&socket, &to).or_else(|errno| match errno {
-            Errno::INPROGRESS => connect(&socket, &to),
-            errno => Err(errno),
-        }) {
+
+        // Within a namespace, the TCP handshake is usually over when the first call returns. A second call finds that
+        // out, and saves a trip through the event loop.
+        let mut result = connect(&socket, &to);
+        if result == Err(Errno::INPROGRESS) {
+            result = connect(&socket, &to);
+        }
+        let is_connected = match result {
             Ok(()) => true,
             Err(Errno::ALREADY) => false,
             Err(errno) => return Err(errno.into()),
@@ -135,6 +138,8 @@ impl Netns {
             stream.writable().await?;
             sockopt::socket_error(&stream)??;
         }
+
+        // Only a connection that may leave the node can lose its peer without notice.
         if caller.is_none() && !to.ip().is_loopback() {
             socket::keep_alive(&stream)?;
         }

@@ -1,6 +1,6 @@
 //! Copies between two plain connections.
 
-use crate::counters::Counter;
+use crate::counters::{Counter, count_received, count_sent};
 use crate::net::{Buffer, socket};
 use std::future::poll_fn;
 use std::io;
@@ -8,40 +8,52 @@ use std::ops::Range;
 use std::task::{Context, Poll, ready};
 use tokio::net::TcpStream;
 
-/// Copies in both directions until both are closed, which may stay half-closed for a long time. If one connection
-/// fails or the future is dropped, both are reset.
+/// Copies in both directions until both are closed; the connections may stay half-closed for a long time. If one
+/// connection fails or the future is dropped, both are reset.
 pub async fn relay(client: TcpStream, server: TcpStream, counter: Option<&Counter>) {
-    let (mut request, mut response) = (Direction::new(&client, &server), Direction::new(&server, &client));
+    let mut request = Direction::new(&client, &server);
+    let mut response = Direction::new(&server, &client);
     poll_fn(|cx| {
-        request.advance(cx, |length| counter.iter().for_each(|counter| counter.add_sent(length)));
+        // A socket reports a reset only once. If a write has seen it, the direction that reads that socket must be
+        // told.
+        request.advance(cx, |length| count_sent(counter, length));
         response.is_source_reset |= request.state == State::SinkReset;
-        response.advance(cx, |length| counter.iter().for_each(|counter| counter.add_received(length)));
+        response.advance(cx, |length| count_received(counter, length));
         request.is_source_reset |= response.state == State::SinkReset;
+
         let is_over = request.is_over(&response) || response.is_over(&request);
         if is_over { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    if let (Some(counter), State::SourceFailed) = (counter, response.state) {
-        counter.counts.lock().resets += 1;
+
+    // Only a failure on the instance's side is counted as a reset.
+    if let Some(counter) = counter
+        && response.state == State::SourceFailed
+    {
+        counter.on_reset();
     }
 }
 
+/// One direction of the relay, from its source to its sink.
 struct Direction<'a> {
     from: &'a TcpStream,
     to: &'a TcpStream,
     buffer: Buffer,
     unsent: Range<usize>,
     state: State,
-    /// The other direction has taken the error from `from`, whose end then looks like a regular one.
+    /// Whether the other direction has taken a reset from `from`, whose end then looks like a regular one.
     is_source_reset: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
+    /// All data, and its end, have been passed on.
     Finished,
     SourceFailed,
+    /// A write has failed because the sink had been closed regularly.
     SinkFailed,
+    /// A write has failed because the sink had been reset.
     SinkReset,
 }
 
@@ -67,11 +79,13 @@ impl<'a> Direction<'a> {
         {
             self.state = end;
         }
+        // An idle connection holds no buffer.
         if self.unsent.is_empty() {
             self.buffer.release();
         }
     }
 
+    /// Copies until a socket would block. Is ready, with the final state, when this direction has ended.
     fn poll_copy(&mut self, cx: &mut Context<'_>, count: impl Fn(usize)) -> Poll<State> {
         loop {
             while !self.unsent.is_empty() {

@@ -67,10 +67,16 @@ pub fn poll_write(socket: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Pol
     }
 }
 
-/// Whether a write has failed because the peer had closed the connection regularly. After any other error, reading ends
-/// as if it had.
+/// Whether a write has failed because the peer had closed the connection regularly. Any other error means a reset. The
+/// write has then consumed that error, so the next read looks like a regular end although it is none.
 pub fn is_after_fin(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::BrokenPipe
+}
+
+/// Whether the peer has merely closed or reset the connection, which is not worth a line in the log.
+pub fn is_closed_by_peer(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 /// Sends the end of the stream. If that fails, so does the next read.

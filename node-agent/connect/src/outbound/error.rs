@@ -32,12 +32,12 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// Whether intentions deny it, as they would at any other instance.
+    /// Whether intentions deny the connection, as they would at any other instance.
     pub fn is_denied(&self) -> bool {
         self.answer() == Answer::Denied
     }
 
-    /// How a gateway passes it on.
+    /// The answer with which a gateway passes this error back to the previous hop.
     pub fn answer(&self) -> Answer {
         match self {
             Self::Refused { answer, .. } | Self::RefusedAt { answer, .. } => *answer,
@@ -46,8 +46,8 @@ impl DialError {
         }
     }
 
-    /// Whether another gateway may do better.
-    pub fn is_of_gateway(&self) -> bool {
+    /// Whether the failure lies with the gateway that was tried, so that another gateway may succeed.
+    pub fn is_gateway_fault(&self) -> bool {
         matches!(self.answer(), Answer::NoRoute | Answer::NotReady | Answer::Expired)
     }
 

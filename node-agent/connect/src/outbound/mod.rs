@@ -1,4 +1,10 @@
-//! The caller's side: finds out where a connection is to go, and tries instances until one accepts it.
+//! The caller's side of the mesh: finds out where a connection is to go, and tries instances until one accepts it.
+//!
+//! ```text
+//! serve_redirected: original destination ─> service or instance ─┐
+//!                                                                ├─> candidates ─> dial each ─> relay
+//! serve_upstream:   the listener's service ──────────────────────┘
+//! ```
 
 mod balancer;
 mod dialer;
@@ -7,22 +13,23 @@ mod pool;
 mod route;
 
 pub use balancer::weighted_order;
-pub use dialer::{Dialer, Link, Upstream};
+pub use dialer::{Dialer, OutboundConnection, Upstream};
 pub use error::DialError;
-pub use pool::{Home, Lease, PoolKey};
+pub use pool::{Lease, PoolKey, ReturnTo};
 
 use crate::counters::{Counter, Edge};
 use crate::gateway::Forward;
 use crate::http;
 use crate::net::{self, Netns, socket};
 use crate::protocol::{Mode, ProxyOptions};
-use crate::stats::Outcome;
+use crate::stats::{ConnectionOutcome, Side};
 use crate::tables::{Destination, ServiceEntry, Tables};
 use crate::tunnel;
 use crate::worker::{Accepted, Activity, Connection, Worker};
 use bpf_loader::Steered;
 use dialer::{Attempt, Origin};
 use ingress::embed::Io;
+use ingress::log_failure;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::rc::Rc;
@@ -32,36 +39,39 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use traffic::Transport;
 
-/// Instances to try before the client is refused.
+/// How many instances are tried before the client's connection is reset.
 pub const ATTEMPTS_MAX: usize = 3;
-/// The kernel may learn of an instance a moment before this process does.
+/// How long a connection waits for its destination to become known. The kernel may learn of an instance a moment before
+/// this process does.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// On whose behalf connections are made.
+/// An allocation or process on whose behalf connections are made.
 pub struct Caller {
+    /// The services as which it may connect. [`Dialer::identity`] chooses one for each destination.
     pub identities: Arc<[Arc<str>]>,
-    /// Known for steered connections.
+    /// Its own address, which is known only for redirected connections.
     pub address: Option<IpAddr>,
-    /// Only instances there are used.
+    /// If set, only instances in this datacenter are used.
     pub datacenter: Option<String>,
     pub settings: ProxyOptions,
     pub netns: Arc<Netns>,
-    /// Whether it has connected to a listener that its job declares, and was not steered.
+    /// Whether it has connected to a listener that its job declares, as opposed to being redirected by the kernel.
     pub is_explicit: bool,
     pub(crate) id: u64,
 }
 
 impl Caller {
-    /// Differs between the callers of a worker.
+    /// A number that tells the callers of one worker apart.
     pub fn id(&self) -> u64 {
         self.id
     }
 }
 
-/// Where a steered connection goes.
+/// What the original destination of a redirected connection stands for.
 enum Resolved {
-    /// To a VIP, with the instance that the kernel has chosen.
+    /// A service's VIP, with the instance that the kernel has chosen, if this process knows that instance.
     Service(Arc<ServiceEntry>, Option<Arc<Destination>>),
+    /// The address of one instance, so that there is no other to try.
     Instance(Arc<Destination>),
 }
 
@@ -73,83 +83,96 @@ struct Call<'a> {
     origin: Origin,
 }
 
-/// Connects a client to the upstream of its listener.
-pub async fn serve_upstream(worker: &Worker, accepted: Accepted<'_>, destination: &str) {
-    let Accepted { socket: client, listener, connection, .. } = accepted;
-    let (caller, service) = (worker.caller(listener, None), Arc::from(destination));
-    if worker.http.routes(&caller, destination) {
-        return Box::pin(worker.http.serve_outbound(client, caller, service, None)).await;
-    }
-    let order = upstream_instances(worker, &caller, destination);
-    Call { worker, caller: &caller, service, origin: Origin::default() }.serve(client, connection, order).await;
+/// The result of a call that an instance has accepted.
+struct Connected {
+    upstream: OutboundConnection,
+    counter: Arc<Counter>,
+    /// The identity as which the caller has connected.
+    source: Arc<str>,
+    destination: Arc<Destination>,
 }
 
-/// Like [`serve_upstream`], for a gateway's client with TLS.
-pub async fn serve_layered(worker: &Worker, caller: &Caller, destination: &str, client: impl Io) {
-    let call = Call { worker, caller, service: destination.into(), origin: Origin::default() };
-    let Some((link, counter, ..)) = call.dial(upstream_instances(worker, caller, destination)).await else { return };
-    match worker.dialer.stream(link) {
+/// Connects the client of an upstream that its job declares to an instance of `service`.
+pub async fn serve_upstream(worker: &Worker, accepted: Accepted<'_>, service: &str) {
+    let Accepted { socket: client, listener, connection, .. } = accepted;
+    let caller = worker.caller(listener, None);
+    if worker.http.routes(&caller, service) {
+        return Box::pin(worker.http.serve_outbound(client, caller, service.into(), None)).await;
+    }
+    let candidates = upstream_candidates(worker, &caller, service);
+    let call = Call { worker, caller: &caller, service: service.into(), origin: Origin::default() };
+    call.serve(client, connection, candidates).await;
+}
+
+/// Like [`serve_upstream`], for a client whose TLS an ingress gateway has terminated.
+pub async fn serve_layered(worker: &Worker, caller: &Caller, service: &str, client: impl Io) {
+    let call = Call { worker, caller, service: service.into(), origin: Origin::default() };
+    let candidates = upstream_candidates(worker, caller, service);
+    let Some(Connected { upstream, counter, .. }) = call.dial(candidates).await else { return };
+    match worker.dialer.stream(upstream) {
         Upstream::Plain(server) => http::relay(client, server, Some(&counter)).await,
         Upstream::Tunnel(server) => http::relay(client, server, Some(&counter)).await,
     }
 }
 
-/// Connects a client to what it has dialled before the kernel steered it here.
-pub async fn serve_steered(worker: &Worker, accepted: Accepted<'_>) {
+/// Connects a client that the kernel has redirected here to its original destination.
+pub async fn serve_redirected(worker: &Worker, accepted: Accepted<'_>) {
     let Accepted { socket: client, peer, listener, connection } = accepted;
-    let Some(Ok(Some(steered))) = listener.netns.steering().map(|steering| steering.steered(client.as_fd())) else {
+
+    // Ask the kernel where the client wanted to go, and who it is.
+    let Some(redirect) = look_up_redirect(&listener.netns, &client) else {
         return socket::reset_on_close(&client);
     };
-    let caller: Rc<Caller> = worker.caller(listener, Some(&steered));
-    let backend_port = steered.backend.unwrap_or(steered.dialled).port();
-    let origin = Origin { port: peer.port(), backend_port, is_ipv6: steered.is_ipv6, ..Origin::default() };
+    let caller: Rc<Caller> = worker.caller(listener, Some(&redirect));
+    let original_destination = redirect.dialled;
+    let backend_port = redirect.backend.unwrap_or(original_destination).port();
+    let origin = Origin { port: peer.port(), backend_port, is_ipv6: redirect.is_ipv6, ..Origin::default() };
     let call = |service: &Arc<str>| Call { worker, caller: &caller, service: Arc::clone(service), origin };
-    let (entry, chosen) = match resolve(worker, &steered).await {
-        Some(Resolved::Service(entry, chosen)) => (entry, chosen),
+
+    // Only a service's VIP leaves a choice of instances.
+    let (entry, kernel_choice) = match resolve(worker, &redirect).await {
+        Some(Resolved::Service(entry, kernel_choice)) => (entry, kernel_choice),
         Some(Resolved::Instance(instance)) => {
             return call(&instance.service).serve(client, connection, [instance]).await;
         }
+        // A call without candidates counts the failure, and resets the client.
         None => return call(&Arc::default()).serve(client, connection, []).await,
     };
-    let is_other_port = chosen.as_ref().is_some_and(|chosen| chosen.has_every_port());
+
+    // An HTTP service is balanced request by request. Its other ports may speak anything, and stay plain TCP.
+    let is_other_port = kernel_choice.as_ref().is_some_and(|chosen| chosen.has_every_port());
     if !is_other_port && worker.http.routes(&caller, &entry.name) {
-        let (service, port) = (Arc::clone(&entry.name), Some(steered.dialled.port()));
-        return Box::pin(worker.http.serve_outbound(client, Rc::clone(&caller), service, port)).await;
+        let service = Arc::clone(&entry.name);
+        let vip_port = Some(original_destination.port());
+        return Box::pin(worker.http.serve_outbound(client, Rc::clone(&caller), service, vip_port)).await;
     }
-    let stand_in = worker.shared.tables.borrow().gateways.stand_in(steered.dialled.into()).cloned();
-    if let Some(stand_in) = stand_in {
-        return call(&entry.name).serve(client, connection, [Arc::clone(&stand_in.destination)]).await;
+
+    // If the service is in another region, that region's gateway chooses the instance.
+    let remote = worker.shared.tables.borrow().gateways.remote_endpoint(original_destination.into()).cloned();
+    if let Some(remote) = remote {
+        return call(&entry.name).serve(client, connection, [Arc::clone(&remote.destination)]).await;
     }
-    // The kernel knows nothing of a resolver's subsets and redirects.
-    let chosen = chosen.filter(|_| is_other_port || !steered.is_routed);
-    let is_alternative = |one: &&Arc<Destination>| {
-        let is_chosen = chosen.as_ref().is_some_and(|chosen| Arc::ptr_eq(chosen, one));
-        one.instance.weight > 0 && !is_chosen
-    };
-    let candidates = || at_vip_port(&entry, steered.dialled.port(), is_other_port).filter(is_alternative);
-    let others = std::iter::once_with(|| in_order(worker, candidates()));
-    call(&entry.name).serve(client, connection, chosen.clone().into_iter().chain(others.flatten())).await;
+
+    // Try the kernel's choice first, unless a service resolver applies: the kernel knows nothing of its subsets and
+    // redirects. The alternatives are put in order lazily, because the first choice nearly always accepts.
+    let first_choice = kernel_choice.filter(|_| is_other_port || !redirect.is_routed);
+    let alternatives = std::iter::once_with(|| {
+        let at_port = at_vip_port(&entry, original_destination.port(), is_other_port);
+        weighted_candidates(worker, at_port.filter(|instance| is_alternative(instance, first_choice.as_ref())))
+    });
+    let candidates = first_choice.clone().into_iter().chain(alternatives.flatten());
+    call(&entry.name).serve(client, connection, candidates).await;
 }
 
-/// The instances that a port of the service's virtual address leads to. If none has that port, all do.
-fn at_vip_port(entry: &ServiceEntry, port: u16, is_other_port: bool) -> impl Iterator<Item = &Arc<Destination>> {
-    let has_port = move |one: &Destination| {
-        one.instance.vip_port.is_some_and(|own| own == port || (own == 0 && one.instance.address.port() == port))
-    };
-    let serving = || entry.destinations.iter().filter(|one| one.instance.weight > 0);
-    let is_listed = !is_other_port && serving().any(|one| has_port(one) && !one.has_every_port());
-    let takes_all = is_other_port || (!is_listed && serving().any(|one| one.has_every_port()));
-    entry.destinations.iter().filter(move |one| one.has_every_port() == takes_all && (!is_listed || has_port(one)))
-}
-
-/// Connects this gateway to an instance, on behalf of a source at another site.
-pub async fn connect_for(
+/// Connects this gateway to an instance, on behalf of a `source` at another site.
+pub async fn connect_on_behalf(
     worker: &Worker,
     source: &Arc<str>,
     destination: &Destination,
     call: &Forward,
-) -> Result<(Link, Transport), DialError> {
+) -> Result<(OutboundConnection, Transport), DialError> {
     let gateway = worker.shared.tables.borrow().gateways.identity.clone().ok_or(DialError::NoCertificate)?;
+    // The real caller has neither a namespace nor settings on this node.
     let caller = Caller {
         identities: Arc::default(),
         address: None,
@@ -159,90 +182,174 @@ pub async fn connect_for(
         is_explicit: false,
         id: 0,
     };
-    let Forward { is_ipv6, is_http, is_pooled, .. } = *call;
-    let (backend_port, needs_tunnel) = (call.port.unwrap_or_default(), is_http || worker.needs_engine(destination));
-    let origin = Origin { port: 0, backend_port, is_ipv6, needs_tunnel, is_http, is_pooled };
-    worker.dialer.connect(&Attempt { caller: &caller, source, destination, origin, voucher: Some(&gateway) }).await
-}
-
-/// The instances to try for an explicit upstream.
-fn upstream_instances(worker: &Worker, caller: &Caller, service: &str) -> Vec<Arc<Destination>> {
-    let tables = worker.shared.tables.borrow();
-    let is_wanted = |one: &&Arc<Destination>| match &caller.datacenter {
-        Some(_) => one.datacenter == caller.datacenter,
-        None => !one.named_only,
+    let origin = Origin {
+        port: 0,
+        backend_port: call.port.unwrap_or_default(),
+        is_ipv6: call.is_ipv6,
+        needs_tunnel: call.is_http || worker.needs_engine(destination),
+        is_http: call.is_http,
+        is_pooled: call.is_pooled,
     };
-    let applies = |one: &Arc<Destination>| !one.named_only || is_wanted(&one);
-    if let Some(endpoints) = tables.upstreams.get(service).filter(|endpoints| endpoints.iter().any(applies)) {
-        return in_order(worker, endpoints.iter().filter(is_wanted));
-    }
-    // Those without a sidecar port, such as terminating gateways, are reached through their nodes.
-    let instances = tables.services.get(service).into_iter().flat_map(|entry| &entry.destinations);
-    in_order(worker, instances.filter(|one| one.instance.weight > 0 && !one.has_every_port()))
+    worker.dialer.connect(&Attempt { caller: &caller, source, destination, origin, as_gateway: Some(&gateway) }).await
 }
 
-async fn resolve(worker: &Worker, steered: &Steered) -> Option<Resolved> {
-    let found = look_up(&worker.shared.tables.borrow(), steered);
-    if found.is_some() {
-        return found;
+/// Reads what the socket hooks noted when they redirected this connection. A failure is logged.
+fn look_up_redirect(netns: &Netns, client: &TcpStream) -> Option<Steered> {
+    let Some(hooks) = netns.redirect_hooks() else {
+        log_failure!("failed to get a connection's original destination: the data path is not attached yet");
+        return None;
+    };
+    match hooks.redirect_of(client.as_fd()) {
+        Ok(Some(redirect)) => Some(redirect),
+        Ok(None) => {
+            log_failure!("reset a connection that has no original destination: the kernel has not redirected it");
+            None
+        }
+        Err(error) => {
+            log_failure!("failed to get a connection's original destination: {error}");
+            None
+        }
+    }
+}
+
+/// Finds out what the original destination stands for, and waits a moment for new tables if it is unknown.
+async fn resolve(worker: &Worker, redirect: &Steered) -> Option<Resolved> {
+    if let Some(resolved) = resolve_in(&worker.shared.tables.borrow(), redirect) {
+        return Some(resolved);
     }
     let mut updates = worker.shared.tables.subscribe();
-    let tables = timeout(ROUTING_TIMEOUT, updates.wait_for(|tables| look_up(tables, steered).is_some())).await;
-    let tables = tables.ok()?.ok()?;
-    look_up(&tables, steered)
+    let known = updates.wait_for(|tables| resolve_in(tables, redirect).is_some());
+    match timeout(ROUTING_TIMEOUT, known).await {
+        Ok(Ok(tables)) => resolve_in(&tables, redirect),
+        Ok(Err(_)) | Err(_) => {
+            log_failure!("found no service or instance at the original destination {}", redirect.dialled);
+            None
+        }
+    }
 }
 
-fn look_up(tables: &Tables, steered: &Steered) -> Option<Resolved> {
-    let backend = steered.backend.map(SocketAddr::V4);
-    let stand_in = [steered.dialled.into()].into_iter().chain(backend).find_map(|at| tables.gateways.stand_in(at));
-    let stand_in = stand_in.map(|stand_in| &stand_in.destination);
-    if let Some(entry) = tables.services.at_vip(IpAddr::V4(*steered.dialled.ip())) {
-        let listed = backend.and_then(|address| tables.services.instance_of(&entry.name, address)).or(stand_in);
-        let has_others = entry.destinations.iter().any(|one| one.instance.weight > 0);
-        let is_known = listed.is_some() || backend.is_none() || has_others;
-        return is_known.then(|| Resolved::Service(Arc::clone(entry), listed.cloned()));
+fn resolve_in(tables: &Tables, redirect: &Steered) -> Option<Resolved> {
+    let original_destination = SocketAddr::V4(redirect.dialled);
+    let backend = redirect.backend.map(SocketAddr::V4);
+    let remote = tables.gateways.remote_endpoint(original_destination);
+    let remote = remote.or_else(|| tables.gateways.remote_endpoint(backend?)).map(|remote| &remote.destination);
+
+    // A service's VIP. It is worth waiting for new tables only if the kernel has chosen an instance that is unknown
+    // here, and the service has no other one.
+    if let Some(entry) = tables.services.at_vip(original_destination.ip()) {
+        let kernel_choice = backend.and_then(|address| tables.services.instance_of(&entry.name, address)).or(remote);
+        let has_others = entry.destinations.iter().any(|destination| destination.instance.weight > 0);
+        let is_known = kernel_choice.is_some() || backend.is_none() || has_others;
+        return is_known.then(|| Resolved::Service(Arc::clone(entry), kernel_choice.cloned()));
     }
-    if let Some(stand_in) = stand_in {
-        return Some(Resolved::Instance(Arc::clone(stand_in)));
+
+    // One instance, in another region or in this one.
+    if let Some(remote) = remote {
+        return Some(Resolved::Instance(Arc::clone(remote)));
     }
     let address = backend?;
-    if let Some(listed) = tables.services.instance_at(address) {
-        return Some(Resolved::Instance(Arc::clone(listed)));
+    if let Some(instance) = tables.services.instance_at(address) {
+        return Some(Resolved::Instance(Arc::clone(instance)));
     }
-    // If the port is a service's after all, its node knows that, and applies the intentions.
-    let (key, node) = tables.nodes.owner_of(address.ip()).filter(|_| !steered.is_routed)?;
+
+    // Any other port of an allocation. If the port is a service's after all, its node knows that, and applies the
+    // intentions.
+    if redirect.is_routed {
+        return None;
+    }
+    let (key, node) = tables.nodes.owner_of(address.ip())?;
     let mode = tables.settings.mode.max(Mode::Permissive);
     Some(Resolved::Instance(Arc::new(Destination::of_node(address, key, node, mode))))
 }
 
-fn in_order<'a>(worker: &Worker, instances: impl Iterator<Item = &'a Arc<Destination>>) -> Vec<Arc<Destination>> {
-    let order = balancer::weighted_order(instances, |one| one.instance.weight, worker.seed());
+/// The instances that a port of the service's VIP leads to.
+///
+/// These are the instances that declare the port. If none does, they are those that take every port, and if there are
+/// none of those either, all instances.
+fn at_vip_port(entry: &ServiceEntry, port: u16, is_other_port: bool) -> impl Iterator<Item = &Arc<Destination>> {
+    let mut serving = entry.destinations.iter().filter(|destination| destination.instance.weight > 0);
+    let is_declared = !is_other_port
+        && serving.clone().any(|destination| has_vip_port(destination, port) && !destination.has_every_port());
+    let wants_every_port = is_other_port || (!is_declared && serving.any(|destination| destination.has_every_port()));
+    entry.destinations.iter().filter(move |destination| {
+        destination.has_every_port() == wants_every_port && (!is_declared || has_vip_port(destination, port))
+    })
+}
+
+fn has_vip_port(destination: &Destination, port: u16) -> bool {
+    let instance = &destination.instance;
+    // A VIP port of 0 stands for the instance's own port.
+    instance.vip_port.is_some_and(|vip_port| vip_port == port || (vip_port == 0 && instance.address.port() == port))
+}
+
+/// Whether the instance is worth trying after `first_choice` has failed.
+fn is_alternative(destination: &Arc<Destination>, first_choice: Option<&Arc<Destination>>) -> bool {
+    destination.instance.weight > 0 && first_choice.is_none_or(|first| !Arc::ptr_eq(first, destination))
+}
+
+/// The instances to try for an upstream that a job declares, in order.
+fn upstream_candidates(worker: &Worker, caller: &Caller, service: &str) -> Vec<Arc<Destination>> {
+    let tables = worker.shared.tables.borrow();
+
+    // Prefer the upstream's own endpoints, unless all of them are reserved for callers that name another datacenter.
+    if let Some(endpoints) = tables.upstreams.get(service)
+        && endpoints.iter().any(|endpoint| !endpoint.named_only || is_in_datacenter(endpoint, caller))
+    {
+        return weighted_candidates(worker, endpoints.iter().filter(|endpoint| is_in_datacenter(endpoint, caller)));
+    }
+
+    // Instances without a sidecar port, such as terminating gateways, are reached through their nodes.
+    let instances = tables.services.get(service).into_iter().flat_map(|entry| &entry.destinations);
+    let serving = instances.filter(|destination| destination.instance.weight > 0 && !destination.has_every_port());
+    weighted_candidates(worker, serving)
+}
+
+/// Whether the endpoint is in the datacenter that the caller names or, if it names none, is open to such callers.
+fn is_in_datacenter(endpoint: &Destination, caller: &Caller) -> bool {
+    match &caller.datacenter {
+        Some(_) => endpoint.datacenter == caller.datacenter,
+        None => !endpoint.named_only,
+    }
+}
+
+/// Draws as many instances as may be tried, at random and by weight.
+fn weighted_candidates<'a>(
+    worker: &Worker,
+    instances: impl Iterator<Item = &'a Arc<Destination>>,
+) -> Vec<Arc<Destination>> {
+    let order = weighted_order(instances, |destination| destination.instance.weight, worker.seed());
     order.into_iter().take(ATTEMPTS_MAX).cloned().collect()
 }
 
 impl Call<'_> {
+    /// Connects the client to the first candidate that accepts, and relays until the connection ends.
     async fn serve(
         self,
         client: TcpStream,
         connection: &Connection,
-        order: impl IntoIterator<Item = Arc<Destination>>,
+        candidates: impl IntoIterator<Item = Arc<Destination>>,
     ) {
-        let Some((link, counter, source, destination)) = self.dial(order).await else {
+        // The client's `connect` has already succeeded, so a reset is the only way left to tell it of a failure.
+        let Some(Connected { upstream, counter, source, destination }) = self.dial(candidates).await else {
             return socket::reset_on_close(&client);
         };
-        let is_listed = !self.caller.is_explicit && !destination.service.is_empty();
-        let activity = if is_listed { Activity::Connected { destination, was_missing: false } } else { Activity::Busy };
-        match link {
-            Link::Plain(server) => {
+
+        // As without the mesh, a redirected connection is ended when its instance leaves the service.
+        let ends_with_instance = !self.caller.is_explicit && !destination.service.is_empty();
+        let activity =
+            if ends_with_instance { Activity::Connected { destination, was_missing: false } } else { Activity::Busy };
+        match upstream {
+            OutboundConnection::Plain(server) => {
                 connection.set(activity, None);
                 net::relay(client, server, Some(&counter)).await;
             }
-            Link::Local(server, instance) => {
+            // This task is also the inbound side, so it has to end if intentions come to deny it.
+            OutboundConnection::Local(server, instance) => {
                 let admitted = Activity::Admitted { source, protection: instance.protection };
                 connection.set(admitted, Some(&instance.netns));
                 net::relay(client, server, Some(&counter)).await;
             }
-            Link::Tunnel(mut lease) => {
+            OutboundConnection::Tunnel(mut lease) => {
                 connection.set(activity, None);
                 tunnel::relay(client, &mut lease.tunnel, Some(&counter)).await;
                 lease.tunnel.settle().await;
@@ -251,51 +358,71 @@ impl Call<'_> {
         }
     }
 
-    /// Counts each attempt for its instance, and the outcome for the pair of services.
-    async fn dial(
-        &self,
-        order: impl IntoIterator<Item = Arc<Destination>>,
-    ) -> Option<(Link, Arc<Counter>, Arc<str>, Arc<Destination>)> {
+    /// Tries the candidates in order. Each attempt is counted for its instance, and the outcome for the pair of
+    /// services.
+    async fn dial(&self, candidates: impl IntoIterator<Item = Arc<Destination>>) -> Option<Connected> {
         let Self { worker, caller, service, origin } = self;
-        let (mut source, mut last_error) = (None, DialError::NoInstance);
-        let record = |source: &str, outcome| worker.shared.stats.record(source, service, true, outcome);
-        for destination in order.into_iter().take(ATTEMPTS_MAX) {
-            let source = &*source.insert(worker.dialer.identity(caller, &destination.identity));
-            let needs_tunnel = worker.needs_engine(&destination);
-            let origin = Origin { needs_tunnel, is_pooled: **source == *model::INGRESS_IDENTITY, ..*origin };
-            let attempt = Attempt { caller, source, destination: &destination, origin, voucher: None };
-            let (instance, began) = (Some(attempt.address()), Instant::now());
+        let mut last_source = None;
+        let mut last_error = DialError::NoInstance;
+        for destination in candidates.into_iter().take(ATTEMPTS_MAX) {
+            // The caller's identity depends on the instance, because a resolver may lead to another service.
+            let source = &*last_source.insert(worker.dialer.identity(caller, &destination.identity));
+            let origin = Origin {
+                needs_tunnel: worker.needs_engine(&destination),
+                is_pooled: **source == *model::INGRESS_IDENTITY,
+                ..*origin
+            };
+            let attempt = Attempt { caller, source, destination: &destination, origin, as_gateway: None };
+            let instance = Some(attempt.address());
+            let began = Instant::now();
             match worker.dialer.connect(&attempt).await {
-                Ok((link, transport)) => {
+                Ok((upstream, transport)) => {
                     let counter = self.counter(source, instance, transport);
                     counter.on_established(began);
-                    record(source, Outcome::Connected);
-                    return Some((link, counter, Arc::clone(source), Arc::clone(&destination)));
+                    self.record(source, ConnectionOutcome::Connected);
+                    let source = Arc::clone(source);
+                    return Some(Connected { upstream, counter, source, destination: Arc::clone(&destination) });
                 }
+                // Every other instance would apply the same intentions.
                 Err(error) if error.is_denied() => {
-                    self.counter(source, instance, Transport::Unknown).counts.lock().denied += 1;
-                    record(source, Outcome::Denied);
+                    self.counter(source, instance, Transport::Unknown).on_denied();
+                    self.record(source, ConnectionOutcome::Denied);
                     return None;
                 }
                 Err(error) => last_error = error,
             }
-            let instance = instance.filter(|_| !matches!(last_error, DialError::NoCertificate));
-            self.counter(source, instance, Transport::Unknown).counts.lock().failed += 1;
-            if instance.is_none() {
+            log_failure!("failed to connect `{source}` to an instance of `{service}`: {last_error}");
+
+            // A missing certificate is this node's fault. It is not held against the instance, and no other would help.
+            if matches!(last_error, DialError::NoCertificate) {
+                self.counter(source, None, Transport::Unknown).on_failed();
                 break;
             }
+            self.counter(source, instance, Transport::Unknown).on_failed();
         }
-        let source = source.unwrap_or_else(|| {
-            let source = worker.dialer.identity(caller, service);
-            self.counter(&source, None, Transport::Unknown).counts.lock().no_instance += 1;
-            source
-        });
-        record(&source, Outcome::Failed(last_error.to_string()));
+
+        let source = last_source.unwrap_or_else(|| self.on_no_candidate());
+        self.record(&source, ConnectionOutcome::Failed(last_error.to_string()));
         None
     }
 
+    /// Counts and logs a call for which there was no instance to try. Returns the identity that it is counted under.
+    fn on_no_candidate(&self) -> Arc<str> {
+        let source = self.worker.dialer.identity(self.caller, &self.service);
+        // Without a service, `resolve` has already logged the unknown destination.
+        if !self.service.is_empty() {
+            log_failure!("failed to connect `{source}` to `{}`: {}", self.service, DialError::NoInstance);
+        }
+        self.counter(&source, None, Transport::Unknown).on_no_instance();
+        source
+    }
+
+    fn record(&self, source: &str, outcome: ConnectionOutcome) {
+        self.worker.shared.stats.record(source, &self.service, Side::Outbound, outcome);
+    }
+
     fn counter(&self, source: &Arc<str>, instance: Option<SocketAddr>, transport: Transport) -> Arc<Counter> {
-        let (source, destination) = (Arc::clone(source), Arc::clone(&self.service));
-        self.worker.counters().counter(Edge { source, destination, instance, transport })
+        let edge = Edge { source: Arc::clone(source), destination: Arc::clone(&self.service), instance, transport };
+        self.worker.counters().counter(edge)
     }
 }

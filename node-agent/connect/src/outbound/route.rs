@@ -1,45 +1,47 @@
-//! Chooses the way to an instance, and the identity as which to take it.
+//! Chooses how an instance is reached, and as which identity the caller connects.
 
 use crate::outbound::DialError;
-use crate::protocol::Mode;
+use crate::protocol::{Mode, Node};
 use crate::tables::{Destination, Tables};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// The instance is on this node, whose tunnel listener has this address.
+    /// The instance is on this node. The address is that of the node's own tunnel listener, if it has one.
     Local(Option<SocketAddr>),
     /// Through the tunnel listener of the instance's node.
     Node(SocketAddr),
-    /// Through the instance's own listener.
+    /// Through the instance's own sidecar port.
     Sidecar(SocketAddr),
     /// To a program that speaks the mesh's TLS itself.
     Native,
+    /// Without TLS.
     Plain,
 }
 
-/// For an explicit upstream, which is always encrypted.
+/// The route for an upstream that a job declares, which is always encrypted.
 pub fn of_upstream(tables: &Tables, destination: &Destination) -> Result<Route, DialError> {
     let instance = &destination.instance;
     if instance.native {
         return Ok(Route::Native);
     }
-    let by_node = || {
-        let node = tables.nodes.get(&instance.node)?;
-        Some(Route::Node(SocketAddr::new(node.address, node.tunnel_port?)))
-    };
-    instance.sidecar.map(Route::Sidecar).or_else(by_node).ok_or(DialError::NoTunnel(instance.address))
+    if let Some(sidecar) = instance.sidecar {
+        return Ok(Route::Sidecar(sidecar));
+    }
+    let listener = tables.nodes.get(&instance.node).and_then(tunnel_listener);
+    listener.map(Route::Node).ok_or(DialError::NoTunnel(instance.address))
 }
 
-/// For a steered connection. Its bytes reach a native program unchanged, as they do without the mesh.
-pub fn of_steered(tables: &Tables, destination: &Destination) -> Result<Route, DialError> {
+/// The route for a redirected connection. Its bytes reach a native program unchanged, as they do without the mesh.
+pub fn of_redirected(tables: &Tables, destination: &Destination) -> Result<Route, DialError> {
     let instance = &destination.instance;
+    // An instance outside the cluster has no node that could take a tunnel.
     if instance.node.is_empty() {
         return Ok(Route::Plain);
     }
     let node = tables.nodes.get(&instance.node);
-    let listener = node.and_then(|node| Some(SocketAddr::new(node.address, node.tunnel_port?)));
+    let listener = node.and_then(tunnel_listener);
     if node.is_some_and(|node| node.identity == tables.settings.node_identity) {
         return Ok(Route::Local(listener));
     }
@@ -50,8 +52,12 @@ pub fn of_steered(tables: &Tables, destination: &Destination) -> Result<Route, D
     }
 }
 
-/// An allocation may connect if one of its services may: this is the first that an intention allows, or else the first
-/// that none denies.
+fn tunnel_listener(node: &Node) -> Option<SocketAddr> {
+    Some(SocketAddr::new(node.address, node.tunnel_port?))
+}
+
+/// Chooses among a caller's identities. An allocation may connect if any of its services may, so the best is one that
+/// an intention allows, then one with a path intention, and then one that no intention denies.
 pub fn identity<'a>(tables: &Tables, identities: &'a [Arc<str>], destination: &str) -> Option<&'a Arc<str>> {
     if let [only] = identities {
         return Some(only);

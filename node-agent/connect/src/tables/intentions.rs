@@ -6,7 +6,7 @@ use model::service::connect::ANY;
 
 /// The more restrictive one is greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum IntentionVerdict {
     Allow,
     /// No intention allows it, and audit mode lets it through.
     WouldDeny,

@@ -5,7 +5,7 @@ mod intentions;
 mod local;
 mod routing;
 
-pub use intentions::{Intentions, Verdict};
+pub use intentions::{IntentionVerdict, Intentions};
 pub use local::{Local, LocalTarget};
 pub use routing::{Destination, Nodes, ServiceEntry, Services};
 
@@ -51,15 +51,15 @@ pub struct Protection {
 
 impl Tables {
     /// Whether a connection is let through.
-    pub fn verdict(&self, source: &str, port: &Protection) -> Verdict {
+    pub fn verdict(&self, source: &str, port: &Protection) -> IntentionVerdict {
         if port.service.is_empty() || (port.admits_infrastructure && model::is_infrastructure(source)) {
-            return Verdict::Allow;
+            return IntentionVerdict::Allow;
         }
         match self.intentions.of(source, &port.service) {
-            Some(true) => Verdict::Allow,
-            _ if self.audits(&port.service) => Verdict::WouldDeny,
-            None if self.intentions.allows_unmatched(port.enforce) => Verdict::Allow,
-            _ => Verdict::Deny,
+            Some(true) => IntentionVerdict::Allow,
+            _ if self.audits(&port.service) => IntentionVerdict::WouldDeny,
+            None if self.intentions.allows_unmatched(port.enforce) => IntentionVerdict::Allow,
+            _ => IntentionVerdict::Deny,
         }
     }
 
@@ -70,8 +70,11 @@ impl Tables {
     }
 
     /// The network that has this address, unless it is this node's.
-    pub fn far_network(&self, address: SocketAddr) -> Option<&str> {
-        let (_, node) = self.nodes.has_networks().then(|| self.nodes.owner_of(address.ip()))??;
+    pub fn remote_network(&self, address: SocketAddr) -> Option<&str> {
+        if !self.nodes.has_networks() {
+            return None;
+        }
+        let (_, node) = self.nodes.owner_of(address.ip())?;
         (node.network != self.settings.network).then_some(&node.network)
     }
 
@@ -84,11 +87,11 @@ impl Tables {
     }
 
     /// Whether a connection's instance is not listed any more. A service that leaves the mesh is not listed at all, and
-    /// keeps its connections. So does a stand-in that the service has stopped using.
+    /// keeps its connections. So does a remote endpoint that the service has stopped using.
     pub fn is_missing(&self, service: &str, instance: SocketAddr) -> bool {
         self.services.instance_at(instance).is_none()
             && self.services.get(service).is_some()
-            && self.gateways.stand_in(instance).is_none()
+            && self.gateways.remote_endpoint(instance).is_none()
     }
 
     pub fn audits(&self, service: &str) -> bool {
@@ -124,7 +127,7 @@ pub fn every_port(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip(), 0)
 }
 
-/// The address of an instance that a caller has dialled at `port`.
+/// The address at which an instance is reached. One that takes every port is listed with port 0, and gets `port`.
 pub fn at_port(listed: SocketAddr, port: u16) -> SocketAddr {
     if listed.port() == 0 { SocketAddr::new(listed.ip(), port) } else { listed }
 }

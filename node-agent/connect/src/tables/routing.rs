@@ -57,7 +57,8 @@ impl Destination {
 
     pub fn of_endpoint(service: &Arc<str>, endpoint: Endpoint) -> Self {
         let Endpoint { address, weight, datacenter, native, service: identity, named_only } = endpoint;
-        let (sidecar, node) = (Some(address), String::new());
+        let sidecar = Some(address);
+        let node = String::new();
         let instance = Instance { address, node, weight, service: identity, sidecar, native, vip_port: None };
         Self { datacenter: Some(datacenter), named_only, ..Self::new(service, Mode::Strict, instance) }
     }
@@ -117,7 +118,7 @@ impl Services {
         listed.find(|destination| *destination.service == *service)
     }
 
-    /// The instance that is dialled by its own address: as its strictest service lists it, and not as another service
+    /// The instance that is called by its own address: as its strictest service lists it, and not as another service
     /// redirects to it.
     pub fn instance_at(&self, address: SocketAddr) -> Option<&Arc<Destination>> {
         let listed = self.by_instance.get(&address).or_else(|| self.by_instance.get(&every_port(address)))?;
@@ -224,7 +225,8 @@ mod tests {
             native: false,
             vip_port: None,
         };
-        let (vips, instances) = (vec![[10, 96, 0, vip].into()], ports.iter().map(instance).collect());
+        let vips = vec![[10, 96, 0, vip].into()];
+        let instances = ports.iter().map(instance).collect();
         Some(Service { mode, vips, instances, ..Service::default() })
     }
 
@@ -251,7 +253,8 @@ mod tests {
     #[test]
     fn an_address_belongs_to_the_node_with_its_block() {
         let node = |third: u8| {
-            let (address, blocks) = ([10, 64, third, 1].into(), vec![([10, 64, third, 0].into(), 24)]);
+            let address = [10, 64, third, 1].into();
+            let blocks = vec![([10, 64, third, 0].into(), 24)];
             Some(Node { address, tunnel_port: None, identity: String::new(), blocks, network: String::new() })
         };
         let nodes = Nodes::default().with(changes([("n1", node(1)), ("n3", node(3))]));

@@ -1,7 +1,7 @@
 //! Certificates that are renewed, expire or lose their CA, while tunnels are in the pool.
 
 use super::harness::*;
-use super::steered::Cluster;
+use super::redirected::Cluster;
 use std::time::Duration;
 use traffic::Refusal;
 

@@ -28,8 +28,9 @@ async fn an_older_node_and_native_programs_reach_a_sidecar_port() {
     reverse(node.sidecar("db").await);
     node.allow("web", "db", true);
     node.sync(&authority).await;
-    let (at, web, sent) =
-        (node.alloc("db").inbound[0].listen, configs(&credentials(&authority, "web")), long_message());
+    let at = node.alloc("db").inbound[0].listen;
+    let web = configs(&credentials(&authority, "web"));
+    let sent = long_message();
 
     let mut older = connect(Arc::clone(&web.client), at).await;
     assert_eq!(soon(older.read_u8()).await.expect("a status"), 0);
@@ -52,7 +53,8 @@ async fn an_upstream_reaches_an_older_node_and_a_native_program() {
     let mut node = TestNode::start(&authority).await;
     let sent = long_message();
     for (service, is_native) in [("older", false), ("native", true)] {
-        let (address, at) = (free(), node.upstream("web", service));
+        let address = free();
+        let at = node.upstream("web", service);
         node.add_endpoint(service, address).native = is_native;
         node.sync(&authority).await;
         let mut config = ServerConfig::clone(&configs(&credentials(&authority, service)).server);
@@ -94,7 +96,8 @@ async fn bytes_that_are_no_valid_record_reset_the_instances_connection() {
     let db = node.sidecar("db").await;
     node.allow("web", "db", true);
     node.sync(&authority).await;
-    let (at, web) = (node.alloc("db").inbound[0].listen, configs(&credentials(&authority, "web")));
+    let at = node.alloc("db").inbound[0].listen;
+    let web = configs(&credentials(&authority, "web"));
     let unauthentic = [&[23, 3, 3, 0, 20][..], &[7; 20]].concat();
     for bytes in [&unauthentic[..], &[23, 3, 3, 0, 0], &[23, 3, 3, 255, 255], b"GET /", &[23, 3, 3, 0, 20, 1], &[]] {
         let mut client = connect(Arc::clone(&web.client), at).await;

@@ -117,7 +117,8 @@ async fn denied_clients_and_wrong_identities_get_a_reset() {
     let mut node = TestNode::start(&authority).await;
     reverse(node.sidecar("db").await);
     reverse(node.sidecar("other").await);
-    let (denied, deceived) = (node.upstream("web", "db"), node.upstream("web", "cache"));
+    let denied = node.upstream("web", "db");
+    let deceived = node.upstream("web", "cache");
     node.allow("web", "cache", true);
     node.allow("web", "other", true);
     let address = node.alloc("other").inbound[0].listen;

@@ -4,7 +4,7 @@
 
 use super::harness::*;
 use super::http::{get, serve};
-use super::steered::target;
+use super::redirected::target;
 use crate::gateway::protocol::*;
 use crate::http::protocol::*;
 use crate::protocol::*;
@@ -40,7 +40,7 @@ fn db(site: usize) -> SocketAddr {
 }
 
 /// Both regions use it for the other's `db`.
-fn stand_in() -> SocketAddr {
+fn remote_endpoint() -> SocketAddr {
     ([10, 96, 0, 7], 5432).into()
 }
 
@@ -101,8 +101,10 @@ impl Sites {
 
     fn configure(&self, update: &mut Update, (site, number): (usize, usize), are_regions: bool) {
         let network = |site: usize| if are_regions { "" } else { NAMES[site] };
-        let (other, own) = (1 - site, node(site, number, network(site)));
-        let (node_identity, pin_dir) = (own.identity, Some("pins".into()));
+        let other = 1 - site;
+        let own = node(site, number, network(site));
+        let node_identity = own.identity;
+        let pin_dir = Some("pins".into());
         update.settings = Some(Settings { node_identity, pin_dir, network: own.network, ..Settings::default() });
         update.host = Some(HostListeners { tunnel: Some((own.address, TUNNEL_PORT).into()), ..Default::default() });
         for known in [site, other].into_iter().filter(|known| *known == site || !are_regions) {
@@ -118,7 +120,8 @@ impl Sites {
         let role = (number > 0).then(|| GatewayRole { region: NAMES[site].to_owned(), listen, peers: vec![peer] });
         update.gateway.gateways = Some(Gateways { local: GATEWAYS.map(|at| key(site, at)).into(), role });
         if are_regions {
-            let (instance, datacenter) = (instance(db(site), key(site, 0)), "dc1".to_owned());
+            let instance = instance(db(site), key(site, 0));
+            let datacenter = "dc1".to_owned();
             let instances = vec![ExportedInstance { instance, datacenter, tags: Vec::new(), port: 5432 }];
             update
                 .gateway
@@ -126,7 +129,7 @@ impl Sites {
                 .entries
                 .insert("db".into(), Some(Export { regions: [name.clone()].into(), instances }));
             let remote = Remote { region: name, service: "db".to_owned(), port: Some(5432), ..Remote::default() };
-            update.gateway.remotes.entries.insert(stand_in().to_string(), Some(remote));
+            update.gateway.remotes.entries.insert(remote_endpoint().to_string(), Some(remote));
         }
     }
 
@@ -193,19 +196,22 @@ async fn calls_cross_in_both_directions_although_one_side_only_dials_out() {
     let mut sites = Sites::running().await;
     let message = long_message();
     for site in [US, EU] {
-        assert!(is_reverse_of(&exchange(sites.dial(site, stand_in()).await, &message).await.unwrap(), &message));
+        assert!(is_reverse_of(&exchange(sites.dial(site, remote_endpoint()).await, &message).await.unwrap(), &message));
         let mut burst = JoinSet::new();
         for _ in 0..60 {
-            burst.spawn(exchange(sites.dial(site, stand_in()).await, b"abc"));
+            burst.spawn(exchange(sites.dial(site, remote_endpoint()).await, b"abc"));
         }
-        burst.join_all().await.into_iter().for_each(|answer| assert_eq!(answer.unwrap(), b"cba"));
+        for answer in burst.join_all().await {
+            assert_eq!(answer.unwrap(), b"cba");
+        }
         let traffic = sites.nodes[site][0].traffic().await;
         let counted: Vec<_> = traffic.iter().map(|one| (&*one.region, one.counts.established)).collect();
         assert_eq!(counted, [(NAMES[1 - site], 61)]);
         let arrived = sites.nodes[1 - site][0].send().await.counts;
         assert!(arrived.iter().any(|pair| pair.source == format!("{}/web", NAMES[site]) && pair.connections == 61));
     }
-    let (mut established, mut bytes) = (0, 0);
+    let mut established = 0;
+    let mut bytes = 0;
     for number in GATEWAYS {
         let status = sites.wait_for(EU, number, |status| status.gateways.iter().all(|one| one.round_trip_us > 0)).await;
         assert!(status.gateways.iter().all(|one| one.is_reverse), "{status:?}");
@@ -215,7 +221,7 @@ async fn calls_cross_in_both_directions_although_one_side_only_dials_out() {
     let tunnels = || GATEWAYS.iter().map(|number| connections_to(wan(EU, *number))).max().unwrap();
     let before = tunnels();
     for site in [US, EU].repeat(100) {
-        sites.call(site, stand_in()).await.unwrap();
+        sites.call(site, remote_endpoint()).await.unwrap();
     }
     assert!(tunnels() < before + 100, "tunnels are used again");
     // An explicit upstream of an allocation on a gateway, to an instance on a gateway.
@@ -227,9 +233,10 @@ async fn calls_cross_in_both_directions_although_one_side_only_dials_out() {
         export.instances[0].instance = instance(on_gateway, key(EU, 1));
     }
     let caller = &mut sites.nodes[US][1];
-    let (named, unnamed) = (caller.upstream("web", "db"), caller.upstream("web", "db"));
+    let named = caller.upstream("web", "db");
+    let unnamed = caller.upstream("web", "db");
     caller.alloc("web").outbound[0].datacenter = Some("dc1".to_owned());
-    caller.add_endpoint("db", stand_in()).named_only = true;
+    caller.add_endpoint("db", remote_endpoint()).named_only = true;
     sites.sync().await;
     for _ in 0..10 {
         assert_eq!(exchange_at(named, b"abc").await.unwrap(), b"cba");
@@ -243,7 +250,7 @@ async fn a_region_reaches_only_what_is_exported_and_allowed_to_it() {
     let listener = TcpListener::bind(db(EU)).await.unwrap();
     sites.connect().await;
     let open = async |sites: &Sites| {
-        let mut client = sites.dial(US, stand_in()).await;
+        let mut client = sites.dial(US, remote_endpoint()).await;
         let mut server = accept(&listener).await;
         assert_connected(&mut client, &mut server).await;
         (client, server)
@@ -255,9 +262,11 @@ async fn a_region_reaches_only_what_is_exported_and_allowed_to_it() {
 
     // Intentions for the local `web` and `*` grant nothing.
     sites.nodes[EU][0].alloc("db").targets[0].enforce = true;
-    ["web", "*", "asia/web"].into_iter().for_each(|source| sites.nodes[EU][0].allow(source, "db", true));
+    for source in ["web", "*", "asia/web"] {
+        sites.nodes[EU][0].allow(source, "db", true);
+    }
     sites.sync().await;
-    assert!(sites.call(US, stand_in()).await.is_err());
+    assert!(sites.call(US, remote_endpoint()).await.is_err());
     assert_eq!(sites.nodes[EU][0].refusals().await, [("us/web".to_owned(), "db".to_owned(), Refusal::Denied, 1)]);
     sites.nodes[EU][0].allow("us/*", "db", true);
     sites.sync().await;
@@ -273,7 +282,7 @@ async fn a_region_reaches_only_what_is_exported_and_allowed_to_it() {
     sites.sync().await;
     assert_reset(&mut client).await;
     assert_reset(&mut server).await;
-    assert!(sites.call(US, stand_in()).await.is_err());
+    assert!(sites.call(US, remote_endpoint()).await.is_err());
     assert!(sites.reason(US).await.contains("not exported"));
 
     export_to(&mut sites, "*");
@@ -282,15 +291,19 @@ async fn a_region_reaches_only_what_is_exported_and_allowed_to_it() {
     // `us` is removed, and its gateways then try under the name of a region that has another CA.
     let authorities = CertificateAuthority::create().unwrap().certificate_pem();
     let asia = Peer { site: Site::Region("asia".to_owned()), authorities, addresses: Vec::new() };
-    sites.gateways(EU).iter_mut().for_each(|gateway| role_of(gateway).peers = vec![asia.clone()]);
-    sites.gateways(US).iter_mut().for_each(|gateway| "asia".clone_into(&mut role_of(gateway).region));
+    for gateway in sites.gateways(EU).iter_mut() {
+        role_of(gateway).peers = vec![asia.clone()];
+    }
+    for gateway in sites.gateways(US).iter_mut() {
+        "asia".clone_into(&mut role_of(gateway).region);
+    }
     sites.sync().await;
     assert_reset(&mut client).await;
     assert_reset(&mut server).await;
     let status = sites.wait_for(EU, 1, |status| status.problem.contains("current CA")).await;
     assert_eq!(status.gateways, []);
     sites.wait_for(US, 1, |status| status.problem.contains("current CA")).await;
-    assert!(sites.call(US, stand_in()).await.is_err());
+    assert!(sites.call(US, remote_endpoint()).await.is_err());
     assert!(sites.reason(US).await.contains("region `eu`"));
 }
 
@@ -299,7 +312,7 @@ async fn the_second_gateway_takes_over_from_one_that_is_silent_or_killed() {
     let mut sites = Sites::running().await;
     let call_both_ways = async |sites: &Sites| {
         for site in [US, EU].repeat(8) {
-            sites.call(site, stand_in()).await.unwrap();
+            sites.call(site, remote_endpoint()).await.unwrap();
         }
     };
     call_both_ways(&sites).await;
@@ -314,13 +327,16 @@ async fn the_second_gateway_takes_over_from_one_that_is_silent_or_killed() {
 #[tokio::test]
 async fn no_call_fails_while_cas_are_replaced_and_gateways_upgraded() {
     let mut sites = Sites::running().await;
-    let (is_done, calls, mut callers) =
-        (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)), JoinSet::new());
+    let is_done = Arc::new(AtomicBool::new(false));
+    let calls = Arc::new(AtomicUsize::new(0));
+    let mut callers = JoinSet::new();
     for site in [US, EU] {
-        let (hooks, is_done, calls) = (Arc::clone(&sites.nodes[site][0].hooks), is_done.clone(), calls.clone());
+        let hooks = Arc::clone(&sites.nodes[site][0].hooks);
+        let is_done = is_done.clone();
+        let calls = calls.clone();
         callers.spawn(async move {
             while !is_done.load(SeqCst) {
-                let stream = hooks.dial(Ipv4Addr::LOCALHOST, stand_in(), stand_in()).await;
+                let stream = hooks.dial(Ipv4Addr::LOCALHOST, remote_endpoint(), remote_endpoint()).await;
                 assert_eq!(exchange(stream, b"abc").await.unwrap(), b"cba");
                 calls.fetch_add(1, SeqCst);
             }
@@ -333,16 +349,21 @@ async fn no_call_fails_while_cas_are_replaced_and_gateways_upgraded() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    let mut lasting = sites.dial(EU, stand_in()).await;
+    let mut lasting = sites.dial(EU, remote_endpoint()).await;
     tokio::io::AsyncWriteExt::write_all(&mut lasting, b"c").await.unwrap();
     for site in [US, EU] {
-        let (old, new) = (Arc::clone(&sites.authorities[site]), Arc::new(sites.authorities[site].successor().unwrap()));
+        let old = Arc::clone(&sites.authorities[site]);
+        let new = Arc::new(sites.authorities[site].successor().unwrap());
         sites.authorities[site] = Arc::clone(&new);
         for trusted in [new.certificate_pem() + &old.certificate_pem(), new.certificate_pem()] {
-            sites.nodes[site].iter_mut().for_each(|node| node.update.authorities.clone_from(&trusted));
+            for node in sites.nodes[site].iter_mut() {
+                node.update.authorities.clone_from(&trusted);
+            }
             sites.sync().await;
             some_calls().await;
-            sites.gateways(1 - site).iter_mut().for_each(|one| role_of(one).peers[0].authorities.clone_from(&trusted));
+            for one in sites.gateways(1 - site).iter_mut() {
+                role_of(one).peers[0].authorities.clone_from(&trusted);
+            }
             sites.sync().await;
             some_calls().await;
         }
@@ -371,7 +392,8 @@ async fn requests_to_another_region_are_decided_by_path_at_the_instance() {
         let entries = texts.iter().fold(ConfigEntries::default(), add);
         let chain = entries.chain("db", &ChainOptions::default()).unwrap();
         let datacenter = "dc1".to_owned();
-        let remote = HttpInstance { address: stand_in(), weight: 1, datacenter, vip_port: None, named_only: false };
+        let remote =
+            HttpInstance { address: remote_endpoint(), weight: 1, datacenter, vip_port: None, named_only: false };
         let service = HttpService { chain, instances: vec![vec![remote]], is_declared: true };
         let update = &mut sites.nodes[site][0].update;
         update.http.entries = Some(entries);
@@ -379,8 +401,9 @@ async fn requests_to_another_region_are_decided_by_path_at_the_instance() {
         update.services.entries.insert("db".to_owned(), Some(Service { vips: vec![vip.ip()], ..Service::default() }));
     }
     sites.connect().await;
-    let request =
-        async |path| get(sites.nodes[US][0].hooks.dial(Ipv4Addr::LOCALHOST, vip, stand_in()).await, "db", path).await;
+    let request = async |path| {
+        get(sites.nodes[US][0].hooks.dial(Ipv4Addr::LOCALHOST, vip, remote_endpoint()).await, "db", path).await
+    };
     assert_eq!([request("/").await.0, request("/admin").await.0], [200, 403]);
     // The engine's pooled connections must not keep leading to gateways that are gone.
     silence(address(EU, 1, 1));

@@ -1,6 +1,6 @@
-//! Mesh processes with a stand-in for their agents and for the socket hooks, and programs that talk through them.
+//! Mesh processes with fakes for their agents and for the socket hooks, and programs that talk through them.
 
-use crate::net::Steering;
+use crate::net::RedirectHooks;
 use crate::protocol::*;
 use crate::{DAEMON, process};
 use bpf_loader::Steered;
@@ -31,13 +31,13 @@ pub struct TestNode {
     pub hooks: Arc<Hooks>,
 }
 
-/// Stands in for the kernel's side of steering.
+/// Stands in for the kernel's side of redirection.
 #[derive(Default)]
 pub struct Hooks {
     /// The latest one.
     listener: Mutex<Option<SocketAddr>>,
     /// By the client's port.
-    steered: Mutex<BTreeMap<u16, Steered>>,
+    redirects: Mutex<BTreeMap<u16, Steered>>,
     /// The addresses that instances were to see.
     pub callers: Mutex<Vec<SocketAddr>>,
 }
@@ -81,7 +81,8 @@ pub fn credentials(authority: &CertificateAuthority, service: &str) -> Credentia
 impl TestNode {
     /// Without an intention, the default denies.
     pub async fn start(authority: &CertificateAuthority) -> Self {
-        let (dir, hooks) = (tempfile::tempdir().expect("dir"), Arc::<Hooks>::default());
+        let dir = tempfile::tempdir().expect("dir");
+        let hooks = Arc::<Hooks>::default();
         let connection = launch(dir.path(), &hooks, async {}).await;
         let update = Update {
             authorities: authority.certificate_pem(),
@@ -105,7 +106,8 @@ impl TestNode {
 
     /// Adds a service with a sidecar port. Returns its program's listener.
     pub async fn sidecar(&mut self, name: &str) -> TcpListener {
-        let (listen, to) = (free(), free());
+        let listen = free();
+        let to = free();
         let inbound = Inbound { listen, service: name.to_owned(), to, settings: ProxyOptions::default() };
         self.alloc(name).inbound.push(inbound);
         self.add_endpoint(name, listen);
@@ -127,7 +129,9 @@ impl TestNode {
 
     /// Adds an upstream. Returns where it is reached.
     pub fn upstream(&mut self, source: &str, destination: &str) -> SocketAddr {
-        let (listen, service, destination) = (free(), source.to_owned(), destination.to_owned());
+        let listen = free();
+        let service = source.to_owned();
+        let destination = destination.to_owned();
         let outbound = Outbound { listen, service, destination, datacenter: None, settings: ProxyOptions::default() };
         self.alloc(source).outbound.push(outbound);
         listen
@@ -176,7 +180,8 @@ impl Drop for TestNode {
 
 async fn launch(directory: &Path, hooks: &Arc<Hooks>, predecessor_left: impl Future<Output = ()>) -> DaemonConnection {
     let dir = DaemonDir { directory: directory.to_owned(), node: "0a0b0c0d".to_owned(), program: None };
-    let (directory, hooks) = (directory.to_owned(), Arc::clone(hooks));
+    let directory = directory.to_owned();
+    let hooks = Arc::clone(hooks);
     thread::spawn(move || process::run_with(&directory, Box::new(move |_| Ok(Box::new(Arc::clone(&hooks))))));
     let client = DaemonClient::new(DAEMON, dir);
     soon(async {
@@ -192,14 +197,15 @@ async fn launch(directory: &Path, hooks: &Arc<Hooks>, predecessor_left: impl Fut
 }
 
 impl Hooks {
-    /// Connects as a program does that has dialled an address for which the kernel has chosen `backend`.
-    pub async fn dial(&self, source: Ipv4Addr, dialled: SocketAddr, backend: SocketAddr) -> TcpStream {
+    /// Connects like a program whose connection the kernel has redirected, after choosing `backend` for it.
+    pub async fn dial(&self, source: Ipv4Addr, original_destination: SocketAddr, backend: SocketAddr) -> TcpStream {
         let v4 = |address: SocketAddr| -> SocketAddrV4 { address.to_string().parse().expect("IPv4") };
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("binds");
-        let (dialled, backend) = (v4(dialled), Some(v4(backend)));
-        let steered = Steered { dialled, backend, is_ipv6: false, source, cgroup: 0, is_routed: false };
-        self.steered.lock().insert(socket.local_addr().expect("bound").port(), steered);
+        let backend = Some(v4(backend));
+        let redirect =
+            Steered { dialled: v4(original_destination), backend, is_ipv6: false, source, cgroup: 0, is_routed: false };
+        self.redirects.lock().insert(socket.local_addr().expect("bound").port(), redirect);
         // A refusal may arrive at once. It is to fail the first use, and not this call.
         assert_eq!(rustix::net::connect(&socket, &self.listener()), Err(rustix::io::Errno::INPROGRESS));
         TcpStream::from_std(socket.as_fd().try_clone_to_owned().expect("a descriptor").into()).expect("a socket")
@@ -210,7 +216,7 @@ impl Hooks {
     }
 }
 
-impl Steering for Arc<Hooks> {
+impl RedirectHooks for Arc<Hooks> {
     fn listen(&self) -> io::Result<Vec<std::net::TcpListener>> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         listener.set_nonblocking(true)?;
@@ -218,9 +224,9 @@ impl Steering for Arc<Hooks> {
         Ok(vec![listener])
     }
 
-    fn steered(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Steered>> {
+    fn redirect_of(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Steered>> {
         let peer = std::net::TcpStream::from(accepted.try_clone_to_owned()?).peer_addr()?;
-        Ok(self.steered.lock().remove(&peer.port()))
+        Ok(self.redirects.lock().remove(&peer.port()))
     }
 
     fn exempt(&self, _: BorrowedFd<'_>, caller: Option<SocketAddr>) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! Requests from `web` on one node to `db` on another, and through gateways.
 
 use super::harness::*;
-use super::steered::{Cluster, db_on, target};
+use super::redirected::{Cluster, db_on, target};
 use crate::http::protocol::*;
 use crate::protocol::*;
 use mesh_config::{ChainOptions, ConfigEntries, Entry, HeaderModifiers};
@@ -75,8 +75,8 @@ pub async fn get(stream: impl AsyncRead + AsyncWrite + Unpin, host: &str, path: 
 }
 
 /// Connects as `web` does when it dials this address.
-async fn dial(cluster: &Cluster, dialled: SocketAddr) -> TcpStream {
-    cluster.caller.hooks.dial(Ipv4Addr::new(127, 0, 0, 9), dialled, cluster.db).await
+async fn dial(cluster: &Cluster, original_destination: SocketAddr) -> TcpStream {
+    cluster.caller.hooks.dial(Ipv4Addr::new(127, 0, 0, 9), original_destination, cluster.db).await
 }
 
 fn vip() -> SocketAddr {
@@ -84,7 +84,8 @@ fn vip() -> SocketAddr {
 }
 
 async fn with_tls(address: SocketAddr) -> impl AsyncRead + AsyncWrite + Unpin {
-    let (config, stream) = (pki::external::insecure_client_config(), TcpStream::connect(address).await.unwrap());
+    let config = pki::external::insecure_client_config();
+    let stream = TcpStream::connect(address).await.unwrap();
     soon(TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("gateway").unwrap(), stream)).await.unwrap()
 }
 
@@ -165,7 +166,9 @@ async fn a_connection_to_an_instance_serves_one_caller_only() {
 #[tokio::test]
 async fn an_exposed_path_is_the_only_one_that_its_listener_forwards() {
     let authority = isolate();
-    let (mut node, listen, to) = (TestNode::start(&authority).await, free(), free());
+    let mut node = TestNode::start(&authority).await;
+    let listen = free();
+    let to = free();
     serve(TcpListener::bind(to).await.unwrap());
     node.alloc("db").exposed_paths.push(ExposedPath { listen, path: "/health".to_owned(), to, is_http2: false });
     node.sync(&authority).await;
@@ -191,7 +194,8 @@ async fn an_ingress_gateway_routes_by_host_as_its_own_service() {
     let (mut cluster, db) = Cluster::new().await;
     serve(db);
     declare(&mut cluster, &[]);
-    let (plain, secure) = (free(), free());
+    let plain = free();
+    let secure = free();
     cluster.caller.alloc("edge").ingress =
         vec![gateway_listener(plain, true, false), gateway_listener(secure, true, true)];
     cluster.sync().await;
@@ -208,7 +212,9 @@ async fn an_ingress_gateway_routes_by_host_as_its_own_service() {
 #[tokio::test]
 async fn an_ingress_gateway_carries_tcp_with_and_without_tls() {
     let authority = isolate();
-    let (mut node, plain, secure) = (TestNode::start(&authority).await, free(), free());
+    let mut node = TestNode::start(&authority).await;
+    let plain = free();
+    let secure = free();
     reverse(node.sidecar("db").await);
     node.allow("edge", "db", true);
     node.alloc("edge").ingress = vec![gateway_listener(plain, false, false), gateway_listener(secure, false, true)];
@@ -227,7 +233,8 @@ async fn serve_with_tls(address: SocketAddr, alloc_dir: &std::path::Path) {
     let config =
         rustls::ServerConfig::builder_with_provider(pki::external::provider()).with_safe_default_protocol_versions();
     let config = config.unwrap().with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key).unwrap();
-    let (acceptor, listener) = (TlsAcceptor::from(Arc::new(config)), TcpListener::bind(address).await.unwrap());
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind(address).await.unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let accepted = acceptor.accept(stream);
@@ -270,7 +277,9 @@ async fn a_request_ends_when_its_instance_is_gone() {
     stream.write_all(b"POST / HTTP/1.1\r\nHost: db\r\n\r\n").await.unwrap();
     let mut silent = BufReader::new(accept(&db).await);
     soon(head(&mut silent)).await.expect("a request");
-    cluster.caller.update.services.entries.values_mut().flatten().for_each(|service| service.instances.clear());
+    for service in cluster.caller.update.services.entries.values_mut().flatten() {
+        service.instances.clear();
+    }
     cluster.sync().await;
     assert!(soon(head(&mut stream)).await.expect("a response").starts_with("HTTP/1.1 502"));
 }

@@ -6,4 +6,4 @@ mod explicit;
 mod gateways;
 mod harness;
 mod http;
-mod steered;
+mod redirected;

@@ -1,5 +1,6 @@
 //! Handshakes. They read one record at a time, so that whatever follows the last one stays in the socket.
 
+use crate::net::socket;
 use crate::tls::Identity;
 use crate::tls::record::{self, Cipher, HEADER_BYTES, KeySchedule, RecordError};
 use rustls::client::{ClientConnectionData, UnbufferedClientConnection};
@@ -62,6 +63,7 @@ pub struct ClientHello {
     pub server_name: Option<String>,
     /// The protocols of ours that the client offers.
     offered: Vec<Protocol>,
+    /// The records that were read. [`Self::accept`] processes them again, once the certificate is chosen.
     records: Vec<u8>,
 }
 
@@ -86,14 +88,18 @@ pub async fn connect(
     let name = name.map_or(ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into()), ServerName::DnsName);
     let mut connection = UnbufferedClientConnection::new(Arc::new(config), name)?;
     complete(&mut connection, socket, Vec::new()).await?;
+
+    // rustls only performs the handshake. `record` takes over its keys, and encrypts in the tunnel's own buffers.
     let (protocol, peer) = negotiated(&connection)?;
     let (secrets, schedule) = connection.dangerous_into_kernel_connection()?;
     Ok(Session { cipher: Cipher::new(secrets, KeySchedule::Client(schedule))?, protocol, peer })
 }
 
 impl ClientHello {
+    /// Reads the ClientHello, and not a byte more.
     pub async fn read(socket: &mut TcpStream) -> Result<Self, HandshakeError> {
-        let (mut acceptor, mut records) = (Acceptor::default(), Vec::new());
+        let mut acceptor = Acceptor::default();
+        let mut records = Vec::new();
         loop {
             let start = records.len();
             read_record(socket, &mut records).await?;
@@ -164,6 +170,11 @@ impl HandshakeError {
         }
     }
 
+    /// Whether the peer has merely closed the connection, as port scanners and TCP health checks do.
+    pub fn is_closed_by_peer(&self) -> bool {
+        matches!(self, Self::Io(error) if socket::is_closed_by_peer(error))
+    }
+
     /// Whether the server has called [`ClientHello::decline`].
     pub fn is_declined(&self) -> bool {
         matches!(self, Self::Tls(rustls::Error::AlertReceived(AlertDescription::UnrecognisedName)))
@@ -209,6 +220,7 @@ impl Side for UnbufferedServerConnection {
     }
 }
 
+/// Exchanges records with the peer until the handshake is over. `incoming` holds what has been read already.
 async fn complete(side: &mut impl Side, socket: &mut TcpStream, mut incoming: Vec<u8>) -> Result<(), HandshakeError> {
     loop {
         let mut outgoing = Vec::new();

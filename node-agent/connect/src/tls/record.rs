@@ -78,7 +78,8 @@ pub fn length_of(bytes: &[u8]) -> Result<Option<usize>, RecordError> {
 
 impl Cipher {
     pub fn new(secrets: ExtractedSecrets, schedule: KeySchedule) -> Result<Self, RecordError> {
-        let (tx, rx) = (Key::new(secrets.tx)?, Key::new(secrets.rx)?);
+        let tx = Key::new(secrets.tx)?;
+        let rx = Key::new(secrets.rx)?;
         Ok(Self { schedule, tx, rx, is_update_requested: false, ticket_bytes_left: 0 })
     }
 
@@ -102,6 +103,7 @@ impl Cipher {
         let nonce = self.rx.next_nonce();
         let opened = self.rx.key.open_within(nonce, Aad::from(header), bytes, start + HEADER_BYTES..);
         let padded = opened.map_err(|_| RecordError::Decrypt)?;
+        // The content's type is the last byte that is not zero; the zeros after it are padding (section 5.4).
         let length = padded.iter().rposition(|byte| *byte != 0).filter(|length| *length <= CONTENT_BYTES_MAX);
         length.map(|length| (padded[length], length)).ok_or(RecordError::Invalid)
     }
@@ -119,7 +121,9 @@ impl Cipher {
         let next = Key::new(next.map_err(|_| RecordError::Key)?)?;
         record[HEADER_BYTES..][..KEY_UPDATE_MESSAGE.len()].copy_from_slice(&KEY_UPDATE_MESSAGE);
         let length = self.seal(record, HANDSHAKE, KEY_UPDATE_MESSAGE.len());
-        (self.tx, self.is_update_requested) = (next, false);
+        // The announcement itself is the last record under the old key.
+        self.tx = next;
+        self.is_update_requested = false;
         Ok(length)
     }
 
@@ -161,9 +165,12 @@ impl Key {
         Ok(Self { key: LessSafeKey::new(key), iv: iv.as_ref().try_into().map_err(|_| RecordError::Key)?, sequence })
     }
 
+    /// The IV, with the record's sequence number XORed into its end (section 5.3).
     fn next_nonce(&mut self) -> Nonce {
         let mut nonce = self.iv;
-        nonce[NONCE_LEN - 8..].iter_mut().zip(self.sequence.to_be_bytes()).for_each(|(byte, count)| *byte ^= count);
+        for (byte, count) in nonce[NONCE_LEN - 8..].iter_mut().zip(self.sequence.to_be_bytes()) {
+            *byte ^= count;
+        }
         self.sequence += 1;
         Nonce::assume_unique_for_key(nonce)
     }

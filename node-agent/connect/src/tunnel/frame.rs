@@ -22,9 +22,9 @@ const PONG: u8 = 7;
 const WANT: u8 = 8;
 const RENEW: u8 = 9;
 
-/// For the content of [`Frame::Forward`].
+/// The largest content of a [`Frame::Forward`].
 pub const FORWARD_BYTES_MAX: usize = 4096;
-/// The longest of the other frames that are no data.
+/// The largest of the other frames that are not data: an `Open` with two IPv6 addresses.
 pub const CONTROL_BYTES_MAX: usize = 2 * (1 + 16 + 2) + 2;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,13 +66,14 @@ pub struct Open {
     pub target: Option<SocketAddr>,
     /// The caller, if it is an allocation with an address of its own.
     pub source: Option<SocketAddr>,
-    /// Whether the caller has dialled an IPv6 address.
+    /// Whether the caller's original destination is an IPv6 address.
     pub is_ipv6: bool,
     /// Whether the caller's node knows the service as HTTP, which it may learn before the instance's node does.
     pub is_http: bool,
 }
 
-/// The first three are also the status byte of [`crate::tls::Protocol::Single`].
+/// The server's answer to an `Open` or a `Forward`. The first three values are also the status byte of
+/// [`crate::tls::Protocol::Single`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Answer {
     #[error("the instance has accepted the connection")]
@@ -98,17 +99,25 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// A reason that only a later release knows is [`Self::Unreachable`].
     pub fn from_byte(byte: u8) -> Self {
-        let known =
-            [Self::Accepted, Self::Denied, Self::NotReady, Self::WrongTarget, Self::Expired, Self::ForgedSource];
-        let of_gateways = [Self::NoRoute, Self::NotExported, Self::NoInstance];
-        known.into_iter().chain(of_gateways).find(|answer| *answer as u8 == byte).unwrap_or(Self::Unreachable)
+        match byte {
+            0 => Self::Accepted,
+            1 => Self::Denied,
+            3 => Self::NotReady,
+            4 => Self::WrongTarget,
+            5 => Self::Expired,
+            6 => Self::ForgedSource,
+            7 => Self::NoRoute,
+            8 => Self::NotExported,
+            9 => Self::NoInstance,
+            // This is 2, or a reason that only a later release knows.
+            _ => Self::Unreachable,
+        }
     }
 }
 
 impl Frame {
-    /// Returns the frame's length.
+    /// Writes the frame to the start of `space`, and returns its length.
     pub fn encode(&self, space: &mut [u8]) -> usize {
         let mut length = 0;
         let mut put = |bytes: &[u8]| {
@@ -122,13 +131,22 @@ impl Frame {
                 put_address(source, &mut put);
                 put(&[OPEN]);
             }
-            Self::Forward(ref json) => [&json[..], &[FORWARD]].into_iter().for_each(&mut put),
-            Self::Signal(Signal::Ping { stamp, round_trip_us }) => {
-                [&stamp.to_be_bytes()[..], &round_trip_us.to_be_bytes(), &[PING]].into_iter().for_each(&mut put);
+            Self::Forward(ref json) => {
+                put(json);
+                put(&[FORWARD]);
             }
-            Self::Signal(Signal::Pong { stamp }) => [&stamp.to_be_bytes()[..], &[PONG]].into_iter().for_each(&mut put),
+            Self::Signal(Signal::Ping { stamp, round_trip_us }) => {
+                put(&stamp.to_be_bytes());
+                put(&round_trip_us.to_be_bytes());
+                put(&[PING]);
+            }
+            Self::Signal(Signal::Pong { stamp }) => {
+                put(&stamp.to_be_bytes());
+                put(&[PONG]);
+            }
             Self::Signal(Signal::Want { tunnels }) => {
-                [&tunnels.to_be_bytes()[..], &[WANT]].into_iter().for_each(&mut put);
+                put(&tunnels.to_be_bytes());
+                put(&[WANT]);
             }
             Self::Signal(Signal::Renew) => put(&[RENEW]),
             Self::Answer(answer) => put(&[answer as u8, ANSWER]),
@@ -142,18 +160,18 @@ impl Frame {
         match frame {
             [flags, fields @ .., OPEN] => {
                 let mut rest = fields;
-                let (target, source) = (take_address(&mut rest)?, take_address(&mut rest)?);
+                let target = take_address(&mut rest)?;
+                let source = take_address(&mut rest)?;
                 Ok(Self::Open(Open { target, source, is_ipv6: flags & 1 != 0, is_http: flags & 2 != 0 }))
             }
             [answer, .., ANSWER] => Ok(Self::Answer(Answer::from_byte(*answer))),
             [json @ .., FORWARD] if json.len() <= FORWARD_BYTES_MAX => Ok(Self::Forward(json.to_vec())),
             [fields @ .., kind @ (PING | PONG | WANT | RENEW)] => {
                 let mut rest = fields;
-                let mut number = || take(&mut rest).map(u32::from_be_bytes);
                 Ok(Self::Signal(match *kind {
-                    PING => Signal::Ping { stamp: number()?, round_trip_us: number()? },
-                    PONG => Signal::Pong { stamp: number()? },
-                    WANT => Signal::Want { tunnels: number()? },
+                    PING => Signal::Ping { stamp: take_u32(&mut rest)?, round_trip_us: take_u32(&mut rest)? },
+                    PONG => Signal::Pong { stamp: take_u32(&mut rest)? },
+                    WANT => Signal::Want { tunnels: take_u32(&mut rest)? },
                     _ => Signal::Renew,
                 }))
             }
@@ -164,6 +182,7 @@ impl Frame {
     }
 }
 
+/// Writes the IP version (0 for no address), the address and the port.
 fn put_address(address: Option<SocketAddr>, put: &mut impl FnMut(&[u8])) {
     let Some(address) = address else { return put(&[0]) };
     put(&[if address.is_ipv4() { 4 } else { 6 }]);
@@ -184,6 +203,10 @@ fn take_address(rest: &mut &[u8]) -> Result<Option<SocketAddr>, RecordError> {
     Ok(Some(SocketAddr::new(ip, u16::from_be_bytes(take(rest)?))))
 }
 
+fn take_u32(rest: &mut &[u8]) -> Result<u32, RecordError> {
+    take(rest).map(u32::from_be_bytes)
+}
+
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], RecordError> {
     let (taken, left) = rest.split_first_chunk().ok_or(RecordError::Invalid)?;
     *rest = left;
@@ -202,7 +225,8 @@ mod tests {
 
     #[test]
     fn frames_round_trip() {
-        let (v4, v6) = ("10.64.0.2:80".parse().ok(), "[fd00::1]:65535".parse().ok());
+        let v4 = "10.64.0.2:80".parse().ok();
+        let v6 = "[fd00::1]:65535".parse().ok();
         let opens = [(None, None, false, false), (v4, v6, false, true), (v6, v6, true, false)];
         let opens =
             opens.map(|(target, source, is_ipv6, is_http)| Frame::Open(Open { target, source, is_ipv6, is_http }));

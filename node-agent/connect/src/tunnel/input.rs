@@ -1,5 +1,9 @@
 //! What has arrived from a tunnel. Records are decrypted towards the front of the buffer, so that the data of
-//! consecutive ones is one slice.
+//! consecutive records forms one slice, which one system call can write.
+//!
+//! ```text
+//! | consumed | data | free | sealed records | free |
+//! ```
 
 use crate::net::Buffer;
 use crate::net::socket::{self, Received};
@@ -13,10 +17,11 @@ use tokio::net::TcpStream;
 #[derive(Default)]
 pub struct Input {
     buffer: Buffer,
+    /// The decrypted data that has not been consumed.
     data: Range<usize>,
     /// Records that are still encrypted, after `data`. The last one may be incomplete.
     sealed: Range<usize>,
-    /// What follows `data`. Nothing is decrypted until it is taken.
+    /// The frame or error that follows `data`. Nothing more is decrypted until it is taken.
     next: Option<Result<Frame, RecordError>>,
 }
 
@@ -38,16 +43,19 @@ impl Input {
         self.data.is_empty() && self.sealed.is_empty() && self.next.is_none()
     }
 
+    /// Whether a part of a record has arrived, so that an end of the stream here would be a truncation.
     pub fn is_within_record(&self) -> bool {
         !self.sealed.is_empty()
     }
 
-    /// Reads more records. There must be no data.
+    /// Reads more records with one system call. All data must have been consumed.
     pub fn read(&mut self, from: &TcpStream) -> io::Result<Received> {
         self.buffer.acquire();
+        // Move an incomplete record to the front, so that its rest is sure to fit.
         if self.sealed.start > 0 {
             self.buffer.copy_within(self.sealed.clone(), 0);
-            (self.data, self.sealed) = (0..0, 0..self.sealed.len());
+            self.data = 0..0;
+            self.sealed = 0..self.sealed.len();
         }
         let received = socket::receive(from, &mut self.buffer[self.sealed.end..]);
         self.sealed.end += received.as_ref().map_or(0, |received| received.length);
@@ -55,7 +63,7 @@ impl Input {
         received
     }
 
-    /// Decrypts all complete records up to the next frame that is no data.
+    /// Decrypts all complete records, up to the next frame that is not data.
     pub fn decrypt(&mut self, cipher: &mut Cipher, protocol: Protocol) {
         while self.next.is_none() {
             match record::length_of(&self.buffer[self.sealed.clone()]) {
@@ -69,6 +77,7 @@ impl Input {
         self.release_if_empty();
     }
 
+    /// Decrypts the first sealed record. Its data is appended to `data`; any other frame is returned.
     fn decrypt_record(
         &mut self,
         length: usize,
@@ -87,6 +96,7 @@ impl Input {
             (record::APPLICATION_DATA, frame, Protocol::Tunnel) => return Frame::decode(frame).map(Some),
             (record::APPLICATION_DATA, data, _) => self.data.end += data.len(),
             (record::HANDSHAKE, messages, _) => cipher.on_handshake(messages)?,
+            // Without frames, TLS's closure alert (description 0) ends the connection.
             (record::ALERT, [_, 0], Protocol::Single | Protocol::Native) => return Ok(Some(Frame::Fin)),
             (record::ALERT, [_, description], _) => return Err(RecordError::Alert((*description).into())),
             _ => return Err(RecordError::Invalid),
@@ -94,9 +104,11 @@ impl Input {
         Ok(None)
     }
 
+    /// Gives the buffer back, so that an idle tunnel holds none.
     fn release_if_empty(&mut self) {
         if self.data.is_empty() && self.sealed.is_empty() {
-            (self.data, self.sealed) = (0..0, 0..0);
+            self.data = 0..0;
+            self.sealed = 0..0;
             self.buffer.release();
         }
     }

@@ -1,7 +1,15 @@
 //! A TLS connection between two nodes, which carries one connection of a program at a time.
 //!
 //! With [`Protocol::Tunnel`], [frames](frame) mark where each connection begins and ends, so that the next one needs no
-//! handshake. With the other protocols, the TLS connection ends with its only one.
+//! handshake. With the other protocols, the TLS connection ends with its only connection.
+//!
+//! ```text
+//! client:  open ──────────────────> relay ─> settle ─> back to the pool
+//! server:  next_frame ─> answer ──> relay ─> settle ─> next_frame
+//! ```
+//!
+//! A connection is *settled* when each side has both sent and received its end, so that nothing of it is left in
+//! flight.
 
 mod frame;
 mod input;
@@ -22,6 +30,7 @@ use crate::net::socket;
 use crate::tls::record::{Cipher, RecordError};
 use crate::tls::{Peer, Protocol, Session};
 use frame::FORWARD_BYTES_MAX;
+use ingress::log_failure;
 use input::Input;
 use output::Output;
 use std::future::poll_fn;
@@ -45,17 +54,21 @@ pub struct Tunnel {
     pub peer: Peer,
     input: Input,
     output: Output,
+    /// How this side has ended the current connection, if it has.
     sent: Option<End>,
+    /// How the peer has ended the current connection, if it has.
     received: Option<End>,
+    /// Whether the tunnel itself has failed, as opposed to the connection in it.
     is_broken: bool,
     guard: Guard,
     /// Counts the bytes on the wire.
     meter: Option<Arc<Counter>>,
 }
 
-/// Tells of a peer that is gone without a word.
+/// Detects a peer that is gone without having closed the tunnel. See [`Tunnel::fail_when`].
 enum Guard {
     None,
+    /// The future completes when the peer is gone.
     Watching(Pin<Box<dyn Future<Output = ()>>>),
     Fired,
 }
@@ -69,33 +82,44 @@ enum End {
 
 /// What comes next from the peer within a connection.
 enum Event {
-    /// It is in [`Input::data`].
+    /// Data has arrived, and is in [`Input::data`].
     Data,
     End(End),
 }
 
 impl Tunnel {
     pub fn new(socket: TcpStream, Session { cipher, protocol, peer }: Session) -> Box<Self> {
-        let (input, output) = (Input::default(), Output::new(protocol));
+        // Native programs take a close without TLS's closure alert for a regular end, so an abort has to be a reset.
         if protocol == Protocol::Native {
             socket::reset_on_close(&socket);
         }
-        let (sent, received, guard, meter) = (None, None, Guard::None, None);
-        Box::new(Self { socket, cipher, protocol, peer, input, output, sent, received, is_broken: false, guard, meter })
+        Box::new(Self {
+            socket,
+            cipher,
+            protocol,
+            peer,
+            input: Input::default(),
+            output: Output::new(protocol),
+            sent: None,
+            received: None,
+            is_broken: false,
+            guard: Guard::None,
+            meter: None,
+        })
     }
 
     /// Once `lost` has completed, the tunnel fails instead of waiting.
-    pub fn end_with(&mut self, lost: impl Future<Output = ()> + 'static) {
+    pub fn fail_when(&mut self, lost: impl Future<Output = ()> + 'static) {
         self.guard = Guard::Watching(Box::pin(lost));
     }
 
-    /// Undoes [`Self::end_with`].
+    /// Undoes [`Self::fail_when`].
     pub fn clear_guard(&mut self) {
         self.guard = Guard::None;
     }
 
-    /// The client's side of a connection's beginning. No data is sent before the answer, so another tunnel can be tried
-    /// after any failure, and no instance gets the same bytes twice.
+    /// Begins a connection as the client, and returns the server's answer. No data is sent before the answer, so
+    /// another tunnel can be tried after any failure, and no instance gets the same bytes twice.
     pub async fn open(&mut self, open: &Frame) -> io::Result<Answer> {
         if matches!(open, Frame::Forward(json) if json.len() > FORWARD_BYTES_MAX) {
             return Ok(Answer::WrongTarget);
@@ -110,6 +134,7 @@ impl Tunnel {
                 };
                 sent.map(|()| answer)
             }
+            // The server's first byte of data is its answer.
             Protocol::Single => {
                 if poll_fn(|cx| self.poll_frame(cx)).await?.is_some() {
                     return Err(io::ErrorKind::UnexpectedEof.into());
@@ -124,17 +149,20 @@ impl Tunnel {
 
     /// Waits until the peer begins a connection, or sends a signal. Nothing is lost if the future is dropped.
     pub async fn next_frame(&mut self) -> io::Result<Frame> {
+        // Without frames, the handshake itself has begun the only connection.
         if self.protocol != Protocol::Tunnel {
             return Ok(Frame::Open(Open::default()));
         }
         self.next_between_connections().await
     }
 
+    /// Sends a frame of a heartbeat connection.
     pub async fn signal(&mut self, signal: Signal) -> io::Result<()> {
         self.output.push_frame(&Frame::Signal(signal), &mut self.cipher);
         self.flush().await
     }
 
+    /// Accepts or refuses, as the server, the connection that the peer has begun.
     pub async fn answer(&mut self, answer: Answer) -> io::Result<()> {
         match self.protocol {
             Protocol::Tunnel => self.output.push_frame(&Frame::Answer(answer), &mut self.cipher),
@@ -157,18 +185,25 @@ impl Tunnel {
         if self.sent.is_none() {
             self.reset();
         }
-        if self.is_broken || (self.received.is_some() && self.output.is_empty()) {
+        let is_settled = self.received.is_some() && self.output.is_empty();
+        if self.is_broken || is_settled {
             return;
         }
         let limit = if self.sent == Some(End::Fin) { LINGER_TIMEOUT } else { RESET_TIMEOUT };
-        let settled = timeout(limit, poll_fn(|cx| self.poll_settle(cx))).await;
-        self.is_broken |= !matches!(settled, Ok(Ok(())));
+        match timeout(limit, poll_fn(|cx| self.poll_settle(cx))).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => self.on_error(&error),
+            Err(_) => {
+                log_failure!("closed a tunnel with `{}`: it has not ended its connection in time", self.peer.identity);
+                self.is_broken = true;
+            }
+        }
     }
 
     fn poll_settle(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let is_waiting = |tunnel: &Self| tunnel.protocol == Protocol::Tunnel && tunnel.received.is_none();
-        while is_waiting(self) {
+        while self.awaits_peers_end() {
             match self.poll_event(cx)? {
+                // Nobody reads this data any more. Answer it with a reset, as a closed TCP socket would.
                 Poll::Ready(Event::Data) => {
                     self.input.consume(self.input.data().len());
                     self.reset();
@@ -178,24 +213,31 @@ impl Tunnel {
             }
         }
         ready!(self.poll_flush(cx))?;
-        if is_waiting(self) { Poll::Pending } else { Poll::Ready(Ok(())) }
+        if self.awaits_peers_end() { Poll::Pending } else { Poll::Ready(Ok(())) }
     }
 
-    /// Ends this side's data.
+    /// Only a tunnel with frames is reused, so only there does the peer's end have to be awaited.
+    fn awaits_peers_end(&self) -> bool {
+        self.protocol == Protocol::Tunnel && self.received.is_none()
+    }
+
+    /// Ends this side's data regularly, like a TCP half-close. It does nothing if this side has ended already.
     pub fn finish(&mut self) {
-        if self.sent.is_none() {
-            self.sent = Some(End::Fin);
-            if self.protocol == Protocol::Native {
+        if self.sent.is_some() {
+            return;
+        }
+        self.sent = Some(End::Fin);
+        match self.protocol {
+            Protocol::Tunnel => self.output.push_frame(&Frame::Fin, &mut self.cipher),
+            Protocol::Single => self.output.push_close_notify(&mut self.cipher),
+            Protocol::Native => {
                 socket::finish_on_close(&self.socket);
-            }
-            match self.protocol {
-                Protocol::Tunnel => self.output.push_frame(&Frame::Fin, &mut self.cipher),
-                Protocol::Single | Protocol::Native => self.output.push_close_notify(&mut self.cipher),
+                self.output.push_close_notify(&mut self.cipher);
             }
         }
     }
 
-    /// Without frames, the peer learns of a reset when the socket is closed.
+    /// Aborts the current connection. Without frames, the peer learns of that only when the socket is closed.
     fn reset(&mut self) {
         match (self.sent.replace(End::Reset), self.protocol) {
             (None | Some(End::Fin), Protocol::Tunnel) => self.output.push_frame(&Frame::Reset, &mut self.cipher),
@@ -213,50 +255,72 @@ impl Tunnel {
         self.check(cx, flushed)
     }
 
-    /// Remembers a failure, and fails instead of waiting for a peer that is gone.
+    /// Passes on the result of polling the socket. It records a failure, and fails instead of waiting for a peer that
+    /// is gone.
     fn check<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        let outcome = match (polled, &mut self.guard) {
-            (Poll::Ready(outcome), _) => outcome,
+        let result = match (polled, &mut self.guard) {
+            (Poll::Ready(result), _) => result,
             (Poll::Pending, Guard::None) => return Poll::Pending,
             (Poll::Pending, Guard::Watching(lost)) => {
                 ready!(lost.as_mut().poll(cx));
                 self.guard = Guard::Fired;
-                // The other direction may be waiting already.
+                // The other direction may already be waiting, and has to be polled again to see the failure.
                 cx.waker().wake_by_ref();
-                Err(gone())
+                Err(gateway_gone())
             }
-            (Poll::Pending, Guard::Fired) => Err(gone()),
+            (Poll::Pending, Guard::Fired) => Err(gateway_gone()),
         };
-        self.is_broken |= outcome.is_err();
-        Poll::Ready(outcome)
+        if let Err(error) = &result {
+            self.on_error(error);
+        }
+        Poll::Ready(result)
     }
 
-    /// Skips a late reset of the previous connection, and forgets how that has ended.
+    /// Marks the tunnel as broken, and logs its first error unless the peer has merely closed it.
+    #[cold]
+    fn on_error(&mut self, error: &io::Error) {
+        if !self.is_broken && !socket::is_closed_by_peer(error) {
+            log_failure!("a tunnel with `{}` failed: {error}", self.peer.identity);
+        }
+        self.is_broken = true;
+    }
+
+    /// Fails the tunnel because the peer has sent something that the protocol does not allow at this point.
+    fn on_protocol_error(&mut self) -> io::Error {
+        let error = RecordError::Invalid.into();
+        self.on_error(&error);
+        error
+    }
+
+    /// Forgets how the previous connection has ended, and reads the next frame that does not belong to it.
     async fn next_between_connections(&mut self) -> io::Result<Frame> {
-        (self.sent, self.received) = (None, None);
+        self.sent = None;
+        self.received = None;
         loop {
-            match poll_fn(|cx| self.poll_frame(cx)).await?.ok_or(RecordError::Invalid)? {
-                Frame::Reset => {}
-                frame => return Ok(frame),
+            match poll_fn(|cx| self.poll_frame(cx)).await? {
+                // The peer may have reset the previous connection after it had sent its end.
+                Some(Frame::Reset) => {}
+                Some(frame) => return Ok(frame),
+                // There is no connection that data could belong to.
+                None => return Err(self.on_protocol_error()),
             }
         }
     }
 
+    /// Waits for the peer's next data or end within the current connection.
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Event>> {
         let end = match (ready!(self.poll_frame(cx))?, self.received) {
             (None, None) => return Poll::Ready(Ok(Event::Data)),
             (Some(Frame::Fin), None) => End::Fin,
             (Some(Frame::Reset), _) => End::Reset,
-            _ => {
-                self.is_broken = true;
-                return Poll::Ready(Err(RecordError::Invalid.into()));
-            }
+            // After the peer's end, only a reset may follow.
+            _ => return Poll::Ready(Err(self.on_protocol_error())),
         };
         self.received = Some(end);
         Poll::Ready(Ok(Event::End(end)))
     }
 
-    /// `None` while there is data.
+    /// Waits for input. Returns `None` while there is data in [`Input::data`], and otherwise the frame that follows it.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Frame>>> {
         let polled = self.poll_input(cx);
         self.check(cx, polled)
@@ -273,7 +337,9 @@ impl Tunnel {
                 return Poll::Ready(Ok(Some(frame?)));
             }
             let length = ready!(socket::poll_read(socket, cx, || input.read(socket)))?;
-            meter.iter().for_each(|meter| meter.add_received(length));
+            if let Some(meter) = meter {
+                meter.add_received(length);
+            }
             if length == 0 {
                 // Many programs close without TLS's closure alert, and Consul's proxies take that as the end.
                 let is_end = *protocol == Protocol::Native && !input.is_within_record() && !self.is_broken;
@@ -283,7 +349,7 @@ impl Tunnel {
     }
 }
 
-fn gone() -> io::Error {
+fn gateway_gone() -> io::Error {
     io::Error::new(io::ErrorKind::HostUnreachable, "the gateway is gone")
 }
 

@@ -15,14 +15,16 @@ use tokio::net::TcpStream;
 /// The space that a full record takes.
 const SLOT_BYTES: usize = CONTENT_BYTES_MAX + OVERHEAD_BYTES;
 const SLOTS_PER_READ: usize = 8;
-/// Kept free of data, for a key update and the frames that end a connection.
+/// The space at the buffer's end that data never takes, so that a key update and a connection's last frames always fit.
 const RESERVED_BYTES: usize = 4 * (CONTROL_BYTES_MAX + OVERHEAD_BYTES);
 
 pub struct Output {
     buffer: Buffer,
+    /// The encrypted records that have not been sent.
     sealed: Range<usize>,
     /// The length of the data in the record after `sealed`, which may still grow.
     unsealed: usize,
+    /// Whether each record ends with a byte for the frame's kind.
     is_framed: bool,
 }
 
@@ -40,10 +42,12 @@ impl Output {
         self.buffer.is_empty() || self.sealed.end + SLOT_BYTES + RESERVED_BYTES <= self.buffer.len()
     }
 
-    /// Adds what one system call reads. There has to be room.
+    /// Adds what one system call reads from a program. The caller must have checked [`Self::has_room`].
     pub fn read(&mut self, from: &TcpStream, cipher: &mut Cipher) -> io::Result<Received> {
         self.seal_data(cipher);
         let received = self.receive(from);
+
+        // The data already lies where the records' contents belong, so each slot is encrypted in place.
         let mut left = received.as_ref().map_or(0, |received| received.length);
         while left > 0 {
             self.unsealed = left.min(self.data_bytes_max());
@@ -55,13 +59,16 @@ impl Output {
         received
     }
 
+    /// Reads into the free slots, and leaves gaps between them for each record's header and tag.
     fn receive(&mut self, from: &TcpStream) -> io::Result<Received> {
         self.buffer.acquire();
-        let (end, data_bytes_max) = (self.buffer.len() - RESERVED_BYTES, self.data_bytes_max());
+        let end = self.buffer.len() - RESERVED_BYTES;
+        let data_bytes_max = self.data_bytes_max();
         let mut slots = self.buffer[self.sealed.end..end].chunks_exact_mut(SLOT_BYTES);
         let count = slots.len().min(SLOTS_PER_READ);
-        let mut parts: [IoSliceMut<'_>; SLOTS_PER_READ] = std::array::from_fn(|_| {
-            IoSliceMut::new(slots.next().map(|slot| &mut slot[HEADER_BYTES..][..data_bytes_max]).unwrap_or_default())
+        let mut parts: [IoSliceMut<'_>; SLOTS_PER_READ] = std::array::from_fn(|_| match slots.next() {
+            Some(slot) => IoSliceMut::new(&mut slot[HEADER_BYTES..][..data_bytes_max]),
+            None => IoSliceMut::new(&mut []),
         });
         let message = recvmsg(from, &mut parts[..count], &mut RecvAncillaryBuffer::default(), RecvFlags::empty())?;
         Ok(Received { length: message.bytes, room: count * data_bytes_max })
@@ -75,7 +82,8 @@ impl Output {
             let length = (data.len() - written).min(self.data_bytes_max() - self.unsealed);
             let start = self.sealed.end + HEADER_BYTES + self.unsealed;
             self.buffer[start..][..length].copy_from_slice(&data[written..][..length]);
-            (written, self.unsealed) = (written + length, self.unsealed + length);
+            written += length;
+            self.unsealed += length;
             if self.unsealed == self.data_bytes_max() {
                 self.seal_data(cipher);
             }
@@ -106,12 +114,15 @@ impl Output {
         while !self.sealed.is_empty() {
             let length = ready!(socket::poll_write(to, cx, &self.buffer[self.sealed.clone()]))?;
             self.sealed.start += length;
-            meter.iter().for_each(|meter| meter.add_sent(length));
+            if let Some(meter) = meter {
+                meter.add_sent(length);
+            }
         }
         self.release_if_empty();
         Poll::Ready(Ok(()))
     }
 
+    /// Adds a record of its own after all data so far. `encode` writes the record's content, and returns its length.
     fn push(&mut self, cipher: &mut Cipher, kind: u8, encode: impl FnOnce(&mut [u8]) -> usize) {
         self.seal_data(cipher);
         self.buffer.acquire();
@@ -120,17 +131,19 @@ impl Output {
         self.sealed.end += cipher.seal(record, kind, length);
     }
 
+    /// Encrypts the data that is still unsealed, if any, as one record.
     fn seal_data(&mut self, cipher: &mut Cipher) {
         let length = std::mem::take(&mut self.unsealed);
         if length > 0 {
             let record = &mut self.buffer[self.sealed.end..];
-            // Without frames, the content's type takes this place.
+            // Without frames, this byte is not part of the content, and sealing overwrites it.
             record[HEADER_BYTES + length] = DATA;
             self.sealed.end += cipher.seal(record, record::APPLICATION_DATA, length + usize::from(self.is_framed));
         }
     }
 
-    /// A peer can ask for any number of updates, so none is added while the reserve is in use.
+    /// Adds a TLS key update if one is due. A peer can ask for any number of them, so none is added while the reserved
+    /// space is in use.
     fn update_key_if_due(&mut self, cipher: &mut Cipher) -> io::Result<()> {
         if cipher.is_update_due() {
             self.seal_data(cipher);

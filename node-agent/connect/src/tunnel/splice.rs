@@ -1,25 +1,31 @@
-//! Copies between two tunnels, as a gateway does. Data is decrypted where it has arrived, copied once, and encrypted where
-//! it leaves.
+//! Copies between two tunnels, as a gateway does. Data is decrypted where it has arrived, copied once, and encrypted
+//! where it leaves.
 
-use crate::counters::Counter;
+use crate::counters::{Counter, count_received, count_sent};
 use crate::tunnel::{End, Event, Tunnel};
 use std::future::poll_fn;
 use std::io;
 use std::task::{Context, Poll, ready};
 
-/// Copies in both directions until both have ended, or resets both. They then have to be [settled](Tunnel::settle).
+/// Copies in both directions until both have ended, or one fails. Afterwards both tunnels have to be
+/// [settled](Tunnel::settle).
 pub async fn splice(client: &mut Tunnel, server: &mut Tunnel, counter: Option<&Counter>) {
-    let copied = poll_fn(|cx| {
-        let request = poll_pass(client, server, cx, &|length| counter.iter().for_each(|it| it.add_sent(length)))?;
-        let response = poll_pass(server, client, cx, &|length| counter.iter().for_each(|it| it.add_received(length)))?;
+    let copying = poll_fn(|cx| {
+        let request = poll_pass(client, server, cx, &|length| count_sent(counter, length))?;
+        let response = poll_pass(server, client, cx, &|length| count_received(counter, length))?;
         if request.is_ready() && response.is_ready() { Poll::Ready(io::Result::Ok(())) } else { Poll::Pending }
     });
-    if copied.await.is_ok() {
+    if copying.await.is_ok() {
         return;
     }
-    if server.is_broken || server.received == Some(End::Reset) {
-        counter.iter().for_each(|counter| counter.counts.lock().resets += 1);
+
+    // Only a failure on the instance's side is counted as a reset.
+    if let Some(counter) = counter
+        && (server.is_broken || server.received == Some(End::Reset))
+    {
+        counter.on_reset();
     }
+    // Pass the failure on to each side whose connection has not ended in both directions.
     for tunnel in [client, server] {
         if tunnel.sent.is_none() || tunnel.received.is_none() {
             tunnel.reset();
@@ -27,9 +33,10 @@ pub async fn splice(client: &mut Tunnel, server: &mut Tunnel, counter: Option<&C
     }
 }
 
-/// Ready when all data and its end have been passed on.
+/// Copies one direction. Is ready when all of its data, and its end, have been passed on.
 fn poll_pass(from: &mut Tunnel, to: &mut Tunnel, cx: &mut Context<'_>, count: &impl Fn(usize)) -> Poll<io::Result<()>> {
     loop {
+        // Flush what has been copied even if no more has arrived for now.
         let filled = poll_fill(from, to, cx, count)?;
         ready!(to.poll_flush(cx))?;
         ready!(filled);
@@ -39,7 +46,8 @@ fn poll_pass(from: &mut Tunnel, to: &mut Tunnel, cx: &mut Context<'_>, count: &i
     }
 }
 
-/// Takes all that has arrived, so that it leaves with one system call. Ready when the output is full, or at the end.
+/// Copies all that has arrived, so that it leaves with one system call. Is ready when the output is full, or at the
+/// end.
 fn poll_fill(from: &mut Tunnel, to: &mut Tunnel, cx: &mut Context<'_>, count: &impl Fn(usize)) -> Poll<io::Result<()>> {
     while from.received.is_none() && to.output.has_room() {
         match ready!(from.poll_event(cx))? {
@@ -52,7 +60,8 @@ fn poll_fill(from: &mut Tunnel, to: &mut Tunnel, cx: &mut Context<'_>, count: &i
             Event::End(End::Reset) => return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
         }
     }
-    // After its end, the peer may still send a reset. After both ends, it may begin the next connection.
+    // Watch for a reset after the peer's end. But stop once both sides have ended, because what follows then belongs to
+    // the next connection.
     if from.received.is_some() && from.sent.is_none() && from.poll_event(cx).is_ready() {
         return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
     }

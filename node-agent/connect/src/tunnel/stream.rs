@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Gets the tunnel back, which it has to [settle](Tunnel::settle).
+/// Gets the tunnel back when the stream is dropped, and then has to [settle](Tunnel::settle) it.
 type Owner = Box<dyn FnOnce(Box<Tunnel>)>;
 
 /// Writes are buffered until they are flushed.

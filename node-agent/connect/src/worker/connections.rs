@@ -4,7 +4,7 @@
 use crate::gateway::{ExportedConnection, Peer};
 use crate::net::Netns;
 use crate::shared::Shared;
-use crate::tables::{Destination, Protection, Tables, Verdict};
+use crate::tables::{Destination, IntentionVerdict, Protection, Tables};
 use crate::tls::Identity;
 use foldhash::HashMap;
 use std::cell::{Cell, RefCell};
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::task::{AbortHandle, spawn_local};
 use traffic::Refusal;
 
-/// Longer than clients keep a tunnel in their pool.
+/// This is longer than clients keep a tunnel in their pool, so that the client is the one to close it.
 const IDLE_SECONDS_MAX: u32 = 90;
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub struct Connections {
     last_id: Cell<u64>,
 }
 
-/// A task's entry, which it keeps up to date.
+/// A task's entry among the open connections. The task keeps it up to date with what it is doing.
 pub struct Connection {
     all: Rc<Connections>,
     id: u64,
@@ -30,34 +30,26 @@ pub struct Connection {
 }
 
 struct State {
-    /// The listener's.
+    /// The listener's network namespace.
     netns: Arc<Netns>,
-    /// With the instance's namespace, if that is on this node.
+    /// What the task is doing, and the instance's network namespace if that is on this node.
     activity: RefCell<(Activity, Option<Arc<Netns>>)>,
 }
 
+/// What a connection is doing, which decides when the worker ends it.
 pub enum Activity {
+    /// It ends only by itself, or with its network namespace.
     Busy,
-    /// A tunnel between two connections.
-    Idle {
-        seconds: u32,
-    },
-    /// Intentions have let it through to an instance on this node.
-    Admitted {
-        source: Arc<str>,
-        protection: Protection,
-    },
-    /// It was steered to an instance on another node.
-    Connected {
-        destination: Arc<Destination>,
-        was_missing: bool,
-    },
-    /// Another site's tunnel between two connections, with the certificates that it was made with.
-    Spare {
-        peer: Arc<Peer>,
-        own: Arc<Identity>,
-    },
-    /// It has come from another region, and is also what the second says.
+    /// A tunnel between two connections. It ends when it has been idle for too long.
+    Idle { seconds: u32 },
+    /// Intentions have let it through to an instance on this node. If the service asks for that, it ends when they deny
+    /// the caller.
+    Admitted { source: Arc<str>, protection: Protection },
+    /// It was redirected to an instance on another node, and ends when that instance leaves its service.
+    Connected { destination: Arc<Destination>, was_missing: bool },
+    /// Another site's tunnel between two connections. It ends when the certificates that it was made with are replaced.
+    IdlePeerTunnel { peer: Arc<Peer>, own: Arc<Identity> },
+    /// It has come from another region. It ends with its export, or when the inner activity says so.
     Exported(Box<(ExportedConnection, Activity)>),
 }
 
@@ -77,17 +69,21 @@ impl Connections {
         self.abort_if(|state| {
             let (activity, instance_netns) = &mut *state.activity.borrow_mut();
             let is_orphaned = state.netns.is_gone() || instance_netns.as_deref().is_some_and(Netns::is_gone);
-            is_orphaned || activity.has_to_end(shared, tables)
+            is_orphaned || activity.must_end(shared, tables)
         });
     }
 
     pub fn close_idle(&self) {
-        self.abort_if(|state| matches!(state.activity.borrow().0, Activity::Idle { .. } | Activity::Spare { .. }));
+        self.abort_if(|state| {
+            matches!(state.activity.borrow().0, Activity::Idle { .. } | Activity::IdlePeerTunnel { .. })
+        });
     }
 
-    fn abort_if(&self, has_to_end: impl Fn(&State) -> bool) {
-        let ended: Vec<_> = self.open.borrow_mut().extract_if(|_, (state, _)| has_to_end(state)).collect();
-        ended.iter().for_each(|(_, (_, task))| task.abort());
+    fn abort_if(&self, must_end: impl Fn(&State) -> bool) {
+        let ended: Vec<_> = self.open.borrow_mut().extract_if(|_, (state, _)| must_end(state)).collect();
+        for (_, (_, task)) in &ended {
+            task.abort();
+        }
     }
 }
 
@@ -104,7 +100,7 @@ impl Drop for Connection {
 }
 
 impl Activity {
-    fn has_to_end(&mut self, shared: &Shared, tables: &Tables) -> bool {
+    fn must_end(&mut self, shared: &Shared, tables: &Tables) -> bool {
         match self {
             Self::Busy => false,
             Self::Idle { seconds } => {
@@ -114,7 +110,7 @@ impl Activity {
             Self::Admitted { source, protection } => {
                 let closes = tables.services.get(&protection.service).is_some_and(|entry| entry.service.close_denied);
                 let is_revoked = closes
-                    && tables.verdict(source, protection) == Verdict::Deny
+                    && tables.verdict(source, protection) == IntentionVerdict::Deny
                     && !tables.has_path_intention(source, &protection.service);
                 if is_revoked {
                     let detail = "an open connection was closed";
@@ -122,13 +118,18 @@ impl Activity {
                 }
                 is_revoked
             }
-            // As without the mesh, it ends a second after its instance is gone, whose node may not be able to say so.
+            // As without the mesh, the connection ends a second after its instance is gone. The instance's node may be
+            // dead, and unable to send a reset.
             Self::Connected { destination, was_missing } => {
                 let is_missing = tables.is_missing(&destination.service, destination.instance.address);
-                std::mem::replace(was_missing, is_missing) && is_missing
+                let was_missing = std::mem::replace(was_missing, is_missing);
+                was_missing && is_missing
             }
-            Self::Spare { peer, own } => !peer.is_current(own),
-            Self::Exported(both) => both.0.has_to_end(tables) || both.1.has_to_end(shared, tables),
+            Self::IdlePeerTunnel { peer, own } => !peer.is_current(own),
+            Self::Exported(exported) => {
+                let (export, activity) = &mut **exported;
+                export.must_end(tables) || activity.must_end(shared, tables)
+            }
         }
     }
 }

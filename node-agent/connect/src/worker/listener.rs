@@ -3,8 +3,9 @@
 use crate::http;
 use crate::net::Netns;
 use crate::outbound::Caller;
-use crate::protocol::{Exposed, Inbound, Outbound};
+use crate::protocol::{Exposed, Inbound, Outbound, ProxyOptions};
 use crate::tls::HandshakeLimit;
+use ingress::log_failure;
 use rustix::io::Errno;
 use rustix::net::{SocketFlags, acceptfrom_with};
 use std::collections::BTreeMap;
@@ -19,16 +20,16 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::sleep;
 
-/// Open connections at an address that a job declares; more wait in the kernel. Each listener has its own limit, so
-/// that checks get through to a busy service.
+/// The limit of open connections at an address that a job declares; further ones wait in the kernel. Each listener has
+/// its own limit, so that health checks get through to a busy service.
 const CONNECTIONS_MAX: usize = 4096;
-/// For all connections that leave an allocation.
-const STEERED_CONNECTIONS_MAX: usize = 32 << 10;
-/// For listeners that serve the whole node.
+/// The limit for all connections that leave one allocation.
+const REDIRECTED_CONNECTIONS_MAX: usize = 32 << 10;
+/// The limit for a listener that serves the whole node.
 const NODE_CONNECTIONS_MAX: usize = 256 << 10;
-/// Far below the connection limit of a listener, so that handshakes cannot exhaust that.
+/// This is far below the connection limit of a listener, so that stalled handshakes cannot exhaust that.
 const HANDSHAKES_MAX: usize = 512;
-/// A burst of connections takes as many handshakes while the pools are empty.
+/// The limit for handshakes from known nodes. While their pools are empty, each connection of a burst needs one.
 const NODE_HANDSHAKES_MAX: usize = 8192;
 
 #[derive(Clone, PartialEq)]
@@ -37,10 +38,15 @@ pub enum Purpose {
     Tunnels(SocketAddr),
     /// A gateway's listener for other sites.
     Gateway(SocketAddr),
-    Steered(Callers),
+    /// Connections that the kernel redirects from one network namespace.
+    Redirected(Callers),
+    /// A sidecar port, at which one service takes tunnels.
     Inbound(Inbound),
+    /// An upstream that a job declares.
     Outbound(Outbound),
+    /// A port through which the node's health checks reach a service.
     Exposed(Exposed),
+    /// An ingress gateway, or paths that are exposed without TLS.
     Http(http::Listener),
 }
 
@@ -55,8 +61,9 @@ pub struct Listener {
     pub purpose: Purpose,
     pub netns: Arc<Netns>,
     permits: Arc<Semaphore>,
-    /// Those of other nodes' processes are limited apart, so that a flood from elsewhere evicts none of them.
-    handshakes: [HandshakeLimit; 2],
+    /// Handshakes from known nodes have their own limit, so that a flood from elsewhere evicts none of them.
+    pub node_handshakes: HandshakeLimit,
+    pub other_handshakes: HandshakeLimit,
     closed: watch::Sender<bool>,
     is_replaced: AtomicBool,
 }
@@ -70,11 +77,11 @@ pub struct Incoming {
 }
 
 impl Purpose {
-    /// `None` if the kernel chooses it.
+    /// The address to listen on, or `None` if the kernel chooses it.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
             Self::Tunnels(address) | Self::Gateway(address) => Some(*address),
-            Self::Steered(_) => None,
+            Self::Redirected(_) => None,
             Self::Inbound(inbound) => Some(inbound.listen),
             Self::Outbound(outbound) => Some(outbound.listen),
             Self::Exposed(exposed) => Some(exposed.listen),
@@ -83,16 +90,15 @@ impl Purpose {
     }
 
     fn connections_max(&self, netns: &Netns) -> usize {
-        let configured = |limit: Option<u32>| limit.filter(|limit| *limit > 0).map(|limit| limit as usize);
         match self {
             Self::Tunnels(_) => NODE_CONNECTIONS_MAX,
-            Self::Steered(_) if netns.is_host() => NODE_CONNECTIONS_MAX,
-            Self::Steered(_) => STEERED_CONNECTIONS_MAX,
-            // See [`Listener::is_crowded`].
-            Self::Inbound(inbound) => configured(inbound.settings.max_connections).unwrap_or(2 * CONNECTIONS_MAX),
-            Self::Outbound(outbound) => configured(outbound.settings.max_connections).unwrap_or(CONNECTIONS_MAX),
-            // Its connections are handshakes and heartbeats. Tunnels count for their sites.
-            Self::Gateway(_) => STEERED_CONNECTIONS_MAX,
+            Self::Redirected(_) if netns.is_host() => NODE_CONNECTIONS_MAX,
+            Self::Redirected(_) => REDIRECTED_CONNECTIONS_MAX,
+            // Idle tunnels may take up half of this; see `Listener::is_near_connection_limit`.
+            Self::Inbound(inbound) => configured_limit(&inbound.settings).unwrap_or(2 * CONNECTIONS_MAX),
+            Self::Outbound(outbound) => configured_limit(&outbound.settings).unwrap_or(CONNECTIONS_MAX),
+            // This limits only handshakes and heartbeats. An established tunnel counts against its site's limit.
+            Self::Gateway(_) => REDIRECTED_CONNECTIONS_MAX,
             Self::Exposed(_) | Self::Http(_) => CONNECTIONS_MAX,
         }
     }
@@ -104,22 +110,27 @@ impl Listener {
             permits: Arc::new(Semaphore::new(purpose.connections_max(&netns))),
             purpose,
             netns,
-            handshakes: [HANDSHAKES_MAX, NODE_HANDSHAKES_MAX].map(HandshakeLimit::new),
+            node_handshakes: HandshakeLimit::new(NODE_HANDSHAKES_MAX),
+            other_handshakes: HandshakeLimit::new(HANDSHAKES_MAX),
             closed: watch::Sender::new(false),
             is_replaced: AtomicBool::new(false),
         }
     }
 
-    /// As whom its clients connect. `cgroup` is one of [`Callers::by_cgroup`].
+    /// Describes the listener's clients as a caller. `cgroup` is a key of [`Callers::by_cgroup`].
     pub fn caller(&self, cgroup: Option<u64>, id: u64) -> Caller {
-        let names = |names: &[String]| names.iter().map(|name| Arc::from(name.as_str())).collect();
-        let (identities, upstream) = match &self.purpose {
-            Purpose::Steered(Callers { by_cgroup, others }) => {
-                (names(cgroup.and_then(|cgroup| by_cgroup.get(&cgroup)).unwrap_or(others)), None)
+        let identities = match &self.purpose {
+            Purpose::Redirected(Callers { by_cgroup, others }) => {
+                let names = cgroup.and_then(|cgroup| by_cgroup.get(&cgroup)).unwrap_or(others);
+                names.iter().map(|name| Arc::from(name.as_str())).collect()
             }
-            Purpose::Outbound(upstream) => (names(std::slice::from_ref(&upstream.service)), Some(upstream)),
-            Purpose::Http(listener) => (listener.identity().into_iter().map(Arc::from).collect(), None),
-            Purpose::Tunnels(_) | Purpose::Gateway(_) | Purpose::Inbound(_) | Purpose::Exposed(_) => (names(&[]), None),
+            Purpose::Outbound(upstream) => Arc::from([Arc::from(upstream.service.as_str())]),
+            Purpose::Http(listener) => listener.identity().into_iter().map(Arc::from).collect(),
+            Purpose::Tunnels(_) | Purpose::Gateway(_) | Purpose::Inbound(_) | Purpose::Exposed(_) => Arc::default(),
+        };
+        let upstream = match &self.purpose {
+            Purpose::Outbound(upstream) => Some(upstream),
+            _ => None,
         };
         Caller {
             identities,
@@ -127,18 +138,14 @@ impl Listener {
             datacenter: upstream.and_then(|upstream| upstream.datacenter.clone()),
             settings: upstream.map(|upstream| upstream.settings.clone()).unwrap_or_default(),
             netns: Arc::clone(&self.netns),
-            is_explicit: !matches!(self.purpose, Purpose::Steered(_)),
+            is_explicit: !matches!(self.purpose, Purpose::Redirected(_)),
             id,
         }
     }
 
-    pub fn handshakes(&self, is_node: bool) -> &HandshakeLimit {
-        &self.handshakes[usize::from(is_node)]
-    }
-
-    /// Whether tunnels must not stay idle, so that they never keep a connection waiting.
-    pub fn is_crowded(&self) -> bool {
-        self.is_closed() || self.permits.available_permits() < CONNECTIONS_MAX
+    /// Whether so few permits are left that idle tunnels must be closed, so that they never keep a connection waiting.
+    pub fn is_near_connection_limit(&self) -> bool {
+        self.permits.available_permits() < CONNECTIONS_MAX
     }
 
     /// Stops accepting, after the connections in the backlog.
@@ -159,10 +166,12 @@ impl Listener {
     /// Accepts the connections of one of its sockets until it is closed.
     #[expect(deprecated, reason = "its successor is unsafe; the socket is owned, so its descriptor stays the same")]
     pub async fn accept(self: Arc<Self>, socket: TcpListener, serve: impl Fn(Incoming)) -> io::Result<()> {
-        let (socket, mut closed) = (AsyncFd::with_interest(socket, Interest::READABLE)?, self.closed.subscribe());
+        let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
+        let mut closed = self.closed.subscribe();
         let serve = |(socket, peer), permit| serve(Incoming { socket, peer, listener: Arc::clone(&self), permit });
         let accepting = async {
-            // The permit is taken last: another socket of this listener may need it first.
+            // Take a permit only once a connection is waiting, because another socket of this listener may need it
+            // first.
             while let Ok(mut readable) = socket.readable().await {
                 let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
                 if self.is_replaced.load(Relaxed) {
@@ -172,8 +181,11 @@ impl Listener {
                     Ok(accepted) => serve(accepted, permit),
                     Err(Errno::AGAIN) => readable.clear_ready(),
                     Err(Errno::CONNABORTED) => {}
-                    // Out of memory or file descriptors; others may end soon.
-                    Err(_) => sleep(Duration::from_millis(10)).await,
+                    // The process is out of file descriptors or memory, so wait for other connections to end.
+                    Err(errno) => {
+                        log_failure!("failed to accept a connection; will retry: {errno}");
+                        sleep(Duration::from_millis(10)).await;
+                    }
                 }
                 tokio::task::coop::consume_budget().await;
             }
@@ -185,7 +197,9 @@ impl Listener {
         if self.is_replaced.load(Relaxed) {
             return Ok(());
         }
-        // If the socket stays open for a successor, clients could keep this going.
+
+        // Serve the backlog, which closing the socket would reset. This is bounded, because the socket may stay open
+        // for a successor, and clients could then keep the loop going.
         for accepted in std::iter::from_fn(|| accept_one(socket.get_ref()).ok()).take(CONNECTIONS_MAX) {
             serve(accepted, Arc::clone(&self.permits).try_acquire_owned().ok());
         }
@@ -193,7 +207,13 @@ impl Listener {
     }
 }
 
+/// The connection limit that a job sets. A limit of 0 stands for the default.
+fn configured_limit(settings: &ProxyOptions) -> Option<usize> {
+    settings.max_connections.filter(|limit| *limit > 0).map(|limit| limit as usize)
+}
+
 fn accept_one(socket: &TcpListener) -> Result<(OwnedFd, SocketAddr), Errno> {
     let (accepted, peer) = acceptfrom_with(socket, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC)?;
-    Ok((accepted, peer.and_then(|peer| peer.try_into().ok()).ok_or(Errno::CONNABORTED)?))
+    let peer = peer.and_then(|peer| peer.try_into().ok()).ok_or(Errno::CONNABORTED)?;
+    Ok((accepted, peer))
 }

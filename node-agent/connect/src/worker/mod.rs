@@ -15,13 +15,14 @@ use crate::counters::Counters;
 use crate::gateway::{self, PeerTunnel};
 use crate::http::{HttpEngine, HttpState, serve_listener};
 use crate::inbound::{serve_exposed, serve_tunnel};
-use crate::outbound::{Caller, Dialer, serve_steered, serve_upstream};
+use crate::outbound::{Caller, Dialer, serve_redirected, serve_upstream};
 use crate::protocol::ProxyOptions;
 use crate::shared::Shared;
 use crate::tables::Destination;
 use bpf_loader::Steered;
 use connections::Connections;
 use foldhash::HashMap;
+use ingress::log_failure;
 use listener::Incoming;
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher, RandomState};
@@ -75,7 +76,8 @@ pub struct Worker {
     seed: Cell<u64>,
 }
 
-/// By the listener's address in memory, which its entry keeps in use, and the cgroup if that matters.
+/// The callers, by the listener's address in memory and the cgroup, if that matters. Each entry holds its listener, so
+/// that no other listener can get the same address.
 type CallerCache = HashMap<(usize, Option<u64>), (Arc<Listener>, Rc<Caller>)>;
 
 /// A connection that a worker serves.
@@ -91,46 +93,56 @@ struct Counted(Rc<Worker>);
 
 impl Workers {
     pub fn start(shared: &Arc<Shared>, http: &HttpState) -> io::Result<Self> {
+        // The inclusive range adds the worker for the links to gateways.
         let count = thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX);
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..=count).map(|_| mpsc::unbounded_channel()).unzip();
-        let mailbox =
-            |commands| Mailbox { commands, connections: 0.into(), listeners: 0.into(), counters: Counters::default() };
-        let workers = Self { mailboxes: senders.into_iter().map(mailbox).collect(), next: Cell::new(0) };
+        let workers = Self { mailboxes: senders.into_iter().map(Mailbox::new).collect(), next: Cell::new(0) };
+
         for (index, commands) in receivers.into_iter().enumerate() {
-            let (shared, http, mailboxes) = (Arc::clone(shared), http.clone(), Arc::clone(&workers.mailboxes));
-            let (report, started) = std::sync::mpsc::channel();
+            let shared = Arc::clone(shared);
+            let http = http.clone();
+            let mailboxes = Arc::clone(&workers.mailboxes);
+            // The thread either sends the error that keeps it from starting, or closes the channel.
+            let (report_error, start_error) = std::sync::mpsc::channel();
             thread::Builder::new().name("worker".to_owned()).spawn(move || {
                 match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
                     Ok(runtime) => {
-                        drop(report);
+                        drop(report_error);
                         runtime.block_on(async { Worker::new(shared, http, mailboxes, index).run(commands).await });
                     }
-                    Err(error) => drop(report.send(error)),
+                    Err(error) => drop(report_error.send(error)),
                 }
             })?;
-            started.recv().map_or(Ok(()), Err)?;
+            if let Ok(error) = start_error.recv() {
+                return Err(error);
+            }
         }
         Ok(workers)
     }
 
-    /// Has the socket served until the listener is closed.
+    /// Has a worker accept the socket's connections until the listener is closed.
     pub fn listen(&self, listener: Arc<Listener>, socket: TcpListener) {
-        let links = self.mailboxes.len() - 1;
-        let is_for_links = matches!(listener.purpose, Purpose::Gateway(_));
-        let mailbox =
-            &self.mailboxes[if is_for_links { links } else { self.next.replace((self.next.get() + 1) % links) }];
+        // The gateway's listener goes to the last worker. All other listeners are spread round-robin over the rest.
+        let last = self.mailboxes.len() - 1;
+        let index = match listener.purpose {
+            Purpose::Gateway(_) => last,
+            _ => self.next.replace((self.next.get() + 1) % last),
+        };
+        let mailbox = &self.mailboxes[index];
         mailbox.listeners.fetch_add(1, Relaxed);
         mailbox.send(Command::Listen(listener, socket));
     }
 
     /// Ends the connections that are between two requests or two uses.
     pub fn drain(&self) {
-        self.mailboxes.iter().for_each(|mailbox| mailbox.send(Command::Drain));
+        for mailbox in self.mailboxes.iter() {
+            mailbox.send(Command::Drain);
+        }
     }
 
     /// Whether no listener and no connection is left.
     pub fn are_done(&self) -> bool {
-        // In this order, as a listener may add a connection to any worker.
+        // Check all listeners first, because a listener may add a connection to any worker.
         self.mailboxes.iter().all(|mailbox| mailbox.listeners.load(Acquire) == 0)
             && self.mailboxes.iter().all(|mailbox| mailbox.connections.load(Relaxed) == 0)
     }
@@ -142,11 +154,17 @@ impl Workers {
 
 impl Drop for Workers {
     fn drop(&mut self) {
-        self.mailboxes.iter().for_each(|mailbox| mailbox.send(Command::Stop));
+        for mailbox in self.mailboxes.iter() {
+            mailbox.send(Command::Stop);
+        }
     }
 }
 
 impl Mailbox {
+    fn new(commands: mpsc::UnboundedSender<Command>) -> Self {
+        Self { commands, connections: 0.into(), listeners: 0.into(), counters: Counters::default() }
+    }
+
     fn send(&self, command: Command) {
         // It fails only after the worker was stopped.
         let _ = self.commands.send(command);
@@ -173,13 +191,14 @@ impl Worker {
         &self.mailboxes[self.index].counters
     }
 
-    /// Differs at each call.
+    /// A seed for random choices, which differs at each call.
     pub fn seed(&self) -> u64 {
         // An odd step far from those of the generator that this seeds.
         self.seed.replace(self.seed.get().wrapping_add(0xd134_2543_de82_ef95))
     }
 
-    /// Whether the instance's node has to look at each request, if that is this node.
+    /// Whether the instance is on this node and needs the HTTP engine of the inbound side, because its requests are
+    /// authorized one by one, or because it is a terminating gateway.
     pub fn needs_engine(&self, destination: &Destination) -> bool {
         let tables = self.shared.tables.borrow();
         tables.local.targets_at(destination.instance.address).any(|local| {
@@ -187,30 +206,33 @@ impl Worker {
         })
     }
 
-    /// Who has connected to a listener.
-    pub fn caller(&self, listener: &Arc<Listener>, steered: Option<&Steered>) -> Rc<Caller> {
-        let cgroup = match (&listener.purpose, steered) {
-            (Purpose::Steered(callers), Some(Steered { cgroup, .. })) if callers.by_cgroup.contains_key(cgroup) => {
-                Some(*cgroup)
+    /// Finds out who has connected to a listener. The connections of one caller share the result, and so its HTTP
+    /// pools.
+    pub fn caller(&self, listener: &Arc<Listener>, redirect: Option<&Steered>) -> Rc<Caller> {
+        // In the node's own namespace, only the cgroup tells the allocations apart.
+        let cgroup = match (&listener.purpose, redirect) {
+            (Purpose::Redirected(callers), Some(redirect)) if callers.by_cgroup.contains_key(&redirect.cgroup) => {
+                Some(redirect.cgroup)
             }
             _ => None,
         };
         let mut callers = self.callers.borrow_mut();
         let (_, caller) = callers.entry((Arc::as_ptr(listener).addr(), cgroup)).or_insert_with(|| {
-            let address = steered.map(|steered| steered.source.into());
+            let address = redirect.map(|redirect| redirect.source.into());
             (Arc::clone(listener), Rc::new(Caller { address, ..listener.caller(cgroup, self.seed()) }))
         });
         Rc::clone(caller)
     }
 
     /// Has the least busy worker serve another site's tunnel.
-    pub fn hand_off(&self, tunnel: PeerTunnel) {
-        let mailbox = &self.mailboxes[self.least_busy().1];
+    pub fn dispatch_peer_tunnel(&self, tunnel: PeerTunnel) {
+        let (_, index) = self.least_busy();
+        let mailbox = &self.mailboxes[index];
         mailbox.connections.fetch_add(1, Relaxed);
         mailbox.send(Command::ServePeer(tunnel));
     }
 
-    /// Its number of connections, and its index.
+    /// The number of connections and the index of the least busy worker, leaving out the one that keeps the links.
     fn least_busy(&self) -> (usize, usize) {
         let loads = self.mailboxes.iter().map(|mailbox| mailbox.connections.load(Relaxed));
         loads.zip(0..self.mailboxes.len() - 1).min().unwrap_or_default()
@@ -259,22 +281,32 @@ impl Worker {
         self.mailboxes[self.index].listeners.fetch_sub(1, Release);
     }
 
+    /// Serves a new connection on this worker, or passes it to one that has clearly fewer connections.
     fn dispatch(self: &Rc<Self>, incoming: Incoming) {
-        let (least, index) = self.least_busy();
+        let own = &self.mailboxes[self.index];
+        let (fewest_connections, least_busy) = self.least_busy();
         // Passing a connection on wakes another thread, which a small difference is not worth.
-        if self.keeps_links() || self.mailboxes[self.index].connections.load(Relaxed) <= least + least / 8 {
-            self.mailboxes[self.index].connections.fetch_add(1, Relaxed);
-            return self.serve(incoming);
+        let is_balanced = own.connections.load(Relaxed) <= fewest_connections + fewest_connections / 8;
+        if self.keeps_links() || is_balanced {
+            own.connections.fetch_add(1, Relaxed);
+            self.serve(incoming);
+        } else {
+            let other = &self.mailboxes[least_busy];
+            other.connections.fetch_add(1, Relaxed);
+            other.send(Command::Serve(incoming));
         }
-        self.mailboxes[index].connections.fetch_add(1, Relaxed);
-        self.mailboxes[index].send(Command::Serve(incoming));
     }
 
     fn serve(self: &Rc<Self>, Incoming { socket, peer, listener, permit }: Incoming) {
         let worker = Counted(Rc::clone(self));
         self.connections.spawn(Arc::clone(&listener.netns), |connection| async move {
-            let (worker, _permit) = (worker, permit);
-            let Ok(socket) = TcpStream::from_std(socket.into()) else { return };
+            // Move both guards into the task, so that they are released when it ends or is aborted.
+            let worker = worker;
+            let _permit = permit;
+            let socket = match TcpStream::from_std(socket.into()) {
+                Ok(socket) => socket,
+                Err(error) => return log_failure!("failed to register the connection from {peer}: {error}"),
+            };
             worker.0.serve_accepted(Accepted { socket, peer, listener: &listener, connection: &connection }).await;
         });
     }
@@ -287,14 +319,15 @@ impl Worker {
         });
     }
 
-    /// Each kind has its own allocation, so that a task is only as large as its kind needs.
+    /// Serves a connection according to its listener. Each arm is boxed, so that a task is only as large as its arm
+    /// needs.
     async fn serve_accepted(&self, accepted: Accepted<'_>) {
         let listener = accepted.listener;
         match &listener.purpose {
             Purpose::Tunnels(_) => Box::pin(serve_tunnel(self, accepted, None)).await,
             Purpose::Gateway(_) => Box::pin(gateway::accept(self, accepted)).await,
             Purpose::Inbound(sidecar) => Box::pin(serve_tunnel(self, accepted, Some(sidecar))).await,
-            Purpose::Steered(_) => Box::pin(serve_steered(self, accepted)).await,
+            Purpose::Redirected(_) => Box::pin(serve_redirected(self, accepted)).await,
             Purpose::Outbound(upstream) => Box::pin(serve_upstream(self, accepted, &upstream.destination)).await,
             Purpose::Exposed(exposed) => Box::pin(serve_exposed(accepted, exposed)).await,
             Purpose::Http(http) => Box::pin(serve_listener(self, accepted, http)).await,

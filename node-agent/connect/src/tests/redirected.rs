@@ -1,4 +1,4 @@
-//! Steered connections from `web` on one node to `db` on another.
+//! Redirected connections from `web` on one node to `db` on another.
 
 use super::harness::*;
 use crate::protocol::*;
@@ -42,7 +42,8 @@ impl Cluster {
     /// A strict cluster that has not been told anything yet, and the listener of `db`.
     pub async fn new() -> (Self, TcpListener) {
         let authority = isolate();
-        let (mut caller, mut server) = (TestNode::start(&authority).await, TestNode::start(&authority).await);
+        let mut caller = TestNode::start(&authority).await;
+        let mut server = TestNode::start(&authority).await;
         let db = SocketAddr::from((DB, 5432));
         let nodes = [0, 1].map(|number| Node {
             address: [127, 0, number, 1].into(),
@@ -52,7 +53,8 @@ impl Cluster {
             network: String::new(),
         });
         for (process, own) in [&mut caller, &mut server].into_iter().zip(&nodes) {
-            let (node_identity, pin_dir) = (own.identity.clone(), Some("pins".into()));
+            let node_identity = own.identity.clone();
+            let pin_dir = Some("pins".into());
             let service = Service { vips: vec![VIP.ip()], instances: vec![instance(db)], ..Service::default() };
             let update = &mut process.update;
             update.settings = Some(Settings { node_identity, pin_dir, ..Settings::default() });
@@ -110,7 +112,7 @@ fn node_on<'a>(node: &'a mut TestNode, key: &str) -> &'a mut Node {
 }
 
 #[tokio::test]
-async fn a_steered_connection_is_encrypted_needs_no_intention_and_keeps_its_source() {
+async fn a_redirected_connection_is_encrypted_needs_no_intention_and_keeps_its_source() {
     let mut cluster = Cluster::running().await;
     let client = cluster.dial().await;
     let source = SocketAddr::from((WEB, client.local_addr().expect("bound").port()));
@@ -193,7 +195,9 @@ async fn audit_mode_counts_what_no_intention_allows_and_lets_it_through() {
     let mut cluster = Cluster::running().await;
     db_on(&mut cluster.server).audit = true;
     for (intention, is_counted) in [(None, true), (Some(false), true), (Some(true), false)] {
-        intention.into_iter().for_each(|allow| cluster.server.allow("web", "db", allow));
+        if let Some(allow) = intention {
+            cluster.server.allow("web", "db", allow);
+        }
         cluster.sync().await;
         cluster.call().await.expect("is let through");
         let expected = Vec::from_iter(is_counted.then(|| refusal("web", "db", Refusal::WouldDeny)));
@@ -204,30 +208,36 @@ async fn audit_mode_counts_what_no_intention_allows_and_lets_it_through() {
 #[tokio::test]
 async fn a_withdrawn_intention_ends_open_connections_only_if_that_is_asked_for() {
     let (mut cluster, db) = Cluster::new().await;
-    let (cache, address) = (listen_at(6379).await, SocketAddr::from((DB, 6379)));
+    let cache = listen_at(6379).await;
+    let address = SocketAddr::from((DB, 6379));
     cluster.server.alloc("db").targets.push(target(address, "cache"));
     db_on(&mut cluster.server).close_denied = true;
     cluster.sync().await;
-    let (mut kept, mut kept_server) = (cluster.caller.hooks.dial(WEB, address, address).await, accept(&cache).await);
-    let (mut client, mut server) = (cluster.dial().await, accept(&db).await);
+    let mut lasting = cluster.caller.hooks.dial(WEB, address, address).await;
+    let mut lasting_server = accept(&cache).await;
+    let mut client = cluster.dial().await;
+    let mut server = accept(&db).await;
     assert_connected(&mut client, &mut server).await;
     cluster.server.allow("web", "*", false);
     cluster.sync().await;
     assert_reset(&mut client).await;
     assert_reset(&mut server).await;
-    assert_connected(&mut kept, &mut kept_server).await;
+    assert_connected(&mut lasting, &mut lasting_server).await;
 }
 
 #[tokio::test]
 async fn connections_end_with_their_instance_but_not_when_the_mesh_is_turned_off() {
     let (mut cluster, db) = Cluster::new().await;
-    let (cache, address) = (listen_at(6379).await, SocketAddr::from((DB, 6379)));
+    let cache = listen_at(6379).await;
+    let address = SocketAddr::from((DB, 6379));
     cluster.server.alloc("db").targets.push(target(address, "cache"));
     let service = Service { instances: vec![instance(address)], ..Service::default() };
     cluster.caller.update.services.entries.insert("cache".to_owned(), Some(service));
     cluster.sync().await;
-    let (mut kept, mut kept_server) = (cluster.caller.hooks.dial(WEB, address, address).await, accept(&cache).await);
-    let (mut client, mut server) = (cluster.dial().await, accept(&db).await);
+    let mut lasting = cluster.caller.hooks.dial(WEB, address, address).await;
+    let mut lasting_server = accept(&cache).await;
+    let mut client = cluster.dial().await;
+    let mut server = accept(&db).await;
     assert_connected(&mut client, &mut server).await;
     db_on(&mut cluster.caller).instances.clear();
     cluster.caller.update.services.entries.insert("cache".to_owned(), None);
@@ -236,7 +246,7 @@ async fn connections_end_with_their_instance_but_not_when_the_mesh_is_turned_off
         node.send().await;
     }
     assert_reset(&mut client).await;
-    assert_connected(&mut kept, &mut kept_server).await;
+    assert_connected(&mut lasting, &mut lasting_server).await;
 }
 
 #[tokio::test]
@@ -325,7 +335,8 @@ async fn replacing_either_process_under_load_fails_no_connection() {
         node.update.host.get_or_insert_default().callers.insert(7, vec![model::INGRESS_IDENTITY.to_owned()]);
     }
     cluster.sync().await;
-    let (hooks, db) = (std::sync::Arc::clone(&cluster.caller.hooks), cluster.db);
+    let hooks = std::sync::Arc::clone(&cluster.caller.hooks);
+    let db = cluster.db;
     let (answered, mut answers) = tokio::sync::watch::channel(0);
     let load = async {
         loop {
