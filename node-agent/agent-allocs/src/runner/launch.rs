@@ -1,214 +1,263 @@
-//! Starts a task: its files, the driver's preparation, and the supervisor process.
+//! One attempt to start a task, which runs in the background.
+//!
+//! ```text
+//!  files -> API socket -> image -> service mesh -> intentions -> permit | specification -> supervisor
+//!  `--------------------------- can be canceled -----------------------'
+//! ```
 
-use super::{catch_panic, task_of};
-use crate::state_machine::Event;
+use super::background::{Outbox, catch_panic};
+use super::task_of;
+use crate::AllocContext;
+use crate::state_machine::{Event, Severity};
 use crate::task_files::{self, PrepareFailure, Prepared, TaskInputs};
-use crate::{AllocContext, EventMessage};
 use agent_core::datapath::AllocNetwork;
 use agent_core::util::api_socket::TaskSocket;
 use drivers::{Directories, Driver, HandleError, Launch, PrepareError, StartError, TaskHandle, TaskSpec};
 use model::{Allocation, NetworkMode, Node, Task};
-use std::future::Future;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use usertext::one_line;
 
-/// After this delay the task history says that something is being downloaded.
+/// If fetching an image takes longer than this, the task's history says that it is being downloaded.
 const DOWNLOAD_EVENT_DELAY: Duration = Duration::from_secs(3);
 
 /// How long a start waits for the allocation to appear in the routing, which intentions need.
 const INTENTIONS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Tasks that may start at the same time; each start forks and waits for the disk.
-const LAUNCHES_MAX: usize = 32;
-
-/// Limits concurrent starts, separately for each container engine: one that hangs does not block other
-/// tasks.
-pub struct LaunchLimiter {
-    processes: Arc<Semaphore>,
-    docker: Arc<Semaphore>,
-    podman: Arc<Semaphore>,
-}
-
-impl Default for LaunchLimiter {
-    fn default() -> Self {
-        Self::with_permits(LAUNCHES_MAX)
-    }
-}
-
-impl LaunchLimiter {
-    pub(crate) fn with_permits(permits: usize) -> Self {
-        let [processes, docker, podman] = std::array::from_fn(|_| Arc::new(Semaphore::new(permits)));
-        Self { processes, docker, podman }
-    }
-
-    pub(crate) async fn acquire(&self, driver: &str) -> Result<OwnedSemaphorePermit, LaunchFailure> {
-        let permits = match driver {
-            "docker" => &self.docker,
-            "podman" => &self.podman,
-            _ => &self.processes,
-        };
-        Arc::clone(permits).acquire_owned().await.map_err(|_| LaunchFailure::Canceled)
-    }
-}
-
-/// One start of one task, with everything it needs.
+/// Everything that is needed to start one task, copied from the runner.
 pub struct TaskLaunch {
     pub context: Arc<AllocContext>,
     pub alloc: Allocation,
     pub task: String,
     pub network: AllocNetwork,
+    pub outbox: Outbox,
 }
 
-/// A task with its supervisor, and its socket for the API.
 pub struct StartedTask {
     pub handle: TaskHandle,
     pub api_socket: TaskSocket,
 }
 
-/// Why a task did not start.
+/// Why a launch did not produce a running task.
 pub enum LaunchFailure {
-    /// No process was started. `fatal`: the same job would fail the same way again.
-    NotStarted { reason: String, fatal: bool },
-    /// No process was started, as the node lacks something that may still come. `fatal`: if it does not, the allocation
-    /// is better off on another node.
-    NotReady { reason: String, fatal: bool },
-    /// A supervisor exists, but its task's state is unknown; it has to be asked.
-    Unknown(String),
-    /// The start was canceled before anything was started.
+    /// No process was started, because of an error.
+    NotStarted { reason: String, severity: Severity },
+    /// No process was started, because the node lacks something that may still come. `severity` applies if it does not.
+    NodeNotReady { reason: String, severity: Severity },
+    /// A supervisor may exist, so it has to be asked before the task is started again.
+    Unconfirmed(String),
+    /// No process was started, because the task was killed during its preparation.
     Canceled,
 }
 
-impl LaunchFailure {
-    fn fatal(reason: &str) -> Self {
-        Self::NotStarted { reason: reason.to_owned(), fatal: true }
-    }
-
-    fn retryable(reason: String) -> Self {
-        Self::NotStarted { reason, fatal: false }
-    }
-
-    fn retryable_error(error: impl std::error::Error) -> Self {
-        Self::retryable(one_line(&error))
-    }
+/// The result of applying the job's resource limits to a running task.
+pub enum ResizeOutcome {
+    Applied,
+    /// The task keeps its limits: they were the same, or the attempt has failed for a reason that was logged.
+    Unchanged,
+    /// The running task cannot take the new limits, for example because it uses more memory than they allow.
+    NeedsRestart(HandleError),
 }
 
-impl From<StartError> for LaunchFailure {
-    fn from(error: StartError) -> Self {
-        let reason = one_line(&error);
-        match error {
-            StartError::Occupied(_) | StartError::Handle(_) => Self::Unknown(reason),
-            StartError::Spec(_) => Self::NotStarted { reason, fatal: true },
-            StartError::Spawn { .. } | StartError::NotStarted(_) => Self::NotStarted { reason, fatal: false },
-        }
-    }
+/// The result of the preparation, after which only the supervisor has to be started.
+struct ReadyToStart {
+    files: Prepared,
+    api_socket: TaskSocket,
+    permit: OwnedSemaphorePermit,
 }
 
 impl TaskLaunch {
-    /// Runs the start. `canceled` aborts it until the supervisor exists; from then on it is completed.
-    pub async fn run<T: Future<Output = ()>>(
-        self,
-        mut canceled: oneshot::Receiver<()>,
-        emit: impl Fn(Event) -> T,
-    ) -> Result<StartedTask, LaunchFailure> {
-        let (prepared, api_socket, permit) = tokio::select! {
+    /// Starts the task. Dropping the sender of `canceled` aborts the preparation. Starting the supervisor is never
+    /// aborted, because the process would be left without an owner.
+    pub async fn run(self, mut canceled: oneshot::Receiver<()>) -> Result<StartedTask, LaunchFailure> {
+        let preparation = tokio::select! {
             biased;
             _ = &mut canceled => return Err(LaunchFailure::Canceled),
-            prepared = catch_panic(self.prepare(emit)) => match prepared.map_err(LaunchFailure::retryable_error).flatten() {
-                Err(failure) => return Err(self.classify(failure).await),
-                Ok(prepared) => prepared,
-            },
+            preparation = catch_panic(self.prepare()) => preparation,
         };
-        let mut spec = self.spec(prepared)?;
+        // No process exists yet, so even a panic is an ordinary failure.
+        let ready = match preparation.unwrap_or_else(|panic| Err(LaunchFailure::recoverable(panic))) {
+            Ok(ready) => ready,
+            Err(failure) => return Err(self.blame_node_if_driver_is_down(failure).await),
+        };
+
+        // The specification is built again, because the node may have changed during the download.
+        let mut spec = self.task_spec(ready.files)?;
         spec.mark_fetched();
-        let announced = self.context.service_mesh.announce_task(self.alloc.id, &spec).await;
-        let launched = self.context.launcher.start(&spec).await;
-        if let Some(cgroup) = announced.filter(|_| launched.is_err()) {
-            drop(std::fs::remove_dir(cgroup));
-        }
-        drop(permit);
-        match launched {
-            Ok(handle) => Ok(StartedTask { handle, api_socket }),
-            Err(error) => Err(self.classify(error.into()).await),
+        let started = self.start_supervisor(&spec).await;
+        drop(ready.permit);
+
+        match started {
+            Ok(handle) => Ok(StartedTask { handle, api_socket: ready.api_socket }),
+            Err(error) => Err(self.blame_node_if_driver_is_down(error.into()).await),
         }
     }
 
-    /// Attributes a failure to the node if the task's driver does not work, for example because the container engine is
-    /// still starting.
-    async fn classify(&self, failure: LaunchFailure) -> LaunchFailure {
-        let LaunchFailure::NotStarted { reason, fatal: false } = failure else { return failure };
-        let name = task_of(&self.alloc, &self.task).map_or_else(String::new, |task| task.driver.name().to_owned());
-        let context = Arc::clone(&self.context);
-        let works = move || context.driver(&name).is_none_or(|driver| driver.fingerprint().healthy);
-        match spawn_blocking(works).await {
-            Ok(false) => LaunchFailure::NotReady { reason, fatal: false },
-            _ => LaunchFailure::retryable(reason),
-        }
-    }
-
-    /// Prepares the task's files, which may take long and can be canceled, and then waits for a permit to
-    /// start a process.
-    async fn prepare<T: Future<Output = ()>>(
-        &self,
-        emit: impl Fn(Event) -> T,
-    ) -> Result<(Prepared, TaskSocket, OwnedSemaphorePermit), LaunchFailure> {
+    async fn prepare(&self) -> Result<ReadyToStart, LaunchFailure> {
+        // Fill the task's directory: tokens, artifacts and templates.
         let task = self.job_task()?;
         let inputs = task_inputs(&self.context, &self.alloc, task, &self.network);
-        let emit_note = |(kind, message)| emit(Event::Notice { task: self.task.clone(), kind, message });
-        let prepared = task_files::prepare(&inputs, &self.context.sources, emit_note).await;
-        let prepared =
-            prepared.map_err(|PrepareFailure { reason, fatal }| LaunchFailure::NotStarted { reason, fatal })?;
-        let api_socket = TaskSocket::open(&Directories::under(&inputs.root, &task.name).secrets)
-            .map_err(LaunchFailure::retryable_error)?;
-        self.fetch(prepared.clone(), emit_note).await?;
-        self.context.service_mesh.wait_until_ready(&self.alloc).await.map_err(LaunchFailure::retryable_error)?;
+        let write_history = self.outbox.history_writer(vec![self.task.clone()]);
+        let files = task_files::prepare(&inputs, &self.context.sources, write_history).await?;
+
+        // The socket exists before the process does, so that the task can use the API from its first moment.
+        let secrets = Directories::under(&inputs.root, &task.name).secrets;
+        let api_socket = TaskSocket::open(&secrets).map_err(LaunchFailure::recoverable)?;
+
+        self.fetch_image(files.clone()).await?;
+
+        // Wait until the task's first connections would be treated correctly.
+        self.context.service_mesh.wait_until_ready(&self.alloc).await.map_err(LaunchFailure::recoverable)?;
         self.wait_for_intentions().await?;
-        Ok((prepared, api_socket, self.context.launches.acquire(task.driver.name()).await?))
+
+        // The permit comes last, so that a slow download holds up no other task.
+        let permit = self.context.launches.acquire(task.driver.name()).await.map_err(|_| LaunchFailure::Canceled)?;
+        Ok(ReadyToStart { files, api_socket, permit })
     }
 
-    async fn fetch<T: Future<Output = ()>>(
-        &self,
-        prepared: Prepared,
-        emit_note: impl Fn(EventMessage) -> T,
-    ) -> Result<(), LaunchFailure> {
-        let (spec, driver) = (self.spec(prepared)?, self.driver()?);
-        let mut fetching = driver.fetch(&spec);
+    /// Lets the driver fetch what it needs, which for a container is its image.
+    async fn fetch_image(&self, files: Prepared) -> Result<(), LaunchFailure> {
+        let spec = self.task_spec(files)?;
+        let mut fetching = self.driver()?.fetch(&spec);
         let fetched = tokio::select! {
             fetched = &mut fetching => fetched,
             () = sleep(DOWNLOAD_EVENT_DELAY) => {
-                emit_note(("Driver", "Downloading image".to_owned())).await;
+                self.record_driver_event("Downloading image".to_owned()).await;
                 fetching.await
             }
         };
-        let message = fetched.map_err(LaunchFailure::retryable_error)?;
-        if let Some(message) = message {
-            emit_note(("Driver", message)).await;
+        if let Some(message) = fetched.map_err(LaunchFailure::recoverable)? {
+            self.record_driver_event(message).await;
         }
         Ok(())
     }
 
-    /// Where services want intentions enforced, tasks start once the nodes know which services the allocation has. Its
-    /// first connections would be refused otherwise, and its own protected ports would be open.
+    async fn record_driver_event(&self, message: String) {
+        self.outbox.send_event(Event::Notice { task: self.task.clone(), kind: "Driver", message }).await;
+    }
+
+    /// Where intentions are enforced, waits until the nodes know which services the allocation has. Otherwise its first
+    /// connections would be refused, and its own protected ports would be open.
     async fn wait_for_intentions(&self) -> Result<(), LaunchFailure> {
-        let Some(group) = self.alloc.task_group().filter(|group| group.all_services().next().is_some()) else {
+        let Some(group) = self.alloc.task_group() else { return Ok(()) };
+        if group.all_services().next().is_none() || group.network_mode() != NetworkMode::Bridge {
             return Ok(());
+        }
+
+        let has_protected_ports = group.is_guarded();
+        let waiting = self.context.data_path.wait_for_intentions(self.alloc.id, has_protected_ports);
+        let reason = match timeout(INTENTIONS_TIMEOUT, waiting).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => one_line(&error),
+            Err(_) => "timed out waiting for the intentions of the allocation's services (mesh.intentions)".to_owned(),
         };
-        let is_guarded = group.is_guarded();
-        if group.network_mode() != NetworkMode::Bridge {
-            return Ok(());
+
+        // Refused connections are a lesser harm than a task that does not start, but open ports are not.
+        if has_protected_ports {
+            return Err(LaunchFailure::NotStarted { reason, severity: Severity::Recoverable });
         }
-        match timeout(INTENTIONS_TIMEOUT, self.context.data_path.wait_for_intentions(self.alloc.id, is_guarded)).await {
-            Ok(Err(error)) if is_guarded => Err(LaunchFailure::retryable_error(error)),
-            Err(_) if is_guarded => {
-                let reason = "timed out waiting for the intentions of the allocation's services (mesh.intentions)";
-                Err(LaunchFailure::retryable(reason.to_owned()))
+        tracing::debug!(error = reason, "failed to wait for intentions; starting the task anyway");
+        Ok(())
+    }
+
+    async fn start_supervisor(&self, spec: &TaskSpec) -> Result<TaskHandle, StartError> {
+        // In the host's network the service mesh knows a task by its cgroup, so it creates that ahead of the process.
+        let cgroup = self.context.service_mesh.announce_task(self.alloc.id, spec).await;
+        let started = self.context.launcher.start(spec).await;
+        if started.is_err()
+            && let Some(cgroup) = cgroup
+            && let Err(error) = std::fs::remove_dir(&cgroup)
+        {
+            // A supervisor may have removed the cgroup already, or may be using it.
+            tracing::debug!(path = %cgroup.display(), %error, "failed to remove an unstarted task's cgroup");
+        }
+        started
+    }
+
+    /// Attributes a recoverable failure to the node if the task's driver does not work, for example because the
+    /// container engine is still starting. Such a failure costs the task no restart.
+    async fn blame_node_if_driver_is_down(&self, failure: LaunchFailure) -> LaunchFailure {
+        match failure {
+            LaunchFailure::NotStarted { reason, severity: Severity::Recoverable } => {
+                if self.is_driver_down().await {
+                    LaunchFailure::NodeNotReady { reason, severity: Severity::Recoverable }
+                } else {
+                    LaunchFailure::NotStarted { reason, severity: Severity::Recoverable }
+                }
             }
-            _ => Ok(()),
+            other => other,
         }
+    }
+
+    async fn is_driver_down(&self) -> bool {
+        let Some(task) = task_of(&self.alloc, &self.task) else { return false };
+        let name = task.driver.name().to_owned();
+        let context = Arc::clone(&self.context);
+        // A fingerprint blocks while it waits for the container engine.
+        let probe = spawn_blocking(move || context.driver(&name).is_some_and(|driver| !driver.fingerprint().healthy));
+        probe.await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to check the health of the task's driver");
+            false
+        })
+    }
+
+    /// Applies the task's current resource limits while it runs.
+    pub async fn resize(&self, running: &TaskHandle) -> ResizeOutcome {
+        // The limits do not depend on the task's files.
+        let spec = match self.task_spec(Prepared::default()) {
+            Ok(spec) => spec,
+            Err(failure) => {
+                tracing::warn!(error = failure.reason(), "failed to determine the task's new resource limits");
+                return ResizeOutcome::Unchanged;
+            }
+        };
+        match running.resize(&spec.limits).await {
+            Ok(true) => ResizeOutcome::Applied,
+            Ok(false) => ResizeOutcome::Unchanged,
+            Err(error @ HandleError::Resize { .. }) => ResizeOutcome::NeedsRestart(error),
+            Err(error) => {
+                tracing::warn!(error = one_line(&error), "failed to apply the task's new resource limits");
+                ResizeOutcome::Unchanged
+            }
+        }
+    }
+
+    /// Lets the driver turn the job's task into the specification that a supervisor runs.
+    fn task_spec(&self, files: Prepared) -> Result<TaskSpec, LaunchFailure> {
+        let Self { context, alloc, network, .. } = self;
+        let task = self.job_task()?;
+        if let Some(path) = missing_device(alloc, &task.name) {
+            let reason = format!("device {path} not found; if it does not appear, check its driver on the node");
+            return Err(LaunchFailure::NodeNotReady { reason, severity: Severity::Fatal });
+        }
+
+        // Add the mounts of CSI volumes. A task that is a CSI plugin also gets `CSI_ENDPOINT` in its environment.
+        let mut task = task.clone();
+        let binds = context.csi.prepare_task(alloc, &mut task).map_err(LaunchFailure::recoverable)?;
+
+        let root = context.data_dir.alloc(alloc.id);
+        let shared_cores = context.cores.shared();
+        let node = context.node();
+        let launch = Launch {
+            node: &node,
+            alloc,
+            task: &task,
+            env: &files.env,
+            secrets: &files.secrets,
+            root: &root,
+            netns: network.netns.clone(),
+            address: network.address,
+            resolver: network.resolver,
+            dns: network.dns.as_ref(),
+            shared_cores: shared_cores.as_deref(),
+            binds: &binds,
+            allow_caps: context.allow_caps.get(task.driver.name()),
+        };
+        Ok(self.driver()?.prepare(&launch)?)
     }
 
     fn job_task(&self) -> Result<&Task, LaunchFailure> {
@@ -219,66 +268,69 @@ impl TaskLaunch {
         let name = self.job_task()?.driver.name();
         self.context.driver(name).ok_or_else(|| LaunchFailure::fatal(&format!("driver {name} not found on this node")))
     }
+}
 
-    /// Applies the task's current resource limits while it runs, and returns whether they changed. An error means that
-    /// the task has to be restarted to get them.
-    pub async fn resize(&self, running: &TaskHandle) -> Result<bool, HandleError> {
-        let Ok(spec) = self.spec(Prepared::default()) else { return Ok(false) };
-        match running.resize(&spec.limits).await {
-            Err(error) if !matches!(error, HandleError::Resize { .. }) => {
-                tracing::warn!(error = one_line(&error), "failed to apply the task's new resource limits");
-                Ok(false)
+impl LaunchFailure {
+    fn fatal(reason: &str) -> Self {
+        Self::NotStarted { reason: reason.to_owned(), severity: Severity::Fatal }
+    }
+
+    fn recoverable(error: impl std::error::Error) -> Self {
+        Self::NotStarted { reason: one_line(&error), severity: Severity::Recoverable }
+    }
+
+    fn reason(&self) -> &str {
+        match self {
+            Self::NotStarted { reason, .. } | Self::NodeNotReady { reason, .. } | Self::Unconfirmed(reason) => reason,
+            Self::Canceled => "the start was canceled",
+        }
+    }
+}
+
+impl From<PrepareFailure> for LaunchFailure {
+    fn from(failure: PrepareFailure) -> Self {
+        let severity = if failure.fatal { Severity::Fatal } else { Severity::Recoverable };
+        Self::NotStarted { reason: failure.reason, severity }
+    }
+}
+
+impl From<PrepareError> for LaunchFailure {
+    fn from(error: PrepareError) -> Self {
+        let reason = one_line(&error);
+        match error {
+            // The disk of a host volume may not be mounted yet.
+            PrepareError::Volume { .. } => Self::NodeNotReady { reason, severity: Severity::Fatal },
+            _ => Self::NotStarted { reason, severity: Severity::Fatal },
+        }
+    }
+}
+
+impl From<StartError> for LaunchFailure {
+    fn from(error: StartError) -> Self {
+        let reason = one_line(&error);
+        match error {
+            StartError::Occupied(_) | StartError::Handle(_) => Self::Unconfirmed(reason),
+            StartError::Spec(_) => Self::NotStarted { reason, severity: Severity::Fatal },
+            StartError::Spawn { .. } | StartError::NotStarted(_) => {
+                Self::NotStarted { reason, severity: Severity::Recoverable }
             }
-            result => result,
         }
-    }
-
-    fn spec(&self, prepared: Prepared) -> Result<TaskSpec, LaunchFailure> {
-        let Self { context, alloc, network, .. } = self;
-        let task = self.job_task()?;
-        if let Some(path) = missing_device(alloc, &task.name) {
-            let reason = format!("device {path} not found; if it does not appear, check its driver on the node");
-            return Err(LaunchFailure::NotReady { reason, fatal: true });
-        }
-        let mut task = task.clone();
-        let binds = context.csi.prepare_task(alloc, &mut task);
-        let binds = binds.map_err(LaunchFailure::retryable_error)?;
-        let root = context.data_dir.alloc(alloc.id);
-        let shared_cores = context.cores.shared();
-        let node = context.node();
-        let launch = Launch {
-            node: &node,
-            alloc,
-            task: &task,
-            env: &prepared.env,
-            secrets: &prepared.secrets,
-            root: &root,
-            netns: network.netns.clone(),
-            address: network.address,
-            resolver: network.resolver,
-            dns: network.dns.as_ref(),
-            shared_cores: shared_cores.as_deref(),
-            binds: &binds,
-            allow_caps: context.allow_caps.get(task.driver.name()),
-        };
-        self.driver()?.prepare(&launch).map_err(|error| match error {
-            // Its disk may not be mounted yet.
-            PrepareError::Volume { .. } => LaunchFailure::NotReady { reason: one_line(&error), fatal: true },
-            _ => LaunchFailure::fatal(&one_line(&error)),
-        })
     }
 }
 
-/// A device file that the task was granted and the node lacks, as while the device's driver is loading after a boot.
+/// A device file that the task was granted but the node lacks, as while the device's driver is loading after a boot.
 fn missing_device<'a>(alloc: &'a Allocation, task: &'a str) -> Option<&'a String> {
-    let granted = alloc.grants.iter().flat_map(|grants| grants.devices_of(task));
-    granted.flat_map(|granted| &granted.units).find(|path| !Path::new(path).exists())
+    let devices = alloc.grants.as_ref()?.devices_of(task);
+    devices.flat_map(|device| &device.units).find(|path| !Path::new(path).exists())
 }
 
-/// Input for preparing a task's files.
+/// Collects what is needed to prepare a task's files and to keep them up to date.
 pub fn task_inputs(context: &AllocContext, alloc: &Allocation, task: &Task, network: &AllocNetwork) -> TaskInputs {
+    // The task of a Connect-native service needs a token that its job does not declare.
     let mut task = task.clone();
-    task.identities.extend(alloc.task_group().and_then(|group| group.native_identity(&task)));
+    if let Some(identity) = alloc.task_group().and_then(|group| group.native_identity(&task)) {
+        task.identities.push(identity);
+    }
     TaskInputs {
         node: Node::clone(&context.node()),
         alloc: alloc.clone(),

@@ -1,159 +1,229 @@
-//! The network of an allocation and of its containers, as far as it concerns the tasks.
+//! Creates an allocation's network, and connects the tasks that run outside of one.
 
 use super::setup::SetupError;
-use super::{Message, Runner, task_of};
+use super::{Runner, task_of};
 use crate::AllocContext;
 use crate::state_machine::Event;
 use agent_core::datapath::{AllocNetwork, NetworkRequest};
 use agent_core::mesh::{MeshMembership, TaskCaller};
 use drivers::{Phase, State, TaskHandle};
 use model::{AllocId, Allocation, NetworkMode, Task, TaskDriver, TaskGroup};
+use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use usertext::one_line;
 
-/// How long a container may be refused by the data path, which may still be starting.
+/// How long to retry attaching a container, because the data path may still be starting.
 const ATTACH_CONTAINER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The pause between attempts.
 const RETRY: Duration = Duration::from_millis(250);
-/// Every attempt starts several programs.
+
+/// The pause between attempts to set up a CNI network, each of which starts several programs.
 const CNI_RETRY: Duration = Duration::from_secs(2);
+
+/// The network that a task's `config` block chooses, where its group leaves the choice to the task.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TaskNetwork {
+    /// If the task is a container, it has its own namespace in the engine's default bridge network.
+    EngineDefault,
+    /// The task uses the host's network, or a network that the user has defined in the engine.
+    Other,
+}
+
+/// The first process of a running task.
+struct TaskProcess {
+    pid: i32,
+    state: State,
+}
+
+/// Creates the network that the allocation's group asks for, and retries until `timeout` has passed.
+pub async fn set_up_network(
+    context: &AllocContext,
+    alloc: &Allocation,
+    timeout: Duration,
+) -> Result<AllocNetwork, SetupError> {
+    let mode = network_mode(alloc);
+    let pause = if mode == NetworkMode::Cni { CNI_RETRY } else { RETRY };
+    let started = Instant::now();
+    loop {
+        match try_set_up_network(context, alloc, mode).await {
+            Ok(network) => return Ok(network),
+            Err(error) if started.elapsed() >= timeout => return Err(error),
+            Err(error) => tracing::info!(error = one_line(&error), "failed to create the network; will retry"),
+        }
+        sleep(pause).await;
+    }
+}
+
+async fn try_set_up_network(
+    context: &AllocContext,
+    alloc: &Allocation,
+    mode: NetworkMode,
+) -> Result<AllocNetwork, SetupError> {
+    let network = match mode {
+        NetworkMode::Host => AllocNetwork::default(),
+        NetworkMode::Bridge => context.data_path.create_network(alloc.id, network_request(alloc)).await?,
+        NetworkMode::Cni => create_cni_network(context, alloc).await?,
+        // The namespace has no connection to anything, so the allocation does not join the service mesh.
+        NetworkMode::None => return Ok(context.data_path.create_netns(alloc.id).await?),
+    };
+    context.service_mesh.join(alloc, &network).await?;
+    Ok(network)
+}
+
+/// Lets the node's CNI plugins connect a new namespace.
+async fn create_cni_network(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, SetupError> {
+    let network = context.data_path.create_netns(alloc.id).await?;
+    let netns = network.netns.as_ref().ok_or(SetupError::NoNetns)?;
+    let attachment = context.cni.attach(alloc, netns).await?;
+    Ok(AllocNetwork { address: Some(attachment.address), dns: attachment.dns, ..network })
+}
+
+fn network_request(alloc: &Allocation) -> NetworkRequest {
+    let group = alloc.task_group();
+    NetworkRequest {
+        egress: group.and_then(|group| group.egress_policy(alloc.job_id().namespace())),
+        ports: alloc.ports.clone(),
+        disable_socket_lb: group.is_some_and(TaskGroup::socket_lb_disabled),
+        guards: alloc.port_guards(),
+    }
+}
+
+fn network_mode(alloc: &Allocation) -> NetworkMode {
+    alloc.task_group().map_or(NetworkMode::Host, TaskGroup::network_mode)
+}
 
 impl Runner {
     pub(super) fn has_own_network(&self) -> bool {
         self.network.address.is_some()
     }
 
-    /// Lets a container in its engine's default network reach services as allocations do. Containers in
-    /// user-defined networks cannot.
-    pub(super) fn attach_container(&mut self, task: &str, handle: TaskHandle) {
+    /// Makes a task of a group in network mode `host` known to the service mesh and the data path. In the other modes
+    /// they know the allocation's namespace, which covers all of its tasks.
+    pub(super) fn connect_host_network_task(&mut self, task: &str, handle: TaskHandle) {
         let alloc = self.machine.alloc();
-        let in_nodes_network = alloc.task_group().is_none_or(|group| group.network_mode() == NetworkMode::Host);
-        let is_in_default = |task: &Task| match &task.driver {
-            TaskDriver::Plugin(config) => matches!(config.text("network_mode"), None | Some("" | "default" | "bridge")),
-            _ => false,
-        };
-        let (id, is_in_default) = (alloc.id, task_of(alloc, task).is_some_and(is_in_default));
-        if in_nodes_network {
-            let mesh = self.context.service_mesh.clone();
-            self.spawn(identify_to_mesh(mesh, id, task.to_owned(), handle.clone(), is_in_default));
+        if network_mode(alloc) != NetworkMode::Host {
+            return;
         }
-        if in_nodes_network && is_in_default {
+        let alloc_id = alloc.id;
+        let network = task_of(alloc, task).map_or(TaskNetwork::Other, TaskNetwork::of);
+
+        let mesh = Arc::clone(&self.context.service_mesh);
+        self.spawn(identify_to_mesh(mesh, alloc_id, task.to_owned(), handle.clone(), network));
+        if network == TaskNetwork::EngineDefault {
             self.spawn(attach_container(Arc::clone(&self.context), handle));
         }
     }
 
-    /// Checks whether an adopted task still lives in a network namespace that has been replaced since. The
-    /// task itself is examined, because the agent that replaced the namespace may have died right after.
+    /// Restarts an adopted task that still lives in a network namespace that has been replaced since. The task's
+    /// process is examined, because the agent that replaced the namespace may have died before it could record that.
     pub(super) fn restart_if_netns_replaced(&mut self, task: &str, handle: TaskHandle) {
         let Some(netns) = self.network.netns.clone() else { return };
         let _span = self.task_span(task).entered();
-        let (task, outbox) = (task.to_owned(), self.outbox.clone());
+        let task = task.to_owned();
+        let outbox = self.outbox.clone();
         self.spawn(async move {
-            if wait_for_pid(&handle).await.is_some_and(|(pid, _)| is_in_other_netns(pid, &netns)) {
-                let reason = "the allocation's network namespace was recreated".to_owned();
-                outbox.send(Message::Event(Event::RestartTask { task, reason })).await;
+            let Some(process) = wait_for_process(&handle).await else { return };
+            match is_same_netns(&process.netns(), &netns) {
+                Ok(true) => {}
+                Ok(false) => {
+                    let reason = "the allocation's network namespace was recreated".to_owned();
+                    outbox.send_event(Event::RestartTask { task, reason }).await;
+                }
+                // A task that has just ended has no namespace.
+                Err(error) => tracing::debug!(%error, "failed to examine the task's network namespace"),
             }
         });
     }
 }
 
-pub async fn set_up_network(
-    context: &AllocContext,
-    alloc: &Allocation,
-    timeout: Duration,
-) -> Result<AllocNetwork, SetupError> {
-    let mode = alloc.task_group().map_or(NetworkMode::Host, |group| group.network_mode());
-    let started = Instant::now();
-    loop {
-        let result = match mode {
-            NetworkMode::Host => host(context, alloc).await,
-            NetworkMode::Bridge => bridge(context, alloc).await,
-            NetworkMode::None => context.data_path.create_netns(alloc.id).await.map_err(SetupError::from),
-            NetworkMode::Cni => cni(context, alloc).await,
-        };
-        match result {
-            Ok(network) => return Ok(network),
-            Err(error) if started.elapsed() >= timeout => return Err(error),
-            Err(error) => tracing::info!(error = one_line(&error), "failed to create the network; will retry"),
+impl TaskNetwork {
+    fn of(task: &Task) -> Self {
+        let TaskDriver::Plugin(config) = &task.driver else { return Self::Other };
+        match config.text("network_mode") {
+            None | Some("" | "default" | "bridge") => Self::EngineDefault,
+            Some(_) => Self::Other,
         }
-        sleep(if mode == NetworkMode::Cni { CNI_RETRY } else { RETRY }).await;
     }
 }
 
-async fn host(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, SetupError> {
-    let network = AllocNetwork::default();
-    context.service_mesh.join(alloc, &network).await?;
-    Ok(network)
+impl TaskProcess {
+    fn is_container(&self) -> bool {
+        self.state.container.is_some()
+    }
+
+    fn netns(&self) -> PathBuf {
+        PathBuf::from(format!("/proc/{}/ns/net", self.pid))
+    }
+
+    /// The ID of the task's version 2 cgroup, which is the inode number of its directory.
+    fn cgroup_id(&self) -> Option<u64> {
+        let directory = self.state.cgroup.v2.as_ref()?;
+        match directory.metadata() {
+            Ok(metadata) => Some(metadata.ino()),
+            Err(error) => {
+                // A task that has just ended has no cgroup.
+                tracing::debug!(path = %directory.display(), %error, "failed to examine the task's cgroup");
+                None
+            }
+        }
+    }
 }
 
-async fn bridge(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, SetupError> {
-    let network = context.data_path.create_network(alloc.id, network_request(alloc)).await?;
-    context.service_mesh.join(alloc, &network).await?;
-    Ok(network)
-}
-
-/// Lets the node's CNI plugins connect a new namespace.
-async fn cni(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, SetupError> {
-    let network = context.data_path.create_netns(alloc.id).await?;
-    let netns = network.netns.as_ref().ok_or(SetupError::NoNetns)?;
-    let attachment = context.cni.attach(alloc, netns).await?;
-    let network = AllocNetwork { address: Some(attachment.address), dns: attachment.dns, ..network };
-    context.service_mesh.join(alloc, &network).await?;
-    Ok(network)
-}
-
-fn network_request(alloc: &Allocation) -> NetworkRequest {
-    let keeps_sockets = alloc.task_group().is_some_and(TaskGroup::socket_lb_disabled);
-    let egress = alloc.task_group().and_then(|group| group.egress_policy(alloc.job_id().namespace()));
-    NetworkRequest { egress, ports: alloc.ports.clone(), disable_socket_lb: keeps_sockets, guards: alloc.port_guards() }
-}
-
+/// Lets a container in its engine's default network reach services as allocations do. Containers in user-defined
+/// networks cannot.
 async fn attach_container(context: Arc<AllocContext>, handle: TaskHandle) {
-    let Some((pid, State { container: Some(_), .. })) = wait_for_pid(&handle).await else { return };
+    let Some(process) = wait_for_process(&handle).await else { return };
+    if !process.is_container() {
+        return;
+    }
     let started = Instant::now();
-    while let Err(error) = context.data_path.add_container_netns(format!("/proc/{pid}/ns/net").into()).await {
+    while let Err(error) = context.data_path.add_container_netns(process.netns()).await {
         if started.elapsed() >= ATTACH_CONTAINER_TIMEOUT {
-            return tracing::warn!(
+            tracing::warn!(
                 error = one_line(&error),
                 "failed to attach the container's network; it cannot reach services at their virtual addresses"
             );
+            return;
         }
+        tracing::debug!(error = one_line(&error), "failed to attach the container's network; will retry");
         sleep(RETRY).await;
     }
 }
 
-/// Tells the service mesh how to recognize the connections of a task that has no allocation's namespace around it.
+/// Tells the service mesh how to recognize the connections of a task: by its own namespace if it has one, and by its
+/// cgroup otherwise.
 async fn identify_to_mesh(
     mesh: Arc<dyn MeshMembership>,
-    id: AllocId,
+    alloc_id: AllocId,
     task: String,
     handle: TaskHandle,
-    has_own_netns: bool,
+    network: TaskNetwork,
 ) {
-    let Some((pid, state)) = wait_for_pid(&handle).await else { return };
-    let caller = if has_own_netns && state.container.is_some() {
-        TaskCaller::Netns(format!("/proc/{pid}/ns/net").into())
+    let Some(process) = wait_for_process(&handle).await else { return };
+    let caller = if network == TaskNetwork::EngineDefault && process.is_container() {
+        TaskCaller::Netns(process.netns())
     } else {
-        // The id of a version 2 cgroup is the inode number of its directory.
-        TaskCaller::Cgroup(state.cgroup.v2.and_then(|dir| dir.metadata().ok()).map(|dir| dir.ino()))
+        TaskCaller::Cgroup(process.cgroup_id())
     };
-    mesh.on_task_started(id, task, caller);
+    mesh.on_task_started(alloc_id, task, caller);
 }
 
-/// Waits until the task has a first process, which an adopted container may lack while its engine
-/// starts it. `None` after the task's end.
-async fn wait_for_pid(handle: &TaskHandle) -> Option<(i32, State)> {
+/// Waits until the task has a process, which an adopted container may lack while its engine starts it. Returns `None`
+/// if the task has ended.
+async fn wait_for_process(handle: &TaskHandle) -> Option<TaskProcess> {
     while handle.control().exists() {
         match handle.status().await {
             Ok(state) => match state.phase {
-                Phase::Running { pid, .. } => return Some((pid, state)),
+                Phase::Running { pid, .. } => return Some(TaskProcess { pid, state }),
                 Phase::Exited(_) => return None,
                 Phase::Starting => {}
             },
-            // The work that waits for the task's exit reports it.
+            // The work that waits for the task's exit warns about an unresponsive supervisor.
             Err(error) => tracing::debug!(error = one_line(&error), "failed to read the task's status; will retry"),
         }
         sleep(RETRY).await;
@@ -161,9 +231,9 @@ async fn wait_for_pid(handle: &TaskHandle) -> Option<(i32, State)> {
     None
 }
 
-fn is_in_other_netns(pid: i32, netns: &Path) -> bool {
-    let identity = |path: &Path| std::fs::metadata(path).map(|namespace| (namespace.dev(), namespace.ino()));
-    // A task that has just ended has no namespace.
-    let own = identity(Path::new(&format!("/proc/{pid}/ns/net")));
-    own.is_ok_and(|own| identity(netns).is_ok_and(|netns| own != netns))
+/// Two paths refer to the same namespace if they have the same device and inode; see namespaces(7).
+fn is_same_netns(first: &Path, second: &Path) -> io::Result<bool> {
+    let first = std::fs::metadata(first)?;
+    let second = std::fs::metadata(second)?;
+    Ok(first.dev() == second.dev() && first.ino() == second.ino())
 }

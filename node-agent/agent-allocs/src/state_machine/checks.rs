@@ -1,11 +1,41 @@
-//! Which checks of an allocation run, what they probe, and what their failure restarts.
+//! Decides which health checks of an allocation run, what they probe, and which tasks their failure restarts.
 
-use super::{Action, AllocStateMachine, RestartCause, Stage, TaskRun};
-use crate::state_machine::lifecycle::Role;
+use super::lifecycle::Role;
+use super::task_run::{RestartCause, TaskRun};
+use super::{Action, AllocStateMachine, Stage};
 use agent_core::checks::{CheckPlan, CheckProtocol, CheckTracker};
-use model::{AddressMode, Check, CheckKind, Families, Health, Service, Steering, TaskGroup, Timestamp};
+use model::{AddressMode, Allocation, Check, CheckKind, Families, Health, Service, Steering, Timestamp};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+
+/// A check, with the place where the job declares it.
+struct DeclaredCheck<'a> {
+    owner: ServiceOwner<'a>,
+    service: &'a Service,
+    check: &'a Check,
+}
+
+/// The block of the job that contains a service.
+#[derive(Clone, Copy)]
+enum ServiceOwner<'a> {
+    Group,
+    Task(&'a str),
+}
+
+impl DeclaredCheck<'_> {
+    fn id(&self) -> String {
+        self.check.id(&self.service.name)
+    }
+
+    /// The task that the check names, or else the one that declares its service.
+    fn task(&self) -> Option<&str> {
+        match (&self.check.task, self.owner) {
+            (Some(task), _) => Some(task),
+            (None, ServiceOwner::Task(task)) => Some(task),
+            (None, ServiceOwner::Group) => None,
+        }
+    }
+}
 
 impl AllocStateMachine {
     /// The checks that should run now: those whose tasks run, and none once the allocation is stopping.
@@ -13,117 +43,129 @@ impl AllocStateMachine {
         if self.stage != Stage::Running {
             return Vec::new();
         }
-        let running = self.scoped_checks().into_iter().filter(|scoped| self.is_scope_running(scoped.task));
-        running.filter_map(|scoped| self.plan(&scoped)).collect()
+        declared_checks(&self.alloc)
+            .iter()
+            .filter(|declared| self.are_tasks_up(declared.owner))
+            .filter_map(|declared| self.plan(declared))
+            .collect()
     }
 
-    /// Current health of a check; critical if it is unknown.
-    pub fn health(&self, check: &str) -> Health {
-        self.checks.get(check).map_or(Health::Critical, |run| run.state.health)
+    /// The current health of a check. An unknown check is critical.
+    pub fn health(&self, id: &str) -> Health {
+        self.checks.get(id).map_or(Health::Critical, |tracker| tracker.state.health)
     }
 
+    /// Records the result of a probe, and restarts tasks if the check's `check_restart` block says so.
     pub(super) fn on_checked(&mut self, now: Timestamp, id: &str, health: Health, output: String) -> Vec<Action> {
+        // A late result must not make a task that has ended look healthy.
         if !self.desired_checks().iter().any(|plan| plan.id == id) {
             return Vec::new();
         }
-        let Some((check, tasks)) = self.scope_of(id) else { return Vec::new() };
-        let started = tasks.iter().filter_map(|task| self.tasks.get(task)).map(|run| run.state.started_at).max();
-        let Some(run) = self.checks.get_mut(id) else { return Vec::new() };
-        run.update_output(now, health, &output);
-        run.on_result(&check, now, health, output);
-        let Some(failed_for) = run.restart_due(&check, now, started.unwrap_or_default()) else { return Vec::new() };
-        let reason = format!("check `{}` unhealthy for {:.0}s", check.name, failed_for.as_secs_f64());
-        tasks.iter().flat_map(|task| self.restart_running(now, task, RestartCause::Unhealthy, &reason)).collect()
-    }
+        let declared = declared_checks(&self.alloc).into_iter().find(|declared| declared.id() == id);
+        let Some(declared) = declared else { return Vec::new() };
+        let check = declared.check;
 
-    /// A check, and the tasks that its failure restarts: the check's own task, its service's, or all main
-    /// tasks of the group.
-    fn scope_of(&self, id: &str) -> Option<(Check, Vec<String>)> {
-        let scoped = self.scoped_checks().into_iter().find(|scoped| scoped.id() == id)?;
-        let tasks = match scoped.check.task.as_deref().or(scoped.task) {
+        // The check restarts its own task, or all main tasks if it has none. Its grace period begins with the latest
+        // start among them.
+        let tasks = match declared.task() {
             Some(task) => vec![task.to_owned()],
-            None => self.tasks.iter().filter(|(_, run)| run.role == Role::Main).map(|(name, _)| name.clone()).collect(),
+            None => self.task_names(|run| run.role == Role::Main),
         };
-        Some((scoped.check.clone(), tasks))
+        let runs = tasks.iter().filter_map(|task| self.tasks.get(task));
+        let latest_start = runs.map(|run| run.state.started_at).max().unwrap_or_default();
+
+        let Some(tracker) = self.checks.get_mut(id) else { return Vec::new() };
+        tracker.update_output(now, health, &output);
+        tracker.on_result(check, now, health, output);
+        let Some(failed_for) = tracker.restart_due(check, now, latest_start) else { return Vec::new() };
+
+        let reason = format!("check `{}` unhealthy for {:.0}s", check.name, failed_for.as_secs_f64());
+        let mut actions = Vec::new();
+        for task in tasks {
+            actions.extend(self.restart_task(now, &task, RestartCause::Unhealthy, &reason));
+        }
+        actions
     }
 
+    /// Brings the reported checks in line with the job and the tasks. A check whose tasks are down becomes critical
+    /// here, so that its instance leaves the load balancers without waiting for a probe.
     pub(super) fn refresh_checks(&mut self, now: Timestamp) {
-        let scoped = self.scoped_checks();
-        let desired: BTreeMap<String, (Check, bool)> = scoped
-            .iter()
-            .map(|scoped| (scoped.id(), (scoped.check.clone(), self.is_scope_running(scoped.task))))
-            .collect();
-        self.checks.retain(|id, _| desired.contains_key(id));
-        for (id, (check, runs)) in desired {
-            let run = self.checks.entry(id).or_insert_with(|| CheckTracker::new(&check, runs, now));
-            run.refresh(&check, runs, now);
+        let mut by_id = BTreeMap::new();
+        for declared in declared_checks(&self.alloc) {
+            by_id.insert(declared.id(), declared);
+        }
+
+        self.checks.retain(|id, _| by_id.contains_key(id));
+        for (id, DeclaredCheck { owner, check, .. }) in by_id {
+            let are_tasks_up = self.are_tasks_up(owner);
+            let tracker = self.checks.entry(id).or_insert_with(|| CheckTracker::new(check, are_tasks_up, now));
+            tracker.refresh(check, are_tasks_up, now);
         }
     }
 
-    fn scoped_checks(&self) -> Vec<ScopedCheck<'_>> {
-        self.alloc.task_group().map(scoped_checks).unwrap_or_default()
+    /// Whether all tasks behind a service are running.
+    fn are_tasks_up(&self, owner: ServiceOwner<'_>) -> bool {
+        match owner {
+            ServiceOwner::Task(task) => self.tasks.get(task).is_none_or(TaskRun::is_up),
+            ServiceOwner::Group => {
+                self.tasks.values().filter(|run| run.role.backs_group_services()).all(TaskRun::is_up)
+            }
+        }
     }
 
-    /// Whether the tasks behind a service run: for a group's service all main tasks and prestart sidecars,
-    /// else the service's own task.
-    fn is_scope_running(&self, task: Option<&str>) -> bool {
-        let serves = |run: &TaskRun| matches!(run.role, Role::Main | Role::PrestartSidecar);
-        let mut runs = self.tasks.iter().filter(|(name, run)| match task {
-            Some(task) => task == name.as_str(),
-            None => serves(run),
-        });
-        runs.all(|(_, run)| run.is_up())
-    }
-
-    fn plan(&self, scoped: &ScopedCheck<'_>) -> Option<CheckPlan> {
-        let (id, check) = (scoped.id(), scoped.check.clone());
-        let task = check.task.clone().or_else(|| scoped.task.map(str::to_owned));
-        let target = match check.kind {
+    /// How to run a check. Returns `None` if it needs an address or a port that the allocation does not have.
+    fn plan(&self, declared: &DeclaredCheck<'_>) -> Option<CheckPlan> {
+        let target = match declared.check.kind {
             CheckKind::Script { .. } | CheckKind::Ttl => None,
-            _ => Some(self.target(scoped)?),
+            _ => Some(self.probe_address(declared)?),
         };
-        let steering = Steering::parse(&scoped.service.meta).unwrap_or_default();
-        let ipv6 = steering.families == Families::Ipv6;
-        let protocol = CheckProtocol::FromKind;
-        Some(CheckPlan { id, check, protocol, target, ipv6, host: None, disable_redirects: false, task })
+        let families = Steering::parse(&declared.service.meta).unwrap_or_default().families;
+        Some(CheckPlan {
+            id: declared.id(),
+            check: declared.check.clone(),
+            protocol: CheckProtocol::FromKind,
+            target,
+            ipv6: families == Families::Ipv6,
+            host: None,
+            disable_redirects: false,
+            task: declared.task().map(str::to_owned),
+        })
     }
 
-    fn target(&self, scoped: &ScopedCheck<'_>) -> Option<SocketAddr> {
-        if scoped.check.expose {
-            return Some(SocketAddr::new(self.address?, self.alloc.exposed_port(scoped.service, scoped.check)?));
+    fn probe_address(&self, declared: &DeclaredCheck<'_>) -> Option<SocketAddr> {
+        let DeclaredCheck { service, check, .. } = declared;
+        if check.expose {
+            let port = self.alloc.exposed_port(service, check)?;
+            return Some(SocketAddr::new(self.address?, port));
         }
-        let label = scoped.check.port_label.as_ref().or(scoped.service.port_label.as_ref())?;
+
+        let label = check.port_label.as_ref().or(service.port_label.as_ref())?;
         let port = self.alloc.service_port(label)?;
-        let bridged = self.alloc.task_group().is_some_and(|group| group.network_mode().has_address());
-        let bridged = bridged && scoped.check.address_mode != AddressMode::Host;
-        match (bridged, self.address) {
-            (true, Some(address)) => Some(SocketAddr::new(address, port.to)),
-            (true, None) => None,
-            (false, _) => Some(port.socket_addr(self.node_address)),
+        let has_own_address = self.alloc.task_group().is_some_and(|group| group.network_mode().has_address());
+        if has_own_address && check.address_mode != AddressMode::Host {
+            // Inside its own network the task listens at the port that the job maps to.
+            Some(SocketAddr::new(self.address?, port.to))
+        } else {
+            Some(port.socket_addr(self.node_address))
         }
     }
 }
 
-struct ScopedCheck<'a> {
-    /// `None` for a service of the group.
-    task: Option<&'a str>,
-    service: &'a Service,
-    check: &'a Check,
-}
-
-impl ScopedCheck<'_> {
-    fn id(&self) -> String {
-        self.check.id(&self.service.name)
+/// The checks of the group's services, followed by those of its tasks' services.
+fn declared_checks(alloc: &Allocation) -> Vec<DeclaredCheck<'_>> {
+    let mut declared = Vec::new();
+    let Some(group) = alloc.task_group() else { return declared };
+    push_checks(&mut declared, ServiceOwner::Group, &group.services);
+    for task in &group.tasks {
+        push_checks(&mut declared, ServiceOwner::Task(&task.name), &task.services);
     }
+    declared
 }
 
-fn scoped_checks(group: &TaskGroup) -> Vec<ScopedCheck<'_>> {
-    let of_group = group.services.iter().map(|service| (None, service));
-    let of_tasks =
-        group.tasks.iter().flat_map(|task| task.services.iter().map(|service| (Some(task.name.as_str()), service)));
-    let checks = |(task, service): (Option<_>, _)| {
-        let service: &Service = service;
-        service.checks.iter().map(move |check| ScopedCheck { task, service, check })
-    };
-    of_group.chain(of_tasks).flat_map(checks).collect()
+fn push_checks<'a>(declared: &mut Vec<DeclaredCheck<'a>>, owner: ServiceOwner<'a>, services: &'a [Service]) {
+    for service in services {
+        for check in &service.checks {
+            declared.push(DeclaredCheck { owner, service, check });
+        }
+    }
 }

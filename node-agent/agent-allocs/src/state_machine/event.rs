@@ -5,89 +5,54 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
+/// Something that has happened to the allocation or to one of its tasks.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// Directories and network exist. `address` is the allocation's own in bridge mode.
-    SetupDone {
-        address: Option<IpAddr>,
-    },
-    SetupFailed {
-        reason: String,
-    },
-    /// Found a task that an earlier run of the agent started.
-    Adopted {
-        task: String,
-        started_at: Timestamp,
-    },
+    /// Directories, volumes and network exist. `address` is the allocation's own, if it has its own network.
+    SetupDone { address: Option<IpAddr> },
+    /// The setup has failed and will not be retried.
+    SetupFailed { reason: String },
+    /// The runner has found a task that an earlier run of the agent started.
+    Adopted { task: String, started_at: Timestamp },
     /// The task's supervisor does not answer. The task may run, so no second one must be started.
-    Unresponsive {
-        task: String,
-    },
-    Started {
-        task: String,
-    },
-    /// `fatal` when a retry cannot help, for example because the command does not exist.
-    StartFailed {
-        task: String,
-        reason: String,
-        fatal: bool,
-    },
-    /// The task did not start because the node lacks something that may still come, such as a container
-    /// engine that is starting. `fatal` if the allocation has to move in the end, whatever its restart policy says.
-    NotReady {
-        task: String,
-        reason: String,
-        fatal: bool,
-    },
-    Ended {
-        task: String,
-        end: TaskEnd,
-    },
-    /// The machine rebooted while the task ran. The task starts again, and this does not count as a
-    /// failure.
-    LostInReboot {
-        task: String,
-    },
-    RestartDue {
-        task: String,
-    },
-    /// The delay before the kill signal has passed, in this run of the task.
-    KillDue {
-        task: String,
-        run: u32,
-    },
+    Unresponsive { task: String },
+    /// The task's process runs.
+    Started { task: String },
+    /// An attempt to start the task has failed, and left no process.
+    StartFailed { task: String, reason: String, severity: Severity },
+    /// The task did not start because the node lacks something that may still come, such as a container engine that
+    /// is starting. `severity` applies only if the node is still not ready after several minutes.
+    NodeNotReady { task: String, reason: String, severity: Severity },
+    /// The task has no process any more, whether it exited by itself or was killed.
+    Ended { task: String, end: TaskEnd },
+    /// The machine rebooted while the task ran. The task starts again, and this does not count as a failure.
+    LostInReboot { task: String },
+    /// The timer of [`Action::RestartAfter`] has fired.
+    RestartDue { task: String },
+    /// The timer of [`Action::KillAfter`] has fired.
+    KillDue { task: String, run: u32 },
     /// The servers changed the allocation.
     Updated(Box<Allocation>),
+    /// The timer of [`Action::DrainFor`] has fired.
     DrainFinished,
-    /// The machine shuts down.
+    /// The machine is shutting down.
     ShutDown,
     /// The CSI volumes are unmounted and free for other allocations.
     VolumesReleased,
-    /// The allocation may have reached its group's `max_run_duration`.
+    /// The timer of [`Action::LimitRunTime`] has fired.
     RunTimeExpired,
     /// The allocation uses `mb` megabytes of disk, more than its group's `ephemeral_disk`.
-    DiskExceeded {
-        mb: u64,
-    },
-    Checked {
-        id: String,
-        health: Health,
-        output: String,
-    },
-    /// Restart a running task without counting it as a failure.
-    RestartTask {
-        task: String,
-        reason: String,
-    },
-    /// Only adds a task event to the history.
-    Notice {
-        task: String,
-        kind: &'static str,
-        message: String,
-    },
+    DiskExceeded { mb: u64 },
+    /// A probe of a health check has a result.
+    Checked { id: String, health: Health, output: String },
+    /// A running task needs a restart that is not its fault, for example because a template has changed.
+    RestartTask { task: String, reason: String },
+    /// Something has happened that only needs an entry in the task's history.
+    Notice { task: String, kind: &'static str, message: String },
 }
 
 impl Event {
+    /// The event's name in the log.
     pub fn name(&self) -> &'static str {
         match self {
             Self::SetupDone { .. } => "setup done",
@@ -96,7 +61,7 @@ impl Event {
             Self::Unresponsive { .. } => "unresponsive",
             Self::Started { .. } => "started",
             Self::StartFailed { .. } => "start failed",
-            Self::NotReady { .. } => "not ready",
+            Self::NodeNotReady { .. } => "not ready",
             Self::Ended { .. } => "ended",
             Self::LostInReboot { .. } => "lost in reboot",
             Self::RestartDue { .. } => "restart due",
@@ -113,14 +78,25 @@ impl Event {
         }
     }
 
-    /// A task that did not start or ended badly, and why. It may have been ended on purpose.
+    /// The task and the reason, if the event reports a failed start or an unsuccessful exit. A task that was killed on
+    /// purpose also exits unsuccessfully.
     pub fn failure(&self) -> Option<(&str, &str)> {
         match self {
-            Self::StartFailed { task, reason, .. } | Self::NotReady { task, reason, .. } => Some((task, reason)),
+            Self::StartFailed { task, reason, .. } | Self::NodeNotReady { task, reason, .. } => Some((task, reason)),
             Self::Ended { task, end } if !end.success => Some((task, &end.description)),
             _ => None,
         }
     }
+}
+
+/// Whether it is worth trying a failed start again on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    /// Another attempt may succeed, so the restart policy decides.
+    Recoverable,
+    /// Another attempt would fail in the same way, for example because the command does not exist. The task fails,
+    /// whatever its restart policy says.
+    Fatal,
 }
 
 /// How a task ended, as its driver reports it.
@@ -132,6 +108,7 @@ pub struct TaskEnd {
 }
 
 impl TaskEnd {
+    /// An end for which there is no exit status.
     pub fn failure(description: &str) -> Self {
         Self {
             description: description.to_owned(),
@@ -141,33 +118,28 @@ impl TaskEnd {
     }
 }
 
+/// Something that the runner has to do. It reports the result as an [`Event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    Start {
-        task: String,
-    },
-    RestartAfter {
-        task: String,
-        delay: Duration,
-    },
-    /// Wait this long before signalling the tasks, until all nodes' load balancers have removed the
-    /// allocation.
+    /// Prepare the task's files and start its process.
+    Start { task: String },
+    /// Wait for the task's restart delay.
+    RestartAfter { task: String, delay: Duration },
+    /// Wait this long before signalling the tasks, until all nodes' load balancers have removed the allocation.
     DrainFor(Duration),
+    /// Wait before signalling one task: for its `shutdown_delay`, or until the load balancers have removed it.
     KillAfter {
         task: String,
         /// Counts the task's starts, so that a late timer does not hit the next run.
         run: u32,
         delay: Duration,
     },
-    Kill {
-        task: String,
-    },
-    /// End the allocation after this time, the remainder of its `max_run_duration`.
+    /// Send the task its kill signal, and SIGKILL after its `kill_timeout`.
+    Kill { task: String },
+    /// Wait for the rest of the allocation's `max_run_duration`.
     LimitRunTime(Duration),
     /// Apply changed resource limits to the running task.
-    Resize {
-        task: String,
-    },
+    Resize { task: String },
     /// All tasks have ended; unmount the volumes.
     ReleaseVolumes,
     /// Everything has ended; remove the network once its last packets have left.
@@ -202,21 +174,4 @@ impl fmt::Display for Action {
             Self::TearDown => write!(f, "tearing down allocation"),
         }
     }
-}
-
-/// Which tasks an operator restarts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RestartScope {
-    Task(String),
-    /// All running tasks.
-    Running,
-    /// The whole allocation, from its prestart tasks on.
-    All,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expected {
-    Running,
-    /// The task may be running: the agent may have died between starting it and recording that.
-    MaybeRunning,
 }

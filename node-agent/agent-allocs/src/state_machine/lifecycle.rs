@@ -1,5 +1,4 @@
-//! Determines when the tasks of an allocation run: hooks, sidecars and the order of stopping, as pure
-//! rules.
+//! The roles that `lifecycle` blocks give to tasks, which determine the order in which they start and stop.
 //!
 //! ```text
 //!  prestart ──done──┐                                      ┌─ leader ─► all others ─► sidecars ─► poststop
@@ -12,12 +11,26 @@ use model::{JobKind, LifecycleHook, Task};
 pub enum Role {
     /// Runs to completion before the main tasks start.
     Prestart,
+    /// Starts before the main tasks, and keeps running beside them.
     PrestartSidecar,
+    /// Has no `lifecycle` block.
     Main,
     /// Starts once all main tasks run, and runs to completion.
     Poststart,
+    /// Starts once all main tasks run, and keeps running beside them.
     PoststartSidecar,
     /// Runs after all other tasks have ended.
+    Poststop,
+}
+
+/// The groups in which tasks are stopped, in their order. A wave is signalled once the one before it has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StopWave {
+    Leader,
+    Tasks,
+    /// Sidecars outlive the tasks that they serve, so that a proxy or a log shipper sees their last output.
+    Sidecars,
+    /// A termination does not stop these tasks, but starts them.
     Poststop,
 }
 
@@ -42,14 +55,17 @@ impl Role {
         }
     }
 
-    /// The wave in which the task is stopped. Lower waves are stopped first, each once the one before has
-    /// ended; poststop tasks are never stopped.
-    pub fn stop_wave(self, leader: bool) -> u8 {
+    /// Whether the services of the group need a task in this role to be running.
+    pub fn backs_group_services(self) -> bool {
+        matches!(self, Role::Main | Role::PrestartSidecar)
+    }
+
+    /// The wave in which a task in this role is stopped, unless it is the group's leader.
+    pub fn stop_wave(self) -> StopWave {
         match self {
-            _ if leader => 0,
-            Role::Prestart | Role::Main | Role::Poststart => 1,
-            Role::PrestartSidecar | Role::PoststartSidecar => 2,
-            Role::Poststop => u8::MAX,
+            Role::Prestart | Role::Main | Role::Poststart => StopWave::Tasks,
+            Role::PrestartSidecar | Role::PoststartSidecar => StopWave::Sidecars,
+            Role::Poststop => StopWave::Poststop,
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The state machine of one allocation: takes events, returns actions, and produces the report for the
-//! servers.
+//! The state machine of one allocation: takes events, returns actions, and produces the report for the servers.
 //!
 //! ```text
 //!  SettingUp --> Running --desired stop--> Draining --> Killing --all dead--> poststop --> Releasing --> Ended
@@ -10,46 +9,103 @@
 //!                 +------restart of the allocation-----------+
 //! ```
 //!
-//! Events only update the state. [`AllocStateMachine::advance`] then examines it as a whole and decides what to
-//! do next, so that an allocation can be continued from wherever an earlier run of the agent has left
-//! it. A shutdown of the machine stops the tasks in their order, but the allocation stays where it is.
-//! There is no clock and no randomness here: the time and the jitter are arguments. The module `runner`
-//! performs the actions.
+//! [`AllocStateMachine::on_event`] works in two steps. First a handler records what has happened. Then
+//! [`AllocStateMachine::advance`] examines the state as a whole and decides what comes next. Because that decision
+//! depends on the state alone, an allocation continues from wherever an earlier run of the agent has left it.
+//!
+//! There is no clock and no randomness here: the time and the jitter are arguments. The module `runner` performs the
+//! actions.
+//!
+//! | module | decides |
+//! |---|---|
+//! | `start` | when each task starts, in the order that `lifecycle` defines |
+//! | `exit` | what follows when a task exits or fails to start, with the help of `restart_policy` |
+//! | `restart` | restarts that an operator, a template or a failing check asks for |
+//! | `update` | what follows when the servers change the allocation |
+//! | `limits` | when the allocation has run for too long or uses too much disk |
+//! | `termination` | why and in which steps the whole allocation ends |
+//! | `kill` | in which order, and after which delays, tasks get their kill signal |
+//! | `checks` | which health checks run |
+//! | `report` | what the servers and the state file are told |
 
 mod checks;
 mod event;
+mod exit;
+mod kill;
 mod lifecycle;
+mod limits;
+mod report;
+mod restart;
 mod restart_policy;
+mod start;
 mod task_run;
-mod tasks;
 mod termination;
 #[cfg(test)]
 mod tests;
+mod update;
 
-pub use event::{Action, Event, Expected, RestartScope, TaskEnd};
+pub use event::{Action, Event, Severity, TaskEnd};
+pub use restart::RestartScope;
 
 use agent_core::checks::CheckTracker;
 use agent_core::node::store::LocalState;
 use lifecycle::Role;
-use model::{AllocUpdate, Allocation, ClientStatus, DesiredStatus, Resources, TaskPhase, TaskState, Timestamp};
+use model::{AllocUpdate, Allocation, Timestamp};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
-use task_run::{Outcome, RestartCause, TaskRun, TaskStage};
-use termination::Termination;
+use task_run::{RestartCause, TaskRun, TaskStage};
+use termination::{Termination, TerminationCause};
 
+#[derive(Clone, Debug)]
+pub struct AllocStateMachine {
+    /// The allocation as the servers last sent it.
+    alloc: Allocation,
+    node_address: IpAddr,
+    /// How long the load balancers of all nodes need to remove an instance.
+    drain_grace: Duration,
+    stage: Stage,
+    setup: SetupState,
+    /// Why all tasks are being ended. It is set from [`Stage::Killing`] on.
+    termination: Option<Termination>,
+    /// The machine is shutting down. That stops the tasks but leaves the stage as it is, so that they start again after
+    /// the next boot.
+    host_shutting_down: bool,
+    /// When the first setup finished. `max_run_duration` counts from then.
+    running_since: Timestamp,
+    /// The allocation's own address, if it has its own network.
+    address: Option<IpAddr>,
+    /// Explains the client status to users.
+    description: String,
+    tasks: BTreeMap<String, TaskRun>,
+    checks: BTreeMap<String, CheckTracker>,
+}
+
+/// Where the allocation as a whole is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
+    /// Directories, volumes and network are being prepared. Tasks of an earlier run of the agent may be running.
     SettingUp,
+    /// Tasks start in their order, and restart by their policy.
     Running,
+    /// The servers have stopped the allocation. Its tasks keep serving until the load balancers have removed it.
     Draining,
+    /// The tasks are killed wave by wave, and then the poststop tasks run.
     Killing,
-    /// All tasks have ended, but CSI volumes are still mounted. The status is reported as `pending`, so that
-    /// they do not give the volumes to others.
+    /// All tasks have ended, but CSI volumes are still mounted.
     Releasing,
     Ended,
 }
 
+impl Stage {
+    /// Whether the allocation has begun to end, or to restart as a whole.
+    fn is_ending(self) -> bool {
+        !matches!(self, Self::SettingUp | Self::Running)
+    }
+}
+
+/// The progress of the setup in this run of the agent. It is separate from [`Stage`], because a restored allocation can
+/// reach [`Stage::Killing`] while its setup is still in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SetupState {
     Pending,
@@ -57,27 +113,18 @@ enum SetupState {
     Failed,
 }
 
-#[derive(Clone, Debug)]
-pub struct AllocStateMachine {
-    alloc: Allocation,
-    node_address: IpAddr,
-    drain_grace: Duration,
-    stage: Stage,
-    setup: SetupState,
-    termination: Option<Termination>,
-    /// The machine shuts down: nothing starts any more before its next boot.
-    host_shutting_down: bool,
-    running_since: Timestamp,
-    address: Option<IpAddr>,
-    description: String,
-    tasks: BTreeMap<String, TaskRun>,
-    checks: BTreeMap<String, CheckTracker>,
+/// What the last report of an earlier run of the agent implies about a task's process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expected {
+    Running,
+    /// The task was not reported as running, but the agent may have died between starting it and recording that.
+    MaybeRunning,
 }
 
 impl AllocStateMachine {
     /// Creates the state machine of an allocation that is new on this node.
     pub fn new(alloc: Allocation, node_address: IpAddr, drain_grace: Duration, now: Timestamp) -> Self {
-        let mut machine = Self::empty(alloc, node_address, drain_grace);
+        let mut machine = Self::with_idle_tasks(alloc, node_address, drain_grace);
         for run in machine.tasks.values_mut() {
             run.record_event(now, "Received", "Task received by the node");
         }
@@ -85,38 +132,48 @@ impl AllocStateMachine {
         machine
     }
 
-    /// Restores an allocation from the last report and local state of an earlier run of the agent.
+    /// Restores an allocation from the last report and the local state of an earlier run of the agent.
     pub fn restore(
         alloc: Allocation,
-        last: AllocUpdate,
+        last_report: AllocUpdate,
         local_state: &LocalState,
         node_address: IpAddr,
         drain_grace: Duration,
     ) -> Self {
-        let mut machine = Self::empty(alloc, node_address, drain_grace);
-        machine.address = last.address;
-        machine.description = last.client_description;
-        machine.checks = last.checks.into_iter().map(|(id, state)| (id, CheckTracker::restore(state))).collect();
+        let mut machine = Self::with_idle_tasks(alloc, node_address, drain_grace);
+        machine.address = last_report.address;
+        machine.description = last_report.client_description;
         machine.running_since = local_state.running_since;
-        for (name, state) in last.task_states {
-            if let Some(run) = machine.tasks.get_mut(&name) {
-                run.restore(state, local_state.restarts.get(&name).copied().unwrap_or_default());
+        for (id, state) in last_report.checks {
+            machine.checks.insert(id, CheckTracker::restore(state));
+        }
+        for (task, state) in last_report.task_states {
+            if let Some(run) = machine.tasks.get_mut(&task) {
+                let restart_count = local_state.restarts.get(&task).copied().unwrap_or_default();
+                run.restore(state, restart_count);
             }
         }
-        if last.client.is_terminal() {
+
+        // The stage is not stored. Most allocations go through the setup again, after which `advance` derives their
+        // stage from the tasks. Only a restart of the whole allocation cannot be told from the tasks.
+        if last_report.client.is_terminal() {
             machine.stage = Stage::Ended;
         } else if local_state.restarting {
             machine.stage = Stage::Killing;
-            machine.termination = Some(Termination::restart("Resuming an interrupted restart"));
+            machine.termination = Some(Termination::new(TerminationCause::RestartResumed));
         }
         machine
     }
 
-    fn empty(alloc: Allocation, node_address: IpAddr, drain_grace: Duration) -> Self {
-        let tasks = alloc.task_group().into_iter();
-        let tasks =
-            tasks.flat_map(|group| group.tasks.iter().map(|task| (task.name.clone(), TaskRun::new(group, task))));
+    fn with_idle_tasks(alloc: Allocation, node_address: IpAddr, drain_grace: Duration) -> Self {
+        let mut tasks = BTreeMap::new();
+        if let Some(group) = alloc.task_group() {
+            for task in &group.tasks {
+                tasks.insert(task.name.clone(), TaskRun::new(group, task));
+            }
+        }
         Self {
+            alloc,
             node_address,
             drain_grace,
             stage: Stage::SettingUp,
@@ -126,9 +183,76 @@ impl AllocStateMachine {
             running_since: Timestamp::NEVER,
             address: None,
             description: String::new(),
-            tasks: tasks.collect(),
+            tasks,
             checks: BTreeMap::new(),
-            alloc,
+        }
+    }
+
+    /// Applies an event and returns the actions to perform. `jitter` in 0.0..1.0 spreads restarts.
+    pub fn on_event(&mut self, now: Timestamp, jitter: f64, event: Event) -> Vec<Action> {
+        // Record the event. Some handlers answer it directly, for example with a timer.
+        let mut actions = Vec::new();
+        match event {
+            Event::SetupDone { address } => actions.extend(self.on_setup_done(now, address)),
+            Event::SetupFailed { reason } => self.on_setup_failed(now, &reason),
+            Event::Adopted { task, started_at } => self.on_adopted(&task, started_at),
+            Event::Unresponsive { task } => self.on_unresponsive(&task),
+            Event::Started { task } => self.on_started(now, &task),
+            Event::StartFailed { task, reason, severity } => {
+                actions.extend(self.on_start_failed(now, jitter, &task, &reason, severity));
+            }
+            Event::NodeNotReady { task, reason, severity } => {
+                actions.extend(self.on_node_not_ready(now, jitter, &task, &reason, severity));
+            }
+            Event::Ended { task, end } => actions.extend(self.on_ended(now, jitter, &task, &end)),
+            Event::LostInReboot { task } => actions.extend(self.on_lost_in_reboot(now, jitter, &task)),
+            Event::RestartDue { task } => actions.extend(self.on_restart_due(now, &task)),
+            Event::KillDue { task, run } => actions.extend(self.on_kill_due(now, &task, run)),
+            Event::Updated(alloc) => actions.extend(self.on_updated(now, *alloc)),
+            Event::DrainFinished => actions.extend(self.on_drain_finished(now)),
+            Event::ShutDown => self.host_shutting_down = true,
+            Event::VolumesReleased => actions.extend(self.on_volumes_released()),
+            Event::RunTimeExpired => actions.extend(self.on_run_time_expired(now)),
+            Event::DiskExceeded { mb } => self.on_disk_exceeded(now, mb),
+            Event::Checked { id, health, output } => actions.extend(self.on_checked(now, &id, health, output)),
+            Event::RestartTask { task, reason } => {
+                actions.extend(self.restart_task(now, &task, RestartCause::Requested, &reason));
+            }
+            Event::Notice { task, kind, message } => self.on_notice(now, &task, kind, &message),
+        }
+
+        // Decide what the new state calls for.
+        actions.extend(self.advance(now));
+        self.refresh_checks(now);
+        actions
+    }
+
+    /// Continues a restored allocation that gets no event, because it needs no setup.
+    pub fn resume(&mut self, now: Timestamp) -> Vec<Action> {
+        self.advance(now)
+    }
+
+    /// Decides the next actions from the current state.
+    fn advance(&mut self, now: Timestamp) -> Vec<Action> {
+        if !self.stage.is_ending()
+            && let Some(cause) = self.termination_due()
+        {
+            self.begin_termination(now, cause);
+        }
+        match self.stage {
+            Stage::SettingUp | Stage::Running if self.host_shutting_down => self.kill_next_wave_for_shutdown(now),
+            Stage::Running => self.start_ready_tasks(now),
+            // Draining is pointless once no task is left to serve clients.
+            Stage::Draining if !self.non_poststop_tasks().any(TaskRun::may_have_process) => self.on_drain_finished(now),
+            Stage::Killing => self.continue_termination(now),
+            // These stages wait for an event.
+            Stage::SettingUp | Stage::Draining | Stage::Releasing | Stage::Ended => Vec::new(),
+        }
+    }
+
+    fn on_notice(&mut self, now: Timestamp, task: &str, kind: &str, message: &str) {
+        if let Some(run) = self.tasks.get_mut(task) {
+            run.record_event(now, kind, message);
         }
     }
 
@@ -145,223 +269,58 @@ impl AllocStateMachine {
         self.running_since != Timestamp::NEVER
     }
 
-    /// Whether only unmounting the volumes is left to do, which an earlier run of the agent had begun.
+    /// Whether a restored allocation has only its volumes left to unmount, which an earlier run of the agent had begun.
     pub fn only_holds_volumes(&self) -> bool {
-        self.stage == Stage::SettingUp && self.tasks.values().all(|run| run.stage == TaskStage::Dead)
+        self.stage == Stage::SettingUp && self.tasks.values().all(TaskRun::is_dead)
     }
 
-    /// Continues a restored allocation.
-    pub fn resume(&mut self, now: Timestamp) -> Vec<Action> {
-        self.advance(now)
+    /// Whether the machine can go down without cutting off a task.
+    pub fn is_ready_for_shutdown(&self) -> bool {
+        // An allocation that has begun to end first runs its poststop tasks and releases its volumes.
+        let is_settled = matches!(self.stage, Stage::SettingUp | Stage::Running | Stage::Ended);
+        self.host_shutting_down && is_settled && !self.tasks.values().any(TaskRun::may_have_process)
     }
 
-    /// Tasks that an earlier run of the agent may have left running, and how sure that is.
+    /// The tasks that an earlier run of the agent may have left running, and how certain that is.
     pub fn tasks_to_find(&self) -> Vec<(String, Expected)> {
-        let expected = |run: &TaskRun| match run.stage {
-            TaskStage::Dead => None,
-            TaskStage::Unconfirmed => Some(Expected::Running),
-            _ => Some(Expected::MaybeRunning),
-        };
-        self.tasks.iter().filter_map(|(name, run)| Some((name.clone(), expected(run)?))).collect()
-    }
-
-    /// Applies an event and returns the actions to perform. `jitter` in 0.0..1.0 spreads restarts.
-    pub fn on_event(&mut self, now: Timestamp, jitter: f64, event: Event) -> Vec<Action> {
-        let mut actions = match event {
-            Event::SetupDone { address } => self.on_set_up(now, address),
-            Event::SetupFailed { reason } => self.on_set_up_failed(now, &reason),
-            Event::Adopted { task, started_at } => self.on_adopted(&task, started_at),
-            Event::Unresponsive { task } => self.on_unresponsive(&task),
-            Event::Started { task } => self.on_started(now, &task),
-            Event::StartFailed { task, reason, fatal } => self.on_start_failed(now, jitter, &task, &reason, fatal),
-            Event::NotReady { task, reason, fatal } => self.on_not_ready(now, jitter, &task, &reason, fatal),
-            Event::Ended { task, end } => self.on_ended(now, jitter, &task, &end),
-            Event::LostInReboot { task } => self.on_lost_in_reboot(now, jitter, &task),
-            Event::RestartDue { task } => self.on_restart_due(now, &task),
-            Event::KillDue { task, run } => self.on_kill_due(now, &task, run),
-            Event::Updated(alloc) => self.on_updated(now, *alloc),
-            Event::DrainFinished => self.on_drain_over(now),
-            Event::ShutDown => self.on_shut_down(),
-            Event::VolumesReleased => self.on_released(),
-            Event::RunTimeExpired => self.on_run_time_over(now),
-            Event::DiskExceeded { mb } => self.on_disk_exceeded(now, mb),
-            Event::Checked { id, health, output } => self.on_checked(now, &id, health, output),
-            Event::RestartTask { task, reason } => self.restart_running(now, &task, RestartCause::Requested, &reason),
-            Event::Notice { task, kind, message } => self.on_note(now, &task, kind, &message),
-        };
-        actions.extend(self.advance(now));
-        self.refresh_checks(now);
-        actions
-    }
-
-    /// The complete state to report to the servers.
-    pub fn report(&self) -> AllocUpdate {
-        AllocUpdate {
-            alloc_id: self.alloc.id,
-            client: self.client_status(),
-            client_description: self.description.clone(),
-            task_states: self.tasks.iter().map(|(name, run)| (name.clone(), run.state.clone())).collect(),
-            address: self.address,
-            checks: self.checks.iter().map(|(id, run)| (id.clone(), run.state.clone())).collect(),
+        let mut tasks = Vec::new();
+        for (task, run) in &self.tasks {
+            let expected = match run.stage {
+                TaskStage::Dead => continue,
+                TaskStage::Unconfirmed => Expected::Running,
+                _ => Expected::MaybeRunning,
+            };
+            tasks.push((task.clone(), expected));
         }
+        tasks
     }
 
-    pub fn local_state(&self) -> LocalState {
-        LocalState {
-            restarts: self.tasks.iter().map(|(name, run)| (name.clone(), run.restarts.count())).collect(),
-            running_since: self.running_since,
-            restarting: self.termination.as_ref().is_some_and(|termination| termination.restart),
-        }
-    }
-
-    /// When the task last ended, as far as recorded.
-    pub fn last_end(&self, task: &str) -> Timestamp {
+    /// When the task last ended, as far as that was recorded.
+    pub fn finished_at(&self, task: &str) -> Timestamp {
         self.tasks.get(task).map_or(Timestamp::NEVER, |run| run.state.finished_at)
     }
 
-    /// What follows from the task's failure. `None` if it was ended on purpose.
+    /// Describes for the log what follows from a task's failure. Returns `None` if the task was ended on purpose.
     pub fn failure_consequence(&self, task: &str) -> Option<String> {
         let run = self.tasks.get(task)?;
         match run.stage {
-            TaskStage::Backoff => run.state.events.last().map(|restarting| restarting.message.clone()),
+            // The last event is "Restarting", whose message has the delay and the reason.
+            TaskStage::Backoff => run.state.events.last().map(|event| event.message.clone()),
             TaskStage::Dead if run.state.failed => Some(format!("Task not restarting: {}", self.description)),
             _ => None,
         }
     }
 
-    /// Decides the next actions from the current state.
-    fn advance(&mut self, now: Timestamp) -> Vec<Action> {
-        match self.stage {
-            Stage::SettingUp | Stage::Running => match self.termination_due() {
-                Some(termination) => {
-                    let mut actions = self.terminate(now, termination);
-                    actions.extend(self.advance(now));
-                    actions
-                }
-                None if self.host_shutting_down => self.stop_next_wave(now),
-                None if self.stage == Stage::Running => self.start_idle(now),
-                None => Vec::new(),
-            },
-            Stage::Draining if self.non_poststop_tasks().all(|run| !run.occupies_node()) => self.on_drain_over(now),
-            Stage::Draining | Stage::Releasing | Stage::Ended => Vec::new(),
-            Stage::Killing => self.kill_next_wave(now),
-        }
-    }
-
-    fn on_set_up(&mut self, now: Timestamp, address: Option<IpAddr>) -> Vec<Action> {
-        self.address = address.or(self.address);
-        self.setup = SetupState::Done;
-        if self.stage != Stage::SettingUp {
-            // The allocation is in the middle of a restart that began before the agent was restarted.
-            return self.run_time_limit(now).into_iter().collect();
-        }
-        self.stage = Stage::Running;
-        if self.running_since == Timestamp::NEVER {
-            self.running_since = now;
-        }
-        let limit = self.run_time_limit(now);
-        // Tasks that an earlier run of the agent was about to restart.
-        let leaving = self.tasks.iter().filter(|(_, run)| run.state.leaving).map(|(name, _)| name.clone());
-        let leaving: Vec<String> = leaving.collect();
-        let again = leaving.iter().flat_map(|task| {
-            self.restart_running(now, task, RestartCause::Requested, "Resuming an interrupted restart")
-        });
-        again.chain(limit).collect()
-    }
-
-    fn on_set_up_failed(&mut self, now: Timestamp, reason: &str) -> Vec<Action> {
-        self.setup = SetupState::Failed;
-        if self.stage != Stage::SettingUp {
-            return Vec::new();
-        }
-        self.description = format!("setup failed: {reason}");
-        for run in self.tasks.values_mut().filter(|run| !run.occupies_node() && run.stage != TaskStage::Dead) {
-            run.record_event(now, "Setup Failure", reason);
-            run.mark_dead(now, Outcome::Failed);
-        }
-        let termination = Termination::new("Sibling Task Failed", "Allocation setup failed".to_owned());
-        self.terminate(now, termination)
-    }
-
-    fn on_updated(&mut self, now: Timestamp, updated: Allocation) -> Vec<Action> {
-        let resized = resized(&self.alloc, &updated);
-        let limit = |updated: &Allocation| updated.task_group().and_then(|group| group.max_run_duration);
-        let has_other_limit = limit(&self.alloc) != limit(&updated);
-        let is_hurried = updated.no_shutdown_delay && !self.alloc.no_shutdown_delay;
-        self.alloc = updated;
-        if let Some(group) = self.alloc.task_group() {
-            for task in &group.tasks {
-                if let Some(run) = self.tasks.get_mut(&task.name) {
-                    run.restarts.set_policy(group.restart_of(task));
-                    run.shutdown_delay = task.shutdown_delay;
-                }
-            }
-        }
-        if self.alloc.desired != DesiredStatus::Stop {
-            let runs = |task: &String| self.tasks.get(task).is_some_and(TaskRun::occupies_node);
-            let resized = resized.into_iter().filter(runs).map(|task| Action::Resize { task });
-            return resized.chain(self.run_time_limit(now).filter(|_| has_other_limit)).collect();
-        }
-        if let Some(termination) = &mut self.termination {
-            termination.restart = false;
-        }
-        match self.stage {
-            Stage::SettingUp | Stage::Running => self.drain(now),
-            Stage::Draining if is_hurried => self.drain(now),
-            _ => Vec::new(),
-        }
-    }
-
-    /// Limits the allocation's time if its group has a `max_run_duration` and it has begun.
-    fn run_time_limit(&self, now: Timestamp) -> Option<Action> {
-        let limit = self.alloc.task_group()?.max_run_duration.filter(|_| self.was_set_up())?;
-        Some(Action::LimitRunTime(limit.saturating_sub(now.since(self.running_since))))
-    }
-
-    fn on_note(&mut self, now: Timestamp, task: &str, kind: &str, message: &str) -> Vec<Action> {
-        if let Some(run) = self.tasks.get_mut(task) {
-            run.record_event(now, kind, message);
-        }
-        Vec::new()
-    }
-
-    /// The allocation's client status. Pending until all main tasks have started, and again while volumes
-    /// are being released: nothing runs then, but other allocations cannot have the volumes yet.
-    fn client_status(&self) -> ClientStatus {
-        let status = client_status(self.tasks.values().map(|run| &run.state));
-        let begins = matches!(self.stage, Stage::SettingUp | Stage::Running);
-        let begun = self.non_poststop_tasks().filter(|run| run.role == Role::Main).all(TaskRun::has_started);
-        let waits = (status == ClientStatus::Running && begins && !begun) || self.stage == Stage::Releasing;
-        if waits { ClientStatus::Pending } else { status }
-    }
-
-    /// All tasks except poststop ones.
     fn non_poststop_tasks(&self) -> impl Iterator<Item = &TaskRun> {
         self.tasks.values().filter(|run| run.role != Role::Poststop)
     }
-}
 
-/// Derives the client status as Nomad does, with one exception: an allocation is terminal only when
-/// every task has ended, because until then it occupies ports and memory of the node.
-pub fn client_status<'a>(tasks: impl Iterator<Item = &'a TaskState> + Clone) -> ClientStatus {
-    let all_dead = tasks.clone().all(|state| state.phase == TaskPhase::Dead);
-    let failed = tasks.clone().any(|state| state.failed) || tasks.clone().next().is_none();
-    let runs = tasks.clone().any(|state| state.phase == TaskPhase::Running);
-    match (all_dead, failed, runs) {
-        (true, true, _) => ClientStatus::Failed,
-        (true, false, _) => ClientStatus::Complete,
-        (false, false, true) => ClientStatus::Running,
-        (false, ..) => ClientStatus::Pending,
+    fn tasks_with_role(&self, role: Role) -> impl Iterator<Item = &TaskRun> {
+        self.tasks.values().filter(move |run| run.role == role)
     }
-}
 
-/// Tasks whose resource limits differ between the two versions.
-fn resized(before: &Allocation, after: &Allocation) -> Vec<String> {
-    let tasks = |alloc: &'_ Allocation| -> BTreeMap<String, Resources> {
-        let tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
-        tasks.map(|task| (task.name.clone(), task.resources)).collect()
-    };
-    let before = if before.job.version == after.job.version { return Vec::new() } else { tasks(before) };
-    let changed = |(name, resources): &(String, Resources)| before.get(name).is_some_and(|had| had != resources);
-    tasks(after).into_iter().filter(changed).map(|(name, _)| name).collect()
+    /// The names of the tasks that match. They are copies, so that the caller can change the tasks while it iterates.
+    fn task_names(&self, matches: impl Fn(&TaskRun) -> bool) -> Vec<String> {
+        self.tasks.iter().filter(|(_, run)| matches(run)).map(|(task, _)| task.clone()).collect()
+    }
 }

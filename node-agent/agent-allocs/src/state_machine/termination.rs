@@ -1,262 +1,282 @@
-//! How an allocation ends, or restarts as a whole: when, and in which order its tasks are killed.
+//! Ends an allocation, or restarts it as a whole.
+//!
+//! ```text
+//!  drain (only for a stop) -> kill the tasks, wave by wave -+-> poststop tasks -> release volumes -> tear down
+//!                                                           +-> start over (only for a restart)
+//! ```
 
-use super::{Action, AllocStateMachine, Outcome, RestartCause, SetupState, Stage, TaskRun, TaskStage};
-use crate::state_machine::lifecycle::Role;
+use super::lifecycle::Role;
+use super::restart::RESUMED_RESTART;
+use super::task_run::{TaskOutcome, TaskRun, TaskStage};
+use super::{Action, AllocStateMachine, SetupState, Stage};
 use agent_core::util::clock::human;
 use model::Timestamp;
 use std::time::Duration;
 
-/// Why the allocation's tasks are all being ended.
+/// The ending of all tasks of an allocation.
 #[derive(Clone, Debug)]
 pub struct Termination {
-    /// Event kind for the task history.
-    pub kind: &'static str,
-    pub reason: String,
-    /// Main tasks that this ends count as failed.
-    pub failed: bool,
-    pub restart: bool,
+    pub cause: TerminationCause,
+    /// This follows from the cause, until a stop overrides a restart.
+    pub afterwards: AfterTermination,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TerminationCause {
+    /// The servers have stopped the allocation.
+    Stopped,
+    SetupFailed,
+    /// This task has failed for good.
+    TaskFailed(String),
+    /// This task has ended, and it is the group's `leader`.
+    LeaderDead(String),
+    MainTasksDead,
+    RunTimeExceeded {
+        limit: Duration,
+    },
+    DiskExceeded {
+        used_mb: u64,
+        limit_mb: u64,
+    },
+    /// An operator has asked to restart all tasks.
+    RestartRequested,
+    /// An earlier run of the agent had begun to restart all tasks.
+    RestartResumed,
+}
+
+/// What happens once all tasks but the poststop tasks are dead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AfterTermination {
+    End,
+    Restart,
 }
 
 impl Termination {
-    pub fn new(kind: &'static str, reason: String) -> Self {
-        Self { kind, reason, failed: false, restart: false }
+    pub fn new(cause: TerminationCause) -> Self {
+        let afterwards = match cause {
+            TerminationCause::RestartRequested | TerminationCause::RestartResumed => AfterTermination::Restart,
+            _ => AfterTermination::End,
+        };
+        Self { cause, afterwards }
+    }
+}
+
+impl TerminationCause {
+    /// The type of the event that each task's history gets, in Nomad's words. An ordinary stop has no such event.
+    fn event_kind(&self) -> Option<&'static str> {
+        match self {
+            Self::Stopped => None,
+            Self::SetupFailed | Self::TaskFailed(_) => Some("Sibling Task Failed"),
+            Self::LeaderDead(_) => Some("Leader Task Dead"),
+            Self::MainTasksDead => Some("Main Tasks Dead"),
+            Self::RunTimeExceeded { .. } => Some("Max Run Duration Exceeded"),
+            Self::DiskExceeded { .. } => Some("Disk Resources Exceeded"),
+            Self::RestartRequested | Self::RestartResumed => Some("Restart Signaled"),
+        }
     }
 
-    pub fn restart(reason: &str) -> Self {
-        Self { restart: true, ..Self::new("Restart Signaled", reason.to_owned()) }
+    /// The cause as users read it in the task history.
+    pub fn reason(&self) -> String {
+        match self {
+            Self::Stopped => "the allocation is being stopped".to_owned(),
+            Self::SetupFailed => "Allocation setup failed".to_owned(),
+            Self::TaskFailed(task) => format!("Task's sibling {task} failed"),
+            Self::LeaderDead(task) => format!("Leader task {task} is dead"),
+            Self::MainTasksDead => "All main tasks have exited".to_owned(),
+            Self::RunTimeExceeded { limit } => {
+                format!("the allocation exceeded its max_run_duration of {}", human(*limit))
+            }
+            Self::DiskExceeded { used_mb, limit_mb } => format!(
+                "the allocation uses {used_mb} MB of disk, above its limit of {limit_mb} MB; write less, or increase \
+                 its ephemeral_disk size"
+            ),
+            Self::RestartRequested => "User requested all tasks to restart".to_owned(),
+            Self::RestartResumed => RESUMED_RESTART.to_owned(),
+        }
+    }
+
+    /// The outcome of a task that is ended for this cause. An allocation counts as failed only if one of its tasks
+    /// does, so an exceeded limit is blamed on the main tasks.
+    pub fn outcome_for(&self, role: Role) -> TaskOutcome {
+        match self {
+            Self::RunTimeExceeded { .. } | Self::DiskExceeded { .. } if role == Role::Main => TaskOutcome::Failed,
+            _ => TaskOutcome::Stopped,
+        }
     }
 }
 
 impl AllocStateMachine {
-    /// Why all tasks have to end, if they do: one task failed for good, the leader ended, or the main tasks
-    /// are done.
-    pub(super) fn termination_due(&self) -> Option<Termination> {
-        let find_task = |predicate: &dyn Fn(&TaskRun) -> bool| {
-            self.tasks.iter().find(|(_, run)| run.role != Role::Poststop && predicate(run)).map(|(name, _)| name)
-        };
-        let dead = |run: &TaskRun| run.stage == TaskStage::Dead;
-        if let Some(name) = find_task(&|run| dead(run) && run.state.failed) {
-            return Some(Termination::new("Sibling Task Failed", format!("Task's sibling {name} failed")));
+    /// Why the state of the tasks calls for ending all of them, if it does.
+    pub(super) fn termination_due(&self) -> Option<TerminationCause> {
+        if let Some(task) = self.find_dead_task(|run| run.state.failed) {
+            return Some(TerminationCause::TaskFailed(task));
         }
-        if let Some(name) = find_task(&|run| dead(run) && run.leader) {
-            return Some(Termination::new("Leader Task Dead", format!("Leader task {name} is dead")));
+        if let Some(task) = self.find_dead_task(|run| run.is_leader) {
+            return Some(TerminationCause::LeaderDead(task));
         }
-        // Without main tasks, the group is done when the hooks are.
-        let has_main = self.non_poststop_tasks().any(|run| run.role == Role::Main);
-        let deciding: &[Role] = if has_main { &[Role::Main] } else { &[Role::Prestart, Role::Poststart] };
-        let over = self.non_poststop_tasks().filter(|run| deciding.contains(&run.role)).all(dead);
-        let is_under_way = |run: &TaskRun| match run.stage {
-            TaskStage::Dead => false,
-            // It was cut off, as by a shutdown of the machine, and starts again.
-            TaskStage::Idle => run.has_started(),
-            _ => true,
-        };
-        let finishing = self.non_poststop_tasks().any(|run| run.role == Role::Poststart && is_under_way(run));
-        (over && !finishing).then(|| Termination::new("Main Tasks Dead", "All main tasks have exited".to_owned()))
+        // A poststart task may finish its work even if the main tasks were quicker.
+        if self.is_main_work_done() && !self.tasks_with_role(Role::Poststart).any(is_unfinished) {
+            return Some(TerminationCause::MainTasksDead);
+        }
+        None
     }
 
-    pub(super) fn drain(&mut self, now: Timestamp) -> Vec<Action> {
+    /// The name of the first dead task that matches. Poststop tasks never cause a termination, so they are left out.
+    fn find_dead_task(&self, matches: impl Fn(&TaskRun) -> bool) -> Option<String> {
+        for (task, run) in &self.tasks {
+            if run.role != Role::Poststop && run.is_dead() && matches(run) {
+                return Some(task.clone());
+            }
+        }
+        None
+    }
+
+    fn is_main_work_done(&self) -> bool {
+        let has_main_tasks = self.tasks_with_role(Role::Main).next().is_some();
+        if has_main_tasks {
+            return self.tasks_with_role(Role::Main).all(TaskRun::is_dead);
+        }
+        // A group without main tasks is done when its hooks are. Sidecars never finish, so they do not count.
+        self.tasks_with_role(Role::Prestart).all(TaskRun::is_dead)
+            && self.tasks_with_role(Role::Poststart).all(TaskRun::is_dead)
+    }
+
+    /// Begins a stop. The tasks keep running for a while, so that no client is sent to an instance that is gone.
+    pub(super) fn begin_drain(&mut self, now: Timestamp) -> Vec<Action> {
         self.stage = Stage::Draining;
         self.description = self.alloc.desired_description.clone();
+
+        // Wait for the group's `shutdown_delay` and, if it has services, at least for the load balancers.
         let group = self.alloc.task_group();
-        let serves = group.is_some_and(|group| group.all_services().next().is_some());
-        let delay =
-            group.filter(|_| !self.alloc.no_shutdown_delay).map_or(Duration::ZERO, |group| group.shutdown_delay);
-        let wait = if serves { delay.max(self.drain_grace) } else { delay };
-        let running: Vec<&mut TaskRun> =
-            self.tasks.values_mut().filter(|run| run.stage == TaskStage::Running).collect();
-        if running.is_empty() || wait.is_zero() {
-            return self.on_drain_over(now);
+        let shutdown_delay = match group {
+            Some(group) if !self.alloc.no_shutdown_delay => group.shutdown_delay,
+            _ => Duration::ZERO,
+        };
+        let has_services = group.is_some_and(|group| group.all_services().next().is_some());
+        let wait = if has_services { shutdown_delay.max(self.drain_grace) } else { shutdown_delay };
+
+        let has_running_task = self.tasks.values().any(|run| run.stage == TaskStage::Running);
+        if !has_running_task || wait.is_zero() {
+            return self.on_drain_finished(now);
         }
-        if !delay.is_zero() {
-            let text = format!("Waiting for the group's shutdown_delay of {} before killing the task", human(delay));
-            running.into_iter().for_each(|run| run.record_event(now, "Waiting for shutdown delay", &text));
+
+        if !shutdown_delay.is_zero() {
+            let message =
+                format!("Waiting for the group's shutdown_delay of {} before killing the task", human(shutdown_delay));
+            for run in self.tasks.values_mut().filter(|run| run.stage == TaskStage::Running) {
+                run.record_event(now, "Waiting for shutdown delay", &message);
+            }
         }
         vec![Action::DrainFor(wait)]
     }
 
-    pub(super) fn on_drain_over(&mut self, now: Timestamp) -> Vec<Action> {
+    pub(super) fn on_drain_finished(&mut self, now: Timestamp) -> Vec<Action> {
+        // The timer also fires after a drain that was cut short.
         if self.stage != Stage::Draining {
             return Vec::new();
         }
-        let mut actions = self.terminate(now, Termination::new("", "the allocation is being stopped".to_owned()));
-        actions.extend(self.advance(now));
+        self.begin_termination(now, TerminationCause::Stopped);
+        self.continue_termination(now)
+    }
+
+    /// Enters [`Stage::Killing`]. Tasks without a process are dead at once, and [`Self::continue_termination`] kills
+    /// the others.
+    pub(super) fn begin_termination(&mut self, now: Timestamp, cause: TerminationCause) {
+        self.stage = Stage::Killing;
+        let reason = cause.reason();
+        for run in self.tasks.values_mut() {
+            if run.is_dead() || run.role == Role::Poststop {
+                continue;
+            }
+            if let Some(kind) = cause.event_kind() {
+                run.record_event(now, kind, &reason);
+            }
+            if !run.may_have_process() {
+                run.mark_dead(now, cause.outcome_for(run.role));
+            }
+        }
+        if cause == TerminationCause::MainTasksDead && self.description.is_empty() {
+            self.description = "All tasks have completed".to_owned();
+        }
+        self.termination = Some(Termination::new(cause));
+    }
+
+    /// Takes the next step of [`Stage::Killing`]. It is called after every event, so it never repeats a step.
+    pub(super) fn continue_termination(&mut self, now: Timestamp) -> Vec<Action> {
+        if !self.non_poststop_tasks().all(TaskRun::is_dead) {
+            return self.kill_next_wave(now);
+        }
+        // The allocation does not end in a restart, so its poststop tasks do not run.
+        if self.is_restarting_as_a_whole() {
+            return self.start_over(now);
+        }
+
+        let mut actions = self.start_poststop_tasks(now);
+        if self.tasks.values().all(TaskRun::is_dead) {
+            actions.push(self.release_or_tear_down());
+        }
         actions
     }
 
-    pub(super) fn on_run_time_over(&mut self, now: Timestamp) -> Vec<Action> {
-        let limit = self.alloc.task_group().and_then(|group| group.max_run_duration);
-        let live = matches!(self.stage, Stage::SettingUp | Stage::Running | Stage::Draining);
-        let Some(limit) = limit.filter(|_| live) else { return Vec::new() };
-        // The limit was raised, or the clock was set back.
-        if now.since(self.running_since) < limit {
-            return self.run_time_limit(now).into_iter().collect();
-        }
-        let reason = format!("the allocation exceeded its max_run_duration of {}", human(limit));
-        self.description.clone_from(&reason);
-        self.terminate(now, Termination { failed: true, ..Termination::new("Max Run Duration Exceeded", reason) })
+    pub(super) fn is_restarting_as_a_whole(&self) -> bool {
+        self.termination.as_ref().is_some_and(|termination| termination.afterwards == AfterTermination::Restart)
     }
 
-    pub(super) fn on_shut_down(&mut self) -> Vec<Action> {
-        self.host_shutting_down = true;
-        Vec::new()
-    }
-
-    /// Stops the next wave of tasks for a shutdown of the machine. For the tasks it is a restart, whose second
-    /// half follows after the boot.
-    pub(super) fn stop_next_wave(&mut self, now: Timestamp) -> Vec<Action> {
-        let wave = |run: &TaskRun| run.role.stop_wave(run.leader);
-        let present = self.tasks.iter().filter(|(_, run)| run.occupies_node());
-        let Some(current) = present.clone().map(|(_, run)| wave(run)).min() else { return Vec::new() };
-        let targets = present.filter(|(_, run)| wave(run) == current && !run.killing);
-        let targets: Vec<String> = targets.map(|(name, _)| name.clone()).collect();
-        let stop = |task: &String| {
-            self.tasks.get_mut(task)?.restart_cause = Some(RestartCause::Requested);
-            self.kill(now, task, "the node is shutting down")
-        };
-        targets.iter().filter_map(stop).collect()
-    }
-
-    /// Whether the machine can go down without cutting off a task.
-    pub fn is_ready_for_shutdown(&self) -> bool {
-        let is_settled = matches!(self.stage, Stage::SettingUp | Stage::Running | Stage::Ended);
-        self.host_shutting_down && is_settled && !self.tasks.values().any(TaskRun::occupies_node)
-    }
-
-    pub(super) fn on_disk_exceeded(&mut self, now: Timestamp, used: u64) -> Vec<Action> {
-        let limit = self.alloc.task_group().map_or(0, |group| group.disk_mb);
-        if !matches!(self.stage, Stage::SettingUp | Stage::Running) || used <= limit {
-            return Vec::new();
-        }
-        let reason = format!(
-            "the allocation uses {used} MB of disk, above its limit of {limit} MB; write less, or increase its ephemeral_disk size"
-        );
-        self.description.clone_from(&reason);
-        self.terminate(now, Termination { failed: true, ..Termination::new("Disk Resources Exceeded", reason) })
-    }
-
-    /// Begins to end all tasks. [`AllocStateMachine::kill_next_wave`] decides the order.
-    pub(super) fn terminate(&mut self, now: Timestamp, termination: Termination) -> Vec<Action> {
-        self.stage = Stage::Killing;
-        for run in self.tasks.values_mut().filter(|run| run.stage != TaskStage::Dead && run.role != Role::Poststop) {
-            if !termination.kind.is_empty() {
-                run.record_event(now, termination.kind, &termination.reason);
-            }
-            if !run.occupies_node() {
-                let outcome =
-                    if termination.failed && run.role == Role::Main { Outcome::Failed } else { Outcome::Stopped };
-                run.mark_dead(now, outcome);
-            }
-        }
-        if self.description.is_empty() && termination.kind == "Main Tasks Dead" {
-            self.description = "All tasks have completed".to_owned();
-        }
-        self.termination = Some(termination);
-        Vec::new()
-    }
-
-    /// Ends the next wave of tasks. After the last wave come the poststop tasks, then a restart of the
-    /// allocation or its end.
-    pub(super) fn kill_next_wave(&mut self, now: Timestamp) -> Vec<Action> {
-        let wave = |run: &TaskRun| run.role.stop_wave(run.leader);
-        if let Some(current) = self.non_poststop_tasks().filter(|run| run.stage != TaskStage::Dead).map(wave).min() {
-            let reason = self.termination.as_ref().map(|termination| termination.reason.clone()).unwrap_or_default();
-            let in_wave = |run: &TaskRun| run.role != Role::Poststop && run.occupies_node() && wave(run) == current;
-            let targets: Vec<String> =
-                self.tasks.iter().filter(|(_, run)| in_wave(run)).map(|(name, _)| name.clone()).collect();
-            return targets.iter().filter_map(|task| self.kill(now, task, &reason)).collect();
-        }
-        if self.termination.as_ref().is_some_and(|termination| termination.restart) {
-            return self.restart_allocation(now);
-        }
-        self.run_poststop(now)
-    }
-
-    fn restart_allocation(&mut self, now: Timestamp) -> Vec<Action> {
+    fn start_over(&mut self, now: Timestamp) -> Vec<Action> {
         self.termination = None;
         for run in self.tasks.values_mut() {
-            run.reset(now);
+            run.reset_for_allocation_restart(now);
         }
+        // A restart that was resumed after a restart of the agent may get here before the setup is done.
         self.stage = if self.setup == SetupState::Done { Stage::Running } else { Stage::SettingUp };
         self.advance(now)
     }
 
-    fn run_poststop(&mut self, now: Timestamp) -> Vec<Action> {
-        let has_started = self.non_poststop_tasks().any(TaskRun::has_started);
-        let idle = |run: &TaskRun| run.role == Role::Poststop && run.stage == TaskStage::Idle;
-        let waiting: Vec<String> =
-            self.tasks.iter().filter(|(_, run)| idle(run)).map(|(name, _)| name.clone()).collect();
-        let mut actions = Vec::new();
-        for task in waiting {
-            match self.setup {
-                SetupState::Done if has_started => actions.push(self.start_when_due(now, &task)),
-                SetupState::Pending if has_started => {}
-                // Nothing ran that would need cleaning up, or there is no directory to run the cleanup in.
-                _ => {
-                    self.tasks.values_mut().filter(|run| idle(run)).for_each(|run| run.mark_dead(now, Outcome::Stopped))
+    fn start_poststop_tasks(&mut self, now: Timestamp) -> Vec<Action> {
+        let has_any_task_run = self.non_poststop_tasks().any(TaskRun::has_started);
+        match self.setup {
+            SetupState::Done if has_any_task_run => {
+                let idle = self.task_names(TaskRun::is_idle_poststop);
+                idle.iter().map(|task| self.start_when_due(now, task)).collect()
+            }
+            // The allocation was restored, and its poststop tasks have to wait for the setup.
+            SetupState::Pending if has_any_task_run => Vec::new(),
+            // Nothing ran that would need cleaning up, or there is no directory in which the cleanup could run.
+            SetupState::Done | SetupState::Pending | SetupState::Failed => {
+                for run in self.tasks.values_mut().filter(|run| run.is_idle_poststop()) {
+                    run.mark_dead(now, TaskOutcome::Stopped);
                 }
+                Vec::new()
             }
         }
-        if self.tasks.values().all(|run| run.stage == TaskStage::Dead) {
-            let mounts = self.alloc.task_group().is_some_and(|group| group.csi_volumes().next().is_some());
-            let (stage, action) =
-                if mounts { (Stage::Releasing, Action::ReleaseVolumes) } else { (Stage::Ended, Action::TearDown) };
-            self.stage = stage;
-            actions.push(action);
-        }
-        actions
     }
 
-    pub(super) fn on_released(&mut self) -> Vec<Action> {
+    fn release_or_tear_down(&mut self) -> Action {
+        let has_csi_volumes = self.alloc.task_group().is_some_and(|group| group.csi_volumes().next().is_some());
+        if has_csi_volumes {
+            self.stage = Stage::Releasing;
+            Action::ReleaseVolumes
+        } else {
+            self.stage = Stage::Ended;
+            Action::TearDown
+        }
+    }
+
+    pub(super) fn on_volumes_released(&mut self) -> Option<Action> {
         if self.stage != Stage::Releasing {
-            return Vec::new();
+            return None;
         }
         self.stage = Stage::Ended;
-        vec![Action::TearDown]
+        Some(Action::TearDown)
     }
+}
 
-    /// Begins to kill a task. A task that serves clients is signalled after its drain delay, others at
-    /// once.
-    pub(super) fn kill(&mut self, now: Timestamp, task: &str, reason: &str) -> Option<Action> {
-        let (grace, restarts) = (self.deregistration_delay(task), self.will_restart(task));
-        let run = self.tasks.get_mut(task).filter(|run| !run.killing)?;
-        run.killing = true;
-        // Persisted for the next agent, which would otherwise treat a task that has exited by then as complete.
-        run.state.leaving = restarts && run.is_up();
-        let task_delay = if self.alloc.no_shutdown_delay { Duration::ZERO } else { run.shutdown_delay };
-        if run.stage != TaskStage::Starting && !task_delay.is_zero() {
-            let text = format!("Waiting for shutdown_delay of {} before killing the task", human(task_delay));
-            run.record_event(now, "Waiting for shutdown delay", &text);
-        }
-        if run.stage != TaskStage::Starting && !task_delay.max(grace).is_zero() {
-            return Some(Action::KillAfter { task: task.to_owned(), run: run.number, delay: task_delay.max(grace) });
-        }
-        run.record_event(now, "Killing", &format!("Sent kill signal: {reason}"));
-        Some(Action::Kill { task: task.to_owned() })
-    }
-
-    /// How long to wait before signalling the task, so that all nodes' load balancers remove it first. Zero
-    /// for a task that fails its checks: it has been removed already.
-    fn deregistration_delay(&self, task: &str) -> Duration {
-        let (Some(run), Some(group)) = (self.tasks.get(task), self.alloc.task_group()) else { return Duration::ZERO };
-        let has_own = group.tasks.iter().any(|task_delay| task_delay.name == task && !task_delay.services.is_empty());
-        let of_group = !group.services.is_empty() && matches!(run.role, Role::Main | Role::PrestartSidecar);
-        if self.will_restart(task) && (has_own || of_group) { self.drain_grace } else { Duration::ZERO }
-    }
-
-    /// Whether the task is killed to start again, whatever its exit code.
-    fn will_restart(&self, task: &str) -> bool {
-        match &self.termination {
-            Some(termination) => termination.restart,
-            None => self.tasks.get(task).is_some_and(|run| run.restart_cause == Some(RestartCause::Requested)),
-        }
-    }
-
-    pub(super) fn on_kill_due(&mut self, now: Timestamp, task: &str, number: u32) -> Vec<Action> {
-        let is_target = |run: &&mut TaskRun| run.number == number && run.killing && run.occupies_node();
-        let targets = self.tasks.get_mut(task).filter(is_target);
-        let Some(run) = targets else { return Vec::new() };
-        run.record_event(now, "Killing", "Sent kill signal");
-        vec![Action::Kill { task: task.to_owned() }]
+/// Whether a task has begun its work and has yet to finish it.
+fn is_unfinished(run: &TaskRun) -> bool {
+    match run.stage {
+        TaskStage::Dead => false,
+        // An idle task that has started before was cut off, as by a shutdown of the machine, and will start again.
+        TaskStage::Idle => run.has_started(),
+        TaskStage::Unconfirmed | TaskStage::Starting | TaskStage::Running | TaskStage::Backoff => true,
     }
 }

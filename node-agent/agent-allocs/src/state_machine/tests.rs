@@ -1,10 +1,13 @@
-use super::tasks::RestartError;
+//! Tests of the state machine: scripts of events, with the actions and reports that they must cause.
+
+use super::report::status_of_tasks;
+use super::restart::RestartError;
 use super::*;
 use agent_core::checks::{CHECK_OUTPUT_BYTES_MAX, CheckPlan, CheckProtocol};
 use agent_core::fixtures::{allocation, allocation_of, job, service, task};
 use model::{
-    CheckKind, CheckRestart, CheckState, Health, Job, JobKind, Lifecycle, LifecycleHook, MappedIpv6Prefix, Task,
-    TaskExit,
+    CheckKind, CheckRestart, CheckState, ClientStatus, DesiredStatus, Health, Job, JobKind, Lifecycle, LifecycleHook,
+    MappedIpv6Prefix, Task, TaskExit, TaskPhase, TaskState,
 };
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -190,13 +193,13 @@ fn stop_during_the_restart_delay_ends_at_once() {
 
 #[test]
 fn failures_to_start_follow_the_policy_unless_fatal() {
-    let failed = |fatal| Event::StartFailed { task: server(), reason: "no such command".to_owned(), fatal };
+    let failed = |severity| Event::StartFailed { task: server(), reason: "no such command".to_owned(), severity };
     let mut script = Script::of(allocation(1));
     script.on(Event::SetupDone { address: None });
-    assert!(matches!(script.on(failed(false))[..], [Action::RestartAfter { .. }]));
+    assert!(matches!(script.on(failed(Severity::Recoverable))[..], [Action::RestartAfter { .. }]));
     let mut script = Script::of(allocation(1));
     script.on(Event::SetupDone { address: None });
-    assert_eq!(script.on(failed(true)), [Action::TearDown]);
+    assert_eq!(script.on(failed(Severity::Fatal)), [Action::TearDown]);
     assert_eq!(script.status(), ClientStatus::Failed);
 }
 
@@ -349,7 +352,7 @@ fn a_service_of_one_task_does_not_wait_for_the_others() {
 #[test]
 fn status_is_terminal_only_when_all_tasks_are_dead() {
     let state = |phase, failed| TaskState { phase, failed, ..TaskState::default() };
-    let check = |states: &[TaskState], expect| assert_eq!(client_status(states.iter()), expect, "{states:?}");
+    let check = |states: &[TaskState], expect| assert_eq!(status_of_tasks(states.iter()), expect, "{states:?}");
     use TaskPhase::{Dead, Pending, Running};
     check(&[state(Running, false), state(Running, false)], ClientStatus::Running);
     check(&[state(Running, false), state(Pending, false)], ClientStatus::Running);
@@ -490,7 +493,8 @@ fn a_group_without_main_tasks_ends_with_its_hooks() {
 
 #[test]
 fn shutdown_delays_of_group_and_task_come_before_the_signal() {
-    let (group, own) = (Duration::from_secs(7), Duration::from_secs(3));
+    let group = Duration::from_secs(7);
+    let own = Duration::from_secs(3);
     let mut spec = job(vec![Task { shutdown_delay: own, ..task("slow") }, task("quick")], vec![]);
     spec.groups[0].shutdown_delay = group;
     let mut script = Script::running(allocation_of(1, spec));
@@ -570,7 +574,8 @@ fn a_shutdown_stops_tasks_in_their_order_and_the_next_boot_starts_them() {
     let alloc = of_kind(JobKind::Service, tasks);
     let mut script = Script::of(alloc.clone());
     script.on(Event::SetupDone { address: None });
-    ["init", "proxy"].iter().for_each(|task| drop(script.started(task)));
+    script.started("init");
+    script.started("proxy");
     script.ended("init", DONE);
     script.started("main");
 
@@ -657,7 +662,8 @@ fn a_late_kill_signal_misses_the_next_run() {
 fn a_node_that_is_not_ready_costs_no_restarts_at_first() {
     let mut script = Script::of(allocation(1));
     script.on(Event::SetupDone { address: None });
-    let unready = || Event::NotReady { task: server(), reason: "no engine".to_owned(), fatal: false };
+    let unready =
+        || Event::NodeNotReady { task: server(), reason: "no engine".to_owned(), severity: Severity::Recoverable };
     let wait = |script: &mut Script| {
         let actions = script.on(unready());
         script.on(Event::RestartDue { task: server() });
@@ -679,7 +685,7 @@ fn a_missing_volume_fails_the_allocation_even_in_delay_mode() {
     Arc::make_mut(&mut alloc.job).groups[0].restart.mode = model::RestartMode::Delay;
     let mut script = Script::of(alloc);
     script.on(Event::SetupDone { address: None });
-    let unready = || Event::NotReady { task: server(), reason: "no volume".to_owned(), fatal: true };
+    let unready = || Event::NodeNotReady { task: server(), reason: "no volume".to_owned(), severity: Severity::Fatal };
     assert!(matches!(script.on(unready())[..], [Action::RestartAfter { .. }]));
     script.on(Event::RestartDue { task: server() });
     script.now += 300;
@@ -770,7 +776,8 @@ fn a_whole_allocation_starts_over_with_its_prestart_tasks_also_across_agents() {
     script.started("main");
     let now = Timestamp::from_secs(150);
     assert_eq!(script.machine.request_restart(now, &RestartScope::All), Ok(vec![kill("main")]));
-    let (last, local_state) = (script.machine.report(), script.machine.local_state());
+    let last = script.machine.report();
+    let local_state = script.machine.local_state();
     assert!(local_state.restarting);
     assert_eq!(script.ended("main", KILLED), [start("init")]);
     script.started("init");
@@ -849,7 +856,8 @@ fn an_allocation_ends_when_its_volumes_are_released_and_not_before() {
     script.on(Event::DrainFinished);
     assert_eq!(script.ended("server", DONE), [Action::ReleaseVolumes]);
     assert_eq!(script.status(), ClientStatus::Pending);
-    let (report, local_state) = (script.machine.report(), script.machine.local_state());
+    let report = script.machine.report();
+    let local_state = script.machine.local_state();
     assert_eq!(script.on(Event::VolumesReleased), [Action::TearDown]);
     assert_eq!(script.status(), ClientStatus::Complete);
 
@@ -863,7 +871,8 @@ fn check_paths_are_interpolated() {
     let mut alloc = allocation(1);
     let check = &mut Arc::make_mut(&mut alloc.job).groups[0].services[0].checks[0];
     check.kind = CheckKind::http("/health/${NOMAD_ALLOC_INDEX}?of=${node.unique.name}");
-    let (id, check_of_plan) = ("x".into(), check.clone());
+    let id = "x".into();
+    let check_of_plan = check.clone();
     let plan = CheckPlan {
         id,
         check: check_of_plan,
