@@ -1,89 +1,33 @@
 //! The manager's periodic work: garbage collection, leak removal and disk limits. Also moves tasks off reserved cores.
 
-use super::{Entry, Manager};
+use super::Manager;
+use super::schedule::HousekeepingJob;
 use crate::cleanup::gc::{self, GcOutcome};
 use crate::cleanup::leaks;
 use crate::cleanup::owners::Claims;
-use crate::runner::{ActionResult, RunnerCommand};
-use crate::{AllocContext, disk_migration};
+use crate::disk_migration;
+use crate::runner::RunnerCommand;
 use agent_core::config::GcLimits;
-use agent_core::node::{disk_usage, driver_set};
-use agent_core::util::clock::every;
-use futures::FutureExt;
-use futures::future::{BoxFuture, OptionFuture};
-use http_util::HttpError;
+use agent_core::node::disk_usage::{self, DiskScan};
+use agent_core::node::driver_set;
 use model::{AllocId, Allocation};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::AbortHandle;
-use tokio::time::{Instant, Interval, sleep_until};
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::Instant;
 use tracing::{Instrument, Span};
 use usertext::one_line;
 
 /// How long an ended allocation's disk is kept for its successor, even if the node's disk is full. After a failure, the
 /// successor comes with the delay that the job's `reschedule` asks for.
 pub const STICKY_DISK_RETENTION: Duration = Duration::from_secs(600);
-/// Interval for removing leftovers that no allocation owns.
-const LEAK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// How long memory is kept after work that needed much of it.
+
+/// How long freed memory is kept after work that needed much of it.
 const IDLE_BEFORE_TRIM: Duration = Duration::from_secs(1);
 
-/// Timers and results of the manager's regular work.
-pub struct Housekeeping {
-    /// Resolves when the data path is ready, which the search for leftovers needs; `None` from then on.
-    attached: Option<BoxFuture<'static, ()>>,
-    leak_checks: Interval,
-    gc_runs: Interval,
-    /// `None` while the disks are being scanned, or if they have no limits.
-    next_disk_scan: Option<Instant>,
-    scans_tx: mpsc::Sender<disk_usage::DiskScan>,
-    scans: mpsc::Receiver<disk_usage::DiskScan>,
-}
-
-pub enum HousekeepingJob {
-    RemoveLeaks,
-    CollectGarbage,
-    ScanDisks(mpsc::Sender<disk_usage::DiskScan>),
-    EnforceDiskLimits(BTreeMap<AllocId, u64>),
-}
-
-impl Housekeeping {
-    pub fn new(context: &AllocContext) -> Self {
-        let data_path = Arc::clone(&context.data_path);
-        let attached = async move { drop(data_path.attached().await) };
-        let (scans_tx, scans) = mpsc::channel(1);
-        Self {
-            attached: Some(Box::pin(attached)),
-            leak_checks: every(LEAK_CHECK_INTERVAL),
-            gc_runs: every(context.gc.interval),
-            next_disk_scan: (context.disk_limits != config::DiskLimits::Off).then(Instant::now),
-            scans_tx,
-            scans,
-        }
-    }
-
-    /// Waits until something is due. Cancel safe.
-    pub async fn next(&mut self) -> HousekeepingJob {
-        tokio::select! {
-            () = OptionFuture::from(self.attached.as_mut()).map(drop), if self.attached.is_some() => {
-                self.attached = None;
-                HousekeepingJob::RemoveLeaks
-            }
-            _ = self.leak_checks.tick(), if self.attached.is_none() => HousekeepingJob::RemoveLeaks,
-            _ = self.gc_runs.tick() => HousekeepingJob::CollectGarbage,
-            () = sleep_until(self.next_disk_scan.unwrap_or_else(Instant::now)), if self.next_disk_scan.is_some() => {
-                self.next_disk_scan = None;
-                HousekeepingJob::ScanDisks(self.scans_tx.clone())
-            }
-            Some(disk_usage::DiskScan { over_limit, pause }) = self.scans.recv() => {
-                self.next_disk_scan = Some(Instant::now() + pause);
-                HousekeepingJob::EnforceDiskLimits(over_limit)
-            }
-        }
-    }
-}
+const BYTES_PER_MB: u64 = 1 << 20;
 
 impl Manager {
     pub(super) async fn on_housekeeping(&mut self, job: HousekeepingJob) {
@@ -95,30 +39,47 @@ impl Manager {
         }
     }
 
-    /// Moves tasks without reserved cores off cores that were just reserved.
+    /// Moves tasks without reserved cores off the cores that have just been reserved.
     pub(super) async fn update_shared_cores(&self) {
-        let live = || self.entries.values().filter(|entry| !entry.ended).map(|entry| &entry.alloc);
         let node = self.context.node();
-        if self.context.cores.recompute(&node, live()) {
-            let (context, live): (_, Vec<_>) = (Arc::clone(&self.context), live().cloned().collect());
-            let confined =
-                tokio::task::spawn_blocking(move || context.cores.confine_tasks(&node, &context.data_dir, &live)).await;
-            confined.unwrap_or_else(|error| tracing::error!(%error, "failed to move tasks off reserved cores"));
+        let have_cores_changed = self.context.cores.recompute(&node, self.unended_allocs());
+        if !have_cores_changed {
+            return;
+        }
+        let context = Arc::clone(&self.context);
+        let allocs: Vec<Allocation> = self.unended_allocs().cloned().collect();
+        let confining = spawn_blocking(move || context.cores.confine_tasks(&node, &context.data_dir, &allocs));
+        if let Err(error) = confining.await {
+            tracing::error!(%error, "failed to move tasks off reserved cores");
         }
     }
 
-    /// Removes what no allocation of this node owns, and logs it. Runs in the background, because a
-    /// container engine that hangs can delay it for minutes.
+    /// Returns freed memory to the kernel when it is quiet again. Starting many tasks takes several times the memory of
+    /// running them.
+    pub(super) fn release_memory_if_idle(&mut self) {
+        if self.busy_at.is_some_and(|at| at.elapsed() >= IDLE_BEFORE_TRIM) {
+            self.busy_at = None;
+            // Nothing waits for the result.
+            drop(spawn_blocking(malloc::release_memory));
+        }
+    }
+
+    /// Removes the resources that no allocation of this node owns, and logs them.
     async fn remove_leaks(&mut self) {
         self.update_owners();
-        let live = self.entries.iter().filter(|(_, entry)| entry.is_live()).map(|(id, _)| *id).collect();
+
+        // The manager waits for this, so that no allocation can be added while the list is in use.
+        let live = self.live_ids().collect();
         if let Err(error) = self.context.data_path.retain_networks(live).await {
             tracing::warn!(error = one_line(&error), "failed to remove the networks of terminated allocations");
         }
+
+        // The rest runs in the background, because a container engine that hangs can delay it for minutes.
         if is_running(self.leak_search.as_ref()) {
             return;
         }
-        let (context, owners) = (Arc::clone(&self.context), self.owners.clone());
+        let context = Arc::clone(&self.context);
+        let owners = self.owners.clone();
         let search = async move {
             for line in leaks::remove_all(&context, &owners).await {
                 tracing::warn!(result = line, "found a leaked resource");
@@ -127,109 +88,101 @@ impl Manager {
         self.leak_search = Some(self.work.spawn(search.in_current_span()));
     }
 
+    /// Tells the cleanup which allocations are live, and whose directories are still needed.
     fn update_owners(&self) {
-        let live = self.entries.iter().filter(|(_, entry)| entry.is_live()).map(|(id, _)| *id).collect();
-        let is_needed = |entry: &Entry| entry.is_live() || disk_migration::is_sticky(&entry.alloc);
-        let needed = self.entries.iter().filter(|(_, entry)| is_needed(entry));
-        let needed = needed.flat_map(|(id, entry)| [Some(*id), disk_migration::source(&entry.alloc)]).flatten();
-        let sticky =
-            self.sticky_disks.iter().filter(|(_, since)| since.elapsed() < STICKY_DISK_RETENTION).map(|(id, _)| *id);
-        self.owners.replace(Claims { live, needed: needed.chain(sticky).collect() });
-    }
-
-    /// Returns freed memory to the kernel when it is quiet again: starting many tasks takes several times
-    /// the memory of running them.
-    pub(super) fn release_memory(&mut self) {
-        if self.busy_at.is_some_and(|at| at.elapsed() >= IDLE_BEFORE_TRIM) {
-            self.busy_at = None;
-            // Nothing waits for the result.
-            drop(tokio::task::spawn_blocking(malloc::release_memory));
+        let mut needed = BTreeSet::new();
+        for (id, entry) in &self.entries {
+            if entry.is_live() || disk_migration::is_sticky(&entry.alloc) {
+                needed.insert(*id);
+                // The allocation may still have to take over the disk of its predecessor.
+                needed.extend(disk_migration::source(&entry.alloc));
+            }
         }
+        for (id, since) in &self.sticky_disks {
+            if since.elapsed() < STICKY_DISK_RETENTION {
+                needed.insert(*id);
+            }
+        }
+        self.owners.replace(Claims { live: self.live_ids().collect(), needed });
     }
 
-    fn scan_disks(&self, results: mpsc::Sender<disk_usage::DiskScan>) {
-        let limit = |entry: &Entry| disk_usage::limit_bytes(entry.alloc.task_group()?, self.context.disk_limits);
-        let live = self.entries.iter().filter(|(_, entry)| !entry.ended);
-        let limits = live.filter_map(|(id, entry)| Some((*id, limit(entry)?))).collect();
-        let (root, context) = (self.context.data_dir.allocs(), Arc::clone(&self.context));
-        let live = self.entries.values().filter(|entry| context.container_disk_limits && !entry.ended);
-        let live = live.map(|entry| &entry.alloc);
-        let engines = driver_set::used_by(live);
-        // The result arrives through the channel `results`.
+    /// Measures the allocations' disk usage in the background, and sends the result to `results`.
+    fn scan_disks(&self, results: mpsc::Sender<DiskScan>) {
+        let mut limits = BTreeMap::new();
+        for alloc in self.unended_allocs() {
+            let Some(group) = alloc.task_group() else { continue };
+            if let Some(bytes) = disk_usage::limit_bytes(group, self.context.disk_limits) {
+                limits.insert(alloc.id, bytes);
+            }
+        }
+        // The engines are asked only if the writable layers of containers count towards the limit.
+        let engines = driver_set::used_by(self.unended_allocs().filter(|_| self.context.container_disk_limits));
+
+        let allocs_dir = self.context.data_dir.allocs();
+        let context = Arc::clone(&self.context);
         drop(tokio::spawn(async move {
             let started = Instant::now();
-            let outside_dirs = driver_set::disk_usage(&context.drivers, &engines, &context.node().id.short()).await;
+            let layer_usage = driver_set::disk_usage(&context.drivers, &engines, &context.node().id.short()).await;
             let engine_time = started.elapsed();
-            let scan = move || {
-                results
-                    .blocking_send(disk_usage::scan(&root, &limits, &outside_dirs).including_engine_time(engine_time))
-            };
-            drop(tokio::task::spawn_blocking(scan));
+            drop(spawn_blocking(move || {
+                let scan = disk_usage::scan(&allocs_dir, &limits, &layer_usage).including_engine_time(engine_time);
+                // This fails only if the manager has ended.
+                let _ = results.blocking_send(scan);
+            }));
         }));
     }
 
     fn enforce_disk_limits(&self, over_limit: &BTreeMap<AllocId, u64>) {
         for (id, bytes) in over_limit {
-            let runner = self.entries.get(id).and_then(|entry| entry.runner.as_ref());
-            runner
-                .into_iter()
-                .for_each(|runner| drop(runner.send(RunnerCommand::DiskExceeded { mb: bytes.div_ceil(1 << 20) })));
+            if let Some(entry) = self.entries.get(id) {
+                entry.send(RunnerCommand::DiskExceeded { mb: bytes.div_ceil(BYTES_PER_MB) });
+            }
         }
     }
 
-    /// Restricts a directory that is accessible to all users. Directories of
-    /// live allocations are corrected when they resume.
-    pub(super) fn restrict_directory(&self, ended: &Allocation) {
-        if let Err(error) = self.context.data_dir.create_alloc_dir(ended) {
-            tracing::warn!(alloc = %ended.id, %error, "failed to restrict access to a terminated allocation's directory");
-        }
-    }
-
-    pub(super) fn remove_directory(&mut self, id: AllocId, reply: oneshot::Sender<ActionResult>) {
-        let (directory, is_known) = (self.context.data_dir.alloc(id), self.entries.contains_key(&id));
-        self.work.spawn_blocking(move || {
-            // The requester may have gone away.
-            let _ = reply.send(match gc::remove(&directory) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    Err(HttpError::internal(format!("failed to remove the allocation's directory: {error}")))
-                }
-                Err(_) if !is_known => Err(HttpError::not_found(format!("allocation {id} is not on this node"))),
-                _ => Ok(Vec::new()),
-            });
-        });
-    }
-
-    /// Removes the oldest directories of ended allocations, except those about to be taken over. Does
-    /// nothing while a removal is running.
+    /// Removes the oldest directories of ended allocations, except those that are about to be taken over. Does nothing
+    /// while a removal is in progress.
     pub(super) fn collect_garbage(&mut self) {
         if !is_running(self.gc_run.as_ref()) {
-            self.gc_run = Some(self.spawn_gc(self.context.gc, || {}));
+            self.gc_run = Some(self.spawn_gc(self.context.gc, None));
         }
     }
 
+    /// Like [`Self::collect_garbage`], but keeps no directory merely because there is room for it.
     pub(super) fn collect_all_garbage(&mut self, done: oneshot::Sender<()>) {
-        let all = GcLimits { allocs_max: 0, ..self.context.gc };
-        // The requester may have gone away.
-        self.spawn_gc(all, || {
-            let _ = done.send(());
-        });
+        let keep_none = GcLimits { allocs_max: 0, ..self.context.gc };
+        self.spawn_gc(keep_none, Some(done));
     }
 
-    fn spawn_gc(&mut self, limits: GcLimits, then: impl FnOnce() + Send + 'static) -> AbortHandle {
+    fn spawn_gc(&mut self, limits: GcLimits, done: Option<oneshot::Sender<()>>) -> AbortHandle {
         self.update_owners();
-        let (root, owners) = (self.context.data_dir.allocs(), self.owners.clone());
+        let allocs_dir = self.context.data_dir.allocs();
+        let owners = self.owners.clone();
         let span = Span::current();
         self.work.spawn_blocking(move || {
             let _entered = span.enter();
-            let GcOutcome { removed, errors } = gc::collect(&root, &owners, &limits);
+            let GcOutcome { removed, errors } = gc::collect(&allocs_dir, &owners, &limits);
             if removed > 0 {
                 tracing::info!(count = removed, "garbage collected allocation directories");
             }
             for error in errors {
                 tracing::warn!(error, "failed to remove an allocation directory; will retry");
             }
-            then();
+            if let Some(done) = done {
+                // The requester may have gone away.
+                let _ = done.send(());
+            }
         })
+    }
+
+    /// The allocations whose tasks may run.
+    fn unended_allocs(&self) -> impl Iterator<Item = &Allocation> + Clone {
+        self.entries.values().filter(|entry| !entry.ended).map(|entry| &entry.alloc)
+    }
+
+    /// The allocations that still occupy the node, which includes those that are being torn down.
+    fn live_ids(&self) -> impl Iterator<Item = AllocId> {
+        self.entries.iter().filter(|(_, entry)| entry.is_live()).map(|(id, _)| *id)
     }
 }
 

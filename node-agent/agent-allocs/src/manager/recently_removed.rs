@@ -2,7 +2,6 @@
 //! a while, so that a scraper does not miss them.
 
 use crate::AllocSnapshot;
-use model::TaskState;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -10,15 +9,14 @@ use tokio::time::Instant;
 const RETENTION: Duration = Duration::from_secs(300);
 const ENTRIES_MAX: usize = 256;
 
-/// Newest first.
+/// The allocations with the times of their removal, newest first.
 #[derive(Default)]
 pub struct RecentlyRemoved(VecDeque<(Instant, AllocSnapshot)>);
 
 impl RecentlyRemoved {
     /// Keeps the allocation if its tasks were restarted or ran out of memory.
     pub fn add(&mut self, snapshot: AllocSnapshot) {
-        let had_trouble = |state: &TaskState| state.restarts > 0 || state.oom_kills > 0;
-        if snapshot.report.task_states.values().any(had_trouble) {
+        if snapshot.report.task_states.values().any(|state| state.restarts > 0 || state.oom_kills > 0) {
             self.0.push_front((Instant::now(), snapshot));
         }
         self.0.retain(|(since, _)| since.elapsed() < RETENTION);

@@ -1,5 +1,4 @@
-//! Compares the allocations that the servers pushed with those on this node: a pure function, in order
-//! of allocation id.
+//! Compares the allocations that the servers pushed with those on this node. This is a pure function.
 
 use model::{AllocId, Allocation, DesiredStatus};
 use std::collections::BTreeMap;
@@ -15,31 +14,36 @@ pub struct Existing<'a> {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// New on this node: start it.
+    /// The allocation is new on this node.
     Start(Allocation),
-    /// The servers changed it, for example to stop it.
+    /// The servers have changed the allocation, for example to stop it.
     Update(Allocation),
-    /// It runs, but the servers do not know it (any more): stop it.
+    /// The allocation runs, but the servers do not know it any more.
     Stop(AllocId),
-    /// The servers want it stopped, but it is not here: it never was, or its record was lost. Report it as
-    /// ended, or the servers wait forever.
+    /// The servers want the allocation stopped, but it is not here: it never was, or its record was lost. It has to be
+    /// reported as ended, or the servers would wait forever.
     ReportStopped(Allocation),
-    /// It has ended and the servers have recorded that.
+    /// The allocation has ended, and the servers no longer list it because they have recorded that.
     Forget(AllocId),
 }
 
+/// Returns the actions for the allocations that the servers do not list, and then for those that they do. Both parts
+/// are in the order of the allocations' IDs.
 pub fn decide(existing: &BTreeMap<AllocId, Existing<'_>>, desired: &[Allocation]) -> Vec<Action> {
     let desired: BTreeMap<AllocId, &Allocation> = desired.iter().map(|alloc| (alloc.id, alloc)).collect();
-    let gone = existing.iter().filter(|(id, _)| !desired.contains_key(id)).map(|(id, own)| unlisted(*id, own));
-    let changes = desired.iter().filter_map(|(id, alloc)| listed(existing.get(id), alloc));
-    gone.chain(changes).collect()
+    let mut actions = Vec::new();
+    for (id, local) in existing {
+        if !desired.contains_key(id) {
+            actions.push(if local.ended { Action::Forget(*id) } else { Action::Stop(*id) });
+        }
+    }
+    for (id, alloc) in desired {
+        actions.extend(decide_listed(existing.get(&id), alloc));
+    }
+    actions
 }
 
-fn unlisted(id: AllocId, existing: &Existing<'_>) -> Action {
-    if existing.ended { Action::Forget(id) } else { Action::Stop(id) }
-}
-
-fn listed(existing: Option<&Existing<'_>>, alloc: &Allocation) -> Option<Action> {
+fn decide_listed(existing: Option<&Existing<'_>>, alloc: &Allocation) -> Option<Action> {
     match existing {
         None if alloc.desired == DesiredStatus::Stop => Some(Action::ReportStopped(alloc.clone())),
         None => Some(Action::Start(alloc.clone())),
@@ -51,6 +55,7 @@ fn listed(existing: Option<&Existing<'_>>, alloc: &Allocation) -> Option<Action>
 /// Whether both versions ask for the same thing. The servers' copy of our own reports (states, checks,
 /// indices) does not matter.
 fn same_desired_state(old: &Allocation, new: &Allocation) -> bool {
+    // Comparing the versions first avoids comparing whole jobs at every push.
     old.desired == new.desired && old.ports == new.ports && (old.job.version == new.job.version || old.job == new.job)
 }
 

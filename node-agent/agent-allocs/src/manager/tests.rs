@@ -1,5 +1,6 @@
 //! Tests of the manager with faulty disks, engines and registries.
 
+use super::reports::unknown_alloc_report;
 use super::*;
 use crate::cni::Cni;
 use crate::csi::Csi;
@@ -15,7 +16,10 @@ use agent_core::util::api_socket::TaskApi;
 use agent_core::util::random::Jitter;
 use drivers::{Driver, IsLive, Launch, Launcher, PrepareError, RawExec, TaskSpec};
 use futures::future::BoxFuture;
-use model::{DeviceName, DriverStatus, GrantedDevice, Grants, RoutingSnapshot};
+use model::{
+    AllocUpdate, ClientStatus, DesiredStatus, DeviceName, DriverStatus, GrantedDevice, Grants, RoutingSnapshot,
+    TaskPhase, TaskState,
+};
 use nomad_api::routes::RouteReport;
 use std::future::pending;
 
@@ -178,7 +182,8 @@ async fn a_hanging_engine_does_not_block_starts() {
 #[tokio::test]
 async fn an_image_pull_blocks_no_other_task_and_is_canceled_on_stop() {
     let harness = Harness::new().await;
-    let (mut slow, quick) = (allocation(1), allocation(2));
+    let mut slow = allocation(1);
+    let quick = allocation(2);
     let task = &mut Arc::make_mut(&mut slow.job).groups[0].tasks[0];
     task.env.insert("SLOW".to_owned(), "1".to_owned());
     harness.allocs.push(Generation(1), vec![slow.clone()]).await;
@@ -229,7 +234,8 @@ async fn an_allocation_whose_runner_panicked_can_still_be_stopped() {
 #[tokio::test]
 async fn shutdown_waits_for_tasks_and_starts_no_new_allocations() {
     let harness = Harness::new().await;
-    let (known, late) = (allocation(1), allocation(2));
+    let known = allocation(1);
+    let late = allocation(2);
     harness.allocs.push(Generation(1), vec![known.clone()]).await;
     harness.wait("a start", has_attempted_start(&known)).await;
     harness.allocs.shut_down().await;
@@ -247,7 +253,8 @@ async fn shutdown_waits_for_tasks_and_starts_no_new_allocations() {
 #[tokio::test]
 async fn gc_keeps_a_sticky_disk_for_the_replacement() {
     let harness = Harness::new().await;
-    let (mut sticky, plain) = (allocation(1), allocation(2));
+    let mut sticky = allocation(1);
+    let plain = allocation(2);
     Arc::make_mut(&mut sticky.job).groups[0].disk_sticky = true;
     let both = [sticky, plain];
     harness.allocs.push(Generation(1), both.to_vec()).await;
@@ -292,7 +299,8 @@ async fn a_hanging_engine_holds_no_launch_permits_of_other_drivers() {
 
 #[tokio::test]
 async fn boot_id_is_persisted_only_after_the_lost_tasks() {
-    let (disk, alloc) = (Disk::default(), allocation(1));
+    let disk = Disk::default();
+    let alloc = allocation(1);
     let of = |phase| {
         let state = TaskState { phase, ..TaskState::default() };
         [("server".to_owned(), state)].into()
