@@ -64,16 +64,13 @@ impl CleanupOptions {
         let client = settings.client.unwrap_or_default();
         config.data_dir = self.data_dir.or(client.state_dir).or(settings.data_dir).unwrap_or(config.data_dir);
         config.alloc_dir = client.alloc_dir;
-        config.pin_root = self.pin_root.or(client.pin_root).unwrap_or(config.pin_root);
+        config.data_path.pin_root = self.pin_root.unwrap_or(client.data_path.pin_root);
         config.docker.socket = settings.plugins.docker.socket.unwrap_or(config.docker.socket);
         config.podman.socket = settings.plugins.podman.socket.unwrap_or(config.podman.socket);
-        config.cni.networks = client.cni_config_dir.unwrap_or(config.cni.networks);
-        config.cni.plugins = client.cni_path.unwrap_or(config.cni.plugins);
+        config.tasks.cni = client.tasks.cni;
         config
     }
 }
-
-pub const PIN_ROOT: &str = "/sys/fs/bpf/meshctl";
 
 pub fn agent(command: AgentCommand) -> Result<()> {
     if let AgentCommand::Run(options) = command {
@@ -81,13 +78,13 @@ pub fn agent(command: AgentCommand) -> Result<()> {
         let settings = files.read()?;
         let set_level = init_from_config(&settings)?;
         let _pid_file = PidFile::create(&settings)?;
-        let config = options.clone().config(&settings)?;
+        let config = options.config(&settings)?;
         malloc::keep_one();
         let runtime = runtime()?;
         let result = runtime.block_on(async {
             let (config_sender, reloads) = mpsc::channel(1);
             let apply = move |settings: &Settings| {
-                let config = options.clone().config(settings)?;
+                let config = options.config(settings)?;
                 config_sender.try_send(config).context("the previous reload is still in progress")
             };
             let (reloader, reload_requests) = mpsc::channel(1);
@@ -129,9 +126,9 @@ mod tests {
         let mut settings = Settings::default();
         settings.plugins.docker.socket = Some("/srv/docker.sock".into());
         settings.plugins.podman.socket = Some("/srv/podman.sock".into());
-        settings.client.get_or_insert_default().cni_config_dir = Some("/srv/cni".into());
+        settings.client.get_or_insert_default().tasks.cni.networks = "/srv/cni".into();
         let config = CleanupOptions { files: ConfigFiles::default(), data_dir: None, pin_root: None }.merge(settings);
-        let found = [config.docker.socket, config.podman.socket, config.cni.networks];
+        let found = [config.docker.socket, config.podman.socket, config.tasks.cni.networks];
         assert_eq!(found, ["/srv/docker.sock", "/srv/podman.sock", "/srv/cni"].map(PathBuf::from));
     }
 }

@@ -55,7 +55,7 @@ pub fn validate(settings: &Settings) -> Result<()> {
     for key in &settings.join.keys {
         server::JoinKey::parse(key.reveal()).context("invalid configuration: `encrypt` or `join.keys`")?;
     }
-    agent::validate_definitions(&super::agent_options::consul_config(settings)?).context("invalid configuration")
+    agent::validate_definitions(&super::agent_config::consul_config(settings)?).context("invalid configuration")
 }
 
 pub fn invalid(error: ConfigError) -> anyhow::Error {

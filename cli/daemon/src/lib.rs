@@ -6,6 +6,7 @@
 extern crate cli_base;
 
 mod agent_command;
+mod agent_config;
 mod agent_options;
 mod bpffs;
 pub mod config_files;

@@ -228,7 +228,7 @@ impl ServerOptions {
             snapshots: file.snapshots.as_ref().map(|snapshots| SnapshotSchedule::new(&aws_client, snapshots)),
             certificates: file.certificates,
             federation: file.federation,
-            vault: super::agent_options::vault(settings)?,
+            vault: super::agent_config::vault(settings)?,
             schedulers: self
                 .num_schedulers
                 .or(file.num_schedulers)

@@ -21,7 +21,8 @@ pub use blocks::audit::{Audit, AuditFile, AuditFilter};
 pub use blocks::aws::Aws;
 pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPki};
 pub use blocks::client::{
-    Client, ClientGateway, ClientGc, DiskLimits, DriverFilter, HostNetwork, HostVolume, Reserved,
+    AgentMode, Client, ClientGateway, CniDirectories, DataPathConfig, DiskLimits, DriverFilter, DynamicVolumes,
+    GcLimits, NetworkRule, NodeConfig, NodeLimits, TaskConfig,
 };
 pub use blocks::consul_api::{ConsulApi, Definition};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};
@@ -44,7 +45,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The parsed configuration. Unset keys are `None`, so that flags and defaults can fill them in.
+/// The parsed configuration. An unset key has its default, or is `None` if the default depends on the program, on
+/// flags or on the machine.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settings {
     /// Whether the APIs behave exactly as Nomad's and Consul's where meshctl's own behaviour differs.
@@ -86,29 +88,48 @@ pub struct Settings {
 }
 
 /// The `dns` block.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dns {
     /// The cluster's DNS zone.
-    pub domain: Option<String>,
+    pub domain: String,
     /// Consul DNS servers for names under `.consul` that the cluster does not have.
     pub consul: Vec<HostPort>,
     /// Upstream nameservers for all other names, instead of the host's.
     pub recursors: Vec<SocketAddr>,
     /// Clients that may use recursion, besides allocations and the host itself.
     pub allow_recursion: Vec<IpNet>,
-    /// Whether the uplink's XDP program answers clients outside the node.
-    pub xdp: Option<bool>,
-    /// How many queries of one client it answers in a second.
+    /// Queries per second that the uplink's XDP program answers for each client outside the node. `None`: it answers
+    /// none.
     pub xdp_rate_limit: Option<u32>,
+}
+
+impl Default for Dns {
+    fn default() -> Self {
+        Self {
+            domain: "cluster".to_owned(),
+            consul: Vec::new(),
+            recursors: Vec::new(),
+            allow_recursion: Vec::new(),
+            xdp_rate_limit: Some(1_000),
+        }
+    }
 }
 
 /// Which optional metrics a node publishes, and with which labels for the machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Telemetry {
-    pub allocation_metrics: bool,
-    pub node_metrics: bool,
-    pub disable_hostname: bool,
-    pub use_node_name: bool,
+    pub tasks: bool,
+    pub node: bool,
+    pub host: HostLabel,
+}
+
+/// Value of the metric label `host`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum HostLabel {
+    #[default]
+    Hostname,
+    NodeName,
+    None,
 }
 
 /// Limits of the HTTP API.

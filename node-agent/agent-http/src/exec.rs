@@ -33,7 +33,7 @@ pub async fn open(
     until: Option<Extension<Revocation>>,
     upgrade: WebSocketUpgrade,
 ) -> HttpResult {
-    if agent.config().disable_remote_exec {
+    if agent.config().tasks.disable_remote_exec {
         let reason = "remote exec is disabled on this node; see `client.disable_remote_exec`";
         return Err(HttpError::forbidden(format!("Permission denied: {reason}")));
     }

@@ -58,8 +58,8 @@ fn client_config(agent: &ApiState) -> Value {
         "StateDir": config.data_dir.to_string_lossy(),
         "NodeClass": node.class,
         "NodePool": node.pool,
-        "Meta": config.meta,
-        "DisableRemoteExec": config.disable_remote_exec,
+        "Meta": config.node.meta,
+        "DisableRemoteExec": config.tasks.disable_remote_exec,
         "Servers": config.servers.iter().map(|name| cloud::redact(name)).collect::<Vec<_>>(),
     })
 }

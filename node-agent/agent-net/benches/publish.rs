@@ -6,6 +6,7 @@
 //! `cargo xtask bench publish`.
 
 use agent_core::cluster::routing::{LatestRouting, forward};
+use agent_core::config::{DataPathConfig, DnsServerConfig};
 use agent_core::datapath::{DataPath, NetworkRequest};
 use agent_net::{DnsAcl, NetConfig, NetStack, purge};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -142,21 +143,8 @@ async fn start() -> Result<NetStack> {
         address: node_address(0),
         follows_uplink: false,
         uplink: Some("up0".to_owned()),
-        host_networks: Default::default(),
-        plain_routes: false,
-        wireguard: false,
-        tune_uplink: false,
-        inspect_traffic: true,
-        vip_clients: Vec::new(),
-        flows: None,
-        external_port_min: bpf_loader::SNAT_PORT_MIN,
-        pin_root: PINS.into(),
-        dns_bind: None,
-        dns_more_addresses: Vec::new(),
-        dns_domain: "cluster".to_owned(),
-        dns_consul: Vec::new(),
-        dns_recursion: Default::default(),
-        dns_xdp_rate_limit: None,
+        data_path: DataPathConfig { pin_root: PINS.into(), ..DataPathConfig::default() },
+        dns: DnsServerConfig::default(),
         has_ingress: true,
         resolver: daemon::DaemonDir {
             directory: std::env::temp_dir().join(format!("meshctl-bench-{}", std::process::id())),

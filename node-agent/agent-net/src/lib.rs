@@ -36,14 +36,13 @@ mod stack;
 mod tests;
 mod uplink;
 
-use agent_core::config::{NetworkRule, Recursion};
+use agent_core::config::{DataPathConfig, DnsServerConfig};
 use agent_core::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest};
 use bpf_loader::TrafficTable;
 use daemon::DaemonDir;
 use dataplane::EdgePort;
 use futures::future::BoxFuture;
 pub use host_only::HostOnly;
-use ipnet::IpNet;
 use model::{AllocId, NodeId, RoutingSnapshot};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
 pub use overlay::wireguard::create_device as create_wireguard_device;
@@ -64,6 +63,9 @@ pub use uplink::limits;
 /// Commands that may wait while the stack is busy; further senders block.
 const QUEUE_MAX: usize = 256;
 
+// The crate that parses the configuration cannot know the kernel programs' default.
+const _: () = assert!(DataPathConfig::SNAT_PORT_MIN_DEFAULT == bpf_loader::SNAT_PORT_MIN);
+
 #[derive(Clone, Debug)]
 pub struct NetConfig {
     pub node_id: NodeId,
@@ -71,37 +73,13 @@ pub struct NetConfig {
     pub datacenter: String,
     /// The node's address, at which tunnels end and edge services and host ports listen.
     pub address: IpAddr,
-    /// Networks at whose addresses other host ports listen, by name.
-    pub host_networks: BTreeMap<String, NetworkRule>,
     /// The interface that carries `address`. Without one, only the socket programs, DNS and veths work.
     pub uplink: Option<String>,
     /// Whether `address` is just what the uplink had, so that the stack ends when that gets another one.
     pub follows_uplink: bool,
-    /// Whether to send allocations' packets to nodes on the uplink's own link without a tunnel; those nodes
-    /// need the same setting.
-    pub plain_routes: bool,
-    /// Whether tunnels pass through the node's WireGuard device, which must exist.
-    pub wireguard: bool,
-    /// Whether to change the uplink's settings to what its driver needs for native XDP.
-    pub tune_uplink: bool,
-    /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
-    pub inspect_traffic: bool,
-    /// Clients that may reach virtual addresses through this node, besides the overlay and its nodes.
-    pub vip_clients: Vec<IpNet>,
-    /// Number of concurrent connections that the kernel's tables are sized for. `None` derives it from the
-    /// machine's size.
-    pub flows: Option<u32>,
-    /// The lowest source port for connections to external instances; all ports above it may be used.
-    pub external_port_min: u16,
-    pub pin_root: PathBuf,
-    pub dns_bind: Option<SocketAddr>,
-    pub dns_more_addresses: Vec<SocketAddr>,
-    pub dns_domain: String,
-    /// Where Consul answers for names in its domain that the cluster does not have.
-    pub dns_consul: Vec<SocketAddr>,
-    pub dns_recursion: Recursion,
-    /// Queries per second that the kernel answers at `dns_bind` for each client outside the node. `None`: none.
-    pub dns_xdp_rate_limit: Option<u32>,
+    /// With `wireguard`, the node's WireGuard device must exist.
+    pub data_path: DataPathConfig,
+    pub dns: DnsServerConfig,
     pub has_ingress: bool,
     pub resolver: DaemonDir,
     /// Other addresses on which this agent listens.
@@ -114,17 +92,13 @@ pub struct NetConfig {
 }
 
 impl NetConfig {
-    fn dns_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.dns_bind.into_iter().chain(self.dns_more_addresses.iter().copied())
-    }
-
     fn uplink_config(&self) -> UplinkConfig {
         UplinkConfig {
             name: self.uplink.clone(),
             address: self.address,
             follows_address: self.follows_uplink,
-            tune: self.tune_uplink,
-            encryption_overhead: if self.wireguard { overlay::wireguard::OVERHEAD } else { 0 },
+            tune: self.data_path.tune_uplink,
+            encryption_overhead: if self.data_path.wireguard { overlay::wireguard::OVERHEAD } else { 0 },
         }
     }
 }

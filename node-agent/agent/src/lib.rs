@@ -41,19 +41,15 @@ mod purge;
 mod runtime;
 
 pub use agent_core::config::{
-    AgentConfig, AgentMode, CniDirectories, DynamicVolumes, GcLimits, HostLabel, JoinRequest, LifecycleConfig,
-    NetworkRule, NodeLimits, Recursion, Telemetry, VaultConfig,
+    AgentConfig, AgentMode, ConsulConfig, DnsServerConfig, JoinRequest, LifecycleConfig, NomadServerPorts,
+    ScriptChecks, VaultConfig,
 };
-pub use agent_core::config::{ConsulConfig, Definition, NomadServerPorts, ScriptChecks};
 pub use agent_core::{cluster, node};
 pub use agent_http::{ApiState, Reloader, merge_with_server, router, with_metrics};
 pub use agent_registry::{DefinitionError, validate_definitions};
-pub use daemon::DaemonDir;
 pub use drivers::{DockerOptions, RegistryCredentials};
-pub use http_util::{ListenerOptions, UnixSocket};
 pub use ingress::{
     ExternalAuth, Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy, Tracing as IngressTracing,
 };
-pub use pki::{JoinCertificate, JoinKey, JoinSecrets};
 pub use purge::{PurgeError, check_data, detach, purge, purge_node};
 pub use runtime::{Agent, AgentError, Ended, Stop, hidden_main, run};

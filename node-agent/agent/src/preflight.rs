@@ -114,7 +114,7 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
     if let Some(pair) = ports.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(PreflightError::IngressPorts(pair[0]));
     }
-    for (key, servers) in [("consul", &config.dns_consul), ("recursors", &config.dns_recursion.servers)] {
+    for (key, servers) in [("consul", &config.dns.consul_servers), ("recursors", &config.dns.options.recursors)] {
         if let Some(server) = servers.iter().copied().find(|server| is_own_dns(config, *server)) {
             return Err(PreflightError::OwnDns { key, server });
         }
@@ -122,7 +122,7 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
     if config.address.is_ipv6() && config.mode.has_data_path() {
         return Err(PreflightError::NotIpv4(config.address));
     }
-    if config.wireguard && config.plain_routes {
+    if config.data_path.wireguard && config.data_path.plain_routes {
         return Err(PreflightError::WireguardWithPlainRoutes);
     }
     if config.topology.gateway.is_some() && !config.mode.has_data_path() {
@@ -137,7 +137,7 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
 /// Whether this agent would forward queries to itself.
 fn is_own_dns(config: &AgentConfig, server: SocketAddr) -> bool {
     let ip = server.ip();
-    config.dns_addresses().any(|own| {
+    config.dns.addresses().any(|own| {
         let is_here = ip == own.ip() || own.ip().is_unspecified() && (ip.is_loopback() || ip == config.address);
         is_here && server.port() == own.port()
     })
@@ -165,7 +165,7 @@ pub(crate) fn check_data_path_support(config: &AgentConfig) -> Result<(), Prefli
         return Err(PreflightError::NotIpv4(config.address));
     }
     check_kernel()?;
-    check_bpffs(&config.pin_root)?;
+    check_bpffs(&config.data_path.pin_root)?;
     config.uplink.as_deref().map_or(Ok(()), |uplink| check_uplink(uplink, config.address))?;
     check_datapath(config)
 }
@@ -189,7 +189,7 @@ fn check_uplink(name: &str, address: IpAddr) -> Result<(), PreflightError> {
 /// has an id.
 fn check_datapath(config: &AgentConfig) -> Result<(), PreflightError> {
     let node_id = "unknown".to_owned();
-    let (pin_root, uplink) = (config.pin_root.clone(), config.uplink.clone());
+    let (pin_root, uplink) = (config.data_path.pin_root.clone(), config.uplink.clone());
     let cgroup_root = agent_net::cgroup2_root().ok_or(PreflightError::NoCgroup2)?;
     Ok(bpf_loader::Datapath::preflight(&bpf_loader::Config {
         pin_root,
@@ -197,7 +197,7 @@ fn check_datapath(config: &AgentConfig) -> Result<(), PreflightError> {
         uplink,
         cgroup_root,
         sizes: bpf_loader::Sizes::default(),
-        snat_port_min: config.external_ports_from,
+        snat_port_min: config.data_path.snat_port_min,
         counting: bpf_loader::Counting::Packets,
         wireguard: None,
         dns: None,
@@ -238,7 +238,7 @@ fn check_addresses(config: &AgentConfig) -> Result<(), PreflightError> {
         // A resolver started by an earlier agent is already listening there.
         return Ok(());
     }
-    if let Some(dns_bind) = config.dns_bind {
+    if let Some(dns_bind) = config.dns.bind {
         UdpSocket::bind(dns_bind).map_err(in_use("dns_bind", dns_bind))?;
         TcpListener::bind(dns_bind).map_err(in_use("dns_bind", dns_bind))?;
     }
@@ -262,7 +262,7 @@ mod tests {
         config.servers = vec!["127.0.0.1:4647".to_owned()];
         config.token = Some("mesh1.x".to_owned());
         config.http_bind = Some(([127, 0, 0, 1], 0).into());
-        config.dns_bind = Some(([127, 0, 0, 1], 0).into());
+        config.dns.bind = Some(([127, 0, 0, 1], 0).into());
         config
     }
 
@@ -278,7 +278,8 @@ mod tests {
     #[test]
     fn reduced_modes_need_no_bpf_and_compatibility_mode_no_servers() {
         let dir = tempfile::tempdir().unwrap();
-        let base = AgentConfig { pin_root: "/tmp/pins".into(), address: [192, 0, 2, 1].into(), ..config(dir.path()) };
+        let mut base = AgentConfig { address: [192, 0, 2, 1].into(), ..config(dir.path()) };
+        base.data_path.pin_root = "/tmp/pins".into();
         for mode in [crate::AgentMode::NoDataPath, crate::AgentMode::NoTasks] {
             let alone = AgentConfig { mode, token: None, servers: Vec::new(), ..base.clone() };
             assert!(matches!(check(&alone), Err(PreflightError::NoServers)));
@@ -293,16 +294,19 @@ mod tests {
         let message = error_for(|config| config.http_bind = Some(address));
         assert!(message.starts_with("http_bind: ") && message.contains("`-http` or `ports`"), "{message}");
         assert!(error_for(|config| config.http_bind = Some(([0, 0, 0, 0], 4646).into())).contains("require TLS"));
-        assert!(error_for(|config| config.dns_bind = Some(address)).starts_with("dns_bind: "), "in use for TCP only");
-        assert!(error_for(|config| config.dns_consul = config.dns_addresses().collect()).starts_with("dns.consul: "));
+        assert!(error_for(|config| config.dns.bind = Some(address)).starts_with("dns_bind: "), "in use for TCP only");
         assert!(
-            error_for(|config| config.dns_recursion.servers = config.dns_addresses().collect())
+            error_for(|config| config.dns.consul_servers = config.dns.addresses().collect())
+                .starts_with("dns.consul: ")
+        );
+        assert!(
+            error_for(|config| config.dns.options.recursors = config.dns.addresses().collect())
                 .starts_with("dns.recursors: ")
         );
         assert!(error_for(|config| config.uplink = Some("nosuch0".to_owned())).contains("`nosuch0`"));
         assert!(error_for(|config| config.uplink = Some("lo".to_owned())).contains("not an Ethernet interface"));
         assert!(error_for(|config| config.address = [192, 0, 2, 1].into()).starts_with("address: "));
-        assert!(error_for(|config| config.pin_root = "/tmp/pins".into()).starts_with("pin_root: "));
+        assert!(error_for(|config| config.data_path.pin_root = "/tmp/pins".into()).starts_with("pin_root: "));
         let ingress = ingress::Options { admin: ([127, 0, 0, 1], 9999).into(), ..ingress::Options::default() };
         assert!(error_for(|config| config.ingress = Some(ingress)).starts_with("ingress: port 9999"));
         assert!(error_for(|config| config.token = None).starts_with("token: "));

@@ -47,7 +47,7 @@ pub enum PurgeError {
 /// removed.
 pub fn check_data(config: &AgentConfig) -> Result<(), PurgeError> {
     if DataDir::inspect(&config.data_dir)?.is_new() {
-        Err(PurgeError::NoData(config.data_dir.clone(), other_nodes_hint(&config.pin_root, None)))
+        Err(PurgeError::NoData(config.data_dir.clone(), other_nodes_hint(&config.data_path.pin_root, None)))
     } else {
         Ok(())
     }
@@ -81,7 +81,7 @@ pub fn purge(config: &AgentConfig) -> LocalBoxFuture<'_, Result<(), PurgeError>>
         let mut leftovers = kill_tasks(&data).await;
         leftovers.extend(stop_daemons(&data));
         leftovers.extend(csi::release_all(data.root()).err().map(|error| format!("CSI volumes ({error})")));
-        leftovers.extend(Cni::new(data.root(), config.cni.clone()).detach_all().await);
+        leftovers.extend(Cni::new(data.root(), config.tasks.cni.clone()).detach_all().await);
         if let Some(id) = node_id(&data) {
             leftovers.extend(remove_containers(&engines, &id.short()).await);
             leftovers.extend(remove_kernel_state(config, id).await);
@@ -106,7 +106,7 @@ pub fn purge_node(config: &AgentConfig, id: NodeId) -> LocalBoxFuture<'_, Result
     Box::pin(async move {
         let _claim = claim(id).map_err(|_| PurgeError::Running(id))?;
         // An agent that failed to bind its claim socket still has the maps open.
-        if bpf_loader::process_using_maps(&config.pin_root, &id.to_string()).is_some() {
+        if bpf_loader::process_using_maps(&config.data_path.pin_root, &id.to_string()).is_some() {
             return Err(PurgeError::Running(id));
         }
         let engines = [config.docker.socket.clone(), config.podman.socket.clone()].into();
@@ -120,7 +120,8 @@ pub fn purge_node(config: &AgentConfig, id: NodeId) -> LocalBoxFuture<'_, Result
 
 /// Removes a node's network and cgroups. Returns what could not be removed.
 async fn remove_kernel_state(config: &AgentConfig, id: NodeId) -> Vec<String> {
-    let network = if may_have_data_path(config, id) { agent_net::purge(id, &config.pin_root).await } else { Ok(()) };
+    let network =
+        if may_have_data_path(config, id) { agent_net::purge(id, &config.data_path.pin_root).await } else { Ok(()) };
     let network = network.err().map(|error| format!("the network of node {id} ({})", one_line(&error)));
     let cgroups = cgroups::remove_node(&id.short());
     let cgroups = cgroups.err().map(|error| format!("cgroups of node {id} ({})", one_line(&error)));
@@ -130,7 +131,7 @@ async fn remove_kernel_state(config: &AgentConfig, id: NodeId) -> Vec<String> {
 fn may_have_data_path(config: &AgentConfig, id: NodeId) -> bool {
     match config.mode {
         AgentMode::Full => true,
-        _ if config.pin_root.join(id.to_string()).exists() => true,
+        _ if config.data_path.pin_root.join(id.to_string()).exists() => true,
         AgentMode::Auto => preflight::check_data_path_support(config).is_ok(),
         AgentMode::NoDataPath | AgentMode::NoTasks => false,
     }
@@ -144,9 +145,9 @@ pub fn detach(config: &AgentConfig) -> LocalBoxFuture<'_, Result<(), PurgeError>
         let data = DataDir::inspect(&config.data_dir)?;
         wait_for_agent_exit(&data).await?;
         let mut leftovers = stop_daemons(&data);
-        leftovers.extend(Cni::new(data.root(), config.cni.clone()).detach_all().await);
+        leftovers.extend(Cni::new(data.root(), config.tasks.cni.clone()).detach_all().await);
         if let Some(id) = node_id(&data).filter(|id| may_have_data_path(config, *id)) {
-            let network = agent_net::purge(id, &config.pin_root).await;
+            let network = agent_net::purge(id, &config.data_path.pin_root).await;
             leftovers.extend(network.err().map(|error| format!("the network of node {id} ({})", one_line(&error))));
         }
         if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
@@ -281,7 +282,7 @@ mod tests {
     /// The settings of a node that has had an agent, and its id.
     fn node(dir: &Path, number: u128) -> (AgentConfig, NodeId) {
         let mut config = AgentConfig::for_address([127, 0, 0, 1].into());
-        (config.data_dir, config.pin_root) = (dir.join("data"), dir.join("pins"));
+        (config.data_dir, config.data_path.pin_root) = (dir.join("data"), dir.join("pins"));
         config.docker.socket = dir.join("docker.sock");
         config.podman.socket = dir.join("not-there.sock");
         let data = DataDir::open(&config.data_dir).unwrap();

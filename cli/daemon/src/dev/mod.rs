@@ -4,14 +4,14 @@
 mod example;
 pub mod example_server;
 
-use super::agent_command::PIN_ROOT;
-use super::agent_options::interface_address;
+use super::agent_config::interface_address;
 use super::bpffs;
 use super::logging::log_to_stderr;
-use agent::{Agent, AgentConfig};
+use agent::{Agent, AgentConfig, DnsServerConfig};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use cli_base::host::runtime;
+use config::DataPathConfig;
 use http_util::Listener;
 use server::{Mode, NodeApi, Server, ServerConfig, TokenRequest};
 use std::convert::Infallible;
@@ -46,7 +46,7 @@ pub struct Options {
     #[arg(long)]
     uplink: Option<String>,
     /// A directory on bpffs for maps and links
-    #[arg(long, default_value = PIN_ROOT)]
+    #[arg(long, default_value = DataPathConfig::PIN_ROOT_DEFAULT)]
     pin_root: PathBuf,
     /// Address of the HTTP API; loopback only
     #[arg(long, default_value = "127.0.0.1:4646", value_name = "IP:PORT")]
@@ -141,10 +141,10 @@ fn agent_config(options: &Options) -> Result<AgentConfig> {
         name: node_name(&defaults.name),
         servers: vec![options.rpc.to_string()],
         uplink: options.uplink.clone(),
-        pin_root: options.pin_root.clone(),
+        data_path: DataPathConfig { pin_root: options.pin_root.clone(), ..defaults.data_path },
         http_bind: None,
         consul_bind: Some(options.consul),
-        dns_bind: Some(options.dns),
+        dns: DnsServerConfig { bind: Some(options.dns), ..defaults.dns },
         ingress: Some(agent::IngressOptions {
             listen: options.ingress,
             admin: options.ingress_admin,

@@ -28,7 +28,7 @@ impl LocalAgent {
     ) -> Result<Self> {
         if config.mode != AgentMode::NoTasks {
             // Without the file system the agent runs without its data path, and says why.
-            let _ = bpffs::mount_for(&config.pin_root);
+            let _ = bpffs::mount_for(&config.data_path.pin_root);
         }
         let (reloads, reload_receiver) = mpsc::channel(1);
         let (stop, stop_receiver) = watch::channel(None);

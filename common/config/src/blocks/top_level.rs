@@ -1,7 +1,7 @@
 //! The top level of the configuration, and its small blocks.
 
 use super::{acl, audit, aws, client, consul_api, drain, ingress, join, listeners, plugins, server, tls, vault};
-use crate::{Advertise, Dns, Limits, LogFile, Settings, Telemetry};
+use crate::{Advertise, Dns, HostLabel, Limits, LogFile, Settings, Telemetry};
 use document::Reader;
 use document::Section;
 use std::net::SocketAddr;
@@ -77,24 +77,31 @@ fn advertise(top: &mut Section, reader: &mut Reader<'_>) -> Advertise {
 
 fn dns(top: &mut Section, reader: &mut Reader<'_>) -> Dns {
     let Some(mut section) = reader.section(top, "dns") else { return Dns::default() };
+    let default = Dns::default();
     let dns = Dns {
-        domain: reader.text(&mut section, "domain"),
+        domain: reader.text(&mut section, "domain").unwrap_or(default.domain),
         consul: crate::address::host_ports(reader, &mut section, "consul").unwrap_or_default(),
         recursors: nameservers(&mut section, reader, "recursors"),
         allow_recursion: reader.cidrs(&mut section, "allow_recursion").unwrap_or_default(),
-        xdp: reader.flag(&mut section, "xdp"),
-        xdp_rate_limit: reader.number(&mut section, "xdp_rate_limit", 1, 10_000_000),
+        xdp_rate_limit: xdp_rate_limit(&mut section, reader, default.xdp_rate_limit),
     };
-    if dns.xdp == Some(false) && dns.xdp_rate_limit.is_some() {
-        let hint = "the resolver process has no rate limit: remove one of the two keys";
-        reader.problem(section.at, "`xdp_rate_limit` has no effect with `xdp = false`", Some(hint.to_owned()));
-    }
     if dns.recursors.is_empty() && !dns.allow_recursion.is_empty() {
         let hint = "the host's nameservers may forward to this agent, which would loop: set other `recursors`";
         reader.problem(section.at, "`allow_recursion` requires `recursors`", Some(hint.to_owned()));
     }
     reader.finish(section, &[]);
     dns
+}
+
+/// Reads `xdp` and `xdp_rate_limit`. `None` if the former is off.
+fn xdp_rate_limit(dns: &mut Section, reader: &mut Reader<'_>, default: Option<u32>) -> Option<u32> {
+    let is_enabled = reader.flag(dns, "xdp").unwrap_or(true);
+    let limit = reader.number(dns, "xdp_rate_limit", 1, 10_000_000);
+    if !is_enabled && limit.is_some() {
+        let hint = "the resolver process has no rate limit: remove one of the two keys";
+        reader.problem(dns.at, "`xdp_rate_limit` has no effect with `xdp = false`", Some(hint.to_owned()));
+    }
+    if is_enabled { limit.or(default) } else { None }
 }
 
 /// IP addresses with an optional port. Host names are not accepted, as resolving them needs a nameserver.
@@ -126,10 +133,13 @@ fn telemetry(top: &mut Section, reader: &mut Reader<'_>) -> Telemetry {
     let Some(mut section) = reader.section(top, "telemetry") else { return Telemetry::default() };
     let mut is_set = |key: &'static str| reader.flag(&mut section, key) == Some(true);
     let telemetry = Telemetry {
-        allocation_metrics: is_set("publish_allocation_metrics"),
-        node_metrics: is_set("publish_node_metrics"),
-        disable_hostname: is_set("disable_hostname"),
-        use_node_name: is_set("use_node_name"),
+        tasks: is_set("publish_allocation_metrics"),
+        node: is_set("publish_node_metrics"),
+        host: match (is_set("disable_hostname"), is_set("use_node_name")) {
+            (true, _) => HostLabel::None,
+            (false, true) => HostLabel::NodeName,
+            (false, false) => HostLabel::Hostname,
+        },
     };
     reader.finish(section, &[]);
     telemetry

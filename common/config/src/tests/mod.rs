@@ -88,38 +88,43 @@ fn a_nomad_client_configuration_parses() {
     let settings = parse(AGENT).expect("valid");
     assert_eq!((settings.name.as_deref(), settings.log_level.as_deref()), (Some("n1"), Some("debug")));
     assert_eq!(settings.ports.http, Some(5656));
-    let expected =
-        Telemetry { allocation_metrics: true, node_metrics: false, disable_hostname: true, use_node_name: false };
+    let expected = Telemetry { tasks: true, node: false, host: HostLabel::None };
     assert_eq!(settings.telemetry, expected);
     let client = settings.client.expect("a client");
     let peer = |host: &str, port| JoinAddress::Host(HostPort { host: host.to_owned(), port });
     assert_eq!(client.servers, [peer("10.0.0.1", None), peer("server2.example", Some(4647))]);
-    assert_eq!((client.meta["rack"].as_str(), client.meta["ssd"].as_str()), ("r1", "true"));
-    assert_eq!((client.meta["has-gpu"].as_str(), client.meta["rack.row"].as_str()), ("no", "7"));
+    assert_eq!((client.node.meta["rack"].as_str(), client.node.meta["ssd"].as_str()), ("r1", "true"));
+    assert_eq!((client.node.meta["has-gpu"].as_str(), client.node.meta["rack.row"].as_str()), ("no", "7"));
     let single_line = parse("client {\n  meta { \"rack.row\" = \"7\" }\n}").expect("valid").client.expect("a client");
-    assert_eq!(single_line.meta["rack.row"], "7");
-    assert_eq!(client.reserved.cores.into_iter().collect::<Vec<_>>(), [0, 2, 3]);
-    assert_eq!(client.reserved.ports.into_iter().collect::<Vec<_>>(), [22, 8000, 8001]);
-    assert_eq!(client.dynamic_ports, Some(25000..=32000));
-    assert_eq!((client.disk_limits, client.container_disk_limits), (Some(crate::DiskLimits::Off), Some(true)));
+    assert_eq!(single_line.node.meta["rack.row"], "7");
+    assert_eq!(client.node.reserved_cores.into_iter().collect::<Vec<_>>(), [0, 2, 3]);
+    assert_eq!(client.node.ports.reserved, [22..=22, 8000..=8001]);
+    assert_eq!(client.node.ports.dynamic, 25000..=32000);
+    assert_eq!((client.tasks.disk_limits, client.tasks.container_disk_limits), (DiskLimits::Off, true));
     assert_eq!(client.cloud.as_deref(), Some("aws"));
-    assert_eq!(client.cni_path, Some(vec!["/opt/cni/bin".into(), "/usr/lib/cni".into()]));
-    assert_eq!(client.tune_uplink, Some(true));
+    assert_eq!(client.tasks.cni.plugins, ["/opt/cni/bin", "/usr/lib/cni"].map(PathBuf::from));
+    assert!(client.data_path.tune_uplink);
     assert_eq!(
-        client.vip_clients.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        client.data_path.vip_clients.iter().map(ToString::to_string).collect::<Vec<_>>(),
         ["10.9.0.0/16", "2001:db8::/32"]
     );
-    assert_eq!(client.host_volumes["certs"], HostVolume { path: "/etc/certs".into(), read_only: true });
-    let network = |cidr: Option<&str>, interface: &str, ports: &[u16]| HostNetwork {
+    assert_eq!(client.node.host_volumes["certs"], model::HostVolume { path: "/etc/certs".into(), read_only: true });
+    let network = |cidr: Option<&str>, interface: &str, ports: &[u16]| NetworkRule {
         cidr: cidr.map(|range| range.parse().expect("a range")),
         interface: Some(interface.to_owned()),
         reserved_ports: ports.iter().copied().collect(),
     };
-    assert_eq!(client.host_networks["public"], network(Some("203.0.113.0/24"), "eth1", &[22, 80]));
-    assert_eq!(client.host_networks["vpn"], network(None, "wg0", &[]));
-    assert_eq!((client.reserved.cpu_mhz, client.kill_timeout_max), (Some(500), Some(Duration::from_secs(60))));
+    assert_eq!(client.data_path.host_networks["public"], network(Some("203.0.113.0/24"), "eth1", &[22, 80]));
+    assert_eq!(client.data_path.host_networks["vpn"], network(None, "wg0", &[]));
+    assert_eq!((client.node.limits.reserved_cpu_mhz, client.tasks.kill_timeout_max), (500, Duration::from_secs(60)));
     assert_eq!((settings.plugins.raw_exec, settings.plugins.docker.volumes), (Some(true), Some(true)));
     assert_eq!(settings.plugins.docker.image_gc_delay, Some(None));
+}
+
+#[test]
+fn empty_blocks_have_the_defaults() {
+    let settings = parse("client {\n  reserved {}\n}\ndns {}\ntelemetry {}").expect("valid");
+    assert_eq!(settings, Settings { client: Some(Client::default()), ..Settings::default() });
 }
 
 #[test]
@@ -263,8 +268,8 @@ fn allow_recursion_requires_recursors() {
 #[test]
 fn the_rate_limit_for_dns_requires_xdp() {
     let dns = parse("dns { xdp_rate_limit = 50 }").expect("valid").dns;
-    assert_eq!((dns.xdp, dns.xdp_rate_limit), (None, Some(50)));
-    assert_eq!(parse("dns { xdp = false }").expect("valid").dns.xdp, Some(false));
+    assert_eq!(dns.xdp_rate_limit, Some(50));
+    assert_eq!(parse("dns { xdp = false }").expect("valid").dns.xdp_rate_limit, None);
     assert!(problems("dns { xdp_rate_limit = 0 }")[0].contains("xdp_rate_limit"));
     assert_eq!(
         problems("dns {\n  xdp = false\n  xdp_rate_limit = 50\n}")[0],
@@ -367,7 +372,7 @@ fn a_later_file_wins_and_blocks_are_merged() {
     let files = [("1.hcl".to_owned(), first.to_owned()), ("2.hcl".to_owned(), second.to_owned())];
     let settings = read(&files).expect("valid");
     let client = settings.client.expect("a client");
-    assert_eq!((settings.name.as_deref(), client.class.as_deref(), client.meta.len()), (Some("b"), Some("small"), 2));
+    assert_eq!((settings.name.as_deref(), client.node.class.as_str(), client.node.meta.len()), (Some("b"), "small", 2));
 }
 
 #[test]

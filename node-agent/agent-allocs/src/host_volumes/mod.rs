@@ -108,7 +108,7 @@ impl HostVolumes {
     }
 
     fn open(config: &AgentConfig, description: Arc<NodeDescription>) -> Self {
-        let options = &config.dynamic_volumes;
+        let options = &config.tasks.dynamic_volumes;
         let dir = |chosen: &Option<PathBuf>, name: &str| chosen.clone().unwrap_or_else(|| config.data_dir.join(name));
         let (state_dir, volumes_dir) = (dir(&None, "host_volume_state"), dir(&options.volumes_dir, "host_volumes"));
         Self(Arc::new(Shared {

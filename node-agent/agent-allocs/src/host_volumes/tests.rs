@@ -20,7 +20,7 @@ esac
 async fn start(root: &TempDir) -> HostVolumes {
     let mut config = AgentConfig::for_address([10, 77, 0, 11].into());
     config.data_dir = root.path().join("data");
-    config.dynamic_volumes.register_dirs = vec![root.path().join("shared")];
+    config.tasks.dynamic_volumes.register_dirs = vec![root.path().join("shared")];
     fs::create_dir_all(&config.data_dir).unwrap();
     let store = Store::open(&config.data_dir.join("state.redb")).unwrap();
     let description = NodeDescription::new(&config, NodeId::from_random(1), store).unwrap();

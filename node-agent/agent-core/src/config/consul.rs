@@ -1,5 +1,6 @@
 //! What a node is and has in Consul's API: its names there, and the services and checks of its configuration files.
 
+use config::Definition;
 use model::service::consul_node::{DATACENTER_KEY, ID_KEY, META_PREFIX};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,14 +21,6 @@ pub struct ConsulConfig {
     pub registration_token: Option<String>,
     /// Set if a Nomad server runs on this machine, which the agent then registers as `nomad`.
     pub nomad_server: Option<NomadServerPorts>,
-}
-
-/// A service or a check, as the body of its registration through the API. Keys may be in snake case.
-#[derive(Clone, PartialEq)]
-pub struct Definition {
-    /// The name of its file.
-    pub source: String,
-    pub json: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

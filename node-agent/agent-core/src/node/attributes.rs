@@ -27,7 +27,7 @@ pub fn of_agent(config: &AgentConfig) -> impl Iterator<Item = (String, String)> 
         ("consul.connect", has_data_path.to_string()),
         // Jobs with `connect` require a port, though the service mesh needs none.
         ("consul.grpc", if has_data_path { "8502" } else { "-1" }.to_owned()),
-        ("consul.dns.port", config.dns_bind.map_or("-1".to_owned(), |dns| dns.port().to_string())),
+        ("consul.dns.port", config.dns.bind.map_or("-1".to_owned(), |dns| dns.port().to_string())),
         ("unique.consul.name", config.name.clone()),
         ("os.signals", model::validation::SIGNALS.join(",")),
         ("meshctl.version", model::VERSION.to_owned()),
@@ -38,7 +38,7 @@ pub fn of_agent(config: &AgentConfig) -> impl Iterator<Item = (String, String)> 
     ];
     let reachable = |ip: std::net::IpAddr| if ip.is_unspecified() { config.address } else { ip };
     let api = config.nomad_api().map(|api| std::net::SocketAddr::new(reachable(api.ip()), api.port()).to_string());
-    let dns = config.dns_bind.map(|dns| reachable(dns.ip())).filter(|ip| !ip.is_loopback()).map(|ip| ip.to_string());
+    let dns = config.dns.bind.map(|dns| reachable(dns.ip())).filter(|ip| !ip.is_loopback()).map(|ip| ip.to_string());
     // Newer releases of Nomad have the names with `unique.`. Nodes that differ only in those are of one class for the
     // scheduler, so the older names are set only in compatibility mode.
     let older_name = |value: &Option<String>| value.clone().filter(|_| config.compatibility_mode);
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn a_node_without_a_data_path_claims_no_network_features() {
         let mut config = AgentConfig::for_address([10, 0, 0, 1].into());
-        (config.http_bind, config.dns_bind) = (Some(([0, 0, 0, 0], 4646).into()), None);
+        (config.http_bind, config.dns.bind) = (Some(([0, 0, 0, 0], 4646).into()), None);
         let full: BTreeMap<_, _> = of_agent(&config).collect();
         assert_eq!([&full["unique.advertise.address"], &full["consul.dns.port"]], ["10.0.0.1:4646", "-1"]);
         let reduced: BTreeMap<_, _> = of_agent(&AgentConfig { mode: AgentMode::NoDataPath, ..config }).collect();

@@ -3,7 +3,7 @@
 //!
 //! Changes are published on a watch channel; the session passes them on at once.
 
-use crate::config::AgentConfig;
+use crate::config::{AgentConfig, NodeConfig};
 use crate::datapath::WIREGUARD_META_KEY;
 use crate::node::fingerprint::{self, Machine};
 use crate::node::host_resources::{DirProber, HostResources};
@@ -87,7 +87,7 @@ impl NodeDescription {
         }
         let changes = store.meta_changes()?;
         let state = State { config: config.clone(), changes, disk_mb, machine, wireguard_key: None };
-        (node.meta, node.resources) = (state.meta().effective, fingerprint::resources(disk_mb, &config.limits));
+        (node.meta, node.resources) = (state.meta().effective, fingerprint::resources(disk_mb, &config.node.limits));
         Ok(Self { state: Mutex::new(state), node: watch::Sender::new(Arc::new(node)), store, prober })
     }
 
@@ -116,7 +116,7 @@ impl NodeDescription {
         let mut changes = state.changes.clone();
         changes.extend(requested);
         // Removing a key that the configuration does not have needs no record.
-        changes.retain(|key, value| value.is_some() || state.config.meta.contains_key(key));
+        changes.retain(|key, value| value.is_some() || state.config.node.meta.contains_key(key));
         let bytes: usize = changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, String::len)).sum();
         if changes.len() > META_KEYS_MAX || bytes > META_BYTES_MAX {
             return Err(MetaError::TooLarge);
@@ -134,24 +134,19 @@ impl NodeDescription {
         host_resources.log_missing();
         let mut state = self.state.lock();
         let needing_restart = state.config.changes_needing_restart(&reloaded_config);
-        state.config = AgentConfig {
-            meta: reloaded_config.meta,
-            consul: crate::config::ConsulConfig {
-                node_meta: reloaded_config.consul.node_meta,
-                ..state.config.consul.clone()
-            },
-            class: reloaded_config.class,
-            limits: reloaded_config.limits,
-            host_volumes: reloaded_config.host_volumes,
-            ports: reloaded_config.ports,
-            ..state.config.clone()
+        state.config.consul.node_meta = reloaded_config.consul.node_meta;
+        // A change of the pool or of the reserved cores needs a restart.
+        state.config.node = NodeConfig {
+            pool: state.config.node.pool.clone(),
+            reserved_cores: state.config.node.reserved_cores.clone(),
+            ..reloaded_config.node
         };
         state.machine.host_resources = host_resources;
         let (meta, config) = (state.meta().effective, &state.config);
-        let resources = fingerprint::resources(state.disk_mb, &config.limits);
+        let resources = fingerprint::resources(state.disk_mb, &config.node.limits);
         let inventory = fingerprint::inventory(config, &state.machine.host_resources);
         self.publish(|node| {
-            (node.meta, node.class, node.resources) = (meta, config.class.clone(), resources);
+            (node.meta, node.class, node.resources) = (meta, config.node.class.clone(), resources);
             replace_inventory(&mut node.inventory, inventory);
         });
         needing_restart
@@ -200,7 +195,7 @@ impl NodeDescription {
         let config = self.state.lock().config.clone();
         let machine = Machine::detect(&config, &self.prober);
         let mut state = self.state.lock();
-        if state.config.host_volumes != config.host_volumes {
+        if state.config.node.host_volumes != config.node.host_volumes {
             // A reload has probed the new volumes meanwhile.
             return false;
         }
@@ -214,7 +209,7 @@ impl NodeDescription {
         }
         (state.disk_mb, state.machine) = (disk_mb, machine);
         let attributes = fingerprint::machine_attributes(&state.config);
-        let resources = fingerprint::resources(state.disk_mb, &state.config.limits);
+        let resources = fingerprint::resources(state.disk_mb, &state.config.node.limits);
         let inventory = fingerprint::inventory(&state.config, &state.machine.host_resources);
         self.publish(|node| {
             // An interface that is down reports no speed, and CNI networks may have been removed.
@@ -278,7 +273,7 @@ fn replace_inventory(known: &mut Inventory, found: Inventory) {
 
 impl State {
     fn meta(&self) -> Meta {
-        let (configured, changes) = (self.config.meta.clone(), self.changes.clone());
+        let (configured, changes) = (self.config.node.meta.clone(), self.changes.clone());
         let mut effective = configured.clone();
         for (key, value) in &changes {
             match value {
@@ -312,7 +307,8 @@ mod tests {
     fn description(dir: &std::path::Path) -> NodeDescription {
         let mut config = AgentConfig::for_address([10, 77, 0, 11].into());
         config.data_dir = dir.to_owned();
-        config.meta = BTreeMap::from([("rack".to_owned(), "r1".to_owned()), ("ssd".to_owned(), "true".to_owned())]);
+        config.node.meta =
+            BTreeMap::from([("rack".to_owned(), "r1".to_owned()), ("ssd".to_owned(), "true".to_owned())]);
         let store = Store::open(&dir.join("state.redb")).expect("the store opens");
         NodeDescription::new(&config, NodeId::from_random(1), store).expect("the node is fingerprinted")
     }
@@ -431,7 +427,9 @@ mod tests {
         let config = description.state.lock().config.clone();
         let mut watch = description.watch();
         watch.mark_unchanged();
-        let reloaded_config = AgentConfig { class: "large".to_owned(), dns_domain: "mesh".to_owned(), ..config };
+        let mut reloaded_config = config;
+        reloaded_config.node.class = "large".to_owned();
+        reloaded_config.dns.options.domain = "mesh".to_owned();
         assert_eq!(description.reload(reloaded_config.clone()), ["dns.domain"]);
         assert_eq!(description.node().class, "large");
         assert!(watch.has_changed().expect("the sender is alive"));
@@ -443,8 +441,9 @@ mod tests {
         let description = description(dir.path());
         let disk = dir.path().join("disk");
         let volume = model::HostVolume { path: disk.display().to_string(), read_only: false };
-        let config = description.state.lock().config.clone();
-        description.reload(AgentConfig { host_volumes: BTreeMap::from([("data".to_owned(), volume)]), ..config });
+        let mut config = description.state.lock().config.clone();
+        config.node.host_volumes = BTreeMap::from([("data".to_owned(), volume)]);
+        description.reload(config);
         let is_offered = || description.node().inventory.volumes.contains_key("data");
         assert!(!is_offered());
         std::fs::create_dir(disk).expect("creates the directory");

@@ -25,7 +25,7 @@ pub fn from_config(config: &AgentConfig) -> Drivers {
         Box::new(Java),
         Box::new(Qemu),
     ];
-    all.retain(|driver| config.drivers.allows(driver.name()));
+    all.retain(|driver| config.tasks.drivers.allows(driver.name()));
     all
 }
 

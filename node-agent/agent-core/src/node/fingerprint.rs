@@ -38,12 +38,12 @@ pub fn node(
         id,
         name: config.name.clone(),
         datacenter: config.datacenter.clone(),
-        pool: config.pool.clone(),
-        class: config.class.clone(),
+        pool: config.node.pool.clone(),
+        class: config.node.class.clone(),
         address: config.address,
         attributes,
-        meta: config.meta.clone(),
-        resources: resources(free_disk_mb(config.storage_dir()), &config.limits),
+        meta: config.node.meta.clone(),
+        resources: resources(free_disk_mb(config.storage_dir()), &config.node.limits),
         inventory: inventory(config, host_resources),
         drivers,
         status: NodeStatus::Initializing,
@@ -102,12 +102,12 @@ pub fn machine_attributes(config: &AgentConfig) -> BTreeMap<String, String> {
 
 /// Their namespaces are created by the data path.
 fn cni_networks(config: &AgentConfig) -> BTreeSet<String> {
-    if config.mode.has_data_path() { cni_config::networks(&config.cni) } else { BTreeSet::new() }
+    if config.mode.has_data_path() { cni_config::networks(&config.tasks.cni) } else { BTreeSet::new() }
 }
 
 /// What tasks can use of the processors, and their NUMA nodes.
 fn core_attributes(config: &AgentConfig) -> Vec<(String, String)> {
-    let reservable = usable_cores().difference(&config.reserved_cores).count();
+    let reservable = usable_cores().difference(&config.node.reserved_cores).count();
     let numa_cores = |node: usize| {
         let cores = fs::read_to_string(format!("/sys/devices/system/node/node{node}/cpulist")).ok()?;
         Some((format!("numa.node{node}.cores"), cores.trim().to_owned()))
@@ -116,7 +116,7 @@ fn core_attributes(config: &AgentConfig) -> Vec<(String, String)> {
     attributes.extend([
         ("numa.node.count".to_owned(), attributes.len().max(1).to_string()),
         ("cpu.reservablecores".to_owned(), reservable.to_string()),
-        ("cpu.usablecompute".to_owned(), resources(0, &config.limits).cpu_mhz.to_string()),
+        ("cpu.usablecompute".to_owned(), resources(0, &config.node.limits).cpu_mhz.to_string()),
     ]);
     attributes
 }
@@ -256,7 +256,7 @@ pub fn resources(disk_mb: u64, limits: &NodeLimits) -> NodeResources {
 
 /// What tasks can reserve: cores, devices, volumes, and ports of the node's networks.
 pub fn inventory(config: &AgentConfig, host_resources: &HostResources) -> Inventory {
-    let cores = usable_cores().difference(&config.reserved_cores).copied().collect();
+    let cores = usable_cores().difference(&config.node.reserved_cores).copied().collect();
     let HostResources { devices, volumes, .. } = host_resources.clone();
     let (networks, ports) = host_networks::inventory(config);
     Inventory { cores, devices, volumes, ports, networks, ..Inventory::default() }

@@ -17,11 +17,9 @@ const OVERLAY_PREFIX: &str = "mc";
 /// An IPv4 address with its interface.
 type BoundAddress = (Ipv4Addr, String);
 
-impl NetworkRule {
-    fn matches(&self, (address, interface): &BoundAddress) -> bool {
-        self.cidr.is_none_or(|range| range.contains(address))
-            && self.interface.as_ref().is_none_or(|name| name == interface)
-    }
+fn matches(rule: &NetworkRule, (address, interface): &BoundAddress) -> bool {
+    rule.cidr.is_none_or(|range| range.contains(address))
+        && rule.interface.as_ref().is_none_or(|name| name == interface)
 }
 
 /// The networks that the node has now. One without an address is left out.
@@ -31,19 +29,19 @@ pub fn find(rules: &BTreeMap<String, NetworkRule>, node_address: IpAddr) -> BTre
 
 /// Networks that no address of the machine matches.
 pub fn missing(config: &AgentConfig) -> Vec<&str> {
-    let found = find(&config.host_networks, config.address);
-    config.host_networks.keys().filter(|name| !found.contains_key(*name)).map(String::as_str).collect()
+    let found = find(&config.data_path.host_networks, config.address);
+    config.data_path.host_networks.keys().filter(|name| !found.contains_key(*name)).map(String::as_str).collect()
 }
 
 /// The networks as they are reported to the servers, and the ports of the node's own address. Ports that a network
 /// reserves are reserved at its address, whatever network a job asks for.
 pub fn inventory(config: &AgentConfig) -> (BTreeMap<String, HostNetwork>, NodePorts) {
-    let found = find(&config.host_networks, config.address);
+    let found = find(&config.data_path.host_networks, config.address);
     let ports_at = |address: IpAddr| {
         let here = found.iter().filter(|(_, (other, _))| IpAddr::V4(*other) == address);
-        let more = here.flat_map(|(name, _)| &config.host_networks[name].reserved_ports).copied();
-        let reserved = config.ports.reserved.iter().cloned().flatten().chain(more).collect();
-        NodePorts::new(config.ports.dynamic.clone(), &reserved)
+        let more = here.flat_map(|(name, _)| &config.data_path.host_networks[name].reserved_ports).copied();
+        let reserved = config.node.ports.reserved.iter().cloned().flatten().chain(more).collect();
+        NodePorts::new(config.node.ports.dynamic.clone(), &reserved)
     };
     let network = |(name, (address, interface)): (&String, &BoundAddress)| {
         let address = IpAddr::V4(*address);
@@ -59,7 +57,7 @@ fn choose(
     all: &[BoundAddress],
 ) -> BTreeMap<String, BoundAddress> {
     let of_rule = |rule: &NetworkRule| {
-        let matching = all.iter().filter(|found| rule.matches(found));
+        let matching = all.iter().filter(|found| matches(rule, found));
         matching.min_by_key(|(address, _)| (IpAddr::V4(*address) != node_address, *address)).cloned()
     };
     rules.iter().filter_map(|(name, rule)| Some((name.clone(), of_rule(rule)?))).collect()
@@ -164,14 +162,14 @@ mod tests {
     #[test]
     fn reserved_ports_are_those_of_the_address() {
         let mut config = AgentConfig::for_address([10, 77, 0, 11].into());
-        config.ports.reserved = vec![22..=22];
+        config.node.ports.reserved = vec![22..=22];
         let local = NetworkRule { reserved_ports: [80].into(), ..rule("127.0.0.1/32", "lo") };
-        config.host_networks = [("a".to_owned(), local), ("b".to_owned(), rule("127.0.0.1/32", ""))].into();
+        config.data_path.host_networks = [("a".to_owned(), local), ("b".to_owned(), rule("127.0.0.1/32", ""))].into();
         let (networks, node_address) = inventory(&config);
         assert_eq!(node_address.reserved, [22..=22]);
         assert_eq!(networks["a"].ports.reserved, [22..=22, 80..=80]);
         assert_eq!(networks["a"], networks["b"]);
-        config.host_networks.insert("c".to_owned(), rule("", "nothing0"));
+        config.data_path.host_networks.insert("c".to_owned(), rule("", "nothing0"));
         assert_eq!(missing(&config), ["c"]);
     }
 }

@@ -63,8 +63,8 @@ impl HostResources {
     /// Takes two seconds at most, whatever file servers do.
     pub fn detect(config: &AgentConfig, prober: &DirProber) -> Self {
         let mut resources = Self::default();
-        let results = prober.probe(&config.host_volumes.values().map(|volume| volume.path.as_str()).collect());
-        for (name, volume) in &config.host_volumes {
+        let results = prober.probe(&config.node.host_volumes.values().map(|volume| volume.path.as_str()).collect());
+        for (name, volume) in &config.node.host_volumes {
             let missing = match results.get(volume.path.as_str()) {
                 Some(true) => {
                     resources.volumes.insert(name.clone(), volume.clone());
@@ -108,7 +108,7 @@ mod tests {
         let volume = |path: &Path| HostVolume { path: path.display().to_string(), read_only: false };
         let mut config = AgentConfig::for_address([127, 0, 0, 1].into());
         let disk = dir.path().join("disk");
-        config.host_volumes =
+        config.node.host_volumes =
             BTreeMap::from([("data".to_owned(), volume(&disk)), ("root".to_owned(), volume(dir.path()))]);
         let name = DeviceName { vendor: "v".to_owned(), kind: "gpu".to_owned(), model: "m".to_owned() };
         let units = ["/dev/null", "/dev/no-such-gpu"].map(str::to_owned).into();
@@ -139,7 +139,7 @@ mod tests {
         let mut config = AgentConfig::for_address([127, 0, 0, 1].into());
         let volume = |path: &str| HostVolume { path: path.to_owned(), read_only: false };
         let path = dir.path().display().to_string();
-        config.host_volumes = [("away", path.as_str()), ("also", path.as_str()), ("root", "/")]
+        config.node.host_volumes = [("away", path.as_str()), ("also", path.as_str()), ("root", "/")]
             .map(|(name, path)| (name.to_owned(), volume(path)))
             .into();
         let prober = DirProber::default();

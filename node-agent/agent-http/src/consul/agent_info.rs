@@ -118,7 +118,7 @@ fn describe(config: &AgentConfig, node: &Node, member: AgentMember) -> AgentSelf
 fn debug_config(config: &AgentConfig, node: &Node) -> Value {
     let port = |address: Option<SocketAddr>| address.map_or(-1, |address| i32::from(address.port()));
     let https = config.consul_https.as_ref().map(|(address, _)| *address);
-    let dns = config.dns_addresses().flat_map(|address| [format!("tcp://{address}"), format!("udp://{address}")]);
+    let dns = config.dns.addresses().flat_map(|address| [format!("tcp://{address}"), format!("udp://{address}")]);
     let headers: BTreeMap<_, _> = config.consul_options.response_headers.iter().cloned().collect();
     json!({
         "NodeName": node.name,
@@ -143,7 +143,7 @@ fn debug_config(config: &AgentConfig, node: &Node) -> Value {
         "GRPCPort": -1,
         "GRPCTLSPort": -1,
         "GRPCAddrs": [],
-        "DNSPort": port(config.dns_bind),
+        "DNSPort": port(config.dns.bind),
         "DNSAddrs": dns.collect::<Vec<_>>(),
         "DNSDomain": "consul.",
         "ACLsEnabled": config.acl.consul.is_some_and(|mode| mode != model::acl::ConsulAclMode::Disabled),

@@ -175,7 +175,7 @@ struct Prerequisites {
 
 impl Prerequisites {
     async fn check(config: NetConfig) -> Result<Self, NetError> {
-        dns::Zone::from_routing(&RoutingSnapshot::default(), &config.dns_domain, &config.datacenter)?;
+        dns::Zone::from_routing(&RoutingSnapshot::default(), &config.dns.options.domain, &config.datacenter)?;
         let network = Network::open(config.node_id)?;
         let uplink = uplink::find(&network, &config.uplink_config()).await?;
         let kernel = kernel_config(&config)?;
@@ -190,18 +190,18 @@ async fn start_resolver(config: &NetConfig, network: &Network) -> Result<Resolve
     let overlay = network.overlay_addresses().await?.into_iter().map(|overlay| SocketAddr::new(overlay, DNS_PORT));
     let allocs = network.list().await?.into_values().filter_map(|existing| existing.address);
     let settings = Settings {
-        domain: config.dns_domain.clone(),
+        domain: config.dns.options.domain.clone(),
         datacenter: config.datacenter.clone(),
         server: config.address,
-        addresses: config.dns_addresses().chain(overlay).collect(),
+        addresses: config.dns.addresses().chain(overlay).collect(),
         allocs: allocs.map(|address| (address, IpNet::from(address).prefix_len())).collect(),
-        consul: config.dns_consul.clone(),
-        recursion: config.dns_recursion.clone(),
+        consul: config.dns.consul_servers.clone(),
+        recursion: config.dns.recursion(),
         has_ingress: config.has_ingress,
     };
     let (resolver, bind_errors) =
         Resolver::start(config.resolver.clone(), settings).await.map_err(NetError::Resolver)?;
-    match config.dns_bind.and_then(|address| Some((address, *bind_errors.get(&address)?))) {
+    match config.dns.bind.and_then(|address| Some((address, *bind_errors.get(&address)?))) {
         Some((address, code)) => Err(NetError::DnsBind { address, source: std::io::Error::from_raw_os_error(code) }),
         None => Ok(resolver),
     }
@@ -251,11 +251,14 @@ impl Stack {
         let firewall = Firewall::start(&network, config.uplink.as_deref()).await;
         let mut uplink = WatchedUplink::new(config.uplink_config(), uplink, &network);
         uplink.tune();
-        let wireguard =
-            if config.wireguard { Wireguard::connect(&network, uplink.mtu()).await? } else { Wireguard::default() };
+        let wireguard = if config.data_path.wireguard {
+            Wireguard::connect(&network, uplink.mtu()).await?
+        } else {
+            Wireguard::default()
+        };
         kernel.wireguard = wireguard.interfaces();
         let mut datapath = Datapath::attach(&kernel)?;
-        if !config.wireguard {
+        if !config.data_path.wireguard {
             // Only now, because an earlier agent's programs may have sent packets there.
             network.remove_wireguard_links().await?;
         }
@@ -269,14 +272,14 @@ impl Stack {
         let orphans = OrphanedSockets::adopt(&image);
         let mut stack = Self {
             seed: seed(&image)?,
-            ports: NodePorts::new(config.address, config.dns_bind, &config.binds),
+            ports: NodePorts::new(config.address, config.dns.bind, &config.binds),
             connections: Connections::start(config.node_id)?,
-            host_networks: HostNetworkAddresses::new(config.host_networks.clone(), config.address),
+            host_networks: HostNetworkAddresses::new(config.data_path.host_networks.clone(), config.address),
             publisher: Publisher::adopt(image),
             sites: sites::RemoteSites::new(config.node_id),
             mesh: MeshPublisher::adopt(&datapath)?,
             dns_names: DnsNameWriter::new(
-                resolver::empty_zone(&config.dns_domain, &config.datacenter)?.with_ingress(config.has_ingress),
+                resolver::empty_zone(&config.dns.options.domain, &config.datacenter)?.with_ingress(config.has_ingress),
             ),
             config,
             network,
@@ -302,7 +305,7 @@ impl Stack {
             usage_alerts: usage::UsageAlerts::default(),
             traffic: Arc::default(),
         };
-        if stack.config.wireguard {
+        if stack.config.data_path.wireguard {
             stack.ports.reserve_for_wireguard();
         }
         stack.sync_offloads().await;
@@ -502,7 +505,7 @@ impl Stack {
         self.publish_mesh(&self.sites.in_transition())?;
         let delta = self.publisher.compile(&snapshot);
         if let Some(compilation) = self.publisher.compilation() {
-            self.firewall.reserve_ports(&self.network, compilation.node_ports(self.config.external_port_min));
+            self.firewall.reserve_ports(&self.network, compilation.node_ports(self.config.data_path.snat_port_min));
             let forwarded = self.uplink.get().map(|uplink| self.host_networks.forwarded_ports(compilation, uplink));
             self.firewall.forward_ports(&self.network, forwarded.unwrap_or_default());
         }
@@ -546,7 +549,7 @@ impl Stack {
             overlay_address: self.overlay.address(),
             endpoints: self.allocs.endpoints(routing),
             neighbours: self.next_hops.macs().clone(),
-            routed: self.config.plain_routes.then(|| self.routed_nodes()),
+            routed: self.config.data_path.plain_routes.then(|| self.routed_nodes()),
         })
     }
 
@@ -586,7 +589,7 @@ impl Stack {
             withheld_ports: self.config.withheld_ports.clone(),
             held_ports: self.ports.held(),
             held_ipv6: self.ports.held_ipv6(),
-            vip_clients: self.config.vip_clients.clone(),
+            vip_clients: self.config.data_path.vip_clients.clone(),
             host_veth,
             host_veth_peer,
             no_direct_replies: !self.source_check.allows_direct_replies(),
@@ -660,15 +663,15 @@ async fn changed(watch: &mut Option<netlink::Watch>) -> Option<Changes> {
 
 fn kernel_config(config: &NetConfig) -> Result<bpf_loader::Config, NetError> {
     Ok(bpf_loader::Config {
-        pin_root: config.pin_root.clone(),
+        pin_root: config.data_path.pin_root.clone(),
         node_id: config.node_id.to_string(),
         uplink: config.uplink.clone(),
         cgroup_root: cgroup2_root().ok_or(NetError::NoCgroup2)?,
-        sizes: config.flows.map(bpf_loader::Sizes::of).unwrap_or_default(),
-        snat_port_min: config.external_port_min,
-        counting: if config.inspect_traffic { Counting::Packets } else { Counting::Connections },
+        sizes: config.data_path.flows.map(bpf_loader::Sizes::of).unwrap_or_default(),
+        snat_port_min: config.data_path.snat_port_min,
+        counting: if config.data_path.inspect_traffic { Counting::Packets } else { Counting::Connections },
         wireguard: None,
-        dns: config.dns_bind.zip(config.dns_xdp_rate_limit).and_then(|(bind, limit)| xdp_listener(bind, limit)),
+        dns: config.dns.bind.zip(config.dns.options.xdp_rate_limit).and_then(|(bind, limit)| xdp_listener(bind, limit)),
         features: bpf_loader::Features::default(),
     })
 }

@@ -169,7 +169,7 @@ impl Stack {
     async fn assign_overlay_address(&mut self) -> Result<(), NetError> {
         if let Some(address) = self.overlay.assign_address(&self.network).await? {
             let own = SocketAddr::new(address, DNS_PORT);
-            self.resolver.listen(self.config.dns_addresses().chain([own]));
+            self.resolver.listen(self.config.dns.addresses().chain([own]));
             // The overlay address is part of the node's entry in the kernel's maps.
             self.publisher.changed.nodes = true;
             if self.is_loopback_only() {
@@ -191,7 +191,7 @@ impl Stack {
     /// Updates direct routes between nodes that need no tunnel, if the configuration enables them.
     async fn sync_plain_routes(&mut self) {
         let (Some(uplink), Some(routing)) = (self.uplink.get(), &self.routing) else { return };
-        let peers = self.peers(routing).filter(|node| self.config.plain_routes && node.status.is_reachable());
+        let peers = self.peers(routing).filter(|node| self.config.data_path.plain_routes && node.status.is_reachable());
         match self.plain_routes.sync(&self.network, uplink.ifindex, peers, self.next_hops.by_destination()).await {
             Ok(changed) => self.publisher.changed.nodes |= changed,
             Err(error) => {

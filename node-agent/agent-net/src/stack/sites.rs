@@ -87,7 +87,7 @@ impl Stack {
     /// nodes that are down. `routing` is that of this network.
     pub(super) async fn sync_unreachable_routes(&mut self, routing: &RoutingSnapshot) {
         let mut ranges = self.sites.current.remote_ranges(&routing.federation);
-        let peers = self.peers(routing).filter(|_| self.config.wireguard);
+        let peers = self.peers(routing).filter(|_| self.config.data_path.wireguard);
         ranges.extend(peers.flat_map(|node| node.blocks.iter().copied()));
         if self.sites.unreachable.as_ref() == Some(&ranges) {
             return;

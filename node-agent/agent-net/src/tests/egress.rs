@@ -34,8 +34,8 @@ fn is_refused(from: &Path, to: &str) -> bool {
 async fn an_egress_policy_follows_instances_and_names_through_a_restart() {
     let lab = Lab::new();
     serve(&lab.netns("c"), "outside");
-    let dns_recursion = Recursion { servers: vec![serve_names(&lab.netns("c"))], ..Recursion::default() };
-    let config = NetConfig { uplink: Some("u0".to_owned()), dns_recursion, ..lab.config(1) };
+    let mut config = NetConfig { uplink: Some("u0".to_owned()), ..lab.config(1) };
+    config.dns.options.recursors = vec![serve_names(&lab.netns("c"))];
     let (ended, has_ended) = tokio::sync::oneshot::channel::<()>();
     let first = config.clone();
     let one = within(&lab.netns("n1"), move || block_on(NetStack::start(first, ended)).expect("starts"));

@@ -20,7 +20,7 @@ use model::{
     MappedIpv6Prefix, NodeStatus, PortGuard, RoutedAlloc, RoutedNode, RoutedService,
 };
 use nix::sched::{CloneFlags, setns};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -94,7 +94,9 @@ impl Lab {
 
     /// Starts the stack with direct routes instead of tunnels.
     fn start_plain(&self, number: u8) -> NetStack {
-        self.start_as(number, NetConfig { uplink: Some("u0".to_owned()), plain_routes: true, ..self.config(number) })
+        let mut config = NetConfig { uplink: Some("u0".to_owned()), ..self.config(number) };
+        config.data_path.plain_routes = true;
+        self.start_as(number, config)
     }
 
     /// Whether packets between allocations are sent without a tunnel during `work`.
@@ -121,21 +123,8 @@ impl Lab {
             address: IpAddr::from([10, 77, 0, 10 + number]),
             uplink: None,
             follows_uplink: false,
-            host_networks: BTreeMap::new(),
-            plain_routes: false,
-            wireguard: false,
-            tune_uplink: false,
-            inspect_traffic: true,
-            vip_clients: Vec::new(),
-            flows: None,
-            external_port_min: bpf_loader::SNAT_PORT_MIN,
-            pin_root: self.pins(),
-            dns_bind: None,
-            dns_more_addresses: Vec::new(),
-            dns_domain: "cluster".to_owned(),
-            dns_consul: Vec::new(),
-            dns_recursion: Default::default(),
-            dns_xdp_rate_limit: None,
+            data_path: DataPathConfig { pin_root: self.pins(), ..DataPathConfig::default() },
+            dns: DnsServerConfig::default(),
             has_ingress: true,
             resolver: self.resolver(number),
             binds: Vec::new(),
@@ -421,8 +410,9 @@ async fn host_ports_spare_the_nodes_ports_and_vips_refuse_external_clients() {
     drop(one);
     let mut instances = instances;
     instances[0].tags.push("urlprefix-:8022 proto=tcp".to_owned());
-    let vip_clients = vec!["10.77.0.0/24".parse().expect("a range")];
-    let one = lab.start_as(1, NetConfig { uplink: Some("u0".to_owned()), vip_clients, ..lab.config(1) });
+    let mut config = NetConfig { uplink: Some("u0".to_owned()), ..lab.config(1) };
+    config.data_path.vip_clients = vec!["10.77.0.0/24".parse().expect("a range")];
+    let one = lab.start_as(1, config);
     one.set_routing(lab.routing(2, instances)).await.expect("routed");
     assert_eq!(answers(&client, "10.43.0.1:80"), set(["a1 10.77.0.50"]), "a client in vip_clients");
     let problems = one.report().await.expect("a report").services.remove(0).problems;
@@ -667,8 +657,10 @@ fn resolve(from: &Path, server: &str, name: &str) -> BTreeSet<IpAddr> {
 #[tokio::test(flavor = "current_thread")]
 async fn without_an_uplink_the_socket_hook_dns_and_veths_work() {
     let lab = Lab::new();
-    let dns_bind = Some("127.0.0.1:8600".parse().expect("an address"));
-    let one = lab.start_as(1, NetConfig { dns_bind, ..lab.config(1) });
+    let mut config = lab.config(1);
+    config.dns.options.xdp_rate_limit = None;
+    config.dns.bind = Some("127.0.0.1:8600".parse().expect("an address"));
+    let one = lab.start_as(1, config);
     let ids = [1, 2].map(|salt| AllocId::from_random(0xd0 << 120 | salt << 100));
     let (early, routed) = tokio::join!(one.create_network(ids[0], port(23_001)), async {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -782,21 +774,8 @@ async fn an_uplink_without_the_nodes_address_is_refused() {
         address: IpAddr::from([192, 0, 2, 1]),
         uplink: Some("nothing0".to_owned()),
         follows_uplink: false,
-        host_networks: BTreeMap::new(),
-        plain_routes: false,
-        wireguard: false,
-        tune_uplink: false,
-        inspect_traffic: true,
-        vip_clients: Vec::new(),
-        flows: None,
-        external_port_min: bpf_loader::SNAT_PORT_MIN,
-        pin_root: "/sys/fs/bpf/none".into(),
-        dns_bind: None,
-        dns_more_addresses: Vec::new(),
-        dns_domain: "cluster".to_owned(),
-        dns_consul: Vec::new(),
-        dns_recursion: Default::default(),
-        dns_xdp_rate_limit: None,
+        data_path: DataPathConfig { pin_root: "/sys/fs/bpf/none".into(), ..DataPathConfig::default() },
+        dns: DnsServerConfig::default(),
         has_ingress: true,
         resolver: DaemonDir { directory: "/nowhere".into(), node: "9".to_owned(), program: None },
         binds: Vec::new(),

@@ -92,11 +92,11 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
         is_root: nix::unistd::geteuid().is_root(),
         kernel: read("/proc/sys/kernel/osrelease").unwrap_or_default(),
         has_jit: read("/proc/sys/net/core/bpf_jit_enable").map(|value| value != "0"),
-        pin_root: config.pin_root.clone(),
-        has_bpffs: preflight::is_on_bpffs(&config.pin_root),
+        pin_root: config.data_path.pin_root.clone(),
+        has_bpffs: preflight::is_on_bpffs(&config.data_path.pin_root),
         cgroup_problem: cgroup_problem(),
         clock_error: syscalls::clock_error(),
-        uplink: uplink_name.map(|name| uplink(&name, &config.pin_root, try_xdp)),
+        uplink: uplink_name.map(|name| uplink(&name, &config.data_path.pin_root, try_xdp)),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
         files_max: getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(_, hard)| hard),
         disk: disk(&config.data_dir),
@@ -106,7 +106,7 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
         drivers: drivers.iter().map(|driver| (driver.name().to_owned(), driver.fingerprint())).collect(),
         servers: probe_servers(&config.servers),
         is_running,
-        tune_uplink: config.tune_uplink,
+        tune_uplink: config.data_path.tune_uplink,
     }
 }
 
@@ -179,7 +179,7 @@ fn ports(config: &AgentConfig) -> Vec<Port> {
     let ingress = config.ingress.iter().flat_map(|ingress| ingress.addresses());
     [
         Some(needed(http, "HTTP", tcp(http))),
-        config.dns_bind.map(|dns| needed(dns, "DNS", tcp(dns) && udp(dns))),
+        config.dns.bind.map(|dns| needed(dns, "DNS", tcp(dns) && udp(dns))),
         Some(Port { is_held_by_agent: false, ..needed(tunnel, "the overlay tunnel", udp(tunnel)) }),
         config.consul_bind.map(|consul| useful(consul, "Consul's API")),
     ]

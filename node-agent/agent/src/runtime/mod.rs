@@ -237,7 +237,7 @@ impl Agent {
     /// first registration, or a subsystem has panicked. The next start adopts what is running.
     pub async fn failed(&mut self) -> AgentError {
         if let Err(error) = self.data_path.attached().await {
-            let hint = purge::other_nodes_hint(&self.config.pin_root, Some(self.description.node().id));
+            let hint = purge::other_nodes_hint(&self.config.data_path.pin_root, Some(self.description.node().id));
             return AgentError::DataPathAttach { error, hint };
         }
         tokio::select! {

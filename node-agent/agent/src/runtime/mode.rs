@@ -46,7 +46,7 @@ pub(super) fn with_mode(config: AgentConfig, mode: AgentMode) -> AgentConfig {
 
 fn has_own_pins(config: &AgentConfig) -> bool {
     let id = handover::node_id(&config.data_dir).ok().flatten();
-    id.is_some_and(|id| config.pin_root.join(id.to_string()).exists())
+    id.is_some_and(|id| config.data_path.pin_root.join(id.to_string()).exists())
 }
 
 /// The error is the reason for the log.
@@ -85,7 +85,7 @@ mod tests {
     fn auto_falls_back_where_the_data_path_cannot_work() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = AgentConfig::for_address([127, 0, 0, 1].into());
-        (config.data_dir, config.pin_root) = (dir.path().join("data"), dir.path().join("no-bpffs"));
+        (config.data_dir, config.data_path.pin_root) = (dir.path().join("data"), dir.path().join("no-bpffs"));
         config.uplink = Some("eth0".to_owned());
         let (auto, claim) = resolve(AgentConfig { mode: AgentMode::Auto, ..config.clone() });
         assert_eq!((auto.mode, auto.uplink, auto.ingress), (AgentMode::NoDataPath, None, None));

@@ -247,7 +247,7 @@ impl ClusterHandles {
     /// The data sources of templates and artifacts.
     fn sources(&self, config: &AgentConfig, vault: Option<VaultClient>) -> Sources {
         let policy = artifact::Policy {
-            file_roots: config.artifact_dirs.clone(),
+            file_roots: config.tasks.artifact_dirs.clone(),
             proxies: http_client::Proxies::from_env(),
             ..artifact::Policy::default()
         };
@@ -257,7 +257,7 @@ impl ClusterHandles {
 
 /// Returns the public key, if the node uses WireGuard. A kernel without it is noticed before the node joins.
 async fn start_wireguard(config: &AgentConfig, local: &LocalNode) -> Result<Option<String>, AgentError> {
-    if !config.wireguard {
+    if !config.data_path.wireguard {
         return Ok(None);
     }
     if !config.mode.has_data_path() || config.uplink.is_none() {
@@ -296,13 +296,13 @@ async fn start_data_path(
 /// For the resolver of a node without a data path.
 fn dns_settings(config: &AgentConfig) -> resolver::Settings {
     resolver::Settings {
-        domain: config.dns_domain.clone(),
+        domain: config.dns.options.domain.clone(),
         datacenter: config.consul_datacenter().to_owned(),
         server: config.address,
-        addresses: config.dns_addresses().collect(),
+        addresses: config.dns.addresses().collect(),
         allocs: Default::default(),
-        consul: config.dns_consul.clone(),
-        recursion: config.dns_recursion.clone(),
+        consul: config.dns.consul_servers.clone(),
+        recursion: config.dns.recursion(),
         has_ingress: false,
     }
 }
@@ -336,7 +336,7 @@ fn start_service_mesh(
         servers: cluster.client.clone(),
         data_path: Arc::clone(data_path),
         allocs_dir: local.data_dir.allocs(),
-        pin_dir: bpf_loader::mesh_pins(&config.pin_root, &local.id.to_string()),
+        pin_dir: bpf_loader::mesh_pins(&config.data_path.pin_root, &local.id.to_string()),
         ingress_cgroup,
     };
     ServiceMesh::start(dir, sources, work)
@@ -364,7 +364,7 @@ fn start_ingress(
 
 /// Serves the prepared queries that the resolver forwards to other regions. All other DNS queries work without this.
 fn serve_resolver(config: &AgentConfig, api: &ApiState, work: &mut JoinSet<()>) {
-    if !config.mode.has_data_path() && config.dns_addresses().next().is_none() {
+    if !config.mode.has_data_path() && config.dns.addresses().next().is_none() {
         return;
     }
     let (acceptor, connections) = TaskApi::new();
@@ -455,28 +455,18 @@ fn net_config(
     dns_acl: agent_net::DnsAclWatch,
     intentions: agent_net::IntentionsWatch,
 ) -> NetConfig {
+    let mut data_path = config.data_path.clone();
+    // A node without an uplink has no tunnels, and so no WireGuard device.
+    data_path.wireguard &= config.uplink.is_some();
     NetConfig {
         node_id,
         node_name: config.name.clone(),
         datacenter: config.consul_datacenter().to_owned(),
         address: config.address,
-        host_networks: config.host_networks.clone(),
         uplink: config.uplink.clone(),
         follows_uplink: config.follows_uplink,
-        plain_routes: config.plain_routes,
-        wireguard: config.wireguard && config.uplink.is_some(),
-        tune_uplink: config.tune_uplink,
-        inspect_traffic: config.inspect_traffic,
-        vip_clients: config.vip_clients.clone(),
-        flows: config.flows,
-        external_port_min: config.external_ports_from,
-        pin_root: config.pin_root.clone(),
-        dns_bind: config.dns_bind,
-        dns_more_addresses: config.dns_more_addresses.clone(),
-        dns_domain: config.dns_domain.clone(),
-        dns_consul: config.dns_consul.clone(),
-        dns_recursion: config.dns_recursion.clone(),
-        dns_xdp_rate_limit: config.dns_xdp_rate_limit,
+        data_path,
+        dns: config.dns.clone(),
         has_ingress: config.ingress.is_some(),
         resolver: daemon_dir(config, node_id, resolver::directory(&config.data_dir)),
         binds: config
@@ -488,7 +478,7 @@ fn net_config(
             .chain(config.ingress.iter().flat_map(|ingress| ingress.addresses()))
             .chain(config.topology.gateway.map(|gateway| SocketAddr::new(config.address, gateway.port)))
             .collect(),
-        withheld_ports: config.ports.reserved.clone(),
+        withheld_ports: config.node.ports.reserved.clone(),
         dns_acl,
         intentions,
     }
@@ -514,16 +504,16 @@ fn alloc_context(
         allow_caps: config.allow_caps.clone(),
         data_path: Arc::clone(data_path),
         drain_grace: config.drain_grace,
-        kill_timeout_max: config.kill_timeout_max,
+        kill_timeout_max: config.tasks.kill_timeout_max,
         jitter: local.jitter.clone(),
         checks: CheckPool::start(),
         launches: LaunchLimiter::default(),
         cores: Cores::default(),
-        gc: config.gc,
-        disk_limits: config.disk_limits,
-        container_disk_limits: config.container_disk_limits,
+        gc: config.tasks.gc,
+        disk_limits: config.tasks.disk_limits,
+        container_disk_limits: config.tasks.container_disk_limits,
         csi,
-        cni: Cni::new(local.data_dir.root(), config.cni.clone()),
+        cni: Cni::new(local.data_dir.root(), config.tasks.cni.clone()),
         service_mesh: Arc::new(service_mesh),
         task_api,
         log_shipper: LogShipper::start(&config.log_sinks, &labels, &local.data_dir.allocs())?,

@@ -14,7 +14,7 @@ fn a_client_runs_no_tasks_and_only_consuls_ports() {
     let (settings, warnings) =
         consul(&format!(r#""node_name" = "c1", encrypt = "{KEY}", retry_join = ["s1"], start_join = ["[fd00::1]"]"#));
     let client = settings.client.unwrap();
-    assert_eq!((client.mode.as_deref(), client.network_interface.as_deref()), (Some("no_tasks"), Some("eth1")));
+    assert_eq!((client.mode, client.network_interface.as_deref()), (Some(AgentMode::NoTasks), Some("eth1")));
     assert_eq!(addresses(&client.servers), ["s1:8301", "fd00::1:8301"]);
     assert_eq!((settings.name.as_deref(), settings.server.unwrap().enabled), (Some("c1"), Some(false)));
     assert_eq!(

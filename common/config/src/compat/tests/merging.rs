@@ -32,7 +32,7 @@ fn two_servers_become_one_that_both_kinds_of_address_reach() {
     );
     assert_eq!((addresses(&server.retry_join), server.bootstrap_expect), (texts(["s2:8301"]), Some(5)));
     assert_eq!(server.data_dir.as_deref(), Some(Path::new("/n/meshctl/server")));
-    assert_eq!((client.enabled, client.mode.as_deref()), (Some(true), Some("no_tasks")));
+    assert_eq!((client.enabled, client.mode), (Some(true), Some(AgentMode::NoTasks)));
     assert_eq!(client.state_dir.as_deref(), Some(Path::new("/c/meshctl/agent")));
     assert_eq!(
         (settings.datacenter.as_deref(), settings.consul_api.datacenter.as_deref()),
@@ -50,19 +50,19 @@ fn a_nomad_client_finds_its_servers_through_consul() {
     let (settings, _) =
         merged(&[(Dialect::Consul, consul), (Dialect::Nomad, NOMAD_CLIENT), (Dialect::Fabio, "proxy.addr=:80")]);
     let client = settings.client.unwrap();
-    assert_eq!((addresses(&client.servers), client.mode.as_deref()), (texts(["s1:8301"]), Some("auto")));
+    assert_eq!((addresses(&client.servers), client.mode), (texts(["s1:8301"]), Some(AgentMode::Auto)));
     assert_eq!(
         (client.network_interface.as_deref(), settings.advertise.http.unwrap().host.as_str()),
         (Some("eth0"), "203.0.113.9")
     );
     assert_eq!((settings.ingress.enabled, settings.ports.ingress), (Some(true), Some(80)));
-    assert!(client.drivers.allows("docker") && !settings.leave_on.terminate);
+    assert!(client.tasks.drivers.allows("docker") && !settings.leave_on.terminate);
 }
 
 #[test]
 fn fabio_beside_consul_alone_gets_an_ingress_but_no_tasks() {
     let client = merged(&[(Dialect::Consul, "data_dir = \"/c\""), (Dialect::Fabio, "")]).0.client.unwrap();
-    assert_eq!((client.mode.as_deref(), client.drivers.allows("exec")), (Some("auto"), false));
+    assert_eq!((client.mode, client.tasks.drivers.allows("exec")), (Some(AgentMode::Auto), false));
 }
 
 #[test]

@@ -7,7 +7,7 @@ mod native;
 mod nomad;
 
 use super::*;
-use crate::JoinAddress;
+use crate::{AgentMode, JoinAddress};
 use template::InterfaceAddress;
 
 const KEY: &str = "p6Yk0yU1d3Xq9mZr2LwVb8TnC4hJf7sA5eRgK1oDiM0=";
@@ -106,7 +106,7 @@ fn any_text_survives_printing() {
     {
         let json =
             serde_json::json!({"data_dir": "/d", "client": {"enabled": true, "meta": {"plain": text, text: "v"}}});
-        let meta = translated(Dialect::Nomad, &[&json.to_string()]).0.client.unwrap().meta;
+        let meta = translated(Dialect::Nomad, &[&json.to_string()]).0.client.unwrap().node.meta;
         assert_eq!((meta["plain"].as_str(), meta.get(text).map(String::as_str)), (text, Some("v")));
     }
 }

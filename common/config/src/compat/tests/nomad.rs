@@ -62,10 +62,10 @@ fn a_client_in_hcl1_with_options_is_translated() {
     let (settings, warnings) = nomad(&[CLIENT, more, r#"{"client": [{"servers": ["s2:1"]}]}"#]);
     let (client, plugins) = (settings.client.unwrap(), settings.plugins);
     assert_eq!(addresses(&client.servers), ["s1:4647", "s2:1"]);
-    assert_eq!((client.mode.as_deref(), client.disk_limits), (Some("auto"), Some(DiskLimits::Off)));
-    assert_eq!((client.meta["rack.row"].as_str(), client.meta["empty"].as_str()), ("${a}", ""));
-    assert_eq!(client.host_volumes["certs"].path, Path::new("/work/certs"));
-    assert_eq!(["docker", "qemu"].map(|driver| client.drivers.allows(driver)), [true, false]);
+    assert_eq!((client.mode, client.tasks.disk_limits), (Some(AgentMode::Auto), DiskLimits::Off));
+    assert_eq!((client.node.meta["rack.row"].as_str(), client.node.meta["empty"].as_str()), ("${a}", ""));
+    assert_eq!(client.node.host_volumes["certs"].path, "/work/certs");
+    assert_eq!(["docker", "qemu"].map(|driver| client.tasks.drivers.allows(driver)), [true, false]);
     assert_eq!((plugins.raw_exec, plugins.docker.volumes), (Some(true), Some(false)), "a plugin block wins");
     assert_eq!(plugins.docker.extra_labels, ["job*"]);
     assert_eq!(warnings.len(), 1, "{warnings:?}");

@@ -16,9 +16,7 @@ pub enum AgentMode {
 }
 
 impl AgentMode {
-    pub fn parse(text: &str) -> Option<Self> {
-        [Self::Full, Self::Auto, Self::NoDataPath, Self::NoTasks].into_iter().find(|mode| mode.as_str() == text)
-    }
+    pub(super) const ALL: [Self; 4] = [Self::Full, Self::Auto, Self::NoDataPath, Self::NoTasks];
 
     pub fn as_str(self) -> &'static str {
         match self {

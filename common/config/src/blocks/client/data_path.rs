@@ -1,0 +1,114 @@
+//! The keys of `client {}` that configure the node's data path.
+
+use super::node::reserved_ports;
+use document::{Reader, Section};
+use ipnet::{IpNet, Ipv4Net};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DataPathConfig {
+    /// Whether allocations reach nodes on the uplink's own link without a tunnel. Those nodes need the same setting.
+    pub plain_routes: bool,
+    /// Whether tunnels to other nodes are encrypted with WireGuard.
+    pub wireguard: bool,
+    /// Whether the agent changes the uplink's MTU, queues and offloads to what its driver needs for native XDP.
+    pub tune_uplink: bool,
+    /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
+    pub inspect_traffic: bool,
+    /// Clients that may reach virtual addresses through this node, besides the overlay and its nodes.
+    pub vip_clients: Vec<IpNet>,
+    /// Number of concurrent connections that newly created BPF maps can hold. `None` derives it from the machine's size.
+    pub flows: Option<u32>,
+    /// The lowest source port for connections to external service instances. All ports above it may be used.
+    pub snat_port_min: u16,
+    /// Host networks in which jobs can reserve ports, by name.
+    pub host_networks: BTreeMap<String, NetworkRule>,
+    /// A directory on bpffs. The node's maps and links are pinned in a subdirectory of their own.
+    pub pin_root: PathBuf,
+}
+
+impl DataPathConfig {
+    pub const PIN_ROOT_DEFAULT: &str = "/sys/fs/bpf/meshctl";
+    pub const SNAT_PORT_MIN_DEFAULT: u16 = 61_000;
+}
+
+impl Default for DataPathConfig {
+    fn default() -> Self {
+        Self {
+            plain_routes: false,
+            wireguard: false,
+            tune_uplink: false,
+            inspect_traffic: true,
+            vip_clients: Vec::new(),
+            flows: None,
+            snat_port_min: Self::SNAT_PORT_MIN_DEFAULT,
+            host_networks: BTreeMap::new(),
+            pin_root: Self::PIN_ROOT_DEFAULT.into(),
+        }
+    }
+}
+
+/// A named network on which jobs can request ports. At least one of `cidr` and `interface` is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NetworkRule {
+    /// The CIDR block that contains the node's address.
+    pub cidr: Option<Ipv4Net>,
+    /// The interface that has the address.
+    pub interface: Option<String>,
+    pub reserved_ports: BTreeSet<u16>,
+}
+
+pub(super) fn data_path(client: &mut Section, reader: &mut Reader<'_>, last_dynamic_port: u16) -> DataPathConfig {
+    let default = DataPathConfig::default();
+    DataPathConfig {
+        plain_routes: reader.flag(client, "plain_routes").unwrap_or(default.plain_routes),
+        wireguard: reader.flag(client, "wireguard").unwrap_or(default.wireguard),
+        tune_uplink: reader.flag(client, "tune_uplink").unwrap_or(default.tune_uplink),
+        inspect_traffic: reader.flag(client, "inspect_traffic").unwrap_or(default.inspect_traffic),
+        vip_clients: reader.cidrs(client, "vip_clients").unwrap_or(default.vip_clients),
+        flows: reader.number(client, "flows", 1_000, 100_000_000),
+        snat_port_min: snat_port_min(client, reader, last_dynamic_port).unwrap_or(default.snat_port_min),
+        host_networks: host_networks(client, reader),
+        pin_root: reader.path(client, "pin_root").unwrap_or(default.pin_root),
+    }
+}
+
+fn snat_port_min(client: &mut Section, reader: &mut Reader<'_>, last_dynamic_port: u16) -> Option<u16> {
+    let port = reader.number(client, "min_outside_port", 40_000, 64_000)?;
+    if port <= last_dynamic_port {
+        let text =
+            format!("`min_outside_port` must be above the dynamic port range, which ends at {last_dynamic_port}");
+        reader.problem(client.at, text, None);
+    }
+    Some(port)
+}
+
+fn host_networks(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<String, NetworkRule> {
+    let mut networks = BTreeMap::new();
+    for (name, mut section) in reader.labelled(section, "host_network") {
+        let at = section.at;
+        let hint = Some("use an IPv4 block such as \"192.0.2.0/24\"".to_owned());
+        let is_limited = section.has("cidr") || section.has("interface");
+        let network = NetworkRule {
+            cidr: reader.parsed(&mut section, "cidr", "a CIDR block", hint, |text| text.parse().ok()),
+            interface: interface(&mut section, reader),
+            reserved_ports: reserved_ports(&mut section, reader),
+        };
+        reader.finish(section, &[]);
+        if name == "default" {
+            let hint = "it is the network of the node's advertised address: see `network_interface` and `advertise`";
+            reader.problem(at, "host_network \"default\" cannot be changed", Some(hint.to_owned()));
+        } else if !is_limited {
+            reader.problem(at, format!("host_network \"{name}\" requires `cidr`, `interface` or both"), None);
+        }
+        networks.insert(name, network);
+    }
+    networks
+}
+
+fn interface(section: &mut Section, reader: &mut Reader<'_>) -> Option<String> {
+    let hint = Some("`ip link` lists them".to_owned());
+    let name = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    reader.parsed(section, "interface", "an interface name", hint, name)
+}
