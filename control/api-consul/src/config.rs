@@ -48,7 +48,7 @@ pub(crate) async fn list(State(state): AppState, Path(kind): Path<String>, optio
             && require(&state, &options, (kind, key), Verb::Read).is_ok()
     };
     let view = |catalog: &Catalog| config_entries::list(catalog, kind, is_wanted);
-    blocking_query_on(&state, &options, topics(), Catalog::config_index, view).await
+    blocking_query_on(&state, &options, topics(), |catalog| catalog.mesh().config_index(), view).await
 }
 
 pub(crate) async fn read(
@@ -59,7 +59,7 @@ pub(crate) async fn read(
     let (kind, key) = authorize(&state, &options, &kind, &name, Verb::Read)?;
     let not_found = || HttpError::not_found(format!("Config entry not found for {:?} / {:?}", kind.as_str(), &*name));
     let view = |catalog: &Catalog| config_entries::find(catalog, kind, &key)?.ok_or_else(not_found);
-    blocking_query_on(&state, &options, topics(), Catalog::config_index, view).await
+    blocking_query_on(&state, &options, topics(), |catalog| catalog.mesh().config_index(), view).await
 }
 
 /// As in Consul, only a check-and-set says whether it has deleted the entry.
@@ -88,8 +88,8 @@ pub(crate) async fn chain(
     let (_, service) = authorize(&state, &options, Kind::ServiceResolver.as_str(), &name, Verb::Read)?;
     let request = ChainRequest::parse(text(&body)?).map_err(|error| undecodable(&error))?;
     let datacenter = options.get("compile-dc").or(options.get("dc")).unwrap_or(state.datacenter());
-    let catalog = options.wait_for_index(&state, topics(), &Catalog::config_index).await?;
-    let index = catalog.config_index();
+    let catalog = options.wait_for_index(&state, topics(), &|catalog| catalog.mesh().config_index()).await?;
+    let index = catalog.mesh().config_index();
     let reply = config_entries::chain_reply(catalog, service, request.options(datacenter)).await;
     respond(&state, &options, index, reply.map_err(|error| as_consul(&options, error)))
 }

@@ -7,16 +7,21 @@ use std::collections::BTreeSet;
 
 /// Consul's name for the datacenter that Nomad's API calls `datacenter`.
 pub(crate) fn consul_name<'a>(catalog: &'a Catalog, datacenter: &'a str) -> &'a str {
-    catalog.nodes().find(|node| node.datacenter == datacenter).map_or(datacenter, |node| node.consul_datacenter())
+    catalog
+        .nodes()
+        .iter()
+        .find(|node| node.datacenter == datacenter)
+        .map_or(datacenter, |node| node.consul_datacenter())
 }
 
 /// Those of the nodes, and `of_servers`.
 pub(crate) fn all<'a>(catalog: &'a Catalog, of_servers: &'a str) -> BTreeSet<&'a str> {
-    catalog.nodes().map(|node| node.consul_datacenter()).chain([consul_name(catalog, of_servers)]).collect()
+    catalog.nodes().iter().map(|node| node.consul_datacenter()).chain([consul_name(catalog, of_servers)]).collect()
 }
 
 pub fn is_known(catalog: &Catalog, of_servers: &str, wanted: &str) -> bool {
-    wanted == of_servers || catalog.nodes().any(|node| node.datacenter == wanted || node.consul_datacenter() == wanted)
+    wanted == of_servers
+        || catalog.nodes().iter().any(|node| node.datacenter == wanted || node.consul_datacenter() == wanted)
 }
 
 /// Rejects unknown datacenters, so that a typo does not look like a service without instances.

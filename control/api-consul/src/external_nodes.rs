@@ -40,7 +40,7 @@ pub(crate) fn with_defaults(
     if state.compatibility_mode() && !node.id.is_empty() && node.id.parse::<NodeId>().is_err() {
         return Err(HttpError::bad_request(format!("Bad node ID `{}`: expected a UUID; or omit it", node.id)));
     }
-    match catalog.node_named(&node.node) {
+    match catalog.nodes().named(&node.node) {
         Some(_) if !catalog.keeps_verbatim_registrations() => Err(has_agent(&node.node)),
         Some(agent) => Ok(record_beside(agent)),
         // Servers of earlier releases cannot store an id.
@@ -181,8 +181,9 @@ pub(crate) fn check_durations(check: &CatalogCheckRequest) -> Result<(), HttpErr
 
 /// The service that is registered under this id at the node, through its agent or through the catalog.
 fn registered_service<'a>(catalog: &'a Catalog, node: &str, id: &str) -> Option<&'a str> {
-    let of_agent = catalog.node_named(node).and_then(|node| catalog.node_service_by_id(node.id, id));
-    let external = || Some(catalog.instances_of_alloc(external_instance_id(node, id)).first()?.service.as_str());
+    let of_agent = catalog.nodes().named(node).and_then(|node| catalog.registrations().node_service_by_id(node.id, id));
+    let external =
+        || Some(catalog.services().instances_of_alloc(external_instance_id(node, id)).first()?.service.as_str());
     of_agent.map(|service| service.service.as_str()).or_else(external)
 }
 
@@ -197,12 +198,15 @@ pub(crate) fn authorize_change(
     let write_service = |name: &str| require_service(options, name, Verb::Write);
     // The catalog rejects a check of an unknown service.
     let write_instance = |node: &str, id: &str| registered_service(catalog, node, id).map_or(Ok(()), write_service);
-    let write_check =
-        |node: &str, id: &str| match catalog.external_check(node, id).map(|existing| existing.service_id.as_str()) {
-            Some("") => write_node(node),
-            Some(service) => write_instance(node, service),
-            None => Ok(()),
-        };
+    let write_check = |node: &str, id: &str| match catalog
+        .registrations()
+        .external_check(node, id)
+        .map(|existing| existing.service_id.as_str())
+    {
+        Some("") => write_node(node),
+        Some(service) => write_instance(node, service),
+        None => Ok(()),
+    };
     match change {
         ExternalChange::Register(external) => {
             external.catalog_entry.iter().try_for_each(|entry| write_instance(&entry.node, &entry.id))?;
@@ -211,7 +215,7 @@ pub(crate) fn authorize_change(
             proxied.iter().chain([&external.service]).try_for_each(|name| require_service(options, name, Verb::Write))
         }
         ExternalChange::Deregister { id } => {
-            catalog.instances_of_alloc(*id).iter().try_for_each(|existing| write_service(&existing.service))
+            catalog.services().instances_of_alloc(*id).iter().try_for_each(|existing| write_service(&existing.service))
         }
         ExternalChange::SetNode(ExternalNode { name, .. }) | ExternalChange::RemoveNode { name } => write_node(name),
         ExternalChange::SetCheck(check) => {
@@ -240,10 +244,11 @@ pub(crate) fn authorize_read(options: &QueryOptions, catalog: &Catalog, id: &Ext
         ExternalId::Node { .. } => Ok(()),
         ExternalId::Service { node, id } => service(node, id),
         ExternalId::Check { node, id } => {
-            let of_agent = catalog.node_named(node).into_iter().flat_map(|node| catalog.node_services(node.id));
+            let of_agent =
+                catalog.nodes().named(node).into_iter().flat_map(|node| catalog.registrations().node_services(node.id));
             let mut owners = of_agent.filter(|owner| owner.checks.iter().any(|check| check.id == *id));
             owners.try_for_each(|owner| require_service(options, &owner.service, Verb::Read))?;
-            catalog.external_check(node, id).map_or(Ok(()), |check| service(node, &check.service_id))
+            catalog.registrations().external_check(node, id).map_or(Ok(()), |check| service(node, &check.service_id))
         }
     }
 }
@@ -252,7 +257,7 @@ pub(crate) fn authorize_read(options: &QueryOptions, catalog: &Catalog, id: &Ext
 pub(crate) fn txn_result(catalog: &Catalog, record: &ExternalRecord, style: Style) -> TxnResult {
     match record {
         ExternalRecord::Node(node) => {
-            let host = catalog.node_named(&node.name).map_or(Host::ExternalNode(node), |node| Host::Node(node));
+            let host = catalog.nodes().named(&node.name).map_or(Host::ExternalNode(node), |node| Host::Node(node));
             TxnResult::Node(host.to_node(style))
         }
         ExternalRecord::Service { service, modified_at_index } => {

@@ -73,7 +73,7 @@ pub(crate) async fn read(State(state): AppState, options: QueryOptions) -> ApiRe
     let (source, destination) = source_and_destination(&options)?;
     IntentionAccess::new(&state, &options).require_read(&source, &destination)?;
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
-        catalog.intention(&source, &destination).map(|intention| to_intention(intention)).ok_or_else(not_found)
+        catalog.mesh().intention(&source, &destination).map(|intention| to_intention(intention)).ok_or_else(not_found)
     })
     .await
 }
@@ -112,7 +112,7 @@ pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: 
     }
     let intention = from_request(&state, &options, services_of(&options, &body)?, body)?;
     state.read_barrier().await?;
-    if state.snapshot().intention(&intention.source, &intention.destination).is_some() {
+    if state.snapshot().mesh().intention(&intention.source, &intention.destination).is_some() {
         let (source, destination) = (&intention.source, &intention.destination);
         return Err(invalid(
             &options,
@@ -127,7 +127,7 @@ pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: 
 pub(crate) async fn set(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
     let mut intention = from_request(&state, &options, source_and_destination(&options)?, decode(&options, &body)?)?;
     state.read_barrier().await?;
-    if let Some(existing) = state.snapshot().intention(&intention.source, &intention.destination) {
+    if let Some(existing) = state.snapshot().mesh().intention(&intention.source, &intention.destination) {
         intention.details.iter_mut().for_each(|details| details.id = id_of(existing));
     }
     let index = propose(&state, &options, IntentionChange::Set(intention), cas(&options)?).await?;
@@ -160,7 +160,7 @@ pub(crate) async fn delete(State(state): AppState, options: QueryOptions) -> Api
     state.read_barrier().await?;
     let catalog = state.snapshot();
     // As in Consul, so that scripts can be repeated.
-    if catalog.intention(&source, &destination).is_none() {
+    if catalog.mesh().intention(&source, &destination).is_none() {
         return Ok(json_response(&state, &options, catalog.index(), &true));
     }
     let index = propose(&state, &options, IntentionChange::Delete { source, destination }, cas(&options)?).await?;
@@ -244,11 +244,12 @@ fn decode(options: &QueryOptions, body: &[u8]) -> Result<IntentionRequest, HttpE
 }
 
 fn find(catalog: &Catalog, id: IntentionId) -> Option<&Arc<Intention>> {
-    catalog.intentions().find(|intention| id_of(intention) == id)
+    catalog.mesh().intentions().find(|intention| id_of(intention) == id)
 }
 
 fn by_precedence(catalog: &Catalog, is_wanted: impl Fn(&Intention) -> bool) -> Vec<consul_api::Intention> {
-    let mut wanted: Vec<&Intention> = catalog.intentions().map(AsRef::as_ref).filter(|one| is_wanted(one)).collect();
+    let mut wanted: Vec<&Intention> =
+        catalog.mesh().intentions().map(AsRef::as_ref).filter(|one| is_wanted(one)).collect();
     wanted.sort_by_key(|intention| Reverse(intention.precedence()));
     wanted.into_iter().map(to_intention).collect()
 }

@@ -26,13 +26,13 @@ pub(crate) async fn key(State(state): AppState, Path(key): Path<String>, options
     if options.has("recurse") || options.has("keys") {
         return list(&state, &key, &options).await;
     }
-    let index_of = |catalog: &Catalog| match catalog.kv(&key) {
+    let index_of = |catalog: &Catalog| match catalog.store().kv(&key) {
         Some(entry) => entry.modified_at_index,
-        None => catalog.kv_prefix_index(&key),
+        None => catalog.store().kv_prefix_index(&key),
     };
     let catalog = options.wait_for_index(&state, vec![Topic::Keys(key.clone())], &index_of).await?;
     let index = index_of(&catalog);
-    match catalog.kv(&key) {
+    match catalog.store().kv(&key) {
         None => empty_not_found(&state, &options, index),
         Some(entry) if options.has("raw") => {
             let mut response = write_json(&state, &options, index, &())?;
@@ -63,12 +63,12 @@ pub(crate) async fn keys(State(state): AppState, options: QueryOptions) -> ApiRe
 
 async fn list(state: &ServerState, prefix: &str, options: &QueryOptions) -> ApiResult {
     let topics = vec![Topic::Keys(prefix.to_owned())];
-    let catalog = options.wait_for_index(state, topics, &|catalog| catalog.kv_prefix_index(prefix)).await?;
-    let index = catalog.kv_prefix_index(prefix);
+    let catalog = options.wait_for_index(state, topics, &|catalog| catalog.store().kv_prefix_index(prefix)).await?;
+    let index = catalog.store().kv_prefix_index(prefix);
     let is_visible = |entry: &&Arc<KvEntry>| {
         options.may(Permission::Resource { kind: Kind::Key, name: &entry.key, verb: Verb::Read })
     };
-    let entries = || catalog.kv_prefix(prefix).filter(is_visible);
+    let entries = || catalog.store().kv_prefix(prefix).filter(is_visible);
     let lists_root = prefix.is_empty() && options.has("keys") && state.compatibility_mode();
     if entries().next().is_none() && !lists_root {
         return empty_not_found(state, options, index);
@@ -155,7 +155,7 @@ async fn unchanged_at(
 ) -> Result<Option<Index>, HttpError> {
     let index = || {
         let catalog = state.snapshot();
-        let entry = catalog.kv(key).filter(|entry| (&entry.value[..], entry.flags) == content)?;
+        let entry = catalog.store().kv(key).filter(|entry| (&entry.value[..], entry.flags) == content)?;
         Some(entry.modified_at_index).filter(|index| cas.is_none_or(|cas| cas == *index))
     };
     if !state.compatibility_mode() || index().is_none() {
@@ -200,7 +200,7 @@ async fn change(state: &ServerState, options: &QueryOptions, command: Command) -
             Ok(with_index(json_response(state, options, current, &false), current))
         }
         Err(ProposeError::Refused(Refusal::KeyLocked { key })) => {
-            let index = state.snapshot().kv_prefix_index(&key);
+            let index = state.snapshot().store().kv_prefix_index(&key);
             Ok(with_index(json_response(state, options, index, &false), index))
         }
         Err(error) => Err(error.into()),

@@ -98,7 +98,7 @@ impl ConsulParams {
 
     /// The node whose agent forwarded the request.
     pub(crate) fn client_node<'a>(&self, catalog: &'a Catalog) -> Option<&'a Node> {
-        self.forwarded_by.and_then(|id| catalog.node(id)).map(|node| &**node)
+        self.forwarded_by.and_then(|id| catalog.nodes().get(id)).map(|node| &**node)
     }
 
     /// Whether the host matches the request and the caller may see it.
@@ -120,7 +120,7 @@ impl ConsulParams {
     pub(crate) fn sort_by_distance<T>(&self, catalog: &Catalog, rows: &mut [T], host: impl Fn(&T) -> Host<'_>) {
         let near = match self.near.as_deref() {
             Some(name) if is_near_agent(name) => self.client_node(catalog),
-            named => named.and_then(|name| catalog.node_named(name)).map(|node| &**node),
+            named => named.and_then(|name| catalog.nodes().named(name)).map(|node| &**node),
         };
         if let Some(near) = near.map(|node| Near::new(node.id, &node.meta)) {
             rows.sort_by_key(|row| match host(row) {

@@ -195,12 +195,13 @@ fn by_id(catalog: &Catalog, id: &str) -> Result<Arc<PreparedQuery>, HttpError> {
         .parse()
         .map(QueryId)
         .map_err(|_| HttpError::bad_request(format!("invalid query id `{id}`: expected a UUID")))?;
-    catalog.query(id).cloned().ok_or_else(not_found)
+    catalog.services().prepared_query(id).cloned().ok_or_else(not_found)
 }
 
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
-        let visible = catalog.queries().filter(|query| authorize(&options, query, Verb::Read).is_ok());
+        let visible =
+            catalog.services().prepared_queries().filter(|query| authorize(&options, query, Verb::Read).is_ok());
         Ok(visible.map(|query| to_response(query, style(&state))).collect::<Vec<_>>())
     })
     .await
@@ -278,12 +279,15 @@ pub(crate) async fn explain(State(state): AppState, Path(name): Path<String>, op
 /// The query with this name or id, or the one that a template makes for the name.
 async fn resolve(catalog: Catalog, name: String) -> Result<PreparedQuery, HttpError> {
     let mut has_pattern = false;
-    let plain = find(catalog.queries(), &name, |query| {
+    let plain = find(catalog.services().prepared_queries(), &name, |query| {
         has_pattern = query.template.as_ref().is_some_and(|template| !template.pattern.is_empty());
         None
     });
-    let found =
-        if has_pattern { offload::QUERIES.run(move || find(catalog.queries(), &name, compile)).await? } else { plain };
+    let found = if has_pattern {
+        offload::QUERIES.run(move || find(catalog.services().prepared_queries(), &name, compile)).await?
+    } else {
+        plain
+    };
     found.ok_or_else(not_found)
 }
 
@@ -306,7 +310,9 @@ pub(crate) async fn execute(
     // A request from another region is not forwarded again.
     let mut linked = if from_region.is_none() { state.regions().datacenters() } else { Default::default() };
     if from_region.is_none() {
-        linked.extend(catalog.imports().regions.values().flat_map(|record| record.profile.datacenters.iter().cloned()));
+        linked.extend(
+            catalog.regions().imports().regions.values().flat_map(|record| record.profile.datacenters.iter().cloned()),
+        );
     }
     let others: Vec<String> = own.iter().cloned().chain(linked).collect();
     let of_servers = || datacenters::consul_name(&catalog, state.datacenter());
@@ -331,7 +337,7 @@ pub(crate) async fn execute(
         nodes.truncate(limit);
     }
     let (namespace, _) = model::namespace::split(&query.service);
-    let name = catalog.registered_name(&query.service);
+    let name = catalog.services().registered_name(&query.service);
     let shows_service =
         !nodes.is_empty() || params.options.may(Permission::Service { namespace, name, verb: Verb::Read });
     let execution = QueryExecution {
@@ -384,11 +390,12 @@ fn imported_instances(
     query: &PreparedQuery,
     place: &str,
 ) -> Option<Vec<Value>> {
-    let (all, local) = (catalog.imports(), catalog.local_datacenters());
+    let (all, local) = (catalog.regions().imports(), catalog.nodes().datacenters());
     let (region, datacenter) = match all.regions.get(place) {
         Some(region) => (region, None),
         None => {
-            let region = all.regions.values().find(|one| catalog.datacenters_of(one, &local).contains(place))?;
+            let region =
+                all.regions.values().find(|one| catalog.regions().datacenters_of(one, &local).contains(place))?;
             (region, Some(place.to_owned()))
         }
     };

@@ -38,9 +38,9 @@ async fn try_register(
     state.read_barrier().await?;
     let catalog = state.snapshot();
     let mut node = with_defaults(state, &catalog, node)?;
-    let has_agent = catalog.node_named(&node.node).is_some();
+    let has_agent = catalog.nodes().named(&node.node).is_some();
     let mut changes = Vec::new();
-    match catalog.external_node(&node.node).filter(|_| request.skip_node_update && !has_agent) {
+    match catalog.registrations().external_node(&node.node).filter(|_| request.skip_node_update && !has_agent) {
         Some(existing) => {
             node.datacenter.clone_from(&existing.datacenter);
             if node.address.is_empty() {
@@ -76,10 +76,12 @@ async fn try_register(
 /// In Consul, a node that gets the id of another one replaces it. Programs written for meshctl may reuse ids.
 fn renamed(catalog: &Catalog, node: &CatalogNodeRequest) -> Option<ExternalChange> {
     let has_id = |other: &model::ExternalNode| other.id.eq_ignore_ascii_case(&node.id);
-    if node.id.is_empty() || catalog.external_node(&node.node).is_some_and(|existing| has_id(existing)) {
+    if node.id.is_empty() || catalog.registrations().external_node(&node.node).is_some_and(|existing| has_id(existing))
+    {
         return None;
     }
     catalog
+        .registrations()
         .external_nodes()
         .find(|other| has_id(other))
         .map(|old| ExternalChange::RemoveNode { name: old.name.clone() })
@@ -114,9 +116,9 @@ async fn try_deregister(
     let catalog = state.snapshot();
     let named = Some(datacenter.as_str()).filter(|name| !name.is_empty() && state.compatibility_mode());
     datacenters::check(&catalog, state.datacenter(), named)?;
-    let agent = catalog.node_named(&node);
+    let agent = catalog.nodes().named(&node);
     // What a live agent has registered stays, as Consul's agent registers it again.
-    if agent.is_some() && catalog.external_node(&node).is_none() && !state.compatibility_mode() {
+    if agent.is_some() && catalog.registrations().external_node(&node).is_none() && !state.compatibility_mode() {
         return Err(has_agent(&node));
     }
     let change = match (service_id.as_str(), check_id.as_str()) {

@@ -109,8 +109,8 @@ fn parse_session(
 
 /// The node with an agent, or else the external one.
 fn node(catalog: &Catalog, name: &str) -> Result<(Option<NodeId>, Option<String>), HttpError> {
-    let external = catalog.external_node(name).filter(|_| catalog.keeps_verbatim_registrations());
-    match (catalog.node_named(name), external) {
+    let external = catalog.registrations().external_node(name).filter(|_| catalog.keeps_verbatim_registrations());
+    match (catalog.nodes().named(name), external) {
         (Some(node), _) => Ok((Some(node.id), None)),
         (None, Some(node)) => Ok((None, Some(node.name.clone()))),
         (None, None) => Err(HttpError::bad_request(format!("Missing node registration: node `{name}` not found"))),
@@ -121,10 +121,10 @@ fn node(catalog: &Catalog, name: &str) -> Result<(Option<NodeId>, Option<String>
 fn check_checks(catalog: &Catalog, session: &LockSession) -> Result<(), HttpError> {
     let find = |id: &str| -> Option<&NodeCheck> {
         if let Some(node) = &session.details.external_node {
-            return catalog.external_check(node, id).map(|external| &external.check);
+            return catalog.registrations().external_check(node, id).map(|external| &external.check);
         }
-        let of_services = catalog.node_services(session.node_id?).flat_map(|service| &service.checks);
-        catalog.node_checks(session.node_id?).iter().chain(of_services).find(|check| check.id == id)
+        let of_services = catalog.registrations().node_services(session.node_id?).flat_map(|service| &service.checks);
+        catalog.registrations().node_checks(session.node_id?).iter().chain(of_services).find(|check| check.id == id)
     };
     session.checks.iter().try_for_each(|id| match find(id).map(|check| check.health) {
         None => Err(HttpError::bad_request(format!("Missing check '{id}' registration at the session's node"))),
@@ -173,10 +173,10 @@ pub(crate) async fn destroy(State(state): AppState, Path(id): Path<String>, opti
 pub(crate) async fn renew(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
     let not_found = || HttpError::new(StatusCode::NOT_FOUND, format!("Session id '{id}' not found"));
     let id = session_id(&id, Style::of(state.compatibility_mode()))?;
-    if state.snapshot().lock_session(id).is_none() {
+    if state.snapshot().store().lock_session(id).is_none() {
         // This server may lag behind the one that created the session.
         state.read_barrier().await?;
-        state.snapshot().lock_session(id).ok_or_else(not_found)?;
+        state.snapshot().store().lock_session(id).ok_or_else(not_found)?;
     }
     authorize_write(&state, &options, id).await?;
     state.propose(Command::ChangeLock(LockChange::Renew { id })).await.map_err(|error| match error {
@@ -184,7 +184,7 @@ pub(crate) async fn renew(State(state): AppState, Path(id): Path<String>, option
         other => other.into(),
     })?;
     let catalog = state.snapshot();
-    let session = catalog.lock_session(id).ok_or_else(not_found)?;
+    let session = catalog.store().lock_session(id).ok_or_else(not_found)?;
     Ok(json_response(&state, &options, session.renewed_at_index, &[to_session(&catalog, session)]))
 }
 
@@ -209,7 +209,7 @@ async fn list_where(
     check_kv(state, options)?;
     let catalog = options.wait_for_tables(state, &[Table::LockSessions]).await?;
     let is_visible = |session: &LockSession| options.may(permission(&catalog, session, Verb::Read));
-    let wanted = catalog.lock_sessions().filter(|session| is_wanted(&catalog, session) && is_visible(session));
+    let wanted = catalog.store().lock_sessions().filter(|session| is_wanted(&catalog, session) && is_visible(session));
     let found: Vec<Session> = wanted.map(|session| to_session(&catalog, session)).collect();
     let index = max_index(&catalog, &[Table::LockSessions]);
     Ok(with_index(json_response(state, options, index, &found), index))
@@ -222,11 +222,14 @@ fn permission<'a>(catalog: &'a Catalog, session: &'a LockSession, verb: Verb) ->
 
 /// Checks whether the caller may change the session, if it exists.
 async fn authorize_write(state: &ServerState, options: &QueryOptions, id: LockSessionId) -> Result<(), HttpError> {
-    if state.snapshot().lock_session(id).is_none() {
+    if state.snapshot().store().lock_session(id).is_none() {
         state.read_barrier().await?;
     }
     let catalog = state.snapshot();
-    catalog.lock_session(id).map_or(Ok(()), |session| options.require(permission(&catalog, session, Verb::Write)))
+    catalog
+        .store()
+        .lock_session(id)
+        .map_or(Ok(()), |session| options.require(permission(&catalog, session, Verb::Write)))
 }
 
 /// In Consul's style, a text that is not a UUID is the id of a session that does not exist.

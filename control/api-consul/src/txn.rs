@@ -164,8 +164,9 @@ impl<'a> StepParser<'a> {
         if !node.node.is_empty() || node.id.is_empty() {
             return node.node.clone();
         }
-        let with_agent = self.catalog.named_nodes().map(|one| (one.consul_id(), &one.name));
-        let mut all = with_agent.chain(self.catalog.external_nodes().map(|one| (one.id.clone(), &one.name)));
+        let with_agent = self.catalog.nodes().iter_named().map(|one| (one.consul_id(), &one.name));
+        let mut all =
+            with_agent.chain(self.catalog.registrations().external_nodes().map(|one| (one.id.clone(), &one.name)));
         all.find(|(id, _)| id.eq_ignore_ascii_case(&node.id)).map_or(&node.id, |(_, name)| name).clone()
     }
 
@@ -175,7 +176,7 @@ impl<'a> StepParser<'a> {
         let delete = ExternalChange::Deregister { id: external_instance_id(&node, service.id()) };
         let index = service.modify_index;
         let set = || {
-            let existing = self.catalog.external_node(&node).map(|existing| existing.address.clone());
+            let existing = self.catalog.registrations().external_node(&node).map(|existing| existing.address.clone());
             let node =
                 CatalogNodeRequest { node, address: existing.unwrap_or_default(), ..CatalogNodeRequest::default() };
             set_service(service, &with_defaults(self.state, &self.catalog, node)?, &self.catalog)
@@ -194,8 +195,8 @@ impl<'a> StepParser<'a> {
             }
         };
         let names: BTreeSet<String> = steps.iter().filter_map(written).collect();
-        let lacking = names.iter().filter(|name| self.catalog.external_node(name).is_none());
-        let agents = lacking.filter_map(|name| self.catalog.node_named(name));
+        let lacking = names.iter().filter(|name| self.catalog.registrations().external_node(name).is_none());
+        let agents = lacking.filter_map(|name| self.catalog.nodes().named(name));
         let records: Vec<_> = agents.map(|agent| external_nodes::record_beside(agent)).collect();
         for record in records {
             self.state.propose(Command::ChangeExternal(set_node(record)?)).await?;

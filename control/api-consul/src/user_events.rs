@@ -76,12 +76,12 @@ fn matching_events<'a>(
 ) -> impl DoubleEndedIterator<Item = &'a Arc<UserEvent>> {
     let name = params.options.get("name");
     let client = params.client_node(catalog);
-    let has_filters = catalog.user_events().any(|event| !event.service.is_empty());
+    let has_filters = catalog.cluster().user_events().any(|event| !event.service.is_empty());
     let registered = client
         .filter(|_| has_filters)
         .map(|node| Listing::new(state, catalog, params).registrations_of(Host::Node(node)));
     let registered = registered.unwrap_or_default();
-    catalog.user_events().filter(move |event| {
+    catalog.cluster().user_events().filter(move |event| {
         let services = registered.iter().map(|one| (one.instance.service.as_str(), &one.instance.tags[..]));
         name.is_none_or(|name| event.name == name)
             && client.is_none_or(|node| event.is_for(&node.name, services))

@@ -82,8 +82,8 @@ fn asked_principal(
         || options.caller.principal == Principal::Root
         || options.caller.token().is_some_and(|token| token.is_management)
         || state.acl_enforcement().nomad == Some(false);
-    let consul = catalog.consul_token(id).filter(|_| api == Api::Consul).cloned().map(Principal::ConsulToken);
-    let nomad = catalog.acl_token(id).filter(|_| sees_nomad).cloned().map(Principal::Token);
+    let consul = catalog.acl().consul_token(id).filter(|_| api == Api::Consul).cloned().map(Principal::ConsulToken);
+    let nomad = catalog.acl().token(id).filter(|_| sees_nomad).cloned().map(Principal::Token);
     let hint = if api == Api::Nomad { "; for one of Consul's, ask its API with -consul" } else { "" };
     consul.or(nomad).ok_or_else(|| HttpError::not_found(format!("ACL token not found{hint}")))
 }

@@ -66,7 +66,7 @@ pub fn region_of_datacenter(state: &ServerState, datacenter: &str) -> Option<Str
     }
     // A region that is linked later must not get the requests, with their tokens, that are for an earlier one.
     let has_datacenter = |link: &&Arc<RegionLink>| state.regions().has_datacenter(link.id, datacenter);
-    let first = catalog.links().filter(has_datacenter).min_by_key(|link| link.created_at_index);
+    let first = catalog.regions().links().filter(has_datacenter).min_by_key(|link| link.created_at_index);
     first.map(|link| link.region.clone())
 }
 

@@ -10,36 +10,38 @@ use nomad_api::blocked_eval_id;
 use std::sync::Arc;
 
 pub fn find_job<'a>(catalog: &'a Catalog, options: &QueryOptions, name: &Name) -> Result<&'a Arc<Job>, HttpError> {
-    let missing = || match catalog.check_namespace(options.namespace()) {
+    let missing = || match catalog.namespaces().check_exists(options.namespace()) {
         Ok(()) => HttpError::not_found("job not found"),
         Err(reason) => HttpError::not_found(format!("job not found: {reason}")),
     };
-    catalog.job(&options.job_id(name)).filter(|job| !is_hidden(catalog, options, job)).ok_or_else(missing)
+    catalog.jobs().get(&options.job_id(name)).filter(|job| !is_hidden(catalog, options, job)).ok_or_else(missing)
 }
 
 /// Nomad removes a purged job at once. The catalog keeps it until its allocations have stopped.
 pub fn is_hidden(catalog: &Catalog, options: &QueryOptions, job: &Job) -> bool {
-    options.compatibility_mode && job.stopped && catalog.is_being_purged(&job.id)
+    options.compatibility_mode && job.stopped && catalog.jobs().is_being_purged(&job.id)
 }
 
 pub fn find_alloc<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Allocation>, HttpError> {
-    id_prefix::find(id, "alloc", |id| catalog.alloc(AllocId(id)), catalog.allocs(), |alloc| alloc.id.0)
+    id_prefix::find(id, "alloc", |id| catalog.allocs().get(AllocId(id)), catalog.allocs().iter(), |alloc| alloc.id.0)
 }
 
 pub fn find_deployment<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Deployment>, HttpError> {
-    let by_full_id = |id| catalog.deployment(DeploymentId(id));
-    id_prefix::find(id, "deployment", by_full_id, catalog.deployments(), |deployment| deployment.id.0)
+    let by_full_id = |id| catalog.deployments().get(DeploymentId(id));
+    id_prefix::find(id, "deployment", by_full_id, catalog.deployments().iter(), |deployment| deployment.id.0)
 }
 
 /// Finds an evaluation by its own id, or by the id under which clients see its blocked part.
 pub fn find_eval<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Evaluation>, HttpError> {
-    let found = id_prefix::find(id, "eval", |id| catalog.eval(EvalId(id)), catalog.evals(), |eval| eval.id.0);
-    let blocked = |id| catalog.eval(blocked_eval_id(EvalId(id)));
+    let found =
+        id_prefix::find(id, "eval", |id| catalog.evals().get(EvalId(id)), catalog.evals().iter(), |eval| eval.id.0);
+    let blocked = |id| catalog.evals().get(blocked_eval_id(EvalId(id)));
     found.or_else(|error| {
-        id_prefix::find(id, "eval", blocked, catalog.evals(), |eval| blocked_eval_id(eval.id).0).map_err(|_| error)
+        id_prefix::find(id, "eval", blocked, catalog.evals().iter(), |eval| blocked_eval_id(eval.id).0)
+            .map_err(|_| error)
     })
 }
 
 pub fn find_node<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Node>, HttpError> {
-    id_prefix::find(id, "node", |id| catalog.node(NodeId(id)), catalog.nodes(), |node| node.id.0)
+    id_prefix::find(id, "node", |id| catalog.nodes().get(NodeId(id)), catalog.nodes().iter(), |node| node.id.0)
 }

@@ -40,7 +40,7 @@ pub async fn prepare(state: &ServerState, request: Request) -> Result<(bool, Req
         _ => false,
     };
     let is_from_region = request.extensions().get::<FromRegion>().is_some();
-    if !(registers || spans_regions) || is_from_region || state.snapshot().links().next().is_none() {
+    if !(registers || spans_regions) || is_from_region || state.snapshot().regions().links().next().is_none() {
         return Ok((false, request));
     }
     let (mut parts, mut content) = request.into_parts();
@@ -75,7 +75,7 @@ impl RegionClient {
         (method, target): (Method, &str),
         content: Bytes,
     ) -> Result<T, HttpError> {
-        if state.snapshot().link_to(region).is_none() {
+        if state.snapshot().regions().link_to(region).is_none() {
             let own = state.region();
             return Err(HttpError::bad_request(format!("not linked to `{own}`; see `meshctl region list`")));
         }

@@ -56,7 +56,7 @@ async fn search_own(state: &ServerState, query: &Query) -> Result<Found, HttpErr
 async fn verify_own(state: &ServerState) -> Result<Verification, HttpError> {
     // A server that has just started may not have applied its last checkpoint yet.
     state.read_barrier().await?;
-    let checkpoint = state.snapshot().audit_checkpoint(state.id());
+    let checkpoint = state.snapshot().cluster().audit_checkpoint(state.id());
     state.audit_log().verify(checkpoint).await.map_err(failed)
 }
 
@@ -79,7 +79,7 @@ async fn ask_all<T: DeserializeOwned>(
     let unknown =
         || HttpError::not_found(format!("no server is named `{}`; see `meshctl server members`", query.server));
     let mut servers: Vec<ServerRecord> = match query.server.as_str() {
-        "" => state.snapshot().servers().cloned().collect(),
+        "" => state.snapshot().cluster().servers().cloned().collect(),
         name => vec![find_server(state, name).ok_or_else(unknown)?],
     };
     servers.sort_by(|one, other| one.name.cmp(&other.name));

@@ -43,7 +43,7 @@ pub(crate) async fn register(
     body: RequestBody,
 ) -> ApiResult {
     let RegisterRequest { address, port, vip_port, tags, weight, datacenter } = read_body(&body)?;
-    state.snapshot().check_namespace(options.namespace()).map_err(HttpError::not_found)?;
+    state.snapshot().namespaces().check_exists(options.namespace()).map_err(HttpError::not_found)?;
     let service = options.key(&service);
     let vip_port = vip_port.unwrap_or(port);
     // Only services that are registered through Consul's catalog have checks that could warn.

@@ -38,7 +38,7 @@ pub(crate) async fn jobs(State(state): AppState, options: QueryOptions) -> ApiRe
         let may_read = |job: &Job| {
             options.may(Permission::Namespace { namespace: job.id.namespace(), capability: Capability::ReadJob })
         };
-        catalog.jobs().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect()
+        catalog.jobs().iter().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect()
     };
     let (index, now) = (catalog.index(), clock::now());
     let stubs = SURVEYS.run(move || {
@@ -54,7 +54,7 @@ pub(crate) async fn jobs(State(state): AppState, options: QueryOptions) -> ApiRe
 pub(crate) async fn job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[]).await?;
     let job = Arc::clone(find_job(&catalog, &options, &id)?);
-    let (index, latest) = (catalog.index(), catalog.latest_deployment(&job.id).cloned());
+    let (index, latest) = (catalog.index(), catalog.deployments().latest(&job.id).cloned());
     let analyses = match &latest {
         Some(latest) => analyses(&state, &catalog, latest).await,
         None => Vec::new(),

@@ -29,7 +29,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     let may_read =
         |name: &str| options.may(Permission::Service { namespace: namespace::split(name).0, name, verb: Verb::Read });
     blocking_query(&state, &options, &[Table::Services], |catalog| {
-        let all = catalog.imports();
+        let all = catalog.regions().imports();
         let is_reachable = |region: &str| all.regions.get(region).is_some_and(|record| record.is_reachable);
         let visible = all.imports.values().filter(|import| may_read(&import.service));
         Ok(visible.map(|import| to_view(import, is_reachable(&import.region))).collect::<Vec<_>>())

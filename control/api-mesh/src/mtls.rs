@@ -73,7 +73,7 @@ fn own_status(state: &ServerState) -> MeshStatus {
 }
 
 fn describe(catalog: &Catalog, rollout: &RolloutStatus) -> MeshStatus {
-    let settings = catalog.mesh_settings();
+    let settings = catalog.mesh().settings();
     let mode = |one: &ScopeStatus| ScopeMode {
         scope: (&one.scope).into(),
         mode: one.mode.as_str().to_owned(),
@@ -83,7 +83,8 @@ fn describe(catalog: &Catalog, rollout: &RolloutStatus) -> MeshStatus {
     let stage_max = rollout.scopes.iter().map(|one| one.stage).max().unwrap_or_default();
     let problems = |is_awaited: bool| {
         let nodes = rollout.nodes.iter().filter(|node| node.hold.is_some() == is_awaited);
-        let mut found: Vec<_> = nodes.filter_map(|node| problem(catalog.node(node.id)?, node, stage_max)).collect();
+        let mut found: Vec<_> =
+            nodes.filter_map(|node| problem(catalog.nodes().get(node.id)?, node, stage_max)).collect();
         found.sort_by(|a, b| a.node.cmp(&b.node));
         found
     };

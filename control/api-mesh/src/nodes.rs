@@ -23,13 +23,13 @@ pub(crate) async fn capacity_list(State(state): AppState, options: QueryOptions)
         let is_visible = |node: &&Arc<Node>| {
             options.may(Permission::Resource { kind: Kind::Node, name: &node.name, verb: Verb::Read })
         };
-        Ok(catalog.nodes().filter(is_visible).map(|node| node_capacity(catalog, node)).collect::<Vec<_>>())
+        Ok(catalog.nodes().iter().filter(is_visible).map(|node| node_capacity(catalog, node)).collect::<Vec<_>>())
     })
     .await
 }
 
 fn node_capacity(catalog: &Catalog, node: &Node) -> Value {
-    let live = || catalog.allocs_of_node(node.id).filter(|alloc| alloc.is_live());
+    let live = || catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live());
     let used = live().fold(NodeResources::default(), |used, alloc| used.plus(capacity::demand_of(alloc)));
     json!({
         "ID": node.id.to_string(),
@@ -100,7 +100,7 @@ pub(crate) async fn usage(
 
 /// Allocations that the servers have already garbage collected are hidden from all callers.
 fn can_read_alloc(catalog: &Catalog, caller: &Caller, alloc: &str) -> bool {
-    alloc.parse().ok().and_then(|id| catalog.alloc(id)).is_some_and(|alloc| {
+    alloc.parse().ok().and_then(|id| catalog.allocs().get(id)).is_some_and(|alloc| {
         caller.may(Permission::Namespace { namespace: alloc.job_id().namespace(), capability: Capability::ReadJob })
     })
 }

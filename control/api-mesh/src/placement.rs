@@ -52,14 +52,14 @@ fn max_moves(options: &QueryOptions) -> Result<usize, HttpError> {
 }
 
 fn to_move(catalog: &Catalog, planned: &Move) -> Option<replies::RebalanceMove> {
-    let alloc = catalog.alloc(planned.alloc)?;
+    let alloc = catalog.allocs().get(planned.alloc)?;
     Some(replies::RebalanceMove {
         alloc_id: planned.alloc.to_string(),
         name: alloc.name(),
         from_node_id: planned.from.to_string(),
         from_node_name: alloc.node_name.clone(),
         to_node_id: planned.to.to_string(),
-        to_node_name: catalog.node(planned.to)?.name.clone(),
+        to_node_name: catalog.nodes().get(planned.to)?.name.clone(),
         score: planned.current_score,
         score_there: planned.new_score,
     })

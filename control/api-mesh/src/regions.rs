@@ -10,7 +10,7 @@ use api_core::views::cluster::to_region_link;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::response::IntoResponse;
-use catalog::Catalog;
+use catalog::{Catalog, Services};
 use gossip::{Liveness, Route};
 use http_util::read_body;
 use model::federation::import::imports_of;
@@ -30,9 +30,9 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     let catalog = options.wait_for_tables(&state, &[Table::Cluster]).await?;
     let mut regions = to_statuses(&state, &catalog);
     if options.is_set("all") {
-        regions.extend(catalog.revoked_regions().map(|name| to_revoked(name)));
+        regions.extend(catalog.regions().revoked().map(|name| to_revoked(name)));
     } else {
-        regions.retain(|region| catalog.link_to(&region.name).is_some());
+        regions.retain(|region| catalog.regions().link_to(&region.name).is_some());
     }
     if !regions.is_empty() && !state.is_leader() {
         let mut of_leader = ask_leader(&state, LEADER_PATH, own_problems).await.unwrap_or_default();
@@ -59,13 +59,13 @@ fn to_statuses(state: &ServerState, catalog: &Catalog) -> Vec<RegionStatus> {
     if known.is_empty() {
         return Vec::new();
     }
-    let (entries, services) = (config_entries::load(catalog), catalog.services_since(&Catalog::default()));
+    let (entries, services) = (config_entries::load(catalog), catalog.services().changed_since(&Services::default()));
     let to_status = |route: &Route| {
         let name = &route.region.name;
-        let mut status = match catalog.link_to(name) {
+        let mut status = match catalog.regions().link_to(name) {
             Some(link) => RegionStatus {
                 exports: services.iter().filter(|service| entries.is_exported(service, name)).count(),
-                imports: imports_of(&catalog.imports().imports, name).count(),
+                imports: imports_of(&catalog.regions().imports().imports, name).count(),
                 ..to_linked(state, link)
             },
             None => to_unlinked(route),

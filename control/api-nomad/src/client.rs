@@ -90,7 +90,7 @@ fn items<'a>(object: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut
 
 /// The default node, if there is only one.
 fn only_node(catalog: &Catalog) -> Result<NodeId, HttpError> {
-    let mut nodes = catalog.nodes().filter(|node| node.runs_tasks());
+    let mut nodes = catalog.nodes().iter().filter(|node| node.runs_tasks());
     match (nodes.next(), nodes.next()) {
         (Some(only), None) => Ok(only.id),
         _ => Err(HttpError::bad_request("node_id is required; `/v1/nodes` lists the nodes")),

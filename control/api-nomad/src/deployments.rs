@@ -19,7 +19,7 @@ use server::state::evals::new_eval;
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_list(&state, &options, &[Table::Deployments], |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
-        let listed = catalog.deployments().filter(|deployment| {
+        let listed = catalog.deployments().iter().filter(|deployment| {
             scope.contains(deployment.job_id.namespace()) && options.matches_prefix(&deployment.id.to_string())
         });
         let mut listed = newest_first(catalog, &options, listed.map(AsRef::as_ref));
@@ -41,7 +41,8 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options
 pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Deployments, Table::Allocs], |catalog| {
         let Some(deployment) = or_none(&options, find_deployment(catalog, &id))? else { return Ok(Vec::new()) };
-        let allocs = catalog.allocs_of_job(&deployment.job_id).filter(|alloc| alloc.health_in(deployment.id).is_some());
+        let allocs =
+            catalog.allocs().of_job(&deployment.job_id).filter(|alloc| alloc.health_in(deployment.id).is_some());
         Ok(to_alloc_stubs(catalog, &options, allocs))
     })
     .await
@@ -50,7 +51,7 @@ pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, 
 pub(crate) async fn list_by_job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     blocking_query_job(&state, &options, &id, &[Table::Deployments], |catalog| {
         let job_id = options.job_id(&id);
-        Ok(newest_first(catalog, &options, catalog.deployments_of_job(&job_id).map(AsRef::as_ref)))
+        Ok(newest_first(catalog, &options, catalog.deployments().of_job(&job_id).map(AsRef::as_ref)))
     })
     .await
 }
@@ -58,7 +59,7 @@ pub(crate) async fn list_by_job(State(state): AppState, Path(id): Path<Name>, op
 /// The newest deployment of a job; `null` if there is none, as in Nomad.
 pub(crate) async fn latest_by_job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     blocking_query_job(&state, &options, &id, &[Table::Deployments], |catalog| {
-        let latest = catalog.latest_deployment(&options.job_id(&id));
+        let latest = catalog.deployments().latest(&options.job_id(&id));
         Ok(latest.map(|latest| to_deployment(catalog, latest, options.compatibility_mode)))
     })
     .await
@@ -173,9 +174,9 @@ fn apply_health(
     unhealthy: Vec<AllocId>,
 ) -> Result<(), HttpError> {
     let is_in_deployment =
-        |id: &AllocId| catalog.alloc(*id).is_some_and(|alloc| alloc.health_in(deployment.id).is_some());
+        |id: &AllocId| catalog.allocs().get(*id).is_some_and(|alloc| alloc.health_in(deployment.id).is_some());
     if let Some(unrelated) = healthy.iter().chain(&unhealthy).find(|id| !is_in_deployment(id)) {
-        let unknown = if catalog.alloc(*unrelated).is_none() {
+        let unknown = if catalog.allocs().get(*unrelated).is_none() {
             format!("unknown alloc \"{unrelated}\": ")
         } else {
             String::new()
@@ -210,7 +211,8 @@ async fn update_deployment(
         let deployment = find_deployment(&catalog, id).map_err(|error| rejected(options, error))?;
         let (update, reverted) =
             build_update(&catalog, deployment, verb, fill).map_err(|error| rejected(options, error))?;
-        let priority = catalog.job(&deployment.job_id).map_or(model::validation::DEFAULT_PRIORITY, |job| job.priority);
+        let priority =
+            catalog.jobs().get(&deployment.job_id).map_or(model::validation::DEFAULT_PRIORITY, |job| job.priority);
         let eval = new_eval(deployment.job_id.clone(), priority, EvalTrigger::DeploymentWatcher);
         let eval_id = eval.id.to_string();
         (Command::UpdateDeployment { update, eval }, eval_id, reverted)
@@ -240,7 +242,7 @@ fn build_update(
     fill(catalog, deployment, &mut update)?;
     let reverted = match update.status {
         Some(DeploymentStatus::Failed) => {
-            scheduler::roll_back(deployment, catalog.job_versions(&deployment.job_id), &mut update)
+            scheduler::roll_back(deployment, catalog.jobs().versions(&deployment.job_id), &mut update)
         }
         _ => None,
     };
@@ -249,8 +251,9 @@ fn build_update(
 
 pub(crate) fn to_deployment(catalog: &Catalog, deployment: &Deployment, is_compatible: bool) -> nomad_api::Deployment {
     let mut converted = nomad_api::Deployment::from(deployment);
-    converted.changes = catalog.deployment_changes(deployment).map(Into::into).collect();
-    converted.eval_priority = catalog.job(&deployment.job_id).map_or(converted.eval_priority, |job| job.priority);
+    converted.changes = catalog.jobs().deployment_changes(deployment).map(Into::into).collect();
+    converted.eval_priority =
+        catalog.jobs().get(&deployment.job_id).map_or(converted.eval_priority, |job| job.priority);
     if is_compatible {
         converted.describe_as_nomad();
     }

@@ -21,7 +21,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
         let is_visible = |namespace: &Arc<Namespace>| {
             options.matches_prefix(&namespace.name) && options.may(access_to(&namespace.name))
         };
-        let visible = catalog.namespaces().into_iter().filter(is_visible);
+        let visible = catalog.namespaces().all().into_iter().filter(is_visible);
         Ok(visible.map(|namespace| to_namespace(&options, &namespace)).collect::<Vec<_>>())
     })
     .await
@@ -31,7 +31,8 @@ pub(crate) async fn read(State(state): AppState, Path(name): Path<String>, optio
     options.require(access_to(&name))?;
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
         let found = catalog
-            .namespace(&name)
+            .namespaces()
+            .get(&name)
             .ok_or_else(|| HttpError::not_found("Namespace not found; see `meshctl namespace list`"))?;
         Ok(to_namespace(&options, &found))
     })
@@ -73,8 +74,10 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
     let name = request.name.clone().unwrap_or_default();
     let namespace = Namespace::try_from(request)
         .map_err(|error| invalid(options, format!("Invalid namespace {name:?}: {error}")))?;
-    let missing_quota =
-        namespace.quota.as_ref().filter(|quota| state.snapshot().quotas().all(|known| known.name != **quota));
+    let missing_quota = namespace
+        .quota
+        .as_ref()
+        .filter(|quota| state.snapshot().namespaces().quotas().all(|known| known.name != **quota));
     let explain = |error: HttpError| match missing_quota {
         Some(quota) => {
             rejected(options, prefixed(&format!("namespace {name:?} using non-existent quota {quota:?}"), &error))
@@ -86,7 +89,7 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
     }
     // Nomad's clients do not know this field and would reset it with every other change.
     let with_keys = |catalog: &Catalog| {
-        let existing = catalog.namespace(&namespace.name);
+        let existing = catalog.namespaces().get(&namespace.name);
         let (keys, modified_at) =
             existing.map(|existing| (existing.keys.clone(), existing.modified_at_index)).unwrap_or_default();
         let change = NamespaceChange::Set(Box::new(Namespace { keys, ..namespace.clone() }));
@@ -103,10 +106,10 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
 
 pub(crate) async fn delete(State(state): AppState, Path(name): Path<String>, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[]).await?;
-    if options.compatibility_mode && catalog.namespace(&name).is_none() {
+    if options.compatibility_mode && catalog.namespaces().get(&name).is_none() {
         return Ok(empty_response(&state, &options, catalog.index()));
     }
-    let has_jobs = || catalog.jobs().any(|job| job.id.namespace() == name && !catalog.is_finished(job));
+    let has_jobs = || catalog.jobs().iter().any(|job| job.id.namespace() == name && !catalog.is_job_finished(job));
     change(&state, &options, NamespaceChange::Delete { name: name.clone() }).await.map_err(|error| {
         let words = match error.status() {
             StatusCode::BAD_REQUEST if name == model::namespace::DEFAULT => {
@@ -138,7 +141,7 @@ pub(crate) fn apply_defaults(catalog: &Catalog, options: &QueryOptions, job: &mu
         group.disk_explicit = is_supported.then_some(group.sets_disk_size());
     }
     if job.node_pool.is_empty() {
-        let namespace = catalog.namespace(job.id.namespace());
+        let namespace = catalog.namespaces().get(job.id.namespace());
         job.node_pool = namespace.map_or("default".to_owned(), |namespace| namespace.default_pool().to_owned());
     }
 }

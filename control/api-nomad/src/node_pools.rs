@@ -37,7 +37,7 @@ pub(crate) async fn nodes(State(state): AppState, Path(name): Path<String>, mut 
     let filter = options.filter.take();
     blocking_query(&state, &options, &[Table::Cluster, Table::Nodes], |catalog| {
         or_none(&options, find(catalog, &name))?;
-        let nodes = catalog.nodes().filter(|node| name == NodePool::ALL || node.pool == name);
+        let nodes = catalog.nodes().iter().filter(|node| name == NodePool::ALL || node.pool == name);
         crate::nodes::node_stubs(catalog, &options, filter.as_ref(), nodes)
     })
     .await
@@ -50,7 +50,7 @@ pub(crate) async fn jobs(State(state): AppState, Path(name): Path<String>, mut o
         let may_read = |job: &Job| {
             options.may(Permission::Namespace { namespace: job.id.namespace(), capability: Capability::ReadJob })
         };
-        let jobs = catalog.jobs().filter(|job| job.node_pool == name && may_read(job));
+        let jobs = catalog.jobs().iter().filter(|job| job.node_pool == name && may_read(job));
         crate::jobs::to_job_stubs(catalog, &options, filter.as_ref(), jobs)
     })
     .await

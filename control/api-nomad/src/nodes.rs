@@ -29,7 +29,7 @@ use std::time::Duration;
 pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> ApiResult {
     let filter = options.filter.take();
     blocking_query(&state, &options, &[Table::Nodes], |catalog| {
-        let nodes = catalog.nodes().filter(|node| options.matches_prefix(&node.id.to_string()));
+        let nodes = catalog.nodes().iter().filter(|node| options.matches_prefix(&node.id.to_string()));
         node_stubs(catalog, &options, filter.as_ref(), nodes)
     })
     .await
@@ -46,7 +46,7 @@ pub(crate) fn node_stubs<'a>(
         node.runs_tasks() && options.may(Permission::Resource { kind: Kind::Node, name: &node.name, verb: Verb::Read })
     };
     let stub = |node: &Arc<Node>| {
-        let mut stub = nomad_api::NodeListStub::from(node.as_ref()).with_reason(catalog.node_reason(node.id));
+        let mut stub = nomad_api::NodeListStub::from(node.as_ref()).with_reason(catalog.nodes().status_reason(node.id));
         if options.compatibility_mode {
             stub.describe_as_nomad(node);
         }
@@ -67,7 +67,7 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options
 }
 
 pub(crate) fn to_node(catalog: &Catalog, node: &Node, is_compatible: bool) -> nomad_api::Node {
-    let mut converted = nomad_api::Node::from(node).with_reason(catalog.node_reason(node.id));
+    let mut converted = nomad_api::Node::from(node).with_reason(catalog.nodes().status_reason(node.id));
     if is_compatible {
         converted.describe_as_nomad();
     }
@@ -78,8 +78,8 @@ pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, 
     let topic = id.parse().map_or(Topic::Table(Table::Allocs), |id| Topic::AllocsOf(NodeId(id)));
     let index = |catalog: &Catalog| {
         let Ok(node) = find_node(catalog, &id) else { return max_index(catalog, &[Table::Allocs]) };
-        let allocs = catalog.allocs_of_node(node.id).map(|alloc| alloc.modified_at_index);
-        allocs.fold(node.created_at_index.max(catalog.removed_from_node(node.id)), Index::max)
+        let allocs = catalog.allocs().of_node(node.id).map(|alloc| alloc.modified_at_index);
+        allocs.fold(node.created_at_index.max(catalog.removals().of_node(node.id)), Index::max)
     };
     blocking_query_on(&state, &options, vec![topic], index, |catalog| {
         let may_read = |alloc: &&Arc<Allocation>| {
@@ -87,7 +87,7 @@ pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, 
                 .may(Permission::Namespace { namespace: alloc.job_id().namespace(), capability: Capability::ReadJob })
         };
         let node = or_none(&options, find_node(catalog, &id))?;
-        let allocs = node.into_iter().flat_map(|node| catalog.allocs_of_node(node.id)).filter(may_read);
+        let allocs = node.into_iter().flat_map(|node| catalog.allocs().of_node(node.id)).filter(may_read);
         let views = AllocViews::new(catalog, options.compatibility_mode);
         Ok(allocs.map(|alloc| views.full(alloc)).collect::<Vec<_>>())
     })
@@ -153,7 +153,7 @@ pub(crate) async fn purge(State(state): AppState, Path(id): Path<String>, option
     let garbage = Garbage { nodes: vec![id], ..Garbage::none(Retention::NONE) };
     let index = state.propose(Command::CollectGarbage(Box::new(garbage))).await?.index;
     state.read_barrier().await?;
-    if let Some(node) = state.snapshot().node(id) {
+    if let Some(node) = state.snapshot().nodes().get(id) {
         let text = format!(
             "cannot purge node: it is {} or still has allocations; only a node that is down and empty can be \
              purged",

@@ -18,7 +18,7 @@ const USAGE_TABLES: [Table; 2] = [Table::Cluster, Table::Allocs];
 
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
-        let listed = catalog.quotas().filter(|quota| options.matches_prefix(&quota.name));
+        let listed = catalog.namespaces().quotas().filter(|quota| options.matches_prefix(&quota.name));
         Ok(listed.map(|quota| to_spec(quota, state.region())).collect::<Vec<_>>())
     })
     .await
@@ -31,7 +31,7 @@ pub(crate) async fn read(State(state): AppState, Path(name): Path<String>, optio
 
 pub(crate) async fn usages(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &USAGE_TABLES, |catalog| {
-        let listed = catalog.quotas().filter(|quota| options.matches_prefix(&quota.name));
+        let listed = catalog.namespaces().quotas().filter(|quota| options.matches_prefix(&quota.name));
         Ok(listed.map(|quota| usage_of(catalog, quota)).collect::<Vec<_>>())
     })
     .await
@@ -49,11 +49,11 @@ fn to_spec(quota: &Quota, region: &str) -> nomad_api::QuotaSpec {
 }
 
 fn usage_of(catalog: &Catalog, quota: &Quota) -> nomad_api::QuotaUsage {
-    nomad_api::QuotaUsage::of(quota, catalog.quota_usage(&quota.name))
+    nomad_api::QuotaUsage::of(quota, catalog.namespaces().quota_usage(&quota.name))
 }
 
 fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Arc<Quota>, HttpError> {
-    catalog.quota(name).ok_or_else(|| HttpError::not_found("quota not found"))
+    catalog.namespaces().quota(name).ok_or_else(|| HttpError::not_found("quota not found"))
 }
 
 pub(crate) async fn set(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {

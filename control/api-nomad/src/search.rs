@@ -158,12 +158,12 @@ impl<'a> VisibleCatalog<'a> {
     }
 
     fn jobs(&self) -> impl Iterator<Item = &'a Arc<Job>> {
-        self.catalog.jobs().filter(|job| self.may(job.id.namespace(), Capability::ListJobs))
+        self.catalog.jobs().iter().filter(|job| self.may(job.id.namespace(), Capability::ListJobs))
     }
 
     fn plugins(&self) -> BTreeSet<&'a str> {
         let may = self.options.may(Permission::Resource { kind: Kind::Plugin, name: "", verb: Verb::List });
-        let nodes = self.catalog.nodes().filter(|_| may);
+        let nodes = self.catalog.nodes().iter().filter(|_| may);
         nodes.flat_map(|node| node.inventory.plugins.keys()).map(String::as_str).collect()
     }
 
@@ -174,11 +174,12 @@ impl<'a> VisibleCatalog<'a> {
         let catalog = self.catalog;
         match kind {
             "allocs" => {
-                let allocs = catalog.allocs().filter(move |alloc| matches(alloc.id.0) && may_read(alloc.job_id()));
+                let allocs =
+                    catalog.allocs().iter().filter(move |alloc| matches(alloc.id.0) && may_read(alloc.job_id()));
                 Box::new(allocs.map(|alloc| alloc.id.to_string()))
             }
             "evals" => {
-                let ids = catalog.evals().flat_map(|eval| {
+                let ids = catalog.evals().iter().flat_map(|eval| {
                     let blocked =
                         (eval.status == model::EvalStatus::Blocked).then(|| nomad_api::blocked_eval_id(eval.id));
                     [eval.id].into_iter().chain(blocked).map(move |id| (id, eval))
@@ -188,12 +189,12 @@ impl<'a> VisibleCatalog<'a> {
                 )
             }
             "deployment" => {
-                let deployments = catalog.deployments();
+                let deployments = catalog.deployments().iter();
                 let found = deployments.filter(move |found| matches(found.id.0) && may_read(&found.job_id));
                 Box::new(found.map(|deployment| deployment.id.to_string()))
             }
             "nodes" => {
-                let nodes = catalog.nodes().filter(|node| node.runs_tasks());
+                let nodes = catalog.nodes().iter().filter(|node| node.runs_tasks());
                 let found = nodes.filter(move |node| matches(node.id.0) && self.can_read(Kind::Node, &node.name));
                 Box::new(found.map(|node| node.id.to_string()))
             }
@@ -204,16 +205,18 @@ impl<'a> VisibleCatalog<'a> {
             }
             "namespaces" => {
                 let can_read = |name: &str| self.options.may(Permission::NamespaceAccess { namespace: name });
-                let found = catalog.namespaces().into_iter().map(|one| one.name.clone());
+                let found = catalog.namespaces().all().into_iter().map(|one| one.name.clone());
                 Box::new(found.filter(move |name| name.starts_with(prefix) && can_read(name)))
             }
             "vars" => {
-                let found =
-                    catalog.variables().filter(move |found| found.path.starts_with(prefix) && self.can_list(found));
+                let found = catalog
+                    .store()
+                    .variables()
+                    .filter(move |found| found.path.starts_with(prefix) && self.can_list(found));
                 Box::new(found.map(|variable| variable.path.clone()))
             }
             "host_volumes" => {
-                let volumes = catalog.host_volumes();
+                let volumes = catalog.volumes().host_volumes();
                 let visible = volumes.filter(move |volume| self.may(&volume.namespace, Capability::ReadHostVolume));
                 Box::new(visible.map(|volume| volume.id.to_string()).filter(move |id| id.starts_with(prefix)))
             }
@@ -229,12 +232,12 @@ impl<'a> VisibleCatalog<'a> {
             "jobs" => self.jobs().map(|job| job.id.name()).collect(),
             "plugins" => self.plugins(),
             "volumes" => {
-                let volumes = self.catalog.volumes().map(|volume| namespace::split(&volume.id));
+                let volumes = self.catalog.volumes().csi_volumes().map(|volume| namespace::split(&volume.id));
                 let visible = volumes.filter(|(namespace, _)| self.may(namespace, Capability::ListVolumes));
                 visible.map(|(_, id)| id).collect()
             }
             "quotas" => {
-                let quotas = self.catalog.quotas().map(|quota| quota.name.as_str());
+                let quotas = self.catalog.namespaces().quotas().map(|quota| quota.name.as_str());
                 quotas.filter(|name| self.can_read(Kind::Quota, name)).collect()
             }
             "node_pools" => {
@@ -250,7 +253,7 @@ impl<'a> VisibleCatalog<'a> {
         match kind {
             "jobs" => self.jobs().for_each(|job| offer_job(job, found)),
             "allocs" => {
-                for alloc in self.catalog.allocs() {
+                for alloc in self.catalog.allocs().iter() {
                     let namespace = alloc.job_id().namespace();
                     if self.may(namespace, Capability::ReadJob) {
                         found.offer("allocs", &alloc.name(), &[namespace, &alloc.id.to_string()]);
@@ -258,15 +261,18 @@ impl<'a> VisibleCatalog<'a> {
                 }
             }
             "nodes" => {
-                for node in
-                    self.catalog.nodes().filter(|node| node.runs_tasks() && self.can_read(Kind::Node, &node.name))
+                for node in self
+                    .catalog
+                    .nodes()
+                    .iter()
+                    .filter(|node| node.runs_tasks() && self.can_read(Kind::Node, &node.name))
                 {
                     found.offer("nodes", &node.name, &[&node.id.to_string()]);
                 }
             }
             "node_pools" => self.names(kind).into_iter().for_each(|pool| found.offer("node_pools", pool, &[pool])),
             "vars" => {
-                for variable in self.catalog.variables().filter(|variable| self.can_list(variable)) {
+                for variable in self.catalog.store().variables().filter(|variable| self.can_list(variable)) {
                     found.offer(kind, &variable.path, &[&variable.namespace, &variable.path]);
                 }
             }

@@ -26,7 +26,7 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
         let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
         let mut all: BTreeMap<&str, Services<'_>> = BTreeMap::new();
         let is_listed = |instance: &&Instance| !(options.compatibility_mode && is_of_the_cluster(instance));
-        for instance in catalog.instances().filter(is_registered).filter(is_listed) {
+        for instance in catalog.services().instances().filter(is_registered).filter(is_listed) {
             let (namespace, name) = namespace::split(&instance.service);
             let permission = Permission::Service { namespace, name: &instance.service, verb: Verb::Read };
             if (options.namespace() == ALL_NAMESPACES || scope.contains(namespace)) && options.may(permission) {
@@ -64,11 +64,12 @@ fn is_of_the_cluster(instance: &Instance) -> bool {
 pub(crate) async fn read(State(state): AppState, Path(name): Path<Name>, options: QueryOptions) -> ApiResult {
     let name = options.key(&name);
     let choice = options.get("choose").map(Choice::parse).transpose()?;
-    let catalog =
-        options.wait_for_index(&state, vec![Topic::service(&name)], &|catalog| catalog.service_index(&name)).await?;
-    let mut instances: Vec<&Instance> = catalog.instances_of_service(&name).filter(is_registered).collect();
+    let catalog = options
+        .wait_for_index(&state, vec![Topic::service(&name)], &|catalog| catalog.services().modify_index(&name))
+        .await?;
+    let mut instances: Vec<&Instance> = catalog.services().instances_of(&name).filter(is_registered).collect();
     choice.iter().for_each(|choice| choice.apply(&mut instances));
-    Ok(json_response(&state, &options, catalog.service_index(&name), &registrations(instances)))
+    Ok(json_response(&state, &options, catalog.services().modify_index(&name), &registrations(instances)))
 }
 
 fn registrations<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<nomad_api::ServiceRegistration<'a>> {
@@ -101,7 +102,9 @@ impl Choice {
 pub(crate) async fn list_by_job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[Table::Services]).await?;
     let instances = find_job(&catalog, &options, &id).map(|job| {
-        registrations(catalog.allocs_of_job(&job.id).flat_map(|alloc| catalog.instances_of_alloc(alloc.id)))
+        registrations(
+            catalog.allocs().of_job(&job.id).flat_map(|alloc| catalog.services().instances_of_alloc(alloc.id)),
+        )
     });
     respond(&state, &options, catalog.table_index(Table::Services), instances)
 }
@@ -109,7 +112,7 @@ pub(crate) async fn list_by_job(State(state): AppState, Path(id): Path<Name>, op
 pub(crate) async fn list_by_alloc(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[Table::Services]).await?;
     let alloc = find_alloc(&catalog, &id).map_err(|error| if_not_found("allocation not found", error));
-    let instances = alloc.map(|alloc| registrations(catalog.instances_of_alloc(alloc.id)));
+    let instances = alloc.map(|alloc| registrations(catalog.services().instances_of_alloc(alloc.id)));
     respond(&state, &options, catalog.table_index(Table::Services), instances)
 }
 
@@ -122,16 +125,16 @@ pub(crate) async fn deregister(
     let service = options.key(&service);
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    let found: Option<&Instance> = catalog.instances_of_service(&service).find(|instance| instance.id() == id);
+    let found: Option<&Instance> = catalog.services().instances_of(&service).find(|instance| instance.id() == id);
     let instance = found.ok_or_else(|| HttpError::not_found("service registration not found"))?;
-    if let Some(service) = catalog.node_service(instance) {
+    if let Some(service) = catalog.registrations().node_service(instance) {
         let message = format!(
             "service {} is registered with the agent of node {}; deregister it there",
             service.id, instance.node_name
         );
         return Err(HttpError::bad_request(message));
     }
-    if catalog.alloc(instance.alloc_id).is_some() {
+    if catalog.allocs().get(instance.alloc_id).is_some() {
         let message = format!("service {id} is managed by its allocation; stop the allocation or change its job");
         return Err(HttpError::bad_request(message));
     }

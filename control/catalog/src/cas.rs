@@ -1,8 +1,8 @@
 //! Check-and-set for configuration objects: a change applies only if the record's modify index still matches. A
 //! read-modify-write would otherwise undo concurrent writes.
 
-use crate::Catalog;
-use crate::store::{check_cas, invalid};
+use crate::refusals::{check_cas, invalid};
+use crate::{Acl, Catalog};
 use model::acl::consul::{ConsulAclChange, ConsulPolicy, ConsulRole};
 use model::acl::{AclChange, AclPolicy, AclRole, AclToken};
 use model::{
@@ -11,7 +11,8 @@ use model::{
 };
 
 impl Catalog {
-    /// Checks that the record that the command changes was last changed at this index; 0: that it does not exist yet.
+    /// Checks that the record that the command changes was last changed at `since`. An index of zero requires that the
+    /// record does not exist yet.
     pub(crate) fn check_unchanged(&self, since: Index, change: &Command) -> Result<(), Refusal> {
         let (name, modified) =
             self.last_change(change).ok_or_else(|| invalid("cas", "is not supported for this command"))?;
@@ -27,41 +28,43 @@ impl Catalog {
                     NamespaceChange::Set(namespace) => &namespace.name,
                     NamespaceChange::Delete { name } => name,
                 };
-                (name.clone(), self.namespaces.get(name).map(|existing| existing.modified_at_index))
+                (name.clone(), self.namespaces.table().get(name).map(|existing| existing.modified_at_index))
             }
             Command::ChangeQuota(QuotaChange::Set(Quota { name, .. }) | QuotaChange::Delete { name }) => {
-                (name.clone(), self.quota(name).map(|existing| existing.modified_at_index))
+                (name.clone(), self.namespaces.quota(name).map(|existing| existing.modified_at_index))
             }
             Command::ChangePool(PoolChange::Set(NodePool { name, .. }) | PoolChange::Delete { name }) => {
-                (name.clone(), self.pools.get(name).map(|existing| existing.modified_at_index))
+                (name.clone(), self.cluster.pool_table().get(name).map(|existing| existing.modified_at_index))
             }
             Command::ChangeIntention(
                 IntentionChange::Set(Intention { source, destination, .. })
                 | IntentionChange::Replace { source, destination, .. }
                 | IntentionChange::Delete { source, destination },
             ) => {
-                let existing = self.intention(source, destination);
+                let existing = self.mesh.intention(source, destination);
                 (format!("{source} => {destination}"), existing.map(|existing| existing.modified_at_index))
             }
             Command::ChangeLink(LinkChange::Update(link)) => {
-                (link.region.clone(), self.link(link.id).map(|existing| existing.modified_at_index))
+                (link.region.clone(), self.regions.link(link.id).map(|existing| existing.modified_at_index))
             }
-            Command::ChangeAcl(change) => return self.last_acl_change(change),
+            Command::ChangeAcl(change) => return self.acl.last_change(change),
             _ => return None,
         };
         Some((name, modified))
     }
+}
 
-    fn last_acl_change(&self, change: &AclChange) -> Option<(String, Option<Index>)> {
+impl Acl {
+    fn last_change(&self, change: &AclChange) -> Option<(String, Option<Index>)> {
         Some(match change {
             AclChange::SetPolicy(AclPolicy { name, .. }) | AclChange::DeletePolicy { name } => {
-                (name.clone(), self.acl_policy(name).map(|existing| existing.modified_at_index))
+                (name.clone(), self.policy(name).map(|existing| existing.modified_at_index))
             }
             AclChange::SetRole(AclRole { id, .. }) | AclChange::DeleteRole { id } => {
-                (id.to_string(), self.acl_role(*id).map(|existing| existing.modified_at_index))
+                (id.to_string(), self.role(*id).map(|existing| existing.modified_at_index))
             }
             AclChange::UpdateToken { accessor, .. } | AclChange::RetypeToken(AclToken { accessor, .. }) => {
-                (accessor.to_string(), self.acl_token(*accessor).map(|existing| existing.modified_at_index))
+                (accessor.to_string(), self.token(*accessor).map(|existing| existing.modified_at_index))
             }
             AclChange::Consul(ConsulAclChange::SetPolicy(ConsulPolicy { id, .. })) => {
                 (id.to_string(), self.consul_policy(*id).map(|existing| existing.modified_at_index))

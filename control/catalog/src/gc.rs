@@ -28,28 +28,36 @@ impl Catalog {
         let dependencies = self.depended_on(now, retention);
         let jobs: Vec<JobId> = self
             .jobs
+            .table()
             .iter()
             .filter(|(id, stored)| !dependencies.contains(*id) && self.is_collectable_job(stored, now, retention))
             .map(|(id, _)| id.clone())
             .collect();
-        let gone: BTreeSet<&JobId> = jobs.iter().take(limit).collect();
-        let of_others = |id: &JobId| !gone.contains(id);
+        let purged: BTreeSet<&JobId> = jobs.iter().take(limit).collect();
+        // The records of a purged job are removed with it, so they need not be listed.
+        let is_job_kept = |id: &JobId| !purged.contains(id);
         let evals = self
             .evals
-            .values()
-            .filter(|eval| of_others(&eval.job_id) && self.is_collectable_eval(eval, now, retention));
+            .iter()
+            .filter(|eval| is_job_kept(&eval.job_id) && self.is_collectable_eval(eval, now, retention));
         let mut slots = SlotHistory::default();
-        let mut old = |alloc: &&Arc<Allocation>| {
-            of_others(alloc.job_id()) && self.is_collectable_alloc(alloc, &mut slots, now, retention)
+        let mut is_collectable = |alloc: &&Arc<Allocation>| {
+            is_job_kept(alloc.job_id()) && self.is_collectable_alloc(alloc, &mut slots, now, retention)
         };
-        let deployments = self.deployments.values();
-        let nodes = self.nodes.values().filter(|node| self.is_collectable_node(node, now, retention));
+        let deployments = self.deployments.iter();
+        let nodes = self.nodes.iter().filter(|node| self.is_collectable_node(node, now, retention));
         Garbage {
             evals: evals.take(limit).map(|eval| eval.id).collect(),
-            allocs: self.allocs.values().filter(|alloc| old(alloc)).take(limit).map(|alloc| alloc.id).collect(),
+            allocs: self
+                .allocs
+                .iter()
+                .filter(|alloc| is_collectable(alloc))
+                .take(limit)
+                .map(|alloc| alloc.id)
+                .collect(),
             deployments: deployments
                 .filter(|deployment| {
-                    of_others(&deployment.job_id) && self.is_collectable_deployment(deployment, now, retention)
+                    is_job_kept(&deployment.job_id) && self.is_collectable_deployment(deployment, now, retention)
                 })
                 .take(limit)
                 .map(|deployment| deployment.id)
@@ -62,10 +70,11 @@ impl Catalog {
 
     /// Shortens the retention so that at most `kept` ended jobs and allocations remain.
     pub(crate) fn capped_retention(&self, now: Timestamp, retention: Retention, kept: RetainedMax) -> Retention {
-        let dead = self.jobs.values().filter(|stored| self.is_collectable_job(stored, now, Retention::NONE));
+        let dead = self.jobs.records().filter(|stored| self.is_collectable_job(stored, now, Retention::NONE));
         let jobs = dead.map(|stored| self.last_activity(stored.newest())).collect();
-        let allocs = self.allocs.values().filter(|alloc| !alloc.is_live()).map(|alloc| alloc.modified_at).collect();
-        let (of_jobs, of_allocs) = (age_of_surplus(now, jobs, kept.jobs), age_of_surplus(now, allocs, kept.allocs));
+        let allocs = self.allocs.iter().filter(|alloc| !alloc.is_live()).map(|alloc| alloc.modified_at).collect();
+        let of_jobs = age_of_surplus(now, jobs, kept.jobs);
+        let of_allocs = age_of_surplus(now, allocs, kept.allocs);
         Retention {
             job: retention.job.min(of_jobs),
             eval: retention.eval.min(of_allocs),
@@ -75,52 +84,48 @@ impl Catalog {
     }
 
     pub(crate) fn collect_garbage(&mut self, at: ApplyContext, garbage: &Garbage) {
-        let (now, retention) = (at.time, garbage.retention);
+        let now = at.time;
+        let retention = garbage.retention;
         for id in &garbage.jobs {
-            if self.jobs.get(id).is_some_and(|stored| self.is_collectable_job(stored, now, retention)) {
+            if self.jobs.record(id).is_some_and(|stored| self.is_collectable_job(stored, now, retention)) {
                 self.purge_job(at, id);
             }
         }
         for id in &garbage.evals {
-            if self.evals.get(id).is_some_and(|eval| self.is_collectable_eval(eval, now, retention)) {
+            if self.evals.get(*id).is_some_and(|eval| self.is_collectable_eval(eval, now, retention)) {
                 self.remove_eval(at, *id);
             }
         }
         let mut slots = SlotHistory::default();
-        let old = |id: &&AllocId| {
-            let known = self.allocs.get(*id);
+        let is_collectable = |id: &&AllocId| {
+            let known = self.allocs.get(**id);
             known.is_some_and(|alloc| self.is_collectable_alloc(alloc, &mut slots, now, retention))
         };
-        let allocs: Vec<AllocId> = garbage.allocs.iter().filter(old).copied().collect();
-        allocs.into_iter().for_each(|id| self.remove_alloc(at, id));
+        let allocs: Vec<AllocId> = garbage.allocs.iter().filter(is_collectable).copied().collect();
+        for id in allocs {
+            self.remove_alloc(at, id);
+        }
         for id in &garbage.deployments {
-            if self.deployments.get(id).is_some_and(|known| self.is_collectable_deployment(known, now, retention)) {
+            if self.deployments.get(*id).is_some_and(|known| self.is_collectable_deployment(known, now, retention)) {
                 self.remove_deployment(at, *id);
             }
         }
         for id in &garbage.nodes {
-            if self.nodes.get(id).is_some_and(|node| self.is_collectable_node(node, now, retention)) {
+            if self.nodes.get(*id).is_some_and(|node| self.is_collectable_node(node, now, retention)) {
                 self.remove_node(at, *id);
             }
         }
         self.invalidate_sessions_of_lost_nodes(at);
     }
 
-    /// Removes a job including its evaluations.
-    pub(crate) fn purge_job(&mut self, at: ApplyContext, id: &JobId) {
-        let evals: Vec<_> = self.evals_of_job(id).map(|eval| eval.id).collect();
-        self.remove_job(at, id);
-        evals.into_iter().for_each(|id| self.remove_eval(at, id));
-    }
-
     /// Whether the job is stopped or completed and has not changed for the retention time. Tags keep a job.
     fn is_collectable_job(&self, stored: &JobRecord, now: Timestamp, retention: Retention) -> bool {
         let job = stored.newest();
-        let ends = job.kind.is_batch() && !job.is_template();
-        if !(job.stopped || ends)
+        let runs_to_completion = job.kind.is_batch() && !job.is_template();
+        if !(job.stopped || runs_to_completion)
             || !stored.tags.is_empty()
-            || !self.is_finished(job)
-            || self.children(&job.id).next().is_some()
+            || !self.is_job_finished(job)
+            || self.jobs.children(&job.id).next().is_some()
         {
             return false;
         }
@@ -131,7 +136,7 @@ impl Catalog {
     /// again, such as a periodic one, would wait forever for a job that was collected.
     fn depended_on(&self, now: Timestamp, retention: Retention) -> BTreeSet<JobId> {
         let mut dependencies = BTreeSet::new();
-        for stored in self.jobs.values() {
+        for stored in self.jobs.records() {
             let job = stored.newest();
             if !job.depends_on.is_empty() && !self.is_collectable_job(stored, now, retention) {
                 dependencies.extend(job.depends_on.iter().map(|other| job.id.sibling(&other.job)));
@@ -143,7 +148,8 @@ impl Catalog {
     /// When the job was submitted or any of its evaluations or allocations last changed. The
     /// submission counts because a job that was never evaluated has yet to start.
     fn last_activity(&self, job: &Job) -> Timestamp {
-        let (evals, allocs) = (self.evals_of_job(&job.id), self.allocs_of_job(&job.id));
+        let evals = self.evals.of_job(&job.id);
+        let allocs = self.allocs.of_job(&job.id);
         let touched = evals.map(|eval| eval.modified_at).chain(allocs.map(|alloc| alloc.modified_at)).max();
         touched.unwrap_or_default().max(job.submitted_at)
     }
@@ -172,7 +178,7 @@ impl Catalog {
     /// The maximum number of allocations that [`Self::is_in_reschedule_history`] keeps for a job.
     pub(crate) fn reschedule_history_max(&self, id: &JobId) -> usize {
         let keeps = self.rules().keeps_reschedule_history;
-        let groups = self.job(id).filter(|_| keeps).into_iter().flat_map(|job| &job.groups);
+        let groups = self.jobs.get(id).filter(|_| keeps).into_iter().flat_map(|job| &job.groups);
         let limited = groups.filter(|group| !group.reschedule.unlimited);
         limited.map(|group| group.count as usize * group.reschedule.attempts as usize).fold(0, usize::saturating_add)
     }
@@ -187,7 +193,8 @@ impl Catalog {
         self.rules().keeps_reschedule_history
             && matches!(alloc.client, ClientStatus::Failed | ClientStatus::Lost)
             && self
-                .job(alloc.job_id())
+                .jobs
+                .get(alloc.job_id())
                 .filter(|job| !job.stopped)
                 .and_then(|job| job.group(&alloc.group))
                 .is_some_and(counts)
@@ -196,20 +203,20 @@ impl Catalog {
     /// Whether the deployment has ended long enough ago. The newest one of a job is kept, because
     /// it shows whether the newest version is rolled out.
     fn is_collectable_deployment(&self, deployment: &Deployment, now: Timestamp, retention: Retention) -> bool {
-        let latest = self.latest_deployment(&deployment.job_id).map(|latest| latest.id);
-        let needed = latest == Some(deployment.id) && self.jobs.contains_key(&deployment.job_id);
+        let latest = self.deployments.latest(&deployment.job_id).map(|latest| latest.id);
+        let needed = latest == Some(deployment.id) && self.jobs.contains(&deployment.job_id);
         !deployment.is_active() && !needed && is_older(deployment.modified_at, now, retention.deployment)
     }
 
     fn is_collectable_node(&self, node: &Node, now: Timestamp, retention: Retention) -> bool {
         node.status == NodeStatus::Down
             && is_older(node.status_changed_at, now, retention.node)
-            && !self.allocs_of_node(node.id).any(|alloc| alloc.is_live())
+            && !self.allocs.of_node(node.id).any(|alloc| alloc.is_live())
     }
 
     fn eval_retention(&self, job_id: &JobId, retention: Retention) -> Duration {
-        let ends = self.job(job_id).is_some_and(|job| job.kind.is_batch());
-        if ends { retention.batch_eval } else { retention.eval }
+        let is_batch = self.jobs.get(job_id).is_some_and(|job| job.kind.is_batch());
+        if is_batch { retention.batch_eval } else { retention.eval }
     }
 }
 
@@ -228,17 +235,19 @@ impl SlotHistory {
     }
 }
 
-/// The newest allocation of every slot. For batch work, also those before it back to the one that did the work: it may
-/// have outlived its replacement on a node that was unreachable, and the scheduler finds it by following `previous`.
+/// The newest allocation of every slot. For a batch job, this includes its predecessors back to the one that
+/// completed. That one may have outlived its replacement on an unreachable node, and the scheduler finds it by
+/// following `previous`.
 fn latest_per_slot(catalog: &Catalog, id: &JobId) -> BTreeSet<AllocId> {
-    let Some(job) = catalog.job(id).filter(|job| !job.stopped) else { return BTreeSet::new() };
+    let Some(job) = catalog.jobs.get(id).filter(|job| !job.stopped) else { return BTreeSet::new() };
     let is_system = job.kind.is_system();
     // Nodes come and go while a system job stays. A node that returns after it was collected counts as new.
     let follows_nodes = job.kind == JobKind::System;
     let mut newest = BTreeMap::new();
-    for alloc in catalog.allocs_of_job(id) {
-        let exists = job.group(&alloc.group).is_some_and(|group| is_system || catalog.has_slot(id, group, alloc.slot));
-        if exists && (!follows_nodes || catalog.nodes.contains_key(&alloc.node_id)) {
+    for alloc in catalog.allocs.of_job(id) {
+        let exists =
+            job.group(&alloc.group).is_some_and(|group| is_system || catalog.jobs.has_slot(id, group, alloc.slot));
+        if exists && (!follows_nodes || catalog.nodes.contains(alloc.node_id)) {
             let slot = (alloc.group.as_str(), alloc.slot, is_system.then_some(alloc.node_id));
             let age = (alloc.created_at_index, alloc.id);
             newest.entry(slot).and_modify(|known: &mut (Index, AllocId)| *known = age.max(*known)).or_insert(age);
@@ -252,11 +261,12 @@ fn latest_per_slot(catalog: &Catalog, id: &JobId) -> BTreeSet<AllocId> {
 /// again, all those failures would be kept otherwise.
 const REPLACEMENTS_MAX: usize = 32;
 
-/// The allocation and those before it, up to the last that has completed. Only itself if none has.
+/// The allocation and its predecessors, back to the newest one that has completed. If none has, only the allocation
+/// itself.
 fn back_to_completed(catalog: &Catalog, newest: AllocId) -> Vec<AllocId> {
-    let before = |alloc: &&Arc<Allocation>| catalog.alloc(alloc.previous?);
+    let before = |alloc: &&Arc<Allocation>| catalog.allocs.get(alloc.previous?);
     let chain: Vec<&Arc<Allocation>> =
-        std::iter::successors(catalog.alloc(newest), before).take(REPLACEMENTS_MAX).collect();
+        std::iter::successors(catalog.allocs.get(newest), before).take(REPLACEMENTS_MAX).collect();
     let completed = chain.iter().position(|alloc| alloc.has_completed()).unwrap_or(0);
     chain.iter().take(completed + 1).map(|alloc| alloc.id).collect()
 }

@@ -10,7 +10,7 @@
 //! collection, were refused at the initial level, and a restore never lowers the level. This module can go once such
 //! logs need not be read any more.
 
-use crate::Catalog;
+use crate::{ApplyContext, Catalog};
 use model::features;
 
 /// Each rule is off at the initial level and on above it.
@@ -48,10 +48,10 @@ pub(crate) struct LevelRules {
     pub resets_progress_deadlines: bool,
 }
 
-impl Catalog {
-    pub(crate) fn rules(&self) -> LevelRules {
-        let on = self.feature_level > features::INITIAL;
-        LevelRules {
+impl LevelRules {
+    fn at(feature_level: u32) -> Self {
+        let on = feature_level > features::INITIAL;
+        Self {
             stores_host_networks: on,
             records_last_drain: on,
             grows_address_blocks: on,
@@ -68,5 +68,17 @@ impl Catalog {
             records_job_indices: on,
             resets_progress_deadlines: on,
         }
+    }
+}
+
+impl Catalog {
+    pub(crate) fn rules(&self) -> LevelRules {
+        LevelRules::at(self.feature_level)
+    }
+}
+
+impl ApplyContext {
+    pub(crate) fn rules(self) -> LevelRules {
+        LevelRules::at(self.feature_level)
     }
 }

@@ -52,7 +52,7 @@ fn bootstrap_comes_first_and_only_once() {
     }
     catalog.must(bootstrap("10.64.0.0/11", "10.43.0.0/16"));
     assert_eq!(catalog.refused(bootstrap("10.64.0.0/11", "10.43.0.0/16")), Refusal::AlreadyBootstrapped);
-    assert!(catalog.state.authority().is_some());
+    assert!(catalog.state.cluster().authority().is_some());
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn nodes_keep_their_block_and_need_a_newer_epoch() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
     log.must(Command::RegisterNode(Box::new(node(2, "n2"))));
-    let block = |log: &Log, n| log.state.node(node_id(n)).unwrap().blocks[0].to_string();
+    let block = |log: &Log, n| log.state.nodes().get(node_id(n)).unwrap().blocks[0].to_string();
     assert_eq!((block(&log, 1), block(&log, 2)), ("10.64.0.0/26".to_owned(), "10.64.0.64/26".to_owned()));
     let refusal = Refusal::EpochNotNewer { known: Epoch(1), got: Epoch(1) };
     assert_eq!(log.refused(Command::RegisterNode(Box::new(node(1, "n1")))), refusal);
@@ -130,7 +130,7 @@ fn nodes_keep_their_block_and_need_a_newer_epoch() {
     let refusal = Refusal::EpochStale { known: Epoch(2), got: Epoch(1) };
     assert_eq!(log.refused(status(1, 1, NodeStatus::Down)), refusal);
     log.must(status(1, 2, NodeStatus::Suspect));
-    assert_eq!(log.state.node(node_id(1)).unwrap().status, NodeStatus::Suspect);
+    assert_eq!(log.state.nodes().get(node_id(1)).unwrap().status, NodeStatus::Suspect);
 }
 
 #[test]
@@ -150,11 +150,11 @@ fn a_name_resolves_to_a_down_node_only_if_no_live_node_has_it() {
     let mut log = Log::ready();
     for id in [1, 2, 3] {
         log.must(Command::RegisterNode(Box::new(node(id, "n1"))));
-        assert_eq!(log.state.node_named("n1").unwrap().id, node_id(id));
-        assert_eq!(log.state.named_nodes().map(|node| node.id).collect::<Vec<_>>(), [node_id(id)]);
+        assert_eq!(log.state.nodes().named("n1").unwrap().id, node_id(id));
+        assert_eq!(log.state.nodes().iter_named().map(|node| node.id).collect::<Vec<_>>(), [node_id(id)]);
         log.must(status(id, 1, NodeStatus::Down));
     }
-    assert!(log.state.node_named("n1").is_some() && log.state.node_named("n2").is_none());
+    assert!(log.state.nodes().named("n1").is_some() && log.state.nodes().named("n2").is_none());
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn a_new_node_gets_the_lowest_block_that_nobody_holds() {
     let mut log = Log::ready();
     let register = |log: &mut Log, n: u128| {
         log.must(Command::RegisterNode(Box::new(node(n, &format!("n{n}")))));
-        log.state.node(node_id(n)).unwrap().blocks[0].to_string()
+        log.state.nodes().get(node_id(n)).unwrap().blocks[0].to_string()
     };
     (1..=3).for_each(|n| drop(register(&mut log, n)));
     log.must(status(2, 1, NodeStatus::Down));
@@ -196,13 +196,14 @@ fn deployments_record_the_indices_of_their_job() {
         let mut log = Log::ready();
         log.state.feature_level = level;
         log.register(job("web", 1));
-        let (web, indices) = (log.state.job(&job_id("web")).unwrap().clone(), log.state.job_indices(&job_id("web")));
+        let (web, indices) =
+            (log.state.jobs().get(&job_id("web")).unwrap().clone(), log.state.jobs().indices(&job_id("web")));
         let eval = log.new_eval("web");
         log.must(Command::UpsertEvals(vec![eval.clone()]));
         let deployment = Deployment::begin(DeploymentId::from_random(1), &web, BTreeMap::new(), Timestamp(1));
         let plan = Plan { deployment: Some(deployment), ..plan_of(&eval, Vec::new(), Vec::new()) };
         log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
-        let recorded = log.state.deployments().next().expect("it has begun").job_indices;
+        let recorded = log.state.deployments().iter().next().expect("it has begun").job_indices;
         assert_eq!(Some(recorded), indices.map(|known| if records { known } else { JobIndices::default() }));
     }
 }
@@ -210,7 +211,7 @@ fn deployments_record_the_indices_of_their_job() {
 #[test]
 fn only_specification_changes_create_versions() {
     let mut log = Log::ready();
-    let version = |log: &Log| log.state.job(&JobId::in_default("web")).map(|job| (job.version, job.stopped));
+    let version = |log: &Log| log.state.jobs().get(&JobId::in_default("web")).map(|job| (job.version, job.stopped));
     log.register(job("web", 1));
     log.register(job("web", 1));
     assert_eq!(version(&log), Some((0, false)));
@@ -221,7 +222,7 @@ fn only_specification_changes_create_versions() {
     (2..10).for_each(|count| log.register(job("web", count)));
     assert_eq!(version(&log), Some((9, false)));
     let kept = |log: &Log| -> Vec<u64> {
-        log.state.job_versions(&JobId::in_default("web")).iter().map(|job| job.version).collect()
+        log.state.jobs().versions(&JobId::in_default("web")).iter().map(|job| job.version).collect()
     };
     assert_eq!(kept(&log), [9, 8, 7, 6, 5, 4]);
     log.must(Command::MarkStable { job_id: JobId::in_default("web"), version: 9, stable: true });
@@ -238,14 +239,14 @@ fn versions_keep_the_files_that_they_were_submitted_as() {
         Job { source: Some(Arc::new(source)), ..job("web", count) }
     };
     let kept = |log: &Log| -> Vec<Option<String>> {
-        let versions = log.state.job_versions(&id).iter();
-        versions.map(|job| log.state.job_source(&id, job.version).map(|source| source.text.clone())).collect()
+        let versions = log.state.jobs().versions(&id).iter();
+        versions.map(|job| log.state.jobs().source(&id, job.version).map(|source| source.text.clone())).collect()
     };
     let text = |text: &str| Some(text.to_owned());
     log.register(submitted(1, "a"));
     log.register(submitted(1, "a, with a comment"));
     assert_eq!(kept(&log), [text("a, with a comment")]);
-    assert!(log.state.job(&id).is_some_and(|job| job.source.is_none()), "allocations do without it");
+    assert!(log.state.jobs().get(&id).is_some_and(|job| job.source.is_none()), "allocations do without it");
     log.register(submitted(2, "b"));
     log.register(job("web", 3));
     let eval = log.new_eval("web");
@@ -280,24 +281,24 @@ fn jobs_that_violate_model_invariants_are_rejected() {
     }
     let other = Command::RegisterJob { job: Box::new(job("web", 1)), eval: eval(1, "db"), enforce_index: None };
     assert!(matches!(log.refused(other), Refusal::EvalMismatch { .. }));
-    assert!(log.state.job(&JobId::in_default("web")).is_none());
+    assert!(log.state.jobs().get(&JobId::in_default("web")).is_none());
 }
 
 #[test]
 fn a_purged_job_is_removed_once_its_allocations_end() {
     let mut log = Log::running();
     log.deregister("web", true);
-    assert!(log.state.job(&JobId::in_default("web")).is_some());
+    assert!(log.state.jobs().get(&JobId::in_default("web")).is_some());
     log.report(1, ClientStatus::Complete);
-    assert!(log.state.job(&JobId::in_default("web")).is_none());
-    assert_eq!((log.state.allocs().count(), log.state.allocs_of_node(node_id(1)).count()), (0, 0));
+    assert!(log.state.jobs().get(&JobId::in_default("web")).is_none());
+    assert_eq!((log.state.allocs().iter().count(), log.state.allocs().of_node(node_id(1)).count()), (0, 0));
     assert!(log.state.routing().services.is_empty());
     // The job's evaluations are kept for a while, so that clients waiting for the stop see it complete.
-    assert!(log.state.evals().count() > 0);
+    assert!(log.state.evals().iter().count() > 0);
     log.now += 3601;
     log.register(job("other", 0));
     log.deregister("other", true);
-    assert!(log.state.evals_of_job(&JobId::in_default("web")).all(|eval| eval.status == EvalStatus::Pending));
+    assert!(log.state.evals().of_job(&JobId::in_default("web")).all(|eval| eval.status == EvalStatus::Pending));
 }
 
 #[test]
@@ -312,7 +313,7 @@ fn the_second_of_two_plans_for_the_same_capacity_is_dropped() {
     let db_dropped = log.apply_plan("db", db, Vec::new());
     // 4000 MHz are enough for 20 allocations of 200 MHz.
     assert_eq!((web_dropped.len(), db_dropped.len()), (0, 20));
-    let eval = log.state.evals_of_job(&JobId::in_default("db")).find(|eval| eval.status == EvalStatus::Pending);
+    let eval = log.state.evals().of_job(&JobId::in_default("db")).find(|eval| eval.status == EvalStatus::Pending);
     assert!(eval.is_some(), "an evaluation whose plan was dropped must be retried");
 }
 
@@ -333,7 +334,7 @@ fn placements_that_no_longer_hold_are_dropped() {
     let requested = vec![same_slot, beyond, port_taken, unknown_node, old_version, fine];
     let dropped = log.apply_plan("web", requested, Vec::new());
     assert_eq!(dropped, [10, 11, 12, 13, 14].map(alloc_id));
-    assert_eq!(log.state.alloc(alloc_id(15)).unwrap().created_at_index, log.state.index());
+    assert_eq!(log.state.allocs().get(alloc_id(15)).unwrap().created_at_index, log.state.index());
 }
 
 #[test]
@@ -356,12 +357,12 @@ fn only_a_down_node_has_its_allocations_declared_lost() {
     assert_eq!(log.apply_plan("web", Vec::new(), lost()), [alloc_id(1)]);
     log.must(status(1, 1, NodeStatus::Down));
     assert_eq!(
-        log.state.alloc(alloc_id(1)).unwrap().client,
+        log.state.allocs().get(alloc_id(1)).unwrap().client,
         ClientStatus::Running,
         "the plan marks it, not the status"
     );
     assert_eq!(log.apply_plan("web", Vec::new(), lost()), []);
-    assert_eq!(log.state.alloc(alloc_id(1)).unwrap().client, ClientStatus::Lost);
+    assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().client, ClientStatus::Lost);
 }
 
 #[test]
@@ -371,12 +372,12 @@ fn only_the_oldest_and_newest_evaluations_stay_pending() {
     for eval in &evals {
         log.must(Command::UpsertEvals(vec![eval.clone()]));
     }
-    let status = |log: &Log, at: usize| log.state.eval(evals[at].id).unwrap().status;
+    let status = |log: &Log, at: usize| log.state.evals().get(evals[at].id).unwrap().status;
     use EvalStatus::{Canceled, Complete, Pending};
     assert_eq!([0, 1, 2, 3].map(|at| status(&log, at)), [Pending, Canceled, Canceled, Pending]);
     // The plan for the oldest evaluation is based on a state before the newest one, and covers only
     // evaluations in that state.
-    let seen = log.state.eval(evals[3].id).unwrap().created_at_index;
+    let seen = log.state.evals().get(evals[3].id).unwrap().created_at_index;
     let plan = Plan { snapshot_index: Index(seen.0 - 1), ..plan_of(&evals[0], Vec::new(), Vec::new()) };
     log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
     assert_eq!([0, 3].map(|at| status(&log, at)), [Complete, Pending]);
@@ -403,7 +404,7 @@ fn the_newest_evaluation_inherits_requests_of_canceled_ones() {
         for eval in [in_progress, retries, moves, newest] {
             log.must(Command::UpsertEvals(vec![eval]));
         }
-        let newest = log.state.eval(id).unwrap();
+        let newest = log.state.evals().get(id).unwrap();
         assert_eq!((newest.force_reschedule, newest.rebalance_allocs.contains(&alloc_id(1))), (passes, passes));
     }
 }
@@ -420,12 +421,12 @@ fn place_job_applies_its_plan_unless_the_job_changed() {
         let plan = Box::new(Plan { snapshot_index: seen, ..plan_of(&eval, vec![placed], Vec::new()) });
         let (job, id) = (Box::new(job("web", count)), eval.id);
         let dropped = log.must(Command::PlaceJob { job, eval, enforce_index: None, plan }).dropped;
-        (dropped, log.state.eval(id).unwrap().status)
+        (dropped, log.state.evals().get(id).unwrap().status)
     };
     assert_eq!(place(1, 1), (Vec::new(), EvalStatus::Complete));
     assert_eq!(place(2, 2), (vec![alloc_id(2)], EvalStatus::Pending));
-    let job = log.state.job(&JobId::in_default("web")).unwrap();
-    assert_eq!((job.version, log.state.allocs().count()), (1, 1));
+    let job = log.state.jobs().get(&JobId::in_default("web")).unwrap();
+    assert_eq!((job.version, log.state.allocs().iter().count()), (1, 1));
 }
 
 #[test]
@@ -440,8 +441,8 @@ fn a_plan_for_an_older_job_version_has_no_effect() {
     log.must(Command::UpsertEvals(vec![eval.clone()]));
     let plan = Plan { snapshot_index: old_view, ..plan_of(&eval, vec![placed], Vec::new()) };
     let applied = log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
-    assert_eq!((applied.dropped, log.state.allocs().count()), (vec![alloc_id(1)], 0));
-    assert_eq!(log.state.eval(eval.id).unwrap().status, EvalStatus::Pending);
+    assert_eq!((applied.dropped, log.state.allocs().iter().count()), (vec![alloc_id(1)], 0));
+    assert_eq!(log.state.evals().get(eval.id).unwrap().status, EvalStatus::Pending);
 }
 
 #[test]
@@ -451,8 +452,9 @@ fn a_node_gets_a_further_block_before_its_addresses_run_out() {
     log.must(Command::RegisterNode(Box::new(Node { resources: room, ..node(1, "n1") })));
     log.must(Command::RegisterNode(Box::new(node(2, "n2"))));
     log.register(job("web", 200));
-    let blocks =
-        |log: &Log| log.state.node(node_id(1)).unwrap().blocks.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let blocks = |log: &Log| {
+        log.state.nodes().get(node_id(1)).unwrap().blocks.iter().map(ToString::to_string).collect::<Vec<_>>()
+    };
     let place = |log: &mut Log, slots: std::ops::Range<u32>| {
         let placed = slots.map(|slot| placement(log, "web", slot, 1 + u128::from(slot))).collect();
         log.apply_plan("web", placed, Vec::new()).len()
@@ -476,7 +478,7 @@ fn a_node_that_was_full_before_the_level_gets_its_further_block_with_it() {
     log.register(job("web", 61));
     let placed = (0..61).map(|slot| placement(&log, "web", slot, 1 + u128::from(slot))).collect();
     assert_eq!(log.apply_plan("web", placed, Vec::new()), []);
-    let blocks = |log: &Log| log.state.node(node_id(1)).unwrap().blocks.len();
+    let blocks = |log: &Log| log.state.nodes().get(node_id(1)).unwrap().blocks.len();
     assert_eq!(blocks(&log), 1);
     log.raise_level();
     assert_eq!(blocks(&log), 2);
@@ -492,7 +494,7 @@ fn half_of_the_blocks_are_reserved_for_new_nodes() {
     log.register(job("web", 61));
     let placed = (0..61).map(|slot| placement(&log, "web", slot, 1 + u128::from(slot))).collect();
     assert_eq!(log.apply_plan("web", placed, Vec::new()), []);
-    assert_eq!(log.state.node(node_id(1)).unwrap().blocks.len(), 1);
+    assert_eq!(log.state.nodes().get(node_id(1)).unwrap().blocks.len(), 1);
     log.must(Command::RegisterNode(Box::new(node(3, "n3"))));
 }
 
@@ -507,9 +509,9 @@ fn a_split_plan_completes_its_evaluation_with_the_last_part() {
         let placed = placement(&log, "web", slot, 1 + u128::from(slot));
         let plan = Plan { is_partial, ..plan_of(&eval, vec![placed], Vec::new()) };
         log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
-        assert_eq!(log.state.eval(eval.id).unwrap().status, status);
+        assert_eq!(log.state.evals().get(eval.id).unwrap().status, status);
     }
-    assert_eq!(log.state.allocs().count(), 2);
+    assert_eq!(log.state.allocs().iter().count(), 2);
 }
 
 #[test]
@@ -520,7 +522,7 @@ fn delayed_evaluations_stay_beside_immediate_ones() {
     let immediate = log.new_eval("web");
     let ids = [delayed.id, newer_delayed.id, immediate.id];
     log.must(Command::UpsertEvals(vec![delayed, newer_delayed, immediate]));
-    let statuses = ids.map(|id| log.state.eval(id).unwrap().status);
+    let statuses = ids.map(|id| log.state.evals().get(id).unwrap().status);
     assert_eq!(statuses, [EvalStatus::Canceled, EvalStatus::Pending, EvalStatus::Pending]);
 }
 
@@ -533,12 +535,12 @@ fn a_blocked_evaluation_accepts_a_plan_when_capacity_is_free() {
     plan.failures.insert("main".to_owned(), model::PlacementFailure::default());
     plan.queued.insert("main".to_owned(), 3);
     log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
-    let blocked = log.state.eval(eval.id).unwrap().clone();
+    let blocked = log.state.evals().get(eval.id).unwrap().clone();
     assert_eq!((blocked.status, blocked.queued["main"]), (EvalStatus::Blocked, 3));
     log.must(Command::RegisterNode(Box::new(node(2, "n2"))));
-    assert_eq!(log.state.eval(eval.id).unwrap().status, EvalStatus::Blocked, "the leader's broker wakes it");
+    assert_eq!(log.state.evals().get(eval.id).unwrap().status, EvalStatus::Blocked, "the leader's broker wakes it");
     log.must(Command::ApplyPlan { plan: Box::new(plan_of(&eval, Vec::new(), Vec::new())), follow_up: None });
-    assert_eq!(log.state.eval(eval.id).unwrap().status, EvalStatus::Complete);
+    assert_eq!(log.state.evals().get(eval.id).unwrap().status, EvalStatus::Complete);
 }
 
 #[test]
@@ -550,7 +552,7 @@ fn reports_need_the_newest_epoch_and_their_own_allocations() {
     let of_another = update(&log, 1, ClientStatus::Failed);
     let unknown = AllocUpdate { alloc_id: alloc_id(77), ..of_another.clone() };
     assert_eq!(log.update(2, vec![of_another, unknown]), [alloc_id(1), alloc_id(77)]);
-    assert_eq!(log.state.alloc(alloc_id(1)).unwrap().client, ClientStatus::Running);
+    assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().client, ClientStatus::Running);
 }
 
 #[test]
@@ -559,13 +561,13 @@ fn a_terminal_status_is_final() {
     log.report(1, ClientStatus::Failed);
     let running = update(&log, 1, ClientStatus::Running);
     assert_eq!(log.update(1, vec![running]), [alloc_id(1)]);
-    assert_eq!(log.state.alloc(alloc_id(1)).unwrap().client, ClientStatus::Failed);
+    assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().client, ClientStatus::Failed);
 }
 
 #[test]
 fn cni_addresses_must_be_outside_the_overlay() {
     let log = Log::running();
-    let (mut alloc, node) = (Allocation::clone(log.state.alloc(alloc_id(1)).unwrap()), node(1, "n1"));
+    let (mut alloc, node) = (Allocation::clone(log.state.allocs().get(alloc_id(1)).unwrap()), node(1, "n1"));
     let network = model::Network::of(model::NetworkMode::Cni, Vec::new());
     Arc::make_mut(&mut alloc.job).groups[0].network = Some(network);
     let may_have = |address: [u8; 4]| log.state.is_valid_alloc_address(&alloc, &node, address.into());
@@ -583,7 +585,7 @@ fn reports_are_limited_to_what_the_job_declares() {
     let stranger = CheckState { health: Health::Passing, output: String::new(), changed_at: Timestamp::NEVER };
     report.checks = report.checks.into_iter().chain([("stranger/check".to_owned(), stranger)]).collect();
     log.update(1, vec![report]);
-    let alloc = log.state.alloc(alloc_id(1)).unwrap();
+    let alloc = log.state.allocs().get(alloc_id(1)).unwrap();
     assert_eq!(alloc.address, Some(IpAddr::from([10, 64, 0, 5])), "an address outside the node's blocks is not taken");
     assert_eq!((alloc.task_states.len(), alloc.checks.len()), (1, 1));
     assert_eq!(alloc.client_description.len(), 4096);
@@ -599,7 +601,7 @@ fn task_exit_details_are_stored() {
         let state = report.task_states.get_mut("main").unwrap();
         state.push_event(TaskEvent { at, kind, message, exit: Some(exit) });
         log.update(1, vec![report]);
-        log.state.alloc(alloc_id(1)).unwrap().task_states["main"].events[0].exit
+        log.state.allocs().get(alloc_id(1)).unwrap().task_states["main"].events[0].exit
     };
     assert_eq!(kept(&mut log), None, "not stored at the initial level");
     log.raise_level();
@@ -609,10 +611,11 @@ fn task_exit_details_are_stored() {
 #[test]
 fn an_instance_lives_while_its_task_runs() {
     let mut log = Log::running();
-    let health =
-        |log: &Log| log.state.instances().map(|instance| (instance.health, instance.draining)).collect::<Vec<_>>();
+    let health = |log: &Log| {
+        log.state.services().instances().map(|instance| (instance.health, instance.draining)).collect::<Vec<_>>()
+    };
     assert_eq!(health(&log), [(Health::Passing, false)]);
-    let instance = log.state.instances().next().unwrap().clone();
+    let instance = log.state.services().instances().next().unwrap().clone();
     assert_eq!((instance.address, instance.port), (IpAddr::from([10, 64, 0, 5]), 8080));
     assert_eq!((instance.vip_port, instance.network), (Some(8080), InstanceNetwork::Bridge));
     // A check that has not reported yet counts as failing.
@@ -641,7 +644,7 @@ fn an_instance_lives_while_its_task_runs() {
     // An allocation that is about to stop keeps its connections, but gets no new ones.
     let stop = vec![PlannedStop { alloc_id: alloc_id(1), reason: "stop".to_owned(), client: None }];
     log.apply_plan("web", Vec::new(), stop);
-    assert_eq!(log.state.alloc(alloc_id(1)).unwrap().desired, DesiredStatus::Stop);
+    assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().desired, DesiredStatus::Stop);
     assert_eq!(health(&log), [(Health::Passing, true)]);
 }
 
@@ -665,7 +668,7 @@ fn a_groups_service_does_not_wait_for_tasks_that_end_or_come_later() {
         report.task_states =
             phases.map(|(task, phase)| (task.to_owned(), TaskState { phase, ..TaskState::default() })).into();
         log.update(1, vec![report]);
-        log.state.instances().count()
+        log.state.services().instances().count()
     };
     let (dead, running, pending) = (TaskPhase::Dead, TaskPhase::Running, TaskPhase::Pending);
     assert_eq!(report(&mut log, [("main", running), ("prepare", dead), ("proxy", running), ("clean", pending)]), 1);
@@ -683,7 +686,7 @@ fn a_group_service_keeps_its_connections_while_one_task_restarts() {
         let states = phases.map(|phase| TaskState { phase, started_at, ..TaskState::default() });
         report.task_states = ["main", "shipper"].map(str::to_owned).into_iter().zip(states).collect();
         log.update(1, vec![report]);
-        log.state.instances().map(|instance| instance.draining).collect::<Vec<_>>()
+        log.state.services().instances().map(|instance| instance.draining).collect::<Vec<_>>()
     };
     let (dead, running, pending, began) = (TaskPhase::Dead, TaskPhase::Running, TaskPhase::Pending, Timestamp(1));
     assert_eq!(report(&mut log, began, [running, pending]), [false; 0], "deregistered at the initial level");
@@ -720,7 +723,7 @@ fn canaries_have_tags_and_meta_of_their_own() {
     service.canary_tags = Some(vec!["canary".to_owned()]);
     service.canary_meta = BTreeMap::from([("vip_port".to_owned(), "8443".to_owned())]);
     let mut log = Log::running_job(web);
-    let seen = |log: &Log| log.state.instances().map(|i| (i.tags.clone(), i.vip_port)).collect::<Vec<_>>();
+    let seen = |log: &Log| log.state.services().instances().map(|i| (i.tags.clone(), i.vip_port)).collect::<Vec<_>>();
     assert_eq!(seen(&log), [(vec!["stable".to_owned()], Some(8080))]);
     let mut image = log.state.image();
     let part =
@@ -737,8 +740,9 @@ fn address_mode_host_advertises_the_node_but_routes_to_the_allocation() {
     let mut web = job("web", 1);
     web.groups[0].services[0].address_mode = AddressMode::Host;
     let log = Log::running_job(web);
-    let (instance, alloc) = (log.state.instances().next().expect("runs"), log.state.allocs().next().expect("is there"));
-    let node = log.state.node(alloc.node_id).expect("is there");
+    let (instance, alloc) =
+        (log.state.services().instances().next().expect("runs"), log.state.allocs().iter().next().expect("is there"));
+    let node = log.state.nodes().get(alloc.node_id).expect("is there");
     assert_eq!((Some(instance.address), instance.port), (alloc.address, 8080));
     assert_eq!(instance.advertised_addr(), SocketAddr::new(node.address, alloc.ports[0].host_port));
 }
@@ -753,7 +757,8 @@ fn an_explicit_address_is_advertised_if_it_resolves_on_the_node() {
             node.attributes.insert(key.to_owned(), "203.0.113.7".to_owned());
         }
         let state = Catalog::from_image(image);
-        let (instance, alloc) = (state.instances().next().expect("runs"), state.allocs().next().expect("is there"));
+        let (instance, alloc) =
+            (state.services().instances().next().expect("runs"), state.allocs().iter().next().expect("is there"));
         let at = instance.advertised_addr();
         assert_eq!((Some(instance.address), instance.port), (alloc.address, 8080), "traffic goes to the allocation");
         (at.ip().to_string(), at.port() == alloc.ports[0].host_port)
@@ -770,7 +775,7 @@ fn tagged_addresses_default_to_the_service_port() {
     let chosen = [("wan", "192.0.2.1"), ("dns", "${node.unique.name}:53"), ("gone", "${attr.none}")];
     web.groups[0].services[0].tagged_addresses = chosen.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
     let log = Log::running_job(web);
-    let instance = log.state.instances().next().expect("runs");
+    let instance = log.state.services().instances().next().expect("runs");
     let tagged = log.state.tagged_addresses(instance).into_iter();
     let tagged: Vec<_> = tagged.map(|(name, at)| (name, at.address, at.port)).collect();
     let expect = |name: &str, address: &str, port| (name.to_owned(), address.to_owned(), port);
@@ -788,7 +793,7 @@ fn tags_and_meta_are_interpolated_per_allocation() {
             .into();
     service.meta.insert("node".to_owned(), "on ${node.unique.name}".to_owned());
     let mut log = Log::running_job(web);
-    let instance = log.state.instances().next().expect("runs").clone();
+    let instance = log.state.services().instances().next().expect("runs").clone();
     assert_eq!(instance.tags, ["urlprefix-shop.example/", "0-${meta.rack}", "${NOPE}", "8080"]);
     assert_eq!(instance.meta["node"], format!("on {}", instance.node_name));
     let mut image = log.state.image();
@@ -796,7 +801,7 @@ fn tags_and_meta_are_interpolated_per_allocation() {
         node.meta.insert("rack".to_owned(), "r7".to_owned());
     }
     log.state = Catalog::from_image(image);
-    assert_eq!(log.state.instances().next().expect("runs").tags[1], "0-r7");
+    assert_eq!(log.state.services().instances().next().expect("runs").tags[1], "0-r7");
 }
 
 #[test]
@@ -850,21 +855,24 @@ fn a_check_moves_the_index_of_health_and_not_the_routing() {
     let mut report = update(&log, 1, ClientStatus::Running);
     report.checks.iter_mut().for_each(|(_, check)| check.output = "slow".to_owned());
     log.update(1, vec![report]);
-    assert_eq!((log.state.health_index("web"), log.state.checks_index()), (log.state.index(), log.state.index()));
-    assert_eq!(log.state.health_changed_since(&before).collect::<Vec<_>>(), ["web"]);
+    assert_eq!(
+        (log.state.services().health_index("web"), log.state.services().checks_index()),
+        (log.state.index(), log.state.index())
+    );
+    assert_eq!(log.state.services().health_changed_since(before.services()).collect::<Vec<_>>(), ["web"]);
     assert_eq!(
         (log.state.routing_generation(), log.state.image().tables.len()),
         (routing, before.image().tables.len())
     );
-    assert!(log.state.service_index("web") < log.state.index());
+    assert!(log.state.services().modify_index("web") < log.state.index());
     // A server that starts from a snapshot does not know earlier changes.
     let begun = Catalog::from_image(log.state.image());
-    assert_eq!(begun.health_index("web"), log.state.index());
+    assert_eq!(begun.services().health_index("web"), log.state.index());
 
     let before = log.state.clone();
     let meta = BTreeMap::from([("rack".to_owned(), "2".to_owned())]);
     log.must(Command::RegisterNode(Box::new(Node { epoch: Epoch(2), meta, ..node(1, "n1") })));
-    assert_eq!(log.state.health_changed_since(&before).collect::<Vec<_>>(), ["web"]);
+    assert_eq!(log.state.services().health_changed_since(before.services()).collect::<Vec<_>>(), ["web"]);
 }
 
 #[test]
@@ -882,7 +890,7 @@ fn the_vip_port_follows_the_contract() {
         group.network = Some(Network::of(NetworkMode::Host, ports));
         group.services[0].meta.extend(meta.map(|port| ("vip_port".to_owned(), port.to_owned())));
         let log = Log::running_job(job);
-        let instance = log.state.instances().next().unwrap();
+        let instance = log.state.services().instances().next().unwrap();
         assert_eq!(instance.vip_port, expected, "{meta:?} {to:?} {static_port:?}");
         assert_eq!((instance.address, instance.port), (node(1, "n1").address, 20_001));
     }
@@ -909,7 +917,7 @@ fn a_port_of_a_host_network_is_at_the_networks_address() {
         let mut log = Log::ready().at_initial_level();
         log.must(Command::RegisterNode(Box::new(n1.clone())));
         assert_eq!(
-            log.state.node(node_id(1)).unwrap().inventory,
+            log.state.nodes().get(node_id(1)).unwrap().inventory,
             Default::default(),
             "not stored at the initial level"
         );
@@ -930,7 +938,7 @@ fn a_port_of_a_host_network_is_at_the_networks_address() {
             "the network has another address"
         );
         log.report(3, ClientStatus::Running);
-        let found = log.state.instances().next().unwrap();
+        let found = log.state.services().instances().next().unwrap();
         assert_eq!((found.address, found.port, found.network, found.advertised_addr.clone()), expected);
     }
 }
@@ -938,15 +946,15 @@ fn a_port_of_a_host_network_is_at_the_networks_address() {
 #[test]
 fn a_service_keeps_its_address() {
     let mut log = Log::running();
-    let vip = log.state.vip("web").unwrap();
+    let vip = log.state.services().vip("web").unwrap();
     assert_eq!(vip, IpAddr::from([10, 43, 0, 1]));
     log.register(job("db", 1));
-    assert_eq!(log.state.vip("db"), Some(IpAddr::from([10, 43, 0, 2])));
+    assert_eq!(log.state.services().vip("db"), Some(IpAddr::from([10, 43, 0, 2])));
     log.report(1, ClientStatus::Complete);
     log.deregister("web", true);
     log.register(job("cache", 1));
     log.register(job("web", 1));
-    assert_eq!(log.state.vip("web"), Some(vip));
+    assert_eq!(log.state.services().vip("web"), Some(vip));
 }
 
 #[test]
@@ -958,7 +966,7 @@ fn a_recovered_state_has_a_newer_generation_than_agents_saw() {
     let mut state = Catalog::from_image(log.state.image());
     assert_eq!((state.index(), state.routing_generation().0), (later, later.0));
     assert_eq!((state.routing().services, state.table_index(Table::Jobs)), (known.services, later));
-    assert_eq!(state.kv_prefix_index("config/"), later);
+    assert_eq!(state.store().kv_prefix_index("config/"), later);
     assert!(state.apply(Index(later.0 + 1), &at(11, Command::SetFeatureLevel { level: model::FEATURE_LEVEL })).is_ok());
 }
 
@@ -967,12 +975,12 @@ fn a_restore_does_not_reassign_newer_vips() {
     let mut log = Log::running();
     let image = Box::new(log.state.image());
     log.register(job("late", 1));
-    let assigned = log.state.vip("late");
+    let assigned = log.state.services().vip("late");
     log.must(Command::RestoreCatalog { image, evals: Vec::new() });
     log.register(job("new", 1));
-    assert!(assigned.is_some() && log.state.vip("new") != assigned);
+    assert!(assigned.is_some() && log.state.services().vip("new") != assigned);
     log.register(job("late", 1));
-    assert_eq!(log.state.vip("late"), assigned);
+    assert_eq!(log.state.services().vip("late"), assigned);
 }
 
 /// A catalog into which snapshots of other clusters can be restored.
@@ -989,7 +997,7 @@ fn restore(from: &Log) -> Command {
 }
 
 fn node_state(log: &Log, n: u128) -> (NodeStatus, bool) {
-    (log.state.node(node_id(n)).unwrap().status, log.state.is_awaiting_rejoin(node_id(n)))
+    (log.state.nodes().get(node_id(n)).unwrap().status, log.state.nodes().is_awaiting_rejoin(node_id(n)))
 }
 
 #[test]
@@ -1000,11 +1008,11 @@ fn allocations_survive_a_restore_into_a_new_cluster() {
     heir.must(restore(&lost));
     assert_eq!(node_state(&heir, 1), (NodeStatus::Suspect, true));
     assert_eq!(node_state(&heir, 2), (NodeStatus::Down, false), "it was down before");
-    let instances = |log: &Log| log.state.instances().map(|instance| instance.alloc_id).collect::<Vec<_>>();
+    let instances = |log: &Log| log.state.services().instances().map(|instance| instance.alloc_id).collect::<Vec<_>>();
     assert!(!instances(&heir).is_empty() && instances(&heir) == instances(&lost));
     heir.must(Command::RegisterNode(Box::new(Node { epoch: Epoch(2), ..node(1, "n1") })));
     assert_eq!(node_state(&heir, 1), (NodeStatus::Ready, false));
-    let blocks = |log: &Log| log.state.node(node_id(1)).unwrap().blocks.clone();
+    let blocks = |log: &Log| log.state.nodes().get(node_id(1)).unwrap().blocks.clone();
     assert_eq!(blocks(&heir), blocks(&lost));
 }
 
@@ -1032,8 +1040,8 @@ fn a_full_vip_range_reclaims_unused_vips() {
     assert!(matches!(log.refused(full), Refusal::AddressesExhausted { .. }));
     log.deregister("one", true);
     log.register(job("three", 0));
-    assert_eq!(log.state.vip("three"), Some(IpAddr::from([10, 43, 0, 1])));
-    assert_eq!(log.state.vip("one"), None);
+    assert_eq!(log.state.services().vip("three"), Some(IpAddr::from([10, 43, 0, 1])));
+    assert_eq!(log.state.services().vip("one"), None);
 }
 
 #[test]
@@ -1048,7 +1056,7 @@ fn a_full_vip_range_keeps_the_vips_of_the_registering_job() {
     let one = Service { name: "one".to_owned(), ..both.groups[0].services[0].clone() };
     both.groups[0].services.push(one);
     log.register(both);
-    let vips = ["one", "two", "three"].map(|name| log.state.vip(name));
+    let vips = ["one", "two", "three"].map(|name| log.state.services().vip(name));
     assert_eq!(vips, [Some([10, 43, 0, 1].into()), None, Some([10, 43, 0, 2].into())]);
 }
 
@@ -1057,9 +1065,16 @@ fn service_lookup_ignores_case_but_prefers_an_exact_match() {
     let mut web = job("web", 1);
     web.groups[0].services[0].name = "Web".to_owned();
     let mut log = Log::running_job(web);
-    assert_eq!(["web", "Web", "db"].map(|name| log.state.registered_name(name).to_owned()), ["Web", "Web", "db"]);
+    assert_eq!(
+        ["web", "Web", "db"].map(|name| log.state.services().registered_name(name).to_owned()),
+        ["Web", "Web", "db"]
+    );
     log.report(1, ClientStatus::Complete);
-    assert_eq!(log.state.registered_name("web"), "Web", "blocking queries see that it has no instances left");
+    assert_eq!(
+        log.state.services().registered_name("web"),
+        "Web",
+        "blocking queries see that it has no instances left"
+    );
 }
 
 #[test]
@@ -1067,15 +1082,15 @@ fn history_stays_bounded() {
     let mut log = Log::running();
     for n in 0..400 {
         let id = 1000 + n;
-        let live = log.state.allocs().find(|alloc| alloc.is_live()).map(|alloc| alloc.id);
+        let live = log.state.allocs().iter().find(|alloc| alloc.is_live()).map(|alloc| alloc.id);
         live.into_iter().for_each(|id| log.report_id(id, ClientStatus::Failed));
         let next = vec![placement(&log, "web", 0, id)];
         assert_eq!(log.apply_plan("web", next, Vec::new()), []);
     }
-    assert!(log.state.allocs().count() <= 200, "{}", log.state.allocs().count());
-    assert!(log.state.evals().count() <= 80, "{}", log.state.evals().count());
-    let of_node = log.state.allocs_of_node(node_id(1)).count();
-    assert_eq!(of_node, log.state.allocs().count());
+    assert!(log.state.allocs().iter().count() <= 200, "{}", log.state.allocs().iter().count());
+    assert!(log.state.evals().iter().count() <= 80, "{}", log.state.evals().iter().count());
+    let of_node = log.state.allocs().of_node(node_id(1)).count();
+    assert_eq!(of_node, log.state.allocs().iter().count());
 }
 
 fn plan_of(eval: &Evaluation, placements: Vec<Allocation>, stops: Vec<PlannedStop>) -> Plan {
@@ -1126,7 +1141,7 @@ fn a_signing_key_is_unused_once_its_allocations_have_ended() {
     log.refused(remove("b"));
     log.must(remove("a"));
     let restored = Catalog::from_image(log.state.image());
-    assert_eq!(restored.signing_keys().iter().map(|key| key.id.as_str()).collect::<Vec<_>>(), ["b"]);
+    assert_eq!(restored.cluster().signing_keys().iter().map(|key| key.id.as_str()).collect::<Vec<_>>(), ["b"]);
 }
 
 fn placement(log: &Log, job: &str, slot: u32, id: u128) -> Allocation {
@@ -1167,7 +1182,7 @@ impl Log {
     }
 
     fn update(&mut self, node: u128, updates: Vec<AllocUpdate>) -> Vec<AllocId> {
-        let epoch = self.state.node(node_id(node)).unwrap().epoch;
+        let epoch = self.state.nodes().get(node_id(node)).unwrap().epoch;
         self.must(Command::UpdateAllocs { node_id: node_id(node), epoch, updates, evals: Vec::new() }).dropped
     }
 }
@@ -1195,20 +1210,20 @@ fn periodic(id: &str) -> Job {
 fn a_dispatch_makes_a_job_once_per_token() {
     let mut log = Log::ready();
     log.register(parameterized("etl"));
-    assert_eq!(log.state.evals().count(), 0, "nothing of a template is placed");
+    assert_eq!(log.state.evals().iter().count(), 0, "nothing of a template is placed");
     let dispatch = |log: &mut Log, id: &str, token: &str| Command::DispatchJob {
         child: Box::new(child_of("etl", id, token)),
         eval: log.new_eval(id),
     };
     let jobs = |log: &Log| {
-        log.state.children(&JobId::in_default("etl")).map(|job| job.id.name().to_owned()).collect::<Vec<_>>()
+        log.state.jobs().children(&JobId::in_default("etl")).map(|job| job.id.name().to_owned()).collect::<Vec<_>>()
     };
     for (id, token) in [("etl/1", "a"), ("etl/2", "a"), ("etl/3", ""), ("etl/4", "")] {
         let command = dispatch(&mut log, id, token);
         log.must(command);
     }
     assert_eq!(jobs(&log), ["etl/1", "etl/3", "etl/4"]);
-    assert_eq!(log.state.evals().filter(|eval| eval.status == EvalStatus::Pending).count(), 3);
+    assert_eq!(log.state.evals().iter().filter(|eval| eval.status == EvalStatus::Pending).count(), 3);
     let refused = dispatch(&mut log, "etl/3", "new");
     assert!(matches!(log.refused(refused), Refusal::JobInvalid { .. }));
     log.deregister("etl", false);
@@ -1235,13 +1250,13 @@ fn a_periodic_job_is_launched_once_for_each_time() {
         let command = launch(&mut log, secs, child);
         log.must(command);
     }
-    let (_, launched_for) = log.state.periodic_jobs().next().unwrap();
+    let (_, launched_for) = log.state.jobs().periodic().next().unwrap();
     assert_eq!(launched_for, Timestamp::from_secs(120));
-    assert_eq!(log.state.children(&JobId::in_default("cron")).count(), 2);
+    assert_eq!(log.state.jobs().children(&JobId::in_default("cron")).count(), 2);
     let changed = Command::RegisterJob { job: Box::new(job("cron", 1)), eval: eval(9, "cron"), enforce_index: None };
     assert!(matches!(log.refused(changed), Refusal::JobInvalid { .. }));
     log.deregister("cron", false);
-    assert_eq!(log.state.periodic_jobs().count(), 0);
+    assert_eq!(log.state.jobs().periodic().count(), 0);
 }
 
 #[test]
@@ -1249,14 +1264,14 @@ fn a_restart_is_a_new_version_that_job_files_do_not_undo() {
     let mut log = Log::running();
     let eval = log.new_eval("web");
     log.must(Command::RestartJob { job_id: JobId::in_default("web"), eval });
-    let newest = |log: &Log| Job::clone(log.state.job(&JobId::in_default("web")).unwrap());
+    let newest = |log: &Log| Job::clone(log.state.jobs().get(&JobId::in_default("web")).unwrap());
     assert_eq!((newest(&log).version, newest(&log).restarts), (1, 1));
     let as_before = Job { restarts: 0, ..newest(&log) };
     log.register(as_before);
     assert_eq!((newest(&log).version, newest(&log).restarts), (1, 1));
     let mark = |version| Command::MarkStable { job_id: JobId::in_default("web"), version, stable: true };
     log.must(mark(0));
-    assert_eq!(log.state.job_versions(&JobId::in_default("web")).iter().filter(|job| job.stable).count(), 1);
+    assert_eq!(log.state.jobs().versions(&JobId::in_default("web")).iter().filter(|job| job.stable).count(), 1);
     assert!(matches!(log.refused(mark(7)), Refusal::JobInvalid { .. }));
     let lower = plan_of(&log.new_eval("web"), Vec::new(), Vec::new());
     assert!(matches!(
@@ -1270,8 +1285,8 @@ fn each_version_keeps_the_file_that_it_was_submitted_as() {
     let (mut log, id) = (Log::ready(), JobId::in_default("web"));
     let source = |text: &str| Some(Arc::new(JobSource { text: text.to_owned(), ..JobSource::default() }));
     let files = |log: &Log| {
-        let versions = log.state.job_versions(&id).iter();
-        let files = versions.map(|job| log.state.job_source(&id, job.version).map(|source| source.text.clone()));
+        let versions = log.state.jobs().versions(&id).iter();
+        let files = versions.map(|job| log.state.jobs().source(&id, job.version).map(|source| source.text.clone()));
         files.collect::<Option<String>>()
     };
     log.register(Job { source: source("a"), ..job("web", 1) });
@@ -1279,15 +1294,15 @@ fn each_version_keeps_the_file_that_it_was_submitted_as() {
     let again = log.new_eval("web");
     log.must(Command::RestartJob { job_id: id.clone(), eval: again });
     assert_eq!(files(&log).as_deref(), Some("bba"));
-    assert!(log.state.job_versions(&id).iter().all(|job| job.source.is_none()), "agents have no use for it");
+    assert!(log.state.jobs().versions(&id).iter().all(|job| job.source.is_none()), "agents have no use for it");
 
     // A failed deployment registers an old version again.
-    let known = &log.state.jobs[&id];
-    let reverted = crate::jobs::reregister(known, &known.versions[2], Index(100), log.state.rules());
+    let known = log.state.jobs().record(&id).unwrap();
+    let reverted = crate::jobs::versions::reregister(known, &known.versions[2], Index(100), log.state.rules());
     assert_eq!(reverted.sources[&reverted.newest().version].text, "a");
 
     log.register(job("web", 3));
-    assert_eq!(log.state.job_source(&id, 3), None, "it was submitted without");
+    assert_eq!(log.state.jobs().source(&id, 3), None, "it was submitted without");
     let source = source(&"a".repeat(JobSource::BYTES_MAX + 1));
     let large = Box::new(Job { source, ..job("web", 4) });
     let refusal = log.refused(Command::RegisterJob { job: large, eval: eval(9, "web"), enforce_index: None });
@@ -1310,22 +1325,22 @@ fn gc_removes_old_terminal_objects_and_keeps_needed_ones() {
     log.now += 3600;
     let garbage = collect(&mut log, Retention::DEFAULT);
     assert!(!garbage.evals.is_empty() && garbage.jobs.is_empty() && garbage.allocs.is_empty());
-    assert!(log.state.job(&JobId::in_default("once")).is_some(), "batch jobs are retained longer");
+    assert!(log.state.jobs().get(&JobId::in_default("once")).is_some(), "batch jobs are retained longer");
     log.now += 4 * 3600;
     assert_eq!(collect(&mut log, Retention::DEFAULT).jobs, [JobId::in_default("once")]);
-    assert!(log.state.alloc(alloc_id(50)).is_none());
+    assert!(log.state.allocs().get(alloc_id(50)).is_none());
     // The failed allocation is kept: the service still runs, and the last allocation of its slot records
     // how often it failed.
     log.report(1, ClientStatus::Failed);
     log.now += 10 * 24 * 3600;
     assert!(collect(&mut log, Retention::NONE).allocs.is_empty());
-    assert!(log.state.alloc(alloc_id(1)).is_some() && log.state.job(&JobId::in_default("web")).is_some());
+    assert!(log.state.allocs().get(alloc_id(1)).is_some() && log.state.jobs().get(&JobId::in_default("web")).is_some());
     // A node that is down is removed once it has no allocations.
     log.must(status(1, 1, NodeStatus::Down));
     assert_eq!(log.state.garbage(Timestamp::from_secs(log.now), Retention::DEFAULT, 10).nodes, []);
     log.now += 24 * 3600;
     assert_eq!(collect(&mut log, Retention::DEFAULT).nodes, [node_id(1)]);
-    assert_eq!(log.state.nodes().count(), 0);
+    assert_eq!(log.state.nodes().iter().count(), 0);
 }
 
 #[test]
@@ -1342,7 +1357,7 @@ fn system_allocations_are_collected_after_their_node() {
     log.must(status(1, 1, NodeStatus::Down));
     assert_eq!(collect(&mut log), (vec![node_id(1)], vec![]));
     assert_eq!(collect(&mut log), (vec![], vec![alloc_id(1)]));
-    assert_eq!(log.state.allocs().count(), 0);
+    assert_eq!(log.state.allocs().iter().count(), 0);
 }
 
 #[test]
@@ -1393,7 +1408,7 @@ fn removals_advance_job_and_node_indexes() {
     let placed = placement(&log, "once", 0, 50);
     log.apply_plan("once", vec![placed], Vec::new());
     log.report(50, ClientStatus::Complete);
-    let removed = |log: &Log| (log.state.removed_from_job(&job_id("web")), log.state.removed_from_node(node_id(1)));
+    let removed = |log: &Log| (log.state.removals().of_job(&job_id("web")), log.state.removals().of_node(node_id(1)));
     assert_eq!(removed(&log), (Index(0), Index(0)));
     log.now += 5 * 3600;
     let garbage = log.state.garbage(Timestamp::from_secs(log.now), Retention::DEFAULT, 10);
@@ -1402,7 +1417,7 @@ fn removals_advance_job_and_node_indexes() {
     let now = log.state.index();
     assert_eq!(removed(&log), (now, now), "old evaluations of the job, and an allocation of the node");
     let restored = Catalog::from_image(log.state.image());
-    assert_eq!(restored.removed_from_job(&job_id("web")), now);
+    assert_eq!(restored.removals().of_job(&job_id("web")), now);
     log.register(job("other", 0));
     assert_eq!(log.state.job_removed(), now, "a job that comes removes none");
 }
@@ -1433,7 +1448,8 @@ fn gc_rechecks_candidates_on_apply() {
     log.report(1, ClientStatus::Complete);
     let eval = log
         .state
-        .evals_of_job(&JobId::in_default("web"))
+        .evals()
+        .of_job(&JobId::in_default("web"))
         .find(|eval| eval.status == EvalStatus::Pending)
         .unwrap()
         .clone();
@@ -1443,7 +1459,7 @@ fn gc_rechecks_candidates_on_apply() {
     assert_eq!(garbage.jobs.len(), 1);
     log.register(job("web", 2));
     log.must(Command::CollectGarbage(Box::new(garbage)));
-    assert!(log.state.job(&JobId::in_default("web")).is_some());
+    assert!(log.state.jobs().get(&JobId::in_default("web")).is_some());
 }
 
 #[test]
@@ -1453,14 +1469,14 @@ fn preemption_requires_a_priority_gap() {
     log.register(Job { priority: 60, ..job("boss", 1) });
     let stop = || vec![PlannedStop { alloc_id: alloc_id(1), reason: "preempted".to_owned(), client: None }];
     assert_eq!(log.apply_plan("peer", Vec::new(), stop()), [alloc_id(1)]);
-    assert_eq!(log.state.alloc(alloc_id(1)).unwrap().desired, DesiredStatus::Run);
+    assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().desired, DesiredStatus::Run);
     let eval = log.new_eval("boss");
     log.must(Command::UpsertEvals(vec![eval.clone()]));
     let victims = vec![log.new_eval("web")];
     let plan = Plan { preemption_evals: victims.clone(), ..plan_of(&eval, Vec::new(), stop()) };
     assert_eq!(log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None }).dropped, []);
-    assert_eq!(log.state.alloc(alloc_id(1)).unwrap().desired, DesiredStatus::Stop);
-    assert_eq!(log.state.eval(victims[0].id).unwrap().status, EvalStatus::Pending);
+    assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().desired, DesiredStatus::Stop);
+    assert_eq!(log.state.evals().get(victims[0].id).unwrap().status, EvalStatus::Pending);
 }
 
 #[test]
@@ -1478,6 +1494,10 @@ fn an_explicit_disk_size_is_a_change_only_if_the_stored_job_records_it() {
             (web.groups[0].disk_mb, web.groups[0].disk_explicit) = (300, disk_explicit);
             log.register(web);
         }
-        assert_eq!(log.state.job(&JobId::in_default("web")).unwrap().version, version, "{stored:?} {submitted:?}");
+        assert_eq!(
+            log.state.jobs().get(&JobId::in_default("web")).unwrap().version,
+            version,
+            "{stored:?} {submitted:?}"
+        );
     }
 }

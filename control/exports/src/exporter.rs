@@ -69,10 +69,14 @@ impl Exporter {
             self.seen = Catalog::default();
             self.current.clear();
         }
-        let mut changed = if self.entries.is_empty() { BTreeSet::new() } else { catalog.services_since(&self.seen) };
+        let mut changed = if self.entries.is_empty() {
+            BTreeSet::new()
+        } else {
+            catalog.services().changed_since(self.seen.services())
+        };
         changed.retain(|service| self.entries.is_exported(service, &self.region) && limits::is_service_key(service));
         for service in &changed {
-            match export_of(service, catalog.instances_of_service(service)) {
+            match export_of(service, catalog.services().instances_of(service)) {
                 Some(export) => drop(self.current.insert(service.clone(), export)),
                 None => drop(self.current.remove(service)),
             }
@@ -101,12 +105,12 @@ impl Exporter {
 }
 
 fn exports_entry(catalog: &Catalog) -> Option<&Arc<ConfigEntry>> {
-    catalog.config_entry(Kind::ExportedServices.as_str(), Kind::ExportedServices.only_name()?)
+    catalog.mesh().config_entry(Kind::ExportedServices.as_str(), Kind::ExportedServices.only_name()?)
 }
 
 fn profile_of(catalog: &Catalog) -> RegionProfile {
-    let names: BTreeSet<&String> = catalog.nodes().map(|node| &node.datacenter).collect();
-    let gateways = catalog.nodes().filter(|node| node.status != NodeStatus::Down).filter_map(|node| {
+    let names: BTreeSet<&String> = catalog.nodes().iter().map(|node| &node.datacenter).collect();
+    let gateways = catalog.nodes().iter().filter(|node| node.status != NodeStatus::Down).filter_map(|node| {
         Some(RegionGateway { node_id: node.id, address: node.gateway()?.advertise }).filter(limits::is_usable)
     });
     RegionProfile {

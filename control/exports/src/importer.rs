@@ -34,7 +34,8 @@ impl Importer {
 
     /// The command for a region whose stream has ended. `None` if it is marked already, or has never answered.
     pub fn mark_unreachable(catalog: &Catalog, link: LinkId) -> Option<ImportChange> {
-        let known = catalog.imports().regions.values().find(|record| record.link == link && record.is_reachable)?;
+        let known =
+            catalog.regions().imports().regions.values().find(|record| record.link == link && record.is_reachable)?;
         let record = RegionRecord { is_reachable: false, ..RegionRecord::clone(known) };
         Some(ImportChange { record, set: Vec::new(), remove: Vec::new() })
     }
@@ -69,7 +70,7 @@ impl Importer {
         if !self.is_synced {
             return None;
         }
-        let (state, region) = (catalog.imports(), &self.record.region);
+        let (state, region) = (catalog.regions().imports(), &self.record.region);
         let stored: BTreeMap<_, _> =
             imports_of(&state.imports, region).map(|one| (&one.service, &one.groups)).collect();
         let differs = |export: &&ServiceExport| stored.get(&export.service) != Some(&&export.groups);
@@ -89,13 +90,13 @@ impl Importer {
                 "{omitted} of its exports are left out (the limit is {SERVICES_MAX} services); export fewer"
             ));
         }
-        let imports = imports_of(&catalog.imports().imports, &self.record.region);
+        let imports = imports_of(&catalog.regions().imports().imports, &self.record.region);
         let short = imports
             .filter(|one| self.services.get(&one.service).is_some_and(|export| one.vips.len() < export.scopes().len()));
         if let Some(names) = listed(short.map(|import| &import.service)) {
             problems.push(format!("no virtual address is left for {names}; export fewer services"));
         }
-        let granted = catalog.datacenters_of(&self.record, &catalog.local_datacenters());
+        let granted = catalog.regions().datacenters_of(&self.record, &catalog.nodes().datacenters());
         let claimed = self.record.profile.datacenters.iter();
         if let Some(names) = listed(claimed.filter(|name| !granted.contains(*name) && *name != DEFAULT_DATACENTER)) {
             problems

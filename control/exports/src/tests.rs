@@ -45,7 +45,7 @@ impl Region {
         let entry = mesh_config::Entry::parse(text, None).unwrap();
         let (kind, name, body) = (entry.kind().to_string(), entry.key().to_owned(), entry.stored().to_owned());
         let set = vec![ConfigEntry { kind, name, body, created_at_index: Index(0), modified_at_index: Index(0) }];
-        let since = self.catalog.config_index();
+        let since = self.catalog.mesh().config_index();
         self.apply(Command::ChangeConfig(ConfigChange { since, set, ..ConfigChange::default() }));
     }
 
@@ -76,7 +76,7 @@ impl Region {
     }
 
     fn import_vips(&self) -> Vec<IpAddr> {
-        self.catalog.imports().imports.values().flat_map(|import| import.vips.values().copied()).collect()
+        self.catalog.regions().imports().imports.values().flat_map(|import| import.vips.values().copied()).collect()
     }
 }
 

@@ -79,7 +79,7 @@ fn is_due(alloc: &Allocation, now: Timestamp) -> bool {
 }
 
 fn node_cause(catalog: &Catalog, alloc: &Allocation) -> Option<Cause> {
-    let what = match catalog.node(alloc.node_id).map(|node| node.status) {
+    let what = match catalog.nodes().get(alloc.node_id).map(|node| node.status) {
         _ if alloc.client == ClientStatus::Lost => "was lost",
         _ if !alloc.is_live() => return None,
         Some(NodeStatus::Disconnected) => "is disconnected",

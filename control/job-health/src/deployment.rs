@@ -9,7 +9,7 @@ use model::{Allocation, Deployment, DeploymentGroup, DeploymentStatus, Job, Time
 
 /// Only the deployment's own allocations count. A successful or cancelled deployment has no causes.
 pub fn deployment_causes(catalog: &Catalog, deployment: &Deployment, now: Timestamp) -> Causes {
-    match catalog.job(&deployment.job_id) {
+    match catalog.jobs().get(&deployment.job_id) {
         Some(job) if deployment.is_active() => {
             let of_allocs = survey(catalog, job, members(catalog, deployment), now).causes;
             of_allocs.into_iter().chain(placement_causes(catalog, job)).chain(pause(job, deployment)).collect()
@@ -85,6 +85,6 @@ fn outcome(deployment: &Deployment) -> Cause {
 }
 
 fn members<'a>(catalog: &'a Catalog, deployment: &'a Deployment) -> impl Iterator<Item = &'a Allocation> {
-    let allocs = catalog.allocs_of_job(&deployment.job_id).map(AsRef::as_ref);
+    let allocs = catalog.allocs().of_job(&deployment.job_id).map(AsRef::as_ref);
     allocs.filter(|alloc| alloc.health_in(deployment.id).is_some())
 }

@@ -44,7 +44,7 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     if job.is_template() {
         return template_health(catalog, job, now);
     }
-    let mut survey = survey(catalog, job, catalog.allocs_of_job(&job.id).map(AsRef::as_ref), now);
+    let mut survey = survey(catalog, job, catalog.allocs().of_job(&job.id).map(AsRef::as_ref), now);
     let desired = desired(catalog, job, &survey);
     survey.causes.extend(placement_causes(catalog, job));
     if job.kind.is_system() && desired == 0 && survey.causes.is_empty() && !is_being_scheduled(catalog, job, now) {
@@ -54,7 +54,7 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     let state = if job.kind.is_batch() {
         batch_state(catalog, job, &survey)
     } else {
-        let latest = catalog.latest_deployment(&job.id).filter(|latest| latest.job_version == job.version);
+        let latest = catalog.deployments().latest(&job.id).filter(|latest| latest.job_version == job.version);
         let causes = rollout_causes(catalog, job, latest.map(AsRef::as_ref), &survey, desired, now);
         survey.causes.extend(causes);
         service_state(latest.map(AsRef::as_ref), &survey, desired)
@@ -65,18 +65,18 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
 
 fn desired(catalog: &Catalog, job: &Job, survey: &Survey) -> u32 {
     if !job.kind.is_system() {
-        return job.groups.iter().map(|group| catalog.slots(job, group)).fold(0, u32::saturating_add);
+        return job.groups.iter().map(|group| catalog.jobs().slots(job, group)).fold(0, u32::saturating_add);
     }
     let queued = blocked_eval(catalog, job).into_iter().flat_map(|eval| eval.queued.values().copied());
     queued.fold(survey.slots, u32::saturating_add)
 }
 
 fn is_being_scheduled(catalog: &Catalog, job: &Job, now: Timestamp) -> bool {
-    catalog.evals_of_job(&job.id).any(|eval| eval.status == EvalStatus::Pending && eval.wait_until <= now)
+    catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Pending && eval.wait_until <= now)
 }
 
 fn batch_state(catalog: &Catalog, job: &Job, survey: &Survey) -> JobState {
-    match (catalog.is_finished(job), survey.causes.iter().any(Cause::is_error)) {
+    match (catalog.is_job_finished(job), survey.causes.iter().any(Cause::is_error)) {
         (true, true) => JobState::Failed,
         (true, false) => JobState::Complete,
         (false, true) => JobState::Degraded,
@@ -116,7 +116,7 @@ fn rollout_causes(
     };
     let is_reverted =
         |earlier: &&Deployment| earlier.job_version + 1 == job.version && scheduler::was_rolled_back(earlier);
-    if let Some(reverted) = catalog.deployments_of_job(&job.id).map(AsRef::as_ref).find(is_reverted) {
+    if let Some(reverted) = catalog.deployments().of_job(&job.id).map(AsRef::as_ref).find(is_reverted) {
         let past = deployment::failure(catalog, reverted, now).into_iter();
         causes.extend(past.map(|cause| Cause { severity: Severity::Past, ..cause }));
     }
@@ -127,7 +127,7 @@ fn rollout_causes(
 
 /// A periodic or parameterized job is as good as the newest of its children that has an outcome.
 fn template_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
-    let mut children: Vec<&Job> = catalog.children(&job.id).map(AsRef::as_ref).collect();
+    let mut children: Vec<&Job> = catalog.jobs().children(&job.id).map(AsRef::as_ref).collect();
     children.sort_by_key(|child| Reverse(child.submitted_at));
     let mut children = children.into_iter().take(CHILDREN_MAX).map(|child| (child, job_health(catalog, child, now)));
     let has_outcome = |state| matches!(state, JobState::Complete | JobState::Degraded | JobState::Failed);

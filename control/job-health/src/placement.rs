@@ -6,7 +6,7 @@ use model::{DesiredStatus, EvalStatus, Evaluation, Job, PlacementFailure};
 
 /// The evaluation that waits to place the rest of the job.
 pub(crate) fn blocked_eval<'a>(catalog: &'a Catalog, job: &Job) -> Option<&'a Evaluation> {
-    let blocked = catalog.evals_of_job(&job.id).filter(|eval| eval.status == EvalStatus::Blocked);
+    let blocked = catalog.evals().of_job(&job.id).filter(|eval| eval.status == EvalStatus::Blocked);
     blocked.max_by_key(|eval| eval.modified_at_index).map(AsRef::as_ref)
 }
 
@@ -14,7 +14,7 @@ pub(crate) fn placement_causes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
     let Some(eval) = blocked_eval(catalog, job) else { return failed_eval(catalog, job).into_iter().collect() };
     // Batch jobs queue for capacity as a matter of course, and a replacement may need what its predecessor still holds.
     let frees_capacity =
-        catalog.allocs_of_job(&job.id).any(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Stop);
+        catalog.allocs().of_job(&job.id).any(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Stop);
     let shortage = if job.kind.is_batch() || frees_capacity { Severity::Waiting } else { Severity::Error };
     let mut causes = Vec::new();
     for (group, failure) in &eval.failures {
@@ -27,7 +27,7 @@ pub(crate) fn placement_causes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
 
 fn failed_eval(catalog: &Catalog, job: &Job) -> Option<Cause> {
     let ended =
-        catalog.evals_of_job(&job.id).filter(|eval| matches!(eval.status, EvalStatus::Complete | EvalStatus::Failed));
+        catalog.evals().of_job(&job.id).filter(|eval| matches!(eval.status, EvalStatus::Complete | EvalStatus::Failed));
     let eval = ended.max_by_key(|eval| eval.modified_at_index).filter(|eval| eval.status == EvalStatus::Failed)?;
     let message = format!("the job could not be scheduled: {}", eval.status_description);
     Some(Cause { at: eval.modified_at, ..Cause::new(CauseKind::Evaluation, Severity::Error, message) })

@@ -50,9 +50,9 @@ pub(crate) fn survey<'a>(
 fn has_slot(catalog: &Catalog, job: &Job, alloc: &Allocation) -> bool {
     let Some(group) = job.group(&alloc.group) else { return false };
     if !job.kind.is_system() {
-        return alloc.slot < catalog.slots(job, group);
+        return alloc.slot < catalog.jobs().slots(job, group);
     }
-    let is_available = || catalog.node(alloc.node_id).is_some_and(|node| node.is_schedulable());
+    let is_available = || catalog.nodes().get(alloc.node_id).is_some_and(|node| node.is_schedulable());
     alloc.is_live() || job.kind.is_batch() || is_available()
 }
 
@@ -97,7 +97,7 @@ fn matters(catalog: &Catalog, slot: &Slot<'_>, failed: &Allocation, working_vers
     match working_version {
         None => slot.live.iter().all(|alloc| alloc.job.version <= version),
         Some(working) => {
-            let deployment = failed.deployment.as_ref().and_then(|membership| catalog.deployment(membership.id));
+            let deployment = failed.deployment.as_ref().and_then(|membership| catalog.deployments().get(membership.id));
             working < version && deployment.is_some_and(|deployment| deployment.is_active())
         }
     }

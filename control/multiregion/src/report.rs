@@ -30,7 +30,7 @@ pub struct Report {
 /// What to ask, by region. Jobs that neither roll out nor take over cause no traffic.
 pub fn questions(catalog: &Catalog) -> BTreeMap<String, Vec<Question>> {
     let mut questions: BTreeMap<String, Vec<Question>> = BTreeMap::new();
-    for stored in catalog.multiregion_jobs() {
+    for stored in catalog.jobs().multiregion() {
         let (job, state) = (stored.newest(), &stored.regional);
         let rolls_out = state.rollout.as_ref().is_some_and(|rollout| rollout.phase.is_active());
         let Some(block) = job.multiregion.as_deref().filter(|_| rolls_out || takes_over(stored)) else { continue };
@@ -45,7 +45,7 @@ pub fn questions(catalog: &Catalog) -> BTreeMap<String, Vec<Question>> {
 
 /// The answer to the region `caller`, which learns nothing about a job that does not name it.
 pub fn report(catalog: &Catalog, peers: &Peers, caller: &str, question: &Question, now: Duration) -> Report {
-    let Some(stored) = catalog.job_record(&question.job_id) else { return Report::default() };
+    let Some(stored) = catalog.jobs().record(&question.job_id) else { return Report::default() };
     let Some(block) = stored.newest().multiregion.as_deref().filter(|block| block.region(caller).is_some()) else {
         return Report::default();
     };
@@ -67,7 +67,7 @@ fn takes_over(stored: &JobRecord) -> bool {
 fn missing(catalog: &Catalog, stored: &JobRecord, block: &Multiregion) -> u32 {
     let job = stored.newest();
     let missing_in = |group: &TaskGroup| {
-        let running = catalog.allocs_of_job(&job.id).filter(|alloc| alloc.desired == DesiredStatus::Run);
+        let running = catalog.allocs().of_job(&job.id).filter(|alloc| alloc.desired == DesiredStatus::Run);
         let healthy = running.filter(|alloc| alloc.group == group.name && alloc.is_live() && alloc.is_healthy());
         let slots: BTreeSet<u32> = healthy.map(|alloc| alloc.slot).collect();
         group.count.saturating_sub(u32::try_from(slots.len()).unwrap_or(u32::MAX))

@@ -33,7 +33,8 @@ pub(crate) fn next_update(
 ) -> Option<DeploymentUpdate> {
     let job = stored.newest();
     let (block, rollout) = (job.multiregion.as_deref()?, stored.regional.rollout.as_ref()?);
-    let deployment = catalog.latest_deployment(&job.id).filter(|latest| latest.is_multiregion && latest.is_active())?;
+    let deployment =
+        catalog.deployments().latest(&job.id).filter(|latest| latest.is_multiregion && latest.is_active())?;
     let position = block.regions.iter().position(|region| region.name == job.region)?;
     let others = block.regions.iter().enumerate();
     let others = others.filter(|(at, region)| *at != position && !rollout.skipped.contains(&region.name));

@@ -91,7 +91,7 @@ impl Region {
         for (index, command) in (1..).zip([bootstrap, command]) {
             catalog.apply(Index(index), &Envelope { proposed_at: Timestamp(1), feature_level: 1, command }).unwrap();
         }
-        let stored = JobRecord::clone(catalog.job_record(&web()).unwrap());
+        let stored = JobRecord::clone(catalog.jobs().record(&web()).unwrap());
         Self { catalog, stored, peers: Peers::default(), now: Duration::ZERO }
     }
 

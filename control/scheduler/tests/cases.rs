@@ -117,7 +117,7 @@ fn only_nomads_drain_stops_an_allocation_that_fits_nowhere_else() {
     let (state, eval) = (cluster.state(), cluster.eval("web"));
     let stops = |drains_without_capacity| {
         let view = scheduler::ClusterView { drains_without_capacity, ..cluster.view(&state, &eval) };
-        let job = cluster.catalog.job(&eval.job_id).map(Arc::as_ref);
+        let job = cluster.catalog.jobs().get(&eval.job_id).map(Arc::as_ref);
         scheduler::plan(&view, &eval, job, cluster.now, 0).stops.len()
     };
     assert_eq!([stops(false), stops(true)], [0, 1]);
@@ -425,7 +425,7 @@ fn set_update(policy: &mut UpdatePolicy, key: &str, value: &str) {
 
 fn scale(cluster: &mut Cluster, job: &str, count: u32) -> String {
     let (job_id, eval) = (cluster.eval(job).job_id, cluster.eval(job));
-    let group = cluster.catalog.job(&job_id).unwrap().groups[0].name.clone();
+    let group = cluster.catalog.jobs().get(&job_id).unwrap().groups[0].name.clone();
     let event = ScalingEvent {
         group,
         count: Some(count),
@@ -438,7 +438,7 @@ fn scale(cluster: &mut Cluster, job: &str, count: u32) -> String {
         index: Index(0),
     };
     match cluster.apply(Command::ScaleJob { job_id: job_id.clone(), event, eval }) {
-        Ok(_) => format!("{job} version {}\n", cluster.catalog.job(&job_id).unwrap().version),
+        Ok(_) => format!("{job} version {}\n", cluster.catalog.jobs().get(&job_id).unwrap().version),
         Err(refusal) => format!("{refusal}\n"),
     }
 }
@@ -457,14 +457,14 @@ fn drain(cluster: &mut Cluster, name: &str, deadline: &str, ignore_system: bool)
 }
 
 fn watch(cluster: &mut Cluster, job: &str) -> String {
-    let update = cluster.step_of(cluster.catalog.latest_deployment(&id_of(job)).unwrap());
+    let update = cluster.step_of(cluster.catalog.deployments().latest(&id_of(job)).unwrap());
     step(cluster, job, |next| *next = update)
 }
 
 /// Applies a step to the job's deployment. Returns the deployment's new state, or why there was no step.
 fn step(cluster: &mut Cluster, job: &str, change: impl FnOnce(&mut DeploymentUpdate)) -> String {
     let id = id_of(job);
-    let mut update = DeploymentUpdate::of(cluster.catalog.latest_deployment(&id).unwrap().id);
+    let mut update = DeploymentUpdate::of(cluster.catalog.deployments().latest(&id).unwrap().id);
     change(&mut update);
     if !update.changes_nothing() {
         let eval = cluster.eval(job);
@@ -472,7 +472,7 @@ fn step(cluster: &mut Cluster, job: &str, change: impl FnOnce(&mut DeploymentUpd
             return format!("{refusal}\n");
         }
     }
-    let deployment = cluster.catalog.latest_deployment(&id).unwrap();
+    let deployment = cluster.catalog.deployments().latest(&id).unwrap();
     let mut out =
         format!("v{} {}: {}\n", deployment.job_version, deployment.status.as_str(), deployment.status_description);
     for (name, group) in &deployment.groups {
@@ -639,11 +639,11 @@ fn set(cluster: &mut Cluster, what: &str, values: &[&str]) {
 }
 
 fn rebalance(cluster: &Cluster, most: usize) -> String {
-    let jobs: Vec<_> = cluster.catalog.jobs().cloned().collect();
+    let jobs: Vec<_> = cluster.catalog.jobs().iter().cloned().collect();
     let moves = scheduler::rebalance(&cluster.state(), &jobs, &cluster.settings, most, cluster.seed);
     let line = |step: &scheduler::Move| {
-        let alloc = cluster.catalog.alloc(step.alloc).unwrap();
-        let to = cluster.catalog.node(step.to).unwrap();
+        let alloc = cluster.catalog.allocs().get(step.alloc).unwrap();
+        let to = cluster.catalog.nodes().get(step.to).unwrap();
         format!(
             "{} from {} to {}: {:.2} instead of {:.2}\n",
             alloc.name(),
@@ -685,7 +685,7 @@ fn why(cluster: &Cluster, alloc: &str) -> String {
     let reasons = nodes.constraints_filtered.iter().chain(&nodes.dimensions_exhausted);
     reasons.for_each(|(reason, count)| writeln!(out, "  {count} {reason}").unwrap());
     for node in &metrics.scores {
-        write!(out, "{}:", cluster.catalog.node(node.node_id).unwrap().name).unwrap();
+        write!(out, "{}:", cluster.catalog.nodes().get(node.node_id).unwrap().name).unwrap();
         node.parts.iter().for_each(|(part, score)| write!(out, " {} {:.2}", part.as_str(), score.as_f64()).unwrap());
         writeln!(out, " = {:.2}", node.mean()).unwrap();
     }
@@ -695,7 +695,7 @@ fn why(cluster: &Cluster, alloc: &str) -> String {
 fn scores(cluster: &mut Cluster, job: &str) -> String {
     let eval = cluster.eval(job);
     let state = cluster.state();
-    let spec = cluster.catalog.job(&eval.job_id).unwrap();
+    let spec = cluster.catalog.jobs().get(&eval.job_id).unwrap();
     let view = cluster.view(&state, &eval);
     let mut out = String::new();
     for group in &spec.groups {
@@ -725,7 +725,7 @@ fn node_status(text: &str) -> NodeStatus {
 fn register(cluster: &mut Cluster, job: Job) -> String {
     let id = job.id.clone();
     cluster.register_job(job);
-    format!("{id} version {}\n", cluster.catalog.job(&id).unwrap().version)
+    format!("{id} version {}\n", cluster.catalog.jobs().get(&id).unwrap().version)
 }
 
 fn report(cluster: &mut Cluster, name: &str, status: &str) {
@@ -751,12 +751,12 @@ fn report(cluster: &mut Cluster, name: &str, status: &str) {
 
 /// The newest allocation with a name such as `web.api[0]`.
 fn newest_named(cluster: &Cluster, name: &str) -> Arc<Allocation> {
-    let named = cluster.catalog.allocs().filter(|alloc| alloc.name() == name);
+    let named = cluster.catalog.allocs().iter().filter(|alloc| alloc.name() == name);
     named.max_by_key(|alloc| (alloc.created_at_index, alloc.id)).unwrap_or_else(|| panic!("no {name}")).clone()
 }
 
 fn plan(cluster: &mut Cluster, job: &str) -> String {
-    let names: Vec<_> = cluster.catalog.allocs().map(|alloc| (alloc.id, alloc.clone())).collect();
+    let names: Vec<_> = cluster.catalog.allocs().iter().map(|alloc| (alloc.id, alloc.clone())).collect();
     let name = |id| names.iter().find(|(known, _)| *known == id).map(|(_, alloc)| alloc).unwrap();
     let (plan, applied, eval) = cluster.plan_and_apply(job);
     let mut out = String::new();
@@ -796,7 +796,7 @@ fn plan(cluster: &mut Cluster, job: &str) -> String {
 
 fn changes(cluster: &mut Cluster, job: &str) -> String {
     let (eval, state) = (cluster.eval(job), cluster.state());
-    let job = cluster.catalog.job(&eval.job_id).map(Arc::as_ref);
+    let job = cluster.catalog.jobs().get(&eval.job_id).map(Arc::as_ref);
     let (_, changes) = scheduler::explain(&cluster.view(&state, &eval), &eval, job, cluster.now, cluster.seed);
     let of_group = |(group, changes): (&String, &scheduler::GroupChanges)| {
         let scheduler::GroupChanges { ignore, place, destructive, canary, .. } = changes;

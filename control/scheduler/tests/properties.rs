@@ -61,12 +61,12 @@ fn happen(cluster: &mut Cluster, event: &Event) {
             let mut joining = node_of(*node);
             (joining.resources.cpu_mhz, joining.resources.memory_mb) = (*cpu, *memory);
             // A node that shrinks below what it runs is over capacity, which is not the scheduler's fault.
-            if cluster.catalog.node(joining.id).is_none() {
+            if cluster.catalog.nodes().get(joining.id).is_none() {
                 cluster.register_node(joining);
             }
         }
         Event::Status { node, status } => {
-            if cluster.catalog.node(node_of(*node).id).is_some() {
+            if cluster.catalog.nodes().get(node_of(*node).id).is_some() {
                 cluster.set_status(NODES[*node], *status);
             }
         }
@@ -74,7 +74,7 @@ fn happen(cluster: &mut Cluster, event: &Event) {
             cluster.register_job(described(JOBS[*job], *count, *cpu, *port, *variant, *distinct));
         }
         Event::Stop { job, purge } => {
-            if cluster.catalog.job(&described(JOBS[*job], 0, 0, None, 0, false).id).is_some() {
+            if cluster.catalog.jobs().get(&described(JOBS[*job], 0, 0, None, 0, false).id).is_some() {
                 cluster.stop_job(JOBS[*job], *purge);
             }
         }
@@ -118,9 +118,9 @@ fn described(name: &str, count: u32, cpu: u64, port: Option<u16>, variant: u8, d
 }
 
 fn nothing_is_held_twice(cluster: &Cluster) {
-    for node in cluster.catalog.nodes() {
+    for node in cluster.catalog.nodes().iter() {
         let live: Vec<Arc<Allocation>> =
-            cluster.catalog.allocs_of_node(node.id).filter(|alloc| alloc.is_live()).cloned().collect();
+            cluster.catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live()).cloned().collect();
         let usage = Usage::of(live.iter().map(Arc::as_ref));
         assert!(usage.resources.cpu_mhz <= node.resources.cpu_mhz, "cpu of {}", node.name);
         assert!(usage.resources.memory_mb <= node.resources.memory_mb, "memory of {}", node.name);
@@ -178,7 +178,8 @@ fn settle(cluster: &mut Cluster, count: u32, floor: u32, surge: u32) {
 
 fn take_step(cluster: &mut Cluster) -> bool {
     let id = JobId::in_default("web");
-    let Some(deployment) = cluster.catalog.latest_deployment(&id).filter(|latest| latest.is_active()).cloned() else {
+    let Some(deployment) = cluster.catalog.deployments().latest(&id).filter(|latest| latest.is_active()).cloned()
+    else {
         return false;
     };
     let update = cluster.step_of(&deployment);
@@ -259,7 +260,7 @@ fn job_of(name: &str, group: TaskGroup, priority: u8) -> Job {
 /// Completes allocations that should stop and starts those that should run, on reachable nodes.
 fn end_what_stops(cluster: &mut Cluster) {
     for alloc in cluster.live() {
-        let reachable = cluster.catalog.node(alloc.node_id).is_some_and(|node| node.status == NodeStatus::Ready);
+        let reachable = cluster.catalog.nodes().get(alloc.node_id).is_some_and(|node| node.status == NodeStatus::Ready);
         let client = if alloc.desired == DesiredStatus::Stop { ClientStatus::Complete } else { ClientStatus::Running };
         if reachable {
             cluster.report(alloc.id, client, Health::Passing, "");
@@ -299,18 +300,18 @@ proptest! {
         // The plan must not depend on how the state came about: in another order, with records
         // added and removed, or by following every command.
         let mut followed = ClusterState::of(one.catalog.index(), [], []);
-        let allocs: Vec<_> = one.catalog.allocs().collect();
+        let allocs: Vec<_> = one.catalog.allocs().iter().collect();
         allocs.iter().rev().for_each(|alloc| followed.change_alloc(None, Some(alloc)));
-        one.catalog.nodes().for_each(|node| followed.set_node(node.id, Some(node)));
-        one.catalog.nodes().for_each(|node| followed.set_node(node.id, None));
-        one.catalog.nodes().for_each(|node| followed.set_node(node.id, Some(node)));
+        one.catalog.nodes().iter().for_each(|node| followed.set_node(node.id, Some(node)));
+        one.catalog.nodes().iter().for_each(|node| followed.set_node(node.id, None));
+        one.catalog.nodes().iter().for_each(|node| followed.set_node(node.id, Some(node)));
         for alloc in &allocs {
             followed.change_alloc(Some(alloc), None);
             followed.change_alloc(None, Some(alloc));
             followed.change_alloc(Some(alloc), Some(alloc));
         }
-        for node in one.catalog.nodes() {
-            let live: Vec<_> = one.catalog.allocs_of_node(node.id).filter(|alloc| alloc.is_live()).collect();
+        for node in one.catalog.nodes().iter() {
+            let live: Vec<_> = one.catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live()).collect();
             prop_assert_eq!(followed.usage_of_node(node.id), Some(&Usage::of(live.into_iter().map(Arc::as_ref))));
         }
         prop_assert_eq!(one.plan_on(&followed, &eval), one.plan(&eval));
@@ -376,9 +377,9 @@ proptest! {
         let running: Vec<_> = cluster.live();
         prop_assert!(running.iter().all(|alloc| alloc.job.version == 1), "{:?}", running.iter().map(|alloc| alloc.name()).collect::<Vec<_>>());
         prop_assert_eq!(running.len(), count as usize);
-        let latest = cluster.catalog.latest_deployment(&JobId::in_default("web")).unwrap().clone();
+        let latest = cluster.catalog.deployments().latest(&JobId::in_default("web")).unwrap().clone();
         prop_assert_eq!(latest.status, DeploymentStatus::Successful);
-        prop_assert!(cluster.catalog.job(&JobId::in_default("web")).unwrap().stable);
+        prop_assert!(cluster.catalog.jobs().get(&JobId::in_default("web")).unwrap().stable);
     }
 
     #[test]
@@ -391,13 +392,13 @@ proptest! {
             // Jobs grow by one allocation at a time, so that every choice can be compared with the
             // scores before it.
             let name = JOBS[usize::from(*job) % JOBS.len()];
-            let known = cluster.catalog.job(&JobId::in_default(name)).map(|job| job.groups[0].clone());
+            let known = cluster.catalog.jobs().get(&JobId::in_default(name)).map(|job| job.groups[0].clone());
             let mut group = known.unwrap_or_else(|| group_with(rule));
             group.count = cluster.live().iter().filter(|alloc| alloc.job_id().name() == name).count() as u32 + 1;
             cluster.register_job(job_of(name, group.clone(), 50));
             let eval = cluster.eval(name);
             let state = cluster.state();
-            let job = cluster.catalog.job(&eval.job_id).unwrap().clone();
+            let job = cluster.catalog.jobs().get(&eval.job_id).unwrap().clone();
             let verdicts = scheduler::explain_nodes(&cluster.view(&state, &eval), &job, &group, seed);
             let (plan, ..) = cluster.plan_and_apply(name);
             let best = verdicts.first().and_then(|verdict| verdict.score);
@@ -438,8 +439,8 @@ proptest! {
                 let (plan, applied, _) = cluster.plan_and_apply(name);
                 prop_assert!(applied.dropped.is_empty());
                 for stop in &plan.stops {
-                    let victim = cluster.catalog.alloc(stop.alloc_id).unwrap();
-                    let preemptor = cluster.catalog.job(&plan.job_id).unwrap();
+                    let victim = cluster.catalog.allocs().get(stop.alloc_id).unwrap();
+                    let preemptor = cluster.catalog.jobs().get(&plan.job_id).unwrap();
                     prop_assert!(victim.job.priority + 10 <= preemptor.priority, "{} for {name}", victim.name());
                 }
                 let again = cluster.eval(name);

@@ -190,7 +190,7 @@ impl World {
             return Ok(());
         }
         for agent in &self.agents.all {
-            let (Some(since), Some(node)) = (agent.gone_since, replica.state.node(agent.id)) else { continue };
+            let (Some(since), Some(node)) = (agent.gone_since, replica.state.nodes().get(agent.id)) else { continue };
             // A new leader needs the agents' reports first.
             let leader_for = self.now - judging.since.max(self.calm_since);
             let known_for = (self.now - since).min(leader_for.saturating_sub(SETTLING));
@@ -202,7 +202,7 @@ impl World {
                 !is_kept && known_for > *within && self.witnesses(leading, agent, within + OFF_WITHIN) >= 2
             };
             if let Some((_, _, promise)) = promises.into_iter().find(is_broken) {
-                return Err(self.broken(promise, agent, node.status, replica.state.node_reason(agent.id)));
+                return Err(self.broken(promise, agent, node.status, replica.state.nodes().status_reason(agent.id)));
             }
         }
         Ok(())
@@ -215,7 +215,7 @@ impl World {
     /// Number of the node's probers that have told the leader of it, and were undisturbed for so long that it is the truth.
     fn witnesses(&self, leading: &Running, of: &Agent, long: u64) -> usize {
         let Some(replica) = &leading.machine.catalog else { return 0 };
-        let ring = liveness::Ring::new(replica.state.nodes().map(|node| (node.id, node.status)));
+        let ring = liveness::Ring::new(replica.state.nodes().iter().map(|node| (node.id, node.status)));
         let is_able =
             |agent: &Agent| agent.is_healthy(self.now, long) && leading.sessions.has_reported(agent.id, of.id);
         ring.probers(of.id).iter().filter(|id| self.agents.get(**id).is_some_and(is_able)).count()
@@ -296,9 +296,9 @@ fn settle(world: &mut World) -> Outcome {
         return Err(Violation { invariant: "after the last fault, there is a leader", what: format!("at {now} ms") });
     };
     for agent in &world.agents.all {
-        let status = replica.state.node(agent.id).map_or(NodeStatus::Initializing, |node| node.status);
+        let status = replica.state.nodes().get(agent.id).map_or(NodeStatus::Initializing, |node| node.status);
         if status != NodeStatus::Ready {
-            let reason = replica.state.node_reason(agent.id);
+            let reason = replica.state.nodes().status_reason(agent.id);
             return Err(world.broken("after the last fault, every node is ready again", agent, status, reason));
         }
     }
@@ -366,7 +366,9 @@ fn lose_most(seed: u64, nodes: usize, ago: u64) -> Result<(World, usize), Violat
 fn count(world: &World, such: impl Fn(NodeStatus, &str) -> bool) -> usize {
     let replica = world.leading().and_then(|leading| leading.machine.catalog.as_ref());
     let state = replica.map(|replica| &replica.state);
-    state.map_or(0, |state| state.nodes().filter(|node| such(node.status, state.node_reason(node.id))).count())
+    state.map_or(0, |state| {
+        state.nodes().iter().filter(|node| such(node.status, state.nodes().status_reason(node.id))).count()
+    })
 }
 
 fn violation(invariant: &'static str, what: String) -> Violation {

@@ -99,7 +99,7 @@ impl Sessions {
             let Some(report) = session.unread.take() else { return clock < session.last_received + ENDED_AFTER };
             self.has_news |= session.report.as_ref() != Some(&report);
             (session.last_received, session.report) = (clock, Some(report));
-            !catalog.node(*id).is_some_and(|node| node.epoch == session.epoch && node.status == NodeStatus::Down)
+            !catalog.nodes().get(*id).is_some_and(|node| node.epoch == session.epoch && node.status == NodeStatus::Down)
         });
         self.has_news |= self.open.len() != before;
     }
@@ -117,9 +117,10 @@ impl Sessions {
             report: session.report.clone(),
         };
         let links: BTreeMap<NodeId, Link> = self.open.iter().map(|(id, session)| (*id, link(session))).collect();
-        let see =
-            |node: &Arc<model::Node>| NodeObservation::new(node, catalog.node_reason(node.id), links.get(&node.id));
-        let seen: Vec<NodeObservation> = catalog.nodes().map(see).collect();
+        let see = |node: &Arc<model::Node>| {
+            NodeObservation::new(node, catalog.nodes().status_reason(node.id), links.get(&node.id))
+        };
+        let seen: Vec<NodeObservation> = catalog.nodes().iter().map(see).collect();
         judging.judge.evaluate(clock, &seen)
     }
 
@@ -131,7 +132,7 @@ impl Sessions {
     pub fn ring(&mut self, catalog: &Catalog) -> Arc<Ring> {
         let newest = catalog.table_index(Table::Nodes);
         if self.ring.0 != newest {
-            self.ring = (newest, Arc::new(Ring::new(catalog.nodes().map(|node| (node.id, node.status)))));
+            self.ring = (newest, Arc::new(Ring::new(catalog.nodes().iter().map(|node| (node.id, node.status)))));
         }
         Arc::clone(&self.ring.1)
     }

@@ -128,7 +128,7 @@ impl SimStateMachine {
     /// What a client reads from a key; 0 if nobody has written it.
     pub fn read(&self, key: u64) -> Option<u64> {
         let replica = self.catalog.as_ref()?;
-        let entry = replica.state.kv(&key.to_string());
+        let entry = replica.state.store().kv(&key.to_string());
         Some(entry.and_then(|entry| command(&entry.value)).unwrap_or_default())
     }
 }

@@ -20,9 +20,9 @@ pub(super) fn resolve(
 ) -> Result<Grants, HttpError> {
     let find = |Link { id, name }: &Link| {
         let (found, missing) = if id.is_empty() {
-            (catalog.consul_policy_named(name), format!("No such ACL policy with name {name:?}"))
+            (catalog.acl().consul_policy_named(name), format!("No such ACL policy with name {name:?}"))
         } else {
-            (catalog.consul_policy(parse_id(options, id)?), format!("No such policy with ID: {id}"))
+            (catalog.acl().consul_policy(parse_id(options, id)?), format!("No such policy with ID: {id}"))
         };
         found.map(|policy| policy.id).ok_or_else(|| invalid(options, &format!("{missing}; create it first")))
     };

@@ -18,7 +18,11 @@ const NAME_BYTES_MAX: usize = 128;
 
 pub(crate) async fn list(State(state): AppState, ConsulParams { options, .. }: ConsulParams) -> ApiResult {
     blocking_query(&state, &options, &[Table::Access], |catalog| {
-        Ok(catalog.consul_policies().map(|policy| Policy { rules: None, ..to_policy(policy) }).collect::<Vec<_>>())
+        Ok(catalog
+            .acl()
+            .consul_policies()
+            .map(|policy| Policy { rules: None, ..to_policy(policy) })
+            .collect::<Vec<_>>())
     })
     .await
 }
@@ -30,7 +34,7 @@ pub(crate) async fn read(
 ) -> ApiResult {
     let id = parse_id(&options, &id)?;
     blocking_query(&state, &options, &[Table::Access], |catalog| {
-        catalog.consul_policy(id).map(|policy| to_policy(policy)).ok_or_else(not_found)
+        catalog.acl().consul_policy(id).map(|policy| to_policy(policy)).ok_or_else(not_found)
     })
     .await
 }
@@ -43,7 +47,7 @@ pub(crate) async fn read_by_name(
     // Current clients look a policy up by name to find out whether it exists, and expect 404 for that.
     blocking_query(&state, &options, &[Table::Access], |catalog| {
         let missing = || HttpError::not_found("Requested policy does not exist: ACL not found");
-        catalog.consul_policy_named(&name).map(|policy| to_policy(policy)).ok_or_else(missing)
+        catalog.acl().consul_policy_named(&name).map(|policy| to_policy(policy)).ok_or_else(missing)
     })
     .await
 }
@@ -73,7 +77,7 @@ pub(crate) async fn update(
     }
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    let existing = catalog.consul_policy(parse_id(&options, &id)?);
+    let existing = catalog.acl().consul_policy(parse_id(&options, &id)?);
     let existing = existing.ok_or_else(|| invalid(&options, &format!("cannot find policy {id}")))?;
     if existing.id == ConsulPolicy::GLOBAL_MANAGEMENT && body.rules.as_ref() != Some(&existing.rules) {
         return Err(invalid(&options, "Changing the Rules for the builtin global-management policy is not permitted"));
@@ -85,7 +89,7 @@ pub(crate) async fn update(
 async fn set(state: &ServerState, options: &QueryOptions, id: PolicyId, seen: Index, body: Policy) -> ApiResult {
     let Policy { name, description, rules, datacenters, .. } = body;
     check_name(options, "Policy", &name, NAME_BYTES_MAX)?;
-    if state.snapshot().consul_policy_named(&name).is_some_and(|other| other.id != id) {
+    if state.snapshot().acl().consul_policy_named(&name).is_some_and(|other| other.id != id) {
         return Err(invalid(options, &format!("Invalid Policy: A Policy with Name {name:?} already exists")));
     }
     let (rules, datacenters) = (rules.unwrap_or_default(), datacenters.unwrap_or_default());
@@ -94,7 +98,7 @@ async fn set(state: &ServerState, options: &QueryOptions, id: PolicyId, seen: In
     let policy =
         ConsulPolicy { id, name, description, rules, datacenters, created_at_index: seen, modified_at_index: seen };
     let index = propose(state, options, ConsulAclChange::SetPolicy(policy), Some(seen)).await?;
-    let stored = state.snapshot().consul_policy(id).map(|policy| to_policy(policy));
+    let stored = state.snapshot().acl().consul_policy(id).map(|policy| to_policy(policy));
     let stored = stored.ok_or_else(|| HttpError::internal("the policy was deleted concurrently"))?;
     Ok(json_response(state, options, index, &stored))
 }

@@ -21,7 +21,7 @@ pub(crate) async fn list(State(state): AppState, ConsulParams { options, .. }: C
     blocking_query(&state, &options, &[Table::Access], |catalog| {
         let is_wanted =
             |role: &Role| options.get("policy").is_none_or(|id| role.policies.iter().any(|link| link.id == id));
-        Ok(catalog.consul_roles().map(|role| to_role(catalog, role)).filter(is_wanted).collect::<Vec<_>>())
+        Ok(catalog.acl().consul_roles().map(|role| to_role(catalog, role)).filter(is_wanted).collect::<Vec<_>>())
     })
     .await
 }
@@ -33,7 +33,7 @@ pub(crate) async fn read(
 ) -> ApiResult {
     let id = parse_id(&options, &id)?;
     blocking_query(&state, &options, &[Table::Access], |catalog| {
-        catalog.consul_role(id).map(|role| to_role(catalog, role)).ok_or_else(not_found)
+        catalog.acl().consul_role(id).map(|role| to_role(catalog, role)).ok_or_else(not_found)
     })
     .await
 }
@@ -44,7 +44,7 @@ pub(crate) async fn read_by_name(
     ConsulParams { options, .. }: ConsulParams,
 ) -> ApiResult {
     blocking_query(&state, &options, &[Table::Access], |catalog| {
-        catalog.consul_role_named(&name).map(|role| to_role(catalog, role)).ok_or_else(not_found)
+        catalog.acl().consul_role_named(&name).map(|role| to_role(catalog, role)).ok_or_else(not_found)
     })
     .await
 }
@@ -70,7 +70,7 @@ pub(crate) async fn update(
     check_same_id(&body, &id)?;
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    let existing = catalog.consul_role(parse_id(&options, &id)?);
+    let existing = catalog.acl().consul_role(parse_id(&options, &id)?);
     let existing = existing.ok_or_else(|| invalid(&options, &format!("cannot find role {id}")))?;
     set(&state, &options, existing.id, existing.modified_at_index, body).await
 }
@@ -80,7 +80,7 @@ async fn set(state: &ServerState, options: &QueryOptions, id: RoleId, seen: Inde
     let Role { name, description, policies, service_identities, node_identities, templated_policies, .. } = body;
     let catalog = state.snapshot();
     check_name(options, "Role", &name, NAME_BYTES_MAX)?;
-    if catalog.consul_role_named(&name).is_some_and(|other| other.id != id) {
+    if catalog.acl().consul_role_named(&name).is_some_and(|other| other.id != id) {
         return Err(invalid(options, &format!("Invalid Role: A Role with Name {name:?} already exists")));
     }
     let fields = GrantFields { policies, service_identities, node_identities, templated_policies };
@@ -88,7 +88,8 @@ async fn set(state: &ServerState, options: &QueryOptions, id: RoleId, seen: Inde
     let role = ConsulRole { id, name, description, grants, created_at_index: seen, modified_at_index: seen };
     let index = propose(state, options, ConsulAclChange::SetRole(role), Some(seen)).await?;
     let catalog = state.snapshot();
-    let stored = catalog.consul_role(id).ok_or_else(|| HttpError::internal("the role was deleted concurrently"))?;
+    let stored =
+        catalog.acl().consul_role(id).ok_or_else(|| HttpError::internal("the role was deleted concurrently"))?;
     Ok(json_response(state, options, index, &to_role(&catalog, stored)))
 }
 

@@ -56,7 +56,7 @@ pub(crate) async fn bootstrap(
     let body: BootstrapBody = if body.is_empty() { BootstrapBody::default() } else { decode("Request", &body)? };
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    let done_at = Some(catalog.consul_acl_bootstrapped_at()).filter(|index| *index != Index(0));
+    let done_at = Some(catalog.acl().consul_bootstrapped_at()).filter(|index| *index != Index(0));
     let owned_since = || owned_since(&state, &catalog).filter(|_| !request.has_management_token());
     if let Some(index) = done_at.or_else(owned_since) {
         return Err(HttpError::forbidden(format!(
@@ -85,9 +85,9 @@ fn owned_since(state: &ServerState, catalog: &Catalog) -> Option<Index> {
     };
     // Without a setting of its own, this API is managed with Nomad's tokens, and nobody expects a second bootstrap.
     let is_shared = state.acl_enforcement().consul == ConsulAclMode::Shared;
-    let of_nomad = catalog.acl_tokens().find(|token| is_shared && token.is_management);
+    let of_nomad = catalog.acl().tokens().find(|token| is_shared && token.is_management);
     let configured = state.config().acl.tokens.initial_management.as_ref().map(|_| catalog.index());
-    let of_consul = catalog.consul_tokens().find(is_manager);
+    let of_consul = catalog.acl().consul_tokens().find(is_manager);
     of_consul.map(|token| token.created_at_index).or(of_nomad.map(|token| token.created_at_index)).or(configured)
 }
 
@@ -108,9 +108,9 @@ pub(crate) async fn create(
     if !body.accessor_id.is_empty() {
         token.accessor = parse_id(&options, &body.accessor_id)?;
     }
-    let conflict = if catalog.consul_token(token.accessor).is_some() {
+    let conflict = if catalog.acl().consul_token(token.accessor).is_some() {
         "AccessorID is already in use".to_owned()
-    } else if catalog.consul_token_by_digest(&token.digest).is_some() {
+    } else if catalog.acl().consul_token_by_digest(&token.digest).is_some() {
         "SecretID is already in use".to_owned()
     } else if [&body.accessor_id, &body.secret_id].iter().any(|id| id.starts_with(RESERVED_PREFIX)) {
         format!("UUIDs with the prefix {RESERVED_PREFIX:?} are reserved")
@@ -217,10 +217,11 @@ pub(crate) async fn read(
 /// Adds the policies and roles that the token's rights come from.
 fn expand(state: &ServerState, catalog: &Catalog, token: &ConsulToken, response: &mut Value) {
     let policies: BTreeSet<_> = grants_of(catalog, token).flat_map(|grants| &grants.policies).collect();
-    let policies = policies.into_iter().filter_map(|id| catalog.consul_policy(*id)).map(|policy| to_policy(policy));
+    let policies =
+        policies.into_iter().filter_map(|id| catalog.acl().consul_policy(*id)).map(|policy| to_policy(policy));
     let identities = grants_of(catalog, token).flat_map(|grants| &grants.identities);
     let policies: Vec<_> = policies.chain(identities.map(super::templates::synthetic_policy)).collect();
-    let roles = token.roles.iter().filter_map(|id| catalog.consul_role(*id)).map(|role| to_role(catalog, role));
+    let roles = token.roles.iter().filter_map(|id| catalog.acl().consul_role(*id)).map(|role| to_role(catalog, role));
     let denies = state.acl_enforcement().consul.denies_by_default();
     response["ExpandedPolicies"] = json!(policies);
     response["ExpandedRoles"] = json!(roles.collect::<Vec<_>>());
@@ -275,14 +276,14 @@ pub(crate) async fn list(
     blocking_query(&state, &options, &[Table::Access], |catalog| {
         let view =
             |token: &Arc<_>| to_consul_token(catalog, token, &secret_of(&state, &options, &caller_secret, token));
-        Ok(catalog.consul_tokens().filter(is_wanted).map(view).collect::<Vec<_>>())
+        Ok(catalog.acl().consul_tokens().filter(is_wanted).map(view).collect::<Vec<_>>())
     })
     .await
 }
 
 /// As in Consul, an expired token counts as deleted.
 fn find(catalog: &Catalog, accessor: AccessorId) -> Option<&Arc<ConsulToken>> {
-    catalog.consul_token(accessor).filter(|token| !token.has_expired(clock::now()))
+    catalog.acl().consul_token(accessor).filter(|token| !token.has_expired(clock::now()))
 }
 
 fn secret_of(state: &ServerState, options: &QueryOptions, caller_secret: &CallerSecret, token: &ConsulToken) -> String {
@@ -295,7 +296,7 @@ fn secret_of(state: &ServerState, options: &QueryOptions, caller_secret: &Caller
 
 /// A global token can be created only in the authoritative region, which would not know of this one otherwise.
 fn check_locality(catalog: &Catalog, options: &QueryOptions, is_local: bool) -> Result<(), HttpError> {
-    let Some(region) = catalog.authoritative_region().filter(|_| !is_local) else { return Ok(()) };
+    let Some(region) = catalog.acl().authoritative_region().filter(|_| !is_local) else { return Ok(()) };
     let next = "create it in a datacenter of that region, or create a local token with -local";
     Err(invalid(options, &format!("global tokens are copied from the authoritative region {region:?}; {next}")))
 }
@@ -337,9 +338,9 @@ fn with_fields(
 
 fn find_role(catalog: &Catalog, options: &QueryOptions, Link { id, name }: &Link) -> Result<RoleId, HttpError> {
     let (found, wanted) = if id.is_empty() {
-        (catalog.consul_role_named(name), format!("name {name:?}"))
+        (catalog.acl().consul_role_named(name), format!("name {name:?}"))
     } else {
-        (catalog.consul_role(parse_id(options, id)?), format!("ID {id:?}"))
+        (catalog.acl().consul_role(parse_id(options, id)?), format!("ID {id:?}"))
     };
     let missing = || invalid(options, &format!("No such ACL role with {wanted}; create it first"));
     found.map(|role| role.id).ok_or_else(missing)
@@ -369,8 +370,10 @@ async fn store(
     let accessor = token.accessor;
     let index = propose(state, options, change(token), None).await?;
     let catalog = state.snapshot();
-    let stored =
-        catalog.consul_token(accessor).ok_or_else(|| HttpError::internal("the token was deleted concurrently"))?;
+    let stored = catalog
+        .acl()
+        .consul_token(accessor)
+        .ok_or_else(|| HttpError::internal("the token was deleted concurrently"))?;
     Ok((index, to_consul_token(&catalog, stored, secret)))
 }
 

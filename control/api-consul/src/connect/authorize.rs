@@ -32,7 +32,7 @@ pub(crate) async fn authorize(State(state): AppState, options: QueryOptions, bod
 /// In audit mode, intentions deny nothing.
 fn decide(catalog: &Catalog, source: &str, destination: &str, allows_by_default: bool) -> Authorization {
     let verdict = by_intentions(catalog, source, destination, allows_by_default);
-    if verdict.authorized || catalog.mesh_settings().audit.of_service(destination) != Some(true) {
+    if verdict.authorized || catalog.mesh().settings().audit.of_service(destination) != Some(true) {
         return verdict;
     }
     Authorization { authorized: true, reason: format!("Allowed by audit mode only. {}", verdict.reason) }
@@ -41,7 +41,7 @@ fn decide(catalog: &Catalog, source: &str, destination: &str, allows_by_default:
 /// An intention with rules for requests denies, as nothing here sees them.
 fn by_intentions(catalog: &Catalog, source: &str, destination: &str, allows_by_default: bool) -> Authorization {
     let by_precedence = [(source, destination), (ANY, destination), (source, ANY), (ANY, ANY)];
-    let Some(intention) = by_precedence.into_iter().find_map(|(from, to)| catalog.intention(from, to)) else {
+    let Some(intention) = by_precedence.into_iter().find_map(|(from, to)| catalog.mesh().intention(from, to)) else {
         let reason = format!(
             "No intention matches; access is {} by default",
             if allows_by_default { "allowed" } else { "denied" }

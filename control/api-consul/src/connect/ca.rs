@@ -47,7 +47,7 @@ fn to_roots(catalog: &Catalog) -> Result<CaRoots, HttpError> {
         let der = &authority.certificate_der;
         let details =
             CertificateDetails::of(der).map_err(|error| HttpError::internal(format!("invalid CA: {error}")))?;
-        let cross = catalog.cross_certificate_der().filter(|_| position == 0);
+        let cross = catalog.cluster().cross_certificate_der().filter(|_| position == 0);
         Ok(CaRoot {
             id: colon_hex(&pki::sha256(der)[..ROOT_ID_BYTES]),
             name: details.common_name,
@@ -66,7 +66,8 @@ fn to_roots(catalog: &Catalog) -> Result<CaRoots, HttpError> {
             modify_index: index,
         })
     };
-    let roots: Vec<CaRoot> = catalog.authorities().enumerate().map(to_root).collect::<Result<_, HttpError>>()?;
+    let roots: Vec<CaRoot> =
+        catalog.cluster().authorities().enumerate().map(to_root).collect::<Result<_, HttpError>>()?;
     let active_root_id = roots.first().map(|root| root.id.clone()).unwrap_or_default();
     Ok(CaRoots { active_root_id, trust_domain, roots })
 }
@@ -131,7 +132,7 @@ pub(crate) async fn sign(
     let request: LeafRequest = read_body(&body)?;
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    let node = forwarded_by.and_then(|Extension(ForwardedBy(id))| catalog.node(id));
+    let node = forwarded_by.and_then(|Extension(ForwardedBy(id))| catalog.nodes().get(id));
     let node = node.ok_or_else(|| HttpError::forbidden("Permission denied: ask an agent of this cluster"))?;
     check_without_acls(&state, &options, &name)?;
     let key = own_service(&catalog, &options, &name)?;

@@ -34,7 +34,7 @@ pub(crate) async fn ingress_health(
     Path(name): Path<String>,
     params: ConsulParams,
 ) -> ApiResult {
-    let index = |catalog: &Catalog| max_index(catalog, &TABLES).max(catalog.checks_index());
+    let index = |catalog: &Catalog| max_index(catalog, &TABLES).max(catalog.services().checks_index());
     let topics = TABLES.map(Topic::Table).into_iter().chain([Topic::Checks]).collect();
     let catalog = params.options.wait_for_index(&state, topics, &index).await?;
     params.check_datacenter(&catalog, state.datacenter())?;
@@ -56,7 +56,7 @@ fn services_of(catalog: &Catalog, entries: &ConfigEntries, gateway: &str) -> Vec
         let (of_namespace, name) = namespace::split(written);
         let is_covered = |key: &&str| namespace::split(key).0 == of_namespace && *key != gateway;
         let keys: BTreeSet<&str> = if name == ANY {
-            catalog.instances().map(|instance| instance.service.as_str()).filter(is_covered).collect()
+            catalog.services().instances().map(|instance| instance.service.as_str()).filter(is_covered).collect()
         } else {
             [written].into()
         };

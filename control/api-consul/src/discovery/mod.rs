@@ -51,7 +51,7 @@ pub(crate) async fn respond_with_checks<T: Serialize>(
 
 /// The catalog and its index for responses that contain the state of checks, or fields that instances lack.
 pub(crate) async fn wait_for_checks(state: &ServerState, params: &ConsulParams) -> Result<(Catalog, Index), HttpError> {
-    let index = |catalog: &Catalog| max_index(catalog, &TABLES).max(catalog.checks_index());
+    let index = |catalog: &Catalog| max_index(catalog, &TABLES).max(catalog.services().checks_index());
     let topics = TABLES.map(Topic::Table).into_iter().chain([Topic::Checks]).collect();
     let catalog = params.options.wait_for_index(state, topics, &index).await?;
     params.check_datacenter(&catalog, state.datacenter())?;
@@ -68,7 +68,9 @@ async fn respond_for_service<T: Serialize>(
     view: impl FnOnce(Vec<Registration<'_>>) -> Vec<T>,
 ) -> ApiResult {
     let tables = if server_services::named(name).is_some() { &[Table::Servers, Table::Nodes][..] } else { &[] };
-    let index = |catalog: &Catalog| catalog.health_index(catalog.registered_name(name)).max(max_index(catalog, tables));
+    let index = |catalog: &Catalog| {
+        catalog.services().health_index(catalog.services().registered_name(name)).max(max_index(catalog, tables))
+    };
     let topics = tables.iter().copied().map(Topic::Table).chain([Topic::service(name)]).collect();
     let catalog = params.options.wait_for_index(state, topics, &index).await?;
     params.check_datacenter(&catalog, state.datacenter())?;
@@ -82,7 +84,7 @@ pub(crate) fn of_service<'a>(
     name: &'a str,
     of_servers: &'a str,
 ) -> impl Iterator<Item = Registration<'a>> {
-    let instances = catalog.instances_of_service(catalog.registered_name(name)).filter(is_registered);
+    let instances = catalog.services().instances_of(catalog.services().registered_name(name)).filter(is_registered);
     let registered = instances.map(|instance| Registration::of(catalog, instance));
     registered.chain(server_services::registrations(catalog, name, of_servers))
 }
@@ -121,10 +123,13 @@ impl<'a> Listing<'a> {
     /// The nodes that match the request, also those without an agent.
     pub fn hosts(&self) -> Vec<Host<'a>> {
         let Self { catalog, params, .. } = *self;
-        let with_agent: BTreeSet<&str> = catalog.named_nodes().map(|node| node.name.as_str()).collect();
-        let external = catalog.external_nodes().filter(|node| !with_agent.contains(node.name.as_str()));
-        let all =
-            catalog.named_nodes().map(|node| Host::Node(node)).chain(external.map(|node| Host::ExternalNode(node)));
+        let with_agent: BTreeSet<&str> = catalog.nodes().iter_named().map(|node| node.name.as_str()).collect();
+        let external = catalog.registrations().external_nodes().filter(|node| !with_agent.contains(node.name.as_str()));
+        let all = catalog
+            .nodes()
+            .iter_named()
+            .map(|node| Host::Node(node))
+            .chain(external.map(|node| Host::ExternalNode(node)));
         let mut hosts: Vec<Host<'a>> = all.filter(|host| params.matches_host(host)).collect();
         params.sort(catalog, &mut hosts, |host| *host);
         hosts
@@ -133,9 +138,10 @@ impl<'a> Listing<'a> {
     /// Finds a node by its name, its id or a unique prefix of that, if the caller may see it.
     pub fn find_host(&self, wanted: &str) -> Option<Host<'a>> {
         let catalog = self.catalog;
-        let by_id = || catalog.node(NodeId(wanted.parse().ok()?));
-        let with_agent = catalog.node_named(wanted).or_else(by_id).map(|node| Host::Node(node));
-        let exact = with_agent.or_else(|| catalog.external_node(wanted).map(|node| Host::ExternalNode(node)));
+        let by_id = || catalog.nodes().get(NodeId(wanted.parse().ok()?));
+        let with_agent = catalog.nodes().named(wanted).or_else(by_id).map(|node| Host::Node(node));
+        let exact =
+            with_agent.or_else(|| catalog.registrations().external_node(wanted).map(|node| Host::ExternalNode(node)));
         let similar = || {
             let (hosts, prefix) = (self.hosts(), wanted.to_ascii_lowercase());
             let mut by_prefix =
@@ -150,18 +156,19 @@ impl<'a> Listing<'a> {
     pub fn registrations(&self) -> impl Iterator<Item = Registration<'a>> {
         let Self { catalog, params, .. } = *self;
         let is_wanted = move |instance: &&Instance| is_registered(instance) && params.can_read_service(instance);
-        let registered = catalog.instances().filter(is_wanted).map(|instance| Registration::of(catalog, instance));
+        let registered =
+            catalog.services().instances().filter(is_wanted).map(|instance| Registration::of(catalog, instance));
         registered.chain(self.readable_servers()).filter(|registration| params.matches_host(&registration.host))
     }
 
     pub fn registrations_of(&self, host: Host<'a>) -> Vec<Registration<'a>> {
         let Self { catalog, params, .. } = *self;
-        let mut ids: Vec<AllocId> = catalog.external_services_on(&host.name()).collect();
+        let mut ids: Vec<AllocId> = catalog.registrations().external_services_on(&host.name()).collect();
         if let Host::Node(node) = host {
-            ids.extend(catalog.allocs_of_node(node.id).map(|alloc| alloc.id));
-            ids.extend(catalog.node_services(node.id).map(|service| service.instance_id()));
+            ids.extend(catalog.allocs().of_node(node.id).map(|alloc| alloc.id));
+            ids.extend(catalog.registrations().node_services(node.id).map(|service| service.instance_id()));
         }
-        let instances = ids.into_iter().flat_map(|id| catalog.instances_of_alloc(id));
+        let instances = ids.into_iter().flat_map(|id| catalog.services().instances_of_alloc(id));
         let visible = instances.filter(|instance| is_registered(instance) && params.can_read_service(instance));
         let servers = self.readable_servers().filter(|server| server.host.name() == host.name());
         let mut all: Vec<_> = visible.map(|instance| Registration::of(catalog, instance)).chain(servers).collect();
@@ -224,7 +231,7 @@ pub(crate) async fn services(State(state): AppState, params: ConsulParams) -> Ap
             && params.can_read_service(instance)
             && params.matches_host(&host_of(&catalog, instance))
     };
-    for instance in catalog.instances().filter(wanted) {
+    for instance in catalog.services().instances().filter(wanted) {
         if params.matches_filter(|| Registration::of(&catalog, instance).to_catalog_service(params.style))? {
             services.entry(&instance.service).or_default().extend(&instance.tags);
         }

@@ -14,7 +14,8 @@ pub(super) fn named(name: &str) -> Option<&'static str> {
 
 /// Empty unless the name is that of a built-in service, and no registered service has it.
 pub(super) fn registrations<'a>(catalog: &'a Catalog, name: &str, of_servers: &'a str) -> Vec<Registration<'a>> {
-    let is_free = |name: &&str| catalog.instances_of_service(catalog.registered_name(name)).next().is_none();
+    let is_free =
+        |name: &&str| catalog.services().instances_of(catalog.services().registered_name(name)).next().is_none();
     let Some(name) = named(name).filter(is_free) else { return Vec::new() };
     let datacenter = datacenters::consul_name(catalog, of_servers);
     let index = catalog.table_index(Table::Servers);
@@ -26,11 +27,11 @@ pub(super) fn registrations<'a>(catalog: &'a Catalog, name: &str, of_servers: &'
         let host = node_of(catalog, server).map_or(Host::Server { server, datacenter, index }, Host::Node);
         Registration::of_server(catalog, instance, host)
     };
-    catalog.servers().zip(instances).map(registration).collect()
+    catalog.cluster().servers().zip(instances).map(registration).collect()
 }
 
 /// The node on the server's machine.
 fn node_of<'a>(catalog: &'a Catalog, server: &ServerRecord) -> Option<&'a Node> {
-    let at_its_address = || catalog.named_nodes().find(|node| node.address == server.rpc_address.ip());
-    catalog.node_named(&server.name).or_else(at_its_address).map(AsRef::as_ref)
+    let at_its_address = || catalog.nodes().iter_named().find(|node| node.address == server.rpc_address.ip());
+    catalog.nodes().named(&server.name).or_else(at_its_address).map(AsRef::as_ref)
 }

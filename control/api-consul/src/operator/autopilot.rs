@@ -13,7 +13,7 @@ use server::ServerState;
 
 pub(crate) async fn settings(State(state): AppState, request: OperatorRequest) -> ApiResult {
     blocking_query(&state, &request.options, &[Table::Cluster], |catalog| {
-        let mut settings = json!(autopilot::to_configuration(catalog.autopilot(), true));
+        let mut settings = json!(autopilot::to_configuration(catalog.cluster().autopilot(), true));
         // Features of Consul Enterprise.
         settings["RedundancyZoneTag"] = "".into();
         settings["UpgradeVersionTag"] = "".into();

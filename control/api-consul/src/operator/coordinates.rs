@@ -67,7 +67,7 @@ pub(crate) async fn update(State(state): AppState, request: OperatorRequest, bod
 
 /// The servers, at their distances from this one.
 pub(crate) async fn datacenters(State(state): AppState, request: OperatorRequest) -> ApiResult {
-    let servers: Vec<ServerRecord> = state.snapshot().servers().cloned().collect();
+    let servers: Vec<ServerRecord> = state.snapshot().cluster().servers().cloned().collect();
     let entries: Vec<Entry> =
         join_all(servers.into_iter().map(|server| locate(&state, server))).await.into_iter().flatten().collect();
     let reply = json!([{ "Datacenter": request.datacenter, "AreaID": "wan", "Coordinates": entries }]);

@@ -29,14 +29,14 @@ pub(crate) async fn list(State(state): AppState, request: OperatorRequest) -> Ap
     let catalog =
         if has_leader { request.options.wait_for_tables(&state, &[Table::Nodes]).await? } else { state.snapshot() };
     let is_wanted = |node: &Node| request.options.get("dc").is_none_or(|wanted| node.consul_datacenter() == wanted);
-    let visible = catalog.named_nodes().filter(|node| is_wanted(node) && request.can_read_node(&node.name));
+    let visible = catalog.nodes().iter_named().filter(|node| is_wanted(node) && request.can_read_node(&node.name));
     let members: Vec<_> = visible.map(|node| node_member(&state, &catalog, node)).collect();
     Ok(json_response(&state, &request.options, catalog.table_index(Table::Nodes), &members))
 }
 
 async fn list_servers(state: &ServerState, request: &OperatorRequest) -> ApiResult {
     let catalog = state.snapshot();
-    let visible = catalog.servers().filter(|server| request.can_read_node(&server.name));
+    let visible = catalog.cluster().servers().filter(|server| request.can_read_node(&server.name));
     let mut members = join_all(visible.map(|server| wan_member(state, server, &request.datacenter))).await;
     for route in state.regions().known() {
         let visible = route.region.servers.iter().filter(|server| request.can_read_node(&server.name));
@@ -49,12 +49,13 @@ async fn list_servers(state: &ServerState, request: &OperatorRequest) -> ApiResu
 pub(crate) async fn describe_caller(State(state): AppState, request: OperatorRequest) -> ApiResult {
     let node = request.node.ok_or_else(|| HttpError::not_found("the node has not registered yet"))?;
     let catalog = state.snapshot();
-    let count = |is_alive: bool| catalog.named_nodes().filter(|node| node.status.is_reachable() == is_alive).count();
+    let count =
+        |is_alive: bool| catalog.nodes().iter_named().filter(|node| node.status.is_reachable() == is_alive).count();
     let server = server_of(&state, &catalog, &node);
     let mut stats = json!({
         "consul": {
-            "known_servers": catalog.servers().count().to_string(),
-            "known_datacenters": (catalog.links().count() + 1).to_string(),
+            "known_servers": catalog.cluster().servers().count().to_string(),
+            "known_datacenters": (catalog.regions().links().count() + 1).to_string(),
             "bootstrap": (server.is_some() && matches!(state.config().mode, Mode::Form { expect: 1, .. })).to_string(),
             "leader": server.is_some_and(|server| state.leader() == Some(server.id)).to_string(),
             "leader_addr": state.leader_address().map(|address| address.to_string()).unwrap_or_default(),
@@ -97,8 +98,9 @@ pub(crate) async fn force_leave(
     state.read_barrier().await?;
     let catalog = state.snapshot();
     let wan_name = name.strip_suffix(&format!(".{}", request.datacenter));
-    let server = catalog.servers().find(|server| server.name == name || Some(server.name.as_str()) == wan_name);
-    let node = catalog.node_named(&name);
+    let server =
+        catalog.cluster().servers().find(|server| server.name == name || Some(server.name.as_str()) == wan_name);
+    let node = catalog.nodes().named(&name);
     if server.is_none() && node.is_none() {
         return Err(HttpError::internal(format!("agent: No node found with name '{name}'; see `consul members`")));
     }
@@ -119,7 +121,7 @@ async fn remove_failed_node(state: &ServerState, node: &Node) -> Result<(), Http
     };
     state.propose(command).await?;
     state.read_barrier().await?;
-    match state.snapshot().node(node.id) {
+    match state.snapshot().nodes().get(node.id) {
         None => Ok(()),
         Some(_) => Err(HttpError::internal(format!(
             "failed to remove node `{}`: it may still run tasks; try again once it is down and its allocations \
@@ -132,11 +134,11 @@ async fn remove_failed_node(state: &ServerState, node: &Node) -> Result<(), Http
 /// The server on a node's machine. Under Consul's name, both have the same name.
 fn server_of<'a>(state: &ServerState, catalog: &'a Catalog, node: &Node) -> Option<&'a ServerRecord> {
     let is_here = |server: &&ServerRecord| server.rpc_address.ip() == node.address;
-    let by_name = catalog.servers().find(|server| server.name == node.name);
+    let by_name = catalog.cluster().servers().find(|server| server.name == node.name);
     if state.compatibility_mode() {
         by_name
     } else {
-        by_name.filter(is_here).or_else(|| catalog.servers().find(is_here))
+        by_name.filter(is_here).or_else(|| catalog.cluster().servers().find(is_here))
     }
 }
 

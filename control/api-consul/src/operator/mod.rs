@@ -32,9 +32,10 @@ impl FromRequestParts<Arc<ServerState>> for OperatorRequest {
 
     async fn from_request_parts(parts: &mut Parts, state: &Arc<ServerState>) -> Result<Self, HttpError> {
         let (options, catalog) = (QueryOptions::from_request_parts(parts, state).await?, state.snapshot());
-        let node = parts.extensions.get().and_then(|ForwardedBy(id)| catalog.node(*id)).cloned();
-        let is_local =
-            |name: &&str| *name == state.datacenter() || catalog.nodes().any(|node| node.consul_datacenter() == *name);
+        let node = parts.extensions.get().and_then(|ForwardedBy(id)| catalog.nodes().get(*id)).cloned();
+        let is_local = |name: &&str| {
+            *name == state.datacenter() || catalog.nodes().iter().any(|node| node.consul_datacenter() == *name)
+        };
         // Without compatibility mode, the status routes answer for any datacenter.
         let is_checked = state.compatibility_mode() || !parts.uri.path().contains("/v1/status/");
         let wanted = options.get("dc").filter(|_| is_checked);

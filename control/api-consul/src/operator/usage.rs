@@ -14,11 +14,11 @@ const PROXY_KINDS: [&str; 6] =
 
 pub(crate) async fn read(State(state): AppState, request: OperatorRequest) -> ApiResult {
     blocking_query(&state, &request.options, &[Table::Nodes, Table::Services], |catalog| {
-        let names: BTreeSet<_> = catalog.instances().map(|instance| &instance.service).collect();
-        let instances = catalog.instances().count();
+        let names: BTreeSet<_> = catalog.services().instances().map(|instance| &instance.service).collect();
+        let instances = catalog.services().instances().count();
         let proxies: serde_json::Map<_, _> = PROXY_KINDS.iter().map(|kind| ((*kind).to_owned(), 0.into())).collect();
         let usage = json!({
-            "Nodes": catalog.named_nodes().count() + catalog.external_nodes().count(),
+            "Nodes": catalog.nodes().iter_named().count() + catalog.registrations().external_nodes().count(),
             "Services": names.len(),
             "ServiceInstances": instances,
             "BillableServiceInstances": instances,

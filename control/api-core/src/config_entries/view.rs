@@ -23,8 +23,10 @@ pub struct EntryView {
 /// All entries, as nodes see them.
 pub fn load(catalog: &Catalog) -> ConfigEntries {
     let (mut entries, mut errors) =
-        ConfigEntries::from_stored(catalog.config_entries().values().map(|entry| entry.body.as_str()));
-    errors.extend(entries.add_permissions(catalog.intentions().map(|one| (one.destination.as_str(), to_source(one)))));
+        ConfigEntries::from_stored(catalog.mesh().config_entries().values().map(|entry| entry.body.as_str()));
+    errors.extend(
+        entries.add_permissions(catalog.mesh().intentions().map(|one| (one.destination.as_str(), to_source(one)))),
+    );
     for error in errors {
         tracing::warn!(%error, "skipped a config entry that this release cannot read");
     }
@@ -38,7 +40,7 @@ pub async fn chain_reply(catalog: Catalog, service: String, options: ChainOption
 
 pub fn find(catalog: &Catalog, kind: Kind, key: &str) -> Result<Option<EntryView>, HttpError> {
     if kind != Kind::ServiceIntentions {
-        return catalog.config_entry(kind.as_str(), key).map(|entry| of_stored(entry)).transpose();
+        return catalog.mesh().config_entry(kind.as_str(), key).map(|entry| of_stored(entry)).transpose();
     }
     let intentions: Vec<&Intention> = intentions_to(catalog, key).collect();
     (!intentions.is_empty()).then(|| of_intentions(catalog, key, &intentions)).transpose()
@@ -47,21 +49,21 @@ pub fn find(catalog: &Catalog, kind: Kind, key: &str) -> Result<Option<EntryView
 /// The entries of a kind whose keys are wanted, ordered by key.
 pub fn list(catalog: &Catalog, kind: Kind, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<EntryView>, HttpError> {
     if kind != Kind::ServiceIntentions {
-        let of_kind = catalog.config_entries().values().filter(|entry| entry.kind == kind.as_str());
+        let of_kind = catalog.mesh().config_entries().values().filter(|entry| entry.kind == kind.as_str());
         return of_kind.filter(|entry| is_wanted(&entry.name)).map(|entry| of_stored(entry)).collect();
     }
     let mut by_destination: BTreeMap<&str, Vec<&Intention>> = BTreeMap::new();
-    catalog.intentions().for_each(|one| by_destination.entry(&one.destination).or_default().push(one));
+    catalog.mesh().intentions().for_each(|one| by_destination.entry(&one.destination).or_default().push(one));
     let wanted = by_destination.iter().filter(|(destination, _)| is_wanted(destination));
     wanted.map(|(destination, intentions)| of_intentions(catalog, destination, intentions)).collect()
 }
 
 pub(super) fn intentions_to<'a>(catalog: &'a Catalog, destination: &'a str) -> impl Iterator<Item = &'a Intention> {
-    catalog.intentions().map(AsRef::as_ref).filter(move |intention| intention.destination == destination)
+    catalog.mesh().intentions().map(AsRef::as_ref).filter(move |intention| intention.destination == destination)
 }
 
 pub(super) fn header<'a>(catalog: &'a Catalog, destination: &str) -> Option<&'a ConfigEntry> {
-    catalog.config_entry(Kind::ServiceIntentions.as_str(), destination).map(AsRef::as_ref)
+    catalog.mesh().config_entry(Kind::ServiceIntentions.as_str(), destination).map(AsRef::as_ref)
 }
 
 pub(super) fn to_source(intention: &Intention) -> SourceIntention {
@@ -85,7 +87,7 @@ fn of_intentions(catalog: &Catalog, destination: &str, intentions: &[&Intention]
     let entry = Entry::from_intentions(destination, header.map(|header| header.body.as_str()), sources);
     let created = intentions.iter().map(|one| one.created_at_index).chain(header.map(|one| one.created_at_index));
     // Only a header records when a source was deleted. Without one, a check-and-set must fail after any change.
-    let of_header = header.map_or(catalog.config_index(), |header| header.modified_at_index);
+    let of_header = header.map_or(catalog.mesh().config_index(), |header| header.modified_at_index);
     let modified = intentions.iter().map(|one| one.modified_at_index).fold(of_header, Index::max);
     Ok(EntryView {
         body: entry.map_err(|error| HttpError::internal(error.to_string()))?.to_value(),

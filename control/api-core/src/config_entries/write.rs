@@ -70,7 +70,7 @@ async fn commit(
     for _ in 0..ATTEMPTS_MAX {
         state.read_barrier().await?;
         let (catalog, plan) = (state.snapshot(), Arc::clone(&plan));
-        let (since, index) = (catalog.config_index(), catalog.index());
+        let (since, index) = (catalog.mesh().config_index(), catalog.index());
         let change = match COMPILING.run(move || plan(&catalog)).await?? {
             Plan::Propose(change) => ConfigChange { since, ..change },
             Plan::Unchanged => return Ok(Some(index)),
@@ -93,7 +93,7 @@ fn plan_store(catalog: &Catalog, entry: &Entry, cas: Option<Index>) -> Result<Pl
     let body = entry.without_sources();
     let intentions =
         if kind == Kind::ServiceIntentions { replace_sources(catalog, key, entry.intentions())? } else { Vec::new() };
-    let is_stored = catalog.config_entry(kind.as_str(), key).is_some_and(|stored| stored.body == body);
+    let is_stored = catalog.mesh().config_entry(kind.as_str(), key).is_some_and(|stored| stored.body == body);
     if is_stored && intentions.is_empty() && cas.is_none() {
         return Ok(Plan::Unchanged);
     }
@@ -109,7 +109,7 @@ fn plan_remove(catalog: &Catalog, kind: Kind, key: &str, cas: Option<Index>) -> 
     }
     let intentions =
         if kind == Kind::ServiceIntentions { replace_sources(catalog, key, Vec::new())? } else { Vec::new() };
-    if intentions.is_empty() && catalog.config_entry(kind.as_str(), key).is_none() {
+    if intentions.is_empty() && catalog.mesh().config_entry(kind.as_str(), key).is_none() {
         return Ok(Plan::Unchanged);
     }
     load(catalog).without(kind, key).map_err(|error| refused(format!("other entries depend on it: {error}")))?;
@@ -119,7 +119,7 @@ fn plan_remove(catalog: &Catalog, kind: Kind, key: &str, cas: Option<Index>) -> 
 
 fn plan_intention(catalog: &Catalog, change: &IntentionChange, cas: Option<Index>) -> Result<Plan, HttpError> {
     let (source, destination) = replaced(change);
-    let modified = catalog.intention(source, destination).map(|existing| existing.modified_at_index);
+    let modified = catalog.mesh().intention(source, destination).map(|existing| existing.modified_at_index);
     if cas.is_some_and(|cas| cas != modified.unwrap_or_default()) {
         return Ok(Plan::Outdated);
     }
@@ -151,7 +151,7 @@ fn replace_sources(
         |old: &Intention| IntentionChange::Delete { source: old.source.clone(), destination: destination.to_owned() };
     let mut changes: Vec<IntentionChange> = dropped.map(delete).collect();
     for (index, source) in sources.into_iter().enumerate() {
-        if catalog.intention(&source.source, destination).is_none_or(|existing| to_source(existing) != source) {
+        if catalog.mesh().intention(&source.source, destination).is_none_or(|existing| to_source(existing) != source) {
             let intention = to_intention(source, destination);
             intention.check().map_err(|reason| refused(format!("Sources[{index}]: {reason}")))?;
             changes.push(IntentionChange::Set(intention));

@@ -53,7 +53,7 @@ pub async fn set(state: &ServerState, options: &QueryOptions, body: &[u8]) -> Ap
     // Reads report an index of at least 1, also for settings that were never written.
     let cas = cas.map(|index| if index == Index(1) { Index(0) } else { index });
     let command = |catalog: &Catalog| {
-        let current = catalog.autopilot();
+        let current = catalog.cluster().autopilot();
         Ok(Command::SetAutopilot { autopilot: merge(current, &body)?, cas: cas.or(Some(current.modified_at_index)) })
     };
     let (updated, index) = update_settings(state, command, cas.is_none()).await?;
@@ -166,7 +166,7 @@ fn to_server_health(
     catalog: &Catalog,
     compatibility_mode: bool,
 ) -> replies::ServerHealth {
-    let record = catalog.server(ServerId(server.id));
+    let record = catalog.cluster().server(ServerId(server.id));
     replies::ServerHealth {
         id: server.id.to_string(),
         name: record.map(|record| record.name.clone()).unwrap_or_default(),

@@ -53,7 +53,7 @@ pub async fn requested_server(state: &ServerState, options: &QueryOptions) -> Re
             format!("{key} {value:?} was not found in the Raft configuration; see `meshctl operator raft list-peers`");
         HttpError::new(status, text)
     };
-    state.snapshot().servers().find(is_wanted).map(|server| Some(server.id)).ok_or_else(missing)
+    state.snapshot().cluster().servers().find(is_wanted).map(|server| Some(server.id)).ok_or_else(missing)
 }
 
 /// The listed servers, and removed ones that still vote. Without the latter, clients could not
@@ -71,9 +71,10 @@ fn raft_servers(
         voter: status.voters.contains(&id.0),
         raft_protocol: "3".to_owned(),
     };
-    let listed = catalog.servers().map(|server| to_raft_server(server.id, &server.name, Some(server.rpc_address)));
+    let listed =
+        catalog.cluster().servers().map(|server| to_raft_server(server.id, &server.name, Some(server.rpc_address)));
     let in_raft = status.voters.iter().chain(&status.learners).copied().map(ServerId);
-    let removed = in_raft.filter(|id| catalog.server(*id).is_none());
+    let removed = in_raft.filter(|id| catalog.cluster().server(*id).is_none());
     listed.chain(removed.map(|id| to_raft_server(id, "(removed)", address(id)))).collect()
 }
 

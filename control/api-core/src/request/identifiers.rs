@@ -82,7 +82,7 @@ impl NamespaceName {
     }
 
     pub fn find_variable<'a>(&self, catalog: &'a Catalog, path: &Name) -> Option<&'a Arc<Variable>> {
-        catalog.variable(self.as_str(), path)
+        catalog.store().variable(self.as_str(), path)
     }
 
     /// The key that represents the lock of a variable.

@@ -199,7 +199,7 @@ impl QueryOptions {
         if self.compatibility_mode || self.namespace() == ALL_NAMESPACES {
             return Ok(());
         }
-        catalog.check_namespace(self.namespace()).map_err(|error| HttpError::not_found(error.to_string()))
+        catalog.namespaces().check_exists(self.namespace()).map_err(|error| HttpError::not_found(error.to_string()))
     }
 
     /// Fails if a request to Consul's API has a parameter that is not supported.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// The servers of all regions, and which of them are alive.
 pub async fn known_servers(state: &ServerState) -> Vec<nomad_api::AgentMember> {
-    let servers: Vec<ServerRecord> = state.snapshot().servers().cloned().collect();
+    let servers: Vec<ServerRecord> = state.snapshot().cluster().servers().cloned().collect();
     let mut members = join_all(servers.iter().map(|server| agent_member(state, server))).await;
     for route in state.regions().known() {
         members.extend(route.region.servers.iter().map(|server| remote_member(state, &route, server)));
@@ -55,7 +55,7 @@ pub async fn agent_member(state: &ServerState, server: &ServerRecord) -> nomad_a
 
 pub fn voter_addresses(state: &ServerState, catalog: &Catalog) -> Vec<String> {
     let voters = state.status().borrow().voters.clone();
-    let servers = catalog.servers().filter(|server| voters.contains(&server.id.0));
+    let servers = catalog.cluster().servers().filter(|server| voters.contains(&server.id.0));
     servers.map(|server| server.rpc_address.to_string()).collect()
 }
 
@@ -75,7 +75,7 @@ pub fn raft_stats(state: &ServerState) -> serde_json::Value {
         "fsm_pending": status.commit.saturating_sub(status.applied).to_string(),
         "last_contact": if state.is_leader() { "0".to_owned() } else { format!("{last_contact}ms") },
         "num_peers": status.voters.len().saturating_sub(1).to_string(),
-        "latest_configuration": format!("[{}]", catalog.servers().map(describe).collect::<Vec<_>>().join(" ")),
+        "latest_configuration": format!("[{}]", catalog.cluster().servers().map(describe).collect::<Vec<_>>().join(" ")),
         "protocol_version": "3",
     })
 }
@@ -93,9 +93,9 @@ pub fn to_region_link(link: &RegionLink) -> replies::RegionLink {
 /// For each group of the job, every node's score or the reasons why it is infeasible, best first.
 pub fn node_scores(catalog: &Catalog, job: &model::Job) -> BTreeMap<String, Vec<replies::NodeScore>> {
     let state = state_of(catalog);
-    let allocs = catalog.allocs_of_job(&job.id).map(AsRef::as_ref).collect();
-    let settings = catalog.scheduler_settings_of(&job.node_pool);
-    let view = ClusterView { settings, ..ClusterView::new(&state, catalog.job_versions(&job.id), allocs, None) };
+    let allocs = catalog.allocs().of_job(&job.id).map(AsRef::as_ref).collect();
+    let settings = catalog.cluster().scheduler_settings_of(&job.node_pool);
+    let view = ClusterView { settings, ..ClusterView::new(&state, catalog.jobs().versions(&job.id), allocs, None) };
     let group_scores = |group: &model::TaskGroup| {
         let explanations = scheduler::explain_nodes(&view, job, group, 0);
         (group.name.clone(), explanations.iter().map(to_node_score).collect())

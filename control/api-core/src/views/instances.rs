@@ -34,16 +34,17 @@ pub enum Host<'a> {
 }
 
 pub fn host_of<'a>(catalog: &'a Catalog, instance: &'a Instance) -> Host<'a> {
-    let external = || Host::named(catalog, &catalog.external_service(instance)?.catalog_entry.as_ref()?.node);
-    let of_agent = catalog.node(instance.node_id).map(|node| Host::Node(node));
+    let external =
+        || Host::named(catalog, &catalog.registrations().external_service(instance)?.catalog_entry.as_ref()?.node);
+    let of_agent = catalog.nodes().get(instance.node_id).map(|node| Host::Node(node));
     of_agent.or_else(external).unwrap_or(Host::AddressOnly(instance))
 }
 
 impl<'a> Host<'a> {
     /// The live node with an agent that has this name, or else the external one.
     pub fn named(catalog: &'a Catalog, name: &str) -> Option<Self> {
-        let external = || catalog.external_node(name).map(|node| Host::ExternalNode(node));
-        catalog.live_node_named(name).map(|node| Host::Node(node)).or_else(external)
+        let external = || catalog.registrations().external_node(name).map(|node| Host::ExternalNode(node));
+        catalog.nodes().live_named(name).map(|node| Host::Node(node)).or_else(external)
     }
 
     pub fn name(&self) -> Cow<'a, str> {
@@ -131,8 +132,11 @@ impl<'a> Host<'a> {
     /// The node's liveness, which is unknown without an agent, and the checks of the node that its agent runs.
     fn agent_checks(self, catalog: &Catalog) -> Vec<HealthCheck> {
         let Host::Node(node) = self else { return Vec::new() };
-        let registered =
-            catalog.node_checks(node.id).iter().map(|check| HealthCheck::from_node_check(&node.name, check));
+        let registered = catalog
+            .registrations()
+            .node_checks(node.id)
+            .iter()
+            .map(|check| HealthCheck::from_node_check(&node.name, check));
         let registered = registered.map(|check| check.in_catalog(node.modified_at_index));
         [HealthCheck::liveness(node)].into_iter().chain(registered).collect()
     }
@@ -161,7 +165,10 @@ enum Source<'a> {
 
 impl<'a> Registration<'a> {
     pub fn of(catalog: &'a Catalog, instance: &'a Instance) -> Self {
-        let source = match (catalog.node_service(instance), catalog.external_service(instance)) {
+        let source = match (
+            catalog.registrations().node_service(instance),
+            catalog.registrations().external_service(instance),
+        ) {
             (Some(service), _) => Source::Agent(service),
             (None, Some(external)) => Source::External(external),
             (None, None) => Source::Job(catalog.declaration(instance)),
@@ -229,7 +236,7 @@ impl<'a> Registration<'a> {
             Some(entry) => entry.tagged_addresses.clone(),
             None => self.catalog.tagged_addresses(&self.instance),
         };
-        let (datacenter, vip) = (self.host.datacenter(), self.catalog.vip(&self.instance.service));
+        let (datacenter, vip) = (self.host.datacenter(), self.catalog.services().vip(&self.instance.service));
         let details = InstanceDetails { id: self.id(), datacenter, weights, tagged_addresses: tagged.clone(), vip };
         let mut service = Service::from_instance(&self.instance, details);
         if let Some(verbatim) = self.verbatim() {
@@ -304,7 +311,7 @@ pub fn failing_checks(catalog: &Catalog, instance: &Instance) -> Vec<HealthCheck
 
 /// The checks that were written to the catalog for a service of the node or, with an empty id, for the whole node.
 fn external_checks(catalog: &Catalog, node: &str, service_id: &str) -> Vec<HealthCheck> {
-    let checks = catalog.external_checks(node).filter(|check| check.service_id == service_id);
+    let checks = catalog.registrations().external_checks(node).filter(|check| check.service_id == service_id);
     checks.map(|check| external_check(check)).collect()
 }
 

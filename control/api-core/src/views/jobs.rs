@@ -12,13 +12,13 @@ pub const JOB_TABLES: [Table; 3] = [Table::Jobs, Table::Allocs, Table::Evals];
 /// and "dead" otherwise. As in Nomad, tasks of a dead job may still be stopping.
 pub fn status(catalog: &Catalog, job: &Job) -> &'static str {
     let is_waiting = |status| matches!(status, EvalStatus::Pending | EvalStatus::Blocked);
-    if catalog.allocs_of_job(&job.id).any(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run) {
+    if catalog.allocs().of_job(&job.id).any(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run) {
         "running"
     } else if job.stopped {
         "dead"
     } else if job.is_template() {
         "running"
-    } else if catalog.evals_of_job(&job.id).any(|eval| is_waiting(eval.status)) || waits_for_regions(catalog, job) {
+    } else if catalog.evals().of_job(&job.id).any(|eval| is_waiting(eval.status)) || waits_for_regions(catalog, job) {
         "pending"
     } else {
         "dead"
@@ -27,20 +27,20 @@ pub fn status(catalog: &Catalog, job: &Job) -> &'static str {
 
 fn waits_for_regions(catalog: &Catalog, job: &Job) -> bool {
     let is_pending = |latest: &Arc<model::Deployment>| latest.status == model::DeploymentStatus::Pending;
-    job.multiregion.is_some() && catalog.latest_deployment(&job.id).is_some_and(is_pending)
+    job.multiregion.is_some() && catalog.deployments().latest(&job.id).is_some_and(is_pending)
 }
 
 pub fn job_summary(catalog: &Catalog, job: &Job) -> nomad_api::JobSummary {
     let mut groups: BTreeMap<String, nomad_api::TaskGroupSummary> =
         job.groups.iter().map(|group| (group.name.clone(), Default::default())).collect();
-    for alloc in catalog.allocs_of_job(&job.id) {
+    for alloc in catalog.allocs().of_job(&job.id) {
         count(groups.entry(alloc.group.clone()).or_default(), alloc);
     }
-    let newest = catalog.evals_of_job(&job.id).max_by_key(|eval| eval.modified_at_index);
+    let newest = catalog.evals().of_job(&job.id).max_by_key(|eval| eval.modified_at_index);
     for (group, queued) in newest.into_iter().flat_map(|eval| &eval.queued) {
         groups.entry(group.clone()).or_default().queued = *queued;
     }
-    let indices = catalog.job_indices(&job.id);
+    let indices = catalog.jobs().indices(&job.id);
     nomad_api::JobSummary {
         job_id: job.id.name().to_owned(),
         namespace: job.id.namespace().to_owned(),
@@ -66,9 +66,9 @@ fn count(summary: &mut nomad_api::TaskGroupSummary, alloc: &Allocation) {
 /// The numbers of pending, running and dead children of a periodic or parameterized job.
 fn children(catalog: &Catalog, id: &JobId) -> nomad_api::JobChildrenSummary {
     let mut summary = nomad_api::JobChildrenSummary::default();
-    for child in catalog.children(id) {
-        let is_running = catalog.allocs_of_job(&child.id).any(|alloc| alloc.is_live());
-        match (is_running, catalog.is_finished(child)) {
+    for child in catalog.jobs().children(id) {
+        let is_running = catalog.allocs().of_job(&child.id).any(|alloc| alloc.is_live());
+        match (is_running, catalog.is_job_finished(child)) {
             (true, _) => summary.running += 1,
             (false, true) => summary.dead += 1,
             (false, false) => summary.pending += 1,

@@ -42,7 +42,7 @@ pub fn to_session(catalog: &Catalog, session: &LockSession) -> Session {
 }
 
 pub fn node_name<'a>(catalog: &'a Catalog, session: &'a LockSession) -> &'a str {
-    let with_agent = session.node_id.and_then(|id| catalog.node(id)).map(|node| &node.name);
+    let with_agent = session.node_id.and_then(|id| catalog.nodes().get(id)).map(|node| &node.name);
     with_agent.or(session.details.external_node.as_ref()).map_or("", String::as_str)
 }
 

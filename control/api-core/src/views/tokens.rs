@@ -13,7 +13,7 @@ use nomad_api::{go_duration, replies, rfc3339};
 pub fn to_nomad_token(catalog: &Catalog, token: &AclToken, secret: &str) -> replies::AclToken {
     let link = |id: &RoleId| replies::AclRoleLink {
         id: id.to_string(),
-        name: catalog.acl_role(*id).map(|role| role.name.clone()).unwrap_or_default(),
+        name: catalog.acl().role(*id).map(|role| role.name.clone()).unwrap_or_default(),
     };
     let role_ids: Vec<String> = token.roles.iter().map(RoleId::to_string).collect();
     replies::AclToken {
@@ -37,7 +37,7 @@ pub fn to_nomad_token(catalog: &Catalog, token: &AclToken, secret: &str) -> repl
 pub fn to_consul_token(catalog: &Catalog, token: &ConsulToken, secret: &str) -> Token {
     let GrantFields { policies, service_identities, node_identities, templated_policies } =
         GrantFields::of(catalog, &token.grants);
-    let roles = token.roles.iter().filter_map(|id| catalog.consul_role(*id));
+    let roles = token.roles.iter().filter_map(|id| catalog.acl().consul_role(*id));
     let roles: Vec<_> = roles.map(|role| Link { id: role.id.to_string(), name: role.name.clone() }).collect();
     let grants = (&policies, &roles, &service_identities, &node_identities, &templated_policies);
     Token {
@@ -77,7 +77,7 @@ pub struct GrantFields {
 impl GrantFields {
     /// Leaves out links to deleted policies.
     pub fn of(catalog: &Catalog, grants: &Grants) -> Self {
-        let policies = grants.policies.iter().filter_map(|id| catalog.consul_policy(*id));
+        let policies = grants.policies.iter().filter_map(|id| catalog.acl().consul_policy(*id));
         let policies = policies.map(|policy| Link { id: policy.id.to_string(), name: policy.name.clone() }).collect();
         let mut fields = Self { policies, ..Self::default() };
         for Identity { kind, name, datacenters } in grants.identities.iter().cloned() {

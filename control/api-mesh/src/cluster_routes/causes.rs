@@ -50,8 +50,9 @@ pub(super) fn of_instance(
     state: InstanceState,
     job_time: Option<Timestamp>,
 ) -> String {
-    let of_alloc =
-        || job_health::why_unhealthy(catalog, catalog.alloc(instance.alloc_id)?, instance.service_name(), job_time?);
+    let of_alloc = || {
+        job_health::why_unhealthy(catalog, catalog.allocs().get(instance.alloc_id)?, instance.service_name(), job_time?)
+    };
     let of_check = || {
         let worst = failing_checks(catalog, instance).into_iter().max_by_key(|check| check.status == "critical")?;
         // The output of a node's check is not the service's to read.
@@ -114,7 +115,12 @@ pub(crate) async fn answer_node(State(state): AppState) -> ApiResult {
                 checks: critical.map(|check| check.name).collect(),
             }
         };
-        catalog.instances().filter(|instance| instance.health == Health::Critical).map(describe).collect::<Vec<_>>()
+        catalog
+            .services()
+            .instances()
+            .filter(|instance| instance.health == Health::Critical)
+            .map(describe)
+            .collect::<Vec<_>>()
     };
     Ok(Json(offload::ROUTES.run(list).await?).into_response())
 }

@@ -79,7 +79,8 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
 /// The overrides in those keys that are wanted.
 fn overrides(catalog: &Catalog, is_wanted: impl Fn(&str) -> bool) -> Overrides {
     let is_override = |key: &str| key == OVERRIDES_KEY || key[OVERRIDES_KEY.len()..].starts_with('/');
-    let entries = catalog.kv_prefix(OVERRIDES_KEY).filter(|entry| is_override(&entry.key) && is_wanted(&entry.key));
+    let entries =
+        catalog.store().kv_prefix(OVERRIDES_KEY).filter(|entry| is_override(&entry.key) && is_wanted(&entry.key));
     let texts: Vec<_> = entries.map(|entry| (entry.key.as_str(), String::from_utf8_lossy(&entry.value))).collect();
     Overrides::parse(texts.iter().map(|(key, text)| (*key, &**text)))
 }
@@ -94,7 +95,7 @@ fn permitted_namespaces(
     if options.namespace() == ALL_NAMESPACES && options.may(Permission::Management) {
         return Ok(None);
     }
-    let (scope, namespaces) = (options.namespace_scope(catalog, capability)?, catalog.namespaces());
+    let (scope, namespaces) = (options.namespace_scope(catalog, capability)?, catalog.namespaces().all());
     let names: Vec<&str> = namespaces.iter().map(|one| one.name.as_str()).filter(|name| scope.contains(name)).collect();
     Ok(Some(names.join(",")))
 }

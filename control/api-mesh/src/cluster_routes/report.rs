@@ -111,10 +111,10 @@ struct Reporter<'a> {
 
 impl<'a> Reporter<'a> {
     fn new(sources: &'a Sources<'a>, topology: Topology<'a>) -> Self {
-        let policy = sources.catalog.mesh_policy();
+        let policy = sources.catalog.mesh().policy();
         let mut reporter =
             Self { sources, topology, policy, declaring: HashMap::new(), failing_dependencies: HashMap::new() };
-        for job in sources.catalog.jobs().filter(|job| !job.stopped) {
+        for job in sources.catalog.jobs().iter().filter(|job| !job.stopped) {
             let services = job.groups.iter().flat_map(|group| group.all_services());
             for name in services.map(|service| service.name.as_str()).collect::<BTreeSet<_>>() {
                 reporter.declaring.entry((job.id.namespace(), name)).or_default().push(job);
@@ -271,8 +271,9 @@ impl<'a> Reporter<'a> {
         let Member { service, address, instance, share, options, is_overridden } = member;
         let (namespace, name) = namespace::split(&service);
         let catalog = self.sources.catalog;
-        let alloc = instance.filter(|_| self.may_read_jobs(namespace)).and_then(|one| catalog.alloc(one.alloc_id));
-        let on_node = instance.filter(|instance| catalog.node(instance.node_id).is_some());
+        let alloc =
+            instance.filter(|_| self.may_read_jobs(namespace)).and_then(|one| catalog.allocs().get(one.alloc_id));
+        let on_node = instance.filter(|instance| catalog.nodes().get(instance.node_id).is_some());
         let (state, reason) = instance.map_or((InstanceState::Static, String::new()), |one| self.state_and_reason(one));
         Target {
             service: name.to_owned(),

@@ -92,7 +92,8 @@ pub(crate) async fn follow(State(state): AppState, options: QueryOptions, Query(
 
 /// The nodes to follow, and a sentence that says which are left out.
 fn choose_nodes(catalog: &Catalog) -> (Vec<&Node>, String) {
-    let nodes = catalog.nodes().map(|node| &**node).filter(|node| node.runs_tasks() && node.status != NodeStatus::Down);
+    let nodes =
+        catalog.nodes().iter().map(|node| &**node).filter(|node| node.runs_tasks() && node.status != NodeStatus::Down);
     let (mut ready, absent): (Vec<&Node>, Vec<&Node>) = nodes.partition(|node| node.status == NodeStatus::Ready);
     let text = coverage(ready.len(), absent.len());
     ready.sort_by_key(|node| &node.name);

@@ -66,7 +66,7 @@ fn by_catalog(sources: &Sources<'_>, request: &UrlRequest, namespaces: Option<&s
         let selection = Selection { route: Some(route.route.clone()), ..Selection::default() };
         report::build(sources, &routing, &overrides, &selection).routes.pop().map(|route| route.cause)
     });
-    let alloc = instance.and_then(|instance| sources.catalog.alloc(instance.alloc_id));
+    let alloc = instance.and_then(|instance| sources.catalog.allocs().get(instance.alloc_id));
     UrlTrace {
         node: String::new(),
         alloc_id: alloc.map(|alloc| alloc.id.to_string()).unwrap_or_default(),

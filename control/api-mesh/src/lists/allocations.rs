@@ -28,7 +28,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
             && job.is_none_or(|name| alloc.job_id().name() == name)
             && scope.contains(alloc.job_id().namespace())
     };
-    let allocs = catalog.allocs().filter(is_listed).cloned().collect();
+    let allocs = catalog.allocs().iter().filter(is_listed).cloned().collect();
     let index = catalog.table_index(Table::Allocs);
     respond(&state, &options, index, move || query.select(allocs, |alloc: &Arc<Allocation>| Row::new(alloc))).await
 }

@@ -19,7 +19,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     let is_listed = |eval: &&Arc<Evaluation>| {
         job.is_none_or(|name| eval.job_id.name() == name) && scope.contains(eval.job_id.namespace())
     };
-    let evals = catalog.evals().filter(is_listed).cloned().collect();
+    let evals = catalog.evals().iter().filter(is_listed).cloned().collect();
     let index = catalog.table_index(Table::Evals);
     respond(&state, &options, index, move || query.select(evals, |eval: &Arc<Evaluation>| Row::new(eval))).await
 }

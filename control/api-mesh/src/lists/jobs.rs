@@ -24,7 +24,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     let may_read = |job: &Job| {
         options.may(Permission::Namespace { namespace: job.id.namespace(), capability: Capability::ReadJob })
     };
-    let jobs: Vec<_> = catalog.jobs().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect();
+    let jobs: Vec<_> = catalog.jobs().iter().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect();
     let (index, now) = (max_index(&catalog, &JOB_TABLES), clock::now());
     let list = move || {
         let assess = |(job, may_read): (Arc<Job>, bool)| {

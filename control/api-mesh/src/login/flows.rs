@@ -116,7 +116,7 @@ impl Attempt {
         let flow = open_flow(state, &body.state)
             .ok_or_else(|| refused(LoginError::State("this cluster has not issued it")))?;
         flow.check(&method, &body.redirect_uri, &body.client_nonce, clock::now()).map_err(refused)?;
-        if state.snapshot().is_flow_used(&flow.as_used()) {
+        if state.snapshot().acl().is_flow_used(&flow.as_used()) {
             return Err(refused(LoginError::State("it has already been used")));
         }
         let provider = Provider::of(&method.config);
@@ -139,8 +139,8 @@ impl Attempt {
         state.read_barrier().await?;
         let (catalog, name) = (state.snapshot(), self.body.auth_method_name.as_str());
         let found = match name {
-            "" => catalog.auth_methods(api).find(|method| method.is_default),
-            name => catalog.auth_method(api, name),
+            "" => catalog.acl().auth_methods(api).find(|method| method.is_default),
+            name => catalog.acl().auth_method(api, name),
         };
         // An unknown name is not shown: a script that swaps its arguments would put its JWT into the audit log.
         let method = found.ok_or_else(|| HttpError::bad_request("auth method not found; name an existing one"))?;

@@ -58,7 +58,7 @@ pub(super) async fn issue_token(
     let (catalog, bound, login) = (state.snapshot(), Arc::clone(&method), new.login.clone());
     let bindings = BINDINGS.run(move || {
         check_room(&catalog, bound.api, &login)?;
-        identity.bindings(&bound, catalog.binding_rules(bound.api).map(|rule| &**rule)).map_err(refused)
+        identity.bindings(&bound, catalog.acl().binding_rules(bound.api).map(|rule| &**rule)).map_err(refused)
     });
     let bindings = bindings.await??;
     let token = match method.api {
@@ -76,8 +76,10 @@ pub(super) async fn issue_token(
         audit.actor(caller.actor());
     }
     let view = match method.api {
-        Api::Nomad => catalog.acl_token(new.accessor).map(|token| json!(to_nomad_token(&catalog, token, secret))),
-        Api::Consul => catalog.consul_token(new.accessor).map(|token| json!(to_consul_token(&catalog, token, secret))),
+        Api::Nomad => catalog.acl().token(new.accessor).map(|token| json!(to_nomad_token(&catalog, token, secret))),
+        Api::Consul => {
+            catalog.acl().consul_token(new.accessor).map(|token| json!(to_consul_token(&catalog, token, secret)))
+        }
     };
     let view = view.ok_or_else(|| HttpError::internal("the token was deleted concurrently"))?;
     Ok(json_response(state, options, index, &view))
@@ -87,11 +89,11 @@ fn check_room(catalog: &Catalog, api: Api, login: &Login) -> Result<(), HttpErro
     let now = clock::now();
     let valid: Vec<&Login> = match api {
         Api::Nomad => {
-            let tokens = catalog.acl_tokens().filter(|token| !token.has_expired(now));
+            let tokens = catalog.acl().tokens().filter(|token| !token.has_expired(now));
             tokens.filter_map(|token| token.login.as_deref()).collect()
         }
         Api::Consul => {
-            let tokens = catalog.consul_tokens().filter(|token| !token.has_expired(now));
+            let tokens = catalog.acl().consul_tokens().filter(|token| !token.has_expired(now));
             tokens.filter_map(|token| token.login.as_deref()).collect()
         }
     };
@@ -130,9 +132,9 @@ fn nomad_token(
     for Binding { kind, name, .. } in bindings {
         match kind {
             BindType::Role => {
-                token.roles.extend(catalog.acl_roles().find(|role| role.name == name).map(|role| role.id))
+                token.roles.extend(catalog.acl().roles().find(|role| role.name == name).map(|role| role.id))
             }
-            BindType::Policy => token.policies.extend(catalog.acl_policy(&name).map(|policy| policy.name.clone())),
+            BindType::Policy => token.policies.extend(catalog.acl().policy(&name).map(|policy| policy.name.clone())),
             _ => {}
         }
     }
@@ -158,8 +160,10 @@ fn consul_token(
             BindType::Service => add(IdentityKind::Service, name, Vec::new()),
             BindType::Node => add(IdentityKind::Node, name, vec![datacenter.to_owned()]),
             BindType::TemplatedPolicy => add(IdentityKind::Template(name), variable, Vec::new()),
-            BindType::Role => roles.extend(catalog.consul_role_named(&name).map(|role| role.id)),
-            BindType::Policy => grants.policies.extend(catalog.consul_policy_named(&name).map(|policy| policy.id)),
+            BindType::Role => roles.extend(catalog.acl().consul_role_named(&name).map(|role| role.id)),
+            BindType::Policy => {
+                grants.policies.extend(catalog.acl().consul_policy_named(&name).map(|policy| policy.id))
+            }
             BindType::Management => {}
         }
     }

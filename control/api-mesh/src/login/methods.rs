@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 pub(crate) async fn list<S: Side>(State(state): AppState, _: S::Checks, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Access], |catalog| {
-        let methods = catalog.auth_methods(S::API).filter(|method| options.matches_prefix(&method.name));
+        let methods = catalog.acl().auth_methods(S::API).filter(|method| options.matches_prefix(&method.name));
         Ok(methods.map(|method| with_hash(method, sso::method::summary(method))).collect::<Vec<_>>())
     })
     .await
@@ -34,7 +34,7 @@ pub(crate) async fn read<S: Side>(
     options: QueryOptions,
 ) -> ApiResult {
     blocking_query(&state, &options, &[Table::Access], |catalog| {
-        let method = catalog.auth_method(S::API, &name).ok_or_else(not_found)?;
+        let method = catalog.acl().auth_method(S::API, &name).ok_or_else(not_found)?;
         Ok(with_hash(method, sso::method::view(method)))
     })
     .await
@@ -52,7 +52,7 @@ pub(crate) async fn create<S: Side>(
     let name = sso::method::name_in(&body).map_err(invalid)?;
     audit.object(&name);
     state.read_barrier().await?;
-    let existing = state.snapshot().auth_method(S::API, &name).cloned();
+    let existing = state.snapshot().acl().auth_method(S::API, &name).cloned();
     set(&state, &options, S::API, body, existing).await
 }
 
@@ -65,7 +65,7 @@ pub(crate) async fn update<S: Side>(
 ) -> ApiResult {
     let body: Value = read_body(&body)?;
     state.read_barrier().await?;
-    let existing = state.snapshot().auth_method(S::API, &name).cloned();
+    let existing = state.snapshot().acl().auth_method(S::API, &name).cloned();
     // Nomad's route also creates a method, if the body has its name.
     let is_named = S::API == Api::Nomad && sso::method::name_in(&body).is_ok_and(|given| given == name);
     if existing.is_none() && !is_named {
@@ -95,7 +95,7 @@ async fn set(
     if let Err(error) = Provider::of(&method.config).refresh().await {
         warnings.push(format!("logins fail until this is fixed: {}", error.text()));
     }
-    let stored = state.snapshot().auth_method(api, &method.name).cloned();
+    let stored = state.snapshot().acl().auth_method(api, &method.name).cloned();
     let stored = stored.ok_or_else(|| HttpError::internal("the auth method was deleted concurrently"))?;
     let mut response = json_response(state, options, index, &with_hash(&stored, sso::method::view(&stored)));
     for warning in warnings {
@@ -127,7 +127,7 @@ pub(crate) async fn delete<S: Side>(
     options: QueryOptions,
 ) -> ApiResult {
     state.read_barrier().await?;
-    if S::API == Api::Nomad && state.snapshot().auth_method(S::API, &name).is_none() {
+    if S::API == Api::Nomad && state.snapshot().acl().auth_method(S::API, &name).is_none() {
         return Err(not_found());
     }
     let index = propose(&state, SsoChange::DeleteMethod { api: S::API, name }).await?;

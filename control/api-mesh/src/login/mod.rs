@@ -60,7 +60,7 @@ async fn propose(state: &ServerState, change: SsoChange) -> Result<Index, HttpEr
 
 /// Refuses a method that issues global tokens in a region that takes those from another.
 fn check_locality(state: &ServerState, method: &AuthMethod) -> Result<(), HttpError> {
-    match state.snapshot().authoritative_region().filter(|_| method.is_global) {
+    match state.snapshot().acl().authoritative_region().filter(|_| method.is_global) {
         Some(region) => Err(HttpError::bad_request(format!(
             "only the authoritative region issues global tokens; use an auth method of `-region {region}`, or set \
              TokenLocality to local"

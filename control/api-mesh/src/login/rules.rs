@@ -21,7 +21,8 @@ use std::sync::Arc;
 pub(crate) async fn list<S: Side>(State(state): AppState, _: S::Checks, options: QueryOptions) -> ApiResult {
     let method = options.get("authmethod").filter(|name| !name.is_empty());
     blocking_query(&state, &options, &[Table::Access], |catalog| {
-        let rules = catalog.binding_rules(S::API).filter(|rule| method.is_none_or(|name| rule.auth_method == name));
+        let rules =
+            catalog.acl().binding_rules(S::API).filter(|rule| method.is_none_or(|name| rule.auth_method == name));
         Ok(rules.filter(|rule| options.matches_prefix(&rule.id.to_string())).map(|rule| view(rule)).collect::<Vec<_>>())
     })
     .await
@@ -67,10 +68,10 @@ pub(crate) async fn update<S: Side>(
 async fn set(state: &ServerState, options: &QueryOptions, rule: BindingRule) -> ApiResult {
     let (api, id, name) = (rule.api, rule.id, &rule.auth_method);
     let missing = || HttpError::bad_request(format!("ACL auth method {name:.128?} not found; create it first"));
-    let method = state.snapshot().auth_method(api, name).cloned().ok_or_else(missing)?;
+    let method = state.snapshot().acl().auth_method(api, name).cloned().ok_or_else(missing)?;
     sso::rule::check(&rule, &method).map_err(invalid)?;
     let index = propose(state, SsoChange::SetRule(Box::new(rule))).await?;
-    let stored = state.snapshot().binding_rule(api, id).cloned();
+    let stored = state.snapshot().acl().binding_rule(api, id).cloned();
     let stored = stored.ok_or_else(|| HttpError::internal("the binding rule was deleted concurrently"))?;
     Ok(json_response(state, options, index, &view(&stored)))
 }
@@ -95,7 +96,7 @@ pub(crate) async fn delete<S: Side>(
 }
 
 fn find(catalog: &Catalog, api: Api, id: &str) -> Result<Arc<BindingRule>, HttpError> {
-    let found = id.parse().ok().and_then(|id| catalog.binding_rule(api, id));
+    let found = id.parse().ok().and_then(|id| catalog.acl().binding_rule(api, id));
     found.cloned().ok_or_else(|| HttpError::not_found("ACL binding rule not found"))
 }
 

@@ -163,13 +163,13 @@ fn of_cluster(catalog: &Catalog) -> Vec<Family> {
     use ClientStatus::{Complete, Failed, Lost, Pending, Running};
     use NodeStatus::{Disconnected, Down, Initializing, Ready, Suspect};
     let nodes = [Initializing, Ready, Suspect, Disconnected, Down]
-        .map(|status| (status.as_str(), catalog.nodes().filter(|node| node.status == status).count() as u64));
+        .map(|status| (status.as_str(), catalog.nodes().iter().filter(|node| node.status == status).count() as u64));
     let evals =
         [EvalStatus::Pending, EvalStatus::Blocked].map(|status| (status.as_str(), count_evals(catalog, status)));
     let allocs = [Pending, Running, Complete, Failed, Lost]
-        .map(|status| (status.as_str(), catalog.allocs().filter(|alloc| alloc.client == status).count() as u64));
+        .map(|status| (status.as_str(), catalog.allocs().iter().filter(|alloc| alloc.client == status).count() as u64));
     vec![
-        single("meshctl_jobs", "Jobs.", catalog.jobs().count() as u64),
+        single("meshctl_jobs", "Jobs.", catalog.jobs().iter().count() as u64),
         Family::untyped("meshctl_nodes", "Nodes by status.").series(by("status", nodes)),
         Family::untyped("meshctl_evaluations", "Pending and blocked evaluations.").series(by("status", evals)),
         Family::untyped("meshctl_allocations", "Allocations by client status.").series(by("status", allocs)),
@@ -177,7 +177,7 @@ fn of_cluster(catalog: &Catalog) -> Vec<Family> {
 }
 
 fn count_evals(catalog: &Catalog, status: EvalStatus) -> u64 {
-    catalog.evals().filter(|eval| eval.status == status).count() as u64
+    catalog.evals().iter().filter(|eval| eval.status == status).count() as u64
 }
 
 /// `voters` tells which of them are healthy.
@@ -198,7 +198,7 @@ fn of_scheduling(catalog: &Catalog, queue: QueueLengths) -> Vec<Family> {
     let is_over_quota = |eval: &&Arc<model::Evaluation>| {
         eval.status == EvalStatus::Blocked && eval.failures.values().any(|failure| failure.over_quota.is_some())
     };
-    let ready_nodes = catalog.nodes().filter(|node| node.runs_tasks() && node.status == NodeStatus::Ready);
+    let ready_nodes = catalog.nodes().iter().filter(|node| node.runs_tasks() && node.status == NodeStatus::Ready);
     let all = [
         ("broker.total_ready", "Evaluations that wait for a scheduler.", queue.ready),
         ("broker.total_pending", "Evaluations that wait for another one of their job.", queue.pending),
@@ -207,7 +207,7 @@ fn of_scheduling(catalog: &Catalog, queue: QueueLengths) -> Vec<Family> {
         (
             "blocked_evals.total_quota_limit",
             "Evaluations that a quota blocks.",
-            catalog.evals().filter(is_over_quota).count(),
+            catalog.evals().iter().filter(is_over_quota).count(),
         ),
         ("heartbeat.active", "Ready nodes that run tasks.", ready_nodes.count()),
     ];
@@ -258,12 +258,13 @@ const JOB_STATUSES: [(&str, &str); 3] =
     [("pending", "Pending jobs."), ("running", "Running jobs."), ("dead", "Dead jobs.")];
 
 fn of_jobs(catalog: &Catalog) -> Vec<Family> {
-    let groups: Vec<(Labels, TaskGroupSummary)> = catalog.jobs().flat_map(|job| groups_of(catalog, job)).collect();
+    let groups: Vec<(Labels, TaskGroupSummary)> =
+        catalog.jobs().iter().flat_map(|job| groups_of(catalog, job)).collect();
     let of_groups = GROUP_METRICS.map(|(name, help, count)| {
         let series = groups.iter().map(|(labels, group)| (labels.clone(), f64::from(count(group))));
         Family::untyped(format!("nomad.nomad.job_summary.{name}"), help).series(series)
     });
-    let statuses: Vec<&str> = catalog.jobs().map(|job| status(catalog, job)).collect();
+    let statuses: Vec<&str> = catalog.jobs().iter().map(|job| status(catalog, job)).collect();
     let of_statuses = JOB_STATUSES.map(|(name, help)| {
         let count = statuses.iter().filter(|status| **status == name).count();
         single(&format!("nomad.nomad.job_status.{name}"), help, count as u64)
@@ -294,7 +295,7 @@ fn allocations_by_status(groups: &[(Labels, TaskGroupSummary)]) -> Family {
 /// Dispatched and periodic jobs come and go, so they have no series.
 fn job_states(catalog: &Catalog) -> Family {
     let now = clock::now();
-    let series = catalog.jobs().filter(|job| job.parent.is_none()).map(|job| {
+    let series = catalog.jobs().iter().filter(|job| job.parent.is_none()).map(|job| {
         let state = job_health::job_health(catalog, job, now).state.as_str().to_ascii_lowercase().replace(' ', "_");
         (vec![("job", job.id.name().to_owned()), ("namespace", job.id.namespace().to_owned()), ("state", state)], 1.0)
     });

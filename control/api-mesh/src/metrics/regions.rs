@@ -24,7 +24,7 @@ pub(super) fn collect(state: &ServerState, catalog: &Catalog) -> Vec<LinkStats> 
         round_trip: regions.health(link.id).round_trip.unwrap_or_default(),
         problems: regions.problems(&link.region).len(),
     };
-    catalog.links().map(stats).collect()
+    catalog.regions().links().map(stats).collect()
 }
 
 pub(super) fn families(links: &[LinkStats]) -> Vec<Family> {

@@ -65,7 +65,8 @@ impl Scope {
             (Some(service), None, None, Some(alloc), None, None) => Ok(Self::Instance { service, alloc }),
             (None, None, None, Some(id), None, None) => {
                 catalog
-                    .alloc(id)
+                    .allocs()
+                    .get(id)
                     .iter()
                     .try_for_each(|alloc| options.require(job_permission(alloc.job_id().namespace())))?;
                 Ok(Self::Alloc(id))
@@ -75,7 +76,7 @@ impl Scope {
                 Ok(Self::job(options.job_id(&job), catalog))
             }
             (None, None, None, None, None, Some(id)) => {
-                let node = catalog.node(id).ok_or_else(|| HttpError::not_found("node not found"))?;
+                let node = catalog.nodes().get(id).ok_or_else(|| HttpError::not_found("node not found"))?;
                 options.require(node_permission(&node.name))?;
                 Ok(Self::Node(id))
             }
@@ -97,7 +98,8 @@ impl Scope {
     }
 
     fn job(id: JobId, catalog: &Catalog) -> Self {
-        let declared = catalog.job(&id).into_iter().flat_map(|job| &job.groups).flat_map(TaskGroup::all_services);
+        let declared =
+            catalog.jobs().get(&id).into_iter().flat_map(|job| &job.groups).flat_map(TaskGroup::all_services);
         let services = declared.map(|service| service_key_of(&id, service)).collect();
         Self::Job { id, services }
     }
@@ -187,7 +189,7 @@ impl<'a> Selection<'a> {
                 && jobs.as_ref().map_or_else(|| self.access.covers(namespace), |jobs| jobs.contains(job))
                 && self.access.jobs(namespace)
         };
-        let mut deployments: Vec<_> = catalog.deployments().filter(is_marked).collect();
+        let mut deployments: Vec<_> = catalog.deployments().iter().filter(is_marked).collect();
         deployments.sort_by_key(|deployment| deployment.created_at);
         deployments[deployments.len().saturating_sub(MARKS_MAX)..]
             .iter()
@@ -200,9 +202,9 @@ impl<'a> Selection<'a> {
         let services: BTreeSet<&str> = match self.scope {
             Scope::Cluster => return None,
             Scope::Job { id, .. } => return Some([id].into()),
-            Scope::Node(id) => return Some(catalog.allocs_of_node(*id).map(|alloc| alloc.job_id()).collect()),
+            Scope::Node(id) => return Some(catalog.allocs().of_node(*id).map(|alloc| alloc.job_id()).collect()),
             Scope::Alloc(alloc) | Scope::Instance { alloc, .. } => {
-                return Some(catalog.alloc(*alloc).map(|alloc| alloc.job_id()).into_iter().collect());
+                return Some(catalog.allocs().get(*alloc).map(|alloc| alloc.job_id()).into_iter().collect());
             }
             Scope::Service(service) | Scope::Edge { service, .. } => [service.as_str()].into(),
             Scope::Route { .. } => {
@@ -218,7 +220,7 @@ impl<'a> Selection<'a> {
             SeriesKey::Instance { service, job, .. } if services.contains(&**service) => job.as_ref(),
             _ => None,
         });
-        let instances = services.iter().flat_map(|service| catalog.instances_of_service(service));
+        let instances = services.iter().flat_map(|service| catalog.services().instances_of(service));
         Some(instances.map(|instance| &instance.job_id).chain(former).collect())
     }
 }

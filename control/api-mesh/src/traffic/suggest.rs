@@ -42,7 +42,7 @@ pub(super) fn build(view: &View, catalog: &Catalog, query: &Query<'_>) -> Intent
         (is_subject_to_intentions(path) && is_wanted(&path.service))
             .then(|| (path.service.clone(), path.caller.clone()))
     });
-    let (rules, policy) = (Rules::new(catalog), catalog.mesh_policy());
+    let (rules, policy) = (Rules::new(catalog), catalog.mesh().policy());
     let (mut withheld, mut listed) = (BTreeSet::new(), BTreeMap::<_, (Need, Counters)>::new());
     let (window_seconds, measured_seconds) = (query.window.as_secs(), measured.min(query.window).as_secs());
     let mut reply = IntentionSuggestions { window_seconds, measured_seconds, ..IntentionSuggestions::default() };
@@ -63,7 +63,7 @@ pub(super) fn build(view: &View, catalog: &Catalog, query: &Query<'_>) -> Intent
         listed.entry((service, source)).or_insert((need, Counters::default())).1.add(counters);
     }
     for ((service, source), (need, counters)) in listed {
-        let mut instances = catalog.instances_of_service(service);
+        let mut instances = catalog.services().instances_of(service);
         let is_enforced = policy.stage(service).encrypts()
             || instances.any(|one| one.connect_port.is_some() || enforces_intentions(&one.meta));
         let Counters { denied, would_deny, .. } = counters;
@@ -106,8 +106,8 @@ fn is_valid_name(key: &str) -> bool {
 impl<'a> Rules<'a> {
     fn new(catalog: &'a Catalog) -> Self {
         let mut by_alloc = BTreeMap::<AllocId, Vec<&str>>::new();
-        catalog.instances().for_each(|one| by_alloc.entry(one.alloc_id).or_default().push(&one.service));
-        Self::of(catalog.intentions().map(AsRef::as_ref), by_alloc.into_values())
+        catalog.services().instances().for_each(|one| by_alloc.entry(one.alloc_id).or_default().push(&one.service));
+        Self::of(catalog.mesh().intentions().map(AsRef::as_ref), by_alloc.into_values())
     }
 
     fn of(intentions: impl Iterator<Item = &'a Intention>, allocs: impl Iterator<Item = Vec<&'a str>>) -> Self {

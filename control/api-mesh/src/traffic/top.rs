@@ -95,7 +95,7 @@ impl TopQuery {
 
     pub fn run(&self, view: &View, catalog: &Catalog, access: &Access, window: Duration, limit: usize) -> Top {
         let is_listed = |key: &SeriesKey| match key {
-            SeriesKey::Node(id) => catalog.node(*id).is_some_and(|node| access.node(node)),
+            SeriesKey::Node(id) => catalog.nodes().get(*id).is_some_and(|node| access.node(node)),
             _ => self.scope.contains(key, access),
         };
         let groups = view.group(self.by.family(), window, |key| is_listed(key).then(|| self.labels(key, access))?);

@@ -138,7 +138,7 @@ pub(crate) async fn exchange(
         Holder::Root => create_root_token(&state).await?,
     };
     let catalog = state.snapshot();
-    let token = catalog.acl_token_by_digest(&pki::sha256(secret.as_bytes())).ok_or_else(invalid)?;
+    let token = catalog.acl().token_by_digest(&pki::sha256(secret.as_bytes())).ok_or_else(invalid)?;
     // The web interface deletes a token that was created for it when the user signs out, but no other token.
     let (token, index) = (to_nomad_token(&catalog, token, &secret), catalog.table_index(Table::Access));
     let response = json!({ "Token": token, "Index": index.0, "MeshForBrowser": is_for_browser });

@@ -21,7 +21,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
         let is_visible = |policy: &&Arc<AclPolicy>| {
             options.matches_prefix(&policy.name) && can_read_policy(catalog, &options, &policy.name)
         };
-        Ok(catalog.acl_policies().filter(is_visible).map(|policy| to_policy_stub(policy)).collect::<Vec<_>>())
+        Ok(catalog.acl().policies().filter(is_visible).map(|policy| to_policy_stub(policy)).collect::<Vec<_>>())
     })
     .await
 }
@@ -31,7 +31,7 @@ pub(crate) async fn read(State(state): AppState, Path(name): Path<String>, optio
         if !can_read_policy(catalog, &options, &name) {
             return Err(permission_denied(&options.caller, "'acl:read'"));
         }
-        let found = catalog.acl_policy(&name).ok_or_else(|| HttpError::not_found("ACL policy not found"))?;
+        let found = catalog.acl().policy(&name).ok_or_else(|| HttpError::not_found("ACL policy not found"))?;
         Ok(to_policy(found))
     })
     .await
@@ -140,7 +140,7 @@ pub(crate) async fn set(
 
 pub(crate) async fn delete(State(state): AppState, Path(name): Path<String>, options: QueryOptions) -> ApiResult {
     state.read_barrier().await?;
-    if state.snapshot().acl_policy(&name).is_none() && !options.compatibility_mode {
+    if state.snapshot().acl().policy(&name).is_none() && !options.compatibility_mode {
         return Err(HttpError::not_found("ACL policy not found"));
     }
     let index =

@@ -22,7 +22,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     blocking_query(&state, &options, &[Table::Access], |catalog| {
         let is_visible =
             |role: &&Arc<AclRole>| options.matches_prefix(&role.id.to_string()) && can_read_role(&options, role.id);
-        Ok(catalog.acl_roles().filter(is_visible).map(|role| to_role(role)).collect::<Vec<_>>())
+        Ok(catalog.acl().roles().filter(is_visible).map(|role| to_role(role)).collect::<Vec<_>>())
     })
     .await
 }
@@ -41,7 +41,7 @@ async fn respond_with_role(
     is_match: impl Fn(&AclRole) -> bool,
 ) -> ApiResult {
     blocking_query(state, options, &[Table::Access], |catalog| {
-        let found = catalog.acl_roles().find(|role| is_match(role));
+        let found = catalog.acl().roles().find(|role| is_match(role));
         match found.filter(|role| can_read_role(options, role.id)) {
             Some(role) => Ok(to_role(role)),
             None if options.may(ACL_READ) => Err(HttpError::not_found("ACL role not found")),
@@ -114,7 +114,7 @@ async fn upsert_role(state: &ServerState, options: &QueryOptions, id: RoleId, bo
     if body.policies.is_empty() {
         return Err(invalid("role", "at least one policy should be specified"));
     }
-    if state.snapshot().acl_roles().any(|other| other.name == body.name && other.id != id) {
+    if state.snapshot().acl().roles().any(|other| other.name == body.name && other.id != id) {
         return Err(HttpError::bad_request(format!("role with name {} already exists; update that role", body.name)));
     }
     let role = AclRole {
@@ -127,7 +127,7 @@ async fn upsert_role(state: &ServerState, options: &QueryOptions, id: RoleId, bo
     };
     let index = state.propose(Command::ChangeAcl(AclChange::SetRole(role)).with_cas(cas(options)?)).await?.index;
     let catalog = state.snapshot();
-    let role = catalog.acl_role(id).ok_or_else(|| HttpError::internal("the role was deleted concurrently"))?;
+    let role = catalog.acl().role(id).ok_or_else(|| HttpError::internal("the role was deleted concurrently"))?;
     Ok(json_response(state, options, index, &to_role(role)))
 }
 
@@ -144,5 +144,5 @@ fn existing_id(state: &ServerState, options: &QueryOptions, id: &str) -> Result<
 }
 
 fn find_role_id(state: &ServerState, id: &str) -> Option<RoleId> {
-    state.snapshot().acl_role(id.parse().ok()?).map(|role| role.id)
+    state.snapshot().acl().role(id.parse().ok()?).map(|role| role.id)
 }

@@ -79,8 +79,8 @@ pub(crate) async fn bootstrap(
     state.read_barrier().await?;
     let catalog = state.snapshot();
     // A management token that root or an import has created also shows that the cluster has an owner.
-    let owner = catalog.acl_tokens().find(|token| token.is_management).filter(|_| !request.has_management_token());
-    let done_at = Some(catalog.acl_bootstrapped_at()).filter(|index| *index != Index(0));
+    let owner = catalog.acl().tokens().find(|token| token.is_management).filter(|_| !request.has_management_token());
+    let done_at = Some(catalog.acl().bootstrapped_at()).filter(|index| *index != Index(0));
     if let Some(index) = done_at.or(owner.map(|token| token.created_at_index)) {
         return Err(HttpError::bad_request(format!(
             "ACL bootstrap already done (reset index: {index}); to create another management token, run `meshctl acl \
@@ -132,7 +132,7 @@ pub(crate) async fn create(
         return change(&state, &caller_secret, &options, existing, body).await;
     }
     let (is_management, expiration) = (body.is_management(None)?, body.expiration()?);
-    if let Some(region) = catalog.authoritative_region().filter(|_| body.global == Some(true)) {
+    if let Some(region) = catalog.acl().authoritative_region().filter(|_| body.global == Some(true)) {
         let next = format!("create it there with -region {region}, or create a local token");
         return Err(invalid("token", &format!("global tokens are copied from the authoritative region; {next}")));
     }
@@ -261,7 +261,7 @@ fn resolve_roles(catalog: &Catalog, links: Vec<RoleLink>) -> Result<BTreeSet<Rol
         let is_match = |role: &&Arc<AclRole>| if id.is_empty() { role.name == name } else { role.id.to_string() == id };
         let wanted = if id.is_empty() { &name } else { &id };
         let missing = || HttpError::bad_request(format!("cannot find role {wanted}; create it first"));
-        catalog.acl_roles().find(is_match).map(|role| role.id).ok_or_else(missing)
+        catalog.acl().roles().find(is_match).map(|role| role.id).ok_or_else(missing)
     };
     links.into_iter().map(find).collect()
 }
@@ -297,7 +297,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
         let is_wanted = |token: &&Arc<AclToken>| {
             options.matches_prefix(&token.accessor.to_string()) && (token.is_global || !options.is_true("global"))
         };
-        let mut tokens: Vec<_> = catalog.acl_tokens().filter(is_wanted).collect();
+        let mut tokens: Vec<_> = catalog.acl().tokens().filter(is_wanted).collect();
         if options.compatibility_mode && options.get("prefix").is_none() {
             tokens.sort_by_key(|token| token.created_at_index);
         }
@@ -334,11 +334,11 @@ pub(crate) async fn read_self(State(state): AppState, caller_secret: CallerSecre
 }
 
 fn find_token<'a>(catalog: &'a Catalog, accessor: &str) -> Option<&'a Arc<AclToken>> {
-    catalog.acl_token(accessor.parse().ok()?)
+    catalog.acl().token(accessor.parse().ok()?)
 }
 
 fn committed_token(catalog: &Catalog, accessor: AccessorId) -> Result<&Arc<AclToken>, HttpError> {
-    catalog.acl_token(accessor).ok_or_else(|| HttpError::internal("the token was deleted concurrently"))
+    catalog.acl().token(accessor).ok_or_else(|| HttpError::internal("the token was deleted concurrently"))
 }
 
 /// A task's workload identity, in the form of a token.

@@ -95,7 +95,7 @@ pub(crate) async fn agent_self(State(state): AppState, options: QueryOptions) ->
             },
             "raft": raft_stats(&state),
             "runtime": http_util::host::runtime_stats(model::VERSION),
-            "serf": { "members": catalog.servers().count().to_string(), "encrypted": "true" },
+            "serf": { "members": catalog.cluster().servers().count().to_string(), "encrypted": "true" },
         },
     });
     Ok(json_response(&state, &options, Index::default(), &response))

@@ -29,7 +29,7 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
         let is_listed = |alloc: &&Arc<Allocation>| {
             scope.contains(alloc.job_id().namespace()) && options.matches_prefix(&alloc.id.to_string())
         };
-        let mut allocs: Vec<_> = catalog.allocs().filter(is_listed).collect();
+        let mut allocs: Vec<_> = catalog.allocs().iter().filter(is_listed).collect();
         allocs.sort_by_key(|alloc| alloc.created_at_index);
         let allocs = filter_allocs(&views, filter.as_ref(), &allocs)?;
         let stub = |alloc: &Arc<Allocation>| {

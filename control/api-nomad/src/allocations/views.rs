@@ -42,7 +42,7 @@ impl<'c> AllocViews<'c> {
     /// Like [`Self::full`], with the allocations that it preempted, which takes a search of its node.
     pub fn detailed(&self, alloc: &Allocation) -> nomad_api::Allocation {
         let reason = preemption_reason(alloc);
-        let victims = self.catalog.allocs_of_node(alloc.node_id).filter(|other| other.desired_description == reason);
+        let victims = self.catalog.allocs().of_node(alloc.node_id).filter(|other| other.desired_description == reason);
         let victims: Vec<String> = victims.map(|victim| victim.id.to_string()).collect();
         nomad_api::Allocation { preempted_allocations: (!victims.is_empty()).then_some(victims), ..self.full(alloc) }
     }
@@ -51,7 +51,7 @@ impl<'c> AllocViews<'c> {
         let next = self.replacement(alloc);
         let awaits_reschedule = next.is_none() && alloc.client == ClientStatus::Failed;
         AllocRelations {
-            node_address: self.catalog.node(alloc.node_id).map(|node| node.address),
+            node_address: self.catalog.nodes().get(alloc.node_id).map(|node| node.address),
             next_allocation: next.map(|id| id.to_string()).unwrap_or_default(),
             followup_eval_id: awaits_reschedule.then(|| self.delayed_eval(alloc)).flatten().unwrap_or_default(),
             reschedule_tracker: self.reschedules(alloc),
@@ -65,7 +65,7 @@ impl<'c> AllocViews<'c> {
             return None;
         }
         let of_job = || {
-            let mut later: Vec<_> = self.catalog.allocs_of_job(alloc.job_id()).collect();
+            let mut later: Vec<_> = self.catalog.allocs().of_job(alloc.job_id()).collect();
             later.sort_by_key(|later| later.created_at_index);
             later.into_iter().filter_map(|later| Some((later.previous?, later.id))).collect()
         };
@@ -73,7 +73,7 @@ impl<'c> AllocViews<'c> {
     }
 
     fn delayed_eval(&self, alloc: &Allocation) -> Option<String> {
-        let mut evals = self.catalog.evals_of_job(alloc.job_id());
+        let mut evals = self.catalog.evals().of_job(alloc.job_id());
         let delayed = evals.find(|eval| eval.status == EvalStatus::Pending && eval.wait_until != Timestamp::NEVER);
         delayed.map(|eval| eval.id.to_string())
     }
@@ -84,7 +84,7 @@ impl<'c> AllocViews<'c> {
         let mut later = alloc;
         for _ in 0..PREDECESSORS_MAX {
             let previous = later.previous.filter(|_| later.reschedules > 0);
-            let Some(earlier) = previous.and_then(|id| self.catalog.alloc(id)) else { break };
+            let Some(earlier) = previous.and_then(|id| self.catalog.allocs().get(id)) else { break };
             if earlier.client == ClientStatus::Failed {
                 let ended_at = earlier.task_states.values().map(|state| state.finished_at).max();
                 let waited =
@@ -106,7 +106,7 @@ impl<'c> AllocViews<'c> {
         if !alloc.desired_description.starts_with("preempted by ") {
             return None;
         }
-        let later = self.catalog.allocs_of_node(alloc.node_id).filter(|other| {
+        let later = self.catalog.allocs().of_node(alloc.node_id).filter(|other| {
             other.created_at_index > alloc.created_at_index && preemption_reason(other) == alloc.desired_description
         });
         later.min_by_key(|other| other.created_at_index).map(|other| other.id.to_string())

@@ -49,7 +49,7 @@ pub(crate) async fn delete(State(state): AppState, options: QueryOptions, body: 
     }
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    if !catalog.scheduler_settings().is_paused {
+    if !catalog.cluster().scheduler_settings().is_paused {
         return Err(HttpError::internal(
             "eval broker is enabled; eval broker must be paused to delete evals: run `meshctl operator scheduler \
              set-config -pause-eval-broker=true`",
@@ -73,7 +73,7 @@ pub(crate) async fn delete(State(state): AppState, options: QueryOptions, body: 
 
 /// All or nothing.
 fn by_ids(catalog: &Catalog, ids: &[String]) -> Result<Deletion, HttpError> {
-    let exists = |id: &EvalId| catalog.eval(*id).is_some() || blocked_behind(catalog, *id).is_some();
+    let exists = |id: &EvalId| catalog.evals().get(*id).is_some() || blocked_behind(catalog, *id).is_some();
     let parse = |text: &String| {
         text.parse().ok().filter(exists).ok_or_else(|| HttpError::internal(format!("eval not found: {text}")))
     };
@@ -88,26 +88,26 @@ fn by_ids(catalog: &Catalog, ids: &[String]) -> Result<Deletion, HttpError> {
 
 /// Covers all namespaces, and skips what is still needed.
 fn by_filter(catalog: &Catalog, filter: &Filter) -> Result<Deletion, HttpError> {
-    let evals = catalog.evals().flat_map(|eval| to_evaluations(catalog, eval));
+    let evals = catalog.evals().iter().flat_map(|eval| to_evaluations(catalog, eval));
     let matching = apply_filter(Some(filter), evals, Clone::clone)?;
     Ok(Deletion::of(catalog, &matching.iter().filter_map(|eval| eval.id.parse().ok()).collect()))
 }
 
 /// The stored evaluation whose blocked part has this ID.
 fn blocked_behind(catalog: &Catalog, id: EvalId) -> Option<EvalId> {
-    catalog.eval(blocked_eval_id(id)).filter(|eval| eval.status == EvalStatus::Blocked).map(|eval| eval.id)
+    catalog.evals().get(blocked_eval_id(id)).filter(|eval| eval.status == EvalStatus::Blocked).map(|eval| eval.id)
 }
 
 impl Deletion {
     fn of(catalog: &Catalog, ids: &BTreeSet<EvalId>) -> Self {
         let mut deletion = Self::default();
         for id in ids {
-            let Some(eval) = catalog.eval(*id) else {
+            let Some(eval) = catalog.evals().get(*id) else {
                 deletion.unblock.extend(blocked_behind(catalog, *id));
                 continue;
             };
             let stays_blocked = eval.status == EvalStatus::Blocked && !ids.contains(&blocked_eval_id(*id));
-            if stays_blocked || !catalog.is_eval_deletable(eval) {
+            if stays_blocked || !catalog.allocs().is_eval_deletable(eval) {
                 deletion.unsafe_ids.push(*id);
             } else {
                 deletion.remove.push(*id);

@@ -40,7 +40,7 @@ pub(crate) async fn count(State(state): AppState, mut options: QueryOptions) -> 
             apply_filter(filter.as_ref(), select(catalog, &options)?.into_iter(), Clone::clone)?.len()
         } else {
             let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
-            let evals = catalog.evals().filter(|eval| scope.contains(eval.job_id.namespace()));
+            let evals = catalog.evals().iter().filter(|eval| scope.contains(eval.job_id.namespace()));
             evals.map(|eval| 1 + usize::from(eval.status == EvalStatus::Blocked)).sum()
         };
         Ok(WithQueryMeta::new(&state, &options, catalog.table_index(Table::Evals), json!({ "Count": count })))
@@ -57,7 +57,7 @@ fn select(catalog: &Catalog, options: &QueryOptions) -> Result<Vec<nomad_api::Ev
     let is_listed = |eval: &nomad_api::Evaluation| {
         options.matches_prefix(&eval.id) && options.get("status").is_none_or(|status| eval.status == status)
     };
-    let evals = catalog.evals().filter(is_in_scope);
+    let evals = catalog.evals().iter().filter(is_in_scope);
     Ok(evals.flat_map(|eval| to_evaluations_as(catalog, eval, options.compatibility_mode)).filter(is_listed).collect())
 }
 
@@ -86,9 +86,9 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options
 
 /// The evaluation with those that it follows up and that follow it up, oldest first.
 fn chain_of<'a>(catalog: &'a Catalog, eval: &'a Arc<Evaluation>) -> Vec<&'a Arc<Evaluation>> {
-    let earlier = std::iter::successors(Some(eval), |later| catalog.eval(later.previous?));
+    let earlier = std::iter::successors(Some(eval), |later| catalog.evals().get(later.previous?));
     let next = |earlier: &&Arc<Evaluation>| {
-        catalog.evals_of_job(&eval.job_id).find(|later| later.previous == Some(earlier.id))
+        catalog.evals().of_job(&eval.job_id).find(|later| later.previous == Some(earlier.id))
     };
     let mut chain: Vec<_> = earlier.take(RELATED_MAX).collect();
     chain.reverse();
@@ -99,7 +99,7 @@ fn chain_of<'a>(catalog: &'a Catalog, eval: &'a Arc<Evaluation>) -> Vec<&'a Arc<
 pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Allocs, Table::Evals], |catalog| {
         let Some(eval) = or_none(&options, find_eval(catalog, &id))? else { return Ok(Vec::new()) };
-        let allocs = catalog.allocs_of_job(&eval.job_id).filter(|alloc| alloc.eval_id == eval.id);
+        let allocs = catalog.allocs().of_job(&eval.job_id).filter(|alloc| alloc.eval_id == eval.id);
         Ok(to_alloc_stubs(catalog, &options, allocs))
     })
     .await
@@ -125,13 +125,13 @@ pub(crate) fn with_job_fields(
     mut converted: nomad_api::Evaluation,
     is_compatible: bool,
 ) -> nomad_api::Evaluation {
-    converted.job_modify_index = catalog.job_indices(&eval.job_id).map_or(0, |indices| indices.job_modified.0);
+    converted.job_modify_index = catalog.jobs().indices(&eval.job_id).map_or(0, |indices| indices.job_modified.0);
     converted.deployment_id =
         deployment_of(catalog, eval).map(|deployment| deployment.id.to_string()).unwrap_or_default();
     if is_compatible {
         converted.describe_as_nomad();
     }
-    let Some(job) = catalog.job(&eval.job_id) else { return converted };
+    let Some(job) = catalog.jobs().get(&eval.job_id) else { return converted };
     converted.kind = job.kind.as_str().to_owned();
     converted
         .failed_tg_allocs
@@ -143,7 +143,7 @@ pub(crate) fn with_job_fields(
             converted.queued_allocations.entry(group.name.clone()).or_default();
         }
     }
-    let is_scaling = || catalog.scaling_events(&job.id).iter().any(|event| event.eval_id == Some(eval.id));
+    let is_scaling = || catalog.jobs().scaling_events(&job.id).iter().any(|event| event.eval_id == Some(eval.id));
     if converted.previous_eval.is_empty() && is_scaling() {
         converted.triggered_by = "job-scaling".to_owned();
     }
@@ -153,7 +153,8 @@ pub(crate) fn with_job_fields(
 /// Adds what the catalog does not store of a placement failure: the nodes that the job could use now, and what the
 /// group's tasks ask for of the exhausted resources.
 pub(crate) fn add_context(catalog: &Catalog, job: &Job, group: &str, metric: &mut nomad_api::AllocationMetric) {
-    let in_pool = catalog.nodes().filter(|node| job.node_pool == model::NodePool::ALL || node.pool == job.node_pool);
+    let in_pool =
+        catalog.nodes().iter().filter(|node| job.node_pool == model::NodePool::ALL || node.pool == job.node_pool);
     for node in in_pool.filter(|node| node.runs_tasks() && node.is_schedulable()) {
         metric.nodes_in_pool += 1;
         if job.datacenters.iter().any(|glob| model::job::placement::matches_glob(glob, &node.datacenter)) {
@@ -175,9 +176,10 @@ pub(crate) fn add_context(catalog: &Catalog, job: &Job, group: &str, metric: &mu
 /// The deployment that the evaluation started or continued. Clients use it to monitor the deployment.
 fn deployment_of<'a>(catalog: &'a Catalog, eval: &Evaluation) -> Option<&'a Arc<Deployment>> {
     let before = catalog
-        .deployments_of_job(&eval.job_id)
+        .deployments()
+        .of_job(&eval.job_id)
         .filter(|deployment| deployment.created_at_index <= eval.modified_at_index);
     let newest = before.max_by_key(|deployment| (deployment.created_at_index, deployment.id))?;
-    let is_current_version = || catalog.job(&eval.job_id).is_some_and(|job| job.version == newest.job_version);
+    let is_current_version = || catalog.jobs().get(&eval.job_id).is_some_and(|job| job.version == newest.job_version);
     (newest.created_at_index >= eval.created_at_index || is_current_version()).then_some(newest)
 }

@@ -54,8 +54,10 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
     let with_children = options.get("include_children").is_none() || options.is_true("include_children");
     blocking_list(&state, &options, &JOB_TABLES, |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ListJobs)?;
-        let jobs =
-            catalog.jobs().filter(|job| (with_children || job.parent.is_none()) && !is_hidden(catalog, &options, job));
+        let jobs = catalog
+            .jobs()
+            .iter()
+            .filter(|job| (with_children || job.parent.is_none()) && !is_hidden(catalog, &options, job));
         let jobs = jobs.filter(|job| scope.contains(job.id.namespace()) && options.matches_prefix(job.id.name()));
         to_job_stubs(catalog, &options, filter.as_ref(), jobs)
     })
@@ -73,16 +75,17 @@ pub(crate) async fn versions(State(state): AppState, Path(id): Path<Name>, optio
     blocking_query_job(&state, &options, &id, &[Table::Jobs], |catalog| {
         let job = find_job(catalog, &options, &id).map_err(|error| if_not_found("job versions not found", error))?;
         let versions: Vec<nomad_api::Job> =
-            catalog.job_versions(&job.id).iter().map(|job| to_job(catalog, job)).collect();
+            catalog.jobs().versions(&job.id).iter().map(|job| to_job(catalog, job)).collect();
         let mut diffs = tags::diffs(catalog, &options, &job.id, &versions)?;
         diffs.iter_mut().flatten().filter(|_| options.compatibility_mode).for_each(plan::flatten_maps);
         let index = job_index(catalog, &job.id, &[Table::Jobs]);
         let versions = catalog
-            .job_versions(&job.id)
+            .jobs()
+            .versions(&job.id)
             .iter()
             .map(|job| to_reply(catalog, job, options.compatibility_mode))
             .collect();
-        let changes = catalog.job_changes(&job.id).iter().map(Into::into).collect();
+        let changes = catalog.jobs().changes(&job.id).iter().map(Into::into).collect();
         Ok(WithQueryMeta::new(&state, &options, index, replies::JobVersionsResponse { versions, diffs, changes }))
     })
     .await
@@ -92,7 +95,7 @@ pub(crate) async fn versions(State(state): AppState, Path(id): Path<Name>, optio
 pub(crate) async fn summary(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     let job_id = options.job_id(&id);
     let index = |catalog: &Catalog| {
-        let children = catalog.children(&job_id).map(|child| job_index(catalog, &child.id, &JOB_TABLES));
+        let children = catalog.jobs().children(&job_id).map(|child| job_index(catalog, &child.id, &JOB_TABLES));
         children.fold(job_index(catalog, &job_id, &JOB_TABLES), Index::max)
     };
     let catalog = options.wait_for_index(&state, vec![Topic::Job(job_id.clone())], &index).await?;
@@ -126,12 +129,13 @@ pub(crate) async fn blocking_query_job<T: Serialize>(
 /// The index at which the job or one of its records in these tables last changed or may have been removed.
 fn job_index(catalog: &Catalog, id: &JobId, tables: &[Table]) -> Index {
     let job_modified = catalog
-        .job_indices(id)
-        .map_or_else(|| catalog.job_removed(), |indices| indices.modified.max(catalog.removed_from_job(id)));
+        .jobs()
+        .indices(id)
+        .map_or_else(|| catalog.job_removed(), |indices| indices.modified.max(catalog.removals().of_job(id)));
     let table_index = |table: &Table| match table {
-        Table::Allocs => catalog.allocs_of_job(id).map(|alloc| alloc.modified_at_index).max(),
-        Table::Evals => catalog.evals_of_job(id).map(|eval| eval.modified_at_index).max(),
-        Table::Deployments => catalog.deployments_of_job(id).map(|deployment| deployment.modified_at_index).max(),
+        Table::Allocs => catalog.allocs().of_job(id).map(|alloc| alloc.modified_at_index).max(),
+        Table::Evals => catalog.evals().of_job(id).map(|eval| eval.modified_at_index).max(),
+        Table::Deployments => catalog.deployments().of_job(id).map(|deployment| deployment.modified_at_index).max(),
         _ => None,
     };
     tables.iter().filter_map(table_index).fold(job_modified, Index::max)
@@ -140,7 +144,7 @@ fn job_index(catalog: &Catalog, id: &JobId, tables: &[Table]) -> Index {
 pub(crate) async fn allocations(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     blocking_query_job(&state, &options, &id, &[Table::Allocs], |catalog| {
         let id = options.job_id(&id);
-        Ok(to_alloc_stubs(catalog, &options, catalog.allocs_of_job(&id)))
+        Ok(to_alloc_stubs(catalog, &options, catalog.allocs().of_job(&id)))
     })
     .await
 }
@@ -148,7 +152,7 @@ pub(crate) async fn allocations(State(state): AppState, Path(id): Path<Name>, op
 pub(crate) async fn evaluations(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     blocking_query_job(&state, &options, &id, &[Table::Evals], |catalog| {
         let id = options.job_id(&id);
-        let evals = catalog.evals_of_job(&id);
+        let evals = catalog.evals().of_job(&id);
         Ok(evals.flat_map(|eval| to_evaluations_as(catalog, eval, options.compatibility_mode)).collect::<Vec<_>>())
     })
     .await
@@ -317,10 +321,10 @@ async fn propose_job(
 /// Nomad's words for why the catalog may refuse the job.
 fn conflict_of(catalog: &Catalog, job: &Job) -> Option<String> {
     let (name, namespace) = (job.id.name(), job.id.namespace());
-    if catalog.check_namespace(namespace).is_err() {
+    if catalog.namespaces().check_exists(namespace).is_err() {
         return Some(format!("job {name:?} is in nonexistent namespace {namespace:?}"));
     }
-    let existing = catalog.job(&job.id).filter(|existing| !existing.stopped)?;
+    let existing = catalog.jobs().get(&job.id).filter(|existing| !existing.stopped)?;
     let change = |what: &str, was: bool, is: bool| match (was, is) {
         (true, false) => Some(format!("cannot update {what} job to being non-{what}")),
         (false, true) => Some(format!("cannot update non-{what} job to being {what}")),
@@ -463,7 +467,7 @@ async fn validate_job(
 /// Renders a job. All optional fields are set, even for a job that no longer exists, because Go
 /// clients dereference them without checking.
 pub(crate) fn to_job(catalog: &Catalog, job: &Job) -> nomad_api::Job {
-    let indices = catalog.job_indices(&job.id);
+    let indices = catalog.jobs().indices(&job.id);
     nomad_api::Job {
         status: Some(status(catalog, job).to_owned()),
         status_description: Some(String::new()),
@@ -495,7 +499,7 @@ pub(crate) fn to_job_stubs<'a>(
 }
 
 fn list_stub(catalog: &Catalog, job: &Job) -> nomad_api::JobListStub {
-    let indices = catalog.job_indices(&job.id);
+    let indices = catalog.jobs().indices(&job.id);
     nomad_api::JobListStub {
         id: job.id.name().to_owned(),
         name: job.name.clone(),

@@ -98,7 +98,8 @@ pub(crate) async fn dispatch(
 
 /// The job that an earlier dispatch with this token created.
 fn find_by_idempotency_token(catalog: &Catalog, parent: &JobId, token: &str) -> Option<JobId> {
-    let mut children = catalog.children(parent).filter(|child| !token.is_empty() && child.dispatch_token == token);
+    let mut children =
+        catalog.jobs().children(parent).filter(|child| !token.is_empty() && child.dispatch_token == token);
     children.next().map(|child| child.id.clone())
 }
 
@@ -206,14 +207,14 @@ pub(crate) async fn revert(
         if request.job_version == job.version && !job.stopped {
             return Err(HttpError::bad_request(format!("can't revert to current version: {}", job.version)));
         }
-        let version = catalog.job_versions(&job.id).iter().find(|job| job.version == request.job_version);
+        let version = catalog.jobs().versions(&job.id).iter().find(|job| job.version == request.job_version);
         let missing = || {
             HttpError::not_found(format!(
                 "{}; see `meshctl job history`",
                 unknown_version(&options, &id, request.job_version)
             ))
         };
-        let source = catalog.job_source(&job.id, request.job_version).cloned();
+        let source = catalog.jobs().source(&job.id, request.job_version).cloned();
         version.map(|job| Job { source, stopped: false, ..Job::clone(job) }).ok_or_else(missing)
     })
     .await
@@ -231,7 +232,7 @@ async fn change_job(
         let catalog = state.snapshot();
         let missing = |error| rejected(options, if_not_found(&format!("job {:?} not found", &**id), error));
         let job = find_job(&catalog, options, id).map_err(missing)?;
-        let index = catalog.job_indices(&job.id).map(|indices| indices.job_modified);
+        let index = catalog.jobs().indices(&job.id).map(|indices| indices.job_modified);
         (derive(&catalog, job).map_err(|error| rejected(options, error))?, index)
     };
     let only_here = || format!("This changes the multiregion job only in region `{}`.", state.region());

@@ -65,8 +65,8 @@ fn dry_run(
     time: ClockReading,
     seed: u64,
 ) -> Result<nomad_api::JobPlanResponse, HttpError> {
-    let before = catalog.job(&job.id).filter(|job| !job.stopped).cloned();
-    let modified = catalog.job_indices(&job.id).map_or(0, |indices| indices.job_modified.0);
+    let before = catalog.jobs().get(&job.id).filter(|job| !job.stopped).cloned();
+    let modified = catalog.jobs().indices(&job.id).map_or(0, |indices| indices.job_modified.0);
     let eval = evals::for_job(job, EvalTrigger::JobRegister);
     let command = Command::RegisterJob { job: Box::new(job.clone()), eval: eval.clone(), enforce_index: None };
     let envelope = Envelope { proposed_at: time.now, feature_level: model::features::INITIAL, command };
@@ -79,7 +79,7 @@ fn dry_run(
         (group.clone(), metric)
     });
     // The catalog may have kept counts set by scaling.
-    let after = catalog.job(&job.id).map_or(job, |job| job.as_ref());
+    let after = catalog.jobs().get(&job.id).map_or(job, |job| job.as_ref());
     let diff = include.diff.then(|| {
         let old_job = before.as_ref().map(|before| nomad_api::Job::from(before.as_ref()));
         let mut diff = nomad_api::diff_jobs(old_job.as_ref(), &nomad_api::Job::from(after));
@@ -142,7 +142,7 @@ pub(super) fn flatten_maps(diff: &mut nomad_api::JobDiff) {
 
 /// The allocations of other jobs that would be preempted.
 fn preempted(catalog: &Catalog, plan: &Plan) -> Vec<nomad_api::AllocationListStub> {
-    let stopped = plan.stops.iter().filter_map(|stop| catalog.alloc(stop.alloc_id));
+    let stopped = plan.stops.iter().filter_map(|stop| catalog.allocs().get(stop.alloc_id));
     stopped.filter(|alloc| *alloc.job_id() != plan.job_id).map(|alloc| alloc.as_ref().into()).collect()
 }
 

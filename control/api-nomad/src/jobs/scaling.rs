@@ -38,7 +38,7 @@ pub(crate) async fn scale(
     let job =
         find_job(&catalog, &options, &id).map_err(|error| if_not_found(&format!("job {:?} not found", &*id), error))?;
     let expected = Index(request.job_modify_index);
-    let current = catalog.job_indices(&job.id).map_or(Index(0), |indices| indices.job_modified);
+    let current = catalog.jobs().indices(&job.id).map_or(Index(0), |indices| indices.job_modified);
     if expected != Index(0) && expected != current {
         let conflict = model::Refusal::JobIndexConflict { id: job.id.clone(), expected, current };
         return Err(refused(&options, ProposeError::Refused(conflict)));
@@ -111,24 +111,24 @@ fn to_scaling_event(job: &Job, request: nomad_api::JobScaleRequest) -> Result<Sc
 
 /// Sets the counts of a job to those it currently has. Returns the index at which the job was last changed.
 pub(super) fn keep_counts(catalog: &Catalog, job: &mut Job) -> Index {
-    let Some(existing) = catalog.job(&job.id) else { return Index(0) };
+    let Some(existing) = catalog.jobs().get(&job.id) else { return Index(0) };
     for group in job.groups.iter_mut().filter(|_| !existing.stopped) {
         let Some(count) = existing.group(&group.name).map(|existing| existing.count) else { continue };
         group.count = group.scaling.as_ref().map_or(count, |scaling| count.clamp(scaling.min, scaling.max));
     }
-    catalog.job_indices(&job.id).map_or(Index(0), |indices| indices.job_modified)
+    catalog.jobs().indices(&job.id).map_or(Index(0), |indices| indices.job_modified)
 }
 
 /// Like [`keep_counts`], for the resources of the tasks.
 pub(super) fn keep_resources(catalog: &Catalog, job: &mut Job) -> Index {
-    let Some(existing) = catalog.job(&job.id) else { return Index(0) };
+    let Some(existing) = catalog.jobs().get(&job.id) else { return Index(0) };
     for group in &mut job.groups {
         for before in existing.group(&group.name).into_iter().flat_map(|existing| &existing.tasks) {
             let same = group.tasks.iter_mut().filter(|task| task.name == before.name);
             same.for_each(|task| task.resources = before.resources);
         }
     }
-    catalog.job_indices(&job.id).map_or(Index(0), |indices| indices.job_modified)
+    catalog.jobs().indices(&job.id).map_or(Index(0), |indices| indices.job_modified)
 }
 
 pub(crate) async fn status(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
@@ -139,7 +139,7 @@ pub(crate) async fn status(State(state): AppState, Path(id): Path<Name>, options
 }
 
 fn job_status(catalog: &Catalog, job: &Job) -> replies::JobScaleStatus {
-    let indices = catalog.job_indices(&job.id);
+    let indices = catalog.jobs().indices(&job.id);
     replies::JobScaleStatus {
         job_id: job.id.name().to_owned(),
         namespace: job.id.namespace().to_owned(),
@@ -152,10 +152,10 @@ fn job_status(catalog: &Catalog, job: &Job) -> replies::JobScaleStatus {
 
 fn group_status(catalog: &Catalog, job: &Job, group: &TaskGroup) -> replies::TaskGroupScaleStatus {
     let count = |wanted: fn(&Allocation) -> bool| {
-        let allocs = catalog.allocs_of_job(&job.id).filter(|alloc| alloc.group == group.name);
+        let allocs = catalog.allocs().of_job(&job.id).filter(|alloc| alloc.group == group.name);
         allocs.filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run && wanted(alloc)).count()
     };
-    let events = catalog.scaling_events(&job.id).iter().filter(|event| event.group == group.name);
+    let events = catalog.jobs().scaling_events(&job.id).iter().filter(|event| event.group == group.name);
     replies::TaskGroupScaleStatus {
         desired: group.count,
         placed: count(|_| true),
@@ -226,8 +226,11 @@ pub(crate) struct Policy<'c> {
 }
 
 pub(crate) fn all_policies(catalog: &Catalog) -> impl Iterator<Item = Policy<'_>> {
-    let groups =
-        catalog.jobs().filter(|job| !job.stopped).flat_map(|job| job.groups.iter().map(move |group| (job, group)));
+    let groups = catalog
+        .jobs()
+        .iter()
+        .filter(|job| !job.stopped)
+        .flat_map(|job| job.groups.iter().map(move |group| (job, group)));
     groups.flat_map(|(job, group)| Policy::of_group(job, group).into_iter().chain(Policy::of_tasks(job, group)))
 }
 
@@ -264,7 +267,7 @@ impl<'c> Policy<'c> {
     }
 
     fn stub(&self, catalog: &Catalog) -> replies::ScalingPolicy {
-        let indices = catalog.job_indices(&self.job.id);
+        let indices = catalog.jobs().indices(&self.job.id);
         replies::ScalingPolicy {
             id: self.id(),
             enabled: self.enabled,

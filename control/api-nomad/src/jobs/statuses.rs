@@ -46,9 +46,10 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions, body
             (requested.is_empty() || requested.contains(&job.id)) && (with_children || job.parent.is_none())
         };
         let is_visible = |job: &&Arc<Job>| scope.contains(job.id.namespace()) && options.matches_prefix(job.id.name());
-        let jobs = apply_filter(filter.as_ref(), catalog.jobs().filter(is_visible).filter(is_requested), |job| {
-            to_job(catalog, job)
-        })?;
+        let jobs =
+            apply_filter(filter.as_ref(), catalog.jobs().iter().filter(is_visible).filter(is_requested), |job| {
+                to_job(catalog, job)
+            })?;
         Ok::<_, HttpError>(jobs.into_iter().map(|job| job_status(catalog, job)).collect::<Vec<_>>())
     })
     .await
@@ -62,13 +63,13 @@ fn to_job_id(options: &QueryOptions, JobRef { id, namespace }: JobRef) -> Result
 }
 
 fn job_status(catalog: &Catalog, job: &Job) -> Value {
-    let indices = catalog.job_indices(&job.id);
-    let allocs: Vec<Value> = catalog.allocs_of_job(&job.id).map(|alloc| alloc_status(alloc)).collect();
+    let indices = catalog.jobs().indices(&job.id);
+    let allocs: Vec<Value> = catalog.allocs().of_job(&job.id).map(|alloc| alloc_status(alloc)).collect();
     let children = job.is_template().then(|| {
-        let statuses = catalog.children(&job.id).map(|child| status(catalog, child));
+        let statuses = catalog.jobs().children(&job.id).map(|child| status(catalog, child));
         statuses.collect::<Vec<_>>()
     });
-    let deployment = catalog.deployments_of_job(&job.id).max_by_key(|deployment| deployment.created_at_index);
+    let deployment = catalog.deployments().of_job(&job.id).max_by_key(|deployment| deployment.created_at_index);
     json!({
         "ID": job.id.name(),
         "Namespace": job.id.namespace(),

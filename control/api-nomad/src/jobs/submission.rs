@@ -42,13 +42,13 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<Name>, options: 
     blocking_query_job(&state, &options, &id, &[Table::Jobs], |catalog| {
         let job = find_job(catalog, &options, &id).map_err(|error| if_not_found("job source not found", error))?;
         let version = version.unwrap_or(job.version);
-        let source = catalog.job_source(&job.id, version);
+        let source = catalog.jobs().source(&job.id, version);
         let source = source.ok_or_else(|| HttpError::not_found("job source not found"))?;
         Ok(replies::JobSubmissionResponse {
             namespace: job.id.namespace().to_owned(),
             job_id: job.id.name().to_owned(),
             version,
-            job_modify_index: catalog.job_indices(&job.id).map_or(0, |indices| indices.job_modified.0),
+            job_modify_index: catalog.jobs().indices(&job.id).map_or(0, |indices| indices.job_modified.0),
             source: source.text.clone(),
             format: source.format.clone(),
             variables: source.variable_files.clone(),

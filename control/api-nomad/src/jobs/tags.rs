@@ -34,7 +34,8 @@ pub(crate) async fn apply(
     let change = TagChange::Apply { version, name: name.clone(), description: description.clone() };
     let index = state.propose(Command::TagJobVersion { job_id: job_id.clone(), change }).await?.index;
     let catalog = state.snapshot();
-    let tag = catalog.tagged_version(&job_id, &name).and_then(|job| catalog.version_tag(&job_id, job.version));
+    let tag =
+        catalog.jobs().tagged_version(&job_id, &name).and_then(|job| catalog.jobs().version_tag(&job_id, job.version));
     let time = tag.map_or(0, |tag| tag.tagged_at.0);
     let reply = json!({ "Name": name, "Description": description, "TaggedTime": time, "Index": index.0 });
     Ok(json_response(&state, &options, index, &reply))
@@ -51,7 +52,7 @@ pub(crate) async fn unset(
 }
 
 pub(super) fn tag_of(catalog: &Catalog, job: &Job) -> Option<nomad_api::VersionTag> {
-    catalog.version_tag(&job.id, job.version).map(|tag| nomad_api::VersionTag {
+    catalog.jobs().version_tag(&job.id, job.version).map(|tag| nomad_api::VersionTag {
         name: Some(tag.name.clone()),
         description: Some(tag.description.clone()),
         tagged_time: Some(tag.tagged_at.0),
@@ -70,7 +71,7 @@ pub(super) fn diffs(
     let base = match (options.get("diff_tag"), number(options, "diff_version")?) {
         (Some(_), Some(_)) => return Err(HttpError::bad_request("set either diff_tag or diff_version, not both")),
         (Some(name), None) => {
-            let job = catalog.tagged_version(id, name);
+            let job = catalog.jobs().tagged_version(id, name);
             job.ok_or_else(|| HttpError::bad_request(format!("tag {name:?} not found")))?.version
         }
         (None, Some(version)) => version,

@@ -12,7 +12,8 @@ use server::cluster::members::{nomad_name, nomad_version};
 
 pub(crate) async fn settings(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
-        let mut settings = json!(autopilot::to_configuration(catalog.autopilot(), state.compatibility_mode()));
+        let mut settings =
+            json!(autopilot::to_configuration(catalog.cluster().autopilot(), state.compatibility_mode()));
         for enterprise_only in ["EnableRedundancyZones", "DisableUpgradeMigration", "EnableCustomUpgrades"] {
             settings[enterprise_only] = false.into();
         }

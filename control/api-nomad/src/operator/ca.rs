@@ -11,11 +11,11 @@ use std::time::UNIX_EPOCH;
 
 pub(crate) async fn status(State(state): AppState, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[Table::Cluster]).await?;
-    let authorities = catalog.authorities().map(|authority| replies::CaCertificate {
+    let authorities = catalog.cluster().authorities().map(|authority| replies::CaCertificate {
         digest: hex(&server::auth::ca::digest(authority)),
         valid_until: valid_until(&authority.certificate_der),
     });
-    let rotation = catalog.ca_state().rotation.as_ref();
+    let rotation = catalog.cluster().ca_state().rotation.as_ref();
     // Only the leader knows the progress of servers and nodes.
     let pending = match rotation {
         Some(rotation) if state.is_leader() => Some(state.ca_rotation().progress(rotation).await.pending),

@@ -25,7 +25,7 @@ pub(crate) async fn jwks(State(state): AppState) -> Result<Response, HttpError> 
             "e": "AQAB",
         })
     };
-    let keys: Vec<Value> = catalog.signing_keys().iter().map(jwk).collect();
+    let keys: Vec<Value> = catalog.cluster().signing_keys().iter().map(jwk).collect();
     Ok(axum::Json(json!({ "keys": keys })).into_response())
 }
 
@@ -51,7 +51,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
         state.workload_keys().published().await?;
     }
     let catalog = options.wait_for_tables(&state, &[Table::Cluster]).await?;
-    let keys: Vec<_> = catalog.signing_keys().iter().enumerate().map(to_key_meta).collect();
+    let keys: Vec<_> = catalog.cluster().signing_keys().iter().enumerate().map(to_key_meta).collect();
     Ok(json_response(&state, &options, catalog.table_index(Table::Cluster), &keys))
 }
 
@@ -74,19 +74,19 @@ pub(crate) async fn rotate(State(state): AppState, options: QueryOptions) -> Res
     }
     state.workload_keys().rotate().await?;
     let catalog = state.snapshot();
-    let key = catalog.signing_keys().first().map(|key| to_key_meta((0, key)));
+    let key = catalog.cluster().signing_keys().first().map(|key| to_key_meta((0, key)));
     Ok(json_response(&state, &options, catalog.index(), &json!({ "Key": key, "Index": api_index(catalog.index()) })))
 }
 
 pub(crate) async fn remove(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
     state.read_barrier().await?;
-    if !state.snapshot().signing_keys().iter().any(|key| key.id == id) {
+    if !state.snapshot().cluster().signing_keys().iter().any(|key| key.id == id) {
         if state.compatibility_mode() {
             return Ok(json_response(&state, &options, Index::default(), &json!({ "Index": 0 })));
         }
         return Err(HttpError::not_found(format!("signing key {id:?} not found")));
     }
-    if state.compatibility_mode() && state.snapshot().signing_keys().first().is_some_and(|key| key.id == id) {
+    if state.compatibility_mode() && state.snapshot().cluster().signing_keys().first().is_some_and(|key| key.id == id) {
         return Err(HttpError::internal("active root key cannot be deleted - call rotate first"));
     }
     let change = SigningKeyChange::Remove { ids: vec![id] };

@@ -17,7 +17,7 @@ use server::raft::api_index;
 pub(crate) async fn settings(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
         let index = api_index(catalog.table_index(Table::Cluster));
-        let settings = to_configuration(catalog.scheduler_settings());
+        let settings = to_configuration(catalog.cluster().scheduler_settings());
         Ok(replies::SchedulerConfigurationResponse {
             scheduler_config: settings,
             index,
@@ -64,7 +64,7 @@ pub(crate) async fn set(State(state): AppState, options: QueryOptions, body: Req
     let body: ConfigurationRequest = read_body(&body)?;
     let cas = cas(&options)?;
     let command = |catalog: &Catalog| {
-        let current = catalog.scheduler_settings();
+        let current = catalog.cluster().scheduler_settings();
         Ok(Command::SetScheduler { settings: merge(*current, &body)?, cas: cas.or(Some(current.modified_at_index)) })
     };
     let (updated, index) = update_settings(&state, command, cas.is_none()).await?;
@@ -131,7 +131,7 @@ fn to_configuration(settings: &SchedulerSettings) -> replies::SchedulerConfigura
 
 /// Checks that the cluster's settings permit job registrations.
 pub(crate) fn check_accepts_jobs(catalog: &Catalog) -> Result<(), HttpError> {
-    if catalog.scheduler_settings().rejects_jobs {
+    if catalog.cluster().scheduler_settings().rejects_jobs {
         Err(HttpError::new(
             StatusCode::FORBIDDEN,
             "job registration, dispatch, and scale are rejected by the scheduler configuration; to allow them, \
@@ -153,7 +153,7 @@ pub(crate) fn apply_cluster_settings(catalog: &Catalog, job: &mut Job) -> String
 /// no nodes either.
 fn unknown_pool_warning(catalog: &Catalog, job: &Job) -> Option<String> {
     let pool = &job.node_pool;
-    let is_known = catalog.nodes().any(|node| node.pool == *pool) || catalog.pools().contains_key(pool.as_str());
+    let is_known = catalog.nodes().iter().any(|node| node.pool == *pool) || catalog.pools().contains_key(pool.as_str());
     (!is_known).then(|| {
         format!(
             "Node pool {pool:?} has no nodes, so the job is blocked until one joins; `meshctl node pool list` shows \
@@ -163,7 +163,7 @@ fn unknown_pool_warning(catalog: &Catalog, job: &Job) -> Option<String> {
 }
 
 fn strip_memory_max(catalog: &Catalog, job: &mut Job) -> Option<String> {
-    if catalog.scheduler_settings().memory_oversubscription {
+    if catalog.cluster().scheduler_settings().memory_oversubscription {
         return None;
     }
     let tasks = job.groups.iter_mut().flat_map(|group| group.tasks.iter_mut().map(|task| (&group.name, task)));

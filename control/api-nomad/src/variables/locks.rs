@@ -148,7 +148,7 @@ impl VariableLock<'_> {
     /// would start the lock delay.
     async fn unlock(&self, id: LockSessionId) -> Result<(), HttpError> {
         let catalog = self.state.snapshot();
-        if let Some(entry) = catalog.kv(&self.key).filter(|entry| entry.session == Some(id)) {
+        if let Some(entry) = catalog.store().kv(&self.key).filter(|entry| entry.session == Some(id)) {
             let (key, cas) = (self.key.clone(), Some(entry.modified_at_index));
             match self.state.propose(Command::ChangeKv(KvChange::Delete { key, cas })).await {
                 // The lock was lost in the meantime.
@@ -202,7 +202,7 @@ pub(super) fn lock_of(catalog: &Catalog, variable: &model::Variable) -> Option<r
 }
 
 fn holder<'a>(catalog: &'a Catalog, key: &str) -> Option<&'a Arc<LockSession>> {
-    catalog.lock_session(catalog.kv(key).and_then(|entry| entry.session)?)
+    catalog.store().lock_session(catalog.store().kv(key).and_then(|entry| entry.session)?)
 }
 
 fn is_held_by(requested: Option<&LockBody>, id: LockSessionId) -> bool {

@@ -33,7 +33,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
         let namespace = options.namespace();
         options.check_namespace(catalog)?;
         let is_requested = |name: &str| namespace == ALL_NAMESPACES || namespace == name;
-        let listed = catalog.variables().filter(|variable| {
+        let listed = catalog.store().variables().filter(|variable| {
             let Variable { namespace, path, .. } = variable.as_ref();
             is_requested(namespace)
                 && options.matches_prefix(path)

@@ -51,7 +51,12 @@ pub(super) async fn list(state: &ServerState, options: &QueryOptions) -> ApiResu
                 && options.get("node_id").is_none_or(|node| volume.node_id == node)
                 && options.get("node_pool").is_none_or(|pool| volume.node_pool == pool)
         };
-        Ok(catalog.host_volumes().map(|volume| HostVolumeStub::from(&**volume)).filter(is_listed).collect::<Vec<_>>())
+        Ok(catalog
+            .volumes()
+            .host_volumes()
+            .map(|volume| HostVolumeStub::from(&**volume))
+            .filter(is_listed)
+            .collect::<Vec<_>>())
     })
     .await
 }
@@ -98,7 +103,7 @@ async fn put(state: Arc<ServerState>, options: QueryOptions, body: RequestBody, 
         let _ = remove(&state, &volume).await;
     }
     let (index, catalog) = (provisioned?, state.snapshot());
-    let stored = catalog.host_volume(volume.id).ok_or_else(not_found)?;
+    let stored = catalog.volumes().host_volume(volume.id).ok_or_else(not_found)?;
     Ok(json_response(&state, &options, index, &HostVolumeMessage::from(HostVolume::from(&**stored))))
 }
 
@@ -169,7 +174,8 @@ fn new_volume(
     let spec = operation.applicable(spec)?;
     let node = match node_id {
         Some(id) => {
-            let node = catalog.node(id).ok_or_else(|| HttpError::bad_request(format!("node {id} does not exist")))?;
+            let node =
+                catalog.nodes().get(id).ok_or_else(|| HttpError::bad_request(format!("node {id} does not exist")))?;
             let refuse = |reason| HttpError::bad_request(format!("cannot use node {:?}: {reason}", node.name));
             unsuitable(catalog, node, &spec).map_or(Ok(node), |reason| Err(refuse(reason)))?
         }
@@ -190,7 +196,7 @@ fn updated_volume(
     operation: Operation,
 ) -> Result<DynamicVolume, HttpError> {
     let refuse = |reason: &str| HttpError::bad_request(format!("cannot update volume {id}: {reason}"));
-    let existing = catalog.host_volume(id).filter(|volume| volume.namespace == namespace);
+    let existing = catalog.volumes().host_volume(id).filter(|volume| volume.namespace == namespace);
     let existing = existing.ok_or_else(|| refuse("it does not exist; remove the ID to create a volume"))?;
     let before = &existing.spec;
     if node_id.is_some_and(|node| node != existing.node_id) || ![&before.node_pool, ""].contains(&&*spec.node_pool) {
@@ -220,7 +226,7 @@ fn choose_node<'a>(catalog: &'a Catalog, spec: &HostVolumeSpec) -> Result<&'a Ar
         *excluded.entry(reason).or_default() += 1;
         false
     };
-    let chosen = catalog.nodes().filter(is_suitable).min_by_key(|node| node.inventory.dynamic_volumes.len());
+    let chosen = catalog.nodes().iter().filter(is_suitable).min_by_key(|node| node.inventory.dynamic_volumes.len());
     chosen.ok_or_else(|| {
         let reasons: String =
             excluded.iter().map(|(reason, nodes)| format!("\n* {nodes} excluded: {reason}")).collect();
@@ -238,7 +244,7 @@ fn unsuitable(catalog: &Catalog, node: &Node, spec: &HostVolumeSpec) -> Option<S
         Some(format!("not in node pool {:?}", spec.node_pool))
     } else if !node.attributes.contains_key(&plugin_attribute(plugin)) {
         Some(format!("host volume plugin {plugin:?} is missing"))
-    } else if catalog.has_host_volume_named(node, &spec.name) {
+    } else if catalog.volumes().has_host_volume_named(node, &spec.name) {
         Some("a host volume of this name exists; set `id` to update it".to_owned())
     } else {
         let unmet = spec.constraints.iter().find(|constraint| !scheduler::satisfies(node, constraint))?;
@@ -247,7 +253,7 @@ fn unsuitable(catalog: &Catalog, node: &Node, spec: &HostVolumeSpec) -> Option<S
 }
 
 fn is_node_up(catalog: &Catalog, volume: &DynamicVolume) -> bool {
-    catalog.node(volume.node_id).is_some_and(|node| node.status == NodeStatus::Ready)
+    catalog.nodes().get(volume.node_id).is_some_and(|node| node.status == NodeStatus::Ready)
 }
 
 /// With `namespace=*`, finds the volume in any namespace where the caller has the capability.
@@ -261,8 +267,8 @@ fn find_volume<'a>(
         [ALL_NAMESPACES, &volume.namespace].contains(&options.namespace())
             && options.may(Permission::Namespace { namespace: &volume.namespace, capability })
     };
-    let by_id = |id| catalog.host_volume(HostVolumeId(id)).filter(is_visible);
-    find(id, "volume", by_id, catalog.host_volumes().filter(is_visible), |volume| volume.id.0)
+    let by_id = |id| catalog.volumes().host_volume(HostVolumeId(id)).filter(is_visible);
+    find(id, "volume", by_id, catalog.volumes().host_volumes().filter(is_visible), |volume| volume.id.0)
 }
 
 fn not_found() -> HttpError {

@@ -56,7 +56,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
                 && options.get("plugin_id").is_none_or(|plugin| volume.plugin == plugin)
                 && options.get("node_id").is_none_or(|node| is_claimed_on(catalog, volume, node))
         };
-        let volumes = catalog.volumes().filter(is_listed);
+        let volumes = catalog.volumes().csi_volumes().filter(is_listed);
         Ok(volumes.map(|volume| to_volume(catalog, volume)).collect::<Vec<_>>())
     })
     .await
@@ -67,8 +67,8 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<Name>, options: 
     blocking_query(&state, &options, &VOLUME_TABLES, |catalog| {
         let volume = find_volume(catalog, &id)?;
 
-        let holders = catalog.claims(&id).into_iter().flat_map(|claims| claims.holders());
-        let allocs = holders.filter_map(|(id, _)| catalog.alloc(id));
+        let holders = catalog.volumes().claims(&id).into_iter().flat_map(|claims| claims.holders());
+        let allocs = holders.filter_map(|(id, _)| catalog.allocs().get(id));
         let allocations = Some(allocs.map(|alloc| nomad_api::AllocationListStub::from(alloc.as_ref())).collect());
         Ok(replies::CsiVolume { allocations, ..to_volume(catalog, volume) })
     })
@@ -225,7 +225,7 @@ fn without_result(state: &ServerState, options: &QueryOptions, index: Index) -> 
 }
 
 fn is_claimed_on(catalog: &Catalog, volume: &CsiVolume, node: &str) -> bool {
-    catalog.claims(&volume.id).zip(node.parse().ok()).is_some_and(|(claims, node)| claims.are_on(node))
+    catalog.volumes().claims(&volume.id).zip(node.parse().ok()).is_some_and(|(claims, node)| claims.are_on(node))
 }
 
 /// Deregisters a volume. Returns the index.
@@ -239,11 +239,11 @@ async fn remove(state: &ServerState, options: &QueryOptions, id: &str, force: bo
 }
 
 fn find_volume<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a CsiVolume, HttpError> {
-    catalog.volume(id).ok_or_else(|| HttpError::not_found("volume not found"))
+    catalog.volumes().volume(id).ok_or_else(|| HttpError::not_found("volume not found"))
 }
 
 fn to_volume(catalog: &Catalog, volume: &CsiVolume) -> replies::CsiVolume {
-    let claims = catalog.claims(&volume.id);
+    let claims = catalog.volumes().claims(&volume.id);
     let claimants = |writes: bool| -> BTreeMap<String, Value> {
         let holders = claims.into_iter().flat_map(|claims| claims.holders());
         let holders = holders.filter(|(_, claim)| claim.writes == writes);
@@ -252,7 +252,7 @@ fn to_volume(catalog: &Catalog, volume: &CsiVolume) -> replies::CsiVolume {
     let access = claims.and_then(|claims| claims.holders().next()).map_or("", |(_, claim)| claim.access.as_str());
     let plugin = Plugin::of(catalog, &volume.plugin);
     let attached = volume.attached.iter().map(|(id, local)| {
-        let name = catalog.node(*id).map(|node| node.name.as_str()).unwrap_or_default();
+        let name = catalog.nodes().get(*id).map(|node| node.name.as_str()).unwrap_or_default();
         replies::CsiAttachment {
             node_id: id.to_string(),
             node_name: name.to_owned(),

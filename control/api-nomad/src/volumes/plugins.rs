@@ -25,7 +25,7 @@ pub(crate) struct Plugin<'a> {
 impl<'a> Plugin<'a> {
     fn all(catalog: &'a Catalog) -> BTreeMap<&'a str, Plugin<'a>> {
         let mut plugins: BTreeMap<&str, Plugin<'_>> = BTreeMap::new();
-        for node in catalog.nodes().filter(|node| node.status.is_reachable()) {
+        for node in catalog.nodes().iter().filter(|node| node.status.is_reachable()) {
             for (id, local) in &node.inventory.plugins {
                 plugins.entry(id.as_str()).or_default().add(node, local);
             }
@@ -35,7 +35,7 @@ impl<'a> Plugin<'a> {
 
     pub fn of(catalog: &'a Catalog, id: &str) -> Plugin<'a> {
         let mut plugin = Plugin::default();
-        let nodes = catalog.nodes().filter(|node| node.status.is_reachable());
+        let nodes = catalog.nodes().iter().filter(|node| node.status.is_reachable());
         let local = nodes.filter_map(|node| Some((node, node.inventory.plugins.get(id)?)));
         local.for_each(|(node, local)| plugin.add(node, local));
         plugin
@@ -110,7 +110,7 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options
             options
                 .may(Permission::Namespace { namespace: alloc.job_id().namespace(), capability: Capability::ReadJob })
         };
-        let allocs = hosts.into_iter().flat_map(|node| catalog.allocs_of_node(node)).filter(is_readable);
+        let allocs = hosts.into_iter().flat_map(|node| catalog.allocs().of_node(node)).filter(is_readable);
         let allocs: Vec<&Allocation> = allocs.map(Arc::as_ref).filter(|alloc| runs(alloc, &id, |_| true)).collect();
         let details = Details { id: &id, plugin: &plugin, allocs: &allocs };
         Ok(replies::CsiPlugin {

@@ -1,10 +1,12 @@
 //! The certificate authorities: the one that signs and, during a rotation, also the previous or the next one.
 
-use crate::{ApplyContext, Catalog};
+use super::Cluster;
+use crate::ApplyContext;
+use crate::watch::modify_indexes::ModifyIndexes;
 use model::{CaChange, CaRotation, CaState, CertificateAuthority, Index, Refusal, RotationStage, Table};
 use std::sync::Arc;
 
-impl Catalog {
+impl Cluster {
     /// The authority that signs certificates; `None` before the cluster is bootstrapped.
     pub fn authority(&self) -> Option<&CertificateAuthority> {
         self.authorities().next()
@@ -13,11 +15,11 @@ impl Catalog {
     /// All trusted authorities, with the one that signs first.
     pub fn authorities(&self) -> impl Iterator<Item = &CertificateAuthority> {
         let CaState { successor, rotation } = &*self.ca;
-        let settled = successor.as_ref().or(self.bootstrap_record().map(|bootstrap| &bootstrap.authority));
+        let current = successor.as_ref().or(self.bootstrap_record().map(|bootstrap| &bootstrap.authority));
         let next = rotation.as_ref().map(|rotation| &rotation.next);
         let [first, second] = match self.ca.stage() {
-            None | Some(RotationStage::Announced) => [settled, next],
-            Some(RotationStage::Issuing | RotationStage::Settled { .. }) => [next, settled],
+            None | Some(RotationStage::Announced) => [current, next],
+            Some(RotationStage::Issuing | RotationStage::Settled { .. }) => [next, current],
         };
         first.into_iter().chain(second)
     }
@@ -41,10 +43,17 @@ impl Catalog {
         &self.ca
     }
 
-    pub(crate) fn change_ca(&mut self, at: ApplyContext, change: &CaChange) -> Result<(), Refusal> {
+    pub(crate) fn change_ca(
+        &mut self,
+        at: ApplyContext,
+        indexes: &mut ModifyIndexes,
+        change: &CaChange,
+    ) -> Result<(), Refusal> {
         let state = match change {
-            CaChange::Announce { next, cross_certificate_der } => self.announce(at, next, cross_certificate_der)?,
-            CaChange::Advance { announced_at, stage } => self.advance(*announced_at, *stage)?,
+            CaChange::Announce { next, cross_certificate_der } => {
+                self.announce_rotation(at, next, cross_certificate_der)?
+            }
+            CaChange::Advance { announced_at, stage } => self.advance_rotation(*announced_at, *stage)?,
             CaChange::Retire { announced_at } => {
                 let successor = self.rotation(*announced_at)?.next.clone();
                 match self.ca.stage() {
@@ -58,11 +67,11 @@ impl Catalog {
             }
         };
         self.ca = Arc::new(state);
-        self.touch(Table::Cluster, at);
+        indexes.touch(Table::Cluster, at);
         Ok(())
     }
 
-    fn announce(
+    fn announce_rotation(
         &self,
         at: ApplyContext,
         next: &CertificateAuthority,
@@ -80,7 +89,7 @@ impl Catalog {
         Ok(CaState { rotation: Some(rotation), ..CaState::clone(&self.ca) })
     }
 
-    fn advance(&self, announced_at: Index, stage: RotationStage) -> Result<CaState, Refusal> {
+    fn advance_rotation(&self, announced_at: Index, stage: RotationStage) -> Result<CaState, Refusal> {
         let rotation = self.rotation(announced_at)?;
         match (rotation.stage, stage) {
             (RotationStage::Announced, RotationStage::Issuing)

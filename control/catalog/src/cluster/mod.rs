@@ -1,36 +1,62 @@
-//! State of the cluster as a whole: its bootstrap record, servers, join tokens and feature level.
+//! State of the cluster as a whole: its bootstrap record, servers, certificate authorities and settings.
 
-pub(crate) mod acl;
-mod audit;
-pub(crate) mod ca;
-mod consul_acl;
-pub(crate) mod namespaces;
-pub(crate) mod quotas;
-pub(crate) mod regions;
-pub(crate) mod replication;
-pub(crate) mod scheduler_settings;
-pub(crate) mod signing_keys;
-mod sso;
+mod ca;
+mod join_tokens;
+mod scheduler_settings;
+mod servers;
+mod signing_keys;
+mod user_events;
 
+use crate::refusals::check_cas;
+use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog};
+use imbl::OrdMap;
 use ipnet::IpNet;
+use model::cluster::audit::AuditCheckpoint;
 use model::{
-    BootstrapRecord, CertificateAuthority, JoinToken, NodeStatus, Refusal, Role, ServerId, ServerRecord, Table,
-    Timestamp,
+    Autopilot, BootstrapRecord, CaState, CatalogImage, CertificateAuthority, Index, JoinToken, MappedIpv6Prefix, Node,
+    NodePool, Refusal, SchedulerSettings, ServerId, ServerRecord, SigningKey, Table, UserEvent, features,
 };
+use std::mem::take;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Maximum number of join tokens. Few are ever open; the limit keeps a runaway script from filling
-/// the replicated state.
-const TOKENS_MAX: usize = 4096;
-const NAME_LEN_MAX: usize = 63;
 /// Prefix length of a node's address block.
 pub(crate) const BLOCK_PREFIX: u8 = 26;
 
-impl Catalog {
+/// The tables that describe the cluster itself, as opposed to what runs on it.
+#[derive(Clone, Debug, Default)]
+pub struct Cluster {
+    bootstrap_record: Option<Arc<BootstrapRecord>>,
+    servers: OrdMap<ServerId, ServerRecord>,
+    audit_checkpoints: OrdMap<ServerId, AuditCheckpoint>,
+    /// Keyed by the digest of the token's secret.
+    join_tokens: OrdMap<[u8; 32], JoinToken>,
+    ca: Arc<CaState>,
+    /// Ordered from newest to oldest.
+    signing_keys: Arc<Vec<SigningKey>>,
+    autopilot: Autopilot,
+    scheduler: SchedulerSettings,
+    /// The configured node pools. Other pools exist only because nodes name them.
+    pools: OrdMap<String, Arc<NodePool>>,
+    /// The most recent user events, keyed by the index at which they were fired.
+    user_events: OrdMap<Index, Arc<UserEvent>>,
+}
+
+impl Cluster {
+    /// The first certificate authority and the address ranges; `None` before the cluster is bootstrapped.
+    pub fn bootstrap_record(&self) -> Option<&BootstrapRecord> {
+        self.bootstrap_record.as_deref()
+    }
+
+    pub fn autopilot(&self) -> &Autopilot {
+        &self.autopilot
+    }
+
     pub(crate) fn bootstrap(
         &mut self,
         at: ApplyContext,
+        indexes: &mut ModifyIndexes,
         authority: &CertificateAuthority,
         alloc: IpNet,
         vip: IpNet,
@@ -38,139 +64,123 @@ impl Catalog {
         if self.bootstrap_record.is_some() {
             return Err(Refusal::AlreadyBootstrapped);
         }
-        let (alloc_range, vip_range) = (alloc.trunc(), vip.trunc());
+        let alloc_range = alloc.trunc();
+        let vip_range = vip.trunc();
         check_range(alloc_range, BLOCK_PREFIX)?;
         check_range(vip_range, 30)?;
         if alloc_range.contains(&vip_range) || vip_range.contains(&alloc_range) {
-            return Err(invalid(vip_range, &format!("overlaps the allocation range {alloc_range}")));
+            return Err(invalid_range(vip_range, &format!("overlaps the allocation range {alloc_range}")));
         }
         self.bootstrap_record =
             Some(Arc::new(BootstrapRecord { authority: authority.clone(), alloc_range, vip_range }));
-        self.touch(Table::Cluster, at);
+        indexes.touch(Table::Cluster, at);
         Ok(())
     }
 
-    pub(crate) fn upsert_server(&mut self, at: ApplyContext, server: &ServerRecord) -> Result<(), Refusal> {
-        check_name(&server.name)?;
-        if self.servers.values().any(|other| other.name == server.name && other.id != server.id) {
-            return Err(Refusal::NameTaken { name: server.name.clone() });
-        }
-        self.servers.insert(server.id, server.clone());
-        self.touch(Table::Servers, at);
-        self.on_routed_servers_changed(at);
-        Ok(())
-    }
-
-    pub(crate) fn remove_server(&mut self, at: ApplyContext, id: ServerId) -> Result<(), Refusal> {
-        self.servers.remove(&id).ok_or(Refusal::ServerUnknown { id })?;
-        self.audit_checkpoints.remove(&id);
-        self.touch(Table::Servers, at);
-        self.on_routed_servers_changed(at);
-        Ok(())
-    }
-
-    pub(crate) fn create_token(&mut self, at: ApplyContext, token: &JoinToken) -> Result<(), Refusal> {
-        if self.tokens.contains_key(&token.digest) {
-            return Err(Refusal::TokenExists);
-        }
-        if self.tokens.len() >= TOKENS_MAX {
-            // Expired and used tokens were kept only so that their next use is refused with the exact reason.
-            self.tokens =
-                std::mem::take(&mut self.tokens).into_iter().filter(|(_, token)| is_usable(token, at)).collect();
-        }
-        if self.tokens.len() >= TOKENS_MAX {
-            return Err(Refusal::TooManyTokens { max: TOKENS_MAX as u32 });
-        }
-        self.tokens.insert(token.digest, token.clone());
-        self.touch(Table::Tokens, at);
-        Ok(())
-    }
-
-    pub(crate) fn use_token(
+    pub(crate) fn set_autopilot(
         &mut self,
         at: ApplyContext,
-        digest: &[u8; 32],
-        role: Role,
-        name: &str,
-        user: Option<[u8; 32]>,
+        indexes: &mut ModifyIndexes,
+        wanted: &Autopilot,
+        cas: Option<Index>,
     ) -> Result<(), Refusal> {
-        let token = self.tokens.get(digest).ok_or(Refusal::TokenUnknown)?;
-        if token.role != role {
-            return Err(Refusal::TokenRole { requested: role });
-        }
-        let uses = u32::from(!token.was_last_used_by(user));
-        if token.uses_left < uses {
-            return Err(Refusal::TokenSpent);
-        }
-        if has_expired(token, at) {
-            return Err(Refusal::TokenExpired);
-        }
-        let left = JoinToken { uses_left: token.uses_left - uses, last_user: user, ..token.clone() };
-        self.check_name_free(role, name)?;
-        self.tokens.insert(*digest, left);
-        self.touch(Table::Tokens, at);
+        check_cas("autopilot", cas, Some(self.autopilot.modified_at_index))?;
+        self.autopilot = Autopilot { modified_at_index: at.index, ..wanted.clone() };
+        indexes.touch(Table::Cluster, at);
         Ok(())
     }
 
+    /// Why the address cannot belong to an instance outside the overlay, or `None` if it can.
+    pub(crate) fn unroutable(&self, address: IpAddr) -> Option<&'static str> {
+        let is_special = match address {
+            IpAddr::V4(v4) => v4.is_broadcast() || v4.is_link_local(),
+            IpAddr::V6(v6) => v6.is_unicast_link_local() || v6.to_ipv4_mapped().is_some(),
+        };
+        if is_special || address.is_unspecified() || address.is_loopback() || address.is_multicast() {
+            return Some("is not a routable unicast address");
+        }
+        let inside = |bootstrap: &model::BootstrapRecord| {
+            let mapped = MappedIpv6Prefix::of_cluster(&bootstrap.authority.certificate_der).network();
+            [bootstrap.alloc_range, bootstrap.vip_range, mapped.into()].iter().any(|range| range.contains(&address))
+        };
+        self.bootstrap_record()
+            .is_some_and(inside)
+            .then_some("is inside the overlay, where only allocations register services")
+    }
+
+    pub(crate) fn unroutable_from(&self, node: &Node, address: IpAddr) -> Option<&'static str> {
+        let is_own = address == node.address || node.blocks.iter().any(|block| block.contains(&address));
+        if is_own { None } else { self.unroutable(address) }
+    }
+
+    /// Moves this subject's records out of the image.
+    pub(crate) fn take_from(image: &mut CatalogImage) -> Self {
+        Self {
+            bootstrap_record: image.bootstrap.take().map(Arc::new),
+            servers: take(&mut image.servers).into_iter().map(|server| (server.id, server)).collect(),
+            audit_checkpoints: take(&mut image.audit_checkpoints)
+                .into_iter()
+                .map(|checkpoint| (checkpoint.server, checkpoint))
+                .collect(),
+            join_tokens: take(&mut image.tokens).into_iter().map(|token| (token.digest, token)).collect(),
+            ca: Arc::new(take(&mut image.ca)),
+            signing_keys: Arc::new(take(&mut image.signing_keys)),
+            autopilot: take(&mut image.autopilot),
+            scheduler: image.scheduler,
+            pools: take(&mut image.pools).into_iter().map(|pool| (pool.name.clone(), Arc::new(pool))).collect(),
+            user_events: take(&mut image.user_events).into_iter().map(|event| (event.fired_at_index, event)).collect(),
+        }
+    }
+
+    /// Carries the running cluster's identity and membership over a restore. Only the settings come from the snapshot.
+    pub(crate) fn keep_infrastructure(&mut self, before: &Self) {
+        self.bootstrap_record = before.bootstrap_record.clone();
+        self.servers = before.servers.clone();
+        self.audit_checkpoints = before.audit_checkpoints.clone();
+        self.join_tokens = before.join_tokens.clone();
+        self.ca = before.ca.clone();
+        self.signing_keys = before.signing_keys.clone();
+    }
+}
+
+impl Catalog {
     pub(crate) fn set_feature_level(&mut self, at: ApplyContext, level: u32) -> Result<(), Refusal> {
         if level < self.feature_level {
             return Err(Refusal::FeatureLevelLowered { cluster: self.feature_level, requested: level });
         }
         let routed_external_nodes = self.routes_external_nodes();
-        let routed_servers = self.feature_level >= model::features::ROUTED_SERVERS;
+        let routed_servers = self.feature_level >= features::ROUTED_SERVERS;
         self.feature_level = level;
+        // The rest of this command already follows the rules of the new level.
+        let at = ApplyContext { feature_level: level, ..at };
+
+        // Servers and external nodes become part of the routing data at certain levels.
         if !routed_servers {
             self.on_routed_servers_changed(at);
         }
-        if self.routes_external_nodes() != routed_external_nodes && !self.external_nodes.is_empty() {
-            self.routing_modified = at.index;
+        if self.routes_external_nodes() != routed_external_nodes && !self.registrations.external_node_table().is_empty()
+        {
+            self.indexes.routing = at.index;
         }
-        self.touch(Table::Cluster, at);
+        self.indexes.touch(Table::Cluster, at);
         // Nodes without free addresses get a further block now. Otherwise only a placement would
         // trigger that, and nothing more is placed on them.
-        self.grow_address_blocks(at, self.nodes.keys().copied().collect());
+        self.grow_address_blocks(at, self.nodes.table().keys().copied().collect());
         Ok(())
     }
-
-    fn check_name_free(&self, role: Role, name: &str) -> Result<(), Refusal> {
-        check_name(name)?;
-        let taken = match role {
-            Role::Server => self.servers.values().any(|server| server.name == name),
-            Role::Agent => self.nodes.values().any(|node| node.name == name && node.status != NodeStatus::Down),
-            Role::Region => return self.check_region_free(name),
-        };
-        if taken { Err(Refusal::NameTaken { name: name.to_owned() }) } else { Ok(()) }
-    }
-}
-
-/// Checks a server or node name, which becomes a DNS label and a file name.
-pub(crate) fn check_name(name: &str) -> Result<(), Refusal> {
-    let usable = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    if name.is_empty() || name.len() > NAME_LEN_MAX || !name.bytes().all(usable) {
-        return Err(Refusal::NameInvalid { name: name.chars().take(NAME_LEN_MAX).collect() });
-    }
-    Ok(())
 }
 
 fn check_range(range: IpNet, prefix_max: u8) -> Result<(), Refusal> {
     match range {
-        IpNet::V6(_) => Err(invalid(range, "IPv6 ranges are not supported yet; use an IPv4 range")),
+        IpNet::V6(_) => Err(invalid_range(range, "IPv6 ranges are not supported yet; use an IPv4 range")),
         IpNet::V4(net) if net.prefix_len() > prefix_max => {
-            Err(invalid(range, &format!("too small; use at least a /{prefix_max}")))
+            Err(invalid_range(range, &format!("too small; use at least a /{prefix_max}")))
         }
-        IpNet::V4(net) if net.prefix_len() < 8 => Err(invalid(range, "too large; use at most a /8")),
+        IpNet::V4(net) if net.prefix_len() < 8 => Err(invalid_range(range, "too large; use at most a /8")),
         IpNet::V4(_) => Ok(()),
     }
 }
 
-fn invalid(range: IpNet, reason: &str) -> Refusal {
+fn invalid_range(range: IpNet, reason: &str) -> Refusal {
     Refusal::RangeInvalid { range: range.to_string(), reason: reason.to_owned() }
-}
-
-fn has_expired(token: &JoinToken, at: ApplyContext) -> bool {
-    token.expires_at != Timestamp::NEVER && token.expires_at <= at.time
-}
-
-fn is_usable(token: &JoinToken, at: ApplyContext) -> bool {
-    token.uses_left > 0 && !has_expired(token, at)
 }

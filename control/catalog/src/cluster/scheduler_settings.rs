@@ -1,14 +1,17 @@
 //! Scheduler settings and node pools.
 
-use crate::store::{check_cas, invalid};
-use crate::{ApplyContext, Catalog};
+use super::Cluster;
+use crate::refusals::{check_cas, invalid};
+use crate::watch::modify_indexes::ModifyIndexes;
+use crate::{ApplyContext, Catalog, Jobs, Nodes};
+use imbl::OrdMap;
 use model::{Index, NodePool, PoolChange, Refusal, SchedulerSettings, Table, validation};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const DESCRIPTION_BYTES_MAX: usize = 256;
 
-impl Catalog {
+impl Cluster {
     pub fn scheduler_settings(&self) -> &SchedulerSettings {
         &self.scheduler
     }
@@ -19,27 +22,32 @@ impl Catalog {
         SchedulerSettings { algorithm: own.unwrap_or(self.scheduler.algorithm), ..self.scheduler }
     }
 
-    /// All pools by name: the built-in ones, configured ones, and those that a node is in.
-    pub fn pools(&self) -> BTreeMap<&str, NodePool> {
-        let named = [NodePool::DEFAULT, NodePool::ALL].into_iter().chain(self.nodes().map(|node| node.pool.as_str()));
-        let mut pools: BTreeMap<&str, NodePool> = named.map(|name| (name, NodePool::named(name))).collect();
-        pools.extend(self.pools.iter().map(|(name, pool)| (name.as_str(), NodePool::clone(pool))));
-        pools
+    /// The configured node pools, by name.
+    pub(crate) fn pool_table(&self) -> &OrdMap<String, Arc<NodePool>> {
+        &self.pools
     }
 
     pub(crate) fn set_scheduler(
         &mut self,
         at: ApplyContext,
+        indexes: &mut ModifyIndexes,
         wanted: &SchedulerSettings,
         cas: Option<Index>,
     ) -> Result<(), Refusal> {
         check_cas("scheduler", cas, Some(self.scheduler.modified_at_index))?;
         self.scheduler = SchedulerSettings { modified_at_index: at.index, ..*wanted };
-        self.touch(Table::Cluster, at);
+        indexes.touch(Table::Cluster, at);
         Ok(())
     }
 
-    pub(crate) fn change_pool(&mut self, at: ApplyContext, change: &PoolChange) -> Result<(), Refusal> {
+    pub(crate) fn change_pool(
+        &mut self,
+        at: ApplyContext,
+        indexes: &mut ModifyIndexes,
+        jobs: &Jobs,
+        nodes: &Nodes,
+        change: &PoolChange,
+    ) -> Result<(), Refusal> {
         match change {
             PoolChange::Set(pool) => {
                 check_pool(pool)?;
@@ -48,23 +56,25 @@ impl Catalog {
                 self.pools.insert(pool.name.clone(), Arc::new(pool));
             }
             PoolChange::Delete { name } => {
-                if let Some(by) = self.pool_in_use(name) {
+                if let Some(by) = pool_in_use(jobs, nodes, name) {
                     return Err(invalid(name, &format!("cannot be deleted: {by}")));
                 }
                 self.pools.remove(name);
             }
         }
-        self.touch(Table::Cluster, at);
+        indexes.touch(Table::Cluster, at);
         Ok(())
     }
+}
 
-    fn pool_in_use(&self, name: &str) -> Option<String> {
-        if NodePool::is_built_in(name) {
-            return Some("it is built in".to_owned());
-        }
-        let node = self.nodes().find(|node| node.pool == name).map(|node| format!("it contains node {:?}", node.name));
-        let job = || self.jobs().find(|job| job.node_pool == name && !job.stopped);
-        node.or_else(|| job().map(|job| format!("job {:?} uses it", job.id.to_string())))
+impl Catalog {
+    /// All pools by name: the built-in ones, configured ones, and those that a node is in.
+    pub fn pools(&self) -> BTreeMap<&str, NodePool> {
+        let named =
+            [NodePool::DEFAULT, NodePool::ALL].into_iter().chain(self.nodes.iter().map(|node| node.pool.as_str()));
+        let mut pools: BTreeMap<&str, NodePool> = named.map(|name| (name, NodePool::named(name))).collect();
+        pools.extend(self.cluster.pools.iter().map(|(name, pool)| (name.as_str(), NodePool::clone(pool))));
+        pools
     }
 }
 
@@ -77,4 +87,14 @@ fn check_pool(pool: &NodePool) -> Result<(), Refusal> {
         return Err(invalid(&pool.name, "the description exceeds the limit of 256 bytes"));
     }
     Ok(())
+}
+
+/// Why the pool cannot be deleted, or `None` if it can.
+fn pool_in_use(jobs: &Jobs, nodes: &Nodes, name: &str) -> Option<String> {
+    if NodePool::is_built_in(name) {
+        return Some("it is built in".to_owned());
+    }
+    let node = nodes.iter().find(|node| node.pool == name).map(|node| format!("it contains node {:?}", node.name));
+    let job = || jobs.iter().find(|job| job.node_pool == name && !job.stopped);
+    node.or_else(|| job().map(|job| format!("job {:?} uses it", job.id.to_string())))
 }

@@ -1,5 +1,7 @@
 //! The keys that sign workload identities.
 
+use super::Cluster;
+use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog};
 use model::{Refusal, SigningKey, SigningKeyChange, Table};
 use std::sync::Arc;
@@ -7,21 +9,18 @@ use std::sync::Arc;
 /// Maximum number of keys. Every verifier downloads all of them.
 const KEYS_MAX: usize = 32;
 
-impl Catalog {
+impl Cluster {
     /// The keys whose signatures are valid, newest first. The newest one signs.
     pub fn signing_keys(&self) -> &[SigningKey] {
         &self.signing_keys
     }
 
-    /// Replaced keys that no longer matter, because every allocation from their time has ended.
-    pub fn unused_signing_keys(&self) -> Vec<String> {
-        let oldest = self.allocs.values().filter(|alloc| alloc.is_live()).map(|alloc| alloc.created_at_index).min();
-        let pairs = self.signing_keys.windows(2).filter_map(|pair| <&[SigningKey; 2]>::try_from(pair).ok());
-        let is_unused = |next: &SigningKey| oldest.is_none_or(|oldest| oldest > next.created_at_index);
-        pairs.filter(|[next, _]| is_unused(next)).map(|[_, old]| old.id.clone()).collect()
-    }
-
-    pub(crate) fn change_signing_keys(&mut self, at: ApplyContext, change: &SigningKeyChange) -> Result<(), Refusal> {
+    pub(crate) fn change_signing_keys(
+        &mut self,
+        at: ApplyContext,
+        indexes: &mut ModifyIndexes,
+        change: &SigningKeyChange,
+    ) -> Result<(), Refusal> {
         let mut keys = Vec::clone(&self.signing_keys);
         let newest = keys.first().map(|key| key.id.clone());
         match change {
@@ -40,8 +39,18 @@ impl Catalog {
             SigningKeyChange::Remove { ids } => keys.retain(|key| !ids.contains(&key.id)),
         }
         self.signing_keys = Arc::new(keys);
-        self.touch(Table::Cluster, at);
+        indexes.touch(Table::Cluster, at);
         Ok(())
+    }
+}
+
+impl Catalog {
+    /// Replaced keys that no longer matter, because every allocation from their time has ended.
+    pub fn unused_signing_keys(&self) -> Vec<String> {
+        let oldest = self.allocs.iter().filter(|alloc| alloc.is_live()).map(|alloc| alloc.created_at_index).min();
+        let pairs = self.cluster.signing_keys.windows(2).filter_map(|pair| <&[SigningKey; 2]>::try_from(pair).ok());
+        let is_unused = |next: &SigningKey| oldest.is_none_or(|oldest| oldest > next.created_at_index);
+        pairs.filter(|[next, _]| is_unused(next)).map(|[_, old]| old.id.clone()).collect()
     }
 }
 

@@ -1,11 +1,35 @@
 //! Scaling: changes of a group's count without a new job file, within the bounds of its `scaling`
 //! block and with a history of requests.
 
-use crate::jobs::{check_eval, check_job, reregister};
+use super::Jobs;
+use super::validation::{check_eval, check_job};
+use super::versions::reregister;
 use crate::{ApplyContext, Catalog};
-use model::ValidationError;
-use model::{Deployment, Evaluation, Job, JobId, JobRecord, Refusal, ScalingEvent, TaskGroup};
+use model::{Evaluation, Job, JobId, JobRecord, Refusal, ScalingEvent, TaskGroup, ValidationError};
 use std::borrow::Cow;
+
+impl Jobs {
+    /// Scaling events of the job's groups, newest first.
+    pub fn scaling_events(&self, id: &JobId) -> &[ScalingEvent] {
+        self.by_id.get(id).map_or(&[], |stored| &stored.scaling_events)
+    }
+
+    /// Returns the job with the counts set by scaling, for groups whose file leaves the count to scaling.
+    pub(super) fn with_scaled_counts<'j>(&self, requested: &'j Job) -> Cow<'j, Job> {
+        let existing = self.get(&requested.id).filter(|existing| !existing.stopped);
+        let scaled = |group: &TaskGroup| {
+            let scaling = group.scaling.as_ref().filter(|scaling| scaling.keeps_count && scaling.min <= scaling.max)?;
+            existing?.group(&group.name).map(|existing| existing.count.clamp(scaling.min, scaling.max))
+        };
+        let mut job = Cow::Borrowed(requested);
+        for (position, group) in requested.groups.iter().enumerate() {
+            if let Some(count) = scaled(group).filter(|count| *count != group.count) {
+                job.to_mut().groups[position].count = count;
+            }
+        }
+        job
+    }
+}
 
 impl Catalog {
     pub(crate) fn scale_job(
@@ -16,7 +40,7 @@ impl Catalog {
         eval: &Evaluation,
     ) -> Result<(), Refusal> {
         check_eval(id, eval)?;
-        let existing = self.jobs.get(id).ok_or_else(|| Refusal::JobUnknown { id: id.clone() })?.clone();
+        let existing = self.jobs.existing(id)?.clone();
         let refuse = |reason: String| Err(Refusal::JobInvalid { id: id.clone(), reason });
         let Some(group) = existing.newest().group(&event.group) else {
             return refuse(format!("task group {:?} specified for scaling does not exist", event.group));
@@ -29,8 +53,8 @@ impl Catalog {
             }
             Some(count) => {
                 within_bounds(group, count).or_else(|error| refuse(error.into()))?;
-                self.check_not_held(id)?;
-                self.check_no_pending_canaries(id)?;
+                self.jobs.check_not_held(id)?;
+                self.deployments.check_no_pending_canaries(id)?;
                 let scaled = with_count(existing.newest(), &event.group, count);
                 check_job(&scaled)?;
                 reregister(&existing, &scaled, at.index, self.rules())
@@ -48,36 +72,6 @@ impl Catalog {
             self.upsert_eval(at, eval);
         }
         Ok(())
-    }
-
-    /// Refuses scaling while canaries await promotion, because the new version would replace the
-    /// one being tested.
-    fn check_no_pending_canaries(&self, id: &JobId) -> Result<(), Refusal> {
-        let waits = |deployment: &Deployment| deployment.groups.values().any(|group| group.awaits_promotion());
-        match self.active_deployment(id).filter(|deployment| waits(deployment)) {
-            None => Ok(()),
-            Some(deployment) => {
-                let what = "promote its canaries, or fail it, first";
-                let reason = format!("job scaling blocked due to active deployment {}; {what}", deployment.id);
-                Err(Refusal::JobInvalid { id: id.clone(), reason })
-            }
-        }
-    }
-
-    /// Returns the job with the counts set by scaling, for groups whose file leaves the count to scaling.
-    pub(crate) fn with_scaled_counts<'j>(&self, requested: &'j Job) -> Cow<'j, Job> {
-        let existing = self.job(&requested.id).filter(|existing| !existing.stopped);
-        let scaled = |group: &TaskGroup| {
-            let scaling = group.scaling.as_ref().filter(|scaling| scaling.keeps_count && scaling.min <= scaling.max)?;
-            existing?.group(&group.name).map(|existing| existing.count.clamp(scaling.min, scaling.max))
-        };
-        let mut job = Cow::Borrowed(requested);
-        for (at, group) in requested.groups.iter().enumerate() {
-            if let Some(count) = scaled(group).filter(|count| *count != group.count) {
-                job.to_mut().groups[at].count = count;
-            }
-        }
-        job
     }
 }
 
@@ -98,7 +92,9 @@ fn within_bounds(group: &TaskGroup, count: u32) -> Result<(), ValidationError> {
 
 fn with_count(job: &Job, group: &str, count: u32) -> Job {
     let mut scaled = job.clone();
-    scaled.groups.iter_mut().filter(|existing| existing.name == group).for_each(|existing| existing.count = count);
+    for existing in scaled.groups.iter_mut().filter(|existing| existing.name == group) {
+        existing.count = count;
+    }
     scaled
 }
 

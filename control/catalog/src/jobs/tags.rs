@@ -1,23 +1,26 @@
 //! Tags of job versions.
 
+use super::Jobs;
 use crate::{ApplyContext, Catalog};
 use model::{Job, JobId, JobRecord, Refusal, TagChange, VersionTag};
 use std::sync::Arc;
 
-impl Catalog {
+impl Jobs {
     pub fn version_tag(&self, id: &JobId, version: u64) -> Option<&VersionTag> {
-        self.jobs.get(id)?.tags.get(&version)
+        self.by_id.get(id)?.tags.get(&version)
     }
 
     /// The version of the job that has this tag.
     pub fn tagged_version(&self, id: &JobId, name: &str) -> Option<&Arc<Job>> {
-        let stored = self.jobs.get(id)?;
+        let stored = self.by_id.get(id)?;
         let version = version_named(stored, name)?;
         stored.versions.iter().find(|job| job.version == version)
     }
+}
 
+impl Catalog {
     pub(crate) fn tag_version(&mut self, at: ApplyContext, id: &JobId, change: &TagChange) -> Result<(), Refusal> {
-        let existing = self.jobs.get(id).ok_or_else(|| Refusal::JobUnknown { id: id.clone() })?;
+        let existing = self.jobs.existing(id)?;
         let refusal = |reason: String| Refusal::JobInvalid { id: id.clone(), reason };
         let mut stored = JobRecord::clone(existing);
         match change {

@@ -53,7 +53,7 @@ impl Catalog {
 }
 
 impl RestoreChunks {
-    pub fn from_pending(pending: PendingRestore) -> Self {
+    pub(super) fn from_pending(pending: PendingRestore) -> Self {
         Self { id: pending.id, chunks: pending.chunks.into_iter().collect() }
     }
 }

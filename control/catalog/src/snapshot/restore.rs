@@ -9,119 +9,80 @@
 //! A cluster that replaces a lost one also takes over its nodes. Their allocations keep running, and
 //! belong to the nodes again when these join.
 
-use crate::{ApplyContext, Catalog};
+use crate::store::rebase_session;
+use crate::watch::modify_indexes::ModifyIndexes;
+use crate::{ApplyContext, Catalog, RemovalIndexes};
 use model::{
-    AWAITING_REJOIN, BootstrapRecord, CatalogImage, ClientStatus, CsiVolume, Evaluation, Index, JobIndices, Node,
-    NodeId, NodeStatus, Refusal, Table,
+    BootstrapRecord, CatalogImage, ClientStatus, Evaluation, Index, JobIndices, Node, NodeId, NodeStatus, Refusal,
 };
-use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Catalog {
-    pub(crate) fn restore(
-        &mut self,
-        at: ApplyContext,
-        image: &CatalogImage,
-        evals: &[Evaluation],
-    ) -> Result<(), Refusal> {
-        let bootstrap = self.bootstrap_record.clone().ok_or(Refusal::NotBootstrapped)?;
-        check_ranges(&bootstrap, image)?;
-        let awaited = self.nodes_to_await(&bootstrap, image);
-        let nodes = self.merged_nodes(at, &image.nodes, &awaited);
-        let known: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
-        let awaited: BTreeSet<NodeId> = awaited.intersection(&known).copied().collect();
-        let volumes = self.merged_volumes(&image.volumes);
-        let of_awaited = image.node_services.iter().filter(|service| awaited.contains(&service.node_id));
-        let node_services = of_awaited.cloned().collect();
-        let of_awaited = image.node_checks.iter().filter(|(id, _)| awaited.contains(id)).cloned();
-        let known_checks = self.node_checks.iter().map(|(id, checks)| (*id, checks.to_vec()));
-        let node_checks = of_awaited.chain(known_checks).collect();
-        let merged = CatalogImage { nodes, volumes, node_services, node_checks, ..image.clone() };
-        let mut restored = Catalog::from_image(rebase_indexes(at, merged, &known));
-        restored.index = at.index;
-        restored.health_indexes = crate::watch::health_indexes::HealthIndexes::since(at.index);
-        restored.removal_indexes = crate::watch::removal_indexes::RemovalIndexes::since(at.index);
-        restored.restored_at = at.index;
-        restored.routing_modified = at.index;
-        restored.feature_level = self.feature_level.max(image.feature_level);
-        restored.bootstrap_record = Some(bootstrap);
-        restored.ca = self.ca.clone();
-        restored.signing_keys = self.signing_keys.clone();
-        restored.links = self.links.clone();
-        restored.revoked_regions = self.revoked_regions.clone();
-        restored.servers = self.servers.clone();
-        restored.audit_checkpoints = self.audit_checkpoints.clone();
-        restored.acl.keep_settings(&self.acl);
-        restored.tokens = self.tokens.clone();
-        restored.kv_deleted = at.index;
-        restored.rebase_mesh(at, if awaited.is_empty() { &self.mesh.rollout } else { &image.mesh.rollout });
-        restored.node_reasons = self.node_reasons.clone();
-        restored.node_reasons.extend(awaited.into_iter().map(|id| (id, AWAITING_REJOIN.to_owned())));
-        Table::ALL.into_iter().for_each(|table| restored.touch(table, at));
-        restored.invalidate_sessions_of_lost_nodes(at);
-        restored.keep_vips(self);
-        restored.keep_imports(self);
-        restored.keep_host_volumes(at, self);
-        restored.keep_node_services(at, self);
-        restored.invalidate_restored_sessions(at);
-        restored.upsert_evals(at, evals);
-        *self = restored;
-        Ok(())
-    }
-
-    /// Keeps virtual addresses assigned since the snapshot. Clients may still use them, so they must not go
-    /// to other services.
-    fn keep_vips(&mut self, before: &Catalog) {
-        let taken: BTreeSet<IpAddr> = self.vips.values().copied().collect();
-        for (name, vip) in before.vips.iter().filter(|(_, vip)| !taken.contains(vip)) {
-            self.vips.entry(name.clone()).or_insert(*vip);
-        }
-    }
-
-    /// Keeps the services that programs registered at their nodes, because a restore does not change them.
-    fn keep_node_services(&mut self, at: ApplyContext, before: &Catalog) {
-        for (id, _) in &before.node_services_by_node {
-            let services: Vec<_> = before.node_services(*id).cloned().collect();
-            let names = services.iter().map(|service| Cow::Borrowed(service.service.as_str())).collect();
-            // If no virtual address is free, the services are kept without one. Agents soon report all of them
-            // again.
-            let _ = self.assign_vips_to(names);
-            self.put_node_services(at, *id, services);
-        }
-    }
-
-    /// Merges the snapshot's volumes with the current ones, whose attachments are kept. An attached volume
-    /// that the snapshot lacks, or has as a different volume, is kept, because otherwise it would never be
-    /// detached from its nodes.
-    fn merged_volumes(&self, of_image: &[CsiVolume]) -> Vec<CsiVolume> {
-        let mut volumes: BTreeMap<&str, CsiVolume> =
-            of_image.iter().map(|volume| (volume.id.as_str(), volume.clone())).collect();
-
-        for known in self.volumes.values() {
-            let same =
-                |volume: &&mut CsiVolume| (&volume.plugin, &volume.external_id) == (&known.plugin, &known.external_id);
-            match volumes.get_mut(known.id.as_str()).filter(same) {
-                Some(volume) => volume.attached = known.attached.clone(),
-                None if known.attached.is_empty() => {}
-                None => drop(volumes.insert(&known.id, CsiVolume::clone(known))),
-            }
-        }
-        volumes.into_values().collect()
-    }
-
     /// Raises all indexes to `index`. Used when a cluster is recovered from the state of one server: nodes
     /// that saw newer generations from the lost servers must accept the new state as newer.
     pub fn advance_indexes_to(&mut self, index: Index) {
-        (self.index, self.routing_modified, self.kv_deleted) = (index, index, index);
-        self.tables = [index; Table::ALL.len()];
+        self.index = index;
+        self.indexes = ModifyIndexes::all_at(index);
+        self.store.touch_all_prefixes(index);
     }
 
     /// Index of the last restore seen by this server's process. Agents must repeat the reports that they sent before
     /// it.
     pub fn restored_at(&self) -> Index {
         self.restored_at
+    }
+
+    pub(crate) fn restore(
+        &mut self,
+        at: ApplyContext,
+        image: &CatalogImage,
+        evals: &[Evaluation],
+    ) -> Result<(), Refusal> {
+        let bootstrap = self.cluster.bootstrap_record().ok_or(Refusal::NotBootstrapped)?;
+        check_ranges(bootstrap, image)?;
+
+        // Merge the current nodes and volume attachments into the snapshot. Registrations at nodes are taken from the
+        // snapshot only for the nodes that are expected to rejoin.
+        let awaited = self.nodes_to_await(bootstrap, image);
+        let nodes = self.merged_nodes(at, &image.nodes, &awaited);
+        let known: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
+        let awaited: BTreeSet<NodeId> = awaited.intersection(&known).copied().collect();
+        let volumes = self.volumes.merged_csi_volumes(&image.volumes);
+        let awaited_services = image.node_services.iter().filter(|service| awaited.contains(&service.node_id));
+        let node_services = awaited_services.cloned().collect();
+        let awaited_checks = image.node_checks.iter().filter(|(id, _)| awaited.contains(id)).cloned();
+        let node_checks = awaited_checks.chain(self.registrations.node_check_records()).collect();
+        let merged = CatalogImage { nodes, volumes, node_services, node_checks, ..image.clone() };
+        let mut restored = Catalog::from_image(rebase_indexes(at, merged, &known));
+
+        // A restore never lowers the feature level. The rest of this command follows the rules of the resulting one.
+        restored.feature_level = self.feature_level.max(image.feature_level);
+        let at = ApplyContext { feature_level: restored.feature_level, ..at };
+
+        // Everything counts as changed now, so that every reader wakes up.
+        restored.advance_indexes_to(at.index);
+        restored.restored_at = at.index;
+        restored.services.reset_health_indexes(at.index);
+        restored.removals = RemovalIndexes::since(at.index);
+
+        // Carry over what describes the running cluster.
+        restored.cluster.keep_infrastructure(&self.cluster);
+        restored.regions.keep_links(&self.regions);
+        restored.acl.keep_settings(&self.acl);
+        let rollout = if awaited.is_empty() { self.mesh.rollout() } else { &image.mesh.rollout };
+        restored.rebase_mesh(at, rollout);
+        restored.nodes.keep_status_reasons(&self.nodes, awaited);
+        restored.invalidate_sessions_of_lost_nodes(at);
+        restored.services.keep_vips(&self.services);
+        restored.keep_imports(self);
+        restored.keep_host_volumes(at, self);
+        restored.keep_node_services(at, self);
+        restored.invalidate_restored_sessions(at);
+
+        restored.upsert_evals(at, evals);
+        *self = restored;
+        Ok(())
     }
 
     /// If the snapshot is of another cluster, returns its nodes that may still exist and run their
@@ -134,8 +95,8 @@ impl Catalog {
         }
         let may_rejoin = |node: &&Arc<Node>| {
             node.status != NodeStatus::Down
-                && !self.nodes.contains_key(&node.id)
-                && self.node_index.check(node, self.feature_level).is_ok()
+                && !self.nodes.contains(node.id)
+                && self.nodes.index().check(node, self.feature_level).is_ok()
         };
         image.nodes.iter().filter(may_rejoin).map(|node| node.id).collect()
     }
@@ -143,24 +104,23 @@ impl Catalog {
     /// The current nodes, and those of the snapshot that are missing here, unless their address blocks are
     /// taken.
     fn merged_nodes(&self, at: ApplyContext, of_image: &[Arc<Node>], awaited: &BTreeSet<NodeId>) -> Vec<Arc<Node>> {
-        let taken: BTreeSet<_> = self.nodes.values().flat_map(|node| node.blocks.iter().copied()).collect();
-        let missing = |node: &&Arc<Node>| {
-            !self.nodes.contains_key(&node.id) && !node.blocks.iter().any(|block| taken.contains(block))
-        };
+        let taken: BTreeSet<_> = self.nodes.iter().flat_map(|node| node.blocks.iter().copied()).collect();
+        let can_add =
+            |node: &&Arc<Node>| !self.nodes.contains(node.id) && !node.blocks.iter().any(|block| taken.contains(block));
         // The state of such a node is unknown until its agent registers.
-        let new = |node: &Arc<Node>| {
+        let with_unknown_state = |node: &Arc<Node>| {
             let status = if awaited.contains(&node.id) { NodeStatus::Suspect } else { NodeStatus::Down };
             Arc::new(Node { status, status_changed_at: at.time, modified_at_index: at.index, ..Node::clone(node) })
         };
-        let added = of_image.iter().filter(missing).map(new);
-        let mut nodes: Vec<_> = self.nodes.values().cloned().chain(added).collect();
+        let added = of_image.iter().filter(can_add).map(with_unknown_state);
+        let mut nodes: Vec<_> = self.nodes.iter().cloned().chain(added).collect();
         nodes.sort_by_key(|node| node.id);
         nodes
     }
 }
 
 /// Checks that the snapshot has this cluster's address ranges, which can never change.
-fn check_ranges(own: &Arc<BootstrapRecord>, image: &CatalogImage) -> Result<(), Refusal> {
+fn check_ranges(own: &BootstrapRecord, image: &CatalogImage) -> Result<(), Refusal> {
     let refuse = |range: String, reason: &str| Err(Refusal::RangeInvalid { range, reason: reason.to_owned() });
     match &image.bootstrap {
         None => refuse("none".to_owned(), "the snapshot is from a cluster that was never bootstrapped"),
@@ -215,8 +175,10 @@ fn rebase_indexes(at: ApplyContext, mut image: CatalogImage, nodes: &BTreeSet<No
         variable.created_at_index = clamp(variable.created_at_index);
         variable.modified_at_index = at.index;
     }
-    image.lock_sessions.iter_mut().for_each(|session| crate::store::locks::rebase_indexes(at.index, session));
-    crate::cluster::acl::rebase_indexes(at.index, &mut image.acl);
+    for session in &mut image.lock_sessions {
+        rebase_session(at.index, session);
+    }
+    crate::acl::rebase_indexes(at.index, &mut image.acl);
     image.autopilot.modified_at_index = at.index;
     image.scheduler.modified_at_index = at.index;
     for pool in &mut image.pools {
@@ -253,6 +215,8 @@ fn rebase_indexes(at: ApplyContext, mut image: CatalogImage, nodes: &BTreeSet<No
         volume.created_at_index = clamp(volume.created_at_index);
         volume.modified_at_index = at.index;
     }
-    image.instances_modified.iter_mut().for_each(|(_, index)| *index = at.index);
+    for (_, index) in &mut image.instances_modified {
+        *index = at.index;
+    }
     image
 }

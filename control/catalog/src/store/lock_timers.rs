@@ -32,11 +32,12 @@ pub struct LockTimers {
 impl LockTimers {
     /// Returns the changes for everything that has expired at `now`, a monotonic time.
     pub fn due(&mut self, now: Duration, catalog: &Catalog) -> Vec<LockChange> {
-        let sessions = catalog.lock_sessions().filter_map(|session| {
+        let sessions = catalog.store.lock_sessions().filter_map(|session| {
             Some((Timer::Session(session.id, session.renewed_at_index), session.ttl? * TTL_GRACE))
         });
-        let keys = catalog.lock_delays().map(|delay| (Timer::Key(delay.key.clone(), delay.since), delay.delay));
-        let (mut seen, mut expired) = (BTreeMap::new(), Vec::new());
+        let keys = catalog.store.lock_delays().map(|delay| (Timer::Key(delay.key.clone(), delay.since), delay.delay));
+        let mut seen = BTreeMap::new();
+        let mut expired = Vec::new();
         for (timer, duration) in sessions.chain(keys) {
             let since = self.seen.get(&timer).copied().unwrap_or(now);
             if now >= since + duration {
@@ -50,7 +51,8 @@ impl LockTimers {
 }
 
 fn changes(expired: Vec<Timer>) -> Vec<LockChange> {
-    let (mut changes, mut keys) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut keys = Vec::new();
     for timer in expired {
         match timer {
             Timer::Session(id, renewed_at) => changes.push(LockChange::Destroy { id, renewed_at: Some(renewed_at) }),

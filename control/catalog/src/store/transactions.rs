@@ -1,16 +1,16 @@
 //! Transactions over keys and external services: every operation takes effect, or none.
 
-use crate::services::external::record_bytes;
-use crate::store::check_cas;
+use super::Store;
+use crate::refusals::check_cas;
+use crate::registrations::record_bytes;
 use crate::{ApplyContext, Catalog};
 use model::store::READ_BYTES_MAX;
 use model::{
-    ExternalChange, ExternalId, ExternalOp, Index, KvChange, KvEntry, LockSessionId, Refusal, Timestamp, TxnOp,
-    TxnResult,
+    ExternalChange, ExternalId, ExternalOp, Index, KvChange, KvEntry, LockSessionId, Refusal, TxnOp, TxnResult,
 };
 use std::sync::Arc;
 
-/// Counted for each result, beside its texts.
+/// The overhead that is counted for each result, in addition to its keys and values.
 const RESULT_BYTES: usize = 64;
 
 /// Why one operation failed. Clients get the text, with the operation's position.
@@ -86,13 +86,14 @@ impl TxnResults {
 impl Catalog {
     /// Runs a read-only transaction.
     pub fn read_transaction(&self, ops: &[TxnOp]) -> Result<Vec<TxnResult>, Refusal> {
-        self.clone().apply_transaction(ApplyContext { index: self.index, time: Timestamp::default() }, ops)
+        self.clone().apply_transaction(self.dry_run_context(), ops)
     }
 
-    /// Applies all operations, also after one has failed, so that the caller learns of every failure. The caller
-    /// discards this catalog if there is any.
+    /// Applies all operations, even after one has failed, so that the client learns of every failure. If any has
+    /// failed, the caller must discard this catalog.
     pub(crate) fn apply_transaction(&mut self, at: ApplyContext, ops: &[TxnOp]) -> Result<Vec<TxnResult>, Refusal> {
-        let (mut results, mut failures) = (TxnResults::default(), Vec::new());
+        let mut results = TxnResults::default();
+        let mut failures = Vec::new();
         for (position, op) in (0..).zip(ops) {
             if let Err(reason) = self.apply_op(at, op, &mut results) {
                 failures.push((position, reason.to_string()));
@@ -104,42 +105,48 @@ impl Catalog {
     fn apply_op(&mut self, at: ApplyContext, op: &TxnOp, results: &mut TxnResults) -> Result<(), TxnError> {
         match op {
             TxnOp::Change(change) => {
-                self.change_kv(at, change).map_err(|refusal| TxnError::of_key_change(change, refusal))?;
+                self.store
+                    .change_kv(at, &mut self.indexes, change)
+                    .map_err(|refusal| TxnError::of_key_change(change, refusal))?;
                 match change {
-                    KvChange::Set { key, .. } => self.add_key_metadata(key, results),
+                    KvChange::Set { key, .. } => self.store.add_key_metadata(key, results),
                     KvChange::Delete { .. } | KvChange::DeletePrefix { .. } => Ok(()),
                 }
             }
             TxnOp::Acquire(write) => {
-                self.acquire(at, write).map_err(|refusal| TxnError::of_lock(refusal, TxnError::Locked))?;
-                self.add_key_metadata(&write.key, results)
+                self.store
+                    .acquire(at, &mut self.indexes, write)
+                    .map_err(|refusal| TxnError::of_lock(refusal, TxnError::Locked))?;
+                self.store.add_key_metadata(&write.key, results)
             }
             TxnOp::Release(write) => {
-                self.release(at, write).map_err(|refusal| TxnError::of_lock(refusal, TxnError::NotHolder))?;
-                self.add_key_metadata(&write.key, results)
+                self.store
+                    .release(at, &mut self.indexes, write)
+                    .map_err(|refusal| TxnError::of_lock(refusal, TxnError::NotHolder))?;
+                self.store.add_key_metadata(&write.key, results)
             }
-            TxnOp::Read { key, must_exist } => match self.kv(key) {
+            TxnOp::Read { key, must_exist } => match self.store.kv(key) {
                 Some(entry) => results.add(entry),
                 None if *must_exist => Err(TxnError::KeyNotFound(key.clone())),
                 None => results.add(&Arc::new(absent(key))),
             },
-            TxnOp::ReadPrefix { prefix } => self.kv_prefix(prefix).try_for_each(|entry| results.add(entry)),
+            TxnOp::ReadPrefix { prefix } => self.store.kv_prefix(prefix).try_for_each(|entry| results.add(entry)),
             TxnOp::CheckIndex { key, index } => {
-                let current = self.checked_key("index", key)?.modified_at_index;
+                let current = self.store.checked_key("index", key)?.modified_at_index;
                 if current == *index {
-                    self.add_key_metadata(key, results)
+                    self.store.add_key_metadata(key, results)
                 } else {
                     Err(TxnError::IndexMismatch { key: key.clone(), current, expected: *index })
                 }
             }
-            TxnOp::CheckSession { key, session } => match self.checked_key("session", key)?.session {
-                Some(holder) if holder == *session => self.add_key_metadata(key, results),
+            TxnOp::CheckSession { key, session } => match self.store.checked_key("session", key)?.session {
+                Some(holder) if holder == *session => self.store.add_key_metadata(key, results),
                 holder => {
                     let holder = holder.map(|holder| holder.to_string()).unwrap_or_default();
                     Err(TxnError::WrongHolder { key: key.clone(), holder, expected: *session })
                 }
             },
-            TxnOp::CheckAbsent { key } => match self.kv(key) {
+            TxnOp::CheckAbsent { key } => match self.store.kv(key) {
                 Some(_) => Err(TxnError::KeyExists(key.clone())),
                 None => Ok(()),
             },
@@ -155,14 +162,6 @@ impl Catalog {
         }
     }
 
-    fn existing(&self, key: &str) -> Result<&Arc<KvEntry>, TxnError> {
-        self.kv(key).ok_or_else(|| TxnError::KeyNotFound(key.to_owned()))
-    }
-
-    fn checked_key(&self, what: &'static str, key: &str) -> Result<&Arc<KvEntry>, TxnError> {
-        self.kv(key).ok_or_else(|| TxnError::CheckedKeyNotFound { what, key: key.to_owned() })
-    }
-
     fn stale_record(&self, change: &ExternalChange, name: &str, refusal: Refusal) -> TxnError {
         let (verb, id) = match change {
             ExternalChange::RemoveNode { name } => ("delete", Some(ExternalId::Node { name: name.clone() })),
@@ -170,7 +169,8 @@ impl Catalog {
                 ("delete", Some(ExternalId::Check { node: node.clone(), id: id.clone() }))
             }
             ExternalChange::Deregister { id } => {
-                let entry = self.external_services.get(id).and_then(|service| service.catalog_entry.as_ref());
+                let entry =
+                    self.registrations.external_service_by_id(*id).and_then(|service| service.catalog_entry.as_ref());
                 ("delete", entry.map(|entry| ExternalId::Service { node: entry.node.clone(), id: entry.id.clone() }))
             }
             written => ("set", written.written_id()),
@@ -178,15 +178,25 @@ impl Catalog {
         TxnError::Stale { verb, subject: id.map_or_else(|| format!("service {name:?}"), |id| id.to_string()), refusal }
     }
 
-    /// Adds a key without its value, which the caller knows or did not ask for.
-    fn add_key_metadata(&self, key: &str, results: &mut TxnResults) -> Result<(), TxnError> {
-        let entry = KvEntry { value: Vec::new(), ..KvEntry::clone(self.existing(key)?) };
-        results.add(&Arc::new(entry))
-    }
-
     fn add_external(&self, id: &ExternalId, results: &mut TxnResults) -> Result<(), TxnError> {
         let record = self.external_record(id).ok_or_else(|| TxnError::ExternalNotFound(id.clone()))?;
         results.push(record_bytes(&record), TxnResult::External(record))
+    }
+}
+
+impl Store {
+    fn existing_key(&self, key: &str) -> Result<&Arc<KvEntry>, TxnError> {
+        self.kv(key).ok_or_else(|| TxnError::KeyNotFound(key.to_owned()))
+    }
+
+    fn checked_key(&self, what: &'static str, key: &str) -> Result<&Arc<KvEntry>, TxnError> {
+        self.kv(key).ok_or_else(|| TxnError::CheckedKeyNotFound { what, key: key.to_owned() })
+    }
+
+    /// Adds a key without its value, which the caller knows or did not ask for.
+    fn add_key_metadata(&self, key: &str, results: &mut TxnResults) -> Result<(), TxnError> {
+        let entry = KvEntry { value: Vec::new(), ..KvEntry::clone(self.existing_key(key)?) };
+        results.add(&Arc::new(entry))
     }
 }
 

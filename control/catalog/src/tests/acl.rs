@@ -53,10 +53,10 @@ fn tokens_keep_their_secret_and_kind_until_deleted() {
     };
     assert!(refusal(&mut log, edit(&[])).contains("requires at least one policy"));
     log.must(change(edit(&["ops"])));
-    let found = log.state.acl_token_by_digest(&[2; 32]).unwrap();
+    let found = log.state.acl().token_by_digest(&[2; 32]).unwrap();
     assert_eq!((found.name.as_str(), found.is_management, found.expires_at), ("new", false, Timestamp(7)));
     log.must(change(AclChange::DeleteTokens(vec![accessor])));
-    assert!(log.state.acl_token_by_digest(&[2; 32]).is_none());
+    assert!(log.state.acl().token_by_digest(&[2; 32]).is_none());
     assert!(refusal(&mut log, edit(&["ops"])).contains("ACL token not found"), "an edit brings none back");
     assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
 }
@@ -80,7 +80,7 @@ fn a_role_needs_policies_and_a_unique_name() {
     assert!(refusal(&mut log, role(2, "other", "no name")).contains("invalid name"));
     assert!(refusal(&mut log, role(2, "a b", "ops")).contains("invalid name"));
     log.must(change(role(1, "crew", "ops")));
-    assert_eq!(log.state.acl_roles().map(|role| role.name.as_str()).collect::<Vec<_>>(), ["crew"]);
+    assert_eq!(log.state.acl().roles().map(|role| role.name.as_str()).collect::<Vec<_>>(), ["crew"]);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn retyping_a_token_keeps_its_secret_and_expiry() {
     log.must(change(AclChange::AddToken(token(1, &["ops"]))));
     let retyped = AclToken { digest: [9; 32], expires_at: Timestamp::NEVER, ..token(1, &[]) };
     log.must(change(AclChange::RetypeToken(retyped)));
-    let found = log.state.acl_token_by_digest(&[1; 32]).unwrap();
+    let found = log.state.acl().token_by_digest(&[1; 32]).unwrap();
     assert_eq!((found.is_management, found.expires_at), (true, Timestamp(7)));
 }
 
@@ -151,8 +151,8 @@ fn consuls_records_are_apart_from_nomads_and_its_built_in_ones_stay() {
     }
     let restored = Catalog::from_image(log.state.image());
     assert_eq!(restored.image(), log.state.image());
-    assert_eq!(restored.consul_token_by_digest(&[1; 32]).unwrap().accessor, first.accessor);
-    assert_eq!(restored.consul_token(ConsulToken::ANONYMOUS).unwrap().grants, first.grants);
+    assert_eq!(restored.acl().consul_token_by_digest(&[1; 32]).unwrap().accessor, first.accessor);
+    assert_eq!(restored.acl().consul_token(ConsulToken::ANONYMOUS).unwrap().grants, first.grants);
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn a_published_setting_lasts_until_a_member_replaces_it() {
         let (server, settings) = (ServerId(server), AclSettings { nomad, consul });
         log.must(change(AclChange::PublishSettings { server, settings }));
         assert!(log.state.has_acl_settings(server, settings));
-        log.state.published_acl_settings().nomad
+        log.state.acl().published_settings().nomad
     };
     assert_eq!(publish(&mut log, 1, Some(true), None), Some(true));
     assert_eq!(publish(&mut log, 1, None, Some(ConsulAclMode::Allow)), Some(true), "only `consul agent` has started");
@@ -175,9 +175,9 @@ fn a_published_setting_lasts_until_a_member_replaces_it() {
     log.must(Command::RemoveServer { id: ServerId(1) });
     log.must(Command::RestoreCatalog { image: before, evals: Vec::new() });
     assert_eq!(
-        log.state.published_acl_settings(),
+        log.state.acl().published_settings(),
         AclSettings { nomad: Some(true), consul: Some(ConsulAclMode::Allow) }
     );
     assert_eq!(publish(&mut log, 2, Some(false), None), Some(false));
-    assert_eq!(log.state.published_acl_settings().consul, Some(ConsulAclMode::Allow));
+    assert_eq!(log.state.acl().published_settings().consul, Some(ConsulAclMode::Allow));
 }

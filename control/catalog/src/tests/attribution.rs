@@ -39,7 +39,7 @@ fn a_job_records_who_changed_it_and_what_the_servers_did_by_themselves() {
     submit(&mut log, "bob", 2);
     let eval = log.new_eval("web");
     log.must(Command::UpsertEvals(vec![eval.clone()]));
-    let deployment = Deployment::begin(id, log.state.job(&web).unwrap(), BTreeMap::new(), Timestamp(1));
+    let deployment = Deployment::begin(id, log.state.jobs().get(&web).unwrap(), BTreeMap::new(), Timestamp(1));
     let plan = Plan { deployment: Some(deployment), ..plan_of(&eval, Vec::new(), Vec::new()) };
     log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
     let update = |log: &mut Log, status, revert| Command::UpdateDeployment {
@@ -59,8 +59,8 @@ fn a_job_records_who_changed_it_and_what_the_servers_did_by_themselves() {
     }
     let of_deployment = ["1 submitted bob", "1 paused cy", "1 resumed di", "1 failed -"];
     let all = [&["0 submitted ann", "0 marked stable ann"][..], &of_deployment, &["2 auto-reverted -", "2 stopped ed"]];
-    assert_eq!(lines(Catalog::from_image(log.state.image()).job_changes(&web)), all.concat());
-    assert_eq!(lines(log.state.deployment_changes(log.state.deployment(id).unwrap())), of_deployment);
+    assert_eq!(lines(Catalog::from_image(log.state.image()).jobs().changes(&web)), all.concat());
+    assert_eq!(lines(log.state.jobs().deployment_changes(log.state.deployments().get(id).unwrap())), of_deployment);
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn old_changes_are_dropped_but_not_who_created_a_retained_version() {
     for turn in 0..100 {
         log.must(by("bob", Command::MarkStable { job_id: job_id("web"), version: 0, stable: turn % 2 == 0 }));
     }
-    let changes = lines(log.state.job_changes(&job_id("web")));
+    let changes = lines(log.state.jobs().changes(&job_id("web")));
     assert_eq!((changes.len(), changes[0].as_str()), (JobChange::KEPT_MAX + 1, "0 submitted ann"));
 }
 
@@ -98,7 +98,7 @@ fn a_drain_records_who_started_it_and_who_ended_it() {
     ];
     for (command, expected) in steps {
         log.must(command);
-        let authors = &log.state.node(node_id(1)).unwrap().last_drain.as_ref().unwrap().authors;
+        let authors = &log.state.nodes().get(node_id(1)).unwrap().last_drain.as_ref().unwrap().authors;
         assert_eq!((name(authors.started_by.as_ref()), name(authors.updated_by.as_ref())), expected);
     }
 }
@@ -111,7 +111,7 @@ fn a_variable_keeps_a_bounded_history_until_it_is_purged() {
             "ann",
             Command::ChangeVariable(VariableChange::Set { namespace, path: path.to_owned(), sealed, cas, lock }),
         ));
-        log.state.variable("default", path).unwrap().history.clone()
+        log.state.store().variable("default", path).unwrap().history.clone()
     };
     let mut log = Log::ready();
     let history = (0..20).map(|byte| set(&mut log, "app", vec![byte])).reduce(|_, last| last).unwrap();

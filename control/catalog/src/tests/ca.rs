@@ -20,8 +20,8 @@ fn advance(announced_at: Index, stage: RotationStage) -> Command {
 /// The numbers of the trusted authorities, with the one that signs first, and of the one that join
 /// tokens refer to.
 fn trusted(catalog: &Catalog) -> (Vec<u8>, u8) {
-    let known = catalog.authorities().map(|known| known.certificate_der[0]).collect();
-    (known, catalog.established_authority().unwrap().certificate_der[0])
+    let known = catalog.cluster().authorities().map(|known| known.certificate_der[0]).collect();
+    (known, catalog.cluster().established_authority().unwrap().certificate_der[0])
 }
 
 #[test]
@@ -32,26 +32,26 @@ fn a_ca_rotation_advances_stage_by_stage() {
         let announced_at = log.must(announce(next)).index;
         log.refused(announce(9));
         assert_eq!(trusted(&log.state), (vec![before, next], before));
-        assert_eq!(log.state.cross_certificate_der(), None);
+        assert_eq!(log.state.cluster().cross_certificate_der(), None);
 
         let settled = RotationStage::Settled { old_until: Timestamp(5) };
         log.refused(advance(announced_at, settled));
         log.refused(advance(Index(1), RotationStage::Issuing));
         log.must(advance(announced_at, RotationStage::Issuing));
         assert_eq!(trusted(&log.state), (vec![next, before], before));
-        assert_eq!(log.state.cross_certificate_der(), Some([next, 0].as_slice()));
+        assert_eq!(log.state.cluster().cross_certificate_der(), Some([next, 0].as_slice()));
 
         let retire = Command::ChangeCa(CaChange::Retire { announced_at });
         log.refused(retire.clone());
         log.must(advance(announced_at, settled));
         log.refused(advance(announced_at, RotationStage::Issuing));
         assert_eq!(trusted(&log.state), (vec![next, before], next));
-        assert_eq!(Catalog::from_image(log.state.image()).ca_state(), log.state.ca_state());
+        assert_eq!(Catalog::from_image(log.state.image()).cluster().ca_state(), log.state.cluster().ca_state());
 
         log.must(retire);
         assert_eq!(trusted(&log.state), (vec![next], next));
-        assert_eq!(log.state.cross_certificate_der(), None);
+        assert_eq!(log.state.cluster().cross_certificate_der(), None);
     }
     // The cluster is still identified by the first authority, because addresses are derived from it.
-    assert_eq!(log.state.bootstrap_record().unwrap().authority.certificate_der, [first]);
+    assert_eq!(log.state.cluster().bootstrap_record().unwrap().authority.certificate_der, [first]);
 }

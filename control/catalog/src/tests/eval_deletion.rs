@@ -9,7 +9,7 @@ fn evaluations_are_deleted_only_while_paused_and_without_live_allocations() {
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
     log.register(job("web", 1));
     assert!(log.place_on("web", 0, alloc_id(1), 1));
-    let placed_by = log.state.alloc(alloc_id(1)).unwrap().eval_id;
+    let placed_by = log.state.allocs().get(alloc_id(1)).unwrap().eval_id;
     let (needed, waiting) = (Evaluation { id: placed_by, ..eval(1, "web") }, eval(2, "other"));
     log.must(Command::UpsertEvals(vec![waiting.clone()]));
     log.must(Command::UpsertEvals(vec![Evaluation { status: EvalStatus::Blocked, ..needed.clone() }]));
@@ -20,6 +20,6 @@ fn evaluations_are_deleted_only_while_paused_and_without_live_allocations() {
     log.must(Command::SetScheduler { settings, cas: None });
     log.refused(delete(&[waiting.id, needed.id]));
     log.must(delete(&[waiting.id]));
-    let statuses = [needed.id, waiting.id].map(|id| log.state.eval(id).map(|eval| eval.status));
+    let statuses = [needed.id, waiting.id].map(|id| log.state.evals().get(id).map(|eval| eval.status));
     assert_eq!(statuses, [Some(EvalStatus::Complete), None]);
 }

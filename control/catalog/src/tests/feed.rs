@@ -138,6 +138,7 @@ fn removing_a_terminal_object_emits_no_event() {
     let done: Vec<_> = log
         .state
         .evals()
+        .iter()
         .map(|eval| model::Evaluation { status: model::EvalStatus::Complete, ..model::Evaluation::clone(eval) })
         .collect();
     log.must(Command::UpsertEvals(done));
@@ -158,7 +159,7 @@ fn a_purge_emits_events_for_everything_that_it_ends() {
     let updates = vec![log.update_of(alloc_id(1), ClientStatus::Complete)];
     let last = Command::UpdateAllocs { node_id: node_id(1), epoch: Epoch(1), updates, evals: Vec::new() };
     let (_, events) = published(&mut log, last);
-    assert!(log.state.job(&job_id("web")).is_none());
+    assert!(log.state.jobs().get(&job_id("web")).is_none());
     assert!(events.contains(&"allocation") && !events.contains(&"job"), "{events:?}");
 
     let mut log = Log::running();
@@ -174,7 +175,7 @@ fn a_purge_emits_events_for_everything_that_it_ends() {
     assert_eq!(how, Some(ClientStatus::Failed), "the last of a purged job says how it ended");
 
     log.register(job("idle", 0));
-    let (idle, eval) = (log.state.job(&job_id("idle")).unwrap().clone(), log.new_eval("idle"));
+    let (idle, eval) = (log.state.jobs().get(&job_id("idle")).unwrap().clone(), log.new_eval("idle"));
     log.must(Command::UpsertEvals(vec![eval.clone()]));
     let deployment = Deployment::begin(DeploymentId::from_random(1), &idle, BTreeMap::new(), Timestamp(1));
     let plan = Plan { deployment: Some(deployment), ..plan_of(&eval, Vec::new(), Vec::new()) };

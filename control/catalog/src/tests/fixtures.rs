@@ -78,7 +78,7 @@ impl Log {
     }
 
     pub(super) fn placement(&self, job: &str, slot: u32, id: AllocId) -> Allocation {
-        let job = self.state.job(&job_id(job)).unwrap().clone();
+        let job = self.state.jobs().get(&job_id(job)).unwrap().clone();
         let eval_id = EvalId::from_random(0);
         Allocation {
             node_name: "n1".to_owned(),
@@ -89,7 +89,7 @@ impl Log {
 
     /// A healthy report, except for the status `client`.
     pub(super) fn update_of(&self, id: AllocId, client: ClientStatus) -> AllocUpdate {
-        let alloc = self.state.alloc(id).unwrap();
+        let alloc = self.state.allocs().get(id).unwrap();
         let phase = if client == ClientStatus::Running { TaskPhase::Running } else { TaskPhase::Dead };
         let passing = CheckState { health: Health::Passing, output: String::new(), changed_at: Timestamp::NEVER };
         AllocUpdate {

@@ -1,4 +1,5 @@
-//! Tests of dynamic host volumes: only a ready volume is mounted, only as its record allows, and none is deleted in use.
+//! Tests of dynamic host volumes: only a ready volume is mounted, only as its record allows, and none is deleted in
+//! use.
 
 use super::fixtures::*;
 use super::volumes::job_with;
@@ -41,7 +42,7 @@ impl Log {
 
     /// Registers the node. It claims that anybody may write to its volumes, which is not for it to say.
     fn offer(&mut self, volumes: &[(u128, &str)]) {
-        let epoch = Epoch(self.state.node(node_id(1)).map_or(1, |node| node.epoch.0 + 1));
+        let epoch = Epoch(self.state.nodes().get(node_id(1)).map_or(1, |node| node.epoch.0 + 1));
         let mut node = Node { epoch, ..node(1, "n1") };
         node.inventory.volumes.insert("certs".to_owned(), HostVolume::default());
         for (number, name) in volumes {
@@ -53,7 +54,7 @@ impl Log {
     }
 
     fn host_volume_state(&self, number: u128) -> Option<HostVolumeState> {
-        self.state.host_volume(id(number)).map(|volume| volume.state)
+        self.state.volumes().host_volume(id(number)).map(|volume| volume.state)
     }
 
     /// Whether the catalog accepts an allocation of a new job that mounts `db`.

@@ -31,14 +31,14 @@ fn there_is_one_intention_between_two_services() {
     let created = log.must(set("web", "db", true)).index;
     log.must(set("*", "db@blue", false));
     let changed = log.must(set("web", "db", false)).index;
-    let known = log.state.intention("web", "db").expect("it is kept");
+    let known = log.state.mesh().intention("web", "db").expect("it is kept");
     assert_eq!((known.allow, known.created_at_index, known.modified_at_index), (false, created, changed));
     for wrong in [set("a b", "db", true), set("web", "", true), set("web", "db@default", true), delete("web", "api")] {
         log.refused(wrong);
     }
     log.must(delete("web", "db"));
     let restored = Catalog::from_image(log.state.image());
-    let left: Vec<_> = restored.intentions().map(|one| one.destination.as_str()).collect();
+    let left: Vec<_> = restored.mesh().intentions().map(|one| one.destination.as_str()).collect();
     assert_eq!(left, ["db@blue"]);
 }
 
@@ -57,11 +57,11 @@ fn a_moved_intention_keeps_its_id_and_creation_time() {
     };
     log.must(Command::ChangeIntention(IntentionChange::Set(with_id("web", 1))));
     log.must(set("api", "db", false));
-    let before = log.state.intention("web", "db").unwrap().details.clone().unwrap();
+    let before = log.state.mesh().intention("web", "db").unwrap().details.clone().unwrap();
     log.refused(move_to("api"));
     log.now += 5;
     log.must(move_to("shop"));
-    let after = log.state.intention("shop", "db").unwrap().details.clone().unwrap();
+    let after = log.state.mesh().intention("shop", "db").unwrap().details.clone().unwrap();
     assert_eq!((after.id, after.created_at), (before.id, before.created_at));
-    assert!(after.updated_at > before.updated_at && log.state.intention("web", "db").is_none());
+    assert!(after.updated_at > before.updated_at && log.state.mesh().intention("web", "db").is_none());
 }

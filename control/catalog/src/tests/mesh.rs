@@ -12,14 +12,14 @@ pub(super) fn entry(name: &str) -> ConfigEntry {
 }
 
 fn write(log: &Log, set: Vec<ConfigEntry>, intentions: Vec<IntentionChange>) -> Command {
-    Command::ChangeConfig(ConfigChange { since: log.state.config_index(), set, delete: Vec::new(), intentions })
+    Command::ChangeConfig(ConfigChange { since: log.state.mesh().config_index(), set, delete: Vec::new(), intentions })
 }
 
 pub(super) fn advance(log: &Log, stage: MtlsStage) -> Command {
     let stages = Scoped::from_iter([(MeshScope::Cluster, stage)]);
     Command::ChangeMesh(MeshChange::Advance(Rollout {
         stages,
-        index: log.state.mesh_rollout().index,
+        index: log.state.mesh().rollout().index,
         ..Rollout::default()
     }))
 }
@@ -37,9 +37,9 @@ fn a_change_that_was_validated_against_an_older_state_is_refused() {
     let created = log.must(write(&log, vec![entry("db")], Vec::new())).index;
     let changed = log.must(write(&log, vec![entry("db")], Vec::new())).index;
     let restored = Catalog::from_image(log.state.image());
-    let stored = restored.config_entry("service-defaults", "db").expect("it is kept");
+    let stored = restored.mesh().config_entry("service-defaults", "db").expect("it is kept");
     assert_eq!(
-        (stored.created_at_index, stored.modified_at_index, restored.config_index()),
+        (stored.created_at_index, stored.modified_at_index, restored.mesh().config_index()),
         (created, changed, changed)
     );
 }
@@ -53,7 +53,7 @@ fn entries_and_intentions_change_together_or_not_at_all() {
     let large = |number| ConfigEntry { body: "x".repeat(ConfigEntry::BYTES_MAX), ..entry(&format!("s{number}")) };
     log.refused(write(&log, (0..33).map(large).collect(), Vec::new()));
     log.must(write(&log, vec![entry("db")], vec![allow("web")]));
-    assert_eq!((log.state.config_entries().len(), log.state.intentions().count()), (1, 1));
+    assert_eq!((log.state.mesh().config_entries().len(), log.state.mesh().intentions().count()), (1, 1));
 }
 
 #[test]
@@ -95,10 +95,10 @@ fn a_namespace_takes_its_settings_along_and_is_kept_by_its_entries() {
     log.must(set_mode(MeshScope::Service("db@blue".to_owned())));
     log.must(write(&log, vec![entry("db@blue")], Vec::new()));
     assert!(log.refused(delete()).to_string().contains("service-defaults/db"));
-    let since = log.state.config_index();
+    let since = log.state.mesh().config_index();
     log.must(Command::ChangeConfig(ConfigChange { since, delete: vec![entry("db@blue").key()], ..Default::default() }));
     log.must(delete());
-    assert!(log.state.mesh_settings().modes.is_empty());
+    assert!(log.state.mesh().settings().modes.is_empty());
 }
 
 #[test]
@@ -110,6 +110,6 @@ fn a_restore_brings_back_the_modes_and_leaves_the_stages_to_the_rollout() {
     log.must(Command::ChangeMesh(MeshChange::SetMode { scope: MeshScope::Cluster, mode: None }));
     log.must(advance(&log, MtlsStage::Off));
     log.must(Command::RestoreCatalog { image, evals: Vec::new() });
-    assert_eq!(log.state.mesh_settings().modes.of_cluster(), Some(MtlsMode::Strict));
-    assert!(!log.state.mesh_rollout().is_active());
+    assert_eq!(log.state.mesh().settings().modes.of_cluster(), Some(MtlsMode::Strict));
+    assert!(!log.state.mesh().rollout().is_active());
 }

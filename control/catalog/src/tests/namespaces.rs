@@ -46,13 +46,16 @@ fn the_same_name_in_two_namespaces_is_two_jobs_with_services_of_their_own() {
         assert_eq!(log.apply_plan(name, vec![alloc], Vec::new()), []);
         log.report(number.into(), ClientStatus::Running);
     }
-    let allocs = |log: &Log, name| log.state.allocs_of_job(&job_id(name)).count();
-    let instances = |log: &Log, name| log.state.instances_of_service(name).count();
+    let allocs = |log: &Log, name| log.state.allocs().of_job(&job_id(name)).count();
+    let instances = |log: &Log, name| log.state.services().instances_of(name).count();
     assert_eq!((allocs(&log, "web"), allocs(&log, "web@dev")), (1, 1));
     assert_eq!((instances(&log, "web"), instances(&log, "web@dev")), (1, 1));
-    assert_ne!(log.state.vip("web"), log.state.vip("web@dev"));
+    assert_ne!(log.state.services().vip("web"), log.state.services().vip("web@dev"));
     log.deregister("web@dev", false);
-    assert!(log.state.job(&job_id("web@dev")).unwrap().stopped && !log.state.job(&job_id("web")).unwrap().stopped);
+    assert!(
+        log.state.jobs().get(&job_id("web@dev")).unwrap().stopped
+            && !log.state.jobs().get(&job_id("web")).unwrap().stopped
+    );
     assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
 }
 
@@ -65,7 +68,7 @@ fn a_namespace_must_exist_while_it_has_jobs() {
     log.deregister("web@dev", false);
     assert!(reason(log.refused(delete("dev"))).contains("web"), "its evaluations are open");
     let dev = job_id("web@dev");
-    let ended = log.state.evals_of_job(&dev).map(|eval| model::Evaluation::clone(eval));
+    let ended = log.state.evals().of_job(&dev).map(|eval| model::Evaluation::clone(eval));
     let ended = ended.map(|eval| model::Evaluation { status: model::EvalStatus::Complete, ..eval }).collect();
     log.must(Command::UpsertEvals(ended));
     let variable = |sealed: Option<Vec<u8>>| {
@@ -93,7 +96,7 @@ fn a_namespace_must_exist_while_it_has_jobs() {
     assert!(reason(log.refused(delete("dev"))).contains("service \"db\""));
     log.must(Command::ChangeExternal(ExternalChange::Deregister { id }));
     log.must(delete("dev"));
-    assert!(log.state.job(&dev).is_none() && log.state.evals_of_job(&dev).next().is_none());
+    assert!(log.state.jobs().get(&dev).is_none() && log.state.evals().of_job(&dev).next().is_none());
     assert!(reason(log.refused(variable(Some(vec![1])))).contains("not found"));
     for (name, why) in [("default", "cannot be deleted"), ("dev", "namespace not found")] {
         assert!(reason(log.refused(delete(name))).contains(why), "{name}");

@@ -12,7 +12,7 @@ fn with_node(mut log: Log) -> Log {
 }
 
 fn kinds(log: &Log) -> Vec<NodeEventKind> {
-    log.state.node(node_id(1)).unwrap().events.iter().map(|event| event.kind).collect()
+    log.state.nodes().get(node_id(1)).unwrap().events.iter().map(|event| event.kind).collect()
 }
 
 fn drain(drain: Option<Drain>) -> Command {
@@ -49,7 +49,7 @@ fn events_and_causes_are_not_stored_below_their_feature_level() {
     log.register(job("web", 1));
     let eval = Evaluation { node_id: Some(node_id(1)), ..log.new_eval("web") };
     log.must(Command::UpsertEvals(vec![eval.clone()]));
-    assert_eq!((kinds(&log), log.state.eval(eval.id).unwrap().node_id), (Vec::new(), None));
+    assert_eq!((kinds(&log), log.state.evals().get(eval.id).unwrap().node_id), (Vec::new(), None));
 }
 
 #[test]
@@ -59,8 +59,8 @@ fn purging_a_ready_node_loses_its_allocations_and_frees_its_name() {
     log.state.insert_alloc(Arc::new(log.placement("web", 0, alloc_id(1))));
     let eval = log.new_eval("web");
     log.must(Command::PurgeNode { node_id: node_id(1), evals: vec![eval.clone()] });
-    assert!(log.state.node(node_id(1)).is_none() && log.state.eval(eval.id).is_some());
-    assert_eq!(log.state.alloc(alloc_id(1)).unwrap().client, ClientStatus::Lost);
+    assert!(log.state.nodes().get(node_id(1)).is_none() && log.state.evals().get(eval.id).is_some());
+    assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().client, ClientStatus::Lost);
     log.refused(Command::PurgeNode { node_id: node_id(1), evals: Vec::new() });
     log.must(Command::RegisterNode(Box::new(node(2, "n1"))));
 }

@@ -18,7 +18,7 @@ fn they_share_addresses_and_have_no_block() {
     for (number, mode) in [(1, NodeMode::NoTasks), (2, NodeMode::Full), (3, NodeMode::NoDataPath)] {
         log.must(register(number, 1, mode));
     }
-    let found = [1, 2, 3].map(|number| log.state.node(node_id(number)).unwrap());
+    let found = [1, 2, 3].map(|number| log.state.nodes().get(node_id(number)).unwrap());
     assert_eq!(found.map(|node| (node.blocks.len(), node.is_schedulable())), [(0, false), (1, true), (0, true)]);
     let (host, external) = (InstanceNetwork::Host, InstanceNetwork::External);
     assert_eq!(found.map(|node| node.instance_network()), [external, host, external]);
@@ -30,10 +30,13 @@ fn block_and_address_follow_the_mode() {
     log.must(register(1, 1, NodeMode::NoTasks));
     log.must(register(2, 1, NodeMode::Full));
     assert!(matches!(log.refused(register(1, 2, NodeMode::Full)), Refusal::AddressTaken { .. }));
-    let block = log.state.node(node_id(2)).unwrap().blocks.clone();
+    let block = log.state.nodes().get(node_id(2)).unwrap().blocks.clone();
     log.must(register(2, 2, NodeMode::NoTasks));
     log.must(register(1, 2, NodeMode::Full));
-    assert_eq!([1, 2].map(|number| log.state.node(node_id(number)).unwrap().blocks.clone()), [block, Vec::new()]);
+    assert_eq!(
+        [1, 2].map(|number| log.state.nodes().get(node_id(number)).unwrap().blocks.clone()),
+        [block, Vec::new()]
+    );
 }
 
 #[test]
@@ -41,6 +44,6 @@ fn below_their_level_they_are_nodes_like_others() {
     let mut log = Log::ready();
     log.state.feature_level = NODES_WITHOUT_DATA_PATH - 1;
     log.must(register(1, 1, NodeMode::NoTasks));
-    assert_eq!(log.state.node(node_id(1)).unwrap().blocks.len(), 1);
+    assert_eq!(log.state.nodes().get(node_id(1)).unwrap().blocks.len(), 1);
     assert!(matches!(log.refused(register(2, 1, NodeMode::NoTasks)), Refusal::AddressTaken { .. }));
 }

@@ -56,7 +56,7 @@ fn command(log: &mut Log, dice: Dice) -> Command {
             Command::RegisterNode(Box::new(joining))
         }
         7 => {
-            let epoch = log.state.node(node).map_or(Epoch(3), |node| node.epoch);
+            let epoch = log.state.nodes().get(node).map_or(Epoch(3), |node| node.epoch);
             let evals = vec![some_eval(log, name, big)];
             Command::SetNodeStatus { node_id: node, epoch, status: node_status(b), evals }
         }
@@ -80,9 +80,9 @@ fn command(log: &mut Log, dice: Dice) -> Command {
         }
         10 | 11 => some_plan(log, name, dice),
         12 => {
-            let epoch = log.state.node(node).map_or(Epoch(3), |node| node.epoch);
+            let epoch = log.state.nodes().get(node).map_or(Epoch(3), |node| node.epoch);
             let mut updates: Vec<AllocUpdate> =
-                log.state.allocs().map(|alloc| log.update_of(alloc.id, client(big))).collect();
+                log.state.allocs().iter().map(|alloc| log.update_of(alloc.id, client(big))).collect();
             // Addresses around the first nodes' blocks, so that some belong to the node and others do not.
             let address = IpAddr::from([10, 64, 0, (big % 256) as u8]);
             updates.iter_mut().for_each(|update| update.address = Some(address));
@@ -91,7 +91,7 @@ fn command(log: &mut Log, dice: Dice) -> Command {
         13 if b < 4 => super::mesh::advance(log, if b == 0 { model::MtlsStage::Off } else { model::MtlsStage::Strict }),
         13 => super::intentions::set(name, "db", c < 3),
         14 => {
-            let (entry, since) = (super::mesh::entry("db"), log.state.config_index());
+            let (entry, since) = (super::mesh::entry("db"), log.state.mesh().config_index());
             let (set, delete) = if b < 2 { (vec![entry], Vec::new()) } else { (Vec::new(), vec![entry.key()]) };
             Command::ChangeConfig(model::ConfigChange { since, set, delete, intentions: Vec::new() })
         }
@@ -101,9 +101,9 @@ fn command(log: &mut Log, dice: Dice) -> Command {
 
 fn some_plan(log: &mut Log, name: &str, (_, a, b, c, big): Dice) -> Command {
     let id = JobId::in_default(name);
-    let pending = log.state.evals_of_job(&id).find(|eval| eval.status == EvalStatus::Pending).cloned();
+    let pending = log.state.evals().of_job(&id).find(|eval| eval.status == EvalStatus::Pending).cloned();
     let eval = pending.map_or_else(|| some_eval(log, name, big), |eval| Evaluation::clone(&eval));
-    let known = log.state.job(&id).cloned().unwrap_or_else(|| Arc::new(job(name, 3)));
+    let known = log.state.jobs().get(&id).cloned().unwrap_or_else(|| Arc::new(job(name, 3)));
     let place = |n: u8| Allocation {
         node_id: node_id(u128::from((a + n) % 5)),
         job: known.clone(),
@@ -116,13 +116,13 @@ fn some_plan(log: &mut Log, name: &str, (_, a, b, c, big): Dice) -> Command {
         slot: u32::from((b + n) % 9),
         ..allocation(&known, big.wrapping_add(u32::from(n)))
     };
-    let stops = log.state.allocs().take(usize::from(c)).map(|alloc| PlannedStop {
+    let stops = log.state.allocs().iter().take(usize::from(c)).map(|alloc| PlannedStop {
         alloc_id: alloc.id,
         reason: "because".to_owned(),
         client: (b % 2 == 0).then_some(client(big)),
     });
     let mut plan = plan_of(&eval, (0..c).map(place).collect(), stops.collect());
-    plan.in_place = log.state.allocs().map(|alloc| alloc.id).collect();
+    plan.in_place = log.state.allocs().iter().map(|alloc| alloc.id).collect();
     if b == 7 {
         plan.failures.insert("main".to_owned(), PlacementFailure::default());
     }
@@ -168,38 +168,42 @@ fn releasing_unlimited_memory_keeps_other_usage() {
 
 /// Checks that all derived tables agree with the records.
 fn indices_agree(catalog: &Catalog) {
-    let by_job: usize = catalog.allocs_by_job.values().map(|ids| ids.len()).sum();
-    let by_node: usize = catalog.allocs_by_node.values().map(|on_node| on_node.ids.len()).sum();
-    let evals: usize = catalog.evals_by_job.values().map(|ids| ids.len()).sum();
-    assert_eq!((by_job, by_node, evals), (catalog.allocs.len(), catalog.allocs.len(), catalog.evals.len()));
-    for (id, on_node) in &catalog.allocs_by_node {
+    let (allocs_by_job, allocs_by_node) = catalog.allocs.secondary_indexes();
+    let by_job: usize = allocs_by_job.map(|ids| ids.len()).sum();
+    let by_node: usize = allocs_by_node.values().map(|on_node| on_node.ids.len()).sum();
+    let evals: usize = catalog.evals.ids_by_job().map(|ids| ids.len()).sum();
+    let alloc_count = catalog.allocs.table().len();
+    assert_eq!((by_job, by_node, evals), (alloc_count, alloc_count, catalog.evals.table().len()));
+    for (id, on_node) in allocs_by_node {
         assert_eq!(
             on_node.usage,
-            model::scheduling::capacity::Usage::of(catalog.allocs_of_node(*id).map(AsRef::as_ref))
+            model::scheduling::capacity::Usage::of(catalog.allocs().of_node(*id).map(AsRef::as_ref))
         );
     }
-    assert!(catalog.allocs().all(|alloc| catalog.allocs_of_job(alloc.job_id()).any(|other| other.id == alloc.id)));
-    let modified: BTreeMap<_, _> = catalog.instances_modified().collect();
+    assert!(
+        catalog.allocs().iter().all(|alloc| catalog.allocs().of_job(alloc.job_id()).any(|other| other.id == alloc.id))
+    );
+    let modified: BTreeMap<_, _> = catalog.services.instances_modified().collect();
     let derived = |id| catalog.derive_instances(id, modified.get(&id).copied().unwrap_or_default());
-    assert!(catalog.allocs().all(|alloc| catalog.instances_of_alloc(alloc.id) == derived(alloc.id)));
+    assert!(catalog.allocs().iter().all(|alloc| catalog.services().instances_of_alloc(alloc.id) == derived(alloc.id)));
 }
 
 fn slots_and_addresses_are_unique(catalog: &Catalog) {
     let mut slots: BTreeMap<_, Vec<&Allocation>> = BTreeMap::new();
-    for alloc in catalog.allocs().filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run) {
+    for alloc in catalog.allocs().iter().filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run) {
         slots.entry((alloc.job_id(), &alloc.group, alloc.slot)).or_default().push(alloc);
     }
     // A second allocation is placed in a slot only while the first one's node is away. When the
     // node is back, the scheduler chooses between them.
     let was_away = |alloc: &Allocation| {
-        catalog.node(alloc.node_id).is_none_or(|node| node.modified_at_index > alloc.created_at_index)
+        catalog.nodes().get(alloc.node_id).is_none_or(|node| node.modified_at_index > alloc.created_at_index)
     };
     for holders in slots.into_values() {
         let never_away = holders.iter().filter(|alloc| !was_away(alloc)).count();
         assert!(holders.len() == 1 || never_away <= 1, "a slot is held by {holders:?}");
     }
-    let blocks: Vec<_> = catalog.nodes().flat_map(|node| node.blocks.clone()).collect();
-    let vips: Vec<_> = catalog.vips.values().collect();
+    let blocks: Vec<_> = catalog.nodes().iter().flat_map(|node| node.blocks.clone()).collect();
+    let vips: Vec<_> = catalog.services.vip_table().values().collect();
     assert_eq!(blocks.len(), blocks.iter().collect::<std::collections::BTreeSet<_>>().len());
     assert_eq!(vips.len(), vips.iter().collect::<std::collections::BTreeSet<_>>().len());
 }

@@ -31,10 +31,10 @@ fn a_region_is_linked_once_and_updates_do_not_recreate_it() {
     log.refused(change(LinkChange::Update(link(2, "us"))));
     let signed = RegionLink { certificate_pem: "x".to_owned(), ..link(1, "us") };
     let updated = log.must(change(LinkChange::Update(signed.clone()))).index;
-    let known = log.state.link_to("us").expect("it is linked");
+    let known = log.state.regions().link_to("us").expect("it is linked");
     assert_eq!(**known, RegionLink { created_at_index: added, modified_at_index: updated, ..signed.clone() });
     let restored = Catalog::from_image(log.state.image());
-    assert_eq!(restored.link(signed.id), Some(known));
+    assert_eq!(restored.regions().link(signed.id), Some(known));
     log.must(change(LinkChange::Remove(signed.id)));
     log.refused(change(LinkChange::Update(signed.clone())));
     log.refused(change(LinkChange::Remove(signed.id)));
@@ -51,7 +51,7 @@ fn a_revoked_region_is_linked_again_only_by_an_invitation() {
     log.must(introduced(1, "us"));
     log.must(change(LinkChange::Revoke("us".to_owned())));
     let restored = Catalog::from_image(log.state.image());
-    assert!(restored.link_to("us").is_none() && restored.revoked_regions().eq(["us"]));
+    assert!(restored.regions().link_to("us").is_none() && restored.regions().revoked().eq(["us"]));
     log.refused(introduced(2, "us"));
     log.must(change(LinkChange::Add(link(2, "us"))));
     log.refused(change(LinkChange::Forget("us".to_owned())));

@@ -39,7 +39,7 @@ impl Pair {
     }
 
     fn has_token(&self, number: u8) -> bool {
-        self.replica.state.acl_token_by_digest(&[number; 32]).is_some()
+        self.replica.state.acl().token_by_digest(&[number; 32]).is_some()
     }
 }
 
@@ -89,8 +89,11 @@ fn copies_follow_their_source_and_cannot_be_changed_locally() {
     pair.replica.must(acl(AclChange::AddToken(token(3, &["ci"]))));
     assert_eq!(pair.sync(), [""; 0]);
     assert_eq!([1, 2, 3].map(|number| pair.has_token(number)), [true, false, true]);
-    assert!(pair.replica.state.acl_tokens().all(|token| token.sealed_secret.is_none()));
-    assert_eq!(pair.replica.state.consul_token(ConsulToken::ANONYMOUS).unwrap().grants, Grants::global_management());
+    assert!(pair.replica.state.acl().tokens().all(|token| token.sealed_secret.is_none()));
+    assert_eq!(
+        pair.replica.state.acl().consul_token(ConsulToken::ANONYMOUS).unwrap().grants,
+        Grants::global_management()
+    );
     for command in [acl(AclChange::SetPolicy(policy("ci"))), role(1, "c"), revoke(1), namespace("dev")] {
         assert!(pair.replica.refused(command).to_string().contains("-region us"));
     }
@@ -100,16 +103,16 @@ fn copies_follow_their_source_and_cannot_be_changed_locally() {
         pair.source.must(command);
     }
     assert_eq!(pair.sync(), [""; 0]);
-    assert_eq!(pair.replica.state.acl_role(RoleId::from_random(1)).unwrap().name, "b");
+    assert_eq!(pair.replica.state.acl().role(RoleId::from_random(1)).unwrap().name, "b");
     assert_eq!([1, 4].map(|number| pair.has_token(number)), [false, true]);
 
     let mut promoted = pair.replica.clone();
     promoted.must(replicate(ReplicationChange::Release { keep_tokens: true }));
-    assert!(promoted.state.acl_token_by_digest(&[4; 32]).is_some());
+    assert!(promoted.state.acl().token_by_digest(&[4; 32]).is_some());
     pair.replica.must(replicate(ReplicationChange::Release { keep_tokens: false }));
     assert_eq!([3, 4].map(|number| pair.has_token(number)), [true, false]);
-    assert_eq!(**pair.replica.state.consul_token(ConsulToken::ANONYMOUS).unwrap(), ConsulToken::anonymous());
-    assert!(pair.replica.state.has_namespace("dev") && pair.replica.state.acl_policy("ci").is_some());
+    assert_eq!(**pair.replica.state.acl().consul_token(ConsulToken::ANONYMOUS).unwrap(), ConsulToken::anonymous());
+    assert!(pair.replica.state.namespaces().contains("dev") && pair.replica.state.acl().policy("ci").is_some());
     pair.replica.must(role(1, "local-now"));
 }
 
@@ -132,9 +135,12 @@ fn local_objects_win_and_are_reported_until_the_conflict_is_resolved() {
     {
         assert!(conflicts.iter().any(|conflict| conflict.contains(expected)), "{conflicts:?}");
     }
-    assert_eq!(pair.replica.state.acl_policy("ci").unwrap().rules, stricter.rules);
+    assert_eq!(pair.replica.state.acl().policy("ci").unwrap().rules, stricter.rules);
     assert!(!pair.has_token(1), "it would have the rights of the local policy");
-    assert!(pair.replica.state.is_replicated(&ReplicatedKey::Namespace("dev".to_owned())), "an equal one is adopted");
+    assert!(
+        pair.replica.state.acl().is_replicated(&ReplicatedKey::Namespace("dev".to_owned())),
+        "an equal one is adopted"
+    );
 
     pair.replica.must(acl(AclChange::DeletePolicy { name: "ci".to_owned() }));
     pair.replica.must(revoke(9));
@@ -142,8 +148,8 @@ fn local_objects_win_and_are_reported_until_the_conflict_is_resolved() {
     pair.source.must(Command::ChangeNamespace(NamespaceChange::Delete { name: "dev".to_owned() }));
     let conflicts = pair.sync();
     assert!(conflicts.len() == 1 && conflicts[0].contains("contains job \"web\""), "{conflicts:?}");
-    assert!(pair.has_token(1) && pair.has_token(2) && pair.replica.state.has_namespace("dev"));
+    assert!(pair.has_token(1) && pair.has_token(2) && pair.replica.state.namespaces().contains("dev"));
     pair.replica.deregister("web@dev", true);
     assert_eq!(pair.sync(), [""; 0]);
-    assert!(!pair.replica.state.has_namespace("dev"));
+    assert!(!pair.replica.state.namespaces().contains("dev"));
 }

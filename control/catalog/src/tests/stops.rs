@@ -13,7 +13,7 @@ fn a_job_submitted_as_stopped_stays_stopped_until_it_is_run() {
     let mut log = Log::ready();
     let mut register = |job| {
         log.register(job);
-        let stored = log.state.job(&job_id("web")).unwrap();
+        let stored = log.state.jobs().get(&job_id("web")).unwrap();
         (stored.stopped, stored.version)
     };
     assert_eq!([register(stopped()), register(stopped())], [(true, 0); 2]);
@@ -24,7 +24,7 @@ fn a_job_submitted_as_stopped_stays_stopped_until_it_is_run() {
 fn older_logs_run_a_job_that_was_submitted_as_stopped() {
     let mut log = Log::ready().at_initial_level();
     log.register(stopped());
-    assert!(!log.state.job(&job_id("web")).unwrap().stopped);
+    assert!(!log.state.jobs().get(&job_id("web")).unwrap().stopped);
 }
 
 #[test]
@@ -38,10 +38,10 @@ fn only_the_stopped_allocations_skip_their_shutdown_delay() {
     let mut stop = |target| {
         let eval = log.new_eval("web");
         log.must(Command::StopWithoutDelay { target, eval });
-        [0, 1].map(|n| log.state.alloc(alloc_id(n)).unwrap().no_shutdown_delay)
+        [0, 1].map(|n| log.state.allocs().get(alloc_id(n)).unwrap().no_shutdown_delay)
     };
     assert_eq!(stop(StopTarget::Alloc(alloc_id(0))), [true, false]);
     assert_eq!(stop(StopTarget::Job { purge: true }), [true, true]);
-    assert_eq!(log.state.alloc(alloc_id(0)).unwrap().desired, DesiredStatus::Stop);
-    assert!(log.state.is_being_purged(&job_id("web")));
+    assert_eq!(log.state.allocs().get(alloc_id(0)).unwrap().desired, DesiredStatus::Stop);
+    assert!(log.state.jobs().is_being_purged(&job_id("web")));
 }

@@ -23,19 +23,19 @@ fn keys_are_set_compared_listed_and_deleted() {
     log.must(set("app/a", "1", None));
     log.must(set("app/b", "2", Some(0)));
     log.must(set("other", "3", None));
-    let first = log.state.kv("app/a").unwrap().modified_at_index;
+    let first = log.state.store().kv("app/a").unwrap().modified_at_index;
     assert!(
         matches!(log.refused(set("app/a", "x", Some(0))), Refusal::CasMismatch { current, .. } if current == first)
     );
     log.must(set("app/a", "4", Some(first.0)));
-    let entry = log.state.kv("app/a").unwrap();
+    let entry = log.state.store().kv("app/a").unwrap();
     assert_eq!((entry.value.as_slice(), entry.created_at_index, entry.flags), (b"4".as_slice(), first, 7));
-    let keys = |log: &Log, prefix: &str| log.state.kv_prefix(prefix).map(|e| e.key.clone()).collect::<Vec<_>>();
+    let keys = |log: &Log, prefix: &str| log.state.store().kv_prefix(prefix).map(|e| e.key.clone()).collect::<Vec<_>>();
     assert_eq!(keys(&log, "app/"), ["app/a", "app/b"]);
-    let before = log.state.kv_prefix_index("app/");
+    let before = log.state.store().kv_prefix_index("app/");
     log.must(Command::ChangeKv(KvChange::DeletePrefix { prefix: "app/".to_owned() }));
     assert!(keys(&log, "app/").is_empty() && keys(&log, "") == ["other"]);
-    assert!(log.state.kv_prefix_index("app/") > before, "blocking queries see the deletion");
+    assert!(log.state.store().kv_prefix_index("app/") > before, "blocking queries see the deletion");
     log.must(Command::ChangeKv(KvChange::Delete { key: "app/a".to_owned(), cas: Some(first) }));
     for bad in ["", "a\nb"] {
         assert!(matches!(log.refused(set(bad, "", None)), Refusal::StoreInvalid { .. }), "{bad:?}");
@@ -79,7 +79,7 @@ fn one_session_at_a_time_holds_a_key() {
     assert!(matches!(log.refused(lock(LockChange::Acquire(write("leader", &two)))), Refusal::KeyLocked { .. }));
     assert!(matches!(log.refused(lock(LockChange::Release(write("leader", &two)))), Refusal::KeyLocked { .. }));
     log.must(lock(LockChange::Acquire(write("leader", &one))));
-    let held = |log: &Log| log.state.kv("leader").map(|entry| (entry.session, entry.lock_index));
+    let held = |log: &Log| log.state.store().kv("leader").map(|entry| (entry.session, entry.lock_index));
     assert_eq!(held(&log), Some((Some(one.id), 1)), "taking it again is no new lock");
     log.must(lock(LockChange::Release(write("leader", &one))));
     log.must(lock(LockChange::Acquire(write("leader", &two))));
@@ -151,12 +151,12 @@ fn a_key_cannot_be_acquired_during_its_lock_delay() {
     log.must(lock(LockChange::Acquire(write("leader", &lost))));
     let (status, evals) = (NodeStatus::Down, Vec::new());
     log.must(Command::SetNodeStatus { node_id: node_id(1), epoch: Epoch(1), status, evals });
-    assert!(log.state.lock_session(lost.id).is_none());
-    assert_eq!(log.state.kv("leader").unwrap().session, None);
+    assert!(log.state.store().lock_session(lost.id).is_none());
+    assert_eq!(log.state.store().kv("leader").unwrap().session, None);
     assert!(matches!(log.refused(lock(LockChange::Acquire(write("leader", &next)))), Refusal::KeyLocked { .. }));
-    let since = log.state.lock_delays().next().unwrap().since;
+    let since = log.state.store().lock_delays().next().unwrap().since;
     log.must(lock(LockChange::ExpireDelays(vec![("leader".to_owned(), Index(since.0 - 1))])));
-    assert_eq!(log.state.lock_delays().count(), 1, "another delay was meant");
+    assert_eq!(log.state.store().lock_delays().count(), 1, "another delay was meant");
     log.must(lock(LockChange::ExpireDelays(vec![("leader".to_owned(), since)])));
     log.must(lock(LockChange::Acquire(write("leader", &next))));
 }
@@ -168,9 +168,9 @@ fn a_session_that_survives_its_node_keeps_its_keys_while_that_is_down() {
     log.must(lock(LockChange::Create(session.clone())));
     log.must(lock(LockChange::Acquire(write("leader", &session))));
     log.must(status(1, 1, NodeStatus::Down));
-    assert_eq!(log.state.kv("leader").unwrap().session, Some(session.id));
+    assert_eq!(log.state.store().kv("leader").unwrap().session, Some(session.id));
     log.must(lock(LockChange::Destroy { id: session.id, renewed_at: None }));
-    assert_eq!(log.state.kv("leader").unwrap().session, None);
+    assert_eq!(log.state.store().kv("leader").unwrap().session, None);
 }
 
 #[test]
@@ -181,11 +181,11 @@ fn only_a_session_with_a_ttl_outlives_a_collected_node() {
     let endless = LockSession { id: LockSessionId::from_random(2), ttl: None, ..timed.clone() };
     [&timed, &endless].into_iter().for_each(|session| drop(log.must(lock(LockChange::Create(session.clone())))));
     log.must(status(1, 1, NodeStatus::Down));
-    assert_eq!(log.state.lock_sessions().count(), 2);
+    assert_eq!(log.state.store().lock_sessions().count(), 2);
     log.now += 24 * 3600;
     let garbage = log.state.garbage(Timestamp::from_secs(log.now), Retention::DEFAULT, 10);
     log.must(Command::CollectGarbage(Box::new(garbage)));
-    assert_eq!(log.state.lock_sessions().map(|session| session.id).collect::<Vec<_>>(), [timed.id]);
+    assert_eq!(log.state.store().lock_sessions().map(|session| session.id).collect::<Vec<_>>(), [timed.id]);
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn a_session_that_was_renewed_meanwhile_does_not_end() {
     let opened = log.must(lock(LockChange::Create(session.clone()))).index;
     log.must(lock(LockChange::Renew { id: session.id }));
     log.must(lock(LockChange::Destroy { id: session.id, renewed_at: Some(opened) }));
-    assert!(log.state.lock_session(session.id).is_some());
+    assert!(log.state.store().lock_session(session.id).is_some());
     for wrong in [Duration::from_secs(1), Duration::from_secs(90_000)] {
         let session = LockSession { ttl: Some(wrong), ..lock_session(2, SessionBehavior::Release, None) };
         assert!(matches!(log.refused(lock(LockChange::Create(session))), Refusal::StoreInvalid { .. }));
@@ -214,14 +214,14 @@ fn variables_keep_their_create_index_and_support_cas() {
         })
     };
     log.must(change(Some(b"one"), Some(Index(0))));
-    let born = log.state.variable("default", "app/db").unwrap().modified_at_index;
+    let born = log.state.store().variable("default", "app/db").unwrap().modified_at_index;
     log.must(change(Some(b"two"), Some(born)));
-    let variable = log.state.variable("default", "app/db").unwrap().clone();
+    let variable = log.state.store().variable("default", "app/db").unwrap().clone();
     assert_eq!((variable.created_at_index, variable.sealed.as_slice()), (born, b"two".as_slice()));
     assert!(matches!(log.refused(change(None, Some(born))), Refusal::CasMismatch { .. }));
-    assert_eq!(Catalog::from_image(log.state.image()).variable("default", "app/db"), Some(&variable));
+    assert_eq!(Catalog::from_image(log.state.image()).store().variable("default", "app/db"), Some(&variable));
     log.must(change(None, None));
-    assert_eq!(log.state.variables().count(), 0);
+    assert_eq!(log.state.store().variables().count(), 0);
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn commands_are_refused_until_the_level_is_raised() {
 #[test]
 fn a_disconnected_node_keeps_its_allocations_and_has_no_instances() {
     let mut log = Log::running();
-    assert!(log.state.instances().count() > 0);
+    assert!(log.state.services().instances().count() > 0);
     let judge = |status, reason: &str| Command::SetNodeStatusWithReason {
         node_id: node_id(1),
         epoch: Epoch(1),
@@ -270,11 +270,11 @@ fn a_disconnected_node_keeps_its_allocations_and_has_no_instances() {
         evals: Vec::new(),
     };
     log.must(judge(NodeStatus::Disconnected, "2 of 2 peers get no answer"));
-    assert_eq!(log.state.instances().count(), 0);
-    assert_eq!(log.state.node_reason(node_id(1)), "2 of 2 peers get no answer");
-    assert!(log.state.allocs().all(|alloc| alloc.is_live()));
+    assert_eq!(log.state.services().instances().count(), 0);
+    assert_eq!(log.state.nodes().status_reason(node_id(1)), "2 of 2 peers get no answer");
+    assert!(log.state.allocs().iter().all(|alloc| alloc.is_live()));
     log.must(judge(NodeStatus::Ready, ""));
-    assert!(log.state.instances().count() > 0 && log.state.node_reason(node_id(1)).is_empty());
+    assert!(log.state.services().instances().count() > 0 && log.state.nodes().status_reason(node_id(1)).is_empty());
 }
 
 #[test]
@@ -289,9 +289,9 @@ fn batched_status_changes_skip_nodes_with_a_newer_epoch() {
     };
     let changes = [(1, 0), (2, 1), (3, 1)].map(change).into();
     log.must(Command::SetNodeStatuses { changes, evals: Vec::new() });
-    let status = |number| log.state.node(node_id(number)).map(|node| node.status);
+    let status = |number| log.state.nodes().get(node_id(number)).map(|node| node.status);
     assert_eq!([1, 2].map(status), [NodeStatus::Ready, NodeStatus::Suspect].map(Some));
-    assert_eq!(log.state.node_reasons().collect::<Vec<_>>(), [(node_id(2), "its agent is silent")]);
+    assert_eq!(log.state.nodes().status_reasons().collect::<Vec<_>>(), [(node_id(2), "its agent is silent")]);
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn an_external_service_is_an_instance_until_deregistered() {
         |address: &str| ExternalService { address: address.parse().expect("an address"), ..external([0; 4], 5000) };
 
     log.must(register(ipv6("2001:db8::7")));
-    let families: Vec<Families> = log.state.instances_of_service("db").map(|one| one.steering.families).collect();
+    let families: Vec<Families> = log.state.services().instances_of("db").map(|one| one.steering.families).collect();
     assert!(families.len() == 2 && families.contains(&Families::Ipv4) && families.contains(&Families::Ipv6));
     log.must(Command::ChangeExternal(ExternalChange::Deregister { id: ipv6("2001:db8::7").id() }));
     let mapped =
@@ -336,7 +336,7 @@ fn an_external_service_is_an_instance_until_deregistered() {
         assert!(matches!(log.refused(register(ipv6(address))), Refusal::StoreInvalid { .. }), "{address}");
     }
     log.must(Command::ChangeExternal(ExternalChange::Deregister { id: instance.alloc_id }));
-    assert_eq!(log.state.instances_of_service("db").count(), 0);
+    assert_eq!(log.state.services().instances_of("db").count(), 0);
 }
 
 pub(super) fn machine(name: &str) -> ExternalNode {
@@ -419,11 +419,11 @@ fn removing_an_external_node_removes_its_services() {
     for port in [5000, 5001] {
         log.must(change(ExternalChange::Register(listed(port))));
     }
-    let ports = |state: &Catalog| state.instances_of_service("db").map(|instance| instance.port).collect::<Vec<_>>();
+    let ports = |state: &Catalog| state.services().instances_of("db").map(|instance| instance.port).collect::<Vec<_>>();
     assert_eq!(ports(&log.state), [5001], "the catalog entry is replaced");
     let restored = Catalog::from_image(log.state.image());
     assert_eq!(restored.image(), log.state.image());
-    assert_eq!(restored.external_services_on("legacy").collect::<Vec<_>>(), [listed(5001).id()]);
+    assert_eq!(restored.registrations().external_services_on("legacy").collect::<Vec<_>>(), [listed(5001).id()]);
 
     let check = |id: &str, service_id: &str, health| {
         change(ExternalChange::SetCheck(ExternalCheck {
@@ -435,12 +435,13 @@ fn removing_an_external_node_removes_its_services() {
             modified_at_index: Index(0),
         }))
     };
-    let health = |state: &Catalog| state.instances_of_service("db").next().map(|instance| instance.health);
+    let health = |state: &Catalog| state.services().instances_of("db").next().map(|instance| instance.health);
     let entry = CatalogEntry { id: "cache-1".to_owned(), ..listed(6379).catalog_entry.expect("is listed") };
     let weights = Weights { passing: 4, warning: 2 };
     let cache = ExternalService { service: "cache".to_owned(), weights, catalog_entry: Some(entry), ..listed(6379) };
     log.must(change(ExternalChange::Register(cache)));
-    let sibling_health = |state: &Catalog| state.instances_of_service("cache").next().map(|instance| instance.health);
+    let sibling_health =
+        |state: &Catalog| state.services().instances_of("cache").next().map(|instance| instance.health);
     log.refused(check("a", "db-2", Health::Critical));
     log.must(check("a", "db-1", Health::Warning));
     assert_eq!(health(&log.state), Some(Health::Warning));
@@ -448,17 +449,18 @@ fn removing_an_external_node_removes_its_services() {
     assert_eq!(health(&log.state), Some(Health::Critical), "no service is healthier than its machine");
     assert_eq!(sibling_health(&log.state), Some(Health::Critical));
     assert_eq!(Catalog::from_image(log.state.image()).routing(), log.state.routing());
-    let modified = |state: &Catalog| state.external_check("legacy", "node").map(|check| check.modified_at_index);
+    let modified =
+        |state: &Catalog| state.registrations().external_check("legacy", "node").map(|check| check.modified_at_index);
     let before = modified(&log.state);
     log.must(check("node", "", Health::Critical));
     assert_eq!(modified(&log.state), before, "the same again is no change");
     log.must(check("node", "", Health::Warning));
-    assert_eq!(log.state.instances_of_service("cache").next().map(|instance| instance.weight), Some(2));
+    assert_eq!(log.state.services().instances_of("cache").next().map(|instance| instance.weight), Some(2));
     log.must(change(ExternalChange::RemoveCheck { node: "legacy".to_owned(), id: "node".to_owned() }));
     assert_eq!((health(&log.state), sibling_health(&log.state)), (Some(Health::Warning), Some(Health::Passing)));
     log.must(change(ExternalChange::RemoveNode { name: "legacy".to_owned() }));
-    assert!(ports(&log.state).is_empty() && log.state.external_nodes().next().is_none());
-    assert_eq!(log.state.external_checks("legacy").count(), 0);
+    assert!(ports(&log.state).is_empty() && log.state.registrations().external_nodes().next().is_none());
+    assert_eq!(log.state.registrations().external_checks("legacy").count(), 0);
 }
 
 #[test]
@@ -518,7 +520,7 @@ fn the_last_user_events_are_kept() {
             fired_at_index: Index(0),
         }));
     }
-    let names: Vec<&str> = log.state.user_events().map(|event| event.name.as_str()).collect();
+    let names: Vec<&str> = log.state.cluster().user_events().map(|event| event.name.as_str()).collect();
     assert_eq!((names.len(), names[0], names[255]), (256, "4", "259"));
 }
 
@@ -542,13 +544,16 @@ fn a_failing_node_check_fails_all_instances_of_the_node() {
         services: Vec::new(),
         checks,
     };
-    let health = |state: &Catalog| state.instances_of_service("web").map(|one| one.health).collect::<Vec<_>>();
+    let health = |state: &Catalog| state.services().instances_of("web").map(|one| one.health).collect::<Vec<_>>();
     let healthy = health(&log.state);
     for (routed, expect) in [(Health::Passing, healthy[0]), (Health::Critical, Health::Critical)] {
         log.must(set(vec![check("disk", routed)]));
         assert_eq!(health(&log.state), [expect]);
     }
-    assert_eq!((log.state.checks_index(), log.state.health_index("web")), (log.state.index(), log.state.index()));
+    assert_eq!(
+        (log.state.services().checks_index(), log.state.services().health_index("web")),
+        (log.state.index(), log.state.index())
+    );
     let image = log.state.image();
     assert_eq!(Catalog::from_image(image.clone()).routing(), log.state.routing());
     log.must(set(Vec::new()));
@@ -578,9 +583,9 @@ fn a_session_ends_when_one_of_its_checks_fails_or_is_gone() {
         log.must(set(Health::Passing, service(Health::Passing)));
         log.must(open());
         log.must(set(Health::Passing, service(Health::Warning)));
-        assert!(log.state.lock_session(session.id).is_some());
+        assert!(log.state.store().lock_session(session.id).is_some());
         log.must(failing.clone());
-        assert!(log.state.lock_session(session.id).is_none(), "{failing:?}");
+        assert!(log.state.store().lock_session(session.id).is_none(), "{failing:?}");
         assert!(matches!(log.refused(open()), Refusal::StoreInvalid { .. }));
     }
     log.must(set(Health::Passing, service(Health::Passing)));
@@ -588,7 +593,7 @@ fn a_session_ends_when_one_of_its_checks_fails_or_is_gone() {
     let image = Box::new(log.state.image());
     log.must(set(Health::Critical, service(Health::Passing)));
     log.must(Command::RestoreCatalog { image, evals: Vec::new() });
-    assert!(log.state.lock_session(session.id).is_none(), "its check has failed since");
+    assert!(log.state.store().lock_session(session.id).is_none(), "its check has failed since");
 }
 
 pub(super) fn node_service(id: &str, port: u16, health: Health) -> NodeService {
@@ -631,9 +636,9 @@ fn node_services_are_instances_while_the_node_is_reachable() {
         evals: Vec::new(),
     };
     log.must(judge(NodeStatus::Disconnected));
-    assert_eq!(log.state.instances_of_service("bat").count(), 0);
+    assert_eq!(log.state.services().instances_of("bat").count(), 0);
     log.must(judge(NodeStatus::Ready));
-    assert_eq!(log.state.instances_of_service("bat").count(), 2);
+    assert_eq!(log.state.services().instances_of("bat").count(), 2);
     let nowhere = NodeService { address: Some([127, 0, 0, 1].into()), ..node_service("c", 80, Health::Passing) };
     let foreign = NodeService { node_id: node_id(2), ..node_service("c", 80, Health::Passing) };
     let twice = vec![node_service("c", 80, Health::Passing), node_service("c", 81, Health::Passing)];
@@ -643,9 +648,9 @@ fn node_services_are_instances_while_the_node_is_reachable() {
     let image = Box::new(log.state.image());
     log.must(set(vec![node_service("b", 81, Health::Warning)]));
     log.must(Command::RestoreCatalog { image, evals: Vec::new() });
-    assert_eq!(log.state.instances_of_service("bat").count(), 1, "current registrations are kept");
+    assert_eq!(log.state.services().instances_of("bat").count(), 1, "current registrations are kept");
     log.must(set(Vec::new()));
-    assert_eq!(log.state.instances_of_service("bat").count(), 0);
+    assert_eq!(log.state.services().instances_of("bat").count(), 0);
 }
 
 #[test]
@@ -666,12 +671,12 @@ fn single_changes_of_node_services_lead_to_the_same_state_as_whole_lists() {
         let (node_id, epoch, changes) = (node_id(1), Epoch(1), after.changes_since(&before));
         single.must(Command::ChangeNodeServices { node_id, epoch, changes });
         // As after a restart, which forgets where the next virtual address is.
-        whole.state.has_dense_vips = false;
+        whole.state.services.forget_vip_density();
         whole.must(Command::SetNodeServices { node_id, epoch, services, checks });
         assert_eq!(single.state.image(), whole.state.image());
-        assert_eq!(single.state.node_services_by_node, whole.state.node_services_by_node);
+        assert_eq!(single.state.registrations.instance_ids_by_node(), whole.state.registrations.instance_ids_by_node());
         for name in ["of-a", "of-b", "of-c", "renamed", "web"] {
-            assert_eq!(single.state.health_index(name), whole.state.health_index(name), "{name}");
+            assert_eq!(single.state.services().health_index(name), whole.state.services().health_index(name), "{name}");
         }
         before = after;
     }
@@ -701,8 +706,8 @@ fn single_changes_of_node_services_are_validated_and_end_sessions() {
         LockSession { checks: ["service:7".to_owned()].into(), ..lock_session(1, SessionBehavior::Release, Some(1)) };
     log.must(lock(LockChange::Create(session.clone())));
     log.must(change(vec![service(max)], &["0"]));
-    assert!(log.state.lock_session(session.id).is_some());
+    assert!(log.state.store().lock_session(session.id).is_some());
     log.must(change(Vec::new(), &["7"]));
-    assert!(log.state.lock_session(session.id).is_none());
-    assert_eq!(log.state.node_services(node_id(1)).count(), max - 1);
+    assert!(log.state.store().lock_session(session.id).is_none());
+    assert_eq!(log.state.registrations().node_services(node_id(1)).count(), max - 1);
 }

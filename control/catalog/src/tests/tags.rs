@@ -13,7 +13,7 @@ fn unset(name: &str) -> Command {
 }
 
 fn versions(log: &Log) -> Vec<u64> {
-    log.state.job_versions(&job_id("web")).iter().map(|job| job.version).collect()
+    log.state.jobs().versions(&job_id("web")).iter().map(|job| job.version).collect()
 }
 
 #[test]
@@ -24,7 +24,7 @@ fn tagged_versions_are_kept_in_addition_to_the_newest() {
     log.must(tag(None, "second"));
     (3..11).for_each(|count| log.register(job("web", count)));
     assert_eq!(versions(&log), [9, 8, 7, 6, 5, 4, 1, 0]);
-    assert_eq!(log.state.tagged_version(&job_id("web"), "second").map(|job| job.version), Some(1));
+    assert_eq!(log.state.jobs().tagged_version(&job_id("web"), "second").map(|job| job.version), Some(1));
     log.must(unset("second"));
     log.register(job("web", 11));
     assert_eq!(versions(&log), [10, 9, 8, 7, 6, 5, 0]);
@@ -41,7 +41,7 @@ fn a_tag_names_one_existing_version() {
         log.refused(command);
     }
     log.must(tag(Some(0), "renamed"));
-    assert!(log.state.tagged_version(&job_id("web"), "golden").is_none());
+    assert!(log.state.jobs().tagged_version(&job_id("web"), "golden").is_none());
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_stopped_job_with_a_tag_is_purged_but_not_collected() {
     log.register(job("web", 1));
     log.deregister("web", false);
     let complete = |eval: &Evaluation| Evaluation { status: EvalStatus::Complete, ..eval.clone() };
-    log.must(Command::UpsertEvals(log.state.evals().map(|eval| complete(eval)).collect()));
+    log.must(Command::UpsertEvals(log.state.evals().iter().map(|eval| complete(eval)).collect()));
     let garbage = log.state.garbage(Timestamp::from_secs(100), Retention::NONE, 10);
     assert_eq!(garbage.jobs, [job_id("web")]);
     log.must(tag(None, "golden"));

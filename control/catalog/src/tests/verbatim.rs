@@ -46,8 +46,8 @@ fn report(services: Vec<NodeService>) -> Command {
 /// What clients are told about the service's only instance, and whether a data path may send traffic there.
 fn listed(catalog: &Catalog, service: &str) -> (String, bool) {
     let restored = Catalog::from_image(catalog.image());
-    assert!(restored.instances().eq(catalog.instances()));
-    let instance = catalog.instances_of_service(service).next().expect("an instance");
+    assert!(restored.services().instances().eq(catalog.services().instances()));
+    let instance = catalog.services().instances_of(service).next().expect("an instance");
     let is_routed = instance.port > 0 || instance.vip_port.is_some() || !instance.address.is_unspecified();
     (format!("{} {}", instance.advertised_text(), instance.advertised_addr().port()), is_routed)
 }
@@ -96,7 +96,7 @@ fn nothing_is_stored_as_given_until_all_servers_know_how() {
 #[test]
 fn the_catalog_changes_only_the_tags_of_an_agents_service_and_only_if_it_allows_that() {
     let mut log = Log::running();
-    let tags = |log: &Log| log.state.instances_of_service("bat").next().expect("an instance").tags.concat();
+    let tags = |log: &Log| log.state.services().instances_of("bat").next().expect("an instance").tags.concat();
     let plain = node_service("a", 80, Health::Passing);
     log.must(report(vec![plain.clone()]));
     assert!(log.refused(register("n1", "a", "", 81, &["new"])).to_string().contains("EnableTagOverride"));
@@ -105,7 +105,10 @@ fn the_catalog_changes_only_the_tags_of_an_agents_service_and_only_if_it_allows_
     let open = NodeService { verbatim, ..plain };
     log.must(report(vec![open.clone()]));
     log.must(register("n1", "a", "", 81, &["new"]));
-    assert_eq!((tags(&log).as_str(), log.state.instances().filter(|one| one.port == 81).count()), ("new", 0));
+    assert_eq!(
+        (tags(&log).as_str(), log.state.services().instances().filter(|one| one.port == 81).count()),
+        ("new", 0)
+    );
     log.must(report(vec![log.state.admit_node_service(open.clone())]));
     assert_eq!(tags(&log), "new", "the agent's repeated report keeps them");
     log.must(report(vec![log.state.admit_node_service(NodeService { tags: vec!["own".to_owned()], ..open })]));
@@ -131,7 +134,7 @@ fn what_the_catalog_has_for_a_node_with_an_agent_goes_with_that_node() {
         jobs,
         nodes,
     })));
-    assert_eq!((log.state.external_nodes().count(), log.state.instances().count()), (0, 0));
+    assert_eq!((log.state.registrations().external_nodes().count(), log.state.services().instances().count()), (0, 0));
 }
 
 #[test]
@@ -165,7 +168,7 @@ fn a_session_of_an_external_node_ends_with_its_check_or_the_node() {
         (Command::ChangeExternal(ExternalChange::RemoveNode { name: "legacy".to_owned() }), 0),
     ] {
         log.must(command);
-        assert_eq!(log.state.lock_sessions().count(), left);
+        assert_eq!(log.state.store().lock_sessions().count(), left);
     }
 }
 

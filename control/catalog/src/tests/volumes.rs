@@ -50,12 +50,12 @@ impl Log {
     }
 
     fn attached(&self) -> BTreeSet<NodeId> {
-        self.state.volume("db").into_iter().flat_map(|volume| volume.attached.keys().copied()).collect()
+        self.state.volumes().volume("db").into_iter().flat_map(|volume| volume.attached.keys().copied()).collect()
     }
 
     pub(super) fn end(&mut self, id: AllocId, client: ClientStatus) {
-        let node_id = self.state.alloc(id).unwrap().node_id;
-        let epoch = self.state.node(node_id).unwrap().epoch;
+        let node_id = self.state.allocs().get(id).unwrap().node_id;
+        let epoch = self.state.nodes().get(node_id).unwrap().epoch;
         let updates = vec![self.update_of(id, client)];
         self.must(Command::UpdateAllocs { node_id, epoch, updates, evals: Vec::new() });
     }
@@ -123,7 +123,7 @@ fn a_restore_keeps_current_attachments() {
 
     log.must(Command::RestoreCatalog { image, evals: Vec::new() });
     assert_eq!(log.attached(), BTreeSet::from([node_id(2)]));
-    let known: Vec<&str> = log.state.volumes().map(|volume| volume.id.as_str()).collect();
+    let known: Vec<&str> = log.state.volumes().csi_volumes().map(|volume| volume.id.as_str()).collect();
     assert_eq!(known, ["db", "new"], "what is attached has yet to be taken off its node");
 }
 
@@ -166,7 +166,8 @@ fn happen(log: &mut Log, jobs: &[Job], step: Step, number: u128) {
             Ok(())
         }
         Step::End { pick, client } => {
-            let live: Vec<AllocId> = log.state.allocs().filter(|alloc| alloc.is_live()).map(|alloc| alloc.id).collect();
+            let live: Vec<AllocId> =
+                log.state.allocs().iter().filter(|alloc| alloc.is_live()).map(|alloc| alloc.id).collect();
             if let Some(id) = live.get(pick % live.len().max(1)) {
                 log.end(*id, client);
             }
@@ -178,7 +179,8 @@ fn happen(log: &mut Log, jobs: &[Job], step: Step, number: u128) {
         Step::Leave { node } => log.volume(VolumeChange::BeginDetach { id, node_id: node_id(node) }),
         // Only volumes that are being detached can become detached.
         Step::Detached { node } => {
-            let known = log.state.volume("db").and_then(|volume| volume.attached.get(&node_id(node)).cloned());
+            let known =
+                log.state.volumes().volume("db").and_then(|volume| volume.attached.get(&node_id(node)).cloned());
             match known.filter(|here| here.detaching) {
                 Some(_) => log.volume(VolumeChange::Detached { id, node_id: node_id(node) }),
                 None => Ok(()),
@@ -189,7 +191,7 @@ fn happen(log: &mut Log, jobs: &[Job], step: Step, number: u128) {
 }
 
 fn nobody_has_it_wrongly(log: &Log) {
-    let live = || log.state.allocs().filter(|alloc| alloc.is_live());
+    let live = || log.state.allocs().iter().filter(|alloc| alloc.is_live());
     let mut writers = 0;
     let mut ways = BTreeSet::new();
     let mut nodes: BTreeMap<NodeId, u32> = BTreeMap::new();
@@ -211,10 +213,10 @@ fn nobody_has_it_wrongly(log: &Log) {
             assert!(attached.iter().all(|node| nodes.contains_key(node)), "it is attached elsewhere, too");
         }
     }
-    let volume = log.state.volume("db").unwrap();
+    let volume = log.state.volumes().volume("db").unwrap();
     let leaving = volume.attached.iter().filter(|(_, here)| here.detaching);
     leaving.for_each(|(node, _)| assert!(!nodes.contains_key(node), "detached while in use"));
-    let claims = log.state.claims("db").map_or(0, |claims| claims.holders().count());
+    let claims = log.state.volumes().claims("db").map_or(0, |claims| claims.holders().count());
     assert_eq!(claims, live().count());
 }
 

@@ -13,7 +13,7 @@ use model::{
 use std::sync::Arc;
 
 /// This many bytes weigh as much as one change.
-pub(crate) const WEIGHT_BYTES: usize = 4096;
+pub(super) const WEIGHT_BYTES: usize = 4096;
 /// A rough estimate of what a task takes without its templates.
 const TASK_BYTES: usize = 512;
 
@@ -51,8 +51,8 @@ pub enum Change {
 }
 
 impl Change {
-    /// Its weight in the feed's ring, in addition to the command's size. Values that came with the command count in
-    /// both. Most records are small, or shared with the catalog for long.
+    /// The change's weight in the feed's ring, which is added to the size of its command. Only large values that the
+    /// ring alone may keep alive are counted: other records are small, or stay shared with the catalog.
     pub(crate) fn weight(&self) -> usize {
         let bytes: usize = match self {
             Change::Kv(row) => row.before.iter().chain(&row.after).map(|entry| entry.value.len()).sum(),
@@ -78,7 +78,7 @@ impl Change {
             // A purge brings an evaluation, garbage collection does not. If a purge has to wait for allocations, the
             // job's stop is published instead.
             Change::Job(Row { before: Some(before), after: None }) => {
-                newer.evals_of_job(&before.id).any(|eval| eval.created_at_index == newer.index())
+                newer.evals.of_job(&before.id).any(|eval| eval.created_at_index == newer.index())
             }
             _ => true,
         }
@@ -88,7 +88,7 @@ impl Change {
         matches!(self, Change::Allocation(Row { after: None, .. }))
     }
 
-    /// The same change, but an allocation that one command has both ended and removed is only ended.
+    /// The change as subscribers get it. An allocation that one command has both ended and removed appears as ended.
     pub(crate) fn with_final_state(&self, newer: &Catalog) -> Change {
         match self {
             Change::Allocation(Row { before: Some(before), after: None }) => {
@@ -113,31 +113,27 @@ impl Catalog {
     /// Everything that changed since `older`, with causes before their effects.
     pub fn changes_since(&self, older: &Catalog) -> Vec<Change> {
         let mut changes = Vec::new();
-        diff_rows(&older.nodes, &self.nodes, |row| changes.push(Change::Node(row)));
-        diff_rows(&older.jobs, &self.jobs, |row| {
+        diff_rows(older.nodes.table(), self.nodes.table(), |row| changes.push(Change::Node(row)));
+        diff_rows(older.jobs.table(), self.jobs.table(), |row| {
             let newest = |stored: Option<Arc<JobRecord>>| stored.map(|stored| Arc::clone(stored.newest()));
             changes.push(Change::Job(Row { before: newest(row.before), after: newest(row.after) }));
         });
-        diff_rows(&older.evals, &self.evals, |row| changes.push(Change::Evaluation(row)));
-        diff_rows(&older.deployments, &self.deployments, |row| changes.push(Change::Deployment(row)));
-        diff_rows(&older.allocs, &self.allocs, |row| changes.push(Change::Allocation(row)));
-        diff_rows(&older.instances, &self.instances, |row| changes.push(Change::Instances(row)));
-        diff_rows(&older.kv, &self.kv, |row| changes.push(Change::Kv(row)));
-        diff_rows(&older.variables, &self.variables, |row| changes.push(Change::Variable(row)));
-        diff_rows(&older.lock_sessions, &self.lock_sessions, |row| {
-            if row.before.is_none() || row.after.is_none() {
-                changes.push(Change::Session(row));
-            }
+        diff_rows(older.evals.table(), self.evals.table(), |row| changes.push(Change::Evaluation(row)));
+        diff_rows(older.deployments.table(), self.deployments.table(), |row| changes.push(Change::Deployment(row)));
+        diff_rows(older.allocs.table(), self.allocs.table(), |row| changes.push(Change::Allocation(row)));
+        diff_rows(older.services.instance_table(), self.services.instance_table(), |row| {
+            changes.push(Change::Instances(row))
         });
-        diff_rows(&older.namespaces, &self.namespaces, |row| changes.push(Change::Namespace(row)));
-        diff_rows(&older.quotas, &self.quotas, |row| changes.push(Change::Quota(row)));
-        diff_rows(&older.volumes, &self.volumes, |row| changes.push(Change::Volume(row)));
-        self.host_volumes.changes_since(&older.host_volumes, &mut changes);
-        diff_rows(&older.pools, &self.pools, |row| changes.push(Change::Pool(row)));
+        self.store.changes_since(&older.store, &mut changes);
+        self.namespaces.changes_since(&older.namespaces, &mut changes);
+        self.volumes.changes_since(&older.volumes, &mut changes);
+        diff_rows(older.cluster.pool_table(), self.cluster.pool_table(), |row| changes.push(Change::Pool(row)));
         self.acl.changes_since(&older.acl, &mut changes);
-        diff_rows(&older.intentions, &self.intentions, |row| changes.push(Change::Intention(row)));
-        diff_rows(&older.servers, &self.servers, |row| changes.push(Change::Server(row)));
-        diff_rows(&older.links, &self.links, |row| changes.push(Change::Region(row)));
+        diff_rows(older.mesh.intention_table(), self.mesh.intention_table(), |row| {
+            changes.push(Change::Intention(row))
+        });
+        diff_rows(older.cluster.server_table(), self.cluster.server_table(), |row| changes.push(Change::Server(row)));
+        diff_rows(older.regions.link_table(), self.regions.link_table(), |row| changes.push(Change::Region(row)));
         changes
     }
 }

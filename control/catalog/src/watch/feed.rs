@@ -2,8 +2,8 @@
 //! instead of a queue of their own, and a reader that falls too far behind gets [`Lagged`].
 //! Readers can rely on getting every batch once, complete and in order, or an error.
 
-use crate::watch::changes::WEIGHT_BYTES;
-use crate::{Catalog, Change};
+use super::changes::{Change, WEIGHT_BYTES};
+use crate::Catalog;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -14,9 +14,10 @@ pub struct Batch {
     pub changes: Vec<Change>,
 }
 
+/// The ring of recent batches.
 #[derive(Clone, Debug)]
 pub struct Feed {
-    /// With their weights.
+    /// The batches, oldest first, each with its weight.
     batches: VecDeque<(Arc<Batch>, usize)>,
     /// The weight of all changes in the ring.
     weight: usize,

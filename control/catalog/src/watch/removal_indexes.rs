@@ -1,16 +1,17 @@
 //! Tracks when records of a job or a node were last removed. Clients that wait for these records compare indices, and
 //! the records that are left do not show a removal.
 //!
-//! Every server tracks this on its own, starting from the state it began with; it is not part of the image.
+//! These indexes are not part of the image. Each server tracks them from the state that it started with.
 
-use crate::{ApplyContext, Catalog};
+use crate::{ApplyContext, Catalog, Jobs, Nodes};
 use imbl::OrdMap;
 use model::{AllocId, Allocation, Index, JobId, NodeId, Table};
 use std::sync::Arc;
 
+/// The indexes of removals, for blocking queries on the records of one job or node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RemovalIndexes {
-    /// Only jobs and nodes that exist.
+pub struct RemovalIndexes {
+    /// This and `by_node` have entries only for jobs and nodes that exist.
     by_job: OrdMap<JobId, Index>,
     by_node: OrdMap<NodeId, Index>,
     /// The last removal of any job.
@@ -22,60 +23,62 @@ pub(crate) struct RemovalIndexes {
 }
 
 impl RemovalIndexes {
-    pub fn since(index: Index) -> Self {
+    pub(crate) fn since(index: Index) -> Self {
         Self { since: index, ..Self::default() }
     }
-}
 
-impl Catalog {
-    /// The index at which an allocation, evaluation, deployment or child of the job may last have been removed.
-    pub fn removed_from_job(&self, id: &JobId) -> Index {
-        self.removal_indexes.by_job.get(id).copied().unwrap_or(self.removal_indexes.since)
+    /// The index at which an allocation, evaluation, deployment or child of the job was last removed, or a later one if
+    /// that is not known.
+    pub fn of_job(&self, id: &JobId) -> Index {
+        self.by_job.get(id).copied().unwrap_or(self.since)
     }
 
-    /// The index at which a job that does not exist may last have been removed. It rises only when jobs are removed.
-    pub fn job_removed(&self) -> Index {
-        self.removal_indexes.any_job.max(self.removal_indexes.since).min(self.table_index(Table::Jobs))
-    }
-
-    /// The index at which an allocation of the node may last have been removed.
-    pub fn removed_from_node(&self, id: NodeId) -> Index {
-        self.removal_indexes.by_node.get(&id).copied().unwrap_or(self.removal_indexes.since)
-    }
-
-    /// How an allocation ended that the last command has both ended and removed.
-    pub(crate) fn ended_by_last_command(&self, id: AllocId) -> Option<&Arc<Allocation>> {
-        let (at, ended) = &self.removal_indexes.ended;
-        ended.get(&id).filter(|_| *at == self.index)
+    /// The index at which an allocation of the node was last removed, or a later one if that is not known.
+    pub fn of_node(&self, id: NodeId) -> Index {
+        self.by_node.get(&id).copied().unwrap_or(self.since)
     }
 
     pub(crate) fn record_alloc_removal(&mut self, at: ApplyContext, alloc: Arc<Allocation>) {
-        if self.removal_indexes.ended.0 != at.index {
-            self.removal_indexes.ended = (at.index, OrdMap::new());
+        if self.ended.0 != at.index {
+            self.ended = (at.index, OrdMap::new());
         }
         if alloc.modified_at_index == at.index {
-            self.removal_indexes.ended.1.insert(alloc.id, alloc);
+            self.ended.1.insert(alloc.id, alloc);
         }
     }
 
-    pub(crate) fn record_removal_from_job(&mut self, at: ApplyContext, id: &JobId) {
-        if self.jobs.contains_key(id) {
-            self.removal_indexes.by_job.insert(id.clone(), at.index);
+    pub(crate) fn record_removal_from_job(&mut self, at: ApplyContext, jobs: &Jobs, id: &JobId) {
+        if jobs.contains(id) {
+            self.by_job.insert(id.clone(), at.index);
         }
     }
 
-    pub(crate) fn record_removal_from_node(&mut self, at: ApplyContext, id: NodeId) {
-        if self.nodes.contains_key(&id) {
-            self.removal_indexes.by_node.insert(id, at.index);
+    pub(crate) fn record_removal_from_node(&mut self, at: ApplyContext, nodes: &Nodes, id: NodeId) {
+        if nodes.contains(id) {
+            self.by_node.insert(id, at.index);
         }
     }
 
     pub(crate) fn record_job_removal(&mut self, at: ApplyContext, id: &JobId) {
-        self.removal_indexes.by_job.remove(id);
-        self.removal_indexes.any_job = at.index;
+        self.by_job.remove(id);
+        self.any_job = at.index;
     }
 
-    pub(crate) fn clear_node_removals(&mut self, id: NodeId) {
-        self.removal_indexes.by_node.remove(&id);
+    pub(crate) fn forget_node(&mut self, id: NodeId) {
+        self.by_node.remove(&id);
+    }
+}
+
+impl Catalog {
+    /// An index at or after the last removal of any job, for queries on a job that does not exist. It rises only when
+    /// jobs are removed.
+    pub fn job_removed(&self) -> Index {
+        self.removals.any_job.max(self.removals.since).min(self.table_index(Table::Jobs))
+    }
+
+    /// The final state of an allocation that the last command has both ended and removed.
+    pub(super) fn ended_by_last_command(&self, id: AllocId) -> Option<&Arc<Allocation>> {
+        let (at, ended) = &self.removals.ended;
+        ended.get(&id).filter(|_| *at == self.index)
     }
 }

@@ -183,7 +183,7 @@ impl AccessRequest {
             Service(verb) => {
                 let Some(key) = self.service_key() else { return lacks(Permission::Management) };
                 // Service names are not case-sensitive for Consul's clients.
-                let name = if verb == Read { catalog.registered_name(&key) } else { &key };
+                let name = if verb == Read { catalog.services().registered_name(&key) } else { &key };
                 lacks(Permission::Service { namespace: requested, name, verb })
             }
             ServiceList => in_namespace(requested, ReadJob)

@@ -288,13 +288,15 @@ fn add_via(state: &ServerState, via: Via, entry: &mut Entry) {
     let catalog = state.snapshot();
     entry.via = match via {
         Via::Node(id) => {
-            let node = catalog.node(id);
+            let node = catalog.nodes().get(id);
             if let Some(node) = node.filter(|_| entry.source.is_empty()) {
                 entry.source = node.address.to_string();
             }
             node.map_or_else(|| format!("node {id}"), |node| format!("node {}", node.name))
         }
-        Via::Region(id) => format!("region {}", catalog.link(id).map_or("(unlinked)", |link| link.region.as_str())),
+        Via::Region(id) => {
+            format!("region {}", catalog.regions().link(id).map_or("(unlinked)", |link| link.region.as_str()))
+        }
     };
 }
 

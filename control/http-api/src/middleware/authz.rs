@@ -229,7 +229,7 @@ fn receiving_node(state: &ServerState, parts: &Parts, requirement: Requirement) 
         return String::new();
     }
     let catalog = state.snapshot();
-    let node = parts.extensions.get().and_then(|ForwardedBy(id)| catalog.node(*id));
+    let node = parts.extensions.get().and_then(|ForwardedBy(id)| catalog.nodes().get(*id));
     node.map_or(state.name(), |node| &node.name).to_owned()
 }
 
@@ -284,7 +284,8 @@ async fn holder(state: &ServerState, api: Api, secret: &str) -> Result<Arc<Calle
 
 /// Rejects a workload identity that arrives through a node other than its allocation's, where it may have been stolen.
 fn check_origin(catalog: &Catalog, caller: &Caller, node_id: NodeId) -> Result<(), HttpError> {
-    let is_on_node = |task: &TaskIdentity| catalog.alloc(task.alloc_id).is_some_and(|alloc| alloc.node_id == node_id);
+    let is_on_node =
+        |task: &TaskIdentity| catalog.allocs().get(task.alloc_id).is_some_and(|alloc| alloc.node_id == node_id);
     if caller.task().is_none_or(is_on_node) {
         Ok(())
     } else {

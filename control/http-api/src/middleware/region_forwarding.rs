@@ -42,13 +42,15 @@ async fn target_region(state: &ServerState, request: Request) -> Result<(Option<
         return Ok((Some(region).filter(is_remote), request));
     }
     // A request from another region is not forwarded again, and its body is read only after authorization.
-    let may_forward = request.extensions().get::<FromRegion>().is_none() && state.snapshot().links().next().is_some();
+    let may_forward =
+        request.extensions().get::<FromRegion>().is_none() && state.snapshot().regions().links().next().is_some();
     if !may_forward || !carries_job(request.method(), request.uri().path()) {
         return Ok((None, request));
     }
     let (parts, body) = request.into_parts();
     let body = body::read(body, state.request_bytes_max()).await?;
-    let region = job_region(&body).filter(is_remote).filter(|region| state.snapshot().link_to(region).is_some());
+    let region =
+        job_region(&body).filter(is_remote).filter(|region| state.snapshot().regions().link_to(region).is_some());
     Ok((region, Request::from_parts(parts, Body::from(body))))
 }
 
@@ -103,7 +105,7 @@ pub(crate) async fn require_link(
     let rejection = || HttpError::forbidden(ENDED).into_response();
     Source::adopt_forwarded(&mut request);
     request.extensions_mut().insert(Via::Region(link));
-    if state.snapshot().link(link).is_none() {
+    if state.snapshot().regions().link(link).is_none() {
         return audit_trail::refuse(&state, request, HttpError::forbidden(ENDED));
     }
     request.extensions_mut().insert(FromRegion);

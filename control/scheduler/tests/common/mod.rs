@@ -71,7 +71,7 @@ impl Cluster {
     }
 
     pub fn register_node(&mut self, mut node: Node) {
-        node.epoch = Epoch(self.catalog.node(node.id).map_or(0, |known| known.epoch.0) + 1);
+        node.epoch = Epoch(self.catalog.nodes().get(node.id).map_or(0, |known| known.epoch.0) + 1);
         self.must(Command::RegisterNode(Box::new(node)));
     }
 
@@ -96,7 +96,7 @@ impl Cluster {
         self.must(Command::UpsertEvals(vec![eval.clone()]));
         let plan = self.plan(&eval);
         let applied = self.must(Command::ApplyPlan { plan: Box::new(plan.clone()), follow_up: None });
-        (plan, applied, self.catalog.eval(eval.id).unwrap().clone())
+        (plan, applied, self.catalog.evals().get(eval.id).unwrap().clone())
     }
 
     pub fn plan(&self, eval: &Evaluation) -> Plan {
@@ -104,20 +104,24 @@ impl Cluster {
     }
 
     pub fn plan_on(&self, state: &ClusterState, eval: &Evaluation) -> Plan {
-        let job = self.catalog.job(&eval.job_id);
+        let job = self.catalog.jobs().get(&eval.job_id);
         scheduler::plan(&self.view(state, eval), eval, job.map(Arc::as_ref), self.now, self.seed)
     }
 
     pub fn view<'a>(&'a self, state: &'a ClusterState, eval: &Evaluation) -> ClusterView<'a> {
-        let allocs = self.catalog.allocs_of_job(&eval.job_id).map(Arc::as_ref).collect();
-        let deployment = self.catalog.latest_deployment(&eval.job_id).map(Arc::as_ref);
+        let allocs = self.catalog.allocs().of_job(&eval.job_id).map(Arc::as_ref).collect();
+        let deployment = self.catalog.deployments().latest(&eval.job_id).map(Arc::as_ref);
         let lookup = |id: &JobId| {
-            Some((self.catalog.job(id)?.as_ref(), self.catalog.allocs_of_job(id).map(Arc::as_ref).collect()))
+            Some((self.catalog.jobs().get(id)?.as_ref(), self.catalog.allocs().of_job(id).map(Arc::as_ref).collect()))
         };
-        let unmet =
-            self.catalog.job(&eval.job_id).map(|job| scheduler::unmet_dependencies(job, lookup)).unwrap_or_default();
+        let unmet = self
+            .catalog
+            .jobs()
+            .get(&eval.job_id)
+            .map(|job| scheduler::unmet_dependencies(job, lookup))
+            .unwrap_or_default();
         let (settings, moving) = (self.settings, self.moving.clone());
-        let allowance = self.catalog.quota_budget(eval.job_id.namespace());
+        let allowance = self.catalog.namespaces().quota_budget(eval.job_id.namespace());
         let retries_failed = self.retries_failed;
         ClusterView {
             settings,
@@ -126,29 +130,29 @@ impl Cluster {
             force_reschedule: retries_failed,
             quota: allowance,
             clock_jump: self.ahead,
-            ..ClusterView::new(state, self.catalog.job_versions(&eval.job_id), allocs, deployment)
+            ..ClusterView::new(state, self.catalog.jobs().versions(&eval.job_id), allocs, deployment)
         }
     }
 
     /// The next update of a deployment.
     pub fn step_of(&self, deployment: &Deployment) -> DeploymentUpdate {
-        let versions = self.catalog.job_versions(&deployment.job_id);
-        let allocs = self.catalog.allocs_of_job(&deployment.job_id).map(Arc::as_ref);
-        let node = |id| self.catalog.node(id).map(Arc::as_ref);
+        let versions = self.catalog.jobs().versions(&deployment.job_id);
+        let allocs = self.catalog.allocs().of_job(&deployment.job_id).map(Arc::as_ref);
+        let node = |id| self.catalog.nodes().get(id).map(Arc::as_ref);
         scheduler::watch_deployment(deployment, versions, allocs, node, self.now)
     }
 
     pub fn state(&self) -> ClusterState {
-        let state = ClusterState::of(self.catalog.index(), self.catalog.nodes(), self.catalog.allocs());
-        let mut state = state.with_volumes(self.catalog.volumes());
+        let state = ClusterState::of(self.catalog.index(), self.catalog.nodes().iter(), self.catalog.allocs().iter());
+        let mut state = state.with_volumes(self.catalog.volumes().csi_volumes());
         state.mass_failure_nodes = self.held.clone();
         state
     }
 
     /// Reports an allocation's state, as its node would.
     pub fn report(&mut self, id: AllocId, client: ClientStatus, health: Health, client_description: &str) {
-        let alloc = self.catalog.alloc(id).unwrap().clone();
-        let node = self.catalog.node(alloc.node_id).unwrap().clone();
+        let alloc = self.catalog.allocs().get(id).unwrap().clone();
+        let node = self.catalog.nodes().get(alloc.node_id).unwrap().clone();
         let client_description = client_description.to_owned();
         let update = AllocUpdate { client_description, ..update(&alloc, client, health, self.now) };
         self.must(Command::UpdateAllocs {
@@ -160,11 +164,11 @@ impl Cluster {
     }
 
     pub fn node_named(&self, name: &str) -> Arc<Node> {
-        self.catalog.nodes().find(|node| node.name == name).unwrap_or_else(|| panic!("no node {name}")).clone()
+        self.catalog.nodes().iter().find(|node| node.name == name).unwrap_or_else(|| panic!("no node {name}")).clone()
     }
 
     pub fn live(&self) -> Vec<Arc<Allocation>> {
-        self.catalog.allocs().filter(|alloc| alloc.is_live()).cloned().collect()
+        self.catalog.allocs().iter().filter(|alloc| alloc.is_live()).cloned().collect()
     }
 }
 

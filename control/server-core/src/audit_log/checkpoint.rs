@@ -37,7 +37,8 @@ async fn commit(log: &Arc<AuditLog>, replica: &Replica, has_compared: &mut bool)
     if replica.snapshot().feature_level() < AUDIT_CHECKPOINTS {
         return Err(CheckpointError::FeatureLevel);
     }
-    let stored = || replica.snapshot().audit_checkpoint(replica.id()).map(|one| Head { seq: one.seq, mac: one.mac });
+    let stored =
+        || replica.snapshot().cluster().audit_checkpoint(replica.id()).map(|one| Head { seq: one.seq, mac: one.mac });
     if !*has_compared {
         replica.read_barrier().await?;
         compare(log, stored()).await?;

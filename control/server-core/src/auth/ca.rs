@@ -50,12 +50,12 @@ impl Pki {
     /// The authority that signs. It is decrypted on first use. A server that has just joined first has to catch up with
     /// the log.
     pub async fn authority(&self) -> Result<Arc<CertificateAuthority>, CaError> {
-        if self.replica.catalog().borrow().authority().is_none() {
+        if self.replica.catalog().borrow().cluster().authority().is_none() {
             self.replica.read_barrier().await?;
         }
         let catalog = self.replica.snapshot();
-        let sealed = catalog.authority().ok_or(CaError::NotBootstrapped)?;
-        let cross = catalog.cross_certificate_der();
+        let sealed = catalog.cluster().authority().ok_or(CaError::NotBootstrapped)?;
+        let cross = catalog.cluster().cross_certificate_der();
         let mut cached = self.cached.lock();
         let is_same = |known: &&Arc<CertificateAuthority>| {
             **known.certificate_der() == *sealed.certificate_der

@@ -43,7 +43,7 @@ fn identity_of(
     node_id: NodeId,
     request: &pb::CertifyRequest,
 ) -> Result<ServiceIdentity, Status> {
-    let node = catalog.node(node_id).ok_or_else(|| Status::permission_denied("node not found"))?;
+    let node = catalog.nodes().get(node_id).ok_or_else(|| Status::permission_denied("node not found"))?;
     let key = permitted_key(catalog, gateways, node, request)?;
     let (namespace, service) = namespace::split(&key);
     let identity = ServiceIdentity {
@@ -108,7 +108,7 @@ fn check_gateway(gateways: &[String], node: &Node) -> Result<(), Status> {
 
 /// Whether callers without a `connect` block need certificates. Through gateways they do, whatever the mesh's mode.
 fn redirects_to_mesh(catalog: &Catalog) -> bool {
-    catalog.routes_mesh() || catalog.nodes().any(|node| node.gateway().is_some())
+    catalog.routes_mesh() || catalog.nodes().iter().any(|node| node.gateway().is_some())
 }
 
 fn may_use(catalog: &Catalog, node: &Node, alloc: &Allocation, key: &str) -> bool {
@@ -123,36 +123,39 @@ fn may_use(catalog: &Catalog, node: &Node, alloc: &Allocation, key: &str) -> boo
 
 /// Whether the terminating gateway's config entry lets it answer for the service.
 fn links(catalog: &Catalog, gateway: &str, service: &str) -> bool {
-    let stored = catalog.config_entry(GatewayKind::Terminating.consul_kind(), gateway);
+    let stored = catalog.mesh().config_entry(GatewayKind::Terminating.consul_kind(), gateway);
     let (entries, _) = ConfigEntries::from_stored(stored.map(|entry| entry.body.as_str()));
     let is_linked = entries.terminating_gateway(gateway).is_some_and(|entry| entry.link(service).is_some());
     // A wildcard must not reach the names of nodes and jobs.
-    is_linked && !is_reserved(service) && catalog.vip(service).is_some()
+    is_linked && !is_reserved(service) && catalog.services().vip(service).is_some()
 }
 
 /// A name that stays the cluster's own when its certificate authority is replaced.
 pub fn trust_domain(catalog: &Catalog) -> String {
-    let first_ca = catalog.bootstrap_record().map(|bootstrap| ca::digest(&bootstrap.authority));
+    let first_ca = catalog.cluster().bootstrap_record().map(|bootstrap| ca::digest(&bootstrap.authority));
     format!("{}.mesh", first_ca.map(|digest| hex(&digest[..16])).unwrap_or_default())
 }
 
 /// Who may connect to whom. As in Consul, connections that no intention matches follow the ACLs' default policy.
 pub fn rules(callers: &Callers, catalog: &Catalog) -> ConnectRules {
-    ConnectRules::new(catalog.intentions().map(AsRef::as_ref), !callers.enforcement(catalog).consul.denies_by_default())
+    ConnectRules::new(
+        catalog.mesh().intentions().map(AsRef::as_ref),
+        !callers.enforcement(catalog).consul.denies_by_default(),
+    )
 }
 
 /// The rules that nodes apply to connections to this service.
 pub fn rules_of_service(callers: &Callers, catalog: &Catalog, service: &str) -> ConnectRules {
     if is_only_encrypted(catalog, service) {
-        return ConnectRules::new(catalog.intentions().map(AsRef::as_ref), true);
+        return ConnectRules::new(catalog.mesh().intentions().map(AsRef::as_ref), true);
     }
     rules(callers, catalog)
 }
 
 /// Whether the service is in the mesh by its mode alone, so that what matches no intention is allowed.
 fn is_only_encrypted(catalog: &Catalog, service: &str) -> bool {
-    let mut instances = catalog.instances_of_service(service).peekable();
-    catalog.mesh_policy().stage(service).encrypts()
+    let mut instances = catalog.services().instances_of(service).peekable();
+    catalog.mesh().policy().stage(service).encrypts()
         && instances.peek().is_some()
         && instances.all(|instance| instance.mesh_port().is_none() && !enforces_intentions(&instance.meta))
 }
@@ -215,7 +218,7 @@ mod tests {
             mesh: MeshState { rollout: Arc::new(rollout), ..MeshState::default() },
             ..CatalogImage::default()
         });
-        assert_eq!(catalog.instances().count(), 4);
+        assert_eq!(catalog.services().instances().count(), 4);
         let found = ["plain", "off", "enforcing", "sidecar", "unknown"].map(|name| is_only_encrypted(&catalog, name));
         assert_eq!(found, [true, false, false, false, false]);
     }

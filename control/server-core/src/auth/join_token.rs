@@ -38,8 +38,13 @@ impl Pki {
             return Err(CreateTokenError::NoUses);
         }
         self.authority().await?;
-        let ca_digest =
-            self.replica.snapshot().established_authority().map(ca::digest).ok_or(CaError::NotBootstrapped)?;
+        let ca_digest = self
+            .replica
+            .snapshot()
+            .cluster()
+            .established_authority()
+            .map(ca::digest)
+            .ok_or(CaError::NotBootstrapped)?;
         let token = Token::create(ca_digest, request.role)?;
         let record = JoinToken {
             digest: token.digest(),

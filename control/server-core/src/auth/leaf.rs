@@ -37,8 +37,8 @@ pub fn may_act_as(catalog: &Catalog, caller: &Caller, key: &str) -> bool {
 /// The keys of the native services that a task runs.
 pub(super) fn native_services(catalog: &Catalog, identity: &TaskIdentity) -> Vec<String> {
     let keys = || {
-        let alloc = catalog.alloc(identity.alloc_id)?;
-        let (group, node) = (alloc.task_group()?, catalog.node(alloc.node_id)?);
+        let alloc = catalog.allocs().get(identity.alloc_id)?;
+        let (group, node) = (alloc.task_group()?, catalog.nodes().get(alloc.node_id)?);
         let task = group.tasks.iter().find(|task| task.name == identity.task.task)?;
         let names = group.native_services_of(task).filter_map(|service| alloc.service_name(node, service));
         Some(names.map(|name| namespace::key(&identity.task.namespace, &name).into_owned()).collect())

@@ -9,7 +9,7 @@ use tonic::Status;
 /// A live allocation of this node. An agent may only make requests for those.
 pub fn alloc_of<'a>(catalog: &'a Catalog, node_id: NodeId, id: &[u8]) -> Result<&'a Arc<Allocation>, Status> {
     let id = uuid::Uuid::from_slice(id).map_err(|_| Status::invalid_argument("alloc_id: not a valid UUID"))?;
-    let alloc = catalog.alloc(AllocId(id)).filter(|alloc| alloc.node_id == node_id && alloc.is_live());
+    let alloc = catalog.allocs().get(AllocId(id)).filter(|alloc| alloc.node_id == node_id && alloc.is_live());
     alloc.ok_or_else(|| Status::permission_denied(format!("allocation {id} is not running on this node")))
 }
 

@@ -68,7 +68,7 @@ pub async fn renew_if_expired(pki: &Pki) -> Result<(), RenewError> {
         return Ok(());
     }
     let mut catalog = pki.replica.catalog().clone();
-    let known = catalog.wait_for(|catalog| catalog.authority().is_some());
+    let known = catalog.wait_for(|catalog| catalog.cluster().authority().is_some());
     if !matches!(tokio::time::timeout(REPLAY_TIMEOUT, known).await, Ok(Ok(_))) {
         return Err(RenewError::Expired);
     }
@@ -133,7 +133,7 @@ async fn adopt_ca(pki: &Pki) -> Result<(), RenewError> {
     pki.replica.read_barrier().await?;
     let catalog = pki.replica.snapshot();
     if !has_same_roots(pki, &catalog) {
-        pki.credentials.trust(catalog.authorities().map(|known| known.certificate_der.clone()).collect())?;
+        pki.credentials.trust(catalog.cluster().authorities().map(|known| known.certificate_der.clone()).collect())?;
         let (data_dir, ca_pem) = (pki.data_dir.clone(), pki.credentials.current().ca_pem());
         tokio::task::spawn_blocking(move || data_dir.replace_authorities(&ca_pem)).await?.map_err(RenewError::Store)?;
     }
@@ -141,10 +141,14 @@ async fn adopt_ca(pki: &Pki) -> Result<(), RenewError> {
 }
 
 fn is_up_to_date(pki: &Pki, catalog: &Catalog) -> bool {
-    catalog.authority().is_none() || has_same_roots(pki, catalog) && pki.credentials.current().is_issued_by_active_ca()
+    catalog.cluster().authority().is_none()
+        || has_same_roots(pki, catalog) && pki.credentials.current().is_issued_by_active_ca()
 }
 
 fn has_same_roots(pki: &Pki, catalog: &Catalog) -> bool {
     let own = pki.credentials.current();
-    own.roots.iter().map(|root| &**root).eq(catalog.authorities().map(|known| known.certificate_der.as_slice()))
+    own.roots
+        .iter()
+        .map(|root| &**root)
+        .eq(catalog.cluster().authorities().map(|known| known.certificate_der.as_slice()))
 }

@@ -20,7 +20,7 @@ fn digest(id: NodeId) -> [u8; 32] {
 }
 
 pub fn is_revoked(catalog: &Catalog, id: NodeId) -> bool {
-    catalog.token(&digest(id)).is_some()
+    catalog.cluster().join_token(&digest(id)).is_some()
 }
 
 /// Resolves when the node is revoked.

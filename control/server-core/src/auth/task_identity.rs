@@ -95,7 +95,7 @@ impl TaskIdentity {
         let jwt = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX).and_then(UnverifiedToken::parse);
         let jwt = jwt.ok_or(IdentityError::Malformed)?;
         let Header { kid } = serde_json::from_slice(jwt.header()).map_err(|_| IdentityError::Malformed)?;
-        let key = catalog.signing_keys().iter().find(|key| key.id == kid).ok_or(IdentityError::UnknownKey)?;
+        let key = catalog.cluster().signing_keys().iter().find(|key| key.id == kid).ok_or(IdentityError::UnknownKey)?;
         let claims = jwt.verify(&key.modulus).ok_or(IdentityError::BadSignature)?;
         Self::of(catalog, kid, serde_json::from_slice(&claims).map_err(|_| IdentityError::Malformed)?)
     }
@@ -121,7 +121,7 @@ impl TaskIdentity {
         if self.expires_at != Timestamp::NEVER && self.expires_at <= now {
             return Err(IdentityError::Expired);
         }
-        if catalog.signing_keys().iter().all(|key| key.id != self.key_id) {
+        if catalog.cluster().signing_keys().iter().all(|key| key.id != self.key_id) {
             return Err(IdentityError::UnknownKey);
         }
         live(catalog, self.alloc_id).map(drop).ok_or(IdentityError::AllocTerminal)
@@ -130,7 +130,7 @@ impl TaskIdentity {
     /// The policies that operators have given to the task.
     pub fn policies<'a>(&'a self, catalog: &'a Catalog) -> impl Iterator<Item = &'a AclPolicy> {
         let applies = |policy: &&Arc<AclPolicy>| policy.tasks.as_ref().is_some_and(|tasks| tasks.covers(&self.task));
-        catalog.acl_policies().filter(applies).map(AsRef::as_ref)
+        catalog.acl().policies().filter(applies).map(AsRef::as_ref)
     }
 
     /// What no task may do, whatever its policies say: read the private keys of the ingress.
@@ -153,7 +153,7 @@ impl TaskIdentity {
 }
 
 fn live(catalog: &Catalog, id: AllocId) -> Option<&Arc<Allocation>> {
-    catalog.alloc(id).filter(|alloc| alloc.is_live())
+    catalog.allocs().get(id).filter(|alloc| alloc.is_live())
 }
 
 #[cfg(test)]

@@ -112,7 +112,8 @@ impl WorkloadKeys {
                 task.name, request.identity
             ))
         })?;
-        let bearer = Bearer { alloc, task, node: catalog.node(node_id).map(AsRef::as_ref), config: &self.config };
+        let bearer =
+            Bearer { alloc, task, node: catalog.nodes().get(node_id).map(AsRef::as_ref), config: &self.config };
         let claims = bearer.claims(&identity, &extra, clock::now(), &AccessorId::from_random(clock::random_bits()));
         let token = signer.sign(&claims.to_string()).map_err(|error| Status::internal(error.to_string()))?;
         Ok(pb::IdentifyReply { token })
@@ -138,7 +139,7 @@ impl WorkloadKeys {
 
     /// The public keys. There is always one, so that Vault can be configured before the first job.
     pub async fn published(&self) -> Result<Catalog, SigningKeyError> {
-        if self.replica.snapshot().signing_keys().is_empty() {
+        if self.replica.snapshot().cluster().signing_keys().is_empty() {
             self.signer().await?;
         }
         Ok(self.replica.snapshot())
@@ -147,11 +148,11 @@ impl WorkloadKeys {
     /// The newest key, which is made if there is none.
     async fn signer(&self) -> Result<Arc<Signer>, SigningKeyError> {
         let mut cached = self.signer.lock().await;
-        if self.replica.snapshot().signing_keys().is_empty() {
+        if self.replica.snapshot().cluster().signing_keys().is_empty() {
             self.add_key(None).await?;
         }
         let catalog = self.replica.snapshot();
-        let newest = catalog.signing_keys().first().ok_or(SigningKeyError::NotReplicated)?;
+        let newest = catalog.cluster().signing_keys().first().ok_or(SigningKeyError::NotReplicated)?;
         if let Some(known) = cached.as_ref().filter(|known| known.id() == newest.id) {
             return Ok(Arc::clone(known));
         }
@@ -183,7 +184,7 @@ impl WorkloadKeys {
     }
 
     fn newest_key(&self) -> Option<String> {
-        self.replica.snapshot().signing_keys().first().map(|key| key.id.clone())
+        self.replica.snapshot().cluster().signing_keys().first().map(|key| key.id.clone())
     }
 }
 

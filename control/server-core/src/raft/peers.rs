@@ -98,7 +98,7 @@ impl Peers {
     }
 
     fn listed(&self, id: ServerId) -> Option<SocketAddr> {
-        self.catalog.borrow().server(id).map(|server| server.rpc_address)
+        self.catalog.borrow().cluster().server(id).map(|server| server.rpc_address)
     }
 
     /// Records the address that a server reports for itself, if any. If it has changed, streams to
@@ -122,7 +122,7 @@ impl Peers {
 
     /// The known addresses of the cluster's servers, including this one.
     pub fn addresses(&self) -> BTreeMap<u64, String> {
-        let listed: Vec<ServerId> = self.catalog.borrow().servers().map(|server| server.id).collect();
+        let listed: Vec<ServerId> = self.catalog.borrow().cluster().servers().map(|server| server.id).collect();
         listed.into_iter().chain([self.own]).filter_map(|id| Some((id.0, self.address(id)?.to_string()))).collect()
     }
 
@@ -154,7 +154,7 @@ impl Peers {
     }
 
     fn was_removed(&self, id: ServerId) -> bool {
-        self.catalog.borrow().bootstrap_record().is_some() && self.listed(id).is_none()
+        self.catalog.borrow().cluster().bootstrap_record().is_some() && self.listed(id).is_none()
     }
 
     async fn ping(&self, client: Option<PeerClient>) -> bool {
@@ -166,7 +166,7 @@ impl Peers {
     /// All servers that this one knows of.
     pub fn known(&self) -> BTreeSet<ServerId> {
         let mut known: BTreeSet<ServerId> = self.advertised.lock().keys().copied().collect();
-        known.extend(self.catalog.borrow().servers().map(|server| server.id));
+        known.extend(self.catalog.borrow().cluster().servers().map(|server| server.id));
         known
     }
 
@@ -233,7 +233,7 @@ async fn wait_until_reachable(peers: Weak<Peers>, id: ServerId) {
 pub(super) async fn keep_alive(peers: Weak<Peers>, purpose: Purpose) {
     while let Some(peers) = peers.upgrade() {
         let mut reconnects = peers.reconnects.subscribe();
-        let listed: Vec<ServerId> = peers.catalog.borrow().servers().map(|server| server.id).collect();
+        let listed: Vec<ServerId> = peers.catalog.borrow().cluster().servers().map(|server| server.id).collect();
         let others = listed.into_iter().filter(|id| *id != peers.own);
         join_all(others.map(|id| peers.ping(peers.client_for(purpose, id)))).await;
         drop(peers);

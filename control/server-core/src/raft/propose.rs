@@ -290,7 +290,7 @@ impl Replica {
 /// plan, but has the same evaluation.
 fn registered(catalog: &Catalog, command: &Command) -> Option<Applied> {
     let Command::RegisterJob { eval, .. } = command.split_author().1 else { return None };
-    let index = catalog.eval(eval.id)?.created_at_index;
+    let index = catalog.evals().get(eval.id)?.created_at_index;
     Some(Applied { index, ..Applied::default() })
 }
 

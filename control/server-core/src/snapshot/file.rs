@@ -108,7 +108,7 @@ impl SnapshotFile {
             term,
             version: model::VERSION.to_owned(),
             feature_level: image.feature_level,
-            cluster: catalog.authority().map(|ca| digest_hex(&ca.certificate_der)).unwrap_or_default(),
+            cluster: catalog.cluster().authority().map(|ca| digest_hex(&ca.certificate_der)).unwrap_or_default(),
             seal: seal.fingerprint(),
             taken_at,
             bytes: count.0,

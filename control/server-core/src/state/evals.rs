@@ -17,9 +17,9 @@ pub fn for_node(catalog: &Catalog, id: NodeId, trigger: EvalTrigger) -> Vec<Eval
 
 /// One evaluation for each job with live allocations on any of the nodes.
 pub fn for_nodes(catalog: &Catalog, ids: impl IntoIterator<Item = NodeId>, trigger: EvalTrigger) -> Vec<Evaluation> {
-    let live = ids.into_iter().flat_map(|id| catalog.allocs_of_node(id)).filter(|alloc| alloc.is_live());
+    let live = ids.into_iter().flat_map(|id| catalog.allocs().of_node(id)).filter(|alloc| alloc.is_live());
     let jobs: BTreeSet<&JobId> = live.map(|alloc| alloc.job_id()).collect();
-    jobs.into_iter().filter_map(|job_id| catalog.job(job_id)).map(|job| for_job(job, trigger)).collect()
+    jobs.into_iter().filter_map(|job_id| catalog.jobs().get(job_id)).map(|job| for_job(job, trigger)).collect()
 }
 
 /// A pending evaluation that is due immediately.

@@ -86,12 +86,12 @@ impl Watches {
         if newer.routing_generation() != older.routing_generation() {
             waiting.wake(&Topic::Routing);
         }
-        if newer.checks_index() != older.checks_index() {
+        if newer.services().checks_index() != older.services().checks_index() {
             waiting.wake(&Topic::Checks);
         }
         let (mut services, mut nodes, mut jobs) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         let (mut assigned, mut keys) = (BTreeSet::new(), Vec::new());
-        services.extend(newer.health_changed_since(older));
+        services.extend(newer.services().health_changed_since(older.services()));
         for change in batch.iter().flat_map(|batch| &batch.changes) {
             match change {
                 Change::Instances(row) => services.extend(names(row)),
@@ -126,7 +126,8 @@ impl Watches {
         waiting.wake_keys(keys);
         nodes.into_iter().for_each(|id| waiting.wake(&Topic::AllocsOf(id)));
         assigned.into_iter().for_each(|id| waiting.wake(&Topic::AssignmentsOf(id)));
-        let parents = jobs.iter().filter_map(|id| newer.job(id).or_else(|| older.job(id))?.parent.as_ref());
+        let parents =
+            jobs.iter().filter_map(|id| newer.jobs().get(id).or_else(|| older.jobs().get(id))?.parent.as_ref());
         let concerned: BTreeSet<&JobId> = parents.chain(jobs.iter().copied()).collect();
         concerned.into_iter().for_each(|id| waiting.wake(&Topic::Job(id.clone())));
         services.into_iter().for_each(|name| waiting.wake(&Topic::service(name)));

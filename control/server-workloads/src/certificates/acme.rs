@@ -54,7 +54,8 @@ impl Issuer for AcmeIssuer {
     async fn retain_orders(&self, hosts: &BTreeSet<String>) -> Result<(), StoreError> {
         let kept: BTreeSet<String> = hosts.iter().map(|host| order_path(host)).collect();
         let (catalog, prefix) = (self.store.replica.snapshot(), orders_prefix());
-        let paths: Vec<String> = catalog.variables_below(DEFAULT, &prefix).map(|order| order.path.clone()).collect();
+        let paths: Vec<String> =
+            catalog.store().variables_below(DEFAULT, &prefix).map(|order| order.path.clone()).collect();
         for path in paths.iter().filter(|path| !kept.contains(*path)) {
             self.store.delete(path).await?;
         }

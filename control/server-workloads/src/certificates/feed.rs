@@ -85,8 +85,8 @@ impl CertificateFeed {
 
     fn unconfirmed(&self, written: Index) -> Vec<String> {
         let (catalog, mut confirmed) = (self.store.replica.snapshot(), self.confirmed.lock());
-        confirmed.retain(|id, _| catalog.node(*id).is_some());
-        let ready = catalog.nodes().filter(|node| node.status == NodeStatus::Ready);
+        confirmed.retain(|id, _| catalog.nodes().get(*id).is_some());
+        let ready = catalog.nodes().iter().filter(|node| node.status == NodeStatus::Ready);
         let behind = ready.filter(|node| confirmed.get(&node.id).is_none_or(|index| *index < written.0));
         behind.map(|node| node.name.clone()).collect()
     }
@@ -161,20 +161,24 @@ fn certificate(seal: &pki::SealKey, source: Source, variable: &Variable) -> pb::
 
 fn pages_index(catalog: &Catalog) -> pb::PagesIndex {
     let prefix = store::orders_prefix();
-    let orders = || catalog.variables_below(DEFAULT, &prefix).map(|order| order.modified_at_index.0);
+    let orders = || catalog.store().variables_below(DEFAULT, &prefix).map(|order| order.modified_at_index.0);
     pb::PagesIndex {
         challenges: orders().max().unwrap_or(0) | ((orders().count() as u64) << INDEX_BITS),
-        no_route: catalog.kv(NO_ROUTE_KEY).map_or(0, |entry| entry.modified_at_index.0),
+        no_route: catalog.store().kv(NO_ROUTE_KEY).map_or(0, |entry| entry.modified_at_index.0),
     }
 }
 
 pub(super) fn pages(catalog: &Catalog, seal: &pki::SealKey) -> pb::GetPagesReply {
     let prefix = store::orders_prefix();
-    let orders = catalog.variables_below(DEFAULT, &prefix).filter_map(|order| variables::open(seal, order).ok());
+    let orders =
+        catalog.store().variables_below(DEFAULT, &prefix).filter_map(|order| variables::open(seal, order).ok());
     let challenges =
         orders.filter_map(|order| Some((order.get("token")?.clone(), item(&order, "response").to_owned())));
-    let page =
-        catalog.kv(NO_ROUTE_KEY).filter(|entry| !entry.value.is_empty()).map(|entry| no_route_page(&entry.value));
+    let page = catalog
+        .store()
+        .kv(NO_ROUTE_KEY)
+        .filter(|entry| !entry.value.is_empty())
+        .map(|entry| no_route_page(&entry.value));
     let problem = page.as_ref().and_then(|page| page.as_ref().err());
     pb::GetPagesReply {
         index: Some(pages_index(catalog)),

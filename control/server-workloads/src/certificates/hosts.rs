@@ -55,7 +55,7 @@ impl Selection {
 impl RoutedHosts {
     pub fn of(catalog: &Catalog, routing: &RoutingSnapshot) -> Self {
         let is_override = |key: &str| key == ROUTE_OVERRIDES || key[ROUTE_OVERRIDES.len()..].starts_with('/');
-        let entries = catalog.kv_prefix(ROUTE_OVERRIDES).filter(|entry| is_override(&entry.key));
+        let entries = catalog.store().kv_prefix(ROUTE_OVERRIDES).filter(|entry| is_override(&entry.key));
         let texts: Vec<_> = entries.map(|entry| (entry.key.as_str(), String::from_utf8_lossy(&entry.value))).collect();
         let overrides = Overrides::parse(texts.iter().map(|(key, text)| (*key, &**text)));
         let names: BTreeSet<&str> = routing.services.keys().map(String::as_str).chain(overrides.services()).collect();

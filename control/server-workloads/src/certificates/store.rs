@@ -95,7 +95,7 @@ pub fn check_supplied(catalog: &Catalog, namespace: &str, path: &str, items: &It
     }
     Leaf::from_pem(item(items, "cert"), item(items, "key"))?;
     let limit = supplied_max(namespace);
-    if catalog.variables_below(namespace, SUPPLIED_PREFIX).filter(|other| other.path != path).count() >= limit {
+    if catalog.store().variables_below(namespace, SUPPLIED_PREFIX).filter(|other| other.path != path).count() >= limit {
         return Err(SupplyError::TooMany { namespace: namespace.to_owned(), limit });
     }
     Ok(())
@@ -104,14 +104,15 @@ pub fn check_supplied(catalog: &Catalog, namespace: &str, path: &str, items: &It
 /// All variables that are sent to nodes as certificates.
 pub(super) fn published(catalog: &Catalog) -> Vec<(Source, Arc<Variable>)> {
     let mut all = Vec::new();
-    for namespace in catalog.namespaces() {
-        let supplied = catalog.variables_below(&namespace.name, SUPPLIED_PREFIX).take(supplied_max(&namespace.name));
+    for namespace in catalog.namespaces().all() {
+        let supplied =
+            catalog.store().variables_below(&namespace.name, SUPPLIED_PREFIX).take(supplied_max(&namespace.name));
         all.extend(supplied.map(|variable| (Source::Variable, Arc::clone(variable))));
     }
     for source in [Source::VaultKv, Source::VaultPki, Source::Acme] {
         let prefix = source.prefix();
         // One more for the source's status.
-        let managed = catalog.variables_below(DEFAULT, &prefix).take(CERTIFICATES_MAX + 1);
+        let managed = catalog.store().variables_below(DEFAULT, &prefix).take(CERTIFICATES_MAX + 1);
         all.extend(managed.map(|variable| (source, Arc::clone(variable))));
     }
     all
@@ -214,7 +215,7 @@ impl Store {
     }
 
     pub fn get(&self, path: &str) -> Stored<Items> {
-        self.replica.snapshot().variable(DEFAULT, path).map(|variable| self.open(variable)).unwrap_or_default()
+        self.replica.snapshot().store().variable(DEFAULT, path).map(|variable| self.open(variable)).unwrap_or_default()
     }
 
     pub fn record(&self, source: Source, name: &str) -> Stored<Record> {
@@ -230,7 +231,7 @@ impl Store {
             (!record.name.is_empty() && source.path(&record.name) == variable.path)
                 .then(|| (record.name.clone(), record))
         };
-        catalog.variables_below(DEFAULT, &prefix).filter_map(read).collect()
+        catalog.store().variables_below(DEFAULT, &prefix).filter_map(read).collect()
     }
 
     /// Returns the variable's new index.
@@ -246,7 +247,7 @@ impl Store {
     }
 
     pub async fn delete(&self, path: &str) -> Result<(), StoreError> {
-        let cas = self.replica.snapshot().variable(DEFAULT, path).map(|variable| variable.modified_at_index);
+        let cas = self.replica.snapshot().store().variable(DEFAULT, path).map(|variable| variable.modified_at_index);
         if cas.is_some() {
             self.change(path, VariableChange::Delete { namespace: DEFAULT.to_owned(), path: path.to_owned(), cas })
                 .await?;

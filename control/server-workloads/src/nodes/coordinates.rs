@@ -75,9 +75,9 @@ impl Coordinates {
 
     /// The coordinates of the nodes whose names are `wanted`, by name.
     pub async fn list(&self, catalog: &Catalog, wanted: impl Fn(&str) -> bool) -> BTreeMap<String, Coordinate> {
-        let nodes: Vec<_> = catalog.nodes().filter(|node| wanted(&node.name)).collect();
+        let nodes: Vec<_> = catalog.nodes().iter().filter(|node| wanted(&node.name)).collect();
         let mut measured = self.measured.lock().await;
-        measured.retain(|id, (at, _)| at.elapsed() < MEASUREMENT_TTL && catalog.node(*id).is_some());
+        measured.retain(|id, (at, _)| at.elapsed() < MEASUREMENT_TTL && catalog.nodes().get(*id).is_some());
         let missing = nodes.iter().filter(|node| node.status == NodeStatus::Ready && !measured.contains_key(&node.id));
         let missing: Vec<NodeId> = missing.map(|node| node.id).collect();
         let results = stream::iter(missing).map(|id| self.measure(id)).buffer_unordered(CONCURRENT_MAX);
@@ -112,5 +112,5 @@ impl Coordinates {
 }
 
 fn is_known(catalog: &Catalog, name: &str) -> bool {
-    catalog.external_node(name).is_some() || catalog.node_named(name).is_some()
+    catalog.registrations().external_node(name).is_some() || catalog.nodes().named(name).is_some()
 }

@@ -59,8 +59,8 @@ async fn set_status(replica: &Replica, catalog: &Catalog, change: &NodeStatusCha
 
 /// Whether the jobs on the node have to be evaluated for the change.
 fn needs_evals(catalog: &Catalog, change: &NodeStatusChange) -> bool {
-    let was = catalog.node(change.id).map(|node| node.status);
-    let was_held = liveness::is_held(catalog.node_reason(change.id));
+    let was = catalog.nodes().get(change.id).map(|node| node.status);
+    let was_held = liveness::is_held(catalog.nodes().status_reason(change.id));
     match change.status {
         // Some jobs specify what to do while a node is disconnected, and when it returns.
         NodeStatus::Down | NodeStatus::Disconnected if was != Some(change.status) => true,
@@ -71,7 +71,7 @@ fn needs_evals(catalog: &Catalog, change: &NodeStatusChange) -> bool {
 }
 
 fn log_change(catalog: &Catalog, NodeStatusChange { id, status, reason, .. }: &NodeStatusChange) {
-    let name = catalog.node(*id).map(|node| node.name.as_str()).unwrap_or_default();
+    let name = catalog.nodes().get(*id).map(|node| node.name.as_str()).unwrap_or_default();
     tracing::warn!(node = name, %id, status = status.as_str(), reason, "updating node status");
 }
 
@@ -84,7 +84,7 @@ pub async fn give_up_awaited(replica: &Replica, is_gone: impl Fn(&Node) -> bool)
         NodeStatusChange { id: node.id, epoch: node.epoch, status: NodeStatus::Down, reason }
     };
     let changes: Vec<NodeStatusChange> =
-        catalog.nodes_awaiting_rejoin().filter(|node| is_gone(node)).map(change).collect();
+        catalog.nodes().awaiting_rejoin().filter(|node| is_gone(node)).map(change).collect();
     let mut given_up = Vec::new();
     for batch in changes.chunks(CONCURRENT_MAX) {
         let results = join_all(batch.iter().map(|change| set_status(replica, &catalog, change))).await;
@@ -109,7 +109,7 @@ pub async fn revoke(replica: &Replica, id: NodeId) -> Result<(), ProposeError> {
     tracing::warn!(node = %id, "node revoked");
     loop {
         let catalog = replica.snapshot();
-        let Some(node) = catalog.node(id).filter(|node| node.status != NodeStatus::Down) else { return Ok(()) };
+        let Some(node) = catalog.nodes().get(id).filter(|node| node.status != NodeStatus::Down) else { return Ok(()) };
         let reason = "its certificate was revoked".to_owned();
         let change = NodeStatusChange { id, epoch: node.epoch, status: NodeStatus::Down, reason };
         match set_status(replica, &catalog, &change).await {

@@ -114,7 +114,8 @@ impl Tunnels {
     }
 
     async fn open_local(&self, node_id: NodeId) -> Result<DuplexStream, TunnelError> {
-        let is_ready = self.replica.snapshot().node(node_id).is_some_and(|node| node.status == NodeStatus::Ready);
+        let is_ready =
+            self.replica.snapshot().nodes().get(node_id).is_some_and(|node| node.status == NodeStatus::Ready);
         // After an election, all agents come back at once. A node that has had no session for longer is not ready any
         // more.
         let grace = if is_ready { RECONNECT_GRACE.max(self.session_grace) } else { Duration::ZERO };

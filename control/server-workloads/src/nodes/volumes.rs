@@ -72,7 +72,7 @@ impl VolumeManager {
                 request.ok_or_else(|| Status::not_found(format!("the group has no volume `{}`", claim.volume)))?;
             let id = request.volume_of(alloc.job_id().namespace(), alloc.slot);
             let unknown = || Status::not_found(format!("CSI volume {id} not found; register it again"));
-            let volume = catalog.volume(&id).ok_or_else(unknown)?;
+            let volume = catalog.volumes().volume(&id).ok_or_else(unknown)?;
             let secrets = open_secrets(&self.seal, volume).map_err(|error| Status::internal(error.to_string()))?;
             let attached = self.attach(&catalog, node_id, volume, request, &secrets).await;
             let publish_context = attached.map_err(|error| Status::unavailable(error.text()))?;
@@ -101,7 +101,7 @@ impl VolumeManager {
         secrets: &Secrets,
     ) -> Result<BTreeMap<String, String>, HttpError> {
         let plugin = &volume.plugin;
-        let here = catalog.node(node_id).and_then(|node| node.inventory.plugins.get(plugin)?.node.as_ref());
+        let here = catalog.nodes().get(node_id).and_then(|node| node.inventory.plugins.get(plugin)?.node.as_ref());
         let here =
             here.ok_or_else(|| HttpError::internal(format!("CSI plugin {plugin} is not running on the node")))?;
         let controller = match controllers(catalog, plugin).next() {
@@ -198,7 +198,7 @@ impl VolumeManager {
     pub fn detach<'a>(&'a self, id: &'a str, node_id: NodeId) -> BoxFuture<'a, Result<(), HttpError>> {
         Box::pin(async move {
             let catalog = self.replica.snapshot();
-            let volume = catalog.volume(id).ok_or_else(|| HttpError::not_found("volume not found"))?;
+            let volume = catalog.volumes().volume(id).ok_or_else(|| HttpError::not_found("volume not found"))?;
             let attachment = volume.attached.get(&node_id);
             let attachment =
                 attachment.ok_or_else(|| HttpError::bad_request(format!("{id} is not attached to the node")))?;
@@ -235,23 +235,24 @@ fn no_controller(plugin: &str) -> HttpError {
 fn controllers<'a>(catalog: &'a Catalog, plugin: &'a str) -> impl Iterator<Item = (&'a Arc<Node>, CsiController)> {
     let controls = move |task: &Task| task.csi.as_ref().is_some_and(|csi| csi.plugin == plugin && csi.role.controls());
     let runs_one = move |node: &Node| {
-        let live = catalog.allocs_of_node(node.id).filter(|alloc| alloc.is_live());
+        let live = catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live());
         live.filter_map(|alloc| alloc.task_group()).any(|group| group.tasks.iter().any(controls))
     };
-    let ready = catalog.nodes().filter(move |node| node.status == NodeStatus::Ready && runs_one(node));
+    let ready = catalog.nodes().iter().filter(move |node| node.status == NodeStatus::Ready && runs_one(node));
     let controllers = ready.filter_map(move |node| Some((node, node.inventory.plugins.get(plugin)?.controller?)));
     controllers.filter(|(_, controller)| controller.healthy)
 }
 
 fn unused(catalog: &Catalog) -> Vec<(String, NodeId)> {
-    let attached = catalog.volumes().flat_map(|volume| volume.attached.keys().map(move |node| (&volume.id, *node)));
+    let attached =
+        catalog.volumes().csi_volumes().flat_map(|volume| volume.attached.keys().map(move |node| (&volume.id, *node)));
     attached.filter(|(id, node)| is_unused(catalog, id, *node)).map(|(id, node)| (id.clone(), node)).collect()
 }
 
 /// Whether the volume is attached to the node, where nothing uses it.
 fn is_unused(catalog: &Catalog, id: &str, node: NodeId) -> bool {
-    catalog.volume(id).is_some_and(|volume| volume.attached.contains_key(&node))
-        && !catalog.claims(id).is_some_and(|claims| claims.are_on(node))
+    catalog.volumes().volume(id).is_some_and(|volume| volume.attached.contains_key(&node))
+        && !catalog.volumes().claims(id).is_some_and(|claims| claims.are_on(node))
 }
 
 /// One evaluation for each blocked job that requests the volume.
@@ -267,9 +268,9 @@ pub fn evals_of_blocked(catalog: &Catalog, id: &str) -> Vec<Evaluation> {
     let is_blocked = |job: &&Arc<Job>| {
         job.id.namespace() == namespace
             && job.groups.iter().flat_map(TaskGroup::csi_volumes).any(requests_it)
-            && catalog.evals_of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked)
+            && catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked)
     };
-    let waiting = catalog.jobs().filter(is_blocked);
+    let waiting = catalog.jobs().iter().filter(is_blocked);
     waiting.map(|job| evals::for_job(job, EvalTrigger::NodeUpdate)).collect()
 }
 

@@ -23,7 +23,7 @@ pub fn launch_periodic(replica: Arc<Replica>) -> BoxFuture<'static, ()> {
         loop {
             ticks.tick().await;
             let catalog = replica.snapshot();
-            if schedules.known.is_empty() && catalog.periodic_jobs().next().is_none() {
+            if schedules.known.is_empty() && catalog.jobs().periodic().next().is_none() {
                 continue;
             }
             // Searching many schedules takes too long for a thread that serves requests.
@@ -54,7 +54,7 @@ struct CachedSchedule {
 
 impl Schedules {
     fn launches(&mut self, catalog: &Catalog, now: Timestamp) -> Vec<Command> {
-        let jobs: Vec<(&Arc<Job>, Timestamp)> = catalog.periodic_jobs().collect();
+        let jobs: Vec<(&Arc<Job>, Timestamp)> = catalog.jobs().periodic().collect();
         let ids: BTreeSet<&JobId> = jobs.iter().map(|(job, _)| &job.id).collect();
         self.known.retain(|id, _| ids.contains(id));
         jobs.into_iter().filter_map(|(job, launched_for)| self.launch(catalog, job, launched_for, now)).collect()
@@ -83,7 +83,8 @@ impl Schedules {
         let known = self.known.get(&job.id)?;
         let schedule = known.schedule.as_ref().filter(|_| known.next.is_some_and(|next| next <= now))?;
         let launch = schedule.due(counted_from, now)?;
-        let overlaps = periodic.prohibit_overlap && catalog.children(&job.id).any(|child| !catalog.is_finished(child));
+        let overlaps =
+            periodic.prohibit_overlap && catalog.jobs().children(&job.id).any(|child| !catalog.is_job_finished(child));
         Some(periodic_launch(job, launch, overlaps))
     }
 }

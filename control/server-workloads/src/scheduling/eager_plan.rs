@@ -76,10 +76,10 @@ impl Planner {
             next.apply(next.index().next(), &registration).ok()?;
             let Command::RegisterJob { eval, .. } = registration.command.split_author().1 else { return None };
             // A template itself has no allocations, so there is no evaluation.
-            let eval = next.eval(eval.id)?;
+            let eval = next.evals().get(eval.id)?;
             let started_at = std::time::Instant::now();
             let plan = view.plan_in(&next, eval, time, seed);
-            self.measure_planning(next.job(&eval.job_id).map(|job| job.kind), started_at);
+            self.measure_planning(next.jobs().get(&eval.job_id).map(|job| job.kind), started_at);
             plan
         };
         // Capacity that is missing in this view may exist in a newer state, so leave such jobs to the broker.

@@ -189,7 +189,7 @@ async fn follow_up_failed(scheduler: &Scheduler, planner: &Planner) {
 fn follow_up(catalog: &Catalog, eval: &Evaluation) -> Evaluation {
     let now = clock::now();
     let waits = |other: &&Arc<Evaluation>| other.status == EvalStatus::Pending && other.wait_until > now;
-    let waiting = catalog.evals_of_job(&eval.job_id).filter(waits).map(|other| other.wait_until);
+    let waiting = catalog.evals().of_job(&eval.job_id).filter(waits).map(|other| other.wait_until);
     let wait_until = waiting.fold(now.plus(broker::Config::follow_up_after(clock::random_seed())), Ord::min);
     let next = new_eval(eval.job_id.clone(), eval.priority, EvalTrigger::FailedFollowUp);
     Evaluation { wait_until, previous: Some(eval.id), ..next }

@@ -71,7 +71,7 @@ impl Planner {
             broker,
             released: Mutex::default(),
             seen: AtomicU64::new(view.catalog.index().0),
-            paused: AtomicBool::new(view.catalog.scheduler_settings().is_paused),
+            paused: AtomicBool::new(view.catalog.cluster().scheduler_settings().is_paused),
             view: RwLock::new(view),
             ready: Notify::new(),
             remote_ready: Notify::new(),
@@ -151,7 +151,7 @@ impl Planner {
         if newest.index() > view.catalog.index() {
             self.follow(&mut view, broker.as_deref_mut(), newest);
             self.seen.store(view.catalog.index().0, Ordering::Release);
-            self.paused.store(view.catalog.scheduler_settings().is_paused, Ordering::Release);
+            self.paused.store(view.catalog.cluster().scheduler_settings().is_paused, Ordering::Release);
         }
         let Some(broker) = broker.as_mut() else { return };
         broker.tick(self.clock.now());
@@ -171,7 +171,10 @@ impl Planner {
         let changes = newest.changes_since(&older);
         view.follow(newest, &changes);
         let Some(broker) = broker else { return };
-        view.catalog.quotas_freed_since(&older).for_each(|(name, index)| broker.quota_changed(name, index));
+        view.catalog
+            .namespaces()
+            .quotas_freed_since(older.namespaces())
+            .for_each(|(name, index)| broker.quota_changed(name, index));
         let index = view.catalog.index();
         for change in &changes {
             if let Some(capacity) = view.capacity_in(change) {
@@ -253,8 +256,8 @@ impl Planner {
         let free = |broker: MutexGuard<'_, Broker>| {
             !broker.is_busy_with(&job.id) && broker.next_priority().is_none_or(|next| next <= job.priority)
         };
-        let plans =
-            self.scheduler.threads() > 0 && !self.scheduler.replica.catalog().borrow().scheduler_settings().is_paused;
+        let plans = self.scheduler.threads() > 0
+            && !self.scheduler.replica.catalog().borrow().cluster().scheduler_settings().is_paused;
         plans && self.scheduler.kinds().contains(job.kind) && self.broker().is_some_and(free)
     }
 
@@ -266,7 +269,7 @@ impl Planner {
             [JobKind::Service, JobKind::Batch, JobKind::System, JobKind::Sysbatch].map(&plans).contains(&false);
         let catalog = is_selective.then(|| self.scheduler.replica.snapshot());
         let accepts =
-            |id: &JobId| catalog.as_ref().and_then(|catalog| catalog.job(id)).is_none_or(|job| plans(job.kind));
+            |id: &JobId| catalog.as_ref().and_then(|catalog| catalog.jobs().get(id)).is_none_or(|job| plans(job.kind));
         let mut broker = self.broker()?;
         let delivery = broker.dequeue_if(self.clock.now(), accepts);
         if delivery.is_some() && broker.has_ready() {
@@ -300,7 +303,7 @@ impl Planner {
     pub(super) fn failed(&self) -> Vec<Evaluation> {
         let failed: Vec<EvalId> = self.broker().iter().flat_map(|broker| broker.failed().collect::<Vec<_>>()).collect();
         let catalog = self.scheduler.replica.snapshot();
-        failed.into_iter().filter_map(|id| catalog.eval(id)).map(|eval| Evaluation::clone(eval)).collect()
+        failed.into_iter().filter_map(|id| catalog.evals().get(id)).map(|eval| Evaluation::clone(eval)).collect()
     }
 
     pub(super) fn until_next_due(&self) -> Duration {
@@ -344,7 +347,7 @@ impl Planner {
 }
 
 fn observe_all(broker: &mut Broker, clock: &SteadyClock, view: &View) {
-    view.catalog.evals().for_each(|eval| observe(broker, clock, view, eval));
+    view.catalog.evals().iter().for_each(|eval| observe(broker, clock, view, eval));
 }
 
 fn observe(broker: &mut Broker, clock: &SteadyClock, view: &View, eval: &Evaluation) {

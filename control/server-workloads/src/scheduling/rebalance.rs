@@ -35,9 +35,9 @@ pub fn run(replica: Arc<Replica>, delay: Duration) -> BoxFuture<'static, ()> {
             if !tracker.is_due(&catalog, delay) {
                 continue;
             }
-            let at_once = catalog.scheduler_settings().rebalance_at_once as usize;
+            let at_once = catalog.cluster().scheduler_settings().rebalance_at_once as usize;
             let moves = best_moves(catalog.clone(), at_once).await;
-            match catalog.scheduler_settings().rebalance {
+            match catalog.cluster().scheduler_settings().rebalance {
                 Rebalance::Automatic if !moves.is_empty() && tracker.is_new(&moves) => {
                     tracing::info!(allocations = moves.len(), "rebalancing allocations");
                     if let Err(error) = replica.propose(Command::UpsertEvals(evals(&catalog, &moves))).await {
@@ -68,10 +68,10 @@ impl Tracker {
         }
         self.nodes = nodes;
         let leaves = |id: &AllocId| {
-            let alloc = catalog.alloc(*id).filter(|alloc| alloc.is_live());
+            let alloc = catalog.allocs().get(*id).filter(|alloc| alloc.is_live());
             alloc.is_some_and(|alloc| alloc.desired == model::DesiredStatus::Stop)
         };
-        let wanted = catalog.scheduler_settings().rebalance != Rebalance::Off;
+        let wanted = catalog.cluster().scheduler_settings().rebalance != Rebalance::Off;
         wanted && self.joined_at.is_some_and(|at| at.elapsed() >= delay) && !self.in_progress.iter().any(leaves)
     }
 
@@ -86,14 +86,14 @@ impl Tracker {
 }
 
 fn placeable(catalog: &Catalog) -> BTreeSet<NodeId> {
-    catalog.nodes().filter(|node| node.is_schedulable()).map(|node| node.id).collect()
+    catalog.nodes().iter().filter(|node| node.is_schedulable()).map(|node| node.id).collect()
 }
 
 /// The moves with the largest gain. Examines every job, so it runs on a blocking thread.
 pub async fn best_moves(catalog: Catalog, limit: usize) -> Vec<Move> {
     let result = tokio::task::spawn_blocking(move || {
-        let jobs: Vec<_> = catalog.jobs().cloned().collect();
-        let settings = catalog.scheduler_settings();
+        let jobs: Vec<_> = catalog.jobs().iter().cloned().collect();
+        let settings = catalog.cluster().scheduler_settings();
         scheduler::rebalance(&super::state_of(&catalog), &jobs, settings, limit, clock::random_seed())
     });
     result.await.unwrap_or_else(|_| {
@@ -105,11 +105,11 @@ pub async fn best_moves(catalog: Catalog, limit: usize) -> Vec<Move> {
 /// One evaluation per job, which requests its moves.
 pub fn evals(catalog: &Catalog, moves: &[Move]) -> Vec<Evaluation> {
     let mut by_job: BTreeMap<&JobId, Vec<AllocId>> = BTreeMap::new();
-    for alloc in moves.iter().filter_map(|step| catalog.alloc(step.alloc)) {
+    for alloc in moves.iter().filter_map(|step| catalog.allocs().get(step.alloc)) {
         by_job.entry(alloc.job_id()).or_default().push(alloc.id);
     }
     let eval = |(id, moving): (&JobId, Vec<AllocId>)| {
-        let job = catalog.job(id)?;
+        let job = catalog.jobs().get(id)?;
         Some(Evaluation { rebalance_allocs: moving, ..evals::for_job(job, EvalTrigger::NodeUpdate) })
     };
     by_job.into_iter().filter_map(eval).collect()

@@ -35,7 +35,7 @@ impl View {
     pub(super) fn of(catalog: Catalog, drains_without_capacity: bool) -> Self {
         let state = state_of(&catalog);
         let mut classes = Classes::default();
-        catalog.nodes().filter(|node| node.runs_tasks()).for_each(|node| classes.set(node.id, Some(node)));
+        catalog.nodes().iter().filter(|node| node.runs_tasks()).for_each(|node| classes.set(node.id, Some(node)));
         Self { catalog, state, classes, drains_without_capacity }
     }
 
@@ -58,7 +58,7 @@ impl View {
             }
         }
         self.state.index = newest.index();
-        if !newest.shares_node_reasons(&self.catalog) {
+        if !newest.nodes().shares_status_reasons(self.catalog.nodes()) {
             self.state.mass_failure_nodes = held_by_mass_failure(&newest);
         }
         self.catalog = newest;
@@ -92,11 +92,14 @@ impl View {
 
     /// The evaluation to plan in place of `id`: the newest one of the job, which covers the older ones.
     pub(super) fn representative(&self, id: model::EvalId, now: Timestamp) -> Option<Arc<Evaluation>> {
-        let eval =
-            self.catalog.eval(id).filter(|eval| matches!(eval.status, EvalStatus::Pending | EvalStatus::Blocked))?;
+        let eval = self
+            .catalog
+            .evals()
+            .get(id)
+            .filter(|eval| matches!(eval.status, EvalStatus::Pending | EvalStatus::Blocked))?;
         let due = |other: &&Arc<Evaluation>| other.status == EvalStatus::Pending && other.wait_until <= now;
         let newest =
-            self.catalog.evals_of_job(&eval.job_id).filter(due).max_by_key(|eval| (eval.created_at_index, eval.id));
+            self.catalog.evals().of_job(&eval.job_id).filter(due).max_by_key(|eval| (eval.created_at_index, eval.id));
         Some(newest.unwrap_or(eval).clone())
     }
 
@@ -115,9 +118,9 @@ impl View {
 
     /// Evaluations for the other jobs whose allocations the plan stops, so that these are placed elsewhere.
     fn evals_of_preempted(&self, plan: &Plan) -> Vec<Evaluation> {
-        let stopped = plan.stops.iter().filter_map(|stop| self.catalog.alloc(stop.alloc_id));
+        let stopped = plan.stops.iter().filter_map(|stop| self.catalog.allocs().get(stop.alloc_id));
         let others: BTreeSet<&JobId> = stopped.map(|alloc| alloc.job_id()).filter(|id| **id != plan.job_id).collect();
-        let jobs = others.into_iter().filter_map(|id| self.catalog.job(id));
+        let jobs = others.into_iter().filter_map(|id| self.catalog.jobs().get(id));
         jobs.map(|job| evals::for_job(job, EvalTrigger::Preemption)).collect()
     }
 
@@ -129,7 +132,7 @@ impl View {
     /// Resets placements that were not applied, or not as planned, to what the catalog says.
     pub(super) fn release(&mut self, placements: &[Arc<Allocation>]) {
         for alloc in placements {
-            self.state.change_alloc(Some(alloc), self.catalog.alloc(alloc.id));
+            self.state.change_alloc(Some(alloc), self.catalog.allocs().get(alloc.id));
         }
     }
 
@@ -143,7 +146,7 @@ impl View {
     }
 
     fn interest_in_nodes(&self, eval: &Evaluation) -> Interest {
-        let Some(job) = self.catalog.job(&eval.job_id) else { return Interest::anything() };
+        let Some(job) = self.catalog.jobs().get(&eval.job_id) else { return Interest::anything() };
         let unplaced = eval.failures.iter().filter(|(_, failure)| failure.over_quota.is_none());
         let groups: Vec<&TaskGroup> = unplaced.filter_map(|(name, _)| job.group(name)).collect();
         // An allocation on any node may release the CSI volume.
@@ -155,7 +158,7 @@ impl View {
             return Interest::Nodes(self.nodes_without(job, &groups));
         }
         let is_infeasible = |nodes: &BTreeSet<NodeId>| {
-            let representative = nodes.first().and_then(|id| self.catalog.node(*id));
+            let representative = nodes.first().and_then(|id| self.catalog.nodes().get(*id));
             !representative.is_some_and(|node| groups.iter().any(|group| scheduler::may_run(job, group, node)))
         };
         let excluded = self.classes.nodes.iter().filter(|(_, nodes)| is_infeasible(nodes));
@@ -165,7 +168,8 @@ impl View {
     fn nodes_without(&self, job: &Job, groups: &[&TaskGroup]) -> BTreeSet<NodeId> {
         let held: BTreeSet<(NodeId, &str)> = self
             .catalog
-            .allocs_of_job(&job.id)
+            .allocs()
+            .of_job(&job.id)
             // An allocation that is being stopped frees capacity for its successor.
             .filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run)
             .map(|alloc| (alloc.node_id, alloc.group.as_str()))
@@ -174,7 +178,7 @@ impl View {
             let lacks = |group: &&&TaskGroup| !held.contains(&(node.id, group.name.as_str()));
             groups.iter().filter(lacks).any(|group| scheduler::may_run(job, group, node))
         };
-        self.catalog.nodes().filter(wants).map(|node| node.id).collect()
+        self.catalog.nodes().iter().filter(wants).map(|node| node.id).collect()
     }
 }
 
@@ -189,15 +193,15 @@ pub fn explain(
 }
 
 pub fn state_of(catalog: &Catalog) -> ClusterState {
-    let live = catalog.allocs().filter(|alloc| alloc.is_live());
-    let nodes = catalog.nodes().filter(|node| node.runs_tasks());
-    let mut state = ClusterState::of(catalog.index(), nodes, live).with_volumes(catalog.volumes());
+    let live = catalog.allocs().iter().filter(|alloc| alloc.is_live());
+    let nodes = catalog.nodes().iter().filter(|node| node.runs_tasks());
+    let mut state = ClusterState::of(catalog.index(), nodes, live).with_volumes(catalog.volumes().csi_volumes());
     state.mass_failure_nodes = held_by_mass_failure(catalog);
     state
 }
 
 fn held_by_mass_failure(catalog: &Catalog) -> BTreeSet<NodeId> {
-    catalog.node_reasons().filter(|(_, reason)| liveness::is_held(reason)).map(|(id, _)| id).collect()
+    catalog.nodes().status_reasons().filter(|(_, reason)| liveness::is_held(reason)).map(|(id, _)| id).collect()
 }
 
 /// Plans with what the scheduler has to see of the catalog for the evaluated job.
@@ -208,11 +212,11 @@ fn with_view<T>(
     time: ClockReading,
     plan: impl FnOnce(ClusterView<'_>, Option<&Job>) -> T,
 ) -> T {
-    let allocs = catalog.allocs_of_job(&eval.job_id).map(AsRef::as_ref).collect();
-    let deployment = catalog.latest_deployment(&eval.job_id).map(AsRef::as_ref);
-    let job = catalog.job(&eval.job_id).map(AsRef::as_ref);
+    let allocs = catalog.allocs().of_job(&eval.job_id).map(AsRef::as_ref).collect();
+    let deployment = catalog.deployments().latest(&eval.job_id).map(AsRef::as_ref);
+    let job = catalog.jobs().get(&eval.job_id).map(AsRef::as_ref);
     let unmet = job.map(|job| unmet(catalog, job)).unwrap_or_default();
-    let settings = catalog.scheduler_settings_of(job.map_or("", |job| job.node_pool.as_str()));
+    let settings = catalog.cluster().scheduler_settings_of(job.map_or("", |job| job.node_pool.as_str()));
     let view = ClusterView {
         unmet_dependencies: unmet,
         settings,
@@ -220,10 +224,10 @@ fn with_view<T>(
             .flat_map(|eval| eval.rebalance_allocs.iter().copied())
             .collect(),
         force_reschedule: covered(catalog, eval, time.now).any(|eval| eval.force_reschedule),
-        quota: catalog.quota_budget(eval.job_id.namespace()),
+        quota: catalog.namespaces().quota_budget(eval.job_id.namespace()),
         clock_jump: time.ahead,
-        regional: catalog.job_record(&eval.job_id).map(|stored| RegionalView::of(stored)).unwrap_or_default(),
-        ..ClusterView::new(state, catalog.job_versions(&eval.job_id), allocs, deployment)
+        regional: catalog.jobs().record(&eval.job_id).map(|stored| RegionalView::of(stored)).unwrap_or_default(),
+        ..ClusterView::new(state, catalog.jobs().versions(&eval.job_id), allocs, deployment)
     };
     plan(view, job)
 }
@@ -233,7 +237,7 @@ fn with_view<T>(
 /// attempts.
 fn covered<'a>(catalog: &'a Catalog, eval: &Evaluation, now: Timestamp) -> impl Iterator<Item = &'a Arc<Evaluation>> {
     let own = eval.id;
-    catalog.evals_of_job(&eval.job_id).filter(move |other| match other.status {
+    catalog.evals().of_job(&eval.job_id).filter(move |other| match other.status {
         EvalStatus::Pending => other.id == own || other.wait_until <= now,
         status => status == EvalStatus::Blocked,
     })
@@ -245,7 +249,7 @@ fn unmet(catalog: &Catalog, job: &Job) -> Vec<String> {
         return Vec::new();
     }
     scheduler::unmet_dependencies(job, |id| {
-        Some((catalog.job(id)?.as_ref(), catalog.allocs_of_job(id).map(AsRef::as_ref).collect()))
+        Some((catalog.jobs().get(id)?.as_ref(), catalog.allocs().of_job(id).map(AsRef::as_ref).collect()))
     })
 }
 

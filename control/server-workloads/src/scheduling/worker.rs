@@ -95,7 +95,7 @@ pub(super) async fn process(
             PlanOutcome::Applied(index) => {
                 planner.sync_to(index).await;
                 // An empty plan of which the job was changed meanwhile drops nothing, but has concluded nothing either.
-                let known = planner.view().catalog.eval(eval.id).map(|eval| eval.status);
+                let known = planner.view().catalog.evals().get(eval.id).map(|eval| eval.status);
                 if known != Some(EvalStatus::Pending) {
                     return Some(broker::Outcome::Completed);
                 }
@@ -133,14 +133,14 @@ async fn plan(planner: &Arc<Planner>, id: EvalId, thread: Option<ThreadPermit>) 
             let view = shared.view();
             // The evaluation was delivered, so it is due even if the wall clock says otherwise. But if that was set
             // back, a time far ahead would end drains and other waits of the job early.
-            let due = view.catalog.eval(id).map(|eval| eval.wait_until).unwrap_or_default();
+            let due = view.catalog.evals().get(id).map(|eval| eval.wait_until).unwrap_or_default();
             let time = shared.scheduler.clock.read();
             let eval = view.representative(id, time.now.max(due))?;
             let time = ClockReading { now: time.now.max(due.unless_future(time.now)), ..time };
-            let job_ends = view.catalog.job(&eval.job_id).is_some_and(|job| job.kind.is_batch());
+            let job_ends = view.catalog.jobs().get(&eval.job_id).is_some_and(|job| job.kind.is_batch());
             let started_at = Instant::now();
             let plan = view.plan(&eval, time, seed);
-            shared.measure_planning(view.catalog.job(&eval.job_id).map(|job| job.kind), started_at);
+            shared.measure_planning(view.catalog.jobs().get(&eval.job_id).map(|job| job.kind), started_at);
             let reserved = plan.placements.iter().cloned().map(Arc::new).collect();
             Planned { eval, job_ends, plan, reserved }
         };
@@ -149,7 +149,7 @@ async fn plan(planner: &Arc<Planner>, id: EvalId, thread: Option<ThreadPermit>) 
         }
         Some(planned)
     });
-    planned.await.map_err(|_| Panicked(planner.view().catalog.eval(id).cloned()))
+    planned.await.map_err(|_| Panicked(planner.view().catalog.evals().get(id).cloned()))
 }
 
 /// Whether a blocked evaluation stays blocked for the same reasons. That is not worth a log entry.

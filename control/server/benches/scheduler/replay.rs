@@ -48,7 +48,7 @@ impl Replay {
             nodes,
             ..CatalogImage::default()
         });
-        let state = ClusterState::of(index, catalog.nodes(), []);
+        let state = ClusterState::of(index, catalog.nodes().iter(), []);
         Self { catalog, state, feed: Feed::new(8192) }
     }
 
@@ -58,7 +58,7 @@ impl Replay {
         self.apply(Command::RegisterJob { job: Box::new(job), eval: eval.clone(), enforce_index: None }, spent);
         let began = Instant::now();
         let view = ClusterView::new(&self.state, &[], Vec::new(), None);
-        let mut plan = scheduler::plan(&view, &eval, self.catalog.job(&eval.job_id).map(AsRef::as_ref), NOW, 7);
+        let mut plan = scheduler::plan(&view, &eval, self.catalog.jobs().get(&eval.job_id).map(AsRef::as_ref), NOW, 7);
         spent.planned += began.elapsed();
         assert_eq!(plan.placements.len(), COUNT as usize);
         plan.placements.iter_mut().for_each(|alloc| alloc.node_name.clear());

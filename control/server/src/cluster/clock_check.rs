@@ -25,7 +25,7 @@ pub(crate) async fn detect_jumps(membership: Arc<Membership>) {
 async fn others_agree(membership: &Membership) -> bool {
     let catalog = membership.replica.snapshot();
     let others: Vec<ServerId> =
-        catalog.servers().map(|server| server.id).filter(|id| *id != membership.replica.id()).collect();
+        catalog.cluster().servers().map(|server| server.id).filter(|id| *id != membership.replica.id()).collect();
     let hellos = join_all(others.into_iter().map(|id| membership.hello_of(id))).await;
     let clocks: Vec<Timestamp> = hellos.into_iter().flatten().map(|hello| Timestamp(hello.clock)).collect();
     clock_agrees_with_majority(clock::now(), &clocks)

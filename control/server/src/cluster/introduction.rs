@@ -97,7 +97,7 @@ pub(crate) async fn on_introduction(
 ) -> Result<pb::IntroduceReply, Status> {
     let leaf = pki::sha256(&gate.pki.credentials().current().leaf);
     let (nonce, other) = verify_request(&gate.trust, caller, &leaf, request).await?;
-    if gate.replica.catalog().borrow().bootstrap_record().is_none() {
+    if gate.replica.catalog().borrow().cluster().bootstrap_record().is_none() {
         return Err(Status::unavailable("this server is still bootstrapping or joining a cluster"));
     }
     let token = token_for(gate, Role::Server).await.unwrap_or_default();

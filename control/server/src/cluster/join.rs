@@ -123,7 +123,7 @@ impl JoinGate {
         // The name may be in use by this very node, or by a node of a lost cluster that is removed when this
         // agent opens its session. In both cases the node id is used instead.
         let is_its_own =
-            is_known || self.replica.snapshot().nodes_awaiting_rejoin().any(|node| node.name == request.name);
+            is_known || self.replica.snapshot().nodes().awaiting_rejoin().any(|node| node.name == request.name);
         let own_name = node_id.filter(|_| is_its_own).map(|id| id.to_string());
         let name = own_name.unwrap_or_else(|| request.name.clone());
         let use_token = Command::UseToken { digest: token.digest(), role, name, user };
@@ -157,7 +157,8 @@ impl JoinGate {
     /// Removes the server called `name` if it does not respond and the others can do without it. So a
     /// machine that was reinstalled can join again under its old name.
     async fn replace_dead_server(&self, name: &str) {
-        let existing = self.replica.snapshot().servers().find(|server| server.name == name).map(|server| server.id);
+        let existing =
+            self.replica.snapshot().cluster().servers().find(|server| server.name == name).map(|server| server.id);
         let Some(id) = existing.filter(|id| *id != self.replica.id()) else { return };
         if self.membership.hello_of(id).await.is_some() {
             return;
@@ -202,11 +203,12 @@ impl JoinGate {
             ca_pem: self
                 .replica
                 .snapshot()
+                .cluster()
                 .authorities()
                 .map(|known| pki::certificate_pem(&known.certificate_der))
                 .collect(),
             server_id: None,
-            servers: self.replica.snapshot().servers().map(Into::into).collect(),
+            servers: self.replica.snapshot().cluster().servers().map(Into::into).collect(),
             seal_key: None,
         })
     }
@@ -215,12 +217,12 @@ impl JoinGate {
     /// the token, it first catches up with the leader.
     pub(crate) async fn check_usable(&self, token: &Token, user: Option<[u8; 32]>) -> Result<(), JoinError> {
         let digest = token.digest();
-        if self.replica.catalog().borrow().token(&digest).is_none() {
+        if self.replica.catalog().borrow().cluster().join_token(&digest).is_none() {
             self.replica.read_barrier().await?;
         }
         let catalog = self.replica.snapshot();
         let refuse = |refusal| Err(JoinError::Propose(ProposeError::Refused(refusal)));
-        match catalog.token(&digest) {
+        match catalog.cluster().join_token(&digest) {
             None => refuse(Refusal::TokenUnknown),
             Some(known) if known.uses_left == 0 && !known.was_last_used_by(user) => refuse(Refusal::TokenSpent),
             Some(known) if has_expired(known, clock::now()) => refuse(Refusal::TokenExpired),
@@ -230,7 +232,7 @@ impl JoinGate {
 }
 
 pub(crate) fn check_token(token: &Token, catalog: &Catalog, role: Role) -> Result<(), JoinError> {
-    if !catalog.authorities().any(|known| ca::digest(known) == token.ca_digest) {
+    if !catalog.cluster().authorities().any(|known| ca::digest(known) == token.ca_digest) {
         return Err(JoinError::OtherCluster);
     }
     if token.role != role {
@@ -266,14 +268,14 @@ fn proves_former_identity(catalog: &Catalog, request: &pb::JoinRequest, node_id:
 /// certificate that is older than the node's last session may come from somebody's backup.
 fn may_rejoin(catalog: &Catalog, request: &pb::JoinRequest, node_id: Option<NodeId>) -> bool {
     let Some(former) = former(catalog, request, node_id) else { return false };
-    let node = node_id.and_then(|id| catalog.node(id));
+    let node = node_id.and_then(|id| catalog.nodes().get(id));
     let newest = node.and_then(|node| node.attributes.get(CERTIFICATE_UNTIL)?.parse::<u64>().ok());
     former.can_rejoin_at(SystemTime::now()) && newest.is_none_or(|newest| unix_seconds(former.expires_at) >= newest)
 }
 
 /// A certificate of an authority that was replaced meanwhile, perhaps because its key was stolen, proves nothing.
 fn former(catalog: &Catalog, request: &pb::JoinRequest, node_id: Option<NodeId>) -> Option<ExpiredIdentity> {
-    let roots: Vec<_> = catalog.authorities().map(|known| known.certificate_der.clone().into()).collect();
+    let roots: Vec<_> = catalog.cluster().authorities().map(|known| known.certificate_der.clone().into()).collect();
     let found = pki::expired_identity(request.former_certificate_pem.as_deref()?, &request.csr_pem, &roots)?;
     (found.role == Role::Agent && found.id == node_id?.to_string()).then_some(found)
 }
@@ -286,8 +288,8 @@ fn check_absent(catalog: &Catalog, node_id: Option<NodeId>, is_known: bool) -> R
         NodeStatus::Suspect | NodeStatus::Disconnected => !is_known,
         NodeStatus::Ready | NodeStatus::Initializing => true,
     };
-    let has_joined = |id: &NodeId| !catalog.is_awaiting_rejoin(*id);
-    match node_id.filter(|id| has_joined(id) && catalog.node(*id).is_some_and(|node| is_live(node.status))) {
+    let has_joined = |id: &NodeId| !catalog.nodes().is_awaiting_rejoin(*id);
+    match node_id.filter(|id| has_joined(id) && catalog.nodes().get(*id).is_some_and(|node| is_live(node.status))) {
         Some(id) => Err(JoinError::NodeIdTaken(id)),
         None => Ok(()),
     }

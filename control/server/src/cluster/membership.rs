@@ -198,7 +198,7 @@ impl Membership {
     pub(crate) async fn deregister_server(&self, id: ServerId) -> Result<(), MembershipError> {
         self.require_leader()?;
         self.replica.read_barrier().await?;
-        self.replica.snapshot().server(id).ok_or(MembershipError::Unknown(id))?;
+        self.replica.snapshot().cluster().server(id).ok_or(MembershipError::Unknown(id))?;
         if id == self.replica.id() {
             self.transfer_leadership_local(None).await?;
             return Err(MembershipError::NotLeader);
@@ -265,7 +265,9 @@ impl Membership {
             return true;
         }
         let catalog = self.replica.catalog().borrow();
-        catalog.bootstrap_record().is_none() || catalog.server(id).is_some() || catalog.servers().next().is_none()
+        catalog.cluster().bootstrap_record().is_none()
+            || catalog.cluster().server(id).is_some()
+            || catalog.cluster().servers().next().is_none()
     }
 
     /// Whether an unknown caller may have joined after the last entry that this server has applied.
@@ -413,7 +415,7 @@ pub(crate) async fn watch_for_removal(membership: Arc<Membership>, removed: watc
         if membership.replica.leader().is_some() {
             had_leader_at = Some(Instant::now());
         }
-        let listed = membership.replica.catalog().borrow().server(membership.replica.id()).cloned();
+        let listed = membership.replica.catalog().borrow().cluster().server(membership.replica.id()).cloned();
         if let (Some(_), Some(listed)) = (membership.replica.leader(), listed) {
             membership.update_address(listed).await;
             continue;

@@ -114,7 +114,7 @@ impl MultiregionJobs {
 
     fn decisions(&self, catalog: &Catalog) -> Vec<(Arc<Job>, Decision)> {
         let mut decisions = Vec::new();
-        for stored in catalog.multiregion_jobs() {
+        for stored in catalog.jobs().multiregion() {
             let due = multiregion::decide(catalog, stored, &self.peers.lock(), self.started_at.elapsed());
             decisions.extend(due.into_iter().map(|decision| (Arc::clone(stored.newest()), decision)));
         }

@@ -44,10 +44,10 @@ pub(crate) async fn join(gate: &JoinGate, joiner: &Joiner, address: SocketAddr) 
 
 /// What would be lost with this cluster, or `None` if nothing.
 pub(crate) fn user_data(catalog: &Catalog) -> Option<&'static str> {
-    if catalog.servers().count() > 1 {
+    if catalog.cluster().servers().count() > 1 {
         return Some("other servers");
     }
-    if catalog.nodes().count() > 1 || catalog.nodes().any(|node| !is_own_address(node.address)) {
+    if catalog.nodes().iter().count() > 1 || catalog.nodes().iter().any(|node| !is_own_address(node.address)) {
         return Some("nodes other than its own");
     }
     // What a start creates, or the node's agent registers again. Any table that is not listed counts as data.

@@ -89,7 +89,7 @@ impl CaRotator {
     pub(crate) async fn run(&self) {
         let changes = self.replica.watches().subscribe(vec![Topic::Table(Table::Cluster)]);
         loop {
-            let Some(rotation) = self.replica.snapshot().ca_state().rotation.clone() else {
+            let Some(rotation) = self.replica.snapshot().cluster().ca_state().rotation.clone() else {
                 changes.changed().await;
                 continue;
             };
@@ -120,7 +120,7 @@ impl CaRotator {
     /// Ends trust in the previous authority early. This is rejected while a server or a connected node still needs it;
     /// otherwise the authority is retired when all of its certificates have expired.
     pub async fn retire(&self) -> Result<(), RetireError> {
-        let rotation = self.replica.snapshot().ca_state().rotation.clone().ok_or(RetireError::NoRotation)?;
+        let rotation = self.replica.snapshot().cluster().ca_state().rotation.clone().ok_or(RetireError::NoRotation)?;
         let pending = self.progress(&rotation).await.pending;
         if !pending.is_empty() {
             return Err(RetireError::Pending(pending.join(", ")));
@@ -132,7 +132,7 @@ impl CaRotator {
     /// Which servers and nodes have not completed the current stage.
     pub async fn progress(&self, rotation: &CaRotation) -> Progress {
         let (catalog, next) = (self.replica.snapshot(), ca::digest(&rotation.next));
-        let hellos = catalog.servers().map(|server| async move {
+        let hellos = catalog.cluster().servers().map(|server| async move {
             if server.id == self.replica.id() {
                 (server, Some(self.membership.hello()))
             } else {
@@ -145,7 +145,7 @@ impl CaRotator {
             .filter(|(_, hello)| !hello.as_ref().is_some_and(|hello| has_completed_stage(hello, rotation)));
         // An offline node finds its way back through the cross-certificate.
         let is_connected = |node: &NodeId| self.sessions.control(*node).is_some();
-        let nodes = catalog.nodes().filter(|node| node.status == NodeStatus::Ready || is_connected(&node.id));
+        let nodes = catalog.nodes().iter().filter(|node| node.status == NodeStatus::Ready || is_connected(&node.id));
         let nodes = nodes.filter(|node| !self.sessions.has_completed_stage(node.id, &next, rotation.stage));
         let validities = hellos.iter().flat_map(|(_, hello)| hello).map(|hello| hello.validity_seconds);
         Progress {

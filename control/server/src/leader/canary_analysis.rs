@@ -17,12 +17,16 @@ pub(super) async fn run(replica: Arc<Replica>, traffic: Arc<Traffic>) {
     loop {
         tokio::time::sleep(TICK).await;
         let catalog = replica.snapshot();
-        if !catalog.deployments().any(|deployment| is_analyzed(&catalog, deployment)) {
+        if !catalog.deployments().iter().any(|deployment| is_analyzed(&catalog, deployment)) {
             continue;
         }
         let view = traffic.view();
         let conclusions = tokio::task::spawn_blocking(move || {
-            catalog.deployments().filter_map(|deployment| conclusion(&catalog, deployment, &view)).collect::<Vec<_>>()
+            catalog
+                .deployments()
+                .iter()
+                .filter_map(|deployment| conclusion(&catalog, deployment, &view))
+                .collect::<Vec<_>>()
         });
         let Ok(commands) = conclusions.await else { return };
         for command in commands {
@@ -36,15 +40,15 @@ pub(super) async fn run(replica: Arc<Replica>, traffic: Arc<Traffic>) {
 /// Whether the deployment has canaries whose traffic is being compared.
 pub fn is_analyzed(catalog: &Catalog, deployment: &Deployment) -> bool {
     deployment.is_active()
-        && catalog.job(&deployment.job_id).is_some_and(|job| scheduler::awaits_analysis(deployment, job))
+        && catalog.jobs().get(&deployment.job_id).is_some_and(|job| scheduler::awaits_analysis(deployment, job))
 }
 
 /// The analysis as it stands. Every server has the metrics for it, but only the leader acts on it.
 pub fn analyze(catalog: &Catalog, deployment: &Deployment, view: &View) -> Vec<Analysis> {
-    let Some(job) = catalog.job(&deployment.job_id).filter(|_| is_analyzed(catalog, deployment)) else {
+    let Some(job) = catalog.jobs().get(&deployment.job_id).filter(|_| is_analyzed(catalog, deployment)) else {
         return Vec::new();
     };
-    let allocs: Vec<_> = catalog.allocs_of_job(&job.id).map(AsRef::as_ref).collect();
+    let allocs: Vec<_> = catalog.allocs().of_job(&job.id).map(AsRef::as_ref).collect();
     let served =
         |allocs: &_, since| Served { stats: view.of_allocations(allocs, since), measured: view.measured_since(since) };
     scheduler::analyze_canaries(deployment, job, &allocs, served, view.now())
@@ -52,7 +56,7 @@ pub fn analyze(catalog: &Catalog, deployment: &Deployment, view: &View) -> Vec<A
 
 fn conclusion(catalog: &Catalog, deployment: &Deployment, view: &View) -> Option<Command> {
     let analyses = analyze(catalog, deployment, view);
-    let versions = catalog.job_versions(&deployment.job_id);
+    let versions = catalog.jobs().versions(&deployment.job_id);
     let update = scheduler::conclude_analysis(deployment, versions, &analyses);
     if update.changes_nothing() {
         return None;

@@ -41,11 +41,11 @@ pub(super) async fn run(replica: Arc<Replica>, clock: Arc<WallClock>) {
 }
 
 fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
-    let steps = catalog.deployments().filter_map(|deployment| deployment_step(catalog, deployment, time));
-    let drained = catalog.nodes().filter_map(|node| end_of_drain(catalog, node));
+    let steps = catalog.deployments().iter().filter_map(|deployment| deployment_step(catalog, deployment, time));
+    let drained = catalog.nodes().iter().filter_map(|node| end_of_drain(catalog, node));
     let jobs = candidate_jobs(catalog)
         .into_iter()
-        .filter_map(|id| catalog.job(id))
+        .filter_map(|id| catalog.jobs().get(id))
         .filter(|job| needs_eval(catalog, job, time));
     // Any server may plan, and none plans for an earlier time than this. One whose clock is a little behind would
     // otherwise find that a drain's deadline has not come, and nobody would ask again.
@@ -59,16 +59,16 @@ fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
 /// since the command was made.
 fn is_current(catalog: &Catalog, command: &Command) -> bool {
     let Command::SetNodeDrain { node_id, .. } = command else { return true };
-    catalog.node(*node_id).is_some_and(|node| end_of_drain(catalog, node).is_some())
+    catalog.nodes().get(*node_id).is_some_and(|node| end_of_drain(catalog, node).is_some())
 }
 
 /// Jobs that may be affected by drains, new nodes or other jobs. Checking all jobs at every tick
 /// would be wasteful.
 fn candidate_jobs(catalog: &Catalog) -> BTreeSet<&JobId> {
-    let draining = catalog.nodes().filter(|node| node.drain.is_some());
-    let leaving = draining.flat_map(|node| catalog.allocs_of_node(node.id)).map(|alloc| alloc.job_id());
+    let draining = catalog.nodes().iter().filter(|node| node.drain.is_some());
+    let leaving = draining.flat_map(|node| catalog.allocs().of_node(node.id)).map(|alloc| alloc.job_id());
     let follows = |job: &&Arc<Job>| job.kind == JobKind::System || !scheduler::referenced_jobs(job).is_empty();
-    leaving.chain(catalog.jobs().filter(follows).map(|job| &job.id)).collect()
+    leaving.chain(catalog.jobs().iter().filter(follows).map(|job| &job.id)).collect()
 }
 
 fn trigger(job: &Job) -> EvalTrigger {
@@ -82,10 +82,10 @@ fn deployment_step(catalog: &Catalog, deployment: &Deployment, time: ClockReadin
     if !deployment.is_active() {
         return None;
     }
-    let versions = catalog.job_versions(&deployment.job_id);
-    let node = |id| catalog.node(id).map(AsRef::as_ref);
+    let versions = catalog.jobs().versions(&deployment.job_id);
+    let node = |id| catalog.nodes().get(id).map(AsRef::as_ref);
     let update = time.ahead.adjust_update(deployment, time.now, |now| {
-        let allocs = catalog.allocs_of_job(&deployment.job_id).map(AsRef::as_ref);
+        let allocs = catalog.allocs().of_job(&deployment.job_id).map(AsRef::as_ref);
         scheduler::watch_deployment(deployment, versions, allocs, node, now)
     });
     if update.changes_nothing() {
@@ -99,7 +99,7 @@ fn deployment_step(catalog: &Catalog, deployment: &Deployment, time: ClockReadin
 /// Ends a drain when nothing that it moves is left. The node stays ineligible.
 fn end_of_drain(catalog: &Catalog, node: &Node) -> Option<Command> {
     let drain = node.drain?;
-    let left = catalog.allocs_of_node(node.id).any(|alloc| alloc.is_live() && drain.moves(alloc));
+    let left = catalog.allocs().of_node(node.id).any(|alloc| alloc.is_live() && drain.moves(alloc));
     (!left).then_some(Command::SetNodeDrain {
         node_id: node.id,
         drain: None,
@@ -112,12 +112,13 @@ fn end_of_drain(catalog: &Catalog, node: &Node) -> Option<Command> {
 /// Whether a change since the job's last evaluation requires a new one that nobody has requested.
 fn needs_eval(catalog: &Catalog, job: &Job, time: ClockReading) -> bool {
     let now = time.now;
-    let waits = catalog.evals_of_job(&job.id).any(|eval| eval.status == EvalStatus::Pending && eval.wait_until <= now);
+    let waits =
+        catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Pending && eval.wait_until <= now);
     if job.stopped || waits {
         return false;
     }
     let last_eval =
-        catalog.evals_of_job(&job.id).filter(|eval| eval.wait_until <= now).filter_map(|eval| LastEval::of(eval));
+        catalog.evals().of_job(&job.id).filter(|eval| eval.wait_until <= now).filter_map(|eval| LastEval::of(eval));
     let last_eval = last_eval.max().unwrap_or_default();
     (job.kind == JobKind::System && is_missing_on_a_node(catalog, job, last_eval))
         || companions_changed(catalog, job, last_eval)
@@ -157,12 +158,12 @@ impl LastEval {
 /// Whether allocations were added or ended for jobs that this job's constraints refer to. Matters if this job runs on
 /// every node permanently or is still waiting for placement.
 fn companions_changed(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
-    let waits = || catalog.evals_of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
+    let waits = || catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
     let changed = |alloc: &Arc<Allocation>| {
         last_eval.is_newer(alloc.created_at_index) || (!alloc.is_live() && last_eval.is_newer(alloc.modified_at_index))
     };
-    let of_job = |id: &JobId| catalog.allocs_of_job(id).any(changed);
-    let changed = |id: &JobId| of_job(id) || catalog.children(id).any(|child| of_job(&child.id));
+    let of_job = |id: &JobId| catalog.allocs().of_job(id).any(changed);
+    let changed = |id: &JobId| of_job(id) || catalog.jobs().children(id).any(|child| of_job(&child.id));
     (job.kind == JobKind::System || waits()) && scheduler::referenced_jobs(job).iter().any(changed)
 }
 
@@ -172,25 +173,25 @@ fn is_missing_on_a_node(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bo
     let changed = |node: &&Arc<Node>| node.is_schedulable() && last_eval.is_newer(node.modified_at_index);
     let is_newest =
         |alloc: &Arc<Allocation>| alloc.is_live() && *alloc.job_id() == job.id && alloc.job.version == job.version;
-    catalog.nodes().filter(changed).any(|node| !catalog.allocs_of_node(node.id).any(is_newest))
+    catalog.nodes().iter().filter(changed).any(|node| !catalog.allocs().of_node(node.id).any(is_newest))
 }
 
 /// Whether a drain that affects the job has progressed since its last evaluation: allocations of
 /// the job or the node changed, or the drain's deadline has passed.
 fn drain_has_progressed(catalog: &Catalog, job: &Job, last_eval: LastEval, time: ClockReading) -> bool {
     let to_move = |alloc: &&Arc<Allocation>| alloc.is_live() && alloc.desired == DesiredStatus::Run;
-    let draining = catalog.allocs_of_job(&job.id).filter(to_move).filter_map(|alloc| {
-        let node = catalog.node(alloc.node_id)?;
+    let draining = catalog.allocs().of_job(&job.id).filter(to_move).filter_map(|alloc| {
+        let node = catalog.nodes().get(alloc.node_id)?;
         node.drain.filter(|drain| drain.moves(alloc)).map(|drain| (node.id, (node, drain)))
     });
     // A large job may have thousands of allocations on these nodes, and each of them shows the same.
     let draining: BTreeMap<NodeId, (&Arc<Node>, Drain)> = draining.collect();
     let is_newer = |alloc: &Arc<Allocation>| last_eval.is_newer(alloc.modified_at_index);
     let changed =
-        |node: &Node| last_eval.is_newer(node.modified_at_index) || catalog.allocs_of_node(node.id).any(is_newer);
+        |node: &Node| last_eval.is_newer(node.modified_at_index) || catalog.allocs().of_node(node.id).any(is_newer);
     let due = |drain: Drain| time.ahead.is_due(&drain, time.now) && !time.ahead.is_due(&drain, last_eval.created_at);
     !draining.is_empty()
-        && (catalog.allocs_of_job(&job.id).any(is_newer)
+        && (catalog.allocs().of_job(&job.id).any(is_newer)
             || draining.into_values().any(|(node, drain)| changed(node) || due(drain)))
 }
 

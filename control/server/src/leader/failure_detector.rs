@@ -54,7 +54,11 @@ fn detector_config(timing: &Timing) -> liveness::Config {
 
 fn observe(sessions: &Sessions, catalog: &Catalog, heartbeat_interval: Duration) -> Vec<NodeObservation> {
     let links = sessions.links(heartbeat_interval);
-    catalog.nodes().map(|node| NodeObservation::new(node, catalog.node_reason(node.id), links.get(&node.id))).collect()
+    catalog
+        .nodes()
+        .iter()
+        .map(|node| NodeObservation::new(node, catalog.nodes().status_reason(node.id), links.get(&node.id)))
+        .collect()
 }
 
 /// Logs the start and the end of a mass failure.

@@ -34,9 +34,10 @@ pub(crate) async fn run(
             super::initial_settings::apply_scheduler_defaults(replica, defaults).await;
         }
         let Ok(peers) = replica.raft_peers().await else { continue };
-        let (health, actions) = tracker.evaluate(began.elapsed(), replica.id().0, &peers, catalog.autopilot());
+        let (health, actions) =
+            tracker.evaluate(began.elapsed(), replica.id().0, &peers, catalog.cluster().autopilot());
         membership.set_health(health);
-        if let Some(dead) = actions.remove.map(ServerId).filter(|id| catalog.server(*id).is_some()) {
+        if let Some(dead) = actions.remove.map(ServerId).filter(|id| catalog.cluster().server(*id).is_some()) {
             tracing::warn!(server = dead.0, "autopilot is removing a dead server");
             if let Err(error) = membership.deregister_server(dead).await {
                 tracing::warn!(server = dead.0, %error, "failed to remove a dead server");
@@ -50,10 +51,10 @@ pub(crate) async fn run(
 /// may run an older release, so all have to respond.
 async fn raise_feature_level(replica: &Replica, membership: &Membership, catalog: &Catalog) {
     let level = catalog.feature_level();
-    if level >= model::FEATURE_LEVEL || catalog.bootstrap_record().is_none() {
+    if level >= model::FEATURE_LEVEL || catalog.cluster().bootstrap_record().is_none() {
         return;
     }
-    let others = catalog.servers().filter(|server| server.id != replica.id());
+    let others = catalog.cluster().servers().filter(|server| server.id != replica.id());
     let hellos = join_all(others.map(|server| membership.hello_of(server.id))).await;
     let levels = hellos.into_iter().map(|hello| Some(hello?.feature_level));
     let Some(common) = levels.chain([Some(model::FEATURE_LEVEL)]).min().flatten() else { return };
@@ -68,7 +69,8 @@ async fn raise_feature_level(replica: &Replica, membership: &Membership, catalog
 /// Applies the settings from this server's configuration, unless somebody has changed them before.
 async fn apply_initial_autopilot(replica: &Replica, catalog: &Catalog, autopilot: &Autopilot) {
     let command = Command::SetAutopilot { autopilot: autopilot.clone(), cas: Some(Index(0)) };
-    let is_untouched = catalog.bootstrap_record().is_some() && catalog.autopilot().modified_at_index == Index(0);
+    let is_untouched =
+        catalog.cluster().bootstrap_record().is_some() && catalog.cluster().autopilot().modified_at_index == Index(0);
     if is_untouched && command.feature_level() <= catalog.feature_level() {
         match replica.propose(command).await {
             Ok(_) => tracing::info!("applied the autopilot settings from the configuration"),
@@ -99,12 +101,17 @@ async fn reconcile(replica: &Replica, membership: &Membership, catalog: &Catalog
 }
 
 fn wanted_changes(catalog: &Catalog, status: &consensus::Status, promotable: &[u64]) -> Vec<MembershipChange> {
-    let is_listed = |id: &u64| catalog.server(ServerId(*id)).is_some();
+    let is_listed = |id: &u64| catalog.cluster().server(ServerId(*id)).is_some();
     let is_member = |id: &u64| status.voters.contains(id) || status.learners.contains(id);
-    let new = catalog.servers().map(|server| server.id.0).filter(|id| !is_member(id)).map(MembershipChange::AddLearner);
+    let new = catalog
+        .cluster()
+        .servers()
+        .map(|server| server.id.0)
+        .filter(|id| !is_member(id))
+        .map(MembershipChange::AddLearner);
     let ready = status.learners.iter().filter(|id| is_listed(id) && promotable.contains(id));
     // The first server is a member before it is listed.
-    let is_founded = catalog.servers().next().is_some();
+    let is_founded = catalog.cluster().servers().next().is_some();
     let gone = status.voters.iter().chain(&status.learners).filter(|id| is_founded && !is_listed(id));
     let ready = ready.copied().map(MembershipChange::Promote);
     new.chain(ready).chain(gone.copied().map(MembershipChange::Remove)).collect()

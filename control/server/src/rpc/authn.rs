@@ -49,11 +49,11 @@ impl Service {
     pub(super) async fn require_link<T>(&self, request: &Request<T>) -> Result<Arc<RegionLink>, Status> {
         let id: LinkId =
             self.require(request, Role::Region)?.parse().map_err(|_| Status::permission_denied(regions::ENDED))?;
-        if self.state.replica().catalog().borrow().link(id).is_none() {
+        if self.state.replica().catalog().borrow().regions().link(id).is_none() {
             // This server may lag behind the one that made the link.
             self.state.read_barrier().await?;
         }
-        self.state.snapshot().link(id).cloned().ok_or_else(|| Status::permission_denied(regions::ENDED))
+        self.state.snapshot().regions().link(id).cloned().ok_or_else(|| Status::permission_denied(regions::ENDED))
     }
 
     fn require<T>(&self, request: &Request<T>, role: Role) -> Result<String, Status> {

@@ -30,7 +30,7 @@ impl NodePlace {
     /// Goes by the connection, because a node chooses the address in its record itself.
     pub(super) fn of(catalog: &Catalog, connection: Option<http_util::Endpoints>) -> Self {
         let is_beside_server = connection.is_some_and(|http_util::Endpoints { client, server }| {
-            let mut servers = catalog.servers().map(|server| server.rpc_address).chain([server]);
+            let mut servers = catalog.cluster().servers().map(|server| server.rpc_address).chain([server]);
             let client = client.ip().to_canonical();
             client.is_loopback() || servers.any(|server| server.ip().to_canonical() == client)
         });

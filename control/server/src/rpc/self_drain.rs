@@ -23,11 +23,11 @@ pub(crate) async fn drain(
 ) -> Result<pb::SelfDrainReply, Status> {
     replica.read_barrier().await?;
     let (catalog, now) = (replica.snapshot(), clock::now());
-    let Some(node) = catalog.node(node_id) else { return Ok(pb::SelfDrainReply { remaining_allocs: 0 }) };
+    let Some(node) = catalog.nodes().get(node_id) else { return Ok(pb::SelfDrainReply { remaining_allocs: 0 }) };
     let deadline = request.deadline_ms.map_or(Timestamp::NEVER, |ms| now.plus(Duration::from_millis(ms)));
     let wanted = Drain { started_at: now, deadline, ignore_system: request.ignore_system_jobs };
     let remaining = |catalog: &catalog::Catalog| {
-        catalog.allocs_of_node(node_id).filter(|alloc| alloc.is_live() && wanted.moves(alloc)).count() as u64
+        catalog.allocs().of_node(node_id).filter(|alloc| alloc.is_live() && wanted.moves(alloc)).count() as u64
     };
     if let Some(drain) = next_drain(node, wanted, remaining(&catalog)) {
         tracing::info!(node = node.name, "node started a self-drain");
@@ -45,7 +45,8 @@ pub(crate) async fn drain(
 pub(crate) async fn end(replica: &Replica, node_id: NodeId, id: u64) -> Result<(), Status> {
     replica.read_barrier().await?;
     let catalog = replica.snapshot();
-    if !catalog.node(node_id).is_some_and(|node| node.eligibility == Eligibility::Ineligible && is_own(node, id)) {
+    if !catalog.nodes().get(node_id).is_some_and(|node| node.eligibility == Eligibility::Ineligible && is_own(node, id))
+    {
         return Ok(());
     }
     let evals = evals::for_node(&catalog, node_id, EvalTrigger::NodeDrain);

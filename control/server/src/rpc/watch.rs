@@ -79,14 +79,14 @@ fn check(catalog: &Catalog, node_id: NodeId, what: &What) -> Result<(), Status> 
 /// The namespaces on whose behalf keys are read; all of them have to allow each key. A request that names no allocation
 /// may be for any on the node.
 fn readers(catalog: &Catalog, node_id: NodeId, what: &What, alloc_id: &[u8]) -> Result<Vec<Arc<Namespace>>, Status> {
-    let of = |alloc: &Allocation| catalog.namespace(alloc.job_id().namespace());
+    let of = |alloc: &Allocation| catalog.namespaces().get(alloc.job_id().namespace());
     let readers = match what {
         What::Key(_) | What::Prefix(_) if !alloc_id.is_empty() => {
             of(live_alloc(catalog, node_id, alloc_id)?).into_iter().collect()
         }
         What::Prefix(prefix) if prefix == ROUTE_OVERRIDES => Vec::new(),
         What::Key(_) | What::Prefix(_) => {
-            catalog.allocs_of_node(node_id).filter(|alloc| alloc.is_live()).filter_map(|alloc| of(alloc)).collect()
+            catalog.allocs().of_node(node_id).filter(|alloc| alloc.is_live()).filter_map(|alloc| of(alloc)).collect()
         }
         _ => Vec::new(),
     };
@@ -110,18 +110,18 @@ fn check_key(namespace: &Namespace, key: &str) -> Result<(), Status> {
 
 /// The variable in the allocation's own namespace.
 fn variable_of<'a>(catalog: &'a Catalog, query: &pb::VariablePath) -> Option<&'a Arc<Variable>> {
-    let alloc = catalog.alloc(AllocId(uuid::Uuid::from_slice(&query.alloc_id).ok()?))?;
-    catalog.variable(alloc.job_id().namespace(), &query.path)
+    let alloc = catalog.allocs().get(AllocId(uuid::Uuid::from_slice(&query.alloc_id).ok()?))?;
+    catalog.store().variable(alloc.job_id().namespace(), &query.path)
 }
 
 /// The paths with the requested prefix that the allocation's job may read.
 fn list_variables(catalog: &Catalog, query: &pb::VariablePath) -> Option<Vec<pb::KeyValue>> {
-    let alloc = catalog.alloc(AllocId(uuid::Uuid::from_slice(&query.alloc_id).ok()?))?;
+    let alloc = catalog.allocs().get(AllocId(uuid::Uuid::from_slice(&query.alloc_id).ok()?))?;
     let (namespace, job) = (alloc.job_id().namespace(), job_of(&alloc.job));
     let matches_query = |variable: &&Arc<Variable>| {
         variable.namespace == namespace && variable.path.starts_with(&query.path) && may_read(&variable.path, job)
     };
-    let found = catalog.variables().filter(matches_query);
+    let found = catalog.store().variables().filter(matches_query);
     Some(found.map(|variable| variable_entry(variable, &variable.path, &[])).collect())
 }
 
@@ -133,7 +133,7 @@ fn instances(
     query: &pb::ServiceQuery,
 ) -> Result<Vec<pb::KeyValue>, Status> {
     let reader = live_alloc(catalog, node_id, &query.alloc_id)?.job_id().namespace();
-    let entries = catalog.instances_of_service(&query.name).map(|instance| {
+    let entries = catalog.services().instances_of(&query.name).map(|instance| {
         let details = if query.checks {
             http.instance_checks(catalog, instance, reader)
         } else {
@@ -163,11 +163,11 @@ fn topic_of(node_id: NodeId, what: &What) -> Topic {
 
 fn index_of(catalog: &Catalog, node_id: NodeId, what: &What) -> Index {
     match what {
-        What::Key(key) => match catalog.kv(key) {
+        What::Key(key) => match catalog.store().kv(key) {
             Some(entry) => entry.modified_at_index,
-            None => catalog.kv_prefix_index(key),
+            None => catalog.store().kv_prefix_index(key),
         },
-        What::Prefix(prefix) => catalog.kv_prefix_index(prefix),
+        What::Prefix(prefix) => catalog.store().kv_prefix_index(prefix),
         What::Variable(query) => match variable_of(catalog, query) {
             Some(variable) => variable.modified_at_index,
             None => catalog.table_index(Table::Variables),
@@ -175,9 +175,9 @@ fn index_of(catalog: &Catalog, node_id: NodeId, what: &What) -> Index {
         What::Variables(_) => catalog.table_index(Table::Variables),
         What::Anonymous(_) => catalog.table_index(Table::Access),
         What::Intentions(_) => index_of_intentions(catalog),
-        What::Service(query) if query.checks => catalog.health_index(&query.name),
-        What::Service(query) => catalog.service_index(&query.name),
-        What::Drained(_) => match catalog.node(node_id) {
+        What::Service(query) if query.checks => catalog.services().health_index(&query.name),
+        What::Service(query) => catalog.services().modify_index(&query.name),
+        What::Drained(_) => match catalog.nodes().get(node_id) {
             Some(node) => node.modified_at_index,
             None => catalog.table_index(Table::Nodes),
         },
@@ -187,9 +187,9 @@ fn index_of(catalog: &Catalog, node_id: NodeId, what: &What) -> Index {
 /// A number that each change of an intention changes, and no other change of the cluster's settings, which would wake
 /// thousands of nodes. The newest intention does not tell when an older one was deleted.
 fn index_of_intentions(catalog: &Catalog) -> Index {
-    let newest = catalog.intentions().map(|intention| intention.modified_at_index.0).max().unwrap_or_default();
-    let published = catalog.published_acl_settings().consul.map_or(0, |mode| 1 + u64::from(mode.denies_by_default()));
-    Index(newest | ((catalog.intentions().count() as u64) << 44) | (published << 58))
+    let newest = catalog.mesh().intentions().map(|intention| intention.modified_at_index.0).max().unwrap_or_default();
+    let published = catalog.acl().published_settings().consul.map_or(0, |mode| 1 + u64::from(mode.denies_by_default()));
+    Index(newest | ((catalog.mesh().intentions().count() as u64) << 44) | (published << 58))
 }
 
 fn reply(
@@ -201,10 +201,10 @@ fn reply(
     readers: &[Arc<Namespace>],
 ) -> Result<pb::WatchReply, Status> {
     let entries = match what {
-        What::Key(key) => catalog.kv(key).map(|entry| vec![key_entry(entry)]),
+        What::Key(key) => catalog.store().kv(key).map(|entry| vec![key_entry(entry)]),
         What::Prefix(prefix) => {
             let is_visible = |key: &str| readers.iter().all(|namespace| namespace.allows_key(key));
-            let visible = catalog.kv_prefix(prefix).filter(|entry| is_visible(&entry.key));
+            let visible = catalog.store().kv_prefix(prefix).filter(|entry| is_visible(&entry.key));
             let entries: Vec<_> = visible.map(|entry| key_entry(entry)).collect();
             Some(entries).filter(|entries| !entries.is_empty())
         }
@@ -215,7 +215,7 @@ fn reply(
         What::Variables(query) => list_variables(catalog, query),
         What::Service(query) => Some(instances(&*context.http, catalog, node_id, query)?),
         What::Anonymous(query) => context.callers.dns_rules(catalog, query.token.as_deref()).map(rule_entries),
-        What::Drained(_) => catalog.node(node_id).filter(|node| node.is_drained()).map(|_| Vec::new()),
+        What::Drained(_) => catalog.nodes().get(node_id).filter(|node| node.is_drained()).map(|_| Vec::new()),
         What::Intentions(_) => {
             let verdict = |allow| if allow { &b"allow"[..] } else { b"deny" };
             let rules = connect::rules(&context.callers, catalog);

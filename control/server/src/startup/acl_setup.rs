@@ -40,7 +40,7 @@ pub(crate) async fn run(state: Arc<ServerState>) {
 
 async fn write_missing(state: &ServerState) -> Result<(), SetupError> {
     let (callers, server) = (state.callers(), state.id());
-    let is_member = state.snapshot().servers().any(|member| member.id == server);
+    let is_member = state.snapshot().cluster().servers().any(|member| member.id == server);
     if !is_member || state.snapshot().feature_level() < features::CONSUL_ACLS {
         return Ok(());
     }
@@ -48,7 +48,7 @@ async fn write_missing(state: &ServerState) -> Result<(), SetupError> {
         state.propose(Command::ChangeAcl(AclChange::PublishSettings { server, settings: callers.settings })).await?;
     }
     // As in Consul, a token that was deleted comes back with the next start.
-    let is_due = !*callers.is_set_up.borrow() || state.snapshot().consul_acl_bootstrapped_at() == Index(0);
+    let is_due = !*callers.is_set_up.borrow() || state.snapshot().acl().consul_bootstrapped_at() == Index(0);
     if let Some(secret) = state.config().acl.tokens.initial_management.as_deref().filter(|_| is_due) {
         add_initial_token(state, secret).await?;
     }
@@ -59,7 +59,9 @@ async fn write_missing(state: &ServerState) -> Result<(), SetupError> {
 async fn add_initial_token(state: &ServerState, secret: &str) -> Result<(), SetupError> {
     state.read_barrier().await?;
     let (catalog, stored) = (state.snapshot(), store_secret(state, secret)?);
-    if !state.acl_enforcement().is_enabled(Api::Consul) || catalog.consul_token_by_digest(&stored.digest).is_some() {
+    if !state.acl_enforcement().is_enabled(Api::Consul)
+        || catalog.acl().consul_token_by_digest(&stored.digest).is_some()
+    {
         return Ok(());
     }
     let token = ConsulToken {
@@ -70,7 +72,7 @@ async fn add_initial_token(state: &ServerState, secret: &str) -> Result<(), Setu
         grants: Grants::global_management(),
         ..ConsulToken::anonymous()
     };
-    let is_first = catalog.consul_acl_bootstrapped_at() == Index(0);
+    let is_first = catalog.acl().consul_bootstrapped_at() == Index(0);
     let change = if is_first { ConsulAclChange::Bootstrap(token) } else { ConsulAclChange::AddToken(token) };
     state.propose(Command::ChangeAcl(AclChange::Consul(change))).await?;
     tracing::info!("created Consul's initial management token from the configuration");

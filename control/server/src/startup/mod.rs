@@ -231,7 +231,7 @@ impl Server {
     /// Leaves the cluster if other servers remain in it, and shuts down. The next start joins it again as a new server.
     pub async fn leave(self) {
         let (data_dir, mut has_left) = (self.data_dir.clone(), false);
-        if self.state.snapshot().servers().count() > 1 {
+        if self.state.snapshot().cluster().servers().count() > 1 {
             let removal = housekeeping::scope(self.state.membership().remove_server(self.id()));
             match tokio::time::timeout(LEAVE_TIMEOUT, removal).await {
                 Ok(Ok(())) => has_left = true,
@@ -389,7 +389,8 @@ impl Server {
         }
         self.wait_for_election().await?;
         let catalog = self.state.snapshot();
-        let lost: Vec<ServerId> = catalog.servers().map(|server| server.id).filter(|id| *id != self.id()).collect();
+        let lost: Vec<ServerId> =
+            catalog.cluster().servers().map(|server| server.id).filter(|id| *id != self.id()).collect();
         for id in lost {
             match self.state.propose(Command::RemoveServer { id }).await {
                 Ok(_) | Err(ProposeError::Refused(Refusal::ServerUnknown { .. })) => {}
@@ -411,7 +412,7 @@ impl Server {
     /// useful. If there is no leader, the server starts anyway and keeps waiting.
     async fn wait_for_state(&self) {
         let mut catalog = self.state.replica().catalog().clone();
-        let received = catalog.wait_for(|catalog| catalog.bootstrap_record().is_some());
+        let received = catalog.wait_for(|catalog| catalog.cluster().bootstrap_record().is_some());
         if tokio::time::timeout(START_TIMEOUT, received).await.is_err() {
             tracing::warn!(
                 "timed out waiting for the cluster's state; check that a majority of the servers is running"
@@ -429,7 +430,7 @@ impl Server {
             return;
         };
         let catalog = self.state.snapshot();
-        let Some(bootstrap_file) = catalog.bootstrap_record() else { return };
+        let Some(bootstrap_file) = catalog.cluster().bootstrap_record() else { return };
         for (key, configured, default, in_use) in [
             ("alloc_range", *alloc_range, alloc_default, bootstrap_file.alloc_range),
             ("vip_range", *vip_range, vip_default, bootstrap_file.vip_range),

@@ -77,7 +77,7 @@ impl LockClients {
         if locker.session != Some(request.session) || index < locker.reply_index {
             return Ok(());
         }
-        let Some(session) = state.lock_session(request.session) else {
+        let Some(session) = state.store().lock_session(request.session) else {
             *locker = LockClient::default();
             return Ok(());
         };
@@ -94,7 +94,7 @@ impl LockClients {
     pub fn check(&self, now: u64, state: &Catalog) -> Result<(), Violation> {
         let relying = self.all.iter().filter(|locker| now < locker.safe_until && locker.reply_index <= state.index().0);
         for (locker, id) in relying.filter_map(|locker| Some((locker, locker.session?))) {
-            let lost = match state.lock_session(id) {
+            let lost = match state.store().lock_session(id) {
                 None => "session",
                 Some(_) if locker.holds && holder(state) != Some(id) => "lock",
                 Some(_) => continue,
@@ -108,7 +108,7 @@ impl LockClients {
 }
 
 fn holder(state: &Catalog) -> Option<LockSessionId> {
-    state.kv(KEY)?.session
+    state.store().kv(KEY)?.session
 }
 
 fn session(number: u64) -> LockSession {

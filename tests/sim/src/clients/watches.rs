@@ -77,7 +77,7 @@ impl Watcher {
     /// Compares the watcher's data with the server's. Only valid when it has read everything; a lagging server
     /// proves nothing.
     fn compare(&self, state: &Catalog) -> Result<(), Violation> {
-        let agrees = || state.kv_prefix("").eq(self.copy.values());
+        let agrees = || state.store().kv_prefix("").eq(self.copy.values());
         if state.index().0 < self.seen || agrees() {
             return Ok(());
         }
@@ -87,7 +87,7 @@ impl Watcher {
     fn relist(&mut self, state: &Catalog) {
         if state.index().0 >= self.seen {
             self.seen = state.index().0;
-            self.copy = state.kv_prefix("").map(|entry| (entry.key.clone(), Arc::clone(entry))).collect();
+            self.copy = state.store().kv_prefix("").map(|entry| (entry.key.clone(), Arc::clone(entry))).collect();
         }
     }
 }

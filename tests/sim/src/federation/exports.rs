@@ -66,14 +66,14 @@ impl Exports {
             modified_at_index: Index(0),
         };
         let change =
-            ConfigChange { since: self.catalogs[region].config_index(), set: vec![entry], ..Default::default() };
+            ConfigChange { since: self.catalogs[region].mesh().config_index(), set: vec![entry], ..Default::default() };
         apply(&mut self.catalogs[region], Command::ChangeConfig(change));
     }
 
     fn change_instance(&mut self, region: usize) {
         let (service, host) = (SERVICES[self.rng.random_range(0..SERVICES.len())], self.rng.random_range(1..3));
         let address = [192, 0, 2, host].into();
-        let known = self.catalogs[region].instances_of_service(service).find(|one| one.address == address);
+        let known = self.catalogs[region].services().instances_of(service).find(|one| one.address == address);
         let change = match known.map(|instance| instance.alloc_id) {
             Some(id) => ExternalChange::Deregister { id },
             None => ExternalChange::Register(ExternalService {
@@ -144,9 +144,9 @@ impl Protocol for Exports {
         self.leak.clone().map_or(Ok(()), Err)?;
         for (from, to) in pairs(world) {
             let exported = ["db", "web"].into_iter().filter(|name| *name == "web" || self.consumers[from] == to);
-            let counted = exported.map(|name| (name, self.catalogs[from].instances_of_service(name).count()));
+            let counted = exported.map(|name| (name, self.catalogs[from].services().instances_of(name).count()));
             let expected: Vec<(&str, usize)> = counted.filter(|(_, count)| *count > 0).collect();
-            let state = self.catalogs[to].imports();
+            let state = self.catalogs[to].regions().imports();
             let found = imports_of(&state.imports, world.name(from));
             let found: Vec<(&str, usize)> =
                 found.map(|one| (&*one.service, one.groups.iter().map(|group| group.count as usize).sum())).collect();

@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 /// Checks every group of every job that has a count.
 pub(super) fn check(catalog: &Catalog) -> Result<(), Violation> {
-    let mut jobs = catalog.jobs().filter(|job| !job.kind.is_system());
+    let mut jobs = catalog.jobs().iter().filter(|job| !job.kind.is_system());
     jobs.try_for_each(|job| job.groups.iter().try_for_each(|group| check_group(catalog, job, group)))
 }
 
 fn check_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Result<(), Violation> {
     let runs = |alloc: &&Allocation| {
-        let is_connected = catalog.node(alloc.node_id).is_some_and(|node| node.status.is_reachable());
+        let is_connected = catalog.nodes().get(alloc.node_id).is_some_and(|node| node.status.is_reachable());
         alloc.group == group.name && alloc.is_live() && alloc.desired == DesiredStatus::Run && is_connected
     };
-    let copies: Vec<&Allocation> = catalog.allocs_of_job(&job.id).map(Arc::as_ref).filter(runs).collect();
+    let copies: Vec<&Allocation> = catalog.allocs().of_job(&job.id).map(Arc::as_ref).filter(runs).collect();
     // Until a plan has stopped them, the copies of an older version run by that version's count and strategy.
     let versions = || copies.iter().filter_map(|alloc| alloc.task_group()).chain([group]);
     let count = versions().map(|group| group.count).max().unwrap_or(0);

@@ -54,7 +54,7 @@ impl World {
         let name = JOBS[self.rng.random_range(0..JOBS.len())];
         let id = id_of(name);
         let eval = self.eval(&id, EvalTrigger::JobRegister);
-        let stops = self.catalog.job(&id).is_some() && self.chance(15);
+        let stops = self.catalog.jobs().get(&id).is_some() && self.chance(15);
         if stops {
             let _ = self.apply(Command::DeregisterJob { job_id: id, purge: false, eval });
             return;
@@ -84,7 +84,7 @@ impl World {
 
     /// `alloc stop`, for any allocation that has not ended: also a canary, one that is being moved, or one out of reach.
     fn stop_alloc(&mut self) {
-        let live: Vec<_> = self.catalog.allocs().filter(|alloc| alloc.is_live()).cloned().collect();
+        let live: Vec<_> = self.catalog.allocs().iter().filter(|alloc| alloc.is_live()).cloned().collect();
         let Some(alloc) = live.choose(&mut self.rng) else { return };
         self.summary.stopped += 1;
         let evals = vec![self.eval(alloc.job_id(), EvalTrigger::AllocStop)];
@@ -95,7 +95,7 @@ impl World {
     fn flap(&mut self) {
         let number = self.rng.random_range(0..NODES);
         let id = node_id(number);
-        let Some(known) = self.catalog.node(id).cloned() else { return };
+        let Some(known) = self.catalog.nodes().get(id).cloned() else { return };
         if known.status == NodeStatus::Down {
             self.join(number);
             self.evaluate_all();
@@ -108,13 +108,13 @@ impl World {
     }
 
     pub(super) fn evals_of(&mut self, node: NodeId) -> Vec<Evaluation> {
-        let jobs: BTreeSet<JobId> = self.catalog.allocs_of_node(node).map(|alloc| alloc.job_id().clone()).collect();
+        let jobs: BTreeSet<JobId> = self.catalog.allocs().of_node(node).map(|alloc| alloc.job_id().clone()).collect();
         jobs.iter().map(|job| self.eval(job, EvalTrigger::NodeUpdate)).collect()
     }
 
     /// Evaluates all jobs, because system jobs must run on every new node.
     fn evaluate_all(&mut self) {
-        let jobs: Vec<JobId> = self.catalog.jobs().map(|job| job.id.clone()).collect();
+        let jobs: Vec<JobId> = self.catalog.jobs().iter().map(|job| job.id.clone()).collect();
         let evals = jobs.iter().map(|job| self.eval(job, EvalTrigger::NodeUpdate)).collect();
         self.apply(Command::UpsertEvals(evals)).expect("evaluations are taken in");
     }
@@ -133,7 +133,7 @@ impl World {
 
     /// Cancels a drain that is under way, so that some of the node's allocations have moved and others stay.
     fn cancel_drain(&mut self) {
-        let draining = self.catalog.nodes().find(|node| node.drain.is_some()).map(|node| node.id);
+        let draining = self.catalog.nodes().iter().find(|node| node.drain.is_some()).map(|node| node.id);
         if let Some(node_id) = draining {
             self.summary.cancelled_drains += 1;
             self.set_drain(node_id, None);
@@ -156,7 +156,7 @@ impl World {
         let under_way = std::mem::take(&mut self.workers).into_iter().map(|worker| worker.proposed);
         self.strays.extend(under_way);
         self.broker = Broker::new(Config::DEFAULT, self.term, self.catalog.index());
-        let evals: Vec<_> = self.catalog.evals().cloned().collect();
+        let evals: Vec<_> = self.catalog.evals().iter().cloned().collect();
         evals.iter().for_each(|eval| self.notify_broker(eval));
         if self.sets_clocks && self.wall == self.now {
             self.correct_clock();

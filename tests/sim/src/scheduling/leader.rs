@@ -33,7 +33,7 @@ impl World {
 
     fn follow_up_failed(&mut self) {
         let failed: Vec<EvalId> = self.broker.failed().collect();
-        for eval in failed.into_iter().filter_map(|id| self.catalog.eval(id).cloned()).collect::<Vec<_>>() {
+        for eval in failed.into_iter().filter_map(|id| self.catalog.evals().get(id).cloned()).collect::<Vec<_>>() {
             let again = self.eval(&eval.job_id, EvalTrigger::FailedFollowUp);
             let ended = Evaluation { status: EvalStatus::Failed, ..Evaluation::clone(&eval) };
             self.apply(Command::UpsertEvals(vec![ended, again])).expect("evaluations are taken in");
@@ -60,9 +60,9 @@ impl World {
     /// evaluation.
     fn plan(&mut self, delivery: &Delivery) -> Option<Proposal> {
         let back = if self.trouble { self.rng.random_range(0..VIEWS) } else { 0 };
-        let view = self.views.iter().rev().skip(back).find(|view| view.eval(delivery.eval_id).is_some());
+        let view = self.views.iter().rev().skip(back).find(|view| view.evals().get(delivery.eval_id).is_some());
         let view = view.unwrap_or(&self.catalog).clone();
-        let eval = view.eval(delivery.eval_id)?.clone();
+        let eval = view.evals().get(delivery.eval_id)?.clone();
         if !matches!(eval.status, EvalStatus::Pending | EvalStatus::Blocked) {
             return None;
         }
@@ -77,16 +77,16 @@ impl World {
 
     /// Plans an evaluation. `seen` is the newest log index that `view` includes.
     pub(super) fn plan_from(&mut self, seen: Index, view: &Catalog, eval: &Evaluation) -> Plan {
-        let state = ClusterState::of(seen, view.nodes(), view.allocs().filter(|alloc| alloc.is_live()));
-        let allocs = view.allocs_of_job(&eval.job_id).map(Arc::as_ref).collect();
-        let deployment = view.latest_deployment(&eval.job_id).map(Arc::as_ref);
-        let allowance = view.quota_budget(eval.job_id.namespace());
+        let state = ClusterState::of(seen, view.nodes().iter(), view.allocs().iter().filter(|alloc| alloc.is_live()));
+        let allocs = view.allocs().of_job(&eval.job_id).map(Arc::as_ref).collect();
+        let deployment = view.deployments().latest(&eval.job_id).map(Arc::as_ref);
+        let allowance = view.namespaces().quota_budget(eval.job_id.namespace());
         let cluster = ClusterView {
             quota: allowance,
             clock_jump: self.ahead(),
-            ..ClusterView::new(&state, view.job_versions(&eval.job_id), allocs, deployment)
+            ..ClusterView::new(&state, view.jobs().versions(&eval.job_id), allocs, deployment)
         };
-        let job = view.job(&eval.job_id).map(Arc::as_ref);
+        let job = view.jobs().get(&eval.job_id).map(Arc::as_ref);
         scheduler::plan(&cluster, eval, job, self.time_of(eval), self.rng.random())
     }
 
@@ -132,7 +132,7 @@ impl World {
         let placed = proposed.plan.placements.len();
         let outcome = self.put_into_log(proposed);
         // A plan for an older version of the job has no effect, and if it contained nothing, nothing was dropped.
-        let is_pending = self.catalog.eval(id).is_some_and(|eval| eval.status == EvalStatus::Pending);
+        let is_pending = self.catalog.evals().get(id).is_some_and(|eval| eval.status == EvalStatus::Pending);
         let _ = match outcome {
             Ok(applied) if applied.dropped.is_empty() && !is_pending => {
                 self.summary.placed += placed;
@@ -191,11 +191,13 @@ impl World {
     /// Applies the steps of deployments that are due.
     fn watch_deployments(&mut self) {
         let ahead = self.ahead();
-        for deployment in self.catalog.deployments().filter(|known| known.is_active()).cloned().collect::<Vec<_>>() {
-            let versions = self.catalog.job_versions(&deployment.job_id);
-            let node = |id| self.catalog.node(id).map(Arc::as_ref);
+        for deployment in
+            self.catalog.deployments().iter().filter(|known| known.is_active()).cloned().collect::<Vec<_>>()
+        {
+            let versions = self.catalog.jobs().versions(&deployment.job_id);
+            let node = |id| self.catalog.nodes().get(id).map(Arc::as_ref);
             let update = ahead.adjust_update(&deployment, self.wall, |now| {
-                let allocs = self.catalog.allocs_of_job(&deployment.job_id).map(Arc::as_ref);
+                let allocs = self.catalog.allocs().of_job(&deployment.job_id).map(Arc::as_ref);
                 scheduler::watch_deployment(&deployment, versions, allocs, node, now)
             });
             let lasted = self.now.since(*self.begun.entry(deployment.id).or_insert(self.now));
@@ -216,7 +218,7 @@ impl World {
     /// Ends the drains of empty nodes. For other draining nodes, evaluates their jobs when something has changed.
     fn watch_drains(&mut self) {
         let draining: Vec<(NodeId, Drain)> =
-            self.catalog.nodes().filter_map(|node| Some((node.id, node.drain?))).collect();
+            self.catalog.nodes().iter().filter_map(|node| Some((node.id, node.drain?))).collect();
         let ahead = self.ahead();
         if self.wall == self.now {
             self.found = self.found.take().or_else(|| oracles::ends_late(&self.due, &draining, ahead, self.now));
@@ -225,7 +227,7 @@ impl World {
         let seen = Seen::of(&self.catalog, due);
         let has_changed = std::mem::replace(&mut self.looked, seen) != seen;
         for (node_id, drain) in draining {
-            if !self.catalog.allocs_of_node(node_id).any(|alloc| alloc.is_live() && drain.moves(alloc)) {
+            if !self.catalog.allocs().of_node(node_id).any(|alloc| alloc.is_live() && drain.moves(alloc)) {
                 let (eligibility, meta, evals) = (Eligibility::Ineligible, BTreeMap::new(), Vec::new());
                 let _ = self.apply(Command::SetNodeDrain { node_id, drain: None, eligibility, meta, evals });
                 self.summary.drained += 1;

@@ -136,9 +136,10 @@ pub fn run(seed: u64) -> Result<Summary, Violation> {
         }
     }
     let is_open = |eval: &&Arc<Evaluation>| matches!(eval.status, EvalStatus::Pending | EvalStatus::Blocked);
-    let open: Vec<_> = world.catalog.evals().filter(is_open).collect();
-    let active: Vec<_> = world.catalog.deployments().filter(|deployment| deployment.is_active()).collect();
-    let draining: Vec<_> = world.catalog.nodes().filter(|node| node.drain.is_some()).map(|node| &node.name).collect();
+    let open: Vec<_> = world.catalog.evals().iter().filter(is_open).collect();
+    let active: Vec<_> = world.catalog.deployments().iter().filter(|deployment| deployment.is_active()).collect();
+    let draining: Vec<_> =
+        world.catalog.nodes().iter().filter(|node| node.drain.is_some()).map(|node| &node.name).collect();
     let what = format!("at {:?} after {:?}: {open:?}; {active:?}; {draining:?} drain", world.wall, STEP * CALM_STEPS);
     Err(violation("plans converge", what))
 }
@@ -208,7 +209,10 @@ impl World {
             self.views.pop_front();
         }
         let index = self.catalog.index();
-        self.catalog.quotas_freed_since(&before).for_each(|(name, index)| self.broker.quota_changed(name, index));
+        self.catalog
+            .namespaces()
+            .quotas_freed_since(before.namespaces())
+            .for_each(|(name, index)| self.broker.quota_changed(name, index));
         self.found = self.found.take().or_else(|| oracles::quota_overrun(&before, &self.catalog));
         for change in self.catalog.changes_since(&before) {
             match &change {
@@ -235,13 +239,13 @@ impl World {
     }
 
     fn join(&mut self, number: u64) {
-        let epoch = self.catalog.node(node_id(number)).map_or(1, |known| known.epoch.0 + 1);
+        let epoch = self.catalog.nodes().get(node_id(number)).map_or(1, |known| known.epoch.0 + 1);
         // A returning node may be refused correctly, if another one has taken its name or address.
         let _ = self.apply(Command::RegisterNode(Box::new(node(number, epoch))));
     }
 
     fn eval(&mut self, job_id: &JobId, trigger: EvalTrigger) -> Evaluation {
-        let priority = self.catalog.job(job_id).map_or(50, |job| job.priority);
+        let priority = self.catalog.jobs().get(job_id).map_or(50, |job| job.priority);
         Evaluation::pending(EvalId::from_random(self.id()), job_id.clone(), priority, trigger, self.wall)
     }
 }

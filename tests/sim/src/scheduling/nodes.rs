@@ -15,10 +15,10 @@ impl World {
     /// Reachable nodes start and stop allocations with a short delay; some tasks fail.
     pub(super) fn report(&mut self) {
         let nodes: Vec<Arc<Node>> =
-            self.catalog.nodes().filter(|node| node.status == NodeStatus::Ready).cloned().collect();
+            self.catalog.nodes().iter().filter(|node| node.status == NodeStatus::Ready).cloned().collect();
         for node in nodes {
             let live: Vec<Arc<Allocation>> =
-                self.catalog.allocs_of_node(node.id).filter(|alloc| alloc.is_live()).cloned().collect();
+                self.catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live()).cloned().collect();
             let updates: Vec<AllocUpdate> = live.iter().filter_map(|alloc| self.next_of(alloc)).collect();
             if updates.is_empty() {
                 continue;

@@ -48,14 +48,14 @@ pub(super) fn of_drain(node: NodeId, drain: Drain) -> (NodeId, Timestamp, Timest
 impl Step<'_> {
     pub(super) fn preempted(&self, id: &JobId) -> usize {
         let is_victim = |alloc: &&Arc<Allocation>| alloc.job_id() != id && self.was_stopped(alloc);
-        self.before.allocs().filter(is_victim).count()
+        self.before.allocs().iter().filter(is_victim).count()
     }
 
     /// Checks a plan for the job, and returns whether it stopped healthy allocations. It must leave at least as
     /// many healthy ones as rollout and drain require, not counting those that ended by themselves since the plan
     /// was made. It must also not start more additional ones than the rollout allows.
     pub(super) fn judge(&self, id: &JobId) -> Result<bool, Violation> {
-        let job = self.after.job(id).filter(|job| job.kind == JobKind::Service && !job.stopped);
+        let job = self.after.jobs().get(id).filter(|job| job.kind == JobKind::Service && !job.stopped);
         let mut disrupts = false;
         for group in job.iter().flat_map(|job| &job.groups) {
             disrupts |= self.keeps_floor(id, group)?;
@@ -68,7 +68,7 @@ impl Step<'_> {
         let works = working(self.after, id, group);
         // Only allocations that were healthy when the plan was made count. Canaries hold no slot.
         let worked = |alloc: &&Arc<Allocation>| {
-            let then = self.view.alloc(alloc.id);
+            let then = self.view.allocs().get(alloc.id);
             alloc.group == group.name && alloc.is_healthy() && then.is_some_and(|then| then.is_healthy())
         };
         // If a newer allocation had taken over the slot and has ended since, stopping the old one caused no gap.
@@ -77,8 +77,8 @@ impl Step<'_> {
             let has_other = works.contains(&alloc.slot) || ended.contains(&alloc.slot);
             alloc.slot < group.count && !alloc.is_canary() && !has_other && self.was_stopped(alloc)
         };
-        let taken: Vec<_> = self.before.allocs_of_job(id).filter(worked).filter(leaves_gap).collect();
-        let drain_of = |alloc: &Arc<Allocation>| self.view.node(alloc.node_id).and_then(|node| node.drain);
+        let taken: Vec<_> = self.before.allocs().of_job(id).filter(worked).filter(leaves_gap).collect();
+        let drain_of = |alloc: &Arc<Allocation>| self.view.nodes().get(alloc.node_id).and_then(|node| node.drain);
         let has_to_go = |alloc: &&Arc<Allocation>| {
             let due = drain_of(alloc).and_then(|drain| self.due.get(&of_drain(alloc.node_id, drain)));
             due.is_some_and(|due| *due <= self.planned_for.plus(STEP))
@@ -94,7 +94,7 @@ impl Step<'_> {
         };
         let at_once = replaced.max(if drains { group.migrate.max_parallel } else { 0 }) as usize;
         if works.union(&ended).count() + at_once < group.count as usize {
-            let now = taken.iter().filter_map(|alloc| self.after.alloc(alloc.id)).map(Arc::as_ref);
+            let now = taken.iter().filter_map(|alloc| self.after.allocs().get(alloc.id)).map(Arc::as_ref);
             let taken = described(&now.collect::<Vec<_>>());
             let what = format!(
                 "{id}: {works:?} of {} work, {ended:?} ended, {at_once} may be away; taken: {taken}",
@@ -108,9 +108,9 @@ impl Step<'_> {
     /// Slots whose healthy allocation has ended, failed, or been stopped by a user or another job since the plan was made.
     /// None of this is caused by the plan.
     fn ended_by_itself(&self, id: &JobId, group: &TaskGroup) -> BTreeSet<u32> {
-        let worked = self.view.allocs_of_job(id).filter(|alloc| alloc.group == group.name && alloc.is_healthy());
+        let worked = self.view.allocs().of_job(id).filter(|alloc| alloc.group == group.name && alloc.is_healthy());
         let by_itself = |alloc: &&Arc<Allocation>| {
-            let now = self.before.alloc(alloc.id);
+            let now = self.before.allocs().get(alloc.id);
             let had_to_go = |now: &Allocation| {
                 now.desired_description.starts_with("preempted") || now.desired_description.ends_with("stopped by user")
             };
@@ -124,7 +124,7 @@ impl Step<'_> {
     /// Checks that the plan starts no more allocations beside others than the rollout allows. Skipped if nodes have come
     /// or gone since the plan was made, as they may have brought back what it replaced.
     fn keeps_surge(&self, id: &JobId, group: &TaskGroup) -> Result<(), Violation> {
-        let canaries = self.after.latest_deployment(id).and_then(|latest| latest.groups.get(&group.name));
+        let canaries = self.after.deployments().latest(id).and_then(|latest| latest.groups.get(&group.name));
         let canaries = canaries.map_or(0, |state| state.desired_canaries);
         let first = group.update.filter(|policy| policy.order == UpdateOrder::StartFirst);
         let surge = first.map_or(0, |policy| policy.max_parallel).max(canaries) as usize;
@@ -139,7 +139,7 @@ impl Step<'_> {
     }
 
     fn was_stopped(&self, alloc: &Arc<Allocation>) -> bool {
-        let after = self.after.alloc(alloc.id);
+        let after = self.after.allocs().get(alloc.id);
         alloc.desired == DesiredStatus::Run
             && after.is_some_and(|after| after.desired == DesiredStatus::Stop && !is_lost(after))
     }
@@ -170,7 +170,7 @@ pub(super) fn ends_late(
 fn running<'c>(catalog: &'c Catalog, id: &JobId, group: &TaskGroup) -> impl Iterator<Item = &'c Allocation> {
     let runs =
         |alloc: &&Allocation| alloc.group == group.name && alloc.is_live() && alloc.desired == DesiredStatus::Run;
-    catalog.allocs_of_job(id).map(Arc::as_ref).filter(runs)
+    catalog.allocs().of_job(id).map(Arc::as_ref).filter(runs)
 }
 
 /// How many allocations run beside another one in the same slot.
@@ -194,15 +194,15 @@ fn is_lost(alloc: &Allocation) -> bool {
 }
 
 fn working(catalog: &Catalog, id: &JobId, group: &TaskGroup) -> BTreeSet<u32> {
-    let of_group = catalog.allocs_of_job(id).filter(|alloc| alloc.group == group.name && alloc.is_healthy());
+    let of_group = catalog.allocs().of_job(id).filter(|alloc| alloc.group == group.name && alloc.is_healthy());
     of_group.map(|alloc| alloc.slot).filter(|slot| *slot < group.count).collect()
 }
 
 /// A quota may be lowered below its current usage, but then the usage must not grow.
 pub(super) fn quota_overrun(before: &Catalog, after: &Catalog) -> Option<Violation> {
-    let allowance = after.quota_budget(TEAM)?;
+    let allowance = after.namespaces().quota_budget(TEAM)?;
     let (used, limit) = (allowance.used.allocs, allowance.quota.limits.allocs);
-    let overrun = used > before.quota_usage(TEAM).allocs && limit.is_some_and(|limit| used > limit);
+    let overrun = used > before.namespaces().quota_usage(TEAM).allocs && limit.is_some_and(|limit| used > limit);
     overrun.then(|| violation("no quota is exceeded", format!("{allowance:?}")))
 }
 
@@ -225,22 +225,22 @@ impl World {
     /// Invariants that must hold at every moment.
     pub(super) fn check(&mut self) -> Result<(), Violation> {
         self.found.take().map_or(Ok(()), Err)?;
-        for node in self.catalog.nodes() {
+        for node in self.catalog.nodes().iter() {
             let live: Vec<&Allocation> =
-                self.catalog.allocs_of_node(node.id).map(Arc::as_ref).filter(|alloc| alloc.is_live()).collect();
+                self.catalog.allocs().of_node(node.id).map(Arc::as_ref).filter(|alloc| alloc.is_live()).collect();
             nothing_is_given_twice(node, &live).map_err(|what| {
                 violation("no node is over-committed", format!("{} of {}: {live:#?}", what, node.name))
             })?;
         }
         super::copies::check(&self.catalog)?;
         let reachable = |alloc: &&Arc<Allocation>| {
-            let node = self.catalog.node(alloc.node_id);
+            let node = self.catalog.nodes().get(alloc.node_id);
             alloc.is_live()
                 && alloc.desired == DesiredStatus::Run
                 && node.is_some_and(|node| node.status.is_reachable())
         };
         let mut slots = BTreeMap::<_, Vec<&Allocation>>::new();
-        for alloc in self.catalog.allocs().filter(reachable) {
+        for alloc in self.catalog.allocs().iter().filter(reachable) {
             let everywhere = alloc.job.kind.is_system().then_some(alloc.node_id);
             slots.entry((alloc.job_id(), &alloc.group, alloc.slot, everywhere)).or_default().push(alloc);
         }
@@ -250,36 +250,39 @@ impl World {
 
     /// Every job must have all its allocations, or an evaluation that waits and says why.
     pub(super) fn check_settled(&mut self) -> Result<(), Violation> {
-        let open = self.catalog.evals().find(|eval| eval.status == EvalStatus::Pending);
+        let open = self.catalog.evals().iter().find(|eval| eval.status == EvalStatus::Pending);
         if let Some(eval) = open {
             return Err(violation("no evaluation is lost", format!("{eval:?} is pending: {:?}", self.broker.counts())));
         }
         let (catalog, is_held_up) = (self.catalog.clone(), |eval: &&Arc<Evaluation>| {
             eval.status == EvalStatus::Blocked && eval.failures.values().any(|failure| failure.over_quota.is_some())
         });
-        for eval in catalog.evals().filter(is_held_up) {
+        for eval in catalog.evals().iter().filter(is_held_up) {
             if !self.plan_from(catalog.index(), &catalog, eval).placements.is_empty() {
-                return Err(violation("no wake-up is lost", format!("{eval:?}: {:?}", catalog.quota_budget(TEAM))));
+                return Err(violation(
+                    "no wake-up is lost",
+                    format!("{eval:?}: {:?}", catalog.namespaces().quota_budget(TEAM)),
+                ));
             }
         }
-        if let Some(node) = catalog.nodes().find(|node| node.drain.is_some()) {
+        if let Some(node) = catalog.nodes().iter().find(|node| node.drain.is_some()) {
             return Err(violation("drains end", format!("{node:?}")));
         }
-        let nodes = catalog.nodes().filter(|node| node.is_schedulable()).count();
-        let jobs: Vec<Arc<Job>> = self.catalog.jobs().cloned().collect();
+        let nodes = catalog.nodes().iter().filter(|node| node.is_schedulable()).count();
+        let jobs: Vec<Arc<Job>> = self.catalog.jobs().iter().cloned().collect();
         for job in jobs {
-            let running = self.catalog.allocs_of_job(&job.id).filter(|alloc| alloc.is_live()).count();
+            let running = self.catalog.allocs().of_job(&job.id).filter(|alloc| alloc.is_live()).count();
             let wanted = match (job.stopped, job.kind) {
                 (true, _) => 0,
                 (_, JobKind::System) if job.groups[0].count > 0 => nodes,
                 (_, JobKind::Batch | JobKind::Sysbatch) => running,
                 _ => job.groups[0].count as usize,
             };
-            let latest = self.catalog.latest_deployment(&job.id);
+            let latest = self.catalog.deployments().latest(&job.id);
             // A failed rollout leaves the previous version, or nothing if there was none. So does a job that always
             // fails.
             let has_failed = latest.is_some_and(|latest| latest.status == DeploymentStatus::Failed);
-            let waits = self.catalog.evals_of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
+            let waits = self.catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
             let waits = waits || has_failed || is_broken(&job);
             if running > wanted || (running < wanted && !waits) {
                 let what = format!("{} has {running} of {wanted} and nothing waits", job.id);
@@ -287,7 +290,7 @@ impl World {
             }
             let outdated = |alloc: &Arc<Allocation>| alloc.is_live() && alloc.job.version != job.version;
             let goes_on = latest.is_some_and(|latest| latest.is_active() && !job.stopped);
-            if !waits && (goes_on || self.catalog.allocs_of_job(&job.id).any(outdated)) {
+            if !waits && (goes_on || self.catalog.allocs().of_job(&job.id).any(outdated)) {
                 return Err(violation("rollouts end", format!("{} has an old version running: {latest:#?}", job.id)));
             }
         }
@@ -298,8 +301,9 @@ impl World {
     pub(super) fn waits_for_time(&self) -> bool {
         // Without an allocation a rollout has no deadline, and waits for capacity.
         let has_begun = |deployment: &Deployment| deployment.groups.values().any(|group| group.placed > 0);
-        let rolls_out = self.catalog.deployments().any(|deployment| deployment.is_active() && has_begun(deployment));
-        rolls_out || self.catalog.nodes().any(|node| node.drain.is_some())
+        let rolls_out =
+            self.catalog.deployments().iter().any(|deployment| deployment.is_active() && has_begun(deployment));
+        rolls_out || self.catalog.nodes().iter().any(|node| node.drain.is_some())
     }
 }
 

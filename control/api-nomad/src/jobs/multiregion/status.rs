@@ -77,7 +77,7 @@ async fn read_remote(
 async fn read_local(state: &ServerState, options: &QueryOptions, id: &Name) -> Result<JobRegionStatus, HttpError> {
     let catalog = options.wait_for_tables(state, &[]).await?;
     let job = find_job(&catalog, options, id)?;
-    let stored = catalog.job_record(&job.id).filter(|_| job.multiregion.is_some()).map(Arc::clone);
+    let stored = catalog.jobs().record(&job.id).filter(|_| job.multiregion.is_some()).map(Arc::clone);
     let stored = stored.ok_or_else(|| HttpError::not_found("the job with this id is not a multiregion job"))?;
     offload::JOBS.run(move || describe(&catalog, &stored)).await
 }
@@ -85,7 +85,7 @@ async fn read_local(state: &ServerState, options: &QueryOptions, id: &Name) -> R
 fn describe(catalog: &Catalog, stored: &JobRecord) -> JobRegionStatus {
     let (job, rollout) = (stored.newest(), stored.regional.rollout.as_ref());
     let health = job_health::job_health(catalog, job, clock::now());
-    let deployment = catalog.latest_deployment(&job.id).map(|latest| nomad_api::Deployment::from(latest.as_ref()));
+    let deployment = catalog.deployments().latest(&job.id).map(|latest| nomad_api::Deployment::from(latest.as_ref()));
     let deployment = deployment.unwrap_or_default();
     JobRegionStatus {
         region: job.region.clone(),

@@ -45,8 +45,9 @@ pub(in crate::jobs) async fn check(
     let envelope = Envelope { proposed_at: clock::now(), feature_level: needed, command };
     let (after, outcome) = catalog.applied(catalog.index().next(), &envelope);
     outcome.map_err(|refusal| refused(options, ProposeError::Refused(refusal)))?;
-    let before: Option<&JobRecord> = catalog.job_record(&id).map(AsRef::as_ref);
-    let unchanged = before.filter(|before| after.job(&id).is_some_and(|job| job.version == before.newest().version));
+    let before: Option<&JobRecord> = catalog.jobs().record(&id).map(AsRef::as_ref);
+    let unchanged =
+        before.filter(|before| after.jobs().get(&id).is_some_and(|job| job.version == before.newest().version));
     let rollout = unchanged.and_then(|stored| stored.regional.rollout.as_ref());
     let rollout = rollout.filter(|rollout| !rollout.phase.has_failed() && rollout.skipped.is_empty());
     Ok(RolloutCheck {
@@ -79,7 +80,7 @@ fn check_links(state: &ServerState, options: &QueryOptions, job: &Job) -> Result
     let Some(Multiregion { regions, .. }) = job.multiregion.as_deref() else { return Ok(()) };
     let catalog = state.snapshot();
     let mut names = regions.iter().map(|region| region.name.as_str());
-    let Some(name) = names.find(|name| *name != state.region() && catalog.link_to(name).is_none()) else {
+    let Some(name) = names.find(|name| *name != state.region() && catalog.regions().link_to(name).is_none()) else {
         return Ok(());
     };
     Err(invalid(options, format!("no link to region `{name}`; link all regions of the job with each other")))

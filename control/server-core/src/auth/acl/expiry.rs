@@ -24,12 +24,12 @@ pub async fn delete_expired_tokens(replica: &Replica) {
     loop {
         tokio::time::sleep(EXPIRY_TICK).await;
         let (catalog, now) = (replica.snapshot(), clock::now());
-        let nomad = catalog.acl_tokens().filter(|token| token.has_expired(now)).map(|token| token.accessor);
+        let nomad = catalog.acl().tokens().filter(|token| token.has_expired(now)).map(|token| token.accessor);
         // The authoritative region deletes its own.
-        let nomad = nomad.filter(|id| !catalog.is_replicated(&ReplicatedKey::Token(*id)));
+        let nomad = nomad.filter(|id| !catalog.acl().is_replicated(&ReplicatedKey::Token(*id)));
         let nomad = long_expired(&mut nomad_since, &nomad.collect(), Instant::now());
-        let consul = catalog.consul_tokens().filter(|token| token.has_expired(now)).map(|token| token.accessor);
-        let consul = consul.filter(|id| !catalog.is_replicated(&ReplicatedKey::ConsulToken(*id)));
+        let consul = catalog.acl().consul_tokens().filter(|token| token.has_expired(now)).map(|token| token.accessor);
+        let consul = consul.filter(|id| !catalog.acl().is_replicated(&ReplicatedKey::ConsulToken(*id)));
         let consul = long_expired(&mut consul_since, &consul.collect(), Instant::now());
         let nomad = (!nomad.is_empty()).then_some(AclChange::DeleteTokens(nomad));
         let consul = (!consul.is_empty()).then_some(AclChange::Consul(ConsulAclChange::DeleteTokens(consul)));

@@ -77,12 +77,12 @@ fn source_of(catalog: &Catalog, principal: &Principal, rules: &Rules, position: 
         Origin::Policy(name) => {
             let policy = format!("policy {name:?}");
             let Principal::Token(token) = principal else { return Some(direct(policy)) };
-            let roles = token.roles.iter().filter_map(|id| catalog.acl_role(*id));
+            let roles = token.roles.iter().filter_map(|id| catalog.acl().role(*id));
             let roles = roles.filter(|role| role.policies.contains(name)).map(|role| role.name.clone());
             RuleSource { policy, is_direct: token.policies.contains(name), roles: roles.collect() }
         }
         Origin::ConsulPolicy(id) => {
-            let policy = format!("Consul policy {:?}", catalog.consul_policy(*id)?.name);
+            let policy = format!("Consul policy {:?}", catalog.acl().consul_policy(*id)?.name);
             consul_source(catalog, principal, policy, |grants| grants.policies.contains(id))?
         }
         Origin::Identity(identity) => {
@@ -104,9 +104,9 @@ fn consul_source(
 ) -> Option<RuleSource> {
     let token = match principal {
         Principal::ConsulToken(token) => token,
-        _ => catalog.consul_token(ConsulToken::ANONYMOUS)?,
+        _ => catalog.acl().consul_token(ConsulToken::ANONYMOUS)?,
     };
-    let roles = token.roles.iter().filter_map(|id| catalog.consul_role(*id));
+    let roles = token.roles.iter().filter_map(|id| catalog.acl().consul_role(*id));
     let roles = roles.filter(|role| has_it(&role.grants)).map(|role| role.name.clone()).collect();
     Some(RuleSource { policy, is_direct: has_it(&token.grants), roles })
 }

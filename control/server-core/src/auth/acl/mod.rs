@@ -207,11 +207,11 @@ impl Callers {
     /// `is_replica` says whether that region gets this one's global tokens.
     pub fn is_local_secret(&self, catalog: &Catalog, secret: &str, region: &str, is_replica: bool) -> bool {
         let digest = pki::sha256(secret.as_bytes());
-        let nomad = catalog.acl_token_by_digest(&digest).cloned().map(ReplicatedObject::Token);
-        let consul = catalog.consul_token_by_digest(&digest).cloned().map(ReplicatedObject::ConsulToken);
+        let nomad = catalog.acl().token_by_digest(&digest).cloned().map(ReplicatedObject::Token);
+        let consul = catalog.acl().consul_token_by_digest(&digest).cloned().map(ReplicatedObject::ConsulToken);
         let is_shared = |token: ReplicatedObject| {
             is_replica && token.is_global()
-                || catalog.authoritative_region() == Some(region) && catalog.is_replicated(&token.key())
+                || catalog.acl().authoritative_region() == Some(region) && catalog.acl().is_replicated(&token.key())
         };
         self.is_root(secret) || !nomad.into_iter().chain(consul).all(is_shared)
     }
@@ -237,7 +237,7 @@ impl Callers {
     pub fn dns_rules(&self, catalog: &Catalog, secret: Option<&str>) -> Option<Rules> {
         let mode = self.enforcement(catalog).consul;
         // Tasks find each other by DNS, so it stays open until somebody writes rules for anonymous access.
-        let is_open = mode == ConsulAclMode::Shared && catalog.acl_policy(AclPolicy::ANONYMOUS).is_none();
+        let is_open = mode == ConsulAclMode::Shared && catalog.acl().policy(AclPolicy::ANONYMOUS).is_none();
         if mode == ConsulAclMode::Disabled || is_open {
             return None;
         }
@@ -303,9 +303,9 @@ fn principal_of(catalog: &Catalog, api: Api, secret: &str) -> Result<Principal, 
     let consul_token = match api {
         Api::Nomad => None,
         Api::Consul if secret == ConsulToken::ANONYMOUS_SECRET => return Ok(Principal::Anonymous),
-        Api::Consul => catalog.consul_token_by_digest(&digest).cloned().map(Principal::ConsulToken),
+        Api::Consul => catalog.acl().consul_token_by_digest(&digest).cloned().map(Principal::ConsulToken),
     };
-    match consul_token.or_else(|| catalog.acl_token_by_digest(&digest).cloned().map(Principal::Token)) {
+    match consul_token.or_else(|| catalog.acl().token_by_digest(&digest).cloned().map(Principal::Token)) {
         Some(principal) => Ok(principal),
         None if is_identity(secret) => {
             TaskIdentity::verify(catalog, secret).map(Principal::Task).map_err(TokenError::Identity)

@@ -33,7 +33,7 @@ impl Rules {
     pub(super) fn on_nomad_api(catalog: &Catalog, principal: &Principal) -> Self {
         let part = |policy: &AclPolicy| (Origin::Policy(policy.name.clone()), policy.rules.clone());
         let named = |names: BTreeSet<&str>| {
-            names.into_iter().filter_map(|name| catalog.acl_policy(name)).map(|policy| part(policy)).collect()
+            names.into_iter().filter_map(|name| catalog.acl().policy(name)).map(|policy| part(policy)).collect()
         };
         let parts: Vec<(Origin, String)> = match principal {
             Principal::Unrestricted | Principal::Root => return Self::management(),
@@ -64,7 +64,7 @@ impl Rules {
         rules.allows_by_default = mode == ConsulAclMode::Allow;
         let token = match principal {
             Principal::ConsulToken(token) => Some(token),
-            Principal::Anonymous => catalog.consul_token(ConsulToken::ANONYMOUS),
+            Principal::Anonymous => catalog.acl().consul_token(ConsulToken::ANONYMOUS),
             _ => None,
         };
         if let Some(token) = token {
@@ -83,7 +83,7 @@ impl Rules {
         let ids: BTreeSet<_> = grants_of(catalog, token).flat_map(|grants| &grants.policies).copied().collect();
         // Beside another policy, a `deny` in that one would win.
         self.is_management = ids.iter().eq([&ConsulPolicy::GLOBAL_MANAGEMENT]);
-        let policies = ids.into_iter().filter_map(|id| catalog.consul_policy(id));
+        let policies = ids.into_iter().filter_map(|id| catalog.acl().consul_policy(id));
         for policy in policies.filter(|policy| applies(&policy.datacenters)) {
             self.add(Origin::ConsulPolicy(policy.id), policy.rules.clone());
         }
@@ -126,13 +126,13 @@ impl Rules {
 
 /// The policies of a token: its own and those of its roles.
 pub fn policies_of<'a>(catalog: &'a Catalog, token: &'a AclToken) -> BTreeSet<&'a str> {
-    let roles = token.roles.iter().filter_map(|id| catalog.acl_role(*id));
+    let roles = token.roles.iter().filter_map(|id| catalog.acl().role(*id));
     token.policies.iter().chain(roles.flat_map(|role| &role.policies)).map(String::as_str).collect()
 }
 
 /// What one of Consul's tokens grants itself, and through its roles.
 pub fn grants_of<'a>(catalog: &'a Catalog, token: &'a ConsulToken) -> impl Iterator<Item = &'a Grants> {
-    let roles = token.roles.iter().filter_map(|id| catalog.consul_role(*id));
+    let roles = token.roles.iter().filter_map(|id| catalog.acl().consul_role(*id));
     [&token.grants].into_iter().chain(roles.map(|role| &role.grants))
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn accept(
     if let Some(other) = duplicate_of(context, &catalog, &hello.node).await {
         return Err(reject(context, duplicate_message(other)));
     }
-    let was_unreachable = catalog.node(node_id).is_some_and(|node| !node.status.is_reachable());
+    let was_unreachable = catalog.nodes().get(node_id).is_some_and(|node| !node.status.is_reachable());
     if was_unreachable {
         // If this handshake is interrupted, the next attempt finds a node that counts as back. The delayed evaluations
         // make sure that its jobs are evaluated nevertheless.
@@ -79,7 +79,8 @@ pub(super) async fn accept(
 /// their sessions would replace the other's, and all nodes would alternate between the two addresses. A node that only
 /// got another address is silent at the old one.
 async fn duplicate_of(context: &SessionContext, catalog: &Catalog, node: &Node) -> Option<IpAddr> {
-    let known = catalog.node(node.id).filter(|known| !is_same_place(known, node) && known.status.is_reachable())?;
+    let known =
+        catalog.nodes().get(node.id).filter(|known| !is_same_place(known, node) && known.status.is_reachable())?;
     context.sessions.is_agent_alive(node.id, context.heartbeat_interval).await.then_some(known.address)
 }
 

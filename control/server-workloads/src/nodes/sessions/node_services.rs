@@ -58,8 +58,12 @@ impl PendingServices {
     /// The node's whole list after the changes.
     fn into_list(self, catalog: &Catalog, node_id: NodeId) -> Registrations {
         let mut all = self.all.unwrap_or_else(|| Registrations {
-            services: catalog.node_services(node_id).map(|service| NodeService::clone(service)).collect(),
-            checks: catalog.node_checks(node_id).to_vec(),
+            services: catalog
+                .registrations()
+                .node_services(node_id)
+                .map(|service| NodeService::clone(service))
+                .collect(),
+            checks: catalog.registrations().node_checks(node_id).to_vec(),
         });
         all.services.retain(|service| !self.services.contains_key(&service.id));
         all.services.extend(self.services.into_values().flatten());
@@ -85,7 +89,7 @@ impl<'a> ServiceCommitter<'a> {
 
     pub async fn commit(&mut self, pending: PendingServices) {
         let catalog = self.context.replica.snapshot();
-        let Some(node) = catalog.node(self.node_id) else { return };
+        let Some(node) = catalog.nodes().get(self.node_id) else { return };
         let is_incremental = pending.all.is_none() && catalog.feature_level() >= features::NODE_SERVICE_CHANGES;
         let left = self.change_bytes_left.checked_sub(pending.change_bytes).filter(|_| is_incremental);
         let committed = match left {
@@ -171,14 +175,15 @@ fn valid_changes(catalog: &Catalog, node: &Node, pending: PendingServices) -> Re
             catalog.check_node_service(node, service).map_err(|reason| log_invalid(node, &id, reason.as_str())).is_ok()
         };
         match service.map(|service| catalog.admit_node_service(service)).filter(is_valid) {
-            service if service.as_ref() == catalog.node_service_by_id(node.id, &id).map(AsRef::as_ref) => {}
+            service
+                if service.as_ref() == catalog.registrations().node_service_by_id(node.id, &id).map(AsRef::as_ref) => {}
             Some(service) => changes.services.push(service),
             None => changes.removed.push(id),
         }
     }
     if let Some(mut checks) = pending.checks {
         remove_invalid(&mut checks).iter().for_each(|(id, reason)| log_invalid(node, id, reason));
-        changes.checks = Some(checks).filter(|checks| checks != catalog.node_checks(node.id));
+        changes.checks = Some(checks).filter(|checks| checks != catalog.registrations().node_checks(node.id));
     }
     changes
 }
@@ -208,7 +213,8 @@ fn remove_invalid(checks: &mut Vec<NodeCheck>) -> Vec<(String, String)> {
 fn is_unchanged(catalog: &Catalog, node_id: NodeId, all: &Registrations) -> bool {
     let mut in_catalog_order: Vec<&NodeService> = all.services.iter().collect();
     in_catalog_order.sort_by_cached_key(|service| service.instance_id());
-    catalog.node_services(node_id).map(AsRef::as_ref).eq(in_catalog_order) && catalog.node_checks(node_id) == all.checks
+    catalog.registrations().node_services(node_id).map(AsRef::as_ref).eq(in_catalog_order)
+        && catalog.registrations().node_checks(node_id) == all.checks
 }
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ impl Outgoing {
 
     fn welcome(&self) -> ServerMessage {
         let catalog = self.context.replica.snapshot();
-        let servers: Vec<SocketAddr> = catalog.servers().map(|server| server.rpc_address).collect();
+        let servers: Vec<SocketAddr> = catalog.cluster().servers().map(|server| server.rpc_address).collect();
         ServerMessage::Welcome {
             feature_level: catalog.feature_level(),
             heartbeat_interval: self.context.heartbeat_interval,
@@ -118,7 +118,7 @@ impl Outgoing {
     /// What the node itself has reported of an allocation is no reason to send it again.
     fn allocations(&mut self, catalog: &Catalog) -> Option<ServerMessage> {
         let live: Vec<_> =
-            catalog.allocs_of_node(self.session.node_id).filter(|alloc| alloc.is_live()).cloned().collect();
+            catalog.allocs().of_node(self.session.node_id).filter(|alloc| alloc.is_live()).cloned().collect();
         let generation = Generation(catalog.index().0);
         let full = || ServerMessage::Allocations { generation, allocs: live.iter().map(for_node).collect() };
         let (generation, message) = match self.allocs_sent.take().map(|(base, sent)| (base, difference(&sent, &live))) {
@@ -187,14 +187,14 @@ const RENEWAL_TIME_PER_NODE: Duration = Duration::from_millis(10);
 /// nothing knows the cluster's first CA. Each message makes it write its files and respond, so thousands of agents must
 /// not get one for every change of the cluster's settings.
 fn trust_update(catalog: &Catalog, sent: &mut Arc<CaState>) -> Option<ServerMessage> {
-    let newest = catalog.ca_state();
+    let newest = catalog.cluster().ca_state();
     if *sent == *newest {
         return None;
     }
     *sent = Arc::clone(newest);
     Some(ServerMessage::Trust {
-        certificates_der: catalog.authorities().map(|authority| authority.certificate_der.clone()).collect(),
-        renew_within: RENEW_WITHIN + RENEWAL_TIME_PER_NODE * catalog.nodes().count() as u32,
+        certificates_der: catalog.cluster().authorities().map(|authority| authority.certificate_der.clone()).collect(),
+        renew_within: RENEW_WITHIN + RENEWAL_TIME_PER_NODE * catalog.nodes().iter().count() as u32,
     })
 }
 

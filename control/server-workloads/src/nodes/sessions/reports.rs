@@ -63,7 +63,7 @@ enum SessionEnd {
 /// new hello brings it back. An agent that was suspended for some seconds does not know that it has to send one.
 fn reason_to_end(catalog: &Catalog, node_id: NodeId, epoch: Epoch) -> Option<SessionEnd> {
     let is_down = |node: &Arc<Node>| node.epoch == epoch && node.status == NodeStatus::Down;
-    match catalog.node(node_id) {
+    match catalog.nodes().get(node_id) {
         _ if is_revoked(catalog, node_id) => Some(SessionEnd::Revoked),
         Some(node) if is_down(node) => Some(SessionEnd::NodeDown),
         Some(_) => None,
@@ -112,7 +112,7 @@ pub(super) fn decode(message: pb::AgentMessage, context: &SessionContext) -> Res
         // A copy, because nothing can be applied while the state itself is borrowed.
         let catalog = context.replica.snapshot();
         for update in updates {
-            update.adjust_for_clock_skew(catalog.alloc(update.alloc_id).map(AsRef::as_ref), sent_at, now);
+            update.adjust_for_clock_skew(catalog.allocs().get(update.alloc_id).map(AsRef::as_ref), sent_at, now);
         }
     }
     Ok(message)
@@ -209,7 +209,7 @@ impl Session {
             AgentMessage::Allocs(updates) => {
                 let catalog = context.replica.snapshot();
                 let is_its_own = |update: &AllocUpdate| {
-                    let node_id = catalog.alloc(update.alloc_id).map(|alloc| alloc.node_id);
+                    let node_id = catalog.allocs().get(update.alloc_id).map(|alloc| alloc.node_id);
                     if node_id.is_some_and(|node_id| node_id != self.node_id) {
                         context.rejections.count(Rejection::Denied);
                     }
@@ -257,7 +257,7 @@ impl Session {
 
 /// Whether a program that registers itself at the node may use the address. The node alone cannot tell.
 pub fn check_address(catalog: &Catalog, node_id: NodeId, address: &str) -> pb::CheckReply {
-    let Some(node) = catalog.node(node_id) else { return pb::CheckReply::default() };
+    let Some(node) = catalog.nodes().get(node_id) else { return pb::CheckReply::default() };
     let checked = match address.parse() {
         Ok(address) => catalog.check_address(node, address),
         Err(_) => Err(model::ValidationError::new("not a valid IP address")),
@@ -303,7 +303,7 @@ async fn report_part(
 /// ones wait to be replaced.
 fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&'a Arc<Job>, EvalTrigger)> {
     let (mut ended, mut turned_healthy) = (BTreeSet::new(), BTreeSet::new());
-    for (alloc, update) in updates.iter().filter_map(|update| Some((catalog.alloc(update.alloc_id)?, update))) {
+    for (alloc, update) in updates.iter().filter_map(|update| Some((catalog.allocs().get(update.alloc_id)?, update))) {
         if ended_early(alloc, update) {
             ended.insert(alloc.job_id());
         } else if !turned_healthy.contains(alloc.job_id()) && turns_healthy(alloc, update) {
@@ -314,7 +314,7 @@ fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&
     turned_healthy.retain(|job_id| has_outdated(catalog, job_id));
     let trigger =
         |job_id| if ended.contains(job_id) { EvalTrigger::AllocUpdate } else { EvalTrigger::DeploymentWatcher };
-    ended.union(&turned_healthy).filter_map(|job_id| Some((catalog.job(job_id)?, trigger(job_id)))).collect()
+    ended.union(&turned_healthy).filter_map(|job_id| Some((catalog.jobs().get(job_id)?, trigger(job_id)))).collect()
 }
 
 fn ended_early(alloc: &Allocation, update: &AllocUpdate) -> bool {
@@ -327,8 +327,10 @@ fn turns_healthy(alloc: &Allocation, update: &AllocUpdate) -> bool {
 }
 
 fn has_outdated(catalog: &Catalog, job_id: &JobId) -> bool {
-    let Some(newest) = catalog.job(job_id).map(|job| job.version).filter(|version| *version > 0) else { return false };
-    let mut live = catalog.allocs_of_job(job_id).filter(|alloc| alloc.is_live());
+    let Some(newest) = catalog.jobs().get(job_id).map(|job| job.version).filter(|version| *version > 0) else {
+        return false;
+    };
+    let mut live = catalog.allocs().of_job(job_id).filter(|alloc| alloc.is_live());
     live.any(|alloc| alloc.job.version != newest && alloc.desired == DesiredStatus::Run)
 }
 

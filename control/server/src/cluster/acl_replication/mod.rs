@@ -132,7 +132,9 @@ impl AclReplication {
 
     /// Tokens that their region can no longer revoke must not stay valid, unless this region takes its place.
     async fn release_abandoned_copies(&self) -> Result<(), ProposeError> {
-        let Some(region) = self.replica.snapshot().authoritative_region().map(str::to_owned) else { return Ok(()) };
+        let Some(region) = self.replica.snapshot().acl().authoritative_region().map(str::to_owned) else {
+            return Ok(());
+        };
         let configured = self.regions.settings().authoritative_region.as_deref();
         if let Ok(link) = self.regions.find(&region) {
             match configured {
@@ -173,7 +175,7 @@ impl AclReplication {
     /// Returns the conflicts.
     async fn copy(&self, region: &str, wanted: &Wanted) -> Result<Vec<String>, FollowError> {
         let (catalog, objects) = (self.replica.snapshot(), wanted.objects());
-        let is_first = catalog.authoritative_region() != Some(region);
+        let is_first = catalog.acl().authoritative_region() != Some(region);
         let planned = tokio::task::spawn_blocking(move || catalog.plan_replication(&objects)).await;
         let plan = planned.map_err(|error| FollowError::Interrupted(error.to_string()))?;
         if is_first || !plan.edits.is_empty() {

@@ -126,11 +126,12 @@ impl Kind {
     fn is_current(self, catalog: &Catalog, text: &str, now: Timestamp) -> bool {
         match self {
             Self::Join => Token::parse(text).is_ok_and(|token| {
-                catalog.established_authority().map(ca::digest) == Some(token.ca_digest)
-                    && catalog.token(&token.digest()).is_some_and(|record| is_fresh(record, now))
+                catalog.cluster().established_authority().map(ca::digest) == Some(token.ca_digest)
+                    && catalog.cluster().join_token(&token.digest()).is_some_and(|record| is_fresh(record, now))
             }),
             Self::Management => catalog
-                .acl_token_by_digest(&pki::sha256(text.as_bytes()))
+                .acl()
+                .token_by_digest(&pki::sha256(text.as_bytes()))
                 .is_some_and(|token| token.is_management && !token.has_expired(now)),
         }
     }

@@ -101,7 +101,7 @@ impl Regions {
     /// This server's hello, with the certificate that the other region has requested.
     pub(super) fn hello(&self, csr_pem: Option<String>, certificate_pem: Option<String>) -> RegionHello {
         let catalog = self.replica.snapshot();
-        let authorities = catalog.authorities().map(|known| known.certificate_der.clone()).collect();
+        let authorities = catalog.cluster().authorities().map(|known| known.certificate_der.clone()).collect();
         let datacenters = self.own_datacenters(&catalog).into_iter().filter(|name| is_valid_name(name));
         let datacenters = datacenters.take(DATACENTERS_MAX).map(str::to_owned).collect();
         let (region, servers, clock_ms) = (self.region.clone(), self.advertised_addresses(), Some(clock_ms()));
@@ -119,7 +119,7 @@ impl Regions {
 
     /// The datacenters of the servers and nodes here.
     pub fn own_datacenters<'a>(&'a self, catalog: &'a Catalog) -> BTreeSet<&'a str> {
-        let nodes = catalog.nodes().map(|node| node.datacenter.as_str());
+        let nodes = catalog.nodes().iter().map(|node| node.datacenter.as_str());
         nodes.chain([self.datacenter.as_str()]).collect()
     }
 
@@ -190,7 +190,7 @@ impl Regions {
         self.replica.read_barrier().await?;
         let mut certificate_pem = None;
         for _ in 0..2 {
-            let Some(link) = self.replica.snapshot().link(id).cloned() else { return Ok(()) };
+            let Some(link) = self.replica.snapshot().regions().link(id).cloned() else { return Ok(()) };
             let message = self.hello(self.renewal_request(&link)?, certificate_pem);
             let call = |channel: Channel| {
                 let message = message.clone();
@@ -208,8 +208,14 @@ impl Regions {
     /// Responds to a hello.
     pub(crate) async fn on_hello(&self, id: LinkId, message: RegionHello) -> Result<RegionHello, RegionError> {
         self.replica.read_barrier().await?;
-        let known =
-            || self.replica.snapshot().link(id).cloned().ok_or_else(|| RegionError::NotLinked(self.region.clone()));
+        let known = || {
+            self.replica
+                .snapshot()
+                .regions()
+                .link(id)
+                .cloned()
+                .ok_or_else(|| RegionError::NotLinked(self.region.clone()))
+        };
         let link = known()?;
         let updated = async { self.update_link(&link, &RemoteRegion::parse(Some(message))?).await }.await;
         self.report(id, "its hello", updated.as_ref().err().map(ToString::to_string));

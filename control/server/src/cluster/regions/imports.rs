@@ -60,7 +60,7 @@ impl Regions {
                 () = deposed => {}
                 () = Arc::clone(&self).follow_links() => {}
             }
-            for link in self.replica.snapshot().links() {
+            for link in self.replica.snapshot().regions().links() {
                 self.report(link.id, PART, None);
             }
         }
@@ -75,7 +75,10 @@ impl Regions {
         loop {
             let catalog = self.replica.snapshot();
             if catalog.feature_level() >= features::REGION_SERVICES {
-                catalog.links().for_each(|link| tasks.run(link.id, Arc::clone(&self).follow_until_removed(link.id)));
+                catalog
+                    .regions()
+                    .links()
+                    .for_each(|link| tasks.run(link.id, Arc::clone(&self).follow_until_removed(link.id)));
             }
             drop(catalog);
             changes.changed().await;
@@ -136,7 +139,7 @@ impl Regions {
 
     /// Returns once the stream has brought the region's whole state.
     async fn open(&self, id: LinkId, budget: &mut Budget) -> Result<Stream, StreamError> {
-        let link = self.replica.snapshot().link(id).cloned().ok_or(StreamError::Ended)?;
+        let link = self.replica.snapshot().regions().link(id).cloned().ok_or(StreamError::Ended)?;
         let call = |channel| async move {
             let mut client = ExportsClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
             client.watch(pb::WatchExportsRequest {}).await

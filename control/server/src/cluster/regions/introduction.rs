@@ -31,7 +31,7 @@ impl Regions {
     pub(super) async fn seek_introductions(self: Arc<Self>) {
         // When each region is tried next, and the delay before that.
         let mut retries: BTreeMap<String, (Instant, Duration)> = BTreeMap::new();
-        while self.replica.snapshot().links().next().is_some() {
+        while self.replica.snapshot().regions().links().next().is_some() {
             let wanted =
                 if self.replica.is_leader() { self.gossip.directory.lock().introductions() } else { BTreeMap::new() };
             retries.retain(|region, _| wanted.contains_key(region));

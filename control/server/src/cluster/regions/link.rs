@@ -52,7 +52,7 @@ impl Regions {
                     "token: expected a region token, found role {role}; create one with `meshctl region invite`"
                 )));
             }
-            if self.replica.snapshot().authorities().any(|own| ca::digest(own) == parsed.ca_digest) {
+            if self.replica.snapshot().cluster().authorities().any(|own| ca::digest(own) == parsed.ca_digest) {
                 return Err(RegionError::Itself);
             }
             let key = KeyAndRequest::generate().map_err(|error| RegionError::Credentials(error.into()))?;

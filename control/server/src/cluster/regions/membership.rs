@@ -82,10 +82,10 @@ impl Regions {
             datacenter: Some(self.datacenter.clone()).filter(|name| is_valid_name(name)).unwrap_or_default(),
             is_alive: true,
         };
-        let servers = catalog.servers().filter(|server| is_valid_name(&server.name)).map(server);
+        let servers = catalog.cluster().servers().filter(|server| is_valid_name(&server.name)).map(server);
         let datacenters = self.own_datacenters(catalog).into_iter().filter(|name| is_valid_name(name));
         // The first authority identifies a cluster even after it was replaced.
-        let cluster_id = catalog.bootstrap_record().map(|record| hex(&ca::digest(&record.authority)[..8]));
+        let cluster_id = catalog.cluster().bootstrap_record().map(|record| hex(&ca::digest(&record.authority)[..8]));
         self.gossip.directory.lock().set_own(gossip::Region {
             name: self.region.clone(),
             cluster_id: cluster_id.unwrap_or_default(),
@@ -102,14 +102,14 @@ impl Regions {
             let is_reachable = self.health(link.id).is_reachable;
             (link.region.clone(), gossip::Link { introduced_by, is_reachable, addresses: link.servers.clone() })
         };
-        let links = catalog.links().map(link).collect();
-        self.gossip.directory.lock().set_links(links, catalog.revoked_regions().cloned().collect());
+        let links = catalog.regions().links().map(link).collect();
+        self.gossip.directory.lock().set_links(links, catalog.regions().revoked().cloned().collect());
     }
 
     /// Advances the failure detector, and passes what it and the connections have found on to the directory.
     pub(super) fn gossip_step(&self, catalog: &Catalog) {
         let mut connected = BTreeSet::new();
-        for link in catalog.links() {
+        for link in catalog.regions().links() {
             let name = |server: &String| ServerName { region: link.region.clone(), server: server.clone() };
             self.contacts.with(link.id, |contact| connected.extend(contact.paths.servers().map(name)));
         }
@@ -124,7 +124,7 @@ impl Regions {
         self.gossip.directory.lock().set_alive_servers(alive);
         let advertisement = self.gossip.directory.lock().advertisement();
         *self.gossip.advertised.lock() = Some((advertisement.digest(), Arc::new(advertisement)));
-        for link in catalog.links() {
+        for link in catalog.regions().links() {
             let is_alive = self.gossip.directory.lock().is_alive(&link.region);
             self.set_witnessed(link.id, is_alive);
         }

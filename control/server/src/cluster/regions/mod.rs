@@ -164,11 +164,16 @@ impl Regions {
 
     /// The link to a region.
     pub fn find(&self, region: &str) -> Result<Arc<RegionLink>, RegionError> {
-        self.replica.snapshot().link_to(region).cloned().ok_or_else(|| RegionError::NotLinked(region.to_owned()))
+        self.replica
+            .snapshot()
+            .regions()
+            .link_to(region)
+            .cloned()
+            .ok_or_else(|| RegionError::NotLinked(region.to_owned()))
     }
 
     fn link(&self, id: LinkId) -> Option<Arc<RegionLink>> {
-        self.replica.catalog().borrow().link(id).cloned()
+        self.replica.catalog().borrow().regions().link(id).cloned()
     }
 }
 
@@ -181,7 +186,7 @@ pub(crate) fn calling_link<T>(request: &Request<T>) -> Result<Arc<RegionLink>, S
 /// Resolves when the link is removed.
 pub async fn when_removed(replica: Arc<Replica>, id: LinkId) {
     let watch = replica.watches().subscribe(vec![Topic::Table(Table::Cluster)]);
-    while replica.snapshot().link(id).is_some() {
+    while replica.snapshot().regions().link(id).is_some() {
         watch.changed().await;
     }
 }

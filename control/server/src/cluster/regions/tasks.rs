@@ -23,8 +23,8 @@ impl Regions {
         let (mut links, mut introductions, mut steps) = (KeyedTasks::default(), KeyedTasks::default(), 0u64);
         loop {
             let catalog = self.replica.snapshot();
-            self.contacts.lock().retain(|id, _| catalog.link(*id).is_some());
-            if catalog.links().next().is_none() {
+            self.contacts.lock().retain(|id, _| catalog.regions().link(*id).is_some());
+            if catalog.regions().links().next().is_none() {
                 drop(catalog);
                 steps = 0;
                 changes.changed().await;
@@ -35,7 +35,7 @@ impl Regions {
             }
             steps += 1;
             self.gossip_step(&catalog);
-            for link in catalog.links() {
+            for link in catalog.regions().links() {
                 links.run(link.id, Arc::clone(&self).maintain(link.id));
             }
             drop(catalog);

@@ -160,7 +160,8 @@ impl Regions {
     }
 
     pub(super) fn lease(&self, link: &RegionLink, path: &Path) -> Result<Lease, LinkCredentialsError> {
-        let is_own = |address: &SocketAddr| self.replica.snapshot().servers().any(|own| own.rpc_address == *address);
+        let is_own =
+            |address: &SocketAddr| self.replica.snapshot().cluster().servers().any(|own| own.rpc_address == *address);
         let connection = match path {
             // A region behind NAT may have the same private addresses as this one.
             Path::Direct(server) if is_own(server) => Err(LinkCredentialsError::OwnAddress),

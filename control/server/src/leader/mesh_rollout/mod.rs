@@ -56,17 +56,17 @@ pub(crate) async fn run(replica: &Replica, sessions: &Sessions, default_mode: Op
     let (mut stored, mut entries) = Default::default();
     loop {
         let catalog = replica.snapshot();
-        if stored != *catalog.config_entries() {
-            (stored, entries) = (model::StoredEntries::clone(catalog.config_entries()), read_entries(&catalog));
+        if stored != *catalog.mesh().config_entries() {
+            (stored, entries) = (model::StoredEntries::clone(catalog.mesh().config_entries()), read_entries(&catalog));
         }
         let modes = only_modes(&modes::requested(&catalog, &entries));
         if let Some(change) = next_change(&catalog, sessions, &modes, default_mode) {
             match replica.propose(Command::ChangeMesh(change.clone())).await {
-                Ok(_) => log_steps(catalog.mesh_rollout(), &change, &modes),
+                Ok(_) => log_steps(catalog.mesh().rollout(), &change, &modes),
                 Err(error) => tracing::warn!(%error, "failed to advance the rollout of mTLS modes; will retry"),
             }
         }
-        let is_moving = forbidding_holds(catalog.mesh_rollout(), &modes).is_some();
+        let is_moving = forbidding_holds(catalog.mesh().rollout(), &modes).is_some();
         tokio::time::sleep(MOVING_INTERVAL).await;
         if !is_moving {
             let _ = tokio::time::timeout(IDLE_INTERVAL, changes.changed()).await;
@@ -75,7 +75,7 @@ pub(crate) async fn run(replica: &Replica, sessions: &Sessions, default_mode: Op
 }
 
 pub(crate) fn status(catalog: &Catalog, sessions: &Sessions) -> RolloutStatus {
-    let (rollout, progress) = (catalog.mesh_rollout(), sessions.mesh_progress());
+    let (rollout, progress) = (catalog.mesh().rollout(), sessions.mesh_progress());
     let requested = modes::requested(catalog, &read_entries(catalog));
     let modes = only_modes(&requested);
     let scope = |scope: MeshScope| ScopeStatus {
@@ -100,7 +100,7 @@ pub(crate) fn status(catalog: &Catalog, sessions: &Sessions) -> RolloutStatus {
 
 /// Entries that this release cannot read are left out.
 pub(crate) fn read_entries(catalog: &Catalog) -> ConfigEntries {
-    ConfigEntries::from_stored(catalog.config_entries().values().map(|entry| entry.body.as_str())).0
+    ConfigEntries::from_stored(catalog.mesh().config_entries().values().map(|entry| entry.body.as_str())).0
 }
 
 fn next_change(
@@ -109,11 +109,11 @@ fn next_change(
     modes: &Scoped<MtlsMode>,
     default_mode: Option<MtlsMode>,
 ) -> Option<MeshChange> {
-    let rollout = catalog.mesh_rollout();
+    let rollout = catalog.mesh().rollout();
     if catalog.feature_level() < features::MESH_CONFIG {
         return None;
     }
-    if let Some(mode) = default_mode.filter(|mode| catalog.mesh_settings().default_mode != Some(*mode)) {
+    if let Some(mode) = default_mode.filter(|mode| catalog.mesh().settings().default_mode != Some(*mode)) {
         return Some(MeshChange::SetDefaultMode(mode));
     }
     if !rollout.is_active() && modes.values().all(|mode| mode == MtlsMode::Off) {
@@ -146,7 +146,7 @@ fn nodes<'a>(catalog: &Catalog, progress: &'a HashMap<NodeId, MeshProgress>) -> 
             report: progress.and_then(|progress| progress.report.as_ref()),
         }
     };
-    catalog.nodes().map(of_node).collect()
+    catalog.nodes().iter().map(of_node).collect()
 }
 
 fn log_steps(before: &Rollout, change: &MeshChange, modes: &Scoped<MtlsMode>) {

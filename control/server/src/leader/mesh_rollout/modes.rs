@@ -29,7 +29,7 @@ impl ModeSource {
 }
 
 pub(crate) fn requested(catalog: &Catalog, entries: &ConfigEntries) -> Scoped<(MtlsMode, ModeSource)> {
-    let settings = catalog.mesh_settings();
+    let settings = catalog.mesh().settings();
     let from = |source| move |(scope, mode): (MeshScope, MtlsMode)| (scope, (mode, source));
     let default = settings.default_mode.map(|mode| (MeshScope::Cluster, mode));
     let written: Vec<_> = (entries.mtls_modes().map(from(ModeSource::ConfigEntry)))
@@ -48,10 +48,10 @@ fn of_jobs(catalog: &Catalog, inherited: impl Fn(&MeshScope) -> MtlsMode) -> Vec
         job.groups.iter().flat_map(|group| &group.services)
     }
     let is_transparent = |service: &Service| service.connect.as_ref().is_some_and(|own| own.transparent.is_some());
-    let transparent = catalog.connect_jobs().filter(|job| services(job).any(is_transparent));
+    let transparent = catalog.jobs().with_connect().filter(|job| services(job).any(is_transparent));
     let namespaces: BTreeSet<&str> = transparent.map(|job| job.id.namespace()).collect();
     let mut modes = BTreeMap::new();
-    for job in catalog.connect_jobs() {
+    for job in catalog.jobs().with_connect() {
         for service in services(job) {
             let scope = MeshScope::Service(namespace::key(job.id.namespace(), &service.name).into_owned());
             let current = inherited(&scope);
@@ -81,7 +81,7 @@ fn of_jobs(catalog: &Catalog, inherited: impl Fn(&MeshScope) -> MtlsMode) -> Vec
 fn has_other_than_gateways(catalog: &Catalog, scope: &MeshScope) -> bool {
     let MeshScope::Service(key) = scope else { return false };
     let (namespace, name) = namespace::split(key);
-    let jobs = catalog.jobs().filter(|job| !job.stopped && job.id.namespace() == namespace);
+    let jobs = catalog.jobs().iter().filter(|job| !job.stopped && job.id.namespace() == namespace);
     let mut services = jobs.flat_map(|job| &job.groups).flat_map(|group| group.all_services());
     services.any(|one| one.name == name && one.gateway.as_ref().is_none_or(|own| own.kind != GatewayKind::Ingress))
 }

@@ -44,7 +44,7 @@ impl Region {
     }
 
     pub fn record(&self, id: &JobId) -> Option<&JobRecord> {
-        self.catalog.job_record(id).map(AsRef::as_ref)
+        self.catalog.jobs().record(id).map(AsRef::as_ref)
     }
 
     /// The job version of each running allocation.
@@ -53,7 +53,7 @@ impl Region {
     }
 
     pub fn running(&self, id: &JobId) -> impl Iterator<Item = &Arc<Allocation>> {
-        self.catalog.allocs_of_job(id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run)
+        self.catalog.allocs().of_job(id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run)
     }
 
     pub fn register(&mut self, job: &Job) -> Result<(), String> {
@@ -84,7 +84,7 @@ impl Region {
 
     pub fn step(&mut self, now: Duration) -> Result<(), String> {
         self.time = self.time.plus(Duration::from_secs(1));
-        let ids: Vec<JobId> = self.catalog.jobs().map(|job| job.id.clone()).collect();
+        let ids: Vec<JobId> = self.catalog.jobs().iter().map(|job| job.id.clone()).collect();
         for id in &ids {
             self.schedule(id)?;
             self.coordinate(id, now)?;
@@ -101,7 +101,7 @@ impl Region {
     fn coordinate(&mut self, id: &JobId, now: Duration) -> Result<(), String> {
         let decisions = self.record(id).map(|stored| multiregion::decide(&self.catalog, stored, &self.peers, now));
         for decision in decisions.unwrap_or_default() {
-            let is_settled = self.catalog.latest_deployment(id).is_some_and(|latest| !latest.is_active());
+            let is_settled = self.catalog.deployments().latest(id).is_some_and(|latest| !latest.is_active());
             let kept = (is_settled && matches!(decision, Decision::SetTakeover(_))).then(|| self.own_allocs(id));
             let command = decision.into_command(self.eval(id));
             self.apply(command)?;
@@ -115,19 +115,19 @@ impl Region {
 
     fn own_allocs(&self, id: &JobId) -> BTreeSet<AllocId> {
         let is_own = |alloc: &&Arc<Allocation>| alloc.task_group().is_some_and(|group| alloc.slot < group.count);
-        let count = self.catalog.job(id).map_or(0, |job| job.groups[0].count);
+        let count = self.catalog.jobs().get(id).map_or(0, |job| job.groups[0].count);
         self.running(id).filter(is_own).filter(|alloc| alloc.slot < count).map(|alloc| alloc.id).collect()
     }
 
     fn schedule(&mut self, id: &JobId) -> Result<(), String> {
-        let pending = self.catalog.evals_of_job(id).filter(|eval| eval.status == EvalStatus::Pending);
+        let pending = self.catalog.evals().of_job(id).filter(|eval| eval.status == EvalStatus::Pending);
         let (Some(eval), Some(stored)) = (pending.max_by_key(|eval| eval.created_at_index), self.record(id)) else {
             return Ok(());
         };
-        let live = self.catalog.allocs().filter(|alloc| alloc.is_live());
-        let state = ClusterState::of(self.catalog.index(), self.catalog.nodes(), live);
-        let allocs = self.catalog.allocs_of_job(id).map(AsRef::as_ref).collect();
-        let deployment = self.catalog.latest_deployment(id).map(AsRef::as_ref);
+        let live = self.catalog.allocs().iter().filter(|alloc| alloc.is_live());
+        let state = ClusterState::of(self.catalog.index(), self.catalog.nodes().iter(), live);
+        let allocs = self.catalog.allocs().of_job(id).map(AsRef::as_ref).collect();
+        let deployment = self.catalog.deployments().latest(id).map(AsRef::as_ref);
         let view = ClusterView::new(&state, &stored.versions, allocs, deployment);
         let view = ClusterView { regional: RegionalView::of(stored), ..view };
         let plan = scheduler::plan(&view, eval, Some(stored.newest().as_ref()), self.time, 0);
@@ -155,7 +155,7 @@ impl Region {
             })
         };
         let updates: Vec<_> =
-            self.catalog.allocs_of_job(id).filter(|alloc| alloc.is_live()).filter_map(update).collect();
+            self.catalog.allocs().of_job(id).filter(|alloc| alloc.is_live()).filter_map(update).collect();
         if updates.is_empty() {
             return Ok(());
         }
@@ -164,12 +164,12 @@ impl Region {
     }
 
     fn watch_deployment(&mut self, id: &JobId) -> Result<(), String> {
-        let Some(deployment) = self.catalog.latest_deployment(id).filter(|latest| latest.is_active()) else {
+        let Some(deployment) = self.catalog.deployments().latest(id).filter(|latest| latest.is_active()) else {
             return Ok(());
         };
-        let allocs = self.catalog.allocs_of_job(id).map(AsRef::as_ref);
+        let allocs = self.catalog.allocs().of_job(id).map(AsRef::as_ref);
         let update =
-            scheduler::watch_deployment(deployment, self.catalog.job_versions(id), allocs, |_| None, self.time);
+            scheduler::watch_deployment(deployment, self.catalog.jobs().versions(id), allocs, |_| None, self.time);
         if update.changes_nothing() {
             return Ok(());
         }

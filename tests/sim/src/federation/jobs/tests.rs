@@ -92,7 +92,7 @@ fn shares_return_after_outages_and_one_way_partitions() {
             let (is_up, reaches) = (|at: usize| down >> at & 1 == 0, |from: usize, _: usize| deaf >> from & 1 == 0);
             jobs.step(Duration::from_secs(second), &is_up, &reaches)
                 .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-            let records = jobs.regions.iter().flat_map(|region| region.catalog.multiregion_jobs());
+            let records = jobs.regions.iter().flat_map(|region| region.catalog.jobs().multiregion());
             takeovers += records.filter(|stored| !stored.regional.taken_over.is_empty()).count();
         }
         assert!(takeovers > 0, "seed {seed}");

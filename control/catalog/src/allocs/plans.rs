@@ -1,0 +1,273 @@
+//! Applies plans of the scheduler. A plan is optimistic, because it was made from an older
+//! snapshot: each of its parts is checked against the newest state. Parts that no longer hold are
+//! left out and reported, the others take effect.
+
+use super::slots::SlotHolders;
+use crate::deployments::deployment_membership;
+use crate::{ApplyContext, Catalog};
+use model::scheduling::capacity;
+use model::{
+    AllocId, Allocation, ClientStatus, DesiredStatus, EvalId, Evaluation, Index, Job, JobId, JobRecord, Node, Plan,
+    PlannedStop, QuotaUsage, Refusal, TaskGroup, csi,
+};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+impl Catalog {
+    /// Registers a job together with a plan made for it. If somebody else changed the job in
+    /// between, none of the plan takes effect.
+    pub(crate) fn place_job(
+        &mut self,
+        at: ApplyContext,
+        job: &Job,
+        eval: &Evaluation,
+        enforce_index: Option<Index>,
+        plan: &Plan,
+    ) -> Result<Vec<AllocId>, Refusal> {
+        self.jobs.check_index(&job.id, enforce_index)?;
+        self.namespaces.admit_job(job)?;
+        let is_outdated = self.is_outdated(plan);
+        self.register_job(at, job, eval)?;
+        // A plan with a follow-up time needs a follow-up evaluation, and there is none here.
+        let is_self_contained = plan.follow_up_at.is_none() && !job.is_template();
+        if !is_outdated && is_self_contained && (plan.eval_id, &plan.job_id) == (eval.id, &job.id) {
+            self.commit_plan(at, plan, None)
+        } else {
+            Ok(affected_allocs(plan))
+        }
+    }
+
+    pub(crate) fn apply_plan(
+        &mut self,
+        at: ApplyContext,
+        plan: &Plan,
+        follow_up: Option<&Evaluation>,
+    ) -> Result<Vec<AllocId>, Refusal> {
+        self.evals.awaiting_plan(plan)?;
+        if let Some(follow_up) = follow_up.filter(|follow_up| follow_up.job_id != plan.job_id) {
+            return Err(Refusal::EvalMismatch { id: follow_up.id, job_id: follow_up.job_id.clone() });
+        }
+        if self.is_outdated(plan) { Ok(affected_allocs(plan)) } else { self.commit_plan(at, plan, follow_up) }
+    }
+
+    /// Applies the plan in part if necessary, or all or nothing if the job wants that (`all_at_once`).
+    fn commit_plan(
+        &mut self,
+        at: ApplyContext,
+        plan: &Plan,
+        follow_up: Option<&Evaluation>,
+    ) -> Result<Vec<AllocId>, Refusal> {
+        if !self.jobs.get(&plan.job_id).is_some_and(|job| job.all_at_once) {
+            return self.commit_what_fits(at, plan, follow_up);
+        }
+        let mut trial = self.clone();
+        let dropped = trial.commit_what_fits(at, plan, follow_up)?;
+        if !dropped.is_empty() {
+            return Ok(affected_allocs(plan));
+        }
+        *self = trial;
+        Ok(dropped)
+    }
+
+    fn commit_what_fits(
+        &mut self,
+        at: ApplyContext,
+        plan: &Plan,
+        follow_up: Option<&Evaluation>,
+    ) -> Result<Vec<AllocId>, Refusal> {
+        let eval = self.evals.awaiting_plan(plan)?;
+        let mut dropped = Vec::new();
+        let mut ended = BTreeSet::new();
+
+        // Stops come first, because the placements may need their slots.
+        for stop in &plan.stops {
+            match self.stop_alloc(at, &plan.job_id, stop) {
+                Some(alloc) if !alloc.is_live() => {
+                    ended.insert(alloc.job_id().clone());
+                }
+                Some(_) => {}
+                None => dropped.push(stop.alloc_id),
+            }
+        }
+
+        // The deployment starts before the updates and placements, so that those become part of it.
+        if let Some(deployment) = &plan.deployment {
+            self.start_deployment(at, &plan.job_id, deployment);
+        }
+        for id in &plan.in_place {
+            if !self.update_in_place(at, &plan.job_id, *id) {
+                dropped.push(*id);
+            }
+        }
+        dropped.extend(self.place_all(at, plan));
+        self.update_deployment_counts(at, &plan.job_id);
+
+        self.upsert_evals(at, &plan.preemption_evals);
+        if !plan.is_partial || !dropped.is_empty() {
+            self.evals.conclude(at, &mut self.indexes, &eval, plan, dropped.is_empty());
+        }
+        if let Some(follow_up) = follow_up {
+            self.upsert_eval(at, follow_up);
+        }
+        self.on_allocs_terminated(at, ended);
+        Ok(dropped)
+    }
+
+    /// Whether the job was registered again or stopped after the state that the plan was made from.
+    /// None of the plan takes effect then.
+    fn is_outdated(&self, plan: &Plan) -> bool {
+        let job_changed = |stored: &Arc<JobRecord>| stored.job_modified_at_index > plan.snapshot_index;
+        self.jobs.record(&plan.job_id).is_some_and(job_changed)
+            || (self.rules().rejects_stale_plans
+                && (self.evals.is_plan_superseded(plan) || self.deployments.predates_promotion(plan)))
+    }
+
+    /// Carries out a planned stop. Returns the changed allocation, or `None` if the stop is no longer valid.
+    fn stop_alloc(&mut self, at: ApplyContext, job_id: &JobId, stop: &PlannedStop) -> Option<Arc<Allocation>> {
+        let alloc = self.allocs.get(stop.alloc_id).filter(|alloc| alloc.is_live()).cloned()?;
+        if alloc.job_id() != job_id && !self.jobs.may_preempt(job_id, &alloc) {
+            return None;
+        }
+        if stop.client.is_some() && !self.nodes.has_lost_node_of(&alloc) {
+            return None;
+        }
+        let client = stop.client.filter(|client| client.is_terminal()).unwrap_or(alloc.client);
+        let client_description = match stop.client {
+            Some(ClientStatus::Lost) => "its node is down".to_owned(),
+            _ => alloc.client_description.clone(),
+        };
+        self.put_alloc(
+            at,
+            Allocation {
+                desired: DesiredStatus::Stop,
+                desired_description: stop.reason.clone(),
+                client,
+                client_description,
+                ..Allocation::clone(&alloc)
+            },
+        );
+        self.allocs.get(alloc.id).cloned()
+    }
+
+    fn update_in_place(&mut self, at: ApplyContext, job_id: &JobId, id: AllocId) -> bool {
+        let Some(alloc) = self.allocs.live_of_job(job_id, id) else { return false };
+        let Some(job) = self.jobs.get(job_id).filter(|job| !job.stopped && job.group(&alloc.group).is_some()).cloned()
+        else {
+            return false;
+        };
+        let deployment =
+            deployment_membership(self.deployments.active(job_id).map(AsRef::as_ref), at, &job, &alloc.group, false);
+        let updated = Allocation { job: job.clone(), deployment, ..Allocation::clone(&alloc) };
+        if !self.can_resize(&alloc, &updated) {
+            return false;
+        }
+        self.put_alloc(at, updated);
+        true
+    }
+
+    /// Whether the allocation can become `updated` while it runs: it needs the same resources, or its group can be
+    /// resized and node and quota have capacity for the difference.
+    fn can_resize(&self, alloc: &Allocation, updated: &Allocation) -> bool {
+        let current = capacity::demand_of(alloc);
+        let wanted = capacity::demand_of(updated);
+        let more = QuotaUsage::of(updated).minus(QuotaUsage::of(alloc));
+        if current == wanted && more == QuotaUsage::default() {
+            return true;
+        }
+        let node = self.nodes.get(alloc.node_id);
+        let on_node = self.allocs.on_node(alloc.node_id);
+        updated.task_group().is_some_and(TaskGroup::resizes)
+            && node.zip(on_node).is_some_and(|(node, on_node)| {
+                on_node.usage.resources.minus(current).plus(wanted).fits_in(node.resources)
+            })
+            && self
+                .namespaces
+                .quota_budget(alloc.job_id().namespace())
+                .is_none_or(|mut budget| budget.reserve(more).is_ok())
+    }
+
+    /// Places the plan's allocations. Returns those that were left out.
+    fn place_all(&mut self, at: ApplyContext, plan: &Plan) -> Vec<AllocId> {
+        let Some(stored) = self.jobs.record(&plan.job_id).filter(|_| !plan.placements.is_empty()).cloned() else {
+            return plan.placements.iter().map(|alloc| alloc.id).collect();
+        };
+        let deployment = self.deployments.active(&plan.job_id).cloned();
+        let mut holders = SlotHolders::of(plan, self);
+        let namespace = plan.job_id.namespace();
+        let mut budget = self.namespaces.quota_budget(namespace);
+        let mut counted = QuotaUsage::default();
+        let mut placed = Vec::with_capacity(plan.placements.len());
+        let mut rejected = Vec::new();
+        for planned in &plan.placements {
+            let job = stored.versions.iter().find(|job| job.version == planned.job.version);
+            let job = job.filter(|_| !stored.newest().stopped && *planned.job_id() == plan.job_id);
+            let Some(mut alloc) = job.and_then(|job| self.new_alloc(at, plan.eval_id, job, planned, &holders)) else {
+                rejected.push(planned.id);
+                continue;
+            };
+            let share = QuotaUsage::of(&alloc);
+            if budget.as_mut().is_some_and(|budget| budget.reserve(share).is_err()) {
+                rejected.push(planned.id);
+                continue;
+            }
+            counted = counted.plus(share);
+            alloc.deployment =
+                deployment_membership(deployment.as_deref(), at, &alloc.job, &alloc.group, planned.is_canary());
+            let alloc = Arc::new(alloc);
+            holders.add(&alloc);
+            placed.push(alloc.id);
+            self.claim_resources(&alloc);
+            self.allocs.by_id.insert(alloc.id, alloc);
+        }
+
+        // Quota usage and the index by job are updated once for the whole plan, which may have thousands of placements.
+        self.namespaces.update_usage(namespace, QuotaUsage::default(), counted, at.index);
+        self.allocs.index_placed(at, &mut self.indexes, &plan.job_id, placed);
+        self.grow_address_blocks(at, plan.placements.iter().map(|alloc| alloc.node_id).collect());
+        rejected
+    }
+
+    /// Builds the new allocation, or returns `None` if it no longer fits.
+    fn new_alloc(
+        &self,
+        at: ApplyContext,
+        eval_id: EvalId,
+        job: &Arc<Job>,
+        planned: &Allocation,
+        holders: &SlotHolders,
+    ) -> Option<Allocation> {
+        let group = job.group(&planned.group).filter(|group| self.jobs.has_slot(&job.id, group, planned.slot))?;
+        let node = self.nodes.get(planned.node_id).filter(|node| node.is_schedulable())?;
+        if self.allocs.by_id.contains_key(&planned.id)
+            || !holders.admits(group, planned)
+            || !self.fits(node, group, planned)
+        {
+            return None;
+        }
+        Some(Allocation {
+            node_name: node.name.clone(),
+            slot: planned.slot,
+            ports: planned.ports.clone(),
+            grants: planned.grants.clone(),
+            previous: planned.previous,
+            reschedules: planned.reschedules,
+            metrics: planned.metrics.clone(),
+            created_at_index: at.index,
+            modified_at_index: at.index,
+            ..Allocation::pending(planned.id, eval_id, node.id, Arc::clone(job), &group.name, at.time)
+        })
+    }
+
+    fn fits(&self, node: &Node, group: &TaskGroup, planned: &Allocation) -> bool {
+        let idle = capacity::Usage::default();
+        let usage = self.allocs.on_node(node.id).map_or(&idle, |on_node| &on_node.usage);
+        let wanted = csi::VolumeClaimant { namespace: planned.job_id().namespace(), group, slot: planned.slot };
+        usage.exhausted_by_alloc(node, group, planned).is_empty()
+            && csi::unavailable_volumes(&self.volumes, node, &usage.inventory, wanted).is_empty()
+    }
+}
+
+fn affected_allocs(plan: &Plan) -> Vec<AllocId> {
+    let stops = plan.stops.iter().map(|stop| stop.alloc_id);
+    stops.chain(plan.in_place.iter().copied()).chain(plan.placements.iter().map(|alloc| alloc.id)).collect()
+}

@@ -1,0 +1,75 @@
+//! Tracks which allocations hold the slots of a job while a plan is applied, so that no slot is filled twice.
+
+use crate::Catalog;
+use model::{Allocation, DesiredStatus, NodeId, Plan, TaskGroup, UpdateOrder};
+use std::collections::BTreeMap;
+
+/// The job versions that hold each slot of the plan's job. Slots of system jobs are per node.
+pub(super) struct SlotHolders {
+    /// Whether an older version may be placed again beside its canary.
+    old_may_return: bool,
+    /// Group names; keys refer to them by position.
+    groups: Vec<String>,
+    slots: BTreeMap<SlotKey, SlotHolder>,
+}
+
+type SlotKey = (usize, u32, Option<NodeId>);
+
+/// The version that holds a slot, and the number of allocations there.
+struct SlotHolder {
+    version: u64,
+    /// Whether the holder is a canary.
+    is_canary: bool,
+    count: u32,
+}
+
+impl SlotHolders {
+    /// Collects the holders once for all placements of a plan.
+    pub(super) fn of(plan: &Plan, catalog: &Catalog) -> Self {
+        let old_may_return = catalog.rules().restores_beside_canary;
+        let mut holders = Self { old_may_return, groups: Vec::new(), slots: BTreeMap::new() };
+        // Allocations on unreachable nodes do not prevent a replacement elsewhere.
+        let reachable = |id| catalog.nodes.get(id).is_some_and(|node| node.status.is_reachable());
+        let live = catalog.allocs.of_job(&plan.job_id).filter(|alloc| alloc.is_live());
+        let running = live.filter(|alloc| reachable(alloc.node_id));
+        for alloc in running.filter(|alloc| alloc.desired == DesiredStatus::Run) {
+            holders.add(alloc);
+        }
+        holders
+    }
+
+    pub(super) fn add(&mut self, alloc: &Allocation) {
+        let key = self.key_of(alloc).unwrap_or_else(|| {
+            self.groups.push(alloc.group.clone());
+            slot_key(self.groups.len() - 1, alloc)
+        });
+        let holder = SlotHolder { version: alloc.job.version, is_canary: alloc.is_canary(), count: 0 };
+        self.slots.entry(key).or_insert(holder).count += 1;
+    }
+
+    /// Whether the slot is free for `planned`. An allocation that is being stopped has already given up its slot,
+    /// though not its resources. A canary, or the new allocation of a start-first update, may run beside one older
+    /// version that still holds the slot.
+    pub(super) fn admits(&self, group: &TaskGroup, planned: &Allocation) -> bool {
+        let starts_first = group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst);
+        match self.key_of(planned).and_then(|key| self.slots.get(&key)) {
+            None => true,
+            Some(SlotHolder { version, count: 1, .. }) if *version < planned.job.version => {
+                planned.is_canary() || starts_first
+            }
+            // The older version beside which a canary was placed may come back.
+            Some(SlotHolder { version, count: 1, is_canary: true }) => {
+                self.old_may_return && *version > planned.job.version
+            }
+            Some(_) => false,
+        }
+    }
+
+    fn key_of(&self, alloc: &Allocation) -> Option<SlotKey> {
+        Some(slot_key(self.groups.iter().position(|group| *group == alloc.group)?, alloc))
+    }
+}
+
+fn slot_key(group: usize, alloc: &Allocation) -> SlotKey {
+    (group, alloc.slot, alloc.job.kind.is_system().then_some(alloc.node_id))
+}

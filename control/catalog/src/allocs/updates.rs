@@ -1,0 +1,105 @@
+//! Applies the reports of nodes on their allocations. A report is cut down to what the job declares, and its texts are
+//! bounded in size.
+
+use crate::initial_level::LevelRules;
+use crate::{ApplyContext, Catalog};
+use model::{
+    AllocId, AllocUpdate, Allocation, ByName, CheckState, Epoch, NetworkMode, Node, NodeId, Refusal, TaskGroup,
+    TaskState,
+};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+const TEXT_LEN_MAX: usize = 4096;
+
+impl Catalog {
+    /// Applies a node's reports. Returns the allocations whose reports were rejected.
+    pub(crate) fn update_allocs(
+        &mut self,
+        at: ApplyContext,
+        node_id: NodeId,
+        epoch: Epoch,
+        updates: &[AllocUpdate],
+    ) -> Result<Vec<AllocId>, Refusal> {
+        let node = self.nodes.at_epoch(node_id, epoch)?.clone();
+        let mut dropped = Vec::new();
+        let mut ended_jobs = BTreeSet::new();
+        for update in updates {
+            match self.allocs.updatable(&node, update) {
+                Some(alloc) => {
+                    let merged = Allocation {
+                        address: update
+                            .address
+                            .filter(|own| self.is_valid_alloc_address(&alloc, &node, *own))
+                            .or(alloc.address),
+                        ..merge(&alloc, update, self.rules())
+                    };
+                    if !merged.is_live() {
+                        ended_jobs.insert(alloc.job_id().clone());
+                    }
+                    self.put_alloc_if_changed(at, &alloc, merged);
+                }
+                None => dropped.push(update.alloc_id),
+            }
+        }
+        self.on_allocs_terminated(at, ended_jobs);
+        Ok(dropped)
+    }
+
+    fn put_alloc_if_changed(&mut self, at: ApplyContext, before: &Allocation, after: Allocation) {
+        if *before != after {
+            self.put_alloc(at, after);
+        }
+    }
+
+    /// Whether a node may report this address for its allocation: one from the node's blocks or, in a CNI network, one
+    /// outside the overlay.
+    pub(crate) fn is_valid_alloc_address(&self, alloc: &Allocation, node: &Node, address: IpAddr) -> bool {
+        let is_cni = alloc.task_group().is_some_and(|group| group.network_mode() == NetworkMode::Cni);
+        let is_of_node = || node.blocks.iter().any(|block| block.contains(&address));
+        if is_cni { self.cluster.unroutable(address).is_none() } else { is_of_node() }
+    }
+}
+
+/// Merges a node's report into the allocation, limited to the tasks and checks that its job declares. The address is
+/// left out.
+fn merge(alloc: &Allocation, update: &AllocUpdate, rules: LevelRules) -> Allocation {
+    let group = alloc.task_group();
+    Allocation {
+        client: update.client,
+        client_description: truncated(&update.client_description),
+        task_states: declared_tasks(group, &update.task_states, rules),
+        checks: declared_checks(group, &update.checks),
+        ..alloc.clone()
+    }
+}
+
+fn declared_tasks(group: Option<&TaskGroup>, reported: &ByName<TaskState>, rules: LevelRules) -> ByName<TaskState> {
+    let names = group.into_iter().flat_map(|group| &group.tasks).map(|task| &task.name);
+    names.filter_map(|name| Some((name.clone(), bounded_task(reported.get(name)?, rules)))).collect()
+}
+
+fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
+    let surplus = state.events.len().saturating_sub(TaskState::EVENTS_MAX);
+    let mut events = state.events[surplus..].to_vec();
+    for event in &mut events {
+        event.kind = truncated(&event.kind);
+        event.message = truncated(&event.message);
+        event.exit = event.exit.filter(|_| rules.stores_task_exits);
+    }
+    TaskState { events, ..state.clone() }
+}
+
+fn declared_checks(group: Option<&TaskGroup>, reported: &ByName<CheckState>) -> ByName<CheckState> {
+    let services = group.into_iter().flat_map(TaskGroup::all_services);
+    let ids = services.flat_map(|service| service.checks.iter().map(|check| check.id(&service.name)));
+    ids.filter_map(|id| {
+        let state = reported.get(&id)?;
+        Some((id, CheckState { output: truncated(&state.output), ..state.clone() }))
+    })
+    .collect()
+}
+
+fn truncated(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_LEN_MAX)].to_owned()
+}

@@ -1,0 +1,67 @@
+//! The commands that set and delete a namespace. It can be deleted only when no subject has anything left in it.
+
+use crate::refusals::invalid;
+use crate::{ApplyContext, Catalog};
+use model::acl::replication::ReplicatedKey;
+use model::namespace::DEFAULT;
+use model::{Job, JobId, NamespaceChange, Refusal, Table, namespace};
+
+impl Catalog {
+    pub(crate) fn change_namespace(&mut self, at: ApplyContext, change: &NamespaceChange) -> Result<(), Refusal> {
+        let name = match change {
+            NamespaceChange::Set(namespace) => &namespace.name,
+            NamespaceChange::Delete { name } => name,
+        };
+        self.acl.check_not_replicated(&ReplicatedKey::Namespace(name.clone()))?;
+        match change {
+            NamespaceChange::Set(namespace) => self.namespaces.set(at, namespace)?,
+            NamespaceChange::Delete { name } => self.delete_namespace(at, name)?,
+        }
+        self.indexes.touch(Table::Cluster, at);
+        Ok(())
+    }
+
+    pub(crate) fn delete_namespace(&mut self, at: ApplyContext, name: &str) -> Result<(), Refusal> {
+        if name == DEFAULT {
+            return Err(invalid(name, "the default namespace cannot be deleted"));
+        }
+        if !self.namespaces.configured.contains_key(name) {
+            return Err(invalid(name, "namespace not found; see `meshctl namespace list`"));
+        }
+        if let Some(by) = self.namespace_in_use(name) {
+            return Err(invalid(name, &format!("cannot be deleted: {by}")));
+        }
+        let dead: Vec<JobId> = self.jobs.in_namespace(name).map(|job| job.id.clone()).collect();
+        for id in &dead {
+            self.purge_job(at, id);
+        }
+        self.namespaces.configured.remove(name);
+        self.mesh.remove_settings_of(at, &mut self.indexes, name);
+        Ok(())
+    }
+
+    fn namespace_in_use(&self, name: &str) -> Option<String> {
+        let is_dead =
+            |job: &Job| (job.stopped || (job.kind.is_batch() && !job.is_template())) && self.is_job_finished(job);
+        let job =
+            self.jobs.in_namespace(name).find(|job| !is_dead(job)).map(|job| match (job.id.name(), job.stopped) {
+                (id, true) => format!("job {id:?} is still stopping; retry shortly"),
+                (id, false) => {
+                    format!("it contains job {id:?}; stop it first with `meshctl job stop -namespace {name} {id}`")
+                }
+            });
+        let here = |key| Some(namespace::split(key)).filter(|(namespace, _)| *namespace == name).map(|(_, name)| name);
+        let variable = || self.store.variables().find(|variable| variable.namespace == name);
+        let volume = || self.volumes.csi_volumes().find_map(|volume| here(&volume.id));
+        let host_volume = || self.volumes.host_volumes().find(|volume| volume.namespace == name);
+        let external = || self.registrations.all_external_services().find_map(|external| here(&external.service));
+        let entry = || {
+            self.mesh.config_entries().values().find_map(|entry| Some(format!("{}/{}", entry.kind, here(&entry.name)?)))
+        };
+        job.or_else(|| Some(format!("it contains variable {:?}; purge it first", variable()?.path)))
+            .or_else(|| Some(format!("it contains volume {:?}; deregister it first", volume()?)))
+            .or_else(|| Some(format!("it contains host volume {:?}; delete it first", host_volume()?.spec.name)))
+            .or_else(|| Some(format!("it contains external service {:?}; deregister it first", external()?)))
+            .or_else(|| Some(format!("it contains config entry {:?}; delete it first", entry()?)))
+    }
+}

@@ -1,0 +1,53 @@
+//! Gives nodes the blocks of the allocation range from which their allocations get addresses.
+
+use super::Nodes;
+use crate::{ApplyContext, Catalog, Cluster};
+use ipnet::IpNet;
+use model::scheduling::capacity;
+use model::{Node, NodeId, Refusal};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A node with fewer free addresses than this gets another block, before an allocation has to wait for
+/// one.
+const FREE_ADDRESSES_MIN: u64 = 16;
+
+impl Catalog {
+    /// Gives further address blocks to those of the nodes that run out of addresses.
+    pub(crate) fn grow_address_blocks(&mut self, at: ApplyContext, ids: BTreeSet<NodeId>) {
+        if self.rules().grows_address_blocks {
+            for id in ids {
+                self.grow_blocks_of(at, id);
+            }
+        }
+    }
+
+    /// Gives the node another address block if it needs one. Half of the range is reserved for future
+    /// nodes.
+    fn grow_blocks_of(&mut self, at: ApplyContext, id: NodeId) {
+        let used = self.allocs.on_node(id).map_or(0, |on_node| on_node.usage.addresses);
+        let is_full = |node: &&Arc<Node>| used.saturating_add(FREE_ADDRESSES_MIN) > capacity::addresses_of(node);
+        let Some(node) = self.nodes.get(id).filter(|node| !node.blocks.is_empty()).filter(is_full).cloned() else {
+            return;
+        };
+        let Some(IpNet::V4(range)) = self.cluster.bootstrap_record().map(|bootstrap| bootstrap.alloc_range) else {
+            return;
+        };
+        if self.nodes.index.is_half_allocated(range) {
+            return;
+        }
+        if let Ok(block) = self.nodes.index.free_block(range) {
+            let blocks = node.blocks.iter().copied().chain([block]).collect();
+            self.put_node(at, Node { blocks, ..Node::clone(&node) });
+        }
+    }
+}
+
+impl Nodes {
+    pub(super) fn free_block(&mut self, cluster: &Cluster) -> Result<IpNet, Refusal> {
+        match cluster.bootstrap_record().map(|bootstrap| bootstrap.alloc_range) {
+            Some(IpNet::V4(range)) => self.index.free_block(range),
+            _ => Err(Refusal::NotBootstrapped),
+        }
+    }
+}

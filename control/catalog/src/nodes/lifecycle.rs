@@ -1,0 +1,142 @@
+//! The life of a node, from its registration to its removal, and what each step changes in other subjects.
+
+use crate::refusals::check_name;
+use crate::routing::routed_node;
+use crate::{ApplyContext, Catalog};
+use model::{Allocation, ClientStatus, DesiredStatus, Epoch, Node, NodeId, NodeStatus, Refusal, Table, features};
+use std::sync::Arc;
+
+impl Catalog {
+    pub(crate) fn register_node(&mut self, at: ApplyContext, requested: &Node) -> Result<(), Refusal> {
+        check_name(&requested.name)?;
+        let is_in_overlay = requested.has_data_path() || self.feature_level < features::NODES_WITHOUT_DATA_PATH;
+        self.nodes.index.check_new(requested, is_in_overlay, self.feature_level)?;
+        let existing = self.nodes.get(requested.id).cloned();
+        let mut node = match &existing {
+            Some(existing) => reregistered(existing, requested)?,
+            None => Node {
+                blocks: Vec::new(),
+                created_at_index: at.index,
+                drain: None,
+                last_drain: None,
+                ..requested.clone()
+            },
+        };
+
+        // A node in the overlay needs an address block, and keeps those that it has.
+        if !is_in_overlay {
+            node.blocks.clear();
+        } else if node.blocks.is_empty() {
+            node.blocks.push(self.nodes.free_block(&self.cluster)?);
+        }
+
+        node.status = NodeStatus::Ready;
+        if !self.rules().stores_host_networks {
+            node.inventory.networks.clear();
+        }
+        self.nodes.set_status_reason(requested.id, "");
+        let was_ready = existing.as_ref().is_some_and(|existing| existing.status == NodeStatus::Ready);
+        node.status_changed_at = match &existing {
+            Some(existing) if was_ready => existing.status_changed_at,
+            _ => at.time,
+        };
+        self.put_node(at, node);
+        self.grow_address_blocks(at, [requested.id].into());
+        Ok(())
+    }
+
+    /// Sets the status, unless the node has registered again since `epoch`.
+    pub(crate) fn set_node_status(
+        &mut self,
+        at: ApplyContext,
+        id: NodeId,
+        epoch: Epoch,
+        status: NodeStatus,
+        reason: &str,
+    ) -> Result<(), Refusal> {
+        let existing = self.nodes.at_epoch(id, epoch)?.clone();
+        if existing.status == status && self.nodes.status_reason(id) == reason {
+            return Ok(());
+        }
+        // While the node was down, another one may have taken its name or address.
+        if existing.status == NodeStatus::Down {
+            self.nodes.index.check(&existing, self.feature_level)?;
+        }
+        self.nodes.set_status_reason(id, reason);
+        let status_changed_at = if existing.status == status { existing.status_changed_at } else { at.time };
+        self.put_node(at, Node { status, status_changed_at, ..Node::clone(&existing) });
+        if status == NodeStatus::Down {
+            self.invalidate_sessions_of_lost_nodes(at);
+        }
+        Ok(())
+    }
+
+    /// Removes a node whatever its status, and gives up its allocations.
+    pub(crate) fn purge_node(&mut self, at: ApplyContext, id: NodeId) -> Result<(), Refusal> {
+        let node = Node { status: NodeStatus::Down, ..Node::clone(self.nodes.existing(id)?) };
+        self.put_node(at, node);
+        let live: Vec<Arc<Allocation>> = self.allocs.of_node(id).filter(|alloc| alloc.is_live()).cloned().collect();
+        for alloc in &live {
+            let lost = Allocation {
+                desired: DesiredStatus::Stop,
+                desired_description: "its node is down".to_owned(),
+                client: ClientStatus::Lost,
+                client_description: "its node was purged".to_owned(),
+                ..Allocation::clone(alloc)
+            };
+            self.put_alloc(at, lost);
+        }
+        self.on_allocs_terminated(at, live.iter().map(|alloc| alloc.job_id().clone()).collect());
+        self.remove_node(at, id);
+        self.invalidate_sessions_of_lost_nodes(at);
+        Ok(())
+    }
+
+    /// Removes a node without live allocations, and the services registered at it.
+    pub(crate) fn remove_node(&mut self, at: ApplyContext, id: NodeId) {
+        let Some(node) = self.nodes.get(id).cloned() else { return };
+        self.nodes.index.remove(&node);
+        self.remove_registrations_of(at, &node);
+        self.nodes.by_id.remove(&id);
+        self.removals.forget_node(id);
+        self.nodes.status_reasons.remove(&id);
+        self.indexes.touch_routed(Table::Nodes, at);
+    }
+
+    /// Stores a new or changed node and updates everything derived from it.
+    pub(crate) fn put_node(&mut self, at: ApplyContext, mut node: Node) {
+        node.modified_at_index = at.index;
+        node.events = self.nodes.events_after_change(at, &node);
+        self.volumes.sync_host_volumes(at, &mut self.indexes, &mut node);
+
+        // Most changes of a node, such as a drain, do not concern other agents.
+        let routed_before = self.nodes.get(node.id).map(|existing| routed_node(existing));
+        let routing_changed = routed_before.as_ref() != Some(&routed_node(&node));
+        if routing_changed || self.renames_mesh_allocs(&node) {
+            self.indexes.routing = at.index;
+        }
+
+        let id = node.id;
+        self.nodes.insert(node);
+        self.indexes.touch(Table::Nodes, at);
+        self.refresh_instances_of_node(at, id);
+        if routing_changed {
+            self.bump_node_health_indexes(at, id);
+        }
+    }
+}
+
+/// The node as its agent now describes it, except for the fields that the catalog decides.
+fn reregistered(existing: &Node, requested: &Node) -> Result<Node, Refusal> {
+    if requested.epoch <= existing.epoch {
+        return Err(Refusal::EpochNotNewer { known: existing.epoch, got: requested.epoch });
+    }
+    Ok(Node {
+        blocks: existing.blocks.clone(),
+        eligibility: existing.eligibility,
+        drain: existing.drain,
+        last_drain: existing.last_drain.clone(),
+        created_at_index: existing.created_at_index,
+        ..requested.clone()
+    })
+}

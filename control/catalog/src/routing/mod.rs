@@ -1,0 +1,317 @@
+//! The routing data for agents, kept up to date incrementally: the cost of an update depends only
+//! on what changed. Only the first update reads the whole catalog.
+
+mod regions;
+
+use crate::mesh::intention_key;
+use crate::services::vip_ports;
+use crate::watch::changes::diff_rows;
+use crate::{ApplyContext, Catalog, Row};
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use model::service::builtin::RoutedServers;
+use model::{
+    AllocId, ExternalNode, Generation, JobRecord, MappedIpv6Prefix, MeshDelta, Node, NodeId, PreparedQuery,
+    RoutedAlloc, RoutedNode, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort, features,
+};
+use regions::{DeclaringJobs, RegionRouting};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Routing data: all nodes, and all services that are declared or have instances.
+#[derive(Default)]
+pub struct Routing {
+    state: RoutingSnapshot,
+    /// The catalog from which `state` was made.
+    seen: Catalog,
+    declared: DeclaringJobs,
+    regions: RegionRouting,
+}
+
+impl Catalog {
+    /// Builds the routing data from scratch. To do so repeatedly, keep a [`Routing`] instead.
+    pub fn routing(&self) -> RoutingSnapshot {
+        let mut routing = Routing::default();
+        routing.update(self);
+        routing.state
+    }
+
+    /// The last index at which the result of [`Catalog::routing`] changed.
+    pub fn routing_generation(&self) -> Generation {
+        Generation(self.indexes.routing.0)
+    }
+
+    pub fn routed_servers(&self) -> RoutedServers {
+        RoutedServers {
+            addresses: self.cluster.servers().map(|server| (server.name.clone(), server.rpc_address)).collect(),
+            serves_nomad: self.nodes.iter().any(|node| node.runs_tasks()),
+        }
+    }
+
+    /// Advances the routing if the servers are part of it.
+    pub(crate) fn on_routed_servers_changed(&mut self, at: ApplyContext) {
+        if self.routes_servers() {
+            self.indexes.routing = at.index;
+        }
+    }
+
+    fn routes_servers(&self) -> bool {
+        self.feature_level >= features::ROUTED_SERVERS && !self.nodes.table().is_empty()
+    }
+}
+
+impl Routing {
+    pub fn state(&self) -> &RoutingSnapshot {
+        &self.state
+    }
+
+    /// Updates the routing data to the catalog's state, and returns the difference.
+    pub fn update(&mut self, catalog: &Catalog) -> RoutingDelta {
+        let mut delta = RoutingDelta {
+            base: self.state.generation,
+            generation: catalog.routing_generation(),
+            ipv6_prefix: catalog
+                .cluster
+                .bootstrap_record()
+                .map(|bootstrap| MappedIpv6Prefix::of_cluster(&bootstrap.authority.certificate_der)),
+            ..RoutingDelta::default()
+        };
+        (delta.nodes, delta.removed_nodes) = self.nodes(catalog);
+
+        // A service is routed while it has a virtual address and is declared, has instances or is redirected.
+        for (name, allocs) in self.affected_services(catalog) {
+            let exists = self.declared.contains_key(&name)
+                || catalog.services.instances_of(&name).next().is_some()
+                || catalog.is_redirected(&name);
+            match catalog.services.vip(&name).filter(|_| exists) {
+                Some(vip) => delta.services.extend(self.service(catalog, name, vip, allocs)),
+                None if self.state.services.contains_key(&name) => delta.removed_services.push(name),
+                None => {}
+            }
+        }
+
+        (delta.allocs, delta.removed_allocs) = self.allocs(catalog);
+        diff_rows(
+            self.seen.services.prepared_query_table(),
+            catalog.services.prepared_query_table(),
+            |Row { before, after }| match after {
+                Some(query) => delta.queries.push(PreparedQuery::clone(&query)),
+                None => delta.removed_queries.extend(before.map(|query| query.id)),
+            },
+        );
+        (delta.external_nodes, delta.removed_external_nodes) = self.external_nodes(catalog);
+        delta.mesh = self.mesh(catalog);
+
+        // Other regions and the servers come last, because their part depends on the changes of nodes and services.
+        let mut federation = self.state.federation.clone();
+        self.regions.update(&mut federation, &self.seen, catalog, &delta, &self.declared);
+        delta.federation = self.state.federation.delta_to(&federation);
+        let have_nodes_changed = !delta.nodes.is_empty() || !delta.removed_nodes.is_empty();
+        let is_same_level = self.seen.feature_level == catalog.feature_level;
+        if have_nodes_changed || !is_same_level || self.seen.cluster.server_table() != catalog.cluster.server_table() {
+            let servers = if catalog.routes_servers() { catalog.routed_servers() } else { RoutedServers::default() };
+            delta.servers = (servers != *self.state.servers).then(|| Arc::new(servers));
+        }
+
+        self.state.apply(delta.clone());
+        self.seen = catalog.clone();
+        delta
+    }
+
+    /// The new or changed nodes, and the ids of those that are gone.
+    fn nodes(&self, catalog: &Catalog) -> (Vec<RoutedNode>, Vec<NodeId>) {
+        let mut changed = Vec::new();
+        let mut removed = Vec::new();
+        diff_rows(self.seen.nodes.table(), catalog.nodes.table(), |Row { before, after }| {
+            match (before.map(|node| routed_node(&node)), after.map(|node| routed_node(&node))) {
+                (Some(before), None) => removed.push(before.id),
+                (before, Some(after)) if before.as_ref() != Some(&after) => changed.push(after),
+                _ => {}
+            }
+        });
+        (changed, removed)
+    }
+
+    /// The new or changed external nodes, and the names of those that are gone.
+    fn external_nodes(&self, catalog: &Catalog) -> (Vec<ExternalNode>, Vec<String>) {
+        let routed = |of: &Catalog| {
+            if of.routes_external_nodes() { of.registrations.external_node_table().clone() } else { OrdMap::new() }
+        };
+        let mut changed = Vec::new();
+        let mut removed = Vec::new();
+        diff_rows(&routed(&self.seen), &routed(catalog), |Row { before, after }| match after {
+            Some(node) => changed.push(ExternalNode::clone(&node)),
+            None => removed.extend(before.map(|node| node.name.clone())),
+        });
+        (changed, removed)
+    }
+
+    /// The new or changed allocations, and the ids of those that are gone. When no service wants intentions enforced
+    /// any more, all allocations count as gone.
+    fn allocs(&self, catalog: &Catalog) -> (Vec<RoutedAlloc>, Vec<AllocId>) {
+        let mut changed = Vec::new();
+        let mut removed = Vec::new();
+        if !catalog.allocs.are_routed() {
+            return (changed, self.state.allocs.keys().copied().collect());
+        }
+        if !self.seen.allocs.are_routed() {
+            return (catalog.allocs.iter().filter_map(|alloc| alloc.routed()).collect(), removed);
+        }
+        diff_rows(self.seen.allocs.table(), catalog.allocs.table(), |Row { before, after }| {
+            match (before.and_then(|alloc| alloc.routed()), after.and_then(|alloc| alloc.routed())) {
+                (Some(before), None) => removed.push(before.id),
+                (before, Some(after)) if before.as_ref() != Some(&after) => changed.push(after),
+                _ => {}
+            }
+        });
+        (changed, removed)
+    }
+
+    fn mesh(&self, catalog: &Catalog) -> MeshDelta {
+        let seen = &self.seen;
+        let mut mesh = self.state.mesh.clone();
+        if seen.mesh.settings() != catalog.mesh.settings() || seen.mesh.rollout() != catalog.mesh.rollout() {
+            mesh.policy = catalog.mesh.policy();
+        }
+        mesh.entries = catalog.mesh.config_entries().clone();
+        if !catalog.routes_mesh() {
+            (mesh.intentions, mesh.allocs) = Default::default();
+            return self.state.mesh.delta_to(&mesh);
+        }
+        let (intentions, allocs) = if seen.routes_mesh() {
+            (seen.mesh.intention_table().clone(), seen.allocs.table().clone())
+        } else {
+            Default::default()
+        };
+        diff_rows(&intentions, catalog.mesh.intention_table(), |Row { before, after }| match (before, after) {
+            (_, Some(new)) => {
+                mesh.intentions.insert(intention_key(&new), Arc::new(new.as_ref().into()));
+            }
+            (Some(old), None) => {
+                mesh.intentions.remove(&intention_key(&old));
+            }
+            (None, None) => {}
+        });
+        let mut changed = Vec::new();
+        diff_rows(&allocs, catalog.allocs.table(), |row| {
+            changed.extend(row.after.or(row.before).map(|alloc| alloc.id))
+        });
+        // A service's name may interpolate attributes of its node, so a changed node may rename its allocations.
+        diff_rows(seen.nodes.table(), catalog.nodes.table(), |row| {
+            changed.extend(row.after.iter().flat_map(|node| catalog.allocs.of_node(node.id)).map(|alloc| alloc.id));
+        });
+        for id in changed {
+            match catalog.allocs.get(id).and_then(|alloc| catalog.nodes.routed_in_mesh(alloc)) {
+                Some(alloc) if mesh.allocs.get(&id).is_some_and(|known| **known == alloc) => {}
+                Some(alloc) => {
+                    mesh.allocs.insert(id, Arc::new(alloc));
+                }
+                None => {
+                    mesh.allocs.remove(&id);
+                }
+            }
+        }
+        self.state.mesh.delta_to(&mesh)
+    }
+
+    /// Services that may have changed, each with the allocations whose instances changed.
+    fn affected_services(&mut self, catalog: &Catalog) -> BTreeMap<String, BTreeSet<AllocId>> {
+        let mut affected = self.redeclared_services(catalog);
+        let addresses = self.seen.services.vip_table().diff(catalog.services.vip_table());
+        for name in addresses.map(|change| match change {
+            DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => name,
+        }) {
+            affected.entry(name.clone()).or_default();
+        }
+        let is_linked = |of: &Catalog| !of.regions.imports().regions.is_empty();
+        if self.seen.mesh.config_index() != catalog.mesh.config_index() || is_linked(&self.seen) != is_linked(catalog) {
+            for name in self.seen.redirected_services().chain(catalog.redirected_services()) {
+                affected.entry(name.clone()).or_default();
+            }
+        }
+        diff_rows(self.seen.services.instance_table(), catalog.services.instance_table(), |row| {
+            for instance in row.before.iter().chain(&row.after).flat_map(|instances| instances.iter()) {
+                affected.entry(instance.service.clone()).or_default().insert(instance.alloc_id);
+            }
+        });
+        affected
+    }
+
+    /// Services whose declaration by a job was added, changed its ports or was removed since the last update.
+    fn redeclared_services(&mut self, catalog: &Catalog) -> BTreeMap<String, BTreeSet<AllocId>> {
+        let mut affected = BTreeMap::new();
+        diff_rows(self.seen.jobs.table(), catalog.jobs.table(), |row| {
+            let Some(job) = row.before.iter().chain(&row.after).map(|record| record.newest().id.clone()).next() else {
+                return;
+            };
+            let before = declared_by(row.before);
+            let after = declared_by(row.after);
+            for name in before.keys().chain(after.keys()).filter(|name| before.get(*name) != after.get(*name)) {
+                let jobs = self.declared.entry(name.clone()).or_default();
+                match after.get(name) {
+                    Some(ports) => {
+                        jobs.insert(job.clone(), ports.clone());
+                    }
+                    None => {
+                        jobs.remove(&job);
+                    }
+                }
+                if jobs.is_empty() {
+                    self.declared.remove(name);
+                }
+                affected.insert(name.clone(), BTreeSet::new());
+            }
+        });
+        affected
+    }
+
+    /// The change of one service; `None` if nothing changed.
+    fn service(
+        &self,
+        catalog: &Catalog,
+        name: String,
+        vip: IpAddr,
+        mut allocs: BTreeSet<AllocId>,
+    ) -> Option<ServiceDelta> {
+        let declared = self.declared.get(&name).into_iter().flat_map(|jobs| jobs.values());
+        let ports: BTreeSet<VipPort> = declared.flatten().copied().collect();
+        let ports = Vec::from_iter(ports);
+        match self.state.services.get(&name) {
+            Some(known) if known.vip == vip && known.ports == ports && allocs.is_empty() => return None,
+            Some(_) => {}
+            None => allocs = catalog.services.instances_of(&name).map(|instance| instance.alloc_id).collect(),
+        }
+        let mut delta = ServiceDelta { name, vip, instances: Vec::new(), removed: Vec::new(), is_full: false, ports };
+        for id in allocs {
+            let instances =
+                catalog.services.instances_of_alloc(id).iter().filter(|instance| instance.service == delta.name);
+            let count_before = delta.instances.len();
+            delta.instances.extend(instances.cloned().map(Arc::new));
+            if delta.instances.len() == count_before {
+                delta.removed.push(id);
+            }
+        }
+        Some(delta)
+    }
+}
+
+/// The services that the newest version declares, unless the job is stopped.
+fn declared_by(record: Option<Arc<JobRecord>>) -> BTreeMap<String, BTreeSet<VipPort>> {
+    let newest = record.as_ref().map(|record| record.newest()).filter(|job| !job.stopped);
+    newest.map(|job| vip_ports(job)).unwrap_or_default()
+}
+
+pub(crate) fn routed_node(node: &Node) -> RoutedNode {
+    RoutedNode {
+        id: node.id,
+        name: node.name.clone(),
+        datacenter: node.datacenter.clone(),
+        address: node.address,
+        blocks: node.blocks.clone(),
+        status: node.status,
+        zone: node.meta.get("zone").cloned().unwrap_or_default(),
+        meta: node.meta.clone(),
+        mtu: node.attributes.get(RoutedNode::MTU_ATTRIBUTE).and_then(|mtu| mtu.parse().ok()),
+    }
+}

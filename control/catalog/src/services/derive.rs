@@ -1,0 +1,191 @@
+//! Derives service instances from an allocation and its node, or from a registration.
+
+use super::declarations::vip_port;
+use crate::initial_level::LevelRules;
+use crate::{ApplyContext, Catalog};
+use model::job::environment::{has_references, within_budget};
+use model::validation::SERVICE_BYTES_MAX;
+use model::{
+    AddressMode, Advertised, AllocId, Allocation, ClientStatus, DesiredStatus, Families, Health, Index, Instance,
+    InstanceNetwork, NetworkMode, Node, NodeId, Service, Steering, Task, TaskGroup, TaskPhase, Timestamp, namespace,
+};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+impl Catalog {
+    pub(crate) fn refresh_instances_of_node(&mut self, at: ApplyContext, id: NodeId) {
+        if let Some(on_node) = self.allocs.on_node(id).cloned() {
+            for alloc_id in &on_node.ids {
+                self.refresh_instances(at, *alloc_id);
+            }
+        }
+        if let Some(registered) = self.registrations.instance_ids_on(id).cloned() {
+            for instance_id in registered {
+                self.refresh_instances(at, instance_id);
+            }
+        }
+    }
+
+    /// Derives the allocation's instances again.
+    pub(crate) fn refresh_instances(&mut self, at: ApplyContext, id: AllocId) {
+        let derived = self.derive_instances(id, at.index);
+        self.assign_vips_of_alloc(id, &derived);
+        self.services.replace_instances(at, &mut self.indexes, id, derived);
+    }
+
+    pub(crate) fn derive_instances(&self, id: AllocId, modified: Index) -> Vec<Instance> {
+        if let Some(external) = self.registrations.external_service_by_id(id) {
+            return vec![self.external_instance(external, self.registrations.external_health(external), modified)];
+        }
+        if let Some(service) = self.registrations.node_service_by_instance(id) {
+            let node = self.nodes.get(service.node_id).filter(|node| node.status.is_reachable());
+            return node.map(|node| self.node_service_instance(service, node, modified)).into_iter().collect();
+        }
+        let alloc = self.allocs.get(id);
+        let derived =
+            alloc.and_then(|alloc| Some(self.derive_alloc_instances(alloc, self.nodes.get(alloc.node_id)?, modified)));
+        derived.unwrap_or_default()
+    }
+
+    fn derive_alloc_instances(&self, alloc: &Arc<Allocation>, node: &Node, modified: Index) -> Vec<Instance> {
+        let Some(group) = alloc.task_group() else { return Vec::new() };
+        if !node.status.is_reachable() || alloc.client != ClientStatus::Running {
+            return Vec::new();
+        }
+        let of_group = group.services.iter().filter(|_| serves(alloc, group, self.rules()));
+        let running_tasks = group.tasks.iter().filter(|task| is_running(alloc, &task.name));
+        let services = of_group.chain(running_tasks.flat_map(|task| &task.services));
+        let node_health = self.registrations.node_health(node.id);
+        // The vector is stored, and `collect` would allocate at least four entries.
+        let mut instances = Vec::with_capacity(services.clone().count());
+        instances.extend(services.filter_map(|service| instance(alloc, node, node_health, group, service, modified)));
+        instances.sort_by(|a, b| (a.port, &a.service).cmp(&(b.port, &b.service)));
+        instances
+    }
+}
+
+/// Whether the allocation serves its group's services: once all of its long-running tasks run, and afterwards
+/// as long as one of them runs while others restart. The running one may hold the open connections.
+fn serves(alloc: &Allocation, group: &TaskGroup, rules: LevelRules) -> bool {
+    let long_running = || group.tasks.iter().filter(|task| task.is_long_running());
+    let runs = |task: &Task| is_running(alloc, &task.name);
+    let some_run = || rules.serves_during_restarts && long_running().any(runs);
+    long_running().all(runs) || some_run() && long_running().all(|task| runs(task) || is_restarting(alloc, &task.name))
+}
+
+fn is_running(alloc: &Allocation, task: &str) -> bool {
+    alloc.task_states.get(task).is_some_and(|state| state.phase == TaskPhase::Running)
+}
+
+fn is_restarting(alloc: &Allocation, task: &str) -> bool {
+    let state = alloc.task_states.get(task);
+    state.is_some_and(|state| state.phase == TaskPhase::Pending && state.started_at != Timestamp::NEVER)
+}
+
+/// Whether a task behind the service restarts, now or in a moment: the service's own task or, for a
+/// service of the group, any long-running task.
+fn is_leaving(alloc: &Allocation, group: &TaskGroup, service: &Service) -> bool {
+    let is_to_leave = |task: &Task| alloc.task_states.get(&task.name).is_some_and(|state| state.leaving);
+    let leaves = |task: &Task| is_to_leave(task) || is_restarting(alloc, &task.name);
+    match group.tasks.iter().find(|task| task.services.contains(service)) {
+        Some(own) => leaves(own),
+        None => group.tasks.iter().filter(|task| task.is_long_running()).any(leaves),
+    }
+}
+
+/// Builds the service instance; `None` while its address or port is not known. `node_health` is the worst result of the
+/// node-level checks.
+fn instance(
+    alloc: &Allocation,
+    node: &Node,
+    node_health: Health,
+    group: &TaskGroup,
+    service: &Service,
+    modified: Index,
+) -> Option<Instance> {
+    let (address, network) = match group.network_mode() {
+        NetworkMode::Bridge => (alloc.address?, InstanceNetwork::Bridge),
+        // Others reach it at the node, whose ports the plugins map, unless the service asks for its own address.
+        NetworkMode::Cni if service.address_mode == AddressMode::Alloc => (alloc.address?, InstanceNetwork::External),
+        NetworkMode::Host | NetworkMode::Cni => host_address(alloc, node, service),
+        // A group without a network cannot be reached.
+        NetworkMode::None => return None,
+    };
+    let health = alloc.service_health(service).max(node_health);
+    let (tags, meta) = tags_and_meta(alloc, node, service);
+    Some(Instance {
+        service: namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned(),
+        job_id: alloc.job_id().clone(),
+        alloc_id: alloc.id,
+        node_id: node.id,
+        node_name: node.name.clone(),
+        datacenter: node.datacenter.clone(),
+        address,
+        port: alloc.backend_port(service, address)?,
+        vip_port: vip_port(group, service, &meta),
+        tags: tags.into_owned(),
+        weight: service.weights.of(health),
+        network,
+        health,
+        draining: alloc.desired == DesiredStatus::Stop || is_leaving(alloc, group, service),
+        modified_at_index: modified,
+        steering: service.with_connect(steering(&meta, address, network)),
+        meta: meta.into_owned(),
+        advertised_addr: advertised_addr(alloc, node, service, network),
+        connect_port: alloc.inbound_port(service),
+    })
+}
+
+/// The address of an instance in its node's network. An instance on a named host network counts as external,
+/// because nodes know each other only by their main addresses.
+fn host_address(alloc: &Allocation, node: &Node, service: &Service) -> (IpAddr, InstanceNetwork) {
+    let port = service.port_label.as_ref().and_then(|label| alloc.port(label));
+    match port.and_then(|port| port.address) {
+        Some(address) => (address, InstanceNetwork::External),
+        None => (node.address, node.instance_network()),
+    }
+}
+
+fn steering(meta: &BTreeMap<String, String>, address: IpAddr, network: InstanceNetwork) -> Steering {
+    // Interpolated values were never validated, so an invalid one is treated as absent.
+    let requested = Steering::parse(meta).unwrap_or_default();
+    match network {
+        InstanceNetwork::External => Steering { families: Families::of_address(address), ..requested },
+        _ => requested,
+    }
+}
+
+/// The address at which clients outside the overlay reach the instance, if it differs: the one that the service names
+/// or, with `address_mode` `host`, the node's, through which a bridged allocation is reachable.
+fn advertised_addr(alloc: &Allocation, node: &Node, service: &Service, network: InstanceNetwork) -> Option<Advertised> {
+    alloc.explicit_address(node, service).or_else(|| {
+        let is_elsewhere = service.address_mode == AddressMode::Host && network == InstanceNetwork::Bridge;
+        let port = service.port_label.as_ref().filter(|_| is_elsewhere).and_then(|label| alloc.port(label))?;
+        Some(Advertised::Address(port.socket_addr(node.address)))
+    })
+}
+
+type TagsAndMeta<'a> = (Cow<'a, [String]>, Cow<'a, BTreeMap<String, String>>);
+
+/// The service's tags and meta with their references resolved for this allocation. Few contain any.
+fn tags_and_meta<'a>(alloc: &Allocation, node: &Node, service: &'a Service) -> TagsAndMeta<'a> {
+    let (tags, meta) = raw_tags_and_meta(alloc, service);
+    let in_keys = alloc.job.interpolates_fully;
+    if !tags.iter().chain(meta.values()).chain(meta.keys().filter(|_| in_keys)).any(|text| has_references(text)) {
+        return (Cow::Borrowed(tags), Cow::Borrowed(meta));
+    }
+    let references = alloc.service_references(node, service);
+    let mut budget = SERVICE_BYTES_MAX;
+    let mut fill = |text: &String| within_budget(&mut budget, text, references.interpolate(text));
+    let tags = tags.iter().map(&mut fill).collect();
+    let meta = meta.iter().map(|(key, text)| (if in_keys { fill(key) } else { key.clone() }, fill(text)));
+    (Cow::Owned(tags), Cow::Owned(meta.collect()))
+}
+
+/// Tags and meta as written in the job. Canaries may have their own.
+fn raw_tags_and_meta<'a>(alloc: &Allocation, service: &'a Service) -> (&'a [String], &'a BTreeMap<String, String>) {
+    let tags = service.canary_tags.as_ref().filter(|_| alloc.is_canary()).unwrap_or(&service.tags);
+    (tags, alloc.meta_of(service))
+}

@@ -1,0 +1,250 @@
+//! Dynamic host volumes: their records, and the part of a node's description that follows from them. Claims are derived
+//! from allocations.
+
+use super::Volumes;
+use crate::refusals::invalid;
+use crate::watch::changes::diff_rows;
+use crate::watch::modify_indexes::ModifyIndexes;
+use crate::{ApplyContext, Catalog, Change, Namespaces, Nodes};
+use imbl::OrdMap;
+use model::node::dynamic_volume::PER_NODE_MAX;
+use model::{
+    Allocation, DynamicVolume, HostVolumeChange, HostVolumeId, HostVolumeSpec, HostVolumeState, Node, NodeId,
+    NodeStatus, OfferedVolume, Refusal, Table,
+};
+use std::sync::Arc;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct HostVolumes {
+    by_id: OrdMap<HostVolumeId, Arc<DynamicVolume>>,
+    /// Keyed by node and volume name.
+    by_node: OrdMap<(NodeId, String), HostVolumeId>,
+}
+
+impl HostVolumes {
+    pub(super) fn from_records(records: Vec<DynamicVolume>) -> Self {
+        let mut volumes = Self::default();
+        for volume in records {
+            volumes.insert(volume);
+        }
+        volumes
+    }
+
+    fn records(&self) -> Vec<DynamicVolume> {
+        self.by_id.values().map(|volume| DynamicVolume::clone(volume)).collect()
+    }
+
+    pub(super) fn changes_since(&self, older: &Self, changes: &mut Vec<Change>) {
+        diff_rows(&older.by_id, &self.by_id, |row| changes.push(Change::HostVolume(row)));
+    }
+
+    fn insert(&mut self, volume: DynamicVolume) {
+        self.by_node.insert((volume.node_id, volume.spec.name.clone()), volume.id);
+        self.by_id.insert(volume.id, Arc::new(volume));
+    }
+
+    fn remove(&mut self, volume: &DynamicVolume) {
+        self.by_node.remove(&(volume.node_id, volume.spec.name.clone()));
+        self.by_id.remove(&volume.id);
+    }
+
+    fn on_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<DynamicVolume>> {
+        let ids = self.by_node.range((node, String::new())..).take_while(move |((other, _), _)| *other == node);
+        ids.filter_map(|(_, id)| self.by_id.get(id))
+    }
+}
+
+impl Volumes {
+    pub fn host_volume(&self, id: HostVolumeId) -> Option<&Arc<DynamicVolume>> {
+        self.host.by_id.get(&id)
+    }
+
+    /// All dynamic host volumes, ordered by id.
+    pub fn host_volumes(&self) -> impl Iterator<Item = &Arc<DynamicVolume>> {
+        self.host.by_id.values()
+    }
+
+    /// Whether the node has a host volume of this name, dynamic or from its configuration.
+    pub fn has_host_volume_named(&self, node: &Node, name: &str) -> bool {
+        node.inventory.volumes.contains_key(name) || self.host.by_node.contains_key(&(node.id, name.to_owned()))
+    }
+
+    /// Updates the states of the node's volumes from what the node reports, and then writes into `node` which namespace
+    /// may mount each offered volume, and how.
+    pub(crate) fn sync_host_volumes(&mut self, at: ApplyContext, indexes: &mut ModifyIndexes, node: &mut Node) {
+        let volumes = self.host.on_node(node.id).map(|volume| (volume, state_of(volume, node)));
+        let changed = volumes.filter(|(volume, state)| volume.state != *state);
+        let changed: Vec<_> = changed.map(|(volume, state)| DynamicVolume { state, ..(**volume).clone() }).collect();
+        for volume in changed {
+            self.put_host_volume(at, indexes, volume);
+        }
+        for (name, offer) in &mut node.inventory.dynamic_volumes {
+            let record = self.host_volume(offer.id).filter(|volume| {
+                (volume.node_id, &volume.spec.name, volume.state) == (node.id, name, HostVolumeState::Ready)
+            });
+            (offer.namespace, offer.access) =
+                record.map(|volume| (volume.namespace.clone(), volume.spec.access.clone())).unwrap_or_default();
+        }
+    }
+
+    fn check_new_host_volume(
+        &self,
+        namespaces: &Namespaces,
+        nodes: &Nodes,
+        volume: &DynamicVolume,
+    ) -> Result<(), Refusal> {
+        let refuse = |reason: &str| Err(invalid(&volume.spec.name, reason));
+        volume.spec.validate().or_else(|reason| refuse(reason.as_str()))?;
+        namespaces.check_exists(&volume.namespace).or_else(|reason| refuse(reason.as_str()))?;
+        let node = nodes.existing(volume.node_id)?;
+        if self.host_volume(volume.id).is_some() || self.has_host_volume_named(node, &volume.spec.name) {
+            return refuse(&format!(
+                "node {:?} already has a host volume of this name; choose another name, or set `id` to update it",
+                node.name
+            ));
+        }
+        if self.host.on_node(node.id).count() >= PER_NODE_MAX {
+            return refuse(&format!("node {:?} has reached the limit of {PER_NODE_MAX} host volumes", node.name));
+        }
+        Ok(())
+    }
+
+    /// Stores the volume, and returns the id of its node.
+    fn put_host_volume(&mut self, at: ApplyContext, indexes: &mut ModifyIndexes, volume: DynamicVolume) -> NodeId {
+        let node_id = volume.node_id;
+        self.host.insert(DynamicVolume { modified_at: at.time, modified_at_index: at.index, ..volume });
+        indexes.touch(Table::Volumes, at);
+        node_id
+    }
+
+    fn existing_host_volume(&self, id: HostVolumeId) -> Result<DynamicVolume, Refusal> {
+        let unknown = || invalid(&id.to_string(), "host volume not found; see `meshctl volume status -type host`");
+        self.host_volume(id).map(|volume| DynamicVolume::clone(volume)).ok_or_else(unknown)
+    }
+}
+
+impl Catalog {
+    pub fn host_volume_claims<'a>(&'a self, volume: &'a DynamicVolume) -> impl Iterator<Item = &'a Arc<Allocation>> {
+        self.allocs.of_node(volume.node_id).filter(|alloc| volume.claims_of(alloc).next().is_some())
+    }
+
+    /// Checks that the volume may get this specification.
+    pub fn check_host_volume_update(&self, volume: &DynamicVolume, spec: &HostVolumeSpec) -> Result<(), Refusal> {
+        let refuse = |reason: &str| Err(invalid(&volume.spec.name, reason));
+        spec.validate().or_else(|reason| refuse(reason.as_str()))?;
+        if volume.state == HostVolumeState::Deleting {
+            return refuse("the host volume is being deleted; repeat `meshctl volume delete` if that has failed");
+        }
+        if (&spec.name, &spec.plugin) != (&volume.spec.name, &volume.spec.plugin) {
+            return refuse("the name and plugin of a host volume cannot be changed; create another volume");
+        }
+        let is_moved = !volume.spec.path.is_empty() && spec.path != volume.spec.path;
+        let is_affected = |alloc: &&Arc<Allocation>| {
+            is_moved || volume.claims_of(alloc).any(|request| !request.is_allowed_by(&spec.access))
+        };
+        match self.host_volume_claims(volume).find(is_affected) {
+            Some(alloc) => refuse(&format!(
+                "cannot change the path or remove a capability in use by allocation {}; stop its job first",
+                alloc.id.short()
+            )),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn change_host_volume(&mut self, at: ApplyContext, change: &HostVolumeChange) -> Result<(), Refusal> {
+        let node_id = match change {
+            HostVolumeChange::Add(volume) => {
+                self.volumes.check_new_host_volume(&self.namespaces, &self.nodes, volume)?;
+                let created_at = at.time;
+                let created_at_index = at.index;
+                let state = HostVolumeState::Pending;
+                self.volumes.put_host_volume(
+                    at,
+                    &mut self.indexes,
+                    DynamicVolume { created_at, created_at_index, state, ..(**volume).clone() },
+                )
+            }
+            HostVolumeChange::Update { id, spec } => {
+                let existing = self.volumes.existing_host_volume(*id)?;
+                self.check_host_volume_update(&existing, spec)?;
+                self.volumes.put_host_volume(
+                    at,
+                    &mut self.indexes,
+                    DynamicVolume { spec: (**spec).clone(), ..existing },
+                )
+            }
+            HostVolumeChange::BeginDelete { id } => {
+                let existing = self.unclaimed_host_volume(*id)?;
+                self.volumes.put_host_volume(
+                    at,
+                    &mut self.indexes,
+                    DynamicVolume { state: HostVolumeState::Deleting, ..existing },
+                )
+            }
+            HostVolumeChange::Remove { id } => {
+                let existing = self.unclaimed_host_volume(*id)?;
+                self.volumes.host.remove(&existing);
+                self.indexes.touch(Table::Volumes, at);
+                existing.node_id
+            }
+        };
+        self.refresh_offers(at, node_id);
+        Ok(())
+    }
+
+    /// Carries the host volumes over a restore, which does not change what exists on the nodes' disks. The current
+    /// volumes stay, and those of the snapshot are added where their names are free.
+    pub(crate) fn keep_host_volumes(&mut self, at: ApplyContext, before: &Catalog) {
+        let of_snapshot = std::mem::replace(&mut self.volumes.host, before.volumes.host.clone());
+        for volume in of_snapshot.records() {
+            let is_taken = self.volumes.host.by_node.contains_key(&(volume.node_id, volume.spec.name.clone()));
+            if !is_taken && self.volumes.host_volume(volume.id).is_none() {
+                let created_at_index = volume.created_at_index.min(at.index);
+                let state = HostVolumeState::Unavailable;
+                self.volumes.put_host_volume(
+                    at,
+                    &mut self.indexes,
+                    DynamicVolume { created_at_index, state, ..volume },
+                );
+            }
+        }
+        let has_volumes = |node: &&Arc<Node>| !node.inventory.dynamic_volumes.is_empty();
+        let nodes: Vec<NodeId> = self.nodes.iter().filter(has_volumes).map(|node| node.id).collect();
+        for id in nodes {
+            self.refresh_offers(at, id);
+        }
+    }
+
+    fn refresh_offers(&mut self, at: ApplyContext, id: NodeId) {
+        let Some(before) = self.nodes.get(id).cloned() else { return };
+        let mut node = Node::clone(&before);
+        self.volumes.sync_host_volumes(at, &mut self.indexes, &mut node);
+        if node != *before {
+            self.put_node(at, node);
+        }
+    }
+
+    fn unclaimed_host_volume(&self, id: HostVolumeId) -> Result<DynamicVolume, Refusal> {
+        let volume = self.volumes.existing_host_volume(id)?;
+        let claimant = self.host_volume_claims(&volume).next().map(|alloc| alloc.id.short());
+        match claimant {
+            Some(alloc) => {
+                let reason = format!("cannot delete a volume in use by allocation {alloc}; stop its job first");
+                Err(invalid(&volume.spec.name, &reason))
+            }
+            None => Ok(volume),
+        }
+    }
+}
+
+fn state_of(volume: &DynamicVolume, node: &Node) -> HostVolumeState {
+    let is_this = |offer: &OfferedVolume| offer.id == volume.id && !volume.spec.path.is_empty();
+    let is_offered = node.inventory.dynamic_volumes.get(&volume.spec.name).is_some_and(is_this);
+    match volume.state {
+        HostVolumeState::Deleting => HostVolumeState::Deleting,
+        _ if node.status == NodeStatus::Down => HostVolumeState::Unavailable,
+        _ if is_offered => HostVolumeState::Ready,
+        HostVolumeState::Pending => HostVolumeState::Pending,
+        HostVolumeState::Ready | HostVolumeState::Unavailable => HostVolumeState::Unavailable,
+    }
+}
