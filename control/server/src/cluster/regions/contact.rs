@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
 
 /// Maximum number of changes, and of introductions, that one region causes at a server within [`BUDGET_WINDOW`]. Each
 /// one is a write to the replicated log. Replacing an authority takes a few.
@@ -52,7 +51,6 @@ pub(crate) struct ByteCounters {
 #[derive(Default)]
 pub(super) struct Contacts {
     by_link: Mutex<BTreeMap<LinkId, Contact>>,
-    health_changed: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -108,10 +106,6 @@ impl Contact {
             round_trip: round_trips.get(round_trips.len() / 2).copied(),
         }
     }
-
-    fn flags(&self) -> (bool, bool) {
-        (self.outage.is_none(), self.outage.is_none() || self.has_witness)
-    }
 }
 
 impl Contacts {
@@ -119,27 +113,16 @@ impl Contacts {
         self.by_link.lock()
     }
 
-    /// Reads or changes a link's contact, and notifies watchers if its health has changed.
+    /// Reads or changes a link's contact, which is created on first use.
     pub fn with<T>(&self, id: LinkId, work: impl FnOnce(&mut Contact) -> T) -> T {
         let mut contacts = self.lock();
-        let contact = contacts.entry(id).or_default();
-        let before = contact.flags();
-        let result = work(contact);
-        if contact.flags() != before {
-            self.health_changed.send_replace(());
-        }
-        result
+        work(contacts.entry(id).or_default())
     }
 }
 
 impl Regions {
     pub fn health(&self, id: LinkId) -> RegionHealth {
         self.contacts.with(id, |contact| contact.health())
-    }
-
-    /// Changes when a region becomes reachable or alive, or ceases to be.
-    pub fn health_changes(&self) -> watch::Receiver<()> {
-        self.contacts.health_changed.subscribe()
     }
 
     /// Sets or clears the problem that `part` of this server has with a region. `meshctl region list` shows it.
