@@ -9,9 +9,9 @@ use clap::{Args, Subcommand};
 use cli_base::host::{hostname, runtime};
 use cli_base::peers::{resolve, resolve_servers};
 use cloud::AwsClient;
+use cluster_state::{Autopilot, Retention};
 use config::{HostPort, JoinAddress, Settings};
 use ipnet::IpNet;
-use model::Retention;
 use server::{AwsConfig, IdentityConfig, Mode, NodeApi, RPC_PORT, RestoreSource, ServerConfig, SnapshotSchedule};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -249,12 +249,12 @@ fn identities(settings: &Settings, issuer: Option<String>, defaults: IdentityCon
     }
 }
 
-fn autopilot(file: &config::Autopilot) -> model::Autopilot {
-    let default = model::Autopilot::default();
+fn autopilot(file: &config::Autopilot) -> Autopilot {
+    let default = Autopilot::default();
     let millis = |file: Option<Duration>, default: u64| {
         file.map_or(default, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
     };
-    model::Autopilot {
+    Autopilot {
         cleanup_dead_servers: file.cleanup_dead_servers.unwrap_or(default.cleanup_dead_servers),
         last_contact_ms_max: millis(file.last_contact_threshold, default.last_contact_ms_max),
         trailing_logs_max: file.max_trailing_logs.unwrap_or(default.trailing_logs_max),

@@ -5,7 +5,7 @@ use clap::Args;
 use cli_base::client::{Endpoint, encode, with_query};
 use cli_base::lookup::Access;
 use cli_base::output::{Reply, human_bytes, key_values, or_empty, short_id, table};
-use model::HostVolumeRequest;
+use cluster_state::HostVolumeRequest;
 use nomad_api::{HostVolume, HostVolumeMessage, HostVolumeStub};
 use serde::de::IgnoredAny;
 use std::time::{Duration, Instant};

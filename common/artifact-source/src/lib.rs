@@ -13,7 +13,7 @@ pub use error::{PathProblem, SourceError, SourceProblem};
 pub use plan::{Archive, ChecksumSource, Compression, Getter, Plan, Repository, SshKey, check_relative};
 
 use model::Artifact;
-use model::job::environment::has_references;
+use model::interpolation::has_references;
 
 /// Checks a submitted artifact as far as that is possible before a node has resolved its references.
 pub fn check(artifact: &Artifact) -> Result<(), SourceError> {

@@ -1,8 +1,5 @@
-//! Who made a request, and the record of who changed a job.
+//! Who made a request.
 
-use crate::ids::DeploymentId;
-use crate::state::command::Command;
-use crate::time::Timestamp;
 use std::fmt;
 use std::sync::Arc;
 
@@ -31,43 +28,6 @@ pub enum ActorKind {
     Task,
     /// The servers of a linked region.
     Region,
-}
-
-/// One change of a job or of one of its deployments.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JobChange {
-    pub at: Timestamp,
-    pub action: JobAction,
-    /// The version that it created or affected.
-    pub version: u64,
-    /// Set if it changed a deployment.
-    pub deployment: Option<DeploymentId>,
-    /// `None`: the servers made it by themselves.
-    pub author: Option<Arc<Actor>>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JobAction {
-    /// A job file or an earlier version was registered.
-    Submit,
-    Dispatch,
-    /// A periodic job was launched.
-    Launch,
-    Scale,
-    Restart,
-    /// A failed deployment restored the newest stable version.
-    AutoRevert,
-    Stop,
-    MarkStable,
-    MarkUnstable,
-    Tag,
-    Untag,
-    Promote,
-    Pause,
-    Resume,
-    Fail,
-    /// Any other change of a deployment, such as of its allocations' health.
-    UpdateDeployment,
 }
 
 /// Who is behind a node's newest drain.
@@ -125,74 +85,5 @@ impl ActorKind {
             Self::Task => "task",
             Self::Region => "region",
         }
-    }
-}
-
-impl JobChange {
-    /// How many a job keeps, besides those that created its retained versions.
-    pub const KEPT_MAX: usize = 32;
-}
-
-impl JobAction {
-    pub fn creates_version(self) -> bool {
-        matches!(self, Self::Submit | Self::Dispatch | Self::Launch | Self::Scale | Self::Restart | Self::AutoRevert)
-    }
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Submit => "submitted",
-            Self::Dispatch => "dispatched",
-            Self::Launch => "launched",
-            Self::Scale => "scaled",
-            Self::Restart => "restarted",
-            Self::AutoRevert => "auto-reverted",
-            Self::Stop => "stopped",
-            Self::MarkStable => "marked stable",
-            Self::MarkUnstable => "marked unstable",
-            Self::Tag => "tagged",
-            Self::Untag => "untagged",
-            Self::Promote => "promoted",
-            Self::Pause => "paused",
-            Self::Resume => "resumed",
-            Self::Fail => "failed",
-            Self::UpdateDeployment => "deployment updated",
-        }
-    }
-}
-
-impl Command {
-    /// Adds the author, if the catalog records who proposes such a command.
-    pub fn attributed_to(self, author: Option<Arc<Actor>>) -> Command {
-        match author.filter(|_| self.is_attributable()) {
-            Some(author) => Command::Attributed { author, change: Box::new(self) },
-            None => self,
-        }
-    }
-
-    /// The command's author, if it has one, and the command without it.
-    pub fn split_author(&self) -> (Option<&Arc<Actor>>, &Command) {
-        match self {
-            Command::Attributed { author, change } => (Some(author), change),
-            command => (None, command),
-        }
-    }
-
-    fn is_attributable(&self) -> bool {
-        matches!(
-            self,
-            Command::RegisterJob { .. }
-                | Command::PlaceJob { .. }
-                | Command::DeregisterJob { .. }
-                | Command::StopWithoutDelay { .. }
-                | Command::DispatchJob { .. }
-                | Command::LaunchPeriodic { .. }
-                | Command::MarkStable { .. }
-                | Command::RestartJob { .. }
-                | Command::ScaleJob { .. }
-                | Command::TagJobVersion { .. }
-                | Command::UpdateDeployment { .. }
-                | Command::SetNodeDrain { .. }
-                | Command::ChangeVariable(_)
-        )
     }
 }

@@ -59,7 +59,7 @@ uuid_id!(/// A request to reconcile a job.
 uuid_id!(/// The rolling update of a job to one version.
     #[derive(PartialOrd, Ord)]
     DeploymentId);
-uuid_id!(/// Holds locks on keys; see [`crate::store::lock`].
+uuid_id!(/// Holds locks on keys; see `lock`.
     #[derive(PartialOrd, Ord)]
     LockSessionId);
 uuid_id!(/// The public identifier of an ACL token.
@@ -68,18 +68,18 @@ uuid_id!(/// The public identifier of an ACL token.
 uuid_id!(/// A link between two clusters; the same on both sides.
     #[derive(PartialOrd, Ord)]
     LinkId);
-uuid_id!(/// A [`crate::UserEvent`].
+uuid_id!(/// A `UserEvent`.
     EventId);
 uuid_id!(/// A [`crate::PreparedQuery`].
     #[derive(PartialOrd, Ord)]
     QueryId);
-uuid_id!(/// A [`crate::DynamicVolume`].
+uuid_id!(/// A `DynamicVolume`.
     #[derive(PartialOrd, Ord)]
     HostVolumeId);
 uuid_id!(/// An ACL role.
     #[derive(PartialOrd, Ord)]
     RoleId);
-uuid_id!(/// A [`crate::acl::sso::BindingRule`].
+uuid_id!(/// A `BindingRule`.
     #[derive(PartialOrd, Ord)]
     BindingRuleId);
 uuid_id!(/// One of Consul's ACL policies. Nomad's have only names.

@@ -1,129 +1,122 @@
-//! The data model: typed ids, jobs, nodes, allocations, evaluations, plans, services and replicated commands.
+//! The values that servers and nodes share: jobs, nodes, allocations, services and routing data.
 //!
-//! This crate has only plain values, and every other crate may depend on it. It uses no serialisation format
-//! (`wire` defines those), runtime, kernel interface or clock: callers pass in the time.
+//! Every other crate may depend on this one, so a change here rebuilds nearly everything. What only the control plane
+//! needs is in `cluster-state` (replicated commands and stored records) and `job-validation` (rules for submitted jobs).
+//!
+//! This crate has only plain values. It uses no serialisation format (`wire` defines those), runtime, kernel interface
+//! or clock: callers pass in the time.
+//!
+//! A module imports only from the layers below its own, and names the module that defines an item. The re-exports here
+//! are for other crates. Where a method needs a type of a higher layer, its `impl` block is in that layer.
+//!
+//! | layer | modules | contents |
+//! |---|---|---|
+//! | 9 | [`routing`] | the snapshot and deltas from which agents fill DNS and the data path |
+//! | 8 | [`mesh`] | identities, mTLS stages, config entries and connection rules of the service mesh |
+//! | 7 | [`alloc`], [`discovery`], [`federation`] | allocations; services without a job; other regions' services |
+//! | 6 | [`node`] | machines, their status and their inventory |
+//! | 5 | [`job`] | jobs, groups and tasks |
+//! | 4 | [`service`] | `service` blocks, their checks and settings, and instances |
+//! | 3 | [`ids`] | typed ids and counters |
+//! | 2 | [`namespace`] | keys that join a name with its namespace |
+//! | 1 | all other modules | values that need no other part of the model, such as [`time`] and [`validation`] |
 
 pub mod acl;
 pub mod alloc;
 pub mod attribution;
 mod by_name;
-pub mod cluster;
-pub mod csi;
-pub mod features;
+mod config_value;
+mod diff;
+pub mod discovery;
 pub mod federation;
 pub mod ids;
+pub mod interpolation;
 pub mod job;
 pub mod mesh;
 pub mod namespace;
 pub mod node;
-pub mod scheduling;
+mod role;
+pub mod routing;
 pub mod service;
-pub mod state;
-pub mod store;
 pub mod time;
 pub mod validation;
 
-pub use alloc::StopTarget;
+pub use alloc::score::{NodeCounts, NodeScore, PlacementMetrics, SCORES_MAX, ScorePart, ScoreValue};
 pub use alloc::{
-    AllocUpdate, AllocatedPort, Allocation, CheckState, ClientStatus, DesiredStatus, Health, STOPPED_AFTER_DISCONNECT,
-    TaskEvent, TaskExit, TaskPhase, TaskState,
+    AllocDeployment, AllocUpdate, AllocatedPort, Allocation, CheckState, ClientStatus, DesiredStatus,
+    STOPPED_AFTER_DISCONNECT, TaskEvent, TaskExit, TaskPhase, TaskState,
 };
 pub use attribution::{Actor, ActorKind};
 pub use by_name::ByName;
-pub use cluster::ca::{CaChange, CaRotation, CaState, RotationStage};
-pub use cluster::quota::{Limits, OverQuota, Quota, QuotaBudget, QuotaChange, QuotaUsage};
-pub use cluster::region::{Introduction, LinkChange, RegionLink};
-pub use csi::{
-    Attachment, CsiController, CsiNode, CsiPlugin, CsiRole, CsiService, CsiVolume, Topology, VolumeChange, VolumeSpec,
-};
-pub use features::FEATURE_LEVEL;
+pub use config_value::ConfigValue;
+pub use discovery::external::{CatalogEntry, ExternalNode, ExternalService};
+pub use discovery::node_service::{NodeCheck, NodeService, RegistrationChanges, RegistrationSet, Registrations};
+pub use discovery::prepared_query::{Failover, NameTemplate, PreparedQuery, QueryDetails};
+pub use discovery::verbatim::Verbatim;
 pub use ids::{
     AccessorId, AllocId, DeploymentId, Epoch, EvalId, EventId, Generation, HostVolumeId, Index, JobId, LinkId,
     LockSessionId, NodeId, QueryId, RoleId, ServerId,
 };
 pub use job::analysis::{AnalysisPolicy, Percent};
-pub use job::driver::{
-    ConfigKey, ConfigKind, ConfigValue, ExecConfig, InvalidConfig, Plugin, PluginConfig, TaskDriver,
-};
+pub use job::csi::{CsiRole, CsiService};
+pub use job::deployment::DeploymentStatus;
+pub use job::driver::{ConfigKey, ConfigKind, ExecConfig, InvalidConfig, Plugin, PluginConfig, TaskDriver};
 pub use job::files::{
     Artifact, ArtifactMode, ChangeMode, ChangeScript, MountOptions, Propagation, Template, TemplateSource,
     VolumeAccess, VolumeKind, VolumeMount, VolumeRequest,
 };
 pub use job::launch::{Parameterized, PayloadRule, Periodic};
 pub use job::multiregion::{
-    JobRegion, Multiregion, OnFailure, RegionalRollout, RegionalState, RolloutId, RolloutPhase, TakeoverPolicy,
+    JobRegion, Multiregion, OnFailure, RegionalRollout, RolloutId, RolloutPhase, TakeoverPolicy,
 };
 pub use job::placement::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Operator, Spread};
 pub use job::policy::{
     DelayFunction, DisconnectPolicy, HealthCheck, MigratePolicy, Reconcile, RescheduleOverrides, ReschedulePolicy,
     RestartMode, RestartPolicy, UpdateOrder, UpdatePolicy,
 };
-pub use job::scaling::{ScaledResource, Scaling, ScalingEvent, TaskScaling};
-pub use job::shared_values::SharedValues;
+pub use job::scaling::{ScaledResource, Scaling, TaskScaling};
 pub use job::source::JobSource;
-pub use job::tag::{TagChange, VersionTag};
-pub use job::workload::{
-    OnNewToken, SecretProvider, SigningKey, SigningKeyChange, TaskSecret, VaultAccess, WorkloadIdentity,
-};
+pub use job::workload::{OnNewToken, SecretProvider, TaskSecret, VaultAccess, WorkloadIdentity};
 pub use job::{
     Action, CniNetwork, DnsConfig, Job, JobKind, Lifecycle, LifecycleHook, LogConfig, Network, NetworkMode,
-    PortRequest, Resources, Task, TaskGroup,
+    PortRequest, REGION_DEFAULT, Resources, Task, TaskGroup,
 };
-pub use mesh::MeshState;
-pub use mesh::entry::{ConfigChange, ConfigEntry, StoredEntries};
-pub use mesh::identity::{INGRESS_IDENTITY, is_infrastructure, is_reserved, job_identity, node_identity};
-pub use mesh::rollout::{MeshReport, MtlsStage, Rollout};
+pub use mesh::entry::{ConfigEntry, StoredEntries};
+pub use mesh::guard::{GuardedPort, PortGuard, RoutedAlloc};
+pub use mesh::identity::{
+    INGRESS_IDENTITY, ServiceIdentity, is_infrastructure, is_reserved, job_identity, node_identity,
+};
+pub use mesh::mtls::{MeshReport, MtlsMode, MtlsStage};
 pub use mesh::routed::{MeshAlloc, MeshDelta, MeshPolicy, MeshPort, RoutedIntention, RoutedMesh};
+pub use mesh::rules::ConnectRules;
 pub use mesh::scope::{MeshScope, Scoped};
-pub use mesh::settings::{MeshChange, MeshSettings, MtlsMode};
-pub use namespace::{AllowDenyList, Namespace, NamespaceChange};
-pub use node::dynamic_volume::{
-    DynamicVolume, HostVolumeChange, HostVolumeRequest, HostVolumeSpec, HostVolumeState, OfferedVolume,
-};
+pub use node::csi::{CsiController, CsiNode, CsiPlugin, Topology};
+pub use node::dynamic_volume::OfferedVolume;
 pub use node::event::{NodeEvent, NodeEventKind};
 pub use node::inventory::{Device, DeviceName, GrantedDevice, Grants, HostNetwork, HostVolume, Inventory, NodePorts};
 pub use node::{
     AWAITING_REJOIN, Drain, DrainStatus, DriverStatus, Eligibility, LastDrain, Node, NodeResources, NodeStatus,
     NodeStatusChange,
 };
-pub use scheduling::deployment::{AllocDeployment, Deployment, DeploymentGroup, DeploymentStatus, DeploymentUpdate};
-pub use scheduling::eval::{EvalStatus, EvalTrigger, Evaluation, NodeCounts, PlacementFailure, Plan, PlannedStop};
-pub use scheduling::score::{NodeScore, PlacementMetrics, SCORES_MAX, ScorePart, ScoreValue};
-pub use scheduling::settings::{Algorithm, NodePool, PoolChange, Preemption, Rebalance, SchedulerSettings};
-pub use service::connect::{Connect, ConnectRules, Intention, IntentionChange, ServiceIdentity, Upstream};
-pub use service::connect::{ConnectMode, ExposePath, Gateway, GatewayKind, NativeService};
-pub use service::connect::{ProxyConfig, ProxyProtocol, ProxySettings, ProxySide};
+pub use role::Role;
+pub use routing::mapped_ipv6::MappedIpv6Prefix;
+pub use routing::node::{RoutedNode, overlay_address};
+pub use routing::{
+    RoutedAllocs, RoutedNodes, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot,
+    ServiceDelta, VipPort,
+};
+pub use service::check::{Check, CheckKind, CheckRestart, CheckRestartOverrides, CheckTls, Health, OnUpdate};
+pub use service::connect::{
+    Connect, ConnectMode, ExposePath, Gateway, GatewayKind, NativeService, ProxyConfig, ProxyProtocol, ProxySettings,
+    ProxySide, Upstream,
+};
 pub use service::connection_policy::{ConnectionPolicy, ConnectionPolicyError};
 pub use service::egress::{EgressPolicy, EgressRule};
-pub use service::external::{
-    CatalogEntry, ExternalChange, ExternalCheck, ExternalId, ExternalNode, ExternalOp, ExternalRecord, ExternalService,
-};
-pub use service::guard::{GuardedPort, PortGuard, RoutedAlloc};
-pub use service::mapped_ipv6::MappedIpv6Prefix;
-pub use service::node_service::{NodeCheck, NodeService, RegistrationChanges, RegistrationSet, Registrations};
-pub use service::prepared_query::{Failover, NameTemplate, PreparedQuery, QueryChange, QueryDetails};
-pub use service::routing::{
-    RoutedAllocs, RoutedNode, RoutedNodes, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot,
-    ServiceDelta, VipPort, overlay_address,
-};
+pub use service::instance::{Advertised, Instance, InstanceNetwork};
 pub use service::steering::{Families, Steering};
-pub use service::verbatim::{Advertised, Verbatim};
-pub use service::{
-    AddressMode, Check, CheckKind, CheckRestart, CheckRestartOverrides, CheckTls, EVERY_PORT, Instance,
-    InstanceNetwork, OnUpdate, Service, ServiceProvider, TaggedAddress, Weights,
-};
-pub use state::chunked_restore::{PendingRestore, RestoreStep};
-pub use state::command::{CertificateAuthority, Command, Envelope, JoinToken, Role, ServerRecord};
-pub use state::gc::{Garbage, Retention};
-pub use state::image::{BootstrapRecord, CatalogImage, JobIndices, JobRecord, Table};
-pub use state::outcome::{Applied, Refusal};
-pub use store::user_event::UserEvent;
-pub use store::{Autopilot, KvChange, KvEntry, TxnOp, TxnResult, Variable, VariableChange};
+pub use service::{AddressMode, EVERY_PORT, Service, ServiceProvider, TaggedAddress, Weights};
 pub use time::{CLOCK_SLACK, Timestamp};
 pub use validation::ValidationError;
-
-/// The region's name for jobs and clients that configure none.
-pub const REGION_DEFAULT: &str = "global";
 
 /// The version that hello messages and `Node.Version` carry.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,62 +1,13 @@
-//! Namespaces separate the jobs, variables, volumes and services of users who share a cluster. Names and
-//! defaults are Nomad's.
+//! The names of namespaces, and the keys that make the name of a service or volume unique across namespaces.
 
-use crate::ids::Index;
-use crate::job::driver::TaskDriver;
-use crate::job::environment::has_references;
-use crate::job::placement::matches_glob;
-use crate::job::{Job, Network, Task, TaskGroup};
 use crate::validation::{ValidationError, invalid};
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// The namespace of everything that names none. It always exists.
 pub const DEFAULT: &str = "default";
 /// Maximum length of a name: namespaces are labels in DNS names.
 const NAME_BYTES_MAX: usize = 63;
-const DESCRIPTION_BYTES_MAX: usize = 256;
-/// Maximum size of a namespace's other data.
-const SPEC_BYTES_MAX: usize = 16 << 10;
 const SEPARATOR: char = '@';
-/// The network mode in which tasks are in their node's own network.
-const HOST: &str = "host";
-
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Namespace {
-    pub name: String,
-    pub description: String,
-    pub meta: BTreeMap<String, String>,
-    /// The quota that limits everything in the namespace, together with other namespaces that use the same one.
-    pub quota: Option<String>,
-    /// Allowed task drivers.
-    pub drivers: AllowDenyList,
-    /// Allowed network modes of groups.
-    pub network_modes: AllowDenyList,
-    /// Allowed node pools, as patterns in which `*` matches any text.
-    pub pools: AllowDenyList,
-    /// The pool for jobs that name none; empty is `default`. It is always allowed.
-    pub default_pool: String,
-    /// Keys that templates of its jobs may read, as patterns.
-    pub keys: AllowDenyList,
-    pub created_at_index: Index,
-    pub modified_at_index: Index,
-}
-
-/// A filter: the listed values are allowed, or all if none are listed, except for those that are denied.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct AllowDenyList {
-    pub allowed: BTreeSet<String>,
-    pub denied: BTreeSet<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NamespaceChange {
-    Set(Box<Namespace>),
-    /// Refused while the namespace is in use. Terminated objects in it are deleted, too.
-    Delete {
-        name: String,
-    },
-}
 
 /// A service's or volume's key in tables that cover all namespaces: its name in `default`, `name@namespace`
 /// elsewhere.
@@ -73,80 +24,6 @@ pub fn key<'a>(namespace: &str, name: &'a str) -> Cow<'a, str> {
 /// Splits a [`key()`] into namespace and name.
 pub fn split(key: &str) -> (&str, &str) {
     key.rsplit_once(SEPARATOR).map_or((DEFAULT, key), |(name, namespace)| (namespace, name))
-}
-
-impl AllowDenyList {
-    fn allows(&self, name: &str) -> bool {
-        let matches = |pattern: &String| matches_glob(pattern, name);
-        (self.allowed.is_empty() || self.allowed.iter().any(matches)) && !self.denied.iter().any(matches)
-    }
-}
-
-impl Namespace {
-    /// A namespace with default values.
-    pub fn named(name: &str) -> Self {
-        let description = if name == DEFAULT { "Everything that names no namespace" } else { "" };
-        Self { name: name.to_owned(), description: description.to_owned(), ..Self::default() }
-    }
-
-    pub fn default_pool(&self) -> &str {
-        if self.default_pool.is_empty() { "default" } else { &self.default_pool }
-    }
-
-    /// Validates the namespace's specification.
-    pub fn check(&self) -> Result<(), ValidationError> {
-        check_name(&self.name)?;
-        if self.description.len() > DESCRIPTION_BYTES_MAX || self.description.chars().any(char::is_control) {
-            return invalid("description must not exceed 256 bytes or contain control characters");
-        }
-        let texts = self.meta.iter().flat_map(|(key, value)| [key, value]);
-        let choices = [&self.drivers, &self.network_modes, &self.pools, &self.keys];
-        let texts = texts.chain(choices.into_iter().flat_map(|choice| choice.allowed.iter().chain(&choice.denied)));
-        if texts.map(String::len).sum::<usize>() > SPEC_BYTES_MAX {
-            return invalid("meta and allow and deny lists exceed the limit of 16 KiB");
-        }
-        if self.pools.allowed.is_empty() || self.pools.denied.is_empty() {
-            Ok(())
-        } else {
-            invalid("cannot both allow and deny node pools; set only one of the lists")
-        }
-    }
-
-    /// Whether templates may read the key. Keys belong to the whole cluster, and whoever submits a job can read
-    /// in its log what its templates have read.
-    pub fn allows_key(&self, key: &str) -> bool {
-        self.keys.allows(key)
-    }
-
-    /// Why the job is not allowed in this namespace. `None` if it is allowed.
-    pub fn refusal_of(&self, job: &Job) -> Option<String> {
-        let refuse = |what: String| {
-            let name = &self.name;
-            Some(format!("{what} is not allowed in namespace {name:?}; see `meshctl namespace status {name}`"))
-        };
-        if job.node_pool != self.default_pool() && !self.pools.allows(&job.node_pool) {
-            return refuse(format!("node pool {:?}", job.node_pool));
-        }
-        let mode = |group: &TaskGroup| group.network.as_ref().map_or_else(|| HOST.to_owned(), Network::mode_name);
-        if let Some(group) = job.groups.iter().find(|group| !self.network_modes.allows(&mode(group))) {
-            return refuse(format!("network mode {:?} of group {:?}", mode(group), group.name));
-        }
-        let tasks = || job.groups.iter().flat_map(|group| &group.tasks);
-        let is_open = self.network_modes.allows(HOST);
-        if let Some((task, mode)) = tasks().filter(|_| !is_open).find_map(|task| Some((task, host_network_mode(task)?)))
-        {
-            return refuse(format!("network_mode {mode:?} of task {:?}", task.name));
-        }
-        let task = tasks().find(|task| !self.drivers.allows(task.driver.name()))?;
-        refuse(format!("driver {} of task {:?}", task.driver.name(), task.name))
-    }
-}
-
-/// The network mode of a container that may be in its node's network, whatever its group says. A reference counts too,
-/// because only the node resolves it.
-fn host_network_mode(task: &Task) -> Option<&str> {
-    let TaskDriver::Plugin(config) = &task.driver else { return None };
-    config.text("network_mode").filter(|mode| *mode == HOST || has_references(mode))
 }
 
 pub fn check_name(name: &str) -> Result<(), ValidationError> {
@@ -172,23 +49,6 @@ mod tests {
         ] {
             assert_eq!(key(namespace, name), expected);
             assert_eq!(split(expected), (if namespace.is_empty() { DEFAULT } else { namespace }, name));
-        }
-    }
-
-    #[test]
-    fn deny_takes_precedence_over_allow() {
-        let choice = |allowed: &[&str], denied: &[&str]| {
-            let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-            AllowDenyList { allowed: set(allowed), denied: set(denied) }
-        };
-        for (allowed, denied, name, expected) in [
-            (&[][..], &[][..], "exec", true),
-            (&["docker"], &[], "exec", false),
-            (&[], &["raw_exec"], "raw_exec", false),
-            (&["prod-*"], &[], "prod-a", true),
-            (&["docker"], &["docker"], "docker", false),
-        ] {
-            assert_eq!(choice(allowed, denied).allows(name), expected, "{allowed:?} {denied:?} {name}");
         }
     }
 }

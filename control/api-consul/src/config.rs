@@ -11,8 +11,8 @@ use api_core::response::{ApiResult, HttpError, blocking_query_on, json_response,
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, header};
 use catalog::Catalog;
+use cluster_state::Table;
 use mesh_config::{ChainRequest, Entry, EntryError, Kind};
-use model::Table;
 use model::namespace::split;
 use serde_json::Map;
 use server::ServerState;

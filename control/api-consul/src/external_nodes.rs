@@ -8,16 +8,18 @@ use api_core::request::params::QueryOptions;
 use api_core::response::HttpError;
 use api_core::views::instances::{Host, Registration, external_check};
 use catalog::Catalog;
+use cluster_state::{ExternalChange, ExternalCheck, ExternalId, ExternalRecord};
 use consul_api::{
     CatalogCheckRequest, CatalogNodeRequest, CatalogServiceRequest, ServiceAddress, Style, TxnResult, VIRTUAL_ADDRESS,
     parse_status,
 };
+use model::discovery::external::external_instance_id;
+use model::discovery::validation::CHECK_BYTES_MAX;
 use model::namespace::split;
-use model::service::consul_node::{ID_KEY, LOCALITY_KEY};
-use model::service::external::external_instance_id;
+use model::node::consul_node::{ID_KEY, LOCALITY_KEY};
+use model::service::validation;
 use model::{
-    CatalogEntry, ExternalChange, ExternalCheck, ExternalId, ExternalNode, ExternalRecord, ExternalService, Health,
-    Index, NodeCheck, NodeId, TaggedAddress, Verbatim, Weights, validation,
+    CatalogEntry, ExternalNode, ExternalService, Health, Index, NodeCheck, NodeId, TaggedAddress, Verbatim, Weights,
 };
 use serde_json::{Map, Value};
 use server::ServerState;
@@ -135,7 +137,7 @@ pub(crate) fn set_check(request: CatalogCheckRequest, node: &str) -> Result<Exte
     }
     let id = request.id().to_owned();
     let CatalogCheckRequest { name, notes, status, mut output, service_id, kind, definition, .. } = request;
-    output.truncate(output.floor_char_boundary(validation::CHECK_BYTES_MAX));
+    output.truncate(output.floor_char_boundary(CHECK_BYTES_MAX));
     // As in Consul, a check without a status is critical.
     let health = if status.is_empty() { Ok(Health::Critical) } else { parse_status(&status) };
     let health = health.map_err(|error| HttpError::bad_request(error.to_string()))?;

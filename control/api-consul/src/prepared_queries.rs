@@ -15,18 +15,18 @@ use api_core::views::instances::{Host, Registration};
 use axum::extract::{Extension, Path, State};
 use axum::response::IntoResponse;
 use catalog::Catalog;
+use cluster_state::{Command, QueryChange, Table};
 use consul_api::{
     Created, FailoverRequest, HealthCheck, InstanceDetails, PreparedQueryRequest, QueryDns, QueryExecution,
     QueryExplanation, QueryFailover, QueryService, QueryServiceRequest, QueryTemplate, Service, ServiceEntry, Style,
     parse_status,
 };
 use http_util::parse_duration;
+use model::discovery::prepared_query::{compile, find};
 use model::federation::ImportScope;
 use model::federation::import::imports_of;
-use model::service::prepared_query::{compile, find};
 use model::{
-    Command, Failover, Index, Instance, LockSessionId, NameTemplate, PreparedQuery, QueryChange, QueryDetails, QueryId,
-    Table, Weights, validation,
+    Failover, Index, Instance, LockSessionId, NameTemplate, PreparedQuery, QueryDetails, QueryId, Weights, validation,
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;

@@ -11,9 +11,10 @@ use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, HttpError, json_response};
 use axum::extract::State;
 use catalog::Catalog;
+use cluster_state::{Command, ExternalChange, ExternalOp, Garbage, Refusal, Retention, TxnOp};
 use consul_api::{CatalogDeregistration, CatalogNodeRequest, CatalogRegistration};
-use model::service::external::external_instance_id;
-use model::{Command, ExternalChange, ExternalOp, Garbage, Index, NodeStatus, Refusal, Retention, TxnOp};
+use model::discovery::external::external_instance_id;
+use model::{Index, NodeStatus};
 use server::ServerState;
 use server::raft::ProposeError;
 

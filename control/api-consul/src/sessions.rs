@@ -13,12 +13,13 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use catalog::Catalog;
-use consul_api::{Created, NODE_CHECK_ID, Session, SessionRequest, Style};
-use http_util::parse_duration;
-use model::store::lock::{
+use cluster_state::store::lock::{
     LOCK_DELAY_DEFAULT, LOCK_DELAY_MAX, LockChange, LockSession, SessionBehavior, SessionDetails, TTL_MAX, TTL_MIN,
 };
-use model::{Command, Health, Index, LockSessionId, NodeCheck, NodeId, Table};
+use cluster_state::{Command, Table};
+use consul_api::{Created, NODE_CHECK_ID, Session, SessionRequest, Style};
+use http_util::parse_duration;
+use model::{Health, Index, LockSessionId, NodeCheck, NodeId};
 use serde_json::Value;
 use server::ServerState;
 use server::clock;

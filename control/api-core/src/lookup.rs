@@ -5,7 +5,8 @@ use crate::request::identifiers::Name;
 use crate::request::params::QueryOptions;
 use crate::response::HttpError;
 use catalog::Catalog;
-use model::{AllocId, Allocation, Deployment, DeploymentId, EvalId, Evaluation, Job, Node, NodeId};
+use cluster_state::{Deployment, Evaluation};
+use model::{AllocId, Allocation, DeploymentId, EvalId, Job, Node, NodeId};
 use nomad_api::blocked_eval_id;
 use std::sync::Arc;
 

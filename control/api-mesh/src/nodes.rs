@@ -10,8 +10,9 @@ use axum::extract::Request;
 use axum::extract::{Path, State};
 use axum::http::header;
 use catalog::Catalog;
-use model::scheduling::capacity;
-use model::{Node, NodeId, NodeResources, Table};
+use cluster_state::Table;
+use model::alloc::resources;
+use model::{Node, NodeId, NodeResources};
 use nomad_api::replies;
 use serde_json::{Value, json};
 use server::auth::acl::Caller;
@@ -30,7 +31,7 @@ pub(crate) async fn capacity_list(State(state): AppState, options: QueryOptions)
 
 fn node_capacity(catalog: &Catalog, node: &Node) -> Value {
     let live = || catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live());
-    let used = live().fold(NodeResources::default(), |used, alloc| used.plus(capacity::demand_of(alloc)));
+    let used = live().fold(NodeResources::default(), |used, alloc| used.plus(resources::demand_of(alloc)));
     json!({
         "ID": node.id.to_string(),
         "Name": node.name,
@@ -108,7 +109,8 @@ fn can_read_alloc(catalog: &Catalog, caller: &Caller, alloc: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{Allocation, CatalogImage, ClientStatus, ExecConfig, Job, Task, TaskDriver, TaskGroup};
+    use cluster_state::CatalogImage;
+    use model::{Allocation, ClientStatus, ExecConfig, Job, Task, TaskDriver, TaskGroup};
     use server::state::fixtures::{alloc, job_record, node};
 
     #[test]
@@ -125,7 +127,7 @@ mod tests {
         });
         let summary = node_capacity(&catalog, &node);
         let values = ["Allocations", "CpuShares", "CpuSharesUsed", "MemoryMBUsed"].map(|name| summary[name].as_u64());
-        let one = capacity::demand(&job.groups[0]);
+        let one = resources::demand(&job.groups[0]);
         assert_eq!(values, [1, 4000, one.cpu_mhz, one.memory_mb].map(Some));
     }
 

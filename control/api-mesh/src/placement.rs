@@ -9,7 +9,7 @@ use api_core::response::{ApiResult, HttpError, json_response};
 use api_core::views::cluster::node_scores;
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::Command;
+use cluster_state::Command;
 use nomad_api::replies;
 use scheduler::Move;
 use server::scheduling::rebalance as moves;

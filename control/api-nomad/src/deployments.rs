@@ -12,7 +12,9 @@ use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, HttpError, blocking_list, blocking_query, blocking_query_record, json_response};
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::{AllocId, Command, Deployment, DeploymentStatus, DeploymentUpdate, EvalTrigger, Table};
+use cluster_state::{Command, Deployment, DeploymentUpdate, EvalTrigger, Table};
+use model::job::DEFAULT_PRIORITY;
+use model::{AllocId, DeploymentStatus};
 use server::ServerState;
 use server::state::evals::new_eval;
 
@@ -211,8 +213,7 @@ async fn update_deployment(
         let deployment = find_deployment(&catalog, id).map_err(|error| rejected(options, error))?;
         let (update, reverted) =
             build_update(&catalog, deployment, verb, fill).map_err(|error| rejected(options, error))?;
-        let priority =
-            catalog.jobs().get(&deployment.job_id).map_or(model::validation::DEFAULT_PRIORITY, |job| job.priority);
+        let priority = catalog.jobs().get(&deployment.job_id).map_or(DEFAULT_PRIORITY, |job| job.priority);
         let eval = new_eval(deployment.job_id.clone(), priority, EvalTrigger::DeploymentWatcher);
         let eval_id = eval.id.to_string();
         (Command::UpdateDeployment { update, eval }, eval_id, reverted)
@@ -273,10 +274,8 @@ fn newest_first<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{
-        AllocDeployment, Allocation, CatalogImage, DeploymentGroup, DeploymentId, Job, TaskGroup, Timestamp,
-        UpdatePolicy,
-    };
+    use cluster_state::{CatalogImage, DeploymentGroup};
+    use model::{AllocDeployment, Allocation, DeploymentId, Job, TaskGroup, Timestamp, UpdatePolicy};
     use server::state::fixtures::{alloc, job_record, node};
     use std::sync::Arc;
 

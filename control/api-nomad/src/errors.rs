@@ -3,7 +3,8 @@
 use api_core::request::params::QueryOptions;
 use api_core::response::HttpError;
 use axum::http::StatusCode;
-use model::{Index, Refusal};
+use cluster_state::Refusal;
+use model::Index;
 use server::raft::ProposeError;
 
 /// An error of a request that Nomad's servers reject after its HTTP layer has accepted it. Those have the status 500,

@@ -10,7 +10,9 @@ use api_core::response::{ApiResult, HttpError, blocking_query, empty_response};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use catalog::Catalog;
-use model::{Command, Job, Namespace, NamespaceChange, Refusal, Table};
+use cluster_state::{Command, Namespace, NamespaceChange, Refusal, Table, features};
+use model::Job;
+use model::job::DEFAULT_DISK_MB;
 use server::ServerState;
 use server::raft::ProposeError;
 use std::sync::Arc;
@@ -134,10 +136,10 @@ async fn change(state: &ServerState, options: &QueryOptions, change: NamespaceCh
 pub(crate) fn apply_defaults(catalog: &Catalog, options: &QueryOptions, job: &mut Job) {
     let provider =
         if options.compatibility_mode { model::ServiceProvider::Consul } else { model::ServiceProvider::Nomad };
-    job.adapt_to_level(catalog.feature_level(), provider);
+    features::adapt_job(job, catalog.feature_level(), provider);
     // Servers below this feature level cannot store the field.
-    let is_supported = catalog.feature_level() >= model::features::EXPLICIT_DISK_SIZES;
-    for group in job.groups.iter_mut().filter(|group| group.disk_mb == model::validation::DEFAULT_DISK_MB) {
+    let is_supported = catalog.feature_level() >= features::EXPLICIT_DISK_SIZES;
+    for group in job.groups.iter_mut().filter(|group| group.disk_mb == DEFAULT_DISK_MB) {
         group.disk_explicit = is_supported.then_some(group.sets_disk_size());
     }
     if job.node_pool.is_empty() {

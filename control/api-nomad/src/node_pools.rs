@@ -9,7 +9,8 @@ use api_core::request::params::{QueryOptions, cas};
 use api_core::response::{ApiResult, HttpError, blocking_query, empty_response};
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::{Algorithm, Command, Job, NodePool, PoolChange, Table};
+use cluster_state::{Algorithm, Command, NodePool, PoolChange, Refusal, Table};
+use model::Job;
 use nomad_api::replies;
 use serde::Deserialize;
 use server::raft::ProposeError;
@@ -123,7 +124,7 @@ pub(crate) async fn delete(State(state): AppState, Path(name): Path<String>, opt
 }
 
 fn is_invalid(error: &ProposeError) -> bool {
-    matches!(error, ProposeError::Refused(model::Refusal::StoreInvalid { .. }))
+    matches!(error, ProposeError::Refused(Refusal::StoreInvalid { .. }))
 }
 
 fn find(catalog: &Catalog, name: &str) -> Result<NodePool, HttpError> {

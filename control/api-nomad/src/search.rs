@@ -11,7 +11,8 @@ use api_core::request::params::{ALL_NAMESPACES, QueryOptions, max_index};
 use api_core::response::{ApiResult, HttpError, WithQueryMeta};
 use axum::extract::State;
 use catalog::Catalog;
-use model::{ConfigValue, Job, Table, Task, TaskDriver, Variable, namespace};
+use cluster_state::{EvalStatus, Table, Variable};
+use model::{ConfigValue, Job, Task, TaskDriver, namespace};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use server::ServerState;
@@ -180,8 +181,7 @@ impl<'a> VisibleCatalog<'a> {
             }
             "evals" => {
                 let ids = catalog.evals().iter().flat_map(|eval| {
-                    let blocked =
-                        (eval.status == model::EvalStatus::Blocked).then(|| nomad_api::blocked_eval_id(eval.id));
+                    let blocked = (eval.status == EvalStatus::Blocked).then(|| nomad_api::blocked_eval_id(eval.id));
                     [eval.id].into_iter().chain(blocked).map(move |id| (id, eval))
                 });
                 Box::new(

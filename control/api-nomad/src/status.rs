@@ -6,7 +6,8 @@ use api_core::response::{ApiResult, blocking_query, json_response};
 use api_core::views::cluster::voter_addresses;
 use axum::extract::State;
 use axum::response::IntoResponse;
-use model::{Index, Table};
+use cluster_state::Table;
+use model::Index;
 
 pub(crate) async fn leader(State(state): AppState, options: QueryOptions) -> ApiResult {
     if state.compatibility_mode() && !options.is_stale() && state.leader().is_none() {

@@ -4,7 +4,7 @@ use api_core::request::AppState;
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, empty_response};
 use axum::extract::State;
-use model::Retention;
+use cluster_state::Retention;
 use server::leader::gc;
 
 /// Accepts the request to reconcile job summaries. They are computed on demand, so there is nothing to do.

@@ -23,7 +23,8 @@ mod tests;
 pub use blocked::{Capacity, Class, Interest};
 
 use blocked::Blocked;
-use model::{EvalId, EvalStatus, Evaluation, Index, JobId, Timestamp};
+use cluster_state::{EvalStatus, Evaluation};
+use model::{EvalId, Index, JobId, Timestamp};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

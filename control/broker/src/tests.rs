@@ -1,7 +1,8 @@
 //! The broker's guarantees, case by case and for any order of events.
 
 use super::*;
-use model::{EvalTrigger, NodeId};
+use cluster_state::EvalTrigger;
+use model::NodeId;
 use proptest::prelude::*;
 
 const START: Timestamp = Timestamp(1_000_000_000_000);

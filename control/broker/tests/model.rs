@@ -6,7 +6,8 @@
 //! by one, applies the parts that still hold, and cancels pending evaluations that a concluded plan covers.
 
 use broker::{Broker, Capacity, Config, Delivery, Interest, Outcome};
-use model::{EvalId, EvalStatus, EvalTrigger, Evaluation, Index, JobId, NodeId, Timestamp};
+use cluster_state::{EvalStatus, EvalTrigger, Evaluation};
+use model::{EvalId, Index, JobId, NodeId, Timestamp};
 use stateright::{Checker, Model, Property};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -4,7 +4,8 @@
 //! halfway without undoing what it has written.
 
 use crate::Catalog;
-use model::{AllocId, Applied, Command, Envelope, Index, NodeStatusChange, Refusal, Timestamp};
+use cluster_state::{Applied, Command, Envelope, Refusal};
+use model::{AllocId, Index, NodeStatusChange, Timestamp};
 
 /// The log index, time and feature level at which a command is applied.
 #[derive(Clone, Copy, Debug)]

@@ -4,10 +4,10 @@
 //! nothing leaves no record, and the code that applies commands knows nothing of authors.
 
 use crate::{Catalog, Jobs};
-use model::attribution::{Actor, JobAction, JobChange};
-use model::{
-    Command, DeploymentStatus, DeploymentUpdate, Envelope, JobId, TagChange, Timestamp, VariableChange, features,
-};
+use cluster_state::job::history::{JobAction, JobChange};
+use cluster_state::{Command, DeploymentUpdate, Envelope, TagChange, VariableChange, features};
+use model::attribution::Actor;
+use model::{DeploymentStatus, JobId, Timestamp};
 use std::sync::Arc;
 
 /// A command that has just been applied.

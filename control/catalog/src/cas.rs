@@ -3,12 +3,12 @@
 
 use crate::refusals::{check_cas, invalid};
 use crate::{Acl, Catalog};
-use model::acl::consul::{ConsulAclChange, ConsulPolicy, ConsulRole};
-use model::acl::{AclChange, AclPolicy, AclRole, AclToken};
-use model::{
-    Command, Index, Intention, IntentionChange, LinkChange, NamespaceChange, NodePool, PoolChange, Quota, QuotaChange,
-    Refusal,
+use cluster_state::acl::consul::{ConsulAclChange, ConsulPolicy, ConsulRole};
+use cluster_state::acl::{AclChange, AclPolicy, AclRole, AclToken};
+use cluster_state::{
+    Command, Intention, IntentionChange, LinkChange, NamespaceChange, NodePool, PoolChange, Quota, QuotaChange, Refusal,
 };
+use model::Index;
 
 impl Catalog {
     /// Checks that the record that the command changes was last changed at `since`. An index of zero requires that the

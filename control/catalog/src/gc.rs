@@ -3,10 +3,8 @@
 //! applied, in case it is needed again by then.
 
 use crate::{ApplyContext, Catalog};
-use model::{
-    AllocId, Allocation, ClientStatus, Deployment, EvalStatus, Evaluation, Garbage, Index, Job, JobId, JobKind,
-    JobRecord, Node, NodeStatus, Retention, TaskGroup, Timestamp,
-};
+use cluster_state::{Deployment, EvalStatus, Evaluation, Garbage, JobRecord, Retention};
+use model::{AllocId, Allocation, ClientStatus, Index, Job, JobId, JobKind, Node, NodeStatus, TaskGroup, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,7 @@
 //! logs need not be read any more.
 
 use crate::{ApplyContext, Catalog};
-use model::features;
+use cluster_state::features;
 
 /// Each rule is off at the initial level and on above it.
 #[derive(Clone, Copy, Debug)]

@@ -87,7 +87,8 @@ pub use watch::feed::{Batch, Feed, Lagged};
 pub use watch::removal_indexes::RemovalIndexes;
 
 use apply::ApplyContext;
-use model::{Index, features};
+use cluster_state::features;
+use model::Index;
 use snapshot::chunked_restore::RestoreChunks;
 use watch::modify_indexes::ModifyIndexes;
 

@@ -1,6 +1,7 @@
 //! Checks and refusals that the commands of several subjects share.
 
-use model::{Index, Refusal};
+use cluster_state::Refusal;
+use model::Index;
 
 const NAME_LEN_MAX: usize = 63;
 

@@ -25,15 +25,17 @@ mod verbatim;
 mod volumes;
 
 use crate::Catalog;
+use cluster_state::features::{BASELINE, INITIAL};
+use cluster_state::{
+    CertificateAuthority, Command, Deployment, EvalStatus, Evaluation, JobIndices, JoinToken, Plan, PlannedStop,
+    Refusal, Retention, SigningKey, SigningKeyChange, Table,
+};
 use fixtures::*;
-use model::features::{BASELINE, INITIAL};
 use model::{
-    AddressMode, AllocDeployment, AllocId, AllocUpdate, Allocation, ByName, CertificateAuthority, CheckState,
-    ClientStatus, Command, Dependency, Deployment, DeploymentId, DesiredStatus, Epoch, EvalStatus, Evaluation, Health,
-    HostNetwork, Index, InstanceNetwork, Job, JobId, JobIndices, JobKind, JobSource, JoinToken, Lifecycle,
-    LifecycleHook, Network, NetworkMode, Node, NodeResources, NodeStatus, Parameterized, PayloadRule, Periodic, Plan,
-    PlannedStop, PortRequest, Refusal, Retention, Role, Service, SigningKey, SigningKeyChange, Table, TaskEvent,
-    TaskExit, TaskPhase, TaskState, Timestamp,
+    AddressMode, AllocDeployment, AllocId, AllocUpdate, Allocation, ByName, CheckState, ClientStatus, Dependency,
+    DeploymentId, DesiredStatus, Epoch, Health, HostNetwork, Index, InstanceNetwork, Job, JobId, JobKind, JobSource,
+    Lifecycle, LifecycleHook, Network, NetworkMode, Node, NodeResources, NodeStatus, Parameterized, PayloadRule,
+    Periodic, PortRequest, Role, Service, TaskEvent, TaskExit, TaskPhase, TaskState, Timestamp,
 };
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -532,7 +534,7 @@ fn a_blocked_evaluation_accepts_a_plan_when_capacity_is_free() {
     let eval = log.new_eval("web");
     log.must(Command::UpsertEvals(vec![eval.clone()]));
     let mut plan = plan_of(&eval, Vec::new(), Vec::new());
-    plan.failures.insert("main".to_owned(), model::PlacementFailure::default());
+    plan.failures.insert("main".to_owned(), cluster_state::PlacementFailure::default());
     plan.queued.insert("main".to_owned(), 3);
     log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
     let blocked = log.state.evals().get(eval.id).unwrap().clone();
@@ -967,7 +969,11 @@ fn a_recovered_state_has_a_newer_generation_than_agents_saw() {
     assert_eq!((state.index(), state.routing_generation().0), (later, later.0));
     assert_eq!((state.routing().services, state.table_index(Table::Jobs)), (known.services, later));
     assert_eq!(state.store().kv_prefix_index("config/"), later);
-    assert!(state.apply(Index(later.0 + 1), &at(11, Command::SetFeatureLevel { level: model::FEATURE_LEVEL })).is_ok());
+    assert!(
+        state
+            .apply(Index(later.0 + 1), &at(11, Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL }))
+            .is_ok()
+    );
 }
 
 #[test]

@@ -2,10 +2,12 @@
 
 use crate::limits::{self, COUNT_MAX, DATACENTERS_MAX, GATEWAYS_MAX, SERVICE_BYTES_MAX, SERVICE_GROUPS_MAX, Usage};
 use catalog::Catalog;
+use cluster_state::Table;
+use cluster_state::federation::{ExportUpdate, RegionProfile};
 use mesh_config::{ConfigEntries, Kind};
-use model::federation::policy::is_place_name;
-use model::federation::{ExportUpdate, InstanceGroup, RegionGateway, RegionProfile, ServiceExport};
-use model::{ConfigEntry, EVERY_PORT, Health, Instance, NodeStatus, Table};
+use model::federation::{InstanceGroup, RegionGateway, ServiceExport};
+use model::service::region_policy::is_place_name;
+use model::{ConfigEntry, EVERY_PORT, Health, Instance, NodeStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

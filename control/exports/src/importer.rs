@@ -2,9 +2,11 @@
 
 use crate::limits::{self, SERVICES_MAX, Usage, Violation};
 use catalog::Catalog;
+use cluster_state::RegionLink;
+use cluster_state::federation::{ExportUpdate, ImportChange, RegionProfile, RegionRecord};
+use model::LinkId;
+use model::federation::ServiceExport;
 use model::federation::import::imports_of;
-use model::federation::{ExportUpdate, ImportChange, RegionProfile, RegionRecord, ServiceExport};
-use model::{LinkId, RegionLink};
 use std::collections::BTreeMap;
 
 /// Every cluster has it unless its operator says otherwise, so sharing it is no conflict.

@@ -1,7 +1,8 @@
 //! What one region may export to another. Every node of that one holds all of it, some of it in kernel maps.
 
-use model::federation::policy::is_place_name;
-use model::federation::{ExportUpdate, InstanceGroup, RegionGateway, RegionProfile, ServiceExport};
+use cluster_state::federation::{ExportUpdate, RegionProfile};
+use model::federation::{InstanceGroup, RegionGateway, ServiceExport};
+use model::service::region_policy::is_place_name;
 use model::{namespace, validation};
 use std::net::IpAddr;
 

@@ -4,11 +4,13 @@ use crate::exporter::export_of;
 use crate::limits::{self, SERVICE_GROUPS_MAX, SERVICES_MAX};
 use crate::{Exporter, Importer, Pace, Violation};
 use catalog::{Catalog, Routing};
-use model::federation::{ExportUpdate, RegionGateway, RegionProfile, ServiceExport};
-use model::{
-    BootstrapRecord, CatalogImage, CertificateAuthority, Command, ConfigChange, ConfigEntry, Envelope, ExternalChange,
-    ExternalService, FEATURE_LEVEL, Health, Index, LinkChange, LinkId, NodeId, RegionLink, Timestamp, Weights,
+use cluster_state::federation::{ExportUpdate, RegionProfile};
+use cluster_state::{
+    BootstrapRecord, CatalogImage, CertificateAuthority, Command, ConfigChange, Envelope, ExternalChange,
+    FEATURE_LEVEL, LinkChange, RegionLink,
 };
+use model::federation::{RegionGateway, ServiceExport};
+use model::{ConfigEntry, ExternalService, Health, Index, LinkId, NodeId, Timestamp, Weights};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;

@@ -5,7 +5,8 @@ use crate::cause::{Cause, CauseKind, Causes, Severity};
 use crate::placement::placement_causes;
 use crate::slots::survey;
 use catalog::Catalog;
-use model::{Allocation, Deployment, DeploymentGroup, DeploymentStatus, Job, Timestamp};
+use cluster_state::{Deployment, DeploymentGroup};
+use model::{Allocation, DeploymentStatus, Job, Timestamp};
 
 /// Only the deployment's own allocations count. A successful or cancelled deployment has no causes.
 pub fn deployment_causes(catalog: &Catalog, deployment: &Deployment, now: Timestamp) -> Causes {

@@ -5,7 +5,8 @@ use crate::deployment;
 use crate::placement::{blocked_eval, placement_causes};
 use crate::slots::{Survey, survey};
 use catalog::Catalog;
-use model::{Deployment, DeploymentStatus, EvalStatus, Job, Timestamp};
+use cluster_state::{Deployment, EvalStatus};
+use model::{DeploymentStatus, Job, Timestamp};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 

@@ -2,7 +2,8 @@
 
 use crate::cause::{Cause, CauseKind, Severity, counted};
 use catalog::Catalog;
-use model::{DesiredStatus, EvalStatus, Evaluation, Job, PlacementFailure};
+use cluster_state::{EvalStatus, Evaluation, PlacementFailure};
+use model::{DesiredStatus, Job};
 
 /// The evaluation that waits to place the rest of the job.
 pub(crate) fn blocked_eval<'a>(catalog: &'a Catalog, job: &Job) -> Option<&'a Evaluation> {

@@ -2,12 +2,15 @@
 
 use super::*;
 use catalog::Catalog;
+use cluster_state::{
+    CatalogImage, Deployment, DeploymentGroup, EvalStatus, EvalTrigger, Evaluation, JobRecord, OverQuota,
+    PlacementFailure,
+};
 use model::{
-    AllocDeployment, AllocId, AllocatedPort, Allocation, CatalogImage, Check, CheckKind, CheckState, ClientStatus,
-    Deployment, DeploymentGroup, DeploymentId, DeploymentStatus, DesiredStatus, Eligibility, Epoch, EvalId, EvalStatus,
-    EvalTrigger, Evaluation, ExecConfig, Health, Index, Job, JobId, JobKind, JobRecord, Node, NodeCounts, NodeId,
-    NodeResources, NodeStatus, OverQuota, Periodic, PlacementFailure, Service, Task, TaskDriver, TaskEvent, TaskExit,
-    TaskGroup, TaskPhase, TaskState, Timestamp, UpdatePolicy,
+    AllocDeployment, AllocId, AllocatedPort, Allocation, Check, CheckKind, CheckState, ClientStatus, DeploymentId,
+    DeploymentStatus, DesiredStatus, Eligibility, Epoch, EvalId, ExecConfig, Health, Index, Job, JobId, JobKind, Node,
+    NodeCounts, NodeId, NodeResources, NodeStatus, Periodic, Service, Task, TaskDriver, TaskEvent, TaskExit, TaskGroup,
+    TaskPhase, TaskState, Timestamp, UpdatePolicy,
 };
 use std::sync::Arc;
 use std::time::Duration;

@@ -27,9 +27,10 @@ use crate::section::{BlockSchema, Section};
 use crate::source::Source;
 use crate::variables::{self, Inputs};
 use hcl_edit::structure::{Attribute, Block, Body, Structure};
+use job_validation::SharedValues;
+use model::job::DEFAULT_PRIORITY;
 use model::{
-    Job, JobId, JobKind, MigratePolicy, ReschedulePolicy, SharedValues, TaskGroup, TaskSecret, UpdatePolicy,
-    VaultAccess, namespace, validation,
+    Job, JobId, JobKind, MigratePolicy, ReschedulePolicy, TaskGroup, TaskSecret, UpdatePolicy, VaultAccess, namespace,
 };
 use service::NamedPort;
 use std::collections::BTreeMap;
@@ -146,7 +147,7 @@ impl Reader<'_, '_, '_> {
         let section = self.section(&block.body, &JOB);
         let label = self.label(block);
         let id = self.text(section.get("id")).unwrap_or(label);
-        self.check_rule(&block.ident, "the job's id", validation::job_id(&id));
+        self.check_rule(&block.ident, "the job's id", job_validation::job_id(&id));
         let namespace = self.text(section.get("namespace")).filter(|name| !name.is_empty());
         if let (Some(at), Some(name)) = (section.get("namespace"), &namespace) {
             self.check_rule(at, &format!("`{name}`"), namespace::check_name(name));
@@ -164,14 +165,14 @@ impl Reader<'_, '_, '_> {
             self.source.problem(&block.ident, "a job needs at least one `group` block");
         }
         self.check_unique_labels(section.all("group"), "group");
-        self.check_rule(&block.ident, "the job", validation::alloc_total(&groups));
+        self.check_rule(&block.ident, "the job", job_validation::alloc_total(&groups));
         let job = Job {
             id: job_id,
             name,
             region: self.nonempty(section.get("region")).unwrap_or_else(|| model::REGION_DEFAULT.to_owned()),
             kind: inherited.kind,
-            priority: match self.number(section.get("priority"), 0, u64::from(validation::PRIORITY_MAX), 0) {
-                0 => validation::DEFAULT_PRIORITY,
+            priority: match self.number(section.get("priority"), 0, u64::from(job_validation::PRIORITY_MAX), 0) {
+                0 => DEFAULT_PRIORITY,
                 priority => priority,
             },
             datacenters: self.datacenters(&section),
@@ -189,7 +190,7 @@ impl Reader<'_, '_, '_> {
             disruption: self.disruption(&section),
             ..Job::named(&id)
         };
-        self.check_rule(&block.ident, "the job:", validation::job(&job));
+        self.check_rule(&block.ident, "the job:", job_validation::job(&job));
         job
     }
 

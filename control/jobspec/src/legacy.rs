@@ -11,7 +11,7 @@ use crate::source::Source;
 use hcl_edit::expr::{Expression, ObjectKey};
 use hcl_edit::structure::{Attribute, Block, Body, Structure};
 use hcl_edit::{Ident, Span};
-use model::job::legacy::{PortNames, refers_to_own_port};
+use job_validation::legacy::{PortNames, refers_to_own_port};
 use std::collections::BTreeMap;
 
 const WORK_PER_SEARCHED_BYTE: usize = 8;

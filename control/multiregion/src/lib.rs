@@ -19,14 +19,14 @@ pub use peers::Peers;
 pub use report::{Question, Report, questions, report};
 
 use catalog::Catalog;
-use model::{Command, DeploymentUpdate, Evaluation, JobRecord};
+use cluster_state::{Command, DeploymentUpdate, Evaluation, JobRecord};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     UpdateDeployment(DeploymentUpdate),
-    /// The new [`model::RegionalState::taken_over`].
+    /// The new [`cluster_state::RegionalState::taken_over`].
     SetTakeover(BTreeMap<String, u32>),
 }
 

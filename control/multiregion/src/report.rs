@@ -2,7 +2,8 @@
 
 use crate::peers::Peers;
 use catalog::Catalog;
-use model::{DesiredStatus, JobId, JobRecord, Multiregion, RolloutId, RolloutPhase, TaskGroup};
+use cluster_state::JobRecord;
+use model::{DesiredStatus, JobId, Multiregion, RolloutId, RolloutPhase, TaskGroup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -7,7 +7,8 @@
 
 use crate::peers::Peers;
 use catalog::Catalog;
-use model::{DeploymentStatus, DeploymentUpdate, JobRecord, Multiregion, OnFailure, RolloutPhase};
+use cluster_state::{DeploymentUpdate, JobRecord};
+use model::{DeploymentStatus, Multiregion, OnFailure, RolloutPhase};
 use std::time::Duration;
 
 /// Another region's part in the same rollout.

@@ -5,7 +5,8 @@
 //! report that they have taken it.
 
 use crate::peers::Peers;
-use model::{JobRecord, JobRegion, Multiregion, TakeoverPolicy};
+use cluster_state::JobRecord;
+use model::{JobRegion, Multiregion, TakeoverPolicy};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -4,11 +4,13 @@ use crate::rollout::{Participant, Step, next_step};
 use crate::takeover::shares;
 use crate::{Peers, Question, Report, questions, report};
 use catalog::Catalog;
-use model::RolloutPhase::{Aborted, Blocked, Failed, Pending, Running, Successful, Unblocking};
+use cluster_state::{
+    CatalogImage, CertificateAuthority, Command, Envelope, EvalTrigger, Evaluation, FEATURE_LEVEL, JobRecord,
+};
+use model::RolloutPhase::{self, Aborted, Blocked, Failed, Pending, Running, Successful, Unblocking};
 use model::{
-    CatalogImage, Command, DeploymentStatus, Envelope, EvalId, EvalTrigger, Evaluation, ExecConfig, FEATURE_LEVEL,
-    Index, Job, JobId, JobRecord, JobRegion, Multiregion, OnFailure, RolloutPhase, TakeoverPolicy, Task, TaskDriver,
-    TaskGroup, Timestamp,
+    DeploymentStatus, EvalId, ExecConfig, Index, Job, JobId, JobRegion, Multiregion, OnFailure, TakeoverPolicy, Task,
+    TaskDriver, TaskGroup, Timestamp,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -84,7 +86,7 @@ impl Region {
         let command = Command::RegisterJob { job: Box::new(job), eval, enforce_index: None };
         let mut catalog = Catalog::from_image(CatalogImage { feature_level: FEATURE_LEVEL, ..Default::default() });
         let bootstrap = Command::Bootstrap {
-            authority: model::CertificateAuthority { certificate_der: Vec::new(), sealed_key: Vec::new() },
+            authority: CertificateAuthority { certificate_der: Vec::new(), sealed_key: Vec::new() },
             alloc_range: "10.64.0.0/11".parse().unwrap(),
             vip_range: "10.43.0.0/16".parse().unwrap(),
         };

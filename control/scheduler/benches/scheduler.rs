@@ -7,10 +7,10 @@
 //! target/bench/scheduler-growth.svg; `quick` skips the large clusters.
 
 use bench_report::{Parts, Report, Row, Series};
+use cluster_state::{EvalTrigger, Evaluation, Plan};
 use model::{
-    Affinity, Allocation, ClientStatus, DriverStatus, Eligibility, Epoch, EvalId, EvalTrigger, Evaluation, ExecConfig,
-    Index, Job, Node, NodeId, NodeResources, NodeStatus, Operator, Plan, Resources, Spread, Task, TaskDriver,
-    TaskGroup, Timestamp,
+    Affinity, Allocation, ClientStatus, DriverStatus, Eligibility, Epoch, EvalId, ExecConfig, Index, Job, Node, NodeId,
+    NodeResources, NodeStatus, Operator, Resources, Spread, Task, TaskDriver, TaskGroup, Timestamp,
 };
 use scheduler::{ClusterState, ClusterView};
 use std::collections::BTreeMap;
@@ -195,7 +195,7 @@ fn svg(curves: &[(&str, &Points)]) -> String {
 
 /// The baseline without a ranking: scores all nodes for each task and takes the best.
 fn naive(nodes: &[Arc<Node>], job: &Job) -> usize {
-    let demand = model::scheduling::capacity::demand(&job.groups[0]);
+    let demand = model::alloc::resources::demand(&job.groups[0]);
     let mut used = vec![NodeResources::default(); nodes.len()];
     let free = |used: u64, total: u64| 10f64.powf(1.0 - used as f64 / total as f64);
     // Only a tenth of the tasks, which takes long enough.

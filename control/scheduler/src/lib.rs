@@ -35,7 +35,8 @@ pub use reconcile::dependencies::unmet_dependencies;
 pub use reconcile::job_diff::{GroupChange, group_change, keeps_task};
 pub use reconcile::regional::RegionalView;
 
-use model::{AllocId, Allocation, Deployment, Evaluation, Job, Plan, QuotaBudget, SchedulerSettings, Timestamp};
+use cluster_state::{Deployment, Evaluation, Plan, QuotaBudget, SchedulerSettings};
+use model::{AllocId, Allocation, Job, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

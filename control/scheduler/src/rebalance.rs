@@ -10,7 +10,7 @@ use crate::cluster::proposed::ProposedState;
 use crate::cluster::state::ClusterState;
 use crate::placement::PlacementRequest;
 use crate::rank::Ranking;
-use model::SchedulerSettings;
+use cluster_state::SchedulerSettings;
 use model::{AllocId, Allocation, DesiredStatus, DisruptionBudget, Job, JobKind, NodeId, TaskGroup};
 use std::collections::BTreeMap;
 use std::sync::Arc;

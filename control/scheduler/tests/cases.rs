@@ -42,16 +42,18 @@
 
 mod common;
 
+use cluster_state::{
+    Algorithm, Applied, Command, CsiVolume, DeploymentUpdate, Evaluation, Limits, Namespace, NamespaceChange, Plan,
+    Preemption, Quota, QuotaChange, ScalingEvent, VolumeChange,
+};
 use common::{Cluster, add_port, checked_service, group, id_of, job, node};
-use model::scheduling::capacity::DYNAMIC_PORTS;
+use model::node::inventory::DYNAMIC_PORTS;
 use model::{
-    Affinity, Algorithm, Allocation, ClientStatus, Command, Constraint, CsiNode, CsiPlugin, CsiVolume, DelayFunction,
-    Dependency, DeploymentStatus, DeploymentUpdate, DesiredStatus, Device, DeviceName, DeviceRequest, DisruptionBudget,
-    Drain, DriverStatus, Eligibility, ExecConfig, Health, HostNetwork, HostVolume, Index, Job, JobKind, Limits,
-    Namespace, NamespaceChange, Network, NetworkMode, Node, NodePorts, NodeStatus, Operator, Periodic, Plan,
-    Preemption, Quota, QuotaChange, Reconcile, ReschedulePolicy, STOPPED_AFTER_DISCONNECT, Scaling, ScalingEvent,
-    Service, Spread, TaskDriver, TaskGroup, Timestamp, UpdateOrder, UpdatePolicy, VaultAccess, VolumeAccess,
-    VolumeChange, VolumeKind, VolumeRequest, WorkloadIdentity,
+    Affinity, Allocation, ClientStatus, Constraint, CsiNode, CsiPlugin, DelayFunction, Dependency, DeploymentStatus,
+    DesiredStatus, Device, DeviceName, DeviceRequest, DisruptionBudget, Drain, DriverStatus, Eligibility, ExecConfig,
+    Health, HostNetwork, HostVolume, Index, Job, JobKind, Network, NetworkMode, Node, NodePorts, NodeStatus, Operator,
+    Periodic, Reconcile, ReschedulePolicy, STOPPED_AFTER_DISCONNECT, Scaling, Service, Spread, TaskDriver, TaskGroup,
+    Timestamp, UpdateOrder, UpdatePolicy, VaultAccess, VolumeAccess, VolumeKind, VolumeRequest, WorkloadIdentity,
 };
 use scheduler::ClockJump;
 use std::collections::{BTreeMap, BTreeSet};
@@ -829,7 +831,7 @@ fn unplaced(cluster: &Cluster, plan: &Plan) -> String {
     out
 }
 
-fn conclusion(applied: &model::Applied, eval: &model::Evaluation) -> String {
+fn conclusion(applied: &Applied, eval: &Evaluation) -> String {
     let mut out = format!("{}\n", eval.status.as_str());
     if !applied.dropped.is_empty() {
         writeln!(out, "dropped {}", applied.dropped.len()).unwrap();

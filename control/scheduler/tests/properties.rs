@@ -4,12 +4,14 @@
 
 mod common;
 
+use cluster_state::scheduling::capacity::Usage;
+use cluster_state::{Command, Plan, Preemption};
 use common::{Cluster, add_port, checked_service, group, job, node};
-use model::scheduling::capacity::{DYNAMIC_PORTS, Usage};
+use model::node::inventory::DYNAMIC_PORTS;
 use model::{
-    Affinity, Allocation, ClientStatus, Command, Constraint, DeploymentStatus, DesiredStatus, DisconnectPolicy,
-    DisruptionBudget, Drain, Eligibility, Health, Job, JobId, NodeStatus, Operator, Plan, Preemption, Reconcile,
-    Spread, TaskDriver, TaskGroup, Timestamp, UpdateOrder, UpdatePolicy,
+    Affinity, Allocation, ClientStatus, Constraint, DeploymentStatus, DesiredStatus, DisconnectPolicy,
+    DisruptionBudget, Drain, Eligibility, Health, Job, JobId, NodeStatus, Operator, Reconcile, Spread, TaskDriver,
+    TaskGroup, Timestamp, UpdateOrder, UpdatePolicy,
 };
 use proptest::prelude::*;
 use scheduler::ClusterState;

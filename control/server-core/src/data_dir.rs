@@ -15,7 +15,8 @@
 //! raft/
 //! ```
 
-use model::{CertificateAuthority, ServerId};
+use cluster_state::CertificateAuthority;
+use model::ServerId;
 use pki::SealKey;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -2,8 +2,8 @@
 
 use crate::joiner::Joiner;
 use cloud::{AwsClient, Instance, Secret};
+use cluster_state::{Autopilot, Retention};
 use ipnet::IpNet;
-use model::Retention;
 use server_core::auth::workload_identity::IdentityConfig;
 use server_core::snapshot::SnapshotSchedule;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -84,7 +84,7 @@ pub struct ServerConfig {
     /// Must be the same on every server.
     pub identities: IdentityConfig,
     /// Settings of autopilot for a cluster in which nobody has changed them yet.
-    pub autopilot: Option<model::Autopilot>,
+    pub autopilot: Option<Autopilot>,
     pub aws: AwsConfig,
     /// Applies while this server leads.
     pub snapshots: Option<SnapshotSchedule>,
@@ -269,7 +269,7 @@ impl ServerConfig {
             return Err(ConfigError::Scheduler(name.clone()));
         }
         let algorithm = self.scheduler_defaults.as_ref().and_then(|defaults| defaults.algorithm.as_ref());
-        if let Some(name) = algorithm.filter(|name| model::Algorithm::parse(name).is_none()) {
+        if let Some(name) = algorithm.filter(|name| cluster_state::Algorithm::parse(name).is_none()) {
             return Err(ConfigError::Algorithm(name.clone()));
         }
         if matches!(self.mode, Mode::Form { expect: 0, .. }) && !self.compatibility_mode {

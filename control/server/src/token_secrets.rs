@@ -2,7 +2,7 @@
 //! copy is bound to its secret's digest, so it cannot be moved to another token.
 
 use crate::ServerState;
-use model::features;
+use cluster_state::features;
 use pki::SealError;
 
 /// A secret in the forms that a token stores.

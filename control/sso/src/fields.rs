@@ -1,8 +1,8 @@
 //! Reads request bodies as Go's clients write them: names in any case, and unset fields as zero values.
 
 use crate::error::{InvalidInput, excerpt, require};
+use cluster_state::acl::sso::Revision;
 use model::acl::Api;
-use model::acl::sso::Revision;
 use nomad_api::rfc3339;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

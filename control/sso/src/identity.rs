@@ -5,7 +5,7 @@ use crate::error::{InvalidInput, LoginError, excerpt};
 use crate::fields::is_name;
 use crate::method::{token_name_format, type_name};
 use bexpr::Filter;
-use model::acl::sso::{AuthConfig, AuthMethod, BindType, BindingRule};
+use cluster_state::acl::sso::{AuthConfig, AuthMethod, BindType, BindingRule};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 

@@ -5,8 +5,8 @@ use crate::fields::{Body, check_text, is_name, with_revision};
 use crate::identity::{check_template, interpolate, unmapped_selector, value_variables};
 use acl::PolicyTemplate;
 use bexpr::Filter;
+use cluster_state::acl::sso::{AuthMethod, BindType, BindingRule, Revision};
 use model::acl::Api;
-use model::acl::sso::{AuthMethod, BindType, BindingRule, Revision};
 use model::ids::BindingRuleId;
 use serde_json::{Value, json};
 

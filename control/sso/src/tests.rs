@@ -3,9 +3,9 @@
 use crate::oidc::{self, Flow, Metadata, Tokens};
 use crate::{Claims, Identity, KeySet, LoginError, jwt, method, rule};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD as BASE64_URL, Engine};
+use cluster_state::acl::sso::{AuthMethod, BindingRule};
 use model::Timestamp;
 use model::acl::Api;
-use model::acl::sso::{AuthMethod, BindingRule};
 use model::ids::BindingRuleId;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};

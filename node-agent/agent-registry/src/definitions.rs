@@ -10,7 +10,9 @@ use super::{Registry, RequestError, Subject, sidecar};
 use agent_core::config::{ConsulConfig, Definition, NomadServerPorts};
 use consul_api::{CheckRegistration, ServiceRegistration};
 use http_util::read_body;
-use model::{NodeId, validation};
+use model::NodeId;
+use model::discovery::builtin::NOMAD;
+use model::discovery::validation;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -192,7 +194,7 @@ fn nomad_services(NomadServerPorts { http, rpc, serf }: NomadServerPorts) -> imp
     [("http", http), ("rpc", Some(rpc)), ("serf", Some(serf))].into_iter().filter_map(|(tag, port)| {
         Some(ServiceRegistration {
             id: format!("_nomad-server-{tag}"),
-            name: model::service::builtin::NOMAD.to_owned(),
+            name: NOMAD.to_owned(),
             tags: vec![tag.to_owned()],
             port: port?,
             ..ServiceRegistration::default()

@@ -6,10 +6,12 @@ use axum::http::Uri;
 use consul_api::{
     CheckRegistration, ExtrasError, InvalidStatus, ServiceRegistration, StrictAddress, VIRTUAL_ADDRESS, parse_status,
 };
-use model::service::verbatim::VERBATIM_BYTES_MAX;
+use model::discovery::validation::node_service;
+use model::discovery::verbatim::VERBATIM_BYTES_MAX;
+use model::service::validation;
 use model::{
     Check, CheckKind, CheckTls, Health, NodeCheck, NodeId, NodeService, TaggedAddress, ValidationError, Verbatim,
-    Weights, validation,
+    Weights,
 };
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -147,7 +149,7 @@ pub fn to_node_service(
         tagged_addresses: tagged.collect(),
         verbatim: (verbatim != Verbatim::default()).then(|| Arc::new(verbatim)),
     };
-    validation::node_service(&service)?;
+    node_service(&service)?;
     Ok(service)
 }
 

@@ -1,6 +1,6 @@
 //! The services `consul` and `nomad`, which the zone derives from the servers in the routing.
 
-use model::service::builtin::{CONSUL, NOMAD};
+use model::discovery::builtin::{CONSUL, NOMAD};
 use model::{Health, Index, NodeStatus, RoutedNode, RoutedService, RoutingSnapshot};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

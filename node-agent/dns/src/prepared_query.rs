@@ -7,7 +7,8 @@ use crate::name::{Labels, Target, is_below};
 use crate::random::shuffle;
 use crate::zone::{Zone, lower};
 use hickory_proto::op::ResponseCode;
-use model::{Instance, PreparedQuery, RoutedNode, service::prepared_query};
+use model::discovery::prepared_query;
+use model::{Instance, PreparedQuery, RoutedNode};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 

@@ -7,8 +7,8 @@ use crate::nodes::{NodeEntry, NodeKind, Nodes};
 use crate::reverse::ReverseIndex;
 use crate::scopes::Scopes;
 use hickory_proto::rr::Name;
-use model::service::consul_node::{ID_KEY, consul_meta};
-use model::service::prepared_query::{self, Pattern};
+use model::discovery::prepared_query::{self, Pattern};
+use model::node::consul_node::{ID_KEY, consul_meta};
 use model::{
     Health, Instance, MappedIpv6Prefix, NodeId, QueryId, RoutedNode, RoutedService, RoutingSnapshot, namespace,
 };

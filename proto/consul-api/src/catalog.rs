@@ -1,7 +1,7 @@
 //! `/v1/catalog`, and the summaries of `/v1/internal/ui`.
 
 use crate::{HealthCheck, Locality, Nullable, Service, ServiceAddress, ServiceExtras, ServicePort, Style, Weights};
-use model::service::consul_node::consul_meta;
+use model::node::consul_node::consul_meta;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};

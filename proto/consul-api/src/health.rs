@@ -1,12 +1,13 @@
 //! Health checks: `/v1/health` and `/v1/agent/checks`.
 
 use crate::{Node, Service};
+use model::node::consul_node::LIVENESS_CHECK_ID;
 use model::{ByName, CheckKind, CheckState, Health, Index, Instance, NodeCheck};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// The id under which clients know the check of a node's liveness.
-pub const NODE_CHECK_ID: &str = model::service::consul_node::LIVENESS_CHECK_ID;
+pub const NODE_CHECK_ID: &str = LIVENESS_CHECK_ID;
 /// In a response of `/v1/health/service/<name>`: the milliseconds until the caller's token expires, if it does. An agent
 /// does not use its copy of the response for longer.
 pub const TOKEN_TTL_HEADER: &str = "x-meshctl-token-ttl";

@@ -84,8 +84,8 @@ api_struct! {
     }
 }
 
-impl From<&model::Deployment> for Deployment {
-    fn from(deployment: &model::Deployment) -> Self {
+impl From<&cluster_state::Deployment> for Deployment {
+    fn from(deployment: &cluster_state::Deployment) -> Self {
         let groups = deployment.groups.iter().map(|(name, group)| (name.clone(), group.into()));
         Self {
             id: deployment.id.to_string(),
@@ -104,7 +104,7 @@ impl From<&model::Deployment> for Deployment {
             modify_time: deployment.modified_at.0,
             changes: Vec::new(),
             is_multiregion: deployment.is_multiregion,
-            eval_priority: model::validation::DEFAULT_PRIORITY,
+            eval_priority: model::job::DEFAULT_PRIORITY,
         }
     }
 }
@@ -118,8 +118,8 @@ impl Deployment {
     }
 }
 
-impl From<&model::DeploymentGroup> for DeploymentState {
-    fn from(group: &model::DeploymentGroup) -> Self {
+impl From<&cluster_state::DeploymentGroup> for DeploymentState {
+    fn from(group: &cluster_state::DeploymentGroup) -> Self {
         Self {
             auto_revert: group.auto_revert,
             auto_promote: group.auto_promote,

@@ -1,7 +1,8 @@
 //! Nomad's status descriptions, which its clients match, for the ones that the catalog stores. A stored text without
 //! an equivalent stays as it is.
 
-use model::{Allocation, ClientStatus, Deployment, DeploymentStatus, TaskPhase};
+use cluster_state::Deployment;
+use model::{Allocation, ClientStatus, DeploymentStatus, TaskPhase};
 
 pub(crate) const MIGRATING: &str = "alloc is being migrated";
 pub(crate) const RESCHEDULED: &str = "alloc was rescheduled because it failed";
@@ -76,7 +77,8 @@ pub(crate) fn evaluation(stored: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{DeploymentGroup, DeploymentId, Job, Timestamp, UpdatePolicy};
+    use cluster_state::DeploymentGroup;
+    use model::{DeploymentId, Job, Timestamp, UpdatePolicy};
 
     fn described(auto_promote: &[bool], canaries: u32, status: DeploymentStatus) -> String {
         let group = |(number, &auto_promote): (usize, &bool)| {

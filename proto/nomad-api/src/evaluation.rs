@@ -1,7 +1,8 @@
 //! Evaluations in Nomad's form. In Nomad, an evaluation that could not place everything is complete, and a
 //! second one waits for capacity. The catalog stores both as one.
 
-use model::{EvalId, EvalStatus, Evaluation as ModelEval};
+use cluster_state::{EvalStatus, Evaluation as ModelEval};
+use model::EvalId;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -144,8 +145,8 @@ impl From<&ModelEval> for Evaluation {
     }
 }
 
-impl From<&model::PlacementFailure> for AllocationMetric {
-    fn from(failure: &model::PlacementFailure) -> Self {
+impl From<&cluster_state::PlacementFailure> for AllocationMetric {
+    fn from(failure: &cluster_state::PlacementFailure) -> Self {
         Self {
             quota_exhausted: failure.over_quota.as_ref().map(|over| over.limits.clone()),
             coalesced_failures: failure.coalesced,

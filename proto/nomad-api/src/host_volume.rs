@@ -4,7 +4,8 @@ use crate::allocation::AllocationListStub;
 use crate::job::{Constraint, UnknownFields};
 use crate::reader::Reader;
 use crate::volume::{VolumeCapability, VolumeValidationError};
-use model::{DynamicVolume, HostVolumeRequest, HostVolumeSpec, VolumeAccess, VolumeKind};
+use cluster_state::{DynamicVolume, HostVolumeRequest, HostVolumeSpec};
+use model::{VolumeAccess, VolumeKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 

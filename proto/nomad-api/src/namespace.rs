@@ -26,7 +26,7 @@ nomad_struct!(NamespacePools { default: String, allowed: Vec<String>, denied: Ve
 nomad_struct!(NamespaceKeys { allowed: Vec<String>, denied: Vec<String> });
 
 /// Validates the namespace.
-impl TryFrom<Namespace> for model::Namespace {
+impl TryFrom<Namespace> for cluster_state::Namespace {
     type Error = ValidationErrors;
 
     fn try_from(namespace: Namespace) -> Result<Self, ValidationErrors> {
@@ -52,16 +52,16 @@ impl TryFrom<Namespace> for model::Namespace {
     }
 }
 
-fn allow_deny_list(allowed: Option<Vec<String>>, denied: Option<Vec<String>>) -> model::AllowDenyList {
+fn allow_deny_list(allowed: Option<Vec<String>>, denied: Option<Vec<String>>) -> cluster_state::AllowDenyList {
     let set = |names: Option<Vec<String>>| -> BTreeSet<String> { names.unwrap_or_default().into_iter().collect() };
-    model::AllowDenyList { allowed: set(allowed), denied: set(denied) }
+    cluster_state::AllowDenyList { allowed: set(allowed), denied: set(denied) }
 }
 
 impl Namespace {
     /// Leaves out the blocks that are not set, as Nomad does. Terraform would otherwise see a change in every plan.
-    pub fn without_unset_blocks(stored: &model::Namespace) -> Self {
+    pub fn without_unset_blocks(stored: &cluster_state::Namespace) -> Self {
         let full = Self::from(stored);
-        let is_set = |list: &model::AllowDenyList| !list.allowed.is_empty() || !list.denied.is_empty();
+        let is_set = |list: &cluster_state::AllowDenyList| !list.allowed.is_empty() || !list.denied.is_empty();
         let sets_pools = is_set(&stored.pools) || stored.default_pool() != "default";
         Self {
             meta: full.meta.filter(|meta| !meta.is_empty()),
@@ -75,8 +75,8 @@ impl Namespace {
     }
 }
 
-impl From<&model::Namespace> for Namespace {
-    fn from(namespace: &model::Namespace) -> Self {
+impl From<&cluster_state::Namespace> for Namespace {
+    fn from(namespace: &cluster_state::Namespace) -> Self {
         let list = |names: &BTreeSet<String>| Some(names.iter().cloned().collect());
         let (drivers, modes, pools) = (&namespace.drivers, &namespace.network_modes, &namespace.pools);
         Self {

@@ -4,7 +4,8 @@ use crate::job::UnknownFields;
 use crate::reader::{Reader, ValidationErrors};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
-use model::{Limits, validation};
+use cluster_state::Limits;
+use model::validation;
 use std::collections::BTreeMap;
 
 /// A quota has one limit, for the region that stores it. Clients match a limit to its usage by a hash, which is derived
@@ -33,7 +34,7 @@ nomad_struct!(QuotaResources {
 nomad_struct!(QuotaUsage { name: String, used: BTreeMap<String, QuotaLimit>, create_index: u64, modify_index: u64 });
 
 /// Validates the quota. The caller checks which region the limit is for.
-impl TryFrom<QuotaSpec> for model::Quota {
+impl TryFrom<QuotaSpec> for cluster_state::Quota {
     type Error = ValidationErrors;
 
     fn try_from(spec: QuotaSpec) -> Result<Self, ValidationErrors> {
@@ -70,8 +71,8 @@ impl TryFrom<QuotaSpec> for model::Quota {
     }
 }
 
-impl From<&model::Quota> for QuotaSpec {
-    fn from(quota: &model::Quota) -> Self {
+impl From<&cluster_state::Quota> for QuotaSpec {
+    fn from(quota: &cluster_state::Quota) -> Self {
         let to_api = |limit: Option<u64>| match limit {
             None => 0,
             Some(0) => -1,
@@ -91,8 +92,8 @@ impl From<&model::Quota> for QuotaSpec {
 }
 
 impl QuotaUsage {
-    pub fn of(quota: &model::Quota, used: model::QuotaUsage) -> Self {
-        let model::QuotaUsage { cpu_mhz, cores, memory_mb, memory_max_mb, allocs } = used;
+    pub fn of(quota: &cluster_state::Quota, used: cluster_state::QuotaUsage) -> Self {
+        let cluster_state::QuotaUsage { cpu_mhz, cores, memory_mb, memory_max_mb, allocs } = used;
         let resources = resources([cpu_mhz, cores, memory_mb, memory_max_mb, allocs].map(number));
         Self {
             name: Some(quota.name.clone()),
@@ -133,7 +134,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn read(value: Value) -> Result<model::Quota, ValidationErrors> {
+    fn read(value: Value) -> Result<cluster_state::Quota, ValidationErrors> {
         serde_json::from_value::<QuotaSpec>(value).expect("valid JSON").try_into()
     }
 
@@ -144,7 +145,7 @@ mod tests {
         let quota = read(spec).unwrap();
         let expected = Limits { cpu_mhz: Some(2500), memory_mb: Some(0), allocs: Some(7), ..Limits::default() };
         assert_eq!(quota.limits, expected);
-        assert_eq!(model::Quota::try_from(QuotaSpec::from(&quota)), Ok(quota));
+        assert_eq!(cluster_state::Quota::try_from(QuotaSpec::from(&quota)), Ok(quota));
     }
 
     #[test]

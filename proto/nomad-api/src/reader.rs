@@ -2,7 +2,6 @@
 
 use crate::job::UnknownFields;
 use model::ValidationError;
-use model::validation;
 use serde_json::{Value, json};
 use std::fmt;
 use std::time::Duration;
@@ -121,7 +120,7 @@ impl Reader {
     }
 
     pub(crate) fn unique<'a>(&mut self, path: &str, names: impl Iterator<Item = &'a str>) {
-        if let Some(name) = validation::duplicate(names) {
+        if let Some(name) = job_validation::duplicate(names) {
             self.invalid(path, format!("duplicate name {name:?}"));
         }
     }

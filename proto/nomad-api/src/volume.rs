@@ -2,7 +2,8 @@
 
 use crate::job::{MountOptions, UnknownFields};
 use crate::reader::{JobProblem, Reader, or_default};
-use model::{CsiVolume, VolumeAccess, VolumeKind, VolumeSpec, validation};
+use cluster_state::{CsiVolume, VolumeSpec};
+use model::{VolumeAccess, VolumeKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use thiserror::Error;
@@ -81,7 +82,7 @@ impl Reader {
             preferred: segments(requested.preferred),
         };
         if self.problems.is_empty() {
-            self.rule("Volume", validation::volume_spec(&spec));
+            self.rule("Volume", spec.validate());
         }
         spec
     }

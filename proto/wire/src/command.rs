@@ -2,7 +2,8 @@
 
 use crate::convert::{ConvertError, FieldContext, ToModel, ToPb};
 use crate::pb;
-use model::{Envelope, FEATURE_LEVEL, Timestamp};
+use cluster_state::{Envelope, FEATURE_LEVEL};
+use model::Timestamp;
 use prost::Message;
 use thiserror::Error;
 

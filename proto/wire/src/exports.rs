@@ -2,7 +2,7 @@
 
 use crate::convert::{ConvertError, ToModel, ToPb};
 use crate::pb;
-use model::federation::ExportUpdate;
+use cluster_state::federation::ExportUpdate;
 
 pub fn encode(update: &ExportUpdate) -> pb::ExportUpdate {
     update.to_pb()

@@ -6,8 +6,8 @@ use crate::convert::{
 };
 use crate::pb;
 use crate::pb::refusal::Refusal as Pb;
-use model::state::outcome::{Applied, Refusal};
-use model::{AllocId, Epoch, Index, JobId, ServerId, TxnResult};
+use cluster_state::{Applied, Refusal, TxnResult};
+use model::{AllocId, Epoch, Index, JobId, ServerId};
 use prost::Message;
 use std::sync::Arc;
 use thiserror::Error;

@@ -2,8 +2,8 @@
 
 use crate::convert::{ConvertError, ToPb, all, list};
 use crate::pb;
+use cluster_state::acl::replication::{ReplicatedEdit, ReplicationUpdate};
 use model::Index;
-use model::acl::replication::{ReplicatedEdit, ReplicationUpdate};
 use prost::Message;
 
 pub fn encode(update: &ReplicationUpdate) -> pb::ReplicationUpdate {

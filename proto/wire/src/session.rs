@@ -19,6 +19,7 @@ use crate::convert::{
 use crate::pb;
 use crate::pb::agent_message::Message as PbAgent;
 use crate::pb::server_message::Message as PbServer;
+use cluster_state::ServerRecord;
 use model::{
     AllocId, AllocUpdate, Allocation, Generation, Node, NodeId, RegistrationChanges, Registrations, RoutingDelta,
     RoutingSnapshot,
@@ -41,7 +42,7 @@ pub enum AgentMessage {
     /// All services and checks that are registered at the agent.
     Services(Registrations),
     /// What has changed since the last message about them. Only for servers of the level
-    /// [`model::features::NODE_SERVICE_CHANGES`] or higher.
+    /// [`cluster_state::features::NODE_SERVICE_CHANGES`] or higher.
     ServiceChanges(RegistrationChanges),
     /// What this node knows about the peers that it probes.
     Probes {
@@ -313,13 +314,13 @@ fn uuids<T: FromUuid>(ids: &[Vec<u8>], field: &str) -> Result<Vec<T>> {
 }
 
 /// Conversions for gRPC handlers of values that are not part of the session.
-impl From<&model::ServerRecord> for pb::ServerRecord {
-    fn from(server: &model::ServerRecord) -> Self {
+impl From<&ServerRecord> for pb::ServerRecord {
+    fn from(server: &ServerRecord) -> Self {
         server.to_pb()
     }
 }
 
-impl TryFrom<pb::ServerRecord> for model::ServerRecord {
+impl TryFrom<pb::ServerRecord> for ServerRecord {
     type Error = ConvertError;
 
     fn try_from(server: pb::ServerRecord) -> Result<Self> {

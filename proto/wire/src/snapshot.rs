@@ -6,8 +6,11 @@ use crate::convert::{
     from_alloc_part, list, optional, present, required, shared_list, to_alloc_parts, to_alloc_set, to_uuid, uuid,
 };
 use crate::pb;
-use model::acl::AclRecords;
-use model::state::image::{BootstrapRecord, CatalogImage, JobRecord, Table};
+use cluster_state::acl::AclRecords;
+use cluster_state::{
+    Autopilot, BootstrapRecord, CaState, CatalogImage, JobRecord, MeshState, PendingRestore, RegionalState,
+    SchedulerSettings, Table,
+};
 use model::{AllocId, Allocation, Index, NodeCheck, NodeId, Timestamp};
 use prost::Message;
 use std::io::{self, BufRead, Read, Write};
@@ -105,9 +108,9 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         instances_modified: all(&image.instances_modified),
         routing_modified: image.routing_modified.0,
         kv_deleted: image.kv_deleted.0,
-        autopilot: (image.autopilot != model::Autopilot::default()).then(|| image.autopilot.to_pb()),
+        autopilot: (image.autopilot != Autopilot::default()).then(|| image.autopilot.to_pb()),
         node_reasons: all(&image.node_reasons),
-        scheduler: (image.scheduler != model::SchedulerSettings::default()).then(|| image.scheduler.to_pb()),
+        scheduler: (image.scheduler != SchedulerSettings::default()).then(|| image.scheduler.to_pb()),
         pools: all(&image.pools),
         lock_sessions: all(&image.lock_sessions),
         lock_delays: all(&image.lock_delays),
@@ -122,13 +125,13 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         namespaces: all(&image.namespaces),
         quotas: all(&image.quotas),
         intentions: all(&image.intentions),
-        mesh: (image.mesh != model::MeshState::default()).then(|| image.mesh.to_pb()),
+        mesh: (image.mesh != MeshState::default()).then(|| image.mesh.to_pb()),
         links: all(&image.links),
         imports: image.imports.to_pb(),
         revoked_regions: image.revoked_regions.clone(),
         queries: all(&image.queries),
         user_events: all(&image.user_events),
-        ca_state: (image.ca != model::CaState::default()).then(|| image.ca.to_pb()),
+        ca_state: (image.ca != CaState::default()).then(|| image.ca.to_pb()),
         restore_id: image.pending_restore.as_ref().map(|pending| pending.id),
         signing_keys: all(&image.signing_keys),
         ..pb::Snapshot::default()
@@ -251,10 +254,9 @@ impl ToModel<CatalogImage> for pb::Snapshot {
             user_events: shared_list(self.user_events, "user_events")?,
             ca: optional(self.ca_state, "ca_state")?.unwrap_or_default(),
             signing_keys: list(self.signing_keys, "signing_keys")?,
-            pending_restore: self.restore_id.map(|id| model::PendingRestore {
-                id,
-                chunks: self.restore_chunks.into_iter().map(Arc::new).collect(),
-            }),
+            pending_restore: self
+                .restore_id
+                .map(|id| PendingRestore { id, chunks: self.restore_chunks.into_iter().map(Arc::new).collect() }),
         })
     }
 }
@@ -288,7 +290,7 @@ impl ToPb<pb::JobRecord> for JobRecord {
             modified_at_index: self.modified_at_index.0,
             job_modified_at_index: self.job_modified_at_index.0,
             launched_for: self.last_launch.0,
-            regional: (self.regional != model::RegionalState::default()).then(|| self.regional.to_pb()),
+            regional: (self.regional != RegionalState::default()).then(|| self.regional.to_pb()),
             scalings: all(&self.scaling_events),
             changes: all(&self.changes),
             sources: self.sources.iter().map(|(version, source)| (*version, source.to_pb())).collect(),

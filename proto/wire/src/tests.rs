@@ -8,7 +8,8 @@ mod strategies;
 
 use crate::session::{AgentMessage, ServerMessage};
 use crate::{chunks, command, outcome, pb, snapshot};
-use model::{Command, Envelope, FEATURE_LEVEL, Timestamp};
+use cluster_state::{Command, Envelope, FEATURE_LEVEL};
+use model::Timestamp;
 use proptest::prelude::*;
 use prost::Message;
 use strategies as any;
@@ -136,7 +137,7 @@ proptest! {
         let text = serde_json::to_string(&nomad_api::Job::from(&job)).expect("serialises");
         let read: nomad_api::Job = serde_json::from_str(&text).expect("parses");
         let mut read = model::Job::try_from(read).expect("converts");
-        read.adapt_to_level(model::features::BASELINE, model::ServiceProvider::Nomad);
+        cluster_state::features::adapt_job(&mut read, cluster_state::features::BASELINE, model::ServiceProvider::Nomad);
         prop_assert_eq!(read, model::Job { version: 0, stable: false, submitted_at: Timestamp::NEVER, ..job });
     }
 }

@@ -2,7 +2,8 @@
 //! through the log. Lost nodes must be removed from every load balancer and replaced in time, and live ones must not be;
 //! whatever happens to servers and agents.
 
-use model::{Command, NodeStatus, NodeStatusChange};
+use cluster_state::Command;
+use model::{NodeStatus, NodeStatusChange};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 

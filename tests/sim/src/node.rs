@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use catalog::LockTimers;
+use cluster_state::store::lock::LockChange;
 use consensus::{Core, CoreConfig, Effect, LogStore, MemoryStore, Write, genesis};
 use model::NodeStatusChange;
-use model::store::lock::LockChange;
 use rand::Rng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 

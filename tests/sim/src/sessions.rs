@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::Catalog;
+use cluster_state::Table;
 use liveness::{Config, FailureDetector, Link, LinkState, NodeObservation, Report, Ring};
-use model::NodeStatusChange;
-use model::{Epoch, Index, NodeId, NodeStatus, Table};
+use model::{Epoch, Index, NodeId, NodeStatus, NodeStatusChange};
 
 use crate::agents::HEARTBEAT;
 

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use catalog::{Catalog, Feed};
-use consensus::{Applied, Payload};
-use model::{
-    BootstrapRecord, CatalogImage, CertificateAuthority, Command, Eligibility, Envelope, Epoch, Index, KvChange, Node,
-    NodeId, NodePool, NodeResources, NodeStatus, PoolChange, Refusal, Timestamp,
+use cluster_state::{
+    BootstrapRecord, CatalogImage, CertificateAuthority, Command, Envelope, FEATURE_LEVEL, KvChange, NodePool,
+    PoolChange, Refusal,
 };
+use consensus::{Applied, Payload};
+use model::{Eligibility, Epoch, Index, Node, NodeId, NodeResources, NodeStatus, Timestamp};
 
 use crate::Violation;
 
@@ -36,7 +37,7 @@ pub struct Levels {
 }
 
 /// The feature level of the previous release.
-pub const LEVEL_BEFORE: u32 = model::FEATURE_LEVEL - 1;
+pub const LEVEL_BEFORE: u32 = FEATURE_LEVEL - 1;
 
 /// Why a server cannot start from its disk, or install a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -122,7 +123,7 @@ impl SimStateMachine {
 
     /// The cluster's feature level.
     pub fn cluster_level(&self) -> u32 {
-        self.catalog.as_ref().map_or(model::FEATURE_LEVEL, |replica| replica.state.feature_level())
+        self.catalog.as_ref().map_or(FEATURE_LEVEL, |replica| replica.state.feature_level())
     }
 
     /// What a client reads from a key; 0 if nobody has written it.

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cluster_state::store::lock::LockChange;
+use cluster_state::{Command, FEATURE_LEVEL};
 use consensus::{Applied, Effect, GroupState, MembershipChange};
-use model::Command;
-use model::store::lock::LockChange;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -96,7 +96,7 @@ pub fn default_pacing() -> BTreeMap<u64, u64> {
 
 impl World {
     pub fn new(seed: u64, plan: Plan) -> World {
-        let level = if plan.upgrades { LEVEL_BEFORE } else { model::FEATURE_LEVEL };
+        let level = if plan.upgrades { LEVEL_BEFORE } else { FEATURE_LEVEL };
         let mut nodes: Vec<Node> = SERVERS.iter().map(|id| Node::new(*id, plan.leases, level)).collect();
         let machine = SimStateMachine::genesis(plan.catalog, level);
         let founders = nodes.iter_mut().filter(|node| FOUNDERS.contains(&node.id));
@@ -187,7 +187,7 @@ impl World {
         // A restarted server may be the newer release, and then stays at it.
         let upgraded = self.plan.upgrades && self.rng.random_bool(0.2);
         let node = self.node(server);
-        node.knows = if upgraded { model::FEATURE_LEVEL } else { node.knows };
+        node.knows = if upgraded { FEATURE_LEVEL } else { node.knows };
         node.start(seed)
             .map_err(|error| Violation { invariant: "a crash leaves a usable disk", what: error.to_string() })?;
         let run = node.run;

@@ -4,7 +4,7 @@ use super::api::Reader;
 use super::object::{Inventory, Kind, Object, links, names, text};
 use anyhow::Result;
 use cli_base::client::encode;
-use model::store::{KV_VALUE_BYTES_MAX, key_problem};
+use cluster_state::store::{KV_VALUE_BYTES_MAX, key_problem};
 use serde_json::{Value, json};
 
 /// Built-in policies and the anonymous token have such ids in every cluster.

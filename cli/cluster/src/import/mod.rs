@@ -108,7 +108,7 @@ fn check_target(target: &Endpoint) -> Result<()> {
             target.url()
         )
     })?;
-    let needed = model::features::STOPPED_REGISTRATION;
+    let needed = cluster_state::features::STOPPED_REGISTRATION;
     ensure!(
         level >= needed.into(),
         "the cluster has feature level {level} and needs {needed}; upgrade all its servers first"

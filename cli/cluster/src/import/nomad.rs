@@ -5,12 +5,13 @@ use super::job;
 use super::object::{Inventory, Kind, Object, links, names, text};
 use anyhow::Result;
 use cli_base::client::{encode, encode_path};
+use cluster_state::{Namespace, NodePool};
 use model::namespace::DEFAULT;
 use serde_json::{Value, json};
 
 pub fn read(reader: &Reader<'_>, inventory: &mut Inventory) -> Result<()> {
     for pool in inventory.listed(Kind::NodePool, reader.list(Kind::NodePool, "/v1/node/pools", None)?) {
-        if ![DEFAULT, model::NodePool::ALL].contains(&text(&pool, "Name")) {
+        if ![DEFAULT, NodePool::ALL].contains(&text(&pool, "Name")) {
             let scheduler = Object::of(&pool["SchedulerConfiguration"], &["SchedulerAlgorithm"]).body;
             let mut object =
                 Object::of(&pool, &["Name", "Description", "Meta"]).with("SchedulerConfiguration", scheduler);
@@ -32,7 +33,7 @@ pub fn read(reader: &Reader<'_>, inventory: &mut Inventory) -> Result<()> {
 /// `None` for the default namespace, unless it has settings.
 fn namespace(reply: &Value) -> Option<Object> {
     let decoded = serde_json::from_value::<nomad_api::Namespace>(reply.clone()).map_err(|error| error.to_string());
-    let parsed = match decoded.and_then(|json| model::Namespace::try_from(json).map_err(|error| error.to_string())) {
+    let parsed = match decoded.and_then(|json| Namespace::try_from(json).map_err(|error| error.to_string())) {
         Ok(parsed) => parsed,
         Err(reason) => return Some(Object::default().checked(Err(reason))),
     };
@@ -81,7 +82,7 @@ fn read_variables(reader: &Reader<'_>, inventory: &mut Inventory) -> Result<()> 
         let Some(variable) = reader.item(&format!("/v1/var/{}", encode_path(path)), Some(namespace))? else { continue };
         let object = Object { requires: vec![Kind::Namespace.named(namespace)], ..Object::of(&variable, &["Items"]) };
         let is_lock = object.body == json!({});
-        let problem = model::store::path_problem(path).map(|problem| format!("its path {problem}"));
+        let problem = cluster_state::store::path_problem(path).map(|problem| format!("its path {problem}"));
         let object = object.unneeded_if(is_lock, "it is only a lock").checked(problem.map_or(Ok(()), Err));
         inventory.objects.insert(Kind::Variable.in_namespace(namespace, path), object);
     }

@@ -8,6 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{key_values, short_id};
+use job_validation::PAYLOAD_BYTES_MAX;
 use nomad_api::replies::JobDispatchResponse;
 use serde_json::json;
 use std::io::Read;
@@ -50,7 +51,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
 }
 
 fn read_payload(file: &Path) -> Result<Vec<u8>> {
-    let limit = model::validation::PAYLOAD_BYTES_MAX;
+    let limit = PAYLOAD_BYTES_MAX;
     let reader: Box<dyn Read> = match file.to_str() {
         Some("-") => Box::new(std::io::stdin()),
         _ => Box::new(std::fs::File::open(file).with_context(|| format!("failed to open {}", file.display()))?),

@@ -2,7 +2,8 @@
 
 use super::{ALL_HTTP, assert_contains, entry, hcl, set};
 use crate::{ConfigEntries, Entry};
-use model::federation::{DeclaredPolicy, Destination, Import, InstanceGroup, RegionPolicy, RoutedRegion};
+use model::federation::{DeclaredPolicy, Destination, Import, InstanceGroup, RoutedRegion};
+use model::service::region_policy::RegionPolicy;
 use model::{ConnectRules, Health, Index, RoutingSnapshot};
 use std::sync::Arc;
 

@@ -1,9 +1,11 @@
 //! What a region exports, and how the importing region stores it.
 
-use crate::alloc::Health;
-use crate::ids::{AllocId, Index, JobId, LinkId, NodeId};
+use crate::ids::{AllocId, Index, JobId, NodeId};
+use crate::namespace;
+use crate::service::EVERY_PORT;
+use crate::service::check::Health;
+use crate::service::instance::{Instance, InstanceNetwork};
 use crate::service::steering::Steering;
-use crate::service::{EVERY_PORT, Instance, InstanceNetwork};
 use imbl::OrdMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -65,57 +67,6 @@ pub struct RegionGateway {
     pub address: Option<SocketAddr>,
 }
 
-/// What a region says about itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RegionProfile {
-    pub datacenters: BTreeSet<String>,
-    /// Those that are not down, ordered by node.
-    pub gateways: Vec<RegionGateway>,
-}
-
-/// A linked region that has answered a request for its exports.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RegionRecord {
-    pub link: LinkId,
-    pub region: String,
-    /// The name of the importing region, which only the servers' configuration has otherwise.
-    pub local_region: String,
-    pub profile: RegionProfile,
-    /// Whether its servers answer, so that its imports are current.
-    pub is_reachable: bool,
-}
-
-/// Everything that the catalog stores of other regions' services. Cheap to clone.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ImportState {
-    /// By name.
-    pub regions: OrdMap<String, Arc<RegionRecord>>,
-    pub imports: OrdMap<ImportKey, Arc<Import>>,
-    /// The region that each datacenter's name, in lower case, belongs to.
-    pub datacenter_owners: OrdMap<String, String>,
-}
-
-/// A message of the stream from the exporting region to the importing one.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExportUpdate {
-    /// Set if it has changed.
-    pub profile: Option<RegionProfile>,
-    pub set: Vec<ServiceExport>,
-    pub remove: Vec<String>,
-    /// The receiver now has everything.
-    pub is_complete: bool,
-    /// How many exported services are left out, because they exceed the limits.
-    pub omitted: u32,
-}
-
-/// Changes the imports of one region. Refused if its link is gone.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ImportChange {
-    pub record: RegionRecord,
-    pub set: Vec<ServiceExport>,
-    pub remove: Vec<String>,
-}
-
 impl Instance {
     /// The port by which other regions know the instance: the one on its virtual address, or else its own.
     pub fn exported_port(&self) -> u16 {
@@ -166,7 +117,7 @@ impl Import {
         let instance = |(group, position): (&InstanceGroup, u128)| {
             Some(Instance {
                 service: self.service.clone(),
-                job_id: JobId::new(crate::namespace::split(&self.service).0, ""),
+                job_id: JobId::new(namespace::split(&self.service).0, ""),
                 alloc_id: AllocId::from_random(position),
                 node_id: NodeId::from_random(0),
                 node_name: self.region.clone(),

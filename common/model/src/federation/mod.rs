@@ -13,10 +13,7 @@ pub mod routed;
 pub mod target;
 
 pub use caller::{remote_caller, split_caller};
-pub use import::{
-    ExportUpdate, Import, ImportChange, ImportKey, ImportScope, ImportState, InstanceGroup, RegionGateway,
-    RegionProfile, RegionRecord, ServiceExport,
-};
-pub use policy::{DeclaredPolicy, RegionPolicy};
+pub use import::{Import, ImportKey, ImportScope, InstanceGroup, RegionGateway, ServiceExport};
+pub use policy::DeclaredPolicy;
 pub use routed::{FederationDelta, RoutedFederation, RoutedRegion};
 pub use target::{Destination, RegionPlan, RemoteTarget, Share};

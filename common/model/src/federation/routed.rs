@@ -2,11 +2,11 @@
 //!
 //! The own gateways and networks are in the nodes' meta, and the own exports are config entries.
 
-use super::import::{Import, ImportKey, ImportScope, RegionGateway, imports_of};
-use super::policy::DeclaredPolicy;
-use super::target::RemoteTarget;
-use crate::service::Instance;
-use crate::service::routing::changed;
+use crate::diff::changed;
+use crate::federation::import::{Import, ImportKey, ImportScope, RegionGateway, imports_of};
+use crate::federation::policy::DeclaredPolicy;
+use crate::federation::target::RemoteTarget;
+use crate::service::instance::Instance;
 use imbl::OrdMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Where the connections to a service go, if other regions have a part in it.
 
-use super::import::{ImportScope, InstanceGroup};
-use super::routed::RoutedFederation;
-use crate::service::Instance;
+use crate::federation::import::{ImportScope, InstanceGroup};
+use crate::federation::routed::RoutedFederation;
+use crate::service::instance::Instance;
 
 /// Instances in another region. The gateway there picks one of those that [`ImportScope::selects`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

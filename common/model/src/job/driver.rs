@@ -1,7 +1,9 @@
 //! Task drivers and their `config`.
 
 mod podman;
+pub mod validation;
 
+use crate::config_value::ConfigValue;
 use std::collections::BTreeMap;
 
 /// A driver with its own, validated configuration.
@@ -58,7 +60,7 @@ pub struct ExecConfig {
     pub cap_drop: Vec<String>,
     /// Limit the task to its processor share, even while the node is idle.
     pub cpu_hard_limit: bool,
-    /// Resource limits by name, such as `nofile`; see [`crate::validation::ulimit`].
+    /// Resource limits by name, such as `nofile`; see [`crate::job::driver::validation::ulimit`].
     pub ulimits: BTreeMap<String, String>,
     /// Maximum number of processes and threads; 0 is the driver's default.
     pub pids_max: u64,
@@ -78,16 +80,6 @@ pub enum Plugin {
     Podman,
     Java,
     Qemu,
-}
-
-/// A value of a driver's `config`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ConfigValue {
-    Bool(bool),
-    Integer(i64),
-    Text(String),
-    List(Vec<ConfigValue>),
-    Map(BTreeMap<String, ConfigValue>),
 }
 
 /// The kind of value that a key of a driver's `config` takes.
@@ -342,15 +334,6 @@ impl PluginConfig {
                 fields.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_text()?))).collect()
             }
             _ => Vec::new(),
-        }
-    }
-}
-
-impl ConfigValue {
-    pub fn as_text(&self) -> Option<&str> {
-        match self {
-            ConfigValue::Text(text) => Some(text),
-            _ => None,
         }
     }
 }

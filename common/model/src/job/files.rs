@@ -1,6 +1,7 @@
 //! Files that are put into a task's directory before it starts: artifacts, templates and volumes.
 
-use std::collections::BTreeMap;
+use crate::namespace;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A file or archive to download into the task's directory.
@@ -249,5 +250,28 @@ impl ArtifactMode {
 
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|mode| mode.as_str() == text)
+    }
+}
+
+impl VolumeRequest {
+    /// Whether a volume with these access modes serves the request. A read-only request without a mode of its own
+    /// also gets a volume that may only be read.
+    pub fn is_allowed_by(&self, modes: &BTreeSet<VolumeAccess>) -> bool {
+        let only_reads = self.read_only && self.access == VolumeAccess::default();
+        modes.contains(&self.access) || (only_reads && modes.contains(&VolumeAccess::Reader))
+    }
+
+    /// The name, on the node, of the volume for the allocation in this slot.
+    pub fn source_of(&self, slot: u32) -> String {
+        if self.per_alloc { format!("{}[{slot}]", self.source) } else { self.source.clone() }
+    }
+
+    /// The CSI volume that a job in this namespace gets for this slot.
+    pub fn volume_of(&self, namespace: &str, slot: u32) -> String {
+        namespace::key(namespace, &self.source_of(slot)).into_owned()
+    }
+
+    pub fn writes(&self) -> bool {
+        !self.read_only && !self.access.reads_only()
     }
 }

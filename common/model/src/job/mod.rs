@@ -1,24 +1,23 @@
 //! Job specifications: job > group > task, with Nomad's defaults.
 
 pub mod analysis;
+pub mod csi;
+pub mod deployment;
 pub mod driver;
-pub mod environment;
-mod feature_gates;
 pub mod files;
 pub mod launch;
-pub mod legacy;
 pub mod multiregion;
 pub mod placement;
 pub mod policy;
 pub mod scaling;
-pub mod shared_values;
+mod service_mesh;
 pub mod source;
-pub mod tag;
 pub mod version;
 pub mod workload;
 
-use crate::csi::CsiService;
 use crate::ids::JobId;
+use crate::job::analysis::AnalysisPolicy;
+use crate::job::csi::CsiService;
 use crate::job::driver::TaskDriver;
 use crate::job::files::{Artifact, Template, VolumeKind, VolumeMount, VolumeRequest};
 use crate::job::launch::{Parameterized, Periodic};
@@ -28,14 +27,19 @@ use crate::job::policy::{DisconnectPolicy, MigratePolicy, ReschedulePolicy, Rest
 use crate::job::scaling::{Scaling, TaskScaling};
 use crate::job::source::JobSource;
 use crate::job::workload::{TaskSecret, VaultAccess, WorkloadIdentity};
-use crate::service::Service;
-use crate::service::steering;
+use crate::service::{Service, steering};
 use crate::time::Timestamp;
-use crate::validation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The region's name for jobs and clients that configure none.
+pub const REGION_DEFAULT: &str = "global";
+
+pub const DEFAULT_DISK_MB: u64 = 300;
+pub const DEFAULT_PRIORITY: u8 = 50;
+pub const DEFAULT_KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A registered job. Two jobs have the same specification if they only differ in `version`, `stopped`,
 /// `stable` and the times.
@@ -64,7 +68,7 @@ pub struct Job {
     pub multiregion: Option<Box<Multiregion>>,
     /// The periodic or parameterized job that this one was made from.
     pub parent: Option<JobId>,
-    /// The payload of a dispatch; at most [`validation::PAYLOAD_BYTES_MAX`].
+    /// The payload of a dispatch; at most `PAYLOAD_BYTES_MAX`.
     pub payload: Vec<u8>,
     /// Idempotency token: a repeated dispatch with the same token creates no second job. Empty: none.
     pub dispatch_token: String,
@@ -78,7 +82,7 @@ pub struct Job {
     /// themselves.
     pub disruption: Option<DisruptionBudget>,
     /// Whether references are also resolved in `meta` and in the keys of a service's `meta`, and a service's `address`
-    /// may use its task's variables and be a host name. See [`Job::adapt_to_level`].
+    /// may use its task's variables and be a host name. See `adapt_job` in `cluster-state`.
     pub interpolates_fully: bool,
     /// Increases with every registration that changes the specification. Assigned by the catalog.
     pub version: u64,
@@ -284,9 +288,9 @@ impl Job {
         Self {
             id: JobId::in_default(id),
             name: id.to_owned(),
-            region: crate::REGION_DEFAULT.to_owned(),
+            region: REGION_DEFAULT.to_owned(),
             kind: JobKind::Service,
-            priority: validation::DEFAULT_PRIORITY,
+            priority: DEFAULT_PRIORITY,
             datacenters: vec!["*".to_owned()],
             node_pool: "default".to_owned(),
             constraints: Vec::new(),
@@ -339,6 +343,11 @@ impl Job {
         };
         normal(self) == normal(other)
     }
+
+    /// Whether new versions of the group are rolled out by a deployment.
+    pub fn deploys(&self) -> bool {
+        !self.kind.is_batch() && self.groups.iter().any(|group| group.update.is_some_and(|policy| policy.deploys()))
+    }
 }
 
 impl TaskGroup {
@@ -358,7 +367,7 @@ impl TaskGroup {
             tasks: Vec::new(),
             meta: BTreeMap::new(),
             volumes: Vec::new(),
-            disk_mb: validation::DEFAULT_DISK_MB,
+            disk_mb: DEFAULT_DISK_MB,
             disk_explicit: None,
             disk_sticky: false,
             disk_migrate: false,
@@ -372,7 +381,7 @@ impl TaskGroup {
 
     /// Whether the job is known to set the size of the group's disk.
     pub fn sets_disk_size(&self) -> bool {
-        self.disk_mb != validation::DEFAULT_DISK_MB || self.disk_explicit == Some(true)
+        self.disk_mb != DEFAULT_DISK_MB || self.disk_explicit == Some(true)
     }
 
     /// Whether new processor and memory limits are applied to running allocations.
@@ -381,7 +390,7 @@ impl TaskGroup {
     }
 
     /// How the traffic of its canaries is judged, if it is.
-    pub fn analysis(&self) -> Option<analysis::AnalysisPolicy> {
+    pub fn analysis(&self) -> Option<AnalysisPolicy> {
         self.update.and_then(|policy| policy.analysis)
     }
 
@@ -479,7 +488,7 @@ impl TaskGroup {
 impl Network {
     /// Adds a port that a service refers to by number. Only where each allocation has an address of its own.
     /// The network must not have a port with this label yet.
-    pub(crate) fn add_numeric_port(&mut self, label: &str) {
+    fn add_numeric_port(&mut self, label: &str) {
         if let (Ok(to), true) = (label.parse::<NonZeroU16>(), self.mode.has_address()) {
             let port =
                 PortRequest { label: label.to_owned(), static_port: None, to: Some(to.get()), host_network: None };
@@ -519,7 +528,7 @@ impl Task {
             volume_mounts: Vec::new(),
             csi: None,
             payload_file: None,
-            kill_timeout: validation::DEFAULT_KILL_TIMEOUT,
+            kill_timeout: DEFAULT_KILL_TIMEOUT,
             kill_signal: None,
             services: Vec::new(),
             logs: LogConfig::default(),

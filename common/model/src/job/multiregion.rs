@@ -1,9 +1,8 @@
 //! Jobs that run in several regions. Each region stores its own copy of the job, with the values of its `region` block,
 //! and its own [`RegionalState`].
 
+use crate::job::deployment::DeploymentStatus;
 use crate::job::{Job, TaskGroup};
-use crate::scheduling::deployment::DeploymentStatus;
-use crate::state::image::JobRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::ParseIntError;
@@ -88,15 +87,6 @@ pub enum RolloutPhase {
     Aborted,
 }
 
-/// What a region stores about its copy of a multiregion job.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RegionalState {
-    /// That of the last submission.
-    pub rollout: Option<RegionalRollout>,
-    /// How many allocations of each counted group run here in place of other regions, by region. Never 0.
-    pub taken_over: BTreeMap<String, u32>,
-}
-
 impl Multiregion {
     pub const REGIONS_MAX: usize = 32;
 
@@ -140,31 +130,6 @@ impl Job {
         job.meta.extend(region.meta.clone());
         job.multiregion = Some(Box::new(Multiregion { counted_groups, ..multiregion.clone() }));
         Some(Job { region: name.to_owned(), ..job })
-    }
-}
-
-impl JobRecord {
-    /// Whether the newest version must not be started here, because its rollout has not reached this region.
-    pub fn is_held(&self) -> bool {
-        self.regional.rollout.as_ref().is_some_and(|rollout| {
-            matches!(rollout.phase, RolloutPhase::Pending | RolloutPhase::Aborted)
-                && rollout.version == self.newest().version
-        })
-    }
-
-    /// How many allocations the group has besides its count, in place of other regions.
-    pub fn extra_slots(&self, group: &str) -> u32 {
-        let multiregion = self.newest().multiregion.as_deref();
-        if multiregion.is_some_and(|multiregion| multiregion.counted_groups.contains(group)) {
-            self.regional.taken_over.values().copied().fold(0, u32::saturating_add)
-        } else {
-            0
-        }
-    }
-
-    /// How many allocations the group should have.
-    pub fn slots(&self, group: &TaskGroup) -> u32 {
-        group.count.saturating_add(self.extra_slots(&group.name))
     }
 }
 

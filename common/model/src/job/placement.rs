@@ -126,7 +126,7 @@ pub fn matches_glob(glob: &str, text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::matches_glob;
+    use super::*;
 
     #[test]
     fn a_star_matches_any_text() {

@@ -1,7 +1,4 @@
-//! The bounds within which a group's count or a task's resources may be changed, and the history of a group's count.
-
-use crate::ids::{EvalId, Index};
-use crate::time::Timestamp;
+//! The bounds within which a group's count or a task's resources may be changed.
 
 /// Nomad's `scaling` block of a group. Its policy is for an external autoscaler.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,7 +8,7 @@ pub struct Scaling {
     pub max: u32,
     /// Whether an autoscaler should apply the policy. The bounds apply in any case.
     pub enabled: bool,
-    /// Instructions for the autoscaler, as a JSON object; at most [`crate::validation::SCALING_POLICY_BYTES_MAX`].
+    /// Instructions for the autoscaler, as a JSON object; at most `SCALING_POLICY_BYTES_MAX`.
     pub policy: String,
     /// The job file has no count, so the current one stays when the job is registered again.
     pub keeps_count: bool,
@@ -53,28 +50,4 @@ impl ScaledResource {
             ScaledResource::Memory => "vertical_mem",
         }
     }
-}
-
-/// A request to change a group's count, or a message from an autoscaler.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScalingEvent {
-    pub group: String,
-    /// The new count. `None`: the count was not to change.
-    pub count: Option<u32>,
-    /// The count before. Set by the catalog, whatever the caller says.
-    pub previous_count: u32,
-    pub message: String,
-    /// The autoscaler reports an error.
-    pub is_error: bool,
-    /// Details as a JSON object; may be empty.
-    pub meta: String,
-    pub eval_id: Option<EvalId>,
-    /// Assigned by the catalog, like `index`.
-    pub at: Timestamp,
-    pub index: Index,
-}
-
-impl ScalingEvent {
-    /// How many events are kept per group.
-    pub const KEPT_MAX: usize = 20;
 }

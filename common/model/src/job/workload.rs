@@ -1,7 +1,5 @@
 //! Workload identities, which the servers sign, and access to Vault, to which tasks log in with one of them.
 
-use crate::ids::Index;
-use crate::time::Timestamp;
 use std::time::Duration;
 
 /// A JSON web token that names the task for which it was made.
@@ -63,27 +61,6 @@ pub enum OnNewToken {
     Restart,
     /// Sends this signal, given by its full name.
     Signal(String),
-}
-
-/// A key that signs workload identities. The newest one signs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SigningKey {
-    /// As in the header of the tokens that it signed.
-    pub id: String,
-    /// Of the RSA public key, big-endian. The exponent is 65537.
-    pub modulus: Vec<u8>,
-    /// The private key in PKCS#8 DER, sealed with a key that only servers have.
-    pub sealed_key: Vec<u8>,
-    pub created_at: Timestamp,
-    pub created_at_index: Index,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SigningKeyChange {
-    /// The key signs from now on. Refused unless `replaced` is the id of the newest key.
-    Add { key: SigningKey, replaced: Option<String> },
-    /// Tokens that these keys signed are no longer valid. The newest key cannot be removed.
-    Remove { ids: Vec<String> },
 }
 
 impl WorkloadIdentity {

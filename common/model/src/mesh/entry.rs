@@ -1,7 +1,6 @@
 //! Consul's config entries as the catalog stores them: opaque. The crate `mesh-config` reads and validates them.
 
 use crate::ids::Index;
-use crate::service::connect::IntentionChange;
 use imbl::OrdMap;
 use std::sync::Arc;
 
@@ -18,18 +17,6 @@ pub struct ConfigEntry {
     /// The catalog sets both indexes.
     pub created_at_index: Index,
     pub modified_at_index: Index,
-}
-
-/// Applied as a whole or not at all.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct ConfigChange {
-    /// When entries or intentions had last changed in the state against which the change was validated. It is refused
-    /// if they have changed since: entries refer to each other, so two valid changes may be invalid together.
-    pub since: Index,
-    pub set: Vec<ConfigEntry>,
-    /// Kinds and names.
-    pub delete: Vec<(String, String)>,
-    pub intentions: Vec<IntentionChange>,
 }
 
 impl ConfigEntry {

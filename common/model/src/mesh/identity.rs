@@ -69,13 +69,6 @@ pub fn is_reserved(name: &str) -> bool {
     [INGRESS_IDENTITY, NODE_PREFIX, JOB_PREFIX].iter().any(|prefix| name.starts_with(prefix))
 }
 
-impl TaskGroup {
-    /// Whether it has sidecars or gateways, and so needs its node's mesh process in every mode.
-    pub fn has_connect_blocks(&self) -> bool {
-        self.services.iter().any(|service| service.connect.is_some() || service.gateway.is_some())
-    }
-}
-
 impl Allocation {
     /// The keys of the allocation's services in the order of the job, or else its job's identity. Never empty.
     pub fn identities(&self, node: &Node) -> Vec<String> {
@@ -96,6 +89,41 @@ impl Allocation {
     pub fn service_identity(&self, node: &Node, service: &Service) -> Option<String> {
         let name = self.service_name(node, service).filter(|name| !is_reserved(name))?;
         Some(key(self.job_id().namespace(), &name).into_owned())
+    }
+}
+
+/// A service as certificates name it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceIdentity {
+    /// Differs between clusters.
+    pub trust_domain: String,
+    pub namespace: String,
+    pub datacenter: String,
+    pub service: String,
+}
+
+impl ServiceIdentity {
+    /// As Consul writes it.
+    pub fn uri(&self) -> String {
+        let Self { trust_domain, namespace, datacenter, service } = self;
+        format!("spiffe://{trust_domain}/ns/{namespace}/dc/{datacenter}/svc/{service}")
+    }
+
+    pub fn parse(uri: &str) -> Option<Self> {
+        let parts: Vec<&str> = uri.strip_prefix("spiffe://")?.split('/').collect();
+        let [trust_domain, "ns", namespace, "dc", datacenter, "svc", service] = parts[..] else { return None };
+        let is_complete = [trust_domain, namespace, datacenter, service].iter().all(|part| !part.is_empty());
+        is_complete.then(|| Self {
+            trust_domain: trust_domain.to_owned(),
+            namespace: namespace.to_owned(),
+            datacenter: datacenter.to_owned(),
+            service: service.to_owned(),
+        })
+    }
+
+    /// The service's [`key()`].
+    pub fn service_key(&self) -> String {
+        key(&self.namespace, &self.service).into_owned()
     }
 }
 
@@ -125,6 +153,25 @@ mod tests {
         assert_eq!(node_of_gateway(&gateway_identity(&node)), Some(node.as_str()));
         for other in [&node, "web.gateway", "_job.a.gateway", "_node.1@blue.gateway", "eu/_node.1.gateway"] {
             assert_eq!(node_of_gateway(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn an_identity_round_trips_through_its_uri() {
+        let identity = ServiceIdentity {
+            trust_domain: "0a1b.mesh".to_owned(),
+            namespace: "blue".to_owned(),
+            datacenter: "dc1".to_owned(),
+            service: "web".to_owned(),
+        };
+        assert_eq!(identity.uri(), "spiffe://0a1b.mesh/ns/blue/dc/dc1/svc/web");
+        assert_eq!(ServiceIdentity::parse(&identity.uri()), Some(identity.clone()));
+        assert_eq!(identity.service_key(), "web@blue");
+        let forged = ServiceIdentity { datacenter: "x/svc/admin".to_owned(), ..identity };
+        for uri in
+            [forged.uri().as_str(), "spiffe://a/ns/b/dc/c/svc/", "mesh://agent/1", "spiffe://a/ns/b/dc/c/svc/d/e"]
+        {
+            assert_eq!(ServiceIdentity::parse(uri), None, "{uri}");
         }
     }
 }

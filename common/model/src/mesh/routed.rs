@@ -1,16 +1,14 @@
 //! The mesh's part of the routing data. It is empty in clusters that do not use the mesh.
 
-use super::entry::{ConfigEntry, StoredEntries};
-use super::rollout::{MtlsStage, Rollout};
-use super::scope::Scoped;
-use super::settings::MeshSettings;
 use crate::alloc::{AllocatedPort, Allocation, ClientStatus};
+use crate::diff::changed;
 use crate::federation::caller::deciding;
 use crate::ids::{AllocId, Index, NodeId};
 use crate::job::NetworkMode;
+use crate::mesh::entry::{ConfigEntry, StoredEntries};
+use crate::mesh::mtls::MtlsStage;
+use crate::mesh::scope::Scoped;
 use crate::node::Node;
-use crate::service::connect::Intention;
-use crate::service::routing::changed;
 use imbl::OrdMap;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -34,20 +32,20 @@ pub struct MeshPolicy {
     pub stages: Scoped<MtlsStage>,
     /// Nodes that take no tunnels.
     pub plain_nodes: BTreeSet<NodeId>,
-    /// See [`Rollout::index`].
+    /// See `Rollout::index`.
     pub index: Index,
     pub audit: Scoped<bool>,
     /// Whether open connections end when their intention is withdrawn.
     pub closes_revoked: bool,
 }
 
-/// What nodes need of an [`Intention`].
+/// What nodes need of an `Intention`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutedIntention {
     pub source: String,
     pub destination: String,
     pub allow: bool,
-    /// See [`Intention::permissions`]; empty if it has none.
+    /// See `Intention::permissions`; empty if it has none.
     pub permissions: String,
 }
 
@@ -91,11 +89,6 @@ pub struct MeshDelta {
 }
 
 impl MeshPolicy {
-    pub fn new(settings: &MeshSettings, rollout: &Rollout) -> Self {
-        let Rollout { stages, plain_nodes, index } = rollout.clone();
-        Self { stages, plain_nodes, index, audit: settings.audit.clone(), closes_revoked: settings.closes_revoked }
-    }
-
     /// Whether any service is past [`MtlsStage::Off`].
     pub fn is_active(&self) -> bool {
         self.stages.values().any(|stage| stage != MtlsStage::Off)
@@ -139,14 +132,6 @@ impl MeshDelta {
     pub fn rows(&self) -> usize {
         let removed = self.removed_entries.len() + self.removed_intentions.len() + self.removed_allocs.len();
         self.policy.iter().len() + self.entries.len() + self.intentions.len() + self.allocs.len() + removed
-    }
-}
-
-impl From<&Intention> for RoutedIntention {
-    fn from(intention: &Intention) -> Self {
-        let (source, destination) = (intention.source.clone(), intention.destination.clone());
-        let permissions = intention.permissions().unwrap_or_default().to_owned();
-        Self { source, destination, allow: intention.allow, permissions }
     }
 }
 

@@ -4,20 +4,17 @@
 //! An allocation's [`Grants`] record which cores and devices the scheduler chose. The catalog checks them,
 //! and the node uses them without choosing again.
 
-use crate::alloc::Allocation;
-use crate::csi::{self, CsiPlugin};
-use crate::job::TaskGroup;
-use crate::job::files::{VolumeAccess, VolumeRequest};
-use crate::job::placement::DeviceRequest;
-use crate::namespace;
-use crate::node::Node;
+use crate::job::files::VolumeRequest;
+use crate::node::csi::CsiPlugin;
 use crate::node::dynamic_volume::OfferedVolume;
-use crate::scheduling::capacity::{DYNAMIC_PORTS, Exhausted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::Hash;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+
+/// Node ports that the scheduler assigns dynamically, unless the node's configuration names another range.
+pub const DYNAMIC_PORTS: RangeInclusive<u16> = 20_000..=32_000;
 
 /// The resources that a node has to assign.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -147,24 +144,6 @@ pub struct GrantedDevice {
     pub units: BTreeSet<String>,
 }
 
-/// The part of a node's inventory that is in use.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct InventoryUsage {
-    pub cores: BTreeSet<u16>,
-    pub units: BTreeSet<(DeviceName, String)>,
-    pub writers: BTreeMap<String, Writers>,
-    /// How many allocations use each CSI volume.
-    pub csi_volumes: BTreeMap<String, u32>,
-}
-
-/// How many allocations write to a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Writers {
-    pub all: u32,
-    /// How many of them want to be the only writer.
-    pub exclusive: u32,
-}
-
 impl DeviceName {
     /// Whether a request matches this device: `gpu`, `nvidia/gpu` or `nvidia/gpu/1080ti`.
     pub fn matches(&self, request: &str) -> bool {
@@ -247,142 +226,6 @@ impl Grants {
     }
 }
 
-impl VolumeRequest {
-    /// The name, on the node, of the volume for the allocation in this slot.
-    pub fn source_of(&self, slot: u32) -> String {
-        if self.per_alloc { format!("{}[{slot}]", self.source) } else { self.source.clone() }
-    }
-
-    /// The CSI volume that a job in this namespace gets for this slot.
-    pub fn volume_of(&self, namespace: &str, slot: u32) -> String {
-        namespace::key(namespace, &self.source_of(slot)).into_owned()
-    }
-
-    pub fn writes(&self) -> bool {
-        !self.read_only && !self.access.reads_only()
-    }
-}
-
-impl Writers {
-    /// Whether another allocation may write as well.
-    pub fn admit(self, access: VolumeAccess) -> bool {
-        self.exclusive == 0 && (access != VolumeAccess::SingleWriter || self.all == 0)
-    }
-}
-
-impl InventoryUsage {
-    /// Whether the allocation uses anything of this kind.
-    pub fn applies_to(alloc: &Allocation) -> bool {
-        alloc.grants.is_some() || alloc.task_group().is_some_and(|group| !group.volumes.is_empty())
-    }
-
-    pub fn add(&mut self, alloc: &Allocation) {
-        if let Some(grants) = &alloc.grants {
-            self.cores.extend(grants.all_cores());
-            self.units.extend(grants.all_units().map(|(device, unit)| (device.clone(), unit.clone())));
-        }
-        for volume in writable_volumes(alloc) {
-            let writers = self.writers.entry(volume.source_of(alloc.slot)).or_default();
-            writers.all += 1;
-            writers.exclusive += u32::from(volume.access == VolumeAccess::SingleWriter);
-        }
-        for (id, _) in csi::claims_of(alloc) {
-            *self.csi_volumes.entry(id).or_default() += 1;
-        }
-    }
-
-    /// Removes what [`InventoryUsage::add`] of the same allocation added.
-    pub fn remove(&mut self, alloc: &Allocation) {
-        if let Some(grants) = &alloc.grants {
-            for core in grants.all_cores() {
-                self.cores.remove(&core);
-            }
-            for (device, unit) in grants.all_units() {
-                self.units.remove(&(device.clone(), unit.clone()));
-            }
-        }
-        for volume in writable_volumes(alloc) {
-            let source = volume.source_of(alloc.slot);
-            let Some(writers) = self.writers.get_mut(&source) else { continue };
-            writers.all = writers.all.saturating_sub(1);
-            writers.exclusive =
-                writers.exclusive.saturating_sub(u32::from(volume.access == VolumeAccess::SingleWriter));
-            if writers.all == 0 {
-                self.writers.remove(&source);
-            }
-        }
-        for (id, _) in csi::claims_of(alloc) {
-            let Some(count) = self.csi_volumes.get_mut(&id) else { continue };
-            *count = count.saturating_sub(1);
-            if *count == 0 {
-                self.csi_volumes.remove(&id);
-            }
-        }
-    }
-
-    pub fn has_unit(&self, device: &DeviceName, unit: &str) -> bool {
-        // Few devices are in use on any node, so a linear search is cheaper than building a key.
-        self.units.iter().any(|(usage, id)| usage == device && id == unit)
-    }
-
-    /// Whether current writers keep this request from writing to the volume.
-    pub fn has_write_conflict(&self, volume: &VolumeRequest, slot: u32) -> bool {
-        let writers = || self.writers.get(&volume.source_of(slot)).copied().unwrap_or_default();
-        volume.writes() && !writers().admit(volume.access)
-    }
-}
-
-fn writable_volumes(alloc: &Allocation) -> impl Iterator<Item = &VolumeRequest> {
-    alloc.task_group().into_iter().flat_map(TaskGroup::host_volumes).filter(|volume| volume.writes())
-}
-
-/// Grants and volumes of an allocation that the node does not have or that others use; empty if there are
-/// none. The catalog uses this to check the scheduler's choice.
-pub fn invalid_grants(node: &Node, usage: &InventoryUsage, group: &TaskGroup, alloc: &Allocation) -> Vec<Exhausted> {
-    let none = Grants::default();
-    let (grants, slot) = (alloc.grants.as_deref().unwrap_or(&none), alloc.slot);
-    let cores = (!cores_are_valid(node, usage, group, grants)).then_some(Exhausted::Cores);
-    let devices = (!devices_are_valid(node, usage, group, grants)).then_some(Exhausted::Devices);
-    let volumes = group.host_volumes().filter(|volume| !may_mount(node, usage, volume, alloc));
-    let volumes = volumes.map(|volume| Exhausted::Volume(volume.source_of(slot)));
-    cores.into_iter().chain(devices).chain(volumes).collect()
-}
-
-fn cores_are_valid(node: &Node, usage: &InventoryUsage, group: &TaskGroup, grants: &Grants) -> bool {
-    let requested = group.tasks.iter().filter(|task| task.resources.cores > 0);
-    let matches_request = requested
-        .clone()
-        .all(|task| grants.cores_of(&task.name).is_some_and(|cores| cores.len() == task.resources.cores as usize));
-    let mut seen = BTreeSet::new();
-    let free = |core: u16| node.inventory.cores.contains(&core) && !usage.cores.contains(&core);
-    let count = grants.all_cores().count() as u64;
-    matches_request
-        && grants.cores.len() == requested.count()
-        && grants.all_cores().all(|core| free(core) && seen.insert(core))
-        && grants.cpu_mhz == node.core_mhz().saturating_mul(count)
-}
-
-/// Grants must be in the order of the requests.
-fn devices_are_valid(node: &Node, usage: &InventoryUsage, group: &TaskGroup, grants: &Grants) -> bool {
-    let requested = group.tasks.iter().flat_map(|task| task.devices.iter().map(move |request| (&task.name, request)));
-    let matches_request = |((task, request), granted): ((&String, &DeviceRequest), &GrantedDevice)| {
-        granted.task == *task && granted.units.len() == request.count as usize && granted.device.matches(&request.name)
-    };
-    let mut seen = BTreeSet::new();
-    let free = |device: &DeviceName, unit: &String| {
-        let exists = node.inventory.devices.get(device).is_some_and(|known| known.units.contains(unit));
-        exists && !usage.has_unit(device, unit)
-    };
-    requested.clone().count() == grants.devices.len()
-        && requested.zip(&grants.devices).all(matches_request)
-        && grants.all_units().all(|(device, unit)| free(device, unit) && seen.insert((device, unit)))
-}
-
-fn may_mount(node: &Node, usage: &InventoryUsage, volume: &VolumeRequest, alloc: &Allocation) -> bool {
-    node.inventory.check_mount(&volume.source_of(alloc.slot), alloc.job_id().namespace(), volume).is_ok()
-        && !usage.has_write_conflict(volume, alloc.slot)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -406,14 +249,5 @@ mod tests {
         assert_eq!(ports.reserved, [22..=22, 8000..=8002, 20_009..=20_010, u16::MAX..=u16::MAX]);
         assert!(ports.is_reserved(8001) && !ports.is_reserved(8003));
         assert_eq!((ports.dynamic_reserved(), &*ports.reserved_text()), (1, "22,8000-8002,20009-20010,65535"));
-    }
-
-    #[test]
-    fn a_single_writer_excludes_other_writers() {
-        let check = |all, only, access, expected| assert_eq!(Writers { all, exclusive: only }.admit(access), expected);
-        check(0, 0, VolumeAccess::SingleWriter, true);
-        check(3, 0, VolumeAccess::Writer, true);
-        check(1, 0, VolumeAccess::SingleWriter, false);
-        check(1, 1, VolumeAccess::Writer, false);
     }
 }

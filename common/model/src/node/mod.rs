@@ -1,5 +1,7 @@
 //! A machine with an agent, as the catalog sees it.
 
+pub mod consul_node;
+pub mod csi;
 pub mod dynamic_volume;
 pub mod event;
 pub mod inventory;
@@ -8,11 +10,11 @@ pub mod topology;
 
 pub use mode::{MODE_ATTRIBUTE, NodeMode};
 
-use crate::alloc::Allocation;
+use crate::attribution::DrainAuthors;
 use crate::ids::{Epoch, Index, NodeId};
-use crate::job::JobKind;
+use crate::interpolation::{Values, has_references, interpolate};
 use crate::node::event::NodeEvent;
-use crate::node::inventory::{Inventory, NodePorts};
+use crate::node::inventory::{HostNetwork, Inventory, NodePorts};
 use crate::time::Timestamp;
 use crate::validation::{ValidationError, invalid};
 use ipnet::IpNet;
@@ -129,7 +131,7 @@ pub struct LastDrain {
     pub status: DrainStatus,
     /// Metadata from the drain request, such as a `message`.
     pub meta: BTreeMap<String, String>,
-    pub authors: crate::attribution::DrainAuthors,
+    pub authors: DrainAuthors,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,14 +208,18 @@ impl Node {
     pub fn core_mhz(&self) -> u64 {
         self.resources.cpu_mhz.checked_div(self.inventory.cores.len() as u64).unwrap_or(0)
     }
+
+    /// The host network that a port names, possibly by references to the node's own values.
+    pub fn host_network(&self, written: &str) -> Option<&HostNetwork> {
+        if has_references(written) {
+            self.inventory.networks.get(&interpolate(written, &Values::new(), &node_values(self, "")))
+        } else {
+            self.inventory.networks.get(written)
+        }
+    }
 }
 
 impl Drain {
-    /// Whether the drain removes this allocation from the node.
-    pub fn moves(&self, alloc: &Allocation) -> bool {
-        !(self.ignore_system && alloc.job.kind == JobKind::System)
-    }
-
     pub fn is_due(&self, now: Timestamp) -> bool {
         self.deadline != Timestamp::NEVER && self.deadline <= now
     }
@@ -251,6 +257,44 @@ impl NodeStatus {
             NodeStatus::Suspect => "suspect",
             NodeStatus::Disconnected => "disconnected",
             NodeStatus::Down => "down",
+        }
+    }
+}
+
+/// The node's values for [`interpolate`], with the keys that job files use. `region` is the cluster's.
+pub fn node_values(node: &Node, region: &str) -> Values {
+    let attributes = node.attributes.iter().map(|(key, value)| (format!("attr.{key}"), value.clone()));
+    let meta = node.meta.iter().map(|(key, value)| (format!("meta.{key}"), value.clone()));
+    let own = [
+        ("node.unique.id", node.id.to_string()),
+        ("node.unique.name", node.name.clone()),
+        ("node.datacenter", node.datacenter.clone()),
+        ("node.class", node.class.clone()),
+        ("node.pool", node.pool.clone()),
+        ("node.region", region.to_owned()),
+    ];
+    attributes.chain(meta).chain(own.map(|(key, value)| (key.to_owned(), value))).collect()
+}
+
+impl NodeResources {
+    pub fn fits_in(self, capacity: NodeResources) -> bool {
+        self.cpu_mhz <= capacity.cpu_mhz && self.memory_mb <= capacity.memory_mb && self.disk_mb <= capacity.disk_mb
+    }
+
+    /// The difference; zero where `other` is larger.
+    pub fn minus(self, other: NodeResources) -> NodeResources {
+        NodeResources {
+            cpu_mhz: self.cpu_mhz.saturating_sub(other.cpu_mhz),
+            memory_mb: self.memory_mb.saturating_sub(other.memory_mb),
+            disk_mb: self.disk_mb.saturating_sub(other.disk_mb),
+        }
+    }
+
+    pub fn plus(self, other: NodeResources) -> NodeResources {
+        NodeResources {
+            cpu_mhz: self.cpu_mhz.saturating_add(other.cpu_mhz),
+            memory_mb: self.memory_mb.saturating_add(other.memory_mb),
+            disk_mb: self.disk_mb.saturating_add(other.disk_mb),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! How much of a node its agent provides. Agents without root or eBPF run in a reduced mode.
 
-use super::Node;
-use crate::{InstanceNetwork, RoutedNode};
+use crate::node::Node;
+use crate::service::instance::InstanceNetwork;
 
 /// The attribute of nodes in a reduced mode.
 pub const MODE_ATTRIBUTE: &str = "meshctl.mode";
@@ -46,12 +46,5 @@ impl Node {
     /// How others reach an instance at the node's own address. Without address blocks, it is no tunnel endpoint.
     pub fn instance_network(&self) -> InstanceNetwork {
         if self.blocks.is_empty() && !self.has_data_path() { InstanceNetwork::External } else { InstanceNetwork::Host }
-    }
-}
-
-impl RoutedNode {
-    /// Whether the node is a tunnel endpoint and answers probes. Exactly those nodes have address blocks.
-    pub fn has_data_path(&self) -> bool {
-        !self.blocks.is_empty()
     }
 }

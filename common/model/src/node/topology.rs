@@ -3,8 +3,8 @@
 //!
 //! The agent announces both as reserved meta values, which every node gets with the routing.
 
-use super::Node;
-use crate::{Instance, RoutedNode};
+use crate::node::Node;
+use crate::service::instance::Instance;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -20,9 +20,6 @@ pub const TOPOLOGY_KEYS: [&str; 3] = [NETWORK_KEY, GATEWAY_PORT_KEY, GATEWAY_ADV
 /// The meta key of the instances that an agent makes up for those of other networks and regions. Its value names the
 /// place. It only affects preferences, so a job gains nothing by setting it.
 pub const SITE_KEY: &str = "meshctl.site";
-
-/// The feature level from which nodes of different networks may have the same address.
-pub const NETWORKS_LEVEL: u32 = 11;
 
 pub const GATEWAY_PORT_DEFAULT: u16 = 8443;
 
@@ -76,22 +73,11 @@ impl Node {
     }
 }
 
-impl RoutedNode {
-    /// See [`Node::network`].
-    pub fn network(&self) -> &str {
-        network(&self.meta)
-    }
-
-    pub fn gateway(&self) -> Option<GatewayRole> {
-        gateway(&self.meta)
-    }
-}
-
-fn network(meta: &BTreeMap<String, String>) -> &str {
+pub(crate) fn network(meta: &BTreeMap<String, String>) -> &str {
     meta.get(NETWORK_KEY).map_or("", String::as_str)
 }
 
-fn gateway(meta: &BTreeMap<String, String>) -> Option<GatewayRole> {
+pub(crate) fn gateway(meta: &BTreeMap<String, String>) -> Option<GatewayRole> {
     let port = meta.get(GATEWAY_PORT_KEY)?.parse().ok()?;
     Some(GatewayRole { port, advertise: meta.get(GATEWAY_ADVERTISE_KEY).and_then(|text| text.parse().ok()) })
 }

@@ -88,7 +88,7 @@ impl ConnectionPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Job, Service, Steering, TaskGroup, features};
+    use crate::service::steering::Steering;
 
     fn meta(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
@@ -106,15 +106,6 @@ mod tests {
         let expected = ConnectionPolicy { is_http: true, drain_timeout, age_max, resets_when_critical: true };
         assert_eq!(ConnectionPolicy::of_meta(&meta), expected);
         assert_eq!(Steering::parse(&meta), Ok(Steering::default()));
-    }
-
-    #[test]
-    fn a_policy_in_job_meta_requires_its_feature_level() {
-        let mut group = TaskGroup::named("web");
-        let canary_meta = meta(&[("mesh.app_protocol", "http")]);
-        group.services.push(Service { canary_meta, ..Service::named("web", None) });
-        let job = Job { groups: vec![group], ..Job::named("web") };
-        assert_eq!(job.feature_level(), features::CONNECTION_POLICIES);
     }
 
     #[test]

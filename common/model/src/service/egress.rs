@@ -7,11 +7,8 @@
 //! | `api.example.com:443`, `*.example.com` | the addresses that the node's resolver answers for these names |
 //! | `none`, alone | nothing |
 
-use crate::GatewayKind;
-use crate::job::driver::TaskDriver;
-use crate::job::{NetworkMode, Task, TaskGroup};
 use crate::namespace::{self, DEFAULT};
-use crate::service::{EVERY_PORT, Service};
+use crate::service::EVERY_PORT;
 use crate::validation::{self, ValidationError, invalid};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -167,68 +164,17 @@ impl fmt::Display for EgressRule {
     }
 }
 
-impl TaskGroup {
-    pub fn has_egress_policy(&self) -> bool {
-        self.all_services().any(|service| service.meta.contains_key(KEY))
-    }
-
-    /// What the group's services list together, and its upstreams. `namespace` is the job's. `None`: no limits.
-    pub fn egress_policy(&self, namespace: &str) -> Option<EgressPolicy> {
-        let lists = self.all_services().filter_map(|service| service.meta.get(KEY));
-        // A list that this release cannot read allows nothing.
-        let listed = lists.flat_map(|text| EgressPolicy::parse(text, namespace).unwrap_or_default().rules);
-        let upstreams = self.connect_services().flat_map(|(_, connect, _)| &connect.upstreams);
-        let upstreams = upstreams.map(|upstream| EgressRule::Service(upstream.service_key(namespace)));
-        self.has_egress_policy().then(|| EgressPolicy { rules: listed.chain(upstreams).collect() })
-    }
-}
-
 /// Validates the list in a service's meta, if it has one.
 pub fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), ValidationError> {
     meta.get(KEY).map_or(Ok(()), |text| EgressPolicy::parse(text, DEFAULT).map(drop))
 }
 
-/// Refuses a policy that could not be enforced for all of the group's tasks.
-pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
-    let refuse = |service: &Service, reason: &str| invalid(format!("service `{}`: {KEY} {reason}", service.name));
-    let differs =
-        |service: &&Service| service.canary_meta.get(KEY).is_some_and(|own| service.meta.get(KEY) != Some(own));
-    if let Some(service) = group.all_services().find(differs) {
-        return refuse(service, "cannot differ for canaries; set it in `meta` only");
-    }
-    let Some(service) = group.all_services().find(|service| service.meta.contains_key(KEY)) else { return Ok(()) };
-    if group.network_mode() != NetworkMode::Bridge {
-        return refuse(service, "requires network mode \"bridge\": in other modes it cannot be enforced");
-    }
-    if group.gateways().any(|(_, gateway)| gateway.kind == GatewayKind::Ingress) {
-        return refuse(service, "cannot be combined with an ingress gateway, whose listeners name its destinations");
-    }
-    let leaves_network = |task: &&Task| match &task.driver {
-        TaskDriver::Plugin(config) => config.text("network_mode").is_some_and(|mode| mode != "none"),
-        _ => false,
-    };
-    if let Some(task) = group.tasks.iter().find(leaves_network) {
-        return refuse(service, &format!("cannot be enforced for task `{}`; remove its `network_mode`", task.name));
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::job::Network;
 
     fn entries(text: &str) -> Vec<String> {
         EgressPolicy::parse(text, "shop").expect("valid").rules.iter().map(ToString::to_string).collect()
-    }
-
-    fn group(mode: NetworkMode, lists: &[Option<&str>]) -> TaskGroup {
-        let service = |list: &Option<&str>| Service {
-            meta: list.map(|list| (KEY.to_owned(), list.to_owned())).into_iter().collect(),
-            ..Service::named("web", None)
-        };
-        let network = Some(Network::of(mode, Vec::new()));
-        TaskGroup { services: lists.iter().map(service).collect(), network, ..TaskGroup::named("g") }
     }
 
     #[test]
@@ -280,25 +226,5 @@ mod tests {
         assert!(matches("a.example.com") && matches("a.b.example.com"));
         assert!(!matches("example.com") && !matches("badexample.com") && !matches("a.example.com.org"));
         assert!(name_matches("example.com", "example.com") && !name_matches("example.com", "a.example.com"));
-    }
-
-    #[test]
-    fn a_group_gets_what_any_of_its_services_lists() {
-        let policy = |lists| group(NetworkMode::Bridge, lists).egress_policy("shop");
-        assert_eq!(policy(&[None]), None);
-        assert_eq!(policy(&[Some("db"), None, Some("api")]), EgressPolicy::parse("api, db", "shop").ok());
-        assert_eq!(policy(&[Some("db, from a newer release")]), Some(EgressPolicy::default()));
-    }
-
-    #[test]
-    fn a_policy_that_cannot_be_enforced_is_refused() {
-        assert!(check(&group(NetworkMode::Bridge, &[Some("db")])).is_ok());
-        assert!(check(&group(NetworkMode::Host, &[None])).is_ok());
-        for mode in [NetworkMode::Host, NetworkMode::Cni, NetworkMode::None] {
-            assert!(check(&group(mode, &[Some("db")])).is_err_and(|error| error.as_str().contains("bridge")));
-        }
-        let mut canary = group(NetworkMode::Bridge, &[None]);
-        canary.services[0].canary_meta.insert(KEY.to_owned(), "db".to_owned());
-        assert!(check(&canary).is_err_and(|error| error.as_str().contains("canaries")));
     }
 }

@@ -14,10 +14,10 @@
 //!
 //! The keys of [`ConnectionPolicy`], [`RegionPolicy`] and [`egress`] have the same prefix, and are validated here.
 
-use crate::federation::RegionPolicy;
 use crate::service::connect::{ConnectMode, ProxyProtocol};
 use crate::service::connection_policy::ConnectionPolicy;
 use crate::service::egress;
+use crate::service::region_policy::RegionPolicy;
 use crate::validation::{self, ValidationError};
 use ipnet::IpNet;
 use std::collections::BTreeMap;

@@ -6,8 +6,8 @@ use api_core::request::params::QueryOptions;
 use api_core::response::HttpError;
 use api_core::views::tokens::GrantFields;
 use catalog::Catalog;
+use cluster_state::acl::consul::{Grants, Identity, IdentityKind};
 use consul_api::acl::{Link, ServiceIdentity};
-use model::acl::consul::{Grants, Identity, IdentityKind};
 use server::auth::acl::identity_rules;
 use std::collections::{BTreeMap, BTreeSet};
 

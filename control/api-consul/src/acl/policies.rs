@@ -8,10 +8,11 @@ use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, HttpError, blocking_query, json_response};
 use api_core::tokens::content_hash;
 use axum::extract::{Path, State};
+use cluster_state::Table;
+use cluster_state::acl::consul::{ConsulAclChange, ConsulPolicy};
 use consul_api::acl::Policy;
-use model::acl::consul::{ConsulAclChange, ConsulPolicy};
+use model::Index;
 use model::ids::PolicyId;
-use model::{Index, Table};
 use server::{ServerState, clock};
 
 const NAME_BYTES_MAX: usize = 128;

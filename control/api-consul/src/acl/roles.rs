@@ -10,9 +10,10 @@ use api_core::tokens::content_hash;
 use api_core::views::tokens::GrantFields;
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use cluster_state::Table;
+use cluster_state::acl::consul::{ConsulAclChange, ConsulRole};
 use consul_api::acl::Role;
-use model::acl::consul::{ConsulAclChange, ConsulRole};
-use model::{Index, RoleId, Table};
+use model::{Index, RoleId};
 use server::{ServerState, clock};
 
 const NAME_BYTES_MAX: usize = 256;

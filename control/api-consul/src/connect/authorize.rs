@@ -66,7 +66,8 @@ fn by_intentions(catalog: &Catalog, source: &str, destination: &str, allows_by_d
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, MeshScope, MeshSettings, MeshState};
+    use cluster_state::{CatalogImage, MeshSettings, MeshState};
+    use model::MeshScope;
     use std::sync::Arc;
 
     #[test]

@@ -12,8 +12,8 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use catalog::Catalog;
+use cluster_state::{CertificateAuthority, Table};
 use consul_api::{CaConfiguration, CaRoot, CaRoots, LeafRequest, SignedLeaf, colon_hex};
-use model::Table;
 use pki::{CertificateDetails, certificate_pem};
 use serde_json::{Map, Value, json};
 use server::auth::acl::Principal;
@@ -43,7 +43,7 @@ pub(crate) async fn roots(State(state): AppState, ConsulParams { options, .. }: 
 /// The authority that signs, and during a rotation the next or the previous one.
 fn to_roots(catalog: &Catalog) -> Result<CaRoots, HttpError> {
     let (trust_domain, index) = (trust_domain(catalog), catalog.table_index(Table::Cluster).0);
-    let to_root = |(position, authority): (usize, &model::CertificateAuthority)| {
+    let to_root = |(position, authority): (usize, &CertificateAuthority)| {
         let der = &authority.certificate_der;
         let details =
             CertificateDetails::of(der).map_err(|error| HttpError::internal(format!("invalid CA: {error}")))?;

@@ -9,10 +9,11 @@ use api_core::request::params::max_index;
 use api_core::response::{ApiResult, json_response};
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use cluster_state::Table;
 use consul_api::{GatewayService, ServiceName};
 use mesh_config::ConfigEntries;
 use model::service::connect::ANY;
-use model::{GatewayKind, Table, namespace};
+use model::{GatewayKind, namespace};
 use server::state::watch::Topic;
 use std::collections::BTreeSet;
 

@@ -3,8 +3,9 @@
 use crate::datacenters;
 use api_core::views::instances::{Host, Registration};
 use catalog::Catalog;
-use model::service::builtin::{CONSUL, NOMAD};
-use model::{Instance, Node, ServerRecord, Table};
+use cluster_state::{ServerRecord, Table};
+use model::discovery::builtin::{CONSUL, NOMAD};
+use model::{Instance, Node};
 use std::collections::BTreeMap;
 
 /// The built-in service that a name means, in any case.

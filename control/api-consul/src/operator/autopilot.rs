@@ -6,7 +6,7 @@ use api_core::request::AppState;
 use api_core::request::body::RequestBody;
 use api_core::response::{ApiResult, HttpError, blocking_query, json_response};
 use axum::extract::State;
-use model::Table;
+use cluster_state::Table;
 use nomad_api::replies::{AutopilotHealth, ServerHealth};
 use serde_json::{Map, Value, json};
 use server::ServerState;

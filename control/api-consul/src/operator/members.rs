@@ -9,9 +9,10 @@ use api_core::views::cluster::raft_stats;
 use axum::extract::{Path, State};
 use axum::response::IntoResponse;
 use catalog::Catalog;
+use cluster_state::{Command, Garbage, Retention, ServerRecord, Table};
 use consul_api::AgentMember;
 use futures::future::join_all;
-use model::{Command, Garbage, Index, Node, NodeStatus, Retention, ServerRecord, Table};
+use model::{Index, Node, NodeStatus};
 use serde_json::json;
 use server::{Mode, ServerState};
 

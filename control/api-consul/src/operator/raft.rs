@@ -8,7 +8,8 @@ use api_core::views::cluster::voter_addresses;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use model::{Index, Table};
+use cluster_state::Table;
+use model::Index;
 use serde_json::json;
 
 pub(crate) async fn leader(State(state): AppState, request: OperatorRequest) -> ApiResult {

@@ -4,7 +4,7 @@ use super::OperatorRequest;
 use api_core::request::AppState;
 use api_core::response::{ApiResult, blocking_query};
 use axum::extract::State;
-use model::Table;
+use cluster_state::Table;
 use serde_json::json;
 use std::collections::BTreeSet;
 

@@ -3,8 +3,9 @@
 use super::COMPILING;
 use crate::response::HttpError;
 use catalog::Catalog;
+use cluster_state::Intention;
 use mesh_config::{ChainOptions, ChainReply, ConfigEntries, Entry, Kind, SourceIntention};
-use model::{ConfigEntry, Index, Intention};
+use model::{ConfigEntry, Index};
 use serde::Serialize;
 use serde_json::Value;
 use server::auth::connect::trust_domain;

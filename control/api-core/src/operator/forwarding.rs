@@ -3,7 +3,8 @@
 use crate::response::{ApiResult, HttpError};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use model::{ServerId, ServerRecord};
+use cluster_state::ServerRecord;
+use model::ServerId;
 use serde::de::DeserializeOwned;
 use server::ServerState;
 use std::time::Duration;

@@ -8,7 +8,8 @@ pub mod snapshot;
 
 use crate::response::HttpError;
 use catalog::Catalog;
-use model::{Command, Index, Refusal};
+use cluster_state::{Command, Refusal};
+use model::Index;
 use server::ServerState;
 use server::raft::ProposeError;
 

@@ -4,7 +4,8 @@ use crate::request::params::QueryOptions;
 use crate::response::HttpError;
 use axum::http::StatusCode;
 use catalog::Catalog;
-use model::{ServerId, ServerRecord};
+use cluster_state::ServerRecord;
+use model::ServerId;
 use server::ServerState;
 use std::net::SocketAddr;
 
@@ -81,7 +82,7 @@ fn raft_servers(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::CatalogImage;
+    use cluster_state::CatalogImage;
 
     #[test]
     fn removed_server_that_still_votes_is_listed() {

@@ -1,8 +1,8 @@
 //! The error for a caller who lacks a permission.
 
+use cluster_state::acl::TaskScope;
 use http_util::HttpError;
 use model::AccessorId;
-use model::acl::TaskScope;
 use server::auth::acl::{Caller, Principal};
 use server::auth::task_identity::TaskIdentity;
 

@@ -8,10 +8,11 @@
 use crate::request::origin::CONSUL_PREFIX;
 use crate::request::params::ALL_NAMESPACES;
 use catalog::Catalog;
+use cluster_state::Variable;
+use cluster_state::store::lock::variable_key;
 use http_util::HttpError;
+use model::JobId;
 use model::namespace::{self, DEFAULT};
-use model::store::lock::variable_key;
-use model::{JobId, Variable};
 use serde::Deserialize;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -130,7 +131,7 @@ mod tests {
             assert_eq!((logged.namespace(), logged.name()), parts);
             assert_eq!(namespace::split(&namespace.key(name)), parts);
             assert_eq!(
-                namespace.lock_key(name)[model::store::lock::VARIABLE_LOCK_PREFIX.len()..].split_once('/'),
+                namespace.lock_key(name)[cluster_state::store::lock::VARIABLE_LOCK_PREFIX.len()..].split_once('/'),
                 Some(parts)
             );
         }

@@ -11,11 +11,12 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
+use cluster_state::{Deployment, Table};
 use futures::future::BoxFuture;
 use http_util::Filter;
 pub use http_util::HttpError;
 use json::{JsonBody, encoding_failed};
-use model::{Index, Table};
+use model::{Allocation, Index, Node};
 use pagination::Page;
 use serde::Serialize;
 use serde_json::Value;
@@ -139,8 +140,8 @@ pub trait Indexed {
 }
 
 macro_rules! indexed {
-    ($($row:ident of $table:ident),*) => {
-        $(impl Indexed for model::$row {
+    ($($row:ty => $table:ident),*) => {
+        $(impl Indexed for $row {
             const TABLE: Table = Table::$table;
 
             fn modified_at_index(&self) -> Index {
@@ -150,7 +151,7 @@ macro_rules! indexed {
     };
 }
 
-indexed!(Allocation of Allocs, Deployment of Deployments, Node of Nodes);
+indexed!(Allocation => Allocs, Deployment => Deployments, Node => Nodes);
 
 /// Like [`blocking_query`], for the single record that `find` returns for `id`.
 pub async fn blocking_query_record<R: Indexed, T: Serialize>(

@@ -1,8 +1,8 @@
 //! Servers, linked regions and the nodes' scores.
 
 use catalog::Catalog;
+use cluster_state::{RegionLink, ServerRecord};
 use futures::future::join_all;
-use model::{RegionLink, ServerRecord};
 use nomad_api::replies;
 use scheduler::{ClusterView, NodeExplanation};
 use server::cluster::members::{nomad_member, nomad_version};

@@ -1,14 +1,12 @@
 //! Looks up in the catalog what Consul's JSON shows of nodes, services and checks.
 
 use catalog::{Catalog, Declaration};
+use cluster_state::{ExternalCheck, ServerRecord};
 use consul_api::{
     CONNECT_PROXY, CatalogService, HealthCheck, InstanceDetails, Service, ServiceEntry, ServiceExtras, Style,
 };
-use model::service::consul_node::{LOCALITY_KEY, consul_meta};
-use model::{
-    CatalogEntry, ExternalCheck, ExternalNode, ExternalService, GatewayKind, Index, Instance, Node, NodeService,
-    ServerRecord, Verbatim,
-};
+use model::node::consul_node::{LOCALITY_KEY, consul_meta};
+use model::{CatalogEntry, ExternalNode, ExternalService, GatewayKind, Index, Instance, Node, NodeService, Verbatim};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;

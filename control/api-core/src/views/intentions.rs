@@ -2,11 +2,12 @@
 
 use super::NO_TIME;
 use crate::tokens::content_hash;
+use cluster_state::Intention;
+use model::Timestamp;
 use model::federation::split_caller;
 use model::ids::IntentionId;
 use model::namespace::{DEFAULT, split};
 use model::service::connect::ANY;
-use model::{Intention, Timestamp};
 use nomad_api::rfc3339;
 
 pub fn to_intention(intention: &Intention) -> consul_api::Intention {

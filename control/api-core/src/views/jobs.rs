@@ -1,7 +1,8 @@
 //! A job's status and the counts of its allocations, as Nomad's API and the metrics report them.
 
 use catalog::Catalog;
-use model::{Allocation, ClientStatus, DesiredStatus, EvalStatus, Job, JobId, Table};
+use cluster_state::{Deployment, EvalStatus, Table};
+use model::{Allocation, ClientStatus, DesiredStatus, Job, JobId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ pub fn status(catalog: &Catalog, job: &Job) -> &'static str {
 }
 
 fn waits_for_regions(catalog: &Catalog, job: &Job) -> bool {
-    let is_pending = |latest: &Arc<model::Deployment>| latest.status == model::DeploymentStatus::Pending;
+    let is_pending = |latest: &Arc<Deployment>| latest.status == model::DeploymentStatus::Pending;
     job.multiregion.is_some() && catalog.deployments().latest(&job.id).is_some_and(is_pending)
 }
 
@@ -80,7 +81,8 @@ fn children(catalog: &Catalog, id: &JobId) -> nomad_api::JobChildrenSummary {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, TaskGroup};
+    use cluster_state::CatalogImage;
+    use model::TaskGroup;
     use server::state::fixtures::{alloc, job_record, node};
 
     #[test]

@@ -3,9 +3,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use catalog::Catalog;
+use cluster_state::KvEntry;
+use cluster_state::store::lock::{LockSession, SessionDetails};
 use consul_api::{NODE_CHECK_ID, Session, SessionServiceCheck};
-use model::KvEntry;
-use model::store::lock::{LockSession, SessionDetails};
 use std::time::Duration;
 
 pub fn to_kv_pair(entry: &KvEntry) -> consul_api::KvPair {

@@ -3,10 +3,10 @@
 use super::NO_TIME;
 use crate::tokens::content_hash;
 use catalog::Catalog;
+use cluster_state::acl::AclToken;
+use cluster_state::acl::consul::{ConsulToken, Grants, Identity, IdentityKind};
 use consul_api::acl::{Link, NodeIdentity, ServiceIdentity, TemplateVariables, TemplatedPolicy, Token};
 use model::RoleId;
-use model::acl::AclToken;
-use model::acl::consul::{ConsulToken, Grants, Identity, IdentityKind};
 use nomad_api::{go_duration, replies, rfc3339};
 
 /// Converts a token. `secret` is empty unless the caller may see it.

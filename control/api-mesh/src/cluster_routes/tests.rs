@@ -4,10 +4,10 @@ use super::metrics::Measured;
 use super::report::{self, Selection, Sources};
 use acl::{Capability, Permission};
 use catalog::Catalog;
-use model::service::connect::ConnectRules;
+use cluster_state::{CatalogImage, KvEntry};
 use model::{
-    AllocatedPort, Allocation, CatalogImage, Check, CheckKind, CheckState, ExecConfig, Health, Index, Job, KvEntry,
-    Network, NetworkMode, PortRequest, Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
+    AllocatedPort, Allocation, Check, CheckKind, CheckState, ConnectRules, ExecConfig, Health, Index, Job, Network,
+    NetworkMode, PortRequest, Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
 };
 use nomad_api::routes::cluster::{ClusterRoutes, InstanceState, Route, RouteKind};
 use server::state::fixtures::{alloc, job_record, node};

@@ -7,7 +7,8 @@ use api_core::request::AppState;
 use api_core::request::params::QueryOptions;
 use api_core::response::ApiResult;
 use axum::extract::State;
-use model::{EvalId, EvalStatus, Evaluation, Table};
+use cluster_state::{EvalStatus, Evaluation, Table};
+use model::EvalId;
 use serde::Serialize;
 use std::sync::Arc;
 

@@ -10,9 +10,9 @@ use api_core::response::{ApiResult, HttpError, blocking_query, empty_response, j
 use api_core::tokens::content_hash;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, header};
-use model::Table;
+use cluster_state::Table;
+use cluster_state::acl::sso::{AuthMethod, SsoChange};
 use model::acl::Api;
-use model::acl::sso::{AuthMethod, SsoChange};
 use serde_json::{Value, json};
 use server::ServerState;
 use sso::InvalidInput;

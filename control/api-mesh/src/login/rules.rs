@@ -9,9 +9,9 @@ use api_core::response::{ApiResult, HttpError, blocking_query, empty_response, j
 use api_core::tokens::content_hash;
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::Table;
+use cluster_state::Table;
+use cluster_state::acl::sso::{BindingRule, SsoChange};
 use model::acl::Api;
-use model::acl::sso::{BindingRule, SsoChange};
 use model::ids::BindingRuleId;
 use serde_json::{Value, json};
 use server::{ServerState, clock};

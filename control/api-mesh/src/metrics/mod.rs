@@ -12,9 +12,10 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
 use catalog::Catalog;
+use cluster_state::{EvalStatus, Evaluation};
 use http_util::ConnectionStats;
 use metrics::{Family, Labels, Names, Sample};
-use model::{ClientStatus, EvalStatus, Job, NodeStatus, Timestamp};
+use model::{ClientStatus, Job, NodeStatus, Timestamp};
 use nomad_api::TaskGroupSummary;
 use serde_json::{Value, json};
 use server::ServerState;
@@ -195,7 +196,7 @@ fn of_autopilot(voters: &[bool]) -> Vec<Family> {
 }
 
 fn of_scheduling(catalog: &Catalog, queue: QueueLengths) -> Vec<Family> {
-    let is_over_quota = |eval: &&Arc<model::Evaluation>| {
+    let is_over_quota = |eval: &&Arc<Evaluation>| {
         eval.status == EvalStatus::Blocked && eval.failures.values().any(|failure| failure.over_quota.is_some())
     };
     let ready_nodes = catalog.nodes().iter().filter(|node| node.runs_tasks() && node.status == NodeStatus::Ready);
@@ -315,8 +316,9 @@ fn groups_of(catalog: &Catalog, job: &Job) -> Vec<(Labels, TaskGroupSummary)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cluster_state::CatalogImage;
     use metrics::reference::{inventory, markdown_table};
-    use model::{Allocation, CatalogImage, TaskGroup};
+    use model::{Allocation, TaskGroup};
     use server::state::fixtures::{alloc, job_record, node};
     use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! Metrics of this server's links to other regions.
 
 use catalog::Catalog;
+use cluster_state::RegionLink;
 use metrics::Family;
-use model::RegionLink;
 use server::ServerState;
 use server::cluster::regions::LinkStatus;
 use std::sync::Arc;

@@ -5,9 +5,10 @@
 
 use super::access::Access;
 use catalog::Catalog;
+use cluster_state::Intention;
 use model::service::connect::ANY;
 use model::service::steering::enforces_intentions;
-use model::{AllocId, Intention, namespace, validation};
+use model::{AllocId, namespace, validation};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 use traffic::api::{IntentionSuggestions, ObservedCalls, Peer, PeerKind};
@@ -151,8 +152,8 @@ impl<'a> Rules<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cluster_state::mesh::intention::IntentionDetails;
     use model::ids::IntentionId;
-    use model::service::connect::IntentionDetails;
     use model::{Index, JobId, Timestamp};
     use traffic::FlowKey;
 

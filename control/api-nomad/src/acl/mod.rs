@@ -9,7 +9,7 @@ use acl::{Kind, Permission, Verb};
 use api_core::request::denial::permission_denied;
 use api_core::request::params::QueryOptions;
 use api_core::response::HttpError;
-use model::acl::TaskScope;
+use cluster_state::acl::TaskScope;
 use nomad_api::replies;
 use server::auth::acl::Principal;
 

@@ -14,8 +14,9 @@ use api_core::tokens::{
 use api_core::views::tokens::to_nomad_token;
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::acl::{AclChange, AclRole, AclToken};
-use model::{AccessorId, Command, Index, RoleId, Table, Timestamp, features};
+use cluster_state::acl::{AclChange, AclRole, AclToken};
+use cluster_state::{Command, Table, features};
+use model::{AccessorId, Index, RoleId, Timestamp};
 use nomad_api::{replies, rfc3339};
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -11,7 +11,8 @@ use api_core::views::cluster::{agent_member, known_servers, raft_stats};
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::IntoResponse;
-use model::{Index, ServerRecord, Table};
+use cluster_state::{ServerRecord, Table};
+use model::Index;
 use serde_json::json;
 use server::cluster::members::nomad_config;
 

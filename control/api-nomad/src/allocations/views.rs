@@ -2,7 +2,8 @@
 
 use crate::jobs::to_reply;
 use catalog::Catalog;
-use model::{AllocId, Allocation, ClientStatus, DesiredStatus, EvalStatus, JobId, Timestamp};
+use cluster_state::EvalStatus;
+use model::{AllocId, Allocation, ClientStatus, DesiredStatus, JobId, Timestamp};
 use nomad_api::{AllocRelations, RescheduleEvent, RescheduleTracker};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -121,7 +122,8 @@ fn preemption_reason(alloc: &Allocation) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, Index, Job, TaskGroup};
+    use cluster_state::CatalogImage;
+    use model::{Index, Job, TaskGroup};
     use server::state::fixtures::{alloc, node};
     use std::sync::Arc;
 

@@ -14,7 +14,8 @@ use api_core::response::{
 };
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::{Deployment, EvalId, EvalStatus, Evaluation, Job, Table};
+use cluster_state::{Deployment, EvalStatus, Evaluation, NodePool, Table};
+use model::{EvalId, Job};
 use nomad_api::blocked_eval_id;
 use serde_json::json;
 use server::state::watch::Topic;
@@ -153,8 +154,7 @@ pub(crate) fn with_job_fields(
 /// Adds what the catalog does not store of a placement failure: the nodes that the job could use now, and what the
 /// group's tasks ask for of the exhausted resources.
 pub(crate) fn add_context(catalog: &Catalog, job: &Job, group: &str, metric: &mut nomad_api::AllocationMetric) {
-    let in_pool =
-        catalog.nodes().iter().filter(|node| job.node_pool == model::NodePool::ALL || node.pool == job.node_pool);
+    let in_pool = catalog.nodes().iter().filter(|node| job.node_pool == NodePool::ALL || node.pool == job.node_pool);
     for node in in_pool.filter(|node| node.runs_tasks() && node.is_schedulable()) {
         metric.nodes_in_pool += 1;
         if job.datacenters.iter().any(|glob| model::job::placement::matches_glob(glob, &node.datacenter)) {

@@ -243,7 +243,8 @@ fn line_of(value: &impl Serialize) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, Index};
+    use cluster_state::CatalogImage;
+    use model::Index;
     use server::state::events::Events;
     use server::state::fixtures::node;
 

@@ -1,11 +1,9 @@
 use super::filter::{Filter, parse_topic, select};
 use super::*;
 use catalog::Batch;
+use cluster_state::{CatalogImage, DeploymentGroup, EvalTrigger};
 use model::namespace::DEFAULT;
-use model::{
-    AllocDeployment, CatalogImage, DeploymentGroup, DeploymentId, Eligibility, EvalTrigger, NodeStatus, TaskGroup,
-    Timestamp, UpdatePolicy,
-};
+use model::{AllocDeployment, DeploymentId, Eligibility, NodeStatus, TaskGroup, Timestamp, UpdatePolicy};
 use server::state::fixtures::{alloc, node};
 
 fn filter(topics: &[&str], namespace: &str) -> Filter {
@@ -18,7 +16,7 @@ fn filter(topics: &[&str], namespace: &str) -> Filter {
 #[test]
 fn volume_events_cover_register_claim_and_deregister() {
     let volume = Arc::new(CsiVolume { id: "db@dev".to_owned(), ..CsiVolume::default() });
-    let attached = [(model::NodeId::from_random(1), model::Attachment::default())].into();
+    let attached = [(model::NodeId::from_random(1), cluster_state::Attachment::default())].into();
     let used = Arc::new(CsiVolume { attached, ..CsiVolume::clone(&volume) });
     let emitted = |before: Option<&Arc<CsiVolume>>, after: Option<&Arc<CsiVolume>>| {
         let row = Row { before: before.cloned(), after: after.cloned() };
@@ -41,8 +39,8 @@ fn changed<T: Clone>(before: &T, change: impl FnOnce(&mut T)) -> Row<Arc<T>> {
 
 #[test]
 fn cluster_event_payload_is_keyed_by_topic() {
-    let pool = Arc::new(model::NodePool::named("gpu"));
-    let emitted = |before: Option<&Arc<model::NodePool>>, after: Option<&Arc<model::NodePool>>| {
+    let pool = Arc::new(cluster_state::NodePool::named("gpu"));
+    let emitted = |before: Option<&Arc<cluster_state::NodePool>>, after: Option<&Arc<cluster_state::NodePool>>| {
         let row = Row { before: before.cloned(), after: after.cloned() };
         let [event] =
             events_of(&Change::Pool(row), &AllocViews::new(&Catalog::default(), false)).try_into().expect("one event");
@@ -125,7 +123,7 @@ fn node_changes_emit_plugin_events() {
     let emitted = |change: fn(&mut Node, model::CsiPlugin)| {
         let row = changed(&node, |node| change(node, healthy(true)));
         let nodes = row.after.iter().cloned().collect();
-        let latest = Catalog::from_image(model::CatalogImage { nodes, ..Default::default() });
+        let latest = Catalog::from_image(CatalogImage { nodes, ..Default::default() });
         let plugins = filter(&["CSIPlugin:disks"], DEFAULT);
         let changes = vec![Change::Node(row)];
         select(&Batch { index: 7, changes }, &plugins, &latest)
@@ -159,7 +157,7 @@ fn a_deployment_that_is_removed_with_its_purged_job_is_cancelled() {
 
 #[test]
 fn operator_topics_are_selected_by_name() {
-    let region = Arc::new(model::RegionLink {
+    let region = Arc::new(cluster_state::RegionLink {
         id: model::LinkId::from_random(1),
         region: "us".to_owned(),
         authorities_der: Vec::new(),
@@ -171,8 +169,8 @@ fn operator_topics_are_selected_by_name() {
         modified_at_index: model::Index(3),
     });
     let rpc_address = ([10, 0, 0, 2], 4647).into();
-    let server = model::ServerRecord { id: model::ServerId(7), name: "s1".to_owned(), rpc_address };
-    let intention = Arc::new(model::Intention {
+    let server = cluster_state::ServerRecord { id: model::ServerId(7), name: "s1".to_owned(), rpc_address };
+    let intention = Arc::new(cluster_state::Intention {
         details: None,
         source: "web".to_owned(),
         destination: "db@blue".to_owned(),

@@ -38,7 +38,8 @@ pub(super) fn entries(catalog: &Catalog, job: &Job) -> Result<Vec<Entry>, HttpEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, ServiceProvider, features};
+    use cluster_state::{CatalogImage, features};
+    use model::ServiceProvider;
 
     const JOB: &str = include_str!("mesh_blocks.nomad.hcl");
 
@@ -50,17 +51,20 @@ mod tests {
     #[test]
     fn connect_blocks_survive_json_and_the_log() {
         let mut job = parsed(JOB);
-        job.adapt_to_level(model::FEATURE_LEVEL, ServiceProvider::Nomad);
-        assert_eq!(job.feature_level(), features::CONNECT_JOB_FORMS);
+        features::adapt_job(&mut job, cluster_state::FEATURE_LEVEL, ServiceProvider::Nomad);
+        assert_eq!(features::job_level(&job), features::CONNECT_JOB_FORMS);
         let json: nomad_api::Job = serde_json::from_value(json!(nomad_api::Job::from(&job))).unwrap();
         assert_eq!(json.warnings().len(), 3, "{:?}", json.warnings());
         let mut read = Job::try_from(json).unwrap();
-        read.adapt_to_level(model::FEATURE_LEVEL, ServiceProvider::Nomad);
+        features::adapt_job(&mut read, cluster_state::FEATURE_LEVEL, ServiceProvider::Nomad);
         assert_eq!(read, job);
-        let eval = super::super::new_job_eval(&job, model::EvalTrigger::JobRegister, None);
-        let command = model::Command::RegisterJob { job: Box::new(job), eval, enforce_index: None };
-        let entry =
-            model::Envelope { proposed_at: model::Timestamp(1), feature_level: command.feature_level(), command };
+        let eval = super::super::new_job_eval(&job, cluster_state::EvalTrigger::JobRegister, None);
+        let command = cluster_state::Command::RegisterJob { job: Box::new(job), eval, enforce_index: None };
+        let entry = cluster_state::Envelope {
+            proposed_at: model::Timestamp(1),
+            feature_level: command.feature_level(),
+            command,
+        };
         assert_eq!(wire::command::decode(&wire::command::encode(&entry)).unwrap(), entry);
     }
 

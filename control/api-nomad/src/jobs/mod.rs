@@ -34,9 +34,10 @@ use api_core::response::{
 use api_core::views::jobs::{JOB_TABLES, job_summary, status};
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use cluster_state::{Command, EvalTrigger, Evaluation, NodePool, Refusal, StopTarget, Table, features};
 use http_util::Filter;
 use model::namespace::DEFAULT;
-use model::{Command, EvalTrigger, Evaluation, Index, Job, JobId, Table, validation};
+use model::{Index, Job, JobId};
 use nomad_api::replies;
 use permissions::authorize_volumes;
 use serde::Serialize;
@@ -253,9 +254,9 @@ fn namespace_of<'a>(options: &'a QueryOptions, job: &'a nomad_api::Job) -> &'a s
 fn eval_priority(requested: i64) -> Result<Option<u8>, HttpError> {
     match u8::try_from(requested) {
         Ok(0) => Ok(None),
-        Ok(priority @ 1..=validation::PRIORITY_MAX) => Ok(Some(priority)),
+        Ok(priority @ 1..=job_validation::PRIORITY_MAX) => Ok(Some(priority)),
         _ => {
-            let max = validation::PRIORITY_MAX;
+            let max = job_validation::PRIORITY_MAX;
             Err(HttpError::bad_request(format!(
                 "Eval priority must be between 1 and {max} inclusively, not {requested}"
             )))
@@ -295,7 +296,7 @@ async fn propose_job(
     let applied = state.propose(Command::RegisterJob { job: Box::new(job), eval, enforce_index }).await;
     let index = applied
         .map_err(|error| match (&error, words) {
-            (ProposeError::Refused(model::Refusal::JobInvalid { .. }), Some(words)) => {
+            (ProposeError::Refused(Refusal::JobInvalid { .. }), Some(words)) => {
                 prefixed(&words, &refused(options, error))
             }
             _ => refused(options, error),
@@ -340,7 +341,7 @@ fn conflict_of(catalog: &Catalog, job: &Job) -> Option<String> {
 /// Nomad refuses a job for an unknown node pool. Outside compatibility mode, the job waits for the pool's first node.
 fn check_pool(catalog: &Catalog, options: &QueryOptions, job: &Job) -> Result<(), HttpError> {
     let (name, pool) = (job.id.name(), job.node_pool.as_str());
-    let is_built_in = ["default", model::NodePool::ALL].contains(&pool);
+    let is_built_in = ["default", NodePool::ALL].contains(&pool);
     if !options.compatibility_mode || is_built_in || catalog.pools().contains_key(pool) {
         return Ok(());
     }
@@ -384,7 +385,7 @@ async fn deregister_here(
     let (eval, purge) = (new_job_eval(&job, EvalTrigger::JobDeregister, priority), options.is_true("purge"));
     let eval_id = if options.compatibility_mode && job.is_template() { String::new() } else { eval.id.to_string() };
     let command = if options.is_true("no_shutdown_delay") {
-        Command::StopWithoutDelay { target: model::StopTarget::Job { purge }, eval }
+        Command::StopWithoutDelay { target: StopTarget::Job { purge }, eval }
     } else {
         Command::DeregisterJob { job_id: job.id.clone(), purge, eval }
     };
@@ -444,7 +445,7 @@ async fn validate_job(
     let region = if is_multiregion(&job) { Some(state.region()) } else { options.get("region") };
     job.region = region.map(str::to_owned).or(job.region);
     let stopped = job.stop == Some(true);
-    let (cluster, needed) = (state.snapshot().feature_level(), model::features::STOPPED_REGISTRATION);
+    let (cluster, needed) = (state.snapshot().feature_level(), features::STOPPED_REGISTRATION);
     if stopped && cluster < needed {
         return Err(prefixed(
             "cannot register a job with Stop",
@@ -527,16 +528,17 @@ fn list_stub(catalog: &Catalog, job: &Job) -> nomad_api::JobListStub {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, TaskGroup};
+    use cluster_state::CatalogImage;
+    use model::TaskGroup;
     use server::state::fixtures::job_record;
 
     /// Clients wait until the index exceeds the one they know.
     #[test]
     fn job_index_covers_removed_records() {
         let job = Arc::new(Job { groups: vec![TaskGroup::named("g")], ..Job::named("web") });
-        let index_when = |jobs: Vec<Arc<model::JobRecord>>| {
+        let index_when = |jobs: Vec<Arc<cluster_state::JobRecord>>| {
             let eval = server::state::evals::for_job(&job, EvalTrigger::JobRegister);
-            let evals = vec![Arc::new(model::Evaluation { modified_at_index: Index(3), ..eval })];
+            let evals = vec![Arc::new(Evaluation { modified_at_index: Index(3), ..eval })];
             let (index, tables) = (Index(9), vec![(Table::Jobs, Index(8)), (Table::Allocs, Index(9))]);
             let catalog = Catalog::from_image(CatalogImage { index, jobs, evals, tables, ..CatalogImage::default() });
             job_index(&catalog, &job.id, &JOB_TABLES)

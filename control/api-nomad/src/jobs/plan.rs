@@ -10,7 +10,8 @@ use api_core::request::{AppState, offload};
 use api_core::response::{ApiResult, HttpError, json_response};
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::{Command, Envelope, EvalStatus, EvalTrigger, Evaluation, Index, Job, Plan, Table};
+use cluster_state::{Command, Envelope, EvalStatus, EvalTrigger, Evaluation, Plan, Table, features};
+use model::{Index, Job};
 use nomad_api::DiffType;
 use scheduler::GroupChanges;
 use server::clock::{self, ClockReading};
@@ -69,7 +70,7 @@ fn dry_run(
     let modified = catalog.jobs().indices(&job.id).map_or(0, |indices| indices.job_modified.0);
     let eval = evals::for_job(job, EvalTrigger::JobRegister);
     let command = Command::RegisterJob { job: Box::new(job.clone()), eval: eval.clone(), enforce_index: None };
-    let envelope = Envelope { proposed_at: time.now, feature_level: model::features::INITIAL, command };
+    let envelope = Envelope { proposed_at: time.now, feature_level: features::INITIAL, command };
     let rejection = catalog.apply(Index(catalog.index().0 + 1), &envelope).err();
     rejection.map_or(Ok(()), |error| Err(HttpError::bad_request(error.to_string())))?;
     let (plan, changes) = server::scheduling::explain(&catalog, &eval, time, seed);

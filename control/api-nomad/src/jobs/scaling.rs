@@ -12,10 +12,8 @@ use api_core::response::{ApiResult, HttpError, blocking_query, json_response};
 use api_core::views::jobs::JOB_TABLES;
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::{
-    Allocation, ClientStatus, Command, DesiredStatus, EvalTrigger, Index, Job, Scaling, ScalingEvent, Table, TaskGroup,
-    Timestamp,
-};
+use cluster_state::{Command, EvalTrigger, Refusal, ScalingEvent, Table};
+use model::{Allocation, ClientStatus, DesiredStatus, Index, Job, Scaling, TaskGroup, Timestamp};
 use nomad_api::replies;
 use serde_json::Value;
 use server::raft::ProposeError;
@@ -40,7 +38,7 @@ pub(crate) async fn scale(
     let expected = Index(request.job_modify_index);
     let current = catalog.jobs().indices(&job.id).map_or(Index(0), |indices| indices.job_modified);
     if expected != Index(0) && expected != current {
-        let conflict = model::Refusal::JobIndexConflict { id: job.id.clone(), expected, current };
+        let conflict = Refusal::JobIndexConflict { id: job.id.clone(), expected, current };
         return Err(refused(&options, ProposeError::Refused(conflict)));
     }
     let event = to_scaling_event(job, request)?;
@@ -53,7 +51,7 @@ pub(crate) async fn scale(
     // Nomad's texts for these do not begin with the job's name.
     let index = applied
         .map_err(|error| match error {
-            ProposeError::Refused(model::Refusal::JobInvalid { reason, .. }) => HttpError::bad_request(reason),
+            ProposeError::Refused(Refusal::JobInvalid { reason, .. }) => HttpError::bad_request(reason),
             _ => error.into(),
         })?
         .index;

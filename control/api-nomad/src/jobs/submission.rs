@@ -8,7 +8,8 @@ use api_core::request::identifiers::Name;
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, HttpError};
 use axum::extract::{Path, State};
-use model::{Job, JobSource, Table};
+use cluster_state::Table;
+use model::{Job, JobSource};
 use nomad_api::replies;
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@ use api_core::request::body::RequestBody;
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, blocking_query};
 use axum::extract::State;
-use model::Table;
+use cluster_state::Table;
 use serde_json::json;
 use server::cluster::members::{nomad_name, nomad_version};
 

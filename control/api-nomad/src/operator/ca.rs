@@ -4,7 +4,7 @@ use api_core::request::AppState;
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, HttpError, json_response};
 use axum::extract::State;
-use model::{RotationStage, Table};
+use cluster_state::{RotationStage, Table};
 use nomad_api::replies;
 use server::util::hex;
 use std::time::UNIX_EPOCH;

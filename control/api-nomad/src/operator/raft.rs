@@ -5,7 +5,8 @@ use api_core::request::AppState;
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, blocking_query, empty_response, json_response};
 use axum::extract::State;
-use model::{Index, Table};
+use cluster_state::Table;
+use model::Index;
 use serde_json::json;
 use server::cluster::members::nomad_name;
 

@@ -8,8 +8,9 @@ use api_core::response::{ApiResult, HttpError, blocking_query, json_response};
 use axum::extract::State;
 use axum::http::StatusCode;
 use catalog::Catalog;
+use cluster_state::{Algorithm, Command, Rebalance, SchedulerSettings, Table};
 use http_util::read_body;
-use model::{Algorithm, Command, Job, Rebalance, SchedulerSettings, Table};
+use model::Job;
 use nomad_api::replies;
 use serde::Deserialize;
 use server::raft::api_index;
@@ -184,7 +185,7 @@ fn strip_memory_max(catalog: &Catalog, job: &mut Job) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::CatalogImage;
+    use cluster_state::CatalogImage;
     use std::sync::Arc;
 
     #[test]

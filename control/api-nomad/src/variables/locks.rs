@@ -8,9 +8,10 @@ use api_core::response::{ApiResult, HttpError, json_response};
 use axum::http::StatusCode;
 use axum::response::Response;
 use catalog::Catalog;
+use cluster_state::store::lock::{LOCK_DELAY_DEFAULT, LockChange, LockSession, LockedWrite, SessionBehavior};
+use cluster_state::{Command, KvChange, Refusal, Variable};
 use http_util::parse_duration;
-use model::store::lock::{LOCK_DELAY_DEFAULT, LockChange, LockSession, LockedWrite, SessionBehavior};
-use model::{Command, Index, KvChange, LockSessionId, Refusal};
+use model::{Index, LockSessionId};
 use nomad_api::replies;
 use serde::Deserialize;
 use serde_json::json;
@@ -192,7 +193,7 @@ pub(super) fn conflict(state: &ServerState, options: &QueryOptions, path: &Name)
 }
 
 /// The lock of a variable as shown to clients.
-pub(super) fn lock_of(catalog: &Catalog, variable: &model::Variable) -> Option<replies::VariableLock> {
+pub(super) fn lock_of(catalog: &Catalog, variable: &Variable) -> Option<replies::VariableLock> {
     let LockSession { id, ttl, lock_delay, .. } = holder(catalog, &lock_key_of(variable))?.as_ref();
     let text = |duration: Duration| match duration.subsec_millis() {
         0 => format!("{}s", duration.as_secs()),

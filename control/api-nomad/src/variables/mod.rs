@@ -15,9 +15,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use catalog::Catalog;
+use cluster_state::store::VARIABLE_BYTES_MAX;
+use cluster_state::{Command, Refusal, Table, Variable, VariableChange};
 use locks::{LockBody, Operation};
-use model::store::VARIABLE_BYTES_MAX;
-use model::{Command, Index, LockSessionId, Refusal, Table, Variable, VariableChange};
+use model::{Index, LockSessionId};
 use nomad_api::replies;
 use serde::Deserialize;
 use serde_json::json;
@@ -163,7 +164,7 @@ async fn change_variable(
         }
         Err(ProposeError::Refused(Refusal::KeyLocked { .. })) => Ok(Some(locks::conflict(state, options, path))),
         Err(error @ ProposeError::Refused(Refusal::StoreInvalid { .. }))
-            if model::store::path_problem(path).is_some() =>
+            if cluster_state::store::path_problem(path).is_some() =>
         {
             let words = if path.starts_with("nomad/") {
                 RESERVED_PATHS.to_owned()

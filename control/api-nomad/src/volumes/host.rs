@@ -17,12 +17,10 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{Request, header};
 use catalog::Catalog;
+use cluster_state::{Command, DynamicVolume, HostVolumeChange, HostVolumeRequest, HostVolumeSpec, Table};
 use http_util::read_body;
 use model::node::dynamic_volume::{MKDIR_PLUGIN, plugin_attribute};
-use model::{
-    Command, DynamicVolume, HostVolumeChange, HostVolumeId, HostVolumeRequest, HostVolumeSpec, Index, Node, NodeStatus,
-    Table,
-};
+use model::{HostVolumeId, Index, Node, NodeStatus};
 use nomad_api::{HostVolume, HostVolumeMessage, HostVolumeStub, NodeVolume};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;

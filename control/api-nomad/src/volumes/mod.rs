@@ -17,9 +17,10 @@ use api_core::response::{
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
+use cluster_state::scheduling::claims::Volumes;
+use cluster_state::{Command, CsiVolume, Table, VolumeChange, VolumeSpec};
 use http_util::read_body;
-use model::csi::Volumes;
-use model::{AllocId, Command, CsiVolume, Index, Table, VolumeChange, VolumeSpec, namespace};
+use model::{AllocId, Index, namespace};
 use nomad_api::replies;
 use nomad_api::storage::{ControllerRequest, ControllerResponse, VolumeCreateRequest};
 use nomad_api::{VolumeCapability, VolumeTopology};

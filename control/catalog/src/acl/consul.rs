@@ -3,10 +3,11 @@
 use super::{Acl, POLICIES_MAX, RULES_BYTES_MAX, TOKENS_MAX};
 use crate::ApplyContext;
 use crate::refusals::invalid;
+use cluster_state::Refusal;
+use cluster_state::acl::consul::{ConsulAclChange, ConsulAclRecords, ConsulPolicy, ConsulRole, ConsulToken, Grants};
 use imbl::OrdMap;
-use model::acl::consul::{ConsulAclChange, ConsulAclRecords, ConsulPolicy, ConsulRole, ConsulToken, Grants};
 use model::ids::PolicyId;
-use model::{AccessorId, Index, Refusal, RoleId};
+use model::{AccessorId, Index, RoleId};
 use std::sync::Arc;
 
 const DESCRIPTION_BYTES_MAX: usize = 4096;

@@ -10,10 +10,12 @@ pub use replication::ReplicationPlan;
 
 use crate::watch::changes::diff_rows;
 use crate::{ApplyContext, Catalog, Change};
+use cluster_state::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken};
+use cluster_state::{Refusal, Table};
 use consul::ConsulAclTables;
 use imbl::OrdMap;
-use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclSettings, AclToken};
-use model::{AccessorId, Index, Refusal, RoleId, ServerId, Table};
+use model::acl::AclSettings;
+use model::{AccessorId, Index, RoleId, ServerId};
 use replication::Copies;
 use sso::SsoTables;
 use std::sync::Arc;

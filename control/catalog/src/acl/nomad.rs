@@ -3,8 +3,9 @@
 use super::{Acl, POLICIES_MAX, RULES_BYTES_MAX, TOKENS_MAX};
 use crate::ApplyContext;
 use crate::refusals::invalid;
-use model::acl::{AclPolicy, AclRole, AclToken, TaskScope};
-use model::{AccessorId, Index, Refusal, RoleId, features};
+use cluster_state::acl::{AclPolicy, AclRole, AclToken, TaskScope};
+use cluster_state::{Refusal, features};
+use model::{AccessorId, Index, RoleId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

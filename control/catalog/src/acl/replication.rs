@@ -8,13 +8,13 @@ use crate::namespaces::NAMESPACES_MAX;
 use crate::refusals::invalid;
 use crate::watch::changes::diff_rows;
 use crate::{ApplyContext, Catalog, Namespaces};
-use imbl::{OrdMap, OrdSet};
-use model::acl::AclChange;
-use model::acl::consul::{ConsulAclChange, ConsulToken};
-use model::acl::replication::{
+use cluster_state::acl::AclChange;
+use cluster_state::acl::consul::{ConsulAclChange, ConsulToken};
+use cluster_state::acl::replication::{
     ReplicatedEdit, ReplicatedKey as Key, ReplicatedObject as Object, ReplicationChange, ReplicationRecords,
 };
-use model::{Refusal, Table};
+use cluster_state::{Refusal, Table};
+use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;

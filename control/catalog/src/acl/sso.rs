@@ -3,13 +3,14 @@
 use super::Acl;
 use crate::ApplyContext;
 use crate::refusals::invalid;
+use cluster_state::Refusal;
+use cluster_state::acl::consul::ConsulAclChange;
+use cluster_state::acl::replication::ReplicatedKey;
+use cluster_state::acl::sso::{AuthMethod, BindingRule, Login, LoginToken, Revision, SsoChange, SsoRecords, UsedFlow};
 use imbl::{OrdMap, OrdSet};
 use model::acl::Api;
-use model::acl::consul::ConsulAclChange;
-use model::acl::replication::ReplicatedKey;
-use model::acl::sso::{AuthMethod, BindingRule, Login, LoginToken, Revision, SsoChange, SsoRecords, UsedFlow};
 use model::ids::BindingRuleId;
-use model::{AccessorId, Index, Refusal};
+use model::{AccessorId, Index};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -3,8 +3,9 @@
 
 use crate::secondary_index::remove_member;
 use crate::{ApplyContext, Catalog};
+use cluster_state::{QuotaUsage, Table};
 use imbl::OrdSet;
-use model::{AllocId, Allocation, DesiredStatus, JobId, QuotaUsage, Table, TaskGroup};
+use model::{AllocId, Allocation, DesiredStatus, JobId, TaskGroup};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -7,9 +7,10 @@ mod updates;
 
 use crate::ApplyContext;
 use crate::watch::modify_indexes::ModifyIndexes;
+use cluster_state::scheduling::capacity::Usage;
+use cluster_state::{Evaluation, Table};
 use imbl::{OrdMap, OrdSet};
-use model::scheduling::capacity::Usage;
-use model::{AllocId, AllocUpdate, Allocation, Evaluation, JobId, Node, NodeId, Table};
+use model::{AllocId, AllocUpdate, Allocation, JobId, Node, NodeId};
 use std::sync::Arc;
 
 /// The live allocations, and the ended ones that are kept as history.

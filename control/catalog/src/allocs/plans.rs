@@ -5,11 +5,11 @@
 use super::slots::SlotHolders;
 use crate::deployments::deployment_membership;
 use crate::{ApplyContext, Catalog};
-use model::scheduling::capacity;
-use model::{
-    AllocId, Allocation, ClientStatus, DesiredStatus, EvalId, Evaluation, Index, Job, JobId, JobRecord, Node, Plan,
-    PlannedStop, QuotaUsage, Refusal, TaskGroup, csi,
-};
+use cluster_state::scheduling::capacity;
+use cluster_state::scheduling::claims::{self, VolumeClaimant};
+use cluster_state::{Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
+use model::alloc::resources;
+use model::{AllocId, Allocation, ClientStatus, DesiredStatus, EvalId, Index, Job, JobId, Node, TaskGroup};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -168,8 +168,8 @@ impl Catalog {
     /// Whether the allocation can become `updated` while it runs: it needs the same resources, or its group can be
     /// resized and node and quota have capacity for the difference.
     fn can_resize(&self, alloc: &Allocation, updated: &Allocation) -> bool {
-        let current = capacity::demand_of(alloc);
-        let wanted = capacity::demand_of(updated);
+        let current = resources::demand_of(alloc);
+        let wanted = resources::demand_of(updated);
         let more = QuotaUsage::of(updated).minus(QuotaUsage::of(alloc));
         if current == wanted && more == QuotaUsage::default() {
             return true;
@@ -261,9 +261,9 @@ impl Catalog {
     fn fits(&self, node: &Node, group: &TaskGroup, planned: &Allocation) -> bool {
         let idle = capacity::Usage::default();
         let usage = self.allocs.on_node(node.id).map_or(&idle, |on_node| &on_node.usage);
-        let wanted = csi::VolumeClaimant { namespace: planned.job_id().namespace(), group, slot: planned.slot };
+        let wanted = VolumeClaimant { namespace: planned.job_id().namespace(), group, slot: planned.slot };
         usage.exhausted_by_alloc(node, group, planned).is_empty()
-            && csi::unavailable_volumes(&self.volumes, node, &usage.inventory, wanted).is_empty()
+            && claims::unavailable_volumes(&self.volumes, node, &usage.inventory, wanted).is_empty()
     }
 }
 

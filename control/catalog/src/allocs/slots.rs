@@ -1,7 +1,8 @@
 //! Tracks which allocations hold the slots of a job while a plan is applied, so that no slot is filled twice.
 
 use crate::Catalog;
-use model::{Allocation, DesiredStatus, NodeId, Plan, TaskGroup, UpdateOrder};
+use cluster_state::Plan;
+use model::{Allocation, DesiredStatus, NodeId, TaskGroup, UpdateOrder};
 use std::collections::BTreeMap;
 
 /// The job versions that hold each slot of the plan's job. Slots of system jobs are per node.

@@ -3,9 +3,9 @@
 
 use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog};
+use cluster_state::Refusal;
 use model::{
-    AllocId, AllocUpdate, Allocation, ByName, CheckState, Epoch, NetworkMode, Node, NodeId, Refusal, TaskGroup,
-    TaskState,
+    AllocId, AllocUpdate, Allocation, ByName, CheckState, Epoch, NetworkMode, Node, NodeId, TaskGroup, TaskState,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;

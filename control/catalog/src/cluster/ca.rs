@@ -3,7 +3,8 @@
 use super::Cluster;
 use crate::ApplyContext;
 use crate::watch::modify_indexes::ModifyIndexes;
-use model::{CaChange, CaRotation, CaState, CertificateAuthority, Index, Refusal, RotationStage, Table};
+use cluster_state::{CaChange, CaRotation, CaState, CertificateAuthority, Refusal, RotationStage, Table};
+use model::Index;
 use std::sync::Arc;
 
 impl Cluster {

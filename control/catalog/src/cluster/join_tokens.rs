@@ -4,7 +4,8 @@ use super::Cluster;
 use crate::refusals::check_name;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog};
-use model::{JoinToken, NodeStatus, Refusal, Role, Table, Timestamp};
+use cluster_state::{JoinToken, Refusal, Table};
+use model::{NodeStatus, Role, Timestamp};
 use std::mem::take;
 
 /// Maximum number of join tokens. Few are ever open; the limit keeps a runaway script from filling

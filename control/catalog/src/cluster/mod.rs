@@ -10,13 +10,14 @@ mod user_events;
 use crate::refusals::check_cas;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog};
+use cluster_state::cluster::audit::AuditCheckpoint;
+use cluster_state::{
+    Autopilot, BootstrapRecord, CaState, CatalogImage, CertificateAuthority, JoinToken, NodePool, Refusal,
+    SchedulerSettings, ServerRecord, SigningKey, Table, UserEvent, features,
+};
 use imbl::OrdMap;
 use ipnet::IpNet;
-use model::cluster::audit::AuditCheckpoint;
-use model::{
-    Autopilot, BootstrapRecord, CaState, CatalogImage, CertificateAuthority, Index, JoinToken, MappedIpv6Prefix, Node,
-    NodePool, Refusal, SchedulerSettings, ServerId, ServerRecord, SigningKey, Table, UserEvent, features,
-};
+use model::{Index, MappedIpv6Prefix, Node, ServerId};
 use std::mem::take;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -99,7 +100,7 @@ impl Cluster {
         if is_special || address.is_unspecified() || address.is_loopback() || address.is_multicast() {
             return Some("is not a routable unicast address");
         }
-        let inside = |bootstrap: &model::BootstrapRecord| {
+        let inside = |bootstrap: &BootstrapRecord| {
             let mapped = MappedIpv6Prefix::of_cluster(&bootstrap.authority.certificate_der).network();
             [bootstrap.alloc_range, bootstrap.vip_range, mapped.into()].iter().any(|range| range.contains(&address))
         };

@@ -4,8 +4,9 @@ use super::Cluster;
 use crate::refusals::{check_cas, invalid};
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog, Jobs, Nodes};
+use cluster_state::{NodePool, PoolChange, Refusal, SchedulerSettings, Table};
 use imbl::OrdMap;
-use model::{Index, NodePool, PoolChange, Refusal, SchedulerSettings, Table, validation};
+use model::{Index, validation};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

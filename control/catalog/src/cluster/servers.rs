@@ -4,9 +4,10 @@ use super::Cluster;
 use crate::ApplyContext;
 use crate::refusals::check_name;
 use crate::watch::modify_indexes::ModifyIndexes;
+use cluster_state::cluster::audit::AuditCheckpoint;
+use cluster_state::{Refusal, ServerRecord, Table};
 use imbl::OrdMap;
-use model::cluster::audit::AuditCheckpoint;
-use model::{Refusal, ServerId, ServerRecord, Table};
+use model::ServerId;
 
 impl Cluster {
     pub fn server(&self, id: ServerId) -> Option<&ServerRecord> {

@@ -3,7 +3,7 @@
 use super::Cluster;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog};
-use model::{Refusal, SigningKey, SigningKeyChange, Table};
+use cluster_state::{Refusal, SigningKey, SigningKeyChange, Table};
 use std::sync::Arc;
 
 /// Maximum number of keys. Every verifier downloads all of them.

@@ -4,8 +4,8 @@ use super::Cluster;
 use crate::ApplyContext;
 use crate::refusals::invalid;
 use crate::watch::modify_indexes::ModifyIndexes;
-use model::store::user_event::EVENTS_MAX;
-use model::{Refusal, Table, UserEvent};
+use cluster_state::store::user_event::EVENTS_MAX;
+use cluster_state::{Refusal, Table, UserEvent};
 use std::sync::Arc;
 
 impl Cluster {

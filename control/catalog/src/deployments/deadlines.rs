@@ -1,7 +1,7 @@
 //! The progress deadlines of a deployment's groups, and the events that restart them.
 
 use crate::ApplyContext;
-use model::{Deployment, DeploymentGroup};
+use cluster_state::{Deployment, DeploymentGroup};
 
 pub(super) fn reset_deadlines(deployment: &mut Deployment, at: ApplyContext) {
     for group in deployment.groups.values_mut() {

@@ -7,10 +7,8 @@ use super::membership::{counts_toward, healthy_canaries, with_current_counts};
 use crate::jobs::versions::reregister;
 use crate::secondary_index::remove_member;
 use crate::{ApplyContext, Catalog};
-use model::{
-    AllocDeployment, AllocId, Allocation, Deployment, DeploymentId, DeploymentStatus, DeploymentUpdate, Evaluation,
-    Job, JobId, JobRecord, Refusal, Table,
-};
+use cluster_state::{Deployment, DeploymentUpdate, Evaluation, JobRecord, Refusal, Table};
+use model::{AllocDeployment, AllocId, Allocation, DeploymentId, DeploymentStatus, Job, JobId};
 use std::sync::Arc;
 
 /// Deployments that are kept per job as its history.

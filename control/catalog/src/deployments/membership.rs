@@ -1,10 +1,8 @@
 //! Decides which allocations belong to a deployment, and counts them.
 
 use crate::{Allocs, ApplyContext};
-use model::{
-    AllocDeployment, AllocId, Allocation, ClientStatus, Deployment, DeploymentGroup, DeploymentId, DesiredStatus, Job,
-    JobId,
-};
+use cluster_state::{Deployment, DeploymentGroup};
+use model::{AllocDeployment, AllocId, Allocation, ClientStatus, DeploymentId, DesiredStatus, Job, JobId};
 use std::sync::Arc;
 
 /// The role that an allocation of `group` placed or updated now has in the job's active deployment.

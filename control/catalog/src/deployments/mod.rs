@@ -8,8 +8,9 @@ mod membership;
 
 pub(crate) use membership::deployment_membership;
 
+use cluster_state::{CatalogImage, Deployment, Plan, Refusal};
 use imbl::{OrdMap, OrdSet};
-use model::{CatalogImage, Deployment, DeploymentId, JobId, Plan, Refusal};
+use model::{DeploymentId, JobId};
 use std::mem::take;
 use std::sync::Arc;
 

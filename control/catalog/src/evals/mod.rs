@@ -5,8 +5,9 @@ mod removal;
 
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog};
+use cluster_state::{CatalogImage, EvalStatus, Evaluation, Table, features};
 use imbl::{OrdMap, OrdSet};
-use model::{AllocId, CatalogImage, EvalId, EvalStatus, Evaluation, JobId, Table, Timestamp, features};
+use model::{AllocId, EvalId, JobId, Timestamp};
 use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;

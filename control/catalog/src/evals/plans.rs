@@ -3,7 +3,8 @@
 use super::{Evals, is_delayed};
 use crate::ApplyContext;
 use crate::watch::modify_indexes::ModifyIndexes;
-use model::{EvalStatus, Evaluation, Index, Plan, Refusal};
+use cluster_state::{EvalStatus, Evaluation, Plan, Refusal};
+use model::Index;
 use std::sync::Arc;
 
 impl Evals {

@@ -4,8 +4,9 @@
 use crate::refusals::invalid;
 use crate::secondary_index::remove_member;
 use crate::{ApplyContext, Catalog};
+use cluster_state::{EvalStatus, Evaluation, Refusal, Table};
 use imbl::OrdSet;
-use model::{EvalId, EvalStatus, Evaluation, JobId, Refusal, Table};
+use model::{EvalId, JobId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

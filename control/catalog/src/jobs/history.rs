@@ -1,8 +1,9 @@
 //! The change history of a job: who submitted, stopped, scaled or promoted what.
 
 use super::Jobs;
-use model::attribution::JobChange;
-use model::{Deployment, JobId, JobRecord};
+use cluster_state::job::history::JobChange;
+use cluster_state::{Deployment, JobRecord};
+use model::JobId;
 use std::sync::Arc;
 
 impl Jobs {

@@ -7,10 +7,8 @@ use super::versions::{first_registration, is_unchanged_and_stopped, mark_stopped
 use crate::initial_level::LevelRules;
 use crate::services::vip_ports;
 use crate::{ApplyContext, Catalog};
-use model::{
-    AllocId, Allocation, CLOCK_SLACK, EvalStatus, Evaluation, Job, JobId, JobRecord, Refusal, StopTarget, Table,
-    Timestamp, VipPort, features, validation,
-};
+use cluster_state::{EvalStatus, Evaluation, JobRecord, Refusal, StopTarget, Table, features};
+use model::{AllocId, Allocation, CLOCK_SLACK, Job, JobId, Timestamp, VipPort};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -104,7 +102,7 @@ impl Catalog {
         if parent.stopped {
             return refuse("the parameterized job is stopped; register it again first");
         }
-        if child.payload.len() > validation::PAYLOAD_BYTES_MAX {
+        if child.payload.len() > job_validation::PAYLOAD_BYTES_MAX {
             return refuse("the payload must not be larger than 16 KiB");
         }
         let token = &child.dispatch_token;

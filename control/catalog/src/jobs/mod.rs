@@ -9,8 +9,9 @@ mod validation;
 pub(crate) mod versions;
 
 use crate::secondary_index::remove_member;
+use cluster_state::{CatalogImage, JobIndices, JobRecord, Refusal};
 use imbl::{OrdMap, OrdSet};
-use model::{Allocation, CatalogImage, Index, Job, JobId, JobIndices, JobRecord, JobSource, Refusal, Timestamp};
+use model::{Allocation, Index, Job, JobId, JobSource, Timestamp};
 use std::mem::take;
 use std::sync::Arc;
 

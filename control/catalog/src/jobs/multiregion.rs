@@ -4,10 +4,8 @@
 use super::Jobs;
 use super::validation::check_eval;
 use crate::{ApplyContext, Catalog};
-use model::{
-    Allocation, Deployment, DeploymentStatus, Evaluation, Job, JobId, JobRecord, Refusal, RegionalRollout,
-    RolloutPhase, TaskGroup,
-};
+use cluster_state::{Deployment, Evaluation, JobRecord, Refusal};
+use model::{Allocation, DeploymentStatus, Job, JobId, RegionalRollout, RolloutPhase, TaskGroup};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -5,7 +5,8 @@ use super::Jobs;
 use super::validation::{check_eval, check_job};
 use super::versions::reregister;
 use crate::{ApplyContext, Catalog};
-use model::{Evaluation, Job, JobId, JobRecord, Refusal, ScalingEvent, TaskGroup, ValidationError};
+use cluster_state::{Evaluation, JobRecord, Refusal, ScalingEvent};
+use model::{Job, JobId, TaskGroup, ValidationError};
 use std::borrow::Cow;
 
 impl Jobs {

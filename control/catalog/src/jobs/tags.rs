@@ -2,7 +2,8 @@
 
 use super::Jobs;
 use crate::{ApplyContext, Catalog};
-use model::{Job, JobId, JobRecord, Refusal, TagChange, VersionTag};
+use cluster_state::{JobRecord, Refusal, TagChange, VersionTag};
+use model::{Job, JobId};
 use std::sync::Arc;
 
 impl Jobs {

@@ -1,7 +1,8 @@
 //! Checks of a submitted job. They run when the command is applied, so that no proposer can store an invalid job.
 
 use super::Jobs;
-use model::{Evaluation, Job, JobId, JobKind, JobSource, Refusal, TaskGroup, validation};
+use cluster_state::{Evaluation, Refusal};
+use model::{Job, JobId, JobKind, JobSource, TaskGroup};
 use std::collections::BTreeSet;
 
 /// Nomad's `job_max_count`.
@@ -73,7 +74,7 @@ pub(super) fn check_source(job: &Job) -> Result<(), Refusal> {
 
 fn group_problem(group: &TaskGroup, kind: JobKind) -> Option<String> {
     let ports = group.network.iter().flat_map(|network| &network.ports);
-    if let Some(Err(reason)) = group.update.map(|policy| validation::update(&policy, kind)) {
+    if let Some(Err(reason)) = group.update.map(|policy| job_validation::update(&policy, kind)) {
         return Some(format!("the update of group {:?}: {reason}", group.name));
     }
     if group.tasks.is_empty() {

@@ -2,7 +2,8 @@
 
 use super::multiregion;
 use crate::initial_level::LevelRules;
-use model::{Index, Job, JobRecord, Timestamp};
+use cluster_state::{JobRecord, RegionalState};
+use model::{Index, Job, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ pub(super) fn first_registration(requested: &Job, index: Index) -> JobRecord {
         scaling_events: Vec::new(),
         sources: BTreeMap::new(),
         tags: BTreeMap::new(),
-        regional: model::RegionalState::default(),
+        regional: RegionalState::default(),
         changes: Vec::new(),
     }
 }

@@ -3,7 +3,8 @@
 use super::Mesh;
 use crate::refusals::{check_cas, invalid};
 use crate::{ApplyContext, Catalog, Namespaces};
-use model::{ConfigChange, ConfigEntry, Refusal, StoredEntries, Table, namespace};
+use cluster_state::{ConfigChange, Refusal, Table};
+use model::{ConfigEntry, StoredEntries, namespace};
 use std::sync::Arc;
 
 impl Mesh {

@@ -3,9 +3,9 @@
 use super::Mesh;
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
+use cluster_state::mesh::intention::IntentionDetails;
+use cluster_state::{Intention, IntentionChange, Refusal, Table};
 use imbl::OrdMap;
-use model::service::connect::IntentionDetails;
-use model::{Intention, IntentionChange, Refusal, Table};
 use std::sync::Arc;
 
 /// Maximum number of intentions. Agents get all of them in one response.

@@ -7,8 +7,9 @@ mod settings;
 pub(crate) use intentions::intention_key;
 
 use crate::{ApplyContext, Catalog};
+use cluster_state::{CatalogImage, Intention, MeshState, Rollout, features};
 use imbl::OrdMap;
-use model::{Allocation, CatalogImage, ConfigEntry, Index, Intention, MeshState, Node, Rollout, features};
+use model::{Allocation, ConfigEntry, Index, Node};
 use std::mem::take;
 use std::sync::Arc;
 

@@ -4,7 +4,8 @@ use super::Mesh;
 use crate::refusals::{check_cas, invalid};
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Namespaces};
-use model::{MeshChange, MeshPolicy, MeshScope, MeshSettings, Refusal, Rollout, Scoped, Table};
+use cluster_state::{MeshChange, MeshSettings, Refusal, Rollout, Table};
+use model::{MeshPolicy, MeshScope, Scoped};
 use std::sync::Arc;
 
 /// Maximum number of scopes of one setting. Every agent gets all of them with each change.
@@ -21,7 +22,7 @@ impl Mesh {
 
     /// The policy that nodes must enforce at the current step of the rollout.
     pub fn policy(&self) -> Arc<MeshPolicy> {
-        Arc::new(MeshPolicy::new(&self.state.settings, &self.state.rollout))
+        Arc::new(self.state.rollout.policy(&self.state.settings))
     }
 
     pub(crate) fn change_settings(

@@ -2,9 +2,10 @@
 
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
-use model::acl::replication::ReplicatedKey;
-use model::namespace::DEFAULT;
-use model::{Job, JobId, NamespaceChange, Refusal, Table, namespace};
+use cluster_state::acl::replication::ReplicatedKey;
+use cluster_state::{NamespaceChange, Refusal, Table};
+use model::namespace::{self, DEFAULT};
+use model::{Job, JobId};
 
 impl Catalog {
     pub(crate) fn change_namespace(&mut self, at: ApplyContext, change: &NamespaceChange) -> Result<(), Refusal> {

@@ -6,9 +6,10 @@ mod quotas;
 use crate::refusals::invalid;
 use crate::watch::changes::diff_rows;
 use crate::{ApplyContext, Change};
+use cluster_state::{CatalogImage, Namespace, Quota, QuotaUsage, Refusal};
 use imbl::OrdMap;
 use model::namespace::DEFAULT;
-use model::{CatalogImage, Index, Job, Namespace, Quota, QuotaUsage, Refusal, ValidationError};
+use model::{Index, Job, ValidationError};
 use std::mem::take;
 use std::sync::Arc;
 

@@ -5,7 +5,8 @@ use super::Namespaces;
 use crate::ApplyContext;
 use crate::refusals::invalid;
 use crate::watch::modify_indexes::ModifyIndexes;
-use model::{Index, Namespace, Quota, QuotaBudget, QuotaChange, QuotaUsage, Refusal, Table, validation};
+use cluster_state::{Namespace, Quota, QuotaBudget, QuotaChange, QuotaUsage, Refusal, Table};
+use model::{Index, validation};
 use std::sync::Arc;
 
 const DESCRIPTION_BYTES_MAX: usize = 256;

@@ -2,9 +2,10 @@
 
 use super::Nodes;
 use crate::{ApplyContext, Catalog, Cluster};
+use cluster_state::Refusal;
+use cluster_state::scheduling::capacity;
 use ipnet::IpNet;
-use model::scheduling::capacity;
-use model::{Node, NodeId, Refusal};
+use model::{Node, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

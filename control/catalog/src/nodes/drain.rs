@@ -2,8 +2,9 @@
 
 use super::Nodes;
 use crate::{ApplyContext, Catalog};
+use cluster_state::Refusal;
 use model::attribution::{Actor, DrainAuthors};
-use model::{Drain, DrainStatus, Eligibility, LastDrain, Node, NodeId, Refusal};
+use model::{Drain, DrainStatus, Eligibility, LastDrain, Node, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -2,10 +2,11 @@
 //! not be compared with every other node.
 
 use crate::cluster::BLOCK_PREFIX;
+use cluster_state::Refusal;
+use cluster_state::features::NETWORKS_LEVEL;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net};
-use model::node::topology::NETWORKS_LEVEL;
-use model::{Node, NodeId, NodeStatus, Refusal};
+use model::{Node, NodeId, NodeStatus};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// Derived from the nodes.

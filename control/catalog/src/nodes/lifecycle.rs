@@ -3,7 +3,8 @@
 use crate::refusals::check_name;
 use crate::routing::routed_node;
 use crate::{ApplyContext, Catalog};
-use model::{Allocation, ClientStatus, DesiredStatus, Epoch, Node, NodeId, NodeStatus, Refusal, Table, features};
+use cluster_state::{Refusal, Table, features};
+use model::{Allocation, ClientStatus, DesiredStatus, Epoch, Node, NodeId, NodeStatus};
 use std::sync::Arc;
 
 impl Catalog {

@@ -6,13 +6,11 @@ mod index;
 mod lifecycle;
 
 use crate::ApplyContext;
+use cluster_state::{CatalogImage, Refusal, features};
 use imbl::OrdMap;
 use index::NodeIndex;
-use model::service::consul_node::DATACENTER_KEY;
-use model::{
-    AWAITING_REJOIN, Allocation, CatalogImage, Epoch, MeshAlloc, Node, NodeEvent, NodeEventKind, NodeId, NodeStatus,
-    Refusal, features,
-};
+use model::node::consul_node::DATACENTER_KEY;
+use model::{AWAITING_REJOIN, Allocation, Epoch, MeshAlloc, Node, NodeEvent, NodeEventKind, NodeId, NodeStatus};
 use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;

@@ -4,8 +4,9 @@ use super::Regions;
 use crate::ApplyContext;
 use crate::refusals::{check_name, invalid};
 use crate::watch::modify_indexes::ModifyIndexes;
+use cluster_state::{LinkChange, Refusal, RegionLink, Table};
 use imbl::OrdMap;
-use model::{LinkChange, LinkId, REGION_DEFAULT, Refusal, RegionLink, Table};
+use model::{LinkId, REGION_DEFAULT};
 use std::sync::Arc;
 
 const LINKS_MAX: usize = 64;

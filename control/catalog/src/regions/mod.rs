@@ -4,9 +4,10 @@ mod import_vips;
 mod imports;
 mod links;
 
+use cluster_state::federation::ImportState;
+use cluster_state::{CatalogImage, RegionLink};
 use imbl::{OrdMap, OrdSet};
-use model::federation::ImportState;
-use model::{CatalogImage, LinkId, RegionLink};
+use model::LinkId;
 use std::mem::take;
 use std::sync::Arc;
 

@@ -4,14 +4,13 @@ use super::Registrations;
 use crate::refusals::invalid;
 use crate::secondary_index::remove_member;
 use crate::{ApplyContext, Catalog, Cluster};
+use cluster_state::store::key_problem;
+use cluster_state::{ExternalChange, ExternalCheck, ExternalId, ExternalRecord, Refusal, Table, features};
 use imbl::OrdMap;
-use model::service::external::external_instance_id;
-use model::service::node_service::worst_health;
-use model::store::key_problem;
-use model::{
-    AllocId, CatalogEntry, ExternalChange, ExternalCheck, ExternalId, ExternalNode, ExternalRecord, ExternalService,
-    Health, Index, Instance, Refusal, Table, Verbatim, features, validation,
-};
+use model::discovery::external::external_instance_id;
+use model::discovery::node_service::worst_health;
+use model::discovery::validation::CHECK_BYTES_MAX;
+use model::{AllocId, CatalogEntry, ExternalNode, ExternalService, Health, Index, Instance, Verbatim, validation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -292,7 +291,8 @@ impl Catalog {
     fn set_external_check(&mut self, at: ApplyContext, check: &ExternalCheck) -> Result<(), Refusal> {
         let ExternalCheck { node, service_id, check: node_check, definition, .. } = check;
         let refuse = |reason: &str| Err(invalid(&node_check.id, reason));
-        validation::node_check(node_check).map_err(|reason| invalid(&node_check.id, reason.as_str()))?;
+        model::discovery::validation::node_check(node_check)
+            .map_err(|reason| invalid(&node_check.id, reason.as_str()))?;
         if !self.registrations.external_nodes.contains_key(node) {
             return refuse("Missing node registration; register the node first");
         }
@@ -304,7 +304,7 @@ impl Catalog {
         if self.agent_check(node, &node_check.id).is_some() {
             return refuse("is registered with the node's agent; change it there");
         }
-        if definition.len() > validation::CHECK_BYTES_MAX {
+        if definition.len() > CHECK_BYTES_MAX {
             return refuse("the check definition exceeds the limit of 4 KiB");
         }
         let existing = self.registrations.external_check(node, &node_check.id);

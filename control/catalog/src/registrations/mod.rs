@@ -9,11 +9,10 @@ mod verbatim;
 
 pub(crate) use external::record_bytes;
 
+use cluster_state::store::lock::LockSession;
+use cluster_state::{CatalogImage, ExternalCheck};
 use imbl::{OrdMap, OrdSet};
-use model::store::lock::LockSession;
-use model::{
-    AllocId, CatalogImage, ExternalCheck, ExternalNode, ExternalService, Health, NodeCheck, NodeId, NodeService,
-};
+use model::{AllocId, ExternalNode, ExternalService, Health, NodeCheck, NodeId, NodeService};
 use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;

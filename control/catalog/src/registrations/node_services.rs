@@ -3,11 +3,12 @@
 use super::Registrations;
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
+use cluster_state::Refusal;
 use imbl::OrdSet;
-use model::service::node_service::worst_health;
+use model::discovery::node_service::worst_health;
+use model::discovery::validation;
 use model::{
-    AllocId, Epoch, Health, Instance, Node, NodeCheck, NodeId, NodeService, Refusal, RegistrationChanges,
-    ValidationError, validation,
+    AllocId, Epoch, Health, Instance, Node, NodeCheck, NodeId, NodeService, RegistrationChanges, ValidationError,
 };
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -124,7 +125,7 @@ impl Catalog {
         checked.map_err(|reason| invalid(&node.name, reason.as_str()))?;
         self.check_node_services(&node, services)?;
         let ids = || services.iter().map(|service| &service.id).chain(removed).map(String::as_str);
-        if let Some(duplicate) = validation::duplicate(ids()) {
+        if let Some(duplicate) = job_validation::duplicate(ids()) {
             return Err(invalid(duplicate, "is changed twice"));
         }
         let replaced =
@@ -228,7 +229,7 @@ impl Catalog {
 
     fn check_node_services(&self, node: &Node, services: &[NodeService]) -> Result<(), Refusal> {
         check_count(node, services.len())?;
-        if let Some(duplicate) = validation::duplicate(services.iter().map(|service| service.id.as_str())) {
+        if let Some(duplicate) = job_validation::duplicate(services.iter().map(|service| service.id.as_str())) {
             return Err(invalid(duplicate, "is registered twice"));
         }
         services.iter().try_for_each(|service| {

@@ -3,11 +3,13 @@
 
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
-use model::service::consul_node::{ID_KEY, LIVENESS_CHECK_ID};
-use model::service::verbatim::VERBATIM_BYTES_MAX;
+use cluster_state::{ExternalCheck, ExternalId, ExternalRecord, Refusal, features};
+use model::discovery::validation;
+use model::discovery::verbatim::VERBATIM_BYTES_MAX;
+use model::node::consul_node::{ID_KEY, LIVENESS_CHECK_ID};
 use model::{
-    CatalogEntry, ExternalCheck, ExternalId, ExternalNode, ExternalRecord, ExternalService, Health, Index, Instance,
-    Node, NodeCheck, NodeService, Refusal, ValidationError, Verbatim, features, validation,
+    CatalogEntry, ExternalNode, ExternalService, Health, Index, Instance, Node, NodeCheck, NodeService,
+    ValidationError, Verbatim,
 };
 use std::net::IpAddr;
 use std::sync::Arc;

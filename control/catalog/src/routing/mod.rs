@@ -7,12 +7,13 @@ use crate::mesh::intention_key;
 use crate::services::vip_ports;
 use crate::watch::changes::diff_rows;
 use crate::{ApplyContext, Catalog, Row};
+use cluster_state::{JobRecord, features};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use model::service::builtin::RoutedServers;
+use model::discovery::builtin::RoutedServers;
 use model::{
-    AllocId, ExternalNode, Generation, JobRecord, MappedIpv6Prefix, MeshDelta, Node, NodeId, PreparedQuery,
-    RoutedAlloc, RoutedNode, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort, features,
+    AllocId, ExternalNode, Generation, MappedIpv6Prefix, MeshDelta, Node, NodeId, PreparedQuery, RoutedAlloc,
+    RoutedNode, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
 };
 use regions::{DeclaringJobs, RegionRouting};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,9 @@
 
 use crate::Catalog;
 use crate::watch::changes::diff_rows;
-use model::federation::{DeclaredPolicy, RegionPolicy, RoutedFederation, RoutedRegion};
-use model::job::environment::has_references;
+use model::federation::{DeclaredPolicy, RoutedFederation, RoutedRegion};
+use model::interpolation::has_references;
+use model::service::region_policy::RegionPolicy;
 use model::service::steering::allowed_clients;
 use model::{Job, JobId, RoutingDelta, TaskGroup, VipPort, namespace};
 use std::collections::{BTreeMap, BTreeSet};

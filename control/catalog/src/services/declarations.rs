@@ -1,8 +1,9 @@
 //! What jobs declare about their services, as opposed to the instances that run.
 
 use crate::Catalog;
-use model::job::environment::has_references;
-use model::{Allocation, Instance, Job, Service, TaggedAddress, TaskGroup, VipPort, namespace, validation};
+use model::interpolation::has_references;
+use model::service::validation;
+use model::{Allocation, Instance, Job, Service, TaggedAddress, TaskGroup, VipPort, namespace};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,8 +3,8 @@
 use super::declarations::vip_port;
 use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog};
-use model::job::environment::{has_references, within_budget};
-use model::validation::SERVICE_BYTES_MAX;
+use model::interpolation::{has_references, within_budget};
+use model::service::validation::SERVICE_BYTES_MAX;
 use model::{
     AddressMode, Advertised, AllocId, Allocation, ClientStatus, DesiredStatus, Families, Health, Index, Instance,
     InstanceNetwork, NetworkMode, Node, NodeId, Service, Steering, Task, TaskGroup, TaskPhase, Timestamp, namespace,

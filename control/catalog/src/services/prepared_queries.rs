@@ -4,9 +4,10 @@ use super::Services;
 use crate::refusals::invalid;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Store};
+use cluster_state::{QueryChange, Refusal, Table};
 use imbl::OrdMap;
-use model::service::prepared_query::QUERIES_MAX;
-use model::{LockSessionId, PreparedQuery, QueryChange, QueryId, Refusal, Table};
+use model::discovery::prepared_query::QUERIES_MAX;
+use model::{LockSessionId, PreparedQuery, QueryId};
 use std::sync::Arc;
 
 impl Services {

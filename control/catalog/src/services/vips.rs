@@ -3,10 +3,11 @@
 use super::Services;
 use super::declarations::service_keys;
 use crate::{Catalog, Cluster};
+use cluster_state::{Refusal, features};
 use imbl::OrdMap;
 use ipnet::IpNet;
-use model::job::environment::has_references;
-use model::{AllocId, Instance, Job, Refusal, features};
+use model::interpolation::has_references;
+use model::{AllocId, Instance, Job};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::mem::take;

@@ -1,10 +1,10 @@
 //! A snapshot that an operator restores, uploaded in chunks through the log. It is not read until
 //! it is complete: then the server's state machine replaces the command that completes it by
-//! [`model::Command::RestoreCatalog`] with the whole snapshot.
+//! [`cluster_state::Command::RestoreCatalog`] with the whole snapshot.
 
 use crate::Catalog;
+use cluster_state::{PendingRestore, Refusal, RestoreStep};
 use imbl::Vector;
-use model::{PendingRestore, Refusal, RestoreStep};
 use std::sync::Arc;
 
 /// Like [`PendingRestore`], but cheap to clone.

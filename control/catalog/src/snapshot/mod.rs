@@ -9,7 +9,8 @@ use crate::{
     RemovalIndexes, Services, Store, Volumes,
 };
 use chunked_restore::RestoreChunks;
-use model::{AllocId, Allocation, CaState, CatalogImage, Index, Job, JobId, Table, features};
+use cluster_state::{CaState, CatalogImage, Table, features};
+use model::{AllocId, Allocation, Index, Job, JobId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

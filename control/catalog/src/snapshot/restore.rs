@@ -12,9 +12,8 @@
 use crate::store::rebase_session;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog, RemovalIndexes};
-use model::{
-    BootstrapRecord, CatalogImage, ClientStatus, Evaluation, Index, JobIndices, Node, NodeId, NodeStatus, Refusal,
-};
+use cluster_state::{BootstrapRecord, CatalogImage, Evaluation, JobIndices, Refusal};
+use model::{ClientStatus, Index, Node, NodeId, NodeStatus};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

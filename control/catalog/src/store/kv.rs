@@ -4,9 +4,10 @@ use super::Store;
 use crate::ApplyContext;
 use crate::refusals::{check_cas, invalid};
 use crate::watch::modify_indexes::ModifyIndexes;
-use model::store::lock::VARIABLE_LOCK_PREFIX;
-use model::store::{KV_VALUE_BYTES_MAX, key_problem};
-use model::{Index, KvChange, KvEntry, Refusal, Table};
+use cluster_state::store::lock::VARIABLE_LOCK_PREFIX;
+use cluster_state::store::{KV_VALUE_BYTES_MAX, key_problem};
+use cluster_state::{KvChange, KvEntry, Refusal, Table};
+use model::Index;
 use std::ops::Bound;
 use std::sync::Arc;
 

@@ -4,7 +4,7 @@
 //! a change of leader all of them start again.
 
 use crate::Catalog;
-use model::store::lock::LockChange;
+use cluster_state::store::lock::LockChange;
 use model::{Index, LockSessionId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,8 +66,8 @@ fn changes(expired: Vec<Timer>) -> Vec<LockChange> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::CatalogImage;
-    use model::store::lock::{LockDelay, LockSession, SessionBehavior};
+    use cluster_state::CatalogImage;
+    use cluster_state::store::lock::{LockDelay, LockSession, SessionBehavior};
     use std::collections::BTreeSet;
 
     const SECOND: Duration = Duration::from_secs(1);

@@ -3,8 +3,9 @@
 use super::Store;
 use crate::ApplyContext;
 use crate::watch::modify_indexes::ModifyIndexes;
-use model::store::lock::{LockDelay, LockedWrite};
-use model::{KvEntry, LockSessionId, Refusal};
+use cluster_state::store::lock::{LockDelay, LockedWrite};
+use cluster_state::{KvEntry, Refusal};
+use model::LockSessionId;
 use std::sync::Arc;
 
 impl Store {

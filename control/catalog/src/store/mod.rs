@@ -12,9 +12,10 @@ pub(crate) use sessions::rebase_session;
 
 use crate::Change;
 use crate::watch::changes::diff_rows;
+use cluster_state::store::lock::{LockDelay, LockSession};
+use cluster_state::{CatalogImage, KvEntry, Variable};
 use imbl::{OrdMap, OrdSet};
-use model::store::lock::{LockDelay, LockSession};
-use model::{CatalogImage, Index, KvEntry, LockSessionId, Variable};
+use model::{Index, LockSessionId};
 use std::mem::take;
 use std::sync::Arc;
 

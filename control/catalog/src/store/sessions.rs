@@ -4,9 +4,12 @@ use super::Store;
 use crate::refusals::invalid;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog, Nodes, Registrations};
-use model::store::KEY_BYTES_MAX;
-use model::store::lock::{LOCK_DELAY_MAX, LockChange, LockDelay, LockSession, SessionBehavior, TTL_MAX, TTL_MIN};
-use model::{Index, LockSessionId, NodeId, NodeStatus, Refusal, Table};
+use cluster_state::store::KEY_BYTES_MAX;
+use cluster_state::store::lock::{
+    LOCK_DELAY_MAX, LockChange, LockDelay, LockSession, SessionBehavior, TTL_MAX, TTL_MIN,
+};
+use cluster_state::{Refusal, Table};
+use model::{Index, LockSessionId, NodeId, NodeStatus};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -4,10 +4,9 @@ use super::Store;
 use crate::refusals::check_cas;
 use crate::registrations::record_bytes;
 use crate::{ApplyContext, Catalog};
-use model::store::READ_BYTES_MAX;
-use model::{
-    ExternalChange, ExternalId, ExternalOp, Index, KvChange, KvEntry, LockSessionId, Refusal, TxnOp, TxnResult,
-};
+use cluster_state::store::READ_BYTES_MAX;
+use cluster_state::{ExternalChange, ExternalId, ExternalOp, KvChange, KvEntry, Refusal, TxnOp, TxnResult};
+use model::{Index, LockSessionId};
 use std::sync::Arc;
 
 /// The overhead that is counted for each result, in addition to its keys and values.

@@ -4,11 +4,11 @@ use super::Store;
 use crate::refusals::{check_cas, invalid};
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Namespaces};
+use cluster_state::store::lock::variable_key;
+use cluster_state::store::variable_history::VariableHistory;
+use cluster_state::store::{VARIABLE_BYTES_MAX, key_problem, path_problem};
+use cluster_state::{Refusal, Table, Variable, VariableChange, features};
 use model::attribution::Actor;
-use model::store::lock::variable_key;
-use model::store::variable_history::VariableHistory;
-use model::store::{VARIABLE_BYTES_MAX, key_problem, path_problem};
-use model::{Refusal, Table, Variable, VariableChange, features};
 use std::sync::Arc;
 
 /// Overhead of encrypting a variable's items.
@@ -47,7 +47,7 @@ impl Store {
         let existing = self.variables.get(&key);
         self.check_variable_lock(change)?;
         if let VariableChange::Set { path, .. } = change
-            && model::store::is_job_template(path)
+            && cluster_state::store::is_job_template(path)
             && at.feature_level < features::JOB_TEMPLATE_VARIABLES
         {
             return Err(invalid(path, "is reserved until every server is upgraded"));

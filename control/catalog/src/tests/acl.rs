@@ -2,10 +2,12 @@
 
 use super::fixtures::*;
 use crate::Catalog;
-use model::acl::consul::{ConsulAclChange, ConsulPolicy, ConsulToken, Grants};
-use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclSettings, AclToken, ConsulAclMode, TaskScope};
+use cluster_state::acl::consul::{ConsulAclChange, ConsulPolicy, ConsulToken, Grants};
+use cluster_state::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
+use cluster_state::{Command, Refusal, ServerRecord, features};
+use model::acl::{AclSettings, ConsulAclMode};
 use model::ids::PolicyId;
-use model::{AccessorId, Command, Index, Refusal, RoleId, ServerId, ServerRecord, Timestamp, features};
+use model::{AccessorId, Index, RoleId, ServerId, Timestamp};
 
 fn change(change: AclChange) -> Command {
     Command::ChangeAcl(change)

@@ -3,12 +3,10 @@
 use super::fixtures::*;
 use super::plan_of;
 use crate::Catalog;
-use model::attribution::JobChange;
-use model::store::variable_history::{VERSIONS_BYTES_MAX, VERSIONS_MAX};
-use model::{
-    Actor, Command, Deployment, DeploymentId, DeploymentStatus, DeploymentUpdate, Drain, Eligibility, Plan, Timestamp,
-    VariableChange, features,
-};
+use cluster_state::job::history::JobChange;
+use cluster_state::store::variable_history::{VERSIONS_BYTES_MAX, VERSIONS_MAX};
+use cluster_state::{Command, Deployment, DeploymentUpdate, Plan, VariableChange, features};
+use model::{Actor, DeploymentId, DeploymentStatus, Drain, Eligibility, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -2,7 +2,8 @@
 
 use super::fixtures::*;
 use crate::Catalog;
-use model::{CaChange, CertificateAuthority, Command, Index, RotationStage, Timestamp};
+use cluster_state::{CaChange, CertificateAuthority, Command, RotationStage};
+use model::{Index, Timestamp};
 
 fn authority(number: u8) -> CertificateAuthority {
     CertificateAuthority { certificate_der: vec![number], sealed_key: vec![number, number] }

@@ -2,10 +2,9 @@
 
 use super::fixtures::Log;
 use super::{acl, intentions, namespaces, regions};
-use model::acl::{AclChange, AclRole, AclToken};
-use model::{
-    Command, FEATURE_LEVEL, Index, LinkChange, Namespace, NodePool, PoolChange, Quota, QuotaChange, Refusal, RoleId,
-};
+use cluster_state::acl::{AclChange, AclRole, AclToken};
+use cluster_state::{Command, FEATURE_LEVEL, LinkChange, Namespace, NodePool, PoolChange, Quota, QuotaChange, Refusal};
+use model::{Index, RoleId};
 
 #[test]
 fn a_stale_cas_index_changes_nothing() {

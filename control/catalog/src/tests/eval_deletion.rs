@@ -1,7 +1,7 @@
 //! Tests of an operator's deletion of evaluations.
 
 use super::fixtures::*;
-use model::{Command, EvalStatus, Evaluation, SchedulerSettings};
+use cluster_state::{Command, EvalStatus, Evaluation, SchedulerSettings};
 
 #[test]
 fn evaluations_are_deleted_only_while_paused_and_without_live_allocations() {

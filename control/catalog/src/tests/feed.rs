@@ -3,10 +3,8 @@
 use super::fixtures::*;
 use super::plan_of;
 use crate::{Catalog, Change, Feed, Lagged};
-use model::{
-    CatalogImage, ClientStatus, Command, Deployment, DeploymentId, Epoch, Index, JobKind, KvEntry, Plan, Retention,
-    Timestamp,
-};
+use cluster_state::{CatalogImage, Command, Deployment, KvEntry, Plan, Retention};
+use model::{ClientStatus, DeploymentId, Epoch, Index, JobKind, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -139,7 +137,10 @@ fn removing_a_terminal_object_emits_no_event() {
         .state
         .evals()
         .iter()
-        .map(|eval| model::Evaluation { status: model::EvalStatus::Complete, ..model::Evaluation::clone(eval) })
+        .map(|eval| cluster_state::Evaluation {
+            status: cluster_state::EvalStatus::Complete,
+            ..cluster_state::Evaluation::clone(eval)
+        })
         .collect();
     log.must(Command::UpsertEvals(done));
     log.now += 30 * 3600;

@@ -1,11 +1,13 @@
 //! Test commands and records, and a log that counts its own indices.
 
 use crate::Catalog;
+use cluster_state::{
+    Applied, CertificateAuthority, Command, Envelope, EvalTrigger, Evaluation, FEATURE_LEVEL, Refusal, features,
+};
 use model::{
-    AllocId, AllocUpdate, Allocation, Applied, CertificateAuthority, Check, CheckKind, CheckState, ClientStatus,
-    Command, DriverStatus, Eligibility, Envelope, Epoch, EvalId, EvalTrigger, Evaluation, ExecConfig, Health, Index,
-    Job, JobId, Network, NetworkMode, Node, NodeId, NodeResources, NodeStatus, PortRequest, Refusal, Resources,
-    Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
+    AllocId, AllocUpdate, Allocation, Check, CheckKind, CheckState, ClientStatus, DriverStatus, Eligibility, Epoch,
+    EvalId, ExecConfig, Health, Index, Job, JobId, Network, NetworkMode, Node, NodeId, NodeResources, NodeStatus,
+    PortRequest, Resources, Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
 };
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,7 +23,7 @@ pub(super) struct Log {
 
 impl Default for Log {
     fn default() -> Self {
-        let state = Catalog { feature_level: model::FEATURE_LEVEL, ..Catalog::default() };
+        let state = Catalog { feature_level: FEATURE_LEVEL, ..Catalog::default() };
         Self { state, now: 10, evals: 1 << 64 }
     }
 }
@@ -35,12 +37,12 @@ impl Log {
 
     /// As a log is before its first server has raised the feature level.
     pub(super) fn at_initial_level(mut self) -> Self {
-        self.state.feature_level = model::features::INITIAL;
+        self.state.feature_level = features::INITIAL;
         self
     }
 
     pub(super) fn raise_level(&mut self) {
-        self.must(Command::SetFeatureLevel { level: model::features::BASELINE });
+        self.must(Command::SetFeatureLevel { level: features::BASELINE });
     }
 
     pub(super) fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
@@ -104,7 +106,7 @@ impl Log {
 }
 
 pub(super) fn at(now: u64, command: Command) -> Envelope {
-    Envelope { proposed_at: Timestamp::from_secs(now), feature_level: model::features::INITIAL, command }
+    Envelope { proposed_at: Timestamp::from_secs(now), feature_level: features::INITIAL, command }
 }
 
 /// Parses `web`, or `web@dev` for a job in another namespace.

@@ -4,11 +4,9 @@
 use super::fixtures::*;
 use super::volumes::job_with;
 use crate::Catalog;
-use model::HostVolumeState::{Deleting, Pending, Ready, Unavailable};
-use model::{
-    ClientStatus, Command, DynamicVolume, Epoch, HostVolume, HostVolumeChange, HostVolumeId, HostVolumeSpec,
-    HostVolumeState, Namespace, NamespaceChange, Node, NodeStatus, OfferedVolume, VolumeAccess, VolumeKind,
-};
+use cluster_state::HostVolumeState::{self, Deleting, Pending, Ready, Unavailable};
+use cluster_state::{Command, DynamicVolume, HostVolumeChange, HostVolumeSpec, Namespace, NamespaceChange};
+use model::{ClientStatus, Epoch, HostVolume, HostVolumeId, Node, NodeStatus, OfferedVolume, VolumeAccess, VolumeKind};
 
 fn id(number: u128) -> HostVolumeId {
     HostVolumeId::from_random(number)

@@ -1,8 +1,9 @@
 use super::fixtures::Log;
 use crate::Catalog;
+use cluster_state::mesh::intention::IntentionDetails;
+use cluster_state::{Command, Intention, IntentionChange};
 use model::ids::IntentionId;
-use model::service::connect::IntentionDetails;
-use model::{Command, Index, Intention, IntentionChange, Timestamp};
+use model::{Index, Timestamp};
 
 pub(super) fn intention(source: &str, destination: &str, allow: bool) -> Intention {
     Intention {

@@ -5,7 +5,7 @@ use super::*;
 fn running_with(change: impl FnOnce(&mut Job)) -> Log {
     let mut web = job("web", 1);
     change(&mut web);
-    web.adapt_to_level(model::FEATURE_LEVEL, model::ServiceProvider::Nomad);
+    cluster_state::features::adapt_job(&mut web, cluster_state::FEATURE_LEVEL, model::ServiceProvider::Nomad);
     Log::running_job(web)
 }
 
@@ -49,12 +49,12 @@ fn references_in_meta_are_resolved_only_in_jobs_that_were_submitted_with_that_me
         let mut web = job("web", 1);
         web.meta.insert("host".to_owned(), "${node.unique.name}".to_owned());
         web.groups[0].services[0].tags = vec!["${NOMAD_META_host}".to_owned()];
-        web.adapt_to_level(level, model::ServiceProvider::Nomad);
+        cluster_state::features::adapt_job(&mut web, level, model::ServiceProvider::Nomad);
         let log = Log::running_job(web);
         let instance = log.state.services().instances().next().expect("runs");
         instance.tags[0].clone()
     };
-    let level = model::features::NOMAD_JOB_FORMS;
+    let level = cluster_state::features::NOMAD_JOB_FORMS;
     assert_eq!([level - 1, level].map(tag), ["${node.unique.name}", "n1"]);
 }
 

@@ -1,10 +1,8 @@
 use super::fixtures::{Log, alloc_id};
 use super::intentions::{intention, set};
 use crate::{Catalog, Routing};
-use model::{
-    Command, ConfigChange, ConfigEntry, Index, IntentionChange, MeshChange, MeshScope, MtlsMode, MtlsStage, Namespace,
-    NamespaceChange, Refusal, Rollout, RoutedMesh, Scoped,
-};
+use cluster_state::{Command, ConfigChange, IntentionChange, MeshChange, Namespace, NamespaceChange, Refusal, Rollout};
+use model::{ConfigEntry, Index, MeshScope, MtlsMode, MtlsStage, RoutedMesh, Scoped};
 
 pub(super) fn entry(name: &str) -> ConfigEntry {
     let (kind, name, body) = ("service-defaults".to_owned(), name.to_owned(), "{}".to_owned());

@@ -2,9 +2,10 @@
 
 use super::fixtures::*;
 use crate::Catalog;
+use cluster_state::{AllowDenyList, Command, ExternalChange, Namespace, NamespaceChange, Refusal, VariableChange};
 use model::{
-    AllocatedPort, Allocation, AllowDenyList, ClientStatus, Command, ConfigValue, ExternalChange, ExternalService, Job,
-    JobId, Namespace, NamespaceChange, Plugin, PluginConfig, Refusal, TaskDriver, VariableChange, Weights,
+    AllocatedPort, Allocation, ClientStatus, ConfigValue, ExternalService, Job, JobId, Plugin, PluginConfig,
+    TaskDriver, Weights,
 };
 
 fn cluster() -> Log {
@@ -68,8 +69,9 @@ fn a_namespace_must_exist_while_it_has_jobs() {
     log.deregister("web@dev", false);
     assert!(reason(log.refused(delete("dev"))).contains("web"), "its evaluations are open");
     let dev = job_id("web@dev");
-    let ended = log.state.evals().of_job(&dev).map(|eval| model::Evaluation::clone(eval));
-    let ended = ended.map(|eval| model::Evaluation { status: model::EvalStatus::Complete, ..eval }).collect();
+    let ended = log.state.evals().of_job(&dev).map(|eval| cluster_state::Evaluation::clone(eval));
+    let ended =
+        ended.map(|eval| cluster_state::Evaluation { status: cluster_state::EvalStatus::Complete, ..eval }).collect();
     log.must(Command::UpsertEvals(ended));
     let variable = |sealed: Option<Vec<u8>>| {
         let (namespace, path) = ("dev".to_owned(), "app/db".to_owned());

@@ -1,8 +1,9 @@
 //! A node's events, and its purge.
 
 use super::fixtures::*;
-use model::NodeEventKind::{DrainComplete, DrainSet, HeartbeatMissed, Ineligible, Registered, Reregistered};
-use model::{ClientStatus, Command, Drain, Eligibility, Evaluation, NodeEvent, NodeEventKind, NodeStatus, Timestamp};
+use cluster_state::{Command, Evaluation};
+use model::NodeEventKind::{self, DrainComplete, DrainSet, HeartbeatMissed, Ineligible, Registered, Reregistered};
+use model::{ClientStatus, Drain, Eligibility, NodeEvent, NodeStatus, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -1,9 +1,10 @@
 //! Nodes without a data path.
 
 use super::fixtures::*;
-use model::features::NODES_WITHOUT_DATA_PATH;
+use cluster_state::features::NODES_WITHOUT_DATA_PATH;
+use cluster_state::{Command, Refusal};
 use model::node::{MODE_ATTRIBUTE, NodeMode};
-use model::{Command, Epoch, InstanceNetwork, Node, Refusal};
+use model::{Epoch, InstanceNetwork, Node};
 
 /// All have the same address.
 fn register(number: u128, epoch: u64, mode: NodeMode) -> Command {

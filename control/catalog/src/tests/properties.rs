@@ -4,10 +4,12 @@
 use super::fixtures::*;
 use super::plan_of;
 use crate::{Catalog, Routing};
+use cluster_state::{
+    Command, EvalStatus, Evaluation, JoinToken, PlacementFailure, Plan, PlannedStop, QuotaUsage, ServerRecord,
+};
 use model::{
-    AllocUpdate, Allocation, ClientStatus, Command, DesiredStatus, Epoch, EvalStatus, Evaluation, Index, JobId,
-    JoinToken, Node, NodeStatus, PlacementFailure, Plan, PlannedStop, QuotaUsage, Resources, Role, RoutingSnapshot,
-    ServerId, ServerRecord, Timestamp,
+    AllocUpdate, Allocation, ClientStatus, DesiredStatus, Epoch, Index, JobId, Node, NodeStatus, Resources, Role,
+    RoutingSnapshot, ServerId, Timestamp,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -93,9 +95,9 @@ fn command(log: &mut Log, dice: Dice) -> Command {
         14 => {
             let (entry, since) = (super::mesh::entry("db"), log.state.mesh().config_index());
             let (set, delete) = if b < 2 { (vec![entry], Vec::new()) } else { (Vec::new(), vec![entry.key()]) };
-            Command::ChangeConfig(model::ConfigChange { since, set, delete, intentions: Vec::new() })
+            Command::ChangeConfig(cluster_state::ConfigChange { since, set, delete, intentions: Vec::new() })
         }
-        _ => Command::SetFeatureLevel { level: model::FEATURE_LEVEL - u32::from(b % 2) },
+        _ => Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL - u32::from(b % 2) },
     }
 }
 
@@ -177,7 +179,7 @@ fn indices_agree(catalog: &Catalog) {
     for (id, on_node) in allocs_by_node {
         assert_eq!(
             on_node.usage,
-            model::scheduling::capacity::Usage::of(catalog.allocs().of_node(*id).map(AsRef::as_ref))
+            cluster_state::scheduling::capacity::Usage::of(catalog.allocs().of_node(*id).map(AsRef::as_ref))
         );
     }
     assert!(
@@ -230,7 +232,7 @@ proptest! {
                 prop_assert_eq!(&restored.apply(index, &envelope), &outcome);
             }
             if outcome.is_err() {
-                prop_assert_eq!(&log.state.image(), &model::CatalogImage { index, ..before });
+                prop_assert_eq!(&log.state.image(), &cluster_state::CatalogImage { index, ..before });
             }
             let routed = log.state.routing();
             prop_assert!(routed == routing || routed.generation.0 == index.0, "routing changed without its generation");

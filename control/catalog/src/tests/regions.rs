@@ -1,6 +1,7 @@
 use super::fixtures::Log;
 use crate::Catalog;
-use model::{Command, Index, JoinToken, LinkChange, LinkId, RegionLink, Role, Timestamp};
+use cluster_state::{Command, Introduction, JoinToken, LinkChange, RegionLink};
+use model::{Index, LinkId, Role, Timestamp};
 
 pub(super) fn link(id: u128, region: &str) -> RegionLink {
     RegionLink {
@@ -45,7 +46,7 @@ fn a_region_is_linked_once_and_updates_do_not_recreate_it() {
 fn a_revoked_region_is_linked_again_only_by_an_invitation() {
     let mut log = Log::ready();
     let introduced = |id, region: &str| {
-        let introduction = Some(model::Introduction { by: "hub".to_owned(), is_confirmed: false });
+        let introduction = Some(Introduction { by: "hub".to_owned(), is_confirmed: false });
         change(LinkChange::Add(RegionLink { introduction, ..link(id, region) }))
     };
     log.must(introduced(1, "us"));

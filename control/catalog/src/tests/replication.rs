@@ -3,10 +3,11 @@
 use super::acl::{policy, token};
 use super::fixtures::*;
 use crate::Catalog;
-use model::acl::consul::{ConsulAclChange, ConsulToken, Grants};
-use model::acl::replication::{ReplicatedEdit, ReplicatedKey, ReplicatedObject, ReplicationChange};
-use model::acl::{AclChange, AclPolicy, AclRole, AclToken};
-use model::{AccessorId, Command, Index, Namespace, NamespaceChange, RoleId};
+use cluster_state::acl::consul::{ConsulAclChange, ConsulToken, Grants};
+use cluster_state::acl::replication::{ReplicatedEdit, ReplicatedKey, ReplicatedObject, ReplicationChange};
+use cluster_state::acl::{AclChange, AclPolicy, AclRole, AclToken};
+use cluster_state::{Command, Namespace, NamespaceChange};
+use model::{AccessorId, Index, RoleId};
 use std::collections::BTreeMap;
 
 struct Pair {

@@ -1,7 +1,8 @@
 //! Jobs that are registered as stopped, and stops without a shutdown delay.
 
 use super::fixtures::*;
-use model::{Command, DesiredStatus, Job, StopTarget};
+use cluster_state::{Command, StopTarget};
+use model::{DesiredStatus, Job};
 use std::sync::Arc;
 
 fn stopped() -> Job {

@@ -2,13 +2,15 @@
 
 use super::fixtures::*;
 use crate::{Catalog, Routing};
-use model::store::KV_VALUE_BYTES_MAX;
-use model::store::lock::{LockChange, LockSession, LockedWrite, SessionBehavior, variable_key};
+use cluster_state::store::KV_VALUE_BYTES_MAX;
+use cluster_state::store::lock::{LockChange, LockSession, LockedWrite, SessionBehavior, variable_key};
+use cluster_state::{
+    Autopilot, Command, Envelope, ExternalChange, ExternalCheck, ExternalId, ExternalOp, ExternalRecord, KvChange,
+    QueryChange, Refusal, Retention, Table, TxnOp, TxnResult, UserEvent, VariableChange,
+};
 use model::{
-    Autopilot, CatalogEntry, Command, Envelope, Epoch, EventId, ExternalChange, ExternalCheck, ExternalId,
-    ExternalNode, ExternalOp, ExternalRecord, ExternalService, Failover, Families, Health, Index, InstanceNetwork,
-    KvChange, LockSessionId, NodeCheck, NodeService, NodeStatus, NodeStatusChange, PreparedQuery, QueryChange, QueryId,
-    Refusal, Retention, Table, Timestamp, TxnOp, TxnResult, UserEvent, VariableChange, Weights,
+    CatalogEntry, Epoch, EventId, ExternalNode, ExternalService, Failover, Families, Health, Index, InstanceNetwork,
+    LockSessionId, NodeCheck, NodeService, NodeStatus, NodeStatusChange, PreparedQuery, QueryId, Timestamp, Weights,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -255,7 +257,7 @@ fn commands_are_refused_until_the_level_is_raised() {
     let envelope = Envelope { proposed_at: Timestamp(1), feature_level: autopilot.feature_level(), command: autopilot };
     let index = Index(log.state.index().0 + 1);
     let refused = log.state.apply(index, &envelope).unwrap_err();
-    assert_eq!(refused, Refusal::FeatureLevelTooLow { cluster: 1, needed: model::features::BASELINE });
+    assert_eq!(refused, Refusal::FeatureLevelTooLow { cluster: 1, needed: cluster_state::features::BASELINE });
 }
 
 #[test]
@@ -374,7 +376,7 @@ fn a_transaction_returns_the_result_of_each_operation() {
 #[test]
 fn external_nodes_reach_the_agents_once_all_servers_route_them() {
     let mut log = Log::running();
-    log.state.feature_level = model::features::BASELINE;
+    log.state.feature_level = cluster_state::features::BASELINE;
     let mut routing = Routing::default();
     let mut advance = |state: &Catalog| {
         let delta = routing.update(state);
@@ -384,7 +386,7 @@ fn external_nodes_reach_the_agents_once_all_servers_route_them() {
     advance(&log.state);
     log.must(Command::ChangeExternal(ExternalChange::SetNode(machine("a"))));
     assert_eq!(advance(&log.state), (false, String::new()));
-    log.must(Command::SetFeatureLevel { level: model::features::ROUTED_EXTERNAL_NODES });
+    log.must(Command::SetFeatureLevel { level: cluster_state::features::ROUTED_EXTERNAL_NODES });
     assert_eq!(advance(&log.state), (true, "a".to_owned()));
     log.must(Command::ChangeExternal(ExternalChange::SetNode(machine("b"))));
     assert_eq!(advance(&log.state), (true, "a b".to_owned()));
@@ -691,7 +693,7 @@ fn single_changes_of_node_services_are_validated_and_end_sessions() {
         let changes = model::RegistrationChanges { services, removed, checks: None };
         Command::ChangeNodeServices { node_id: node_id(1), epoch: Epoch(1), changes }
     };
-    let max = model::validation::NODE_SERVICES_MAX;
+    let max = model::discovery::validation::NODE_SERVICES_MAX;
     log.must(change((0..max).map(service).collect(), &["unknown"]));
     for wrong in [
         change(vec![service(max)], &["unknown"]),

@@ -1,7 +1,8 @@
 //! Tests of the tags of job versions.
 
 use super::fixtures::*;
-use model::{Command, EvalStatus, Evaluation, Retention, TagChange, Timestamp};
+use cluster_state::{Command, EvalStatus, Evaluation, Retention, TagChange};
+use model::Timestamp;
 
 fn tag(version: Option<u64>, name: &str) -> Command {
     let change = TagChange::Apply { version, name: name.to_owned(), description: String::new() };

@@ -3,11 +3,12 @@
 use super::fixtures::*;
 use super::store::{check, lock_session, machine, node_service};
 use crate::{Catalog, Routing};
-use model::service::consul_node::ID_KEY;
-use model::store::lock::{LockChange, LockSession, SessionBehavior, SessionDetails};
+use cluster_state::store::lock::{LockChange, LockSession, SessionBehavior, SessionDetails};
+use cluster_state::{Command, ExternalChange, ExternalCheck, Refusal, Retention, ServerRecord, features};
+use model::node::consul_node::ID_KEY;
 use model::{
-    CatalogEntry, Command, Epoch, ExternalChange, ExternalCheck, ExternalNode, ExternalService, Health, Index,
-    NodeService, NodeStatus, Refusal, Retention, ServerId, ServerRecord, Verbatim, Weights, features,
+    CatalogEntry, Epoch, ExternalNode, ExternalService, Health, Index, NodeService, NodeStatus, ServerId, Verbatim,
+    Weights,
 };
 use std::sync::Arc;
 
@@ -126,7 +127,7 @@ fn what_the_catalog_has_for_a_node_with_an_agent_goes_with_that_node() {
     log.must(Command::SetNodeStatusWithReason { node_id: node_id(1), epoch: Epoch(1), status, reason, evals });
     let (evals, allocs, deployments, jobs) = Default::default();
     let nodes = vec![node_id(1)];
-    log.must(Command::CollectGarbage(Box::new(model::Garbage {
+    log.must(Command::CollectGarbage(Box::new(cluster_state::Garbage {
         retention: Retention::NONE,
         evals,
         allocs,

@@ -2,11 +2,9 @@
 //! or on a node from which it is being detached.
 
 use super::fixtures::*;
-use model::csi::Volumes;
-use model::{
-    AllocId, ClientStatus, Command, CsiNode, CsiPlugin, CsiVolume, Job, Node, NodeId, Refusal, VolumeAccess,
-    VolumeChange, VolumeKind, VolumeRequest,
-};
+use cluster_state::scheduling::claims::Volumes;
+use cluster_state::{Command, CsiVolume, Refusal, VolumeChange};
+use model::{AllocId, ClientStatus, CsiNode, CsiPlugin, Job, Node, NodeId, VolumeAccess, VolumeKind, VolumeRequest};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,15 +4,13 @@ use super::Volumes;
 use crate::refusals::invalid;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Namespaces};
-use model::csi::Claims;
-use model::csi::Volumes as _;
-use model::{
-    Allocation, Attachment, CsiVolume, NodeId, Refusal, Table, VolumeChange, VolumeSpec, csi, namespace, validation,
-};
+use cluster_state::scheduling::claims::{self, Claims, Volumes as _};
+use cluster_state::{Attachment, CsiVolume, Refusal, Table, VolumeChange, VolumeSpec};
+use model::{Allocation, NodeId, namespace};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-impl csi::Volumes for Volumes {
+impl claims::Volumes for Volumes {
     fn volume(&self, id: &str) -> Option<&CsiVolume> {
         self.csi.get(id).map(Arc::as_ref)
     }
@@ -85,7 +83,7 @@ impl Volumes {
         let (namespace, id) = namespace::split(&requested.id);
         namespaces.check_exists(namespace).map_err(|reason| invalid(id, &format!("cannot be registered: {reason}")))?;
         let spec = VolumeSpec { volume: CsiVolume { id: id.to_owned(), ..requested.clone() }, ..VolumeSpec::default() };
-        validation::volume_spec(&spec).map_err(|reason| invalid(id, reason.as_str()))?;
+        spec.validate().map_err(|reason| invalid(id, reason.as_str()))?;
         let existing = self.csi.get(&requested.id);
         let differs = |existing: &&Arc<CsiVolume>| {
             (&existing.plugin, &existing.external_id, &existing.access)
@@ -132,13 +130,13 @@ impl Volumes {
     }
 
     pub(crate) fn add_claims(&mut self, alloc: &Allocation) {
-        for (id, claim) in csi::claims_of(alloc) {
+        for (id, claim) in claims::claims_of(alloc) {
             Arc::make_mut(self.claims.entry(id).or_default()).add(alloc.id, claim);
         }
     }
 
     pub(crate) fn remove_claims(&mut self, alloc: &Allocation) {
-        for (id, _) in csi::claims_of(alloc) {
+        for (id, _) in claims::claims_of(alloc) {
             let Some(claims) = self.claims.get_mut(&id) else { continue };
             Arc::make_mut(claims).remove(alloc.id);
             if claims.is_empty() {

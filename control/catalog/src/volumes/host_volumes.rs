@@ -6,12 +6,10 @@ use crate::refusals::invalid;
 use crate::watch::changes::diff_rows;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog, Change, Namespaces, Nodes};
+use cluster_state::volume::host::PER_NODE_MAX;
+use cluster_state::{DynamicVolume, HostVolumeChange, HostVolumeSpec, HostVolumeState, Refusal, Table};
 use imbl::OrdMap;
-use model::node::dynamic_volume::PER_NODE_MAX;
-use model::{
-    Allocation, DynamicVolume, HostVolumeChange, HostVolumeId, HostVolumeSpec, HostVolumeState, Node, NodeId,
-    NodeStatus, OfferedVolume, Refusal, Table,
-};
+use model::{Allocation, HostVolumeId, Node, NodeId, NodeStatus, OfferedVolume};
 use std::sync::Arc;
 
 #[derive(Clone, Debug, Default)]

@@ -5,10 +5,10 @@ mod host_volumes;
 
 use crate::Change;
 use crate::watch::changes::diff_rows;
+use cluster_state::scheduling::claims::Claims;
+use cluster_state::{CatalogImage, CsiVolume};
 use host_volumes::HostVolumes;
 use imbl::OrdMap;
-use model::csi::Claims;
-use model::{CatalogImage, CsiVolume};
 use std::mem::take;
 use std::sync::Arc;
 

@@ -2,14 +2,15 @@
 //! states, so the cost depends on the size of the difference, not of the tables.
 
 use crate::Catalog;
+use cluster_state::acl::{AclPolicy, AclRole, AclToken};
+use cluster_state::store::lock::LockSession;
+use cluster_state::{
+    CsiVolume, Deployment, DynamicVolume, Evaluation, Intention, JobRecord, KvEntry, Namespace, NodePool, Quota,
+    RegionLink, ServerRecord, Variable,
+};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use model::acl::{AclPolicy, AclRole, AclToken};
-use model::store::lock::LockSession;
-use model::{
-    Allocation, CsiVolume, Deployment, Evaluation, Instance, Intention, Job, JobRecord, KvEntry, Namespace, Node,
-    NodePool, Quota, RegionLink, ServerRecord, Template, TemplateSource, Variable,
-};
+use model::{Allocation, Instance, Job, Node, Template, TemplateSource};
 use std::sync::Arc;
 
 /// This many bytes weigh as much as one change.
@@ -40,7 +41,7 @@ pub enum Change {
     Namespace(Row<Arc<Namespace>>),
     Quota(Row<Arc<Quota>>),
     Volume(Row<Arc<CsiVolume>>),
-    HostVolume(Row<Arc<model::DynamicVolume>>),
+    HostVolume(Row<Arc<DynamicVolume>>),
     Pool(Row<Arc<NodePool>>),
     Policy(Row<Arc<AclPolicy>>),
     Role(Row<Arc<AclRole>>),

@@ -2,7 +2,8 @@
 //! streams wake up when these advance.
 
 use crate::{ApplyContext, Catalog};
-use model::{CatalogImage, Index, Table};
+use cluster_state::{CatalogImage, Table};
+use model::Index;
 
 /// Shared by all subjects, because one [`Table`] of the API may cover several of them.
 #[derive(Clone, Debug, Default)]

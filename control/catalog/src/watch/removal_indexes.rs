@@ -4,8 +4,9 @@
 //! These indexes are not part of the image. Each server tracks them from the state that it started with.
 
 use crate::{ApplyContext, Catalog, Jobs, Nodes};
+use cluster_state::Table;
 use imbl::OrdMap;
-use model::{AllocId, Allocation, Index, JobId, NodeId, Table};
+use model::{AllocId, Allocation, Index, JobId, NodeId};
 use std::sync::Arc;
 
 /// The indexes of removals, for blocking queries on the records of one job or node.

@@ -5,7 +5,7 @@ use crate::eval::{EXACT_MAX, Value};
 use crate::section::nearest;
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Attribute, Block, Body, Structure};
-use model::{ConfigKey, ConfigKind, ConfigValue, Plugin, PluginConfig, validation};
+use model::{ConfigKey, ConfigKind, ConfigValue, Plugin, PluginConfig};
 use std::collections::BTreeMap;
 
 impl Reader<'_, '_, '_> {
@@ -15,7 +15,7 @@ impl Reader<'_, '_, '_> {
             self.source.problem(&block.ident, format!("config: `{}` {}", error.key, error.reason));
             PluginConfig { driver, config: BTreeMap::new() }
         });
-        self.check_rule(&block.ident, "config:", validation::plugin(&config));
+        self.check_rule(&block.ident, "config:", job_validation::plugin(&config));
         config
     }
 

@@ -6,7 +6,7 @@ use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
 use model::{
     Artifact, ArtifactMode, ChangeMode, ChangeScript, MountOptions, Propagation, Template, TemplateSource,
-    VolumeAccess, VolumeKind, VolumeMount, VolumeRequest, validation,
+    VolumeAccess, VolumeKind, VolumeMount, VolumeRequest,
 };
 use std::time::Duration;
 use template::Delimiters;
@@ -110,7 +110,7 @@ impl Reader<'_, '_, '_> {
             source: self.template_source(block, &section),
             destination: self.path(section.get("destination"), "local/"),
             on_change: self.change_mode(&section),
-            splay: self.duration(section.get("splay"), validation::DEFAULT_SPLAY),
+            splay: self.duration(section.get("splay"), job_validation::DEFAULT_SPLAY),
             perms: self.perms(section.get("perms")),
             uid: self.owner(section.get("uid")),
             gid: self.owner(section.get("gid")),
@@ -182,7 +182,7 @@ impl Reader<'_, '_, '_> {
         ChangeMode::Script(ChangeScript {
             command: self.required_text(block, &section, "command"),
             args: self.texts(section.get("args")),
-            timeout: self.duration(section.get("timeout"), validation::DEFAULT_CHANGE_SCRIPT_TIMEOUT),
+            timeout: self.duration(section.get("timeout"), job_validation::DEFAULT_CHANGE_SCRIPT_TIMEOUT),
             fail_on_error: self.flag(section.get("fail_on_error"), false),
         })
     }
@@ -199,8 +199,8 @@ impl Reader<'_, '_, '_> {
     }
 
     fn perms(&mut self, at: Option<&Expression>) -> u32 {
-        let text = self.shared_text(at).unwrap_or_else(|| validation::DEFAULT_PERMS.to_owned());
-        validation::perms(&text).unwrap_or_else(|reason| {
+        let text = self.shared_text(at).unwrap_or_else(|| job_validation::DEFAULT_PERMS.to_owned());
+        job_validation::perms(&text).unwrap_or_else(|reason| {
             if let Some(at) = at {
                 self.source.problem(at, reason);
             }
@@ -222,8 +222,8 @@ impl Reader<'_, '_, '_> {
     /// Reads a path inside the task's or the group's directory.
     fn path(&mut self, at: Option<&Expression>, default: &str) -> String {
         let Some(path) = self.nonempty(at) else { return default.to_owned() };
-        let path = validation::without_parent_steps(&path);
-        if let (Some(at), Err(reason)) = (at, validation::task_or_alloc_path(&path)) {
+        let path = job_validation::without_parent_steps(&path);
+        if let (Some(at), Err(reason)) = (at, job_validation::task_or_alloc_path(&path)) {
             self.source.problem(at, reason);
         }
         path
@@ -249,7 +249,7 @@ impl Reader<'_, '_, '_> {
             mount: self.mount_options(&section),
             sticky: self.flag(section.get("sticky"), false),
         };
-        self.check_rule(&block.ident, "the volume:", validation::volume(&volume));
+        self.check_rule(&block.ident, "the volume:", job_validation::volume(&volume));
         volume
     }
 
@@ -269,7 +269,7 @@ impl Reader<'_, '_, '_> {
     fn volume_mount(&mut self, block: &Block) -> VolumeMount {
         let section = self.section(&block.body, &VOLUME_MOUNT);
         let destination = self.required_text(block, &section, "destination");
-        let destination = validation::mount_point(&destination).unwrap_or_else(|reason| {
+        let destination = job_validation::mount_point(&destination).unwrap_or_else(|reason| {
             section.get("destination").into_iter().for_each(|at| self.source.problem(at, &reason));
             destination
         });

@@ -4,9 +4,11 @@ use super::service::ServiceContext;
 use super::{Inherited, Reader};
 use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::Block;
+use job_validation::{SharedValues, legacy};
+use model::job::DEFAULT_DISK_MB;
 use model::{
-    CniNetwork, DnsConfig, JobKind, Network, NetworkMode, PortRequest, RestartMode, RestartPolicy, SharedValues,
-    TaskGroup, job::legacy, validation,
+    CniNetwork, DnsConfig, JobKind, Network, NetworkMode, PortRequest, RestartMode, RestartPolicy, TaskGroup,
+    validation,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -89,7 +91,7 @@ impl Reader<'_, '_, '_> {
         self.check_rule(&block.ident, "the group's name", validation::group_name(&name));
         let restart = self.restart(&section, RestartPolicy::default_of(inherited.kind));
         if let Some(block) = section.all("restart").next() {
-            self.check_rule(&block.ident, "restart:", validation::restart(&restart));
+            self.check_rule(&block.ident, "restart:", job_validation::restart(&restart));
         }
         let meta = self.strings_by_name(&section, "meta");
         let copies = 1 + section.all("task").count();
@@ -127,8 +129,8 @@ impl Reader<'_, '_, '_> {
             services: self.services(&section, &context),
             tasks: section.all("task").map(|task| self.task(task, &context, vault.as_ref(), &secrets)).collect(),
             meta,
-            disk_mb: disk_size.unwrap_or(validation::DEFAULT_DISK_MB),
-            disk_explicit: (disk_size == Some(validation::DEFAULT_DISK_MB)).then_some(true),
+            disk_mb: disk_size.unwrap_or(DEFAULT_DISK_MB),
+            disk_explicit: (disk_size == Some(DEFAULT_DISK_MB)).then_some(true),
             disk_sticky,
             disk_migrate,
             update: self.update(&section, inherited.kind, inherited.update),
@@ -147,13 +149,13 @@ impl Reader<'_, '_, '_> {
         group.add_numeric_ports();
         group.deduplicate_check_names();
         self.check_named_ports(&group);
-        self.check_rule(&block.ident, "group:", validation::tasks(&group));
+        self.check_rule(&block.ident, "group:", job_validation::tasks(&group));
         group
     }
 
     fn max_run_duration(&mut self, section: &Section<'_>, kind: JobKind) -> Option<Duration> {
         let at = section.get("max_run_duration")?;
-        self.check_rule(at, "max_run_duration", validation::max_run_duration(kind));
+        self.check_rule(at, "max_run_duration", job_validation::max_run_duration(kind));
         Some(self.duration(Some(at), Duration::ZERO))
     }
 
@@ -235,11 +237,11 @@ impl Reader<'_, '_, '_> {
     fn port_request(&mut self, block: &Block) -> PortRequest {
         let section = self.section(&block.body, &PORT);
         let label = self.label(block);
-        self.check_rule(&block.ident, "the port's name", validation::port_label(&label));
+        self.check_rule(&block.ident, "the port's name", job_validation::port_label(&label));
         let named = section.get("host_network");
         let host_network = self.text(named).filter(|name| !matches!(&**name, "" | "default"));
         if let (Some(at), Some(name)) = (named, &host_network) {
-            self.check_rule(at, "host_network", validation::host_network(name));
+            self.check_rule(at, "host_network", job_validation::host_network(name));
         }
         let (static_port, to) = (self.port(section.get("static")), self.port(section.get("to")));
         PortRequest { label, static_port, to, host_network }

@@ -3,7 +3,7 @@
 use super::Reader;
 use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::Block;
-use model::{OnNewToken, SecretProvider, TaskSecret, VaultAccess, WorkloadIdentity, validation};
+use model::{OnNewToken, SecretProvider, TaskSecret, VaultAccess, WorkloadIdentity};
 use std::time::Duration;
 
 pub(crate) const IDENTITY: BlockSchema = BlockSchema {
@@ -82,7 +82,7 @@ impl Reader<'_, '_, '_> {
             on_change: self.on_new_token(&section, &OnNewToken::Noop),
             name,
         };
-        self.check_rule(&block.ident, "the identity", validation::identity(&identity));
+        self.check_rule(&block.ident, "the identity", job_validation::identity(&identity));
         identity
     }
 

@@ -3,7 +3,7 @@
 use super::Reader;
 use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::Block;
-use model::{JobRegion, Multiregion, OnFailure, TakeoverPolicy, validation};
+use model::{JobRegion, Multiregion, OnFailure, TakeoverPolicy};
 
 pub(crate) const MULTIREGION: BlockSchema = BlockSchema {
     name: "multiregion",
@@ -70,7 +70,7 @@ impl Reader<'_, '_, '_> {
         let section = self.section(&block.body, &REGION);
         JobRegion {
             name: self.label(block),
-            count: self.number(section.get("count"), 0, validation::ALLOCS_PER_JOB_MAX.into(), 0),
+            count: self.number(section.get("count"), 0, job_validation::ALLOCS_PER_JOB_MAX.into(), 0),
             datacenters: self.texts(section.get("datacenters")),
             node_pool: self.text(section.get("node_pool")).unwrap_or_default(),
             meta: self.strings_by_name(&section, "meta"),

@@ -4,7 +4,7 @@ use super::Reader;
 use crate::section::{BlockSchema, Section, nearest};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
-use model::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Operator, Spread, validation};
+use model::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Operator, Spread};
 use std::collections::BTreeMap;
 
 pub(crate) const CONSTRAINT: BlockSchema = BlockSchema {
@@ -103,7 +103,7 @@ impl Reader<'_, '_, '_> {
         let attribute = self.text(Some(property))?;
         let value = self.text(section.get("value")).unwrap_or_default();
         if let (Some(at), Err(reason)) =
-            (section.get("value"), validation::constraint(Operator::DistinctProperty, &value))
+            (section.get("value"), job_validation::constraint(Operator::DistinctProperty, &value))
         {
             self.source.problem(at, reason);
         }
@@ -170,16 +170,16 @@ impl Reader<'_, '_, '_> {
         }
         if self.scope.try_charge(value.len(), at, self.source)
             && !self.source.is_full()
-            && let Err(reason) = validation::constraint(operator, value)
+            && let Err(reason) = job_validation::constraint(operator, value)
         {
             self.source.problem(at, reason);
         }
     }
 
     fn affinity_weight(&mut self, at: Option<&Expression>) -> i8 {
-        const DEFAULT: i8 = validation::DEFAULT_WEIGHT as i8;
+        const DEFAULT: i8 = job_validation::DEFAULT_WEIGHT as i8;
         let Some(weight) = at.and_then(|at| self.integer(at)) else { return DEFAULT };
-        let weight = validation::affinity_weight(weight);
+        let weight = job_validation::affinity_weight(weight);
         if let (Some(at), Err(reason)) = (at, &weight) {
             self.source.problem(at, reason);
         }
@@ -201,10 +201,10 @@ impl Reader<'_, '_, '_> {
         }
         let spread = Spread {
             attribute: self.text(section.get("attribute")).unwrap_or_default(),
-            weight: self.number(section.get("weight"), 1, 100, validation::DEFAULT_WEIGHT),
+            weight: self.number(section.get("weight"), 1, 100, job_validation::DEFAULT_WEIGHT),
             targets,
         };
-        self.check_rule(&block.ident, "spread:", validation::spread(&spread));
+        self.check_rule(&block.ident, "spread:", job_validation::spread(&spread));
         spread
     }
 
@@ -238,7 +238,7 @@ impl Reader<'_, '_, '_> {
     pub(super) fn disruption(&mut self, section: &Section<'_>) -> Option<DisruptionBudget> {
         let block = section.one("disruption", self.source)?;
         let section = self.section(&block.body, &DISRUPTION);
-        let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
+        let max = u64::from(job_validation::ALLOCS_PER_JOB_MAX);
         Some(DisruptionBudget { max_unavailable: self.number(section.get("max_unavailable"), 0, max, 1) })
     }
 }

@@ -5,7 +5,7 @@ use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::Block;
 use model::{
     DelayFunction, DisconnectPolicy, JobKind, Parameterized, PayloadRule, Periodic, Reconcile, RescheduleOverrides,
-    ReschedulePolicy, validation,
+    ReschedulePolicy,
 };
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ impl Reader<'_, '_, '_> {
             unlimited: unlimited.map(|at| self.flag(Some(at), false)),
         };
         let policy = overrides.apply_to(inherited);
-        self.check_rule(&block.ident, "reschedule:", validation::reschedule(&policy, kind));
+        self.check_rule(&block.ident, "reschedule:", job_validation::reschedule(&policy, kind));
         policy
     }
 

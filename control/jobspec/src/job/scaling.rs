@@ -4,7 +4,7 @@ use super::Reader;
 use crate::functions::to_json;
 use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::{Block, Body, Structure};
-use model::{ScaledResource, Scaling, TaskScaling, validation};
+use model::{ScaledResource, Scaling, TaskScaling};
 use serde_json::{Map, Value};
 
 pub(crate) const SCALING: BlockSchema = BlockSchema {
@@ -19,7 +19,7 @@ impl Reader<'_, '_, '_> {
     /// The count and scaling of a group. Without `count`, the group starts with the minimum of
     /// `scaling`, and later registrations keep the count that scaling has set.
     pub(super) fn count(&mut self, section: &Section<'_>) -> (u32, Option<Scaling>) {
-        let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
+        let max = u64::from(job_validation::ALLOCS_PER_JOB_MAX);
         let explicit_count = section.get("count");
         let Some(block) = section.one("scaling", self.source) else {
             return (self.number(explicit_count, 0, max, 1), None);
@@ -37,7 +37,7 @@ impl Reader<'_, '_, '_> {
             policy: Value::Object(policy).to_string(),
             keeps_count: explicit_count.is_none(),
         };
-        self.check_rule(&block.ident, "scaling:", validation::scaling(&scaling, count));
+        self.check_rule(&block.ident, "scaling:", job_validation::scaling(&scaling, count));
         (count, Some(scaling))
     }
 
@@ -56,7 +56,7 @@ impl Reader<'_, '_, '_> {
             enabled: self.flag(section.get("enabled"), true),
             policy: Value::Object(policy).to_string(),
         };
-        self.check_rule(&block.ident, "scaling:", validation::task_scaling(&scaling));
+        self.check_rule(&block.ident, "scaling:", job_validation::task_scaling(&scaling));
         Some(scaling)
     }
 

@@ -6,10 +6,11 @@ use crate::section::{BlockSchema, Section, nearest};
 use hcl_edit::Span;
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
-use model::job::environment::has_references;
+use model::interpolation::has_references;
+use model::service::validation;
 use model::{
     AddressMode, Check, CheckKind, CheckRestartOverrides, CheckTls, Health, OnUpdate, RestartPolicy, Service,
-    ServiceProvider, Task, TaskDriver, TaskGroup, Weights, validation,
+    ServiceProvider, Task, TaskDriver, TaskGroup, Weights,
 };
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -164,7 +165,7 @@ impl Reader<'_, '_, '_> {
             ..Service::named(&name, port_label.as_deref())
         };
         self.connect(&section, &mut service);
-        if let Err(reason) = validation::service_tags_and_meta(&service) {
+        if let Err(reason) = job_validation::service_tags_and_meta(&service) {
             self.source.problem(&block.ident, reason);
         }
         service
@@ -174,7 +175,7 @@ impl Reader<'_, '_, '_> {
         let default = Weights::default();
         let Some(block) = section.one("weights", self.source) else { return default };
         let section = self.section(&block.body, &WEIGHTS);
-        let max = u64::from(validation::WEIGHT_MAX);
+        let max = u64::from(job_validation::WEIGHT_MAX);
         Weights {
             passing: self.number(section.get("passing"), 0, max, default.passing),
             warning: self.number(section.get("warning"), 0, max, default.warning),
@@ -191,7 +192,7 @@ impl Reader<'_, '_, '_> {
         let mode = self.address_mode(section);
         let Some(at) = section.get("address") else { return (mode, None) };
         let Some(address) = self.text(Some(at)).filter(|address| !address.is_empty()) else { return (mode, None) };
-        validation::service_address(&address, mode).unwrap_or_else(|reason| {
+        job_validation::service_address(&address, mode).unwrap_or_else(|reason| {
             self.source.problem(at, reason);
             (mode, None)
         })
@@ -226,8 +227,8 @@ impl Reader<'_, '_, '_> {
         let name = self.shared.service_name(written.as_deref());
         let what = format!("the service's name `{name}`");
         match section.get("name") {
-            Some(at) => self.check_rule(at, &what, validation::service_name_pattern(&name)),
-            None => self.check_rule(&block.ident, &what, validation::service_name_pattern(&name)),
+            Some(at) => self.check_rule(at, &what, job_validation::service_name_pattern(&name)),
+            None => self.check_rule(&block.ident, &what, job_validation::service_name_pattern(&name)),
         }
         name
     }

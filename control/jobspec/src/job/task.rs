@@ -5,9 +5,11 @@ use super::service::ServiceContext;
 use crate::section::{BlockSchema, Section, nearest};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
+use model::job::DEFAULT_KILL_TIMEOUT;
+use model::job::driver::validation;
 use model::{
     Action, CsiRole, CsiService, DeviceRequest, ExecConfig, Lifecycle, LifecycleHook, LogConfig, Plugin, PluginConfig,
-    Resources, Task, TaskDriver, TaskSecret, VaultAccess, validation,
+    Resources, Task, TaskDriver, TaskSecret, VaultAccess,
 };
 use std::time::Duration;
 
@@ -87,7 +89,7 @@ impl Reader<'_, '_, '_> {
     ) -> Task {
         let section = self.section(&block.body, &TASK);
         let name = self.label(block);
-        self.check_rule(&block.ident, "the task's name", validation::task_name(&name));
+        self.check_rule(&block.ident, "the task's name", job_validation::task_name(&name));
         let meta = self.strings_by_name(&section, "meta");
         let env = self.strings_by_name(&section, "env");
         let of_task = self.shared.in_task(&name, &meta, &env);
@@ -117,7 +119,7 @@ impl Reader<'_, '_, '_> {
             vault,
             volume_mounts: self.volume_mounts(&section),
             payload_file: self.payload_file(&section),
-            kill_timeout: self.duration(section.get("kill_timeout"), validation::DEFAULT_KILL_TIMEOUT),
+            kill_timeout: self.duration(section.get("kill_timeout"), DEFAULT_KILL_TIMEOUT),
             kill_signal: self.signal(section.get("kill_signal")),
             services: self.services(&section, &context),
             logs: self.logs(&section),
@@ -155,15 +157,15 @@ impl Reader<'_, '_, '_> {
         let service = CsiService {
             plugin: self.required_text(block, &section, "id"),
             role: self.choice(section.get("type"), CsiRole::Node, &roles),
-            mount_dir: dir(self.text(section.get("mount_dir")), validation::DEFAULT_CSI_MOUNT_DIR),
+            mount_dir: dir(self.text(section.get("mount_dir")), job_validation::DEFAULT_CSI_MOUNT_DIR),
             stage_publish_base_dir: dir(
                 self.text(section.get("stage_publish_base_dir")),
-                validation::DEFAULT_CSI_BASE_DIR,
+                job_validation::DEFAULT_CSI_BASE_DIR,
             ),
-            health_timeout: self.duration(section.get("health_timeout"), validation::DEFAULT_CSI_HEALTH_TIMEOUT),
+            health_timeout: self.duration(section.get("health_timeout"), job_validation::DEFAULT_CSI_HEALTH_TIMEOUT),
         };
         if !service.plugin.is_empty() {
-            self.check_rule(&block.ident, "the plugin:", validation::csi_service(&service, driver));
+            self.check_rule(&block.ident, "the plugin:", job_validation::csi_service(&service, driver));
         }
         Some(service)
     }
@@ -171,7 +173,7 @@ impl Reader<'_, '_, '_> {
     fn action(&mut self, block: &Block) -> Action {
         let section = self.section(&block.body, &ACTION);
         let name = self.label(block);
-        self.check_rule(&block.ident, "an action", validation::action_name(&name));
+        self.check_rule(&block.ident, "an action", job_validation::action_name(&name));
         Action { name, command: self.required_text(block, &section, "command"), args: self.texts(section.get("args")) }
     }
 
@@ -180,7 +182,7 @@ impl Reader<'_, '_, '_> {
         let section = self.section(&block.body, &DISPATCH_PAYLOAD);
         let at = section.get("file")?;
         let file = self.nonempty(Some(at))?;
-        if let Err(reason) = validation::task_path(&file) {
+        if let Err(reason) = job_validation::task_path(&file) {
             self.source.problem(at, reason);
         }
         Some(file)
@@ -259,11 +261,11 @@ impl Reader<'_, '_, '_> {
                 0
             }
             None if cores > 0 => 0,
-            None => self.number(section.get("cpu"), validation::CPU_MHZ_MIN, u64::MAX, default.cpu_mhz),
+            None => self.number(section.get("cpu"), job_validation::CPU_MHZ_MIN, u64::MAX, default.cpu_mhz),
         };
         let resources = Resources {
             cpu_mhz,
-            memory_mb: self.number(section.get("memory"), validation::MEMORY_MB_MIN, u64::MAX, default.memory_mb),
+            memory_mb: self.number(section.get("memory"), job_validation::MEMORY_MB_MIN, u64::MAX, default.memory_mb),
             memory_max_mb: self.memory_max(section.get("memory_max")),
             cores,
         };
@@ -295,7 +297,7 @@ impl Reader<'_, '_, '_> {
     pub(super) fn signal(&mut self, at: Option<&Expression>) -> Option<String> {
         let at = at?;
         let text = self.shared_text(Some(at))?;
-        match validation::signal(&text) {
+        match job_validation::signal(&text) {
             Ok(name) => Some(name.to_owned()),
             Err(reason) => {
                 self.source.problem(at, format!("`{text}` {reason}"));

@@ -4,7 +4,7 @@ use super::Reader;
 use crate::section::{BlockSchema, Section};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
-use model::{AnalysisPolicy, HealthCheck, JobKind, MigratePolicy, Percent, UpdateOrder, UpdatePolicy, validation};
+use model::{AnalysisPolicy, HealthCheck, JobKind, MigratePolicy, Percent, UpdateOrder, UpdatePolicy};
 use std::ops::RangeInclusive;
 
 pub(crate) const UPDATE: BlockSchema = BlockSchema {
@@ -61,7 +61,7 @@ impl Reader<'_, '_, '_> {
         };
         let default = inherited.unwrap_or_default();
         let section = self.section(&block.body, &UPDATE);
-        let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
+        let max = u64::from(job_validation::ALLOCS_PER_JOB_MAX);
         let policy = UpdatePolicy {
             max_parallel: self.number(section.get("max_parallel"), 0, max, default.max_parallel),
             health_check: self.choice(
@@ -85,7 +85,7 @@ impl Reader<'_, '_, '_> {
             analysis: section.one("analysis", self.source).map(|block| self.analysis(block)).or(default.analysis),
         };
         let policy = policy.normalized();
-        self.check_rule(&block.ident, "update:", validation::update(&policy, kind));
+        self.check_rule(&block.ident, "update:", job_validation::update(&policy, kind));
         Some(policy)
     }
 
@@ -108,19 +108,19 @@ impl Reader<'_, '_, '_> {
             latency_percentile,
             latency_margin: self.duration(section.get("latency_margin"), default.latency_margin),
         };
-        self.check_rule(&block.ident, "analysis:", validation::analysis(&policy));
+        self.check_rule(&block.ident, "analysis:", job_validation::analysis(&policy));
         policy
     }
 
     fn percent(&mut self, expression: Option<&Expression>) -> Option<Percent> {
         let (expression, text) = (expression?, self.text(expression)?);
-        validation::percent(&text).map_err(|reason| self.source.problem(expression, reason.to_string())).ok()
+        job_validation::percent(&text).map_err(|reason| self.source.problem(expression, reason.to_string())).ok()
     }
 
     pub(super) fn migrate(&mut self, section: &Section<'_>, default: MigratePolicy) -> MigratePolicy {
         let Some(block) = section.one("migrate", self.source) else { return default };
         let section = self.section(&block.body, &MIGRATE);
-        let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
+        let max = u64::from(job_validation::ALLOCS_PER_JOB_MAX);
         let policy = MigratePolicy {
             max_parallel: self.number(section.get("max_parallel"), 1, max, default.max_parallel),
             health_check: self.choice(
@@ -131,7 +131,7 @@ impl Reader<'_, '_, '_> {
             min_healthy_time: self.duration(section.get("min_healthy_time"), default.min_healthy_time),
             healthy_deadline: self.duration(section.get("healthy_deadline"), default.healthy_deadline),
         };
-        self.check_rule(&block.ident, "migrate:", validation::migrate(&policy));
+        self.check_rule(&block.ident, "migrate:", job_validation::migrate(&policy));
         policy
     }
 

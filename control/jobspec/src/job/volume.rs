@@ -4,9 +4,10 @@ use super::Reader;
 use crate::eval::Scope;
 use crate::section::{BlockSchema, Section};
 use crate::source::Source;
+use cluster_state::{CsiVolume, HostVolumeRequest, HostVolumeSpec, VolumeSpec};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Block, Body};
-use model::{CsiVolume, HostVolumeRequest, HostVolumeSpec, Topology, VolumeAccess, VolumeSpec, validation};
+use model::{Topology, VolumeAccess};
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
@@ -123,7 +124,7 @@ impl Reader<'_, '_, '_> {
             capacity_max: self.bytes(section.get("capacity_max")),
             preferred: self.topologies(request.as_ref(), "preferred"),
         };
-        if let (true, Err(reason)) = (self.source.problems.is_empty(), validation::volume_spec(&spec)) {
+        if let (true, Err(reason)) = (self.source.problems.is_empty(), spec.validate()) {
             self.source.file_problem(&format!("the volume: {reason}"), "`meshctl volume init` writes an example");
         }
         spec

@@ -5,7 +5,7 @@ use hcl_edit::expr::{Expression, Object};
 use hcl_edit::structure::{Attribute, Block, BlockLabel, Body};
 use hcl_edit::visit_mut::VisitMut;
 use hcl_edit::{Decorated, Ident, Spanned};
-use model::job::legacy::{PortNames, RenamedPort};
+use job_validation::legacy::{PortNames, RenamedPort};
 
 /// Renames the ports of a task's networks whose names earlier tasks have taken.
 pub(super) fn rename(task: &mut Block, networks: &mut [Block], names: &mut PortNames) {

@@ -3,13 +3,13 @@
 
 use crate::cluster::state::{ClusterState, NodeState};
 use crate::placement::ports::Ports;
-use model::csi::{self, Claim, Claims, Volumes};
-use model::node::inventory::InventoryUsage;
-use model::scheduling::capacity::{self, DYNAMIC_PORTS, HostPort};
-use model::{
-    AllocId, AllocatedPort, Allocation, CsiVolume, DesiredStatus, Job, JobId, Node, NodeId, NodeResources, OverQuota,
-    QuotaBudget, QuotaUsage,
-};
+use cluster_state::scheduling::capacity;
+use cluster_state::scheduling::claims::{self, Claim, Claims, Volumes};
+use cluster_state::scheduling::inventory::InventoryUsage;
+use cluster_state::{CsiVolume, OverQuota, QuotaBudget, QuotaUsage};
+use model::alloc::resources::{self, HostPort};
+use model::node::inventory::DYNAMIC_PORTS;
+use model::{AllocId, AllocatedPort, Allocation, DesiredStatus, Job, JobId, Node, NodeId, NodeResources};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -149,7 +149,7 @@ impl<'a> ProposedState<'a> {
     /// Whether node and quota have capacity to turn `alloc` into `resized`.
     pub(crate) fn can_resize(&self, alloc: &Allocation, resized: &Allocation) -> bool {
         let Some(node) = self.proposed_node(alloc.node_id) else { return false };
-        let used = node.used().plus(capacity::demand_of(resized)).minus(capacity::demand_of(alloc));
+        let used = node.used().plus(resources::demand_of(resized)).minus(resources::demand_of(alloc));
         let more = QuotaUsage::of(resized).minus(QuotaUsage::of(alloc));
         used.fits_in(node.node().resources) && self.quota.clone().is_none_or(|mut quota| quota.reserve(more).is_ok())
     }
@@ -157,8 +157,8 @@ impl<'a> ProposedState<'a> {
     /// Changes the resources of an allocation that stays on its node.
     pub(crate) fn resize(&mut self, alloc: &Allocation, resized: &Allocation) {
         let delta = self.deltas.entry(alloc.node_id).or_default();
-        delta.added.resources = delta.added.resources.plus(capacity::demand_of(resized));
-        delta.freed.resources = delta.freed.resources.plus(capacity::demand_of(alloc));
+        delta.added.resources = delta.added.resources.plus(resources::demand_of(resized));
+        delta.freed.resources = delta.freed.resources.plus(resources::demand_of(alloc));
         if let Some(quota) = &mut self.quota {
             quota.release(QuotaUsage::of(alloc));
             quota.used = quota.used.plus(QuotaUsage::of(resized));
@@ -208,7 +208,7 @@ impl<'a> ProposedState<'a> {
         let held = self.state.state(alloc.node_id).map(|state| &state.live.usage.inventory);
         let delta = self.deltas.entry(alloc.node_id).or_default();
         change(delta.inventory.get_or_insert_with(|| held.cloned().unwrap_or_default()), alloc);
-        for (id, claim) in csi::claims_of(alloc) {
+        for (id, claim) in claims::claims_of(alloc) {
             let held = self.state.claims.get(&id);
             let claims = self.claims.entry(id).or_insert_with(|| held.cloned().unwrap_or_default());
             change_claims(claims, alloc.id, claim);
@@ -243,13 +243,13 @@ impl NodeDelta {
 
 impl Footprint {
     fn add(&mut self, alloc: &Allocation) {
-        self.resources = self.resources.plus(capacity::demand_of(alloc));
+        self.resources = self.resources.plus(resources::demand_of(alloc));
         self.addresses += u64::from(alloc.task_group().is_some_and(capacity::needs_address));
         self.ports.extend(alloc.ports.iter().map(AllocatedPort::as_host_port));
     }
 
     fn remove(&mut self, alloc: &Allocation) {
-        self.resources = self.resources.minus(capacity::demand_of(alloc));
+        self.resources = self.resources.minus(resources::demand_of(alloc));
         let addresses = u64::from(alloc.task_group().is_some_and(capacity::needs_address));
         self.addresses = self.addresses.saturating_sub(addresses);
         self.ports.retain(|port| alloc.ports.iter().all(|own| own.as_host_port() != *port));

@@ -2,9 +2,10 @@
 //! between evaluations and updated one allocation at a time, instead of being computed for every plan.
 
 use crate::cluster::capacity_index::CapacityIndex;
-use model::csi::{self, Claims};
-use model::scheduling::capacity::Usage;
-use model::{AllocId, Allocation, ClientStatus, CsiVolume, DesiredStatus, Index, JobId, Node, NodeId};
+use cluster_state::CsiVolume;
+use cluster_state::scheduling::capacity::Usage;
+use cluster_state::scheduling::claims::{self, Claims};
+use model::{AllocId, Allocation, ClientStatus, DesiredStatus, Index, JobId, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -116,12 +117,12 @@ impl ClusterState {
         if let Some(alloc) = after.filter(|alloc| alloc.is_live()) {
             self.change_live(alloc.node_id, |live| live.add(alloc));
             self.count(alloc, 1);
-            csi::claims_of(alloc).for_each(|(id, claim)| self.claims.entry(id).or_default().add(alloc.id, claim));
+            claims::claims_of(alloc).for_each(|(id, claim)| self.claims.entry(id).or_default().add(alloc.id, claim));
         }
     }
 
     fn release_volumes(&mut self, alloc: &Allocation) {
-        for (id, _) in csi::claims_of(alloc) {
+        for (id, _) in claims::claims_of(alloc) {
             let Some(claims) = self.claims.get_mut(&id) else { continue };
             claims.remove(alloc.id);
             if claims.is_empty() {

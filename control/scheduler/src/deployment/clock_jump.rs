@@ -1,7 +1,8 @@
 //! Jumps of the wall clock. Deadlines of deployments, drains and disconnected nodes are stored as wall-clock times, and
 //! a jump must not shorten them.
 
-use model::{CLOCK_SLACK, Deployment, DeploymentUpdate, Drain, Timestamp};
+use cluster_state::{Deployment, DeploymentUpdate};
+use model::{CLOCK_SLACK, Drain, Timestamp};
 use std::time::Duration;
 
 /// How long a jump of the clock is taken into account. Hardly anything that was pending before the jump is still
@@ -115,7 +116,8 @@ pub fn clock_agrees_with_majority(now: Timestamp, others: &[Timestamp]) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{DeploymentGroup, DeploymentId, DeploymentStatus, Job, UpdatePolicy};
+    use cluster_state::DeploymentGroup;
+    use model::{DeploymentId, DeploymentStatus, Job, UpdatePolicy};
 
     #[test]
     fn a_jump_counts_until_it_is_reverted_or_expires() {

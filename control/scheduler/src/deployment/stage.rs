@@ -1,7 +1,8 @@
 //! The stage of a group's deployment: whether a deployment watches it, and which changes are allowed now.
 
 use crate::deployment::analysis::failed_analysis;
-use model::{Deployment, DeploymentGroup, DeploymentId, DeploymentStatus, Job, TaskGroup, Timestamp, UpdateOrder};
+use cluster_state::{Deployment, DeploymentGroup};
+use model::{DeploymentId, DeploymentStatus, Job, TaskGroup, Timestamp, UpdateOrder};
 use std::sync::Arc;
 
 /// Which changes are allowed in a group.

@@ -5,9 +5,10 @@ use crate::deployment::analysis::awaits_analysis;
 use crate::feasibility::Feasibility;
 use crate::reconcile::slots::{AllocHistory, Refill, newest_by};
 use crate::reconcile::was_replaced;
+use cluster_state::{Deployment, DeploymentGroup, DeploymentUpdate};
 use model::{
-    AllocDeployment, Allocation, ClientStatus, Deployment, DeploymentGroup, DeploymentStatus, DeploymentUpdate,
-    DesiredStatus, HealthCheck, Job, Node, NodeId, TaskGroup, TaskPhase, Timestamp, UpdatePolicy,
+    AllocDeployment, Allocation, ClientStatus, DeploymentStatus, DesiredStatus, HealthCheck, Job, Node, NodeId,
+    TaskGroup, TaskPhase, Timestamp, UpdatePolicy,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -4,9 +4,10 @@
 use crate::cluster::proposed::ProposedNode;
 use crate::feasibility::constraint::Checker;
 use crate::rank::score;
-use model::csi;
-use model::node::inventory::{InventoryUsage, Unmountable};
-use model::scheduling::capacity::Exhausted;
+use cluster_state::scheduling::capacity::Exhausted;
+use cluster_state::scheduling::claims::{self, VolumeClaimant};
+use cluster_state::scheduling::inventory::InventoryUsage;
+use model::node::inventory::Unmountable;
 use model::{Device, DeviceName, DeviceRequest, GrantedDevice, Grants, Job, Node, Task, TaskGroup, VolumeRequest};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,8 +59,9 @@ impl<'a> InventoryDemand<'a> {
     /// The reasons why the node cannot mount the group's CSI volumes.
     pub(crate) fn unmountable(&self, proposed: &ProposedNode<'_>) -> impl Iterator<Item = String> + use<> {
         let slot = self.slot.unwrap_or_default();
-        let demand = csi::VolumeClaimant { namespace: self.namespace, group: self.group, slot };
-        let reasons = csi::unavailable_volumes(proposed.volumes, proposed.node(), proposed.inventory_usage(), demand);
+        let demand = VolumeClaimant { namespace: self.namespace, group: self.group, slot };
+        let reasons =
+            claims::unavailable_volumes(proposed.volumes, proposed.node(), proposed.inventory_usage(), demand);
         reasons.into_iter().map(|reason| reason.to_string())
     }
 

@@ -5,7 +5,8 @@ use crate::ClusterView;
 use crate::cluster::proposed::{ProposedNode, ProposedState};
 use crate::placement::{PlacementRequest, Rejection};
 use crate::rank::score::{self, Score};
-use model::{Algorithm, Allocation, DesiredStatus, Job, NodeId, ScorePart, TaskGroup};
+use cluster_state::Algorithm;
+use model::{Allocation, DesiredStatus, Job, NodeId, ScorePart, TaskGroup};
 
 /// The result of one node for the next allocation of a group.
 #[derive(Clone, Debug, PartialEq)]

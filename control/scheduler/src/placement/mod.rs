@@ -20,11 +20,12 @@ use crate::rank::Ranking;
 use crate::rank::score::{self, Affinities, Score};
 use crate::rank::spread::PropertySets;
 use crate::reconcile::slots::EmptySlot;
-use model::Algorithm;
-use model::scheduling::capacity::{self, Exhausted};
+use cluster_state::scheduling::capacity::{self, Exhausted};
+use cluster_state::{Algorithm, PlacementFailure};
+use model::alloc::resources;
 use model::{
     AllocatedPort, Allocation, Eligibility, Grants, Job, Node, NodeCounts, NodeId, NodeResources, NodeStatus,
-    PlacementFailure, PlacementMetrics, TaskGroup,
+    PlacementMetrics, TaskGroup,
 };
 use std::collections::BTreeMap;
 
@@ -78,7 +79,7 @@ impl<'a> PlacementRequest<'a> {
             job,
             group,
             group_number: proposed.group_number(&group.name),
-            demand: capacity::demand(group),
+            demand: resources::demand(group),
             feasibility: Feasibility::new(job, group),
             affinities: Affinities::of(job, group),
             algorithm,

@@ -5,7 +5,7 @@ use crate::cluster::proposed::ProposedNode;
 use crate::cluster::state::{ClassId, NodeState};
 use crate::feasibility::Feasibility;
 use crate::placement::{PlacementRequest, count_rejection};
-use model::scheduling::capacity::Exhausted;
+use cluster_state::scheduling::capacity::Exhausted;
 use model::{Node, NodeCounts};
 use std::collections::BTreeMap;
 

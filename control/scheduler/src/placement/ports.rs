@@ -1,7 +1,7 @@
 //! Assigns ports to an allocation: the static ones its group asks for, and free ones for the rest.
 
 use crate::random::Random;
-use model::scheduling::capacity::HostPort;
+use model::alloc::resources::HostPort;
 use model::{AllocatedPort, PortRequest, TaskGroup};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -90,7 +90,7 @@ fn free_port(range: RangeInclusive<u16>, taken: impl Fn(u16) -> bool, random: &m
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::scheduling::capacity::DYNAMIC_PORTS;
+    use model::node::inventory::DYNAMIC_PORTS;
     use model::{ConfigValue, Network, NetworkMode, Plugin, PluginConfig, Task, TaskDriver};
 
     const FREE: [u16; 3] = [20_000, 25_000, 32_000];

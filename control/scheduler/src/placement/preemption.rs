@@ -9,7 +9,8 @@ use crate::cluster::proposed::{ProposedNode, ProposedState};
 use crate::placement::{PlacementRequest, Rejection};
 use crate::random::Random;
 use crate::rank::score;
-use model::{AllocId, Allocation, DesiredStatus, JobId, Node, NodeId, scheduling::capacity};
+use model::alloc::resources;
+use model::{AllocId, Allocation, DesiredStatus, JobId, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -58,7 +59,7 @@ impl Victims {
     }
 
     fn distance(&self, request: &PlacementRequest<'_>, alloc: &Allocation) -> f64 {
-        let (requested, has) = (request.demand, capacity::demand_of(alloc));
+        let (requested, has) = (request.demand, resources::demand_of(alloc));
         let apart = |requested: u64, has: u64| match requested {
             0 => 0.0,
             requested => (requested as f64 - has as f64) / requested as f64,

@@ -1,7 +1,7 @@
 //! Node scores: the mean of several parts, each at most 1.
 
 use crate::feasibility::constraint::{Checker, JobCounts};
-use model::Algorithm;
+use cluster_state::Algorithm;
 use model::{Affinity, Job, Node, NodeResources, TaskGroup};
 
 /// The sum and the number of the parts that apply.

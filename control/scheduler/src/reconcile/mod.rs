@@ -24,11 +24,11 @@ use crate::random::Random;
 use crate::reconcile::job_diff::{GroupChange, group_change};
 use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
 use crate::{ClockJump, ClusterView, RegionalView};
+use cluster_state::{Deployment, PlacementFailure, Plan, PlannedStop, SchedulerSettings};
 use disconnect::{Connectivity, connectivity};
 use model::{
-    AllocDeployment, AllocId, Allocation, ClientStatus, Deployment, DeploymentId, DeploymentStatus, DesiredStatus, Job,
-    JobKind, NodeCounts, NodeId, PlacementFailure, Plan, PlannedStop, SchedulerSettings, TaskGroup, Timestamp,
-    UpdateOrder,
+    AllocDeployment, AllocId, Allocation, ClientStatus, DeploymentId, DeploymentStatus, DesiredStatus, Job, JobKind,
+    NodeCounts, NodeId, TaskGroup, Timestamp, UpdateOrder,
 };
 use preempt::AfterStops;
 use std::collections::BTreeMap;

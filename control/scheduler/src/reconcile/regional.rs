@@ -3,7 +3,8 @@
 use super::{GroupChanges, Reconciler, live_of_job, reconcile};
 use crate::ClusterView;
 use crate::deployment::stage::{GroupUpdate, Stage};
-use model::{Allocation, DesiredStatus, Job, JobRecord, Plan, RolloutPhase, TaskGroup, Timestamp};
+use cluster_state::{JobRecord, Plan};
+use model::{Allocation, DesiredStatus, Job, RolloutPhase, TaskGroup, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

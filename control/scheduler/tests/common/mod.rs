@@ -1,12 +1,14 @@
 //! A cluster for scheduler tests: the real catalog, driven by commands, with a manual clock.
 
 use catalog::Catalog;
+use cluster_state::{
+    Applied, CatalogImage, CertificateAuthority, Command, Deployment, DeploymentUpdate, Envelope, EvalTrigger,
+    Evaluation, FEATURE_LEVEL, Plan, Refusal, SchedulerSettings,
+};
 use model::{
-    AllocId, AllocUpdate, Allocation, Applied, CatalogImage, CertificateAuthority, Check, CheckKind, CheckState,
-    ClientStatus, Command, Deployment, DeploymentUpdate, DriverStatus, Eligibility, Envelope, Epoch, EvalId,
-    EvalTrigger, Evaluation, ExecConfig, FEATURE_LEVEL, Health, Index, Job, JobId, Network, NetworkMode, Node, NodeId,
-    NodeResources, NodeStatus, Plan, PortRequest, Refusal, SchedulerSettings, Service, Task, TaskDriver, TaskGroup,
-    TaskPhase, TaskState, Timestamp,
+    AllocId, AllocUpdate, Allocation, Check, CheckKind, CheckState, ClientStatus, DriverStatus, Eligibility, Epoch,
+    EvalId, ExecConfig, Health, Index, Job, JobId, Network, NetworkMode, Node, NodeId, NodeResources, NodeStatus,
+    PortRequest, Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
 };
 use scheduler::{ClockJump, ClusterState, ClusterView};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,9 +4,9 @@ use super::files::LogFiles;
 use super::{AuditError, AuditLog};
 use crate::raft::{ProposeError, ReadUnavailable, Replica};
 use audit::{Entry, Head};
-use model::Command;
-use model::cluster::audit::AuditCheckpoint;
-use model::features::AUDIT_CHECKPOINTS;
+use cluster_state::Command;
+use cluster_state::cluster::audit::AuditCheckpoint;
+use cluster_state::features::AUDIT_CHECKPOINTS;
 use std::sync::Arc;
 
 #[derive(Debug, thiserror::Error)]

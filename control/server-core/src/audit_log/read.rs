@@ -3,7 +3,7 @@
 use super::files::{Contents, LogFiles, first_line, read_range, unless_missing};
 use super::{AuditError, AuditLog};
 use audit::{BackwardLines, Found, Head, LINE_BYTES_MAX, Search, Time, Verification, Verifier, head_of, header_of};
-use model::cluster::audit::AuditCheckpoint;
+use cluster_state::cluster::audit::AuditCheckpoint;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::ops::ControlFlow;

@@ -3,6 +3,7 @@
 use crate::data_dir::DataDir;
 use crate::raft::{ReadUnavailable, Replica};
 use crate::util::ErrorChain;
+use cluster_state::Refusal;
 use parking_lot::Mutex;
 use pki::{CertificateAuthority, LiveCredentials, SealKey};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub struct Pki {
 pub enum CaError {
     #[error(transparent)]
     Read(#[from] ReadUnavailable),
-    #[error("{}", model::Refusal::NotBootstrapped)]
+    #[error("{}", Refusal::NotBootstrapped)]
     NotBootstrapped,
     #[error(transparent)]
     Seal(#[from] pki::SealError),
@@ -90,7 +91,7 @@ impl From<CaError> for Status {
 }
 
 /// SHA-256 of the certificate, by which join tokens refer to an authority.
-pub fn digest(authority: &model::CertificateAuthority) -> [u8; 32] {
+pub fn digest(authority: &cluster_state::CertificateAuthority) -> [u8; 32] {
     pki::sha256(&authority.certificate_der)
 }
 

@@ -139,7 +139,7 @@ pub fn trust_domain(catalog: &Catalog) -> String {
 /// Who may connect to whom. As in Consul, connections that no intention matches follow the ACLs' default policy.
 pub fn rules(callers: &Callers, catalog: &Catalog) -> ConnectRules {
     ConnectRules::new(
-        catalog.mesh().intentions().map(AsRef::as_ref),
+        catalog.mesh().intentions().map(|intention| intention.rule()),
         !callers.enforcement(catalog).consul.denies_by_default(),
     )
 }
@@ -147,7 +147,7 @@ pub fn rules(callers: &Callers, catalog: &Catalog) -> ConnectRules {
 /// The rules that nodes apply to connections to this service.
 pub fn rules_of_service(callers: &Callers, catalog: &Catalog, service: &str) -> ConnectRules {
     if is_only_encrypted(catalog, service) {
-        return ConnectRules::new(catalog.mesh().intentions().map(AsRef::as_ref), true);
+        return ConnectRules::new(catalog.mesh().intentions().map(|intention| intention.rule()), true);
     }
     rules(callers, catalog)
 }
@@ -164,7 +164,8 @@ fn is_only_encrypted(catalog: &Catalog, service: &str) -> bool {
 mod tests {
     use super::*;
     use crate::state::fixtures::{alloc, node};
-    use model::{CatalogImage, ConfigEntry, Connect, Gateway, Index, Job, JobId, MeshState, Service, TaskGroup};
+    use cluster_state::{CatalogImage, MeshState};
+    use model::{ConfigEntry, Connect, Gateway, Index, Job, JobId, Service, TaskGroup};
     use std::sync::Arc;
 
     #[test]
@@ -208,7 +209,7 @@ mod tests {
         let port = |to: u16| model::AllocatedPort { label: to.to_string(), host_port: to, to, address: None };
         let (address, ports) = (Some([10, 64, 0, 2].into()), (9001..=9004).map(port).collect());
         let alloc = Allocation { address, ports, ..alloc(1, &job, &node(1)) };
-        let mut rollout = model::Rollout::default();
+        let mut rollout = cluster_state::Rollout::default();
         rollout.stages.set(model::MeshScope::Cluster, Some(model::MtlsStage::Strict));
         rollout.stages.set(model::MeshScope::Service("off".to_owned()), Some(model::MtlsStage::Off));
         let catalog = Catalog::from_image(CatalogImage {

@@ -5,8 +5,9 @@ use super::ca::{self, CaError};
 use crate::clock;
 use crate::raft::ProposeError;
 use crate::util::ErrorChain;
+use cluster_state::{Command, JoinToken};
 use http_util::HttpError;
-use model::{Command, JoinToken, Role, Timestamp};
+use model::{Role, Timestamp};
 use pki::Token;
 use std::time::Duration;
 

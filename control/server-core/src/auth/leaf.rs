@@ -84,9 +84,9 @@ impl Pki {
 mod tests {
     use super::*;
     use crate::state::fixtures::{alloc, node};
+    use cluster_state::{CatalogImage, SigningKey};
     use model::acl::Api;
-    use model::{CatalogImage, ExecConfig, Job, JobId, NativeService, Service, Task, TaskDriver, TaskGroup};
-    use model::{Index, SigningKey, Timestamp};
+    use model::{ExecConfig, Index, Job, JobId, NativeService, Service, Task, TaskDriver, TaskGroup, Timestamp};
     use pki::{CertificateAuthority, Credentials, KeyAndRequest, Signer};
     use std::sync::Arc;
 

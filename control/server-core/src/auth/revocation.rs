@@ -6,7 +6,8 @@
 use crate::raft::Replica;
 use crate::state::watch::Topic;
 use catalog::Catalog;
-use model::{JoinToken, NodeId, Role, Table, Timestamp};
+use cluster_state::{JoinToken, Table};
+use model::{NodeId, Role, Timestamp};
 use std::sync::Arc;
 
 /// The message for a revoked node.

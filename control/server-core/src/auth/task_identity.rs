@@ -6,7 +6,7 @@ use super::node_scope::{job_of, may_read};
 use super::variables::holds_ingress_keys;
 use acl::{Kind, Permission, Verb};
 use catalog::Catalog;
-use model::acl::{AclPolicy, TaskScope};
+use cluster_state::acl::{AclPolicy, TaskScope};
 use model::{AllocId, Allocation, Timestamp, WorkloadIdentity};
 use pki::UnverifiedToken;
 use serde::Deserialize;
@@ -163,7 +163,8 @@ mod tests {
     use crate::state::fixtures::alloc;
     use crate::state::fixtures::node;
     use acl::Capability;
-    use model::{CatalogImage, ClientStatus, Index, Job, JobId, SigningKey, TaskGroup};
+    use cluster_state::{CatalogImage, SigningKey};
+    use model::{ClientStatus, Index, Job, JobId, TaskGroup};
     use pki::Signer;
     use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! Encryption of variables. The items are encrypted with the servers' key and bound to their path,
 //! so that they cannot be substituted for those of another variable.
 
-use model::Variable;
+use cluster_state::Variable;
 use pki::SealKey;
 use std::collections::BTreeMap;
 

@@ -8,12 +8,10 @@ use crate::clock;
 use crate::raft::{ProposeError, ReadUnavailable, Replica};
 use crate::util::ErrorChain;
 use catalog::Catalog;
+use cluster_state::{Command, SigningKey, SigningKeyChange};
 use futures::future::BoxFuture;
 use http_util::HttpError;
-use model::{
-    AccessorId, Allocation, Command, Index, Node, SigningKey, SigningKeyChange, Task, Timestamp, VaultAccess,
-    WorkloadIdentity,
-};
+use model::{AccessorId, Allocation, Index, Node, Task, Timestamp, VaultAccess, WorkloadIdentity};
 use pki::{SealKey, Signer};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -280,7 +278,7 @@ impl Bearer<'_> {
             ("vault.role", vault.role),
         ];
         let values = values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        model::job::environment::interpolate(text, &values, &BTreeMap::new())
+        model::interpolation::interpolate(text, &values, &BTreeMap::new())
     }
 }
 

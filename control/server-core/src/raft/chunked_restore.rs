@@ -3,7 +3,8 @@
 
 use crate::state::evals;
 use catalog::Catalog;
-use model::{CatalogImage, Command, Envelope, EvalId, EvalTrigger, Evaluation, PendingRestore, RestoreStep, Timestamp};
+use cluster_state::{CatalogImage, Command, Envelope, EvalTrigger, Evaluation, PendingRestore, RestoreStep};
+use model::{EvalId, Timestamp};
 use std::io;
 use std::io::Read;
 use std::sync::Arc;

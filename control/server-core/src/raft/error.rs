@@ -1,8 +1,8 @@
 //! Why a write or a consistent read failed, and the HTTP status of each cause.
 
 use axum::http::StatusCode;
+use cluster_state::Refusal;
 use http_util::HttpError;
-use model::Refusal;
 use tonic::Status;
 
 #[derive(Debug, thiserror::Error)]

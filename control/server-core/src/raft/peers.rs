@@ -254,7 +254,7 @@ pub fn unknown_address() -> tonic::Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, ServerRecord};
+    use cluster_state::{CatalogImage, ServerRecord};
     use pki::{CertificateAuthority, Credentials, KeyAndRequest, Subject};
 
     fn at(last: u8) -> SocketAddr {

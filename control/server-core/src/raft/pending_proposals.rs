@@ -89,7 +89,7 @@ impl Drop for PendingProposal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{Applied, Refusal};
+    use cluster_state::{Applied, Refusal};
 
     #[test]
     fn each_proposal_gets_its_own_first_outcome() {

@@ -8,8 +8,9 @@ use super::replica::RETRY_DELAY;
 use super::{ProposeError, Replica};
 use crate::{clock, housekeeping};
 use catalog::Catalog;
+use cluster_state::{Applied, Command, Envelope, Refusal, RestoreStep, features};
 use futures::future::BoxFuture;
-use model::{Applied, Command, Envelope, Index, Refusal, RestoreStep, ServerId, features};
+use model::{Index, ServerId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -397,7 +398,8 @@ fn status_of_propose(error: consensus::ProposeError) -> Status {
 mod tests {
     use super::*;
     use crate::state::evals;
-    use model::{EvalTrigger, Job};
+    use cluster_state::EvalTrigger;
+    use model::Job;
 
     #[test]
     fn jobs_and_keys_may_exceed_the_size_limit_of_other_commands() {

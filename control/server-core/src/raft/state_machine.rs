@@ -6,8 +6,9 @@ use super::pending_proposals::PendingProposals;
 use crate::state::events::Events;
 use crate::state::watch::Watches;
 use catalog::Catalog;
+use cluster_state::{Command, Envelope, FEATURE_LEVEL};
 use consensus::{RestoreError, SnapshotWriter, StateMachine};
-use model::{Command, Envelope, Index};
+use model::Index;
 use std::io::Read;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -80,11 +81,10 @@ impl StateMachine for CatalogMachine {
 
     fn restore(&mut self, _index: u64, state: &mut dyn Read) -> Result<(), RestoreError> {
         let image = wire::snapshot::read(state).map_err(|error| RestoreError { reason: error.to_string() })?;
-        if image.feature_level > model::FEATURE_LEVEL {
+        if image.feature_level > FEATURE_LEVEL {
             let reason = format!(
                 "the snapshot has feature level {}, but this server supports {} at most",
-                image.feature_level,
-                model::FEATURE_LEVEL
+                image.feature_level, FEATURE_LEVEL
             );
             return Err(RestoreError { reason });
         }
@@ -103,7 +103,7 @@ impl StateMachine for CatalogMachine {
 enum UnsupportedCommand {
     #[error(transparent)]
     Decode(#[from] wire::command::DecodeError),
-    #[error("feature level {0} is not supported, the maximum is {max}", max = model::FEATURE_LEVEL)]
+    #[error("feature level {0} is not supported, the maximum is {max}", max = FEATURE_LEVEL)]
     FeatureLevel(u32),
 }
 
@@ -112,9 +112,7 @@ enum UnsupportedCommand {
 fn decode(data: &[u8]) -> Result<Envelope, UnsupportedCommand> {
     let envelope = wire::command::decode(data)?;
     match envelope.command {
-        Command::SetFeatureLevel { level } if level > model::FEATURE_LEVEL => {
-            Err(UnsupportedCommand::FeatureLevel(level))
-        }
+        Command::SetFeatureLevel { level } if level > FEATURE_LEVEL => Err(UnsupportedCommand::FeatureLevel(level)),
         _ => Ok(envelope),
     }
 }
@@ -129,12 +127,13 @@ pub fn halt_process(reason: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, Timestamp};
+    use cluster_state::CatalogImage;
+    use model::Timestamp;
     use parking_lot::Mutex;
 
     #[test]
     fn a_command_of_a_newer_release_halts_the_server_and_changes_nothing() {
-        let newer = model::FEATURE_LEVEL + 1;
+        let newer = cluster_state::FEATURE_LEVEL + 1;
         for (feature_level, level) in [(newer, 1), (1, newer)] {
             let message = Arc::new(Mutex::new(String::new()));
             let halt = Arc::clone(&message);
@@ -156,7 +155,7 @@ mod tests {
             wire::snapshot::write(&image, &mut bytes).unwrap();
             machine.restore(1, &mut &bytes[..])
         };
-        assert!(restore(model::FEATURE_LEVEL).is_ok());
-        assert!(restore(model::FEATURE_LEVEL + 1).unwrap_err().reason.contains("at most"));
+        assert!(restore(cluster_state::FEATURE_LEVEL).is_ok());
+        assert!(restore(cluster_state::FEATURE_LEVEL + 1).unwrap_err().reason.contains("at most"));
     }
 }

@@ -2,7 +2,8 @@
 
 use crate::clock;
 use catalog::Catalog;
-use model::{EvalId, EvalTrigger, Evaluation, Job, JobId, NodeId};
+use cluster_state::{EvalTrigger, Evaluation};
+use model::{EvalId, Job, JobId, NodeId};
 use std::collections::BTreeSet;
 
 pub fn for_job(job: &Job, trigger: EvalTrigger) -> Evaluation {

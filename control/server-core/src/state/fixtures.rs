@@ -1,8 +1,9 @@
 //! Catalog records for unit tests, including those of `http-api`.
 
+use cluster_state::JobRecord;
 use model::{
-    AllocId, Allocation, ClientStatus, Eligibility, Epoch, EvalId, Index, Job, JobRecord, Node, NodeId, NodeResources,
-    NodeStatus, Timestamp,
+    AllocId, Allocation, ClientStatus, Eligibility, Epoch, EvalId, Index, Job, Node, NodeId, NodeResources, NodeStatus,
+    Timestamp,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,7 +2,8 @@
 //! affects, even if there are thousands of others.
 
 use catalog::{Batch, Catalog, Change, Row};
-use model::{Allocation, Instance, JobId, NodeId, Table};
+use cluster_state::Table;
+use model::{Allocation, Instance, JobId, NodeId};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -242,8 +243,9 @@ fn names(row: &Row<Arc<Vec<Instance>>>) -> impl Iterator<Item = &str> {
 mod tests {
     use super::*;
     use crate::state::fixtures;
+    use cluster_state::{CatalogImage, KvEntry};
     use futures::FutureExt;
-    use model::{CatalogImage, ClientStatus, DesiredStatus, Index, Job, KvEntry, TaskGroup};
+    use model::{ClientStatus, DesiredStatus, Index, Job, TaskGroup};
 
     fn with_key(index: u64, key: &str) -> Catalog {
         let (created_at_index, modified_at_index) = (Index(index), Index(index));

@@ -2,8 +2,9 @@
 
 use super::store::{self, Record, Source, Store, item};
 use catalog::Catalog;
+use cluster_state::{Table, Variable};
 use model::namespace::DEFAULT;
-use model::{Index, NodeId, NodeStatus, Table, Variable};
+use model::{Index, NodeId, NodeStatus};
 use parking_lot::Mutex;
 use server_core::auth::revocation::{REVOKED, is_revoked};
 use server_core::auth::variables::{self, SUPPLIED_PREFIX};

@@ -8,8 +8,9 @@
 //! | `meshctl/acme/account` | `default` | the leader | no |
 
 use catalog::Catalog;
+use cluster_state::{Command, Variable, VariableChange};
+use model::Index;
 use model::namespace::DEFAULT;
-use model::{Command, Index, Variable, VariableChange};
 use pki::SealKey;
 use pki::external::leaf::{Leaf, LeafError};
 use server_core::auth::variables::{self, ACME_PREFIX, MANAGED_PREFIX, SUPPLIED_PREFIX};

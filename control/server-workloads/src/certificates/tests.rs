@@ -8,8 +8,9 @@ use super::plan::plan;
 use super::store::{Items, Record, SupplyError, check_supplied, items, segment};
 use super::vault::{certificate_in, copied};
 use catalog::Catalog;
+use cluster_state::{CatalogImage, KvEntry, Namespace, Variable};
 use config::IssuedHosts;
-use model::{CatalogImage, Index, KvEntry, Namespace, Timestamp, Variable};
+use model::{Index, Timestamp};
 use pki::SealKey;
 use pki::external::leaf::Leaf;
 use serde_json::json;
@@ -253,7 +254,7 @@ fn any_name_becomes_a_valid_and_distinct_path() {
     let segments = ["a.test", "a_test", "a test", "atest", "é", &long, &format!("{long}b")].map(segment);
     assert_eq!(segments[0], "a_test");
     for segment in &segments {
-        assert_eq!(model::store::path_problem(&format!("meshctl/managed/vault-pki/{segment}")), None);
+        assert_eq!(cluster_state::store::path_problem(&format!("meshctl/managed/vault-pki/{segment}")), None);
         assert_eq!(segments.iter().filter(|other| *other == segment).count(), 1);
     }
 }

@@ -148,7 +148,8 @@ impl RoutingHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, Index};
+    use cluster_state::CatalogImage;
+    use model::Index;
     use server_core::state::watch::Watches;
     use tokio::time::{Instant, sleep};
 

@@ -1,8 +1,9 @@
 //! Changes of a node's status, with the evaluations that they cause.
 
 use catalog::Catalog;
+use cluster_state::{Command, EvalTrigger, Refusal};
 use futures::future::join_all;
-use model::{Command, EvalTrigger, Node, NodeId, NodeStatus, NodeStatusChange, Refusal};
+use model::{Node, NodeId, NodeStatus, NodeStatusChange};
 use server_core::auth::revocation;
 use server_core::raft::{ProposeError, Replica};
 use server_core::state::evals;

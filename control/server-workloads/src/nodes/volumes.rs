@@ -10,13 +10,11 @@ use super::tunnels::Tunnels;
 use axum::body::Body;
 use axum::http::{Request, header};
 use catalog::Catalog;
+use cluster_state::scheduling::claims::Volumes;
+use cluster_state::{Command, CsiVolume, EvalStatus, EvalTrigger, Evaluation, VolumeChange};
 use futures::future::BoxFuture;
 use http_util::HttpError;
-use model::csi::Volumes;
-use model::{
-    Command, CsiController, CsiVolume, EvalStatus, EvalTrigger, Evaluation, Job, MountOptions, Node, NodeId,
-    NodeStatus, Task, TaskGroup, VolumeChange, VolumeRequest,
-};
+use model::{CsiController, Job, MountOptions, Node, NodeId, NodeStatus, Task, TaskGroup, VolumeRequest};
 use nomad_api::storage::{ControllerRequest, ControllerResponse, Usage};
 use pki::SealKey;
 use server_core::auth::node_scope::alloc_of;
@@ -300,8 +298,8 @@ pub fn open_secrets(key: &SealKey, volume: &CsiVolume) -> Result<Secrets, Secret
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::csi::{CsiPlugin, CsiRole, CsiService};
-    use model::{CatalogImage, ExecConfig, TaskDriver};
+    use cluster_state::CatalogImage;
+    use model::{CsiPlugin, CsiRole, CsiService, ExecConfig, TaskDriver};
     use server_core::state::fixtures::alloc;
     use server_core::state::fixtures::node;
 

@@ -2,8 +2,9 @@
 
 use super::cron::{CronSchedule, counts_from};
 use catalog::Catalog;
+use cluster_state::{Command, EvalTrigger};
 use futures::future::BoxFuture;
-use model::{Command, EvalTrigger, Job, JobId, Parameterized, PayloadRule, Timestamp, validation};
+use model::{Job, JobId, Parameterized, PayloadRule, Timestamp, validation};
 use server_core::clock;
 use server_core::raft::Replica;
 use server_core::state::evals;
@@ -187,8 +188,8 @@ fn check(rule: &Parameterized, dispatch: &Dispatch) -> Result<(), DispatchError>
         }
         _ => {}
     }
-    if dispatch.payload.len() > validation::PAYLOAD_BYTES_MAX {
-        let (bytes, limit) = (dispatch.payload.len(), validation::PAYLOAD_BYTES_MAX);
+    if dispatch.payload.len() > job_validation::PAYLOAD_BYTES_MAX {
+        let (bytes, limit) = (dispatch.payload.len(), job_validation::PAYLOAD_BYTES_MAX);
         return Err(DispatchError::PayloadTooLarge { bytes, limit });
     }
     if !dispatch.id_prefix.is_empty() {
@@ -265,7 +266,7 @@ mod tests {
             let eval = evals::for_job(&child, EvalTrigger::PeriodicJob);
             let evals = if running { vec![Arc::new(eval)] } else { Vec::new() };
             let jobs = vec![record(job), record(child)];
-            Catalog::from_image(model::CatalogImage { jobs, evals, ..Default::default() })
+            Catalog::from_image(cluster_state::CatalogImage { jobs, evals, ..Default::default() })
         };
         let launched = |overlap, running, secs| {
             let commands =

@@ -6,7 +6,8 @@
 
 use super::plan_chunks;
 use super::planner::Planner;
-use model::{Allocation, Command, Envelope, Job, Plan};
+use cluster_state::{Command, Envelope, Plan};
+use model::{Allocation, Job};
 use server_core::clock;
 use server_core::raft::{COMMAND_BYTES_MAX, PlannedRegistration, RegistrationPlanner};
 use std::sync::Arc;

@@ -32,8 +32,8 @@ pub use job_kinds::{JobKinds, UnknownScheduler};
 pub use view::{explain, state_of};
 
 use catalog::Catalog;
+use cluster_state::{Command, EvalStatus, EvalTrigger, Evaluation, Table};
 use futures::future::BoxFuture;
-use model::{Command, EvalStatus, EvalTrigger, Evaluation, Table};
 use parking_lot::Mutex;
 use planner::Planner;
 use server_core::clock::{self, WallClock};

@@ -1,7 +1,7 @@
 //! Splits plans into commands. A plan that is too large for one log entry is proposed in chunks, the last of which
 //! concludes the evaluation.
 
-use model::{Command, Evaluation, Plan};
+use cluster_state::{Command, Evaluation, Plan};
 use server_core::state::evals::new_eval;
 
 /// Maximum number of stops, in-place updates and placements in one command; some hundred kilobytes.
@@ -72,7 +72,8 @@ pub(super) fn command(plan: Plan, eval: &Evaluation) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{AllocId, EvalId, Index, JobId, PlannedStop, Timestamp};
+    use cluster_state::PlannedStop;
+    use model::{AllocId, EvalId, Index, JobId, Timestamp};
 
     fn plan(stops: u128, in_place: u128) -> Plan {
         let id = AllocId::from_random;

@@ -3,8 +3,9 @@
 //! move, and how much at once.
 
 use catalog::Catalog;
+use cluster_state::{Command, EvalTrigger, Evaluation, Rebalance};
 use futures::future::BoxFuture;
-use model::{AllocId, Command, EvalTrigger, Evaluation, JobId, NodeId, Rebalance};
+use model::{AllocId, JobId, NodeId};
 use scheduler::Move;
 use server_core::clock;
 use server_core::raft::Replica;

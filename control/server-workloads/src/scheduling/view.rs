@@ -3,11 +3,10 @@
 
 use broker::{Capacity, Class, Interest};
 use catalog::{Catalog, Change, Row};
-use model::scheduling::capacity::{demand_of, exceeded};
-use model::{
-    Allocation, Constraint, DesiredStatus, EvalStatus, EvalTrigger, Evaluation, Job, JobId, Node, NodeId, Plan,
-    TaskGroup, Timestamp,
-};
+use cluster_state::scheduling::capacity::exceeded;
+use cluster_state::{EvalStatus, EvalTrigger, Evaluation, Plan};
+use model::alloc::resources::demand_of;
+use model::{Allocation, Constraint, DesiredStatus, Job, JobId, Node, NodeId, TaskGroup, Timestamp};
 use scheduler::{ClusterState, ClusterView, GroupChanges, RegionalView};
 use server_core::auth::ca::CERTIFICATE_UNTIL;
 use server_core::clock::ClockReading;
@@ -314,7 +313,7 @@ fn names_single_nodes(job: &Job, groups: &[&TaskGroup]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::CatalogImage;
+    use cluster_state::CatalogImage;
 
     #[test]
     fn a_plan_covers_due_evaluations_but_not_delayed_ones() {

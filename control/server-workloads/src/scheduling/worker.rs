@@ -4,10 +4,8 @@
 use super::planner::{Planner, ThreadPermit};
 use super::{follow_up, mark_failed, plan_chunks, with_requests_of};
 use catalog::Catalog;
-use model::{
-    AllocId, Allocation, Applied, Command, EvalId, EvalStatus, EvalTrigger, Evaluation, Index, PlacementFailure, Plan,
-    Refusal,
-};
+use cluster_state::{Applied, Command, EvalStatus, EvalTrigger, Evaluation, PlacementFailure, Plan, Refusal};
+use model::{AllocId, Allocation, EvalId, Index};
 use server_core::clock::{self, ClockReading};
 use server_core::raft::ProposeError;
 use server_core::state::evals::new_eval;
@@ -262,7 +260,8 @@ fn after_failure(catalog: &Catalog, eval: &Evaluation, failure: &Failure) -> Vec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, JobId, Timestamp};
+    use cluster_state::CatalogImage;
+    use model::{JobId, Timestamp};
     use server_core::state::evals::new_eval;
 
     #[test]

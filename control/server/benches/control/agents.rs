@@ -1,6 +1,7 @@
 //! Simulated agents that run nothing: they hold sessions, record what they receive, and report allocations on demand.
 
 use crate::support::{self, FakeAgent};
+use cluster_state::FEATURE_LEVEL;
 use model::{AllocId, Allocation, NodeId, NodeResources, Role, RoutingSnapshot};
 use serde_json::json;
 use server::Server;
@@ -45,7 +46,7 @@ impl Fleet {
             let node = model::Node { address, resources, ..support::node(id, &name, 1) };
             let address = server.rpc_address();
             let start = async move {
-                let session = FakeAgent::open_at_level(model::FEATURE_LEVEL, address, &credentials, node).await;
+                let session = FakeAgent::open_at_level(FEATURE_LEVEL, address, &credentials, node).await;
                 Agent::start(session.unwrap())
             };
             agents.push(elsewhere.spawn(start).await.unwrap());
@@ -150,7 +151,7 @@ pub async fn idle_sessions(server: &Server, count: u128) -> JoinSet<()> {
             let pool = "idle".to_owned();
             let node = model::Node { address: address_of_node, pool, ..support::node(id, &name, 1) };
             let every = std::time::Duration::from_secs(5);
-            FakeAgent::open_beating(every, model::FEATURE_LEVEL, address, &credentials, node).await.unwrap()
+            FakeAgent::open_beating(every, FEATURE_LEVEL, address, &credentials, node).await.unwrap()
         })
     };
     let mut sessions = JoinSet::new();

@@ -16,9 +16,8 @@ mod support;
 
 use bench_report::{Parts, Report, Row, Series};
 use cluster::{Cluster, keep_nodes_ready, propose};
-use model::{
-    Command, Epoch, EvalId, EvalTrigger, Evaluation, JobId, Node, NodeId, NodeResources, NodeStatus, Timestamp,
-};
+use cluster_state::{Command, EvalTrigger, Evaluation};
+use model::{Epoch, EvalId, JobId, Node, NodeId, NodeResources, NodeStatus, Timestamp};
 use replay::{Replay, Spent};
 use serde_json::{Value, json};
 use server::Server;

@@ -2,10 +2,8 @@
 //! and applying the two commands. Three servers in one process need at least three times the latter.
 
 use catalog::{Catalog, Change, Feed, Row};
-use model::{
-    BootstrapRecord, CatalogImage, CertificateAuthority, Command, Envelope, Index, Job, Node, Resources, Timestamp,
-};
-use model::{ExecConfig, Task, TaskDriver, TaskGroup};
+use cluster_state::{BootstrapRecord, CatalogImage, CertificateAuthority, Command, Envelope, FEATURE_LEVEL};
+use model::{ExecConfig, Index, Job, Node, Resources, Task, TaskDriver, TaskGroup, Timestamp};
 use scheduler::{ClusterState, ClusterView};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,7 +37,7 @@ impl Replay {
         let authority = CertificateAuthority { certificate_der: Vec::new(), sealed_key: Vec::new() };
         let (alloc_range, vip_range) = ("10.64.0.0/11".parse().unwrap(), "10.43.0.0/16".parse().unwrap());
         let founding = Some(BootstrapRecord { authority, alloc_range, vip_range });
-        let (index, feature_level) = (Index(1), model::FEATURE_LEVEL);
+        let (index, feature_level) = (Index(1), FEATURE_LEVEL);
         let nodes = nodes.into_iter().map(Arc::new).collect();
         let catalog = Catalog::from_image(CatalogImage {
             index,
@@ -66,7 +64,7 @@ impl Replay {
     }
 
     fn apply(&mut self, command: Command, spent: &mut Spent) {
-        let bytes = wire::command::encode(&Envelope { proposed_at: NOW, feature_level: model::FEATURE_LEVEL, command });
+        let bytes = wire::command::encode(&Envelope { proposed_at: NOW, feature_level: FEATURE_LEVEL, command });
         let began = Instant::now();
         let envelope = wire::command::decode(&bytes).unwrap();
         spent.read += began.elapsed();

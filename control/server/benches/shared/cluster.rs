@@ -1,7 +1,8 @@
 //! The cluster that the benchmarks measure: servers in this process, connected by Raft with fsync and mTLS.
 
 use crate::support;
-use model::{Command, Envelope, Role, Timestamp};
+use cluster_state::{Command, Envelope};
+use model::{Role, Timestamp};
 use pki::Credentials;
 use server::{Mode, Server, ServerConfig, Timing};
 use std::time::Duration;

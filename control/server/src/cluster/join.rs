@@ -4,7 +4,8 @@ use super::membership::Membership;
 use super::trust::JoinTrust;
 use crate::config::is_valid_name;
 use catalog::Catalog;
-use model::{Command, JoinToken, NodeId, NodeStatus, Refusal, Role, ServerId, ServerRecord, Timestamp};
+use cluster_state::{Command, JoinToken, Refusal, ServerRecord};
+use model::{NodeId, NodeStatus, Role, ServerId, Timestamp};
 use pki::{ExpiredIdentity, SignError, Subject, Token, TokenError};
 use server_core::auth::ca::{self, CERTIFICATE_UNTIL, CaError, unix_seconds};
 use server_core::auth::{Pki, revocation};
@@ -350,7 +351,7 @@ impl From<JoinError> for Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{BootstrapRecord, CatalogImage, CertificateAuthority};
+    use cluster_state::{BootstrapRecord, CatalogImage, CertificateAuthority};
     use pki::KeyAndRequest;
 
     #[test]

@@ -1,7 +1,7 @@
 //! The calling side of the Join RPC: how a new server requests admission to an existing cluster.
 
 use crate::config::ServerConfig;
-use model::ServerRecord;
+use cluster_state::{FEATURE_LEVEL, ServerRecord};
 use pki::{KeyAndRequest, SERVER_NAME, SealKey, SignError, Token, TokenError};
 use rustls_pki_types::CertificateDer;
 use server_core::data_dir::{Peer, ServerFile, StoredCredentials};
@@ -90,7 +90,7 @@ async fn request_from(
         role: pb::Role::Server.into(),
         rpc_address: Some(rpc_advertise.to_string()),
         node_id: None,
-        feature_level: model::FEATURE_LEVEL,
+        feature_level: FEATURE_LEVEL,
         former_certificate_pem: None,
     };
     let reply = call(address, &ca, request).await?;

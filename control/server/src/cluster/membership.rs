@@ -3,11 +3,12 @@
 //! The catalog's list of servers is the desired state, and the leader adjusts Raft's membership to
 //! it (`leader::raft_membership`). So a removal is a command, which a later leader completes if necessary.
 
+use cluster_state::{Command, FEATURE_LEVEL, Refusal, ServerRecord};
 use consensus::{ChangeError, MembershipChange, PeerState, Role};
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use http_util::HttpError;
-use model::{Command, Index, Refusal, ServerId, ServerRecord};
+use model::{Index, ServerId};
 use parking_lot::Mutex;
 use server_core::auth::Pki;
 use server_core::clock::WallClock;
@@ -283,7 +284,7 @@ impl Membership {
         pb::ServerHello {
             id: self.replica.id().0,
             version: model::VERSION.to_owned(),
-            feature_level: model::FEATURE_LEVEL,
+            feature_level: FEATURE_LEVEL,
             applied: self.replica.raft().status().applied,
             authorities: credentials.ca_digests().into_iter().map(Vec::from).collect(),
             is_of_first_authority: credentials.is_issued_by_active_ca(),

@@ -5,7 +5,8 @@
 
 use super::regions::{RegionError, Regions};
 use catalog::Catalog;
-use model::{EvalTrigger, Job, JobId, Multiregion, RolloutId};
+use cluster_state::EvalTrigger;
+use model::{Job, JobId, Multiregion, RolloutId};
 use multiregion::{Decision, Peers, Question, Report};
 use parking_lot::Mutex;
 use server_core::raft::Replica;

@@ -10,9 +10,9 @@ use super::introduction::{Introduction, introduce};
 use super::join::JoinGate;
 use crate::joiner::{JoinPeerError, Joiner};
 use catalog::Catalog;
+use cluster_state::CatalogImage;
+use cluster_state::acl::AclRecords;
 use http_util::host::is_own_address;
-use model::CatalogImage;
-use model::acl::AclRecords;
 use server_core::util::ErrorChain;
 use std::net::SocketAddr;
 

@@ -1,8 +1,8 @@
 //! Autopilot: decides which servers are healthy, which learner becomes a voter, and which dead server is removed. This
 //! module only makes the decisions; [`super::raft_membership`] carries them out.
 
+use cluster_state::Autopilot;
 use consensus::PeerState;
-use model::Autopilot;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::pb::ServerHealth;

@@ -7,9 +7,10 @@
 
 use crate::cluster::membership::Membership;
 use axum::http::StatusCode;
+use cluster_state::{CaChange, CaRotation, CertificateAuthority, Command, RotationStage, Table};
 use futures::future::join_all;
 use http_util::HttpError;
-use model::{CaChange, CaRotation, Command, NodeId, NodeStatus, RotationStage, Table};
+use model::{NodeId, NodeStatus};
 use server_core::auth::Pki;
 use server_core::auth::ca::{self, CaError};
 use server_core::clock;
@@ -79,7 +80,7 @@ impl CaRotator {
         let next = self.pki.authority().await?.successor()?;
         let cross_certificate_der = next.cross_certificate_der().map(|der| der.to_vec()).unwrap_or_default();
         let sealed_key = self.pki.seal().seal(next.key_der())?;
-        let next = model::CertificateAuthority { certificate_der: next.certificate_der().to_vec(), sealed_key };
+        let next = CertificateAuthority { certificate_der: next.certificate_der().to_vec(), sealed_key };
         self.replica.propose(Command::ChangeCa(CaChange::Announce { next, cross_certificate_der })).await?;
         tracing::warn!("CA rotation started");
         Ok(())

@@ -1,7 +1,7 @@
 //! Promotes or reverts deployments by the traffic of their canaries. `scheduler` decides; this gives it the metrics.
 
 use catalog::Catalog;
-use model::{Command, Deployment, EvalTrigger};
+use cluster_state::{Command, Deployment, EvalTrigger};
 use scheduler::{Analysis, Served};
 use server_core::raft::Replica;
 use server_core::state::evals::new_eval;

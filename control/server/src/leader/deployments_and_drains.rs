@@ -2,10 +2,9 @@
 //! passed or a node has reported something; they are derived from a snapshot and the time.
 
 use catalog::Catalog;
-use model::{
-    Allocation, Command, Deployment, DesiredStatus, Drain, Eligibility, EvalStatus, EvalTrigger, Evaluation, Index,
-    Job, JobId, JobKind, Node, NodeId, Timestamp,
-};
+use cluster_state::{Command, Deployment, EvalStatus, EvalTrigger, Evaluation};
+use model::job::DEFAULT_PRIORITY;
+use model::{Allocation, DesiredStatus, Drain, Eligibility, Index, Job, JobId, JobKind, Node, NodeId, Timestamp};
 use server_core::clock::{ClockReading, WallClock};
 use server_core::raft::Replica;
 use server_core::state::evals::{self, new_eval};
@@ -91,7 +90,7 @@ fn deployment_step(catalog: &Catalog, deployment: &Deployment, time: ClockReadin
     if update.changes_nothing() {
         return None;
     }
-    let priority = versions.first().map_or(model::validation::DEFAULT_PRIORITY, |job| job.priority);
+    let priority = versions.first().map_or(DEFAULT_PRIORITY, |job| job.priority);
     let eval = new_eval(deployment.job_id.clone(), priority, EvalTrigger::DeploymentWatcher);
     Some(Command::UpdateDeployment { update, eval })
 }
@@ -198,7 +197,8 @@ fn drain_has_progressed(catalog: &Catalog, job: &Job, last_eval: LastEval, time:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{AllocDeployment, CatalogImage, DeploymentGroup, DeploymentId, TaskGroup, UpdatePolicy};
+    use cluster_state::{CatalogImage, DeploymentGroup};
+    use model::{AllocDeployment, DeploymentId, TaskGroup, UpdatePolicy};
     use scheduler::ClockJump;
     use server_core::state::fixtures::job_record;
     use server_core::state::fixtures::{alloc, node};

@@ -1,7 +1,7 @@
 //! Garbage collection of ended jobs, evaluations and other records: periodically on the leader, and on request.
 
 use crate::config::Timing;
-use model::{Command, Garbage, RestoreStep, Retention};
+use cluster_state::{Command, Garbage, RestoreStep, Retention};
 use server_core::auth::workload_identity;
 use server_core::clock;
 use server_core::raft::{ProposeError, Replica};

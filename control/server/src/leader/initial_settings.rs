@@ -1,7 +1,8 @@
 //! Applies the scheduler settings from this server's configuration to a cluster in which nobody has changed them yet.
 
+use cluster_state::{Algorithm, Command, Refusal, SchedulerSettings};
 use config::SchedulerDefaults;
-use model::{Algorithm, Command, Index, Refusal, SchedulerSettings};
+use model::Index;
 use server_core::raft::{ProposeError, Replica};
 
 pub(crate) async fn apply_scheduler_defaults(replica: &Replica, defaults: &SchedulerDefaults) {

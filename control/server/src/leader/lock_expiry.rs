@@ -1,7 +1,7 @@
 //! Ends expired lock sessions and the lock delays of keys.
 
 use catalog::LockTimers;
-use model::Command;
+use cluster_state::Command;
 use server_core::raft::Replica;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -22,6 +22,7 @@ use crate::cluster::aws::publish::{self, Publisher};
 use crate::cluster::membership::Membership;
 use crate::config::Timing;
 use ca_rotation::CaRotator;
+use cluster_state::Autopilot;
 use consensus::Role;
 use futures::future::BoxFuture;
 use server_core::clock::WallClock;
@@ -49,7 +50,7 @@ pub(crate) struct Leader {
     pub timing: Timing,
     pub membership: Arc<Membership>,
     /// Autopilot's settings from this server's configuration, for a cluster in which nobody has changed them yet.
-    pub initial_autopilot: Option<model::Autopilot>,
+    pub initial_autopilot: Option<Autopilot>,
     /// The same for the scheduler.
     pub scheduler_defaults: Option<config::SchedulerDefaults>,
     pub mesh_mtls: Option<model::MtlsMode>,

@@ -4,9 +4,10 @@
 use super::autopilot::HealthTracker;
 use crate::cluster::membership::Membership;
 use catalog::Catalog;
+use cluster_state::{Autopilot, Command, FEATURE_LEVEL};
 use consensus::{ChangeError, MembershipChange};
 use futures::future::join_all;
-use model::{Autopilot, Command, Index, ServerId};
+use model::{Index, ServerId};
 use server_core::raft::Replica;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -51,13 +52,13 @@ pub(crate) async fn run(
 /// may run an older release, so all have to respond.
 async fn raise_feature_level(replica: &Replica, membership: &Membership, catalog: &Catalog) {
     let level = catalog.feature_level();
-    if level >= model::FEATURE_LEVEL || catalog.cluster().bootstrap_record().is_none() {
+    if level >= FEATURE_LEVEL || catalog.cluster().bootstrap_record().is_none() {
         return;
     }
     let others = catalog.cluster().servers().filter(|server| server.id != replica.id());
     let hellos = join_all(others.map(|server| membership.hello_of(server.id))).await;
     let levels = hellos.into_iter().map(|hello| Some(hello?.feature_level));
-    let Some(common) = levels.chain([Some(model::FEATURE_LEVEL)]).min().flatten() else { return };
+    let Some(common) = levels.chain([Some(FEATURE_LEVEL)]).min().flatten() else { return };
     if common > level {
         match replica.propose(Command::SetFeatureLevel { level: common }).await {
             Ok(_) => tracing::info!(level = common, "raised the cluster's feature level"),

@@ -3,7 +3,8 @@
 use super::connections::Peer;
 use super::services::Service;
 use crate::cluster::regions;
-use model::{LinkId, NodeId, RegionLink, Role, ServerId};
+use cluster_state::RegionLink;
+use model::{LinkId, NodeId, Role, ServerId};
 use server_core::auth::revocation;
 use server_core::stats::rejections::Rejection;
 use std::net::SocketAddr;

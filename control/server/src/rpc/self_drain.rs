@@ -1,7 +1,8 @@
 //! Drains that a node starts itself before its machine goes away. A node can only shorten an operator's drain, and
 //! becomes eligible again only if its own drain made it ineligible.
 
-use model::{Command, Drain, Eligibility, EvalTrigger, Node, NodeId, Timestamp};
+use cluster_state::{Command, EvalTrigger};
+use model::{Drain, Eligibility, Node, NodeId, Timestamp};
 use server_core::clock;
 use server_core::raft::Replica;
 use server_core::state::evals;

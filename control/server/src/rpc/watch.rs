@@ -3,7 +3,8 @@
 
 use super::http::HttpApi;
 use catalog::Catalog;
-use model::{AllocId, Allocation, Index, KvEntry, Namespace, NodeId, Table, Variable};
+use cluster_state::{KvEntry, Namespace, Table, Variable};
+use model::{AllocId, Allocation, Index, NodeId};
 use pki::SealKey;
 use server_core::auth::acl::{Callers, Rules};
 use server_core::auth::node_scope::{job_of, live_alloc, may_read};
@@ -273,7 +274,8 @@ fn variable_entry(variable: &Variable, key: &str, value: &[u8]) -> pb::KeyValue 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{AllowDenyList, CatalogImage, Intention, Job, JobId, TaskGroup};
+    use cluster_state::{AllowDenyList, CatalogImage, Intention};
+    use model::{Job, JobId, TaskGroup};
     use server_core::state::fixtures::alloc;
     use server_core::state::fixtures::node;
 

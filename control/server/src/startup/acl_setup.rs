@@ -3,9 +3,11 @@
 
 use crate::ServerState;
 use crate::token_secrets::store_secret;
-use model::acl::consul::{ConsulAclChange, ConsulToken, Grants};
-use model::acl::{AclChange, Api};
-use model::{AccessorId, Command, Index, Table, features};
+use cluster_state::acl::AclChange;
+use cluster_state::acl::consul::{ConsulAclChange, ConsulToken, Grants};
+use cluster_state::{Command, Table, features};
+use model::acl::Api;
+use model::{AccessorId, Index};
 use server_core::clock;
 use server_core::raft::{ProposeError, ReadUnavailable};
 use server_core::state::watch::Topic;

@@ -8,11 +8,12 @@ use crate::rpc::http::{HttpApi, NoHttpApi};
 use crate::server_state::{ServerIdentity, ServerState};
 use crate::{leader, rpc};
 use axum::Router;
+use cluster_state::{Command, FEATURE_LEVEL, Refusal, ServerRecord};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_util::ConnectionLimiter;
 use listeners::Listeners;
-use model::{Command, Refusal, ServerId, ServerRecord};
+use model::ServerId;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use server_core::auth::acl::Callers;
 use server_core::auth::{CreateTokenError, TokenRequest, renewal};
@@ -376,7 +377,7 @@ impl Server {
         let record = ServerRecord { id: state.id(), name: state.name().to_owned(), rpc_address: state.rpc_address() };
         state.propose(Command::UpsertServer(record)).await?;
         // There is no other server yet that might need an older level.
-        match state.propose(Command::SetFeatureLevel { level: model::FEATURE_LEVEL }).await {
+        match state.propose(Command::SetFeatureLevel { level: FEATURE_LEVEL }).await {
             Ok(_) | Err(ProposeError::Refused(_)) => Ok(data_dir.remove_bootstrap_file()?),
             Err(error) => Err(error.into()),
         }

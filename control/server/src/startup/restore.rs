@@ -7,8 +7,9 @@ use super::{Server, StartError};
 use crate::cluster::aws::bootstrap::{SealKeyError, stored_seal_key};
 use crate::{AwsConfig, ServerConfig};
 use bytes::Bytes;
+use cluster_state::{Command, FEATURE_LEVEL, RestoreStep};
 use futures::future::BoxFuture;
-use model::{Command, EvalId, RestoreStep};
+use model::EvalId;
 use pki::SealKey;
 use server_core::data_dir::{DataDir, DataDirError};
 use server_core::raft::{ProposeError, Replica};
@@ -74,7 +75,7 @@ pub fn restore(config: ServerConfig, source: RestoreSource) -> BoxFuture<'static
         if !key_matches {
             return Err(RestoreError::WrongSealKey);
         }
-        if meta.feature_level > model::FEATURE_LEVEL {
+        if meta.feature_level > FEATURE_LEVEL {
             return Err(RestoreError::NewerRelease(meta.version));
         }
         let config = ServerConfig {

@@ -3,7 +3,7 @@
 use crate::fixtures::{agent, three};
 use crate::support::*;
 use config::AclConfig;
-use model::mesh::rollout::TUNNELS_ATTRIBUTE;
+use model::mesh::mtls::TUNNELS_ATTRIBUTE;
 use model::{Generation, MeshReport, MtlsMode, MtlsStage, NodeId};
 use serde_json::{Value, json};
 use server::{Mode, Server, ServerConfig};

@@ -2,6 +2,7 @@
 
 use crate::fixtures::{JOB, agent, allocations, node_status, put_empty, register};
 use crate::support::{FakeAgent, channel, config, eventually, get, init, node, put, request, running};
+use cluster_state::{FEATURE_LEVEL, features};
 use model::{ClientStatus, CsiController, CsiNode, CsiPlugin, NodeId};
 use serde_json::json;
 use server::{Mode, Server, ServerConfig};
@@ -44,9 +45,7 @@ async fn a_revoked_node_does_not_get_the_volume_it_claimed() {
     let mut described = node(id, "n1", 1);
     described.inventory.plugins.insert("disks".to_owned(), plugin);
     let mut session =
-        FakeAgent::open_at_level(model::features::BASELINE, server.rpc_address(), &credentials, described)
-            .await
-            .unwrap();
+        FakeAgent::open_at_level(features::BASELINE, server.rpc_address(), &credentials, described).await.unwrap();
     let capability = json!({ "AccessMode": "single-node-writer", "AttachmentMode": "file-system" });
     let volume = json!({ "ID": "db", "ExternalID": "1", "PluginID": "disks", "RequestedCapabilities": [capability] });
     assert_eq!(put(&server, "/v1/volume/csi/db", &json!({ "Volumes": [volume] })).await.status, 200);
@@ -149,8 +148,7 @@ async fn agents_get_what_changed_for_them_but_not_their_own_reports() {
     let server = init(dir.path()).await;
     let (credentials, id) = agent(&server, "n1").await;
     let at = server.rpc_address();
-    let mut session =
-        FakeAgent::open_at_level(model::features::BASELINE, at, &credentials, node(id, "n1", 1)).await.unwrap();
+    let mut session = FakeAgent::open_at_level(features::BASELINE, at, &credentials, node(id, "n1", 1)).await.unwrap();
     let mut generation = None;
     let mut change = async |session: &mut FakeAgent| loop {
         match session.next().await.unwrap() {
@@ -200,7 +198,7 @@ async fn a_node_is_sent_its_jobs_however_large_they_are() {
     let (credentials, id) = agent(&server, "n1").await;
     let open = async |epoch| {
         let node = node(id, "n1", epoch);
-        FakeAgent::open_at_level(model::FEATURE_LEVEL, server.rpc_address(), &credentials, node).await.unwrap()
+        FakeAgent::open_at_level(FEATURE_LEVEL, server.rpc_address(), &credentials, node).await.unwrap()
     };
     let session = open(1).await;
     let mut job = put(&server, "/v1/jobs/parse", &json!({ "JobHCL": JOB })).await.json();

@@ -2,6 +2,7 @@
 
 pub mod jwt;
 
+use cluster_state::{FEATURE_LEVEL, features};
 use model::{
     AllocUpdate, ByName, ClientStatus, DriverStatus, Eligibility, Epoch, Index, Node, NodeId, NodeResources,
     NodeStatus, Role, TaskPhase, TaskState, Timestamp,
@@ -187,7 +188,7 @@ pub async fn enrol_again(
         role: pb::Role::Agent.into(),
         rpc_address: None,
         node_id: id.map(|id| id.to_string()),
-        feature_level: model::FEATURE_LEVEL,
+        feature_level: FEATURE_LEVEL,
         former_certificate_pem: former.map(|former| pki::certificate_pem(&former.leaf)),
     };
     let reply = pb::join_client::JoinClient::new(channel).join(request).await?.into_inner();
@@ -218,7 +219,7 @@ pub struct FakeAgent {
 impl FakeAgent {
     /// Opens a session whose messages have the full allocations and routing data, and never deltas.
     pub async fn open(server: SocketAddr, credentials: &Credentials, node: Node) -> Result<Self, Status> {
-        let agent = Self::open_at_level(model::features::BASELINE, server, credentials, node).await?;
+        let agent = Self::open_at_level(features::BASELINE, server, credentials, node).await?;
         Ok(Self { allocs: Some(BTreeMap::new()), ..agent })
     }
 
@@ -245,7 +246,7 @@ impl FakeAgent {
             feature_level,
             node,
             allocs: Vec::new(),
-            accepts_routing_deltas: feature_level >= model::FEATURE_LEVEL,
+            accepts_routing_deltas: feature_level >= FEATURE_LEVEL,
         };
         outbox.send(AgentMessage::Hello(Box::new(hello)).into()).await.unwrap();
         let mut client = pb::agents_client::AgentsClient::new(channel(server, credentials))

@@ -11,6 +11,7 @@ use agent_core::node::host_networks;
 use agent_core::util::random::Jitter;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use model::node::consul_node::DATACENTER_KEY;
 use model::{AllocId, Health, Instance, NodeId, NodeStatus, RoutedNode, RoutedService, RoutingSnapshot, namespace};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -600,7 +601,7 @@ fn imported(routing: &RoutingSnapshot, name: &str, any: bool, place: &str) -> Fe
 /// Queries name datacenters as Consul does.
 fn consul_datacenter<'a>(routing: &'a RoutingSnapshot, instance: &'a Instance) -> &'a str {
     let at = routing.nodes.binary_search_by_key(&instance.node_id, |node| node.id).ok();
-    let renamed = at.and_then(|at| routing.nodes[at].meta.get(model::service::consul_node::DATACENTER_KEY));
+    let renamed = at.and_then(|at| routing.nodes[at].meta.get(DATACENTER_KEY));
     renamed.unwrap_or(&instance.datacenter)
 }
 

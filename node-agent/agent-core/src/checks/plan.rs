@@ -1,7 +1,8 @@
 //! What a check probes, and how.
 
 use crate::config::ScriptChecks;
-use model::job::environment::{References, Scope, has_references};
+use model::alloc::environment::{References, Scope};
+use model::interpolation::has_references;
 use model::{Allocation, Check, CheckTls, MappedIpv6Prefix, Node};
 use std::net::{IpAddr, SocketAddr};
 

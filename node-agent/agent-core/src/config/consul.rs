@@ -1,7 +1,7 @@
 //! What a node is and has in Consul's API: its names there, and the services and checks of its configuration files.
 
 use config::Definition;
-use model::service::consul_node::{DATACENTER_KEY, ID_KEY, META_PREFIX};
+use model::node::consul_node::{DATACENTER_KEY, ID_KEY, META_PREFIX};
 use std::collections::BTreeMap;
 use std::fmt;
 

@@ -2,6 +2,7 @@
 //! Nomad's servers add such constraints, which exported jobs contain.
 
 use crate::config::AgentConfig;
+use model::mesh::mtls::TUNNELS_ATTRIBUTE;
 use model::node::{IDENTITIES_ATTRIBUTE, MODE_ATTRIBUTE};
 use model::{CONSUL_VERSION, NOMAD_VERSION};
 
@@ -50,7 +51,7 @@ pub fn of_agent(config: &AgentConfig) -> impl Iterator<Item = (String, String)> 
         // Services that want intentions enforced are placed only where the agent does that.
         ("mesh.intentions", has_data_path.then(|| "true".to_owned())),
         (model::service::egress::KEY, has_data_path.then(|| "true".to_owned())),
-        (model::mesh::rollout::TUNNELS_ATTRIBUTE, has_data_path.then(|| "true".to_owned())),
+        (TUNNELS_ATTRIBUTE, has_data_path.then(|| "true".to_owned())),
         (MODE_ATTRIBUTE, config.mode.of_node().attribute().map(str::to_owned)),
     ];
     let optional = optional.into_iter().filter_map(|(key, value)| Some((key, value?)));

@@ -1,7 +1,7 @@
 //! Runs a program inside a task until it exits: scripts of checks and of templates.
 
 use drivers::{ExecOutput, ExecRequest, HandleError, SpecError, TaskHandle};
-use model::job::environment::interpolate;
+use model::interpolation::interpolate;
 use std::collections::BTreeMap;
 
 /// Maximum size of the returned output. The end is kept, because it is more informative than the

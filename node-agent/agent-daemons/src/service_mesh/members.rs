@@ -5,8 +5,8 @@ use agent_core::datapath::AllocNetwork;
 use agent_core::mesh::TaskCaller;
 use connect::{AllocListeners, Exposed, Inbound, Outbound, Target};
 use mesh_config::ConfigEntries;
-use model::job::environment::with_datacenter;
-use model::validation::requested_vip_port;
+use model::interpolation::with_datacenter;
+use model::service::validation::requested_vip_port;
 use model::{
     AllocId, Allocation, EVERY_PORT, MeshAlloc, NetworkMode, Node, ProxySide, RoutingSnapshot, Service, TaskGroup,
     namespace,

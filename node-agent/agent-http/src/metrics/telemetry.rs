@@ -8,7 +8,7 @@ use agent_core::node::host_stats::{self, CpuUsage, Disk, HostStats};
 use agent_core::util::system::hostname;
 use futures::{FutureExt, StreamExt, stream};
 use metrics::{Family, Labels};
-use model::scheduling::capacity::demand_of;
+use model::alloc::resources::demand_of;
 use model::{AllocId, Allocation, ClientStatus, Node, NodeResources};
 use std::collections::BTreeMap;
 use std::time::Duration;

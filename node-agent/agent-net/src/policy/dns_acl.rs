@@ -5,6 +5,7 @@ use acl::{Acl, Kind, Permission, Verb};
 use agent_core::cluster::client::{Entries, Lookup, ServerClient};
 use futures::future::BoxFuture;
 use model::RoutingSnapshot;
+use model::discovery::builtin::CONSUL;
 use std::borrow::Cow;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -68,7 +69,7 @@ impl DnsAcl {
         let services = routing.services.iter().filter(|(name, _)| may(name));
         let imports = routing.federation.imports.values().filter(|import| may(&import.service));
         let imports = imports.map(|import| (import.key(), Arc::clone(import))).collect();
-        let servers = if may(model::service::builtin::CONSUL) { Arc::clone(&routing.servers) } else { Arc::default() };
+        let servers = if may(CONSUL) { Arc::clone(&routing.servers) } else { Arc::default() };
         let may = |name: &str| rights.may(Permission::Resource { kind: Kind::Node, name, verb: Verb::Read });
         let nodes = routing.nodes.iter().filter(|node| may(&node.name));
         let external_nodes = routing.external_nodes.iter().filter(|(name, _)| may(name));

@@ -3,10 +3,9 @@
 use super::*;
 use crate::mesh::{MeshInput, MeshTables, ServiceConfig};
 use crate::sites::{Localizer, Plans, View, WHOLE};
-use model::federation::{
-    DeclaredPolicy, Import, ImportScope, InstanceGroup, RegionGateway, RegionPolicy, RoutedRegion,
-};
+use model::federation::{DeclaredPolicy, Import, ImportScope, InstanceGroup, RegionGateway, RoutedRegion};
 use model::node::topology::{GatewayRole, Topology};
+use model::service::region_policy::RegionPolicy;
 
 const IMPORT_VIP: &str = "10.43.9.9";
 

@@ -247,7 +247,7 @@ fn the_servers_are_found_as_consul_and_nomad_unless_a_service_has_the_name() {
     let addresses =
         vec![("n1".to_owned(), ([10, 77, 0, 11], 8300).into()), ("s2".to_owned(), ([192, 0, 2, 2], 8300).into())];
     let mut routing = zone().routing;
-    routing.servers = Arc::new(model::service::builtin::RoutedServers { addresses, serves_nomad: true });
+    routing.servers = Arc::new(model::discovery::builtin::RoutedServers { addresses, serves_nomad: true });
     let mut zone = zone();
     zone.update(&routing);
     for name in ["consul.service.consul.", "rpc.nomad.service.dc1.consul.", "nomad.cluster."] {

@@ -2,7 +2,9 @@
 
 use crate::driver::resources::core_list;
 use daemon::API_SOCKET;
-use model::job::environment::{Scope, Values, node_values, variable_name, with_task_env};
+use model::alloc::environment::{Scope, with_task_env};
+use model::interpolation::{Values, variable_name};
+use model::node::node_values;
 use model::{Allocation, Node, Task};
 use std::net::IpAddr;
 use std::path::Path;

@@ -5,7 +5,7 @@ use crate::driver::{
     wrong_driver,
 };
 use crate::task::spec::{Isolation, TaskSpec};
-use model::job::environment::interpolate;
+use model::interpolation::interpolate;
 use model::{DriverStatus, Plugin, PluginConfig, TaskDriver};
 use std::collections::BTreeMap;
 use std::fs;

@@ -17,7 +17,8 @@ use crate::task::spec::{
 use caps::{CapSet, Capability};
 use containers::{CredentialsError, EngineError};
 use futures::future::BoxFuture;
-use model::job::environment::{Values, interpolate, node_values};
+use model::interpolation::{Values, interpolate};
+use model::node::node_values;
 use model::{AllocId, Allocation, DnsConfig, DriverStatus, ExecConfig, Node, Task, TaskDriver};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -4,7 +4,7 @@ use crate::driver::{
     Driver, Exec, Launch, PrepareError, TaskPaths, root_spec, status, task_env_of, task_spec, wrong_driver,
 };
 use crate::task::spec::{Isolation, TaskSpec};
-use model::job::environment::interpolate;
+use model::interpolation::interpolate;
 use model::{DriverStatus, Plugin, PluginConfig, TaskDriver};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -257,7 +257,7 @@ impl TaskSpec {
         ulimits: impl Iterator<Item = (&'a str, &'a str)>,
         pids_max: u64,
     ) -> Result<(), SpecError> {
-        let parse = |(name, text)| Ok((str::to_owned(name), model::validation::ulimit(name, text)?));
+        let parse = |(name, text)| Ok((str::to_owned(name), model::job::driver::validation::ulimit(name, text)?));
         let limits = ulimits.map(parse).collect::<Result<_, model::ValidationError>>();
         self.rlimits =
             limits.map_err(|error| SpecError::Invalid { task: self.task.clone(), problem: error.to_string() })?;

@@ -91,7 +91,10 @@ async fn limits_are_those_that_the_job_names() {
             config.pids_max = 77;
             let mut hasty = config.clone();
             hasty.ulimits.insert("rtprio".to_owned(), "99".to_owned());
-            assert!(model::validation::exec(&hasty).is_err_and(|refusal| refusal.as_str().contains("real time")));
+            assert!(
+                model::job::driver::validation::exec(&hasty)
+                    .is_err_and(|refusal| refusal.as_str().contains("real time"))
+            );
         }
         let spec = bench.prepare(driver, task(wanted)).expect("prepares");
         assert_eq!(spec.limits.pids_max, 77);

@@ -2,8 +2,9 @@
 
 use super::driver_config::text_map;
 use crate::job::{NetworkResource, Port, Task, TaskGroup};
-use model::job::legacy::{PortNames, RenamedPort, refers_to_own_port};
-use model::{ConfigValue, SharedValues};
+use job_validation::SharedValues;
+use job_validation::legacy::{PortNames, RenamedPort, refers_to_own_port};
+use model::ConfigValue;
 use serde_json::Value;
 use std::collections::BTreeMap;
 

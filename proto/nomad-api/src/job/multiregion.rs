@@ -2,7 +2,7 @@
 
 use crate::job::UnknownFields;
 use crate::reader::Reader;
-use model::{OnFailure, TakeoverPolicy, validation};
+use model::{OnFailure, TakeoverPolicy};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -152,7 +152,7 @@ impl Reader {
         let path = format!("Job.Multiregion.Regions[{at}].Count");
         model::JobRegion {
             name: region.name.unwrap_or_default(),
-            count: self.number(region.count, 0, 0, i64::from(validation::ALLOCS_PER_JOB_MAX), &path),
+            count: self.number(region.count, 0, 0, i64::from(job_validation::ALLOCS_PER_JOB_MAX), &path),
             datacenters: region.datacenters.unwrap_or_default(),
             node_pool: region.node_pool.unwrap_or_default(),
             meta: region.meta.unwrap_or_default(),

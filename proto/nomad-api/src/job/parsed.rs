@@ -4,7 +4,8 @@
 //! under the name of the field that holds it.
 
 use crate::job::{MigrateStrategy, ReschedulePolicy, RestartPolicy, UpdateStrategy};
-use model::{ArtifactMode, JobKind, validation};
+use model::job::DEFAULT_DISK_MB;
+use model::{ArtifactMode, JobKind};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -71,7 +72,7 @@ fn canonicalize_group(group: &mut Object, job: &Object, kind: JobKind) {
         group.insert("Count".to_owned(), count);
     }
     // Once `Sticky` and `Migrate` are filled in, nothing else tells that the size was written.
-    let has_default_size = |disk: &&mut Object| disk.get("SizeMB") == Some(&json!(validation::DEFAULT_DISK_MB));
+    let has_default_size = |disk: &&mut Object| disk.get("SizeMB") == Some(&json!(DEFAULT_DISK_MB));
     if let Some(disk) = objects(group.get_mut("EphemeralDisk")).find(has_default_size) {
         disk.insert("MeshSizeExplicit".to_owned(), json!(true));
     }

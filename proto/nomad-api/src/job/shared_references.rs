@@ -2,7 +2,8 @@
 //! files. Other fields are resolved on the nodes.
 
 use crate::job::{Service, Task};
-use model::{ConfigKind, Plugin, SharedValues};
+use job_validation::SharedValues;
+use model::{ConfigKind, Plugin};
 use serde_json::Value;
 
 pub(super) fn resolve_in_task(task: &mut Task, shared: &SharedValues) {

@@ -36,8 +36,8 @@ impl From<&model::Actor> for Actor {
     }
 }
 
-impl From<&model::attribution::JobChange> for JobChange {
-    fn from(change: &model::attribution::JobChange) -> Self {
+impl From<&cluster_state::job::history::JobChange> for JobChange {
+    fn from(change: &cluster_state::job::history::JobChange) -> Self {
         Self {
             time: change.at.0,
             action: change.action.as_str().to_owned(),

@@ -3,8 +3,9 @@
 use crate::convert::scalar::time;
 use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, optional, shared_list, to_uuid, uuid};
 use crate::pb;
-use model::attribution::{Actor, ActorKind, DrainAuthors, JobAction, JobChange};
-use model::store::variable_history::{VariableHistory, VariableVersion};
+use cluster_state::job::history::{JobAction, JobChange};
+use cluster_state::store::variable_history::{VariableHistory, VariableVersion};
+use model::attribution::{Actor, ActorKind, DrainAuthors};
 use std::sync::Arc;
 
 enum_pairs!(ActorKind, pb::ActorKind, Anonymous, Unrestricted, Root, Token, ConsulToken, Task, Region);
@@ -128,7 +129,8 @@ impl ToModel<VariableVersion> for pb::VariableVersion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{Command, DeploymentId, Envelope, JobId, Timestamp};
+    use cluster_state::{Command, Envelope};
+    use model::{DeploymentId, JobId, Timestamp};
 
     #[test]
     fn authors_survive_their_encoding() {
@@ -146,7 +148,7 @@ mod tests {
         let command = Command::MarkStable { job_id: JobId::in_default("web"), version: 1, stable: true };
         let command = command.attributed_to(author);
         let envelope = Envelope { proposed_at: at, feature_level: command.feature_level(), command };
-        assert_eq!(envelope.feature_level, model::features::ATTRIBUTION);
+        assert_eq!(envelope.feature_level, cluster_state::features::ATTRIBUTION);
         assert_eq!(crate::command::decode(&crate::command::encode(&envelope)).unwrap(), envelope);
     }
 }

@@ -8,10 +8,10 @@ use super::{
 };
 use crate::pb;
 use crate::pb::envelope::Command as Pb;
-use model::{
-    CatalogImage, CertificateAuthority, Command, Epoch, Garbage, Index, JobId, JoinToken, NodeStatusChange,
-    RegistrationChanges, Retention, Role, ServerId, ServerRecord,
+use cluster_state::{
+    CatalogImage, CertificateAuthority, Command, Garbage, JoinToken, Retention, ServerRecord, StopTarget,
 };
+use model::{Epoch, Index, JobId, NodeStatusChange, RegistrationChanges, Role, ServerId};
 
 impl ToPb<Pb> for Command {
     fn to_pb(&self) -> Pb {
@@ -108,8 +108,8 @@ impl ToPb<Pb> for Command {
             Command::UpsertEvals(evals) => Pb::UpsertEvals(pb::UpsertEvals { evals: all(evals) }),
             Command::StopWithoutDelay { target, eval } => {
                 let (alloc_id, purge) = match *target {
-                    model::StopTarget::Job { purge } => (None, purge),
-                    model::StopTarget::Alloc(id) => (Some(to_uuid(id.0)), false),
+                    StopTarget::Job { purge } => (None, purge),
+                    StopTarget::Alloc(id) => (Some(to_uuid(id.0)), false),
                 };
                 Pb::StopWithoutDelay(pb::StopWithoutDelay { eval: Some(eval.to_pb()), alloc_id, purge })
             }
@@ -302,8 +302,8 @@ impl ToModel<Command> for Pb {
             Pb::UpsertEvals(command) => Command::UpsertEvals(list(command.evals, "evals")?),
             Pb::StopWithoutDelay(command) => Command::StopWithoutDelay {
                 target: match &command.alloc_id {
-                    Some(id) => model::StopTarget::Alloc(uuid(id, "alloc_id")?),
-                    None => model::StopTarget::Job { purge: command.purge },
+                    Some(id) => StopTarget::Alloc(uuid(id, "alloc_id")?),
+                    None => StopTarget::Job { purge: command.purge },
                 },
                 eval: required(command.eval, "eval")?,
             },

@@ -1,9 +1,10 @@
 //! Values of imports and their routing data, derived from a number.
 
+use cluster_state::federation::{ImportChange, ImportState, RegionProfile, RegionRecord};
 use model::federation::{
-    DeclaredPolicy, Import, ImportChange, ImportState, InstanceGroup, RegionGateway, RegionPolicy, RegionProfile,
-    RegionRecord, RoutedFederation, RoutedRegion, ServiceExport,
+    DeclaredPolicy, Import, InstanceGroup, RegionGateway, RoutedFederation, RoutedRegion, ServiceExport,
 };
+use model::service::region_policy::RegionPolicy;
 use model::{Health, Index, LinkId, NodeId};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Values of the service mesh's cluster-wide state, each derived from a number.
 
+use cluster_state::{ConfigChange, IntentionChange, MeshChange, MeshSettings, MeshState, Rollout};
 use model::{
-    AllocId, ConfigChange, ConfigEntry, Index, IntentionChange, MeshAlloc, MeshChange, MeshDelta, MeshPolicy, MeshPort,
-    MeshReport, MeshScope, MeshSettings, MeshState, MtlsMode, MtlsStage, NodeId, Rollout, RoutedIntention, RoutedMesh,
-    Scoped,
+    AllocId, ConfigEntry, Index, MeshAlloc, MeshDelta, MeshPort, MeshReport, MeshScope, MtlsMode, MtlsStage, NodeId,
+    RoutedIntention, RoutedMesh, Scoped,
 };
 use std::sync::Arc;
 
@@ -75,7 +75,7 @@ pub(super) fn routed(number: u64) -> RoutedMesh {
     let sides = (source.clone(), destination.clone());
     let intention = RoutedIntention { source, destination, allow: address.is_some(), permissions: "[]".to_owned() };
     RoutedMesh {
-        policy: Arc::new(MeshPolicy::new(&settings(number), &rollout(number))),
+        policy: Arc::new(rollout(number).policy(&settings(number))),
         entries: state(number).entries,
         intentions: [(sides, Arc::new(intention))].into_iter().collect(),
         allocs: [(id, Arc::new(alloc))].into_iter().collect(),

@@ -2,7 +2,8 @@
 
 use super::strategies as any;
 use crate::command;
-use model::{Command, Envelope, FEATURE_LEVEL, Timestamp};
+use cluster_state::{Command, Envelope, FEATURE_LEVEL};
+use model::Timestamp;
 use nomad_api::JobProblem;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -245,7 +246,7 @@ fn a_job_that_says_everything_is_read_as_written() {
 /// A job as a cluster of the current level stores it.
 fn stored(job: Value) -> model::Job {
     let mut job = read(job).expect("is valid");
-    job.adapt_to_level(FEATURE_LEVEL, model::ServiceProvider::Nomad);
+    cluster_state::features::adapt_job(&mut job, FEATURE_LEVEL, model::ServiceProvider::Nomad);
     job
 }
 

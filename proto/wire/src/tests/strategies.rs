@@ -3,9 +3,10 @@
 use super::mesh;
 use crate::outcome::Outcome;
 use crate::session::{AgentMessage, Hello, ServerMessage};
+use cluster_state::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
+use cluster_state::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior};
+use cluster_state::*;
 use ipnet::IpNet;
-use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
-use model::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior};
 use model::*;
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -605,8 +606,8 @@ fn command() -> impl Strategy<Value = Command> {
                     2 => Command::CollectGarbage(Box::new(garbage(id))),
                     3 => Command::PurgeNode { node_id: NodeId(id), evals },
                     4 if !evals.is_empty() => {
-                        let job = model::StopTarget::Job { purge: ignore_system };
-                        let target = if eligible { job } else { model::StopTarget::Alloc(AllocId(id)) };
+                        let job = cluster_state::StopTarget::Job { purge: ignore_system };
+                        let target = if eligible { job } else { cluster_state::StopTarget::Alloc(AllocId(id)) };
                         Command::StopWithoutDelay { target, eval: evals[0].clone() }
                     }
                     deadline => {
@@ -776,15 +777,16 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u128>().prop_map(|number| {
             let volume = fixed_host_volume(number);
             Command::ChangeHostVolume(match number % 4 {
-                0 => model::HostVolumeChange::Add(Box::new(volume)),
-                1 => model::HostVolumeChange::Update { id: volume.id, spec: Box::new(volume.spec) },
-                2 => model::HostVolumeChange::BeginDelete { id: volume.id },
-                _ => model::HostVolumeChange::Remove { id: volume.id },
+                0 => cluster_state::HostVolumeChange::Add(Box::new(volume)),
+                1 => cluster_state::HostVolumeChange::Update { id: volume.id, spec: Box::new(volume.spec) },
+                2 => cluster_state::HostVolumeChange::BeginDelete { id: volume.id },
+                _ => cluster_state::HostVolumeChange::Remove { id: volume.id },
             })
         }),
         (any::<Option<u64>>(), text(), any::<bool>()).prop_map(|(version, name, applies)| {
-            let apply = model::TagChange::Apply { version, name: name.clone(), description: "tested".to_owned() };
-            let change = if applies { apply } else { model::TagChange::Unset { name } };
+            let apply =
+                cluster_state::TagChange::Apply { version, name: name.clone(), description: "tested".to_owned() };
+            let change = if applies { apply } else { cluster_state::TagChange::Unset { name } };
             Command::TagJobVersion { job_id: JobId::in_default("web"), change }
         }),
         any::<[u128; 2]>().prop_map(|[one, other]| Command::DeleteEvals {
@@ -906,7 +908,7 @@ fn lock_session(number: u64) -> LockSession {
         behavior: if is_even { SessionBehavior::Delete } else { SessionBehavior::Release },
         created_at_index: Index(number),
         renewed_at_index: Index(number / 2),
-        details: model::store::lock::SessionDetails {
+        details: cluster_state::store::lock::SessionDetails {
             external_node: number.is_multiple_of(3).then(|| "legacy".to_owned()),
             ttl: "1m".repeat(usize::from(is_even)),
             service_checks: (0..number % 2).map(|check| format!("service:{check}")).collect(),
@@ -1011,7 +1013,7 @@ fn intention(number: u64) -> Intention {
 }
 
 fn intention_with_permissions(number: u64) -> Intention {
-    let details = service::connect::IntentionDetails {
+    let details = cluster_state::mesh::intention::IntentionDetails {
         id: ids::IntentionId::from_random(number.into()),
         meta: BTreeMap::new(),
         permissions: r#"[{"Action":"allow"}]"#.to_owned(),
@@ -1029,7 +1031,8 @@ fn link(number: u64) -> RegionLink {
         servers: vec![([10, 0, 0, 1], 4647).into()],
         certificate_pem: "pem".to_owned(),
         sealed_key: vec![number as u8],
-        introduction: (number % 5 == 4).then(|| model::Introduction { by: "hub".to_owned(), is_confirmed: true }),
+        introduction: (number % 5 == 4)
+            .then(|| cluster_state::Introduction { by: "hub".to_owned(), is_confirmed: true }),
         created_at_index: Index(number),
         modified_at_index: Index(number),
     }
@@ -1313,14 +1316,17 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
         versions: versions.into_iter().map(Arc::new).collect(),
         scaling_events: scalings,
         sources: [(at[0], Arc::new(job_source("job")))].into(),
-        tags: [(at[1], model::VersionTag { name: "v1".into(), description: "d".into(), tagged_at: Timestamp(at[2]) })]
-            .into(),
+        tags: [(
+            at[1],
+            cluster_state::VersionTag { name: "v1".into(), description: "d".into(), tagged_at: Timestamp(at[2]) },
+        )]
+        .into(),
         purge,
         created_at_index: Index(at[0]),
         modified_at_index: Index(at[1]),
         job_modified_at_index: Index(at[2]),
         last_launch: Timestamp(at[0]),
-        regional: model::RegionalState {
+        regional: cluster_state::RegionalState {
             rollout: purge.then(|| model::RegionalRollout {
                 id: model::RolloutId(at[0]),
                 version: at[1],
@@ -1577,7 +1583,7 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
             mesh: mesh::routed(generation),
             federation: super::federation::routed(generation),
             ipv6_prefix: (generation % 2 == 0).then(|| MappedIpv6Prefix::of_cluster(&generation.to_le_bytes())),
-            servers: model::service::builtin::RoutedServers {
+            servers: model::discovery::builtin::RoutedServers {
                 addresses: vec![("s1".to_owned(), SocketAddr::from(([192, 0, 2, 1], 4647)))],
                 serves_nomad: true,
             }
@@ -1634,7 +1640,7 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
                 federation: super::federation::routed(base).delta_to(&state.federation),
                 ipv6_prefix: state.ipv6_prefix,
                 servers: Some(
-                    model::service::builtin::RoutedServers {
+                    model::discovery::builtin::RoutedServers {
                         addresses: vec![("s1".to_owned(), SocketAddr::from(([192, 0, 2, 1], 4647)))],
                         serves_nomad: true,
                     }
@@ -2294,8 +2300,8 @@ fn full_plugin_task() -> Task {
     }
 }
 
-pub(super) fn fixed_host_volume(number: u128) -> model::DynamicVolume {
-    let spec = model::HostVolumeSpec {
+pub(super) fn fixed_host_volume(number: u128) -> cluster_state::DynamicVolume {
+    let spec = cluster_state::HostVolumeSpec {
         name: format!("data-{number}"),
         plugin: "mkdir".to_owned(),
         node_pool: "default".to_owned(),
@@ -2312,17 +2318,22 @@ pub(super) fn fixed_host_volume(number: u128) -> model::DynamicVolume {
         path: "/srv/data".to_owned(),
     };
     let (id, node_id) = (model::HostVolumeId::from_random(number), model::NodeId::from_random(1));
-    model::DynamicVolume {
-        state: model::HostVolumeState::Ready,
+    cluster_state::DynamicVolume {
+        state: cluster_state::HostVolumeState::Ready,
         created_at: Timestamp(4),
         modified_at: Timestamp(5),
         created_at_index: Index(6),
         modified_at_index: Index(7),
-        ..model::DynamicVolume::new(id, "prod".to_owned(), node_id, spec)
+        ..cluster_state::DynamicVolume::new(id, "prod".to_owned(), node_id, spec)
     }
 }
 
-fn audit_checkpoint(number: u64) -> model::cluster::audit::AuditCheckpoint {
+fn audit_checkpoint(number: u64) -> cluster_state::cluster::audit::AuditCheckpoint {
     let mac = std::array::from_fn(|at| (number as u8).wrapping_add(at as u8));
-    model::cluster::audit::AuditCheckpoint { server: model::ServerId(number), seq: number / 2, mac, time: Timestamp(7) }
+    cluster_state::cluster::audit::AuditCheckpoint {
+        server: model::ServerId(number),
+        seq: number / 2,
+        mac,
+        time: Timestamp(7),
+    }
 }

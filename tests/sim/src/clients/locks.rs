@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::Catalog;
-use model::store::lock::{LockChange, LockSession, LockedWrite, SessionBehavior, TTL_MIN};
+use cluster_state::store::lock::{LockChange, LockSession, LockedWrite, SessionBehavior, TTL_MIN};
 use model::{Index, LockSessionId};
 use rand::Rng;
 

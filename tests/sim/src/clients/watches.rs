@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use catalog::{Batch, Catalog, Change, Lagged};
-use model::KvEntry;
+use cluster_state::KvEntry;
 
 use crate::Violation;
 use crate::node::Node;

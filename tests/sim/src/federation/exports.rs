@@ -4,13 +4,14 @@
 
 use super::{Protocol, World};
 use catalog::Catalog;
-use exports::{Exporter, Importer};
-use model::federation::ExportUpdate;
-use model::federation::import::imports_of;
-use model::{
-    BootstrapRecord, CatalogImage, CertificateAuthority, Command, ConfigChange, ConfigEntry, Envelope, ExternalChange,
-    ExternalService, FEATURE_LEVEL, Index, LinkId, RegionLink, Timestamp, Weights,
+use cluster_state::federation::ExportUpdate;
+use cluster_state::{
+    BootstrapRecord, CatalogImage, CertificateAuthority, Command, ConfigChange, Envelope, ExternalChange,
+    FEATURE_LEVEL, RegionLink,
 };
+use exports::{Exporter, Importer};
+use model::federation::import::imports_of;
+use model::{ConfigEntry, ExternalService, Index, LinkId, Timestamp, Weights};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,8 +8,9 @@ mod region;
 #[cfg(test)]
 mod tests;
 
+use cluster_state::JobRecord;
 use model::{
-    ExecConfig, Job, JobId, JobRecord, JobRegion, Multiregion, OnFailure, RegionalRollout, RolloutId, RolloutPhase,
+    ExecConfig, Job, JobId, JobRegion, Multiregion, OnFailure, RegionalRollout, RolloutId, RolloutPhase,
     TakeoverPolicy, Task, TaskDriver, TaskGroup, UpdatePolicy,
 };
 use rand::{Rng, SeedableRng};

@@ -5,10 +5,8 @@ use super::{Proposal, START, VIEWS, Worker, World};
 use crate::Violation;
 use broker::{Delivery, Outcome};
 use catalog::Catalog;
-use model::{
-    Applied, Command, DeploymentStatus, Drain, Eligibility, EvalId, EvalStatus, EvalTrigger, Evaluation, Index, JobId,
-    NodeId, Plan, Refusal, Retention, Timestamp,
-};
+use cluster_state::{Applied, Command, EvalStatus, EvalTrigger, Evaluation, Plan, Refusal, Retention};
+use model::{DeploymentStatus, Drain, Eligibility, EvalId, Index, JobId, NodeId, Timestamp};
 use rand::Rng;
 use scheduler::{ClockJump, ClusterState, ClusterView};
 use std::collections::BTreeMap;

@@ -23,11 +23,12 @@ mod oracles;
 use crate::Violation;
 use broker::{Broker, Capacity, Class, Config, Delivery, Interest};
 use catalog::{Catalog, Change, Row};
-use jobs::TEAM;
-use model::{
-    CertificateAuthority, Command, DeploymentId, Envelope, EvalId, EvalStatus, EvalTrigger, Evaluation, Index, JobId,
-    Limits, Namespace, NamespaceChange, NodeId, Plan, Quota, QuotaChange, Refusal, Timestamp,
+use cluster_state::{
+    Applied, CertificateAuthority, Command, Envelope, EvalStatus, EvalTrigger, Evaluation, FEATURE_LEVEL, Limits,
+    Namespace, NamespaceChange, Plan, Quota, QuotaChange, Refusal,
 };
+use jobs::TEAM;
+use model::{DeploymentId, EvalId, Index, JobId, NodeId, Timestamp};
 use nodes::{node, node_id};
 use oracles::{Deadlines, Seen};
 use rand::{Rng, SeedableRng};
@@ -176,7 +177,7 @@ impl World {
         let founded =
             Command::Bootstrap { authority, alloc_range: range("10.64.0.0/11"), vip_range: range("10.43.0.0/16") };
         world.apply(founded).expect("an empty catalog is founded");
-        world.apply(Command::SetFeatureLevel { level: model::FEATURE_LEVEL }).expect("levels rise");
+        world.apply(Command::SetFeatureLevel { level: FEATURE_LEVEL }).expect("levels rise");
         (0..NODES).for_each(|number| world.join(number));
         world.set_quota(5);
         let team = Namespace { quota: Some(TEAM.to_owned()), ..Namespace::named(TEAM) };
@@ -200,7 +201,7 @@ impl World {
     }
 
     /// Commits a command, and tells the broker what has changed.
-    fn apply(&mut self, command: Command) -> Result<model::Applied, Refusal> {
+    fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
         let before = self.catalog.clone();
         let envelope = Envelope { proposed_at: self.wall, feature_level: command.feature_level(), command };
         let applied = self.catalog.apply(before.index().next(), &envelope);

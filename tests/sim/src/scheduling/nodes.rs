@@ -2,10 +2,10 @@
 
 use super::World;
 use super::jobs::is_broken;
+use cluster_state::{Command, EvalTrigger};
 use model::{
-    AllocUpdate, Allocation, ByName, ClientStatus, Command, DesiredStatus, Device, DeviceName, DriverStatus,
-    Eligibility, Epoch, EvalTrigger, HostVolume, Index, Inventory, JobId, Node, NodeId, NodeResources, NodeStatus,
-    TaskPhase, TaskState, Timestamp,
+    AllocUpdate, Allocation, ByName, ClientStatus, DesiredStatus, Device, DeviceName, DriverStatus, Eligibility, Epoch,
+    HostVolume, Index, Inventory, JobId, Node, NodeId, NodeResources, NodeStatus, TaskPhase, TaskState, Timestamp,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

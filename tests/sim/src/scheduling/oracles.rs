@@ -5,10 +5,11 @@ use super::jobs::{TEAM, is_broken};
 use super::{STEP, World, violation};
 use crate::Violation;
 use catalog::Catalog;
-use model::scheduling::capacity::Usage;
+use cluster_state::scheduling::capacity::Usage;
+use cluster_state::{Deployment, DeploymentUpdate, EvalStatus, Evaluation, Table};
 use model::{
-    Allocation, ClientStatus, Deployment, DeploymentStatus, DeploymentUpdate, DesiredStatus, Drain, EvalStatus,
-    Evaluation, Index, Job, JobId, JobKind, Node, NodeId, Table, TaskGroup, Timestamp, UpdateOrder, UpdatePolicy,
+    Allocation, ClientStatus, DeploymentStatus, DesiredStatus, Drain, Index, Job, JobId, JobKind, Node, NodeId,
+    TaskGroup, Timestamp, UpdateOrder, UpdatePolicy,
 };
 use scheduler::ClockJump;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,8 @@
 //! The `config` keys of Nomad's Podman driver. They are translated into Docker's, because agents only know
 //! those.
 
-use super::{ConfigKey, ConfigKind, ConfigValue, DOCKER, DOCKER_DEVICE, InvalidConfig, key};
+use crate::config_value::ConfigValue;
+use crate::job::driver::{ConfigKey, ConfigKind, DOCKER, DOCKER_DEVICE, InvalidConfig, key};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 

@@ -1,15 +1,10 @@
 //! Services that are gateways of the mesh. The block becomes a config entry when the job is registered, and the node's
 //! mesh process serves the entry in the network of each allocation.
 
-use super::schema::{self, Field, Fields, blocks, number, text};
-use crate::job::driver::{ExecConfig, TaskDriver};
-use crate::job::{NetworkMode, Resources, Task, TaskGroup};
-use crate::service::Service;
-use crate::validation::{ValidationError, invalid};
+use crate::service::connect::ANY;
+use crate::service::connect::schema::{self, Field, Fields, blocks, number, text};
+use crate::validation::{self, ValidationError, invalid};
 use std::collections::BTreeSet;
-
-/// The port in an allocation's network at which its first terminating gateway accepts connections.
-const FIRST_TERMINATING_PORT: u16 = 23000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GatewayKind {
@@ -55,35 +50,9 @@ impl GatewayKind {
     }
 }
 
-impl TaskGroup {
-    pub fn gateways(&self) -> impl Iterator<Item = (&Service, &Gateway)> {
-        self.services.iter().filter_map(|service| Some((service, service.gateway.as_deref()?)))
-    }
-
-    /// The port at which the service accepts connections of the mesh, if it is a terminating gateway.
-    pub fn terminating_port(&self, service: &Service) -> Option<u16> {
-        let terminating = self.gateways().filter(|(_, gateway)| gateway.kind == GatewayKind::Terminating);
-        terminating.zip(FIRST_TERMINATING_PORT..).find(|((known, _), _)| *known == service).map(|(_, port)| port)
-    }
-
-    /// Gives a group of nothing but gateways a task that only waits, where Nomad adds one for Envoy: an allocation lives
-    /// as long as its tasks.
-    pub fn add_gateway_task(&mut self) {
-        let Some((service, gateway)) = self.gateways().next().filter(|_| self.tasks.is_empty()) else { return };
-        let wait =
-            ExecConfig { command: "/bin/sleep".to_owned(), args: vec![i32::MAX.to_string()], ..ExecConfig::default() };
-        let name = format!("connect-{}-{}", gateway.kind.as_str(), service.name);
-        let resources = Resources { cpu_mhz: 10, memory_mb: 32, ..Resources::default() };
-        self.tasks.push(Task { resources, ..Task::named(&name, TaskDriver::Exec(wait)) });
-    }
-}
-
 impl Gateway {
-    /// What the servers cannot leave to the validation of the config entry, and what is best reported at once.
-    pub(super) fn check(&self, group: &TaskGroup) -> Result<(), ValidationError> {
-        if group.network_mode() != NetworkMode::Bridge {
-            return invalid("`gateway` requires network mode \"bridge\"; publish its listeners with `port` blocks");
-        }
+    /// Validates the listeners and services. The remaining rules apply when the block becomes a config entry.
+    pub fn check(&self) -> Result<(), ValidationError> {
         let mut ports = BTreeSet::new();
         for listener in blocks(&self.entry, "Listeners") {
             let Some(port) = number::<u16>(listener, "Port") else { return invalid("a `listener` needs `port`") };
@@ -106,7 +75,7 @@ fn check_services(owner: &Fields, block: &str) -> Result<(), ValidationError> {
         return invalid(format!("`{block}` needs at least one `service` block"));
     }
     for name in blocks(owner, "Services").map(|service| text(service, "Name").unwrap_or_default()) {
-        if let (Err(reason), false) = (crate::validation::service_name(name), name == super::ANY) {
+        if let (Err(reason), false) = (validation::service_name(name), name == ANY) {
             return invalid(format!("the name {name:?} of a `service` in `{block}` {reason}"));
         }
     }

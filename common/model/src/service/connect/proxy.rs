@@ -1,7 +1,7 @@
 //! What a sidecar's `proxy` block has besides addresses: `config`, also that of its upstreams, and `expose`.
 
-use super::schema::{Fields, blocks, number, text};
-use crate::job::driver::ConfigValue;
+use crate::config_value::ConfigValue;
+use crate::service::connect::schema::{Fields, blocks, number, text};
 use crate::validation::{ValidationError, invalid};
 use std::fmt;
 use std::str::FromStr;
@@ -139,7 +139,8 @@ impl ProxyConfig {
         paths.filter(|path| side.keys().all(|known| known != path)).collect()
     }
 
-    pub(super) fn check(&self, side: ProxySide) -> Result<(), ValidationError> {
+    /// Validates the values of the keys that have an effect.
+    pub fn check(&self, side: ProxySide) -> Result<(), ValidationError> {
         if self.0.contains_key(PROTOCOL) && self.settings(side).protocol.is_none() {
             return invalid("config: invalid `protocol`: expected \"tcp\", \"http\", \"http2\" or \"grpc\"");
         }
@@ -172,7 +173,7 @@ pub struct ExposePath {
 }
 
 impl ExposePath {
-    /// Reads a block with the keys of [`super::schema::EXPOSE`].
+    /// Reads a block with the keys of [`crate::service::connect::schema::EXPOSE`].
     pub fn from_block(expose: &Fields) -> Vec<Self> {
         let read = |path: &Fields| {
             let text = |key| text(path, key).unwrap_or_default().to_owned();
@@ -200,7 +201,7 @@ impl ExposePath {
         self.protocol.eq_ignore_ascii_case("http2")
     }
 
-    pub(super) fn check(&self) -> Result<(), ValidationError> {
+    pub fn check(&self) -> Result<(), ValidationError> {
         let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"?#".contains(&byte);
         if !self.path.starts_with('/') || !self.path.bytes().all(is_plain) {
             invalid("`path` must begin with `/` and have no spaces or query")

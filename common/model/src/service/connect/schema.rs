@@ -1,7 +1,7 @@
 //! The keys of `gateway`, `expose` and `transparent_proxy`, with their names in job files and in Nomad's JSON. One table
 //! serves both readers, the JSON writer and the warnings.
 
-use crate::job::driver::ConfigValue;
+use crate::config_value::ConfigValue;
 use std::collections::BTreeMap;
 
 /// The content of a block, by the names in JSON. Empty texts, zeros and the like are left out.

@@ -17,7 +17,6 @@ use api_core::request::params::QueryOptions;
 use api_core::response::HttpError;
 use axum::body::Bytes;
 use axum::http::Method;
-use model::validation;
 use server::ServerState;
 
 /// The region that the request names; by default the server's own.
@@ -45,7 +44,7 @@ async fn regions_of_job(
 }
 
 fn region_names(block: &nomad_api::Multiregion) -> Result<Vec<String>, HttpError> {
-    validation::region_names(block.region_names()).map_err(|error| HttpError::bad_request(error.as_str()))?;
+    job_validation::region_names(block.region_names()).map_err(|error| HttpError::bad_request(error.as_str()))?;
     Ok(block.region_names().map(str::to_owned).collect())
 }
 

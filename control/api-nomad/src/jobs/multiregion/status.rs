@@ -12,7 +12,7 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{Method, StatusCode};
 use catalog::Catalog;
-use model::JobRecord;
+use cluster_state::JobRecord;
 use nomad_api::JobRegionStatus;
 use server::ServerState;
 use server::clock;

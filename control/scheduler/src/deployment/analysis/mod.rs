@@ -12,11 +12,9 @@ mod tests;
 pub use compare::{Comparison, Sample, Unit};
 
 use crate::deployment::watcher::revert_to_stable;
+use cluster_state::{Deployment, DeploymentGroup, DeploymentUpdate};
 use compare::Finding;
-use model::{
-    AllocId, Allocation, AnalysisPolicy, Deployment, DeploymentGroup, DeploymentStatus, DeploymentUpdate,
-    DesiredStatus, Job, Timestamp,
-};
+use model::{AllocId, Allocation, AnalysisPolicy, DeploymentStatus, DesiredStatus, Job, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

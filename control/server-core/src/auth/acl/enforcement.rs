@@ -3,6 +3,7 @@
 
 use super::{Caller, Principal};
 use catalog::Catalog;
+use cluster_state::features;
 use model::acl::{AclSettings, Api, ConsulAclMode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +19,7 @@ impl Enforcement {
         let AclSettings { nomad, consul } = own.or(catalog.acl().published_settings());
         let as_nomad = if nomad == Some(false) { ConsulAclMode::Disabled } else { ConsulAclMode::Shared };
         // Servers below this level publish nothing, so any of them may enforce.
-        let is_unknown = catalog.feature_level() < model::features::CONSUL_ACLS;
+        let is_unknown = catalog.feature_level() < features::CONSUL_ACLS;
         let has_nomad_tokens = nomad.is_none() && (is_unknown || catalog.acl().tokens().next().is_some());
         Self { nomad, consul: consul.unwrap_or(as_nomad), has_nomad_tokens }
     }

@@ -2,10 +2,11 @@
 
 use crate::clock;
 use crate::raft::Replica;
-use model::acl::AclChange;
-use model::acl::consul::ConsulAclChange;
-use model::acl::replication::ReplicatedKey;
-use model::{AccessorId, Command};
+use cluster_state::Command;
+use cluster_state::acl::AclChange;
+use cluster_state::acl::consul::ConsulAclChange;
+use cluster_state::acl::replication::ReplicatedKey;
+use model::AccessorId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

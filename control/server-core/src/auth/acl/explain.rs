@@ -5,9 +5,9 @@ use super::{Caller, Callers, Principal};
 use crate::auth::task_identity::TaskIdentity;
 use acl::{Permission, Reason};
 use catalog::Catalog;
+use cluster_state::acl::consul::{ConsulToken, Grants, IdentityKind};
 use model::Actor;
 use model::acl::Api;
-use model::acl::consul::{ConsulToken, Grants, IdentityKind};
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Verdict {

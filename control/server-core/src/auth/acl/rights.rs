@@ -3,8 +3,9 @@
 use super::Principal;
 use acl::{Acl, PolicyTemplate};
 use catalog::Catalog;
-use model::acl::consul::{ConsulPolicy, ConsulToken, Grants, Identity, IdentityKind};
-use model::acl::{AclPolicy, AclToken, ConsulAclMode};
+use cluster_state::acl::consul::{ConsulPolicy, ConsulToken, Grants, Identity, IdentityKind};
+use cluster_state::acl::{AclPolicy, AclToken};
+use model::acl::ConsulAclMode;
 use model::ids::PolicyId;
 use std::collections::BTreeSet;
 

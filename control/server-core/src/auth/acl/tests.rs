@@ -2,10 +2,11 @@
 
 use super::*;
 use acl::{Capability, Kind, Verb};
-use model::acl::consul::{ConsulAclRecords, ConsulPolicy, ConsulRole, Grants, Identity, IdentityKind};
-use model::acl::{AclRecords, AclRole};
+use cluster_state::CatalogImage;
+use cluster_state::acl::consul::{ConsulAclRecords, ConsulPolicy, ConsulRole, Grants, Identity, IdentityKind};
+use cluster_state::acl::{AclRecords, AclRole};
 use model::ids::PolicyId;
-use model::{AccessorId, CatalogImage, RoleId, ServerId};
+use model::{AccessorId, RoleId, ServerId};
 
 const JOBS: Permission<'_> = Permission::Namespace { namespace: "default", capability: Capability::ReadJob };
 const NODES: Permission<'_> = Permission::Resource { kind: Kind::Node, name: "", verb: Verb::Read };
@@ -54,7 +55,12 @@ fn consul_policy(number: u128, rules: &str, datacenters: &[&str]) -> ConsulPolic
 
 fn catalog(index: u64, acl: AclRecords) -> Catalog {
     let tables = vec![(Table::Access, Index(index))];
-    Catalog::from_image(CatalogImage { acl, tables, feature_level: model::FEATURE_LEVEL, ..CatalogImage::default() })
+    Catalog::from_image(CatalogImage {
+        acl,
+        tables,
+        feature_level: cluster_state::FEATURE_LEVEL,
+        ..CatalogImage::default()
+    })
 }
 
 fn of_nomad(tokens: Vec<AclToken>, policies: Vec<AclPolicy>, roles: Vec<AclRole>) -> AclRecords {

@@ -12,10 +12,11 @@ pub use reports::check_address;
 
 use super::routing::RoutingFeed;
 use super::routing_lag::{RoutingLag, RoutingProgress};
+use cluster_state::RotationStage;
 use futures::Stream;
 use futures::future::BoxFuture;
 use liveness::{Link, LinkState, Report};
-use model::{Epoch, Generation, Index, MeshReport, NodeId, RotationStage};
+use model::{Epoch, Generation, Index, MeshReport, NodeId};
 use parking_lot::{Mutex, MutexGuard};
 use server_core::raft::Replica;
 use server_core::stats::rejections::Rejections;

@@ -5,10 +5,9 @@
 
 use super::SessionContext;
 use catalog::Catalog;
-use model::{
-    Command, Epoch, Node, NodeCheck, NodeId, NodeService, RegistrationChanges, Registrations, ValidationError,
-    features, validation,
-};
+use cluster_state::{Command, features};
+use model::discovery::validation;
+use model::{Epoch, Node, NodeCheck, NodeId, NodeService, RegistrationChanges, Registrations, ValidationError};
 use server_core::raft::ProposeError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -220,7 +219,8 @@ fn is_unchanged(catalog: &Catalog, node_id: NodeId, all: &Registrations) -> bool
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, Health};
+    use cluster_state::CatalogImage;
+    use model::Health;
     use server_core::state::fixtures::node;
     use std::sync::Arc;
 

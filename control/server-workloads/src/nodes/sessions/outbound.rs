@@ -3,7 +3,8 @@
 use super::{Outbound, Session, SessionChannels, SessionContext};
 use crate::nodes::routing::RoutingHistory;
 use catalog::Catalog;
-use model::{AllocId, Allocation, CaState, Generation, Table};
+use cluster_state::{CaState, FEATURE_LEVEL, Table};
+use model::{AllocId, Allocation, Generation};
 use server_core::state::watch::{Topic, Watch};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -98,7 +99,7 @@ impl Outgoing {
             feature_level: catalog.feature_level(),
             heartbeat_interval: self.context.heartbeat_interval,
             servers,
-            server_level: model::FEATURE_LEVEL,
+            server_level: FEATURE_LEVEL,
         }
     }
 
@@ -201,12 +202,14 @@ fn trust_update(catalog: &Catalog, sent: &mut Arc<CaState>) -> Option<ServerMess
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, Index};
+    use cluster_state::CatalogImage;
+    use model::Index;
 
     #[test]
     fn trust_updates_are_sent_only_when_the_cas_change() {
         let catalog = |successor: Option<u8>, index| {
-            let authority = |byte| model::CertificateAuthority { certificate_der: vec![byte], sealed_key: Vec::new() };
+            let authority =
+                |byte| cluster_state::CertificateAuthority { certificate_der: vec![byte], sealed_key: Vec::new() };
             let ca = CaState { successor: successor.map(authority), rotation: None };
             let tables = vec![(Table::Cluster, Index(index))];
             Catalog::from_image(CatalogImage { ca, tables, ..CatalogImage::default() })

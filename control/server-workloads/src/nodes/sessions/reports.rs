@@ -4,11 +4,9 @@
 use super::node_services::{OVERLOAD_DELAY, PendingServices, ServiceCommitter, is_transient};
 use super::{Session, SessionContext, Trusted};
 use catalog::Catalog;
+use cluster_state::{Command, EvalTrigger};
 use liveness::{PROBERS, Report};
-use model::{
-    AllocId, AllocUpdate, Allocation, Command, DesiredStatus, Epoch, EvalTrigger, Job, JobId, Node, NodeId, NodeStatus,
-    Timestamp,
-};
+use model::{AllocId, AllocUpdate, Allocation, DesiredStatus, Epoch, Job, JobId, Node, NodeId, NodeStatus, Timestamp};
 use parking_lot::Mutex;
 use server_core::auth::revocation::{REVOKED, is_revoked};
 use server_core::clock;
@@ -337,7 +335,8 @@ fn has_outdated(catalog: &Catalog, job_id: &JobId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CatalogImage, Registrations};
+    use cluster_state::CatalogImage;
+    use model::Registrations;
     use server_core::state::fixtures::node;
 
     #[test]

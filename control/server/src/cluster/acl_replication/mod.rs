@@ -11,10 +11,11 @@ mod source;
 mod wanted;
 
 use super::regions::{RegionError, Regions};
+use cluster_state::acl::AclChange;
+use cluster_state::acl::replication::{ReplicatedEdit, ReplicationChange};
+use cluster_state::{Command, RegionLink, Table};
 use futures::StreamExt;
-use model::acl::AclChange;
-use model::acl::replication::{ReplicatedEdit, ReplicationChange};
-use model::{Command, Index, LinkId, RegionLink, Table, Timestamp};
+use model::{Index, LinkId, Timestamp};
 use parking_lot::Mutex;
 use server_core::clock;
 use server_core::raft::{ProposeError, Replica};

@@ -2,8 +2,8 @@
 
 use super::{AclReplication, HEARTBEAT, batches};
 use catalog::Catalog;
-use model::acl::replication::ReplicationUpdate;
-use model::{RegionLink, Table};
+use cluster_state::acl::replication::ReplicationUpdate;
+use cluster_state::{RegionLink, Table};
 use server_core::raft::Replica;
 use server_core::state::watch::Topic;
 use std::convert::Infallible;

@@ -1,7 +1,7 @@
 //! The authoritative region's objects as its stream has described them, within limits on their number and size.
 
+use cluster_state::acl::replication::{ReplicatedEdit, ReplicatedKey, ReplicatedObject, ReplicationUpdate};
 use model::Index;
-use model::acl::replication::{ReplicatedEdit, ReplicatedKey, ReplicatedObject, ReplicationUpdate};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -75,7 +75,7 @@ fn encoded_size(object: &ReplicatedObject) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::Namespace;
+    use cluster_state::Namespace;
 
     #[test]
     fn an_oversized_object_replaces_its_predecessor_with_nothing_and_deletions_go_on() {

@@ -2,8 +2,9 @@
 
 use super::transport::{Path, Paths};
 use super::{Regions, printable};
+use cluster_state::RegionLink;
 use gossip::{Flaps, Violation};
-use model::{LinkId, RegionLink, Timestamp};
+use model::{LinkId, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 use server_core::clock;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

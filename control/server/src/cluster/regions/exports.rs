@@ -1,9 +1,10 @@
 //! Serves the stream of this region's exports. Any server can, for as long as it has a leader.
 
 use super::calling_link;
+use cluster_state::Table;
 use exports::{Exporter, Pace, limits};
 use futures::stream::{BoxStream, StreamExt, unfold};
-use model::{LinkId, Table};
+use model::LinkId;
 use server_core::raft::Replica;
 use server_core::state::watch::{Topic, Watch};
 use server_core::util::{KeyedLimit, Permit};

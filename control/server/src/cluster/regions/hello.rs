@@ -4,7 +4,8 @@
 use super::{RegionError, Regions};
 use crate::config::is_valid_name;
 use catalog::Catalog;
-use model::{Command, Introduction, LinkChange, LinkId, Refusal, RegionLink, Role, Table};
+use cluster_state::{Command, Introduction, LinkChange, Refusal, RegionLink, Table};
+use model::{LinkId, Role};
 use pki::{Credentials, KeyAndRequest, Subject};
 use server_core::raft::ProposeError;
 use server_core::state::watch::Topic;

@@ -1,10 +1,11 @@
 //! The leader follows each linked region's stream of exports, and writes what it brings to the log.
 
 use super::{Lease, RegionError, Regions, when_removed};
+use cluster_state::{Command, Table, features};
 use consensus::Role;
 use exports::{Importer, Pace, Violation, limits};
 use futures::FutureExt;
-use model::{Command, LinkId, Table, features};
+use model::LinkId;
 use server_core::state::watch::Topic;
 use server_core::util::KeyedTasks;
 use std::pin::pin;

@@ -10,8 +10,9 @@
 
 use super::hello::RemoteRegion;
 use super::{RegionError, Regions};
+use cluster_state::{Command, Introduction, LinkChange, RegionLink};
 use futures::future::join_all;
-use model::{Command, Introduction, LinkChange, LinkId, RegionLink};
+use model::LinkId;
 use pki::KeyAndRequest;
 use server_core::clock;
 use std::collections::BTreeMap;

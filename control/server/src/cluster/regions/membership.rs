@@ -3,8 +3,9 @@
 use super::{RegionError, Regions, advertisement};
 use crate::config::{ServerConfig, is_valid_name};
 use catalog::Catalog;
+use cluster_state::{RegionLink, ServerRecord, features};
 use gossip::{Advertisement, Directory, Packet, Route, ServerName, Swim};
-use model::{LinkId, RegionLink, features};
+use model::LinkId;
 use parking_lot::Mutex;
 use server_core::auth::ca;
 use server_core::clock;
@@ -76,7 +77,7 @@ impl Regions {
 
     /// Describes this region to the others. It visits every node.
     pub(super) fn update_own_record(&self, catalog: &Catalog) {
-        let server = |server: &model::ServerRecord| gossip::Server {
+        let server = |server: &ServerRecord| gossip::Server {
             name: server.name.clone(),
             address: server.rpc_address,
             datacenter: Some(self.datacenter.clone()).filter(|name| is_valid_name(name)).unwrap_or_default(),

@@ -6,10 +6,11 @@
 use super::transport::{ATTEMPT_TIMEOUT, Path};
 use super::{CHUNKS_MAX, Regions, when_removed};
 use crate::config::is_valid_name;
+use cluster_state::RegionLink;
 use futures::StreamExt;
 use futures::future::{Ready, ready};
 use hyper_util::rt::TokioIo;
-use model::{LinkId, RegionLink};
+use model::LinkId;
 use server_core::clock;
 use std::io;
 use std::net::SocketAddr;

@@ -3,8 +3,9 @@
 use super::reverse::LINGER;
 use super::transport::credentials_digest;
 use super::{Regions, when_removed};
+use cluster_state::{RegionLink, Table};
 use futures::future::join_all;
-use model::{LinkId, RegionLink, Table};
+use model::LinkId;
 use server_core::state::watch::Topic;
 use server_core::util::KeyedTasks;
 use std::sync::Arc;

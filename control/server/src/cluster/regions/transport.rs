@@ -2,7 +2,7 @@
 //! region has opened because it is behind NAT.
 
 use super::{CHUNKS_MAX, ENDED, KEY_PURPOSE, LinkCredentialsError, RegionError, Regions, cause_of};
-use model::RegionLink;
+use cluster_state::RegionLink;
 use pki::{Credentials, SERVER_NAME};
 use server_core::util::ErrorChain;
 use std::collections::BTreeMap;

@@ -9,9 +9,10 @@ mod modes;
 pub use modes::ModeSource;
 
 use catalog::Catalog;
+use cluster_state::mesh::rollout::{Hold, NodeProgress, next_step};
+use cluster_state::{Command, MeshChange, Rollout, Table, features};
 use mesh_config::ConfigEntries;
-use model::mesh::rollout::{Hold, NodeProgress};
-use model::{Command, MeshChange, MeshScope, MtlsMode, MtlsStage, NodeId, Rollout, Scoped, Table, features};
+use model::{MeshScope, MtlsMode, MtlsStage, NodeId, Scoped};
 use server_core::raft::Replica;
 use server_core::state::watch::Topic;
 use server_workloads::nodes::sessions::{MeshProgress, Sessions};
@@ -131,7 +132,7 @@ fn forbidding_holds(rollout: &Rollout, modes: &Scoped<MtlsMode>) -> Option<Vec<H
     let stages = rollout.scopes(modes).into_iter().map(|scope| (rollout.stage(&scope), modes.of(&scope)));
     let moving =
         stages.map(|(stage, mode)| (stage, mode.unwrap_or_default().into())).filter(|(at, target)| at != target);
-    let steps: Vec<&[Hold]> = moving.map(|(stage, target)| stage.step_to(target).1).collect();
+    let steps: Vec<&[Hold]> = moving.map(|(stage, target)| next_step(stage, target).1).collect();
     (!steps.is_empty()).then(|| steps.concat())
 }
 

@@ -89,10 +89,9 @@ fn has_other_than_gateways(catalog: &Catalog, scope: &MeshScope) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cluster_state::{CatalogImage, JobRecord, MeshSettings, MeshState};
     use mesh_config::Entry;
-    use model::{
-        CatalogImage, Connect, Gateway, Index, JobId, JobRecord, MeshSettings, MeshState, TaskGroup, Timestamp,
-    };
+    use model::{Connect, Gateway, Index, JobId, TaskGroup, Timestamp};
     use std::sync::Arc;
 
     fn job(namespace: &str, name: &str, connect: Connect) -> Arc<JobRecord> {

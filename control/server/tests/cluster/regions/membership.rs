@@ -2,6 +2,7 @@
 
 use super::{check, init, link, of_region};
 use crate::support::{self, FakeAgent, enrol, eventually, get, request, through_node, token};
+use cluster_state::FEATURE_LEVEL;
 use model::{NodeId, Role};
 use pki::{CertificateAuthority, Credentials, KeyAndRequest, SERVER_NAME, Token};
 use serde_json::{Value, json};
@@ -170,7 +171,7 @@ async fn traffic_between_idle_regions_does_not_grow_with_the_number_of_nodes() {
         let (id, name) = (NodeId::from_random(u128::from(number)), format!("n{number}"));
         let credentials = enrol(large.rpc_address(), &token(&large, Role::Agent).await, &name, Some(id)).await.unwrap();
         let node = model::Node { address: [127, 0, 1, number].into(), ..support::node(id, &name, 1) };
-        let (every, level) = (Duration::from_secs(1), model::FEATURE_LEVEL);
+        let (every, level) = (Duration::from_secs(1), FEATURE_LEVEL);
         agents.push(FakeAgent::open_beating(every, level, large.rpc_address(), &credentials, node).await.unwrap());
     }
     let has_nodes = || async { (get(&large, "/v1/nodes").await.json().as_array().unwrap().len() == 60).then_some(()) };

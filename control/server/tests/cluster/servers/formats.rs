@@ -2,6 +2,7 @@
 //! to continue with them. `MESHCTL_WRITE_FIXTURES=1` writes the directory of this release if it is missing.
 
 use crate::support::{FakeAgent, config, enrol, eventually, get, node, put, raw, running, token};
+use cluster_state::FEATURE_LEVEL;
 use model::{NodeId, NodeService, RegistrationChanges, Registrations, Role, Weights};
 use serde_json::{Value, json};
 use server::{Mode, Server, ServerConfig};
@@ -241,12 +242,12 @@ fn pack(directory: &Path, to: &Path) {
 
 #[tokio::test]
 async fn data_directories_of_earlier_releases_still_open() {
-    let own = PathBuf::from(format!("{FIXTURES}/state-{}.tar.gz", model::FEATURE_LEVEL));
+    let own = PathBuf::from(format!("{FIXTURES}/state-{}.tar.gz", FEATURE_LEVEL));
     if std::env::var_os("MESHCTL_WRITE_FIXTURES").is_some() && !own.exists() {
         let dir = tempfile::tempdir().unwrap();
         let server = start(dir.path(), Mode::init()).await;
         live(&server, dir.path()).await;
-        assert_lived(&server, model::FEATURE_LEVEL).await;
+        assert_lived(&server, FEATURE_LEVEL).await;
         // As a power failure leaves it: a server that stops in good order empties its journal.
         pack(dir.path(), &own);
         server.shutdown().await;

@@ -2,6 +2,7 @@
 
 use crate::fixtures::{agent, allocations, delete, node_status, put_empty, register, three, voters, wait_for_voters};
 use crate::support::{FakeAgent, answer_tunnel, config, eventually, get, node, put, running};
+use cluster_state::features;
 use model::ClientStatus;
 use serde_json::json;
 use server::{Mode, Server};
@@ -71,7 +72,7 @@ async fn a_cluster_of_three_places_work_and_survives_its_leader() {
 
     // Any server can get data that only the node has from its agent.
     let mut session =
-        FakeAgent::open_at_level(model::features::BASELINE, leader.rpc_address(), &credentials, node(id, "n1", 2))
+        FakeAgent::open_at_level(features::BASELINE, leader.rpc_address(), &credentials, node(id, "n1", 2))
             .await
             .unwrap();
     let alloc_id = allocs[0].id;

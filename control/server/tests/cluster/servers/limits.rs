@@ -3,8 +3,9 @@
 use crate::support::{
     self, FakeAgent, channel, config, credentials_of, enrol, eventually, get, init, join, node, request, running, token,
 };
+use cluster_state::{Command, Envelope, FEATURE_LEVEL};
 use futures::{FutureExt, future};
-use model::{AllocId, Command, Envelope, NodeId, NodeService, RegistrationChanges, Registrations, Role, Timestamp};
+use model::{AllocId, NodeId, NodeService, RegistrationChanges, Registrations, Role, Timestamp};
 use server::{HttpApi, Mode, NodeApi, Server, ServerState};
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -177,7 +178,7 @@ async fn invalid_rpcs_are_rejected_and_counted_by_reason() {
     let (to, messages) = tokio::sync::mpsc::channel(1);
     let allocs: Vec<_> = (0..40_000).map(|number| running(AllocId::from_random(number))).collect();
     let (version, node) = (model::VERSION.to_owned(), node(id, "n1", 1));
-    let hello = Hello { version, feature_level: model::FEATURE_LEVEL, node, allocs, accepts_routing_deltas: false };
+    let hello = Hello { version, feature_level: FEATURE_LEVEL, node, allocs, accepts_routing_deltas: false };
     let hello: pb::AgentMessage = AgentMessage::Hello(Box::new(hello)).into();
     assert!(prost::Message::encoded_len(&hello) > 1 << 20);
     to.send(hello).await.unwrap();

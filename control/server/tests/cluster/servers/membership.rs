@@ -2,6 +2,7 @@
 
 use crate::fixtures::{delete, free_ports, put_empty, register, three, voters, wait_for_voters};
 use crate::support::{config, eventually, get, init, join, put, raw};
+use cluster_state::Autopilot;
 use serde_json::json;
 use server::{ClusterSecret, Mode, Server};
 use std::time::Duration;
@@ -225,7 +226,7 @@ async fn servers_that_have_all_moved_find_each_other_by_retry_join() {
 async fn a_new_cluster_begins_with_the_autopilot_of_its_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
-    config.autopilot = Some(model::Autopilot { trailing_logs_max: 7, ..model::Autopilot::default() });
+    config.autopilot = Some(Autopilot { trailing_logs_max: 7, ..Autopilot::default() });
     let server = Server::start(config, http_api::new).await.unwrap();
     let path = "/v1/operator/autopilot/configuration";
     let logs = async || get(&server, path).await.json()["MaxTrailingLogs"].as_u64();

@@ -4,6 +4,7 @@ use crate::fixtures::{JOB, agent, allocations, register, three, voters, wait_for
 use crate::support::{
     Events, FakeAgent, config, enrol, eventually, get, init, join, node, put, raw, request, running, token,
 };
+use cluster_state::FEATURE_LEVEL;
 use model::{ClientStatus, NodeId, Role};
 use serde_json::{Value, json};
 use server::{Mode, Server};
@@ -168,7 +169,7 @@ async fn newest_snapshot(server: &Server) -> Vec<u8> {
     eventually("the newest feature level", || async {
         let (_, file) = raw(server, "GET", "/v1/operator/snapshot", b"").await;
         let meta = server::read_snapshot(&file[..], |_| Ok(())).unwrap();
-        (meta.feature_level == model::FEATURE_LEVEL).then_some(file)
+        (meta.feature_level == FEATURE_LEVEL).then_some(file)
     })
     .await
 }

@@ -7,6 +7,7 @@ use crate::cluster::discovery::ServerDiscovery;
 use crate::config::JoinConfig;
 use crate::node::data_dir::CertificateFiles;
 use crate::util::grpc;
+use cluster_state::FEATURE_LEVEL;
 use futures::future::{join_all, select_ok};
 use model::{NodeId, Role};
 use pki::{Credentials, FirstContactError, KeyAndRequest, SERVER_NAME, Token};
@@ -131,7 +132,7 @@ pub(super) fn join_request(
         role: pb::Role::from(Role::Agent).into(),
         rpc_address: None,
         node_id: Some(id.to_string()),
-        feature_level: model::FEATURE_LEVEL,
+        feature_level: FEATURE_LEVEL,
         former_certificate_pem: former.map(|former| pki::certificate_pem(&former.leaf)),
     });
     request.set_timeout(JOIN_TIMEOUT);

@@ -22,6 +22,7 @@ use crate::util::clock::human;
 use crate::util::grpc;
 use crate::util::random::Jitter;
 use assigned::AssignedAllocs;
+use cluster_state::FEATURE_LEVEL;
 use dialer::Dialer;
 use futures::future::BoxFuture;
 use liveness::Report;
@@ -272,7 +273,7 @@ impl Session {
         let node = Node { epoch, ..Node::clone(&self.node.borrow_and_update()) };
         let hello = Hello {
             version: model::VERSION.to_owned(),
-            feature_level: model::FEATURE_LEVEL,
+            feature_level: FEATURE_LEVEL,
             node,
             allocs,
             accepts_routing_deltas: true,

@@ -1,7 +1,8 @@
 //! Builds the node's reports on the services that programs have registered: the whole list when a session begins and
 //! once a minute, and in between only what has changed.
 
-use model::{RegistrationChanges, RegistrationSet, Registrations, features};
+use cluster_state::features;
+use model::{RegistrationChanges, RegistrationSet, Registrations};
 use prost::Message;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -131,7 +132,7 @@ mod tests {
     async fn changes_are_reported_alone_between_whole_lists() {
         let (began, registered) = (Instant::now(), watch::Sender::default());
         [1, 2].into_iter().for_each(|number| register(&registered, number));
-        let mut reporter = ServiceReporter::new(registered.subscribe(), model::FEATURE_LEVEL);
+        let mut reporter = ServiceReporter::new(registered.subscribe(), cluster_state::FEATURE_LEVEL);
         assert_eq!(reporter.next().await, list(&[1, 2]));
         register(&registered, 3);
         registered.send_modify(|set| drop(set.services.remove("1")));
@@ -155,7 +156,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_long_burst_of_changes_is_delayed() {
         let (began, registered) = (Instant::now(), watch::Sender::default());
-        let mut reporter = ServiceReporter::new(registered.subscribe(), model::FEATURE_LEVEL);
+        let mut reporter = ServiceReporter::new(registered.subscribe(), cluster_state::FEATURE_LEVEL);
         for number in 0..BURST + 3 {
             register(&registered, number as usize);
             assert!(reporter.next().await.is_ok());

@@ -10,7 +10,7 @@ use containers::{
     ListedVolume, Logging, Mount, MountKind, Network, Published, Pull, SandboxSpec, Ulimit, VolumeOptions, image_name,
     sandbox_name,
 };
-use model::job::environment::interpolate;
+use model::interpolation::interpolate;
 use model::{ConfigValue, DnsConfig, LogConfig, NetworkMode, Plugin, PluginConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -4,7 +4,6 @@ use crate::job::*;
 use crate::reader::{Reader, or_default};
 use model::{
     ArtifactMode, ChangeMode, CsiRole, CsiService, Propagation, TaskDriver, TemplateSource, VolumeAccess, VolumeKind,
-    validation,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +19,7 @@ impl Reader {
         let mode = format!("{path}.GetterMode");
         let mode = self.choice(artifact.getter_mode, ArtifactMode::Any, ArtifactMode::parse, &mode);
         let converted = model::Artifact {
-            destination: validation::without_parent_steps(&or_default(
+            destination: job_validation::without_parent_steps(&or_default(
                 artifact.relative_dest,
                 &mode.default_destination(&source),
             )),
@@ -31,7 +30,7 @@ impl Reader {
             insecure: artifact.getter_insecure.unwrap_or(false),
             chown: artifact.chown.unwrap_or(false),
         };
-        self.rule(&format!("{path}.RelativeDest"), validation::task_or_alloc_path(&converted.destination));
+        self.rule(&format!("{path}.RelativeDest"), job_validation::task_or_alloc_path(&converted.destination));
         if let Some(error) = artifact_source::check(&converted).err().filter(|_| !converted.source.is_empty()) {
             self.invalid(&format!("{path}.GetterSource"), error.to_string());
         }
@@ -47,18 +46,18 @@ impl Reader {
         let at = |field: &str| format!("{path}.{field}");
         let on_change = self.change_mode(&template, path);
         let source = self.template_source(template.source_path, template.embedded_tmpl, path);
-        let destination = validation::without_parent_steps(&self.text(template.dest_path, &at("DestPath")));
+        let destination = job_validation::without_parent_steps(&self.text(template.dest_path, &at("DestPath")));
         self.rule(
             &at("DestPath"),
-            validation::task_or_alloc_path(if destination.is_empty() { "-" } else { &destination }),
+            job_validation::task_or_alloc_path(if destination.is_empty() { "-" } else { &destination }),
         );
-        let perms = validation::perms(&or_default(template.perms, validation::DEFAULT_PERMS));
+        let perms = job_validation::perms(&or_default(template.perms, job_validation::DEFAULT_PERMS));
         self.rule(&at("Perms"), perms.clone().map(drop));
         Some(model::Template {
             source: source?,
             destination,
             on_change,
-            splay: self.duration(template.splay, validation::DEFAULT_SPLAY, &at("Splay")),
+            splay: self.duration(template.splay, job_validation::DEFAULT_SPLAY, &at("Splay")),
             perms: perms.ok()?,
             uid: self.owner(template.uid, &at("Uid")),
             gid: self.owner(template.gid, &at("Gid")),
@@ -75,8 +74,8 @@ impl Reader {
         let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         match (non_empty(file), non_empty(inline)) {
             (Some(file), None) => {
-                let file = validation::without_parent_steps(&file);
-                self.rule(&format!("{path}.SourcePath"), validation::task_or_alloc_path(&file));
+                let file = job_validation::without_parent_steps(&file);
+                self.rule(&format!("{path}.SourcePath"), job_validation::task_or_alloc_path(&file));
                 Some(TemplateSource::File(file))
             }
             (None, Some(text)) => Some(TemplateSource::Inline(text)),
@@ -108,7 +107,7 @@ impl Reader {
 
     fn change_signal(&mut self, signal: Option<&str>, path: &str) -> ChangeMode {
         let signal = signal.filter(|signal| !signal.is_empty()).unwrap_or("SIGHUP");
-        match validation::signal(signal) {
+        match job_validation::signal(signal) {
             Ok(name) => ChangeMode::Signal(name.to_owned()),
             Err(reason) => {
                 self.invalid(&format!("{path}.ChangeSignal"), format!("{signal:?} {reason}"));
@@ -123,7 +122,7 @@ impl Reader {
             args: script.args.unwrap_or_default(),
             timeout: self.duration(
                 script.timeout,
-                validation::DEFAULT_CHANGE_SCRIPT_TIMEOUT,
+                job_validation::DEFAULT_CHANGE_SCRIPT_TIMEOUT,
                 &format!("{path}.ChangeScript.Timeout"),
             ),
             fail_on_error: script.fail_on_error.unwrap_or(false),
@@ -172,7 +171,7 @@ impl Reader {
             mount: volume.mount_options.unwrap_or_default().into(),
             sticky: volume.sticky.unwrap_or(false),
         };
-        self.rule(&path, validation::volume(&converted));
+        self.rule(&path, job_validation::volume(&converted));
         converted
     }
 
@@ -193,16 +192,16 @@ impl Reader {
         let service = CsiService {
             plugin: self.text(config.id, &format!("{path}.ID")),
             role: self.choice(config.kind, CsiRole::Node, CsiRole::parse, &format!("{path}.Type")),
-            mount_dir: or_default(config.mount_dir, validation::DEFAULT_CSI_MOUNT_DIR),
-            stage_publish_base_dir: or_default(config.stage_publish_base_dir, validation::DEFAULT_CSI_BASE_DIR),
+            mount_dir: or_default(config.mount_dir, job_validation::DEFAULT_CSI_MOUNT_DIR),
+            stage_publish_base_dir: or_default(config.stage_publish_base_dir, job_validation::DEFAULT_CSI_BASE_DIR),
             health_timeout: self.duration(
                 timeout,
-                validation::DEFAULT_CSI_HEALTH_TIMEOUT,
+                job_validation::DEFAULT_CSI_HEALTH_TIMEOUT,
                 &format!("{path}.HealthTimeout"),
             ),
         };
         if !service.plugin.is_empty() {
-            self.rule(&path, validation::csi_service(&service, driver));
+            self.rule(&path, job_validation::csi_service(&service, driver));
         }
         service
     }
@@ -220,7 +219,7 @@ impl Reader {
             Propagation::default()
         });
         let destination = self.text(mount.destination, &format!("{path}.Destination"));
-        let destination = validation::mount_point(&destination).unwrap_or_else(|reason| {
+        let destination = job_validation::mount_point(&destination).unwrap_or_else(|reason| {
             self.invalid(&format!("{path}.Destination"), reason);
             destination
         });

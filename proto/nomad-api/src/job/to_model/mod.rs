@@ -10,8 +10,10 @@ mod workload;
 use super::{connect, legacy};
 use crate::job::*;
 use crate::reader::{JobProblem, Reader};
+use job_validation::SharedValues;
+use model::job::{DEFAULT_DISK_MB, DEFAULT_PRIORITY};
 use model::{
-    Job as ModelJob, JobId, JobKind, NetworkMode, PortRequest, REGION_DEFAULT, SharedValues, Task as ModelTask,
+    Job as ModelJob, JobId, JobKind, NetworkMode, PortRequest, REGION_DEFAULT, Task as ModelTask,
     TaskGroup as ModelGroup, namespace, validation,
 };
 use serde_json::Value;
@@ -61,7 +63,7 @@ fn inherit_secrets(job_secrets: Vec<Secret>, groups: &mut [TaskGroup]) {
 impl Reader {
     fn job(&mut self, job: Job) -> ModelJob {
         let id = self.text(job.id, "Job.ID");
-        self.rule("Job.ID", validation::job_id(if id.is_empty() { "-" } else { &id }));
+        self.rule("Job.ID", job_validation::job_id(if id.is_empty() { "-" } else { &id }));
         let kind = self.kind(job.kind.as_deref());
         let reschedule = self.reschedule(job.reschedule, model::ReschedulePolicy::default_of(kind), "Job.Reschedule");
         let policies = Policies { kind, update: job.update, migrate: job.migrate, reschedule };
@@ -84,7 +86,7 @@ impl Reader {
         let convert = |(at, group)| self.group(group, &shared, &policies, &format!("Job.TaskGroups[{at}]"));
         let groups: Vec<ModelGroup> = groups.into_iter().enumerate().map(convert).collect();
         self.unique("Job.TaskGroups", groups.iter().map(|group| group.name.as_str()));
-        self.rule("Job.TaskGroups", validation::alloc_total(&groups));
+        self.rule("Job.TaskGroups", job_validation::alloc_total(&groups));
         let converted = ModelJob {
             id: job_id,
             name,
@@ -92,9 +94,9 @@ impl Reader {
             kind,
             priority: self.number(
                 job.priority.filter(|priority| *priority != 0),
-                validation::DEFAULT_PRIORITY,
+                DEFAULT_PRIORITY,
                 1,
-                i64::from(validation::PRIORITY_MAX),
+                i64::from(job_validation::PRIORITY_MAX),
                 "Job.Priority",
             ),
             datacenters: job.datacenters.filter(|list| !list.is_empty()).unwrap_or_else(|| vec!["*".to_owned()]),
@@ -113,7 +115,7 @@ impl Reader {
             stopped: job.stop.unwrap_or(false),
             ..ModelJob::named(&id)
         };
-        self.rule("Job", validation::job(&converted));
+        self.rule("Job", job_validation::job(&converted));
 
         converted
     }
@@ -140,7 +142,7 @@ impl Reader {
         let network = self.network(group.networks.take().unwrap_or_default(), path);
         let default_restart = model::RestartPolicy::default_of(inherited.kind);
         let restart = self.restart(group.restart_policy, default_restart, &format!("{path}.RestartPolicy"));
-        self.rule(&format!("{path}.RestartPolicy"), validation::restart(&restart));
+        self.rule(&format!("{path}.RestartPolicy"), job_validation::restart(&restart));
         let scope = Scope { shared, restart };
         let is_gateway = |service: &Service| service.connect.as_ref().is_some_and(|connect| connect.gateway.is_some());
         if group.tasks.as_ref().is_none_or(Vec::is_empty) && !group.services.iter().flatten().any(is_gateway) {
@@ -152,7 +154,7 @@ impl Reader {
         let disk = group.ephemeral_disk.unwrap_or_default();
         let reschedule =
             self.reschedule(group.reschedule_policy, inherited.reschedule, &format!("{path}.ReschedulePolicy"));
-        self.rule(&format!("{path}.ReschedulePolicy"), validation::reschedule(&reschedule, inherited.kind));
+        self.rule(&format!("{path}.ReschedulePolicy"), job_validation::reschedule(&reschedule, inherited.kind));
         let (count, scaling) = self.count(group.count, group.scaling, path);
         let disk_mb = self.disk(&disk, path);
         let legacy = (group.max_client_disconnect, group.stop_after_client_disconnect);
@@ -174,18 +176,18 @@ impl Reader {
             disk_sticky: disk.sticky.unwrap_or(false),
             disk_migrate: disk.migrate.unwrap_or(false),
             disk_mb,
-            disk_explicit: (disk_mb == validation::DEFAULT_DISK_MB && disk.has_explicit_size()).then_some(true),
+            disk_explicit: (disk_mb == DEFAULT_DISK_MB && disk.has_explicit_size()).then_some(true),
             update: self.update(group.update, inherited, &format!("{path}.Update")),
             migrate: self.migrate(group.migrate, inherited, &format!("{path}.Migrate")),
             network,
             ..ModelGroup::named(&name)
         };
-        model::job::legacy::promote_to_bridge(&mut converted);
+        job_validation::legacy::promote_to_bridge(&mut converted);
         converted.add_gateway_task();
         converted.add_numeric_ports();
         converted.deduplicate_check_names();
         self.check_named_ports(&converted);
-        self.rule(path, validation::tasks(&converted));
+        self.rule(path, job_validation::tasks(&converted));
 
         converted
     }
@@ -198,7 +200,7 @@ impl Reader {
         policy: Option<ScalingPolicy>,
         path: &str,
     ) -> (u32, Option<model::Scaling>) {
-        let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
+        let max = i64::from(job_validation::ALLOCS_PER_JOB_MAX);
         let min = policy.as_ref().and_then(|scaling| scaling.min);
         let number = self.number(count.or(min), 1, 0, max, &format!("{path}.Count"));
         let Some(policy) = policy else { return (number, None) };
@@ -216,7 +218,7 @@ impl Reader {
             policy: Value::Object(policy.policy.unwrap_or_default()).to_string(),
             keeps_count: count.is_none(),
         };
-        self.rule(&path, validation::scaling(&scaling, number));
+        self.rule(&path, job_validation::scaling(&scaling, number));
         (number, Some(scaling))
     }
 
@@ -234,19 +236,19 @@ impl Reader {
             enabled: policy.enabled.unwrap_or(true),
             policy: Value::Object(policy.policy.unwrap_or_default()).to_string(),
         };
-        self.rule(path, validation::task_scaling(&scaling));
+        self.rule(path, job_validation::task_scaling(&scaling));
         Some(scaling)
     }
 
     fn run_duration(&mut self, value: Option<i64>, kind: JobKind, path: &str) -> Option<Duration> {
         let value = value.filter(|nanos| *nanos != 0)?;
         let path = format!("{path}.MaxRunDuration");
-        self.rule(&path, validation::max_run_duration(kind));
+        self.rule(&path, job_validation::max_run_duration(kind));
         Some(self.duration(Some(value), Duration::ZERO, &path))
     }
 
     fn disk(&mut self, disk: &EphemeralDisk, path: &str) -> u64 {
-        self.number(disk.size_mb, validation::DEFAULT_DISK_MB, 10, i64::MAX, &format!("{path}.EphemeralDisk.SizeMB"))
+        self.number(disk.size_mb, DEFAULT_DISK_MB, 10, i64::MAX, &format!("{path}.EphemeralDisk.SizeMB"))
     }
 
     fn network(&mut self, networks: Vec<NetworkResource>, path: &str) -> Option<model::Network> {
@@ -290,11 +292,13 @@ impl Reader {
         let label = self.text(port.label, &format!("{path} port label"));
         let path = format!("{path} port {label:?}");
         if !label.is_empty() {
-            self.rule(&path, validation::port_label(&label));
+            self.rule(&path, job_validation::port_label(&label));
         }
         self.reject_unsupported(&path, &["IgnoreCollision"], &port.others);
         let host_network = port.host_network.filter(|name| !matches!(&**name, "" | "default"));
-        host_network.iter().for_each(|name| self.rule(&format!("{path}.HostNetwork"), validation::host_network(name)));
+        host_network
+            .iter()
+            .for_each(|name| self.rule(&format!("{path}.HostNetwork"), job_validation::host_network(name)));
         let value = port.value.filter(|value| reserved && *value != 0);
         if reserved && value.is_none() {
             self.missing(format!("{path}.Value"));

@@ -2,7 +2,7 @@
 
 use crate::job::*;
 use crate::reader::Reader;
-use model::{Constraint as ModelConstraint, DisruptionBudget, Operator, validation};
+use model::{Constraint as ModelConstraint, DisruptionBudget, Operator};
 
 /// Compiling a regular expression may take milliseconds.
 const PATTERNS_MAX: usize = 100;
@@ -19,7 +19,7 @@ impl Reader {
                 return self.invalid(path, format!("{reason}; combine them, or use set_contains_any"));
             }
         }
-        self.rule(path, validation::constraint(operator, value));
+        self.rule(path, job_validation::constraint(operator, value));
     }
 
     pub(crate) fn constraints(&mut self, constraints: Option<Vec<Constraint>>, path: &str) -> Vec<ModelConstraint> {
@@ -57,7 +57,8 @@ impl Reader {
             self.invalid(&format!("{path}.Operand"), reason);
             return None;
         };
-        let weight = validation::affinity_weight(affinity.weight.unwrap_or(i64::from(validation::DEFAULT_WEIGHT)));
+        let weight =
+            job_validation::affinity_weight(affinity.weight.unwrap_or(i64::from(job_validation::DEFAULT_WEIGHT)));
         let (attribute, value) = (affinity.l_target.unwrap_or_default(), affinity.r_target.unwrap_or_default());
         if attribute.is_empty() {
             self.missing(format!("{path}.LTarget"));
@@ -82,10 +83,10 @@ impl Reader {
         let weight = spread.weight.filter(|weight| *weight != 0);
         let converted = model::Spread {
             attribute: spread.attribute.unwrap_or_default(),
-            weight: self.number(weight, validation::DEFAULT_WEIGHT, 1, 100, &format!("{path}.Weight")),
+            weight: self.number(weight, job_validation::DEFAULT_WEIGHT, 1, 100, &format!("{path}.Weight")),
             targets,
         };
-        self.rule(path, validation::spread(&converted));
+        self.rule(path, job_validation::spread(&converted));
         converted
     }
 
@@ -112,7 +113,7 @@ impl Reader {
     }
 
     pub(super) fn disruption(&mut self, disruption: Option<Disruption>) -> Option<DisruptionBudget> {
-        let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
+        let max = i64::from(job_validation::ALLOCS_PER_JOB_MAX);
         let max_unavailable = disruption?.max_unavailable;
         let max_unavailable = self.number(max_unavailable, 1, 0, max, "Job.Disruption.MaxUnavailable");
         Some(DisruptionBudget { max_unavailable })

@@ -5,7 +5,7 @@ use crate::job::*;
 use crate::reader::{Reader, is_default};
 use model::{
     AnalysisPolicy, DelayFunction, DisconnectPolicy, HealthCheck, PayloadRule, Percent, Reconcile, RescheduleOverrides,
-    RestartMode, UpdateOrder, UpdatePolicy, validation,
+    RestartMode, UpdateOrder, UpdatePolicy,
 };
 use serde_json::Value;
 use std::ops::RangeInclusive;
@@ -58,13 +58,13 @@ impl Reader {
             (Some(group), (Some(job), kind)) => (group.or(job), kind),
         };
         let policy = self.update_policy(update, path).normalized();
-        self.rule(path, validation::update(&policy, kind));
+        self.rule(path, job_validation::update(&policy, kind));
         Some(policy)
     }
 
     pub(super) fn update_policy(&mut self, update: UpdateStrategy, path: &str) -> UpdatePolicy {
         let default = UpdatePolicy::default();
-        let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
+        let max = i64::from(job_validation::ALLOCS_PER_JOB_MAX);
         let at = |field: &str| format!("{path}.{field}");
         UpdatePolicy {
             max_parallel: self.number(update.max_parallel, default.max_parallel, 0, max, &at("MaxParallel")),
@@ -113,12 +113,12 @@ impl Reader {
             latency_percentile,
             latency_margin: self.duration(analysis.latency_margin, default.latency_margin, &at("LatencyMargin")),
         };
-        self.rule(path, validation::analysis(&policy));
+        self.rule(path, job_validation::analysis(&policy));
         policy
     }
 
     fn percent(&mut self, text: Option<String>, path: &str) -> Option<Percent> {
-        validation::percent(&text?).map_err(|reason| self.invalid(path, reason)).ok()
+        job_validation::percent(&text?).map_err(|reason| self.invalid(path, reason)).ok()
     }
 
     pub(super) fn migrate(
@@ -137,7 +137,7 @@ impl Reader {
             others: group.others,
         };
         let at = |field: &str| format!("{path}.{field}");
-        let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
+        let max = i64::from(job_validation::ALLOCS_PER_JOB_MAX);
         // Clients send a block of zeros if the user wrote none.
         let non_zero = |value: Option<i64>| value.filter(|value| *value != 0);
         let is_written = non_zero(migrate.min_healthy_time).is_some() || migrate.max_parallel != Some(0);
@@ -160,7 +160,7 @@ impl Reader {
                 &at("HealthyDeadline"),
             ),
         };
-        self.rule(path, validation::migrate(&policy));
+        self.rule(path, job_validation::migrate(&policy));
         policy
     }
 

@@ -4,7 +4,8 @@ use super::Scope;
 use crate::job::shared_references;
 use crate::job::*;
 use crate::reader::{Reader, or_default};
-use model::{AddressMode, CheckKind, CheckRestartOverrides, CheckTls, OnUpdate, ServiceProvider, validation};
+use model::service::validation;
+use model::{AddressMode, CheckKind, CheckRestartOverrides, CheckTls, OnUpdate, ServiceProvider};
 use std::time::Duration;
 
 const UNSUPPORTED_SERVICE_FIELDS: [&str; 4] = ["Cluster", "Identity", "Kind", "Id"];
@@ -46,7 +47,7 @@ impl Reader {
             })
         });
         let name = scope.shared.service_name(service.name.as_deref());
-        self.rule(&format!("{path}.Name"), validation::service_name_pattern(&name));
+        self.rule(&format!("{path}.Name"), job_validation::service_name_pattern(&name));
         let (tags, meta) = (service.tags.unwrap_or_default(), service.meta.unwrap_or_default());
         self.rule(&format!("{path}.Meta"), validation::service_meta(&meta));
         let port_label = self.label(service.port_label, format!("{path}.PortLabel"));
@@ -79,7 +80,7 @@ impl Reader {
         if let Some(connect) = service.connect {
             self.connect(connect, named_task, &mut converted, path);
         }
-        self.rule(path, validation::service_tags_and_meta(&converted));
+        self.rule(path, job_validation::service_tags_and_meta(&converted));
 
         converted
     }
@@ -102,7 +103,7 @@ impl Reader {
     fn weights(&mut self, weights: Option<Weights>, path: &str) -> model::Weights {
         let Some(weights) = weights else { return model::Weights::default() };
         let mut weight = |value, name| {
-            self.number(value, 1, 0, i64::from(validation::WEIGHT_MAX), &format!("{path}.Weights.{name}"))
+            self.number(value, 1, 0, i64::from(job_validation::WEIGHT_MAX), &format!("{path}.Weights.{name}"))
         };
         model::Weights { passing: weight(weights.passing, "Passing"), warning: weight(weights.warning, "Warning") }
     }
@@ -120,7 +121,7 @@ impl Reader {
     ) -> (AddressMode, Option<String>) {
         let mode = self.address_mode(mode, path);
         let Some(address) = address.filter(|address| !address.is_empty()) else { return (mode, None) };
-        validation::service_address(&address, mode).unwrap_or_else(|reason| {
+        job_validation::service_address(&address, mode).unwrap_or_else(|reason| {
             self.invalid(&format!("{path}.Address"), reason);
             (mode, None)
         })

@@ -5,7 +5,9 @@ use crate::job::driver_config::{self, ConfigProblem};
 use crate::job::shared_references;
 use crate::job::*;
 use crate::reader::{JobProblem, Reader, is_default};
-use model::{ConfigValue, ExecConfig, Plugin, PluginConfig, Task as ModelTask, TaskDriver, validation};
+use model::job::DEFAULT_KILL_TIMEOUT;
+use model::job::driver::validation;
+use model::{ConfigValue, ExecConfig, Plugin, PluginConfig, Task as ModelTask, TaskDriver};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +22,7 @@ impl Reader {
         self.reject_unsupported(path, &UNSUPPORTED_TASK_FIELDS, &task.others);
         let name = self.text(task.name.clone(), &format!("{path}.Name"));
         if !name.is_empty() {
-            self.rule(&format!("{path}.Name"), validation::task_name(&name));
+            self.rule(&format!("{path}.Name"), job_validation::task_name(&name));
         }
         let (meta, env) = (task.meta.take().unwrap_or_default(), task.env.take().unwrap_or_default());
         let task_scope = Scope { shared: scope.shared.in_task(&name, &meta, &env), ..*scope };
@@ -28,7 +30,7 @@ impl Reader {
         // Nomad's own client copies the group's policy into every task.
         let restart = self.restart(task.restart_policy.clone(), scope.restart, &format!("{path}.RestartPolicy"));
         let signal = task.kill_signal.as_deref().filter(|signal| !signal.is_empty());
-        let kill_signal = signal.and_then(|signal| match validation::signal(signal) {
+        let kill_signal = signal.and_then(|signal| match job_validation::signal(signal) {
             Ok(name) => Some(name.to_owned()),
             Err(reason) => {
                 self.invalid(&format!("{path}.KillSignal"), format!("{signal:?} {reason}"));
@@ -63,7 +65,7 @@ impl Reader {
             vault: task.vault.map(|vault| self.vault(vault, path)),
             volume_mounts: self.volume_mounts(task.volume_mounts, &format!("{path}.VolumeMounts")),
             payload_file: self.payload_file(task.dispatch_payload, path),
-            kill_timeout: self.duration(kill_timeout, validation::DEFAULT_KILL_TIMEOUT, &format!("{path}.KillTimeout")),
+            kill_timeout: self.duration(kill_timeout, DEFAULT_KILL_TIMEOUT, &format!("{path}.KillTimeout")),
             kill_signal,
             services: self.services(task.services, &task_scope, Some(&name), path),
             logs: self.logs(task.log_config, path),
@@ -111,7 +113,7 @@ impl Reader {
         let convert = |(at, action): (usize, Action)| {
             let path = format!("{path}.Actions[{at}]");
             let name = action.name.unwrap_or_default();
-            self.rule(&path, validation::action_name(&name));
+            self.rule(&path, job_validation::action_name(&name));
             let command = self.text(action.command, &format!("{path}.Command"));
             model::Action { name, command, args: action.args.unwrap_or_default() }
         };
@@ -120,7 +122,7 @@ impl Reader {
 
     fn payload_file(&mut self, payload: Option<DispatchPayload>, path: &str) -> Option<String> {
         let file = payload?.file.filter(|file| !file.is_empty())?;
-        self.rule(&format!("{path}.DispatchPayload.File"), validation::task_path(&file));
+        self.rule(&format!("{path}.DispatchPayload.File"), job_validation::task_path(&file));
         Some(file)
     }
 
@@ -146,7 +148,7 @@ impl Reader {
         let mut problems = Vec::new();
         let converted = driver_config::plugin(plugin, config, &mut problems);
         if problems.is_empty() {
-            self.rule(&format!("{path}.Config"), validation::plugin(&converted));
+            self.rule(&format!("{path}.Config"), job_validation::plugin(&converted));
         }
         let at = |key| format!("{path}.Config.{key}");
         self.problems.extend(problems.into_iter().map(|problem| match problem {

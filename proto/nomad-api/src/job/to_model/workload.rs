@@ -2,7 +2,7 @@
 
 use crate::job::*;
 use crate::reader::{Reader, or_default};
-use model::{OnNewToken, validation};
+use model::OnNewToken;
 use std::time::Duration;
 
 impl Reader {
@@ -34,7 +34,7 @@ impl Reader {
             on_change,
             name,
         };
-        self.rule(path, validation::identity(&converted));
+        self.rule(path, job_validation::identity(&converted));
         converted
     }
 
@@ -65,7 +65,7 @@ impl Reader {
             "" => default,
             "noop" => OnNewToken::Noop,
             "restart" => OnNewToken::Restart,
-            "signal" => match validation::signal(&signal.unwrap_or_default()) {
+            "signal" => match job_validation::signal(&signal.unwrap_or_default()) {
                 Ok(name) => OnNewToken::Signal(name.to_owned()),
                 Err(reason) => {
                     self.invalid(&format!("{path}.ChangeSignal"), reason);

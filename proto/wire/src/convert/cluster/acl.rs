@@ -6,10 +6,11 @@ use crate::convert::{
     to_uuid, uuid,
 };
 use crate::pb;
-use model::acl::consul::ConsulAclRecords;
-use model::acl::replication::ReplicationRecords;
-use model::acl::sso::SsoRecords;
-use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclSettings, AclToken, ConsulAclMode, TaskScope};
+use cluster_state::acl::consul::ConsulAclRecords;
+use cluster_state::acl::replication::ReplicationRecords;
+use cluster_state::acl::sso::SsoRecords;
+use cluster_state::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
+use model::acl::{AclSettings, ConsulAclMode};
 use model::{Index, RoleId, ServerId};
 use std::collections::BTreeSet;
 

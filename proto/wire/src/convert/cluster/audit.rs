@@ -2,7 +2,7 @@
 
 use crate::convert::{Result, ToModel, ToPb};
 use crate::pb;
-use model::cluster::audit::AuditCheckpoint;
+use cluster_state::cluster::audit::AuditCheckpoint;
 use model::{ServerId, Timestamp};
 
 impl ToPb<pb::AuditCheckpoint> for AuditCheckpoint {

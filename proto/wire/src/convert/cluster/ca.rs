@@ -3,7 +3,8 @@
 use crate::convert::{Result, ToModel, ToPb, optional, present, required};
 use crate::pb;
 use crate::pb::ca_change::Change;
-use model::{CaChange, CaRotation, CaState, Index, RotationStage, Timestamp};
+use cluster_state::{CaChange, CaRotation, CaState, RotationStage};
+use model::{Index, Timestamp};
 
 impl ToPb<pb::CaChange> for CaChange {
     fn to_pb(&self) -> pb::CaChange {

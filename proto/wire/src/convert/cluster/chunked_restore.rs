@@ -3,7 +3,7 @@
 use crate::convert::{Result, ToModel, ToPb, present, to_uuid, uuid};
 use crate::pb;
 use crate::pb::restore_step::Change;
-use model::RestoreStep;
+use cluster_state::RestoreStep;
 
 impl ToPb<pb::RestoreStep> for RestoreStep {
     fn to_pb(&self) -> pb::RestoreStep {

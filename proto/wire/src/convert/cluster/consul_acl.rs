@@ -5,10 +5,10 @@ use crate::convert::{
     FieldContext, Result, ToModel, ToPb, all, digest, list, present, required, to_digest, to_uuid, uuid,
 };
 use crate::pb;
-use model::Index;
-use model::acl::consul::{
+use cluster_state::acl::consul::{
     ConsulAclChange, ConsulAclRecords, ConsulPolicy, ConsulRole, ConsulToken, Grants, Identity, IdentityKind,
 };
+use model::Index;
 
 impl ToPb<pb::ConsulToken> for ConsulToken {
     fn to_pb(&self) -> pb::ConsulToken {
@@ -207,7 +207,8 @@ impl ToModel<ConsulAclRecords> for pb::ConsulAclRecords {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use model::acl::{AclChange, AclRecords, AclSettings, AclToken, ConsulAclMode};
+    use cluster_state::acl::{AclChange, AclRecords, AclToken};
+    use model::acl::{AclSettings, ConsulAclMode};
     use model::ids::PolicyId;
     use model::{AccessorId, RoleId, ServerId, Timestamp};
 

@@ -2,7 +2,8 @@
 
 use crate::convert::{Result, ToModel, ToPb, optional, present};
 use crate::pb;
-use model::{AllowDenyList, Index, Limits, Namespace, NamespaceChange, OverQuota, Quota, QuotaChange};
+use cluster_state::{AllowDenyList, Limits, Namespace, NamespaceChange, OverQuota, Quota, QuotaChange};
+use model::Index;
 
 impl ToPb<pb::Namespace> for Namespace {
     fn to_pb(&self) -> pb::Namespace {

@@ -4,7 +4,8 @@ use crate::convert::scalar::{socket_addr, to_endpoint, to_uuid, uuid};
 use crate::convert::{Result, ToModel, ToPb, present};
 use crate::pb;
 use crate::pb::link_change::Change;
-use model::{Index, Introduction, LinkChange, RegionLink};
+use cluster_state::{Introduction, LinkChange, RegionLink};
+use model::Index;
 
 impl ToPb<pb::RegionLink> for RegionLink {
     fn to_pb(&self) -> pb::RegionLink {

@@ -2,8 +2,10 @@
 
 use crate::convert::{FieldContext, Result, ToModel, ToPb, all, decoded, list, present, to_uuid, uuid};
 use crate::pb;
-use model::Namespace;
-use model::acl::replication::{ReplicatedEdit, ReplicatedKey, ReplicatedObject, ReplicationChange, ReplicationRecords};
+use cluster_state::Namespace;
+use cluster_state::acl::replication::{
+    ReplicatedEdit, ReplicatedKey, ReplicatedObject, ReplicationChange, ReplicationRecords,
+};
 use prost::Message;
 use std::sync::Arc;
 
@@ -109,7 +111,7 @@ impl ToModel<ReplicationRecords> for pb::ReplicationRecords {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::acl::consul::{ConsulPolicy, ConsulToken};
+    use cluster_state::acl::consul::{ConsulPolicy, ConsulToken};
     use model::{AccessorId, RoleId};
 
     #[test]

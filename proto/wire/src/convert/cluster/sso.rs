@@ -6,12 +6,13 @@ use crate::convert::{
     span_or_zero, to_digest, to_span, to_span_unless_zero, to_uuid, uuid,
 };
 use crate::pb;
-use model::Index;
-use model::acl::sso::{
+use cluster_state::acl::AclChange;
+use cluster_state::acl::sso::{
     AuthConfig, AuthMethod, AuthMethodKind, BindType, BindingRule, Login, LoginToken, Revision, SsoChange, SsoRecords,
     UsedFlow,
 };
-use model::acl::{AclChange, Api};
+use model::Index;
+use model::acl::Api;
 
 enum_pairs!(Api, pb::SsoApi, Nomad, Consul);
 enum_pairs!(AuthMethodKind, pb::AuthMethodKind, Oidc, Jwt);
@@ -257,8 +258,8 @@ impl ToModel<SsoRecords> for pb::SsoRecords {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use model::acl::consul::ConsulToken;
-    use model::acl::{AclRecords, AclToken};
+    use cluster_state::acl::consul::ConsulToken;
+    use cluster_state::acl::{AclRecords, AclToken};
     use model::ids::BindingRuleId;
     use model::{AccessorId, Timestamp};
     use std::time::Duration;

@@ -2,9 +2,8 @@
 
 use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional};
 use crate::pb;
-use model::{
-    JobRegion, Multiregion, OnFailure, RegionalRollout, RegionalState, RolloutId, RolloutPhase, TakeoverPolicy,
-};
+use cluster_state::RegionalState;
+use model::{JobRegion, Multiregion, OnFailure, RegionalRollout, RolloutId, RolloutPhase, TakeoverPolicy};
 use std::time::Duration;
 
 impl ToPb<pb::Multiregion> for Multiregion {

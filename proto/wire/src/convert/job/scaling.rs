@@ -2,8 +2,9 @@
 
 use crate::convert::{Result, ToModel, ToPb, enum_pairs, enumeration, to_uuid, uuid};
 use crate::pb;
+use cluster_state::ScalingEvent;
 use model::job::scaling::{ScaledResource, TaskScaling};
-use model::{Index, Scaling, ScalingEvent, Timestamp};
+use model::{Index, Scaling, Timestamp};
 
 impl ToPb<pb::Scaling> for Scaling {
     fn to_pb(&self) -> pb::Scaling {

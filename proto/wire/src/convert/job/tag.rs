@@ -2,7 +2,8 @@
 
 use crate::convert::{Result, ToModel, ToPb};
 use crate::pb;
-use model::{TagChange, Timestamp, VersionTag};
+use cluster_state::{TagChange, VersionTag};
+use model::Timestamp;
 
 impl ToPb<pb::VersionTag> for VersionTag {
     fn to_pb(&self) -> pb::VersionTag {

@@ -3,7 +3,8 @@
 use crate::convert::{Result, ToModel, ToPb, present, required, span, to_span};
 use crate::pb;
 use crate::pb::signing_key_change::Change;
-use model::{Index, OnNewToken, SigningKey, SigningKeyChange, Timestamp, VaultAccess, WorkloadIdentity};
+use cluster_state::{SigningKey, SigningKeyChange};
+use model::{Index, OnNewToken, Timestamp, VaultAccess, WorkloadIdentity};
 
 impl ToPb<pb::WorkloadIdentity> for WorkloadIdentity {
     fn to_pb(&self) -> pb::WorkloadIdentity {

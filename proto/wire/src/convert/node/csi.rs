@@ -4,10 +4,8 @@ use crate::convert::{
     Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional, required, span, to_span, to_uuid, uuid,
 };
 use crate::pb;
-use model::{
-    Attachment, CsiController, CsiNode, CsiPlugin, CsiRole, CsiService, CsiVolume, Index, NodeId, Topology,
-    VolumeAccess, VolumeChange,
-};
+use cluster_state::{Attachment, CsiVolume, VolumeChange};
+use model::{CsiController, CsiNode, CsiPlugin, CsiRole, CsiService, Index, NodeId, Topology, VolumeAccess};
 
 impl ToPb<pb::CsiService> for CsiService {
     fn to_pb(&self) -> pb::CsiService {

@@ -3,9 +3,8 @@
 use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, list, present, required, to_uuid, uuid};
 use crate::pb;
 use crate::pb::host_volume_change::Change;
-use model::{
-    DynamicVolume, HostVolumeChange, HostVolumeSpec, HostVolumeState, Index, OfferedVolume, Timestamp, VolumeAccess,
-};
+use cluster_state::{DynamicVolume, HostVolumeChange, HostVolumeSpec, HostVolumeState};
+use model::{Index, OfferedVolume, Timestamp, VolumeAccess};
 use std::collections::BTreeSet;
 
 impl ToPb<pb::HostVolumeSpec> for HostVolumeSpec {

@@ -3,9 +3,8 @@
 use crate::convert::scalar::time;
 use crate::convert::{Result, ToModel, ToPb, all_by_name, enum_pairs, enumeration, map, span, to_span, to_uuid, uuid};
 use crate::pb;
-use model::{
-    AllocDeployment, AllocId, Deployment, DeploymentGroup, DeploymentStatus, DeploymentUpdate, Index, JobId, JobIndices,
-};
+use cluster_state::{Deployment, DeploymentGroup, DeploymentUpdate, JobIndices};
+use model::{AllocDeployment, AllocId, DeploymentStatus, Index, JobId};
 
 impl ToPb<pb::Deployment> for Deployment {
     fn to_pb(&self) -> pb::Deployment {

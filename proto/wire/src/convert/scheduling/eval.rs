@@ -7,9 +7,8 @@ use crate::convert::{
     optional, present, to_alloc_set, to_uuid, uuid,
 };
 use crate::pb;
-use model::{
-    AllocId, EvalStatus, EvalTrigger, Evaluation, Index, JobId, NodeCounts, PlacementFailure, Plan, PlannedStop,
-};
+use cluster_state::{EvalStatus, EvalTrigger, Evaluation, PlacementFailure, Plan, PlannedStop};
+use model::{AllocId, Index, JobId, NodeCounts};
 
 impl ToPb<pb::Evaluation> for Evaluation {
     fn to_pb(&self) -> pb::Evaluation {

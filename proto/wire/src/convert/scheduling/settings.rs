@@ -2,7 +2,8 @@
 
 use crate::convert::{Result, ToModel, ToPb, enum_pairs, enumeration, present};
 use crate::pb;
-use model::{Algorithm, Index, NodePool, PoolChange, Preemption, Rebalance, SchedulerSettings};
+use cluster_state::{Algorithm, NodePool, PoolChange, Preemption, Rebalance, SchedulerSettings};
+use model::Index;
 
 impl ToPb<pb::SchedulerSettings> for SchedulerSettings {
     fn to_pb(&self) -> pb::SchedulerSettings {

@@ -5,10 +5,9 @@ use crate::convert::{
     Result, ToModel, ToPb, all, all_by_name, list, map, optional, port, present, required, to_uuid, uuid,
 };
 use crate::pb;
-use model::service::connect::IntentionDetails;
-use model::{
-    Connect, ConnectMode, ExposePath, Gateway, GatewayKind, Index, Intention, IntentionChange, ProxyConfig, Upstream,
-};
+use cluster_state::mesh::intention::IntentionDetails;
+use cluster_state::{Intention, IntentionChange};
+use model::{Connect, ConnectMode, ExposePath, Gateway, GatewayKind, Index, ProxyConfig, Upstream};
 
 impl ToPb<pb::Connect> for Connect {
     fn to_pb(&self) -> pb::Connect {

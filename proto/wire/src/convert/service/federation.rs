@@ -5,10 +5,12 @@ use crate::convert::{
     ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, enumeration, list, optional, required, to_uuid, uuid,
 };
 use crate::pb;
+use cluster_state::federation::{ExportUpdate, ImportChange, ImportState, RegionProfile, RegionRecord};
 use model::federation::{
-    DeclaredPolicy, ExportUpdate, FederationDelta, Import, ImportChange, ImportScope, ImportState, InstanceGroup,
-    RegionGateway, RegionPolicy, RegionProfile, RegionRecord, RoutedFederation, RoutedRegion, ServiceExport,
+    DeclaredPolicy, FederationDelta, Import, ImportScope, InstanceGroup, RegionGateway, RoutedFederation, RoutedRegion,
+    ServiceExport,
 };
+use model::service::region_policy::RegionPolicy;
 use model::{Health, Index};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

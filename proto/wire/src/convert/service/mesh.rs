@@ -5,9 +5,10 @@ use crate::convert::{
     Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional, present, required, to_uuid, uuid,
 };
 use crate::pb;
+use cluster_state::{ConfigChange, MeshChange, MeshSettings, MeshState, Rollout};
 use model::{
-    ConfigChange, ConfigEntry, Index, MeshAlloc, MeshChange, MeshDelta, MeshPolicy, MeshPort, MeshReport, MeshScope,
-    MeshSettings, MeshState, MtlsMode, MtlsStage, Rollout, RoutedIntention, RoutedMesh, Scoped,
+    ConfigEntry, Index, MeshAlloc, MeshDelta, MeshPolicy, MeshPort, MeshReport, MeshScope, MtlsMode, MtlsStage,
+    RoutedIntention, RoutedMesh, Scoped,
 };
 use std::sync::Arc;
 

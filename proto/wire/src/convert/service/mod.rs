@@ -12,10 +12,11 @@ use super::{
     present, required, span, to_span, to_uuid, uuid,
 };
 use crate::pb;
+use cluster_state::{ExternalChange, ExternalCheck};
 use model::{
-    AddressMode, Advertised, CatalogEntry, Check, CheckKind, CheckRestart, CheckTls, ExternalChange, ExternalCheck,
-    ExternalNode, ExternalService, Families, Health, Index, Instance, InstanceNetwork, JobId, NodeCheck, NodeService,
-    OnUpdate, Service, ServiceProvider, Steering, TaggedAddress, Verbatim, Weights,
+    AddressMode, Advertised, CatalogEntry, Check, CheckKind, CheckRestart, CheckTls, ExternalNode, ExternalService,
+    Families, Health, Index, Instance, InstanceNetwork, JobId, NodeCheck, NodeService, OnUpdate, Service,
+    ServiceProvider, Steering, TaggedAddress, Verbatim, Weights,
 };
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -3,7 +3,8 @@
 use crate::convert::{Result, ToModel, ToPb, present, to_uuid, uuid};
 use crate::pb;
 use crate::pb::query_change::Change;
-use model::{Failover, Index, NameTemplate, PreparedQuery, QueryChange, QueryDetails, UserEvent};
+use cluster_state::{QueryChange, UserEvent};
+use model::{Failover, Index, NameTemplate, PreparedQuery, QueryDetails};
 use std::time::Duration;
 
 impl ToPb<pb::PreparedQuery> for PreparedQuery {

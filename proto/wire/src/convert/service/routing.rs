@@ -5,7 +5,7 @@ use crate::convert::{
     ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, decoded, enumeration, list, optional, to_uuid, uuid,
 };
 use crate::pb;
-use model::service::builtin::RoutedServers;
+use model::discovery::builtin::RoutedServers;
 use model::{
     ExternalNode, Generation, GuardedPort, Instance, MappedIpv6Prefix, PreparedQuery, RoutedAlloc, RoutedNode,
     RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,

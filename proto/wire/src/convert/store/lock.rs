@@ -3,8 +3,8 @@
 use crate::convert::scalar::{span, to_span};
 use crate::convert::{FieldContext, Result, ToModel, ToPb, present, to_uuid, uuid};
 use crate::pb;
+use cluster_state::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior, SessionDetails};
 use model::Index;
-use model::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior, SessionDetails};
 
 impl ToPb<pb::LockSession> for LockSession {
     fn to_pb(&self) -> pb::LockSession {

@@ -5,11 +5,11 @@ pub(crate) mod lock;
 use super::scalar::time;
 use super::{FieldContext, Result, ToModel, ToPb, optional, present, required, to_uuid, uuid};
 use crate::pb;
-use model::store::variable_history::VariableHistory;
-use model::{
-    Autopilot, ExternalId, ExternalOp, ExternalRecord, Index, KvChange, KvEntry, NodeId, TxnOp, Variable,
-    VariableChange,
+use cluster_state::store::variable_history::VariableHistory;
+use cluster_state::{
+    Autopilot, ExternalId, ExternalOp, ExternalRecord, KvChange, KvEntry, TxnOp, Variable, VariableChange,
 };
+use model::{Index, NodeId};
 use std::sync::Arc;
 
 impl ToPb<pb::KvEntry> for KvEntry {

@@ -1,10 +1,13 @@
 //! One region: a catalog, its leader's duties, and a large node whose tasks start and stop at once.
 
 use catalog::Catalog;
+use cluster_state::{
+    CatalogImage, CertificateAuthority, Command, Envelope, EvalStatus, EvalTrigger, Evaluation, FEATURE_LEVEL,
+    JobRecord, ScalingEvent,
+};
 use model::{
-    AllocId, AllocUpdate, Allocation, CatalogImage, CertificateAuthority, ClientStatus, Command, DesiredStatus,
-    DriverStatus, Eligibility, Envelope, Epoch, EvalId, EvalStatus, EvalTrigger, Evaluation, FEATURE_LEVEL, Index, Job,
-    JobId, JobRecord, Node, NodeId, NodeResources, NodeStatus, ScalingEvent, TaskPhase, TaskState, Timestamp,
+    AllocId, AllocUpdate, Allocation, ClientStatus, DesiredStatus, DriverStatus, Eligibility, Epoch, EvalId, Index,
+    Job, JobId, Node, NodeId, NodeResources, NodeStatus, TaskPhase, TaskState, Timestamp,
 };
 use multiregion::{Decision, Peers};
 use scheduler::{ClusterState, ClusterView, RegionalView};

@@ -1,0 +1,61 @@
+//! The cluster's certificate authority (CA), and its replacement while certificates of the old and the new one are
+//! in use.
+//!
+//! ```text
+//! announced ──everybody trusts it──> issuing ──every server shows a certificate of it──> settled
+//!                                       certificates of the old one are all expired ──> retired
+//! ```
+
+use model::{Index, Timestamp};
+
+/// The CA that signs instead of the bootstrap CA. By default there is none.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct CaState {
+    pub successor: Option<CertificateAuthority>,
+    pub rotation: Option<CaRotation>,
+}
+
+/// A replacement of the CA that is in progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CaRotation {
+    pub next: CertificateAuthority,
+    /// The next CA's key, signed by the previous CA, for machines that only trust that one.
+    pub cross_certificate_der: Vec<u8>,
+    pub stage: RotationStage,
+    /// Identifies this rotation.
+    pub announced_at: Index,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RotationStage {
+    Announced,
+    Issuing,
+    Settled {
+        /// When the last certificate of the previous CA expires.
+        old_until: Timestamp,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CaChange {
+    /// Refused while another rotation is in progress.
+    Announce { next: CertificateAuthority, cross_certificate_der: Vec<u8> },
+    /// Moves the rotation to its next stage; refused for any other stage.
+    Advance { announced_at: Index, stage: RotationStage },
+    /// The old CA is no longer trusted.
+    Retire { announced_at: Index },
+}
+
+/// The cluster's certificate authority. Its private key is sealed under the servers' seal key, so that Raft
+/// never stores it in the clear.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateAuthority {
+    pub certificate_der: Vec<u8>,
+    pub sealed_key: Vec<u8>,
+}
+
+impl CaState {
+    pub fn stage(&self) -> Option<RotationStage> {
+        self.rotation.as_ref().map(|rotation| rotation.stage)
+    }
+}

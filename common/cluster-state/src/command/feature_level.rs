@@ -1,0 +1,114 @@
+//! The feature level that each command needs.
+
+use crate::command::Command;
+use crate::discovery::{ExternalChange, ExternalOp, QueryChange};
+use crate::features;
+use crate::store::TxnOp;
+use crate::store::lock::{LockChange, SessionDetails};
+use model::{ConnectionPolicy, NodeService, QueryDetails};
+
+impl Command {
+    /// Whether the command has a field of [`crate::features::VERBATIM_REGISTRATIONS`].
+    fn has_verbatim_fields(&self) -> bool {
+        let any_of = |services: &[NodeService]| services.iter().any(|service| service.verbatim.is_some());
+        match self {
+            Command::SetNodeServices { services, .. } => any_of(services),
+            Command::ChangeNodeServices { changes, .. } => any_of(&changes.services),
+            Command::ChangeExternal(change) => change.has_verbatim_fields(),
+            Command::Transaction(ops) => ops.iter().any(|op| match op {
+                TxnOp::External(op) => {
+                    matches!(&**op, ExternalOp::Change { change, .. } if change.has_verbatim_fields())
+                }
+                _ => false,
+            }),
+            Command::ChangeLock(LockChange::Create(session)) => session.details != SessionDetails::default(),
+            Command::ChangeQuery(QueryChange::Set(query)) => query.details != QueryDetails::default(),
+            _ => false,
+        }
+    }
+
+    /// The lowest feature level that a cluster must have for this command, so that every server understands it.
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            _ if self.has_verbatim_fields() => features::VERBATIM_REGISTRATIONS,
+            Command::Bootstrap { .. }
+            | Command::UpsertServer(_)
+            | Command::RemoveServer { .. }
+            | Command::SetFeatureLevel { .. } => features::INITIAL,
+            Command::ChangeLink(change) => change.feature_level(),
+            Command::RegisterJob { job, .. }
+            | Command::PlaceJob { job, .. }
+            | Command::DispatchJob { child: job, .. }
+            | Command::LaunchPeriodic { child: Some(job), .. } => features::job_level(job),
+            Command::SetNodeServices { services, .. }
+                if services.iter().any(|service| ConnectionPolicy::is_in(&service.meta)) =>
+            {
+                features::CONNECTION_POLICIES
+            }
+            Command::ChangeNodeServices { .. } => features::NODE_SERVICE_CHANGES,
+            Command::RegisterNode(node) if !node.inventory.dynamic_volumes.is_empty() => features::DYNAMIC_HOST_VOLUMES,
+            Command::ChangeHostVolume(_) => features::DYNAMIC_HOST_VOLUMES,
+            Command::TagJobVersion { .. } => features::VERSION_TAGS,
+            Command::SetTakeover { .. } => features::MULTIREGION_JOBS,
+            Command::SetAuditCheckpoint(_) => features::AUDIT_CHECKPOINTS,
+            Command::DeleteEvals { .. } => features::EVAL_DELETION,
+            Command::StopWithoutDelay { .. } => features::STOP_WITHOUT_DELAY,
+            Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
+            Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,
+            Command::ChangeImports(_) => features::REGION_SERVICES,
+            Command::ChangeAcl(change) => change.feature_level(),
+            Command::ChangeIntention(change) => change.feature_level(),
+            Command::CheckAndSet { change, .. } => change.feature_level().max(features::BASELINE),
+            Command::Attributed { change, .. } => change.feature_level().max(features::ATTRIBUTION),
+            // No `_` here: an older server halts on a command that it does not know, so the compiler must ask for the
+            // level of each new one.
+            Command::CreateToken(_)
+            | Command::UseToken { .. }
+            | Command::RegisterNode(_)
+            | Command::SetNodeStatus { .. }
+            | Command::SetNodeStatusWithReason { .. }
+            | Command::SetNodeStatuses { .. }
+            | Command::SetNodeEligibility { .. }
+            | Command::SetNodeDrain { .. }
+            | Command::SetNodeServices { .. }
+            | Command::DeregisterJob { .. }
+            | Command::LaunchPeriodic { child: None, .. }
+            | Command::MarkStable { .. }
+            | Command::RestartJob { .. }
+            | Command::ScaleJob { .. }
+            | Command::ApplyPlan { .. }
+            | Command::UpdateAllocs { .. }
+            | Command::StopAllocs { .. }
+            | Command::UpsertEvals(_)
+            | Command::UpdateDeployment { .. }
+            | Command::CollectGarbage(_)
+            | Command::RestoreCatalog { .. }
+            | Command::ChunkedRestore(_)
+            | Command::SetAutopilot { .. }
+            | Command::SetScheduler { .. }
+            | Command::ChangePool(_)
+            | Command::ChangeKv(_)
+            | Command::ChangeVariable(_)
+            | Command::ChangeLock(_)
+            | Command::Transaction(_)
+            | Command::ChangeVolume { .. }
+            | Command::ChangeExternal(_)
+            | Command::ChangeNamespace(_)
+            | Command::ChangeQuota(_)
+            | Command::ChangeCa(_)
+            | Command::ChangeSigningKeys(_)
+            | Command::ChangeQuery(_)
+            | Command::FireEvent(_) => features::BASELINE,
+        }
+    }
+}
+
+impl ExternalChange {
+    fn has_verbatim_fields(&self) -> bool {
+        match self {
+            ExternalChange::Register(service) => service.verbatim().is_some(),
+            ExternalChange::SetNode(node) => !node.id.is_empty(),
+            _ => false,
+        }
+    }
+}

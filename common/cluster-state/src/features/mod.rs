@@ -1,0 +1,85 @@
+//! Feature levels. A cluster's level is the highest one that all its servers support.
+//!
+//! Until the level rises, a server uses nothing newer: servers of two releases must understand the same log and derive
+//! the same state from it. So every new command, field or rule of the catalog gets a constant here, and so does every
+//! correction of a rule.
+
+mod job;
+
+pub use job::{adapt_job, job_level};
+
+/// The newest level that this build supports.
+pub const FEATURE_LEVEL: u32 = 11;
+
+/// The level of the oldest release. Every server and agent supports it, so nothing up to it needs a gate.
+pub const BASELINE: u32 = 8;
+
+/// The level of a new cluster until its first server raises it, right after the bootstrap. Every log begins here.
+pub const INITIAL: u32 = 1;
+
+/// A group records whether its job sets the default size of `ephemeral_disk` or leaves it out.
+pub const EXPLICIT_DISK_SIZES: u32 = 9;
+/// A service's meta may have the keys of a connection policy. Older servers would drop all of its `mesh.` settings.
+pub const CONNECTION_POLICIES: u32 = 9;
+/// External nodes are part of the routing, so that DNS answers for them, and their changes advance its generation.
+pub const ROUTED_EXTERNAL_NODES: u32 = 10;
+/// Agents report, and the log records, single changes of the services registered at a node instead of the whole list.
+pub const NODE_SERVICE_CHANGES: u32 = 10;
+/// A node without a data path gets no address block, and may share its address with other nodes.
+pub const NODES_WITHOUT_DATA_PATH: u32 = 11;
+/// Host volumes are created and registered through the API, and nodes report them.
+pub const DYNAMIC_HOST_VOLUMES: u32 = 11;
+/// Job versions have tags, which keep them and their jobs.
+pub const VERSION_TAGS: u32 = 11;
+/// Operators delete evaluations.
+pub const EVAL_DELETION: u32 = 11;
+/// The catalog keeps each node's newest events.
+pub const NODE_EVENTS: u32 = 11;
+/// An evaluation records the node or the evaluation that caused it.
+pub const EVAL_CAUSES: u32 = 11;
+/// A node can be purged whatever its status.
+pub const FORCED_NODE_PURGE: u32 = 11;
+/// Jobs and allocations can be stopped without their `shutdown_delay`.
+pub const STOP_WITHOUT_DELAY: u32 = 11;
+/// A job that is submitted as stopped is registered as stopped.
+pub const STOPPED_REGISTRATION: u32 = 11;
+/// Consul's tokens, policies and roles, and the servers' ACL settings for each API.
+pub const CONSUL_ACLS: u32 = 11;
+/// A token may have its encrypted secret and its TTL. Tokens and roles may name policies that do not exist yet.
+pub const ACL_TOKEN_DETAILS: u32 = 11;
+/// An intention may have an id, meta and timestamps, and may be moved to other services.
+pub const INTENTION_DETAILS: u32 = 11;
+/// Registrations, sessions and prepared queries of Consul's API are stored as given, also with addresses that cannot be
+/// routed. The catalog takes registrations for nodes with an agent, and sessions of nodes without one.
+pub const VERBATIM_REGISTRATIONS: u32 = 11;
+/// Jobs keep their services' providers and their tasks' scaling policies, and may be both periodic and parameterized.
+/// Services may have a name for each allocation, a port that is not reserved, and a host name as their address.
+/// References are resolved in `meta` and in the names of host networks.
+pub const NOMAD_JOB_FORMS: u32 = 11;
+/// Variables may be stored below `nomad/job-templates`.
+pub const JOB_TEMPLATE_VARIABLES: u32 = 11;
+/// The servers are part of the routing, so that DNS answers for `consul` and `nomad`.
+pub const ROUTED_SERVERS: u32 = 11;
+/// An `update` block may have an `analysis` of its canaries' traffic, which older servers would drop.
+pub const CANARY_ANALYSIS: u32 = 11;
+/// The service mesh's settings and their rollout, config entries, and intentions with permissions for HTTP requests.
+pub const MESH_CONFIG: u32 = 11;
+/// Jobs keep `native`, `gateway`, `expose`, `transparent_proxy` and the `config` of proxies and upstreams.
+pub const CONNECT_JOB_FORMS: u32 = 11;
+/// A service's meta may have `mesh.egress`. Older servers would place it on nodes that do not enforce it.
+pub const EGRESS_POLICIES: u32 = 11;
+/// Other regions' services are imported, intentions name regions, and a service's meta may have `mesh.failover` and
+/// `mesh.regions`.
+pub const REGION_SERVICES: u32 = 11;
+/// A link to a region may come from an introduction, and a region that an operator has removed stays revoked.
+pub const REGION_INTRODUCTIONS: u32 = 11;
+/// The catalog has a checkpoint of each server's audit log.
+pub const AUDIT_CHECKPOINTS: u32 = 11;
+/// Jobs may have a `multiregion` block, and their deployments wait for other regions.
+pub const MULTIREGION_JOBS: u32 = 11;
+/// Jobs, drains and variables record who changed them, and variables keep their last versions.
+pub const ATTRIBUTION: u32 = 11;
+/// Namespaces, policies, roles and tokens may be copies from an authoritative region.
+pub const ACL_REPLICATION: u32 = 11;
+/// Nodes of different networks may have the same address.
+pub const NETWORKS_LEVEL: u32 = 11;

@@ -1,0 +1,218 @@
+//! How a mode takes effect without a failed connection.
+//!
+//! Nodes learn of a change at different times, so each stage works together with its two neighbours, and the servers
+//! take the next step only when all nodes have applied the last one:
+//!
+//! ```text
+//! off <──> accepting <──> permissive <──> strict
+//! ```
+
+use crate::mesh::settings::MeshSettings;
+use model::{Generation, Index, MeshPolicy, MeshReport, MeshScope, MtlsMode, MtlsStage, NodeId, Scoped};
+use std::collections::BTreeSet;
+
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Rollout {
+    /// Only scopes whose stage differs from their parent's; none while all are off.
+    pub stages: Scoped<MtlsStage>,
+    /// Nodes that take no tunnels.
+    pub plain_nodes: BTreeSet<NodeId>,
+    /// When it last changed. A node whose routing has this generation or a later one knows it.
+    pub index: Index,
+}
+
+/// What the leader knows of a node.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeProgress<'a> {
+    pub id: NodeId,
+    /// Nodes that are not hold nothing up.
+    pub is_reachable: bool,
+    pub supports_tunnels: bool,
+    /// The routing that its data path has applied. `None` without a session.
+    pub applied: Option<Generation>,
+    pub report: Option<&'a MeshReport>,
+}
+
+/// Why a node holds up a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Hold {
+    /// It has not applied the last step. Holds up every step that depends on it.
+    NotApplied,
+    /// It lacks listeners or certificates. Holds up steps towards strict.
+    NotReady,
+    /// It cannot encrypt. Holds up strict only.
+    NoTunnels,
+}
+
+/// The next stage on the way from `current` to `target`, and the holds that forbid the step.
+pub fn next_step(current: MtlsStage, target: MtlsStage) -> (MtlsStage, &'static [Hold]) {
+    use MtlsStage::{Accepting, Off, Permissive, Strict};
+    match current {
+        _ if current == target => (current, &[]),
+        // Both only accept more.
+        Off => (Accepting, &[]),
+        Strict => (Permissive, &[]),
+        Accepting if target == Off => (Off, &[Hold::NotApplied]),
+        Accepting => (Permissive, &[Hold::NotApplied, Hold::NotReady]),
+        Permissive if target == Strict => (Strict, &[Hold::NotApplied, Hold::NotReady, Hold::NoTunnels]),
+        Permissive => (Accepting, &[Hold::NotApplied]),
+    }
+}
+
+impl Rollout {
+    /// What nodes are to do at this point of the rollout.
+    pub fn policy(&self, settings: &MeshSettings) -> MeshPolicy {
+        let Rollout { stages, plain_nodes, index } = self.clone();
+        MeshPolicy {
+            stages,
+            plain_nodes,
+            index,
+            audit: settings.audit.clone(),
+            closes_revoked: settings.closes_revoked,
+        }
+    }
+
+    /// Whether any service is past [`MtlsStage::Off`].
+    pub fn is_active(&self) -> bool {
+        self.stages.values().any(|stage| stage != MtlsStage::Off)
+    }
+
+    pub fn stage(&self, scope: &MeshScope) -> MtlsStage {
+        self.stages.of(scope).unwrap_or_default()
+    }
+
+    /// Every scope that has a stage or a mode of its own, each after its parent.
+    pub fn scopes(&self, modes: &Scoped<MtlsMode>) -> BTreeSet<MeshScope> {
+        let of_stages = self.stages.iter().map(|(scope, _)| scope);
+        of_stages.chain(modes.iter().map(|(scope, _)| scope)).chain([MeshScope::Cluster]).collect()
+    }
+
+    /// Why the node would hold up a step from here.
+    pub fn hold(&self, node: &NodeProgress<'_>) -> Option<Hold> {
+        if !node.is_reachable {
+            None
+        } else if !node.supports_tunnels {
+            Some(Hold::NoTunnels)
+        } else if node.applied.is_none_or(|applied| applied.0 < self.index.0) {
+            Some(Hold::NotApplied)
+        } else {
+            (!self.is_ready(node)).then_some(Hold::NotReady)
+        }
+    }
+
+    /// The state after every step towards `modes` that the nodes allow now. `None` if nothing changes.
+    pub fn advanced(&self, modes: &Scoped<MtlsMode>, nodes: &[NodeProgress<'_>]) -> Option<Rollout> {
+        // An upgraded agent gets no tunnels before it can take them. A new node has no instances until then.
+        let is_plain = |node: &&NodeProgress<'_>| {
+            !node.supports_tunnels || self.plain_nodes.contains(&node.id) && !self.is_ready(node)
+        };
+        let plain_nodes: BTreeSet<NodeId> = nodes.iter().filter(is_plain).map(|node| node.id).collect();
+        let mut holds: BTreeSet<Hold> = nodes.iter().filter_map(|node| self.hold(node)).collect();
+        // Callers must know that a node takes tunnels before it refuses everything else.
+        if nodes.iter().any(|node| node.is_reachable && self.plain_nodes.contains(&node.id)) {
+            holds.insert(Hold::NoTunnels);
+        }
+        let mut next = Rollout { stages: Scoped::default(), plain_nodes, index: self.index };
+        for scope in self.scopes(modes) {
+            let current = self.stage(&scope);
+            let (stepped, forbidden_by) = next_step(current, modes.of(&scope).unwrap_or_default().into());
+            let stage = if forbidden_by.iter().any(|hold| holds.contains(hold)) { current } else { stepped };
+            if stage != next.stage(&scope) {
+                next.stages.set(scope, Some(stage));
+            }
+        }
+        if !next.is_active() {
+            next.plain_nodes.clear();
+        }
+        (next != *self).then_some(next)
+    }
+
+    fn is_ready(&self, node: &NodeProgress<'_>) -> bool {
+        node.report.is_some_and(|report| report.ready >= self.index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::MtlsStage::{Accepting, Off, Permissive, Strict};
+
+    const READY: &MeshReport = &MeshReport { ready: Index(u64::MAX), problem: String::new(), plain_connections: 0 };
+
+    fn node(number: u128) -> NodeProgress<'static> {
+        let (id, applied) = (NodeId::from_random(number), Some(Generation(u64::MAX)));
+        NodeProgress { id, is_reachable: true, supports_tunnels: true, applied, report: Some(READY) }
+    }
+
+    fn old_agent(number: u128) -> NodeProgress<'static> {
+        NodeProgress { supports_tunnels: false, applied: None, report: None, ..node(number) }
+    }
+
+    fn cluster(mode: MtlsMode) -> Scoped<MtlsMode> {
+        Scoped::from_iter([(MeshScope::Cluster, mode)])
+    }
+
+    /// Advances until nothing changes, and returns the stages that `db` passes.
+    fn run(rollout: &mut Rollout, modes: &Scoped<MtlsMode>, nodes: &[NodeProgress<'_>]) -> Vec<MtlsStage> {
+        let mut stages = Vec::new();
+        while let Some(next) = rollout.advanced(modes, nodes) {
+            *rollout = Rollout { index: Index(rollout.index.0 + 1), ..next };
+            stages.push(rollout.stage(&MeshScope::Service("db".to_owned())));
+            assert!(stages.len() < 10, "it never settles");
+        }
+        stages
+    }
+
+    #[test]
+    fn every_stage_is_passed_in_both_directions() {
+        let (mut rollout, nodes) = (Rollout::default(), [node(1), node(2)]);
+        assert_eq!(run(&mut rollout, &Scoped::default(), &[old_agent(1)]), [], "nothing is stored without a mode");
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &nodes), [Accepting, Permissive, Strict]);
+        assert_eq!(run(&mut rollout, &Scoped::default(), &nodes), [Permissive, Accepting, Off]);
+        assert_eq!(rollout, Rollout { index: Index(6), ..Rollout::default() });
+    }
+
+    #[test]
+    fn an_old_agent_holds_strict_until_callers_know_of_its_upgrade() {
+        let (mut rollout, strict) = (Rollout::default(), cluster(MtlsMode::Strict));
+        assert_eq!(run(&mut rollout, &strict, &[node(1), old_agent(2)]), [Accepting, Permissive]);
+        assert_eq!(rollout.plain_nodes, [node(2).id].into());
+        assert_eq!(run(&mut rollout, &strict, &[node(1), NodeProgress { report: None, ..node(2) }]), []);
+        assert_eq!(run(&mut rollout, &strict, &[node(1), node(2)]), [Permissive, Strict]);
+        assert_eq!(run(&mut rollout, &strict, &[node(1), old_agent(3)]), [Strict], "no node weakens strict");
+    }
+
+    #[test]
+    fn a_node_that_is_down_holds_nothing() {
+        let nodes = [node(1), NodeProgress { is_reachable: false, ..old_agent(2) }];
+        assert_eq!(run(&mut Rollout::default(), &cluster(MtlsMode::Strict), &nodes), [Accepting, Permissive, Strict]);
+    }
+
+    #[test]
+    fn a_node_without_a_session_holds_all_but_the_steps_that_accept_more() {
+        let (mut rollout, silent) = (Rollout::default(), [NodeProgress { applied: None, report: None, ..node(1) }]);
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &silent), [Accepting]);
+        run(&mut rollout, &cluster(MtlsMode::Strict), &[node(1)]);
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Off), &silent), [Permissive]);
+    }
+
+    #[test]
+    fn a_broken_mesh_process_does_not_hold_up_switching_off() {
+        let (mut rollout, stuck) = (Rollout::default(), MeshReport::default());
+        let broken = [NodeProgress { report: Some(&stuck), ..node(1) }];
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &broken), [Accepting]);
+        run(&mut rollout, &cluster(MtlsMode::Strict), &[node(1)]);
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Off), &broken), [Permissive, Accepting, Off]);
+    }
+
+    #[test]
+    fn a_service_leaves_and_rejoins_its_parents_mode_stage_by_stage() {
+        let (mut rollout, nodes, mut modes) = (Rollout::default(), [node(1)], cluster(MtlsMode::Strict));
+        run(&mut rollout, &modes, &nodes);
+        modes.set(MeshScope::Service("db".to_owned()), Some(MtlsMode::Off));
+        assert_eq!(run(&mut rollout, &modes, &nodes), [Permissive, Accepting, Off]);
+        assert_eq!(rollout.stages.of_service("web"), Some(Strict));
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &nodes), [Accepting, Permissive, Strict]);
+        assert_eq!(rollout.stages.iter().collect::<Vec<_>>(), [(MeshScope::Cluster, Strict)]);
+    }
+}

@@ -1,0 +1,33 @@
+//! What operators set with `meshctl mesh`.
+
+use crate::mesh::rollout::Rollout;
+use model::{MeshScope, MtlsMode, Scoped};
+
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct MeshSettings {
+    pub modes: Scoped<MtlsMode>,
+    /// From the servers' configuration. It is stored, so that it does not depend on which server leads.
+    pub default_mode: Option<MtlsMode>,
+    /// Destinations whose intentions deny nothing, and only count what they would deny.
+    pub audit: Scoped<bool>,
+    /// Whether open connections end when their intention is withdrawn.
+    pub closes_revoked: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MeshChange {
+    /// `None`: the scope inherits its mode.
+    SetMode {
+        scope: MeshScope,
+        mode: Option<MtlsMode>,
+    },
+    SetDefaultMode(MtlsMode),
+    /// `None`: the scope inherits the setting.
+    SetAudit {
+        scope: MeshScope,
+        audits: Option<bool>,
+    },
+    SetClosesRevoked(bool),
+    /// The leader's next step. Refused unless its `index` is that of the stored rollout, which it follows from.
+    Advance(Rollout),
+}

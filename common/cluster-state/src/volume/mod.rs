@@ -1,0 +1,4 @@
+//! The volumes that users register or create: CSI volumes and dynamic host volumes.
+
+pub mod csi;
+pub mod host;

@@ -1,0 +1,139 @@
+//! Validation of a group's `connect` blocks: sidecars, upstreams, gateways and exposed paths.
+
+use model::namespace::check_name;
+use model::validation::{self, invalid};
+use model::{Check, CheckKind, Gateway, NetworkMode, ProxySide, Service, TaskGroup, ValidationError};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Validates the `connect` blocks of a group.
+pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
+    let is_proxied = |service: &&Service| service.connect.is_some() || service.gateway.is_some();
+    if let Some(service) = group.tasks.iter().flat_map(|task| &task.services).find(is_proxied) {
+        return invalid(format!(
+            "service `{}`: `connect` is only valid in group services, not in task services",
+            service.name
+        ));
+    }
+    let is_exposable = |service: &Service, check: &Check| {
+        service.connect.is_some() && matches!(check.kind, CheckKind::Http { .. } | CheckKind::Grpc { .. })
+    };
+    let mut checks = group.all_services().flat_map(|service| service.checks.iter().map(move |check| (service, check)));
+    if let Some((service, check)) = checks.find(|(service, check)| check.expose && !is_exposable(service, check)) {
+        let (service, check) = (&service.name, &check.name);
+        return invalid(format!(
+            "check `{check}` of service `{service}`: `expose` requires a check of type \"http\" or \"grpc\" and a \
+             service with `connect`"
+        ));
+    }
+    let (mut bound, mut ports) = (BTreeSet::new(), BTreeSet::new());
+    let numbers: BTreeMap<&String, u16> =
+        group.ports().iter().filter_map(|port| Some((&port.label, port.to.or(port.static_port)?))).collect();
+    // The port in the allocation's network, or the label if the scheduler chooses the port.
+    let port_of = |label: &String| numbers.get(label).map_or_else(|| label.clone(), u16::to_string);
+    for (service, connect, port) in group.connect_services() {
+        let refuse = |reason: String| invalid(format!("service `{}`: {reason}", service.name));
+        if group.network_mode() != NetworkMode::Bridge {
+            return refuse("`connect` requires network mode \"bridge\"".to_owned());
+        }
+        let port = connect.port_label.as_ref().map_or(port.to_string(), port_of);
+        if !ports.insert(port.clone()) {
+            return refuse(format!(
+                "sidecar port {port} is used by another service; set a different port in `sidecar_service`"
+            ));
+        }
+        for upstream in &connect.upstreams {
+            if let Err(reason) = validation::service_name(&upstream.destination) {
+                return refuse(format!("upstream {:?}: destination_name {reason}", upstream.destination));
+            }
+            if let Some(Err(reason)) = upstream.namespace.as_deref().map(check_name) {
+                return refuse(format!("upstream {:?}: destination_namespace {reason}", upstream.destination));
+            }
+            let address = upstream.local_bind_addr();
+            if !bound.insert(address) {
+                return refuse(format!("two upstreams listen at {address}; give each its own local_bind_port"));
+            }
+            if let Err(reason) = upstream.config.check(ProxySide::Upstream) {
+                return refuse(format!("upstream {:?}: {reason}", upstream.destination));
+            }
+        }
+        connect.config.check(ProxySide::Inbound).or_else(|reason| refuse(reason.to_string()))?;
+    }
+    for (service, gateway) in group.gateways() {
+        check_gateway(gateway, group).or_else(|reason| invalid(format!("service `{}`: {reason}", service.name)))?;
+    }
+    check_exposed_paths(group, |label| Some(port_of(label)).filter(|port| !ports.contains(port)))
+}
+
+fn check_gateway(gateway: &Gateway, group: &TaskGroup) -> Result<(), ValidationError> {
+    if group.network_mode() != NetworkMode::Bridge {
+        return invalid("`gateway` requires network mode \"bridge\"; publish its listeners with `port` blocks");
+    }
+    gateway.check()
+}
+
+/// `free_port` gives the port of a label unless a sidecar has it.
+fn check_exposed_paths(
+    group: &TaskGroup,
+    free_port: impl Fn(&String) -> Option<String>,
+) -> Result<(), ValidationError> {
+    let labels: BTreeSet<&String> = group.ports().iter().map(|port| &port.label).collect();
+    let mut exposed = BTreeSet::new();
+    for (service, connect, _) in group.connect_services() {
+        for path in &connect.expose {
+            let label = &path.listener_port;
+            let refuse =
+                |reason: String| invalid(format!("service `{}`: expose {:?}: {reason}", service.name, path.path));
+            path.check().or_else(|reason| refuse(reason.to_string()))?;
+            if !labels.contains(label) {
+                return refuse(format!(
+                    "listener_port `{label}` is not a port of the group's network; add a `port` block"
+                ));
+            }
+            let Some(port) = free_port(label).filter(|port| *port != path.local_port.to_string()) else {
+                return refuse(format!(
+                    "listener_port `{label}` is used by the program or a sidecar; choose another port"
+                ));
+            };
+            if !exposed.insert((port, &path.path)) {
+                return refuse(format!("the path is exposed twice at `{label}`; remove one"));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{Connect, Network, PortRequest, ProxyConfig, Upstream};
+
+    #[test]
+    fn invalid_connect_blocks_are_rejected() {
+        let upstream = |bind_port| Upstream {
+            destination: "db".to_owned(),
+            namespace: None,
+            datacenter: None,
+            bind_address: None,
+            bind_port,
+            config: ProxyConfig::default(),
+        };
+        let group = |mode, ports: &[u16]| {
+            let upstreams = ports.iter().copied().map(upstream).collect();
+            let connect = Some(Connect { upstreams, ..Connect::default() });
+            TaskGroup {
+                network: Some(Network::of(mode, Vec::new())),
+                services: vec![Service { connect, ..Service::named("web", Some("9001")) }],
+                ..TaskGroup::named("g")
+            }
+        };
+        assert_eq!(check(&group(NetworkMode::Bridge, &[5432, 5433])), Ok(()));
+        assert!(check(&group(NetworkMode::Bridge, &[5432, 5432])).unwrap_err().as_str().contains("127.0.0.1:5432"));
+        assert!(check(&group(NetworkMode::Host, &[])).unwrap_err().as_str().contains("bridge"));
+        let mut colliding = group(NetworkMode::Bridge, &[]);
+        let port = PortRequest { label: "21000".to_owned(), static_port: None, to: Some(21000), host_network: None };
+        colliding.network = Some(Network::of(NetworkMode::Bridge, vec![port]));
+        let at_first_port = Some(Connect { port_label: Some("21000".to_owned()), ..Connect::default() });
+        colliding.services.push(Service { connect: at_first_port, ..Service::named("api", Some("9002")) });
+        assert!(check(&colliding).unwrap_err().as_str().contains("port 21000 is used by another service"));
+    }
+}

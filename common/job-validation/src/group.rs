@@ -1,0 +1,317 @@
+//! Validation of task groups and their tasks.
+
+use crate::names::duplicate;
+use crate::paths::task_or_alloc_path;
+use crate::{analysis, connect, egress};
+use model::interpolation::{has_references, with_datacenter};
+use model::job::driver::validation::ulimit;
+use model::service::steering;
+use model::service::validation::requested_vip_port;
+use model::validation::{NAME_BYTES_MAX, Rule, invalid};
+use model::{
+    AddressMode, CniNetwork, EVERY_PORT, Network, NetworkMode, Plugin, PluginConfig, Resources, SecretProvider,
+    Service, Task, TaskDriver, TaskGroup, TaskSecret, UpdateOrder, WorkloadIdentity,
+};
+use std::collections::BTreeSet;
+
+/// Directories that are mounted from the host or the kernel into `exec` and `java` tasks.
+const HOST_MOUNTED_DIRS: [&str; 11] =
+    ["bin", "dev", "etc", "lib", "lib32", "lib64", "proc", "run", "sbin", "sys", "usr"];
+
+/// Validates the combination of `network`, `lifecycle`, `leader`, volumes, disk and `update` of a group and
+/// its tasks.
+pub fn tasks(group: &TaskGroup) -> Rule {
+    group.network.as_ref().map_or(Ok(()), |network| self::network(network, &group.tasks))?;
+    analysis::canaries_get_traffic(group)?;
+    let starts_first = group.update.is_some_and(|update| update.order == UpdateOrder::StartFirst);
+    if starts_first && (group.disk_sticky || group.disk_migrate) {
+        let reason = "order \"start-first\" cannot be combined with a sticky or migrating ephemeral_disk: the old \
+             allocation still writes to its disk when the new one starts; remove one of them";
+        return invalid(reason);
+    }
+    if steering::socket_lb_disabled(&group.meta)? && group.network_mode() != NetworkMode::Bridge {
+        let reason =
+            "meta mesh.sockets = \"off\" requires network mode \"bridge\": host sockets are not balanced per packet";
+        return invalid(reason);
+    }
+    if let Some(service) = group.all_services().find(|service| service.is_guarded()) {
+        let refuse =
+            |reason: &str| invalid(format!("service `{}`: mesh.intentions = \"enforce\" {reason}", service.name));
+        if group.network_mode() != NetworkMode::Bridge {
+            return refuse("requires network mode \"bridge\": clients cannot be identified on the host network");
+        }
+        if group.all_services().any(|service| service.is_guarded() && service.port_label.is_none()) {
+            return refuse("requires the service's `port`");
+        }
+    }
+    let has_every_port = |service: &Service| {
+        [&service.meta, &service.canary_meta].iter().any(|meta| requested_vip_port(meta) == Ok(Some(EVERY_PORT)))
+    };
+    if let Some(service) = group.all_services().find(|service| has_every_port(service))
+        && group.network_mode() != NetworkMode::Bridge
+    {
+        let name = &service.name;
+        return invalid(format!(
+            "service `{name}`: vip_port = \"any\" requires network mode \"bridge\": a service cannot claim every host \
+             port"
+        ));
+    }
+    let has_own = |mode: AddressMode| mode != AddressMode::Alloc || group.network_mode().has_address();
+    let has_address = |service: &&Service| {
+        has_own(service.address_mode) && service.checks.iter().all(|check| has_own(check.address_mode))
+    };
+    if let Some(service) = group.all_services().find(|service| !has_address(service)) {
+        let name = &service.name;
+        return invalid(format!(
+            "service `{name}`: address_mode = \"alloc\" requires network mode \"bridge\", which gives allocations an \
+             address; set that mode or use \"host\""
+        ));
+    }
+    let is_identity =
+        |service: &&Service| service.connect.is_some() || service.gateway.is_some() || service.is_guarded();
+    if let Some(service) = group.all_services().filter(is_identity).find(|service| has_references(&service.name)) {
+        return invalid(format!(
+            "service `{}`: with `connect` or mesh.intentions, all allocations must share the name, because intentions \
+             refer to it",
+            service.name
+        ));
+    }
+    let upstreams = group.connect_services().flat_map(|(_, connect, _)| &connect.upstreams);
+    let mut datacenters = upstreams.filter_map(|upstream| upstream.datacenter.as_ref());
+    if let Some(text) = datacenters.find(|text| has_references(&with_datacenter(text, ""))) {
+        return invalid(format!(
+            "an upstream's datacenter `{text}` may refer only to names, meta, ${{node.datacenter}} and ${{NOMAD_DC}}"
+        ));
+    }
+    connect::check(group)?;
+    egress::check(group)?;
+    group.tasks.iter().try_for_each(missing_token)?;
+    group.tasks.iter().try_for_each(identities)?;
+    group.tasks.iter().try_for_each(actions)?;
+    group.tasks.iter().try_for_each(secrets)?;
+    group.tasks.iter().try_for_each(destinations)?;
+    let labels = group.ports().iter().map(|port| port.label.as_str()).collect();
+    group.tasks.iter().try_for_each(|task| limits_and_ports(&labels, task))?;
+    let leaders = group.tasks.iter().filter(|task| task.leader).count();
+    if leaders > 1 {
+        return invalid("only one task of a group can be its leader");
+    }
+    let volumes: BTreeSet<&String> = group.volumes.iter().map(|volume| &volume.name).collect();
+    let mut mounts = group.tasks.iter().flat_map(|task| &task.volume_mounts);
+    if let Some(mount) = mounts.find(|mount| !volumes.contains(&mount.volume)) {
+        return invalid(format!("`{}` is not a volume of the group", mount.volume));
+    }
+    if let Some(source) = duplicate(group.csi_volumes().map(|volume| volume.source.as_str())) {
+        return invalid(format!("two volumes have the CSI source `{source}`; declare it once and mount it twice"));
+    }
+    let plain = |task: &&Task| matches!(task.driver, TaskDriver::RawExec(_)) && !task.volume_mounts.is_empty();
+    if let Some(task) = group.tasks.iter().find(plain) {
+        return invalid(format!("task `{}` mounts a volume, which raw_exec does not support; use exec", task.name));
+    }
+    Ok(())
+}
+
+/// Refuses files where the task would not see them.
+fn destinations(task: &Task) -> Rule {
+    let is_isolated = match &task.driver {
+        TaskDriver::Exec(_) => true,
+        TaskDriver::RawExec(_) => false,
+        TaskDriver::Plugin(config) => !config.driver.is_engine(),
+    };
+    let templates = task.templates.iter().map(|template| &template.destination);
+    let mut paths = templates.chain(task.artifacts.iter().map(|artifact| &artifact.destination));
+    let top = |path: &str| path.split('/').find(|part| !matches!(*part, "" | ".")).map(str::to_owned);
+    let is_hidden = |path: &&String| top(path).is_some_and(|top| HOST_MOUNTED_DIRS.contains(&top.as_str()));
+    match paths.find(is_hidden).filter(|_| is_isolated) {
+        Some(path) => invalid(format!(
+            "task `{}`: `{path}` is in a directory that is mounted from the host; use a path in local/ instead",
+            task.name
+        )),
+        None => Ok(()),
+    }
+}
+
+fn identities(task: &Task) -> Rule {
+    match duplicate(task.identities.iter().map(|identity| identity.name.as_str())) {
+        Some(name) => invalid(format!("task `{}` has two identities named `{name}`", task.name)),
+        None => Ok(()),
+    }
+}
+
+fn actions(task: &Task) -> Rule {
+    match duplicate(task.actions.iter().map(|action| action.name.as_str())) {
+        Some(name) => invalid(format!("task `{}` has two actions named `{name}`", task.name)),
+        None => Ok(()),
+    }
+}
+
+fn secrets(task: &Task) -> Rule {
+    let refuse = |secret: &TaskSecret, reason: &str| {
+        invalid(format!("secret `{}` of task `{}` {reason}", secret.name, task.name))
+    };
+    for secret in &task.secrets {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+        if !(1..=NAME_BYTES_MAX).contains(&secret.name.len()) || !secret.name.bytes().all(is_plain) {
+            return refuse(secret, "needs a name of letters, digits, `-` and `_`");
+        }
+        if secret.path.is_empty() {
+            return refuse(secret, "needs `path`");
+        }
+        if secret.provider == SecretProvider::Vault && task.vault.is_none() {
+            return refuse(secret, "requires access to Vault; add a `vault` block");
+        }
+    }
+    match duplicate(task.secrets.iter().map(|secret| secret.name.as_str())) {
+        Some(name) => invalid(format!("task `{}` has two secrets named `{name}`", task.name)),
+        None => Ok(()),
+    }
+}
+
+pub fn identity(identity: &WorkloadIdentity) -> Rule {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    if !(1..=NAME_BYTES_MAX).contains(&identity.name.len()) || !identity.name.bytes().all(is_plain) {
+        return invalid(format!("must have a name of 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`"));
+    }
+    identity.file.as_ref().map_or(Ok(()), |file| task_or_alloc_path(file))?;
+    match identity.ttl {
+        Some(_) if identity.name == WorkloadIdentity::DEFAULT => {
+            invalid("cannot have a `ttl`; give it a name, or remove the `ttl`")
+        }
+        Some(ttl) if ttl < WorkloadIdentity::TTL_MIN => {
+            invalid(format!("needs a `ttl` of at least {:?}", WorkloadIdentity::TTL_MIN))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks a task's memory limit, and the ports that its container publishes.
+fn limits_and_ports(port_labels: &BTreeSet<&str>, task: &Task) -> Rule {
+    let (name, Resources { memory_mb, memory_max_mb, .. }) = (&task.name, task.resources);
+    if memory_max_mb != 0 && memory_max_mb < memory_mb {
+        return invalid(format!(
+            "task `{name}`: memory_max ({memory_max_mb}) must not be less than memory ({memory_mb})"
+        ));
+    }
+    let TaskDriver::Plugin(plugin) = &task.driver else { return Ok(()) };
+    // Labels with references are resolved on the node.
+    match plugin.texts("ports").into_iter().find(|label| !label.contains("${") && !port_labels.contains(label)) {
+        Some(label) => invalid(format!("task `{name}`: the group's network has no port `{label}`")),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a reference to the task's token if it has none. It would stay unresolved.
+fn missing_token(task: &Task) -> Rule {
+    let has_token = task.identity(WorkloadIdentity::DEFAULT).is_some_and(|identity| identity.env);
+    let is_set =
+        has_token || task.env.contains_key("NOMAD_TOKEN") || task.templates.iter().any(|template| template.env);
+    if !is_set && format!("{:?} {:?}", task.env.values(), task.driver).contains("${NOMAD_TOKEN}") {
+        invalid(format!(
+            "task `{}` refers to NOMAD_TOKEN, which is not set; add `identity {{ env = true }}`",
+            task.name
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+fn network(network: &Network, tasks: &[Task]) -> Rule {
+    if network.mode == NetworkMode::None && !network.ports.is_empty() {
+        return invalid("network mode \"none\" has only loopback, so its ports are unreachable; remove them");
+    }
+    network.cni.as_ref().map_or(Ok(()), cni)?;
+    let names = network.hostname.is_some() || network.dns.is_some();
+    let plain = tasks.iter().find(|task| matches!(task.driver, TaskDriver::RawExec(_)));
+    match plain.filter(|_| names) {
+        Some(task) => invalid(format!(
+            "`hostname` and `dns` have no effect on task `{}`: raw_exec uses the host's /etc; use exec, or remove them",
+            task.name
+        )),
+        None => Ok(()),
+    }
+}
+
+fn cni(network: &CniNetwork) -> Rule {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+    if !(1..=NAME_BYTES_MAX).contains(&network.name.len()) || !network.name.bytes().all(is_plain) {
+        return invalid("network mode \"cni/NAME\" requires a valid CNI network name");
+    }
+    let texts = network.args.iter().flat_map(|(key, value)| [key, value]);
+    if texts.into_iter().any(|text| text.contains([';', '=', '\0'])) {
+        return invalid("`args` for CNI plugins cannot contain `;` or `=`, which separate them");
+    }
+    Ok(())
+}
+
+/// Validates a driver's `config` as a whole.
+pub fn plugin(config: &PluginConfig) -> Rule {
+    let has = |key: &str| config.text(key).is_some_and(|text| !text.is_empty());
+    match config.driver {
+        Plugin::Java if has("jar_path") == has("class") => {
+            invalid("the java driver requires exactly one of `jar_path` and `class`")
+        }
+        Plugin::Java => {
+            config.map("ulimit").into_iter().try_for_each(|(name, text)| ulimit(name, text).map(drop))?;
+            if config.integer("pids_limit").is_some_and(|most| most < 0) {
+                return invalid("`pids_limit` must not be negative");
+            }
+            let modes = ["pid_mode", "ipc_mode"].into_iter();
+            modes
+                .map(|key| (key, config.text(key).unwrap_or_default()))
+                .try_for_each(|(key, mode)| private_namespace(key, mode))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses other namespaces than the task's own: tasks of `exec` and `java` always have separate PID and IPC
+/// namespaces.
+pub fn private_namespace(key: &str, mode: &str) -> Rule {
+    match mode {
+        "" | "private" => Ok(()),
+        _ => invalid(format!("`{key}` must be \"private\" for this driver; use `raw_exec` for the host's namespace")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::service::validation::service_meta;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn disabling_socket_lb_requires_bridge_mode() {
+        let meta = BTreeMap::from([("mesh.sockets".to_owned(), "off".to_owned())]);
+        let group = TaskGroup { meta, ..TaskGroup::named("g") };
+        assert!(tasks(&group).is_err_and(|reason| reason.as_str().contains("bridge")));
+        let network = Some(Network::of(NetworkMode::Bridge, Vec::new()));
+        assert_eq!(tasks(&TaskGroup { network, ..group }), Ok(()));
+    }
+
+    #[test]
+    fn enforcing_intentions_requires_bridge_mode_and_a_port() {
+        let meta = BTreeMap::from([("mesh.intentions".to_owned(), "enforce".to_owned())]);
+        let service = |port| Service { meta: meta.clone(), ..Service::named("db", port) };
+        let group = |mode, port| TaskGroup {
+            network: Some(Network::of(mode, Vec::new())),
+            services: vec![service(port)],
+            ..TaskGroup::named("g")
+        };
+        assert_eq!(tasks(&group(NetworkMode::Bridge, Some("db"))), Ok(()));
+        assert!(tasks(&group(NetworkMode::Host, Some("db"))).is_err_and(|reason| reason.as_str().contains("bridge")));
+        assert!(tasks(&group(NetworkMode::Bridge, None)).is_err_and(|reason| reason.as_str().contains("`port`")));
+    }
+
+    #[test]
+    fn vip_port_must_be_a_port_or_any() {
+        let meta = |port: &str| BTreeMap::from([("vip_port".to_owned(), port.to_owned())]);
+        assert!(service_meta(&BTreeMap::new()).is_ok() && service_meta(&meta("80")).is_ok());
+        assert_eq!(requested_vip_port(&meta("any")), Ok(Some(EVERY_PORT)));
+        let service = Service { meta: meta("any"), ..Service::named("ftp", Some("control")) };
+        let group = TaskGroup { services: vec![service], ..TaskGroup::named("g") };
+        assert!(tasks(&group).is_err_and(|reason| reason.as_str().contains("bridge")));
+        for invalid in ["", "0", "http", "65536", "-1", "8 0"] {
+            assert!(service_meta(&meta(invalid)).is_err(), "{invalid}");
+        }
+    }
+}
