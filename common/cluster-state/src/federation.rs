@@ -6,11 +6,11 @@ use model::federation::import::{Import, ImportKey, RegionGateway, ServiceExport}
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// What a region says about itself.
+/// The datacenters and gateways that a region announces to other regions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionProfile {
     pub datacenters: BTreeSet<String>,
-    /// Those that are not down, ordered by node.
+    /// The gateways that are not down, ordered by node.
     pub gateways: Vec<RegionGateway>,
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 pub struct Retention {
     /// Evaluations, and terminated allocations that their slot no longer needs.
     pub eval: Duration,
-    /// The same for batch jobs.
+    /// Evaluations and terminated allocations of batch jobs.
     pub batch_eval: Duration,
     /// Dead jobs, with everything that belongs to them.
     pub job: Duration,
@@ -50,8 +50,14 @@ impl Retention {
 
 impl Garbage {
     pub fn none(retention: Retention) -> Self {
-        let (evals, allocs, deployments, jobs, nodes) = Default::default();
-        Self { retention, evals, allocs, deployments, jobs, nodes }
+        Self {
+            retention,
+            evals: Vec::new(),
+            allocs: Vec::new(),
+            deployments: Vec::new(),
+            jobs: Vec::new(),
+            nodes: Vec::new(),
+        }
     }
 
     pub fn len(&self) -> usize {

@@ -74,7 +74,7 @@ pub struct CatalogImage {
     pub external_checks: Vec<ExternalCheck>,
     /// Services that programs have registered at their nodes' agents.
     pub node_services: Vec<NodeService>,
-    /// Node-level checks registered there.
+    /// Node-level checks that programs have registered at their nodes' agents.
     pub node_checks: Vec<(NodeId, Vec<NodeCheck>)>,
     pub acl: AclRecords,
     /// Only configured namespaces.

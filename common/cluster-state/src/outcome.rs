@@ -214,7 +214,8 @@ impl fmt::Display for Refusal {
                 )
             }
             Refusal::JobUnknown { id } => {
-                let (name, namespace) = (id.name(), id.namespace());
+                let name = id.name();
+                let namespace = id.namespace();
                 write!(f, "job {name:?} not found in namespace {namespace:?}; see `meshctl job status`")
             }
             Refusal::JobInvalid { id, reason } => write!(f, "job {:?}: {reason}", id.name()),

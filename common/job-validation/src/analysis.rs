@@ -43,7 +43,8 @@ pub(super) fn canaries_get_traffic(group: &TaskGroup) -> Rule {
     }
 }
 
-/// What keeps the service's measured traffic away from canaries. Only the ingress and the service mesh see requests.
+/// Why the service's measured traffic cannot reach canaries, if it cannot. Only the ingress and the service mesh see
+/// requests.
 fn obstacle(service: &Service) -> Option<String> {
     let is_http_route = |tag: &String| tag.starts_with("urlprefix-") && !tag.starts_with("urlprefix-:");
     let loses_routes = service.tags.iter().any(is_http_route)

@@ -19,13 +19,15 @@ pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
     };
     let mut checks = group.all_services().flat_map(|service| service.checks.iter().map(move |check| (service, check)));
     if let Some((service, check)) = checks.find(|(service, check)| check.expose && !is_exposable(service, check)) {
-        let (service, check) = (&service.name, &check.name);
+        let service = &service.name;
+        let check = &check.name;
         return invalid(format!(
             "check `{check}` of service `{service}`: `expose` requires a check of type \"http\" or \"grpc\" and a \
              service with `connect`"
         ));
     }
-    let (mut bound, mut ports) = (BTreeSet::new(), BTreeSet::new());
+    let mut bound = BTreeSet::new();
+    let mut ports = BTreeSet::new();
     let numbers: BTreeMap<&String, u16> =
         group.ports().iter().filter_map(|port| Some((&port.label, port.to.or(port.static_port)?))).collect();
     // The port in the allocation's network, or the label if the scheduler chooses the port.

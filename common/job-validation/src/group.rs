@@ -186,7 +186,8 @@ pub fn identity(identity: &WorkloadIdentity) -> Rule {
 
 /// Checks a task's memory limit, and the ports that its container publishes.
 fn limits_and_ports(port_labels: &BTreeSet<&str>, task: &Task) -> Rule {
-    let (name, Resources { memory_mb, memory_max_mb, .. }) = (&task.name, task.resources);
+    let name = &task.name;
+    let Resources { memory_mb, memory_max_mb, .. } = task.resources;
     if memory_max_mb != 0 && memory_max_mb < memory_mb {
         return invalid(format!(
             "task `{name}`: memory_max ({memory_max_mb}) must not be less than memory ({memory_mb})"

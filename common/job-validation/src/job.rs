@@ -11,7 +11,7 @@ use model::{
 };
 use std::time::Duration;
 
-/// What the ids of its periodic and dispatched jobs add to that of a job, without an id prefix.
+/// How much longer the id of a periodic or dispatched child is than its parent's, not counting an id prefix.
 const CHILD_ID_BYTES: usize = 48;
 const RESCHEDULE_DELAY_MIN: Duration = Duration::from_secs(5);
 const RESCHEDULE_INTERVAL_MIN: Duration = Duration::from_secs(15);
@@ -45,7 +45,9 @@ pub fn restart(policy: &RestartPolicy) -> Rule {
     }
     let spent = policy.delay.saturating_mul(policy.attempts);
     if spent > policy.interval {
-        let (attempts, delay, interval) = (policy.attempts, policy.delay, policy.interval);
+        let attempts = policy.attempts;
+        let delay = policy.delay;
+        let interval = policy.interval;
         return invalid(format!(
             "{attempts} attempts with a delay of {delay:?} do not fit into an interval of {interval:?}"
         ));

@@ -30,7 +30,7 @@ impl PortNames {
         self.taken.insert(port.to_owned());
     }
 
-    /// Takes a port's name. If an earlier port has it, this one gets another.
+    /// Claims a port's name. If an earlier port has that name, returns this port's new one.
     pub fn take(&mut self, task: &str, port: &str) -> Option<RenamedPort> {
         if self.taken.insert(port.to_owned()) || self.renamed == RENAMED_MAX {
             return None;

@@ -6,7 +6,7 @@ use model::validation::{NAME_BYTES_MAX, Rule, invalid};
 use model::{Job, JobKind, JobRegion, Multiregion, REGION_DEFAULT, TakeoverPolicy, TaskGroup};
 use std::time::Duration;
 
-/// Regions ask each other once a second.
+/// The shortest `after` of a takeover. It allows for several probes, as regions probe each other once a second.
 const TAKEOVER_AFTER_MIN: Duration = Duration::from_secs(3);
 const TAKEOVER_TIME_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 

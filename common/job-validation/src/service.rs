@@ -9,7 +9,8 @@ use std::net::IpAddr;
 /// Enough for a service address that consists of a few references.
 const ADDRESS_BYTES_MAX: usize = 256;
 
-/// What a service's own `address` means beside its `address_mode`: another mode, or an address to advertise.
+/// Interprets a service's `address` together with its `address_mode`. Returns the effective mode, and the address to
+/// advertise if there is one.
 pub fn service_address(text: &str, mode: AddressMode) -> Result<(AddressMode, Option<String>), ValidationError> {
     match text {
         // The node's own address needs no interpolation.

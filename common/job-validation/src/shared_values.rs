@@ -4,7 +4,7 @@
 use model::interpolation::{Values, interpolate, meta_variables};
 use model::{JobId, Parameterized};
 
-/// Longer values are of no use in a name or a number. Leaving them out bounds what a job can expand to.
+/// Longer values cannot be part of a valid name or number. Leaving them out bounds what a job can expand to.
 const VALUE_BYTES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default)]
@@ -15,7 +15,7 @@ pub struct SharedValues {
 }
 
 impl SharedValues {
-    /// Meta that a dispatch may set is left to the nodes.
+    /// The shared values of a job. Meta that a dispatch may set is left out, so that the nodes resolve it.
     pub fn of_job(id: &JobId, name: &str, meta: &Values, parameterized: Option<&Parameterized>) -> Self {
         let is_parameter = |key: &String| {
             parameterized.is_some_and(|rule| rule.meta_required.contains(key) || rule.meta_optional.contains(key))

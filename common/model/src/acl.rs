@@ -22,7 +22,7 @@ pub enum ConsulAclMode {
     Deny,
 }
 
-/// What a server's configuration says about each API. `None`: nothing.
+/// A server's configured ACL mode for each API. `None`: the configuration does not set one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AclSettings {
     pub nomad: Option<bool>,
@@ -53,7 +53,7 @@ impl ConsulAclMode {
 }
 
 impl AclSettings {
-    /// These settings, with those of `other` where they say nothing.
+    /// These settings, with each unset one taken from `other`.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         Self { nomad: self.nomad.or(other.nomad), consul: self.consul.or(other.consul) }
@@ -65,7 +65,7 @@ impl AclSettings {
         Self { nomad: self.nomad.max(other.nomad), consul: self.consul.max(other.consul) }
     }
 
-    /// These settings, without those for the APIs that `other` has one for.
+    /// These settings, without each one that `other` also sets.
     #[must_use]
     pub fn without(self, other: Self) -> Self {
         Self {

@@ -30,7 +30,7 @@ pub enum ActorKind {
     Region,
 }
 
-/// Who is behind a node's newest drain.
+/// Who started and who last changed a node's newest drain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DrainAuthors {
     /// `None`: the node itself, or a release that did not record it.
@@ -54,7 +54,7 @@ impl Actor {
     }
 }
 
-/// Whoever creates a token chooses its name, so a part of its accessor is always shown, too.
+/// Whoever creates a token chooses its name, so the name proves nothing. A part of the accessor is always shown, too.
 impl fmt::Display for Actor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kind, id, name, auth_method } = self;

@@ -55,7 +55,7 @@ impl<T> Default for ByName<T> {
     }
 }
 
-/// Of values with the same name the last one stays, as in other maps.
+/// If several values have the same name, the last one is kept, as in other maps.
 impl<T> From<Vec<(String, T)>> for ByName<T> {
     fn from(mut values: Vec<(String, T)>) -> Self {
         values.reverse();
@@ -113,7 +113,8 @@ mod tests {
     #[test]
     fn behaves_like_an_ordered_map() {
         let entries = [("b", 1), ("a", 2), ("c", 3), ("b", 4), ("a", 5)].map(|(name, value)| (name.to_owned(), value));
-        let (ours, theirs) = (ByName::from(entries.clone()), BTreeMap::from(entries));
+        let ours = ByName::from(entries.clone());
+        let theirs = BTreeMap::from(entries);
         assert!(ours.iter().eq(&theirs));
         for name in ["", "a", "b", "bb", "c", "d"] {
             assert_eq!(ours.get(name), theirs.get(name), "{name}");

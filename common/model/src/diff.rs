@@ -9,7 +9,8 @@ pub(crate) fn changed<K: Ord + Clone, V: Clone + PartialEq>(
     older: &OrdMap<K, Arc<V>>,
     newer: &OrdMap<K, Arc<V>>,
 ) -> (Vec<V>, Vec<K>) {
-    let (mut changed, mut removed) = (Vec::new(), Vec::new());
+    let mut changed = Vec::new();
+    let mut removed = Vec::new();
     for change in older.diff(newer) {
         match change {
             DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } => changed.push(V::clone(new)),

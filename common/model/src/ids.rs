@@ -90,7 +90,7 @@ uuid_id!(/// An intention, for Consul's routes that do not name its two services
     IntentionId);
 
 impl AllocId {
-    /// The id for an allocation on this node, made of one whose second half is that of its plan.
+    /// Mixes the node into an id whose second half identifies a plan, so that the plan's allocations sort by node.
     pub fn on(self, node: NodeId) -> Self {
         const OF_NODE: u128 = 0xffff;
         Self(Uuid::from_u128(self.0.as_u128() ^ (node.0.as_u128() & OF_NODE)))

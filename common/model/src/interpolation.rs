@@ -62,14 +62,14 @@ fn lookup<'a>(name: &str, env: &'a Values, node: &'a Values) -> Option<&'a Strin
     env.get(name).or_else(|| node.get(name)).or_else(|| env.get(&variable_name(name)))
 }
 
-/// Each key both in upper case and as written.
+/// The `NOMAD_META_` variables of one meta entry: one with the key in upper case, and one with the key as written.
 pub fn meta_variables((key, value): (&String, &String)) -> [(String, String); 2] {
     let key = sanitize(key);
     [key.to_uppercase(), key].map(|key| (format!("NOMAD_META_{key}"), value.clone()))
 }
 
-/// A variable's name as its task sees it. Programs ask for names such as `discovery.type`, so they stay as they are
-/// written. Only Nomad's own, which contain labels, become names that shells allow.
+/// A variable's name as its task sees it. Programs read variables such as `discovery.type`, so names stay as they are
+/// written. Only Nomad's own variables, which contain labels, are changed to names that shells allow.
 pub fn variable_name(name: &str) -> String {
     if name.starts_with("NOMAD_") { sanitize(name) } else { name.to_owned() }
 }

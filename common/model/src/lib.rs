@@ -122,5 +122,5 @@ pub use validation::ValidationError;
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The release of Nomad that meshctl is compatible with, for programs and constraints that ask for one.
 pub const NOMAD_VERSION: &str = "1.10.0";
-/// The same for Consul.
+/// The release of Consul that meshctl is compatible with.
 pub const CONSUL_VERSION: &str = "1.20.0";

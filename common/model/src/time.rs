@@ -21,8 +21,8 @@ impl Timestamp {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// This time, or `NEVER` if it lies in the future: then it was recorded before a clock was set back, is long over,
-    /// and nothing has to wait for it.
+    /// This time, or `NEVER` if it lies in the future. Such a time was recorded before a clock was set back, so it has
+    /// really passed and nothing has to wait for it.
     pub fn unless_future(self, now: Timestamp) -> Self {
         if self > now.plus(CLOCK_SLACK) { Self::NEVER } else { self }
     }
@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn only_far_future_times_are_discarded() {
-        let (now, at) = (Timestamp::from_secs(1000), Timestamp::from_secs);
+        let now = Timestamp::from_secs(1000);
+        let at = Timestamp::from_secs;
         assert_eq!([10, 1000, 1060, 1061].map(|secs| at(secs).unless_future(now)), [at(10), now, at(1060), at(0)]);
     }
 }

@@ -61,9 +61,9 @@ pub struct Grants {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Identity {
     pub kind: IdentityKind,
-    /// Of a service or a node. Empty for a template that takes none.
+    /// The name of the service or node. Empty for a template that takes no name.
     pub name: String,
-    /// Where it applies; empty: everywhere.
+    /// The datacenters in which the identity applies. Empty: all of them.
     pub datacenters: Vec<String>,
 }
 
@@ -105,7 +105,7 @@ const BUILT_IN_INDEX: Index = Index(1);
 impl ConsulToken {
     /// The token of requests that have none.
     pub const ANONYMOUS: AccessorId = AccessorId(Uuid::from_u128(2));
-    /// Its secret, which is no secret.
+    /// The anonymous token's secret, which is well known.
     pub const ANONYMOUS_SECRET: &str = "anonymous";
 
     /// The anonymous token of a new cluster. No secret has its digest.

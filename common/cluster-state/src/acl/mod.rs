@@ -25,7 +25,7 @@ pub struct AclToken {
     pub name: String,
     /// A management token may do everything, so it has neither policies nor roles.
     pub is_management: bool,
-    /// Whether the regions that replicate from this one get it.
+    /// Whether the token is copied to the regions that replicate from this one.
     pub is_global: bool,
     /// Names of policies. One that does not exist grants nothing.
     pub policies: BTreeSet<String>,
@@ -122,7 +122,7 @@ pub struct AclRecords {
     /// When the first management token was created; zero before that.
     pub bootstrapped_at: Index,
     pub consul: ConsulAclRecords,
-    /// What servers have published.
+    /// The ACL settings that each server has published.
     pub settings: Vec<(ServerId, AclSettings)>,
     pub sso: SsoRecords,
     pub replication: ReplicationRecords,
@@ -157,7 +157,7 @@ impl AclPolicy {
 }
 
 impl TaskScope {
-    /// Whether the task, given with its whole path, is one of them.
+    /// Whether the scope includes this task, whose namespace, job, group and name must all be set.
     pub fn covers(&self, task: &TaskScope) -> bool {
         let parts = [(&self.job, &task.job), (&self.group, &task.group), (&self.task, &task.task)];
         self.namespace == task.namespace && parts.iter().all(|(wanted, found)| wanted.is_empty() || wanted == found)

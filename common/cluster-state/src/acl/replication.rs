@@ -81,7 +81,8 @@ impl ReplicatedObject {
         }
     }
 
-    /// Whether other regions get it: all but local tokens, and the policy that every region has built in.
+    /// Whether the object is replicated. Local tokens are not, and neither is the policy that every region has built
+    /// in.
     pub fn is_global(&self) -> bool {
         match self {
             Self::Token(token) => token.is_global,
@@ -112,7 +113,8 @@ impl ReplicatedObject {
         }
     }
 
-    /// The object without what has a meaning only in its own region: its indexes, and a token's encrypted secret.
+    /// The object without the fields that are only valid in its own region: its indexes, and a token's encrypted
+    /// secret.
     #[must_use]
     pub fn portable(&self) -> Self {
         self.with_indexes(Index(0), Index(0))
@@ -161,7 +163,7 @@ impl ReplicatedObject {
         }
     }
 
-    /// How messages name it, such as `policy "ci"`.
+    /// The object's name in messages, such as `policy "ci"`.
     pub fn label(&self) -> String {
         let named = |kind: &str, name: &str| format!("{kind} {:?}", name.chars().take(128).collect::<String>());
         match self {

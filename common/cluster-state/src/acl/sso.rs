@@ -62,11 +62,11 @@ pub struct AuthConfig {
     pub clock_skew_leeway: Option<Duration>,
     /// From a claim's name or JSON pointer to the name below `value` in selectors.
     pub claim_mappings: BTreeMap<String, String>,
-    /// The same for `list`.
+    /// From a claim's name or JSON pointer to the name below `list` in selectors.
     pub list_claim_mappings: BTreeMap<String, String>,
 }
 
-/// Gives something to those logins by an auth method that its selector matches.
+/// Grants a role, policy or identity to each login through an auth method that the rule's selector matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BindingRule {
     pub id: BindingRuleId,
@@ -147,7 +147,7 @@ pub struct SsoRecords {
 }
 
 impl Revision {
-    /// Of a record that is not stored yet.
+    /// The revision of a record that is not stored yet.
     pub const NONE: Self = Self {
         created_at: Timestamp::NEVER,
         modified_at: Timestamp::NEVER,

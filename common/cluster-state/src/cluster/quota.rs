@@ -3,8 +3,8 @@
 use model::{Allocation, DesiredStatus, Index};
 use std::sync::Arc;
 
-/// What a group without a memory limit uses of `memory_max`. It exceeds every real limit, but sums of it do not
-/// saturate: a saturated sum would lose other usage once something is subtracted.
+/// The `memory_max` usage that is counted for a group without a memory limit. It exceeds every real limit, but sums of
+/// it do not saturate: a saturated sum would lose other usage once something is subtracted.
 const UNLIMITED_MB: u64 = 1 << 40;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -39,7 +39,7 @@ pub struct QuotaUsage {
     pub allocs: u64,
 }
 
-/// A quota and what is used of it.
+/// A quota with its current usage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaBudget {
     pub quota: Arc<Quota>,
@@ -64,8 +64,8 @@ pub enum QuotaChange {
 }
 
 impl QuotaUsage {
-    /// What an allocation uses of its quota. One that is to stop no longer counts, although its node still holds
-    /// its resources: otherwise it would block its own replacement.
+    /// An allocation's usage of its quota. An allocation that is to stop no longer counts, although its node still
+    /// holds its resources: otherwise it would block its own replacement.
     pub fn of(alloc: &Allocation) -> Self {
         let group = alloc.task_group().filter(|_| alloc.is_live() && alloc.desired == DesiredStatus::Run);
         let Some(resources) = group.map(|group| group.resources()) else { return Self::default() };

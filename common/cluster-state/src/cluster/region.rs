@@ -1,4 +1,4 @@
-//! Links to other clusters. Each cluster is a region; linked ones answer for each other.
+//! Links to other clusters. Each cluster is a region, and linked regions forward requests to each other.
 
 use crate::features;
 use model::{Index, LinkId};
@@ -23,10 +23,10 @@ pub struct RegionLink {
     pub modified_at_index: Index,
 }
 
-/// How a link came about without an invitation.
+/// The origin of a link that a third region introduced, without an operator's invitation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Introduction {
-    /// The region that vouched for the other one.
+    /// The region that introduced the other one.
     pub by: String,
     /// Whether the two regions have exchanged a hello directly. Until then, the introducer may replace the link.
     pub is_confirmed: bool,

@@ -5,9 +5,9 @@ use model::{Index, Timestamp};
 /// A key that signs workload identities. The newest one signs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SigningKey {
-    /// As in the header of the tokens that it signed.
+    /// The key id (`kid`) in the header of the tokens that the key signed.
     pub id: String,
-    /// Of the RSA public key, big-endian. The exponent is 65537.
+    /// The modulus of the RSA public key, big-endian. The exponent is 65537.
     pub modulus: Vec<u8>,
     /// The private key in PKCS#8 DER, sealed with a key that only servers have.
     pub sealed_key: Vec<u8>,

@@ -254,7 +254,7 @@ pub enum Command {
         /// Node-level checks.
         checks: Vec<NodeCheck>,
     },
-    /// Changes some of them.
+    /// Changes some of the services and checks that are registered at the node's agent.
     ChangeNodeServices {
         node_id: NodeId,
         epoch: Epoch,
@@ -285,7 +285,7 @@ pub enum Command {
     },
 }
 
-/// What a user stops of a job.
+/// What a user asks to stop: a whole job, or one of its allocations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopTarget {
     Job { purge: bool },

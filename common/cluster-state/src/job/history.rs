@@ -12,7 +12,7 @@ pub struct JobChange {
     pub version: u64,
     /// Set if it changed a deployment.
     pub deployment: Option<DeploymentId>,
-    /// `None`: the servers made it by themselves.
+    /// `None`: the servers made the change without a request.
     pub author: Option<Arc<Actor>>,
 }
 
@@ -60,7 +60,7 @@ pub struct ScalingEvent {
 }
 
 impl JobChange {
-    /// How many a job keeps, besides those that created its retained versions.
+    /// How many changes a job keeps, besides those that created its retained versions.
     pub const KEPT_MAX: usize = 32;
 }
 

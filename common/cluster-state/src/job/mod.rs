@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// What a region stores about its copy of a multiregion job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionalState {
-    /// That of the last submission.
+    /// The rollout of the last submission.
     pub rollout: Option<RegionalRollout>,
     /// How many allocations of each counted group run here in place of other regions, by region. Never 0.
     pub taken_over: BTreeMap<String, u32>,

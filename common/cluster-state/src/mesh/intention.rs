@@ -43,7 +43,7 @@ pub struct IntentionDetails {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IntentionChange {
-    /// Replaces the one between the same services.
+    /// Adds an intention, or replaces the one between the same services.
     Set(Intention),
     /// Replaces the one between `source` and `destination`, perhaps by one between other services.
     Replace {
@@ -59,7 +59,8 @@ pub enum IntentionChange {
 
 impl From<&Intention> for RoutedIntention {
     fn from(intention: &Intention) -> Self {
-        let (source, destination) = (intention.source.clone(), intention.destination.clone());
+        let source = intention.source.clone();
+        let destination = intention.destination.clone();
         let permissions = intention.permissions().unwrap_or_default().to_owned();
         Self { source, destination, allow: intention.allow, permissions }
     }
@@ -88,7 +89,7 @@ impl Intention {
         self.details.as_ref().map(|details| details.permissions.as_str()).filter(|json| !json.is_empty())
     }
 
-    /// As in Consul: the higher one decides.
+    /// Consul's precedence: of the intentions that match, the one with the highest value applies.
     pub fn precedence(&self) -> u8 {
         match (split_caller(&self.source).1 == ANY, self.destination == ANY) {
             (false, false) => 9,

@@ -16,7 +16,7 @@ use crate::mesh::settings::MeshSettings;
 use model::{ConfigEntry, Index, StoredEntries};
 use std::sync::Arc;
 
-/// Everything that the catalog stores of it. Cheap to clone.
+/// Everything that the catalog stores of the service mesh. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct MeshState {
     pub settings: Arc<MeshSettings>,

@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 pub struct Rollout {
     /// Only scopes whose stage differs from their parent's; none while all are off.
     pub stages: Scoped<MtlsStage>,
-    /// Nodes that take no tunnels.
+    /// Nodes that do not accept tunnels.
     pub plain_nodes: BTreeSet<NodeId>,
-    /// When it last changed. A node whose routing has this generation or a later one knows it.
+    /// When the rollout last changed. A node whose routing data has this generation or a later one has the change.
     pub index: Index,
 }
 
@@ -25,7 +25,7 @@ pub struct Rollout {
 #[derive(Clone, Copy, Debug)]
 pub struct NodeProgress<'a> {
     pub id: NodeId,
-    /// Nodes that are not hold nothing up.
+    /// An unreachable node does not delay the rollout.
     pub is_reachable: bool,
     pub supports_tunnels: bool,
     /// The routing that its data path has applied. `None` without a session.
@@ -33,14 +33,14 @@ pub struct NodeProgress<'a> {
     pub report: Option<&'a MeshReport>,
 }
 
-/// Why a node holds up a step.
+/// Why a node delays the next step of the rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hold {
-    /// It has not applied the last step. Holds up every step that depends on it.
+    /// The node has not applied the last step. This delays every step that depends on that one.
     NotApplied,
-    /// It lacks listeners or certificates. Holds up steps towards strict.
+    /// The node lacks listeners or certificates. This delays the steps towards `strict`.
     NotReady,
-    /// It cannot encrypt. Holds up strict only.
+    /// The node cannot encrypt. This delays only the step to `strict`.
     NoTunnels,
 }
 
@@ -49,7 +49,7 @@ pub fn next_step(current: MtlsStage, target: MtlsStage) -> (MtlsStage, &'static 
     use MtlsStage::{Accepting, Off, Permissive, Strict};
     match current {
         _ if current == target => (current, &[]),
-        // Both only accept more.
+        // These two steps only make nodes accept more connections, so they need not wait.
         Off => (Accepting, &[]),
         Strict => (Permissive, &[]),
         Accepting if target == Off => (Off, &[Hold::NotApplied]),
@@ -87,7 +87,7 @@ impl Rollout {
         of_stages.chain(modes.iter().map(|(scope, _)| scope)).chain([MeshScope::Cluster]).collect()
     }
 
-    /// Why the node would hold up a step from here.
+    /// Why the node would delay the next step, if it would.
     pub fn hold(&self, node: &NodeProgress<'_>) -> Option<Hold> {
         if !node.is_reachable {
             None
@@ -102,7 +102,8 @@ impl Rollout {
 
     /// The state after every step towards `modes` that the nodes allow now. `None` if nothing changes.
     pub fn advanced(&self, modes: &Scoped<MtlsMode>, nodes: &[NodeProgress<'_>]) -> Option<Rollout> {
-        // An upgraded agent gets no tunnels before it can take them. A new node has no instances until then.
+        // An upgraded agent stays plain until it is ready to accept tunnels. A new node need not be listed, because it
+        // has no instances before it is ready.
         let is_plain = |node: &&NodeProgress<'_>| {
             !node.supports_tunnels || self.plain_nodes.contains(&node.id) && !self.is_ready(node)
         };
@@ -140,7 +141,8 @@ mod tests {
     const READY: &MeshReport = &MeshReport { ready: Index(u64::MAX), problem: String::new(), plain_connections: 0 };
 
     fn node(number: u128) -> NodeProgress<'static> {
-        let (id, applied) = (NodeId::from_random(number), Some(Generation(u64::MAX)));
+        let id = NodeId::from_random(number);
+        let applied = Some(Generation(u64::MAX));
         NodeProgress { id, is_reachable: true, supports_tunnels: true, applied, report: Some(READY) }
     }
 
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn every_stage_is_passed_in_both_directions() {
-        let (mut rollout, nodes) = (Rollout::default(), [node(1), node(2)]);
+        let mut rollout = Rollout::default();
+        let nodes = [node(1), node(2)];
         assert_eq!(run(&mut rollout, &Scoped::default(), &[old_agent(1)]), [], "nothing is stored without a mode");
         assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &nodes), [Accepting, Permissive, Strict]);
         assert_eq!(run(&mut rollout, &Scoped::default(), &nodes), [Permissive, Accepting, Off]);
@@ -174,7 +177,8 @@ mod tests {
 
     #[test]
     fn an_old_agent_holds_strict_until_callers_know_of_its_upgrade() {
-        let (mut rollout, strict) = (Rollout::default(), cluster(MtlsMode::Strict));
+        let mut rollout = Rollout::default();
+        let strict = cluster(MtlsMode::Strict);
         assert_eq!(run(&mut rollout, &strict, &[node(1), old_agent(2)]), [Accepting, Permissive]);
         assert_eq!(rollout.plain_nodes, [node(2).id].into());
         assert_eq!(run(&mut rollout, &strict, &[node(1), NodeProgress { report: None, ..node(2) }]), []);
@@ -190,7 +194,8 @@ mod tests {
 
     #[test]
     fn a_node_without_a_session_holds_all_but_the_steps_that_accept_more() {
-        let (mut rollout, silent) = (Rollout::default(), [NodeProgress { applied: None, report: None, ..node(1) }]);
+        let mut rollout = Rollout::default();
+        let silent = [NodeProgress { applied: None, report: None, ..node(1) }];
         assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &silent), [Accepting]);
         run(&mut rollout, &cluster(MtlsMode::Strict), &[node(1)]);
         assert_eq!(run(&mut rollout, &cluster(MtlsMode::Off), &silent), [Permissive]);
@@ -198,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_broken_mesh_process_does_not_hold_up_switching_off() {
-        let (mut rollout, stuck) = (Rollout::default(), MeshReport::default());
+        let mut rollout = Rollout::default();
+        let stuck = MeshReport::default();
         let broken = [NodeProgress { report: Some(&stuck), ..node(1) }];
         assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &broken), [Accepting]);
         run(&mut rollout, &cluster(MtlsMode::Strict), &[node(1)]);
@@ -207,7 +213,9 @@ mod tests {
 
     #[test]
     fn a_service_leaves_and_rejoins_its_parents_mode_stage_by_stage() {
-        let (mut rollout, nodes, mut modes) = (Rollout::default(), [node(1)], cluster(MtlsMode::Strict));
+        let mut rollout = Rollout::default();
+        let nodes = [node(1)];
+        let mut modes = cluster(MtlsMode::Strict);
         run(&mut rollout, &modes, &nodes);
         modes.set(MeshScope::Service("db".to_owned()), Some(MtlsMode::Off));
         assert_eq!(run(&mut rollout, &modes, &nodes), [Permissive, Accepting, Off]);

@@ -28,6 +28,7 @@ pub enum MeshChange {
         audits: Option<bool>,
     },
     SetClosesRevoked(bool),
-    /// The leader's next step. Refused unless its `index` is that of the stored rollout, which it follows from.
+    /// Stores the next step that the leader has computed. Refused unless its `index` is that of the stored rollout,
+    /// from which the step must have been derived.
     Advance(Rollout),
 }

@@ -51,7 +51,9 @@ impl Usage {
     /// The usage of the live allocations among `allocs`. One that is to stop counts until it has terminated.
     pub fn of<'a>(allocs: impl IntoIterator<Item = &'a Allocation>) -> Self {
         let mut usage = Usage::default();
-        allocs.into_iter().filter(|alloc| alloc.is_live()).for_each(|alloc| usage.add(alloc));
+        for alloc in allocs.into_iter().filter(|alloc| alloc.is_live()) {
+            usage.add(alloc);
+        }
         usage
     }
 
@@ -189,7 +191,8 @@ impl fmt::Display for Exhausted {
 /// none. The catalog uses this to check the scheduler's choice.
 pub fn invalid_grants(node: &Node, usage: &InventoryUsage, group: &TaskGroup, alloc: &Allocation) -> Vec<Exhausted> {
     let none = Grants::default();
-    let (grants, slot) = (alloc.grants.as_deref().unwrap_or(&none), alloc.slot);
+    let grants = alloc.grants.as_deref().unwrap_or(&none);
+    let slot = alloc.slot;
     let cores = (!cores_are_valid(node, usage, group, grants)).then_some(Exhausted::Cores);
     let devices = (!devices_are_valid(node, usage, group, grants)).then_some(Exhausted::Devices);
     let volumes = group.host_volumes().filter(|volume| !may_mount(node, usage, volume, alloc));

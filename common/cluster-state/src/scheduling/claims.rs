@@ -97,7 +97,8 @@ fn check_request(
     let Some(volume) = volumes.volume(&id) else { return vec![VolumeUnavailable::Unknown { volume: id }] };
     let claims = volumes.claims(&id);
     let claim = Claim::of(node.id, request);
-    let (plugin, access) = (|| volume.plugin.clone(), request.access);
+    let plugin = || volume.plugin.clone();
+    let access = request.access;
     let requested = || claimant.group.csi_volumes().map(id_of);
     let by_node = match node.inventory.plugins.get(&volume.plugin).and_then(|plugin| plugin.node.as_ref()) {
         None => Some(VolumeUnavailable::NoPlugin { plugin: plugin() }),

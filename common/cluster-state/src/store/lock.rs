@@ -8,7 +8,7 @@ use model::{Index, LockSessionId, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Long enough that one slow request does not lose a lock.
+/// The shortest TTL of a session. It is long enough that one slow request does not lose a lock.
 pub const TTL_MIN: Duration = Duration::from_secs(10);
 pub const TTL_MAX: Duration = Duration::from_secs(86_400);
 pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ pub struct LockSession {
     pub details: SessionDetails,
 }
 
-/// What few sessions have.
+/// Settings that few sessions use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionDetails {
     /// The node without an agent that the session and its checks belong to. The session ends with it.

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 /// Consul's limit, which counts everything that a client sends.
 pub const EVENT_BYTES_MAX: usize = 512;
-/// Consul's agents remember as many.
+/// How many events are kept, which is the same number as in Consul's agents.
 pub const EVENTS_MAX: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct UserEvent {
 }
 
 impl UserEvent {
-    /// Validates all but the filters, as every server does.
+    /// Validates everything except the filters. Every server does this when it applies the event.
     pub fn check(&self) -> Result<(), ValidationError> {
         let Self { name, payload, node, service, tag, .. } = self;
         if name.is_empty() || name.chars().any(char::is_control) {
@@ -40,8 +40,8 @@ impl UserEvent {
         }
     }
 
-    /// Only the server that receives the request does this: releases may differ in the regular expressions that they
-    /// accept, but not in what they store.
+    /// Validates the filters. Only the server that receives the request does this: releases may differ in the regular
+    /// expressions that they accept, but not in what they store.
     pub fn check_filters(&self) -> Result<(), ValidationError> {
         [&self.node, &self.service, &self.tag].into_iter().try_for_each(|filter| validation::regex(filter).map(drop))
     }

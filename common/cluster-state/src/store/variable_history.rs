@@ -48,7 +48,8 @@ impl Variable {
     /// The current version and the earlier ones, newest first.
     pub fn versions(&self) -> impl Iterator<Item = Arc<VariableVersion>> {
         let VariableHistory { version, author, earlier } = &self.history;
-        let (sealed, author) = (self.sealed.clone(), author.clone());
+        let sealed = self.sealed.clone();
+        let author = author.clone();
         let current = VariableVersion { version: *version, sealed, written_at: self.modified_at, author };
         std::iter::once(Arc::new(current)).chain(earlier.iter().cloned())
     }

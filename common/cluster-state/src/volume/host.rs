@@ -67,7 +67,7 @@ pub enum HostVolumeState {
     Ready,
     /// Its node is down, or no longer has it.
     Unavailable,
-    /// Its data may be gone in part, so no allocation gets it any more.
+    /// Some of the volume's data may be deleted already, so no allocation gets it any more.
     Deleting,
 }
 
@@ -122,9 +122,17 @@ impl HostVolumeSpec {
 impl DynamicVolume {
     /// A volume for [`HostVolumeChange::Add`].
     pub fn new(id: HostVolumeId, namespace: String, node_id: NodeId, spec: HostVolumeSpec) -> Self {
-        let (created_at, modified_at, created_at_index, modified_at_index) = Default::default();
-        let state = HostVolumeState::Pending;
-        Self { id, namespace, node_id, spec, state, created_at, modified_at, created_at_index, modified_at_index }
+        Self {
+            id,
+            namespace,
+            node_id,
+            spec,
+            state: HostVolumeState::Pending,
+            created_at: Timestamp::NEVER,
+            modified_at: Timestamp::NEVER,
+            created_at_index: Index::default(),
+            modified_at_index: Index::default(),
+        }
     }
 
     /// The requests by which an allocation on the volume's node uses it.

@@ -63,7 +63,9 @@ impl Scope<'_> {
     }
 
     fn identity(&self) -> Values {
-        let (node, alloc, job) = (self.node, self.alloc, &self.alloc.job);
+        let node = self.node;
+        let alloc = self.alloc;
+        let job = &self.alloc.job;
         let optional = [
             ("NOMAD_TASK_NAME", self.task.map(|task| task.name.clone())),
             ("NOMAD_JOB_PARENT_ID", job.parent.as_ref().map(|parent| parent.name().to_owned())),
@@ -95,7 +97,8 @@ impl Scope<'_> {
         if !job.interpolates_fully {
             return merged.into_iter().flat_map(meta_variables).collect();
         }
-        let (node, mut budget) = (node_values(self.node, &job.region), ENV_BYTES_MAX);
+        let node = node_values(self.node, &job.region);
+        let mut budget = ENV_BYTES_MAX;
         let mut resolve = |text: &String| within_budget(&mut budget, text, interpolate(text, env, &node));
         merged.into_iter().flat_map(|(key, value)| meta_variables((&resolve(key), &resolve(value)))).collect()
     }
@@ -105,7 +108,8 @@ impl Scope<'_> {
         let connected = self.alloc.task_group().into_iter().flat_map(TaskGroup::connect_services);
         let upstreams = connected.flat_map(|(_, connect, _)| &connect.upstreams);
         let of_upstream = |upstream: &Upstream| {
-            let (name, at) = (sanitize(&upstream.destination), upstream.local_bind_addr());
+            let name = sanitize(&upstream.destination);
+            let at = upstream.local_bind_addr();
             [("IP", at.ip().to_string()), ("PORT", at.port().to_string()), ("ADDR", at.to_string())]
                 .map(|(what, value)| (format!("NOMAD_UPSTREAM_{what}_{name}"), value))
         };
@@ -117,7 +121,8 @@ impl Scope<'_> {
     fn ports(&self) -> Values {
         let mut env = self.ports_by_task();
         for port in &self.alloc.ports {
-            let (label, host) = (sanitize(&port.label), port.socket_addr(self.node.address));
+            let label = sanitize(&port.label);
+            let host = port.socket_addr(self.node.address);
             let mut put = |name: &str, value: String| drop(env.insert(format!("NOMAD_{name}_{label}"), value));
             put("IP", host.ip().to_string());
             put("PORT", port.to.to_string());
@@ -140,8 +145,8 @@ impl Scope<'_> {
         let others = tasks.filter(|task| self.task.is_none_or(|own| own.name != task.name));
         let names = others.flat_map(|task| self.alloc.ports.iter().map(move |port| (port, &task.name)));
         let of_port = |(port, task): (&AllocatedPort, &String)| {
-            let (host, name) =
-                (port.socket_addr(self.node.address), format!("{}_{}", sanitize(task), sanitize(&port.label)));
+            let host = port.socket_addr(self.node.address);
+            let name = format!("{}_{}", sanitize(task), sanitize(&port.label));
             [
                 (format!("NOMAD_IP_{name}"), host.ip().to_string()),
                 (format!("NOMAD_PORT_{name}"), port.to.to_string()),

@@ -166,7 +166,7 @@ pub struct AllocDeployment {
     pub canary: bool,
 }
 
-/// A smaller skew cannot be told from network delay.
+/// A smaller clock skew cannot be distinguished from network delay.
 const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(1);
 /// How much two conversions of one timestamp may differ because of varying network delay.
 const SAME_EVENT_TOLERANCE: Duration = Duration::from_secs(5);
@@ -410,7 +410,9 @@ mod tests {
     #[test]
     fn reported_times_are_converted_to_the_server_clock() {
         let job = Arc::new(Job::named("web"));
-        let (id, eval, node) = (AllocId::from_random(1), EvalId::from_random(1), NodeId::from_random(1));
+        let id = AllocId::from_random(1);
+        let eval = EvalId::from_random(1);
+        let node = NodeId::from_random(1);
         let mut stored = Allocation::pending(id, eval, node, job, "g", Timestamp::NEVER);
         let mut report = |(sent_at, now), restarts, health, since| {
             let started_at = Timestamp::from_secs(since);

@@ -112,7 +112,8 @@ impl Allocation {
         connect.port_label.as_ref().map_or(Some(port), |label| Some(self.port(label)?.to))
     }
 
-    /// The port at which the mesh process takes connections for the service, if it has anywhere to lead them.
+    /// The port at which the mesh proxy accepts connections for the service. `None` if it has no address to forward
+    /// them to.
     pub fn inbound_port(&self, service: &Service) -> Option<u16> {
         let of_sidecar = self.connect_port(service).filter(|_| self.local_service_addr(service).is_some());
         of_sidecar.or_else(|| self.task_group()?.terminating_port(service))

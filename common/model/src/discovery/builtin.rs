@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 pub const CONSUL: &str = "consul";
 pub const NOMAD: &str = "nomad";
 
-/// What the routing says about the servers.
+/// The servers, as the routing data describes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutedServers {
     /// The name and RPC address of each server.
@@ -22,7 +22,7 @@ pub struct RoutedServers {
 
 impl RoutedServers {
     /// One instance for each server, in their order; none unless `service` is a built-in one. Servers know only each
-    /// other's RPC port, so `nomad` has only the tag of that one.
+    /// other's RPC port, so `nomad` has only the tag `rpc`.
     pub fn instances(&self, service: &str, datacenter: &str, modified: Index) -> Vec<Instance> {
         let tags = match service {
             CONSUL => Vec::new(),

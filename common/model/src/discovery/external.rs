@@ -15,7 +15,7 @@ pub struct ExternalService {
     pub service: String,
     pub address: IpAddr,
     pub port: u16,
-    /// The port at which clients dial the service's virtual address.
+    /// The port that clients connect to at the service's virtual address.
     pub vip_port: u16,
     pub tags: Vec<String>,
     pub weights: Weights,
@@ -99,6 +99,9 @@ pub fn external_instance_id(node: &str, id: &str) -> AllocId {
 
 /// An id derived from a text by FNV-1a, so that all servers agree on it.
 pub(crate) fn derived_id(text: &str) -> AllocId {
-    let (offset, prime) = (0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, 0x0000_0000_0100_0000_0000_0000_0000_013b);
-    AllocId::from_random(text.bytes().fold(offset, |hash: u128, byte| (hash ^ u128::from(byte)).wrapping_mul(prime)))
+    let offset_basis = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+    let prime = 0x0000_0000_0100_0000_0000_0000_0000_013b;
+    AllocId::from_random(
+        text.bytes().fold(offset_basis, |hash: u128, byte| (hash ^ u128::from(byte)).wrapping_mul(prime)),
+    )
 }

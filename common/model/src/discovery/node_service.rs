@@ -62,7 +62,7 @@ pub struct NodeService {
     pub checks: Vec<NodeCheck>,
     /// Further addresses by name, such as `wan`.
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
-    /// `None` if the other fields say it all.
+    /// `None` if the other fields describe the registration completely.
     pub verbatim: Option<Arc<Verbatim>>,
 }
 
@@ -188,7 +188,7 @@ impl NodeService {
 }
 
 impl Node {
-    /// Whether the node is alive, in the words of Consul's gossip.
+    /// The node's liveness as Consul's `serfHealth` check.
     pub fn liveness_check(&self) -> NodeCheck {
         NodeCheck::liveness(self.status.is_reachable())
     }

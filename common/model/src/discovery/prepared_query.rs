@@ -42,7 +42,7 @@ pub struct PreparedQuery {
     pub details: QueryDetails,
 }
 
-/// What few queries have.
+/// Settings that few queries use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueryDetails {
     /// Ids of checks whose results do not exclude an instance. Only servers know single checks.
@@ -115,7 +115,9 @@ impl PreparedQuery {
             })
         };
         let mut rendered = self.clone();
-        rendered.texts_mut().into_iter().for_each(|text| *text = interpolate(text, &value));
+        for text in rendered.texts_mut() {
+            *text = interpolate(text, &value);
+        }
         rendered.tags.retain(|tag| !template.remove_empty_tags || !tag.is_empty());
         rendered
     }
@@ -175,7 +177,8 @@ fn group(groups: Option<&Captures<'_>>, reference: &str) -> Option<String> {
 
 /// Resolves references. Without a value, those that are known become empty, and others stay.
 fn interpolate(text: &str, value: &dyn Fn(&str) -> Option<String>) -> String {
-    let (mut filled, mut rest) = (String::new(), text);
+    let mut filled = String::new();
+    let mut rest = text;
     while let Some((before, (reference, after))) =
         rest.split_once("${").and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
     {

@@ -16,12 +16,12 @@ pub fn split_caller(identity: &str) -> (Option<&str>, &str) {
     identity.split_once(SEPARATOR).map_or((None, identity), |(region, key)| (Some(region), key))
 }
 
-/// The source that stands for all callers of this one's region.
+/// The wildcard that matches all callers from the same region as `source`.
 pub fn own_wildcard(source: &str) -> Cow<'static, str> {
     split_caller(source).0.map_or(Cow::Borrowed(ANY), |region| remote_caller(region, ANY).into())
 }
 
-/// The intention that decides about a connection. An exact destination counts for more than an exact source.
+/// Finds the intention that applies to a connection. An exact destination takes precedence over an exact source.
 ///
 /// A local `*` grants nothing to another region. Without an intention that names the region, the export admits the
 /// caller, unless a local `*` denies: that makes the destination one that denies by default.

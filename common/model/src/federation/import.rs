@@ -28,7 +28,7 @@ pub struct InstanceGroup {
     /// Draining instances count as critical.
     pub health: Health,
     pub count: u32,
-    /// Of all its instances together.
+    /// The sum of the weights of the group's instances.
     pub weight: u32,
 }
 
@@ -63,7 +63,7 @@ pub struct Import {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionGateway {
     pub node_id: NodeId,
-    /// `None`: it is behind NAT, and dials out.
+    /// `None`: the gateway is behind NAT, and opens the connections itself.
     pub address: Option<SocketAddr>,
 }
 
@@ -111,8 +111,8 @@ impl Import {
         self.groups.iter().filter(|group| scope.contains(group))
     }
 
-    /// For lookups by name: each group in the scope that has an address, as one instance at that address, on a node
-    /// with the region's name.
+    /// The instances that lookups by name return. Each group in the scope that has a virtual address becomes one
+    /// instance at that address, on a node that is named after the region.
     pub fn instances(&self, scope: &ImportScope) -> Vec<Instance> {
         let instance = |(group, position): (&InstanceGroup, u128)| {
             Some(Instance {

@@ -26,13 +26,13 @@ pub struct RoutedFederation {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutedRegion {
     pub name: String,
-    /// Its certificate authorities. They vouch for this region alone.
+    /// The region's certificate authorities. They are trusted only for identities of this region.
     pub authorities_der: Vec<Vec<u8>>,
     pub gateways: Vec<RegionGateway>,
-    /// Those of its datacenters whose names mean this region here: not those that the local region has too, nor the
-    /// name of another region, nor one that another region claimed first.
+    /// The datacenter names that resolve to this region. A name is left out if the local region has such a datacenter
+    /// too, if it is the name of another region, or if another region claimed it first.
     pub datacenters: BTreeSet<String>,
-    /// Whether its servers answer. Its gateways may work even if they do not.
+    /// Whether the region's servers answer. Its gateways may work even if the servers do not.
     pub is_reachable: bool,
 }
 

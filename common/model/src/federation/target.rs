@@ -1,4 +1,4 @@
-//! Where the connections to a service go, if other regions have a part in it.
+//! Where the connections to a service go if it has weights or failover across regions.
 
 use crate::federation::import::{ImportScope, InstanceGroup};
 use crate::federation::routed::RoutedFederation;
@@ -52,8 +52,8 @@ impl ImportScope {
 impl RegionPlan {
     /// Where new connections go now, with relative weights. Empty if no destination has a healthy instance.
     ///
-    /// What is known of a region whose servers do not answer may be outdated, but its gateways may well work. So it is
-    /// used only when nothing else is left.
+    /// The imports of a region whose servers do not answer may be outdated, but its gateways may still work. Such a
+    /// region is therefore used only when no other destination is left.
     pub fn resolve(&self, has_healthy_local: bool, federation: &RoutedFederation) -> Vec<(Destination, u32)> {
         let among = |needs_answer: bool| {
             self.resolve_among(|destination| match destination {

@@ -26,7 +26,8 @@ pub struct Percent {
 }
 
 impl AnalysisPolicy {
-    /// At least two steps of the traffic figures, and well within the hour for which the servers keep single steps.
+    /// A window covers at least two intervals of the traffic metrics, and stays well within the hour for which the
+    /// servers keep them at full resolution.
     pub const WINDOWS: RangeInclusive<Duration> = Duration::from_secs(20)..=Duration::from_secs(30 * 60);
     pub const MIN_REQUESTS: RangeInclusive<u32> = 10..=1_000_000_000;
     pub const PERCENTILES: RangeInclusive<u32> = 50..=99;

@@ -78,8 +78,8 @@ pub struct Job {
     pub depends_on: Vec<Dependency>,
     /// If any part of a plan no longer fits when it is applied, nothing of it is applied.
     pub all_at_once: bool,
-    /// How many allocations drains, preemption and rebalancing may take away at once. `None`: they decide
-    /// themselves.
+    /// How many allocations may be stopped at once by drains, preemption and rebalancing. `None`: each of those applies
+    /// its own limit.
     pub disruption: Option<DisruptionBudget>,
     /// Whether references are also resolved in `meta` and in the keys of a service's `meta`, and a service's `address`
     /// may use its task's variables and be a host name. See `adapt_job` in `cluster-state`.
@@ -91,7 +91,8 @@ pub struct Job {
     /// This version was deployed successfully, so a failed deployment may revert to it.
     pub stable: bool,
     pub submitted_at: Timestamp,
-    /// Only on the way to the catalog, which keeps it apart from the job: agents and plans have no use for it.
+    /// Set only in a registration. The catalog stores the source apart from the job, because agents and plans do not
+    /// need it.
     pub source: Option<Arc<JobSource>>,
 }
 
@@ -263,7 +264,7 @@ pub struct DnsConfig {
 pub enum NetworkMode {
     /// The node's network namespace, with the node's ports.
     Host,
-    /// A network namespace with a veth pair and a overlay address of its own.
+    /// A network namespace with a veth pair and an overlay address of its own.
     Bridge,
     /// A network namespace with only loopback.
     None,
@@ -322,7 +323,8 @@ impl Job {
         self.periodic.is_some() || self.parameterized.is_some()
     }
 
-    /// The schedule on which the job launches others. A job that is also parameterized has none: its dispatches do.
+    /// The schedule on which the job launches child jobs. A job that is also parameterized has none, because the
+    /// schedule applies to the jobs that are dispatched from it.
     pub fn schedule(&self) -> Option<&Periodic> {
         self.periodic.as_ref().filter(|_| self.parameterized.is_none())
     }
@@ -389,7 +391,7 @@ impl TaskGroup {
         self.update.is_some_and(|policy| policy.resize)
     }
 
-    /// How the traffic of its canaries is judged, if it is.
+    /// The policy for analysing the traffic of the group's canaries, if it has one.
     pub fn analysis(&self) -> Option<AnalysisPolicy> {
         self.update.and_then(|policy| policy.analysis)
     }
@@ -422,7 +424,9 @@ impl TaskGroup {
         for service in self.all_services() {
             let checks = service.checks.iter().filter_map(|check| check.port_label.as_ref());
             let new = service.port_label.iter().chain(checks).filter(|label| known.insert((*label).clone()));
-            new.for_each(|label| network.add_numeric_port(label));
+            for label in new {
+                network.add_numeric_port(label);
+            }
         }
         self.network = Some(network);
     }
@@ -441,7 +445,8 @@ impl TaskGroup {
         let mut last_numbers: BTreeMap<String, u32> = BTreeMap::new();
         for service in self.services.iter_mut().chain(self.tasks.iter_mut().flat_map(|task| &mut task.services)) {
             for check in &mut service.checks {
-                let (id, name) = (check.id(&service.name), check.name.clone());
+                let id = check.id(&service.name);
+                let name = check.name.clone();
                 while last_numbers.contains_key(&check.id(&service.name)) {
                     let number = last_numbers.entry(id.clone()).or_insert(1);
                     *number += 1;
@@ -489,7 +494,9 @@ impl Network {
     /// Adds a port that a service refers to by number. Only where each allocation has an address of its own.
     /// The network must not have a port with this label yet.
     fn add_numeric_port(&mut self, label: &str) {
-        if let (Ok(to), true) = (label.parse::<NonZeroU16>(), self.mode.has_address()) {
+        if self.mode.has_address()
+            && let Ok(to) = label.parse::<NonZeroU16>()
+        {
             let port =
                 PortRequest { label: label.to_owned(), static_port: None, to: Some(to.get()), host_network: None };
             self.ports.push(port);

@@ -20,8 +20,8 @@ pub struct Multiregion {
     pub regions: Vec<JobRegion>,
     /// The groups that were written with `count = 0`, and have their region's count. Set by [`Job::for_region`].
     pub counted_groups: BTreeSet<String>,
-    /// Only on the way to the catalog, which keeps it apart from the job. `None`: the registration concerns only this
-    /// region, as that of an older version does.
+    /// Set only in a registration; the catalog stores the rollout apart from the job. `None`: the registration concerns
+    /// only this region, as when an older version is registered again.
     pub rollout: Option<RegionalRollout>,
 }
 
@@ -31,9 +31,9 @@ pub struct JobRegion {
     pub name: String,
     /// The count of the groups that have `count = 0`.
     pub count: u32,
-    /// Empty: those of the job.
+    /// Empty: the job's datacenters apply.
     pub datacenters: Vec<String>,
-    /// Empty: that of the job.
+    /// Empty: the job's node pool applies.
     pub node_pool: String,
     pub meta: BTreeMap<String, String>,
 }
@@ -41,7 +41,7 @@ pub struct JobRegion {
 /// Which other regions fail when the deployment fails in one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
-    /// Those that come after it.
+    /// The regions that come later in the rollout fail.
     #[default]
     FailLater,
     FailAll,
@@ -53,7 +53,7 @@ pub enum OnFailure {
 pub struct TakeoverPolicy {
     /// A region is lost once it has not answered for this long.
     pub after: Duration,
-    /// It gets its share back once it has answered for this long without interruption.
+    /// A lost region gets its allocations back once it has answered for this long without interruption.
     pub return_after: Duration,
 }
 
@@ -65,8 +65,8 @@ pub struct RolloutId(pub u64);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionalRollout {
     pub id: RolloutId,
-    /// The job version that the submission became. In a registration: the lowest that it may become, so that it has the
-    /// same in all regions.
+    /// The job version that the submission became. In a registration, this is the lowest version that it may become, so
+    /// that it gets the same version in all regions.
     pub version: u64,
     /// The regions that did not get the submission. Nobody waits for them.
     pub skipped: BTreeSet<String>,
@@ -79,7 +79,7 @@ pub enum RolloutPhase {
     Running,
     /// Complete in this region.
     Blocked,
-    /// Complete in all regions, of which some do not know it yet.
+    /// Complete in all regions, but some regions have not learned that yet.
     Unblocking,
     Successful,
     Failed,
@@ -116,7 +116,8 @@ impl Job {
     pub fn for_region(&self, name: &str) -> Option<Job> {
         let multiregion = self.multiregion.as_deref()?;
         let region = multiregion.region(name)?;
-        let (mut job, mut counted_groups) = (self.clone(), BTreeSet::new());
+        let mut job = self.clone();
+        let mut counted_groups = BTreeSet::new();
         for group in job.groups.iter_mut().filter(|group| multiregion.counts(group)) {
             group.count = region.count;
             counted_groups.insert(group.name.clone());
@@ -134,7 +135,7 @@ impl Job {
 }
 
 impl RolloutPhase {
-    /// Whether the region still waits for others, or they for it.
+    /// Whether the region still waits for other regions, or they wait for it.
     pub fn is_active(self) -> bool {
         matches!(self, Self::Pending | Self::Running | Self::Blocked | Self::Unblocking)
     }

@@ -54,7 +54,7 @@ pub struct DisconnectPolicy {
     pub stop_on_client_after: Option<Duration>,
     /// Whether a replacement is placed in the meantime.
     pub replace: bool,
-    /// Which of the two is kept when the node is back.
+    /// Whether the original or its replacement is kept when the node is back.
     pub reconcile: Reconcile,
 }
 

@@ -38,12 +38,12 @@ impl TaskGroup {
         Some(WorkloadIdentity { env, file: Some("secrets/si_token".to_owned()), ..identity })
     }
 
-    /// Whether it has sidecars or gateways, and so needs its node's mesh process in every mode.
+    /// Whether the group has sidecars or gateways, and so needs its node's mesh proxy in every mTLS mode.
     pub fn has_connect_blocks(&self) -> bool {
         self.services.iter().any(|service| service.connect.is_some() || service.gateway.is_some())
     }
 
-    /// Whether the node's mesh process has to do more for the group than to relay connections.
+    /// Whether the node's mesh proxy has to do more for the group than relay connections.
     pub fn has_proxy_features(&self) -> bool {
         let in_sidecar = |connect: &Connect| {
             !connect.config.is_empty()
@@ -79,8 +79,8 @@ impl TaskGroup {
         terminating.zip(FIRST_TERMINATING_PORT..).find(|((known, _), _)| *known == service).map(|(_, port)| port)
     }
 
-    /// Gives a group of nothing but gateways a task that only waits, where Nomad adds one for Envoy: an allocation lives
-    /// as long as its tasks.
+    /// Adds a task that only sleeps to a group that has gateways and no tasks, because an allocation lives only as long
+    /// as its tasks. Nomad adds a task for Envoy in the same place.
     pub fn add_gateway_task(&mut self) {
         let Some((service, gateway)) = self.gateways().next().filter(|_| self.tasks.is_empty()) else { return };
         let wait =

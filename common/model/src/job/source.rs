@@ -17,7 +17,7 @@ pub struct JobSource {
 impl JobSource {
     /// Maximum size, as every server keeps the sources of all versions in memory.
     pub const BYTES_MAX: usize = 256 << 10;
-    /// What a variable costs beside its text.
+    /// The memory that a variable takes in addition to its text.
     const VARIABLE_BYTES: usize = 64;
 
     pub fn size(&self) -> usize {

@@ -50,7 +50,7 @@ pub enum SecretProvider {
 }
 
 impl SecretProvider {
-    /// By the names that job files have for them.
+    /// Every provider, with its name in job files.
     pub const ALL: [(Self, &'static str); 2] = [(Self::Vault, "vault"), (Self::Variables, "nomad")];
 }
 

@@ -10,7 +10,7 @@ use crate::service::{EVERY_PORT, Service, steering};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// An allocation with an address of its own, as intentions see it.
+/// An allocation with an address of its own, reduced to what is needed to enforce intentions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutedAlloc {
     pub id: AllocId,
@@ -97,7 +97,9 @@ mod tests {
         ];
         let group = TaskGroup { services, ..TaskGroup::named("web") };
         let job = Arc::new(Job { groups: vec![group], ..Job::named("shop") });
-        let (id, eval, node) = (AllocId::from_random(1), EvalId::from_random(1), NodeId::from_random(1));
+        let id = AllocId::from_random(1);
+        let eval = EvalId::from_random(1);
+        let node = NodeId::from_random(1);
         let ports = vec![AllocatedPort { label: "http".to_owned(), host_port: 20_001, to: 8080, address: None }];
         let alloc = Allocation { ports, ..Allocation::pending(id, eval, node, job, "web", Timestamp::from_secs(1)) };
         let guard = |port, service: &str, is_enforced, allow: &[&str]| PortGuard {

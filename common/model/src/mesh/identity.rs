@@ -15,7 +15,7 @@ const NODE_PREFIX: &str = "_node.";
 const JOB_PREFIX: &str = "_job.";
 const GATEWAY_SUFFIX: &str = ".gateway";
 
-/// A node's own processes, and whatever listens there without an allocation.
+/// The identity of a node's own processes, and of programs that listen there without an allocation.
 pub fn node_identity(id: NodeId) -> String {
     format!("{NODE_PREFIX}{}", id.0)
 }
@@ -31,7 +31,7 @@ pub fn node_of_gateway(identity: &str) -> Option<&str> {
     identity.strip_suffix(GATEWAY_SUFFIX).filter(|node| node.starts_with(NODE_PREFIX) && is_infrastructure(identity))
 }
 
-/// Allocations without a service. Dispatched and periodic jobs share their parent's.
+/// The identity of allocations without a service. Dispatched and periodic jobs share their parent's identity.
 pub fn job_identity(job: &Job) -> String {
     let mut name = JOB_PREFIX.to_owned();
     for byte in job.parent.as_ref().unwrap_or(&job.id).name().bytes() {
@@ -103,7 +103,7 @@ pub struct ServiceIdentity {
 }
 
 impl ServiceIdentity {
-    /// As Consul writes it.
+    /// The SPIFFE id, in Consul's format.
     pub fn uri(&self) -> String {
         let Self { trust_domain, namespace, datacenter, service } = self;
         format!("spiffe://{trust_domain}/ns/{namespace}/dc/{datacenter}/svc/{service}")

@@ -20,9 +20,10 @@ pub enum MtlsStage {
 /// What an agent's heartbeats say about its part of the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct MeshReport {
-    /// The `Rollout::index` for which the node last had all its listeners and certificates, and steered to them.
+    /// The `Rollout::index` for which the node last had all its listeners and certificates, and redirected connections
+    /// to those listeners.
     pub ready: Index,
-    /// Why it is not ready now; empty if it is.
+    /// Why the node is not ready now; empty if it is ready.
     pub problem: String,
     /// Open connections from other nodes that are plain, although new ones would be encrypted.
     pub plain_connections: u64,

@@ -26,11 +26,11 @@ pub struct RoutedMesh {
     pub allocs: OrdMap<AllocId, Arc<MeshAlloc>>,
 }
 
-/// What nodes are to do now.
+/// The mesh settings that nodes apply now.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct MeshPolicy {
     pub stages: Scoped<MtlsStage>,
-    /// Nodes that take no tunnels.
+    /// Nodes that do not accept tunnels.
     pub plain_nodes: BTreeSet<NodeId>,
     /// See `Rollout::index`.
     pub index: Index,
@@ -103,7 +103,7 @@ impl MeshPolicy {
         Some(self.stage(service)).filter(|stage| stage.encrypts()).unwrap_or_default().as_str()
     }
 
-    /// The stage of ports that are no service's.
+    /// The stage of ports that belong to no service.
     pub fn cluster_stage(&self) -> MtlsStage {
         self.stages.of_cluster().unwrap_or_default()
     }

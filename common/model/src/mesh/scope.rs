@@ -127,7 +127,9 @@ impl<T> Default for Scoped<T> {
 impl<T: Copy> FromIterator<(MeshScope, T)> for Scoped<T> {
     fn from_iter<I: IntoIterator<Item = (MeshScope, T)>>(values: I) -> Self {
         let mut scoped = Self::default();
-        values.into_iter().for_each(|(scope, value)| scoped.set(scope, Some(value)));
+        for (scope, value) in values {
+            scoped.set(scope, Some(value));
+        }
         scoped
     }
 }

@@ -31,8 +31,8 @@ impl NodeEvent {
 }
 
 impl NodeEventKind {
-    /// The event that a change of a node amounts to, if any. A suspect node has none, as that is the status of every
-    /// agent that restarts. The catalog stores the result, so changing it needs a new feature level.
+    /// The event that describes a change of a node, if any. Becoming suspect is no event, because that happens whenever
+    /// an agent restarts. The catalog stores the result, so changing it needs a new feature level.
     pub fn of_change(before: Option<&Node>, after: &Node) -> Option<Self> {
         let Some(before) = before else { return Some(Self::Registered) };
         if before.status.is_reachable() != after.status.is_reachable() {

@@ -35,7 +35,7 @@ pub struct Inventory {
     pub networks: BTreeMap<String, HostNetwork>,
 }
 
-/// An address of the node that jobs ask for by name, with `host_network`. It may be the node's own.
+/// An address of the node that jobs ask for by name, with `host_network`. It may be the node's primary address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HostNetwork {
     pub interface: String,

@@ -17,8 +17,8 @@ pub const GATEWAY_ADVERTISE_KEY: &str = "meshctl.gateway.advertise";
 /// The meta keys that only the agent's configuration sets.
 pub const TOPOLOGY_KEYS: [&str; 3] = [NETWORK_KEY, GATEWAY_PORT_KEY, GATEWAY_ADVERTISE_KEY];
 
-/// The meta key of the instances that an agent makes up for those of other networks and regions. Its value names the
-/// place. It only affects preferences, so a job gains nothing by setting it.
+/// The meta key of remote endpoints: instances that an agent creates to represent those of other networks and regions.
+/// Its value names that network or region. It only affects preferences, so a job gains nothing by setting it.
 pub const SITE_KEY: &str = "meshctl.site";
 
 pub const GATEWAY_PORT_DEFAULT: u16 = 8443;
@@ -26,9 +26,9 @@ pub const GATEWAY_PORT_DEFAULT: u16 = 8443;
 /// How a gateway node is reached by the gateways of other networks and regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GatewayRole {
-    /// The port that it listens at.
+    /// The port that the gateway listens on.
     pub port: u16,
-    /// The address that others dial. `None`: it is behind NAT, and only dials out.
+    /// The address that other gateways connect to. `None`: the gateway is behind NAT, and only opens connections.
     pub advertise: Option<SocketAddr>,
 }
 
@@ -40,7 +40,7 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// The meta values that announce it.
+    /// The reserved meta values that announce the topology.
     pub fn meta(&self) -> impl Iterator<Item = (String, String)> + use<> {
         let values = [
             (!self.network.is_empty()).then(|| self.network.clone()),
@@ -57,7 +57,7 @@ pub fn is_network_name(text: &str) -> bool {
     (1..=63).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
-/// Whether the instance is reached through gateways; see [`SITE_KEY`].
+/// Whether the instance is a remote endpoint, which is reached through gateways; see [`SITE_KEY`].
 pub fn is_stand_in(instance: &Instance) -> bool {
     instance.meta.contains_key(SITE_KEY)
 }

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn clusters_differ_and_a_cluster_keeps_its_prefix() {
-        let (one, two) = (MappedIpv6Prefix::of_cluster(b"one"), MappedIpv6Prefix::of_cluster(b"two"));
+        let one = MappedIpv6Prefix::of_cluster(b"one");
+        let two = MappedIpv6Prefix::of_cluster(b"two");
         assert_ne!(one, two);
         assert_eq!(one, MappedIpv6Prefix::of_cluster(b"one"));
         assert_eq!(one.bytes()[0], 0xfd);

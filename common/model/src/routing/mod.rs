@@ -42,7 +42,7 @@ pub struct RoutingSnapshot {
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
 }
 
-/// Ordered by id. A change of one node copies none of the others, and two states compare those by their addresses.
+/// Nodes, ordered by id. Changing one node copies none of the others, and unchanged nodes are compared by pointer.
 pub type RoutedNodes = Arc<[Arc<RoutedNode>]>;
 
 /// Services by name.
@@ -148,12 +148,15 @@ impl RoutedService {
         new.sort_by_key(|instance| (instance.alloc_id, instance.port));
         let current = if delta.is_full { Vec::new() } else { std::mem::take(&mut self.instances) };
         self.instances = Vec::with_capacity(current.len() + new.len());
-        // A merge that searches, and so does not read the thousands of instances between those that changed.
-        let (mut current, mut new) = (current.into_iter(), new.into_iter());
+        // Merge the two sorted lists. A binary search finds each changed allocation, so the thousands of instances
+        // between them are not read.
+        let mut current = current.into_iter();
+        let mut new = new.into_iter();
         for id in changed {
             let leading = |rest: &[Arc<Instance>]| rest.iter().take_while(|instance| instance.alloc_id == id).count();
             let before = current.as_slice().partition_point(|instance| instance.alloc_id < id);
-            let (replaced, added) = (leading(&current.as_slice()[before..]), leading(new.as_slice()));
+            let replaced = leading(&current.as_slice()[before..]);
+            let added = leading(new.as_slice());
             self.instances.extend(current.by_ref().take(before));
             current.by_ref().take(replaced).for_each(drop);
             self.instances.extend(new.by_ref().take(added));
@@ -174,7 +177,8 @@ impl RoutingSnapshot {
     /// The delta that turns `self` into `newer`.
     pub fn delta_to(&self, newer: &RoutingSnapshot) -> RoutingDelta {
         let (nodes, removed_nodes) = difference(&self.nodes, &newer.nodes);
-        let (mut services, mut removed_services) = (Vec::new(), Vec::new());
+        let mut services = Vec::new();
+        let mut removed_services = Vec::new();
         for (old, new) in self.services_changed(newer) {
             match new {
                 Some(new) => services.push(new.delta_from(old.map_or(&[], |old| &old.instances))),
@@ -322,7 +326,8 @@ mod tests {
         let removed = removed.iter().map(|alloc| AllocId::from_random(*alloc)).collect();
         let ports = vec![VipPort { port: 80, accepts_udp: base == 0 }];
         let web = ServiceDelta { name: "web".to_owned(), vip: VIP, instances, removed, is_full: false, ports };
-        let (base, generation) = (Generation(base), Generation(base + 1));
+        let generation = Generation(base + 1);
+        let base = Generation(base);
         RoutingDelta { base, generation, services: vec![web], ..RoutingDelta::default() }
     }
 
@@ -341,8 +346,10 @@ mod tests {
         };
         let nodes = [1, 2, 3].map(|number| Arc::new(node(number, NodeStatus::Ready))).into();
         let before = RoutingSnapshot { nodes, ..RoutingSnapshot::default() };
-        let (nodes, removed_nodes) = (vec![node(1, NodeStatus::Down)], vec![NodeId::from_random(2)]);
-        let (mut after, delta) = (before.clone(), RoutingDelta { nodes, removed_nodes, ..RoutingDelta::default() });
+        let nodes = vec![node(1, NodeStatus::Down)];
+        let removed_nodes = vec![NodeId::from_random(2)];
+        let mut after = before.clone();
+        let delta = RoutingDelta { nodes, removed_nodes, ..RoutingDelta::default() };
         assert!(after.apply(delta.clone()));
         assert_eq!(before.delta_to(&after), delta);
         assert!(Arc::ptr_eq(&before.nodes[2], &after.nodes[1]));
@@ -359,7 +366,8 @@ mod tests {
         assert!(second.apply(delta(0, vec![instance(1, 80), instance(3, 80)], &[])));
         assert_eq!(second.delta_to(&state).services, delta(1, vec![instance(1, 82), instance(2, 80)], &[3]).services);
         let removed = vec!["web".to_owned()];
-        let (base, generation) = (state.generation, Generation(9));
+        let base = state.generation;
+        let generation = Generation(9);
         assert!(state.apply(RoutingDelta { base, generation, removed_services: removed, ..RoutingDelta::default() }));
         assert_eq!(state, RoutingSnapshot { generation, ..RoutingSnapshot::default() });
     }

@@ -14,7 +14,7 @@ use crate::service::steering::Steering;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// Stands for every service in an intention.
+/// The wildcard that matches every service in an intention or a gateway.
 pub const ANY: &str = "*";
 
 /// The `sidecar_service` in a service's `connect` block.
@@ -36,7 +36,7 @@ pub struct Connect {
 /// How an instance takes part in the mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum ConnectMode {
-    /// Through its `connect_port`, if it has one.
+    /// The mesh proxy accepts connections for the instance at its `connect_port`, if it has one.
     #[default]
     Proxy,
     /// Its program speaks the mesh's TLS at the service's port.

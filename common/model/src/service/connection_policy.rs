@@ -1,5 +1,5 @@
 //! What happens to the established TCP connections of an instance. By default, nothing: they last as long as both ends
-//! want. The settings are options of a kernel port's tag, or keys of the service's meta with the prefix `mesh.`.
+//! want. The settings are options of an edge port's tag, or keys of the service's meta with the prefix `mesh.`.
 //!
 //! | key | value | means |
 //! |---|---|---|
@@ -102,7 +102,8 @@ mod tests {
             ("mesh.max_connection_age", "1h"),
             ("mesh.on_critical", "reset"),
         ]);
-        let (drain_timeout, age_max) = (Duration::from_secs(65), Some(Duration::from_secs(3600)));
+        let drain_timeout = Duration::from_secs(65);
+        let age_max = Some(Duration::from_secs(3600));
         let expected = ConnectionPolicy { is_http: true, drain_timeout, age_max, resets_when_critical: true };
         assert_eq!(ConnectionPolicy::of_meta(&meta), expected);
         assert_eq!(Steering::parse(&meta), Ok(Steering::default()));

@@ -61,7 +61,7 @@ pub enum Advertised {
 }
 
 impl Instance {
-    /// Whether it was registered through an API, and so is no job's.
+    /// Whether the instance was registered through an API, and so belongs to no job.
     pub fn is_registered(&self) -> bool {
         self.job_id.name().is_empty()
     }
@@ -111,7 +111,8 @@ impl Instance {
         self.connect_port.or_else(|| Some(self.port).filter(|port| *port != 0 && self.is_native()))
     }
 
-    /// The instance as one that DNS and catalogs list at this address, and that gets no traffic from the cluster.
+    /// Turns the instance into one that DNS and catalogs list at this address, but to which the cluster forwards no
+    /// traffic.
     #[must_use]
     pub fn unrouted(self, address: &str) -> Self {
         let (advertised, families) = match address.parse::<IpAddr>() {

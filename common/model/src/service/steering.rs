@@ -10,7 +10,7 @@
 //! | `mesh.affinity` | a duration | for this long, new connections of a client go to the instance of its last one |
 //! | `mesh.allow` | addresses and ranges | only these clients are accepted |
 //! | `mesh.intentions` | `enforce`, `off` | intentions apply to every connection, not only to those through the service mesh |
-//! | `mesh.sockets` | `on`, `off` | allocations' traffic is balanced per connection, as sockets dial, or per packet |
+//! | `mesh.sockets` | `on`, `off` | allocations' traffic is balanced per connection, as sockets connect, or per packet |
 //!
 //! The keys of [`ConnectionPolicy`], [`RegionPolicy`] and [`egress`] have the same prefix, and are validated here.
 
@@ -98,9 +98,9 @@ const EGRESS: &str = "egress";
 const FAILOVER: &str = "failover";
 const REGIONS: &str = "regions";
 
-/// Longer times are probably mistakes: the share would hardly grow.
+/// The longest slow start. A longer one is probably a mistake, because the instance's share would hardly grow.
 const SLOW_START_MAX: Duration = Duration::from_secs(3600);
-/// A client that must stay with one instance for longer needs state, not affinity.
+/// The longest affinity. A client that must stay with one instance for longer needs shared session state instead.
 const AFFINITY_MAX: Duration = Duration::from_secs(24 * 3600);
 const AFFINITY_MIN: Duration = Duration::from_secs(1);
 
@@ -108,7 +108,8 @@ impl Steering {
     /// Parses the meta keys that start with `mesh.`. Unknown keys are errors.
     pub fn parse(meta: &BTreeMap<String, String>) -> Result<Self, ValidationError> {
         let mut steering = Self::default();
-        let (mut prefers, mut spill) = (false, None);
+        let mut prefers = false;
+        let mut spill = None;
         for (key, value) in meta.iter().filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim()))) {
             let invalid = |what: &str| validation::invalid(format!("invalid {PREFIX}{key} `{value}`: {what}"));
             match (key, value) {
@@ -144,7 +145,7 @@ impl Steering {
                 (SOCKETS, "on") => {}
                 (SOCKETS, "off") => steering.per_packet = true,
                 (SOCKETS, _) => return invalid("expected \"on\" or \"off\""),
-                // Does not steer clients; see `enforces_intentions`.
+                // This key does not affect load balancing; see `enforces_intentions`.
                 (INTENTIONS, "enforce" | "off") => {}
                 (INTENTIONS, _) => return invalid("expected \"enforce\" or \"off\""),
                 (EGRESS, _) => egress::check_meta(meta)?,
@@ -270,7 +271,9 @@ mod tests {
         let requested =
             [("mesh.mode", "direct"), ("mesh.affinity", "2h"), ("mesh.allow", "192.0.2.7, 10.1.2.3/8,10.0.0.0/8")];
         let allow = ["10.0.0.0/8", "192.0.2.7/32"].map(|range| range.parse().expect("a range")).to_vec();
-        let (direct, affinity, families) = (true, Duration::from_secs(7200), Families::Ipv4);
+        let direct = true;
+        let affinity = Duration::from_secs(7200);
+        let families = Families::Ipv4;
         let expected = Steering { direct, affinity, allow, families, ..Steering::default() };
         assert_eq!(parse(&requested), Ok(expected));
     }

@@ -13,7 +13,8 @@ pub const SERVICE_BYTES_MAX: usize = 64 * 1024;
 
 /// Refuses a warning threshold above the critical one, as a check warns only on its way to critical.
 pub fn thresholds(check: &Check) -> Rule {
-    let (warning, critical) = (check.failures_before_warning, check.failures_before_critical);
+    let warning = check.failures_before_warning;
+    let critical = check.failures_before_critical;
     if warning > critical {
         invalid(format!("failures_before_warning = {warning} exceeds failures_before_critical = {critical}"))
     } else {

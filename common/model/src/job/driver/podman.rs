@@ -60,7 +60,9 @@ pub(super) fn to_docker_config(mut config: Config) -> Result<Config, InvalidConf
         }
     }
     if let Some(ConfigValue::List(devices)) = config.get_mut("devices") {
-        devices.iter_mut().for_each(device);
+        for written in devices {
+            parse_device(written);
+        }
     }
     for key in ["shm_size", "memory_reservation"] {
         if let Some(ConfigValue::Text(size)) = config.get(key) {
@@ -95,7 +97,7 @@ fn logging(config: &mut Config) {
 }
 
 /// Parses `/dev/a:/dev/b:rw`. Only the first part is required.
-fn device(written: &mut ConfigValue) {
+fn parse_device(written: &mut ConfigValue) {
     let ConfigValue::Text(text) = written else { return };
     let name = |(at, part): (usize, &str)| match at {
         0 => "host_path",

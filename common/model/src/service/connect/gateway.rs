@@ -1,5 +1,5 @@
 //! Services that are gateways of the mesh. The block becomes a config entry when the job is registered, and the node's
-//! mesh process serves the entry in the network of each allocation.
+//! mesh proxy serves the entry in the network of each allocation.
 
 use crate::service::connect::ANY;
 use crate::service::connect::schema::{self, Field, Fields, blocks, number, text};
@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GatewayKind {
-    /// Leads clients outside the mesh to services in it.
+    /// Forwards connections from clients outside the mesh to services in it.
     Ingress,
-    /// Leads services in the mesh to services outside.
+    /// Forwards connections from services in the mesh to services outside it.
     Terminating,
 }
 
@@ -75,7 +75,9 @@ fn check_services(owner: &Fields, block: &str) -> Result<(), ValidationError> {
         return invalid(format!("`{block}` needs at least one `service` block"));
     }
     for name in blocks(owner, "Services").map(|service| text(service, "Name").unwrap_or_default()) {
-        if let (Err(reason), false) = (validation::service_name(name), name == ANY) {
+        if name != ANY
+            && let Err(reason) = validation::service_name(name)
+        {
             return invalid(format!("the name {name:?} of a `service` in `{block}` {reason}"));
         }
     }

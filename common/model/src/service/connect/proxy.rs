@@ -54,10 +54,10 @@ impl fmt::Display for ProxyProtocol {
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ProxyConfig(pub Fields);
 
-/// Whose `config` it is.
+/// The block that a `config` belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProxySide {
-    /// The proxy's, for connections to the service.
+    /// The `proxy` block, whose settings apply to connections to the service.
     Inbound,
     Upstream,
 }
