@@ -42,7 +42,7 @@ impl Signer {
     pub fn load(key_der: &[u8]) -> Result<Self, SignerError> {
         let key = RsaKeyPair::from_pkcs8(key_der).map_err(SignerError::Load)?;
         let digest = sha256(&modulus(&key));
-        Ok(Self { id: digest[..16].iter().map(|byte| format!("{byte:02x}")).collect(), key })
+        Ok(Self { id: hex::encode(&digest[..16]), key })
     }
 
     /// Identifies the key in tokens. It is derived from the public key.

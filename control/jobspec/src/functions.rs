@@ -568,16 +568,12 @@ fn url_encoded(text: &str) -> String {
             b' ' => result.push('+'),
             byte if plain(byte) => result.push(char::from(byte)),
             byte => {
-                let [high, low] = hex_digits(byte).map(|digit| digit.to_ascii_uppercase());
-                result.extend(['%', high, low]);
+                result.push('%');
+                result.push_str(&hex::encode_upper([byte]));
             }
         }
     }
     result
-}
-
-fn hex_digits(byte: u8) -> [char; 2] {
-    [byte >> 4, byte & 15].map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
 }
 
 pub(crate) fn to_json(value: &Value) -> serde_json::Value {

@@ -28,7 +28,7 @@ fn digest(mut file: impl Read, kind: Digest) -> std::io::Result<String> {
     let mut context = ring::digest::Context::new(algorithm);
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(hex(context.finish().as_ref())),
+            0 => return Ok(hex::encode(context.finish())),
             count => context.update(&buffer[..count]),
         }
     }
@@ -38,12 +38,8 @@ fn md5_of(file: &mut impl Read, buffer: &mut [u8]) -> std::io::Result<String> {
     let mut context = md5::Md5::new();
     loop {
         match file.read(buffer)? {
-            0 => return Ok(hex(&context.finalize())),
+            0 => return Ok(hex::encode(context.finalize())),
             count => context.update(&buffer[..count]),
         }
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -85,7 +85,7 @@ fn directory() -> Option<PathBuf> {
 }
 
 fn path_in(directory: &Path, address: &str) -> PathBuf {
-    let name: String = pki::sha256(address.as_bytes())[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    let name = hex::encode(&pki::sha256(address.as_bytes())[..16]);
     directory.join(name + ".json")
 }
 

@@ -39,8 +39,7 @@ impl Output {
     }
 
     fn meta(self, object: &Value) -> Vec<(&'static str, String)> {
-        let hash: String =
-            decoded(&object["Hash"]).unwrap_or_default().iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash = hex::encode(decoded(&object["Hash"]).unwrap_or_default());
         let indices = ["CreateIndex", "ModifyIndex"].map(|field| text(&object[field]));
         let fields = fields!["Hash" => hash, "Create Index" => indices[0], "Modify Index" => indices[1]];
         if self.has_meta { fields } else { Vec::new() }

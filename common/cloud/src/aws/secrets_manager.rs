@@ -36,7 +36,7 @@ impl Secret {
 
     pub async fn put(&self, value: &str) -> Result<(), CloudError> {
         let version = pki::nonce().map_err(|error| CloudError::Config(error.to_string()))?;
-        self.put_version(&crate::aws::sigv4::hex(&version[..16]), value).await
+        self.put_version(&hex::encode(&version[..16]), value).await
     }
 
     /// Stores the value unless there is one, also if others try the same at once. Returns the value that is stored then.

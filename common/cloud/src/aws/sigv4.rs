@@ -57,7 +57,7 @@ impl AwsCredentials {
     ) -> BTreeMap<&'static str, String> {
         let day = format!("{:04}{:02}{:02}", now.year(), u8::from(now.month()), now.day());
         let time = format!("{day}T{:02}{:02}{:02}Z", now.hour(), now.minute(), now.second());
-        let body = hex(sha256);
+        let body = hex::encode(sha256);
         let mut signed = BTreeMap::from([
             ("host", host.to_owned()),
             ("x-amz-content-sha256", body.clone()),
@@ -70,10 +70,10 @@ impl AwsCredentials {
         let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
         let request = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{body}");
         let scope = format!("{day}/{}/{service}/aws4_request", self.region);
-        let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hex(digest(&SHA256, request.as_bytes()).as_ref()));
+        let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hex::encode(digest(&SHA256, request.as_bytes())));
         let key = format!("AWS4{}", self.secret).into_bytes();
         let key = [day.as_str(), &self.region, service, "aws4_request"].iter().fold(key, |key, part| mac(&key, part));
-        let signature = hex(&mac(&key, &text));
+        let signature = hex::encode(mac(&key, &text));
         let authorization =
             format!("AWS4-HMAC-SHA256 Credential={}/{scope},SignedHeaders={names},Signature={signature}", self.key);
         signed.remove("host");
@@ -84,10 +84,6 @@ impl AwsCredentials {
 
 fn mac(key: &[u8], text: &str) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ impl SealKey {
     /// Identifies the key in messages without revealing it.
     pub fn fingerprint(&self) -> String {
         let digest = crate::sha256(&[b"meshctl seal key 1".as_slice(), &self.0].concat());
-        digest[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&digest[..8])
     }
 
     /// `nonce | ciphertext | tag`.

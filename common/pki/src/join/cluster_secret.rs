@@ -50,7 +50,7 @@ impl ClusterSecret {
 
     /// The secret as text, for the operator's file. Nothing else shows it.
     pub fn reveal(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0)
     }
 
     /// A proof over `parts` (a keyed hash). The length of each part is included, so that bytes cannot move from

@@ -18,10 +18,10 @@ pub const TABLES: &[Table] = &[(
         ("base64URLEncode", 1, 1, |_, args| encode(&URL_SAFE, &args[0])),
         ("base64URLDecode", 1, 1, |_, args| decode(&URL_SAFE, &args[0])),
         ("sha256Hex", 1, 1, |_, args| digest(&ring::digest::SHA256, &args[0])),
-        ("md5sum", 1, 1, |_, args| text(hex(&md5::Md5::digest(bytes(&args[0])?)))),
+        ("md5sum", 1, 1, |_, args| text(hex::encode(md5::Md5::digest(bytes(&args[0])?)))),
         ("hmacSHA256Hex", 2, 2, |_, args| {
             let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, bytes(&args[1])?);
-            text(hex(ring::hmac::sign(&key, bytes(&args[0])?).as_ref()))
+            text(hex::encode(ring::hmac::sign(&key, bytes(&args[0])?)))
         }),
         ("urlDecode", 1, 1, |_, args| {
             text(percent_decode(string(&args[0])?.replace('+', " ").as_bytes()).collect::<Vec<u8>>())
@@ -39,13 +39,5 @@ pub fn decode(engine: &GeneralPurpose, value: &Value) -> Outcome {
 }
 
 pub fn digest(algorithm: &'static ring::digest::Algorithm, value: &Value) -> Outcome {
-    text(hex(ring::digest::digest(algorithm, bytes(value)?).as_ref()))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .flat_map(|byte| [byte >> 4, byte & 15])
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect()
+    text(hex::encode(ring::digest::digest(algorithm, bytes(value)?)))
 }

@@ -50,7 +50,7 @@ pub(crate) async fn preview(
 /// The policy that an identity stands for.
 pub(super) fn synthetic_policy(identity: &Identity) -> Policy {
     let rules = identity_rules(identity).unwrap_or_default();
-    let id: String = pki::sha256(rules.as_bytes())[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    let id = hex::encode(&pki::sha256(rules.as_bytes())[..16]);
     let template = match &identity.kind {
         IdentityKind::Service => PolicyTemplate::SERVICE.name,
         IdentityKind::Node => PolicyTemplate::NODE.name,

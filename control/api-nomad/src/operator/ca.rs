@@ -6,13 +6,12 @@ use api_core::response::{ApiResult, HttpError, json_response};
 use axum::extract::State;
 use cluster_state::{RotationStage, Table};
 use nomad_api::replies;
-use server::util::hex;
 use std::time::UNIX_EPOCH;
 
 pub(crate) async fn status(State(state): AppState, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[Table::Cluster]).await?;
     let authorities = catalog.cluster().authorities().map(|authority| replies::CaCertificate {
-        digest: hex(&server::auth::ca::digest(authority)),
+        digest: hex::encode(server::auth::ca::digest(authority)),
         valid_until: valid_until(&authority.certificate_der),
     });
     let rotation = catalog.cluster().ca_state().rotation.as_ref();

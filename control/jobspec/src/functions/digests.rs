@@ -6,9 +6,10 @@ use ring::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA512, digest};
 use uuid::Uuid;
 
 pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
-    let hash = |by: &'static Algorithm, value: &Value| Some(hex(digest(by, value.text()?.as_bytes()).as_ref()));
+    let hash =
+        |by: &'static Algorithm, value: &Value| Some(Value::Text(hex::encode(digest(by, value.text()?.as_bytes()))));
     match (name, args) {
-        ("md5", [value]) => Some(hex(&Md5::digest(value.text()?))),
+        ("md5", [value]) => Some(Value::Text(hex::encode(Md5::digest(value.text()?)))),
         ("sha1", [value]) => hash(&SHA1_FOR_LEGACY_USE_ONLY, value),
         ("sha256", [value]) => hash(&SHA256, value),
         ("sha512", [value]) => hash(&SHA512, value),
@@ -30,8 +31,4 @@ fn namespace(text: &str) -> Option<Uuid> {
         "x500" => Some(Uuid::NAMESPACE_X500),
         other => other.parse().ok(),
     }
-}
-
-fn hex(bytes: &[u8]) -> Value {
-    Value::Text(bytes.iter().copied().flat_map(super::hex_digits).collect())
 }

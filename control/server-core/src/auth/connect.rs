@@ -4,7 +4,6 @@ use super::acl::Callers;
 use super::node_scope::live_alloc;
 use super::revocation::{REVOKED, is_revoked};
 use super::{Pki, ca};
-use crate::util::hex;
 use catalog::Catalog;
 use mesh_config::ConfigEntries;
 use model::job::placement::matches_glob;
@@ -133,7 +132,7 @@ fn links(catalog: &Catalog, gateway: &str, service: &str) -> bool {
 /// A name that stays the cluster's own when its certificate authority is replaced.
 pub fn trust_domain(catalog: &Catalog) -> String {
     let first_ca = catalog.cluster().bootstrap_record().map(|bootstrap| ca::digest(&bootstrap.authority));
-    format!("{}.mesh", first_ca.map(|digest| hex(&digest[..16])).unwrap_or_default())
+    format!("{}.mesh", first_ca.map(|digest| hex::encode(&digest[..16])).unwrap_or_default())
 }
 
 /// Who may connect to whom. As in Consul, connections that no intention matches follow the ACLs' default policy.

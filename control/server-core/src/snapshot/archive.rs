@@ -9,7 +9,6 @@
 //! Equal input gives equal bytes, so the digest of an archive can be computed before it is sent.
 
 use super::file::{SnapshotError, SnapshotFile, SnapshotMeta, read_plain};
-use crate::util::hex;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -33,7 +32,11 @@ pub fn write(snapshot: &SnapshotFile, taken_at_ms: u64, to: impl Write) -> io::R
         "Size": snapshot.bytes(),
     });
     let meta = format!("{meta}\n");
-    let sums = format!("{}  meta.json\n{}  {STATE}\n", hex(&pki::sha256(meta.as_bytes())), hex(&snapshot.digest));
+    let sums = format!(
+        "{}  meta.json\n{}  {STATE}\n",
+        hex::encode(pki::sha256(meta.as_bytes())),
+        hex::encode(snapshot.digest)
+    );
     let mut to = GzEncoder::new(to, Compression::fast());
     let mut append = |name: &str, bytes: u64, content: &dyn Fn(&mut dyn Write) -> io::Result<()>| {
         let mut header = tar::Header::new_gnu();
@@ -128,7 +131,7 @@ mod tests {
             bytes
         };
         let entries: Vec<_> = archive.entries().unwrap().map(content).collect();
-        let [meta, state] = [0, 1].map(|at| hex(&pki::sha256(&entries[at])));
+        let [meta, state] = [0, 1].map(|at| hex::encode(pki::sha256(&entries[at])));
         assert_eq!(entries[2], format!("{meta}  meta.json\n{state}  state.bin\n").as_bytes());
         assert_eq!(read_snapshot(file.as_slice(), |_| Ok(())).unwrap().term, 7);
         for at in 0..file.len() {

@@ -11,7 +11,6 @@
 //! authority's key only in encrypted form, and only digests of join tokens.
 
 use super::archive;
-use crate::util::hex;
 use bytes::Bytes;
 use catalog::Catalog;
 use cluster_state::CatalogImage;
@@ -248,7 +247,7 @@ fn rows(image: &CatalogImage) -> BTreeMap<String, u64> {
 }
 
 fn digest_hex(bytes: &[u8]) -> String {
-    hex(&pki::sha256(bytes))
+    hex::encode(pki::sha256(bytes))
 }
 
 #[cfg(test)]

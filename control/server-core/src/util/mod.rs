@@ -10,10 +10,6 @@ use std::error::Error;
 use std::fmt;
 use tokio::sync::watch;
 
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Resolves when `stop` is set or its sender is dropped.
 pub async fn stopped(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;

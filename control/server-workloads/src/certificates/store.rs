@@ -15,7 +15,6 @@ use pki::SealKey;
 use pki::external::leaf::{Leaf, LeafError};
 use server_core::auth::variables::{self, ACME_PREFIX, MANAGED_PREFIX, SUPPLIED_PREFIX};
 use server_core::raft::{ProposeError, Replica};
-use server_core::util::hex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -145,7 +144,8 @@ pub(super) fn orders_prefix() -> String {
 pub(super) fn segment(name: &str) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || matches!(character, '-' | '.');
     let plain: String = name.chars().filter(|character| is_plain(*character)).take(PLAIN_NAME_BYTES_MAX).collect();
-    let suffix = if plain == name { String::new() } else { format!("~{}", hex(&pki::sha256(name.as_bytes())[..8])) };
+    let suffix =
+        if plain == name { String::new() } else { format!("~{}", hex::encode(&pki::sha256(name.as_bytes())[..8])) };
     plain.replace('.', "_") + &suffix
 }
 

@@ -5,7 +5,7 @@ use cluster_state::{FEATURE_LEVEL, ServerRecord};
 use pki::{KeyAndRequest, SERVER_NAME, SealKey, SignError, Token, TokenError};
 use rustls_pki_types::CertificateDer;
 use server_core::data_dir::{Peer, ServerFile, StoredCredentials};
-use server_core::util::{ErrorChain, hex};
+use server_core::util::ErrorChain;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::Code;
@@ -136,7 +136,7 @@ fn admission(
         let server = ServerRecord::try_from(server).map_err(AdmissionError::Servers)?;
         peers.push(Peer { id: server.id.0, rpc_address: server.rpc_address });
     }
-    let (cluster, name) = (hex(&digest), config.name.clone());
+    let (cluster, name) = (hex::encode(digest), config.name.clone());
     let credentials = StoredCredentials {
         ca_pem: reply.ca_pem,
         certificate_pem: reply.certificate_pem,

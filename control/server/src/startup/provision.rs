@@ -12,7 +12,6 @@ use model::{Role, ServerId};
 use nix::ifaddrs::getifaddrs;
 use pki::{CertificateAuthority, Credentials, KeyAndRequest, LiveCredentials, SealKey, Subject};
 use server_core::data_dir::{BootstrapFile, DataDir, DataDirError, ServerFile, StoredCredentials};
-use server_core::util::hex;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -141,7 +140,7 @@ fn create_cluster(
         vip_range: vip_range.to_string(),
     };
     let stored = StoredCredentials { ca_pem: authority.certificate_pem(), certificate_pem, key_pem: key.key_pem, seal };
-    let (cluster, name) = (hex(&authority.digest()), config.name.clone());
+    let (cluster, name) = (hex::encode(authority.digest()), config.name.clone());
     let record = ServerFile { cluster, id: FIRST_SERVER.0, name, rpc_advertise, peers: Vec::new() };
     data_dir.initialize(&record, &stored, Some(&bootstrap_file))?;
     Ok(record)

@@ -9,7 +9,7 @@ use model::LinkId;
 use parking_lot::Mutex;
 use server_core::auth::ca;
 use server_core::clock;
-use server_core::util::{KeyedLimit, hex};
+use server_core::util::KeyedLimit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -86,7 +86,8 @@ impl Regions {
         let servers = catalog.cluster().servers().filter(|server| is_valid_name(&server.name)).map(server);
         let datacenters = self.own_datacenters(catalog).into_iter().filter(|name| is_valid_name(name));
         // The first authority identifies a cluster even after it was replaced.
-        let cluster_id = catalog.cluster().bootstrap_record().map(|record| hex(&ca::digest(&record.authority)[..8]));
+        let cluster_id =
+            catalog.cluster().bootstrap_record().map(|record| hex::encode(&ca::digest(&record.authority)[..8]));
         self.gossip.directory.lock().set_own(gossip::Region {
             name: self.region.clone(),
             cluster_id: cluster_id.unwrap_or_default(),
