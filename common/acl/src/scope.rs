@@ -30,7 +30,7 @@ impl Scope {
             Scope::Prefix(text) => name.starts_with(text.as_str()).then_some(text.len()),
             Scope::Glob(pattern) => match pattern.matches('*').count() {
                 0 => (pattern == name).then_some(usize::MAX),
-                stars => glob_matches(pattern, name).then_some(pattern.len() - stars),
+                stars => scalar::matches_glob(pattern, name).then_some(pattern.len() - stars),
             },
         }
     }
@@ -42,20 +42,6 @@ impl Scope {
             Scope::Glob(pattern) => pattern.split('*').next().unwrap_or_default(),
         }
     }
-}
-
-fn glob_matches(pattern: &str, name: &str) -> bool {
-    let mut parts = pattern.split('*');
-    let first = parts.next().unwrap_or_default();
-    let Some(mut rest) = name.strip_prefix(first) else { return false };
-    let Some(last) = parts.next_back() else { return rest.is_empty() };
-    for part in parts {
-        match rest.split_once(part) {
-            Some((_, after)) => rest = after,
-            None => return false,
-        }
-    }
-    rest.ends_with(last)
 }
 
 impl<T> Default for Grant<T> {
@@ -128,26 +114,5 @@ impl<T: Ord + Copy> RuleSet<T> {
         let most_specific = covering.max_by_key(|(scope, _)| scope.literal_prefix().len());
         let mut within = self.0.iter().filter(|(scope, _)| scope.literal_prefix().starts_with(prefix));
         within.find(|(_, grant)| !grant.allows(action)).or(most_specific)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn glob_stars_match_any_text() {
-        for (pattern, name, matching) in [
-            ("*", "", true),
-            ("prod-*", "prod-a", true),
-            ("prod-*", "prod", false),
-            ("*-api", "web-api", true),
-            ("*-api", "web-apis", false),
-            ("a*b*c", "a-b-b-c", true),
-            ("a*b*c", "a-c-b", false),
-            ("a*a", "a", false),
-        ] {
-            assert_eq!(glob_matches(pattern, name), matching, "{pattern} {name}");
-        }
     }
 }

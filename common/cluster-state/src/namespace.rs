@@ -2,10 +2,10 @@
 //! defaults are Nomad's.
 
 use model::interpolation::has_references;
-use model::job::placement::matches_glob;
 use model::namespace::{DEFAULT, check_name};
 use model::validation::invalid;
 use model::{Index, Job, Network, Task, TaskDriver, TaskGroup, ValidationError};
+use scalar::matches_glob;
 use std::collections::{BTreeMap, BTreeSet};
 
 const DESCRIPTION_BYTES_MAX: usize = 256;

@@ -1,6 +1,10 @@
-//! Booleans and durations, with one parser for each dialect.
+//! Booleans, durations and glob patterns, with one parser for each dialect.
 //!
 //! A crate of its own, because `model` parses durations and must not depend on a serde format.
+
+mod glob;
+
+pub use glob::matches_glob;
 
 use std::time::Duration;
 use thiserror::Error;

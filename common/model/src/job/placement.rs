@@ -110,32 +110,3 @@ pub struct Dependency {
 pub struct DisruptionBudget {
     pub max_unavailable: u32,
 }
-
-/// Whether the text matches the pattern, in which `*` stands for any text.
-pub fn matches_glob(glob: &str, text: &str) -> bool {
-    let Some((prefix, rest)) = glob.split_once('*') else { return glob == text };
-    let Some(mut text) = text.strip_prefix(prefix) else { return false };
-    let mut parts: Vec<&str> = rest.split('*').collect();
-    let suffix = parts.pop().unwrap_or_default();
-    for part in parts {
-        let Some(at) = text.find(part) else { return false };
-        text = &text[at + part.len()..];
-    }
-    text.ends_with(suffix)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_star_matches_any_text() {
-        for (glob, text) in [("*", ""), ("*", "dc1"), ("eu-*", "eu-west"), ("*-west", "eu-west"), ("e*-w*t", "eu-west")]
-        {
-            assert!(matches_glob(glob, text), "{glob} {text}");
-        }
-        for (glob, text) in [("", "dc1"), ("dc1", "dc12"), ("eu-*", "us-west"), ("a*a", "a"), ("*x*", "dc1")] {
-            assert!(!matches_glob(glob, text), "{glob} {text}");
-        }
-    }
-}

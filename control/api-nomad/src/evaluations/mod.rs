@@ -157,7 +157,7 @@ pub(crate) fn add_context(catalog: &Catalog, job: &Job, group: &str, metric: &mu
     let in_pool = catalog.nodes().iter().filter(|node| job.node_pool == NodePool::ALL || node.pool == job.node_pool);
     for node in in_pool.filter(|node| node.runs_tasks() && node.is_schedulable()) {
         metric.nodes_in_pool += 1;
-        if job.datacenters.iter().any(|glob| model::job::placement::matches_glob(glob, &node.datacenter)) {
+        if job.datacenters.iter().any(|glob| scalar::matches_glob(glob, &node.datacenter)) {
             *metric.nodes_available.entry(node.datacenter.clone()).or_default() += 1;
         }
     }

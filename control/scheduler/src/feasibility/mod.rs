@@ -9,9 +9,9 @@ pub(crate) mod inventory;
 use crate::cluster::state::{ClassId, NodeState};
 use crate::feasibility::constraint::{Checker, JobCounts, NO_JOBS};
 use crate::feasibility::inventory::InventoryDemand;
-use model::job::placement::matches_glob;
 use model::node::cni_attribute;
 use model::{Constraint, Job, NetworkMode, Node, NodeStatus, Operator, PortRequest, TaskGroup};
+use scalar::matches_glob;
 use std::collections::BTreeSet;
 
 /// All requirements of a group that a node either meets or not.

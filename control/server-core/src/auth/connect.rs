@@ -6,13 +6,13 @@ use super::revocation::{REVOKED, is_revoked};
 use super::{Pki, ca};
 use catalog::Catalog;
 use mesh_config::ConfigEntries;
-use model::job::placement::matches_glob;
 use model::mesh::identity::gateway_identity;
 use model::service::steering::enforces_intentions;
 use model::{
     Allocation, ConnectRules, GatewayKind, INGRESS_IDENTITY, Node, NodeId, ServiceIdentity, is_reserved, namespace,
     node_identity,
 };
+use scalar::matches_glob;
 use std::time::Duration;
 use tonic::Status;
 use wire::pb;
