@@ -5,25 +5,9 @@ pub fn rfc3339(at: model::Timestamp) -> Option<String> {
     if at == model::Timestamp::NEVER {
         return None;
     }
-    let (secs, nanos) = (at.0 / 1_000_000_000, at.0 % 1_000_000_000);
-    let (year, month, day) = civil_date(secs / 86_400);
-    let (hour, minute, second) = (secs / 3600 % 24, secs / 60 % 60, secs % 60);
-    let fraction = if nanos == 0 { String::new() } else { format!(".{nanos:09}").trim_end_matches('0').to_owned() };
-    Some(format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}Z"))
-}
-
-/// Converts days since 1970-01-01 into a date of the Gregorian calendar. Years are counted from the first of
-/// March, so that the leap day comes last.
-fn civil_date(days: u64) -> (u64, u64, u64) {
-    const DAYS_TO_1970_FROM_MARCH_0000: u64 = 719_468;
-    let days = days + DAYS_TO_1970_FROM_MARCH_0000;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let march_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * march_month + 2) / 5 + 1;
-    let month = if march_month < 10 { march_month + 3 } else { march_month - 9 };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
+    let time = jiff::Timestamp::from_nanosecond(at.0.into()).expect("64 bits of nanoseconds end in the year 2554");
+    // Like Go's `RFC3339Nano`, jiff omits the trailing zeros of the fraction.
+    Some(time.to_string())
 }
 
 /// A duration as JSON has it.
@@ -47,6 +31,14 @@ pub fn go_duration(duration: std::time::Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fractions_of_a_second_have_no_trailing_zeros() {
+        let text = |nanos| rfc3339(model::Timestamp(nanos)).unwrap();
+        assert_eq!(text(1), "1970-01-01T00:00:00.000000001Z");
+        assert_eq!(text(1_250_000_000), "1970-01-01T00:00:01.25Z");
+        assert_eq!(text(u64::MAX), "2554-07-21T23:34:33.709551615Z");
+    }
 
     #[test]
     fn durations_are_formatted_as_in_go() {
