@@ -20,6 +20,7 @@
 
 mod cluster;
 pub mod external;
+mod handshake_signatures;
 mod join;
 mod jwt;
 mod rpc;
