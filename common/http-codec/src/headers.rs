@@ -134,20 +134,6 @@ impl Headers {
         self.fields.push(field);
     }
 
-    /// Adds all lines of `other`.
-    pub fn append_all(&mut self, other: &Headers) {
-        let offset = self.bytes.len() as u32;
-        self.bytes.extend_from_slice(&other.bytes);
-        let moved = |field: &Field| Field {
-            start: field.start + offset,
-            colon: field.colon + offset,
-            end: field.end + offset,
-            id: field.id,
-        };
-        self.fields.extend(other.fields.iter().map(moved));
-        self.present.0 |= other.present.0;
-    }
-
     /// Replaces all lines with this name.
     #[inline]
     pub fn set<'n>(&mut self, name: impl Into<Name<'n>>, value: impl AsRef<[u8]>) {
