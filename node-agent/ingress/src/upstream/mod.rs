@@ -123,7 +123,11 @@ impl Upstreams {
             Ok(Err(error)) => error,
             Err(_) => io::ErrorKind::TimedOut.into(),
         };
-        log_failure!("failed to connect to instance {}: {error}", target.address);
+        // A denial by intentions is no failure of the instance, and the mesh records it in its refusal log.
+        let is_denied = self.dialer.is_some() && error.kind() == io::ErrorKind::PermissionDenied;
+        if !is_denied {
+            log_failure!("failed to connect to instance {}: {error}", target.address);
+        }
         lease.endpoint().on_connect_failed(now());
         Err(error)
     }
