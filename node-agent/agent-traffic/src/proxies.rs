@@ -34,8 +34,8 @@ fn from_ingress(entry: ingress::TrafficEntry, directory: &Directory<'_>, local: 
         _ => None,
     };
     let instance = entry.instance.and_then(|address| directory.instance_of(&entry.service, address));
-    let is_steered = entry.is_steered && was_carried(&entry.stats);
-    let direct = entry.instance.filter(|_| !entry.is_steered && was_carried(&entry.stats));
+    let is_steered = entry.is_via_mesh && was_carried(&entry.stats);
+    let direct = entry.instance.filter(|_| !entry.is_via_mesh && was_carried(&entry.stats));
     let key = FlowKey {
         source: Source::Ingress,
         caller: caller.unwrap_or(Caller::Ingress),
@@ -100,7 +100,7 @@ mod tests {
             service: service.to_owned(),
             instance,
             caller,
-            is_steered: false,
+            is_via_mesh: false,
             stats: Counters { requests: 1, ..Counters::default() }.into(),
         };
         let entries = vec![
@@ -125,10 +125,10 @@ mod tests {
 
     #[test]
     fn the_ingress_is_plain_only_on_its_own_connections_to_other_nodes() {
-        let transport = |instance, is_steered, unavailable| {
+        let transport = |instance, is_via_mesh, unavailable| {
             let (route, service, caller) = ("/".to_owned(), "web".to_owned(), ingress::Caller::Outside);
             let stats = Counters { requests: 1, unavailable, bytes_out: 9, ..Counters::default() }.into();
-            let entry = ingress::TrafficEntry { route, service, instance: Some(instance), caller, is_steered, stats };
+            let entry = ingress::TrafficEntry { route, service, instance: Some(instance), caller, is_via_mesh, stats };
             observe(vec![entry], Vec::new(), &routing(), &Callers::new(), here())[0].key.transport
         };
         assert_eq!([transport(WEB, false, 0), transport(API, false, 0)], [Transport::Plain, Transport::SameNode]);

@@ -38,7 +38,7 @@ pub fn of_alloc(alloc: &AllocListeners) -> Vec<Purpose> {
     let exposed = alloc.exposed.iter().cloned().map(Purpose::Exposed);
     let callers = Callers { by_cgroup: BTreeMap::new(), others: alloc.identities.clone() };
     // The node's own namespace has one listener for all of its callers.
-    let redirected = (alloc.steered && !alloc.netns.as_os_str().is_empty()).then_some(Purpose::Redirected(callers));
+    let redirected = (alloc.redirected && !alloc.netns.as_os_str().is_empty()).then_some(Purpose::Redirected(callers));
     inbound
         .chain(outbound)
         .chain(exposed)
@@ -49,7 +49,7 @@ pub fn of_alloc(alloc: &AllocListeners) -> Vec<Purpose> {
 
 pub fn of_host(host: &HostListeners, node_identity: &str, gateway: Option<SocketAddr>) -> Vec<Purpose> {
     let callers = Callers { by_cgroup: host.callers.clone(), others: vec![node_identity.to_owned()] };
-    let redirected = host.steered.then_some(Purpose::Redirected(callers));
+    let redirected = host.redirected.then_some(Purpose::Redirected(callers));
     [host.tunnel.map(Purpose::Tunnels), gateway.map(Purpose::Gateway), redirected].into_iter().flatten().collect()
 }
 

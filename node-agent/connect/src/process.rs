@@ -289,7 +289,7 @@ impl Process {
         }
         let (host, _) = &self.host;
         identities.extend(host.callers.values().flatten().cloned());
-        let needs_own = host.tunnel.is_some() || host.steered || self.tables.gateways.has_paths();
+        let needs_own = host.tunnel.is_some() || host.redirected || self.tables.gateways.has_paths();
         identities.extend(needs_own.then(|| self.tables.settings.node_identity.clone()));
         identities.extend(self.tables.gateways.identity.as_deref().map(str::to_owned));
         identities

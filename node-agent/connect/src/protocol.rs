@@ -160,7 +160,8 @@ pub struct AllocListeners {
     /// Redirected connections are made as the first of these that intentions allow.
     pub identities: Vec<String>,
     /// Whether to listen for the connections that the kernel redirects.
-    pub steered: bool,
+    #[serde(rename = "steered")]
+    pub redirected: bool,
     pub targets: Vec<Target>,
 }
 
@@ -171,7 +172,8 @@ pub struct HostListeners {
     /// Where tunnels are accepted.
     pub tunnel: Option<SocketAddr>,
     /// Whether to listen for the connections of the node's processes that the kernel redirects.
-    pub steered: bool,
+    #[serde(rename = "steered")]
+    pub redirected: bool,
     /// Identities by the id of a caller's cgroup. All other callers are [`Settings::node_identity`].
     pub callers: BTreeMap<u64, Vec<String>>,
     pub targets: Vec<Target>,
@@ -363,5 +365,17 @@ impl Request for TakeRefusals {
 
     fn decode(_: u8, body: &[u8]) -> io::Result<Self::Response> {
         Ok(serde_json::from_slice(body)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_listeners_for_redirected_connections_have_the_json_name_that_other_releases_know() {
+        let json = r#"{"steered": true}"#;
+        assert!(serde_json::from_str::<AllocListeners>(json).unwrap().redirected);
+        assert!(serde_json::from_str::<HostListeners>(json).unwrap().redirected);
     }
 }

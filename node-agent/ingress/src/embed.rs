@@ -111,7 +111,7 @@ impl Engines {
             if entry.route.is_empty() || entry.service.is_empty() {
                 continue;
             }
-            let is_layered = had_connection(&entry).then_some(entry.is_steered);
+            let is_layered = had_connection(&entry).then_some(entry.is_via_mesh);
             let TrafficEntry { route: caller, service, instance, stats, .. } = entry;
             requests.push(Requests { caller, service, instance, is_layered, stats });
         }

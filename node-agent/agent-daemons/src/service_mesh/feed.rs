@@ -257,7 +257,7 @@ impl Feed {
         let mut targets = self.registered.values().flatten().cloned().chain(unnamed).collect();
         add_far_targets(&mut targets, inputs);
         let tunnel = own_overlay_address(inputs).map(|address| (address, TUNNEL_PORT).into());
-        HostListeners { tunnel, steered: true, callers, targets }
+        HostListeners { tunnel, redirected: true, callers, targets }
     }
 }
 

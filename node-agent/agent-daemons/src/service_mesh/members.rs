@@ -149,8 +149,12 @@ impl Members {
                     local.callers.extend(cgroup.map(|id| (id, identities)))
                 }
                 Some((identities, TaskCaller::Netns(netns))) => {
-                    let own =
-                        AllocListeners { netns: netns.clone(), identities, steered: true, ..AllocListeners::default() };
+                    let own = AllocListeners {
+                        netns: netns.clone(),
+                        identities,
+                        redirected: true,
+                        ..AllocListeners::default()
+                    };
                     local.by_key.insert(format!("{id}/{task}"), Some(own));
                 }
             }
@@ -178,7 +182,7 @@ impl Member {
         }
         if group.network_mode() == NetworkMode::Bridge {
             (listeners.netns, listeners.address) = (self.network.netns.clone()?, self.network.address);
-            listeners.steered = true;
+            listeners.redirected = true;
         }
         listeners.identities = self.alloc.identities(node);
         let targets = group.all_services().flat_map(|service| self.targets(service, listeners.address, environment));

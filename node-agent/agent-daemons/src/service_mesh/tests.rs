@@ -150,7 +150,7 @@ fn a_node_takes_tunnels_before_its_callers_use_them() {
     let listeners = update.allocs[&alloc.id.to_string()].clone().unwrap();
     let targets: Vec<_> = listeners.targets.iter().map(|one| (one.service.as_str(), one.to, one.enforce)).collect();
     assert_eq!(targets, [("web", address("127.0.0.1:8080"), true), ("admin", address("10.64.1.5:8080"), false)]);
-    assert!(listeners.steered && listeners.identities == ["web", "admin"]);
+    assert!(listeners.redirected && listeners.identities == ["web", "admin"]);
     assert_eq!(update.host.unwrap().tunnel, Some(([10, 64, 1, 1], TUNNEL_PORT).into()));
     assert_eq!(update.services.entries["db"].as_ref().unwrap().mode, Mode::Off);
     assert!(!update.services.entries.contains_key("other"));

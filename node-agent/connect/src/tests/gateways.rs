@@ -92,7 +92,7 @@ impl Sites {
                 sites.nodes[site].push(process);
             }
             let web = sites.nodes[site][0].alloc("web");
-            (web.identities, web.steered) = (vec!["web".to_owned()], true);
+            (web.identities, web.redirected) = (vec!["web".to_owned()], true);
             let alloc = sites.nodes[site][0].alloc("db");
             (alloc.address, alloc.targets) = (Some(db(site).ip()), vec![target(db(site), "db")]);
         }

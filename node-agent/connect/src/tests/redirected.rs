@@ -63,7 +63,7 @@ impl Cluster {
             update.services.entries.insert("db".to_owned(), Some(service));
         }
         let web = caller.alloc("web");
-        (web.address, web.identities, web.steered) = (Some(WEB.into()), vec!["web".to_owned()], true);
+        (web.address, web.identities, web.redirected) = (Some(WEB.into()), vec!["web".to_owned()], true);
         let alloc = server.alloc("db");
         (alloc.address, alloc.targets) = (Some(DB.into()), vec![target(db, "db")]);
         (Self { authority, caller, server, db }, listen_at(db.port()).await)

@@ -52,9 +52,9 @@ impl Ledger {
         if now.saturating_duration_since(self.taken_at) > UNTAKEN_MAX {
             self.pending.clear();
         }
-        for TrafficEntry { route, service, instance, caller, is_steered, stats } in entries {
+        for TrafficEntry { route, service, instance, caller, is_via_mesh, stats } in entries {
             self.periods[1].add(&route, instance, &stats);
-            let key = Some((route, service, instance, caller, is_steered));
+            let key = Some((route, service, instance, caller, is_via_mesh));
             let key = key.filter(|key| self.pending.len() < 2 * FLOWS_MAX || self.pending.contains_key(key));
             let key = key.unwrap_or_else(|| (OTHER.to_owned(), OTHER.to_owned(), None, Caller::Other, false));
             self.pending.entry(key).or_default().add(&stats);
@@ -74,12 +74,12 @@ impl Ledger {
 
     pub fn take(&mut self, now: Instant) -> Vec<TrafficEntry> {
         self.taken_at = now;
-        let entry = |((route, service, instance, caller, is_steered), stats)| TrafficEntry {
+        let entry = |((route, service, instance, caller, is_via_mesh), stats)| TrafficEntry {
             route,
             service,
             instance,
             caller,
-            is_steered,
+            is_via_mesh,
             stats,
         };
         take(&mut self.pending).into_iter().map(entry).collect()
@@ -125,7 +125,7 @@ mod tests {
             service: "web".to_owned(),
             instance: None,
             caller: Caller::Outside,
-            is_steered: false,
+            is_via_mesh: false,
             stats,
         }
     }

@@ -38,8 +38,8 @@ pub struct TrafficEntry {
     pub instance: Option<SocketAddr>,
     pub caller: Caller,
     /// Whether the instance was reached through the service mesh.
-    #[serde(default)]
-    pub is_steered: bool,
+    #[serde(default, rename = "is_steered")]
+    pub is_via_mesh: bool,
     pub stats: traffic::Stats,
 }
 
@@ -198,14 +198,7 @@ impl Slot {
     pub fn into_entry(self) -> TrafficEntry {
         let Self { route, service, instance, caller, is_via_mesh, counters, latency } = self;
         let stats = traffic::Stats { counters, latency: latency.into_iter().map(u64::from).enumerate().collect() };
-        TrafficEntry {
-            route: route.to_string(),
-            service: service.to_string(),
-            instance,
-            caller,
-            is_steered: is_via_mesh,
-            stats,
-        }
+        TrafficEntry { route: route.to_string(), service: service.to_string(), instance, caller, is_via_mesh, stats }
     }
 }
 
