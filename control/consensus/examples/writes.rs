@@ -10,11 +10,11 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use consensus::{Config, Raft, RestoreError, Role, SnapshotWriter, StateMachine, Transport};
+use consensus::{Config, Raft, RestoreError, Role, SnapshotSerializer, StateMachine, Transport};
 
-struct Alone;
+struct NoPeers;
 
-impl Transport for Alone {
+impl Transport for NoPeers {
     fn send(&self, _to: u64, _message: Vec<u8>) {}
 }
 
@@ -26,12 +26,12 @@ impl StateMachine for Counter {
         Vec::new()
     }
 
-    fn snapshot(&self) -> SnapshotWriter {
+    fn snapshot(&self) -> SnapshotSerializer {
         let count = self.0;
         Box::new(move |to| to.write_all(&count.to_le_bytes()))
     }
 
-    fn restore(&mut self, _index: u64, _state: &mut dyn Read) -> Result<(), RestoreError> {
+    fn restore(&mut self, _index: u64, _snapshot: &mut dyn Read) -> Result<(), RestoreError> {
         Ok(())
     }
 }
@@ -67,20 +67,20 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 fn measure(directory: &Path, duration: Duration) -> Result<(), Box<dyn std::error::Error>> {
-    println!("raw append and fdatasync: {:.0}/s", raw(&directory.join("raw"), duration)?);
+    println!("raw append and fdatasync: {:.0}/s", sync_rate(&directory.join("raw"), duration)?);
     let config = Config { bootstrap: Some(vec![1]), ..Config::new(1, directory.join("raft"), 1) };
-    let raft = Raft::start(config, Arc::new(Alone), Box::new(Counter(0)))?;
+    let raft = Raft::start(config, Arc::new(NoPeers), Box::new(Counter(0)))?;
     while raft.status().role != Role::Leader {
         thread::sleep(Duration::from_millis(5));
     }
     for writers in [1, 16, 256] {
-        println!("{writers} writers: {:.0} writes/s", commits(&raft, writers, duration));
+        println!("{writers} writers: {:.0} writes/s", commit_rate(&raft, writers, duration));
     }
     raft.shutdown();
     Ok(())
 }
 
-fn raw(path: &Path, duration: Duration) -> std::io::Result<f64> {
+fn sync_rate(path: &Path, duration: Duration) -> std::io::Result<f64> {
     let mut file = File::create(path)?;
     let begun = Instant::now();
     let mut count = 0_u32;
@@ -92,7 +92,7 @@ fn raw(path: &Path, duration: Duration) -> std::io::Result<f64> {
     Ok(f64::from(count) / begun.elapsed().as_secs_f64())
 }
 
-fn commits(raft: &Raft, writers: usize, duration: Duration) -> f64 {
+fn commit_rate(raft: &Raft, writers: usize, duration: Duration) -> f64 {
     let begun = Instant::now();
     let write_on = || (0_u32..).take_while(|_| begun.elapsed() < duration && wait(raft.propose(vec![7; 128])).is_ok());
     let total: usize = thread::scope(|scope| {

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Length of a tick, unless the configuration says otherwise.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Called once when this server must stop (after a failed fsync or a damaged state), with a message
+/// Called once when this server must stop (after a failed fsync or a damaged snapshot), with a message
 /// for the operator.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
 
@@ -21,7 +21,7 @@ pub struct Config {
     pub id: u64,
     /// Directory of `raft.redb`, the journal, the snapshots and the floor file. Created if it does not exist.
     pub data_dir: PathBuf,
-    /// The first voters, used only if `data_dir` holds no state yet. With `None` the server starts
+    /// The first voters, used only if `data_dir` holds no log yet. With `None` the server starts
     /// empty and waits for a leader that adds it as a learner.
     pub bootstrap: Option<Vec<u64>>,
     /// Seed for election timeouts and read contexts. Must differ between servers and between starts.
@@ -36,11 +36,11 @@ pub struct Config {
     pub snapshot_every: u64,
     /// Entries kept in the log behind a snapshot, for followers that lag a little.
     pub trailing: u64,
-    /// Log size in bytes above which a snapshot is taken and fewer trailing entries are kept. If
-    /// the state itself is large, the next snapshot waits until as many bytes of commands have
-    /// followed as the last one had.
+    /// Log size in bytes above which a snapshot is taken and fewer trailing entries are kept. After a large snapshot,
+    /// the next one is postponed until the commands since then add up to that snapshot's size.
     pub log_bytes_max: usize,
-    /// Maximum number of waiting proposals and reads. Further ones fail with `Overloaded`.
+    /// Maximum number of waiting requests. Proposals, reads and membership changes share this limit, and further
+    /// proposals and reads fail with `Overloaded`.
     pub pending_max: usize,
     /// Bytes of committed entries that may wait for the state machine. Above this, the server
     /// accepts no more entries from its leader.
@@ -92,9 +92,9 @@ pub type Watcher = Box<dyn Fn(&Status) + Send>;
 /// Sends messages to peers, without delivery guarantee: Raft repeats what matters. Must never
 /// block; a full queue drops the message.
 ///
-/// A message for which [`crate::is_snapshot`] is true must be accompanied by its state: read it
-/// with [`crate::Raft::open_state`] on the sender and store it with
-/// [`crate::Raft::receive_state`] on the receiver.
+/// A message for which [`crate::is_snapshot`] is true only announces a snapshot. The transport must copy the snapshot's
+/// file first: read it with [`crate::Raft::open_snapshot`] on the sender, and store it with
+/// [`crate::Raft::receive_snapshot`] on the receiver.
 pub trait Transport: Send + Sync {
     fn send(&self, to: u64, message: Vec<u8>);
 }
@@ -107,15 +107,15 @@ pub trait StateMachine: Send {
 
     /// Captures the state after the last applied entry. This should be cheap: the returned function
     /// writes the state out on another thread, while further commands are applied.
-    fn snapshot(&self) -> SnapshotWriter;
+    fn snapshot(&self) -> SnapshotSerializer;
 
-    /// Replaces the state by the snapshot taken at `index`. `state` must be read to its end, where its
-    /// checksum is verified. An error ends the process, because continuing would diverge from the group.
-    fn restore(&mut self, index: u64, state: &mut dyn Read) -> Result<(), RestoreError>;
+    /// Replaces the state by the snapshot taken at `index`. `snapshot` must be read to its end, where its checksum is
+    /// verified. An error ends the process, because continuing would diverge from the group.
+    fn restore(&mut self, index: u64, snapshot: &mut dyn Read) -> Result<(), RestoreError>;
 }
 
-/// An immutable state that can be written out, more than once if the disk had no space for it.
-pub type SnapshotWriter = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
+/// Writes a captured state as a snapshot. It is called again if the disk ran out of space during the first attempt.
+pub type SnapshotSerializer = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// A snapshot the state machine could not read.
 #[derive(Debug, thiserror::Error)]
@@ -292,4 +292,14 @@ pub enum StoreError {
     Io { operation: &'static str, path: PathBuf, source: std::io::Error },
     #[error("failed to {operation} {path}; check that the disk is healthy and has space")]
     Database { operation: &'static str, path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
+}
+
+impl StoreError {
+    /// The message, followed by that of its cause.
+    pub(crate) fn with_cause(&self) -> String {
+        match std::error::Error::source(self) {
+            Some(cause) => format!("{self}: {cause}"),
+            None => self.to_string(),
+        }
+    }
 }

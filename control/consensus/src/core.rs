@@ -1,37 +1,68 @@
 //! The Raft logic of one server, without clock, disk, network or threads.
 //!
-//! Inputs change the state; [`Core::take_effects`] then returns, in order, what the caller has to
-//! do. The caller carries the effects out and reports the completion of slow ones: writes that
-//! reached the disk ([`Core::persisted`]) and snapshots ([`Core::snapshot_taken`]).
+//! Each input changes the core, and [`Core::take_effects`] then returns, in order, what the caller has to do. The
+//! caller carries the effects out and reports the completion of slow ones: writes that reached the disk
+//! ([`Core::persisted`]) and snapshots ([`Core::snapshot_taken`]).
 //!
-//! Messages that promise something (a vote, or that this server holds certain entries) are held back
-//! in `ready` until the write that records the promise is acknowledged, so no caller can send them too early.
+//! The algorithm itself is raft-rs's `RawNode`. The modules here add what a production server needs around it:
+//!
+//! | module | owns |
+//! |---|---|
+//! | `ready` | turning raft-rs's output into effects; a vote or acknowledgement is sent only once it is on disk |
+//! | `log` | the in-memory log that raft-rs reads |
+//! | `inbound`, `message_type` | validating and classifying peers' messages |
+//! | `elections` | election timeouts and leadership transfers |
+//! | `membership` | adding, promoting and removing servers |
+//! | `reads`, `read_queue` | consistent reads and the leader's lease |
+//! | `snapshots` | when to take a snapshot, and when to send one again |
+//! | `hold_back` | delaying messages that no caller waits for |
+//! | `disk_space` | what the group does when disks fill up |
 
 mod disk_space;
 mod elections;
 mod hold_back;
+mod inbound;
+mod log;
 mod membership;
+mod message_type;
+mod read_queue;
+mod reads;
 mod ready;
+mod snapshots;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use protobuf_raft::Message as _;
-use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType, Snapshot, SnapshotMetadata};
-use raft::{ProgressState, RawNode, SnapshotStatus, StateRole, Storage};
+use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
+use raft::{RawNode, StateRole, Storage};
 
 use crate::api::{ProposeError, Role};
-use crate::inbound::{StepError, check};
-use crate::log::Log;
-use crate::reads::Reads;
-use crate::store::{Loaded, SnapshotWrite, Write};
+use crate::store::{StoredState, Write};
 use disk_space::DiskSpace;
 pub(crate) use elections::mix;
 use hold_back::HoldBack;
+pub use inbound::StepError;
+use log::Log;
 use membership::{learners, voters};
+pub(crate) use message_type::is_append;
+pub use message_type::{is_leadership_message, is_snapshot};
+use read_queue::ReadQueue;
+use reads::Lease;
 use ready::PendingWrite;
 
-/// Configuration of a [`Core`].
+/// Maximum size of the entries in one message; further entries go into another message.
+const MESSAGE_BYTES_MAX: u64 = 1 << 20;
+/// Maximum size of uncommitted proposals; further ones are rejected with `Overloaded`.
+const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
+/// Maximum size of the committed entries applied in one step.
+const APPLY_BYTES_MAX: u64 = 4 << 20;
+/// Maximum number of unacknowledged messages to one follower. Each holds [`MESSAGE_BYTES_MAX`] or one larger command,
+/// so with the default limit on requests, a follower whose disk hangs keeps at most 64 MiB in memory. A follower that
+/// is merely slow gets fuller messages instead of more.
+const INFLIGHT_MAX: usize = 32;
+
+/// Configuration of a [`Core`]. Fields without a comment are those of [`crate::Config`].
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
     pub id: u64,
@@ -46,9 +77,9 @@ pub struct CoreConfig {
     /// How long after asking a quorum a leader may answer reads on its own, measured by the clock passed to
     /// [`Core::read_index`]. Must be well below an election timeout. With zero, every read asks the quorum.
     pub lease: Duration,
-    /// Returns the size of the state that a snapshot's data stands for; if the data is the state
-    /// itself, its length.
-    pub state_bytes: fn(&[u8]) -> usize,
+    /// Returns the size of a snapshot, given its `data`. In production the data is a placeholder for a file; in tests
+    /// it is the snapshot itself.
+    pub snapshot_bytes: fn(&[u8]) -> usize,
 }
 
 /// What the caller has to do, in the order given.
@@ -56,42 +87,29 @@ pub struct CoreConfig {
 pub enum Effect {
     /// Write to disk, then call [`Core::persisted`]. Writes must be done in order.
     Persist(Write),
-    Send {
-        to: u64,
-        message: Vec<u8>,
-    },
-    Apply(Vec<Applied>),
+    /// Send an encoded message to a peer. It may be lost.
+    Send { to: u64, message: Vec<u8> },
+    /// Apply these entries to the state machine.
+    Apply(Vec<CommittedEntry>),
     /// Replace the state machine's contents by this snapshot.
-    Restore {
-        at: Position,
-        data: Vec<u8>,
-    },
+    Restore { at: Position, data: Vec<u8> },
     /// Capture the state machine as it is now, after entry `at`, then call [`Core::snapshot_taken`].
-    TakeSnapshot {
-        at: Position,
-    },
+    TakeSnapshot { at: Position },
     /// These reads may be answered once the state machine has applied `index`.
-    ReadReady {
-        reads: Vec<u64>,
-        index: u64,
-    },
-    ReadFailed {
-        reads: Vec<u64>,
-    },
+    ReadReady { reads: Vec<u64>, index: u64 },
+    /// No leader has confirmed these reads in time.
+    ReadFailed { reads: Vec<u64> },
+    /// The leader, the term, this server's role or the membership has changed.
     Changed(GroupState),
     /// Stop the server: committed entries cannot be decoded, and continuing would diverge from the group.
-    Halt {
-        reason: String,
-    },
+    Halt { reason: String },
     /// Stop the server for good: its disk lost what it had acknowledged, so another start must not vote.
-    DataLost {
-        reason: String,
-    },
+    DataLost { reason: String },
 }
 
-/// A committed entry.
+/// An entry that is committed and ready to be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct CommittedEntry {
     pub index: u64,
     pub term: u64,
     pub payload: Payload,
@@ -111,6 +129,7 @@ pub enum Payload {
 pub struct GroupState {
     pub leader: Option<u64>,
     pub term: u64,
+    /// `None` only in the default value, which precedes the first report.
     pub role: Option<Role>,
     /// All servers whose votes count. During a joint change these are the voters before and after it.
     pub voters: Vec<u64>,
@@ -137,102 +156,94 @@ pub struct CoreError {
     pub reason: String,
 }
 
+/// One server's part of the Raft protocol. All times are in ticks, unless they are a `Duration`.
 pub struct Core {
     config: CoreConfig,
     raw: RawNode<Log>,
+    /// Ticks since the start.
     now: u64,
+    /// Term, vote and commit index, as the next write will record them.
     hard_state: HardState,
+    /// The membership after the last applied entry.
     conf_state: ConfState,
+    /// The last entry that was handed to the state machine.
     applied: Position,
-    writes: VecDeque<PendingWrite>,
-    last_write: u64,
+    /// What the next call of [`Core::take_effects`] returns.
+    effects: Vec<Effect>,
+
+    /// Writes that the caller has not reported as persisted yet, oldest first.
+    pending_writes: VecDeque<PendingWrite>,
+    last_write_id: u64,
     /// The newest term for which this server's vote is on disk.
     term_on_disk: u64,
-    snapshot_wanted: Option<SnapshotMetadata>,
-    /// Members to which raft-rs sends nothing until their snapshot has arrived, with the tick since
-    /// when it waits.
-    awaits_snapshot: BTreeMap<u64, u64>,
+
+    /// The snapshot that the caller is taking.
+    snapshot_in_progress: Option<SnapshotMetadata>,
+    /// Members to which a snapshot is on its way, each with the tick since when.
+    snapshots_in_flight: BTreeMap<u64, u64>,
+
+    reads: ReadQueue,
+    lease: Lease,
+
     /// The tick at which each member was last heard from.
     last_contact: BTreeMap<u64, u64>,
-    reads: Reads,
-    lease: Lease,
-    /// The leader's request to take over (`MsgTimeoutNow`), kept until no write is in progress: a
-    /// candidate must be able to rely on its whole log.
-    timeout_now: Option<Message>,
-    group_state: GroupState,
-    /// The membership that `standing` was computed from.
-    group_state_members: ConfState,
+    /// The leader's request to take over (`MsgTimeoutNow`), while it waits for pending writes to end.
+    deferred_timeout_now: Option<Message>,
+    /// Counts changes of role and term, so that each leads to a new random election timeout.
     role_changes: u64,
     /// Number of times this server has run for election since it last knew a leader.
     candidacies: usize,
     /// The term in which the connection from that term's leader broke; 0 once the leader is heard from again.
-    disconnected_in: u64,
+    leader_disconnected_in_term: u64,
+
+    /// What the last [`Effect::Changed`] reported, and the membership that it was computed from.
+    reported_group: GroupState,
+    reported_conf_state: ConfState,
+
     hold_back: HoldBack,
     disk_space: DiskSpace,
-    effects: Vec<Effect>,
 }
-
-/// The leader's read lease: until `until`, no other server can be elected, because the quorum of
-/// `term` has answered this leader recently enough.
-#[derive(Clone, Copy, Debug, Default)]
-struct Lease {
-    term: u64,
-    until: Duration,
-    /// The last term in which this leader asked another server to take over. That server may be
-    /// elected before the lease ends, so the lease is void in this term.
-    void_in: u64,
-}
-
-/// Maximum size of the entries in one message; further entries go into another message.
-const MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Maximum size of uncommitted proposals; further ones are rejected with `Overloaded`.
-const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
-/// Maximum size of the committed entries applied in one step.
-const APPLY_BYTES_MAX: u64 = 4 << 20;
-/// Maximum number of unacknowledged messages to one follower. Each holds [`MESSAGE_BYTES_MAX`] or one larger command,
-/// so a follower whose disk hangs has at most 64 MiB to keep in memory, unless servers accept larger requests than by
-/// default. For one that is only slow, entries gather into fuller messages meanwhile.
-const INFLIGHT_MAX: usize = 32;
 
 impl Core {
-    /// Starts from the stored state. The caller must have restored `loaded.snapshot` into the state
-    /// machine already.
-    pub fn new(config: CoreConfig, loaded: Loaded) -> Result<Core, CoreError> {
-        if let Some(reason) = loaded.inconsistency() {
+    /// Starts from the stored state. The caller must have restored `stored.snapshot` into the state machine already.
+    pub fn new(config: CoreConfig, stored: StoredState) -> Result<Core, CoreError> {
+        if let Some(reason) = stored.inconsistency() {
             return Err(CoreError { reason: reason.to_owned() });
         }
-        let hard_state = loaded.hard_state;
-        let log = Log::new(loaded, config.state_bytes);
-        let applied = log.snapshot_index();
-        let term = log.term(applied).unwrap_or_default();
+        let hard_state = stored.hard_state;
+        let log = Log::new(stored, config.snapshot_bytes);
+        // The state machine is at the snapshot. raft-rs hands out the committed entries after it again.
+        let applied_index = log.snapshot_index();
+        let applied = Position { index: applied_index, term: log.term(applied_index).unwrap_or_default() };
         let conf_state = log.conf_state();
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&raft_config(&config, applied), log, &logger)
+        let raw = RawNode::new(&raft_config(&config, applied.index), log, &logger)
             .map_err(|error| CoreError { reason: error.to_string() })?;
+        let reads = ReadQueue::new(mix(config.seed ^ config.id), config.election_ticks as u64);
         let mut core = Core {
-            reads: Reads::new(mix(config.seed ^ config.id), config.election_ticks as u64),
             config,
             raw,
             now: 0,
-            term_on_disk: hard_state.term,
             hard_state,
             conf_state,
-            applied: Position { index: applied, term },
-            writes: VecDeque::new(),
-            last_write: 0,
-            snapshot_wanted: None,
-            awaits_snapshot: BTreeMap::new(),
-            last_contact: BTreeMap::new(),
+            applied,
+            effects: Vec::new(),
+            pending_writes: VecDeque::new(),
+            last_write_id: 0,
+            term_on_disk: hard_state.term,
+            snapshot_in_progress: None,
+            snapshots_in_flight: BTreeMap::new(),
+            reads,
             lease: Lease::default(),
-            timeout_now: None,
-            group_state: GroupState::default(),
-            group_state_members: ConfState::default(),
+            last_contact: BTreeMap::new(),
+            deferred_timeout_now: None,
             role_changes: 0,
             candidacies: 0,
-            disconnected_in: 0,
+            leader_disconnected_in_term: 0,
+            reported_group: GroupState::default(),
+            reported_conf_state: ConfState::default(),
             hold_back: HoldBack::default(),
             disk_space: DiskSpace::default(),
-            effects: Vec::new(),
         };
         core.draw_election_timeout();
         core.campaign_if_single_voter();
@@ -243,59 +254,68 @@ impl Core {
     pub fn tick(&mut self) {
         self.now += 1;
         self.release();
-        // A server that cannot write its own vote must not run for election, so the election timer
-        // stops while a write is in progress.
+
+        // Send heartbeats, or advance the election timer. A server that cannot write its own vote must not run for
+        // election, so that timer stands still while a write is in progress.
         if self.is_leader() {
             self.raw.tick();
-        } else if self.writes.is_empty() {
-            self.tick_without_leading();
+        } else if !self.is_writing() {
+            self.tick_election_timer();
         }
+
+        // A leader that cannot write makes way for one that can.
         self.transfer_if_disk_hangs();
         self.transfer_if_disk_is_full();
-        self.expire_pending_snapshots();
-        let failed = self.reads.tick(self.now);
-        if !failed.is_empty() {
-            self.effects.push(Effect::ReadFailed { reads: failed });
-        }
+
+        // Give up on what has taken too long.
+        self.expire_snapshots_in_flight();
+        self.expire_reads();
+
         self.update_election_timer();
     }
 
-    /// Processes a message received from `sender`. A message that is malformed, claims another
-    /// sender or is not for this server is rejected without any effect.
+    /// Processes a message received from `sender`. A message that is malformed, claims another sender or is not for
+    /// this server is rejected without any effect.
     pub fn step(&mut self, sender: u64, bytes: &[u8]) -> Result<(), StepError> {
+        // Validate the message, because raft-rs trusts whatever it is given.
         let message = Message::decode(bytes).map_err(|_| StepError::Malformed)?;
         if message.from != sender {
             return Err(StepError::WrongSender { from: message.from });
         }
-        // Peers recognize snapshots by their first bytes (see `is_snapshot`), so both ways of
-        // telling must agree.
+        // The transport and the driver recognize a snapshot by its first bytes. One that is encoded differently would
+        // get here without its file.
         if is_snapshot(bytes) != (message.msg_type() == MessageType::MsgSnapshot) {
             return Err(StepError::Malformed);
         }
-        check(&message, self.config.id, self.term())?;
-        if let Some(reason) = self.lost_entries(&message) {
+        inbound::validate(&message, self.config.id, self.term())?;
+
+        if let Some(reason) = self.detect_lost_entries(&message) {
             self.effects.push(Effect::DataLost { reason });
             return Ok(());
         }
-        if self.raw.raft.prs().get(message.from).is_some() {
-            self.last_contact.insert(message.from, self.now);
+        if self.is_member(sender) {
+            self.last_contact.insert(sender, self.now);
         }
-        // A candidate must be able to rely on its whole log, so it cannot campaign while a write is
-        // in progress.
-        if message.msg_type() == MessageType::MsgTimeoutNow && !self.writes.is_empty() {
-            self.timeout_now = Some(message);
-            return Ok(());
+
+        // Keep from raft-rs what this server cannot safely act on yet.
+        match message.msg_type() {
+            // A candidate must be able to rely on its whole log, so it campaigns only once its writes have ended.
+            MessageType::MsgTimeoutNow if self.is_writing() => {
+                self.deferred_timeout_now = Some(message);
+                return Ok(());
+            }
+            // Just before its restart, this server may have promised a lease to the leader, which it no longer
+            // remembers. So it ignores requests for votes during its first election timeout.
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if self.now < self.election_timeout() => {
+                return Ok(());
+            }
+            _ => {}
         }
-        // Before the last restart, this server may have promised its vote to a candidate, or a
-        // lease to the leader. So it ignores vote requests for one election timeout.
-        let asks_for_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-        if asks_for_vote && self.now < self.config.election_ticks as u64 {
-            return Ok(());
-        }
-        self.note_disk_report(&message);
+
+        self.record_disk_report(&message);
         self.step_raw(message);
         if self.leader() == Some(sender) {
-            self.disconnected_in = 0;
+            self.leader_disconnected_in_term = 0;
         }
         self.update_election_timer();
         Ok(())
@@ -307,37 +327,28 @@ impl Core {
             return Err(ProposeError::NotLeader { leader: self.leader() });
         }
         self.check_disk_space()?;
-        // A single voter stays the leader.
+        // A leader whose disk hangs transfers leadership, but a single voter has nobody to transfer it to.
         if self.is_stalled() {
             return Err(ProposeError::Stalled);
         }
-        let index = self.last_index() + 1;
+
+        let first_index = self.last_index() + 1;
         let entries = commands.into_iter().map(|data| Entry { data, ..Entry::default() }).collect();
         let mut message = Message { from: self.config.id, entries, ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
-        // Rejected while leadership is being transferred or too much is uncommitted; both are temporary.
-        let handing_over = self.raw.raft.lead_transferee.is_some();
-        self.raw.raft.step(message).map_err(|_| {
-            if handing_over { ProposeError::NotLeader { leader: None } } else { ProposeError::Overloaded }
-        })?;
-        Ok(Position { index, term: self.raw.raft.term })
-    }
-
-    /// Requests an index that covers everything acknowledged so far. The answer is a `ReadReady` or
-    /// `ReadFailed` effect that contains `read`. `at` is the time of a monotonic clock and matters
-    /// only if leases are enabled.
-    pub fn read_index(&mut self, read: u64, at: Duration) {
-        if self.holds_lease(at) {
-            self.effects.push(Effect::ReadReady { reads: vec![read], index: self.commit() });
-        } else {
-            self.reads.request(read, self.now, at);
+        // raft-rs gives the same error during a leadership transfer and when too much is uncommitted.
+        let is_transferring = self.is_transferring_leadership();
+        match self.raw.raft.step(message) {
+            Ok(()) => Ok(Position { index: first_index, term: self.term() }),
+            Err(_) if is_transferring => Err(ProposeError::NotLeader { leader: None }),
+            Err(_) => Err(ProposeError::Overloaded),
         }
     }
 
     /// Transfers leadership to a voter that has caught up. Does nothing if this server is not the leader.
     pub fn transfer_leader(&mut self, to: u64) {
         if self.is_leader() && to != self.config.id {
-            self.lease.void_in = self.term();
+            self.lease.revoke(self.term());
             self.raw.transfer_leader(to);
             self.update_election_timer();
         }
@@ -346,54 +357,37 @@ impl Core {
     /// Reports that the transport could not deliver a message to `peer`.
     pub fn report_unreachable(&mut self, peer: u64) {
         self.raw.report_unreachable(peer);
-        self.fail_snapshot(peer);
+        self.abandon_snapshot_transfer(peer);
     }
 
     /// Reports that the connection on which `peer` sent its messages broke, as happens when a
     /// process ends. If `peer` is the leader, the next election starts earlier.
     pub fn report_disconnected(&mut self, peer: u64) {
         if self.leader() == Some(peer) {
-            self.disconnected_in = self.term();
+            self.leader_disconnected_in_term = self.term();
         }
     }
 
     /// Reports that all writes up to and including `id` are on disk.
     pub fn persisted(&mut self, id: u64) {
-        while self.writes.front().is_some_and(|write| write.id <= id) {
-            if let Some(write) = self.writes.pop_front() {
-                self.on_durable(write);
-            }
+        while let Some(write) = self.pending_writes.pop_front_if(|write| write.id <= id) {
+            self.on_write_persisted(write);
         }
-        if self.writes.is_empty()
-            && let Some(call) = self.timeout_now.take()
+        if !self.is_writing()
+            && let Some(timeout_now) = self.deferred_timeout_now.take()
         {
-            let _ = self.raw.step(call);
+            let _ = self.raw.step(timeout_now);
         }
         self.update_election_timer();
     }
 
-    /// Completes an [`Effect::TakeSnapshot`]. `data` is the state machine at `index`, or a placeholder for it.
-    pub fn snapshot_taken(&mut self, index: u64, data: Vec<u8>) {
-        // A snapshot may complete after a newer one from the leader was installed, when the next
-        // one is already requested.
-        let Some(metadata) = self.snapshot_wanted.take_if(|wanted| wanted.index == index) else { return };
-        if index <= self.raw.store().snapshot_index() {
-            return;
-        }
-        let snapshot = Snapshot { data, metadata: Some(metadata) };
-        let (trailing, bytes) = (self.config.trailing, self.config.log_bytes_max / 2);
-        let base = self.raw.mut_store().compact(snapshot.clone(), trailing, bytes);
-        let write = SnapshotWrite { snapshot, base, replaces_log: false };
-        self.persist(Some(write), Vec::new(), None, Vec::new());
-    }
-
     /// Returns the effects that the caller has to carry out now.
     pub fn take_effects(&mut self) -> Vec<Effect> {
-        self.send_reads();
+        self.start_read_round();
         while self.has_ready() {
             self.handle_ready();
         }
-        self.want_snapshot();
+        self.request_snapshot_if_due();
         self.report_group_state();
         std::mem::take(&mut self.effects)
     }
@@ -429,8 +423,8 @@ impl Core {
         self.applied.index
     }
 
-    /// (index, term, data) of all entries in the in-memory log, whether on disk or not. The
-    /// simulator compares them.
+    /// The index, term and data of each entry in the in-memory log, whether on disk or not. The simulator compares
+    /// them between servers.
     pub fn log(&self) -> impl Iterator<Item = (u64, u64, &[u8])> {
         self.raw.store().entries().map(|entry| (entry.index, entry.term, entry.data.as_slice()))
     }
@@ -444,150 +438,95 @@ impl Core {
     /// Whether the oldest write has been in progress for longer than two election timeouts, which
     /// means that the disk hangs.
     pub fn is_stalled(&self) -> bool {
-        self.write_age() > 2 * self.config.election_ticks as u64
+        self.oldest_write_age() > 2 * self.election_timeout()
     }
 
     /// Whether a write is in progress.
     pub(crate) fn is_writing(&self) -> bool {
-        !self.writes.is_empty()
+        !self.pending_writes.is_empty()
     }
 
-    /// Passes a message that was found valid to raft-rs.
+    /// Passes a valid message to raft-rs.
     fn step_raw(&mut self, message: Message) {
-        let (kind, from, commit) = (message.msg_type(), message.from, self.commit());
+        let kind = message.msg_type();
+        let sender = message.from;
         let has_entries = !message.entries.is_empty();
+        let commit_before = self.commit();
         // An error only means that the sender is no longer a member; the message itself is valid.
         let _ = self.raw.step(message);
         match kind {
-            // A new commit index needs no response. If the leader lacks an earlier one, it asks again after the next
-            // heartbeat, with an unchanged commit index.
-            MessageType::MsgAppend if !has_entries && self.commit() > commit => {
-                self.raw.raft.msgs.pop_if(|answer| answer.msg_type() == MessageType::MsgAppendResponse);
+            // An append that only announces a new commit index needs no response, so remove the one that raft-rs has
+            // queued. If the leader lacks an earlier response, it asks again after the next heartbeat, with an
+            // unchanged commit index.
+            MessageType::MsgAppend if !has_entries && self.commit() > commit_before => {
+                self.raw.raft.msgs.pop_if(|response| response.msg_type() == MessageType::MsgAppendResponse);
             }
             MessageType::MsgAppendResponse => self.rank_followers(),
-            MessageType::MsgReadIndex => self.report_waiting(from),
+            // A follower asks for a read index because one of its clients waits for the log.
+            MessageType::MsgReadIndex => self.report_waiting(sender),
             _ => {}
         }
     }
 
-    fn write_age(&self) -> u64 {
-        self.writes.front().map_or(0, |write| self.now - write.since)
+    /// For how many ticks the oldest pending write has been in progress; 0 if there is none.
+    fn oldest_write_age(&self) -> u64 {
+        self.pending_writes.front().map_or(0, |write| self.now - write.started_at)
     }
 
-    fn holds_lease(&self, at: Duration) -> bool {
-        let Lease { term, until, void_in: broken_in } = self.lease;
-        at < until && self.is_leader() && term == self.term() && broken_in != term
+    /// The shortest election timeout in ticks, which other time limits are multiples of.
+    fn election_timeout(&self) -> u64 {
+        self.config.election_ticks as u64
+    }
+
+    fn is_member(&self, id: u64) -> bool {
+        self.raw.raft.prs().get(id).is_some()
+    }
+
+    /// The last entry that a member is known to hold; 0 if none is known.
+    fn matched_index(&self, id: u64) -> u64 {
+        self.raw.raft.prs().get(id).map_or(0, |progress| progress.matched)
+    }
+
+    fn is_transferring_leadership(&self) -> bool {
+        self.raw.raft.lead_transferee.is_some()
     }
 
     fn last_index(&self) -> u64 {
         self.raw.raft.raft_log.last_index()
     }
 
-    /// Detects that this server's disk lost synced entries. The commit index in a heartbeat never exceeds
-    /// what this server has acknowledged, and it acknowledges entries only once they are on disk.
-    fn lost_entries(&self, message: &Message) -> Option<String> {
-        let (last, acknowledged) = (self.last_index(), message.commit);
-        let is_leaders = message.msg_type() == MessageType::MsgHeartbeat && message.term >= self.term();
-        (is_leaders && acknowledged > last).then(|| {
-            format!(
-                "this server's log ends at {last}, although it had acknowledged {acknowledged}: its disk lost \
-                 synced writes. Remove it from the cluster (`meshctl operator raft remove-peer`), empty its data \
-                 directory and join again"
-            )
-        })
-    }
-
-    /// Requests a snapshot after a number of entries, when the log is too large, or when the
-    /// membership has changed. raft-rs does not restore a snapshot that does not list the restoring
-    /// server, so a newly added server could not use an older one.
-    fn want_snapshot(&mut self) {
-        let log = self.raw.store();
-        let behind = self.applied.index.saturating_sub(log.snapshot_index());
-        let long = behind >= self.config.snapshot_every || behind > 0 && log.bytes() > self.config.log_bytes_max;
-        let due = long && !log.snapshot_can_wait() || behind > 0 && log.conf_state() != self.conf_state;
-        if due && self.snapshot_wanted.is_none() {
-            let Position { index, term } = self.applied;
-            self.snapshot_wanted = Some(SnapshotMetadata { conf_state: Some(self.conf_state.clone()), index, term });
-            self.effects.push(Effect::TakeSnapshot { at: self.applied });
+    /// Returns a message for the operator if this server's disk has lost entries that were synced.
+    ///
+    /// The commit index in a leader's heartbeat never exceeds what this server has acknowledged, and it acknowledges
+    /// entries only once they are on disk. So its log must reach at least that far.
+    fn detect_lost_entries(&self, message: &Message) -> Option<String> {
+        let is_current_heartbeat = message.msg_type() == MessageType::MsgHeartbeat && message.term >= self.term();
+        let last = self.last_index();
+        let acknowledged = message.commit;
+        if !is_current_heartbeat || acknowledged <= last {
+            return None;
         }
+        Some(format!(
+            "this server's log ends at {last}, although it had acknowledged {acknowledged}: its disk lost \
+             synced writes. Remove it from the cluster (`meshctl operator raft remove-peer`), empty its data \
+             directory and join again"
+        ))
     }
 
-    /// Fails snapshots that have been in flight for too long, so that they are sent again. raft-rs waits indefinitely
-    /// for the outcome of a snapshot message, which may be lost or, if the disk hung, was never sent.
-    fn expire_pending_snapshots(&mut self) {
-        let timeout = 8 * self.config.election_ticks as u64;
-        let members = self.raw.raft.prs().iter();
-        let waiting = members.filter(|(_, progress)| progress.state == ProgressState::Snapshot).map(|(peer, _)| *peer);
-        let since = |peer| (peer, self.awaits_snapshot.get(&peer).copied().unwrap_or(self.now));
-        self.awaits_snapshot = waiting.map(since).collect();
-        let lost = self.awaits_snapshot.iter().filter(|(_, since)| self.now - **since > timeout).map(|(peer, _)| *peer);
-        lost.collect::<Vec<_>>().into_iter().for_each(|peer| self.fail_snapshot(peer));
-    }
-
-    fn fail_snapshot(&mut self, peer: u64) {
-        self.awaits_snapshot.remove(&peer);
-        self.raw.report_snapshot(peer, SnapshotStatus::Failure);
-    }
-
-    /// Starts a read round if the group can answer one. raft-rs silently drops reads while there is
-    /// no leader, or before the leader's first commit in its term.
-    fn send_reads(&mut self) {
-        let answerable = self.leader().is_some() && self.raw.raft.commit_to_current_term();
-        if answerable && let Some(context) = self.reads.next_round(self.now) {
-            self.raw.read_index(context);
-        }
-    }
-
-    fn on_read_state(&mut self, context: &[u8], index: u64) {
-        let Some((reads, requested_at)) = self.reads.answer(context) else { return };
-        if self.is_leader() && self.config.lease > Duration::ZERO {
-            let until = self.lease.until.max(requested_at + self.config.lease);
-            self.lease = Lease { term: self.term(), until, ..self.lease };
-        }
-        if !reads.is_empty() {
-            self.effects.push(Effect::ReadReady { reads, index });
-        }
-    }
-
-    /// Reports changes of leader, term, role or membership. Runs after every event, so it builds
-    /// the member lists only if something changed.
+    /// Reports a change of leader, term, role or membership. This runs after every event, so it builds the lists of
+    /// members only if something has changed.
     fn report_group_state(&mut self) {
-        let GroupState { leader, term, role, .. } = self.group_state;
-        let is_known = (leader, term, role) == (self.leader(), self.term(), Some(self.role()));
-        if is_known && self.group_state_members == self.conf_state {
+        let is_unchanged = self.reported_group.leader == self.leader()
+            && self.reported_group.term == self.term()
+            && self.reported_group.role == Some(self.role())
+            && self.reported_conf_state == self.conf_state;
+        if is_unchanged {
             return;
         }
-        self.group_state = self.current_group_state();
-        self.group_state_members = self.conf_state.clone();
-        self.effects.push(Effect::Changed(self.group_state.clone()));
+        self.reported_group = self.current_group_state();
+        self.reported_conf_state = self.conf_state.clone();
+        self.effects.push(Effect::Changed(self.reported_group.clone()));
     }
-}
-
-/// Whether an encoded message carries a snapshot. Only such messages can be so large that they must
-/// not delay heartbeats.
-pub fn is_snapshot(message: &[u8]) -> bool {
-    // The type is the first field, and protobuf omits it when it is 0.
-    message.starts_with(&[0x08, MessageType::MsgSnapshot as u8])
-}
-
-/// Whether an encoded message is a heartbeat, a vote, or the answer to one. A leader that cannot exchange these in time
-/// is replaced.
-pub fn is_leadership_message(message: &[u8]) -> bool {
-    let kinds = [
-        MessageType::MsgHeartbeat,
-        MessageType::MsgHeartbeatResponse,
-        MessageType::MsgRequestVote,
-        MessageType::MsgRequestVoteResponse,
-        MessageType::MsgRequestPreVote,
-        MessageType::MsgRequestPreVoteResponse,
-        MessageType::MsgTimeoutNow,
-    ];
-    kinds.into_iter().any(|kind| message.starts_with(&[0x08, kind as u8]))
-}
-
-/// Whether an encoded message carries entries or a new commit index.
-pub(crate) fn is_append(message: &[u8]) -> bool {
-    message.starts_with(&[0x08, MessageType::MsgAppend as u8])
 }
 
 fn raft_config(config: &CoreConfig, applied: u64) -> raft::Config {

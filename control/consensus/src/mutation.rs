@@ -4,6 +4,6 @@
 use std::cell::Cell;
 
 thread_local! {
-    /// Servers of this thread apply the changes of one joint membership change one after another instead of together.
+    /// If set, the servers on this thread apply the parts of a joint membership change one by one instead of together.
     pub static SKIPS_JOINT_QUORUM: Cell<bool> = const { Cell::new(false) };
 }

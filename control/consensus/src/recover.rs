@@ -9,8 +9,8 @@
 //! from the lost servers ignore anything older; without the gap they would ignore the recovered
 //! server until it had caught up with those indices.
 //!
-//! The index also grows with the time of the recovery. An operator may recover a second time, from another server that
-//! is left or from the same old copy of a disk, when clients have seen what the first attempt wrote.
+//! The index also grows with the time of the recovery. An operator may recover a second time, from another survivor or
+//! from the same old copy of a disk, after clients have seen what the first recovery wrote.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,19 +22,19 @@ use raft::eraftpb::{
     SnapshotMetadata,
 };
 
-use crate::api::{SnapshotWriter, StartError, StateMachine, StoreError};
+use crate::api::{SnapshotSerializer, StartError, StateMachine, StoreError};
 use crate::core::Position;
-use crate::raft::restore;
-use crate::store::states::StateFiles;
-use crate::store::{Base, DiskStore, Loaded, LogStore, SnapshotWrite, Write};
+use crate::start::restore_snapshot;
+use crate::store::snapshots::SnapshotFiles;
+use crate::store::{DiskStore, LogBase, LogStore, SnapshotWrite, StoredState, Write};
 
 /// Gap in the log's indices after a recovery; more than the lost servers can have committed without this one.
 const INDEX_GAP: u64 = 1 << 32;
-/// More than a cluster commits on average between two recoveries. Indices stay below 2^53, which JavaScript can count
-/// to.
+/// How fast a recovery's index grows with the time: faster than a cluster commits on average, but so slowly that
+/// indices stay below 2^53, the largest integer that JavaScript clients can represent.
 const ENTRIES_PER_SECOND_MAX: u64 = 1 << 14;
-/// The beginning of 2025 in Unix time, before which nobody recovered anything.
-const FIRST_RECOVERY: Duration = Duration::from_secs(1_735_689_600);
+/// The time from which that growth counts: the beginning of 2025, in Unix time.
+const RECOVERY_EPOCH: Duration = Duration::from_secs(1_735_689_600);
 
 /// The result of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,62 +50,70 @@ pub enum RecoverError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
-    State(#[from] StartError),
+    Replay(#[from] StartError),
     #[error("the log is empty: this server never belonged to a cluster, so there is nothing to recover")]
     Empty,
     #[error("the log is inconsistent ({reason}); choose another surviving server")]
-    Contradiction { reason: &'static str },
+    Inconsistent { reason: &'static str },
 }
 
 /// Makes the server with this id the only voter. The server must not be running. `freeze` turns the
-/// replayed `machine` into a state to write out, as of the index passed to it. `now` is the time since 1970.
+/// replayed `machine` into a snapshot as of the index passed to it. `now` is the time since 1970.
 pub fn recover<M: StateMachine>(
     data_dir: &Path,
     id: u64,
     now: Duration,
     mut machine: M,
-    freeze: impl FnOnce(M, u64) -> SnapshotWriter,
+    freeze: impl FnOnce(M, u64) -> SnapshotSerializer,
 ) -> Result<Recovered, RecoverError> {
     let mut store = DiskStore::open(data_dir, id)?;
-    let loaded = store.load()?;
-    if loaded.is_new() {
+    let stored = store.load()?;
+    if stored.is_new() {
         return Err(RecoverError::Empty);
     }
-    if let Some(reason) = loaded.inconsistency() {
-        return Err(RecoverError::Contradiction { reason });
+    if let Some(reason) = stored.inconsistency() {
+        return Err(RecoverError::Inconsistent { reason });
     }
-    let states = StateFiles::open(data_dir)?;
-    replay(&loaded, &states, &mut machine)?;
-    let last = loaded.base.index + loaded.entries.len() as u64;
-    let at = Position { index: recovery_index(last, now), term: loaded.hard_state.term + 1 };
-    let data = states.write_once(at, &freeze(machine, at.index))?;
-    store.write(single_voter_write(id, at, data))?;
+
+    // Rebuild the newest state that this server can know.
+    let snapshots = SnapshotFiles::open(data_dir)?;
+    replay(&stored, &snapshots, &mut machine)?;
+
+    // Make that state the snapshot of a new group in a new term. The file comes first, so a crash in between leaves the
+    // old log in effect.
+    let at = Position { index: recovery_index(stored.last_index(), now), term: stored.hard_state.term + 1 };
+    let placeholder = snapshots.write(at, &freeze(machine, at.index))?;
+    store.write(single_voter_write(id, at, placeholder))?;
     store.sync()?;
-    states.clear_data_lost()?;
-    let removed = members(&loaded).into_iter().filter(|member| *member != id).collect();
+    snapshots.clear_data_lost()?;
+
+    let removed = final_members(&stored).into_iter().filter(|member| *member != id).collect();
     Ok(Recovered { removed, index: at.index })
 }
 
-/// An index that no client has seen, neither of the lost servers nor of an earlier recovery.
-fn recovery_index(last: u64, now: Duration) -> u64 {
-    last.max(now.saturating_sub(FIRST_RECOVERY).as_secs() * ENTRIES_PER_SECOND_MAX) + INDEX_GAP
+/// An index that no client has seen, neither from the lost servers nor from an earlier recovery.
+fn recovery_index(last_index: u64, now: Duration) -> u64 {
+    let index_by_time = now.saturating_sub(RECOVERY_EPOCH).as_secs() * ENTRIES_PER_SECOND_MAX;
+    last_index.max(index_by_time) + INDEX_GAP
 }
 
 /// Applies the snapshot and every command in the log, whether or not the group had committed it.
-fn replay(loaded: &Loaded, states: &StateFiles, machine: &mut dyn StateMachine) -> Result<(), StartError> {
-    if let Some(snapshot) = &loaded.snapshot {
-        restore(states, snapshot.get_metadata().into(), machine)?;
+fn replay(stored: &StoredState, snapshots: &SnapshotFiles, machine: &mut dyn StateMachine) -> Result<(), StartError> {
+    if let Some(snapshot) = &stored.snapshot {
+        restore_snapshot(snapshots, snapshot.get_metadata().into(), machine)?;
     }
-    let is_command = |entry: &&Entry| entry.entry_type == EntryType::EntryNormal as i32 && !entry.data.is_empty();
-    for entry in after_snapshot(loaded).filter(is_command) {
-        machine.apply(entry.index, &entry.data);
+    for entry in entries_after_snapshot(stored) {
+        let is_command = entry.entry_type == EntryType::EntryNormal as i32 && !entry.data.is_empty();
+        if is_command {
+            machine.apply(entry.index, &entry.data);
+        }
     }
     Ok(())
 }
 
-fn after_snapshot(loaded: &Loaded) -> impl Iterator<Item = &Entry> {
-    let index = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.get_metadata().index);
-    loaded.entries.iter().filter(move |entry| entry.index > index)
+fn entries_after_snapshot(stored: &StoredState) -> impl Iterator<Item = &Entry> {
+    let index = stored.snapshot_index();
+    stored.entries.iter().filter(move |entry| entry.index > index)
 }
 
 /// A write that makes this server the only member of the group, starting at `at`.
@@ -116,17 +124,17 @@ fn single_voter_write(id: u64, at: Position, data: Vec<u8>) -> Write {
     Write {
         id: 0,
         hard_state: Some(HardState { term, vote: id, commit: index }),
-        snapshot: Some(SnapshotWrite { snapshot, base: Base { index, term }, replaces_log: true }),
+        snapshot: Some(SnapshotWrite { snapshot, base: LogBase { index, term }, replaces_log: true }),
         entries: Vec::new(),
     }
 }
 
 /// All voters and learners after every membership change in the log has taken effect.
-fn members(loaded: &Loaded) -> BTreeSet<u64> {
-    let state = loaded.snapshot.as_ref().map(|snapshot| snapshot.get_metadata().get_conf_state().clone());
-    let ConfState { voters, learners, learners_next, .. } = state.unwrap_or_default();
+fn final_members(stored: &StoredState) -> BTreeSet<u64> {
+    let conf_state = stored.snapshot.as_ref().map(|snapshot| snapshot.get_metadata().get_conf_state().clone());
+    let ConfState { voters, learners, learners_next, .. } = conf_state.unwrap_or_default();
     let mut members: BTreeSet<u64> = voters.into_iter().chain(learners).chain(learners_next).collect();
-    for change in after_snapshot(loaded).filter_map(changes).flatten() {
+    for change in entries_after_snapshot(stored).filter_map(membership_changes).flatten() {
         match ConfChangeType::from_i32(change.change_type) {
             Some(ConfChangeType::AddNode | ConfChangeType::AddLearnerNode) => members.insert(change.node_id),
             Some(ConfChangeType::RemoveNode) | None => members.remove(&change.node_id),
@@ -137,7 +145,7 @@ fn members(loaded: &Loaded) -> BTreeSet<u64> {
 
 /// The membership changes of an entry, or `None` if it has none. An empty list completes the
 /// previous joint change.
-fn changes(entry: &Entry) -> Option<Vec<ConfChangeSingle>> {
+fn membership_changes(entry: &Entry) -> Option<Vec<ConfChangeSingle>> {
     match EntryType::from_i32(entry.entry_type) {
         Some(EntryType::EntryConfChange) => {
             let change = ConfChange::decode(entry.data.as_slice()).ok()?;
@@ -167,32 +175,32 @@ mod tests {
             Vec::new()
         }
 
-        fn snapshot(&self) -> SnapshotWriter {
+        fn snapshot(&self) -> SnapshotSerializer {
             let text = self.0.clone();
             Box::new(move |to| to.write_all(&text))
         }
 
-        fn restore(&mut self, _index: u64, state: &mut dyn Read) -> Result<(), RestoreError> {
+        fn restore(&mut self, _index: u64, snapshot: &mut dyn Read) -> Result<(), RestoreError> {
             self.0.clear();
-            state.read_to_end(&mut self.0).map(drop).map_err(|error| RestoreError { reason: error.to_string() })
+            snapshot.read_to_end(&mut self.0).map(drop).map_err(|error| RestoreError { reason: error.to_string() })
         }
     }
 
     fn recover_text(directory: &Path) -> Result<Recovered, RecoverError> {
-        recover(directory, 2, FIRST_RECOVERY, Text::default(), |text, _| text.snapshot())
+        recover(directory, 2, RECOVERY_EPOCH, Text::default(), |text, _| text.snapshot())
     }
 
-    /// Creates the disk of server 2, founded with servers 1 and 3, with further log `entries`.
-    fn founded(directory: &Path, entries: Vec<Entry>) {
+    /// Creates the disk of server 2, in a group with servers 1 and 3, with further log `entries`.
+    fn bootstrap_disk(directory: &Path, entries: Vec<Entry>) {
         let mut store = DiskStore::open(directory, 2).unwrap();
-        let state = Text(b"state".to_vec()).snapshot();
-        let data = StateFiles::open(directory).unwrap().write_out(GENESIS, &state).unwrap();
+        let serializer = Text(b"state".to_vec()).snapshot();
+        let data = SnapshotFiles::open(directory).unwrap().write(GENESIS, &serializer).unwrap();
         store.write(genesis(&[1, 2, 3], data)).unwrap();
         store.write(Write { id: 1, entries, ..Write::default() }).unwrap();
         store.sync().unwrap();
     }
 
-    fn changing(index: u64, changes: &[(ConfChangeType, u64)]) -> Entry {
+    fn membership_entry(index: u64, changes: &[(ConfChangeType, u64)]) -> Entry {
         let single = |(change_type, node_id): &(ConfChangeType, u64)| ConfChangeSingle {
             change_type: *change_type as i32,
             node_id: *node_id,
@@ -205,15 +213,15 @@ mod tests {
     #[test]
     fn one_of_three_is_the_only_voter_afterwards_and_keeps_what_it_knew() {
         let dir = tempfile::tempdir().unwrap();
-        let learner = changing(2, &[(ConfChangeType::AddLearnerNode, 4)]);
+        let learner = membership_entry(2, &[(ConfChangeType::AddLearnerNode, 4)]);
         let command = Entry { index: 3, term: 1, data: b", and more".to_vec(), ..Entry::default() };
-        founded(dir.path(), vec![learner, command]);
+        bootstrap_disk(dir.path(), vec![learner, command]);
         let recovered = recover_text(dir.path()).unwrap();
         assert_eq!(recovered, Recovered { removed: vec![1, 3, 4], index: INDEX_GAP + 3 });
-        let loaded = DiskStore::open(dir.path(), 2).unwrap().load().unwrap();
-        assert_eq!((loaded.inconsistency(), members(&loaded)), (None, BTreeSet::from([2])));
+        let stored = DiskStore::open(dir.path(), 2).unwrap().load().unwrap();
+        assert_eq!((stored.inconsistency(), final_members(&stored)), (None, BTreeSet::from([2])));
         let mut text = Text::default();
-        replay(&loaded, &StateFiles::open(dir.path()).unwrap(), &mut text).unwrap();
+        replay(&stored, &SnapshotFiles::open(dir.path()).unwrap(), &mut text).unwrap();
         assert_eq!(text.0, b"state, and more");
     }
 
@@ -221,9 +229,12 @@ mod tests {
     #[test]
     fn a_change_that_was_under_way_is_ended() {
         let dir = tempfile::tempdir().unwrap();
-        founded(dir.path(), vec![changing(2, &[(ConfChangeType::RemoveNode, 3), (ConfChangeType::AddNode, 4)])]);
+        bootstrap_disk(
+            dir.path(),
+            vec![membership_entry(2, &[(ConfChangeType::RemoveNode, 3), (ConfChangeType::AddNode, 4)])],
+        );
         assert_eq!(recover_text(dir.path()).unwrap().removed, [1, 4]);
-        let loaded = DiskStore::open(dir.path(), 2).unwrap().load().unwrap();
+        let stored = DiskStore::open(dir.path(), 2).unwrap().load().unwrap();
         let config = crate::CoreConfig {
             id: 2,
             seed: 1,
@@ -233,9 +244,9 @@ mod tests {
             trailing: 100,
             log_bytes_max: 1 << 20,
             lease: Duration::ZERO,
-            state_bytes: <[u8]>::len,
+            snapshot_bytes: <[u8]>::len,
         };
-        let mut core = crate::Core::new(config, loaded).unwrap();
+        let mut core = crate::Core::new(config, stored).unwrap();
         for _ in 0..100 {
             core.tick();
             for effect in core.take_effects() {
@@ -253,13 +264,13 @@ mod tests {
     fn a_second_recovery_starts_beyond_the_indices_of_the_first() {
         let [first, second] = [0, 3600].map(|later| {
             let dir = tempfile::tempdir().unwrap();
-            founded(dir.path(), Vec::new());
-            let now = FIRST_RECOVERY + Duration::from_secs(later);
+            bootstrap_disk(dir.path(), Vec::new());
+            let now = RECOVERY_EPOCH + Duration::from_secs(later);
             recover(dir.path(), 2, now, Text::default(), |text, _| text.snapshot()).unwrap().index
         });
         assert!(second > first + 1000 * 3600, "{first} {second}");
         assert_eq!(
-            recovery_index(first + (1 << 40), FIRST_RECOVERY),
+            recovery_index(first + (1 << 40), RECOVERY_EPOCH),
             first + (1 << 40) + INDEX_GAP,
             "however much was written"
         );

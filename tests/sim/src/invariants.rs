@@ -5,7 +5,7 @@ mod leader_completeness;
 mod log_matching;
 mod state_machine_safety;
 
-use consensus::Applied;
+use consensus::CommittedEntry;
 
 use crate::Violation;
 use crate::clients::oracle::Oracle;
@@ -25,7 +25,7 @@ impl Invariants {
         self.completeness.check(node, oracle)
     }
 
-    pub fn on_apply(&mut self, server: u64, entries: &[Applied]) -> Result<(), Violation> {
+    pub fn on_apply(&mut self, server: u64, entries: &[CommittedEntry]) -> Result<(), Violation> {
         entries.iter().try_for_each(|entry| self.machines.check(server, entry))
     }
 

@@ -181,6 +181,6 @@ fn config(id: u64, seed: u64, lease: Duration) -> CoreConfig {
         trailing: 20,
         log_bytes_max: 16 << 10,
         lease,
-        state_bytes: <[u8]>::len,
+        snapshot_bytes: <[u8]>::len,
     }
 }

@@ -8,7 +8,7 @@ use cluster_state::{
     BootstrapRecord, CatalogImage, CertificateAuthority, Command, Envelope, FEATURE_LEVEL, KvChange, NodePool,
     PoolChange, Refusal,
 };
-use consensus::{Applied, Payload};
+use consensus::{CommittedEntry, Payload};
 use model::{Eligibility, Epoch, Index, Node, NodeId, NodeResources, NodeStatus, Timestamp};
 
 use crate::Violation;
@@ -111,7 +111,7 @@ impl SimStateMachine {
         Ok(SimStateMachine { index: *index, commands, catalog, knows })
     }
 
-    pub fn apply(&mut self, entry: &Applied, bug: InjectedBug) -> Result<(), Violation> {
+    pub fn apply(&mut self, entry: &CommittedEntry, bug: InjectedBug) -> Result<(), Violation> {
         self.index = entry.index;
         let Payload::Command(data) = &entry.payload else { return Ok(()) };
         self.commands.extend(command(data));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster_state::store::lock::LockChange;
 use cluster_state::{Command, FEATURE_LEVEL};
-use consensus::{Applied, Effect, GroupState, MembershipChange};
+use consensus::{CommittedEntry, Effect, GroupState, MembershipChange};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -520,7 +520,7 @@ impl World {
         }
     }
 
-    fn apply(&mut self, server: u64, entries: &[Applied]) -> Outcome {
+    fn apply(&mut self, server: u64, entries: &[CommittedEntry]) -> Outcome {
         self.invariants.on_apply(server, entries)?;
         for entry in entries {
             let mutation = self.plan.mutation;
@@ -541,7 +541,7 @@ impl World {
         self.answer_reads(server)
     }
 
-    fn acknowledge(&mut self, server: u64, entry: &Applied) -> Outcome {
+    fn acknowledge(&mut self, server: u64, entry: &CommittedEntry) -> Outcome {
         let waiting = self.waiting.remove(&(server, entry.index));
         let running = self.nodes[server as usize - 1].running.as_ref();
         if let (Some((term, command)), Some(running)) = (waiting, running)

@@ -1,4 +1,4 @@
-//! Who belongs to the group: which changes of it a leader may propose, and what a committed one does.
+//! The membership of the group: which changes a leader may propose, and what happens when one is committed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,35 +26,35 @@ impl Core {
         self.check_changes(changes).map(drop)
     }
 
-    /// All members, including this server. A tick is this long.
+    /// All members, including this server. `tick` is the length of a tick.
     pub fn peers(&self, tick: Duration) -> Vec<PeerState> {
-        let members = sorted(&[voters(&self.conf_state), learners(&self.conf_state)].concat());
-        let matched = |id| match self.raw.raft.prs().get(id) {
-            _ if id == self.config.id => self.last_index(),
-            progress => progress.map_or(0, |progress| progress.matched),
-        };
-        let state = |id: u64| PeerState {
-            id,
-            is_voter: self.conf_state.voters.contains(&id),
-            matched: matched(id),
-            last_term: self.raw.store().term(matched(id)).unwrap_or_default(),
-            is_active: self.is_active(id),
-            silent: if id == self.config.id {
-                Some(Duration::ZERO)
-            } else {
-                self.last_contact
-                    .get(&id)
-                    .map(|last_contact| tick * u32::try_from(self.now - last_contact).unwrap_or(u32::MAX))
-            },
-        };
-        members.into_iter().map(state).collect()
+        let members = sorted_union(&voters(&self.conf_state), &learners(&self.conf_state));
+        members.into_iter().map(|id| self.peer_state(id, tick)).collect()
     }
 
+    fn peer_state(&self, id: u64, tick: Duration) -> PeerState {
+        let matched = if id == self.config.id { self.last_index() } else { self.matched_index(id) };
+        PeerState {
+            id,
+            is_voter: self.conf_state.voters.contains(&id),
+            matched,
+            last_term: self.raw.store().term(matched).unwrap_or_default(),
+            is_active: self.is_active(id),
+            silent: self.ticks_since_contact(id).map(|ticks| tick * u32::try_from(ticks).unwrap_or(u32::MAX)),
+        }
+    }
+
+    /// Whether a change has been proposed but not applied, or a joint change has not been completed.
+    pub(super) fn is_membership_changing(&self) -> bool {
+        self.raw.raft.has_pending_conf() || !self.conf_state.voters_outgoing.is_empty()
+    }
+
+    /// Returns the changes in the form of raft-rs, if they may be proposed now.
     fn check_changes(&self, changes: &[MembershipChange]) -> Result<Vec<ConfChangeSingle>, ChangeError> {
         if !self.is_leader() {
             return Err(ChangeError::NotLeader { leader: self.leader() });
         }
-        if self.raw.raft.has_pending_conf() || !self.conf_state.voters_outgoing.is_empty() {
+        if self.is_membership_changing() {
             return Err(ChangeError::Busy);
         }
         let servers: BTreeSet<u64> = changes.iter().map(MembershipChange::server).collect();
@@ -79,15 +79,17 @@ impl Core {
         if id == 0 {
             return Err(ChangeError::Refused { reason: "0 is not a valid server id" });
         }
-        if self.raw.raft.prs().get(id).is_some() {
+        if self.is_member(id) {
             return Err(ChangeError::Refused { reason: "the server is already a member" });
         }
         Ok(ConfChangeType::AddLearnerNode)
     }
 
     fn check_promote(&self, id: u64) -> Result<ConfChangeType, ChangeError> {
-        let progress = self.raw.raft.prs().get(id).filter(|_| self.conf_state.learners.contains(&id));
-        let matched = progress.ok_or(ChangeError::Refused { reason: "only a learner can be promoted" })?.matched;
+        if !self.is_member(id) || !self.conf_state.learners.contains(&id) {
+            return Err(ChangeError::Refused { reason: "only a learner can be promoted" });
+        }
+        let matched = self.matched_index(id);
         let behind = self.last_index().saturating_sub(matched);
         if matched == 0 || behind > PROMOTION_LAG_MAX {
             return Err(ChangeError::NotCaughtUp { id, behind });
@@ -96,7 +98,7 @@ impl Core {
     }
 
     fn check_remove(&self, id: u64) -> Result<ConfChangeType, ChangeError> {
-        if self.raw.raft.prs().get(id).is_none() {
+        if !self.is_member(id) {
             return Err(ChangeError::Refused { reason: "the server is not a member" });
         }
         if id == self.config.id {
@@ -107,16 +109,19 @@ impl Core {
 
     /// Rejects the removal of a voter if too few of the remaining voters are reachable to form a majority.
     fn check_majority(&self, changes: &[MembershipChange]) -> Result<(), ChangeError> {
-        let mut after: BTreeSet<u64> = self.conf_state.voters.iter().copied().collect();
-        let mut loses_one = false;
+        let mut voters_after: BTreeSet<u64> = self.conf_state.voters.iter().copied().collect();
+        let mut removes_voter = false;
         for change in changes {
             match change {
-                MembershipChange::Promote(id) => drop(after.insert(*id)),
-                MembershipChange::Remove(id) => loses_one |= after.remove(id),
+                MembershipChange::Promote(id) => {
+                    voters_after.insert(*id);
+                }
+                MembershipChange::Remove(id) => removes_voter |= voters_after.remove(id),
                 MembershipChange::AddLearner(_) => {}
             }
         }
-        if loses_one && after.iter().filter(|voter| self.is_active(**voter)).count() <= after.len() / 2 {
+        let reachable = voters_after.iter().filter(|voter| self.is_active(**voter)).count();
+        if removes_voter && reachable <= voters_after.len() / 2 {
             return Err(ChangeError::Refused {
                 reason: "too few of the other voters are reachable to form a quorum; bring one of them back first",
             });
@@ -124,16 +129,21 @@ impl Core {
         Ok(())
     }
 
+    /// Whether a member was heard from within two election timeouts.
     pub(super) fn is_active(&self, id: u64) -> bool {
-        let timeout = 2 * self.config.election_ticks as u64;
-        id == self.config.id
-            || self.last_contact.get(&id).is_some_and(|last_contact| self.now - last_contact <= timeout)
+        self.ticks_since_contact(id).is_some_and(|ticks| ticks <= 2 * self.election_timeout())
     }
 
-    pub(super) fn change_membership(&mut self, index: u64, change: Option<ConfChangeV2>) -> Payload {
-        let Some(change) = change else {
-            return self.halt(format!("failed to decode the membership change at log entry {index}"));
-        };
+    /// `None` if the member has not been heard from since this server started.
+    fn ticks_since_contact(&self, id: u64) -> Option<u64> {
+        if id == self.config.id {
+            return Some(0);
+        }
+        self.last_contact.get(&id).map(|last_contact| self.now - last_contact)
+    }
+
+    /// Applies a committed membership change.
+    pub(super) fn apply_membership_change(&mut self, change: ConfChangeV2) -> Payload {
         // Whether a change is possible depends only on the membership before it, so all servers
         // reject the same ones.
         for step in in_steps(change) {
@@ -149,51 +159,55 @@ impl Core {
     /// is in progress; raft-rs would let it keep leading, reject every command, and panic when
     /// older entries are committed.
     fn step_down_if_removed(&mut self) {
-        if self.is_leader() && self.raw.raft.prs().get(self.config.id).is_none() {
+        if self.is_leader() && !self.is_member(self.config.id) {
             self.transfer_to_best_voter();
             self.raw.raft.become_follower(self.term(), 0);
         }
     }
 }
 
-pub(super) fn raft_v2(change: ConfChange) -> ConfChangeV2 {
+/// Converts a change of a single server to the form that joint changes have.
+pub(super) fn to_conf_change_v2(change: ConfChange) -> ConfChangeV2 {
     let single = ConfChangeSingle { change_type: change.change_type, node_id: change.node_id };
     ConfChangeV2 { changes: vec![single], ..ConfChangeV2::default() }
 }
 
-/// The membership changes that are applied as one step.
+/// A change is applied as a whole.
 #[cfg(not(debug_assertions))]
 fn in_steps(change: ConfChangeV2) -> [ConfChangeV2; 1] {
     [change]
 }
 
-/// May contain a deliberate bug for the simulator to find: each change is applied on its own instead of by joint
-/// consensus, so that majorities before and after need not share a server.
+/// A change is applied as a whole, unless the simulator has switched on a deliberate bug. Then each part is applied on
+/// its own instead of by joint consensus, so that the majorities before and after need not share a server.
 #[cfg(debug_assertions)]
 fn in_steps(change: ConfChangeV2) -> Vec<ConfChangeV2> {
-    let alone = |single| ConfChangeV2 { changes: vec![single], ..ConfChangeV2::default() };
-    if crate::mutation::SKIPS_JOINT_QUORUM.get() {
-        change.changes.into_iter().map(alone).collect()
-    } else {
-        vec![change]
+    if !crate::mutation::SKIPS_JOINT_QUORUM.get() {
+        return vec![change];
     }
+    let parts = change.changes.into_iter();
+    parts.map(|part| ConfChangeV2 { changes: vec![part], ..ConfChangeV2::default() }).collect()
 }
 
-pub(super) fn voters(state: &ConfState) -> Vec<u64> {
-    sorted(&[&state.voters[..], &state.voters_outgoing[..]].concat())
+/// All servers whose votes count. During a joint change, these are the voters before and after it.
+pub(super) fn voters(conf_state: &ConfState) -> Vec<u64> {
+    sorted_union(&conf_state.voters, &conf_state.voters_outgoing)
 }
 
-pub(super) fn is_voter(state: &ConfState, id: u64) -> bool {
-    state.voters.contains(&id) || state.voters_outgoing.contains(&id)
+pub(super) fn is_voter(conf_state: &ConfState, id: u64) -> bool {
+    conf_state.voters.contains(&id) || conf_state.voters_outgoing.contains(&id)
 }
 
-pub(super) fn learners(state: &ConfState) -> Vec<u64> {
-    let voters = voters(state);
-    let ids = [&state.learners[..], &state.learners_next[..]].concat();
-    sorted(&ids).into_iter().filter(|id| !voters.contains(id)).collect()
+/// All members whose votes do not count.
+pub(super) fn learners(conf_state: &ConfState) -> Vec<u64> {
+    let mut learners = sorted_union(&conf_state.learners, &conf_state.learners_next);
+    learners.retain(|id| !is_voter(conf_state, *id));
+    learners
 }
 
-fn sorted(ids: &[u64]) -> Vec<u64> {
-    let ids: BTreeSet<u64> = ids.iter().copied().collect();
-    ids.into_iter().collect()
+fn sorted_union(first: &[u64], second: &[u64]) -> Vec<u64> {
+    let mut ids = [first, second].concat();
+    ids.sort_unstable();
+    ids.dedup();
+    ids
 }

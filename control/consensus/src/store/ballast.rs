@@ -6,7 +6,7 @@ use std::path::Path;
 
 use nix::fcntl::posix_fallocate;
 
-use super::files;
+use super::files::{self, KeepFree};
 
 const NAME: &str = "raft.ballast";
 /// Enough for a new journal segment and for moving an old one into the database.
@@ -15,15 +15,25 @@ const BYTES: usize = 8 << 20;
 /// Deletes the ballast if the disk is full, and creates it if there is plenty of space. A server works without it, so
 /// failures are only logged.
 pub(super) fn adjust(directory: &Path) {
-    let path = directory.join(NAME);
-    if !files::has_space(directory, 0, 1) {
+    let is_disk_full = !files::has_space(directory, 0, KeepFree::Reserve);
+    if is_disk_full {
         files::remove_where(directory, |name| name == NAME);
-    } else if !fs::metadata(&path).is_ok_and(|file| file.len() > 0) && files::has_space(directory, 8 * BYTES, 2) {
-        let created = File::create(&path).and_then(|file| Ok(posix_fallocate(&file, 0, BYTES as _)?));
-        if let Err(error) = created {
-            tracing::warn!(path = %path.display(), %error, "failed to reserve space for starting on a full disk");
-        }
+        return;
     }
+    let path = directory.join(NAME);
+    let exists = fs::metadata(&path).is_ok_and(|file| file.len() > 0);
+    if !exists
+        && files::has_space(directory, 8 * BYTES, KeepFree::DoubleReserve)
+        && let Err(error) = allocate(&path)
+    {
+        tracing::warn!(path = %path.display(), %error, "failed to reserve space for starting on a full disk");
+    }
+}
+
+/// Allocates real blocks, because a sparse file would hold no space.
+fn allocate(path: &Path) -> std::io::Result<()> {
+    let file = File::create(path)?;
+    Ok(posix_fallocate(&file, 0, BYTES as _)?)
 }
 
 #[cfg(test)]

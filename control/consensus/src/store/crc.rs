@@ -10,8 +10,8 @@ pub(super) fn seal(key: &[u8], value: &[u8]) -> Vec<u8> {
 
 /// Returns the value, or `None` if the record was not sealed under this key.
 pub(super) fn open<'a>(key: &[u8], record: &'a [u8]) -> Option<&'a [u8]> {
-    let (sum, value) = record.split_first_chunk::<4>()?;
-    (u32::from_le_bytes(*sum) == checksum(key, value)).then_some(value)
+    let (stored_checksum, value) = record.split_first_chunk::<4>()?;
+    (u32::from_le_bytes(*stored_checksum) == checksum(key, value)).then_some(value)
 }
 
 fn checksum(key: &[u8], value: &[u8]) -> u32 {

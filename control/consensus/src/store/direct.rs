@@ -1,7 +1,8 @@
 //! A file whose writes are on disk when they return.
 //!
-//! They bypass the page cache where the file system allows it (`O_DIRECT | O_DSYNC`, open(2)). Disks that can then need no
-//! flush of their whole cache, and nothing but the given sectors is written: the page cache would write whole pages.
+//! Writes bypass the page cache where the file system allows it (`O_DIRECT | O_DSYNC`, see open(2)). Only the given
+//! sectors are then written, whereas the page cache writes whole pages, and a disk that supports forced unit access
+//! need not flush its whole cache.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -17,7 +18,9 @@ const PAGE: usize = 4096;
 
 #[derive(Debug)]
 pub(super) struct DirectFile {
+    /// The file through the page cache, for reads and as the fallback for writes.
     cached: File,
+    /// The same file with `O_DIRECT`, if the file system supports that.
     direct: Option<File>,
     /// Set once the kernel has refused a direct write, as it does if the disk's sectors are larger than what is
     /// written.
@@ -27,10 +30,8 @@ pub(super) struct DirectFile {
 impl DirectFile {
     /// Opens or creates the file.
     pub fn open(path: &Path) -> io::Result<DirectFile> {
-        let open = |flags: OFlag| {
-            OpenOptions::new().read(true).write(true).create(true).truncate(false).custom_flags(flags.bits()).open(path)
-        };
-        let (cached, direct) = (open(OFlag::O_DSYNC)?, open(OFlag::O_DSYNC | OFlag::O_DIRECT).ok());
+        let cached = open_with(path, OFlag::O_DSYNC)?;
+        let direct = open_with(path, OFlag::O_DSYNC | OFlag::O_DIRECT).ok();
         Ok(DirectFile { cached, direct, is_refused: AtomicBool::new(false) })
     }
 }
@@ -55,24 +56,32 @@ impl StorageBackend for DirectFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        if let Some(direct) = self.direct.as_ref().filter(|_| !self.is_refused.load(Ordering::Relaxed)) {
+        if let Some(direct) = &self.direct
+            && !self.is_refused.load(Ordering::Relaxed)
+        {
             match write_aligned(direct, offset, data) {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                     self.is_refused.store(true, Ordering::Relaxed)
                 }
-                written => return written,
+                result => return result,
             }
         }
         self.cached.write_all_at(data, offset)
     }
 }
 
+fn open_with(path: &Path, flags: OFlag) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).custom_flags(flags.bits()).open(path)
+}
+
+/// Copies the data to a page boundary in memory, as `O_DIRECT` requires, and writes it from there.
 fn write_aligned(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
+    // The capacity suffices for any padding, so the buffer does not move.
     let mut buffer = Vec::<u8>::with_capacity(PAGE + data.len());
-    let begin = buffer.as_ptr().addr().wrapping_neg() % PAGE;
-    buffer.resize(begin, 0);
+    let padding = buffer.as_ptr().addr().wrapping_neg() % PAGE;
+    buffer.resize(padding, 0);
     buffer.extend_from_slice(data);
-    file.write_all_at(&buffer[begin..], offset)
+    file.write_all_at(&buffer[padding..], offset)
 }
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! File operations of the store: atomic replacement (write a temporary file, fsync, rename, fsync
-//! the directory), snapshot names, and free space.
+//! File operations of the store: atomic replacement, the names of snapshot files, and checks for free space.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::Write as _;
@@ -12,30 +11,43 @@ use super::crc;
 use crate::api::StoreError;
 use crate::core::Position;
 
-/// Free space to keep on the disk; on a small disk, a sixteenth of it. If the disk fills up during a database
-/// write, the database is unusable until the server restarts, so no write starts without this reserve.
+/// The disk reserve: free space that the log leaves untouched. On a small disk it is a sixteenth of the disk instead.
+/// If the disk fills up during a database write, the database is unusable until the server restarts.
 const RESERVE_BYTES: u64 = 64 << 20;
-const SNAPSHOT: &str = "snapshot-";
+const SNAPSHOT_PREFIX: &str = "snapshot-";
 
-/// Creates the directory if necessary and restricts it to its owner, even if it already exists: the
-/// log and the states contain secrets of jobs.
-pub(super) fn make_private(directory: &Path) -> Result<(), StoreError> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    made.and_then(|()| fs::set_permissions(directory, Permissions::from_mode(0o700))).map_err(io("create", directory))
+/// How much of the disk has to stay free after a write.
+#[derive(Clone, Copy)]
+pub(super) enum KeepFree {
+    /// For elections, without which there are no consistent reads.
+    Nothing,
+    /// For the log.
+    Reserve,
+    /// For snapshots and the ballast, so that the log can still grow when they no longer fit.
+    DoubleReserve,
 }
 
-/// Replaces `path` atomically: after a crash it has the old or the new content, never a mixture.
+/// Creates the directory if necessary and restricts it to its owner, even if it already exists: the
+/// log and the snapshots contain secrets of jobs.
+pub(super) fn make_private(directory: &Path) -> Result<(), StoreError> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(io_error("create", directory))?;
+    fs::set_permissions(directory, Permissions::from_mode(0o700)).map_err(io_error("create", directory))
+}
+
+/// Replaces `path` atomically: after a crash it has the old or the new content, never a mixture. The content is stored
+/// with a checksum.
 pub(super) fn replace(path: &Path, content: &[u8]) -> Result<(), StoreError> {
-    // Every file has a temporary one of its own, because several threads write.
-    let temporary = path.with_added_extension("tmp");
-    let write = || {
-        let mut file = File::create(&temporary)?;
-        file.write_all(&crc::seal(b"", content))?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    write().map_err(io("write", path))?;
+    write_and_rename(path, &crc::seal(b"", content)).map_err(io_error("write", path))?;
     sync_parent(path)
+}
+
+fn write_and_rename(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    // Each file has a temporary name of its own, because several threads write to the directory.
+    let temporary = path.with_added_extension("tmp");
+    let mut file = File::create(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)
 }
 
 /// Reads a file written by [`replace`]; `None` if it does not exist.
@@ -43,7 +55,7 @@ pub(super) fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     let sealed = match fs::read(path) {
         Ok(sealed) => sealed,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io("read", path)(error)),
+        Err(error) => return Err(io_error("read", path)(error)),
     };
     match crc::open(b"", &sealed) {
         Some(content) => Ok(Some(content.to_vec())),
@@ -54,10 +66,11 @@ pub(super) fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
 /// Syncs the parent directory, without which a new file name may not survive a crash.
 pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
     let parent = path.parent().unwrap_or(Path::new("."));
-    File::open(parent).and_then(|directory| directory.sync_all()).map_err(io("sync", parent))
+    File::open(parent).and_then(|directory| directory.sync_all()).map_err(io_error("sync", parent))
 }
 
-pub(super) fn io(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> StoreError {
+/// Converts an IO error, for use with `map_err`.
+pub(super) fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> StoreError {
     let path = path.to_owned();
     move |source| StoreError::Io { operation, path, source }
 }
@@ -65,31 +78,41 @@ pub(super) fn io(operation: &'static str, path: &Path) -> impl FnOnce(std::io::E
 /// The path of the snapshot at this position. Every snapshot has its own name, so a new one never
 /// overwrites the one the log still refers to. Names sort by age.
 pub(super) fn snapshot_path(directory: &Path, at: Position) -> PathBuf {
-    directory.join(format!("{SNAPSHOT}{:016x}-{:016x}", at.term, at.index))
+    directory.join(format!("{SNAPSHOT_PREFIX}{:016x}-{:016x}", at.term, at.index))
 }
 
 /// Removes snapshots older than `at`. A newer one, which the log does not refer to yet, stays.
 pub(super) fn remove_older_snapshots(directory: &Path, at: Position) {
     let current = snapshot_path(directory, at);
     let current = current.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    remove_where(directory, |name| name.starts_with(SNAPSHOT) && name < current);
+    remove_where(directory, |name| name.starts_with(SNAPSHOT_PREFIX) && name < current);
 }
 
-/// Removes files by name. A failure only wastes space, so it is logged and not returned.
-pub(super) fn remove_where(directory: &Path, is_old: impl Fn(&str) -> bool) {
+/// Removes the files whose names match. A failure only wastes space, so it is logged and not returned.
+pub(super) fn remove_where(directory: &Path, matches: impl Fn(&str) -> bool) {
     let Ok(listing) = fs::read_dir(directory) else { return };
-    let old = listing.flatten().filter(|entry| entry.file_name().to_str().is_some_and(&is_old));
-    for path in old.map(|entry| entry.path()) {
+    for entry in listing.flatten() {
+        if !entry.file_name().to_str().is_some_and(&matches) {
+            continue;
+        }
+        let path = entry.path();
         if let Err(error) = fs::remove_file(&path) {
             tracing::warn!(path = %path.display(), %error, "failed to remove an old file");
         }
     }
 }
 
-/// Whether `bytes` more fit on the disk and leave `reserves` times the reserve free.
-pub(super) fn has_space(path: &Path, bytes: usize, reserves: u64) -> bool {
-    // If free space cannot be determined, try to write.
+/// Whether `bytes` more fit on the disk that holds `path`.
+pub(super) fn has_space(path: &Path, bytes: usize, keep_free: KeepFree) -> bool {
+    // If the free space cannot be determined, the write itself will tell.
     let Ok(disk) = statvfs(path) else { return true };
-    let of = |blocks| disk.fragment_size().saturating_mul(blocks);
-    of(disk.blocks_available()) >= (bytes as u64).saturating_add(reserves * RESERVE_BYTES.min(of(disk.blocks()) / 16))
+    let total_bytes = disk.fragment_size().saturating_mul(disk.blocks());
+    let available_bytes = disk.fragment_size().saturating_mul(disk.blocks_available());
+    let reserve = RESERVE_BYTES.min(total_bytes / 16);
+    let kept_bytes = match keep_free {
+        KeepFree::Nothing => 0,
+        KeepFree::Reserve => reserve,
+        KeepFree::DoubleReserve => 2 * reserve,
+    };
+    available_bytes >= (bytes as u64).saturating_add(kept_bytes)
 }

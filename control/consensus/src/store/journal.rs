@@ -1,15 +1,18 @@
-//! The journal: writes are appended to `raft.journal`, so that a commit costs one small write and one sync. The file is
-//! a ring of segments. Only when it wraps around is the oldest one checkpointed into the database. By then a snapshot
-//! has mostly replaced its entries, which so never reach the database.
+//! The journal: writes are appended to `raft.journal`, so that a commit costs one small write and one sync.
+//!
+//! The file is a ring of segments, and each use of a segment has a number, its *generation*. Only when the ring wraps
+//! around is the oldest segment checkpointed into the database. By then a snapshot has usually removed its entries, so
+//! they never reach the database.
 //!
 //! ```text
 //!   segment 0  [ head | record | record | …        ]   generations 8, 16, …
 //!   segment 1  [ head | record | …                 ]   generations 1, 9, …
 //!   …
+//!   record     [ length | !length | checksum | masked content | zeros up to the next sector ]
 //! ```
 //!
-//! The database records which generations continue it. Before it adds the next one, that one's segment is emptied and
-//! synced. Each record starts in a new sector, so sectors that are already durable are never rewritten.
+//! The database records which generations continue it. Before it adds a generation, that generation's segment is
+//! emptied and synced. Each record starts in a new sector, so sectors that are already durable are never rewritten.
 
 use std::io;
 use std::path::Path;
@@ -20,277 +23,312 @@ use redb::StorageBackend;
 use redb::backends::InMemoryBackend;
 
 use super::direct::DirectFile;
-use super::{Base, SnapshotWrite, Write, crc, files};
+use super::{LogBase, SnapshotWrite, Write, crc, files};
 use crate::api::StoreError;
 
 /// Size of one segment. Writes wait while the next one is emptied.
 pub(super) const SEGMENT_BYTES: usize = 2 << 20;
-/// All but one hold what the database lacks: 28,000 small commands that came one by one, which is more than a log
-/// keeps.
+/// Number of segments in the ring. All but one may hold writes that the database lacks. That is room for 28,000 small
+/// commands that were synced one by one, which is more than the log keeps between snapshots.
 pub(super) const SEGMENTS: u64 = 8;
 const SECTOR: usize = 512;
 const MAGIC: &[u8; 8] = b"raftjrnl";
-/// Size of a record's header: the content's length, its bitwise complement, and the checksum.
-const FRAME_BYTES: usize = 12;
-/// Contents are XORed with this byte, so that a sector of zeros can only mean that it never reached the disk.
+/// Size of a record's first two fields: the content's length and its bitwise complement.
+const LENGTHS_BYTES: usize = 8;
+const CHECKSUM_BYTES: usize = 4;
+const HEADER_BYTES: usize = LENGTHS_BYTES + CHECKSUM_BYTES;
+/// Contents are XORed with this byte, so that zeros in a command do not look like a sector that never reached the disk.
 const MASK: u8 = 0x5a;
 
+/// The tags of a write's parts within a record.
+mod tag {
+    pub const END_OF_WRITE: u8 = 0;
+    pub const HARD_STATE: u8 = 1;
+    pub const ENTRY: u8 = 2;
+    pub const BASE: u8 = 3;
+    pub const SNAPSHOT: u8 = 4;
+    pub const SNAPSHOT_REPLACES_LOG: u8 = 5;
+}
+
+/// What the journal is stored on: a file, or a simulated disk.
 pub(super) type Medium = Box<dyn StorageBackend>;
 
 pub(super) struct Journal {
     medium: Medium,
-    id: u64,
+    server_id: u64,
     segment_bytes: usize,
-    segments: u64,
+    /// Number of segments in the ring, which is smaller in the journals of earlier releases.
+    ring_size: u64,
+    /// The generation that is being filled.
     generation: u64,
     /// Offset of the next record within the current segment.
-    end: usize,
+    next_offset: usize,
 }
 
-/// The journal cannot be read, or does not hold what was written to it.
+/// The journal cannot be accessed, or does not hold what was written to it.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadError {
+pub(super) enum JournalError {
     #[error("{0}")]
     Damaged(&'static str),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
+/// What the complete records of a segment hold.
+struct SegmentContents {
+    writes: Vec<Write>,
+    /// The offset after the last complete record.
+    next_offset: usize,
+}
+
 /// Opens or creates the journal file.
-pub(super) fn on_file(path: &Path) -> Result<Medium, StoreError> {
-    let medium = DirectFile::open(path).map_err(files::io("open", path))?;
+pub(super) fn open_file(path: &Path) -> Result<Medium, StoreError> {
+    let medium = DirectFile::open(path).map_err(files::io_error("open", path))?;
     files::sync_parent(path)?;
     Ok(Box::new(medium))
 }
 
 impl Journal {
-    /// The journal of server `id`. Does not read or write anything yet.
-    pub fn new(medium: Medium, id: u64, segment_bytes: usize) -> Journal {
-        Journal { medium, id, segment_bytes, segments: SEGMENTS, generation: 0, end: segment_bytes }
+    /// Does not read or write anything yet.
+    pub fn new(medium: Medium, server_id: u64, segment_bytes: usize) -> Journal {
+        Journal { medium, server_id, segment_bytes, ring_size: SEGMENTS, generation: 0, next_offset: segment_bytes }
     }
 
-    /// Continues after `generation` in a ring of this many segments, as a database says. Nothing can be appended until
-    /// [`Journal::switch_to`].
-    pub fn resume(&mut self, generation: u64, segments: u64) {
-        (self.generation, self.segments, self.end) = (generation, segments, self.segment_bytes);
+    /// Adopts the generation and the ring size that the database has recorded. The segment counts as full until
+    /// [`Journal::switch_to`] or [`Journal::reopen`].
+    pub fn resume(&mut self, generation: u64, ring_size: u64) {
+        self.generation = generation;
+        self.ring_size = ring_size;
+        self.next_offset = self.segment_bytes;
     }
 
-    /// Empties the segment of the next generation and returns that generation's number. Records still
-    /// go to the current one until [`Journal::switch_to`].
-    pub fn prepare(&self) -> io::Result<u64> {
+    /// Empties the segment of the next generation and returns that generation's number. Records still go to the current
+    /// segment until [`Journal::switch_to`].
+    pub fn prepare_next_segment(&self) -> io::Result<u64> {
         let next = self.generation + 1;
         let mut segment = vec![0; self.segment_bytes];
         segment[..SECTOR].copy_from_slice(&self.head(next));
-        if self.medium.len()? < self.end_of(next) {
-            self.medium.set_len(self.end_of(next))?;
+        // The file grows during the first pass around the ring.
+        if self.medium.len()? < self.segment_end(next) {
+            self.medium.set_len(self.segment_end(next))?;
         }
-        self.medium.write(self.begin_of(next), &segment)?;
+        self.medium.write(self.segment_start(next), &segment)?;
         self.medium.sync_data()?;
         Ok(next)
     }
 
+    /// Appends to a prepared segment from now on.
     pub fn switch_to(&mut self, generation: u64) {
-        (self.generation, self.end) = (generation, SECTOR);
+        self.generation = generation;
+        self.next_offset = SECTOR;
     }
 
-    /// Continues the current generation after its last complete record, which needs no more space on the disk. Erases
-    /// what an interrupted write left behind that record.
-    pub fn reopen(&mut self) -> Result<(), ReadError> {
-        let (_, end) = self.read_to_end(self.generation)?;
-        if end < self.segment_bytes {
-            self.medium.write(self.begin_of(self.generation) + end as u64, &vec![0; self.segment_bytes - end])?;
+    /// Continues the current generation after its last complete record, which needs no more space on the disk.
+    pub fn reopen(&mut self) -> Result<(), JournalError> {
+        let next_offset = self.read_segment(self.generation)?.next_offset;
+        // Erase what an interrupted append has left there, which could later pass for a damaged record.
+        if next_offset < self.segment_bytes {
+            let zeros = vec![0; self.segment_bytes - next_offset];
+            self.medium.write(self.segment_start(self.generation) + next_offset as u64, &zeros)?;
             self.medium.sync_data()?;
         }
-        self.end = end;
+        self.next_offset = next_offset;
         Ok(())
     }
 
     /// Free space in the current segment.
     pub fn bytes_left(&self) -> usize {
-        self.segment_bytes - self.end
+        self.segment_bytes - self.next_offset
     }
 
-    /// Whether a record with this content fits into an empty segment.
+    pub fn fits_current_segment(&self, content: &[u8]) -> bool {
+        HEADER_BYTES + content.len() <= self.bytes_left()
+    }
+
     pub fn fits_empty_segment(&self, content: &[u8]) -> bool {
-        SECTOR + FRAME_BYTES + content.len() <= self.segment_bytes
+        SECTOR + HEADER_BYTES + content.len() <= self.segment_bytes
     }
 
-    /// Appends a record and syncs it. Returns false, without writing, if it does not fit into the current segment.
-    pub fn append(&mut self, content: &[u8]) -> io::Result<bool> {
-        let end = self.end + FRAME_BYTES + content.len();
-        if end > self.segment_bytes {
-            return Ok(false);
-        }
-        let masked: Vec<u8> = content.iter().map(|byte| byte ^ MASK).collect();
+    /// Appends a record and syncs it. The content must fit into the current segment.
+    pub fn append(&mut self, content: &[u8]) -> io::Result<()> {
+        assert!(self.fits_current_segment(content), "a record would overwrite the next segment");
         let length = content.len() as u32;
         let mut record = [length.to_le_bytes(), (!length).to_le_bytes()].concat();
-        record.extend(crc::seal(&key(self.generation, self.end), &masked));
+        record.extend(crc::seal(&checksum_key(self.generation, self.next_offset), &toggle_mask(content)));
         record.resize(record.len().next_multiple_of(SECTOR), 0);
-        self.medium.write(self.begin_of(self.generation) + self.end as u64, &record)?;
+        self.medium.write(self.segment_start(self.generation) + self.next_offset as u64, &record)?;
         self.medium.sync_data()?;
-        self.end = end.next_multiple_of(SECTOR);
-        Ok(true)
-    }
-
-    /// Simulates a power failure in which the sectors after the head that `is_lost` picks never reached the disk.
-    pub fn lose_sectors(&self, mut is_lost: impl FnMut() -> bool) -> io::Result<()> {
-        let begin = self.begin_of(self.generation);
-        let mut lost = (SECTOR..self.segment_bytes).step_by(SECTOR).filter(|_| is_lost());
-        lost.try_for_each(|at| self.medium.write(begin + at as u64, &[0; SECTOR]))
+        self.next_offset += record.len();
+        Ok(())
     }
 
     /// Reads the writes of a generation, in order. Those of a record that was interrupted by a power failure are left
     /// out.
-    pub fn read(&self, generation: u64) -> Result<Vec<Write>, ReadError> {
-        Ok(self.read_to_end(generation)?.0)
+    pub fn read(&self, generation: u64) -> Result<Vec<Write>, JournalError> {
+        Ok(self.read_segment(generation)?.writes)
     }
 
-    /// Like [`Journal::read`], and returns the offset for the next record, too.
-    fn read_to_end(&self, generation: u64) -> Result<(Vec<Write>, usize), ReadError> {
-        if self.medium.len()? < self.end_of(generation) {
-            return Err(ReadError::Damaged("it is missing or truncated"));
+    fn read_segment(&self, generation: u64) -> Result<SegmentContents, JournalError> {
+        if self.medium.len()? < self.segment_end(generation) {
+            return Err(JournalError::Damaged("it is missing or truncated"));
         }
         let mut segment = vec![0; self.segment_bytes];
-        self.medium.read(self.begin_of(generation), &mut segment)?;
+        self.medium.read(self.segment_start(generation), &mut segment)?;
         if segment[..SECTOR] != self.head(generation) {
-            return Err(ReadError::Damaged("it does not belong to the database"));
+            return Err(JournalError::Damaged("it does not belong to the database"));
         }
-        let (mut writes, mut at) = (Vec::new(), SECTOR);
-        while let Some(content) = record(&segment, generation, at)? {
-            at = (at + FRAME_BYTES + content.len()).next_multiple_of(SECTOR);
-            writes.extend(decode(&content).ok_or(ReadError::Damaged("failed to decode a record"))?);
+
+        let mut writes = Vec::new();
+        let mut offset = SECTOR;
+        while let Some(content) = read_record(&segment, generation, offset)? {
+            writes.extend(decode(&content).ok_or(JournalError::Damaged("failed to decode a record"))?);
+            offset = (offset + HEADER_BYTES + content.len()).next_multiple_of(SECTOR);
         }
-        Ok((writes, at))
+        Ok(SegmentContents { writes, next_offset: offset })
     }
 
+    /// The first sector of a segment, which names its generation and its server.
     fn head(&self, generation: u64) -> [u8; SECTOR] {
-        let fields = [MAGIC.as_slice(), &generation.to_le_bytes(), &self.id.to_le_bytes()].concat();
+        let fields = [MAGIC.as_slice(), &generation.to_le_bytes(), &self.server_id.to_le_bytes()].concat();
         let sealed = crc::seal(b"head", &fields);
         let mut head = [0; SECTOR];
         head[..sealed.len()].copy_from_slice(&sealed);
         head
     }
 
-    fn begin_of(&self, generation: u64) -> u64 {
-        (generation % self.segments) * self.segment_bytes as u64
+    fn segment_start(&self, generation: u64) -> u64 {
+        (generation % self.ring_size) * self.segment_bytes as u64
     }
 
-    fn end_of(&self, generation: u64) -> u64 {
-        self.begin_of(generation) + self.segment_bytes as u64
+    fn segment_end(&self, generation: u64) -> u64 {
+        self.segment_start(generation) + self.segment_bytes as u64
     }
 }
 
-fn record(segment: &[u8], generation: u64, at: usize) -> Result<Option<Vec<u8>>, ReadError> {
-    let Some((lengths, rest)) = segment.get(at..).and_then(|rest| rest.split_first_chunk::<8>()) else {
+/// Returns the content of the record at `offset`, or `None` if the segment's complete records end there.
+fn read_record(segment: &[u8], generation: u64, offset: usize) -> Result<Option<Vec<u8>>, JournalError> {
+    // The records end where the segment does, or where nothing has been written.
+    let rest = segment.get(offset..).unwrap_or_default();
+    let Some((lengths, rest)) = rest.split_first_chunk::<LENGTHS_BYTES>() else { return Ok(None) };
+    if is_zeroed(lengths) {
         return Ok(None);
-    };
+    }
+
+    // Both lengths are in one sector, which a disk writes atomically, so they cannot be torn.
     let lengths = u64::from_le_bytes(*lengths);
-    if lengths == 0 {
-        return Ok(None);
+    let length = lengths as u32;
+    let complement = (lengths >> 32) as u32;
+    let sealed = match rest.get(..CHECKSUM_BYTES + length as usize) {
+        Some(sealed) if length == !complement => sealed,
+        _ => return Err(JournalError::Damaged("invalid record length")),
+    };
+    if let Some(masked) = crc::open(&checksum_key(generation, offset), sealed) {
+        return Ok(Some(toggle_mask(masked)));
     }
-    let (length, complement) = (lengths as u32, (lengths >> 32) as u32);
-    let sealed = rest.get(..length as usize + FRAME_BYTES - 8).filter(|_| length == !complement);
-    let sealed = sealed.ok_or(ReadError::Damaged("invalid record length"))?;
-    if let Some(masked) = crc::open(&key(generation, at), sealed) {
-        return Ok(Some(masked.iter().map(|byte| byte ^ MASK).collect()));
+
+    // The checksum does not match. If a sector of the record was never written and nothing follows it, a power failure
+    // has interrupted the append, which was therefore never acknowledged. Anything else is damage to synced data.
+    let end = offset + HEADER_BYTES + length as usize;
+    let lacks_a_sector = segment[offset..end].chunks(SECTOR).any(is_zeroed);
+    if lacks_a_sector && is_zeroed(&segment[end..]) {
+        Ok(None)
+    } else {
+        Err(JournalError::Damaged("checksum mismatch in a record"))
     }
-    let end = at + FRAME_BYTES + length as usize;
-    let was_cut_off = segment[at..end].chunks(SECTOR).any(is_empty) && segment[end..].iter().all(|byte| *byte == 0);
-    if was_cut_off { Ok(None) } else { Err(ReadError::Damaged("checksum mismatch in a record")) }
 }
 
-/// Binds a record's checksum to its generation and offset, so that a stale or misplaced record
-/// does not pass.
-fn key(generation: u64, at: usize) -> [u8; 16] {
+/// Binds a record's checksum to its generation and offset, so that a stale or misplaced record does not pass.
+fn checksum_key(generation: u64, offset: usize) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&generation.to_le_bytes());
-    key[8..].copy_from_slice(&(at as u64).to_le_bytes());
+    key[8..].copy_from_slice(&(offset as u64).to_le_bytes());
     key
 }
 
-/// What is read after a power failure during the append of these writes; see [`Journal::lose_sectors`].
-pub(super) fn torn(writes: &[Write], is_lost: impl FnMut() -> bool) -> Result<Vec<Write>, ReadError> {
+fn toggle_mask(bytes: &[u8]) -> Vec<u8> {
+    bytes.iter().map(|byte| byte ^ MASK).collect()
+}
+
+fn is_zeroed(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
+}
+
+/// Returns what is read after a power failure during the append of these writes. `is_lost` decides for each sector of
+/// the record whether it failed to reach the disk.
+pub(super) fn simulate_torn_append(
+    writes: &[Write],
+    mut is_lost: impl FnMut() -> bool,
+) -> Result<Vec<Write>, JournalError> {
     let content = encode(writes);
-    let segment_bytes = (SECTOR + FRAME_BYTES + content.len()).next_multiple_of(SECTOR);
+    let segment_bytes = (SECTOR + HEADER_BYTES + content.len()).next_multiple_of(SECTOR);
     let mut journal = Journal::new(Box::new(InMemoryBackend::new()), 1, segment_bytes);
-    journal.switch_to(journal.prepare()?);
+    let generation = journal.prepare_next_segment()?;
+    journal.switch_to(generation);
     journal.append(&content)?;
-    journal.lose_sectors(is_lost)?;
-    journal.read(journal.generation)
-}
-
-fn is_empty(sector: &[u8]) -> bool {
-    sector.iter().all(|byte| *byte == 0)
-}
-
-const END: u8 = 0;
-const HARD_STATE: u8 = 1;
-const ENTRY: u8 = 2;
-const BASE: u8 = 3;
-const SNAPSHOT: u8 = 4;
-const SNAPSHOT_REPLACES_LOG: u8 = 5;
-
-/// Encodes writes as one record: for each, its parts (a kind and a Raft message), followed by [`END`].
-pub(super) fn encode(writes: &[Write]) -> Vec<u8> {
-    let mut record = Vec::new();
-    for write in writes {
-        if let Some(installed) = &write.snapshot {
-            put(
-                &mut record,
-                if installed.replaces_log { SNAPSHOT_REPLACES_LOG } else { SNAPSHOT },
-                &installed.snapshot,
-            );
-            put(
-                &mut record,
-                BASE,
-                &Entry { index: installed.base.index, term: installed.base.term, ..Entry::default() },
-            );
+    for offset in (SECTOR..segment_bytes).step_by(SECTOR) {
+        if is_lost() {
+            journal.medium.write(journal.segment_start(generation) + offset as u64, &[0; SECTOR])?;
         }
-        write.entries.iter().for_each(|entry| put(&mut record, ENTRY, entry));
-        if let Some(hard_state) = &write.hard_state {
-            put(&mut record, HARD_STATE, hard_state);
-        }
-        record.push(END);
     }
-    record
+    journal.read(generation)
 }
 
-fn put(record: &mut Vec<u8>, kind: u8, message: &impl Message) {
-    let content = message.encode_to_vec();
-    record.push(kind);
-    record.extend((content.len() as u32).to_le_bytes());
-    record.extend(content);
+/// Encodes writes as the content of one record. Each write is a sequence of parts and ends with [`tag::END_OF_WRITE`].
+pub(super) fn encode(writes: &[Write]) -> Vec<u8> {
+    let mut content = Vec::new();
+    for write in writes {
+        if let Some(SnapshotWrite { snapshot, base, replaces_log }) = &write.snapshot {
+            let snapshot_tag = if *replaces_log { tag::SNAPSHOT_REPLACES_LOG } else { tag::SNAPSHOT };
+            encode_part(&mut content, snapshot_tag, snapshot);
+            encode_part(&mut content, tag::BASE, &base.to_entry());
+        }
+        for entry in &write.entries {
+            encode_part(&mut content, tag::ENTRY, entry);
+        }
+        if let Some(hard_state) = &write.hard_state {
+            encode_part(&mut content, tag::HARD_STATE, hard_state);
+        }
+        content.push(tag::END_OF_WRITE);
+    }
+    content
 }
 
-/// Decodes a record; `None` if no release compatible with this one wrote it.
-fn decode(mut record: &[u8]) -> Option<Vec<Write>> {
-    let (mut writes, mut write) = (Vec::new(), Write::default());
-    while let Some((kind, rest)) = record.split_first() {
-        record = rest;
-        if *kind == END {
+/// A part is a tag, a length and a protobuf message.
+fn encode_part(content: &mut Vec<u8>, part_tag: u8, message: &impl Message) {
+    let encoded = message.encode_to_vec();
+    content.push(part_tag);
+    content.extend((encoded.len() as u32).to_le_bytes());
+    content.extend(encoded);
+}
+
+/// Decodes the content of a record; `None` if no release compatible with this one wrote it.
+fn decode(mut content: &[u8]) -> Option<Vec<Write>> {
+    let mut writes = Vec::new();
+    let mut write = Write::default();
+    while let Some(&part_tag) = content.split_off_first() {
+        if part_tag == tag::END_OF_WRITE {
             writes.push(std::mem::take(&mut write));
             continue;
         }
-        let (length, rest) = record.split_first_chunk::<4>()?;
-        let (content, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        record = rest;
-        decode_part(&mut write, *kind, content)?;
+        let (length, rest) = content.split_first_chunk::<4>()?;
+        let (encoded, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        decode_part(&mut write, part_tag, encoded)?;
+        content = rest;
     }
     Some(writes)
 }
 
-fn decode_part(write: &mut Write, kind: u8, content: &[u8]) -> Option<()> {
-    match kind {
-        HARD_STATE => write.hard_state = Some(HardState::decode(content).ok()?),
-        ENTRY => write.entries.push(Entry::decode(content).ok()?),
-        SNAPSHOT | SNAPSHOT_REPLACES_LOG => {
-            let (snapshot, replaces_log) = (Snapshot::decode(content).ok()?, kind == SNAPSHOT_REPLACES_LOG);
-            write.snapshot = Some(SnapshotWrite { snapshot, base: Base::default(), replaces_log });
+fn decode_part(write: &mut Write, part_tag: u8, encoded: &[u8]) -> Option<()> {
+    match part_tag {
+        tag::HARD_STATE => write.hard_state = Some(HardState::decode(encoded).ok()?),
+        tag::ENTRY => write.entries.push(Entry::decode(encoded).ok()?),
+        tag::SNAPSHOT | tag::SNAPSHOT_REPLACES_LOG => {
+            let snapshot = Snapshot::decode(encoded).ok()?;
+            let replaces_log = part_tag == tag::SNAPSHOT_REPLACES_LOG;
+            // The base follows as the next part.
+            write.snapshot = Some(SnapshotWrite { snapshot, base: LogBase::default(), replaces_log });
         }
-        BASE => {
-            let base = Entry::decode(content).ok()?;
-            write.snapshot.as_mut()?.base = Base { index: base.index, term: base.term };
-        }
+        tag::BASE => write.snapshot.as_mut()?.base = LogBase::from_entry(&Entry::decode(encoded).ok()?),
         _ => return None,
     }
     Some(())

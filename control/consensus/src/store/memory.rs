@@ -4,7 +4,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Base, Loaded, LogStore, Write, journal};
+use super::{LogStore, StoredState, Write, journal};
 use crate::api::StoreError;
 
 /// A simulated disk. Clones share it, like successive processes on one machine.
@@ -15,28 +15,37 @@ pub struct MemoryStore {
 
 #[derive(Default)]
 struct Disk {
-    durable: Loaded,
+    durable: StoredState,
     buffered: VecDeque<Write>,
+}
+
+impl Disk {
+    fn sync_first(&mut self, count: usize) {
+        let count = count.min(self.buffered.len());
+        for write in self.buffered.drain(..count) {
+            self.durable.apply(write);
+        }
+    }
 }
 
 impl MemoryStore {
     /// Simulates a power failure. Of the writes that were not synced, the first `kept` survive.
     pub fn crash(&self, kept: usize) {
         let mut disk = self.disk();
-        let kept = kept.min(disk.buffered.len());
-        for write in disk.buffered.drain(..).take(kept).collect::<Vec<_>>() {
-            disk.durable.apply(write);
-        }
+        disk.sync_first(kept);
+        disk.buffered.clear();
     }
 
-    /// Simulates a power failure while the first `count` of these writes are appended to the journal, of which the
-    /// disk then lacks the sectors that `is_lost` picks. Those survive that the journal's own reader finds.
+    /// Simulates a power failure while the first `count` unsynced writes are being appended to the journal. `is_lost`
+    /// decides for each sector whether it reached the disk. The writes survive if the real journal can read them.
     pub fn tear(&self, count: usize, is_lost: impl FnMut() -> bool) -> Result<(), StoreError> {
         let mut disk = self.disk();
         let batch: Vec<Write> = disk.buffered.drain(..).take(count).collect();
-        let found = journal::torn(&batch, is_lost)
+        let survivors = journal::simulate_torn_append(&batch, is_lost)
             .map_err(|error| StoreError::Damaged { path: "raft.journal".into(), what: error.to_string() })?;
-        found.into_iter().for_each(|write| disk.durable.apply(write));
+        for write in survivors {
+            disk.durable.apply(write);
+        }
         Ok(())
     }
 
@@ -48,15 +57,11 @@ impl MemoryStore {
     /// Makes the oldest `count` buffered writes durable, like an fsync that covers only the writes
     /// before it began.
     pub fn sync_first(&self, count: usize) {
-        let mut disk = self.disk();
-        let count = count.min(disk.buffered.len());
-        for write in disk.buffered.drain(..count).collect::<Vec<_>>() {
-            disk.durable.apply(write);
-        }
+        self.disk().sync_first(count);
     }
 
-    /// What is durable.
-    pub fn durable(&self) -> Loaded {
+    /// What a restart after a power failure would find.
+    pub fn durable(&self) -> StoredState {
         self.disk().durable.clone()
     }
 
@@ -66,7 +71,7 @@ impl MemoryStore {
 }
 
 impl LogStore for MemoryStore {
-    fn load(&mut self) -> Result<Loaded, StoreError> {
+    fn load(&mut self) -> Result<StoredState, StoreError> {
         Ok(self.durable())
     }
 
@@ -81,11 +86,13 @@ impl LogStore for MemoryStore {
     }
 }
 
-impl Loaded {
+impl StoredState {
+    /// The reference for what a write means, against which the disk store is tested.
     pub(super) fn apply(&mut self, write: Write) {
-        if let Some(taken) = write.snapshot {
-            self.drop_entries(taken.base, taken.replaces_log);
-            self.snapshot = Some(taken.snapshot);
+        if let Some(snapshot_write) = write.snapshot {
+            self.entries.retain(|entry| entry.index > snapshot_write.removes_up_to());
+            self.base = snapshot_write.base;
+            self.snapshot = Some(snapshot_write.snapshot);
         }
         if let Some(first) = write.entries.first() {
             self.entries.retain(|entry| entry.index < first.index);
@@ -94,10 +101,5 @@ impl Loaded {
         if let Some(hard_state) = write.hard_state {
             self.hard_state = hard_state;
         }
-    }
-
-    fn drop_entries(&mut self, base: Base, all: bool) {
-        self.entries.retain(|entry| !all && entry.index > base.index);
-        self.base = base;
     }
 }

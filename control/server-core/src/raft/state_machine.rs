@@ -7,7 +7,7 @@ use crate::state::events::Events;
 use crate::state::watch::Watches;
 use catalog::Catalog;
 use cluster_state::{Command, Envelope, FEATURE_LEVEL};
-use consensus::{RestoreError, SnapshotWriter, StateMachine};
+use consensus::{RestoreError, SnapshotSerializer, StateMachine};
 use model::Index;
 use std::io::Read;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl CatalogMachine {
     }
 
     /// The whole state, as if the given later index had been applied.
-    pub fn freeze_at(self, index: u64) -> SnapshotWriter {
+    pub fn freeze_at(self, index: u64) -> SnapshotSerializer {
         self.catalog.send_modify(|catalog| catalog.advance_indexes_to(Index(index)));
         self.snapshot()
     }
@@ -74,13 +74,13 @@ impl StateMachine for CatalogMachine {
         wire::outcome::encode(&outcome)
     }
 
-    fn snapshot(&self) -> SnapshotWriter {
+    fn snapshot(&self) -> SnapshotSerializer {
         let catalog = self.catalog.borrow().clone();
         Box::new(move |to| wire::snapshot::write(&catalog.image(), to))
     }
 
-    fn restore(&mut self, _index: u64, state: &mut dyn Read) -> Result<(), RestoreError> {
-        let image = wire::snapshot::read(state).map_err(|error| RestoreError { reason: error.to_string() })?;
+    fn restore(&mut self, _index: u64, snapshot: &mut dyn Read) -> Result<(), RestoreError> {
+        let image = wire::snapshot::read(snapshot).map_err(|error| RestoreError { reason: error.to_string() })?;
         if image.feature_level > FEATURE_LEVEL {
             let reason = format!(
                 "the snapshot has feature level {}, but this server supports {} at most",

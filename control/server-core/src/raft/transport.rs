@@ -88,11 +88,11 @@ impl RaftTransport {
             return;
         }
         // Opened right here, because a newer snapshot may replace the file at any time.
-        let state = raft.open_state(&message);
+        let file = raft.open_snapshot(&message);
         let (peers, snapshots) = (Arc::clone(&self.peers), Arc::clone(&self.snapshots));
         self.runtime.spawn(async move {
-            let sent = match (state, peers.dedicated_client(ServerId(to))) {
-                (Ok(state), Some(client)) => snapshot_transfer::send(client, message, state).await,
+            let sent = match (file, peers.dedicated_client(ServerId(to))) {
+                (Ok(file), Some(client)) => snapshot_transfer::send(client, message, file).await,
                 (Err(error), _) => Err(tonic::Status::data_loss(error.to_string())),
                 (_, None) => Err(unknown_address()),
             };

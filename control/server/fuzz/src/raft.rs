@@ -48,7 +48,7 @@ fn start(id: u64, mut disk: MemoryStore) -> Core {
         trailing: 3,
         log_bytes_max: 1 << 20,
         lease: Duration::ZERO,
-        state_bytes: <[u8]>::len,
+        snapshot_bytes: <[u8]>::len,
     };
     Core::new(config, disk.load().expect("it was written")).expect("it is whole")
 }

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use consensus::Applied;
+use consensus::CommittedEntry;
 
 use crate::Violation;
 
 #[derive(Debug, Default)]
 pub struct StateMachineSafety {
-    applied: BTreeMap<u64, Applied>,
+    applied: BTreeMap<u64, CommittedEntry>,
     last: BTreeMap<u64, u64>,
 }
 
 impl StateMachineSafety {
-    pub fn check(&mut self, server: u64, entry: &Applied) -> Result<(), Violation> {
+    pub fn check(&mut self, server: u64, entry: &CommittedEntry) -> Result<(), Violation> {
         let last = self.last.entry(server).or_default();
         if entry.index != *last + 1 {
             return Err(violation(format!("server {server} applies {} after {last}", entry.index)));

@@ -1,5 +1,5 @@
-//! Tests of the core without threads or clocks: a server only promises what is on its disk, and sends only what is needed.
-#![expect(clippy::unwrap_used, reason = "a test stops at the first surprise")]
+//! Tests of the core without threads or clocks: a server promises only what is on its disk, and sends only what is
+//! needed.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ impl Server {
             trailing: 10,
             log_bytes_max: 256 << 20,
             lease: Duration::ZERO,
-            state_bytes: <[u8]>::len,
+            snapshot_bytes: <[u8]>::len,
         };
         Server { core: Core::new(config, disk.load().unwrap()).unwrap(), disk }
     }
@@ -38,11 +38,12 @@ impl Server {
 
     /// Carries out all effects, including writes. Returns the messages that were sent.
     fn work(&mut self) -> Vec<Vec<u8>> {
-        self.work_for_whom().into_iter().map(|(_, message)| message).collect()
+        self.work_with_recipients().into_iter().map(|(_, message)| message).collect()
     }
 
-    fn work_for_whom(&mut self) -> Vec<(u64, Vec<u8>)> {
-        let (mut sent, mut effects) = (Vec::new(), self.core.take_effects());
+    fn work_with_recipients(&mut self) -> Vec<(u64, Vec<u8>)> {
+        let mut sent = Vec::new();
+        let mut effects = self.core.take_effects();
         while !effects.is_empty() {
             for effect in effects {
                 match effect {
@@ -63,7 +64,9 @@ impl Server {
     }
 
     fn receive(&mut self, from: u64, messages: Vec<Vec<u8>>) {
-        messages.iter().for_each(|message| self.core.step(from, message).unwrap());
+        for message in messages {
+            self.core.step(from, &message).unwrap();
+        }
     }
 }
 
@@ -134,14 +137,17 @@ fn a_snapshot_that_comes_too_late_does_not_stand_in_the_way_of_the_next() {
 
 #[test]
 fn a_snapshot_that_never_left_because_the_disk_hung_is_sent_again() {
-    let (mut leader, mut learner) = (Server::founder(), Server::start(2, MemoryStore::default()));
+    let mut leader = Server::founder();
+    let mut learner = Server::start(2, MemoryStore::default());
     leader.core.change(&[MembershipChange::AddLearner(2)]).unwrap();
     learner.receive(1, leader.work());
     let says_that_it_has_nothing = learner.work();
 
     leader.core.propose(vec![b"new".to_vec()]).unwrap();
     let effects = leader.core.take_effects();
-    (0..21).for_each(|_| leader.core.tick());
+    for _ in 0..21 {
+        leader.core.tick();
+    }
     assert!(leader.core.is_stalled(), "nobody has acknowledged {effects:?}");
     leader.receive(2, says_that_it_has_nothing);
     assert!(leader.work().is_empty(), "a leader whose disk hangs is silent");
@@ -157,7 +163,8 @@ fn a_snapshot_that_never_left_because_the_disk_hung_is_sent_again() {
 
 /// A leader, and a learner that has caught up.
 fn pair() -> (Server, Server) {
-    let (mut leader, mut learner) = (Server::founder(), Server::start(2, MemoryStore::default()));
+    let mut leader = Server::founder();
+    let mut learner = Server::start(2, MemoryStore::default());
     leader.core.change(&[MembershipChange::AddLearner(2)]).unwrap();
     pass_time(20, &mut leader, &mut learner);
     assert_eq!(learner.core.applied(), leader.core.applied());
@@ -168,8 +175,8 @@ fn pair() -> (Server, Server) {
 fn a_server_whose_disk_hangs_keeps_little_in_memory_and_catches_up_later() {
     let (mut leader, mut learner) = pair();
     let mut unwritten = Vec::<Write>::new();
-    for turn in 0..3000 {
-        if turn < 100 {
+    for round in 0..3000 {
+        if round < 100 {
             leader.core.propose(vec![vec![7; 2 << 20]]).unwrap();
         } else {
             leader.core.tick();
@@ -188,7 +195,9 @@ fn a_server_whose_disk_hangs_keeps_little_in_memory_and_catches_up_later() {
     assert!((1..=64 << 20).contains(&bytes), "{bytes} bytes wait for the disk");
 
     let last = unwritten.last().unwrap().id;
-    unwritten.into_iter().for_each(|write| learner.disk.write(write).unwrap());
+    for write in unwritten {
+        learner.disk.write(write).unwrap();
+    }
     learner.disk.sync().unwrap();
     learner.core.persisted(last);
     let answers = learner.work();
@@ -219,7 +228,9 @@ fn a_slow_server_gets_megabytes_for_each_answer() {
 #[test]
 fn a_server_whose_disk_lost_what_it_had_acknowledged_says_so_and_stops() {
     let (mut leader, learner) = pair();
-    (0..2).for_each(|_| leader.core.tick());
+    for _ in 0..2 {
+        leader.core.tick();
+    }
     let heartbeats = leader.work();
     let after_start = |disk| {
         let mut learner = Server::start(2, disk);
@@ -246,8 +257,12 @@ impl Three {
             Server::start(id, disk)
         }));
         // The others vote only once they have run for an election timeout.
-        three.0[1..].iter_mut().for_each(|server| (0..10).for_each(|_| server.core.tick()));
-        three.0[1..].iter_mut().for_each(|server| drop(server.work()));
+        for server in &mut three.0[1..] {
+            for _ in 0..10 {
+                server.core.tick();
+            }
+            server.work();
+        }
         while !three.leader().is_leader() {
             three.leader().tick();
             three.exchange(&[]);
@@ -261,10 +276,13 @@ impl Three {
 
     /// Passes messages until there are none, except to the `deaf`. Returns how many each server got.
     fn exchange(&mut self, deaf: &[u64]) -> [usize; 3] {
-        let (mut got, mut before) = ([0; 3], None);
+        let mut got = [0; 3];
+        let mut before = None;
         while before.replace(got) != Some(got) {
             for from in 1..=3 {
-                for (to, message) in self.0[from - 1].work_for_whom().into_iter().filter(|(to, _)| !deaf.contains(to)) {
+                for (to, message) in
+                    self.0[from - 1].work_with_recipients().into_iter().filter(|(to, _)| !deaf.contains(to))
+                {
                     self.0[to as usize - 1].receive(from as u64, vec![message]);
                     got[to as usize - 1] += 1;
                 }
@@ -296,14 +314,16 @@ fn a_commit_notification_is_not_acknowledged() {
 fn a_lost_acknowledgement_is_recovered_by_heartbeats() {
     let mut three = Three::new();
     let index = three.leader().propose(vec![b"command".to_vec()]).unwrap().index;
-    for (to, message) in three.0[0].work_for_whom() {
+    for (to, message) in three.0[0].work_with_recipients() {
         three.0[to as usize - 1].receive(1, vec![message]);
     }
     drop(three.0[2].work());
     let matched = |three: &mut Three| three.leader().peers(Duration::ZERO)[2].matched;
     three.exchange(&[]);
     assert_eq!((three.lags(), matched(&mut three)), ([0, 0, 0], index - 1));
-    (0..2).for_each(|_| three.leader().tick());
+    for _ in 0..2 {
+        three.leader().tick();
+    }
     three.exchange(&[]);
     assert_eq!(matched(&mut three), index);
 }
@@ -312,7 +332,9 @@ fn a_lost_acknowledgement_is_recovered_by_heartbeats() {
 fn a_busy_leader_commits_with_a_quorum_and_batches_for_the_others() {
     let mut three = Three::new();
     three.leader().hold_back();
-    (0..5).for_each(|_| assert_eq!(three.write(&[]), [1, 1, 0]));
+    for _ in 0..5 {
+        assert_eq!(three.write(&[]), [1, 1, 0]);
+    }
     assert_eq!(three.lags(), [0, 1, 5]);
     three.leader().release();
     assert_eq!(three.exchange(&[]), [1, 1, 1]);

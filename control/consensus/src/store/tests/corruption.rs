@@ -6,9 +6,9 @@ use std::path::Path;
 
 use raft::eraftpb::{Entry, HardState};
 
-use super::journal::{SEGMENT_BYTES, SEGMENTS};
-use super::{DiskStore, Loaded, LogStore, Write, genesis};
 use crate::api::StoreError;
+use crate::store::journal::{SEGMENT_BYTES, SEGMENTS};
+use crate::store::{DiskStore, LogStore, StoredState, Write, genesis};
 
 fn filled() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
@@ -22,7 +22,7 @@ fn filled() -> tempfile::TempDir {
     directory
 }
 
-fn reopen(directory: &Path, id: u64) -> Result<Loaded, StoreError> {
+fn reopen(directory: &Path, id: u64) -> Result<StoredState, StoreError> {
     DiskStore::open(directory, id)?.load()
 }
 
@@ -46,7 +46,7 @@ fn an_empty_truncated_or_missing_database_is_refused() {
     }
 }
 
-/// Without it, an old copy of the database would pass for the newest.
+/// Without the floor, an old copy of the database would pass for the newest.
 #[test]
 fn a_missing_floor_is_refused_beside_a_vote() {
     let directory = filled();
@@ -89,7 +89,7 @@ fn no_flipped_bit_changes_what_is_loaded() {
         flipped[round * 7919 % content.len()] ^= 1 << (round % 8);
         fs::write(&path, &flipped).unwrap();
         match reopen(directory.path(), 7) {
-            Ok(loaded) => assert_eq!(loaded, whole, "round {round}"),
+            Ok(stored) => assert_eq!(stored, whole, "round {round}"),
             Err(_) => found += 1,
         }
     }
@@ -101,9 +101,10 @@ fn killed() -> tempfile::TempDir {
     killed_after(5, 2000)
 }
 
-/// The same after this many entries of this size, each synced by itself.
+/// Like [`killed`], after this many entries of this size, each synced by itself.
 fn killed_after(count: u64, bytes: usize) -> tempfile::TempDir {
-    let (directory, copy) = (filled(), tempfile::tempdir().unwrap());
+    let directory = filled();
+    let copy = tempfile::tempdir().unwrap();
     let mut store = DiskStore::open(directory.path(), 7).unwrap();
     for index in 200..200 + count {
         let entries = vec![Entry { index, term: 4, data: vec![0; bytes], ..Entry::default() }];
@@ -120,9 +121,9 @@ fn killed_after(count: u64, bytes: usize) -> tempfile::TempDir {
 #[test]
 fn what_the_journal_alone_holds_is_there_after_a_kill() {
     let directory = killed();
-    let loaded = reopen(directory.path(), 7).unwrap();
-    assert_eq!((loaded.entries.len(), loaded.hard_state.term), (203, 4));
-    assert_eq!(reopen(directory.path(), 7).unwrap(), loaded);
+    let stored = reopen(directory.path(), 7).unwrap();
+    assert_eq!((stored.entries.len(), stored.hard_state.term), (203, 4));
+    assert_eq!(reopen(directory.path(), 7).unwrap(), stored);
 }
 
 #[test]
@@ -132,7 +133,7 @@ fn nothing_is_lost_when_the_journal_comes_round_and_it_grows_no_further() {
     assert_eq!(reopen(directory.path(), 7).unwrap().entries.len() as u64, 198 + 2 * SEGMENTS + 3);
 }
 
-/// At the end of the last segment, that would be an interrupted write.
+/// Only in the current segment could a missing record be an interrupted write.
 #[test]
 fn a_record_that_is_gone_from_a_full_segment_is_noticed() {
     let directory = killed_after(3, SEGMENT_BYTES * 3 / 5);
@@ -141,8 +142,8 @@ fn a_record_that_is_gone_from_a_full_segment_is_noticed() {
     let is_used = |segment: &&mut [u8]| segment[SEGMENT_BYTES / 2] != 0;
     content.chunks_mut(SEGMENT_BYTES).find(is_used).unwrap()[512..].fill(0);
     fs::write(&path, content).unwrap();
-    let refusal = reopen(directory.path(), 7).unwrap_err().to_string();
-    assert!(refusal.contains("raft.journal is corrupt (records are missing)"), "{refusal}");
+    let error = reopen(directory.path(), 7).unwrap_err().to_string();
+    assert!(error.contains("raft.journal is corrupt (records are missing)"), "{error}");
 }
 
 #[test]
@@ -172,11 +173,12 @@ fn no_flipped_bit_of_the_journal_loses_a_write() {
     let used: Vec<usize> = (0..content.len()).filter(|at| content[*at] != 0).collect();
     let mut found = 0;
     for round in 0..30 {
-        let (directory, mut flipped) = (killed(), content.clone());
+        let directory = killed();
+        let mut flipped = content.clone();
         flipped[used[round * 7919 % used.len()]] ^= 1 << (round % 8);
         fs::write(directory.path().join("raft.journal"), flipped).unwrap();
         match reopen(directory.path(), 7) {
-            Ok(loaded) => assert!(loaded == whole, "round {round}"),
+            Ok(stored) => assert!(stored == whole, "round {round}"),
             Err(_) => found += 1,
         }
     }

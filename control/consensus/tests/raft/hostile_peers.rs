@@ -1,6 +1,5 @@
 //! Messages that no correct peer sends. raft-rs panics on most of them at once, and sooner or later because of the
 //! others. They are refused, and the server goes on.
-#![expect(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::time::Duration;
 
@@ -18,11 +17,13 @@ fn server(disk: &mut MemoryStore) -> Core {
         trailing: 10,
         log_bytes_max: 1 << 20,
         lease: Duration::ZERO,
-        state_bytes: <[u8]>::len,
+        snapshot_bytes: <[u8]>::len,
     };
     let mut core = Core::new(config, disk.load().unwrap()).unwrap();
     // Right after its start, a server ignores requests for votes.
-    (0..10).for_each(|_| core.tick());
+    for _ in 0..10 {
+        core.tick();
+    }
     core
 }
 

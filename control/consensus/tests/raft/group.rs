@@ -1,5 +1,4 @@
 //! Tests of the public handle with real threads and disks, and messages passed in memory.
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test stops at the first surprise")]
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -13,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use consensus::{
     ChangeError, Committed, Config, LogStore, MembershipChange, MemoryStore, ProposeError, Raft, ReadError,
-    RestoreError, Role, SnapshotWriter, StateMachine, StoreError, Transport, Write, is_snapshot,
+    RestoreError, Role, SnapshotSerializer, StateMachine, StoreError, Transport, Write, is_snapshot,
 };
 
 /// Delivers messages to registered servers that are not cut off.
@@ -23,12 +22,12 @@ struct Network {
     cut: Arc<Mutex<Vec<u64>>>,
 }
 
-struct Link {
+struct MemoryTransport {
     from: u64,
     network: Network,
 }
 
-impl Transport for Link {
+impl Transport for MemoryTransport {
     fn send(&self, to: u64, message: Vec<u8>) {
         let cut = self.network.cut.lock().unwrap().clone();
         let servers = self.network.servers.lock().unwrap().clone();
@@ -38,7 +37,7 @@ impl Transport for Link {
         match (servers.get(&self.from).cloned(), servers.get(&to).cloned()) {
             (Some(sender), Some(raft)) if is_snapshot(&message) => {
                 let from = self.from;
-                thread::spawn(move || send_state(&sender, &raft, &message).map(|()| raft.step(from, message)));
+                thread::spawn(move || send_snapshot(&sender, &raft, &message).map(|()| raft.step(from, message)));
             }
             (_, Some(raft)) => raft.step(self.from, message),
             _ => {}
@@ -46,14 +45,14 @@ impl Transport for Link {
     }
 }
 
-/// Transfers a state as a server does, but without a network.
-fn send_state(sender: &Raft, receiver: &Raft, message: &[u8]) -> Result<(), StoreError> {
-    let mut state = sender.open_state(message)?;
-    if let Some(mut writer) = receiver.receive_state(message)? {
+/// Transfers a snapshot as a server does, but without a network.
+fn send_snapshot(sender: &Raft, receiver: &Raft, message: &[u8]) -> Result<(), StoreError> {
+    let mut file = sender.open_snapshot(message)?;
+    if let Some(mut writer) = receiver.receive_snapshot(message)? {
         let mut chunk = vec![0; 300_000];
         while !writer.is_complete() {
-            let read = state.read(&mut chunk).unwrap();
-            writer.add(&chunk[..read], state.checksum()).unwrap();
+            let read = file.read(&mut chunk).unwrap();
+            writer.add(&chunk[..read], file.checksum()).unwrap();
         }
         writer.finish()?;
     }
@@ -62,22 +61,22 @@ fn send_state(sender: &Raft, receiver: &Raft, message: &[u8]) -> Result<(), Stor
 
 /// A state machine that records every command in order.
 #[derive(Clone, Default)]
-struct Journal(Arc<Mutex<Vec<Vec<u8>>>>);
+struct Recorder(Arc<Mutex<Vec<Vec<u8>>>>);
 
-impl StateMachine for Journal {
+impl StateMachine for Recorder {
     fn apply(&mut self, index: u64, data: &[u8]) -> Vec<u8> {
         self.0.lock().unwrap().push(data.to_vec());
         index.to_string().into_bytes()
     }
 
-    fn snapshot(&self) -> SnapshotWriter {
+    fn snapshot(&self) -> SnapshotSerializer {
         let state = self.0.lock().unwrap().join(&b'\n');
         Box::new(move |to| to.write_all(&state))
     }
 
-    fn restore(&mut self, _index: u64, state: &mut dyn Read) -> Result<(), RestoreError> {
+    fn restore(&mut self, _index: u64, snapshot: &mut dyn Read) -> Result<(), RestoreError> {
         let mut data = Vec::new();
-        state.read_to_end(&mut data).map_err(|error| RestoreError { reason: error.to_string() })?;
+        snapshot.read_to_end(&mut data).map_err(|error| RestoreError { reason: error.to_string() })?;
         let lines = data.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         *self.0.lock().unwrap() = lines.map(<[u8]>::to_vec).collect();
         Ok(())
@@ -86,7 +85,7 @@ impl StateMachine for Journal {
 
 struct Server {
     raft: Raft,
-    journal: Journal,
+    recorder: Recorder,
     directory: tempfile::TempDir,
 }
 
@@ -99,12 +98,12 @@ fn config(id: u64, directory: &tempfile::TempDir, seed: u64) -> Config {
 }
 
 fn start(network: &Network, config: Config, directory: tempfile::TempDir) -> Server {
-    let journal = Journal::default();
-    let link = Arc::new(Link { from: config.id, network: network.clone() });
+    let recorder = Recorder::default();
+    let transport = Arc::new(MemoryTransport { from: config.id, network: network.clone() });
     let id = config.id;
-    let raft = Raft::start(config, link, Box::new(journal.clone())).unwrap();
+    let raft = Raft::start(config, transport, Box::new(recorder.clone())).unwrap();
     network.servers.lock().unwrap().insert(id, raft.clone());
-    Server { raft, journal, directory }
+    Server { raft, recorder, directory }
 }
 
 fn group(network: &Network, ids: &[u64]) -> Vec<Server> {
@@ -119,6 +118,12 @@ fn group(network: &Network, ids: &[u64]) -> Vec<Server> {
 fn stop(network: &Network, server: &Server) {
     network.servers.lock().unwrap().remove(&server.raft.status().id);
     server.raft.shutdown();
+}
+
+fn shut_down(rafts: &[Raft]) {
+    for raft in rafts {
+        raft.shutdown();
+    }
 }
 
 fn leader(servers: &[Server]) -> usize {
@@ -165,7 +170,7 @@ fn one_server_leads_at_once_and_keeps_its_log_over_a_restart() {
     let Some(Server { directory, .. }) = servers.into_iter().next() else { unreachable!() };
 
     let again = start(&network, config(1, &directory, 2), directory);
-    eventually("the command is replayed", || *again.journal.0.lock().unwrap() == [b"first".to_vec()]);
+    eventually("the command is replayed", || *again.recorder.0.lock().unwrap() == [b"first".to_vec()]);
     assert!(wait(again.raft.read_index()).unwrap() >= index);
     stop(&network, &again);
 }
@@ -184,9 +189,11 @@ fn loss_of_the_leader_heals_and_keeps_what_was_acknowledged() {
     wait(servers[second].raft.propose(b"after".to_vec())).unwrap();
     let expected: Vec<Vec<u8>> = (0..50_u8).map(|command| vec![command + 100]).chain([b"after".to_vec()]).collect();
     for server in &servers {
-        eventually("both survivors agree", || *server.journal.0.lock().unwrap() == expected);
+        eventually("both survivors agree", || *server.recorder.0.lock().unwrap() == expected);
     }
-    servers.iter().for_each(|server| stop(&network, server));
+    for server in &servers {
+        stop(&network, server);
+    }
 }
 
 #[test]
@@ -198,11 +205,13 @@ fn followers_redirect_writes_and_read_through_the_leader() {
     let Committed { index, .. } = wait(servers[leading].raft.propose(b"x".to_vec())).unwrap();
     let follower = &servers[(leading + 1) % 3];
     eventually("the follower knows", || follower.raft.status().leader == Some(leader_id));
-    let refusal = wait(follower.raft.propose(b"y".to_vec())).unwrap_err();
-    assert_eq!(refusal, ProposeError::NotLeader { leader: Some(leader_id) });
+    let error = wait(follower.raft.propose(b"y".to_vec())).unwrap_err();
+    assert_eq!(error, ProposeError::NotLeader { leader: Some(leader_id) });
     assert!(wait(follower.raft.read_index()).unwrap() >= index);
     assert!(follower.raft.status().applied >= index);
-    servers.iter().for_each(|server| stop(&network, server));
+    for server in &servers {
+        stop(&network, server);
+    }
 }
 
 #[test]
@@ -221,7 +230,9 @@ fn a_cut_off_leader_steps_down_and_neither_writes_nor_reads() {
     });
     network.cut.lock().unwrap().clear();
     eventually("the old leader follows", || servers[old].raft.status().leader.is_some_and(|id| id != old_id));
-    servers.iter().for_each(|server| stop(&network, server));
+    for server in &servers {
+        stop(&network, server);
+    }
 }
 
 #[test]
@@ -239,12 +250,12 @@ fn a_server_joins_by_snapshot_and_is_promoted_and_removed() {
     let promote = || wait(first.raft.change(vec![MembershipChange::Promote(2)]));
     assert_eq!(promote().unwrap_err(), ChangeError::Refused { reason: "only a learner can be promoted" });
     wait(first.raft.change(vec![MembershipChange::AddLearner(2)])).unwrap();
-    eventually("the learner has the state", || second.journal.0.lock().unwrap().len() == 100);
+    eventually("the learner has the state", || second.recorder.0.lock().unwrap().len() == 100);
     assert_eq!(second.raft.status().role, Role::Learner);
     eventually("the leader knows and promotes", || promote().is_ok());
     eventually("both vote", || second.raft.status().voters == [1, 2] && second.raft.status().role == Role::Follower);
     wait(first.raft.propose(b"with two".to_vec())).unwrap();
-    eventually("the second follows", || second.journal.0.lock().unwrap().len() == 101);
+    eventually("the second follows", || second.recorder.0.lock().unwrap().len() == 101);
     assert!(matches!(wait(first.raft.change(vec![MembershipChange::Remove(1)])), Err(ChangeError::Refused { .. })));
     eventually("the second leads", || {
         // Raft gives up a transfer after an election timeout, which a busy machine may exceed.
@@ -281,13 +292,15 @@ fn removing_a_server_must_leave_a_majority_that_answers() {
     let leading = servers.remove(first);
     let active = || wait(leading.raft.peers()).unwrap().iter().filter(|peer| peer.is_active && peer.is_voter).count();
     eventually("everybody answers", || active() == 3);
-    let [alive, dead] = [&servers[0], &servers[1]];
-    let (alive_id, dead_id) = (alive.raft.status().id, dead.raft.status().id);
+    let alive = &servers[0];
+    let dead = &servers[1];
+    let alive_id = alive.raft.status().id;
+    let dead_id = dead.raft.status().id;
     stop(&network, dead);
     eventually("the loss is noticed", || active() == 2);
-    let refusal = wait(leading.raft.may_change(vec![MembershipChange::Remove(alive_id)])).unwrap_err();
-    assert!(refusal.to_string().contains("too few of the other voters"), "{refusal}");
-    assert_eq!(wait(leading.raft.change(vec![MembershipChange::Remove(alive_id)])).unwrap_err(), refusal);
+    let error = wait(leading.raft.may_change(vec![MembershipChange::Remove(alive_id)])).unwrap_err();
+    assert!(error.to_string().contains("too few of the other voters"), "{error}");
+    assert_eq!(wait(leading.raft.change(vec![MembershipChange::Remove(alive_id)])).unwrap_err(), error);
     wait(leading.raft.change(vec![MembershipChange::Remove(dead_id)])).unwrap();
     wait(leading.raft.propose(b"with two".to_vec())).unwrap();
     stop(&network, alive);
@@ -317,9 +330,13 @@ fn servers_are_replaced_in_one_step_without_a_failed_write() {
     eventually("both new servers replace both old ones", replace);
     let now = [leading.raft.status().id, 4, 5].to_vec();
     eventually("the old ones are out", || joining.iter().all(|server| server.raft.status().voters == now));
-    servers.iter().for_each(|server| stop(&network, server));
+    for server in &servers {
+        stop(&network, server);
+    }
     wait(leading.raft.propose(b"without them".to_vec())).unwrap();
-    joining.iter().chain([&leading]).for_each(|server| stop(&network, server));
+    for server in joining.iter().chain([&leading]) {
+        stop(&network, server);
+    }
 }
 
 #[test]
@@ -329,8 +346,8 @@ fn a_leader_with_a_lease_reads_alone_and_not_for_long() {
     let start_one = |id: u64| {
         let directory = &directories[id as usize - 1];
         let config = Config { bootstrap: Some(vec![1, 2, 3]), lease_reads: true, ..config(id, directory, id) };
-        let link = Arc::new(Link { from: id, network: network.clone() });
-        let raft = Raft::start(config, link, Box::new(Journal::default())).unwrap();
+        let transport = Arc::new(MemoryTransport { from: id, network: network.clone() });
+        let raft = Raft::start(config, transport, Box::new(Recorder::default())).unwrap();
         network.servers.lock().unwrap().insert(id, raft.clone());
         raft
     };
@@ -348,13 +365,13 @@ fn a_leader_with_a_lease_reads_alone_and_not_for_long() {
     });
     thread::sleep(Duration::from_millis(200));
     assert!(matches!(wait(leader.read_index()), Err(ReadError::NoLeader { .. })));
-    rafts.iter().for_each(Raft::shutdown);
+    shut_down(&rafts);
 }
 
 /// A state machine that applies nothing while its gate is shut.
 #[derive(Clone, Default)]
 struct Gated {
-    journal: Journal,
+    recorder: Recorder,
     shut: Arc<AtomicBool>,
 }
 
@@ -363,15 +380,15 @@ impl StateMachine for Gated {
         while self.shut.load(Ordering::Relaxed) {
             thread::sleep(Duration::from_millis(1));
         }
-        self.journal.apply(index, data)
+        self.recorder.apply(index, data)
     }
 
-    fn snapshot(&self) -> SnapshotWriter {
-        self.journal.snapshot()
+    fn snapshot(&self) -> SnapshotSerializer {
+        self.recorder.snapshot()
     }
 
-    fn restore(&mut self, index: u64, state: &mut dyn Read) -> Result<(), RestoreError> {
-        self.journal.restore(index, state)
+    fn restore(&mut self, index: u64, snapshot: &mut dyn Read) -> Result<(), RestoreError> {
+        self.recorder.restore(index, snapshot)
     }
 }
 
@@ -384,8 +401,8 @@ fn a_follower_that_applies_slowly_holds_a_bounded_backlog_and_catches_up() {
         let at = id as usize - 1;
         let config =
             Config { bootstrap: Some(vec![1, 2, 3]), apply_bytes_max: 64 << 10, ..config(id, &directories[at], id) };
-        let link = Arc::new(Link { from: id, network: network.clone() });
-        let raft = Raft::start(config, link, Box::new(machines[at].clone())).unwrap();
+        let transport = Arc::new(MemoryTransport { from: id, network: network.clone() });
+        let raft = Raft::start(config, transport, Box::new(machines[at].clone())).unwrap();
         network.servers.lock().unwrap().insert(id, raft.clone());
         raft
     };
@@ -402,8 +419,8 @@ fn a_follower_that_applies_slowly_holds_a_bounded_backlog_and_catches_up() {
     assert!(most > 64 << 10 && most < 400 << 10, "1.6 MiB were written, {most} bytes waited");
     assert_eq!(rafts[leading].status().role, Role::Leader);
     machines[slow].shut.store(false, Ordering::Relaxed);
-    eventually("it catches up", || machines[slow].journal.0.lock().unwrap().len() == 400);
-    rafts.iter().for_each(Raft::shutdown);
+    eventually("it catches up", || machines[slow].recorder.0.lock().unwrap().len() == 400);
+    shut_down(&rafts);
 }
 
 /// A disk that can be made to hang, to fail or to be full.
@@ -420,7 +437,7 @@ impl LogStore for BadDisk {
         !self.full.load(Ordering::Relaxed)
     }
 
-    fn load(&mut self) -> Result<consensus::Loaded, StoreError> {
+    fn load(&mut self) -> Result<consensus::StoredState, StoreError> {
         self.store.load()
     }
 
@@ -440,13 +457,13 @@ impl LogStore for BadDisk {
     }
 }
 
-fn start_on(disk: &BadDisk, network: &Network, config: Config) -> (Raft, Journal) {
-    let journal = Journal::default();
-    let link = Arc::new(Link { from: config.id, network: network.clone() });
+fn start_on(disk: &BadDisk, network: &Network, config: Config) -> (Raft, Recorder) {
+    let recorder = Recorder::default();
+    let transport = Arc::new(MemoryTransport { from: config.id, network: network.clone() });
     let id = config.id;
-    let raft = Raft::start_on(Box::new(disk.clone()), config, link, Box::new(journal.clone())).unwrap();
+    let raft = Raft::start_on(Box::new(disk.clone()), config, transport, Box::new(recorder.clone())).unwrap();
     network.servers.lock().unwrap().insert(id, raft.clone());
-    (raft, journal)
+    (raft, recorder)
 }
 
 #[test]
@@ -479,7 +496,9 @@ fn a_group_without_a_majority_of_free_disks_refuses_writes_and_answers_reads() {
     let leading = || rafts.iter().position(|raft| raft.status().role == Role::Leader);
     let answers_reads = || rafts.iter().all(|raft| wait(raft.read_index()).is_ok());
     eventually("a leader", answers_reads);
-    disks.iter().for_each(|disk| disk.full.store(true, Ordering::Relaxed));
+    for disk in &disks {
+        disk.full.store(true, Ordering::Relaxed);
+    }
     eventually("all notice", || rafts.iter().all(Raft::is_disk_full));
     eventually("the leader refuses", || propose(b"refused").contains(&Err(ProposeError::DiskFull)));
     eventually("all answer reads", answers_reads);
@@ -487,7 +506,9 @@ fn a_group_without_a_majority_of_free_disks_refuses_writes_and_answers_reads() {
     // Elections still work, and a leader with disk space rejects writes for its followers.
     disks[0].full.store(false, Ordering::Relaxed);
     eventually("the server with disk space leads", || {
-        rafts.iter().for_each(|raft| raft.transfer_leader(1));
+        for raft in &rafts {
+            raft.transfer_leader(1);
+        }
         leading() == Some(0) && !rafts[0].is_disk_full()
     });
     eventually("all answer reads", answers_reads);
@@ -495,7 +516,7 @@ fn a_group_without_a_majority_of_free_disks_refuses_writes_and_answers_reads() {
 
     disks[1].full.store(false, Ordering::Relaxed);
     eventually("a majority takes commands", || propose(b"after").iter().any(Result::is_ok));
-    rafts.iter().for_each(Raft::shutdown);
+    shut_down(&rafts);
 }
 
 fn a_disk_out_of_use_costs_leadership(fault: fn(&BadDisk) -> &AtomicBool) {
@@ -516,30 +537,32 @@ fn a_disk_out_of_use_costs_leadership(fault: fn(&BadDisk) -> &AtomicBool) {
     assert!(error == ProposeError::Dropped || is_refused, "{error}");
     fault(&disks[hung]).store(false, Ordering::Relaxed);
     eventually("the hung one catches up", || rafts[hung].status().applied >= next.status().applied);
-    rafts.iter().for_each(Raft::shutdown);
+    shut_down(&rafts);
 }
 
 #[test]
 fn a_lone_server_with_a_full_disk_refuses_writes_until_it_has_space_again() {
-    let (network, directory, disk) = (Network::default(), tempfile::tempdir().unwrap(), BadDisk::default());
+    let network = Network::default();
+    let directory = tempfile::tempdir().unwrap();
+    let disk = BadDisk::default();
     let config = Config { bootstrap: Some(vec![1]), ..config(1, &directory, 1) };
-    let (raft, journal) = start_on(&disk, &network, config.clone());
+    let (raft, recorder) = start_on(&disk, &network, config.clone());
     wait(raft.propose(b"before".to_vec())).unwrap();
     disk.full.store(true, Ordering::Relaxed);
     eventually("it notices", || raft.is_disk_full());
     assert_eq!(wait(raft.propose(b"refused".to_vec())), Err(ProposeError::DiskFull));
     wait(raft.read_index()).unwrap();
     raft.shutdown();
-    assert_eq!(journal.0.lock().unwrap().len(), 1);
+    assert_eq!(recorder.0.lock().unwrap().len(), 1);
 
     // It starts on the full disk, and its reads cover every acknowledged command.
-    let (raft, journal) = start_on(&disk, &network, config);
+    let (raft, recorder) = start_on(&disk, &network, config);
     eventually("it answers reads", || wait(raft.read_index()).is_ok());
     assert_eq!(wait(raft.propose(b"refused".to_vec())), Err(ProposeError::DiskFull));
-    assert_eq!(journal.0.lock().unwrap().len(), 1);
+    assert_eq!(recorder.0.lock().unwrap().len(), 1);
     disk.full.store(false, Ordering::Relaxed);
     eventually("it takes commands", || wait(raft.propose(b"after".to_vec())).is_ok());
-    assert_eq!(journal.0.lock().unwrap().len(), 2);
+    assert_eq!(recorder.0.lock().unwrap().len(), 2);
     raft.shutdown();
 }
 
@@ -555,46 +578,47 @@ fn a_failed_fsync_ends_the_server_before_it_answers() {
         on_fatal: Arc::new(move |reason| recorded.lock().unwrap().push(reason.to_owned())),
         ..config(1, &directory, 1)
     };
-    let (raft, journal) = start_on(&disk, &network, config);
+    let (raft, recorder) = start_on(&disk, &network, config);
     wait(raft.propose(b"good".to_vec())).unwrap();
     disk.fails.store(true, Ordering::Relaxed);
     assert_eq!(wait(raft.propose(b"bad".to_vec())).unwrap_err(), ProposeError::Stopped);
-    assert_eq!(*journal.0.lock().unwrap(), [b"good".to_vec()]);
+    assert_eq!(*recorder.0.lock().unwrap(), [b"good".to_vec()]);
     assert!(fatal_errors.lock().unwrap()[0].contains("input/output error"));
     raft.shutdown();
 }
 
-/// A journal with a state of many megabytes.
+/// A recorder whose snapshot has many megabytes.
 struct Heavy {
-    journal: Journal,
+    recorder: Recorder,
     megabytes: usize,
 }
 
 impl StateMachine for Heavy {
     fn apply(&mut self, index: u64, data: &[u8]) -> Vec<u8> {
-        self.journal.apply(index, data)
+        self.recorder.apply(index, data)
     }
 
-    fn snapshot(&self) -> SnapshotWriter {
-        let (journal, megabytes) = (self.journal.snapshot(), self.megabytes);
+    fn snapshot(&self) -> SnapshotSerializer {
+        let recorder = self.recorder.snapshot();
+        let megabytes = self.megabytes;
         Box::new(move |to| {
             (0..megabytes).try_for_each(|_| to.write_all(&[b'\n'; 1 << 20]))?;
-            journal(to)
+            recorder(to)
         })
     }
 
-    fn restore(&mut self, index: u64, state: &mut dyn Read) -> Result<(), RestoreError> {
-        self.journal.restore(index, state)
+    fn restore(&mut self, index: u64, snapshot: &mut dyn Read) -> Result<(), RestoreError> {
+        self.recorder.restore(index, snapshot)
     }
 }
 
-/// To measure a larger state, set `STATE_MB=400` and use `--nocapture`.
+/// To measure a larger snapshot, set `SNAPSHOT_MB=400` and use `--nocapture`.
 #[test]
-fn a_large_state_is_saved_and_sent_while_the_leader_goes_on() {
-    let megabytes = std::env::var("STATE_MB").map_or(16, |megabytes| megabytes.parse().unwrap());
+fn a_large_snapshot_is_saved_and_sent_while_the_leader_goes_on() {
+    let megabytes = std::env::var("SNAPSHOT_MB").map_or(16, |megabytes| megabytes.parse().unwrap());
     let network = Network::default();
     let directory = tempfile::tempdir().unwrap();
-    let journals: Vec<Journal> = (0..4).map(|_| Journal::default()).collect();
+    let recorders: Vec<Recorder> = (0..4).map(|_| Recorder::default()).collect();
     let start_one = |id: u64| {
         let config = Config {
             bootstrap: (id < 4).then(|| vec![1, 2, 3]),
@@ -602,27 +626,31 @@ fn a_large_state_is_saved_and_sent_while_the_leader_goes_on() {
             tick: Duration::from_millis(50),
             ..config(id, &directory, id)
         };
-        let machine = Heavy { journal: journals[id as usize - 1].clone(), megabytes };
+        let machine = Heavy { recorder: recorders[id as usize - 1].clone(), megabytes };
         let raft =
-            Raft::start(config, Arc::new(Link { from: id, network: network.clone() }), Box::new(machine)).unwrap();
+            Raft::start(config, Arc::new(MemoryTransport { from: id, network: network.clone() }), Box::new(machine))
+                .unwrap();
         network.servers.lock().unwrap().insert(id, raft.clone());
         raft
     };
     let rafts: Vec<Raft> = (1..=4).map(start_one).collect();
     let leading = || rafts.iter().find(|raft| raft.status().role == Role::Leader);
     eventually("a leader", || leading().is_some());
-    let (leader, term) = (leading().unwrap(), leading().unwrap().status().term);
+    let leader = leading().unwrap();
+    let term = leader.status().term;
     // Every server takes a snapshot when the membership changes, and the new member receives one.
     wait(leader.change(vec![MembershipChange::AddLearner(4)])).unwrap();
-    let (mut written, mut longest) = (0, Duration::ZERO);
-    while journals[3].0.lock().unwrap().is_empty() {
+    let mut written = 0;
+    let mut longest = Duration::ZERO;
+    while recorders[3].0.lock().unwrap().is_empty() {
         let begun = Instant::now();
         wait(leader.propose(b"meanwhile".to_vec())).unwrap();
-        (written, longest) = (written + 1, longest.max(begun.elapsed()));
+        written += 1;
+        longest = longest.max(begun.elapsed());
     }
     println!("{megabytes} MiB saved by four and sent to one: {written} writes meanwhile, the longest took {longest:?}");
     assert_eq!((leader.status().role, leader.status().term), (Role::Leader, term));
-    rafts.iter().for_each(Raft::shutdown);
+    shut_down(&rafts);
 }
 
 #[test]
@@ -642,8 +670,8 @@ fn a_server_whose_disk_lost_entries_does_not_start_again() {
     raft.step(2, b"\x08\x08\x10\x01\x18\x02\x20\x05\x40\x09".to_vec());
     eventually("it stops", || !fatal_errors.lock().unwrap().is_empty());
     raft.shutdown();
-    let link = Arc::new(Link { from: 1, network });
-    let again = Raft::start_on(Box::new(BadDisk::default()), config(), link, Box::new(Journal::default()));
+    let transport = Arc::new(MemoryTransport { from: 1, network });
+    let again = Raft::start_on(Box::new(BadDisk::default()), config(), transport, Box::new(Recorder::default()));
     let error = again.map(drop).unwrap_err();
     assert!(std::error::Error::source(&error).unwrap().to_string().contains("remove-peer"), "{error}");
 }
@@ -653,7 +681,7 @@ fn garbage_from_a_peer_is_dropped() {
     let network = Network::default();
     let servers = group(&network, &[1]);
     leader(&servers);
-    // The last one is a snapshot at index 50 in term 5, whose state was not transferred.
+    // The last one is a snapshot at index 50 in term 5, whose file was not transferred.
     let snapshot = b"\x08\x07\x10\x01\x18\x02\x20\x05\x4a\x0a\x12\x08\x0a\x02\x08\x01\x10\x32\x18\x05".to_vec();
     for garbage in [vec![], vec![0xff; 40], b"\x08\x03\x10\x01\x18\x02".to_vec(), snapshot] {
         servers[0].raft.step(2, garbage);
