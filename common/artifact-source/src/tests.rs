@@ -1,18 +1,13 @@
 use crate::bucket::{AccessKey, Credentials};
 use crate::*;
-use model::{Artifact, ArtifactMode};
-use std::collections::BTreeMap;
+use model::Artifact;
 use std::path::PathBuf;
 
 fn artifact(source: &str, options: &[(&str, &str)]) -> Artifact {
     Artifact {
         source: source.to_owned(),
-        destination: "local/".to_owned(),
-        mode: ArtifactMode::Any,
         options: options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
-        headers: BTreeMap::new(),
-        insecure: false,
-        chown: false,
+        ..fixtures::artifact()
     }
 }
 

@@ -10,7 +10,7 @@ use cluster_state::{
     FEATURE_LEVEL, LinkChange, RegionLink,
 };
 use model::federation::{RegionGateway, ServiceExport};
-use model::{ConfigEntry, ExternalService, Health, Index, LinkId, NodeId, Timestamp, Weights};
+use model::{ConfigEntry, ExternalService, Health, Index, LinkId, NodeId, Timestamp};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -101,11 +101,9 @@ fn external(service: &str, host: u8, tag: &str) -> ExternalService {
         service: service.to_owned(),
         address: [192, 0, 2, host].into(),
         port: 8080,
-        vip_port: 80,
         tags: vec![tag.to_owned()],
-        weights: Weights::default(),
         datacenter: "east".to_owned(),
-        catalog_entry: None,
+        ..fixtures::external_service()
     }
 }
 

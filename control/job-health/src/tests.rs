@@ -8,9 +8,9 @@ use cluster_state::{
 };
 use model::{
     AllocDeployment, AllocId, AllocatedPort, Allocation, Check, CheckKind, CheckState, ClientStatus, DeploymentId,
-    DeploymentStatus, DesiredStatus, Eligibility, Epoch, EvalId, ExecConfig, Health, Index, Job, JobId, JobKind, Node,
-    NodeCounts, NodeId, NodeResources, NodeStatus, Periodic, Service, Task, TaskDriver, TaskEvent, TaskExit, TaskGroup,
-    TaskPhase, TaskState, Timestamp, UpdatePolicy,
+    DeploymentStatus, DesiredStatus, EvalId, ExecConfig, Health, Index, Job, JobId, JobKind, Node, NodeCounts, NodeId,
+    NodeStatus, Periodic, Service, Task, TaskDriver, TaskEvent, TaskExit, TaskGroup, TaskPhase, TaskState, Timestamp,
+    UpdatePolicy,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -159,30 +159,7 @@ fn record(versions: Vec<Arc<Job>>) -> JobRecord {
 }
 
 fn node(status: NodeStatus) -> Node {
-    Node {
-        id: NodeId::from_random(1),
-        name: "n1".to_owned(),
-        datacenter: "dc1".to_owned(),
-        pool: "default".to_owned(),
-        class: String::new(),
-        address: [10, 0, 0, 1].into(),
-        attributes: Default::default(),
-        meta: Default::default(),
-        resources: NodeResources { cpu_mhz: 4000, memory_mb: 4000, disk_mb: 4000 },
-        inventory: Default::default(),
-        drivers: Default::default(),
-        status,
-        eligibility: Eligibility::Eligible,
-        drain: None,
-        last_drain: None,
-        events: Vec::new(),
-        epoch: Epoch(1),
-        blocks: Vec::new(),
-        version: model::VERSION.to_owned(),
-        status_changed_at: Timestamp::NEVER,
-        created_at_index: Index(1),
-        modified_at_index: Index(1),
-    }
+    Node { status, created_at_index: Index(1), modified_at_index: Index(1), ..fixtures::node() }
 }
 
 fn event(kind: &str, message: &str) -> TaskEvent {

@@ -9,8 +9,8 @@
 use bench_report::{Parts, Report, Row, Series};
 use cluster_state::{EvalTrigger, Evaluation, Plan};
 use model::{
-    Affinity, Allocation, ClientStatus, DriverStatus, Eligibility, Epoch, EvalId, ExecConfig, Index, Job, Node, NodeId,
-    NodeResources, NodeStatus, Operator, Resources, Spread, Task, TaskDriver, TaskGroup, Timestamp,
+    Affinity, Allocation, ClientStatus, DriverStatus, EvalId, ExecConfig, Index, Job, Node, NodeId, NodeResources,
+    Operator, Resources, Spread, Task, TaskDriver, TaskGroup, Timestamp,
 };
 use scheduler::{ClusterState, ClusterView};
 use std::collections::BTreeMap;
@@ -250,9 +250,6 @@ fn node(number: usize) -> Node {
     Node {
         id: NodeId::from_random((number as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)),
         name: format!("n{number}"),
-        datacenter: "dc1".to_owned(),
-        pool: "default".to_owned(),
-        class: String::new(),
         address: IpAddr::V4(Ipv4Addr::from(0x0a00_0000 + number as u32)),
         attributes: BTreeMap::from([text("kernel.name", "linux".to_owned()), text("cpu.arch", "amd64".to_owned())]),
         meta: BTreeMap::from([
@@ -261,19 +258,9 @@ fn node(number: usize) -> Node {
             text("disk", if number.is_multiple_of(2) { "ssd" } else { "hdd" }.to_owned()),
         ]),
         resources: NodeResources { cpu_mhz: 4 * 2_400, memory_mb: 32 * 1024, disk_mb: 1_000_000 },
-        inventory: Default::default(),
         drivers: BTreeMap::from([("exec".to_owned(), healthy)]),
-        status: NodeStatus::Ready,
-        eligibility: Eligibility::Eligible,
-        drain: None,
-        last_drain: None,
-        events: Vec::new(),
-        epoch: Epoch(1),
-        blocks: Vec::new(),
         version: String::new(),
-        status_changed_at: Timestamp::NEVER,
-        created_at_index: Index(0),
-        modified_at_index: Index(0),
+        ..fixtures::node()
     }
 }
 

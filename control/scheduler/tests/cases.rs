@@ -558,13 +558,12 @@ fn volume(text: &str) -> VolumeRequest {
     let marks: Vec<&str> = parts.collect();
     VolumeRequest {
         name: source.clone(),
-        kind: VolumeKind::Host,
         source,
         read_only: marks.contains(&"ro"),
         per_alloc: marks.contains(&"per_alloc"),
         access: if marks.contains(&"single") { VolumeAccess::SingleWriter } else { VolumeAccess::Writer },
-        mount: Default::default(),
         sticky: marks.contains(&"sticky"),
+        ..fixtures::volume_request()
     }
 }
 

@@ -85,15 +85,7 @@ impl Bench {
 
     fn artifact(&self, path: &str) -> Artifact {
         let source = if path.contains("://") { path.to_owned() } else { format!("http://{}{path}", self.address) };
-        Artifact {
-            source,
-            destination: "local/".to_owned(),
-            mode: ArtifactMode::Any,
-            options: BTreeMap::new(),
-            headers: BTreeMap::new(),
-            insecure: false,
-            chown: false,
-        }
+        Artifact { source, ..fixtures::artifact() }
     }
 
     async fn fetch(&self, artifact: &Artifact) -> Result<Placed, ArtifactError> {

@@ -12,7 +12,7 @@ use bench_report::{Parts, Report, Row, Sample, Series, TURNS, alternate, cpu_tim
 use daemon::{DaemonClient, DaemonDir};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
-use model::{ExternalService, Health, Index, Instance, InstanceNetwork, RoutedService, RoutingSnapshot, Weights};
+use model::{ExternalService, Health, Index, Instance, InstanceNetwork, RoutedService, RoutingSnapshot};
 use resolver::{DAEMON, Recursion, Settings, snapshot_frame};
 use std::collections::BTreeSet;
 use std::fs;
@@ -89,11 +89,7 @@ fn routing() -> RoutingSnapshot {
             service: format!("web{service}"),
             address: [10, 64, service, 2 + number].into(),
             port: 8080,
-            vip_port: 80,
-            tags: Vec::new(),
-            weights: Weights::default(),
-            datacenter: "dc1".to_owned(),
-            catalog_entry: None,
+            ..fixtures::external_service()
         };
         Instance { network: InstanceNetwork::Bridge, ..registered.instance(Health::Passing, Index(1)) }
     };

@@ -185,17 +185,10 @@ mod tests {
     #[test]
     fn a_registered_service_has_the_fields_of_proxies_and_no_indices() {
         let registered = NodeService {
-            node_id: model::NodeId::from_random(1),
             id: "web-1".to_owned(),
-            service: "web".to_owned(),
-            tags: Vec::new(),
-            meta: BTreeMap::new(),
-            address: None,
-            port: 80,
             weights: model::Weights { passing: 2, warning: 1 },
-            checks: Vec::new(),
             tagged_addresses: [("wan".to_owned(), TaggedAddress { address: "a.example".to_owned(), port: 81 })].into(),
-            verbatim: None,
+            ..fixtures::node_service()
         };
         let expected = json!({
             "ID": "web-1", "Service": "web", "Tags": [], "Meta": {}, "Address": "10.0.0.1", "Port": 80,

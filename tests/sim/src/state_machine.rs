@@ -9,7 +9,7 @@ use cluster_state::{
     PoolChange, Refusal,
 };
 use consensus::{CommittedEntry, Payload};
-use model::{Eligibility, Epoch, Index, Node, NodeId, NodeResources, NodeStatus, Timestamp};
+use model::{Epoch, Index, Node, NodeId, NodeResources, NodeStatus, Timestamp};
 
 use crate::Violation;
 
@@ -251,25 +251,10 @@ pub fn node(at: usize, epoch: Epoch) -> Node {
     Node {
         id: node_id(at),
         name: format!("n{at}"),
-        datacenter: "dc1".to_owned(),
-        pool: "default".to_owned(),
-        class: String::new(),
         address: std::net::Ipv4Addr::from(0x0a00_0001 + at as u32).into(),
-        attributes: BTreeMap::new(),
-        meta: BTreeMap::new(),
         resources: NodeResources { cpu_mhz: 1000, memory_mb: 1000, disk_mb: 1000 },
-        drivers: BTreeMap::new(),
-        inventory: Default::default(),
-        status: NodeStatus::Ready,
-        eligibility: Eligibility::Eligible,
-        drain: None,
-        last_drain: None,
-        events: Vec::new(),
         epoch,
-        blocks: Vec::new(),
         version: String::new(),
-        status_changed_at: Timestamp::NEVER,
-        created_at_index: Index(0),
-        modified_at_index: Index(0),
+        ..fixtures::node()
     }
 }

@@ -4,7 +4,7 @@ use super::{ALL_HTTP, hcl, set};
 use crate::{
     Chain, ChainOptions, ChainRequest, ConfigEntries, HashKey, PlainRequest, Policy, Protocol, Retry, WEIGHT_TOTAL,
 };
-use model::{AllocId, Health, Index, Instance, InstanceNetwork, JobId, NodeId};
+use model::{Health, Instance, JobId, NodeId};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -118,25 +118,15 @@ fn retry_conditions_are_expanded() {
 fn a_subset_selects_instances_by_their_filter() {
     let pairs = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
     let instance = |port, version, tag: &str, node, health| Instance {
-        service: "web".to_owned(),
         job_id: JobId::new("default", "web"),
-        alloc_id: AllocId::from_random(1),
         node_id: NodeId::from_random(node),
         node_name: String::new(),
-        datacenter: "dc1".to_owned(),
         address: [10, 0, 0, 1].into(),
         port,
-        vip_port: None,
         tags: vec![tag.to_owned()],
         meta: pairs("version", version),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
         health,
-        draining: false,
-        modified_at_index: Index(1),
-        steering: Default::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     };
     let instances = [
         instance(1, "1", "stable", 1, Health::Warning),

@@ -11,7 +11,7 @@ use crate::{
     Upstream, forwarded_for,
 };
 use http_codec::Headers;
-use model::{AllocId, Health, Index, InstanceNetwork, JobId, NodeId, RoutedService, Steering};
+use model::{AllocId, Health, JobId, RoutedService};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -370,22 +370,10 @@ fn shop() -> RoutedService {
         service: "shop".to_owned(),
         job_id: JobId::in_default("shop"),
         alloc_id: AllocId::from_random(u128::from(number)),
-        node_id: NodeId::from_random(1),
-        node_name: "n1".to_owned(),
         datacenter: "north".to_owned(),
-        address: [10, 64, 0, 1].into(),
         port: number,
-        vip_port: None,
         tags: tags.iter().map(|tag| (*tag).to_owned()).collect(),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        meta: Default::default(),
-        modified_at_index: Index(1),
-        steering: Steering::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     };
     let instances = vec![instance(1, &["urlprefix-$DC.shop/"]), instance(2, &["urlprefix-$DC.shop/", "new"])];
     RoutedService::new("shop", [10, 43, 0, 1], instances)

@@ -53,16 +53,7 @@ fn cluster_event_payload_is_keyed_by_topic() {
 
 #[test]
 fn draining_instance_is_reported_as_deregistered() {
-    let external = model::ExternalService {
-        service: "web".to_owned(),
-        address: [192, 0, 2, 1].into(),
-        port: 80,
-        vip_port: 80,
-        tags: Vec::new(),
-        weights: model::Weights::default(),
-        datacenter: "dc1".to_owned(),
-        catalog_entry: None,
-    };
+    let external = model::ExternalService { service: "web".to_owned(), ..fixtures::external_service() };
     let running = external.instance(model::Health::Passing, model::Index(1));
     let draining = Instance { draining: true, ..running.clone() };
     let emitted = |before: Option<&Instance>, after: Option<&Instance>| {

@@ -5,9 +5,9 @@ use cluster_state::{
     Applied, CertificateAuthority, Command, Envelope, EvalTrigger, Evaluation, FEATURE_LEVEL, Refusal, features,
 };
 use model::{
-    AllocId, AllocUpdate, Allocation, Check, CheckKind, CheckState, ClientStatus, DriverStatus, Eligibility, Epoch,
-    EvalId, ExecConfig, Health, Index, Job, JobId, Network, NetworkMode, Node, NodeId, NodeResources, NodeStatus,
-    PortRequest, Resources, Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
+    AllocId, AllocUpdate, Allocation, Check, CheckKind, CheckState, ClientStatus, DriverStatus, Epoch, EvalId,
+    ExecConfig, Health, Index, Job, JobId, Network, NetworkMode, Node, NodeId, NodeResources, NodeStatus, PortRequest,
+    Resources, Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
 };
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -143,29 +143,15 @@ pub(super) fn node(n: u128, name: &str) -> Node {
     Node {
         id: node_id(n),
         name: name.to_owned(),
-        datacenter: "dc1".to_owned(),
-        pool: "default".to_owned(),
-        class: String::new(),
         address: IpAddr::from([10, 77, 0, 10 + n as u8]),
-        attributes: BTreeMap::new(),
-        meta: BTreeMap::new(),
         resources: NodeResources { cpu_mhz: 4000, memory_mb: 8000, disk_mb: 8000 },
-        inventory: Default::default(),
         drivers: BTreeMap::from([(
             "exec".to_owned(),
             DriverStatus { detected: true, healthy: true, description: String::new() },
         )]),
         status: NodeStatus::Initializing,
-        eligibility: Eligibility::Eligible,
-        drain: None,
-        last_drain: None,
-        events: Vec::new(),
-        epoch: Epoch(1),
-        blocks: Vec::new(),
         version: "0.1.0".to_owned(),
-        status_changed_at: Timestamp::NEVER,
-        created_at_index: Index(0),
-        modified_at_index: Index(0),
+        ..fixtures::node()
     }
 }
 

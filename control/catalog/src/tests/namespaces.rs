@@ -4,8 +4,7 @@ use super::fixtures::*;
 use crate::Catalog;
 use cluster_state::{AllowDenyList, Command, ExternalChange, Namespace, NamespaceChange, Refusal, VariableChange};
 use model::{
-    AllocatedPort, Allocation, ClientStatus, ConfigValue, ExternalService, Job, JobId, Plugin, PluginConfig,
-    TaskDriver, Weights,
+    AllocatedPort, Allocation, ClientStatus, ConfigValue, ExternalService, Job, JobId, Plugin, PluginConfig, TaskDriver,
 };
 
 fn cluster() -> Log {
@@ -88,10 +87,7 @@ fn a_namespace_must_exist_while_it_has_jobs() {
         address: [192, 0, 2, 7].into(),
         port: 5432,
         vip_port: 5432,
-        tags: Vec::new(),
-        weights: Weights::default(),
-        datacenter: "dc1".to_owned(),
-        catalog_entry: None,
+        ..fixtures::external_service()
     };
     let id = external.id();
     log.must(Command::ChangeExternal(ExternalChange::Register(external)));

@@ -300,14 +300,10 @@ fn batched_status_changes_skip_nodes_with_a_newer_epoch() {
 fn an_external_service_is_an_instance_until_deregistered() {
     let mut log = Log::ready();
     let external = |address: [u8; 4], port| ExternalService {
-        service: "db".to_owned(),
         address: address.into(),
         port,
         vip_port: 5432,
-        tags: Vec::new(),
-        weights: Weights::default(),
-        datacenter: "dc1".to_owned(),
-        catalog_entry: None,
+        ..fixtures::external_service()
     };
     let register = |one: ExternalService| Command::ChangeExternal(ExternalChange::Register(one));
     let before = log.state.routing_generation();
@@ -345,12 +341,9 @@ pub(super) fn machine(name: &str) -> ExternalNode {
     ExternalNode {
         name: name.to_owned(),
         address: "db.example".to_owned(),
-        datacenter: "dc1".to_owned(),
-        meta: BTreeMap::new(),
-        tagged_addresses: BTreeMap::new(),
         created_at_index: Index(0),
         modified_at_index: Index(0),
-        id: String::new(),
+        ..fixtures::external_node()
     }
 }
 
@@ -399,13 +392,9 @@ fn removing_an_external_node_removes_its_services() {
     let mut log = Log::running();
     let change = |change| Command::ChangeExternal(change);
     let listed = |port| ExternalService {
-        service: "db".to_owned(),
         address: [192, 0, 2, 7].into(),
         port,
         vip_port: 5432,
-        tags: Vec::new(),
-        weights: Weights::default(),
-        datacenter: "dc1".to_owned(),
         catalog_entry: Some(CatalogEntry {
             node: "legacy".to_owned(),
             id: "db-1".to_owned(),
@@ -413,6 +402,7 @@ fn removing_an_external_node_removes_its_services() {
             tagged_addresses: BTreeMap::new(),
             verbatim: None,
         }),
+        ..fixtures::external_service()
     };
     log.refused(change(ExternalChange::Register(listed(5000))));
     let index = log.must(change(ExternalChange::SetNode(machine("legacy")))).index;
@@ -604,13 +594,10 @@ pub(super) fn node_service(id: &str, port: u16, health: Health) -> NodeService {
         id: id.to_owned(),
         service: "bat".to_owned(),
         tags: vec!["urlprefix-/".to_owned()],
-        meta: BTreeMap::new(),
-        address: None,
         port,
         weights: Weights { passing: 10, warning: 1 },
         checks: vec![check(&format!("service:{id}"), health)],
-        tagged_addresses: BTreeMap::new(),
-        verbatim: None,
+        ..fixtures::node_service()
     }
 }
 

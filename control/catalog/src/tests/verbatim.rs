@@ -8,7 +8,6 @@ use cluster_state::{Command, ExternalChange, ExternalCheck, Refusal, Retention, 
 use model::node::consul_node::ID_KEY;
 use model::{
     CatalogEntry, Epoch, ExternalNode, ExternalService, Health, Index, NodeService, NodeStatus, ServerId, Verbatim,
-    Weights,
 };
 use std::sync::Arc;
 
@@ -19,13 +18,10 @@ fn at_address(address: &str) -> Option<Arc<Verbatim>> {
 fn register(node: &str, id: &str, address: &str, port: u16, tags: &[&str]) -> Command {
     let (meta, tagged_addresses, verbatim) = (Default::default(), Default::default(), at_address(address));
     Command::ChangeExternal(ExternalChange::Register(ExternalService {
-        service: "db".to_owned(),
         address: [0, 0, 0, 0].into(),
         port,
         vip_port: port,
         tags: tags.iter().map(|tag| (*tag).to_owned()).collect(),
-        weights: Weights::default(),
-        datacenter: "dc1".to_owned(),
         catalog_entry: Some(CatalogEntry {
             node: node.to_owned(),
             id: id.to_owned(),
@@ -33,6 +29,7 @@ fn register(node: &str, id: &str, address: &str, port: u16, tags: &[&str]) -> Co
             tagged_addresses,
             verbatim,
         }),
+        ..fixtures::external_service()
     }))
 }
 

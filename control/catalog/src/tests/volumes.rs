@@ -23,14 +23,11 @@ fn volume(id: &str) -> CsiVolume {
 pub(super) fn job_with(name: &str, access: VolumeAccess, read_only: bool) -> Job {
     let mut job = job(name, 9);
     job.groups[0].volumes = vec![VolumeRequest {
-        name: "data".to_owned(),
         kind: VolumeKind::Csi,
         source: "db".to_owned(),
         read_only,
-        per_alloc: false,
         access,
-        mount: Default::default(),
-        sticky: false,
+        ..fixtures::volume_request()
     }];
     job
 }

@@ -6,9 +6,9 @@ use cluster_state::{
     Evaluation, FEATURE_LEVEL, Plan, Refusal, SchedulerSettings,
 };
 use model::{
-    AllocId, AllocUpdate, Allocation, Check, CheckKind, CheckState, ClientStatus, DriverStatus, Eligibility, Epoch,
-    EvalId, ExecConfig, Health, Index, Job, JobId, Network, NetworkMode, Node, NodeId, NodeResources, NodeStatus,
-    PortRequest, Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
+    AllocId, AllocUpdate, Allocation, Check, CheckKind, CheckState, ClientStatus, DriverStatus, Epoch, EvalId,
+    ExecConfig, Health, Index, Job, JobId, Network, NetworkMode, Node, NodeId, NodeResources, NodeStatus, PortRequest,
+    Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
 };
 use scheduler::{ClockJump, ClusterState, ClusterView};
 use std::collections::{BTreeMap, BTreeSet};
@@ -186,12 +186,11 @@ pub fn update(alloc: &Allocation, client: ClientStatus, health: Health, now: Tim
     AllocUpdate {
         alloc_id: alloc.id,
         client,
-        client_description: String::new(),
         task_states: group.tasks.iter().map(|task| (task.name.clone(), state.clone())).collect(),
-        address: None,
         checks: checks
             .map(|id| (id, CheckState { health, output: String::new(), changed_at: Timestamp::NEVER }))
             .collect(),
+        ..fixtures::alloc_update()
     }
 }
 
@@ -202,26 +201,14 @@ pub fn node(name: &str) -> Node {
     Node {
         id: NodeId::from_random(number),
         name: name.to_owned(),
-        datacenter: "dc1".to_owned(),
-        pool: "default".to_owned(),
-        class: String::new(),
         address: IpAddr::V4(Ipv4Addr::from(0x0a4d_0000 | (number as u32 & 0xffff))),
         attributes: BTreeMap::from([("kernel.name".to_owned(), "linux".to_owned())]),
-        meta: BTreeMap::new(),
         resources: NodeResources { cpu_mhz: 4000, memory_mb: 4096, disk_mb: 10_000 },
-        inventory: Default::default(),
         drivers: BTreeMap::from([("exec".to_owned(), healthy)]),
         status: NodeStatus::Initializing,
-        eligibility: Eligibility::Eligible,
-        drain: None,
-        last_drain: None,
-        events: Vec::new(),
         epoch: Epoch(0),
-        blocks: Vec::new(),
         version: "0.1.0".to_owned(),
-        status_changed_at: Timestamp::NEVER,
-        created_at_index: Index(0),
-        modified_at_index: Index(0),
+        ..fixtures::node()
     }
 }
 

@@ -3,10 +3,7 @@
 pub mod jwt;
 
 use cluster_state::{FEATURE_LEVEL, features};
-use model::{
-    AllocUpdate, ByName, ClientStatus, DriverStatus, Eligibility, Epoch, Index, Node, NodeId, NodeResources,
-    NodeStatus, Role, TaskPhase, TaskState, Timestamp,
-};
+use model::{AllocUpdate, DriverStatus, Epoch, Node, NodeId, NodeResources, NodeStatus, Role, TaskPhase, TaskState};
 use pki::{Credentials, KeyAndRequest, SERVER_NAME, Token};
 use serde_json::Value;
 use server::{Mode, Server, ServerConfig, Timing, TokenRequest};
@@ -137,28 +134,15 @@ pub fn node(id: NodeId, name: &str, epoch: u64) -> Node {
     Node {
         id,
         name: name.to_owned(),
-        datacenter: "dc1".to_owned(),
-        pool: "default".to_owned(),
-        class: String::new(),
         address: "127.0.0.1".parse().unwrap(),
         attributes: [("kernel.name", "linux"), (model::node::IDENTITIES_ATTRIBUTE, "true")]
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into(),
-        meta: BTreeMap::new(),
         resources: NodeResources { cpu_mhz: 4000, memory_mb: 4000, disk_mb: 10_000 },
-        inventory: Default::default(),
         drivers: BTreeMap::from([("exec".to_owned(), healthy.clone()), ("raw_exec".to_owned(), healthy)]),
         status: NodeStatus::Initializing,
-        eligibility: Eligibility::Eligible,
-        drain: None,
-        last_drain: None,
-        events: Vec::new(),
         epoch: Epoch(epoch),
-        blocks: Vec::new(),
-        version: model::VERSION.to_owned(),
-        status_changed_at: Timestamp::NEVER,
-        created_at_index: Index(0),
-        modified_at_index: Index(0),
+        ..fixtures::node()
     }
 }
 
@@ -366,14 +350,7 @@ pub async fn send_over(channel: Channel, method: &str, path: &str, body: String)
 /// A report of an allocation whose task `server` is running.
 pub fn running(alloc_id: model::AllocId) -> AllocUpdate {
     let state = TaskState { phase: TaskPhase::Running, ..TaskState::default() };
-    AllocUpdate {
-        alloc_id,
-        client: ClientStatus::Running,
-        client_description: String::new(),
-        task_states: [("server".to_owned(), state)].into(),
-        address: None,
-        checks: ByName::default(),
-    }
+    AllocUpdate { alloc_id, task_states: [("server".to_owned(), state)].into(), ..fixtures::alloc_update() }
 }
 
 /// Like [`request`], for binary bodies.

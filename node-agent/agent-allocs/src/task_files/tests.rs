@@ -2,8 +2,8 @@ use super::templates::TemplateSet;
 use super::*;
 use agent_core::fixtures;
 use model::{
-    AllocId, Artifact, ArtifactMode, ChangeMode, ExecConfig, Generation, Health, Index, Instance, InstanceNetwork,
-    JobId, Plugin, PluginConfig, RoutedService, RoutingSnapshot, TaskDriver, TemplateSource,
+    AllocId, Artifact, ChangeMode, ExecConfig, Generation, Instance, InstanceNetwork, JobId, Plugin, PluginConfig,
+    RoutedService, RoutingSnapshot, TaskDriver, TemplateSource,
 };
 use std::cell::RefCell;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -46,22 +46,10 @@ fn routing_with(generation: u64, ports: &[u16]) -> RoutingSnapshot {
         service: "db".to_owned(),
         job_id: JobId::in_default("db"),
         alloc_id: AllocId::from_random(u128::from(*port)),
-        node_id: model::NodeId::from_random(1),
-        node_name: "n1".to_owned(),
-        datacenter: "dc1".to_owned(),
-        address: [10, 64, 0, 1].into(),
         port: *port,
-        vip_port: None,
-        tags: Vec::new(),
-        weight: 1,
         network: InstanceNetwork::Host,
-        health: Health::Passing,
-        draining: false,
         meta: BTreeMap::from([("role".to_owned(), "main".to_owned())]),
-        modified_at_index: Index(1),
-        steering: Default::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..::fixtures::instance()
     };
     let service = RoutedService::new("db", [10, 43, 0, 1], ports.iter().map(instance));
     RoutingSnapshot {
@@ -249,11 +237,7 @@ async fn artifacts_are_fetched_once_and_templates_may_come_with_them() {
     let artifact = |name: &str, destination: &str| Artifact {
         source: format!("file://{}/store/{name}", harness.dir.path().display()),
         destination: destination.to_owned(),
-        mode: ArtifactMode::Any,
-        options: BTreeMap::new(),
-        headers: BTreeMap::new(),
-        insecure: false,
-        chown: false,
+        ..::fixtures::artifact()
     };
     let template = model::Template {
         source: TemplateSource::File("local/web.tpl".to_owned()),

@@ -1,8 +1,7 @@
 //! Tests templates and artifacts with running tasks.
 
 use super::*;
-use model::{Artifact, ArtifactMode, ChangeMode, RoutedService, Template, TemplateSource};
-use std::collections::BTreeMap;
+use model::{Artifact, ChangeMode, RoutedService, Template, TemplateSource};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 
@@ -34,15 +33,7 @@ fn routing(generation: u64, names: &[&str]) -> RoutingSnapshot {
 }
 
 fn artifact(source: String) -> Artifact {
-    Artifact {
-        source,
-        destination: "local/".to_owned(),
-        mode: ArtifactMode::Any,
-        options: BTreeMap::new(),
-        headers: BTreeMap::new(),
-        insecure: false,
-        chown: false,
-    }
+    Artifact { source, ..::fixtures::artifact() }
 }
 
 /// The file is rendered before the task starts, its variables are in the environment, a change restarts
@@ -73,18 +64,7 @@ pub fn templates_are_rendered_before_the_start_and_on_changes(harness: &Harness)
     agent.wait_one(&alloc, "a start", |update| update.client == ClientStatus::Running);
     wait_for_output(harness, &agent, &alloc, "0server\n");
     let mut more = routing(2, &["a"]);
-    more.nodes = [Arc::new(model::RoutedNode {
-        id: NodeId::from_random(1),
-        name: "n1".to_owned(),
-        datacenter: "dc1".to_owned(),
-        address: [127, 0, 0, 1].into(),
-        blocks: Vec::new(),
-        status: model::NodeStatus::Ready,
-        zone: String::new(),
-        meta: Default::default(),
-        mtu: None,
-    })]
-    .into();
+    more.nodes = [Arc::new(model::RoutedNode { address: [127, 0, 0, 1].into(), ..::fixtures::routed_node() })].into();
     routes.send_replace(Some(more));
     let restarted = |update: &AllocUpdate| {
         let state = &update.task_states["server"];

@@ -9,10 +9,7 @@ fn external_node(name: &str, address: &str, datacenter: &str) -> (String, Arc<Ex
         address: address.to_owned(),
         datacenter: datacenter.to_owned(),
         meta: [("kind".to_owned(), "external".to_owned())].into(),
-        tagged_addresses: Default::default(),
-        created_at_index: Index(1),
-        modified_at_index: Index(1),
-        id: String::new(),
+        ..fixtures::external_node()
     };
     (name.to_owned(), Arc::new(node))
 }

@@ -9,7 +9,7 @@ use crate::{ForwardedQuery, Transport, Zone, is_conclusive, respond};
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use model::{
-    AllocId, Failover, Generation, Health, Index, Instance, InstanceNetwork, JobId, NameTemplate, NodeId, NodeStatus,
+    AllocId, Failover, Generation, Health, Index, Instance, InstanceNetwork, NameTemplate, NodeId, NodeStatus,
     PreparedQuery, QueryId, RoutedNode, RoutedService, RoutingSnapshot,
 };
 use proptest::prelude::*;
@@ -24,36 +24,21 @@ pub(crate) fn node(number: u8, datacenter: &str) -> RoutedNode {
         name: format!("n{number}"),
         datacenter: datacenter.to_owned(),
         address: IpAddr::V4(Ipv4Addr::new(10, 77, 0, 10 + number)),
-        blocks: Vec::new(),
-        status: NodeStatus::Ready,
-        zone: String::new(),
-        meta: Default::default(),
-        mtu: None,
+        ..fixtures::routed_node()
     }
 }
 
 pub(crate) fn instance(on: u8, host: u8, tags: &[&str]) -> Instance {
     let node = node(on, if on == 3 { "dc2" } else { "dc1" });
     Instance {
-        service: "web".to_owned(),
-        job_id: JobId::in_default("web"),
         alloc_id: AllocId::from_random(u128::from(host)),
         node_id: node.id,
         node_name: node.name,
         datacenter: node.datacenter,
         address: IpAddr::V4(Ipv4Addr::new(10, 64, on, host)),
-        port: 8080,
         vip_port: Some(80),
         tags: tags.iter().map(|tag| (*tag).to_owned()).collect(),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        meta: Default::default(),
-        modified_at_index: Index(1),
-        steering: model::Steering::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     }
 }
 

@@ -279,28 +279,5 @@ pub fn alloc(id: AllocId, node: &Node, group: TaskGroup) -> Allocation {
 }
 
 fn node(id: NodeId) -> Node {
-    Node {
-        id,
-        name: "n1".into(),
-        datacenter: "dc1".into(),
-        pool: "default".into(),
-        class: String::new(),
-        address: NODE_ADDRESS,
-        attributes: BTreeMap::new(),
-        meta: BTreeMap::new(),
-        resources: NodeResources::default(),
-        inventory: Default::default(),
-        drivers: BTreeMap::new(),
-        status: NodeStatus::Ready,
-        eligibility: Eligibility::Eligible,
-        drain: None,
-        last_drain: None,
-        events: Vec::new(),
-        epoch: Epoch(1),
-        blocks: Vec::new(),
-        version: VERSION.into(),
-        status_changed_at: Timestamp::NEVER,
-        created_at_index: Index(0),
-        modified_at_index: Index(0),
-    }
+    Node { id, address: NODE_ADDRESS, resources: NodeResources::default(), ..fixtures::node() }
 }

@@ -6,7 +6,7 @@ use crate::engines;
 use drivers::{CpuQuota, Driver, EnvInputs, Exec, Isolation, Java, RawExec};
 use model::{
     ConfigValue, DeviceName, DnsConfig, GrantedDevice, Grants, HostVolume, JobId, Network, NetworkMode, Propagation,
-    Task, TaskDriver, TaskGroup, VolumeAccess, VolumeKind, VolumeMount, VolumeRequest,
+    Task, TaskDriver, TaskGroup, VolumeMount, VolumeRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
@@ -23,16 +23,7 @@ fn bench_with(volume: &str) -> (Bench, std::path::PathBuf) {
     fs::set_permissions(&dir, Permissions::from_mode(0o777)).expect("opens");
     let offered = HostVolume { path: dir.display().to_string(), read_only: false };
     bench.node.inventory.volumes.insert("data[0]".to_owned(), offered);
-    bench.group.volumes = vec![VolumeRequest {
-        name: "d".to_owned(),
-        kind: VolumeKind::Host,
-        source: "data".to_owned(),
-        read_only: false,
-        per_alloc: true,
-        access: VolumeAccess::default(),
-        mount: Default::default(),
-        sticky: false,
-    }];
+    bench.group.volumes = vec![VolumeRequest { name: "d".to_owned(), per_alloc: true, ..fixtures::volume_request() }];
     (bench, dir)
 }
 

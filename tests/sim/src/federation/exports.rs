@@ -11,7 +11,7 @@ use cluster_state::{
 };
 use exports::{Exporter, Importer};
 use model::federation::import::imports_of;
-use model::{ConfigEntry, ExternalService, Index, LinkId, Timestamp, Weights};
+use model::{ConfigEntry, ExternalService, Index, LinkId, Timestamp};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,12 +80,7 @@ impl Exports {
             None => ExternalChange::Register(ExternalService {
                 service: service.to_owned(),
                 address,
-                port: 80,
-                vip_port: 80,
-                tags: Vec::new(),
-                weights: Weights::default(),
-                datacenter: "dc1".to_owned(),
-                catalog_entry: None,
+                ..fixtures::external_service()
             }),
         };
         apply(&mut self.catalogs[region], Command::ChangeExternal(change));

@@ -2,7 +2,7 @@
 
 use model::{
     DeviceRequest, ExecConfig, Job, JobId, JobKind, Network, NetworkMode, PortRequest, ReschedulePolicy, Task,
-    TaskDriver, TaskGroup, UpdateOrder, UpdatePolicy, VolumeAccess, VolumeKind, VolumeRequest,
+    TaskDriver, TaskGroup, UpdateOrder, UpdatePolicy, VolumeAccess, VolumeRequest,
 };
 use std::time::Duration;
 
@@ -38,16 +38,7 @@ pub(super) fn job(name: &str, count: u32, variant: u32) -> Job {
             });
             group.network = Some(Network::of(NetworkMode::Host, ports.into()));
         }
-        "db" => group.volumes.push(VolumeRequest {
-            name: "data".to_owned(),
-            kind: VolumeKind::Host,
-            source: "data".to_owned(),
-            read_only: false,
-            per_alloc: false,
-            access: VolumeAccess::SingleWriter,
-            mount: Default::default(),
-            sticky: false,
-        }),
+        "db" => group.volumes.push(VolumeRequest { access: VolumeAccess::SingleWriter, ..fixtures::volume_request() }),
         "cards" => {
             let request =
                 DeviceRequest { name: "gpu".to_owned(), count: 1, constraints: Vec::new(), affinities: Vec::new() };

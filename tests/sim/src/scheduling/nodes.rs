@@ -4,8 +4,8 @@ use super::World;
 use super::jobs::is_broken;
 use cluster_state::{Command, EvalTrigger};
 use model::{
-    AllocUpdate, Allocation, ByName, ClientStatus, DesiredStatus, Device, DeviceName, DriverStatus, Eligibility, Epoch,
-    HostVolume, Index, Inventory, JobId, Node, NodeId, NodeResources, NodeStatus, TaskPhase, TaskState, Timestamp,
+    AllocUpdate, Allocation, ClientStatus, DesiredStatus, Device, DeviceName, DriverStatus, Epoch, HostVolume,
+    Inventory, JobId, Node, NodeId, NodeResources, NodeStatus, TaskPhase, TaskState, Timestamp,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -67,26 +67,14 @@ pub(super) fn node(number: u64, epoch: u64) -> Node {
     Node {
         id: node_id(number),
         name: format!("n{number}"),
-        datacenter: "dc1".to_owned(),
-        pool: "default".to_owned(),
-        class: String::new(),
         address: IpAddr::from([10, 0, 0, number as u8 + 1]),
-        attributes: BTreeMap::new(),
-        meta: BTreeMap::new(),
         resources: NodeResources { cpu_mhz: 2000, memory_mb: 4000, disk_mb: 4000 },
         inventory,
         drivers: BTreeMap::from([("exec".to_owned(), healthy)]),
         status: NodeStatus::Initializing,
-        eligibility: Eligibility::Eligible,
-        drain: None,
-        last_drain: None,
-        events: Vec::new(),
         epoch: Epoch(epoch),
-        blocks: Vec::new(),
         version: String::new(),
-        status_changed_at: Timestamp::NEVER,
-        created_at_index: Index(0),
-        modified_at_index: Index(0),
+        ..fixtures::node()
     }
 }
 
@@ -101,9 +89,7 @@ fn update(alloc: &Allocation, client: ClientStatus, now: Timestamp) -> AllocUpda
     AllocUpdate {
         alloc_id: alloc.id,
         client,
-        client_description: String::new(),
         task_states: [("main".to_owned(), state)].into(),
-        address: None,
-        checks: ByName::default(),
+        ..fixtures::alloc_update()
     }
 }

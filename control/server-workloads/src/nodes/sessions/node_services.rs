@@ -225,19 +225,7 @@ mod tests {
     use std::sync::Arc;
 
     fn service(id: &str, port: u16) -> NodeService {
-        NodeService {
-            node_id: node(1).id,
-            id: id.to_owned(),
-            service: "web".to_owned(),
-            tags: Vec::new(),
-            meta: BTreeMap::new(),
-            address: None,
-            port,
-            weights: model::Weights::default(),
-            checks: Vec::new(),
-            tagged_addresses: BTreeMap::new(),
-            verbatim: None,
-        }
+        NodeService { node_id: node(1).id, id: id.to_owned(), port, ..fixtures::node_service() }
     }
 
     fn check(id: &str) -> NodeCheck {

@@ -3,7 +3,7 @@
 
 use crate::support::{FakeAgent, config, enrol, eventually, get, node, put, raw, running, token};
 use cluster_state::FEATURE_LEVEL;
-use model::{NodeId, NodeService, RegistrationChanges, Registrations, Role, Weights};
+use model::{NodeId, NodeService, RegistrationChanges, Registrations, Role};
 use serde_json::{Value, json};
 use server::{Mode, Server, ServerConfig};
 use std::path::{Path, PathBuf};
@@ -152,13 +152,8 @@ async fn register_at_node(server: &Server, session: &FakeAgent) {
         id: "db-1".to_owned(),
         service: "db".to_owned(),
         tags: vec!["primary".to_owned()],
-        meta: Default::default(),
-        address: None,
         port: 5432,
-        weights: Weights::default(),
-        checks: Vec::new(),
-        tagged_addresses: Default::default(),
-        verbatim: None,
+        ..fixtures::node_service()
     };
     let first = NodeService { id: "db-0".to_owned(), port: 1, ..service.clone() };
     let changes = RegistrationChanges { services: vec![service], removed: vec![first.id.clone()], checks: None };

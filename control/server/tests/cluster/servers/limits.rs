@@ -288,14 +288,8 @@ async fn single_changes_store_no_more_services_than_a_whole_list_could() {
         node_id,
         id: format!("{name}-{number}"),
         service: name.to_owned(),
-        tags: Vec::new(),
         meta: [("note".to_owned(), "x".repeat(meta_bytes))].into(),
-        address: None,
-        port: 80,
-        weights: model::Weights::default(),
-        checks: Vec::new(),
-        tagged_addresses: BTreeMap::new(),
-        verbatim: None,
+        ..fixtures::node_service()
     };
     let change =
         |services, removed| AgentMessage::ServiceChanges(RegistrationChanges { services, removed, checks: None });

@@ -77,10 +77,8 @@ mod tests {
         let update = AllocUpdate {
             alloc_id: AllocId::from_random(number),
             client,
-            client_description: String::new(),
-            task_states: model::ByName::default(),
-            address: None,
             checks: [("c".to_owned(), check)].into(),
+            ..fixtures::alloc_update()
         };
         (update.alloc_id, Arc::new(update))
     }

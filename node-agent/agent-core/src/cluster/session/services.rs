@@ -91,8 +91,7 @@ fn fits(message: &AgentMessage) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{Health, NodeCheck, NodeId, NodeService, Weights};
-    use std::collections::BTreeMap;
+    use model::{Health, NodeCheck, NodeService};
     use std::sync::Arc;
 
     fn service(number: usize, tag: &str) -> NodeService {
@@ -105,17 +104,10 @@ mod tests {
             output: "ä".repeat(2000),
         };
         NodeService {
-            node_id: NodeId::from_random(1),
             id: number.to_string(),
-            service: "web".to_owned(),
             tags: vec![tag.to_owned()],
-            meta: BTreeMap::new(),
-            address: None,
-            port: 80,
-            weights: Weights::default(),
             checks: vec![check],
-            tagged_addresses: BTreeMap::new(),
-            verbatim: None,
+            ..fixtures::node_service()
         }
     }
 

@@ -6,8 +6,8 @@ use cluster_state::{
     JobRecord, ScalingEvent,
 };
 use model::{
-    AllocId, AllocUpdate, Allocation, ClientStatus, DesiredStatus, DriverStatus, Eligibility, Epoch, EvalId, Index,
-    Job, JobId, Node, NodeId, NodeResources, NodeStatus, TaskPhase, TaskState, Timestamp,
+    AllocId, AllocUpdate, Allocation, ClientStatus, DesiredStatus, DriverStatus, Epoch, EvalId, Index, Job, JobId,
+    Node, NodeResources, NodeStatus, TaskPhase, TaskState, Timestamp,
 };
 use multiregion::{Decision, Peers};
 use scheduler::{ClusterState, ClusterView, RegionalView};
@@ -150,11 +150,9 @@ impl Region {
             Some(AllocUpdate {
                 alloc_id: alloc.id,
                 client,
-                client_description: String::new(),
                 task_states: [("t".to_owned(), TaskState { phase, started_at: self.time, ..TaskState::default() })]
                     .into(),
-                address: None,
-                checks: Default::default(),
+                ..fixtures::alloc_update()
             })
         };
         let updates: Vec<_> =
@@ -198,27 +196,11 @@ impl Region {
 fn node() -> Node {
     let healthy = DriverStatus { detected: true, healthy: true, description: String::new() };
     Node {
-        id: NodeId::from_random(1),
-        name: "n1".to_owned(),
-        datacenter: "dc1".to_owned(),
-        pool: "default".to_owned(),
-        class: String::new(),
         address: Ipv4Addr::new(10, 77, 0, 1).into(),
-        attributes: BTreeMap::new(),
-        meta: BTreeMap::new(),
         resources: NodeResources { cpu_mhz: 1_000_000, memory_mb: 1_000_000, disk_mb: 1_000_000 },
-        inventory: Default::default(),
         drivers: BTreeMap::from([("exec".to_owned(), healthy)]),
         status: NodeStatus::Initializing,
-        eligibility: Eligibility::Eligible,
-        drain: None,
-        last_drain: None,
-        events: Vec::new(),
         epoch: EPOCH,
-        blocks: Vec::new(),
-        version: model::VERSION.to_owned(),
-        status_changed_at: Timestamp::NEVER,
-        created_at_index: Index(0),
-        modified_at_index: Index(0),
+        ..fixtures::node()
     }
 }

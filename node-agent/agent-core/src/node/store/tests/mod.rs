@@ -4,16 +4,13 @@ mod power_loss;
 
 use super::*;
 use crate::fixtures::allocation;
-use model::ClientStatus;
 
 fn report(id: AllocId) -> AllocUpdate {
     AllocUpdate {
         alloc_id: id,
-        client: ClientStatus::Running,
         client_description: "running".to_owned(),
-        task_states: model::ByName::default(),
         address: Some([10, 64, 0, 2].into()),
-        checks: model::ByName::default(),
+        ..fixtures::alloc_update()
     }
 }
 
