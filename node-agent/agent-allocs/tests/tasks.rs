@@ -48,6 +48,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
+use wait::{Limit, wait_for_async};
 
 fn main() -> ExitCode {
     if let Some(code) = drivers::hidden_main(std::env::args_os()) {
@@ -292,11 +293,8 @@ impl TestAgent {
 
     /// Waits until the control directory is gone.
     fn wait_removed(&self, control: &Path) {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while control.exists() {
-            assert!(Instant::now() < deadline, "{} was not removed", control.display());
-            self.sleep(Duration::from_millis(1));
-        }
+        let what = format!("{} to be removed", control.display());
+        self.block_on(wait_for_async(&what, Limit::secs(10).every_ms(1), async || !control.exists()));
     }
 
     fn sleep(&self, duration: Duration) {

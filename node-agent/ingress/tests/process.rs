@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
+use wait::{Limit, wait_for_async};
 
 fn main() -> ExitCode {
     // The proxy is this program, which starts itself.
@@ -220,18 +221,26 @@ async fn a_successor_gets_the_counts_and_the_collector() {
     let (answered, failed) = load.stop();
     let sent = answered + failed.len();
     let deadline = Instant::now() + Duration::from_secs(30);
-    while pids(&own).len() > 1 || take().await < sent {
-        assert!(Instant::now() < deadline, "{} of {sent} requests were counted", take().await);
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait_for_async(&format!("one process to have counted {sent} requests"), Limit::until(deadline), async || {
+        if pids(&own).len() > 1 {
+            return Err("several processes".to_owned());
+        }
+        let counted = take().await;
+        if counted >= sent { Ok(()) } else { Err(format!("{counted} requests")) }
+    })
+    .await;
     assert_eq!(take().await, sent);
     let page = get(options.admin, "/routes").unwrap();
     assert!(page.contains("content-security-policy") && page.contains(" ms<"), "{page}");
     // The last process has the collector from its predecessors, and exports its spans within a second.
-    while daemon(Strategy::Least).query(&GetReport).await.unwrap().spans.unwrap().exported == 0 {
-        assert!(Instant::now() < deadline && ask(options.listen, "/").is_ok());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_for_async("spans to be exported", Limit::until(deadline).every_ms(50), async || {
+        let exported = daemon(Strategy::Least).query(&GetReport).await.unwrap().spans.unwrap().exported;
+        if exported == 0 {
+            assert!(ask(options.listen, "/").is_ok());
+        }
+        exported != 0
+    })
+    .await;
     assert!(!collector.spans().is_empty());
     ingress::DAEMON.remove(&own, Some(&node)).unwrap();
     cgroups::remove_node(&node).unwrap();

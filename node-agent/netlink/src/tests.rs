@@ -13,6 +13,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::net::{IpAddr, Ipv6Addr, SocketAddrV4, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::Duration;
+use wait::{Limit, wait_for};
 
 const OVERLAY: &str = "10.64.9.1";
 
@@ -691,12 +692,12 @@ impl Dockerd {
         let mut command = std::process::Command::new("dockerd");
         command.args(options).stdout(std::process::Stdio::null()).stderr(fs::File::create(at("log")).expect("a log"));
         let daemon = Self(command.spawn().expect("dockerd of docker.io"), dir);
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        while !iptables("FORWARD").contains("-P FORWARD DROP") {
-            let log = || fs::read_to_string(daemon.1.path().join("log")).unwrap_or_default();
-            assert!(std::time::Instant::now() < deadline, "{}", log());
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
+        wait_for("dockerd to set its firewall rules", Limit::secs(60).every_ms(20), || {
+            if iptables("FORWARD").contains("-P FORWARD DROP") {
+                return Ok(());
+            }
+            Err(fs::read_to_string(daemon.1.path().join("log")).unwrap_or_default())
+        });
         daemon
     }
 }

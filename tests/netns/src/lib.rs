@@ -41,7 +41,8 @@ pub use process::Process;
 
 use anyhow::{Context, Result, bail};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use wait::{Limit, try_wait_for};
 
 /// Runs a command and returns its standard output. The error contains the command and its standard error.
 pub fn run(command: &mut Command) -> Result<String> {
@@ -59,22 +60,20 @@ pub fn sh(line: &str) -> Result<String> {
     run(Command::new(program).args(words))
 }
 
-/// Calls `check` every 50 ms until it returns a value. The error after `limit` says what was waited for.
+/// Calls `check` every 50 ms until it returns a value. The error after `limit` says what was waited for, and has
+/// the last error of `check` as its cause.
 pub fn wait_for<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let started = Instant::now();
-    let mut last = None;
-    while started.elapsed() < limit {
-        match check() {
-            Ok(Some(value)) => return Ok(value),
-            Ok(None) => {}
-            Err(error) => last = Some(error),
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    match last {
-        Some(error) => Err(error.context(format!("waited {limit:?} for {what}"))),
-        None => bail!("waited {limit:?} for {what}"),
-    }
+    let mut last_error = None;
+    let waited = try_wait_for(what, Limit::of(limit).every_ms(50), || {
+        check().unwrap_or_else(|error| {
+            last_error = Some(error);
+            None
+        })
+    });
+    waited.map_err(|timed_out| match last_error {
+        Some(error) => error.context(timed_out),
+        None => timed_out.into(),
+    })
 }
 
 /// Processes whose command line contains `text`.

@@ -14,6 +14,7 @@ use consensus::{
     ChangeError, Committed, Config, LogStore, MembershipChange, MemoryStore, ProposeError, Raft, ReadError,
     RestoreError, Role, SnapshotSerializer, StateMachine, StoreError, Transport, Write, is_snapshot,
 };
+use wait::{Limit, wait_for};
 
 /// Delivers messages to registered servers that are not cut off.
 #[derive(Clone, Default)]
@@ -132,12 +133,9 @@ fn leader(servers: &[Server]) -> usize {
     position().unwrap()
 }
 
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !condition() {
-        assert!(Instant::now() < deadline, "never: {what}");
-        thread::sleep(Duration::from_millis(5));
-    }
+#[track_caller]
+fn eventually(what: &str, condition: impl FnMut() -> bool) {
+    wait_for(what, Limit::secs(20).every_ms(5), condition);
 }
 
 struct Unpark(Thread);

@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
+use wait::{Limit, wait_for_async};
 use wire::chunks::Reassembler;
 use wire::pb;
 use wire::session::{AgentMessage, Hello, ServerMessage};
@@ -68,14 +69,7 @@ pub async fn token(server: &Server, role: Role) -> String {
 
 /// Repeats `check` until it returns a value.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut check: impl FnMut() -> F) -> T {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    loop {
-        if let Some(found) = check().await {
-            return found;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "did not happen in time: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_for_async(what, Limit::of(TIMEOUT).every_ms(50), async || check().await).await
 }
 
 pub struct Reply {

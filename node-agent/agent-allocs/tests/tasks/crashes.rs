@@ -16,8 +16,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Builder;
+use wait::{Limit, wait_for};
 use wire::pb;
 use wire::session::ServerMessage;
 
@@ -177,17 +178,16 @@ impl Servers<'_> {
     fn wait_until_converged(&mut self, agent: &mut AgentProcess) {
         self.desired.retain(|_, alloc| alloc.desired == DesiredStatus::Run);
         self.push();
-        let deadline = Instant::now() + CONVERGE_TIMEOUT;
-        loop {
-            let (running, left) = (self.running(), self.left_over());
-            if left.is_empty() && running.len() == self.desired.len() {
-                return;
+        wait_for("exactly the desired allocations to run", Limit::of(CONVERGE_TIMEOUT).every_ms(50), || {
+            let running = self.running().len();
+            let left = self.left_over();
+            let desired = self.desired.len();
+            if left.is_empty() && running == desired {
+                return Ok(());
             }
             assert!(agent.0.try_wait().unwrap().is_none(), "the agent ended by itself");
-            let (running, desired) = (running.len(), self.desired.len());
-            assert!(Instant::now() < deadline, "{running} of {desired} run, and these are left: {left:?}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            Err(format!("{running} of {desired} run, and these are left: {left:?}"))
+        });
     }
 
     fn running(&self) -> BTreeSet<AllocId> {

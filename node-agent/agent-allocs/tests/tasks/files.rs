@@ -4,6 +4,7 @@ use super::*;
 use model::{Artifact, ChangeMode, RoutedService, Template, TemplateSource};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
+use wait::{Limit, wait_for_async};
 
 fn template(destination: &str, text: &str, on_change: ChangeMode, env: bool) -> Template {
     Template {
@@ -78,11 +79,9 @@ pub fn templates_are_rendered_before_the_start_and_on_changes(harness: &Harness)
     agent.wait_one(&alloc, "an end", |update| update.client.is_terminal());
     agent.wait_removed(&harness.control(&alloc));
     let secrets = harness.data.alloc(alloc.id).join("server/secrets/conf");
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while secrets.exists() {
-        assert!(Instant::now() < deadline, "the secrets are still mounted");
-        agent.sleep(Duration::from_millis(20));
-    }
+    agent.block_on(wait_for_async("the secrets to be unmounted", Limit::secs(10).every_ms(20), async || {
+        !secrets.exists()
+    }));
 }
 
 /// Web servers start as root and serve files as another user, whom a prestart task admits. Secrets are not for that
@@ -113,11 +112,10 @@ pub fn a_program_that_gives_up_root_still_opens_its_files(harness: &Harness) {
 
 fn wait_for_output(harness: &Harness, agent: &TestAgent, alloc: &Allocation, wanted: &str) {
     let output = harness.data.logs(alloc.id).join("server.stdout.0");
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while std::fs::read_to_string(&output).unwrap_or_default() != wanted {
-        assert!(Instant::now() < deadline, "{:?}", std::fs::read_to_string(&output));
-        agent.sleep(Duration::from_millis(20));
-    }
+    agent.block_on(wait_for_async(&format!("the output {wanted:?}"), Limit::secs(10).every_ms(20), async || {
+        let written = std::fs::read_to_string(&output).unwrap_or_default();
+        if written == wanted { Ok(()) } else { Err(written) }
+    }));
 }
 
 /// Waits until the allocation has failed, and returns its task history. Checks that no temporary files

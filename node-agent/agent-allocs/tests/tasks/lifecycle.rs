@@ -11,7 +11,8 @@ use model::{
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use wait::{Limit, wait_for_async};
 
 fn change(alloc: &mut Allocation, change: impl FnOnce(&mut Job)) {
     change(Arc::make_mut(&mut alloc.job));
@@ -65,11 +66,10 @@ pub fn a_shutdown_stops_tasks_gracefully(harness: &Harness) {
     let text = "t=$NOMAD_ALLOC_DIR/data/trace; trap 'echo bye >> $t; exit 0' TERM; echo hello >> $t; while :; do sleep 0.02; done";
     let alloc = harness.alloc(40, text, 1);
     let wait_for_trace = |agent: &TestAgent, text: &str| {
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while shared(harness, &alloc) != text {
-            assert!(Instant::now() < deadline, "{}", shared(harness, &alloc));
-            agent.sleep(Duration::from_millis(10));
-        }
+        agent.block_on(wait_for_async(&format!("the trace {text:?}"), Limit::secs(20), async || {
+            let trace = shared(harness, &alloc);
+            if trace == text { Ok(()) } else { Err(trace) }
+        }));
     };
     let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
@@ -303,10 +303,9 @@ pub fn exceeding_the_disk_limit_fails_the_allocation(harness: &Harness) {
 
 impl TestAgent {
     fn wait_traced(&self, harness: &Harness, alloc: &Allocation, word: &str) {
-        let deadline = std::time::Instant::now() + Duration::from_secs(10);
-        while !shared(harness, alloc).lines().any(|line| line == word) {
-            assert!(std::time::Instant::now() < deadline, "no {word} in {:?}", shared(harness, alloc));
-            self.sleep(Duration::from_millis(10));
-        }
+        self.block_on(wait_for_async(&format!("{word} in the trace"), Limit::secs(10), async || {
+            let trace = shared(harness, alloc);
+            if trace.lines().any(|line| line == word) { Ok(()) } else { Err(trace) }
+        }));
     }
 }

@@ -20,6 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use traffic::Refusal;
+use wait::{Limit, wait_for_async};
 
 const NAMES: [&str; 2] = ["us", "eu"];
 const US: usize = 0;
@@ -160,15 +161,14 @@ impl Sites {
     }
 
     async fn wait_for(&mut self, site: usize, number: usize, is_done: impl Fn(&SiteStatus) -> bool) -> SiteStatus {
-        let mut last = None;
-        for _ in 0..1000 {
-            last = self.nodes[site][number].send().await.sites.pop();
-            if let Some(status) = last.take_if(|status| is_done(status)) {
-                return status;
+        let what = format!("the status of {}", key(site, number));
+        wait_for_async(&what, Limit::secs(30).every_ms(30), async || {
+            match self.nodes[site][number].send().await.sites.pop() {
+                Some(status) if is_done(&status) => Ok(status),
+                other => Err(format!("{other:?}")),
             }
-            sleep(Duration::from_millis(30)).await;
-        }
-        panic!("{} still has {last:?}", key(site, number));
+        })
+        .await
     }
 
     async fn dial(&self, site: usize, to: SocketAddr) -> TcpStream {

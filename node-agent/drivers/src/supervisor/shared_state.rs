@@ -297,6 +297,7 @@ mod tests {
     use super::*;
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
+    use wait::{Limit, wait_for};
 
     #[test]
     fn kill_during_start_is_recorded_and_forced_after_the_timeout() {
@@ -306,11 +307,9 @@ mod tests {
         shared.kill("SIGTERM", Duration::from_millis(20)).unwrap();
         assert_eq!(shared.lock().pending, Some(Signal::SIGTERM));
         assert!(shared.is_start_cancelled(), "it must not begin any more");
-        let deadline = Instant::now() + Duration::from_secs(5);
-        while !shared.lock().force_killed && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(5));
-        }
-        assert!(shared.lock().force_killed, "the timeout holds for what is starting too");
+        wait_for("the timeout to kill a task that is still starting", Limit::secs(5).every_ms(5), || {
+            shared.lock().force_killed
+        });
         shared.kill("SIGSTOP", Duration::from_secs(60)).unwrap();
         assert_eq!(shared.lock().pending, Some(Signal::SIGKILL), "what is not sent ends it nevertheless");
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use wait::{Limit, try_wait_for, wait_for_async};
 
 pub const NODE_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 77, 0, 11));
 
@@ -182,11 +182,11 @@ impl Bench {
 
     /// Waits for the text to appear in the first stdout file.
     pub async fn saw(&self, text: &str) {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while !self.log("stdout", 0).contains(text) {
-            assert!(Instant::now() < deadline, "no {text:?} in {:?}", self.log("stdout", 0));
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait_for_async(&format!("{text:?} in the output"), Limit::secs(10).every_ms(5), async || {
+            let output = self.log("stdout", 0);
+            if output.contains(text) { Ok(()) } else { Err(output) }
+        })
+        .await;
     }
 
     /// Checks that nothing of the task is left in the kernel: no cgroup, no mount, no process.
@@ -213,11 +213,8 @@ impl Drop for Bench {
             }
         }
         // The last supervisor may still be exiting.
-        let deadline = Instant::now() + Duration::from_secs(3);
-        let mut gone = false;
-        while !gone && Instant::now() < deadline {
-            gone = cgroups::remove_node(&self.node.id.short()).is_ok();
-        }
+        let is_removed = || cgroups::remove_node(&self.node.id.short()).is_ok();
+        let gone = try_wait_for("the cgroups to be removed", Limit::secs(3).without_pause(), is_removed).is_ok();
         assert!(gone || std::thread::panicking(), "the node's cgroups are left");
     }
 }

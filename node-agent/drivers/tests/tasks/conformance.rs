@@ -8,6 +8,7 @@ use drivers::{
 use model::{ConfigValue, Task, TaskDriver};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use wait::{Limit, wait_for_async};
 
 each_driver!(a_healthy_machine_offers_the_driver, _bench, driver, {
     let status = driver.fingerprint();
@@ -189,11 +190,10 @@ each_driver!(a_fork_bomb_is_bounded, bench, driver, {
     let cgroup = task.status().await.expect("status").cgroup;
     let dir = cgroup.v1.get("pids").or(cgroup.v2.as_ref()).expect("a pids cgroup");
     let read = |file: &str| std::fs::read_to_string(dir.join(file)).expect("reads");
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while read("pids.events").contains("max 0") {
-        assert!(Instant::now() < deadline, "it is not held back: {}", read("pids.current"));
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_async("the process limit to be hit", Limit::secs(20).every_ms(20), async || {
+        if read("pids.events").contains("max 0") { Err(read("pids.current")) } else { Ok(()) }
+    })
+    .await;
     assert!(read("pids.current").trim().parse::<u64>().expect("a number") <= spec.limits.pids_max);
     let status = task.kill("SIGKILL", Duration::ZERO).await.expect("kills");
     assert_eq!(status.outcome, Outcome::Signaled(9));
@@ -212,11 +212,10 @@ each_driver!(too_much_memory_is_reported_as_such, bench, driver, {
 each_driver!(the_supervisor_leaves_after_the_end, bench, driver, {
     let task = bench.start(&bench.script(driver, "exit 7")).await;
     task.wait().await.expect("waits");
-    let deadline = Instant::now() + Duration::from_secs(8);
-    while !supervisors(task.control()).is_empty() {
-        assert!(Instant::now() < deadline, "the supervisor lingers");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_for_async("the supervisor to exit", Limit::secs(8).every_ms(50), async || {
+        supervisors(task.control()).is_empty()
+    })
+    .await;
     assert_eq!(task.wait().await.expect("from disk").outcome, Outcome::Exited(7));
     assert!(matches!(task.status().await.expect("from disk").phase, Phase::Exited(_)));
     task.forget().await.expect("forgets");
@@ -290,15 +289,12 @@ each_driver!(a_terminal_can_be_had_resized_and_hung_up, bench, driver, {
     }
     assert!(seen.contains("43 132"), "{seen:?}");
     let deadline = Instant::now() + Duration::from_secs(10);
-    while !runs(&format!("sleep\0{sleep}")) {
-        assert!(Instant::now() < deadline, "it does not sleep");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait_for_async("the command to start", Limit::until(deadline), async || runs(&format!("sleep\0{sleep}"))).await;
     drop((sender, receiver));
-    while runs(&format!("sleep\0{sleep}")) {
-        assert!(Instant::now() < deadline, "the command outlives its client");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait_for_async("the command to end with its client", Limit::until(deadline), async || {
+        !runs(&format!("sleep\0{sleep}"))
+    })
+    .await;
     task.kill("SIGKILL", Duration::ZERO).await.expect("kills");
 });
 
@@ -326,11 +322,7 @@ each_driver!(much_goes_both_ways_and_whoever_hangs_up_ends_what_still_prints, be
     let (sender, mut receiver) = task.exec(&shell(&format!("yes {word}; true"))).await.expect("enters").split();
     assert!(matches!(receiver.next().await, Some(ExecOutput::Stdout(_))));
     drop((sender, receiver));
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while runs(&word) {
-        assert!(Instant::now() < deadline, "it outlives its client");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait_for_async("the command to end with its client", Limit::secs(10), async || !runs(&word)).await;
     task.kill("SIGKILL", Duration::ZERO).await.expect("kills");
 });
 
@@ -381,13 +373,11 @@ each_driver!(allocations_share_a_core_as_their_tasks_ask, bench, driver, {
     }
     // The first task had the core to itself until the second one started.
     let before: Vec<u64> = groups.iter().map(cpu_ns).collect();
-    let mut used = vec![0, 0];
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while used.iter().sum::<u64>() < 1_000_000_000 {
-        assert!(Instant::now() < deadline, "they do not run: {used:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        used = groups.iter().zip(&before).map(|(group, before)| cpu_ns(group) - before).collect();
-    }
+    let used = wait_for_async("the tasks to use a second of CPU time", Limit::secs(60).every_ms(20), async || {
+        let used: Vec<u64> = groups.iter().zip(&before).map(|(group, before)| cpu_ns(group) - before).collect();
+        if used.iter().sum::<u64>() >= 1_000_000_000 { Ok(used) } else { Err(format!("{used:?}")) }
+    })
+    .await;
     assert!(used[1] > 4 * used[0], "one may have ten times as much as the other: {used:?}");
     for task in tasks {
         task.kill("SIGKILL", Duration::ZERO).await.expect("kills");
@@ -408,11 +398,7 @@ each_driver!(what_a_task_uses_is_told_by_its_cgroup, bench, driver, {
     assert!(number("memory", "memory.usage_in_bytes", "memory.current") > 500_000);
     assert!(number("pids", "pids.current", "pids.current") >= 1);
     let before = cpu_ns(&cgroup);
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while cpu_ns(&cgroup) < before + 20_000_000 {
-        assert!(Instant::now() < deadline, "it uses no processor");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait_for_async("the task to use CPU time", Limit::secs(10), async || cpu_ns(&cgroup) >= before + 20_000_000).await;
     task.kill("SIGKILL", Duration::ZERO).await.expect("kills");
 });
 
@@ -439,10 +425,6 @@ each_driver!(a_ceiling_of_cpu_holds_on_an_idle_machine, bench, driver, {
         let text = std::fs::read_to_string(&dir).unwrap_or_default();
         text.lines().find_map(|line| line.strip_prefix("nr_throttled ")?.parse::<u64>().ok()).unwrap_or(0)
     };
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while throttled() < 3 {
-        assert!(Instant::now() < deadline, "it is not held back");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_async("the task to be throttled", Limit::secs(10).every_ms(20), async || throttled() >= 3).await;
     task.kill("SIGKILL", Duration::ZERO).await.expect("kills");
 });

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use wait::{Limit, wait_for};
 
 type Pairs<'a> = Vec<(&'a str, ConfigValue)>;
 
@@ -156,10 +157,10 @@ async fn the_engines_own_command_shows_a_bounded_copy_of_the_log() {
             let done = command.arg(format!("meshctl-t-{}", bench.alloc_id)).output().expect("runs");
             [done.stdout, done.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
         };
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while ask(&["logs"]) != ["out\n", "err\n"] {
-            assert!(Instant::now() < deadline, "{}: {:?}", driver.name(), ask(&["logs"]));
-        }
+        wait_for("the engine's logs", Limit::secs(30).without_pause(), || {
+            let logs = ask(&["logs"]);
+            if logs == ["out\n", "err\n"] { Ok(()) } else { Err(format!("{}: {logs:?}", driver.name())) }
+        });
         let [settings, _] = ask(&["inspect", "--format", "{{json .HostConfig.LogConfig}}"]);
         assert!(settings.to_lowercase().contains(":\"2m"), "{settings}");
         handle.kill("SIGKILL", Duration::ZERO).await.expect("kills");

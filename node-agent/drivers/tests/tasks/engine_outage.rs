@@ -5,7 +5,8 @@
 use crate::common::{Bench, runs};
 use crate::engines::OwnDocker;
 use drivers::{Driver, Exec, Outcome, TaskHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use wait::{Limit, wait_for_async};
 
 /// Exits on request.
 const TICKS: &str = "trap 'echo bye > /local/bye; exit 3' TERM; echo ready; while :; do echo tick; sleep 0.05; done";
@@ -28,11 +29,8 @@ async fn container_survives_an_engine_restart_and_is_reattached() {
     assert!(!other.dirs().control.exists(), "something is left of what did not start");
     engine.bring_back();
     let logged = bench.log("stdout", 0).len();
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while bench.log("stdout", 0).len() < logged + 50 {
-        assert!(Instant::now() < deadline, "its output has stopped");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_async("more output", Limit::secs(20).every_ms(20), async || bench.log("stdout", 0).len() >= logged + 50)
+        .await;
     let status = task.kill("SIGTERM", Duration::from_secs(20)).await.expect("kills");
     assert_eq!((&status.outcome, &status.suspicion), (&Outcome::Exited(3), &None));
     assert_eq!(engine.containers(), "");

@@ -11,7 +11,8 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{OnceLock, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use wait::{Limit, try_wait_for, wait_for};
 
 /// The image for all test containers.
 pub const IMAGE: &str = "localhost/lab:1";
@@ -97,10 +98,7 @@ impl OwnDocker {
 impl Drop for OwnDocker {
     fn drop(&mut self) {
         let _ = kill(self.watchdog, Signal::SIGTERM);
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while self.dir.exists() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let _ = try_wait_for("the watchdog to clean up", Limit::secs(30).every_ms(20), || !self.dir.exists());
         // If containerd is killed while it starts containers, their shims are left without any.
         for pid in crate::common::pids(&format!("{}/exec/containerd", self.dir.display())) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
@@ -209,12 +207,9 @@ fn start(dir: &Path, daemon: &[&str], socket: &Path) -> Pid {
 }
 
 fn await_socket(dir: &Path, socket: &Path) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while UnixStream::connect(socket).is_err() {
-        let log = || fs::read_to_string(dir.join("log")).unwrap_or_default();
-        assert!(Instant::now() < deadline, "the engine does not start (apt-get install docker.io podman): {}", log());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for("the engine to start (apt-get install docker.io podman)", Limit::secs(30).every_ms(20), || {
+        UnixStream::connect(socket).map_err(|_| fs::read_to_string(dir.join("log")).unwrap_or_default())
+    });
 }
 
 /// Imports an image with Debian's static busybox, links for its commands, and some users.

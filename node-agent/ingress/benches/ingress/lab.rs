@@ -9,11 +9,11 @@ use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
+use wait::{Limit, try_wait_for};
 
 pub const PROXY_CORE: usize = 0;
 /// The core of the load generator, the origin and this program.
@@ -95,12 +95,15 @@ impl Process {
     pub fn start(core: usize, program: &str, flags: &[&str], config: &Path, port: u16) -> Result<Self> {
         let child = on_core(core, program).args(flags).arg(config).stdin(Stdio::null()).stdout(Stdio::null()).spawn();
         let mut process = Self(child.with_context(|| format!("failed to start {program}"))?);
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            ensure!(process.0.try_wait()?.is_none(), "{program} has exited; see its output above");
-            ensure!(Instant::now() < deadline, "{program} does not listen on port {port}; see its output above");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let what = format!("{program} to listen on port {port}; see its output above");
+        let is_listening = try_wait_for(&what, Limit::secs(60), || {
+            if TcpStream::connect(("127.0.0.1", port)).is_ok() {
+                return Some(true);
+            }
+            let is_running = matches!(process.0.try_wait(), Ok(None));
+            (!is_running).then_some(false)
+        })?;
+        ensure!(is_listening, "{program} has exited; see its output above");
         Ok(process)
     }
 

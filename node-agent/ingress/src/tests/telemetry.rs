@@ -13,6 +13,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 use traffic::Counters;
+use wait::{Limit, wait_for};
 
 const TRACE: &str = "5d1f0c7a9be2483d8c16f0a47e3b92c5";
 const PARENT: &str = "00-5d1f0c7a9be2483d8c16f0a47e3b92c5-71c4e09a3f6b28d5-01";
@@ -31,12 +32,11 @@ fn read_tap(proxy: &Proxy, id: u64, filter: &TapFilter) -> TapBatch {
 /// Waits for the next requests to end. A client may have its response before that.
 fn finished(proxy: &Proxy, count: usize) -> Vec<TapEvent> {
     let mut events = Vec::new();
-    let began = Instant::now();
-    while events.len() < count {
-        assert!(began.elapsed() < DEADLINE, "{events:?}");
+    wait_for(&format!("{count} events"), Limit::of(DEADLINE).without_pause(), || {
         events.extend(read_tap(proxy, 0, &TapFilter::default()).events);
         std::thread::yield_now();
-    }
+        if events.len() >= count { Ok(()) } else { Err(format!("{events:?}")) }
+    });
     events
 }
 
@@ -343,11 +343,10 @@ fn a_collector_that_never_answers_costs_spans_but_no_request() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let (proxy, exporter) = traced(&format!("http://{}", silent.local_addr().unwrap()), 1.0);
     let mut client = proxy.open();
-    let began = Instant::now();
-    while exporter.counters().dropped_queue_full == 0 {
-        assert!(began.elapsed() < DEADLINE);
+    wait_for("the exporter's queue to overflow", Limit::of(DEADLINE).without_pause(), || {
         client.get_mut().write_all("GET / HTTP/1.1\r\nHost: h\r\n\r\n".repeat(100).as_bytes()).unwrap();
         assert!((0..100).all(|_| answer(&mut client).0 == 404));
-    }
+        exporter.counters().dropped_queue_full != 0
+    });
     assert_eq!(exporter.counters().exported, 0);
 }
