@@ -4,10 +4,10 @@
 //! The kernel's memory for the sockets is not included. Neither is what nginx allocates at its start for each of its
 //! `worker_connections`, so the peers are shown but are no baseline.
 
-use crate::lab::{Lab, WEB_HOST, after};
 use crate::origin::SMALL;
 use crate::proxy::{Contender, Ports};
 use crate::settings::Settings;
+use crate::testbed::{Testbed, WEB_HOST, after};
 use anyhow::{Context, Result, ensure};
 use bench_report::{Row, Series};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -22,32 +22,32 @@ const TARGET_KB: f64 = 10.0;
 /// How long connections are idle before the memory is read.
 const IDLE: Duration = Duration::from_millis(500);
 
-pub fn plain(lab: &Lab, settings: &Settings) -> Result<Row> {
+pub fn plain(testbed: &Testbed, settings: &Settings) -> Result<Row> {
     let name = "memory of an idle keep-alive connection";
-    let row = measure(lab, settings, name, CONNECTIONS, |ports| connect(ports.http))?;
+    let row = measure(testbed, settings, name, CONNECTIONS, |ports| connect(ports.http))?;
     Ok(if settings.contenders.contains(&Contender::Meshctl) { row.target(TARGET_KB) } else { row })
 }
 
-pub fn tls(lab: &Lab, settings: &Settings) -> Result<Row> {
+pub fn tls(testbed: &Testbed, settings: &Settings) -> Result<Row> {
     let mut roots = RootCertStore::empty();
-    roots.add(lab.certificate.clone())?;
+    roots.add(testbed.certificate.clone())?;
     let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let config =
         Arc::new(config.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth());
-    measure(lab, settings, "memory of an idle keep-alive connection with TLS", TLS_CONNECTIONS, |ports| {
+    measure(testbed, settings, "memory of an idle keep-alive connection with TLS", TLS_CONNECTIONS, |ports| {
         Ok(StreamOwned::new(ClientConnection::new(Arc::clone(&config), WEB_HOST.try_into()?)?, connect(ports.tls)?))
     })
 }
 
 fn measure<S: Read + Write>(
-    lab: &Lab,
+    testbed: &Testbed,
     settings: &Settings,
     name: &str,
     count: usize,
     open: impl Fn(Ports) -> Result<S>,
 ) -> Result<Row> {
     let series = |contender: Contender| -> Result<Series> {
-        let proxy = contender.start(lab, settings, SMALL)?;
+        let proxy = contender.start(testbed, settings, SMALL)?;
         let pid = proxy.pid().context("the contender has no process")?;
         let open_used = || open(proxy.ports).and_then(|mut stream| request(&mut stream).map(|()| stream));
         // The first request allocates what all connections share.
@@ -57,7 +57,7 @@ fn measure<S: Read + Write>(
         std::thread::sleep(IDLE);
         let growth = anonymous_kb(pid)? - before;
         connections.iter_mut().try_for_each(request).context("a connection was not kept alive")?;
-        lab.check_interrupt()?;
+        testbed.check_interrupt()?;
         Ok(Series::one(contender.name(), growth / count as f64))
     };
     let series = |one: &Contender| series(*one).with_context(|| format!("failed to measure {name}: {}", one.name()));

@@ -1,8 +1,8 @@
 //! Takes one sample with wrk or h2load, and verifies that every request succeeded.
 
-use crate::lab::{GRPC_HOST, LOAD_CORE, Lab, PASSTHROUGH_HOST, WEB_HOST, after, output};
 use crate::origin::{self, Body};
 use crate::proxy::{Ports, Proxy};
+use crate::testbed::{GRPC_HOST, LOAD_CORE, PASSTHROUGH_HOST, Testbed, WEB_HOST, after, output};
 use anyhow::{Context, Result, bail, ensure};
 use bench_report::{Sample, cpu_time, on_core};
 use std::process::Command;
@@ -64,10 +64,10 @@ impl Load {
         Self { reconnects: true, ..self }
     }
 
-    pub fn sample(&self, lab: &Lab, proxy: &Proxy, seconds: u32) -> Result<Sample> {
+    pub fn sample(&self, testbed: &Testbed, proxy: &Proxy, seconds: u32) -> Result<Sample> {
         let mut command = match self.protocol {
-            Protocol::Http1 => self.wrk(lab, proxy.ports, seconds)?,
-            _ => self.h2load(lab, proxy.ports, seconds)?,
+            Protocol::Http1 => self.wrk(testbed, proxy.ports, seconds)?,
+            _ => self.h2load(testbed, proxy.ports, seconds)?,
         };
         if self.reconnects {
             command.args(["-H", "Connection: close"]);
@@ -76,7 +76,7 @@ impl Load {
         let before = cpu()?;
         let text = output(&mut command);
         let after = cpu()?;
-        lab.check_interrupt()?;
+        testbed.check_interrupt()?;
         let text = text?;
         let totals =
             self.verify(&text).with_context(|| format!("invalid sample of {}:\n{text}", proxy.contender.name()))?;
@@ -84,10 +84,10 @@ impl Load {
         Ok(before.zip(after).map_or(sample, |(before, after)| sample.with_cpu(after - before, totals.succeeded)))
     }
 
-    fn wrk(&self, lab: &Lab, ports: Ports, seconds: u32) -> Result<Command> {
+    fn wrk(&self, testbed: &Testbed, ports: Ports, seconds: u32) -> Result<Command> {
         let mut command = generator("wrk", seconds);
         command.args(["-t1", &format!("-c{}", self.connections), &format!("-d{seconds}s")]);
-        command.arg("-s").arg(lab.write(&format!("wrk-{}.lua", ports.http), [WRK_SUMMARY, self.script].concat())?);
+        command.arg("-s").arg(testbed.write(&format!("wrk-{}.lua", ports.http), [WRK_SUMMARY, self.script].concat())?);
         command.args([
             "-H",
             &format!("Host: {WEB_HOST}"),
@@ -96,7 +96,7 @@ impl Load {
         Ok(command)
     }
 
-    fn h2load(&self, lab: &Lab, ports: Ports, seconds: u32) -> Result<Command> {
+    fn h2load(&self, testbed: &Testbed, ports: Ports, seconds: u32) -> Result<Command> {
         let (scheme, host, port) = match self.protocol {
             Protocol::Grpc => ("http", GRPC_HOST, ports.grpc),
             Protocol::Passthrough => ("https", PASSTHROUGH_HOST, ports.passthrough),
@@ -111,7 +111,7 @@ impl Load {
         command.arg(if self.is_http2() { format!("-m{STREAMS}") } else { "--h1".to_owned() });
         if self.protocol == Protocol::Grpc {
             command.args(["-H", "content-type: application/grpc", "-H", "te: trailers", "-d"]);
-            command.arg(lab.write("message", origin::grpc_message())?);
+            command.arg(testbed.write("message", origin::grpc_message())?);
         }
         command.arg(format!("{scheme}://{host}{}", self.body.path));
         Ok(command)

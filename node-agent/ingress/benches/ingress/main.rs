@@ -16,7 +16,6 @@
 //! | `--binary PATH` | measures the ingress of this `meshctl`, instead of the code in this crate |
 
 mod idle;
-mod lab;
 mod load;
 mod origin;
 mod peers;
@@ -24,13 +23,14 @@ mod proxy;
 mod routes;
 mod settings;
 mod telemetry;
+mod testbed;
 mod throughput;
 
 use anyhow::Result;
 use bench_report::Report;
-use lab::Lab;
 use settings::Settings;
 use std::process::ExitCode;
+use testbed::Testbed;
 use throughput::WORKLOADS;
 
 fn main() -> Result<ExitCode> {
@@ -41,21 +41,21 @@ fn main() -> Result<ExitCode> {
     let parts: Vec<&str> =
         WORKLOADS.iter().map(|workload| workload.part).chain(["idle", "routes", "telemetry"]).collect();
     let settings = Settings::parse(std::env::args().skip(1), &parts)?;
-    let lab = Lab::enter()?;
-    let _origin = origin::start(&lab)?;
+    let testbed = Testbed::enter()?;
+    let _origin = origin::start(&testbed)?;
     let mut report = Report::new("ingress");
     for workload in WORKLOADS.iter().filter(|workload| settings.parts.has(workload.part)) {
-        report.add(workload.measure(&lab, &settings)?);
+        report.add(workload.measure(&testbed, &settings)?);
     }
     if settings.parts.has("idle") {
-        report.add(idle::plain(&lab, &settings)?);
-        report.add(idle::tls(&lab, &settings)?);
+        report.add(idle::plain(&testbed, &settings)?);
+        report.add(idle::tls(&testbed, &settings)?);
     }
     if settings.parts.has("routes") {
-        report.add(routes::measure(&lab, &settings)?);
+        report.add(routes::measure(&testbed, &settings)?);
     }
     if settings.parts.has("telemetry") {
-        for row in telemetry::measure(&lab, &settings)? {
+        for row in telemetry::measure(&testbed, &settings)? {
             report.add(row);
         }
     }

@@ -1,7 +1,7 @@
 //! The servers behind every proxy: nginx for HTTP/1.1 and TLS, and a gRPC echo service in this process.
 
-use crate::lab::{LOAD_CORE, Lab, Process};
 use crate::peers;
+use crate::testbed::{LOAD_CORE, Process, Testbed};
 use anyhow::Result;
 use bytes::Bytes;
 use h2::RecvStream;
@@ -24,15 +24,15 @@ pub const SMALL: Body = Body { path: "/small", bytes: 1 << 10 };
 pub const LARGE: Body = Body { path: "/large", bytes: 1 << 20 };
 pub const ECHO: Body = Body { path: "/bench.Echo/Unary", bytes: 1 << 10 };
 
-pub fn start(lab: &Lab) -> Result<Process> {
-    let listener = lab.runtime.block_on(TcpListener::bind(("127.0.0.1", GRPC_PORT)))?;
-    lab.runtime.spawn(async move {
+pub fn start(testbed: &Testbed) -> Result<Process> {
+    let listener = testbed.runtime.block_on(TcpListener::bind(("127.0.0.1", GRPC_PORT)))?;
+    testbed.runtime.spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve_grpc(stream));
         }
     });
     let small = "x".repeat(SMALL.bytes);
-    let large = lab.write("large", vec![b'x'; LARGE.bytes])?;
+    let large = testbed.write("large", vec![b'x'; LARGE.bytes])?;
     let http = format!(
         "sendfile on; tcp_nopush on; open_file_cache max=8;
         server {{
@@ -46,7 +46,7 @@ pub fn start(lab: &Lab) -> Result<Process> {
         LARGE.path,
         large.display(),
     );
-    peers::start_nginx(lab, LOAD_CORE, &http, None, HTTP_PORT)
+    peers::start_nginx(testbed, LOAD_CORE, &http, None, HTTP_PORT)
 }
 
 /// A length-prefixed gRPC message of [`ECHO`]'s size.

@@ -4,9 +4,9 @@
 //! headers, and TLS with session resumption enabled. Each gets the buffers that suit the size of the bodies, whereas
 //! the ingress always runs with its defaults.
 
-use crate::lab::{Lab, PASSTHROUGH_HOST, PROXY_CORE, Process, WEB_HOST};
 use crate::origin::{self, Body};
 use crate::proxy::Ports;
+use crate::testbed::{PASSTHROUGH_HOST, PROXY_CORE, Process, Testbed, WEB_HOST};
 use anyhow::Result;
 
 pub const NGINX: Ports = Ports { http: 8200, grpc: 8201, tls: 8202, passthrough: 8203 };
@@ -14,7 +14,7 @@ pub const HAPROXY: Ports = Ports { http: 8300, grpc: 8301, tls: 8302, passthroug
 
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
-pub fn nginx(lab: &Lab, body: Body) -> Result<Process> {
+pub fn nginx(testbed: &Testbed, body: Body) -> Result<Process> {
     let Ports { http, grpc, tls, passthrough } = NGINX;
     let headers = |directive: &str| {
         [
@@ -63,13 +63,13 @@ pub fn nginx(lab: &Lab, body: Body) -> Result<Process> {
             ssl_preread on; proxy_pass $target; proxy_buffer_size {stream_buffer};
         }}"
     );
-    start_nginx(lab, PROXY_CORE, &http_block, Some(&stream_block), http)
+    start_nginx(testbed, PROXY_CORE, &http_block, Some(&stream_block), http)
 }
 
 /// Starts nginx as a single process, with these contents of its `http` and `stream` blocks.
-pub fn start_nginx(lab: &Lab, core: usize, http: &str, stream: Option<&str>, port: u16) -> Result<Process> {
-    let directory = lab.directory().display();
-    let pem = lab.pem();
+pub fn start_nginx(testbed: &Testbed, core: usize, http: &str, stream: Option<&str>, port: u16) -> Result<Process> {
+    let directory = testbed.directory().display();
+    let pem = testbed.pem();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary.map(|kind| format!("{kind}_temp_path {directory};")).concat();
     let (module, stream) =
@@ -89,10 +89,10 @@ pub fn start_nginx(lab: &Lab, core: usize, http: &str, stream: Option<&str>, por
         stream = stream.unwrap_or_default(),
         pem = pem.display(),
     );
-    Process::start(core, "nginx", &["-e", "stderr", "-c"], &lab.write(&format!("nginx-{port}.conf"), config)?, port)
+    Process::start(core, "nginx", &["-e", "stderr", "-c"], &testbed.write(&format!("nginx-{port}.conf"), config)?, port)
 }
 
-pub fn haproxy(lab: &Lab, body: Body) -> Result<Process> {
+pub fn haproxy(testbed: &Testbed, body: Body) -> Result<Process> {
     let Ports { http, grpc, tls, passthrough } = HAPROXY;
     let headers = |scheme: &str, port: u16| {
         format!(
@@ -149,9 +149,9 @@ pub fn haproxy(lab: &Lab, body: Body) -> Result<Process> {
             http-reuse never
             server origin 127.0.0.1:{tls_origin}
 ",
-        pem = lab.pem().display(),
+        pem = testbed.pem().display(),
     );
-    Process::start(PROXY_CORE, "haproxy", &["-db", "-f"], &lab.write("haproxy.cfg", config)?, http)
+    Process::start(PROXY_CORE, "haproxy", &["-db", "-f"], &testbed.write("haproxy.cfg", config)?, http)
 }
 
 fn is_large(body: Body) -> bool {

@@ -1,9 +1,9 @@
 //! The contenders, and how the ingress is started and given its routes.
 
-use crate::lab::{GRPC_HOST, LOAD_CORE, Lab, PASSTHROUGH_HOST, PROXY_CORE, Process, WEB_HOST};
 use crate::origin::{self, Body};
 use crate::peers;
 use crate::settings::Settings;
+use crate::testbed::{GRPC_HOST, LOAD_CORE, PASSTHROUGH_HOST, PROXY_CORE, Process, Testbed, WEB_HOST};
 use anyhow::{Context, Result};
 use bench_report::pin_thread;
 use daemon::{DaemonConnection, DaemonDir};
@@ -68,7 +68,7 @@ impl Contender {
     }
 
     /// Starts a new process, so that no row depends on the rows before it.
-    pub fn start(self, lab: &Lab, settings: &Settings, body: Body) -> Result<Proxy> {
+    pub fn start(self, testbed: &Testbed, settings: &Settings, body: Body) -> Result<Proxy> {
         let (ports, server) = match self {
             Self::Meshctl => {
                 let services = vec![
@@ -76,10 +76,10 @@ impl Contender {
                     service("grpc", &format!("{GRPC_HOST}/ proto=grpc"), origin::GRPC_PORT),
                     service("passthrough", &format!("{PASSTHROUGH_HOST}/ proto=tcp"), origin::TLS_PORT),
                 ];
-                return Proxy::ingress(lab, settings, INGRESS_PORT, services).map(|(proxy, _)| proxy);
+                return Proxy::ingress(testbed, settings, INGRESS_PORT, services).map(|(proxy, _)| proxy);
             }
-            Self::Nginx => (peers::NGINX, Server::Peer(peers::nginx(lab, body)?)),
-            Self::Haproxy => (peers::HAPROXY, Server::Peer(peers::haproxy(lab, body)?)),
+            Self::Nginx => (peers::NGINX, Server::Peer(peers::nginx(testbed, body)?)),
+            Self::Haproxy => (peers::HAPROXY, Server::Peer(peers::haproxy(testbed, body)?)),
             Self::Direct => {
                 let http = origin::HTTP_PORT;
                 let grpc = origin::GRPC_PORT;
@@ -94,35 +94,35 @@ impl Contender {
 impl Proxy {
     /// Starts an ingress on three ports from `port`, and returns it with the connection for further updates.
     pub fn ingress(
-        lab: &Lab,
+        testbed: &Testbed,
         settings: &Settings,
         port: u16,
         services: Vec<ServiceTags>,
     ) -> Result<(Self, DaemonConnection)> {
-        Self::ingress_with(lab, settings, port, Options::default(), Update { services, ..Update::default() })
+        Self::ingress_with(testbed, settings, port, Options::default(), Update { services, ..Update::default() })
     }
 
     /// The same with these options, except for their addresses, and this first update.
     pub fn ingress_with(
-        lab: &Lab,
+        testbed: &Testbed,
         settings: &Settings,
         port: u16,
         options: Options,
         update: Update,
     ) -> Result<(Self, DaemonConnection)> {
         let ports = Ports { http: port, grpc: port, tls: port + 1, passthrough: port + 1 };
-        let secure = Secure { listen: local(ports.tls), certificates: lab.pem().parent().map(Path::to_owned) };
+        let secure = Secure { listen: local(ports.tls), certificates: testbed.pem().parent().map(Path::to_owned) };
         let options = Options { listen: local(port), secure: Some(secure), admin: local(port + 2), ..options };
-        let directory = lab.path(&format!("ingress-{port}"));
+        let directory = testbed.path(&format!("ingress-{port}"));
         let node = format!("bench{}p{port}", std::process::id());
         let mut daemon = Daemon { directory: directory.clone(), node: node.clone(), pid: None };
         let client = ingress::client(DaemonDir { directory, node, program: Some(settings.binary.clone()) }, &options);
         // The ingress inherits this thread's cores, and starts one worker for each.
         pin_thread(PROXY_CORE)?;
-        let connection = lab.runtime.block_on(client.connect());
+        let connection = testbed.runtime.block_on(client.connect());
         pin_thread(LOAD_CORE)?;
         let mut connection = connection?;
-        lab.runtime.block_on(connection.call(&Update { generation: 1, is_full: true, ..update }))?;
+        testbed.runtime.block_on(connection.call(&Update { generation: 1, is_full: true, ..update }))?;
         daemon.pid = Some(find_process(&daemon.directory)?);
         Ok((Self { contender: Contender::Meshctl, ports, server: Server::Ingress(daemon) }, connection))
     }

@@ -3,11 +3,11 @@
 //! Both get the same requests. A third series, which is not judged, spreads the requests over all routes; its script
 //! slows the load generator down, so only its CPU time is comparable.
 
-use crate::lab::Lab;
 use crate::load::Load;
 use crate::origin;
 use crate::proxy::{INGRESS_PORT, Proxy, service, web_service};
 use crate::settings::Settings;
+use crate::testbed::Testbed;
 use crate::throughput::{KEEP_ALIVE, SECONDS};
 use anyhow::{Result, anyhow, ensure};
 use bench_report::{Row, Sample, Series, alternate};
@@ -34,16 +34,16 @@ function request()
 end
 "#;
 
-pub fn measure(lab: &Lab, settings: &Settings) -> Result<Row> {
+pub fn measure(testbed: &Testbed, settings: &Settings) -> Result<Row> {
     let services = (1..ROUTES).map(|number| app(number, 1)).chain([web_service()]).collect();
-    let (large, connection) = Proxy::ingress(lab, settings, INGRESS_PORT, services)?;
-    let (small, _) = Proxy::ingress(lab, settings, INGRESS_PORT + 10, vec![web_service()])?;
+    let (large, connection) = Proxy::ingress(testbed, settings, INGRESS_PORT, services)?;
+    let (small, _) = Proxy::ingress(testbed, settings, INGRESS_PORT + 10, vec![web_service()])?;
     let mut churn = Churn { connection, changes: 0 };
     let seconds = settings.seconds.unwrap_or(SECONDS);
     let cases = [(&large, KEEP_ALIVE), (&small, KEEP_ALIVE), (&large, Load { script: SPREAD_SCRIPT, ..KEEP_ALIVE })];
     let samples = alternate(settings.rounds, &cases, |(proxy, load)| {
-        let sample = || load.sample(lab, proxy, seconds);
-        if proxy.pid() == large.pid() { churn.during(lab, sample) } else { sample() }
+        let sample = || load.sample(testbed, proxy, seconds);
+        if proxy.pid() == large.pid() { churn.during(testbed, sample) } else { sample() }
     })?;
     let row = Row::rate("10,000 routes, 100 changes a second", "requests/s", Series::new("10,000 routes", &samples[0]));
     let row = row.baseline(Series::new("one route", &samples[1]));
@@ -57,14 +57,14 @@ struct Churn {
 
 impl Churn {
     /// Changes routes at a fixed rate while the sample is taken. Each call returns once the change is in effect.
-    fn during(&mut self, lab: &Lab, sample: impl FnOnce() -> Result<Sample> + Send) -> Result<Sample> {
+    fn during(&mut self, testbed: &Testbed, sample: impl FnOnce() -> Result<Sample> + Send) -> Result<Sample> {
         thread::scope(|scope| {
             let load = scope.spawn(sample);
             let start = Instant::now();
             let mut due = start;
             while !load.is_finished() {
                 let update = self.next_update();
-                lab.runtime.block_on(self.connection.call(&update))?;
+                testbed.runtime.block_on(self.connection.call(&update))?;
                 due += Duration::from_secs(1) / CHANGES_PER_SECOND;
                 thread::sleep(due.saturating_duration_since(Instant::now()));
             }

@@ -6,10 +6,10 @@
 //! The first row measures the contenders in alternating rounds, like the other parts, and is judged. The second has
 //! them all under load at the same time, on the same core, so that changes of the machine's speed affect them alike.
 
-use crate::lab::Lab;
 use crate::origin;
 use crate::proxy::{INGRESS_PORT, Proxy, web_service};
 use crate::settings::Settings;
+use crate::testbed::Testbed;
 use crate::throughput::{KEEP_ALIVE, SECONDS};
 use anyhow::{Context, Result, anyhow, ensure};
 use bench_report::{Row, Series, alternate};
@@ -44,11 +44,12 @@ struct Contender {
     connection: Mutex<DaemonConnection>,
 }
 
-pub fn measure(lab: &Lab, settings: &Settings) -> Result<[Row; 2]> {
-    let start = |((_, case), port)| Contender::start(lab, settings, case, port);
+pub fn measure(testbed: &Testbed, settings: &Settings) -> Result<[Row; 2]> {
+    let start = |((_, case), port)| Contender::start(testbed, settings, case, port);
     let contenders = CASES.into_iter().zip((INGRESS_PORT..).step_by(10)).map(start).collect::<Result<Vec<_>>>()?;
-    let alternating = alternate(settings.rounds, &contenders, |one| one.sample(lab, settings.seconds.unwrap_or(1)))?;
-    let rounds = (0..settings.rounds).map(|_| sample_all(lab, &contenders, settings.seconds.unwrap_or(SECONDS)));
+    let alternating =
+        alternate(settings.rounds, &contenders, |one| one.sample(testbed, settings.seconds.unwrap_or(1)))?;
+    let rounds = (0..settings.rounds).map(|_| sample_all(testbed, &contenders, settings.seconds.unwrap_or(SECONDS)));
     let rounds = rounds.collect::<Result<Vec<_>>>()?;
     Ok([
         row("counting traffic, HTTP/1.1, 1 KB", |index| alternating[index].clone()).target_ratio(TARGET),
@@ -63,15 +64,15 @@ fn row(name: &str, samples: impl Fn(usize) -> Vec<f64>) -> Row {
     (2..CASES.len()).fold(row, |row, index| row.reference(series(index)))
 }
 
-fn sample_all(lab: &Lab, contenders: &[Contender], seconds: u32) -> Result<Vec<f64>> {
+fn sample_all(testbed: &Testbed, contenders: &[Contender], seconds: u32) -> Result<Vec<f64>> {
     thread::scope(|scope| {
-        let running: Vec<_> = contenders.iter().map(|one| scope.spawn(move || one.sample(lab, seconds))).collect();
+        let running: Vec<_> = contenders.iter().map(|one| scope.spawn(move || one.sample(testbed, seconds))).collect();
         running.into_iter().map(|one| one.join().map_err(|_| anyhow!("a contender's thread panicked"))?).collect()
     })
 }
 
 impl Contender {
-    fn start(lab: &Lab, settings: &Settings, case: Case, port: u16) -> Result<Self> {
+    fn start(testbed: &Testbed, settings: &Settings, case: Case, port: u16) -> Result<Self> {
         let tracing = match case {
             Case::Tracing(sample_ratio) => Some(Tracing { sample_ratio, ..Tracing::default() }),
             _ => None,
@@ -84,28 +85,28 @@ impl Contender {
             collector: Some(otlp::Collector::new(format!("http://127.0.0.1:{}", origin::HTTP_PORT))),
             ..Update::default()
         };
-        let (proxy, connection) = Proxy::ingress_with(lab, settings, port, options, update)?;
+        let (proxy, connection) = Proxy::ingress_with(testbed, settings, port, options, update)?;
         Ok(Self { case, proxy, connection: connection.into() })
     }
 
     /// The CPU time of a request in microseconds. Fails if the feature in question has not seen the requests.
-    fn sample(&self, lab: &Lab, seconds: u32) -> Result<f64> {
+    fn sample(&self, testbed: &Testbed, seconds: u32) -> Result<f64> {
         let proxy = &self.proxy;
         let connection = &mut *self.connection.lock();
         let tap = ReadTap { id: 1, filter: TapFilter::default() };
         let mut tapped = 0;
         let sample = thread::scope(|scope| {
-            let load = scope.spawn(|| KEEP_ALIVE.sample(lab, proxy, seconds));
+            let load = scope.spawn(|| KEEP_ALIVE.sample(testbed, proxy, seconds));
             while !load.is_finished() {
                 if let Case::Tap = self.case {
-                    tapped += lab.runtime.block_on(connection.call(&tap))?.map_or(0, |batch| batch.events.len());
+                    tapped += testbed.runtime.block_on(connection.call(&tap))?.map_or(0, |batch| batch.events.len());
                 }
                 thread::sleep(READ_INTERVAL);
             }
             load.join().map_err(|_| anyhow!("the load's thread panicked"))?
         })?;
-        let counted = !lab.runtime.block_on(connection.call(&TakeTraffic))?.is_empty();
-        let spans = lab.runtime.block_on(connection.call(&GetReport))?.spans.unwrap_or_default();
+        let counted = !testbed.runtime.block_on(connection.call(&TakeTraffic))?.is_empty();
+        let spans = testbed.runtime.block_on(connection.call(&GetReport))?.spans.unwrap_or_default();
         let is_in_effect = match self.case {
             Case::Counting => counted,
             Case::NotCounting => !counted,

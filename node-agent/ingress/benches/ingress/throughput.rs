@@ -1,10 +1,10 @@
 //! The rows that compare requests per second.
 
-use crate::lab::Lab;
 use crate::load::{Load, Protocol};
 use crate::origin::{ECHO, LARGE, SMALL};
 use crate::proxy::Contender;
 use crate::settings::Settings;
+use crate::testbed::Testbed;
 use anyhow::{Context, Result};
 use bench_report::{Row, Series, alternate};
 
@@ -66,11 +66,11 @@ impl Workload {
         Self { part, name, load, seconds: SECONDS, target: 1.0, needs_less_cpu: false, shows_direct: false }
     }
 
-    pub fn measure(&self, lab: &Lab, settings: &Settings) -> Result<Row> {
+    pub fn measure(&self, testbed: &Testbed, settings: &Settings) -> Result<Row> {
         let contenders = settings.contenders.iter().filter(|one| self.shows_direct || **one != Contender::Direct);
-        let proxies = contenders.map(|one| one.start(lab, settings, self.load.body)).collect::<Result<Vec<_>>>()?;
+        let proxies = contenders.map(|one| one.start(testbed, settings, self.load.body)).collect::<Result<Vec<_>>>()?;
         let seconds = settings.seconds.unwrap_or(self.seconds);
-        let samples = alternate(settings.rounds, &proxies, |proxy| self.load.sample(lab, proxy, seconds));
+        let samples = alternate(settings.rounds, &proxies, |proxy| self.load.sample(testbed, proxy, seconds));
         let samples = samples.with_context(|| format!("failed to measure part `{}`", self.part))?;
         let series = |index: usize| Series::new(proxies[index].contender.name(), &samples[index]);
         let mut row = Row::rate(self.name, "requests/s", series(0));

@@ -32,7 +32,7 @@ const SYSCTLS: [(&str, &str); 3] = [
     ("core/somaxconn", "4096"),
 ];
 
-pub struct Lab {
+pub struct Testbed {
     directory: TempDir,
     pub certificate: CertificateDer<'static>,
     /// Has one worker thread, on the load's core.
@@ -43,7 +43,7 @@ pub struct Lab {
 /// A child process that is killed when this is dropped.
 pub struct Process(Child);
 
-impl Lab {
+impl Testbed {
     /// Moves this thread, and all that it starts, into a new network namespace and onto the load's core.
     pub fn enter() -> Result<Self> {
         unshare(CloneFlags::CLONE_NEWNET).context("failed to create a network namespace; run this as root")?;
@@ -58,10 +58,10 @@ impl Lab {
         let interrupt = watch_signals(&runtime)?;
         // ECDSA with P-256.
         let key = rcgen::generate_simple_self_signed([WEB_HOST, PASSTHROUGH_HOST].map(str::to_owned))?;
-        let lab = Self { directory: tempfile::tempdir()?, certificate: key.cert.der().clone(), runtime, interrupt };
-        fs::create_dir(lab.path("certificates"))?;
-        fs::write(lab.pem(), key.cert.pem() + &key.signing_key.serialize_pem())?;
-        Ok(lab)
+        let testbed = Self { directory: tempfile::tempdir()?, certificate: key.cert.der().clone(), runtime, interrupt };
+        fs::create_dir(testbed.path("certificates"))?;
+        fs::write(testbed.pem(), key.cert.pem() + &key.signing_key.serialize_pem())?;
+        Ok(testbed)
     }
 
     pub fn directory(&self) -> &Path {
