@@ -57,8 +57,6 @@ pub enum Benchmark {
     Traffic,
     /// How soon the pages of the web interface appear, with 10,000 allocations.
     Ui,
-    /// Generic XDP against TC at the uplink.
-    Uplink,
 }
 
 const INGRESS_PACKAGES: [Package; 6] = [
@@ -88,7 +86,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         Benchmark::Mesh => with_optimised_binary().and_then(|()| mesh::run(parts)),
         // These measure code in the kernel, so their own processes need not be optimised.
         Benchmark::Lab => with_binary(Build::Tests).and_then(|()| lab::run(parts)),
-        Benchmark::Datapath | Benchmark::Uplink => {
+        Benchmark::Datapath => {
             with_programs().and_then(|()| ebpf::bench_object()).and_then(|()| programs("dev", &["bpf-loader"]))
         }
         Benchmark::Counters => with_programs().and_then(|()| programs("dev", &["bpf-loader"])),

@@ -7,9 +7,8 @@
 
 #![expect(clippy::unwrap_used, reason = "the tests' lab fails as tests do")]
 
-#[path = "../tests/common/mod.rs"]
+#[path = "../../tests/common/mod.rs"]
 mod common;
-#[path = "uplink/load.rs"]
 mod load;
 
 use std::{
