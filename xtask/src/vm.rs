@@ -36,11 +36,9 @@ pub enum Kernel {
 const XZ: Package = Package::new("xz-utils", "xz", "unpacks kernel modules");
 
 /// Tests of the crate `bpf-loader` that need nothing but a kernel. Few, as each loads all programs, which takes a minute here.
-const TESTS: [(&str, &[&str]); 4] = [
-    ("http", &["only_responses_of_declared_ports"]),
-    ("dns", &["the_kernel_answers"]),
-    ("programs", &["a_remote_backend_is_reached", "packets_of_a_cached_flow"]),
-    ("ipv6", &["packets_of_a_cached_flow", "replies_come_from_what_was_dialled"]),
+const TESTS: [(&str, &[&str]); 2] = [
+    ("lab", &["http::only_responses_of_declared_ports", "dns::the_kernel_answers"]),
+    ("programs", &["ipv4::a_remote_backend_is_reached", "packets_of_a_cached_flow", "ipv6::replies_come_from"]),
 ];
 
 /// Modules that the tests may ask for, as files or directories.
@@ -191,7 +189,8 @@ fn pack(packages: &Path, tests: &[suite::Program], tree: &Path, archive: &Path) 
     fs::set_permissions(tree.join("init"), fs::Permissions::from_mode(0o755))?;
     let strip = |from: &Path, to: &Path| call(Command::new("strip").arg("-o").arg(tree.join(to)).arg(from));
     for test in tests {
-        strip(&test.path, &Path::new("tests").join(test.source.file_stem().context("a test without a name")?))?;
+        let (name, _) = TESTS.iter().find(|(name, _)| test.is(name)).context("a program that was not asked for")?;
+        strip(&test.path, &Path::new("tests").join(name))?;
     }
     strip(&root().join("target/x86_64-unknown-linux-gnu/debug/meshctl"), Path::new("bin/meshctl"))?;
     fs::write(tree.join("web.nomad.hcl"), job()?)?;

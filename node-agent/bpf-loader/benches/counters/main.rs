@@ -43,7 +43,7 @@ const PATHS: [(&str, &str, Target); 4] = [
     ("outside client to a kernel port", "c", (NODE, 80)),
     ("no service, on loopback", "n1", ([127, 0, 0, 1], 8080)),
 ];
-/// A tag for its lab, and what it counts. The last two are the same, which shows the error of the method.
+/// A tag for its cgroups, and what it counts. The last two are the same, which shows the error of the method.
 const VARIANTS: [(&str, Counting); 4] =
     [("p", Counting::Packets), ("c", Counting::Connections), ("n", Counting::Nothing), ("m", Counting::Nothing)];
 const ROUNDS: usize = 201;
@@ -135,7 +135,7 @@ struct Site {
 
 impl Site {
     fn new((tag, counting): (&str, Counting), cgroups: &Cgroups) -> Result<Self> {
-        let mut site = Self { nodes: Vec::new(), outside: cgroups.top.join("outside"), lab: Lab::new(tag) };
+        let mut site = Self { nodes: Vec::new(), outside: cgroups.top.join("outside"), lab: Lab::new() };
         fs::create_dir_all(&site.outside)?;
         for (name, peer) in [("n1", "n2"), ("n2", "n1")] {
             let mut rig = Rig::new(Some("eth0"));

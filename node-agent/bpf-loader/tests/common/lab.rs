@@ -6,21 +6,26 @@
 //! ```
 
 use std::{
+    fmt::Display,
     fs::File,
     io::{Read, Write},
     net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    os::fd::AsRawFd,
     path::PathBuf,
     process::{self, Command},
+    sync::atomic::{AtomicU32, Ordering},
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use abi::{Backend, Endpoint, Node, Reason, UPLINK_READY, Uplink};
 use bpf_loader::{Datapath, UplinkMode};
 use dataplane::{MapImage, diff};
 use nix::{
+    ifaddrs::getifaddrs,
     net::if_::if_nametoindex,
     sched::{CloneFlags, setns},
+    sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, sendto, socket},
 };
 
 use super::{LOCAL, NODE, PEER, Pooled, REMOTE, Rig, addr, backend, key};
@@ -30,15 +35,21 @@ pub const JUMBO: u16 = 9000;
 pub const ALLOC_MTU: u16 = MTU - 62;
 pub const IPV6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0);
 
-/// Network namespaces with this process's id in their names, removed at the end.
+/// How long a socket waits for its peer.
+pub const DEADLINE: Duration = Duration::from_secs(5);
+
+/// Numbers the labs of this process, whose tests run at the same time.
+static NEXT_LAB: AtomicU32 = AtomicU32::new(0);
+
+/// The network namespaces in the picture above. Their names are unique, and they are removed at the end.
 pub struct Lab {
     pub prefix: String,
     pub pins: PathBuf,
 }
 
 impl Lab {
-    pub fn new(tag: &str) -> Self {
-        let prefix = format!("mk{}{tag}", process::id());
+    pub fn new() -> Self {
+        let prefix = format!("mk{}-{}", process::id(), NEXT_LAB.fetch_add(1, Ordering::Relaxed));
         let lab = Self { pins: format!("/sys/fs/bpf/{prefix}").into(), prefix };
         std::fs::create_dir(&lab.pins).unwrap();
         for ns in ["c", "r", "n1", "n2", "a1", "a2"] {
@@ -245,6 +256,19 @@ impl Drop for Lab {
     }
 }
 
+/// Repeats `attempt` until it succeeds, and returns its result. After ten seconds, it fails with the last error.
+#[track_caller]
+pub fn wait_for<T, E: Display>(mut attempt: impl FnMut() -> Result<T, E>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(10);
+    loop {
+        match attempt() {
+            Ok(found) => return found,
+            Err(error) => assert!(Instant::now() < deadline, "timed out: {error}"),
+        }
+        thread::sleep(Duration::from_millis(5));
+    }
+}
+
 pub fn sh(command: &str) {
     let output = Command::new("sh").arg("-ec").arg(command).output().unwrap();
     assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
@@ -318,6 +342,16 @@ pub fn exchange(mut stream: TcpStream, megabytes: usize) -> std::io::Result<(Soc
     let right = all[line + 1..].iter().enumerate().all(|(i, b)| *b == (((i as u32 % 1_048_576) * 31) >> 3) as u8);
     assert!(right, "nothing was damaged");
     Ok((String::from_utf8_lossy(&all[..line]).parse().unwrap(), own))
+}
+
+/// Sends a raw frame through an interface.
+pub fn send_raw(netns: PathBuf, interface: &'static str, frame: Vec<u8>) {
+    within(netns, move || {
+        let wires = getifaddrs().unwrap().filter(|entry| entry.interface_name == interface);
+        let wire = wires.filter_map(|entry| entry.address?.as_link_addr().copied()).next().unwrap();
+        let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None).unwrap();
+        sendto(socket.as_raw_fd(), &frame, &wire, MsgFlags::empty()).unwrap();
+    });
 }
 
 pub fn udp_socket(netns: PathBuf) -> UdpSocket {

@@ -3,6 +3,7 @@
 
 pub mod lab;
 pub mod model;
+pub mod netns;
 mod pool;
 mod sys;
 

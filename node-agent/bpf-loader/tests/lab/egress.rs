@@ -1,11 +1,19 @@
 //! The filter of an allocation with an egress policy, ahead of the data path: `a1` has one.
 
-use std::{io::ErrorKind, net::Ipv4Addr};
+use std::{
+    io::ErrorKind,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream},
+    process::Command,
+    time::Duration,
+};
 
 use ::model::{EgressPolicy, MappedIpv6Prefix, RoutingSnapshot};
-use bpf_loader::{EgressFilters, EgressGrants, Features, FilteredAlloc};
+use abi::Reason;
+use bpf_loader::{Datapath, EgressFilters, EgressGrants, Features, FilteredAlloc};
+use nix::net::if_::if_nametoindex;
+use packet::L3;
 
-use super::*;
+use crate::common::{lab::*, *};
 
 const ROUTER: [u8; 4] = [10, 77, 0, 1];
 
@@ -25,8 +33,8 @@ fn alloc() -> FilteredAlloc {
 }
 
 impl Filtered {
-    fn new(tag: &str, features: Features, list: &str) -> Self {
-        let lab = Lab::new(tag);
+    fn new(features: Features, list: &str) -> Self {
+        let lab = Lab::new();
         let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
         lab.speak_ipv6([&mut first, &mut second]);
         add_service(&mut first, key(NODE, 80), 1, &[1]);
@@ -90,8 +98,8 @@ impl Filtered {
     }
 }
 
-fn only_listed_destinations_and_callers_are_reached(tag: &str, features: Features) {
-    let filtered = Filtered::new(tag, features, &format!("10.77.0.0/29:8080, [{}]:8080, 10.78.0.1", edge(1)));
+fn only_listed_destinations_and_callers_are_reached(features: Features) {
+    let filtered = Filtered::new(features, &format!("10.77.0.0/29:8080, [{}]:8080, 10.78.0.1", edge(1)));
     let lab = &filtered.lab;
     for ns in ["a1", "a2", "r", "c"] {
         serve_at(lab.ns(ns), "[::]:8080");
@@ -131,17 +139,17 @@ fn only_listed_destinations_and_callers_are_reached(tag: &str, features: Feature
 
 #[test]
 fn a_policy_lets_only_listed_destinations_and_callers_be_reached() {
-    only_listed_destinations_and_callers_are_reached("e", Features::default());
+    only_listed_destinations_and_callers_are_reached(Features::default());
 }
 
 #[test]
 fn a_policy_holds_on_kernels_without_tcx() {
-    only_listed_destinations_and_callers_are_reached("ec", Features { tcx: false, ..Features::default() });
+    only_listed_destinations_and_callers_are_reached(Features { tcx: false, ..Features::default() });
 }
 
 #[test]
 fn raw_packets_are_judged_and_grants_end_without_their_connections() {
-    let filtered = Filtered::new("er", Features::default(), "10.77.0.1:8080");
+    let filtered = Filtered::new(Features::default(), "10.77.0.1:8080");
     let segment = |src, dst, flags| Segment { payload: 8, ..Segment::new((src, 4000), (dst, 8080), flags) }.frame();
     let edited = |at: usize, value: u8| {
         let mut frame = segment(LOCAL, ROUTER, ACK);

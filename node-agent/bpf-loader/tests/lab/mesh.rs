@@ -7,7 +7,6 @@ use std::{
     net::{Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream},
     os::{fd::AsRawFd, unix::fs::MetadataExt},
     path::PathBuf,
-    time::Instant,
 };
 
 use abi::{
@@ -22,10 +21,7 @@ use dataplane::mesh::MeshWrite;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, socket};
 
-use super::{
-    DEADLINE,
-    common::{lab::*, *},
-};
+use crate::common::{lab::*, *};
 
 const OTHER_VIP: [u8; 4] = [10, 43, 0, 2];
 
@@ -38,8 +34,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(tag: &str) -> Self {
-        let lab = Lab::new(tag);
+    fn new() -> Self {
+        let lab = Lab::new();
         let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
         lab.speak_ipv6([&mut first, &mut second]);
         for (ring, port, backend, flags) in [(1, 80, 2, 0), (2, 81, 1, 0), (3, 82, 2, VIP_NO_SOCKET_LB)] {
@@ -84,20 +80,10 @@ impl Proxy {
     }
 
     fn accept(&self) -> (TcpStream, Option<Steered>) {
-        let (stream, _) = eventually(|| self.listeners.iter().find_map(|listener| listener.accept().ok()));
+        let (stream, _) =
+            wait_for(|| self.listeners.iter().find_map(|listener| listener.accept().ok()).ok_or("no connection"));
         let steered = self.sockets.steered(&stream).unwrap();
         (stream, steered)
-    }
-}
-
-fn eventually<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(found) = attempt() {
-            return found;
-        }
-        assert!(started.elapsed() < DEADLINE, "timed out");
-        std::thread::yield_now();
     }
 }
 
@@ -152,7 +138,7 @@ fn total(node: &Pooled, counter: fn(&TrafficCounters) -> u64) -> u64 {
 
 #[test]
 fn every_way_to_a_remote_instance_is_steered_with_its_target() {
-    let mut cluster = Cluster::new("ms");
+    let mut cluster = Cluster::new();
     set_flags(&mut cluster.n1, (REMOTE, 8080), PORT_TUNNEL);
     set_port(
         &mut cluster.n1,
@@ -213,7 +199,7 @@ fn every_way_to_a_remote_instance_is_steered_with_its_target() {
 
 #[test]
 fn without_the_mesh_process_permissive_is_plain_and_strict_is_refused() {
-    let mut cluster = Cluster::new("mu");
+    let mut cluster = Cluster::new();
     set_flags(&mut cluster.n1, (REMOTE, 8080), PORT_TUNNEL);
     let (old, new) = (Proxy::start(&cluster.n1, cluster.lab.ns("a1")), Proxy::start(&cluster.n1, cluster.lab.ns("a1")));
     drop(old);
@@ -241,7 +227,7 @@ fn without_the_mesh_process_permissive_is_plain_and_strict_is_refused() {
 
 #[test]
 fn a_strict_port_accepts_only_what_this_node_has_dialled_or_published() {
-    let mut cluster = Cluster::new("mt");
+    let mut cluster = Cluster::new();
     let mut established = cluster.dial("a1", (REMOTE, 8080)).unwrap();
     greeting(&established);
     serve_at(cluster.lab.ns("n2"), "[::]:8080");
@@ -308,13 +294,13 @@ fn a_strict_port_accepts_only_what_this_node_has_dialled_or_published() {
         connect(socket.as_raw_fd(), &SockaddrStorage::from(at(REMOTE, 8080))).unwrap_err();
         socket
     });
-    eventually(|| (total(&cluster.n2, |edge| edge.forged_source) > 0).then_some(()));
+    wait_for(|| (total(&cluster.n2, |edge| edge.forged_source) > 0).then_some(()).ok_or("no forged source"));
     drop(forged);
 }
 
 #[test]
 fn intentions_apply_on_one_node_without_the_mesh_process() {
-    let mut cluster = Cluster::new("mi");
+    let mut cluster = Cluster::new();
     serve(cluster.lab.ns("n1"));
     set_flags(&mut cluster.n1, (NODE, 8080), PORT_LOCAL);
     let from_alloc = ([addr(LOCAL).raw(), 0, 0, 0], 32);

@@ -4,8 +4,6 @@ use std::{
     io::{Read, Write},
     net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     os::unix::fs::MetadataExt,
-    thread,
-    time::{Duration, Instant},
 };
 
 use abi::{Latency, TrafficCounters, TrafficKey, VIP_CLUSTER_IP, maps};
@@ -13,10 +11,7 @@ use aya::maps::{HashMap, Map, MapData};
 use bpf_loader::{Datapath, Dialled, KernelCaller};
 use dataplane::Proto;
 
-use super::{
-    DEADLINE,
-    common::{lab::*, *},
-};
+use crate::common::{lab::*, *};
 
 const REQUEST: &str = "GET / HTTP/1.1\r\n\r\n";
 const NONE: TrafficCounters = TrafficCounters {
@@ -46,8 +41,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(tag: &str) -> Self {
-        let lab = Lab::new(tag);
+    fn new() -> Self {
+        let lab = Lab::new();
         let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
         lab.speak_ipv6([&mut first, &mut second]);
         first.backends.insert(3, abi::Backend { proto: abi::PROTO_UDP, ..first.backends[&2] });
@@ -106,8 +101,7 @@ fn to_instance(caller: KernelCaller, dialled: Dialled, proto: Proto) -> Edge {
 /// Waits until the node has exactly these entries, apart from durations.
 #[track_caller]
 fn assert_counted(node: &Datapath, expected: &[(Edge, TrafficCounters)]) {
-    let started = Instant::now();
-    loop {
+    wait_for(|| {
         let entries = node.traffic_table().unwrap().entries().unwrap().into_iter().map(|entry| {
             let (ends, response_time) = (entry.ends, Latency::default());
             let counters = TrafficCounters { response_time, connect_us: 0, connects_timed: 0, ..entry.counters };
@@ -115,16 +109,15 @@ fn assert_counted(node: &Datapath, expected: &[(Edge, TrafficCounters)]) {
         });
         let found: Vec<_> = entries.collect();
         if found.len() == expected.len() && expected.iter().all(|one| found.contains(one)) {
-            return;
+            return Ok(());
         }
-        assert!(started.elapsed() < DEADLINE, "{}", format!("{found:?}").replace("[0, 0, 0, 0, 0, 0, 0, 0], ", ""));
-        thread::sleep(Duration::from_millis(10));
-    }
+        Err(format!("{found:?}").replace("[0, 0, 0, 0, 0, 0, 0, 0], ", ""))
+    });
 }
 
 #[test]
 fn calls_of_an_allocation_are_counted_at_its_node_while_they_are_open() {
-    let cluster = Cluster::new("ca");
+    let cluster = Cluster::new();
     let (caller, vip) = (KernelCaller::Address(LOCAL.into()), Dialled::Vip(VIP.into()));
     cluster.dial("a1", (VIP, 80).into()).unwrap_err();
     cluster.dial("a1", (VIP, 81).into()).unwrap_err();
@@ -180,7 +173,7 @@ fn calls_of_an_allocation_are_counted_at_its_node_while_they_are_open() {
 
 #[test]
 fn outside_clients_are_counted_at_the_instance_and_refusals_at_the_entry_node() {
-    let cluster = Cluster::new("co");
+    let cluster = Cluster::new();
     cluster.dial("c", (NODE, 80).into()).unwrap_err();
     cluster.dial("c", (NODE, 81).into()).unwrap_err();
     let listener = cluster.listen();
@@ -206,7 +199,7 @@ fn outside_clients_are_counted_at_the_instance_and_refusals_at_the_entry_node() 
 
 #[test]
 fn datagrams_count_for_their_service_and_an_unused_socket_is_no_flow() {
-    let cluster = Cluster::new("cu");
+    let cluster = Cluster::new();
     echo_udp_at(cluster.lab.ns("a2"), "[::]:8080".parse().unwrap());
     let [unconnected, connected, unused] = [(); 3].map(|()| udp_socket_at(cluster.lab.ns("a1"), "[::]:0"));
     for socket in [&connected, &unused] {
@@ -227,7 +220,7 @@ fn datagrams_count_for_their_service_and_an_unused_socket_is_no_flow() {
 
 #[test]
 fn processes_and_containers_are_told_apart_and_a_full_table_counts_into_other() {
-    let mut cluster = Cluster::new("cp");
+    let mut cluster = Cluster::new();
     let [node, container] = ["n1", "c"].map(|ns| bpf_loader::netns_cookie(&cluster.lab.ns(ns)).unwrap());
     cluster.n1.allow_netns(node, ip(NODE).into()).unwrap();
     cluster.n1.allow_netns(container, [10, 64, 0, 1].into()).unwrap();
@@ -258,7 +251,7 @@ fn processes_and_containers_are_told_apart_and_a_full_table_counts_into_other() 
 
 #[test]
 fn an_agent_that_does_not_inspect_packets_adopts_the_table_and_counts_bytes_at_the_end() {
-    let lab = Lab::new("cn");
+    let lab = Lab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(VIP, 80), 1, &[2]);
     let (mut rig, mut n1) = lab.attach_over(Rig::new(Some("eth0")), "n1", &first);

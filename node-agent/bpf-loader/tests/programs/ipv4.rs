@@ -1,21 +1,15 @@
-//! Tests the loaded programs with single frames, by BPF_PROG_TEST_RUN.
-
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
-
-mod common;
-#[path = "common/machine.rs"]
-mod machine;
+//! Tests the loaded programs with single IPv4 frames, and how a new agent adopts their maps.
 
 use std::{
     net::SocketAddrV4,
     time::{Duration, Instant},
 };
 
+use crate::common::*;
+use crate::machine::Machine;
 use abi::{BACKEND_DOWN, Endpoint, Reason};
 use bpf_loader::{Datapath, TraceAction, TraceQuery, Tunnel};
-use common::*;
 use dataplane::{MapImage, diff};
-use machine::Machine;
 use nix::{
     sched::{CpuSet, sched_setaffinity},
     unistd::Pid,

@@ -1,15 +1,11 @@
 //! Tests the loaded programs with IPv6 packets: the input, the verdict and the output.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
-
-mod common;
-
+use crate::common::{
+    self, ACK, LOCAL, NODE, PEER, REMOTE, RST, SYN, TCP, VIP, add_service, addr, backend, count, image, key,
+    netns::Netns, published, ring_of,
+};
 use abi::{BACKEND_DOWN, Be16, Endpoint, Ip6, Policy, Reason, VIP_ONLY_IPV4, VIP_POLICY};
 use bpf_loader::{Datapath, TraceAction, TraceQuery};
-use common::{
-    ACK, LOCAL, NODE, PEER, REMOTE, RST, SYN, TCP, VIP, add_service, addr, backend, count, image, key, published,
-    ring_of,
-};
 use dataplane::{MapImage, diff};
 use packet::{Inner, Kind, Target};
 use std::net::{Ipv6Addr, TcpListener, TcpStream};
@@ -1061,49 +1057,23 @@ fn external_services() -> MapImage {
     image
 }
 
-/// A network namespace with a neighbour, behind which everybody else is.
-struct Street(String);
-
-impl Street {
-    fn new() -> Self {
-        let street = Self(format!("mk{}street", std::process::id()));
-        let commands = format!(
-            "ip netns add {0}; ip -n {0} link add e0 type veth peer name e1; ip -n {0} link set e0 up
-             ip -n {0} link set e1 up; ip -n {0} addr add {EDGE}/128 dev e0 nodad
-             ip -6 -n {0} neigh add {ROUTER} lladdr 02:00:00:00:00:01 dev e0 nud permanent
-             ip -6 -n {0} route add {ROUTER} dev e0; ip -6 -n {0} route add default via {ROUTER} dev e0",
-            street.0
-        );
-        let status = std::process::Command::new("sh").args(["-ec", &commands]).status().unwrap();
-        assert!(status.success());
-        street.within(|| std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap());
-        street
-    }
-
-    fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let netns = std::fs::File::open(format!("/run/netns/{}", self.0)).unwrap();
-        let there = || {
-            nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        };
-        std::thread::scope(|scope| scope.spawn(there).join().unwrap())
-    }
-
-    fn ifindex(&self) -> u32 {
-        self.within(|| nix::net::if_::if_nametoindex("e0").unwrap())
-    }
-}
-
-impl Drop for Street {
-    fn drop(&mut self) {
-        let _ = std::process::Command::new("ip").args(["netns", "del", &self.0]).status();
-    }
+/// A network namespace whose interface `e0` has a router, behind which everybody else is.
+fn routed_netns() -> Netns {
+    let netns = Netns::new();
+    netns.sh(&format!(
+        "ip link add e0 type veth peer name e1; ip link set e0 up; ip link set e1 up
+         ip addr add {EDGE}/128 dev e0 nodad
+         ip -6 neigh add {ROUTER} lladdr 02:00:00:00:00:01 dev e0 nud permanent
+         ip -6 route add {ROUTER} dev e0; ip -6 route add default via {ROUTER} dev e0
+         echo 1 > /proc/sys/net/ipv6/conf/all/forwarding"
+    ));
+    netns
 }
 
 /// Compares what is expected, what the host build of `packet` makes of the frame, and what the programs do. An end with
 /// port 0 may have any. Returns the packet's source, and the frame.
-fn forwarded(street: &Street, datapath: &mut Datapath, sent: &Packet, [src, dst]: [End; 2]) -> (End, Vec<u8>) {
-    let trace = street.within(|| datapath.trace(&sent.frame()).unwrap());
+fn forwarded(netns: &Netns, datapath: &mut Datapath, sent: &Packet, [src, dst]: [End; 2]) -> (End, Vec<u8>) {
+    let trace = netns.within(|| datapath.trace(&sent.frame()).unwrap());
     assert_eq!(trace.action, TraceAction::Transmitted, "{sent:?}: {:?}", datapath.drop_counters());
     let found = Packet::read(&trace.frame);
     let src = if src.1 == 0 { (src.0, found.src.1) } else { src };
@@ -1120,20 +1090,21 @@ fn forwarded(street: &Street, datapath: &mut Datapath, sent: &Packet, [src, dst]
 
 #[test]
 fn external_backend_sees_the_node_and_clients_see_the_service() {
-    let (street, mut image) = (Street::new(), external_services());
-    image.uplink.ifindex = street.ifindex();
+    let netns = routed_netns();
+    let mut image = external_services();
+    image.uplink.ifindex = netns.within(|| nix::net::if_::if_nametoindex("e0").unwrap());
     let mut datapath = published(&image);
     let dialled = [TCP, UDP].into_iter().flat_map(|proto| [mapped(VIP), EDGE, EDGE_TOO].map(|dst| (proto, (dst, 90))));
     for (port, (proto, dialled)) in (47_000..).zip(dialled) {
         let (client, flags) = ((CLIENT, port), |flags| if proto == TCP { flags } else { 0 });
         let request = |flag| Packet { proto, payload: 5, ..tcp(client, dialled, flags(flag)) };
-        let (seen, sent) = forwarded(&street, &mut datapath, &request(SYN), [(EDGE, 0), EXTERNAL_BACKEND]);
+        let (seen, sent) = forwarded(&netns, &mut datapath, &request(SYN), [(EDGE, 0), EXTERNAL_BACKEND]);
         assert!(abi::SNAT_PORTS.contains(&seen.1), "{seen:?}");
         let answer = Packet { proto, payload: 1_400, ..tcp(EXTERNAL_BACKEND, seen, flags(SYN | ACK)) };
-        let (_, back) = forwarded(&street, &mut datapath, &answer, [dialled, client]);
-        forwarded(&street, &mut datapath, &request(ACK), [seen, EXTERNAL_BACKEND]);
-        forwarded(&street, &mut datapath, &frag(1, &request(ACK)), [seen, EXTERNAL_BACKEND]);
-        forwarded(&street, &mut datapath, &frag(1, &answer), [dialled, client]);
+        let (_, back) = forwarded(&netns, &mut datapath, &answer, [dialled, client]);
+        forwarded(&netns, &mut datapath, &request(ACK), [seen, EXTERNAL_BACKEND]);
+        forwarded(&netns, &mut datapath, &frag(1, &request(ACK)), [seen, EXTERNAL_BACKEND]);
+        forwarded(&netns, &mut datapath, &frag(1, &answer), [dialled, client]);
 
         // Packets without ports follow those with ports.
         let later = |from, to| frag(8, &Packet { src: (from, 1), dst: (to, 2), ..request(ACK) }).frame();
@@ -1144,7 +1115,7 @@ fn external_backend_sees_the_node_and_clients_see_the_service() {
             (icmp(ROUTER, dialled.0, [2, 0], &back[14..]), [EDGE, EXTERNAL_BACKEND.0], Some([EXTERNAL_BACKEND, seen])),
         ];
         for (frame, [src, dst], quoted) in follow {
-            let trace = street.within(|| datapath.trace(&frame).unwrap());
+            let trace = netns.within(|| datapath.trace(&frame).unwrap());
             let found = &trace.frame;
             assert_eq!((trace.action, found[21]), (TraceAction::Transmitted, 63), "{frame:02x?}");
             assert_eq!((&found[22..38], &found[38..54]), (&src.octets()[..], &dst.octets()[..]));

@@ -2,10 +2,6 @@
 //! same map image (`common::model`), and the loaded programs. Random frames are compared between the
 //! latter two.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail as tests do")]
-
-mod common;
-#[path = "table/ipv6.rs"]
 mod ipv6;
 
 use std::{
@@ -13,15 +9,15 @@ use std::{
     net::{IpAddr, TcpListener, TcpStream},
 };
 
+use crate::common::{
+    model::{self, Outcome},
+    *,
+};
 use abi::{
     BACKEND_DOWN, Be16, Endpoint, POLICY_DSR, POLICY_SOURCES, PROTO_ICMP, PROTO_UDP, Policy, SOURCE_OF_VIPS, Source,
     VIP_CLUSTER_IP, VIP_ECHO, VIP_ONLY_IPV6, VIP_POLICY, VipKey, VipValue,
 };
 use bpf_loader::{Reason, TraceAction};
-use common::{
-    model::{self, Outcome},
-    *,
-};
 use dataplane::{MapImage, diff};
 use packet::{ETHERNET, IPV4, Inner, Ipv4, Kind, L3, OUTER, Outer, Skip, Target, Transport};
 

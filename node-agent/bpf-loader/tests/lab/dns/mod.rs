@@ -1,10 +1,6 @@
 //! DNS queries that the kernel answers itself. Whatever it answers, the resolver's process would have answered the
 //! same.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
-
-mod common;
-#[path = "dns/outside.rs"]
 mod outside;
 
 use std::{
@@ -14,9 +10,9 @@ use std::{
     sync::Arc,
 };
 
+use crate::common::{NODE, Rig, Segment, count, finish_header, image, sum};
 use abi::{PROTO_UDP, Reason};
 use bpf_loader::Datapath;
-use common::{NODE, Rig, Segment, count, finish_header, image, sum};
 use dataplane::{MapImage, diff};
 use dns::{Transport, Zone};
 use hickory_proto::{

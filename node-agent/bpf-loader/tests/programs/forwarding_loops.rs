@@ -1,13 +1,9 @@
 //! Sends the corpus of the packet code's fuzzer, and variations of it, through the loaded programs of two nodes. Each
 //! drop must have a reason, and no frame may go back and forth between the nodes.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail as tests do")]
-
-mod common;
-
+use crate::common::{model::*, *};
 use abi::{Endpoint, Ip6, Node, PROTO_ICMP, PROTO_UDP, VIP_ECHO, VipKey, VipValue};
 use bpf_loader::TraceAction;
-use common::{model::*, *};
 use dataplane::MapImage;
 use std::{fs, path::Path};
 

@@ -1,18 +1,14 @@
 //! Nodes with different MTUs: `n1` has the largest that ENA allows with native XDP, all others EC2's default. The lab's
 //! links drop longer frames silently, as real ones do.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail as tests do")]
-
-mod common;
-
 use std::{
     io::{Read, Write},
     net::{Ipv6Addr, TcpStream, UdpSocket},
     time::Duration,
 };
 
+use crate::common::{lab::*, *};
 use abi::{Backend, Reason};
-use common::{lab::*, *};
 use dataplane::{MapImage, diff};
 use nix::sys::socket::{getsockopt, sockopt};
 
@@ -38,8 +34,8 @@ struct Mixed {
 }
 
 impl Mixed {
-    fn new(tag: &str) -> Self {
-        let lab = Lab::new(tag);
+    fn new() -> Self {
+        let lab = Lab::new();
         let mut images = [lab.image("n1", "n2"), lab.image("n2", "n1")];
         let [first, second] = &mut images;
         lab.speak_ipv6([first, second]);
@@ -171,7 +167,7 @@ fn from_allocations() -> Vec<(&'static str, String)> {
 
 #[test]
 fn connections_use_segments_that_fit_both_nodes() {
-    let mixed = Mixed::new("s");
+    let mixed = Mixed::new();
     let ipv4 = [NODE, PEER].into_iter().flat_map(|node| [ALLOC, HOST, DIRECT].map(|port| v4(node, port)));
     let ipv6 = [11, 12].into_iter().flat_map(|node| [ALLOC, DIRECT].map(|port| v6(node, port)));
     for (from, to) in ipv4.chain(ipv6).map(|to| ("c", to)).chain(from_allocations()) {
@@ -186,7 +182,7 @@ fn connections_use_segments_that_fit_both_nodes() {
 
 #[test]
 fn open_connections_and_datagrams_adapt_to_the_smaller_node() {
-    let mut mixed = Mixed::new("d");
+    let mut mixed = Mixed::new();
     open_connections_get_icmp_errors(&mut mixed);
     datagram_senders_get_icmp_errors(&mixed);
     datagrams_are_fragmented(&mixed);

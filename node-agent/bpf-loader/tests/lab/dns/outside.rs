@@ -7,7 +7,8 @@ use std::{
 
 use bpf_loader::{DnsListener, TraceAction};
 
-use super::{common::lab::*, *};
+use super::*;
+use crate::common::lab::*;
 
 const PORT: u16 = 8600;
 const RATE_LIMIT: u32 = 100;
@@ -28,7 +29,7 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
-        let (lab, zone, mut rig) = (Lab::new("dns"), zone(), Rig::new(Some("eth0")));
+        let (lab, zone, mut rig) = (Lab::new(), zone(), Rig::new(Some("eth0")));
         rig.config.dns = Some(DnsListener { address: SocketAddrV4::new(NODE.into(), PORT), rate_limit: RATE_LIMIT });
         let (_rig, mut datapath) = lab.attach_over(rig, "n1", &lab.image("n1", "n2"));
         let names = datapath.dns_table();
@@ -87,11 +88,11 @@ fn xdp_answers_only_what_the_resolver_would_and_only_its_recent_clients() {
     wrong_checksums_are_left_to_the_stack(&mut node);
     a_client_in_a_vlan_is_answered_in_it(&mut node);
     the_firewall_decides_who_gets_a_lease(&mut node);
-    let (passed, waiting) = (count(&node.datapath, Reason::DnsXdpPassed), Instant::now());
-    while count(&node.datapath, Reason::DnsXdpPassed) == passed {
+    let passed = count(&node.datapath, Reason::DnsXdpPassed);
+    wait_for(|| {
         node.answers(first, (NODE, PORT));
-        assert!(waiting.elapsed() < Duration::from_secs(5), "a lease expires");
-    }
+        (count(&node.datapath, Reason::DnsXdpPassed) != passed).then_some(()).ok_or("the lease does not expire")
+    });
 }
 
 fn answers_are_the_resolvers(node: &mut Node) {

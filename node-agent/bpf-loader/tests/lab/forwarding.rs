@@ -1,20 +1,5 @@
-//! Tests the complete data path between real namespaces: a client behind a router, and two nodes on a
-//! bridge with an allocation each.
-//!
-//! ```text
-//! client 10.78.0.2 ── router ── bridge 10.77.0.0/24 ┬── n1 .11 ── a1 10.64.0.2
-//!                                                   └── n2 .12 ── a2 10.64.0.66
-//! ```
-
-#![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail as tests do")]
-
-mod common;
-#[path = "lab/egress.rs"]
-mod egress;
-#[path = "lab/mesh.rs"]
-mod mesh;
-#[path = "lab/traffic.rs"]
-mod traffic;
+//! Tests forwarding and socket load balancing between a client behind a router and two nodes with an
+//! allocation each.
 
 use std::{
     io::{Read, Write},
@@ -23,12 +8,12 @@ use std::{
     path::PathBuf,
     process::{Command, Stdio},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use crate::common::{lab::*, *};
 use abi::{Backend, Reason};
 use bpf_loader::{Datapath, UplinkMode};
-use common::{lab::*, *};
 use dataplane::diff;
 use nix::{
     ifaddrs::getifaddrs,
@@ -40,26 +25,20 @@ use packet::{IPV4, Kind, L3, Outer, Target, UDP};
 
 const MEGABYTES: usize = 4;
 
-/// Makes the kernel resolve missing next hops, like an agent does.
+/// Makes the kernel resolve missing next hops, like an agent does. Returns their addresses.
 fn resolve(datapath: &mut Datapath, netns: PathBuf) -> Vec<IpAddr> {
-    let deadline = Instant::now() + Duration::from_secs(5);
-    loop {
-        let found: Vec<IpAddr> = datapath.take_unresolved().into_iter().collect();
-        if !found.is_empty() || Instant::now() > deadline {
-            for address in found.clone() {
-                let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-                let probe = move || UdpSocket::bind(any).unwrap().send_to(b"", (address, 9)).map(drop);
-                let _ = within(netns.clone(), probe);
-            }
-            return found;
-        }
-        thread::sleep(Duration::from_millis(20));
+    let found: Vec<IpAddr> = datapath.take_unresolved().into_iter().collect();
+    for &address in &found {
+        let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        let probe = move || UdpSocket::bind(any).unwrap().send_to(b"", (address, 9)).map(drop);
+        let _ = within(netns.clone(), probe);
     }
+    found
 }
 
 #[test]
 fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
-    let lab = Lab::new("");
+    let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     for image in [&mut first, &mut second] {
         add_service(image, key(NODE, 80), 1, &[2]);
@@ -81,7 +60,11 @@ fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
     sh(&format!("ip -n {}n1 neigh flush dev eth0", lab.prefix));
     let client = lab.ns("c");
     let waiting = thread::spawn(move || ask(client, "10.77.0.11:80", MEGABYTES));
-    assert_eq!(resolve(&mut n1, lab.ns("n1")), [IpAddr::from([10, 77, 0, 1])]);
+    let resolved = wait_for(|| {
+        let resolved = resolve(&mut n1, lab.ns("n1"));
+        if resolved.is_empty() { Err("no next hop is missing") } else { Ok(resolved) }
+    });
+    assert_eq!(resolved, [IpAddr::from([10, 77, 0, 1])]);
     let (seen, own) = waiting.join().unwrap().unwrap();
     assert_eq!((seen, own.ip()), (own, ip(CLIENT).into()), "the server sees the client itself");
 
@@ -107,7 +90,7 @@ fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
 
 #[test]
 fn backends_in_a_nodes_own_network_are_reached_through_edge_and_tunnel() {
-    let lab = Lab::new("h");
+    let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     for (image, own, other) in [(&mut first, 11, 12), (&mut second, 12, 11)] {
         image.backends.insert(3, backend([10, 77, 0, own], 8080, 0));
@@ -145,7 +128,7 @@ fn backends_in_a_nodes_own_network_are_reached_through_edge_and_tunnel() {
 
 #[test]
 fn clients_of_a_removed_backend_are_reset_at_once() {
-    let lab = Lab::new("g");
+    let lab = Lab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(NODE, 80), 1, &[2]);
     add_service(&mut first, key(NODE, 81), 2, &[1]);
@@ -211,7 +194,7 @@ fn ask_udp(socket: &UdpSocket, to: &str) -> (String, SocketAddr) {
 
 #[test]
 fn datagrams_reach_backends_and_follow_a_change_at_once() {
-    let lab = Lab::new("u");
+    let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let udp = |key: abi::VipKey| abi::VipKey { proto: abi::PROTO_UDP, ..key };
     for image in [&mut first, &mut second] {
@@ -270,11 +253,7 @@ fn datagrams_reach_backends_and_follow_a_change_at_once() {
     (forged[17], forged[23]) = (32, abi::PROTO_UDP);
     finish_header(&mut forged);
     send_in_page(lab.ns("a1"), "eth0", forged);
-    let until = Instant::now() + DEADLINE;
-    while count(&n1, Reason::SourceSpoofed) == 0 {
-        assert!(Instant::now() < until, "it went on as another allocation");
-        thread::sleep(Duration::from_millis(5));
-    }
+    wait_for(|| (count(&n1, Reason::SourceSpoofed) > 0).then_some(()).ok_or("it went on as another allocation"));
 }
 
 /// What a node would put into the tunnel to the second one, as the payload of a datagram to its port: one from the
@@ -295,7 +274,7 @@ fn in_tunnel(kind: Kind) -> Vec<u8> {
 #[test]
 fn local_processes_cannot_spoof_tunnel_packets() {
     const TUNNEL: (&str, u16) = ("10.77.0.12", 6081);
-    let lab = Lab::new("f");
+    let lab = Lab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     first.node_by_addr.insert(addr([172, 17, 0, 3]), 1);
     let n1 = lab.attach("n1", &first);
@@ -313,16 +292,12 @@ fn local_processes_cannot_spoof_tunnel_packets() {
         lab.prefix, TUNNEL.0
     ));
     udp_socket(lab.ns("c")).send_to(&forged, TUNNEL).unwrap();
-    let started = Instant::now();
-    while count(&n1, Reason::SourceSpoofed) == 0 {
-        assert!(started.elapsed() < Duration::from_secs(10), "the node passes it on");
-    }
+    wait_for(|| (count(&n1, Reason::SourceSpoofed) > 0).then_some(()).ok_or("the node passes it on"));
     // A node behind this one, which the second does not know.
     udp_socket_at(lab.ns("c"), "172.17.0.3:0").send_to(&forged, TUNNEL).unwrap();
-    let started = Instant::now();
-    while count(&n2, Reason::TunnelPeerUnknown) == 0 {
-        assert!(started.elapsed() < Duration::from_secs(10), "its router forwards its own tunnel packets");
-    }
+    wait_for(|| {
+        (count(&n2, Reason::TunnelPeerUnknown) > 0).then_some(()).ok_or("its router forwards its own tunnel packets")
+    });
     let process = udp_socket(lab.ns("n1"));
     let _ = process.send_to(&forged, TUNNEL);
     // The first of these datagrams looks like another program's. Older kernels refuse to bundle them for such cards.
@@ -345,7 +320,7 @@ fn local_processes_cannot_spoof_tunnel_packets() {
 
 #[test]
 fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
-    let lab = Lab::new("s");
+    let lab = Lab::new();
     let (mut before, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     before.backends.values_mut().for_each(|backend| backend.proto = abi::PROTO_UDP);
     add_service(&mut before, udp(VIP, 53), 1, &[2]);
@@ -385,7 +360,7 @@ fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
 
 #[test]
 fn an_unconnected_sockets_datagrams_leave_a_draining_backend_that_no_longer_answers() {
-    let lab = Lab::new("q");
+    let lab = Lab::new();
     let (mut before, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     before.backends.values_mut().for_each(|backend| backend.proto = abi::PROTO_UDP);
     add_service(&mut before, udp(VIP, 53), 1, &[2]);
@@ -413,7 +388,7 @@ fn an_unconnected_sockets_datagrams_leave_a_draining_backend_that_no_longer_answ
 
 #[test]
 fn a_socket_of_both_families_has_a_backend_for_each() {
-    let lab = Lab::new("d");
+    let lab = Lab::new();
     let mut image = lab.image("n1", "n2");
     image.uplink.ipv6_prefix = std::net::Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0).into();
     image.backends.values_mut().for_each(|backend| backend.proto = abi::PROTO_UDP);
@@ -435,7 +410,7 @@ fn a_socket_of_both_families_has_a_backend_for_each() {
 #[test]
 fn one_socket_gets_replies_from_many_services() {
     const SERVICES: std::ops::Range<u16> = 9_000..9_012;
-    let lab = Lab::new("m");
+    let lab = Lab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     for (id, port) in (11..).zip(SERVICES) {
         first.backends.insert(id, Backend { proto: abi::PROTO_UDP, ..backend(REMOTE, port, 1) });
@@ -478,7 +453,7 @@ fn talk(netns: PathBuf, to: &'static str, bytes: usize) -> TcpStream {
 #[test]
 fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
     const BYTES: usize = 50_000;
-    let lab = Lab::new("t");
+    let lab = Lab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(VIP, 80), 1, &[2]);
     let mut n1 = lab.attach("n1", &first);
@@ -489,15 +464,14 @@ fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
     // The kernel unlists a connection a moment before it reports its end.
     let end = |n1: &Datapath, connections: Vec<TcpStream>, bytes: u64| {
         drop(connections);
-        let started = Instant::now();
-        loop {
-            let (left, counted) = (open(n1), n1.backend_counters().unwrap()[&2]);
+        wait_for(|| {
+            let left = open(n1);
+            let counted = n1.backend_counters().unwrap()[&2];
             if left.is_empty() && counted.bytes == bytes {
-                return counted;
+                return Ok(counted);
             }
-            assert!(started.elapsed() < DEADLINE, "{bytes} bytes expected: {counted:?}, {left:?}");
-            thread::sleep(Duration::from_millis(10));
-        }
+            Err(format!("{bytes} bytes expected: {counted:?}, {left:?}"))
+        })
     };
 
     let direct = talk(lab.ns("a1"), "10.64.0.66:8080", BYTES);
@@ -531,7 +505,7 @@ fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
 
 #[test]
 fn aborted_socket_lb_connections_are_counted_for_their_instance() {
-    let lab = Lab::new("b");
+    let lab = Lab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(VIP, 80), 1, &[2]);
     add_service(&mut first, key(VIP, 81), 2, &[]);
@@ -566,7 +540,7 @@ fn aborted_socket_lb_connections_are_counted_for_their_instance() {
 
 #[test]
 fn only_socket_lb_connections_to_a_removed_backend_are_closed() {
-    let lab = Lab::new("e");
+    let lab = Lab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let udp = |key: abi::VipKey| abi::VipKey { proto: abi::PROTO_UDP, ..key };
     first.backends.insert(12, Backend { proto: abi::PROTO_UDP, ..first.backends[&2] });
@@ -599,7 +573,7 @@ fn only_socket_lb_connections_to_a_removed_backend_are_closed() {
 
 #[test]
 fn a_kernel_without_tcx_has_filters_that_stay_and_are_replaced_in_place() {
-    let lab = Lab::new("f");
+    let lab = Lab::new();
     let old = || {
         let mut rig = Rig::new(Some("eth0"));
         rig.config.features = bpf_loader::Features { tcx: false, multi_buffer: false, set_retval: false };
@@ -636,16 +610,6 @@ fn a_kernel_without_tcx_has_filters_that_stay_and_are_replaced_in_place() {
     assert_eq!((filters("ingress", "v0"), filters("egress", "eth0")), (0, 0));
 }
 
-/// Sends a raw frame through an interface.
-fn send_raw(netns: PathBuf, interface: &'static str, frame: Vec<u8>) {
-    within(netns, move || {
-        let wires = getifaddrs().unwrap().filter(|entry| entry.interface_name == interface);
-        let wire = wires.filter_map(|entry| entry.address?.as_link_addr().copied()).next().unwrap();
-        let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None).unwrap();
-        sendto(socket.as_raw_fd(), &frame, &wire, MsgFlags::empty()).unwrap();
-    });
-}
-
 /// Like [`send_raw`], but through a ring buffer: the kernel copies only the Ethernet header, and the
 /// rest stays in the buffer's page.
 #[expect(unsafe_code, reason = "the ring is memory that is shared with the kernel")]
@@ -677,7 +641,7 @@ fn send_in_page(netns: PathBuf, interface: &'static str, frame: Vec<u8>) {
 #[test]
 fn a_client_in_a_vlan_is_answered_in_it_by_way_of_another_node() {
     const TAG: u16 = 200;
-    let lab = Lab::new("v");
+    let lab = Lab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(NODE, 80), 1, &[2]);
     let mut n1 = lab.attach("n1", &first);
@@ -716,7 +680,7 @@ fn a_client_in_a_vlan_is_answered_in_it_by_way_of_another_node() {
 
 #[test]
 fn jumbo_frames_work_in_native_mode() {
-    let lab = Lab::new("j");
+    let lab = Lab::new();
     lab.widen();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     (first.uplink.mtu, second.uplink.mtu) = (JUMBO, JUMBO);
@@ -739,7 +703,7 @@ fn jumbo_frames_work_in_native_mode() {
 #[test]
 fn external_backend_learns_the_path_mtu_to_its_client() {
     const INSTANCE: ([u8; 4], u16) = ([10, 78, 0, 2], 5432);
-    let lab = Lab::new("o");
+    let lab = Lab::new();
     let mut image = lab.image("n1", "n2");
     let external = backend(INSTANCE.0, INSTANCE.1, abi::NODE_EXTERNAL);
     image.backends.insert(9, Backend { flags: abi::BACKEND_EXTERNAL, ..external });
@@ -764,7 +728,7 @@ fn external_backend_learns_the_path_mtu_to_its_client() {
 
 #[test]
 fn next_agent_retries_native_xdp() {
-    let lab = Lab::new("i");
+    let lab = Lab::new();
     lab.widen();
     let rig = Rig::new(Some("eth0"));
     let attach = |fragments: bool| {
@@ -790,8 +754,6 @@ fn next_agent_retries_native_xdp() {
     assert_eq!(attach(true), UplinkMode::Native);
 }
 
-const DEADLINE: Duration = Duration::from_secs(5);
-
 /// Writes and checks that the connection is reset, either by this or by an earlier acknowledgement.
 fn assert_reset(stream: &mut TcpStream) {
     let error = stream.write_all(b"anybody?").and_then(|()| stream.read(&mut [0; 64])).unwrap_err();
@@ -800,7 +762,7 @@ fn assert_reset(stream: &mut TcpStream) {
 
 #[test]
 fn connections_go_on_without_an_agent_and_through_its_restart() {
-    let lab = Lab::new("x");
+    let lab = Lab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(NODE, 80), 1, &[2]);
     let (rig1, n1) = lab.attach_over(Rig::new(Some("eth0")), "n1", &first);
@@ -820,11 +782,7 @@ fn connections_go_on_without_an_agent_and_through_its_restart() {
     bpf_loader::detach_all(&rig1.config.pin_root, &rig1.config.node_id).unwrap();
     drop(n1);
     // The kernel releases the last reference to a link asynchronously.
-    let until = Instant::now() + DEADLINE;
-    while ask(lab.ns("c"), "10.77.0.11:80", 0).is_ok() {
-        assert!(Instant::now() < until, "detached: nobody listens there");
-        thread::sleep(Duration::from_millis(10));
-    }
+    wait_for(|| ask(lab.ns("c"), "10.77.0.11:80", 0).err().ok_or("detached: nobody listens there"));
 }
 
 /// Whether a datagram of 8,000 bytes is returned unchanged. Repeats it, until neighbours and path MTUs
@@ -836,7 +794,7 @@ fn comes_back(client: &UdpSocket, to: &str) -> bool {
 /// The router is the only machine without a data path.
 #[test]
 fn external_backends_see_the_node_and_clients_see_the_service() {
-    let lab = Lab::new("k");
+    let lab = Lab::new();
     let mut first = lab.image("n1", "n2");
     let external = Backend { flags: abi::BACKEND_EXTERNAL, ..backend([10, 77, 0, 1], 8080, abi::NODE_EXTERNAL) };
     first.backends.insert(9, external);
@@ -856,7 +814,12 @@ fn external_backends_see_the_node_and_clients_see_the_service() {
 
     let client = lab.ns("c");
     let waiting = thread::spawn(move || ask(client, "10.77.0.11:90", MEGABYTES));
-    resolve(&mut n1, lab.ns("n1"));
+    // The node may or may not know the router's MAC address by now.
+    wait_for(|| {
+        resolve(&mut n1, lab.ns("n1"));
+        let is_forwarded = n1.backend_counters().unwrap().get(&9).is_some_and(|counted| counted.packets > 0);
+        is_forwarded.then_some(()).ok_or("no packet has reached the backend")
+    });
     let (seen, _) = waiting.join().unwrap().unwrap();
     assert_eq!(seen.ip(), IpAddr::from(NODE));
     assert!(abi::SNAT_PORTS.contains(&seen.port()), "{seen}");
@@ -878,7 +841,7 @@ fn external_backends_see_the_node_and_clients_see_the_service() {
 /// As above, by IPv6.
 #[test]
 fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
-    let lab = Lab::new("y");
+    let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
     let stand_in = abi::Ip6::from(edge(1)).surrogate();
@@ -916,7 +879,7 @@ fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
 /// The kernel rejects packets from outside that have one of its own addresses as their source.
 #[test]
 fn a_node_reaches_its_own_instance_by_way_of_another_node() {
-    let lab = Lab::new("l");
+    let lab = Lab::new();
     let mut first = lab.image("n1", "n2");
     first.backends.insert(9, Backend { flags: abi::BACKEND_HOST, ..backend(PEER, 8080, 1) });
     add_service(&mut first, key(NODE, 91), 1, &[9]);
@@ -932,7 +895,7 @@ fn a_node_reaches_its_own_instance_by_way_of_another_node() {
 
 #[test]
 fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
-    let lab = Lab::new("p");
+    let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let exits = [lab.host_veth_pair("n1", &mut first), lab.host_veth_pair("n2", &mut second)];
     // These senders allow fragmentation on the way, like name servers.
@@ -971,7 +934,7 @@ fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
 
 #[test]
 fn large_datagrams_icmp_errors_and_dsr_replies_arrive() {
-    let lab = Lab::new("w");
+    let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let udp = |port| abi::VipKey { proto: abi::PROTO_UDP, ..key(NODE, port) };
     for image in [&mut first, &mut second] {
@@ -1011,7 +974,7 @@ fn large_datagrams_icmp_errors_and_dsr_replies_arrive() {
 
 #[test]
 fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
-    let lab = Lab::new("n");
+    let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
     first.backends.insert(12, Backend { proto: abi::PROTO_UDP, ..backend(PEER, 8080, 1) });
@@ -1049,7 +1012,7 @@ fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
 #[test]
 fn host_server_replies_to_allocations_from_the_dialled_address() {
     const OVERLAY_ADDR: [u8; 4] = [10, 64, 0, 65];
-    let lab = Lab::new("z");
+    let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
     for (image, node) in [(&mut first, 1), (&mut second, 0)] {

@@ -1,57 +1,27 @@
-//! Tests the programs that move HTTP connections, with real sockets in network namespaces. Requires root.
-
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
+//! Tests the programs that move HTTP connections, with real sockets in network namespaces.
 
 use std::{
-    fs::File,
     io::{Read, Write},
     net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream},
-    os::fd::AsRawFd,
-    path::PathBuf,
-    process::Command,
     thread,
     time::Duration,
 };
 
 use bpf_loader::{Features, HookedInterface, HttpHooks, HttpListener, HttpPhase};
-use nix::sched::{CloneFlags, setns, unshare};
+
+use crate::common::netns::Netns;
 
 const HEAD: &str = "HTTP/1.1 200 OK\r\nX-Odd: 1\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\r\n";
 const CLOSING: &str = "HTTP/1.1 200 OK\r\nX-Odd: 1\r\nConnection: close                  \r\n\r\n";
 const CLOSE_ALL: HttpListener = HttpListener { id: 1, close_all: 1, surplus: 0, age_s_max: 0 };
 const KEEP_ALL: HttpListener = HttpListener { close_all: 0, ..CLOSE_ALL };
 
-/// A network namespace that lasts as long as this does.
-struct Netns(File);
-
-impl Netns {
-    fn new() -> Self {
-        let create = || unshare(CloneFlags::CLONE_NEWNET).map(|()| File::open("/proc/thread-self/ns/net").unwrap());
-        let netns = Self(thread::spawn(create).join().unwrap().unwrap());
-        netns.sh("ip link set lo up");
-        netns
-    }
-
-    fn path(&self) -> PathBuf {
-        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd()).into()
-    }
-
-    fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let enter = || setns(&self.0, CloneFlags::CLONE_NEWNET).map(|()| work());
-        thread::scope(|scope| scope.spawn(enter).join().unwrap().unwrap())
-    }
-
-    fn sh(&self, line: &str) {
-        assert!(self.within(|| Command::new("sh").args(["-ec", line]).status()).unwrap().success(), "{line}");
-    }
-
-    fn hook(&self, name: &str, features: Features) -> HttpHooks {
-        let mut hooks = HttpHooks::load("node", features).unwrap();
-        hooks
-            .attach_to(&[HookedInterface { netns: self.path(), name: name.to_owned(), incarnation: 0 }].into())
-            .unwrap();
-        hooks
-    }
+/// Attaches the programs to an interface of the namespace.
+fn hook(netns: &Netns, name: &str, features: Features) -> HttpHooks {
+    let mut hooks = HttpHooks::load("node", features).unwrap();
+    let interface = HookedInterface { netns: netns.path(), name: name.to_owned(), incarnation: 0 };
+    hooks.attach_to(&[interface].into()).unwrap();
+    hooks
 }
 
 struct Connection {
@@ -96,7 +66,7 @@ impl Connection {
 fn only_responses_of_declared_ports_are_rewritten() {
     for features in [Features::probe(), Features { tcx: false, ..Features::probe() }] {
         let netns = Netns::new();
-        let mut hooks = netns.hook("lo", features);
+        let mut hooks = hook(&netns, "lo", features);
         for (address, known_as) in [("127.0.0.1:80", [127, 0, 0, 1]), ("[::1]:80", [0, 0, 0, 1])] {
             let instance = SocketAddrV4::new(known_as.into(), 80);
             let listener = netns.within(|| TcpListener::bind(address)).unwrap();
@@ -138,7 +108,7 @@ fn checksums_and_retransmissions_follow_the_rewrite() {
             "ip address add {address} dev eth0; ip link set eth0 up; ethtool -K eth0 tx off rx off >/dev/null 2>&1"
         ));
     }
-    let mut hooks = bridge.hook("client", Features::probe());
+    let mut hooks = hook(&bridge, "client", Features::probe());
     hooks.set("10.0.0.1:80".parse().unwrap(), CLOSE_ALL).unwrap();
     let listener = server.within(|| TcpListener::bind("10.0.0.1:80")).unwrap();
     let body = "x".repeat(100_000);
