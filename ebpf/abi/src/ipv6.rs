@@ -77,17 +77,17 @@ pub const fn is_surrogate(address: Be32) -> bool {
     address.get() >= SURROGATE_RANGE
 }
 
-/// Whether a dialled address in the flow table represents an IPv6 address of the flow's entry node. The node's first
-/// one is represented by its IPv4 address.
+/// Whether an original destination in the flow table represents an IPv6 address of the flow's entry node. The node's
+/// first one is represented by its IPv4 address.
 #[inline(always)]
-pub const fn is_entry_node_addr(dialled: Be32, entry: Be32) -> bool {
-    dialled.raw() == entry.raw() || is_surrogate(dialled)
+pub const fn is_entry_node_addr(original_dst: Be32, entry: Be32) -> bool {
+    original_dst.raw() == entry.raw() || is_surrogate(original_dst)
 }
 
 impl Uplink {
-    /// The IPv4 key of a dialled IPv6 address: the node's own address for its first external address, a surrogate for
+    /// The IPv4 key of an IPv6 destination: the node's own address for its first external address, a surrogate for
     /// the others, and the embedded address for a mapped one. `None` for the node's own mapped address, which only
-    /// overlay clients dial to reach the node itself. `external_addrs` looks up
+    /// overlay clients use to reach the node itself. `external_addrs` looks up
     /// [`maps::EXTERNAL_ADDRS`](crate::maps::EXTERNAL_ADDRS).
     #[inline(always)]
     pub fn to_ipv4_key(&self, address: Ip6, external_addrs: impl FnOnce(Be32) -> Option<Ip6>) -> Option<Be32> {

@@ -2,11 +2,11 @@
 //! reasons that packets are counted for.
 //!
 //! Both sides compile this one definition, so programs read every field exactly as the agent wrote it. Addresses and
-//! ports taken from packets stay in network byte order, which their types ([`Be16`], [`Be32`]) express. The *dialled*
-//! address of a flow is its original destination, before DNAT.
+//! ports taken from packets stay in network byte order, which their types ([`Be16`], [`Be32`]) express. The *original
+//! destination* of a flow is the address that its client connected to, before DNAT.
 //!
 //! ```text
-//! vips[dialled] -> frontend, ring ──> ring_heads[ring] = one word ──> ring_slots[base + hash % size] ──> backends[id]
+//! vips[address] -> frontend, ring ──> ring_heads[ring] = one word ──> ring_slots[base + hash % size] ──> backends[id]
 //!                      └> entry_flows: what was chosen before ────────────────────────────────────────────┘  └> nodes[node], tunnels[node]
 //! ```
 #![no_std]
@@ -67,7 +67,7 @@ pub const DNS_IPV4: u8 = 1;
 pub const DNS_IPV6: u8 = 2;
 
 /// [`VipValue::flags`]: the address is the node's uplink address; its other ports belong to the node's network stack.
-pub const VIP_EDGE: u16 = 1;
+pub const VIP_NODE_ADDR: u16 = 1;
 /// [`VipValue::flags`]: the frontend's ring is for IPv4 connections only. If some of its backends accept IPv6, new IPv6
 /// connections follow the ring of another entry: [`VipKey::for_ipv6`].
 pub const VIP_ONLY_IPV4: u16 = 2;
@@ -82,7 +82,7 @@ pub const VIP_ECHO: u16 = 16;
 pub const VIP_NO_SOCKET_LB: u16 = 32;
 
 /// [`VipValue::flags`]: the entry has no port and matches every port of the address that has no entry of its own. Its
-/// backends have no port either: they are reached at the dialled port.
+/// backends have no port either: they are reached at the original destination port.
 pub const VIP_WILDCARD_PORT: u16 = 64;
 /// [`VipValue::flags`]: a service's virtual address. Through the uplink, only nodes, allocations and clients
 /// listed under [`SOURCE_OF_VIPS`] can reach it.
@@ -198,10 +198,10 @@ macro_rules! shared {
 }
 
 shared! {
-    /// A dialled address and port: key of [`maps::VIPS`].
+    /// An original destination: key of [`maps::VIPS`].
     VipKey { addr: Be32, port: Be16, proto: u8, pad: u8 }
 
-    /// The frontend of a dialled address.
+    /// The frontend of an original destination.
     VipValue {
         /// The frontend's number, unique while its [`VipKey`] exists. The backend cache stores it instead of the key.
         frontend: u16,
@@ -217,15 +217,15 @@ shared! {
         flags: u32,
         /// [`Backend::service`] of its backends. A cached backend of another service is ignored.
         service: u32,
-        /// Identifies the dialled address in [`AffinityKey`]s.
-        dialled: u32,
+        /// Identifies the original destination in [`AffinityKey`]s.
+        original_dst: u32,
     }
 
-    /// A frontend and a client address that may dial it: the data of [`maps::SOURCES`]' keys, whose prefix
+    /// A frontend and a client address that may connect to it: the data of [`maps::SOURCES`]' keys, whose prefix
     /// lengths count from its first bit. IPv4 addresses are in IPv4-mapped form.
     Source { frontend: u64, addr: Ip6 }
 
-    /// A port that intentions protect, and the identity of an allocation that dials it: the data of
+    /// A port that intentions protect, and the identity of an allocation that connects to it: the data of
     /// [`maps::INTENTIONS`]' keys. Port zero stands for all ports of the address.
     IntentionKey { addr: Be32, port: Be16, pad: u16, source: u32 }
 
@@ -233,9 +233,9 @@ shared! {
     /// protocols. An IPv4 address is in the first word.
     EgressKey { source: Be32, port: Be16, family: u16, addr: [Be32; 4] }
 
-    /// A client and what it dialled ([`Policy::dialled`]): key of [`maps::AFFINITIES`].
+    /// A client and its original destination ([`Policy::original_dst`]): key of [`maps::AFFINITIES`].
     #[repr(align(8))]
-    AffinityKey { client: Be32, dialled: u32 }
+    AffinityKey { client: Be32, original_dst: u32 }
 
     /// The backend of the client's last flow. `seen` is in seconds of the node's uptime.
     #[repr(align(8))]
@@ -248,9 +248,9 @@ shared! {
     /// Where the first fragment of a datagram went. The others follow it, as they carry no ports.
     #[repr(align(8))]
     Fragment {
-        /// For a backend's datagram: the address that its client dialled; `entry` is the node that the flow came in
+        /// For a backend's datagram: the original destination of its client; `entry` is the node that the flow came in
         /// by.
-        dialled: Be32,
+        original_dst: Be32,
         entry: Be32,
         /// For a client's datagram: the id of its backend. For a backend's datagram: zero.
         backend: u32,
@@ -360,7 +360,7 @@ shared! {
         /// The overlay's 96-bit IPv6 prefix. The last 32 bits of a mapped address are its IPv4 address. Zero: IPv6 is
         /// left to the network stack.
         ipv6_prefix: Ip6,
-        /// The node's external IPv6 address, which clients dial. Zero: it has none. Further ones are in
+        /// The node's external IPv6 address, which clients connect to. Zero: it has none. Further ones are in
         /// [`maps::EXTERNAL_ADDRS`].
         external_ipv6: Ip6,
         /// Interface index of the host side of the node's own veth pair into the overlay. Programs redirect packets
@@ -416,9 +416,9 @@ shared! {
         backend: [Be32; 4],
         /// [`Stamp`]s. Their state also tells the protocol and whether the slot is in use.
         stamps: [u32; 4],
-        dialled: [Be32; 4],
+        original_dst: [Be32; 4],
         entry: [Be32; 4],
-        /// The dialled port and the client's own port, in memory order.
+        /// The original destination port and the client's own port, in memory order.
         ports: [[Be16; 2]; 4],
         /// Sequence number for lock-free readers: odd while a CPU writes the bucket, two higher afterwards.
         sequence: u32,
@@ -434,14 +434,14 @@ shared! {
     /// What replies of a flow need to get back to the client: the contents of one slot in a [`FlowBucket`].
     #[repr(align(8))]
     Flow {
-        dialled: Be32,
+        original_dst: Be32,
         /// The node that the client's packets came in by. Zero when that is this node; this node's own address when the
         /// client is inside it. For a flow to an external backend, which sees this node as its client: the real
         /// client's address, or part of its digest if that is an IPv6 address.
         entry: Be32,
-        dialled_port: Be16,
+        original_dst_port: Be16,
         /// The client's own source port. The key has another one if this one was taken (see [`AliasKey`]).
-        original_port: Be16,
+        original_src_port: Be16,
         /// Time of the last packet, in units of a [`Stamp`].
         seen: u32,
         state: u8,
@@ -451,10 +451,10 @@ shared! {
     /// A connection as the client sees it, if its source port had to be replaced: key of [`maps::ALIASES`].
     AliasKey {
         client: Be32,
-        dialled: Be32,
+        original_dst: Be32,
         backend: Be32,
         client_port: Be16,
-        dialled_port: Be16,
+        original_dst_port: Be16,
         backend_port: Be16,
         proto: u8,
         pad: u8,
@@ -463,9 +463,9 @@ shared! {
     /// The source port that the backend sees instead of the client's own.
     Alias { port: Be16, pad: u16 }
 
-    /// A reverse NAT entry of a socket: the service address that it dialled, and the backend that it was connected to
+    /// A reverse NAT entry of a socket: its original destination, and the backend that it was connected to
     /// instead.
-    Peer { dialled: Be32, backend: Be32, dialled_port: Be16, backend_port: Be16 }
+    Peer { original_dst: Be32, backend: Be32, original_dst_port: Be16, backend_port: Be16 }
 
     /// Four [`Peer`]s of a socket, kept in its socket storage. `next` counts up; modulo four, it is the slot to
     /// overwrite next. Only connects overwrite: further peers of an unconnected socket are in [`maps::MORE_PEERS`]. For
@@ -478,23 +478,23 @@ shared! {
     /// Traffic towards one backend, counted per CPU, at the backend's id in [`maps::BACKEND_COUNTERS`].
     BackendCounters { packets: u64, bytes: u64, flows: u64 }
 
-    /// A caller, what it has dialled, and the instance that it has reached: key of [`maps::TRAFFIC`].
+    /// A caller, its original destination, and the instance that it has reached: key of [`maps::TRAFFIC`].
     #[repr(align(8))]
     TrafficKey {
         /// What it is depends on `caller_kind`: see [`traffic::CALLER_OUTSIDE`] and the constants after it.
         caller: u64,
-        /// Zero if the caller has dialled a port of a node, or the instance itself.
+        /// Zero if the caller has connected to a port of a node, or to the instance itself.
         vip: Be32,
         /// Zero if no instance was selected.
         backend: Be32,
-        /// Both ports are zero for a service that has every port; the dialled one also if the caller has dialled the
-        /// instance itself.
-        dialled_port: Be16,
+        /// Both ports are zero for a service that has every port; the original one also if the caller has connected to
+        /// the instance itself.
+        original_dst_port: Be16,
         backend_port: Be16,
         proto: u8,
         caller_kind: u8,
-        /// Not zero: the caller's socket was steered to the mesh process, which counts all but its HTTP requests.
-        is_steered: u16,
+        /// Not zero: the caller's socket was redirected to the mesh proxy, which counts all but its HTTP requests.
+        is_redirected: u16,
     }
 
     /// A histogram of durations, by [`Latency::position`].
@@ -569,19 +569,19 @@ shared! {
     /// [`mesh::RULE_CALLER`] and the constants after it.
     MeshRuleKey { addr: Be32, port: Be16, kind: u16, subject: [u32; 4] }
 
-    /// A socket's part in a connection through the mesh process, in [`maps::MESH_SOCKETS`].
+    /// A socket's part in a connection through the mesh proxy, in [`maps::MESH_SOCKETS`].
     MeshSocket {
         /// The version 2 cgroup of the process that has connected.
         cgroup: u64,
         /// The caller's address.
         source: Be32,
-        dialled: Be32,
+        original_dst: Be32,
         /// Zero: the service has none.
         backend: Be32,
         /// The backend for which the connection's traffic counts, or [`BACKEND_NONE`].
         backend_id: u32,
         source_port: Be16,
-        dialled_port: Be16,
+        original_dst_port: Be16,
         backend_port: Be16,
         listener_port: Be16,
         /// [`mesh::ROLE_NONE`] or one of the constants after it.
@@ -606,9 +606,9 @@ shared! {
     TailCallState {
         /// The packet's source address, followed by its destination and both ports.
         client: Be32,
-        dialled: Be32,
+        original_dst: Be32,
         client_port: Be16,
-        dialled_port: Be16,
+        original_dst_port: Be16,
         proto: u8,
         /// TCP flags.
         flags: u8,
@@ -619,16 +619,16 @@ shared! {
         /// confirmed.
         source_port: Be16,
         confirmed: u16,
-        /// Not zero: reject the packet with a reset or an ICMP error. The value is the number of the [`Reason`] plus
-        /// one.
+        /// Not zero: reject the packet with a reset or an ICMP error. The value is a [`Reason::code`].
         reject_reason: u32,
         /// The node that the packet came in by. Zero when that is this node.
         entry: Be32,
         /// MAC address of the neighbour that sent a tunnelled frame, in the low bytes.
         neighbour: u64,
-        /// The backend's id, if this node chose it. `opens` says whether the flow is new.
+        /// The backend's id, if this node chose it.
         backend: u32,
-        opens: u32,
+        /// Not zero: the packet is the first of its flow.
+        is_new_flow: u32,
         /// The flow's bucket in [`maps::ENTRY_FLOWS`]. `cache_key` is its key there.
         cache_bucket: u32,
         /// The next attempt to find the flow's source port. Early attempts may only look for the flow; later ones claim
@@ -639,9 +639,9 @@ shared! {
         digest: u64,
         /// The kind of the tunnelled frame (`packet::Kind`), if the packet came through a tunnel.
         kind: u32,
-        /// Whether replies use DSR. From `xdp_uplink` to `xdp_v6_tunnel`: which half of a dialled address the frame
-        /// carries (`packet::ipv6::dsr_half_index`).
-        direct: u32,
+        /// Whether replies use DSR. From `xdp_uplink` to `xdp_v6_tunnel`: which half of the original destination the
+        /// frame carries (`packet::ipv6::dsr_half_index`).
+        dsr: u32,
         /// For a packet that is too big: the MTU that it exceeds.
         mtu: u32,
         pad: u32,
@@ -674,7 +674,7 @@ shared! {
         flags: u8,
         /// Not zero: the packet was the first of its flow.
         opens: u16,
-        /// Number of the [`Reason`] plus one. Zero: the packet went to a backend.
+        /// A [`Reason::code`]. Zero: the packet went to a backend.
         reason: u32,
         backend: u32,
     }
@@ -717,10 +717,10 @@ impl Node {
 }
 
 impl Backend {
-    /// The port to reach the backend at: its own, or the dialled one if it listens on every port.
+    /// The port to reach the backend at: its own, or the original destination port if it listens on every port.
     #[inline(always)]
-    pub const fn port_for(&self, dialled: Be16) -> Be16 {
-        if self.port.is_zero() { dialled } else { self.port }
+    pub const fn port_for(&self, original_dst: Be16) -> Be16 {
+        if self.port.is_zero() { original_dst } else { self.port }
     }
 
     /// Whether a connection to this address and port is one to this backend.
@@ -812,8 +812,8 @@ pub mod maps {
         /// the next one. The kernel's maps have twice this capacity: new entries are written before old ones are
         /// removed, and a restarted agent replaces all.
         WORKLOADS "workloads" LpmTrie<Be32, u32> WORKLOADS_MAX = 131_072;
-        /// `prefix, IntentionKey -> 1` for identities that may connect, 0 for others. A prefix without the identity is for
-        /// all that have no entry of their own.
+        /// `prefix, IntentionKey -> 1` for identities that may connect, 0 for others. A prefix without the identity is
+        /// for all that have no entry of their own.
         INTENTIONS "intentions" LpmTrie<IntentionKey, u32> INTENTIONS_MAX = 262_144;
         /// `prefix, EgressKey -> 1` for what an egress policy lists. An allocation with a policy also has a 0 for its
         /// address alone. Not preallocated.
@@ -847,8 +847,8 @@ pub mod maps {
         /// `surrogate -> address`: the node's external IPv6 addresses other than [`super::Uplink::external_ipv6`], by
         /// their [`super::Ip6::surrogate`].
         EXTERNAL_ADDRS "edges" Hash<Be32, Ip6> EXTERNAL_ADDRS_MAX = 64;
-        /// `dialled -> address`: external IPv6 addresses of other nodes, by their key in the flow table. Each half is
-        /// learned separately from tunnelled frames; an unknown half is zero.
+        /// `original_dst -> address`: external IPv6 addresses of other nodes, by their key in the flow table. Each half
+        /// is learned separately from tunnelled frames; an unknown half is zero.
         PEER_EXTERNAL_ADDRS "peer_edges" LruHash<Be32, Ip6> PEER_EXTERNAL_ADDRS_MAX = 4_096;
         /// `surrogate -> address`: external backends with an IPv6 address, by its [`super::Ip6::surrogate`]. Not
         /// preallocated. The kernel's map has twice this capacity, like `workloads`.
@@ -874,7 +874,7 @@ pub mod maps {
         /// When an alias was last made or used, in jiffies, indexed by the low bits of the flow's hash. Zero: never,
         /// which saves nearly every flow the lookup in `aliases`.
         ALIAS_HINTS "alias_hints" Array<u32> ALIAS_HINTS_MAX = 4_096;
-        /// Service addresses that a socket dialled: socket storage, freed together with the socket.
+        /// The original destinations of a socket: socket storage, freed together with the socket.
         PEERS "peers" SkStorage<Peers> PEERS_MAX = 0;
         /// `PeerKey -> Peer`, for sockets that send datagrams to more services than their socket storage holds.
         MORE_PEERS "more_peers" LruHash<PeerKey, Peer> MORE_PEERS_MAX = 65_536;
@@ -922,11 +922,11 @@ pub mod maps {
         /// `netns cookie -> address`: the network namespaces whose sockets are connected to backends only if those are
         /// in the mesh. Not preallocated, like the next two.
         MESH_NETNS "mesh_netns" Hash<u64, Be32> MESH_NETNS_MAX = 4_096;
-        /// `netns cookie -> port` of the mesh process's listeners on loopback. That process writes it.
+        /// `netns cookie -> port` of the mesh proxy's listeners on loopback. That process writes it.
         MESH_LISTENERS "mesh_listeners" Hash<u64, u32> MESH_LISTENERS_MAX = 4_096;
         /// `Handshake -> MeshSocket` for the socket that accepts the connection.
         MESH_HANDSHAKES "mesh_handshakes" Hash<Handshake, MeshSocket> MESH_HANDSHAKES_MAX = 32_768;
-        /// Socket storage, which the mesh process also reads and writes.
+        /// Socket storage, which the mesh proxy also reads and writes.
         MESH_SOCKETS "mesh_sockets" SkStorage<MeshSocket> MESH_SOCKETS_MAX = 0;
     }
 }

@@ -1,12 +1,12 @@
-//! Constants of the service mesh's maps: which connections the socket hooks steer to the mesh process, and which
+//! Constants of the service mesh's maps: which connections the socket hooks redirect to the mesh proxy, and which
 //! ones a strict port accepts.
 
 use core::ops::RangeInclusive;
 
-/// The ports at which the mesh process listens on loopback. IANA assigns them to nobody, and they are privileged.
+/// The ports at which the mesh proxy listens on loopback. IANA assigns them to nobody, and they are privileged.
 pub const LISTENER_PORTS: RangeInclusive<u16> = 225..=241;
-/// The `SO_PRIORITY` of steered sockets, by which a program can tell. Loopback has no queues that it could affect.
-pub const STEERED_PRIORITY: u32 = 0x6d65_0000;
+/// The `SO_PRIORITY` of redirected sockets, by which a program can tell. Loopback has no queues that it could affect.
+pub const REDIRECTED_PRIORITY: u32 = 0x6d65_0000;
 
 /// [`MeshPort::flags`](crate::MeshPort::flags): the port is on another node, and connections to it take a tunnel.
 pub const PORT_TUNNEL: u16 = 1;
@@ -14,7 +14,7 @@ pub const PORT_TUNNEL: u16 = 1;
 pub const PORT_LOCAL: u16 = 2;
 /// No connection between nodes may be plain.
 pub const PORT_STRICT: u16 = 4;
-/// The mesh process routes or authorizes every connection, also on one node.
+/// The mesh proxy routes or authorizes every connection, also on one node.
 pub const PORT_ROUTED: u16 = 8;
 /// The address is a service's virtual address, and no instance's.
 pub const PORT_VIRTUAL: u16 = 16;
@@ -22,7 +22,7 @@ pub const PORT_VIRTUAL: u16 = 16;
 pub const PORT_PUBLIC: u16 = 32;
 /// The entry is for all ports of an address; its rules have port zero.
 pub const PORT_WILDCARD: u16 = 64;
-/// The service declares HTTP, so the mesh process counts the requests to its virtual address.
+/// The service declares HTTP, so the mesh proxy counts the requests to its virtual address.
 pub const PORT_HTTP: u16 = 128;
 /// Intentions are only audited, also those of `mesh.intentions = "enforce"`.
 pub const PORT_AUDITED: u16 = 256;
@@ -30,9 +30,9 @@ pub const PORT_AUDITED: u16 = 256;
 /// [`MeshRuleKey::kind`](crate::MeshRuleKey::kind): the verdict for an allocation of this node, whose address is the
 /// first word of the subject. Without an entry, it may connect.
 pub const RULE_CALLER: u16 = 0;
-/// Some caller may be denied, so the mesh process has to identify those without an address of their own. No subject.
+/// Some caller may be denied, so the mesh proxy has to identify those without an address of their own. No subject.
 pub const RULE_RESTRICTED: u16 = 1;
-/// A tag publishes the port at the edge port in the first word of the subject.
+/// A tag publishes the port at the kernel port in the first word of the subject.
 pub const RULE_PUBLISHED: u16 = 2;
 /// `mesh.allow` lists the range in the subject. IPv4 addresses are in IPv4-mapped form.
 pub const RULE_SOURCE: u16 = 3;
@@ -49,13 +49,13 @@ pub const VERDICT_AUDIT: u32 = 2;
 
 /// [`MeshSocket::role`](crate::MeshSocket::role): the socket has no part in the mesh.
 pub const ROLE_NONE: u32 = 0;
-/// A program's socket that was connected to a listener instead of what it dialled.
-pub const ROLE_STEERED: u32 = 1;
-/// A listener of the mesh process.
+/// A program's socket that was connected to a listener instead of its original destination.
+pub const ROLE_REDIRECTED: u32 = 1;
+/// A listener of the mesh proxy.
 pub const ROLE_LISTENER: u32 = 2;
-/// The mesh process's end of a steered connection.
+/// The mesh proxy's end of a redirected connection.
 pub const ROLE_ACCEPTED: u32 = 3;
-/// A socket with which the mesh process connects.
+/// A socket with which the mesh proxy connects.
 pub const ROLE_PROXY: u32 = 4;
-/// An instance's end of a connection that the mesh process has opened for a caller.
+/// An instance's end of a connection that the mesh proxy has opened for a caller.
 pub const ROLE_INSTANCE: u32 = 5;

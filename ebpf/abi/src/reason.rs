@@ -63,6 +63,14 @@ macro_rules! reasons {
     };
 }
 
+impl Reason {
+    /// The reason's number plus one, for fields in which zero means that there is no reason.
+    #[inline(always)]
+    pub const fn code(self) -> u32 {
+        self as u32 + 1
+    }
+}
+
 reasons! {
     /// The destination service has no backends.
     NoBackend = 0, "no_backend", Dropped;
@@ -168,7 +176,7 @@ reasons! {
     /// A connection on one node was allowed only because the intentions of its destination are audited.
     IntentionAudited = 48, "intention_audited", Noted;
     /// A connection was steered to the mesh process.
-    MeshSteered = 49, "mesh_steered", Noted;
+    MeshRedirected = 49, "mesh_steered", Noted;
     /// The egress policy of the allocation does not list the destination; TCP connections are refused at once.
     EgressDenied = 50, "egress_denied", Dropped;
     /// A tunnelled packet arrived unencrypted at a node that requires WireGuard.

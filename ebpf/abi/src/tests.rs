@@ -32,7 +32,7 @@ fn map_elements_fit_their_cache_lines() {
     assert!(maps::ALIAS_HINTS_MAX.is_power_of_two() && maps::ENDPOINT_CACHE_MAX == 256);
     assert!(maps::NODE_CACHE_MAX.is_power_of_two() && maps::NEXT_HOPS_MAX.is_power_of_two());
     assert_eq!(size_of::<FlowBucket>(), 128, "two cache lines");
-    assert_eq!(core::mem::offset_of!(FlowBucket, dialled), 64, "what is searched fits the first one");
+    assert_eq!(core::mem::offset_of!(FlowBucket, original_dst), 64, "what is searched fits the first one");
     assert_eq!(core::mem::offset_of!(FlowBucket, pad), 120);
 }
 
@@ -134,7 +134,7 @@ fn ends_of_a_flow_are_one_word() {
 fn frontends_and_cache_values_round_trip_as_words() {
     let key = VipKey { addr: Be32::from_bytes([10, 43, 0, 1]), port: Be16::new(80), proto: PROTO_UDP, pad: 0 };
     assert_eq!(VipKey::from_word(key.word()), key);
-    let value = VipValue { frontend: 0xfffe, flags: VIP_EDGE, ring: 0x0102_0304 };
+    let value = VipValue { frontend: 0xfffe, flags: VIP_NODE_ADDR, ring: 0x0102_0304 };
     assert_eq!(VipValue::from_word(value.word()), value);
     let cached = CachedBackend::new(0xf_fffe, Be16::new(8080), Stamp::new(77, FLOW_USED));
     assert_eq!(

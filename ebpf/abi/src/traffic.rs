@@ -1,5 +1,5 @@
-//! Constants and arithmetic of the traffic counters ([`crate::maps::TRAFFIC`]). An *edge*, as on the service map, is a caller, the service that
-//! it dialled, and the instance that it reached.
+//! Constants and arithmetic of the traffic counters ([`crate::maps::TRAFFIC`]). An *edge*, as on the service map, is a
+//! caller, the service that it connected to, and the instance that it reached.
 
 use crate::{Latency, TrafficCounters};
 
@@ -15,7 +15,8 @@ pub enum Counting {
     Packets = 2,
 }
 
-/// [`TrafficKey::caller_kind`](crate::TrafficKey::caller_kind): a client outside the cluster. Its address is not recorded.
+/// [`TrafficKey::caller_kind`](crate::TrafficKey::caller_kind): a client outside the cluster. Its address is not
+/// recorded.
 pub const CALLER_OUTSIDE: u8 = 0;
 /// The caller is the IPv4 address of an allocation or a node, as a number.
 pub const CALLER_ADDRESS: u8 = 1;
@@ -26,7 +27,7 @@ pub const CALLER_NETNS: u8 = 3;
 
 /// [`SocketTraffic::role`](crate::SocketTraffic::role): nothing is counted for the socket's own edge.
 pub const ROLE_NONE: u8 = 0;
-/// The socket has dialled a service.
+/// The socket has connected to a service.
 pub const ROLE_CLIENT: u8 = 1;
 /// An instance has accepted the socket, from a client whose packets were load-balanced.
 pub const ROLE_SERVER: u8 = 2;

@@ -237,8 +237,8 @@ fn udp_sum<B: Bytes + ?Sized>(frame: &B, ip: &Ipv4) -> Option<u16> {
     let mut sum = (last as u32).to_le() as u64 + pseudo_header.raw() as u64;
     let (whole, mut i) = (barrier_var(len as u32 / 4) as usize, 0);
     while i < LEN_MAX / 4 && i < whole {
-        // Without the barrier, the compiler would compute the number of turns from the frame's end, which the verifier
-        // forbids.
+        // Without the barrier, the compiler would compute the number of iterations from the frame's end, which the
+        // verifier forbids.
         sum += u32::from_ne_bytes(frame.get(barrier_var_u64((L3 + IPV4 + 4 * i) as u64) as usize)?) as u64;
         i += 1;
     }

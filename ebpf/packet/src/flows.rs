@@ -95,8 +95,21 @@ fn is_zero(n: u64) -> usize {
 
 /// The flow at a slot, from the fields that the bucket stores.
 #[inline(always)]
-pub const fn flow(stamp: Stamp, dialled: Be32, entry: Be32, [dialled_port, original_port]: [Be16; 2]) -> Flow {
-    Flow { dialled, entry, dialled_port, original_port, seen: stamp.seen(), state: stamp.state(), pad: [0; 7] }
+pub const fn flow(
+    stamp: Stamp,
+    original_dst: Be32,
+    entry: Be32,
+    [original_dst_port, original_src_port]: [Be16; 2],
+) -> Flow {
+    Flow {
+        original_dst,
+        entry,
+        original_dst_port,
+        original_src_port,
+        seen: stamp.seen(),
+        state: stamp.state(),
+        pad: [0; 7],
+    }
 }
 
 /// The slot that a new flow may take: a free one, else that of the flow to evict. [`NONE`] if all flows are in use.

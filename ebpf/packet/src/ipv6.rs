@@ -207,8 +207,8 @@ pub const fn client_surrogate(client: Ip6) -> Be32 {
 
 /// The hash that selects a flow's backend: like [`FlowHash::of`], the same on every node.
 #[inline(always)]
-pub const fn flow_hash(client: Ip6, client_port: Be16, dialled: Be32, dialled_port: Be16) -> FlowHash {
-    FlowHash::of(client_surrogate(client), client_port, dialled, dialled_port)
+pub const fn flow_hash(client: Ip6, client_port: Be16, original_dst: Be32, original_dst_port: Be16) -> FlowHash {
+    FlowHash::of(client_surrogate(client), client_port, original_dst, original_dst_port)
 }
 
 /// Represents an IPv6 client in the flow tables.
@@ -216,8 +216,8 @@ pub const fn flow_hash(client: Ip6, client_port: Be16, dialled: Be32, dialled_po
 /// The tables' keys hold a 60-bit hash under the node's secret seed. Its address part is a multicast address, which no
 /// IPv4 client has. With a million flows to one backend, the odds that any two share a key are one in two million. A
 /// collision breaks nothing: the backend's node replaces the later flow's source port, as it does for any two flows
-/// that look the same, unless port and dialled address are equal, too; and the entry node follows the first flow's
-/// choice, which is nearly always the ring's choice for both.
+/// that look the same, unless source port and original destination are equal, too; and the entry node follows the first
+/// flow's choice, which is nearly always the ring's choice for both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest(u64);
 

@@ -178,7 +178,7 @@ fn foreign_tunnels_are_refused() {
 }
 
 #[test]
-fn hash_spreads_neighbouring_ports_and_dialled_addresses() {
+fn hash_spreads_neighbouring_ports_and_destinations() {
     let mut slots = [0_u32; 64];
     for port in 0..64_000_u16 {
         let hash = FlowHash::of(CLIENT, Be16::new(port), VIP, Be16::new(80));

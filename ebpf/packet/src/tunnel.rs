@@ -34,7 +34,7 @@ const INNER_ETHERNET: u16 = 0x6558;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// A client's packet for the backend that the entry node chose. Its destination is still the dialled address.
+    /// A client's packet for the backend that the entry node chose. Its destination is still the original destination.
     Forward = 1,
     /// A reply to a client. Only the MAC addresses of the last hop are missing.
     Reply = 2,

@@ -228,7 +228,7 @@ impl DataPath for NetStack {
         self.call(|reply| Command::TrafficTable { reply })
     }
 
-    fn edge_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
+    fn kernel_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
         self.call(|reply| Command::EdgePorts { reply })
     }
 

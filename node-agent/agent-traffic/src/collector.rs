@@ -53,7 +53,7 @@ struct Kernel {
     table: TrafficTable,
     traffic: KernelTraffic,
     /// As the data path last listed them.
-    edge_ports: BTreeMap<EdgePort, String>,
+    kernel_ports: BTreeMap<EdgePort, String>,
 }
 
 impl Collector {
@@ -103,7 +103,7 @@ impl Collector {
     async fn open_kernel(&self) -> Option<Kernel> {
         let opened = self.data_path.traffic_table().await.and_then(|table| {
             let traffic = KernelTraffic::new(read(&table)?);
-            Ok(Kernel { table, traffic, edge_ports: BTreeMap::new() })
+            Ok(Kernel { table, traffic, kernel_ports: BTreeMap::new() })
         });
         if let Err(error) = &opened
             && !matches!(error, NetError::Unsupported | NetError::Stopped)
@@ -134,9 +134,9 @@ impl Collector {
         let (data_path, runtime) = (Arc::clone(&self.data_path), tokio::runtime::Handle::current());
         let (node, routing, workloads) = (self.node.borrow().id, self.routing(), Arc::clone(workloads));
         let observe = move || {
-            let edge_ports =
-                || runtime.block_on(async { timeout(SOURCE_TIMEOUT, data_path.edge_ports()).await.ok()?.ok() });
-            let observed = kernel.observe(node, &routing, &workloads, edge_ports);
+            let kernel_ports =
+                || runtime.block_on(async { timeout(SOURCE_TIMEOUT, data_path.kernel_ports()).await.ok()?.ok() });
+            let observed = kernel.observe(node, &routing, &workloads, kernel_ports);
             (kernel, observed)
         };
         let Ok((kernel, observed)) = spawn_blocking(observe).await else { return Vec::new() };
@@ -170,19 +170,19 @@ impl Collector {
 }
 
 impl Kernel {
-    /// Makes two system calls for each entry, and so blocks. `edge_ports` is called only if an entry needs them.
+    /// Makes two system calls for each entry, and so blocks. `kernel_ports` is called only if an entry needs them.
     fn observe(
         &mut self,
         node: NodeId,
         routing: &RoutingSnapshot,
         workloads: &Workloads,
-        edge_ports: impl FnOnce() -> Option<BTreeMap<EdgePort, String>>,
+        kernel_ports: impl FnOnce() -> Option<BTreeMap<EdgePort, String>>,
     ) -> Result<Vec<Observation>, KernelError> {
         let reading = read(&self.table)?;
-        if let Some(listed) = reading.has_node_ports().then(edge_ports).flatten() {
-            self.edge_ports = listed;
+        if let Some(listed) = reading.has_node_ports().then(kernel_ports).flatten() {
+            self.kernel_ports = listed;
         }
-        let names = Names { node, routing, callers: &workloads.callers, edge_ports: &self.edge_ports };
+        let names = Names { node, routing, callers: &workloads.callers, kernel_ports: &self.kernel_ports };
         let observations = self.traffic.observe(reading, &names);
         self.traffic.remove_idle(|key| self.table.remove(key).is_ok());
         Ok(observations)

@@ -7,7 +7,7 @@
 use super::directory::Directory;
 use super::observation::{Connections, Observation};
 use super::workloads::Callers;
-use bpf_loader::{Dialled, KernelCaller, TrafficCounters, TrafficEnds, TrafficEntry, TrafficKey};
+use bpf_loader::{KernelCaller, OriginalDst, TrafficCounters, TrafficEnds, TrafficEntry, TrafficKey};
 use dataplane::{EdgePort, Proto};
 use model::{AllocId, NodeId, RoutingSnapshot};
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub struct Names<'a> {
     pub node: NodeId,
     pub routing: &'a RoutingSnapshot,
     pub callers: &'a Callers,
-    pub edge_ports: &'a BTreeMap<EdgePort, String>,
+    pub kernel_ports: &'a BTreeMap<EdgePort, String>,
 }
 
 #[derive(Debug)]
@@ -65,7 +65,7 @@ struct Target {
 
 impl Reading {
     pub fn has_node_ports(&self) -> bool {
-        self.entries.iter().any(|entry| matches!(entry.ends.dialled, Dialled::NodePort(_)))
+        self.entries.iter().any(|entry| matches!(entry.ends.original_dst, OriginalDst::NodePort(_)))
     }
 }
 
@@ -93,14 +93,14 @@ impl KernelTraffic {
         let mut observations = Vec::new();
         for (entry, mut tracked) in changed {
             tracked.caller = caller(entry.ends.caller, names.callers, &directory).or(tracked.caller);
-            tracked.set_target(target(&entry.ends, names.edge_ports, &directory));
+            tracked.set_target(target(&entry.ends, names.kernel_ports, &directory));
             if tracked.transport == Transport::Unknown {
                 tracked.transport = transport(&entry.ends, names, &directory);
             }
             if let Some(key) = tracked.key(&entry.ends) {
                 let mut observed = observation(key, &entry.counters, &tracked.counters);
                 tracked.defer_undecided(&entry.counters, &mut observed);
-                observations.push(Observation { is_steered: entry.ends.is_steered, ..observed });
+                observations.push(Observation { is_steered: entry.ends.is_redirected, ..observed });
             }
             (*tracked.counters, tracked.idle_readings) = (entry.counters, 0);
             self.entries.insert(entry.key, tracked);
@@ -163,7 +163,7 @@ impl Tracked {
 
 fn addresses(ends: &TrafficEnds) -> impl Iterator<Item = IpAddr> + use<> {
     let caller = if let KernelCaller::Address(address) = ends.caller { Some(address) } else { None };
-    let vip = if let Dialled::Vip(address) = ends.dialled { Some(address) } else { None };
+    let vip = if let OriginalDst::Vip(address) = ends.original_dst { Some(address) } else { None };
     [caller, vip, ends.instance.map(|instance| instance.ip())].into_iter().flatten()
 }
 
@@ -176,15 +176,15 @@ fn caller(seen: KernelCaller, local: &Callers, directory: &Directory<'_>) -> Opt
     })
 }
 
-fn target(ends: &TrafficEnds, edge_ports: &BTreeMap<EdgePort, String>, directory: &Directory<'_>) -> Option<Target> {
+fn target(ends: &TrafficEnds, kernel_ports: &BTreeMap<EdgePort, String>, directory: &Directory<'_>) -> Option<Target> {
     let first_instance = || directory.instances_at(ends.instance?).next();
-    let (service, route) = match ends.dialled {
-        Dialled::Vip(vip) => (&directory.service_at(vip)?.name, None),
-        Dialled::NodePort(port) => match edge_ports.get(&EdgePort { port, proto: ends.proto }) {
+    let (service, route) = match ends.original_dst {
+        OriginalDst::Vip(vip) => (&directory.service_at(vip)?.name, None),
+        OriginalDst::NodePort(port) => match kernel_ports.get(&EdgePort { port, proto: ends.proto }) {
             Some(service) => (service, Some(route_name(port, ends.proto))),
             None => (&first_instance()?.service, None),
         },
-        Dialled::Instance => {
+        OriginalDst::Instance => {
             // The mesh proxy counts its own connections.
             let port = ends.instance?.port();
             (&first_instance().filter(|instance| instance.connect_port != Some(port))?.service, None)
@@ -197,7 +197,7 @@ fn target(ends: &TrafficEnds, edge_ports: &BTreeMap<EdgePort, String>, directory
 /// The kernel encrypts nothing, so what it did not steer is plain unless both ends are on this node.
 fn transport(ends: &TrafficEnds, names: &Names<'_>, directory: &Directory<'_>) -> Transport {
     let instance = ends.instance.and_then(|address| directory.instances_at(address).next());
-    let Some(instance) = instance.filter(|_| !ends.is_steered) else { return Transport::Unknown };
+    let Some(instance) = instance.filter(|_| !ends.is_redirected) else { return Transport::Unknown };
     let is_caller_here = || match ends.caller {
         KernelCaller::Outside => false,
         KernelCaller::Cgroup(_) | KernelCaller::Netns(_) => true,
@@ -269,8 +269,8 @@ mod tests {
 
     const TASK: KernelCaller = KernelCaller::Cgroup(7);
 
-    fn ends(caller: KernelCaller, dialled: Dialled, instance: Option<SocketAddr>) -> TrafficEnds {
-        TrafficEnds { caller, dialled, instance, proto: Proto::Tcp, is_steered: false }
+    fn ends(caller: KernelCaller, original_dst: OriginalDst, instance: Option<SocketAddr>) -> TrafficEnds {
+        TrafficEnds { caller, original_dst, instance, proto: Proto::Tcp, is_redirected: false }
     }
 
     fn connections(connections: u64) -> TrafficCounters {
@@ -282,14 +282,16 @@ mod tests {
     }
 
     fn to_api(counters: TrafficCounters) -> Reading {
-        reading(ends(TASK, Dialled::Vip(API_VIP), Some(API)), counters)
+        reading(ends(TASK, OriginalDst::Vip(API_VIP), Some(API)), counters)
     }
 
     fn observe(kernel: &mut KernelTraffic, reading: Reading) -> Vec<Observation> {
         let callers = [(TASK, Caller::Job(JobId::new("", "batch")))].into();
-        let edge_ports = [(EdgePort { port: 81, proto: Proto::Tcp }, "api".to_owned())].into();
-        kernel
-            .observe(reading, &Names { node: here(), routing: &routing(), callers: &callers, edge_ports: &edge_ports })
+        let kernel_ports = [(EdgePort { port: 81, proto: Proto::Tcp }, "api".to_owned())].into();
+        kernel.observe(
+            reading,
+            &Names { node: here(), routing: &routing(), callers: &callers, kernel_ports: &kernel_ports },
+        )
     }
 
     fn counters(kernel: &mut KernelTraffic, reading: Reading) -> Vec<Counters> {
@@ -322,16 +324,16 @@ mod tests {
             Some((caller, format!("{service} {}", route.as_deref().unwrap_or("-")), instance))
         };
         let api = |caller, route: &str| Some((caller, format!("api {route}"), Some(alloc_id(API))));
-        let (vip, web) = (Dialled::Vip(API_VIP), KernelCaller::Address(WEB.ip()));
+        let (vip, web) = (OriginalDst::Vip(API_VIP), KernelCaller::Address(WEB.ip()));
         assert_eq!(named(ends(TASK, vip, Some(API))), api(Caller::Job(JobId::new("", "batch")), "-"));
         assert_eq!(named(ends(KernelCaller::Cgroup(8), vip, Some(API))), api(Caller::Node, "-"));
-        assert_eq!(named(ends(web, Dialled::Instance, Some(API))), api(Caller::Service("web".into()), "-"));
-        let outside = |port| named(ends(KernelCaller::Outside, Dialled::NodePort(port), Some(API)));
+        assert_eq!(named(ends(web, OriginalDst::Instance, Some(API))), api(Caller::Service("web".into()), "-"));
+        let outside = |port| named(ends(KernelCaller::Outside, OriginalDst::NodePort(port), Some(API)));
         assert_eq!((outside(81), outside(25_000)), (api(Caller::Outside, "tcp://:81"), api(Caller::Outside, "-")));
         let refused = named(ends(KernelCaller::Netns(9), vip, None));
         assert_eq!(refused, Some((Caller::Other, "api -".to_owned(), None)));
-        assert_eq!(named(ends(web, Dialled::Instance, Some((API.ip(), 22).into()))), None, "no service's port");
-        assert_eq!(named(ends(web, Dialled::Instance, Some(DB))), None, "the mesh proxy counts it");
+        assert_eq!(named(ends(web, OriginalDst::Instance, Some((API.ip(), 22).into()))), None, "no service's port");
+        assert_eq!(named(ends(web, OriginalDst::Instance, Some(DB))), None, "the mesh proxy counts it");
     }
 
     #[test]
@@ -339,14 +341,18 @@ mod tests {
         let transport = |ends, counters| {
             observe(&mut KernelTraffic::new(Reading::default()), reading(ends, counters))[0].key.transport
         };
-        let (local, remote) = (ends(TASK, Dialled::Instance, Some(API)), ends(TASK, Dialled::Instance, Some(WEB)));
+        let (local, remote) =
+            (ends(TASK, OriginalDst::Instance, Some(API)), ends(TASK, OriginalDst::Instance, Some(WEB)));
         let cases = [
             (local, Transport::SameNode),
             (remote, Transport::Plain),
             (TrafficEnds { proto: Proto::Udp, ..remote }, Transport::PlainUdp),
-            (TrafficEnds { caller: KernelCaller::Outside, dialled: Dialled::NodePort(81), ..local }, Transport::Plain),
+            (
+                TrafficEnds { caller: KernelCaller::Outside, original_dst: OriginalDst::NodePort(81), ..local },
+                Transport::Plain,
+            ),
             (TrafficEnds { caller: KernelCaller::Address(WEB.ip()), ..local }, Transport::Plain),
-            (TrafficEnds { is_steered: true, ..remote }, Transport::Unknown),
+            (TrafficEnds { is_redirected: true, ..remote }, Transport::Unknown),
         ];
         for (ends, expected) in cases {
             assert_eq!(transport(ends, connections(1)), expected, "{ends:?}");
@@ -369,7 +375,7 @@ mod tests {
         let first = observe(&mut kernel, to_api(connections(1)));
         let mut routing = routing();
         Arc::make_mut(routing.services.get_mut("api").unwrap()).instances.clear();
-        let names = Names { node: here(), routing: &routing, callers: &Callers::new(), edge_ports: &BTreeMap::new() };
+        let names = Names { node: here(), routing: &routing, callers: &Callers::new(), kernel_ports: &BTreeMap::new() };
         assert_eq!(kernel.observe(to_api(connections(2)), &names), first);
     }
 

@@ -349,13 +349,13 @@ impl Bench {
         let (mut times, mut right) = ([f64::MAX; 4], [0; 4]);
         for _ in 0..ROUNDS {
             // Measured alternately, so that other load on the machine affects all of them.
-            for (turn, (program, pair)) in
+            for (variant, (program, pair)) in
                 [(empty, false), (wrapper, false), (wrapper, true), (whole, false)].into_iter().enumerate()
             {
                 self.plan(case, pair)?;
                 let before = self.actions(case.action)?;
-                times[turn] = times[turn].min(self.time(program, case.program, 1)?);
-                right[turn] += self.actions(case.action)? - before;
+                times[variant] = times[variant].min(self.time(program, case.program, 1)?);
+                right[variant] += self.actions(case.action)? - before;
             }
         }
         let ([empty, alone, pair, measured], runs) = (times, u64::from(ROUNDS) * u64::from(REPEAT));
@@ -380,14 +380,14 @@ impl Bench {
 
     /// Establishes flows to the local backend: a SYN, a response, and one more packet.
     fn connect(&mut self, flows: u32) -> Result<()> {
-        let turns = flows / REPEAT + 1;
+        let rounds = flows / REPEAT + 1;
         for (headers, program, kind) in [
             ((|| to_vip(81, TCP, SYN)) as fn() -> _, "bench_uplink", Measured::Uplink),
             (answer, "bench_tc_veth", Measured::Veth),
             (|| to_vip(81, TCP, ACK), "bench_uplink", Measured::Uplink),
         ] {
             self.plan(&Case { headers, flows, ..PLAIN }, false)?;
-            self.time(program, kind, turns)?;
+            self.time(program, kind, rounds)?;
         }
         Ok(())
     }

@@ -44,8 +44,8 @@ pub use http_hooks::{HookError, HookedInterface, HttpHooks, HttpPhase, remove_st
 pub use maps::dns::DnsTable;
 pub use maps::events::EventSelector;
 pub use maps::flows::{FlowPhase, FlowPressure};
-pub use maps::traffic::{Dialled, KernelCaller, TrafficEnds, TrafficEntry, TrafficTable};
-pub use mesh_sockets::{MeshSockets, Steered, is_steered, mesh_pins};
+pub use maps::traffic::{KernelCaller, OriginalDst, TrafficEnds, TrafficEntry, TrafficTable};
+pub use mesh_sockets::{MeshSockets, Redirected, is_redirected, mesh_pins};
 pub use netdev::iptables_legacy::legacy_chain_needing_rule;
 pub use netdev::mtu::interface_mtu;
 pub use netdev::{

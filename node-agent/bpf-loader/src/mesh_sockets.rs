@@ -1,4 +1,4 @@
-//! How the mesh process works with the socket hooks: where they steer connections to, what a steered connection was
+//! How the mesh proxy works with the socket hooks: where they redirect connections to, what a redirected connection was
 //! meant for, and which sockets they leave alone.
 //!
 //! All of it is in pinned maps and in the storage of sockets, so it does not depend on a running agent.
@@ -12,24 +12,24 @@ use std::{
 
 use abi::{
     Be16, Ip6, MeshSocket, maps,
-    mesh::{LISTENER_PORTS, ROLE_ACCEPTED, ROLE_LISTENER, ROLE_PROXY, STEERED_PRIORITY},
+    mesh::{LISTENER_PORTS, REDIRECTED_PRIORITY, ROLE_ACCEPTED, ROLE_LISTENER, ROLE_PROXY},
 };
 use nix::sys::socket::{Backlog, getsockopt, listen, sockopt::Priority};
 
 use crate::{datapath::pins::Pins, sys};
 
-/// The mesh process's access to the socket hooks of one node.
+/// The mesh proxy's access to the socket hooks of one node.
 #[derive(Debug)]
 pub struct MeshSockets {
     sockets: OwnedFd,
     listeners: OwnedFd,
 }
 
-/// What a program wanted whose connection was steered. IPv6 addresses are given by the IPv4 addresses in them.
+/// What a program wanted whose connection was redirected. IPv6 addresses are given by the IPv4 addresses in them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Steered {
+pub struct Redirected {
     /// A virtual address, a node's port, or an instance.
-    pub dialled: SocketAddrV4,
+    pub original_dst: SocketAddrV4,
     /// The instance's own address and port. `None` for a routed service that has none.
     pub backend: Option<SocketAddrV4>,
     pub is_ipv6: bool,
@@ -37,7 +37,7 @@ pub struct Steered {
     pub source: Ipv4Addr,
     /// The id of the version 2 cgroup of the process that has connected.
     pub cgroup: u64,
-    /// The mesh process has to route or authorize the service's connections, also on one node.
+    /// The mesh proxy has to route or authorize the service's connections, also on one node.
     pub is_routed: bool,
 }
 
@@ -46,9 +46,9 @@ pub fn mesh_pins(pin_root: &Path, node_id: &str) -> PathBuf {
     pin_root.join(node_id)
 }
 
-/// Whether a connected socket was steered to the mesh process.
-pub fn is_steered(socket: impl AsFd) -> bool {
-    getsockopt(&socket, Priority).is_ok_and(|priority| priority.cast_unsigned() == STEERED_PRIORITY)
+/// Whether a connected socket was redirected to the mesh proxy.
+pub fn is_redirected(socket: impl AsFd) -> bool {
+    getsockopt(&socket, Priority).is_ok_and(|priority| priority.cast_unsigned() == REDIRECTED_PRIORITY)
 }
 
 impl MeshSockets {
@@ -60,7 +60,7 @@ impl MeshSockets {
     }
 
     /// Listens on loopback in the calling thread's network namespace, without blocking. From now on, the namespace's
-    /// connections are steered to these listeners. Earlier ones may still get those that were being opened.
+    /// connections are redirected to these listeners. Earlier ones may still get those that were being opened.
     pub fn listen(&self) -> io::Result<Vec<TcpListener>> {
         for port in LISTENER_PORTS {
             let listeners = match bind_loopback(port) {
@@ -81,11 +81,11 @@ impl MeshSockets {
         Err(io::Error::new(io::ErrorKind::AddrInUse, format!("loopback ports {first} to {last} are all in use")))
     }
 
-    /// `None` if the connection was not steered: its client has dialled the listener itself.
-    pub fn steered(&self, accepted: impl AsFd) -> io::Result<Option<Steered>> {
+    /// `None` if the connection was not redirected: its client has connected to the listener itself.
+    pub fn redirected(&self, accepted: impl AsFd) -> io::Result<Option<Redirected>> {
         let state = sys::map_lookup::<_, MeshSocket>(&self.sockets, &accepted.as_fd().as_raw_fd())?;
-        Ok(state.filter(|state| state.role == ROLE_ACCEPTED).map(|state| Steered {
-            dialled: SocketAddrV4::new(state.dialled.into(), state.dialled_port.get()),
+        Ok(state.filter(|state| state.role == ROLE_ACCEPTED).map(|state| Redirected {
+            original_dst: SocketAddrV4::new(state.original_dst.into(), state.original_dst_port.get()),
             backend: (!state.backend.is_zero())
                 .then(|| SocketAddrV4::new(state.backend.into(), state.backend_port.get())),
             is_ipv6: state.is_ipv6 != 0,
@@ -95,8 +95,8 @@ impl MeshSockets {
         }))
     }
 
-    /// Makes a socket that has yet to connect go exactly where it dials: the hooks do not balance, steer, check or count
-    /// it. If its other end is on this node, that sees `caller` as its peer.
+    /// Makes a socket that has yet to connect go exactly to its destination: the hooks do not balance, redirect, check
+    /// or count it. If its other end is on this node, that sees `caller` as its peer.
     pub fn exempt(&self, socket: impl AsFd, caller: Option<SocketAddr>) -> io::Result<()> {
         let source = caller.map(|caller| Ip6::from(caller.ip()).embedded_ipv4()).unwrap_or_default();
         let source_port = Be16::new(caller.map_or(0, |caller| caller.port()));

@@ -17,7 +17,7 @@ pub(crate) const MAPPED_LEN: u8 = 96;
 pub struct MapImage {
     pub uplink: Uplink,
     /// The uplink's secondary IPv6 addresses, by their surrogate IPv4 addresses.
-    pub edges: BTreeMap<Be32, Ip6>,
+    pub external_addrs: BTreeMap<Be32, Ip6>,
     pub vips: BTreeMap<VipKey, VipValue>,
     /// Policies by frontend.
     pub policies: BTreeMap<u32, Policy>,
@@ -64,12 +64,12 @@ impl MapImage {
     }
 
     /// The frontend whose ring new flows of an address family follow. `None` if none of its backends accepts them.
-    pub(crate) fn frontend_for(&self, dialled: &VipKey, is_ipv6: bool) -> Option<&VipValue> {
-        let vip = self.vips.get(dialled)?;
+    pub(crate) fn frontend_for(&self, frontend_key: &VipKey, is_ipv6: bool) -> Option<&VipValue> {
+        let vip = self.vips.get(frontend_key)?;
         let other_family = if is_ipv6 { abi::VIP_ONLY_IPV4 } else { abi::VIP_ONLY_IPV6 };
         match vip.flags & other_family {
             0 => Some(vip),
-            _ if is_ipv6 => self.vips.get(&dialled.for_ipv6()),
+            _ if is_ipv6 => self.vips.get(&frontend_key.for_ipv6()),
             _ => None,
         }
     }
@@ -81,7 +81,7 @@ impl MapImage {
         match address {
             IpAddr::V4(address) => Some(address.into()),
             IpAddr::V6(address) => {
-                self.uplink.to_ipv4_key(address.into(), |surrogate| self.edges.get(&surrogate).copied())
+                self.uplink.to_ipv4_key(address.into(), |surrogate| self.external_addrs.get(&surrogate).copied())
             }
         }
     }
@@ -128,8 +128,8 @@ pub struct MapDelta {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
     SetUplink(Uplink),
-    SetEdge(Be32, Ip6),
-    RemoveEdge(Be32),
+    SetExternalAddr(Be32, Ip6),
+    RemoveExternalAddr(Be32),
     SetExternalIpv6(Be32, Ip6),
     RemoveExternalIpv6(Be32),
     SetEndpoint(Be32, Endpoint),
@@ -224,7 +224,7 @@ fn remove_intentions(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Wri
 }
 
 fn add_targets(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>) {
-    writes.extend(set(&present.edges, &wanted.edges, Write::SetEdge));
+    writes.extend(set(&present.external_addrs, &wanted.external_addrs, Write::SetExternalAddr));
     writes.extend(set(&present.external_ipv6, &wanted.external_ipv6, Write::SetExternalIpv6));
     writes.extend(set(&present.endpoints, &wanted.endpoints, Write::SetEndpoint));
     writes.extend(set(&present.nodes, &wanted.nodes, Write::SetNode));
@@ -253,7 +253,10 @@ fn remove_targets(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>
     writes.extend(removed(&present.node_by_addr, &wanted.node_by_addr).map(|(addr, _)| Write::RemoveNodeByAddr(*addr)));
     writes.extend(removed(&present.nodes, &wanted.nodes).map(|(index, _)| Write::SetNode(*index, Node::default())));
     writes.extend(removed(&present.endpoints, &wanted.endpoints).map(|(addr, _)| Write::RemoveEndpoint(*addr)));
-    writes.extend(removed(&present.edges, &wanted.edges).map(|(surrogate, _)| Write::RemoveEdge(*surrogate)));
+    writes.extend(
+        removed(&present.external_addrs, &wanted.external_addrs)
+            .map(|(surrogate, _)| Write::RemoveExternalAddr(*surrogate)),
+    );
     let stale = removed(&present.external_ipv6, &wanted.external_ipv6);
     writes.extend(stale.map(|(surrogate, _)| Write::RemoveExternalIpv6(*surrogate)));
 }

@@ -31,7 +31,7 @@ pub struct FrontendRoute {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrontendSource {
     Vip,
-    Edge,
+    KernelPort,
     HostPort,
 }
 
@@ -61,7 +61,7 @@ pub enum BackendState {
 
 impl ServiceRoutes {
     /// Proportion of new flows that a backend gets through the service's first frontend for its protocol.
-    /// Virtual addresses come before edge ports.
+    /// Virtual addresses come before kernel ports.
     pub fn ring_share(&self, backend: &BackendRoute, image: &MapImage) -> f64 {
         let frontend = self.frontends.iter().find(|frontend| frontend.proto == backend.proto);
         let ring = frontend.and_then(|frontend| image.rings.get(&frontend.ring));
@@ -74,7 +74,7 @@ impl FrontendSource {
     pub fn as_str(self) -> &'static str {
         match self {
             FrontendSource::Vip => "vip",
-            FrontendSource::Edge => "edge",
+            FrontendSource::KernelPort => "edge",
             FrontendSource::HostPort => "port",
         }
     }

@@ -20,7 +20,7 @@ pub struct Snapshot {
     pub routing: RoutingSnapshot,
     /// Which services may connect to which. `None` until a server has sent the intentions; the maps then keep theirs.
     pub rules: Option<Arc<ConnectRules>>,
-    /// `None` for a node without an uplink: no tunnels, edge ports or host ports.
+    /// `None` for a node without an uplink: no tunnels, kernel ports or host ports.
     pub uplink: Option<Uplink>,
     /// The node's own address in the overlay.
     pub overlay_address: Option<IpAddr>,
@@ -72,7 +72,7 @@ pub struct Uplink {
 }
 
 impl Uplink {
-    /// A placeholder uplink for a node that no other machine reaches. Edge ports and host ports are served at
+    /// A placeholder uplink for a node that no other machine reaches. Kernel ports and host ports are served at
     /// `address` by the socket hooks alone; the packet programs stay idle.
     pub fn without_interface(address: IpAddr) -> Self {
         Self {

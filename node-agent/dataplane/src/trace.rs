@@ -95,9 +95,9 @@ impl Explainer<'_> {
     }
 
     /// Describes the verdict of intentions on a new connection, and whether they allow it. `None` if they do not apply.
-    fn intention(&self, dialled: &VipKey) -> Option<(String, bool)> {
+    fn intention(&self, frontend_key: &VipKey) -> Option<(String, bool)> {
         let Observed { src, dst, is_syn, proto, .. } = *self.observed;
-        let chosen = self.balancer(dialled).map(|vip| self.chosen(vip.ring));
+        let chosen = self.balancer(frontend_key).map(|vip| self.chosen(vip.ring));
         let (addr, port) = match chosen {
             Some(id) => self.image.backends.get(&id?).map(|to| (to.addr, to.port_for(Be16::new(dst.port())).get()))?,
             None => (self.map_key(dst.ip()), dst.port()),
@@ -115,9 +115,9 @@ impl Explainer<'_> {
     }
 
     fn frontend(&self, key: &VipKey) -> String {
-        let (dialled, address, port) = (self.observed.dst, self.observed.dst.ip(), key.port.get());
+        let (destination, address, port) = (self.observed.dst, self.observed.dst.ip(), key.port.get());
         if !self.image.vips.contains_key(key) {
-            return format!("{dialled} is not a frontend of this node: the packet goes to the kernel's stack");
+            return format!("{destination} is not a frontend of this node: the packet goes to the kernel's stack");
         }
         let named = |service: &ServiceRoutes| {
             let same = |frontend: &&FrontendRoute| {
@@ -128,9 +128,9 @@ impl Explainer<'_> {
         };
         let services: Vec<String> = self.services().iter().filter_map(named).collect();
         if services.is_empty() {
-            format!("{dialled} is a frontend of an unknown service")
+            format!("{destination} is a frontend of an unknown service")
         } else {
-            format!("{dialled} belongs to {}", services.join(", "))
+            format!("{destination} belongs to {}", services.join(", "))
         }
     }
 

@@ -1,5 +1,5 @@
-//! DSR over IPv6: how the entry node passes the dialled address to the backend's node, so that replies can go directly
-//! to the client.
+//! DSR over IPv6: how the entry node passes the original destination to the backend's node, so that replies can go
+//! directly to the client.
 //!
 //! The tunnel headers have no space for an IPv6 address, and older releases must still be able to parse them. So each
 //! frame carries half of it in bytes that they ignore: the option's last byte says which half, and the inner MAC
@@ -17,13 +17,13 @@ pub const SECOND_HALF: u8 = 2;
 /// Where the frame says which half it carries.
 const HALF_INDEX_AT: usize = OUTER - 1;
 
-/// Adds half of the dialled address to a frame that is wrapped for the tunnel.
+/// Adds half of the original destination to a frame that is wrapped for the tunnel.
 #[inline(always)]
-pub fn put_dsr_half<B: Bytes + ?Sized>(frame: &mut B, dialled: Ip6, which: u8) -> Option<()> {
-    let half = if which == FIRST_HALF { dialled.high } else { dialled.low };
+pub fn put_dsr_half<B: Bytes + ?Sized>(frame: &mut B, original_dst: Ip6, which: u8) -> Option<()> {
+    let half = if which == FIRST_HALF { original_dst.high } else { original_dst.low };
     frame.put(HALF_INDEX_AT, [which])?;
     frame.put(OUTER, half.to_ne_bytes())?;
-    frame.put(OUTER + 8, dialled.surrogate().to_bytes())
+    frame.put(OUTER + 8, original_dst.surrogate().to_bytes())
 }
 
 /// Which half a tunnelled frame carries.

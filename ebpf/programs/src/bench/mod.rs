@@ -1,7 +1,5 @@
-//! Wrappers for benchmarks of the programs. Each run first writes a fresh packet of another flow, because
-//! BPF_PROG_TEST_RUN passes the packet on to the next run as the program left it.
-
-mod tc_ingress;
+//! Wrappers for benchmarks of the programs. Each run first writes a fresh packet of another flow,
+//! because BPF_PROG_TEST_RUN passes the packet on to the next run as the program left it.
 
 use crate::{
     tc::veth,
@@ -26,7 +24,8 @@ const SRC_PORT: usize = 34;
 const DST_ADDR: usize = 30;
 const DST_PORT: usize = 36;
 
-/// What the wrappers send. `bpf-loader/benches/datapath.rs` has the same definition; keep them equal.
+/// What the wrappers send. `bpf-loader/benches/datapath.rs` has the same definition; keep them
+/// equal.
 #[repr(C)]
 pub struct Plan {
     /// Number of flows (a power of two) minus one: a mask for the run's number.
@@ -47,23 +46,26 @@ static RUNS: PerCpuArray<u64, 1> = PerCpuArray::new();
 #[btf_map(name = "bench_actions")]
 static ACTIONS: PerCpuArray<u64, 8> = PerCpuArray::new();
 
+/// Does nothing: measures the cost of BPF_PROG_TEST_RUN itself.
 #[xdp(frags)]
 pub fn bench_empty(_: XdpContext) -> u32 {
     XDP_PASS
 }
 
+/// Wraps a function that does nothing: measures the cost of the wrapper.
 #[xdp(frags)]
 pub fn bench_wrapper(ctx: XdpContext) -> u32 {
     wrap(&ctx, |ctx, plan| nothing(ctx, if plan.pair != 0 { plan.moves } else { 0 }))
 }
 
+/// Wraps `xdp_uplink`.
 #[xdp(frags)]
 pub fn bench_uplink(ctx: XdpContext) -> u32 {
     wrap(&ctx, |ctx, _| uplink(ctx))
 }
 
-// These must stay real function calls: a program reached by tail call returns to the caller of the function
-// that made the tail call.
+// These must stay real function calls: a program reached by tail call returns to the caller of the
+// function that made the tail call.
 #[inline(never)]
 fn uplink(ctx: &XdpContext) -> u32 {
     uplink::run(ctx)
@@ -74,6 +76,8 @@ fn nothing(ctx: &XdpContext, moves: i32) -> u32 {
     if moves != 0 && Frame::new(ctx).adjust_head(moves).is_some() { XDP_TX } else { XDP_PASS }
 }
 
+/// Writes the next packet, runs `inner` on it, counts the action, and undoes a move of the frame's
+/// start. Zero is `XDP_ABORTED`.
 #[inline(always)]
 fn wrap(ctx: &XdpContext, inner: impl Fn(&XdpContext, &Plan) -> u32) -> u32 {
     let Some(plan) = PLAN.get(0) else { return 0 };
@@ -91,7 +95,7 @@ fn wrap(ctx: &XdpContext, inner: impl Fn(&XdpContext, &Plan) -> u32) -> u32 {
 #[inline(always)]
 fn count(action: u32) {
     if let Some(count) = ACTIONS.get_ptr_mut(action & 7) {
-        // SAFETY: a per-CPU value from a checked lookup.
+        // SAFETY: the pointer comes from a checked lookup, and no other CPU uses this value.
         unsafe { *count += 1 };
     }
 }
@@ -115,8 +119,9 @@ fn write_packet(ctx: &XdpContext, plan: &Plan) -> Option<()> {
     wait_for_cache()
 }
 
-/// Waits until the packet's bytes have reached the cache, as if a network card had written them. Otherwise
-/// the processor would stall on the program's first reads, and the benchmark would blame the program.
+/// Waits until the packet's bytes have reached the cache, as if a network card had written them.
+/// Otherwise the processor would stall on the program's first reads, and the benchmark would blame
+/// the program.
 #[inline(always)]
 fn wait_for_cache() -> Option<()> {
     let run = RUNS.get_ptr_mut(0)?;
@@ -125,22 +130,25 @@ fn wait_for_cache() -> Option<()> {
     Some(())
 }
 
-/// The client of a flow, as two parts of its address and port. Clients use only some of their ports, so that a flow
-/// whose slot is taken can get another port.
+/// The client of a flow, as two parts of its address and port. Clients use only some of their
+/// ports, so that a flow whose slot is taken can get another port.
 #[inline(always)]
 const fn client(flow: u32) -> (u16, u16) {
     ((flow >> 14) as u16, 0x4000 | flow as u16 & 0x3fff)
 }
 
+/// The number of the flow that this run's packet belongs to.
 #[inline(always)]
 fn next_flow(plan: &Plan) -> Option<u32> {
     let run = RUNS.get_ptr_mut(0)?;
-    // SAFETY: a per-CPU value from a checked lookup.
+    // SAFETY: the pointer comes from a checked lookup, and no other CPU uses this value.
     unsafe {
         *run += 1;
         Some(*run as u32 & plan.flows)
     }
 }
+
+// The same three programs for TC, around `tc_veth`.
 
 #[classifier]
 pub fn bench_tc_empty(_: TcContext) -> i32 {

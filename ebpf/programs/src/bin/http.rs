@@ -1,8 +1,9 @@
-//! Moves HTTP keep-alive connections off an instance between two requests, by rewriting a response so that the client
-//! closes the connection after it. `packet::http` says how.
+//! Moves HTTP keep-alive connections off an instance between two requests, by rewriting a response
+//! so that the client closes the connection after it. `packet::http` says how.
 //!
-//! The programs are attached to the interfaces of instances that declare HTTP, where packets have the instance's own
-//! address whatever way they take. They never drop or redirect a packet, and other ports get one lookup.
+//! The programs are attached to the interfaces of instances that declare HTTP, where packets have
+//! the instance's own address whatever way they take. They never drop or redirect a packet, and
+//! other ports get one lookup.
 #![no_std]
 #![no_main]
 
@@ -35,12 +36,15 @@ const ETHER_TYPE_IPV6: u32 = 0x86dd_u16.to_be() as u32;
 const IPV6: usize = 40;
 const TCP_CHECKSUM_AT: usize = 16;
 
+/// Watches the segments that an instance receives, and notes where requests begin.
 #[classifier]
 pub fn http_request(ctx: TcContext) -> i32 {
     let _ = try_http_request(&ctx);
     TC_ACT_UNSPEC
 }
 
+/// Watches the segments that an instance sends, and rewrites the response after which its
+/// connection is to close.
 #[classifier]
 pub fn http_response(ctx: TcContext) -> i32 {
     let _ = try_http_response(&ctx);
@@ -50,11 +54,14 @@ pub fn http_response(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn try_http_request(ctx: &TcContext) -> Option<()> {
     let segment = Segment::parse(ctx)?;
+    // Plain acknowledgements say nothing.
     if segment.len == 0 && segment.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 {
         return None;
     }
     let key = key_of(segment.dst, segment.src);
     let listener = listener(&key.listener)?;
+
+    // Forget a connection when it starts anew or ends.
     if segment.flags & (TCP_SYN | TCP_FIN | TCP_RST) != 0 {
         // A client that has only closed its own direction may still be sent retransmissions.
         let is_needed = |known: &mut Connection| known.patch_len != 0 || known.phase == PHASE_WAITING;
@@ -63,6 +70,9 @@ fn try_http_request(ctx: &TcContext) -> Option<()> {
         }
         return None;
     }
+
+    // Record and count a segment that begins a request. An entry of an earlier listener at this
+    // port is replaced.
     let start = ctx.load::<[u8; 4]>(segment.payload_at as usize).ok().filter(|start| http::begins_request(*start))?;
     match connection(&key).filter(|known| known.listener == listener.id) {
         Some(known) => http::on_request(known, start, segment.ack).then_some(())?,
@@ -78,6 +88,8 @@ fn try_http_response(ctx: &TcContext) -> Option<()> {
     let key = key_of(segment.src, segment.dst);
     let listener = listener(&key.listener)?;
     let connection = connection(&key).filter(|known| known.listener == listener.id)?;
+
+    // If the segment begins a response and the connection is to move, find the header to overwrite.
     if http::on_response(connection, segment.seq, segment.len, &segment) && is_to_close(listener, connection) {
         let closing = http::closing(&segment);
         let counters = counters(&key.listener)?;
@@ -91,13 +103,17 @@ fn try_http_response(ctx: &TcContext) -> Option<()> {
             Closing::Impossible => counters.unmovable += 1,
         }
     }
-    // Read back, so that the verifier knows nothing of how the patch was found and checks the rest only once.
-    // SAFETY: a valid reference.
+
+    // Apply the patch, also to a retransmission. The connection is read back from the map, so that
+    // the verifier knows nothing of how the patch was found and checks the rest only once.
+    // SAFETY: the pointer comes from a reference.
     let connection = unsafe { core::ptr::read_volatile(connection) };
     segment.overwrite(http::patch_in(&connection, segment.seq, segment.len)?)
 }
 
-/// Responses on other CPUs may use up the same surplus, which closes a few connections more.
+/// Whether the connection should leave this instance: all must, the instance has more than its
+/// share, or this one is too old. Responses on other CPUs may use up the same surplus, which closes
+/// a few connections more.
 #[inline(always)]
 fn is_to_close(listener: &Listener, connection: &Connection) -> bool {
     let is_old = || listener.age_s_max != 0 && now_s().wrapping_sub(connection.since_s) > listener.age_s_max;
@@ -117,6 +133,7 @@ fn key_of(instance: End, client: End) -> ConnectionKey {
     ConnectionKey { listener, client: client.addr, client_port: client.port, pad: 0, more_pad: 0 }
 }
 
+/// A TCP segment. Its payload stays in the packet and is read on demand.
 struct Segment<'a> {
     ctx: &'a TcContext,
     src: End,
@@ -134,6 +151,7 @@ impl<'a> Segment<'a> {
     /// `None` for anything but TCP, for IPv4 fragments, and behind IPv6 extension headers.
     #[inline(always)]
     fn parse(ctx: &'a TcContext) -> Option<Self> {
+        // Read the IP header.
         let zero = Be32::new(0);
         let (src, dst, header_len, total_len) = match ctx.skb.protocol() {
             ETHER_TYPE_IPV4 => {
@@ -155,6 +173,8 @@ impl<'a> Segment<'a> {
             }
             _ => return None,
         };
+
+        // Read the TCP header.
         let tcp_at = ETHERNET as u32 + header_len;
         let tcp: [Be32; TCP / 4] = words(ctx, tcp_at)?;
         let [a, b, c, d] = tcp[0].to_bytes();
@@ -174,12 +194,15 @@ impl<'a> Segment<'a> {
         })
     }
 
-    /// Writing unshares the bytes from the socket's own copy.
+    /// Writes the patch into the payload, byte by byte, and updates the checksum. The kernel first
+    /// unshares the bytes from the socket's own copy.
     #[inline(always)]
     fn overwrite(&self, patch: Patch) -> Option<()> {
         // Once this has succeeded, the writes cannot fail half-way.
         self.ctx.pull_data(self.payload_at + patch.offset + patch.len as u32).ok()?;
         for index in 0..PATCH_LEN_MAX {
+            // The barrier keeps the constant bound of the loop, by which the verifier sees that it
+            // ends.
             if barrier_var(index) >= patch.len as u32 {
                 break;
             }
@@ -196,11 +219,13 @@ impl<'a> Segment<'a> {
     }
 }
 
-/// Each word is read on its own: the compiler would merge neighbours into misaligned reads, which the stack rejects.
+/// Copies `N` words of the packet. Each is read back on its own, because the compiler would merge
+/// neighbours into misaligned reads of the stack, which the verifier rejects.
 #[inline(always)]
 fn words<const N: usize>(ctx: &TcContext, at: u32) -> Option<[Be32; N]> {
     let mut buffer = MaybeUninit::<[Be32; N]>::uninit();
-    // SAFETY: the context is the one the program was called with, and the length is that of the buffer.
+    // SAFETY: the context is the one the program was called with, and the length is that of the
+    // buffer.
     let result = unsafe { bpf_skb_load_bytes(ctx.skb.skb.cast(), at, buffer.as_mut_ptr().cast(), 4 * N as u32) };
     // SAFETY: the helper has filled the buffer, and the index is within it.
     let word = |index| unsafe { buffer.as_ptr().cast::<Be32>().add(index).read_volatile() };
@@ -213,12 +238,16 @@ impl Payload for Segment<'_> {
         if offset >= self.len {
             return None;
         }
-        // The smaller of the rest and the window, less one, without a branch.
+        // Compute the smaller of the remaining length and the window, minus one. A branch would
+        // double the verifier's paths for each window.
         let excess = barrier_var((self.len - offset).wrapping_sub(WINDOW as u32));
         let last = barrier_var((WINDOW as u32 - 1).wrapping_add(excess & barrier_var((excess as i32 >> 31) as u32)));
-        // The verifier learns the length's range from the mask, so the buffer is as long as that allows.
-        let (mut buffer, len) = ([barrier_var_u64(0); 8], (last & 63) + 1);
-        // SAFETY: the context is the one the program was called with, and the buffer has room for `len` bytes.
+        // The verifier learns the length's range from the mask, so the buffer is as long as that
+        // allows.
+        let mut buffer = [barrier_var_u64(0); 8];
+        let len = (last & 63) + 1;
+        // SAFETY: the context is the one the program was called with, and the buffer has room for
+        // `len` bytes.
         let result = unsafe {
             bpf_skb_load_bytes(self.ctx.skb.skb.cast(), self.payload_at + offset, buffer.as_mut_ptr().cast(), len)
         };
@@ -228,7 +257,8 @@ impl Payload for Segment<'_> {
 
 #[inline(always)]
 fn listener(key: &ListenerKey) -> Option<&'static mut Listener> {
-    // SAFETY: the kernel keeps an element's memory while the program runs; see `is_to_close` for other CPUs.
+    // SAFETY: the kernel keeps an element's memory while the program runs; see `is_to_close` for
+    // other CPUs.
     LISTENERS.get_ptr_mut(key).map(|listener| unsafe { &mut *listener })
 }
 
@@ -240,13 +270,14 @@ fn counters(key: &ListenerKey) -> Option<&'static mut Counters> {
 
 #[inline(always)]
 fn connection(key: &ConnectionKey) -> Option<&'static mut Connection> {
-    // SAFETY: as above. Requests and responses take turns: each is written after the other side's has arrived.
+    // SAFETY: as above. Requests and responses alternate: each is written after the other side's
+    // has arrived.
     CONNECTIONS.get_ptr_mut(key).map(|connection| unsafe { &mut *connection })
 }
 
 #[inline(always)]
 fn now_s() -> u32 {
-    // SAFETY: takes no arguments.
+    // SAFETY: the helper has no preconditions.
     (unsafe { bpf_ktime_get_coarse_ns() } / 1_000_000_000) as u32
 }
 

@@ -1,4 +1,5 @@
-//! An object with one XDP program that passes everything. Tests attach it to stand in for another tool's program.
+//! An object with one XDP program that passes everything. Tests attach it in the role of another
+//! tool's program.
 #![no_std]
 #![no_main]
 

@@ -1,32 +1,45 @@
-//! The flow table (connection tracking) of the backend's node, shared by all CPUs: it records how replies get back to
-//! the client.
+//! The flow table (connection tracking) of the backend's node, shared by all CPUs: it records how
+//! replies get back to the client.
 //!
-//! Two connections may look the same to a backend, because a client may use one source port for two dialled
-//! addresses. The second connection then gets another source port, an alias, and its replies get the original
-//! port back. A connection whose two buckets are full is given an alias, too, as another port leads to other
-//! buckets; that happens long before the whole table is full.
+//! Two connections may look the same to a backend, because a client may use one source port for two
+//! original destinations. The second connection then gets another source port, an **alias**, and
+//! its replies get the original port back. A connection whose two buckets are full is given an
+//! alias too, because another port leads to other buckets. That happens long before the whole table
+//! is full.
 //!
-//! The table is an array of buckets of four flows ([`abi::FlowBucket`]; the rules are in [`packet::flows`]).
-//! A flow is in the first of its two buckets, or in the second if the first was full when it came; it never
-//! moves.
+//! The table is an array of buckets with four slots, called *ways* ([`abi::FlowBucket`]). A flow is
+//! in the first of its two buckets, or in the second if the first was full when the flow began. It
+//! never moves. The rules for states and eviction are in [`packet::flows`].
 //!
-//! **Readers** take no lock. They read the bucket's sequence number, then the flow, then the sequence number
-//! again, and start over if it was odd or has changed. **Writers** make the number odd by
-//! compare-and-exchange, which is a full barrier, and add one when they are done. [`barrier`] has the other
-//! barriers, and why they are enough.
+//! | packet | function |
+//! |---|---|
+//! | from a client, of a known flow | [`ClientFlow::lookup`] |
+//! | from a client, an ordinary SYN | [`ClientFlow::open`] |
+//! | from a client, anything else | [`ClientFlow::admit`] |
+//! | from a client, to an external backend | [`ClientFlow::claim_snat_port`] |
+//! | from a backend | [`lookup_reply`] |
 //!
-//! The kernel runs a program to completion on one CPU with bottom halves off, so a writer holds a bucket for
-//! some tens of nanoseconds. If a bucket stays locked for [`LOCK_ATTEMPTS`] reads, because a virtual CPU was
-//! descheduled, the packet is dropped and counted.
+//! # Concurrency
 //!
-//! **Only new flows, and flows that arrive by another path, take a lock.** For a known flow, a packet changes
-//! only one word, the stamp, by compare-and-exchange. If another CPU is faster, the update is left to the
-//! flow's next packet.
+//! Each bucket has a sequence lock.
+//!
+//! **Readers** take no lock. They read the bucket's sequence number, then the flow, then the
+//! sequence number again, and start over if it was odd or has changed. **Writers** make the number
+//! odd by compare-and-exchange, which is a full barrier, and add one when they are done.
+//! [`barrier`] has the other barriers, and why they are enough.
+//!
+//! The kernel runs a program to completion on one CPU with bottom halves off, so a writer holds a
+//! bucket for some tens of nanoseconds. If a bucket stays locked for [`LOCK_ATTEMPTS`] reads,
+//! because a virtual CPU was descheduled, the packet is dropped and counted.
+//!
+//! **Only new flows, and flows that arrive by another path, take a lock.** For a known flow, a
+//! packet changes only one word, the stamp, by compare-and-exchange. If another CPU is faster, the
+//! update is left to the flow's next packet.
 
 use crate::shared::{
-    barrier, edges, lookup,
+    barrier, lookup,
     maps::{ALIAS_HINTS, ALIASES, FLOWS},
-    metrics,
+    telemetry::{edges, metrics},
 };
 use abi::{
     Alias, AliasKey, Be16, Be32, FLOW_DSR, FLOW_REPLIED, FlowBucket, FlowKey, Reason, Stamp, VIP_WILDCARD_PORT, VipKey,
@@ -39,8 +52,8 @@ use packet::{
     ipv6::Digest,
 };
 
-/// Last index of the table's buckets, whose number is a power of two. The loader sets it to the map's real
-/// size.
+/// The mask that turns a hash into a bucket's index. The loader sets it to the number of buckets, a
+/// power of two, minus one.
 #[unsafe(no_mangle)]
 static FLOW_MASK: u32 = 0xffff;
 
@@ -48,10 +61,13 @@ static FLOW_MASK: u32 = 0xffff;
 const LOCK_ATTEMPTS: u64 = 4;
 /// Idle time after which aliases are no longer looked up, in jiffies: one day at the fastest tick.
 const ALIAS_IDLE: u32 = 86_400_000;
-/// How many other source ports are tried for a flow whose own is taken. Even for a client with 2,000 live
-/// flows to one backend, only one collision in a million finds none of them free.
+/// How many other source ports are tried for a flow whose own is taken. Even for a client with
+/// 2,000 live flows to one backend, only one collision in a million finds none of them free.
 const PROBES: u32 = 4;
-/// The first attempt of [`ClientFlow::admit`] that claims a port. Earlier attempts only look for the flow.
+/// The number of the first attempt of [`ClientFlow::admit`] that may claim a port.
+///
+/// Attempts 1 to [`PROBES`] only look for the flow under its possible aliases. This attempt claims
+/// the client's own port, and the [`PROBES`] attempts after it claim an alias.
 const FIRST_CLAIM: u32 = PROBES + 1;
 
 /// How the flow table identifies a client: by IPv4 address, or by a digest of an IPv6 address.
@@ -59,9 +75,9 @@ pub trait Client: Copy {
     /// The table's key for the client's flow from this port.
     fn key(self, port: Be16, backend: Be32, backend_port: Be16, proto: u8) -> FlowKey;
 
-    /// The client's part of an alias's key. Two clients may share it, so a port found there is checked against
-    /// the table.
-    fn hint(self) -> Be32;
+    /// The 32 bits that represent the client in an alias's key. Two IPv6 clients may share them, so
+    /// a port that is found under that key is checked against the table.
+    fn alias_addr(self) -> Be32;
 }
 
 impl Client for Be32 {
@@ -71,7 +87,7 @@ impl Client for Be32 {
     }
 
     #[inline(always)]
-    fn hint(self) -> Be32 {
+    fn alias_addr(self) -> Be32 {
         self
     }
 }
@@ -81,71 +97,85 @@ impl Client for Be32 {
 pub struct ClientFlow<C = Be32> {
     pub client: C,
     pub client_port: Be16,
-    pub dialled: Be32,
-    pub dialled_port: Be16,
+    pub original_dst: Be32,
+    pub original_dst_port: Be16,
     pub backend: Be32,
     pub backend_port: Be16,
-    /// The node that the packet came in by; zero when that is this node.
+    /// The address of the flow's entry node, or zero if that is this node.
     pub entry: Be32,
-    /// Replies use direct server return.
-    pub direct: bool,
+    /// Whether replies use direct server return.
+    pub is_dsr: bool,
     pub proto: u8,
 }
 
-/// A flow as the table has it. Stored as 8-byte words, the only unit in which the verifier lets a program
-/// copy its stack.
+/// A copy of a flow in the table. Its fields are packed into 8-byte words, the only unit in which
+/// the verifier lets a program copy its stack.
 #[derive(Clone, Copy)]
 pub struct FlowEntry {
-    /// The dialled address, then the entry node's, in memory order.
+    /// The original destination address in the low half, and the entry node's address in the high
+    /// half.
     addresses: u64,
-    /// The dialled port, then the client's own, in memory order.
+    /// The original destination port in the lowest 16 bits, and the client's own source port in the
+    /// next 16.
     ports: u64,
-    /// The [`Stamp`] in the low half; the flow's slot in the table in the high half: bucket index and which of four.
+    /// The [`Stamp`] in the low half. The high half locates the flow: its bucket's index times
+    /// four, plus its way.
     stamp: u64,
 }
 
 impl FlowEntry {
     #[inline(always)]
-    fn new(slot: u32, stamp: Stamp, dialled: Be32, entry: Be32, [dialled_port, original_port]: [Be16; 2]) -> Self {
+    fn new(
+        slot: u32,
+        stamp: Stamp,
+        original_dst: Be32,
+        entry: Be32,
+        [original_dst_port, original_src_port]: [Be16; 2],
+    ) -> Self {
         Self {
-            addresses: dialled.raw() as u64 | (entry.raw() as u64) << 32,
-            ports: dialled_port.raw() as u64 | (original_port.raw() as u64) << 16,
+            addresses: original_dst.raw() as u64 | (entry.raw() as u64) << 32,
+            ports: original_dst_port.raw() as u64 | (original_src_port.raw() as u64) << 16,
             stamp: stamp.word() as u64 | (slot as u64) << 32,
         }
     }
 
-    /// Records that the flow has had a packet and is in this state now. Written once per time unit, unless the state
-    /// changes.
+    /// Records that the flow has had a packet and is in this state now. Unless the state changes,
+    /// that takes one write per time unit.
     #[inline(always)]
     fn touch(&self, state: u8) {
-        let (existing, stamp, slot) = (self.stamp(), Stamp::new(now(), state), (self.stamp >> 32) as u32);
+        let existing = self.stamp();
+        let stamp = Stamp::new(now(), state);
+        let slot = (self.stamp >> 32) as u32;
         if existing != stamp
             && let Some(bucket) = FLOWS.get_ptr_mut(slot >> 2)
         {
-            // SAFETY: an aligned word from a checked lookup; the mask keeps the index in bounds.
+            // SAFETY: the pointer is to an aligned word from a checked lookup; the mask keeps the
+            // index in bounds.
             unsafe { exchange(&raw mut (*bucket).stamps[slot as usize & 3], existing.word(), stamp.word()) };
         }
     }
 
+    /// The address that the client connected to.
     #[inline(always)]
-    pub fn dialled(&self) -> Be32 {
+    pub fn original_dst(&self) -> Be32 {
         Be32::from_raw(self.addresses as u32)
     }
 
-    /// The node that the client's packets came in by; zero when that is this node.
+    /// The address of the flow's entry node, or zero if that is this node. [`abi::Flow::entry`]
+    /// lists the special cases.
     #[inline(always)]
     pub fn entry(&self) -> Be32 {
         Be32::from_raw((self.addresses >> 32) as u32)
     }
 
     #[inline(always)]
-    pub fn dialled_port(&self) -> Be16 {
+    pub fn original_dst_port(&self) -> Be16 {
         Be16::from_raw(self.ports as u16)
     }
 
     /// The client's own source port. The backend sees another one if this one was taken.
     #[inline(always)]
-    pub fn original_port(&self) -> Be16 {
+    pub fn original_src_port(&self) -> Be16 {
         Be16::from_raw((self.ports >> 16) as u16)
     }
 
@@ -155,7 +185,7 @@ impl FlowEntry {
         self.stamp().state() & FLOW_DSR != 0
     }
 
-    /// The node through which replies go; zero: directly to the client.
+    /// The node through which replies go, or zero if they go directly to the client.
     #[inline(always)]
     pub fn return_node(&self) -> Be32 {
         if self.is_dsr() { Be32::default() } else { self.entry() }
@@ -167,8 +197,8 @@ impl FlowEntry {
         edges::Flow {
             key,
             backend_port,
-            dialled: self.dialled(),
-            dialled_port: self.dialled_port(),
+            original_dst: self.original_dst(),
+            original_dst_port: self.original_dst_port(),
             entry: self.entry(),
         }
     }
@@ -179,6 +209,7 @@ impl FlowEntry {
     }
 }
 
+/// What the delivery of a packet needs to know about its flow, once the table has that flow.
 #[derive(Clone, Copy)]
 #[repr(align(8))]
 pub struct Admitted {
@@ -188,8 +219,9 @@ pub struct Admitted {
     pub confirmed: bool,
 }
 
-// Results of a claim, as bits of one word: BPF functions can return only scalars, and the compiler would copy the
-// uninitialized parts of an enum with fields.
+// The results of a claim, as bits of one word. They are no enum, because the compiler would copy
+// the uninitialized parts of an enum with fields.
+
 /// The key belonged to this flow already; the flow's state is in the low byte.
 const OWNED: u32 = 1 << 8;
 /// The key was free and belongs to this flow now.
@@ -198,11 +230,12 @@ const CLAIMED: u32 = 1 << 9;
 const TAKEN: u32 = 1 << 10;
 /// Both buckets are full of flows that cannot be evicted.
 const FULL: u32 = 1 << 11;
+/// Another CPU held a bucket's lock for too long.
 const BUSY: u32 = 1 << 12;
 
 impl<C: Client> ClientFlow<C> {
-    /// Looks the flow up and records the packet. `None` if the flow is unknown or took a different path than before;
-    /// nearly all packets are found here.
+    /// Looks the flow up and records the packet. Nearly all packets end here. Returns `None` if the
+    /// flow is unknown, or if it took a different path than before.
     #[inline(always)]
     pub fn lookup(&self, l4: &Transport) -> Option<Admitted> {
         self.lookup_port(self.client_port, l4).ok().flatten()
@@ -211,22 +244,28 @@ impl<C: Client> ClientFlow<C> {
     /// As [`Self::lookup`], for a flow that the backend sees under the source port `port`.
     #[inline(always)]
     pub fn lookup_port(&self, port: Be16, l4: &Transport) -> Result<Option<Admitted>, Reason> {
+        // A SYN may start a new connection with an old one's key, which only a claim can decide.
         let existing = if l4.is_syn() { None } else { self.entry_at(port)? };
         Ok(existing.filter(|flow| self.has_same_path(flow)).map(|flow| record_packet(&flow, port, l4)))
     }
 
-    /// Inserts the flow of a SYN in the usual case: it has no alias, no flow with the same ends can be in the table, and
-    /// its first bucket has a slot for it. `None`: nothing was changed, and [`Self::admit`] has to decide.
+    /// Inserts the flow of a SYN in the usual case: the flow has no alias, no flow with the same
+    /// key can be in the table, and its first bucket has a slot for it. If this returns `None`,
+    /// nothing was changed, and [`Self::admit`] has to decide.
     #[inline(always)]
     pub fn open(&self, l4: &Transport) -> Option<Admitted> {
         if self.may_have_alias() {
             return None;
         }
+
+        // Try the lock only once: `admit` can wait for it.
         let key = self.key(self.client_port);
         let lock = Lock::try_take(FLOWS.get_ptr_mut(flows::hash(&key).buckets(mask()).0)?)?;
-        // SAFETY: the lock is held, so no other CPU writes the bucket, and there is no other reference.
+        // SAFETY: the lock is held, so no other CPU writes the bucket, and there is no other
+        // reference.
         let bucket = unsafe { &mut *lock.bucket };
         let now = now();
+        // If the bucket has never overflowed, the key cannot be in the second bucket either.
         let is_new = bucket.overflowed == 0 && !flows::contains_key(&bucket.ends, key.ends());
         let way = if is_new { flows::eviction_victim(bucket, now) } else { NONE };
         if way != NONE {
@@ -236,36 +275,50 @@ impl<C: Client> ClientFlow<C> {
         (way != NONE).then_some(Admitted::of(self.client_port, 0))
     }
 
-    /// The flow as the table has it under this source port.
+    /// The table's entry under this source port, if it belongs to this flow.
     #[inline(always)]
     fn entry_at(&self, port: Be16) -> Result<Option<FlowEntry>, Reason> {
         Ok(lookup(&self.key(port))?.filter(|flow| self.owns(flow)))
     }
 
-    /// Claims a SNAT source port for a flow to an external backend. False if another flow to that backend has the port,
-    /// or the table is full.
+    /// Claims a SNAT source port for a flow to an external backend. Returns false if another flow
+    /// to that backend has the port, or if the table is full.
     ///
-    /// The table's key has this node as the client; the real client's address is stored where other flows have the
-    /// entry node's. If `scarce`, the port of a closed connection is reused as soon as late segments have passed, and
-    /// that of an unconfirmed one after a moment; otherwise a small SYN flood could use up all ports.
+    /// The table's key has this node as the client. The real client's address is stored where other
+    /// flows have the entry node's.
+    ///
+    /// If ports are scarce, the port of a closed connection is reused as soon as late segments have
+    /// passed, and that of an unconfirmed one after a moment. Otherwise a small SYN flood could use
+    /// up all ports.
     #[inline(always)]
-    pub fn claim_snat_port(&self, l4: &Transport, port: Be16, scarce: bool) -> Result<bool, Reason> {
+    pub fn claim_snat_port(&self, l4: &Transport, port: Be16, are_ports_scarce: bool) -> Result<bool, Reason> {
         let key = self.key(port);
         if self.lookup_port(port, l4)?.is_some() {
             return Ok(true);
         }
         let claim = locked(&key, |LockedSlot { bucket, way, found }| {
-            let (way, now) = (way & 3, now());
+            // The mask changes nothing, but the verifier needs to see the bound.
+            let way = way & 3;
+            let now = now();
             let stamp = Stamp::from_word(bucket.stamps[way]);
-            let same = bucket.entry[way] == self.entry
-                && bucket.dialled[way] == self.dialled
-                && bucket.ports[way] == [self.dialled_port, self.client_port];
-            let (over, half_open) = (!flows::is_live(stamp, now), flows::is_unconfirmed(stamp, now));
-            let is_evictable = if scarce { over || half_open } else { over && !flows::is_in_time_wait(stamp, now) };
-            if found && !same && !is_evictable {
+            // All clients share this node's address in the key, so the rest of the entry says whose
+            // flow it is.
+            let is_same_flow = bucket.entry[way] == self.entry
+                && bucket.original_dst[way] == self.original_dst
+                && bucket.ports[way] == [self.original_dst_port, self.client_port];
+            let has_ended = !flows::is_live(stamp, now);
+            let is_half_open = flows::is_unconfirmed(stamp, now);
+            let is_evictable = if are_ports_scarce {
+                has_ended || is_half_open
+            } else {
+                has_ended && !flows::is_in_time_wait(stamp, now)
+            };
+            if found && !is_same_flow && !is_evictable {
                 return TAKEN;
             }
-            self.claim(LockedSlot { bucket, way, found: found && same }, &key, l4, false)
+            // With `found` false, the claim overwrites the slot, and so evicts the other flow.
+            let honours_time_wait = false; // `is_evictable` has considered it
+            self.claim(LockedSlot { bucket, way, found: found && is_same_flow }, &key, l4, honours_time_wait)
         });
         match claim {
             TAKEN | FULL => Ok(false),
@@ -276,12 +329,13 @@ impl<C: Client> ClientFlow<C> {
 
     /// Whether the flow has this port by an earlier [`Self::claim_snat_port`].
     #[inline(always)]
-    pub fn has(&self, port: Be16) -> bool {
+    pub fn has_snat_port(&self, port: Be16) -> bool {
         let flow = lookup(&self.key(port));
         flow.is_ok_and(|flow| flow.is_some_and(|flow| self.owns(&flow) && flow.entry() == self.entry))
     }
 
-    /// The source port that the backend sees for this flow. `None` if the table does not know the flow.
+    /// The source port that the backend sees for this flow. `None` if the table does not know the
+    /// flow.
     #[inline(always)]
     pub fn backend_side_port(&self) -> Option<Be16> {
         let existing = lookup(&self.key(self.client_port)).ok()?;
@@ -291,9 +345,13 @@ impl<C: Client> ClientFlow<C> {
         if self.may_have_alias() { self.alias() } else { None }
     }
 
-    /// The first attempt for this packet. A flow whose alias was evicted must be searched under its possible aliases
-    /// before it claims a port: its own may have become free since, but the backend knows the flow only by the alias. A
-    /// flow that has its own port needs no search, which might find the alias of an earlier connection.
+    /// The number of the attempt with which [`Self::admit`] starts for this packet; see
+    /// [`FIRST_CLAIM`].
+    ///
+    /// If a flow's alias was evicted from [`ALIASES`], the flow must be searched under its possible
+    /// aliases before it claims a port. Its own port may have become free since, but the backend
+    /// knows the flow only by the alias. A flow that has its own port needs no search, which might
+    /// find the alias of an earlier connection.
     #[inline(always)]
     pub fn first_attempt(&self, l4: &Transport) -> u32 {
         let has_no_alias = !l4.is_syn() && self.may_have_alias() && self.alias().is_none();
@@ -303,12 +361,16 @@ impl<C: Client> ClientFlow<C> {
 
     /// Inserts the flow into the table, so that its replies can be translated.
     ///
-    /// Each call tries one source port. `None`: the flow was not found there, the port belongs to another flow, or both
-    /// its buckets are full. The caller then tail-calls its program again with the next `tries`, so that the verifier
-    /// explores only one attempt.
+    /// Each call tries one source port. It returns `None` if the flow was not found under that
+    /// port, if the port belongs to another flow, or if both of its buckets are full. The caller
+    /// then tail-calls its program again with the next `tries`, so that the verifier explores only
+    /// one attempt.
     #[inline(always)]
     pub fn admit(&self, l4: &Transport, tries: u32) -> Result<Option<Admitted>, Reason> {
         let port = self.candidate(tries % FIRST_CLAIM);
+
+        // Look for the flow under an alias, without a lock. The caller has already looked under the
+        // client's own port.
         let existing = if port == self.client_port || l4.is_syn() { None } else { self.entry_at(port)? };
         if let Some(flow) = &existing
             && self.has_same_path(flow)
@@ -316,9 +378,13 @@ impl<C: Client> ClientFlow<C> {
             self.store_alias(port);
             return Ok(Some(record_packet(flow, port, l4)));
         }
+        // The early attempts only search.
         if existing.is_none() && tries < FIRST_CLAIM {
             return Ok(None);
         }
+
+        // Lock the buckets and claim the port. This also updates a known flow whose path has
+        // changed.
         let may_retry = tries < FIRST_CLAIM + PROBES;
         let claim = claim(self, &self.key(port), l4, may_retry);
         if claim & OWNED != 0 {
@@ -336,8 +402,9 @@ impl<C: Client> ClientFlow<C> {
         }
     }
 
-    /// The client's own port, or the probe with this number. A known alias takes precedence over the own port: the flow
-    /// that held that port may have ended since.
+    /// The source port to try: the client's own for probe zero, and otherwise the alias with this
+    /// number. A known alias takes precedence over the client's own port, because the flow that
+    /// held that port may have ended since.
     #[inline(always)]
     fn candidate(&self, probe: u32) -> Be16 {
         if probe > 0 {
@@ -351,6 +418,7 @@ impl<C: Client> ClientFlow<C> {
         self.client_port
     }
 
+    /// Completes an admission under this port, and remembers the port if it is an alias.
     #[inline(always)]
     fn admitted(&self, port: Be16, state: u8) -> Admitted {
         if port != self.client_port {
@@ -359,6 +427,8 @@ impl<C: Client> ClientFlow<C> {
         Admitted::of(port, state)
     }
 
+    /// Counts the unusual ways in which a flow gets a new entry: under an alias, or in the middle
+    /// of a connection.
     #[inline(always)]
     fn count_claimed(&self, port: Be16, probe: u32, l4: &Transport) {
         if port != self.client_port && probe > 0 {
@@ -368,60 +438,78 @@ impl<C: Client> ClientFlow<C> {
         }
     }
 
+    /// Whether a flow with this flow's hash has used an alias recently. This array lookup saves
+    /// nearly every flow the lookup in [`ALIASES`].
     #[inline(always)]
     fn may_have_alias(&self) -> bool {
         let Some(hint) = ALIAS_HINTS.get_ptr(self.hint_index()) else { return false };
-        // SAFETY: a checked lookup; the word is written whole.
+        // SAFETY: the pointer comes from a checked lookup; the word is written whole.
         let used = unsafe { *hint };
+        // Times are stored with their lowest bit set, so that zero can mean "never".
         used != 0 && (jiffies() as u32 | 1).wrapping_sub(used) < ALIAS_IDLE
     }
 
     #[inline(always)]
     fn hint_index(&self) -> u32 {
-        hint_index(FlowHash::of(self.client.hint(), self.client_port, self.dialled, self.dialled_port))
+        hint_index(FlowHash::of(self.client.alias_addr(), self.client_port, self.original_dst, self.original_dst_port))
     }
 
+    /// The alias that was stored for this flow, unless the map has evicted it.
     #[inline(always)]
     fn alias(&self) -> Option<Be16> {
-        // SAFETY: read at once; a torn or replaced port is checked against the flow table.
+        // SAFETY: the value is read at once; a torn or replaced port is checked against the flow
+        // table.
         Some(unsafe { ALIASES.get(self.alias_key()) }?.port)
     }
 
-    // Candidate ports, in 1024..=65535. They depend on the flow alone, so a flow whose alias was evicted finds
-    // its port again. If one happens to be the flow's own port, the table refuses it.
+    /// The flow's possible alias with this number, in 1024..=65535. Aliases depend on the flow
+    /// alone, so a flow whose alias was evicted finds its port again. If one happens to be the
+    /// flow's own port, the table refuses it.
     #[inline(always)]
     fn probe(&self, probe: u16) -> Be16 {
-        let start = FlowHash::of(self.dialled, self.dialled_port, self.client.hint(), self.client_port).slot() as u16;
+        let start = FlowHash::of(self.original_dst, self.original_dst_port, self.client.alias_addr(), self.client_port)
+            .slot() as u16;
         Be16::new(1024 + start.wrapping_add(probe.wrapping_mul(7919)) % 64_512)
     }
 
-    // If the alias cannot be stored, the flow finds its port again by the same probes.
+    /// Remembers the flow's alias. If that fails, the flow finds its port again by the same probes.
     #[inline(always)]
     fn store_alias(&self, port: Be16) {
         if self.alias() != Some(port) {
             let _ = ALIASES.insert(self.alias_key(), Alias { port, pad: 0 }, BPF_ANY as u64);
         }
         if let Some(hint) = ALIAS_HINTS.get_ptr_mut(self.hint_index()) {
-            // SAFETY: a checked lookup; concurrent writes store equally valid values.
+            // SAFETY: the pointer comes from a checked lookup; concurrent writes store equally
+            // valid values.
             unsafe { *hint = jiffies() as u32 | 1 };
         }
     }
 
-    /// Assigns the key to this flow, unless another flow has it. With `is_patient`, a closed connection keeps the key
-    /// during TIME-WAIT, because the backend might reject a new connection from that port.
+    /// Assigns the key to this flow, unless another flow has it. Returns [`OWNED`], [`CLAIMED`] or
+    /// [`TAKEN`].
+    ///
+    /// With `honours_time_wait`, a closed connection keeps the key during TIME-WAIT, because the
+    /// backend might reject a new connection from that port.
     #[inline(always)]
-    fn claim(&self, slot: LockedSlot<'_>, key: &FlowKey, l4: &Transport, is_patient: bool) -> u32 {
+    fn claim(&self, slot: LockedSlot<'_>, key: &FlowKey, l4: &Transport, honours_time_wait: bool) -> u32 {
         let LockedSlot { bucket, way, found } = slot;
-        let (way, now) = (way & 3, now()); // always true, but the verifier needs to see it
+        // The mask changes nothing, but the verifier needs to see the bound.
+        let way = way & 3;
+        let now = now();
         if found {
             let stamp = Stamp::from_word(bucket.stamps[way]);
-            if bucket.dialled[way] == self.dialled && bucket.ports[way] == [self.dialled_port, self.client_port] {
+            if bucket.original_dst[way] == self.original_dst
+                && bucket.ports[way] == [self.original_dst_port, self.client_port]
+            {
+                // The entry is this flow's. Its entry node may change during a connection, and
+                // replies must follow.
                 let state = flows::after_client_packet(stamp.state(), l4) & !FLOW_DSR | self.dsr_bit();
-                bucket.entry[way] = self.entry; // may change during a connection; replies must follow
+                bucket.entry[way] = self.entry;
                 bucket.stamps[way] = Stamp::new(now, state).word();
                 return OWNED | state as u32;
             }
-            if flows::is_live(stamp, now) || is_patient && flows::is_in_time_wait(stamp, now) {
+            // The entry is another flow's, which keeps it until it has ended.
+            if flows::is_live(stamp, now) || honours_time_wait && flows::is_in_time_wait(stamp, now) {
                 return TAKEN;
             }
         }
@@ -429,53 +517,61 @@ impl<C: Client> ClientFlow<C> {
         CLAIMED
     }
 
+    /// Writes this flow into a slot of a locked bucket.
     #[inline(always)]
     fn write(&self, bucket: &mut FlowBucket, way: usize, key: &FlowKey, l4: &Transport, now: u32) {
         bucket.ends[way] = key.ends();
         bucket.backend[way] = self.backend;
         bucket.stamps[way] = Stamp::new(now, flows::initial_state(l4) | self.dsr_bit()).word();
-        bucket.dialled[way] = self.dialled;
+        bucket.original_dst[way] = self.original_dst;
         bucket.entry[way] = self.entry;
-        bucket.ports[way] = [self.dialled_port, self.client_port];
+        bucket.ports[way] = [self.original_dst_port, self.client_port];
     }
 
     /// The DSR bit of the flow's state.
     #[inline(always)]
     fn dsr_bit(&self) -> u8 {
-        self.direct as u8 * FLOW_DSR
+        self.is_dsr as u8 * FLOW_DSR
     }
 
+    /// Whether an entry with this flow's key is this flow's, and not that of another connection
+    /// which looks the same to the backend.
     #[inline(always)]
     fn owns(&self, flow: &FlowEntry) -> bool {
-        let address = flow.dialled().raw() ^ self.dialled.raw();
-        let ports = (flow.dialled_port().raw() ^ self.dialled_port.raw())
-            | (flow.original_port().raw() ^ self.client_port.raw());
+        // The differences are combined without branches, each of which would be another path for
+        // the verifier.
+        let address = flow.original_dst().raw() ^ self.original_dst.raw();
+        let ports = (flow.original_dst_port().raw() ^ self.original_dst_port.raw())
+            | (flow.original_src_port().raw() ^ self.client_port.raw());
         address | ports as u32 == 0
     }
 
-    /// Whether packets arrive by the same path as before, so that the stored return path is still valid.
+    /// Whether packets arrive by the same path as before, so that the stored return path is still
+    /// valid.
     #[inline(always)]
     fn has_same_path(&self, flow: &FlowEntry) -> bool {
         flow.entry() == self.entry && flow.stamp().state() & FLOW_DSR == self.dsr_bit()
     }
 
+    /// The table's key for this flow under a source port.
     #[inline(always)]
     fn key(&self, port: Be16) -> FlowKey {
         self.client.key(port, self.backend, self.backend_port, self.proto)
     }
 
-    /// Written field by field: the compiler would join neighbouring fields into longer words, and the verifier
-    /// requires aligned access to the stack.
+    /// The flow's key in [`ALIASES`]. It is written field by field: the compiler would join
+    /// neighbouring fields into longer words, and the verifier requires aligned access to the
+    /// stack.
     #[inline(always)]
     fn alias_key(&self) -> AliasKey {
         let mut key = AliasKey::default();
-        // SAFETY: fields of a value that lives here.
+        // SAFETY: the pointers are to fields of a local variable.
         unsafe {
-            (&raw mut key.client).write_volatile(self.client.hint());
-            (&raw mut key.dialled).write_volatile(self.dialled);
+            (&raw mut key.client).write_volatile(self.client.alias_addr());
+            (&raw mut key.original_dst).write_volatile(self.original_dst);
             (&raw mut key.backend).write_volatile(self.backend);
             (&raw mut key.client_port).write_volatile(self.client_port);
-            (&raw mut key.dialled_port).write_volatile(self.dialled_port);
+            (&raw mut key.original_dst_port).write_volatile(self.original_dst_port);
             (&raw mut key.backend_port).write_volatile(self.backend_port);
             (&raw mut key.proto).write_volatile(self.proto);
         }
@@ -483,10 +579,11 @@ impl<C: Client> ClientFlow<C> {
     }
 }
 
-/// Locks the flow's bucket and claims its key. Returns one of the words above.
+/// Locks the flow's buckets and claims its key. Returns the result of [`ClientFlow::claim`], or
+/// [`FULL`] or [`BUSY`].
 #[inline(always)]
-fn claim<C: Client>(forward: &ClientFlow<C>, key: &FlowKey, l4: &Transport, is_patient: bool) -> u32 {
-    locked(key, |slot| forward.claim(slot, key, l4, is_patient))
+fn claim<C: Client>(flow: &ClientFlow<C>, key: &FlowKey, l4: &Transport, honours_time_wait: bool) -> u32 {
+    locked(key, |slot| flow.claim(slot, key, l4, honours_time_wait))
 }
 
 /// Records a further packet of a flow that the backend sees under the source port `port`.
@@ -510,24 +607,32 @@ pub fn lookup_host_reply(key: FlowKey, l4: &Transport) -> Result<Option<FlowEntr
     lookup_reply(true, key, l4)
 }
 
-/// The flow that a backend's packet is a reply of; `node` says whether the backend is in the node's own
-/// network namespace. Backends also talk to clients that dialled them directly, so a flow that has ended must
-/// not claim a packet which may start something new.
+/// Finds the flow that a backend's packet is a reply of, and records the packet. `is_from_host`
+/// says whether the backend is in the node's own network namespace.
+///
+/// Backends also talk to clients that connected to them directly. So a flow that has ended must not
+/// claim a packet that may start something new.
 #[inline(always)]
-pub fn lookup_reply(node: bool, key: FlowKey, l4: &Transport) -> Result<Option<FlowEntry>, Reason> {
+pub fn lookup_reply(is_from_host: bool, key: FlowKey, l4: &Transport) -> Result<Option<FlowEntry>, Reason> {
     let Some(flow) = lookup(&key)? else { return Ok(None) };
-    // A TCP flow counts until a SYN starts another connection: its last segments may be retransmitted, and a
-    // reset that the receiver ignores ends nothing. For UDP, no packet marks a new flow.
-    let may_be_another = l4.flags & TCP_SYN != 0 || node && !l4.is_tcp();
+
+    // A TCP flow stays valid until a SYN starts another connection: its last segments may be
+    // retransmitted, and a reset that the receiver ignores ends nothing. For UDP, no packet marks a
+    // new flow.
+    let may_be_another = l4.flags & TCP_SYN != 0 || is_from_host && !l4.is_tcp();
     if may_be_another && !flows::is_live(flow.stamp(), now()) {
+        // A state of zero frees the slot.
         flow.touch(0);
         return Ok(None);
     }
     flow.touch(flows::after_backend_packet(flow.stamp().state(), l4));
+
+    // Count the backend's resets, and its first answer to a flow.
     if l4.is_tcp() && l4.flags & TCP_RST != 0 {
         metrics::backend_reset(key.backend, port_of_instance(l4, &flow));
     }
-    // An established connection that was inserted again has not been replied to either.
+    // An established connection that was inserted again has no reply on record either, but it is
+    // not a new connection.
     let is_handshake = !l4.is_tcp() || l4.flags & (TCP_SYN | TCP_RST) != 0;
     if flow.stamp().state() & FLOW_REPLIED == 0 && is_handshake && edges::is_enabled() {
         flow.with_key(&key, l4.src_port).count_first_reply(l4.flags & TCP_RST != 0);
@@ -535,38 +640,41 @@ pub fn lookup_reply(node: bool, key: FlowKey, l4: &Transport) -> Result<Option<F
     Ok(Some(flow))
 }
 
-/// The port under which the backend's resets are counted: none if it serves every port. Otherwise a port scan would
-/// evict the counters of other instances.
+/// The port under which the backend's resets are counted. It is zero if the backend serves every
+/// port, because a port scan would otherwise evict the counters of other instances.
 #[inline(always)]
 fn port_of_instance(reply: &Transport, flow: &FlowEntry) -> Be16 {
-    let dialled = VipKey { addr: flow.dialled(), port: flow.dialled_port(), proto: reply.proto, pad: 0 };
-    match lookup::frontend(&dialled) {
+    let original_dst = VipKey { addr: flow.original_dst(), port: flow.original_dst_port(), proto: reply.proto, pad: 0 };
+    match lookup::frontend(&original_dst) {
         Some(vip) if vip.flags & VIP_WILDCARD_PORT != 0 => Be16::default(),
         _ => reply.src_port,
     }
 }
 
-/// Starts to load what [`ClientFlow::open`] reads into the CPU's cache. BPF has no instruction for that, but the CPU goes
-/// on behind a load whose value nothing uses. `dialled` is the hash of the flow as its client sees it.
+/// Starts to load what [`ClientFlow::open`] reads into the CPU's cache. BPF has no prefetch
+/// instruction, but the CPU does not wait for a load whose value nothing uses. `client_hash` is the
+/// hash of the flow as its client sees it.
 #[inline(always)]
-pub fn prefetch(key: &FlowKey, dialled: FlowHash) {
+pub fn prefetch(key: &FlowKey, client_hash: FlowHash) {
     if let Some(bucket) = FLOWS.get_ptr_mut(flows::hash(key).buckets(mask()).0) {
-        // SAFETY: a checked lookup.
+        // SAFETY: the pointer comes from a checked lookup.
         unsafe { (&raw const (*bucket).stamps[0]).read_volatile() };
-        read_sequence(bucket); // in the other cache line
+        // The sequence number is in the bucket's other cache line.
+        read_sequence(bucket);
     }
-    if let Some(hint) = ALIAS_HINTS.get_ptr(hint_index(dialled)) {
-        // SAFETY: a checked lookup.
+    if let Some(hint) = ALIAS_HINTS.get_ptr(hint_index(client_hash)) {
+        // SAFETY: the pointer comes from a checked lookup.
         unsafe { hint.read_volatile() };
     }
 }
 
+/// The index into [`ALIAS_HINTS`] of flows with this hash.
 #[inline(always)]
-const fn hint_index(dialled: FlowHash) -> u32 {
-    dialled.bucket() & (abi::maps::ALIAS_HINTS_MAX - 1)
+const fn hint_index(client_hash: FlowHash) -> u32 {
+    client_hash.bucket() & (abi::maps::ALIAS_HINTS_MAX - 1)
 }
 
-/// A consistent copy of the flow with this key.
+/// A consistent copy of the flow with this key. Fails if writers keep its bucket busy.
 #[inline(always)]
 pub fn lookup(key: &FlowKey) -> Result<Option<FlowEntry>, Reason> {
     let (mut index, second) = flows::hash(key).buckets(mask());
@@ -574,12 +682,15 @@ pub fn lookup(key: &FlowKey) -> Result<Option<FlowEntry>, Reason> {
     while attempt < LOCK_ATTEMPTS {
         let Some(bucket) = FLOWS.get_ptr_mut(index) else { return Ok(None) };
         let before = read_sequence(bucket);
+        // An odd sequence number means that a writer holds the bucket.
         if before & 1 == 0 {
             barrier::between_loads();
             match read(bucket, index, key) {
                 Some(flow) if is_unchanged(bucket, before) => return Ok(Some(flow)),
+                // A writer came in between, so read the bucket again.
                 Some(_) => {}
-                // SAFETY: a checked lookup.
+                // The second bucket matters only if the first has ever overflowed.
+                // SAFETY: the pointer comes from a checked lookup.
                 None if index != second && unsafe { (&raw const (*bucket).overflowed).read_volatile() } != 0 => {
                     index = second;
                 }
@@ -600,26 +711,28 @@ fn is_unchanged(bucket: *mut FlowBucket, sequence: u32) -> bool {
 
 #[inline(always)]
 fn read_sequence(bucket: *mut FlowBucket) -> u32 {
-    // SAFETY: a checked lookup; the word is written whole.
+    // SAFETY: the pointer comes from a checked lookup; the word is written whole.
     unsafe { (&raw const (*bucket).sequence).read_volatile() }
 }
 
-/// Reads a flow that may be changing. Valid only if the bucket's sequence number is the same afterwards.
+/// Reads a flow that may be changing. The result is valid only if the bucket's sequence number is
+/// the same afterwards.
 #[inline(always)]
 fn read(bucket: *mut FlowBucket, index: u32, key: &FlowKey) -> Option<FlowEntry> {
     let mut way = 0;
     while way < flows::WAYS {
-        // SAFETY: a checked lookup; `way` is a slot of the bucket; every bit pattern is a value.
+        // SAFETY: the pointer comes from a checked lookup; `way` is a slot of the bucket; every bit
+        // pattern is a value.
         unsafe {
             let ends = (&raw const (*bucket).ends[way]).read_volatile();
             if ends == key.ends() {
                 let backend = (&raw const (*bucket).backend[way]).read_volatile();
                 let stamp = Stamp::from_word((&raw const (*bucket).stamps[way]).read_volatile());
                 if flows::matches(key, ends, backend, stamp) {
-                    let dialled = (&raw const (*bucket).dialled[way]).read_volatile();
+                    let original_dst = (&raw const (*bucket).original_dst[way]).read_volatile();
                     let entry = (&raw const (*bucket).entry[way]).read_volatile();
                     let ports = (&raw const (*bucket).ports[way]).read_volatile();
-                    return Some(FlowEntry::new(index << 2 | way as u32, stamp, dialled, entry, ports));
+                    return Some(FlowEntry::new(index << 2 | way as u32, stamp, original_dst, entry, ports));
                 }
             }
         }
@@ -632,13 +745,15 @@ fn read(bucket: *mut FlowBucket, index: u32, key: &FlowKey) -> Option<FlowEntry>
 struct LockedSlot<'a> {
     bucket: &'a mut FlowBucket,
     way: usize,
+    /// Whether the slot already has the flow's key.
     found: bool,
 }
 
-/// Runs `work` on the flow's slot while this CPU has it locked.
+/// Runs `work` on the flow's slot while this CPU has it locked. Returns the result of `work`, or
+/// [`FULL`] or [`BUSY`].
 ///
-/// The first bucket stays locked throughout, so no two CPUs can enter the same flow. The second is locked
-/// only while the first is held, with a limited number of attempts, so there is no deadlock.
+/// The first bucket stays locked throughout, so no two CPUs can enter the same flow. The second is
+/// locked only while the first is held, with a limited number of attempts, so there is no deadlock.
 #[inline(always)]
 fn locked(key: &FlowKey, work: impl Fn(LockedSlot<'_>) -> u32) -> u32 {
     let (first, second) = flows::hash(key).buckets(mask());
@@ -646,12 +761,13 @@ fn locked(key: &FlowKey, work: impl Fn(LockedSlot<'_>) -> u32) -> u32 {
     // SAFETY: the lock is held, so no other CPU writes the bucket, and there is no other reference.
     let bucket = unsafe { &mut *first.bucket };
     let (own, spare) = find_slots(bucket, key);
-    let done = if own == NONE && (spare == NONE || bucket.overflowed != 0) {
+    // The second bucket is needed if the flow may be there, or if the first has no room for it.
+    let result = if own == NONE && (spare == NONE || bucket.overflowed != 0) {
         match Lock::take(second) {
             Some(second) => {
-                let done = in_either_bucket(key, bucket, spare, &second, work);
+                let result = in_either_bucket(key, bucket, spare, &second, work);
                 second.release();
-                done
+                result
             }
             None => BUSY,
         }
@@ -659,16 +775,18 @@ fn locked(key: &FlowKey, work: impl Fn(LockedSlot<'_>) -> u32) -> u32 {
         work(LockedSlot { bucket, way: if own == NONE { spare } else { own }, found: own != NONE })
     };
     first.release();
-    done
+    result
 }
 
-/// The flow's own slot in a locked bucket, and the one that it may take. Both numbers pass through the bucket's memory:
-/// otherwise the verifier would track how each was computed, and explore all later code once per case.
+/// The way that has the flow's key in a locked bucket, and the way that the flow may take. Either
+/// may be [`NONE`].
 #[inline(always)]
 fn find_slots(bucket: &mut FlowBucket, key: &FlowKey) -> (usize, usize) {
     let places = flows::find(bucket, key) | flows::eviction_victim(bucket, now()) << 4;
+    // Pass both numbers through the bucket's memory. Otherwise the verifier would track how each
+    // was computed, and explore all later code once per case.
     let scratch = &raw mut bucket.pad[0];
-    // SAFETY: a field of the bucket, which this CPU holds.
+    // SAFETY: the pointer is to a field of the bucket, which this CPU holds.
     let places = unsafe {
         scratch.write_volatile(places as u32);
         scratch.read_volatile() as usize
@@ -676,6 +794,8 @@ fn find_slots(bucket: &mut FlowBucket, key: &FlowKey) -> (usize, usize) {
     (places & 7, places >> 4 & 7)
 }
 
+/// Continues [`locked`] with both buckets held, for a flow that is not in the first. `spare` is the
+/// way that it may take there.
 #[inline(always)]
 fn in_either_bucket(
     key: &FlowKey,
@@ -687,6 +807,7 @@ fn in_either_bucket(
     // SAFETY: as in `locked`; another bucket than the first.
     let bucket = unsafe { &mut *second.bucket };
     let (own, victim) = find_slots(bucket, key);
+    // A new flow prefers the first bucket.
     if own == NONE && spare != NONE {
         return work(LockedSlot { bucket: first, way: spare, found: false });
     }
@@ -695,17 +816,21 @@ fn in_either_bucket(
         return FULL;
     }
     if own == NONE {
+        // From now on, readers must search the second bucket too.
         first.overflowed = 1;
     }
     work(LockedSlot { bucket, way: if own == NONE { spare } else { own }, found: own != NONE })
 }
 
+/// The write lock of a bucket. It has to be released explicitly.
 struct Lock {
     bucket: *mut FlowBucket,
+    /// The odd sequence number that the bucket has while it is locked.
     sequence: u32,
 }
 
 impl Lock {
+    /// Locks the bucket with this index, in at most [`LOCK_ATTEMPTS`] attempts.
     #[inline(always)]
     fn take(index: u32) -> Option<Self> {
         let bucket = FLOWS.get_ptr_mut(index)?;
@@ -722,7 +847,8 @@ impl Lock {
     #[inline(always)]
     fn try_take(bucket: *mut FlowBucket) -> Option<Self> {
         let sequence = read_sequence(bucket);
-        // SAFETY: a checked lookup; an aligned word.
+        // The exchange expects an even number, so it fails while another CPU holds the lock.
+        // SAFETY: the pointer comes from a checked lookup; an aligned word.
         let is_taken = unsafe { exchange(&raw mut (*bucket).sequence, sequence & !1, sequence | 1) };
         is_taken.then_some(Self { bucket, sequence: sequence | 1 })
     }
@@ -735,10 +861,10 @@ impl Lock {
     }
 }
 
-/// Replaces `old` by `new`; false if the word was not `old`.
+/// Atomically replaces `old` by `new`. Returns false if the word was not `old`.
 ///
 /// # Safety
-/// It is an aligned word of a bucket that came from a checked lookup.
+/// `slot` must be an aligned word of a bucket that came from a checked lookup.
 #[inline(always)]
 unsafe fn exchange(slot: *mut u32, old: u32, new: u32) -> bool {
     // SAFETY: guaranteed by the caller.
@@ -747,22 +873,24 @@ unsafe fn exchange(slot: *mut u32, old: u32, new: u32) -> bool {
 
 #[inline(always)]
 fn mask() -> u32 {
-    // SAFETY: a global of this object, set by the loader.
+    // SAFETY: the pointer is to a static, which only the loader writes.
     unsafe { core::ptr::read_volatile(&raw const FLOW_MASK) }
 }
 
-/// A stamp's time unit is 2 to the power of this many jiffies. The loader sets it according to the kernel's tick.
+/// A stamp's time unit is 2 to the power of this many jiffies. The loader sets it according to the
+/// kernel's tick.
 #[unsafe(no_mangle)]
 static UNIT_BITS: u32 = 8;
 
-/// The current time in units of a stamp.
+/// The current time in the units of a [`Stamp`], which the comments here call *time units*.
 #[inline(always)]
 pub fn now() -> u32 {
-    // SAFETY: a global of this object, set by the loader.
+    // SAFETY: the pointer is to a static, which only the loader writes.
     Stamp::time(jiffies(), unsafe { core::ptr::read_volatile(&raw const UNIT_BITS) })
 }
 
-/// The kernel's jiffies: nearly free to read, while a clock costs as much as a hash lookup.
+/// The kernel's tick counter. It is nearly free to read, while a clock costs as much as a hash
+/// lookup.
 #[inline(always)]
 fn jiffies() -> u64 {
     // SAFETY: the helper has no preconditions.
@@ -771,12 +899,12 @@ fn jiffies() -> u64 {
 
 impl Client for Digest {
     #[inline(always)]
-    fn key(self, port: abi::Be16, backend: Be32, backend_port: abi::Be16, proto: u8) -> abi::FlowKey {
+    fn key(self, port: Be16, backend: Be32, backend_port: Be16, proto: u8) -> FlowKey {
         self.flow(port, backend, backend_port, proto)
     }
 
     #[inline(always)]
-    fn hint(self) -> Be32 {
+    fn alias_addr(self) -> Be32 {
         Be32::from_raw(self.word() as u32)
     }
 }

@@ -1,4 +1,7 @@
-//! The maps, as `abi` names and sizes them. The strings are the names of their pins.
+//! The maps. [`abi::maps`] says what each one holds, and sets its size.
+//!
+//! The name in each attribute is part of the map's pin, by which the next release finds the map. So
+//! it stays the same when the static is renamed.
 
 use abi::{
     Affinity, AffinityKey, Alias, AliasKey, Backend, BackendCounters, Be32, CacheBucket, CachedEndpoint, CachedNode,
@@ -16,6 +19,8 @@ use aya_ebpf::{
 const MMAPABLE: usize = BPF_F_MMAPABLE as usize;
 const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
+// Frontends and their policies. The tries have twice their nominal size, because new entries are
+// written before old ones are removed.
 #[btf_map(name = "vips")]
 pub static VIPS: Array<VipBucket, { size::VIP_BUCKETS as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "policies")]
@@ -32,12 +37,16 @@ pub static EGRESS_RULES: LpmTrie<EgressKey, u32, { size::EGRESS_RULES_MAX as usi
 pub static AFFINITIES: LruHashMap<AffinityKey, Affinity, { size::AFFINITIES_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "fragments")]
 pub static FRAGMENTS: LruHashMap<FragmentKey, Fragment, { size::FRAGMENTS_MAX as usize }> = LruHashMap::new();
+
+// Rings and backends.
 #[btf_map(name = "ring_heads")]
 pub static RING_HEADS: Array<u64, { size::RING_HEADS_MAX as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "ring_slots")]
 pub static RING_SLOTS: Array<Slots, { size::RING_SLOT_PAIRS as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "backends")]
 pub static BACKENDS: Array<Backend, { size::BACKENDS_MAX as usize }, MMAPABLE> = Array::new();
+
+// Other nodes, and the routes to them and to clients.
 #[btf_map(name = "nodes")]
 pub static NODES: Array<Node, { size::NODES_MAX as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "tunnels")]
@@ -54,6 +63,8 @@ pub static VLANS: HashMap<u32, Vlan, { size::VLANS_MAX as usize }> = HashMap::ne
 pub static TAG: PerCpuArray<u32, { size::TAG_MAX as usize }> = PerCpuArray::new();
 #[btf_map(name = "blocks")]
 pub static BLOCKS: HashMap<Be32, u32, { size::BLOCKS_MAX as usize }> = HashMap::new();
+
+// IPv6 addresses that are represented by IPv4 keys.
 #[btf_map(name = "edges")]
 pub static EXTERNAL_ADDRS: HashMap<Be32, Ip6, { size::EXTERNAL_ADDRS_MAX as usize }> = HashMap::new();
 #[btf_map(name = "peer_edges")]
@@ -63,14 +74,17 @@ pub static EXTERNAL_BACKENDS: HashMap<Be32, Ip6, { 2 * size::EXTERNAL_BACKENDS_M
     HashMap::new();
 #[btf_map(name = "outside_clients")]
 pub static SNAT_CLIENTS: LruHashMap<FlowKey, Ip6, { size::SNAT_CLIENTS_MAX as usize }> = LruHashMap::new();
+
+// This node and its allocations.
 #[btf_map(name = "endpoints")]
 pub static ENDPOINTS: HashMap<Be32, Endpoint, { size::ENDPOINTS_MAX as usize }> = HashMap::new();
 #[btf_map(name = "near_endpoints")]
 pub static ENDPOINT_CACHE: Array<CachedEndpoint, { size::ENDPOINT_CACHE_MAX as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "uplink")]
 pub static UPLINK: Array<Uplink, { size::UPLINK_MAX as usize }> = Array::new();
-/// Mmapable also because that page-aligns its memory, so that each bucket is one cache line. The loader sets
-/// the number of entries.
+
+// The backend cache and the flow table. The loader sets their sizes. Being mmapable also aligns
+// their memory to a page, so that buckets are aligned to cache lines.
 #[btf_map(name = "entry_flows")]
 pub static ENTRY_FLOWS: Array<CacheBucket, { size::ENTRY_BUCKETS as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "flows")]
@@ -79,10 +93,16 @@ pub static FLOWS: Array<FlowBucket, { size::FLOW_BUCKETS as usize }, MMAPABLE> =
 pub static ALIASES: LruHashMap<AliasKey, Alias, { size::ALIASES_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "alias_hints")]
 pub static ALIAS_HINTS: Array<u32, { size::ALIAS_HINTS_MAX as usize }> = Array::new();
+
+// Socket load balancing.
+#[btf_map(name = "scope")]
+pub static SOCKET_LB_NETNS: HashMap<u64, Be32, { size::SOCKET_LB_NETNS_MAX as usize }> = HashMap::new();
 #[btf_map(name = "peers")]
 pub static PEERS: SkStorage<Peers> = SkStorage::new();
 #[btf_map(name = "more_peers")]
 pub static MORE_PEERS: LruHashMap<PeerKey, Peer, { size::MORE_PEERS_MAX as usize }> = LruHashMap::new();
+
+// Counters.
 #[btf_map(name = "backend_counters")]
 pub static BACKEND_COUNTERS: PerCpuArray<BackendCounters, { size::BACKEND_COUNTERS_MAX as usize }> = PerCpuArray::new();
 #[btf_map(name = "resets")]
@@ -91,18 +111,22 @@ pub static RESETS: PerCpuArray<u64, { size::RESETS_MAX as usize }> = PerCpuArray
 pub static BACKEND_RESETS: LruHashMap<VipKey, u64, { size::BACKEND_RESETS_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "reasons")]
 pub static REASONS: PerCpuArray<u64, { size::REASONS_MAX as usize }> = PerCpuArray::new();
+
+// Tail calls.
 #[btf_map(name = "programs")]
 pub static PROGRAMS: ProgramArray<{ size::PROGRAMS_MAX as usize }> = ProgramArray::new();
 #[btf_map(name = "tc_programs")]
 pub static TC_PROGRAMS: ProgramArray<{ size::TC_PROGRAMS_MAX as usize }> = ProgramArray::new();
 #[btf_map(name = "parked")]
 pub static TAIL_CALL_STATE: PerCpuArray<TailCallState, { size::TAIL_CALL_STATE_MAX as usize }> = PerCpuArray::new();
-#[btf_map(name = "scope")]
-pub static SOCKET_LB_NETNS: HashMap<u64, Be32, { size::SOCKET_LB_NETNS_MAX as usize }> = HashMap::new();
+
+// DNS.
 #[btf_map(name = "dns_answers")]
 pub static DNS_ANSWERS: HashMap<DnsName, DnsAnswer, { size::DNS_ANSWERS_MAX as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "dns_zone")]
 pub static DNS_ZONE: Array<DnsZone, { size::DNS_ZONE_MAX as usize }> = Array::new();
+
+// Events for user space.
 #[btf_map(name = "unresolved")]
 pub static UNRESOLVED: RingBuf<(), { size::UNRESOLVED_BYTES as usize }> = RingBuf::new();
 #[btf_map(name = "listen")]
@@ -111,12 +135,16 @@ pub static EVENT_FILTER: Array<EventFilter, { size::EVENT_FILTER_MAX as usize }>
 pub static CURRENT_PACKET: PerCpuArray<PacketInfo, { size::CURRENT_PACKET_MAX as usize }> = PerCpuArray::new();
 #[btf_map(name = "events")]
 pub static EVENTS: RingBuf<(), { size::EVENTS_BYTES as usize }> = RingBuf::new();
+
+// Traffic metrics.
 #[btf_map(name = "traffic")]
 pub static TRAFFIC: HashMap<TrafficKey, TrafficCounters, { size::TRAFFIC_MAX as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "other_traffic")]
 pub static OTHER_TRAFFIC: Array<TrafficCounters, { size::OTHER_TRAFFIC_MAX as usize }> = Array::new();
 #[btf_map(name = "socket_traffic")]
 pub static SOCKET_TRAFFIC: SkStorage<SocketTraffic> = SkStorage::new();
+
+// The service mesh.
 #[btf_map(name = "mesh_ports")]
 pub static MESH_PORTS: LpmTrie<MeshPortKey, MeshPort, { size::MESH_PORTS_MAX as usize }> = LpmTrie::new();
 #[btf_map(name = "mesh_rules")]

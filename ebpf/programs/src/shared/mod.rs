@@ -1,20 +1,19 @@
-//! Maps, tables and logic that programs of several hooks use. Nothing here depends on `xdp`, `tc` or `sock`.
+//! Maps, tables and logic that programs of several hooks use. Nothing here depends on `xdp`, `tc`
+//! or `sock`.
 
 pub mod admission;
 pub mod backend_cache;
 mod barrier;
 pub mod dns_answers;
 pub mod dns_leases;
-pub mod edges;
-pub mod events;
 pub mod external_addrs;
 pub mod flow_table;
 pub mod host_sockets;
 pub mod ip;
 pub mod lookup;
 pub mod maps;
-pub mod metrics;
 pub mod mtu;
 pub mod policy;
 pub mod snat;
+pub mod telemetry;
 pub mod wireguard;

@@ -1,9 +1,10 @@
 //! The path MTU between two nodes: the smaller of their uplinks' MTUs, minus the tunnel headers.
 //!
-//! An allocation's routes only have its own node's MTU. That is enough for TCP inside the overlay, where each end
-//! offers the MSS of its own node. An external client knows nothing of the tunnel, and the backend nothing of the entry
-//! node, so the backend's node clamps the MSS in both directions. Packets that are still too big are fragmented
-//! (`tc_fragment`) or get an ICMP error (`tc_icmp_error`, `xdp_icmp_error`).
+//! An allocation's routes only have its own node's MTU. That is enough for TCP inside the overlay,
+//! where each end offers the MSS of its own node. An external client knows nothing of the tunnel,
+//! and the backend nothing of the entry node, so the backend's node clamps the MSS in both
+//! directions. Packets that are still too big are fragmented (`tc_fragment`) or get an ICMP error
+//! (`tc_icmp_error`, `xdp_icmp_error`).
 
 use crate::shared::{lookup, maps::NODES};
 use abi::{Be32, Uplink};
@@ -15,7 +16,8 @@ pub fn to_node(node: u32, uplink: &Uplink) -> u32 {
     inner(NODES.get(node).map_or(uplink.mtu, |node| node.mtu(uplink)))
 }
 
-/// The largest inner packet for the tunnel to the node with this address.
+/// The largest inner packet for the tunnel to the node with this address. An unknown node is taken
+/// to have this node's MTU.
 #[inline(always)]
 pub fn to_entry(entry: Be32, uplink: &Uplink) -> u32 {
     lookup::node(entry).map_or(inner(uplink.mtu), |node| to_node(node, uplink))

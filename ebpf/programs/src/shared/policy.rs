@@ -1,6 +1,6 @@
-//! Service policies that go beyond a ring: which clients may connect, whether a client stays with its backend
-//! (affinity), and which way replies go. They apply when a flow's backend is chosen; later packets follow the cached
-//! choice.
+//! Service policies that go beyond a ring: which clients may connect, whether a client stays with
+//! its backend (affinity), and which way replies go. They apply when a flow's backend is chosen;
+//! later packets follow the cached choice.
 
 use crate::shared::{
     backend_cache::{self, CacheHandle, Choice},
@@ -9,32 +9,32 @@ use crate::shared::{
 };
 use abi::{
     Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, CacheEntry, Ip6, POLICY_DSR,
-    POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, Source, VIP_CLUSTER_IP, VIP_EDGE, VIP_POLICY, VIP_WILDCARD_PORT,
-    VipKey, VipValue, block_of,
+    POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, Source, VIP_CLUSTER_IP, VIP_NODE_ADDR, VIP_POLICY,
+    VIP_WILDCARD_PORT, VipKey, VipValue, block_of,
 };
 use aya_ebpf::{bindings::BPF_ANY, btf_maps::lpm_trie::Key, helpers::bpf_ktime_get_coarse_ns};
 use core::mem::MaybeUninit;
 use packet::{FlowHash, Ipv4, Transport};
 
-/// Denies clients that may not use virtual addresses. Only the overlay, its nodes and the clients that the node's
-/// operator allows may use them, because any external host can route that address range to the node.
+/// Denies clients that may not use VIPs. Any external host can route the range of VIPs to a node,
+/// so only the overlay, its nodes and the clients that the operator lists are allowed.
 #[inline(always)]
 pub fn check_client(vip: &VipValue, client: Be32) -> Result<(), Reason> {
     if vip.flags & VIP_CLUSTER_IP == 0 || lookup::node(client).is_some() {
         return Ok(());
     }
     // SAFETY: only the entry's presence is checked.
-    let inside = unsafe { BLOCKS.get(block_of(client)) }.is_some();
-    let allowed = inside || is_source_allowed(SOURCE_OF_VIPS, Ip6::MAPPED.map_ipv4(client));
-    if allowed { Ok(()) } else { Err(Reason::SourceDenied) }
+    let is_in_overlay = unsafe { BLOCKS.get(block_of(client)) }.is_some();
+    let is_allowed = is_in_overlay || is_source_allowed(SOURCE_OF_VIPS, Ip6::MAPPED.map_ipv4(client));
+    if is_allowed { Ok(()) } else { Err(Reason::SourceDenied) }
 }
 
 /// As [`check_client`], for an IPv6 client.
 #[inline(always)]
 pub fn check_client_v6(vip: &VipValue, client: Ip6, prefix: Ip6) -> Result<(), Reason> {
-    let allowed =
+    let is_allowed =
         vip.flags & VIP_CLUSTER_IP == 0 || client.has_same_prefix(prefix) || is_source_allowed(SOURCE_OF_VIPS, client);
-    if allowed { Ok(()) } else { Err(Reason::SourceDenied) }
+    if is_allowed { Ok(()) } else { Err(Reason::SourceDenied) }
 }
 
 /// As [`backend_cache::select`], but applies the service's policy if it has one.
@@ -45,12 +45,12 @@ pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
     select_with(vip, || lookup::for_ipv4(vip), Client::of(ip.src), CacheHandle::of(hash, key), || hash.slot(), l4)
 }
 
-/// The client that dials a service.
+/// The client of a service, in the two forms that policies need.
 #[derive(Clone, Copy)]
 pub struct Client {
-    /// Its IPv4 address, or the surrogate of its IPv6 address.
+    /// The key for affinity: the client's IPv4 address, or the surrogate of its IPv6 address.
     pub key: Be32,
-    /// Its address as IPv6; an IPv4 address in IPv4-mapped form.
+    /// The address for allow lists. An IPv4 address is in IPv4-mapped form.
     pub address: Ip6,
 }
 
@@ -61,9 +61,11 @@ impl Client {
     }
 }
 
-/// As [`select`], for a client of either address family. `slot` gives the ring's slot for a new flow, and `for_family` the
-/// frontend whose ring serves the client's family. If there is none, existing flows continue, because the service's
-/// instances may have changed in the meantime.
+/// As [`select`], for a client of either address family.
+///
+/// The two closures run only for a flow that is not cached. `for_family` returns the frontend whose
+/// ring serves the client's address family, and `slot` the hash that selects a slot of that ring.
+/// So existing flows continue even if the service no longer accepts their family.
 #[inline(always)]
 pub fn select_with(
     vip: &VipValue,
@@ -78,18 +80,19 @@ pub fn select_with(
         None => Err(Reason::NoBackend),
     });
     if vip.flags & VIP_WILDCARD_PORT != 0 {
-        // Flows to several ports share one cache entry, so the source port cannot be cached: each packet consults the
-        // flow table.
+        // Flows to several ports share one cache entry, so the source port cannot be cached: each
+        // packet consults the flow table.
         choice.port = Be16::default();
     }
     choice
 }
 
-/// As [`select_with`], for IPv6. `None`: the port has no IPv6 backends and belongs to the node's own stack.
+/// As [`select_with`], for IPv6. Returns `None` for a port of the node that has no IPv6 backends:
+/// the packet is then for the node's own stack.
 #[inline(always)]
 pub fn select_v6(
     vip: &VipValue,
-    dialled: &VipKey,
+    original_dst: &VipKey,
     client: Client,
     cache: CacheHandle,
     slot: impl FnOnce() -> u32,
@@ -97,14 +100,15 @@ pub fn select_v6(
 ) -> Option<Choice> {
     let mut is_host_port = false;
     let for_family = || {
-        let for_family = lookup::for_ipv6(vip, dialled);
-        is_host_port = for_family.is_none() && vip.flags & VIP_EDGE != 0;
+        let for_family = lookup::for_ipv6(vip, original_dst);
+        is_host_port = for_family.is_none() && vip.flags & VIP_NODE_ADDR != 0;
         for_family
     };
     let choice = select_with(vip, for_family, client, cache, slot, l4);
     if is_host_port { None } else { Some(choice) }
 }
 
+/// Whether the service's replies use direct server return.
 #[inline(always)]
 pub fn is_dsr(vip: &VipValue) -> bool {
     policy_of(vip).is_some_and(|policy| policy.flags & POLICY_DSR != 0)
@@ -115,8 +119,11 @@ fn policy_of(vip: &VipValue) -> Option<&'static Policy> {
     if vip.flags & VIP_POLICY == 0 { None } else { POLICIES.get(vip.frontend as u32) }
 }
 
-/// The id of the backend for a client's new flow; `slot` is the ring's slot for it. Returns only the id: of a larger
-/// result, the compiler would copy parts that an error leaves uninitialized, which the verifier rejects.
+/// The id of the backend for a client's new flow, by the service's policy. `slot` is the hash that
+/// selects a slot of the ring.
+///
+/// Only the id is returned. Of a larger result, the compiler would copy parts that an error leaves
+/// uninitialized, which the verifier rejects.
 #[inline(always)]
 pub fn pick(vip: &VipValue, client: Client, slot: u32) -> Result<u32, Reason> {
     let Some(policy) = policy_of(vip) else { return by_ring(vip, slot) };
@@ -131,13 +138,15 @@ fn by_ring(vip: &VipValue, slot: u32) -> Result<u32, Reason> {
     backend_cache::from_ring(vip.ring, slot).map(|(id, _)| id)
 }
 
+/// Whether the allow list of this frontend has a range that contains the client.
 #[inline(always)]
 fn is_source_allowed(frontend: u64, client: Ip6) -> bool {
+    // The trie's key is a prefix length followed by a `Source`.
     let mut words = MaybeUninit::<[u32; 7]>::uninit();
     let start: *mut u32 = words.as_mut_ptr().cast();
     let key = [frontend, client.high, client.low];
-    // SAFETY: the key's seven words are written one by one: the compiler would merge two into a store that is
-    // misaligned on the stack, which the verifier rejects.
+    // SAFETY: the key's seven words are written one by one: the compiler would merge two into a
+    // store that is misaligned on the stack, which the verifier rejects.
     let key = unsafe {
         start.write_volatile(8 * size_of::<Source>() as u32);
         let mut i = 0;
@@ -151,12 +160,13 @@ fn is_source_allowed(frontend: u64, client: Ip6) -> bool {
     SOURCES.get(key).is_some()
 }
 
-/// The backend of the client's last flow, if that was recent enough. Otherwise the ring's slot for the
-/// client's address alone, which is the same on every node, whatever address was dialled.
+/// Selects a backend for a service with affinity, and remembers it for the client's next flow.
 #[inline(always)]
 fn by_affinity(vip: &VipValue, policy: &Policy, client: Be32) -> Result<u32, Reason> {
-    let key = AffinityKey { client, dialled: policy.dialled };
+    let key = AffinityKey { client, original_dst: policy.original_dst };
     let now = seconds();
+    // A client that is not remembered gets the ring's slot for its address alone. That slot is the
+    // same on every node, and for every address of the service.
     let last = affinity_backend(&key, now, policy);
     let id = if last != BACKEND_NONE { last } else { by_ring(vip, FlowHash::of_client(client).slot())? };
     let backend = BACKENDS.get(id).ok_or(Reason::RingCorrupt)?;
@@ -165,16 +175,21 @@ fn by_affinity(vip: &VipValue, policy: &Policy, client: Be32) -> Result<u32, Rea
     Ok(id)
 }
 
-/// The backend of the client's last flow. `None` if that is too long ago, if its id now belongs to another backend, or
-/// if the backend takes no new flows.
+/// The id of the backend of the client's last flow. It is [`BACKEND_NONE`] if that flow is too long
+/// ago, if the id now belongs to another backend, or if the backend takes no new flows.
 #[inline(always)]
 fn affinity_backend(key: &AffinityKey, now: u32, policy: &Policy) -> u32 {
-    // SAFETY: read at once; a torn value is harmless, because the backend's address is compared.
+    // SAFETY: the value is read at once; a torn value is harmless, because the backend's address is
+    // compared.
     let Some(last) = (unsafe { AFFINITIES.get(key) }) else { return BACKEND_NONE };
     let Some(backend) = BACKENDS.get(last.backend) else { return BACKEND_NONE };
-    let same = backend.addr == last.addr && backend.port == last.port && backend.service == policy.service;
-    let takes = backend.flags & (BACKEND_DOWN | BACKEND_DRAINING) == 0;
-    if same && takes && now.wrapping_sub(last.seen) < policy.affinity { last.backend } else { BACKEND_NONE }
+    let is_same_backend = backend.addr == last.addr && backend.port == last.port && backend.service == policy.service;
+    let takes_new_flows = backend.flags & (BACKEND_DOWN | BACKEND_DRAINING) == 0;
+    if is_same_backend && takes_new_flows && now.wrapping_sub(last.seen) < policy.affinity {
+        last.backend
+    } else {
+        BACKEND_NONE
+    }
 }
 
 #[inline(always)]

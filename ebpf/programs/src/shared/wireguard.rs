@@ -1,8 +1,8 @@
-//! The interfaces through which tunnelled frames pass if the node uses WireGuard. Otherwise their indices are zero,
-//! which the verifier knows at load time, so it removes the code for them.
+//! The interfaces through which tunnelled frames pass if the node uses WireGuard. Otherwise their
+//! indices are zero, which the verifier knows at load time, so it removes the code for them.
 //!
-//! XDP can neither send into a WireGuard device nor run on one, so a veth pair lies in between. Its XDP end has the
-//! uplink's program, and [`crate::tc`] has the programs that connect the rest.
+//! XDP can neither send into a WireGuard device nor run on one, so a veth pair lies in between. Its
+//! XDP end has the uplink's program, and [`crate::tc`] has the programs that connect the rest.
 //!
 //! ```text
 //! xdp_uplink ─ tunnelled ─> XDP end ═ TC end ─> WireGuard device <─ tunnelled ─ tc_veth, tc_uplink
@@ -12,6 +12,7 @@
 //!                                                   └─ passed ─> the uplink's ingress
 //! ```
 
+// The indices of the three interfaces in the picture, set by the loader.
 #[unsafe(no_mangle)]
 static WIREGUARD_DEVICE: u32 = 0;
 #[unsafe(no_mangle)]
@@ -19,11 +20,11 @@ static WIREGUARD_TC_END: u32 = 0;
 #[unsafe(no_mangle)]
 static WIREGUARD_XDP_END: u32 = 0;
 
-/// The destination MAC address of frames that XDP has tunnelled. Their headers alone do not tell: a service's reply to
-/// a forged client can look the same.
+/// The destination MAC address of frames that XDP has tunnelled. Their headers alone do not tell: a
+/// service's reply to a forged client can look the same.
 pub const ENCRYPT_MAC: [u8; 6] = *b"\x02meshE";
-/// The source MAC address of frames that XDP has passed after their decryption. An uplink in generic mode runs the
-/// program on them again.
+/// The source MAC address of frames that XDP has passed after their decryption. An uplink in
+/// generic mode runs the program on them again.
 pub const PASSED_MAC: [u8; 6] = *b"\x02meshP";
 
 #[inline(always)]
@@ -48,6 +49,6 @@ pub fn xdp_end() -> u32 {
 
 #[inline(always)]
 fn read(global: &'static u32) -> u32 {
-    // SAFETY: a global of this object, set by the loader.
+    // SAFETY: the pointer is to a static, which only the loader writes.
     unsafe { core::ptr::read_volatile(global) }
 }

@@ -1,23 +1,23 @@
-//! Enforces intentions for connections that do not go through the service mesh: which allocations may connect to a
-//! protected port.
+//! Enforces intentions for connections that do not go through the service mesh: which allocations
+//! may connect to a protected port.
 //!
-//! The `sk_lookup` program runs in the allocation's network namespace when the kernel looks for the socket of a packet.
-//! Established connections are found without it. So there is no packet to parse, connections survive a change of
-//! intentions, and a denied client gets a reset or an ICMP error at once. The same program guards [`strict`] ports.
+//! The `sk_lookup` program runs in the allocation's network namespace when the kernel looks for the
+//! socket of a packet. Established connections are found without it. So there is no packet to
+//! parse, connections survive a change of intentions, and a denied client gets a reset or an ICMP
+//! error at once. The same program guards [`strict`] ports.
 
 use crate::{
     shared::{
-        events,
         ip::AF_INET,
         maps::{INTENTIONS, UPLINK, WORKLOADS},
-        metrics,
+        telemetry::{events, metrics},
     },
     sock::{
         mesh::{
             self,
             strict::{self, Admission},
         },
-        traffic::Ends,
+        tuple::SocketTuple,
     },
 };
 use abi::{Be16, Be32, IntentionKey, Ip6, PROTO_TCP, Reason, UPLINK_INTENTIONS, WORKLOAD_NODE};
@@ -32,6 +32,8 @@ use aya_ebpf::{
 };
 use packet::Transport;
 
+/// Refuses the lookup of a listening socket if the port is strict, or if no intention allows the
+/// client.
 #[sk_lookup]
 pub fn intention_check(ctx: SkLookupContext) -> u32 {
     if is_lookup_allowed(&ctx) { SK_PASS } else { SK_DROP }
@@ -39,41 +41,47 @@ pub fn intention_check(ctx: SkLookupContext) -> u32 {
 
 #[inline(always)]
 fn is_lookup_allowed(ctx: &SkLookupContext) -> bool {
-    // SAFETY: as in `ends`.
+    // SAFETY: as in `tuple_of`.
     let proto = unsafe { read_word(&raw const (*ctx.lookup).protocol) } as u8;
-    let ends = ends(ctx);
+    let tuple = tuple_of(ctx);
+
+    // The mesh decides first.
     if proto == PROTO_TCP && mesh::is_enabled() {
-        match strict::check(&ends) {
+        match strict::check(&tuple) {
             Admission::Open => {}
             Admission::Audited => return true,
             Admission::Refused => return false,
         }
     }
-    let Some([client, own]) = addresses(&ends) else { return true };
-    if is_allowed(client, own, ends.local_port) {
+
+    // Then the intentions do.
+    let Some([client, server]) = addresses(&tuple) else { return true };
+    if is_allowed(client, server, tuple.local_port) {
         return true;
     }
     events::set_packet(
         client,
-        own,
-        &Transport { src_port: Be16::default(), dst_port: ends.local_port, proto, flags: 0 },
+        server,
+        &Transport { src_port: Be16::default(), dst_port: tuple.local_port, proto, flags: 0 },
     );
     metrics::reason(Reason::IntentionDenied);
     false
 }
 
+/// The addresses and ports of the lookup, as the receiving socket sees them.
 #[inline(always)]
-fn ends(ctx: &SkLookupContext) -> Ends {
+fn tuple_of(ctx: &SkLookupContext) -> SocketTuple {
     let lookup: *const bpf_sk_lookup = ctx.lookup;
-    // SAFETY: the context is the one the program was called with; the fields are readable for this program type. Only
-    // the local port is in host byte order.
+    // SAFETY: the context is the one the program was called with; the fields are readable for this
+    // program type. Only the local port is in host byte order.
     unsafe {
         let ipv4 = |field| Ip6::MAPPED.map_ipv4(Be32::from_raw(read_word(field)));
+        // Both families are read before one is chosen, so that each load has a constant offset.
         let v4 = (ipv4(&raw const (*lookup).local_ip4), ipv4(&raw const (*lookup).remote_ip4));
         let v6 = (read_ipv6(&raw const (*lookup).local_ip6), read_ipv6(&raw const (*lookup).remote_ip6));
         let (local, remote) = if read_word(&raw const (*lookup).family) == AF_INET as u32 { v4 } else { v6 };
         let local_port = Be16::new(read_word(&raw const (*lookup).local_port) as u16);
-        Ends {
+        SocketTuple {
             local,
             remote,
             local_port,
@@ -82,16 +90,16 @@ fn ends(ctx: &SkLookupContext) -> Ends {
     }
 }
 
-/// The addresses of the client and of the allocation. `None` for external IPv6 clients.
+/// The IPv4 addresses of the client and of the allocation. `None` for external IPv6 clients.
 #[inline(always)]
-fn addresses(ends: &Ends) -> Option<[Be32; 2]> {
-    let prefix = if ends.local.has_same_prefix(Ip6::MAPPED) { Ip6::MAPPED } else { UPLINK.get(0)?.ipv6_prefix };
-    (ends.remote.has_same_prefix(prefix) && ends.local.has_same_prefix(prefix))
-        .then(|| [ends.remote.embedded_ipv4(), ends.local.embedded_ipv4()])
+fn addresses(tuple: &SocketTuple) -> Option<[Be32; 2]> {
+    let prefix = if tuple.local.has_same_prefix(Ip6::MAPPED) { Ip6::MAPPED } else { UPLINK.get(0)?.ipv6_prefix };
+    (tuple.remote.has_same_prefix(prefix) && tuple.local.has_same_prefix(prefix))
+        .then(|| [tuple.remote.embedded_ipv4(), tuple.local.embedded_ipv4()])
 }
 
-/// Reads one word of the context with its own load: merged with another read, its address would be computed, which the
-/// verifier rejects.
+/// Reads one word of the context with its own load: merged with another read, its address would be
+/// computed, which the verifier rejects.
 ///
 /// # Safety
 /// It must be a readable field of the context.
@@ -101,6 +109,8 @@ unsafe fn read_word(field: *const u32) -> u32 {
     unsafe { field.read_volatile() }
 }
 
+/// Reads an IPv6 address of the context, word by word.
+///
 /// # Safety
 /// As for [`read_word`].
 #[inline(always)]
@@ -118,26 +128,32 @@ pub fn is_needed() -> bool {
     UPLINK.get(0).is_some_and(|uplink| uplink.flags & UPLINK_INTENTIONS != 0)
 }
 
-/// Whether a client may connect to an allocation's port. Nodes and external clients always may, and an allocation may
-/// connect to itself.
+/// Whether a client may connect to an allocation's port. Nodes and external clients always may, and
+/// an allocation may connect to itself.
 #[inline(always)]
 pub fn is_allowed(client: Be32, addr: Be32, port: Be16) -> bool {
     if client == addr {
         return true;
     }
+    // An address without an identity is an external client's.
     let Some(&source) = WORKLOADS.get(&Key::new(u32::BITS, client)) else { return true };
     if source == WORKLOAD_NODE {
         return true;
     }
-    let verdict = verdict(addr, port, source);
-    let verdict = if verdict == UNPROTECTED { self::verdict(addr, Be16::default(), source) } else { verdict };
-    verdict != 0
+    // An intention for the port takes precedence over one for all ports of the address.
+    let for_port = intention_for(addr, port, source);
+    let intention = if for_port == UNPROTECTED { intention_for(addr, Be16::default(), source) } else { for_port };
+    intention != DENIED
 }
 
+/// The value in [`INTENTIONS`] for an identity that may not connect.
+const DENIED: u32 = 0;
+/// The result of [`intention_for`] if no intention protects the port.
 const UNPROTECTED: u32 = u32::MAX;
 
+/// The value of the most specific entry for this port and the caller's identity.
 #[inline(always)]
-fn verdict(addr: Be32, port: Be16, source: u32) -> u32 {
+fn intention_for(addr: Be32, port: Be16, source: u32) -> u32 {
     let key = Key::new(IntentionKey::BITS, IntentionKey { addr, port, pad: 0, source });
     INTENTIONS.get(&key).map_or(UNPROTECTED, |verdict| *verdict)
 }

@@ -1,4 +1,5 @@
-//! Programs at sockets.
+//! Programs that run at sockets instead of interfaces. All but the last are attached to the root
+//! cgroup, so they see every socket of the machine.
 //!
 //! ```text
 //! connect4, ...      socket load balancing: connect, sendmsg, recvmsg and getpeername, for both families
@@ -7,7 +8,7 @@
 //! intention_check    new connections to allocations whose ports are strict or protected by intentions
 //! ```
 //!
-//! The first two and the last also do the work of [`mesh`].
+//! The socket hooks, `socket_stats` and `intention_check` also do the work of the service [`mesh`].
 
 mod egress;
 mod intentions;
@@ -16,3 +17,4 @@ mod socket_lb;
 mod socket_lb_ipv6;
 mod stats;
 mod traffic;
+mod tuple;

@@ -1,5 +1,6 @@
-//! Socket load balancing for IPv6 sockets. They dial a service by its overlay IPv6 address, or by its IPv4-mapped
-//! address (RFC 4291, section 2.5.5.2); the latter stays an IPv4 connection.
+//! Socket load balancing for IPv6 sockets. They reach a service at its overlay IPv6 address, or at
+//! its IPv4-mapped address (RFC 4291, section 2.5.5.2). In the second case the connection stays an
+//! IPv4 connection.
 
 use crate::{
     shared::{
@@ -16,6 +17,7 @@ use crate::{
 use abi::{Be16, Be32, Ip6, block_of, is_surrogate};
 use aya_ebpf::{macros::cgroup_sock_addr, programs::SockAddrContext};
 
+/// The context of an IPv6 socket.
 struct Inet6;
 
 impl SockAddr for Inet6 {
@@ -32,16 +34,17 @@ impl SockAddr for Inet6 {
     #[inline(always)]
     fn source(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
         Self::destination(ctx).or_else(|| {
+            // An external IPv6 backend is known by its surrogate, which another address may share.
             let surrogate = address(ctx).surrogate();
             (external_backend_or(surrogate, Ip6::MAPPED) == address(ctx)).then(|| (surrogate, port(ctx)))
         })
     }
 
-    /// Keeps the first 96 bits, so the backend's address has the same form as the dialled one: overlay or IPv4-mapped.
-    /// An external backend has its own address.
+    /// Keeps the first 96 bits, so that the new address has the same form as the old one: overlay
+    /// or IPv4-mapped. Only an external backend has an address of its own.
     #[inline(always)]
     fn set(ctx: &SockAddrContext, addr: Be32, port: Be16) {
-        let named = match address(ctx) {
+        let replacement = match address(ctx) {
             mapped if mapped.has_same_prefix(Ip6::MAPPED) => mapped.map_ipv4(addr),
             _ if addr == LOCALHOST => LOCALHOST_V6,
             _ if is_surrogate(addr) => external_backend_or(addr, overlay_prefix().map_ipv4(addr)),
@@ -49,7 +52,7 @@ impl SockAddr for Inet6 {
         };
         // SAFETY: the fields are writable for this program type, word by word.
         unsafe {
-            put_words(&raw mut (*ctx.sock_addr).user_ip6, named);
+            put_words(&raw mut (*ctx.sock_addr).user_ip6, replacement);
             (*ctx.sock_addr).user_port = port.raw() as u32;
         }
     }
@@ -62,13 +65,14 @@ impl SockAddr for Inet6 {
 
 #[inline(always)]
 fn port(ctx: &SockAddrContext) -> Be16 {
-    // SAFETY: readable for this program type; the port is the low half, in network order.
+    // SAFETY: this program type may read these bytes of its context; the port is the low half, in
+    // network order.
     Be16::from_raw(unsafe { (*ctx.sock_addr).user_port } as u16)
 }
 
 #[inline(always)]
 fn address(ctx: &SockAddrContext) -> Ip6 {
-    // SAFETY: readable for this program type, word by word.
+    // SAFETY: this program type may read these bytes of its context, word by word.
     let [a, b, c, d] = unsafe { (*ctx.sock_addr).user_ip6 };
     Ip6 { high: a as u64 | (b as u64) << 32, low: c as u64 | (d as u64) << 32 }
 }
@@ -85,18 +89,21 @@ fn overlay_prefix() -> Ip6 {
     UPLINK.get(0).map_or(Ip6 { high: 0, low: 0 }, |uplink| uplink.ipv6_prefix)
 }
 
+/// Runs when an IPv6 socket connects.
 #[cgroup_sock_addr(connect6)]
 pub fn connect6(ctx: SockAddrContext) -> i32 {
     if mesh::connect::applies(&ctx) { mesh::connect::on_connect::<Inet6>(&ctx) } else { on_connect::<Inet6>(&ctx) }
 }
 
+/// Runs when an IPv6 UDP socket sends to an explicit address.
 #[cgroup_sock_addr(sendmsg6)]
 pub fn sendmsg6(ctx: SockAddrContext) -> i32 {
     set_node_source(&ctx);
     on_sendmsg::<Inet6>(&ctx)
 }
 
-/// As for IPv4, and towards other nodes' allocations as well: they know the node's own instances by the same address.
+/// Sets the source address of datagrams from the node's own instances to allocations, as for IPv4.
+/// Here that includes other nodes' allocations, which know the instances by the same address.
 #[inline(always)]
 fn set_node_source(ctx: &SockAddrContext) {
     // SAFETY: the field is readable for this program type, word by word.
@@ -114,6 +121,8 @@ fn set_node_source(ctx: &SockAddrContext) {
     }
 }
 
+/// Writes an IPv6 address to the context.
+///
 /// # Safety
 /// `words` is a field of the program's context, which is written word by word.
 #[inline(always)]
@@ -127,12 +136,14 @@ unsafe fn put_words(words: *mut [u32; 4], address: Ip6) {
     }
 }
 
+/// Runs when an IPv6 UDP socket asks for the sender of a datagram.
 #[cgroup_sock_addr(recvmsg6)]
 pub fn recvmsg6(ctx: SockAddrContext) -> i32 {
     on_recvmsg::<Inet6>(&ctx);
     ALLOW
 }
 
+/// Runs when an IPv6 socket asks for its peer.
 #[cgroup_sock_addr(getpeername6)]
 pub fn getpeername6(ctx: SockAddrContext) -> i32 {
     on_getpeername::<Inet6>(&ctx);

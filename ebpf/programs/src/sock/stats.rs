@@ -1,22 +1,22 @@
-//! Counts the traffic of socket-LB TCP connections, and which of them were aborted. Their packets need no translation,
-//! so no other program counts them for their backend. Also passes the events of connections on to [`traffic`] and [`mesh`].
+//! Counts the traffic of socket-LB TCP connections, and which of them were aborted. Their packets
+//! need no translation, so no other program counts them for their backend. Also passes the events
+//! of connections on to [`traffic`] and [`mesh`].
 //!
-//! The kernel calls the program for every connection on the machine. Only translated ones, and those that
-//! [`traffic`] counts, enable the callback for state changes.
+//! The kernel calls the program for every connection on the machine. Only translated ones, and
+//! those that [`traffic`] counts, enable the callback for state changes.
 
 use crate::{
     shared::{
-        edges,
         ip::{self, AF_INET},
         maps::{BACKENDS, PEERS},
-        metrics,
+        telemetry::{edges, metrics},
     },
     sock::{
         mesh::{self, handshakes},
         traffic,
     },
 };
-use abi::{BACKEND_NONE, Backend, BackendCounters, Be16, Be32, Peers, mesh::ROLE_STEERED};
+use abi::{BACKEND_NONE, Backend, BackendCounters, Be16, Be32, Peers, mesh::ROLE_REDIRECTED};
 use aya_ebpf::{
     bindings::{
         BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB, BPF_SOCK_OPS_STATE_CB,
@@ -32,15 +32,19 @@ use core::ptr::null_mut;
 /// Leaves the operation's result to the kernel's defaults, or to other programs.
 const USE_DEFAULTS: u32 = 1;
 
+/// Follows a TCP socket through its life. The kernel calls the program with one operation for each
+/// event.
 #[sock_ops]
 pub fn socket_stats(ctx: SockOpsContext) -> u32 {
     match ctx.op() {
+        // The socket is about to send its SYN.
         BPF_SOCK_OPS_TCP_CONNECT_CB => {
-            let is_meshed = mesh::is_enabled() && handshakes::on_connect(ctx.ops, socket(&ctx));
-            if is_meshed || peers(&ctx).is_some() || traffic::is_counted(socket(&ctx)) {
+            let has_handshake = mesh::is_enabled() && handshakes::on_connect(ctx.ops, socket(&ctx));
+            if has_handshake || peers(&ctx).is_some() || traffic::is_counted(socket(&ctx)) {
                 watch_state(&ctx);
             }
         }
+        // An incoming connection has completed its handshake.
         BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB => {
             if mesh::is_enabled() {
                 handshakes::on_accepted(ctx.ops, socket(&ctx));
@@ -49,14 +53,18 @@ pub fn socket_stats(ctx: SockOpsContext) -> u32 {
                 watch_state(&ctx);
             }
         }
+        // An outgoing connection has completed its handshake.
         BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB if edges::is_enabled() => {
-            // SAFETY: readable for this program type. The kernel keeps it in eighths.
-            traffic::on_established(socket(&ctx), unsafe { (&raw const (*ctx.ops).srtt_us).read_volatile() } >> 3);
+            let socket = socket(&ctx);
+            // SAFETY: the field is readable for this program type.
+            let rtt_eighths_us = unsafe { (&raw const (*ctx.ops).srtt_us).read_volatile() };
+            traffic::on_established(socket, rtt_eighths_us >> 3);
         }
+        // A socket for which `watch_state` was called has closed.
         BPF_SOCK_OPS_STATE_CB if ctx.arg(1) == BPF_TCP_CLOSE => {
             count_ended(&ctx);
             if mesh::is_enabled() {
-                count_steered(&ctx);
+                count_redirected(&ctx);
                 handshakes::on_closed(ctx.ops, socket(&ctx));
             }
             traffic::on_closed(socket(&ctx), state_before(&ctx), payload(&ctx));
@@ -66,6 +74,7 @@ pub fn socket_stats(ctx: SockOpsContext) -> u32 {
     USE_DEFAULTS
 }
 
+/// Asks the kernel to call the program whenever this socket changes its state.
 #[inline(always)]
 fn watch_state(ctx: &SockOpsContext) {
     // Other programs may have set other flags.
@@ -74,7 +83,7 @@ fn watch_state(ctx: &SockOpsContext) {
 
 #[inline(always)]
 fn socket(ctx: &SockOpsContext) -> *mut bpf_sock {
-    // SAFETY: readable for this program type.
+    // SAFETY: this program type may read these bytes of its context.
     unsafe { (&raw const (*ctx.ops).__bindgen_anon_2.sk).read_volatile() }
 }
 
@@ -87,29 +96,33 @@ fn payload(ctx: &SockOpsContext) -> [u64; 2] {
     }
 }
 
+/// The TCP state that the socket is leaving.
 #[inline(always)]
 fn state_before(ctx: &SockOpsContext) -> u32 {
-    // SAFETY: readable for this program type. Read alone, so that the load is not merged with that of the new state.
+    // SAFETY: this program type may read these bytes of its context. Read alone, so that the load
+    // is not merged with that of the new state.
     unsafe { (&raw const (*ctx.ops).__bindgen_anon_1.args[0]).read_volatile() }
 }
 
+/// Counts a closed connection for the backend that socket load balancing chose for it.
 #[inline(always)]
 fn count_ended(ctx: &SockOpsContext) {
     let Some(id) = peers(ctx).map(Peers::backend_id) else { return };
-    let (names, port) = remote(ctx);
-    // The id may be another backend's by now, and the socket may have dialled something else since.
+    let (addresses, port) = remote(ctx);
+    // The id may be another backend's by now, and the socket may have connected to something else
+    // since.
     if let Some(backend) = BACKENDS.get(id)
-        && names.iter().any(|addr| backend.is_at(*addr, port))
+        && addresses.iter().any(|addr| backend.is_at(*addr, port))
     {
         count_for(ctx, id, backend);
     }
 }
 
-/// As [`count_ended`], for a connection that went through the mesh process.
+/// As [`count_ended`], for a connection that went through the mesh proxy.
 #[inline(always)]
-fn count_steered(ctx: &SockOpsContext) {
+fn count_redirected(ctx: &SockOpsContext) {
     if let Some(state) = mesh::state(socket(ctx))
-        && state.role == ROLE_STEERED
+        && state.role == ROLE_REDIRECTED
         && state.backend_id != BACKEND_NONE
         && let Some(backend) = BACKENDS.get(state.backend_id)
         && backend.is_at(state.backend, state.backend_port)
@@ -118,18 +131,21 @@ fn count_steered(ctx: &SockOpsContext) {
     }
 }
 
+/// Adds the kernel's statistics of the connection to the backend's counters.
 #[inline(always)]
 fn count_for(ctx: &SockOpsContext, id: u32, backend: &Backend) {
-    // SAFETY: both fields are readable for this program type.
-    let (segments, acked) = unsafe { ((*ctx.ops).segs_out, (*ctx.ops).bytes_acked) };
+    // SAFETY: the field is readable for this program type.
+    let segments = unsafe { (*ctx.ops).segs_out };
+    // SAFETY: as above.
+    let acked = unsafe { (*ctx.ops).bytes_acked };
     metrics::add_all(id, &BackendCounters::of_connection(segments, acked));
     if was_aborted(ctx) {
         metrics::backend_reset(backend.addr, backend.port);
     }
 }
 
-/// Whether the connection ended without an orderly close: it was refused or reset, or timed out. The kernel does not
-/// say which end has reset it.
+/// Whether the connection ended without an orderly close: it was refused or reset, or timed out.
+/// The kernel does not say which end has reset it.
 #[inline(always)]
 fn was_aborted(ctx: &SockOpsContext) -> bool {
     let before = state_before(ctx);
@@ -139,7 +155,8 @@ fn was_aborted(ctx: &SockOpsContext) -> bool {
 /// The storage of a socket that was translated to a backend.
 #[inline(always)]
 fn peers(ctx: &SockOpsContext) -> Option<&Peers> {
-    // SAFETY: the socket, if there is one, lives as long as the call; the storage is the socket's own.
+    // SAFETY: the socket, if there is one, lives as long as the call; the storage is the socket's
+    // own.
     unsafe {
         let socket = socket(ctx);
         if socket.is_null() {
@@ -153,14 +170,14 @@ fn peers(ctx: &SockOpsContext) -> Option<&Peers> {
 #[inline(always)]
 fn remote(ctx: &SockOpsContext) -> ([Be32; 2], Be16) {
     let ops: *const bpf_sock_ops = ctx.ops;
-    // SAFETY: readable for this program type, each at its own offset, so no load may be merged with another. The port
-    // is the upper half, in network order.
+    // SAFETY: this program type may read these bytes of its context, each at its own offset, so no
+    // load may be merged with another. The port is the upper half, in network order.
     let (v4, v6, port) = unsafe {
         let v6 = &raw const (*ops).remote_ip6;
         let word = |at: usize| (&raw const (*v6)[at]).read_volatile();
         ((&raw const (*ops).remote_ip4).read_volatile(), [word(0), word(1), word(2), word(3)], (*ops).remote_port)
     };
     let is_ipv4 = ctx.family() == AF_INET as u32;
-    let names = if is_ipv4 { [Be32::from_raw(v4); 2] } else { ip::from_words(v6).ipv4_keys() };
-    (names, Be16::from_raw((port >> 16) as u16))
+    let addresses = if is_ipv4 { [Be32::from_raw(v4); 2] } else { ip::from_words(v6).ipv4_keys() };
+    (addresses, Be16::from_raw((port >> 16) as u16))
 }

@@ -1,8 +1,8 @@
-//! Sends "packet too big" to an allocation or the node's own stack, for path MTU discovery. The MTU is in the tail call
-//! state.
+//! Sends "packet too big" to an allocation or the node's own stack, for path MTU discovery. The MTU
+//! is in the tail call state.
 
 use crate::{
-    shared::{admission::tail_call_state, ip::launder_offset, lookup, metrics},
+    shared::{admission::tail_call_state, ip::launder_offset, lookup, telemetry::metrics},
     tc::{self, Skb},
 };
 use abi::{Reason, Uplink};
@@ -18,24 +18,29 @@ use packet::{
     set_macs,
 };
 
-/// Errors quote a whole TCP header: the kernel does not shorten a packet beyond a checksum that it has yet to complete.
+/// How much of the packet an error quotes. That includes a whole TCP header, because the kernel
+/// does not shorten a packet beyond a checksum that it has yet to complete.
 const QUOTE: usize = IPV4 + TCP;
 const QUOTE_IPV6: usize = IPV6 + TCP;
 /// Length of IPv6's fragment header.
 const FRAGMENT_HEADER: usize = 8;
 
+/// Turns the packet into an ICMP error, as if a router had sent it.
 #[classifier]
 pub fn tc_icmp_error(ctx: TcContext) -> i32 {
     tc::verdict(try_tc_icmp_error(&ctx))
 }
 
-/// Turns the packet into an ICMP error, as if a router had sent it.
 #[inline(always)]
 fn try_tc_icmp_error(ctx: &TcContext) -> Result<i32, Reason> {
     let Some(uplink) = lookup::uplink() else { return Ok(TC_ACT_UNSPEC) };
-    let (mut skb, mtu) = (Skb { ctx }, tail_call_state()?.mtu);
-    let (Some(receiver), Some(sender)) = (skb.get::<6>(0), skb.get::<6>(6)) else { return Err(Reason::Truncated) };
-    match Ipv4::read(&skb, L3) {
+    let mut skb = Skb { ctx };
+    let mtu = tail_call_state()?.mtu;
+    // Save both MAC addresses, which the error's headers overwrite.
+    let receiver = skb.get::<6>(0);
+    let sender = skb.get::<6>(6);
+    let (Some(receiver), Some(sender)) = (receiver, sender) else { return Err(Reason::Truncated) };
+    let written = match Ipv4::read(&skb, L3) {
         Ok(ip) => {
             make_room(ctx, QUOTE, icmp::ERROR_HEADROOM)?;
             icmp::make_error_quoting::<QUOTE, _>(&mut skb, &ip, IcmpError::too_big(mtu as u16))
@@ -45,18 +50,20 @@ fn try_tc_icmp_error(ctx: &TcContext) -> Result<i32, Reason> {
             make_room(ctx, QUOTE_IPV6, ipv6::ERROR_HEADROOM)?;
             ipv6::make_error_quoting::<QUOTE_IPV6, _>(&mut skb, &ip, ipv6::Error::TooBig(mtu))
         }
-    }
-    .ok_or(Reason::AdjustRoomFailed)?;
+    };
+    written.ok_or(Reason::AdjustRoomFailed)?;
     metrics::reason(Reason::IcmpTooBigSent);
     send(ctx, [sender, receiver], uplink).ok_or(Reason::AdjustRoomFailed)
 }
 
-/// Moves the transport's first bytes right behind the IPv6 header, where the sender's kernel looks for them.
+/// Moves the transport's first bytes right behind the IPv6 header, where the sender's kernel looks
+/// for them.
 #[inline(always)]
 fn without_extensions(skb: &mut Skb<'_>) -> Result<Ipv6, Reason> {
     let header = Ipv6::read(skb, L3).map_err(|_| Reason::Truncated)?;
     let ip = match header.parse_first_transport(skb, L3).and_then(launder_offset) {
         Ok((ip, _)) => ip,
+        // The first fragment of another protocol than TCP and UDP.
         Err(Skip::Transport) if FragmentHeader::parse(skb, L3, &header).is_some() => {
             let [proto] = skb.get::<1>(L3 + IPV6).ok_or(Reason::Truncated)?;
             Ipv6 { proto, transport_at: (IPV6 + FRAGMENT_HEADER) as u16, ..header }
@@ -69,8 +76,9 @@ fn without_extensions(skb: &mut Skb<'_>) -> Result<Ipv6, Reason> {
     Ok(ip)
 }
 
-/// Truncates the packet to the bytes to quote, and makes room for the error's headers in front of them. In this order:
-/// it must never be longer than the interface allows, not even for a moment.
+/// Truncates the packet to the bytes to quote, and makes room for the error's headers in front of
+/// them. The order matters: the packet must never be longer than the interface allows, not even for
+/// a moment.
 #[inline(always)]
 fn make_room(ctx: &TcContext, quote: usize, headers: usize) -> Result<(), Reason> {
     tc::resize(ctx, L3 + quote).map_err(|_| Reason::TooBig)?;
@@ -79,11 +87,12 @@ fn make_room(ctx: &TcContext, quote: usize, headers: usize) -> Result<(), Reason
     Ok(())
 }
 
-/// Sends the error back through the veth that the packet came in by. If the packet was on its way out of the node's own
-/// stack, the error arrives through the uplink.
+/// Sends the error back through the veth that the packet came in by. If the packet was on its way
+/// out of the node's own stack, the error arrives through the uplink.
 #[inline(always)]
 fn send(ctx: &TcContext, [to, from]: [[u8; 6]; 2], uplink: &Uplink) -> Option<i32> {
-    if tc::hook(ctx).1 == BPF_F_INGRESS as u64 {
+    let (_, redirect_flags) = tc::hook(ctx);
+    if redirect_flags == BPF_F_INGRESS as u64 {
         set_macs(&mut Skb { ctx }, to, from).map(|()| tc::reflect(ctx))
     } else {
         set_macs(&mut Skb { ctx }, uplink.mac, uplink.mac).map(|()| tc::to_uplink_ingress(uplink))

@@ -1,4 +1,5 @@
-//! ICMP and fragments from an allocation or the node's own stack.
+//! ICMP and IPv4 fragments from an allocation or the node's own stack. Those that belong to a
+//! balanced flow are translated like its other packets.
 
 use crate::{
     shared::{
@@ -26,6 +27,7 @@ use packet::{
     rewrite_addrs, swap_macs,
 };
 
+/// Handles packets without ports, first fragments, and replies that are too long for their tunnel.
 #[classifier]
 pub fn tc_icmp_frag(ctx: TcContext) -> i32 {
     tc::verdict(try_tc_icmp_frag(&ctx))
@@ -46,14 +48,16 @@ fn try_tc_icmp_frag(ctx: &TcContext) -> Result<i32, Reason> {
     if action != UNHANDLED {
         return Ok(action);
     }
+
+    // The packet belongs to no service, so it is ordinary traffic of the overlay.
     match Ipv4::parse_any(&skb, L3) {
         Ok(ip) => on_other(ctx, &ip, uplink),
         Err(_) => Ok(TC_ACT_UNSPEC),
     }
 }
 
-/// "Not handled here". A plain number instead of an `Option`, of which the compiler would make copies that the verifier
-/// rejects.
+/// The action of a packet that belongs to no service. It is a plain number instead of an `Option`,
+/// of which the compiler would make copies that the verifier rejects.
 const UNHANDLED: i32 = i32::MIN;
 
 #[inline(always)]
@@ -65,8 +69,8 @@ fn on_icmp(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reason> {
     }
 }
 
-/// Answers an echo request of an allocation or the node to a virtual address. The node's own requests are about to
-/// leave by the uplink, so the answer comes in there.
+/// Answers an echo request from an allocation or the node to a VIP. The node's own requests are
+/// about to leave by the uplink, so their answer comes in there.
 #[inline(always)]
 fn on_echo(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reason> {
     if !lookup::answers_echoes(ip.dst, VIP_ONLY_IPV6) {
@@ -77,8 +81,8 @@ fn on_echo(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reason> {
     Ok(if tc::ifindex(ctx) == uplink.ifindex { tc::to_uplink_ingress(uplink) } else { tc::reflect(ctx) })
 }
 
-/// Forwards a backend's ICMP error about a client's packet, rewritten to quote that packet as the client sent
-/// it.
+/// Forwards a backend's ICMP error about a client's packet, rewritten to quote that packet as the
+/// client sent it.
 #[inline(always)]
 fn on_error(ctx: &TcContext, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) -> Result<i32, Reason> {
     let key = FlowKey {
@@ -95,37 +99,47 @@ fn on_error(ctx: &TcContext, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) -> Res
         tc::check_source(ctx, quoted.dst, uplink)?;
     }
     check_ttl(ip)?;
-    // An allocation that is its own backend sees the service's address as its client.
-    let client = if quoted.src == flow.dialled() { quoted.dst } else { quoted.src };
-    let sent =
-        Rewrite { src: client, dst: flow.dialled(), src_port: flow.original_port(), dst_port: flow.dialled_port() };
-    let ends = ErrorRewrite { src: flow.dialled(), dst: client, quoted: sent };
-    let refused = is_port_unreachable(&Skb { ctx }, L3);
-    rewrite_error(&mut Skb { ctx }, L3, ip, quoted, &ends).ok_or(Reason::Truncated)?;
-    if refused && (flow.entry().is_zero() || flow.entry() == uplink.addr) {
-        let Rewrite { src, dst, src_port, dst_port } = sent;
+
+    // Translate the error and its quote. An allocation that is its own backend sees the service's
+    // address as its client.
+    let client = if quoted.src == flow.original_dst() { quoted.dst } else { quoted.src };
+    let new_quote = Rewrite {
+        src: client,
+        dst: flow.original_dst(),
+        src_port: flow.original_src_port(),
+        dst_port: flow.original_dst_port(),
+    };
+    let translated = ErrorRewrite { src: flow.original_dst(), dst: client, quoted: new_quote };
+    let is_unreachable = is_port_unreachable(&Skb { ctx }, L3);
+    rewrite_error(&mut Skb { ctx }, L3, ip, quoted, &translated).ok_or(Reason::Truncated)?;
+    // "Port unreachable" means that the backend has stopped. If this node selected it, the UDP flow
+    // must select another.
+    if is_unreachable && (flow.entry().is_zero() || flow.entry() == uplink.addr) {
+        let Rewrite { src, dst, src_port, dst_port } = new_quote;
         on_port_unreachable(&Quoted { src, dst, src_port, dst_port, proto: quoted.proto });
     }
-    let back = ReturnPath { entry: flow.return_node(), hash: tc::hash_of(ip, &flow), from: Target::default() };
-    send_reply(ctx, ip, &back, uplink)
+    let path = ReturnPath { entry: flow.return_node(), hash: tc::hash_of(ip, &flow), from: Target::default() };
+    send_reply(ctx, ip, &path, uplink)
 }
 
-/// Forwards the first fragment of a backend's reply, and remembers where it went for the fragments without
-/// ports.
+/// Forwards the first fragment of a backend's reply, and remembers where it went for the fragments
+/// without ports.
 #[inline(always)]
 fn on_first(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reason> {
     let skb = Skb { ctx };
     let Ok(l4) = Transport::parse(&skb, L3, ip) else { return Ok(UNHANDLED) };
-    let from_node = tc::sender(ip, uplink) == uplink.addr;
-    let Some(flow) = flow_table::lookup_reply(from_node, tc::key_of_reply(ip, &l4, uplink), &l4)? else {
-        // The node's own sockets were connected to a backend already.
-        let needs_backend = !from_node && is_for_service(ip, &l4);
+    let is_from_host = tc::sender(ip, uplink) == uplink.addr;
+    let Some(flow) = flow_table::lookup_reply(is_from_host, tc::key_of_reply(ip, &l4, uplink), &l4)? else {
+        // This is no reply, but it may be for a service. The node's own sockets were connected to a
+        // backend already.
+        let needs_backend = !is_from_host && is_for_service(ip, &l4);
         return if needs_backend { tc::tail_call(ctx, programs::TC_SERVICE) } else { Ok(UNHANDLED) };
     };
     let key = fragment_key(&skb, ip).ok_or(Reason::Truncated)?;
-    // Hidden from the compiler: if it knew that this is zero, it would join the check with later ones.
+    // Hide the value from the compiler: if it knew that this is zero, it would join the check with
+    // later ones.
     let entry = black_box(flow.return_node());
-    let destination = Fragment { dialled: flow.dialled(), entry, ..Fragment::default() };
+    let destination = Fragment { original_dst: flow.original_dst(), entry, ..Fragment::default() };
     let _ = FRAGMENTS.insert(key, destination, BPF_ANY as u64);
     if pmtu::is_exceeded_by_reply(ctx, ip.total_len as u32, entry, uplink) {
         return pmtu::fragment(ctx, mtu::to_entry(entry, uplink));
@@ -133,13 +147,16 @@ fn on_first(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reason> 
     veth::on_reply(ctx, ip, &l4, &flow, uplink)
 }
 
+/// Sends a later fragment to where the first fragment of its datagram went.
 #[inline(always)]
 fn on_later(ctx: &TcContext, uplink: &Uplink) -> Result<i32, Reason> {
     let mut skb = Skb { ctx };
     let ip = Ipv4::parse_any(&skb, L3).map_err(|_| Reason::Truncated)?;
     let key = fragment_key(&skb, &ip).ok_or(Reason::Truncated)?;
-    // SAFETY: copied at once; if the IP id was reused, the receiver's reassembly rejects the fragment.
+    // SAFETY: the value is copied at once; if the IP id was reused, the receiver's reassembly
+    // rejects the fragment.
     let Some(first) = unsafe { FRAGMENTS.get(key) }.copied() else { return Ok(UNHANDLED) };
+    // An entry with a backend is for a client's datagram, and one without for a backend's reply.
     if first.backend != abi::BACKEND_NONE {
         return service::on_later_fragment(ctx, &ip, first.backend, uplink);
     }
@@ -147,9 +164,11 @@ fn on_later(ctx: &TcContext, uplink: &Uplink) -> Result<i32, Reason> {
     if pmtu::is_exceeded_by_reply(ctx, ip.total_len as u32, first.entry, uplink) {
         return pmtu::fragment(ctx, mtu::to_entry(first.entry, uplink));
     }
-    rewrite_addrs(&mut skb, L3, &ip, first.dialled, ip.dst).ok_or(Reason::Truncated)?;
-    let hash = FlowHash::of(ip.dst, Be16::new(key.id as u16), first.dialled, Be16::default());
+    rewrite_addrs(&mut skb, L3, &ip, first.original_dst, ip.dst).ok_or(Reason::Truncated)?;
+    // The datagram's id replaces the ports that the fragment lacks.
+    let hash = FlowHash::of(ip.dst, Be16::new(key.id as u16), first.original_dst, Be16::default());
     send_reply(ctx, &ip, &ReturnPath { entry: first.entry, hash, from: Target::default() }, uplink)
 }
 
+// The bytes that `try_tc_icmp_frag` pulls must also cover the headers of a first fragment.
 const _: () = assert!(ERROR_LEN >= ETHERNET + IPV4 + packet::TCP);

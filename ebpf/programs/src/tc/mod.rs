@@ -1,5 +1,5 @@
-//! TC programs: packets that leave an allocation or the node's own stack. This file has their helpers: packet access,
-//! tail calls, reverse NAT of replies, and encapsulation for other nodes.
+//! TC programs: packets that leave an allocation or the node's own stack. `TC_ACT_UNSPEC` lets a
+//! packet go on, to other tools' programs and then to the stack.
 //!
 //! ```text
 //! tc_veth      packets from an allocation
@@ -9,6 +9,9 @@
 //! tc_uplink    packets from the node's own stack (tc_icmp_error, tc_v6_uplink)
 //! tc_wireguard_*    frames on their way to and from the WireGuard device
 //! ```
+//!
+//! This file has what the programs share: the verdict and tail calls, access to the packet ([`Skb`]),
+//! reverse NAT of replies, the check of source addresses, and the tunnel ([`encapsulate`]).
 
 mod dns;
 mod drop_all;
@@ -18,7 +21,7 @@ mod icmp_frag;
 mod ip_options;
 mod ipv6;
 pub mod offload;
-pub mod pmtu;
+mod pmtu;
 mod service;
 mod snat;
 mod uplink;
@@ -29,7 +32,7 @@ use crate::shared::{
     flow_table::FlowEntry,
     lookup::{self, endpoint},
     maps::{BLOCKS, NODES, TC_PROGRAMS},
-    metrics,
+    telemetry::metrics,
 };
 use abi::{Be16, Be32, Endpoint, FlowKey, NODE_SELF, Node, Reason, UPLINK_INTENTIONS, UPLINK_VLANS, Uplink, block_of};
 use aya_ebpf::{
@@ -46,20 +49,24 @@ use packet::{
     Transport, checksum_at, decrement_ttl, find_mss, set_destination, set_macs, set_source,
 };
 
+/// The mode of `bpf_skb_adjust_room` that adds or removes bytes right behind the Ethernet header.
 pub const ADJ_ROOM_MAC: u32 = 1;
 /// Position of the inner link header's length in the flags of `bpf_skb_adjust_room`.
 const ENCAP_L2_SHIFT: u32 = 56;
+/// How much of an IPv4 frame has to be in linear memory.
 pub const HEADERS: usize = ETHERNET + IPV4 + TCP;
 /// Length of a TCP header with all options that it can have.
 const TCP_MAX: usize = 60;
+/// Offset of the ports behind an IPv4 header without options.
 const PORTS: usize = L3 + IPV4;
 /// Offset of the destination port behind an IPv4 header without options.
 pub const DESTINATION_PORT: usize = PORTS + 2;
-/// The mark of frames that this node's programs have put into a tunnel, on their way to the uplink's program. Packets
-/// lose marks when they leave a network namespace, and processes of the node need CAP_NET_ADMIN to set one.
+/// The mark of frames that this node's programs have put into a tunnel, on their way to the
+/// uplink's program. Packets lose marks when they leave a network namespace, and processes of the
+/// node need CAP_NET_ADMIN to set one.
 pub const TUNNELLED: u32 = 0x6d65_7368;
 
-/// The final TC action. A packet with a [`Reason`] is counted.
+/// The final TC action. A packet with a [`Reason`] is counted and dropped.
 #[inline(always)]
 pub fn verdict(action: Result<i32, Reason>) -> i32 {
     match action {
@@ -78,8 +85,8 @@ pub fn tail_call(ctx: &TcContext, program: u32) -> Result<i32, Reason> {
     Err(Reason::ProgramMissing)
 }
 
-/// Tail-calls a program for another kind of packet. Returns only if that is not loaded; the packet then goes
-/// to the network stack.
+/// Tail-calls a program for another kind of packet. Returns only if that is not loaded; the packet
+/// then goes to the network stack.
 #[inline(always)]
 pub fn tail_call_or_pass(ctx: &TcContext, program: u32) -> i32 {
     // SAFETY: nothing here needs to be dropped; it returns only when there is no such program.
@@ -87,7 +94,8 @@ pub fn tail_call_or_pass(ctx: &TcContext, program: u32) -> i32 {
     TC_ACT_UNSPEC
 }
 
-/// Makes the first `len` bytes directly readable, or the whole packet if it is shorter.
+/// Moves the first `len` bytes into linear memory, or the whole packet if it is shorter. Only
+/// linear memory can be accessed directly.
 #[inline(always)]
 pub fn pull(ctx: &TcContext, len: usize) {
     if ctx.data() + len > ctx.data_end() {
@@ -95,8 +103,8 @@ pub fn pull(ctx: &TcContext, len: usize) {
     }
 }
 
-/// The backend that sent this packet. The node's own instances reply to other nodes' allocations from the node's
-/// overlay address, if they let the kernel choose the source.
+/// The backend that sent this packet. The node's own instances reply to other nodes' allocations
+/// from the node's overlay address, if they let the kernel choose the source.
 #[inline(always)]
 pub fn sender(ip: &Ipv4, uplink: &Uplink) -> Be32 {
     if ip.src == uplink.overlay_addr { uplink.addr } else { ip.src }
@@ -115,16 +123,16 @@ pub fn key_of_reply(ip: &Ipv4, l4: &Transport, uplink: &Uplink) -> FlowKey {
     }
 }
 
-/// Rewrites a reply to come from the dialled address and port, and to go to the client's own port.
+/// Rewrites a reply to come from the original destination, and to go to the client's own port.
 #[inline(always)]
 pub fn reverse_nat(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &FlowEntry) -> Result<(), Reason> {
-    let change = Checksum::unchanged().replace32(ip.src, flow.dialled());
+    let change = Checksum::unchanged().replace32(ip.src, flow.original_dst());
     reverse_nat_ports(ctx, PORTS, l4, flow, change)?;
-    set_source(&mut Skb { ctx }, L3, ip, flow.dialled()).ok_or(Reason::AdjustRoomFailed)
+    set_source(&mut Skb { ctx }, L3, ip, flow.original_dst()).ok_or(Reason::AdjustRoomFailed)
 }
 
-/// Rewrites the ports of a reply, and updates the transport's checksum for both these and the given change of
-/// addresses.
+/// Rewrites the ports of a reply whose transport header is at `at`. Updates the transport's
+/// checksum both for the ports and for the change of addresses that `addresses` describes.
 #[inline(always)]
 pub fn reverse_nat_ports(
     ctx: &TcContext,
@@ -134,25 +142,28 @@ pub fn reverse_nat_ports(
     addresses: Checksum,
 ) -> Result<(), Reason> {
     let ports = l4.src_port.raw() as u32 | (l4.dst_port.raw() as u32) << 16;
-    let restored = flow.dialled_port().raw() as u32 | (flow.original_port().raw() as u32) << 16;
+    let restored = flow.original_dst_port().raw() as u32 | (flow.original_src_port().raw() as u32) << 16;
     let sum_at = at + checksum_at(l4);
+    // The lowest bits of the helper's flags are the size of the replaced field: both ports, in four
+    // bytes.
     update_pseudo_header(ctx, sum_at, l4, addresses)
-        .and_then(|()| ctx.l4_csum_replace(sum_at, ports as u64, restored as u64, mangled(l4) | 4))
+        .and_then(|()| ctx.l4_csum_replace(sum_at, ports as u64, restored as u64, udp_checksum_flags(l4) | 4))
         .map_err(|_| Reason::AdjustRoomFailed)?;
     Skb { ctx }.put(at, restored.to_ne_bytes()).ok_or(Reason::AdjustRoomFailed)
 }
 
-/// Updates a transport's checksum after a change of addresses. Done by a kernel helper, which knows whether
-/// the checksum is complete: packets from allocations and from this node may hold only a partial one, which
-/// the card finishes.
+/// Updates a transport's checksum after a change of addresses. A kernel helper does that, because
+/// only the kernel knows whether the checksum is complete: packets from allocations and from this
+/// node may hold a partial one, which the card finishes.
 #[inline(always)]
 fn update_pseudo_header(ctx: &TcContext, sum_at: usize, l4: &Transport, addresses: Checksum) -> Result<(), i64> {
-    ctx.l4_csum_replace(sum_at, 0, addresses.sum() as u64, BPF_F_PSEUDO_HDR as u64 | mangled(l4))
+    ctx.l4_csum_replace(sum_at, 0, addresses.sum() as u64, BPF_F_PSEUDO_HDR as u64 | udp_checksum_flags(l4))
 }
 
-/// Flags for UDP checksums: one that is absent stays absent, and a result of zero is written as all ones.
+/// Flags for UDP checksums: one that is absent stays absent, and a result of zero is written as all
+/// ones.
 #[inline(always)]
-fn mangled(l4: &Transport) -> u64 {
+fn udp_checksum_flags(l4: &Transport) -> u64 {
     if l4.is_tcp() { 0 } else { BPF_F_MARK_MANGLED_0 as u64 }
 }
 
@@ -181,25 +192,27 @@ pub fn to_endpoint(ctx: &TcContext, endpoint: &Endpoint) -> Result<i32, Reason> 
 /// The interface that the packet came in by or leaves by.
 #[inline(always)]
 pub fn ifindex(ctx: &TcContext) -> u32 {
-    // SAFETY: the context is the one the program was called with. A separate load: merged with another field's, the
-    // address would be computed, which the verifier rejects.
+    // The read is volatile so that it stays a separate load. If it were merged with another
+    // field's, its address would be computed, which the verifier rejects.
+    // SAFETY: the context is the one the program was called with.
     unsafe { (&raw const (*ctx.skb.skb).ifindex).read_volatile() }
 }
 
-/// The interface that the packet came in by. Zero: the node's own stack has sent it.
+/// The interface that the packet came in by, or zero if the node's own stack has sent it.
 #[inline(always)]
 pub fn ingress_ifindex(ctx: &TcContext) -> u32 {
     // SAFETY: as in [`ifindex`].
     unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() }
 }
 
-/// The hook that the packet is at, as the interface and flags of a redirect. A packet redirected there runs through the
-/// first program again.
+/// The hook that the packet is at, as the interface and flags of a redirect. A packet redirected
+/// there runs through the first program again.
 #[inline(always)]
 pub fn hook(ctx: &TcContext) -> (u32, u64) {
-    let at = ifindex(ctx);
-    // On egress, the stack's own packets have no ingress interface, and forwarded ones have a different one.
-    (at, if ingress_ifindex(ctx) == at { BPF_F_INGRESS as u64 } else { 0 })
+    let interface = ifindex(ctx);
+    // On egress, the stack's own packets have no ingress interface, and forwarded ones have a
+    // different one.
+    (interface, if ingress_ifindex(ctx) == interface { BPF_F_INGRESS as u64 } else { 0 })
 }
 
 /// Sends the packet back out of the interface that it came in by.
@@ -216,25 +229,27 @@ pub fn to_uplink_ingress(uplink: &Uplink) -> i32 {
     unsafe { bpf_redirect(uplink.ifindex, BPF_F_INGRESS as u64) as i32 }
 }
 
-/// Drops packets from an allocation that carry another allocation's or a node's source address. Packets from
-/// [`Uplink::host_veth_peer`] may have any. While intentions protect a port, external source addresses are dropped too,
-/// because intentions do not apply to external clients.
+/// Drops packets from an allocation that carry another allocation's or a node's source address.
+/// Packets from [`Uplink::host_veth_peer`] may have any. While intentions protect a port, external
+/// source addresses are dropped too, because intentions do not apply to external clients.
 #[inline(always)]
 pub fn check_source(ctx: &TcContext, src: Be32, uplink: &Uplink) -> Result<(), Reason> {
-    let by = ifindex(ctx);
+    let interface = ifindex(ctx);
+    // The usual case: the address belongs to the allocation at this veth.
     if uplink.host_veth_peer == 0
-        || uplink.host_veth_peer == by
-        || endpoint(src).is_some_and(|sender| sender.ifindex == by)
+        || uplink.host_veth_peer == interface
+        || endpoint(src).is_some_and(|sender| sender.ifindex == interface)
     {
         return Ok(());
     }
-    // An allocation that was only just created has an address from the node's own block, but is no endpoint yet.
+    // Otherwise the address must be nobody else's. An allocation that was only just created has an
+    // address from the node's own block, but is no endpoint yet.
     let is_taken = src == uplink.addr
         || src == uplink.overlay_addr
         || lookup::node(src).is_some()
         || endpoint(src).is_some()
-        // SAFETY: copied at once.
-        || unsafe { BLOCKS.get(block_of(src)) }.map_or(uplink.flags & UPLINK_INTENTIONS != 0, |of| *of != NODE_SELF);
+        // SAFETY: the value is copied at once.
+        || unsafe { BLOCKS.get(block_of(src)) }.map_or(uplink.flags & UPLINK_INTENTIONS != 0, |owner| *owner != NODE_SELF);
     if is_taken { Err(Reason::SourceSpoofed) } else { Ok(()) }
 }
 
@@ -247,10 +262,11 @@ pub fn is_for_tunnel(ip: &Ipv4, l4: &Transport) -> bool {
 /// Truncates the packet to `len` bytes, or lengthens it.
 #[inline(always)]
 pub fn resize(ctx: &TcContext, len: usize) -> Result<(), i64> {
-    // SAFETY: the context is the one the program was called with; every access reloads its pointers.
+    // SAFETY: the context is the one the program was called with; every access reloads its
+    // pointers.
     match unsafe { bpf_skb_change_tail(ctx.skb.skb, len as u32, 0) } {
         0 => Ok(()),
-        refused => Err(refused),
+        error => Err(error),
     }
 }
 
@@ -264,6 +280,7 @@ pub fn clamp_mss(ctx: &TcContext, at: usize, max: u16) -> Result<(), i64> {
     let Some(mss) = find_mss(&Skb { ctx }, at).filter(|mss| mss.value.get() > max) else { return Ok(()) };
     let new = Be16::new(max);
     let (old_word, new_word) = mss.words(new);
+    // The TCP checksum is at offset 16 of its header, and the replaced field has two bytes.
     ctx.l4_csum_replace(at + 16, old_word.raw() as u64, new_word.raw() as u64, 2)?;
     ctx.store(mss.at, &new, 0)
 }
@@ -274,11 +291,11 @@ pub fn dec_ttl(ctx: &TcContext) -> Result<(), Reason> {
     decrement_ttl(&mut Skb { ctx }, L3).ok_or(Reason::AdjustRoomFailed)
 }
 
-/// The flow's hash as the entry node computed it, so that both directions take the same path through the
-/// network.
+/// The flow's hash as the entry node computed it, so that both directions take the same path
+/// through the network.
 #[inline(always)]
 pub fn hash_of(ip: &Ipv4, flow: &FlowEntry) -> FlowHash {
-    FlowHash::of(ip.dst, flow.original_port(), flow.dialled(), flow.dialled_port())
+    FlowHash::of(ip.dst, flow.original_src_port(), flow.original_dst(), flow.original_dst_port())
 }
 
 /// The interface through which a client is reached: the uplink, or a VLAN interface on top of it.
@@ -290,16 +307,21 @@ pub fn egress_ifindex(ctx: &TcContext, family: u8, client: [u32; 4], uplink: &Up
     route(ctx, family, client, uplink).unwrap_or(uplink.ifindex)
 }
 
-/// The interface that the node would forward packets for this address to, if they came by the uplink.
+/// The interface that the node would forward packets for this address to, if they came by the
+/// uplink.
 #[inline(always)]
 pub fn route(ctx: &TcContext, family: u8, to: [u32; 4], uplink: &Uplink) -> Option<u32> {
-    // SAFETY: plain integers and unions of them: all zeroes is valid.
+    // SAFETY: the type has only integers and unions of them, so all zeroes is valid.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
-    (fib.family, fib.ifindex) = (family, uplink.ifindex);
-    fib.__bindgen_anon_4.ipv6_dst = to; // an IPv4 address is its first word
+    let ingress = uplink.ifindex;
+    fib.family = family;
+    fib.ifindex = ingress;
+    // The field is a union, in which an IPv4 address is the first word.
+    fib.__bindgen_anon_4.ipv6_dst = to;
     // SAFETY: both pointers are valid for the call, the size is the structure's.
     let found = unsafe { bpf_fib_lookup(ctx.skb.skb.cast(), &raw mut fib, size_of::<FibLookup>() as i32, 0) };
     match found as u32 {
+        // These results all name an interface, which is all that is needed here.
         BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_NO_NEIGH | BPF_FIB_LKUP_RET_FRAG_NEEDED => Some(fib.ifindex),
         _ => None,
     }
@@ -307,10 +329,11 @@ pub fn route(ctx: &TcContext, family: u8, to: [u32; 4], uplink: &Uplink) -> Opti
 
 /// How a reply gets back: through the flow's entry node, with the flow's hash for the tunnel.
 pub struct ReturnPath {
+    /// The node that the reply goes through, or zero if it goes directly to the client.
     pub entry: Be32,
     pub hash: FlowHash,
-    /// The backend that sent the reply. The tunnel carries it, so that an ICMP error from a network between the nodes
-    /// can be delivered to the backend.
+    /// The backend that sent the reply. The tunnel carries it, so that an ICMP error from a network
+    /// between the nodes can be delivered to the backend.
     pub from: Target,
 }
 
@@ -324,9 +347,9 @@ impl ReturnPath {
 
 /// Encapsulates a reverse-translated reply for its entry node.
 #[inline(always)]
-pub fn encapsulate_reply(ctx: &TcContext, payload: Payload, back: &ReturnPath, uplink: &Uplink) -> Result<(), Reason> {
-    let node = lookup::node(back.entry).ok_or(Reason::NodeUnresolved)?;
-    encapsulate(ctx, payload, uplink, node, back.hash.tunnel_port(), Kind::Reply, back.from)
+pub fn encapsulate_reply(ctx: &TcContext, payload: Payload, path: &ReturnPath, uplink: &Uplink) -> Result<(), Reason> {
+    let node = lookup::node(path.entry).ok_or(Reason::NodeUnresolved)?;
+    encapsulate(ctx, payload, uplink, node, path.hash.tunnel_port(), Kind::Reply, path.from)
 }
 
 /// The packet to send through a tunnel.
@@ -348,13 +371,14 @@ pub fn is_gso(ctx: &TcContext) -> bool {
     gso_size(ctx) != 0
 }
 
-/// The payload of each segment, if the packet is segmented later; else zero.
+/// The payload length of each segment if the packet is segmented later, and otherwise zero.
 #[inline(always)]
 pub fn gso_size(ctx: &TcContext) -> u32 {
     // SAFETY: as in [`ifindex`].
     unsafe { (&raw const (*ctx.skb.skb).gso_size).read_volatile() }
 }
 
+/// Puts the packet into the tunnel to the node with the index `node`. The caller then sends it.
 #[inline(always)]
 pub fn encapsulate(
     ctx: &TcContext,
@@ -366,13 +390,15 @@ pub fn encapsulate(
     target: Target,
 ) -> Result<(), Reason> {
     let node: &Node = NODES.get(node).ok_or(Reason::NodeUnresolved)?;
+    // The node's next hop is not resolved yet. The packet is dropped, and its sender will
+    // retransmit it.
     if node.dmac == [0; 6] {
         metrics::unresolved(node.addr);
         return Err(Reason::NodeUnresolved);
     }
     // SAFETY: the context is the one the program was called with.
     if unsafe { (*ctx.skb.skb).vlan_present != 0 } {
-        // The packet was on its way to a client in a VLAN. Nodes are in none.
+        // The packet was on its way to a client in a VLAN, but nodes are in none.
         // SAFETY: as above; every access reloads the packet's pointers.
         let popped = unsafe { bpf_skb_vlan_pop(ctx.skb.skb) };
         (popped == 0).then_some(()).ok_or(Reason::AdjustRoomFailed)?;
@@ -391,7 +417,8 @@ pub fn encapsulate(
         kind,
         target,
     };
-    // Segments keep their size, which leaves room for the tunnel.
+    // The flags describe the tunnel, so that the kernel can segment a GSO packet inside it.
+    // Segments keep their size, which already leaves room for the tunnel.
     let flags = (BPF_F_ADJ_ROOM_FIXED_GSO
         | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4
         | BPF_F_ADJ_ROOM_ENCAP_L4_UDP
@@ -401,20 +428,21 @@ pub fn encapsulate(
     write_headers(ctx, &outer, uplink, payload.ether_type).ok_or(Reason::AdjustRoomFailed)
 }
 
-/// Writes the outer headers and the inner Ethernet header. The room for them is behind the frame's own
-/// Ethernet header, which becomes the outer one; the receiver sets the inner MAC addresses.
+/// Writes the outer headers and the inner Ethernet header. The room for them is behind the frame's
+/// own Ethernet header, which becomes the outer one; the receiver sets the inner MAC addresses.
 ///
-/// The bytes are written in place: for a helper they would have to be on the stack, where the verifier allows
-/// no unaligned words.
+/// The bytes are written in place: for a helper they would have to be on the stack, where the
+/// verifier allows no unaligned words.
 #[inline(always)]
 fn write_headers(ctx: &TcContext, outer: &Outer, uplink: &Uplink, ether_type: u16) -> Option<()> {
     let start = ctx.data();
     if start + OUTER + ETHERNET > ctx.data_end() {
         return None;
     }
-    let ([m0, m1, m2, m3, m4, m5], [e0, e1]) = (uplink.mac, ether_type.to_be_bytes());
-    // SAFETY: both arrays lie inside the linear part, checked above; the room made there is writable; byte arrays need
-    // no alignment.
+    let [m0, m1, m2, m3, m4, m5] = uplink.mac;
+    let [e0, e1] = ether_type.to_be_bytes();
+    // SAFETY: both arrays lie inside the linear part, checked above; the room made there is
+    // writable; byte arrays need no alignment.
     unsafe {
         *(start as *mut [u8; OUTER]) = outer.bytes();
         *((start + OUTER) as *mut [u8; ETHERNET]) = [0, 0, 0, 0, 0, 0, m0, m1, m2, m3, m4, m5, e0, e1];
@@ -422,7 +450,8 @@ fn write_headers(ctx: &TcContext, outer: &Outer, uplink: &Uplink, ether_type: u1
     Some(())
 }
 
-/// The packet under TC, as far as it is in linear memory.
+/// The packet under TC, as the parsers and rewrites of `packet` access it. It reaches only the part
+/// in linear memory; see [`pull`].
 pub struct Skb<'a> {
     pub ctx: &'a TcContext,
 }

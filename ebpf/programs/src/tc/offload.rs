@@ -1,7 +1,9 @@
-//! Packets whose checksum is offloaded, as most are that an allocation or the node's own stack sends.
+//! Packets whose checksum is offloaded, as most are that an allocation or the node's own stack
+//! sends.
 //!
-//! Their checksum field holds only the sum of the pseudo header, to which the network card adds the rest. The rewrites of
-//! `packet` take every checksum for complete, so a program that has used one calls [`repair`] or [`repair_v6`].
+//! Their checksum field holds only the sum of the pseudo header, to which the network card adds the
+//! rest. The rewrites of `packet` take every checksum for complete, so a program that has used one
+//! calls [`repair`] or [`repair_v6`].
 
 use crate::tc::{self, Skb};
 use abi::Reason;
@@ -10,9 +12,12 @@ use packet::{Bytes, IPV4, Ipv4, L3, Transport, checksum_at, ipv6::Ipv6, partial_
 
 /// Whether the transport's checksum, whose field is at `sum_at`, is yet to be completed.
 ///
-/// Programs cannot read that. But the kernel's helper ignores changes of the payload for exactly those checksums.
+/// Programs cannot read that flag of the packet. But the kernel's checksum helper ignores changes
+/// of the payload for exactly those checksums, so this function reports a change and looks whether
+/// the field has moved.
 #[inline(always)]
 pub fn is_partial(ctx: &TcContext, sum_at: usize) -> bool {
+    // A packet that is segmented later always has a partial checksum.
     if tc::is_gso(ctx) {
         return true;
     }
@@ -20,6 +25,7 @@ pub fn is_partial(ctx: &TcContext, sum_at: usize) -> bool {
     if ctx.l4_csum_replace(sum_at, 0, 1, 0).is_err() {
         return false;
     }
+    // Read the field again, and put its old value back.
     let mut after = before;
     let is_restored = Skb { ctx }.change(sum_at, |sum| {
         after = sum;
@@ -28,10 +34,12 @@ pub fn is_partial(ctx: &TcContext, sum_at: usize) -> bool {
     is_restored.is_some() && after == before
 }
 
-/// Makes a partial checksum match the IPv4 header again, which has no options. A complete one stays as it is.
+/// Makes a partial checksum match the IPv4 header again, which has no options. A complete one stays
+/// as it is.
 #[inline(always)]
 pub fn repair(ctx: &TcContext, l4: &Transport) -> Result<(), Reason> {
-    let (mut skb, sum_at) = (Skb { ctx }, L3 + IPV4 + checksum_at(l4));
+    let mut skb = Skb { ctx };
+    let sum_at = L3 + IPV4 + checksum_at(l4);
     if !is_partial(ctx, sum_at) {
         return Ok(());
     }
@@ -40,10 +48,12 @@ pub fn repair(ctx: &TcContext, l4: &Transport) -> Result<(), Reason> {
     skb.put(sum_at, sum.to_bytes()).ok_or(Reason::Truncated)
 }
 
-/// As [`repair`], for an IPv6 packet whose transport header is `transport_at` bytes behind the start of its own.
+/// As [`repair`], for an IPv6 packet whose transport header is `transport_at` bytes behind the
+/// start of its own.
 #[inline(always)]
 pub fn repair_v6(ctx: &TcContext, transport_at: usize, l4: &Transport) -> Result<(), Reason> {
-    let (mut skb, sum_at) = (Skb { ctx }, L3 + transport_at + checksum_at(l4));
+    let mut skb = Skb { ctx };
+    let sum_at = L3 + transport_at + checksum_at(l4);
     if !is_partial(ctx, sum_at) {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! Checks packets against the path MTU under TC, and hands those that are too big to the programs that fragment them or
-//! send an ICMP error.
+//! Checks packets against the path MTU under TC, and hands those that are too big to the programs
+//! that fragment them or send an ICMP error.
 
 use crate::{
     shared::{
@@ -12,29 +12,33 @@ use abi::{Be32, MTU_MIN, PROTO_TCP, Reason, Uplink, programs};
 use aya_ebpf::programs::TcContext;
 use packet::{Bytes, IPV4, L3, UDP, ipv6::IPV6};
 
-/// Whether the packet is longer than `mtu`. For one that is segmented later (GSO), its segments count.
+/// Whether the packet is longer than `mtu`. For one that is segmented later (GSO), its segments
+/// count.
 #[inline(always)]
 pub fn is_exceeded(ctx: &TcContext, total_len: u32, mtu: u32) -> bool {
     total_len > mtu && segment_len(ctx).is_none_or(|len| len > mtu)
 }
 
-/// As [`is_exceeded`], for a reply. Only replies through another node (`back_by`) use the tunnel. Short ones fit into
-/// every tunnel and skip the lookup.
+/// As [`is_exceeded`], for a reply that goes through `return_node`. Only replies through another
+/// node use the tunnel. Short ones fit into every tunnel and skip the lookup.
 #[inline(always)]
-pub fn is_exceeded_by_reply(ctx: &TcContext, total_len: u32, back_by: Be32, uplink: &Uplink) -> bool {
+pub fn is_exceeded_by_reply(ctx: &TcContext, total_len: u32, return_node: Be32, uplink: &Uplink) -> bool {
     total_len > inner(MTU_MIN)
-        && !back_by.is_zero()
-        && back_by != uplink.addr
-        && is_exceeded(ctx, total_len, to_entry(back_by, uplink))
+        && !return_node.is_zero()
+        && return_node != uplink.addr
+        && is_exceeded(ctx, total_len, to_entry(return_node, uplink))
 }
 
 /// The length of the packets that this one is segmented into. `None` if it is sent whole.
 #[inline(always)]
 fn segment_len(ctx: &TcContext) -> Option<u32> {
-    let (skb, payload) = (Skb { ctx }, tc::gso_size(ctx));
+    let skb = Skb { ctx };
+    let payload = tc::gso_size(ctx);
     if payload == 0 {
         return None;
     }
+    // Each segment repeats the IP and transport headers. The first four bits are the IP version,
+    // and the protocol is at offset 9 in IPv4 and 6 in IPv6.
     let header = skb.get::<10>(L3)?;
     let (ip_len, proto, offset) = if header[0] >> 4 == 4 {
         (IPV4, header[9], skb.get::<1>(L3 + IPV4 + TCP_DATA_OFFSET))

@@ -11,6 +11,7 @@ use packet::{Bytes, ETHERNET, set_macs};
 /// The Ethernet header of a decrypted packet. Tunnels are IPv4, and peers may send nothing else.
 const HEADER: [u8; ETHERNET] = [2, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0x08, 0x00];
 
+/// Gives a decrypted packet an Ethernet header, and sends it through the veth pair to `xdp_uplink`.
 #[classifier]
 pub fn tc_wireguard_decrypted(ctx: TcContext) -> i32 {
     tc::verdict(try_tc_wireguard_decrypted(&ctx))
@@ -18,7 +19,8 @@ pub fn tc_wireguard_decrypted(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn try_tc_wireguard_decrypted(ctx: &TcContext) -> Result<i32, Reason> {
-    // SAFETY: the context is the one the program was called with; every access reloads its pointers.
+    // SAFETY: the context is the one the program was called with; every access reloads its
+    // pointers.
     if unsafe { bpf_skb_change_head(ctx.skb.skb, ETHERNET as u32, 0) } != 0 {
         return Err(Reason::AdjustRoomFailed);
     }
@@ -26,12 +28,13 @@ fn try_tc_wireguard_decrypted(ctx: &TcContext) -> Result<i32, Reason> {
     Ok(redirect(wireguard::tc_end()) as i32)
 }
 
+/// Handles frames that XDP has sent into the veth pair. Tunnelled ones go to the WireGuard device.
+/// All others are replies to clients, and leave by the uplink.
 #[classifier]
 pub fn tc_wireguard_sent(ctx: TcContext) -> i32 {
     tc::verdict(try_tc_wireguard_sent(&ctx))
 }
 
-/// Frames that are not for another node are replies to clients.
 #[inline(always)]
 fn try_tc_wireguard_sent(ctx: &TcContext) -> Result<i32, Reason> {
     let uplink = lookup::uplink().ok_or(Reason::ProgramMissing)?;
@@ -39,13 +42,13 @@ fn try_tc_wireguard_sent(ctx: &TcContext) -> Result<i32, Reason> {
     Ok(redirect(if is_tunnelled { wireguard::device() } else { uplink.ifindex }) as i32)
 }
 
+/// Handles decrypted frames that XDP has passed. The node's stack gets them by the uplink, as it
+/// does without WireGuard, so that the same firewall rules and programs apply.
 #[classifier]
 pub fn tc_wireguard_passed(ctx: TcContext) -> i32 {
     tc::verdict(try_tc_wireguard_passed(&ctx))
 }
 
-/// The node's stack gets the packet by the uplink, as it does without WireGuard, so that the same firewall rules and
-/// programs apply.
 #[inline(always)]
 fn try_tc_wireguard_passed(ctx: &TcContext) -> Result<i32, Reason> {
     let uplink = lookup::uplink().ok_or(Reason::ProgramMissing)?;

@@ -1,13 +1,13 @@
-//! Answers DNS queries of clients outside the node, from the same table as `tc_dns`, and only to those that hold a
-//! [lease](crate::shared::dns_leases). All other queries go to the network stack unchanged.
+//! Answers DNS queries of clients outside the node, from the same table as `tc_dns`, and only to
+//! those that hold a [lease](crate::shared::dns_leases). All other queries go to the network stack
+//! unchanged.
 
 use crate::{
     shared::{
         dns_answers,
         dns_leases::{self, Lease},
-        events,
         maps::DNS_ZONE,
-        metrics,
+        telemetry::{events, metrics},
     },
     xdp::{
         frame::{Frame, verdict},
@@ -18,6 +18,7 @@ use abi::Reason;
 use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
 use packet::{Ipv4, L3, Query, Transport, has_valid_checksums};
 
+/// Answers a UDP query to the resolver's port, or passes it to the resolver.
 #[xdp(frags)]
 pub fn xdp_dns(ctx: XdpContext) -> u32 {
     verdict(try_xdp_dns(&ctx))
@@ -26,15 +27,19 @@ pub fn xdp_dns(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn try_xdp_dns(ctx: &XdpContext) -> Result<u32, Reason> {
     if dns_leases::port().is_none() {
-        return Ok(XDP_PASS); // spares the verifier the rest
+        // The verifier knows the port at load time, so this spares it the rest of the program.
+        return Ok(XDP_PASS);
     }
     let mut frame = Frame::new(ctx);
     let ip = Ipv4::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
     if events::is_enabled() {
         events::set_packet(ip.src, ip.dst, &Transport::parse(&frame, L3, &ip).map_err(|_| Reason::Truncated)?);
     }
+
+    // Decide whether to answer. Until the frame is resized, it can still go to the resolver.
     let Some(lease) = Lease::of(ip.src, ip.dst) else { return pass(Reason::DnsXdpPassed) };
-    // The response's checksum is derived from the query's, which a sender on a virtual link may have left incomplete.
+    // The response's checksum is derived from the query's, which a sender on a virtual link may
+    // have left incomplete.
     if !has_valid_checksums(&frame, &ip) {
         return pass(Reason::DnsXdpPassed);
     }
@@ -44,6 +49,8 @@ fn try_xdp_dns(ctx: &XdpContext) -> Result<u32, Reason> {
     if !lease.take_answer() {
         return pass(Reason::DnsXdpRateLimited);
     }
+
+    // Turn the query into its response, and send it back.
     if frame.resize(L3 + ip.total_len as usize + query.growth(&answer)).is_none() {
         return pass(Reason::DnsXdpPassed);
     }
@@ -53,6 +60,7 @@ fn try_xdp_dns(ctx: &XdpContext) -> Result<u32, Reason> {
     vlan::transmit(&mut frame)
 }
 
+/// Counts why the query was not answered here, and leaves it to the resolver.
 #[inline(always)]
 fn pass(reason: Reason) -> Result<u32, Reason> {
     metrics::reason(reason);

@@ -1,16 +1,17 @@
 //! The fast path: packets of cached flows, and packets that are for no service.
 //!
-//! It must reach the same decisions as the slow path, and it changes nothing before it has decided. Anything
-//! unusual is left to the slow path, untouched.
+//! It must reach the same decisions as the slow path, and it changes nothing before it has decided.
+//! Anything unusual is left to the slow path, untouched.
 
 use crate::{
     shared::{
-        backend_cache, dns_leases, events, external_addrs,
+        backend_cache, dns_leases, external_addrs,
         flow_table::now,
         ip::redirect,
         lookup::{self, cached_endpoint, uplink_v6},
         maps::{BACKENDS, TUNNELS, UPLINK},
-        metrics, snat,
+        snat,
+        telemetry::{events, metrics},
     },
     xdp::frame::{Frame, tail_call},
 };
@@ -26,19 +27,25 @@ use packet::{
     parse_fast_ipv4, parse_fast_ipv6, rewrite, set_macs,
 };
 
-/// The verdict on a frame. `None`: the slow path decides.
-type Verdict = Option<Result<u32, Reason>>;
+/// The verdict on a frame, or `None` if the slow path has to decide.
+type FastPathVerdict = Option<Result<u32, Reason>>;
 
+/// Forwards a TCP or UDP packet if its flow is cached, or passes it if it is for no service.
 #[inline(always)]
-pub fn forward(frame: &mut Frame<'_>) -> Verdict {
+pub fn forward(frame: &mut Frame<'_>) -> FastPathVerdict {
+    // Only the slow path emits flow events.
     if events::is_enabled() {
         return None;
     }
+
+    // Find the frontend and the flow's cached backend.
     let Some((ip, l4)) = parse_fast_ipv4(frame) else { return on_v6(frame) };
     let key = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let Some(vip) = lookup::exact_frontend(&key) else { return is_for_stack(&l4).then_some(Ok(XDP_PASS)) };
     let hash = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
-    let flow = CachedFlow::cached(&vip, hash, CacheEntry::key_of(ip.src, l4.src_port, vip.frontend))?;
+    let flow = CachedFlow::lookup(&vip, hash, CacheEntry::key_of(ip.src, l4.src_port, vip.frontend))?;
+
+    // Deliver to a local backend, or tunnel to the backend's node.
     if flow.backend.node == NODE_SELF {
         return flow.deliver(frame, &ip, &l4);
     }
@@ -50,44 +57,49 @@ pub fn forward(frame: &mut Frame<'_>) -> Verdict {
     transmit(inner.and_then(|inner| decrement_ttl(inner, L3)))
 }
 
-/// The IPv6 slow path is a program of its own. If it is not loaded, the frame goes to the network stack.
+/// Handles a frame that is not plain IPv4. The slow path for IPv6 is a program of its own; if that
+/// is not loaded, the frame goes to the network stack.
 #[inline(always)]
-fn on_v6(frame: &mut Frame<'_>) -> Verdict {
+fn on_v6(frame: &mut Frame<'_>) -> FastPathVerdict {
     if ether_type(frame) != Err(Skip::Ipv6) {
         return None;
     }
     forward_v6(frame).or_else(|| Some(Ok(tail_call(frame, programs::V6).unwrap_or(XDP_PASS))))
 }
 
-/// As [`forward`], for IPv6 frames.
+/// As [`forward`], for IPv6 frames whose backend is on another node.
 #[inline(always)]
-fn forward_v6(frame: &mut Frame<'_>) -> Verdict {
+fn forward_v6(frame: &mut Frame<'_>) -> FastPathVerdict {
     let (ip, l4) = parse_fast_ipv6(frame)?;
     let uplink = uplink_v6()?;
-    let dialled = external_addrs::ipv4_key(uplink, ip.dst)?;
-    let vip = lookup::exact_frontend(&VipKey { addr: dialled, port: l4.dst_port, proto: l4.proto, pad: 0 })?;
+    let original_dst = external_addrs::ipv4_key(uplink, ip.dst)?;
+    let vip = lookup::exact_frontend(&VipKey { addr: original_dst, port: l4.dst_port, proto: l4.proto, pad: 0 })?;
     let key = Digest::of(ip.src, uplink.seed).cache_key(l4.src_port, vip.frontend);
-    let flow = CachedFlow::cached(&vip, Digest::cache_hash(key), key)?;
+    let flow = CachedFlow::lookup(&vip, Digest::cache_hash(key), key)?;
     let tunnel = flow.tunnel(ip.total_len)?;
+    // Inside the tunnel, an external address of this node is replaced by its mapped address.
     if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
-        ipv6::dnat(frame, L3, &ip, &l4, uplink.ipv6_prefix.map_ipv4(dialled), [l4.src_port, l4.dst_port])?;
+        ipv6::dnat(frame, L3, &ip, &l4, uplink.ipv6_prefix.map_ipv4(original_dst), [l4.src_port, l4.dst_port])?;
     }
     let inner = flow.encapsulate(frame, tunnel, ip.total_len, l4.proto);
     transmit(inner.and_then(|inner| ipv6::decrement_hop_limit(inner, L3, &ip)))
 }
 
-/// Transmits an encapsulated frame. If encapsulation failed, the frame is already modified and the slow path cannot
-/// take over, so it is dropped.
+/// Transmits an encapsulated frame. If encapsulation failed, the frame is already modified and the
+/// slow path cannot take over, so it is dropped.
 #[inline(always)]
-fn transmit(wrapped: Option<()>) -> Verdict {
-    Some(wrapped.map(|()| XDP_TX).ok_or(Reason::AdjustRoomFailed))
+fn transmit(encapsulated: Option<()>) -> FastPathVerdict {
+    Some(encapsulated.map(|()| XDP_TX).ok_or(Reason::AdjustRoomFailed))
 }
 
-/// Whether a packet that matches no frontend needs no further processing here.
+/// Whether a packet that matches no frontend exactly can go to the network stack at once.
 #[inline(always)]
 fn is_for_stack(l4: &Transport) -> bool {
-    let plain = UPLINK.get(0).is_some_and(|uplink| uplink.flags & (UPLINK_WILDCARD_PORTS | UPLINK_ROUTED) == 0);
-    plain && !snat::is_snat_port(l4.dst_port) && (l4.is_tcp() || dns_leases::port() != Some(l4.dst_port))
+    // The slow path may still have a use for it: as a packet for a frontend with every port, a
+    // natively routed packet, a reply to a SNAT port, or a DNS query.
+    let has_no_other_routes =
+        UPLINK.get(0).is_some_and(|uplink| uplink.flags & (UPLINK_WILDCARD_PORTS | UPLINK_ROUTED) == 0);
+    has_no_other_routes && !snat::is_snat_port(l4.dst_port) && (l4.is_tcp() || dns_leases::port() != Some(l4.dst_port))
 }
 
 /// A cached flow that was active a moment ago and whose backend is healthy.
@@ -98,22 +110,26 @@ struct CachedFlow {
 }
 
 impl CachedFlow {
+    /// The flow with this key, if forwarding its packet needs no policy and no write to the cache.
     #[inline(always)]
-    fn cached(vip: &VipValue, hash: FlowHash, key: u64) -> Option<Self> {
+    fn lookup(vip: &VipValue, hash: FlowHash, key: u64) -> Option<Self> {
         if vip.flags & (VIP_POLICY | VIP_WILDCARD_PORT) != 0 {
             return None;
         }
         let cached = backend_cache::lookup_first(hash, key)?;
+        // Any other stamp has to be updated, which the slow path does with the flow's first packet
+        // in each time unit.
         if !cached.has_stamp(Stamp::new(now(), FLOW_USED | FLOW_CONFIRMED)) {
             return None;
         }
+        // Every other flag marks a backend that is draining, down, critical or external.
         let is_healthy = |backend: &&Backend| backend.flags & !(BACKEND_LOCAL | BACKEND_HOST) == 0;
         let backend = BACKENDS.get(cached.backend()).filter(is_healthy)?;
         Some(Self { hash, cached, backend })
     }
 
-    /// The tunnel to the backend's node. `None` if the backend is on this node, or if a packet of this length does not
-    /// fit.
+    /// The tunnel to the backend's node. `None` if the backend is on this node, or if a packet of
+    /// this length does not fit.
     #[inline(always)]
     fn tunnel(&self, len: u32) -> Option<&'static Tunnel> {
         TUNNELS.get(self.backend.node).filter(|tunnel| len <= tunnel.len_max)
@@ -122,27 +138,30 @@ impl CachedFlow {
     /// Encapsulates the packet and returns its inner headers.
     #[inline(always)]
     fn encapsulate<'a>(&self, frame: &'a mut Frame<'_>, tunnel: &Tunnel, len: u32, proto: u8) -> Option<&'a mut [u8]> {
-        metrics::add(self.cached.backend(), len as u16, false);
+        metrics::cached_packet(self.cached.backend(), len as u16);
         frame.adjust_head(-(OUTER as i32))?;
+        // User space has prepared most of the outer headers, and one bounds check covers them all.
         let (outer, inner) = frame.first::<{ OUTER + L3 + IPV4 }>()?.split_at_mut(OUTER);
         let target = Target { addr: self.backend.addr, port: self.backend.port, proto };
         outer.copy_from_slice(&encap_headers(tunnel, self.hash.tunnel_port(), len as u16, Kind::Forward, target));
         Some(inner)
     }
 
-    /// Delivers the packet to an allocation on this node.
+    /// Delivers the packet to an allocation on this node, if the cache has the source port that the
+    /// backend sees.
     #[inline(always)]
-    fn deliver(&self, frame: &mut Frame<'_>, ip: &Ipv4, l4: &Transport) -> Verdict {
-        let (port, backend) = (self.cached.port(), self.backend);
+    fn deliver(&self, frame: &mut Frame<'_>, ip: &Ipv4, l4: &Transport) -> FastPathVerdict {
+        let port = self.cached.port();
+        let backend = self.backend;
         if port.is_zero() {
             return None;
         }
         let endpoint = cached_endpoint(backend.addr)?;
-        let ends = Rewrite { src: ip.src, dst: backend.addr, src_port: port, dst_port: backend.port };
+        let translated = Rewrite { src: ip.src, dst: backend.addr, src_port: port, dst_port: backend.port };
         let headers = &mut frame.first::<{ L3 + IPV4 + TCP }>()?[..];
-        rewrite(headers, L3, ip, l4, &ends)?;
+        rewrite(headers, L3, ip, l4, &translated)?;
         set_macs(headers, endpoint.mac, endpoint.host_mac)?;
-        metrics::add(self.cached.backend(), ip.total_len, false);
+        metrics::cached_packet(self.cached.backend(), ip.total_len);
         Some(Ok(redirect(endpoint.ifindex)))
     }
 }

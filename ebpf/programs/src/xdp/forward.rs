@@ -1,10 +1,12 @@
-//! The last step of a frame under XDP: into a tunnel, to a next hop, into an allocation, or to the node's stack.
+//! The last step of a frame under XDP: into a tunnel, to a next hop, into an allocation, or to the
+//! node's stack.
 
 use crate::{
     shared::{
         ip::{AF_INET, redirect},
         lookup::{self, endpoint},
-        metrics, wireguard,
+        telemetry::metrics,
+        wireguard,
     },
     xdp::{frame::Frame, vlan},
 };
@@ -19,13 +21,29 @@ use aya_ebpf::{
 };
 use packet::{Ipv4, Kind, L3, OUTER, Outer, Target, decrement_ttl, set_macs};
 
-/// Delivers a finished packet to the backend with this address: an allocation, or the node's own stack.
-#[inline(always)]
-pub fn deliver_to(frame: &mut Frame<'_>, to: Be32, uplink: &Uplink, tunnelled: bool) -> Result<u32, Reason> {
-    if to == uplink.addr {
-        return to_host(frame, uplink, tunnelled);
+/// How a packet has reached this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Arrival {
+    Direct,
+    Tunnelled,
+}
+
+impl Arrival {
+    /// The arrival of a packet from this entry node, whose address is zero if it is this node.
+    #[inline(always)]
+    pub fn through(entry: Be32) -> Self {
+        if entry.is_zero() { Self::Direct } else { Self::Tunnelled }
     }
-    to_endpoint(frame, endpoint(to).ok_or(Reason::NotOurEndpoint)?)
+}
+
+/// Delivers a translated packet to the backend with this address: an allocation, or the node's own
+/// stack.
+#[inline(always)]
+pub fn deliver_to(frame: &mut Frame<'_>, backend: Be32, uplink: &Uplink, arrival: Arrival) -> Result<u32, Reason> {
+    if backend == uplink.addr {
+        return to_host(frame, uplink, arrival);
+    }
+    to_endpoint(frame, endpoint(backend).ok_or(Reason::NotOurEndpoint)?)
 }
 
 /// Sends the packet into an allocation.
@@ -35,15 +53,17 @@ pub fn to_endpoint(frame: &mut Frame<'_>, endpoint: Endpoint) -> Result<u32, Rea
     Ok(redirect(endpoint.ifindex))
 }
 
-/// Passes the packet to the node's own stack, which accepts only frames addressed to the interface's MAC.
+/// Passes the packet to the node's own stack. The stack accepts only frames that are addressed to
+/// the interface's MAC, which the inner frame of a tunnel is not.
 #[inline(always)]
-pub fn to_host(frame: &mut Frame<'_>, uplink: &Uplink, tunnelled: bool) -> Result<u32, Reason> {
-    if tunnelled {
+pub fn to_host(frame: &mut Frame<'_>, uplink: &Uplink, arrival: Arrival) -> Result<u32, Reason> {
+    if arrival == Arrival::Tunnelled {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
     }
     Ok(XDP_PASS)
 }
 
+/// Fails if the packet may not be forwarded any further.
 #[inline(always)]
 pub fn check_ttl(ip: &Ipv4) -> Result<(), Reason> {
     if ip.ttl > 1 { Ok(()) } else { Err(Reason::TtlExpired) }
@@ -60,6 +80,8 @@ pub fn send_to_node(
     target: Target,
     kind: Kind,
 ) -> Result<u32, Reason> {
+    // The node's next hop is not resolved yet. The packet is dropped, and its sender will
+    // retransmit it.
     if node.dmac == [0; 6] {
         metrics::unresolved(node.addr);
         return Err(Reason::NodeUnresolved);
@@ -78,6 +100,7 @@ pub fn send_to_node(
     encapsulate(frame, &outer)
 }
 
+/// Puts the tunnel's headers in front of the frame, and sends it out of the uplink or to WireGuard.
 #[inline(always)]
 pub fn encapsulate(frame: &mut Frame<'_>, outer: &Outer) -> Result<u32, Reason> {
     frame.adjust_head(-(OUTER as i32)).ok_or(Reason::AdjustRoomFailed)?;
@@ -89,8 +112,7 @@ pub fn encapsulate(frame: &mut Frame<'_>, outer: &Outer) -> Result<u32, Reason> 
     Ok(XDP_TX)
 }
 
-/// Where a packet leaves by this node's routes and neighbours. The lookup names the uplink as the ingress
-/// interface: frames may really come in by a member of a bond or a virtual function, which has no routes.
+/// The next hop for a packet, by this node's routes and neighbours.
 #[inline(always)]
 pub fn next_hop(
     frame: &Frame<'_>,
@@ -101,7 +123,11 @@ pub fn next_hop(
     if let Some(hop) = lookup::cached_next_hop(src, dst) {
         return Ok(hop);
     }
-    // SAFETY: plain integers and unions of them: all zeroes is valid.
+
+    // Ask the kernel's forwarding table (FIB). The lookup names the uplink as the ingress
+    // interface, because frames may really come in by a member of a bond or a virtual function,
+    // which has no routes.
+    // SAFETY: the type has only integers and unions of them, so all zeroes is valid.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
     fib.family = AF_INET;
     fib.l4_protocol = proto;
@@ -125,6 +151,7 @@ pub fn next_hop(
         .ok_or(Reason::NoRoute)
 }
 
+/// Sends the frame to a next hop, in that hop's VLAN if it has one.
 #[inline(always)]
 pub fn send_out(frame: &mut Frame<'_>, uplink: &Uplink, hop: &NextHop) -> Result<u32, Reason> {
     set_macs(frame, hop.dmac, hop.smac).ok_or(Reason::Truncated)?;
@@ -134,13 +161,15 @@ pub fn send_out(frame: &mut Frame<'_>, uplink: &Uplink, hop: &NextHop) -> Result
     Ok(if hop.ifindex == uplink.ifindex { XDP_TX } else { redirect(hop.ifindex) })
 }
 
-/// Copies a MAC address from the stack in 16-bit reads: the compiler would join them, and the verifier
-/// requires aligned access.
+/// Copies a MAC address from the stack in 16-bit reads. The compiler would join them into a
+/// misaligned read, which the verifier rejects.
 #[inline(always)]
 pub fn read_mac(bytes: &[u8; 6]) -> [u8; 6] {
     let words: *const u16 = bytes.as_ptr().cast();
     // SAFETY: six bytes; both addresses in `bpf_fib_lookup` lie at even offsets.
     let [a, b, c] = unsafe { [words.read_volatile(), words.add(1).read_volatile(), words.add(2).read_volatile()] };
-    let ([a0, a1], [b0, b1], [c0, c1]) = (a.to_ne_bytes(), b.to_ne_bytes(), c.to_ne_bytes());
+    let [a0, a1] = a.to_ne_bytes();
+    let [b0, b1] = b.to_ne_bytes();
+    let [c0, c1] = c.to_ne_bytes();
     [a0, a1, b0, b1, c0, c1]
 }

@@ -1,16 +1,19 @@
-//! Fragmented IPv4 datagrams. The first fragment has the ports and is forwarded like any packet; the others
-//! follow it by what [`FRAGMENTS`] remembers. A fragment that arrives before the first is left to the network
-//! stack, and counted.
+//! Fragmented IPv4 datagrams, which are forwarded without reassembly.
+//!
+//! The first fragment has the ports and is balanced like any packet. [`FRAGMENTS`] remembers where
+//! it went, and the later fragments follow it. A fragment that arrives before the first is counted
+//! and left to the network stack.
 
 use crate::{
     shared::{
-        backend_cache, events,
+        backend_cache,
         lookup::{self, fragment_key, uplink},
         maps::{BACKENDS, FRAGMENTS, NODES},
-        metrics, policy, snat,
+        policy, snat,
+        telemetry::{events, metrics},
     },
     xdp::{
-        forward::{check_ttl, deliver_to, next_hop, send_out, send_to_node},
+        forward::{Arrival, check_ttl, deliver_to, next_hop, send_out, send_to_node},
         frame::{Frame, tail_call, verdict},
         icmp_error::redirect_for_fragmentation,
         snat::on_later_reply_fragment,
@@ -25,6 +28,7 @@ use aya_ebpf::{
 };
 use packet::{ENCAP, FlowHash, Ipv4, Kind, L3, Skip, Target, Transport, rewrite_addrs};
 
+/// Handles every IPv4 fragment that arrives at the uplink outside a tunnel.
 #[xdp(frags)]
 pub fn xdp_fragment(ctx: XdpContext) -> u32 {
     verdict(try_xdp_fragment(&ctx))
@@ -35,17 +39,19 @@ fn try_xdp_fragment(ctx: &XdpContext) -> Result<u32, Reason> {
     let mut frame = Frame::new(ctx);
     let Some(uplink) = uplink() else { return Ok(XDP_PASS) };
     match Ipv4::parse_first(&frame, L3) {
-        Ok(ip) => on_first(&mut frame, ip, uplink),
-        Err(Skip::Fragment) => on_later(&mut frame, uplink),
+        Ok(ip) => on_first_fragment(&mut frame, ip, uplink),
+        Err(Skip::Fragment) => on_later_fragment(&mut frame, uplink),
         Err(_) => Err(Reason::Truncated),
     }
 }
 
+/// Balances the first fragment, and records its backend for the later ones.
 #[inline(always)]
-fn on_first(frame: &mut Frame<'_>, ip: Ipv4, uplink: &'static Uplink) -> Result<u32, Reason> {
+fn on_first_fragment(frame: &mut Frame<'_>, ip: Ipv4, uplink: &'static Uplink) -> Result<u32, Reason> {
     let Ok(l4) = Transport::parse(frame, L3, &ip) else { return Err(Reason::Fragment) };
-    let dialled = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
-    let Some(vip) = lookup::frontend(&dialled) else {
+    let original_dst = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
+    let Some(vip) = lookup::frontend(&original_dst) else {
+        // The datagram is for no service, but it may be the reply of an external backend.
         return Ok(if snat::is_snat_port(l4.dst_port) {
             tail_call(frame, programs::SNAT_REPLY).unwrap_or(XDP_PASS)
         } else {
@@ -66,22 +72,27 @@ fn on_first(frame: &mut Frame<'_>, ip: Ipv4, uplink: &'static Uplink) -> Result<
     }
 }
 
+/// Sends a later fragment to where the first fragment of its datagram went.
 #[inline(always)]
-fn on_later(frame: &mut Frame<'_>, uplink: &'static Uplink) -> Result<u32, Reason> {
+fn on_later_fragment(frame: &mut Frame<'_>, uplink: &'static Uplink) -> Result<u32, Reason> {
     let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::Truncated)?;
     let key = fragment_key(frame, &ip).ok_or(Reason::Truncated)?;
-    // SAFETY: copied at once; if the IP id was reused, the receiver's reassembly rejects the fragment.
+    // SAFETY: the value is copied at once; if the IP id was reused, the receiver's reassembly
+    // rejects the fragment.
     let first = unsafe { FRAGMENTS.get(key) }.copied().ok_or(Reason::Fragment)?;
+    // An entry without a backend was made for the reply of an external backend.
     if first.backend == abi::BACKEND_NONE {
         return on_later_reply_fragment(frame, &ip, &first, uplink);
     }
     let id = first.backend;
     let backend = BACKENDS.get(id).filter(|backend| !backend_cache::is_gone(backend)).ok_or(Reason::BackendDown)?;
     check_ttl(&ip)?;
-    metrics::backend(id, ip.total_len, false);
+    metrics::later_fragment(id, ip.total_len);
+
+    // The fragment has no ports, so only its addresses are translated.
     if backend.node == NODE_SELF {
         rewrite_addrs(frame, L3, &ip, ip.src, backend.addr).ok_or(Reason::Truncated)?;
-        return deliver_to(frame, backend.addr, uplink, false);
+        return deliver_to(frame, backend.addr, uplink, Arrival::Direct);
     }
     if snat::is_needed(backend, ip.src) {
         let hop = next_hop(frame, uplink, [uplink.addr, backend.addr], ip.proto)?;
@@ -91,13 +102,16 @@ fn on_later(frame: &mut Frame<'_>, uplink: &'static Uplink) -> Result<u32, Reaso
     to_node(frame, &ip, uplink, backend)
 }
 
+/// Tunnels a later fragment to its backend's node.
 #[inline(always)]
 fn to_node(frame: &mut Frame<'_>, ip: &Ipv4, uplink: &Uplink, backend: &Backend) -> Result<u32, Reason> {
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     if ip.total_len as usize + ENCAP > node.mtu(uplink) as usize {
-        return redirect_for_fragmentation(frame, uplink).ok_or(Reason::TooBig); // the first fragment caused an ICMP error
+        // No ICMP error is sent here, because the first fragment has caused one already.
+        return redirect_for_fragmentation(frame, uplink).ok_or(Reason::TooBig);
     }
     let target = Target { addr: backend.addr, port: backend.port, proto: ip.proto };
+    // The backend's port replaces the ports that the fragment lacks.
     let hash = FlowHash::of(ip.src, backend.port, ip.dst, backend.port);
     send_to_node(frame, ip, uplink, node, hash.tunnel_port(), target, Kind::Forward)
 }

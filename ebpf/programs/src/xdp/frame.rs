@@ -1,8 +1,8 @@
-//! Access to the frame under XDP for the parsers and rewrites of `packet`, tail calls, and the final verdict.
+//! Access to the frame under XDP, tail calls, and the final verdict.
 
 use crate::shared::{
     maps::{PROGRAMS, TAIL_CALL_STATE},
-    metrics,
+    telemetry::metrics,
 };
 use abi::{Kind, Reason, TailCallState};
 use aya_ebpf::{
@@ -12,8 +12,8 @@ use aya_ebpf::{
 };
 use packet::Bytes;
 
-/// The final XDP action. A packet with a [`Reason`] is counted, and then passed to the stack or dropped, depending on
-/// the reason's kind.
+/// The final XDP action. A packet with a [`Reason`] is counted, and then passed to the stack or
+/// dropped, depending on the reason's kind.
 #[inline(always)]
 pub fn verdict(action: Result<u32, Reason>) -> u32 {
     match action {
@@ -25,17 +25,21 @@ pub fn verdict(action: Result<u32, Reason>) -> u32 {
     }
 }
 
-/// Whether frames may span several buffers, as jumbo frames do. The loader sets it to zero on kernels without
-/// such frames, so that their verifier removes the calls of helpers that they lack.
+/// Whether frames may span several buffers, as jumbo frames do. The loader sets it to zero on
+/// kernels without such frames, so that their verifier removes the calls of helpers that they lack.
 #[unsafe(no_mangle)]
 static HAS_MULTI_BUFFER: u32 = 1;
 
 #[inline(always)]
 fn has_multi_buffer() -> bool {
-    // SAFETY: a global of this object, set by the loader.
+    // SAFETY: the pointer is to a static, which only the loader writes.
     unsafe { core::ptr::read_volatile(&raw const HAS_MULTI_BUFFER) != 0 }
 }
 
+/// The frame under XDP, as the parsers and rewrites of `packet` access it.
+///
+/// It keeps no pointer into the frame. Helpers that resize a frame invalidate all such pointers, so
+/// each access loads them from the context and checks its own bounds.
 pub struct Frame<'a> {
     ctx: &'a XdpContext,
 }
@@ -59,22 +63,25 @@ impl<'a> Frame<'a> {
         unsafe { (&raw const (*self.ctx.ctx).ingress_ifindex).read_volatile() }
     }
 
-    /// Moves the frame's start by `by` bytes. Negative: makes room in front.
+    /// Moves the frame's start by `delta` bytes. A negative number makes room in front, and a
+    /// positive one removes headers.
     #[inline(always)]
-    pub fn adjust_head(&mut self, by: i32) -> Option<()> {
-        // SAFETY: the context is the one the program was called with; every access reloads its pointers.
-        (unsafe { bpf_xdp_adjust_head(self.ctx.ctx, by) } == 0).then_some(())
+    pub fn adjust_head(&mut self, delta: i32) -> Option<()> {
+        // SAFETY: the context is the one the program was called with; every access reloads its
+        // pointers.
+        (unsafe { bpf_xdp_adjust_head(self.ctx.ctx, delta) } == 0).then_some(())
     }
 
     /// Truncates the frame to `len` bytes. A shorter frame stays as it is.
     #[inline(always)]
     pub fn truncate(&mut self, len: usize) -> Option<()> {
-        let more = self.len() as i32 - len as i32;
+        let excess = self.len() as i32 - len as i32;
         // SAFETY: as in `adjust_head`.
-        (more <= 0 || unsafe { bpf_xdp_adjust_tail(self.ctx.ctx, -more) } == 0).then_some(())
+        (excess <= 0 || unsafe { bpf_xdp_adjust_tail(self.ctx.ctx, -excess) } == 0).then_some(())
     }
 
-    /// Truncates the frame to `len` bytes, or lengthens it. If its buffer has no room, it stays as it is.
+    /// Truncates the frame to `len` bytes, or lengthens it. If its buffer has no room, it stays as
+    /// it is.
     #[inline(always)]
     pub fn resize(&mut self, len: usize) -> Option<()> {
         // SAFETY: as in `adjust_head`.
@@ -87,6 +94,7 @@ impl<'a> Frame<'a> {
         self.ctx.data_end() - self.ctx.data()
     }
 
+    /// Length of the whole frame, in all of its buffers.
     #[inline(always)]
     fn len(&self) -> usize {
         // SAFETY: as in `adjust_head`.
@@ -96,11 +104,13 @@ impl<'a> Frame<'a> {
     /// The first `N` bytes in place, so that several changes need only one bounds check.
     #[inline(always)]
     pub fn first<const N: usize>(&mut self) -> Option<&mut [u8; N]> {
-        // SAFETY: the N bytes lie inside the frame, which the program owns and this handle borrows mutably; byte arrays
-        // need no alignment.
+        // SAFETY: the N bytes lie inside the frame, which the program owns and this handle borrows
+        // mutably; byte arrays need no alignment.
         self.at::<N>(0).map(|p| unsafe { &mut *p })
     }
 
+    /// A pointer to `N` bytes at this offset. The comparison is the bounds check that the verifier
+    /// requires.
     #[inline(always)]
     fn at<const N: usize>(&self, offset: usize) -> Option<*mut [u8; N]> {
         let start = self.ctx.data() + offset;
@@ -111,7 +121,8 @@ impl<'a> Frame<'a> {
 impl Bytes for Frame<'_> {
     #[inline(always)]
     fn get<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
-        // SAFETY: the N bytes lie inside the frame, checked just above; byte arrays need no alignment.
+        // SAFETY: the N bytes lie inside the frame, checked just above; byte arrays need no
+        // alignment.
         self.at::<N>(offset).map(|p| unsafe { *p })
     }
 
@@ -134,17 +145,18 @@ impl Bytes for Frame<'_> {
     }
 }
 
-/// Stores the state and tail-calls a program. It cannot be overwritten in between: programs run to completion on one
-/// CPU.
+/// Stores the state and tail-calls a program. Nothing can overwrite the state in between, because a
+/// chain of programs runs to completion on one CPU.
 #[inline(always)]
 pub fn tail_call_with(frame: &Frame<'_>, program: u32, state: &TailCallState) -> Result<u32, Reason> {
     let slot = TAIL_CALL_STATE.get_ptr_mut(0).ok_or(Reason::ProgramMissing)?;
-    // SAFETY: a per-CPU value from a checked lookup.
+    // SAFETY: the pointer comes from a checked lookup, and no other CPU uses this value.
     unsafe { *slot = *state };
     tail_call(frame, program)
 }
 
-/// Tail-calls a program with the current tail call state.
+/// Tail-calls a program with the current tail call state. It returns only if that program is not
+/// loaded.
 #[inline(always)]
 pub fn tail_call(frame: &Frame<'_>, program: u32) -> Result<u32, Reason> {
     // SAFETY: nothing here needs to be dropped; it returns only when there is no such program.

@@ -1,5 +1,6 @@
-//! SNAT for external backends. They have no route back to clients, so flows to them come from a port of this node, and
-//! replies to that port are translated back. Flows whose backend has the client's own address are translated too.
+//! SNAT for external backends. They have no route back to clients, so flows to them come from a
+//! port of this node, and replies to that port are translated back. Flows whose backend has the
+//! client's own address are translated too.
 //!
 //! ```text
 //! client ── xdp_uplink ── xdp_snat ── xdp_snat_forward ── backend
@@ -9,12 +10,12 @@
 
 use crate::{
     shared::{
-        admission::tail_call_state,
+        admission::{NextPrograms, tail_call_state},
         flow_table,
         lookup::{fragment_key, uplink},
         maps::FRAGMENTS,
-        metrics,
         snat::{existing_port, is_snat_port, select_port, snat_rewrite},
+        telemetry::metrics,
     },
     xdp::{
         forward::{check_ttl, next_hop, send_out},
@@ -33,6 +34,8 @@ use packet::{
     rewrite, rewrite_addrs,
 };
 
+/// Selects the SNAT port of a flow of either address family. It tail-calls itself for each port
+/// that it tries.
 #[xdp(frags)]
 pub fn xdp_snat(ctx: XdpContext) -> u32 {
     verdict(try_xdp_snat(&ctx))
@@ -40,12 +43,15 @@ pub fn xdp_snat(ctx: XdpContext) -> u32 {
 
 #[inline(always)]
 fn try_xdp_snat(ctx: &XdpContext) -> Result<u32, Reason> {
-    let (uplink, state) = (uplink().ok_or(Reason::ProgramMissing)?, tail_call_state()?);
-    let out = if state.digest == 0 { programs::SNAT_FORWARD } else { programs::V6_SNAT_FORWARD };
-    let next = select_port(state, uplink, [programs::SNAT, out])?;
+    let uplink = uplink().ok_or(Reason::ProgramMissing)?;
+    let state = tail_call_state()?;
+    // Only IPv6 clients have a digest.
+    let done = if state.digest == 0 { programs::SNAT_FORWARD } else { programs::V6_SNAT_FORWARD };
+    let next = select_port(state, uplink, NextPrograms { retry: programs::SNAT, done })?;
     tail_call(&Frame::new(ctx), next)
 }
 
+/// Sends a packet to an external backend, from the port that [`xdp_snat`] has selected.
 #[xdp(frags)]
 pub fn xdp_snat_forward(ctx: XdpContext) -> u32 {
     verdict(try_xdp_snat_forward(&ctx))
@@ -53,17 +59,20 @@ pub fn xdp_snat_forward(ctx: XdpContext) -> u32 {
 
 #[inline(always)]
 fn try_xdp_snat_forward(ctx: &XdpContext) -> Result<u32, Reason> {
-    let (mut frame, state) = (Frame::new(ctx), tail_call_state()?);
+    let mut frame = Frame::new(ctx);
+    let state = tail_call_state()?;
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
     // The previous program has parsed this header already, so this does not fail in practice.
     let ip = Ipv4::parse_first(&frame, L3).map_err(|_| Reason::Truncated)?;
     let l4 = Transport::parse(&frame, L3, &ip).map_err(|_| Reason::Truncated)?;
     let hop = next_hop(&frame, uplink, [uplink.addr, state.target], ip.proto)?;
-    metrics::backend(state.backend, ip.total_len, state.opens != 0);
+    metrics::backend(state.backend, ip.total_len, state.is_new_flow != 0);
     rewrite(&mut frame, L3, &ip, &l4, &snat_rewrite(state, uplink)).ok_or(Reason::Truncated)?;
     send_out(&mut frame, uplink, hop)
 }
 
+/// Handles packets to this node's SNAT ports: translates the replies of external backends for their
+/// clients.
 #[xdp(frags)]
 pub fn xdp_snat_reply(ctx: XdpContext) -> u32 {
     verdict(try_xdp_snat_reply(&ctx))
@@ -78,18 +87,25 @@ fn try_xdp_snat_reply(ctx: &XdpContext) -> Result<u32, Reason> {
     if ip.dst != uplink.addr {
         return Ok(XDP_PASS);
     }
+
+    // Find the flow. A packet without one is for a socket of the node that uses the same port.
     let Some(flow) = flow_table::lookup_host_reply(key_of_reply(&ip, &l4), &l4)? else { return Ok(XDP_PASS) };
     check_ttl(&ip)?;
+    // A SNAT flow has its real client in the place of the entry node.
     let client = flow.entry();
+    // Later fragments have no ports, so remember what they need.
     if has_more_fragments(&frame, L3) {
         let key = fragment_key(&frame, &ip).ok_or(Reason::Truncated)?;
-        let destination = Fragment { dialled: flow.dialled(), entry: client, ..Fragment::default() };
+        let destination = Fragment { original_dst: flow.original_dst(), entry: client, ..Fragment::default() };
         let _ = FRAGMENTS.insert(key, destination, BPF_ANY as u64);
     }
-    let hop = next_hop(&frame, uplink, [flow.dialled(), client], ip.proto)?;
-    let (src_port, dst_port) = (flow.dialled_port(), flow.original_port());
-    let ends = Rewrite { src: flow.dialled(), dst: client, src_port, dst_port };
-    rewrite(&mut frame, L3, &ip, &l4, &ends).ok_or(Reason::Truncated)?;
+
+    // Reverse the translation.
+    let hop = next_hop(&frame, uplink, [flow.original_dst(), client], ip.proto)?;
+    let src_port = flow.original_dst_port();
+    let dst_port = flow.original_src_port();
+    let restored = Rewrite { src: flow.original_dst(), dst: client, src_port, dst_port };
+    rewrite(&mut frame, L3, &ip, &l4, &restored).ok_or(Reason::Truncated)?;
     send_out(&mut frame, uplink, hop)
 }
 
@@ -105,38 +121,40 @@ pub fn on_later_reply_fragment(
         return Err(Reason::Fragment);
     }
     check_ttl(ip)?;
-    let ends = [first.dialled, first.entry];
-    let hop = next_hop(frame, uplink, ends, ip.proto)?;
-    rewrite_addrs(frame, L3, ip, ends[0], ends[1]).ok_or(Reason::Truncated)?;
+    // The entry has the flow's original destination and its client.
+    let addresses = [first.original_dst, first.entry];
+    let hop = next_hop(frame, uplink, addresses, ip.proto)?;
+    rewrite_addrs(frame, L3, ip, addresses[0], addresses[1]).ok_or(Reason::Truncated)?;
     send_out(frame, uplink, hop)
 }
 
-/// An ICMP error from a router on the way to an external backend: forwarded to the client, rewritten as if about the
-/// packet that the client sent.
+/// Forwards an ICMP error from a router on the way to an external backend to the client. The error
+/// is rewritten to quote the packet as the client sent it.
 #[inline(always)]
 pub fn on_router_error(frame: &mut Frame<'_>, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) -> Result<u32, Reason> {
     let &Quoted { src, dst, src_port, dst_port, proto } = quoted;
     let key = FlowKey { client: src, backend: dst, client_port: src_port, backend_port: dst_port, proto, pad: [0; 3] };
     let Some(flow) = flow_table::lookup(&key)?.filter(|_| is_snat_port(src_port)) else { return Ok(XDP_PASS) };
     check_ttl(ip)?;
+    // A SNAT flow has its real client in the place of the entry node.
     let client = flow.entry();
     let hop = next_hop(frame, uplink, [ip.src, client], ip.proto)?;
-    let (src_port, dst_port) = (flow.original_port(), flow.dialled_port());
-    let sent = Rewrite { src: client, dst: flow.dialled(), src_port, dst_port };
-    rewrite_error(frame, L3, ip, quoted, &ErrorRewrite { src: ip.src, dst: client, quoted: sent })
+    let src_port = flow.original_src_port();
+    let dst_port = flow.original_dst_port();
+    let new_quote = Rewrite { src: client, dst: flow.original_dst(), src_port, dst_port };
+    rewrite_error(frame, L3, ip, quoted, &ErrorRewrite { src: ip.src, dst: client, quoted: new_quote })
         .ok_or(Reason::Truncated)?;
     send_out(frame, uplink, hop)
 }
 
-/// Handles a client's ICMP error about a packet from an external backend: finds the flow's port with the same attempts
-/// as `select_port`.
+/// Hands a client's ICMP error about the reply of an external backend to [`xdp_snat_icmp`].
 #[inline(always)]
 pub fn on_client_error(frame: &Frame<'_>, quoted: &Quoted, backend: &Target) -> Result<u32, Reason> {
     let state = TailCallState {
         client: quoted.dst,
         client_port: quoted.dst_port,
-        dialled: quoted.src,
-        dialled_port: quoted.src_port,
+        original_dst: quoted.src,
+        original_dst_port: quoted.src_port,
         proto: quoted.proto,
         target: backend.addr,
         target_port: backend.port,
@@ -145,6 +163,8 @@ pub fn on_client_error(frame: &Frame<'_>, quoted: &Quoted, backend: &Target) -> 
     tail_call_with(frame, programs::SNAT_ICMP, &state)
 }
 
+/// Forwards a client's ICMP error to an external backend. It tail-calls itself until it has found
+/// the flow's SNAT port, with the same attempts as `select_port`.
 #[xdp(frags)]
 pub fn xdp_snat_icmp(ctx: XdpContext) -> u32 {
     verdict(try_xdp_snat_icmp(&ctx))
@@ -152,17 +172,19 @@ pub fn xdp_snat_icmp(ctx: XdpContext) -> u32 {
 
 #[inline(always)]
 fn try_xdp_snat_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
-    let (mut frame, state) = (Frame::new(ctx), tail_call_state()?);
+    let mut frame = Frame::new(ctx);
+    let state = tail_call_state()?;
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
     let Some(port) = existing_port(state, uplink)? else { return tail_call(&frame, programs::SNAT_ICMP) };
     // The previous program has parsed this header already, so this does not fail in practice.
     let ip = Ipv4::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
     let Ok(Icmp::Error(quoted)) = Icmp::parse(&frame, L3, &ip) else { return Err(Reason::Truncated) };
     let hop = next_hop(&frame, uplink, [uplink.addr, state.target], ip.proto)?;
-    let sent = Rewrite { src: state.target, dst: uplink.addr, src_port: state.target_port, dst_port: port };
-    // The error must come from this node's address: an external backend would not accept it from the client's.
-    let ends = ErrorRewrite { src: uplink.addr, dst: state.target, quoted: sent };
-    rewrite_error(&mut frame, L3, &ip, &quoted, &ends).ok_or(Reason::Truncated)?;
+    let new_quote = Rewrite { src: state.target, dst: uplink.addr, src_port: state.target_port, dst_port: port };
+    // The error must come from this node's address: an external backend would not accept it from
+    // the client's.
+    let translated = ErrorRewrite { src: uplink.addr, dst: state.target, quoted: new_quote };
+    rewrite_error(&mut frame, L3, &ip, &quoted, &translated).ok_or(Reason::Truncated)?;
     send_out(&mut frame, uplink, hop)
 }
 

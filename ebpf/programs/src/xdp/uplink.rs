@@ -1,13 +1,26 @@
-//! XDP at the uplink: forwards packets for services, and decapsulates and delivers tunnelled frames.
+//! The program that sees every frame at the uplink. It balances packets for services, and
+//! decapsulates and delivers tunnelled frames.
+//!
+//! ```text
+//! fast_path ── classify ─┬─ on_client ── load_balance ─┬─ local backend ──> Delivery
+//!                        │                             ├─ other node ─────> tunnel
+//!                        │                             └─ external ───────> xdp_snat
+//!                        ├─ on_tunnel ─┬─ on_forward: a client's packet ──> Delivery
+//!                        │             ├─ on_reply: a backend's reply ────> the client
+//!                        │             └─ on_plain: between allocations ──> veth
+//!                        └─ VLAN, IPv6, options, fragments, ICMP ─────────> tail calls
+//! ```
 
 use crate::{
     shared::{
         backend_cache::{self, Choice},
-        dns_leases, events, host_sockets,
+        dns_leases, host_sockets,
         ip::redirect,
         lookup::{self, endpoint, uplink},
         maps::{BACKENDS, NODES},
-        metrics, mtu, snat, wireguard,
+        mtu, snat,
+        telemetry::{events, metrics},
+        wireguard,
     },
     xdp::{
         fast_path,
@@ -28,14 +41,15 @@ use packet::{
     ipv6::dsr_half_index, make_probe_reply, parse_tunnel, set_macs,
 };
 
-// Forced inline: the compiler would make a call of a function this large, which costs every packet as much
-// as ten lookups.
+// Inlining is forced: the compiler would call a function this large, which costs every packet as
+// much as ten lookups.
 #[xdp(frags)]
 #[inline(always)]
 pub fn xdp_uplink(ctx: XdpContext) -> u32 {
     run(&ctx)
 }
 
+/// The whole program, as a function that the benchmarks can wrap.
 #[inline(always)]
 pub fn run(ctx: &XdpContext) -> u32 {
     verdict(try_xdp_uplink(ctx))
@@ -44,33 +58,40 @@ pub fn run(ctx: &XdpContext) -> u32 {
 #[inline(always)]
 fn try_xdp_uplink(ctx: &XdpContext) -> Result<u32, Reason> {
     if wireguard::is_enabled() {
-        // The fast path would send its frames unencrypted.
+        // The fast path is skipped, because it would send its frames unencrypted. A frame with this
+        // source MAC address was decrypted and has passed this program already.
         if packet::Bytes::get::<6>(&Frame::new(ctx), 6) == Some(wireguard::PASSED_MAC) {
             return Ok(XDP_PASS);
         }
-    } else if let Some(done) = fast_path::forward(&mut Frame::new(ctx)) {
-        return done;
+    } else if let Some(action) = fast_path::forward(&mut Frame::new(ctx)) {
+        return action;
     }
+
+    // The slow path starts here.
     events::clear_packet();
-    // Reload the context from here on: values shared with the fast path would have to be spilled there, at a cost for
-    // every packet.
+    // Hide the context from the compiler, so that it reloads everything. Values that it shared with
+    // the fast path would have to be spilled there, at a cost for every packet.
     let ctx = &XdpContext::new(black_box(ctx.ctx));
     let mut frame = Frame::new(ctx);
-    match decide(&mut frame)? {
+    match classify(&mut frame)? {
         Next::Done(action) => Ok(action),
         Next::Deliver(delivery) => delivery.deliver(&mut frame),
     }
 }
 
+/// What remains to be done with a packet once it is classified and balanced.
 pub enum Next {
+    /// Nothing remains, and this is the XDP action.
     Done(u32),
-    /// Deliver to a local backend. Both clients' packets and other nodes' packets end here, so that the verifier
-    /// explores the delivery only once.
+    /// The packet is for a local backend. Packets from clients and from other nodes both end here,
+    /// so that the verifier explores the delivery only once.
     Deliver(Delivery),
 }
 
+/// Parses the headers, and hands the frame to the code for its kind. Rare kinds have their own
+/// programs.
 #[inline(always)]
-fn decide(frame: &mut Frame<'_>) -> Result<Next, Reason> {
+fn classify(frame: &mut Frame<'_>) -> Result<Next, Reason> {
     match ether_type(frame) {
         Ok(()) => {}
         Err(Skip::Ipv6) => return Ok(Next::Done(tail_call(frame, programs::V6).unwrap_or(XDP_PASS))),
@@ -90,6 +111,8 @@ fn decide(frame: &mut Frame<'_>) -> Result<Next, Reason> {
         }
         Err(skip) => return pass(skip),
     };
+
+    // Only UDP to this node's Geneve port can be a tunnelled frame.
     if l4.is_tcp() || l4.dst_port != GENEVE_PORT {
         return on_client(frame, ip, l4);
     }
@@ -99,19 +122,22 @@ fn decide(frame: &mut Frame<'_>) -> Result<Next, Reason> {
     }
 }
 
-/// The program to call for a rare kind of packet. Packets addressed to an allocation itself are for no
-/// service: they all go to `ROUTED`.
+/// The program to call for a rare kind of packet: `program`, unless the packet is natively routed
+/// to an allocation and so is for no service.
 #[inline(always)]
 fn unless_routed(frame: &Frame<'_>, program: u32) -> u32 {
     if native_routing::is_routed(frame) { programs::ROUTED } else { program }
 }
 
-/// Tail-calls a program for a rare kind of packet. If it is not loaded, the frame goes to the network stack.
+/// Tail-calls a program for a rare kind of packet. If it is not loaded, the frame goes to the
+/// network stack.
 #[inline(always)]
 fn tail_call_or_pass(frame: &Frame<'_>, program: u32) -> Next {
     Next::Done(tail_call(frame, program).unwrap_or(XDP_PASS))
 }
 
+/// The verdict on a frame that could not be parsed. It goes to the stack in each case, and an `Err`
+/// also counts it.
 #[inline(always)]
 fn pass(skip: Skip) -> Result<Next, Reason> {
     match skip {
@@ -128,6 +154,7 @@ fn pass(skip: Skip) -> Result<Next, Reason> {
 fn on_client(frame: &mut Frame<'_>, ip: Ipv4, l4: Transport) -> Result<Next, Reason> {
     let key = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let Some(vip) = lookup::frontend(&key) else {
+        // The packet is for no service, but another program may want it.
         return Ok(if native_routing::is_routed(frame) {
             tail_call_or_pass(frame, programs::ROUTED)
         } else if snat::is_snat_port(l4.dst_port) {
@@ -140,11 +167,15 @@ fn on_client(frame: &mut Frame<'_>, ip: Ipv4, l4: Transport) -> Result<Next, Rea
     };
     let Some(uplink) = uplink() else { return Ok(Next::Done(XDP_PASS)) };
     events::set_packet(ip.src, ip.dst, &l4);
+
+    // Policies, VIPs and ports that the host listens on need checks for which this program has no
+    // room.
     if vip.flags & (VIP_POLICY | VIP_ONLY_IPV6 | VIP_CLUSTER_IP) != 0 || host_sockets::may_own(&vip, &ip, &l4) {
         return tail_call(frame, programs::POLICY).map(Next::Done);
     }
     let choice = backend_cache::select(&vip, &ip, &l4);
-    load_balance(frame, ip, l4, uplink, choice, false)
+    let is_dsr = false; // only a policy can ask for DSR
+    load_balance(frame, ip, l4, uplink, choice, is_dsr)
 }
 
 /// Sends the packet to the selected backend, or tail-calls the program that rejects it.
@@ -155,9 +186,10 @@ pub fn load_balance(
     l4: Transport,
     uplink: &'static Uplink,
     choice: Choice,
-    direct: bool,
+    is_dsr: bool,
 ) -> Result<Next, Reason> {
-    if choice.error == Reason::SourceDenied as u32 + 1 {
+    // Reject the packet if it cannot go to a backend. A denied client gets no answer at all.
+    if choice.error == Reason::SourceDenied.code() {
         return Err(Reason::SourceDenied);
     }
     if choice.error != 0 {
@@ -165,37 +197,41 @@ pub fn load_balance(
     }
     let backend = BACKENDS.get(choice.id).ok_or(Reason::RingCorrupt)?;
     if backend_cache::is_gone(backend) {
-        return reject(frame, programs::DELIVER, Reason::BackendDown as u32 + 1);
+        return reject(frame, programs::DELIVER, Reason::BackendDown.code());
     }
     if ip.ttl <= 1 {
-        return reject(frame, programs::ICMP_ERROR, Reason::TtlExpired as u32 + 1);
+        return reject(frame, programs::ICMP_ERROR, Reason::TtlExpired.code());
     }
+
+    // A local backend needs the flow table, and an external one a SNAT port.
     let target = Target { addr: backend.addr, port: backend.port_for(l4.dst_port), proto: l4.proto };
     if backend.node == NODE_SELF {
-        let (entry, neighbour) = (Be32::default(), 0);
         return Ok(Next::Deliver(Delivery {
             ip,
             l4,
             target,
             uplink,
-            entry,
-            neighbour,
-            direct: false,
-            from: SelectedBy::Choice(choice),
+            entry: Be32::default(),
+            neighbour: 0,
+            is_dsr: false,
+            selected_by: SelectedBy::ThisProgram(choice),
         }));
     }
     if snat::is_needed(backend, ip.src) {
         return to_external(frame, &ip, &l4, &choice, backend);
     }
+
+    // The backend is on another node. The packet goes through the tunnel untranslated, and the
+    // tunnel's headers name the backend.
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     let mtu = mtu::inner(node.mtu(uplink));
     if ip.total_len as u32 > mtu {
-        let state = TailCallState { reject_reason: Reason::TooBig as u32 + 1, mtu, ..TailCallState::default() };
+        let state = TailCallState { reject_reason: Reason::TooBig.code(), mtu, ..TailCallState::default() };
         return tail_call_with(frame, programs::ICMP_ERROR, &state).map(Next::Done);
     }
-    let kind = if direct { Kind::ForwardDsr } else { Kind::Forward };
+    let kind = if is_dsr { Kind::ForwardDsr } else { Kind::Forward };
     let action = send_to_node(frame, &ip, uplink, node, choice.hash.tunnel_port(), target, kind)?;
-    metrics::backend(choice.id, ip.total_len, choice.opens);
+    metrics::backend(choice.id, ip.total_len, choice.is_new_flow);
     Ok(Next::Done(action))
 }
 
@@ -210,9 +246,9 @@ fn to_external(
 ) -> Result<Next, Reason> {
     let mut state = TailCallState {
         client: ip.src,
-        dialled: ip.dst,
+        original_dst: ip.dst,
         client_port: l4.src_port,
-        dialled_port: l4.dst_port,
+        original_dst_port: l4.dst_port,
         proto: l4.proto,
         flags: l4.flags,
         target: backend.addr,
@@ -223,10 +259,11 @@ fn to_external(
     tail_call_with(frame, programs::SNAT, &state).map(Next::Done)
 }
 
-/// Tail-calls the program that sends a reset or an ICMP error.
+/// Tail-calls the program that sends a reset or an ICMP error. `reject_reason` is a
+/// [`Reason::code`].
 #[inline(always)]
-fn reject(frame: &Frame<'_>, program: u32, answer: u32) -> Result<Next, Reason> {
-    tail_call_with(frame, program, &TailCallState { reject_reason: answer, ..TailCallState::default() }).map(Next::Done)
+fn reject(frame: &Frame<'_>, program: u32, reject_reason: u32) -> Result<Next, Reason> {
+    tail_call_with(frame, program, &TailCallState { reject_reason, ..TailCallState::default() }).map(Next::Done)
 }
 
 /// Handles a UDP packet to the tunnel port, which may come from another node.
@@ -235,6 +272,8 @@ fn on_tunnel(frame: &mut Frame<'_>, outer: &Ipv4, uplink: &'static Uplink) -> Re
     // Other software may use such tunnels as well: their frames go to the network stack.
     let Ok(inner) = parse_tunnel(frame) else { return Ok(Next::Done(XDP_PASS)) };
     lookup::node(outer.src).ok_or(Reason::TunnelPeerUnknown)?;
+    // Agents probe each other's tunnels. A probe carries no packet, so it is answered even if it
+    // was not encrypted.
     if matches!(inner.kind, Kind::Probe) {
         make_probe_reply(frame).ok_or(Reason::Truncated)?;
         return vlan::transmit(frame).map(Next::Done);
@@ -242,13 +281,15 @@ fn on_tunnel(frame: &mut Frame<'_>, outer: &Ipv4, uplink: &'static Uplink) -> Re
     if wireguard::is_enabled() && frame.ingress_ifindex() != wireguard::xdp_end() {
         return Err(Reason::TunnelUnencrypted);
     }
+
+    // Decapsulate, after saving what is needed of the outer Ethernet header.
     let neighbour = word_of_mac(packet::Bytes::get::<6>(frame, 6).ok_or(Reason::Truncated)?);
     let half = dsr_half_index(frame);
     frame.adjust_head(OUTER as i32).ok_or(Reason::AdjustRoomFailed)?;
     match ether_type(frame) {
         Ok(()) => {}
         Err(Skip::Ipv6) => {
-            let state = TailCallState { direct: half as u32, ..tunnel_state(inner, outer.src, neighbour) };
+            let state = TailCallState { dsr: half as u32, ..tunnel_state(inner, outer.src, neighbour) };
             return tail_call_with(frame, programs::V6_TUNNEL, &state).map(Next::Done);
         }
         Err(_) => return Err(Reason::TunnelMalformed),
@@ -268,6 +309,7 @@ fn tunnel_state(Inner { kind, target }: Inner, entry: Be32, neighbour: u64) -> T
     TailCallState { target: addr, target_port: port, proto, entry, neighbour, kind, ..TailCallState::default() }
 }
 
+/// Handles a client's packet for the local backend that the entry node chose.
 #[inline(always)]
 fn on_forward(
     frame: &mut Frame<'_>,
@@ -278,6 +320,7 @@ fn on_forward(
 ) -> Result<Next, Reason> {
     let ip = match Ipv4::parse_first(frame, L3) {
         Ok(ip) if ip.proto != PROTO_ICMP => ip,
+        // ICMP errors and later fragments have no ports, and so no flow to admit.
         Ok(_) | Err(Skip::Fragment) => {
             let Target { addr, port, proto } = target;
             let state =
@@ -292,12 +335,13 @@ fn on_forward(
     }
     events::set_packet(ip.src, ip.dst, &l4);
     check_ttl(&ip)?;
-    // A direct reply from this node to itself would never leave it.
-    let direct = matches!(kind, Kind::ForwardDsr) && ip.src != uplink.addr && uplink.flags & abi::UPLINK_NO_DSR == 0;
-    Ok(Next::Deliver(Delivery { ip, l4, target, uplink, entry, neighbour, direct, from: SelectedBy::Node }))
+    // The client may be this node itself. A DSR reply to its own address would never leave it.
+    let is_dsr = matches!(kind, Kind::ForwardDsr) && ip.src != uplink.addr && uplink.flags & abi::UPLINK_NO_DSR == 0;
+    Ok(Next::Deliver(Delivery { ip, l4, target, uplink, entry, neighbour, is_dsr, selected_by: SelectedBy::EntryNode }))
 }
 
-/// Forwards a reply to its client. Only the last hop is missing, which a FIB lookup provides.
+/// Forwards a tunnelled reply to its client. The backend's node has translated it, so this node
+/// needs no state, only a route.
 #[inline(always)]
 fn on_reply(frame: &mut Frame<'_>, uplink: &Uplink) -> Result<u32, Reason> {
     let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?;

@@ -107,7 +107,7 @@ pub trait DataPath: Send + Sync {
         Box::pin(async { Err(NetError::Unsupported) })
     }
     /// The service that has each edge port.
-    fn edge_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
+    fn kernel_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
         Box::pin(async { Err(NetError::Unsupported) })
     }
     /// The number of open plain connections from other nodes to this node's ports in the service mesh. It takes a

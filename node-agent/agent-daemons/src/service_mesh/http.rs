@@ -138,12 +138,16 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
         let (federation, datacenter) = (&self.routing.federation, self.datacenter.as_str());
         let directory = Directory { routing: self.routing, sites: &self.sites, entries: self.entries, datacenter };
         if let Some(remote) = target.remote(federation) {
-            return directory.stand_ins(&chain.service, &remote).iter().map(|one| stand_in(one, false)).collect();
+            return directory
+                .remote_endpoints(&chain.service, &remote)
+                .iter()
+                .map(|one| stand_in(one, false))
+                .collect();
         }
         let names_regions = chain.targets.iter().any(|target| target.remote(federation).is_some());
         let shares = self.sites.services.get(&target.service).filter(|_| !names_regions);
         let mut instances = self.instances(target, shares.and_then(|shares| shares.own_region));
-        instances.extend(shares.iter().flat_map(|shares| &shares.stand_ins).map(|one| stand_in(one, false)));
+        instances.extend(shares.iter().flat_map(|shares| &shares.remote_endpoints).map(|one| stand_in(one, false)));
         instances.extend(directory.imported(&target.service).iter().map(|one| stand_in(one, true)));
         instances
     }

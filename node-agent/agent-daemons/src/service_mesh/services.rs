@@ -39,7 +39,7 @@ impl<'a> Directory<'a> {
         let mut instances: Vec<_> = chosen.iter().map(|backend| self.describe(*backend, &resolved, name)).collect();
         if let Some(shares) = self.sites.services.get(&resolved) {
             instances.iter_mut().zip(self.weights(&resolved, &chosen)).for_each(|(one, weight)| one.weight = weight);
-            instances.extend(shares.stand_ins.iter().map(|stand_in| self.describe_own(stand_in)));
+            instances.extend(shares.remote_endpoints.iter().map(|stand_in| self.describe_own(stand_in)));
         }
         // The others still take connections that are addressed to them.
         let listed: BTreeSet<SocketAddr> = instances.iter().map(|instance| instance.address).collect();
@@ -101,8 +101,10 @@ impl<'a> Directory<'a> {
         };
         // Without endpoints, the process uses the service's instances, which include these.
         let shares = self.sites.services.get(&resolved).filter(|_| !endpoints.is_empty());
-        let stand_ins = shares.into_iter().flat_map(|shares| &shares.stand_ins).filter(|one| sites::is_serving(one));
-        endpoints.extend(stand_ins.filter(|one| one.port != EVERY_PORT).map(|stand_in| endpoint(stand_in, false)));
+        let remote_endpoints =
+            shares.into_iter().flat_map(|shares| &shares.remote_endpoints).filter(|one| sites::is_serving(one));
+        endpoints
+            .extend(remote_endpoints.filter(|one| one.port != EVERY_PORT).map(|stand_in| endpoint(stand_in, false)));
         endpoints.extend(self.imported(name).iter().map(|stand_in| endpoint(stand_in, true)));
         endpoints
     }
@@ -115,8 +117,8 @@ impl<'a> Directory<'a> {
             for scope in import.vips.keys().filter(|scope| scope.tags.is_none()) {
                 let place = scope.datacenter.as_ref().unwrap_or(&import.region);
                 let target = federation.target_named(name, place).filter(|named| named.region == import.region);
-                let stand_ins = target.into_iter().flat_map(|target| self.stand_ins(name, &target));
-                found.extend(stand_ins.map(|stand_in| Instance { datacenter: place.clone(), ..stand_in }));
+                let remote_endpoints = target.into_iter().flat_map(|target| self.remote_endpoints(name, &target));
+                found.extend(remote_endpoints.map(|stand_in| Instance { datacenter: place.clone(), ..stand_in }));
             }
         }
         found.retain(|one| sites::is_serving(one) && one.port != EVERY_PORT);
@@ -124,10 +126,10 @@ impl<'a> Directory<'a> {
     }
 
     /// The way from a local service to a target in another region.
-    pub fn stand_ins(self, name: &str, target: &RemoteTarget) -> Vec<Instance> {
+    pub fn remote_endpoints(self, name: &str, target: &RemoteTarget) -> Vec<Instance> {
         let unknown = RoutedService::new(name, Ipv4Addr::UNSPECIFIED, []);
         let service = self.routing.services.get(name).map_or(&unknown, |service| &**service);
-        sites::stand_ins(service, target, &self.routing.federation, 1)
+        sites::remote_endpoints(service, target, &self.routing.federation, 1)
     }
 
     /// An instance of a service, or a stand-in for one, as that service lists it.

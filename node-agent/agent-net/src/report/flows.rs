@@ -48,10 +48,10 @@ fn to_route_flow(context: &AddressContext<'_>, key: &FlowKey, flow: &Flow) -> Ro
         proto: if key.proto == Proto::Udp.number() { "udp" } else { "tcp" }.to_owned(),
         service: String::new(),
         client: client.map(IpAddr::V4).or(seen.map(|seen| (*seen.client.ip()).into())),
-        client_port: flow.original_port.get(),
-        seen_port: port(key.client_port.get(), seen.map_or(flow.original_port.get(), |seen| seen.client.port())),
-        dialled: original(context.surrogates, flow.dialled.into()),
-        dialled_port: flow.dialled_port.get(),
+        client_port: flow.original_src_port.get(),
+        seen_port: port(key.client_port.get(), seen.map_or(flow.original_src_port.get(), |seen| seen.client.port())),
+        dialled: original(context.surrogates, flow.original_dst.into()),
+        dialled_port: flow.original_dst_port.get(),
         backend: original(context.surrogates, key.backend.into()).unwrap_or(Ipv6Addr::UNSPECIFIED.into()),
         backend_port: port(key.backend_port.get(), seen.map_or(0, |seen| seen.backend_port)),
         entry: (!entered_here).then(|| v4(flow.entry)),
@@ -65,7 +65,7 @@ fn to_route_flow(context: &AddressContext<'_>, key: &FlowKey, flow: &Flow) -> Ro
 pub type Surrogates = BTreeMap<Ipv4Addr, Ipv6Addr>;
 
 pub fn surrogates(image: &MapImage) -> Surrogates {
-    let all = image.edges.iter().chain(&image.external_ipv6);
+    let all = image.external_addrs.iter().chain(&image.external_ipv6);
     all.map(|(stored, address)| ((*stored).into(), (*address).into())).collect()
 }
 
@@ -107,8 +107,18 @@ mod tests {
             proto: abi::PROTO_TCP,
             pad: [0; 3],
         };
-        let (dialled, dialled_port) = (Be32::from_bytes([10, 43, 0, 1]), Be16::new(80));
-        (key, Flow { dialled, dialled_port, original_port: Be16::new(port), seen, state, ..Flow::default() })
+        let (original_dst, original_dst_port) = (Be32::from_bytes([10, 43, 0, 1]), Be16::new(80));
+        (
+            key,
+            Flow {
+                original_dst,
+                original_dst_port,
+                original_src_port: Be16::new(port),
+                seen,
+                state,
+                ..Flow::default()
+            },
+        )
     }
 
     fn list(query: &FlowQuery, table: &BTreeMap<FlowKey, Flow>, clients: Ipv6Clients) -> FlowReport {
@@ -119,7 +129,7 @@ mod tests {
     #[test]
     fn a_snat_flow_reports_the_original_client() {
         let (key, known) = flow([10, 77, 0, 11], 61_000, 1, abi::FLOW_USED);
-        let snat = Flow { entry: Be32::from_bytes([192, 0, 2, 1]), original_port: Be16::new(5), ..known };
+        let snat = Flow { entry: Be32::from_bytes([192, 0, 2, 1]), original_src_port: Be16::new(5), ..known };
         let query = FlowQuery { limit: 1, ..FlowQuery::default() };
         let report = list(&query, &BTreeMap::from([(key, snat)]), Ipv6Clients::new());
         let reported = &report.flows[0];
@@ -132,7 +142,7 @@ mod tests {
         let external = abi::Ip6::from("2001:db8::9".parse::<IpAddr>().expect("an address"));
         let (key, known) = flow([10, 77, 0, 11], 61_000, 1, abi::FLOW_USED);
         let key = FlowKey { backend: external.surrogate(), ..key };
-        let snat = Flow { entry: Be32::from_bytes([1, 2, 3, 4]), original_port: Be16::new(5), ..known };
+        let snat = Flow { entry: Be32::from_bytes([1, 2, 3, 4]), original_src_port: Be16::new(5), ..known };
         let client =
             bpf_loader::Ipv6Client { client: "[2001:db8::7]:5".parse().expect("a client"), backend_port: 8080 };
         let image = MapImage { external_ipv6: [(external.surrogate(), external)].into(), ..MapImage::default() };
@@ -157,10 +167,10 @@ mod tests {
     fn surrogate_addresses_are_never_reported() {
         let edge = abi::Ip6::from("2001:db8::7".parse::<IpAddr>().expect("an address"));
         let (key, flow) = flow([192, 0, 2, 1], 1, 1, abi::FLOW_USED);
-        let flow = Flow { dialled: edge.surrogate(), entry: Be32::from_bytes([10, 77, 0, 12]), ..flow };
-        assert_eq!(original(&Surrogates::new(), flow.dialled.into()), None);
-        let own = MapImage { edges: [(edge.surrogate(), edge)].into(), ..MapImage::default() };
-        assert_eq!(original(&surrogates(&own), flow.dialled.into()), "2001:db8::7".parse().ok());
+        let flow = Flow { original_dst: edge.surrogate(), entry: Be32::from_bytes([10, 77, 0, 12]), ..flow };
+        assert_eq!(original(&Surrogates::new(), flow.original_dst.into()), None);
+        let own = MapImage { external_addrs: [(edge.surrogate(), edge)].into(), ..MapImage::default() };
+        assert_eq!(original(&surrogates(&own), flow.original_dst.into()), "2001:db8::7".parse().ok());
         let query = FlowQuery { limit: 1, ..FlowQuery::default() };
         let reported = list(&query, &BTreeMap::from([(key, flow)]), Ipv6Clients::new());
         assert_eq!((reported.flows[0].dialled, reported.flows[0].entry), (None, "10.77.0.12".parse().ok()));

@@ -102,7 +102,7 @@ fn report_service(service: &ServiceRoutes, compilation: &Compilation, counters: 
 fn report_frontend(frontend: &FrontendRoute) -> routes::RouteFrontend {
     let source = match frontend.source {
         FrontendSource::Vip => routes::FrontendSource::Vip,
-        FrontendSource::Edge => routes::FrontendSource::Edge,
+        FrontendSource::KernelPort => routes::FrontendSource::Edge,
         FrontendSource::HostPort => routes::FrontendSource::Port,
     };
     routes::RouteFrontend {

@@ -114,8 +114,8 @@ fn to_route_flow(socket: &SocketLbConnection, surrogates: &Surrogates) -> RouteF
         client: Some(socket.client.ip()),
         client_port: socket.client.port(),
         seen_port: socket.client.port(),
-        dialled: original(surrogates, socket.dialled),
-        dialled_port: socket.dialled_port,
+        dialled: original(surrogates, socket.original_dst),
+        dialled_port: socket.original_dst_port,
         backend: socket.backend.ip(),
         backend_port: socket.backend.port(),
         entry: None,
@@ -157,8 +157,8 @@ mod tests {
         let counted = |(id, packets)| (id, BackendCounters { packets, bytes: packets * 100, flows: 0 });
         SocketLbConnection {
             client: ([10, 64, 0, 3], client_port).into(),
-            dialled: [10, 43, 0, 1].into(),
-            dialled_port: 80,
+            original_dst: [10, 43, 0, 1].into(),
+            original_dst_port: 80,
             backend: ([10, 64, 0, 2], 8080).into(),
             phase: FlowPhase::Open,
             sent: 7,

@@ -6,7 +6,7 @@ use crate::Reply;
 use agent_core::datapath::NetError;
 use bpf_loader::{AcceptedSocket, HOST_NETNS, accepted_sockets, reset_sockets};
 use dataplane::Proto;
-use dataplane::mesh::Verdict;
+use dataplane::mesh::IntentionVerdict;
 use dataplane::sites::Sites;
 use model::{InstanceNetwork, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +56,7 @@ impl Stack {
         let prefix = routing.ipv6_prefix.map(|prefix| prefix.network());
         let is_denied = move |socket: &AcceptedSocket, at: SocketAddrV4| {
             let Some(client) = overlay_ipv4(socket.client.ip(), prefix) else { return false };
-            neighbours.contains(&client.into()) && mesh.verdict(client, *at.ip(), at.port()) == Verdict::Deny
+            neighbours.contains(&client.into()) && mesh.verdict(client, *at.ip(), at.port()) == IntentionVerdict::Deny
                 || !mesh.is_audited(*at.ip(), at.port()) && enforced.denies(client, at)
         };
         tokio::task::spawn_blocking(move || {

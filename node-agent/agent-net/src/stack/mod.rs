@@ -401,7 +401,7 @@ impl Stack {
             }
             Command::TrafficTable { reply } => send_reply(reply, self.datapath.traffic_table().map_err(Into::into)),
             Command::EdgePorts { reply } => {
-                let ports = self.publisher.compilation().map(dataplane::Compilation::edge_port_services);
+                let ports = self.publisher.compilation().map(dataplane::Compilation::kernel_port_services);
                 send_reply(reply, Ok(ports.unwrap_or_default()));
             }
             Command::PlainConnections { reply } => self.count_plain_connections(reply),
@@ -604,7 +604,7 @@ impl Stack {
     /// Checks on which ports other programs listen. A port that became free triggers a compilation if a
     /// service is waiting for it, and so does a program that takes or leaves a service's port at one IPv6 address.
     fn check_ports_in_use(&mut self) {
-        let (edges, before) = (dataplane::edge_ports(self.publisher.image()), self.ports.held_ipv6());
+        let (edges, before) = (dataplane::kernel_ports(self.publisher.image()), self.ports.held_ipv6());
         let served = self.served_addresses();
         let free = self.ports.refresh(&served, self.publisher.image());
         let waits = |problem: &RouteProblem| match &problem.kind {

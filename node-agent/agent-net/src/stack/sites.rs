@@ -32,7 +32,7 @@ impl RemoteSites {
         let view = self.viewer.view(routing);
         let is_same = self.regional.as_ref().is_some_and(|before| before.federation == routing.federation)
             && self.current.layout == view.sites.layout
-            && self.current.steered == view.sites.steered;
+            && self.current.redirected == view.sites.redirected;
         (self.current, self.regional) = (view.sites, Some(view.regional));
         (view.direct, !is_same)
     }
@@ -41,8 +41,8 @@ impl RemoteSites {
     /// instance that it returns to.
     pub fn in_transition(&self) -> Sites {
         let mut sites = self.current.clone();
-        if sites.steered != self.published.steered {
-            sites.steered.extend(self.published.steered.iter().cloned());
+        if sites.redirected != self.published.redirected {
+            sites.redirected.extend(self.published.redirected.iter().cloned());
         }
         sites
     }
@@ -50,7 +50,7 @@ impl RemoteSites {
     /// Returns what to steer now, if that differs from [`Self::in_transition`].
     pub fn on_rings_written(&mut self) -> Option<Sites> {
         let before = std::mem::replace(&mut self.published, self.current.clone());
-        (before.steered != self.current.steered).then(|| self.current.clone())
+        (before.redirected != self.current.redirected).then(|| self.current.clone())
     }
 
     pub fn add_to_report(&self, report: &mut RouteReport) {

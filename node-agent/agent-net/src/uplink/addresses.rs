@@ -19,7 +19,7 @@ pub fn secondary_ipv4(own: IpAddr, uplink: &[IpAddr]) -> BTreeSet<Ipv4Addr> {
 /// first stays the first while the uplink has it, and no other served address takes its place.
 pub fn served_ipv6(uplink: &[IpAddr], image: &MapImage) -> (Option<Ipv6Addr>, BTreeSet<Ipv6Addr>) {
     let mut all = all_ipv6(uplink);
-    let served: BTreeSet<Ipv6Addr> = image.edges.values().map(|edge| (*edge).into()).collect();
+    let served: BTreeSet<Ipv6Addr> = image.external_addrs.values().map(|edge| (*edge).into()).collect();
     let first = Some(image.uplink.external_ipv6.into()).filter(|first| all.contains(first));
     let first = first.or_else(|| all.difference(&served).next().copied());
     if let Some(first) = &first {
@@ -85,7 +85,7 @@ mod tests {
             let edges = others.map(|edge: abi::Ip6| (edge.surrogate(), edge)).collect();
             MapImage {
                 uplink: abi::Uplink { external_ipv6: first.into(), ..Default::default() },
-                edges,
+                external_addrs: edges,
                 ..Default::default()
             }
         };

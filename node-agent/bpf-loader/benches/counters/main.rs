@@ -2,7 +2,7 @@
 //! without them.
 //!
 //! Each variant has a lab of its own, and each of its nodes a cgroup, so that a socket passes only its node's hooks.
-//! The variants take turns on one CPU. The time is that of client, server and everything between them; both do nothing
+//! The variants alternate on one CPU. The time is that of client, server and everything between them; both do nothing
 //! but system calls, so any real program pays a smaller share. Arguments select rows by a part of their name.
 
 #![expect(clippy::unwrap_used, reason = "the tests' lab fails as tests do")]
@@ -36,7 +36,7 @@ use nix::{
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 type Target = ([u8; 4], u16);
 
-/// The name of a path, the client's namespace, and what it dials.
+/// The name of a path, the client's namespace, and its destination.
 const PATHS: [(&str, &str, Target); 4] = [
     ("allocation to its own node", "a1", (VIP, 81)),
     ("allocation to another node", "a1", (VIP, 80)),
@@ -80,7 +80,7 @@ fn compare(name: String, measure: impl Fn(usize) -> Result<f64>) -> Result<Row> 
     let mut samples: [Vec<f64>; VARIANTS.len()] = Default::default();
     for round in 0..ROUNDS {
         // The order changes each round, so that no variant always comes first.
-        for site in (0..VARIANTS.len()).map(|turn| (round + turn) % VARIANTS.len()) {
+        for site in (0..VARIANTS.len()).map(|offset| (round + offset) % VARIANTS.len()) {
             samples[site].push(measure(site)?);
         }
     }

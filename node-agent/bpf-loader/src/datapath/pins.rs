@@ -360,7 +360,7 @@ pub fn detach_all(pin_root: &Path, node_id: &str) -> Result<(), KernelError> {
     Ok(())
 }
 
-/// Another process that has one of the node's maps open, apart from the mesh process's. That can only be the node's
+/// Another process that has one of the node's maps open, apart from the mesh proxy's. That can only be the node's
 /// agent, of any release.
 pub fn process_using_maps(pin_root: &Path, node_id: &str) -> Option<u32> {
     let node = Pins::of(pin_root, node_id);

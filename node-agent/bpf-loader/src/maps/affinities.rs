@@ -16,13 +16,13 @@ pub(crate) fn pressure(table: &MapData, policies: impl Iterator<Item = Policy>) 
     let capacity = table.info().map_err(on_map(AFFINITIES))?.max_entries().into();
     let mut pressure = FlowPressure { capacity, ..FlowPressure::default() };
     let policies = policies.filter(|policy| policy.affinity > 0);
-    let timeouts: BTreeMap<u32, u32> = policies.map(|policy| (policy.dialled, policy.affinity)).collect();
+    let timeouts: BTreeMap<u32, u32> = policies.map(|policy| (policy.original_dst, policy.affinity)).collect();
     if timeouts.is_empty() {
         return Ok(pressure);
     }
     let now = sys::seconds();
     let visit = |key: AffinityKey, value: Affinity| {
-        let is_kept = timeouts.get(&key.dialled).is_some_and(|last| now.saturating_sub(value.seen) < *last);
+        let is_kept = timeouts.get(&key.original_dst).is_some_and(|last| now.saturating_sub(value.seen) < *last);
         let count = if is_kept { &mut pressure.confirmed } else { &mut pressure.ended };
         *count += 1;
     };

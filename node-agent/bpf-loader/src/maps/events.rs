@@ -8,7 +8,7 @@ use abi::{Be16, EventFilter, FlowEvent, Ip6, Reason};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventSelector {
     pub client: Option<IpAddr>,
-    /// The dialled port.
+    /// The original destination port.
     pub port: Option<u16>,
     /// Report the first packet of each flow that reaches a backend.
     pub forwarded: bool,

@@ -214,9 +214,9 @@ pub(crate) fn bucket_of(key: &FlowKey, flow: &Flow) -> FlowBucket {
     bucket.ends[0] = key.ends();
     bucket.backend[0] = key.backend;
     bucket.stamps[0] = Stamp::new(flow.seen, flow.state).word();
-    bucket.dialled[0] = flow.dialled;
+    bucket.original_dst[0] = flow.original_dst;
     bucket.entry[0] = flow.entry;
-    bucket.ports[0] = [flow.dialled_port, flow.original_port];
+    bucket.ports[0] = [flow.original_dst_port, flow.original_src_port];
     bucket
 }
 
@@ -253,5 +253,5 @@ fn key(bucket: &FlowBucket, way: usize) -> FlowKey {
 }
 
 fn at(bucket: &FlowBucket, way: usize) -> Flow {
-    flows::flow(Stamp::from_word(bucket.stamps[way]), bucket.dialled[way], bucket.entry[way], bucket.ports[way])
+    flows::flow(Stamp::from_word(bucket.stamps[way]), bucket.original_dst[way], bucket.entry[way], bucket.ports[way])
 }

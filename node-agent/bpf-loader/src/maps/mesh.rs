@@ -1,4 +1,4 @@
-//! The agent's side of the service mesh's maps. [`crate::MeshSockets`] is that of the mesh process.
+//! The agent's side of the service mesh's maps. [`crate::MeshSockets`] is that of the mesh proxy.
 
 use abi::{Be32, MeshPort, MeshPortKey, MeshRuleKey, maps as name};
 use aya::{

@@ -135,10 +135,12 @@ impl Maps {
     fn write(&mut self, write: &Write) -> Result<(), KernelError> {
         match write {
             Write::SetUplink(uplink) => self.set_uplink(*uplink),
-            Write::SetEdge(surrogate, edge) => {
-                self.external_addrs.insert(surrogate, edge, 0).map_err(on_map(name::EXTERNAL_ADDRS))
+            Write::SetExternalAddr(surrogate, address) => {
+                self.external_addrs.insert(surrogate, address, 0).map_err(on_map(name::EXTERNAL_ADDRS))
             }
-            Write::RemoveEdge(surrogate) => removed(name::EXTERNAL_ADDRS, self.external_addrs.remove(surrogate)),
+            Write::RemoveExternalAddr(surrogate) => {
+                removed(name::EXTERNAL_ADDRS, self.external_addrs.remove(surrogate))
+            }
             Write::SetExternalIpv6(surrogate, address) => {
                 self.external_backends.insert(surrogate, address, 0).map_err(on_map(name::EXTERNAL_BACKENDS))
             }
@@ -304,7 +306,7 @@ impl Maps {
         let uplink = self.uplink()?;
         Ok(MapImage {
             uplink: Uplink { flags: uplink.flags & !LOADER_FLAGS, ..uplink },
-            edges: contents(name::EXTERNAL_ADDRS, &self.external_addrs)?,
+            external_addrs: contents(name::EXTERNAL_ADDRS, &self.external_addrs)?,
             external_ipv6: contents(name::EXTERNAL_BACKENDS, &self.external_backends)?,
             vips: self.vips.contents(),
             policies: non_zero(&self.policies),

@@ -30,12 +30,12 @@ pub struct TrafficEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TrafficEnds {
     pub caller: KernelCaller,
-    pub dialled: Dialled,
+    pub original_dst: OriginalDst,
     /// `None` if no instance was selected. The port is zero if the instance serves every port.
     pub instance: Option<SocketAddr>,
     pub proto: Proto,
-    /// The connections went through the mesh process, which counts them. The entry has only their HTTP requests.
-    pub is_steered: bool,
+    /// The connections went through the mesh proxy, which counts them. The entry has only their HTTP requests.
+    pub is_redirected: bool,
 }
 
 /// How the kernel knows a caller.
@@ -51,9 +51,9 @@ pub enum KernelCaller {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dialled {
+pub enum OriginalDst {
     Vip(IpAddr),
-    /// An edge port or a host port.
+    /// A kernel port or a host port.
     NodePort(u16),
     /// The instance's own address.
     Instance,
@@ -71,7 +71,7 @@ impl TrafficTable {
     /// All entries, in no order.
     pub fn entries(&self) -> Result<Vec<TrafficEntry>, KernelError> {
         let entry = |(key, counters): (TrafficKey, _)| {
-            let counters = if key.is_steered == 0 { counters } else { requests_of(&counters) };
+            let counters = if key.is_redirected == 0 { counters } else { requests_of(&counters) };
             TrafficEntry { key, ends: self.ends(&key), counters }
         };
         self.entries.iter().map(|found| found.map(entry).map_err(on_map(name::TRAFFIC))).collect()
@@ -94,14 +94,14 @@ impl TrafficTable {
             CALLER_NETNS => KernelCaller::Netns(key.caller),
             _ => KernelCaller::Outside,
         };
-        let dialled = match key.dialled_port.get() {
-            _ if !key.vip.is_zero() => Dialled::Vip(Ipv4Addr::from(key.vip).into()),
-            0 => Dialled::Instance,
-            port => Dialled::NodePort(port),
+        let original_dst = match key.original_dst_port.get() {
+            _ if !key.vip.is_zero() => OriginalDst::Vip(Ipv4Addr::from(key.vip).into()),
+            0 => OriginalDst::Instance,
+            port => OriginalDst::NodePort(port),
         };
         let instance = (!key.backend.is_zero()).then(|| (self.address(key.backend), key.backend_port.get()).into());
         let proto = if key.proto == PROTO_UDP { Proto::Udp } else { Proto::Tcp };
-        TrafficEnds { caller, dialled, instance, proto, is_steered: key.is_steered != 0 }
+        TrafficEnds { caller, original_dst, instance, proto, is_redirected: key.is_redirected != 0 }
     }
 
     fn address(&self, backend: Be32) -> IpAddr {

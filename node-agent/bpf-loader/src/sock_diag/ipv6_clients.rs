@@ -74,12 +74,12 @@ pub(crate) fn of_client(
     let digest = Digest::of(client.into(), uplink.seed);
     let is_its = |(key, flow): (&FlowKey, &Flow)| {
         let mut ports = ports.get(&(key.backend, key.proto))?.iter();
-        // A backend without a port listens at whichever was dialled.
+        // A backend without a port listens at the original destination port.
         let port = ports.find_map(|port| {
-            let port = if port.is_zero() { flow.dialled_port } else { *port };
-            (digest.flow(flow.original_port, key.backend, port, key.proto) == *key).then_some(port)
+            let port = if port.is_zero() { flow.original_dst_port } else { *port };
+            (digest.flow(flow.original_src_port, key.backend, port, key.proto) == *key).then_some(port)
         })?;
-        let client = SocketAddrV6::new(client, flow.original_port.get(), 0, 0);
+        let client = SocketAddrV6::new(client, flow.original_src_port.get(), 0, 0);
         Some((*key, Ipv6Client { client, backend_port: port.get() }))
     };
     flows.iter().filter_map(is_its).collect()
@@ -92,7 +92,7 @@ pub(crate) fn of_external_backends(
 ) -> Ipv6Clients {
     let external = flows.iter().filter(|(key, _)| is_surrogate(key.backend));
     let seen = |(key, flow): (&FlowKey, &Flow)| {
-        let client = SocketAddrV6::new(known(key)?.into(), flow.original_port.get(), 0, 0);
+        let client = SocketAddrV6::new(known(key)?.into(), flow.original_src_port.get(), 0, 0);
         Some((*key, Ipv6Client { client, backend_port: key.backend_port.get() }))
     };
     external.filter_map(seen).collect()
@@ -114,7 +114,7 @@ mod tests {
         let (key, by_socket) = flow_of_socket(&uplink, found[0]);
         assert!(is_digest(&key) && by_socket == Ipv6Client { client, backend_port: 8080 });
 
-        let flow = Flow { original_port: Be16::new(40_000), ..Flow::default() };
+        let flow = Flow { original_src_port: Be16::new(40_000), ..Flow::default() };
         let backend =
             |port| Backend { addr: key.backend, port: Be16::new(port), proto: PROTO_TCP, ..Backend::default() };
         let flows = BTreeMap::from([(key, flow)]);

@@ -3,7 +3,7 @@
 //!
 //! An idle connection would not notice the removal for hours, so the kernel is asked to abort it (`SOCK_DESTROY`). Each
 //! translated socket records its backend in its socket storage, which the kernel includes when listing TCP sockets.
-//! Sockets that dialled an instance directly are not affected.
+//! Sockets that connected to an instance directly are not affected.
 
 pub(crate) mod accepted;
 pub(crate) mod ipv6_clients;

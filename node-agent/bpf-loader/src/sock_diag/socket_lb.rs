@@ -43,9 +43,9 @@ pub struct SocketLbConnections {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SocketLbConnection {
     pub client: SocketAddr,
-    /// The service address that was dialled; for an IPv6 one, its IPv4 key.
-    pub dialled: Ipv4Addr,
-    pub dialled_port: u16,
+    /// The original destination; for an IPv6 one, its IPv4 key.
+    pub original_dst: Ipv4Addr,
+    pub original_dst_port: u16,
     pub backend: SocketAddr,
     pub phase: FlowPhase,
     /// Bytes of payload that arrived at the backend, and that came from it.
@@ -100,8 +100,8 @@ fn read(socket: &[u8], backends: &BTreeMap<u32, Backend>) -> Option<SocketLbConn
     let counted = BackendCounters::of_connection(segments?, acked?);
     Some(SocketLbConnection {
         client: local,
-        dialled: peer.dialled.into(),
-        dialled_port: peer.dialled_port.get(),
+        original_dst: peer.original_dst.into(),
+        original_dst_port: peer.original_dst_port.get(),
         backend: remote,
         phase: phase(*socket.get(1)?),
         sent: counted.bytes,
@@ -141,9 +141,9 @@ fn peers(storage: &[u8]) -> impl Iterator<Item = Peer> + '_ {
     const { assert!(offset_of!(Peers, peers) == 0) };
     storage.chunks_exact(size_of::<Peer>()).take(4).filter_map(|peer| {
         Some(Peer {
-            dialled: Be32::from_bytes(chunk(peer, offset_of!(Peer, dialled))?),
+            original_dst: Be32::from_bytes(chunk(peer, offset_of!(Peer, original_dst))?),
             backend: Be32::from_bytes(chunk(peer, offset_of!(Peer, backend))?),
-            dialled_port: Be16::from_bytes(chunk(peer, offset_of!(Peer, dialled_port))?),
+            original_dst_port: Be16::from_bytes(chunk(peer, offset_of!(Peer, original_dst_port))?),
             backend_port: Be16::from_bytes(chunk(peer, offset_of!(Peer, backend_port))?),
         })
     })

@@ -2,11 +2,12 @@
 //!
 //! The socket hooks choose a backend at `connect`, and no hook runs for the datagrams that follow. Aborting the socket,
 //! as for TCP, would leave it unconnected, and statsd or syslog clients never connect again. So the agent borrows the
-//! socket from its process (pidfd_getfd(2)) and connects it once more to the address that it dialled, which the hooks
+//! socket from its process (pidfd_getfd(2)) and connects it once more to its original destination, which the hooks
 //! show as its peer. The socket keeps its own address and port, and is connected at all times.
 //!
 //! While a service has no backend, the hooks leave such a socket connected to the service's own address. It is found
-//! there when the service changes. For a socket that dialled an instance directly, connecting again changes nothing.
+//! there when the service changes. For a socket that connected to an instance directly, connecting again changes
+//! nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +17,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use abi::{PROTO_UDP, VIP_CLUSTER_IP, VIP_EDGE, VIP_HOST_LISTENER};
+use abi::{PROTO_UDP, VIP_CLUSTER_IP, VIP_HOST_LISTENER, VIP_NODE_ADDR};
 use dataplane::{MapDelta, MapImage, Write};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
@@ -45,7 +46,7 @@ pub struct StaleUdpPeers {
     failed: BTreeSet<SocketAddrV4>,
     /// Ports at which sockets may wait for a backend. Every allocation has host ports, so these are searched for only
     /// if they are listed here.
-    dialled_ports: BTreeSet<u16>,
+    original_dst_ports: BTreeSet<u16>,
 }
 
 impl StaleUdpPeers {
@@ -54,7 +55,7 @@ impl StaleUdpPeers {
         let frontends = || image.vips.iter().filter(|(key, _)| key.proto == PROTO_UDP);
         Self {
             changed_rings: frontends().map(|(_, vip)| vip.ring).collect(),
-            dialled_ports: frontends().map(|(key, _)| key.port.get()).collect(),
+            original_dst_ports: frontends().map(|(key, _)| key.port.get()).collect(),
             ..Self::default()
         }
     }
@@ -73,7 +74,7 @@ impl StaleUdpPeers {
 
     pub fn on_reconnected(&mut self, outcome: Reconnected) {
         self.failed.extend(outcome.failed);
-        self.dialled_ports.extend(outcome.dialled_ports);
+        self.original_dst_ports.extend(outcome.original_dst_ports);
     }
 
     /// The peers to search for now; usually none. Port 0 stands for every port.
@@ -95,9 +96,9 @@ impl StaleUdpPeers {
         // Sockets that are connected to where an instance listens have a backend.
         for (key, vip) in changed.filter(|(_, vip)| vip.flags & VIP_HOST_LISTENER == 0) {
             let port = key.port.get();
-            is_wanted |= vip.flags & VIP_CLUSTER_IP != 0 || self.dialled_ports.contains(&port);
+            is_wanted |= vip.flags & VIP_CLUSTER_IP != 0 || self.original_dst_ports.contains(&port);
             peers.insert(SocketAddrV4::new(key.addr.into(), port));
-            if vip.flags & VIP_EDGE != 0 {
+            if vip.flags & VIP_NODE_ADDR != 0 {
                 peers.insert(SocketAddrV4::new(Ipv4Addr::LOCALHOST, port));
             }
         }
@@ -112,7 +113,7 @@ pub struct Reconnected {
     pub sockets: usize,
     /// Peers of the sockets that stay as they were.
     pub failed: BTreeSet<SocketAddrV4>,
-    pub dialled_ports: BTreeSet<u16>,
+    pub original_dst_ports: BTreeSet<u16>,
 }
 
 /// Connects the UDP sockets of these network namespaces again whose peer is one of `peers`. Blocks: if there is such a
@@ -155,15 +156,15 @@ pub fn reconnect_udp(namespaces: &[PathBuf], peers: &BTreeSet<SocketAddrV4>) -> 
 }
 
 impl Reconnected {
-    /// Fails if there is neither a backend nor a route to the dialled address, or if an intention forbids it.
+    /// Fails if there is neither a backend nor a route to the original destination, or if an intention forbids it.
     fn reconnect(&mut self, socket: &UdpSocket, peer: SocketAddrV4) {
         // The process may have disconnected it.
-        let Ok(dialled) = socket.peer_addr() else { return };
-        self.dialled_ports.insert(dialled.port());
-        match socket.connect(dialled) {
+        let Ok(original_dst) = socket.peer_addr() else { return };
+        self.original_dst_ports.insert(original_dst.port());
+        match socket.connect(original_dst) {
             Ok(()) => self.sockets += 1,
             Err(error) => {
-                tracing::debug!(%error, %dialled, "failed to reconnect a UDP socket; will retry");
+                tracing::debug!(%error, %original_dst, "failed to reconnect a UDP socket; will retry");
                 self.failed.insert(peer);
             }
         }
@@ -244,7 +245,7 @@ mod tests {
         let vips = [
             frontend([10, 43, 0, 1], 8125, PROTO_UDP, VIP_CLUSTER_IP, 1),
             frontend([10, 43, 0, 2], 80, PROTO_TCP, VIP_CLUSTER_IP, 2),
-            frontend([10, 0, 0, 11], 514, PROTO_UDP, VIP_EDGE, 3),
+            frontend([10, 0, 0, 11], 514, PROTO_UDP, VIP_NODE_ADDR, 3),
         ];
         MapImage { vips: vips.into(), ..MapImage::default() }
     }
@@ -258,12 +259,12 @@ mod tests {
     #[test]
     fn sockets_are_searched_for_once_per_change_that_may_concern_them() {
         let (mut stale, backend) = (StaleUdpPeers::default(), "10.64.0.2:8125".parse().unwrap());
-        assert!(after_change(&mut stale, &[2, 3]).is_empty(), "TCP, and a host port that nobody has dialled");
+        assert!(after_change(&mut stale, &[2, 3]).is_empty(), "TCP, and a host port that nobody has used");
         assert_eq!(after_change(&mut stale, &[1]), ["10.43.0.1:8125"]);
         stale.on_backend_gone(backend);
         assert_eq!(after_change(&mut stale, &[]), ["10.64.0.2:8125"]);
 
-        stale.on_reconnected(Reconnected { sockets: 1, failed: [backend].into(), dialled_ports: [514].into() });
+        stale.on_reconnected(Reconnected { sockets: 1, failed: [backend].into(), original_dst_ports: [514].into() });
         assert!(after_change(&mut stale, &[]).is_empty(), "a retry waits for a change");
         assert_eq!(after_change(&mut stale, &[3]), ["10.0.0.11:514", "10.64.0.2:8125", "127.0.0.1:514"]);
         assert_eq!(after_change(&mut stale, &[1]), ["10.43.0.1:8125"]);

@@ -187,14 +187,14 @@ impl LiveState {
     fn read(pins: &Pins, query: &TraceQuery) -> Result<Self, KernelError> {
         let uplink: Array<_, abi::Uplink> = pinned(pins, maps::UPLINK)?;
         let uplink = uplink.get(&0, 0).map_err(on_map(maps::UPLINK))?;
-        let edges: HashMap<_, Be32, Ip6> = pinned(pins, maps::EXTERNAL_ADDRS)?;
-        let keys = FlowKeys::of(query, &uplink, |surrogate| edges.get(&surrogate, 0).ok());
+        let external_addrs: HashMap<_, Be32, Ip6> = pinned(pins, maps::EXTERNAL_ADDRS)?;
+        let keys = FlowKeys::of(query, &uplink, |surrogate| external_addrs.get(&surrogate, 0).ok());
         let endpoints: HashMap<_, Be32, Endpoint> = pinned(pins, maps::ENDPOINTS)?;
         let from_alloc = keys.alloc(&uplink).is_some_and(|alloc| endpoints.get(&alloc, 0).is_ok());
-        let frontend = keys.frontend(pins, keys.dialled)?;
+        let frontend = keys.frontend(pins, keys.original_dst)?;
         let own = match frontend {
             Some(vip) if keys.is_ipv6() && vip.flags & VIP_ONLY_IPV4 != 0 => {
-                keys.frontend(pins, keys.dialled.for_ipv6())?
+                keys.frontend(pins, keys.original_dst.for_ipv6())?
             }
             vip => vip,
         };
@@ -230,17 +230,17 @@ impl LiveState {
 }
 
 impl FlowKeys {
-    fn frontend(&self, pins: &Pins, dialled: VipKey) -> Result<Option<VipValue>, KernelError> {
+    fn frontend(&self, pins: &Pins, original_dst: VipKey) -> Result<Option<VipValue>, KernelError> {
         let vips = MapData::from_pin(pins.map(maps::VIPS)).map_err(on_map(maps::VIPS))?;
         let vips = vips_of(&vips)?;
-        Ok(vips.get(&dialled).or_else(|| vips.get(&dialled.with_wildcard_port())))
+        Ok(vips.get(&original_dst).or_else(|| vips.get(&original_dst.with_wildcard_port())))
     }
 
     fn affinity(&self, pins: &Pins, frontend: u16) -> Result<Option<(AffinityKey, Affinity)>, KernelError> {
         let policies: Array<_, Policy> = pinned(pins, maps::POLICIES)?;
-        let Policy { dialled, .. } = policies.get(&frontend.into(), 0).map_err(on_map(maps::POLICIES))?;
+        let Policy { original_dst, .. } = policies.get(&frontend.into(), 0).map_err(on_map(maps::POLICIES))?;
         let affinities: HashMap<_, AffinityKey, Affinity> = pinned(pins, maps::AFFINITIES)?;
-        let key = AffinityKey { client: self.affinity_client(), dialled };
+        let key = AffinityKey { client: self.affinity_client(), original_dst };
         Ok(affinities.get(&key, 0).ok().map(|value| (key, value)))
     }
 
@@ -261,7 +261,7 @@ impl FlowKeys {
         let backends: Array<_, Backend> = pinned(pins, maps::BACKENDS)?;
         let backend =
             backends.get(&CachedBackend::from_word(entry.value).backend(), 0).map_err(on_map(maps::BACKENDS))?;
-        let key = self.flow(backend.addr, backend.port_for(self.dialled.port));
+        let key = self.flow(backend.addr, backend.port_for(self.original_dst.port));
         let table = MapData::from_pin(pins.map(maps::FLOWS)).map_err(on_map(maps::FLOWS))?;
         let len = table.info().map_err(on_map(maps::FLOWS))?.max_entries();
         let table = Mapped::new(maps::FLOWS, table.fd(), len)?;

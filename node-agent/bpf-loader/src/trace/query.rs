@@ -22,7 +22,7 @@ pub struct TraceQuery {
 pub(crate) struct FlowKeys {
     client: Client,
     client_port: Be16,
-    pub dialled: VipKey,
+    pub original_dst: VipKey,
 }
 
 enum Client {
@@ -42,13 +42,13 @@ impl FlowKeys {
             // No service has the address 0.0.0.0, so it represents an unknown address.
             IpAddr::V6(address) => uplink.to_ipv4_key(address.into(), external_addrs).unwrap_or_default(),
         };
-        let dialled = VipKey { addr, port: Be16::new(query.dst.port()), proto: query.proto, pad: 0 };
-        Self { client, client_port: Be16::new(query.src.port()), dialled }
+        let original_dst = VipKey { addr, port: Be16::new(query.dst.port()), proto: query.proto, pad: 0 };
+        Self { client, client_port: Be16::new(query.src.port()), original_dst }
     }
 
     /// Hash of the flow, which selects the ring's slot.
     pub fn hash(&self) -> FlowHash {
-        let VipKey { addr, port, .. } = self.dialled;
+        let VipKey { addr, port, .. } = self.original_dst;
         match self.client {
             Client::V4(client) => FlowHash::of(client, self.client_port, addr, port),
             Client::V6(client, _) => ipv6::flow_hash(client, self.client_port, addr, port),
@@ -93,7 +93,7 @@ impl FlowKeys {
 
     /// Key of the flow on the backend's node.
     pub fn flow(&self, backend: Be32, backend_port: Be16) -> FlowKey {
-        let (client_port, proto) = (self.client_port, self.dialled.proto);
+        let (client_port, proto) = (self.client_port, self.original_dst.proto);
         match self.client {
             Client::V4(client) => FlowKey { client, backend, client_port, backend_port, proto, pad: [0; 3] },
             Client::V6(_, digest) => digest.flow(client_port, backend, backend_port, proto),

@@ -218,12 +218,12 @@ impl Lab {
         sh(&format!(
             "ip -n {p}c addr add 2001:db8:78::2/64 dev eth0 nodad; ip -n {p}r addr add 2001:db8:78::1/64 dev client nodad
              ip -6 -n {p}c route add default via 2001:db8:78::1; ip -n {p}r addr add {}/64 dev br0 nodad",
-            edge(1)
+            external_ipv6(1)
         ));
         let nodes = [("n1", "a1", 11, NODE, LOCAL), ("n2", "a2", 12, PEER, REMOTE)];
         for ((node, alloc, host, own, inside), image) in nodes.into_iter().zip(images) {
             (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) =
-                (overlay_prefix, edge(host).into(), host.into());
+                (overlay_prefix, external_ipv6(host).into(), host.into());
             let (own, inside) = (mapped(own), mapped(inside));
             sh(&format!(
                 "ip -n {p}{node} addr add {}/64 dev eth0 nodad; ip -6 -n {p}{node} route add default via {}
@@ -232,9 +232,9 @@ impl Lab {
                  ip -n {p}{alloc} addr add {inside}/128 dev eth0 nodad
                  ip -6 -n {p}{alloc} route add default via fe80::1 dev eth0
                  ip netns exec {p}{node} ping -6 -qc 1 -W 5 {}",
-                edge(host),
-                edge(1),
-                edge(1)
+                external_ipv6(host),
+                external_ipv6(1),
+                external_ipv6(1)
             ));
         }
     }
@@ -283,7 +283,7 @@ pub fn within<T: Send + 'static>(netns: PathBuf, work: impl FnOnce() -> T + Send
 }
 
 /// A node's external IPv6 address.
-pub fn edge(host: u8) -> Ipv6Addr {
+pub fn external_ipv6(host: u8) -> Ipv6Addr {
     Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, host.into())
 }
 

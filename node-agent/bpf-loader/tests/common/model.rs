@@ -25,7 +25,7 @@ mod ipv6;
 
 /// What happens to a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub struct FrameOutcome {
     pub action: TraceAction,
     /// Empty if the frame is dropped.
     pub frame: Vec<u8>,
@@ -43,7 +43,7 @@ pub fn observe(
     datapath: &mut Datapath,
     frame: &[u8],
     run: impl FnOnce(&mut Datapath) -> (TraceAction, Vec<u8>),
-) -> Outcome {
+) -> FrameOutcome {
     let before = datapath.drop_counters().unwrap();
     let (action, left) = run(datapath);
     let after = datapath.drop_counters().unwrap();
@@ -53,11 +53,11 @@ pub fn observe(
     let dropped = action == TraceAction::Dropped;
     assert!(!dropped || counted.len() == 1, "a drop without a reason: {frame:02x?}");
     let frame = if dropped { Vec::new() } else { left };
-    Outcome { action, frame, counted: counted.first().copied() }
+    FrameOutcome { action, frame, counted: counted.first().copied() }
 }
 
 /// Like [`observe`], for the uplink's program.
-pub fn observe_uplink(datapath: &mut Datapath, frame: &[u8]) -> Outcome {
+pub fn observe_uplink(datapath: &mut Datapath, frame: &[u8]) -> FrameOutcome {
     observe(datapath, frame, |datapath| {
         let trace = datapath.trace(frame).unwrap();
         (trace.action, trace.frame)
@@ -65,7 +65,7 @@ pub fn observe_uplink(datapath: &mut Datapath, frame: &[u8]) -> Outcome {
 }
 
 /// Like [`observe`], for the program on an allocation's veth.
-pub fn observe_veth(datapath: &mut Datapath, frame: &[u8]) -> Outcome {
+pub fn observe_veth(datapath: &mut Datapath, frame: &[u8]) -> FrameOutcome {
     observe(datapath, frame, |datapath| match datapath.trace_reply(frame).unwrap() {
         (2, frame) => (TraceAction::Dropped, frame),
         (7, frame) => (TraceAction::Redirected, frame),
@@ -121,24 +121,24 @@ pub fn hold_against(datapath: &mut Datapath, image: &MapImage, seeds: Vec<Vec<u8
 
 /// What happens to a frame of an unknown flow. `None` if that depends on the node's routes, or is not
 /// part of the model.
-pub fn uplink(image: &MapImage, frame: &[u8]) -> Option<Outcome> {
+pub fn uplink(image: &MapImage, frame: &[u8]) -> Option<FrameOutcome> {
     let mut model = Model { image, frame: frame.to_vec(), open: false };
     let step = model.decide();
     if model.open {
         return None;
     }
     Some(match step {
-        Ok((action, counted)) => Outcome { action, frame: model.frame, counted },
+        Ok((action, counted)) => FrameOutcome { action, frame: model.frame, counted },
         Err(reason) if reason.kind() == abi::Kind::Passed => {
-            Outcome { action: TraceAction::ToStack, frame: frame.to_vec(), counted: Some(reason) }
+            FrameOutcome { action: TraceAction::ToStack, frame: frame.to_vec(), counted: Some(reason) }
         }
-        Err(reason) => Outcome { action: TraceAction::Dropped, frame: Vec::new(), counted: Some(reason) },
+        Err(reason) => FrameOutcome { action: TraceAction::Dropped, frame: Vec::new(), counted: Some(reason) },
     })
 }
 
 /// What happens to a packet that an allocation sends without the socket programs. Everything that is not passed to
 /// the kernel's stack counts as redirected. `None` if the packet is not part of the model.
-pub fn veth(image: &MapImage, frame: &[u8]) -> Option<Outcome> {
+pub fn veth(image: &MapImage, frame: &[u8]) -> Option<FrameOutcome> {
     let mut model = Model { image, frame: frame.to_vec(), open: false };
     let step = model.at_veth();
     if model.open {
@@ -146,10 +146,10 @@ pub fn veth(image: &MapImage, frame: &[u8]) -> Option<Outcome> {
     }
     Some(match step {
         Ok((TraceAction::Transmitted, counted)) => {
-            Outcome { action: TraceAction::Redirected, frame: model.frame, counted }
+            FrameOutcome { action: TraceAction::Redirected, frame: model.frame, counted }
         }
-        Ok((action, counted)) => Outcome { action, frame: model.frame, counted },
-        Err(reason) => Outcome { action: TraceAction::Dropped, frame: Vec::new(), counted: Some(reason) },
+        Ok((action, counted)) => FrameOutcome { action, frame: model.frame, counted },
+        Err(reason) => FrameOutcome { action: TraceAction::Dropped, frame: Vec::new(), counted: Some(reason) },
     })
 }
 
@@ -352,21 +352,21 @@ impl Model<'_> {
         self.image.policies.get(&u32::from(vip.frontend)).map_or(0, |policy| policy.flags)
     }
 
-    fn choose(&self, vip: &VipValue, client: Be32, hash: FlowHash, dialled: Be16) -> Result<Backend, Reason> {
+    fn choose(&self, vip: &VipValue, client: Be32, hash: FlowHash, original_dst: Be16) -> Result<Backend, Reason> {
         if vip.flags & VIP_ONLY_IPV6 != 0 {
             return Err(Reason::NoBackend);
         }
         if self.policy(vip) & POLICY_SOURCES != 0 && !self.is_among(vip.frontend.into(), Ip6::MAPPED.map_ipv4(client)) {
             return Err(Reason::SourceDenied);
         }
-        self.by_ring(vip, hash, dialled)
+        self.by_ring(vip, hash, original_dst)
     }
 
-    fn by_ring(&self, vip: &VipValue, hash: FlowHash, dialled: Be16) -> Result<Backend, Reason> {
+    fn by_ring(&self, vip: &VipValue, hash: FlowHash, original_dst: Be16) -> Result<Backend, Reason> {
         let ring = self.image.rings.get(&vip.ring).filter(|ring| ring.head.size() > 0).ok_or(Reason::NoBackend)?;
         let slot = ring.head.slot(hash.slot()) - ring.head.base();
         let backend = self.image.backends.get(&ring.slots[slot as usize]).ok_or(Reason::RingCorrupt)?;
-        let backend = Backend { port: backend.port_for(dialled), ..*backend };
+        let backend = Backend { port: backend.port_for(original_dst), ..*backend };
         if backend.flags & BACKEND_DOWN != 0 { Err(Reason::BackendDown) } else { Ok(backend) }
     }
 

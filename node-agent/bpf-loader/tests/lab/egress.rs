@@ -48,7 +48,10 @@ impl Filtered {
         ] {
             sh(&format!("for a in {addresses}; do ip -n {p}{ns} neigh replace $a lladdr {peer} dev {link}; done"));
         }
-        sh(&format!("ip -n {p}r route add 10.64.0.2 via 10.77.0.11; ip -n {p}r route add {own} via {}", edge(11)));
+        sh(&format!(
+            "ip -n {p}r route add 10.64.0.2 via 10.77.0.11; ip -n {p}r route add {own} via {}",
+            external_ipv6(11)
+        ));
         let mut rig = Rig::new(Some("eth0"));
         rig.config.features = features;
         let (rig, n1) = lab.attach_over(rig, "n1", &first);
@@ -99,7 +102,7 @@ impl Filtered {
 }
 
 fn only_listed_destinations_and_callers_are_reached(features: Features) {
-    let filtered = Filtered::new(features, &format!("10.77.0.0/29:8080, [{}]:8080, 10.78.0.1", edge(1)));
+    let filtered = Filtered::new(features, &format!("10.77.0.0/29:8080, [{}]:8080, 10.78.0.1", external_ipv6(1)));
     let lab = &filtered.lab;
     for ns in ["a1", "a2", "r", "c"] {
         serve_at(lab.ns(ns), "[::]:8080");
@@ -112,7 +115,7 @@ fn only_listed_destinations_and_callers_are_reached(features: Features) {
         to => to.to_string(),
     };
     let nothing_is_denied = !filtered.denies(|| {
-        for to in ["10.77.0.1:8080".to_owned(), format!("[{}]:8080", edge(1))] {
+        for to in ["10.77.0.1:8080".to_owned(), format!("[{}]:8080", external_ipv6(1))] {
             ask(lab.ns("a1"), &to, 1).unwrap();
             assert!([9, 4_000].iter().all(|size| comes_back_whole(&socket, &as_ipv6(&to), *size)), "{to}");
         }
@@ -130,7 +133,7 @@ fn only_listed_destinations_and_callers_are_reached(features: Features) {
     });
     assert!(nothing_is_denied);
 
-    let others = [format!("[{}]:8081", edge(1)), format!("[{}]:8080", prefix().map(ip(REMOTE)))];
+    let others = [format!("[{}]:8081", external_ipv6(1)), format!("[{}]:8080", prefix().map(ip(REMOTE)))];
     for to in ["10.77.0.1:8081", "10.78.0.2:8080", "10.64.0.66:8080", &others[0], &others[1]] {
         assert!(filtered.refuses(to), "{to}");
         assert!(filtered.denies(|| drop(socket.send_to(b"?", as_ipv6(to)))), "{to}");

@@ -72,11 +72,11 @@ fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
     assert_eq!(empty.kind(), std::io::ErrorKind::ConnectionRefused, "other ports are the node's own");
 
     // From an allocation: redirected at the socket, and sent through the tunnel.
-    let dialled = || within(lab.ns("a1"), || TcpStream::connect("10.43.0.1:80").unwrap().peer_addr().unwrap());
-    assert_eq!(dialled(), SocketAddr::from((VIP, 80)), "left alone before its namespace is allowed");
+    let peer_addr = || within(lab.ns("a1"), || TcpStream::connect("10.43.0.1:80").unwrap().peer_addr().unwrap());
+    assert_eq!(peer_addr(), SocketAddr::from((VIP, 80)), "left alone before its namespace is allowed");
     let cookie = bpf_loader::netns_cookie(&lab.ns("a1")).unwrap();
     n1.allow_netns(cookie, ip(LOCAL).into()).unwrap();
-    assert_eq!(dialled(), SocketAddr::from((VIP, 80)), "what it dialled is what it sees");
+    assert_eq!(peer_addr(), SocketAddr::from((VIP, 80)), "it sees its original destination");
     let (seen, own) = ask(lab.ns("a1"), "10.43.0.1:80", MEGABYTES).unwrap();
     assert_eq!((seen, own.ip()), (own, ip(LOCAL).into()));
     let refused = ask(lab.ns("a1"), "10.43.0.1:81", 0).unwrap_err();
@@ -89,7 +89,7 @@ fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
 }
 
 #[test]
-fn backends_in_a_nodes_own_network_are_reached_through_edge_and_tunnel() {
+fn backends_in_a_nodes_own_network_are_reached_through_kernel_port_and_tunnel() {
     let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     for (image, own, other) in [(&mut first, 11, 12), (&mut second, 12, 11)] {
@@ -112,15 +112,15 @@ fn backends_in_a_nodes_own_network_are_reached_through_edge_and_tunnel() {
         }
     }
     let direct = ask(lab.ns("c"), "10.77.0.11:8080", 1).unwrap();
-    assert_eq!(direct.0, direct.1, "dialled itself, it answers itself");
+    assert_eq!(direct.0, direct.1, "addressed directly, it answers itself");
     assert_eq!(dropped(&n1), []);
     assert_eq!(dropped(&n2), []);
 
-    // The instance's own port becomes an edge port of a service without instances. The node's health
+    // The instance's own port becomes a kernel port of a service without instances. The node's health
     // checks must still reach it.
     let mut after = first.clone();
     add_service(&mut after, key(NODE, 8080), 3, &[]);
-    after.vips.get_mut(&key(NODE, 8080)).unwrap().flags = abi::VIP_EDGE | abi::VIP_HOST_LISTENER;
+    after.vips.get_mut(&key(NODE, 8080)).unwrap().flags = abi::VIP_NODE_ADDR | abi::VIP_HOST_LISTENER;
     n1.publish(&diff(&first, &after)).unwrap();
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("n1")).unwrap(), ip(NODE).into()).unwrap();
     ask(lab.ns("n1"), "10.77.0.11:8080", 0).expect("reaches what listens there");
@@ -219,7 +219,7 @@ fn datagrams_reach_backends_and_follow_a_change_at_once() {
     let port = inside.local_addr().unwrap().port();
     let vip: SocketAddr = "10.43.0.1:53".parse().unwrap();
     assert_eq!(ask_udp(&inside, "10.43.0.1:53"), (format!("a2 10.64.0.2:{port}"), vip), "it sees what it asked");
-    // A server in the node's own network answers from the address that was dialled.
+    // A server in the node's own network answers from the original destination.
     serve_udp(lab.ns("n1"), "n1");
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("n1")).unwrap(), ip(NODE).into()).unwrap();
     assert_eq!(ask_udp(&inside, "10.77.0.11:8080").1, SocketAddr::from((NODE, 8080)));
@@ -335,7 +335,7 @@ fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
     let who = |(socket, to): &(UdpSocket, &str)| {
         socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
         let (message, from) = ask_udp(socket, to);
-        assert_eq!(from, to.parse().unwrap(), "the reply comes from the dialled address");
+        assert_eq!(from, to.parse().unwrap(), "the reply comes from the original destination");
         message.split(' ').next().unwrap().to_owned()
     };
     let mut held = before;
@@ -429,7 +429,7 @@ fn one_socket_gets_replies_from_many_services() {
     let mut received: Vec<SocketAddr> = services.iter().map(|_| socket.recv_from(&mut [0; 64]).unwrap().1).collect();
     received.sort();
     assert_eq!(received, services);
-    // Two more services with the first and the last one's instance: replies come from the address that was dialled
+    // Two more services with the first and the last one's instance: replies come from the original destination
     // last.
     for (service, too) in [(services[0], "10.43.0.1:7001"), (services[11], "10.43.0.1:7012")] {
         for request in [too.parse().unwrap(), service] {
@@ -480,7 +480,7 @@ fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
     assert_eq!(listed.len(), 1, "only socket-LB connections: {listed:?}");
     let one = &listed[0];
     assert_eq!((one.client, one.backend), (forwarded.local_addr().unwrap(), SocketAddr::from((REMOTE, 8080))));
-    assert_eq!((one.dialled, one.dialled_port, one.phase), (ip(VIP), 80, bpf_loader::FlowPhase::Open));
+    assert_eq!((one.original_dst, one.original_dst_port, one.phase), (ip(VIP), 80, bpf_loader::FlowPhase::Open));
     assert!(one.sent == BYTES as u64 && one.received > one.sent, "{one:?}");
     let (id, uncounted) = one.uncounted.unwrap();
     assert!(id == 2 && uncounted.bytes == one.sent && uncounted.packets > 1, "{uncounted:?}");
@@ -512,10 +512,10 @@ fn aborted_socket_lb_connections_are_counted_for_their_instance() {
     let mut n1 = lab.attach("n1", &first);
     let _n2 = lab.attach("n2", &second);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
-    let dial = |to: &'static str| within(lab.ns("a1"), move || TcpStream::connect(to));
+    let connect = |to: &'static str| within(lab.ns("a1"), move || TcpStream::connect(to));
     let aborted = || n1.backend_resets().get(&SocketAddr::from((REMOTE, 8080))).copied().unwrap_or_default();
 
-    let refused = |to| dial(to).unwrap_err().kind() == std::io::ErrorKind::ConnectionRefused;
+    let refused = |to| connect(to).unwrap_err().kind() == std::io::ErrorKind::ConnectionRefused;
     assert!(refused("10.43.0.1:80") && refused("10.64.0.66:8080"), "nobody listens");
     assert_eq!(aborted(), 1, "only socket-LB connections");
     assert!(refused("10.43.0.1:81"), "no backend");
@@ -523,7 +523,7 @@ fn aborted_socket_lb_connections_are_counted_for_their_instance() {
 
     let listener = within(lab.ns("a2"), || TcpListener::bind("[::]:8080").unwrap());
     for (to, counted) in [("10.43.0.1:80", 2), ("[::ffff:10.43.0.1]:80", 3), ("10.64.0.66:8080", 3)] {
-        let mut client = dial(to).unwrap();
+        let mut client = connect(to).unwrap();
         client.write_all(b"anybody?").unwrap();
         let (instance, _) = listener.accept().unwrap();
         instance.peek(&mut [0]).unwrap();
@@ -531,7 +531,7 @@ fn aborted_socket_lb_connections_are_counted_for_their_instance() {
         assert_eq!(client.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
         assert_eq!(aborted(), counted, "{to}");
     }
-    let mut client = dial("10.43.0.1:80").unwrap();
+    let mut client = connect("10.43.0.1:80").unwrap();
     drop(listener.accept().unwrap());
     assert_eq!(client.read(&mut [0]).unwrap(), 0);
     drop(client);
@@ -550,10 +550,10 @@ fn only_socket_lb_connections_to_a_removed_backend_are_closed() {
     let _n2 = lab.attach("n2", &second);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     serve(lab.ns("a2"));
-    let dial = |to: &'static str| within(lab.ns("a1"), move || TcpStream::connect(to).unwrap());
-    let (mut forwarded, direct) = (dial("10.43.0.1:80"), dial("10.64.0.66:8080"));
+    let connect = |to: &'static str| within(lab.ns("a1"), move || TcpStream::connect(to).unwrap());
+    let (mut forwarded, direct) = (connect("10.43.0.1:80"), connect("10.64.0.66:8080"));
     let datagrams = udp_socket(lab.ns("a1"));
-    assert!(!n1.reassign_sockets(&[12], &[1]).unwrap(), "nobody has dialled it");
+    assert!(!n1.reassign_sockets(&[12], &[1]).unwrap(), "nobody has connected to it");
     datagrams.connect("10.43.0.1:80").unwrap();
     assert!(!n1.reassign_sockets(&[1], &[]).unwrap());
     assert!(n1.reassign_sockets(&[2], &[1]).unwrap() && n1.reassign_sockets(&[12], &[]).unwrap());
@@ -844,9 +844,9 @@ fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
     let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
-    let stand_in = abi::Ip6::from(edge(1)).surrogate();
-    first.external_ipv6.insert(stand_in, edge(1).into());
-    let external = backend(stand_in.to_bytes(), 8080, abi::NODE_EXTERNAL);
+    let surrogate = abi::Ip6::from(external_ipv6(1)).surrogate();
+    first.external_ipv6.insert(surrogate, external_ipv6(1).into());
+    let external = backend(surrogate.to_bytes(), 8080, abi::NODE_EXTERNAL);
     let external = Backend { flags: abi::BACKEND_EXTERNAL, ..external };
     first.backends.insert(9, external);
     first.backends.insert(10, Backend { proto: abi::PROTO_UDP, ..external });
@@ -861,11 +861,11 @@ fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
     sh(&format!("ip -n {0}a1 link set eth0 mtu {MTU}; ip -n {0}n1 link set v0 mtu {MTU}", lab.prefix));
     // Allocations' sockets are not redirected here, so their packets are translated.
     let vip = Ipv6Addr::from(abi::Ip6::from(IPV6_PREFIX).map_ipv4(addr(VIP)));
-    for (from, to) in [("c", edge(11)), ("a1", vip)] {
+    for (from, to) in [("c", external_ipv6(11)), ("a1", vip)] {
         let to = format!("[{to}]:90");
         let (seen, _) =
             ask(lab.ns(from), &to, MEGABYTES).unwrap_or_else(|error| panic!("{from}: {error} {:?}", dropped(&n1)));
-        assert!(seen.ip() == edge(11) && abi::SNAT_PORTS.contains(&seen.port()), "{from}: {seen}");
+        assert!(seen.ip() == external_ipv6(11) && abi::SNAT_PORTS.contains(&seen.port()), "{from}: {seen}");
         let client = within(lab.ns(from), || UdpSocket::bind("[::]:0").unwrap());
         client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
         for size in [9, 8_000] {
@@ -994,14 +994,14 @@ fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
     for size in [1_200, 8_000, 1_420] {
         let client = within(lab.ns("c"), || UdpSocket::bind("[::]:0").unwrap());
         client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-        let came = comes_back_whole(&client, &format!("[{}]:53", edge(11)), size);
+        let came = comes_back_whole(&client, &format!("[{}]:53", external_ipv6(11)), size);
         assert!(came, "{size} bytes there and back; {:?} {:?}", dropped(&n1), dropped(&n2));
     }
     assert!(count(&n2, Reason::IcmpTooBigSent) > 0, "the replying process got the ICMP error");
 
     for (port, is_direct) in [(90, true), (91, false)] {
         let before = lab.received("n1");
-        let (seen, own) = ask(lab.ns("c"), &format!("[{}]:{port}", edge(11)), MEGABYTES).unwrap();
+        let (seen, own) = ask(lab.ns("c"), &format!("[{}]:{port}", external_ipv6(11)), MEGABYTES).unwrap();
         assert_eq!(seen, own, "{:?} {:?}", dropped(&n1), dropped(&n2));
         let passed = lab.received("n1") - before;
         assert_eq!(passed < MEGABYTES * 3 / 2 * 1_048_576, is_direct, "{passed} bytes");
@@ -1010,7 +1010,7 @@ fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
 
 /// A server that listens at all addresses leaves it to the kernel from which one it answers.
 #[test]
-fn host_server_replies_to_allocations_from_the_dialled_address() {
+fn host_server_replies_to_allocations_from_the_original_destination() {
     const OVERLAY_ADDR: [u8; 4] = [10, 64, 0, 65];
     let lab = Lab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));

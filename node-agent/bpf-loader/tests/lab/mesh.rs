@@ -1,4 +1,4 @@
-//! Tests the service mesh's part of the socket hooks with real sockets. The tests play the mesh process.
+//! Tests the service mesh's part of the socket hooks with real sockets. The tests play the mesh proxy.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use abi::{
         RULE_RESTRICTED, RULE_SOURCE, VERDICT_ALLOW, VERDICT_AUDIT, VERDICT_DENY,
     },
 };
-use bpf_loader::{MeshSockets, Steered};
+use bpf_loader::{MeshSockets, Redirected};
 use dataplane::mesh::MeshWrite;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, socket};
@@ -26,7 +26,7 @@ use crate::common::{lab::*, *};
 const OTHER_VIP: [u8; 4] = [10, 43, 0, 2];
 
 /// Port 80 of the VIP leads to the second node's allocation, 81 to the first node's, and 82 to the second node's
-/// without socket load balancing. The edge ports 80 and 81 of the second node lead to its allocation.
+/// without socket load balancing. The kernel ports 80 and 81 of the second node lead to its allocation.
 struct Cluster {
     n1: Pooled,
     n2: Pooled,
@@ -54,7 +54,7 @@ impl Cluster {
         Self { n1, n2, lab }
     }
 
-    fn dial(&self, ns: &str, to: impl Into<SocketAddr>) -> std::io::Result<TcpStream> {
+    fn connect(&self, ns: &str, to: impl Into<SocketAddr>) -> std::io::Result<TcpStream> {
         let to = to.into();
         let stream = within(self.lab.ns(ns), move || TcpStream::connect_timeout(&to, DEADLINE))?;
         stream.set_read_timeout(Some(DEADLINE))?;
@@ -63,11 +63,11 @@ impl Cluster {
 
     /// The client's address as the instance sees it, if the connection goes straight there.
     fn seen(&self, ns: &str, to: impl Into<SocketAddr>) -> Result<SocketAddr, ErrorKind> {
-        self.dial(ns, to).map(|stream| greeting(&stream)).map_err(|error| error.kind())
+        self.connect(ns, to).map(|stream| greeting(&stream)).map_err(|error| error.kind())
     }
 }
 
-/// A mesh process that listens in one namespace.
+/// A mesh proxy that listens in one namespace.
 struct Proxy {
     sockets: MeshSockets,
     listeners: Vec<TcpListener>,
@@ -79,11 +79,11 @@ impl Proxy {
         within(netns, move || Self { listeners: sockets.listen().unwrap(), sockets })
     }
 
-    fn accept(&self) -> (TcpStream, Option<Steered>) {
+    fn accept(&self) -> (TcpStream, Option<Redirected>) {
         let (stream, _) =
             wait_for(|| self.listeners.iter().find_map(|listener| listener.accept().ok()).ok_or("no connection"));
-        let steered = self.sockets.steered(&stream).unwrap();
-        (stream, steered)
+        let redirected = self.sockets.redirected(&stream).unwrap();
+        (stream, redirected)
     }
 }
 
@@ -91,8 +91,8 @@ fn sockets_of(node: &Pooled) -> MeshSockets {
     MeshSockets::open(&bpf_loader::mesh_pins(&node.rig().config.pin_root, &node.rig().config.node_id)).unwrap()
 }
 
-/// Connects as the mesh process does.
-fn dial_exempt(node: &Pooled, netns: PathBuf, to: SocketAddr, caller: Option<SocketAddr>) -> TcpStream {
+/// Connects as the mesh proxy does.
+fn connect_exempt(node: &Pooled, netns: PathBuf, to: SocketAddr, caller: Option<SocketAddr>) -> TcpStream {
     let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let socket = within(netns, move || socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).unwrap());
     sockets_of(node).exempt(&socket, caller).unwrap();
@@ -137,7 +137,7 @@ fn total(node: &Pooled, counter: fn(&TrafficCounters) -> u64) -> u64 {
 }
 
 #[test]
-fn every_way_to_a_remote_instance_is_steered_with_its_target() {
+fn every_way_to_a_remote_instance_is_redirected_with_its_target() {
     let mut cluster = Cluster::new();
     set_flags(&mut cluster.n1, (REMOTE, 8080), PORT_TUNNEL);
     set_port(
@@ -154,27 +154,28 @@ fn every_way_to_a_remote_instance_is_steered_with_its_target() {
         for (address, port) in [(VIP, 80), (VIP, 82), (REMOTE, 8080), (PEER, 20_000)] {
             for form in [ip(address).into(), ip(address).to_ipv6_mapped().into(), mapped(address).into()] {
                 let to = SocketAddr::new(form, port);
-                let client = cluster.dial(ns, to).unwrap();
+                let client = cluster.connect(ns, to).unwrap();
                 let is_ipv6 = form.to_canonical().is_ipv6();
-                let (dialled, backend) = (at(address, port), Some(at(REMOTE, 8080)));
-                let expected = Steered { dialled, backend, is_ipv6, source: ip(source), cgroup, is_routed: false };
+                let (original_dst, backend) = (at(address, port), Some(at(REMOTE, 8080)));
+                let expected =
+                    Redirected { original_dst, backend, is_ipv6, source: ip(source), cgroup, is_routed: false };
                 assert_eq!(proxy.accept().1, Some(expected), "{ns} to {to}");
                 assert_eq!(client.peer_addr().unwrap(), to);
                 assert!(!client.local_addr().unwrap().ip().to_canonical().is_loopback(), "{ns} to {to}");
-                assert!(bpf_loader::is_steered(&client));
+                assert!(bpf_loader::is_redirected(&client));
             }
         }
-        let _intruder = cluster.dial(ns, proxy.listeners[0].local_addr().unwrap()).unwrap();
-        assert_eq!(proxy.accept().1, None, "dialling the listener names no target");
+        let _intruder = cluster.connect(ns, proxy.listeners[0].local_addr().unwrap()).unwrap();
+        assert_eq!(proxy.accept().1, None, "connecting to the listener names no target");
     }
 
-    // An allocation without socket load balancing is steered too, and keeps its packet path for other services.
+    // An allocation without socket load balancing is redirected too, and keeps its packet path for other services.
     let proxy = Proxy::start(&cluster.n1, cluster.lab.ns("a1"));
     let cookie = bpf_loader::netns_cookie(&cluster.lab.ns("a1")).unwrap();
     cluster.n1.allow_netns_in_mesh(cookie, ip(LOCAL).into()).unwrap();
-    let mut client = cluster.dial("a1", (VIP, 80)).unwrap();
-    let (mut accepted, steered) = proxy.accept();
-    assert_eq!(steered.and_then(|steered| steered.backend), Some(at(REMOTE, 8080)));
+    let mut client = cluster.connect("a1", (VIP, 80)).unwrap();
+    let (mut accepted, redirected) = proxy.accept();
+    assert_eq!(redirected.and_then(|redirected| redirected.backend), Some(at(REMOTE, 8080)));
     assert_eq!(cluster.seen("a1", (VIP, 81)).unwrap().ip(), ip(VIP), "its own packets come back from the VIP");
 
     // The kernel counts only the requests.
@@ -187,14 +188,14 @@ fn every_way_to_a_remote_instance_is_steered_with_its_target() {
         remote.fold((0, 0), |sum, entry| (sum.0 + entry.counters.responses[1], sum.1 + entry.counters.connections));
     assert_eq!(counted, (1, 0));
 
-    // The mesh process's own sockets go where they dial.
-    let plain = dial_exempt(&cluster.n1, cluster.lab.ns("a1"), at(REMOTE, 8080).into(), None);
-    assert_eq!((greeting(&plain).ip(), bpf_loader::is_steered(&plain)), (ip(LOCAL).into(), false));
+    // The mesh proxy's own sockets keep their destination.
+    let plain = connect_exempt(&cluster.n1, cluster.lab.ns("a1"), at(REMOTE, 8080).into(), None);
+    assert_eq!((greeting(&plain).ip(), bpf_loader::is_redirected(&plain)), (ip(LOCAL).into(), false));
 
     // A routed service needs no backend, nor even a frontend.
     set_flags(&mut cluster.n1, (OTHER_VIP, 0), PORT_VIRTUAL | PORT_ROUTED);
-    let _client = cluster.dial("a1", (OTHER_VIP, 443)).unwrap();
-    assert_eq!(proxy.accept().1.map(|steered| (steered.backend, steered.is_routed)), Some((None, true)));
+    let _client = cluster.connect("a1", (OTHER_VIP, 443)).unwrap();
+    assert_eq!(proxy.accept().1.map(|redirected| (redirected.backend, redirected.is_routed)), Some((None, true)));
 }
 
 #[test]
@@ -203,7 +204,7 @@ fn without_the_mesh_process_permissive_is_plain_and_strict_is_refused() {
     set_flags(&mut cluster.n1, (REMOTE, 8080), PORT_TUNNEL);
     let (old, new) = (Proxy::start(&cluster.n1, cluster.lab.ns("a1")), Proxy::start(&cluster.n1, cluster.lab.ns("a1")));
     drop(old);
-    let _client = cluster.dial("a1", (VIP, 80)).unwrap();
+    let _client = cluster.connect("a1", (VIP, 80)).unwrap();
     assert!(new.accept().1.is_some(), "a successor takes over");
 
     let port = new.listeners[0].local_addr().unwrap();
@@ -226,9 +227,9 @@ fn without_the_mesh_process_permissive_is_plain_and_strict_is_refused() {
 }
 
 #[test]
-fn a_strict_port_accepts_only_what_this_node_has_dialled_or_published() {
+fn a_strict_port_accepts_only_what_this_node_has_opened_or_published() {
     let mut cluster = Cluster::new();
-    let mut established = cluster.dial("a1", (REMOTE, 8080)).unwrap();
+    let mut established = cluster.connect("a1", (REMOTE, 8080)).unwrap();
     greeting(&established);
     serve_at(cluster.lab.ns("n2"), "[::]:8080");
     set_flags(&mut cluster.n2, (REMOTE, 8080), PORT_LOCAL | PORT_STRICT);
@@ -249,7 +250,7 @@ fn a_strict_port_accepts_only_what_this_node_has_dialled_or_published() {
         ("a1", (VIP, 82).into()),
         ("n1", (PEER, 8080).into()),
         ("c", (PEER, 8080).into()),
-        ("c", (edge(12), 8080).into()),
+        ("c", (external_ipv6(12), 8080).into()),
         ("c", (PEER, 81).into()),
     ];
     for (ns, to) in refused {
@@ -259,15 +260,15 @@ fn a_strict_port_accepts_only_what_this_node_has_dialled_or_published() {
     established.write_all(b"!").and_then(|()| established.read_exact(&mut [0])).expect("it survives the switch");
 
     assert_eq!(cluster.seen("c", (PEER, 80)).unwrap().ip(), ip(CLIENT), "the published port");
-    assert!(cluster.seen("c", (edge(12), 80)).is_ok(), "the published port by IPv6");
+    assert!(cluster.seen("c", (external_ipv6(12), 80)).is_ok(), "the published port by IPv6");
     for (ns, to) in [("n2", REMOTE), ("a2", REMOTE), ("n2", PEER), ("n2", [127, 0, 0, 1])] {
         cluster.seen(ns, (to, 8080)).expect("a socket of the same node");
     }
     let caller = SocketAddr::from((LOCAL, 40_000));
     for (netns, to) in [(&alloc, REMOTE), (&alloc, [127, 0, 0, 1]), (&host, REMOTE), (&host, PEER)] {
-        assert_eq!(greeting(&dial_exempt(&cluster.n2, netns.clone(), (to, 8080).into(), Some(caller))), caller);
+        assert_eq!(greeting(&connect_exempt(&cluster.n2, netns.clone(), (to, 8080).into(), Some(caller))), caller);
     }
-    let by_ipv6 = dial_exempt(&cluster.n2, alloc, (mapped(REMOTE), 8080).into(), Some(caller));
+    let by_ipv6 = connect_exempt(&cluster.n2, alloc, (mapped(REMOTE), 8080).into(), Some(caller));
     assert_eq!(greeting(&by_ipv6), (mapped(LOCAL), 40_000).into());
 
     // Listed clients outside the cluster, but no node.
@@ -314,13 +315,13 @@ fn intentions_apply_on_one_node_without_the_mesh_process() {
     assert_eq!([Reason::IntentionDenied, Reason::IntentionAudited].map(|reason| count(&cluster.n1, reason)), [1, 1]);
     assert_eq!((total(&cluster.n1, |edge| edge.denied), total(&cluster.n1, |edge| edge.would_deny)), (1, 1));
 
-    // Only the mesh process can identify a caller in the node's network. Health checks bypass it.
+    // Only the mesh proxy can identify a caller in the node's network. Health checks bypass it.
     let proxy = Proxy::start(&cluster.n1, cluster.lab.ns("n1"));
     set_flags(&mut cluster.n1, (LOCAL, 8080), PORT_LOCAL);
     assert!(cluster.seen("n1", (VIP, 81)).is_ok());
     set_rule(&mut cluster.n1, LOCAL, RULE_RESTRICTED, ([0; 4], 0), VERDICT_ALLOW);
     set_rule(&mut cluster.n1, LOCAL, RULE_CALLER, ([0; 4], 0), VERDICT_DENY);
-    let _client = cluster.dial("n1", (VIP, 81)).unwrap();
-    assert_eq!(proxy.accept().1.and_then(|steered| steered.backend), Some(at(LOCAL, 8080)));
+    let _client = cluster.connect("n1", (VIP, 81)).unwrap();
+    assert_eq!(proxy.accept().1.and_then(|redirected| redirected.backend), Some(at(LOCAL, 8080)));
     assert!(cluster.seen("n1", (LOCAL, 8080)).is_ok() && cluster.seen("a1", (LOCAL, 8080)).is_ok());
 }

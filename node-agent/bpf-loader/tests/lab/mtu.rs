@@ -41,7 +41,8 @@ impl Mixed {
         lab.speak_ipv6([first, second]);
         let exits = [lab.host_veth_pair("n1", first), lab.host_veth_pair("n2", second)];
         set_mtus(&lab);
-        // As agents leave it. Without, the kernel would complete an offloaded checksum inside the ICMP error that quotes it.
+        // As agents leave it. Without, the kernel would complete an offloaded checksum inside the ICMP error that
+        // quotes it.
         for node in ["n1", "n2"] {
             bpf_loader::set_tx_checksum_offload(&lab.ns(node), "v0", true).unwrap();
         }
@@ -135,12 +136,12 @@ fn add_services(image: &mut MapImage, own: [u8; 4], other: [u8; 4]) {
     let (second, mut ring) = (Backend { port: abi::Be16::new(8081), ..alloc }, 10);
     for (port, to) in [(ALLOC, alloc), (HOST, host), (DIRECT, alloc), (FRAGMENTED, second)] {
         for (address, proto) in [own, VIP].into_iter().flat_map(|at| [(at, abi::PROTO_TCP), (at, abi::PROTO_UDP)]) {
-            let dialled = abi::VipKey { proto, ..key(address, port) };
+            let original_dst = abi::VipKey { proto, ..key(address, port) };
             ring += 1;
             image.backends.insert(ring, Backend { proto, ..to });
-            add_service(image, dialled, ring, &[ring]);
+            add_service(image, original_dst, ring, &[ring]);
             if port == DIRECT {
-                image.vips.get_mut(&dialled).unwrap().flags = abi::VIP_POLICY;
+                image.vips.get_mut(&original_dst).unwrap().flags = abi::VIP_POLICY;
                 image.policies.insert(ring, abi::Policy { flags: abi::POLICY_DSR, ..abi::Policy::default() });
             }
         }
@@ -156,7 +157,7 @@ fn v4(address: [u8; 4], port: u16) -> String {
 }
 
 fn v6(host: u8, port: u16) -> String {
-    format!("[{}]:{port}", edge(host))
+    format!("[{}]:{port}", external_ipv6(host))
 }
 
 /// Ways through the tunnel from the allocations: to the other one, and to a service without the socket hooks.

@@ -8,7 +8,7 @@ use std::{
 
 use abi::{Latency, TrafficCounters, TrafficKey, VIP_CLUSTER_IP, maps};
 use aya::maps::{HashMap, Map, MapData};
-use bpf_loader::{Datapath, Dialled, KernelCaller};
+use bpf_loader::{Datapath, KernelCaller, OriginalDst};
 use dataplane::Proto;
 
 use crate::common::{lab::*, *};
@@ -49,9 +49,9 @@ impl Cluster {
         for (address, ring, flags) in [(VIP, 1, VIP_CLUSTER_IP), (NODE, 5, 0)] {
             let frontends: [(_, &[u32]); 4] =
                 [(key(address, 80), &[2]), (key(address, 81), &[]), (udp(address, 80), &[3]), (udp(address, 81), &[])];
-            for ((dialled, backends), ring) in frontends.into_iter().zip(ring..) {
-                add_service(&mut first, dialled, ring, backends);
-                first.vips.get_mut(&dialled).unwrap().flags = flags;
+            for ((original_dst, backends), ring) in frontends.into_iter().zip(ring..) {
+                add_service(&mut first, original_dst, ring, backends);
+                first.vips.get_mut(&original_dst).unwrap().flags = flags;
             }
         }
         // No agent resolves next hops here.
@@ -65,13 +65,13 @@ impl Cluster {
         within(self.lab.ns("a2"), || TcpListener::bind("[::]:8080").unwrap())
     }
 
-    fn dial(&self, from: &str, to: SocketAddr) -> std::io::Result<TcpStream> {
+    fn try_connect(&self, from: &str, to: SocketAddr) -> std::io::Result<TcpStream> {
         within(self.lab.ns(from), move || TcpStream::connect_timeout(&to, DEADLINE))
     }
 
     /// The client's end and the instance's.
     fn connect(&self, from: &str, to: SocketAddr, listener: &TcpListener) -> [TcpStream; 2] {
-        let ends = [self.dial(from, to).unwrap(), listener.accept().unwrap().0];
+        let ends = [self.try_connect(from, to).unwrap(), listener.accept().unwrap().0];
         ends.iter().for_each(|end| end.set_read_timeout(Some(DEADLINE)).unwrap());
         ends
     }
@@ -92,10 +92,10 @@ fn mapped(address: [u8; 4]) -> IpAddr {
     Ipv6Addr::from(abi::Ip6::from(IPV6_PREFIX).map_ipv4(addr(address))).into()
 }
 
-type Edge = (KernelCaller, Dialled, Option<SocketAddr>, Proto);
+type Edge = (KernelCaller, OriginalDst, Option<SocketAddr>, Proto);
 
-fn to_instance(caller: KernelCaller, dialled: Dialled, proto: Proto) -> Edge {
-    (caller, dialled, Some((REMOTE, 8080).into()), proto)
+fn to_instance(caller: KernelCaller, original_dst: OriginalDst, proto: Proto) -> Edge {
+    (caller, original_dst, Some((REMOTE, 8080).into()), proto)
 }
 
 /// Waits until the node has exactly these entries, apart from durations.
@@ -105,7 +105,7 @@ fn assert_counted(node: &Datapath, expected: &[(Edge, TrafficCounters)]) {
         let entries = node.traffic_table().unwrap().entries().unwrap().into_iter().map(|entry| {
             let (ends, response_time) = (entry.ends, Latency::default());
             let counters = TrafficCounters { response_time, connect_us: 0, connects_timed: 0, ..entry.counters };
-            ((ends.caller, ends.dialled, ends.instance, ends.proto), counters)
+            ((ends.caller, ends.original_dst, ends.instance, ends.proto), counters)
         });
         let found: Vec<_> = entries.collect();
         if found.len() == expected.len() && expected.iter().all(|one| found.contains(one)) {
@@ -118,9 +118,9 @@ fn assert_counted(node: &Datapath, expected: &[(Edge, TrafficCounters)]) {
 #[test]
 fn calls_of_an_allocation_are_counted_at_its_node_while_they_are_open() {
     let cluster = Cluster::new();
-    let (caller, vip) = (KernelCaller::Address(LOCAL.into()), Dialled::Vip(VIP.into()));
-    cluster.dial("a1", (VIP, 80).into()).unwrap_err();
-    cluster.dial("a1", (VIP, 81).into()).unwrap_err();
+    let (caller, vip) = (KernelCaller::Address(LOCAL.into()), OriginalDst::Vip(VIP.into()));
+    cluster.try_connect("a1", (VIP, 80).into()).unwrap_err();
+    cluster.try_connect("a1", (VIP, 81).into()).unwrap_err();
     let listener = cluster.listen();
     let ipv4 = cluster.connect("a1", (VIP, 80).into(), &listener);
     let ipv6 = cluster.connect("a1", (mapped(VIP), 80).into(), &listener);
@@ -142,7 +142,7 @@ fn calls_of_an_allocation_are_counted_at_its_node_while_they_are_open() {
             },
         ),
         (
-            to_instance(caller, Dialled::Instance, Proto::Tcp),
+            to_instance(caller, OriginalDst::Instance, Proto::Tcp),
             TrafficCounters { connections: 1, bytes_in: 8 + 18, bytes_out: 16, ..NONE },
         ),
         ((caller, vip, None, Proto::Tcp), TrafficCounters { no_backend: 1, ..NONE }),
@@ -174,10 +174,10 @@ fn calls_of_an_allocation_are_counted_at_its_node_while_they_are_open() {
 #[test]
 fn outside_clients_are_counted_at_the_instance_and_refusals_at_the_entry_node() {
     let cluster = Cluster::new();
-    cluster.dial("c", (NODE, 80).into()).unwrap_err();
-    cluster.dial("c", (NODE, 81).into()).unwrap_err();
+    cluster.try_connect("c", (NODE, 80).into()).unwrap_err();
+    cluster.try_connect("c", (NODE, 81).into()).unwrap_err();
     let listener = cluster.listen();
-    let connections = [(NODE, 80).into(), (edge(11), 80).into()].map(|to| cluster.connect("c", to, &listener));
+    let connections = [(NODE, 80).into(), (external_ipv6(11), 80).into()].map(|to| cluster.connect("c", to, &listener));
     connections.iter().zip([200, 500]).for_each(|(ends, status)| request(ends, status));
     // As a health check does.
     request(&cluster.connect("n2", (REMOTE, 8080).into(), &listener), 200);
@@ -187,12 +187,12 @@ fn outside_clients_are_counted_at_the_instance_and_refusals_at_the_entry_node() 
     socket.send_to(b"lost", (ip(NODE), 81)).unwrap();
     assert!((0..2).all(|_| comes_back_whole(&socket, "10.77.0.11:80", 100)));
 
-    let edge = |proto| to_instance(KernelCaller::Outside, Dialled::NodePort(80), proto);
+    let edge = |proto| to_instance(KernelCaller::Outside, OriginalDst::NodePort(80), proto);
     let responses = [0, 1, 0, 0, 1];
     let tcp = TrafficCounters { connections: 2, connect_failures: 1, bytes_in: 36, bytes_out: 32, responses, ..NONE };
     let udp = TrafficCounters { connections: 1, bytes_in: 200, bytes_out: 200, ..NONE };
     assert_counted(&cluster.n2, &[(edge(Proto::Tcp), tcp), (edge(Proto::Udp), udp)]);
-    let empty = |proto| (KernelCaller::Outside, Dialled::NodePort(81), None, proto);
+    let empty = |proto| (KernelCaller::Outside, OriginalDst::NodePort(81), None, proto);
     let (refused, dropped) = (TrafficCounters { no_backend: 1, ..NONE }, TrafficCounters { dropped: 1, ..NONE });
     assert_counted(&cluster.n1, &[(empty(Proto::Tcp), refused), (empty(Proto::Udp), dropped)]);
 }
@@ -213,7 +213,7 @@ fn datagrams_count_for_their_service_and_an_unused_socket_is_no_flow() {
         echo(&unconnected, unconnected.send_to(&[7; 10], (ip(VIP).to_ipv6_mapped(), 80)));
         echo(&connected, connected.send(&[7; 30]));
     }
-    let edge = to_instance(KernelCaller::Address(LOCAL.into()), Dialled::Vip(VIP.into()), Proto::Udp);
+    let edge = to_instance(KernelCaller::Address(LOCAL.into()), OriginalDst::Vip(VIP.into()), Proto::Udp);
     assert_counted(&cluster.n1, &[(edge, TrafficCounters { connections: 2, bytes_in: 80, bytes_out: 80, ..NONE })]);
     assert_counted(&cluster.n2, &[]);
 }
@@ -229,11 +229,14 @@ fn processes_and_containers_are_told_apart_and_a_full_table_counts_into_other() 
     let config = &cluster.n1.rig().config;
     let cgroup = config.cgroup_root.join(own).metadata().unwrap().ino();
     for from in ["n1", "c"] {
-        cluster.dial(from, (VIP, 81).into()).unwrap_err();
+        cluster.try_connect(from, (VIP, 81).into()).unwrap_err();
     }
     let refused = TrafficCounters { no_backend: 1, ..NONE };
     let callers = [KernelCaller::Cgroup(cgroup), KernelCaller::Netns(container)];
-    assert_counted(&cluster.n1, &callers.map(|caller| ((caller, Dialled::Vip(VIP.into()), None, Proto::Tcp), refused)));
+    assert_counted(
+        &cluster.n1,
+        &callers.map(|caller| ((caller, OriginalDst::Vip(VIP.into()), None, Proto::Tcp), refused)),
+    );
 
     let name = format!("{}-{:016x}", maps::TRAFFIC, abi::layout_hash(maps::TRAFFIC).unwrap());
     let pinned = MapData::from_pin(config.pin_root.join(&config.node_id).join("maps").join(name)).unwrap();
@@ -242,10 +245,10 @@ fn processes_and_containers_are_told_apart_and_a_full_table_counts_into_other() 
         map.insert(TrafficKey { caller, ..TrafficKey::default() }, NONE, 0).unwrap();
     }
     let mut table = cluster.n1.traffic_table().unwrap();
-    cluster.dial("a1", (VIP, 81).into()).unwrap_err();
+    cluster.try_connect("a1", (VIP, 81).into()).unwrap_err();
     assert_eq!(table.other().unwrap(), refused);
     table.remove(&TrafficKey { caller: 2, ..TrafficKey::default() }).unwrap();
-    cluster.dial("a1", (VIP, 81).into()).unwrap_err();
+    cluster.try_connect("a1", (VIP, 81).into()).unwrap_err();
     assert_eq!((table.other().unwrap(), table.entries().unwrap().len()), (refused, maps::TRAFFIC_MAX as usize));
 }
 
@@ -275,6 +278,6 @@ fn an_agent_that_does_not_inspect_packets_adopts_the_table_and_counts_bytes_at_t
     }
     // The kernel's statistics include the SYN and both FINs.
     let (bytes_in, bytes_out, responses) = (2 * 18 + 2, 2 * 16 + 1, [0, 1, 0, 0, 0]);
-    let edge = to_instance(KernelCaller::Address(LOCAL.into()), Dialled::NodePort(80), Proto::Tcp);
+    let edge = to_instance(KernelCaller::Address(LOCAL.into()), OriginalDst::NodePort(80), Proto::Tcp);
     assert_counted(&n1, &[(edge, TrafficCounters { connections: 2, bytes_in, bytes_out, responses, ..NONE })]);
 }

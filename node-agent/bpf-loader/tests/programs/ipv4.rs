@@ -128,8 +128,8 @@ fn packets_of_a_cached_flow_match_the_slow_path() {
         let reply = Segment::new((LOCAL, 8080), (CLIENT, 40_000), ACK).frame();
         datapath.trace_reply(&[&reply[..23], &[proto], &reply[24..]].concat()).unwrap();
         assert_eq!(first.action, action);
-        for turn in 0..4 {
-            assert_eq!(datapath.trace(&frame).unwrap(), first, "{port} {proto} {turn}");
+        for round in 0..4 {
+            assert_eq!(datapath.trace(&frame).unwrap(), first, "{port} {proto} {round}");
         }
     }
     let counters = datapath.backend_counters().unwrap();
@@ -190,7 +190,7 @@ fn drops_have_a_counted_reason() {
 }
 
 #[test]
-fn resets_are_counted_for_the_frontend_that_was_dialled() {
+fn resets_are_counted_for_the_frontend_of_the_original_destination() {
     let before = services();
     let mut datapath = published(&before);
     let reset = datapath.trace(&segment(83, SYN).frame()).unwrap();
@@ -290,7 +290,7 @@ fn the_program_itself_answers_a_peers_probe() {
 }
 
 #[test]
-fn a_reply_comes_from_what_was_dialled_and_returns_to_the_entry_node() {
+fn a_reply_comes_from_the_original_destination_and_returns_to_the_entry_node() {
     let mut datapath = published(&services());
     datapath.trace(&tunnelled(PEER, Kind::Forward, (LOCAL, 8080), &segment(82, SYN))).unwrap();
     let reply = Segment { payload: 9, ..Segment::new((LOCAL, 8080), (CLIENT, 40_000), SYN | ACK) };
@@ -441,12 +441,12 @@ fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
     assert_ne!(second.src.1, 40_000);
     assert_eq!(deliver(80, ACK).src, first.src);
     assert_eq!(deliver(81, ACK).src, second.src, "for the connection's whole life");
-    for (to, dialled) in [(first.src.1, 80), (second.src.1, 81)] {
+    for (to, original_dst) in [(first.src.1, 80), (second.src.1, 81)] {
         let reply = Segment::new((LOCAL, 8080), (CLIENT, to), SYN | ACK).frame();
         // Both flows entered at this node, so replies are routed and not tunnelled.
         let (_, frame) = datapath.trace_reply(&reply).unwrap();
         let got = Segment::read(&frame);
-        assert_eq!((got.src, got.dst), ((VIP, dialled), (CLIENT, 40_000)));
+        assert_eq!((got.src, got.dst), ((VIP, original_dst), (CLIENT, 40_000)));
     }
     assert_eq!(count(&datapath, Reason::FlowAliased), 1);
 }
@@ -661,21 +661,21 @@ fn host_services() -> MapImage {
 #[test]
 fn a_backend_in_the_nodes_own_network_gets_its_packets_by_the_stack() {
     let mut datapath = published(&host_services());
-    let dialled = Segment::new((CLIENT, 40_000), (NODE, 80), SYN);
-    let trace = datapath.trace(&dialled.frame()).unwrap();
+    let original_dst = Segment::new((CLIENT, 40_000), (NODE, 80), SYN);
+    let trace = datapath.trace(&original_dst.frame()).unwrap();
     assert_eq!(trace.action, TraceAction::ToStack);
-    assert_eq!(Segment::read(&trace.frame), Segment { dst: (NODE, 20_000), ttl: 63, ..dialled });
+    assert_eq!(Segment::read(&trace.frame), Segment { dst: (NODE, 20_000), ttl: 63, ..original_dst });
     let reply = Segment { payload: 9, ..Segment::new((NODE, 20_000), (CLIENT, 40_000), SYN | ACK) };
     let (verdict, frame) = datapath.trace_egress(&reply.frame()).unwrap();
     assert_eq!((verdict, Segment::read(&frame)), (TC_NEXT, Segment { src: (NODE, 80), ..reply }));
     for other in [Segment { src: (NODE, 22), ..reply }, Segment { dst: (CLIENT, 40_001), ..reply }] {
         assert_eq!(datapath.trace_egress(&other.frame()).unwrap(), (TC_NEXT, other.frame()), "none of ours");
     }
-    datapath.trace(&Segment { flags: RST, ..dialled }.frame()).unwrap();
+    datapath.trace(&Segment { flags: RST, ..original_dst }.frame()).unwrap();
     assert_eq!(
         datapath.trace_egress(&reply.frame()).unwrap(),
         (TC_NEXT, reply.frame()),
-        "the port may be another connection's, which dialled the node itself"
+        "the port may be another connection's, which went to the node itself"
     );
 }
 
@@ -711,8 +711,8 @@ fn with_mss(segment: &Segment) -> Vec<u8> {
 #[test]
 fn a_host_backend_behind_a_tunnel_answers_by_it_and_leaves_room_for_it() {
     let mut datapath = published(&host_services());
-    let dialled = Segment::new((CLIENT, 40_000), ([10, 77, 0, 12], 81), SYN);
-    let syn = with_mss(&dialled);
+    let original_dst = Segment::new((CLIENT, 40_000), ([10, 77, 0, 12], 81), SYN);
+    let syn = with_mss(&original_dst);
     let outer = tunnelled_frame(PEER, Kind::Forward, (NODE, 20_000), &syn);
     let trace = datapath.trace(&outer).unwrap();
     assert_eq!(trace.action, TraceAction::ToStack);
@@ -852,9 +852,9 @@ fn programs_stay_far_below_the_verifier_limit() {
     };
     for listening in [None, Some(&everything)] {
         datapath.set_event_filter(listening).unwrap();
-        let figures = datapath.verified_instructions().unwrap();
-        println!("verified instructions, listening {}: {figures:?}", listening.is_some());
-        assert!(figures.values().all(|n| (1..100_000).contains(n)), "{figures:?}");
+        let counts = datapath.verified_instructions().unwrap();
+        println!("verified instructions, listening {}: {counts:?}", listening.is_some());
+        assert!(counts.values().all(|n| (1..100_000).contains(n)), "{counts:?}");
     }
 }
 
@@ -1005,7 +1005,7 @@ fn serve_every_port(image: &mut MapImage, id: u32) {
 /// Source ports that an external instance sees for a client's connections.
 fn snat_ports(datapath: &Datapath, client: u16) -> Vec<u16> {
     let flows = datapath.flows().unwrap();
-    let own = flows.iter().filter(|(_, flow)| flow.original_port.get() == client);
+    let own = flows.iter().filter(|(_, flow)| flow.original_src_port.get() == client);
     own.map(|(key, _)| key.client_port.get()).collect()
 }
 
@@ -1074,7 +1074,7 @@ fn snat_ports_are_counted_exactly_in_a_sampled_table() {
 }
 
 #[test]
-fn external_wildcard_port_backend_gets_the_dialled_port() {
+fn external_wildcard_port_backend_gets_the_original_port() {
     let mut datapath = published(&external_services());
     datapath.trace(&Segment::new((CLIENT, 40_000), (WHOLE, 2121), SYN).frame()).unwrap();
     let flows = datapath.flows().unwrap();
@@ -1305,7 +1305,7 @@ fn flows_are_migrated_to_a_new_layout() {
     assert_eq!(held, image);
     datapath.publish(&diff(&held, &image)).unwrap();
     assert_eq!(datapath.flows().unwrap().len(), 1);
-    assert_eq!(datapath.trace_reply(&reply).unwrap().1, before, "it comes from what was dialled");
+    assert_eq!(datapath.trace_reply(&reply).unwrap().1, before, "it comes from the original destination");
     datapath.trace(&segment(80, ACK).frame()).unwrap();
     assert_eq!([Reason::EntryMiss, Reason::FlowRecreated].map(|reason| count(&datapath, reason)), [0, 0]);
     let left = std::fs::read_dir(&maps)
@@ -1391,14 +1391,14 @@ fn the_process_that_has_a_nodes_maps_open_is_found() {
 fn affinity_survives_growing_its_table() {
     let mut before = services();
     before.vips.get_mut(&key(VIP, 80)).unwrap().flags = abi::VIP_POLICY;
-    before.policies.insert(1, abi::Policy { affinity: 60, flags: 0, service: 1, dialled: 1 });
+    before.policies.insert(1, abi::Policy { affinity: 60, flags: 0, service: 1, original_dst: 1 });
     let (mut rig, mut datapath) = freshly_published(&before);
-    let dial = |datapath: &mut Datapath, client: u16, port| {
+    let connect = |datapath: &mut Datapath, client: u16, port| {
         let [high, low] = client.to_be_bytes();
         datapath.trace(&Segment::new(([11, 0, high, low], port), (VIP, 80), SYN).frame()).unwrap().action
     };
     let clients = 1..=5_000;
-    assert!(clients.clone().all(|client| dial(&mut datapath, client, 1) == TraceAction::Redirected));
+    assert!(clients.clone().all(|client| connect(&mut datapath, client, 1) == TraceAction::Redirected));
     let fill = |datapath: &Datapath| {
         let pressure = datapath.affinity_pressure().unwrap();
         (pressure.capacity, pressure.confirmed)
@@ -1413,8 +1413,8 @@ fn affinity_survives_growing_its_table() {
     let held = datapath.load_image().unwrap();
     datapath.publish(&diff(&held, &after)).unwrap();
     assert_eq!(fill(&datapath), (262_144, 5_000));
-    assert!(clients.clone().all(|client| dial(&mut datapath, client, 2) == TraceAction::Redirected));
-    assert_eq!(dial(&mut datapath, 6_000, 1), TraceAction::Transmitted, "a new one");
+    assert!(clients.clone().all(|client| connect(&mut datapath, client, 2) == TraceAction::Redirected));
+    assert_eq!(connect(&mut datapath, 6_000, 1), TraceAction::Transmitted, "a new one");
 }
 
 #[test]

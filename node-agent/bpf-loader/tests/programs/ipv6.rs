@@ -14,9 +14,9 @@ const UDP: u8 = 17;
 const TC_NEXT: u32 = u32::MAX;
 const TC_REDIRECT: u32 = 7;
 const CLIENT: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 78, 0, 0, 0, 0, 2);
-const EDGE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 11);
+const NODE_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 11);
 /// Another address of the node's uplink.
-const EDGE_TOO: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 99);
+const NODE_V6_SECOND: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 99);
 
 fn overlay_prefix() -> Ip6 {
     Ip6::from(Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0))
@@ -27,12 +27,12 @@ fn mapped(address: [u8; 4]) -> Ipv6Addr {
     overlay_prefix().map_ipv4(addr(address)).into()
 }
 
-/// A dialled address in its mapped form: other nodes do not know a node's external addresses.
-fn inside(dialled: Ipv6Addr) -> Ipv6Addr {
-    match dialled {
-        EDGE => mapped(NODE),
-        EDGE_TOO => mapped(Ip6::from(EDGE_TOO).surrogate().to_bytes()),
-        _ => dialled,
+/// An original destination in its mapped form: other nodes do not know a node's external addresses.
+fn inside(original_dst: Ipv6Addr) -> Ipv6Addr {
+    match original_dst {
+        NODE_V6 => mapped(NODE),
+        NODE_V6_SECOND => mapped(Ip6::from(NODE_V6_SECOND).surrogate().to_bytes()),
+        _ => original_dst,
     }
 }
 
@@ -55,7 +55,7 @@ fn tcp(src: End, dst: End, flags: u8) -> Packet {
 }
 
 /// A segment from the client to a port of the service's virtual address.
-fn dialled(port: u16, flags: u8) -> Packet {
+fn to_vip(port: u16, flags: u8) -> Packet {
     tcp((CLIENT, 40_000), (mapped(VIP), port), flags)
 }
 
@@ -133,15 +133,16 @@ fn transport_sum(f: &[u8], at: usize, proto: u8) -> u16 {
 /// backend. The same ports of the node's own addresses do, too.
 fn services() -> MapImage {
     let mut image = image();
-    (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) = (overlay_prefix(), EDGE.into(), 0x5eed);
-    let stand_in = Ip6::from(EDGE_TOO).surrogate();
-    image.edges.insert(stand_in, EDGE_TOO.into());
+    (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) =
+        (overlay_prefix(), NODE_V6.into(), 0x5eed);
+    let surrogate = Ip6::from(NODE_V6_SECOND).surrogate();
+    image.external_addrs.insert(surrogate, NODE_V6_SECOND.into());
     image.uplink.flags |= abi::UPLINK_EXTERNAL_ADDRS;
     image.endpoints.insert(addr(LOCAL), Endpoint { ifindex: 1, mac: [6; 6], host_mac: [8; 6] });
     image.backends.insert(1, backend(LOCAL, 8080, 0));
     image.backends.insert(2, backend(REMOTE, 8080, 1));
     let of_vip = [(VIP, 80, &[1][..]), (VIP, 81, &[1]), (VIP, 82, &[2]), (VIP, 83, &[])];
-    let of_node = [NODE, stand_in.to_bytes()].map(|own| [(own, 80, &[1][..]), (own, 82, &[2])]);
+    let of_node = [NODE, surrogate.to_bytes()].map(|own| [(own, 80, &[1][..]), (own, 82, &[2])]);
     for (ring, (address, port, ids)) in of_vip.into_iter().chain(of_node.into_iter().flatten()).enumerate() {
         add_service(&mut image, key(address, port), ring as u32 + 1, ids);
     }
@@ -181,7 +182,7 @@ fn connections_of_the_nodes_own_stack_stay_where_they_are() {
     let mut image = services();
     image.uplink.external_ipv6 = Ipv6Addr::LOCALHOST.into();
     add_service(&mut image, key(NODE, port), 50, &[2]);
-    image.vips.get_mut(&key(NODE, port)).unwrap().flags = abi::VIP_EDGE | abi::VIP_HOST_LISTENER;
+    image.vips.get_mut(&key(NODE, port)).unwrap().flags = abi::VIP_NODE_ADDR | abi::VIP_HOST_LISTENER;
     let mut datapath = published(&image);
     let own = client.local_addr().unwrap().port();
     for (from, action) in [(own, TraceAction::ToStack), (own ^ 1, TraceAction::Transmitted)] {
@@ -197,17 +198,17 @@ fn connections_survive_their_service_becoming_ipv4_only() {
     let mut datapath = published(&before);
     let mut after = before.clone();
     for (port, action) in [(80, TraceAction::Redirected), (82, TraceAction::Transmitted)] {
-        assert_eq!(datapath.trace(&dialled(port, SYN).frame()).unwrap().action, action);
+        assert_eq!(datapath.trace(&to_vip(port, SYN).frame()).unwrap().action, action);
         after.vips.get_mut(&key(VIP, port)).unwrap().flags |= VIP_ONLY_IPV4;
     }
     datapath.publish(&diff(&before, &after)).unwrap();
     for (port, action) in [(80, TraceAction::Redirected), (82, TraceAction::Transmitted)] {
         for _ in 0..3 {
-            let went = datapath.trace(&dialled(port, ACK).frame()).unwrap();
+            let went = datapath.trace(&to_vip(port, ACK).frame()).unwrap();
             let inner = if port == 80 { &went.frame[..] } else { &went.frame[packet::OUTER..] };
             assert_eq!((went.action, Packet::read(inner).flags), (action, ACK), "{port}");
         }
-        datapath.trace(&dialled(port, SYN).frame()).unwrap();
+        datapath.trace(&to_vip(port, SYN).frame()).unwrap();
     }
     assert_eq!(count(&datapath, Reason::ResetNoBackend), 2, "new ones are refused");
 }
@@ -217,9 +218,9 @@ fn connections_survive_their_service_becoming_ipv4_only() {
 fn node_port_without_ipv6_backends_is_left_to_the_stack() {
     let (mut image, port) = (services(), key(NODE, 8443));
     add_service(&mut image, port, 60, &[1]);
-    image.vips.get_mut(&port).unwrap().flags = abi::VIP_EDGE;
+    image.vips.get_mut(&port).unwrap().flags = abi::VIP_NODE_ADDR;
     let mut datapath = published(&image);
-    let sent = |from, flags| tcp((CLIENT, from), (EDGE, 8443), flags).frame();
+    let sent = |from, flags| tcp((CLIENT, from), (NODE_V6, 8443), flags).frame();
     assert_eq!(datapath.trace(&sent(40_000, SYN)).unwrap().action, TraceAction::Redirected);
     let mut held = image.clone();
     held.vips.get_mut(&port).unwrap().flags |= VIP_ONLY_IPV4;
@@ -239,7 +240,7 @@ fn new_connections_go_to_backends_that_accept_ipv6_while_the_service_has_others(
     add_service(&mut image, vip.for_ipv6(), 60, &[1]);
     let mut datapath = published(&image);
     for flags in [SYN, ACK, ACK] {
-        assert_eq!(datapath.trace(&dialled(80, flags).frame()).unwrap().action, TraceAction::Redirected);
+        assert_eq!(datapath.trace(&to_vip(80, flags).frame()).unwrap().action, TraceAction::Redirected);
     }
     assert_eq!(datapath.backend_counters().unwrap()[&1].packets, 3);
 }
@@ -252,10 +253,10 @@ fn simulation_finds_the_affinity_of_a_separate_ipv6_ring() {
     before.vips.get_mut(&vip).unwrap().flags = VIP_ONLY_IPV4 | VIP_POLICY;
     before.vips.get_mut(&vip.for_ipv6()).unwrap().flags = VIP_POLICY;
     for frontend in [1, 60] {
-        before.policies.insert(frontend, Policy { affinity: 60, flags: 0, service: 1, dialled: frontend });
+        before.policies.insert(frontend, Policy { affinity: 60, flags: 0, service: 1, original_dst: frontend });
     }
     let mut datapath = published(&before);
-    assert_eq!(datapath.trace(&dialled(80, SYN).frame()).unwrap().action, TraceAction::Redirected);
+    assert_eq!(datapath.trace(&to_vip(80, SYN).frame()).unwrap().action, TraceAction::Redirected);
     let mut after = before.clone();
     after.rings.insert(60, ring_of(9_000, 2, &[2]));
     datapath.publish(&diff(&before, &after)).unwrap();
@@ -270,14 +271,14 @@ fn packets_with_extension_headers_reach_their_backend() {
     let options = |kind: u8, len: usize| (kind, [&[0, (len / 8 - 1) as u8][..], &vec![0; len - 2]].concat());
     let whole_fragment = (44, vec![0, 0, 0, 0, 1, 2, 3, 4]);
     let cases: [(&str, Packet); 8] = [
-        ("a segment", dialled(80, SYN)),
-        ("with data", Packet { payload: 33, ..dialled(80, ACK) }),
-        ("a datagram", Packet { proto: UDP, flags: 0, payload: 5, ..dialled(80, 0) }),
-        ("destination options", Packet { extensions: vec![options(60, 8)], ..dialled(80, SYN) }),
-        ("two headers", Packet { extensions: vec![options(0, 16), options(60, 24)], ..dialled(80, SYN) }),
-        ("one fragment that is whole", Packet { extensions: vec![whole_fragment], ..dialled(80, SYN) }),
-        ("the node's own address", Packet { dst: (EDGE, 80), src: (CLIENT, 40_001), ..dialled(80, SYN) }),
-        ("another one", Packet { dst: (EDGE_TOO, 80), src: (CLIENT, 40_002), ..dialled(80, SYN) }),
+        ("a segment", to_vip(80, SYN)),
+        ("with data", Packet { payload: 33, ..to_vip(80, ACK) }),
+        ("a datagram", Packet { proto: UDP, flags: 0, payload: 5, ..to_vip(80, 0) }),
+        ("destination options", Packet { extensions: vec![options(60, 8)], ..to_vip(80, SYN) }),
+        ("two headers", Packet { extensions: vec![options(0, 16), options(60, 24)], ..to_vip(80, SYN) }),
+        ("one fragment that is whole", Packet { extensions: vec![whole_fragment], ..to_vip(80, SYN) }),
+        ("the node's own address", Packet { dst: (NODE_V6, 80), src: (CLIENT, 40_001), ..to_vip(80, SYN) }),
+        ("another one", Packet { dst: (NODE_V6_SECOND, 80), src: (CLIENT, 40_002), ..to_vip(80, SYN) }),
     ];
     for (name, packet) in cases {
         let trace = datapath.trace(&packet.frame()).unwrap();
@@ -293,22 +294,22 @@ fn other_and_unparsable_packets_go_to_the_stack() {
     let mut datapath = published(&services());
     let route = (43, vec![0, 0, 4, 1, 0, 0, 0, 0]);
     let solicitation = {
-        let mut frame = Packet { proto: UDP, payload: 16, ..dialled(80, 0) }.frame();
+        let mut frame = Packet { proto: UDP, payload: 16, ..to_vip(80, 0) }.frame();
         frame[20] = 58;
         frame
     };
     let cases = [
-        ("another port", dialled(443, SYN).frame(), None),
-        ("another address", Packet { dst: (CLIENT, 80), ..dialled(80, SYN) }.frame(), None),
-        ("the node's mapped address", Packet { dst: (mapped(NODE), 80), ..dialled(80, SYN) }.frame(), None),
+        ("another port", to_vip(443, SYN).frame(), None),
+        ("another address", Packet { dst: (CLIENT, 80), ..to_vip(80, SYN) }.frame(), None),
+        ("the node's mapped address", Packet { dst: (mapped(NODE), 80), ..to_vip(80, SYN) }.frame(), None),
         ("ICMP", solicitation, None),
-        ("a later fragment that is the first to come", frag(8, &dialled(80, ACK)).frame(), Some(Reason::Fragment)),
+        ("a later fragment that is the first to come", frag(8, &to_vip(80, ACK)).frame(), Some(Reason::Fragment)),
         (
             "a route with a stop left",
-            Packet { extensions: vec![route], ..dialled(80, SYN) }.frame(),
+            Packet { extensions: vec![route], ..to_vip(80, SYN) }.frame(),
             Some(Reason::Ipv6Extensions),
         ),
-        ("cut off", dialled(80, SYN).frame()[..60].to_vec(), Some(Reason::Truncated)),
+        ("cut off", to_vip(80, SYN).frame()[..60].to_vec(), Some(Reason::Truncated)),
     ];
     for (name, frame, reason) in cases {
         let before = reason.map(|reason| count(&datapath, reason));
@@ -329,11 +330,11 @@ fn a_service_lets_in_ranges_of_either_family() {
         image.sources.insert((abi::Source { frontend, addr: network.into() }, len));
     }
     let mut datapath = published(&image);
-    let mut dial = |client| datapath.trace(&Packet { src: (client, 40_000), ..dialled(80, SYN) }.frame()).unwrap();
-    assert_eq!(dial(CLIENT).action, TraceAction::Redirected);
+    let mut connect = |client| datapath.trace(&Packet { src: (client, 40_000), ..to_vip(80, SYN) }.frame()).unwrap();
+    assert_eq!(connect(CLIENT).action, TraceAction::Redirected);
     for host in 0..200 {
         let stranger = Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, host);
-        assert_eq!(dial(stranger).action, TraceAction::Dropped, "whatever stands for it in tables of IPv4");
+        assert_eq!(connect(stranger).action, TraceAction::Dropped, "whatever stands for it in tables of IPv4");
     }
     assert_eq!(count(&datapath, Reason::SourceDenied), 200);
 }
@@ -386,16 +387,16 @@ fn virtual_addresses_answer_echoes_from_outside_and_from_allocations() {
         assert_eq!(frame[0..12], [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 11]);
         assert_eq!(frame[62..], request(from)[62..]);
     }
-    let own = icmp(CLIENT, EDGE, [128, 0], b"the node itself");
+    let own = icmp(CLIENT, NODE_V6, [128, 0], b"the node itself");
     assert_eq!(datapath.trace(&own).unwrap().frame, own, "its own stack answers");
 }
 
 #[test]
 fn icmp_errors_are_translated_in_both_directions() {
     let mut datapath = published(&services());
-    for (number, dst) in [(mapped(VIP), 80), (EDGE, 80), (EDGE_TOO, 80)].into_iter().enumerate() {
+    for (number, dst) in [(mapped(VIP), 80), (NODE_V6, 80), (NODE_V6_SECOND, 80)].into_iter().enumerate() {
         let client = (CLIENT, 41_000 + number as u16);
-        datapath.trace(&Packet { src: client, dst, ..dialled(80, SYN) }.frame()).unwrap();
+        datapath.trace(&Packet { src: client, dst, ..to_vip(80, SYN) }.frame()).unwrap();
         let error = icmp(ROUTER, dst.0, [2, 0], &tcp(dst, client, ACK).frame()[14..]);
         let trace = datapath.trace(&error).unwrap();
         assert_eq!(trace.action, TraceAction::Redirected);
@@ -435,7 +436,7 @@ fn icmp_errors_are_translated_in_both_directions() {
 fn later_fragments_follow_the_first_both_ways() {
     let mut datapath = published(&services());
     let datagram = |dst| Packet { proto: UDP, payload: 24, ..tcp((CLIENT, 43_000), dst, 0) };
-    for dst in [(mapped(VIP), 80), (EDGE, 82), (EDGE_TOO, 82)] {
+    for dst in [(mapped(VIP), 80), (NODE_V6, 82), (NODE_V6_SECOND, 82)] {
         let there = if dst.1 == 82 { inside(dst.0) } else { mapped(LOCAL) };
         for offset in [1, 8] {
             let sent = frag(offset, &datagram(dst)).frame();
@@ -457,8 +458,8 @@ fn later_fragments_follow_the_first_both_ways() {
 fn with_process() -> MapImage {
     let mut image = services();
     image.backends.insert(3, abi::Backend { flags: abi::BACKEND_HOST, ..backend(PROCESS.0, PROCESS.1, 0) });
-    let dialled = key(Ip6::from(EDGE_TOO).surrogate().to_bytes(), 84);
-    add_service(&mut image, abi::VipKey { proto: UDP, ..dialled }, 70, &[3]);
+    let original_dst = key(Ip6::from(NODE_V6_SECOND).surrogate().to_bytes(), 84);
+    add_service(&mut image, abi::VipKey { proto: UDP, ..original_dst }, 70, &[3]);
     image
 }
 
@@ -466,20 +467,24 @@ const PROCESS: ([u8; 4], u16) = (NODE, 20_000);
 
 /// A process that listens at all addresses answers from one that the kernel chooses.
 #[test]
-fn host_backend_replies_and_fragments_come_from_the_dialled_address() {
+fn host_backend_replies_and_fragments_come_from_the_original_destination() {
     let mut datapath = published(&with_process());
-    let (client, dialled) = ((CLIENT, 45_000), (EDGE_TOO, 84));
-    let request = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
+    let (client, original_dst) = ((CLIENT, 45_000), (NODE_V6_SECOND, 84));
+    let request = Packet { proto: UDP, payload: 24, ..tcp(client, original_dst, 0) };
     let taken = datapath.trace(&request.frame()).unwrap();
     assert_eq!((taken.action, Packet::read(&taken.frame).dst), (TraceAction::ToStack, (mapped(NODE), PROCESS.1)));
-    let answer = Packet { src: (EDGE, PROCESS.1), dst: client, ..request };
+    let answer = Packet { src: (NODE_V6, PROCESS.1), dst: client, ..request };
     let (verdict, frame) = datapath.trace_egress(&answer.frame()).unwrap();
-    assert_eq!((verdict, Packet::read(&frame)), (TC_NEXT, Packet { src: dialled, ..answer.clone() }));
+    assert_eq!((verdict, Packet::read(&frame)), (TC_NEXT, Packet { src: original_dst, ..answer.clone() }));
     for offset in [1, 8] {
         let sent = frag(offset, &answer).frame();
         let (verdict, frame) = datapath.trace_egress(&sent).unwrap();
-        assert_eq!((verdict, &frame[22..38], &frame[70..]), (TC_NEXT, &EDGE_TOO.octets()[..], &sent[70..]), "{offset}");
-        let port = if offset == 1 { dialled.1 } else { PROCESS.1 };
+        assert_eq!(
+            (verdict, &frame[22..38], &frame[70..]),
+            (TC_NEXT, &NODE_V6_SECOND.octets()[..], &sent[70..]),
+            "{offset}"
+        );
+        let port = if offset == 1 { original_dst.1 } else { PROCESS.1 };
         assert_eq!(frame[62..64], port.to_be_bytes(), "only the first fragment has ports");
     }
     let foreign = frag(1, &Packet { dst: (CLIENT, 45_001), ..answer }).frame();
@@ -491,12 +496,12 @@ fn allocation_gets_port_unreachable_from_a_host_backend() {
     let mut image = with_process();
     image.uplink.host_veth_peer = 9;
     let mut datapath = published(&image);
-    let (client, dialled) = ((mapped(LOCAL), 47_000), (EDGE_TOO, 84));
-    let request = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
+    let (client, original_dst) = ((mapped(LOCAL), 47_000), (NODE_V6_SECOND, 84));
+    let request = Packet { proto: UDP, payload: 24, ..tcp(client, original_dst, 0) };
     let (_, taken) = datapath.trace_reply(&request.frame()).unwrap();
     let message = icmp(mapped(NODE), client.0, [1, 4], &taken[14..]);
     let (verdict, frame) = datapath.trace_egress(&message).unwrap();
-    assert_eq!((verdict, ends(&frame)), (TC_REDIRECT, [(dialled.0, 0), (client.0, 0), client, dialled]));
+    assert_eq!((verdict, ends(&frame)), (TC_REDIRECT, [(original_dst.0, 0), (client.0, 0), client, original_dst]));
     let ping = icmp(mapped(NODE), client.0, [128, 0], &[1; 24]);
     assert_eq!(datapath.trace_egress(&ping).unwrap(), (TC_NEXT, ping), "from the node itself");
 }
@@ -504,25 +509,25 @@ fn allocation_gets_port_unreachable_from_a_host_backend() {
 #[test]
 fn host_backend_learns_the_path_mtu_to_the_entry_node() {
     let mut datapath = published(&with_process());
-    let (client, dialled) = ((CLIENT, 46_000), (mapped(PEER), 84));
-    let request = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
+    let (client, original_dst) = ((CLIENT, 46_000), (mapped(PEER), 84));
+    let request = Packet { proto: UDP, payload: 24, ..tcp(client, original_dst, 0) };
     datapath.trace(&tunnelled(Kind::Forward, (NODE, PROCESS.1), &request)).unwrap();
-    let answer = |payload| Packet { src: (EDGE, PROCESS.1), dst: client, payload, ..request.clone() };
+    let answer = |payload| Packet { src: (NODE_V6, PROCESS.1), dst: client, payload, ..request.clone() };
     let (verdict, frame) = datapath.trace_egress(&answer(1_390).frame()).unwrap();
     assert_eq!((verdict, packet::parse_tunnel(&frame[..]).unwrap().kind), (TC_NEXT, Kind::Reply));
-    assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { src: dialled, ..answer(1_390) });
+    assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { src: original_dst, ..answer(1_390) });
     for sent in [answer(1_391), frag(1, &answer(1_384))] {
         let (verdict, f) = datapath.trace_egress(&sent.frame()).unwrap();
         assert_eq!((verdict, f.len()), (TC_REDIRECT, packet::ipv6::ERROR_LEN + 12), "back up the node's own stack");
         assert_eq!((&f[..6], &f[54..56], &f[58..62]), (&[2, 0, 0, 0, 0, 11][..], &[2, 0][..], &[0, 0, 5, 158][..]));
-        assert_eq!(ends(&f), [(CLIENT, 0), (EDGE, 0), (EDGE, PROCESS.1), client], "as the process had sent it");
+        assert_eq!(ends(&f), [(CLIENT, 0), (NODE_V6, 0), (NODE_V6, PROCESS.1), client], "as the process had sent it");
         assert_eq!(f[68], UDP, "the kernel looks for the socket by ports right behind the header");
     }
     for offset in [1, 8] {
         let sent = frag(offset, &answer(1_376)).frame();
         let (_, frame) = datapath.trace_egress(&sent).unwrap();
         assert_eq!(packet::parse_tunnel(&frame[..]).unwrap().kind, Kind::Reply, "{offset}");
-        assert_eq!(frame[packet::OUTER..][22..38], dialled.0.octets(), "{offset}");
+        assert_eq!(frame[packet::OUTER..][22..38], original_dst.0.octets(), "{offset}");
     }
     assert_eq!(count(&datapath, Reason::IcmpTooBigSent), 2);
 }
@@ -532,7 +537,7 @@ fn fragments_from_an_allocation_follow_the_first() {
     let mut datapath = published(&services());
     let mut send = |frame: &[u8]| datapath.trace_reply(frame).unwrap();
     for from in [mapped([10, 64, 0, 3]), mapped(LOCAL)] {
-        for (port, dst) in (38_000..).zip([(mapped(VIP), 80), (mapped(VIP), 82), (EDGE, 80), (EDGE_TOO, 82)]) {
+        for (port, dst) in (38_000..).zip([(mapped(VIP), 80), (mapped(VIP), 82), (NODE_V6, 80), (NODE_V6_SECOND, 82)]) {
             let request = Packet { proto: UDP, payload: 24, ..tcp((from, port), dst, 0) };
             let there = if dst.1 == 82 { inside(dst.0) } else { mapped(LOCAL) };
             let seen = if from == there { dst.0 } else { from };
@@ -561,34 +566,34 @@ fn fragments_from_an_allocation_follow_the_first() {
 #[test]
 fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
     let mut datapath = published(&services());
-    for edge in [EDGE, EDGE_TOO] {
-        let sent = datapath.trace(&Packet { payload: 1_300, dst: (edge, 82), ..dialled(82, ACK) }.frame()).unwrap();
+    for external in [NODE_V6, NODE_V6_SECOND] {
+        let sent = datapath.trace(&Packet { payload: 1_300, dst: (external, 82), ..to_vip(82, ACK) }.frame()).unwrap();
         let mut error =
             common::Segment { payload: 188, ..common::Segment::new(([10, 77, 0, 1], 0), (NODE, 0), 0) }.frame();
         error[23] = 1;
         error[34..42].copy_from_slice(&[3, 4, 0, 0, 0, 0, 5, 120]);
         error[42..].copy_from_slice(&sent.frame[14..214]);
         let trace = datapath.trace(&error).unwrap();
-        // A quoted frame may carry half of the dialled address in place of its MAC addresses.
+        // A quoted frame may carry half of the original destination in place of its MAC addresses.
         assert_ne!(trace.action, TraceAction::Transmitted, "routes lead to the client, which there are none of here");
         let f = &trace.frame;
         assert_eq!((&f[54..56], &f[58..62]), (&[2, 0][..], &1_338_u32.to_be_bytes()[..]), "1400 less the tunnel");
-        assert_eq!(ends(f), [(edge, 0), (CLIENT, 0), (CLIENT, 40_000), (edge, 82)]);
+        assert_eq!(ends(f), [(external, 0), (CLIENT, 0), (CLIENT, 40_000), (external, 82)]);
     }
 }
 
 #[test]
 fn backend_learns_the_path_mtu_to_the_entry_node() {
     let mut datapath = published(&services());
-    for (number, dialled) in [(mapped(VIP), 80), (mapped(PEER), 80)].into_iter().enumerate() {
+    for (number, original_dst) in [(mapped(VIP), 80), (mapped(PEER), 80)].into_iter().enumerate() {
         // The second connection would look the same to the backend, so it gets another source port.
         let client = (CLIENT, 43_000);
-        let there = datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &tcp(client, dialled, SYN))).unwrap();
+        let there = datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &tcp(client, original_dst, SYN))).unwrap();
         let seen = Packet::read(&there.frame).src;
         assert_eq!(seen == client, number == 0);
         let answer = Packet { payload: 1_300, ..tcp((mapped(LOCAL), 8080), seen, ACK) };
         let (_, reply) = datapath.trace_reply(&answer.frame()).unwrap();
-        assert_eq!(Packet::read(&reply[packet::OUTER..]).src, dialled);
+        assert_eq!(Packet::read(&reply[packet::OUTER..]).src, original_dst);
         let mut error = common::icmp(NODE, [3, 4], &reply[14..220]);
         error[40..42].copy_from_slice(&1_400_u16.to_be_bytes());
         let reported = datapath.trace(&error).unwrap();
@@ -605,19 +610,19 @@ fn udp_flow_selects_a_new_backend_after_port_unreachable() {
     let mut datapath = published(&before);
     let ask = |datapath: &mut Datapath, dst: End| {
         // A separate port for each, so that no two look the same to a backend.
-        let src = (CLIENT, 44_000 + u16::from(dst.0 == EDGE) + 2 * u16::from(dst.0 == EDGE_TOO));
-        let sent = Packet { proto: UDP, flags: 0, payload: 5, src, dst, ..dialled(80, 0) };
+        let src = (CLIENT, 44_000 + u16::from(dst.0 == NODE_V6) + 2 * u16::from(dst.0 == NODE_V6_SECOND));
+        let sent = Packet { proto: UDP, flags: 0, payload: 5, src, dst, ..to_vip(80, 0) };
         (datapath.trace(&sent.frame()).unwrap().action, sent)
     };
     // Local and remote instances, through the virtual address and the node's own.
-    let dialled = [mapped(VIP), EDGE, EDGE_TOO].map(|dst| [(dst, 80), (dst, 82)]).concat();
-    let at_first: Vec<_> = dialled.iter().map(|dst| ask(&mut datapath, *dst).0).collect();
+    let original_dst = [mapped(VIP), NODE_V6, NODE_V6_SECOND].map(|dst| [(dst, 80), (dst, 82)]).concat();
+    let at_first: Vec<_> = original_dst.iter().map(|dst| ask(&mut datapath, *dst).0).collect();
     let mut after = before.clone();
     for (ring, id) in [(1, 2), (3, 1), (5, 2), (6, 1), (7, 2), (8, 1)] {
         after.rings.insert(ring, ring_of(50_000 + 300 * ring, 2, &[id]));
     }
     datapath.publish(&diff(&before, &after)).unwrap();
-    for (dst, first) in dialled.into_iter().zip(at_first) {
+    for (dst, first) in original_dst.into_iter().zip(at_first) {
         let (still, sent) = ask(&mut datapath, dst);
         assert_eq!(still, first, "{dst:?}");
         if dst.1 == 80 {
@@ -639,19 +644,19 @@ fn virtual_addresses_accept_only_the_overlay_and_allowed_sources() {
     let allowed_clients = Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, 0);
     image.sources.insert((abi::Source { frontend: abi::SOURCE_OF_VIPS, addr: allowed_clients.into() }, 48));
     let mut datapath = published(&image);
-    let mut dial =
-        |client| datapath.trace(&Packet { src: (client, 40_000), ..dialled(80, SYN) }.frame()).unwrap().action;
-    assert_eq!(dial(CLIENT), TraceAction::Dropped);
-    assert_eq!(dial(mapped(REMOTE)), TraceAction::Redirected);
-    assert_eq!(dial(Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, 7)), TraceAction::Redirected);
+    let mut connect =
+        |client| datapath.trace(&Packet { src: (client, 40_000), ..to_vip(80, SYN) }.frame()).unwrap().action;
+    assert_eq!(connect(CLIENT), TraceAction::Dropped);
+    assert_eq!(connect(mapped(REMOTE)), TraceAction::Redirected);
+    assert_eq!(connect(Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, 7)), TraceAction::Redirected);
     assert_eq!(count(&datapath, Reason::SourceDenied), 1);
 }
 
 #[test]
 fn remote_backend_is_reached_through_the_tunnel_at_the_mapped_address() {
     let mut datapath = published(&services());
-    for dst in [(mapped(VIP), 82), (EDGE, 82), (EDGE_TOO, 82)] {
-        let packet = Packet { dst, payload: 7, ..dialled(82, SYN) };
+    for dst in [(mapped(VIP), 82), (NODE_V6, 82), (NODE_V6_SECOND, 82)] {
+        let packet = Packet { dst, payload: 7, ..to_vip(82, SYN) };
         let trace = datapath.trace(&packet.frame()).unwrap();
         assert_eq!(trace.action, TraceAction::Transmitted);
         assert_eq!(trace.frame[0..12], [2, 0, 0, 0, 0, 12, 2, 0, 0, 0, 0, 11]);
@@ -668,24 +673,24 @@ fn remote_backend_is_reached_through_the_tunnel_at_the_mapped_address() {
 fn packets_of_a_cached_flow_match_the_slow_path() {
     let mut datapath = published(&services());
     for (client, proto, dst) in
-        [(1, TCP, mapped(VIP)), (2, TCP, EDGE), (3, UDP, mapped(VIP)), (4, UDP, EDGE), (5, TCP, EDGE_TOO)]
+        [(1, TCP, mapped(VIP)), (2, TCP, NODE_V6), (3, UDP, mapped(VIP)), (4, UDP, NODE_V6), (5, TCP, NODE_V6_SECOND)]
     {
         let packet =
             Packet { proto, payload: 12, ..tcp((CLIENT, client), (dst, 82), if proto == TCP { ACK } else { 0 }) };
         let first = datapath.trace(&packet.frame()).unwrap();
         assert_eq!((first.action, Packet::read(&first.frame[packet::OUTER..]).hops), (TraceAction::Transmitted, 63));
-        for turn in 0..4 {
-            assert_eq!(datapath.trace(&packet.frame()).unwrap(), first, "{proto} {dst} {turn}");
+        for round in 0..4 {
+            assert_eq!(datapath.trace(&packet.frame()).unwrap(), first, "{proto} {dst} {round}");
         }
     }
 }
 
 #[test]
-fn replies_come_from_what_was_dialled_and_return_by_the_entry() {
+fn replies_come_from_the_original_destination_and_return_by_the_entry() {
     let mut datapath = published(&services());
     // Connections that entered through the peer, to which replies return.
-    for (dialled_at, port) in [(mapped(VIP), 40_000), (mapped(PEER), 40_001)] {
-        let request = tcp((CLIENT, port), (dialled_at, 82), SYN);
+    for (original_dst_at, port) in [(mapped(VIP), 40_000), (mapped(PEER), 40_001)] {
+        let request = tcp((CLIENT, port), (original_dst_at, 82), SYN);
         let trace = datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &request)).unwrap();
         assert_eq!(trace.action, TraceAction::Redirected);
         assert_eq!(Packet::read(&trace.frame), Packet { dst: (mapped(LOCAL), 8080), hops: 63, ..request });
@@ -694,11 +699,11 @@ fn replies_come_from_what_was_dialled_and_return_by_the_entry() {
         assert_eq!((verdict, packet::parse_tunnel(&frame[..]).unwrap().kind), (TC_REDIRECT, Kind::Reply));
         let outer = packet::Ipv4::parse(&frame[..], packet::L3).unwrap();
         assert_eq!((outer.src, outer.dst), (addr(NODE), addr(PEER)));
-        assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { src: (dialled_at, 82), hops: 63, ..reply });
+        assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { src: (original_dst_at, 82), hops: 63, ..reply });
     }
-    // Connections that entered here. Replies to the client must come from the address that it dialled.
+    // Connections that entered here. Replies to the client must come from its original destination.
     let by = |proto, first: u16| {
-        [EDGE, EDGE_TOO, mapped(VIP)].into_iter().zip(first..).map(move |(to, port)| (to, port, proto))
+        [NODE_V6, NODE_V6_SECOND, mapped(VIP)].into_iter().zip(first..).map(move |(to, port)| (to, port, proto))
     };
     for (dst, port, proto) in by(TCP, 50_000).chain(by(UDP, 50_010)) {
         let dst = (dst, 80);
@@ -708,8 +713,8 @@ fn replies_come_from_what_was_dialled_and_return_by_the_entry() {
         let (verdict, frame) = datapath.trace_reply(&reply.frame()).unwrap();
         assert_eq!((verdict, Packet::read(&frame)), (TC_REDIRECT, Packet { src: dst, hops: 63, ..reply }));
     }
-    // The same for instances of another node, which knows what was dialled by another name.
-    for dst in [EDGE, EDGE_TOO, mapped(VIP)] {
+    // The same for instances of another node, which knows the original destination by another name.
+    for dst in [NODE_V6, NODE_V6_SECOND, mapped(VIP)] {
         let reply = tcp((inside(dst), 82), (CLIENT, 40_000), ACK);
         let home = datapath.trace(&tunnelled(Kind::Reply, ([0; 4], 0), &reply)).unwrap();
         assert_eq!(Packet::read(&home.frame).src, (dst, 82));
@@ -734,7 +739,7 @@ fn peer() -> MapImage {
     image.uplink.addr = addr(PEER);
     image.uplink.external_ipv6 = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 12).into();
     image.uplink.seed = 0xbee;
-    image.edges.clear();
+    image.external_addrs.clear();
     image.nodes.insert(1, abi::Node { addr: addr(NODE), dmac: [2, 0, 0, 0, 0, 11], flags: 0 });
     image.node_by_addr = [(addr(NODE), 1)].into();
     image.blocks = [(addr([10, 64, 0, 0]), 1), (addr([10, 64, 0, 64]), 0)].into();
@@ -746,7 +751,7 @@ fn peer() -> MapImage {
 fn dsr_replies_come_from_the_entry_nodes_address_once_it_is_learned() {
     let mut entry = published(&with_direct_replies());
     let mut there = published(&peer());
-    for (number, dst) in [(EDGE, 82), (EDGE_TOO, 82)].into_iter().enumerate() {
+    for (number, dst) in [(NODE_V6, 82), (NODE_V6_SECOND, 82)].into_iter().enumerate() {
         for proto in [TCP, UDP] {
             let client = (CLIENT, 51_000 + number as u16);
             let mut ask = |client: End, flags| {
@@ -782,7 +787,7 @@ fn dsr_replies_come_from_the_entry_nodes_address_once_it_is_learned() {
         }
     }
     // An entry node of an older release sends no address halves.
-    let request = tcp((CLIENT, 53_000), (inside(EDGE), 82), SYN);
+    let request = tcp((CLIENT, 53_000), (inside(NODE_V6), 82), SYN);
     let mut sent = tunnelled(Kind::Forward, (REMOTE, 8080), &request);
     sent[26..34].copy_from_slice(&[NODE, PEER].concat());
     common::finish_header(&mut sent);
@@ -794,7 +799,7 @@ fn dsr_replies_come_from_the_entry_nodes_address_once_it_is_learned() {
 #[test]
 fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
     let mut datapath = published(&with_direct_replies());
-    let sent = datapath.trace(&dialled(82, SYN).frame()).unwrap();
+    let sent = datapath.trace(&to_vip(82, SYN).frame()).unwrap();
     assert_eq!(packet::parse_tunnel(&sent.frame[..]).unwrap().kind, Kind::ForwardDsr);
     let request = tcp((CLIENT, 44_000), (mapped(VIP), 82), SYN);
     datapath.trace(&tunnelled(Kind::ForwardDsr, (LOCAL, 8080), &request)).unwrap();
@@ -802,7 +807,7 @@ fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
     let (verdict, frame) = datapath.trace_reply(&reply.frame()).unwrap();
     let restored = Packet { src: (mapped(VIP), 82), hops: 63, ..reply.clone() };
     assert_eq!((verdict, Packet::read(&frame)), (TC_REDIRECT, restored));
-    for own in [(EDGE, 44_000), (EDGE_TOO, 44_000)] {
+    for own in [(NODE_V6, 44_000), (NODE_V6_SECOND, 44_000)] {
         let request = Packet { src: own, ..request.clone() };
         datapath.trace(&tunnelled(Kind::ForwardDsr, (LOCAL, 8080), &request)).unwrap();
         let (_, frame) = datapath.trace_reply(&Packet { dst: own, ..reply.clone() }.frame()).unwrap();
@@ -817,7 +822,7 @@ fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
 #[test]
 fn a_connection_keeps_its_own_port_although_an_earlier_one_had_another() {
     let mut datapath = published(&services());
-    let by_peer = |port, flags| tunnelled(Kind::Forward, (LOCAL, 8080), &dialled(port, flags));
+    let by_peer = |port, flags| tunnelled(Kind::Forward, (LOCAL, 8080), &to_vip(port, flags));
     let seen = |datapath: &mut Datapath, frame: &[u8]| Packet::read(&datapath.trace(frame).unwrap().frame).src;
     seen(&mut datapath, &by_peer(80, SYN));
     assert_ne!(seen(&mut datapath, &by_peer(81, SYN)), (CLIENT, 40_000));
@@ -825,14 +830,14 @@ fn a_connection_keeps_its_own_port_although_an_earlier_one_had_another() {
         seen(&mut datapath, &by_peer(port, RST));
     }
     common::forget_aliases(datapath.rig());
-    assert_eq!(seen(&mut datapath, &dialled(81, SYN).frame()), (CLIENT, 40_000));
+    assert_eq!(seen(&mut datapath, &to_vip(81, SYN).frame()), (CLIENT, 40_000));
     assert_eq!(seen(&mut datapath, &by_peer(81, ACK)), (CLIENT, 40_000), "also when it comes by another node");
 }
 
 #[test]
 fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
     let mut datapath = published(&services());
-    let mut deliver = |port, flags| Packet::read(&datapath.trace(&dialled(port, flags).frame()).unwrap().frame).src;
+    let mut deliver = |port, flags| Packet::read(&datapath.trace(&to_vip(port, flags).frame()).unwrap().frame).src;
     let (first, second) = (deliver(80, SYN), deliver(81, SYN));
     assert_eq!(first, (CLIENT, 40_000));
     assert_eq!(second.0, CLIENT, "never the address");
@@ -850,8 +855,8 @@ fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
 fn connection_without_a_backend_is_reset() {
     let before = services();
     let mut datapath = published(&before);
-    for dst in [(mapped(VIP), 82), (EDGE, 82)] {
-        datapath.trace(&Packet { dst, ..dialled(82, SYN) }.frame()).unwrap();
+    for dst in [(mapped(VIP), 82), (NODE_V6, 82)] {
+        datapath.trace(&Packet { dst, ..to_vip(82, SYN) }.frame()).unwrap();
     }
     let mut after = before.clone();
     after.backends.get_mut(&2).unwrap().flags |= BACKEND_DOWN;
@@ -860,10 +865,10 @@ fn connection_without_a_backend_is_reset() {
     only_v4.flags |= VIP_ONLY_IPV4;
     datapath.publish(&diff(&before, &after)).unwrap();
     let cases = [
-        (dialled(83, SYN), Reason::ResetNoBackend),
-        (dialled(82, ACK), Reason::ResetBackendGone),
-        (dialled(81, SYN), Reason::ResetNoBackend),
-        (Packet { payload: 100, dst: (EDGE, 82), ..dialled(0, ACK) }, Reason::ResetBackendGone),
+        (to_vip(83, SYN), Reason::ResetNoBackend),
+        (to_vip(82, ACK), Reason::ResetBackendGone),
+        (to_vip(81, SYN), Reason::ResetNoBackend),
+        (Packet { payload: 100, dst: (NODE_V6, 82), ..to_vip(0, ACK) }, Reason::ResetBackendGone),
     ];
     for (packet, reason) in &cases {
         let before = count(&datapath, *reason);
@@ -878,20 +883,20 @@ fn connection_without_a_backend_is_reset() {
         assert_eq!(trace.frame[0..12], [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 11], "to whom it came from");
         assert_eq!(count(&datapath, *reason), before + 1);
     }
-    let stray = tunnelled(Kind::Forward, (REMOTE, 8080), &Packet { dst: (mapped(PEER), 80), ..dialled(0, ACK) });
+    let stray = tunnelled(Kind::Forward, (REMOTE, 8080), &Packet { dst: (mapped(PEER), 80), ..to_vip(0, ACK) });
     let trace = datapath.trace(&stray).unwrap();
     assert_eq!(packet::parse_tunnel(&trace.frame[..]).unwrap().kind, Kind::Reply, "by way of its entry");
     assert_eq!(Packet::read(&trace.frame[packet::OUTER..]).src, (mapped(PEER), 80));
-    assert_eq!(datapath.trace(&dialled(83, RST).frame()).unwrap().action, TraceAction::Dropped);
+    assert_eq!(datapath.trace(&to_vip(83, RST).frame()).unwrap().action, TraceAction::Dropped);
 }
 
 #[test]
 fn oversized_and_expired_packets_get_icmp_errors() {
     let mut datapath = published(&services());
     let cases = [
-        (Packet { payload: 1_400, ..dialled(82, ACK) }, [2, 0], 1_438, Reason::IcmpTooBigSent),
-        (Packet { hops: 1, dst: (EDGE, 82), ..dialled(82, SYN) }, [3, 0], 0, Reason::IcmpTtlExpiredSent),
-        (Packet { hops: 1, proto: UDP, ..dialled(80, 0) }, [3, 0], 0, Reason::IcmpTtlExpiredSent),
+        (Packet { payload: 1_400, ..to_vip(82, ACK) }, [2, 0], 1_438, Reason::IcmpTooBigSent),
+        (Packet { hops: 1, dst: (NODE_V6, 82), ..to_vip(82, SYN) }, [3, 0], 0, Reason::IcmpTtlExpiredSent),
+        (Packet { hops: 1, proto: UDP, ..to_vip(80, 0) }, [3, 0], 0, Reason::IcmpTtlExpiredSent),
     ];
     for (packet, kind, parameter, reason) in cases {
         let frame = packet.frame();
@@ -955,8 +960,16 @@ fn allocation_cannot_spoof_another_allocation_or_a_node() {
     let mut image = services();
     image.uplink.host_veth_peer = 9;
     let mut datapath = published(&image);
-    let sources =
-        [mapped(LOCAL), CLIENT, mapped([10, 64, 0, 9]), mapped(REMOTE), mapped(PEER), mapped(NODE), EDGE, EDGE_TOO];
+    let sources = [
+        mapped(LOCAL),
+        CLIENT,
+        mapped([10, 64, 0, 9]),
+        mapped(REMOTE),
+        mapped(PEER),
+        mapped(NODE),
+        NODE_V6,
+        NODE_V6_SECOND,
+    ];
     let went = sources.map(|from| {
         let sent = tcp((from, 50_000), (mapped(REMOTE), 443), SYN).frame();
         datapath.trace_reply(&sent).unwrap().0 == TC_REDIRECT
@@ -986,7 +999,7 @@ fn allocation_cannot_send_icmp_errors_for_another() {
     let mut datapath = published(&image);
     let went = [(80, LOCAL), (99, OTHER_LOCAL)].map(|(port, instance)| {
         let client = (CLIENT, 41_000 + port);
-        datapath.trace(&Packet { src: client, ..dialled(port, SYN) }.frame()).unwrap();
+        datapath.trace(&Packet { src: client, ..to_vip(port, SYN) }.frame()).unwrap();
         let got = tcp(client, (mapped(instance), 8080), SYN).frame();
         datapath.trace_reply(&icmp(mapped(LOCAL), CLIENT, [1, 4], &got[14..])).unwrap().0 == TC_REDIRECT
     });
@@ -997,15 +1010,15 @@ fn allocation_cannot_send_icmp_errors_for_another() {
 #[test]
 fn a_node_reaches_its_own_instance_by_way_of_another_node() {
     let mut datapath = published(&services());
-    let (client, dialled, instance) = ((EDGE, 50_000), (mapped(PEER), 80), (mapped(NODE), 20_000));
-    let request = tunnelled(Kind::Forward, (NODE, 20_000), &tcp(client, dialled, SYN));
+    let (client, original_dst, instance) = ((NODE_V6, 50_000), (mapped(PEER), 80), (mapped(NODE), 20_000));
+    let request = tunnelled(Kind::Forward, (NODE, 20_000), &tcp(client, original_dst, SYN));
     let trace = datapath.trace(&request).unwrap();
     let seen = Packet::read(&trace.frame);
-    assert_eq!((trace.action, seen.src, seen.dst), (TraceAction::ToStack, (dialled.0, client.1), instance));
+    assert_eq!((trace.action, seen.src, seen.dst), (TraceAction::ToStack, (original_dst.0, client.1), instance));
     let (_, frame) = datapath.trace_reply(&tcp(instance, seen.src, SYN | ACK).frame()).unwrap();
     assert_eq!(packet::parse_tunnel(&frame[..]).unwrap().kind, Kind::Reply);
     let back = Packet::read(&frame[packet::OUTER..]);
-    assert_eq!((back.src, back.dst), (dialled, client));
+    assert_eq!((back.src, back.dst), (original_dst, client));
 }
 
 #[test]
@@ -1016,7 +1029,7 @@ fn allocation_packets_to_a_service_are_balanced_and_may_hairpin() {
     for proto in [TCP, UDP] {
         let request =
             |from: Ipv6Addr, dst: End| Packet { proto, ..tcp((from, 38_000), dst, if proto == TCP { SYN } else { 0 }) };
-        for dst in [(mapped(VIP), 80), (EDGE, 80), (EDGE_TOO, 80)] {
+        for dst in [(mapped(VIP), 80), (NODE_V6, 80), (NODE_V6_SECOND, 80)] {
             // First another local allocation, then the allocation itself.
             for (from, seen) in [(alloc, alloc), (mapped(LOCAL), dst.0)] {
                 let packet = request(from, dst);
@@ -1029,7 +1042,7 @@ fn allocation_packets_to_a_service_are_balanced_and_may_hairpin() {
                 assert_eq!((back.src, back.dst), (dst, (from, 38_000)), "{dst:?}");
             }
         }
-        for dst in [(mapped(VIP), 82), (EDGE, 82), (EDGE_TOO, 82)] {
+        for dst in [(mapped(VIP), 82), (NODE_V6, 82), (NODE_V6_SECOND, 82)] {
             let (verdict, frame) = send(&request(alloc, dst));
             let kind = packet::parse_tunnel(&frame[..]).unwrap().kind;
             assert_eq!((verdict, kind), (TC_REDIRECT, Kind::Forward));
@@ -1046,11 +1059,11 @@ const EXTERNAL_BACKEND: End = (Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 9), 
 
 /// Port 90 of the virtual address and of the node's own leads to an external instance.
 fn external_services() -> MapImage {
-    let (mut image, stand_in) = (services(), Ip6::from(EXTERNAL_BACKEND.0).surrogate());
-    image.external_ipv6.insert(stand_in, EXTERNAL_BACKEND.0.into());
-    let external = backend(stand_in.to_bytes(), EXTERNAL_BACKEND.1, abi::NODE_EXTERNAL);
+    let (mut image, surrogate) = (services(), Ip6::from(EXTERNAL_BACKEND.0).surrogate());
+    image.external_ipv6.insert(surrogate, EXTERNAL_BACKEND.0.into());
+    let external = backend(surrogate.to_bytes(), EXTERNAL_BACKEND.1, abi::NODE_EXTERNAL);
     image.backends.insert(9, abi::Backend { flags: abi::BACKEND_EXTERNAL, ..external });
-    for (ring, address) in (70..).zip([VIP, NODE, Ip6::from(EDGE_TOO).surrogate().to_bytes()]) {
+    for (ring, address) in (70..).zip([VIP, NODE, Ip6::from(NODE_V6_SECOND).surrogate().to_bytes()]) {
         add_service(&mut image, key(address, 90), ring, &[9]);
         image.vips.insert(abi::VipKey { proto: UDP, ..key(address, 90) }, image.vips[&key(address, 90)]);
     }
@@ -1062,7 +1075,7 @@ fn routed_netns() -> Netns {
     let netns = Netns::new();
     netns.sh(&format!(
         "ip link add e0 type veth peer name e1; ip link set e0 up; ip link set e1 up
-         ip addr add {EDGE}/128 dev e0 nodad
+         ip addr add {NODE_V6}/128 dev e0 nodad
          ip -6 neigh add {ROUTER} lladdr 02:00:00:00:00:01 dev e0 nud permanent
          ip -6 route add {ROUTER} dev e0; ip -6 route add default via {ROUTER} dev e0
          echo 1 > /proc/sys/net/ipv6/conf/all/forwarding"
@@ -1094,25 +1107,30 @@ fn external_backend_sees_the_node_and_clients_see_the_service() {
     let mut image = external_services();
     image.uplink.ifindex = netns.within(|| nix::net::if_::if_nametoindex("e0").unwrap());
     let mut datapath = published(&image);
-    let dialled = [TCP, UDP].into_iter().flat_map(|proto| [mapped(VIP), EDGE, EDGE_TOO].map(|dst| (proto, (dst, 90))));
-    for (port, (proto, dialled)) in (47_000..).zip(dialled) {
+    let original_dst =
+        [TCP, UDP].into_iter().flat_map(|proto| [mapped(VIP), NODE_V6, NODE_V6_SECOND].map(|dst| (proto, (dst, 90))));
+    for (port, (proto, original_dst)) in (47_000..).zip(original_dst) {
         let (client, flags) = ((CLIENT, port), |flags| if proto == TCP { flags } else { 0 });
-        let request = |flag| Packet { proto, payload: 5, ..tcp(client, dialled, flags(flag)) };
-        let (seen, sent) = forwarded(&netns, &mut datapath, &request(SYN), [(EDGE, 0), EXTERNAL_BACKEND]);
+        let request = |flag| Packet { proto, payload: 5, ..tcp(client, original_dst, flags(flag)) };
+        let (seen, sent) = forwarded(&netns, &mut datapath, &request(SYN), [(NODE_V6, 0), EXTERNAL_BACKEND]);
         assert!(abi::SNAT_PORTS.contains(&seen.1), "{seen:?}");
         let answer = Packet { proto, payload: 1_400, ..tcp(EXTERNAL_BACKEND, seen, flags(SYN | ACK)) };
-        let (_, back) = forwarded(&netns, &mut datapath, &answer, [dialled, client]);
+        let (_, back) = forwarded(&netns, &mut datapath, &answer, [original_dst, client]);
         forwarded(&netns, &mut datapath, &request(ACK), [seen, EXTERNAL_BACKEND]);
         forwarded(&netns, &mut datapath, &frag(1, &request(ACK)), [seen, EXTERNAL_BACKEND]);
-        forwarded(&netns, &mut datapath, &frag(1, &answer), [dialled, client]);
+        forwarded(&netns, &mut datapath, &frag(1, &answer), [original_dst, client]);
 
         // Packets without ports follow those with ports.
         let later = |from, to| frag(8, &Packet { src: (from, 1), dst: (to, 2), ..request(ACK) }).frame();
         let follow = [
-            (later(CLIENT, dialled.0), [EDGE, EXTERNAL_BACKEND.0], None),
-            (later(EXTERNAL_BACKEND.0, EDGE), [dialled.0, CLIENT], None),
-            (icmp(ROUTER, EDGE, [2, 0], &sent[14..]), [ROUTER, CLIENT], Some([client, dialled])),
-            (icmp(ROUTER, dialled.0, [2, 0], &back[14..]), [EDGE, EXTERNAL_BACKEND.0], Some([EXTERNAL_BACKEND, seen])),
+            (later(CLIENT, original_dst.0), [NODE_V6, EXTERNAL_BACKEND.0], None),
+            (later(EXTERNAL_BACKEND.0, NODE_V6), [original_dst.0, CLIENT], None),
+            (icmp(ROUTER, NODE_V6, [2, 0], &sent[14..]), [ROUTER, CLIENT], Some([client, original_dst])),
+            (
+                icmp(ROUTER, original_dst.0, [2, 0], &back[14..]),
+                [NODE_V6, EXTERNAL_BACKEND.0],
+                Some([EXTERNAL_BACKEND, seen]),
+            ),
         ];
         for (frame, [src, dst], quoted) in follow {
             let trace = netns.within(|| datapath.trace(&frame).unwrap());
@@ -1132,11 +1150,11 @@ fn external_backend_sees_the_node_and_clients_see_the_service() {
 #[test]
 fn only_the_external_backend_reaches_its_snat_clients() {
     let mut datapath = published(&external_services());
-    datapath.trace(&tcp((CLIENT, 48_000), (EDGE, 90), SYN).frame()).unwrap();
+    datapath.trace(&tcp((CLIENT, 48_000), (NODE_V6, 90), SYN).frame()).unwrap();
     let port = datapath.flows().unwrap().keys().next().unwrap().client_port.get();
     let other = (Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 10), EXTERNAL_BACKEND.1);
     for (from, to) in
-        [(other, (EDGE, port)), (EXTERNAL_BACKEND, (EDGE, port ^ 1)), (EXTERNAL_BACKEND, (EDGE_TOO, port))]
+        [(other, (NODE_V6, port)), (EXTERNAL_BACKEND, (NODE_V6, port ^ 1)), (EXTERNAL_BACKEND, (NODE_V6_SECOND, port))]
     {
         let frame = tcp(from, to, ACK).frame();
         let trace = datapath.trace(&frame).unwrap();
@@ -1151,7 +1169,7 @@ fn ipv6_is_untouched_without_an_overlay_prefix() {
     let mut image = services();
     image.uplink.ipv6_prefix = Ip6::default();
     let mut datapath = published(&image);
-    for packet in [dialled(80, SYN), Packet { dst: (EDGE, 80), ..dialled(80, SYN) }] {
+    for packet in [to_vip(80, SYN), Packet { dst: (NODE_V6, 80), ..to_vip(80, SYN) }] {
         let frame = packet.frame();
         assert_eq!(datapath.trace(&frame).unwrap().action, TraceAction::ToStack);
         assert_eq!(datapath.trace_reply(&frame).unwrap(), (TC_NEXT, frame));
@@ -1170,9 +1188,9 @@ fn hostile_frames_neither_crash_nor_abort() {
     };
     let options = (60, vec![0; 8]);
     let seeds = [
-        dialled(80, SYN).frame(),
-        Packet { extensions: vec![options.clone(), options], ..dialled(82, ACK) }.frame(),
-        tunnelled(Kind::Forward, (LOCAL, 8080), &dialled(82, SYN)),
+        to_vip(80, SYN).frame(),
+        Packet { extensions: vec![options.clone(), options], ..to_vip(82, ACK) }.frame(),
+        tunnelled(Kind::Forward, (LOCAL, 8080), &to_vip(82, SYN)),
     ];
     for round in 0..12_000 {
         let mut frame = seeds[round % 3].clone();
@@ -1199,7 +1217,7 @@ fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
     };
     for len in packet::ETHERNET..1_700 {
         let port = 80 + len as u16 % 4;
-        let sent = Packet { payload: len, ..dialled(port, SYN) };
+        let sent = Packet { payload: len, ..to_vip(port, SYN) };
         let from_inside = Packet { src: (mapped([10, 64, 0, 3]), 1), ..sent.clone() }.frame();
         let in_tunnel = tunnelled(Kind::Forward, (LOCAL, 8080), &sent);
         let random: Vec<u8> = sent.frame()[..14].iter().copied().chain((14..len).map(|_| noise())).collect();
@@ -1220,25 +1238,25 @@ fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
 fn random_frames_get_the_same_verdict_in_the_kernel_and_the_model() {
     let image = services();
     let mut datapath = published(&image);
-    let datagram = |port| Packet { proto: UDP, payload: 30, ..dialled(port, 0) };
+    let datagram = |port| Packet { proto: UDP, payload: 30, ..to_vip(port, 0) };
     let packets = [
-        dialled(80, SYN),
-        dialled(82, ACK),
-        dialled(83, SYN),
+        to_vip(80, SYN),
+        to_vip(82, ACK),
+        to_vip(83, SYN),
         datagram(80),
         datagram(82),
-        Packet { dst: (EDGE, 80), ..dialled(80, ACK) },
-        Packet { dst: (EDGE_TOO, 82), ..dialled(82, ACK) },
-        Packet { dst: (EDGE, 82), payload: 1_400, ..dialled(82, ACK) },
-        Packet { hops: 1, ..dialled(82, SYN) },
-        Packet { extensions: vec![(60, vec![0; 8])], ..dialled(82, SYN) },
-        Packet { src: (mapped([10, 64, 0, 3]), 40_000), ..dialled(82, SYN) },
+        Packet { dst: (NODE_V6, 80), ..to_vip(80, ACK) },
+        Packet { dst: (NODE_V6_SECOND, 82), ..to_vip(82, ACK) },
+        Packet { dst: (NODE_V6, 82), payload: 1_400, ..to_vip(82, ACK) },
+        Packet { hops: 1, ..to_vip(82, SYN) },
+        Packet { extensions: vec![(60, vec![0; 8])], ..to_vip(82, SYN) },
+        Packet { src: (mapped([10, 64, 0, 3]), 40_000), ..to_vip(82, SYN) },
         Packet { src: (mapped([10, 64, 0, 3]), 40_000), ..datagram(80) },
     ];
     let in_tunnel = [(LOCAL, Kind::Forward), (NODE, Kind::Forward), (REMOTE, Kind::Forward), (LOCAL, Kind::Plain)];
     let from_node = in_tunnel.map(|(to, kind)| {
         let dst = if kind == Kind::Plain { (mapped(to), 80) } else { (mapped(PEER), 80) };
-        tunnelled(kind, (to, 8080), &Packet { dst, ..dialled(80, ACK) })
+        tunnelled(kind, (to, 8080), &Packet { dst, ..to_vip(80, ACK) })
     });
     let seeds = packets.iter().map(Packet::frame).chain(from_node).collect();
     common::model::hold_against(&mut datapath, &image, seeds, 2_000);

@@ -1,6 +1,6 @@
 //! What the process needs from the socket hooks that redirect connections to it.
 
-use bpf_loader::{MeshSockets, Steered};
+use bpf_loader::{MeshSockets, Redirected};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::BorrowedFd;
@@ -12,7 +12,7 @@ pub trait RedirectHooks: Send + Sync {
     fn listen(&self) -> io::Result<Vec<TcpListener>>;
 
     /// The original destination and the caller of an accepted connection, or `None` if it was not redirected.
-    fn redirect_of(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Steered>>;
+    fn redirect_of(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Redirected>>;
 
     /// Keeps one of the proxy's own sockets from being redirected. A local program that accepts the socket's connection
     /// sees `caller` as its peer.
@@ -31,8 +31,8 @@ impl RedirectHooks for MeshSockets {
         Self::listen(self)
     }
 
-    fn redirect_of(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Steered>> {
-        Self::steered(self, accepted)
+    fn redirect_of(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Redirected>> {
+        Self::redirected(self, accepted)
     }
 
     fn exempt(&self, socket: BorrowedFd<'_>, caller: Option<SocketAddr>) -> io::Result<()> {

@@ -26,7 +26,7 @@ use crate::stats::{ConnectionOutcome, Side};
 use crate::tables::{Destination, ServiceEntry, Tables};
 use crate::tunnel;
 use crate::worker::{Accepted, Activity, Connection, Worker};
-use bpf_loader::Steered;
+use bpf_loader::Redirected;
 use dialer::{Attempt, Origin};
 use ingress::embed::Io;
 use ingress::log_failure;
@@ -124,7 +124,7 @@ pub async fn serve_redirected(worker: &Worker, accepted: Accepted<'_>) {
         return socket::reset_on_close(&client);
     };
     let caller: Rc<Caller> = worker.caller(listener, Some(&redirect));
-    let original_destination = redirect.dialled;
+    let original_destination = redirect.original_dst;
     let backend_port = redirect.backend.unwrap_or(original_destination).port();
     let origin = Origin { port: peer.port(), backend_port, is_ipv6: redirect.is_ipv6, ..Origin::default() };
     let call = |service: &Arc<str>| Call { worker, caller: &caller, service: Arc::clone(service), origin };
@@ -194,7 +194,7 @@ pub async fn connect_on_behalf(
 }
 
 /// Reads what the socket hooks noted when they redirected this connection. A failure is logged.
-fn look_up_redirect(netns: &Netns, client: &TcpStream) -> Option<Steered> {
+fn look_up_redirect(netns: &Netns, client: &TcpStream) -> Option<Redirected> {
     let Some(hooks) = netns.redirect_hooks() else {
         log_failure!("failed to get a connection's original destination: the data path is not attached yet");
         return None;
@@ -213,7 +213,7 @@ fn look_up_redirect(netns: &Netns, client: &TcpStream) -> Option<Steered> {
 }
 
 /// Finds out what the original destination stands for, and waits a moment for new tables if it is unknown.
-async fn resolve(worker: &Worker, redirect: &Steered) -> Option<Resolved> {
+async fn resolve(worker: &Worker, redirect: &Redirected) -> Option<Resolved> {
     if let Some(resolved) = resolve_in(&worker.shared.tables.borrow(), redirect) {
         return Some(resolved);
     }
@@ -222,14 +222,14 @@ async fn resolve(worker: &Worker, redirect: &Steered) -> Option<Resolved> {
     match timeout(ROUTING_TIMEOUT, known).await {
         Ok(Ok(tables)) => resolve_in(&tables, redirect),
         Ok(Err(_)) | Err(_) => {
-            log_failure!("found no service or instance at the original destination {}", redirect.dialled);
+            log_failure!("found no service or instance at the original destination {}", redirect.original_dst);
             None
         }
     }
 }
 
-fn resolve_in(tables: &Tables, redirect: &Steered) -> Option<Resolved> {
-    let original_destination = SocketAddr::V4(redirect.dialled);
+fn resolve_in(tables: &Tables, redirect: &Redirected) -> Option<Resolved> {
+    let original_destination = SocketAddr::V4(redirect.original_dst);
     let backend = redirect.backend.map(SocketAddr::V4);
     let remote = tables.gateways.remote_endpoint(original_destination);
     let remote = remote.or_else(|| tables.gateways.remote_endpoint(backend?)).map(|remote| &remote.destination);

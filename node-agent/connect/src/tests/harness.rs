@@ -3,7 +3,7 @@
 use crate::net::RedirectHooks;
 use crate::protocol::*;
 use crate::{DAEMON, process};
-use bpf_loader::Steered;
+use bpf_loader::Redirected;
 use daemon::{DaemonClient, DaemonConnection, DaemonDir};
 use model::{ServiceIdentity, namespace};
 use parking_lot::Mutex;
@@ -37,7 +37,7 @@ pub struct Hooks {
     /// The latest one.
     listener: Mutex<Option<SocketAddr>>,
     /// By the client's port.
-    redirects: Mutex<BTreeMap<u16, Steered>>,
+    redirects: Mutex<BTreeMap<u16, Redirected>>,
     /// The addresses that instances were to see.
     pub callers: Mutex<Vec<SocketAddr>>,
 }
@@ -203,8 +203,14 @@ impl Hooks {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("binds");
         let backend = Some(v4(backend));
-        let redirect =
-            Steered { dialled: v4(original_destination), backend, is_ipv6: false, source, cgroup: 0, is_routed: false };
+        let redirect = Redirected {
+            original_dst: v4(original_destination),
+            backend,
+            is_ipv6: false,
+            source,
+            cgroup: 0,
+            is_routed: false,
+        };
         self.redirects.lock().insert(socket.local_addr().expect("bound").port(), redirect);
         // A refusal may arrive at once. It is to fail the first use, and not this call.
         assert_eq!(rustix::net::connect(&socket, &self.listener()), Err(rustix::io::Errno::INPROGRESS));
@@ -224,7 +230,7 @@ impl RedirectHooks for Arc<Hooks> {
         Ok(vec![listener])
     }
 
-    fn redirect_of(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Steered>> {
+    fn redirect_of(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Redirected>> {
         let peer = std::net::TcpStream::from(accepted.try_clone_to_owned()?).peer_addr()?;
         Ok(self.redirects.lock().remove(&peer.port()))
     }

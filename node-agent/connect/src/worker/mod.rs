@@ -19,7 +19,7 @@ use crate::outbound::{Caller, Dialer, serve_redirected, serve_upstream};
 use crate::protocol::ProxyOptions;
 use crate::shared::Shared;
 use crate::tables::Destination;
-use bpf_loader::Steered;
+use bpf_loader::Redirected;
 use connections::Connections;
 use foldhash::HashMap;
 use ingress::log_failure;
@@ -208,7 +208,7 @@ impl Worker {
 
     /// Finds out who has connected to a listener. The connections of one caller share the result, and so its HTTP
     /// pools.
-    pub fn caller(&self, listener: &Arc<Listener>, redirect: Option<&Steered>) -> Rc<Caller> {
+    pub fn caller(&self, listener: &Arc<Listener>, redirect: Option<&Redirected>) -> Rc<Caller> {
         // In the node's own namespace, only the cgroup tells the allocations apart.
         let cgroup = match (&listener.purpose, redirect) {
             (Purpose::Redirected(callers), Some(redirect)) if callers.by_cgroup.contains_key(&redirect.cgroup) => {

@@ -21,7 +21,7 @@ impl Compilation {
             indices,
             problems: Vec::new(),
             host_ports: Default::default(),
-            edges: Default::default(),
+            kernel_ports: Default::default(),
             allowlists: Default::default(),
             snat_services: Default::default(),
             next_changes: Default::default(),
@@ -57,11 +57,11 @@ fn services(image: &MapImage, names: &RoutingSnapshot) -> Vec<ServiceRoutes> {
 fn frontends(image: &MapImage) -> BTreeMap<u32, Vec<FrontendRoute>> {
     let mut found: BTreeMap<u32, Vec<FrontendRoute>> = BTreeMap::new();
     // The entries for IPv6 repeat those for IPv4.
-    let is_listed = |key: &VipKey| key.proto & VipKey::IPV6 == 0 && !image.edges.contains_key(&key.addr);
+    let is_listed = |key: &VipKey| key.proto & VipKey::IPV6 == 0 && !image.external_addrs.contains_key(&key.addr);
     for (key, vip) in image.vips.iter().filter(|(key, vip)| is_listed(key) && vip.flags & abi::VIP_ECHO == 0) {
         let first = image.rings.get(&vip.ring).and_then(|ring| image.backends.get(ring.slots.first()?));
         let Some(backend) = first else { continue };
-        let source = if vip.flags & abi::VIP_EDGE == 0 { FrontendSource::Vip } else { FrontendSource::Edge };
+        let source = if vip.flags & abi::VIP_NODE_ADDR == 0 { FrontendSource::Vip } else { FrontendSource::KernelPort };
         let (address, port, proto) = (IpAddr::V4(key.addr.into()), key.port.get(), Proto::of(key.proto));
         found.entry(backend.service).or_default().push(FrontendRoute { address, port, proto, source, ring: vip.ring });
     }

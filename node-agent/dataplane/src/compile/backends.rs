@@ -74,7 +74,7 @@ impl<'a> Compiler<'a> {
             IpAddr::V6(_) if is_own => self.image.uplink.addr,
             IpAddr::V6(address) => self.external_ipv6(address, network)?,
         };
-        // An instance that serves every port receives packets at the port that was dialled.
+        // An instance that serves every port receives packets at the original destination port.
         let port = if instance.vip_port == Some(EVERY_PORT) { EVERY_PORT } else { instance.port };
         let key = BackendKey { addr, port: Be16::new(port), proto: proto.number(), service: tag };
         let id = self.assigner.backend(key).map_err(|full| self.on_table_full(full))?;

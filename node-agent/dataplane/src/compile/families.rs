@@ -13,7 +13,7 @@ impl Compiler<'_> {
     pub(super) fn add_balanced_frontend(
         &mut self,
         service: &RoutedService,
-        dialled: VipKey,
+        frontend_key: VipKey,
         flags: u16,
         backends: &[&Placed<'_>],
         source: FrontendSource,
@@ -27,36 +27,43 @@ impl Compiler<'_> {
         let (ipv4, ipv6) = (accepting(Families::has_ipv4), accepting(Families::has_ipv6));
         if flags & (abi::VIP_ONLY_IPV4 | abi::VIP_ONLY_IPV6) != 0 {
             let backends = if flags & abi::VIP_ONLY_IPV4 != 0 { ipv4 } else { ipv6 };
-            return self.add_ring_frontend(service, dialled, flags, &backends, &settings, source);
+            return self.add_ring_frontend(service, frontend_key, flags, &backends, &settings, source);
         }
         if families != Families::Both || ipv4.len() + ipv6.len() == 2 * backends.len() {
             return self.add_ring_frontend(
                 service,
-                dialled,
+                frontend_key,
                 flags | family_flag(families),
                 backends,
                 &settings,
                 source,
             );
         }
-        self.add_ring_frontend(service, dialled.for_ipv6(), flags & abi::VIP_WILDCARD_PORT, &ipv6, &settings, source);
-        self.add_ring_frontend(service, dialled, flags | abi::VIP_ONLY_IPV4, &ipv4, &settings, source)
+        self.add_ring_frontend(
+            service,
+            frontend_key.for_ipv6(),
+            flags & abi::VIP_WILDCARD_PORT,
+            &ipv6,
+            &settings,
+            source,
+        );
+        self.add_ring_frontend(service, frontend_key, flags | abi::VIP_ONLY_IPV4, &ipv4, &settings, source)
     }
 
     fn add_ring_frontend(
         &mut self,
         service: &RoutedService,
-        dialled: VipKey,
+        frontend_key: VipKey,
         flags: u16,
         backends: &[&Placed<'_>],
         settings: &Steering,
         source: FrontendSource,
     ) -> Option<FrontendRoute> {
-        let members = self.ring_members(service, &dialled, &eligible(backends.iter().copied()), settings);
-        self.check_weights(service, dialled.port.get(), &members);
-        let added = self.add_frontend(&service.name, dialled, flags | policy_flag(settings), members, source);
+        let members = self.ring_members(service, &frontend_key, &eligible(backends.iter().copied()), settings);
+        self.check_weights(service, frontend_key.port.get(), &members);
+        let added = self.add_frontend(&service.name, frontend_key, flags | policy_flag(settings), members, source);
         let frontend = self.or_report(&service.name, added)?;
-        self.add_policy(&service.name, dialled, frontend.ring, settings);
+        self.add_policy(&service.name, frontend_key, frontend.ring, settings);
         Some(frontend)
     }
 
@@ -80,7 +87,7 @@ impl Compiler<'_> {
     fn ipv6_address(&self, frontend: &FrontendRoute) -> Option<std::net::Ipv6Addr> {
         match frontend.source {
             FrontendSource::Vip => self.snapshot.routing.ipv6_prefix?.map_ip(frontend.address),
-            FrontendSource::Edge | FrontendSource::HostPort => {
+            FrontendSource::KernelPort | FrontendSource::HostPort => {
                 let uplink = self.snapshot.uplink.as_ref().filter(|uplink| uplink.address == frontend.address)?;
                 self.snapshot.routing.ipv6_prefix.and(uplink.address_ipv6)
             }

@@ -30,11 +30,11 @@ impl Compiler<'_> {
         if flags & abi::VIP_WILDCARD_PORT != 0 {
             self.image.uplink.flags |= abi::UPLINK_WILDCARD_PORTS;
         }
-        let edge = self.image.edges.get(&key.addr).copied();
-        let flags = flags | if edge.is_some() { abi::VIP_ONLY_IPV6 } else { 0 };
+        let ipv6 = self.image.external_addrs.get(&key.addr).copied();
+        let flags = flags | if ipv6.is_some() { abi::VIP_ONLY_IPV6 } else { 0 };
         self.image.vips.insert(key, VipValue { frontend, flags, ring });
         self.pending_keys.push((key, ring));
-        let address = edge.map_or_else(|| Ipv4Addr::from(key.addr).into(), |edge| Ipv6Addr::from(edge).into());
+        let address = ipv6.map_or_else(|| Ipv4Addr::from(key.addr).into(), |ipv6| Ipv6Addr::from(ipv6).into());
         Ok(FrontendRoute { address, port: key.port.get(), proto: Proto::of(key.proto), ring, source })
     }
 
@@ -55,15 +55,16 @@ impl Compiler<'_> {
 
     /// Writes a frontend's policy: allowed clients, affinity and direct replies. Clients whose range does
     /// not fit into the table are refused.
-    pub(super) fn add_policy(&mut self, service: &str, dialled: VipKey, frontend: u32, requested: &Steering) {
+    pub(super) fn add_policy(&mut self, service: &str, frontend_key: VipKey, frontend: u32, requested: &Steering) {
         if policy_flag(requested) == 0 {
             return;
         }
         let direct = if requested.direct { abi::POLICY_DSR } else { 0 };
         let sources = if requested.allow.is_empty() { 0 } else { abi::POLICY_SOURCES };
         let affinity = u32::try_from(requested.affinity.as_secs()).unwrap_or(u32::MAX);
-        let (flags, dialled) = (direct | sources, affinity_key(dialled));
-        self.image.policies.insert(frontend, Policy { affinity, flags, service: service_tag(service), dialled });
+        let flags = direct | sources;
+        let original_dst = affinity_key(frontend_key);
+        self.image.policies.insert(frontend, Policy { affinity, flags, service: service_tag(service), original_dst });
         let capacity = abi::maps::SOURCES_MAX as usize;
         for range in &requested.allow {
             if self.image.sources.len() == capacity {
@@ -86,7 +87,7 @@ impl Compiler<'_> {
     pub(super) fn ring_members(
         &mut self,
         service: &RoutedService,
-        dialled: &VipKey,
+        frontend_key: &VipKey,
         eligible: &[&Placed<'_>],
         steering: &Steering,
     ) -> Vec<RingMember> {
@@ -100,7 +101,7 @@ impl Compiler<'_> {
         let mut candidates: Vec<Candidate> =
             by_id.values().map(|placed| self.candidate(placed, steering.slow_start)).collect();
         if !steering.slow_start.is_zero() {
-            let slots = self.assigner.slots_of(dialled, by_id.keys());
+            let slots = self.assigner.slots_of(frontend_key, by_id.keys());
             let ages = shares::ages_by_slots(&candidates, &slots, steering.slow_start);
             for ((candidate, placed), age) in candidates.iter_mut().zip(by_id.values()).zip(ages) {
                 candidate.age = candidate.age.or(age);
@@ -130,7 +131,8 @@ impl Compiler<'_> {
 
 /// Identifies a frontend in the affinity map. Frontend ids cannot be used, because they are reassigned before affinity
 /// expires. For a service with every port, both protocols share the key.
-fn affinity_key(dialled: VipKey) -> u32 {
-    let proto = if dialled.port.get() == EVERY_PORT { dialled.proto & VipKey::IPV6 } else { dialled.proto };
-    crate::maglev::member_key(&VipKey { proto, ..dialled }.word().to_le_bytes()) as u32
+fn affinity_key(frontend_key: VipKey) -> u32 {
+    let proto =
+        if frontend_key.port.get() == EVERY_PORT { frontend_key.proto & VipKey::IPV6 } else { frontend_key.proto };
+    crate::maglev::member_key(&VipKey { proto, ..frontend_key }.word().to_le_bytes()) as u32
 }

@@ -1,14 +1,14 @@
 //! Compiles a snapshot to a map image.
 //!
-//! A service's virtual address (VIP), an edge port and a mapped host port are all frontends: a dialled
+//! A service's virtual address (VIP), a kernel port and a mapped host port are all frontends: a destination
 //! address with a ring of backends. An instance that must not get new flows is removed from the rings
 //! but keeps its backend entry, so that its existing flows continue.
 
 mod adopted;
 mod backends;
-mod edges;
 mod families;
 mod frontends;
+mod kernel_ports;
 mod peers;
 mod ports;
 mod update;
@@ -47,7 +47,7 @@ pub struct Compilation {
     pub problems: Vec<RouteProblem>,
     /// Host ports of this node's allocations, by the allocation's address.
     host_ports: BTreeMap<IpAddr, HostPorts>,
-    edges: BTreeMap<VipKey, Edge>,
+    kernel_ports: BTreeMap<VipKey, PortOwner>,
     allowlists: Allowlists,
     /// Services whose flows this node may source-NAT.
     snat_services: BTreeSet<String>,
@@ -88,17 +88,17 @@ impl Compilation {
     pub fn node_ports(&self, external_port_min: u16) -> BTreeSet<u16> {
         let of_allocs = self.host_ports.values().flat_map(HostPorts::numbers);
         let of_clients = (!self.snat_services.is_empty()).then_some(external_port_min..=u16::MAX);
-        let dialled = self.edges.keys().map(|dialled| dialled.port.get());
-        dialled.chain(of_allocs).chain(of_clients.into_iter().flatten()).collect()
+        let of_services = self.kernel_ports.keys().map(|key| key.port.get());
+        of_services.chain(of_allocs).chain(of_clients.into_iter().flatten()).collect()
     }
 
-    /// The service that has each edge port.
-    pub fn edge_port_services(&self) -> BTreeMap<EdgePort, String> {
-        let port = |dialled: &VipKey| EdgePort {
-            port: dialled.port.get(),
-            proto: if dialled.proto == abi::PROTO_UDP { Proto::Udp } else { Proto::Tcp },
+    /// The service that has each kernel port.
+    pub fn kernel_port_services(&self) -> BTreeMap<EdgePort, String> {
+        let port = |frontend_key: &VipKey| EdgePort {
+            port: frontend_key.port.get(),
+            proto: if frontend_key.proto == abi::PROTO_UDP { Proto::Udp } else { Proto::Tcp },
         };
-        self.edges.iter().map(|(dialled, edge)| (port(dialled), edge.service.clone())).collect()
+        self.kernel_ports.iter().map(|(frontend_key, owner)| (port(frontend_key), owner.service.clone())).collect()
     }
 
     /// All frontends of a service, including host ports that forward directly to one of its instances on this
@@ -126,7 +126,7 @@ pub fn compile(snapshot: &Snapshot, before: &Indices) -> Compilation {
         problems,
         services,
         host_ports,
-        edges,
+        kernel_ports,
         allowlists,
         snat_services,
         next_changes,
@@ -134,7 +134,17 @@ pub fn compile(snapshot: &Snapshot, before: &Indices) -> Compilation {
         ..
     } = compiler;
     let indices = assigner.finish(image, intentions);
-    Compilation { indices, services, problems, host_ports, edges, allowlists, snat_services, next_changes, peers }
+    Compilation {
+        indices,
+        services,
+        problems,
+        host_ports,
+        kernel_ports,
+        allowlists,
+        snat_services,
+        next_changes,
+        peers,
+    }
 }
 
 struct Compiler<'a> {
@@ -146,7 +156,7 @@ struct Compiler<'a> {
     problems: Vec<RouteProblem>,
     services: Vec<ServiceRoutes>,
     host_ports: BTreeMap<IpAddr, HostPorts>,
-    edges: BTreeMap<VipKey, Edge>,
+    kernel_ports: BTreeMap<VipKey, PortOwner>,
     allowlists: Allowlists,
     snat_services: BTreeSet<String>,
     /// The service that has each virtual address and port, so that another one cannot take it over.
@@ -166,9 +176,9 @@ struct Placed<'a> {
     proto: Proto,
 }
 
-/// The service that has an edge port, and its allocations.
+/// The service that has a kernel port, and its allocations.
 #[derive(Clone, Debug, PartialEq)]
-struct Edge {
+struct PortOwner {
     service: String,
     allocs: BTreeSet<model::AllocId>,
 }
@@ -184,7 +194,7 @@ impl<'a> Compiler<'a> {
             problems: Vec::new(),
             services: Vec::new(),
             host_ports: BTreeMap::new(),
-            edges: BTreeMap::new(),
+            kernel_ports: BTreeMap::new(),
             allowlists: Allowlists::default(),
             snat_services: BTreeSet::new(),
             vip_owners: BTreeMap::new(),
@@ -206,16 +216,16 @@ impl<'a> Compiler<'a> {
         let Some(uplink) = &self.snapshot.uplink else { return };
         let Some(addr) = be32(uplink.address) else { return };
         let secondary = uplink.secondary_addresses_ipv6.iter().map(|address| Ip6::from(*address));
-        self.image.edges = secondary.map(|address| (address.surrogate(), address)).collect();
+        self.image.external_addrs = secondary.map(|address| (address.surrogate(), address)).collect();
         let routed = if self.snapshot.routed.is_some() { abi::UPLINK_ROUTED } else { 0 };
         let no_direct = if uplink.no_direct_replies { abi::UPLINK_NO_DSR } else { 0 };
         let ready = if uplink.has_interface() { abi::UPLINK_READY } else { 0 };
-        let edges = if self.image.edges.is_empty() { 0 } else { abi::UPLINK_EXTERNAL_ADDRS };
+        let external_addrs = if self.image.external_addrs.is_empty() { 0 } else { abi::UPLINK_EXTERNAL_ADDRS };
         self.image.uplink = abi::Uplink {
             addr,
             overlay_addr: self.snapshot.overlay_address.and_then(be32).unwrap_or_default(),
             ifindex: uplink.ifindex,
-            flags: ready | no_direct | routed | edges,
+            flags: ready | no_direct | routed | external_addrs,
             mac: uplink.mac,
             mtu: uplink.mtu.saturating_sub(uplink.encryption_overhead),
             seed: uplink.seed,
@@ -276,7 +286,7 @@ impl<'a> Compiler<'a> {
         Some(index)
     }
 
-    /// Adds all services, those of the namespace `default` first. An edge port goes to the first service
+    /// Adds all services, those of the namespace `default` first. A kernel port goes to the first service
     /// that asks for it, and other namespaces must not win one from `default` just by alphabetical order.
     fn add_services(&mut self) {
         let is_shared = |service: &&'a Arc<RoutedService>| namespace::split(&service.name).0 == namespace::DEFAULT;
@@ -293,17 +303,17 @@ impl<'a> Compiler<'a> {
         let placed = self.place_instances(service);
         let requested = steering(service);
         let mut frontends = self.add_vips(service, &placed);
-        frontends.extend(self.add_edges(service, &placed));
+        frontends.extend(self.add_kernel_ports(service, &placed));
         let frontends = self.in_both_families(frontends);
         let here = placed.iter().map(|placed| self.route(placed, requested.slow_start));
         let backends = here.chain(self.down_backends(service)).collect();
-        let dialled = std::mem::take(&mut self.pending_keys);
+        let vip_keys = std::mem::take(&mut self.pending_keys);
         self.services.push(ServiceRoutes {
             name: service.name.clone(),
             vip: service.vip,
             frontends,
             backends,
-            vip_keys: dialled,
+            vip_keys,
         });
     }
 
@@ -317,17 +327,17 @@ impl<'a> Compiler<'a> {
         let settings = steering(service);
         let mut frontends = Vec::new();
         for port in ports {
-            let dialled = vip_key(vip, port);
-            if let Some(holder) = self.vip_owners.get(&dialled) {
+            let frontend_key = vip_key(vip, port);
+            if let Some(holder) = self.vip_owners.get(&frontend_key) {
                 let (address, port, holder) = (service.vip, port.port, holder.clone());
                 self.report(&service.name, RouteProblemKind::AddressTaken { address, port, holder });
                 continue;
             }
-            self.vip_owners.insert(dialled, service.name.clone());
+            self.vip_owners.insert(frontend_key, service.name.clone());
             let backends: Vec<_> = placed.iter().filter(|placed| requested(placed) == Some(port)).collect();
             let every_port = if port.port == EVERY_PORT { abi::VIP_WILDCARD_PORT } else { 0 };
             let flags = abi::VIP_CLUSTER_IP | every_port | self.per_packet_flag(&settings);
-            frontends.extend(self.add_balanced_frontend(service, dialled, flags, &backends, FrontendSource::Vip));
+            frontends.extend(self.add_balanced_frontend(service, frontend_key, flags, &backends, FrontendSource::Vip));
         }
         if !frontends.is_empty() {
             let flags = abi::VIP_ECHO | family_flag(settings.families);
@@ -451,8 +461,8 @@ fn family_flag(families: Families) -> u16 {
     }
 }
 
-fn vip_key(addr: Be32, dialled: EdgePort) -> VipKey {
-    VipKey { addr, port: Be16::new(dialled.port), proto: dialled.proto.number(), pad: 0 }
+fn vip_key(addr: Be32, port: EdgePort) -> VipKey {
+    VipKey { addr, port: Be16::new(port.port), proto: port.proto.number(), pad: 0 }
 }
 
 /// Protocols of an instance: always TCP, and UDP if one of its tags says so.

@@ -1,4 +1,4 @@
-//! Host ports: frontends that forward to one local allocation. An edge route for the same port takes precedence.
+//! Host ports: frontends that forward to one local allocation. A kernel port with the same number takes precedence.
 
 use super::{Compilation, Compiler, EdgePort, be32, family_flag, policy_flag, vip_key};
 use crate::indices::{BackendKey, RingMember, TableFull};
@@ -23,7 +23,7 @@ pub(super) struct HostPorts {
     pub alloc_id: AllocId,
     /// Frontends with the allocation's port that they forward to.
     pub frontends: Vec<(u16, FrontendRoute)>,
-    pub dialled: Vec<(VipKey, u32)>,
+    pub vip_keys: Vec<(VipKey, u32)>,
     pub backends: BTreeSet<u32>,
     /// [`LocalEndpoint::allow`]
     pub allow: Vec<(u16, Vec<IpNet>)>,
@@ -51,7 +51,7 @@ type AllowlistKey = (IpAddr, u16, String);
 
 impl Allowlists {
     /// Adds the restrictions of a service. They apply whatever the health of its instances, because their
-    /// host ports can always be dialled.
+    /// host ports can always be reached.
     pub fn add(&mut self, service: &RoutedService, node: NodeId, allow: Vec<IpNet>) {
         let here = service.instances.iter().filter(|one| one.node_id == node && one.port != 0 && !allow.is_empty());
         self.0.extend(here.map(|instance| {
@@ -100,7 +100,7 @@ impl Allowlists {
 pub(super) struct PortMapping {
     to: u16,
     port: EdgePort,
-    pub dialled: VipKey,
+    pub frontend_key: VipKey,
 }
 
 /// All addresses and ports at which external clients reach an allocation's own ports.
@@ -109,7 +109,7 @@ pub(super) fn port_mappings(uplink: &Uplink, endpoint: &LocalEndpoint) -> Vec<Po
         let (to, addresses) = (port.to, addresses_of(uplink, port));
         let by = |proto| {
             let port = EdgePort { port: port.host_port, proto };
-            addresses.iter().map(move |addr| PortMapping { to, port, dialled: vip_key(*addr, port) })
+            addresses.iter().map(move |addr| PortMapping { to, port, frontend_key: vip_key(*addr, port) })
         };
         [Proto::Tcp, Proto::Udp].into_iter().flat_map(by).collect::<Vec<_>>()
     };
@@ -154,15 +154,15 @@ impl Compilation {
 }
 
 impl Compiler<'_> {
-    /// Adds a local allocation and its host ports. Services must have been added before, because their edge
+    /// Adds a local allocation and its host ports. Services must have been added before, because their kernel
     /// ports take precedence.
     pub(super) fn add_endpoint(&mut self, address: IpAddr, endpoint: &LocalEndpoint) {
         let Some(addr) = be32(address) else { return };
         let LocalEndpoint { alloc_id, ifindex, mac, host_mac, .. } = *endpoint;
         self.image.endpoints.insert(addr, Endpoint { ifindex, mac, host_mac });
         let Some(uplink) = &self.snapshot.uplink else { return };
-        let (frontends, dialled, backends) = Default::default();
-        let mut ports = HostPorts { alloc_id, frontends, dialled, backends, allow: endpoint.allow.clone() };
+        let (frontends, vip_keys, backends) = Default::default();
+        let mut ports = HostPorts { alloc_id, frontends, vip_keys, backends, allow: endpoint.allow.clone() };
         for mapping in port_mappings(uplink, endpoint) {
             if self.is_shadowed(alloc_id, &mapping) {
                 continue;
@@ -180,15 +180,15 @@ impl Compiler<'_> {
                 }
             }
         }
-        ports.dialled = std::mem::take(&mut self.pending_keys);
+        ports.vip_keys = std::mem::take(&mut self.pending_keys);
         self.host_ports.insert(address, ports);
     }
 
-    /// Whether an edge port shadows the host port. Reported, unless the edge port forwards to the same allocation.
+    /// Whether a kernel port shadows the host port. Reported, unless the kernel port forwards to the same allocation.
     fn is_shadowed(&mut self, alloc_id: AllocId, mapping: &PortMapping) -> bool {
-        let Some(edge) = self.edges.get(&mapping.dialled) else { return false };
-        if !edge.allocs.contains(&alloc_id) {
-            let service = edge.service.clone();
+        let Some(owner) = self.kernel_ports.get(&mapping.frontend_key) else { return false };
+        if !owner.allocs.contains(&alloc_id) {
+            let service = owner.service.clone();
             self.report(&service, RouteProblemKind::HostPortShadowed { port: mapping.port.port, alloc_id });
         }
         true
@@ -197,12 +197,12 @@ impl Compiler<'_> {
     /// The address families whose packets to the port can reach the allocation. The node itself may use the port, or a
     /// program at this address alone, which is reported.
     fn available_families(&mut self, alloc_id: AllocId, uplink: &Uplink, mapping: &PortMapping) -> Option<Families> {
-        let PortMapping { port, dialled, .. } = *mapping;
+        let PortMapping { port, frontend_key, .. } = *mapping;
         if uplink.reserved_ports.contains(&port) {
             self.report(&name_of(alloc_id), RouteProblemKind::PortReserved { port: port.port });
             return None;
         }
-        self.free_families(&name_of(alloc_id), uplink, dialled, port, Families::Both)
+        self.free_families(&name_of(alloc_id), uplink, frontend_key, port, Families::Both)
     }
 
     fn add_host_port(
@@ -222,9 +222,9 @@ impl Compiler<'_> {
         let members = vec![RingMember { member: Member { key: key.member_key(), weight: 1 }, id }];
         let (name, source) = (name_of(alloc_id), FrontendSource::HostPort);
         let settings = Steering { allow, ..Steering::default() };
-        let flags = abi::VIP_EDGE | family_flag(families) | policy_flag(&settings);
-        let frontend = self.add_frontend(&name, mapping.dialled, flags, members, source)?;
-        self.add_policy(&name, mapping.dialled, frontend.ring, &settings);
+        let flags = abi::VIP_NODE_ADDR | family_flag(families) | policy_flag(&settings);
+        let frontend = self.add_frontend(&name, mapping.frontend_key, flags, members, source)?;
+        self.add_policy(&name, mapping.frontend_key, frontend.ring, &settings);
         Ok((id, frontend))
     }
 }

@@ -43,7 +43,9 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
     // These follow from other entries.
     let derived = abi::UPLINK_WILDCARD_PORTS | abi::UPLINK_INTENTIONS;
     let own = |uplink: abi::Uplink| abi::Uplink { flags: uplink.flags | derived, ..uplink };
-    if own(compiler.image.uplink) != own(current.image().uplink) || compiler.image.edges != current.image().edges {
+    if own(compiler.image.uplink) != own(current.image().uplink)
+        || compiler.image.external_addrs != current.image().external_addrs
+    {
         return None;
     }
     let affected =
@@ -74,9 +76,9 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
     );
     for (address, endpoint) in endpoints.iter().filter_map(|address| snapshot.endpoints.get_key_value(address)) {
         let ports = snapshot.uplink.iter().flat_map(|uplink| port_mappings(uplink, endpoint));
-        for (dialled, edge) in ports.filter_map(|port| current.edges.get_key_value(&port.dialled)) {
-            if !services.contains(&edge.service) {
-                compiler.edges.entry(*dialled).or_insert_with(|| edge.clone());
+        for (frontend_key, owner) in ports.filter_map(|port| current.kernel_ports.get_key_value(&port.frontend_key)) {
+            if !services.contains(&owner.service) {
+                compiler.kernel_ports.entry(*frontend_key).or_insert_with(|| owner.clone());
             }
         }
         compiler.allowlists.extend(current.allowlists.of_others(*address, &services));
@@ -94,7 +96,7 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
         problems,
         services: compiled,
         host_ports,
-        edges,
+        kernel_ports,
         allowlists,
         snat_services,
         next_changes,
@@ -111,7 +113,7 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
     removed.for_each(|name| current.remove(name));
     compiled.into_iter().for_each(|service| current.put(service));
     current.host_ports.extend(host_ports);
-    current.edges.extend(edges);
+    current.kernel_ports.extend(kernel_ports);
     current.allowlists.extend(allowlists);
     current.snat_services.extend(snat_services);
     current.next_changes.extend(next_changes);
@@ -200,7 +202,7 @@ impl Compilation {
             _ => services.contains(&problem.service) || names.contains(&problem.service),
         };
         self.problems.retain(|problem| !is_old(problem));
-        self.edges.retain(|_, edge| !services.contains(&edge.service));
+        self.kernel_ports.retain(|_, owner| !services.contains(&owner.service));
         self.allowlists.remove(services);
         self.snat_services.retain(|service| !services.contains(service));
         for name in services {
@@ -231,17 +233,20 @@ fn endpoints(
     changes: &Changes,
     compiler: &Compiler<'_>,
 ) -> BTreeSet<IpAddr> {
-    let before = current.edges.iter().filter(|(_, edge)| services.contains(&edge.service));
-    let edges: BTreeSet<u16> =
-        before.map(|(dialled, _)| dialled).chain(compiler.edges.keys()).map(|dialled| dialled.port.get()).collect();
+    let before = current.kernel_ports.iter().filter(|(_, owner)| services.contains(&owner.service));
+    let kernel_ports: BTreeSet<u16> = before
+        .map(|(frontend_key, _)| frontend_key)
+        .chain(compiler.kernel_ports.keys())
+        .map(|frontend_key| frontend_key.port.get())
+        .collect();
     let mut affected = changes.endpoints.clone();
     let restricted = current.allowlists.addresses_of(services).chain(compiler.allowlists.addresses_of(services));
     affected.extend(restricted.filter(|address| snapshot.endpoints.contains_key(address)));
-    if !edges.is_empty() {
+    if !kernel_ports.is_empty() {
         let hidden = snapshot
             .endpoints
             .iter()
-            .filter(|(_, endpoint)| endpoint.ports.iter().any(|port| edges.contains(&port.host_port)));
+            .filter(|(_, endpoint)| endpoint.ports.iter().any(|port| kernel_ports.contains(&port.host_port)));
         affected.extend(hidden.map(|(address, _)| *address));
     }
     affected
@@ -256,7 +261,8 @@ fn extract_entries(
     nodes: bool,
 ) -> Option<MapImage> {
     let image = current.image();
-    let mut entries = MapImage { uplink: image.uplink, edges: image.edges.clone(), ..MapImage::default() };
+    let mut entries =
+        MapImage { uplink: image.uplink, external_addrs: image.external_addrs.clone(), ..MapImage::default() };
     if nodes {
         (entries.nodes, entries.node_by_addr, entries.blocks) =
             (image.nodes.clone(), image.node_by_addr.clone(), image.blocks.clone());
@@ -271,8 +277,8 @@ fn extract_entries(
     let external = entries.backends.values().filter_map(|backend| image.external_ipv6.get_key_value(&backend.addr));
     let unshared = external.filter(|(surrogate, _)| !current.indices.has_others_at(**surrogate, &entries.backends));
     entries.external_ipv6 = unshared.map(|(surrogate, address)| (*surrogate, *address)).collect();
-    let dialled = services().flat_map(|service| &service.vip_keys).chain(ports().flat_map(|ports| &ports.dialled));
-    for (key, ring) in dialled {
+    let vip_keys = services().flat_map(|service| &service.vip_keys).chain(ports().flat_map(|ports| &ports.vip_keys));
+    for (key, ring) in vip_keys {
         let value = image.vips.get(key).filter(|value| value.ring == *ring)?;
         entries.vips.insert(*key, *value);
         if let Some(current) = image.rings.get(ring) {

@@ -154,9 +154,9 @@ impl<'a> IdAllocator<'a> {
 
     /// The number of slots that each backend has in a frontend's current ring, if an earlier agent filled it; otherwise
     /// 0. Only such a ring has information that this agent lacks.
-    pub fn slots_of<'i>(&self, dialled: &VipKey, ids: impl Iterator<Item = &'i u32>) -> Vec<usize> {
+    pub fn slots_of<'i>(&self, frontend_key: &VipKey, ids: impl Iterator<Item = &'i u32>) -> Vec<usize> {
         let image = &self.before.image;
-        let adopted = image.vips.get(dialled).filter(|vip| !self.before.members.contains_key(&vip.ring));
+        let adopted = image.vips.get(frontend_key).filter(|vip| !self.before.members.contains_key(&vip.ring));
         let ring = adopted.and_then(|vip| image.rings.get(&vip.ring));
         let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
         ring.iter().flat_map(|ring| ring.slots.iter()).for_each(|id| *counts.entry(*id).or_default() += 1);

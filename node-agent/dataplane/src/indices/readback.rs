@@ -19,7 +19,7 @@ pub fn host_ports(image: &MapImage) -> BTreeMap<IpAddr, Vec<AllocatedPort>> {
     };
     // Every host port has an entry for each protocol. One of a host network has them at its address alone, others
     // at the node's own address and possibly more.
-    let counts = |key: &VipKey| key.proto == abi::PROTO_TCP && !image.edges.contains_key(&key.addr);
+    let counts = |key: &VipKey| key.proto == abi::PROTO_TCP && !image.external_addrs.contains_key(&key.addr);
     for (key, value) in image.vips.iter().filter(|(key, _)| counts(key)) {
         let Some((address, to)) = target_of(value) else { continue };
         let at_own = image.vips.get(&VipKey { addr: image.uplink.addr, ..*key }).and_then(target_of);
@@ -44,17 +44,17 @@ pub fn own_blocks(image: &MapImage) -> Vec<IpNet> {
 }
 
 /// The ports of the frontends on the node's own addresses in an image.
-pub fn edge_ports(image: &MapImage) -> BTreeSet<EdgePort> {
-    let edges = image.vips.iter().filter(|(_, vip)| vip.flags & abi::VIP_EDGE != 0);
-    let port = |dialled: &VipKey| EdgePort { port: dialled.port.get(), proto: Proto::of(dialled.proto) };
-    edges.map(|(dialled, _)| port(dialled)).collect()
+pub fn kernel_ports(image: &MapImage) -> BTreeSet<EdgePort> {
+    let on_node = image.vips.iter().filter(|(_, vip)| vip.flags & abi::VIP_NODE_ADDR != 0);
+    let port = |frontend_key: &VipKey| EdgePort { port: frontend_key.port.get(), proto: Proto::of(frontend_key.proto) };
+    on_node.map(|(frontend_key, _)| port(frontend_key)).collect()
 }
 
 /// Whether an image has a frontend for this address and port of the node.
 pub fn is_frontend(image: &MapImage, address: IpAddr, port: EdgePort) -> bool {
     let EdgePort { port, proto } = port;
-    let dialled = |addr| VipKey { addr, port: Be16::new(port), proto: proto.number(), pad: 0 };
-    image.map_key(address).is_some_and(|addr| image.vips.contains_key(&dialled(addr)))
+    let key_at = |addr| VipKey { addr, port: Be16::new(port), proto: proto.number(), pad: 0 };
+    image.map_key(address).is_some_and(|addr| image.vips.contains_key(&key_at(addr)))
 }
 
 /// Ports in an image on which instances of services listen in the node's own network, or did a moment ago.

@@ -1,4 +1,4 @@
-//! Compiles the service mesh's tables: which TCP connections the socket hooks steer to the mesh process, and who may
+//! Compiles the service mesh's tables: which TCP connections the socket hooks redirect to the mesh proxy, and who may
 //! connect to this node's ports.
 //!
 //! ```text
@@ -52,15 +52,15 @@ pub struct PortPolicy {
     /// It is on this node.
     pub is_local: bool,
     pub is_strict: bool,
-    /// All connections from this node go to the mesh process.
-    pub is_steered: bool,
-    /// The mesh process routes or authorizes them.
+    /// All connections from this node go to the mesh proxy.
+    pub is_redirected: bool,
+    /// The mesh proxy routes or authorizes them.
     pub is_routed: bool,
 }
 
 /// What intentions say about a connection on one node. Ordered from the most permissive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum IntentionVerdict {
     Allow,
     /// Allowed, and counted as one that would be denied.
     Audit,
@@ -70,7 +70,7 @@ pub enum Verdict {
 /// What the config entries say about a service. The answers may change only with [`RoutedMesh`]'s entries and
 /// intentions.
 pub trait ServiceConfig {
-    /// Whether all its callers have to go through the mesh process.
+    /// Whether all its callers have to go through the mesh proxy.
     fn is_routed(&self, service: &str) -> bool;
     fn is_http(&self, service: &str) -> bool;
     /// Whether a terminating gateway's entry names it, perhaps by `*`.
@@ -105,7 +105,7 @@ struct LastInput {
     nodes: RoutedNodes,
     federation: RoutedFederation,
     layout: Arc<Layout>,
-    steered: OrdSet<String>,
+    redirected: OrdSet<String>,
     addresses: Arc<BTreeMap<NodeId, NodeAddresses>>,
     rules: Option<Arc<ConnectRules>>,
     node_ports: Vec<RangeInclusive<u16>>,
@@ -151,7 +151,7 @@ impl MeshTables {
             nodes: Arc::clone(nodes),
             federation: input.routing.federation.clone(),
             layout: Arc::clone(&input.sites.layout),
-            steered: input.sites.steered.clone(),
+            redirected: input.sites.redirected.clone(),
             addresses,
             rules: input.rules.clone(),
             node_ports: input.node_ports.clone(),
@@ -162,8 +162,8 @@ impl MeshTables {
     /// Returns the ports that may have changed.
     fn replace_claims(&mut self, planner: &Planner<'_>) -> BTreeSet<PortPrefix> {
         let routing = planner.input.routing;
-        let steered = &planner.input.sites.steered;
-        let of_services = routing.services.values().flat_map(|service| planner.of_service(service, steered));
+        let redirected = &planner.input.sites.redirected;
+        let of_services = routing.services.values().flat_map(|service| planner.of_service(service, redirected));
         let of_imports = routing.federation.imports.values().flat_map(|import| ports::of_import(import));
         let of_allocs = routing.mesh.allocs.values().flat_map(|alloc| planner.of_alloc(alloc));
         self.claims = Claims::default();
@@ -177,16 +177,17 @@ impl MeshTables {
     fn update_claims(&mut self, planner: &Planner<'_>, last: &LastInput) -> (BTreeSet<PortPrefix>, bool) {
         let routing = planner.input.routing;
         let (mut removed, mut added, mut is_local) = (Vec::new(), Vec::new(), false);
-        let steered = &planner.input.sites.steered;
+        let redirected = &planner.input.sites.redirected;
         let mut names: BTreeSet<&String> =
             changes(&last.services, &routing.services).filter_map(|(old, new)| Some(&new.or(old)?.name)).collect();
-        if last.steered != *steered {
-            let has_changed = |name: &&String| last.steered.contains(*name) != steered.contains(*name);
-            names.extend(last.steered.iter().chain(steered).filter(has_changed));
+        if last.redirected != *redirected {
+            let has_changed = |name: &&String| last.redirected.contains(*name) != redirected.contains(*name);
+            names.extend(last.redirected.iter().chain(redirected).filter(has_changed));
         }
         for name in names {
-            removed.extend(last.services.get(name).into_iter().flat_map(|old| planner.of_service(old, &last.steered)));
-            added.extend(routing.services.get(name).into_iter().flat_map(|new| planner.of_service(new, steered)));
+            removed
+                .extend(last.services.get(name).into_iter().flat_map(|old| planner.of_service(old, &last.redirected)));
+            added.extend(routing.services.get(name).into_iter().flat_map(|new| planner.of_service(new, redirected)));
         }
         for (old, new) in changes(&last.federation.imports, &routing.federation.imports) {
             removed.extend(old.into_iter().flat_map(ports::of_import));
@@ -238,21 +239,21 @@ impl MeshImage {
         has(PORT_LOCAL | PORT_TUNNEL | PORT_ROUTED).then(|| PortPolicy {
             is_local: has(PORT_LOCAL),
             is_strict: has(PORT_STRICT),
-            is_steered: has(PORT_TUNNEL | PORT_ROUTED),
+            is_redirected: has(PORT_TUNNEL | PORT_ROUTED),
             is_routed: has(PORT_ROUTED),
         })
     }
 
     /// The verdict for a connection from an allocation of this node to a port of this node.
-    pub fn verdict(&self, client: Ipv4Addr, addr: Ipv4Addr, port: u16) -> Verdict {
+    pub fn verdict(&self, client: Ipv4Addr, addr: Ipv4Addr, port: u16) -> IntentionVerdict {
         let (addr, port, flags) = self.resolve(addr, port);
         let port = if flags & PORT_WILDCARD == 0 { port } else { Be16::default() };
         let key = |subject| MeshRuleKey { addr, port, kind: RULE_CALLER, subject: [subject, 0, 0, 0] };
         let own = self.rules.get(&(key(Be32::from(client).raw()), RULE_BITS as u8 + 32));
         match own.or_else(|| self.rules.get(&(key(0), RULE_BITS as u8))).filter(|_| addr != client.into()) {
-            Some(&VERDICT_DENY) => Verdict::Deny,
-            Some(&VERDICT_AUDIT) => Verdict::Audit,
-            _ => Verdict::Allow,
+            Some(&VERDICT_DENY) => IntentionVerdict::Deny,
+            Some(&VERDICT_AUDIT) => IntentionVerdict::Audit,
+            _ => IntentionVerdict::Allow,
         }
     }
 
@@ -283,7 +284,7 @@ impl MeshImage {
     }
 }
 
-impl Verdict {
+impl IntentionVerdict {
     fn word(self) -> u32 {
         match self {
             Self::Allow => VERDICT_ALLOW,

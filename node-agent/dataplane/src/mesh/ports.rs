@@ -37,7 +37,7 @@ pub(super) struct LocalService {
     pub is_enforced: bool,
     /// The instance is no job's.
     pub is_registered: bool,
-    /// The edge ports at which its tags publish it.
+    /// The kernel ports at which its tags publish it.
     pub published: Vec<u16>,
     pub allow: Vec<IpNet>,
 }
@@ -115,7 +115,7 @@ pub(super) struct Planner<'a> {
 
 type Claimed = Vec<(PortPrefix, Claim)>;
 
-/// For addresses of other sites: without the mesh process, connections are refused.
+/// For addresses of other sites: without the mesh proxy, connections are refused.
 const THROUGH_GATEWAYS: u16 = PORT_TUNNEL | PORT_STRICT;
 
 pub(super) fn of_import(import: &Import) -> Claimed {
@@ -142,9 +142,9 @@ impl Planner<'_> {
         claims
     }
 
-    /// `steered`: see [`crate::sites::Sites::steered`].
-    pub fn of_service(&self, service: &RoutedService, steered: &OrdSet<String>) -> Claimed {
-        let (mut claims, uses_sites) = (Vec::new(), steered.contains(&service.name));
+    /// `redirected`: see [`crate::sites::Sites::redirected`].
+    pub fn of_service(&self, service: &RoutedService, redirected: &OrdSet<String>) -> Claimed {
+        let (mut claims, uses_sites) = (Vec::new(), redirected.contains(&service.name));
         let instances =
             service.instances.iter().filter(|one| one.network != InstanceNetwork::External && one.port != 0);
         instances.for_each(|instance| self.add_instance(&service.name, instance, &mut claims));
@@ -159,11 +159,11 @@ impl Planner<'_> {
         // A service with instances in the cluster is reached directly.
         let is_outside = service.instances.iter().all(|one| one.network == InstanceNetwork::External || one.port == 0);
         let has_gateway = is_outside && self.input.config.has_gateway(&service.name);
-        let steered = flag(uses_sites || has_gateway || self.input.config.is_routed(&service.name), PORT_ROUTED)
+        let redirected = flag(uses_sites || has_gateway || self.input.config.is_routed(&service.name), PORT_ROUTED)
             | flag(is_strict && service.instances.iter().any(|one| has_whole_node(one)), PORT_TUNNEL);
-        if let Some(vip) = be32(service.vip).filter(|_| steered != 0) {
+        if let Some(vip) = be32(service.vip).filter(|_| redirected != 0) {
             let strict = flag(is_strict || has_only_sites, PORT_STRICT);
-            claims.push((range_prefix(vip, 32), Claim::with(steered | PORT_VIRTUAL | strict)));
+            claims.push((range_prefix(vip, 32), Claim::with(redirected | PORT_VIRTUAL | strict)));
         }
         claims
     }
@@ -184,7 +184,7 @@ impl Planner<'_> {
             let claim = claim.unwrap_or_else(|| Claim::with(without_service));
             let host = be32(port.host_address.unwrap_or(node.address)).filter(|_| port.host_port != 0);
             let Some(own) = own else {
-                // The mesh process knows a node's other networks only by the instances there.
+                // The mesh proxy knows a node's other networks only by the instances there.
                 let host = host.filter(|_| port.service.is_some() || port.host_address.is_none());
                 host.into_iter()
                     .for_each(|host| self.add_host(alloc.node_id, (host, port.host_port), &claim, &mut claims));

@@ -2,7 +2,7 @@
 //! port accepts.
 
 use super::ports::{Claims, LocalService};
-use super::{MeshInput, RulePrefix, Verdict};
+use super::{IntentionVerdict, MeshInput, RulePrefix};
 use crate::compile::be32;
 use crate::image::MAPPED_LEN;
 use abi::mesh::{RULE_BITS, RULE_CALLER, RULE_PUBLISHED, RULE_RESTRICTED, RULE_SOURCE, VERDICT_ALLOW};
@@ -36,7 +36,7 @@ pub(super) fn compile(input: &MeshInput<'_>, claims: &Claims) -> Option<BTreeMap
         }
         let default = verdict(input, [ANY], &services);
         let may_deny = denying.contains(ANY) || services.iter().any(|service| denying.contains(service.name.as_str()));
-        if default == Verdict::Allow && !may_deny {
+        if default == IntentionVerdict::Allow && !may_deny {
             continue;
         }
         add(RULE_RESTRICTED, [0; 4], 0, VERDICT_ALLOW);
@@ -69,7 +69,7 @@ fn verdict<'a>(
     input: &MeshInput<'_>,
     sources: impl IntoIterator<Item = &'a str>,
     services: &[&LocalService],
-) -> Verdict {
+) -> IntentionVerdict {
     let mesh = &input.routing.mesh;
     let of_pair = |source: &str, service: &str| {
         let is_audited = mesh.policy.audits(service);
@@ -81,13 +81,13 @@ fn verdict<'a>(
             None => !is_enforced || input.rules.as_ref().is_some_and(|rules| rules.allow(source, service)),
         };
         match (is_allowed, is_audited) {
-            (true, _) => Verdict::Allow,
-            (false, true) => Verdict::Audit,
-            (false, false) => Verdict::Deny,
+            (true, _) => IntentionVerdict::Allow,
+            (false, true) => IntentionVerdict::Audit,
+            (false, false) => IntentionVerdict::Deny,
         }
     };
     let pairs = sources.into_iter().flat_map(|source| services.iter().map(move |service| (source, &service.name)));
-    pairs.map(|(source, service)| of_pair(source, service)).min().unwrap_or(Verdict::Deny)
+    pairs.map(|(source, service)| of_pair(source, service)).min().unwrap_or(IntentionVerdict::Deny)
 }
 
 fn subject_of(range: &IpNet) -> ([u32; 4], u8) {

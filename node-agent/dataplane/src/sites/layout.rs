@@ -53,7 +53,7 @@ impl Layout {
         if layout.far.is_empty() && layout.gateways.is_empty() { Self::default() } else { layout }
     }
 
-    /// Whether any connection may take a gateway, so that every node needs its mesh process.
+    /// Whether any connection may take a gateway, so that every node needs its mesh proxy.
     pub fn has_gateways(&self) -> bool {
         !self.gateways.is_empty()
     }

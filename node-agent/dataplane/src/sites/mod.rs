@@ -3,15 +3,16 @@
 //!
 //! ```text
 //!                              ┌─ direct:   this network alone ──────────> rings, overlay
-//! routing, plans ─ Localizer ──┼─ regional: with other networks ─────────> DNS, templates, mesh process
+//! routing, plans ─ Localizer ──┼─ regional: with other networks ─────────> DNS, templates, mesh proxy
 //!                              ├─ balanced: with other regions, weighted ─> ingress
-//!                              └─ sites:    shares by service ───────────> steering, mesh process, reports
+//!                              └─ sites:    shares by service ───────────> redirects, mesh proxy, reports
 //! ```
 //!
-//! No ring has an instance of another site, so the kernel cannot send one a plain packet. The socket hooks steer such a
-//! service's whole virtual address to the mesh process instead, which chooses.
+//! No ring has an instance of another site, so the kernel cannot send one a plain packet. The socket hooks redirect
+//! such a service's whole virtual address to the mesh proxy instead, which chooses.
 //!
-//! An update costs time in proportion to the services that have changed. Without sites, all three are the routing itself.
+//! An update costs time in proportion to the services that have changed. Without sites, all three are the routing
+//! itself.
 
 mod layout;
 mod networks;
@@ -19,7 +20,7 @@ mod regions;
 
 pub use layout::{FarNode, Gateway, Layout};
 pub use networks::is_serving;
-pub use regions::{WHOLE, stand_ins};
+pub use regions::{WHOLE, remote_endpoints};
 
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
@@ -51,7 +52,7 @@ pub struct Sites {
     /// The services whose connections may go to another site, whether or not any do now.
     pub services: OrdMap<String, Arc<Shares>>,
     /// Those of them for which some do.
-    pub steered: OrdSet<String>,
+    pub redirected: OrdSet<String>,
 }
 
 /// Where a service's new connections go. Shares are parts of [`WHOLE`].
@@ -60,7 +61,7 @@ pub struct Shares {
     /// What stays in this region. `None` while other regions get nothing.
     pub own_region: Option<u16>,
     /// For every region that it may use; with weight 0 while it does not, so that open connections stay.
-    pub stand_ins: Vec<Instance>,
+    pub remote_endpoints: Vec<Instance>,
     /// Only those that get something.
     pub regions: BTreeMap<String, u16>,
     pub networks: BTreeMap<String, u16>,
@@ -79,7 +80,7 @@ pub struct Localizer {
 
 impl Sites {
     /// Each instance's weight for new connections, among these that were selected for the service, and beside its
-    /// [`Shares::stand_ins`].
+    /// [`Shares::remote_endpoints`].
     pub fn weights(&self, service: &str, instances: &[&Instance]) -> Vec<u16> {
         weights(instances, self.services.get(service).and_then(|shares| shares.own_region))
     }
@@ -168,7 +169,7 @@ impl View {
         let mut shares = None;
         if has_far || plan.is_some() {
             let unknown = RoutedService::new(name, Ipv4Addr::UNSPECIFIED, []);
-            let service = networks::with_stand_ins(original.map_or(&unknown, |service| &**service), &layout);
+            let service = networks::with_remote_endpoints(original.map_or(&unknown, |service| &**service), &layout);
             let found = Shares::of(&service, plan, &routing.federation, &layout);
             if has_far {
                 direct = original.map(|service| Arc::new(networks::without_far(service, &layout)));
@@ -179,11 +180,11 @@ impl View {
         set(&mut self.direct.services, name, direct);
         set(&mut self.regional.services, name, regional);
         set(&mut self.balanced.services, name, balanced);
-        let is_steered = shares.as_ref().is_some_and(|shares| shares.leaves_network());
-        if is_steered && !self.sites.steered.contains(name) {
-            self.sites.steered.insert(name.to_owned());
-        } else if !is_steered && self.sites.steered.contains(name) {
-            self.sites.steered.remove(name);
+        let is_redirected = shares.as_ref().is_some_and(|shares| shares.leaves_network());
+        if is_redirected && !self.sites.redirected.contains(name) {
+            self.sites.redirected.insert(name.to_owned());
+        } else if !is_redirected && self.sites.redirected.contains(name) {
+            self.sites.redirected.remove(name);
         }
         match shares {
             Some(shares) => drop(self.sites.services.insert(name.to_owned(), shares)),
@@ -197,7 +198,7 @@ impl Shares {
         !self.regions.is_empty() || !self.networks.is_empty()
     }
 
-    /// `service` has its stand-ins for other networks.
+    /// `service` has its remote endpoints for other networks.
     fn of(service: &RoutedService, plan: Option<&RegionPlan>, federation: &RoutedFederation, layout: &Layout) -> Self {
         let instances: Vec<&Instance> = service.instances.iter().map(Arc::as_ref).collect();
         let has_healthy = instances.iter().any(|instance| is_serving(instance));
@@ -205,7 +206,7 @@ impl Shares {
         let mut shares = Self::default();
         for target in plan.into_iter().flat_map(RegionPlan::targets).collect::<BTreeSet<_>>() {
             let share = chosen.get(&Destination::Remote(target.clone())).copied().unwrap_or(0);
-            shares.stand_ins.extend(stand_ins(service, target, federation, share));
+            shares.remote_endpoints.extend(remote_endpoints(service, target, federation, share));
             if share > 0 {
                 add(&mut shares.regions, &target.region, share);
             }
@@ -222,7 +223,8 @@ impl Shares {
         shares
     }
 
-    /// The service as the ingress is to route it. An instance in another network keeps those routes that no near one has.
+    /// The service as the ingress is to route it. An instance in another network keeps those routes that no near one
+    /// has.
     fn balance(&self, service: &RoutedService) -> RoutedService {
         let own: Vec<&Instance> = service.instances.iter().map(Arc::as_ref).collect();
         let near = own.iter().filter(|instance| is_serving(instance) && !is_stand_in(instance));
@@ -242,7 +244,7 @@ impl Shares {
         };
         let mut instances: Vec<_> = service.instances.iter().zip(weights(&own, self.own_region)).map(weigh).collect();
         let idle = |one: &Instance| Arc::new(Instance { draining: one.weight == 0, ..one.clone() });
-        instances.extend(self.stand_ins.iter().map(idle));
+        instances.extend(self.remote_endpoints.iter().map(idle));
         instances.sort_by_key(|instance| (instance.alloc_id, instance.port));
         networks::with_instances(service, instances)
     }

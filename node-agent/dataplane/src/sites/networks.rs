@@ -8,12 +8,14 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// The service with its instances in other networks as stand-ins. Those that no tunnel leads to are left out.
-pub(super) fn with_stand_ins(service: &RoutedService, layout: &Layout) -> RoutedService {
+/// The service with its instances in other networks as remote endpoints. Those that no tunnel leads to are left out.
+pub(super) fn with_remote_endpoints(service: &RoutedService, layout: &Layout) -> RoutedService {
     let localize = |instance: &Arc<Instance>| {
         let is_lost = instance.network != InstanceNetwork::External && layout.unreachable.contains(&instance.node_id);
         match far_node(instance, layout) {
-            Some(node) => stand_in(instance, node, is_lost || !layout.reaches_network(&node.network)).map(Arc::new),
+            Some(node) => {
+                remote_endpoint(instance, node, is_lost || !layout.reaches_network(&node.network)).map(Arc::new)
+            }
             None if is_lost => Some(Arc::new(Instance { health: Health::Critical, ..Instance::clone(instance) })),
             None => Some(Arc::clone(instance)),
         }
@@ -66,7 +68,7 @@ pub(super) fn with_instances(service: &RoutedService, instances: Vec<Arc<Instanc
 }
 
 /// Overlay addresses are unique in the region, and nodes' own addresses are not.
-fn stand_in(instance: &Instance, node: &FarNode, is_lost: bool) -> Option<Instance> {
+fn remote_endpoint(instance: &Instance, node: &FarNode, is_lost: bool) -> Option<Instance> {
     let address = match instance.network {
         InstanceNetwork::Bridge => instance.address,
         InstanceNetwork::Host if instance.address.is_loopback() => return None,

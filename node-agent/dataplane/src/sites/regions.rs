@@ -1,5 +1,5 @@
-//! Stand-ins for other regions' instances. Their address is a virtual address of the import, which the socket hooks
-//! steer to the mesh process.
+//! Remote endpoints for other regions' instances. Their address is a virtual address of the import, which the socket
+//! hooks redirect to the mesh proxy.
 
 use super::Layout;
 use model::federation::{Destination, RegionPlan, RemoteTarget, RoutedFederation};
@@ -32,9 +32,10 @@ pub(super) fn shares(
     chosen.into_iter().map(|(destination, weight)| (destination, part(WHOLE, weight.into(), total))).collect()
 }
 
-/// The stand-ins by which a local service's connections reach the target. Those for one port of the service share
-/// `weight`. They have the local service's tags and allowed clients: nothing of another region configures a route here.
-pub fn stand_ins(
+/// The remote endpoints by which a local service's connections reach the target. Those for one port of the service
+/// share `weight`. They have the local service's tags and allowed clients: nothing of another region configures a route
+/// here.
+pub fn remote_endpoints(
     service: &RoutedService,
     target: &RemoteTarget,
     federation: &RoutedFederation,
@@ -47,7 +48,7 @@ pub fn stand_ins(
         *remote.entry(group.port).or_default() |= group.is_active();
     }
     let (local, mut made) = (vip_ports(service), BTreeMap::<u16, Instance>::new());
-    // Ports that both sides have come first, and keep their stand-in.
+    // Ports that both sides have come first, and keep their remote endpoint.
     let (common, others): (Vec<_>, Vec<_>) =
         local.iter().copied().partition(|port| port.is_some_and(|port| remote.contains_key(&port)));
     let classes = common.iter().map(|port| (*port, *port)).chain(others.into_iter().map(|port| (port, None)));

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn the_kernel_decides_what_is_listed_and_an_older_routing_only_names_it() {
     let mut services = web();
-    Arc::make_mut(&mut services[0].instances[0]).tags.push(EDGE_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     Arc::make_mut(&mut services[0].instances[1]).draining = true;
     let newest = snapshot(services);
     let compiled = fresh(&newest);

@@ -1,7 +1,7 @@
 //! Tests the service mesh's tables, as node 1 compiles them.
 
 use super::*;
-use crate::mesh::{MeshImage, MeshInput, MeshTables, MeshWrite, PortPolicy, ServiceConfig, Verdict};
+use crate::mesh::{IntentionVerdict, MeshImage, MeshInput, MeshTables, MeshWrite, PortPolicy, ServiceConfig};
 use abi::mesh::{PORT_PUBLIC, RULE_PUBLISHED, RULE_RESTRICTED, RULE_SOURCE};
 use model::{ConnectRules, MeshAlloc, MeshPort, MeshScope, MtlsStage, RoutedIntention};
 
@@ -110,7 +110,7 @@ impl Cluster {
     }
 
     /// The verdicts for these allocations of node 1 at port 8080 of its allocation 2.
-    fn verdicts<const N: usize>(&self, clients: [u8; N]) -> [Verdict; N] {
+    fn verdicts<const N: usize>(&self, clients: [u8; N]) -> [IntentionVerdict; N] {
         let image = self.image();
         clients.map(|client| image.verdict([10, 64, 1, client].into(), [10, 64, 1, 2].into(), 8080))
     }
@@ -135,7 +135,7 @@ fn nothing_is_written_until_a_service_is_encrypted() {
 }
 
 #[test]
-fn a_service_is_steered_at_its_own_port_and_its_host_port_only() {
+fn a_service_is_redirected_at_its_own_port_and_its_host_port_only() {
     let mut cluster = Cluster::new(&[of_service("web", MtlsStage::Strict)]);
     [instance("web", 1, 2), instance("web", 2, 2), instance("other", 2, 3)]
         .into_iter()
@@ -190,7 +190,7 @@ fn a_service_with_its_own_tls_cannot_take_anothers_port_out_of_the_mesh() {
 }
 
 #[test]
-fn a_routed_service_is_steered_on_one_node_and_without_instances() {
+fn a_routed_service_is_redirected_on_one_node_and_without_instances() {
     let mut cluster = Cluster::new(&[of_service("other", MtlsStage::Accepting)]);
     cluster.run(instance("routed", 1, 2));
     assert_eq!(cluster.ways(["10.64.1.2:8080", "10.43.0.6:80"]), ["routed"; 2]);
@@ -215,18 +215,18 @@ fn a_service_that_is_registered_at_a_jobs_port_does_not_open_it() {
     cluster.run(Instance { job_id, alloc_id, ..instance("registered", 1, 2) });
     cluster.run(instance("web", 1, 3));
     cluster.intend("web", "registered", false);
-    assert_eq!(cluster.verdicts([3]), [Verdict::Deny], "alone at the port, it has its own intentions");
+    assert_eq!(cluster.verdicts([3]), [IntentionVerdict::Deny], "alone at the port, it has its own intentions");
     cluster.run(instance("db", 1, 2));
     cluster.intend("web", "registered", true);
     cluster.intend("web", "db", false);
-    assert_eq!(cluster.verdicts([3]), [Verdict::Deny]);
+    assert_eq!(cluster.verdicts([3]), [IntentionVerdict::Deny]);
 }
 
 #[test]
 fn a_strict_port_is_open_only_to_what_its_service_publishes_or_lists() {
     let mut cluster = Cluster::new(&[(MeshScope::Cluster, MtlsStage::Strict)]);
     let steering = model::Steering { allow: vec!["192.0.2.0/24".parse().expect("a range")], ..Default::default() };
-    let tags = vec![EDGE_TAG.to_owned(), "urlprefix-/web".to_owned()];
+    let tags = vec![KERNEL_PORT_TAG.to_owned(), "urlprefix-/web".to_owned()];
     cluster.run(Instance { tags, steering, ..instance("web", 1, 2) });
     let image = cluster.image();
     let rules: Vec<_> = image.rules.keys().map(|(key, len)| (key.port.get(), key.kind, *len - 64)).collect();
@@ -237,7 +237,7 @@ fn a_strict_port_is_open_only_to_what_its_service_publishes_or_lists() {
 
 #[test]
 fn encryption_alone_denies_nothing_and_audit_counts_a_default_deny() {
-    use Verdict::{Allow, Audit, Deny};
+    use IntentionVerdict::{Allow, Audit, Deny};
     let mut cluster = Cluster::new(&[of_service("db", MtlsStage::Permissive)]);
     [instance("db", 1, 2), instance("web", 1, 3), instance("batch", 1, 4)].into_iter().for_each(|one| cluster.run(one));
     assert_eq!(cluster.image().rules, BTreeMap::new());
@@ -254,7 +254,7 @@ fn a_connect_service_has_the_clusters_default_and_keeps_its_rules_until_that_is_
     let mut cluster = Cluster::new(&[of_service("db", MtlsStage::Strict)]);
     cluster.run(Instance { connect_port: Some(21_000), ..instance("db", 1, 2) });
     cluster.run(instance("web", 1, 3));
-    assert_eq!(cluster.verdicts([3]), [Verdict::Deny]);
+    assert_eq!(cluster.verdicts([3]), [IntentionVerdict::Deny]);
     let mut restarted = MeshTables::adopt(cluster.image());
     cluster.default_allows = None;
     assert_eq!(cluster.update(&mut restarted), []);

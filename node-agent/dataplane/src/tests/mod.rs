@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const NOW: Timestamp = Timestamp(1_000_000_000_000_000);
-const EDGE_TAG: &str = "urlprefix-:80 proto=tcp";
+const KERNEL_PORT_TAG: &str = "urlprefix-:80 proto=tcp";
 
 fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address in a test")
@@ -270,8 +270,8 @@ fn a_service_without_working_instances_keeps_an_empty_frontend() {
 fn a_service_keeps_its_ports_when_its_last_instance_is_gone() {
     let ports = vec![model::VipPort { port: 80, accepts_udp: true }];
     let nobody = fresh(&snapshot(vec![RoutedService { ports, ..service("web", 1, Vec::new()) }]));
-    for dialled in [key("10.43.0.1", 80), VipKey { proto: abi::PROTO_UDP, ..key("10.43.0.1", 80) }] {
-        let ring = nobody.image().vips[&dialled].ring;
+    for frontend_key in [key("10.43.0.1", 80), VipKey { proto: abi::PROTO_UDP, ..key("10.43.0.1", 80) }] {
+        let ring = nobody.image().vips[&frontend_key].ring;
         assert_eq!(nobody.image().rings[&ring].head.size(), 0, "clients are refused at once");
     }
 }
@@ -345,15 +345,15 @@ fn only_the_changed_service_gets_a_new_slab_and_the_old_one_is_retired() {
 }
 
 #[test]
-fn edge_tags_open_the_port_on_this_nodes_own_address() {
+fn route_tags_open_the_port_on_this_nodes_own_address() {
     let mut services = web();
-    Arc::make_mut(&mut services[0].instances[0]).tags.push(EDGE_TAG.to_owned());
-    Arc::make_mut(&mut services[0].instances[1]).tags.push(EDGE_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[1]).tags.push(KERNEL_PORT_TAG.to_owned());
     let compilation = fresh(&snapshot(services));
     assert_eq!(behind(compilation.image(), key("10.77.0.11", 80)), addresses(["10.64.1.2", "10.64.2.2"]));
-    assert_eq!(compilation.image().vips[&key("10.77.0.11", 80)].flags, abi::VIP_EDGE);
+    assert_eq!(compilation.image().vips[&key("10.77.0.11", 80)].flags, abi::VIP_NODE_ADDR);
     let sources: Vec<_> = compilation.services[0].frontends.iter().map(|frontend| frontend.source).collect();
-    assert_eq!(sources, [FrontendSource::Vip, FrontendSource::Edge]);
+    assert_eq!(sources, [FrontendSource::Vip, FrontendSource::KernelPort]);
 }
 
 #[test]
@@ -381,10 +381,10 @@ fn datagrams_have_frontends_and_backends_of_their_own() {
 }
 
 #[test]
-fn the_first_service_by_name_wins_an_edge_port() {
+fn the_first_service_by_name_wins_a_kernel_port() {
     let mut services = vec![service("api", 2, vec![instance("api", 1, 3)]), web().remove(0)];
     for service in &mut services {
-        Arc::make_mut(&mut service.instances[0]).tags.push(EDGE_TAG.to_owned());
+        Arc::make_mut(&mut service.instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     }
     let compilation = fresh(&snapshot(services));
     assert_eq!(behind(compilation.image(), key("10.77.0.11", 80)), addresses(["10.64.1.3"]));
@@ -394,10 +394,10 @@ fn the_first_service_by_name_wins_an_edge_port() {
 }
 
 #[test]
-fn no_namespace_takes_an_edge_port_from_default() {
+fn no_namespace_takes_a_kernel_port_from_default() {
     let mut services = vec![service("api@dev", 2, vec![instance("api@dev", 1, 3)]), web().remove(0)];
     for service in &mut services {
-        Arc::make_mut(&mut service.instances[0]).tags.push(EDGE_TAG.to_owned());
+        Arc::make_mut(&mut service.instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     }
     let compilation = fresh(&snapshot(services));
     let kind = RouteProblemKind::PortTaken { port: 80, holder: "web".to_owned() };
@@ -429,31 +429,31 @@ fn withheld_ports_are_closed_to_tags_but_existing_host_ports_stay() {
 #[test]
 fn a_listener_keeps_its_port_unless_it_is_the_service() {
     let mut services = web();
-    Arc::make_mut(&mut services[0].instances[0]).tags.push(EDGE_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     let mut snapshot = snapshot(services);
     let port = EdgePort { port: 80, proto: Proto::Tcp };
     snapshot.uplink.as_mut().expect("an uplink").held_ports = [(ip("10.77.0.11"), port)].into();
     let compilation = fresh(&snapshot);
     let kind = RouteProblemKind::PortHeld(port);
     assert_eq!(compilation.problems, [RouteProblem { service: "web".to_owned(), kind }]);
-    assert_eq!(edge_ports(compilation.image()), BTreeSet::new());
+    assert_eq!(kernel_ports(compilation.image()), BTreeSet::new());
     let mut by_udp = snapshot.clone();
     Arc::make_mut(&mut web_of(&mut by_udp).instances[1]).tags.push("urlprefix-:80 proto=udp".to_owned());
     assert_eq!(
-        edge_ports(fresh(&by_udp).image()),
+        kernel_ports(fresh(&by_udp).image()),
         [EdgePort { port: 80, proto: Proto::Udp }].into(),
         "nobody has that"
     );
     let own = Arc::make_mut(&mut web_of(&mut snapshot).instances[0]);
     (own.network, own.address, own.port) = (InstanceNetwork::Host, ip("10.77.0.11"), 80);
     let compilation = fresh(&snapshot);
-    assert_eq!((compilation.problems.len(), edge_ports(compilation.image())), (0, [port].into()));
+    assert_eq!((compilation.problems.len(), kernel_ports(compilation.image())), (0, [port].into()));
 }
 
 #[test]
 fn a_program_keeps_its_port_at_the_addresses_where_it_listens() {
     let mut services = web();
-    Arc::make_mut(&mut services[0].instances[0]).tags.push(EDGE_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     let mut snapshot = snapshot(services);
     let port = EdgePort { port: 80, proto: Proto::Tcp };
     let uplink = snapshot.uplink.as_mut().expect("an uplink");
@@ -468,9 +468,9 @@ fn a_program_keeps_its_port_at_the_addresses_where_it_listens() {
 }
 
 #[test]
-fn edge_ports_are_served_at_every_address_of_the_node_or_at_one() {
+fn kernel_ports_are_served_at_every_address_of_the_node_or_at_one() {
     let mut services = web();
-    Arc::make_mut(&mut services[0].instances[0]).tags.push(EDGE_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     Arc::make_mut(&mut services[0].instances[1]).tags.push("urlprefix-10.77.0.99:80 proto=tcp".to_owned());
     Arc::make_mut(&mut services[0].instances[2]).tags.push("urlprefix-10.77.0.12:80 proto=tcp".to_owned());
     let mut snapshot = snapshot(services);
@@ -498,7 +498,7 @@ fn a_frontend_on_a_secondary_address_is_none_on_the_primary() {
     uplink.secondary_addresses = ["10.77.0.99".parse().expect("an address")].into();
     let compilation = fresh(&snapshot);
     let port = |port| EdgePort { port, proto: Proto::Tcp };
-    assert_eq!(edge_ports(compilation.image()), [port(80), port(81)].into());
+    assert_eq!(kernel_ports(compilation.image()), [port(80), port(81)].into());
     let forwarded = |at| [80, 81].map(|number| is_frontend(compilation.image(), ip(at), port(number)));
     assert_eq!([forwarded("10.77.0.11"), forwarded("10.77.0.99")], [[false, true], [true, true]]);
 }
@@ -511,8 +511,8 @@ fn a_host_port_leads_to_its_allocation_by_both_protocols_unless_the_node_listens
     let compilation = fresh(&snapshot);
     let image = compilation.image();
     let udp = |port| VipKey { proto: abi::PROTO_UDP, ..key("10.77.0.11", port) };
-    for dialled in [key("10.77.0.11", 53), udp(53), udp(4646)] {
-        assert_eq!(behind(image, dialled), addresses(["10.64.1.2"]), "{dialled:?}");
+    for frontend_key in [key("10.77.0.11", 53), udp(53), udp(4646)] {
+        assert_eq!(behind(image, frontend_key), addresses(["10.64.1.2"]), "{frontend_key:?}");
     }
     assert!(!image.vips.contains_key(&key("10.77.0.11", 4646)), "operators reach the node by it");
     let kind = RouteProblemKind::PortReserved { port: 4646 };
@@ -523,12 +523,12 @@ fn a_host_port_leads_to_its_allocation_by_both_protocols_unless_the_node_listens
 #[test]
 fn only_vips_restrict_clients() {
     let mut services = web();
-    Arc::make_mut(&mut services[0].instances[0]).tags.push(EDGE_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     let mut snapshot = snapshot(services);
     snapshot.uplink.as_mut().expect("an uplink").vip_clients = vec!["10.9.0.0/16".parse().expect("a range")];
     let compilation = fresh(&snapshot);
     let image = compilation.image();
-    let requests = |dialled| image.vips[&dialled].flags & abi::VIP_CLUSTER_IP != 0;
+    let requests = |frontend_key| image.vips[&frontend_key].flags & abi::VIP_CLUSTER_IP != 0;
     assert!(requests(key("10.43.0.1", 80)) && !requests(key("10.77.0.11", 80)));
     let source = abi::Source { frontend: abi::SOURCE_OF_VIPS, addr: ip("10.9.0.0").into() };
     assert_eq!(image.sources, [(source, 112)].into());
@@ -537,11 +537,11 @@ fn only_vips_restrict_clients() {
 }
 
 #[test]
-fn host_network_backends_are_flagged_and_behind_edge_routes_as_others_are() {
+fn host_network_backends_are_flagged_and_behind_kernel_ports_as_others_are() {
     let mut services = web();
     let host = Arc::make_mut(&mut services[0].instances[1]);
     (host.network, host.address, host.port) = (InstanceNetwork::Host, ip("10.77.0.12"), 20_000);
-    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(EDGE_TAG.to_owned()));
+    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(KERNEL_PORT_TAG.to_owned()));
     let compilation = fresh(&snapshot(services));
     let flagged = compilation.image().backends.values().find(|b| b.addr == addr("10.77.0.12")).expect("placed");
     assert_eq!(flagged.flags, BACKEND_HOST);
@@ -551,16 +551,23 @@ fn host_network_backends_are_flagged_and_behind_edge_routes_as_others_are() {
 }
 
 #[test]
-fn an_edge_port_with_a_local_listener_is_flagged() {
+fn a_kernel_port_with_a_local_listener_is_flagged() {
     for (address, port, flag) in
         [("10.77.0.11", 80, abi::VIP_HOST_LISTENER), ("10.77.0.11", 81, 0), ("10.77.0.12", 80, 0)]
     {
         let mut services = web();
         let host = Arc::make_mut(&mut services[0].instances[0]);
         (host.network, host.address, host.port) = (InstanceNetwork::Host, ip(address), port);
-        services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(EDGE_TAG.to_owned()));
+        services[0]
+            .instances
+            .iter_mut()
+            .for_each(|instance| Arc::make_mut(instance).tags.push(KERNEL_PORT_TAG.to_owned()));
         let compilation = fresh(&snapshot(services));
-        assert_eq!(compilation.image().vips[&key("10.77.0.11", 80)].flags, abi::VIP_EDGE | flag, "{address}:{port}");
+        assert_eq!(
+            compilation.image().vips[&key("10.77.0.11", 80)].flags,
+            abi::VIP_NODE_ADDR | flag,
+            "{address}:{port}"
+        );
     }
 }
 
@@ -623,9 +630,9 @@ fn a_service_may_have_every_port_of_its_address() {
     let compilation = fresh(&snapshot(services));
     let (image, every) = (compilation.image(), key("10.43.0.1", 0));
     assert_eq!(behind(image, every), addresses(["10.64.1.2", "10.64.2.2", "10.64.3.2"]));
-    assert!(image.backends.values().all(|backend| backend.port.is_zero()), "as dialled");
+    assert!(image.backends.values().all(|backend| backend.port.is_zero()), "the original port");
     assert_eq!(image.vips[&every].flags, abi::VIP_WILDCARD_PORT | abi::VIP_POLICY | abi::VIP_CLUSTER_IP);
-    let policy = |dialled| image.policies[&image.vips[&dialled].ring];
+    let policy = |frontend_key| image.policies[&image.vips[&frontend_key].ring];
     assert!(policy(every).affinity > 0, "a client's connections stay together");
     assert_eq!(policy(VipKey { proto: abi::PROTO_UDP, ..every }), policy(every), "and its datagrams with them");
     assert_eq!(image.uplink.flags, abi::UPLINK_READY | abi::UPLINK_WILDCARD_PORTS);
@@ -756,14 +763,18 @@ fn a_host_port_is_served_at_the_address_of_its_network_alone() {
     let changes = Changes { endpoints: [ip("10.64.1.2")].into(), ..Changes::default() };
     update(&snapshot, &mut current, &changes).expect("the update is incremental");
     assert!(
-        current.image().vips.keys().all(|dialled| ![addr("203.0.113.7"), addr("127.0.0.1")].contains(&dialled.addr))
+        current
+            .image()
+            .vips
+            .keys()
+            .all(|frontend_key| ![addr("203.0.113.7"), addr("127.0.0.1")].contains(&frontend_key.addr))
     );
 }
 
 #[test]
 fn an_instance_at_a_host_network_is_behind_the_ports_of_other_nodes_alone() {
     let mut services = web();
-    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(EDGE_TAG.to_owned()));
+    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(KERNEL_PORT_TAG.to_owned()));
     let own = Arc::make_mut(&mut services[0].instances[0]);
     (own.network, own.address, own.port) = (InstanceNetwork::External, ip("203.0.113.7"), 80);
     let mut snapshot = snapshot(services);
@@ -784,9 +795,9 @@ fn an_instance_at_a_host_network_is_behind_the_ports_of_other_nodes_alone() {
 }
 
 #[test]
-fn an_edge_route_hides_a_host_port_and_says_so_unless_it_leads_to_the_same_allocation() {
+fn a_kernel_port_hides_a_host_port_and_says_so_unless_it_leads_to_the_same_allocation() {
     let mut services = web();
-    Arc::make_mut(&mut services[0].instances[0]).tags.push(EDGE_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     let mut snapshot = snapshot(services);
     snapshot.endpoints.insert(ip("10.64.1.2"), endpoint(1, 2, &[(80, 8080)]));
     assert_eq!(fresh(&snapshot).problems, []);
@@ -797,7 +808,7 @@ fn an_edge_route_hides_a_host_port_and_says_so_unless_it_leads_to_the_same_alloc
 #[test]
 fn without_an_uplink_only_vips_are_there() {
     let mut services = web();
-    Arc::make_mut(&mut services[0].instances[0]).tags.push(EDGE_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     let mut snapshot = snapshot(services);
     snapshot.uplink = None;
     snapshot.endpoints.insert(ip("10.64.1.2"), endpoint(1, 2, &[(23_000, 8080)]));
@@ -856,8 +867,8 @@ impl Maps {
         let image = &mut self.image;
         match write {
             Write::SetUplink(uplink) => image.uplink = *uplink,
-            Write::SetEdge(surrogate, address) => drop(image.edges.insert(*surrogate, *address)),
-            Write::RemoveEdge(surrogate) => drop(image.edges.remove(surrogate)),
+            Write::SetExternalAddr(surrogate, address) => drop(image.external_addrs.insert(*surrogate, *address)),
+            Write::RemoveExternalAddr(surrogate) => drop(image.external_addrs.remove(surrogate)),
             Write::SetExternalIpv6(surrogate, address) => drop(image.external_ipv6.insert(*surrogate, *address)),
             Write::RemoveExternalIpv6(surrogate) => drop(image.external_ipv6.remove(surrogate)),
             Write::SetEndpoint(addr, endpoint) => drop(image.endpoints.insert(*addr, *endpoint)),
@@ -923,11 +934,11 @@ fn arbitrary_services() -> impl Strategy<Value = Vec<RoutedService>> {
     prop::collection::vec(instances, 0..4).prop_map(|services| {
         let named = services.into_iter().zip(1..).map(|(instances, number)| {
             let name = format!("s{number}");
-            let instances = instances.into_iter().map(|(on, host, weight, draining, health, edge)| Instance {
+            let instances = instances.into_iter().map(|(on, host, weight, draining, health, is_tagged)| Instance {
                 weight,
                 draining,
                 health: [Health::Passing, Health::Warning, Health::Critical][usize::from(health)],
-                tags: if edge { vec![EDGE_TAG.to_owned()] } else { Vec::new() },
+                tags: if is_tagged { vec![KERNEL_PORT_TAG.to_owned()] } else { Vec::new() },
                 ..instance(&name, on, host)
             });
             service(&name, number, instances.collect())
@@ -1093,8 +1104,8 @@ fn naive(snapshot: &Snapshot) -> BTreeMap<VipKey, BTreeSet<Ipv4Addr>> {
             let behind = sound.iter().copied().filter(|one| one.vip_port == Some(port)).collect();
             targets(key(&vip.to_string(), port), behind);
         }
-        if service.instances.iter().any(|one| one.tags.contains(&EDGE_TAG.to_owned())) {
-            let behind = sound.iter().copied().filter(|one| one.tags.contains(&EDGE_TAG.to_owned())).collect();
+        if service.instances.iter().any(|one| one.tags.contains(&KERNEL_PORT_TAG.to_owned())) {
+            let behind = sound.iter().copied().filter(|one| one.tags.contains(&KERNEL_PORT_TAG.to_owned())).collect();
             targets(key("10.77.0.11", 80), behind);
         }
     }
@@ -1145,7 +1156,7 @@ proptest! {
             prop_assert_eq!(&behind(compilation.image(), *key), addresses, "{:?}", key);
         }
         let sound = |one: &Instance| {
-            let behind_nothing = one.vip_port.is_none() && !one.tags.contains(&EDGE_TAG.to_owned());
+            let behind_nothing = one.vip_port.is_none() && !one.tags.contains(&KERNEL_PORT_TAG.to_owned());
             let v4 = matches!(one.address, IpAddr::V4(address) if !address.is_unspecified());
             behind_nothing || (v4 && one.port != 0)
         };
@@ -1429,9 +1440,9 @@ fn a_change_of_one_instance_is_written_and_nothing_else_is_looked_at() {
 }
 
 #[test]
-fn frontends_are_dialled_by_either_family_unless_the_service_takes_one() {
+fn frontends_are_reached_by_either_family_unless_the_service_takes_one() {
     let mut services = web();
-    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(EDGE_TAG.to_owned()));
+    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(KERNEL_PORT_TAG.to_owned()));
     let mut snapshot = snapshot(services);
     let ipv6_prefix = model::MappedIpv6Prefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]);
     snapshot.routing.ipv6_prefix = Some(ipv6_prefix);
@@ -1439,19 +1450,19 @@ fn frontends_are_dialled_by_either_family_unless_the_service_takes_one() {
         uplink.address_ipv6 = Some("2001:db8::11".parse().expect("an address"));
         uplink.secondary_addresses_ipv6 = ["2001:db8::12".parse().expect("an address")].into();
     }
-    let dialled = |compilation: &Compilation| -> BTreeSet<IpAddr> {
+    let served = |compilation: &Compilation| -> BTreeSet<IpAddr> {
         compilation.services[0].frontends.iter().map(|frontend| frontend.address).collect()
     };
     let ipv4 = BTreeSet::from([ip("10.43.0.1"), ip("10.77.0.11")]);
     let ipv6 = BTreeSet::from([ip("fd01:203:405::a2b:1"), ip("2001:db8::11"), ip("2001:db8::12")]);
     let mut both = fresh(&snapshot);
-    assert_eq!(dialled(&both), &ipv4 | &ipv6);
+    assert_eq!(served(&both), &ipv4 | &ipv6);
     let uplink = both.image().uplink;
     assert_eq!(std::net::Ipv6Addr::from(uplink.external_ipv6).to_string(), "2001:db8::11");
     assert_eq!(uplink.ipv6_prefix.map_ipv4(addr("10.43.0.1")), ipv6_prefix.map(Ipv4Addr::new(10, 43, 0, 1)).into());
     let further = both.image().map_key(ip("2001:db8::12")).expect("it is known");
     let vip = both.image().vips[&VipKey { addr: further, ..key("0.0.0.0", 80) }];
-    assert_eq!(vip.flags, abi::VIP_EDGE | abi::VIP_ONLY_IPV6, "the surrogate is not listed as a frontend");
+    assert_eq!(vip.flags, abi::VIP_NODE_ADDR | abi::VIP_ONLY_IPV6, "the surrogate is not listed as a frontend");
     let mut moved = snapshot.clone();
     moved.uplink.as_mut().expect("an uplink").secondary_addresses_ipv6 = ["2001:db8::13".parse().expect("one")].into();
     assert_eq!(update(&moved, &mut both, &services_changed(["web"])), None, "all ports are affected");
@@ -1461,7 +1472,7 @@ fn frontends_are_dialled_by_either_family_unless_the_service_takes_one() {
             instance.steering.families = families;
         }
         let compilation = fresh(&snapshot);
-        assert_eq!(dialled(&compilation), addresses, "{families:?}");
+        assert_eq!(served(&compilation), addresses, "{families:?}");
         assert!(compilation.image().vips.values().all(|vip| vip.flags & flag != 0));
     }
 }
@@ -1469,7 +1480,7 @@ fn frontends_are_dialled_by_either_family_unless_the_service_takes_one() {
 #[test]
 fn a_program_at_one_ipv6_address_keeps_its_port_there_alone() {
     let mut services = web();
-    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(EDGE_TAG.to_owned()));
+    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(KERNEL_PORT_TAG.to_owned()));
     let mut snapshot = snapshot(services);
     snapshot.endpoints.insert(ip("10.64.1.2"), endpoint(1, 2, &[(23_000, 8080)]));
     let further = ["2001:db8::12", "2001:db8::13"].map(|one| one.parse().expect("an address"));
@@ -1494,7 +1505,7 @@ fn a_program_at_one_ipv6_address_keeps_its_port_there_alone() {
 #[test]
 fn a_program_at_the_first_ipv6_address_keeps_its_port_there_and_ipv4_is_served() {
     let mut services = web();
-    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(EDGE_TAG.to_owned()));
+    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(KERNEL_PORT_TAG.to_owned()));
     let mut snapshot = snapshot(services);
     snapshot.routing.ipv6_prefix = Some(model::MappedIpv6Prefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
     snapshot.endpoints.insert(ip("10.64.1.2"), endpoint(1, 2, &[(23_000, 8080)]));
@@ -1506,8 +1517,8 @@ fn a_program_at_the_first_ipv6_address_keeps_its_port_there_and_ipv4_is_served()
     uplink.held_ipv6 = [80, 23_000].map(|port| (first, EdgePort { port, proto: Proto::Tcp })).into();
     let current = fresh(&snapshot);
     let families = |compilation: &Compilation, port| {
-        let dialled = key("10.77.0.11", port);
-        [false, true].map(|is_ipv6| compilation.image().frontend_for(&dialled, is_ipv6).is_some())
+        let frontend_key = key("10.77.0.11", port);
+        [false, true].map(|is_ipv6| compilation.image().frontend_for(&frontend_key, is_ipv6).is_some())
     };
     for port in [80, 23_000] {
         assert_eq!((families(&free, port), families(&current, port)), ([true; 2], [true, false]), "{port}");
@@ -1531,8 +1542,9 @@ fn a_tag_may_name_an_additional_ipv6_address_of_a_node_and_not_the_first_alone()
         fresh(&snapshot)
     };
     let served = |compilation: &Compilation| {
-        let edges = compilation.services[0].frontends.iter().filter(|frontend| frontend.source == FrontendSource::Edge);
-        edges.map(|frontend| frontend.address.to_string()).collect::<Vec<_>>()
+        let kernel_ports =
+            compilation.services[0].frontends.iter().filter(|frontend| frontend.source == FrontendSource::KernelPort);
+        kernel_ports.map(|frontend| frontend.address.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(served(&compiled(&["[2001:db8::12]"])), ["2001:db8::12"]);
     assert_eq!(served(&compiled(&["[2001:db8::13]"])), [""; 0], "another node's");
@@ -1550,7 +1562,7 @@ fn a_tag_may_name_an_additional_ipv6_address_of_a_node_and_not_the_first_alone()
 #[test]
 fn clients_of_each_family_are_balanced_over_the_instances_that_accept_it() {
     let mut services = web();
-    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(EDGE_TAG.to_owned()));
+    services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(KERNEL_PORT_TAG.to_owned()));
     let external = Arc::make_mut(&mut services[0].instances[2]);
     (external.network, external.address) = (InstanceNetwork::External, ip("192.0.2.9"));
     external.steering.families = model::Families::Ipv4;
@@ -1558,10 +1570,10 @@ fn clients_of_each_family_are_balanced_over_the_instances_that_accept_it() {
     snapshot.routing.ipv6_prefix = Some(model::MappedIpv6Prefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
     let compilation = fresh(&snapshot);
     let image = compilation.image();
-    for dialled in [key("10.43.0.1", 80), key("10.77.0.11", 80)] {
-        assert_eq!(image.vips[&dialled].flags & abi::VIP_ONLY_IPV4, abi::VIP_ONLY_IPV4);
-        assert_eq!(behind(image, dialled), addresses(["10.64.1.2", "10.64.2.2", "192.0.2.9"]));
-        assert_eq!(behind(image, dialled.for_ipv6()), addresses(["10.64.1.2", "10.64.2.2"]));
+    for frontend_key in [key("10.43.0.1", 80), key("10.77.0.11", 80)] {
+        assert_eq!(image.vips[&frontend_key].flags & abi::VIP_ONLY_IPV4, abi::VIP_ONLY_IPV4);
+        assert_eq!(behind(image, frontend_key), addresses(["10.64.1.2", "10.64.2.2", "192.0.2.9"]));
+        assert_eq!(behind(image, frontend_key.for_ipv6()), addresses(["10.64.1.2", "10.64.2.2"]));
     }
     let ring_of = |address: &str| {
         let mut frontends = compilation.services[0].frontends.iter();
@@ -1602,9 +1614,9 @@ fn an_external_ipv6_instance_gets_a_surrogate_where_reachable() {
     let address = Ip6::from("2001:db8::9".parse::<Ipv6Addr>().expect("an address"));
     let surrogate = BTreeSet::from([address.surrogate().into()]);
     assert_eq!(current.image().external_ipv6, [(address.surrogate(), address)].into());
-    let dialled = key("10.43.0.1", 80);
-    assert_eq!(behind(current.image(), dialled), addresses(["192.0.2.9"]));
-    assert_eq!(behind(current.image(), dialled.for_ipv6()), surrogate);
+    let frontend_key = key("10.43.0.1", 80);
+    assert_eq!(behind(current.image(), frontend_key), addresses(["192.0.2.9"]));
+    assert_eq!(behind(current.image(), frontend_key.for_ipv6()), surrogate);
     assert_eq!(current.problems, []);
 
     // Another service has the same machine, and keeps it.
@@ -1618,7 +1630,7 @@ fn an_external_ipv6_instance_gets_a_surrogate_where_reachable() {
     // On the node itself, it is one of the node's own.
     snapshot.routing.services.insert("db".to_owned(), Arc::new(service("db", 1, vec![external("2001:db8::11")])));
     let own = fresh(&snapshot);
-    assert_eq!(behind(own.image(), dialled), addresses(["10.77.0.11"]));
+    assert_eq!(behind(own.image(), frontend_key), addresses(["10.77.0.11"]));
     assert_eq!(own.image().backends[&1].flags, BACKEND_LOCAL | abi::BACKEND_HOST);
 }
 
@@ -1629,18 +1641,18 @@ fn policies_are_written_before_their_frontends() {
     let steering =
         model::Steering { direct: true, affinity: Duration::from_secs(600), allow, ..model::Steering::default() };
     Arc::make_mut(&mut services[0].instances[0]).steering = steering;
-    Arc::make_mut(&mut services[0].instances[0]).tags.push(EDGE_TAG.to_owned());
+    Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     let compilation = fresh(&snapshot(services));
     let image = compilation.image();
     let mut remembered_by = BTreeSet::new();
-    for dialled in [key("10.43.0.1", 80), key("10.77.0.11", 80)] {
-        let value = image.vips[&dialled];
+    for frontend_key in [key("10.43.0.1", 80), key("10.77.0.11", 80)] {
+        let value = image.vips[&frontend_key];
         assert_eq!(value.flags & abi::VIP_POLICY, abi::VIP_POLICY);
         let flags = abi::POLICY_DSR | abi::POLICY_SOURCES;
         let policy = image.policies[&value.ring];
         assert_eq!((policy.affinity, policy.flags), (600, flags));
         assert!(image.backends.values().all(|backend| backend.service == policy.service));
-        remembered_by.insert(policy.dialled);
+        remembered_by.insert(policy.original_dst);
         let of = |(source, len): &(abi::Source, u8)| {
             (source.frontend == u64::from(value.ring)).then(|| (Ipv6Addr::from(source.addr).to_string(), *len))
         };

@@ -89,10 +89,10 @@ impl World {
         view
     }
 
-    /// Whether connections to the address are steered, and refused without the mesh process.
-    fn steering(&self, address: IpAddr) -> Option<(bool, bool)> {
+    /// Whether connections to the address are redirected, and refused without the mesh proxy.
+    fn redirection(&self, address: IpAddr) -> Option<(bool, bool)> {
         let IpAddr::V4(address) = address else { return None };
-        self.tables.image().port(address, 80).map(|port| (port.is_steered, port.is_strict))
+        self.tables.image().port(address, 80).map(|port| (port.is_redirected, port.is_strict))
     }
 }
 
@@ -112,12 +112,12 @@ fn a_service_fails_over_to_the_far_network_then_to_another_region_and_returns() 
     world.set_policy("mesh.failover", "eu");
     for _ in 0..2 {
         let view = world.run(vec![near.clone(), far.clone()]);
-        assert_eq!((serving(&view.balanced), world.steering(vip)), ([(near.address, 1)].into(), None));
+        assert_eq!((serving(&view.balanced), world.redirection(vip)), ([(near.address, 1)].into(), None));
         assert_eq!((view.direct.nodes.len(), view.direct.services["web"].instances.len()), (2, 1));
-        assert_eq!([far.address, ip(IMPORT_VIP)].map(|address| world.steering(address)), [Some((true, true)); 2]);
+        assert_eq!([far.address, ip(IMPORT_VIP)].map(|address| world.redirection(address)), [Some((true, true)); 2]);
 
         let view = world.run(vec![critical(&near), far.clone()]);
-        assert_eq!((serving(&view.balanced), world.steering(vip)), ([(far.address, 1)].into(), Some((true, true))));
+        assert_eq!((serving(&view.balanced), world.redirection(vip)), ([(far.address, 1)].into(), Some((true, true))));
         assert_eq!(view.sites.services["web"].networks, [("far".to_owned(), WHOLE)].into());
 
         let view = world.run(vec![critical(&near), critical(&far)]);
@@ -125,9 +125,12 @@ fn a_service_fails_over_to_the_far_network_then_to_another_region_and_returns() 
         assert!(view.sites.services["web"].is_failed_over && serving(&view.direct).is_empty());
     }
     let view = world.run(Vec::new());
-    let [stand_in] = &view.balanced.services["web"].instances[..] else { panic!("{view:?}") };
-    assert_eq!((stand_in.port, &*stand_in.tags[0], stand_in.tags.len()), (9000, "urlprefix-/declared", 1));
-    assert_eq!(stand_in.steering.allow.len(), 1, "the route stays closed to other clients");
+    let [remote_endpoint] = &view.balanced.services["web"].instances[..] else { panic!("{view:?}") };
+    assert_eq!(
+        (remote_endpoint.port, &*remote_endpoint.tags[0], remote_endpoint.tags.len()),
+        (9000, "urlprefix-/declared", 1)
+    );
+    assert_eq!(remote_endpoint.steering.allow.len(), 1, "the route stays closed to other clients");
 }
 
 #[test]
@@ -138,7 +141,7 @@ fn weights_apply_only_while_gateways_connect() {
     let view = world.run(vec![one.clone(), two.clone()]);
     let expected = [(one.address, 18_000), (two.address, 36_000), (ip(IMPORT_VIP), 6_000)];
     assert_eq!(serving(&view.balanced), expected.into());
-    assert_eq!(world.steering(view.direct.services["web"].vip), Some((true, false)), "local ones need no process");
+    assert_eq!(world.redirection(view.direct.services["web"].vip), Some((true, false)), "local ones need no process");
     assert!(!view.sites.services["web"].is_failed_over);
 
     world.routing.nodes = [placed(1, "", None), placed(2, "", None), placed(3, "far", None)].map(Arc::new).into();

@@ -1,16 +1,21 @@
-//! The service mesh at sockets. Nothing here runs unless [`UPLINK_MESH`] is set, except the lookup of a peer's address.
+//! The service mesh at sockets. Nothing here runs unless [`UPLINK_MESH`] is set, except the lookup
+//! of a peer's address.
 //!
 //! ```text
-//! program ─connect─> listener of the mesh process ══tunnel══> mesh process ─connect─> instance
-//!    connect, steer: choose the destination          strict: refuses what no socket of this node has dialled
-//!    handshakes: tells the listener the target       handshakes: tells the instance the caller's address
+//! program ─connect─> the mesh proxy's listener ══tunnel══> mesh proxy ─connect─> instance
 //! ```
+//!
+//! | module | on the caller's node | on the instance's node |
+//! |---|---|---|
+//! | [`connect`], [`redirect`] | choose the destination | |
+//! | [`handshakes`] | tells the listener the original destination | tells the instance the caller's address |
+//! | [`strict`], [`uplink`] | | refuse connections that no socket of the node has opened |
 //!
 //! This file has the lookups that they share.
 
 pub mod connect;
 pub mod handshakes;
-pub mod steer;
+pub mod redirect;
 pub mod strict;
 mod uplink;
 
@@ -35,10 +40,11 @@ pub fn is_enabled() -> bool {
     UPLINK.get(0).is_some_and(|uplink| uplink.flags & UPLINK_MESH != 0)
 }
 
-/// The address of a network namespace whose packets are balanced instead of its sockets (`mesh.sockets = off`).
+/// The address of a network namespace whose packets are balanced instead of its sockets
+/// (`mesh.sockets = off`).
 #[inline(always)]
 pub fn packet_netns_address(cookie: u64) -> Option<Be32> {
-    // SAFETY: copied at once; one word.
+    // SAFETY: the value is one word, and is copied at once.
     unsafe { MESH_NETNS.get(cookie) }.copied()
 }
 
@@ -48,7 +54,8 @@ fn is_own_netns(cookie: u64) -> bool {
     SOCKET_LB_NETNS.get_ptr(cookie).is_some() || packet_netns_address(cookie).is_some()
 }
 
-/// An address and port with its entry in [`MESH_PORTS`].
+/// An address and port, with the flags of its entry in [`MESH_PORTS`]. The flags are zero if the
+/// port is not in the mesh.
 #[derive(Clone, Copy)]
 struct Port {
     addr: Be32,
@@ -57,6 +64,7 @@ struct Port {
 }
 
 impl Port {
+    /// The port at exactly this address.
     #[inline(always)]
     fn at(addr: Be32, port: Be16) -> Self {
         Self { addr, port, flags: entry(addr, port).map_or(0, |entry| entry.flags) }
@@ -71,32 +79,38 @@ impl Port {
         }
     }
 
-    /// The port that a connection to an address of this node reaches. An instance in the node's own network may listen
-    /// at all of the node's addresses.
+    /// The port that a connection to an address of this node reaches. An instance in the node's own
+    /// network may listen at all of the node's addresses.
     #[inline(always)]
     fn local(addr: Be32, port: Be16, uplink: &Uplink) -> Self {
         let exact = Self::at(addr, port);
         if exact.has(PORT_LOCAL) || is_endpoint(addr) { exact } else { Self::at(uplink.addr, port) }
     }
 
+    /// Whether the port has any of these flags.
     #[inline(always)]
     fn has(self, flags: u16) -> bool {
         self.flags & flags != 0
     }
 
-    /// Zero if the entry is for all ports.
+    /// The port number under which this port's rules are stored. It is zero if the entry is for all
+    /// ports.
     #[inline(always)]
     fn rule_port(self) -> Be16 {
         if self.has(PORT_WILDCARD) { Be16::default() } else { self.port }
     }
 
+    /// The value of the port's rule of this kind for a subject; see [`abi::mesh::RULE_CALLER`] and
+    /// the constants after it.
     #[inline(always)]
     fn rule(self, kind: u16, subject: [u32; 4]) -> Option<u32> {
-        let (bits, [a, b, c, d]) = (8 * size_of::<MeshRuleKey>() as u32, subject);
+        // The trie's key is a prefix length followed by a `MeshRuleKey`.
+        let bits = 8 * size_of::<MeshRuleKey>() as u32;
+        let [a, b, c, d] = subject;
         let words = [bits, self.addr.raw(), self.rule_port().raw() as u32 | (kind as u32) << 16, a, b, c, d];
         let mut key = MaybeUninit::<Key<MeshRuleKey>>::uninit();
-        // SAFETY: these are the key's seven words. They are written one by one: the compiler would merge two into a
-        // store that is misaligned on the stack, which the verifier rejects.
+        // SAFETY: these are the key's seven words. They are written one by one: the compiler would
+        // merge two into a store that is misaligned on the stack, which the verifier rejects.
         let key = unsafe {
             let start: *mut u32 = key.as_mut_ptr().cast();
             let mut i = 0;
@@ -110,13 +124,14 @@ impl Port {
     }
 }
 
+/// The most specific entry for an address and port.
 #[inline(always)]
 fn entry(addr: Be32, port: Be16) -> Option<&'static MeshPort> {
     MESH_PORTS.get(&Key::new(PORT_BITS, MeshPortKey { addr, port, pad: 0 }))
 }
 
-/// Whether an allocation of this node has the address. Zero, which stands for IPv6 addresses outside the overlay, would
-/// match an empty slot of the endpoints' cache.
+/// Whether an allocation of this node has the address. Zero, which stands for IPv6 addresses
+/// outside the overlay, would match an empty slot of the endpoints' cache.
 #[inline(always)]
 fn is_endpoint(addr: Be32) -> bool {
     !addr.is_zero() && lookup::endpoint(addr).is_some()
@@ -127,13 +142,13 @@ fn is_loopback(addr: Be32) -> bool {
     addr.to_bytes()[0] == 127
 }
 
-/// The socket's storage, if it has one.
+/// The socket's part in the mesh, if it has one.
 #[inline(always)]
 pub fn state(socket: *mut bpf_sock) -> Option<&'static mut MeshSocket> {
     storage(socket, 0)
 }
 
-/// The socket's storage. A new one is all zeroes.
+/// As [`state`], but creates the storage if it is missing. A new one is all zeroes.
 #[inline(always)]
 fn create_state(socket: *mut bpf_sock) -> Option<&'static mut MeshSocket> {
     storage(socket, BPF_SK_STORAGE_GET_F_CREATE as u64)
@@ -145,7 +160,7 @@ fn storage(socket: *mut bpf_sock, flags: u64) -> Option<&'static mut MeshSocket>
         return None;
     }
     let map = (&raw const MESH_SOCKETS).cast_mut().cast();
-    // SAFETY: the socket lives as long as the call, and the storage is its own. It is only written while the socket
-    // is locked.
+    // SAFETY: the socket lives as long as the call, and the storage is its own. It is only written
+    // while the socket is locked.
     unsafe { bpf_sk_storage_get(map, socket.cast(), null_mut(), flags).cast::<MeshSocket>().as_mut() }
 }

@@ -1,19 +1,22 @@
 //! Refuses plain connections to strict ports, when the kernel looks for their listener.
 //!
-//! A packet's source address says nothing about where it came from. So a connection counts as local only while a
-//! socket of this node is opening it ([`handshakes`]); the mesh process's connections are such.
+//! A packet's source address does not prove where it came from. So a connection counts as local
+//! only while a socket of this node is opening it ([`handshakes`]). The mesh proxy's connections to
+//! instances are local in that sense.
 
 use super::{Port, handshakes, is_endpoint};
 use crate::{
     shared::{
-        edges::{self, Edge, add},
-        events, flow_table,
+        flow_table,
         ip::to_words,
         lookup,
         maps::UPLINK,
-        metrics,
+        telemetry::{
+            edges::{self, Edge, add},
+            events, metrics,
+        },
     },
-    sock::traffic::Ends,
+    sock::tuple::SocketTuple,
 };
 use abi::{
     Be32, Ip6, PROTO_TCP, Reason, TrafficKey, Uplink, VIP_CLUSTER_IP, VipKey,
@@ -21,6 +24,7 @@ use abi::{
 };
 use packet::Transport;
 
+/// What the mesh says about a new connection to a local port.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Admission {
@@ -28,12 +32,15 @@ pub enum Admission {
     Open,
     /// The caller is on this node, and intentions are only audited.
     Audited,
+    /// The port is strict, and the connection is plain.
     Refused,
 }
 
-/// `server` has the ends of a new TCP connection as its receiver sees them.
+/// Decides on a new TCP connection, and counts it if it is refused. `server` is its tuple as the
+/// receiver sees it.
 #[inline(never)]
-pub fn check(server: &Ends) -> Admission {
+pub fn check(server: &SocketTuple) -> Admission {
+    // Only ports in the mesh are checked, and never on loopback.
     let Some(uplink) = UPLINK.get(0).filter(|_| !handshakes::is_on_loopback(server.local)) else {
         return Admission::Open;
     };
@@ -41,9 +48,14 @@ pub fn check(server: &Ends) -> Admission {
     if !port.has(PORT_LOCAL) || !port.has(PORT_STRICT | PORT_AUDITED) {
         return Admission::Open;
     }
+
+    // Connections from this node's own sockets were checked when they connected.
     if handshakes::is_pending(&server.reversed()) {
         return if port.has(PORT_AUDITED) { Admission::Audited } else { Admission::Open };
     }
+
+    // The connection comes from elsewhere. A strict port accepts it only if the job has opened the
+    // port to it.
     let client = ipv4_of(server.remote, uplink);
     if !port.has(PORT_STRICT)
         || is_admitted_outsider(server, client, port, uplink)
@@ -51,40 +63,45 @@ pub fn check(server: &Ends) -> Admission {
     {
         return Admission::Open;
     }
-    count(server, client, port, uplink);
+    count_refusal(server, client, port, uplink);
     Admission::Refused
 }
 
-/// Zero for an IPv6 address outside the overlay.
+/// The IPv4 address inside a mapped address, or zero for an IPv6 address outside the overlay.
 #[inline(always)]
 fn ipv4_of(address: Ip6, uplink: &Uplink) -> Be32 {
     let is_mapped = address.has_same_prefix(Ip6::MAPPED) || address.has_same_prefix(uplink.ipv6_prefix);
     if is_mapped { address.embedded_ipv4() } else { Be32::default() }
 }
 
+/// Whether the client is outside the cluster, and the port is public or `mesh.allow` lists the
+/// client.
 #[inline(always)]
-fn is_admitted_outsider(server: &Ends, client: Be32, port: Port, uplink: &Uplink) -> bool {
+fn is_admitted_outsider(server: &SocketTuple, client: Be32, port: Port, uplink: &Uplink) -> bool {
     let is_inside =
         !client.is_zero() && (client == uplink.addr || edges::is_in_overlay(client) || lookup::node(client).is_some());
     !is_inside && (port.has(PORT_PUBLIC) || port.rule(RULE_SOURCE, to_words(server.remote)).is_some())
 }
 
-/// Whether the client has dialled an edge port at which a tag publishes this one.
+/// Whether the client connected to a kernel port at which a tag publishes this port.
 #[inline(always)]
-fn is_published(server: &Ends, port: Port, uplink: &Uplink) -> bool {
+fn is_published(server: &SocketTuple, port: Port, uplink: &Uplink) -> bool {
     let Ok(Some(flow)) = flow_table::lookup(&server.flow_key(PROTO_TCP, uplink)) else { return false };
-    let dialled = VipKey { addr: flow.dialled(), port: flow.dialled_port(), proto: PROTO_TCP, pad: 0 };
-    port.rule(RULE_PUBLISHED, [dialled.port.get() as u32, 0, 0, 0]).is_some()
-        && lookup::exact_frontend(&dialled).is_none_or(|vip| vip.flags & VIP_CLUSTER_IP == 0)
+    let original_dst = VipKey { addr: flow.original_dst(), port: flow.original_dst_port(), proto: PROTO_TCP, pad: 0 };
+    port.rule(RULE_PUBLISHED, [original_dst.port.get() as u32, 0, 0, 0]).is_some()
+        && lookup::exact_frontend(&original_dst).is_none_or(|vip| vip.flags & VIP_CLUSTER_IP == 0)
 }
 
+/// Counts a refused connection. One that claims an address of this node without a handshake has a
+/// forged source.
 #[inline(always)]
-fn count(server: &Ends, client: Be32, port: Port, uplink: &Uplink) {
+fn count_refusal(server: &SocketTuple, client: Be32, port: Port, uplink: &Uplink) {
     let l4 = Transport { src_port: server.remote_port, dst_port: server.local_port, proto: PROTO_TCP, flags: 0 };
     events::set_packet_v6(server.remote, server.local, &l4);
     let is_forged = client == uplink.addr || client == uplink.overlay_addr || is_endpoint(client);
     metrics::reason(if is_forged { Reason::SourceSpoofed } else { Reason::PlainRefused });
-    // Clients choose the port if the entry is for all of them, and must not be able to fill the table of edges.
+    // Clients choose the port if the entry is for all of them, and must not be able to fill the
+    // table of edges.
     let target =
         TrafficKey { backend: port.addr, backend_port: port.rule_port(), proto: PROTO_TCP, ..TrafficKey::default() };
     if edges::is_enabled()

@@ -1,4 +1,6 @@
-//! IPv6 packets from allocations, and from the node's own processes into the overlay. As `veth`, with mapped addresses.
+//! IPv6 packets from allocations, and from the node's own processes. The programs are the
+//! counterparts of `tc_veth` and `tc_uplink`, and find everything by the IPv4 addresses inside
+//! mapped addresses.
 
 mod icmp_frag;
 
@@ -30,9 +32,13 @@ use packet::{
     },
 };
 
+/// How much of a frame has to be in linear memory.
 const HEADERS: usize = ETHERNET + IPV6 + TCP;
+/// Offset of the hop limit in a frame.
 const HOP_LIMIT: usize = L3 + 7;
 
+/// Handles an IPv6 packet at an allocation's veth: a reply, a packet for a service, or ordinary
+/// traffic.
 #[classifier]
 pub fn tc_v6(ctx: TcContext) -> i32 {
     tc::verdict(try_tc_v6(&ctx))
@@ -44,6 +50,8 @@ fn try_tc_v6(ctx: &TcContext) -> Result<i32, Reason> {
     let skb = Skb { ctx };
     tc::pull(ctx, HEADERS);
     let Ok(header) = Ipv6::parse(&skb, L3) else { return Ok(TC_ACT_UNSPEC) };
+
+    // Check the source. An external address of the node counts as the node's own.
     if !header.src.has_same_prefix(uplink.ipv6_prefix) {
         if external_addrs::ipv4_key(uplink, header.src).is_some() {
             tc::check_source(ctx, uplink.addr, uplink)?;
@@ -53,9 +61,11 @@ fn try_tc_v6(ctx: &TcContext) -> Result<i32, Reason> {
     tc::check_source(ctx, header.src.embedded_ipv4(), uplink)?;
     match header.parse_transport(&skb, L3) {
         Ok((ip, l4)) => {
-            let of_node = sender(&ip, uplink) == uplink.addr;
-            if let Some(flow) = flow_table::lookup_reply(of_node, key_of_reply(&ip, &l4, uplink), &l4)? {
-                // A SYN with extension headers keeps its MSS.
+            let is_from_host = sender(&ip, uplink) == uplink.addr;
+            // A backend's reply goes back along the path of its flow.
+            if let Some(flow) = flow_table::lookup_reply(is_from_host, key_of_reply(&ip, &l4, uplink), &l4)? {
+                // The client's segments must fit the tunnel from the entry node. A SYN with
+                // extension headers keeps its MSS.
                 if l4.flags & TCP_SYN != 0
                     && header.proto == PROTO_TCP
                     && let Some(max) = mtu::lower_mss(flow.entry(), IPV6, uplink)
@@ -67,13 +77,13 @@ fn try_tc_v6(ctx: &TcContext) -> Result<i32, Reason> {
             if is_for_service(&ip, &l4, uplink) {
                 return tc::tail_call(ctx, programs::TC_V6_SERVICE);
             }
-            // The receiver would answer from the node's other address.
+            // A socket at the wildcard address would answer from the node's other address.
             if ip.dst == uplink.ipv6_prefix.map_ipv4(uplink.overlay_addr)
                 && !l4.is_tcp()
                 && host_sockets::is_wildcard_bound_v6(ctx, &ip, &l4)
             {
                 let digest = Digest::of(ip.src, uplink.seed).word();
-                let base = TailCallState { digest, dialled: uplink.overlay_addr, ..TailCallState::default() };
+                let base = TailCallState { digest, original_dst: uplink.overlay_addr, ..TailCallState::default() };
                 return service::to_wildcard_socket(ctx, base, &l4, uplink);
             }
         }
@@ -98,10 +108,12 @@ pub fn on_other(ctx: &TcContext, ip: &Ipv6, uplink: &Uplink) -> Result<i32, Reas
     if ip.dst.has_same_prefix(uplink.ipv6_prefix) { on_overlay(ctx, ip, uplink) } else { Ok(TC_ACT_UNSPEC) }
 }
 
-/// Handles IPv6 packets that leave the node's own network namespace through the uplink or into an allocation. Replies
-/// from the node's mapped IPv6 address only come here on their way to its own allocations, all others are handled in
-/// [`tc_v6`]. A UDP socket that listens at all addresses replies to external clients from one of the node's own
-/// external addresses.
+/// Handles IPv6 packets that leave the node's own network namespace, through the uplink or into an
+/// allocation.
+///
+/// Replies from the node's mapped address come here only on their way to its own allocations;
+/// [`tc_v6`] handles all others. A UDP socket that listens at all addresses replies to external
+/// clients from one of the node's external addresses.
 #[classifier]
 pub fn tc_v6_uplink(ctx: TcContext) -> i32 {
     tc::verdict(try_tc_v6_uplink(&ctx))
@@ -113,13 +125,15 @@ fn try_tc_v6_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     let skb = Skb { ctx };
     tc::pull(ctx, HEADERS);
     let Ok(header) = Ipv6::parse(&skb, L3) else { return Ok(TC_ACT_UNSPEC) };
+
+    // Only the node's own packets can be replies of a backend in its network namespace.
     let from_mapped = header.src.has_same_prefix(uplink.ipv6_prefix);
-    let of_node = if from_mapped {
+    let is_from_host = if from_mapped {
         header.src.embedded_ipv4() == uplink.addr
     } else {
         external_addrs::ipv4_key(uplink, header.src).is_some()
     };
-    if !of_node {
+    if !is_from_host {
         return Ok(TC_ACT_UNSPEC);
     }
     let (ip, l4) = match header.parse_transport(&skb, L3) {
@@ -130,22 +144,27 @@ fn try_tc_v6_uplink(ctx: &TcContext) -> Result<i32, Reason> {
         }
         Err(_) => return Ok(TC_ACT_UNSPEC),
     };
+    // TCP answers from the address that it was reached at, and a backend is reached at its mapped
+    // address.
     if l4.is_tcp() && !from_mapped {
         return Ok(TC_ACT_UNSPEC);
     }
     let Some(flow) = flow_table::lookup_host_reply(key_of_reply(&ip, &l4, uplink), &l4)? else {
         return Ok(TC_ACT_UNSPEC);
     };
+
+    // Translate the reply. The stack has routed it to the client, so it needs a tunnel only if it
+    // must return through another node.
     let (src, entry) = reply_route(&flow, uplink);
     if pmtu::is_exceeded_by_reply(ctx, ip.total_len, entry, uplink) {
         return pmtu::send_too_big(ctx, mtu::to_entry(entry, uplink));
     }
     reverse_nat(ctx, &ip, &l4, &flow, src, uplink).map_err(|_| Reason::AdjustRoomFailed)?;
-    let back = return_path(&ip, &l4, &flow, entry, uplink);
-    if back.entry.is_zero() || back.entry == uplink.addr {
+    let path = return_path(&ip, &l4, &flow, entry, uplink);
+    if path.entry.is_zero() || path.entry == uplink.addr {
         return Ok(TC_ACT_UNSPEC);
     }
-    tc::encapsulate_reply(ctx, payload_v6(&ip), &back, uplink).map(|()| tc::wireguard::encrypt_or_pass())
+    tc::encapsulate_reply(ctx, payload_v6(&ip), &path, uplink).map(|()| tc::wireguard::encrypt_or_pass())
 }
 
 /// Whether this is an ICMPv6 error (RFC 4443, section 2.1). It may be about a packet for a backend.
@@ -154,26 +173,29 @@ fn is_error(skb: &Skb<'_>, ip: &Ipv6) -> bool {
     ip.proto == Ipv6::PROTO_ICMP && skb.get::<1>(L3 + IPV6).is_some_and(|[kind]| kind < 128)
 }
 
+/// The way back for a reply that returns through the node `entry`.
 #[inline(always)]
 fn return_path(ip: &Ipv6, l4: &Transport, flow: &FlowEntry, entry: Be32, uplink: &Uplink) -> ReturnPath {
     let from = Target { addr: sender(ip, uplink), port: l4.src_port, proto: l4.proto };
     ReturnPath { entry, hash: hash_of(ip, flow), from }
 }
 
-/// The backend that sent this reply, as `tc::sender` has it. Only the node's own datagrams come from an external
-/// address.
+/// The backend that sent this reply, in the form that `tc::sender` returns for IPv4. Only the
+/// node's own datagrams come from an external address.
 #[inline(always)]
 pub fn sender(ip: &Ipv6, uplink: &Uplink) -> Be32 {
     let mapped = ip.src.embedded_ipv4();
     if ip.src.has_same_prefix(uplink.ipv6_prefix) && mapped != uplink.overlay_addr { mapped } else { uplink.addr }
 }
 
+/// The key of the flow that a backend's packet belongs to.
 #[inline(always)]
 pub fn key_of_reply(ip: &Ipv6, l4: &Transport, uplink: &Uplink) -> abi::FlowKey {
     Digest::of(ip.dst, uplink.seed).flow(l4.dst_port, sender(ip, uplink), l4.src_port, l4.proto)
 }
 
-/// Rewrites a reply to come from the dialled address, and sends it back through its entry node.
+/// Rewrites a reply to come from the original destination, and sends it back through its entry
+/// node.
 #[inline(always)]
 pub fn on_reply(ctx: &TcContext, ip: &Ipv6, l4: &Transport, flow: &FlowEntry, uplink: &Uplink) -> Result<i32, Reason> {
     check_hop_limit(ip)?;
@@ -188,45 +210,53 @@ pub fn on_reply(ctx: &TcContext, ip: &Ipv6, l4: &Transport, flow: &FlowEntry, up
 
 /// Sends a reverse-translated reply to its client, along the path of its flow.
 #[inline(always)]
-pub fn send_reply(ctx: &TcContext, ip: &Ipv6, back: &ReturnPath, uplink: &Uplink) -> Result<i32, Reason> {
-    if back.entry.is_zero() && !ip.src.has_same_prefix(uplink.ipv6_prefix) {
+pub fn send_reply(ctx: &TcContext, ip: &Ipv6, path: &ReturnPath, uplink: &Uplink) -> Result<i32, Reason> {
+    if path.entry.is_zero() && !ip.src.has_same_prefix(uplink.ipv6_prefix) {
         // The node's own stack is already sending it to the right place.
         return Ok(TC_ACT_UNSPEC);
     }
-    if back.entry.is_zero() {
+    // The client reached this node directly, or the flow uses DSR.
+    if path.entry.is_zero() {
         return Ok(redirect_neigh(tc::egress_ifindex(ctx, AF_INET6, to_words(ip.dst), uplink)));
     }
-    if back.entry == uplink.addr {
+    // The client is an allocation or a process of this node.
+    if path.entry == uplink.addr {
         return to_local_client(ctx, ip.src.embedded_ipv4());
     }
-    tc::encapsulate_reply(ctx, payload_v6(ip), back, uplink).map(|()| send_tunnelled(ctx, uplink))
+    tc::encapsulate_reply(ctx, payload_v6(ip), path, uplink).map(|()| send_tunnelled(ctx, uplink))
 }
 
+/// The flow's hash, which selects the source port of the tunnel for its replies.
 #[inline(always)]
 fn hash_of(ip: &Ipv6, flow: &FlowEntry) -> FlowHash {
-    ipv6::flow_hash(ip.dst, flow.original_port(), flow.dialled(), flow.dialled_port())
+    ipv6::flow_hash(ip.dst, flow.original_src_port(), flow.original_dst(), flow.original_dst_port())
 }
 
-/// The source address of a flow's replies, and the node that they go through; zero: directly to the client. If the
-/// client dialled an address of its entry node, DSR is possible only once that address has been learned.
+/// The source address of a flow's replies, and the node that they go through. That node is zero if
+/// they go directly to the client.
 #[inline(always)]
 pub fn reply_route(flow: &FlowEntry, uplink: &Uplink) -> (Ip6, Be32) {
-    let (dialled, entry) = (flow.dialled(), flow.entry());
-    if !is_entry_node_addr(dialled, entry) {
-        return (reply_source(dialled, entry, uplink), flow.return_node());
+    let original_dst = flow.original_dst();
+    let entry = flow.entry();
+    if !is_entry_node_addr(original_dst, entry) {
+        return (reply_source(original_dst, entry, uplink), flow.return_node());
     }
-    let learned = if flow.is_dsr() { external_addrs::of_peer(dialled) } else { None };
-    learned.map_or((reply_source(dialled, entry, uplink), entry), |address| (address, Be32::default()))
+    // The client connected to an address of its entry node. DSR is possible only once that address
+    // has been learned.
+    let learned = if flow.is_dsr() { external_addrs::of_peer(original_dst) } else { None };
+    learned.map_or((reply_source(original_dst, entry, uplink), entry), |address| (address, Be32::default()))
 }
 
-/// The source address to put into a reply. If this node is the entry, that may be one of its own external addresses;
-/// another entry node restores that itself.
+/// The source address to put into a reply. If this node is the entry, that may be one of its own
+/// external addresses; another entry node restores that itself.
 #[inline(always)]
-pub fn reply_source(dialled: Be32, entry: Be32, uplink: &Uplink) -> Ip6 {
-    let inside = uplink.ipv6_prefix.map_ipv4(dialled);
-    if entry.is_zero() || entry == uplink.addr { external_addrs::to_external(uplink, inside) } else { inside }
+pub fn reply_source(original_dst: Be32, entry: Be32, uplink: &Uplink) -> Ip6 {
+    let mapped = uplink.ipv6_prefix.map_ipv4(original_dst);
+    if entry.is_zero() || entry == uplink.addr { external_addrs::to_external(uplink, mapped) } else { mapped }
 }
 
+/// Rewrites a reply to come from `src` and the original destination port, and to go to the client's
+/// own port.
 #[inline(always)]
 fn reverse_nat(
     ctx: &TcContext,
@@ -236,26 +266,28 @@ fn reverse_nat(
     src: Ip6,
     uplink: &Uplink,
 ) -> Result<(), Reason> {
-    // The node dialled another node, which selected a backend here. That backend saw the dialled address as its client.
-    let is_own = src == ip.dst && flow.entry() != uplink.addr;
-    let dst = if is_own { uplink.external_ipv6 } else { ip.dst };
+    // If this node connected to another node, which selected a backend here, that backend saw the
+    // original destination as its client. The reply must go to the node's real address.
+    let is_hairpin = src == ip.dst && flow.entry() != uplink.addr;
+    let dst = if is_hairpin { uplink.external_ipv6 } else { ip.dst };
     let change = Checksum::unchanged().replace_ip6(ip.src, src).replace_ip6(ip.dst, dst);
     tc::reverse_nat_ports(ctx, L3 + ip.transport_offset(), l4, flow, change)?;
-    if is_own {
+    if is_hairpin {
         put_destination(&mut Skb { ctx }, L3, dst).ok_or(Reason::AdjustRoomFailed)?;
     }
     put_source(&mut Skb { ctx }, L3, src).ok_or(Reason::AdjustRoomFailed)
 }
 
-/// Sends a packet to another allocation, or to another node's own processes. A packet to an unused overlay address is
-/// dropped: the network stack would only send it back here.
+/// Sends a packet to another allocation, or to another node's own processes. A packet to an unused
+/// overlay address is dropped: the network stack would only send it back here.
 #[inline(always)]
 fn on_overlay(ctx: &TcContext, ip: &Ipv6, uplink: &Uplink) -> Result<i32, Reason> {
-    let to = ip.dst.embedded_ipv4();
-    if to == uplink.overlay_addr || to == uplink.addr {
+    let dst = ip.dst.embedded_ipv4();
+    if dst == uplink.overlay_addr || dst == uplink.addr {
         return Ok(TC_ACT_UNSPEC);
     }
-    // As in `tc::check_source`. Even an interface's link-local address counts as an external client.
+    // Intentions do not apply to external clients, so an allocation must not pose as one (see
+    // `tc::check_source`). Even its link-local address would count as external.
     if uplink.flags & UPLINK_INTENTIONS != 0
         && uplink.host_veth_peer != 0
         && !ip.src.has_same_prefix(uplink.ipv6_prefix)
@@ -264,26 +296,31 @@ fn on_overlay(ctx: &TcContext, ip: &Ipv6, uplink: &Uplink) -> Result<i32, Reason
         return Err(Reason::SourceSpoofed);
     }
     check_hop_limit(ip)?;
-    if let Some(endpoint) = endpoint(to) {
+
+    // The destination is an allocation on this node.
+    if let Some(endpoint) = endpoint(dst) {
         if endpoint.ifindex == tc::ifindex(ctx) {
-            return Ok(TC_ACT_UNSPEC); // on its way in already, from the node's own stack
+            // The packet comes from the node's own stack and is on its way in already.
+            return Ok(TC_ACT_UNSPEC);
         }
         return dec_hop_limit(ctx, ip).and_then(|()| tc::to_endpoint(ctx, &endpoint));
     }
-    let node = node_of(to).filter(|node| *node != NODE_SELF).ok_or(Reason::NoRoute)?;
+
+    // The destination is on another node.
+    let node = node_of(dst).filter(|node| *node != NODE_SELF).ok_or(Reason::NoRoute)?;
     let len_max = mtu::to_node(node, uplink);
     if pmtu::is_exceeded(ctx, ip.total_len, len_max) {
         return pmtu::send_too_big(ctx, len_max);
     }
     let (src_port, dst_port) = ports_of(&Skb { ctx }, ip);
-    let hash = ipv6::flow_hash(ip.src, src_port, to, dst_port);
+    let hash = ipv6::flow_hash(ip.src, src_port, dst, dst_port);
     dec_hop_limit(ctx, ip)?;
     tc::encapsulate(ctx, payload_v6(ip), uplink, node, hash.tunnel_port(), Kind::Plain, Target::default())?;
     Ok(send_tunnelled(ctx, uplink))
 }
 
-/// Ports or other numbers that distinguish this packet's flow from others between the same addresses. Packets with
-/// extension headers use the type of the first one.
+/// Ports or other numbers that distinguish this packet's flow from others between the same
+/// addresses. Packets with extension headers use the type of the first one.
 #[inline(always)]
 fn ports_of(skb: &Skb<'_>, ip: &Ipv6) -> (Be16, Be16) {
     match skb.get::<4>(L3 + IPV6) {
@@ -297,20 +334,23 @@ fn ports_of(skb: &Skb<'_>, ip: &Ipv6) -> (Be16, Be16) {
 /// The node that has this address, or whose allocation has it.
 #[inline(always)]
 fn node_of(address: Be32) -> Option<u32> {
-    // SAFETY: copied at once.
+    // SAFETY: the value is copied at once.
     unsafe { BLOCKS.get(block_of(address)) }.copied().or_else(|| lookup::node(address))
 }
 
+/// An IPv6 packet as the payload of a tunnel.
 #[inline(always)]
 pub const fn payload_v6(ip: &Ipv6) -> Payload {
     Payload { total_len: ip.total_len, ether_type: 0x86dd }
 }
 
+/// Decrements the hop limit, which the caller has checked.
 #[inline(always)]
 pub fn dec_hop_limit(ctx: &TcContext, ip: &Ipv6) -> Result<(), Reason> {
     Skb { ctx }.put(HOP_LIMIT, [ip.hop_limit.wrapping_sub(1)]).ok_or(Reason::AdjustRoomFailed)
 }
 
+/// Fails if the packet may not be forwarded any further.
 #[inline(always)]
 pub fn check_hop_limit(ip: &Ipv6) -> Result<(), Reason> {
     if ip.hop_limit > 1 { Ok(()) } else { Err(Reason::TtlExpired) }

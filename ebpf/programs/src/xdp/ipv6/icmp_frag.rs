@@ -1,4 +1,5 @@
-//! IPv6 packets without ports: ICMPv6 and fragments. `icmp` and `fragment` handle them for IPv4.
+//! IPv6 packets without ports: ICMPv6 and fragments. They take the same ways as their IPv4
+//! counterparts in `xdp::icmp` and `xdp::fragment`.
 
 use crate::{
     shared::{
@@ -9,7 +10,7 @@ use crate::{
         ip::redirect,
         lookup::{self, endpoint, uplink_v6},
         maps::{BACKENDS, FRAGMENTS, NODES},
-        metrics,
+        telemetry::metrics,
     },
     xdp::{
         frame::{Frame, tail_call, verdict},
@@ -39,6 +40,7 @@ use packet::{
     set_macs,
 };
 
+/// Answers ICMPv6 echo requests to services, and forwards errors about their replies.
 #[xdp(frags)]
 pub fn xdp_v6_icmp(ctx: XdpContext) -> u32 {
     verdict(try_xdp_v6_icmp(&ctx))
@@ -49,21 +51,29 @@ fn try_xdp_v6_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
     let mut frame = Frame::new(ctx);
     let Some(uplink) = uplink_v6() else { return Ok(XDP_PASS) };
     let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
-    let Some(dialled) = external_addrs::ipv4_key(uplink, ip.dst) else { return Ok(XDP_PASS) };
+    let Some(original_dst) = external_addrs::ipv4_key(uplink, ip.dst) else { return Ok(XDP_PASS) };
     match Icmp::parse(&frame, L3, &ip) {
-        Icmp::Echo if lookup::answers_echoes(dialled, VIP_ONLY_IPV4) => {
+        Icmp::Echo if lookup::answers_echoes(original_dst, VIP_ONLY_IPV4) => {
             make_echo_reply(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
             vlan::reflect(&mut frame)
         }
-        Icmp::Error(quoted) if quoted.src == ip.dst => on_error(&mut frame, &ip, &quoted, dialled, uplink),
+        // A genuine error goes to the source of the packet that it quotes.
+        Icmp::Error(quoted) if quoted.src == ip.dst => on_error(&mut frame, &ip, &quoted, original_dst, uplink),
         _ => Ok(XDP_PASS),
     }
 }
 
-/// An error about a reply. The reply's source was the address that the client had dialled.
+/// Handles an error about a backend's reply. The quoted source is the flow's original destination,
+/// and the quoted destination is its client.
 #[inline(always)]
-fn on_error(frame: &mut Frame<'_>, ip: &Ipv6, quoted: &Quoted, dialled: Be32, uplink: &Uplink) -> Result<u32, Reason> {
-    let key = VipKey { addr: dialled, port: quoted.src_port, proto: quoted.proto, pad: 0 };
+fn on_error(
+    frame: &mut Frame<'_>,
+    ip: &Ipv6,
+    quoted: &Quoted,
+    original_dst: Be32,
+    uplink: &Uplink,
+) -> Result<u32, Reason> {
+    let key = VipKey { addr: original_dst, port: quoted.src_port, proto: quoted.proto, pad: 0 };
     let Some(vip) = lookup::frontend(&key) else {
         // It may be about a packet that this node has translated for a client.
         return Ok(tail_call(frame, programs::V6_SNAT_REPLY).unwrap_or(XDP_PASS));
@@ -71,34 +81,40 @@ fn on_error(frame: &mut Frame<'_>, ip: &Ipv6, quoted: &Quoted, dialled: Be32, up
     if ip.hop_limit <= 1 {
         return Err(Reason::TtlExpired);
     }
+
+    // Find the flow's backend, as for a packet from the client.
     let cache_key = Digest::of(quoted.dst, uplink.seed).cache_key(quoted.dst_port, vip.frontend);
     let cache_hash = Digest::cache_hash(cache_key);
-    let slot = || ipv6::flow_hash(quoted.dst, quoted.dst_port, dialled, quoted.src_port).slot();
+    let slot = || ipv6::flow_hash(quoted.dst, quoted.dst_port, original_dst, quoted.src_port).slot();
     let backend = backend_cache::peek(&lookup::for_ipv6(&vip, &key).unwrap_or(vip), cache_hash, cache_key, slot)?;
     let port = backend.port_for(quoted.src_port);
     let target = Target { addr: backend.addr, port, proto: quoted.proto };
+
+    // Send the error the way that the client's packets take.
     if backend.node == NODE_SELF {
-        return deliver_error(frame, ip, quoted, dialled, target, uplink, Be32::default());
+        return deliver_error(frame, ip, quoted, original_dst, target, uplink, Be32::default());
     }
     if backend.flags & BACKEND_EXTERNAL != 0 {
-        return snat::on_client_error(frame, quoted, dialled, &target, uplink);
+        return snat::on_client_error(frame, quoted, original_dst, &target, uplink);
     }
     if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
-        let inside = uplink.ipv6_prefix.map_ipv4(dialled);
-        let sent = Quoted { src: inside, ..*quoted };
-        rewrite_error(frame, L3, ip, quoted, [ip.src, inside], &sent).ok_or(Reason::Truncated)?;
+        // The backend's node knows this node's external address only in its mapped form.
+        let mapped = uplink.ipv6_prefix.map_ipv4(original_dst);
+        let new_quote = Quoted { src: mapped, ..*quoted };
+        rewrite_error(frame, L3, ip, quoted, [ip.src, mapped], &new_quote).ok_or(Reason::Truncated)?;
     }
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     send_to_node_v6(frame, ip, uplink, node, cache_hash, Kind::Forward, target)
 }
 
-/// Rewrites an error for the backend that it concerns, as if the backend had talked to the client directly.
+/// Rewrites an error for the backend that it concerns, as if the backend had talked to the client
+/// directly.
 #[inline(always)]
 fn deliver_error(
     frame: &mut Frame<'_>,
     ip: &Ipv6,
     quoted: &Quoted,
-    dialled: Be32,
+    original_dst: Be32,
     target: Target,
     uplink: &Uplink,
     entry: Be32,
@@ -106,34 +122,35 @@ fn deliver_error(
     let flow = ClientFlow {
         client: Digest::of(quoted.dst, uplink.seed),
         client_port: quoted.dst_port,
-        dialled,
-        dialled_port: quoted.src_port,
+        original_dst,
+        original_dst_port: quoted.src_port,
         backend: target.addr,
         backend_port: target.port,
         entry,
-        direct: false,
+        is_dsr: false,
         proto: quoted.proto,
     };
     let dst_port = flow.backend_side_port().ok_or(Reason::StrayIcmpError)?;
     let backend = uplink.ipv6_prefix.map_ipv4(target.addr);
-    let sent = Quoted { src: backend, src_port: target.port, dst_port, ..*quoted };
-    rewrite_error(frame, L3, ip, quoted, [ip.src, backend], &sent).ok_or(Reason::Truncated)?;
+    let new_quote = Quoted { src: backend, src_port: target.port, dst_port, ..*quoted };
+    rewrite_error(frame, L3, ip, quoted, [ip.src, backend], &new_quote).ok_or(Reason::Truncated)?;
     deliver_to(frame, ip, target.addr, uplink)
 }
 
 /// Delivers a packet that is addressed to a backend on this node.
 #[inline(always)]
-fn deliver_to(frame: &mut Frame<'_>, ip: &Ipv6, to: Be32, uplink: &Uplink) -> Result<u32, Reason> {
+fn deliver_to(frame: &mut Frame<'_>, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<u32, Reason> {
     ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
-    if to == uplink.addr {
+    if backend == uplink.addr {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
         return Ok(XDP_PASS);
     }
-    let endpoint = endpoint(to).ok_or(Reason::NotOurEndpoint)?;
+    let endpoint = endpoint(backend).ok_or(Reason::NotOurEndpoint)?;
     set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
     Ok(redirect(endpoint.ifindex))
 }
 
+/// Handles every IPv6 fragment that arrives at the uplink outside a tunnel.
 #[xdp(frags)]
 pub fn xdp_v6_fragment(ctx: XdpContext) -> u32 {
     verdict(try_xdp_v6_fragment(&ctx))
@@ -144,54 +161,70 @@ fn try_xdp_v6_fragment(ctx: &XdpContext) -> Result<u32, Reason> {
     let mut frame = Frame::new(ctx);
     let Some(uplink) = uplink_v6() else { return Ok(XDP_PASS) };
     let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
-    let Some(dialled) = external_addrs::ipv4_key(uplink, header.dst) else { return Ok(XDP_PASS) };
+    let Some(original_dst) = external_addrs::ipv4_key(uplink, header.dst) else { return Ok(XDP_PASS) };
     // A fragment header behind other extension headers is not looked for.
     let fragment = FragmentHeader::parse(&frame, L3, &header).ok_or(Reason::Fragment)?;
     let key = fragment.key(&header, uplink.seed);
     if !fragment.first {
-        return on_later(&mut frame, &header, key, dialled, uplink);
+        return on_later_fragment(&mut frame, &header, key, original_dst, uplink);
     }
-    // The compiler knows that the packet is long enough and would remove the bounds check that the verifier
-    // needs.
+
+    // Balance the first fragment, and record its backend for the later ones. The compiler knows
+    // that the packet is long enough; without `black_box` it would remove a bounds check that the
+    // verifier needs.
     let header = Ipv6 { total_len: black_box(header.total_len), ..header };
     let (ip, l4) = parse_transport(&header, &frame).map_err(|_| Reason::Fragment)?;
-    load_balance(&mut frame, &ip, &l4, dialled, uplink, |backend| {
+    load_balance(&mut frame, &ip, &l4, original_dst, uplink, |backend| {
         let _ = FRAGMENTS.insert(key, Fragment { backend, ..Fragment::default() }, BPF_ANY as u64);
     })
 }
 
+/// Sends a later fragment to where the first fragment of its datagram went.
 #[inline(always)]
-fn on_later(frame: &mut Frame<'_>, ip: &Ipv6, key: FragmentKey, dialled: Be32, uplink: &Uplink) -> Result<u32, Reason> {
-    // SAFETY: copied at once; an id is one word.
+fn on_later_fragment(
+    frame: &mut Frame<'_>,
+    ip: &Ipv6,
+    key: FragmentKey,
+    original_dst: Be32,
+    uplink: &Uplink,
+) -> Result<u32, Reason> {
+    // SAFETY: the value is copied at once; an id is one word.
     let first = unsafe { FRAGMENTS.get(key) }.copied().ok_or(Reason::Fragment)?;
     let id = first.backend;
+    // An entry without a backend was made for the reply of an external backend.
     if id == abi::BACKEND_NONE {
-        return snat::on_later_reply_fragment(frame, ip, key, first.dialled, uplink);
+        return snat::on_later_reply_fragment(frame, ip, key, first.original_dst, uplink);
     }
     let backend = BACKENDS.get(id).filter(|backend| !backend_cache::is_gone(backend)).ok_or(Reason::BackendDown)?;
     if ip.hop_limit <= 1 {
         return Err(Reason::TtlExpired);
     }
-    metrics::backend(id, ip.total_len as u16, false);
+    metrics::later_fragment(id, ip.total_len as u16);
     if backend.flags & BACKEND_EXTERNAL != 0 {
         return snat::on_later_fragment(frame, ip, backend.addr, uplink);
     }
-    let here = backend.node == NODE_SELF;
-    let dst = uplink.ipv6_prefix.map_ipv4(if here { backend.addr } else { dialled });
+
+    // A local backend gets its own address. Another node gets the mapped form of the original
+    // destination, and translates that itself.
+    let is_local = backend.node == NODE_SELF;
+    let dst = uplink.ipv6_prefix.map_ipv4(if is_local { backend.addr } else { original_dst });
     put_destination(frame, L3, dst).ok_or(Reason::Truncated)?;
-    if here {
+    if is_local {
         return deliver_to(frame, ip, backend.addr, uplink);
     }
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     if ip.total_len as usize + ENCAP > node.mtu(uplink) as usize {
-        return Err(Reason::TooBig); // the first fragment caused an ICMP error
+        // No ICMP error is sent here, because the first fragment has caused one already.
+        return Err(Reason::TooBig);
     }
     let target = Target { addr: backend.addr, port: backend.port, proto: ip.proto };
-    let hash = FlowHash::of(ipv6::client_surrogate(ip.src), backend.port, dialled, backend.port);
+    // The backend's port replaces the ports that the fragment lacks.
+    let hash = FlowHash::of(ipv6::client_surrogate(ip.src), backend.port, original_dst, backend.port);
     send_to_node_v6(frame, ip, uplink, node, hash, Kind::Forward, target)
 }
 
-/// Handles tunnelled packets without a transport header of their own. The tunnel's metadata is in the tail call state.
+/// Handles tunnelled packets without a transport header of their own. The tunnel's metadata is in
+/// the tail call state.
 #[xdp(frags)]
 pub fn xdp_v6_tunnel_icmp_frag(ctx: XdpContext) -> u32 {
     verdict(try_xdp_v6_tunnel_icmp_frag(&ctx))
@@ -203,17 +236,22 @@ fn try_xdp_v6_tunnel_icmp_frag(ctx: &XdpContext) -> Result<u32, Reason> {
     let state: &TailCallState = tail_call_state()?;
     let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
     let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::TunnelMalformed)?;
+    // An ICMPv6 error has a quote, and a later fragment has none.
     let quoted = match Icmp::parse(&frame, L3, &ip) {
         Icmp::Error(quoted) => Some(quoted),
         _ if FragmentHeader::parse(&frame, L3, &ip).is_some_and(|fragment| !fragment.first) => None,
         _ => return Err(Reason::TunnelMalformed),
     };
+
+    // On the entry node, the packet is on its way back to a client.
     if state.kind == Kind::Reply as u32 {
         if let Some(quoted) = quoted.as_ref().filter(|_| is_port_unreachable(&frame, L3)) {
             on_port_unreachable_v6(quoted, uplink);
         }
         return reply_from_external_addr(&mut frame, &ip, quoted, uplink);
     }
+
+    // On the backend's node, the packet is for the backend that the tunnel names.
     let target = Target { addr: state.target, port: state.target_port, proto: state.proto };
     match quoted {
         Some(quoted) if quoted.proto == target.proto && quoted.src.has_same_prefix(uplink.ipv6_prefix) => {
@@ -227,7 +265,8 @@ fn try_xdp_v6_tunnel_icmp_frag(ctx: &XdpContext) -> Result<u32, Reason> {
     }
 }
 
-/// Sends a packet to a client that dialled one of this node's own addresses, which must become the packet's source.
+/// Sends an ICMPv6 error or a later fragment to a client that connected to one of this node's
+/// external addresses. That address must become the packet's source.
 #[inline(always)]
 fn reply_from_external_addr(
     frame: &mut Frame<'_>,
@@ -238,8 +277,8 @@ fn reply_from_external_addr(
     let external = external_addrs::to_external(uplink, ip.src);
     match quoted {
         Some(quoted) => {
-            let sent = Quoted { dst: external, ..quoted };
-            rewrite_error(frame, L3, ip, &quoted, [external, ip.dst], &sent).ok_or(Reason::Truncated)?;
+            let new_quote = Quoted { dst: external, ..quoted };
+            rewrite_error(frame, L3, ip, &quoted, [external, ip.dst], &new_quote).ok_or(Reason::Truncated)?;
         }
         None => put_source(frame, L3, external).ok_or(Reason::Truncated)?,
     }

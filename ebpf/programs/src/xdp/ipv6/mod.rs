@@ -1,30 +1,32 @@
-//! IPv6 at the uplink. Each overlay IPv6 address is mapped from an IPv4 address (`abi::Ip6`), by which services, nodes
-//! and allocations are found, so both families share one set of tables. External clients are identified by a digest of
-//! their address.
+//! IPv6 at the uplink. Each overlay IPv6 address is mapped from an IPv4 address (`abi::Ip6`), by
+//! which services, nodes and allocations are found, so both families share one set of tables.
+//! External clients are identified by a digest of their address.
 //!
 //! ```text
 //! client ─ xdp_uplink ─ xdp_v6 ─── tunnel ─── xdp_uplink ─ xdp_v6_tunnel ─┐
 //!                          └────────────── local ──────────────────── xdp_v6_admit ─ xdp_v6_deliver ─ veth
 //! ```
 //!
-//! Inside the overlay, packets are addressed to mapped addresses only. For a packet to the node's external address, the
-//! entry node sets its own mapped address as the destination, and reverses that in replies. Neither needs any state.
-//! For DSR, the entry node also sends the dialled address (`packet::ipv6::put_dsr_half`), and the backend's node puts
-//! it into the replies.
+//! Inside the overlay, packets are addressed to mapped addresses only. For a packet to the node's
+//! external address, the entry node sets its own mapped address as the destination, and reverses
+//! that in replies. Neither needs any state. For DSR, the entry node also sends the original
+//! destination (`packet::ipv6::put_dsr_half`), and the backend's node makes it the source of the
+//! replies.
 
 mod icmp_frag;
 mod snat;
 
 use crate::{
     shared::{
-        admission::{find_or_admit, reject_flow, tail_call_state},
+        admission::{NextPrograms, find_or_admit, reject_flow, tail_call_state},
         backend_cache::{self, CacheHandle, on_port_unreachable_v6},
-        events, external_addrs, host_sockets,
+        external_addrs, host_sockets,
         ip::{AF_INET6, from_words, launder_offset, redirect, to_words},
         lookup::{self, endpoint, uplink_v6},
         maps::{BACKENDS, NODES},
-        metrics, mtu, policy,
+        mtu, policy,
         snat::{client_key_v6, is_snat_port},
+        telemetry::{events, metrics},
     },
     xdp::{
         forward::{encapsulate, read_mac},
@@ -57,25 +59,25 @@ use packet::{
     set_macs,
 };
 
-/// Reads the transport header behind an IPv6 header, also of a first fragment. Returns the header with the
-/// transport's offset.
+/// Reads the transport header behind an IPv6 header and its extension headers, also in a first
+/// fragment. The IPv6 header that it returns has the transport's offset.
 #[inline(always)]
 pub fn parse_transport(header: &Ipv6, frame: &Frame<'_>) -> Result<(Ipv6, Transport), Skip> {
     launder_offset(header.parse_first_transport(frame, L3)?)
 }
 
+/// Handles an IPv6 frame from a client, which may be for a service.
 #[xdp(frags)]
 pub fn xdp_v6(ctx: XdpContext) -> u32 {
     verdict(try_xdp_v6(&ctx))
 }
 
-/// Handles a frame from a client, which may be for a service.
 #[inline(always)]
 fn try_xdp_v6(ctx: &XdpContext) -> Result<u32, Reason> {
     let mut frame = Frame::new(ctx);
     let Some(uplink) = uplink_v6() else { return Ok(XDP_PASS) };
     let Ok(header) = Ipv6::parse(&frame, L3) else { return Err(Reason::Truncated) };
-    let Some(dialled) = external_addrs::ipv4_key(uplink, header.dst) else { return Ok(XDP_PASS) };
+    let Some(original_dst) = external_addrs::ipv4_key(uplink, header.dst) else { return Ok(XDP_PASS) };
     let (ip, l4) = match header.parse_transport(&frame, L3).and_then(launder_offset) {
         Ok(found) => found,
         Err(Skip::Transport) if header.proto == Ipv6::PROTO_ICMP => {
@@ -84,20 +86,22 @@ fn try_xdp_v6(ctx: &XdpContext) -> Result<u32, Reason> {
         Err(Skip::Fragment) => return Ok(tail_call(&frame, programs::V6_FRAGMENT).unwrap_or(XDP_PASS)),
         Err(skip) => return pass(skip),
     };
-    load_balance(&mut frame, &ip, &l4, dialled, uplink, |_| {})
+    load_balance(&mut frame, &ip, &l4, original_dst, uplink, |_| {})
 }
 
-/// Sends the packet to the selected backend and counts it, or tail-calls the program that rejects it.
+/// Selects the packet's backend and sends the packet there, or tail-calls the program that rejects
+/// it. `on_selected` gets the backend's id.
 #[inline(always)]
 pub fn load_balance(
     frame: &mut Frame<'_>,
     ip: &Ipv6,
     l4: &Transport,
-    dialled: Be32,
+    original_dst: Be32,
     uplink: &Uplink,
     on_selected: impl Fn(u32),
 ) -> Result<u32, Reason> {
-    let key = VipKey { addr: dialled, port: l4.dst_port, proto: l4.proto, pad: 0 };
+    // Find the frontend. A packet for no service may still be the reply of an external backend.
+    let key = VipKey { addr: original_dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let Some(vip) = lookup::frontend(&key) else {
         return Ok(if is_snat_port(l4.dst_port) {
             tail_call(frame, programs::V6_SNAT_REPLY).unwrap_or(XDP_PASS)
@@ -107,25 +111,30 @@ pub fn load_balance(
     };
     events::set_packet_v6(ip.src, ip.dst, l4);
     policy::check_client_v6(&vip, ip.src, uplink.ipv6_prefix)?;
+
+    // Every program that may follow needs this much of the flow.
     let digest = Digest::of(ip.src, uplink.seed);
     let mut state = TailCallState {
-        dialled,
+        original_dst,
         client_port: l4.src_port,
-        dialled_port: l4.dst_port,
+        original_dst_port: l4.dst_port,
         proto: l4.proto,
         flags: l4.flags,
         digest: digest.word(),
         ..TailCallState::default()
     };
     let cache_key = digest.cache_key(l4.src_port, vip.frontend);
+    // Connections that are older than the service stay with the node's own stack.
     if host_sockets::owns_v6(frame.ctx(), &vip, ip, l4, cache_key) {
         return Ok(XDP_PASS);
     }
-    let slot = || ipv6::flow_hash(ip.src, l4.src_port, dialled, l4.dst_port).slot();
+
+    // Select a backend, and reject the packet if it cannot go there.
+    let slot = || ipv6::flow_hash(ip.src, l4.src_port, original_dst, l4.dst_port).slot();
     let client = policy::Client { key: ipv6::client_surrogate(ip.src), address: ip.src };
     let cache = CacheHandle::of(Digest::cache_hash(cache_key), cache_key);
     let Some(choice) = policy::select_v6(&vip, &key, client, cache, slot, l4) else { return Ok(XDP_PASS) };
-    if choice.error == Reason::SourceDenied as u32 + 1 {
+    if choice.error == Reason::SourceDenied.code() {
         return Err(Reason::SourceDenied);
     }
     if choice.error != 0 {
@@ -141,8 +150,12 @@ pub fn load_balance(
     }
     on_selected(choice.id);
     let port = backend.port_for(l4.dst_port);
+
+    // A local backend: the flow table is skipped if the cache has the source port and the packet
+    // changes no state.
     if backend.node == NODE_SELF {
-        (state.target, state.target_port) = (backend.addr, port);
+        state.target = backend.addr;
+        state.target_port = port;
         choice.store(&mut state);
         if choice.port.is_zero() || l4.changes_state() {
             return tail_call_with(frame, programs::V6_ADMIT, &state);
@@ -150,11 +163,17 @@ pub fn load_balance(
         state.source_port = choice.port;
         return tail_call_with(frame, programs::V6_DELIVER, &state);
     }
+
+    // An external backend: the flow needs a SNAT port.
     if backend.flags & BACKEND_EXTERNAL != 0 {
-        (state.client, state.target, state.target_port) = (client_key_v6(digest), backend.addr, port);
+        state.client = client_key_v6(digest);
+        state.target = backend.addr;
+        state.target_port = port;
         choice.store(&mut state);
         return tail_call_with(frame, programs::SNAT, &state);
     }
+
+    // A backend on another node: the packet goes through the tunnel, addressed to a mapped address.
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     let len_max = mtu::inner(node.mtu(uplink));
     if ip.total_len > len_max {
@@ -162,23 +181,26 @@ pub fn load_balance(
         return reject(frame, &mut state, Reason::TooBig);
     }
     let target = Target { addr: backend.addr, port, proto: l4.proto };
-    let is_inside = ip.dst.has_same_prefix(uplink.ipv6_prefix);
-    if !is_inside {
-        ipv6::dnat(frame, L3, ip, l4, uplink.ipv6_prefix.map_ipv4(dialled), [l4.src_port, l4.dst_port])
+    let is_dst_mapped = ip.dst.has_same_prefix(uplink.ipv6_prefix);
+    if !is_dst_mapped {
+        ipv6::dnat(frame, L3, ip, l4, uplink.ipv6_prefix.map_ipv4(original_dst), [l4.src_port, l4.dst_port])
             .ok_or(Reason::Truncated)?;
     }
-    let direct = policy::is_dsr(&vip);
-    let kind = if direct && is_inside { Kind::ForwardDsr } else { Kind::Forward };
+    let is_dsr = policy::is_dsr(&vip);
+    let kind = if is_dsr && is_dst_mapped { Kind::ForwardDsr } else { Kind::Forward };
     let action = send_to_node_v6(frame, ip, uplink, node, choice.hash, kind, target)?;
-    if direct && !is_inside {
-        // The backend's node can derive virtual addresses from their mapped form, but not this one.
-        put_dsr_half(frame, ip.dst, if choice.opens { FIRST_HALF } else { SECOND_HALF })
+    if is_dsr && !is_dst_mapped {
+        // The backend's node can derive a VIP from its mapped form, but not this node's external
+        // address. A frame has room for half of it.
+        put_dsr_half(frame, ip.dst, if choice.is_new_flow { FIRST_HALF } else { SECOND_HALF })
             .ok_or(Reason::AdjustRoomFailed)?;
     }
-    metrics::backend(choice.id, ip.total_len as u16, choice.opens);
+    metrics::backend(choice.id, ip.total_len as u16, choice.is_new_flow);
     Ok(action)
 }
 
+/// The verdict on a packet whose transport header was not found. It goes to the stack in each case,
+/// and an `Err` also counts it.
 #[inline(always)]
 fn pass(skip: Skip) -> Result<u32, Reason> {
     match skip {
@@ -191,10 +213,11 @@ fn pass(skip: Skip) -> Result<u32, Reason> {
 /// Tail-calls the program that sends a reset or an ICMP error.
 #[inline(always)]
 fn reject(frame: &Frame<'_>, state: &mut TailCallState, reason: Reason) -> Result<u32, Reason> {
-    state.reject_reason = reason as u32 + 1;
+    state.reject_reason = reason.code();
     tail_call_with(frame, programs::V6_DELIVER, state)
 }
 
+/// Encapsulates an IPv6 packet that fits the tunnel, and sends it to the backend's node.
 #[inline(always)]
 pub fn send_to_node_v6(
     frame: &mut Frame<'_>,
@@ -205,6 +228,8 @@ pub fn send_to_node_v6(
     kind: Kind,
     target: Target,
 ) -> Result<u32, Reason> {
+    // The node's next hop is not resolved yet. The packet is dropped, and its sender will
+    // retransmit it.
     if node.dmac == [0; 6] {
         metrics::unresolved(node.addr);
         return Err(Reason::NodeUnresolved);
@@ -223,7 +248,8 @@ pub fn send_to_node_v6(
     encapsulate(frame, &outer)
 }
 
-/// Handles IPv6 packets that another node sent through a tunnel. The tunnel's metadata is in the tail call state.
+/// Handles IPv6 packets that another node sent through a tunnel. The tunnel's metadata is in the
+/// tail call state.
 #[xdp(frags)]
 pub fn xdp_v6_tunnel(ctx: XdpContext) -> u32 {
     verdict(try_xdp_v6_tunnel(&ctx))
@@ -247,12 +273,12 @@ fn try_xdp_v6_tunnel(ctx: &XdpContext) -> Result<u32, Reason> {
     }
 }
 
-/// Delivers a packet to the backend that the entry node chose.
+/// Prepares the admission of a client's packet for the local backend that the entry node chose.
 #[inline(always)]
 fn on_forward(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, state: &mut TailCallState) -> Result<u32, Reason> {
-    let (whole, l4) = match parse_transport(ip, frame) {
+    let (with_offset, l4) = match parse_transport(ip, frame) {
         Ok(found) => found,
-        // An ICMP error or a later fragment.
+        // The packet is an ICMP error or a later fragment.
         Err(Skip::Transport | Skip::Fragment) => return tail_call(frame, programs::V6_TUNNEL_ICMP_FRAG),
         Err(_) => return Err(Reason::TunnelMalformed),
     };
@@ -260,41 +286,48 @@ fn on_forward(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, state: &mut Tai
         return Err(Reason::TunnelMalformed);
     }
     events::set_packet_v6(ip.src, ip.dst, &l4);
-    (state.client_port, state.dialled_port, state.flags) = (l4.src_port, l4.dst_port, l4.flags);
-    state.dialled = ip.dst.embedded_ipv4();
-    // `xdp_uplink` has stored which half of the entry node's external address the frame carries.
-    if state.direct != 0 && is_entry_node_addr(state.dialled, state.entry) {
-        external_addrs::learn(frame, state.dialled, state.direct as u8);
+    state.client_port = l4.src_port;
+    state.original_dst_port = l4.dst_port;
+    state.flags = l4.flags;
+    state.original_dst = ip.dst.embedded_ipv4();
+
+    // Decide whether replies use DSR. So far, `state.dsr` says which half of the entry node's
+    // external address the frame carries, if any.
+    if state.dsr != 0 && is_entry_node_addr(state.original_dst, state.entry) {
+        external_addrs::learn(frame, state.original_dst, state.dsr as u8);
     } else {
-        state.direct = (state.kind == Kind::ForwardDsr as u32) as u32;
+        state.dsr = (state.kind == Kind::ForwardDsr as u32) as u32;
     }
-    // This node dialled another node, which selected a backend here: a DSR reply to its own address would never leave
-    // it.
-    if state.direct != 0
-        && (uplink.flags & abi::UPLINK_NO_DSR != 0 || external_addrs::ipv4_key(uplink, ip.src).is_some())
+    // The client may be this node itself, whose connection to another node was balanced back here.
+    // A DSR reply to its own address would never leave it.
+    if state.dsr != 0 && (uplink.flags & abi::UPLINK_NO_DSR != 0 || external_addrs::ipv4_key(uplink, ip.src).is_some())
     {
-        state.direct = 0;
+        state.dsr = 0;
     }
-    // Neither would a reply of the node's own stack, which therefore sees the dialled address as its client.
-    let is_own = ip.src == uplink.external_ipv6 && state.target == uplink.addr;
-    if is_own {
-        ipv6::snat(frame, L3, &whole, &l4, ip.dst).ok_or(Reason::Truncated)?;
+
+    // Nor would a reply from the node's own stack to itself. So that backend sees the original
+    // destination as its client.
+    let is_hairpin = ip.src == uplink.external_ipv6 && state.target == uplink.addr;
+    if is_hairpin {
+        ipv6::snat(frame, L3, &with_offset, &l4, ip.dst).ok_or(Reason::Truncated)?;
     }
-    state.digest = Digest::of(if is_own { ip.dst } else { ip.src }, uplink.seed).word();
+    state.digest = Digest::of(if is_hairpin { ip.dst } else { ip.src }, uplink.seed).word();
     tail_call(frame, programs::V6_ADMIT)
 }
 
-/// Forwards a reply to its client. Only the last hop is missing, and this node's external address if the client dialled
-/// one.
+/// Forwards a tunnelled reply to its client. The backend's node has translated it, but could not
+/// restore an external address of this node as its source.
 #[inline(always)]
 fn on_reply(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
     let src = external_addrs::to_external(uplink, ip.src);
     if src != ip.src {
         match parse_transport(ip, frame) {
-            Ok((whole, l4)) => ipv6::snat(frame, L3, &whole, &l4, src).ok_or(Reason::Truncated)?,
+            Ok((with_offset, l4)) => ipv6::snat(frame, L3, &with_offset, &l4, src).ok_or(Reason::Truncated)?,
+            // The packet is an ICMP error or a later fragment.
             Err(_) => return tail_call(frame, programs::V6_TUNNEL_ICMP_FRAG),
         }
     }
+    // "Port unreachable" means that the backend has stopped, so its UDP flow must select another.
     if ip.proto == Ipv6::PROTO_ICMP
         && let Icmp::Error(quoted) = Icmp::parse(frame, L3, ip)
         && is_port_unreachable(frame, L3)
@@ -308,14 +341,17 @@ fn on_reply(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Re
     send_routed(frame, ip, src, uplink)
 }
 
-/// Sends a packet to a client by this node's routes and neighbours.
+/// Sends a packet to its destination by this node's routes and neighbours. `src` is the source
+/// address for the route lookup.
 #[inline(always)]
 pub fn send_routed(frame: &mut Frame<'_>, ip: &Ipv6, src: Ip6, uplink: &Uplink) -> Result<u32, Reason> {
-    // SAFETY: plain integers and unions of them: all zeroes is valid.
+    // Ask the kernel's forwarding table (FIB), as `forward::next_hop` does. IPv6 results are not
+    // cached.
+    // SAFETY: the type has only integers and unions of them, so all zeroes is valid.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
     fib.family = AF_INET6;
     fib.l4_protocol = ip.proto;
-    fib.ifindex = uplink.ifindex; // as in `forward::next_hop`
+    fib.ifindex = uplink.ifindex;
     fib.__bindgen_anon_3.ipv6_src = to_words(src);
     fib.__bindgen_anon_4.ipv6_dst = to_words(ip.dst);
     // SAFETY: both pointers are valid for the call, the size is the structure's.
@@ -331,27 +367,36 @@ pub fn send_routed(frame: &mut Frame<'_>, ip: &Ipv6, src: Ip6, uplink: &Uplink) 
         BPF_FIB_LKUP_RET_FWD_DISABLED => return Err(Reason::ForwardingDisabled),
         _ => return Err(Reason::NoRoute),
     }
+
+    // Address the frame to the next hop, in that hop's VLAN if it has one.
     set_macs(frame, read_mac(&fib.dmac), read_mac(&fib.smac)).ok_or(Reason::Truncated)?;
-    let Vlan { uplink: out, tag } = vlan::vlan_of(fib.ifindex);
+    let Vlan { uplink: egress, tag } = vlan::vlan_of(fib.ifindex);
     if tag != 0 {
         vlan::push_tag(frame, tag)?;
     }
-    Ok(if out == uplink.ifindex { XDP_TX } else { redirect(out) })
+    Ok(if egress == uplink.ifindex { XDP_TX } else { redirect(egress) })
 }
 
-/// Handles a packet from another node's allocation. A datagram to the node's overlay address whose receiver would reply
-/// from the node's other address is treated as one to a service with that single instance, as in
-/// `tc::service::to_wildcard_socket`.
+/// Handles a packet from another node's allocation, which no service has balanced.
 #[inline(always)]
 fn on_plain(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, state: &mut TailCallState) -> Result<u32, Reason> {
+    // A socket at the wildcard address would answer a datagram to the node's overlay address from
+    // the node's other address. Recording a flow, as for a service with that single instance, gets
+    // the reply translated. `tc::service::to_wildcard_socket` does the same.
     if ip.dst == uplink.ipv6_prefix.map_ipv4(uplink.overlay_addr)
-        && let Ok((whole, l4)) = ip.parse_transport(frame, L3).and_then(launder_offset)
+        && let Ok((with_offset, l4)) = ip.parse_transport(frame, L3).and_then(launder_offset)
         && !l4.is_tcp()
-        && host_sockets::is_wildcard_bound_v6(frame.ctx(), &whole, &l4)
+        && host_sockets::is_wildcard_bound_v6(frame.ctx(), &with_offset, &l4)
     {
-        (state.client_port, state.dialled_port, state.proto) = (l4.src_port, l4.dst_port, l4.proto);
-        (state.dialled, state.target, state.target_port) = (uplink.overlay_addr, uplink.addr, l4.dst_port);
-        (state.digest, state.direct) = (Digest::of(ip.src, uplink.seed).word(), 0);
+        state.client_port = l4.src_port;
+        state.original_dst_port = l4.dst_port;
+        state.proto = l4.proto;
+        let Uplink { overlay_addr, addr, .. } = *uplink;
+        state.original_dst = overlay_addr;
+        state.target = addr;
+        state.target_port = l4.dst_port;
+        state.digest = Digest::of(ip.src, uplink.seed).word();
+        state.dsr = 0;
         return tail_call(frame, programs::V6_ADMIT);
     }
     deliver_in_overlay(frame, ip, uplink)
@@ -363,13 +408,13 @@ fn deliver_in_overlay(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Resu
     if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
         return Err(Reason::NotOurEndpoint);
     }
-    let to = ip.dst.embedded_ipv4();
-    if let Some(endpoint) = endpoint(to) {
+    let dst = ip.dst.embedded_ipv4();
+    if let Some(endpoint) = endpoint(dst) {
         ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
         set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
         return Ok(redirect(endpoint.ifindex));
     }
-    if to == uplink.overlay_addr || to == uplink.addr {
+    if dst == uplink.overlay_addr || dst == uplink.addr {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
         metrics::reason(Reason::TunnelToHost);
         return Ok(XDP_PASS);
@@ -387,7 +432,7 @@ pub fn xdp_v6_admit(ctx: XdpContext) -> u32 {
 fn try_xdp_v6_admit(ctx: &XdpContext) -> Result<u32, Reason> {
     let state = tail_call_state()?;
     let client = Digest::from_word(state.digest);
-    let next = find_or_admit(state, client, [programs::V6_ADMIT, programs::V6_DELIVER])?;
+    let next = find_or_admit(state, client, NextPrograms { retry: programs::V6_ADMIT, done: programs::V6_DELIVER })?;
     tail_call(&Frame::new(ctx), next)
 }
 
@@ -408,22 +453,29 @@ fn try_xdp_v6_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
     if state.reject_reason != 0 {
         return send_rejection(&mut frame, &ip, &l4, uplink, state);
     }
-    let (to, from, ifindex) = if state.target == uplink.addr {
+
+    // Find the backend's link. Interface zero stands for the node's own stack.
+    let (dst_mac, src_mac, ifindex) = if state.target == uplink.addr {
         (uplink.mac, uplink.mac, 0)
     } else if let Some(endpoint) = endpoint(state.target) {
         (endpoint.mac, endpoint.host_mac, endpoint.ifindex)
     } else {
         return send_reset(&mut frame, &ip, &l4, uplink, state, Reason::NotOurEndpoint);
     };
+    // The packet is counted by the node that selected its backend, so a tunnelled one has no id
+    // here.
     if state.backend != abi::BACKEND_NONE {
-        metrics::backend(state.backend, ip.total_len as u16, state.opens != 0);
+        metrics::backend(state.backend, ip.total_len as u16, state.is_new_flow != 0);
         backend_cache::cache_port(state);
     }
+
+    // Translate the packet for the backend.
     let dst = uplink.ipv6_prefix.map_ipv4(state.target);
     ipv6::dnat(&mut frame, L3, &ip, &l4, dst, [state.source_port, state.target_port]).ok_or(Reason::Truncated)?;
     ipv6::decrement_hop_limit(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
-    set_macs(&mut frame, to, from).ok_or(Reason::Truncated)?;
-    // A SYN with extension headers keeps its MSS.
+    set_macs(&mut frame, dst_mac, src_mac).ok_or(Reason::Truncated)?;
+    // The backend's segments must fit the tunnel to the entry node. A SYN with extension headers
+    // keeps its MSS.
     if l4.is_syn()
         && header.proto == Ipv6::PROTO_TCP
         && let Some(max) = mtu::lower_mss(state.entry, IPV6, uplink)
@@ -433,6 +485,7 @@ fn try_xdp_v6_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
     Ok(if ifindex == 0 { XDP_PASS } else { redirect(ifindex) })
 }
 
+/// Answers a packet with the ICMPv6 error or the reset that the tail call state asks for.
 #[inline(always)]
 fn send_rejection(
     frame: &mut Frame<'_>,
@@ -442,16 +495,19 @@ fn send_rejection(
     state: &TailCallState,
 ) -> Result<u32, Reason> {
     let error = match state.reject_reason - 1 {
-        r if r == Reason::TooBig as u32 => Some((Error::TooBig(state.mtu), Reason::IcmpTooBigSent)),
-        r if r == Reason::TtlExpired as u32 => Some((Error::HopLimit, Reason::IcmpTtlExpiredSent)),
-        r if r == Reason::NoBackend as u32 => {
+        number if number == Reason::TooBig as u32 => Some((Error::TooBig(state.mtu), Reason::IcmpTooBigSent)),
+        number if number == Reason::TtlExpired as u32 => Some((Error::HopLimit, Reason::IcmpTtlExpiredSent)),
+        number if number == Reason::NoBackend as u32 => {
             return send_reset(frame, ip, l4, uplink, state, Reason::NoBackend);
         }
-        r if r == Reason::BackendDown as u32 => {
+        number if number == Reason::BackendDown as u32 => {
             return send_reset(frame, ip, l4, uplink, state, Reason::BackendDown);
         }
         _ => None,
     };
+
+    // Turn the packet into the error. Its sender's kernel looks for the ports right behind the
+    // quoted IPv6 header.
     let (error, counted) = error.ok_or(Reason::RingCorrupt)?;
     ipv6::put_ports_first(frame, L3, ip).ok_or(Reason::Truncated)?;
     frame.adjust_head(-(ipv6::ERROR_HEADROOM as i32)).ok_or(Reason::AdjustRoomFailed)?;
@@ -471,11 +527,14 @@ fn send_reset(
     state: &TailCallState,
     reason: Reason,
 ) -> Result<u32, Reason> {
-    let dialled = VipKey { addr: state.dialled, port: l4.dst_port, proto: l4.proto, pad: 0 };
-    let counted = reject_flow(Be32::default(), &dialled, l4, reason)?;
+    let original_dst = VipKey { addr: state.original_dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
+    let counted = reject_flow(Be32::default(), &original_dst, l4, reason)?;
     ipv6::reset(frame, L3, ip, l4).ok_or(Reason::Truncated)?;
     frame.truncate(ipv6::RESET_LEN).ok_or(Reason::AdjustRoomFailed)?;
-    metrics::reset(counted, &dialled);
+    metrics::reset(counted, &original_dst);
+
+    // Send it straight back if the packet came from the client, and through the tunnel if it came
+    // from an entry node.
     if state.entry.is_zero() {
         return vlan::reflect(frame);
     }
@@ -484,7 +543,7 @@ fn send_reset(
         dst_mac: mac_of_word(state.neighbour),
         src: uplink.addr,
         dst: state.entry,
-        src_port: ipv6::flow_hash(ip.src, l4.src_port, state.dialled, l4.dst_port).tunnel_port(),
+        src_port: ipv6::flow_hash(ip.src, l4.src_port, state.original_dst, l4.dst_port).tunnel_port(),
         inner_len: (ipv6::RESET_LEN - packet::ETHERNET) as u16,
         kind: Kind::Reply,
         target: Target::default(),

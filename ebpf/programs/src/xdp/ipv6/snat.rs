@@ -7,8 +7,9 @@
 //! ```
 //!
 //! The flow table holds only IPv4 addresses. There, the backend is represented by its surrogate
-//! ([`abi::Ip6::surrogate`]) and the client by half of its digest; their real addresses are in separate maps. Two
-//! clients collide only if they share that half, source port and service: one pair in four billion.
+//! ([`abi::Ip6::surrogate`]) and the client by half of its digest; their real addresses are in
+//! separate maps. Two clients collide only if they share that half, source port and service: one
+//! pair in four billion.
 
 use crate::{
     shared::{
@@ -41,6 +42,7 @@ use packet::{
     },
 };
 
+/// Sends a packet to an external backend, from the port that `xdp_snat` has selected.
 #[xdp(frags)]
 pub fn xdp_v6_snat_forward(ctx: XdpContext) -> u32 {
     verdict(try_xdp_v6_snat_forward(&ctx))
@@ -48,7 +50,8 @@ pub fn xdp_v6_snat_forward(ctx: XdpContext) -> u32 {
 
 #[inline(always)]
 fn try_xdp_v6_snat_forward(ctx: &XdpContext) -> Result<u32, Reason> {
-    let (mut frame, state) = (Frame::new(ctx), tail_call_state()?);
+    let mut frame = Frame::new(ctx);
+    let state = tail_call_state()?;
     let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
     // The previous program has parsed this header already, so this does not fail in practice.
     let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
@@ -76,34 +79,39 @@ fn try_xdp_v6_snat_reply(ctx: &XdpContext) -> Result<u32, Reason> {
         Err(Skip::Transport) => return on_error(&mut frame, &header, uplink),
         Err(_) => return Ok(XDP_PASS),
     };
+
+    // Find the flow. A packet without one is for a socket of the node that uses the same port.
     let Some(key) = key_towards(ip.src, [l4.dst_port, l4.src_port], l4.proto, uplink) else { return Ok(XDP_PASS) };
     let Some(flow) = flow_table::lookup_host_reply(key, &l4)? else { return Ok(XDP_PASS) };
     let dst = client_v6(&key).ok_or(Reason::SnatClientUnknown)?;
     check_hop_limit(&ip)?;
+    // Later fragments have no ports, so remember what they need.
     if let Some(fragment) = FragmentHeader::parse(&frame, L3, &header) {
         let key = fragment.key(&header, uplink.seed);
-        let destination = Fragment { dialled: flow.dialled(), entry: uplink.addr, ..Fragment::default() };
+        let destination = Fragment { original_dst: flow.original_dst(), entry: uplink.addr, ..Fragment::default() };
         let _ = FRAGMENTS.insert(key, destination, BPF_ANY as u64);
         store_client_v6(&key_of_fragment(&key), dst);
     }
-    let src = dialled_address(&flow, uplink);
-    let ends = Rewrite { src, dst, src_port: flow.dialled_port(), dst_port: flow.original_port() };
-    ipv6::rewrite(&mut frame, L3, &ip, &l4, &ends).ok_or(Reason::Truncated)?;
+
+    // Reverse the translation.
+    let src = original_dst_address(&flow, uplink);
+    let restored = Rewrite { src, dst, src_port: flow.original_dst_port(), dst_port: flow.original_src_port() };
+    ipv6::rewrite(&mut frame, L3, &ip, &l4, &restored).ok_or(Reason::Truncated)?;
     send_routed(&mut frame, &Ipv6 { dst, ..ip }, src, uplink)
 }
 
-/// As [`flow_key_v6`], by the backend's real address. `None` if that is not a backend's: another address may have the same
-/// surrogate.
+/// As [`flow_key_v6`], by the backend's real address. `None` if that is not a backend's: another
+/// address may have the same surrogate.
 #[inline(always)]
 fn key_towards(backend: Ip6, ports: [Be16; 2], proto: u8, uplink: &Uplink) -> Option<FlowKey> {
     let surrogate = backend.surrogate();
     (external_backend(surrogate) == Some(backend)).then(|| flow_key_v6(surrogate, ports, proto, uplink))
 }
 
-/// The address that the flow's client dialled, as the client knows it.
+/// The flow's original destination, as the client knows it.
 #[inline(always)]
-fn dialled_address(flow: &FlowEntry, uplink: &Uplink) -> Ip6 {
-    external_addrs::to_external(uplink, uplink.ipv6_prefix.map_ipv4(flow.dialled()))
+fn original_dst_address(flow: &FlowEntry, uplink: &Uplink) -> Ip6 {
+    external_addrs::to_external(uplink, uplink.ipv6_prefix.map_ipv4(flow.original_dst()))
 }
 
 #[inline(always)]
@@ -111,8 +119,8 @@ fn check_hop_limit(ip: &Ipv6) -> Result<(), Reason> {
     if ip.hop_limit > 1 { Ok(()) } else { Err(Reason::TtlExpired) }
 }
 
-/// An ICMPv6 error about a packet to an external backend: forwarded to the client, rewritten as if about the packet
-/// that the client sent.
+/// An ICMPv6 error about a packet to an external backend: forwarded to the client, rewritten as if
+/// about the packet that the client sent.
 #[inline(always)]
 fn on_error(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
     let Icmp::Error(quoted) = Icmp::parse(frame, L3, ip) else { return Ok(XDP_PASS) };
@@ -121,19 +129,22 @@ fn on_error(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Re
     let Some(flow) = flow_table::lookup(&key)? else { return Ok(XDP_PASS) };
     let client = client_v6(&key).ok_or(Reason::SnatClientUnknown)?;
     check_hop_limit(ip)?;
-    let (src_port, dst_port) = (flow.original_port(), flow.dialled_port());
-    let sent = Quoted { src: client, dst: dialled_address(&flow, uplink), src_port, dst_port, proto: quoted.proto };
-    rewrite_error(frame, L3, ip, &quoted, [ip.src, client], &sent).ok_or(Reason::Truncated)?;
+    let src_port = flow.original_src_port();
+    let dst_port = flow.original_dst_port();
+    let new_quote =
+        Quoted { src: client, dst: original_dst_address(&flow, uplink), src_port, dst_port, proto: quoted.proto };
+    rewrite_error(frame, L3, ip, &quoted, [ip.src, client], &new_quote).ok_or(Reason::Truncated)?;
     ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
     send_routed(frame, &Ipv6 { dst: client, ..*ip }, ip.src, uplink)
 }
 
-/// As `snat::on_client_error`, for IPv6.
+/// Hands a client's ICMPv6 error about a reply to [`xdp_v6_snat_icmp`]. It is the IPv6 counterpart
+/// of `xdp::snat::on_client_error`.
 #[inline(always)]
 pub fn on_client_error(
     frame: &Frame<'_>,
     quoted: &Quoted,
-    dialled: Be32,
+    original_dst: Be32,
     backend: &Target,
     uplink: &Uplink,
 ) -> Result<u32, Reason> {
@@ -142,8 +153,8 @@ pub fn on_client_error(
         client: client_key_v6(digest),
         digest: digest.word(),
         client_port: quoted.dst_port,
-        dialled,
-        dialled_port: quoted.src_port,
+        original_dst,
+        original_dst_port: quoted.src_port,
         proto: quoted.proto,
         target: backend.addr,
         target_port: backend.port,
@@ -152,6 +163,8 @@ pub fn on_client_error(
     tail_call_with(frame, programs::V6_SNAT_ICMP, &state)
 }
 
+/// Forwards a client's ICMPv6 error to an external backend. It tail-calls itself until it has found
+/// the flow's SNAT port.
 #[xdp(frags)]
 pub fn xdp_v6_snat_icmp(ctx: XdpContext) -> u32 {
     verdict(try_xdp_v6_snat_icmp(&ctx))
@@ -159,15 +172,17 @@ pub fn xdp_v6_snat_icmp(ctx: XdpContext) -> u32 {
 
 #[inline(always)]
 fn try_xdp_v6_snat_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
-    let (mut frame, state) = (Frame::new(ctx), tail_call_state()?);
+    let mut frame = Frame::new(ctx);
+    let state = tail_call_state()?;
     let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
     let Some(port) = existing_port(state, uplink)? else { return tail_call(&frame, programs::V6_SNAT_ICMP) };
-    let (src, dst) = (uplink.external_ipv6, external_backend(state.target).ok_or(Reason::BackendDown)?);
+    let src = uplink.external_ipv6;
+    let dst = external_backend(state.target).ok_or(Reason::BackendDown)?;
     // The previous program has parsed this header already, so this does not fail in practice.
     let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
     let Icmp::Error(quoted) = Icmp::parse(&frame, L3, &ip) else { return Err(Reason::Truncated) };
-    let sent = Quoted { src: dst, dst: src, src_port: state.target_port, dst_port: port, proto: quoted.proto };
-    rewrite_error(&mut frame, L3, &ip, &quoted, [src, dst], &sent).ok_or(Reason::Truncated)?;
+    let new_quote = Quoted { src: dst, dst: src, src_port: state.target_port, dst_port: port, proto: quoted.proto };
+    rewrite_error(&mut frame, L3, &ip, &quoted, [src, dst], &new_quote).ok_or(Reason::Truncated)?;
     ipv6::decrement_hop_limit(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
     send_routed(&mut frame, &Ipv6 { dst, ..ip }, src, uplink)
 }
@@ -185,12 +200,12 @@ pub fn on_later_reply_fragment(
     frame: &mut Frame<'_>,
     ip: &Ipv6,
     key: FragmentKey,
-    dialled: Be32,
+    original_dst: Be32,
     uplink: &Uplink,
 ) -> Result<u32, Reason> {
     let dst = client_v6(&key_of_fragment(&key)).ok_or(Reason::Fragment)?;
     check_hop_limit(ip)?;
-    let src = external_addrs::to_external(uplink, uplink.ipv6_prefix.map_ipv4(dialled));
+    let src = external_addrs::to_external(uplink, uplink.ipv6_prefix.map_ipv4(original_dst));
     rewrite_addrs_v6(frame, ip, src, dst)?;
     send_routed(frame, &Ipv6 { dst, ..*ip }, src, uplink)
 }
@@ -198,6 +213,7 @@ pub fn on_later_reply_fragment(
 /// The key under which the client of a fragmented reply is stored. No flow has its protocol number.
 #[inline(always)]
 fn key_of_fragment(key: &FragmentKey) -> FlowKey {
-    let (client_port, backend_port) = (Be16::from_raw(key.id as u16), Be16::from_raw((key.id >> 16) as u16));
+    let client_port = Be16::from_raw(key.id as u16);
+    let backend_port = Be16::from_raw((key.id >> 16) as u16);
     FlowKey { client: key.src, backend: key.dst, client_port, backend_port, proto: key.proto as u8, pad: [0; 3] }
 }

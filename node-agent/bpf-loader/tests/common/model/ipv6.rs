@@ -2,7 +2,7 @@
 
 use abi::{
     Backend, Be16, Be32, Ip6, NODE_SELF, POLICY_DSR, POLICY_SOURCES, PROTO_ICMP, Reason, SOURCE_OF_VIPS,
-    VIP_CLUSTER_IP, VIP_EDGE, VIP_HOST_LISTENER, VIP_ONLY_IPV4, VipKey, VipValue, block_of,
+    VIP_CLUSTER_IP, VIP_HOST_LISTENER, VIP_NODE_ADDR, VIP_ONLY_IPV4, VipKey, VipValue, block_of,
 };
 use bpf_loader::TraceAction;
 use packet::{
@@ -24,21 +24,21 @@ impl Model<'_> {
             return PASS;
         }
         let header = Ipv6::parse(&self.frame[..], L3).map_err(|_| Reason::Truncated)?;
-        let edges = |stand_in| self.image.edges.get(&stand_in).copied();
-        let Some(dialled) = uplink.to_ipv4_key(header.dst, edges) else { return PASS };
+        let external_addrs = |surrogate| self.image.external_addrs.get(&surrogate).copied();
+        let Some(original_dst) = uplink.to_ipv4_key(header.dst, external_addrs) else { return PASS };
         match header.parse_transport(&self.frame[..], L3) {
-            Ok((ip, l4)) => self.client_v6(&ip, &l4, dialled),
-            Err(Skip::Fragment) => self.fragment_v6(&header, dialled),
-            Err(Skip::Transport) if header.proto == Ipv6::PROTO_ICMP => self.icmp_v6(&header, dialled),
+            Ok((ip, l4)) => self.client_v6(&ip, &l4, original_dst),
+            Err(Skip::Fragment) => self.fragment_v6(&header, original_dst),
+            Err(Skip::Transport) if header.proto == Ipv6::PROTO_ICMP => self.icmp_v6(&header, original_dst),
             Err(Skip::Options) => Err(Reason::Ipv6Extensions),
             Err(Skip::Truncated) => Err(Reason::Truncated),
             Err(_) => PASS,
         }
     }
 
-    fn client_v6(&mut self, ip: &Ipv6, l4: &Transport, dialled: Be32) -> Step {
+    fn client_v6(&mut self, ip: &Ipv6, l4: &Transport, original_dst: Be32) -> Step {
         let uplink = self.image.uplink;
-        let Some(vip) = self.frontend(dialled, l4.dst_port, l4.proto) else { return PASS };
+        let Some(vip) = self.frontend(original_dst, l4.dst_port, l4.proto) else { return PASS };
         if vip.flags & VIP_HOST_LISTENER != 0 {
             return self.leave_open();
         }
@@ -46,10 +46,10 @@ impl Model<'_> {
         if vip.flags & VIP_CLUSTER_IP != 0 && !is_let_in {
             return Err(Reason::SourceDenied);
         }
-        if vip.flags & VIP_EDGE != 0 && self.ring_v6(&vip, dialled, l4.dst_port, l4.proto).is_none() {
+        if vip.flags & VIP_NODE_ADDR != 0 && self.ring_v6(&vip, original_dst, l4.dst_port, l4.proto).is_none() {
             return PASS;
         }
-        let backend = match self.choose_v6(&vip, ip, l4, dialled, ip.src) {
+        let backend = match self.choose_v6(&vip, ip, l4, original_dst, ip.src) {
             Ok(backend) => backend,
             Err(Reason::SourceDenied) => return Err(Reason::SourceDenied),
             Err(reason) => return self.refuse_v6(ip, l4, reason, None),
@@ -67,7 +67,7 @@ impl Model<'_> {
         let is_inside = ip.dst.has_same_prefix(uplink.ipv6_prefix);
         let direct = self.policy(&vip) & POLICY_DSR != 0;
         let kind = if direct && is_inside { Kind::ForwardDsr } else { Kind::Forward };
-        let sent = self.send_v6(ip, l4, dialled, &vip, &backend, kind)?;
+        let sent = self.send_v6(ip, l4, original_dst, &vip, &backend, kind)?;
         if direct && !is_inside {
             ipv6::put_dsr_half(&mut self.frame[..], ip.dst, FIRST_HALF).ok_or(Reason::AdjustRoomFailed)?;
         }
@@ -80,14 +80,14 @@ impl Model<'_> {
         vip: &VipValue,
         ip: &Ipv6,
         l4: &Transport,
-        dialled: Be32,
+        original_dst: Be32,
         client: Ip6,
     ) -> Result<Backend, Reason> {
-        let own = self.ring_v6(vip, dialled, l4.dst_port, l4.proto).ok_or(Reason::NoBackend)?;
+        let own = self.ring_v6(vip, original_dst, l4.dst_port, l4.proto).ok_or(Reason::NoBackend)?;
         if self.policy(&own) & POLICY_SOURCES != 0 && !self.is_among(own.frontend.into(), client) {
             return Err(Reason::SourceDenied);
         }
-        self.by_ring(&own, ipv6::flow_hash(ip.src, l4.src_port, dialled, l4.dst_port), l4.dst_port)
+        self.by_ring(&own, ipv6::flow_hash(ip.src, l4.src_port, original_dst, l4.dst_port), l4.dst_port)
     }
 
     /// The frontend whose ring IPv6 flows follow.
@@ -97,40 +97,41 @@ impl Model<'_> {
     }
 
     /// Processes a fragment. Later ones are of no known packet.
-    fn fragment_v6(&mut self, header: &Ipv6, dialled: Be32) -> Step {
+    fn fragment_v6(&mut self, header: &Ipv6, original_dst: Be32) -> Step {
         FragmentHeader::parse(&self.frame[..], L3, header).filter(|frag| frag.first).ok_or(Reason::Fragment)?;
         let (ip, l4) = header.parse_first_transport(&self.frame[..], L3).map_err(|_| Reason::Fragment)?;
-        self.client_v6(&ip, &l4, dialled)
+        self.client_v6(&ip, &l4, original_dst)
     }
 
-    fn icmp_v6(&mut self, ip: &Ipv6, dialled: Be32) -> Step {
-        let answers = self.frontend(dialled, ECHO_PORT, PROTO_ICMP).is_some_and(|vip| vip.flags & VIP_ONLY_IPV4 == 0);
+    fn icmp_v6(&mut self, ip: &Ipv6, original_dst: Be32) -> Step {
+        let answers =
+            self.frontend(original_dst, ECHO_PORT, PROTO_ICMP).is_some_and(|vip| vip.flags & VIP_ONLY_IPV4 == 0);
         match Icmp::parse(&self.frame[..], L3, ip) {
             Icmp::Echo if answers => {
                 icmp::make_echo_reply(&mut self.frame[..], L3, ip).ok_or(Reason::Truncated)?;
                 swap_macs(&mut self.frame[..]).ok_or(Reason::Truncated)?;
                 Ok((TraceAction::Transmitted, None))
             }
-            Icmp::Error(quoted) if quoted.src == ip.dst => self.error_v6(ip, &quoted, dialled),
+            Icmp::Error(quoted) if quoted.src == ip.dst => self.error_v6(ip, &quoted, original_dst),
             _ => PASS,
         }
     }
 
     /// Processes an error about a reply.
-    fn error_v6(&mut self, ip: &Ipv6, quoted: &Quoted, dialled: Be32) -> Step {
+    fn error_v6(&mut self, ip: &Ipv6, quoted: &Quoted, original_dst: Be32) -> Step {
         let uplink = self.image.uplink;
-        let Some(vip) = self.frontend(dialled, quoted.src_port, quoted.proto) else { return PASS };
+        let Some(vip) = self.frontend(original_dst, quoted.src_port, quoted.proto) else { return PASS };
         if ip.hop_limit <= 1 {
             return Err(Reason::TtlExpired);
         }
-        let ring = self.ring_v6(&vip, dialled, quoted.src_port, quoted.proto).unwrap_or(vip);
-        let hash = ipv6::flow_hash(quoted.dst, quoted.dst_port, dialled, quoted.src_port);
+        let ring = self.ring_v6(&vip, original_dst, quoted.src_port, quoted.proto).unwrap_or(vip);
+        let hash = ipv6::flow_hash(quoted.dst, quoted.dst_port, original_dst, quoted.src_port);
         let backend = self.by_ring(&ring, hash, quoted.src_port)?;
         if backend.node == NODE_SELF {
             return Err(Reason::StrayIcmpError); // belongs to no known flow
         }
         if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
-            let inside = uplink.ipv6_prefix.map_ipv4(dialled);
+            let inside = uplink.ipv6_prefix.map_ipv4(original_dst);
             let sent = Quoted { src: inside, ..*quoted };
             icmp::rewrite_error(&mut self.frame[..], L3, ip, quoted, [ip.src, inside], &sent)
                 .ok_or(Reason::Truncated)?;
@@ -143,14 +144,14 @@ impl Model<'_> {
         &mut self,
         ip: &Ipv6,
         l4: &Transport,
-        dialled: Be32,
+        original_dst: Be32,
         vip: &VipValue,
         backend: &Backend,
         kind: Kind,
     ) -> Step {
         let uplink = self.image.uplink;
         if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
-            let (inside, ports) = (uplink.ipv6_prefix.map_ipv4(dialled), [l4.src_port, l4.dst_port]);
+            let (inside, ports) = (uplink.ipv6_prefix.map_ipv4(original_dst), [l4.src_port, l4.dst_port]);
             ipv6::dnat(&mut self.frame[..], L3, ip, l4, inside, ports).ok_or(Reason::Truncated)?;
         }
         let way = Digest::of(ip.src, uplink.seed).cache_key(l4.src_port, vip.frontend);
@@ -175,15 +176,16 @@ impl Model<'_> {
         if !header.src.has_same_prefix(uplink.ipv6_prefix) {
             return if header.dst.has_same_prefix(uplink.ipv6_prefix) { self.leave_open() } else { PASS };
         }
-        let edges = |stand_in| self.image.edges.get(&stand_in).copied();
+        let external_addrs = |surrogate| self.image.external_addrs.get(&surrogate).copied();
         let Ok((ip, l4)) = header.parse_first_transport(&self.frame[..], L3) else { return self.leave_open() };
-        let dialled = uplink.to_ipv4_key(ip.dst, edges);
-        let found = dialled.and_then(|dialled| Some((dialled, self.frontend(dialled, l4.dst_port, l4.proto)?)));
-        let Some((dialled, vip)) = found else { return self.in_overlay(&header) };
-        if vip.flags & (VIP_HOST_LISTENER | VIP_EDGE) != 0 {
+        let original_dst = uplink.to_ipv4_key(ip.dst, external_addrs);
+        let found = original_dst
+            .and_then(|original_dst| Some((original_dst, self.frontend(original_dst, l4.dst_port, l4.proto)?)));
+        let Some((original_dst, vip)) = found else { return self.in_overlay(&header) };
+        if vip.flags & (VIP_HOST_LISTENER | VIP_NODE_ADDR) != 0 {
             return self.leave_open();
         }
-        let backend = match self.choose_v6(&vip, &ip, &l4, dialled, Ip6::MAPPED.map_ipv4(ip.src.embedded_ipv4())) {
+        let backend = match self.choose_v6(&vip, &ip, &l4, original_dst, Ip6::MAPPED.map_ipv4(ip.src.embedded_ipv4())) {
             Ok(backend) => backend,
             Err(reason) => return self.refuse_v6(&ip, &l4, reason, None),
         };
@@ -202,7 +204,7 @@ impl Model<'_> {
             return self.leave_open(); // answered; `tests/mtu.rs` covers that
         }
         set_macs(&mut self.frame[..], [0; 6], uplink.mac).ok_or(Reason::Truncated)?;
-        self.send_v6(&ip, &l4, dialled, &vip, &backend, Kind::Forward)
+        self.send_v6(&ip, &l4, original_dst, &vip, &backend, Kind::Forward)
     }
 
     /// Processes a packet that an allocation sends to no service.

@@ -7,7 +7,7 @@ use std::net::Ipv6Addr;
 
 const CLIENT_IPV6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 78, 0, 0, 0, 0, 2);
 const ROUTER: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 1);
-const EDGE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 11);
+const NODE_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 11);
 const FRAGMENT: u8 = 44;
 const DESTINATION_OPTIONS: u8 = 60;
 const ICMP: u8 = 58;
@@ -31,7 +31,8 @@ fn overlay_prefix() -> Ip6 {
 /// IPv6 network.
 fn services_ipv6() -> MapImage {
     let mut image = services();
-    (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) = (overlay_prefix(), EDGE.into(), 0x5eed);
+    (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) =
+        (overlay_prefix(), NODE_V6.into(), 0x5eed);
     for (key, vip) in &mut image.vips {
         match key.port.get() {
             91 => vip.flags = VIP_ONLY_IPV4,
@@ -109,7 +110,7 @@ fn transport_sum(f: &[u8], at: usize, proto: u8) -> u16 {
 }
 
 /// The word for a result in the tables. Also checks that a forwarded packet is valid, and still from this client.
-fn word_of_ipv6(outcome: &Outcome, sent: &[u8]) -> String {
+fn word_of_ipv6(outcome: &FrameOutcome, sent: &[u8]) -> String {
     if let Some(reason) = outcome.counted {
         return reason.name().to_owned();
     }
@@ -221,7 +222,7 @@ fn others_ipv6() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     stray[18] = 1; // belongs to another packet
     vec![
         ("echo to a virtual address", message(vip, 128, b"0123456789"), "answered"),
-        ("echo to the node", message(EDGE, 128, b"0123456789"), "stack"),
+        ("echo to the node", message(NODE_V6, 128, b"0123456789"), "stack"),
         ("an answer to an echo", message(vip, 129, b"0123456789"), "stack"),
         ("too big for a router, about another node's reply", message(vip, 2, &reply(81)), "node"),
         ("too big for a router, about no flow", message(vip, 2, &reply(80)), "stray_icmp_error"),
@@ -229,11 +230,11 @@ fn others_ipv6() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("a route with a stop left", packet(CLIENT_IPV6, vip, 64, &[routed], (TCP, tcp, true)), "ipv6_extensions"),
         ("GRE", packet(CLIENT_IPV6, vip, 64, &[], (47, tcp, false)), "stack"),
         ("a stray fragment", counterpart(&stray), "fragment"),
-        ("to a port of the node", packet(CLIENT_IPV6, EDGE, 64, &[], (TCP, tcp, true)), "stack"),
+        ("to a port of the node", packet(CLIENT_IPV6, NODE_V6, 64, &[], (TCP, tcp, true)), "stack"),
     ]
 }
 
-/// The reply as the host build restores it: from what was dialled, and one hop older.
+/// The reply as the host build restores it: from the original destination, and one hop older.
 fn restored(reply: &[u8], (src, port): (Ip6, u16)) -> Vec<u8> {
     let mut f = reply.to_vec();
     let read = |f: &[u8]| Ipv6::parse(f, L3).and_then(|ip| ip.parse_transport(f, L3)).unwrap();
@@ -249,17 +250,17 @@ fn restored(reply: &[u8], (src, port): (Ip6, u16)) -> Vec<u8> {
 fn ipv6_replies_are_restored_as_by_the_host_build() {
     let mut rig = Table::of(services_ipv6());
     let mapped = |address: [u8; 4]| overlay_prefix().map_ipv4(addr(address));
-    for (port, kind, dialled) in [(1, Kind::Forward, VIP), (2, Kind::Forward, PEER), (3, Kind::ForwardDsr, VIP)] {
+    for (port, kind, original_dst) in [(1, Kind::Forward, VIP), (2, Kind::Forward, PEER), (3, Kind::ForwardDsr, VIP)] {
         let client = (CLIENT, 50_000 + port);
         let target = Target { addr: addr(LOCAL), port: Be16::new(8080), proto: TCP };
-        let request = counterpart(&Segment::new(client, (dialled, 80), SYN).frame());
+        let request = counterpart(&Segment::new(client, (original_dst, 80), SYN).frame());
         assert_eq!(rig.run(&tunnelled(kind, target, &request)).action, TraceAction::Redirected);
         let reply = counterpart(&Segment { payload: 9, ..Segment::new((LOCAL, 8080), client, ACK) }.frame());
-        let expected = restored(&reply, (mapped(dialled), 80));
+        let expected = restored(&reply, (mapped(original_dst), 80));
         let (verdict, frame) = rig.datapath.trace_reply(&reply).unwrap();
         assert_eq!(verdict, TC_REDIRECT);
         // At the backend: through the tunnel to its entry, or directly to the client.
-        let hash = ipv6::flow_hash(CLIENT_IPV6.into(), Be16::new(client.1), addr(dialled), Be16::new(80));
+        let hash = ipv6::flow_hash(CLIENT_IPV6.into(), Be16::new(client.1), addr(original_dst), Be16::new(80));
         let outer = Outer {
             src_mac: rig.image.uplink.mac,
             dst_mac: rig.image.nodes[&1].dmac,
@@ -272,10 +273,10 @@ fn ipv6_replies_are_restored_as_by_the_host_build() {
         };
         let inner = if kind == Kind::ForwardDsr { &frame[..] } else { &frame[OUTER..] };
         assert!(kind == Kind::ForwardDsr || frame[..OUTER] == outer.bytes());
-        assert_eq!(inner[12..], expected[12..], "{kind:?} {dialled:?}");
+        assert_eq!(inner[12..], expected[12..], "{kind:?} {original_dst:?}");
     }
-    // At the entry, whose clients may have dialled its own address.
-    for (inside, shown) in [(VIP, mapped(VIP)), (NODE, EDGE.into())] {
+    // At the entry, whose clients may have connected to its own address.
+    for (inside, shown) in [(VIP, mapped(VIP)), (NODE, NODE_V6.into())] {
         let reply = counterpart(&Segment::new((inside, 81), (CLIENT, 50_000), ACK).frame());
         let home = rig.datapath.trace(&tunnelled(Kind::Reply, Target::default(), &reply)).unwrap();
         assert_eq!(home.frame[12..], restored(&reply, (shown, 81))[12..], "{inside:?}");

@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::common::{
-    model::{self, Outcome},
+    model::{self, FrameOutcome},
     *,
 };
 use abi::{
@@ -118,7 +118,7 @@ fn services() -> MapImage {
         {
             let ring = base + u32::from(port - 80);
             image.vips.get_mut(&VipKey { proto, ..key(VIP, port) }).unwrap().flags = VIP_POLICY;
-            image.policies.insert(ring, Policy { affinity, flags, service: 1, dialled: ring });
+            image.policies.insert(ring, Policy { affinity, flags, service: 1, original_dst: ring });
         }
         image.vips.get_mut(&VipKey { proto, ..key(VIP, 91) }).unwrap().flags = VIP_ONLY_IPV6;
         image.vips.get_mut(&VipKey { proto, ..key(VIP, 92) }).unwrap().flags = VIP_CLUSTER_IP;
@@ -204,12 +204,12 @@ impl Table {
     }
 
     /// Runs the uplink's program.
-    fn run(&mut self, frame: &[u8]) -> Outcome {
+    fn run(&mut self, frame: &[u8]) -> FrameOutcome {
         model::observe_uplink(&mut self.datapath, frame)
     }
 
     /// Runs the program on the sending allocation's veth.
-    fn send(&mut self, frame: &[u8]) -> Outcome {
+    fn send(&mut self, frame: &[u8]) -> FrameOutcome {
         model::observe_veth(&mut self.datapath, frame)
     }
 
@@ -228,7 +228,7 @@ impl Table {
 }
 
 /// The word for a result in the tables. Also checks that a forwarded packet is valid.
-fn word_of(outcome: &Outcome, sent: &[u8]) -> String {
+fn word_of(outcome: &FrameOutcome, sent: &[u8]) -> String {
     if let Some(reason) = outcome.counted {
         return reason.name().to_owned();
     }
@@ -239,7 +239,7 @@ fn word_of(outcome: &Outcome, sent: &[u8]) -> String {
     if packet::ether_type(&outcome.frame[..]) == Err(Skip::Vlan) {
         assert_eq!((&outcome.frame[12..16], outcome.action), (&sent[12..16], TraceAction::ToStack), "in its VLAN");
         let bare = |frame: &[u8]| [&frame[..12], &frame[16..]].concat();
-        return word_of(&Outcome { frame: bare(&outcome.frame), ..outcome.clone() }, &bare(sent));
+        return word_of(&FrameOutcome { frame: bare(&outcome.frame), ..outcome.clone() }, &bare(sent));
     }
     let outer = Ipv4::parse_any(&outcome.frame[..], L3).unwrap();
     if let Ok(Inner { kind, target }) = packet::parse_tunnel(&outcome.frame[..])
@@ -261,7 +261,7 @@ fn word_of(outcome: &Outcome, sent: &[u8]) -> String {
 }
 
 /// Like `word_of`, for a packet from an allocation.
-fn word_of_sent(outcome: &Outcome, sent: &[u8]) -> String {
+fn word_of_sent(outcome: &FrameOutcome, sent: &[u8]) -> String {
     if let Some(reason) = outcome.counted {
         return reason.name().to_owned();
     }
@@ -467,7 +467,7 @@ fn hairpin_backend_sees_the_service_as_its_client() {
 }
 
 #[test]
-fn a_client_inside_the_node_gets_replies_from_what_it_dialled() {
+fn a_client_inside_the_node_gets_replies_from_its_original_destination() {
     let mut rig = Table::new();
     let endpoint = Endpoint { ifindex: 1, mac: [3; 6], host_mac: [5; 6] };
     let mut with_client = rig.image.clone();
@@ -514,7 +514,7 @@ fn a_service_may_have_every_port_of_its_address() {
         let every = VipKey { proto, ..key(WHOLE, 0) };
         add_service(&mut image, every, ring, &[ring]);
         image.vips.get_mut(&every).unwrap().flags = abi::VIP_WILDCARD_PORT | VIP_POLICY;
-        image.policies.insert(ring, Policy { affinity: 60, flags: 0, service: 1, dialled: ring });
+        image.policies.insert(ring, Policy { affinity: 60, flags: 0, service: 1, original_dst: ring });
     }
     rig.datapath.publish(&diff(&rig.image, &image)).unwrap();
     rig.image = image;
@@ -554,7 +554,7 @@ fn an_error_about_a_reply_reaches_the_backend_that_sent_it_and_back() {
         let quoted = Segment::read(&quoted);
         assert_eq!((quoted.src, quoted.dst), ((LOCAL, 8080), (CLIENT, seen)), "as the backend had sent it");
 
-        // The backend's error message must come from the address that the client dialled.
+        // The backend's error message must come from the client's original destination.
         let taken = Segment::new((CLIENT, seen), (LOCAL, 8080), ACK).frame();
         let mut message = icmp(CLIENT, [3, 3], &taken[L3..]);
         message[26..30].copy_from_slice(&LOCAL);
@@ -600,7 +600,7 @@ fn later_fragments_follow_the_first_both_ways() {
 }
 
 #[test]
-fn icmp_errors_of_the_host_come_from_the_dialled_address() {
+fn icmp_errors_of_the_host_come_from_the_original_destination() {
     let mut rig = Table::new();
     let client = (CLIENT, 39_000);
     rig.run(&Segment::new(client, (VIP, 82), SYN).frame());
@@ -631,22 +631,22 @@ fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
 #[test]
 fn virtual_addresses_accept_only_the_overlay_nodes_and_allowed_sources() {
     let mut rig = Table::new();
-    let dial = |rig: &mut Table, client: [u8; 4], expected: &str| {
+    let connect = |rig: &mut Table, client: [u8; 4], expected: &str| {
         let frame = Segment::new((client, 41_000), (VIP, 92), SYN).frame();
         let outcome = rig.run(&frame);
         assert_eq!(model::uplink(&rig.image, &frame).as_ref(), Some(&outcome), "{client:?}");
         assert_eq!(outcome.counted.map_or("alloc", |reason| reason.name()), expected, "{client:?}");
     };
     for (client, expected) in [(PEER, "alloc"), (REMOTE, "alloc"), (CLIENT, "source_refused")] {
-        dial(&mut rig, client, expected);
+        connect(&mut rig, client, expected);
     }
     let mut open = rig.image.clone();
     let office = IpAddr::from([CLIENT[0], CLIENT[1], 0, 0]);
     open.sources.insert((Source { frontend: SOURCE_OF_VIPS, addr: office.into() }, 96 + 16));
     rig.datapath.publish(&diff(&rig.image, &open)).unwrap();
     rig.image = open;
-    dial(&mut rig, CLIENT, "alloc");
-    dial(&mut rig, [192, 0, 2, 1], "source_refused");
+    connect(&mut rig, CLIENT, "alloc");
+    connect(&mut rig, [192, 0, 2, 1], "source_refused");
 }
 
 /// An ICMP error of a router between two nodes, about a frame that is too large for the next link.
@@ -829,31 +829,31 @@ fn udp_flow_selects_a_new_backend_after_port_unreachable() {
 fn a_client_stays_with_its_backend_when_the_ring_changes() {
     let mut rig = Table::new();
     rig.image.backends.insert(7, backend(REMOTE, 7, 1));
-    let dial = |rig: &mut Table, port: u16| {
+    let connect = |rig: &mut Table, port: u16| {
         let outcome = rig.run(&Segment::new((CLIENT, port), (VIP, 90), SYN).frame());
         outcome.action == TraceAction::Redirected
     };
-    assert!(dial(&mut rig, 33_000));
+    assert!(connect(&mut rig, 33_000));
     let mut after = rig.image.clone();
     after.rings.insert(11, ring_of(40_000, 2, &[7]));
     rig.datapath.publish(&diff(&services(), &after)).unwrap();
-    assert!((33_001..33_050).all(|port| dial(&mut rig, port)), "new flows, too");
+    assert!((33_001..33_050).all(|port| connect(&mut rig, port)), "new flows, too");
     let mut draining = after.clone();
     draining.backends.get_mut(&1).unwrap().flags |= abi::BACKEND_DRAINING;
     rig.datapath.publish(&diff(&after, &draining)).unwrap();
-    assert!(!dial(&mut rig, 33_100), "but not where nobody new shall go");
+    assert!(!connect(&mut rig, 33_100), "but not where nobody new shall go");
 }
 
 #[test]
 fn affinity_ignores_a_backend_id_reused_by_another_service() {
     let mut rig = Table::new();
-    let dial = |rig: &mut Table, port| rig.run(&Segment::new((CLIENT, port), (VIP, 90), SYN).frame()).action;
-    assert_eq!(dial(&mut rig, 33_000), TraceAction::Redirected);
+    let connect = |rig: &mut Table, port| rig.run(&Segment::new((CLIENT, port), (VIP, 90), SYN).frame()).action;
+    assert_eq!(connect(&mut rig, 33_000), TraceAction::Redirected);
     let mut after = rig.image.clone();
     after.rings.insert(11, ring_of(40_000, 2, &[2]));
     after.backends.get_mut(&1).unwrap().service = 2;
     rig.datapath.publish(&diff(&rig.image, &after)).unwrap();
-    assert_eq!(dial(&mut rig, 33_001), TraceAction::Transmitted);
+    assert_eq!(connect(&mut rig, 33_001), TraceAction::Transmitted);
 }
 
 /// A program on the port had connections before a tag opened that port for instances.
@@ -866,7 +866,7 @@ fn connections_of_the_nodes_own_stack_stay_where_they_are() {
     let client = TcpStream::connect(here).unwrap();
     let mut image = rig.image.clone();
     add_service(&mut image, key(OWN, here.port()), 50, &[2]);
-    image.vips.get_mut(&key(OWN, here.port())).unwrap().flags = abi::VIP_EDGE | abi::VIP_HOST_LISTENER;
+    image.vips.get_mut(&key(OWN, here.port())).unwrap().flags = abi::VIP_NODE_ADDR | abi::VIP_HOST_LISTENER;
     rig.datapath.publish(&diff(&rig.image, &image)).unwrap();
     let mut sent = |port, flags| {
         let frame = Segment::new((OWN, port), (OWN, here.port()), flags).frame();

@@ -1,5 +1,8 @@
-//! The traffic counters of edges: who has called which service and instance. Also counts what only the packet path
-//! sees, which happens at most once for a flow that works; `sock::traffic` counts the rest.
+//! The traffic metrics, by edge. An *edge* is an arrow on the service map: a caller, the service
+//! that it connected to, and the instance that it reached.
+//!
+//! This file also counts what only the packet path sees, which is at most one event for a flow that
+//! works. `sock::traffic` counts the rest at the sockets.
 
 use crate::shared::{
     lookup,
@@ -13,45 +16,49 @@ use abi::{
 use aya_ebpf::bindings::BPF_NOEXIST;
 use core::intrinsics::{AtomicOrdering, atomic_xadd};
 
-/// A [`Counting`]. The loader sets it.
+/// How much is counted: a [`Counting`], set by the loader.
 #[unsafe(no_mangle)]
 static COUNTING: u32 = Counting::Packets as u32;
 
-/// The value of a new entry, which is too large for the stack.
-// SAFETY: plain integers: all zeroes is valid.
+/// The initial value of an entry. It is a static because it is too large for the stack.
+// SAFETY: the type has only integers, so all zeroes is valid.
 static ZEROES: TrafficCounters = unsafe { core::mem::zeroed() };
 
 #[inline(always)]
 fn counting() -> u32 {
-    // SAFETY: a global of this object, set by the loader.
+    // SAFETY: the pointer is to a static, which only the loader writes.
     unsafe { core::ptr::read_volatile(&raw const COUNTING) }
 }
 
+/// Whether any traffic is counted.
 #[inline(always)]
 pub fn is_enabled() -> bool {
     counting() != Counting::Nothing as u32
 }
 
-/// Whether the programs for sockets' packets are attached.
+/// Whether `traffic_ingress` and `traffic_egress` are attached, which see the packets of sockets.
 #[inline(always)]
 pub fn sees_packets() -> bool {
     counting() == Counting::Packets as u32
 }
 
-/// The counters of one edge, shared by all CPUs and created at need. While the table is full, new edges share theirs.
+/// The counters of one edge, shared by all CPUs.
 #[derive(Clone, Copy)]
 pub struct Edge(pub *mut TrafficCounters);
 
-/// Adds to a field of an [`Edge`].
+/// Atomically adds to a field of an [`Edge`]: `add!(edge, connections, 1)`.
 macro_rules! add {
     ($edge:expr, $($field:ident).+ $([$index:expr])*, $amount:expr) => {{
-        let (counters, amount) = ($edge.0, $amount);
-        // SAFETY: an aligned word of a value from a checked lookup.
-        unsafe { $crate::shared::edges::add_atomic(&raw mut (*counters).$($field).+ $([$index])*, amount) }
+        let counters = $edge.0;
+        let amount = $amount;
+        // SAFETY: the pointer is to an aligned word of a value from a checked lookup.
+        unsafe { $crate::shared::telemetry::edges::add_atomic(&raw mut (*counters).$($field).+ $([$index])*, amount) }
     }};
 }
 pub(crate) use add;
 
+/// The implementation of [`add`].
+///
 /// # Safety
 /// `word` is an aligned word of a map's value.
 #[inline(always)]
@@ -61,12 +68,16 @@ pub unsafe fn add_atomic(word: *mut u64, amount: u64) {
 }
 
 impl Edge {
+    /// Finds the counters of an edge, or creates them. While the table is full, all new edges share
+    /// one set of counters.
     #[expect(clippy::needless_borrows_for_generic_args, reason = "a copy does not fit on the stack")]
     #[inline(always)]
     pub fn of(key: &TrafficKey) -> Option<Self> {
         if let Some(counters) = TRAFFIC.get_ptr_mut(key) {
             return Some(Self(counters));
         }
+        // The insertion fails if another CPU was faster or the table is full. The second lookup
+        // tells which.
         let _ = TRAFFIC.insert(key, &ZEROES, BPF_NOEXIST as u64);
         match TRAFFIC.get_ptr_mut(key) {
             Some(counters) => Some(Self(counters)),
@@ -74,13 +85,16 @@ impl Edge {
         }
     }
 
+    /// Adds a response time to the edge's histogram.
     #[inline(always)]
     pub fn add_response_time(self, micros: u64) {
         let (octave, step) = Latency::position(micros);
-        // The verifier must see the bound.
+        // The compiler knows that the octave is in range and would drop the check, but the verifier
+        // must see it.
         let octave = abi::barrier_var_u64(octave as u64) as usize;
         if octave < LATENCY_OCTAVES {
-            // SAFETY: an aligned word of a value from a checked lookup; other CPUs update it atomically too.
+            // SAFETY: the pointer is to an aligned word of a value from a checked lookup; other
+            // CPUs update it atomically too.
             unsafe {
                 let bucket = &raw mut (*self.0).response_time.buckets[octave][step];
                 atomic_xadd::<u32, u32, { AtomicOrdering::Relaxed }>(bucket, 1);
@@ -89,18 +103,21 @@ impl Edge {
     }
 }
 
-/// The key of an edge without its caller. `vip` is the frontend of `dialled`, if this node has one. Only virtual
-/// addresses are kept, and no port of a service that has them all: their number must not depend on clients.
+/// The key of an edge without its caller. `vip` is the frontend of `original_dst`, if this node has
+/// one.
+///
+/// Clients must not be able to create any number of edges. So the key has the original address only
+/// if that is a VIP, and no ports if the service accepts every port.
 #[inline(always)]
-pub fn target(dialled: &VipKey, vip: Option<VipValue>, backend: Be32, backend_port: Be16) -> TrafficKey {
+pub fn target(original_dst: &VipKey, vip: Option<VipValue>, backend: Be32, backend_port: Be16) -> TrafficKey {
     let flags = vip.map_or(0, |vip| vip.flags);
     let port = |port| if flags & VIP_WILDCARD_PORT == 0 { port } else { Be16::default() };
     TrafficKey {
-        vip: if flags & VIP_CLUSTER_IP != 0 { dialled.addr } else { Be32::default() },
+        vip: if flags & VIP_CLUSTER_IP != 0 { original_dst.addr } else { Be32::default() },
         backend,
-        dialled_port: port(dialled.port),
+        original_dst_port: port(original_dst.port),
         backend_port: port(backend_port),
-        proto: dialled.proto,
+        proto: original_dst.proto,
         ..TrafficKey::default()
     }
 }
@@ -111,7 +128,8 @@ pub fn is_in_overlay(addr: Be32) -> bool {
     BLOCKS.get_ptr(block_of(addr)).is_some()
 }
 
-/// Adds the caller of a packet. Only addresses of the cluster are kept.
+/// Completes a key with the source address of a packet. All addresses outside the cluster count as
+/// one caller.
 #[inline(always)]
 pub fn from_client(target: TrafficKey, client: Be32) -> TrafficKey {
     if is_in_overlay(client) || lookup::node(client).is_some() {
@@ -121,28 +139,32 @@ pub fn from_client(target: TrafficKey, client: Be32) -> TrafficKey {
     }
 }
 
-/// A flow of the flow table. `backend_port` is the real one, which the key of an IPv6 flow does not have.
+/// A flow of the flow table, with what is needed to find its edge.
 pub struct Flow<'a> {
     pub key: &'a FlowKey,
+    /// The backend's real port, which the key of an IPv6 flow does not have.
     pub backend_port: Be16,
-    pub dialled: Be32,
-    pub dialled_port: Be16,
+    pub original_dst: Be32,
+    pub original_dst_port: Be16,
     pub entry: Be32,
 }
 
 impl Flow<'_> {
-    /// The flow's edge. `None` if another node has dialled this very instance, at a port that is also a frontend: that
-    /// node counts it, or it is a health check.
+    /// The key of the flow's edge, or `None` if the flow must not be counted here.
     #[inline(always)]
     pub fn edge(&self) -> Option<TrafficKey> {
-        let Self { key, backend_port, dialled, dialled_port, entry } = *self;
+        let Self { key, backend_port, original_dst, original_dst_port, entry } = *self;
+        // In a flow to an external backend, the key has this node as the client, and `entry` has
+        // the real client.
         let is_snat = UPLINK.get(0)?.addr == key.client;
         let client = if is_snat { entry } else { key.client };
-        if (dialled, dialled_port) == (key.backend, backend_port) && lookup::node(client).is_some() {
+        // Another node has connected to this very instance, at a port that is also a frontend.
+        // Either that node counts the connection, or it is a health check.
+        if (original_dst, original_dst_port) == (key.backend, backend_port) && lookup::node(client).is_some() {
             return None;
         }
-        let dialled = VipKey { addr: dialled, port: dialled_port, proto: key.proto, pad: 0 };
-        Some(from_client(target(&dialled, lookup::frontend(&dialled), key.backend, backend_port), client))
+        let original_dst = VipKey { addr: original_dst, port: original_dst_port, proto: key.proto, pad: 0 };
+        Some(from_client(target(&original_dst, lookup::frontend(&original_dst), key.backend, backend_port), client))
     }
 
     /// Counts the backend's first packet, which accepts or refuses the flow.
@@ -154,13 +176,15 @@ impl Flow<'_> {
     }
 }
 
-/// Counts a packet to a frontend that has no backend for it. `is_reset` says whether the client is told so.
+/// Counts a packet to a frontend that has no backend for it. `is_reset` says whether the client
+/// gets a reset.
 #[inline(always)]
-pub fn count_rejected(client: Be32, dialled: &VipKey, reason: Reason, is_reset: bool) {
+pub fn count_rejected(client: Be32, original_dst: &VipKey, reason: Reason, is_reset: bool) {
     if !is_enabled() {
         return;
     }
-    let key = from_client(target(dialled, lookup::frontend(dialled), Be32::default(), Be16::default()), client);
+    let key =
+        from_client(target(original_dst, lookup::frontend(original_dst), Be32::default(), Be16::default()), client);
     let Some(edge) = Edge::of(&key) else { return };
     match (is_reset, reason) {
         (false, _) => add!(edge, dropped, 1),

@@ -1,7 +1,7 @@
-//! Edge ports: frontends on the node's own addresses that `urlprefix-` tags open, and their conflicts with ports in
+//! Kernel ports: frontends on the node's own addresses that `urlprefix-` tags open, and their conflicts with ports in
 //! use.
 
-use super::{Compiler, Edge, Placed, be32, family_flag, steering, vip_key};
+use super::{Compiler, Placed, PortOwner, be32, family_flag, steering, vip_key};
 use crate::problem::RouteProblemKind;
 use crate::routes::{FrontendRoute, FrontendSource};
 use crate::snapshot::Uplink;
@@ -13,48 +13,56 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 impl<'a> Compiler<'a> {
-    pub(super) fn add_edges(&mut self, service: &'a RoutedService, placed: &[Placed<'_>]) -> Vec<FrontendRoute> {
-        let requested = self.edge_routes(service);
+    pub(super) fn add_kernel_ports(&mut self, service: &'a RoutedService, placed: &[Placed<'_>]) -> Vec<FrontendRoute> {
+        let requested = self.kernel_port_routes(service);
         let Some(uplink) = &self.snapshot.uplink else { return Vec::new() };
         let settings = steering(service);
         let mut frontends = Vec::new();
-        for ((port, addr), EdgeRequest { tags, families }) in self.edge_requests(uplink, &requested) {
-            let dialled = vip_key(addr, port);
-            let free = check_first_ipv6(uplink, dialled, families)
-                .and_then(|()| check_edge(uplink, dialled, port, &self.edges));
-            if let Err(kind) = free.and_then(|()| self.check_held(uplink, service, dialled, port)) {
+        for ((port, addr), PortRequest { tags, families }) in self.kernel_port_requests(uplink, &requested) {
+            let frontend_key = vip_key(addr, port);
+            let free = check_first_ipv6(uplink, frontend_key, families)
+                .and_then(|()| check_kernel_port(uplink, frontend_key, port, &self.kernel_ports));
+            if let Err(kind) = free.and_then(|()| self.check_held(uplink, service, frontend_key, port)) {
                 self.report(&service.name, kind);
                 continue;
             }
-            let Some(families) = self.free_families(&service.name, uplink, dialled, port, families) else { continue };
+            let Some(families) = self.free_families(&service.name, uplink, frontend_key, port, families) else {
+                continue;
+            };
             let is_match = |placed: &&Placed<'_>| placed.proto == port.proto && has_tag(placed.instance, &tags);
             let (elsewhere, matching): (Vec<_>, Vec<_>) =
                 placed.iter().filter(is_match).partition(|placed| uplink.is_other_address(placed.instance.address));
-            if elsewhere.iter().any(|placed| (placed.key.addr, placed.key.port) == (addr, dialled.port)) {
+            if elsewhere.iter().any(|placed| (placed.key.addr, placed.key.port) == (addr, frontend_key.port)) {
                 // The instance itself listens there.
                 continue;
             }
             if let Some(Instance { address, port, .. }) = elsewhere.first().map(|placed| placed.instance) {
                 self.report(&service.name, RouteProblemKind::OtherAddress { address: *address, port: *port });
             }
-            self.edges.insert(dialled, Edge::new(service, &matching));
+            self.kernel_ports.insert(frontend_key, PortOwner::new(service, &matching));
             // An instance on the node's own address is assumed to listen on its IPv6 addresses, too.
-            let at = if self.image.edges.contains_key(&addr) { self.image.uplink.addr } else { addr };
-            let is_here = matching.iter().any(|placed| (placed.key.addr, placed.key.port) == (at, dialled.port));
+            let at = if self.image.external_addrs.contains_key(&addr) { self.image.uplink.addr } else { addr };
+            let is_here = matching.iter().any(|placed| (placed.key.addr, placed.key.port) == (at, frontend_key.port));
             let here = if is_here { abi::VIP_HOST_LISTENER } else { 0 };
-            let flags = abi::VIP_EDGE | here | family_flag(families) | self.per_packet_flag(&settings);
-            frontends.extend(self.add_balanced_frontend(service, dialled, flags, &matching, FrontendSource::Edge));
+            let flags = abi::VIP_NODE_ADDR | here | family_flag(families) | self.per_packet_flag(&settings);
+            frontends.extend(self.add_balanced_frontend(
+                service,
+                frontend_key,
+                flags,
+                &matching,
+                FrontendSource::KernelPort,
+            ));
         }
         frontends
     }
 
     /// The addresses and ports of this node that the routes apply to, with the tags that ask for them.
-    fn edge_requests<'t>(
+    fn kernel_port_requests<'t>(
         &self,
         uplink: &Uplink,
         requested: &BTreeMap<EdgeRoute, BTreeSet<&'t str>>,
-    ) -> BTreeMap<(EdgePort, Be32), EdgeRequest<'t>> {
-        let mut dialled: BTreeMap<(EdgePort, Be32), EdgeRequest<'t>> = BTreeMap::new();
+    ) -> BTreeMap<(EdgePort, Be32), PortRequest<'t>> {
+        let mut requests: BTreeMap<(EdgePort, Be32), PortRequest<'t>> = BTreeMap::new();
         for (route, tags) in requested {
             let is_ipv6 = route.address.is_some_and(|only| only.is_ipv6());
             let families = if is_ipv6 { Families::Ipv6 } else { Families::Both };
@@ -62,14 +70,14 @@ impl<'a> Compiler<'a> {
             let is_served = !is_ipv6 || self.snapshot.routing.ipv6_prefix.is_some();
             let is_selected = |addr: &Be32| route.address.is_none_or(|only| self.image.map_key(only) == Some(*addr));
             for addr in uplink.addresses().filter(|addr| is_served && is_selected(addr)) {
-                let matching = dialled
+                let matching = requests
                     .entry((route.port, addr))
-                    .or_insert_with(|| EdgeRequest { tags: BTreeSet::new(), families });
+                    .or_insert_with(|| PortRequest { tags: BTreeSet::new(), families });
                 matching.tags.extend(tags);
                 matching.families = matching.families.merge(families);
             }
         }
-        dialled
+        requests
     }
 
     /// The address families for which a port of the node is available. A program that listens on a single IPv6 address
@@ -78,14 +86,14 @@ impl<'a> Compiler<'a> {
         &mut self,
         owner: &str,
         uplink: &Uplink,
-        dialled: VipKey,
+        frontend_key: VipKey,
         port: EdgePort,
         requested: Families,
     ) -> Option<Families> {
-        let Some(address) = uplink.held_ipv6_address(dialled, port) else { return Some(requested) };
+        let Some(address) = uplink.held_ipv6_address(frontend_key, port) else { return Some(requested) };
         self.report(owner, RouteProblemKind::PortHeldAt((address, port.port).into()));
         // The node's own address also stands for its first IPv6 address.
-        (be32(uplink.address) == Some(dialled.addr)).then_some(Families::Ipv4)
+        (be32(uplink.address) == Some(frontend_key.addr)).then_some(Families::Ipv4)
     }
 
     /// Fails if another program listens on the port of this address, which it keeps. If an instance of the service runs
@@ -94,12 +102,12 @@ impl<'a> Compiler<'a> {
         &self,
         uplink: &Uplink,
         service: &RoutedService,
-        dialled: VipKey,
+        frontend_key: VipKey,
         requested: EdgePort,
     ) -> Result<(), RouteProblemKind> {
-        let at = match self.image.edges.get(&dialled.addr) {
-            Some(edge) => IpAddr::V6((*edge).into()),
-            None => IpAddr::V4(dialled.addr.into()),
+        let at = match self.image.external_addrs.get(&frontend_key.addr) {
+            Some(ipv6) => IpAddr::V6((*ipv6).into()),
+            None => IpAddr::V4(frontend_key.addr.into()),
         };
         let is_held = |address| uplink.held_ports.contains(&(address, requested));
         let mut here = service.instances.iter().filter(|one| one.node_id == self.snapshot.node_id);
@@ -115,7 +123,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// The routes that a service asks for, each with its tags. An invalid tag is reported once.
-    fn edge_routes(&mut self, service: &'a RoutedService) -> BTreeMap<EdgeRoute, BTreeSet<&'a str>> {
+    fn kernel_port_routes(&mut self, service: &'a RoutedService) -> BTreeMap<EdgeRoute, BTreeSet<&'a str>> {
         let tags: BTreeSet<&str> =
             service.instances.iter().flat_map(|instance| &instance.tags).map(|t| t.as_str()).collect();
         let mut routes: BTreeMap<EdgeRoute, BTreeSet<&str>> = BTreeMap::new();
@@ -135,13 +143,13 @@ impl<'a> Compiler<'a> {
 }
 
 /// The tags that request an address and port of the node.
-struct EdgeRequest<'a> {
+struct PortRequest<'a> {
     tags: BTreeSet<&'a str>,
     /// The clients' address families: the entry of an IPv4 address may also serve an IPv6 one.
     families: Families,
 }
 
-impl Edge {
+impl PortOwner {
     fn new(service: &RoutedService, matching: &[&Placed<'_>]) -> Self {
         let allocs = matching.iter().map(|placed| placed.instance.alloc_id).collect();
         Self { service: service.name.clone(), allocs }
@@ -163,13 +171,13 @@ impl Uplink {
         be32(self.address).into_iter().chain(more).chain(surrogates)
     }
 
-    /// The IPv6 address that `dialled` stands for, if a program listens on the port at exactly this one.
-    fn held_ipv6_address(&self, dialled: VipKey, requested: EdgePort) -> Option<Ipv6Addr> {
+    /// The IPv6 address that `frontend_key` stands for, if a program listens on the port at exactly this one.
+    fn held_ipv6_address(&self, frontend_key: VipKey, requested: EdgePort) -> Option<Ipv6Addr> {
         let stands_for = |address: &Ipv6Addr| {
             if self.address_ipv6 == Some(*address) {
-                be32(self.address) == Some(dialled.addr)
+                be32(self.address) == Some(frontend_key.addr)
             } else {
-                Ip6::from(*address).surrogate() == dialled.addr
+                Ip6::from(*address).surrogate() == frontend_key.addr
             }
         };
         let existing = self.held_ipv6.iter().filter(|(_, existing)| *existing == requested);
@@ -199,26 +207,26 @@ impl Uplink {
 
 /// Refuses a route at the node's first IPv6 address alone. That shares its entry with the node's own address, whose
 /// clients would be refused, and which no other service could have.
-fn check_first_ipv6(uplink: &Uplink, dialled: VipKey, named: Families) -> Result<(), RouteProblemKind> {
-    let (own, port) = (uplink.address, dialled.port.get());
+fn check_first_ipv6(uplink: &Uplink, frontend_key: VipKey, named: Families) -> Result<(), RouteProblemKind> {
+    let (own, port) = (uplink.address, frontend_key.port.get());
     match uplink.address_ipv6 {
-        Some(first) if named == Families::Ipv6 && be32(own) == Some(dialled.addr) => {
+        Some(first) if named == Families::Ipv6 && be32(own) == Some(frontend_key.addr) => {
             Err(RouteProblemKind::FirstIpv6 { port, first, own })
         }
         _ => Ok(()),
     }
 }
 
-fn check_edge(
+fn check_kernel_port(
     uplink: &Uplink,
-    dialled: VipKey,
+    frontend_key: VipKey,
     requested: EdgePort,
-    edges: &BTreeMap<VipKey, Edge>,
+    kernel_ports: &BTreeMap<VipKey, PortOwner>,
 ) -> Result<(), RouteProblemKind> {
     let port = requested.port;
     let is_withheld = || uplink.withheld_ports.iter().any(|ports| ports.contains(&port));
-    match edges.get(&dialled) {
-        Some(edge) => Err(RouteProblemKind::PortTaken { port, holder: edge.service.clone() }),
+    match kernel_ports.get(&frontend_key) {
+        Some(owner) => Err(RouteProblemKind::PortTaken { port, holder: owner.service.clone() }),
         None if uplink.reserved_ports.contains(&requested) || is_withheld() => {
             Err(RouteProblemKind::PortReserved { port })
         }
