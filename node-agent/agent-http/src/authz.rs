@@ -736,17 +736,9 @@ mod tests {
         let (authorizer, caller) =
             (offline_authorizer(dir.path()).await, Caller { secret: None, is_root: false, consul_node: None });
         let service = |name: &str, number: u8| NodeService {
-            node_id: model::NodeId::from_random(1),
             id: format!("{name}-{number}"),
             service: name.to_owned(),
-            tags: Vec::new(),
-            meta: Default::default(),
-            address: None,
-            port: 80,
-            weights: Default::default(),
-            checks: Vec::new(),
-            tagged_addresses: Default::default(),
-            verbatim: None,
+            ..fixtures::node_service()
         };
         let denied = CheckReply { refusal: Some("Permission denied".to_owned()), status: 403 };
         authorizer.cache_decision(caller.check_request("GET", READ_SERVICE, "web"), CheckReply::default());

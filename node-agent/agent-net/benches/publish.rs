@@ -12,8 +12,8 @@ use agent_net::{DnsAcl, NetConfig, NetStack, purge};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bench_report::{Parts, Report, Row, Series, quantile};
 use model::{
-    AllocId, Generation, Health, Index, Instance, InstanceNetwork, JobId, NodeId, NodeStatus, RoutedNode,
-    RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, Steering,
+    AllocId, Generation, Instance, JobId, NodeId, RoutedNode, RoutedService, RoutingDelta, RoutingSnapshot,
+    ServiceDelta,
 };
 use nix::sched::{CloneFlags, setns, unshare};
 use prost::Message;
@@ -261,13 +261,9 @@ fn node(number: u32) -> RoutedNode {
     RoutedNode {
         id: node_id(number),
         name: format!("n{number}"),
-        datacenter: "dc1".to_owned(),
         address: node_address(number),
         blocks: [format!("10.64.{number}.0/26")].iter().filter_map(|block| block.parse().ok()).collect(),
-        status: NodeStatus::Ready,
-        zone: String::new(),
-        meta: Default::default(),
-        mtu: None,
+        ..fixtures::routed_node()
     }
 }
 
@@ -279,20 +275,10 @@ fn instance(service: u32, number: u32) -> Instance {
         alloc_id: AllocId::from_random(u128::from(number)),
         node_id: node_id(on),
         node_name: format!("n{on}"),
-        datacenter: "dc1".to_owned(),
         address: ip(0x0a50_0000 + number),
-        port: 8_080,
         vip_port: Some(80),
         tags: if service < Traffic::FLOWS { vec!["proto=udp".into()] } else { Vec::new() },
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        meta: Default::default(),
-        modified_at_index: Index(1),
-        steering: Steering::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     }
 }
 

@@ -1,7 +1,7 @@
 //! A routing for tests: the services `api`, `db` and `web` with one instance each. `db` is in the service mesh, and
 //! `web` on another node.
 
-use model::{AllocId, Health, Index, Instance, InstanceNetwork, JobId, NodeId, RoutedService, RoutingSnapshot};
+use model::{AllocId, Instance, JobId, NodeId, RoutedService, RoutingSnapshot};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 pub const API_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 43, 0, 1));
@@ -33,16 +33,7 @@ fn instance(service: &str, address: SocketAddr) -> Instance {
         datacenter: String::new(),
         address: address.ip(),
         port: address.port(),
-        vip_port: None,
-        tags: Vec::new(),
-        meta: Default::default(),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        modified_at_index: Index(1),
-        steering: Default::default(),
-        advertised_addr: None,
         connect_port: (address == DB).then_some(DB.port()),
+        ..fixtures::instance()
     }
 }

@@ -238,35 +238,11 @@ fn may_mount(node: &Node, usage: &InventoryUsage, volume: &VolumeRequest, alloc:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{Eligibility, Epoch, Index, NodeId, NodeStatus, Timestamp};
 
     const CAPACITY: NodeResources = NodeResources { cpu_mhz: 1000, memory_mb: 1000, disk_mb: 1000 };
 
     fn node() -> Node {
-        Node {
-            id: NodeId::from_random(1),
-            name: "n1".to_owned(),
-            datacenter: "dc1".to_owned(),
-            pool: "default".to_owned(),
-            class: String::new(),
-            address: IpAddr::from([10, 77, 0, 11]),
-            attributes: Default::default(),
-            meta: Default::default(),
-            resources: CAPACITY,
-            inventory: Default::default(),
-            drivers: Default::default(),
-            status: NodeStatus::Ready,
-            eligibility: Eligibility::Eligible,
-            drain: None,
-            last_drain: None,
-            events: Vec::new(),
-            epoch: Epoch(1),
-            blocks: Vec::new(),
-            version: String::new(),
-            status_changed_at: Timestamp::NEVER,
-            created_at_index: Index(0),
-            modified_at_index: Index(0),
-        }
+        Node { address: IpAddr::from([10, 77, 0, 11]), resources: CAPACITY, version: String::new(), ..fixtures::node() }
     }
 
     #[track_caller]

@@ -6,8 +6,8 @@ use super::routing_cache;
 use super::state::{IngressState, OwnNode, RouteOverrides};
 use ingress::{ClusterCertificate, Pages, Update};
 use model::{
-    AllocId, AllocUpdate, ClientStatus, Generation, Health, Index, Instance, InstanceNetwork, JobId, NodeId,
-    NodeStatus, RoutedNode, RoutedService, RoutingSnapshot,
+    AllocId, AllocUpdate, ClientStatus, Generation, Health, Instance, InstanceNetwork, NodeId, NodeStatus, RoutedNode,
+    RoutedService, RoutingSnapshot,
 };
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -18,37 +18,22 @@ fn node(number: u8, status: NodeStatus) -> RoutedNode {
     RoutedNode {
         id: NodeId::from_random(number.into()),
         name: format!("n{number}"),
-        datacenter: "dc1".to_owned(),
         address: IpAddr::from([10, 0, 0, number]),
         blocks: vec![format!("10.64.{number}.0/26").parse().unwrap()],
         status,
-        zone: String::new(),
-        meta: Default::default(),
-        mtu: None,
+        ..fixtures::routed_node()
     }
 }
 
 fn instance(node: u8, host: u8) -> Instance {
     Instance {
-        service: "web".to_owned(),
-        job_id: JobId::in_default("web"),
         alloc_id: AllocId::from_random(host.into()),
         node_id: NodeId::from_random(node.into()),
         node_name: format!("n{node}"),
-        datacenter: "dc1".to_owned(),
         address: IpAddr::from([10, 64, node, host]),
         port: 80,
-        vip_port: None,
         tags: vec!["urlprefix-/".to_owned()],
-        meta: Default::default(),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        modified_at_index: Index(1),
-        steering: Default::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     }
 }
 

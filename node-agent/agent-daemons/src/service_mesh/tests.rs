@@ -5,9 +5,9 @@ use agent_core::mesh::TaskCaller;
 use connect::{Mode, TUNNEL_PORT, Update};
 use mesh_config::{ConfigEntries, Entry};
 use model::{
-    AllocId, AllocatedPort, Allocation, Connect, EvalId, Health, Index, Instance, InstanceNetwork, Job, JobId,
-    MeshAlloc, MeshPolicy, MeshScope, MtlsStage, Network, NetworkMode, Node, NodeId, NodeStatus, RoutedNode,
-    RoutedService, RoutingSnapshot, Service, Steering, Task, TaskDriver, TaskGroup, Timestamp, node_identity,
+    AllocId, AllocatedPort, Allocation, Connect, EvalId, Health, Instance, InstanceNetwork, Job, JobId, MeshAlloc,
+    MeshPolicy, MeshScope, MtlsStage, Network, NetworkMode, Node, NodeId, RoutedNode, RoutedService, RoutingSnapshot,
+    Service, Task, TaskDriver, TaskGroup, Timestamp, node_identity,
 };
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,13 +27,9 @@ fn routed_node(number: u8) -> Arc<RoutedNode> {
     Arc::new(RoutedNode {
         id: NodeId::from_random(number.into()),
         name: format!("n{number}"),
-        datacenter: "dc1".to_owned(),
         address: [192, 0, 2, number].into(),
         blocks: vec![format!("10.64.{number}.0/24").parse().unwrap()],
-        status: NodeStatus::Ready,
-        zone: String::new(),
-        meta: Default::default(),
-        mtu: None,
+        ..fixtures::routed_node()
     })
 }
 
@@ -45,20 +41,10 @@ pub(super) fn instance(service: &str, host: u8) -> Instance {
         alloc_id: AllocId::from_random(host.into()),
         node_id: NodeId::from_random(2),
         node_name: "n2".to_owned(),
-        datacenter: "dc1".to_owned(),
         address: [10, 64, 2, host].into(),
         port: 80,
         vip_port: Some(80),
-        tags: Vec::new(),
-        meta: Default::default(),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        modified_at_index: Index(1),
-        steering: Steering::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     }
 }
 

@@ -181,7 +181,7 @@ pub(super) async fn send_to_servers(
 mod tests {
     use super::*;
     use agent_core::fixtures::{allocation_of, job, service, task};
-    use model::{AllocId, AllocUpdate, CheckState, ClientStatus, InstanceNetwork, RoutedService, Timestamp};
+    use model::{AllocId, AllocUpdate, CheckState, RoutedService, Timestamp};
     use serde_json::json;
     use std::sync::Arc;
 
@@ -193,38 +193,22 @@ mod tests {
         let state = CheckState { health: Health::Passing, output: "ok".to_owned(), changed_at: Timestamp(1) };
         let checks = [(web.checks[0].id("web"), state)].into();
         let alloc = allocation_of(1, job(vec![task("server")], vec![web]));
-        let report = AllocUpdate {
-            alloc_id: alloc.id,
-            client: ClientStatus::Running,
-            client_description: String::new(),
-            task_states: Default::default(),
-            address: Some(address),
-            checks,
-        };
+        let report = AllocUpdate { alloc_id: alloc.id, address: Some(address), checks, ..fixtures::alloc_update() };
         AllocSnapshot { alloc, report: Arc::new(report) }
     }
 
     fn instance(alloc: &Allocation, address: IpAddr) -> Instance {
         Instance {
-            service: "web".to_owned(),
             job_id: alloc.job.id.clone(),
             alloc_id: alloc.id,
             node_id: alloc.node_id,
             node_name: alloc.node_name.clone(),
-            datacenter: "dc1".to_owned(),
             address,
-            port: 8080,
             vip_port: Some(80),
-            tags: Vec::new(),
-            meta: BTreeMap::new(),
             weight: 5,
-            network: InstanceNetwork::Bridge,
             health: Health::Critical,
-            draining: false,
             modified_at_index: Index(7),
-            steering: Default::default(),
-            advertised_addr: None,
-            connect_port: None,
+            ..fixtures::instance()
         }
     }
 

@@ -68,7 +68,7 @@ impl Directory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{AllocId, Health, Index, Instance, JobId, MappedIpv6Prefix, NodeStatus, RoutedNode, RoutedService};
+    use model::{Instance, JobId, MappedIpv6Prefix, RoutedNode, RoutedService};
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -78,38 +78,21 @@ mod tests {
         let instance = Instance {
             service: name.to_owned(),
             job_id: JobId::new("", name),
-            alloc_id: AllocId::from_random(1),
-            node_id: NodeId::from_random(1),
             node_name: String::new(),
             datacenter: String::new(),
             address: ip(address),
-            port: 8080,
-            vip_port: None,
-            tags: Vec::new(),
-            meta: Default::default(),
-            weight: 1,
             network,
-            health: Health::Passing,
-            draining: false,
-            modified_at_index: Index(1),
-            steering: Default::default(),
-            advertised_addr: None,
-            connect_port: None,
+            ..fixtures::instance()
         };
         RoutedService::new(name, ip(vip), [instance])
     }
 
     fn directory() -> (Directory, MappedIpv6Prefix) {
         let node = RoutedNode {
-            id: NodeId::from_random(1),
-            name: "n1".to_owned(),
             datacenter: String::new(),
             address: ip("10.0.0.11"),
             blocks: vec!["10.64.0.0/26".parse().unwrap()],
-            status: NodeStatus::Ready,
-            zone: String::new(),
-            meta: Default::default(),
-            mtu: None,
+            ..fixtures::routed_node()
         };
         let services = RoutedService::by_name([
             service("admin", "10.43.0.1", "10.64.0.2", InstanceNetwork::Bridge),

@@ -65,7 +65,7 @@ fn own_failing_checks(own: &AllocReports, service: &str, alloc_id: &str) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{AllocId, AllocUpdate, CheckState, ClientStatus, Timestamp};
+    use model::{AllocId, AllocUpdate, CheckState, Timestamp};
     use serde_json::json;
     use std::sync::Arc;
 
@@ -87,11 +87,8 @@ mod tests {
         let checks = [("web/alive", Health::Critical), ("web/ok", Health::Passing), ("db/up", Health::Critical)];
         let own = AllocUpdate {
             alloc_id: id(2),
-            client: ClientStatus::Running,
-            client_description: String::new(),
-            task_states: Default::default(),
-            address: None,
             checks: checks.map(|(id, health)| check(id, health)).into(),
+            ..fixtures::alloc_update()
         };
         name_checks(&mut report, &known, &Arc::new([(id(2), Arc::new(own))].into()));
         let reasons: Vec<&str> = report.services[0].backends.iter().map(|backend| &*backend.reason).collect();

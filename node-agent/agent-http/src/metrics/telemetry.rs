@@ -302,10 +302,8 @@ pub(super) mod tests {
         let report = AllocUpdate {
             alloc_id: alloc.id,
             client,
-            client_description: String::new(),
             task_states: [("server".to_owned(), state)].into(),
-            address: None,
-            checks: model::ByName::default(),
+            ..fixtures::alloc_update()
         };
         AllocSnapshot { alloc, report: Arc::new(report) }
     }

@@ -95,16 +95,7 @@ mod tests {
 
     #[test]
     fn external_nodes_need_the_right_to_read_nodes() {
-        let node = |name: &str| model::ExternalNode {
-            name: name.to_owned(),
-            address: "192.0.2.1".to_owned(),
-            datacenter: "dc1".to_owned(),
-            meta: Default::default(),
-            tagged_addresses: Default::default(),
-            created_at_index: model::Index(1),
-            modified_at_index: model::Index(1),
-            id: String::new(),
-        };
+        let node = |name: &str| model::ExternalNode { name: name.to_owned(), ..fixtures::external_node() };
         let external_nodes = ["db", "web"].into_iter().map(|name| (name.to_owned(), Arc::new(node(name)))).collect();
         let routing = RoutingSnapshot { external_nodes, ..RoutingSnapshot::default() };
         let acl = DnsAcl::Policy(parse_policy(b"node_prefix \"w\" { policy = \"read\" }"));

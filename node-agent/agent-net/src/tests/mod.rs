@@ -16,8 +16,8 @@ use super::*;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use model::{
-    AllocatedPort, ConnectRules, Generation, GuardedPort, Health, Index, Instance, InstanceNetwork, JobId,
-    MappedIpv6Prefix, NodeStatus, PortGuard, RoutedAlloc, RoutedNode, RoutedService,
+    AllocatedPort, ConnectRules, Generation, GuardedPort, Health, Instance, InstanceNetwork, MappedIpv6Prefix,
+    PortGuard, RoutedAlloc, RoutedNode, RoutedService,
 };
 use nix::sched::{CloneFlags, setns};
 use std::collections::BTreeSet;
@@ -138,13 +138,9 @@ impl Lab {
         let node = |number: u8| RoutedNode {
             id: self.nodes[usize::from(number) - 1],
             name: format!("n{number}"),
-            datacenter: "dc1".to_owned(),
             address: IpAddr::from([10, 77, 0, 10 + number]),
             blocks: vec![format!("10.64.{number}.0/26").parse().expect("a block")],
-            status: NodeStatus::Ready,
-            zone: String::new(),
-            meta: Default::default(),
-            mtu: None,
+            ..fixtures::routed_node()
         };
         let web = RoutedService::new("web", [10, 43, 0, 1], instances);
         RoutingSnapshot {
@@ -157,25 +153,13 @@ impl Lab {
 
     fn instance(&self, number: u8, alloc_id: AllocId, address: IpAddr) -> Instance {
         Instance {
-            service: "web".to_owned(),
-            job_id: JobId::in_default("web"),
             alloc_id,
             node_id: self.nodes[usize::from(number) - 1],
             node_name: format!("n{number}"),
-            datacenter: "dc1".to_owned(),
             address,
-            port: 8080,
             vip_port: Some(80),
             tags: vec![TAG.to_owned()],
-            weight: 1,
-            network: InstanceNetwork::Bridge,
-            health: Health::Passing,
-            draining: false,
-            meta: Default::default(),
-            modified_at_index: Index(1),
-            steering: model::Steering::default(),
-            advertised_addr: None,
-            connect_port: None,
+            ..fixtures::instance()
         }
     }
 }

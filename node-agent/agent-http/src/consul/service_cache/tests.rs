@@ -48,11 +48,9 @@ fn routed_node(number: u128, zone: &str) -> RoutedNode {
         name: format!("n{number}"),
         datacenter: if number == 3 { "dc2" } else { "dc1" }.to_owned(),
         address: [10, 0, 0, number as u8].into(),
-        blocks: Vec::new(),
-        status: model::NodeStatus::Ready,
         zone: zone.to_owned(),
         meta: [("zone".to_owned(), zone.to_owned())].into(),
-        mtu: None,
+        ..fixtures::routed_node()
     }
 }
 
@@ -78,13 +76,8 @@ fn routed_db() -> RoutedService {
             id: port.to_string(),
             service: "db".to_owned(),
             tags: vec!["primary".to_owned()],
-            meta: Default::default(),
-            address: None,
             port,
-            weights: Default::default(),
-            checks: Vec::new(),
-            tagged_addresses: Default::default(),
-            verbatim: None,
+            ..fixtures::node_service()
         };
         Arc::new(model::Instance { draining: port == 3, ..service.instance(&node, health, Index(4)) })
     };

@@ -85,13 +85,9 @@ mod tests {
         RoutedNode {
             id: NodeId::from_random(number.into()),
             name: format!("n{number}"),
-            datacenter: "dc1".to_owned(),
             address: address(number).into(),
-            blocks: Vec::new(),
-            status: NodeStatus::Ready,
-            zone: String::new(),
             meta: [(WIREGUARD_META_KEY.to_owned(), key::encode(&[key; 32]))].into(),
-            mtu: None,
+            ..fixtures::routed_node()
         }
     }
 

@@ -1,7 +1,7 @@
 //! Traces on n1, which runs `web` and `cache`, while n2 runs `db`.
 
 use super::*;
-use model::{AllocId, Health, Index, JobId, MeshScope, NodeStatus, RoutedIntention, RoutedNode, RoutedService};
+use model::{AllocId, JobId, MeshScope, RoutedIntention, RoutedNode, RoutedService};
 use std::sync::Arc;
 
 const WEB: &str = "10.64.1.2:40000";
@@ -17,10 +17,7 @@ fn node(number: u8) -> Arc<RoutedNode> {
         datacenter: String::new(),
         address: [10, 0, 0, number].into(),
         blocks: vec![format!("10.64.{number}.0/24").parse().unwrap()],
-        status: NodeStatus::Ready,
-        zone: String::new(),
-        meta: Default::default(),
-        mtu: None,
+        ..fixtures::routed_node()
     })
 }
 
@@ -34,17 +31,7 @@ fn service(name: &str, number: u8, address: &str, on: u8) -> RoutedService {
         datacenter: String::new(),
         address: address.parse::<SocketAddr>().unwrap().ip(),
         port: 80,
-        vip_port: None,
-        tags: Vec::new(),
-        meta: Default::default(),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        modified_at_index: Index(1),
-        steering: Default::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     };
     RoutedService::new(name, [10, 43, 0, number], [instance])
 }
