@@ -5,7 +5,8 @@ use hickory_proto::rr::{Name, RecordType};
 use model::{Generation, RoutedService, RoutingSnapshot};
 use resolver::Recursion;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use wait::{Limit, wait_for_async};
 
 /// Settings with a port that was just free for both transports.
 fn settings() -> Settings {
@@ -52,11 +53,8 @@ fn ask(server: SocketAddr, name: &str) -> Option<bool> {
 }
 
 async fn until(server: SocketAddr, name: &str, known: bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while ask(server, name) != Some(known) {
-        assert!(Instant::now() < deadline, "{name} is not {known}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let what = format!("{name} to be {}", if known { "known" } else { "unknown" });
+    wait_for_async(&what, Limit::secs(10).every_ms(5), async || ask(server, name) == Some(known)).await;
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use super::*;
 use std::io::ErrorKind;
+use wait::{Limit, wait_for};
 
 const HTTP: &str = "urlprefix-:80 proto=tcp app_protocol=http drain_timeout=1s";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,21 +43,14 @@ impl Client {
 
     /// Makes requests until one is answered by this instance. None may fail.
     fn reach(&mut self, name: &str) {
-        eventually(|| self.get().expect("no request fails") == name);
+        wait_for(&format!("an answer from {name}"), Limit::of(TIMEOUT), || {
+            self.get().expect("no request fails") == name
+        });
     }
 
     fn is_reset(&mut self) -> bool {
         let stream = self.stream.as_mut().expect("a connection");
         stream.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::ConnectionReset)
-    }
-}
-
-#[track_caller]
-fn eventually(mut holds: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !holds() {
-        assert!(started.elapsed() < TIMEOUT, "timed out");
-        std::thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -123,7 +117,7 @@ async fn http_connections_leave_critical_draining_and_overloaded_instances() {
     let mut pool: Vec<Client> = (0..12).map(|_| Client::new(&service.lab)).collect();
     pool.iter_mut().for_each(|client| client.reach("a1"));
     service.set(HTTP, ["active", "active"]).await;
-    eventually(|| {
+    wait_for("three clients to move to a2", Limit::of(TIMEOUT), || {
         pool.iter_mut().filter_map(|client| client.get().expect("no request fails").eq("a2").then_some(())).count() >= 3
     });
     drop(pool);
@@ -160,5 +154,7 @@ async fn other_connections_are_touched_only_if_the_service_asks() {
 
     service.set(&format!("{HTTP} max_connection_age=1s"), ["critical", "active"]).await;
     let mut client = Client::new(&service.lab);
-    eventually(|| client.get().is_ok_and(|_| client.stream.is_none()));
+    wait_for("the connection to be closed for its age", Limit::of(TIMEOUT), || {
+        client.get().is_ok_and(|_| client.stream.is_none())
+    });
 }

@@ -4,6 +4,7 @@ use super::*;
 use hickory_proto::rr::{RData, Record};
 use model::EgressPolicy;
 use std::io::ErrorKind;
+use wait::{Limit, wait_for};
 
 const OUTSIDE: [u8; 4] = [10, 77, 0, 50];
 
@@ -89,10 +90,7 @@ async fn an_egress_policy_follows_instances_and_names_through_a_restart() {
     assert!(fetch(&by_packet, &direct).is_ok(), "before its network is requested again");
 
     one.set_routing(lab.routing(3, Vec::new())).await.expect("routed");
-    let started = Instant::now();
-    while !is_refused(&by_socket, &direct) {
-        assert!(started.elapsed() < Duration::from_secs(15), "the removed instance is still reached");
-    }
+    wait_for("the removed instance to be refused", Limit::secs(15).without_pause(), || is_refused(&by_socket, &direct));
     one.remove_network(ids[0]).await.expect("removed");
     one.retain_networks(vec![ids[2]]).await.expect("removed");
     let filters = lab.pins().join(lab.nodes[0].to_string()).join("egress");

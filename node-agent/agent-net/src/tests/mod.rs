@@ -28,6 +28,7 @@ use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
+use wait::{Limit, wait_for, wait_for_async};
 
 const TAG: &str = "urlprefix-:80 proto=tcp";
 
@@ -225,10 +226,7 @@ fn fetch(from: &Path, address: &str) -> std::io::Result<String> {
 
 /// The answers to forty connections. The first attempt may fail until a neighbour is resolved.
 fn answers(from: &Path, address: &str) -> BTreeSet<String> {
-    let started = Instant::now();
-    while let Err(error) = fetch(from, address) {
-        assert!(started.elapsed() < Duration::from_secs(15), "{address}: {error}");
-    }
+    wait_for(&format!("an answer from {address}"), Limit::secs(15).without_pause(), || fetch(from, address));
     (0..40).map(|_| fetch(from, address).expect("is served")).collect()
 }
 
@@ -488,10 +486,9 @@ async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
     assert_eq!(answers(&client, "[2001:db8::12]:80"), set(["a1 2001:db8::50"]));
     let listener = within(&lab.netns("n1"), || TcpListener::bind("[2001:db8::12]:80")).expect("listens");
     greet(listener, "own");
-    let started = Instant::now();
-    while fetch(&client, "[2001:db8::12]:80").ok().as_deref() != Some("own 2001:db8::50") {
-        assert!(started.elapsed() < Duration::from_secs(10), "the service keeps the port");
-    }
+    wait_for("the service to give up the port", Limit::secs(10).without_pause(), || {
+        fetch(&client, "[2001:db8::12]:80").is_ok_and(|answer| answer == "own 2001:db8::50")
+    });
     assert_eq!(answers(&client, "[2001:db8::11]:80"), set(["a1 2001:db8::50"]));
 }
 
@@ -503,11 +500,10 @@ async fn rp_filter_stays_loose_after_a_sysctl_change_or_a_new_uplink() {
     let filter = || within(&node, || std::fs::read_to_string(strictly).unwrap_or_default()).trim().to_owned();
     let harden = || within(&node, || sh("sysctl -qw net.ipv4.conf.default.rp_filter=1 net.ipv4.conf.u0.rp_filter=1"));
     let is_let_in = async || {
-        let started = Instant::now();
-        while filter() != "2" {
-            assert!(started.elapsed() < Duration::from_secs(10), "the node's own processes get no answers");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        wait_for_async("answers to the node's own processes to be let in", Limit::secs(10).every_ms(100), async || {
+            filter() == "2"
+        })
+        .await;
     };
     harden();
     let one = lab.start(1);
@@ -531,10 +527,7 @@ async fn a_removed_overlay_address_is_restored() {
     let reach = || within(&lab.netns("n1"), || UdpSocket::bind("10.64.1.1:0")?.connect("10.64.2.9:1"));
     reach().expect("a route to other nodes' allocations");
     sh(&format!("ip -n {}n1 addr del 10.64.1.1/32 dev lo", lab.prefix));
-    let started = Instant::now();
-    while reach().is_err() {
-        assert!(started.elapsed() < Duration::from_secs(10), "neither the address nor the route is back");
-    }
+    wait_for("the address or the route to be restored", Limit::secs(10).without_pause(), || reach().is_ok());
 }
 
 /// Network cards beneath a bridge merge segments before the program there sees them.
@@ -662,10 +655,9 @@ async fn without_an_uplink_the_socket_hook_dns_and_veths_work() {
     let node = lab.netns("n1");
     assert_eq!(answers(&node, "10.43.0.1:80").len(), 2, "the VIP, from the node");
     assert_eq!(answers(&alloc_nets[0].0, "10.43.0.1:80").len(), 2, "the VIP, from an allocation");
-    let deadline = Instant::now() + Duration::from_secs(5);
-    while resolve(&node, "127.0.0.1:8600", "web.cluster.") != [IpAddr::from([10, 43, 0, 1])].into() {
-        assert!(Instant::now() < deadline, "the name does not resolve");
-    }
+    wait_for("the name to resolve", Limit::secs(5).without_pause(), || {
+        resolve(&node, "127.0.0.1:8600", "web.cluster.") == [IpAddr::from([10, 43, 0, 1])].into()
+    });
     assert!(fetch(&node, "10.77.0.11:23001").is_err(), "no host ports without an uplink");
 }
 
@@ -693,12 +685,11 @@ async fn a_socket_is_closed_only_with_the_last_service_of_its_backend() {
     let (mut server, _) = listener.accept().expect("accepts");
 
     one.set_routing(routing(3, Vec::new(), vec![instance])).await.expect("routed");
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while one.report().await.expect("a report").services.iter().all(|one| one.backends.iter().all(|to| to.packets == 0))
-    {
-        assert!(Instant::now() < deadline, "the socket's backend is gone");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_for_async("packets to be counted for the socket's backend", Limit::secs(30).every_ms(50), async || {
+        let services = one.report().await.expect("a report").services;
+        services.iter().flat_map(|service| &service.backends).any(|backend| backend.packets != 0)
+    })
+    .await;
     server.write_all(b"!").expect("writes");
     client.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
     assert_eq!(client.read(&mut [0; 9]).expect("goes on"), 1);
@@ -720,20 +711,21 @@ async fn a_lost_address_is_reported_and_a_new_one_stops_the_stack_unless_configu
     let address = |node: u8, change: &str| sh(&format!("ip -n {}n{node} addr {change}/24 dev u0", lab.prefix));
     (1..=2).for_each(|node| address(node, &format!("del 10.77.0.{}", 10 + node)));
     for node in [&one, &two] {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while !node.report().await.expect("a report").notices.iter().any(|notice| notice.contains("u0 does not carry"))
-        {
-            assert!(Instant::now() < deadline, "nobody is told");
-        }
+        wait_for_async("a notice about the missing address", Limit::secs(10).without_pause(), async || {
+            let notices = node.report().await.expect("a report").notices;
+            notices.iter().any(|notice| notice.contains("u0 does not carry"))
+        })
+        .await;
     }
     (1..=2).for_each(|node| address(node, &format!("add 10.77.0.{}", 20 + node)));
     let reason = tokio::time::timeout(Duration::from_secs(30), one.failed()).await.expect("ends").to_string();
     assert!(reason.contains("from 10.77.0.11 to 10.77.0.21"), "{reason}");
     address(2, "add 10.77.0.12");
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while two.report().await.expect("goes on").notices.iter().any(|notice| notice.contains("u0 does not carry")) {
-        assert!(Instant::now() < deadline, "it has its address again");
-    }
+    wait_for_async("the notice to be withdrawn", Limit::secs(10).without_pause(), async || {
+        let notices = two.report().await.expect("goes on").notices;
+        !notices.iter().any(|notice| notice.contains("u0 does not carry"))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -743,10 +735,11 @@ async fn a_listener_shadowed_by_a_host_port_is_reported() {
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     one.create_network(AllocId::from_random(0xc0 << 120 | 1), port(23_031)).await.expect("a network");
     let _other = within(&lab.netns("n1"), || TcpListener::bind("0.0.0.0:23031").expect("listens"));
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !one.report().await.expect("a report").notices.iter().any(|notice| notice.contains("to port 23031")) {
-        assert!(Instant::now() < deadline, "nobody is told");
-    }
+    wait_for_async("a notice about the occupied port", Limit::secs(10).without_pause(), async || {
+        let notices = one.report().await.expect("a report").notices;
+        notices.iter().any(|notice| notice.contains("to port 23031"))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -895,10 +888,9 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
     let mut open = within(&inside(3), || TcpStream::connect((address(0), 8082)).expect("is allowed"));
     let (mut accepted, _) = listener.accept().expect("the connection");
     lab.rules.send_replace(Some(Arc::new(ConnectRules::of([rule("api", true)]))));
-    let started = Instant::now();
-    while fetch(&inside(4), &direct).is_err() || fetch(&inside(3), &direct).is_ok() {
-        assert!(started.elapsed() < Duration::from_secs(10), "the new rules apply");
-    }
+    wait_for("the new rules to apply", Limit::secs(10).without_pause(), || {
+        fetch(&inside(4), &direct).is_ok() && fetch(&inside(3), &direct).is_err()
+    });
     open.write_all(b"?").expect("the open connection goes on");
     accepted.read_exact(&mut [0]).expect("and what it sends arrives");
 
@@ -919,8 +911,5 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
     one.set_routing(lost()).await.expect("routed");
     assert!(fetch(&inside(2), &direct).is_err() && fetch(&lab.netns("c"), "10.77.0.11:23010").is_err());
     one.create_network(id(0), port(23_010)).await.expect("the same network");
-    let started = Instant::now();
-    while fetch(&inside(2), &direct).is_err() {
-        assert!(started.elapsed() < Duration::from_secs(10), "nobody wants intentions enforced any more");
-    }
+    wait_for("intentions to be no longer enforced", Limit::secs(10).without_pause(), || fetch(&inside(2), &direct));
 }

@@ -4,6 +4,9 @@ use super::*;
 use crate::limits::{Limits, MtuLimit, Support};
 use crate::uplink::tuning::Tuner;
 use bpf_loader::netdev::nic::{self, NativeXdpTrial, Queues, XdpMode};
+use wait::{Limit, wait_for_async};
+
+const LIMIT: Limit = Limit::secs(60).every_ms(100);
 
 impl Lab {
     /// Adds the veth `card` to n1, with EC2's MTU. Both ends have four queues.
@@ -35,14 +38,6 @@ impl Lab {
         let counted = self.nft("list table bridge seen");
         self.nft("delete table bridge seen");
         !counted.contains("packets 0 ")
-    }
-}
-
-async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let started = Instant::now();
-    while !holds().await {
-        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
@@ -122,20 +117,20 @@ async fn a_source_check_falls_back_to_the_tunnel_and_tx_errors_are_reported() {
         let notices = two.report().await.expect("a report").notices;
         notices.into_iter().filter(|notice| notice.contains("source address check")).collect::<Vec<_>>()
     };
-    eventually("the probes have passed", both_bypass).await;
+    wait_for_async("the probes to pass", LIMIT, both_bypass).await;
 
     lab.on_foreign_sources("check", "drop");
-    eventually("n2 reports the check for both", async || notices().await.len() == 2).await;
+    wait_for_async("n2 to report the check for both", LIMIT, async || notices().await.len() == 2).await;
     assert!(notices().await[0].contains("do not reach n1"));
     assert!(!lab.bypasses_tunnel(direct) && !lab.bypasses_tunnel(plain));
 
     lab.nft("delete table bridge check");
-    eventually("the notices are gone", async || notices().await.is_empty()).await;
-    eventually("the tunnel is left again", both_bypass).await;
+    wait_for_async("the notices to be withdrawn", LIMIT, async || notices().await.is_empty()).await;
+    wait_for_async("traffic to leave the tunnel again", LIMIT, both_bypass).await;
 
     // Without GRO, the other end of a veth does not take frames from XDP.
     let unsent = async || one.report().await.expect("a report").drops["xdp_tx_errors"];
     let before = unsent().await;
     bpf_loader::set_gro(&lab.netns("r"), "pn1", false).expect("a veth");
-    eventually("unsent frames are counted", async || unsent().await > before).await;
+    wait_for_async("unsent frames to be counted", LIMIT, async || unsent().await > before).await;
 }
