@@ -26,7 +26,7 @@ struct Client {
 }
 
 impl Client {
-    fn new(lab: &Lab) -> Self {
+    fn new(lab: &NetStackLab) -> Self {
         Self { netns: lab.netns("c"), stream: None }
     }
 
@@ -59,12 +59,12 @@ struct Service {
     stacks: [NetStack; 2],
     instances: [Instance; 2],
     generation: u64,
-    lab: Lab,
+    lab: NetStackLab,
 }
 
 impl Service {
     async fn start() -> Self {
-        let lab = Lab::new();
+        let lab = NetStackLab::new();
         let stacks = [lab.start(1), lab.start(2)];
         let ids = [AllocId::from_random(0xa1 << 120 | 1), AllocId::from_random(0xa2 << 120 | 2)];
         for stack in &stacks {

@@ -33,7 +33,7 @@ fn is_refused(from: &Path, to: &str) -> bool {
 
 #[tokio::test(flavor = "current_thread")]
 async fn an_egress_policy_follows_instances_and_names_through_a_restart() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     serve(&lab.netns("c"), "outside");
     let mut config = NetConfig { uplink: Some("u0".to_owned()), ..lab.config(1) };
     config.dns.options.recursors = vec![serve_names(&lab.netns("c"))];

@@ -37,14 +37,14 @@ fn sh(line: &str) {
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Removed when dropped, even after a panic.
-struct Lab {
+/// The namespaces in which this process runs two network stacks. Removed when dropped, even after a panic.
+struct NetStackLab {
     prefix: String,
     nodes: [NodeId; 2],
     rules: watch::Sender<Option<Arc<ConnectRules>>>,
 }
 
-impl Lab {
+impl NetStackLab {
     fn new() -> Self {
         static LABS: AtomicU8 = AtomicU8::new(0);
         let serial = LABS.fetch_add(1, Ordering::Relaxed);
@@ -165,7 +165,7 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for NetStackLab {
     fn drop(&mut self) {
         for (number, node) in (1..).zip(self.nodes) {
             let (netns, pins) = (self.netns(&format!("n{number}")), self.pins());
@@ -248,7 +248,7 @@ fn guarded(host_port: u16, service: &str, is_enforced: bool, allow: &[&str]) -> 
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_change_of_the_routing_overtakes_other_commands_but_the_first_routing_does_not() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let stack = lab.start(1);
     // All four wait while the programs are verified.
     let routed = |generation| stack.set_routing(lab.routing(generation, Vec::new()));
@@ -259,7 +259,7 @@ async fn a_change_of_the_routing_overtakes_other_commands_but_the_first_routing_
 
 #[tokio::test(flavor = "current_thread")]
 async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let (one, two) = (lab.start(1), lab.start(2));
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     two.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
@@ -361,7 +361,7 @@ async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn host_ports_spare_the_nodes_ports_and_vips_refuse_external_clients() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let (node, client) = (lab.netns("n1"), lab.netns("c"));
     sh(&format!(
         "ip -n {0}n1 addr add 10.77.0.99/24 dev u0; ip -n {0}c route add 10.43.0.0/16 via 10.77.0.11",
@@ -404,7 +404,7 @@ async fn host_ports_spare_the_nodes_ports_and_vips_refuse_external_clients() {
 /// Tasks without a network of their own are in Docker's.
 #[tokio::test(flavor = "current_thread")]
 async fn containers_in_an_engines_own_network_reach_services() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let (one, two) = (lab.start(1), lab.start(2));
     sh(&format!(
         "ip -n {0}n1 link add docker0 type veth peer name e0 netns {0}c
@@ -446,7 +446,7 @@ async fn containers_in_an_engines_own_network_reach_services() {
 /// Simulates a standby taking over a floating address: clients stay connected.
 #[tokio::test(flavor = "current_thread")]
 async fn an_address_that_comes_to_a_node_is_served_at_once() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let (node, client) = (lab.netns("n1"), lab.netns("c"));
     let one = lab.start(1);
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
@@ -468,7 +468,7 @@ async fn an_address_that_comes_to_a_node_is_served_at_once() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     sh(&format!(
         "ip -n {0}c addr add 2001:db8::50/64 dev u0 nodad
          for last in 11 12; do ip -n {0}n1 addr add 2001:db8::$last/64 dev u0 nodad; done",
@@ -494,7 +494,7 @@ async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn rp_filter_stays_loose_after_a_sysctl_change_or_a_new_uplink() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let node = lab.netns("n1");
     let strictly = "/proc/sys/net/ipv4/conf/u0/rp_filter";
     let filter = || within(&node, || std::fs::read_to_string(strictly).unwrap_or_default()).trim().to_owned();
@@ -521,7 +521,7 @@ async fn rp_filter_stays_loose_after_a_sysctl_change_or_a_new_uplink() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_removed_overlay_address_is_restored() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let one = lab.start(1);
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     let reach = || within(&lab.netns("n1"), || UdpSocket::bind("10.64.1.1:0")?.connect("10.64.2.9:1"));
@@ -533,7 +533,7 @@ async fn a_removed_overlay_address_is_restored() {
 /// Network cards beneath a bridge merge segments before the program there sees them.
 #[tokio::test(flavor = "current_thread")]
 async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     sh(&format!(
         "ip -n {0}n1 addr flush dev u0; ip -n {0}n1 link add b0 type bridge; ip -n {0}n1 link set u0 master b0
          ip -n {0}n1 link set b0 up; ip -n {0}n1 addr add 10.77.0.11/24 dev b0",
@@ -572,7 +572,7 @@ async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
 /// Otherwise the uplink's program would answer clients in VLANs without their tag.
 #[test]
 fn vlan_stripping_is_off_while_the_uplink_has_vlans() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let removes = || bpf_loader::enabled_features("u0").expect("its features").contains(&"rx-vlan-hw-parse".to_owned());
     let served =
         |has_vlans| Some(crate::uplink::offloads::AttachedUplink { name: "u0", is_generic_xdp: false, has_vlans });
@@ -633,7 +633,7 @@ fn resolve(from: &Path, server: &str, name: &str) -> BTreeSet<IpAddr> {
 
 #[tokio::test(flavor = "current_thread")]
 async fn without_an_uplink_the_socket_hook_dns_and_veths_work() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let mut config = lab.config(1);
     config.dns.options.xdp_rate_limit = None;
     config.dns.bind = Some("127.0.0.1:8600".parse().expect("an address"));
@@ -663,7 +663,7 @@ async fn without_an_uplink_the_socket_hook_dns_and_veths_work() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_socket_is_closed_only_with_the_last_service_of_its_backend() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let one = lab.start_as(1, lab.config(1));
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     let id = AllocId::from_random(0xd5 << 120);
@@ -703,7 +703,7 @@ async fn a_socket_is_closed_only_with_the_last_service_of_its_backend() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_lost_address_is_reported_and_a_new_one_stops_the_stack_unless_configured() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let own = |number| NetConfig { uplink: Some("u0".to_owned()), ..lab.config(number) };
     let (one, two) = (lab.start_as(1, NetConfig { follows_uplink: true, ..own(1) }), lab.start_as(2, own(2)));
     one.attached().await.expect("attached");
@@ -730,7 +730,7 @@ async fn a_lost_address_is_reported_and_a_new_one_stops_the_stack_unless_configu
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_listener_shadowed_by_a_host_port_is_reported() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let one = lab.start(1);
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     one.create_network(AllocId::from_random(0xc0 << 120 | 1), port(23_031)).await.expect("a network");
@@ -789,7 +789,7 @@ fn echo(netns: &Path) {
 
 #[tokio::test(flavor = "current_thread")]
 async fn intentions_decide_who_connects_from_wherever_the_client_is() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let (one, two) = (lab.start(1), lab.start(2));
     one.attached().await.expect("attached");
     let ipv6_prefix = Some(MappedIpv6Prefix::of_cluster(b"intentions")).filter(|_| netlink::has_ipv6());

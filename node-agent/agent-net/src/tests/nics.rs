@@ -8,7 +8,7 @@ use wait::{Limit, wait_for_async};
 
 const LIMIT: Limit = Limit::secs(60).every_ms(100);
 
-impl Lab {
+impl NetStackLab {
     /// Adds the veth `card` to n1, with EC2's MTU. Both ends have four queues.
     fn add_nic(&self) {
         let settings = "mtu 9001 numrxqueues 4 numtxqueues 4";
@@ -47,7 +47,7 @@ fn limits(mtu: MtuLimit, half_of_queues: bool) -> impl Fn(&nic::Nic) -> Support 
 
 #[test]
 fn tuning_is_applied_again_after_a_renewal_and_a_failure_names_the_command() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     lab.add_nic();
     within(&lab.netns("n1"), || {
         let (mut tuner, table) = (Tuner::default(), limits(MtuLimit::Fixed(3498), true));
@@ -72,7 +72,7 @@ fn tuning_is_applied_again_after_a_renewal_and_a_failure_names_the_command() {
 
 #[test]
 fn an_uncertain_limit_is_applied_only_if_the_driver_refuses() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     lab.add_nic();
     within(&lab.netns("n1"), || {
         let tuned_mtu = || {
@@ -93,7 +93,7 @@ fn an_uncertain_limit_is_applied_only_if_the_driver_refuses() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_source_check_falls_back_to_the_tunnel_and_tx_errors_are_reported() {
-    let lab = Lab::new();
+    let lab = NetStackLab::new();
     let (one, two) = (lab.start_plain(1), lab.start_plain(2));
     for stack in [&one, &two] {
         stack.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
