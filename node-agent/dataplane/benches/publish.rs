@@ -5,10 +5,7 @@
 
 use bench_report::{Parts, Report, Row, Series};
 use dataplane::{Changes, Compilation, Indices, Snapshot, Uplink, compile, diff, update};
-use model::{
-    AllocId, Generation, Health, Index, Instance, InstanceNetwork, JobId, NodeId, NodeStatus, RoutedNode,
-    RoutedService, RoutingSnapshot, Steering, Timestamp,
-};
+use model::{AllocId, Generation, Instance, JobId, NodeId, RoutedNode, RoutedService, RoutingSnapshot, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 use std::net::{IpAddr, Ipv4Addr};
@@ -139,13 +136,9 @@ fn node(number: u32) -> RoutedNode {
     RoutedNode {
         id: node_id(number),
         name: format!("n{number}"),
-        datacenter: "dc1".to_owned(),
         address: ip(0x0a4d_0001 + number),
         blocks: vec![ipnet::IpNet::new_assert(ip(0x0b00_0000 + (number << 6)), 26)],
-        status: NodeStatus::Ready,
-        zone: String::new(),
-        meta: Default::default(),
-        mtu: None,
+        ..fixtures::routed_node()
     }
 }
 
@@ -157,20 +150,9 @@ fn instance(service: &str, number: u32) -> Instance {
         alloc_id: AllocId::from_random(u128::from(number)),
         node_id: node_id(on),
         node_name: format!("n{on}"),
-        datacenter: "dc1".to_owned(),
         address: ip(0x0a40_0000 + number),
-        port: 8_080,
         vip_port: Some(80),
-        tags: Vec::new(),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        meta: Default::default(),
-        modified_at_index: Index(1),
-        steering: Steering::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     }
 }
 

@@ -134,7 +134,7 @@ fn route_tags(instance: &Instance) -> impl Iterator<Item = &String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{Health, Index, JobId, NodeStatus, Steering};
+    use model::{Health, JobId, Steering};
     use std::collections::BTreeMap;
     use std::net::Ipv4Addr;
 
@@ -142,25 +142,13 @@ mod tests {
 
     fn instance(number: u8, tag: &str) -> Instance {
         Instance {
-            service: "web".to_owned(),
             job_id: JobId::new("", "web"),
             alloc_id: AllocId::from_random(number.into()),
-            node_id: NodeId::from_random(1),
             node_name: String::new(),
             datacenter: String::new(),
             address: (*address(number).ip()).into(),
-            port: 8080,
-            vip_port: None,
             tags: vec![tag.to_owned()],
-            meta: BTreeMap::new(),
-            weight: 1,
-            network: InstanceNetwork::Bridge,
-            health: Health::Passing,
-            draining: false,
-            modified_at_index: Index(1),
-            steering: Steering::default(),
-            advertised_addr: None,
-            connect_port: None,
+            ..fixtures::instance()
         }
     }
 
@@ -194,15 +182,10 @@ mod tests {
     #[test]
     fn load_is_compared_with_active_instances_behind_the_same_routes() {
         let nodes = [Arc::new(RoutedNode {
-            id: NodeId::from_random(1),
-            name: "n1".to_owned(),
             datacenter: String::new(),
             address: Ipv4Addr::new(192, 0, 2, 1).into(),
             blocks: vec!["10.64.0.0/26".parse().unwrap()],
-            status: NodeStatus::Ready,
-            zone: String::new(),
-            mtu: None,
-            meta: BTreeMap::new(),
+            ..fixtures::routed_node()
         })];
         let sticky = Steering { affinity: Duration::from_secs(60), ..Steering::default() };
         let service = service([

@@ -24,7 +24,7 @@ use bench_report::{Report, Row, Series, median};
 use bpf_loader::{Counting, Datapath};
 use common::{
     LOCAL, NODE, Rig, VIP, add_service, backend, key,
-    lab::{Lab, sh},
+    lab::{DatapathLab, sh},
 };
 use dataplane::{MapImage, diff};
 use load::Load;
@@ -130,12 +130,12 @@ struct Site {
     nodes: Vec<(Datapath, Rig)>,
     /// A cgroup without hooks.
     outside: PathBuf,
-    lab: Lab,
+    lab: DatapathLab,
 }
 
 impl Site {
     fn new((tag, counting): (&str, Counting), cgroups: &Cgroups) -> Result<Self> {
-        let mut site = Self { nodes: Vec::new(), outside: cgroups.top.join("outside"), lab: Lab::new() };
+        let mut site = Self { nodes: Vec::new(), outside: cgroups.top.join("outside"), lab: DatapathLab::new() };
         fs::create_dir_all(&site.outside)?;
         for (name, peer) in [("n1", "n2"), ("n2", "n1")] {
             let mut rig = Rig::new(Some("eth0"));

@@ -15,7 +15,7 @@ use std::{
     process::{self, Command},
     sync::atomic::{AtomicU32, Ordering},
     thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use abi::{Backend, Endpoint, Node, Reason, UPLINK_READY, Uplink};
@@ -42,12 +42,12 @@ pub const DEADLINE: Duration = Duration::from_secs(5);
 static NEXT_LAB: AtomicU32 = AtomicU32::new(0);
 
 /// The network namespaces in the picture above. Their names are unique, and they are removed at the end.
-pub struct Lab {
+pub struct DatapathLab {
     pub prefix: String,
     pub pins: PathBuf,
 }
 
-impl Lab {
+impl DatapathLab {
     pub fn new() -> Self {
         let prefix = format!("mk{}-{}", process::id(), NEXT_LAB.fetch_add(1, Ordering::Relaxed));
         let lab = Self { pins: format!("/sys/fs/bpf/{prefix}").into(), prefix };
@@ -247,7 +247,7 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for DatapathLab {
     fn drop(&mut self) {
         for ns in ["c", "r", "n1", "n2", "a1", "a2"] {
             let _ = Command::new("ip").args(["netns", "del", &format!("{}{ns}", self.prefix)]).status();
@@ -256,17 +256,10 @@ impl Drop for Lab {
     }
 }
 
-/// Repeats `attempt` until it succeeds, and returns its result. After ten seconds, it fails with the last error.
+/// Repeats `attempt` until it succeeds, and returns its result. After [`DEADLINE`], it fails with the last error.
 #[track_caller]
-pub fn wait_for<T, E: Display>(mut attempt: impl FnMut() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    loop {
-        match attempt() {
-            Ok(found) => return found,
-            Err(error) => assert!(Instant::now() < deadline, "timed out: {error}"),
-        }
-        thread::sleep(Duration::from_millis(5));
-    }
+pub fn wait_for<T, E: Display>(attempt: impl FnMut() -> Result<T, E>) -> T {
+    wait::wait_for("the data path", wait::Limit::secs(DEADLINE.as_secs()).every_ms(5), attempt)
 }
 
 pub fn sh(command: &str) {

@@ -318,7 +318,7 @@ impl Model<'_> {
         }
         let uplink = self.image.uplink;
         if backend.node != NODE_SELF {
-            // Fragmented or answered; `tests/mtu.rs` covers both.
+            // Fragmented or answered; `tests/lab/mtu.rs` covers both.
             if ip.total_len as usize + ENCAP > uplink.mtu as usize {
                 return self.leave_open();
             }

@@ -1,4 +1,4 @@
-//! A single network namespace, for tests that do not need a whole [`Lab`](super::lab::Lab).
+//! A single network namespace, for tests that do not need a whole [`DatapathLab`](super::lab::DatapathLab).
 
 use std::{fs::File, os::fd::AsRawFd, path::PathBuf, process::Command, thread};
 

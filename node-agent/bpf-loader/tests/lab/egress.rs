@@ -21,7 +21,7 @@ struct Filtered {
     n1: Datapath,
     rig: Rig,
     _n2: Pooled,
-    lab: Lab,
+    lab: DatapathLab,
 }
 
 fn prefix() -> MappedIpv6Prefix {
@@ -34,7 +34,7 @@ fn alloc() -> FilteredAlloc {
 
 impl Filtered {
     fn new(features: Features, list: &str) -> Self {
-        let lab = Lab::new();
+        let lab = DatapathLab::new();
         let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
         lab.speak_ipv6([&mut first, &mut second]);
         add_service(&mut first, key(NODE, 80), 1, &[1]);

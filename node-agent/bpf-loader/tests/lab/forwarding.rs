@@ -38,7 +38,7 @@ fn resolve(datapath: &mut Datapath, netns: PathBuf) -> Vec<IpAddr> {
 
 #[test]
 fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     for image in [&mut first, &mut second] {
         add_service(image, key(NODE, 80), 1, &[2]);
@@ -90,7 +90,7 @@ fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
 
 #[test]
 fn backends_in_a_nodes_own_network_are_reached_through_kernel_port_and_tunnel() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     for (image, own, other) in [(&mut first, 11, 12), (&mut second, 12, 11)] {
         image.backends.insert(3, backend([10, 77, 0, own], 8080, 0));
@@ -128,7 +128,7 @@ fn backends_in_a_nodes_own_network_are_reached_through_kernel_port_and_tunnel() 
 
 #[test]
 fn clients_of_a_removed_backend_are_reset_at_once() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(NODE, 80), 1, &[2]);
     add_service(&mut first, key(NODE, 81), 2, &[1]);
@@ -194,7 +194,7 @@ fn ask_udp(socket: &UdpSocket, to: &str) -> (String, SocketAddr) {
 
 #[test]
 fn datagrams_reach_backends_and_follow_a_change_at_once() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let udp = |key: abi::VipKey| abi::VipKey { proto: abi::PROTO_UDP, ..key };
     for image in [&mut first, &mut second] {
@@ -274,7 +274,7 @@ fn in_tunnel(kind: Kind) -> Vec<u8> {
 #[test]
 fn local_processes_cannot_spoof_tunnel_packets() {
     const TUNNEL: (&str, u16) = ("10.77.0.12", 6081);
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     first.node_by_addr.insert(addr([172, 17, 0, 3]), 1);
     let n1 = lab.attach("n1", &first);
@@ -292,11 +292,11 @@ fn local_processes_cannot_spoof_tunnel_packets() {
         lab.prefix, TUNNEL.0
     ));
     udp_socket(lab.ns("c")).send_to(&forged, TUNNEL).unwrap();
-    wait_for(|| (count(&n1, Reason::SourceSpoofed) > 0).then_some(()).ok_or("the node passes it on"));
+    wait::wait_for("the node to drop it", wait::Limit::secs(10), || count(&n1, Reason::SourceSpoofed) > 0);
     // A node behind this one, which the second does not know.
     udp_socket_at(lab.ns("c"), "172.17.0.3:0").send_to(&forged, TUNNEL).unwrap();
-    wait_for(|| {
-        (count(&n2, Reason::TunnelPeerUnknown) > 0).then_some(()).ok_or("its router forwards its own tunnel packets")
+    wait::wait_for("its own tunnel packets to be dropped", wait::Limit::secs(10), || {
+        count(&n2, Reason::TunnelPeerUnknown) > 0
     });
     let process = udp_socket(lab.ns("n1"));
     let _ = process.send_to(&forged, TUNNEL);
@@ -320,7 +320,7 @@ fn local_processes_cannot_spoof_tunnel_packets() {
 
 #[test]
 fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut before, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     before.backends.values_mut().for_each(|backend| backend.proto = abi::PROTO_UDP);
     add_service(&mut before, udp(VIP, 53), 1, &[2]);
@@ -360,7 +360,7 @@ fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
 
 #[test]
 fn an_unconnected_sockets_datagrams_leave_a_draining_backend_that_no_longer_answers() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut before, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     before.backends.values_mut().for_each(|backend| backend.proto = abi::PROTO_UDP);
     add_service(&mut before, udp(VIP, 53), 1, &[2]);
@@ -388,7 +388,7 @@ fn an_unconnected_sockets_datagrams_leave_a_draining_backend_that_no_longer_answ
 
 #[test]
 fn a_socket_of_both_families_has_a_backend_for_each() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let mut image = lab.image("n1", "n2");
     image.uplink.ipv6_prefix = std::net::Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0).into();
     image.backends.values_mut().for_each(|backend| backend.proto = abi::PROTO_UDP);
@@ -410,7 +410,7 @@ fn a_socket_of_both_families_has_a_backend_for_each() {
 #[test]
 fn one_socket_gets_replies_from_many_services() {
     const SERVICES: std::ops::Range<u16> = 9_000..9_012;
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     for (id, port) in (11..).zip(SERVICES) {
         first.backends.insert(id, Backend { proto: abi::PROTO_UDP, ..backend(REMOTE, port, 1) });
@@ -453,7 +453,7 @@ fn talk(netns: PathBuf, to: &'static str, bytes: usize) -> TcpStream {
 #[test]
 fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
     const BYTES: usize = 50_000;
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(VIP, 80), 1, &[2]);
     let mut n1 = lab.attach("n1", &first);
@@ -505,7 +505,7 @@ fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
 
 #[test]
 fn aborted_socket_lb_connections_are_counted_for_their_instance() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(VIP, 80), 1, &[2]);
     add_service(&mut first, key(VIP, 81), 2, &[]);
@@ -540,7 +540,7 @@ fn aborted_socket_lb_connections_are_counted_for_their_instance() {
 
 #[test]
 fn only_socket_lb_connections_to_a_removed_backend_are_closed() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let udp = |key: abi::VipKey| abi::VipKey { proto: abi::PROTO_UDP, ..key };
     first.backends.insert(12, Backend { proto: abi::PROTO_UDP, ..first.backends[&2] });
@@ -573,7 +573,7 @@ fn only_socket_lb_connections_to_a_removed_backend_are_closed() {
 
 #[test]
 fn a_kernel_without_tcx_has_filters_that_stay_and_are_replaced_in_place() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let old = || {
         let mut rig = Rig::new(Some("eth0"));
         rig.config.features = bpf_loader::Features { tcx: false, multi_buffer: false, set_retval: false };
@@ -641,7 +641,7 @@ fn send_in_page(netns: PathBuf, interface: &'static str, frame: Vec<u8>) {
 #[test]
 fn a_client_in_a_vlan_is_answered_in_it_by_way_of_another_node() {
     const TAG: u16 = 200;
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(NODE, 80), 1, &[2]);
     let mut n1 = lab.attach("n1", &first);
@@ -680,7 +680,7 @@ fn a_client_in_a_vlan_is_answered_in_it_by_way_of_another_node() {
 
 #[test]
 fn jumbo_frames_work_in_native_mode() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     lab.widen();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     (first.uplink.mtu, second.uplink.mtu) = (JUMBO, JUMBO);
@@ -703,7 +703,7 @@ fn jumbo_frames_work_in_native_mode() {
 #[test]
 fn external_backend_learns_the_path_mtu_to_its_client() {
     const INSTANCE: ([u8; 4], u16) = ([10, 78, 0, 2], 5432);
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let mut image = lab.image("n1", "n2");
     let external = backend(INSTANCE.0, INSTANCE.1, abi::NODE_EXTERNAL);
     image.backends.insert(9, Backend { flags: abi::BACKEND_EXTERNAL, ..external });
@@ -728,7 +728,7 @@ fn external_backend_learns_the_path_mtu_to_its_client() {
 
 #[test]
 fn next_agent_retries_native_xdp() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     lab.widen();
     let rig = Rig::new(Some("eth0"));
     let attach = |fragments: bool| {
@@ -762,7 +762,7 @@ fn assert_reset(stream: &mut TcpStream) {
 
 #[test]
 fn connections_go_on_without_an_agent_and_through_its_restart() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(NODE, 80), 1, &[2]);
     let (rig1, n1) = lab.attach_over(Rig::new(Some("eth0")), "n1", &first);
@@ -794,7 +794,7 @@ fn comes_back(client: &UdpSocket, to: &str) -> bool {
 /// The router is the only machine without a data path.
 #[test]
 fn external_backends_see_the_node_and_clients_see_the_service() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let mut first = lab.image("n1", "n2");
     let external = Backend { flags: abi::BACKEND_EXTERNAL, ..backend([10, 77, 0, 1], 8080, abi::NODE_EXTERNAL) };
     first.backends.insert(9, external);
@@ -841,7 +841,7 @@ fn external_backends_see_the_node_and_clients_see_the_service() {
 /// As above, by IPv6.
 #[test]
 fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
     let surrogate = abi::Ip6::from(external_ipv6(1)).surrogate();
@@ -879,7 +879,7 @@ fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
 /// The kernel rejects packets from outside that have one of its own addresses as their source.
 #[test]
 fn a_node_reaches_its_own_instance_by_way_of_another_node() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let mut first = lab.image("n1", "n2");
     first.backends.insert(9, Backend { flags: abi::BACKEND_HOST, ..backend(PEER, 8080, 1) });
     add_service(&mut first, key(NODE, 91), 1, &[9]);
@@ -895,7 +895,7 @@ fn a_node_reaches_its_own_instance_by_way_of_another_node() {
 
 #[test]
 fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let exits = [lab.host_veth_pair("n1", &mut first), lab.host_veth_pair("n2", &mut second)];
     // These senders allow fragmentation on the way, like name servers.
@@ -934,7 +934,7 @@ fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
 
 #[test]
 fn large_datagrams_icmp_errors_and_dsr_replies_arrive() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let udp = |port| abi::VipKey { proto: abi::PROTO_UDP, ..key(NODE, port) };
     for image in [&mut first, &mut second] {
@@ -974,7 +974,7 @@ fn large_datagrams_icmp_errors_and_dsr_replies_arrive() {
 
 #[test]
 fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
     first.backends.insert(12, Backend { proto: abi::PROTO_UDP, ..backend(PEER, 8080, 1) });
@@ -1012,7 +1012,7 @@ fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
 #[test]
 fn host_server_replies_to_allocations_from_the_original_destination() {
     const OVERLAY_ADDR: [u8; 4] = [10, 64, 0, 65];
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
     for (image, node) in [(&mut first, 1), (&mut second, 0)] {

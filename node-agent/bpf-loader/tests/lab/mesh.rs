@@ -30,12 +30,12 @@ const OTHER_VIP: [u8; 4] = [10, 43, 0, 2];
 struct Cluster {
     n1: Pooled,
     n2: Pooled,
-    lab: Lab,
+    lab: DatapathLab,
 }
 
 impl Cluster {
     fn new() -> Self {
-        let lab = Lab::new();
+        let lab = DatapathLab::new();
         let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
         lab.speak_ipv6([&mut first, &mut second]);
         for (ring, port, backend, flags) in [(1, 80, 2, 0), (2, 81, 1, 0), (3, 82, 2, VIP_NO_SOCKET_LB)] {

@@ -30,12 +30,12 @@ const FRAGMENTED: u16 = 83;
 struct Mixed {
     datapaths: [Pooled; 2],
     images: [MapImage; 2],
-    lab: Lab,
+    lab: DatapathLab,
 }
 
 impl Mixed {
     fn new() -> Self {
-        let lab = Lab::new();
+        let lab = DatapathLab::new();
         let mut images = [lab.image("n1", "n2"), lab.image("n2", "n1")];
         let [first, second] = &mut images;
         lab.speak_ipv6([first, second]);
@@ -114,7 +114,7 @@ impl Mixed {
 }
 
 /// As an agent has it: an allocation's interface has the uplink's MTU, and its routes leave room for the tunnel.
-fn set_mtus(lab: &Lab) {
+fn set_mtus(lab: &DatapathLab) {
     let p = &lab.prefix;
     for (node, alloc, mesh, mtu) in [("n1", "a1", 1, SMALL), ("n2", "a2", 65, LARGE)] {
         for (ns, link) in [("r", node), (node, "eth0"), (node, "v0"), (node, "m0"), (node, "m1"), (alloc, "eth0")] {

@@ -37,12 +37,12 @@ const NONE: TrafficCounters = TrafficCounters {
 struct Cluster {
     n1: Pooled,
     n2: Pooled,
-    lab: Lab,
+    lab: DatapathLab,
 }
 
 impl Cluster {
     fn new() -> Self {
-        let lab = Lab::new();
+        let lab = DatapathLab::new();
         let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
         lab.speak_ipv6([&mut first, &mut second]);
         first.backends.insert(3, abi::Backend { proto: abi::PROTO_UDP, ..first.backends[&2] });
@@ -254,7 +254,7 @@ fn processes_and_containers_are_told_apart_and_a_full_table_counts_into_other() 
 
 #[test]
 fn an_agent_that_does_not_inspect_packets_adopts_the_table_and_counts_bytes_at_the_end() {
-    let lab = Lab::new();
+    let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(VIP, 80), 1, &[2]);
     let (mut rig, mut n1) = lab.attach_over(Rig::new(Some("eth0")), "n1", &first);

@@ -1,9 +1,6 @@
 //! Tests the loaded programs with single IPv4 frames, and how a new agent adopts their maps.
 
-use std::{
-    net::SocketAddrV4,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddrV4, time::Duration};
 
 use crate::common::*;
 use crate::machine::Machine;
@@ -15,6 +12,7 @@ use nix::{
     unistd::Pid,
 };
 use packet::{Inner, Kind, Target};
+use wait::{Limit, wait_for};
 
 const TC_REDIRECT: u32 = 7;
 const TC_NEXT: u32 = u32::MAX;
@@ -975,10 +973,10 @@ fn each_snat_flow_gets_a_port_until_they_are_exhausted() {
         datapath.trace(&Segment { src: (CLIENT, client), ..segment(90, SYN) }.frame()).unwrap();
         count(datapath, Reason::SnatPortsExhausted) > before
     };
-    let (started, mut clients) = (Instant::now(), 20_000..);
-    while clients.by_ref().take(100).any(|client| refused(&mut datapath, client)) {
-        assert!(started.elapsed() < Duration::from_secs(30), "half-open flows keep all ports");
-    }
+    let mut clients = 20_000..;
+    wait_for("half-open flows to release their ports", Limit::secs(30).without_pause(), || {
+        !clients.by_ref().take(100).any(|client| refused(&mut datapath, client))
+    });
 }
 
 /// Port 90 leads to an external instance, and every port of another address to one that serves them all.

@@ -10,8 +10,8 @@ use crate::indices::{FLOW_GRACE, READER_GRACE};
 use crate::*;
 use abi::{BACKEND_DOWN, BACKEND_DRAINING, BACKEND_HOST, BACKEND_LOCAL, Be16, Be32, Ip6, PROTO_TCP, VipKey};
 use model::{
-    AllocId, AllocatedPort, Generation, Health, Index, Instance, InstanceNetwork, JobId, NodeId, NodeStatus,
-    RoutedNode, RoutedService, RoutingSnapshot, Timestamp,
+    AllocId, AllocatedPort, Generation, Health, Instance, InstanceNetwork, JobId, NodeId, NodeStatus, RoutedNode,
+    RoutedService, RoutingSnapshot, Timestamp,
 };
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,13 +38,9 @@ fn node(number: u8) -> RoutedNode {
     RoutedNode {
         id: NodeId::from_random(u128::from(number)),
         name: format!("n{number}"),
-        datacenter: "dc1".to_owned(),
         address: IpAddr::V4(Ipv4Addr::new(10, 77, 0, 10 + number)),
         blocks: vec![format!("10.64.{number}.0/26").parse().expect("a block")],
-        status: NodeStatus::Ready,
-        zone: String::new(),
-        meta: Default::default(),
-        mtu: None,
+        ..fixtures::routed_node()
     }
 }
 
@@ -59,18 +55,8 @@ fn instance(service: &str, number: u8, host: u8) -> Instance {
         node_name: node.name,
         datacenter: node.datacenter,
         address: IpAddr::V4(Ipv4Addr::new(10, 64, number, host)),
-        port: 8080,
         vip_port: Some(80),
-        tags: Vec::new(),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        meta: Default::default(),
-        modified_at_index: Index(1),
-        steering: model::Steering::default(),
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     }
 }
 

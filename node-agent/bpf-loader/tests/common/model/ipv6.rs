@@ -201,7 +201,7 @@ impl Model<'_> {
             return Ok(done);
         }
         if ip.total_len as usize + ENCAP > uplink.mtu as usize {
-            return self.leave_open(); // answered; `tests/mtu.rs` covers that
+            return self.leave_open(); // answered; `tests/lab/mtu.rs` covers that
         }
         set_macs(&mut self.frame[..], [0; 6], uplink.mac).ok_or(Reason::Truncated)?;
         self.send_v6(&ip, &l4, original_dst, &vip, &backend, Kind::Forward)

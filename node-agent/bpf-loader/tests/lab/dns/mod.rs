@@ -20,8 +20,8 @@ use hickory_proto::{
     rr::{Name, RecordType},
 };
 use model::{
-    AllocId, Families, Generation, Health, Index, Instance, InstanceNetwork, JobId, MappedIpv6Prefix, NodeId,
-    NodeStatus, RoutedNode, RoutedService, RoutingSnapshot, Steering,
+    AllocId, Families, Generation, Health, Instance, JobId, MappedIpv6Prefix, RoutedNode, RoutedService,
+    RoutingSnapshot, Steering,
 };
 use nix::sched::{CloneFlags, unshare};
 use proptest::{collection::vec, prelude::*, test_runner::TestRunner};
@@ -63,22 +63,12 @@ fn instance(service: &str, address: [u8; 4], families: Families) -> Instance {
         service: service.to_owned(),
         job_id: JobId::in_default(service),
         alloc_id: AllocId::from_random(u128::from(u32::from_be_bytes(address))),
-        node_id: NodeId::from_random(1),
-        node_name: "n1".to_owned(),
-        datacenter: "dc1".to_owned(),
         address: address.into(),
-        port: 8080,
         vip_port: Some(80),
         tags: vec!["v1".to_owned()],
-        weight: 1,
-        network: InstanceNetwork::Bridge,
         health: if service == "failing" { Health::Critical } else { Health::Passing },
-        draining: false,
-        meta: Default::default(),
-        modified_at_index: Index(1),
         steering: Steering { families, ..Default::default() },
-        advertised_addr: None,
-        connect_port: None,
+        ..fixtures::instance()
     }
 }
 
@@ -97,17 +87,7 @@ fn routing() -> RoutingSnapshot {
         service("crowd", 5, &many, both),
         service("failing", 6, &[5], both),
     ]);
-    let node = RoutedNode {
-        id: NodeId::from_random(1),
-        name: "n1".to_owned(),
-        datacenter: "dc1".to_owned(),
-        address: IpAddr::from(NODE),
-        blocks: Vec::new(),
-        status: NodeStatus::Ready,
-        zone: String::new(),
-        meta: Default::default(),
-        mtu: None,
-    };
+    let node = RoutedNode { address: IpAddr::from(NODE), ..fixtures::routed_node() };
     let overlay_prefix = Some(MappedIpv6Prefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
     let (generation, nodes) = (Generation(0x0102_0304_0506), [Arc::new(node)].into());
     RoutingSnapshot { generation, nodes, services, ipv6_prefix: overlay_prefix, ..RoutingSnapshot::default() }

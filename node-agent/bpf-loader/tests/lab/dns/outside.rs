@@ -24,12 +24,12 @@ struct Node {
     /// The last byte of the newest client's address.
     clients: u8,
     _rig: Rig,
-    lab: Lab,
+    lab: DatapathLab,
 }
 
 impl Node {
     fn new() -> Self {
-        let (lab, zone, mut rig) = (Lab::new(), zone(), Rig::new(Some("eth0")));
+        let (lab, zone, mut rig) = (DatapathLab::new(), zone(), Rig::new(Some("eth0")));
         rig.config.dns = Some(DnsListener { address: SocketAddrV4::new(NODE.into(), PORT), rate_limit: RATE_LIMIT });
         let (_rig, mut datapath) = lab.attach_over(rig, "n1", &lab.image("n1", "n2"));
         let names = datapath.dns_table();
