@@ -26,6 +26,8 @@ const PURE: &[&str] = &[
     "usertext",
     "acl",
     "model",
+    "cluster-state",
+    "job-validation",
     "config",
     "document",
     "abi",
@@ -66,13 +68,21 @@ const IMPURE_WORDS: [&str; 10] = [
     "println!",
 ];
 
-/// Crates that only these others may depend on, which keeps the architecture's layers in order.
-const USERS_ONLY: [(&str, &[&str]); 5] = [
-    ("server", &["http-api", "meshctl"]),
-    ("http-api", &["meshctl"]),
-    ("agent", &["meshctl"]),
+/// Crates that only these others may depend on, which keeps the architecture's layers in order. A name that ends with `-`
+/// stands for every crate that begins with it.
+const USERS_ONLY: [(&str, &[&str]); 12] = [
+    ("server-", &["server", "server-"]),
+    ("server", &["api-", "http-api", "cli-daemon", "cli-commands"]),
+    ("api-core", &["api-", "http-api"]),
+    ("api-nomad", &["http-api"]),
+    ("api-consul", &["http-api"]),
+    ("api-mesh", &["http-api"]),
+    ("http-api", &["cli-daemon", "cli-commands"]),
+    ("agent-", &["agent", "agent-"]),
+    ("agent", &["cli-daemon", "cli-commands"]),
+    ("drivers", &["agent", "agent-", "cli-commands"]),
     // The daemons only open pinned maps.
-    ("bpf-loader", &["agent", "connect", "resolver"]),
+    ("bpf-loader", &["agent", "agent-", "connect", "resolver"]),
     ("netns", &["xtask"]),
 ];
 
@@ -85,7 +95,19 @@ const LAYERS: [(&str, &[&str]); 4] = [
 ];
 
 /// Crates whose top-level modules must not import each other in a cycle.
-const ACYCLIC: [&str; 4] = ["control/server", "control/http-api", "node-agent/agent", "cli"];
+const ACYCLIC: [&str; 11] = [
+    "common/model",
+    "common/cluster-state",
+    "common/job-validation",
+    "control/api-core",
+    "control/http-api",
+    "control/server",
+    "control/server-core",
+    "control/server-workloads",
+    "node-agent/agent",
+    "node-agent/agent-core",
+    "cli/base",
+];
 
 /// One thread compiles most of a crate, so a large one keeps the other cores waiting.
 const PRODUCT_LINES_MAX: usize = 20_000;
@@ -99,11 +121,22 @@ const BANNED: [(&str, &str); 3] = [
 
 /// Directories whose sources may contain `unsafe`.
 const UNSAFE_ALLOWED: [&str; 5] =
-    ["ebpf/abi", "ebpf/programs", "node-agent/bpf-loader", "node-agent/syscalls", "common/malloc"];
+    ["ebpf/abi/", "ebpf/programs/", "node-agent/bpf-loader/", "node-agent/syscalls/", "common/malloc/"];
 
-/// Directories whose sources may use the generated protobuf types.
-const PROTOBUF_ALLOWED: [&str; 6] =
-    ["proto/wire", "control/server", "control/http-api", "node-agent/agent", "node-agent/resolver", "tests/storage"];
+/// Beginnings of the paths of sources that may use the generated protobuf types.
+const PROTOBUF_ALLOWED: [&str; 8] = [
+    "proto/wire/",
+    "control/server",
+    "control/api-core/",
+    "control/api-nomad/",
+    "control/http-api/",
+    "node-agent/agent",
+    "node-agent/resolver/",
+    "tests/storage/",
+];
+
+/// Beginnings of the paths of the servers' HTTP handlers.
+const HTTP_HANDLERS: [&str; 2] = ["control/api-", "control/http-api/"];
 
 /// Functions that join a plain name with a namespace. HTTP handlers use the validated types of `identifiers.rs` instead.
 const JOINING_WORDS: [&str; 7] = [
@@ -113,7 +146,7 @@ const JOINING_WORDS: [&str; 7] = [
     ".sibling(",
     "namespace::key",
     "variable_key(",
-    "catalog.variable(",
+    "store().variable(",
 ];
 
 pub fn run() -> Result<()> {
@@ -196,22 +229,31 @@ fn dependency_violations(graph: &Graph) -> Vec<String> {
             violations.push(format!("{pure} is pure and must not depend on {impure}"));
         }
     }
-    for serializer in ["serde", "prost"].into_iter().filter(|crate_| graph.direct("model").any(|dep| dep == crate_)) {
-        violations.push(format!("model must not depend on the format {serializer}"));
+    for model in ["model", "cluster-state"] {
+        for format in graph.direct(model).filter(|name| ["serde", "prost"].contains(&name.as_str())) {
+            violations.push(format!("{model} must not depend on the format {format}"));
+        }
     }
     for member in graph.members.keys() {
         let knows = |name: &str| graph.direct(member).any(|dep| dep == name);
         if knows("model") && knows("abi") && member != "dataplane" {
             violations.push(format!("{member} depends on both model and abi; only dataplane may"));
         }
-        for (owned, _) in USERS_ONLY.iter().filter(|(owned, users)| knows(owned) && !users.contains(&member.as_str())) {
-            violations.push(format!("{member} must not depend on {owned}"));
+        for dependency in graph.direct(member) {
+            let mut rules = USERS_ONLY.iter().filter(|(owned, _)| names_crate(owned, dependency));
+            if rules.any(|(_, users)| !users.iter().any(|user| names_crate(user, member))) {
+                violations.push(format!("{member} must not depend on {dependency}"));
+            }
         }
     }
     for (banned, reason) in BANNED.iter().filter(|(banned, _)| graph.edges.contains_key(*banned)) {
         violations.push(format!("{banned} is in the tree: {reason}"));
     }
     violations
+}
+
+fn names_crate(pattern: &str, name: &str) -> bool {
+    if pattern.ends_with('-') { name.starts_with(pattern) } else { name == pattern }
 }
 
 fn layer_violations(graph: &Graph) -> Vec<String> {
@@ -245,7 +287,7 @@ fn cycle_violations(src: &Path, sources: &[(PathBuf, String)]) -> Result<Vec<Str
 
 fn source_violations(file: &Path, text: &str) -> Vec<String> {
     let mut violations = Vec::new();
-    let within = |dirs: &[&str]| dirs.iter().any(|dir| file.starts_with(dir));
+    let within = |dirs: &[&str]| dirs.iter().any(|dir| file.to_string_lossy().starts_with(dir));
     let is_own_rule_book = file == Path::new("xtask/src/tidy.rs");
     let is_test = is_test(file);
     if is_own_rule_book {
@@ -271,7 +313,7 @@ fn source_violations(file: &Path, text: &str) -> Vec<String> {
     {
         violations.push(format!("{}: generated protobuf types stop at wire and the gRPC handlers", file.display()));
     }
-    if within(&["control/http-api/src"]) && !file.ends_with("identifiers.rs") {
+    if within(&HTTP_HANDLERS) && !file.ends_with("identifiers.rs") {
         let imports_key = |line: &str| line.starts_with("use model::namespace::") && line.contains("key");
         let joins = |line: &str| imports_key(line) || JOINING_WORDS.iter().any(|word| line.contains(word));
         for (number, _) in code_lines(text).filter(|(_, line)| joins(line)) {
@@ -312,7 +354,8 @@ fn manifest_violations() -> Result<Vec<String>> {
         if !text.contains("[lints]\nworkspace = true") {
             violations.push(format!("{file}: does not inherit the workspace's lints"));
         }
-        if text.contains("features = [\"user\"]") && file != "node-agent/bpf-loader/Cargo.toml" {
+        let enables_user = text.lines().any(|line| line.starts_with("abi =") && line.contains("\"user\""));
+        if enables_user && file != "node-agent/bpf-loader/Cargo.toml" {
             violations.push(format!("{file}: only bpf-loader may enable abi's feature `user`"));
         }
         // The shim has the version of the crate that it replaces.
@@ -356,6 +399,13 @@ mod tests {
     }
 
     #[test]
+    fn client_commands_and_proxies_must_not_depend_on_what_takes_long_to_build() {
+        let edges = [("agent-net", "agent-core"), ("cli-workloads", "agent-core"), ("ingress", "drivers")];
+        let expected = ["cli-workloads must not depend on agent-core", "ingress must not depend on drivers"];
+        assert_eq!(dependency_violations(&graph(&edges)), expected);
+    }
+
+    #[test]
     fn only_dataplane_may_know_model_and_abi() {
         let both = [("dataplane", "model"), ("dataplane", "abi"), ("dns", "model"), ("dns", "abi")];
         assert_eq!(dependency_violations(&graph(&both)), ["dns depends on both model and abi; only dataplane may"]);
@@ -371,8 +421,8 @@ mod tests {
     #[test]
     fn only_validated_names_are_joined_with_namespaces() {
         let text = "//! Owns it.\nuse model::namespace::{DEFAULT, key};\nfn f() { JobId::new(a, b); }\n";
-        assert_eq!(source_violations(Path::new("control/http-api/src/jobs.rs"), text).len(), 2);
-        assert!(source_violations(Path::new("control/http-api/src/identifiers.rs"), text).is_empty());
+        assert_eq!(source_violations(Path::new("control/api-nomad/src/jobs.rs"), text).len(), 2);
+        assert!(source_violations(Path::new("control/api-core/src/identifiers.rs"), text).is_empty());
     }
 
     #[test]
