@@ -23,6 +23,7 @@ const PURE: &[&str] = &[
     "nomad-api",
     "consul-api",
     "scalar",
+    "ordered",
     "usertext",
     "acl",
     "model",

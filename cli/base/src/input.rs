@@ -1,6 +1,7 @@
 //! Reads the files and arguments that commands take, and writes example files.
 
 use anyhow::{Context, Result, bail};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -85,7 +86,7 @@ fn read_limited(reader: impl Read) -> Result<Vec<u8>> {
 /// Parses the values of `-meta`.
 pub fn parse_meta(pairs: &[String]) -> Result<BTreeMap<&str, &str>> {
     let invalid = |pair: &str| format!("invalid -meta `{pair}`: expected KEY=VALUE");
-    pairs.iter().map(|pair| pair.split_once('=').with_context(|| invalid(pair))).collect()
+    pairs.iter().map(|pair| pair.split_once('=').with_context(|| invalid(pair))).try_collect_map()
 }
 
 pub fn parse_key_value(text: &str) -> Result<(String, String)> {

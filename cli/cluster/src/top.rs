@@ -10,6 +10,7 @@ use cli_base::output::{columns, human_bytes, print_json, short_id};
 use nix::sys::signal::{SigSet, Signal};
 use nomad_api::replies::{AllocResourceUsage, HostStats, NodeUsage, TaskLimits};
 use nomad_api::{AllocationListStub, NodeListStub};
+use ordered::{CollectMap, SharedSort};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use serde::Serialize;
 use serde_json::json;
@@ -136,7 +137,7 @@ fn read_node(endpoint: &Endpoint, node: &NodeListStub, allocs: &[AllocationListS
                 Some((alloc.id.clone(), stats))
             };
             let node = endpoint.get(&format!("/v1/client/stats?node_id={id}")).ok();
-            NodeUsage { node, allocations: allocs.iter().filter_map(of_alloc).collect() }
+            NodeUsage { node, allocations: allocs.iter().filter_map(of_alloc).collect_map() }
         }
         Err(_) => NodeUsage::default(),
     };
@@ -189,10 +190,10 @@ fn alloc_usage(alloc: &AllocationListStub, stats: Option<&AllocResourceUsage>) -
 impl Usage {
     /// The busiest come first, and those without values last.
     fn sort(all: &mut [Self], order: Order) {
-        all.sort_by(|a, b| a.name.cmp(&b.name).then_with(|| a.id.cmp(&b.id)));
+        all.shared_sort_by(|a, b| a.name.cmp(&b.name).then_with(|| a.id.cmp(&b.id)));
         match order {
-            Order::Cpu => all.sort_by(|a, b| b.cpu_mhz.unwrap_or(-1.0).total_cmp(&a.cpu_mhz.unwrap_or(-1.0))),
-            Order::Memory => all.sort_by_key(|usage| Reverse(usage.memory_bytes)),
+            Order::Cpu => all.shared_sort_by(|a, b| b.cpu_mhz.unwrap_or(-1.0).total_cmp(&a.cpu_mhz.unwrap_or(-1.0))),
+            Order::Memory => all.shared_sort_by_key(|usage| Reverse(usage.memory_bytes)),
             Order::Name => {}
         }
     }

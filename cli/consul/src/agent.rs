@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use cli_base::client::{encode, with_query};
 use cli_base::host::random_bytes;
 use cli_base::output::table;
+use ordered::SharedSort;
 use regex::Regex;
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
@@ -75,7 +76,7 @@ fn members(api: &Api, arguments: &Arguments) -> Result<()> {
     let reply = api.get(&with_query("/v1/agent/members", query)).context("Error retrieving members")?;
     let mut members: Vec<&Value> = items(&reply).iter().filter(|member| wanted.is_match(status(member))).collect();
     ensure!(!members.is_empty(), Exit(2));
-    members.sort_by_key(|member| (!is_server(member), text(&member["Name"])));
+    members.shared_sort_by_key(|member| (!is_server(member), text(&member["Name"])));
     println!("{}", members_table(&members, arguments.is_on("detailed")));
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! after the first positional argument.
 
 use anyhow::{Context, Result, bail, ensure};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
@@ -21,7 +22,7 @@ impl Arguments {
     /// `None` if the help is requested.
     pub fn parse(flags: &[Flag], words: &[String]) -> Result<Option<Self>> {
         let name_of = |(spec, _): &Flag| spec.split('=').next().unwrap_or(spec);
-        let mut values: BTreeMap<_, Vec<String>> = flags.iter().map(|flag| (name_of(flag), Vec::new())).collect();
+        let mut values: BTreeMap<_, Vec<String>> = flags.iter().map(|flag| (name_of(flag), Vec::new())).collect_map();
         let mut words = words.iter().peekable();
         while let Some(word) = words.next_if(|word| word.starts_with('-') && word.len() > 1) {
             if word == "--" {
@@ -84,7 +85,7 @@ impl Arguments {
     /// The values of a flag of the form `KEY=VALUE`.
     pub fn pairs(&self, name: &str) -> Result<BTreeMap<&str, &str>> {
         let invalid = |text: &str| format!("invalid value {text:?} for flag -{name}: expected KEY=VALUE");
-        self.all(name).iter().map(|text| text.split_once('=').with_context(|| invalid(text))).collect()
+        self.all(name).iter().map(|text| text.split_once('=').with_context(|| invalid(text))).try_collect_map()
     }
 
     /// Exactly `N` positional arguments; `missing` is the message for fewer.

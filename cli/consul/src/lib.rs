@@ -30,6 +30,7 @@ use anyhow::{Context, Result};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use cli_base::output::columns;
+use ordered::CollectMap;
 use serde::Serialize;
 use serde_json::Value;
 use serde_json::ser::{PrettyFormatter, Serializer};
@@ -107,7 +108,7 @@ fn items(value: &Value) -> &[Value] {
 
 /// The entries of an object in a reply, by key.
 fn entries(value: &Value) -> BTreeMap<&str, &Value> {
-    value.as_object().into_iter().flatten().map(|(key, value)| (key.as_str(), value)).collect()
+    value.as_object().into_iter().flatten().map(|(key, value)| (key.as_str(), value)).collect_map()
 }
 
 /// An object as `key=value` pairs.

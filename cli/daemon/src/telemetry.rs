@@ -3,6 +3,7 @@
 use agent::IngressTracing;
 use config::{ClientTls, LogSink, OtlpCollector, SyslogEndpoint};
 use log_shipper::SinkConfig;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use syslog::Transport;
 
@@ -14,7 +15,7 @@ pub(super) fn log_sinks(sinks: BTreeMap<String, LogSink>) -> BTreeMap<String, Si
         }
         LogSink::Journald { socket, timeout } => SinkConfig::Journald { socket, timeout },
     };
-    sinks.into_iter().map(|(name, sink)| (name, convert(sink))).collect()
+    sinks.into_iter().map(|(name, sink)| (name, convert(sink))).collect_map()
 }
 
 pub(super) fn tracing(settings: config::Tracing, node_name: &str) -> IngressTracing {

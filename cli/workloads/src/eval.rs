@@ -9,6 +9,7 @@ use cli_base::page::Page;
 use cli_base::wording;
 use cli_base::{prompt, success};
 use nomad_api::{AllocationListStub, Evaluation};
+use ordered::SharedSort;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -195,7 +196,7 @@ fn eval_table(evals: &[Evaluation]) -> String {
 /// A table of one job's evaluations, newest first.
 pub(crate) fn table_of_job(evals: &[Evaluation]) -> String {
     let mut sorted: Vec<&Evaluation> = evals.iter().collect();
-    sorted.sort_by_key(|eval| Reverse(eval.create_index));
+    sorted.shared_sort_by_key(|eval| Reverse(eval.create_index));
     let cells = |eval: &Evaluation| {
         let has_failures = eval.failed_tg_allocs.as_ref().is_some_and(|failed| !failed.is_empty());
         let failures = if eval.status == "blocked" { "N/A - In Progress".to_owned() } else { has_failures.to_string() };

@@ -5,6 +5,7 @@ use clap::Subcommand;
 use cli_base::client::{Endpoint, encode, with_query};
 use cli_base::output::{Reply, key_values, or_empty, print_json, short_id, table, time};
 use nomad_api::replies::{JobScaleStatus, ScalingEvent, ScalingPolicy, ScalingTarget};
+use ordered::SharedSort;
 use serde::Deserialize;
 use serde_json::Value;
 use std::cmp::Reverse;
@@ -112,7 +113,7 @@ pub fn events(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
     let groups = endpoint.get::<JobScaleStatus>(&path)?.task_groups;
     let mut events: Vec<(&String, &ScalingEvent)> =
         groups.iter().flat_map(|(name, group)| group.events.iter().map(move |event| (name, event))).collect();
-    events.sort_by_key(|(_, event)| Reverse(event.create_index));
+    events.shared_sort_by_key(|(_, event)| Reverse(event.create_index));
     if events.is_empty() {
         println!("No events found");
         return Ok(());

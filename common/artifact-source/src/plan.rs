@@ -7,6 +7,7 @@ use crate::redacted;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::{Artifact, ArtifactMode};
+use ordered::CollectMap;
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -264,7 +265,7 @@ fn parameters(query: &str, options: &BTreeMap<String, String>, own: &[&str]) -> 
         .iter()
         .filter(|pair| known(&name_of(pair)))
         .map(|pair| (name_of(pair), decoded(pair.split_once('=').map_or("", |(_, value)| value))))
-        .collect();
+        .collect_map();
     let mut left: Vec<String> =
         pairs.iter().filter(|pair| !known(&name_of(pair))).map(|pair| (*pair).to_owned()).collect();
     for (name, value) in options {

@@ -2,6 +2,7 @@
 //! that one flood does not hide the refusals of others, and all clients share a larger one.
 
 use crate::{Entry, Identity, Kind, Outcome};
+use ordered::SharedSort;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -93,7 +94,7 @@ impl RateLimit {
             entries.push(Entry { source, via, identity, ..summary(std::mem::take(&mut client.suppressed)) });
         }
         self.clients.retain(|_, client| client.bucket.0 > now);
-        entries.sort_by_key(|entry| std::cmp::Reverse(entry.count));
+        entries.shared_sort_by_key(|entry| std::cmp::Reverse(entry.count));
         let rest: u64 = entries.drain(entries.len().min(SUMMARIES_MAX)..).map(|entry| entry.count).sum();
         let others = rest + std::mem::take(&mut self.others);
         entries.extend((others > 0).then(|| summary(others)));

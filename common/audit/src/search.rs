@@ -2,6 +2,7 @@
 
 use crate::chain::time_of;
 use crate::{Kind, LINE_BYTES_MAX, Line, Outcome, Time};
+use ordered::SharedSort;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
@@ -136,7 +137,7 @@ impl Search {
         let stopped_at = found.iter().filter_map(|found| found.stopped_at).max();
         let mut lines: Vec<Line> = found.into_iter().flat_map(|found| found.lines).collect();
         lines.retain(|line| Some(line.time) >= stopped_at);
-        lines.sort_by_key(|line| std::cmp::Reverse((line.time, line.seq)));
+        lines.shared_sort_by_key(|line| std::cmp::Reverse((line.time, line.seq)));
         let is_full = lines.len() > self.limit;
         lines.truncate(self.limit);
         let next = if is_full { lines.last().map(|line| line.time) } else { stopped_at };

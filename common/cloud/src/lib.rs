@@ -21,6 +21,7 @@ pub use aws::sigv4::AwsCredentials;
 pub use fingerprint::Cloud;
 
 use config::{CloudQuery, Provider};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -132,7 +133,7 @@ pub fn redact(target: &str) -> String {
 }
 
 fn environment() -> Variables {
-    std::env::vars_os().filter_map(text).collect()
+    std::env::vars_os().filter_map(text).collect_map()
 }
 
 /// A variable whose name and value are text.

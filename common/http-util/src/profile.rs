@@ -8,6 +8,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
@@ -68,7 +69,7 @@ fn threads() -> BTreeMap<String, (String, u64)> {
         let time = read("schedstat").and_then(|text| text.split(' ').next()?.parse().ok()).unwrap_or(0);
         Some((entry.file_name().into_string().ok()?, (read("comm")?.trim_end().to_owned(), time)))
     };
-    fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(describe).collect()
+    fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(describe).collect_map()
 }
 
 fn by_name(values: impl Iterator<Item = (String, u64)>) -> BTreeMap<String, u64> {

@@ -5,6 +5,7 @@ use crate::kind::Kind;
 use crate::set::{CHAIN_KINDS, ConfigEntries};
 use model::RoutingSnapshot;
 use model::federation::{Destination, RegionPlan, RemoteTarget, RoutedFederation, Share};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl ConfigEntries {
@@ -23,7 +24,7 @@ impl ConfigEntries {
         let services: BTreeSet<&str> =
             of_entries.chain(routing.federation.policies.keys().map(String::as_str)).collect();
         let plan = |service: &str| Some((service.to_owned(), self.region_plan(service, routing, datacenter)?));
-        services.into_iter().filter_map(plan).collect()
+        services.into_iter().filter_map(plan).collect_map()
     }
 
     /// `None` if the service leads to no linked region. Entries that do count for more than its meta. Of a router,

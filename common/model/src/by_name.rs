@@ -1,5 +1,6 @@
 //! A map for the few tasks or checks of an allocation.
 
+use ordered::SharedSort;
 use std::fmt;
 use std::ops::Index;
 
@@ -59,7 +60,7 @@ impl<T> Default for ByName<T> {
 impl<T> From<Vec<(String, T)>> for ByName<T> {
     fn from(mut values: Vec<(String, T)>) -> Self {
         values.reverse();
-        values.sort_by(|(one, _), (other, _)| one.cmp(other));
+        values.shared_sort_by(|(one, _), (other, _)| one.cmp(other));
         values.dedup_by(|(one, _), (other, _)| one == other);
         Self(values.into())
     }

@@ -21,6 +21,7 @@ use model::service::validation;
 use model::{
     CatalogEntry, ExternalNode, ExternalService, Health, Index, NodeCheck, NodeId, TaggedAddress, Verbatim, Weights,
 };
+use ordered::CollectMap;
 use serde_json::{Map, Value};
 use server::ServerState;
 use std::net::{IpAddr, Ipv4Addr};
@@ -111,7 +112,7 @@ pub(crate) fn set_service(
     // Clients send back what they have read, including the virtual address.
     let tagged = tagged_addresses.into_iter().filter(|(name, _)| name != VIRTUAL_ADDRESS);
     let tagged_addresses =
-        tagged.map(|(name, ServiceAddress { address, port })| (name, TaggedAddress { address, port })).collect();
+        tagged.map(|(name, ServiceAddress { address, port })| (name, TaggedAddress { address, port })).collect_map();
     Ok(ExternalChange::Register(ExternalService {
         service,
         address: ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),

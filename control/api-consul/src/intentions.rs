@@ -22,6 +22,7 @@ use model::ids::IntentionId;
 use model::namespace::DEFAULT;
 use model::service::connect::ANY;
 use model::{Index, Timestamp};
+use ordered::{CollectMap, SharedSort};
 use server::auth::connect::rules_of_service;
 use server::{ServerState, clock};
 use std::cmp::Reverse;
@@ -66,7 +67,7 @@ pub(crate) async fn matching(
     }
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
         let of = |key: &str| by_precedence(catalog, |intention| [key, ANY].contains(&side(intention)));
-        Ok(keys.iter().map(|(name, key)| (name, of(key))).collect::<BTreeMap<_, _>>())
+        Ok(keys.iter().map(|(name, key)| (name, of(key))).collect_map())
     })
     .await
 }
@@ -252,7 +253,7 @@ fn find(catalog: &Catalog, id: IntentionId) -> Option<&Arc<Intention>> {
 fn by_precedence(catalog: &Catalog, is_wanted: impl Fn(&Intention) -> bool) -> Vec<consul_api::Intention> {
     let mut wanted: Vec<&Intention> =
         catalog.mesh().intentions().map(AsRef::as_ref).filter(|one| is_wanted(one)).collect();
-    wanted.sort_by_key(|intention| Reverse(intention.precedence()));
+    wanted.shared_sort_by_key(|intention| Reverse(intention.precedence()));
     wanted.into_iter().map(to_intention).collect()
 }
 

@@ -11,6 +11,7 @@ use axum::http::request::Parts;
 use catalog::Catalog;
 use consul_api::{InstanceFilter, Near, QueryMeta, Style, is_near_agent};
 use model::{Instance, Node, NodeId};
+use ordered::SharedSort;
 use serde::Serialize;
 use serde_json::json;
 use server::ServerState;
@@ -123,7 +124,7 @@ impl ConsulParams {
             named => named.and_then(|name| catalog.nodes().named(name)).map(|node| &**node),
         };
         if let Some(near) = near.map(|node| Near::new(node.id, &node.meta)) {
-            rows.sort_by_key(|row| match host(row) {
+            rows.shared_sort_by_key(|row| match host(row) {
                 Host::Node(node) => near.distance(Some((&node.id, &node.meta))),
                 Host::ExternalNode(_) | Host::AddressOnly(_) | Host::Server { .. } => near.distance(None),
             });

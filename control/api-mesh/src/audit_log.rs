@@ -12,6 +12,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use cluster_state::ServerRecord;
 use futures::future::join_all;
+use ordered::SharedSort;
 use serde::de::DeserializeOwned;
 use server::ServerState;
 use server::audit_log::{self, AuditError};
@@ -82,7 +83,7 @@ async fn ask_all<T: DeserializeOwned>(
         "" => state.snapshot().cluster().servers().cloned().collect(),
         name => vec![find_server(state, name).ok_or_else(unknown)?],
     };
-    servers.sort_by(|one, other| one.name.cmp(&other.name));
+    servers.shared_sort_by(|one, other| one.name.cmp(&other.name));
     let (mut own, mut asked) = (Some(own), Vec::new());
     for server in &servers {
         let own = own.take_if(|_| server.id == state.id());

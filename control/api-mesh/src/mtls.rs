@@ -15,6 +15,7 @@ use cluster_state::{Command, MeshChange};
 use http_util::read_body;
 use model::{Index, MtlsMode, MtlsStage, Node};
 use nomad_api::mtls::{Changed, MeshStatus, NodeProblem, ScopeAudit, ScopeMode, SetAudit, SetMode, SetRevocation};
+use ordered::SharedSort;
 use server::ServerState;
 use server::leader::mesh_rollout::{ModeSource, NodeStatus, RolloutStatus, ScopeStatus};
 
@@ -86,7 +87,7 @@ fn describe(catalog: &Catalog, rollout: &RolloutStatus) -> MeshStatus {
         let nodes = rollout.nodes.iter().filter(|node| node.hold.is_some() == is_awaited);
         let mut found: Vec<_> =
             nodes.filter_map(|node| problem(catalog.nodes().get(node.id)?, node, stage_max)).collect();
-        found.sort_by(|a, b| a.node.cmp(&b.node));
+        found.shared_sort_by(|a, b| a.node.cmp(&b.node));
         found
     };
     let waiting = problems(true);

@@ -17,6 +17,7 @@ use http_util::read_body;
 use model::Index;
 use model::federation::import::imports_of;
 use nomad_api::replies::{self, RegionMember, RegionStatus};
+use ordered::CollectMap;
 use serde::Deserialize;
 use server::ServerState;
 use std::collections::BTreeMap;
@@ -52,7 +53,7 @@ pub(crate) async fn answer_server(State(state): AppState) -> ApiResult {
 
 fn own_problems(state: &ServerState) -> Problems {
     let names = state.regions().known().into_iter().map(|route| route.region.name.clone());
-    names.map(|name| (name.clone(), state.regions().problems(&name))).collect()
+    names.map(|name| (name.clone(), state.regions().problems(&name))).collect_map()
 }
 
 fn to_statuses(state: &ServerState, catalog: &Catalog) -> Vec<RegionStatus> {

@@ -15,6 +15,7 @@ use catalog::Catalog;
 use cluster_state::{Command, Deployment, DeploymentUpdate, EvalTrigger, Table};
 use model::job::DEFAULT_PRIORITY;
 use model::{AllocId, DeploymentStatus};
+use ordered::SharedSort;
 use server::ServerState;
 use server::state::evals::new_eval;
 
@@ -267,7 +268,7 @@ fn newest_first<'a>(
     deployments: impl Iterator<Item = &'a Deployment>,
 ) -> Vec<nomad_api::Deployment> {
     let mut sorted: Vec<&Deployment> = deployments.collect();
-    sorted.sort_by_key(|deployment| std::cmp::Reverse((deployment.created_at_index, deployment.id)));
+    sorted.shared_sort_by_key(|deployment| std::cmp::Reverse((deployment.created_at_index, deployment.id)));
     sorted.into_iter().map(|deployment| to_deployment(catalog, deployment, options.compatibility_mode)).collect()
 }
 

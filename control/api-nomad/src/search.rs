@@ -13,6 +13,7 @@ use axum::extract::State;
 use catalog::Catalog;
 use cluster_state::{EvalStatus, Table, Variable};
 use model::{ConfigValue, Job, Task, TaskDriver, namespace};
+use ordered::CollectMap;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use server::ServerState;
@@ -340,11 +341,12 @@ impl FuzzyMatches {
     }
 
     fn into_response(self) -> (Value, BTreeMap<&'static str, bool>) {
-        let truncations = self.by_kind.iter().map(|(kind, found)| (*kind, found.len() > FUZZY_RESULTS_MAX)).collect();
+        let truncations =
+            self.by_kind.iter().map(|(kind, found)| (*kind, found.len() > FUZZY_RESULTS_MAX)).collect_map();
         let truncated =
             |found: Vec<(Rank, Value)>| found.into_iter().take(FUZZY_RESULTS_MAX).map(|(_, hit)| hit).collect();
         let matches: BTreeMap<_, Vec<Value>> =
-            self.by_kind.into_iter().map(|(kind, found)| (kind, truncated(found))).collect();
+            self.by_kind.into_iter().map(|(kind, found)| (kind, truncated(found))).collect_map();
         (json!(matches), truncations)
     }
 }

@@ -1,6 +1,7 @@
 //! Causes, and their merging into a short list.
 
 use model::{AllocId, Allocation, Timestamp};
+use ordered::SharedSort;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -147,7 +148,7 @@ impl FromIterator<Cause> for Causes {
             known.count = count;
         }
         let mut listed: Vec<Cause> = merged.into_values().collect();
-        listed.sort_by_key(Cause::rank);
+        listed.shared_sort_by_key(Cause::rank);
         let omitted = listed.len().saturating_sub(CAUSES_MAX);
         listed.truncate(CAUSES_MAX);
         Self { listed, omitted }

@@ -7,6 +7,7 @@ use crate::slots::{Survey, survey};
 use catalog::Catalog;
 use cluster_state::{Deployment, EvalStatus};
 use model::{DeploymentStatus, Job, Timestamp};
+use ordered::SharedSort;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -129,7 +130,7 @@ fn rollout_causes(
 /// A periodic or parameterized job is as good as the newest of its children that has an outcome.
 fn template_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     let mut children: Vec<&Job> = catalog.jobs().children(&job.id).map(AsRef::as_ref).collect();
-    children.sort_by_key(|child| Reverse(child.submitted_at));
+    children.shared_sort_by_key(|child| Reverse(child.submitted_at));
     let mut children = children.into_iter().take(CHILDREN_MAX).map(|child| (child, job_health(catalog, child, now)));
     let has_outcome = |state| matches!(state, JobState::Complete | JobState::Degraded | JobState::Failed);
     let (state, causes) = match children.find(|(_, health)| has_outcome(health.state)) {

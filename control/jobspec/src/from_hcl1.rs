@@ -9,6 +9,7 @@ use hcl_edit::structure::{Body, Structure};
 use hcl_edit::visit_mut::VisitMut;
 use hcl_edit::{Decorated, Ident};
 use hcl1::{Item, Key, Kind, Object, Position, Value};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 /// An HCL1 file as HCL2.
@@ -63,7 +64,7 @@ impl<'t> Skeleton<'t> {
     /// `a = { … }` is a block, and so is each object of `a = [{ … }, { … }]`. Of repeated other keys, the last one counts.
     fn object(&mut self, object: &'t Object, context: Context<'t>) {
         let last: BTreeMap<&str, usize> =
-            object.items.iter().enumerate().map(|(at, item)| (&*item.key.name, at)).collect();
+            object.items.iter().enumerate().map(|(at, item)| (&*item.key.name, at)).collect_map();
         for (at, item) in object.items.iter().enumerate() {
             match blocks(&item.value) {
                 Some(blocks) => blocks.into_iter().for_each(|block| self.block(item, block, context)),

@@ -11,6 +11,7 @@ use crate::budget::{BYTES_MAX, Budget};
 use crate::eval::Value;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
+use ordered::{CollectMap, SharedSort};
 use patterns::Patterns;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -475,7 +476,7 @@ pub(crate) fn set(items: &[Value]) -> Value {
     let number = |item: &Value| item.number().filter(|_| !is_text(item)).unwrap_or(f64::INFINITY);
     let text = |item: &Value| item.text().unwrap_or_else(|| to_json(item).to_string());
     let mut keyed: Vec<_> = distinct(items).into_iter().map(|item| (number(&item), text(&item), item)).collect();
-    keyed.sort_by(|a, b| a.0.total_cmp(&b.0).then_with(|| a.1.cmp(&b.1)));
+    keyed.shared_sort_by(|a, b| a.0.total_cmp(&b.0).then_with(|| a.1.cmp(&b.1)));
     Value::List(keyed.into_iter().map(|(_, _, item)| item).collect())
 }
 
@@ -601,7 +602,7 @@ pub(crate) fn from_json(json: &serde_json::Value) -> Value {
         serde_json::Value::String(text) => Value::Text(text.clone()),
         serde_json::Value::Array(items) => Value::List(items.iter().map(from_json).collect()),
         serde_json::Value::Object(fields) => {
-            Value::Map(fields.iter().map(|(key, value)| (key.clone(), from_json(value))).collect())
+            Value::Map(fields.iter().map(|(key, value)| (key.clone(), from_json(value))).collect_map())
         }
     }
 }

@@ -12,6 +12,7 @@ use hcl_edit::expr::{Expression, ObjectKey};
 use hcl_edit::structure::{Attribute, Block, Body, Structure};
 use hcl_edit::{Ident, Span};
 use job_validation::legacy::{PortNames, refers_to_own_port};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 const WORK_PER_SEARCHED_BYTE: usize = 8;
@@ -112,7 +113,7 @@ fn variables(task: &Body) -> BTreeMap<String, Expression> {
         let of_map = task.get_attribute(name).and_then(|map| entries(&map.value)).unwrap_or_default();
         of_blocks.chain(of_map).map(|(key, value)| (format!("${{{prefix}{key}}}"), value)).collect::<Vec<_>>()
     };
-    [of("meta", "NOMAD_META_"), of("env", "")].into_iter().flatten().collect()
+    [of("meta", "NOMAD_META_"), of("env", "")].into_iter().flatten().collect_map()
 }
 
 fn is_container(task: &Body) -> bool {

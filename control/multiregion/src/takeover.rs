@@ -7,6 +7,7 @@
 use crate::peers::Peers;
 use cluster_state::JobRecord;
 use model::{JobRegion, Multiregion, TakeoverPolicy};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ pub(crate) fn shares(stored: &JobRecord, peers: &Peers, now: Duration) -> BTreeM
     let Some((block, policy)) = block.and_then(|block| Some((block, block.takeover?))) else { return BTreeMap::new() };
     let situation = Situation { stored, block, policy, peers, now };
     let others = block.regions.iter().filter(|region| region.name != job.region);
-    others.map(|region| (region.name.clone(), situation.part_of(region))).filter(|(_, part)| *part > 0).collect()
+    others.map(|region| (region.name.clone(), situation.part_of(region))).filter(|(_, part)| *part > 0).collect_map()
 }
 
 impl Situation<'_> {

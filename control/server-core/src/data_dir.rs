@@ -17,6 +17,7 @@
 
 use cluster_state::CertificateAuthority;
 use model::ServerId;
+use ordered::SharedSort;
 use pki::SealKey;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -277,7 +278,7 @@ impl DataDir {
     pub fn adopt_staged(&self) -> Result<(), DataDirError> {
         let staged = Self { root: self.staging_dir() };
         let mut entries = staged.entries()?;
-        entries.sort_by_key(|path| path.ends_with("format"));
+        entries.shared_sort_by_key(|path| path.ends_with("format"));
         for path in entries {
             let moved = fs::rename(&path, self.root.join(path.file_name().unwrap_or_default()));
             let moved = moved.and_then(|()| File::open(&self.root)?.sync_all());

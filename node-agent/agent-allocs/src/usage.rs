@@ -3,6 +3,7 @@
 
 use cgroups::Cgroup;
 use drivers::Process;
+use ordered::CollectMap;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
@@ -243,7 +244,7 @@ fn table(path: &Path) -> BTreeMap<String, u64> {
         let (name, value) = line.split_once(' ')?;
         Some((name.to_owned(), value.trim().parse().ok()?))
     };
-    text.lines().filter_map(line).collect()
+    text.lines().filter_map(line).collect_map()
 }
 
 #[cfg(test)]

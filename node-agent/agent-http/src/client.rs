@@ -15,6 +15,7 @@ use axum::response::IntoResponse;
 use futures::future::join_all;
 use http_util::{HttpError, read_body};
 use model::AllocId;
+use ordered::CollectMap;
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::collections::BTreeMap;
@@ -81,7 +82,7 @@ pub(super) async fn usage(State(agent): Shared) -> HttpResult {
         let stats = agent.allocs.perform(*id, AllocAction::Stats { task: None }).await.ok()?;
         Some((id.to_string(), serde_json::from_slice::<Value>(&stats).ok()?))
     });
-    let allocations: BTreeMap<String, Value> = join_all(pending).await.into_iter().flatten().collect();
+    let allocations: BTreeMap<String, Value> = join_all(pending).await.into_iter().flatten().collect_map();
     json(&json_value!({ "Node": host_usage(&agent).await, "Allocations": allocations }))
 }
 

@@ -7,6 +7,7 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use http_util::HttpError;
 use model::AllocId;
+use ordered::CollectMap;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ impl<S: Send + Sync> FromRequestParts<S> for QueryParams {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, HttpError> {
         let query = Query::<Vec<(String, String)>>::from_request_parts(parts, state).await;
         let Query(pairs) = query.map_err(|error| HttpError::bad_request(error.body_text()))?;
-        Ok(Self(pairs.into_iter().collect()))
+        Ok(Self(pairs.into_iter().collect_map()))
     }
 }
 

@@ -9,6 +9,7 @@ use agent_core::node::data_dir::processes;
 use http_util::local_peer::client_inode;
 use http_util::{Endpoints, Offload};
 use model::AllocId;
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -44,7 +45,7 @@ fn inode_in_containers(pids: &BTreeSet<u32>, endpoints: Endpoints) -> Option<u64
     }
     let processes = pids.iter().map(|pid| PathBuf::from(format!("/proc/{pid}")));
     let by_namespace: BTreeMap<_, _> =
-        processes.filter_map(|process| Some((fs::read_link(process.join("ns/net")).ok()?, process))).collect();
+        processes.filter_map(|process| Some((fs::read_link(process.join("ns/net")).ok()?, process))).collect_map();
     by_namespace.values().find_map(|process| client_inode(process, endpoints))
 }
 

@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use config::HostPort;
 use http_util::HttpError;
 use model::TaskPhase;
+use ordered::CollectMap;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,7 +21,7 @@ pub(super) async fn agent_self(State(agent): State<ApiState>) -> Response {
     let (node, config) = (agent.description.node(), agent.config());
     let version = if config.compatibility_mode { model::NOMAD_VERSION } else { node.version.as_str() };
     let (http, tls) = (config.nomad_api(), config.http_tls.as_ref());
-    let headers: BTreeMap<_, _> = config.http_options.response_headers.iter().cloned().collect();
+    let headers: BTreeMap<_, _> = config.http_options.response_headers.iter().cloned().collect_map();
     let body = json!({
         "config": {
             "Name": node.name,

@@ -13,6 +13,7 @@ use model::{
     Check, CheckKind, CheckTls, Health, NodeCheck, NodeId, NodeService, TaggedAddress, ValidationError, Verbatim,
     Weights,
 };
+use ordered::CollectMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -146,7 +147,7 @@ pub fn to_node_service(
         port: extras.default_port().unwrap_or(request.port),
         weights: weights.unwrap_or_default(),
         checks: Vec::new(),
-        tagged_addresses: tagged.collect(),
+        tagged_addresses: tagged.collect_map(),
         verbatim: (verbatim != Verbatim::default()).then(|| Arc::new(verbatim)),
     };
     node_service(&service)?;

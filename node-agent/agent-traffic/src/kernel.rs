@@ -10,6 +10,7 @@ use super::workloads::Callers;
 use bpf_loader::{KernelCaller, OriginalDst, TrafficCounters, TrafficEnds, TrafficEntry, TrafficKey};
 use dataplane::{EdgePort, Proto};
 use model::{AllocId, NodeId, RoutingSnapshot};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -73,7 +74,7 @@ impl KernelTraffic {
     pub fn new(baseline: Reading) -> Self {
         let tracked =
             |entry: TrafficEntry| (entry.key, Tracked { counters: entry.counters.into(), ..Tracked::default() });
-        Self { entries: baseline.entries.into_iter().map(tracked).collect(), other: baseline.other }
+        Self { entries: baseline.entries.into_iter().map(tracked).collect_map(), other: baseline.other }
     }
 
     /// The traffic since the last reading.

@@ -2,6 +2,7 @@
 
 use super::observation::Observation;
 use model::RoutingSnapshot;
+use ordered::SharedSort;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use traffic::{Caller, FlowKey, NO_SERVICE, Refusal, RefusalEntry, Source};
@@ -65,7 +66,7 @@ impl Refusals {
             RecentRefusal { entry, age: now.saturating_duration_since(*at) }
         };
         let mut recent: Vec<_> = self.recent.values().map(convert).filter(|one| one.age < RETENTION).collect();
-        recent.sort_by_key(|one| one.age);
+        recent.shared_sort_by_key(|one| one.age);
         recent
     }
 

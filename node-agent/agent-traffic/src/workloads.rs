@@ -5,6 +5,7 @@ use agent_allocs::Allocs;
 use bpf_loader::KernelCaller;
 use drivers::{Phase, State};
 use model::{AllocId, AllocUpdate, Allocation, Node, TaskPhase, Timestamp};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -81,7 +82,7 @@ impl Tracker {
         if is_stale || !reports.iter().map(|report| &report.alloc_id).eq(self.by_alloc.keys()) {
             self.listed_at = Some(Instant::now());
             let listed = allocs.list().await;
-            self.by_alloc = listed.iter().map(|one| (one.alloc.id, caller_of(&one.alloc, node))).collect();
+            self.by_alloc = listed.iter().map(|one| (one.alloc.id, caller_of(&one.alloc, node))).collect_map();
         }
         for id in &runs {
             if !self.running.contains_key(id)
@@ -94,7 +95,7 @@ impl Tracker {
         let by_address = live.filter_map(|report| Some((KernelCaller::Address(report.address?), report.alloc_id)));
         let by_task = self.running.values().flat_map(|task| task.known_as.iter().map(|seen| (*seen, task.id.0)));
         let named = by_address.chain(by_task).filter_map(|(seen, id)| Some((seen, self.by_alloc.get(&id)?.clone())));
-        self.set_live(named.collect(), Instant::now());
+        self.set_live(named.collect_map(), Instant::now());
         self.running.len() == runs.len()
     }
 
@@ -105,7 +106,7 @@ impl Tracker {
     }
 
     fn workloads(&self) -> Workloads {
-        let callers = self.callers.iter().map(|(seen, (caller, _))| (*seen, caller.clone())).collect();
+        let callers = self.callers.iter().map(|(seen, (caller, _))| (*seen, caller.clone())).collect_map();
         Workloads { callers, tasks: self.running.values().cloned().collect() }
     }
 }

@@ -14,6 +14,7 @@ use device_program::DeviceRule;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
+use ordered::CollectMap;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -143,7 +144,7 @@ impl Hierarchies {
     }
 
     fn at(&self, path: &Path) -> Cgroup {
-        let v1 = self.v1.iter().map(|(name, mount)| (name.clone(), mount.join(path))).collect();
+        let v1 = self.v1.iter().map(|(name, mount)| (name.clone(), mount.join(path))).collect_map();
         Cgroup { v2: self.v2.as_ref().map(|mount| mount.join(path)), v1 }
     }
 
@@ -187,7 +188,7 @@ impl Cgroup {
     /// containers are in the engine's own cgroup.
     pub fn named(self, name: &str) -> Self {
         let is_own = |dir: &PathBuf| !name.is_empty() && dir.to_string_lossy().contains(name);
-        Self { v2: self.v2.filter(is_own), v1: self.v1.into_iter().filter(|(_, dir)| is_own(dir)).collect() }
+        Self { v2: self.v2.filter(is_own), v1: self.v1.into_iter().filter(|(_, dir)| is_own(dir)).collect_map() }
     }
 
     pub fn is_empty(&self) -> bool {

@@ -14,6 +14,7 @@ use bollard::query_parameters::{
     WaitContainerOptionsBuilder,
 };
 use futures::StreamExt;
+use ordered::CollectMap;
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -287,7 +288,7 @@ fn is_process_gone(error: &EngineError) -> bool {
 }
 
 fn listed_container(container: ContainerSummary) -> Option<ListedContainer> {
-    Some(ListedContainer { id: container.id?, labels: container.labels.unwrap_or_default().into_iter().collect() })
+    Some(ListedContainer { id: container.id?, labels: container.labels.unwrap_or_default().into_iter().collect_map() })
 }
 
 fn status(found: ContainerInspectResponse) -> Status {
@@ -304,7 +305,7 @@ fn status(found: ContainerInspectResponse) -> Status {
         oom_killed: state.oom_killed.unwrap_or(false),
         error: state.error.unwrap_or_default(),
         stop_signal: config.stop_signal.unwrap_or_default(),
-        labels: config.labels.unwrap_or_default().into_iter().collect(),
+        labels: config.labels.unwrap_or_default().into_iter().collect_map(),
     }
 }
 

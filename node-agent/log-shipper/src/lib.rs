@@ -22,6 +22,7 @@ pub use record::{AllocLogs, NodeLabels, TaskLogs};
 pub use sinks::SinkConfig;
 pub use stats::{SinkStats, metric_families};
 
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -86,7 +87,7 @@ impl LogShipper {
 
     /// By the sinks' names.
     pub fn stats(&self) -> BTreeMap<String, SinkStats> {
-        self.sinks.iter().map(|sink| (sink.name.clone(), *sink.stats.lock())).collect()
+        self.sinks.iter().map(|sink| (sink.name.clone(), *sink.stats.lock())).collect_map()
     }
 
     fn send(&self, command: impl Fn() -> Command) {

@@ -9,6 +9,7 @@ use crate::{Mac, Network};
 use futures::channel::mpsc::UnboundedReceiver;
 use futures::{StreamExt, TryStreamExt};
 use nix::errno::Errno;
+use ordered::CollectMap;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -112,7 +113,7 @@ impl Network {
     pub async fn neighbours(&self) -> Result<BTreeMap<NextHop, Neighbour>, Error> {
         let all = self.handle.neighbours().get().execute();
         let all: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the neighbours"))?;
-        Ok(all.iter().filter_map(|message| Some((hop_of(message)?, neighbour_state(message)?))).collect())
+        Ok(all.iter().filter_map(|message| Some((hop_of(message)?, neighbour_state(message)?))).collect_map())
     }
 
     /// Enlarges the kernel's neighbour table for this many next hops in addition to others. The table is

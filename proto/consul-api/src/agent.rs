@@ -1,6 +1,7 @@
 //! What an agent reports about itself and the members of its cluster.
 
 use crate::{HealthCheck, Service};
+use ordered::CollectMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -42,7 +43,7 @@ impl AgentMember {
         let own = [("dc", datacenter), ("id", &id), ("role", role), ("port", &port), ("segment", "")];
         let versions = [("vsn", "2"), ("vsn_min", "2"), ("vsn_max", "3")];
         let all = own.into_iter().chain(versions).chain(is_server.then_some(("raft_vsn", "3")));
-        all.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+        all.map(|(name, value)| (name.to_owned(), value.to_owned())).collect_map()
     }
 
     pub fn new(name: String, addr: String, port: u16, tags: BTreeMap<String, String>, is_alive: bool) -> Self {

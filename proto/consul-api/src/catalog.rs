@@ -2,6 +2,7 @@
 
 use crate::{HealthCheck, Locality, Nullable, Service, ServiceAddress, ServiceExtras, ServicePort, Style, Weights};
 use model::node::consul_node::consul_meta;
+use ordered::CollectMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +29,7 @@ impl Node {
     /// The tagged addresses of a node that has only this one.
     pub fn default_addresses(address: &str) -> BTreeMap<String, String> {
         let of_family = if address.contains(':') { ["lan_ipv6", "wan_ipv6"] } else { ["lan_ipv4", "wan_ipv4"] };
-        ["lan", "wan"].into_iter().chain(of_family).map(|name| (name.to_owned(), address.to_owned())).collect()
+        ["lan", "wan"].into_iter().chain(of_family).map(|name| (name.to_owned(), address.to_owned())).collect_map()
     }
 
     /// The `Meta` of a node with an agent. In compatibility mode, it has the keys that Consul's agents add, and lacks
@@ -39,7 +40,7 @@ impl Node {
             shown.retain(|key, _| !key.contains('.'));
             shown.entry("consul-network-segment").or_default();
         }
-        shown.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+        shown.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect_map()
     }
 
     /// A node with an agent.

@@ -2,6 +2,7 @@
 
 use crate::{Locality, Nullable, ServiceExtras, ServicePort, Style};
 use model::{Instance, NodeService, TaggedAddress, Verbatim};
+use ordered::CollectMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -105,7 +106,7 @@ impl Service {
             meta: service.meta.clone().into(),
             address: service.address.unwrap_or(node_address).to_string(),
             port: service.port,
-            tagged_addresses: service_addresses(service.tagged_addresses.clone()).collect(),
+            tagged_addresses: service_addresses(service.tagged_addresses.clone()).collect_map(),
             weights: service.weights.into(),
             datacenter: datacenter.to_owned(),
             ..Self::default()
@@ -121,7 +122,7 @@ impl Service {
     pub fn as_given(mut self, verbatim: &Verbatim, tagged: &BTreeMap<String, TaggedAddress>, style: Style) -> Self {
         if style == Style::Consul {
             self.address.clone_from(&verbatim.address);
-            self.tagged_addresses = service_addresses(tagged.clone()).collect();
+            self.tagged_addresses = service_addresses(tagged.clone()).collect_map();
         }
         self.enable_tag_override = verbatim.enable_tag_override;
         if verbatim.extras.is_empty() { self } else { self.with_extras(ServiceExtras::decode(&verbatim.extras), style) }

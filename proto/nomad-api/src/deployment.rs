@@ -2,6 +2,7 @@
 
 use crate::descriptions;
 use crate::time::rfc3339;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 api_struct! {
@@ -95,7 +96,7 @@ impl From<&cluster_state::Deployment> for Deployment {
             job_modify_index: deployment.job_indices.modified.0,
             job_spec_modify_index: deployment.job_indices.job_modified.0,
             job_create_index: deployment.job_indices.created.0,
-            task_groups: groups.collect(),
+            task_groups: groups.collect_map(),
             status: deployment.status.as_str().to_owned(),
             status_description: descriptions::deployment_progress(deployment).to_owned(),
             create_index: deployment.created_at_index.0,

@@ -3,6 +3,7 @@
 
 use cluster_state::{EvalStatus, Evaluation as ModelEval};
 use model::EvalId;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -132,7 +133,7 @@ impl From<&ModelEval> for Evaluation {
             wait_until: crate::rfc3339(eval.wait_until),
             status: eval.status.as_str().to_owned(),
             status_description: eval.status_description.clone(),
-            failed_tg_allocs: (!eval.failures.is_empty()).then(|| failures.collect()),
+            failed_tg_allocs: (!eval.failures.is_empty()).then(|| failures.collect_map()),
             queued_allocations: eval.queued.clone(),
             quota_limit_reached: over.map(|over| over.quota.clone()).unwrap_or_default(),
             snapshot_index: eval.snapshot_index.0,
@@ -159,7 +160,7 @@ impl From<&model::PlacementMetrics> for AllocationMetric {
     fn from(metrics: &model::PlacementMetrics) -> Self {
         let score = |node: &model::NodeScore| NodeScoreMeta {
             node_id: node.node_id.to_string(),
-            scores: node.parts.iter().map(|(part, score)| (part.as_str().to_owned(), score.as_f64())).collect(),
+            scores: node.parts.iter().map(|(part, score)| (part.as_str().to_owned(), score.as_f64())).collect_map(),
             norm_score: node.mean(),
         };
         Self { score_meta_data: Some(metrics.scores.iter().map(score).collect()), ..(&metrics.nodes).into() }

@@ -5,6 +5,7 @@ use crate::time::rfc3339;
 use crate::{LegacyResources, NetworkResource};
 use ipnet::IpNet;
 use model::{Node as ModelNode, NodeEventKind};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 api_struct! {
@@ -319,7 +320,7 @@ impl From<&ModelNode> for Node {
             node_resources: node_resources(node),
             reserved_resources: reserved_resources(node),
             host_volumes: host_volumes(&node.inventory),
-            host_networks: node.inventory.networks.iter().map(host_network).collect(),
+            host_networks: node.inventory.networks.iter().map(host_network).collect_map(),
             csi_node_plugins: storage_plugins(node, |plugin| Some(plugin.node.as_ref()?.healthy)),
             csi_controller_plugins: storage_plugins(node, |plugin| Some(plugin.controller?.healthy)),
             drain: node.drain.is_some(),
@@ -345,11 +346,11 @@ fn drivers(node: &ModelNode) -> BTreeMap<String, DriverInfo> {
             detected: status.detected,
             healthy: status.healthy,
             health_description: status.description.clone(),
-            attributes: own.map(|(key, value)| (key.clone(), value.clone())).collect(),
+            attributes: own.map(|(key, value)| (key.clone(), value.clone())).collect_map(),
             update_time: rfc3339(node.status_changed_at),
         }
     };
-    node.drivers.iter().map(|(name, status)| (name.clone(), info(name, status))).collect()
+    node.drivers.iter().map(|(name, status)| (name.clone(), info(name, status))).collect_map()
 }
 
 fn links(node: &ModelNode) -> BTreeMap<String, String> {
@@ -358,7 +359,7 @@ fn links(node: &ModelNode) -> BTreeMap<String, String> {
     };
     let consul = link("consul", "consul.datacenter", "unique.consul.name");
     let aws = link("aws.ec2", "platform.aws.placement.availability-zone", "unique.platform.aws.instance-id");
-    consul.into_iter().chain(aws).collect()
+    consul.into_iter().chain(aws).collect_map()
 }
 
 /// Clients expect at least one event, which a node that registered below feature level 11 may lack.
@@ -491,7 +492,7 @@ impl NodeListStub {
     /// Adds the node's operating system.
     pub fn with_os(self, node: &ModelNode) -> Self {
         let name = node.attributes.get_key_value("os.name").map(|(key, name)| (key.clone(), name.clone()));
-        Self { attributes: Some(name.into_iter().collect()), ..self }
+        Self { attributes: Some(name.into_iter().collect_map()), ..self }
     }
 }
 
@@ -564,7 +565,7 @@ fn node_device(name: &model::DeviceName, device: &model::Device) -> NodeDevice {
         kind: name.kind.clone(),
         name: name.model.clone(),
         instances: device.units.iter().map(|id| NodeDeviceInstance { id: id.clone(), healthy: true }).collect(),
-        attributes: device.attributes.iter().map(attribute).collect(),
+        attributes: device.attributes.iter().map(attribute).collect_map(),
     }
 }
 
@@ -576,7 +577,7 @@ fn storage_plugins(
         let (plugin_id, provider) = (id.clone(), plugin.provider.clone());
         Some((id.clone(), StoragePlugin { plugin_id, provider, healthy: health(plugin)? }))
     };
-    node.inventory.plugins.iter().filter_map(convert).collect()
+    node.inventory.plugins.iter().filter_map(convert).collect_map()
 }
 
 fn host_network((name, network): (&String, &model::HostNetwork)) -> (String, HostNetworkInfo) {
@@ -595,5 +596,5 @@ fn host_volumes(inventory: &model::Inventory) -> BTreeMap<String, HostVolumeInfo
     };
     let dynamic = inventory.dynamic_volumes.iter().map(|(name, one)| entry(name, one.id.to_string(), &one.path, false));
     let configured = inventory.volumes.iter().map(|(name, one)| entry(name, String::new(), &one.path, one.read_only));
-    dynamic.chain(configured).collect()
+    dynamic.chain(configured).collect_map()
 }

@@ -7,6 +7,7 @@ use cli_base::client::{Endpoint, encode};
 use cli_base::output::{short_id, timestamp};
 use cli_base::wording;
 use nomad_api::{Allocation, DrainSpec, Node, NodeDrainRequest};
+use ordered::CollectMap;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -81,7 +82,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
 
 fn request(options: &Options) -> NodeDrainRequest {
     let message = options.m.iter().map(|message| ("message".to_owned(), message.clone()));
-    let meta = Some(options.meta.iter().cloned().chain(message).collect());
+    let meta = Some(options.meta.iter().cloned().chain(message).collect_map());
     if options.disable {
         return NodeDrainRequest { drain_spec: None, mark_eligible: !options.keep_ineligible, meta };
     }

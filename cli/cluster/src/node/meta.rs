@@ -7,6 +7,7 @@ use cli_base::client::Endpoint;
 use cli_base::input::parse_key_value;
 use cli_base::output::{self, Reply, or_placeholder, short_id};
 use nomad_api::replies::NodeMetaResponse;
+use ordered::CollectMap;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -41,7 +42,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Apply { node_id, unset, pairs } => {
             ensure!(!unset.is_empty() || !pairs.is_empty(), "nothing to change; specify KEY=VALUE or -unset KEY");
             let set = pairs.into_iter().map(|(key, value)| (key, Some(value)));
-            let changes: BTreeMap<_, _> = set.chain(unset.into_iter().map(|key| (key, None))).collect();
+            let changes: BTreeMap<_, _> = set.chain(unset.into_iter().map(|key| (key, None))).collect_map();
             let id = resolve_or_local(endpoint, node_id.as_deref())?;
             let request = json!({ "NodeID": id, "Meta": changes });
             endpoint.put::<IgnoredAny>(&format!("/v1/client/metadata?node_id={id}"), &request)?;

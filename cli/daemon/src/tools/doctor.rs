@@ -10,6 +10,7 @@ use cli_base::client::Endpoint;
 use cli_base::output::{columns, print_json, row};
 use config::JoinAddress;
 use nomad_api::routes::RouteReport;
+use ordered::SharedSort;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -88,7 +89,7 @@ fn report(findings: &[Finding]) -> String {
             .map(|finding| vec![finding.check.clone(), level_name(finding.level).to_owned(), finding.found.clone()]),
     );
     let mut issues: Vec<&Finding> = findings.iter().filter(|finding| finding.level != Level::Good).collect();
-    issues.sort_by_key(|finding| std::cmp::Reverse(finding.level));
+    issues.shared_sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let advice = |finding: &Finding| format!("  {}: {}", finding.check, finding.advice);
     let advice: Vec<String> = issues.into_iter().map(advice).collect();
     if advice.is_empty() {

@@ -11,6 +11,7 @@ use cli_base::client::Endpoint;
 use cli_base::output::{columns, human_bytes, row};
 use nomad_api::routes::cluster::{ClusterRoutes, Route, Service};
 use nomad_api::routes::{InstanceCalls, RouteBackend, RouteReport};
+use ordered::SharedSort;
 use serde::Serialize;
 use std::collections::{BTreeMap, HashMap};
 use std::io::IsTerminal;
@@ -136,7 +137,7 @@ fn repeat(options: &Options, title: &str, mut sample: impl FnMut(u32) -> Result<
 
 fn busiest_first(rates: &mut [Rate]) {
     let load = |rate: &Rate| rate.requests + rate.errors + rate.packets.unwrap_or(rate.new_flows);
-    rates.sort_by(|a, b| {
+    rates.shared_sort_by(|a, b| {
         load(b).total_cmp(&load(a)).then_with(|| (&a.service, &a.backend).cmp(&(&b.service, &b.backend)))
     });
 }

@@ -14,6 +14,7 @@ use nomad_api::replies::{
     AllocCheckStatus, AllocHealth, AllocResourceUsage, CpuStats, MemoryStats, NetworkStats, NodeScore,
 };
 use nomad_api::{Allocation, AllocationListStub, AllocationMetric, Node, NodeScoreMeta, TaskState};
+use ordered::SharedSort;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -80,7 +81,7 @@ pub fn checks(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
 /// A table of allocations, newest first.
 pub fn alloc_table(allocs: &[AllocationListStub]) -> String {
     let mut sorted: Vec<&AllocationListStub> = allocs.iter().collect();
-    sorted.sort_by_key(|alloc| Reverse(alloc.create_index));
+    sorted.shared_sort_by_key(|alloc| Reverse(alloc.create_index));
     let rows = sorted.into_iter().map(|alloc| {
         cells![
             short_id(&alloc.id),

@@ -7,6 +7,7 @@ use cli_base::host::random_bytes;
 use cli_base::input::{list_files, read_bytes, read_file};
 use jobspec::{HostAccess, Inputs, Problem};
 use model::JobSource;
+use ordered::CollectMap;
 use serde_json::Value;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -98,7 +99,7 @@ impl JobFile {
             var_files.iter().map(|file| read_file(file).map(|(_, text)| as_hcl(text))).collect::<Result<Vec<_>>>()?;
         let pair =
             |assignment: &String| assignment.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let variables = vars.iter().filter_map(pair).collect();
+        let variables = vars.iter().filter_map(pair).collect_map();
         Ok(JobSource { text, format: format.to_owned(), variable_files: files.join("\n"), variables })
     }
 

@@ -23,6 +23,7 @@ use cli_base::{prompt, success};
 use file::JobFile;
 use nomad_api::JobDeregisterResponse;
 use nomad_api::replies::JobEvalResponse;
+use ordered::CollectMap;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -338,7 +339,7 @@ fn scale(endpoint: &Endpoint, id: &str, group_and_count: &[String], detach: bool
         _ => bail!("expected a count, or a group and a count"),
     };
     let count: u32 = count.parse().with_context(|| format!("invalid count `{count}`"))?;
-    let target: BTreeMap<&str, &String> = group.into_iter().map(|group| ("Group", group)).collect();
+    let target: BTreeMap<&str, &String> = group.into_iter().map(|group| ("Group", group)).collect_map();
     let message = wording::pick("", "submitted using the Nomad CLI");
     let request = json!({ "Count": count, "Target": target, "Message": message });
     let eval_id = create_eval(endpoint, &job_path(id, "/scale"), &request)?;

@@ -11,6 +11,7 @@ use cli_base::program::Program;
 use cli_base::prompt;
 use nomad_api::replies::AllocStopResponse;
 use nomad_api::{Allocation, AllocationListStub, Evaluation, Job};
+use ordered::SharedSort;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use std::process::ExitCode;
@@ -148,7 +149,7 @@ impl Batches {
                 && (self.tasks.is_empty() || self.tasks_of(alloc).next().is_some())
         };
         let mut selected: Vec<_> = all.iter().filter(is_selected).collect();
-        selected.sort_by_key(|alloc| (&alloc.task_group, alloc.name.len(), &alloc.name, &alloc.id));
+        selected.shared_sort_by_key(|alloc| (&alloc.task_group, alloc.name.len(), &alloc.name, &alloc.id));
         selected
     }
 

@@ -10,6 +10,7 @@ use cli_base::output::{self, Reply, columns, key_values, or_empty, or_placeholde
 use cli_base::wording;
 use nomad_api::replies::{JobHealth, JobHealthStub, JobSubmissionResponse};
 use nomad_api::{AllocationListStub, Evaluation, Job, JobChildrenSummary, JobListStub, JobSummary};
+use ordered::CollectMap;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -104,7 +105,7 @@ pub(super) fn read_health(endpoint: &Endpoint, id: &str) -> Option<JobHealth> {
 fn states(endpoint: &Endpoint, prefix: &str) -> States {
     let path = wording::pick(Some(format!("/v1/mesh/jobs/health?prefix={}", encode(prefix))), None);
     let stubs: Vec<JobHealthStub> = path.and_then(|path| health::read(endpoint, &path)).unwrap_or_default();
-    stubs.into_iter().map(|stub| ((stub.namespace.clone(), stub.id.clone()), stub)).collect()
+    stubs.into_iter().map(|stub| ((stub.namespace.clone(), stub.id.clone()), stub)).collect_map()
 }
 
 /// Appends the columns for state and cause to a table that has a heading and a row for each of `jobs`.

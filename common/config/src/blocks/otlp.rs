@@ -2,6 +2,7 @@
 
 use document::Reader;
 use document::Section;
+use ordered::CollectMap;
 use route_tags::header::{is_reserved, is_token};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -133,5 +134,5 @@ fn headers(section: &mut Section, reader: &mut Reader<'_>) -> (BTreeMap<String, 
     for (name, _) in files.iter().filter(|(_, path)| !path.starts_with('/')) {
         reader.problem(files_at, format!("invalid file for the header `{name}`: expected an absolute path"), None);
     }
-    (values, files.into_iter().map(|(name, path)| (name, path.into())).collect())
+    (values, files.into_iter().map(|(name, path)| (name, path.into())).collect_map())
 }

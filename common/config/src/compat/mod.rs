@@ -35,6 +35,7 @@ use document::blocks::TOP;
 use document::syntax::Grammar;
 use document::syntax::tree::Position;
 use merged_tree::{Document, Layout};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -157,7 +158,7 @@ pub fn keys(dialect: Dialect) -> Vec<(String, Treatment)> {
         Dialect::Fabio => (fabio::RULES, Vec::new()),
     };
     let native = native.into_iter().map(|path| (path, Treatment::Supported));
-    native.chain(rules::treatments(table)).collect::<BTreeMap<_, _>>().into_iter().collect()
+    native.chain(rules::treatments(table)).collect_map().into_iter().collect()
 }
 
 fn load_as(

@@ -11,6 +11,7 @@ use crate::set::ConfigEntries;
 use crate::spec::splitter::percentage;
 use crate::spec::typed;
 use model::namespace::split;
+use ordered::CollectMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -175,7 +176,7 @@ impl ConfigEntries {
             protocol: compiled.protocol,
             start_node,
             nodes,
-            targets: targets.collect(),
+            targets: targets.collect_map(),
         };
         Ok(ChainReply { chain })
     }

@@ -1,5 +1,6 @@
 //! Changes of the headers of requests and responses.
 
+use ordered::CollectMap;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ impl HeaderModifiers {
     pub(crate) fn merged(&self, inner: &Self) -> Self {
         let merge = |outer: &BTreeMap<String, String>, inner: &BTreeMap<String, String>| {
             let kept = outer.iter().filter(|(name, _)| !inner.keys().any(|other| other.eq_ignore_ascii_case(name)));
-            kept.chain(inner).map(|(name, value)| (name.clone(), value.clone())).collect()
+            kept.chain(inner).map(|(name, value)| (name.clone(), value.clone())).collect_map()
         };
         let remove = self.remove.iter().chain(&inner.remove).cloned().collect();
         Self { add: merge(&self.add, &inner.add), set: merge(&self.set, &inner.set), remove }

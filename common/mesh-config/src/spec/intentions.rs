@@ -8,6 +8,7 @@ use model::federation::caller::own_wildcard;
 use model::federation::{remote_caller, split_caller};
 use model::namespace::{DEFAULT, key, split};
 use model::service::connect::ANY;
+use ordered::SharedSort;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,7 +114,7 @@ impl Source {
 
 /// The `Sources` of a destination, in the order in which they decide.
 pub(crate) fn to_sources(destination: &str, mut intentions: Vec<SourceIntention>) -> Result<Value, EntryError> {
-    intentions.sort_by_key(|intention| split_caller(&intention.source).1 == ANY);
+    intentions.shared_sort_by_key(|intention| split_caller(&intention.source).1 == ANY);
     let to_source = |intention: SourceIntention| {
         let (region, key) = split_caller(&intention.source);
         let (is_any, (namespace, name)) = (key == ANY, split(key));

@@ -6,6 +6,7 @@ use crate::interpolation::{Values, interpolate, meta_variables, sanitize, variab
 use crate::job::{Task, TaskGroup};
 use crate::node::{Node, node_values};
 use crate::service::connect::Upstream;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
@@ -47,7 +48,7 @@ pub fn with_task_env(mut env: Values, task: Option<&Task>, node: &Values) -> Val
     let mut budget = ENV_BYTES_MAX;
     let own: Values = written
         .map(|(key, text)| (variable_name(key), within_budget(&mut budget, text, interpolate(text, &env, node))))
-        .collect();
+        .collect_map();
     env.extend(own);
     env
 }
@@ -85,7 +86,7 @@ impl Scope<'_> {
         .into_iter()
         .chain(optional.into_iter().filter_map(|(key, value)| Some((key, value?))))
         .map(|(key, value)| (key.to_owned(), value))
-        .collect()
+        .collect_map()
     }
 
     /// `meta` of job, group and task; the more specific one wins. It may refer to the node and to `env`.
@@ -93,14 +94,14 @@ impl Scope<'_> {
         let job = &self.alloc.job;
         let group = self.alloc.task_group().map(|group| &group.meta);
         let layers = [Some(&job.meta), group, self.task.map(|task| &task.meta)];
-        let merged: BTreeMap<_, _> = layers.into_iter().flatten().flatten().collect();
+        let merged: BTreeMap<_, _> = layers.into_iter().flatten().flatten().collect_map();
         if !job.interpolates_fully {
-            return merged.into_iter().flat_map(meta_variables).collect();
+            return merged.into_iter().flat_map(meta_variables).collect_map();
         }
         let node = node_values(self.node, &job.region);
         let mut budget = ENV_BYTES_MAX;
         let mut resolve = |text: &String| within_budget(&mut budget, text, interpolate(text, env, &node));
-        merged.into_iter().flat_map(|(key, value)| meta_variables((&resolve(key), &resolve(value)))).collect()
+        merged.into_iter().flat_map(|(key, value)| meta_variables((&resolve(key), &resolve(value)))).collect_map()
     }
 
     /// Where the allocation reaches its upstreams in the service mesh.
@@ -113,7 +114,7 @@ impl Scope<'_> {
             [("IP", at.ip().to_string()), ("PORT", at.port().to_string()), ("ADDR", at.to_string())]
                 .map(|(what, value)| (format!("NOMAD_UPSTREAM_{what}_{name}"), value))
         };
-        upstreams.flat_map(of_upstream).collect()
+        upstreams.flat_map(of_upstream).collect_map()
     }
 
     /// `PORT` is the port that the task listens on. `IP`, `ADDR` and `HOST_…` are where others reach it on the
@@ -153,7 +154,7 @@ impl Scope<'_> {
                 (format!("NOMAD_ADDR_{name}"), host.to_string()),
             ]
         };
-        names.flat_map(of_port).collect()
+        names.flat_map(of_port).collect_map()
     }
 }
 

@@ -9,6 +9,7 @@ use crate::service::check::Check;
 use crate::service::instance::{Advertised, Instance};
 use crate::service::{Service, TaggedAddress};
 use crate::validation;
+use ordered::CollectMap;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -87,7 +88,7 @@ impl Allocation {
             let address = TaggedAddress::parse(&references.interpolate(text), instance.advertised_addr().port())?;
             Some((references.interpolate(name), address))
         };
-        service.tagged_addresses.iter().filter_map(read).collect()
+        service.tagged_addresses.iter().filter_map(read).collect_map()
     }
 
     /// Older servers resolve `address` without the variables of the service's task.

@@ -10,6 +10,7 @@ use crate::cluster::credentials::{
 use crate::cluster::peer::{PeerError, uris};
 use crate::handshake_signatures::verify_handshake_signatures;
 use model::ServiceIdentity;
+use ordered::SharedSort;
 use rustls::client::Resumption;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -69,7 +70,7 @@ impl Credentials {
         server.enable_secret_extraction = true;
         // Servers follow the client's order, and AES-128 is faster than AES-256.
         let mut provider = rustls::crypto::ring::default_provider();
-        provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        provider.cipher_suites.shared_sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let mut client = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("ring's provider has TLS 1.3 suites")

@@ -3,6 +3,7 @@
 
 use crate::external::leaf::Leaf;
 use crate::external::provider;
+use ordered::CollectMap;
 use parking_lot::RwLock;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -205,7 +206,7 @@ impl Source {
             }
         };
         let changed = |path: PathBuf| (path.clone(), fs::metadata(&path).and_then(|file| file.modified()).ok());
-        Ok(paths.into_iter().map(changed).collect())
+        Ok(paths.into_iter().map(changed).collect_map())
     }
 }
 

@@ -6,6 +6,7 @@ use crate::eval::value::Value;
 use crate::functions::{self, Function};
 use crate::syntax::parse::{Branch, Command, Node, Nodes, Operand, Pipe};
 use crate::{Inputs, OUTPUT_BYTES_MAX, Outcome, RenderError, Rendering, Template};
+use ordered::SharedSort;
 use std::sync::Arc;
 
 /// Maximum nesting of templates, blocks and parentheses during a rendering.
@@ -163,7 +164,7 @@ impl<'a> Walker<'a> {
                 }
                 self.context.budget.step(entries.len() * 4)?;
                 let mut pairs: Vec<_> = entries.iter().map(|(key, item)| (key.parse().unwrap_or(0), item)).collect();
-                pairs.sort_by_key(|(key, _)| *key);
+                pairs.shared_sort_by_key(|(key, _)| *key);
                 self.run_iterations(branch, &mut pairs.into_iter().map(|(key, item)| (Value::Int(key), item.clone())))
             }
             Value::Int(_) if branch.pipe.names.len() > 1 => {

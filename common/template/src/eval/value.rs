@@ -6,6 +6,7 @@
 
 use crate::data::Dependency;
 use crate::eval::format;
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -122,7 +123,7 @@ impl Value {
     }
 
     pub fn text_map(entries: &BTreeMap<String, String>) -> Self {
-        let entries = entries.iter().map(|(key, value)| (key.clone(), Value::text(value))).collect();
+        let entries = entries.iter().map(|(key, value)| (key.clone(), Value::text(value))).collect_map();
         Value::Map(Arc::new(Map { entries: Mutex::new(Arc::new(entries)), depth: 1, kind: MapKind::Texts }))
     }
 

@@ -5,6 +5,7 @@ use super::{Cost, Outcome, Table};
 use crate::eval::budget::exceeded;
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::{DEPTH_MAX, Map, Value};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -196,7 +197,7 @@ impl Tree {
             return Ok(leaf);
         }
         let entries: Result<BTreeMap<String, Value>, EvalError> =
-            self.branches.into_iter().map(|(name, tree)| Ok((name, tree.value()?))).collect();
+            self.branches.into_iter().map(|(name, tree)| Ok((name, tree.value()?))).try_collect_map();
         Ok(Value::map(entries?)?)
     }
 }

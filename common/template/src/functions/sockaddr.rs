@@ -8,6 +8,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::syntax::literal::unescape;
 use ipnet::IpNet;
+use ordered::SharedSort;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -121,7 +122,7 @@ fn sort(found: &mut Addresses, key: &str) -> Result<(), EvalError> {
             return Err(EvalError::new(format!("unsupported sort key {key:?}: expected {expected}")));
         }
     };
-    found.sort_by(|a, b| if key.starts_with('-') { compare(b, a) } else { compare(a, b) });
+    found.shared_sort_by(|a, b| if key.starts_with('-') { compare(b, a) } else { compare(a, b) });
     Ok(())
 }
 
@@ -173,7 +174,7 @@ fn unsupported_command(command: &[&str]) -> EvalError {
 /// Leaves out loopback and link-local addresses. Those of the default route come first, then IPv4, then large networks.
 fn in_order(mut found: Vec<InterfaceAddress>) -> Vec<InterfaceAddress> {
     found.retain(|one| is_forwardable(one.address.addr()));
-    found.sort_by_key(|one| (!one.is_default, one.address.addr().is_ipv6(), one.address.prefix_len()));
+    found.shared_sort_by_key(|one| (!one.is_default, one.address.addr().is_ipv6(), one.address.prefix_len()));
     found
 }
 

@@ -19,6 +19,7 @@ use cluster_state::Table;
 use consul_api::{CatalogNode, CatalogNodeServices, HealthCheck, READS_ALL_HEADER, Service, Style, TOKEN_TTL_HEADER};
 use model::discovery::builtin::CONSUL;
 use model::{AllocId, Index, Instance, NodeId};
+use ordered::CollectMap;
 use serde::Serialize;
 use server::ServerState;
 use server::state::watch::Topic;
@@ -302,7 +303,7 @@ pub(crate) async fn node(State(state): AppState, Path(name): Path<String>, param
         let (node, services) = found?;
         Some(CatalogNode {
             node,
-            services: services.into_iter().map(|service| (service.id.clone(), service)).collect(),
+            services: services.into_iter().map(|service| (service.id.clone(), service)).collect_map(),
         })
     })
     .await
@@ -363,7 +364,8 @@ pub(crate) async fn effective_checks(
     respond_for_service(&state, &params, &key, |registrations| {
         let checks = registrations.iter().flat_map(Registration::effective_checks);
         // Instances on the same node share its checks.
-        let by_id: BTreeMap<_, _> = checks.map(|check| ((check.node.clone(), check.check_id.clone()), check)).collect();
+        let by_id: BTreeMap<_, _> =
+            checks.map(|check| ((check.node.clone(), check.check_id.clone()), check)).collect_map();
         by_id.into_values().collect()
     })
     .await

@@ -6,6 +6,7 @@ use catalog::Catalog;
 use cluster_state::{ServerRecord, Table};
 use model::discovery::builtin::{CONSUL, NOMAD};
 use model::{Instance, Node};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 /// The built-in service that a name means, in any case.
@@ -22,7 +23,7 @@ pub(super) fn registrations<'a>(catalog: &'a Catalog, name: &str, of_servers: &'
     let index = catalog.table_index(Table::Servers);
     let instances = catalog.routed_servers().instances(name, datacenter, index);
     let versions = [("version", model::CONSUL_VERSION), ("raft_version", "3")].into_iter().filter(|_| name == CONSUL);
-    let meta: BTreeMap<_, _> = versions.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    let meta: BTreeMap<_, _> = versions.map(|(key, value)| (key.to_owned(), value.to_owned())).collect_map();
     let registration = |(server, instance)| {
         let instance = Instance { meta: meta.clone(), ..instance };
         let host = node_of(catalog, server).map_or(Host::Server { server, datacenter, index }, Host::Node);

@@ -1,6 +1,7 @@
 //! The gossip keyring. Its keys (`encrypt`) are used only for joining here, and come only from the configuration.
 
 use crate::response::{ApiResult, HttpError};
+use ordered::CollectMap;
 use server::{JoinKey, ServerState};
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ pub fn list(state: &ServerState) -> Result<BTreeMap<String, usize>, HttpError> {
             "Keyring is empty (encryption not enabled): `encrypt` is not set. Servers and agents use TLS regardless",
         ));
     }
-    Ok(keys.iter().map(JoinKey::fingerprint).map(|fingerprint| (fingerprint, 1)).collect())
+    Ok(keys.iter().map(JoinKey::fingerprint).map(|fingerprint| (fingerprint, 1)).collect_map())
 }
 
 pub async fn reject_change() -> ApiResult {

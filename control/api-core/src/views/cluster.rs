@@ -4,6 +4,7 @@ use catalog::Catalog;
 use cluster_state::{RegionLink, ServerRecord};
 use futures::future::join_all;
 use nomad_api::replies;
+use ordered::CollectMap;
 use scheduler::{ClusterView, NodeExplanation};
 use server::cluster::members::{nomad_member, nomad_version};
 use server::scheduling::state_of;
@@ -100,14 +101,14 @@ pub fn node_scores(catalog: &Catalog, job: &model::Job) -> BTreeMap<String, Vec<
         let explanations = scheduler::explain_nodes(&view, job, group, 0);
         (group.name.clone(), explanations.iter().map(to_node_score).collect())
     };
-    job.groups.iter().map(group_scores).collect()
+    job.groups.iter().map(group_scores).collect_map()
 }
 
 fn to_node_score(explanation: &NodeExplanation) -> replies::NodeScore {
     replies::NodeScore {
         node_id: explanation.node.to_string(),
         node_name: explanation.node_name.clone(),
-        scores: explanation.score_parts.iter().map(|(part, score)| (part.as_str().to_owned(), *score)).collect(),
+        scores: explanation.score_parts.iter().map(|(part, score)| (part.as_str().to_owned(), *score)).collect_map(),
         norm_score: explanation.score,
         constraints_filtered: explanation.filtered.clone(),
         dimensions_exhausted: explanation.exhausted.clone(),

@@ -7,6 +7,7 @@ use consul_api::{
 };
 use model::node::consul_node::{LOCALITY_KEY, consul_meta};
 use model::{CatalogEntry, ExternalNode, ExternalService, GatewayKind, Index, Instance, Node, NodeService, Verbatim};
+use ordered::CollectMap;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,7 +91,7 @@ impl<'a> Host<'a> {
         let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
         match self {
             Host::Node(node) => consul_api::Node::agent_meta(node, style),
-            Host::ExternalNode(node) => consul_meta(&node.meta).into_iter().map(owned).collect(),
+            Host::ExternalNode(node) => consul_meta(&node.meta).into_iter().map(owned).collect_map(),
             Host::AddressOnly(_) => [owned(("external-node", "true"))].into(),
             Host::Server { .. } => BTreeMap::new(),
         }

@@ -10,6 +10,7 @@ use axum::extract::State;
 use axum::response::IntoResponse;
 use model::{Node, NodeStatus};
 use nomad_api::routes::cluster::LaggingNode;
+use ordered::SharedSort;
 use server::ServerState;
 use server::nodes::routing_lag::RoutingLag;
 
@@ -39,7 +40,7 @@ fn list(state: &ServerState) -> Vec<LaggingNode> {
     let (catalog, sessions) = (state.snapshot(), state.routing_lags());
     let nodes = catalog.nodes().iter().filter(|node| node.has_data_path());
     let mut lagging: Vec<_> = nodes.filter_map(|node| describe(node, sessions.get(&node.id).copied())).collect();
-    lagging.sort_by(|a, b| b.seconds.cmp(&a.seconds).then_with(|| a.name.cmp(&b.name)));
+    lagging.shared_sort_by(|a, b| b.seconds.cmp(&a.seconds).then_with(|| a.name.cmp(&b.name)));
     lagging
 }
 

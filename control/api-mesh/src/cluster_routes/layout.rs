@@ -3,6 +3,7 @@
 
 use model::{EVERY_PORT, Health, Instance, NodeId, RoutedService, RoutingSnapshot, namespace};
 use nomad_api::routes::cluster::{Redirect, RouteKind};
+use ordered::SharedSort;
 use route_tags::edge::{self, EdgePort, EdgeRoute, Proto};
 use route_tags::tag::Excerpt;
 use route_tags::{Matcher, Overrides, RouteSummary, ServiceTags, Table, TargetSummary, host_conflicts};
@@ -167,7 +168,7 @@ impl<'a> Topology<'a> {
     /// A port belongs to the service in `default`, or else to the first by name.
     fn add_ports(&self, layout: &mut Layout<'a>) {
         let mut services: Vec<&RoutedService> = self.routing.services.values().map(|service| &**service).collect();
-        services.sort_by_key(|service| namespace::split(&service.name).0 != namespace::DEFAULT);
+        services.shared_sort_by_key(|service| namespace::split(&service.name).0 != namespace::DEFAULT);
         let mut ports: BTreeMap<EdgeRoute, RouteLayout<'a>> = BTreeMap::new();
         for service in services {
             for (route, instances) in requested_ports(service, layout) {

@@ -4,6 +4,7 @@ use mesh_config::ConfigEntries;
 use model::RoutingSnapshot;
 use model::federation::{Destination, RegionPlan};
 use nomad_api::routes::cluster::RemoteShares;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 /// By service. Those whose connections all stay in this region are left out.
@@ -13,7 +14,10 @@ pub(super) fn shares(routing: &RoutingSnapshot) -> BTreeMap<String, RemoteShares
     }
     let datacenter = routing.nodes.first().map_or("", |node| node.datacenter.as_str());
     let plans = ConfigEntries::from_mesh(&routing.mesh).0.region_plans(routing, datacenter);
-    plans.into_iter().filter_map(|(name, plan)| of_service(routing, &name, &plan).map(|found| (name, found))).collect()
+    plans
+        .into_iter()
+        .filter_map(|(name, plan)| of_service(routing, &name, &plan).map(|found| (name, found)))
+        .collect_map()
 }
 
 fn of_service(routing: &RoutingSnapshot, name: &str, plan: &RegionPlan) -> Option<RemoteShares> {

@@ -14,6 +14,7 @@ use model::service::steering::enforces_intentions;
 use model::{ConnectRules, Instance, Job, MeshPolicy, RoutingSnapshot, Timestamp, namespace};
 use nomad_api::routes::cluster::{ClusterRoutes, Edge, InstanceState, Override, Redirect, Route, Service, Target};
 use nomad_api::routes::why_unserved;
+use ordered::SharedSort;
 use route_tags::{OverrideLine, Overrides};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -221,7 +222,7 @@ impl<'a> Reporter<'a> {
             Edge { caller, failing, cause: cause.unwrap_or_default(), plain_cause, traffic }
         };
         let mut edges: Vec<Edge> = by_peer.into_iter().map(edge).collect();
-        edges.sort_by(|a, b| b.failing.cmp(&a.failing).then(b.traffic.rate.total_cmp(&a.traffic.rate)));
+        edges.shared_sort_by(|a, b| b.failing.cmp(&a.failing).then(b.traffic.rate.total_cmp(&a.traffic.rate)));
         edges
     }
 
@@ -238,7 +239,7 @@ impl<'a> Reporter<'a> {
         let is_served = layout.members.iter().any(|member| member.share > 0.0) || !layout.redirects.is_empty();
         let members = layout.members.into_iter().filter(|member| layout.services.contains(&member.service));
         let mut targets: Vec<Target> = members.map(|member| self.target(member)).collect();
-        targets.sort_by_key(|target| (target.state.is_serving(), target.address));
+        targets.shared_sort_by_key(|target| (target.state.is_serving(), target.address));
         let redirects = layout.redirects.into_iter().filter(|redirect| layout.services.contains(&redirect.service));
         let name_of = |key: &str| namespace::split(key).1.to_owned();
         let first = layout.services.first().map_or("", String::as_str);

@@ -17,6 +17,7 @@ use catalog::Catalog;
 use futures::{Stream, StreamExt, stream};
 use model::{Node, NodeStatus};
 use nomad_api::routes::tap::{TICK, TapLine, TapQuery, TapSelection, Throttle};
+use ordered::SharedSort;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
@@ -96,7 +97,7 @@ fn choose_nodes(catalog: &Catalog) -> (Vec<&Node>, String) {
         catalog.nodes().iter().map(|node| &**node).filter(|node| node.runs_tasks() && node.status != NodeStatus::Down);
     let (mut ready, absent): (Vec<&Node>, Vec<&Node>) = nodes.partition(|node| node.status == NodeStatus::Ready);
     let text = coverage(ready.len(), absent.len());
-    ready.sort_by_key(|node| &node.name);
+    ready.shared_sort_by_key(|node| &node.name);
     ready.truncate(NODES_MAX);
     (ready, text)
 }

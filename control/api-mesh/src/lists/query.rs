@@ -2,6 +2,7 @@
 
 use api_core::request::params::{QueryOptions, number};
 use api_core::response::HttpError;
+use ordered::SharedSort;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use uuid::Uuid;
@@ -87,7 +88,7 @@ impl<T: Listed> ListQuery<T> {
         records.retain(|record| self.status.as_ref().is_none_or(|status| record.status() == status));
         let tie_break = T::COLUMNS[0].1;
         let mut keyed: Vec<_> = records.iter().map(|one| (((self.column)(one), tie_break(one)), one)).collect();
-        keyed.sort_by_key(|(key, _)| *key);
+        keyed.shared_sort_by_key(|(key, _)| *key);
         if self.is_reversed {
             keyed.reverse();
         }

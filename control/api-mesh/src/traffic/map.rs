@@ -2,6 +2,7 @@
 
 use super::access::Access;
 use model::namespace;
+use ordered::SharedSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use traffic::api::{MapEdge, MapNode, Peer, PeerKind, ServiceMap};
@@ -28,7 +29,7 @@ pub(super) fn build(view: &View, access: &Access, service: Option<&str>, window:
         let has_plain = total.transports.iter().any(Transport::is_plain);
         (total.stats.counters.errors(), has_plain, total.stats.counters.calls())
     };
-    edges.sort_by_key(|(_, edge)| std::cmp::Reverse(rank(edge)));
+    edges.shared_sort_by_key(|(_, edge)| std::cmp::Reverse(rank(edge)));
     let omitted = edges.len().saturating_sub(limit);
     edges.truncate(limit);
 

@@ -7,6 +7,7 @@ use api_core::response::HttpError;
 use catalog::Catalog;
 use cluster_state::Deployment;
 use model::{AllocId, JobId, NodeId, TaskGroup, Timestamp, namespace};
+use ordered::SharedSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -191,7 +192,7 @@ impl<'a> Selection<'a> {
                 && self.access.jobs(namespace)
         };
         let mut deployments: Vec<_> = catalog.deployments().iter().filter(is_marked).collect();
-        deployments.sort_by_key(|deployment| deployment.created_at);
+        deployments.shared_sort_by_key(|deployment| deployment.created_at);
         deployments[deployments.len().saturating_sub(MARKS_MAX)..]
             .iter()
             .map(|deployment| to_mark(deployment))

@@ -6,6 +6,7 @@ use api_core::request::params::QueryOptions;
 use api_core::response::HttpError;
 use catalog::Catalog;
 use model::{AllocId, JobId, NodeId, namespace};
+use ordered::SharedSort;
 use std::sync::Arc;
 use std::time::Duration;
 use traffic::api::{Direction, Figures, Peer, Top, TopRow};
@@ -100,7 +101,7 @@ impl TopQuery {
         };
         let groups = view.group(self.by.family(), window, |key| is_listed(key).then(|| self.labels(key, access))?);
         let mut rows: Vec<_> = groups.into_iter().map(|(labels, total)| (labels, total.figures())).collect();
-        rows.sort_by(|(_, one), (_, other)| (self.sort_key)(other).total_cmp(&(self.sort_key)(one)));
+        rows.shared_sort_by(|(_, one), (_, other)| (self.sort_key)(other).total_cmp(&(self.sort_key)(one)));
         let omitted = rows.len().saturating_sub(limit);
         let rows = rows.into_iter().take(limit).map(|(labels, traffic)| labels.into_row(traffic)).collect();
         Top { window_seconds: window.as_secs(), rows, omitted }

@@ -18,6 +18,7 @@ use cluster_state::acl::{AclChange, AclRole, AclToken};
 use cluster_state::{Command, Table, features};
 use model::{AccessorId, Index, RoleId, Timestamp};
 use nomad_api::{replies, rfc3339};
+use ordered::SharedSort;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use server::ServerState;
@@ -300,7 +301,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
         };
         let mut tokens: Vec<_> = catalog.acl().tokens().filter(is_wanted).collect();
         if options.compatibility_mode && options.get("prefix").is_none() {
-            tokens.sort_by_key(|token| token.created_at_index);
+            tokens.shared_sort_by_key(|token| token.created_at_index);
         }
         let view = |token: &Arc<AclToken>| {
             let mut view = to_nomad_token(catalog, token, "");

@@ -16,6 +16,7 @@ use cluster_state::{Command, EvalTrigger, StopTarget, Table};
 use http_util::Filter;
 use model::{Allocation, Check, CheckState, Health, OnUpdate, Service};
 use nomad_api::replies;
+use ordered::SharedSort;
 use server::state::evals;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
             scope.contains(alloc.job_id().namespace()) && options.matches_prefix(&alloc.id.to_string())
         };
         let mut allocs: Vec<_> = catalog.allocs().iter().filter(is_listed).collect();
-        allocs.sort_by_key(|alloc| alloc.created_at_index);
+        allocs.shared_sort_by_key(|alloc| alloc.created_at_index);
         let allocs = filter_allocs(&views, filter.as_ref(), &allocs)?;
         let stub = |alloc: &Arc<Allocation>| {
             let stub = views.stub(alloc);

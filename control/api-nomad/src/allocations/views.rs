@@ -5,6 +5,7 @@ use catalog::Catalog;
 use cluster_state::EvalStatus;
 use model::{AllocId, Allocation, ClientStatus, DesiredStatus, JobId, Timestamp};
 use nomad_api::{AllocRelations, RescheduleEvent, RescheduleTracker};
+use ordered::{CollectMap, SharedSort};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -67,8 +68,8 @@ impl<'c> AllocViews<'c> {
         }
         let of_job = || {
             let mut later: Vec<_> = self.catalog.allocs().of_job(alloc.job_id()).collect();
-            later.sort_by_key(|later| later.created_at_index);
-            later.into_iter().filter_map(|later| Some((later.previous?, later.id))).collect()
+            later.shared_sort_by_key(|later| later.created_at_index);
+            later.into_iter().filter_map(|later| Some((later.previous?, later.id))).collect_map()
         };
         self.replacements.borrow_mut().entry(alloc.job_id().clone()).or_insert_with(of_job).get(&alloc.id).copied()
     }

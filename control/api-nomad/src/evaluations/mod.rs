@@ -17,6 +17,7 @@ use catalog::Catalog;
 use cluster_state::{Deployment, EvalStatus, Evaluation, NodePool, Table};
 use model::{EvalId, Job};
 use nomad_api::blocked_eval_id;
+use ordered::{CollectMap, SharedSort};
 use serde_json::json;
 use server::state::watch::Topic;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ const RELATED_MAX: usize = 64;
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_list(&state, &options, &[Table::Evals], |catalog| {
         let mut evals = select(catalog, &options)?;
-        evals.sort_by_key(|eval| eval.create_index);
+        evals.shared_sort_by_key(|eval| eval.create_index);
         Ok(evals)
     })
     .await
@@ -170,7 +171,7 @@ pub(crate) fn add_context(catalog: &Catalog, job: &Job, group: &str, metric: &mu
     };
     let group = job.group(group).filter(|_| lacks_cpu || lacks_memory);
     metric.resources_exhausted =
-        group.map(|group| group.tasks.iter().map(|task| (task.name.clone(), wanted(task))).collect());
+        group.map(|group| group.tasks.iter().map(|task| (task.name.clone(), wanted(task))).collect_map());
 }
 
 /// The deployment that the evaluation started or continued. Clients use it to monitor the deployment.

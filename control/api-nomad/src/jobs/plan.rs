@@ -13,6 +13,7 @@ use catalog::Catalog;
 use cluster_state::{Command, Envelope, EvalStatus, EvalTrigger, Evaluation, Plan, Table, features};
 use model::{Index, Job};
 use nomad_api::DiffType;
+use ordered::{CollectMap, SharedSort};
 use scheduler::GroupChanges;
 use server::clock::{self, ClockReading};
 use server::state::evals;
@@ -93,10 +94,10 @@ fn dry_run(
     });
     Ok(nomad_api::JobPlanResponse {
         annotations: nomad_api::PlanAnnotations {
-            desired_tg_updates: changes.iter().map(desired_updates).collect(),
+            desired_tg_updates: changes.iter().map(desired_updates).collect_map(),
             preempted_allocs: preempted(&catalog, &plan),
         },
-        failed_tg_allocs: (!plan.failures.is_empty()).then(|| failures.collect()),
+        failed_tg_allocs: (!plan.failures.is_empty()).then(|| failures.collect_map()),
         diff,
         node_scores: include.scores.then(|| api_core::views::cluster::node_scores(&catalog, job)),
         created_evals: created_evals(&catalog, &eval, &plan, include.is_compatible),
@@ -132,7 +133,7 @@ pub(super) fn flatten_maps(diff: &mut nomad_api::JobDiff) {
                 fields.push(nomad_api::FieldDiff { name: format!("{}[{}]", map.name, field.name), ..field });
             }
         }
-        fields.sort_by(|a, b| a.name.cmp(&b.name));
+        fields.shared_sort_by(|a, b| a.name.cmp(&b.name));
     };
     flatten(&mut diff.fields, &mut diff.objects);
     for group in &mut diff.task_groups {
@@ -196,7 +197,7 @@ fn annotate(
             ("canary", changes.canary),
         ];
         let non_zero = counted.into_iter().filter(|(_, count)| *count > 0);
-        group.updates = non_zero.map(|(action, count)| (action.to_owned(), u64::from(count))).collect();
+        group.updates = non_zero.map(|(action, count)| (action.to_owned(), u64::from(count))).collect_map();
     }
     diff
 }

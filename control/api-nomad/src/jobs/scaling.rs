@@ -15,6 +15,7 @@ use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger, Refusal, ScalingEvent, Table};
 use model::{Allocation, ClientStatus, DesiredStatus, Index, Job, Scaling, TaskGroup, Timestamp};
 use nomad_api::replies;
+use ordered::CollectMap;
 use serde_json::Value;
 use server::raft::ProposeError;
 use server::state::evals;
@@ -144,7 +145,11 @@ fn job_status(catalog: &Catalog, job: &Job) -> replies::JobScaleStatus {
         job_create_index: indices.map_or(0, |indices| indices.created.0),
         job_modify_index: indices.map_or(0, |indices| indices.job_modified.0),
         job_stopped: job.stopped,
-        task_groups: job.groups.iter().map(|group| (group.name.clone(), group_status(catalog, job, group))).collect(),
+        task_groups: job
+            .groups
+            .iter()
+            .map(|group| (group.name.clone(), group_status(catalog, job, group)))
+            .collect_map(),
     }
 }
 

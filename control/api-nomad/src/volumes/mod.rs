@@ -24,6 +24,7 @@ use model::{AllocId, Index, namespace};
 use nomad_api::replies;
 use nomad_api::storage::{ControllerRequest, ControllerResponse, VolumeCreateRequest};
 use nomad_api::{VolumeCapability, VolumeTopology};
+use ordered::CollectMap;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use server::nodes::volumes::{self, evals_of_blocked};
@@ -248,7 +249,7 @@ fn to_volume(catalog: &Catalog, volume: &CsiVolume) -> replies::CsiVolume {
     let claimants = |writes: bool| -> BTreeMap<String, Value> {
         let holders = claims.into_iter().flat_map(|claims| claims.holders());
         let holders = holders.filter(|(_, claim)| claim.writes == writes);
-        holders.map(|(id, _): (AllocId, _)| (id.to_string(), Value::Null)).collect()
+        holders.map(|(id, _): (AllocId, _)| (id.to_string(), Value::Null)).collect_map()
     };
     let access = claims.and_then(|claims| claims.holders().next()).map_or("", |(_, claim)| claim.access.as_str());
     let plugin = Plugin::of(catalog, &volume.plugin);

@@ -11,6 +11,7 @@ use cluster_state::Table;
 use model::{Allocation, CsiController, CsiNode, CsiPlugin, CsiRole, Node, NodeId};
 use nomad_api::VolumeTopology;
 use nomad_api::replies;
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -115,8 +116,10 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options
         let allocs: Vec<&Allocation> = allocs.map(Arc::as_ref).filter(|alloc| runs(alloc, &id, |_| true)).collect();
         let details = Details { id: &id, plugin: &plugin, allocs: &allocs };
         Ok(replies::CsiPlugin {
-            nodes: Some(plugin.nodes.iter().map(|(node, part)| details.node(node, part)).collect()),
-            controllers: Some(plugin.controllers.iter().map(|(node, part)| details.controller(node, *part)).collect()),
+            nodes: Some(plugin.nodes.iter().map(|(node, part)| details.node(node, part)).collect_map()),
+            controllers: Some(
+                plugin.controllers.iter().map(|(node, part)| details.controller(node, *part)).collect_map(),
+            ),
             node_jobs: Some(details.jobs(CsiRole::mounts)),
             controller_jobs: Some(details.jobs(CsiRole::controls)),
             allocations: Some(allocs.iter().map(|alloc| to_alloc_stub(catalog, alloc)).collect()),

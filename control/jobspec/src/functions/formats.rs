@@ -2,6 +2,7 @@
 
 use crate::budget::BYTES_MAX;
 use crate::eval::Value;
+use ordered::CollectMap;
 
 pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
     match (name, args) {
@@ -62,7 +63,7 @@ fn csv_rows(text: &str) -> Option<Value> {
         let fields = names.iter().zip(&record).map(|(name, field)| (name.to_owned(), Value::Text(field.to_owned())));
         bytes_left =
             bytes_left.checked_sub(names.as_byte_record().as_slice().len() + names.len() * size_of::<Value>())?;
-        rows.push(Value::Map(fields.collect()));
+        rows.push(Value::Map(fields.collect_map()));
     }
     Some(Value::List(rows))
 }

@@ -2,6 +2,7 @@
 
 use crate::budget::{BYTES_MAX, Budget, STEP};
 use crate::eval::Value;
+use ordered::CollectMap;
 use regex::{Captures, Regex, RegexBuilder};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -78,7 +79,7 @@ impl Pattern {
         }
         if names.iter().all(Option::is_some) {
             let named = names.iter().enumerate().filter_map(|(at, name)| Some(((*name)?.to_owned(), group(at + 1))));
-            return Some(Value::Map(named.collect()));
+            return Some(Value::Map(named.collect_map()));
         }
         Some(Value::List((1..=names.len()).map(group).collect()))
     }

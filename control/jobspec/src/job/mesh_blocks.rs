@@ -6,6 +6,7 @@ use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Block, Structure};
 use model::ConfigValue;
 use model::service::connect::schema::{Field, FieldKind, Fields, is_unset};
+use ordered::CollectMap;
 use serde_json::{Map, Value};
 use std::time::Duration;
 
@@ -105,11 +106,11 @@ impl Reader<'_, '_, '_> {
 }
 
 fn text_map(texts: impl IntoIterator<Item = (String, String)>) -> ConfigValue {
-    ConfigValue::Map(texts.into_iter().map(|(key, text)| (key, ConfigValue::Text(text))).collect())
+    ConfigValue::Map(texts.into_iter().map(|(key, text)| (key, ConfigValue::Text(text))).collect_map())
 }
 
 pub(super) fn opaque_fields(fields: Map<String, Value>) -> Fields {
-    fields.into_iter().filter_map(|(key, value)| Some((key, opaque(value)?))).collect()
+    fields.into_iter().filter_map(|(key, value)| Some((key, opaque(value)?))).collect_map()
 }
 
 /// Fractions become text; no key that is acted on takes one.

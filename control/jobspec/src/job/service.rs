@@ -12,6 +12,7 @@ use model::{
     AddressMode, Check, CheckKind, CheckRestartOverrides, CheckTls, Health, OnUpdate, RestartPolicy, Service,
     ServiceProvider, Task, TaskDriver, TaskGroup, Weights,
 };
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -375,7 +376,8 @@ impl Reader<'_, '_, '_> {
 
     /// Reads `header { Name = ["value"] }`.
     fn headers(&mut self, section: &Section<'_>) -> BTreeMap<String, Vec<String>> {
-        let mut headers: BTreeMap<_, _> = section.all("header").flat_map(|block| self.header_block(block)).collect();
+        let mut headers: BTreeMap<_, _> =
+            section.all("header").flat_map(|block| self.header_block(block)).collect_map();
         headers.extend(section.get("header").map(|at| self.header_map(at)).unwrap_or_default());
         headers
     }
@@ -388,7 +390,7 @@ impl Reader<'_, '_, '_> {
             .body
             .attributes()
             .map(|header| (header.key.as_str().to_owned(), self.texts(Some(&header.value))))
-            .collect()
+            .collect_map()
     }
 
     /// Reads `header = { Name = ["value"] }`. A single value needs no list.

@@ -12,6 +12,7 @@ use cluster_state::{Command, SigningKey, SigningKeyChange};
 use futures::future::BoxFuture;
 use http_util::HttpError;
 use model::{AccessorId, Allocation, Index, Node, Task, Timestamp, VaultAccess, WorkloadIdentity};
+use ordered::CollectMap;
 use pki::{SealKey, Signer};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -240,7 +241,7 @@ impl Bearer<'_> {
         };
         let vault = task.vault.as_ref().filter(|_| identity.name == WorkloadIdentity::VAULT);
         let vault_field = |text: fn(&VaultAccess) -> &String| json!(vault.map(text).filter(|text| !text.is_empty()));
-        let extra: BTreeMap<&String, String> = extra.iter().map(|(name, text)| (name, self.fill(text))).collect();
+        let extra: BTreeMap<&String, String> = extra.iter().map(|(name, text)| (name, self.fill(text))).collect_map();
         for (name, value) in [
             ("aud", audience),
             ("iss", json!(config.issuer)),
@@ -277,7 +278,7 @@ impl Bearer<'_> {
             ("vault.namespace", vault.namespace),
             ("vault.role", vault.role),
         ];
-        let values = values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        let values = values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect_map();
         model::interpolation::interpolate(text, &values, &BTreeMap::new())
     }
 }

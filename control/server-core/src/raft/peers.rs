@@ -4,6 +4,7 @@ use crate::data_dir::{Peer, ServerFile};
 use catalog::Catalog;
 use futures::future::join_all;
 use model::ServerId;
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use pki::{RPC_MESSAGE_BYTES_MAX, SERVER_NAME};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -70,7 +71,7 @@ impl Peers {
             catalog,
             own: record.server_id(),
             own_address: record.rpc_advertise,
-            advertised: Mutex::new(record.peers.iter().map(advertised).collect()),
+            advertised: Mutex::new(record.peers.iter().map(advertised).collect_map()),
             channels: Mutex::default(),
             reconnects: watch::Sender::new(0),
             lost: Mutex::default(),
@@ -123,7 +124,7 @@ impl Peers {
     /// The known addresses of the cluster's servers, including this one.
     pub fn addresses(&self) -> BTreeMap<u64, String> {
         let listed: Vec<ServerId> = self.catalog.borrow().cluster().servers().map(|server| server.id).collect();
-        listed.into_iter().chain([self.own]).filter_map(|id| Some((id.0, self.address(id)?.to_string()))).collect()
+        listed.into_iter().chain([self.own]).filter_map(|id| Some((id.0, self.address(id)?.to_string()))).collect_map()
     }
 
     /// The addresses where another server's [`Peers::addresses`] differ from this one's. Either may

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use catalog::Catalog;
 use cluster_state::CatalogImage;
 use http_util::HttpError;
+use ordered::CollectMap;
 use pki::{Digest, SealKey};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -243,7 +244,7 @@ fn rows(image: &CatalogImage) -> BTreeMap<String, u64> {
         ("Evaluations", image.evals.len()),
         ("Deployments", image.deployments.len()),
     ];
-    counts.into_iter().map(|(name, count)| (name.to_owned(), count as u64)).collect()
+    counts.into_iter().map(|(name, count)| (name.to_owned(), count as u64)).collect_map()
 }
 
 fn digest_hex(bytes: &[u8]) -> String {

@@ -1,6 +1,7 @@
 //! Counters and timings of a server's operations, aggregated as in Nomad: by intervals of ten seconds for its JSON
 //! format, and in total for Prometheus.
 
+use ordered::SharedSort;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -111,7 +112,7 @@ impl Timings {
             }
         };
         let mut readings: Vec<Reading> = self.series.lock().iter().map(reading).collect();
-        readings.iter_mut().for_each(|reading| reading.recent.sort_by(f64::total_cmp));
+        readings.iter_mut().for_each(|reading| reading.recent.shared_sort_by(f64::total_cmp));
         readings
     }
 }

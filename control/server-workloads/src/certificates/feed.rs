@@ -5,6 +5,7 @@ use catalog::Catalog;
 use cluster_state::{Table, Variable};
 use model::namespace::DEFAULT;
 use model::{Index, NodeId, NodeStatus};
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use server_core::auth::revocation::{REVOKED, is_revoked};
 use server_core::auth::variables::{self, SUPPLIED_PREFIX};
@@ -183,7 +184,7 @@ pub(super) fn pages(catalog: &Catalog, seal: &pki::SealKey) -> pb::GetPagesReply
     let problem = page.as_ref().and_then(|page| page.as_ref().err());
     pb::GetPagesReply {
         index: Some(pages_index(catalog)),
-        acme_challenges: challenges.collect(),
+        acme_challenges: challenges.collect_map(),
         problem: problem.map(|problem| format!("the page in key {NO_ROUTE_KEY} is not used: {problem}")),
         no_route: page.and_then(Result::ok),
     }

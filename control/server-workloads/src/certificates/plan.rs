@@ -5,6 +5,7 @@
 
 use super::error::Retry;
 use super::store::Record;
+use ordered::SharedSort;
 use pki::external::leaf::Leaf;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +47,7 @@ pub(super) fn plan(
     let over_limit = new.split_off(limit.saturating_sub(records.len() - remove.len()).min(new.len()));
 
     // Hosts that are served come before those that have never got a certificate, and may never get one.
-    kept.sort_by_key(|record| (record.cert.is_empty(), record.due_at));
+    kept.shared_sort_by_key(|record| (record.cert.is_empty(), record.due_at));
     let pending = kept.iter().filter(|record| record.is_pending).map(|record| record.name.clone()).collect();
     let (due, later): (Vec<_>, Vec<_>) =
         kept.into_iter().partition(|record| record.due_at <= now || record.issuer != issuer);

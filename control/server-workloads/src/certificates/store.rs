@@ -11,6 +11,7 @@ use catalog::Catalog;
 use cluster_state::{Command, Variable, VariableChange};
 use model::Index;
 use model::namespace::DEFAULT;
+use ordered::CollectMap;
 use pki::SealKey;
 use pki::external::leaf::{Leaf, LeafError};
 use server_core::auth::variables::{self, ACME_PREFIX, MANAGED_PREFIX, SUPPLIED_PREFIX};
@@ -129,7 +130,7 @@ pub(super) fn item<'a>(items: &'a Items, key: &str) -> &'a str {
 
 pub(super) fn items<const N: usize>(pairs: [(&str, &str); N]) -> Items {
     let present = pairs.into_iter().filter(|(_, value)| !value.is_empty());
-    present.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    present.map(|(key, value)| (key.to_owned(), value.to_owned())).collect_map()
 }
 
 pub(super) fn account_path() -> String {

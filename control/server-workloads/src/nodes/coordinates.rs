@@ -9,6 +9,7 @@ use super::tunnels::Tunnels;
 use catalog::Catalog;
 use futures::{StreamExt, stream};
 use model::{NodeId, NodeStatus};
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -85,7 +86,7 @@ impl Coordinates {
         measured.extend(results.into_iter().map(|(id, round_trip)| (id, (Instant::now(), round_trip))));
 
         let located = nodes.iter().filter_map(|node| Some((node.name.clone(), measured.get(&node.id)?.1?)));
-        let mut all: BTreeMap<_, _> = located.map(|(name, time)| (name, Coordinate::at_distance(time))).collect();
+        let mut all: BTreeMap<_, _> = located.map(|(name, time)| (name, Coordinate::at_distance(time))).collect_map();
         let mut reported = self.reported.lock();
         reported.retain(|name, _| is_known(catalog, name));
         all.extend(reported.iter().filter(|(name, _)| wanted(name)).map(|(name, at)| (name.clone(), at.clone())));

@@ -5,6 +5,7 @@ use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger};
 use futures::future::BoxFuture;
 use model::{Job, JobId, Parameterized, PayloadRule, Timestamp, validation};
+use ordered::CollectMap;
 use server_core::clock;
 use server_core::raft::Replica;
 use server_core::state::evals;
@@ -171,7 +172,7 @@ pub fn dispatched(job: &Job, dispatch: Dispatch) -> Result<Job, DispatchError> {
     let id = format!("{}/dispatch-{prefix}{}-{suffix}", job.id.name(), clock::now().0 / 1_000_000_000);
     // Set optional keys that were not given to the empty string; otherwise programs would see the
     // literal text `${NOMAD_META_…}`.
-    let mut meta: BTreeMap<_, _> = rule.meta_optional.iter().map(|key| (key.clone(), String::new())).collect();
+    let mut meta: BTreeMap<_, _> = rule.meta_optional.iter().map(|key| (key.clone(), String::new())).collect_map();
     meta.extend(job.meta.clone());
     meta.extend(dispatch.meta);
     let (payload, dispatch_token) = (dispatch.payload, dispatch.token);

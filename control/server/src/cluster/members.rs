@@ -1,6 +1,7 @@
 //! Servers as members in Nomad's API. Gossip has no port of its own, so the port of a member is its RPC port.
 
 use crate::config::ServerConfig;
+use ordered::CollectMap;
 use std::net::SocketAddr;
 
 /// Describes a server of this region. `tags` are those that only a member of a cluster has.
@@ -24,7 +25,7 @@ pub fn nomad_member(
         name: nomad_name(config, name),
         addr: address.ip().to_string(),
         port: address.port(),
-        tags: common.into_iter().chain(tags).map(|(key, value)| (key.to_owned(), value)).collect(),
+        tags: common.into_iter().chain(tags).map(|(key, value)| (key.to_owned(), value)).collect_map(),
         status: status.to_owned(),
         // The versions of the gossip protocol that every release of Nomad reports. Clients compare them between members.
         protocol_min: 1,
@@ -54,7 +55,7 @@ pub fn nomad_config(config: &ServerConfig, rpc_address: SocketAddr, is_acl_enabl
         crate::config::Mode::Form { expect, .. } => expect,
         _ => 0,
     };
-    let headers: std::collections::BTreeMap<_, _> = config.http_options.response_headers.iter().cloned().collect();
+    let headers: std::collections::BTreeMap<_, _> = config.http_options.response_headers.iter().cloned().collect_map();
     serde_json::json!({
         "Region": config.region,
         "Datacenter": config.datacenter,

@@ -8,6 +8,7 @@ use catalog::Catalog;
 use cluster_state::EvalTrigger;
 use model::{Job, JobId, Multiregion, RolloutId};
 use multiregion::{Decision, Peers, Question, Report};
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use server_core::raft::Replica;
 use server_core::state::evals;
@@ -164,7 +165,7 @@ fn decode(report: pb::JobReport) -> Report {
         rollout: phase.map(|phase| (RolloutId(report.rollout_id), phase)),
         takes_over: report.takes_over,
         missing: report.missing,
-        taken_over: taken_over.take(Multiregion::REGIONS_MAX).collect(),
+        taken_over: taken_over.take(Multiregion::REGIONS_MAX).collect_map(),
         reaches: report.reaches.into_iter().filter(is_name).take(Multiregion::REGIONS_MAX).collect(),
     }
 }

@@ -5,6 +5,7 @@ use catalog::Catalog;
 use cluster_state::{Command, Deployment, EvalStatus, EvalTrigger, Evaluation};
 use model::job::DEFAULT_PRIORITY;
 use model::{Allocation, DesiredStatus, Drain, Eligibility, Index, Job, JobId, JobKind, Node, NodeId, Timestamp};
+use ordered::CollectMap;
 use server_core::clock::{ClockReading, WallClock};
 use server_core::raft::Replica;
 use server_core::state::evals::{self, new_eval};
@@ -184,7 +185,7 @@ fn drain_has_progressed(catalog: &Catalog, job: &Job, last_eval: LastEval, time:
         node.drain.filter(|drain| drain.moves(alloc)).map(|drain| (node.id, (node, drain)))
     });
     // A large job may have thousands of allocations on these nodes, and each of them shows the same.
-    let draining: BTreeMap<NodeId, (&Arc<Node>, Drain)> = draining.collect();
+    let draining: BTreeMap<NodeId, (&Arc<Node>, Drain)> = draining.collect_map();
     let is_newer = |alloc: &Arc<Allocation>| last_eval.is_newer(alloc.modified_at_index);
     let changed =
         |node: &Node| last_eval.is_newer(node.modified_at_index) || catalog.allocs().of_node(node.id).any(is_newer);

@@ -7,6 +7,7 @@ use agent_core::node::data_dir::task_dirs;
 use agent_core::node::driver_set;
 use cgroups::{Cgroup, Hierarchies};
 use drivers::{HandleError, TaskHandle};
+use ordered::CollectMap;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -91,7 +92,7 @@ fn clear_cgroups(node: &str, owners: &Owners) -> Vec<String> {
 
 fn clear_cgroup(hierarchies: &Hierarchies, node: &str, name: &str) -> String {
     let path: PathBuf = ["meshctl", node, name].iter().collect();
-    let v1 = hierarchies.v1.iter().map(|(name, mount)| (name.clone(), mount.join(&path))).collect();
+    let v1 = hierarchies.v1.iter().map(|(name, mount)| (name.clone(), mount.join(&path))).collect_map();
     let cgroup = Cgroup { v2: hierarchies.v2.as_ref().map(|mount| mount.join(&path)), v1 };
     match cgroup.kill_all().and_then(|()| cgroup.remove()) {
         Ok(()) => format!("removed cgroup {}", path.display()),

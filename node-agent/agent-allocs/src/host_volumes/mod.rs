@@ -21,6 +21,7 @@ use futures::future::join_all;
 use model::node::dynamic_volume::MKDIR_PLUGIN;
 use model::{HostVolumeId, OfferedVolume};
 use nomad_api::NodeVolume;
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use plugin::Plugins;
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,7 +147,7 @@ impl HostVolumes {
             }
             Some((id, error))
         };
-        join_all(missing.into_iter().map(restore)).await.into_iter().flatten().collect()
+        join_all(missing.into_iter().map(restore)).await.into_iter().flatten().collect_map()
     }
 
     async fn restore(&self, id: HostVolumeId, name: &str) -> Result<()> {
@@ -282,7 +283,7 @@ impl HostVolumes {
             let NodeVolume { name, namespace, .. } = state.records.get(id)?.clone();
             Some((name, OfferedVolume { id: *id, path: dir.display().to_string(), namespace, access: BTreeSet::new() }))
         };
-        self.0.description.set_dynamic_volumes(state.available.iter().filter_map(offer).collect());
+        self.0.description.set_dynamic_volumes(state.available.iter().filter_map(offer).collect_map());
     }
 }
 
@@ -301,7 +302,7 @@ fn read_records(dir: &Path) -> BTreeMap<HostVolumeId, NodeVolume> {
         };
         Some((id, record.inspect_err(log).ok()?))
     };
-    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()
+    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect_map()
 }
 
 /// Runs file operations off the runtime's threads: the path may be on a slow disk or a file server.

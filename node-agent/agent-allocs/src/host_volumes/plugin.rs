@@ -8,6 +8,7 @@ use futures::future::join_all;
 use model::node::dynamic_volume::MKDIR_PLUGIN;
 use model::{HostVolumeId, Node, validation};
 use nomad_api::NodeVolume;
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -68,10 +69,10 @@ impl Plugins {
             (name, (modified, version))
         };
         let found: BTreeMap<_, _> =
-            join_all(executables(&self.dir).into_iter().map(fingerprint)).await.into_iter().collect();
+            join_all(executables(&self.dir).into_iter().map(fingerprint)).await.into_iter().collect_map();
         self.known.lock().clone_from(&found);
         let external = found.into_iter().filter_map(|(name, (_, version))| Some((name, version?)));
-        external.chain([(MKDIR_PLUGIN.to_owned(), MKDIR_VERSION.to_owned())]).collect()
+        external.chain([(MKDIR_PLUGIN.to_owned(), MKDIR_VERSION.to_owned())]).collect_map()
     }
 
     pub(super) async fn create(&self, id: HostVolumeId, volume: &NodeVolume) -> Result<Created> {

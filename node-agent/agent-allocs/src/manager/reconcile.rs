@@ -1,6 +1,7 @@
 //! Compares the allocations that the servers pushed with those on this node. This is a pure function.
 
 use model::{AllocId, Allocation, DesiredStatus};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 /// An allocation on this node.
@@ -30,7 +31,7 @@ pub enum Action {
 /// Returns the actions for the allocations that the servers do not list, and then for those that they do. Both parts
 /// are in the order of the allocations' IDs.
 pub fn decide(existing: &BTreeMap<AllocId, Existing<'_>>, desired: &[Allocation]) -> Vec<Action> {
-    let desired: BTreeMap<AllocId, &Allocation> = desired.iter().map(|alloc| (alloc.id, alloc)).collect();
+    let desired: BTreeMap<AllocId, &Allocation> = desired.iter().map(|alloc| (alloc.id, alloc)).collect_map();
     let mut actions = Vec::new();
     for (id, local) in existing {
         if !desired.contains_key(id) {

@@ -1,6 +1,7 @@
 //! Checksums of what templates were rendered from, to detect changes.
 
 use crc32fast::Hasher;
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use template::{Data, Dependency};
 
@@ -47,7 +48,7 @@ pub fn decode(text: &str) -> BTreeMap<&str, Checksum> {
         let (data, text) = (sum(parts.next()?)?, sum(parts.next()?)?);
         Some((parts.next()?, Checksum { data, text }))
     };
-    text.lines().filter_map(checksum).collect()
+    text.lines().filter_map(checksum).collect_map()
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use model::node::node_values;
 use model::{Artifact, TaskDriver};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
@@ -117,7 +118,7 @@ impl TaskLayout {
 
     /// What templates find by `env`: the task's variables, and the node's values by the names of job files.
     pub fn template_env(&self) -> BTreeMap<String, String> {
-        self.node.clone().into_iter().chain(self.env.clone()).collect()
+        self.node.clone().into_iter().chain(self.env.clone()).collect_map()
     }
 
     /// Replaces `${…}`.

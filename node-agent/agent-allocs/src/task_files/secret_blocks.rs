@@ -7,6 +7,7 @@ use super::{PrepareFailure, TaskInputs, retryable};
 use crate::EventMessage;
 use agent_core::cluster::client::Lookup;
 use model::{SecretProvider, TaskSecret};
+use ordered::CollectMap;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -63,7 +64,7 @@ fn fields(response: &Value) -> Fields {
     let data = &response["data"];
     let data = if data["data"].is_object() && data["metadata"].is_object() { &data["data"] } else { data };
     let text = |value: &Value| value.as_str().map_or_else(|| exact_json::to_string(value), str::to_owned);
-    data.as_object().into_iter().flatten().map(|(key, value)| (key.clone(), text(value))).collect()
+    data.as_object().into_iter().flatten().map(|(key, value)| (key.clone(), text(value))).collect_map()
 }
 
 async fn read_variable(secret: &TaskSecret, inputs: &TaskInputs, sources: &Sources) -> Result<Fields, FetchError> {
@@ -72,7 +73,7 @@ async fn read_variable(secret: &TaskSecret, inputs: &TaskInputs, sources: &Sourc
     let found = cluster.look_up(&lookup, 0, Duration::ZERO).await.map_err(|status| classify(&status))?;
     let entries = found.entries.ok_or_else(|| denied("variable not found"))?;
     let text = |value: Vec<u8>| String::from_utf8(value).map_err(|_| denied("a value is not valid UTF-8"));
-    entries.into_iter().map(|(key, value)| Ok((key, text(value)?))).collect()
+    entries.into_iter().map(|(key, value)| Ok((key, text(value)?))).try_collect_map()
 }
 
 fn classify(status: &Status) -> FetchError {

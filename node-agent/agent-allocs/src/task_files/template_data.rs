@@ -13,6 +13,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::node::consul_node::DATACENTER_KEY;
 use model::{AllocId, Health, Instance, NodeId, NodeStatus, RoutedNode, RoutedService, RoutingSnapshot, namespace};
+use ordered::CollectMap;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -108,7 +109,7 @@ impl TemplateData {
     pub fn new(sources: &Sources, inputs: &TaskInputs, layout: TaskLayout, vault: Option<VaultHandle>) -> Self {
         let stored = vault.iter().flat_map(|_| vault_secrets::load(&layout));
         Self {
-            secrets: stored.map(|secret| (secret.dependency(), secret)).collect(),
+            secrets: stored.map(|secret| (secret.dependency(), secret)).collect_map(),
             secret_errors: BTreeMap::new(),
             secret_retry_at: Instant::now(),
             vault,
@@ -141,7 +142,7 @@ impl TemplateData {
                 self.lookup(dependency).is_none() && !is_secret(dependency) && triggers_render(dependency)
             })
             .map(|dependency| (dependency.clone(), self.local_value(self.snapshot.as_ref(), dependency)))
-            .collect();
+            .collect_map();
         let mut any = self.read_secrets(dependencies).await;
         let Some(cluster) = self.cluster.clone() else { return any };
         for dependency in dependencies
@@ -517,10 +518,12 @@ fn content(dependency: &Dependency, found: LookupResult) -> Fetched {
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     let content = match dependency {
         Dependency::VariablePrefix(_) => Content::Paths(entries.into_keys().collect()),
-        Dependency::Variable(_) => Content::Items(entries.into_iter().map(|(key, value)| (key, text(value))).collect()),
+        Dependency::Variable(_) => {
+            Content::Items(entries.into_iter().map(|(key, value)| (key, text(value))).collect_map())
+        }
         Dependency::InstanceDetails { .. } => {
             let parsed = entries.into_iter().map(|(id, json)| serde_json::from_slice(&json).map(|json| (id, json)));
-            match parsed.collect() {
+            match parsed.try_collect_map() {
                 Ok(details) => Content::InstanceDetails(details),
                 Err(error) => return Fetched::Refused(format!("invalid response from a server: {error}")),
             }
@@ -537,7 +540,9 @@ fn metadata(dependency: &Dependency, found: &LookupResult) -> Fetched {
     }
     Fetched::Found(Content::Metadata(match dependency {
         // The entries are its items.
-        Dependency::Variable(path) => found.metadata.values().take(1).map(|one| (path.clone(), one.clone())).collect(),
+        Dependency::Variable(path) => {
+            found.metadata.values().take(1).map(|one| (path.clone(), one.clone())).collect_map()
+        }
         _ => found.metadata.clone(),
     }))
 }
@@ -565,7 +570,7 @@ fn service_names(routing: &RoutingSnapshot, namespace: &str, datacenter: Option<
         let tags: BTreeSet<&String> = instances.flat_map(|instance| &instance.tags).collect();
         Some((name.to_owned(), tags.into_iter().cloned().collect()))
     };
-    Fetched::Found(Content::ServiceNames(routing.services.values().filter_map(|service| entry(service)).collect()))
+    Fetched::Found(Content::ServiceNames(routing.services.values().filter_map(|service| entry(service)).collect_map()))
 }
 
 /// The instances of a service for which `address_of` has an address.

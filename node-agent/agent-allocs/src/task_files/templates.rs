@@ -11,6 +11,7 @@ use agent_core::util::task_exec::{self, ExecError, ExecResult};
 use artifact::BeneathError;
 use drivers::TaskHandle;
 use model::{ChangeMode, ChangeScript, TemplateSource};
+use ordered::SharedSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, pending};
 use std::time::Duration;
@@ -289,7 +290,7 @@ impl TemplateSet {
                 }
             }
         }
-        changes.sort_by_key(|change| change.mode != ChangeMode::Restart);
+        changes.shared_sort_by_key(|change| change.mode != ChangeMode::Restart);
         changes.dedup_by(|a, b| a.mode == b.mode);
         changes
     }

@@ -18,6 +18,7 @@ use drivers::TaskHandle;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::{OnNewToken, VaultAccess, WorkloadIdentity};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::future::{Future, pending};
 use std::time::Duration;
@@ -116,7 +117,7 @@ impl Tokens {
     pub fn env(&self) -> BTreeMap<String, String> {
         let seen = self.identities().filter(|identity| identity.env);
         let mut env: BTreeMap<String, String> =
-            seen.filter_map(|identity| Some((identity.variable(), self.read_copy(&identity.name)?))).collect();
+            seen.filter_map(|identity| Some((identity.variable(), self.read_copy(&identity.name)?))).collect_map();
         let Some(access) = self.access().filter(|_| self.inputs.task.vault.as_ref().is_some_and(|vault| vault.env))
         else {
             return env;

@@ -10,6 +10,7 @@
 use crate::datapath::TUNNEL_PORT;
 use liveness::{Prober, Report, Ring};
 use model::{NodeId, RoutedNodes, RoutingSnapshot};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -114,12 +115,12 @@ impl ProbeLoop {
     fn choose_targets(&mut self) {
         let nodes = self.routing.borrow_and_update().as_ref().map(|routing| Arc::clone(&routing.nodes));
         let Some(nodes) = nodes.filter(|nodes| *nodes != self.nodes) else { return };
-        let addresses: BTreeMap<NodeId, IpAddr> = nodes.iter().map(|node| (node.id, node.address)).collect();
+        let addresses: BTreeMap<NodeId, IpAddr> = nodes.iter().map(|node| (node.id, node.address)).collect_map();
         let network = nodes.iter().find(|node| node.id == self.own).map(|own| own.network());
         let members = nodes.iter().filter(|node| node.has_data_path() && Some(node.network()) == network);
         let targets = Ring::new(members.map(|node| (node.id, node.status))).targets(self.own);
         self.nodes = nodes;
-        self.targets = targets.into_iter().filter_map(|id| Some((id, *addresses.get(&id)?))).collect();
+        self.targets = targets.into_iter().filter_map(|id| Some((id, *addresses.get(&id)?))).collect_map();
         let ids: Vec<NodeId> = self.targets.keys().copied().collect();
         self.prober.set_targets(&ids);
     }

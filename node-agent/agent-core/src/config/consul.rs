@@ -2,6 +2,7 @@
 
 use config::Definition;
 use model::node::consul_node::{DATACENTER_KEY, ID_KEY, META_PREFIX};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -42,7 +43,9 @@ impl ConsulConfig {
     pub fn reserved_meta(&self) -> BTreeMap<String, String> {
         let names = [(DATACENTER_KEY, &self.datacenter), (ID_KEY, &self.node_id)];
         let names = names.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value.clone()?)));
-        names.chain(self.node_meta.iter().map(|(key, value)| (format!("{META_PREFIX}{key}"), value.clone()))).collect()
+        names
+            .chain(self.node_meta.iter().map(|(key, value)| (format!("{META_PREFIX}{key}"), value.clone())))
+            .collect_map()
     }
 }
 

@@ -7,6 +7,7 @@ use crate::node::store::StoredAlloc;
 use config::DiskLimits;
 use drivers::Directories;
 use model::{AllocId, TaskGroup};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -55,7 +56,7 @@ pub fn scan(root: &Path, limits: &BTreeMap<AllocId, u64>, outside_dirs: &BTreeMa
         used_bytes(&root.join(id.to_string()), None).saturating_add(outside_dirs.get(id).copied().unwrap_or(0))
     };
     let used = limits.iter().map(|(id, limit)| (*id, of(id), limit));
-    let over_limit = used.filter(|(_, used, limit)| used > *limit).map(|(id, used, _)| (id, used)).collect();
+    let over_limit = used.filter(|(_, used, limit)| used > *limit).map(|(id, used, _)| (id, used)).collect_map();
     DiskScan { over_limit, pause: SCAN_INTERVAL.max(started.elapsed() * PAUSE_FACTOR) }
 }
 

@@ -13,6 +13,7 @@ use nix::sched::{CpuSet, sched_getaffinity};
 use nix::sys::socket::SockaddrStorage;
 use nix::sys::statvfs::{Statvfs, statvfs};
 use nix::unistd::Pid;
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -227,7 +228,7 @@ fn system_attributes() -> BTreeMap<String, String> {
         ("os.name", os.name),
         ("os.version", os.version),
     ];
-    pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+    pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect_map()
 }
 
 pub fn driver_attributes(drivers: &BTreeMap<String, DriverStatus>) -> impl Iterator<Item = (String, String)> {

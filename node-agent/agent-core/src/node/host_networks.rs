@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use model::{HostNetwork, NodePorts};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use template::InterfaceAddress;
@@ -47,7 +48,7 @@ pub fn inventory(config: &AgentConfig) -> (BTreeMap<String, HostNetwork>, NodePo
         let address = IpAddr::V4(*address);
         (name.clone(), HostNetwork { interface: interface.clone(), address, ports: ports_at(address) })
     };
-    (found.iter().map(network).collect(), ports_at(config.address))
+    (found.iter().map(network).collect_map(), ports_at(config.address))
 }
 
 /// Chooses the node's own address if it matches, else the lowest one.
@@ -60,7 +61,7 @@ fn choose(
         let matching = all.iter().filter(|found| matches(rule, found));
         matching.min_by_key(|(address, _)| (IpAddr::V4(*address) != node_address, *address)).cloned()
     };
-    rules.iter().filter_map(|(name, rule)| Some((name.clone(), of_rule(rule)?))).collect()
+    rules.iter().filter_map(|(name, rule)| Some((name.clone(), of_rule(rule)?))).collect_map()
 }
 
 /// The machine's IPv4 addresses, except those of the overlay.

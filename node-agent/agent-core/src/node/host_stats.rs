@@ -1,6 +1,7 @@
 //! Resource usage of the whole machine.
 
 use model::Node;
+use ordered::CollectMap;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
@@ -74,7 +75,7 @@ pub async fn collect(data_dir: &Path) -> HostStats {
     let uptime = read("/proc/uptime");
     HostStats {
         uptime_seconds: uptime.split('.').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0),
-        cpus: after.into_iter().filter_map(share).map(|(share, name)| (name, share)).collect(),
+        cpus: after.into_iter().filter_map(share).map(|(share, name)| (name, share)).collect_map(),
         memory: Memory::parse(&read("/proc/meminfo")),
         disks: disks(&read("/proc/self/mounts")).iter().filter_map(|(device, mount)| disk(device, mount)).collect(),
         data: disk("", &data_dir.to_string_lossy()),
@@ -227,14 +228,14 @@ fn processors(stat: &str) -> BTreeMap<String, CpuTicks> {
         let sum = |columns: &[usize]| columns.iter().filter_map(|column| ticks.get(*column)).sum();
         Some((name.to_owned(), CpuTicks { user: sum(&[0, 1]), system: sum(&[2, 5, 6, 7]), idle: sum(&[3, 4]) }))
     };
-    stat.lines().filter_map(line).collect()
+    stat.lines().filter_map(line).collect_map()
 }
 
 /// Parses `/proc/meminfo`; sizes in bytes.
 fn memory(meminfo: &str) -> BTreeMap<&str, u64> {
     let pairs = meminfo.lines().filter_map(|line| line.split_once(':'));
     let sizes = pairs.filter_map(|(name, value)| Some((name, value.trim().strip_suffix(" kB")?.parse::<u64>().ok()?)));
-    sizes.map(|(name, kib)| (name, kib << 10)).collect()
+    sizes.map(|(name, kib)| (name, kib << 10)).collect_map()
 }
 
 /// Mounted disk devices with their first mount point.

@@ -3,6 +3,7 @@
 
 use dataplane::{EdgePort, Proto};
 use model::{AllocatedPort, Allocation, NetworkMode};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -19,7 +20,7 @@ pub fn port_conflict(alloc: &Allocation, node: IpAddr) -> Option<String> {
     alloc.task_group().filter(|group| group.network_mode() == NetworkMode::Host)?;
     let addresses: BTreeSet<IpAddr> = alloc.ports.iter().map(|port| port.socket_addr(node).ip()).collect();
     let listeners = Listeners::read();
-    let taken: BTreeMap<_, _> = addresses.into_iter().map(|address| (address, listeners.at(address))).collect();
+    let taken: BTreeMap<_, _> = addresses.into_iter().map(|address| (address, listeners.at(address))).collect_map();
     let is_taken = |port: &&AllocatedPort, proto| {
         taken[&port.socket_addr(node).ip()].contains(&EdgePort { port: port.host_port, proto })
     };

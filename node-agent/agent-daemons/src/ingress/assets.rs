@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use agent_core::node::data_dir::write_private;
+use ordered::CollectMap;
 
 pub type CertificatesById = BTreeMap<String, ClusterCertificate>;
 
@@ -73,5 +74,5 @@ fn difference(old: Option<&CertificatesById>, new: &CertificatesById) -> Certifi
     let changed = new.iter().filter(is_changed).map(|(id, certificate)| (id.clone(), Some(certificate.clone())));
     let gone =
         old.into_iter().flat_map(BTreeMap::keys).filter(|id| !new.contains_key(*id)).map(|id| (id.clone(), None));
-    CertificateUpdate { is_full: old.is_none(), changed: changed.chain(gone).collect() }
+    CertificateUpdate { is_full: old.is_none(), changed: changed.chain(gone).collect_map() }
 }

@@ -6,6 +6,7 @@ use ingress::{AllocationRanges, NodeState, OverrideList, ServiceHealth, Update};
 use ipnet::IpNet;
 use model::node::topology::is_stand_in;
 use model::{Instance, InstanceNetwork, NodeId, RoutedNode, RoutingSnapshot};
+use ordered::CollectMap;
 use route_tags::{Overrides, ServiceTags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -56,7 +57,7 @@ impl IngressState {
 
     /// The message that replaces whatever the ingress has.
     pub fn full_update(&self) -> Update {
-        let health = self.names().into_iter().map(|name| (name.to_owned(), self.health(name))).collect();
+        let health = self.names().into_iter().map(|name| (name.to_owned(), self.health(name))).collect_map();
         let parsed = &self.overrides.parsed;
         Update {
             is_full: true,
@@ -150,7 +151,7 @@ impl IngressState {
         let by_node: BTreeMap<_, _> = healthy
             .iter()
             .map(|instance| ((instance.node_id != self.own.id, instance.node_id), instance.address))
-            .collect();
+            .collect_map();
         by_node.into_values().take(PROBES_MAX).map(|address| SocketAddr::new(address, TUNNEL_PORT)).collect()
     }
 

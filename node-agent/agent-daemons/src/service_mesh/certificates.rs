@@ -5,6 +5,7 @@ use super::members::Members;
 use agent_core::cluster::client::ServerClient;
 use connect::Status;
 use futures::StreamExt;
+use ordered::SharedSort;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -35,7 +36,7 @@ impl Signer {
         let mut holders = BTreeMap::new();
         let mut joined: Vec<_> = members.joined().map(|member| &member.alloc).collect();
         // The newest one counts: the servers may already take an older one for ended.
-        joined.sort_by_key(|alloc| alloc.created_at_index);
+        joined.shared_sort_by_key(|alloc| alloc.created_at_index);
         for alloc in joined {
             let identities = feed.listeners(&alloc.id.to_string()).into_iter().flat_map(identities_of);
             holders.extend(identities.map(|identity| (identity, alloc.id)));

@@ -12,6 +12,7 @@ use dataplane::sites::Sites;
 use mesh_config::ConfigEntries;
 use model::service::connect::ANY;
 use model::{INGRESS_IDENTITY, MtlsStage, Node, RoutingSnapshot, node_identity, overlay_address};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -98,7 +99,7 @@ impl Feed {
         let changed = |(key, own): (&String, &Option<AllocListeners>)| {
             (key.clone(), own.as_ref().filter(|_| self.allocs.get(key) != Some(own)).cloned())
         };
-        let mut update = Update { allocs: by_key.iter().map(changed).collect(), ..Update::default() };
+        let mut update = Update { allocs: by_key.iter().map(changed).collect_map(), ..Update::default() };
         let have_allocs_changed = self.allocs != by_key;
         self.allocs = by_key;
         if !keeps_adopted {
@@ -154,7 +155,7 @@ impl Feed {
         update.settings = if_changed(&mut self.settings, settings);
         let listeners = || self.allocs.values().flatten();
         let upstreams: BTreeSet<&String> = listeners().flat_map(upstreams_of).collect();
-        let destinations = upstreams.iter().map(|name| ((*name).clone(), directory.endpoints(name))).collect();
+        let destinations = upstreams.iter().map(|name| ((*name).clone(), directory.endpoints(name))).collect_map();
         let local = listeners().flat_map(identities_of).chain(upstreams).cloned().collect();
         let declared = http::declared_by_callers(listeners(), entries);
         update.destinations = if_changed(&mut self.destinations, destinations);
@@ -229,7 +230,7 @@ impl Feed {
             return changes;
         }
         let described = |node| services::describe_node(node, &routing.mesh.policy, network);
-        let mut nodes: BTreeMap<_, _> = self.nodes.keys().map(|id| (id.clone(), None)).collect();
+        let mut nodes: BTreeMap<_, _> = self.nodes.keys().map(|id| (id.clone(), None)).collect_map();
         nodes.extend(routing.nodes.iter().map(|node| (node.id.to_string(), described(node))));
         nodes.into_iter().for_each(|(id, node)| record(&mut self.nodes, &mut changes, id, node));
         changes

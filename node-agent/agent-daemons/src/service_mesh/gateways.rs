@@ -7,6 +7,7 @@ use dataplane::sites::Layout;
 use mesh_config::ConfigEntries;
 use model::federation::{Import, RoutedFederation};
 use model::{EVERY_PORT, NodeId, RoutingSnapshot};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -89,7 +90,7 @@ fn changed_remotes(before: &RoutedFederation, now: &RoutedFederation) -> BTreeMa
     }
     let removed = old.keys().filter(|at| !new.contains_key(*at)).map(|at| (at.to_string(), None));
     let set = new.iter().filter(|(at, remote)| old.get(*at) != Some(*remote));
-    removed.chain(set.map(|(at, remote)| (at.to_string(), Some(remote.clone())))).collect()
+    removed.chain(set.map(|(at, remote)| (at.to_string(), Some(remote.clone())))).collect_map()
 }
 
 fn remotes(import: &Import) -> BTreeMap<SocketAddr, Remote> {

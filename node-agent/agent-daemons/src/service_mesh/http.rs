@@ -5,6 +5,7 @@ use connect::{AllocListeners, Changes, HttpInstance, HttpService, HttpUpdate, Ou
 use dataplane::sites::{self, Sites};
 use mesh_config::{Chain, ChainOptions, ConfigEntries, Protocol, Target};
 use model::{ConnectionPolicy, EVERY_PORT, Instance, MtlsStage, NodeId, RoutedService, RoutingSnapshot};
+use ordered::{CollectMap, SharedSort};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
@@ -40,7 +41,7 @@ pub(super) fn declared_by_callers<'a>(
         let protocol = by_job.or_else(|| entries.upstream(&upstream.service, &upstream.destination).protocol)?;
         protocol.is_http().then(|| (upstream.destination.clone(), protocol))
     };
-    allocs.into_iter().flat_map(|listeners| &listeners.outbound).filter_map(declared).collect()
+    allocs.into_iter().flat_map(|listeners| &listeners.outbound).filter_map(declared).collect_map()
 }
 
 impl HttpFeed {
@@ -130,7 +131,10 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
         let is_silent =
             |target: &Target| target.remote(federation).is_some_and(|to| !federation.is_reachable(&to.region));
         let silent: Vec<bool> = chain.targets.iter().map(is_silent).collect();
-        chain.targets.iter_mut().for_each(|target| target.failover.sort_by_key(|next| silent.get(*next).copied()));
+        chain
+            .targets
+            .iter_mut()
+            .for_each(|target| target.failover.shared_sort_by_key(|next| silent.get(*next).copied()));
     }
 
     /// A chain that names other regions splits and fails over by itself. Otherwise a service's shares apply.
@@ -159,7 +163,7 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
             Some(&self.routing.nodes[position])
         };
         let own = || self.routing.services.get(&target.service).into_iter().flat_map(|service| &service.instances);
-        let by_address: BTreeMap<_, _> = own().map(|instance| (address(instance), instance)).collect();
+        let by_address: BTreeMap<_, _> = own().map(|instance| (address(instance), instance)).collect_map();
         let selected = target.select(own().map(|instance| &**instance), |id| node(id).map(|node| &node.meta));
         let mut shares = BTreeMap::<SocketAddr, u16>::new();
         for (instance, weight) in selected.iter().zip(sites::weights(&selected, own_region)) {

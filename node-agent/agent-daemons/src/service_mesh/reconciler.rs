@@ -14,6 +14,7 @@ use dataplane::sites::View;
 use mesh_config::ConfigEntries;
 use model::mesh::identity::node_of_gateway;
 use model::{MeshPolicy, MeshReport, Node, RoutedMesh};
+use ordered::CollectMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -210,7 +211,7 @@ impl Reconciler {
             let id = member.alloc.id;
             (id, (Arc::clone(member), readiness(&id.to_string(), feed, &response)))
         });
-        let outcomes = outcomes.collect();
+        let outcomes = outcomes.collect_map();
         let status = MeshStatus {
             outcomes,
             is_steering: feed.is_steering(),
@@ -274,7 +275,7 @@ impl Link {
         if certificates.is_empty() {
             return Ok(response);
         }
-        let allocs = update.allocs.into_keys().map(|key| (key, None)).collect();
+        let allocs = update.allocs.into_keys().map(|key| (key, None)).collect_map();
         self.connection
             .call(&Update { allocs, authorities: update.authorities, certificates, ..Update::default() })
             .await
@@ -341,7 +342,7 @@ fn log_failures(before: &[ConnectionStats], now: &[ConnectionStats]) {
     fn sides(count: &ConnectionStats) -> (&str, &str, bool) {
         (&count.source, &count.destination, count.outbound)
     }
-    let before: std::collections::BTreeMap<_, _> = before.iter().map(|count| (sides(count), count)).collect();
+    let before: std::collections::BTreeMap<_, _> = before.iter().map(|count| (sides(count), count)).collect_map();
     for count in now {
         let previous = before.get(&sides(count)).copied();
         let since = |of: fn(&ConnectionStats) -> u64| of(count).saturating_sub(previous.map_or(0, of));

@@ -12,6 +12,7 @@ use consul_api::{AgentMember, AgentSelf};
 use http_util::{HttpError, ListenerOptions};
 use model::Node;
 use model::node::consul_node::consul_meta;
+use ordered::CollectMap;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -90,7 +91,7 @@ fn own_stats(agent: &ApiState) -> Stats {
 
 fn describe(config: &AgentConfig, node: &Node, member: AgentMember) -> AgentSelf {
     let mut meta: BTreeMap<_, _> =
-        consul_meta(&node.meta).into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        consul_meta(&node.meta).into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect_map();
     if config.compatibility_mode {
         meta.insert("consul-network-segment".to_owned(), String::new());
     }
@@ -119,7 +120,7 @@ fn debug_config(config: &AgentConfig, node: &Node) -> Value {
     let port = |address: Option<SocketAddr>| address.map_or(-1, |address| i32::from(address.port()));
     let https = config.consul_https.as_ref().map(|(address, _)| *address);
     let dns = config.dns.addresses().flat_map(|address| [format!("tcp://{address}"), format!("udp://{address}")]);
-    let headers: BTreeMap<_, _> = config.consul_options.response_headers.iter().cloned().collect();
+    let headers: BTreeMap<_, _> = config.consul_options.response_headers.iter().cloned().collect_map();
     json!({
         "NodeName": node.name,
         "NodeID": node.consul_id(),

@@ -14,6 +14,7 @@ use axum::http::{Method, StatusCode, header};
 use consul_api::{AgentServiceHealth, CatalogNode, HealthCheck, InstanceDetails, Service, Style};
 use http_util::HttpError;
 use model::{Allocation, Health, Index, Instance, Node, NodeService, Registrations, RoutingSnapshot};
+use ordered::CollectMap;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -76,7 +77,7 @@ impl LocalCatalog {
     }
 
     fn from_local_state(node: &Node, routing: &RoutingSnapshot, allocs: &[AllocSnapshot]) -> Self {
-        let allocs: BTreeMap<_, _> = allocs.iter().map(|snapshot| (snapshot.alloc.id, snapshot)).collect();
+        let allocs: BTreeMap<_, _> = allocs.iter().map(|snapshot| (snapshot.alloc.id, snapshot)).collect_map();
         let mut catalog = Self::default();
         for service in routing.services.values() {
             // The catalog does not list the instances of allocations that are stopping.

@@ -9,6 +9,7 @@ use axum::extract::Request;
 use bpf_loader::Reason;
 use model::{Health, namespace};
 use nomad_api::routes::{FAILING_CHECKS_PATH, FailingChecks, RouteBackend, RouteReport};
+use ordered::CollectMap;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ const UNKNOWN: &str = "a check is failing; no server has said which";
 pub(super) async fn add(agent: &ApiState, report: &mut RouteReport) {
     let counted = Reason::ALL.iter().filter(|reason| report.drops.get(reason.name()).is_some_and(|count| *count > 0));
     let descriptions = counted.map(|reason| (reason.name().to_owned(), reason.description().to_owned()));
-    report.drop_descriptions = descriptions.collect();
+    report.drop_descriptions = descriptions.collect_map();
     if !report.services.iter().flat_map(|service| &service.backends).any(is_critical) {
         return;
     }

@@ -6,6 +6,7 @@ use dataplane::{LocalEndpoint, MapImage};
 use ipnet::IpNet;
 use model::{AllocId, AllocatedPort, PortGuard, RoutedAlloc, RoutedAllocs, RoutingSnapshot};
 use netlink::{Attached, ExistingNetwork};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -139,7 +140,7 @@ impl LocalAllocs {
             ports: alloc.ports.clone(),
             allow: alloc.allow(routing),
         };
-        self.all().map(|alloc| (alloc.address, endpoint(alloc))).collect()
+        self.all().map(|alloc| (alloc.address, endpoint(alloc))).collect_map()
     }
 }
 
@@ -165,7 +166,7 @@ fn adopt(found: &BTreeMap<String, ExistingNetwork>, image: &MapImage) -> BTreeMa
         };
         Some((short_id.clone(), alloc))
     });
-    adopted.collect()
+    adopted.collect_map()
 }
 
 #[cfg(test)]

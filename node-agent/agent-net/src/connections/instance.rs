@@ -4,6 +4,7 @@ use super::stats::InstanceStats;
 use bpf_loader::{AcceptedSocket, HttpHooks, HttpListener, HttpPhase, InterfaceError, KernelError};
 use dataplane::BackendState;
 use dataplane::connections::ManagedInstance;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -119,7 +120,7 @@ impl Instance {
         let Some(age_max) = self.spec.policy.age_max.filter(|_| !self.spec.policy.is_http) else { return Ok(()) };
         let (mut sockets, now) = (self.sockets()?, Instant::now());
         let first_seen = |socket: &AcceptedSocket| *self.first_seen.get(&socket.cookie).unwrap_or(&now);
-        self.first_seen = sockets.iter().map(|socket| (socket.cookie, first_seen(socket))).collect();
+        self.first_seen = sockets.iter().map(|socket| (socket.cookie, first_seen(socket))).collect_map();
         let limit = |cookie: u64| age_max + age_max / 100 * (cookie % 11) as u32;
         sockets.retain(|socket| now - self.first_seen[&socket.cookie] >= limit(socket.cookie));
         self.reset(&sockets)

@@ -2,6 +2,7 @@
 
 use bpf_loader::{Reconnected, SocketTerminator, StaleUdpPeers};
 use dataplane::{MapDelta, MapImage, Proto};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
@@ -26,7 +27,7 @@ pub struct OrphanedSockets {
 impl OrphanedSockets {
     /// An earlier agent may have been stopped before it had dealt with them.
     pub fn adopt(image: &MapImage) -> Self {
-        let backends = image.removed_backends().map(|backend| (backend, Instant::now())).collect();
+        let backends = image.removed_backends().map(|backend| (backend, Instant::now())).collect_map();
         Self { backends, udp: StaleUdpPeers::adopt(image), reconnecting: None }
     }
 

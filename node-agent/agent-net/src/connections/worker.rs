@@ -13,6 +13,7 @@ use dataplane::connections::{self, Load, ManagedInstance, Peer};
 use model::{AllocId, NodeId, overlay_address};
 use nix::net::if_::if_indextoname;
 use nomad_api::routes::RouteReport;
+use ordered::{CollectMap, SharedSort};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -131,11 +132,11 @@ impl Worker {
         let mut listed: Vec<_> =
             self.by_service.iter().flat_map(|(name, specs)| specs.iter().map(move |spec| (name, spec))).collect();
         // Connections do not say which of a port's services they are for, so the last one in this order decides.
-        listed.sort_by_key(|(_, spec)| (spec.policy.is_http, spec.state != BackendState::Active));
+        listed.shared_sort_by_key(|(_, spec)| (spec.policy.is_http, spec.state != BackendState::Active));
         let desired: BTreeMap<_, _> = listed
             .into_iter()
             .filter_map(|(name, spec)| Some((spec.address, (name, spec, self.netns(spec)?))))
-            .collect();
+            .collect_map();
         let is_gone = |address: &SocketAddrV4, instance: &mut Instance| {
             desired.get(address).is_none_or(|(_, spec, _)| spec.alloc_id != instance.spec.alloc_id)
         };
@@ -237,7 +238,7 @@ impl Worker {
         self.add_unmovable(&mut report);
         let hooks = self.hooks.as_ref();
         let mut all_stats: StatsResponse =
-            self.instances.iter_mut().map(|(address, instance)| (*address, instance.stats(hooks, true))).collect();
+            self.instances.iter_mut().map(|(address, instance)| (*address, instance.stats(hooks, true))).collect_map();
         let (routing, own) = (&self.view.routing, self.view.overlay_address);
         let counted = routing.services.values().flat_map(|service| connections::counted(service, &routing.nodes));
         let remote: Vec<Peer> = counted.filter(|peer| Some(peer.node) != own).collect();
@@ -276,7 +277,7 @@ impl Worker {
             Some((*address, self.instances.get_mut(address)?.stats(self.hooks.as_ref(), request.count_open)))
         };
         let response: StatsResponse =
-            request.instances.iter().take(INSTANCES_PER_REQUEST_MAX).filter_map(stats).collect();
+            request.instances.iter().take(INSTANCES_PER_REQUEST_MAX).filter_map(stats).collect_map();
         if let (Some(socket), Ok(response)) = (&self.socket, serde_json::to_vec(&response)) {
             // A failure is equivalent to a lost datagram.
             let _ = socket.try_send_to(&response, from);

@@ -5,6 +5,7 @@ use agent_core::node::host_networks;
 use dataplane::{Compilation, Proto};
 use ipnet::IpNet;
 use netlink::{ForwardedPort, Uplink};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -26,7 +27,7 @@ impl HostNetworkAddresses {
     /// Reads the addresses again. Returns whether they have changed.
     pub fn refresh(&mut self) -> bool {
         let found = host_networks::find(&self.rules, self.node_address).into_values();
-        let found = found.filter(|(address, _)| IpAddr::V4(*address) != self.node_address).collect();
+        let found = found.filter(|(address, _)| IpAddr::V4(*address) != self.node_address).collect_map();
         std::mem::replace(&mut self.interfaces, found) != self.interfaces
     }
 

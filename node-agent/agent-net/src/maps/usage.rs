@@ -3,6 +3,7 @@
 use bpf_loader::FlowPressure;
 use dataplane::MapImage;
 use nomad_api::routes::TableFill;
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Fill level from which a table counts as nearly full.
@@ -42,14 +43,14 @@ pub fn tables(image: &MapImage, usage: &KernelUsage) -> Tables {
         (table.to_owned(), TableFill { used: entries(pressure.confirmed), capacity: entries(pressure.capacity) })
     });
     let (used, capacity) = *names;
-    filled.into_iter().chain(flows).chain([(NAMES.to_owned(), TableFill { used, capacity })]).collect()
+    filled.into_iter().chain(flows).chain([(NAMES.to_owned(), TableFill { used, capacity })]).collect_map()
 }
 
 /// Messages for tables that are nearly full, with advice, by table.
 pub fn notices(tables: &Tables) -> BTreeMap<String, String> {
     let is_nearly_full = |fill: &TableFill| f64::from(fill.used) > NEARLY_FULL * f64::from(fill.capacity);
     let notice = |(table, fill): (&String, &TableFill)| (table.clone(), notice(table, fill));
-    tables.iter().filter(|(_, fill)| is_nearly_full(fill)).map(notice).collect()
+    tables.iter().filter(|(_, fill)| is_nearly_full(fill)).map(notice).collect_map()
 }
 
 fn notice(table: &str, TableFill { used, capacity }: &TableFill) -> String {

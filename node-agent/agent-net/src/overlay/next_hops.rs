@@ -5,6 +5,7 @@
 
 use super::client_hops::ClientHops;
 use netlink::{Mac, Neighbour, Network, NextHop};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -187,7 +188,7 @@ impl NextHops {
     fn on_read(&mut self, found: BTreeMap<NextHop, Neighbour>) -> bool {
         self.neighbours = with_last_known(found, &self.neighbours, self.by_destination.values());
         let mac = |hop| self.neighbours.get(hop)?.mac();
-        let macs = self.by_destination.iter().filter_map(|(address, hop)| Some((*address, mac(hop)?))).collect();
+        let macs = self.by_destination.iter().filter_map(|(address, hop)| Some((*address, mac(hop)?))).collect_map();
         std::mem::replace(&mut self.macs, macs) != self.macs
     }
 }

@@ -8,6 +8,7 @@ use bpf_loader::{EgressFilters, EgressGrants, FilteredAlloc, KernelError};
 use dataplane::egress::{Allowlist, Decision, Entry, compile};
 use model::{EgressPolicy, MappedIpv6Prefix, RoutedService, RoutingSnapshot};
 use netlink::Attached;
+use ordered::CollectMap;
 use resolver::{EgressNames, ListedNames};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -44,7 +45,7 @@ impl EgressPolicies {
     pub fn adopt(config: &bpf_loader::Config) -> Result<Self, KernelError> {
         let filters = EgressFilters::open(config)?;
         let adopted = |alloc: FilteredAlloc| (alloc.address, Limited { is_adopted: true, ..Limited::new(alloc) });
-        let mut allocs: BTreeMap<_, _> = filters.list().into_iter().map(adopted).collect();
+        let mut allocs: BTreeMap<_, _> = filters.list().into_iter().map(adopted).collect_map();
         for entry in filters.rules()? {
             if let Some(limited) = allocs.get_mut(&entry.key.source.into()) {
                 limited.written.insert(entry);
@@ -115,7 +116,9 @@ impl EgressPolicies {
             }
             None => Some(None),
         };
-        EgressNames(self.allocs.iter().filter_map(|(address, limited)| Some((*address, of_alloc(limited)?))).collect())
+        EgressNames(
+            self.allocs.iter().filter_map(|(address, limited)| Some((*address, of_alloc(limited)?))).collect_map(),
+        )
     }
 
     /// What becomes of a new flow. `None` if its source is no local allocation with a known policy.

@@ -6,6 +6,7 @@ use bpf_loader::{EventSelector, FlowEvent, Reason};
 use dataplane::{Compilation, MapImage, Proto};
 use model::EVERY_PORT;
 use nomad_api::routes::{EventQuery, RouteEvent};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use tokio::sync::mpsc;
@@ -106,7 +107,7 @@ fn service_names(compilation: Option<&Compilation>) -> ServiceNames<'_> {
     let Some(compilation) = compilation else { return ServiceNames::new() };
     let of = |service| compilation.frontends_of(service).map(|one| (one, &*service.name));
     let frontends = compilation.services.iter().flat_map(of);
-    frontends.map(|(one, name)| ((one.address, one.port, one.proto.number()), name)).collect()
+    frontends.map(|(one, name)| ((one.address, one.port, one.proto.number()), name)).collect_map()
 }
 
 fn to_route_event(event: &FlowEvent, at_ms: u64, image: &MapImage, names: &ServiceNames<'_>) -> RouteEvent {

@@ -3,6 +3,7 @@
 use bpf_loader::{Flow, FlowKey, FlowPhase, Ipv6Clients};
 use dataplane::{MapImage, Proto};
 use nomad_api::routes::{FlowQuery, FlowReport, RouteFlow};
+use ordered::{CollectMap, SharedSort};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -26,7 +27,7 @@ pub fn report(
         .map(|(key, flow)| (flow.seen, to_route_flow(context, key, flow)))
         .filter(|(_, flow)| matches_query(query, flow))
         .collect();
-    flows.sort_by_key(|(seen, _)| std::cmp::Reverse(*seen));
+    flows.shared_sort_by_key(|(seen, _)| std::cmp::Reverse(*seen));
     let matching = flows.len();
     let flows = flows.into_iter().take(query.limit).map(|(_, flow)| flow).collect();
     FlowReport { node: node.to_owned(), matching, flows }
@@ -66,7 +67,7 @@ pub type Surrogates = BTreeMap<Ipv4Addr, Ipv6Addr>;
 
 pub fn surrogates(image: &MapImage) -> Surrogates {
     let all = image.external_addrs.iter().chain(&image.external_ipv6);
-    all.map(|(stored, address)| ((*stored).into(), (*address).into())).collect()
+    all.map(|(stored, address)| ((*stored).into(), (*address).into())).collect_map()
 }
 
 /// The original of a stored address. `None` for another node's IPv6 address, and for an instance that is gone.

@@ -3,6 +3,7 @@
 use crate::maps::usage::Tables;
 use dataplane::{BackendRoute, Compilation, FrontendRoute, FrontendSource, Proto, RouteProblem, ServiceRoutes};
 use nomad_api::routes;
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -32,8 +33,8 @@ pub fn report(
         node: node.to_owned(),
         generation,
         services,
-        drops: counters.drops.iter().map(named).collect(),
-        drop_kinds: counters.drops.keys().map(kind).collect(),
+        drops: counters.drops.iter().map(named).collect_map(),
+        drop_kinds: counters.drops.keys().map(kind).collect_map(),
         tables,
         ..routes::RouteReport::default()
     }

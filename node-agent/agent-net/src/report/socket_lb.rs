@@ -4,6 +4,7 @@
 use super::flows::{Surrogates, matches_query, original};
 use bpf_loader::{BackendCounters, SocketLbConnection, SocketLbConnections};
 use nomad_api::routes::{FlowQuery, FlowReport, RouteFlow, RouteReport};
+use ordered::SharedSort;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -98,12 +99,12 @@ fn merge(
 ) {
     let of = |socket: SocketLbConnection| (socket.idle_ms, to_route_flow(&socket, surrogates));
     let mut found: Vec<(u32, RouteFlow)> = sockets.map(of).filter(|(_, flow)| matches_query(query, flow)).collect();
-    found.sort_by_key(|(idle, _)| *idle);
+    found.shared_sort_by_key(|(idle, _)| *idle);
     report.matching += found.len();
     // The two lists have timestamps of different clocks, so they are interleaved by rank.
     let found = found.into_iter().map(|(_, flow)| flow).enumerate();
     let mut all: Vec<_> = std::mem::take(&mut report.flows).into_iter().enumerate().chain(found).collect();
-    all.sort_by_key(|(rank, _)| *rank);
+    all.shared_sort_by_key(|(rank, _)| *rank);
     report.flows = all.into_iter().take(query.limit).map(|(_, flow)| flow).collect();
 }
 

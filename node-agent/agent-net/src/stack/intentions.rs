@@ -4,6 +4,7 @@ use super::{Stack, send_reply};
 use crate::Reply;
 use agent_core::datapath::NetError;
 use model::{AllocId, RoutingSnapshot};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -35,9 +36,10 @@ impl Stack {
             return Ok(());
         };
         let protected = self.allocs.all().filter(|alloc| compilation.protects_any_at(alloc.address));
-        let mut desired: BTreeMap<_, _> = protected.map(|alloc| (alloc.ifindex, alloc.netns.clone())).collect();
+        let mut desired: BTreeMap<_, _> = protected.map(|alloc| (alloc.ifindex, alloc.netns.clone())).collect_map();
         desired.extend(self.strict_namespaces());
-        let desired: BTreeMap<u32, &Path> = desired.iter().map(|(index, netns)| (*index, netns.as_path())).collect();
+        let desired: BTreeMap<u32, &Path> =
+            desired.iter().map(|(index, netns)| (*index, netns.as_path())).collect_map();
         let attached = desired.keys().copied().collect();
         if self.enforcement.attached.as_ref() != Some(&attached) {
             self.enforcement.attached = None;

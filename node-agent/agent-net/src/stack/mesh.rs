@@ -9,6 +9,7 @@ use dataplane::Proto;
 use dataplane::mesh::IntentionVerdict;
 use dataplane::sites::Sites;
 use model::{InstanceNetwork, RoutingSnapshot};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
@@ -39,7 +40,7 @@ impl Stack {
         allocs
             .map(|alloc| (alloc.ifindex, alloc.netns.clone()))
             .chain(host.then(|| (HOST_NETNS, OWN_NETNS.into())))
-            .collect()
+            .collect_map()
     }
 
     /// Resets the connections in the kernel that intentions would deny now, if the cluster is set to.
@@ -112,7 +113,7 @@ impl Stack {
             };
             Some((SocketAddrV4::new(address, instance.port), netns))
         });
-        ports.filter(|(at, _)| is_wanted(at)).collect()
+        ports.filter(|(at, _)| is_wanted(at)).collect_map()
     }
 }
 

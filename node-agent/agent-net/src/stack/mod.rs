@@ -46,6 +46,7 @@ use ipnet::IpNet;
 use model::{AllocId, RoutingSnapshot};
 use netlink::{Changes, Network, Uplink};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -527,7 +528,11 @@ impl Stack {
         let external = self.uplink.get().map(|uplink| [uplink.ifindex, self.overlay.link_ends().0]);
         NodeView {
             routing,
-            namespaces: self.allocs.all().map(|alloc| (alloc.address, (alloc.netns.clone(), alloc.ifindex))).collect(),
+            namespaces: self
+                .allocs
+                .all()
+                .map(|alloc| (alloc.address, (alloc.netns.clone(), alloc.ifindex)))
+                .collect_map(),
             host_interfaces: external.into_iter().flatten().chain([LOOPBACK]).collect(),
             overlay_address: self.overlay.address(),
         }

@@ -7,6 +7,7 @@ use crate::overlay::source_check::{Origin, ipv4};
 use crate::uplink::Change;
 use agent_core::datapath::NetError;
 use model::{RoutedAllocs, RoutedNode, RoutedService, RoutingSnapshot};
+use ordered::SharedSort;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -206,7 +207,7 @@ impl Stack {
         let Some(routing) = self.routing.as_ref().filter(|_| self.uplink.get().is_some()) else { return };
         let mut peers: Vec<&RoutedNode> = self.peers(routing).filter(|node| node.status.is_reachable()).collect();
         // Nodes on the uplink's own link first: a router may drop overlay addresses, and yet carry those of nodes.
-        peers.sort_by_key(|node| {
+        peers.shared_sort_by_key(|node| {
             self.next_hops.by_destination().get(&node.address).is_none_or(|hop| hop.address != node.address)
         });
         let (neighbours, had_direct) = (self.plain_routes.neighbours(), self.source_check.allows_direct_replies());

@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use model::{NodeId, RoutingSnapshot};
 use nomad_api::routes::RouteReport;
 use nomad_api::routes::cluster::RemoteShares;
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use usertext::one_line;
 
@@ -55,7 +56,7 @@ impl RemoteSites {
 
     pub fn add_to_report(&self, report: &mut RouteReport) {
         let fractions = |shares: &BTreeMap<String, u16>| {
-            shares.iter().map(|(name, share)| (name.clone(), f64::from(*share) / f64::from(WHOLE))).collect()
+            shares.iter().map(|(name, share)| (name.clone(), f64::from(*share) / f64::from(WHOLE))).collect_map()
         };
         for service in &mut report.services {
             let shares = self.current.services.get(&service.name).filter(|shares| shares.leaves_network());

@@ -9,6 +9,7 @@ use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
 use cgroups::Hierarchies;
 use model::DriverStatus;
 use nix::sys::resource::{Resource, getrlimit};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -103,7 +104,7 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
         ports: ports(config),
         networks_missing: host_networks::missing(config).into_iter().map(str::to_owned).collect(),
         host_resources_missing: HostResources::detect(config, &DirProber::default()).missing,
-        drivers: drivers.iter().map(|driver| (driver.name().to_owned(), driver.fingerprint())).collect(),
+        drivers: drivers.iter().map(|driver| (driver.name().to_owned(), driver.fingerprint())).collect_map(),
         servers: probe_servers(&config.servers),
         is_running,
         tune_uplink: config.data_path.tune_uplink,

@@ -6,6 +6,7 @@ use agent_core::cluster::SessionStatus;
 use agent_core::node::description::NodeDescription;
 use cloud::Cloud;
 use model::Node;
+use ordered::CollectMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -85,7 +86,7 @@ async fn fingerprint_vault(vault: VaultClient, description: Arc<NodeDescription>
             Ok(found) => {
                 let found = found.into_iter().filter(|(_, value)| !value.is_empty());
                 let found = found.chain([("accessible", "true".to_owned())]);
-                description.add_attributes(found.map(|(key, value)| (format!("vault.{key}"), value)).collect());
+                description.add_attributes(found.map(|(key, value)| (format!("vault.{key}"), value)).collect_map());
                 VAULT_CHECK_INTERVAL
             }
             Err(error) => {

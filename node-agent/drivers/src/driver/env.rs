@@ -6,6 +6,7 @@ use model::alloc::environment::{Scope, with_task_env};
 use model::interpolation::{Values, variable_name};
 use model::node::node_values;
 use model::{Allocation, Node, Task};
+use ordered::CollectMap;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -31,7 +32,7 @@ pub fn task_env(inputs: &EnvInputs<'_>) -> Values {
 /// not interpolated themselves.
 pub(crate) fn full_task_env(inputs: &EnvInputs<'_>, prepared: &Values, values: &Values) -> Values {
     let EnvInputs { node, alloc, task, address, .. } = *inputs;
-    let prepared: Values = prepared.iter().map(|(name, value)| (variable_name(name), value.clone())).collect();
+    let prepared: Values = prepared.iter().map(|(name, value)| (variable_name(name), value.clone())).collect_map();
     let mut env = Scope { node, alloc, task: Some(task), address }.variables();
     env.extend(resource_env(inputs));
     env.extend(prepared.clone());
@@ -67,5 +68,5 @@ fn resource_env(inputs: &EnvInputs<'_>) -> Values {
     .into_iter()
     .chain(optional.into_iter().filter_map(|(key, value)| Some((key, value?))))
     .map(|(key, value)| (key.to_owned(), value))
-    .collect()
+    .collect_map()
 }

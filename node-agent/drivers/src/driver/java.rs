@@ -7,6 +7,7 @@ use crate::driver::{
 use crate::task::spec::{Isolation, TaskSpec};
 use model::interpolation::interpolate;
 use model::{DriverStatus, Plugin, PluginConfig, TaskDriver};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -50,7 +51,11 @@ impl Driver for Java {
             ("driver.java.runtime", found.implementor),
             ("driver.java.vm", vm),
         ];
-        pairs.into_iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| (key.to_owned(), value)).collect()
+        pairs
+            .into_iter()
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect_map()
     }
 
     fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError> {

@@ -6,6 +6,7 @@ use crate::driver::{
 use crate::task::spec::{Isolation, TaskSpec};
 use model::interpolation::interpolate;
 use model::{DriverStatus, Plugin, PluginConfig, TaskDriver};
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -37,7 +38,7 @@ impl Driver for Qemu {
     }
 
     fn attributes(&self) -> BTreeMap<String, String> {
-        program().and_then(version).map(|version| ("driver.qemu.version".to_owned(), version)).into_iter().collect()
+        program().and_then(version).map(|version| ("driver.qemu.version".to_owned(), version)).into_iter().collect_map()
     }
 
     fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError> {

@@ -14,6 +14,7 @@
 
 use caps::{Capability, CapsHashSet};
 use nix::libc;
+use ordered::CollectMap;
 use seccompiler::{
     BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
     SeccompRule, TargetArch,
@@ -119,13 +120,13 @@ pub fn apply(kept: &CapsHashSet) -> Result<(), SeccompError> {
 /// one error number.
 fn enosys_filter() -> Result<BpfProgram, SeccompError> {
     let numbers = std::iter::once(libc::SYS_clone3).chain(NEWEST + 1..=NEWER);
-    let rules = numbers.map(|number| (number, Vec::new())).collect();
+    let rules = numbers.map(|number| (number, Vec::new())).collect_map();
     let errno = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
     Ok(SeccompFilter::new(rules, SeccompAction::Allow, errno, arch()?)?.try_into()?)
 }
 
 fn allow_filter(kept: &CapsHashSet) -> Result<BpfProgram, SeccompError> {
-    let mut rules: BTreeMap<i64, Vec<SeccompRule>> = (0..=NEWER).map(|number| (number, Vec::new())).collect();
+    let mut rules: BTreeMap<i64, Vec<SeccompRule>> = (0..=NEWER).map(|number| (number, Vec::new())).collect_map();
     for (number, capability) in DENIED.iter().chain(DENIED_ARCH) {
         if !capability.is_some_and(|capability| kept.contains(&capability)) {
             rules.remove(number);

@@ -7,6 +7,7 @@ use super::checkpoint::Position;
 use super::lines::{LINE_BYTES_MAX, first_line};
 use super::log_dir::LogDir;
 use crate::record::{Line, LineKind};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::io;
@@ -59,7 +60,7 @@ impl Cursor {
     pub fn refresh(&mut self, dir: &LogDir, numbers: &BTreeSet<u64>) {
         self.restart_if_replaced(dir, numbers);
         let size = |number: &u64| Some((*number, dir.info(&self.name, *number)?.bytes));
-        let sizes: BTreeMap<_, _> = numbers.range(self.position.file..).filter_map(size).collect();
+        let sizes: BTreeMap<_, _> = numbers.range(self.position.file..).filter_map(size).collect_map();
         // Rotation leaves a later file, by whose number the gap shows. Garbage collection leaves none.
         let unopened = self.position.file + self.open.len() as u64;
         if sizes.is_empty() && self.sizes.range(unopened..).next().is_some() {

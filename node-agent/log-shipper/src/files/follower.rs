@@ -4,6 +4,7 @@ use super::checkpoint::{Checkpoint, Position};
 use super::cursor::Cursor;
 use super::log_dir::LogDir;
 use crate::record::{AllocLogs, Chunk, Stream};
+use ordered::CollectMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ impl Follower {
             let files = LogDir::open(&alloc_dir).and_then(|dir| dir.list()).unwrap_or_default().into_iter();
             let oldest =
                 |file: Option<&u64>| Position { file: file.copied().unwrap_or_default(), ..Position::default() };
-            files.map(|(name, numbers)| (name, oldest(numbers.first()))).collect()
+            files.map(|(name, numbers)| (name, oldest(numbers.first()))).collect_map()
         });
         let streams = alloc.tasks.iter().flat_map(|task| [(task, Stream::Stdout), (task, Stream::Stderr)]);
         let cursors = streams.map(|(task, stream)| {
@@ -88,7 +89,7 @@ impl Follower {
         if self.dir.is_none() || !std::mem::take(&mut self.is_unsaved) {
             return Ok(());
         }
-        let positions = self.cursors.iter().map(|(_, _, cursor)| (cursor.name.clone(), cursor.position)).collect();
+        let positions = self.cursors.iter().map(|(_, _, cursor)| (cursor.name.clone(), cursor.position)).collect_map();
         match (Checkpoint { alloc: AllocLogs::clone(&self.alloc), positions }).save(&self.alloc_dir, sink) {
             // The allocation was garbage collected.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

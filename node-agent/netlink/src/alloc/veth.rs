@@ -7,6 +7,7 @@ use crate::{INNER_LINK, Mac, Network, alloc::netns, link_alias, link_mac, link_n
 use futures::TryStreamExt;
 use model::AllocId;
 use nix::errno::Errno;
+use ordered::CollectMap;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
@@ -216,7 +217,7 @@ impl Network {
         let hosts = routes.iter().filter(|route| route.header.destination_prefix_length == 32);
         Ok(hosts
             .filter_map(|route| Some((output_interface(&route.attributes)?, destination(&route.attributes)?)))
-            .collect())
+            .collect_map())
     }
 }
 

@@ -14,6 +14,7 @@ use super::{
 use crate::Network;
 use crate::error::Error;
 use ipnet::Ipv4Net;
+use ordered::CollectMap;
 use std::collections::BTreeSet;
 use std::net::SocketAddrV4;
 
@@ -77,7 +78,7 @@ impl Network {
         let (table, before) = (self.dnat_table(), forwarding_marks(&chains));
         let links: BTreeSet<&str> = ports.iter().filter_map(ForwardedPort::extra_link).collect();
         let marked = |link: &&str| Some(((*link).to_owned(), IPV4.mark(link, before.get(*link).copied())?));
-        let opened: ForwardingMarks = links.iter().filter_map(marked).collect();
+        let opened: ForwardingMarks = links.iter().filter_map(marked).collect_map();
         let mut batch = Batch::begin(NFPROTO_IPV4);
         batch.add_table(&table);
         batch.remove_table(&table);

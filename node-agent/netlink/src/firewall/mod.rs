@@ -28,6 +28,7 @@ use crate::{LINK_PREFIX, Network, ipv6, node};
 pub use dnat::ForwardedPort;
 use nftables::{Batch, Chain, FORWARD, Hook, INPUT, POSTROUTING, chains, mentions_interfaces};
 pub use offloads::Offload;
+use ordered::CollectMap;
 use rules::{Action, Match, Rule, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -154,7 +155,7 @@ impl Network {
         let device = uplink.map(family.forwarding_link);
         let before = self.forwarding_marks(family)?;
         let marked = |link: &String| Some((link.clone(), family.mark(link, before.get(link).copied())?));
-        let marks_by_link: ForwardingMarks = device.iter().filter_map(marked).collect();
+        let marks_by_link: ForwardingMarks = device.iter().filter_map(marked).collect_map();
         self.write_rules(family, &marks_by_link, &self.reserved_ports()?)?;
         before
             .iter()
@@ -347,7 +348,7 @@ fn forwarding_marks(own: &[Chain]) -> ForwardingMarks {
     let marked = |chain: &Chain| {
         [OPENED, EXCEPTED].into_iter().find_map(|mark| Some((chain.name.strip_prefix(mark)?.to_owned(), mark)))
     };
-    own.iter().filter_map(marked).collect()
+    own.iter().filter_map(marked).collect_map()
 }
 
 fn list() -> Result<Vec<Chain>, Error> {

@@ -12,6 +12,7 @@ use crate::node::{disable_ipv6, forward_from};
 use crate::{Network, unless_exists};
 use futures::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net};
+use ordered::CollectMap;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
 use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +101,7 @@ impl Network {
         let all = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
         let all: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the routes"))?;
         let into = all.into_iter().filter(|route| output_interface(&route.attributes) == Some(ifindex));
-        Ok(into.filter_map(|route| Some((destination(&route)?, route))).collect())
+        Ok(into.filter_map(|route| Some((destination(&route)?, route))).collect_map())
     }
 }
 

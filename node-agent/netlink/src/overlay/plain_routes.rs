@@ -9,6 +9,7 @@ use crate::overlay::link::destination;
 use crate::{Network, alloc::veth::v4};
 use futures::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net};
+use ordered::CollectMap;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 use std::collections::BTreeMap;
@@ -50,7 +51,7 @@ impl Network {
         let all: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the routes"))?;
         let own = RouteAttribute::Priority(metric);
         let own = all.into_iter().filter(|route| route.attributes.contains(&own));
-        Ok(own.filter_map(|route| Some((destination(&route)?, route))).collect())
+        Ok(own.filter_map(|route| Some((destination(&route)?, route))).collect_map())
     }
 
     /// Metric of this node's routes. It is higher than those in common use, so that any other route takes

@@ -12,6 +12,7 @@ use crate::job::Job;
 use crate::replies::AllocDeploymentStatus;
 use crate::time::rfc3339;
 use model::{Allocation as ModelAlloc, ClientStatus};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -171,7 +172,7 @@ impl From<&ModelAlloc> for Allocation {
             shared_resources: legacy_shared_resources(alloc),
             task_resources: tasks_of(alloc)
                 .map(|task| (task.name.clone(), legacy_task_resources(alloc, task)))
-                .collect(),
+                .collect_map(),
             allocated_resources: Some(allocated_resources(alloc)),
             desired_status: alloc.desired.as_str().to_owned(),
             desired_description: alloc.desired_description.clone(),
@@ -323,5 +324,5 @@ fn task_states(alloc: &ModelAlloc) -> BTreeMap<String, TaskState> {
     let state = |(name, state): (&String, _)| {
         (name.clone(), TaskState::new(state, tasks_of(alloc).find(|task| task.name == *name)))
     };
-    alloc.task_states.iter().map(state).collect()
+    alloc.task_states.iter().map(state).collect_map()
 }

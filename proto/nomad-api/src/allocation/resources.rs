@@ -2,6 +2,7 @@
 
 use crate::job::{NetworkResource, Port};
 use model::Allocation as ModelAlloc;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -166,7 +167,7 @@ pub(super) fn allocated_resources(alloc: &ModelAlloc) -> AllocatedResources {
             task.lifecycle.map(|of| AllocatedLifecycle { hook: of.hook.as_str().to_owned(), sidecar: of.sidecar });
         (task.name.clone(), lifecycle)
     });
-    AllocatedResources { tasks: tasks.collect(), task_lifecycles: lifecycles.collect(), shared }
+    AllocatedResources { tasks: tasks.collect_map(), task_lifecycles: lifecycles.collect_map(), shared }
 }
 
 /// The group's network, with the ports that were assigned.

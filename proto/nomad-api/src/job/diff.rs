@@ -2,6 +2,7 @@
 //! the JSON that clients see, so every field that users can set is compared, under the name that they know.
 
 use crate::job::{Job, Task, TaskGroup};
+use ordered::CollectMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,7 +124,7 @@ fn tasks_of(group: Option<&TaskGroup>) -> BTreeMap<String, &Task> {
 }
 
 fn by_name<T>(items: Option<&[T]>, name: impl Fn(&T) -> &Option<String>) -> BTreeMap<String, &T> {
-    items.unwrap_or_default().iter().map(|item| (name(item).clone().unwrap_or_default(), item)).collect()
+    items.unwrap_or_default().iter().map(|item| (name(item).clone().unwrap_or_default(), item)).collect_map()
 }
 
 /// Pairs the elements of both sides by name, sorted by name.
@@ -166,7 +167,7 @@ fn diff_values(old: Option<Value>, new: Option<Value>, skipped: &[&str]) -> (Vec
 
 fn members(value: Option<&Value>) -> BTreeMap<String, Value> {
     let members = value.and_then(Value::as_object).into_iter().flatten();
-    members.filter(|(_, value)| !value.is_null()).map(|(name, value)| (name.clone(), value.clone())).collect()
+    members.filter(|(_, value)| !value.is_null()).map(|(name, value)| (name.clone(), value.clone())).collect_map()
 }
 
 fn is_nested(value: Option<&Value>) -> bool {
@@ -220,7 +221,7 @@ fn diff_lists(name: &str, old: Option<&Value>, new: Option<&Value>) -> Vec<Objec
 
 fn keyed(list: Option<&Value>) -> BTreeMap<String, Value> {
     let items = list.and_then(Value::as_array).into_iter().flatten();
-    items.map(|item| (key(item), item.clone())).collect()
+    items.map(|item| (key(item), item.clone())).collect_map()
 }
 
 fn key(item: &Value) -> String {

@@ -5,6 +5,7 @@ use crate::job::*;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use model::{AddressMode, ChangeMode, CheckKind, CheckTls, JobId, OnNewToken, TemplateSource};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -664,7 +665,7 @@ impl Template {
 }
 
 fn volumes(volumes: &[model::VolumeRequest]) -> BTreeMap<String, VolumeRequest> {
-    volumes.iter().map(|volume| (volume.name.clone(), volume.into())).collect()
+    volumes.iter().map(|volume| (volume.name.clone(), volume.into())).collect_map()
 }
 
 impl From<&model::VolumeRequest> for VolumeRequest {

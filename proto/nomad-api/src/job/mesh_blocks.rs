@@ -5,6 +5,7 @@ use crate::job::UnknownFields;
 use crate::reader::{Reader, is_default};
 use model::ConfigValue;
 use model::service::connect::schema::{Field, FieldKind, Fields, is_unset};
+use ordered::CollectMap;
 use serde_json::Value;
 
 impl Reader {
@@ -68,7 +69,7 @@ fn list(value: &Value, mut read: impl FnMut(usize, &Value) -> Option<ConfigValue
 }
 
 pub(super) fn opaque_fields(object: &UnknownFields) -> Fields {
-    object.iter().filter_map(|(key, value)| Some((key.clone(), opaque(value)?))).collect()
+    object.iter().filter_map(|(key, value)| Some((key.clone(), opaque(value)?))).collect_map()
 }
 
 /// Fractions become text; no key that is acted on takes one.

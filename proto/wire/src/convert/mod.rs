@@ -13,6 +13,7 @@ pub(crate) mod scheduling;
 pub(crate) mod service;
 pub(crate) mod store;
 
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -160,7 +161,7 @@ where
         Ok(value) => Ok((key, value)),
         Err(error) => Err(error.within(&format!("{field}[{key:?}]"))),
     };
-    values.into_iter().map(convert).collect()
+    values.into_iter().map(convert).try_collect_map()
 }
 
 /// Converts an enum field, which protobuf represents as a number.
@@ -182,7 +183,7 @@ pub(crate) fn all<M: ToPb<P>, P>(values: &[M]) -> Vec<P> {
 }
 
 pub(crate) fn all_by_name<M: ToPb<P>, P>(values: &BTreeMap<String, M>) -> BTreeMap<String, P> {
-    values.iter().map(|(name, value)| (name.clone(), value.to_pb())).collect()
+    values.iter().map(|(name, value)| (name.clone(), value.to_pb())).collect_map()
 }
 
 /// Defines the conversions between a model enum and its protobuf counterpart.

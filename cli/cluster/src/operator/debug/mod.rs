@@ -10,6 +10,7 @@ use cli_base::client::{Endpoint, encode};
 use cli_base::output::{host_port, timestamp};
 use cli_base::program::Program;
 use nomad_api::{AgentMembers, NodeListStub};
+use ordered::SharedSort;
 use serde_json::{Value, json};
 use std::io::Read;
 use std::path::PathBuf;
@@ -156,7 +157,7 @@ fn targets(endpoint: &Endpoint, options: &Options) -> Result<Vec<Target>> {
     // Without a leader, the servers' logs are still worth having.
     let mut nodes: Vec<NodeListStub> = endpoint.get("/v1/nodes?stale").unwrap_or_default();
     nodes.retain(|node| options.node_class.as_ref().is_none_or(|class| node.node_class == *class));
-    nodes.sort_by_key(|node| node.status == "down");
+    nodes.shared_sort_by_key(|node| node.status == "down");
     let nodes = select(&nodes, &options.node_id, "node", |node, prefix| node.id.starts_with(prefix))?;
     let nodes = nodes.into_iter().take(if options.max_nodes == 0 { usize::MAX } else { options.max_nodes });
     let target = |dir: &str, parameter: &str, name: &str| Target {

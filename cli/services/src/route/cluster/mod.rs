@@ -9,6 +9,7 @@ use cli_base::client::{Endpoint, with_query};
 use cli_base::output::{Reply, columns, lines, or_placeholder, row, short_id};
 use model::namespace;
 use nomad_api::routes::cluster::{ClusterRoutes, Edge, InstanceState, LaggingNode, Route, Service, Target};
+use ordered::SharedSort;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 use traffic::api::{Peer, PeerKind};
@@ -53,7 +54,7 @@ pub fn instances_of<'a>(service: &Service, routes: &[&'a Route]) -> Vec<&'a Targ
     let mut seen = HashSet::new();
     let targets = routes.iter().flat_map(|route| &route.targets).filter(|target| target.service == service.name);
     let mut instances: Vec<&Target> = targets.filter(|one| seen.insert((one.address, &one.alloc_id))).collect();
-    instances.sort_by_key(|target| (target.state.is_serving(), target.address));
+    instances.shared_sort_by_key(|target| (target.state.is_serving(), target.address));
     instances
 }
 

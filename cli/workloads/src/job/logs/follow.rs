@@ -7,6 +7,7 @@ use super::selection::{Alloc, Filter, Log};
 use anyhow::{Context, Result};
 use cli_base::client::{Endpoint, is_forbidden};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -47,7 +48,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub fn new(filter: Filter, allocs: &[Alloc], selected: &[&Alloc], start: Start, logs_max: usize) -> Self {
-        let starts: BTreeMap<_, _> = selected.iter().map(|alloc| (alloc.id.clone(), start)).collect();
+        let starts: BTreeMap<_, _> = selected.iter().map(|alloc| (alloc.id.clone(), start)).collect_map();
         let unwanted = allocs.iter().filter(|alloc| !starts.contains_key(&alloc.id));
         let handled = unwanted.flat_map(|alloc| filter.logs(alloc)).collect();
         Self { filter, logs_max, starts, handled, reading: BTreeMap::new(), waiting: 0 }
@@ -55,7 +56,7 @@ impl Plan {
 
     /// Returns the logs to begin now, and tells readers whose allocations have ended.
     fn update(&mut self, allocs: &[Alloc]) -> Vec<(Log, Start, Arc<AtomicBool>)> {
-        let has_ended: BTreeMap<_, _> = allocs.iter().map(|alloc| (&alloc.id, alloc.has_ended())).collect();
+        let has_ended: BTreeMap<_, _> = allocs.iter().map(|alloc| (&alloc.id, alloc.has_ended())).collect_map();
         self.handled.retain(|log| has_ended.contains_key(&log.alloc_id));
         let mut by_node = BTreeMap::<String, usize>::new();
         for (log, flag) in &self.reading {

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use cli_base::output::short_id;
+use ordered::{CollectMap, SharedSort};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,7 +80,7 @@ impl Filter {
     /// The allocations that have not ended or, without any, the latest of each name; oldest first within a name.
     pub fn select<'a>(&self, allocs: &'a [Alloc], includes_ended: bool) -> Vec<&'a Alloc> {
         let mut selected: Vec<_> = allocs.iter().filter(|alloc| !self.logs(alloc).is_empty()).collect();
-        selected.sort_by_key(|alloc| (&alloc.task_group, alloc.name.len(), &alloc.name, alloc.create_index));
+        selected.shared_sort_by_key(|alloc| (&alloc.task_group, alloc.name.len(), &alloc.name, alloc.create_index));
         if includes_ended {
             return selected;
         }
@@ -88,7 +89,7 @@ impl Filter {
         }
         // The allocations of a system job have the same name on every node.
         let slot = |alloc: &'a Alloc| (&alloc.name, alloc.job_type.starts_with("sys").then_some(&alloc.node_id));
-        let latest: BTreeMap<_, _> = selected.iter().map(|alloc| (slot(alloc), &alloc.id)).collect();
+        let latest: BTreeMap<_, _> = selected.iter().map(|alloc| (slot(alloc), &alloc.id)).collect_map();
         selected.into_iter().filter(|alloc| latest[&slot(alloc)] == &alloc.id).collect()
     }
 

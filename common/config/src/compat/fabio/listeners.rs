@@ -5,6 +5,7 @@ use super::properties::{Options, Properties};
 use crate::compat::context::{Context, LOOPBACK, parse_ip};
 use crate::compat::merged_tree::{Document, Node};
 use document::syntax::tree::Position;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 const TLS_UP_TO_1_2: [&str; 8] = ["ssl30", "tls10", "tls11", "tls12", "0x0300", "0x0301", "0x0302", "0x0303"];
@@ -43,7 +44,7 @@ enum ListenerError {
 
 pub(super) fn translate(context: &mut Context<'_>, properties: &mut Properties, native: &mut Document) {
     let named = |mut source: Options| Some((source.take("cs")?, source));
-    let mut sources = properties.take("proxy.cs").iter().flat_map(Options::list).filter_map(named).collect();
+    let mut sources = properties.take("proxy.cs").iter().flat_map(Options::list).filter_map(named).collect_map();
     if let Some(listeners) = properties.take("proxy.addr") {
         for options in Options::list(&listeners) {
             if let Err(error) = listener(context, options, listeners.at, &mut sources, native) {

@@ -8,6 +8,7 @@ use crate::compat::rules;
 use document::Reader;
 use document::syntax::properties::{Property, parse};
 use document::syntax::tree::Position;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 /// Bounds the work for references, which may be circular or multiply.
@@ -87,7 +88,11 @@ impl Options {
     pub(super) fn list(node: &Node) -> Vec<Self> {
         let parse = |item: &str| {
             let words = split_unquoted(item, ';').map(|word| word.split_once('=').unwrap_or(("", word)));
-            Self(words.map(|(key, value)| (key.trim().to_owned(), value.trim().trim_matches('"').to_owned())).collect())
+            Self(
+                words
+                    .map(|(key, value)| (key.trim().to_owned(), value.trim().trim_matches('"').to_owned()))
+                    .collect_map(),
+            )
         };
         split_unquoted(node.scalar().unwrap_or_default(), ',').map(parse).collect()
     }

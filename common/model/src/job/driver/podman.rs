@@ -3,6 +3,7 @@
 
 use crate::config_value::ConfigValue;
 use crate::job::driver::{ConfigKey, ConfigKind, DOCKER, DOCKER_DEVICE, InvalidConfig, key};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -105,7 +106,7 @@ fn parse_device(written: &mut ConfigValue) {
         _ => "cgroup_permissions",
     };
     let parts = text.split(':').enumerate().map(|part| (name(part).to_owned(), ConfigValue::Text(part.1.to_owned())));
-    *written = ConfigValue::Map(parts.collect());
+    *written = ConfigValue::Map(parts.collect_map());
 }
 
 fn tmpfs(text: &str) -> Option<ConfigValue> {

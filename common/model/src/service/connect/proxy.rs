@@ -3,6 +3,7 @@
 use crate::config_value::ConfigValue;
 use crate::service::connect::schema::{Fields, blocks, number, text};
 use crate::validation::{ValidationError, invalid};
+use ordered::CollectMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -192,7 +193,7 @@ impl ExposePath {
             let texts = [("Path", &path.path), ("Protocol", &path.protocol), ("ListenerPort", &path.listener_port)];
             let texts = texts.map(|(key, text)| (key.to_owned(), ConfigValue::Text(text.clone())));
             let port = ("LocalPathPort".to_owned(), ConfigValue::Integer(path.local_port.into()));
-            ConfigValue::Map(texts.into_iter().chain([port]).collect())
+            ConfigValue::Map(texts.into_iter().chain([port]).collect_map())
         };
         [("Paths".to_owned(), ConfigValue::List(paths.iter().map(write).collect()))].into()
     }

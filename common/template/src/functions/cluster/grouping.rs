@@ -4,6 +4,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::{Entries, Map, Record, Value};
 use crate::functions::args::{field, int, list, map, string};
 use crate::functions::{Cost, Outcome, Table};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ impl Groups {
     }
 
     fn into_lists(self) -> Result<Entries, EvalError> {
-        self.0.into_iter().map(|(name, items)| Ok((name, Value::list(items)?))).collect()
+        self.0.into_iter().map(|(name, items)| Ok((name, Value::list(items)?))).try_collect_map()
     }
 }
 

@@ -8,6 +8,7 @@ use crate::eval::value::Value;
 use crate::functions::args::{field, list_of, string};
 use crate::functions::{Outcome, json, time};
 use ::time::OffsetDateTime;
+use ordered::CollectMap;
 use serde_json::Value as Json;
 
 /// The fields of a check, in the order of Consul's `HealthCheck`.
@@ -100,7 +101,7 @@ fn checks(all: &Json) -> Outcome {
 fn addresses(all: &Json) -> Outcome {
     let address = |at: &Json| Value::address(at["Address"].as_str().unwrap_or(""), at["Port"].as_i64().unwrap_or(0));
     let entries = all.as_object().into_iter().flatten().map(|(tag, at)| (tag.clone(), address(at)));
-    Ok(Value::addresses(entries.collect())?)
+    Ok(Value::addresses(entries.collect_map())?)
 }
 
 /// The worst status of the checks.

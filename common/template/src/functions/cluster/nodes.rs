@@ -6,6 +6,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{expected, list_of};
 use crate::functions::{Cost, Outcome, Table};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 pub const TABLES: &[Table] = &[(
@@ -45,7 +46,7 @@ impl Origin {
 /// A node has one address, under the names that the HTTP API has for it.
 pub fn tagged_addresses(address: &str) -> Value {
     let names = ["lan", "lan_ipv4", "wan", "wan_ipv4"].into_iter().filter(|_| !address.is_empty());
-    Value::text_map(&names.map(|name| (name.to_owned(), address.to_owned())).collect())
+    Value::text_map(&names.map(|name| (name.to_owned(), address.to_owned())).collect_map())
 }
 
 fn fetch(context: &mut Context<'_>, wanted: &Dependency) -> Result<Vec<NodeEntry>, EvalError> {
@@ -83,7 +84,7 @@ fn nodes(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let order: BTreeMap<_, _> = found
         .iter()
         .map(|node| ((origin.distance(&node.id, &node.meta), &*node.name, &*node.id), record(node)))
-        .collect();
+        .collect_map();
     list_of(order.into_values().collect())
 }
 

@@ -7,6 +7,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{list_of, string, unsigned};
 use crate::functions::{Cost, MANY, Outcome, Table};
+use ordered::SharedSort;
 use std::sync::Arc;
 
 pub const TABLES: &[Table] = &[(
@@ -80,7 +81,7 @@ fn health(context: &mut Context<'_>, args: &[Value], dependency: fn(String, bool
             && (is_imported || query.is_in_datacenter(&entry.datacenter))
     };
     let mut found: Vec<&ServiceEntry> = found.iter().filter(is_wanted).collect();
-    found.sort_by_key(|entry| (origin.distance(&entry.node_id, &entry.node_meta), &entry.node, &entry.id));
+    found.shared_sort_by_key(|entry| (origin.distance(&entry.node_id, &entry.node_meta), &entry.node, &entry.id));
     list_of(found.into_iter().map(|entry| health_record(entry).with_source(&source)).collect())
 }
 
@@ -120,7 +121,7 @@ fn health_record(entry: &ServiceEntry) -> Value {
 /// The field `.Services` of a node, sorted by name and ID.
 pub fn of_node(context: &mut Context<'_>, node_id: &str) -> Outcome {
     let mut found = instances(context, &Dependency::NodeServices(node_id.to_owned()))?;
-    found.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    found.shared_sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     let record = |entry: &ServiceEntry| {
         let fields = vec![
             ("ID", Value::text(&entry.id)),

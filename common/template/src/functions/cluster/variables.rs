@@ -6,6 +6,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::{Map, Value};
 use crate::functions::args::{field, list_of, string};
 use crate::functions::{Cost, Outcome, Table};
+use ordered::CollectMap;
 use std::sync::Arc;
 
 pub const TABLES: &[Table] = &[(
@@ -41,7 +42,7 @@ pub fn items_method(context: &mut Context<'_>, items: &Map, name: &str) -> Resul
         "Values" => Value::list(pairs.map(|(_, value)| value).collect())?,
         "Tuples" => Value::list(pairs.map(tuple).collect())?,
         _ if entries.contains_key(name) => return Ok(None),
-        "ItemsMap" => Value::map(pairs.map(|(key, value)| (key.clone(), value)).collect())?,
+        "ItemsMap" => Value::map(pairs.map(|(key, value)| (key.clone(), value)).collect_map())?,
         "Metadata" | "Parent" => match entries.values().next() {
             Some(item) => parent(context, item)?,
             None => Value::Nil,
@@ -107,7 +108,7 @@ pub fn items(context: &mut Context<'_>, path: &str) -> Outcome {
         let fields = vec![("Key", Value::text(&key)), ("Value", Value::text(&value)), ("Path", Value::text(path))];
         (key, Value::shown_record("NomadVarItem", fields, &value))
     };
-    Ok(Value::items(items.into_iter().map(item).collect())?)
+    Ok(Value::items(items.into_iter().map(item).collect_map())?)
 }
 
 fn variables(context: &mut Context<'_>, args: &[Value]) -> Result<(Dependency, Vec<Value>), EvalError> {

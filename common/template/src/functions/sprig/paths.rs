@@ -4,6 +4,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{map, string, text};
 use crate::functions::{Cost, Outcome, Table};
+use ordered::CollectMap;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 pub const TABLES: &[Table] = &[(
@@ -88,7 +89,7 @@ fn url_parse(context: &mut Context<'_>, args: &[Value]) -> Outcome {
         ("query", query.to_owned()),
         ("fragment", unescape(fragment)?),
     ];
-    Ok(Value::map(parts.into_iter().map(|(name, part)| (name.to_owned(), Value::text(part))).collect())?)
+    Ok(Value::map(parts.into_iter().map(|(name, part)| (name.to_owned(), Value::text(part))).collect_map())?)
 }
 
 fn hostname(host: &str) -> Result<&str, EvalError> {

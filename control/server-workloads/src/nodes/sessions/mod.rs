@@ -17,6 +17,7 @@ use futures::Stream;
 use futures::future::BoxFuture;
 use liveness::{Link, LinkState, Report};
 use model::{Epoch, Generation, Index, MeshReport, NodeId};
+use ordered::CollectMap;
 use parking_lot::{Mutex, MutexGuard};
 use server_core::raft::Replica;
 use server_core::stats::rejections::Rejections;
@@ -111,11 +112,11 @@ impl Sessions {
             state: LinkState::after(now.saturating_duration_since(registration.last_contact), heartbeat_interval),
             report: registration.report.clone(),
         };
-        open.by_node.iter().map(|(id, registration)| (*id, link(registration))).collect()
+        open.by_node.iter().map(|(id, registration)| (*id, link(registration))).collect_map()
     }
 
     pub fn routing_lags(&self) -> BTreeMap<NodeId, Option<RoutingLag>> {
-        self.lock().by_node.iter().map(|(id, registration)| (*id, registration.routing.lag())).collect()
+        self.lock().by_node.iter().map(|(id, registration)| (*id, registration.routing.lag())).collect_map()
     }
 
     pub fn mesh_progress(&self) -> HashMap<NodeId, MeshProgress> {

@@ -2,6 +2,7 @@
 
 use super::SessionError;
 use model::{AllocId, Allocation, ByName, Generation};
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 /// Full states replace it, deltas are applied to it.
@@ -14,7 +15,7 @@ pub struct AssignedAllocs {
 impl AssignedAllocs {
     pub fn replace(&mut self, generation: Generation, allocs: Vec<Allocation>) {
         self.generation = generation;
-        self.allocs = allocs.into_iter().map(|alloc| (alloc.id, without_echo(alloc))).collect();
+        self.allocs = allocs.into_iter().map(|alloc| (alloc.id, without_echo(alloc))).collect_map();
     }
 
     /// Applies a delta. If it is based on another generation, the session ends, and the next one

@@ -19,6 +19,7 @@ pub use records::{LocalState, MetaChanges, RestartCount, StoredAlloc};
 use crc32fast::hash as crc32;
 use model::{AllocId, AllocUpdate, Allocation, Epoch, Generation, NodeId, Timestamp};
 use nix::fcntl::{FallocateFlags, fallocate};
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use prost::Message;
 use redb::backends::FileBackend;
@@ -207,7 +208,7 @@ impl Store {
             let key = String::from_utf8(key).map_err(|_| self.damaged("invalid service id"))?;
             Ok((key, self.verify_checksum(&value)?))
         };
-        self.rows(REGISTRATIONS)?.into_iter().map(record).collect()
+        self.rows(REGISTRATIONS)?.into_iter().map(record).try_collect_map()
     }
 
     /// All registrations in one document, if an earlier release has written them last.
@@ -367,7 +368,7 @@ impl Store {
             let id = Uuid::from_slice(&key).map_err(|_| self.damaged("invalid allocation id"))?;
             Ok((AllocId(id), self.verify_checksum(&value)?))
         };
-        self.rows(table)?.into_iter().map(row).collect()
+        self.rows(table)?.into_iter().map(row).try_collect_map()
     }
 
     fn write(&self, change: impl FnOnce(&redb::WriteTransaction) -> Result<(), redb::Error>) -> Result<(), StoreError> {
@@ -481,14 +482,14 @@ impl RunState {
 
 fn encode_restarts(restarts: &Restarts) -> Vec<u8> {
     let plain = |count: &RestartCount| (count.exits, count.interval_start.0, count.due.0);
-    let plain: BTreeMap<&str, _> = restarts.iter().map(|(task, count)| (task.as_str(), plain(count))).collect();
+    let plain: BTreeMap<&str, _> = restarts.iter().map(|(task, count)| (task.as_str(), plain(count))).collect_map();
     serde_json::to_vec(&plain).expect("a map of numbers serializes to JSON")
 }
 
 fn decode_restarts(bytes: &[u8]) -> Option<Restarts> {
     let plain: BTreeMap<String, (u32, u64, u64)> = serde_json::from_slice(bytes).ok()?;
     let count = |(ends, from, due)| RestartCount { exits: ends, interval_start: Timestamp(from), due: Timestamp(due) };
-    Some(plain.into_iter().map(|(task, plain)| (task, count(plain))).collect())
+    Some(plain.into_iter().map(|(task, plain)| (task, count(plain))).collect_map())
 }
 
 fn with_checksum(body: &[u8]) -> Vec<u8> {

@@ -5,6 +5,7 @@ use super::query::{Format, Selection, URI_BYTES_MAX};
 use bytes::Bytes;
 use consul_api::{CatalogService, ServiceEntry};
 use http_util::{Filter, HttpError, Offload, gzip_if_long};
+use ordered::SharedSort;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -79,7 +80,7 @@ fn render(list: &[u8], selection: &Selection) -> Result<(Vec<u8>, bool), RenderE
     rows.retain(|(_, entry)| is_selected(entry, selection));
     if let Some(near) = &selection.near {
         // Only nodes with an agent have an id.
-        rows.sort_by_key(|(_, ServiceEntry { node, .. })| {
+        rows.shared_sort_by_key(|(_, ServiceEntry { node, .. })| {
             near.distance(Some((&node.id, &*node.meta)).filter(|(id, _)| !id.is_empty()))
         });
     }

@@ -14,6 +14,7 @@ mod sockets;
 
 use crate::problem::Problem;
 use model::{NodeId, RoutedNode, RoutedService, RoutingSnapshot, overlay_address};
+use ordered::CollectMap;
 use prober::{Path, Prober, Verdict};
 pub use sockets::Origin;
 use sockets::Sockets;
@@ -78,7 +79,8 @@ impl SourceCheck {
         let path = |node: &RoutedNode, to| Some(Path { node: ipv4(node.address)?, destination: ipv4(to)? });
         let to_overlay = |node: &RoutedNode| path(node, overlay_address(&node.blocks)?);
         let plain = peers.iter().filter(|node| neighbours.contains(&node.address));
-        self.plain = plain.filter_map(|node| Some((node.address, (to_overlay(node)?, node.name.clone())))).collect();
+        self.plain =
+            plain.filter_map(|node| Some((node.address, (to_overlay(node)?, node.name.clone())))).collect_map();
         let peers_max = if self.direct_services.is_empty() { 0 } else { DIRECT_PEERS_MAX };
         // The path of a plain route has a foreign source, too. Other peers can be reached only at their own addresses.
         let direct_path =

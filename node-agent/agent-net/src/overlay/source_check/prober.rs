@@ -1,5 +1,6 @@
 //! Decides when to probe each path, and what the answers mean. Pure: the time is an argument.
 
+use ordered::{CollectMap, SharedSort};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -59,7 +60,7 @@ impl Prober {
 
     /// Probes exactly these paths from now on. Those that were probed before keep their verdicts.
     pub fn set_paths(&mut self, paths: BTreeSet<Path>) {
-        self.paths = paths.into_iter().map(|path| (path, self.paths.remove(&path).unwrap_or_default())).collect();
+        self.paths = paths.into_iter().map(|path| (path, self.paths.remove(&path).unwrap_or_default())).collect_map();
     }
 
     pub fn verdict(&self, path: &Path) -> Verdict {
@@ -101,7 +102,7 @@ impl Prober {
     /// The probes to send now, with their nonces; the longest overdue first.
     pub fn take_due(&mut self, now: Instant) -> Vec<(Path, u64)> {
         let mut due: Vec<_> = self.paths.iter_mut().filter(|(_, state)| state.due <= Some(now)).collect();
-        due.sort_by_key(|(_, state)| state.due);
+        due.shared_sort_by_key(|(_, state)| state.due);
         let start = |(path, state): (&Path, &mut State)| {
             state.due = Some(now + TIMEOUT);
             self.last_nonce = self.last_nonce.wrapping_add(1);

@@ -4,6 +4,7 @@ use super::key;
 use agent_core::datapath::{WIREGUARD_META_KEY, WIREGUARD_PORT};
 use model::{NodeStatus, RoutedNode};
 use netlink::{WireguardKey, WireguardState};
+use ordered::SharedSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, SystemTime};
@@ -31,7 +32,7 @@ impl Peers {
     /// Also returns the names of nodes that get no peer. A key or an address can belong to only one: a node that is
     /// ready goes before the one that it has replaced.
     pub fn of<'a>(mut nodes: Vec<&'a RoutedNode>, before: Option<&Self>, now: SystemTime) -> (Self, Vec<&'a str>) {
-        nodes.sort_by_key(|node| node.status != NodeStatus::Ready);
+        nodes.shared_sort_by_key(|node| node.status != NodeStatus::Ready);
         let (mut peers, mut addresses, mut left_out) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
         for node in nodes {
             match (node.meta.get(WIREGUARD_META_KEY).and_then(|text| key::decode(text)), node.address) {

@@ -5,6 +5,7 @@ use super::command::Git;
 use crate::ArtifactError;
 use crate::archive::entry_path;
 use artifact_source::redacted;
+use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -27,9 +28,9 @@ pub async fn list(git: &Git<'_>, url: &str, dir: &Path) -> Result<Vec<Submodule>
 }
 
 fn parse(parent: &str, index: &str, config: &str) -> Result<Vec<Submodule>, ArtifactError> {
-    let settings: BTreeMap<&str, &str> = config.split('\0').filter_map(|entry| entry.split_once('\n')).collect();
+    let settings: BTreeMap<&str, &str> = config.split('\0').filter_map(|entry| entry.split_once('\n')).collect_map();
     let sections: BTreeMap<&str, &str> =
-        settings.iter().filter_map(|(key, path)| Some((*path, key.strip_suffix(".path")?))).collect();
+        settings.iter().filter_map(|(key, path)| Some((*path, key.strip_suffix(".path")?))).collect_map();
     let gitlinks = index.split('\0').filter_map(|entry| entry.strip_prefix("160000 ")?.split_once(" 0\t"));
     let mut found = Vec::new();
     for (commit, path) in gitlinks {

@@ -12,6 +12,7 @@ use containers::{
 };
 use model::interpolation::interpolate;
 use model::{ConfigValue, DnsConfig, LogConfig, NetworkMode, Plugin, PluginConfig};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -265,7 +266,7 @@ impl ConfigReader<'_> {
         }
         let resolver = resolv_conf(&self.dns(), self.launch.resolver);
         let resolver = resolver.map(|text| ("/etc/resolv.conf".to_owned(), text));
-        Ok([("/etc/hosts".to_owned(), hosts)].into_iter().chain(resolver).collect())
+        Ok([("/etc/hosts".to_owned(), hosts)].into_iter().chain(resolver).collect_map())
     }
 
     /// The container's labels. Ours are added last, so that a task cannot imitate another one's.
@@ -609,7 +610,7 @@ impl ConfigReader<'_> {
     }
 
     fn map(&self, key: &str) -> BTreeMap<String, String> {
-        self.config.map(key).into_iter().map(|(name, value)| (name.to_owned(), self.resolve(value))).collect()
+        self.config.map(key).into_iter().map(|(name, value)| (name.to_owned(), self.resolve(value))).collect_map()
     }
 
     fn count(&self, key: &'static str) -> Read<Option<u64>> {
@@ -633,7 +634,7 @@ impl ConfigReader<'_> {
 
     fn inner_map(&self, block: &Block, key: &str) -> BTreeMap<String, String> {
         let pairs = inner(block, key).into_iter().flatten();
-        pairs.filter_map(|(name, value)| Some((name.clone(), self.resolve(value.as_text()?)))).collect()
+        pairs.filter_map(|(name, value)| Some((name.clone(), self.resolve(value.as_text()?)))).collect_map()
     }
 
     fn field(&self, block: &Block, key: &str) -> String {

@@ -16,6 +16,7 @@ use containers::{
 };
 use futures::future::BoxFuture;
 use model::{AllocId, DriverStatus, Plugin, TaskDriver};
+use ordered::CollectMap;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -218,7 +219,7 @@ impl Driver for Docker {
         // Permissions are reported only if the engine is available.
         let Some(version) = version else { return BTreeMap::new() };
         let properties = self.properties().into_iter().map(|(key, value)| (format!("driver.{name}.{key}"), value));
-        flags.into_iter().flatten().chain([version]).chain(properties).collect()
+        flags.into_iter().flatten().chain([version]).chain(properties).collect_map()
     }
 
     fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError> {

@@ -3,6 +3,7 @@
 use crate::job::*;
 use crate::reader::Reader;
 use model::{Constraint as ModelConstraint, DisruptionBudget, Operator};
+use ordered::CollectMap;
 
 /// Compiling a regular expression may take milliseconds.
 const PATTERNS_MAX: usize = 100;
@@ -79,7 +80,7 @@ impl Reader {
             let percent = self.number(target.percent, 0, 0, 100, &format!("{path}.SpreadTarget.Percent"));
             (target.value.unwrap_or_default(), percent)
         };
-        let targets = targets.into_iter().map(&mut percent).collect();
+        let targets = targets.into_iter().map(&mut percent).collect_map();
         let weight = spread.weight.filter(|weight| *weight != 0);
         let converted = model::Spread {
             attribute: spread.attribute.unwrap_or_default(),

@@ -8,6 +8,7 @@ use crate::reader::{JobProblem, Reader, is_default};
 use model::job::DEFAULT_KILL_TIMEOUT;
 use model::job::driver::validation;
 use model::{ConfigValue, ExecConfig, Plugin, PluginConfig, Task as ModelTask, TaskDriver};
+use ordered::CollectMap;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -204,7 +205,7 @@ impl Reader {
             self.invalid(path, "must be a map of strings");
             return BTreeMap::new();
         };
-        fields.into_iter().filter_map(|(name, value)| Some((name, value.as_text()?.to_owned()))).collect()
+        fields.into_iter().filter_map(|(name, value)| Some((name, value.as_text()?.to_owned()))).collect_map()
     }
 
     fn texts(&mut self, value: Option<&Value>, path: &str) -> Vec<String> {

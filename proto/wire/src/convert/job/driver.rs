@@ -3,6 +3,7 @@
 use crate::convert::{Result, ToModel, ToPb, all, all_by_name, enum_pairs, enumeration, list, map, present};
 use crate::pb;
 use model::{ConfigValue, ExecConfig, Plugin, PluginConfig, TaskDriver};
+use ordered::CollectMap;
 
 impl ToPb<pb::task::Driver> for TaskDriver {
     fn to_pb(&self) -> pb::task::Driver {
@@ -33,7 +34,7 @@ impl ToPb<pb::ExecConfig> for ExecConfig {
             cap_add: self.cap_add.clone(),
             cap_drop: self.cap_drop.clone(),
             cpu_hard_limit: self.cpu_hard_limit,
-            ulimits: self.ulimits.clone().into_iter().collect(),
+            ulimits: self.ulimits.clone().into_iter().collect_map(),
             pids_max: self.pids_max,
         }
     }
@@ -48,7 +49,7 @@ impl ToModel<ExecConfig> for pb::ExecConfig {
             cap_add: self.cap_add,
             cap_drop: self.cap_drop,
             cpu_hard_limit: self.cpu_hard_limit,
-            ulimits: self.ulimits.into_iter().collect(),
+            ulimits: self.ulimits.into_iter().collect_map(),
             pids_max: self.pids_max,
         })
     }

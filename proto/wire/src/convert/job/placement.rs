@@ -4,7 +4,7 @@ use crate::convert::{ConvertError, ConvertErrorKind};
 use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, list, number};
 use crate::pb;
 use model::{Affinity, Constraint, Dependency, DeviceRequest, Operator, Spread};
-use std::collections::BTreeMap;
+use ordered::CollectMap;
 
 impl ToPb<pb::Constraint> for Constraint {
     fn to_pb(&self) -> pb::Constraint {
@@ -54,7 +54,7 @@ impl ToPb<pb::Spread> for Spread {
         pb::Spread {
             attribute: self.attribute.clone(),
             weight: u32::from(self.weight),
-            targets: self.targets.iter().map(|(value, percent)| (value.clone(), u32::from(*percent))).collect(),
+            targets: self.targets.iter().map(|(value, percent)| (value.clone(), u32::from(*percent))).collect_map(),
         }
     }
 }
@@ -65,7 +65,7 @@ impl ToModel<Spread> for pb::Spread {
         Ok(Spread {
             attribute: self.attribute,
             weight: number(self.weight, "weight")?,
-            targets: self.targets.into_iter().map(target).collect::<Result<BTreeMap<_, _>>>()?,
+            targets: self.targets.into_iter().map(target).try_collect_map()?,
         })
     }
 }

@@ -6,6 +6,7 @@ use crate::convert::{
 use crate::pb;
 use cluster_state::{Attachment, CsiVolume, VolumeChange};
 use model::{CsiController, CsiNode, CsiPlugin, CsiRole, CsiService, Index, NodeId, Topology, VolumeAccess};
+use ordered::CollectMap;
 
 impl ToPb<pb::CsiService> for CsiService {
     fn to_pb(&self) -> pb::CsiService {
@@ -136,7 +137,7 @@ impl ToModel<CsiVolume> for pb::CsiVolume {
             context: self.context,
             topologies: list(self.topologies, "topologies")?,
             capacity_bytes: self.capacity_bytes,
-            attached: self.attached.into_iter().map(attached).collect::<Result<_>>()?,
+            attached: self.attached.into_iter().map(attached).try_collect_map()?,
             created_at_index: Index(self.created_at_index),
             modified_at_index: Index(self.modified_at_index),
         })

@@ -7,7 +7,8 @@ use crate::convert::{
 };
 use crate::pb;
 use model::{Device, DeviceName, GrantedDevice, Grants, HostNetwork, HostVolume, Inventory, NodePorts};
-use std::collections::{BTreeMap, BTreeSet};
+use ordered::CollectMap;
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 impl ToPb<pb::Inventory> for Inventory {
@@ -37,7 +38,7 @@ impl ToModel<Inventory> for pb::Inventory {
         };
         Ok(Inventory {
             cores: cores(self.cores)?,
-            devices: self.devices.into_iter().enumerate().map(device).collect::<Result<_>>()?,
+            devices: self.devices.into_iter().enumerate().map(device).try_collect_map()?,
             volumes: map(self.volumes, "volumes")?,
             dynamic_volumes: map(self.dynamic_volumes, "dynamic_volumes")?,
             plugins: map(self.plugins, "plugins")?,
@@ -112,7 +113,7 @@ impl ToPb<pb::Grants> for Grants {
         let of_task = |(task, cores): (&String, &BTreeSet<u16>)| (task.clone(), pb::Cores { cores: to_cores(cores) });
         pb::Grants {
             cpu_mhz: self.cpu_mhz,
-            cores: self.cores.iter().map(of_task).collect(),
+            cores: self.cores.iter().map(of_task).collect_map(),
             devices: all(&self.devices),
         }
     }
@@ -123,7 +124,7 @@ impl ToModel<Grants> for pb::Grants {
         let of_task = |(task, of_task): (String, pb::Cores)| Ok((task, cores(of_task.cores)?));
         Ok(Grants {
             cpu_mhz: self.cpu_mhz,
-            cores: self.cores.into_iter().map(of_task).collect::<Result<BTreeMap<_, _>>>()?,
+            cores: self.cores.into_iter().map(of_task).try_collect_map()?,
             devices: list(self.devices, "devices")?,
         })
     }

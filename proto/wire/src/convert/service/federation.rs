@@ -12,6 +12,7 @@ use model::federation::{
 };
 use model::service::region_policy::RegionPolicy;
 use model::{Health, Index};
+use ordered::CollectMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -197,7 +198,7 @@ impl ToModel<Import> for pb::Import {
             region: self.region,
             service: self.service,
             groups: list(self.groups, "groups")?,
-            vips: self.vips.into_iter().map(vip).collect::<Result<_>>()?,
+            vips: self.vips.into_iter().map(vip).try_collect_map()?,
             modified_at_index: Index(self.modified_at_index),
         })
     }
@@ -208,7 +209,7 @@ impl ToPb<Option<pb::ImportState>> for ImportState {
         (!self.regions.is_empty()).then(|| pb::ImportState {
             regions: self.regions.values().map(|record| record.to_pb()).collect(),
             imports: self.imports.values().map(|import| import.to_pb()).collect(),
-            datacenter_owners: self.datacenter_owners.clone().into_iter().collect(),
+            datacenter_owners: self.datacenter_owners.clone().into_iter().collect_map(),
         })
     }
 }

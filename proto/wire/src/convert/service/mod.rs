@@ -18,6 +18,7 @@ use model::{
     Families, Health, Index, Instance, InstanceNetwork, JobId, NodeCheck, NodeService, OnUpdate, Service,
     ServiceProvider, Steering, TaggedAddress, Verbatim, Weights,
 };
+use ordered::CollectMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,7 +155,7 @@ impl ToPb<pb::check::Kind> for CheckKind {
                 headers: headers
                     .iter()
                     .map(|(name, values)| (name.clone(), pb::TextList { items: values.clone() }))
-                    .collect(),
+                    .collect_map(),
                 body: body.clone(),
                 tls: tls.as_ref().map(ToPb::to_pb),
             }),
@@ -176,7 +177,7 @@ impl ToModel<CheckKind> for pb::check::Kind {
             pb::check::Kind::Http(http) => CheckKind::Http {
                 method: http.method,
                 path: http.path,
-                headers: http.headers.into_iter().map(|(name, values)| (name, values.items)).collect(),
+                headers: http.headers.into_iter().map(|(name, values)| (name, values.items)).collect_map(),
                 body: http.body,
                 tls: optional(http.tls, "tls")?,
             },
