@@ -545,7 +545,7 @@ fn answered(counts: Counts) -> Result<String> {
 
 fn describe(counts: &Counts) -> String {
     format!(
-        "{} requests, {} failures, {} kept connections reopened, longest gap {:.0?}",
+        "{} requests, {} failures, {} keep-alive connections reopened, longest gap {:.0?}",
         counts.requests, counts.failures, counts.connections_lost, counts.longest_gap
     )
 }

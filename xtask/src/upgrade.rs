@@ -268,7 +268,7 @@ impl Clients {
 
 fn describe(counts: &Counts) -> String {
     format!(
-        "{} requests, {} failures, {} kept connections reopened, longest gap {:.0?}",
+        "{} requests, {} failures, {} keep-alive connections reopened, longest gap {:.0?}",
         counts.requests, counts.failures, counts.connections_lost, counts.longest_gap
     )
 }

@@ -23,7 +23,7 @@ pub struct Options {
     #[arg(long, value_parser = audit::Kind::ALL.map(audit::Kind::as_str))]
     kind: Option<String>,
     /// Only requests with this result
-    #[arg(long, value_parser = audit::Outcome::ALL.map(audit::Outcome::as_str))]
+    #[arg(long, value_parser = audit::AuditOutcome::ALL.map(audit::AuditOutcome::as_str))]
     result: Option<String>,
     /// Only callers whose name, accessor ID or auth method contains this text
     #[arg(long, value_name = "TEXT")]

@@ -24,7 +24,7 @@ pub enum Kind {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub enum AuditOutcome {
     #[default]
     Ok,
     Refused,
@@ -52,7 +52,7 @@ pub struct Identity {
 #[serde(default)]
 pub struct Entry {
     pub kind: Kind,
-    pub result: Outcome,
+    pub result: AuditOutcome,
     #[serde(skip_serializing_if = "is_default")]
     pub status: u16,
     #[serde(skip_serializing_if = "is_default")]
@@ -60,7 +60,7 @@ pub struct Entry {
     /// The client's IP address, or `unix:UID`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub source: String,
-    /// The node or region that vouches for `source`.
+    /// The node or region that reports `source`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub via: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -129,7 +129,7 @@ impl Kind {
     }
 }
 
-impl Outcome {
+impl AuditOutcome {
     pub const ALL: [Self; 5] = [Self::Ok, Self::Refused, Self::Failed, Self::Received, Self::Unknown];
 
     pub fn of(kind: Kind, status: u16) -> Self {
@@ -166,12 +166,12 @@ impl Identity {
 impl Entry {
     /// Says that `count` requests have no line.
     pub fn lost(count: u64, reason: &str) -> Self {
-        Self { kind: Kind::Log, result: Outcome::Unknown, count, reason: reason.to_owned(), ..Self::default() }
+        Self { kind: Kind::Log, result: AuditOutcome::Unknown, count, reason: reason.to_owned(), ..Self::default() }
     }
 
     /// Says that the log was changed, which every later verification reports.
     pub fn tampered(reason: String) -> Self {
-        Self { kind: Kind::Log, result: Outcome::Failed, reason, ..Self::default() }
+        Self { kind: Kind::Log, result: AuditOutcome::Failed, reason, ..Self::default() }
     }
 
     /// Appends the entry as JSON without a line break, after [`Self::clip`].

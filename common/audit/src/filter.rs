@@ -1,6 +1,6 @@
 //! Nomad's filters, which leave lines out.
 
-use crate::Outcome;
+use crate::AuditOutcome;
 
 /// Matches a line if each list has a pattern that does. In a pattern, `*` stands for any text.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,8 +12,8 @@ pub struct Filter {
 
 impl Filter {
     /// `path` is the request's, without its query.
-    pub fn excludes(&self, method: &str, path: &str, result: Outcome) -> bool {
-        let stage = if result == Outcome::Received { "OperationReceived" } else { "OperationComplete" };
+    pub fn excludes(&self, method: &str, path: &str, result: AuditOutcome) -> bool {
+        let stage = if result == AuditOutcome::Received { "OperationReceived" } else { "OperationComplete" };
         let has = |patterns: &[String], text| patterns.iter().any(|pattern| matches(pattern, text));
         has(&self.operations, method) && has(&self.stages, stage) && has(&self.endpoints, path)
     }

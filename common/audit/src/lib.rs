@@ -18,7 +18,7 @@ mod time;
 mod verify;
 
 pub use chain::{Chain, Head, Key, LINE_BYTES_MAX, head_of, header_of};
-pub use entry::{Entry, FileHeader, Identity, Kind, Line, Outcome};
+pub use entry::{AuditOutcome, Entry, FileHeader, Identity, Kind, Line};
 pub use filter::Filter;
 pub use node_report::{LocalCaller, NodeReport, NodeRequest, REPORT_PATH};
 pub use rate_limit::RateLimit;

@@ -1,7 +1,7 @@
 //! Limits the lines of requests that had no effect, because anybody can send those. Each client has an allowance, so
 //! that one flood does not hide the refusals of others, and all clients share a larger one.
 
-use crate::{Entry, Identity, Kind, Outcome};
+use crate::{AuditOutcome, Entry, Identity, Kind};
 use ordered::SharedSort;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +36,7 @@ struct Client {
 #[derive(Default)]
 pub struct RateLimit {
     shared: Bucket,
-    /// By source, what vouches for it, and the ID of the identity.
+    /// By source, who reports it, and the ID of the identity.
     clients: BTreeMap<(String, String, String), Client>,
     /// The suppressed requests of clients that did not fit into the map.
     others: u64,
@@ -80,7 +80,7 @@ impl RateLimit {
     }
 
     /// Takes the counts: an entry for each of the busiest clients, and one for all others.
-    pub fn take_summaries(&mut self, now: Duration, result: Outcome) -> Vec<Entry> {
+    pub fn take_summaries(&mut self, now: Duration, result: AuditOutcome) -> Vec<Entry> {
         let summary = |count| Entry {
             kind: Kind::Summary,
             result,

@@ -1,7 +1,7 @@
 //! Searches a log from its end, and merges what several servers have found into one page.
 
 use crate::chain::time_of;
-use crate::{Kind, LINE_BYTES_MAX, Line, Outcome, Time};
+use crate::{AuditOutcome, Kind, LINE_BYTES_MAX, Line, Time};
 use ordered::SharedSort;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
@@ -44,7 +44,7 @@ pub struct Search {
     since: Time,
     until: Option<Time>,
     kind: Option<Kind>,
-    result: Option<Outcome>,
+    result: Option<AuditOutcome>,
     limit: usize,
     /// The time of the oldest line that was looked at.
     reached: Option<Time>,
@@ -84,7 +84,7 @@ impl Search {
             field(name, text, parse, || "a duration such as 2h, or a UTC time such as 2026-01-31T12:00:00Z".to_owned())
         };
         let kind = |text: &str| Kind::ALL.into_iter().find(|kind| kind.as_str() == text);
-        let result = |text: &str| Outcome::ALL.into_iter().find(|result| result.as_str() == text);
+        let result = |text: &str| AuditOutcome::ALL.into_iter().find(|result| result.as_str() == text);
         let limit = |text: &str| text.parse().ok().filter(|limit| (1..=LIMIT_MAX).contains(limit));
         let limit = field("limit", &query.limit, limit, || format!("a number from 1 to {LIMIT_MAX}"))?;
         let [identity, object, text] = [&query.identity, &query.object, &query.text].map(|text| text.to_lowercase());
@@ -92,7 +92,7 @@ impl Search {
             since: time("since", &query.since)?.unwrap_or_default(),
             until: time("until", &query.until)?,
             kind: field("kind", &query.kind, kind, || Kind::ALL.map(Kind::as_str).join(", "))?,
-            result: field("result", &query.result, result, || Outcome::ALL.map(Outcome::as_str).join(", "))?,
+            result: field("result", &query.result, result, || AuditOutcome::ALL.map(AuditOutcome::as_str).join(", "))?,
             limit: limit.unwrap_or(LIMIT_DEFAULT),
             query: Query { identity, object, text, ..query.clone() },
             reached: None,

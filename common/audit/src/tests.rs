@@ -109,14 +109,14 @@ fn a_flood_becomes_one_counted_line_and_hides_no_other_client() {
     assert_eq!((0..10_000).filter(|_| limit.admit(now, &from("flood"))).count(), 100);
     assert!(limit.admit(now, &from("other")));
     assert!(limit.is_suppressing(&from("flood")) && !limit.is_suppressing(&from("other")));
-    let summaries = limit.take_summaries(now, Outcome::Refused);
+    let summaries = limit.take_summaries(now, AuditOutcome::Refused);
     assert_eq!(summaries.iter().map(|one| (one.source.as_str(), one.count)).collect::<Vec<_>>(), [("flood", 9900)]);
-    assert!(limit.take_summaries(now, Outcome::Refused).is_empty());
+    assert!(limit.take_summaries(now, AuditOutcome::Refused).is_empty());
     assert!(limit.admit(Duration::from_secs(10), &from("flood")));
 
     let mut limit = RateLimit::default();
     let admitted = (0..20_000).filter(|number| limit.admit(now, &from(&number.to_string()))).count();
-    let summaries = limit.take_summaries(Duration::from_secs(3600), Outcome::Refused);
+    let summaries = limit.take_summaries(Duration::from_secs(3600), AuditOutcome::Refused);
     assert_eq!((admitted, summaries.len(), summaries.iter().map(|one| one.count).sum::<u64>()), (1000, 9, 19_000));
     assert!(limit.is_empty());
 
@@ -144,10 +144,11 @@ fn filters_need_a_match_in_each_list() {
         ("/xaxbx", true),
         ("/xbxax", false),
     ] {
-        assert_eq!(filter.excludes("PUT", path, Outcome::Ok), is_excluded, "{path}");
+        assert_eq!(filter.excludes("PUT", path, AuditOutcome::Ok), is_excluded, "{path}");
     }
     assert!(
-        !filter.excludes("DELETE", "/v1/txn", Outcome::Ok) && !filter.excludes("PUT", "/v1/txn", Outcome::Received)
+        !filter.excludes("DELETE", "/v1/txn", AuditOutcome::Ok)
+            && !filter.excludes("PUT", "/v1/txn", AuditOutcome::Received)
     );
 }
 

@@ -1,7 +1,7 @@
 //! Checks a server's log, line by line from the oldest, in constant memory.
 
 use crate::chain::split;
-use crate::{Head, Key, Kind, Line, Outcome, Time, Unanswered};
+use crate::{AuditOutcome, Head, Key, Kind, Line, Time, Unanswered};
 use serde::{Deserialize, Serialize};
 
 pub const VERIFY_PATH: &str = "/v1/mesh/audit/verify";
@@ -102,8 +102,8 @@ impl Verifier {
 
     fn on_own_line(&mut self, Line { time, entry, .. }: Line) {
         match entry.result {
-            Outcome::Failed => self.problem(format!("{time}: {}", entry.reason)),
-            Outcome::Unknown if self.result.notes.len() < FINDINGS_MAX => {
+            AuditOutcome::Failed => self.problem(format!("{time}: {}", entry.reason)),
+            AuditOutcome::Unknown if self.result.notes.len() < FINDINGS_MAX => {
                 self.result.notes.push(format!("{time}: {} lines were lost: {}", entry.count, entry.reason));
             }
             _ => {}

@@ -112,10 +112,10 @@ impl Filter {
     }
 }
 
-type Verdict = Result<bool, FilterError>;
+type MatchResult = Result<bool, FilterError>;
 
 impl Expression {
-    fn matches(&self, row: &Value, budget: &mut Budget) -> Verdict {
+    fn matches(&self, row: &Value, budget: &mut Budget) -> MatchResult {
         Ok(match self {
             Expression::Or(left, right) => left.matches(row, budget)? || right.matches(row, budget)?,
             Expression::And(left, right) => left.matches(row, budget)? && right.matches(row, budget)?,
@@ -133,8 +133,8 @@ fn any(
     row: &Value,
     selector: &[String],
     budget: &mut Budget,
-    predicate: &impl Fn(&Value, &mut Budget) -> Verdict,
-) -> Verdict {
+    predicate: &impl Fn(&Value, &mut Budget) -> MatchResult,
+) -> MatchResult {
     let (first, rest) = selector.split_first().unwrap_or((const { &String::new() }, &[]));
     let field = row.get(first).ok_or_else(|| FilterError::NoSuchField(selector.join(".")))?;
     any_below(field, rest, budget, predicate)
@@ -146,8 +146,8 @@ fn any_below(
     value: &Value,
     names: &[String],
     budget: &mut Budget,
-    predicate: &impl Fn(&Value, &mut Budget) -> Verdict,
-) -> Verdict {
+    predicate: &impl Fn(&Value, &mut Budget) -> MatchResult,
+) -> MatchResult {
     budget.charge(2)?;
     match (names, value) {
         ([], _) | (_, Value::Null) => predicate(value, budget),
@@ -156,12 +156,12 @@ fn any_below(
     }
 }
 
-fn any_item(items: &[Value], predicate: impl FnMut(&Value) -> Verdict) -> Verdict {
+fn any_item(items: &[Value], predicate: impl FnMut(&Value) -> MatchResult) -> MatchResult {
     items.iter().map(predicate).find(|verdict| !matches!(verdict, Ok(false))).unwrap_or(Ok(false))
 }
 
 impl Test {
-    fn passes(&self, value: &Value, budget: &mut Budget) -> Verdict {
+    fn passes(&self, value: &Value, budget: &mut Budget) -> MatchResult {
         Ok(match self {
             Test::Equals(wanted) => equals(value, wanted, budget)?,
             Test::Contains(wanted) => match value {
@@ -184,7 +184,7 @@ impl Test {
     }
 }
 
-fn equals(value: &Value, wanted: &str, budget: &mut Budget) -> Verdict {
+fn equals(value: &Value, wanted: &str, budget: &mut Budget) -> MatchResult {
     let bytes_per_step = if value.is_number() { SCANNED_BYTES_PER_STEP } else { COMPARED_BYTES_PER_STEP };
     budget.charge(1 + wanted.len() / bytes_per_step)?;
     Ok(match value {

@@ -101,7 +101,7 @@ impl ConfigEntries {
         of_splits.map(|compiled| compiled.protocol).or_else(|| self.default_protocol(service))
     }
 
-    /// Whether connections need the mesh process even within a node, because the kernel cannot route or judge them.
+    /// Whether connections need the mesh proxy even within a node, because the kernel cannot route or judge them.
     pub fn needs_proxy(&self, service: &str) -> bool {
         CHAIN_KINDS.iter().any(|kind| self.get(*kind, service).is_some()) || self.has_permissions(service)
     }

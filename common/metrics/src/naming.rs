@@ -10,7 +10,7 @@ pub enum Names {
     Nomad,
     /// All metrics, in snake case. Older versions of `promtool` object to those with the word `summary`.
     Default,
-    /// Without these. Metrics with other names have the same figures.
+    /// Without these. Metrics with other names have the same metrics.
     Strict,
 }
 

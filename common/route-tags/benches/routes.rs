@@ -4,7 +4,7 @@
 //! not judged spreads them over all routes, so that most lookups miss the processor's caches.
 
 use anyhow::{Result, ensure};
-use bench_report::{Parts, Report, Row, Series, TURNS, alternate};
+use bench_report::{Parts, ROUNDS, Report, Row, Series, alternate};
 use http_codec::Headers;
 use route_tags::{Instance, Matcher, RouteMatch, RouteRequest, ServiceTags, Table};
 use std::hint::black_box;
@@ -66,7 +66,7 @@ fn main() -> Result<()> {
 
 fn lookups(kind: &Kind, large: &Table, small: &Table) -> Result<Row> {
     let cases = [(large, kind.urls(BUSY_ROUTES)), (small, kind.urls(1)), (large, kind.urls(ROUTES))];
-    let nanos = alternate(TURNS, &cases, |(table, urls)| lookup_nanos(table, urls))?;
+    let nanos = alternate(ROUNDS, &cases, |(table, urls)| lookup_nanos(table, urls))?;
     let row = Row::cost(format!("lookup, 10,000 {}", kind.name), "ns", series("10,000 routes", &nanos[0]));
     let row = row.baseline(series("one route", &nanos[1])).reference(series("requests to all routes", &nanos[2]));
     Ok(row.target(LOOKUP_NANOS_MAX))
@@ -74,7 +74,7 @@ fn lookups(kind: &Kind, large: &Table, small: &Table) -> Result<Row> {
 
 fn updates(kind: &Kind, large: &Table, small: &Table) -> Result<Row> {
     let cases = [(large, ROUTES), (small, 1)];
-    let micros = alternate(TURNS, &cases, |(table, routes)| anyhow::Ok(kind.update_micros(table, *routes)))?;
+    let micros = alternate(ROUNDS, &cases, |(table, routes)| anyhow::Ok(kind.update_micros(table, *routes)))?;
     let row = Row::cost(format!("update, 10,000 {}", kind.name), "µs", series("10,000 routes", &micros[0]));
     Ok(row.baseline(series("one route", &micros[1])).target(UPDATE_MICROS_MAX))
 }

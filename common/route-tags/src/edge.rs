@@ -17,15 +17,15 @@ const IPPROTO_UDP: u8 = 17;
 
 /// A layer 4 route: flows to this port of the nodes' own addresses go to the instances with the tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EdgeRoute {
-    pub port: EdgePort,
+pub struct KernelPortRoute {
+    pub port: KernelPort,
     /// Restricts the route to this address.
     pub address: Option<IpAddr>,
 }
 
 /// A port with its protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EdgePort {
+pub struct KernelPort {
     pub port: u16,
     pub proto: Proto,
 }
@@ -61,7 +61,7 @@ impl Proto {
 /// Whether a tag says that its instance accepts UDP.
 pub fn enables_udp(tag: &str) -> bool {
     tag.trim() == "proto=udp"
-        || matches!(parse(tag), Some(Ok(EdgeRoute { port: EdgePort { proto: Proto::Udp, .. }, .. })))
+        || matches!(parse(tag), Some(Ok(KernelPortRoute { port: KernelPort { proto: Proto::Udp, .. }, .. })))
 }
 
 /// Why a `urlprefix-` tag is not a valid route.
@@ -89,7 +89,7 @@ pub const FORMS: [&str; 3] =
     ["urlprefix-:PORT proto=tcp", "urlprefix-:PORT proto=udp", "urlprefix-ADDRESS:PORT proto=tcp"];
 
 /// Parses a tag; `None` if it is not about a layer 4 route.
-pub fn parse(tag: &str) -> Option<Result<EdgeRoute, TagProblem>> {
+pub fn parse(tag: &str) -> Option<Result<KernelPortRoute, TagProblem>> {
     Tag::parse(tag).filter(|tag| !tag.is_for_ingress()).map(|tag| parse_route(&tag))
 }
 
@@ -102,7 +102,7 @@ pub fn connection_policy(tag: &str, policy: ConnectionPolicy) -> ConnectionPolic
     settings.fold(policy, |policy, (key, value)| policy.with(key, value).unwrap_or(policy))
 }
 
-fn parse_route(tag: &Tag<'_>) -> Result<EdgeRoute, TagProblem> {
+fn parse_route(tag: &Tag<'_>) -> Result<KernelPortRoute, TagProblem> {
     let proto = match tag.proto() {
         Some("tcp") => Proto::Tcp,
         Some("udp") => Proto::Udp,
@@ -110,7 +110,7 @@ fn parse_route(tag: &Tag<'_>) -> Result<EdgeRoute, TagProblem> {
     };
     let (address, port) = parse_target(tag.target)?;
     tag.options.iter().try_for_each(|option| check_option(option, proto))?;
-    Ok(EdgeRoute { port: EdgePort { port, proto }, address })
+    Ok(KernelPortRoute { port: KernelPort { port, proto }, address })
 }
 
 fn parse_target(target: &str) -> Result<(Option<IpAddr>, u16), TagProblem> {
@@ -151,8 +151,8 @@ mod tests {
         Excerpt::of(text)
     }
 
-    fn route(port: u16, proto: Proto) -> EdgeRoute {
-        EdgeRoute { port: EdgePort { port, proto }, address: None }
+    fn route(port: u16, proto: Proto) -> KernelPortRoute {
+        KernelPortRoute { port: KernelPort { port, proto }, address: None }
     }
 
     #[test]
@@ -165,7 +165,7 @@ mod tests {
         for (written, address) in [("192.0.2.1", "192.0.2.1"), ("[2001:db8::5]", "2001:db8::5")] {
             let address = Some(address.parse().expect("an address"));
             let tag = format!("urlprefix-{written}:80 proto=tcp");
-            assert_eq!(parse(&tag), Some(Ok(EdgeRoute { address, ..route(80, Proto::Tcp) })), "{tag}");
+            assert_eq!(parse(&tag), Some(Ok(KernelPortRoute { address, ..route(80, Proto::Tcp) })), "{tag}");
         }
     }
 

@@ -33,7 +33,7 @@ mod tests;
 
 pub use access::{Access, forwarded_for};
 pub use conditions::{Condition, cookies};
-pub use explain::{ChosenTarget, Explanation, OptionEffect, OtherRoute, Outcome, UrlError, UrlRequest};
+pub use explain::{ChosenTarget, Explanation, OptionEffect, OtherRoute, RouteOutcome, UrlError, UrlRequest};
 pub use filters::{Cors, Ejection, Filters, HeaderEdits, RateLimit, Sticky, Sts};
 pub use overrides::{OverrideLine, Overrides};
 pub use redirect::Redirect;

@@ -6,7 +6,7 @@ mod expensive;
 use bench_report::{Parts, Report, Row, Series, quantile};
 use std::collections::BTreeMap;
 use std::time::Instant;
-use template::{Data, Delimiters, Dependency, Fetched, Inputs, Outcome, Template};
+use template::{Data, Delimiters, Dependency, Fetched, Inputs, RenderOutcome, Template};
 
 struct NoData;
 
@@ -40,7 +40,7 @@ fn measure(name: &str, text: &str, limit: &str) -> Row {
     let run = |_| {
         let start = Instant::now();
         let outcome = Template::parse(text, Delimiters::default()).map(|template| template.render(&inputs).outcome);
-        (start.elapsed().as_secs_f64() * 1e3, matches!(outcome, Ok(Outcome::Text(_))))
+        (start.elapsed().as_secs_f64() * 1e3, matches!(outcome, Ok(RenderOutcome::Text(_))))
     };
     let (times, outcomes): (Vec<f64>, Vec<bool>) = (0..3).map(run).unzip();
     let series = Series::values("meshctl", times.clone()).with_statistic("minimum", quantile(times, 0.0));

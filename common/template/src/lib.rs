@@ -10,7 +10,7 @@
 //!
 //! A rendering requests all external data through [`Data`] and reports what it requested, so that the
 //! caller knows when to render again. If some data is not available yet, the result is
-//! [`Outcome::Pending`] with everything that is missing; consul-template waits in the same way. There
+//! [`RenderOutcome::Pending`] with everything that is missing; consul-template waits in the same way. There
 //! is no access to clocks, files or the network: time and environment are inputs.
 //!
 //! Templates and their data are untrusted, so each rendering has one budget for time and memory (`eval/budget.rs`), and
@@ -74,13 +74,13 @@ pub struct Inputs<'a> {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rendering {
-    pub outcome: Outcome,
+    pub outcome: RenderOutcome,
     /// All requested data, whether or not it exists.
     pub dependencies: BTreeSet<Dependency>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Outcome {
+pub enum RenderOutcome {
     /// Output as bytes, because `base64Decode` may produce any.
     Text(Vec<u8>),
     /// This data is not available yet.

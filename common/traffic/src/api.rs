@@ -1,6 +1,6 @@
 //! The JSON replies of `/v1/mesh/traffic`, shared by servers and the CLI.
 
-use crate::refusal::Refusal;
+use crate::refusal::MeshRefusal;
 use crate::report::{Caller, OTHER, Source};
 use crate::stats::{Counters, Stats, Usage};
 use crate::transport::{Encryption, Transport};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// Traffic during a window. Rates are per second.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Figures {
+pub struct TrafficMetrics {
     /// Requests and connections.
     pub rate: f64,
     pub error_rate: f64,
@@ -32,7 +32,7 @@ pub struct Figures {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsageFigures {
+pub struct UsageMetrics {
     #[serde(rename = "CpuMHz")]
     pub cpu_mhz: u64,
     #[serde(rename = "MemoryBytes")]
@@ -44,8 +44,8 @@ pub struct UsageFigures {
 #[serde(rename_all = "PascalCase")]
 pub struct Summary {
     pub window_seconds: u64,
-    pub traffic: Figures,
-    pub usage: Option<UsageFigures>,
+    pub traffic: TrafficMetrics,
+    pub usage: Option<UsageMetrics>,
 }
 
 /// One value for each step; `None` where there is none.
@@ -140,7 +140,7 @@ pub struct MapNode {
     #[serde(flatten)]
     pub peer: Peer,
     /// All that it receives, including by edges that are not listed.
-    pub traffic: Figures,
+    pub traffic: TrafficMetrics,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -149,7 +149,7 @@ pub struct MapEdge {
     pub from: String,
     pub to: String,
     pub sources: Vec<Source>,
-    pub traffic: Figures,
+    pub traffic: TrafficMetrics,
 }
 
 /// The reply of `top`.
@@ -184,7 +184,7 @@ pub struct TopRow {
     pub region: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub direction: Option<Direction>,
-    pub traffic: Figures,
+    pub traffic: TrafficMetrics,
 }
 
 /// Which way the calls between this region and another one go.
@@ -218,7 +218,7 @@ pub struct Status {
 #[serde(rename_all = "PascalCase", default)]
 pub struct IntentionSuggestions {
     pub window_seconds: u64,
-    /// For how much of the window this server has figures.
+    /// For how much of the window this server has metrics.
     pub measured_seconds: u64,
     /// Calls that got through, and that no intention allows.
     pub missing: Vec<ObservedCalls>,
@@ -282,14 +282,14 @@ impl Peer {
     }
 }
 
-impl From<Usage> for UsageFigures {
+impl From<Usage> for UsageMetrics {
     fn from(Usage { cpu_mhz, memory_bytes }: Usage) -> Self {
         Self { cpu_mhz, memory_bytes }
     }
 }
 
-impl Figures {
-    /// The figures of what was counted during `seconds`.
+impl TrafficMetrics {
+    /// The metrics of what was counted during `seconds`.
     pub fn new(stats: &Stats, seconds: f64) -> Self {
         let counters = &stats.counters;
         let rate = |count: u64| if seconds > 0.0 { rounded(count as f64 / seconds) } else { 0.0 };
@@ -315,8 +315,8 @@ impl Figures {
     }
 
     /// The reasons that occurred, with their counts.
-    pub fn refusals(&self) -> impl Iterator<Item = (Refusal, u64)> + use<> {
-        let counts = Refusal::ALL.map(|reason| (reason, reason.count_in(&self.counters)));
+    pub fn refusals(&self) -> impl Iterator<Item = (MeshRefusal, u64)> + use<> {
+        let counts = MeshRefusal::ALL.map(|reason| (reason, reason.count_in(&self.counters)));
         counts.into_iter().filter(|(_, count)| *count > 0)
     }
 }

@@ -1,4 +1,4 @@
-//! Traffic figures: what nodes report, and how servers store and query it. See docs/design/traffic.md.
+//! Traffic metrics: what nodes report, and how servers store and query it. See docs/design/traffic.md.
 //!
 //! ```text
 //! Report ──Pacer──> Store::ingest ──flush──> blocks ──Compaction──> larger blocks
@@ -21,7 +21,7 @@ mod view;
 pub use histogram::Histogram;
 pub use key::{Family, PathKey, SeriesKey};
 pub use pacer::Pacer;
-pub use refusal::{Refusal, RefusalEntry, RefusalLog};
+pub use refusal::{MeshRefusal, RefusalEntry, RefusalLog};
 pub use report::{Caller, FLOWS_MAX, FlowKey, NAME_BYTES_MAX, NO_SERVICE, OTHER, REPORT_INTERVAL, Report, Source};
 pub use stats::{Counters, Stats, Usage};
 pub use step::{STEP, Step, Tier};

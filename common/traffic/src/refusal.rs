@@ -14,7 +14,7 @@ const DETAIL_BYTES_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Refusal {
+pub enum MeshRefusal {
     /// By an intention, or for lack of one.
     Denied,
     /// Audit mode let it through.
@@ -35,7 +35,7 @@ pub struct RefusalEntry {
     /// Services' keys; empty if unknown.
     pub source: String,
     pub destination: String,
-    pub reason: Refusal,
+    pub reason: MeshRefusal,
     pub count: u64,
     /// The other end's address at the latest one.
     pub peer: Option<IpAddr>,
@@ -45,9 +45,9 @@ pub struct RefusalEntry {
 
 /// Counts refusals until they are taken, in bounded memory whatever a peer claims to be.
 #[derive(Debug, Default)]
-pub struct RefusalLog(BTreeMap<(String, String, Refusal), RefusalEntry>);
+pub struct RefusalLog(BTreeMap<(String, String, MeshRefusal), RefusalEntry>);
 
-impl Refusal {
+impl MeshRefusal {
     pub const ALL: [Self; 7] = [
         Self::Denied,
         Self::WouldDeny,
@@ -116,7 +116,7 @@ impl Refusal {
 
 impl RefusalLog {
     /// Counts one refusal. `source` and `destination` are services' keys, or empty.
-    pub fn record(&mut self, source: &str, destination: &str, reason: Refusal, peer: Option<IpAddr>, detail: &str) {
+    pub fn record(&mut self, source: &str, destination: &str, reason: MeshRefusal, peer: Option<IpAddr>, detail: &str) {
         let name = |name: &str| if name.len() <= NAME_BYTES_MAX { name } else { OTHER }.to_owned();
         let mut key = (name(source), name(destination), reason);
         if self.0.len() >= ENTRIES_MAX && !self.0.contains_key(&key) {
@@ -144,8 +144,8 @@ mod tests {
     #[test]
     fn refusals_are_summed_with_the_latest_detail_and_taken_once() {
         let mut log = RefusalLog::default();
-        log.record("web", "db", Refusal::Denied, None, "GET /a");
-        log.record("web", "db", Refusal::Denied, None, "GET /b");
+        log.record("web", "db", MeshRefusal::Denied, None, "GET /a");
+        log.record("web", "db", MeshRefusal::Denied, None, "GET /b");
         let [entry] = &log.take()[..] else { panic!() };
         assert_eq!((entry.count, entry.detail.as_str()), (2, "GET /b"));
         assert_eq!(log.take(), []);
@@ -154,8 +154,8 @@ mod tests {
     #[test]
     fn a_flood_of_claimed_names_loses_labels_but_no_counts() {
         let (mut log, long) = (RefusalLog::default(), "€".repeat(1000));
-        log.record(&long, "db", Refusal::WrongIdentity, None, &long);
-        (0..3 * ENTRIES_MAX).for_each(|name| log.record(&name.to_string(), "db", Refusal::WrongIdentity, None, ""));
+        log.record(&long, "db", MeshRefusal::WrongIdentity, None, &long);
+        (0..3 * ENTRIES_MAX).for_each(|name| log.record(&name.to_string(), "db", MeshRefusal::WrongIdentity, None, ""));
         let entries = log.take();
         assert_eq!(entries.len(), ENTRIES_MAX + 1);
         assert_eq!(entries.iter().map(|entry| entry.count).sum::<u64>(), 3 * ENTRIES_MAX as u64 + 1);
@@ -164,9 +164,9 @@ mod tests {
 
     #[test]
     fn each_reason_has_its_own_counter_and_is_no_call() {
-        for reason in Refusal::ALL {
+        for reason in MeshRefusal::ALL {
             let counters = reason.counters(3);
-            assert_eq!(Refusal::ALL.map(|other| other.count_in(&counters)).iter().sum::<u64>(), 3);
+            assert_eq!(MeshRefusal::ALL.map(|other| other.count_in(&counters)).iter().sum::<u64>(), 3);
             assert_eq!((reason.count_in(&counters), counters.calls(), counters.errors()), (3, 0, 0));
             assert!(counters.has_only_refusals());
         }

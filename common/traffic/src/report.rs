@@ -1,7 +1,7 @@
 //! What a node tells the leader every [`REPORT_INTERVAL`].
 //!
 //! Each call has one observer. The ingress counts what it forwards, the caller's mesh proxy what it carries, and the
-//! kernel everything else; where two of them see a connection, the agent keeps one count. Figures of different
+//! kernel everything else; where two of them see a connection, the agent keeps one count. Metrics of different
 //! sources and nodes can therefore be added.
 
 use crate::stats::{Stats, Usage};

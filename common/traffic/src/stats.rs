@@ -29,7 +29,7 @@ pub struct Counters {
     pub bytes_in: u64,
     /// Bytes from the service.
     pub bytes_out: u64,
-    /// One counter for each [`crate::Refusal`]. They are neither calls nor errors: the caller's side counts those.
+    /// One counter for each [`crate::MeshRefusal`]. They are neither calls nor errors: the caller's side counts those.
     pub denied: u64,
     pub would_deny: u64,
     pub refused_plain: u64,
@@ -152,7 +152,7 @@ impl Stats {
         self.latency.add(&other.latency);
     }
 
-    /// What was counted after `earlier`, an older state of the same figures.
+    /// What was counted after `earlier`, an older state of the same metrics.
     pub fn since(&self, earlier: &Self) -> Self {
         Self { counters: self.counters.since(&earlier.counters), latency: self.latency.since(&earlier.latency) }
     }

@@ -174,8 +174,8 @@ fn each_family_has_every_call_once() {
     server.take(2, &report([(flow("web", "/a", Some(2)), requests(20, 0))]));
     let view = server.settled();
     for family in [Family::Paths, Family::Instances, Family::Namespaces, Family::Nodes] {
-        let figures = view.total(MINUTE, |key| key.family() == family).figures();
-        assert_eq!((figures.counters.requests, figures.errors, figures.error_ratio), (35, 6, 0.1714), "{family:?}");
+        let metrics = view.total(MINUTE, |key| key.family() == family).metrics();
+        assert_eq!((metrics.counters.requests, metrics.errors, metrics.error_ratio), (35, 6, 0.1714), "{family:?}");
     }
     assert_eq!(routes(&view), [("web /a".to_owned(), 30), ("web /b".to_owned(), 5)].into());
 }
@@ -190,7 +190,7 @@ fn the_kernel_does_not_count_what_the_ingress_forwards() {
 fn of_the_ingress_the_mesh_proxy_reports_only_refusals() {
     let key = || FlowKey::new(Source::Mesh, Caller::Ingress, "web");
     assert!(!report([(key(), requests(1, 0))]).has_flows());
-    assert!(report([(key(), Refusal::Denied.counters(1).into())]).has_flows());
+    assert!(report([(key(), MeshRefusal::Denied.counters(1).into())]).has_flows());
 }
 
 #[test]
@@ -199,8 +199,8 @@ fn an_edge_is_mixed_until_its_last_plain_byte_leaves_the_window() {
     let open_connection = Stats::from(Counters { bytes_in: 1, ..Counters::default() });
     let mark = |server: &Server| {
         let (view, of_all) = (server.view(), |key: &SeriesKey| is_path(key).then_some(()));
-        let mark = view.total(MINUTE, is_path).figures().encryption;
-        assert_eq!(view.group(Family::Paths, MINUTE, of_all)[&()].figures().encryption, mark);
+        let mark = view.total(MINUTE, is_path).metrics().encryption;
+        assert_eq!(view.group(Family::Paths, MINUTE, of_all)[&()].metrics().encryption, mark);
         mark
     };
     let mut server = Server::new(1);
@@ -210,12 +210,12 @@ fn an_edge_is_mixed_until_its_last_plain_byte_leaves_the_window() {
     assert_eq!(mark(&server), Some(Encryption::Mixed));
     server.lead(MINUTE + 2 * STEP, &report([(by(Transport::Mtls), requests(5, 0))]));
     assert_eq!(mark(&server), Some(Encryption::Mtls));
-    assert_eq!(server.view().total(MINUTE, |key| key.family() == Family::Instances).figures().encryption, None);
+    assert_eq!(server.view().total(MINUTE, |key| key.family() == Family::Instances).metrics().encryption, None);
 }
 
 #[test]
 fn paths_are_counted_exactly_for_a_day() {
-    let audited = || (FlowKey::new(Source::Mesh, Caller::Node, "db"), Refusal::WouldDeny.counters(37).into());
+    let audited = || (FlowKey::new(Source::Mesh, Caller::Node, "db"), MeshRefusal::WouldDeny.counters(37).into());
     let mut server = Server::new(1);
     server.lead(STEP, &report([audited()]));
     server.lead_at_times(3 * HOUR, &steady());
@@ -246,8 +246,8 @@ fn a_steady_rate_is_the_same_whenever_it_is_asked_for() {
         }
         server.clock += 1;
         server.tick();
-        let figures = server.view().total(MINUTE, is_path).figures();
-        assert_eq!((figures.rate, figures.error_ratio), (100.0, 0.01), "at {}", server.clock);
+        let metrics = server.view().total(MINUTE, is_path).metrics();
+        assert_eq!((metrics.rate, metrics.error_ratio), (100.0, 0.01), "at {}", server.clock);
         assert_all(&server.series(MINUTE).rate, 100.0);
     }
 }
@@ -257,7 +257,7 @@ fn errors_are_visible_before_their_step_ends() {
     let mut server = Server::new(1);
     server.lead(2 * MINUTE, &steady());
     server.take(1, &report([(flow("web", "/", Some(1)), requests(500, 500))]));
-    assert_eq!(server.settled().total(MINUTE, is_path).figures().errors, 60 + 500);
+    assert_eq!(server.settled().total(MINUTE, is_path).metrics().errors, 60 + 500);
     assert_eq!(server.series(MINUTE).error_rate.last(), Some(&Some(100.0)));
 }
 
@@ -271,7 +271,7 @@ fn idle_steps_are_zero_and_steps_without_a_leader_are_gaps() {
     let series = server.series(Duration::from_secs(50));
     assert_eq!(series.rate, [Some(100.0), Some(0.0), None, None, Some(100.0), Some(100.0)]);
     assert_eq!(series.times[0], START);
-    assert_eq!(server.view().total(MINUTE, is_path).figures().rate, 75.0, "gaps do not lower a rate");
+    assert_eq!(server.view().total(MINUTE, is_path).metrics().rate, 75.0, "gaps do not lower a rate");
     assert_eq!(server.view().measured_since(Timestamp::from_secs(START)), 4 * STEP);
 }
 
@@ -366,7 +366,7 @@ fn over_its_memory_limit_the_store_shortens_the_history() {
 }
 
 #[test]
-fn figures_resume_after_the_clock_is_set_back() {
+fn metrics_resume_after_the_clock_is_set_back() {
     let mut server = Server::new(1);
     server.lead(HOUR, &steady());
     server.clock -= 32 * 60;

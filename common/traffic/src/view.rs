@@ -3,7 +3,7 @@
 //! Both include the open step, so that a request is visible within seconds. That step's counts are incomplete by an
 //! unknown amount; see [`View::open_seconds`] for how they become rates.
 
-use crate::api::{self, Figures, rounded};
+use crate::api::{self, TrafficMetrics, rounded};
 use crate::key::{Family, PathKey, SeriesKey};
 use crate::pacer::JITTER_MAX;
 use crate::report::REPORT_INTERVAL;
@@ -53,9 +53,9 @@ struct WindowReader<'a> {
 }
 
 impl Total {
-    pub fn figures(&self) -> Figures {
+    pub fn metrics(&self) -> TrafficMetrics {
         let (encryption, transports) = (self.transports.encryption(), self.transports.iter().collect());
-        Figures { encryption, transports, ..Figures::new(&self.stats, self.seconds) }
+        TrafficMetrics { encryption, transports, ..TrafficMetrics::new(&self.stats, self.seconds) }
     }
 
     /// Adds the traffic of other series during the same window, such that their rates add up.
@@ -307,7 +307,7 @@ impl<'a> WindowReader<'a> {
 }
 
 fn push_point(series: &mut api::Series, start: Step, total: &Total, usage: Usage) {
-    let (counters, figures) = (&total.stats.counters, total.figures());
+    let (counters, metrics) = (&total.stats.counters, total.metrics());
     let rate = |count: u64| (total.seconds > 0.0).then(|| rounded(count as f64 / total.seconds));
     let gauge = |value: u64| (usage != Usage::default()).then_some(value as f64);
     series.times.push(start * STEP.as_secs());
@@ -324,9 +324,9 @@ fn push_point(series: &mut api::Series, start: Step, total: &Total, usage: Usage
     series.drop_rate.push(rate(counters.drops));
     series.bytes_in_rate.push(rate(counters.bytes_in));
     series.bytes_out_rate.push(rate(counters.bytes_out));
-    series.p50_ms.push(figures.p50_ms);
-    series.p90_ms.push(figures.p90_ms);
-    series.p99_ms.push(figures.p99_ms);
+    series.p50_ms.push(metrics.p50_ms);
+    series.p90_ms.push(metrics.p90_ms);
+    series.p99_ms.push(metrics.p99_ms);
     series.cpu_mhz.push(gauge(usage.cpu_mhz));
     series.memory_bytes.push(gauge(usage.memory_bytes));
 }

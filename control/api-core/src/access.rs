@@ -16,7 +16,7 @@ use model::Timestamp;
 use model::acl::Api;
 use nomad_api::replies;
 use server::ServerState;
-use server::auth::acl::{Principal, RuleSource, Verdict};
+use server::auth::acl::{AccessVerdict, Principal, RuleSource};
 
 /// Where the leader answers other servers.
 pub const LEADER_PATH: &str = "/v1/internal/acl-replication";
@@ -32,7 +32,7 @@ async fn explain(state: &ServerState, options: &QueryOptions, api: Api) -> ApiRe
     let permission = asked_permission(options)?;
     blocking_query(state, options, &[Table::Access], |catalog| {
         let principal = asked_principal(state, catalog, options, api)?;
-        let Verdict { actor, is_allowed, reason, rule, sources } =
+        let AccessVerdict { actor, is_allowed, reason, rule, sources } =
             state.callers().explain(catalog, api, principal, permission);
         let to_source =
             |RuleSource { policy, is_direct, roles }| replies::AclRuleSource { policy, direct: is_direct, roles };

@@ -59,7 +59,7 @@ pub struct Delivery {
 
 /// The outcome a worker reports for an evaluation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Outcome {
+pub enum EvalOutcome {
     /// The evaluation was processed; the replicated state has its final status, or will have it soon.
     Completed,
     /// The evaluation was blocked and still is, judged by the state at this index. Nothing was written.
@@ -243,11 +243,11 @@ impl Broker {
     }
 
     /// Reports that the worker has finished the evaluation.
-    pub fn ack(&mut self, id: EvalId, token: Token, outcome: Outcome) -> Result<(), StaleDelivery> {
+    pub fn ack(&mut self, id: EvalId, token: Token, outcome: EvalOutcome) -> Result<(), StaleDelivery> {
         let row = self.take_delivery(id, token)?;
         match (row.update().cloned(), outcome, row.interest.clone()) {
             (Some(StatusUpdate::Blocked { interest, seen }), _, _) => self.block(id, &row, interest, seen),
-            (None, Outcome::StillBlocked(seen), Some(interest)) => self.block(id, &row, interest, seen),
+            (None, EvalOutcome::StillBlocked(seen), Some(interest)) => self.block(id, &row, interest, seen),
             _ => {}
         }
         Ok(())

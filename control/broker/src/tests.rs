@@ -41,7 +41,7 @@ impl Harness {
         let mut order = Vec::new();
         while let Some(delivery) = self.next() {
             order.push(number_of(delivery.eval_id));
-            self.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed).unwrap();
+            self.broker.ack(delivery.eval_id, delivery.token, EvalOutcome::Completed).unwrap();
         }
         order
     }
@@ -92,7 +92,7 @@ fn a_job_has_one_outstanding_and_its_oldest_goes_with_the_highest_priority() {
     assert_eq!(number_of(first.eval_id), 1);
     assert_eq!(number_of(harness.next().unwrap().eval_id), 2);
     assert_eq!(harness.next(), None, "the job has one outstanding");
-    harness.broker.ack(first.eval_id, first.token, Outcome::Completed).unwrap();
+    harness.broker.ack(first.eval_id, first.token, EvalOutcome::Completed).unwrap();
     assert_eq!(number_of(harness.next().unwrap().eval_id), 3);
 }
 
@@ -116,12 +116,12 @@ fn an_unacknowledged_delivery_is_redelivered_and_the_late_ack_is_stale() {
     let again = harness.after(1).next().unwrap();
     assert_eq!((again.attempt, again.eval_id), (2, lost.eval_id));
     assert_eq!(
-        harness.broker.ack(lost.eval_id, lost.token, Outcome::Completed),
+        harness.broker.ack(lost.eval_id, lost.token, EvalOutcome::Completed),
         Err(StaleDelivery { id: lost.eval_id })
     );
     assert_eq!(harness.broker.nack(lost.eval_id, lost.token, harness.now), Err(StaleDelivery { id: lost.eval_id }));
     assert_eq!(harness.broker.extend(lost.eval_id, lost.token, harness.now), Err(StaleDelivery { id: lost.eval_id }));
-    assert_eq!(harness.broker.ack(again.eval_id, again.token, Outcome::Completed), Ok(()));
+    assert_eq!(harness.broker.ack(again.eval_id, again.token, EvalOutcome::Completed), Ok(()));
     assert_eq!(harness.broker.counts(), Counts::default());
 }
 
@@ -135,7 +135,7 @@ fn an_extended_delivery_is_not_redelivered() {
         harness.broker.extend(slow.eval_id, slow.token, harness.now).unwrap();
     }
     assert_eq!(harness.broker.counts().outstanding, 1);
-    assert_eq!(harness.broker.ack(slow.eval_id, slow.token, Outcome::Completed), Ok(()));
+    assert_eq!(harness.broker.ack(slow.eval_id, slow.token, EvalOutcome::Completed), Ok(()));
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn an_evaluation_blocked_twice_is_tracked_once() {
     let delivery = harness.next().unwrap();
     harness.broker.capacity_changed(capacity(2, 7), Index(16));
     assert_eq!(harness.broker.counts(), Counts { outstanding: 1, ..Counts::default() });
-    harness.after(50).broker.ack(delivery.eval_id, delivery.token, Outcome::StillBlocked(Index(15))).unwrap();
+    harness.after(50).broker.ack(delivery.eval_id, delivery.token, EvalOutcome::StillBlocked(Index(15))).unwrap();
     assert_eq!(harness.drain(), [1]);
     assert_eq!(harness.after(100).broker.counts(), Counts::default());
 }
@@ -254,9 +254,9 @@ fn a_still_blocked_evaluation_keeps_its_interest() {
     let delivery = harness.next().unwrap();
     // More becomes free while the worker looks at state 11.
     harness.broker.capacity_changed(capacity(2, 8), Index(13));
-    harness.broker.ack(delivery.eval_id, delivery.token, Outcome::StillBlocked(Index(11))).unwrap();
+    harness.broker.ack(delivery.eval_id, delivery.token, EvalOutcome::StillBlocked(Index(11))).unwrap();
     let again = harness.next().expect("the newer capacity was not seen");
-    harness.broker.ack(again.eval_id, again.token, Outcome::StillBlocked(Index(13))).unwrap();
+    harness.broker.ack(again.eval_id, again.token, EvalOutcome::StillBlocked(Index(13))).unwrap();
     harness.broker.capacity_changed(capacity(1, 7), Index(14));
     assert_eq!((harness.next(), harness.broker.counts().blocked), (None, 1));
 }
@@ -270,7 +270,7 @@ fn blocking_may_be_observed_before_or_after_the_ack() {
         if observed_first {
             harness.blocked(1, 5, Interest::anything());
         }
-        harness.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed).unwrap();
+        harness.broker.ack(delivery.eval_id, delivery.token, EvalOutcome::Completed).unwrap();
         if !observed_first {
             harness.blocked(1, 5, Interest::anything());
         }
@@ -329,7 +329,7 @@ proptest! {
                 Step::Answer { which, good } if !out.is_empty() => {
                     let delivery = out.swap_remove(usize::from(which) % out.len());
                     let answered = if good {
-harness.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed)
+harness.broker.ack(delivery.eval_id, delivery.token, EvalOutcome::Completed)
 } else {
 harness.broker.nack(delivery.eval_id, delivery.token, harness.now)
 };
@@ -347,7 +347,7 @@ harness.broker.nack(delivery.eval_id, delivery.token, harness.now)
         for _ in 0..1000 {
             harness.after(61);
             while let Some(delivery) = harness.next() {
-                harness.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed).unwrap();
+                harness.broker.ack(delivery.eval_id, delivery.token, EvalOutcome::Completed).unwrap();
                 open.remove(&delivery.eval_id);
             }
         }

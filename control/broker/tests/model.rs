@@ -5,7 +5,7 @@
 //! The broker is the real implementation. The applier models the catalog's guarantees: it processes plans one
 //! by one, applies the parts that still hold, and cancels pending evaluations that a concluded plan covers.
 
-use broker::{Broker, Capacity, Config, Delivery, Interest, Outcome};
+use broker::{Broker, Capacity, Config, Delivery, EvalOutcome, Interest};
 use cluster_state::{EvalStatus, EvalTrigger, Evaluation};
 use model::{EvalId, Index, JobId, NodeId, Timestamp};
 use stateright::{Checker, Model, Property};
@@ -245,7 +245,7 @@ impl State {
         let Worker::Answering { delivery, whole } = self.workers[at].clone() else { return };
         if whole {
             // An answer that is too late has no effect.
-            let _ = self.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed);
+            let _ = self.broker.ack(delivery.eval_id, delivery.token, EvalOutcome::Completed);
             self.workers[at] = Worker::Idle;
         } else {
             self.workers[at] = Worker::Planning { delivery, seen: self.catalog.clone() };

@@ -14,7 +14,7 @@ use std::sync::Arc;
 #[derive(Default)]
 pub struct Directory {
     own: Arc<Region>,
-    links: BTreeMap<String, Link>,
+    links: BTreeMap<String, DirectLink>,
     revoked: BTreeSet<String>,
     /// The regions that only an invitation may link.
     privileged: BTreeSet<String>,
@@ -24,7 +24,7 @@ pub struct Directory {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Link {
+pub struct DirectLink {
     pub introduced_by: Option<String>,
     /// Whether this server's calls get through.
     pub is_reachable: bool,
@@ -59,7 +59,7 @@ impl Directory {
     }
 
     /// Sets the links by region, and the regions that are revoked here.
-    pub fn set_links(&mut self, links: BTreeMap<String, Link>, revoked: BTreeSet<String>) {
+    pub fn set_links(&mut self, links: BTreeMap<String, DirectLink>, revoked: BTreeSet<String>) {
         self.heard.retain(|region, _| links.contains_key(region));
         (self.links, self.revoked) = (links, revoked);
     }
@@ -148,10 +148,10 @@ impl Directory {
             || self.alive_servers.iter().any(|server| server.region == region)
     }
 
-    fn first_hand(&self, name: &str, link: &Link) -> Route {
+    fn first_hand(&self, name: &str, link: &DirectLink) -> Route {
         let mut region = match self.heard.get(name) {
             Some(heard) => Region::clone(&heard.own),
-            None => stand_in(name, link),
+            None => placeholder(name, link),
         };
         if self.heard.contains_key(name) {
             for server in &mut region.servers {
@@ -246,7 +246,7 @@ impl Directory {
 }
 
 /// A linked region of which no advertisement has arrived.
-fn stand_in(name: &str, link: &Link) -> Region {
+fn placeholder(name: &str, link: &DirectLink) -> Region {
     let server = |(index, address): (usize, &SocketAddr)| Server {
         name: format!("server-{}", index + 1),
         address: *address,

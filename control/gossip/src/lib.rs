@@ -18,7 +18,7 @@ mod swim;
 #[cfg(test)]
 mod tests;
 
-pub use directory::{Directory, Link, Problem};
+pub use directory::{DirectLink, Directory, Problem};
 pub use flaps::Flaps;
 pub use record::{Advertisement, DATACENTERS_MAX, Liveness, Region, Route, SERVERS_MAX, Server};
 pub use swim::{Packet, ServerName, Swim};

@@ -129,7 +129,10 @@ fn directory(links: &[(&str, Option<&str>)], revoked: &[&str]) -> Directory {
     let mut directory = Directory::new(names(&["root"]));
     directory.set_own(region("a"));
     let link = |(name, by): &(&str, Option<&str>)| {
-        ((*name).to_owned(), Link { introduced_by: by.map(str::to_owned), is_reachable: true, addresses: Vec::new() })
+        (
+            (*name).to_owned(),
+            DirectLink { introduced_by: by.map(str::to_owned), is_reachable: true, addresses: Vec::new() },
+        )
     };
     directory.set_links(links.iter().map(link).collect(), names(revoked));
     directory

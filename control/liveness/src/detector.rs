@@ -81,7 +81,7 @@ impl LinkState {
 
 /// A session with an agent.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Link {
+pub struct AgentLink {
     pub epoch: Epoch,
     pub state: LinkState,
     /// The node's report on the peers that it probes.
@@ -108,7 +108,7 @@ pub struct NodeObservation {
 
 impl NodeObservation {
     /// Combines what the catalog says of the node with its session, which does not count if it is of another epoch.
-    pub fn new(node: &Node, reason: &str, link: Option<&Link>) -> NodeObservation {
+    pub fn new(node: &Node, reason: &str, link: Option<&AgentLink>) -> NodeObservation {
         let link = link.filter(|link| link.epoch == node.epoch);
         NodeObservation {
             id: node.id,

@@ -14,6 +14,6 @@ mod detector;
 mod prober;
 mod ring;
 
-pub use detector::{Config, FailureDetector, Link, LinkState, MassFailure, NodeObservation, is_held};
+pub use detector::{AgentLink, Config, FailureDetector, LinkState, MassFailure, NodeObservation, is_held};
 pub use prober::{Probe, Prober, Report};
 pub use ring::{PROBERS, Ring};

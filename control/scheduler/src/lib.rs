@@ -21,7 +21,7 @@ mod reconcile;
 
 pub use cluster::state::ClusterState;
 pub use deployment::analysis::{
-    Analysis, Comparison, Sample, Served, Unit, Verdict, analyze_canaries, awaits_analysis, conclude_analysis,
+    Analysis, AnalysisVerdict, Comparison, Sample, Served, Unit, analyze_canaries, awaits_analysis, conclude_analysis,
     failed_analysis,
 };
 pub use deployment::clock_jump::{ClockJump, ClockJumpDetector, clock_agrees_with_majority};

@@ -5,7 +5,7 @@
 
 use super::ApiState;
 use audit::route::{self, BodyNames};
-use audit::{Entry, Kind, LocalCaller, NodeReport, NodeRequest, Outcome, RateLimit};
+use audit::{AuditOutcome, Entry, Kind, LocalCaller, NodeReport, NodeRequest, RateLimit};
 use axum::body::Body;
 use axum::extract::{MatchedPath, Request, State};
 use axum::middleware::Next;
@@ -68,7 +68,7 @@ pub(super) async fn record(State((agent, api)): State<(ApiState, Api)>, request:
     let is_wanted = described.entry.kind != Kind::Read || settings.all_requests;
     // Consul's API has to work without servers: programs register and keep their services there.
     if is_wanted && settings.is_enforced && api == Api::Nomad && !agent.audit.is_flooded_by(&described.entry) {
-        let entry = Entry { result: Outcome::Received, ..described.entry.clone() };
+        let entry = Entry { result: AuditOutcome::Received, ..described.entry.clone() };
         let report = NodeReport { requests: vec![NodeRequest { entry, ..described.clone() }], dropped: 0 };
         if let Err(error) = send(&agent, &report).await {
             let text = format!("the request was not run: delivery to the audit log is enforced: {}", error.text());
@@ -81,9 +81,9 @@ pub(super) async fn record(State((agent, api)): State<(ApiState, Api)>, request:
     if let Some(mut request) = running.take() {
         let entry = &mut request.entry;
         entry.status = response.status().as_u16();
-        entry.result = Outcome::of(entry.kind, entry.status);
+        entry.result = AuditOutcome::of(entry.kind, entry.status);
         entry.reason = response.extensions().get::<RefusalReason>().map(|reason| reason.0.clone()).unwrap_or_default();
-        if is_wanted || entry.result == Outcome::Refused {
+        if is_wanted || entry.result == AuditOutcome::Refused {
             agent.audit.push(request);
         }
     }
@@ -162,7 +162,7 @@ impl Drop for Running<'_> {
     fn drop(&mut self) {
         if let Some(mut request) = self.take().filter(|request| matches!(request.entry.kind, Kind::Write | Kind::Exec))
         {
-            request.entry.result = Outcome::Unknown;
+            request.entry.result = AuditOutcome::Unknown;
             request.entry.reason = "the connection ended before the response".to_owned();
             self.queue.push(request);
         }
@@ -173,9 +173,9 @@ impl AuditQueue {
     fn push(&self, mut request: NodeRequest) {
         let (entry, mut state) = (&mut request.entry, self.state.lock());
         // The agent cannot tell whether an aborted request had a valid token.
-        let is_limited = (400..500).contains(&entry.status) || entry.result == Outcome::Unknown;
+        let is_limited = (400..500).contains(&entry.status) || entry.result == AuditOutcome::Unknown;
         if is_limited
-            && !state.limits[usize::from(entry.result != Outcome::Refused)].admit(self.started.elapsed(), entry)
+            && !state.limits[usize::from(entry.result != AuditOutcome::Refused)].admit(self.started.elapsed(), entry)
         {
             return;
         }
@@ -193,7 +193,7 @@ impl AuditQueue {
     }
 
     fn push_summaries(&self) {
-        for (limit, result) in [Outcome::Refused, Outcome::Failed].into_iter().enumerate() {
+        for (limit, result) in [AuditOutcome::Refused, AuditOutcome::Failed].into_iter().enumerate() {
             let entries = self.state.lock().limits[limit].take_summaries(self.started.elapsed(), result);
             entries.into_iter().for_each(|entry| self.push(NodeRequest { entry, ..NodeRequest::default() }));
         }

@@ -40,7 +40,7 @@ use agent_core::config::{DataPathConfig, DnsServerConfig};
 use agent_core::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest};
 use bpf_loader::TrafficTable;
 use daemon::DaemonDir;
-use dataplane::EdgePort;
+use dataplane::KernelPort;
 use futures::future::BoxFuture;
 pub use host_only::HostOnly;
 use model::{AllocId, NodeId, RoutingSnapshot};
@@ -228,8 +228,8 @@ impl DataPath for NetStack {
         self.call(|reply| Command::TrafficTable { reply })
     }
 
-    fn kernel_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
-        self.call(|reply| Command::EdgePorts { reply })
+    fn kernel_ports(&self) -> BoxFuture<'_, Result<BTreeMap<KernelPort, String>, NetError>> {
+        self.call(|reply| Command::KernelPorts { reply })
     }
 
     fn plain_connections(&self) -> BoxFuture<'_, Result<u64, NetError>> {

@@ -2,8 +2,8 @@
 
 use super::kernel::{KernelTraffic, Names, Reading};
 use super::observation::Observation;
+use super::redirected::Redirected;
 use super::reporter::{self, Delivery};
-use super::steered::Steered;
 use super::usage::UsageMeter;
 use super::workloads::{self, Workloads};
 use super::{LiveTotals, TrafficTotals, proxies, refusals};
@@ -15,7 +15,7 @@ use agent_core::util::clock::now;
 use agent_daemons::ingress::Ingress;
 use agent_daemons::service_mesh::ServiceMesh;
 use bpf_loader::{KernelError, TrafficTable};
-use dataplane::EdgePort;
+use dataplane::KernelPort;
 use futures::future::BoxFuture;
 use model::{Node, NodeId, RoutingSnapshot};
 use parking_lot::Mutex;
@@ -53,7 +53,7 @@ struct Kernel {
     table: TrafficTable,
     traffic: KernelTraffic,
     /// As the data path last listed them.
-    kernel_ports: BTreeMap<EdgePort, String>,
+    kernel_ports: BTreeMap<KernelPort, String>,
 }
 
 impl Collector {
@@ -67,7 +67,7 @@ impl Collector {
             let reporter = reporter::run(queue, self.servers.clone(), self.session.clone(), self.totals.clone());
             tasks.spawn(reporter.in_current_span());
 
-            let (mut kernel, mut steered) = (self.open_kernel().await, Steered::default());
+            let (mut kernel, mut redirected) = (self.open_kernel().await, Redirected::default());
             // What the daemons have counted while no agent ran.
             self.observe_proxies(&Workloads::default()).await;
             let meter = Arc::new(Mutex::new(UsageMeter::default()));
@@ -84,11 +84,11 @@ impl Collector {
                         () = self.live.wanted() => {}
                     }
                     let workloads = Arc::clone(&workloads.borrow());
-                    observations.extend(self.observe(&mut kernel, &mut steered, &workloads).await);
+                    observations.extend(self.observe(&mut kernel, &mut redirected, &workloads).await);
                 }
                 let is_late = std::mem::replace(&mut last_tick, Instant::now()).elapsed() > REPORT_SPAN_MAX;
                 let workloads = Arc::clone(&workloads.borrow());
-                observations.extend(self.observe(&mut kernel, &mut steered, &workloads).await);
+                observations.extend(self.observe(&mut kernel, &mut redirected, &workloads).await);
                 self.totals.add(&observations, last_tick.into_std());
                 let mut report = if has_usage { self.sample_usage(&meter, workloads).await } else { Report::default() };
                 observations.into_iter().for_each(|observed| report.record(observed.key, &observed.stats));
@@ -118,13 +118,13 @@ impl Collector {
     async fn observe(
         &self,
         kernel: &mut Option<Kernel>,
-        steered: &mut Steered,
+        redirected: &mut Redirected,
         workloads: &Arc<Workloads>,
     ) -> Vec<Observation> {
         let (mut observations, of_proxies) =
             tokio::join!(self.observe_kernel(kernel, workloads), self.observe_proxies(workloads));
         observations.extend(of_proxies);
-        steered.reconcile(&mut observations, Instant::now().into_std());
+        redirected.reconcile(&mut observations, Instant::now().into_std());
         self.live.add(&observations);
         observations
     }
@@ -176,7 +176,7 @@ impl Kernel {
         node: NodeId,
         routing: &RoutingSnapshot,
         workloads: &Workloads,
-        kernel_ports: impl FnOnce() -> Option<BTreeMap<EdgePort, String>>,
+        kernel_ports: impl FnOnce() -> Option<BTreeMap<KernelPort, String>>,
     ) -> Result<Vec<Observation>, KernelError> {
         let reading = read(&self.table)?;
         if let Some(listed) = reading.has_node_ports().then(kernel_ports).flatten() {

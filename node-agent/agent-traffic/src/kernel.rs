@@ -8,7 +8,7 @@ use super::directory::Directory;
 use super::observation::{Connections, Observation};
 use super::workloads::Callers;
 use bpf_loader::{KernelCaller, OriginalDst, TrafficCounters, TrafficEnds, TrafficEntry, TrafficKey};
-use dataplane::{EdgePort, Proto};
+use dataplane::{KernelPort, Proto};
 use model::{AllocId, NodeId, RoutingSnapshot};
 use ordered::CollectMap;
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub struct Names<'a> {
     pub node: NodeId,
     pub routing: &'a RoutingSnapshot,
     pub callers: &'a Callers,
-    pub kernel_ports: &'a BTreeMap<EdgePort, String>,
+    pub kernel_ports: &'a BTreeMap<KernelPort, String>,
 }
 
 #[derive(Debug)]
@@ -101,7 +101,7 @@ impl KernelTraffic {
             if let Some(key) = tracked.key(&entry.ends) {
                 let mut observed = observation(key, &entry.counters, &tracked.counters);
                 tracked.defer_undecided(&entry.counters, &mut observed);
-                observations.push(Observation { is_steered: entry.ends.is_redirected, ..observed });
+                observations.push(Observation { is_redirected: entry.ends.is_redirected, ..observed });
             }
             (*tracked.counters, tracked.idle_readings) = (entry.counters, 0);
             self.entries.insert(entry.key, tracked);
@@ -177,11 +177,15 @@ fn caller(seen: KernelCaller, local: &Callers, directory: &Directory<'_>) -> Opt
     })
 }
 
-fn target(ends: &TrafficEnds, kernel_ports: &BTreeMap<EdgePort, String>, directory: &Directory<'_>) -> Option<Target> {
+fn target(
+    ends: &TrafficEnds,
+    kernel_ports: &BTreeMap<KernelPort, String>,
+    directory: &Directory<'_>,
+) -> Option<Target> {
     let first_instance = || directory.instances_at(ends.instance?).next();
     let (service, route) = match ends.original_dst {
         OriginalDst::Vip(vip) => (&directory.service_at(vip)?.name, None),
-        OriginalDst::NodePort(port) => match kernel_ports.get(&EdgePort { port, proto: ends.proto }) {
+        OriginalDst::NodePort(port) => match kernel_ports.get(&KernelPort { port, proto: ends.proto }) {
             Some(service) => (service, Some(route_name(port, ends.proto))),
             None => (&first_instance()?.service, None),
         },
@@ -195,7 +199,7 @@ fn target(ends: &TrafficEnds, kernel_ports: &BTreeMap<EdgePort, String>, directo
     Some(Target { service: service.as_str().into(), route, instance: instance.map(|instance| instance.alloc_id) })
 }
 
-/// The kernel encrypts nothing, so what it did not steer is plain unless both ends are on this node.
+/// The kernel encrypts nothing, so what it did not redirect is plain unless both ends are on this node.
 fn transport(ends: &TrafficEnds, names: &Names<'_>, directory: &Directory<'_>) -> Transport {
     let instance = ends.instance.and_then(|address| directory.instances_at(address).next());
     let Some(instance) = instance.filter(|_| !ends.is_redirected) else { return Transport::Unknown };
@@ -288,7 +292,7 @@ mod tests {
 
     fn observe(kernel: &mut KernelTraffic, reading: Reading) -> Vec<Observation> {
         let callers = [(TASK, Caller::Job(JobId::new("", "batch")))].into();
-        let kernel_ports = [(EdgePort { port: 81, proto: Proto::Tcp }, "api".to_owned())].into();
+        let kernel_ports = [(KernelPort { port: 81, proto: Proto::Tcp }, "api".to_owned())].into();
         kernel.observe(
             reading,
             &Names { node: here(), routing: &routing(), callers: &callers, kernel_ports: &kernel_ports },
@@ -338,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_steered_is_plain_unless_both_ends_are_on_this_node() {
+    fn what_is_not_redirected_is_plain_unless_both_ends_are_on_this_node() {
         let transport = |ends, counters| {
             observe(&mut KernelTraffic::new(Reading::default()), reading(ends, counters))[0].key.transport
         };

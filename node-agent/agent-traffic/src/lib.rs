@@ -6,7 +6,7 @@
 //! tasks' cgroups ──> usage ──┘                    └─> reporter ──gRPC──> leader
 //! ```
 //!
-//! `steered` reconciles the sources' counts of connections that went through the mesh proxy, and `refusals` keeps what
+//! `redirected` reconciles the sources' counts of connections that went through the mesh proxy, and `refusals` keeps what
 //! `meshctl route drops` and `trace` say about refused ones.
 //!
 //! `live` has it read more often for `meshctl route top`. `workloads` follows this node's allocations, and `directory` looks addresses up in the routing, so that callers and
@@ -21,9 +21,9 @@ mod kernel;
 mod live;
 mod observation;
 mod proxies;
+mod redirected;
 mod refusals;
 mod reporter;
-mod steered;
 mod totals;
 mod usage;
 mod workloads;

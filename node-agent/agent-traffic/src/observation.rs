@@ -10,7 +10,7 @@ pub struct Observation {
     /// The node's metrics tell more kinds of connections apart than `stats` does.
     pub connections: Connections,
     /// The kernel or the ingress has counted it on connections to the mesh proxy, which knows their transport.
-    pub is_steered: bool,
+    pub is_redirected: bool,
 }
 
 /// Attempted connections by their result.
@@ -28,7 +28,7 @@ pub struct Connections {
 
 impl Observation {
     pub fn new(key: FlowKey, stats: impl Into<Stats>) -> Self {
-        Self { key, stats: stats.into(), connections: Connections::default(), is_steered: false }
+        Self { key, stats: stats.into(), connections: Connections::default(), is_redirected: false }
     }
 }
 

@@ -34,7 +34,7 @@ fn from_ingress(entry: ingress::TrafficEntry, directory: &Directory<'_>, local: 
         _ => None,
     };
     let instance = entry.instance.and_then(|address| directory.instance_of(&entry.service, address));
-    let is_steered = entry.is_via_mesh && was_carried(&entry.stats);
+    let is_redirected = entry.is_via_mesh && was_carried(&entry.stats);
     let direct = entry.instance.filter(|_| !entry.is_via_mesh && was_carried(&entry.stats));
     let key = FlowKey {
         source: Source::Ingress,
@@ -47,7 +47,7 @@ fn from_ingress(entry: ingress::TrafficEntry, directory: &Directory<'_>, local: 
     };
     let Counters { connections, connections_failed: failed, .. } = entry.stats.counters;
     let connections = Connections { established: connections.saturating_sub(failed), failed, ..Connections::default() };
-    Observation { key, stats: entry.stats, connections, is_steered }
+    Observation { key, stats: entry.stats, connections, is_redirected }
 }
 
 /// `None` for a port that is no service's.

@@ -5,7 +5,7 @@ use model::RoutingSnapshot;
 use ordered::SharedSort;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use traffic::{Caller, FlowKey, NO_SERVICE, Refusal, RefusalEntry, Source};
+use traffic::{Caller, FlowKey, MeshRefusal, NO_SERVICE, RefusalEntry, Source};
 
 const RETENTION: Duration = Duration::from_secs(3600);
 /// Beyond that, the entry that has been quiet for longest is forgotten.
@@ -21,8 +21,8 @@ pub struct RecentRefusal {
 
 #[derive(Debug, Default)]
 pub struct Refusals {
-    recent: BTreeMap<(String, String, Refusal), (RefusalEntry, Instant)>,
-    counts: BTreeMap<Refusal, u64>,
+    recent: BTreeMap<(String, String, MeshRefusal), (RefusalEntry, Instant)>,
+    counts: BTreeMap<MeshRefusal, u64>,
 }
 
 /// A peer without a valid certificate can claim any name, and must not make series with it.
@@ -30,7 +30,7 @@ pub fn observation(entry: &RefusalEntry, routing: &RoutingSnapshot) -> Observati
     let is_known = |name: &str| routing.services.contains_key(name);
     let caller = match Caller::of_identity(&entry.source) {
         Caller::Service(name) if is_known(&name) => Caller::Service(name),
-        _ if entry.reason == Refusal::UntrustedCertificate => Caller::Other,
+        _ if entry.reason == MeshRefusal::UntrustedCertificate => Caller::Other,
         caller => caller,
     };
     let service = if is_known(&entry.destination) { &entry.destination } else { NO_SERVICE };
@@ -52,7 +52,7 @@ impl Refusals {
         }
     }
 
-    pub fn counts(&self) -> &BTreeMap<Refusal, u64> {
+    pub fn counts(&self) -> &BTreeMap<MeshRefusal, u64> {
         &self.counts
     }
 
@@ -60,7 +60,7 @@ impl Refusals {
     pub fn recent(&self, now: Instant) -> Vec<RecentRefusal> {
         let convert = |(entry, at): &(RefusalEntry, Instant)| {
             let mut entry = entry.clone();
-            if matches!(entry.reason, Refusal::Denied | Refusal::WouldDeny) {
+            if matches!(entry.reason, MeshRefusal::Denied | MeshRefusal::WouldDeny) {
                 entry.detail.clear();
             }
             RecentRefusal { entry, age: now.saturating_duration_since(*at) }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
     use crate::fixtures::routing;
 
-    fn entry(source: &str, destination: &str, reason: Refusal) -> RefusalEntry {
+    fn entry(source: &str, destination: &str, reason: MeshRefusal) -> RefusalEntry {
         let (source, destination) = (source.to_owned(), destination.to_owned());
         RefusalEntry { source, destination, reason, count: 2, peer: None, detail: "detail".to_owned() }
     }
@@ -95,22 +95,23 @@ mod tests {
     #[test]
     fn refusals_add_up_expire_and_keep_paths_to_themselves() {
         let (mut refusals, now) = (Refusals::default(), Instant::now());
-        refusals.add(vec![entry("web", "db", Refusal::Denied), entry("web", "db", Refusal::WrongIdentity)], now);
-        refusals.add(vec![entry("web", "db", Refusal::WrongIdentity)], now + RETENTION / 2);
+        refusals
+            .add(vec![entry("web", "db", MeshRefusal::Denied), entry("web", "db", MeshRefusal::WrongIdentity)], now);
+        refusals.add(vec![entry("web", "db", MeshRefusal::WrongIdentity)], now + RETENTION / 2);
         let seen = |at| refusals.recent(at).into_iter().map(|one| (one.entry.count, one.entry.detail));
         assert!(seen(now + RETENTION / 2).eq([(4, "detail".to_owned()), (2, String::new())]));
         assert_eq!(seen(now + RETENTION).count(), 1);
-        assert_eq!(refusals.counts(), &[(Refusal::Denied, 2), (Refusal::WrongIdentity, 4)].into());
+        assert_eq!(refusals.counts(), &[(MeshRefusal::Denied, 2), (MeshRefusal::WrongIdentity, 4)].into());
     }
 
     #[test]
     fn claimed_names_fill_neither_the_list_nor_the_servers() {
         let mut refusals = Refusals::default();
-        let forged = |number: usize| entry(&number.to_string(), &number.to_string(), Refusal::UntrustedCertificate);
+        let forged = |number: usize| entry(&number.to_string(), &number.to_string(), MeshRefusal::UntrustedCertificate);
         refusals.add((0..2 * ENTRIES_MAX).map(forged).collect(), Instant::now());
         assert_eq!(refusals.recent.len(), ENTRIES_MAX);
         assert_eq!(observation(&forged(1), &routing()).key, FlowKey::new(Source::Mesh, Caller::Other, NO_SERVICE));
-        let audited = observation(&entry("_job.report", "db", Refusal::WouldDeny), &routing());
+        let audited = observation(&entry("_job.report", "db", MeshRefusal::WouldDeny), &routing());
         assert_eq!(audited.key.caller, Caller::Job(model::JobId::in_default("report")));
     }
 }

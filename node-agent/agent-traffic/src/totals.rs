@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use traffic::{
-    Caller, Counters, FlowKey, Histogram, OTHER, Refusal, RefusalEntry, Source, Stats, Transport, Transports,
+    Caller, Counters, FlowKey, Histogram, MeshRefusal, OTHER, RefusalEntry, Source, Stats, Transport, Transports,
 };
 
 /// Further combinations of service and caller are counted as [`OTHER`].
@@ -87,7 +87,7 @@ impl TrafficTotals {
     }
 
     /// How many refusals the mesh proxy has reported to this agent.
-    pub fn refusal_counts(&self) -> BTreeMap<Refusal, u64> {
+    pub fn refusal_counts(&self) -> BTreeMap<MeshRefusal, u64> {
         self.0.lock().refusals.counts().clone()
     }
 
@@ -204,7 +204,7 @@ fn security_families(all: &Labelled<'_>) -> [Family; 3] {
         })
     };
     let refusals = all.iter().flat_map(|(labels, series)| {
-        let counts = Refusal::ALL.map(|reason| (reason.as_str(), reason.count_in(&series.stats.counters)));
+        let counts = MeshRefusal::ALL.map(|reason| (reason.as_str(), reason.count_in(&series.stats.counters)));
         split(labels, "reason", counts).into_iter().filter(|(_, count)| *count > 0.0)
     });
     [

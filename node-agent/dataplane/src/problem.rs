@@ -1,7 +1,7 @@
 //! Problems with routes, as data. Each one belongs to a service and does not affect others.
 
 use crate::indices::Table;
-use crate::tags::{EdgePort, TagProblem};
+use crate::tags::{KernelPort, TagProblem};
 use model::AllocId;
 use route_tags::tag::Excerpt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -35,7 +35,7 @@ pub enum RouteProblemKind {
         port = .0.port,
         kind = &.0.proto.as_str()[..1]
     )]
-    PortHeld(EdgePort),
+    PortHeld(KernelPort),
     #[error(
         "{0} is in use by another program on the node, or was within the last five minutes; stop that program to \
          serve this address, too"

@@ -1,7 +1,7 @@
 //! Input of a compilation: the pushed routing, and what this node knows about itself and its
 //! neighbours.
 
-use crate::tags::EdgePort;
+use crate::tags::KernelPort;
 use ipnet::IpNet;
 use model::{AllocId, AllocatedPort, ConnectRules, NodeId, RoutingSnapshot, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,14 +52,14 @@ pub struct Uplink {
     /// How many bytes of each node's MTU the encryption of tunnels takes; zero without encryption.
     pub encryption_overhead: u16,
     /// Ports that the node itself listens on, which no route can take.
-    pub reserved_ports: BTreeSet<EdgePort>,
+    pub reserved_ports: BTreeSet<KernelPort>,
     /// Ports withheld from jobs: tags cannot open them, but an allocation that already has one keeps it.
     pub withheld_ports: Vec<RangeInclusive<u16>>,
     /// Ports on which other programs listened before any tag asked for them, with the node's address at which they do.
-    pub held_ports: BTreeSet<(IpAddr, EdgePort)>,
+    pub held_ports: BTreeSet<(IpAddr, KernelPort)>,
     /// Ports on which programs listen at a single IPv6 address. If it is one of this node's, no route gets the port
     /// there.
-    pub held_ipv6: BTreeSet<(Ipv6Addr, EdgePort)>,
+    pub held_ipv6: BTreeSet<(Ipv6Addr, KernelPort)>,
     /// Clients that may reach virtual addresses through the uplink, besides the overlay and its nodes.
     pub vip_clients: Vec<IpNet>,
     /// Interface to which packets are sent for fragmentation before the tunnel; zero if there is none, and

@@ -7,7 +7,7 @@ use crate::zone::{Zone, is_listed, lower};
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use model::node::topology::is_stand_in;
+use model::node::topology::is_remote_endpoint;
 use model::{Families, Instance, InstanceNetwork, RoutedNode, RoutedService};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -230,8 +230,8 @@ impl AnswerBuilder<'_> {
             return Existence::Unknown;
         }
         // Instances in other networks are only for when no nearer one is left.
-        if !instances.iter().all(|instance| is_stand_in(instance)) {
-            instances.retain(|instance| !is_stand_in(instance));
+        if !instances.iter().all(|instance| is_remote_endpoint(instance)) {
+            instances.retain(|instance| !is_remote_endpoint(instance));
         }
         shuffle(&mut instances, seed);
         self.push_instances(&instances, INSTANCE_TTL);

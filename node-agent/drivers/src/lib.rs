@@ -39,7 +39,7 @@ pub use task::spec::{
     ContainerTask, CpuQuota, Directories, Isolation, Limits, LogLimits, RootSpec, Sharing, SpecError, TaskSpec,
     VolumeBind, parse_signal,
 };
-pub use task::state::{ContainerRef, ExitStatus, Outcome, Phase, State, now_ns};
+pub use task::state::{ContainerRef, ExitStatus, Phase, ProcessOutcome, State, now_ns};
 pub use users::{Identity, UserError, resolve as resolve_user, switch_to as switch_to_user};
 
 use std::ffi::OsString;

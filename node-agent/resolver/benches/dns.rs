@@ -8,7 +8,7 @@
 //! from the resolver's answers, and both must give the same answers before anything is measured.
 
 use anyhow::{Context, Result, ensure};
-use bench_report::{Parts, Report, Row, Sample, Series, TURNS, alternate, cpu_time, on_core, pin_thread};
+use bench_report::{Parts, ROUNDS, Report, Row, Sample, Series, alternate, cpu_time, on_core, pin_thread};
 use daemon::{DaemonClient, DaemonDir};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
@@ -52,14 +52,14 @@ fn main() -> Result<ExitCode> {
     let (_knot, knots) = Knot::start(dir.path(), &ours)?;
     pin_thread(LOAD_CORE)?;
     let servers = [ours, knots];
-    let turns = |kind: RecordType, load: &[&str], figure: Figure| -> Result<[Series; 2]> {
+    let rounds = |kind: RecordType, load: &[&str], figure: Figure| -> Result<[Series; 2]> {
         let file = dir.path().join("queries");
         fs::write(&file, names().map(|name| format!("{name} {kind}\n")).collect::<String>())?;
-        let samples = alternate(TURNS, &servers, |server| server.load(&file, load, figure))?;
+        let samples = alternate(ROUNDS, &servers, |server| server.load(&file, load, figure))?;
         Ok([Series::new("meshctl", &samples[0]), Series::new("Knot", &samples[1])])
     };
     let measure = |name: &str, kind: RecordType, load: &[&str]| {
-        turns(kind, load, RATE).map(|[ours, knots]| Row::rate(name, "queries/s", ours).baseline(knots))
+        rounds(kind, load, RATE).map(|[ours, knots]| Row::rate(name, "queries/s", ours).baseline(knots))
     };
     let mut report = Report::new("dns");
     if parts.has("a") {
@@ -72,7 +72,7 @@ fn main() -> Result<ExitCode> {
         report.add(measure("A, from 200 sockets instead of 20", RecordType::A, &MANY_SOCKETS)?);
     }
     if parts.has("latency") {
-        let [ours, knots] = turns(RecordType::A, &ONE_AT_A_TIME, LATENCY_US)?;
+        let [ours, knots] = rounds(RecordType::A, &ONE_AT_A_TIME, LATENCY_US)?;
         report.add(Row::cost("A, latency of one query at a time", "us", ours).baseline(knots));
     }
     report.finish()?;

@@ -12,9 +12,9 @@ pub struct Token {
     pub secret_id: String,
     pub description: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub policies: Vec<Link>,
+    pub policies: Vec<AclLink>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub roles: Vec<Link>,
+    pub roles: Vec<AclLink>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub service_identities: Vec<ServiceIdentity>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -63,7 +63,7 @@ pub struct Role {
     pub name: String,
     pub description: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub policies: Vec<Link>,
+    pub policies: Vec<AclLink>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub service_identities: Vec<ServiceIdentity>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -78,7 +78,7 @@ pub struct Role {
 /// A policy or a role. In requests, the id wins over the name.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Link {
+pub struct AclLink {
     #[serde(rename = "ID")]
     pub id: String,
     pub name: String,

@@ -25,7 +25,7 @@ pub struct CaRoot {
     pub not_before: String,
     pub not_after: String,
     pub root_cert: String,
-    /// The certificate by which the previous CA vouches for this one.
+    /// The certificate by which the previous CA certifies this one.
     pub intermediate_certs: Option<Vec<String>>,
     pub active: bool,
     pub private_key_type: String,

@@ -4,7 +4,7 @@
 //! pb (generated) <-> convert <-> model
 //! command, outcome, snapshot    Raft log entries, their results and snapshots, to and from bytes
 //! session, chunks               messages between an agent and a server, and their splitting into chunks
-//! traffic                       nodes' traffic reports, and the figures that servers copy from each other
+//! traffic                       nodes' traffic reports, and the metrics that servers copy from each other
 //! ```
 //!
 //! Decoding is strict: a missing required field, an unknown enum value or a number out of range is an error

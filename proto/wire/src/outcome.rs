@@ -12,7 +12,7 @@ use prost::Message;
 use std::sync::Arc;
 use thiserror::Error;
 
-pub type Outcome = std::result::Result<Applied, Refusal>;
+pub type ApplyOutcome = std::result::Result<Applied, Refusal>;
 
 #[derive(Debug, Error)]
 pub enum DecodeError {
@@ -22,7 +22,7 @@ pub enum DecodeError {
     Convert(#[from] ConvertError),
 }
 
-pub fn encode(outcome: &Outcome) -> Vec<u8> {
+pub fn encode(outcome: &ApplyOutcome) -> Vec<u8> {
     let outcome = match outcome {
         Ok(applied) => pb::outcome::Outcome::Applied(applied.to_pb()),
         Err(refusal) => pb::outcome::Outcome::Refusal(pb::Refusal { refusal: Some(refusal.to_pb()) }),
@@ -30,7 +30,7 @@ pub fn encode(outcome: &Outcome) -> Vec<u8> {
     pb::Outcome { outcome: Some(outcome) }.encode_to_vec()
 }
 
-pub fn decode(bytes: &[u8]) -> std::result::Result<Outcome, DecodeError> {
+pub fn decode(bytes: &[u8]) -> std::result::Result<ApplyOutcome, DecodeError> {
     let message = pb::Outcome::decode(bytes).map_err(DecodeError::Malformed)?;
     Ok(match present(message.outcome, "outcome")? {
         pb::outcome::Outcome::Applied(applied) => Ok(applied.to_model().at("applied")?),

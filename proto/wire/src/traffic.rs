@@ -1,4 +1,4 @@
-//! Nodes' traffic reports, and the figures that servers copy from each other.
+//! Nodes' traffic reports, and the metrics that servers copy from each other.
 
 use crate::convert::{
     ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, enum_pairs, enumeration, list, present,

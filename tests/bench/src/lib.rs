@@ -14,7 +14,7 @@ mod series;
 #[cfg(test)]
 mod tests;
 
-pub use measure::{TURNS, alternate, cpu_time, on_core, pin_thread};
+pub use measure::{ROUNDS, alternate, cpu_time, on_core, pin_thread};
 pub use parts::Parts;
 pub use report::{CONTINUE_ENV, Report};
 pub use row::{Row, TIE};

@@ -1,4 +1,4 @@
-//! Taking samples: alternating turns, CPU time and cores.
+//! Taking samples: alternating rounds, CPU time and cores.
 
 use crate::Error;
 use nix::sched::{CpuSet, sched_setaffinity};
@@ -9,21 +9,21 @@ use std::process::Command;
 use std::time::Duration;
 
 /// The usual number of samples per contender.
-pub const TURNS: usize = 5;
+pub const ROUNDS: usize = 5;
 
-/// Measures every contender `turns` times, and returns the samples by contender.
+/// Measures every contender `rounds` times, and returns the samples by contender.
 ///
 /// Contenders alternate, so that a slow phase of the machine affects all of them. The order rotates, so that none
 /// always comes first.
 pub fn alternate<C, T, E>(
-    turns: usize,
+    rounds: usize,
     contenders: &[C],
     mut measure: impl FnMut(&C) -> Result<T, E>,
 ) -> Result<Vec<Vec<T>>, E> {
     let mut samples: Vec<Vec<T>> = contenders.iter().map(|_| Vec::new()).collect();
-    for turn in 0..turns {
+    for round in 0..rounds {
         for position in 0..contenders.len() {
-            let index = (position + turn) % contenders.len();
+            let index = (position + round) % contenders.len();
             samples[index].push(measure(&contenders[index])?);
         }
     }

@@ -1,6 +1,6 @@
 //! Prints rows, counts missed targets and writes `target/bench/NAME.json`.
 
-use crate::row::{Better, Target, Verdict};
+use crate::row::{Better, Target, TargetVerdict};
 use crate::{Error, Row, Series, quantile};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -135,7 +135,7 @@ pub(crate) fn row_text(row: &Row) -> String {
     lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
 }
 
-fn verdict_text(row: &Row, target: Target, verdict: Verdict) -> String {
+fn verdict_text(row: &Row, target: Target, verdict: TargetVerdict) -> String {
     let sign = if row.better == Better::Higher { ">=" } else { "<=" };
     let bound = match target {
         Target::Value(bound) => format!("{sign} {}", number(bound)),

@@ -36,7 +36,7 @@ pub(crate) enum Target {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Verdict {
+pub(crate) struct TargetVerdict {
     pub is_met: bool,
     /// CPU time decided.
     pub is_tie: bool,
@@ -112,7 +112,7 @@ impl Row {
         Some(times.into_iter().min_by(f64::total_cmp)? / self.subject.cpu_us()?)
     }
 
-    pub(crate) fn verdict(&self) -> Option<Verdict> {
+    pub(crate) fn verdict(&self) -> Option<TargetVerdict> {
         let (figure, bound, is_tie) = match self.target? {
             Target::Value(bound) => (self.subject.value(), bound, false),
             Target::Ratio(bound) => {
@@ -126,6 +126,6 @@ impl Row {
             Better::Lower => figure <= bound,
         };
         let is_frugal = !self.needs_less_cpu || self.cpu_ratio().is_some_and(|ratio| ratio > 1.0);
-        Some(Verdict { is_met: is_within && is_frugal, is_tie })
+        Some(TargetVerdict { is_met: is_within && is_frugal, is_tie })
     }
 }

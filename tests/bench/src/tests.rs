@@ -1,7 +1,7 @@
 //! Verdicts, statistics and the shape of the results.
 
 use crate::report::row_text;
-use crate::row::Verdict;
+use crate::row::TargetVerdict;
 use crate::*;
 use serde_json::json;
 use std::time::Duration;
@@ -32,7 +32,7 @@ fn cpu_time_decides_only_where_rates_tie() {
         (111.0, 20.0, 1.1, true, false),
     ] {
         let verdict = race(rate, cpu_us).target_ratio(target).verdict();
-        assert_eq!(verdict, Some(Verdict { is_met, is_tie }), "{rate}/s, {cpu_us} µs, target {target}");
+        assert_eq!(verdict, Some(TargetVerdict { is_met, is_tie }), "{rate}/s, {cpu_us} µs, target {target}");
     }
 }
 

@@ -13,7 +13,7 @@ mod job;
 mod posts;
 mod report;
 
-pub use report::{Outcome, Report};
+pub use report::{EventReport, Report};
 
 use crate::http::Connection;
 use crate::{Cluster, artifacts, wait_for};
@@ -108,7 +108,7 @@ impl Scenario {
 struct Trial {
     /// In the order of [`Path::ALL`], as are the outcomes of the present event.
     posts: [Posts; 2],
-    outcomes: [Outcome; 2],
+    outcomes: [EventReport; 2],
     /// When the present event began.
     began: Instant,
     job: Job,
@@ -173,7 +173,7 @@ impl Trial {
                 outcome.check_shares(sample, self.job.count);
             }
             left = left.saturating_sub(samples[0].sent);
-            if left < samples[0].sent || !self.outcomes.iter().any(Outcome::misses_target) {
+            if left < samples[0].sent || !self.outcomes.iter().any(EventReport::misses_target) {
                 return Ok(());
             }
         }

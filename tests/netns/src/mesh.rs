@@ -38,7 +38,7 @@ pub fn api(cluster: &Cluster, path: &str) -> Result<Value> {
     serde_json::from_str(&reply).with_context(|| format!("invalid JSON at {path}: {reply}"))
 }
 
-/// A counter of `meshctl route drops` on a node. The mesh process's reasons are listed once they have occurred.
+/// A counter of `meshctl route drops` on a node. The mesh proxy's reasons are listed once they have occurred.
 pub fn drops(cluster: &Cluster, node: usize, reason: &str) -> Result<u64> {
     let drops = cluster.meshctl_on(&cluster.nodes[node].machine, &["route", "drops", "--json"])?;
     let count = serde_json::from_str::<Value>(&drops)?[reason].as_u64();

@@ -55,7 +55,7 @@ pub struct Agent {
     pub back_since: Option<u64>,
     /// When its last fault or pause ended.
     pub well_since: Option<u64>,
-    pub link: Link,
+    pub link: SessionState,
     prober: Prober,
     next_round: u64,
     next_heartbeat: u64,
@@ -78,7 +78,7 @@ pub enum Fault {
 
 /// The agent's end of its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Link {
+pub enum SessionState {
     /// It dials this server then.
     Down { server: u64, until: u64 },
     /// It has said hello.
@@ -135,7 +135,7 @@ impl Agent {
             gone_since: None,
             back_since: None,
             well_since: None,
-            link: Link::Down { server, until: rng.random_range(0..500) },
+            link: SessionState::Down { server, until: rng.random_range(0..500) },
             prober: Prober::new(Duration::from_millis(ROUND), rng.random()),
             next_round: rng.random_range(0..ROUND),
             next_heartbeat: 0,
@@ -190,17 +190,18 @@ impl Agent {
 
     /// Dials again at this time, beginning with the next server.
     pub fn disconnect(&mut self, until: u64) {
-        let (Link::Down { server, .. } | Link::Asks { server, .. } | Link::Up { server, .. }) = self.link;
-        self.link = Link::Down { server: server % SERVERS.len() as u64 + 1, until };
+        let (SessionState::Down { server, .. } | SessionState::Asks { server, .. } | SessionState::Up { server, .. }) =
+            self.link;
+        self.link = SessionState::Down { server: server % SERVERS.len() as u64 + 1, until };
     }
 
     pub fn send_hello(&mut self, server: u64, now: u64) {
         self.epoch = Epoch(self.epoch.0 + 1);
-        self.link = Link::Asks { server, until: now + HELLO_FOR };
+        self.link = SessionState::Asks { server, until: now + HELLO_FOR };
     }
 
     pub fn on_welcome(&mut self, server: u64, now: u64) {
-        (self.link, self.last_report) = (Link::Up { server, last_received: now }, None);
+        (self.link, self.last_report) = (SessionState::Up { server, last_received: now }, None);
     }
 
     pub fn on_silence(&mut self, last_received: u64, now: u64) {

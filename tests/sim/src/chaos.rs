@@ -7,11 +7,11 @@ use rand::Rng;
 use rand::seq::{IndexedMutRandom, IndexedRandom};
 
 use crate::network::Conditions;
-use crate::world::{Outcome, SERVERS, World};
+use crate::world::{CheckResult, SERVERS, World};
 use crate::{Focus, liveness};
 
 /// Causes faults and sends client requests for `duration` of virtual time.
-pub fn inject_faults(world: &mut World, duration: u64) -> Outcome {
+pub fn inject_faults(world: &mut World, duration: u64) -> CheckResult {
     let end = world.now + duration;
     let mut next_fault = world.now;
     while world.now < end {
@@ -31,7 +31,7 @@ pub fn inject_faults(world: &mut World, duration: u64) -> Outcome {
 }
 
 /// Ends all faults of servers, and restarts them.
-pub fn heal(world: &mut World) -> Outcome {
+pub fn heal(world: &mut World) -> CheckResult {
     world.calm_since = world.now;
     world.links.heal();
     world.weather = Conditions::CALM;
@@ -42,13 +42,13 @@ pub fn heal(world: &mut World) -> Outcome {
     SERVERS.iter().try_for_each(|server| world.start(*server))
 }
 
-fn request(world: &mut World) -> Outcome {
+fn request(world: &mut World) -> CheckResult {
     if world.rng.random_bool(0.3) { world.read() } else { world.write() }
 }
 
 /// Reboots servers, preferably while there is no leader: a crash is most likely to break promises made by
 /// votes.
-fn disturb_election(world: &mut World) -> Outcome {
+fn disturb_election(world: &mut World) -> CheckResult {
     let reboots = world.leader().is_none() && world.rng.random_bool(0.15);
     let server = SERVERS.choose(&mut world.rng).copied().unwrap_or(1);
     if !reboots || world.node(server).running.is_none() {
@@ -58,7 +58,7 @@ fn disturb_election(world: &mut World) -> Outcome {
     world.start(server)
 }
 
-fn fault(world: &mut World) -> Outcome {
+fn fault(world: &mut World) -> CheckResult {
     if world.plan.catalog && world.rng.random_bool(0.4) {
         liveness::disturb(world);
     }
@@ -106,7 +106,7 @@ fn crash_leader(world: &mut World) {
 }
 
 /// Restarts the leader. Others may be elected in the meantime, and it may vote again.
-pub fn restart_leader(world: &mut World) -> Outcome {
+pub fn restart_leader(world: &mut World) -> CheckResult {
     let leader = world.leader();
     crash_leader(world);
     leader.map_or(Ok(()), |leader| world.start(leader))
@@ -165,7 +165,7 @@ fn slow_disk(world: &mut World, server: u64) {
 }
 
 /// Adds or removes one or more servers, usually depending on their current role.
-fn change(world: &mut World, server: u64) -> Outcome {
+fn change(world: &mut World, server: u64) -> CheckResult {
     let leader = world.leader().and_then(|leader| world.node(leader).running.as_ref());
     let Some(group) = leader.map(|running| running.core.current_group_state()) else { return Ok(()) };
     let others: Vec<u64> = SERVERS.into_iter().filter(|other| *other != server && world.rng.random_bool(0.4)).collect();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::world::{FOUNDERS, Outcome, SERVERS, World};
+use crate::world::{CheckResult, FOUNDERS, SERVERS, World};
 use crate::{Plan, Violation};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ fn write_until(world: &mut World, end: u64) -> Result<u64, Violation> {
     Ok(longest.max(world.now - last))
 }
 
-fn write(world: &mut World) -> Outcome {
+fn write(world: &mut World) -> CheckResult {
     let Some(leader) = world.leader() else { return Ok(()) };
     let command = world.oracle.new_command();
     world.propose(leader, &[command])

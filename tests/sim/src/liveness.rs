@@ -7,10 +7,10 @@ use model::{NodeStatus, NodeStatusChange};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use crate::agents::{Agent, Fault, Link, STEP};
+use crate::agents::{Agent, Fault, STEP, SessionState};
 use crate::node::Running;
 use crate::state_machine::node;
-use crate::world::{Event, FOUNDERS, Outcome, SERVERS, World, default_pacing};
+use crate::world::{CheckResult, Event, FOUNDERS, SERVERS, World, default_pacing};
 use crate::{Mutation, Plan, Violation, chaos};
 
 /// Time limits that the product promises: removed from every load balancer, and down.
@@ -44,16 +44,16 @@ enum Answer {
 
 impl World {
     /// A step of all agents.
-    pub fn let_agents_act(&mut self) -> Outcome {
+    pub fn let_agents_act(&mut self) -> CheckResult {
         self.schedule(STEP, Event::Agents);
         self.agents.probe(self.now, &mut self.rng);
         (0..self.agents.all.len()).try_for_each(|at| self.talk(at))
     }
 
-    fn talk(&mut self, at: usize) -> Outcome {
+    fn talk(&mut self, at: usize) -> CheckResult {
         let (now, agent) = (self.now, &mut self.agents.all[at]);
         match agent.link {
-            Link::Up { server, .. } if agent.fault == Fault::NoAgent => {
+            SessionState::Up { server, .. } if agent.fault == Fault::NoAgent => {
                 // Its kernel closes the connection.
                 let (id, epoch) = (agent.id, agent.epoch);
                 agent.disconnect(now);
@@ -62,26 +62,26 @@ impl World {
                 }
             }
             _ if !agent.thinks(now) => {}
-            Link::Down { server, until } if now >= until => return self.dial(at, server),
-            Link::Asks { until, .. } if now >= until => agent.disconnect(now),
-            Link::Asks { server, .. } if !self.nodes[server as usize - 1].is_leader() => {
+            SessionState::Down { server, until } if now >= until => return self.dial(at, server),
+            SessionState::Asks { until, .. } if now >= until => agent.disconnect(now),
+            SessionState::Asks { server, .. } if !self.nodes[server as usize - 1].is_leader() => {
                 let later = now + self.rng.random_range(50..1000);
                 self.agents.all[at].disconnect(later);
             }
-            Link::Up { server, last_received } => self.exchange(at, server, last_received),
-            Link::Down { .. } | Link::Asks { .. } => {}
+            SessionState::Up { server, last_received } => self.exchange(at, server, last_received),
+            SessionState::Down { .. } | SessionState::Asks { .. } => {}
         }
         Ok(())
     }
 
-    fn dial(&mut self, at: usize, server: u64) -> Outcome {
+    fn dial(&mut self, at: usize, server: u64) -> CheckResult {
         let (now, later) = (self.now, self.now + self.rng.random_range(50..1000));
         let answer = self.answer(&self.agents.all[at], server);
         let agent = &mut self.agents.all[at];
         match answer {
             Answer::Nothing => agent.on_no_answer(false, now),
             Answer::Silence => agent.on_no_answer(true, now),
-            Answer::NotLeader(Some(leader)) => agent.link = Link::Down { server: leader, until: now },
+            Answer::NotLeader(Some(leader)) => agent.link = SessionState::Down { server: leader, until: now },
             Answer::NotLeader(None) => agent.disconnect(later),
             Answer::Leader => {
                 agent.send_hello(server, now);
@@ -89,7 +89,7 @@ impl World {
                 self.agents.hellos.insert(number, (at, epoch));
                 self.propose_as(server, number, Command::RegisterNode(Box::new(node(at, epoch))))?;
                 if !self.awaits(number) {
-                    self.agents.all[at].link = Link::Down { server, until: later };
+                    self.agents.all[at].link = SessionState::Down { server, until: later };
                 }
             }
         }
@@ -122,7 +122,7 @@ impl World {
         if is_paused || !self.links.carries(server, agent.place) {
             return agent.on_silence(last_received, now);
         }
-        agent.link = Link::Up { server, last_received: now };
+        agent.link = SessionState::Up { server, last_received: now };
         if !running.sessions.holds(agent.id, agent.epoch) {
             agent.disconnect(now);
         } else if let Some(replica) = &running.machine.catalog {
@@ -134,8 +134,8 @@ impl World {
     pub fn welcome(&mut self, server: u64, number: u64) {
         let Some((at, epoch)) = self.agents.hellos.remove(&number) else { return };
         let agent = &self.agents.all[at];
-        let asks =
-            agent.epoch == epoch && matches!(agent.link, Link::Asks { server: request, .. } if request == server);
+        let asks = agent.epoch == epoch
+            && matches!(agent.link, SessionState::Asks { server: request, .. } if request == server);
         let hears = matches!(self.answer(agent, server), Answer::Leader);
         let (id, now) = (agent.id, self.now);
         if let Some(running) = self.node(server).running.as_mut().filter(|_| asks) {
@@ -147,7 +147,7 @@ impl World {
     }
 
     /// A leader's duty towards nodes. As the real one, it waits for its verdicts to be applied before it judges again.
-    pub fn judge_nodes(&mut self, server: u64) -> Outcome {
+    pub fn judge_nodes(&mut self, server: u64) -> CheckResult {
         let (now, forgets) = (self.now, self.plan.mutation != Mutation::KeepSessions);
         let Some(running) = self.nodes[server as usize - 1].running.as_ref() else { return Ok(()) };
         let waits = self.awaits(running.sessions.pronounced);
@@ -169,7 +169,7 @@ impl World {
     }
 
     /// Fails if a node that its peers have long been able to reach is taken for lost.
-    fn check_verdict(&mut self, verdict: &NodeStatusChange) -> Outcome {
+    fn check_verdict(&mut self, verdict: &NodeStatusChange) -> CheckResult {
         self.counts.suspects += u64::from(verdict.status == NodeStatus::Suspect);
         self.counts.downs += u64::from(verdict.status == NodeStatus::Down);
         let is_lost = matches!(verdict.status, NodeStatus::Disconnected | NodeStatus::Down);
@@ -182,7 +182,7 @@ impl World {
     }
 
     /// Compares what the leader's catalog says of lost nodes with the promises.
-    fn check_nodes(&self) -> Outcome {
+    fn check_nodes(&self) -> CheckResult {
         let Some(leading) = self.leading() else { return Ok(()) };
         let (Some(judging), Some(replica)) = (&leading.sessions.judging, &leading.machine.catalog) else {
             return Ok(());
@@ -255,7 +255,7 @@ pub fn disturb(world: &mut World) {
 
 /// Lets nodes fail and leadership change while the servers work, and expects what the product promises. Once all faults are
 /// over, every node must be ready again.
-pub fn run_node_failures(world: &mut World) -> Outcome {
+pub fn run_node_failures(world: &mut World) -> CheckResult {
     world.paces = default_pacing();
     world.agents.all.iter_mut().for_each(|agent| agent.pace = 100);
     if world.agents.gone() < GONE_MAX {
@@ -275,7 +275,7 @@ pub fn run_node_failures(world: &mut World) -> Outcome {
     settle(world)
 }
 
-fn run_until(world: &mut World, end: u64) -> Outcome {
+fn run_until(world: &mut World, end: u64) -> CheckResult {
     while world.now < end {
         let step = end.min(world.now + STEP);
         while world.advance(step)? {}
@@ -285,7 +285,7 @@ fn run_until(world: &mut World, end: u64) -> Outcome {
 }
 
 /// Ends all faults of nodes, and waits until everything must be normal again.
-fn settle(world: &mut World) -> Outcome {
+fn settle(world: &mut World) -> CheckResult {
     world.agents.loss = 0.0;
     let now = world.now;
     for agent in &mut world.agents.all {
@@ -308,7 +308,7 @@ fn settle(world: &mut World) -> Outcome {
 
 /// Most nodes fail at once. Their allocations must not be replaced while the storm lasts, and every node that returns must
 /// be ready again.
-pub fn run_mass_failure(seed: u64) -> Outcome {
+pub fn run_mass_failure(seed: u64) -> CheckResult {
     let (mut world, lost) = lose_most(seed, 10 + seed as usize % 100, 40_000)?;
     if world.counts.downs > 0 {
         return Err(violation("a mass failure holds replacement", format!("{} nodes went down", world.counts.downs)));
@@ -322,7 +322,7 @@ pub fn run_mass_failure(seed: u64) -> Outcome {
 }
 
 /// A storm that lasts longer than its hold time counts as a real loss.
-pub fn run_lasting_mass_failure(seed: u64, nodes: usize) -> Outcome {
+pub fn run_lasting_mass_failure(seed: u64, nodes: usize) -> CheckResult {
     let (world, lost) = lose_most(seed, nodes, 70_000)?;
     match count(&world, |status, _| status == NodeStatus::Down) {
         down if down == lost => Ok(()),

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::state_machine::SimStateMachine;
-use crate::world::{FOUNDERS, Outcome, World};
+use crate::world::{CheckResult, FOUNDERS, World};
 use crate::{Plan, Violation, chaos, liveness};
 
 /// The results of a run, equal for equal seeds.
@@ -123,7 +123,7 @@ fn converge(world: &mut World) -> Result<SimStateMachine, Violation> {
     Err(Violation { invariant: "convergence", what: format!("no agreement after healing: {}", describe(world)) })
 }
 
-fn probe(world: &mut World) -> Outcome {
+fn probe(world: &mut World) -> CheckResult {
     let Some(leader) = world.leader() else { return Ok(()) };
     let command = world.oracle.new_command();
     world.propose(leader, &[command])

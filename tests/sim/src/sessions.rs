@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use cluster_state::Table;
-use liveness::{Config, FailureDetector, Link, LinkState, NodeObservation, Report, Ring};
+use liveness::{AgentLink, Config, FailureDetector, LinkState, NodeObservation, Report, Ring};
 use model::{Epoch, Index, NodeId, NodeStatus, NodeStatusChange};
 
 use crate::agents::HEARTBEAT;
@@ -111,12 +111,12 @@ impl Sessions {
         }
         judging.judged_at = clock;
         let heartbeat = Duration::from_millis(HEARTBEAT);
-        let link = |session: &Session| Link {
+        let link = |session: &Session| AgentLink {
             epoch: session.epoch,
             state: LinkState::after(clock - session.last_received, heartbeat),
             report: session.report.clone(),
         };
-        let links: BTreeMap<NodeId, Link> = self.open.iter().map(|(id, session)| (*id, link(session))).collect();
+        let links: BTreeMap<NodeId, AgentLink> = self.open.iter().map(|(id, session)| (*id, link(session))).collect();
         let see = |node: &Arc<model::Node>| {
             NodeObservation::new(node, catalog.nodes().status_reason(node.id), links.get(&node.id))
         };

@@ -87,7 +87,7 @@ impl Event {
     }
 }
 
-pub type Outcome = Result<(), Violation>;
+pub type CheckResult = Result<(), Violation>;
 
 /// Up to a tenth off, like the clocks of bad machines.
 pub fn default_pacing() -> BTreeMap<u64, u64> {
@@ -150,7 +150,7 @@ impl World {
         Ok(true)
     }
 
-    fn happen(&mut self, event: Event) -> Outcome {
+    fn happen(&mut self, event: Event) -> CheckResult {
         if let Some(until) = self.paused_until(event.server()) {
             self.schedule(until - self.now, event);
             return Ok(());
@@ -179,7 +179,7 @@ impl World {
         self.queue.insert((self.now + after, self.queued), event);
     }
 
-    pub fn start(&mut self, server: u64) -> Outcome {
+    pub fn start(&mut self, server: u64) -> CheckResult {
         if self.node(server).running.is_some() {
             return Ok(());
         }
@@ -221,7 +221,7 @@ impl World {
         self.forget_waiting(server);
     }
 
-    fn reboot(&mut self, server: u64, run: u64) -> Outcome {
+    fn reboot(&mut self, server: u64, run: u64) -> CheckResult {
         if self.node(server).run != run || self.node(server).running.is_none() {
             return Ok(());
         }
@@ -247,20 +247,20 @@ impl World {
     }
 
     /// A client writes one to three numbers.
-    pub fn write(&mut self) -> Outcome {
+    pub fn write(&mut self) -> CheckResult {
         let server = self.writable();
         let count = self.rng.random_range(1..=3);
         let commands: Vec<u64> = (0..count).map(|_| self.oracle.new_command()).collect();
         self.propose(server, &commands)
     }
 
-    pub fn propose(&mut self, server: u64, commands: &[u64]) -> Outcome {
+    pub fn propose(&mut self, server: u64, commands: &[u64]) -> CheckResult {
         let (clock, levels) = (self.wall_clock(server), self.levels(server));
         let encoded = commands.iter().map(|command| encode_command(*command, levels, clock)).collect();
         self.propose_encoded(server, commands, encoded)
     }
 
-    pub fn propose_as(&mut self, server: u64, number: u64, command: Command) -> Outcome {
+    pub fn propose_as(&mut self, server: u64, number: u64, command: Command) -> CheckResult {
         let encoded = encode_as(number, command, self.wall_clock(server));
         self.propose_encoded(server, &[number], vec![encoded])
     }
@@ -275,7 +275,7 @@ impl World {
         self.now / 1000 + self.clock_errors.get(&server).copied().unwrap_or(3600)
     }
 
-    fn propose_encoded(&mut self, server: u64, commands: &[u64], encoded: Vec<Vec<u8>>) -> Outcome {
+    fn propose_encoded(&mut self, server: u64, commands: &[u64], encoded: Vec<Vec<u8>>) -> CheckResult {
         // A stopped process gives no answer, and the client notices that by a timeout.
         if self.paused_until(server).is_some() {
             commands.iter().for_each(|command| self.oracle.refused(*command));
@@ -305,7 +305,7 @@ impl World {
         self.plan.catalog.then_some(Levels { cluster, common: common? })
     }
 
-    pub fn read(&mut self) -> Outcome {
+    pub fn read(&mut self) -> CheckResult {
         let leaders: Vec<u64> = self.nodes.iter().filter(|node| node.is_leader()).map(|node| node.id).collect();
         // With leases, only leaders matter: one that was deposed without noticing may give a wrong answer.
         let candidates = if self.plan.leases && !leaders.is_empty() { leaders } else { SERVERS.to_vec() };
@@ -327,7 +327,7 @@ impl World {
         self.perform_effects(server)
     }
 
-    pub fn change(&mut self, changes: &[MembershipChange]) -> Outcome {
+    pub fn change(&mut self, changes: &[MembershipChange]) -> CheckResult {
         let Some(leader) = self.leader() else { return Ok(()) };
         if let Some(running) = self.node(leader).running.as_mut() {
             // Refusals are fine; the effects of accepted changes are checked by the invariants.
@@ -336,7 +336,7 @@ impl World {
         self.perform_effects(leader)
     }
 
-    pub fn transfer(&mut self, to: u64) -> Outcome {
+    pub fn transfer(&mut self, to: u64) -> CheckResult {
         let Some(leader) = self.leader() else { return Ok(()) };
         if let Some(running) = self.node(leader).running.as_mut() {
             running.core.transfer_leader(to);
@@ -357,7 +357,7 @@ impl World {
     }
 
     /// Watchers follow one server for a while, then switch to another.
-    pub fn watch(&mut self) -> Outcome {
+    pub fn watch(&mut self) -> CheckResult {
         if self.plan.catalog {
             let at = self.rng.random_range(0..SERVERS.len());
             let server = SERVERS.choose(&mut self.rng).copied().unwrap_or(1);
@@ -367,7 +367,7 @@ impl World {
     }
 
     /// A client of the lock makes its next request, every tenth of a second or more often.
-    pub fn lock(&mut self) -> Outcome {
+    pub fn lock(&mut self) -> CheckResult {
         if !self.plan.catalog || !self.rng.random_bool(0.5) {
             return Ok(());
         }
@@ -381,7 +381,7 @@ impl World {
     }
 
     /// Ends what has expired. As the real leader, this one waits for the answer before it looks again.
-    fn end_expired(&mut self, server: u64) -> Outcome {
+    fn end_expired(&mut self, server: u64) -> CheckResult {
         if self.ending.get(&server).is_some_and(|last| self.awaits(*last)) {
             return Ok(());
         }
@@ -404,7 +404,7 @@ impl World {
         self.paused.get(&server).copied().filter(|until| *until > self.now)
     }
 
-    fn tick(&mut self, server: u64, run: u64) -> Outcome {
+    fn tick(&mut self, server: u64, run: u64) -> CheckResult {
         let (now, pace) = (self.now, self.paces[&server]);
         let node = self.node(server);
         let Some(running) = node.running.as_mut().filter(|_| node.run == run) else { return Ok(()) };
@@ -464,7 +464,7 @@ impl World {
         }
     }
 
-    fn perform_effects(&mut self, server: u64) -> Outcome {
+    fn perform_effects(&mut self, server: u64) -> CheckResult {
         loop {
             let Some(running) = self.node(server).running.as_mut() else { return Ok(()) };
             let effects = running.take_effects();
@@ -475,7 +475,7 @@ impl World {
         }
     }
 
-    fn perform(&mut self, server: u64, effect: Effect) -> Outcome {
+    fn perform(&mut self, server: u64, effect: Effect) -> CheckResult {
         match effect {
             Effect::Persist(write) => self.persist(server, write),
             Effect::Send { to, message } => self.send(server, to, message),
@@ -520,7 +520,7 @@ impl World {
         }
     }
 
-    fn apply(&mut self, server: u64, entries: &[CommittedEntry]) -> Outcome {
+    fn apply(&mut self, server: u64, entries: &[CommittedEntry]) -> CheckResult {
         self.invariants.on_apply(server, entries)?;
         for entry in entries {
             let mutation = self.plan.mutation;
@@ -541,7 +541,7 @@ impl World {
         self.answer_reads(server)
     }
 
-    fn acknowledge(&mut self, server: u64, entry: &CommittedEntry) -> Outcome {
+    fn acknowledge(&mut self, server: u64, entry: &CommittedEntry) -> CheckResult {
         let waiting = self.waiting.remove(&(server, entry.index));
         let running = self.nodes[server as usize - 1].running.as_ref();
         if let (Some((term, command)), Some(running)) = (waiting, running)
@@ -556,7 +556,7 @@ impl World {
         Ok(())
     }
 
-    fn restore(&mut self, server: u64, index: u64, data: &[u8]) -> Outcome {
+    fn restore(&mut self, server: u64, index: u64, data: &[u8]) -> CheckResult {
         let machine = SimStateMachine::decode(data, self.node(server).knows);
         let machine = machine
             .map_err(|error| Violation { invariant: "snapshots match their metadata", what: error.to_string() })?;
@@ -589,14 +589,14 @@ impl World {
         Some(server)
     }
 
-    fn read_ready(&mut self, server: u64, reads: &[u64], index: u64) -> Outcome {
+    fn read_ready(&mut self, server: u64, reads: &[u64], index: u64) -> CheckResult {
         if let Some(running) = self.node(server).running.as_mut() {
             running.reads.extend(reads.iter().map(|read| (*read, index)));
         }
         self.answer_reads(server)
     }
 
-    fn answer_reads(&mut self, server: u64) -> Outcome {
+    fn answer_reads(&mut self, server: u64) -> CheckResult {
         let Some(running) = self.node(server).running.as_mut() else { return Ok(()) };
         let reads = running.answerable();
         let Some(running) = self.nodes[server as usize - 1].running.as_ref() else { return Ok(()) };

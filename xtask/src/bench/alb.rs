@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use bench_report::{Parts, Report, Row, Series};
-use netns::alb::{Exit, Outcome, Scenario};
+use netns::alb::{EventReport, Exit, Scenario};
 use std::time::Duration;
 
 const RATE: u32 = 1_000;
@@ -28,7 +28,7 @@ pub fn run(parts: &[String]) -> Result<()> {
 }
 
 /// The failed requests and, for events that check it, whether the requests reached the right instances.
-fn rows(name: &str, took: Duration, outcome: &Outcome) -> Vec<Row> {
+fn rows(name: &str, took: Duration, outcome: &EventReport) -> Vec<Row> {
     // No failures without requests must not meet the target.
     let failed = Series::values("meshctl", (outcome.sent > 0).then_some(outcome.failed as f64));
     let error = outcome.first_error.as_ref().map(|error| format!("; first error: {error}")).unwrap_or_default();

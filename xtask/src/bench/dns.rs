@@ -7,7 +7,7 @@
 
 use crate::setup::{Package, ensure_installed};
 use anyhow::{Context, Result};
-use bench_report::{Parts, Report, Row, Series, TURNS, alternate};
+use bench_report::{Parts, ROUNDS, Report, Row, Series, alternate};
 use netns::{Lab, Machine, artifacts, wait_for};
 use serde_json::Value;
 use std::fs;
@@ -120,11 +120,11 @@ impl<'a> Client<'a> {
     }
 
     fn measure(&self) -> Result<[Row; 2]> {
-        let turn = |(_, how): &(&str, &str)| -> Result<[f64; 2]> {
+        let round = |(_, how): &(&str, &str)| -> Result<[f64; 2]> {
             let rate = self.load(how, "-l 2 -c 20 -q 100", "Queries per second:")?;
             Ok([rate, self.load(how, "-l 1 -c 1 -q 1", "Average Latency (s):")? * 1e6])
         };
-        let samples = alternate(TURNS, &RESOLVERS, turn)?;
+        let samples = alternate(ROUNDS, &RESOLVERS, round)?;
         let series = |who: usize, figure: usize| {
             Series::values(RESOLVERS[who].0, samples[who].iter().map(|sample| sample[figure]))
         };

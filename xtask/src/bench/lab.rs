@@ -1,5 +1,5 @@
 //! `cargo xtask bench lab`: compares ways between one client and identically configured web servers, measured
-//! in turns within one run.
+//! in alternating rounds within one run.
 //!
 //! ```text
 //!   client ── router ─┬─ n1 ══ tunnel ══ n2: allocation    ours
@@ -53,7 +53,7 @@ const FLOOD: Duration = Duration::from_millis(500);
 /// Where the datagrams say that they come from.
 const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 78, 0, 2), 20_000);
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// How often each way is measured, in turns.
+/// How often each way is measured, in alternating rounds.
 const ROUNDS: usize = 48;
 /// The same in a quick run.
 const QUICK_ROUNDS: usize = 32;
@@ -137,7 +137,7 @@ const RATES: Targets = &[
 ];
 const KEEP_ALIVE: Load = Load {
     part: "keep-alive",
-    name: "requests over kept connections",
+    name: "requests over keep-alive connections",
     path: "",
     arguments: &["-c64"],
     seconds: "0.3",

@@ -1,7 +1,7 @@
 //! `cargo xtask bench mesh`: requests from an allocation on one node to identical web servers on another.
 //!
 //! ```text
-//!   n1: wrk ─┬─ mesh process ══ mTLS ══ mesh process ── nginx :n2     a service in strict mode
+//!   n1: wrk ─┬─ mesh proxy ══ mTLS ══ mesh proxy ── nginx :n2     a service in strict mode
 //!            ├─ HAProxy ═══════ mTLS ═══════ HAProxy ── nginx         two sidecars, in the allocations' networks
 //!            └───────────────────────────────────────── nginx         a service outside the mesh
 //! ```
@@ -22,7 +22,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 const PARTS: [&str; 5] = ["keep-alive", "large", "close", "outside", "memory"];
-const TURNS: usize = 9;
+const ROUNDS: usize = 9;
 /// The length of a sample.
 const SECONDS: u64 = 1;
 const KEEP_ALIVE: Load = Load::Kept { connections: 64 };
@@ -65,7 +65,7 @@ pub fn run(selected: &[String]) -> Result<()> {
     let mut bench = Bench::set_up()?;
     let mut report = Report::new("mesh");
     let against_pairs = [
-        ("keep-alive", "1 KB requests, kept connections", "kilobyte", KEEP_ALIVE),
+        ("keep-alive", "1 KB requests, keep-alive connections", "kilobyte", KEEP_ALIVE),
         ("large", "1 MB bodies", "large", Load::Kept { connections: 8 }),
     ];
     for (_, name, path, load) in against_pairs.into_iter().filter(|(part, ..)| parts.has(part)) {
@@ -135,29 +135,29 @@ impl Bench {
     /// A series for each of [`Self::ways`].
     fn rates(&self, path: &str, load: Load) -> Result<[Series; 5]> {
         let ways = self.ways();
-        let samples = alternate(TURNS, &ways, |way| self.sample(*way, path, load))?;
+        let samples = alternate(ROUNDS, &ways, |way| self.sample(*way, path, load))?;
         Ok(std::array::from_fn(|index| Series::new(ways[index].0, &samples[index])))
     }
 
     /// The service outside the mesh, while others are in it and while none is.
     fn outside(&self) -> Result<[Row; 2]> {
-        let samples = alternate(TURNS, &["strict", "off"], |mode| {
+        let samples = alternate(ROUNDS, &["strict", "off"], |mode| {
             self.set_mode(mode)?;
             let sample = |load| self.sample(self.plain, "kilobyte", load);
             anyhow::Ok([sample(KEEP_ALIVE)?, sample(Load::ConnectionPerRequest)?])
         })?;
         self.set_mode("strict")?;
-        let names = ["outside the mesh, kept connections", "outside the mesh, a connection per request"];
+        let names = ["outside the mesh, keep-alive connections", "outside the mesh, a connection per request"];
         Ok(std::array::from_fn(|load| {
-            let series = |name, turns: &[[Sample; 2]]| {
-                Series::new(name, &turns.iter().map(|turn| turn[load]).collect::<Vec<_>>())
+            let series = |name, rounds: &[[Sample; 2]]| {
+                Series::new(name, &rounds.iter().map(|round| round[load]).collect::<Vec<_>>())
             };
             let row = Row::rate(names[load], "requests/s", series("beside the mesh", &samples[0]));
             row.baseline(series("without a mesh", &samples[1])).target_ratio(OUTSIDE_TARGET)
         }))
     }
 
-    /// How much a new mesh process grows with each allocation that is in the mesh and has called a service.
+    /// How much a new mesh proxy grows with each allocation that is in the mesh and has called a service.
     fn memory(&self) -> Result<Row> {
         // This one may reuse memory that the load has left behind.
         netns::sh(&format!("kill -KILL {}", self.mesh_pid()?))?;
@@ -174,7 +174,7 @@ impl Bench {
         Ok(row.baseline(sidecar).target(MEMORY_TARGET_KB).note("resident anonymous memory, without the kernel's"))
     }
 
-    /// The first node's mesh process.
+    /// The first node's mesh proxy.
     fn mesh_pid(&self) -> Result<u32> {
         let directory = self.cluster.agent_dir(0).join("connect");
         let pids = netns::pids_with_argument(&directory.to_string_lossy())?;

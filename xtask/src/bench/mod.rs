@@ -53,7 +53,7 @@ pub enum Benchmark {
     Routes,
     /// Placements.
     Scheduler,
-    /// The memory of a server's traffic figures, with 5,000 nodes and 10,000 services.
+    /// The memory of a server's traffic metrics, with 5,000 nodes and 10,000 services.
     Traffic,
     /// How soon the pages of the web interface appear, with 10,000 allocations.
     Ui,

@@ -87,7 +87,7 @@ pub fn wrk(client: &Machine, url: &str, arguments: &[&str], seconds: &str) -> Re
     Ok(Sample::new(rate).with_cpu(busy, requests))
 }
 
-/// Like [`wrk`] with kept connections, but without the time that opening them takes: a baseline's TLS handshakes can fill
+/// Like [`wrk`] with keep-alive connections, but without the time that opening them takes: a baseline's TLS handshakes can fill
 /// most of a short sample.
 pub fn wrk_when_connected(client: &Machine, url: &str, connections: u32, length: Duration) -> Result<Sample> {
     /// Enough for a handshake with client certificates in OpenSSL 3.0.

@@ -5,7 +5,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use template::{Data, Delimiters, Dependency, Fetched, Inputs, Outcome, Template, Value};
+use template::{Data, Delimiters, Dependency, Fetched, Inputs, RenderOutcome, Template, Value};
 
 /// The template for everything that this command prints as JSON.
 static TEMPLATE: OnceLock<Template> = OnceLock::new();
@@ -29,9 +29,11 @@ fn render(template: &Template, json: &Json) -> Result<String> {
     let (env, now) = (BTreeMap::new(), model::Timestamp(now()));
     let inputs = Inputs { env: &env, now, data: &NoCatalog, error_on_missing_key: false };
     match template.render_with(&inputs, value(json)?).outcome {
-        Outcome::Text(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
-        Outcome::Failed(error) => Err(error).context("failed to render the template"),
-        Outcome::Pending(_) => bail!("the template reads catalog data, which is available only in task templates"),
+        RenderOutcome::Text(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+        RenderOutcome::Failed(error) => Err(error).context("failed to render the template"),
+        RenderOutcome::Pending(_) => {
+            bail!("the template reads catalog data, which is available only in task templates")
+        }
     }
 }
 

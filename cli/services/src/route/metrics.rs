@@ -1,13 +1,13 @@
 //! Formats rates, shares and latencies for table cells.
 
 use traffic::Transport;
-use traffic::api::Figures;
+use traffic::api::TrafficMetrics;
 
 pub const HEADING: [&str; 5] = ["Requests/s", "Connections/s", "Errors", "p50", "p99"];
 pub const NOTHING: &str = "-";
 
 /// The cells below [`HEADING`].
-pub fn cells(metrics: Option<&Figures>) -> [String; 5] {
+pub fn cells(metrics: Option<&TrafficMetrics>) -> [String; 5] {
     let Some(metrics) = metrics else { return [NOTHING; 5].map(str::to_owned) };
     let errors = if metrics.rate > 0.0 { percent(metrics.error_ratio) } else { NOTHING.to_owned() };
     [
@@ -20,8 +20,8 @@ pub fn cells(metrics: Option<&Figures>) -> [String; 5] {
 }
 
 /// The mark of an edge or a route.
-pub fn encryption(metrics: Option<&Figures>) -> String {
-    let Some(Figures { encryption: Some(mark), transports, .. }) = metrics else { return NOTHING.to_owned() };
+pub fn encryption(metrics: Option<&TrafficMetrics>) -> String {
+    let Some(TrafficMetrics { encryption: Some(mark), transports, .. }) = metrics else { return NOTHING.to_owned() };
     let is_udp = transports.contains(&Transport::PlainUdp) && !transports.contains(&Transport::Plain);
     format!("{}{}", mark.label(), if is_udp { " (UDP)" } else { "" })
 }

@@ -18,7 +18,7 @@ use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use traffic::Stats;
-use traffic::api::Figures;
+use traffic::api::TrafficMetrics;
 
 /// The number of lines that fit on a screen; the busiest come first.
 const LINES_MAX: usize = 20;
@@ -227,7 +227,7 @@ fn instance_rates(service: &Service, routes: &[&Route]) -> Vec<Rate> {
 }
 
 impl Rate {
-    fn of(service: &Service, backend: String, metrics: Option<&Figures>) -> Self {
+    fn of(service: &Service, backend: String, metrics: Option<&TrafficMetrics>) -> Self {
         let rate = Self { service: key_of(service), backend, ..Self::default() };
         let Some(metrics) = metrics else { return rate };
         Self {

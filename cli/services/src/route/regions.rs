@@ -7,7 +7,7 @@ use cli_base::output::{columns, human_bytes, row};
 use nomad_api::replies::RegionStatus;
 use nomad_api::routes::cluster::RemoteShares;
 use std::collections::BTreeSet;
-use traffic::api::{Direction, Figures, Top};
+use traffic::api::{Direction, Top, TrafficMetrics};
 
 /// `None` without other regions. A token that may read only one of the two lists gets that one.
 pub fn overview(endpoint: &Endpoint) -> Option<String> {
@@ -18,7 +18,7 @@ pub fn overview(endpoint: &Endpoint) -> Option<String> {
     let mut rows = vec![row(["Region", "Status", "Round Trip", "Calls/s To", "Calls/s From", "Sent/s", "Received/s"])];
     for name in &names {
         let region = regions.iter().find(|region| region.name == *name);
-        let [to, from] = [Direction::Out, Direction::In].map(|direction| -> Figures {
+        let [to, from] = [Direction::Out, Direction::In].map(|direction| -> TrafficMetrics {
             let mut rows = traffic.rows.iter().filter(|row| row.direction == Some(direction));
             rows.find(|row| row.region.as_deref() == Some(*name)).map(|row| row.traffic.clone()).unwrap_or_default()
         });

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Component, Path, PathBuf};
-use template::{Content, Data, Delimiters, Dependency, Fetched, Inputs, InterfaceAddress, Outcome, Template};
+use template::{Content, Data, Delimiters, Dependency, Fetched, Inputs, InterfaceAddress, RenderOutcome, Template};
 
 #[derive(Clone, Debug, Default)]
 pub struct Host {
@@ -55,9 +55,9 @@ impl Host {
             Template::parse(&source, Delimiters::default()).map_err(|error| TemplateError::Failed(error.reason))?;
         let inputs = Inputs { env: &BTreeMap::new(), now: model::Timestamp(0), data: self, error_on_missing_key: true };
         match template.render(&inputs).outcome {
-            Outcome::Text(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
-            Outcome::Failed(error) => Err(TemplateError::Failed(error.reason)),
-            Outcome::Pending(_) => Ok(String::new()),
+            RenderOutcome::Text(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+            RenderOutcome::Failed(error) => Err(TemplateError::Failed(error.reason)),
+            RenderOutcome::Pending(_) => Ok(String::new()),
         }
     }
 

@@ -29,7 +29,7 @@ pub struct Node {
     pub datacenter: String,
     pub pool: String,
     pub class: String,
-    /// The uplink's address. Tunnels end here, and edge ports are opened here.
+    /// The uplink's address. Tunnels end here, and kernel ports are opened here.
     pub address: IpAddr,
     /// Values for `${attr.…}`, such as `kernel.name`, `cpu.arch` and `driver.exec`.
     pub attributes: BTreeMap<String, String>,

@@ -58,7 +58,7 @@ pub fn is_network_name(text: &str) -> bool {
 }
 
 /// Whether the instance is a remote endpoint, which is reached through gateways; see [`SITE_KEY`].
-pub fn is_stand_in(instance: &Instance) -> bool {
+pub fn is_remote_endpoint(instance: &Instance) -> bool {
     instance.meta.contains_key(SITE_KEY)
 }
 

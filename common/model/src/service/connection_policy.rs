@@ -1,5 +1,5 @@
 //! What happens to the established TCP connections of an instance. By default, nothing: they last as long as both ends
-//! want. The settings are options of an edge port's tag, or keys of the service's meta with the prefix `mesh.`.
+//! want. The settings are options of a kernel port's tag, or keys of the service's meta with the prefix `mesh.`.
 //!
 //! | key | value | means |
 //! |---|---|---|

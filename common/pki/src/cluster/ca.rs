@@ -86,7 +86,7 @@ impl CertificateAuthority {
         Ok(authority)
     }
 
-    /// Adds a cross-certificate, by which the previous CA vouches for this one, to everything signed from now on.
+    /// Adds a cross-certificate, by which the previous CA certifies this one, to everything signed from now on.
     pub fn with_cross_certificate(self, der: Option<&[u8]>) -> Self {
         Self { cross_certificate: der.map(|der| CertificateDer::from(der.to_vec())), ..self }
     }

@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Explanation {
-    pub outcome: Outcome,
+    pub outcome: RouteOutcome,
     /// What happens and why, in one sentence.
     pub summary: String,
     /// The host and path in the form in which they are compared.
@@ -40,7 +40,7 @@ pub struct Explanation {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub enum RouteOutcome {
     Forward,
     Passthrough,
     Redirect,
@@ -89,7 +89,7 @@ impl Table {
         };
         if !route.services().all(is_visible) {
             let summary = "the URL matches a route in a namespace that your token cannot read".to_owned();
-            return Explanation { outcome: Outcome::Hidden, summary, ..explanation };
+            return Explanation { outcome: RouteOutcome::Hidden, summary, ..explanation };
         }
         explanation.route = Some(RouteSummary::of(route));
         explanation.host_reason = self.host_reason(route, request);
@@ -126,10 +126,10 @@ impl Table {
 impl Explanation {
     fn redirect(self, url: &UrlRequest, rules: &Rules, status: u16, location: String) -> Self {
         if let Some(summary) = denial(url, rules) {
-            return Self { outcome: Outcome::Denied, status: Some(403), summary, ..self };
+            return Self { outcome: RouteOutcome::Denied, status: Some(403), summary, ..self };
         }
         let summary = format!("the ingress redirects to {location} with status {status}");
-        Self { outcome: Outcome::Redirect, status: Some(status), location: Some(location), summary, ..self }
+        Self { outcome: RouteOutcome::Redirect, status: Some(status), location: Some(location), summary, ..self }
     }
 
     fn forward(self, url: &UrlRequest, route: &RouteNode, draw: u32) -> Self {
@@ -137,15 +137,20 @@ impl Explanation {
         // The ingress closes a passthrough connection that it cannot serve.
         let status = |status| (!route.name.starts_with("tls://")).then_some(status);
         let Some((target, reason)) = choose(route, &request, draw) else {
-            return Self { outcome: Outcome::Unavailable, status: status(503), summary: unavailable(route), ..self };
+            return Self {
+                outcome: RouteOutcome::Unavailable,
+                status: status(503),
+                summary: unavailable(route),
+                ..self
+            };
         };
         let chosen = Some(ChosenTarget::new(target, reason, &request));
         if let Some(summary) = denial(url, &target.rules) {
-            return Self { outcome: Outcome::Denied, status: status(403), chosen, summary, ..self };
+            return Self { outcome: RouteOutcome::Denied, status: status(403), chosen, summary, ..self };
         }
         let (outcome, verb) = match target.rules.upstream {
-            Upstream::Tcp => (Outcome::Passthrough, "passes the TLS connection through"),
-            _ => (Outcome::Forward, "forwards the request"),
+            Upstream::Tcp => (RouteOutcome::Passthrough, "passes the TLS connection through"),
+            _ => (RouteOutcome::Forward, "forwards the request"),
         };
         let summary = format!("route `{}` {verb} to service `{}` at {}", route.name, target.service, target.address);
         Self { outcome, chosen, summary, ..self }

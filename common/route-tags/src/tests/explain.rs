@@ -1,7 +1,7 @@
 //! Explanations of URLs, and summaries of routes.
 
 use super::*;
-use crate::{Explanation, Outcome, UrlError, UrlRequest};
+use crate::{Explanation, RouteOutcome, UrlError, UrlRequest};
 
 fn explain(table: &Table, url: &str, headers: &[&str]) -> Explanation {
     let mut request = UrlRequest::parse(url).unwrap();
@@ -97,11 +97,11 @@ fn answers_of_the_ingress_say_why() {
     down.tags.values_mut().for_each(Vec::clear);
     table.update(&down);
     for (path, client, outcome, status, summary) in [
-        ("/bad", "10.0.0.1", Outcome::Unavailable, Some(503), "its tag is invalid: unknown option `alow=x`"),
-        ("/down", "10.0.0.1", Outcome::Unavailable, Some(503), "has no healthy instance"),
-        ("/old", "10.0.0.1", Outcome::Redirect, Some(308), "redirects to /new"),
-        ("/staff", "192.0.2.1", Outcome::Denied, Some(403), "the route denies access to 192.0.2.1"),
-        ("/staff", "10.0.0.1", Outcome::Forward, None, "forwards"),
+        ("/bad", "10.0.0.1", RouteOutcome::Unavailable, Some(503), "its tag is invalid: unknown option `alow=x`"),
+        ("/down", "10.0.0.1", RouteOutcome::Unavailable, Some(503), "has no healthy instance"),
+        ("/old", "10.0.0.1", RouteOutcome::Redirect, Some(308), "redirects to /new"),
+        ("/staff", "192.0.2.1", RouteOutcome::Denied, Some(403), "the route denies access to 192.0.2.1"),
+        ("/staff", "10.0.0.1", RouteOutcome::Forward, None, "forwards"),
     ] {
         let mut request = UrlRequest::parse(path).unwrap();
         request.client = client.parse().ok();
@@ -125,7 +125,10 @@ fn services_that_the_reader_may_not_see_are_not_named() {
     let table = Table::of(Matcher::Prefix, [offer("secret@team", 1, &["h/hidden", "h/"]), offer("web", 2, &["/"])]);
     let explain = |url| table.explain(&UrlRequest::parse(url).unwrap(), 0, &|service| service == "web");
     let found = explain("h/hidden");
-    assert_eq!((found.outcome, others(&found)), (Outcome::Hidden, vec!["/: a more specific host matches".to_owned()]));
+    assert_eq!(
+        (found.outcome, others(&found)),
+        (RouteOutcome::Hidden, vec!["/: a more specific host matches".to_owned()])
+    );
     assert!(!serde_json::to_string(&found).unwrap().contains("secret"));
 }
 

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use template::{
-    Content, Data, Delimiters, Dependency, Fetched, Inputs, KeyValue, OUTPUT_BYTES_MAX, Outcome, Scope, ServiceEntry,
-    Template, env_file,
+    Content, Data, Delimiters, Dependency, Fetched, Inputs, KeyValue, OUTPUT_BYTES_MAX, RenderOutcome, Scope,
+    ServiceEntry, Template, env_file,
 };
 
 /// More than the budget of a rendering pays for.
@@ -50,9 +50,9 @@ pub fn template(bytes: &[u8]) {
     let rendering = template.render(&inputs);
     assert!(source.fetches.get() <= FETCHES_MAX);
     match &rendering.outcome {
-        Outcome::Text(text) => assert!(text.len() <= OUTPUT_BYTES_MAX),
-        Outcome::Pending(missing) => assert!(missing.is_subset(&rendering.dependencies)),
-        Outcome::Failed(error) => assert!(lines.contains(&error.line), "{error}"),
+        RenderOutcome::Text(text) => assert!(text.len() <= OUTPUT_BYTES_MAX),
+        RenderOutcome::Pending(missing) => assert!(missing.is_subset(&rendering.dependencies)),
+        RenderOutcome::Failed(error) => assert!(lines.contains(&error.line), "{error}"),
     }
     assert_eq!(template.render(&inputs), rendering);
 }

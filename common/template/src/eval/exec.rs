@@ -5,7 +5,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::{self, Function};
 use crate::syntax::parse::{Branch, Command, Node, Nodes, Operand, Pipe};
-use crate::{Inputs, OUTPUT_BYTES_MAX, Outcome, RenderError, Rendering, Template};
+use crate::{Inputs, OUTPUT_BYTES_MAX, RenderError, RenderOutcome, Rendering, Template};
 use ordered::SharedSort;
 use std::sync::Arc;
 
@@ -39,11 +39,12 @@ pub fn render(template: &Template, inputs: &Inputs<'_>, dot: Value) -> Rendering
     let Context { dependencies, pending, .. } = walker.context;
     // An error may be a consequence of missing data, so missing data takes precedence.
     let outcome = match walked {
-        _ if !pending.is_empty() => Outcome::Pending(pending),
-        Ok(_) => Outcome::Text(walker.out),
-        Err(EvalError(reason)) => {
-            Outcome::Failed(RenderError { line: walker.line, reason: reason.chars().take(REASON_CHARS_MAX).collect() })
-        }
+        _ if !pending.is_empty() => RenderOutcome::Pending(pending),
+        Ok(_) => RenderOutcome::Text(walker.out),
+        Err(EvalError(reason)) => RenderOutcome::Failed(RenderError {
+            line: walker.line,
+            reason: reason.chars().take(REASON_CHARS_MAX).collect(),
+        }),
     };
     Rendering { outcome, dependencies }
 }

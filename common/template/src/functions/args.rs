@@ -1,6 +1,6 @@
 //! Converts the arguments and results of functions.
 
-use super::Outcome;
+use super::CallResult;
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::{Map, Value};
 use std::sync::Arc;
@@ -55,11 +55,11 @@ pub fn expected(what: &str, found: &Value) -> EvalError {
     EvalError(format!("expected {what}, found {}", found.kind()))
 }
 
-pub fn text(text: impl AsRef<[u8]>) -> Outcome {
+pub fn text(text: impl AsRef<[u8]>) -> CallResult {
     Ok(Value::text(text))
 }
 
-pub fn list_of(items: Vec<Value>) -> Outcome {
+pub fn list_of(items: Vec<Value>) -> CallResult {
     Ok(Value::list(items)?)
 }
 

@@ -1,7 +1,7 @@
 //! The functions of Go's `text/template` itself: comparison, logic, indexing, printing and escaping.
 
 use super::args::{expected, int, string};
-use super::{Cost, MANY, Outcome, Table};
+use super::{CallResult, Cost, MANY, Table};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::format;
 use crate::eval::value::Value;
@@ -47,15 +47,15 @@ pub const TABLES: &[Table] = &[
 ];
 
 /// The entry of functions that the interpreter evaluates itself, because they skip arguments or execute templates.
-fn interpreted(_: &mut Context<'_>, _: &[Value]) -> Outcome {
+fn interpreted(_: &mut Context<'_>, _: &[Value]) -> CallResult {
     Err(EvalError::new("cannot be called here"))
 }
 
-fn not(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn not(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     Ok(Value::Bool(!args[0].is_true()))
 }
 
-fn eq(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn eq(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let [first, others @ ..] = args else { return Err(EvalError::new("missing argument for comparison")) };
     if others.is_empty() {
         return Err(EvalError::new("missing argument for comparison"));
@@ -97,7 +97,7 @@ fn is_nan(args: &[Value]) -> bool {
     args.iter().any(|arg| matches!(arg, Value::Float(number) if number.is_nan()))
 }
 
-fn len(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn len(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let count = match args[0].plain() {
         Value::Text(text) => text.len(),
         Value::List(list) => list.items().len(),
@@ -107,7 +107,7 @@ fn len(_: &mut Context<'_>, args: &[Value]) -> Outcome {
     Ok(Value::Int(i64::try_from(count).unwrap_or(i64::MAX)))
 }
 
-fn index(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn index(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut value = args[0].clone();
     for key in &args[1..] {
         context.budget.step(2)?;
@@ -116,7 +116,7 @@ fn index(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     Ok(value)
 }
 
-fn element(value: &Value, key: &Value) -> Outcome {
+fn element(value: &Value, key: &Value) -> CallResult {
     let at = |length: usize| -> Result<usize, EvalError> {
         let index = int(key)?;
         let found = usize::try_from(index).ok().filter(|index| *index < length);
@@ -133,7 +133,7 @@ fn element(value: &Value, key: &Value) -> Outcome {
     }
 }
 
-fn slice(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn slice(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let length = match args[0].plain() {
         Value::Text(text) => text.len(),
         Value::List(list) => list.items().len(),
@@ -159,13 +159,13 @@ fn slice(_: &mut Context<'_>, args: &[Value]) -> Outcome {
     }
 }
 
-fn println(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn println(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let shown: Vec<Vec<u8>> = args.iter().map(Value::show_nested).collect();
     Ok(Value::text([shown.join(&b' '), b"\n".to_vec()].concat()))
 }
 
 /// Applies an escaping function, which may format a number for each byte.
-fn escaped(context: &mut Context<'_>, args: &[Value], escape: fn(&[u8]) -> String) -> Outcome {
+fn escaped(context: &mut Context<'_>, args: &[Value], escape: fn(&[u8]) -> String) -> CallResult {
     let plain = format::sprint(args);
     context.budget.step(plain.len() * 2)?;
     Ok(Value::text(escape(&plain)))

@@ -1,7 +1,7 @@
 //! Encodings and digests.
 
 use super::args::{bytes, string, text};
-use super::{Cost, Outcome, Table};
+use super::{CallResult, Cost, Table};
 use crate::eval::context::EvalError;
 use crate::eval::value::Value;
 use base64::Engine;
@@ -29,15 +29,15 @@ pub const TABLES: &[Table] = &[(
     ],
 )];
 
-pub fn encode(engine: &GeneralPurpose, value: &Value) -> Outcome {
+pub fn encode(engine: &GeneralPurpose, value: &Value) -> CallResult {
     text(engine.encode(bytes(value)?))
 }
 
-pub fn decode(engine: &GeneralPurpose, value: &Value) -> Outcome {
+pub fn decode(engine: &GeneralPurpose, value: &Value) -> CallResult {
     let coded: Vec<u8> = bytes(value)?.iter().copied().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect();
     text(engine.decode(coded).map_err(|error| EvalError::new(format!("invalid base64: {error}")))?)
 }
 
-pub fn digest(algorithm: &'static ring::digest::Algorithm, value: &Value) -> Outcome {
+pub fn digest(algorithm: &'static ring::digest::Algorithm, value: &Value) -> CallResult {
     text(hex::encode(ring::digest::digest(algorithm, bytes(value)?)))
 }

@@ -1,7 +1,7 @@
 //! Lists and maps.
 
 use super::args::{field, int, list, list_of, map, string};
-use super::{Cost, Outcome, Table};
+use super::{CallResult, Cost, Table};
 use crate::eval::budget::exceeded;
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::{DEPTH_MAX, Map, Value};
@@ -37,7 +37,7 @@ pub enum Conflict {
 }
 
 /// `loop n` counts from 0, `loop a b` from `a`. The upper limit is excluded. The numbers may be text.
-fn count_up(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn count_up(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let bound = |arg: &Value| match string(arg) {
         Ok("") => Ok(0),
         Ok(text) => text.parse().map_err(|_| EvalError(format!("invalid bound {text:?}: expected an integer"))),
@@ -48,7 +48,7 @@ fn count_up(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// The numbers from `from` up or down to `to`, which is excluded.
-pub fn sequence(context: &mut Context<'_>, from: i64, to: i64, step: i64) -> Outcome {
+pub fn sequence(context: &mut Context<'_>, from: i64, to: i64, step: i64) -> CallResult {
     let (from, span, step) = (i128::from(from), i128::from(to) - i128::from(from), i128::from(step));
     let count = (span + step - step.signum()).checked_div(step).unwrap_or(0).max(0);
     if count > SEQUENCE_LENGTH_MAX.into() {
@@ -116,7 +116,7 @@ fn count(context: &mut Context<'_>, args: &[Value]) -> Result<usize, EvalError> 
 }
 
 /// Merges the other maps into the first one, which is modified and returned.
-pub fn merge(context: &mut Context<'_>, args: &[Value], conflict: Conflict) -> Outcome {
+pub fn merge(context: &mut Context<'_>, args: &[Value], conflict: Conflict) -> CallResult {
     let target = if matches!(args[0], Value::Nil) { Value::map(BTreeMap::new())? } else { args[0].clone() };
     for source in args[1..].iter().filter(|source| !matches!(source, Value::Nil)) {
         merge_into(context, map(&target)?, map(source)?, conflict, 0)?;
@@ -147,7 +147,7 @@ fn merge_into(
 }
 
 /// Converts the result of `ls` or `tree` to nested maps, splitting the keys at slashes.
-fn explode(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn explode(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut root = Tree::default();
     for pair in list(&args[0])? {
         root.put(context, string(field(pair, "Key")?)?, field(pair, "Value")?.clone())?;
@@ -155,7 +155,7 @@ fn explode(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     root.value()
 }
 
-fn explode_map(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn explode_map(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut root = Tree::default();
     for (key, value) in map(&args[0])?.entries().iter() {
         root.put(context, key, value.clone())?;
@@ -192,7 +192,7 @@ impl Tree {
         Ok(())
     }
 
-    fn value(self) -> Outcome {
+    fn value(self) -> CallResult {
         if let Some(leaf) = self.leaf {
             return Ok(leaf);
         }

@@ -1,7 +1,7 @@
 //! Parses and formats JSON and YAML; formats TOML.
 
 use super::args::{expected, string, text};
-use super::{Cost, Outcome, Table};
+use super::{CallResult, Cost, Table};
 use crate::eval::budget::check_value_size;
 use crate::eval::context::{Context, EvalError};
 use crate::eval::format;
@@ -39,7 +39,7 @@ const YAML_BYTES_MAX: usize = 32 << 20;
 const YAML_VALUE_BYTES: usize = 256;
 
 /// Parses JSON. An empty text yields an empty map, because missing data appears as one.
-pub fn parse(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+pub fn parse(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let source = string(&args[0])?;
     if source.is_empty() {
         return Ok(Value::map(Entries::new())?);
@@ -57,7 +57,7 @@ pub fn parse(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// Parses YAML. As with JSON, an empty text yields an empty map.
-fn parse_yaml(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn parse_yaml(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let source = string(&args[0])?;
     if source.is_empty() {
         return Ok(Value::map(Entries::new())?);
@@ -78,7 +78,7 @@ fn parse_yaml(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// Converts parsed JSON. `number` recognises and converts numbers: Go reads them as floats or keeps their text.
-pub fn value_of(json: &Json, number: fn(&Json) -> Option<Value>) -> Outcome {
+pub fn value_of(json: &Json, number: fn(&Json) -> Option<Value>) -> CallResult {
     match json {
         _ if let Some(number) = number(json) => Ok(number),
         Json::Null | Json::Number(_) => Ok(Value::Nil),
@@ -115,7 +115,7 @@ impl Style {
     }
 }
 
-pub fn to_json(value: &Value, style: Style) -> Outcome {
+pub fn to_json(value: &Value, style: Style) -> CallResult {
     let mut out = String::new();
     write(&mut out, value, style)?;
     text(out)

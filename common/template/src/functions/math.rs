@@ -2,7 +2,7 @@
 //! `5 | subtract 2` is 3.
 
 use super::args::{expected, string};
-use super::{Cost, Outcome, Table};
+use super::{CallResult, Cost, Table};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 
@@ -36,7 +36,7 @@ pub const TABLES: &[Table] = &[
 
 /// Calculates with two numbers. The result is an integer if both are, else a float. `a` is the last
 /// argument.
-fn two(args: &[Value], ints: fn(i64, i64) -> Option<i64>, floats: fn(f64, f64) -> f64) -> Outcome {
+fn two(args: &[Value], ints: fn(i64, i64) -> Option<i64>, floats: fn(f64, f64) -> f64) -> CallResult {
     let (b, a) = (&args[0], &args[1]);
     match (a, b) {
         (Value::Int(_), Value::Int(0)) if ints(1, 0).is_none() => Err(EvalError::new("division by zero")),
@@ -56,7 +56,7 @@ pub fn float(value: &Value) -> Result<f64, EvalError> {
     }
 }
 
-fn modulo(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn modulo(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     match (&args[1], &args[0]) {
         (Value::Int(_), Value::Int(0)) => Err(EvalError::new("division by zero")),
         (Value::Int(a), Value::Int(b)) => Ok(Value::Int(a.checked_rem(*b).unwrap_or(0))),
@@ -69,7 +69,7 @@ fn parse_float(text: &str) -> Option<f64> {
     text.parse().ok().filter(|number: &f64| number.is_finite() || !text.contains(|c: char| c.is_ascii_digit()))
 }
 
-fn parse_bool(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn parse_bool(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     parsed(args, Value::Bool(false), |text| match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(Value::Bool(true)),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(Value::Bool(false)),
@@ -78,7 +78,7 @@ fn parse_bool(_: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// Parses a value. An empty text yields the zero value, because missing data appears as one.
-fn parsed(args: &[Value], zero: Value, parse: fn(&str) -> Option<Value>) -> Outcome {
+fn parsed(args: &[Value], zero: Value, parse: fn(&str) -> Option<Value>) -> CallResult {
     let text = string(&args[0])?;
     if text.is_empty() {
         return Ok(zero);

@@ -22,8 +22,8 @@ use crate::eval::value::Value;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-pub type Outcome = Result<Value, EvalError>;
-type Implementation = fn(&mut Context<'_>, &[Value]) -> Outcome;
+pub type CallResult = Result<Value, EvalError>;
+type Implementation = fn(&mut Context<'_>, &[Value]) -> CallResult;
 
 /// Name, minimum and maximum number of arguments, implementation.
 type Entry = (&'static str, usize, usize, Implementation);
@@ -129,7 +129,7 @@ pub fn signatures() -> impl Iterator<Item = (&'static str, std::ops::RangeInclus
 }
 
 /// Calls a method, or reports that the value has no such field.
-pub fn call_method(context: &mut Context<'_>, receiver: &Value, name: &str, args: &[Value]) -> Outcome {
+pub fn call_method(context: &mut Context<'_>, receiver: &Value, name: &str, args: &[Value]) -> CallResult {
     match receiver {
         Value::Scratch(values) => {
             charge(context, Cost::Constant, args)?;
@@ -156,7 +156,7 @@ impl Function {
         functions_of(&[vault::TABLES]).any(|known| known.name == self.name)
     }
 
-    pub fn call(self, context: &mut Context<'_>, args: &[Value]) -> Outcome {
+    pub fn call(self, context: &mut Context<'_>, args: &[Value]) -> CallResult {
         self.check_count(args.len())?;
         let scanned_bytes = charge(context, self.cost, args)?;
         if self.cost == Cost::Query {
@@ -181,7 +181,7 @@ impl Function {
         Err(EvalError(format!("takes {expected} arguments, not {count}")))
     }
 
-    fn query(self, context: &mut Context<'_>, args: &[Value]) -> Outcome {
+    fn query(self, context: &mut Context<'_>, args: &[Value]) -> CallResult {
         let text_of = |arg: &Value| if let Value::Text(text) = arg { Some(Arc::clone(text)) } else { None };
         let key = args.iter().map(text_of).collect::<Option<Vec<_>>>().map(|texts| (self.name, texts));
         if let Some(result) = key.as_ref().and_then(|key| context.query_results.get(key)) {

@@ -1,7 +1,7 @@
 //! The scratch map, in which a template keeps values across scopes.
 
 use super::args::{list_of, map, string, text};
-use super::{Cost, Outcome, Table};
+use super::{CallResult, Cost, Table};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::{Entries, Scratch, Value};
 
@@ -9,7 +9,7 @@ pub const TABLES: &[Table] = &[(Cost::Constant, &[("scratch", 0, 0, |c, _| Ok(c.
 
 const METHODS: [&str; 7] = ["Get", "Key", "Set", "SetX", "MapSet", "MapSetX", "MapValues"];
 
-pub fn call(context: &mut Context<'_>, scratch: &Scratch, method: &str, args: &[Value]) -> Outcome {
+pub fn call(context: &mut Context<'_>, scratch: &Scratch, method: &str, args: &[Value]) -> CallResult {
     if !METHODS.contains(&method) {
         return Err(EvalError(format!("scratch has no method {method}; it has {}", METHODS.join(", "))));
     }
@@ -40,7 +40,7 @@ pub fn call(context: &mut Context<'_>, scratch: &Scratch, method: &str, args: &[
     }
 }
 
-fn store(context: &mut Context<'_>, scratch: &Scratch, key: &str, value: Value) -> Outcome {
+fn store(context: &mut Context<'_>, scratch: &Scratch, key: &str, value: Value) -> CallResult {
     value.check_storable()?;
     context.budget.allocate(key.len() + 96)?;
     scratch.with(|values| values.insert(key.to_owned(), value.clone()));

@@ -2,7 +2,7 @@
 //! interfaces that are up.
 
 use super::args::{string, text};
-use super::{Cost, MANY, Outcome, Table};
+use super::{CallResult, Cost, MANY, Table};
 use crate::data::{Content, Dependency, InterfaceAddress};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
@@ -18,7 +18,7 @@ const DOCUMENTATION_NETWORKS: &str = "192.0.2.0/24 198.51.100.0/24 203.0.113.0/2
 
 type Addresses = Vec<InterfaceAddress>;
 
-fn sockaddr(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn sockaddr(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let words = args.iter().map(string).collect::<Result<Vec<_>, _>>()?;
     let mut found = match context.fetch(&Dependency::Addresses)? {
         Some(Content::Addresses(found)) => found,

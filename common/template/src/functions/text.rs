@@ -1,7 +1,7 @@
 //! consul-template's functions on text.
 
 use super::args::{bytes, list, list_of, string, text, texts, unsigned};
-use super::{Cost, Outcome, Table};
+use super::{CallResult, Cost, Table};
 use crate::eval::budget::check_value_size;
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
@@ -49,7 +49,7 @@ fn env(context: &Context<'_>, name: &Value) -> Result<Option<Value>, EvalError> 
     Ok(context.inputs.env.get(string(name)?).map(Value::text))
 }
 
-fn must_env(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn must_env(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let name = string(&args[0])?;
     let value = env(context, &args[0])?.filter(Value::is_true);
     value.ok_or_else(|| {
@@ -80,23 +80,23 @@ fn title(whole: &str) -> String {
     whole.chars().map(convert).collect()
 }
 
-pub fn trim(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+pub fn trim(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut set = BTreeSet::new();
     set.extend(string(&args[0])?.chars());
     text(string(&args[1])?.trim_matches(|c| set.contains(&c)))
 }
 
-pub fn trim_prefix(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+pub fn trim_prefix(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let whole = bytes(&args[1])?;
     text(whole.strip_prefix(bytes(&args[0])?).unwrap_or(whole))
 }
 
-pub fn trim_suffix(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+pub fn trim_suffix(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let whole = bytes(&args[1])?;
     text(whole.strip_suffix(bytes(&args[0])?).unwrap_or(whole))
 }
 
-pub fn replace(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+pub fn replace(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (from, to, whole) = (string(&args[0])?, string(&args[1])?, string(&args[2])?);
     let count = whole.matches(from).count();
     context.budget.step(count)?;
@@ -104,11 +104,11 @@ pub fn replace(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     text(whole.replace(from, to))
 }
 
-pub fn regex_match(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+pub fn regex_match(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     context.pattern(string(&args[0])?)?.is_match(string(&args[1])?, &mut context.budget).map(Value::Bool)
 }
 
-pub fn regex_replace(context: &mut Context<'_>, pattern: &Value, replacement: &str, whole: &Value) -> Outcome {
+pub fn regex_replace(context: &mut Context<'_>, pattern: &Value, replacement: &str, whole: &Value) -> CallResult {
     text(context.pattern(string(pattern)?)?.replace_all(string(whole)?, replacement, &mut context.budget)?)
 }
 
@@ -127,7 +127,7 @@ pub fn split(
 }
 
 /// `splitToMap "," "=" "a=1,b=2"`. Parts without the second separator are left out, as in consul-template.
-fn split_to_map(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn split_to_map(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (between, inside, whole) = (string(&args[0])?, string(&args[1])?, string(&args[2])?.trim());
     let mut entries = BTreeMap::new();
     for part in split(context, whole, between, usize::MAX)?.iter().filter(|_| !whole.is_empty()) {
@@ -138,7 +138,7 @@ fn split_to_map(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// Joins the items as `print` shows them; nil is empty.
-pub fn join(context: &mut Context<'_>, items: &mut dyn Iterator<Item = &Value>, separator: &Value) -> Outcome {
+pub fn join(context: &mut Context<'_>, items: &mut dyn Iterator<Item = &Value>, separator: &Value) -> CallResult {
     let (mut out, separator) = (Vec::new(), bytes(separator)?);
     for (index, item) in items.enumerate() {
         context.budget.step(1)?;
@@ -152,7 +152,7 @@ pub fn join(context: &mut Context<'_>, items: &mut dyn Iterator<Item = &Value>, 
 }
 
 /// Indents every line that is not empty.
-fn indent(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn indent(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (spaces, mut out) = (unsigned(&args[0])?, Vec::new());
     for line in bytes(&args[1])?.split_inclusive(|byte| *byte == b'\n') {
         context.budget.step(1)?;

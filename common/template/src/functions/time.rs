@@ -1,7 +1,7 @@
 //! Times: the current one, which is an input, and formatting and parsing with Go's layouts.
 
 use super::args::{expected, field, int, string, text};
-use super::{Cost, Outcome, Table};
+use super::{CallResult, Cost, Table};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use time::{Date, Month, OffsetDateTime, UtcOffset};
@@ -58,7 +58,7 @@ enum Token<'a> {
     Literal(&'a str),
 }
 
-fn timestamp(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn timestamp(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let now = now(context)?;
     match args.first().map(string).transpose()? {
         Some("unix") => text(now.unix_timestamp().to_string()),
@@ -75,7 +75,7 @@ pub fn out_of_range() -> EvalError {
 }
 
 /// A time as a value, with the most common methods of Go's type as fields.
-pub fn value(context: &mut Context<'_>, time: OffsetDateTime) -> Outcome {
+pub fn value(context: &mut Context<'_>, time: OffsetDateTime) -> CallResult {
     context.budget.step(300)?;
     let numbers = [
         ("Unix", time.unix_timestamp()),
@@ -137,7 +137,7 @@ pub fn method(
     }))
 }
 
-pub fn formatted(context: &mut Context<'_>, time: OffsetDateTime, layout: &str) -> Outcome {
+pub fn formatted(context: &mut Context<'_>, time: OffsetDateTime, layout: &str) -> CallResult {
     context.budget.step(layout.len() * 8)?;
     text(format(time, layout))
 }

@@ -2,7 +2,7 @@
 
 use super::args::string;
 use super::json::value_of;
-use super::{Cost, MANY, Outcome, Table};
+use super::{CallResult, Cost, MANY, Table};
 use crate::data::{Content, Dependency};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
@@ -15,7 +15,7 @@ pub const TABLES: &[Table] =
 
 /// `secret "path"` reads, `secret "path" "key=value" …` writes. If the secret does not exist, rendering waits for
 /// it, as in consul-template.
-fn secret(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn secret(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let dependency = match args {
         [path] => Dependency::Secret { path: path_of(path)?, data: BTreeMap::new() },
         _ => write_of(args)?,
@@ -27,7 +27,7 @@ fn secret(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// The sorted names in a folder. Vault does not distinguish an empty folder from a missing one.
-fn secrets(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn secrets(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let response = response_of(context.fetch(&Dependency::Secrets(path_of(&args[0])?))?)?.unwrap_or_default();
     let mut names: Vec<&str> = strings(&response["data"]["keys"]).collect();
     names.sort_unstable();
@@ -35,7 +35,7 @@ fn secrets(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// Issues a certificate. The result has `Cert`, `Key`, `CA` and `CAChain` in PEM, and the same again in `Data`.
-fn pki_cert(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn pki_cert(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let Some(response) = response_of(context.require(&write_of(args)?)?)? else { return Ok(Value::Nil) };
     let data = &response["data"];
     let first = |name: &str, label: &str| first_pem_block(data[name].as_str().unwrap_or_default(), label);
@@ -105,7 +105,7 @@ fn write_of(args: &[Value]) -> Result<Dependency, EvalError> {
 }
 
 /// The response with the field names of Vault's Go client.
-fn secret_record(response: &Json) -> Outcome {
+fn secret_record(response: &Json) -> CallResult {
     let value = |json: &Json| value_of(json, |json| exact_json::number_text(json).as_deref().map(Value::exact_number));
     let text = |json: &Json| Value::text(json.as_str().unwrap_or_default());
     let number = |json: &Json| Value::Int(json.as_i64().unwrap_or_default());

@@ -29,7 +29,7 @@ fn env() -> BTreeMap<String, String> {
     [("NOMAD_PORT_http", "8080"), ("NAME", "web")].map(|(key, value)| (key.to_owned(), value.to_owned())).into()
 }
 
-fn render(text: &str, store: &Store) -> Outcome {
+fn render(text: &str, store: &Store) -> RenderOutcome {
     let env = env();
     let inputs = Inputs {
         env: &env,
@@ -39,13 +39,13 @@ fn render(text: &str, store: &Store) -> Outcome {
     };
     match Template::parse(text, Delimiters::default()) {
         Ok(template) => template.render(&inputs).outcome,
-        Err(ParseError { line, reason }) => Outcome::Failed(RenderError { line, reason }),
+        Err(ParseError { line, reason }) => RenderOutcome::Failed(RenderError { line, reason }),
     }
 }
 
 fn check_with(store: &Store, text: &str, expect: &str) {
     match render(text, store) {
-        Outcome::Text(found) => assert_eq!(String::from_utf8_lossy(&found), expect, "{text}"),
+        RenderOutcome::Text(found) => assert_eq!(String::from_utf8_lossy(&found), expect, "{text}"),
         other => panic!("{text}: {other:?}"),
     }
 }
@@ -56,7 +56,7 @@ fn check(text: &str, expect: &str) {
 
 fn check_fails_with(store: &Store, text: &str, reason: &str) {
     match render(text, store) {
-        Outcome::Failed(error) => assert!(error.to_string().contains(reason), "{text:.300}: {error}"),
+        RenderOutcome::Failed(error) => assert!(error.to_string().contains(reason), "{text:.300}: {error}"),
         other => panic!("{text:.300}: {:.300}", format!("{other:?}")),
     }
 }
@@ -93,7 +93,7 @@ fn templates_come_out_as_go_renders_them() {
         let found =
             Template::parse(text, Delimiters::default()).map_err(|error| error.to_string()).and_then(|template| {
                 match template.render_with(&inputs, dot.clone()).outcome {
-                    Outcome::Text(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+                    RenderOutcome::Text(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
                     other => Err(format!("{other:?}")),
                 }
             });
@@ -117,7 +117,7 @@ fn functions_compute_what_vault_agent_computes() {
     let (store, mut wrong) = (vault::store(), Vec::new());
     for case in lines.chunks(2) {
         let found = match render(case[0], &store) {
-            Outcome::Text(text) => format!("=> {}", String::from_utf8_lossy(&text)),
+            RenderOutcome::Text(text) => format!("=> {}", String::from_utf8_lossy(&text)),
             other => format!("{other:?}"),
         };
         if found != case[1] {
@@ -256,7 +256,9 @@ fn services_keys_variables_and_files_are_shown_as_consul_template_does() {
         "00001_7_1__no_none_=1 00002_7_2__no_none_=1 ",
     );
     let wrong = render("{{service \"web\" | byMeta \"version|int\"}}", &store);
-    assert!(matches!(wrong, Outcome::Failed(error) if error.to_string().contains("\"7.1\": expected an integer")));
+    assert!(
+        matches!(wrong, RenderOutcome::Failed(error) if error.to_string().contains("\"7.1\": expected an integer"))
+    );
     check("{{range service \"green.web@dc1\"}}{{.ID}}{{end}}", "2");
     check("{{range service \"web|any\"}}x{{end}}", "xx");
     check("{{range service \"web\" \"any\"}}{{.Status}} {{end}}", "passing passing ");
@@ -333,14 +335,14 @@ fn addresses_of_the_node_are_chosen_as_go_sockaddr_does() {
         check_with(&store, &format!("{{{{sockaddr `{pipeline}`}}}}"), expect);
     }
     let list = render("{{sockaddr \"GetAllInterfaces\"}}", &store);
-    assert!(matches!(&list, Outcome::Failed(error) if error.reason.contains("at the end attr")), "{list:?}");
+    assert!(matches!(&list, RenderOutcome::Failed(error) if error.reason.contains("at the end attr")), "{list:?}");
 }
 
 #[test]
 fn all_pending_data_is_reported_at_once() {
     let text =
         "{{key \"x\"}}{{key \"gone\"}}{{with nomadVar \"gone\"}}{{.a.b.c}}{{end}}{{(key \"x\" | parseJSON).deep.er}}";
-    let pending = |paths: &[Dependency]| Outcome::Pending(paths.iter().cloned().collect());
+    let pending = |paths: &[Dependency]| RenderOutcome::Pending(paths.iter().cloned().collect());
     let wanted =
         [Dependency::Key("x".to_owned()), Dependency::Key("gone".to_owned()), Dependency::Variable("gone".to_owned())];
     assert_eq!(render(text, &store()), pending(&wanted));
@@ -441,7 +443,7 @@ fn other_delimiters_open_actions() {
     let (env, store) = (env(), Store::default());
     let inputs = Inputs { env: &env, now: model::Timestamp(0), data: &store, error_on_missing_key: false };
     let template = Template::parse("{{x}} [[ env \"NAME\" -]]  y", delimiters).unwrap();
-    assert_eq!(template.render(&inputs).outcome, Outcome::Text(b"{{x}} weby".to_vec()));
+    assert_eq!(template.render(&inputs).outcome, RenderOutcome::Text(b"{{x}} weby".to_vec()));
 }
 
 #[test]
@@ -451,8 +453,8 @@ fn error_on_missing_key_fails_the_rendering() {
         let inputs = Inputs { env: &env, now: model::Timestamp(0), data: &store, error_on_missing_key };
         Template::parse("{{(parseJSON `{}`).x}}", Delimiters::default()).unwrap().render(&inputs).outcome
     };
-    assert_eq!(render(false), Outcome::Text(b"<no value>".to_vec()));
-    assert!(matches!(render(true), Outcome::Failed(error) if error.reason.contains("no entry for key \"x\"")));
+    assert_eq!(render(false), RenderOutcome::Text(b"<no value>".to_vec()));
+    assert!(matches!(render(true), RenderOutcome::Failed(error) if error.reason.contains("no entry for key \"x\"")));
 }
 
 #[test]
@@ -466,6 +468,6 @@ fn errors_report_their_line() {
     check_fails("{{env}}", "takes 1 arguments, not 0");
     check_fails("{{\"x\" | regexMatch \"(\"}}", "invalid regular expression");
     assert!(
-        matches!(render("{{file \"../etc/passwd\"}}", &store()), Outcome::Failed(error) if error.reason.contains("outside"))
+        matches!(render("{{file \"../etc/passwd\"}}", &store()), RenderOutcome::Failed(error) if error.reason.contains("outside"))
     );
 }

@@ -1,7 +1,7 @@
 //! Seeded property tests: texts survive being encoded, and no call of any function panics.
 
 use super::{render, store};
-use crate::{Content, Dependency, Fetched, KeyValue, Outcome, env_file, functions};
+use crate::{Content, Dependency, Fetched, KeyValue, RenderOutcome, env_file, functions};
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
@@ -57,7 +57,7 @@ fn render_with_key(template: &str, value: &str) -> Vec<u8> {
     let key = KeyValue { path: "value".to_owned(), value: value.into() };
     store.known.insert(Dependency::Key("value".to_owned()), Fetched::Found(Content::Keys(vec![key])));
     match render(template, &store) {
-        Outcome::Text(text) => text,
+        RenderOutcome::Text(text) => text,
         other => panic!("{template} with {value:?}: {other:?}"),
     }
 }
@@ -104,7 +104,7 @@ proptest! {
             for count in counts.take_while(|count| *count <= args.len()) {
                 let call = format!("{name} {}", args[..count].join(" "));
                 let text = format!("{{{{$cycle := dict}}}}{{{{$_ := set $cycle `a` $cycle}}}}{{{{ {call} }}}}");
-                if let Outcome::Failed(error) = render(&text, &store) {
+                if let RenderOutcome::Failed(error) = render(&text, &store) {
                     prop_assert!(!error.reason.is_empty() && !error.reason.contains("is not defined"), "{}: {}", call, error);
                 }
             }

@@ -1,7 +1,7 @@
 //! Tests of the query syntax of the functions that request the cluster's data.
 
 use super::{Store, check_fails_with, check_with, render, service};
-use crate::{Content, Dependency, EntryMetadata, Fetched, KeyValue, NodeEntry, Outcome, ServiceEntry};
+use crate::{Content, Dependency, EntryMetadata, Fetched, KeyValue, NodeEntry, RenderOutcome, ServiceEntry};
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -157,7 +157,7 @@ fn the_safe_functions_wait_while_their_result_is_empty() {
         (r#"safeTree "empty""#, prefix("empty")),
         (r#"nomadVarListSafe "none""#, Dependency::VariablePrefix("none".to_owned())),
     ] {
-        assert_eq!(render(&format!("{{{{ {call} }}}}"), &store), Outcome::Pending([wanted].into()), "{call}");
+        assert_eq!(render(&format!("{{{{ {call} }}}}"), &store), RenderOutcome::Pending([wanted].into()), "{call}");
     }
     check_with(&store, r#"{{ ls "deep" }}{{ tree "empty" }}{{ nomadVarList "none" }}"#, "[][][]");
     check_with(&store, r#"{{ len (safeLs "a") }}{{ len (safeTree "deep") }}{{ len nomadVarListSafe }}"#, "111");
@@ -251,8 +251,8 @@ fn only_a_template_that_reads_details_waits_for_them() {
     let mut store = store();
     let text = |field: &str| format!(r#"{{{{ range service "web" }}}}{{{{ len .{field} }}}}{{{{ end }}}}"#);
     check_with(&store, &text("Name"), "33");
-    assert_eq!(render(&text("Checks"), &store), Outcome::Pending([details_of_web(true)].into()));
+    assert_eq!(render(&text("Checks"), &store), RenderOutcome::Pending([details_of_web(true)].into()));
     let without_second = Content::InstanceDetails([("1".to_owned(), json!({ "Checks": [] }))].into());
     store.known.insert(details_of_web(true), Fetched::Found(without_second));
-    assert_eq!(render(&text("Checks"), &store), Outcome::Pending([details_of_web(true)].into()));
+    assert_eq!(render(&text("Checks"), &store), RenderOutcome::Pending([details_of_web(true)].into()));
 }

@@ -1,7 +1,7 @@
 //! Tests of the functions that request data from Vault.
 
 use super::{Store, check_fails_with, check_with, render};
-use crate::{Content, Delimiters, Dependency, Fetched, Outcome, Template, exact_json};
+use crate::{Content, Delimiters, Dependency, Fetched, RenderOutcome, Template, exact_json};
 use serde_json::json;
 
 fn secret(path: &str, data: &[(&str, &str)]) -> Dependency {
@@ -50,7 +50,7 @@ fn secrets_have_the_fields_of_vaults_go_client() {
     );
     check_with(&store, r#"{{ range secrets "kv/metadata/" }}{{ . }},{{ end }}"#, "a,b/,");
     let missing = render(r#"{{ with secret "none" }}{{ .Data.x }}{{ end }}"#, &store);
-    assert_eq!(missing, Outcome::Pending([secret("none", &[])].into()));
+    assert_eq!(missing, RenderOutcome::Pending([secret("none", &[])].into()));
     for text in [r#"{{ secret "a" }}"#, r#"{{ pkiCert "a" }}"#] {
         assert!(Template::parse(text, Delimiters::default()).unwrap().uses_vault());
     }

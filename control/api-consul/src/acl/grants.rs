@@ -7,7 +7,7 @@ use api_core::response::HttpError;
 use api_core::views::tokens::GrantFields;
 use catalog::Catalog;
 use cluster_state::acl::consul::{Grants, Identity, IdentityKind};
-use consul_api::acl::{Link, ServiceIdentity};
+use consul_api::acl::{AclLink, ServiceIdentity};
 use server::auth::acl::identity_rules;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ pub(super) fn resolve(
     options: &QueryOptions,
     holder: &str,
 ) -> Result<Grants, HttpError> {
-    let find = |Link { id, name }: &Link| {
+    let find = |AclLink { id, name }: &AclLink| {
         let (found, missing) = if id.is_empty() {
             (catalog.acl().consul_policy_named(name), format!("No such ACL policy with name {name:?}"))
         } else {

@@ -19,7 +19,7 @@ use catalog::Catalog;
 use cluster_state::Table;
 use cluster_state::acl::AclToken;
 use cluster_state::acl::consul::{ConsulAclChange, ConsulPolicy, ConsulToken, Grants, IdentityKind};
-use consul_api::acl::{Link, Token};
+use consul_api::acl::{AclLink, Token};
 use model::acl::ConsulAclMode;
 use model::{AccessorId, Index, RoleId, Timestamp};
 use nomad_api::rfc3339;
@@ -338,7 +338,7 @@ fn with_fields(
     Ok(ConsulToken { description, grants, roles: without_repeats(roles), ..token })
 }
 
-fn find_role(catalog: &Catalog, options: &QueryOptions, Link { id, name }: &Link) -> Result<RoleId, HttpError> {
+fn find_role(catalog: &Catalog, options: &QueryOptions, AclLink { id, name }: &AclLink) -> Result<RoleId, HttpError> {
     let (found, wanted) = if id.is_empty() {
         (catalog.acl().consul_role_named(name), format!("name {name:?}"))
     } else {
@@ -381,7 +381,8 @@ async fn store(
 
 /// Nomad's policies have no ids.
 fn from_nomad_token(catalog: &Catalog, token: &AclToken, secret: String) -> Token {
-    let named = policies_of(catalog, token).into_iter().map(|name| Link { id: String::new(), name: name.to_owned() });
+    let named =
+        policies_of(catalog, token).into_iter().map(|name| AclLink { id: String::new(), name: name.to_owned() });
     let management = GrantFields::of(catalog, &Grants::global_management()).policies;
     Token {
         accessor_id: token.accessor.to_string(),

@@ -5,7 +5,7 @@ use crate::tokens::content_hash;
 use catalog::Catalog;
 use cluster_state::acl::AclToken;
 use cluster_state::acl::consul::{ConsulToken, Grants, Identity, IdentityKind};
-use consul_api::acl::{Link, NodeIdentity, ServiceIdentity, TemplateVariables, TemplatedPolicy, Token};
+use consul_api::acl::{AclLink, NodeIdentity, ServiceIdentity, TemplateVariables, TemplatedPolicy, Token};
 use model::RoleId;
 use nomad_api::{go_duration, replies, rfc3339};
 
@@ -38,7 +38,7 @@ pub fn to_consul_token(catalog: &Catalog, token: &ConsulToken, secret: &str) -> 
     let GrantFields { policies, service_identities, node_identities, templated_policies } =
         GrantFields::of(catalog, &token.grants);
     let roles = token.roles.iter().filter_map(|id| catalog.acl().consul_role(*id));
-    let roles: Vec<_> = roles.map(|role| Link { id: role.id.to_string(), name: role.name.clone() }).collect();
+    let roles: Vec<_> = roles.map(|role| AclLink { id: role.id.to_string(), name: role.name.clone() }).collect();
     let grants = (&policies, &roles, &service_identities, &node_identities, &templated_policies);
     Token {
         accessor_id: token.accessor.to_string(),
@@ -68,7 +68,7 @@ pub fn auth_method_of(token: &ConsulToken) -> &str {
 /// The fields that Consul's tokens and roles share.
 #[derive(Default)]
 pub struct GrantFields {
-    pub policies: Vec<Link>,
+    pub policies: Vec<AclLink>,
     pub service_identities: Vec<ServiceIdentity>,
     pub node_identities: Vec<NodeIdentity>,
     pub templated_policies: Vec<TemplatedPolicy>,
@@ -78,7 +78,8 @@ impl GrantFields {
     /// Leaves out links to deleted policies.
     pub fn of(catalog: &Catalog, grants: &Grants) -> Self {
         let policies = grants.policies.iter().filter_map(|id| catalog.acl().consul_policy(*id));
-        let policies = policies.map(|policy| Link { id: policy.id.to_string(), name: policy.name.clone() }).collect();
+        let policies =
+            policies.map(|policy| AclLink { id: policy.id.to_string(), name: policy.name.clone() }).collect();
         let mut fields = Self { policies, ..Self::default() };
         for Identity { kind, name, datacenters } in grants.identities.iter().cloned() {
             match kind {

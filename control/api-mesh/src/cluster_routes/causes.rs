@@ -10,8 +10,8 @@ use catalog::Catalog;
 use model::{Health, Instance, Timestamp};
 use nomad_api::routes::FailingChecks;
 use nomad_api::routes::cluster::InstanceState;
-use traffic::Refusal;
-use traffic::api::Figures;
+use traffic::MeshRefusal;
+use traffic::api::TrafficMetrics;
 
 /// The share of errors from which an edge counts as failing, here and on the service map.
 const FAILING_RATIO: f64 = 0.05;
@@ -29,7 +29,7 @@ pub(super) struct Destination<'a> {
     pub failing_dependencies: &'a [&'a str],
 }
 
-pub(super) fn is_failing(traffic: &Figures) -> bool {
+pub(super) fn is_failing(traffic: &TrafficMetrics) -> bool {
     traffic.error_ratio >= FAILING_RATIO
 }
 
@@ -73,7 +73,7 @@ pub(super) fn of_instance(
 }
 
 /// The most likely cause of a failing edge's errors. The catalog's knowledge comes before what the counters say.
-pub(super) fn of_edge(traffic: &Figures, destination: &Destination<'_>) -> String {
+pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -> String {
     if !destination.cause.is_empty() {
         return destination.cause.to_owned();
     }
@@ -81,7 +81,8 @@ pub(super) fn of_edge(traffic: &Figures, destination: &Destination<'_>) -> Strin
     if destination.denies_caller || (counters.denied > 0 && counters.connections_failed > 0) {
         return "no intention allows these connections; see `meshctl intention check`".to_owned();
     }
-    let refusals = traffic.refusals().filter(|(reason, _)| !matches!(reason, Refusal::Denied | Refusal::WouldDeny));
+    let refusals =
+        traffic.refusals().filter(|(reason, _)| !matches!(reason, MeshRefusal::Denied | MeshRefusal::WouldDeny));
     if let Some((reason, _)) = refusals.max_by_key(|(_, count)| *count) {
         return reason.explanation().to_owned();
     }

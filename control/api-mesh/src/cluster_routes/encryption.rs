@@ -1,12 +1,12 @@
 //! Why the calls of an edge crossed the network unencrypted. That they did is measured; the reason is inferred.
 
 use model::{Instance, InstanceNetwork, MeshPolicy, MtlsStage};
-use traffic::api::Figures;
+use traffic::api::TrafficMetrics;
 use traffic::{Caller, Transport};
 
 /// Empty if no call was plain. `caller` is `None` for hidden ones.
 pub(super) fn why_plain(
-    traffic: &Figures,
+    traffic: &TrafficMetrics,
     caller: Option<&Caller>,
     service: &str,
     instances: &[&Instance],
@@ -41,7 +41,7 @@ mod tests {
         let why = |stage, caller: Caller, transports: &[Transport]| {
             let mut policy = MeshPolicy::default();
             policy.stages.set(MeshScope::Cluster, Some(stage));
-            let traffic = Figures { transports: transports.to_vec(), ..Figures::default() };
+            let traffic = TrafficMetrics { transports: transports.to_vec(), ..TrafficMetrics::default() };
             why_plain(&traffic, Some(&caller), "db", &[], &policy)
         };
         assert_eq!(why(MtlsStage::Off, Caller::Node, &[Transport::Mtls, Transport::SameNode]), "");

@@ -4,7 +4,7 @@
 use model::{EVERY_PORT, Health, Instance, NodeId, RoutedService, RoutingSnapshot, namespace};
 use nomad_api::routes::cluster::{Redirect, RouteKind};
 use ordered::SharedSort;
-use route_tags::edge::{self, EdgePort, EdgeRoute, Proto};
+use route_tags::edge::{self, KernelPort, KernelPortRoute, Proto};
 use route_tags::tag::Excerpt;
 use route_tags::{Matcher, Overrides, RouteSummary, ServiceTags, Table, TargetSummary, host_conflicts};
 use std::collections::btree_map::Entry;
@@ -169,7 +169,7 @@ impl<'a> Topology<'a> {
     fn add_ports(&self, layout: &mut Layout<'a>) {
         let mut services: Vec<&RoutedService> = self.routing.services.values().map(|service| &**service).collect();
         services.shared_sort_by_key(|service| namespace::split(&service.name).0 != namespace::DEFAULT);
-        let mut ports: BTreeMap<EdgeRoute, RouteLayout<'a>> = BTreeMap::new();
+        let mut ports: BTreeMap<KernelPortRoute, RouteLayout<'a>> = BTreeMap::new();
         for service in services {
             for (route, instances) in requested_ports(service, layout) {
                 match ports.entry(route) {
@@ -195,7 +195,7 @@ impl Layout<'_> {
     }
 }
 
-fn port<'a>(service: &RoutedService, route: EdgeRoute, instances: &[&'a Instance]) -> RouteLayout<'a> {
+fn port<'a>(service: &RoutedService, route: KernelPortRoute, instances: &[&'a Instance]) -> RouteLayout<'a> {
     let (port, proto) = (route.port.port, route.port.proto.as_str());
     RouteLayout {
         kind: RouteKind::Port,
@@ -208,7 +208,7 @@ fn port<'a>(service: &RoutedService, route: EdgeRoute, instances: &[&'a Instance
 }
 
 fn vips(service: &RoutedService) -> Vec<RouteLayout<'_>> {
-    let mut ports: BTreeMap<EdgePort, Vec<&Instance>> = BTreeMap::new();
+    let mut ports: BTreeMap<KernelPort, Vec<&Instance>> = BTreeMap::new();
     for declared in &service.ports {
         ports.extend(with_protos(declared.port, declared.accepts_udp).map(|port| (port, Vec::new())));
     }
@@ -218,7 +218,7 @@ fn vips(service: &RoutedService) -> Vec<RouteLayout<'_>> {
             ports.entry(port).or_default().push(instance);
         }
     }
-    let route = |(EdgePort { port, proto }, instances): (EdgePort, Vec<_>)| {
+    let route = |(KernelPort { port, proto }, instances): (KernelPort, Vec<_>)| {
         let port = if port == EVERY_PORT { "any".to_owned() } else { port.to_string() };
         RouteLayout {
             kind: RouteKind::Vip,
@@ -259,8 +259,11 @@ fn healed(service: &RoutedService) -> RoutedService {
 }
 
 /// The kernel ports that a service's tags ask for, each with its instances. Invalid tags become problems.
-fn requested_ports<'a>(service: &'a RoutedService, layout: &mut Layout<'_>) -> BTreeMap<EdgeRoute, Vec<&'a Instance>> {
-    let mut requested: BTreeMap<EdgeRoute, Vec<&Instance>> = BTreeMap::new();
+fn requested_ports<'a>(
+    service: &'a RoutedService,
+    layout: &mut Layout<'_>,
+) -> BTreeMap<KernelPortRoute, Vec<&'a Instance>> {
+    let mut requested: BTreeMap<KernelPortRoute, Vec<&Instance>> = BTreeMap::new();
     for instance in &service.instances {
         let mut routes = BTreeSet::new();
         for tag in &instance.tags {
@@ -277,8 +280,8 @@ fn requested_ports<'a>(service: &'a RoutedService, layout: &mut Layout<'_>) -> B
     requested
 }
 
-fn with_protos(port: u16, accepts_udp: bool) -> impl Iterator<Item = EdgePort> {
-    [Proto::Tcp].into_iter().chain(accepts_udp.then_some(Proto::Udp)).map(move |proto| EdgePort { port, proto })
+fn with_protos(port: u16, accepts_udp: bool) -> impl Iterator<Item = KernelPort> {
+    [Proto::Tcp].into_iter().chain(accepts_udp.then_some(Proto::Udp)).map(move |proto| KernelPort { port, proto })
 }
 
 fn address_of(instance: &Instance) -> SocketAddr {

@@ -4,7 +4,7 @@ use model::AllocId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use traffic::api::Figures;
+use traffic::api::TrafficMetrics;
 use traffic::{Caller, Family, PathKey, SeriesKey, Source, Total, View};
 
 #[derive(Default)]
@@ -47,21 +47,21 @@ impl Measured {
         }
     }
 
-    pub fn of_service(&self, service: &str) -> Option<Figures> {
-        self.services.get(service).map(|totals| totals.all.figures())
+    pub fn of_service(&self, service: &str) -> Option<TrafficMetrics> {
+        self.services.get(service).map(|totals| totals.all.metrics())
     }
 
-    pub fn of_instance(&self, service: &str, alloc_id: AllocId) -> Option<Figures> {
-        self.services.get(service)?.by_instance.get(&alloc_id).map(Total::figures)
+    pub fn of_instance(&self, service: &str, alloc_id: AllocId) -> Option<TrafficMetrics> {
+        self.services.get(service)?.by_instance.get(&alloc_id).map(Total::metrics)
     }
 
     /// The traffic of these services through a route, or without one, through their virtual addresses.
-    pub fn of_route(&self, services: &[String], route: Option<&str>) -> Option<Figures> {
+    pub fn of_route(&self, services: &[String], route: Option<&str>) -> Option<TrafficMetrics> {
         let totals = services.iter().filter_map(|service| self.services.get(service.as_str()));
         let mut totals = totals.filter_map(|totals| route.map_or(totals.of_vip.as_ref(), |it| totals.by_route.get(it)));
         let mut sum = totals.next()?.clone();
         totals.for_each(|total| sum.add(total));
-        Some(sum.figures())
+        Some(sum.metrics())
     }
 
     pub fn callers_of(&self, service: &str) -> impl Iterator<Item = (&Caller, &Total)> {

@@ -122,7 +122,7 @@ impl<'a> Reporter<'a> {
         }
         for (service, caller, total) in sources.measured.edges() {
             if let traffic::Caller::Service(caller) = caller
-                && causes::is_failing(&total.figures())
+                && causes::is_failing(&total.metrics())
                 && reporter.may_read_service(service)
             {
                 reporter.failing_dependencies.entry(caller).or_default().push(service);
@@ -211,7 +211,7 @@ impl<'a> Reporter<'a> {
         }
         let is_guarded = instances.iter().any(|one| one.connect_port.is_some() || enforces_intentions(&one.meta));
         let edge = |(caller, total): (Option<&traffic::Caller>, Total)| {
-            let traffic = total.figures();
+            let traffic = total.metrics();
             // Nodes of release 161ecebe refuse without reporting it.
             let denies_caller = matches!(caller, Some(traffic::Caller::Service(source))
                 if is_guarded && traffic.counters.connections_failed > 0 && !self.sources.intentions.allow(source, key));

@@ -14,7 +14,7 @@ use server::state::fixtures::{alloc, job_record, node};
 use std::sync::Arc;
 use std::time::Duration;
 use traffic::api::PeerKind;
-use traffic::{Caller, Counters, Encryption, PathKey, Refusal, Source, Total, Transport};
+use traffic::{Caller, Counters, Encryption, MeshRefusal, PathKey, Source, Total, Transport};
 
 const NOT_FOUND: &str = "HTTP GET http://10.0.0.1:20001/nope: 404 Not Found";
 const CRITICAL: &str = "1 instance is critical: check `alive` got 404 from /nope";
@@ -203,11 +203,11 @@ fn routes_and_callers_are_marked_and_a_refused_certificate_is_a_cause() {
     world.run("db", &[], &[Health::Passing]);
     world.call(from("web"), "db", None, Counters { connections: 1, ..Counters::default() });
     world.call(from("old"), "db", None, Counters { connections: 9, connections_failed: 9, ..Counters::default() });
-    world.call(from("old"), "db", None, Refusal::ExpiredCertificate.counters(9));
+    world.call(from("old"), "db", None, MeshRefusal::ExpiredCertificate.counters(9));
     let report = world.report();
     let service = &report.services[0];
     let [old, web] = &service.callers[..] else { panic!("{service:?}") };
-    assert_eq!((old.traffic.encryption, &*old.cause), (None, Refusal::ExpiredCertificate.explanation()));
+    assert_eq!((old.traffic.encryption, &*old.cause), (None, MeshRefusal::ExpiredCertificate.explanation()));
     assert_eq!((web.traffic.encryption, &*service.mesh_mode), (Some(Encryption::Plain), "off"));
     assert!(web.plain_cause.contains("mode is off"));
     assert_eq!(route(&report, "10.43.0.1:80/tcp").traffic.as_ref().unwrap().encryption, Some(Encryption::Plain));

@@ -12,7 +12,7 @@ use api_core::response::{ApiResult, HttpError, json_response};
 use axum::extract::{Query, State};
 use model::namespace;
 use nomad_api::routes::{UrlTrace, UrlTraceQuery};
-use route_tags::{Explanation, Matcher, Outcome, Table, UrlError, UrlRequest};
+use route_tags::{Explanation, Matcher, RouteOutcome, Table, UrlError, UrlRequest};
 use server::auth::connect::rules;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -61,7 +61,7 @@ fn by_catalog(sources: &Sources<'_>, request: &UrlRequest, namespaces: Option<&s
     let draw = RandomState::new().hash_one(()) as u32;
     let explanation = Table::of(Matcher::Prefix, topology.http_tags()).explain(request, draw, &is_visible);
     let instance = explanation.chosen.as_ref().and_then(|chosen| topology.instance(&chosen.service, chosen.address));
-    let unserved = explanation.route.as_ref().filter(|_| explanation.outcome == Outcome::Unavailable);
+    let unserved = explanation.route.as_ref().filter(|_| explanation.outcome == RouteOutcome::Unavailable);
     let cause = unserved.and_then(|route| {
         let selection = Selection { route: Some(route.route.clone()), ..Selection::default() };
         report::build(sources, &routing, &overrides, &selection).routes.pop().map(|route| route.cause)

@@ -48,12 +48,12 @@ pub(super) fn build(view: &View, access: &Access, service: Option<&str>, window:
         incoming.insert(ingress.clone(), from_outside.total.clone());
         edges.push(((outside, ingress), from_outside));
     }
-    let to_node = |peer| MapNode { traffic: incoming.get(&peer).map(Total::figures).unwrap_or_default(), peer };
+    let to_node = |peer| MapNode { traffic: incoming.get(&peer).map(Total::metrics).unwrap_or_default(), peer };
     let to_edge = |((from, to), edge): ((Peer, Peer), Edge)| MapEdge {
         from: from.id,
         to: to.id,
         sources: edge.sources.into_iter().collect(),
-        traffic: edge.total.figures(),
+        traffic: edge.total.metrics(),
     };
     ServiceMap {
         window_seconds: window.as_secs(),

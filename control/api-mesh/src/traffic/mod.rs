@@ -36,7 +36,7 @@ pub(crate) async fn summary(State(state): AppState, options: QueryOptions) -> Ap
         let selection = Selection::new(&scope, access, view);
         api::Summary {
             window_seconds: window.as_secs(),
-            traffic: view.total(window, |key| selection.is_traffic(key)).figures(),
+            traffic: view.total(window, |key| selection.is_traffic(key)).metrics(),
             usage: view.usage(|key| selection.is_usage(key)).map(Into::into),
         }
     })

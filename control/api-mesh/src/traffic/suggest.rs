@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(need(&[], "web", forbidden), Need::Denied);
         assert_eq!(need(&[], "web", Counters { connections: 6, ..refused }), Need::Missing, "it worked before");
         assert_eq!(need(&[], "web", Counters { denied: 0, ..refused }), Need::Missing, "the service was down");
-        assert!(!has_calls(&traffic::Refusal::WrongIdentity.counters(1)));
+        assert!(!has_calls(&traffic::MeshRefusal::WrongIdentity.counters(1)));
     }
 
     #[test]

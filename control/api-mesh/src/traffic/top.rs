@@ -9,7 +9,7 @@ use model::{AllocId, JobId, NodeId, namespace};
 use ordered::SharedSort;
 use std::sync::Arc;
 use std::time::Duration;
-use traffic::api::{Direction, Figures, Peer, Top, TopRow};
+use traffic::api::{Direction, Peer, Top, TopRow, TrafficMetrics};
 use traffic::{Caller, Family, OTHER, SeriesKey, View};
 
 #[derive(Clone, Copy)]
@@ -35,7 +35,7 @@ const GROUPS: [(&str, GroupBy); 8] = [
     ("region", GroupBy::Region),
 ];
 
-type SortKey = fn(&Figures) -> f64;
+type SortKey = fn(&TrafficMetrics) -> f64;
 
 const SORT_KEYS: [(&str, SortKey); 4] = [
     ("rate", |metrics| metrics.rate),
@@ -100,7 +100,7 @@ impl TopQuery {
             _ => self.scope.contains(key, access),
         };
         let groups = view.group(self.by.family(), window, |key| is_listed(key).then(|| self.labels(key, access))?);
-        let mut rows: Vec<_> = groups.into_iter().map(|(labels, total)| (labels, total.figures())).collect();
+        let mut rows: Vec<_> = groups.into_iter().map(|(labels, total)| (labels, total.metrics())).collect();
         rows.shared_sort_by(|(_, one), (_, other)| (self.sort_key)(other).total_cmp(&(self.sort_key)(one)));
         let omitted = rows.len().saturating_sub(limit);
         let rows = rows.into_iter().take(limit).map(|(labels, traffic)| labels.into_row(traffic)).collect();
@@ -139,7 +139,7 @@ impl TopQuery {
 }
 
 impl Labels {
-    fn into_row(self, traffic: Figures) -> TopRow {
+    fn into_row(self, traffic: TrafficMetrics) -> TopRow {
         let (namespace, service) = self.service.as_deref().map(namespace::split).unzip();
         TopRow {
             namespace: namespace.or(self.job.as_ref().map(JobId::namespace)).map(str::to_owned),

@@ -8,7 +8,7 @@ use api_core::request::origin::{CONSUL_PREFIX, ForwardedBy};
 use api_core::request::{AppState, body};
 use api_core::response::HttpError;
 use audit::route::{self, BodyNames};
-use audit::{Entry, Identity, Kind, LocalCaller, NodeReport, NodeRequest, Outcome};
+use audit::{AuditOutcome, Entry, Identity, Kind, LocalCaller, NodeReport, NodeRequest};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{MatchedPath, Request, State};
@@ -93,8 +93,8 @@ impl Trail {
     /// Call this before the handler. With enforced delivery, the request may run only once a line says that it will.
     pub async fn announce(&mut self) -> Result<(), HttpError> {
         let log = self.state.audit_log();
-        if log.settings().is_enforced && self.is_wanted(Outcome::Received) {
-            let entry = self.entry(Outcome::Received, Notes::default());
+        if log.settings().is_enforced && self.is_wanted(AuditOutcome::Received) {
+            let entry = self.entry(AuditOutcome::Received, Notes::default());
             // These lines must not be a way around the rate limit. The response then waits for its own line.
             if !log.is_flooded_by(&entry) {
                 log.record_durably(entry).await.map_err(|error| undelivered("was not run", &error))?;
@@ -132,7 +132,7 @@ impl Trail {
     /// The request's last entry, unless it gets none.
     fn conclude(&mut self, status: StatusCode, reason: Option<&str>) -> Option<Entry> {
         self.is_running = false;
-        let result = Outcome::of(self.kind, status.as_u16());
+        let result = AuditOutcome::of(self.kind, status.as_u16());
         if !self.is_wanted(result) {
             return None;
         }
@@ -144,14 +144,14 @@ impl Trail {
         (!has_no_effect || self.state.audit_log().admit(&entry)).then_some(entry)
     }
 
-    fn is_wanted(&self, result: Outcome) -> bool {
+    fn is_wanted(&self, result: AuditOutcome) -> bool {
         let log = self.state.audit_log();
         let is_routine = self.kind == Kind::Read
             || self.kind == Kind::Login
-                && result != Outcome::Failed
+                && result != AuditOutcome::Failed
                 && self.pattern().is_some_and(route::is_preliminary);
         log.settings().enabled
-            && (!is_routine || result == Outcome::Refused || log.settings().all_requests)
+            && (!is_routine || result == AuditOutcome::Refused || log.settings().all_requests)
             && !log.is_filtered(self.method.as_str(), self.path(), result)
     }
 
@@ -163,7 +163,7 @@ impl Trail {
             && !self.pattern().is_some_and(|route| route.ends_with("/acl/bootstrap"))
     }
 
-    fn entry(&self, result: Outcome, notes: Notes) -> Entry {
+    fn entry(&self, result: AuditOutcome, notes: Notes) -> Entry {
         let method = self.method.as_str();
         let mut entry = match self.pattern() {
             Some(pattern) => route::describe(self.kind, method, pattern, &self.target),
@@ -209,11 +209,11 @@ impl Trail {
 impl Drop for Trail {
     fn drop(&mut self) {
         let may_have_effect = self.is_running && !matches!(self.kind, Kind::Read | Kind::SecretRead);
-        if !may_have_effect || !self.is_wanted(Outcome::Unknown) {
+        if !may_have_effect || !self.is_wanted(AuditOutcome::Unknown) {
             return;
         }
         let notes = Notes { reason: Some("the connection ended before the response".to_owned()), ..self.note.take() };
-        let (entry, log) = (self.entry(Outcome::Unknown, notes), self.state.audit_log());
+        let (entry, log) = (self.entry(AuditOutcome::Unknown, notes), self.state.audit_log());
         if !self.is_powerless() || log.admit(&entry) {
             log.record(entry);
         }
@@ -255,7 +255,7 @@ pub(crate) async fn record_report(
         let mut entry = Entry { identity, file: None, ..entry };
         add_via(&state, Via::Node(node), &mut entry);
         let is_admitted = log.admit_report(&mut entry);
-        if entry.result == Outcome::Received {
+        if entry.result == AuditOutcome::Received {
             if !is_admitted {
                 return Err(HttpError::new(StatusCode::TOO_MANY_REQUESTS, "this node reports too many requests"));
             }

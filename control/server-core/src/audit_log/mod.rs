@@ -14,7 +14,7 @@ mod read;
 
 use crate::data_dir::AUDIT_DIR;
 use crate::raft::Replica;
-use audit::{Entry, Filter, Key, Outcome, RateLimit, Time};
+use audit::{AuditOutcome, Entry, Filter, Key, RateLimit, Time};
 use export::Exports;
 use files::LogFiles;
 use futures::future::BoxFuture;
@@ -123,7 +123,7 @@ impl AuditLog {
         &self.settings
     }
 
-    pub fn is_filtered(&self, method: &str, path: &str, result: Outcome) -> bool {
+    pub fn is_filtered(&self, method: &str, path: &str, result: AuditOutcome) -> bool {
         self.filters.iter().any(|filter| filter.excludes(method, path, result))
     }
 
@@ -142,7 +142,7 @@ impl AuditLog {
     /// For the entry of a request without effect: whether it is to be recorded. If not, it is counted in a summary.
     pub fn admit(&self, entry: &Entry) -> bool {
         self.on_limited.notify_one();
-        self.limits.lock()[usize::from(entry.result != Outcome::Refused)].admit(self.started.elapsed(), entry)
+        self.limits.lock()[usize::from(entry.result != AuditOutcome::Refused)].admit(self.started.elapsed(), entry)
     }
 
     /// The same for any entry that a node has reported.
@@ -215,7 +215,9 @@ impl AuditLog {
 
     fn record_summaries(&self) {
         let (mut limits, now) = (self.limits.lock(), self.started.elapsed());
-        for (limit, result) in limits.iter_mut().zip([Outcome::Refused, Outcome::Failed, Outcome::Unknown]) {
+        for (limit, result) in
+            limits.iter_mut().zip([AuditOutcome::Refused, AuditOutcome::Failed, AuditOutcome::Unknown])
+        {
             limit.take_summaries(now, result).into_iter().for_each(|entry| self.record(entry));
         }
     }

@@ -1,6 +1,6 @@
 //! Certificates for programs that speak the mesh's TLS themselves, and who may act as a service.
 //!
-//! They are made like those of the nodes' mesh processes: one SPIFFE name, and neither the `mesh://` identity nor the DNS
+//! They are made like those of the nodes' mesh proxies: one SPIFFE name, and neither the `mesh://` identity nor the DNS
 //! name by which machines are recognized.
 
 use super::Pki;

@@ -5,7 +5,7 @@ use model::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use wire::outcome::Outcome;
+use wire::outcome::ApplyOutcome;
 
 /// The commands whose responses are awaited, by the time of their proposal, which no two of them share.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(crate) enum ProposalStatus {
     #[default]
     NotApplied,
     /// If it was applied twice, this is the outcome of the first time.
-    Applied(Outcome),
+    Applied(ApplyOutcome),
     /// A snapshot replaced log entries, perhaps including this one.
     Unknown,
 }
@@ -47,7 +47,7 @@ impl PendingProposals {
         PendingProposal { proposals: Arc::clone(self), proposed_at }
     }
 
-    pub fn on_applied(&self, proposed_at: Timestamp, bytes: &[u8], outcome: &Outcome) {
+    pub fn on_applied(&self, proposed_at: Timestamp, bytes: &[u8], outcome: &ApplyOutcome) {
         let mut commands = self.lock();
         let command = commands.get_mut(&proposed_at).filter(|command| *command.bytes == bytes);
         if let Some(command) = command.filter(|command| command.status == ProposalStatus::NotApplied) {

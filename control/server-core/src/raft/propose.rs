@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
-use wire::outcome::Outcome;
+use wire::outcome::ApplyOutcome;
 use wire::pb;
 
 /// Time limit for all attempts to propose a command. An election takes about a second.
@@ -48,7 +48,7 @@ pub trait RegistrationPlanner: Send + Sync {
 pub struct PlannedRegistration {
     pub envelope: Vec<u8>,
     /// Called with the outcome, or with `None` if that is unknown.
-    pub on_outcome: Box<dyn FnOnce(Option<Outcome>) + Send>,
+    pub on_outcome: Box<dyn FnOnce(Option<ApplyOutcome>) + Send>,
 }
 
 /// Why an attempt to propose ended without a response.
@@ -204,7 +204,7 @@ impl Replica {
         envelope: &Envelope,
         bytes: &[u8],
         deadline: Instant,
-    ) -> Result<wire::outcome::Outcome, AttemptError> {
+    ) -> Result<wire::outcome::ApplyOutcome, AttemptError> {
         let response = match self.leader() {
             Some(id) if id == self.id => {
                 // Without other servers to take over, a command waits for the disk for as long as that hangs.

@@ -12,7 +12,7 @@ use server_core::clock;
 use server_core::raft::{COMMAND_BYTES_MAX, PlannedRegistration, RegistrationPlanner};
 use std::sync::Arc;
 use tokio::runtime::Handle;
-use wire::outcome::Outcome;
+use wire::outcome::ApplyOutcome;
 
 /// A registration with its plan, and the resources reserved until it has taken effect. Dropping it releases them,
 /// because the caller may be gone before the plan is made.
@@ -25,7 +25,7 @@ struct EagerPlan {
 impl EagerPlan {
     /// Releases what the plan reserved but did not get. If the outcome is unknown everything is
     /// released, and the state will show whether the plan took effect.
-    fn finish(mut self, outcome: Option<Outcome>) {
+    fn finish(mut self, outcome: Option<ApplyOutcome>) {
         if let Some(Ok(applied)) = outcome {
             self.reserved.retain(|alloc| applied.dropped.contains(&alloc.id));
         }

@@ -3,7 +3,7 @@
 
 use super::view::View;
 use super::{JobKinds, Scheduler};
-use broker::{Broker, Capacity, Config, Delivery, Outcome};
+use broker::{Broker, Capacity, Config, Delivery, EvalOutcome};
 use catalog::{Catalog, Change, Row};
 use cluster_state::{EvalStatus, Evaluation};
 use model::{Allocation, EvalId, Index, Job, JobId, JobKind, NodeId, Timestamp};
@@ -279,7 +279,7 @@ impl Planner {
         delivery
     }
 
-    pub(super) fn ack(&self, delivery: &Delivery, done: Outcome) {
+    pub(super) fn ack(&self, delivery: &Delivery, done: EvalOutcome) {
         let Some(mut broker) = self.broker() else { return };
         if let Err(stale) = broker.ack(delivery.eval_id, delivery.token, done) {
             tracing::info!(%stale, "ignoring a late acknowledgement");

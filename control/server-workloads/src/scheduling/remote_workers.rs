@@ -4,7 +4,7 @@
 
 use super::planner::Planner;
 use super::{JobKinds, Scheduler, worker};
-use broker::Outcome;
+use broker::EvalOutcome;
 use consensus::Role;
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -83,8 +83,8 @@ async fn serve(
             return planner.nack(&delivery);
         };
         match (response.still_blocked_at, response.concluded) {
-            (Some(index), _) => planner.ack(&delivery, Outcome::StillBlocked(Index(index))),
-            (None, true) => planner.ack(&delivery, Outcome::Completed),
+            (Some(index), _) => planner.ack(&delivery, EvalOutcome::StillBlocked(Index(index))),
+            (None, true) => planner.ack(&delivery, EvalOutcome::Completed),
             (None, false) => planner.nack(&delivery),
         }
         let released = released_on(&response);
@@ -189,11 +189,11 @@ async fn wait_for_index(scheduler: &Scheduler, index: Index) -> bool {
     tokio::time::timeout(RETRY_DELAY, caught_up).await.is_ok_and(|caught_up| caught_up.is_ok())
 }
 
-fn to_response(done: Option<Outcome>, released: &BTreeSet<NodeId>) -> pb::PlanMade {
+fn to_response(done: Option<EvalOutcome>, released: &BTreeSet<NodeId>) -> pb::PlanMade {
     let released = released.iter().map(|node| node.0.as_bytes().to_vec()).collect();
     match done {
-        Some(Outcome::Completed) => pb::PlanMade { concluded: true, still_blocked_at: None, released },
-        Some(Outcome::StillBlocked(index)) => {
+        Some(EvalOutcome::Completed) => pb::PlanMade { concluded: true, still_blocked_at: None, released },
+        Some(EvalOutcome::StillBlocked(index)) => {
             pb::PlanMade { concluded: true, still_blocked_at: Some(index.0), released }
         }
         None => pb::PlanMade { concluded: false, still_blocked_at: None, released },
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn released_reservations_are_reported_with_any_outcome() {
         let nodes = BTreeSet::from([1, 2].map(NodeId::from_random));
-        for done in [None, Some(Outcome::Completed), Some(Outcome::StillBlocked(Index(7)))] {
+        for done in [None, Some(EvalOutcome::Completed), Some(EvalOutcome::StillBlocked(Index(7)))] {
             assert_eq!(released_on(&to_response(done, &nodes)), nodes);
         }
     }

@@ -71,7 +71,7 @@ pub(super) async fn process(
     id: EvalId,
     mut thread: Option<ThreadPermit>,
     extend: impl Fn() -> bool,
-) -> Option<broker::Outcome> {
+) -> Option<broker::EvalOutcome> {
     let mut attempts = 0;
     loop {
         let free = match thread.take() {
@@ -80,12 +80,12 @@ pub(super) async fn process(
         };
         let planned = match plan(planner, id, free).await {
             Ok(Some(planned)) => planned,
-            Ok(None) => return Some(broker::Outcome::Completed),
-            Err(Panicked(None)) => return Some(broker::Outcome::Completed),
+            Ok(None) => return Some(broker::EvalOutcome::Completed),
+            Err(Panicked(None)) => return Some(broker::EvalOutcome::Completed),
             Err(Panicked(Some(eval))) => return fail(planner, id, &eval, Failure::Panicked).await,
         };
         if changes_nothing(&planned) {
-            return Some(broker::Outcome::StillBlocked(planned.plan.snapshot_index));
+            return Some(broker::EvalOutcome::StillBlocked(planned.plan.snapshot_index));
         }
         let eval = Arc::clone(&planned.eval);
         let attempts_max = if planned.job_ends { ATTEMPTS_MAX_BATCH } else { ATTEMPTS_MAX };
@@ -95,10 +95,10 @@ pub(super) async fn process(
                 // An empty plan of which the job was changed meanwhile drops nothing, but has concluded nothing either.
                 let known = planner.view().catalog.evals().get(eval.id).map(|eval| eval.status);
                 if known != Some(EvalStatus::Pending) {
-                    return Some(broker::Outcome::Completed);
+                    return Some(broker::EvalOutcome::Completed);
                 }
             }
-            PlanOutcome::Covered if eval.id == id => return Some(broker::Outcome::Completed),
+            PlanOutcome::Covered if eval.id == id => return Some(broker::EvalOutcome::Completed),
             PlanOutcome::Covered => planner.sync_to(eval.modified_at_index.next()).await,
             PlanOutcome::Failed(reason) => return fail(planner, id, &eval, Failure::Refused(reason)).await,
             PlanOutcome::Unknown => return None,
@@ -112,7 +112,7 @@ pub(super) async fn process(
             return fail(planner, id, &eval, Failure::Conflicts).await;
         }
         if !extend() {
-            return Some(broker::Outcome::Completed);
+            return Some(broker::EvalOutcome::Completed);
         }
         tokio::time::sleep(PAUSE * attempts).await;
     }
@@ -226,11 +226,11 @@ fn outcome_of(eval: &Evaluation, error: ProposeError) -> PlanOutcome {
 }
 
 /// Marks the evaluation as failed, and sees to it that its job is evaluated again.
-async fn fail(planner: &Planner, id: EvalId, eval: &Evaluation, failure: Failure) -> Option<broker::Outcome> {
+async fn fail(planner: &Planner, id: EvalId, eval: &Evaluation, failure: Failure) -> Option<broker::EvalOutcome> {
     let evals = after_failure(&planner.scheduler.replica.snapshot(), eval, &failure);
     let committed = planner.scheduler.replica.propose(Command::UpsertEvals(evals)).await.is_ok();
     // If a newer evaluation of the job was planned in place of `id`, then `id` still has to be processed.
-    (committed && eval.id == id).then_some(broker::Outcome::Completed)
+    (committed && eval.id == id).then_some(broker::EvalOutcome::Completed)
 }
 
 /// The failed evaluation and those that follow it: one some minutes later and, if it only conflicted with other

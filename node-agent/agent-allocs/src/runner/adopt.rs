@@ -8,7 +8,7 @@ use super::watch::TaskOrigin;
 use super::{Runner, SUPERVISOR_RETRY};
 use crate::state_machine::{Event, Expected, TaskEnd};
 use agent_core::util::clock::now;
-use drivers::{ExitStatus, HandleError, Outcome, Phase, TaskHandle};
+use drivers::{ExitStatus, HandleError, Phase, ProcessOutcome, TaskHandle};
 use model::{TaskGroup, Timestamp};
 use std::future::pending;
 use std::path::Path;
@@ -151,7 +151,7 @@ async fn search(control: &Path, recorded: Recorded) -> Result<SearchResult, Hand
         }
         Phase::Exited(status) => {
             let found = FoundTask { handle, started_at: Timestamp(status.started_at_ns) };
-            if status.interrupted || matches!(status.outcome, Outcome::Lost(_) | Outcome::NotStarted(_)) {
+            if status.interrupted || matches!(status.outcome, ProcessOutcome::Lost(_) | ProcessOutcome::NotStarted(_)) {
                 Ok(SearchResult::Interrupted(found))
             } else {
                 Ok(SearchResult::Found(found))
@@ -166,6 +166,6 @@ fn is_leftover(status: &ExitStatus, recorded: Recorded) -> bool {
     // The earlier run of the agent stored the exit, but died before it removed the supervisor.
     let was_handled = finished_at.0 >= status.finished_at_ns;
     // The task never ran, so it has yet to be started.
-    let never_ran = matches!(status.outcome, Outcome::NotStarted(_));
+    let never_ran = matches!(status.outcome, ProcessOutcome::NotStarted(_));
     was_handled || never_ran
 }

@@ -7,7 +7,7 @@ use super::{NetworkState, Runner, SUPERVISOR_RETRY, task_of};
 use crate::state_machine::{Event, TaskEnd};
 use crate::task_files;
 use agent_core::util::api_socket::TaskSocket;
-use drivers::{ExitStatus, Outcome, TaskHandle};
+use drivers::{ExitStatus, ProcessOutcome, TaskHandle};
 use model::TaskExit;
 use std::sync::Arc;
 use tokio::time::sleep;
@@ -119,7 +119,7 @@ async fn wait_for_exit(handle: &TaskHandle) -> TaskEnd {
 
 fn task_end(status: &ExitStatus) -> TaskEnd {
     let signal = match status.outcome {
-        Outcome::Signaled(signal) => signal,
+        ProcessOutcome::Signaled(signal) => signal,
         _ => 0,
     };
     TaskEnd {

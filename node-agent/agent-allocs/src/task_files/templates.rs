@@ -15,7 +15,7 @@ use ordered::SharedSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, pending};
 use std::time::Duration;
-use template::{Delimiters, Dependency, Inputs, Outcome, SOURCE_BYTES_MAX, Template, env_file};
+use template::{Delimiters, Dependency, Inputs, RenderOutcome, SOURCE_BYTES_MAX, Template, env_file};
 use tokio::time::{Instant, sleep, sleep_until};
 use usertext::one_line;
 
@@ -223,9 +223,9 @@ impl TemplateSet {
                 let data = checksums::checksum_of(&rendering.dependencies, &self.data);
                 dependencies.extend(rendering.dependencies);
                 let text = match rendering.outcome {
-                    Outcome::Text(text) => Ok(text),
-                    Outcome::Pending(missing) => Err(missing),
-                    Outcome::Failed(error) => {
+                    RenderOutcome::Text(text) => Ok(text),
+                    RenderOutcome::Pending(missing) => Err(missing),
+                    RenderOutcome::Failed(error) => {
                         return Err(retryable(format!("template `{}`: {error}", parsed.spec.destination)));
                     }
                 };

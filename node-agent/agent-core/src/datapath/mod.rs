@@ -6,7 +6,7 @@ mod error;
 pub use error::NetError;
 
 use bpf_loader::TrafficTable;
-use dataplane::EdgePort;
+use dataplane::KernelPort;
 use futures::future::BoxFuture;
 use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
@@ -106,8 +106,8 @@ pub trait DataPath: Send + Sync {
     fn traffic_table(&self) -> BoxFuture<'_, Result<TrafficTable, NetError>> {
         Box::pin(async { Err(NetError::Unsupported) })
     }
-    /// The service that has each edge port.
-    fn kernel_ports(&self) -> BoxFuture<'_, Result<BTreeMap<EdgePort, String>, NetError>> {
+    /// The service that has each kernel port.
+    fn kernel_ports(&self) -> BoxFuture<'_, Result<BTreeMap<KernelPort, String>, NetError>> {
         Box::pin(async { Err(NetError::Unsupported) })
     }
     /// The number of open plain connections from other nodes to this node's ports in the service mesh. It takes a

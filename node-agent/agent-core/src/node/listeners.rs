@@ -1,7 +1,7 @@
 //! Reads the node's listening sockets from `/proc/net`, to detect port conflicts with other programs. The servers know
 //! only the ports that they assigned, and tasks report a conflict only in their own logs, if at all.
 
-use dataplane::{EdgePort, Proto};
+use dataplane::{KernelPort, Proto};
 use model::{AllocatedPort, Allocation, NetworkMode};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ pub fn port_conflict(alloc: &Allocation, node: IpAddr) -> Option<String> {
     let listeners = Listeners::read();
     let taken: BTreeMap<_, _> = addresses.into_iter().map(|address| (address, listeners.at(address))).collect_map();
     let is_taken = |port: &&AllocatedPort, proto| {
-        taken[&port.socket_addr(node).ip()].contains(&EdgePort { port: port.host_port, proto })
+        taken[&port.socket_addr(node).ip()].contains(&KernelPort { port: port.host_port, proto })
     };
     let by = |proto| alloc.ports.iter().find(|port| is_taken(port, proto));
     let tcp = by(Proto::Tcp).map(|port| (port, "port", "t"));
@@ -36,7 +36,7 @@ pub fn port_conflict(alloc: &Allocation, node: IpAddr) -> Option<String> {
 
 /// Sockets that hold ports, each with the address that it is bound to.
 #[derive(Clone, Debug, Default)]
-pub struct Listeners(BTreeSet<(IpAddr, EdgePort)>);
+pub struct Listeners(BTreeSet<(IpAddr, KernelPort)>);
 
 impl Listeners {
     /// Reads the sockets of the calling thread's network namespace, the kernel's own tunnels included.
@@ -47,13 +47,13 @@ impl Listeners {
     }
 
     /// Ports that are taken at an address of the node.
-    pub fn at(&self, node: IpAddr) -> BTreeSet<EdgePort> {
-        let is_there = |(bound, _): &&(IpAddr, EdgePort)| bound.is_unspecified() || *bound == node;
+    pub fn at(&self, node: IpAddr) -> BTreeSet<KernelPort> {
+        let is_there = |(bound, _): &&(IpAddr, KernelPort)| bound.is_unspecified() || *bound == node;
         self.0.iter().filter(is_there).map(|(_, port)| *port).collect()
     }
 
     /// Ports that are taken at a single IPv6 address.
-    pub fn at_specific_ipv6(&self) -> impl Iterator<Item = (Ipv6Addr, EdgePort)> + '_ {
+    pub fn at_specific_ipv6(&self) -> impl Iterator<Item = (Ipv6Addr, KernelPort)> + '_ {
         self.0.iter().filter_map(|(bound, port)| match bound {
             IpAddr::V6(bound) if !bound.is_unspecified() => Some((*bound, *port)),
             _ => None,
@@ -68,8 +68,8 @@ impl Listeners {
     }
 }
 
-impl FromIterator<(IpAddr, EdgePort)> for Listeners {
-    fn from_iter<I: IntoIterator<Item = (IpAddr, EdgePort)>>(sockets: I) -> Self {
+impl FromIterator<(IpAddr, KernelPort)> for Listeners {
+    fn from_iter<I: IntoIterator<Item = (IpAddr, KernelPort)>>(sockets: I) -> Self {
         Self(sockets.into_iter().collect())
     }
 }
@@ -88,12 +88,12 @@ fn read_table(table: &str) -> String {
 }
 
 /// The sockets in the given state.
-fn sockets_in_state(proto: Proto, table: &str, state: &str) -> Vec<(IpAddr, EdgePort)> {
+fn sockets_in_state(proto: Proto, table: &str, state: &str) -> Vec<(IpAddr, KernelPort)> {
     let socket = |line: &str| {
         let mut columns = line.split_whitespace().skip(1);
         let (address, port) = columns.next()?.split_once(':')?;
         let is_held = columns.nth(1) == Some(state.trim());
-        let port = EdgePort { port: u16::from_str_radix(port, 16).ok()?, proto };
+        let port = KernelPort { port: u16::from_str_radix(port, 16).ok()?, proto };
         is_held.then_some((parse_address(address)?, port))
     };
     table.lines().filter_map(socket).collect()
@@ -130,7 +130,7 @@ mod tests {
         let table = "  sl  local_address remote_address st\n   0: B80D0120000000000000000007000000:01BB 0:0 0A 0:0\n   \
                      1: 0000000000000000FFFF00000B004D0A:0050 0:0 0A 0:0\n";
         let listeners: Listeners = sockets_in_state(Proto::Tcp, table, TCP_LISTEN).into_iter().collect();
-        let port = |port| EdgePort { port, proto: Proto::Tcp };
+        let port = |port| KernelPort { port, proto: Proto::Tcp };
         assert_eq!(listeners.at([10, 77, 0, 11].into()), [port(80)].into());
         let alone: Vec<_> = listeners.at_specific_ipv6().collect();
         assert_eq!(alone, [("2001:db8::7".parse().expect("an address"), port(443))]);

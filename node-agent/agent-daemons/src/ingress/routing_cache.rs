@@ -8,7 +8,7 @@
 use super::state::{IngressState, OwnNode, RouteOverrides};
 use agent_core::cluster::AllocReports;
 use agent_core::cluster::client::Entries;
-use model::node::topology::is_stand_in;
+use model::node::topology::is_remote_endpoint;
 use model::{ClientStatus, Instance, InstanceNetwork, NodeId, RoutedService};
 use prost::Message;
 use std::fs::{self, OpenOptions};
@@ -99,7 +99,7 @@ pub fn load(path: &Path, own: OwnNode) -> io::Result<IngressState> {
 pub fn drain_stale_instances(cached: &IngressState, allocs: &AllocReports) -> IngressState {
     let is_stale = |instance: &Instance| {
         // Without the overlay, packets to an allocation would follow the default route.
-        let needs_kernel = instance.network == InstanceNetwork::Bridge || is_stand_in(instance);
+        let needs_kernel = instance.network == InstanceNetwork::Bridge || is_remote_endpoint(instance);
         let is_unreachable = cached.lacks_kernel_routes && needs_kernel;
         is_unreachable || !is_instance_running(instance, cached.own.id, allocs)
     };

@@ -4,7 +4,7 @@ use agent_core::cluster::client::Entries;
 use agent_core::datapath::TUNNEL_PORT;
 use ingress::{AllocationRanges, NodeState, OverrideList, ServiceHealth, Update};
 use ipnet::IpNet;
-use model::node::topology::is_stand_in;
+use model::node::topology::is_remote_endpoint;
 use model::{Instance, InstanceNetwork, NodeId, RoutedNode, RoutingSnapshot};
 use ordered::CollectMap;
 use route_tags::{Overrides, ServiceTags};
@@ -145,7 +145,7 @@ impl IngressState {
     /// One address on each of a few nodes, this one first. Only the overlay is probed: outside it, firewalls commonly
     /// drop what is sent to closed ports.
     fn probes(&self, healthy: &[&Instance]) -> Vec<SocketAddr> {
-        if healthy.iter().any(|instance| instance.network != InstanceNetwork::Bridge || is_stand_in(instance)) {
+        if healthy.iter().any(|instance| instance.network != InstanceNetwork::Bridge || is_remote_endpoint(instance)) {
             return Vec::new();
         }
         let by_node: BTreeMap<_, _> = healthy

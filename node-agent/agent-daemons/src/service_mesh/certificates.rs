@@ -1,4 +1,4 @@
-//! Relays the mesh process's signing requests to the servers.
+//! Relays the mesh proxy's signing requests to the servers.
 
 use super::feed::{Feed, identities_of};
 use super::members::Members;

@@ -1,4 +1,4 @@
-//! What the mesh process does for `expose`, `config` and `gateway` in an allocation's `connect` blocks. Pure.
+//! What the mesh proxy does for `expose`, `config` and `gateway` in an allocation's `connect` blocks. Pure.
 
 use connect::{AllocListeners, ExposedPath, External, GatewayListener, GatewayService, ProxyOptions, Target};
 use mesh_config::{ConfigEntries, IngressListener, IngressService, LinkedService};

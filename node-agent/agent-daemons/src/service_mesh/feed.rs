@@ -1,4 +1,4 @@
-//! Builds the updates for one mesh process: what differs from what it has been told. Pure.
+//! Builds the updates for one mesh proxy: what differs from what it has been told. Pure.
 //!
 //! The work for a change of the routing depends on the services that have changed, not on the size of the cluster.
 
@@ -75,8 +75,8 @@ struct Previous {
     named: BTreeSet<String>,
 }
 
-/// Whether the kernel may steer connections to the process, which then has to listen for them.
-pub(super) fn is_steering(routing: &RoutingSnapshot, sites: &Sites, entries: &ConfigEntries) -> bool {
+/// Whether the kernel may redirect connections to the process, which then has to listen for them.
+pub(super) fn is_redirecting(routing: &RoutingSnapshot, sites: &Sites, entries: &ConfigEntries) -> bool {
     let mesh = &routing.mesh;
     mesh.policy.is_active()
         || sites.layout.has_gateways()
@@ -90,8 +90,8 @@ impl Feed {
     pub fn next(&mut self, inputs: &Inputs<'_>) -> (Update, bool) {
         let (Inputs { node, sites, entries, allocs_dir, .. }, unknown) = (*inputs, RoutingSnapshot::default());
         let routing = inputs.routing.unwrap_or(&unknown);
-        let is_steering = is_steering(routing, sites, entries);
-        let environment = Environment { node, allocs_dir, routing, entries, is_steering };
+        let is_redirecting = is_redirecting(routing, sites, entries);
+        let environment = Environment { node, allocs_dir, routing, entries, is_redirecting };
         let keeps_adopted = inputs.routing.is_none() && inputs.takeover != Takeover::Fresh;
         let LocalListeners { mut by_key, callers, unnamed_ports } =
             inputs.members.listeners(&environment, keeps_adopted);
@@ -107,7 +107,7 @@ impl Feed {
         }
         if inputs.routing.is_some() {
             self.add_cluster(&mut update, inputs, Directory { routing, sites, entries, datacenter: &node.datacenter });
-            let host = if is_steering {
+            let host = if is_redirecting {
                 self.host_listeners(inputs, callers, &unnamed_ports)
             } else {
                 HostListeners::default()
@@ -126,11 +126,11 @@ impl Feed {
         self.allocs.get(key)?.as_ref()
     }
 
-    /// Whether the process has been told to listen for steered connections.
-    pub fn is_steering(&self) -> bool {
+    /// Whether the process has been told to listen for redirected connections.
+    pub fn is_redirecting(&self) -> bool {
         self.previous
             .as_ref()
-            .is_some_and(|previous| is_steering(&previous.routing, &previous.sites, &previous.entries))
+            .is_some_and(|previous| is_redirecting(&previous.routing, &previous.sites, &previous.entries))
     }
 
     pub fn callers(&self) -> BTreeSet<u64> {

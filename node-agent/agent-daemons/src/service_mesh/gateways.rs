@@ -1,4 +1,4 @@
-//! Tells the mesh process about gateways, the stand-ins for other regions, and what this region exports. Pure.
+//! Tells the mesh proxy about gateways, the remote endpoints for other regions, and what this region exports. Pure.
 
 use super::feed::{if_changed, record};
 use super::services::Directory;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-/// Remembers what one mesh process has been told.
+/// Remembers what one mesh proxy has been told.
 #[derive(Default)]
 pub(super) struct GatewayFeed {
     gateways: Option<Gateways>,

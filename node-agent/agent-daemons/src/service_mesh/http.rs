@@ -1,4 +1,4 @@
-//! Tells the mesh process which services speak HTTP, with their discovery chains and the instances of each target. Pure.
+//! Tells the mesh proxy which services speak HTTP, with their discovery chains and the instances of each target. Pure.
 
 use super::services::Directory;
 use connect::{AllocListeners, Changes, HttpInstance, HttpService, HttpUpdate, Outbound};
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 
-/// Remembers what one mesh process has been told.
+/// Remembers what one mesh proxy has been told.
 #[derive(Default)]
 pub(super) struct HttpFeed {
     /// This node's, in which a failover to other datacenters begins.
@@ -145,14 +145,15 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
             return directory
                 .remote_endpoints(&chain.service, &remote)
                 .iter()
-                .map(|one| stand_in(one, false))
+                .map(|one| remote_endpoint(one, false))
                 .collect();
         }
         let names_regions = chain.targets.iter().any(|target| target.remote(federation).is_some());
         let shares = self.sites.services.get(&target.service).filter(|_| !names_regions);
         let mut instances = self.instances(target, shares.and_then(|shares| shares.own_region));
-        instances.extend(shares.iter().flat_map(|shares| &shares.remote_endpoints).map(|one| stand_in(one, false)));
-        instances.extend(directory.imported(&target.service).iter().map(|one| stand_in(one, true)));
+        instances
+            .extend(shares.iter().flat_map(|shares| &shares.remote_endpoints).map(|one| remote_endpoint(one, false)));
+        instances.extend(directory.imported(&target.service).iter().map(|one| remote_endpoint(one, true)));
         instances
     }
 
@@ -201,7 +202,7 @@ fn tunnels_digest(routing: &RoutingSnapshot, entries: &ConfigEntries) -> u64 {
     hasher.finish()
 }
 
-fn stand_in(instance: &Instance, named_only: bool) -> HttpInstance {
+fn remote_endpoint(instance: &Instance, named_only: bool) -> HttpInstance {
     let Instance { weight, vip_port, .. } = *instance;
     HttpInstance { address: address(instance), weight, datacenter: instance.datacenter.clone(), vip_port, named_only }
 }

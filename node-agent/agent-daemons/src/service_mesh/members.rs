@@ -39,8 +39,8 @@ pub(super) struct Environment<'a> {
     pub allocs_dir: &'a Path,
     pub routing: &'a RoutingSnapshot,
     pub entries: &'a ConfigEntries,
-    /// Whether the kernel may steer connections to the process.
-    pub is_steering: bool,
+    /// Whether the kernel may redirect connections to the process.
+    pub is_redirecting: bool,
 }
 
 /// The listeners of all allocations.
@@ -137,14 +137,14 @@ impl Members {
         for member in self.joined().filter(|member| !unchanged.contains(&member.alloc.id)) {
             local.by_key.extend(member.listeners(environment).map(|own| (member.alloc.id.to_string(), Some(own))));
         }
-        for member in self.joined().filter(|_| environment.is_steering) {
+        for member in self.joined().filter(|_| environment.is_redirecting) {
             local.unnamed_ports.extend(member.unnamed_host_ports(environment.node));
         }
         for ((id, task), caller) in &self.tasks {
             let member = self.get(*id).filter(|_| !unchanged.contains(id));
             match member.map(|member| member.alloc.identities(environment.node)).zip(caller.as_ref()) {
                 None => drop(local.by_key.insert(format!("{id}/{task}"), None)),
-                Some(_) if !environment.is_steering => {}
+                Some(_) if !environment.is_redirecting => {}
                 Some((identities, TaskCaller::Cgroup(cgroup))) => {
                     local.callers.extend(cgroup.map(|id| (id, identities)))
                 }
@@ -166,7 +166,7 @@ impl Members {
 impl Member {
     /// `None` if it needs nothing of the process.
     fn listeners(&self, environment: &Environment<'_>) -> Option<AllocListeners> {
-        let Environment { node, routing, entries, is_steering, .. } = *environment;
+        let Environment { node, routing, entries, is_redirecting, .. } = *environment;
         let group = self.alloc.task_group()?;
         let mut listeners = AllocListeners::default();
         if group.has_connect_blocks() {
@@ -177,7 +177,7 @@ impl Member {
             let alloc_dir = environment.allocs_dir.join(self.alloc.id.to_string());
             Gateways { entries, routing }.add_to(&mut listeners, &self.alloc, self.network.address?, &alloc_dir);
         }
-        if !is_steering {
+        if !is_redirecting {
             return (listeners != AllocListeners::default()).then_some(listeners);
         }
         if group.network_mode() == NetworkMode::Bridge {

@@ -50,7 +50,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 type IntentionList = Vec<(String, String, bool)>;
 
-/// The mesh process's directory.
+/// The mesh proxy's directory.
 pub fn directory(data: &Path) -> PathBuf {
     data.join("connect")
 }
@@ -62,10 +62,10 @@ pub struct ServiceMesh {
     status: watch::Sender<MeshStatus>,
     progress: watch::Sender<MeshProgress>,
     /// `None` on a node without a data path.
-    link: Option<Arc<Link>>,
+    link: Option<Arc<MeshHandles>>,
 }
 
-struct Link {
+struct MeshHandles {
     daemon: DaemonClient,
     servers: ServerClient,
     view: watch::Receiver<Option<View>>,
@@ -76,8 +76,8 @@ struct Link {
 struct MeshStatus {
     /// Whether each allocation is ready, or why not.
     outcomes: BTreeMap<AllocId, (Arc<Member>, Result<(), JoinError>)>,
-    /// Whether the outcomes cover steered connections.
-    is_steering: bool,
+    /// Whether the outcomes cover redirected connections.
+    is_redirecting: bool,
     /// The cgroups whose identities the process knows.
     callers: BTreeSet<u64>,
     /// `None` before the first status, because the process may be older than the agent.
@@ -90,7 +90,7 @@ impl ServiceMesh {
     /// Must be called in a Tokio runtime.
     pub fn start(dir: DaemonDir, sources: Sources, tasks: &mut JoinSet<()>) -> Self {
         let daemon = DaemonClient::new(DAEMON, dir);
-        let link = Link { daemon: daemon.clone(), servers: sources.servers.clone(), view: sources.view.clone() };
+        let link = MeshHandles { daemon: daemon.clone(), servers: sources.servers.clone(), view: sources.view.clone() };
         let mesh = Self { link: Some(Arc::new(link)), ..Self::default() };
         let (members, status, progress) = (mesh.members.subscribe(), mesh.status.clone(), mesh.progress.clone());
         let was_running = daemon.is_running();
@@ -181,9 +181,9 @@ impl MeshMembership for ServiceMesh {
             });
             match stage.unwrap_or_default() {
                 MtlsStage::Off => Ok(()),
-                MtlsStage::Strict => self.wait_for_outcome(alloc.id, |status| status.is_steering).await,
+                MtlsStage::Strict => self.wait_for_outcome(alloc.id, |status| status.is_redirecting).await,
                 MtlsStage::Accepting | MtlsStage::Permissive => {
-                    if let Err(error) = self.wait_for_outcome(alloc.id, |status| status.is_steering).await {
+                    if let Err(error) = self.wait_for_outcome(alloc.id, |status| status.is_redirecting).await {
                         tracing::warn!(%error, "starting a task whose connections may be plain at first");
                     }
                     Ok(())
@@ -200,14 +200,14 @@ impl MeshMembership for ServiceMesh {
         Box::pin(async move {
             // A container's cgroup is its engine's.
             let is_container = matches!(spec.isolation, Isolation::Container(_));
-            if is_container || !self.status.borrow().is_steering || !self.members.borrow().is_in_host_network(id) {
+            if is_container || !self.status.borrow().is_redirecting || !self.members.borrow().is_in_host_network(id) {
                 return None;
             }
             let dir = Hierarchies::detect().ok()?.v2?.join(spec.cgroup_path());
             let cgroup = std::fs::create_dir_all(&dir).and_then(|()| dir.metadata()).ok()?.ino();
             self.on_task_started(id, spec.task.clone(), TaskCaller::Cgroup(Some(cgroup)));
             let mut status = self.status.subscribe();
-            let is_known = |status: &MeshStatus| !status.is_steering || status.callers.contains(&cgroup);
+            let is_known = |status: &MeshStatus| !status.is_redirecting || status.callers.contains(&cgroup);
             drop(timeout(JOIN_TIMEOUT, status.wait_for(is_known)).await);
             Some(dir)
         })

@@ -55,8 +55,8 @@ pub(super) struct Reconciler {
     pub progress: watch::Sender<MeshProgress>,
 }
 
-/// The connection to the mesh process, with what has passed over it.
-struct Link {
+/// The connection to the mesh proxy, with what has passed over it.
+struct ProxySession {
     connection: DaemonConnection,
     feed: Feed,
     signer: Signer,
@@ -105,7 +105,7 @@ impl Reconciler {
                 changed = self.sources.view.changed() => {
                     changed?;
                     let view = self.sources.view.borrow().clone();
-                    view.is_some_and(|view| feed::is_steering(&view.regional, &view.sites, cache.of(&view.regional.mesh)))
+                    view.is_some_and(|view| feed::is_redirecting(&view.regional, &view.sites, cache.of(&view.regional.mesh)))
                 }
             };
         }
@@ -154,14 +154,14 @@ impl Reconciler {
 
     async fn sync(
         &mut self,
-        link: Option<Link>,
+        link: Option<ProxySession>,
         cache: &mut EntryCache,
         rules: Option<&IntentionList>,
         takeover: Takeover,
-    ) -> Result<Link, DaemonError> {
+    ) -> Result<ProxySession, DaemonError> {
         let mut link = match link {
             Some(link) => link,
-            None => Link::new(self.daemon.connect().await?),
+            None => ProxySession::new(self.daemon.connect().await?),
         };
         let (members, view) = (self.members.borrow_and_update().clone(), self.sources.view.borrow_and_update().clone());
         let (routing, sites) = view.map(|view| (Some(view.regional), view.sites)).unwrap_or_default();
@@ -214,7 +214,7 @@ impl Reconciler {
         let outcomes = outcomes.collect_map();
         let status = MeshStatus {
             outcomes,
-            is_steering: feed.is_steering(),
+            is_redirecting: feed.is_redirecting(),
             callers: feed.callers(),
             counts: Some(response.counts),
             http_events: response.http_events,
@@ -251,7 +251,7 @@ impl Reconciler {
     }
 }
 
-impl Link {
+impl ProxySession {
     fn new(connection: DaemonConnection) -> Self {
         Self {
             connection,
@@ -330,10 +330,10 @@ fn node_problem(feed: &Feed, members: &Members, response: &Status) -> Option<Str
     if let Some(identity) = response.uncertified.first() {
         return Some(format!("no server has signed a certificate for `{identity}` yet"));
     }
-    if let Some(id) = members.pending().filter(|_| feed.is_steering()) {
+    if let Some(id) = members.pending().filter(|_| feed.is_redirecting()) {
         return Some(format!("allocation {id} is not set up again yet"));
     }
-    let is_waiting = !response.has_rules || feed.is_steering() && !feed.has_tunnel_listener();
+    let is_waiting = !response.has_rules || feed.is_redirecting() && !feed.has_tunnel_listener();
     is_waiting.then(|| "it is setting up its listeners".to_owned())
 }
 

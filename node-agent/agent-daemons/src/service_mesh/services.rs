@@ -1,11 +1,11 @@
-//! Where the mesh process reaches services, after resolvers and terminating gateways. Pure.
+//! Where the mesh proxy reaches services, after resolvers and terminating gateways. Pure.
 
 use connect::{Endpoint, Mode, TUNNEL_PORT};
 use dataplane::sites::{self, Sites};
 use ipnet::IpNet;
 use mesh_config::{ChainOptions, ConfigEntries, Protocol, Target};
 use model::federation::RemoteTarget;
-use model::node::topology::is_stand_in;
+use model::node::topology::is_remote_endpoint;
 use model::{
     EVERY_PORT, Instance, InstanceNetwork, MeshPolicy, MtlsStage, NodeId, NodeStatus, RoutedNode, RoutedService,
     RoutingSnapshot, node_identity, overlay_address,
@@ -39,7 +39,7 @@ impl<'a> Directory<'a> {
         let mut instances: Vec<_> = chosen.iter().map(|backend| self.describe(*backend, &resolved, name)).collect();
         if let Some(shares) = self.sites.services.get(&resolved) {
             instances.iter_mut().zip(self.weights(&resolved, &chosen)).for_each(|(one, weight)| one.weight = weight);
-            instances.extend(shares.remote_endpoints.iter().map(|stand_in| self.describe_own(stand_in)));
+            instances.extend(shares.remote_endpoints.iter().map(|remote_endpoint| self.describe_own(remote_endpoint)));
         }
         // The others still take connections that are addressed to them.
         let listed: BTreeSet<SocketAddr> = instances.iter().map(|instance| instance.address).collect();
@@ -53,7 +53,7 @@ impl<'a> Directory<'a> {
         };
         let of_other_ports = serves_all.map(|instance| connect::Instance {
             address: (instance.address, EVERY_PORT).into(),
-            weight: if is_stand_in(instance) { far_weight(instance) } else { 0 },
+            weight: if is_remote_endpoint(instance) { far_weight(instance) } else { 0 },
             ..self.describe(Backend { instance, is_gateway: false }, name, name)
         });
         let of_other_ports: Vec<_> = of_other_ports.collect();
@@ -80,7 +80,8 @@ impl<'a> Directory<'a> {
         let active = weighted.filter(|(backend, _)| !backend.is_gateway && backend.instance.is_active());
         let endpoints = active.filter_map(|(Backend { instance, .. }, weight)| {
             // Gateways lead to an instance's node, and not to its sidecar.
-            let port = instance.mesh_port().map(|port| if is_stand_in(instance) { instance.port } else { port })?;
+            let port =
+                instance.mesh_port().map(|port| if is_remote_endpoint(instance) { instance.port } else { port })?;
             Some(Endpoint {
                 address: (instance.address, port).into(),
                 weight: if weight == 0 { instance.weight } else { weight },
@@ -103,13 +104,16 @@ impl<'a> Directory<'a> {
         let shares = self.sites.services.get(&resolved).filter(|_| !endpoints.is_empty());
         let remote_endpoints =
             shares.into_iter().flat_map(|shares| &shares.remote_endpoints).filter(|one| sites::is_serving(one));
-        endpoints
-            .extend(remote_endpoints.filter(|one| one.port != EVERY_PORT).map(|stand_in| endpoint(stand_in, false)));
-        endpoints.extend(self.imported(name).iter().map(|stand_in| endpoint(stand_in, true)));
+        endpoints.extend(
+            remote_endpoints
+                .filter(|one| one.port != EVERY_PORT)
+                .map(|remote_endpoint| endpoint(remote_endpoint, false)),
+        );
+        endpoints.extend(self.imported(name).iter().map(|remote_endpoint| endpoint(remote_endpoint, true)));
         endpoints
     }
 
-    /// Healthy stand-ins for each region and datacenter that exports the service, with its name as their datacenter.
+    /// Healthy remote endpoints for each region and datacenter that exports the service, with its name as their datacenter.
     pub fn imported(self, name: &str) -> Vec<Instance> {
         let federation = &self.routing.federation;
         let mut found = Vec::new();
@@ -118,7 +122,9 @@ impl<'a> Directory<'a> {
                 let place = scope.datacenter.as_ref().unwrap_or(&import.region);
                 let target = federation.target_named(name, place).filter(|named| named.region == import.region);
                 let remote_endpoints = target.into_iter().flat_map(|target| self.remote_endpoints(name, &target));
-                found.extend(remote_endpoints.map(|stand_in| Instance { datacenter: place.clone(), ..stand_in }));
+                found.extend(
+                    remote_endpoints.map(|remote_endpoint| Instance { datacenter: place.clone(), ..remote_endpoint }),
+                );
             }
         }
         found.retain(|one| sites::is_serving(one) && one.port != EVERY_PORT);
@@ -132,7 +138,7 @@ impl<'a> Directory<'a> {
         sites::remote_endpoints(service, target, &self.routing.federation, 1)
     }
 
-    /// An instance of a service, or a stand-in for one, as that service lists it.
+    /// An instance of a service, or a remote endpoint for one, as that service lists it.
     pub fn describe_own(self, instance: &Instance) -> connect::Instance {
         self.describe(Backend { instance, is_gateway: false }, &instance.service, &instance.service)
     }
@@ -220,7 +226,7 @@ impl<'a> Directory<'a> {
             } else {
                 (service != listed_as).then(|| service.to_owned())
             },
-            sidecar: instance.connect_port.filter(|_| !is_gateway && !is_stand_in(instance)).map(at),
+            sidecar: instance.connect_port.filter(|_| !is_gateway && !is_remote_endpoint(instance)).map(at),
             native: instance.is_native(),
             vip_port: instance.vip_port.filter(|_| !is_gateway),
         }

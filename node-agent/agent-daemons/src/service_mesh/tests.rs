@@ -114,7 +114,7 @@ impl World {
 }
 
 #[test]
-fn nothing_is_steered_in_a_cluster_that_has_not_opted_in() {
+fn nothing_is_redirected_in_a_cluster_that_has_not_opted_in() {
     let (mut world, (alloc, network)) =
         (World::new(&[]), alloc(NetworkMode::Bridge, vec![Service::named("web", Some("http"))]));
     world.members.set(&alloc, &network);

@@ -48,8 +48,8 @@ impl Directory {
     }
 
     /// The service of a flow; empty if there is none.
-    pub fn service(&self, dialled: Option<IpAddr>, backend: SocketAddr) -> &str {
-        let by_vip = dialled.and_then(|dialled| self.vips.get(&dialled));
+    pub fn service(&self, original_dst: Option<IpAddr>, backend: SocketAddr) -> &str {
+        let by_vip = original_dst.and_then(|original_dst| self.vips.get(&original_dst));
         by_vip.or_else(|| self.instances.get(&backend)).map_or("", |name| name)
     }
 
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn a_flow_belongs_to_the_service_of_its_vip_or_else_of_its_instance() {
         let (directory, _) = directory();
-        let service = |dialled, backend: &str| directory.service(Some(ip(dialled)), backend.parse().unwrap());
+        let service = |original_dst, backend: &str| directory.service(Some(ip(original_dst)), backend.parse().unwrap());
         assert_eq!(service("10.43.0.3", "10.64.0.2:8080"), "web");
         assert_eq!(service("10.0.0.12", "10.0.0.11:8080"), "db");
         assert_eq!(service("10.0.0.12", "10.64.0.9:8080"), "");

@@ -7,7 +7,7 @@ use nomad_api::routes::{RouteRefusal, RouteReport, TraceReport, TraceStep};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
-use traffic::{Refusal, RefusalEntry};
+use traffic::{MeshRefusal, RefusalEntry};
 
 const MARK_WINDOW: Duration = Duration::from_secs(60);
 const REFUSALS_SHOWN_MAX: usize = 5;
@@ -26,7 +26,7 @@ pub(super) fn add_to_report(agent: &ApiState, report: &mut RouteReport) {
     }
     for (reason, count) in agent.traffic.refusal_counts() {
         let name = format!("mesh_{}", reason.as_str());
-        let kind = if reason == Refusal::WouldDeny { "noted" } else { "refused" };
+        let kind = if reason == MeshRefusal::WouldDeny { "noted" } else { "refused" };
         report.drop_kinds.insert(name.clone(), kind.to_owned());
         report.drop_descriptions.insert(name.clone(), reason.explanation().to_owned());
         report.drops.insert(name, count);
@@ -86,9 +86,9 @@ mod tests {
             RecentRefusal { entry, age: Duration::from_secs(7) }
         };
         let recent = [
-            refused("db", Refusal::WrongIdentity, "certificate of `cache`"),
-            refused("other", Refusal::Denied, ""),
-            refused("", Refusal::ExpiredCertificate, ""),
+            refused("db", MeshRefusal::WrongIdentity, "certificate of `cache`"),
+            refused("other", MeshRefusal::Denied, ""),
+            refused("", MeshRefusal::ExpiredCertificate, ""),
         ];
         let steps = refusal_steps(&recent, &[("source_forged".to_owned(), 2)].into(), "db");
         let starts = [

@@ -3,7 +3,7 @@
 use crate::problem::Problem;
 use agent_core::datapath::{TUNNEL_PORT, WIREGUARD_PORT};
 use agent_core::node::listeners::Listeners;
-use dataplane::{EdgePort, MapImage, Proto};
+use dataplane::{KernelPort, MapImage, Proto};
 use model::AllocatedPort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -23,7 +23,7 @@ const NAMED_MAX: usize = 5;
 #[derive(Debug)]
 pub struct NodePorts {
     address: IpAddr,
-    reserved: BTreeSet<EdgePort>,
+    reserved: BTreeSet<KernelPort>,
     held: HeldPorts,
     /// Programs that external clients cannot reach, because a service or allocation had their port first.
     shadowed_problem: Problem,
@@ -37,21 +37,21 @@ impl NodePorts {
     }
 
     pub fn reserve_for_wireguard(&mut self) {
-        self.reserved.insert(EdgePort { port: WIREGUARD_PORT, proto: Proto::Udp });
+        self.reserved.insert(KernelPort { port: WIREGUARD_PORT, proto: Proto::Udp });
     }
 
     /// Ports on which the node itself is reachable.
-    pub fn reserved(&self) -> &BTreeSet<EdgePort> {
+    pub fn reserved(&self) -> &BTreeSet<KernelPort> {
         &self.reserved
     }
 
     /// Ports that other programs hold, with the node's address at which they do.
-    pub fn held(&self) -> BTreeSet<(IpAddr, EdgePort)> {
+    pub fn held(&self) -> BTreeSet<(IpAddr, KernelPort)> {
         self.held.held.keys().copied().collect()
     }
 
     /// Ports that other programs hold at a single IPv6 address.
-    pub fn held_ipv6(&self) -> BTreeSet<(Ipv6Addr, EdgePort)> {
+    pub fn held_ipv6(&self) -> BTreeSet<(Ipv6Addr, KernelPort)> {
         self.held.held_ipv6.keys().copied().collect()
     }
 
@@ -71,7 +71,7 @@ impl NodePorts {
 
     /// Checks on which ports programs listen now, and returns those that became free. `served` are the node's addresses
     /// at which services and allocations may have ports, and `image` says which ones do.
-    pub fn refresh(&mut self, served: &[IpAddr], image: &MapImage) -> BTreeSet<EdgePort> {
+    pub fn refresh(&mut self, served: &[IpAddr], image: &MapImage) -> BTreeSet<KernelPort> {
         let is_frontend = |address, port| dataplane::is_frontend(image, address, port);
         let free = self.held.refresh(Instant::now(), Listeners::read(), served, is_frontend);
         let listening = dataplane::instance_ports(image);
@@ -88,7 +88,7 @@ impl NodePorts {
 
 /// Describes listeners that are shadowed by frontends. Another scheduler, which chooses ports from the same range, is
 /// the likely cause.
-fn explain<'a>(ports: impl Iterator<Item = &'a EdgePort>) -> Option<String> {
+fn explain<'a>(ports: impl Iterator<Item = &'a KernelPort>) -> Option<String> {
     let ports: BTreeSet<u16> = ports.map(|port| port.port).collect();
     let first = ports.first()?;
     let named: Vec<String> = ports.iter().take(NAMED_MAX).map(u16::to_string).collect();
@@ -105,9 +105,9 @@ fn explain<'a>(ports: impl Iterator<Item = &'a EdgePort>) -> Option<String> {
 }
 
 /// Listeners on loopback do not conflict with other ports.
-fn reserved(dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> BTreeSet<EdgePort> {
+fn reserved(dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> BTreeSet<KernelPort> {
     let non_loopback = |bind: &&SocketAddr| !bind.ip().is_loopback();
-    let of = |proto| move |port| EdgePort { port, proto };
+    let of = |proto| move |port| KernelPort { port, proto };
     let dns = || dns_bind.iter().filter(non_loopback).map(SocketAddr::port);
     let binds = binds.iter().filter(non_loopback).map(SocketAddr::port).chain(dns());
     let tcp = ALWAYS_RESERVED.into_iter().chain(binds).map(of(Proto::Tcp));
@@ -118,11 +118,11 @@ fn reserved(dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> BTreeSet<Edge
 #[derive(Debug, Default)]
 struct HeldPorts {
     /// With the node's address, and the time when a listening program was last seen.
-    held: BTreeMap<(IpAddr, EdgePort), Instant>,
+    held: BTreeMap<(IpAddr, KernelPort), Instant>,
     /// Likewise, at a single IPv6 address.
-    held_ipv6: BTreeMap<(Ipv6Addr, EdgePort), Instant>,
+    held_ipv6: BTreeMap<(Ipv6Addr, KernelPort), Instant>,
     /// Ports of services and allocations on which programs listen, too.
-    shadowed: BTreeSet<(IpAddr, EdgePort)>,
+    shadowed: BTreeSet<(IpAddr, KernelPort)>,
     /// At the last check.
     previous: Option<Listeners>,
 }
@@ -136,8 +136,8 @@ impl HeldPorts {
         now: Instant,
         holders: Listeners,
         own: &[IpAddr],
-        is_frontend: impl Fn(IpAddr, EdgePort) -> bool,
-    ) -> BTreeSet<EdgePort> {
+        is_frontend: impl Fn(IpAddr, KernelPort) -> bool,
+    ) -> BTreeSet<KernelPort> {
         let lasting = holders.without_transient_udp(self.previous.as_ref());
         self.previous = Some(holders);
         self.held_ipv6.extend(lasting.at_specific_ipv6().map(|held| (held, now)));
@@ -147,7 +147,7 @@ impl HeldPorts {
             here.partition(|(address, port)| is_frontend(*address, *port));
         self.shadowed = shadowed;
         self.held.extend(held.into_iter().map(|held| (held, now)));
-        let is_free = |(address, port): &(IpAddr, EdgePort), seen: &mut Instant| {
+        let is_free = |(address, port): &(IpAddr, KernelPort), seen: &mut Instant| {
             is_frontend(*address, *port) || now.duration_since(*seen) >= HOLD_TIME
         };
         self.held.extract_if(.., is_free).map(|((_, port), _)| port).collect()
@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(refresh(299, &[22], &[443]), [vec![22, 80], vec![]]);
         assert_eq!(refresh(300, &[22], &[443]), [vec![22], vec![80]]);
         assert_eq!(refresh(302, &[22, 80], &[80, 443]), [vec![22], vec![]], "too late");
-        assert!(held.shadowed.iter().eq(&[(IpAddr::V4(OWN), EdgePort { port: 80, proto: Proto::Tcp })]));
+        assert!(held.shadowed.iter().eq(&[(IpAddr::V4(OWN), KernelPort { port: 80, proto: Proto::Tcp })]));
     }
 
     #[test]
@@ -181,7 +181,7 @@ mod tests {
         let (mut held, floating) = (HeldPorts::default(), Ipv4Addr::new(203, 0, 113, 7));
         let everywhere = at(Ipv4Addr::UNSPECIFIED, set(Proto::Tcp, &[443]));
         held.refresh(Instant::now(), everywhere, &[OWN.into(), floating.into()], |address, _| address == floating);
-        let port = EdgePort { port: 443, proto: Proto::Tcp };
+        let port = KernelPort { port: 443, proto: Proto::Tcp };
         assert!(
             held.held.keys().eq(&[(IpAddr::V4(OWN), port)]) && held.shadowed.iter().eq(&[(IpAddr::V4(floating), port)])
         );
@@ -197,15 +197,15 @@ mod tests {
         assert!(many.contains("ports 20001, 20002, 20003, 20004, 20005 and 25 more of"), "{many}");
     }
 
-    fn set(proto: Proto, ports: &[u16]) -> BTreeSet<EdgePort> {
-        ports.iter().map(|port| EdgePort { port: *port, proto }).collect()
+    fn set(proto: Proto, ports: &[u16]) -> BTreeSet<KernelPort> {
+        ports.iter().map(|port| KernelPort { port: *port, proto }).collect()
     }
 
-    fn ports(held: &HeldPorts) -> BTreeSet<EdgePort> {
+    fn ports(held: &HeldPorts) -> BTreeSet<KernelPort> {
         held.held.keys().map(|(_, port)| *port).collect()
     }
 
-    fn at(address: Ipv4Addr, ports: BTreeSet<EdgePort>) -> Listeners {
+    fn at(address: Ipv4Addr, ports: BTreeSet<KernelPort>) -> Listeners {
         ports.into_iter().map(|port| (address.into(), port)).collect()
     }
 

@@ -75,12 +75,13 @@ impl Stack {
     }
 
     /// A socket that dials a port of this node is connected to an instance before the policy sees its packets.
-    fn backend_at_node_port(&self, dialled: SocketAddr) -> Option<SocketAddr> {
+    fn backend_at_node_port(&self, original_dst: SocketAddr) -> Option<SocketAddr> {
         let compilation = self.publisher.compilation()?;
-        let is_dialled = |frontend: &FrontendRoute| {
-            frontend.source != FrontendSource::Vip && SocketAddr::new(frontend.address, frontend.port) == dialled
+        let is_original_dst = |frontend: &FrontendRoute| {
+            frontend.source != FrontendSource::Vip && SocketAddr::new(frontend.address, frontend.port) == original_dst
         };
-        let service = compilation.services.iter().find(|service| compilation.frontends_of(service).any(is_dialled))?;
+        let service =
+            compilation.services.iter().find(|service| compilation.frontends_of(service).any(is_original_dst))?;
         service.backends.first().map(|backend| SocketAddr::new(backend.address, backend.port))
     }
 

@@ -79,7 +79,7 @@ impl Stack {
         });
     }
 
-    /// Counts the connections from other nodes to this node's ports in the mesh. The mesh process's own are local.
+    /// Counts the connections from other nodes to this node's ports in the mesh. The mesh proxy's own are local.
     pub(super) fn count_plain_connections(&self, reply: Reply<u64>) {
         let Some(routing) = self.routing.clone() else { return send_reply(reply, Ok(0)) };
         let ports = self.local_ports(&routing, |at| self.mesh.image().port(*at.ip(), at.port()).is_some());

@@ -40,7 +40,7 @@ use agent_core::util::clock::{every, now};
 use agent_daemons::resolver::{self, Resolver, Settings};
 use allocs::CreateRequest;
 use bpf_loader::{Counting, Datapath, TrafficTable};
-use dataplane::{EdgePort, MapDelta, MapImage, Proto, RouteProblem, RouteProblemKind, Snapshot};
+use dataplane::{KernelPort, MapDelta, MapImage, Proto, RouteProblem, RouteProblemKind, Snapshot};
 use intentions::Enforcement;
 use ipnet::IpNet;
 use model::{AllocId, RoutingSnapshot};
@@ -124,8 +124,8 @@ pub enum Command {
     TrafficTable {
         reply: Reply<TrafficTable>,
     },
-    EdgePorts {
-        reply: Reply<BTreeMap<EdgePort, String>>,
+    KernelPorts {
+        reply: Reply<BTreeMap<KernelPort, String>>,
     },
     PlainConnections {
         reply: Reply<u64>,
@@ -401,7 +401,7 @@ impl Stack {
                 send_reply(reply, report.map(|report| self.trace_egress(&query, report)));
             }
             Command::TrafficTable { reply } => send_reply(reply, self.datapath.traffic_table().map_err(Into::into)),
-            Command::EdgePorts { reply } => {
+            Command::KernelPorts { reply } => {
                 let ports = self.publisher.compilation().map(dataplane::Compilation::kernel_port_services);
                 send_reply(reply, Ok(ports.unwrap_or_default()));
             }
@@ -563,10 +563,10 @@ impl Stack {
         self.config.uplink.is_none() && self.config.address.is_loopback()
     }
 
-    /// On a loopback-only node, edge ports and host ports are opened at the overlay address, for local sockets.
+    /// On a loopback-only node, kernel ports and host ports are opened at the overlay address, for local sockets.
     fn local_uplink(&self) -> Option<dataplane::Uplink> {
         let address = self.overlay.address().filter(|_| self.is_loopback_only())?;
-        let dns = [Proto::Tcp, Proto::Udp].map(|proto| EdgePort { port: DNS_PORT, proto });
+        let dns = [Proto::Tcp, Proto::Udp].map(|proto| KernelPort { port: DNS_PORT, proto });
         Some(dataplane::Uplink {
             reserved_ports: self.ports.reserved().iter().copied().chain(dns).collect(),
             ..dataplane::Uplink::without_interface(address)

@@ -174,7 +174,7 @@ impl Stack {
             // The overlay address is part of the node's entry in the kernel's maps.
             self.publisher.changed.nodes = true;
             if self.is_loopback_only() {
-                // The socket hooks recognize the node's own programs by the address that has its edge ports.
+                // The socket hooks recognize the node's own programs by the address that has its kernel ports.
                 self.datapath.allow_netns(bpf_loader::netns_cookie(Path::new(OWN_NETNS))?, address)?;
             }
         }

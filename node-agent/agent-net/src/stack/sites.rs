@@ -28,7 +28,7 @@ impl RemoteSites {
         Self { viewer: Viewer::new(node_id), current, published, regional: None, unreachable: None }
     }
 
-    /// Returns the routing of this network, and whether steering or the remote addresses may have changed.
+    /// Returns the routing of this network, and whether redirection or the remote addresses may have changed.
     pub fn update(&mut self, routing: &RoutingSnapshot) -> (RoutingSnapshot, bool) {
         let view = self.viewer.view(routing);
         let is_same = self.regional.as_ref().is_some_and(|before| before.federation == routing.federation)
@@ -38,7 +38,7 @@ impl RemoteSites {
         (view.direct, !is_same)
     }
 
-    /// What to steer while the rings are being written. A service that returns stays steered until its ring has the
+    /// What to redirect while the rings are being written. A service that returns stays redirected until its ring has the
     /// instance that it returns to.
     pub fn in_transition(&self) -> Sites {
         let mut sites = self.current.clone();
@@ -48,7 +48,7 @@ impl RemoteSites {
         sites
     }
 
-    /// Returns what to steer now, if that differs from [`Self::in_transition`].
+    /// Returns what to redirect now, if that differs from [`Self::in_transition`].
     pub fn on_rings_written(&mut self) -> Option<Sites> {
         let before = std::mem::replace(&mut self.published, self.current.clone());
         (before.redirected != self.current.redirected).then(|| self.current.clone())

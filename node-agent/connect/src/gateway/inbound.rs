@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 use tokio::sync::OwnedSemaphorePermit;
-use traffic::{Refusal, Transport};
+use traffic::{MeshRefusal, Transport};
 
 /// A tunnel in which another site's gateway begins connections, on its way to the worker that will serve it.
 pub struct PeerTunnel {
@@ -153,7 +153,13 @@ async fn admit_from_region(worker: &Worker, region: &str, source: Arc<str>, call
     let tables = worker.shared.tables();
     let service = &call.service;
     let Some(export) = tables.gateways.export_to(region, service) else {
-        worker.shared.refusals.lock().record(&source, service, Refusal::Denied, None, "not exported to that region");
+        worker.shared.refusals.lock().record(
+            &source,
+            service,
+            MeshRefusal::Denied,
+            None,
+            "not exported to that region",
+        );
         return Err(Answer::NotExported);
     };
     let counter_for = |instance, transport| {
@@ -205,7 +211,7 @@ fn authorize_external(worker: &Worker, tables: &Tables, source: &str, to: &Desti
     let is_external = to.instance.node.is_empty();
     let protection = Protection { service: Arc::clone(&to.service), enforce: true, admits_infrastructure: false };
     if is_external && tables.verdict(source, &protection) == IntentionVerdict::Deny {
-        worker.shared.refusals.lock().record(source, &to.service, Refusal::Denied, None, "");
+        worker.shared.refusals.lock().record(source, &to.service, MeshRefusal::Denied, None, "");
         worker.shared.stats.record(source, &to.service, Side::Inbound, ConnectionOutcome::Denied);
         return Err(Answer::Denied);
     }

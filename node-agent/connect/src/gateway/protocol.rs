@@ -1,4 +1,4 @@
-//! What the agent and the mesh process tell each other about other regions and networks, and the gateways that lead
+//! What the agent and the mesh proxy tell each other about other regions and networks, and the gateways that lead
 //! there.
 
 use crate::protocol::{Changes, Instance};

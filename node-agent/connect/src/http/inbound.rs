@@ -25,7 +25,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
-use traffic::Refusal;
+use traffic::MeshRefusal;
 
 const DENIED: Rejection = Rejection { status: 403, text: "denied by intentions\n" };
 /// This is longer than the dialers' own limits, so that the engine's default does not cut them short.
@@ -156,11 +156,11 @@ fn host_header((host, port): &(String, u16)) -> HostHeader {
 
 impl Authorizer {
     #[cold]
-    fn count(&self, reason: Refusal, request: &RequestHead) {
+    fn count(&self, reason: MeshRefusal, request: &RequestHead) {
         let service = &self.instance.protection.service;
         let detail = format!("{} {}", request.method, request.path());
         self.shared.refusals.lock().record(&self.source, service, reason, Some(self.instance.peer), &detail);
-        if reason == Refusal::Denied {
+        if reason == MeshRefusal::Denied {
             self.shared.stats.record(&self.source, service, Side::Inbound, ConnectionOutcome::Denied);
         }
     }
@@ -187,9 +187,9 @@ impl Router for Authorizer {
         };
         match verdict {
             IntentionVerdict::Allow => {}
-            IntentionVerdict::WouldDeny => self.count(Refusal::WouldDeny, request),
+            IntentionVerdict::WouldDeny => self.count(MeshRefusal::WouldDeny, request),
             IntentionVerdict::Deny => {
-                self.count(Refusal::Denied, request);
+                self.count(MeshRefusal::Denied, request);
                 return Err(DENIED);
             }
         }

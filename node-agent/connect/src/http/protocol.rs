@@ -1,4 +1,4 @@
-//! What the agent and the mesh process tell each other about HTTP services and gateways.
+//! What the agent and the mesh proxy tell each other about HTTP services and gateways.
 
 use crate::protocol::Changes;
 use mesh_config::{Chain, ConfigEntries, HeaderModifiers};

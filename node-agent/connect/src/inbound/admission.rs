@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use traffic::Refusal;
+use traffic::MeshRefusal;
 
 /// The connect timeout for the local service of a `connect` block.
 const SIDECAR_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -137,11 +137,11 @@ impl LocalInstance {
         match self.verdict(source) {
             IntentionVerdict::Allow => Ok(()),
             IntentionVerdict::WouldDeny => {
-                self.record_refusal(source, Refusal::WouldDeny);
+                self.record_refusal(source, MeshRefusal::WouldDeny);
                 Ok(())
             }
             IntentionVerdict::Deny => {
-                self.record_refusal(source, Refusal::Denied);
+                self.record_refusal(source, MeshRefusal::Denied);
                 self.count(source, ConnectionOutcome::Denied);
                 Err(Answer::Denied)
             }
@@ -191,7 +191,7 @@ impl LocalInstance {
         self.shared.tables.borrow().verdict(source, &self.protection)
     }
 
-    fn record_refusal(&self, source: &str, reason: Refusal) {
+    fn record_refusal(&self, source: &str, reason: MeshRefusal) {
         self.shared.refusals.lock().record(source, &self.protection.service, reason, Some(self.peer), "");
     }
 
@@ -224,7 +224,7 @@ fn verified_caller(shared: &Shared, tables: &Tables, request: &Request<'_>) -> R
         Some((_, owner)) if owner.address == peer.ip() => Ok(claimed),
         Some(_) => {
             let detail = format!("claimed the address {}, which is another node's", claimed.ip());
-            shared.refusals.lock().record(source, destination, Refusal::ForgedSource, Some(peer.ip()), &detail);
+            shared.refusals.lock().record(source, destination, MeshRefusal::ForgedSource, Some(peer.ip()), &detail);
             Err(Answer::ForgedSource)
         }
     }
@@ -264,7 +264,7 @@ fn choose_target<'a>(
         return Err(unknown_instance(source, address));
     };
     let detail = format!("asked for {address}, which is an instance of `{}`", actual.protection.service);
-    shared.refusals.lock().record(source, destination, Refusal::WrongIdentity, Some(peer.ip()), &detail);
+    shared.refusals.lock().record(source, destination, MeshRefusal::WrongIdentity, Some(peer.ip()), &detail);
     Err(Answer::WrongTarget)
 }
 

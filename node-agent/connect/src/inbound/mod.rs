@@ -25,7 +25,7 @@ use std::time::{Duration, SystemTime};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use traffic::Refusal;
+use traffic::MeshRefusal;
 
 /// The time limit for the TLS handshake and the first frame together.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -201,7 +201,7 @@ impl TunnelServer<'_> {
 
         // A tunnel can outlive the certificate that its handshake has checked.
         if tunnel.peer.valid_until < SystemTime::now() {
-            self.record_refusal(own, &tunnel, Refusal::ExpiredCertificate, "expired while its tunnel was open");
+            self.record_refusal(own, &tunnel, MeshRefusal::ExpiredCertificate, "expired while its tunnel was open");
             let _ = tunnel.answer(Answer::Expired).await;
             return None;
         }
@@ -244,11 +244,11 @@ impl TunnelServer<'_> {
             log_failure!("refused a connection from `{forwarder}`: it is not known as a gateway of this network");
             return Err(Answer::NotReady);
         }
-        self.record_refusal(own, tunnel, Refusal::ForgedSource, "named another caller, and is no gateway");
+        self.record_refusal(own, tunnel, MeshRefusal::ForgedSource, "named another caller, and is no gateway");
         Err(Answer::ForgedSource)
     }
 
-    fn record_refusal(&self, own: &Identity, tunnel: &Tunnel, reason: Refusal, detail: &str) {
+    fn record_refusal(&self, own: &Identity, tunnel: &Tunnel, reason: MeshRefusal, detail: &str) {
         let mut refusals = self.worker.shared.refusals.lock();
         refusals.record(&tunnel.peer.identity, &own.name, reason, Some(self.peer.ip()), detail);
     }

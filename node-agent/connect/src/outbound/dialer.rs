@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::timeout;
-use traffic::{Refusal, Transport};
+use traffic::{MeshRefusal, Transport};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -334,13 +334,13 @@ impl Dialer {
         if session.peer.identity != *expected {
             let found = session.peer.identity;
             let detail = format!("certificate of `{found}`, expected `{expected}`");
-            self.record_refusal(attempt, address, Refusal::WrongIdentity, &detail);
+            self.record_refusal(attempt, address, MeshRefusal::WrongIdentity, &detail);
             return Err(DialError::WrongIdentity { address, expected: Arc::clone(expected), found });
         }
         Ok(Tunnel::new(socket, session))
     }
 
-    fn record_refusal(&self, attempt: &Attempt<'_>, peer: SocketAddr, reason: Refusal, detail: &str) {
+    fn record_refusal(&self, attempt: &Attempt<'_>, peer: SocketAddr, reason: MeshRefusal, detail: &str) {
         let mut refusals = self.shared.refusals.lock();
         refusals.record(attempt.source, &attempt.destination.service, reason, Some(peer.ip()), detail);
     }

@@ -3,7 +3,7 @@
 use super::harness::*;
 use super::redirected::Cluster;
 use std::time::Duration;
-use traffic::Refusal;
+use traffic::MeshRefusal;
 
 #[tokio::test]
 async fn certificates_are_renewed_after_a_ca_rotation() {
@@ -39,7 +39,10 @@ async fn a_pooled_tunnel_does_not_outlive_the_trust_in_its_clients_ca() {
     cluster.server.update.authorities = next.certificate_pem();
     cluster.server.send().await;
     assert!(cluster.call().await.is_err());
-    assert_eq!(cluster.server.refusals().await, [(String::new(), "db".to_owned(), Refusal::UntrustedCertificate, 1)]);
+    assert_eq!(
+        cluster.server.refusals().await,
+        [(String::new(), "db".to_owned(), MeshRefusal::UntrustedCertificate, 1)]
+    );
 }
 
 /// Calls until the certificate of one side has expired. Returns who the other side has refused for that.
@@ -58,7 +61,7 @@ async fn refused_after_expiry(is_callers: bool) -> Vec<String> {
             let refusals = if is_callers { &mut cluster.server } else { &mut cluster.caller }.refusals().await;
             if !refusals.is_empty() {
                 assert!(
-                    refusals.iter().all(|(_, _, reason, _)| *reason == Refusal::ExpiredCertificate),
+                    refusals.iter().all(|(_, _, reason, _)| *reason == MeshRefusal::ExpiredCertificate),
                     "{refusals:?}"
                 );
                 assert!(!is_answered);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client};
-use traffic::Refusal;
+use traffic::MeshRefusal;
 
 async fn connect(config: Arc<ClientConfig>, at: SocketAddr) -> client::TlsStream<TcpStream> {
     let stream = TcpStream::connect(at).await.expect("connects");
@@ -86,7 +86,7 @@ async fn a_nodes_certificate_opens_no_service() {
     let machine = Credentials::from_pem(&authority.certificate_pem(), &signed, &own.key_pem).expect("credentials");
     let mut stream = connect(configs(&machine).client, node.alloc("db").inbound[0].listen).await;
     assert!(soon(stream.read_u8()).await.is_err(), "it is accepted");
-    assert_eq!(node.refusals().await, [(String::new(), "db".to_owned(), Refusal::UntrustedCertificate, 1)]);
+    assert_eq!(node.refusals().await, [(String::new(), "db".to_owned(), MeshRefusal::UntrustedCertificate, 1)]);
 }
 
 #[tokio::test]

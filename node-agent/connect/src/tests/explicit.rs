@@ -5,7 +5,7 @@ use crate::protocol::TrafficCounts;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use traffic::Refusal;
+use traffic::MeshRefusal;
 
 /// A node on which `web` may connect to `db`: with the listener of `db`, and the upstream's address.
 async fn web_and_db() -> (TestNode, TcpListener, SocketAddr) {
@@ -135,7 +135,10 @@ async fn denied_clients_and_wrong_identities_get_a_reset() {
     assert_eq!((of("db", true).denied, of("db", false).denied), (1, 1), "{counts:?}");
     assert!(of("cache", true).reason.contains("expected `cache`, found `other`"), "{counts:?}");
     let refused = |destination: &str, reason| ("web".to_owned(), destination.to_owned(), reason, 1);
-    assert_eq!(node.refusals().await, [refused("cache", Refusal::WrongIdentity), refused("db", Refusal::Denied)]);
+    assert_eq!(
+        node.refusals().await,
+        [refused("cache", MeshRefusal::WrongIdentity), refused("db", MeshRefusal::Denied)]
+    );
     node.allow("web", "db", true);
     node.send().await;
     assert_eq!(exchange_at(denied, b"abc").await.expect("allowed now"), b"cba");

@@ -19,7 +19,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use traffic::Refusal;
+use traffic::MeshRefusal;
 use wait::{Limit, wait_for_async};
 
 const NAMES: [&str; 2] = ["us", "eu"];
@@ -267,7 +267,7 @@ async fn a_region_reaches_only_what_is_exported_and_allowed_to_it() {
     }
     sites.sync().await;
     assert!(sites.call(US, remote_endpoint()).await.is_err());
-    assert_eq!(sites.nodes[EU][0].refusals().await, [("us/web".to_owned(), "db".to_owned(), Refusal::Denied, 1)]);
+    assert_eq!(sites.nodes[EU][0].refusals().await, [("us/web".to_owned(), "db".to_owned(), MeshRefusal::Denied, 1)]);
     sites.nodes[EU][0].allow("us/*", "db", true);
     sites.sync().await;
     let (mut client, mut server) = open(&sites).await;
@@ -435,7 +435,7 @@ async fn another_network_is_reached_through_gateways_under_the_callers_own_name(
     sites.nodes[EU][0].allow("web", "db", false);
     sites.sync().await;
     assert!(sites.call(US, db(EU)).await.is_err());
-    assert_eq!(sites.nodes[EU][0].refusals().await, [("web".to_owned(), "db".to_owned(), Refusal::Denied, 1)]);
+    assert_eq!(sites.nodes[EU][0].refusals().await, [("web".to_owned(), "db".to_owned(), MeshRefusal::Denied, 1)]);
     // A node believes only the gateways that it is told of.
     sites.nodes[US][0].update.gateway.gateways = Some(Gateways::default());
     sites.sync().await;

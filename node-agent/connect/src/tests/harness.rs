@@ -19,11 +19,11 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
-use traffic::Refusal;
+use traffic::MeshRefusal;
 
 pub const HOUR: Duration = Duration::from_secs(3600);
 
-/// A node's mesh process, and what its agent wants of it.
+/// A node's mesh proxy, and what its agent wants of it.
 pub struct TestNode {
     dir: tempfile::TempDir,
     pub connection: DaemonConnection,
@@ -166,7 +166,7 @@ impl TestNode {
     }
 
     /// Source, destination, reason and count.
-    pub async fn refusals(&mut self) -> Vec<(String, String, Refusal, u64)> {
+    pub async fn refusals(&mut self) -> Vec<(String, String, MeshRefusal, u64)> {
         let entries = self.connection.call(&TakeRefusals).await.expect("an answer");
         entries.into_iter().map(|entry| (entry.source, entry.destination, entry.reason, entry.count)).collect()
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use traffic::{Refusal, Transport};
+use traffic::{MeshRefusal, Transport};
 
 const DEFAULTS: &str = r#"{"Kind": "service-defaults", "Name": "db", "Protocol": "http"}"#;
 const NO_ADMIN: &str = r#"{"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "web", "Permissions": [
@@ -106,7 +106,7 @@ async fn a_new_path_intention_holds_on_open_connections_and_past_the_callers_eng
     for stream in &mut connections {
         assert_eq!([get(&mut *stream, "db", "/admin?a").await.0, get(stream, "db", "/page").await.0], [403, 200]);
     }
-    assert_eq!(cluster.server.refusals().await, [("web".to_owned(), "db".to_owned(), Refusal::Denied, 2)]);
+    assert_eq!(cluster.server.refusals().await, [("web".to_owned(), "db".to_owned(), MeshRefusal::Denied, 2)]);
 
     // A request is counted after its response, and before the next one is read.
     assert_eq!(get(&mut connections[0], "db", "/page").await.0, 200);

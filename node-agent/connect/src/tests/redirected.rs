@@ -6,7 +6,7 @@ use pki::CertificateAuthority;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use tokio::net::{TcpListener, TcpStream};
-use traffic::{Refusal, Transport};
+use traffic::{MeshRefusal, Transport};
 
 const VIP: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 5), 80));
 const WEB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
@@ -30,7 +30,7 @@ pub fn target(address: SocketAddr, service: &str) -> Target {
     Target { address, service: service.to_owned(), to: address, to_ipv6: None, enforce: false, external: None }
 }
 
-fn refusal(source: &str, destination: &str, reason: Refusal) -> (String, String, Refusal, u64) {
+fn refusal(source: &str, destination: &str, reason: MeshRefusal) -> (String, String, MeshRefusal, u64) {
     (source.to_owned(), destination.to_owned(), reason, 1)
 }
 
@@ -176,7 +176,7 @@ async fn intentions_apply_in_pooled_tunnels_and_a_denial_has_no_fallback() {
     cluster.server.alloc("db").targets[0].enforce = true;
     cluster.sync().await;
     assert!(cluster.call().await.is_err(), "the default denies");
-    assert_eq!(cluster.server.refusals().await, [refusal("web", "db", Refusal::Denied)]);
+    assert_eq!(cluster.server.refusals().await, [refusal("web", "db", MeshRefusal::Denied)]);
 
     cluster.caller.alloc("web").identities.push("admin".to_owned());
     for node in [&mut cluster.caller, &mut cluster.server] {
@@ -200,7 +200,7 @@ async fn audit_mode_counts_what_no_intention_allows_and_lets_it_through() {
         }
         cluster.sync().await;
         cluster.call().await.expect("is let through");
-        let expected = Vec::from_iter(is_counted.then(|| refusal("web", "db", Refusal::WouldDeny)));
+        let expected = Vec::from_iter(is_counted.then(|| refusal("web", "db", MeshRefusal::WouldDeny)));
         assert_eq!(cluster.server.refusals().await, expected, "{intention:?}");
     }
 }
@@ -259,7 +259,7 @@ async fn a_node_answers_for_ports_of_no_service_without_opening_those_of_service
     cluster.call_instance((DB, 9000).into()).await.expect("no intention applies");
     assert_eq!(cluster.transports().await, [Transport::Mtls]);
     assert!(cluster.call_instance(cluster.db).await.is_err());
-    assert_eq!(cluster.server.refusals().await, [refusal("web", "db", Refusal::Denied)]);
+    assert_eq!(cluster.server.refusals().await, [refusal("web", "db", MeshRefusal::Denied)]);
 
     let on_the_node = TcpListener::bind("127.0.1.1:9000").await.expect("binds");
     let address = on_the_node.local_addr().expect("bound");
@@ -287,7 +287,7 @@ async fn an_instance_of_another_service_is_refused() {
         Service { mode: Mode::Permissive, instances: vec![instance(other)], ..Default::default() };
     cluster.sync().await;
     assert!(cluster.call_instance(other).await.is_err());
-    assert_eq!(cluster.server.refusals().await, [refusal("web", "db", Refusal::WrongIdentity)]);
+    assert_eq!(cluster.server.refusals().await, [refusal("web", "db", MeshRefusal::WrongIdentity)]);
 }
 
 #[tokio::test]
@@ -304,7 +304,7 @@ async fn a_node_cannot_name_an_address_of_another_as_the_source() {
     cluster.server.update.nodes.entries.insert("n2".to_owned(), Some(owner));
     cluster.sync().await;
     assert!(cluster.call().await.is_err());
-    assert_eq!(cluster.server.refusals().await, [refusal("web", "db", Refusal::ForgedSource)]);
+    assert_eq!(cluster.server.refusals().await, [refusal("web", "db", MeshRefusal::ForgedSource)]);
 
     cluster.server.update.nodes.entries.extend(["n0", "n2"].map(|key| (key.to_owned(), None)));
     cluster.sync().await;

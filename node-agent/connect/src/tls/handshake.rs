@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use traffic::Refusal;
+use traffic::MeshRefusal;
 
 /// Far more than a chain of our certificates takes.
 const INCOMING_BYTES_MAX: usize = 64 << 10;
@@ -158,14 +158,14 @@ impl Protocol {
 
 impl HandshakeError {
     /// Why this side has refused the peer's certificate, if it has.
-    pub fn refusal(&self) -> Option<Refusal> {
+    pub fn refusal(&self) -> Option<MeshRefusal> {
         use CertificateError::{Expired, ExpiredContext};
         match self {
             Self::Tls(rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. })) => {
-                Some(Refusal::ExpiredCertificate)
+                Some(MeshRefusal::ExpiredCertificate)
             }
             Self::Tls(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented)
-            | Self::Identity(_) => Some(Refusal::UntrustedCertificate),
+            | Self::Identity(_) => Some(MeshRefusal::UntrustedCertificate),
             _ => None,
         }
     }

@@ -11,7 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::task::{AbortHandle, spawn_local};
-use traffic::Refusal;
+use traffic::MeshRefusal;
 
 /// This is longer than clients keep a tunnel in their pool, so that the client is the one to close it.
 const IDLE_SECONDS_MAX: u32 = 90;
@@ -114,7 +114,7 @@ impl Activity {
                     && !tables.has_path_intention(source, &protection.service);
                 if is_revoked {
                     let detail = "an open connection was closed";
-                    shared.refusals.lock().record(source, &protection.service, Refusal::Denied, None, detail);
+                    shared.refusals.lock().record(source, &protection.service, MeshRefusal::Denied, None, detail);
                 }
                 is_revoked
             }

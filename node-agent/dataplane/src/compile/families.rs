@@ -1,7 +1,7 @@
 //! Frontends by address family. An instance may accept only one: it listens on no other, or it is external and reached
 //! by the family of its address. Clients of each family are balanced over the instances that accept them.
 
-use super::{Compiler, EdgePort, Placed, eligible, family_flag, policy_flag, steering, vip_key};
+use super::{Compiler, KernelPort, Placed, eligible, family_flag, policy_flag, steering, vip_key};
 use crate::routes::{FrontendRoute, FrontendSource};
 use abi::VipKey;
 use model::{Families, RoutedService, Steering};
@@ -70,7 +70,7 @@ impl Compiler<'_> {
     /// The frontends at each address by which clients reach them: IPv4, IPv6, or both.
     pub(super) fn in_both_families(&self, frontends: Vec<FrontendRoute>) -> Vec<FrontendRoute> {
         let ring = |frontend: &FrontendRoute, is_ipv6: bool| {
-            let port = EdgePort { port: frontend.port, proto: frontend.proto };
+            let port = KernelPort { port: frontend.port, proto: frontend.proto };
             self.image.frontend_for(&vip_key(self.image.map_key(frontend.address)?, port), is_ipv6).map(|vip| vip.ring)
         };
         let ipv6 = |frontend: &FrontendRoute| {

@@ -5,7 +5,7 @@ use super::{Compiler, Placed, PortOwner, be32, family_flag, steering, vip_key};
 use crate::problem::RouteProblemKind;
 use crate::routes::{FrontendRoute, FrontendSource};
 use crate::snapshot::Uplink;
-use crate::tags::{self, EdgePort, EdgeRoute};
+use crate::tags::{self, KernelPort, KernelPortRoute};
 use abi::{Be32, Ip6, VipKey};
 use model::{Families, Instance, InstanceNetwork, RoutedService};
 use route_tags::tag::Excerpt;
@@ -60,9 +60,9 @@ impl<'a> Compiler<'a> {
     fn kernel_port_requests<'t>(
         &self,
         uplink: &Uplink,
-        requested: &BTreeMap<EdgeRoute, BTreeSet<&'t str>>,
-    ) -> BTreeMap<(EdgePort, Be32), PortRequest<'t>> {
-        let mut requests: BTreeMap<(EdgePort, Be32), PortRequest<'t>> = BTreeMap::new();
+        requested: &BTreeMap<KernelPortRoute, BTreeSet<&'t str>>,
+    ) -> BTreeMap<(KernelPort, Be32), PortRequest<'t>> {
+        let mut requests: BTreeMap<(KernelPort, Be32), PortRequest<'t>> = BTreeMap::new();
         for (route, tags) in requested {
             let is_ipv6 = route.address.is_some_and(|only| only.is_ipv6());
             let families = if is_ipv6 { Families::Ipv6 } else { Families::Both };
@@ -87,7 +87,7 @@ impl<'a> Compiler<'a> {
         owner: &str,
         uplink: &Uplink,
         frontend_key: VipKey,
-        port: EdgePort,
+        port: KernelPort,
         requested: Families,
     ) -> Option<Families> {
         let Some(address) = uplink.held_ipv6_address(frontend_key, port) else { return Some(requested) };
@@ -103,7 +103,7 @@ impl<'a> Compiler<'a> {
         uplink: &Uplink,
         service: &RoutedService,
         frontend_key: VipKey,
-        requested: EdgePort,
+        requested: KernelPort,
     ) -> Result<(), RouteProblemKind> {
         let at = match self.image.external_addrs.get(&frontend_key.addr) {
             Some(ipv6) => IpAddr::V6((*ipv6).into()),
@@ -123,10 +123,10 @@ impl<'a> Compiler<'a> {
     }
 
     /// The routes that a service asks for, each with its tags. An invalid tag is reported once.
-    fn kernel_port_routes(&mut self, service: &'a RoutedService) -> BTreeMap<EdgeRoute, BTreeSet<&'a str>> {
+    fn kernel_port_routes(&mut self, service: &'a RoutedService) -> BTreeMap<KernelPortRoute, BTreeSet<&'a str>> {
         let tags: BTreeSet<&str> =
             service.instances.iter().flat_map(|instance| &instance.tags).map(|t| t.as_str()).collect();
-        let mut routes: BTreeMap<EdgeRoute, BTreeSet<&str>> = BTreeMap::new();
+        let mut routes: BTreeMap<KernelPortRoute, BTreeSet<&str>> = BTreeMap::new();
         for tag in tags {
             match tags::parse(tag) {
                 None => {}
@@ -172,7 +172,7 @@ impl Uplink {
     }
 
     /// The IPv6 address that `frontend_key` stands for, if a program listens on the port at exactly this one.
-    fn held_ipv6_address(&self, frontend_key: VipKey, requested: EdgePort) -> Option<Ipv6Addr> {
+    fn held_ipv6_address(&self, frontend_key: VipKey, requested: KernelPort) -> Option<Ipv6Addr> {
         let stands_for = |address: &Ipv6Addr| {
             if self.address_ipv6 == Some(*address) {
                 be32(self.address) == Some(frontend_key.addr)
@@ -220,7 +220,7 @@ fn check_first_ipv6(uplink: &Uplink, frontend_key: VipKey, named: Families) -> R
 fn check_kernel_port(
     uplink: &Uplink,
     frontend_key: VipKey,
-    requested: EdgePort,
+    requested: KernelPort,
     kernel_ports: &BTreeMap<VipKey, PortOwner>,
 ) -> Result<(), RouteProblemKind> {
     let port = requested.port;

@@ -22,7 +22,7 @@ use crate::intentions::{EnforcedIntentions, Intentions};
 use crate::problem::{RouteProblem, RouteProblemKind};
 use crate::routes::{BackendRoute, FrontendRoute, FrontendSource, ServiceRoutes};
 use crate::snapshot::{Mac, Snapshot, Uplink};
-use crate::tags::{self, EdgePort, Proto};
+use crate::tags::{self, KernelPort, Proto};
 use abi::{Be16, Be32, Ip6, Node, Source, VipKey, VipValue};
 use ipnet::IpNet;
 use model::{
@@ -93,8 +93,8 @@ impl Compilation {
     }
 
     /// The service that has each kernel port.
-    pub fn kernel_port_services(&self) -> BTreeMap<EdgePort, String> {
-        let port = |frontend_key: &VipKey| EdgePort {
+    pub fn kernel_port_services(&self) -> BTreeMap<KernelPort, String> {
+        let port = |frontend_key: &VipKey| KernelPort {
             port: frontend_key.port.get(),
             proto: if frontend_key.proto == abi::PROTO_UDP { Proto::Udp } else { Proto::Tcp },
         };
@@ -320,8 +320,8 @@ impl<'a> Compiler<'a> {
     /// Adds a frontend for each port that the service's instances use on its virtual address, which is
     /// nearly always a single one.
     fn add_vips(&mut self, service: &RoutedService, placed: &[Placed<'_>]) -> Vec<FrontendRoute> {
-        let requested = |placed: &Placed<'_>| Some(EdgePort { port: placed.instance.vip_port?, proto: placed.proto });
-        let ports: BTreeSet<EdgePort> =
+        let requested = |placed: &Placed<'_>| Some(KernelPort { port: placed.instance.vip_port?, proto: placed.proto });
+        let ports: BTreeSet<KernelPort> =
             placed.iter().filter_map(requested).chain(self.ports_without_instances(service)).collect();
         let Some(vip) = be32(service.vip).filter(|vip| !vip.is_zero()) else { return Vec::new() };
         let settings = steering(service);
@@ -349,15 +349,15 @@ impl<'a> Compiler<'a> {
 
     /// Ports without a working instance: all are gone, still to come, or on nodes that are down. With a
     /// frontend, clients are refused at once instead of running into a timeout.
-    fn ports_without_instances(&self, service: &RoutedService) -> Vec<EdgePort> {
+    fn ports_without_instances(&self, service: &RoutedService) -> Vec<KernelPort> {
         let ports = |one: &Instance| {
             let port = one.vip_port;
-            protos(one).filter_map(move |proto| Some(EdgePort { port: port?, proto }))
+            protos(one).filter_map(move |proto| Some(KernelPort { port: port?, proto }))
         };
         let lost = service.instances.iter().map(AsRef::as_ref).filter(|one| self.is_node_down(one)).flat_map(ports);
         let declared = service.ports.iter().flat_map(|&VipPort { port, accepts_udp: takes_datagrams }| {
             let udp = takes_datagrams.then_some(Proto::Udp);
-            [Some(Proto::Tcp), udp].into_iter().flatten().map(move |proto| EdgePort { port, proto })
+            [Some(Proto::Tcp), udp].into_iter().flatten().map(move |proto| KernelPort { port, proto })
         });
         lost.chain(declared).collect()
     }
@@ -461,7 +461,7 @@ fn family_flag(families: Families) -> u16 {
     }
 }
 
-fn vip_key(addr: Be32, port: EdgePort) -> VipKey {
+fn vip_key(addr: Be32, port: KernelPort) -> VipKey {
     VipKey { addr, port: Be16::new(port.port), proto: port.proto.number(), pad: 0 }
 }
 

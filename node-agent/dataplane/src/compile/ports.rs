@@ -1,6 +1,6 @@
 //! Host ports: frontends that forward to one local allocation. A kernel port with the same number takes precedence.
 
-use super::{Compilation, Compiler, EdgePort, be32, family_flag, policy_flag, vip_key};
+use super::{Compilation, Compiler, KernelPort, be32, family_flag, policy_flag, vip_key};
 use crate::indices::{BackendKey, RingMember, TableFull};
 use crate::intentions::Intentions;
 use crate::maglev::Member;
@@ -99,7 +99,7 @@ impl Allowlists {
 #[derive(Clone, Copy)]
 pub(super) struct PortMapping {
     to: u16,
-    port: EdgePort,
+    port: KernelPort,
     pub frontend_key: VipKey,
 }
 
@@ -108,7 +108,7 @@ pub(super) fn port_mappings(uplink: &Uplink, endpoint: &LocalEndpoint) -> Vec<Po
     let of_port = |port: &AllocatedPort| {
         let (to, addresses) = (port.to, addresses_of(uplink, port));
         let by = |proto| {
-            let port = EdgePort { port: port.host_port, proto };
+            let port = KernelPort { port: port.host_port, proto };
             addresses.iter().map(move |addr| PortMapping { to, port, frontend_key: vip_key(*addr, port) })
         };
         [Proto::Tcp, Proto::Udp].into_iter().flat_map(by).collect::<Vec<_>>()

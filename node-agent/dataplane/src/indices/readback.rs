@@ -1,7 +1,7 @@
 //! Reads back from a map image what the agent needs to know: the node's ports, address blocks and IPv6 prefix.
 
 use crate::image::MapImage;
-use crate::tags::{EdgePort, Proto};
+use crate::tags::{KernelPort, Proto};
 use abi::{Be16, VipKey, VipValue};
 use ipnet::IpNet;
 use model::{AllocatedPort, MappedIpv6Prefix};
@@ -44,24 +44,25 @@ pub fn own_blocks(image: &MapImage) -> Vec<IpNet> {
 }
 
 /// The ports of the frontends on the node's own addresses in an image.
-pub fn kernel_ports(image: &MapImage) -> BTreeSet<EdgePort> {
+pub fn kernel_ports(image: &MapImage) -> BTreeSet<KernelPort> {
     let on_node = image.vips.iter().filter(|(_, vip)| vip.flags & abi::VIP_NODE_ADDR != 0);
-    let port = |frontend_key: &VipKey| EdgePort { port: frontend_key.port.get(), proto: Proto::of(frontend_key.proto) };
+    let port =
+        |frontend_key: &VipKey| KernelPort { port: frontend_key.port.get(), proto: Proto::of(frontend_key.proto) };
     on_node.map(|(frontend_key, _)| port(frontend_key)).collect()
 }
 
 /// Whether an image has a frontend for this address and port of the node.
-pub fn is_frontend(image: &MapImage, address: IpAddr, port: EdgePort) -> bool {
-    let EdgePort { port, proto } = port;
+pub fn is_frontend(image: &MapImage, address: IpAddr, port: KernelPort) -> bool {
+    let KernelPort { port, proto } = port;
     let key_at = |addr| VipKey { addr, port: Be16::new(port), proto: proto.number(), pad: 0 };
     image.map_key(address).is_some_and(|addr| image.vips.contains_key(&key_at(addr)))
 }
 
 /// Ports in an image on which instances of services listen in the node's own network, or did a moment ago.
-pub fn instance_ports(image: &MapImage) -> BTreeSet<EdgePort> {
+pub fn instance_ports(image: &MapImage) -> BTreeSet<KernelPort> {
     let here = abi::BACKEND_LOCAL | abi::BACKEND_HOST;
     let own = image.backends.values().filter(|backend| backend.flags & here == here);
-    own.map(|backend| EdgePort { port: backend.port.get(), proto: Proto::of(backend.proto) }).collect()
+    own.map(|backend| KernelPort { port: backend.port.get(), proto: Proto::of(backend.proto) }).collect()
 }
 
 /// Prefix of the overlay's IPv6 addresses in an image.

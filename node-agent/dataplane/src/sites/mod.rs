@@ -26,7 +26,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use model::federation::{Destination, RegionPlan, RoutedFederation};
-use model::node::topology::{SITE_KEY, is_stand_in};
+use model::node::topology::{SITE_KEY, is_remote_endpoint};
 use model::{Instance, NodeId, RoutedService, RoutedServices, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -227,7 +227,7 @@ impl Shares {
     /// has.
     fn balance(&self, service: &RoutedService) -> RoutedService {
         let own: Vec<&Instance> = service.instances.iter().map(Arc::as_ref).collect();
-        let near = own.iter().filter(|instance| is_serving(instance) && !is_stand_in(instance));
+        let near = own.iter().filter(|instance| is_serving(instance) && !is_remote_endpoint(instance));
         let near_tags: BTreeSet<&String> = near.flat_map(|instance| &instance.tags).collect();
         let is_unserved = |tag: &&String| tag.starts_with(ROUTE_TAG_PREFIX) && !near_tags.contains(tag);
         let weigh = |(instance, weight): (&Arc<Instance>, u16)| {

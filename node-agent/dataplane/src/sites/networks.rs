@@ -2,7 +2,7 @@
 
 use super::Layout;
 use super::layout::FarNode;
-use model::node::topology::{SITE_KEY, is_stand_in};
+use model::node::topology::{SITE_KEY, is_remote_endpoint};
 use model::{Health, Instance, InstanceNetwork, RoutedService, Steering, overlay_address};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -57,9 +57,9 @@ pub fn is_serving(instance: &Instance) -> bool {
 
 /// Each instance's weight for new connections, which is 0 in other networks while a nearer one serves the same port.
 pub(super) fn near_weights(instances: &[&Instance]) -> Vec<u16> {
-    let near = instances.iter().filter(|instance| is_serving(instance) && !is_stand_in(instance));
+    let near = instances.iter().filter(|instance| is_serving(instance) && !is_remote_endpoint(instance));
     let near_ports: BTreeSet<Option<u16>> = near.map(|instance| instance.vip_port).collect();
-    let is_used = |one: &Instance| is_serving(one) && !(is_stand_in(one) && near_ports.contains(&one.vip_port));
+    let is_used = |one: &Instance| is_serving(one) && !(is_remote_endpoint(one) && near_ports.contains(&one.vip_port));
     instances.iter().map(|instance| if is_used(instance) { instance.weight } else { 0 }).collect()
 }
 

@@ -86,7 +86,7 @@ fn snapshot(services: Vec<RoutedService>) -> Snapshot {
             mtu: 1500,
             secondary_addresses: BTreeSet::new(),
             network_addresses: BTreeSet::new(),
-            reserved_ports: BTreeSet::from([EdgePort { port: 4646, proto: Proto::Tcp }]),
+            reserved_ports: BTreeSet::from([KernelPort { port: 4646, proto: Proto::Tcp }]),
             withheld_ports: Vec::new(),
             held_ports: BTreeSet::new(),
             held_ipv6: BTreeSet::new(),
@@ -417,7 +417,7 @@ fn a_listener_keeps_its_port_unless_it_is_the_service() {
     let mut services = web();
     Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     let mut snapshot = snapshot(services);
-    let port = EdgePort { port: 80, proto: Proto::Tcp };
+    let port = KernelPort { port: 80, proto: Proto::Tcp };
     snapshot.uplink.as_mut().expect("an uplink").held_ports = [(ip("10.77.0.11"), port)].into();
     let compilation = fresh(&snapshot);
     let kind = RouteProblemKind::PortHeld(port);
@@ -427,7 +427,7 @@ fn a_listener_keeps_its_port_unless_it_is_the_service() {
     Arc::make_mut(&mut web_of(&mut by_udp).instances[1]).tags.push("urlprefix-:80 proto=udp".to_owned());
     assert_eq!(
         kernel_ports(fresh(&by_udp).image()),
-        [EdgePort { port: 80, proto: Proto::Udp }].into(),
+        [KernelPort { port: 80, proto: Proto::Udp }].into(),
         "nobody has that"
     );
     let own = Arc::make_mut(&mut web_of(&mut snapshot).instances[0]);
@@ -441,7 +441,7 @@ fn a_program_keeps_its_port_at_the_addresses_where_it_listens() {
     let mut services = web();
     Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
     let mut snapshot = snapshot(services);
-    let port = EdgePort { port: 80, proto: Proto::Tcp };
+    let port = KernelPort { port: 80, proto: Proto::Tcp };
     let uplink = snapshot.uplink.as_mut().expect("an uplink");
     uplink.secondary_addresses = ["10.77.0.99".parse().expect("an address")].into();
     for (current, served) in [("10.77.0.11", "10.77.0.99"), ("10.77.0.99", "10.77.0.11")] {
@@ -483,7 +483,7 @@ fn a_frontend_on_a_secondary_address_is_none_on_the_primary() {
     let uplink = snapshot.uplink.as_mut().expect("an uplink");
     uplink.secondary_addresses = ["10.77.0.99".parse().expect("an address")].into();
     let compilation = fresh(&snapshot);
-    let port = |port| EdgePort { port, proto: Proto::Tcp };
+    let port = |port| KernelPort { port, proto: Proto::Tcp };
     assert_eq!(kernel_ports(compilation.image()), [port(80), port(81)].into());
     let forwarded = |at| [80, 81].map(|number| is_frontend(compilation.image(), ip(at), port(number)));
     assert_eq!([forwarded("10.77.0.11"), forwarded("10.77.0.99")], [[false, true], [true, true]]);
@@ -1472,7 +1472,7 @@ fn a_program_at_one_ipv6_address_keeps_its_port_there_alone() {
     let further = ["2001:db8::12", "2001:db8::13"].map(|one| one.parse().expect("an address"));
     let uplink = snapshot.uplink.as_mut().expect("an uplink");
     uplink.secondary_addresses_ipv6 = further.into();
-    uplink.held_ipv6 = [80, 23_000].map(|port| (further[0], EdgePort { port, proto: Proto::Tcp })).into();
+    uplink.held_ipv6 = [80, 23_000].map(|port| (further[0], KernelPort { port, proto: Proto::Tcp })).into();
     let compilation = fresh(&snapshot);
     let image = compilation.image();
     let known = further.map(|address| image.map_key(address.into()).expect("it is known"));
@@ -1500,7 +1500,7 @@ fn a_program_at_the_first_ipv6_address_keeps_its_port_there_and_ipv4_is_served()
     uplink.address_ipv6 = Some(first);
     let free = fresh(&snapshot);
     let uplink = snapshot.uplink.as_mut().expect("an uplink");
-    uplink.held_ipv6 = [80, 23_000].map(|port| (first, EdgePort { port, proto: Proto::Tcp })).into();
+    uplink.held_ipv6 = [80, 23_000].map(|port| (first, KernelPort { port, proto: Proto::Tcp })).into();
     let current = fresh(&snapshot);
     let families = |compilation: &Compilation, port| {
         let frontend_key = key("10.77.0.11", port);

@@ -14,7 +14,7 @@ use crate::supervisor::pinned_mounts::PinnedMounts;
 use crate::supervisor::shared_state::{SharedState, SignalError, Target};
 use crate::supervisor::{LaunchError, exit_status, step};
 use crate::task::spec::{ContainerTask, Directories, Limits, TaskSpec, is_real_time, parse_signal};
-use crate::task::state::{ContainerRef, ExitStatus, Outcome, Phase, now_ns};
+use crate::task::state::{ContainerRef, ExitStatus, Phase, ProcessOutcome, now_ns};
 use crate::users::{self, Identity};
 use cgroups::{Cgroup, Hierarchies, PODMAN_PREFIX};
 use containers::{ContainerSpec, Engine, EngineError, Frames, Mount, MountKind, Network, Output, Status};
@@ -70,7 +70,7 @@ enum ContainerLost {
 }
 
 struct ContainerExit {
-    outcome: Outcome,
+    outcome: ProcessOutcome,
     oom_killed: bool,
     hint: Option<String>,
 }
@@ -192,9 +192,9 @@ async fn run_container(
         Err(error) => return Ok(ContainerExit::lost(one_line(&error))),
     };
     let outcome = outcome(status.exit_code);
-    let was_killed = outcome == Outcome::Signaled(Signal::SIGKILL as i32);
+    let was_killed = outcome == ProcessOutcome::Signaled(Signal::SIGKILL as i32);
     let oom_killed = status.oom_killed || (was_killed && crate::supervisor::oom::was_oom_killed(pid, &monitor.id));
-    let hint = (outcome != Outcome::Exited(0) && !oom_killed && !shared.is_kill_requested()).then(|| {
+    let hint = (outcome != ProcessOutcome::Exited(0) && !oom_killed && !shared.is_kill_requested()).then(|| {
         let restarted = monitor.saw_outage.then(|| ENGINE_RESTARTED.to_owned());
         restarted.or_else(|| unwritable_volume_hint(&prepared, &spec.dirs, &user))
     });
@@ -364,7 +364,7 @@ async fn record_running(
 
 impl ContainerExit {
     fn lost(reason: String) -> Self {
-        Self { outcome: Outcome::Lost(reason), oom_killed: false, hint: None }
+        Self { outcome: ProcessOutcome::Lost(reason), oom_killed: false, hint: None }
     }
 }
 
@@ -471,11 +471,11 @@ async fn remove(engine: &Engine, id: &str, timeout: Duration) {
 }
 
 /// Converts an exit code; engines report a signal as 128 plus its number, as shells do.
-fn outcome(code: i64) -> Outcome {
+fn outcome(code: i64) -> ProcessOutcome {
     let code = i32::try_from(code).unwrap_or(-1);
     match Signal::try_from(code - 128) {
-        Ok(signal) => Outcome::Signaled(signal as i32),
-        Err(_) => Outcome::Exited(code),
+        Ok(signal) => ProcessOutcome::Signaled(signal as i32),
+        Err(_) => ProcessOutcome::Exited(code),
     }
 }
 
@@ -590,12 +590,12 @@ mod tests {
     #[test]
     fn exit_codes_of_signals_are_recognized() {
         for (code, expect) in [
-            (0, Outcome::Exited(0)),
-            (42, Outcome::Exited(42)),
-            (128, Outcome::Exited(128)),
-            (137, Outcome::Signaled(9)),
-            (139, Outcome::Signaled(11)),
-            (255, Outcome::Exited(255)),
+            (0, ProcessOutcome::Exited(0)),
+            (42, ProcessOutcome::Exited(42)),
+            (128, ProcessOutcome::Exited(128)),
+            (137, ProcessOutcome::Signaled(9)),
+            (139, ProcessOutcome::Signaled(11)),
+            (255, ProcessOutcome::Exited(255)),
         ] {
             assert_eq!(outcome(code), expect);
         }

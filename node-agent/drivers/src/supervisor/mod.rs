@@ -24,7 +24,7 @@ use crate::supervisor::shared_state::{Inner, LONG_POLL_TIMEOUT, STACK, SharedSta
 use crate::task::lock::Lock;
 use crate::task::session::Session;
 use crate::task::spec::{Isolation, SpecError, TaskSpec};
-use crate::task::state::{ExitStatus, Outcome, Phase, State, now_ns};
+use crate::task::state::{ExitStatus, Phase, ProcessOutcome, State, now_ns};
 use crate::users::{self, Identity, UserError};
 use cgroups::{Cgroup, CgroupError, Hierarchies, SUPERVISORS};
 use daemon::complain;
@@ -166,8 +166,12 @@ fn run_task(spec: &TaskSpec, shared: &Arc<SharedState>) -> ExitStatus {
     exit_status(outcome, oom_killed, shared)
 }
 
-pub(crate) fn exit_status(outcome: Result<Outcome, LaunchError>, oom_killed: bool, shared: &SharedState) -> ExitStatus {
-    let outcome = outcome.unwrap_or_else(|error| Outcome::NotStarted(one_line(&error)));
+pub(crate) fn exit_status(
+    outcome: Result<ProcessOutcome, LaunchError>,
+    oom_killed: bool,
+    shared: &SharedState,
+) -> ExitStatus {
+    let outcome = outcome.unwrap_or_else(|error| ProcessOutcome::NotStarted(one_line(&error)));
     let started_at_ns = match shared.lock().state.phase {
         Phase::Running { started_at_ns, .. } => started_at_ns,
         _ => 0,
@@ -228,7 +232,7 @@ fn log(spec: &TaskSpec, stream: &str) -> io::Result<(Stdio, Option<JoinHandle<()
     Ok((writer.into(), Some(spawn_copier(reader, to)?)))
 }
 
-fn supervise(prepared: Prepared, shared: &Arc<SharedState>) -> Result<Outcome, LaunchError> {
+fn supervise(prepared: Prepared, shared: &Arc<SharedState>) -> Result<ProcessOutcome, LaunchError> {
     let Prepared { request, stdout, stderr, pumps } = prepared;
     let parent = {
         let shared = Arc::clone(shared);
@@ -253,7 +257,12 @@ fn drain(pumps: Vec<JoinHandle<()>>) {
 }
 
 /// Starts the task's first process and waits for its end.
-fn run_init(request: &InitRequest, stdout: Stdio, stderr: Stdio, shared: &SharedState) -> Result<Outcome, LaunchError> {
+fn run_init(
+    request: &InitRequest,
+    stdout: Stdio,
+    stderr: Stdio,
+    shared: &SharedState,
+) -> Result<ProcessOutcome, LaunchError> {
     if shared.is_start_cancelled() {
         return Err(LaunchError::Reported("the task was killed before it started".to_owned()));
     }
@@ -331,7 +340,7 @@ fn write_id_maps(init: u32) -> io::Result<()> {
 
 /// Waits for the end. The process stays a zombie until nobody can signal it any more, so that its id is
 /// not reused.
-fn collect(child: &mut Child, reported: Option<Report>, shared: &SharedState) -> io::Result<Outcome> {
+fn collect(child: &mut Child, reported: Option<Report>, shared: &SharedState) -> io::Result<ProcessOutcome> {
     let pid = Pid::from_raw(child.id().cast_signed());
     while let Err(errno) = waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) {
         if errno != nix::errno::Errno::EINTR {
@@ -341,9 +350,9 @@ fn collect(child: &mut Child, reported: Option<Report>, shared: &SharedState) ->
     shared.set_main(None);
     let status = child.wait()?;
     Ok(match (reported, status.signal(), status.code()) {
-        (Some(Report::Exited(code)), ..) => Outcome::Exited(code),
-        (Some(Report::Signaled(signal)), ..) | (_, Some(signal), _) => Outcome::Signaled(signal),
-        (_, _, code) => Outcome::Exited(code.unwrap_or(-1)),
+        (Some(Report::Exited(code)), ..) => ProcessOutcome::Exited(code),
+        (Some(Report::Signaled(signal)), ..) | (_, Some(signal), _) => ProcessOutcome::Signaled(signal),
+        (_, _, code) => ProcessOutcome::Exited(code.unwrap_or(-1)),
     })
 }
 

@@ -3,7 +3,7 @@
 
 use crate::supervisor::container::{self, Running};
 use crate::task::spec::{is_real_time, parse_signal};
-use crate::task::state::{ExitStatus, Outcome, Phase, State};
+use crate::task::state::{ExitStatus, Phase, ProcessOutcome, State};
 use cgroups::Cgroup;
 use daemon::complain;
 use nix::sys::signal::{Signal, kill};
@@ -148,7 +148,7 @@ impl SharedState {
     pub fn finish(&self, status: ExitStatus) {
         while let Err(error) = self.record(|state| state.phase = Phase::Exited(status.clone())) {
             complain!("failed to write the exit status: {error}; free some disk space");
-            if matches!(status.outcome, Outcome::NotStarted(_)) {
+            if matches!(status.outcome, ProcessOutcome::NotStarted(_)) {
                 self.lock().state.phase = Phase::Exited(status);
                 self.changed.notify_all();
                 return;

@@ -5,7 +5,7 @@ use crate::protocol::{self, Reply, Request};
 use crate::supervisor::container;
 use crate::task::lock::Lock;
 use crate::task::spec::{Limits, SpecError, TaskSpec};
-use crate::task::state::{ExitStatus, Outcome, Phase, State};
+use crate::task::state::{ExitStatus, Phase, ProcessOutcome, State};
 use std::fs::{self, File};
 use std::io;
 use std::ops::RangeInclusive;
@@ -122,7 +122,7 @@ impl Launcher {
         // The supervisor has to be waited for, or it remains a zombie when it ends.
         tokio::spawn(async move { child.wait().await });
         match started? {
-            Phase::Exited(ExitStatus { outcome: Outcome::NotStarted(reason), .. }) => {
+            Phase::Exited(ExitStatus { outcome: ProcessOutcome::NotStarted(reason), .. }) => {
                 handle.forget().await?;
                 Err(StartError::NotStarted(reason))
             }
@@ -384,7 +384,7 @@ impl TaskHandle {
     fn recover_blocking(&self) -> Result<Option<State>, HandleError> {
         let Some(_lock) = Lock::try_acquire(&self.control).map_err(self.io("take the lock"))? else { return Ok(None) };
         let Some(state) = State::read(&self.control).map_err(self.io("read the task state"))? else {
-            let state = State::ended(Outcome::NotStarted(self.last_log_line()), 0);
+            let state = State::ended(ProcessOutcome::NotStarted(self.last_log_line()), 0);
             // Tells a supervisor that starts too late not to run anything. If the disk is full, that supervisor
             // cannot write its state either, and gives up.
             let _ = state.write(&self.control);
@@ -396,7 +396,8 @@ impl TaskHandle {
             Phase::Starting => 0,
         };
         self.clear(&state)?;
-        let outcome = Outcome::Lost("its supervisor died; the task's remaining processes were killed".to_owned());
+        let outcome =
+            ProcessOutcome::Lost("its supervisor died; the task's remaining processes were killed".to_owned());
         let state = State { cgroup: state.cgroup, container: state.container, ..State::ended(outcome, started_at_ns) };
         state.write(&self.control).map_err(self.io("write the task state"))?;
         Ok(Some(state))

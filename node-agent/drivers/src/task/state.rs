@@ -51,7 +51,7 @@ pub enum Phase {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitStatus {
-    pub outcome: Outcome,
+    pub outcome: ProcessOutcome,
     /// Whether the kernel killed a process of the task at its memory limit.
     pub oom_killed: bool,
     /// 0 if the task never ran.
@@ -66,7 +66,7 @@ pub struct ExitStatus {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum ProcessOutcome {
     Exited(i32),
     Signaled(i32),
     /// The task never ran. The text says why, and what to do.
@@ -77,15 +77,15 @@ pub enum Outcome {
 
 impl ExitStatus {
     pub fn success(&self) -> bool {
-        self.outcome == Outcome::Exited(0) && !self.oom_killed
+        self.outcome == ProcessOutcome::Exited(0) && !self.oom_killed
     }
 
     /// Exit code as in Nomad: 128 plus the signal's number for a signal.
     pub fn exit_code(&self) -> i32 {
         match self.outcome {
-            Outcome::Exited(code) => code,
-            Outcome::Signaled(signal) => 128 + signal,
-            Outcome::NotStarted(_) | Outcome::Lost(_) => -1,
+            ProcessOutcome::Exited(code) => code,
+            ProcessOutcome::Signaled(signal) => 128 + signal,
+            ProcessOutcome::NotStarted(_) | ProcessOutcome::Lost(_) => -1,
         }
     }
 }
@@ -93,10 +93,10 @@ impl ExitStatus {
 impl fmt::Display for ExitStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.outcome {
-            Outcome::Exited(code) => write!(f, "Exit Code: {code}")?,
-            Outcome::Signaled(signal) => write!(f, "Exit Code: {}, Signal: {signal}", 128 + signal)?,
-            Outcome::NotStarted(reason) => write!(f, "not started: {reason}")?,
-            Outcome::Lost(reason) => write!(f, "lost: {reason}")?,
+            ProcessOutcome::Exited(code) => write!(f, "Exit Code: {code}")?,
+            ProcessOutcome::Signaled(signal) => write!(f, "Exit Code: {}, Signal: {signal}", 128 + signal)?,
+            ProcessOutcome::NotStarted(reason) => write!(f, "not started: {reason}")?,
+            ProcessOutcome::Lost(reason) => write!(f, "lost: {reason}")?,
         }
         if self.oom_killed {
             f.write_str(", out of memory: raise the task's memory limit")?;
@@ -113,7 +113,7 @@ impl State {
     }
 
     /// The state of a task whose exit was not observed.
-    pub(crate) fn ended(outcome: Outcome, started_at_ns: u64) -> Self {
+    pub(crate) fn ended(outcome: ProcessOutcome, started_at_ns: u64) -> Self {
         let finished_at_ns = now_ns();
         let (oom_killed, suspicion, interrupted) = (false, None, false);
         let status = ExitStatus { outcome, oom_killed, started_at_ns, finished_at_ns, suspicion, interrupted };

@@ -3,7 +3,8 @@
 use crate::common::{Bench, each_driver, runs, supervisors, task};
 use cgroups::Cgroup;
 use drivers::{
-    CpuQuota, Driver, ExecInput, ExecOutput, ExecRequest, HandleError, Outcome, Phase, StartError, TaskHandle, TaskSpec,
+    CpuQuota, Driver, ExecInput, ExecOutput, ExecRequest, HandleError, Phase, ProcessOutcome, StartError, TaskHandle,
+    TaskSpec,
 };
 use model::{ConfigValue, Task, TaskDriver};
 use std::path::PathBuf;
@@ -19,7 +20,7 @@ each_driver!(exit_codes_come_through, bench, driver, {
     for code in [0, 1, 42, 255] {
         let task = bench.start(&bench.script(driver, &format!("exit {code}"))).await;
         let status = task.wait().await.expect("waits");
-        assert_eq!((status.outcome, status.oom_killed), (Outcome::Exited(code), false));
+        assert_eq!((status.outcome, status.oom_killed), (ProcessOutcome::Exited(code), false));
         assert!(status.finished_at_ns >= status.started_at_ns && status.started_at_ns > 0);
         bench.assert_clean(&task.status().await.expect("status"));
         let control = task.control().to_owned();
@@ -38,7 +39,7 @@ each_driver!(a_signal_that_kills_is_told_from_an_exit_code, bench, driver, {
         task.signal("SIGKILL").await.expect("signals");
     }
     let expect = if by_itself { 11 } else { 9 };
-    assert_eq!(task.wait().await.expect("waits").outcome, Outcome::Signaled(expect));
+    assert_eq!(task.wait().await.expect("waits").outcome, ProcessOutcome::Signaled(expect));
 });
 
 each_driver!(output_and_environment_are_the_tasks, bench, driver, {
@@ -115,7 +116,7 @@ each_driver!(signals_reach_the_task, bench, driver, {
     bench.saw("got hup").await;
     assert!(matches!(task.signal("SIGNONE").await, Err(HandleError::Refused(_))));
     let status = task.kill("SIGTERM", Duration::from_secs(5)).await.expect("kills");
-    assert_eq!(status.outcome, Outcome::Exited(3));
+    assert_eq!(status.outcome, ProcessOutcome::Exited(3));
     assert!(matches!(task.signal("SIGHUP").await, Err(HandleError::Refused(_) | HandleError::Ended(_))));
 });
 
@@ -124,7 +125,7 @@ each_driver!(a_task_that_ignores_its_signal_is_killed_after_the_timeout, bench, 
     bench.saw("ready").await;
     let begun = Instant::now();
     let status = task.kill("SIGINT", Duration::from_millis(300)).await.expect("kills");
-    assert_eq!(status.outcome, Outcome::Signaled(9));
+    assert_eq!(status.outcome, ProcessOutcome::Signaled(9));
     let took = begun.elapsed();
     assert!(took >= Duration::from_millis(300) && took < Duration::from_secs(30), "{took:?}");
     bench.assert_clean(&task.status().await.expect("status"));
@@ -134,7 +135,7 @@ each_driver!(children_do_not_outlive_the_task, bench, driver, {
     let sleep = format!("86400.{}", bench.digits());
     let script = format!("setsid sleep {sleep} & (setsid sleep {sleep} &); echo ready; exit 5");
     let task = bench.start(&bench.script(driver, &script)).await;
-    assert_eq!(task.wait().await.expect("waits").outcome, Outcome::Exited(5));
+    assert_eq!(task.wait().await.expect("waits").outcome, ProcessOutcome::Exited(5));
     assert!(!runs(&sleep), "a child is left");
 });
 
@@ -151,7 +152,7 @@ each_driver!(output_need_not_be_kept, bench, driver, {
     let mut spec = bench.script(driver, "echo gone && echo gone >&2 && exit 3");
     spec.logs.files_max = 0;
     let task = bench.start(&spec).await;
-    assert_eq!(task.wait().await.expect("waits").outcome, Outcome::Exited(3), "it can write all the same");
+    assert_eq!(task.wait().await.expect("waits").outcome, ProcessOutcome::Exited(3), "it can write all the same");
     assert_eq!(std::fs::read_dir(&bench.dirs().logs).expect("reads").count(), 0);
 });
 
@@ -196,7 +197,7 @@ each_driver!(a_fork_bomb_is_bounded, bench, driver, {
     .await;
     assert!(read("pids.current").trim().parse::<u64>().expect("a number") <= spec.limits.pids_max);
     let status = task.kill("SIGKILL", Duration::ZERO).await.expect("kills");
-    assert_eq!(status.outcome, Outcome::Signaled(9));
+    assert_eq!(status.outcome, ProcessOutcome::Signaled(9));
     bench.assert_clean(&task.status().await.expect("status"));
 });
 
@@ -205,7 +206,7 @@ each_driver!(too_much_memory_is_reported_as_such, bench, driver, {
     spec.limits.memory_bytes = (16 << 20) + basis(driver).1;
     let task = bench.start(&spec).await;
     let status = task.wait().await.expect("waits");
-    assert_eq!((status.outcome.clone(), status.oom_killed), (Outcome::Signaled(9), true), "{status}");
+    assert_eq!((status.outcome.clone(), status.oom_killed), (ProcessOutcome::Signaled(9), true), "{status}");
     assert!(status.to_string().contains("memory limit"), "{status}");
 });
 
@@ -216,7 +217,7 @@ each_driver!(the_supervisor_leaves_after_the_end, bench, driver, {
         supervisors(task.control()).is_empty()
     })
     .await;
-    assert_eq!(task.wait().await.expect("from disk").outcome, Outcome::Exited(7));
+    assert_eq!(task.wait().await.expect("from disk").outcome, ProcessOutcome::Exited(7));
     assert!(matches!(task.status().await.expect("from disk").phase, Phase::Exited(_)));
     task.forget().await.expect("forgets");
 });

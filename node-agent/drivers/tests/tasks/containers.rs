@@ -3,7 +3,7 @@
 
 use crate::common::{Bench, plugin, task};
 use crate::engines::{self, IMAGE};
-use drivers::{Docker, Driver, Isolation, Outcome, StartError, State, TaskHandle};
+use drivers::{Docker, Driver, Isolation, ProcessOutcome, StartError, State, TaskHandle};
 use model::{ConfigValue, NetworkMode, Plugin};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -588,7 +588,7 @@ async fn an_image_from_a_file_is_loaded_once_and_collected_when_unused() {
     let driver = Docker::new(Plugin::Docker, options);
     let spec = bench.prepare(&driver, docker_config(pairs)).expect("prepares");
     let handle = bench.start(&spec).await;
-    assert_eq!(handle.wait().await.expect("waits").outcome, Outcome::Exited(0));
+    assert_eq!(handle.wait().await.expect("waits").outcome, ProcessOutcome::Exited(0));
     assert!(docker(&["image", "inspect", "--format", ".", &name]));
     let gone = driver.collect_garbage(&bench.node.id.short(), &|id| id == bench.alloc_id).await;
     assert_eq!(gone.len(), 1, "{gone:?}");
@@ -614,7 +614,7 @@ async fn a_kill_ends_a_start_that_waits_for_its_image() {
     }
     let handle = TaskHandle::adopt(&control).await.expect("adopts").expect("a task");
     let status = handle.kill("SIGTERM", Duration::from_secs(60)).await.expect("kills");
-    assert!(matches!(status.outcome, Outcome::NotStarted(_)), "{status}");
+    assert!(matches!(status.outcome, ProcessOutcome::NotStarted(_)), "{status}");
     assert!(starting.await.expect("joins").is_err());
 }
 

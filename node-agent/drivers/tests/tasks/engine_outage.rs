@@ -4,7 +4,7 @@
 
 use crate::common::{Bench, runs};
 use crate::engines::OwnDocker;
-use drivers::{Driver, Exec, Outcome, TaskHandle};
+use drivers::{Driver, Exec, ProcessOutcome, TaskHandle};
 use std::time::Duration;
 use wait::{Limit, wait_for_async};
 
@@ -32,7 +32,7 @@ async fn container_survives_an_engine_restart_and_is_reattached() {
     wait_for_async("more output", Limit::secs(20).every_ms(20), async || bench.log("stdout", 0).len() >= logged + 50)
         .await;
     let status = task.kill("SIGTERM", Duration::from_secs(20)).await.expect("kills");
-    assert_eq!((&status.outcome, &status.suspicion), (&Outcome::Exited(3), &None));
+    assert_eq!((&status.outcome, &status.suspicion), (&ProcessOutcome::Exited(3), &None));
     assert_eq!(engine.containers(), "");
 }
 
@@ -44,7 +44,7 @@ async fn container_stopped_by_an_engine_restart_reports_why() {
     engine.take_away();
     engine.bring_back();
     let status = task.wait().await.expect("waits");
-    assert_eq!(status.outcome, Outcome::Exited(3));
+    assert_eq!(status.outcome, ProcessOutcome::Exited(3));
     assert!(status.to_string().contains("live-restore"), "{status}");
     assert_eq!(engine.containers(), "");
 }
@@ -60,7 +60,7 @@ async fn container_is_killed_without_its_engine() {
     let status = first.kill("SIGTERM", Duration::from_secs(20)).await;
     assert!(mild.dirs().local.join("bye").exists(), "it had no time to end by itself: {status:?}");
     let status = second.kill("SIGTERM", Duration::from_millis(100)).await.expect("kills");
-    assert!(matches!(status.outcome, Outcome::Lost(_)) && !runs(&sleep), "{status}");
+    assert!(matches!(status.outcome, ProcessOutcome::Lost(_)) && !runs(&sleep), "{status}");
     engine.bring_back();
     for bench in [&mild, &deaf] {
         driver.collect_garbage(&bench.node.id.short(), &|_| false).await;
@@ -86,7 +86,7 @@ async fn an_engine_that_dies_while_containers_start_leaves_none_half_made() {
             match start.await.expect("joins") {
                 Ok(task) => {
                     let status = task.kill("SIGTERM", Duration::from_secs(20)).await.expect("kills");
-                    assert_eq!(status.outcome, Outcome::Exited(3), "{status}");
+                    assert_eq!(status.outcome, ProcessOutcome::Exited(3), "{status}");
                 }
                 Err(refusal) => assert!(refusal.to_string().contains("container engine"), "{refusal}"),
             }

@@ -2,7 +2,7 @@
 //! docs/security.md lists them.
 
 use crate::common::{Bench, runs};
-use drivers::{Exec, LogLimits, Outcome, TaskSpec};
+use drivers::{Exec, LogLimits, ProcessOutcome, TaskSpec};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
@@ -249,7 +249,7 @@ async fn holds_output(size: &str) {
         assert!(used() <= 3 << 20, "{} bytes", used());
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    assert_eq!(end.await.expect("joins").expect("waits").outcome, Outcome::Exited(0));
+    assert_eq!(end.await.expect("joins").expect("waits").outcome, ProcessOutcome::Exited(0));
     assert!(used() <= (2 << 20) + 16, "{} bytes", used());
     assert_eq!(bench.log("stderr", 0), "end\n");
     let logged = other.log("stdout", 0).len();

@@ -3,7 +3,7 @@
 
 use crate::common::{Bench, each_driver, processes_drivers, runs, supervisors};
 use cgroups::{Cgroup, Hierarchies};
-use drivers::{Launcher, Limits, Outcome, Phase, RawExec, TaskHandle};
+use drivers::{Launcher, Limits, Phase, ProcessOutcome, RawExec, TaskHandle};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::path::PathBuf;
@@ -38,7 +38,7 @@ each_driver!(a_new_agent_adopts_what_an_old_one_started, bench, driver, {
     assert!(matches!(task.status().await.expect("status").phase, Phase::Running { .. }));
     assert_eq!(task.spec().expect("reads"), Some(spec));
     let status = task.kill("SIGTERM", Duration::from_secs(5)).await.expect("kills");
-    assert_eq!((status.outcome, bench.log("stdout", 0).as_str()), (Outcome::Exited(4), "a\nb\nbye\n"));
+    assert_eq!((status.outcome, bench.log("stdout", 0).as_str()), (ProcessOutcome::Exited(4), "a\nb\nbye\n"));
 });
 
 #[tokio::test]
@@ -56,10 +56,10 @@ async fn corrupt_spec_without_a_state_does_not_block_a_new_task() {
     std::fs::write(control.join("spec.json"), "{\"format\": 1, \"no").expect("writes");
     assert!(TaskHandle::adopt(&control).await.expect("looks").is_none());
     let task = bench.start(&bench.script(&RAW, "exit 3")).await;
-    assert_eq!(task.wait().await.expect("waits").outcome, Outcome::Exited(3));
+    assert_eq!(task.wait().await.expect("waits").outcome, ProcessOutcome::Exited(3));
     std::fs::write(control.join("spec.json"), "").expect("writes");
     let task = TaskHandle::adopt(&control).await.expect("adopts by its state").expect("a task");
-    assert_eq!(task.wait().await.expect("waits").outcome, Outcome::Exited(3));
+    assert_eq!(task.wait().await.expect("waits").outcome, ProcessOutcome::Exited(3));
     task.forget().await.expect("forgets");
     assert!(!control.exists());
 }
@@ -77,7 +77,7 @@ each_driver!(a_killed_supervisor_leaves_nothing_running, bench, driver, {
         kill(Pid::from_raw(pid), Signal::SIGKILL).expect("kills");
     }
     let status = waiting.await.expect("joins").expect("settles");
-    assert!(matches!(status.outcome, Outcome::Lost(_)), "{status}");
+    assert!(matches!(status.outcome, ProcessOutcome::Lost(_)), "{status}");
     assert!(!runs(&sleep), "something of the task is left");
     let task = match driver.name() {
         "exec" => task,
@@ -96,7 +96,7 @@ each_driver!(a_shutdown_that_signals_everybody_leaves_a_task_its_time, bench, dr
     }
     task.signal("SIGTERM").await.expect("its supervisor is there");
     let status = task.wait().await.expect("ends");
-    assert_eq!((status.outcome, status.interrupted), (Outcome::Exited(4), true));
+    assert_eq!((status.outcome, status.interrupted), (ProcessOutcome::Exited(4), true));
 });
 
 #[tokio::test]
@@ -113,7 +113,7 @@ async fn an_agent_that_comes_back_after_the_supervisor_died_clears_up() {
     assert!(runs(&sleep), "raw_exec's processes outlive their supervisor");
     let task = TaskHandle::adopt(&control).await.expect("adopts").expect("is kept");
     assert!(!runs(&sleep));
-    assert!(matches!(task.wait().await.expect("from disk").outcome, Outcome::Lost(_)));
+    assert!(matches!(task.wait().await.expect("from disk").outcome, ProcessOutcome::Lost(_)));
 }
 
 /// With `nohup`, in the background of a shell, or by a systemd unit with protection from the OOM
@@ -181,7 +181,7 @@ async fn a_task_whose_agent_died_before_it_had_a_supervisor_never_started() {
     std::fs::write(control.join("spec.json"), serde_json::to_vec(&spec).expect("encodes")).expect("writes");
     let task = TaskHandle::adopt(&control).await.expect("adopts").expect("a task");
     let status = task.wait().await.expect("settles");
-    assert!(matches!(status.outcome, Outcome::NotStarted(_)), "{status}");
+    assert!(matches!(status.outcome, ProcessOutcome::NotStarted(_)), "{status}");
     task.forget().await.expect("forgets");
     assert!(!control.exists());
 }

@@ -1,7 +1,7 @@
 //! Tests `raw_exec` for agents that cannot create cgroups: a task's processes are found by its session.
 
 use crate::common::{Bench, runs, supervisors};
-use drivers::{Outcome, RawExec, RawExecWithoutCgroup, TaskHandle};
+use drivers::{ProcessOutcome, RawExec, RawExecWithoutCgroup, TaskHandle};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::time::Duration;
@@ -24,7 +24,7 @@ async fn a_kill_reaches_all_processes() {
     let state = task.status().await.expect("status");
     assert!(state.cgroup.is_empty() && state.session.expect("a session").processes().len() >= 3);
     let status = task.kill("SIGTERM", Duration::ZERO).await.expect("kills");
-    assert_eq!((status.outcome, runs(&sleep)), (Outcome::Signaled(9), false));
+    assert_eq!((status.outcome, runs(&sleep)), (ProcessOutcome::Signaled(9), false));
 }
 
 #[tokio::test]
@@ -33,5 +33,5 @@ async fn a_killed_supervisor_leaves_nothing_running() {
     let (task, sleep) = start_family(&bench).await;
     supervisors(task.control()).into_iter().for_each(|pid| kill(Pid::from_raw(pid), Signal::SIGKILL).expect("kills"));
     let status = task.wait().await.expect("settles");
-    assert!(matches!(status.outcome, Outcome::Lost(_)) && !runs(&sleep), "{status}");
+    assert!(matches!(status.outcome, ProcessOutcome::Lost(_)) && !runs(&sleep), "{status}");
 }

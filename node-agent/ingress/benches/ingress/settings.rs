@@ -2,7 +2,7 @@
 
 use crate::proxy::Contender;
 use anyhow::{Context, Result, bail, ensure};
-use bench_report::{Parts, TURNS};
+use bench_report::{Parts, ROUNDS};
 use std::num::NonZero;
 use std::path::PathBuf;
 
@@ -19,7 +19,7 @@ impl Settings {
     pub fn parse(mut words: impl Iterator<Item = String>, known_parts: &[&str]) -> Result<Self> {
         let mut parts = Vec::new();
         let mut contenders = Contender::ALL.to_vec();
-        let mut rounds = TURNS;
+        let mut rounds = ROUNDS;
         let mut seconds = None;
         let mut binary = PathBuf::from("/proc/self/exe");
         while let Some(word) = words.next() {

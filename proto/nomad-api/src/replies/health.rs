@@ -98,7 +98,7 @@ reply! {
         /// `observing`, `too_little_traffic`, `inconclusive`, `passed` or `failed`.
         verdict: String,
         message: String,
-        /// What the samples count: `requests`, or `connections` if there are no HTTP figures.
+        /// What the samples count: `requests`, or `connections` if there are no HTTP metrics.
         unit: String,
         observed: u64,
         window: u64,

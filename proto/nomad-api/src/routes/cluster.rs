@@ -1,11 +1,11 @@
 //! The response of `GET /v1/mesh/cluster/routes`: the routes as the catalog has them, with the traffic of all nodes.
 //!
-//! Figures are `None` where nothing was measured in the window.
+//! Metrics are `None` where nothing was measured in the window.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use traffic::api::{Figures, Peer};
+use traffic::api::{Peer, TrafficMetrics};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -41,7 +41,7 @@ pub struct Route {
     pub kind: RouteKind,
     /// Host and path, or address, port and protocol.
     pub name: String,
-    /// The `route` of its figures in `/v1/mesh/traffic`. Empty for a virtual address.
+    /// The `route` of its metrics in `/v1/mesh/traffic`. Empty for a virtual address.
     pub series: String,
     pub namespace: String,
     pub services: Vec<String>,
@@ -54,7 +54,7 @@ pub struct Route {
     pub overrides: Vec<String>,
     pub redirects: Vec<Redirect>,
     /// For a virtual address: of all its ports together.
-    pub traffic: Option<Figures>,
+    pub traffic: Option<TrafficMetrics>,
     pub targets: Vec<Target>,
 }
 
@@ -106,7 +106,7 @@ pub struct Target {
     /// Whether an override has added it or changed its options.
     pub overridden: bool,
     /// Of the instance, through all of its routes.
-    pub traffic: Option<Figures>,
+    pub traffic: Option<TrafficMetrics>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -124,7 +124,7 @@ pub struct Service {
     pub cause: String,
     /// Tags that are not served as written.
     pub problems: Vec<String>,
-    pub traffic: Option<Figures>,
+    pub traffic: Option<TrafficMetrics>,
     /// What nodes do now about connections to it: `off`, `permissive` or `strict`.
     #[serde(default)]
     pub mesh_mode: String,
@@ -163,7 +163,7 @@ pub struct Edge {
     /// Why calls crossed the network unencrypted, if any did.
     #[serde(default)]
     pub plain_cause: String,
-    pub traffic: Figures,
+    pub traffic: TrafficMetrics,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! Arbitrary and fixed values of the model's types.
 
 use super::mesh;
-use crate::outcome::Outcome;
+use crate::outcome::ApplyOutcome;
 use crate::session::{AgentMessage, Hello, ServerMessage};
 use cluster_state::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
 use cluster_state::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior};
@@ -1399,7 +1399,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
     )
 }
 
-pub(super) fn outcome() -> impl Strategy<Value = Outcome> {
+pub(super) fn outcome() -> impl Strategy<Value = ApplyOutcome> {
     let applied = (any::<u64>(), vec(uuid(), 0..3)).prop_map(|(index, dropped)| Applied {
         index: Index(index),
         dropped: dropped.into_iter().map(AllocId).collect(),

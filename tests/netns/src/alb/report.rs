@@ -16,12 +16,12 @@ pub(super) struct Row {
     pub event: &'static str,
     pub took: Duration,
     /// In the order of [`Path::ALL`].
-    pub outcomes: [Outcome; 2],
+    pub outcomes: [EventReport; 2],
 }
 
 /// What one path did during one event.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct EventReport {
     pub sent: u64,
     pub failed: u64,
     pub first_error: Option<String>,
@@ -38,18 +38,18 @@ impl Report {
     }
 
     /// Each outcome with its event, the event's duration and the path.
-    pub fn outcomes(&self) -> impl Iterator<Item = (&str, Duration, &str, &Outcome)> {
+    pub fn outcomes(&self) -> impl Iterator<Item = (&str, Duration, &str, &EventReport)> {
         self.rows.iter().flat_map(|row| {
             Path::ALL.into_iter().zip(&row.outcomes).map(|(path, outcome)| (row.event, row.took, path.name(), outcome))
         })
     }
 
     pub fn is_met(&self) -> bool {
-        self.rows.iter().flat_map(|row| &row.outcomes).all(Outcome::is_met)
+        self.rows.iter().flat_map(|row| &row.outcomes).all(EventReport::is_met)
     }
 }
 
-impl Outcome {
+impl EventReport {
     pub(super) fn add(&mut self, counts: &Counts) {
         self.sent += counts.sent;
         self.failed += counts.failed;
@@ -90,7 +90,7 @@ impl fmt::Display for Report {
         for Row { event, took, outcomes } in &self.rows {
             let labels = [format!("{event:<24}{:>6.1} s", took.as_secs_f64()), String::new()];
             for ((label, path), outcome) in labels.iter().zip(Path::ALL).zip(outcomes) {
-                let Outcome { sent, failed, remark, first_error, .. } = outcome;
+                let EventReport { sent, failed, remark, first_error, .. } = outcome;
                 let verdict = if outcome.is_met() { "met" } else { "MISSED" };
                 let error = first_error.iter().map(|error| format!(" first error: {error}")).collect::<String>();
                 let (path, rate) = (path.name(), *sent as f64 / took.as_secs_f64());
@@ -111,7 +111,7 @@ mod tests {
     fn every_instance_has_to_give_half_of_its_share() {
         let misses = |counts: &[u64]| {
             let answered = counts.iter().enumerate().map(|(id, count)| (id.to_string(), *count)).collect();
-            let mut outcome = Outcome::default();
+            let mut outcome = EventReport::default();
             outcome.check_shares(&Counts { sent: counts.iter().sum(), answered, ..Counts::default() }, 3);
             outcome.misses_target
         };
@@ -122,7 +122,7 @@ mod tests {
     fn a_failing_instance_may_get_one_request_on_each_open_connection() {
         let misses = |of_failing: &[(u64, u64)]| {
             let after = Counts { of_failing: of_failing.iter().copied().collect(), ..Counts::default() };
-            let mut outcome = Outcome::default();
+            let mut outcome = EventReport::default();
             outcome.check_failing(&Counts::default(), &after, 5);
             outcome.misses_target
         };

@@ -1,4 +1,4 @@
-//! Agents tell each other the MTUs of their uplinks, and follow changes. `bpf-loader/tests/mtu.rs` covers what the programs do
+//! Agents tell each other the MTUs of their uplinks, and follow changes. `bpf-loader/tests/lab/mtu.rs` covers what the programs do
 //! with them.
 
 use anyhow::{Result, ensure};

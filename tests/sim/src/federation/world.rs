@@ -1,7 +1,7 @@
 //! The regions, their links, and the network between their servers. It drives `gossip` as a server does.
 
 use super::FAULTS_END;
-use gossip::{Advertisement, Directory, Link, Packet, Region, ServerName, Swim};
+use gossip::{Advertisement, DirectLink, Directory, Packet, Region, ServerName, Swim};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -234,7 +234,7 @@ impl World {
         let link = |(to, link): (&usize, &SimLink)| {
             let introduced_by = link.introduced_by.map(|by| self.name(by).to_owned());
             let is_reachable = !self.servers[index].unreachable.contains(to);
-            (self.name(*to).to_owned(), Link { introduced_by, is_reachable, addresses: Vec::new() })
+            (self.name(*to).to_owned(), DirectLink { introduced_by, is_reachable, addresses: Vec::new() })
         };
         let (links, own) = (self.regions[region].links.iter().map(link).collect(), self.record(region));
         let SimServer { swim, directory, advertised, .. } = &mut self.servers[index];
@@ -271,13 +271,13 @@ impl World {
         for (name, introducers) in self.servers[index].directory.introductions() {
             let by = introducers.choose(&mut self.rng).and_then(|by| self.index_of(by));
             let Some((to, by)) = self.index_of(&name).zip(by) else { continue };
-            let vouches = |region: usize| {
+            let is_trusted = |region: usize| {
                 self.can_call(by, region) && self.regions[by].links[&region].authority == self.regions[region].authority
             };
             let is_accepted = |leader: usize| {
                 self.servers[leader].directory.check_introduction(self.name(from), self.name(by)).is_ok()
             };
-            if vouches(from) && vouches(to) && self.leader(to).is_some_and(is_accepted) {
+            if is_trusted(from) && is_trusted(to) && self.leader(to).is_some_and(is_accepted) {
                 self.link(from, to, Some(by));
             }
         }

@@ -3,7 +3,7 @@
 use super::oracles::{self, Seen, Step};
 use super::{Proposal, START, VIEWS, Worker, World};
 use crate::Violation;
-use broker::{Delivery, Outcome};
+use broker::{Delivery, EvalOutcome};
 use catalog::Catalog;
 use cluster_state::{Applied, Command, EvalStatus, EvalTrigger, Evaluation, Plan, Refusal, Retention};
 use model::{DeploymentStatus, Drain, Eligibility, EvalId, Index, JobId, NodeId, Timestamp};
@@ -49,7 +49,7 @@ impl World {
             match proposed {
                 _ if dies => {}
                 Some(proposed) => self.workers.push(Worker { delivery, proposed }),
-                None => drop(self.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed)),
+                None => drop(self.broker.ack(delivery.eval_id, delivery.token, EvalOutcome::Completed)),
             }
         }
     }
@@ -134,14 +134,14 @@ impl World {
         let _ = match outcome {
             Ok(applied) if applied.dropped.is_empty() && !is_pending => {
                 self.summary.placed += placed;
-                self.broker.ack(id, token, Outcome::Completed)
+                self.broker.ack(id, token, EvalOutcome::Completed)
             }
             // The parts that no longer fit are planned again.
             Ok(applied) => {
                 self.summary.dropped += applied.dropped.len();
                 self.broker.nack(id, token, self.now)
             }
-            Err(_) => self.broker.ack(id, token, Outcome::Completed),
+            Err(_) => self.broker.ack(id, token, EvalOutcome::Completed),
         };
     }
 

@@ -1,7 +1,7 @@
 //! Registrations and health reads through Consul's API at a node, against Consul itself.
 //!
 //! Both products run as one server and one agent with data directories, each process on a machine of its own, without
-//! ACLs. They get the same requests from the same client, in alternating turns. The CPU time is that of server, agent
+//! ACLs. They get the same requests from the same client, in alternating rounds. The CPU time is that of server, agent
 //! and the agent's daemons together.
 //!
 //! The part `concurrent` runs only if it is named. `MESHCTL_BENCH_BINARY` names a binary to measure instead of the
@@ -12,7 +12,7 @@ mod load;
 
 use crate::setup::{self, Package};
 use anyhow::Result;
-use bench_report::{Parts, Report, Row, Sample, Series, TURNS, alternate};
+use bench_report::{Parts, ROUNDS, Report, Row, Sample, Series, alternate};
 use lab::{ConsulLab, Contender};
 use load::{INSTANCES, SERVICES};
 
@@ -40,18 +40,18 @@ pub fn run(parts: &[String]) -> Result<()> {
 }
 
 fn measure(parts: &Parts, contenders: &[Contender], report: &mut Report) -> Result<()> {
-    let row = |name: String, turn: &dyn Fn(&Contender) -> Result<Sample>| -> Result<Row> {
-        let samples = alternate(TURNS, contenders, turn)?;
+    let row = |name: String, round: &dyn Fn(&Contender) -> Result<Sample>| -> Result<Row> {
+        let samples = alternate(ROUNDS, contenders, round)?;
         let series = |at: usize| Series::new(contenders[at].name, &samples[at]);
         Ok(Row::rate(name, "requests/s", series(0)).baseline(series(1)))
     };
     let registrations = [(parts.has("register"), 1), (parts.names("concurrent"), CLIENTS)];
     for (_, clients) in registrations.into_iter().filter(|(is_selected, _)| *is_selected) {
-        let turn = |contender: &Contender| {
+        let round = |contender: &Contender| {
             let sample = load::register_all(contender, clients)?;
             load::deregister_all(contender, CLIENTS).map(|()| sample)
         };
-        let row = row(format!("register {INSTANCES} services, {}", connections(clients)), &turn)?;
+        let row = row(format!("register {INSTANCES} services, {}", connections(clients)), &round)?;
         report.add(row.target_ratio(REGISTER_TARGET).note("with a TTL check each, until the catalog lists all"));
     }
     if parts.has("health") {

@@ -107,10 +107,12 @@ impl Distant {
             })
         };
         let mut times = Vec::new();
-        for turn in 0..FAILOVERS {
+        for round in 0..FAILOVERS {
             answered_by(&local.alloc_id)?;
             // The failures fall on different moments between two checks.
-            std::thread::sleep(Duration::from_secs(2) + Duration::from_secs(1).mul_f64(turn as f64 / FAILOVERS as f64));
+            std::thread::sleep(
+                Duration::from_secs(2) + Duration::from_secs(1).mul_f64(round as f64 / FAILOVERS as f64),
+            );
             let began = Instant::now();
             requests(us.node(0), local.address, "POST", "/fail", 1)?;
             answered_by(&remote.alloc_id)?;
@@ -125,8 +127,8 @@ impl Distant {
         let (us, eu) = self.regions();
         let ways = [(us, "web.service.eu1.cluster"), (eu, "web.service.us1.cluster")];
         let mut times = Vec::new();
-        for turn in 0..GATEWAY_LOSSES {
-            let ((from, name), gateway) = (ways[turn / 2 % 2], us.node(1 + turn % 2));
+        for round in 0..GATEWAY_LOSSES {
+            let ((from, name), gateway) = (ways[round / 2 % 2], us.node(1 + round % 2));
             wait_for("both gateways", TIMEOUT, || {
                 Ok((us.meshctl("node status")?.matches("ready").count() == 3).then_some(()))
             })?;

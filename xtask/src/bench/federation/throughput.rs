@@ -3,7 +3,7 @@
 //! ```text
 //!   wrk ─┬─ gateway ══ mTLS ══ gateway ── nginx         both allocations are on their region's gateway node
 //!        └─ HAProxy ══ mTLS ══ HAProxy ── nginx         on the same two nodes
-//!   wrk ── mesh process ══ gateway ══ gateway ══ mesh process ── nginx       both are on other nodes
+//!   wrk ── mesh proxy ══ gateway ══ gateway ══ mesh proxy ── nginx       both are on other nodes
 //! ```
 
 use crate::bench::haproxy::Pair;
@@ -17,7 +17,7 @@ use netns::{Machine, app};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-const TURNS: usize = 9;
+const ROUNDS: usize = 9;
 const SAMPLE: Duration = Duration::from_secs(1);
 const TARGET: f64 = 0.8;
 /// A name, the path, and the number of connections.
@@ -62,7 +62,7 @@ fn way(name: &'static str, from: &Region, to: &Region, node: &str) -> Result<Way
 fn row(ways: &[Way], (name, path, connections): (&str, &str, u32)) -> Result<Row> {
     let sample =
         |way: &Way| web::wrk_when_connected(&way.client, &format!("http://{}/{path}", way.to), connections, SAMPLE);
-    let samples = alternate(TURNS, ways, sample)?;
+    let samples = alternate(ROUNDS, ways, sample)?;
     let [direct, relayed, pair, large_pair] = std::array::from_fn(|way| Series::new(ways[way].name, &samples[way]));
     let row = Row::rate(name, "requests/s", direct).baseline(pair).baseline(large_pair);
     Ok(row.reference(relayed).target_ratio(TARGET))

@@ -3,12 +3,19 @@
 use super::*;
 use cli_base::client::mock::recording_api_with;
 use nomad_api::routes::cluster::{InstanceState, Override, RouteKind};
-use traffic::api::Figures;
+use traffic::api::TrafficMetrics;
 use traffic::{Caller, Encryption};
 
-fn requests(rate: f64) -> Figures {
+fn requests(rate: f64) -> TrafficMetrics {
     let encryption = Some(Encryption::Mtls);
-    Figures { rate, request_rate: rate, p50_ms: Some(1.5), p99_ms: Some(12.0), encryption, ..Figures::default() }
+    TrafficMetrics {
+        rate,
+        request_rate: rate,
+        p50_ms: Some(1.5),
+        p99_ms: Some(12.0),
+        encryption,
+        ..TrafficMetrics::default()
+    }
 }
 
 fn target(service: &str, address: &str, share: f64) -> Target {
@@ -43,7 +50,7 @@ fn route(kind: RouteKind, name: &str, namespace: &str, targets: Vec<Target>) -> 
     }
 }
 
-fn service(name: &str, namespace: &str, caller: &Caller, traffic: Figures) -> Service {
+fn service(name: &str, namespace: &str, caller: &Caller, traffic: TrafficMetrics) -> Service {
     let (cause, plain_cause) = Default::default();
     let edge = Edge { caller: Peer::of_caller(caller), failing: false, cause, plain_cause, traffic };
     let [name, namespace, mesh_mode] = [name, namespace, "strict"].map(str::to_owned);
@@ -69,8 +76,13 @@ pub fn shop() -> ClusterRoutes {
         Target { state: InstanceState::Critical, reason, traffic: None, ..target("payments", "10.64.1.3:8080", 0.0) };
     let vip = Route { cause: cause.clone(), ..route(RouteKind::Vip, "10.43.0.3:80/tcp", "bank", vec![broken]) };
     let orders = Service { active: 2, instances: 2, ..service("orders", "default", &Caller::Ingress, requests(20.0)) };
-    let refused =
-        Figures { rate: 20.0, connection_rate: 20.0, error_rate: 20.0, error_ratio: 1.0, ..Figures::default() };
+    let refused = TrafficMetrics {
+        rate: 20.0,
+        connection_rate: 20.0,
+        error_rate: 20.0,
+        error_ratio: 1.0,
+        ..TrafficMetrics::default()
+    };
     let mut payments = service("payments", "bank", &Caller::Service("orders".into()), refused);
     (payments.callers[0].failing, payments.callers[0].cause) = (true, cause.clone());
     let payments = Service { vip: "10.43.0.3".parse().ok(), instances: 1, cause, ..payments };

@@ -3,7 +3,7 @@
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::{Entries, Map, Record, Value};
 use crate::functions::args::{field, int, list, map, string};
-use crate::functions::{Cost, Outcome, Table};
+use crate::functions::{CallResult, Cost, Table};
 use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl Groups {
 }
 
 /// Groups pairs by the first part of their keys. Within each group, the rest is the key.
-fn by_key(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn by_key(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut groups: BTreeMap<&str, Entries> = BTreeMap::new();
     for pair in list(&args[0])? {
         let key = string(field(pair, "Key")?)?;
@@ -47,7 +47,7 @@ fn by_key(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     Ok(Value::map(groups.collect::<Result<_, EvalError>>()?)?)
 }
 
-fn by_tag(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn by_tag(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut groups = Groups::default();
     for service in list(&args[0])? {
         for tag in list(field(service, "Tags")?)? {
@@ -57,7 +57,7 @@ fn by_tag(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     Ok(Value::map(groups.into_lists()?)?)
 }
 
-fn by_port(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn by_port(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut groups = Groups::default();
     for service in list(&args[0])? {
         groups.add(context, &int(field(service, "Port")?)?.to_string(), service.clone())?;
@@ -67,7 +67,7 @@ fn by_port(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 
 /// Groups services by one or more metadata keys: `byMeta "version,rank|int"`, where `|int` sorts
 /// numerically.
-fn by_meta(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn by_meta(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut groups = Groups::default();
     for service in list(&args[1])? {
         let (meta, mut parts) = (map(field(service, "ServiceMeta")?)?, Vec::new());

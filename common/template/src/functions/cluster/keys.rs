@@ -5,7 +5,7 @@ use crate::data::{Content, Dependency, KeyValue};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{list_of, string, text};
-use crate::functions::{Cost, Outcome, Table};
+use crate::functions::{CallResult, Cost, Table};
 use std::sync::Arc;
 
 pub const TABLES: &[Table] = &[(
@@ -24,7 +24,7 @@ pub const TABLES: &[Table] = &[(
     ],
 )];
 
-fn file(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn file(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let path = string(&args[0])?;
     let wanted = Dependency::File(path.to_owned());
     match context.fetch(&wanted)? {
@@ -58,7 +58,7 @@ fn keys_of(content: Option<Content>) -> Result<Vec<KeyValue>, EvalError> {
 }
 
 /// The value of a key. If it does not exist, rendering waits for it, as in consul-template.
-fn key(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn key(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let wanted = Dependency::Key(path_of(context, &args[0])?.to_owned());
     let found = keys_of(context.fetch(&wanted)?)?.pop();
     if found.is_none() {
@@ -100,7 +100,7 @@ fn pairs(
 }
 
 /// Like [`pairs`], but rendering waits while there are none, so that deleted keys do not empty a file.
-fn required_pairs(context: &mut Context<'_>, path: &Value, is_wanted: fn(&str) -> bool) -> Outcome {
+fn required_pairs(context: &mut Context<'_>, path: &Value, is_wanted: fn(&str) -> bool) -> CallResult {
     let (wanted, records) = pairs(context, path, is_wanted)?;
     if records.is_empty() {
         context.wait_for(&wanted);

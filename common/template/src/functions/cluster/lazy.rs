@@ -6,7 +6,7 @@ use crate::data::{Content, Dependency, EntryMetadata};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{field, list_of, string};
-use crate::functions::{Outcome, json, time};
+use crate::functions::{CallResult, json, time};
 use ::time::OffsetDateTime;
 use ordered::CollectMap;
 use serde_json::Value as Json;
@@ -61,7 +61,7 @@ fn source(value: &Value) -> Result<&Dependency, EvalError> {
 }
 
 /// One field of an instance's details.
-fn detail(context: &mut Context<'_>, instance: &Value, key: &str, convert: fn(&Json) -> Outcome) -> Outcome {
+fn detail(context: &mut Context<'_>, instance: &Value, key: &str, convert: fn(&Json) -> CallResult) -> CallResult {
     let name = match source(instance)? {
         Dependency::Service { name, .. } | Dependency::Connect { name, .. } => name,
         Dependency::Imported { .. } => {
@@ -86,26 +86,26 @@ fn detail(context: &mut Context<'_>, instance: &Value, key: &str, convert: fn(&J
 }
 
 /// A record with those of the fields that the object has.
-fn record(name: &'static str, fields: &[&'static str], object: &Json) -> Outcome {
+fn record(name: &'static str, fields: &[&'static str], object: &Json) -> CallResult {
     let present = fields.iter().filter_map(|field| Some((*field, object.get(field)?)));
     let converted =
         present.map(|(field, json)| Ok((field, json::value_of(json, |json| json.as_i64().map(Value::Int))?)));
     Ok(Value::record(name, converted.collect::<Result<_, EvalError>>()?))
 }
 
-fn checks(all: &Json) -> Outcome {
+fn checks(all: &Json) -> CallResult {
     let checks = all.as_array().into_iter().flatten().map(|check| record("HealthCheck", &CHECK_FIELDS, check));
     list_of(checks.collect::<Result<_, _>>()?)
 }
 
-fn addresses(all: &Json) -> Outcome {
+fn addresses(all: &Json) -> CallResult {
     let address = |at: &Json| Value::address(at["Address"].as_str().unwrap_or(""), at["Port"].as_i64().unwrap_or(0));
     let entries = all.as_object().into_iter().flatten().map(|(tag, at)| (tag.clone(), address(at)));
     Ok(Value::addresses(entries.collect_map())?)
 }
 
 /// The worst status of the checks.
-fn aggregated_status(context: &mut Context<'_>, checks: &[Value]) -> Outcome {
+fn aggregated_status(context: &mut Context<'_>, checks: &[Value]) -> CallResult {
     context.budget.step(checks.len() * 4)?;
     let states: Vec<&str> = checks.iter().map(|check| string(field(check, "Status")?)).collect::<Result<_, _>>()?;
     Ok(Value::text(["critical", "warning"].into_iter().find(|state| states.contains(state)).unwrap_or("passing")))
@@ -133,7 +133,7 @@ fn number(select: fn(&EntryMetadata) -> u64) -> impl Fn(EntryMetadata) -> Value 
 }
 
 /// Is shown as a time, and has that time as `.Time`.
-fn nano_time(context: &mut Context<'_>, nanos: u64) -> Outcome {
+fn nano_time(context: &mut Context<'_>, nanos: u64) -> CallResult {
     let at = OffsetDateTime::from_unix_timestamp_nanos(nanos.into()).map_err(|_| time::out_of_range())?;
     let at = time::value(context, at)?;
     let shown = string(at.plain())?.to_owned();

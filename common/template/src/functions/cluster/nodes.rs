@@ -5,7 +5,7 @@ use crate::data::{Content, Dependency, NodeEntry};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{expected, list_of};
-use crate::functions::{Cost, Outcome, Table};
+use crate::functions::{CallResult, Cost, Table};
 use ordered::CollectMap;
 use std::collections::BTreeMap;
 
@@ -65,7 +65,7 @@ fn parse<'a>(context: &mut Context<'_>, args: &'a [Value], markers: &str) -> Res
 }
 
 /// A node, as the field `.Node` like in consul-template; nil if it does not exist.
-fn node(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn node(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let query = parse(context, args, "?@")?;
     let name = match query.subject {
         "" => None,
@@ -76,7 +76,7 @@ fn node(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     Ok(found.map_or(Value::Nil, |node| Value::record("CatalogNode", vec![("Node", record(&node))])))
 }
 
-fn nodes(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn nodes(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let query = parse(context, args, "?@~")?;
     query.check_no_subject()?;
     let (mut found, origin) = (fetch(context, &Dependency::Nodes)?, Origin::of(context, &query)?);

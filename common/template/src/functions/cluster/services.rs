@@ -6,7 +6,7 @@ use crate::data::{Content, Dependency, ServiceEntry};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{list_of, string, unsigned};
-use crate::functions::{Cost, MANY, Outcome, Table};
+use crate::functions::{CallResult, Cost, MANY, Table};
 use ordered::SharedSort;
 use std::sync::Arc;
 
@@ -69,7 +69,7 @@ fn states<'a>(query: &Query<'a>, argument: Option<&'a Value>) -> Result<Vec<&'st
 }
 
 /// `service` and `connect`. Instances are sorted by node and ID, after their distance if the query has `~near`.
-fn health(context: &mut Context<'_>, args: &[Value], dependency: fn(String, bool) -> Dependency) -> Outcome {
+fn health(context: &mut Context<'_>, args: &[Value], dependency: fn(String, bool) -> Dependency) -> CallResult {
     let query = Query::parse(string(&args[0])?, "?@~|")?;
     let ((tag, name), states) = (tag_and_name(&query)?, states(&query, args.get(1))?);
     let source = Arc::new(located(context, &query, dependency(name, states != ["passing"]))?);
@@ -119,7 +119,7 @@ fn health_record(entry: &ServiceEntry) -> Value {
 }
 
 /// The field `.Services` of a node, sorted by name and ID.
-pub fn of_node(context: &mut Context<'_>, node_id: &str) -> Outcome {
+pub fn of_node(context: &mut Context<'_>, node_id: &str) -> CallResult {
     let mut found = instances(context, &Dependency::NodeServices(node_id.to_owned()))?;
     found.shared_sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     let record = |entry: &ServiceEntry| {
@@ -139,7 +139,7 @@ pub fn of_node(context: &mut Context<'_>, node_id: &str) -> Outcome {
 
 /// `nomadService "name"`, or `nomadService count key "name"` for a subset of `count` instances, which
 /// is always the same for the same key.
-fn nomad_service(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn nomad_service(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (choice, name) = match args {
         [name] => (None, name),
         [count, key, name] => (Some((unsigned(count)?, string(key)?)), name),
@@ -176,7 +176,7 @@ fn nomad_record(entry: &ServiceEntry) -> Value {
     Value::record("NomadService", fields)
 }
 
-fn services(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn services(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let query = Query::parse(optional(args)?, "?@")?;
     query.check_no_subject()?;
     query.check_datacenter(context)?;
@@ -188,7 +188,7 @@ fn services(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     names(context, &Dependency::ServicesIn { namespace, datacenter: query.location.map(str::to_owned) })
 }
 
-fn names(context: &mut Context<'_>, wanted: &Dependency) -> Outcome {
+fn names(context: &mut Context<'_>, wanted: &Dependency) -> CallResult {
     let found = match context.fetch(wanted)? {
         Some(Content::ServiceNames(found)) => found,
         Some(_) => return Err(EvalError::unexpected_content()),

@@ -5,7 +5,7 @@ use crate::data::{Content, Dependency};
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::{Map, Value};
 use crate::functions::args::{field, list_of, string};
-use crate::functions::{Cost, Outcome, Table};
+use crate::functions::{CallResult, Cost, Table};
 use ordered::CollectMap;
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ pub fn items_method(context: &mut Context<'_>, items: &Map, name: &str) -> Resul
 }
 
 /// The variable that an item belongs to.
-pub fn parent(context: &mut Context<'_>, item: &Value) -> Outcome {
+pub fn parent(context: &mut Context<'_>, item: &Value) -> CallResult {
     let path = string(field(item, "Path")?)?;
     Ok(metadata(&scope(context)?.namespace, path).with_source(&Arc::new(Dependency::Variable(path.to_owned()))))
 }
@@ -93,12 +93,12 @@ fn path_of<'a>(context: &mut Context<'_>, value: &'a Value) -> Result<&'a str, E
 }
 
 /// The items of a variable. If it does not exist, rendering waits for it, as in Nomad.
-fn variable(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn variable(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let path = path_of(context, &args[0])?;
     items(context, path)
 }
 
-pub fn items(context: &mut Context<'_>, path: &str) -> Outcome {
+pub fn items(context: &mut Context<'_>, path: &str) -> CallResult {
     let items = match context.require(&Dependency::Variable(path.to_owned()))? {
         Some(Content::Items(items)) => items,
         Some(_) => return Err(EvalError::unexpected_content()),

@@ -3,7 +3,7 @@
 use crate::eval::value::Value;
 use crate::functions::args::{string, text};
 use crate::functions::text::{lower, upper};
-use crate::functions::{Cost, Outcome, Table};
+use crate::functions::{CallResult, Cost, Table};
 
 pub const TABLES: &[Table] = &[(
     Cost::Scan,
@@ -20,7 +20,7 @@ pub const TABLES: &[Table] = &[(
 )];
 
 /// Maps each character, given the one before it.
-fn convert(value: &Value, map: fn(char, char) -> char) -> Outcome {
+fn convert(value: &Value, map: fn(char, char) -> char) -> CallResult {
     let mut before = ' ';
     text(string(value)?.chars().map(|c| map(std::mem::replace(&mut before, c), c)).collect::<String>())
 }

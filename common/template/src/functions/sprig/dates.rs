@@ -3,7 +3,7 @@
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{expected, string, text};
-use crate::functions::{Cost, Outcome, Table, time};
+use crate::functions::{CallResult, Cost, Table, time};
 use ::time::{Duration, UtcOffset};
 use jiff::tz::TimeZone;
 
@@ -33,7 +33,7 @@ pub const TABLES: &[Table] = &[(
 const ZONE_STEPS: usize = 500;
 const SECOND: i128 = 1_000_000_000;
 
-fn in_zone(context: &mut Context<'_>, layout: &str, value: &Value, zone: &str) -> Outcome {
+fn in_zone(context: &mut Context<'_>, layout: &str, value: &Value, zone: &str) -> CallResult {
     context.budget.step(ZONE_STEPS + layout.len() * 8)?;
     let unknown = |_| EvalError(format!("unknown time zone {zone:?}: expected one like Europe/Berlin"));
     let rules = if matches!(zone, "" | "Local") { TimeZone::UTC } else { TimeZone::get(zone).map_err(unknown)? };
@@ -45,7 +45,7 @@ fn in_zone(context: &mut Context<'_>, layout: &str, value: &Value, zone: &str) -
     text(time::format_in_zone(local, layout, Some(info.abbreviation())))
 }
 
-fn to_date(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn to_date(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (layout, text) = (string(&args[0])?, string(&args[1])?);
     context.budget.step(layout.len() * 8)?;
     let parsed = time::parse(layout, text)
@@ -54,7 +54,7 @@ fn to_date(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// Formats a number of seconds, which may be text.
-fn duration(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn duration(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let seconds = match &args[0] {
         Value::Int(seconds) => Some(*seconds),
         other => string(other)?.parse().ok(),
@@ -73,7 +73,7 @@ fn format_seconds(seconds: i64) -> String {
 }
 
 /// Rounds down to the largest unit that the duration exceeds. It is text, nanoseconds, or the time since a time.
-fn duration_round(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn duration_round(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     const DAY: i128 = 86_400;
     let duration = match &args[0] {
         Value::Int(nanos) => Duration::nanoseconds(*nanos),

@@ -4,7 +4,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::{Entries, Value};
 use crate::functions::args::{list_of, map, string, texts};
 use crate::functions::collections::{Conflict, merge};
-use crate::functions::{Cost, MANY, Outcome, Table};
+use crate::functions::{CallResult, Cost, MANY, Table};
 
 pub const TABLES: &[Table] = &[
     (
@@ -32,7 +32,7 @@ pub const TABLES: &[Table] = &[
     ),
 ];
 
-fn dict(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn dict(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut entries = Entries::new();
     for pair in args.chunks(2) {
         context.budget.traverse(&pair[..1])?;
@@ -44,12 +44,12 @@ fn dict(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// Sets an entry, or removes it if there is no third argument.
-fn set(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn set(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     context.set_entry(map(&args[0])?, string(&args[1])?, args.get(2).cloned())?;
     Ok(args[0].clone())
 }
 
-fn keys(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn keys(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut all = Vec::new();
     for arg in args {
         all.extend(texts(context, &mut map(arg)?.entries().keys().map(String::as_str))?);
@@ -57,7 +57,7 @@ fn keys(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     list_of(all)
 }
 
-fn pick(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn pick(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (source, mut entries) = (map(&args[0])?, Entries::new());
     context.budget.step(args.len() * 6)?;
     for key in &args[1..] {
@@ -67,7 +67,7 @@ fn pick(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     Ok(Value::map(entries)?)
 }
 
-fn omit(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn omit(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut entries = (*map(&args[0])?.entries()).clone();
     context.budget.step(args.len() * 4)?;
     for key in &args[1..] {
@@ -77,7 +77,7 @@ fn omit(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// The values of one key in several maps.
-fn pluck(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn pluck(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let key = string(&args[0])?;
     context.budget.step(args.len() * (3 + key.len() / 16))?;
     let found = args[1..].iter().map(|arg| Ok(map(arg)?.get(key))).collect::<Result<Vec<_>, EvalError>>()?;
@@ -85,7 +85,7 @@ fn pluck(context: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// `dig "a" "b" default map`.
-fn dig(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn dig(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (keys, rest) = args.split_at(args.len() - 2);
     let mut value = rest[1].clone();
     context.budget.step(keys.len() * 3)?;

@@ -4,7 +4,7 @@ use crate::eval::budget::check_value_size;
 use crate::eval::context::Context;
 use crate::eval::value::Value;
 use crate::functions::args::{string, text};
-use crate::functions::{Cost, Outcome, Table};
+use crate::functions::{CallResult, Cost, Table};
 
 pub const TABLES: &[Table] = &[
     (Cost::Constant, &[("env", 1, 1, |c, args| text(variable(c, string(&args[0])?)))]),
@@ -16,7 +16,7 @@ fn variable<'c>(context: &'c Context<'_>, name: &str) -> &'c str {
 }
 
 /// Replaces `$NAME` and `${NAME}`; unset variables are empty.
-fn expand(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn expand(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut rest = string(&args[0])?;
     let mut expanded = String::new();
     while let Some((before, after)) = rest.split_once('$') {

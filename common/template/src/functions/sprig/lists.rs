@@ -4,7 +4,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{list, list_of, unsigned};
 use crate::functions::collections::{contains_value, is_same};
-use crate::functions::{Cost, MANY, Outcome, Table};
+use crate::functions::{CallResult, Cost, MANY, Table};
 use std::collections::BTreeMap;
 use std::slice::from_ref;
 
@@ -61,13 +61,13 @@ fn strings(value: &Value) -> Vec<Vec<u8>> {
     items_of(value).map(Value::show_nested).collect()
 }
 
-fn concat(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn concat(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let lists = args.iter().map(list).collect::<Result<Vec<_>, _>>()?;
     crate::eval::budget::check_value_size(lists.iter().map(|items| size_of_val(*items)).sum())?;
     list_of(lists.concat())
 }
 
-fn slice(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn slice(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let items = list(&args[0])?;
     if items.is_empty() {
         return Ok(Value::Nil);
@@ -78,7 +78,7 @@ fn slice(_: &mut Context<'_>, args: &[Value]) -> Outcome {
     list_of(part?.to_vec())
 }
 
-fn without(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn without(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut kept = Vec::new();
     for item in list(&args[0])? {
         if !contains_value(context, &args[1..], item)? {
@@ -88,7 +88,7 @@ fn without(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     list_of(kept)
 }
 
-fn chunk(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn chunk(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (size, items) = (unsigned(&args[0])?, list(&args[1])?);
     if size == 0 {
         return Err(EvalError::new("the size of a chunk must be at least 1"));
@@ -97,7 +97,7 @@ fn chunk(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     list_of(items.chunks(size).map(|chunk| list_of(chunk.to_vec())).collect::<Result<_, _>>()?)
 }
 
-fn uniq(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn uniq(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     // Different values may look the same, such as 1 and "1".
     let (mut kept, mut by_text) = (Vec::new(), BTreeMap::<Vec<u8>, Vec<&Value>>::new());
     for item in list(&args[0])? {

@@ -4,7 +4,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{int, list, string};
 use crate::functions::collections::sequence;
-use crate::functions::{Cost, MANY, Outcome, Table, math, text};
+use crate::functions::{CallResult, Cost, MANY, Table, math, text};
 use crate::syntax::literal;
 
 pub const TABLES: &[Table] = &[(
@@ -61,7 +61,7 @@ fn to_float(value: &Value) -> f64 {
     }
 }
 
-fn integers(first: &Value, rest: &[Value], operation: fn(i64, i64) -> Option<i64>) -> Outcome {
+fn integers(first: &Value, rest: &[Value], operation: fn(i64, i64) -> Option<i64>) -> CallResult {
     let apply = |a, b| match operation(a, b) {
         Some(result) => Ok(result),
         None if b == 0 => Err(EvalError::new("division by zero")),
@@ -77,7 +77,7 @@ fn decimals(
     rest: &[Value],
     decimal: fn(Decimal, Decimal) -> Option<Decimal>,
     binary: fn(f64, f64) -> f64,
-) -> Outcome {
+) -> CallResult {
     context.budget.step(20 * (rest.len() + 1))?;
     let (first, mut rest) = (to_float(first), rest.iter().map(to_float));
     let exact = Decimal::of(first).and_then(|first| rest.clone().try_fold(first, |a, b| decimal(a, Decimal::of(b)?)));
@@ -137,7 +137,7 @@ impl Decimal {
 }
 
 /// Rounds to a number of decimal places. A third argument replaces 0.5 as the fraction that is rounded up.
-fn round(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn round(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let up_from = args.get(2).map_or(Ok(0.5), math::float)?;
     let scale = 10_f64.powi(i32::try_from(int(&args[1])?).unwrap_or(i32::MAX));
     let scaled = to_float(&args[0]) * scale;
@@ -146,7 +146,7 @@ fn round(_: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// Like the program `seq`, with spaces between the numbers: `seq [first [step]] last`.
-fn seq(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn seq(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (first, step, last) = match args {
         [last] => (1, None, int(last)?),
         [first, last] => (int(first)?, None, int(last)?),

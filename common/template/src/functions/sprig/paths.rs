@@ -3,7 +3,7 @@
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{map, string, text};
-use crate::functions::{Cost, Outcome, Table};
+use crate::functions::{CallResult, Cost, Table};
 use ordered::CollectMap;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
@@ -62,7 +62,7 @@ fn clean(path: &str) -> String {
 }
 
 /// Splits a URL into the parts that [`url_join`] takes, and `hostname`. Errors do not quote it: it may have a password.
-fn url_parse(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn url_parse(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     context.budget.step(120)?;
     let url = string(&args[0])?;
     let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
@@ -111,7 +111,7 @@ fn normalize_credentials(credentials: &str) -> Result<String, EvalError> {
     Ok(credentials.splitn(2, ':').map(escaped).collect::<Result<Vec<_>, EvalError>>()?.join(":"))
 }
 
-fn url_join(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn url_join(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     context.budget.step(120)?;
     let parts = map(&args[0])?;
     let [scheme, opaque, credentials, host, path, query, fragment] =

@@ -4,7 +4,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{int, list_of, string, text, texts};
 use crate::functions::text::{regex_match, regex_replace};
-use crate::functions::{Cost, Outcome, Table};
+use crate::functions::{CallResult, Cost, Table};
 use std::ops::Range;
 
 pub const TABLES: &[Table] = &[(
@@ -45,7 +45,7 @@ fn find(context: &mut Context<'_>, args: &[Value], count_max: usize) -> Result<V
 }
 
 /// Like Go's `Regexp.Split`: empty matches at either end separate nothing.
-fn split(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn split(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (whole, count_max) = (string(&args[1])?, count_of(&args[2])?);
     let found = find(context, args, count_max)?;
     let separators = found.iter().filter(|range| range.end > 0 && range.start < whole.len());

@@ -4,7 +4,7 @@
 use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::string;
-use crate::functions::{Cost, Outcome, Table};
+use crate::functions::{CallResult, Cost, Table};
 use std::cmp::Ordering;
 
 pub const TABLES: &[Table] = &[(Cost::Scan, &[("semver", 1, 1, semver), ("semverCompare", 2, 2, compare)])];
@@ -83,7 +83,7 @@ fn version_of(text: &str) -> Result<Version<'_>, EvalError> {
     Version::parse(text, &[]).ok_or_else(|| EvalError(format!("invalid version {text:?}: expected one like 1.2.3")))
 }
 
-fn semver(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn semver(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let original = string(&args[0])?;
     let Version { numbers: [major, minor, patch], prerelease, metadata, .. } = version_of(original)?;
     let suffix = |marker: char, part: &str| if part.is_empty() { String::new() } else { format!("{marker}{part}") };
@@ -101,7 +101,7 @@ fn semver(_: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 /// `semverCompare ">= 1.2, < 2 || 3.x" version`.
-fn compare(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn compare(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (constraint, version) = (string(&args[0])?, version_of(string(&args[1])?)?);
     context.budget.step(constraint.len() * 4)?;
     let mut is_satisfied = false;

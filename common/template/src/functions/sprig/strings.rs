@@ -7,7 +7,7 @@ use crate::eval::format;
 use crate::eval::value::Value;
 use crate::functions::args::{bytes, int, list_of, string, text};
 use crate::functions::text::{join, replace, split, trim, trim_prefix, trim_suffix};
-use crate::functions::{Cost, MANY, Outcome, Table};
+use crate::functions::{CallResult, Cost, MANY, Table};
 
 pub const TABLES: &[Table] = &[
     (
@@ -59,24 +59,24 @@ pub const TABLES: &[Table] = &[
 ];
 
 /// Converts all arguments except nil, and joins them with spaces.
-fn each(args: &[Value], convert: fn(Vec<u8>) -> Vec<u8>) -> Outcome {
+fn each(args: &[Value], convert: fn(Vec<u8>) -> Vec<u8>) -> CallResult {
     let given = args.iter().filter(|arg| !matches!(arg, Value::Nil));
     text(given.map(|arg| convert(arg.show_nested())).collect::<Vec<_>>().join(&b' '))
 }
 
-fn repeat(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn repeat(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (count, whole) = (usize::try_from(int(&args[0])?).unwrap_or(0), bytes(&args[1])?);
     check_value_size(whole.len().saturating_mul(count))?;
     text(whole.repeat(count))
 }
 
-fn substr(from: i64, to: i64, whole: &[u8]) -> Outcome {
+fn substr(from: i64, to: i64, whole: &[u8]) -> CallResult {
     let end = usize::try_from(to).unwrap_or(whole.len()).min(whole.len());
     text(&whole[usize::try_from(from).unwrap_or(0).min(end)..end])
 }
 
 /// The first `count` bytes, or the last ones if `count` is negative.
-fn trunc(count: i64, whole: &[u8]) -> Outcome {
+fn trunc(count: i64, whole: &[u8]) -> CallResult {
     let length = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX).min(whole.len());
     text(if count < 0 { &whole[whole.len() - length..] } else { &whole[..length] })
 }
@@ -96,7 +96,7 @@ fn abbreviate(whole: &[u8], offset: i64, width: i64) -> Vec<u8> {
 }
 
 /// Indents every line, also empty ones.
-fn indent(args: &[Value], before: &[u8]) -> Outcome {
+fn indent(args: &[Value], before: &[u8]) -> CallResult {
     let (spaces, mut out) = (usize::try_from(int(&args[0])?).unwrap_or(0), before.to_vec());
     for line in bytes(&args[1])?.split(|byte| *byte == b'\n') {
         check_value_size(out.len().saturating_add(spaces))?;
@@ -109,7 +109,7 @@ fn indent(args: &[Value], before: &[u8]) -> Outcome {
 }
 
 /// The parts under the keys `_0`, `_1` and so on. A negative count means all.
-fn split_to_map(context: &mut Context<'_>, separator: &Value, count: i64, whole: &Value) -> Outcome {
+fn split_to_map(context: &mut Context<'_>, separator: &Value, count: i64, whole: &Value) -> CallResult {
     let parts = split(context, string(whole)?, string(separator)?, usize::try_from(count).unwrap_or(usize::MAX))?;
     context.budget.step(parts.len() * 16)?;
     let entries = parts.iter().enumerate().map(|(index, part)| Ok((format!("_{index}"), string(part)?.to_owned())));
@@ -123,7 +123,7 @@ enum LongWords {
 }
 
 /// Breaks lines at spaces.
-fn wrap(mut rest: &[u8], width: i64, line_break: &[u8], long_words: LongWords) -> Outcome {
+fn wrap(mut rest: &[u8], width: i64, line_break: &[u8], long_words: LongWords) -> CallResult {
     let width = usize::try_from(width).unwrap_or(0).max(1);
     let line_break = if line_break.is_empty() { b"\n" } else { line_break };
     let is_space = |byte: &u8| *byte == b' ';

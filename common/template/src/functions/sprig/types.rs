@@ -4,7 +4,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::args::{list_of, string, text};
 use crate::functions::collections::is_same;
-use crate::functions::{Cost, MANY, Outcome, Table};
+use crate::functions::{CallResult, Cost, MANY, Table};
 
 pub const TABLES: &[Table] = &[
     (
@@ -50,11 +50,11 @@ fn type_name(value: &Value) -> &'static str {
     if matches!(value, Value::Nil) { "<nil>" } else { value.kind() }
 }
 
-fn type_is(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+fn type_is(_: &mut Context<'_>, args: &[Value]) -> CallResult {
     Ok(Value::Bool(string(&args[0])? == type_name(&args[1])))
 }
 
-fn deep_copy(context: &mut Context<'_>, value: &Value) -> Outcome {
+fn deep_copy(context: &mut Context<'_>, value: &Value) -> CallResult {
     let copy = match value {
         Value::List(list) => {
             list_of(list.items().iter().map(|item| deep_copy(context, item)).collect::<Result<_, _>>()?)?

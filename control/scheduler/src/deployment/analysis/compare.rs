@@ -86,7 +86,7 @@ impl Comparison {
         self.canary.calls.min(self.stable.calls)
     }
 
-    /// The figures that decide the finding.
+    /// The metrics that decide the finding.
     pub(super) fn describe(&self, policy: &AnalysisPolicy) -> String {
         let (Self { canary, stable, .. }, unit) = (self, self.unit.as_str());
         let errors = format!(

@@ -2,7 +2,7 @@
 //! reverts the deployment accordingly.
 //!
 //! It keeps no state. The observation begins when the last canary became healthy, which the catalog records, and only
-//! time for which there are figures counts. So a new leader continues where the old one was, and missing figures delay a
+//! time for which there are metrics counts. So a new leader continues where the old one was, and missing metrics delay a
 //! verdict but never cause one.
 
 mod compare;
@@ -27,7 +27,7 @@ const FAILED: &str = "Failed due to canary analysis";
 #[derive(Clone, Debug, Default)]
 pub struct Served {
     pub stats: Stats,
-    /// For how much of that time there are figures.
+    /// For how much of that time there are metrics.
     pub measured: Duration,
 }
 
@@ -36,7 +36,7 @@ pub struct Served {
 pub struct Analysis {
     pub group: String,
     pub policy: AnalysisPolicy,
-    pub verdict: Verdict,
+    pub verdict: AnalysisVerdict,
     /// The reason for the verdict, with its numbers.
     pub message: String,
     pub observed: Duration,
@@ -44,7 +44,7 @@ pub struct Analysis {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AnalysisVerdict {
     /// The canaries are not healthy yet, or the window has not passed.
     Observing,
     TooLittleTraffic,
@@ -80,7 +80,7 @@ pub fn analyze_canaries(
         let recent = (observed > policy.window).then(|| observe(start.max(now.minus(policy.window))).0);
         let (verdict, message, comparison) = match decide(&policy, whole, recent, observed) {
             (_, _, comparison) if !are_healthy => {
-                (Verdict::Observing, "waiting for the canaries to become healthy".to_owned(), comparison)
+                (AnalysisVerdict::Observing, "waiting for the canaries to become healthy".to_owned(), comparison)
             }
             decision => decision,
         };
@@ -96,7 +96,8 @@ pub fn conclude_analysis(deployment: &Deployment, versions: &[Arc<Job>], analyse
     if deployment.status != DeploymentStatus::Running || analyses.is_empty() {
         return update;
     }
-    if let Some(Analysis { group, message, .. }) = analyses.iter().find(|analysis| analysis.verdict == Verdict::Failed)
+    if let Some(Analysis { group, message, .. }) =
+        analyses.iter().find(|analysis| analysis.verdict == AnalysisVerdict::Failed)
     {
         update.status = Some(DeploymentStatus::Failed);
         update.status_description = format!("{FAILED} of group {group:?}: {message}");
@@ -105,7 +106,7 @@ pub fn conclude_analysis(deployment: &Deployment, versions: &[Arc<Job>], analyse
     }
     let waiting = deployment.groups.iter().filter(|(_, group)| group.awaits_promotion());
     let are_ready = waiting.clone().all(|(_, group)| group.auto_promote && group.healthy >= group.desired_canaries);
-    if are_ready && analyses.iter().all(|analysis| analysis.verdict == Verdict::Passed) {
+    if are_ready && analyses.iter().all(|analysis| analysis.verdict == AnalysisVerdict::Passed) {
         update.promote = waiting.map(|(name, _)| name.clone()).collect();
     }
     update
@@ -166,19 +167,19 @@ fn decide(
     whole: Comparison,
     recent: Option<Comparison>,
     observed: Duration,
-) -> (Verdict, String, Comparison) {
+) -> (AnalysisVerdict, String, Comparison) {
     let has_enough = |comparison: &Comparison| comparison.calls_min() >= u64::from(policy.min_requests);
     let comparison = recent.filter(|recent| has_enough(recent) && recent.finding() > whole.finding()).unwrap_or(whole);
     let (verdict, message) = match comparison.finding() {
-        Finding::Worse if has_enough(&comparison) => (Verdict::Failed, comparison.describe(policy)),
+        Finding::Worse if has_enough(&comparison) => (AnalysisVerdict::Failed, comparison.describe(policy)),
         _ if observed < policy.window => {
             let (observed, window) = (observed.as_secs(), policy.window.as_secs());
-            (Verdict::Observing, format!("observed the canaries for {observed}s of {window}s"))
+            (AnalysisVerdict::Observing, format!("observed the canaries for {observed}s of {window}s"))
         }
-        _ if !has_enough(&comparison) => (Verdict::TooLittleTraffic, describe_shortage(policy, &comparison)),
-        Finding::WithinLimits => (Verdict::Passed, comparison.describe(policy)),
+        _ if !has_enough(&comparison) => (AnalysisVerdict::TooLittleTraffic, describe_shortage(policy, &comparison)),
+        Finding::WithinLimits => (AnalysisVerdict::Passed, comparison.describe(policy)),
         _ => (
-            Verdict::Inconclusive,
+            AnalysisVerdict::Inconclusive,
             format!("{}; more traffic is needed to rule out chance", comparison.describe(policy)),
         ),
     };
@@ -194,7 +195,7 @@ fn describe_shortage(policy: &AnalysisPolicy, comparison: &Comparison) -> String
     )
 }
 
-impl Verdict {
+impl AnalysisVerdict {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Observing => "observing",

@@ -9,7 +9,7 @@ const HEALTHY_AT: u64 = 1_000;
 const CANARY: u128 = 1;
 
 /// A deployment with one healthy canary beside one stable allocation, and their traffic in each step after the one in
-/// which the canary became healthy. `None` is a step without figures.
+/// which the canary became healthy. `None` is a step without metrics.
 struct Rollout {
     versions: Vec<Arc<Job>>,
     deployment: Deployment,
@@ -74,7 +74,7 @@ impl Rollout {
         analyze_canaries(&self.deployment, &self.versions[0], &allocs, served, self.now()).remove(0)
     }
 
-    fn verdict(&self) -> Verdict {
+    fn verdict(&self) -> AnalysisVerdict {
         self.analysis().verdict
     }
 
@@ -120,8 +120,8 @@ fn errors_fail_and_revert_the_deployment_before_the_window_ends() {
 #[test]
 fn latency_must_exceed_both_the_percentage_and_the_margin() {
     let verdict = |canary, stable| after(6, requests(100, 0, canary), requests(100, 0, stable)).verdict();
-    assert_eq!([verdict(8, 1), verdict(140, 100), verdict(50, 100)], [Verdict::Passed; 3]);
-    assert_eq!([verdict(15, 1), verdict(200, 100)], [Verdict::Failed; 2]);
+    assert_eq!([verdict(8, 1), verdict(140, 100), verdict(50, 100)], [AnalysisVerdict::Passed; 3]);
+    assert_eq!([verdict(15, 1), verdict(200, 100)], [AnalysisVerdict::Failed; 2]);
     let message = after(6, requests(100, 0, 200), requests(100, 0, 100)).analysis().message;
     assert_eq!(message, "p95 latency 212.2ms (600 requests) against 106.1ms in the stable version, limit 159.1ms");
 }
@@ -133,50 +133,53 @@ fn slow_requests_count_only_up_to_the_percentile() {
         canary.add(&requests(slow, 0, 900));
         after(6, canary, requests(100, 0, 20)).verdict()
     };
-    assert_eq!([3, 6, 20].map(with_slow), [Verdict::Passed, Verdict::Inconclusive, Verdict::Failed]);
+    assert_eq!(
+        [3, 6, 20].map(with_slow),
+        [AnalysisVerdict::Passed, AnalysisVerdict::Inconclusive, AnalysisVerdict::Failed]
+    );
 }
 
 #[test]
 fn errors_that_the_stable_version_shares_and_those_of_callers_fail_nothing() {
-    assert_eq!(after(6, requests(100, 30, 20), requests(100, 30, 20)).verdict(), Verdict::Passed);
+    assert_eq!(after(6, requests(100, 30, 20), requests(100, 30, 20)).verdict(), AnalysisVerdict::Passed);
     let mut not_found = requests(100, 0, 20);
     not_found.counters.status_4xx = 100;
-    assert_eq!(after(6, not_found, requests(100, 0, 20)).verdict(), Verdict::Passed);
+    assert_eq!(after(6, not_found, requests(100, 0, 20)).verdict(), AnalysisVerdict::Passed);
 }
 
 #[test]
 fn a_small_excess_is_neither_promoted_nor_failed_until_the_evidence_adds_up() {
     let verdict = |steps| after(steps, requests(25, 1, 20), requests(25, 0, 20)).verdict();
-    assert_eq!([6, 60].map(verdict), [Verdict::Inconclusive, Verdict::Failed]);
+    assert_eq!([6, 60].map(verdict), [AnalysisVerdict::Inconclusive, AnalysisVerdict::Failed]);
 }
 
 #[test]
 fn too_little_traffic_on_either_side_holds_the_promotion_until_there_is_enough() {
     for (canary, stable) in [(0, 0), (5, 500), (500, 5)] {
         let rollout = after(6, requests(canary, canary, 20), requests(stable, 0, 20));
-        assert_eq!(rollout.verdict(), Verdict::TooLittleTraffic);
+        assert_eq!(rollout.verdict(), AnalysisVerdict::TooLittleTraffic);
         assert!(rollout.conclusion().changes_nothing());
     }
     let message = after(6, requests(5, 0, 20), requests(500, 0, 20)).analysis().message;
     assert!(
         message.starts_with("the canaries have served 30 requests and the stable version 3000, but each needs 100")
     );
-    assert_eq!(after(20, requests(5, 0, 20), requests(500, 0, 20)).verdict(), Verdict::Passed);
+    assert_eq!(after(20, requests(5, 0, 20), requests(500, 0, 20)).verdict(), AnalysisVerdict::Passed);
 }
 
 #[test]
-fn time_without_figures_does_not_count_towards_the_window() {
+fn time_without_metrics_does_not_count_towards_the_window() {
     let mut rollout = after(3, requests(100, 0, 20), requests(100, 0, 20));
     rollout.steps.extend(vec![None; 30]);
     assert_eq!(rollout.analysis().message, "observed the canaries for 30s of 60s");
-    assert_eq!(rollout.serve(3, requests(100, 0, 20), requests(100, 0, 20)).verdict(), Verdict::Passed);
+    assert_eq!(rollout.serve(3, requests(100, 0, 20), requests(100, 0, 20)).verdict(), AnalysisVerdict::Passed);
 }
 
 #[test]
 fn a_canary_that_turns_bad_while_it_waits_for_an_operator_is_failed() {
     let mut rollout = after(300, requests(100, 0, 20), requests(100, 0, 20));
     rollout.deployment.groups.values_mut().for_each(|group| group.auto_promote = false);
-    assert!(rollout.verdict() == Verdict::Passed && rollout.conclusion().changes_nothing());
+    assert!(rollout.verdict() == AnalysisVerdict::Passed && rollout.conclusion().changes_nothing());
     let rollout = rollout.serve(6, requests(100, 10, 20), requests(100, 0, 20));
     assert_eq!(rollout.conclusion().status, Some(DeploymentStatus::Failed));
 }
@@ -199,10 +202,13 @@ fn connections_are_compared_only_if_neither_side_has_requests() {
         (stats.counters.connections, stats.counters.connections_failed) = (count, failed);
         stats
     };
-    assert_eq!(after(6, connections(100, 0), connections(100, 0)).verdict(), Verdict::Passed);
+    assert_eq!(after(6, connections(100, 0), connections(100, 0)).verdict(), AnalysisVerdict::Passed);
     let refusing = after(6, connections(100, 40), connections(100, 0)).analysis();
-    assert!(refusing.verdict == Verdict::Failed && refusing.message.contains("240 of 600 connections"), "{refusing:?}");
-    assert_eq!(after(6, connections(100, 0), requests(100, 0, 20)).verdict(), Verdict::TooLittleTraffic);
+    assert!(
+        refusing.verdict == AnalysisVerdict::Failed && refusing.message.contains("240 of 600 connections"),
+        "{refusing:?}"
+    );
+    assert_eq!(after(6, connections(100, 0), requests(100, 0, 20)).verdict(), AnalysisVerdict::TooLittleTraffic);
 }
 
 /// Of one rollout for each seed, how many fail and how many are promoted. Each request fails at its side's rate, and has
@@ -231,11 +237,11 @@ fn outcomes(policy: AnalysisPolicy, seeds: Range<u64>, per_step: u64, rates: (f6
             rollout.steps.push(Some((step(rates.0), step(rates.1))));
             rollout.verdict()
         });
-        verdicts.into_iter().find(|verdict| matches!(verdict, Verdict::Failed | Verdict::Passed))
+        verdicts.into_iter().find(|verdict| matches!(verdict, AnalysisVerdict::Failed | AnalysisVerdict::Passed))
     };
-    let outcomes: Vec<Verdict> = seeds.filter_map(outcome).collect();
+    let outcomes: Vec<AnalysisVerdict> = seeds.filter_map(outcome).collect();
     let count = |wanted| outcomes.iter().filter(|verdict| **verdict == wanted).count();
-    (count(Verdict::Failed), count(Verdict::Passed))
+    (count(AnalysisVerdict::Failed), count(AnalysisVerdict::Passed))
 }
 
 #[test]

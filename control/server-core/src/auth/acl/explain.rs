@@ -10,7 +10,7 @@ use model::Actor;
 use model::acl::Api;
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct AccessVerdict {
     pub actor: Actor,
     pub is_allowed: bool,
     pub reason: &'static str,
@@ -29,11 +29,22 @@ pub struct RuleSource {
 }
 
 impl Callers {
-    pub fn explain(&self, catalog: &Catalog, api: Api, principal: Principal, permission: Permission<'_>) -> Verdict {
+    pub fn explain(
+        &self,
+        catalog: &Catalog,
+        api: Api,
+        principal: Principal,
+        permission: Permission<'_>,
+    ) -> AccessVerdict {
         let rules = self.rules_of(catalog, self.mode_of(catalog, api), &principal);
         let caller = Caller { principal, rights: rules.to_acl() };
-        let verdict =
-            |is_allowed, reason| Verdict { actor: caller.actor(), is_allowed, reason, rule: None, sources: Vec::new() };
+        let verdict = |is_allowed, reason| AccessVerdict {
+            actor: caller.actor(),
+            is_allowed,
+            reason,
+            rule: None,
+            sources: Vec::new(),
+        };
         if !self.enforcement(catalog).is_enabled(api) && caller.task().is_none() {
             return verdict(true, "access control is off for this API");
         }
@@ -53,7 +64,7 @@ impl Callers {
         }
         let sources = explanation.policies.iter().filter_map(|at| source_of(catalog, &caller.principal, &rules, *at));
         let (sources, reason) = (sources.collect(), describe(explanation.reason, &caller.principal, permission));
-        Verdict { rule: explanation.rule, sources, ..verdict(is_allowed, reason) }
+        AccessVerdict { rule: explanation.rule, sources, ..verdict(is_allowed, reason) }
     }
 }
 

@@ -13,7 +13,7 @@ mod tests;
 
 pub use enforcement::Enforcement;
 pub use expiry::delete_expired_tokens;
-pub use explain::{RuleSource, Verdict};
+pub use explain::{AccessVerdict, RuleSource};
 pub use rights::{Rules, grants_of, identity_rules, policies_of};
 
 use super::task_identity::{IdentityError, TaskIdentity, is_identity};

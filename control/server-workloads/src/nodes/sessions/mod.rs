@@ -15,7 +15,7 @@ use super::routing_lag::{RoutingLag, RoutingProgress};
 use cluster_state::RotationStage;
 use futures::Stream;
 use futures::future::BoxFuture;
-use liveness::{Link, LinkState, Report};
+use liveness::{AgentLink, LinkState, Report};
 use model::{Epoch, Generation, Index, MeshReport, NodeId};
 use ordered::CollectMap;
 use parking_lot::{Mutex, MutexGuard};
@@ -105,9 +105,9 @@ impl Sessions {
     }
 
     /// Returns all sessions, for failure detection.
-    pub fn links(&self, heartbeat_interval: Duration) -> BTreeMap<NodeId, Link> {
+    pub fn links(&self, heartbeat_interval: Duration) -> BTreeMap<NodeId, AgentLink> {
         let (now, open) = (Instant::now(), self.lock());
-        let link = |registration: &Registration| Link {
+        let link = |registration: &Registration| AgentLink {
             epoch: registration.epoch,
             state: LinkState::after(now.saturating_duration_since(registration.last_contact), heartbeat_interval),
             report: registration.report.clone(),

@@ -102,7 +102,7 @@ impl Regions {
         let link = |link: &Arc<RegionLink>| {
             let introduced_by = link.introduction.as_ref().map(|introduction| introduction.by.clone());
             let is_reachable = self.health(link.id).is_reachable;
-            (link.region.clone(), gossip::Link { introduced_by, is_reachable, addresses: link.servers.clone() })
+            (link.region.clone(), gossip::DirectLink { introduced_by, is_reachable, addresses: link.servers.clone() })
         };
         let links = catalog.regions().links().map(link).collect();
         self.gossip.directory.lock().set_links(links, catalog.regions().revoked().cloned().collect());

@@ -9,7 +9,7 @@ use wire::session::AgentMessage;
 pub struct MeshProgress {
     /// `None` while the node has no part in a rollout.
     pub report: Option<MeshReport>,
-    /// `None` while the node has no mesh process.
+    /// `None` while the node has no mesh proxy.
     pub trust: Option<MeshTrust>,
 }
 
@@ -79,7 +79,7 @@ impl ProgressReporter {
         AgentMessage::Heartbeat { applied_routing: Some(self.heartbeat.0), mesh: self.heartbeat.1.clone() }
     }
 
-    /// The agent's own `Trusted` message, if it holds for the mesh process too. `authorities` are the agent's.
+    /// The agent's own `Trusted` message, if it holds for the mesh proxy too. `authorities` are the agent's.
     pub fn trusted(&self, own: AgentMessage, authorities: &str) -> Option<AgentMessage> {
         match (own, &self.mesh.borrow().trust) {
             (_, Some(mesh)) if mesh.authorities != authorities => None,

@@ -15,7 +15,7 @@ mod sockets;
 use crate::problem::Problem;
 use model::{NodeId, RoutedNode, RoutedService, RoutingSnapshot, overlay_address};
 use ordered::CollectMap;
-use prober::{Path, Prober, Verdict};
+use prober::{Path, ProbeVerdict, Prober};
 pub use sockets::Origin;
 use sockets::Sockets;
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,11 +115,11 @@ impl SourceCheck {
     }
 
     pub fn allows_plain_route(&self, node: IpAddr) -> bool {
-        self.plain.get(&node).is_some_and(|(path, _)| self.prober.verdict(path) == Verdict::Open)
+        self.plain.get(&node).is_some_and(|(path, _)| self.prober.verdict(path) == ProbeVerdict::Open)
     }
 
     pub fn allows_direct_replies(&self) -> bool {
-        self.direct.is_empty() || self.has_direct(Verdict::Open)
+        self.direct.is_empty() || self.has_direct(ProbeVerdict::Open)
     }
 
     /// Messages for the operator.
@@ -136,7 +136,7 @@ impl SourceCheck {
         self.plain.values().map(|(path, _)| *path).chain(self.direct.iter().copied())
     }
 
-    fn has_direct(&self, verdict: Verdict) -> bool {
+    fn has_direct(&self, verdict: ProbeVerdict) -> bool {
         self.direct.iter().any(|path| self.prober.verdict(path) == verdict)
     }
 
@@ -148,7 +148,7 @@ impl SourceCheck {
     }
 
     fn update_notices(&mut self) {
-        let blocked = self.plain.values().filter(|(path, _)| self.prober.verdict(path) == Verdict::Blocked);
+        let blocked = self.plain.values().filter(|(path, _)| self.prober.verdict(path) == ProbeVerdict::Blocked);
         let blocked: Vec<&str> = blocked.map(|(_, name)| name.as_str()).collect();
         let plain = (!blocked.is_empty()).then(|| {
             let nodes = abbreviate(&blocked);
@@ -156,7 +156,7 @@ impl SourceCheck {
                 "plain_routes: packets with overlay addresses do not reach {nodes}, so the tunnel is used; {REMEDY}"
             )
         });
-        let direct = (self.has_direct(Verdict::Blocked) && !self.allows_direct_replies()).then(|| {
+        let direct = (self.has_direct(ProbeVerdict::Blocked) && !self.allows_direct_replies()).then(|| {
             format!(
                 "mesh.mode = direct: the network drops this node's packets with other source addresses, so replies go \
                  through the entry node; {REMEDY}"

@@ -22,7 +22,7 @@ pub struct Path {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ProbeVerdict {
     #[default]
     Unknown,
     Open,
@@ -39,7 +39,7 @@ pub struct Prober {
 
 #[derive(Debug, Default)]
 struct State {
-    verdict: Verdict,
+    verdict: ProbeVerdict,
     losses: u8,
     /// `None`: at once.
     due: Option<Instant>,
@@ -63,8 +63,8 @@ impl Prober {
         self.paths = paths.into_iter().map(|path| (path, self.paths.remove(&path).unwrap_or_default())).collect_map();
     }
 
-    pub fn verdict(&self, path: &Path) -> Verdict {
-        self.paths.get(path).map_or(Verdict::Unknown, |state| state.verdict)
+    pub fn verdict(&self, path: &Path) -> ProbeVerdict {
+        self.paths.get(path).map_or(ProbeVerdict::Unknown, |state| state.verdict)
     }
 
     /// Handles the answer to a control probe.
@@ -78,8 +78,8 @@ impl Prober {
     pub fn on_answer(&mut self, nonce: u64) -> bool {
         let Some(probe) = self.pending.remove(&nonce) else { return false };
         let Some(state) = self.paths.get_mut(&probe.path) else { return false };
-        let open = State { verdict: Verdict::Open, losses: 0, due: Some(probe.sent + INTERVAL) };
-        std::mem::replace(state, open).verdict != Verdict::Open
+        let open = State { verdict: ProbeVerdict::Open, losses: 0, due: Some(probe.sent + INTERVAL) };
+        std::mem::replace(state, open).verdict != ProbeVerdict::Open
     }
 
     /// Counts the probes that have timed out. Returns whether a verdict has changed.
@@ -90,9 +90,9 @@ impl Prober {
             // A node that answers nothing says nothing about source addresses.
             state.losses = if probe.has_control { state.losses.saturating_add(1) } else { 0 };
             if state.losses >= LOSSES_MAX {
-                has_changed |= std::mem::replace(&mut state.verdict, Verdict::Blocked) != Verdict::Blocked;
+                has_changed |= std::mem::replace(&mut state.verdict, ProbeVerdict::Blocked) != ProbeVerdict::Blocked;
             }
-            if state.verdict == Verdict::Blocked {
+            if state.verdict == ProbeVerdict::Blocked {
                 state.due = Some(probe.sent + INTERVAL);
             }
         }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     /// The verdicts that one path has had, each with the tick at which it was reached.
-    fn verdicts(phases: &[(Network, usize)]) -> Vec<(u32, Verdict)> {
+    fn verdicts(phases: &[(Network, usize)]) -> Vec<(u32, ProbeVerdict)> {
         let (mut prober, start, mut reached) = (Prober::default(), Instant::now(), Vec::new());
         prober.set_paths([path(1)].into());
         for (tick, network) in (0..).zip(phases.iter().flat_map(|(network, ticks)| vec![*network; *ticks])) {
@@ -149,15 +149,15 @@ mod tests {
     #[test]
     fn a_source_check_is_detected_and_so_is_its_removal() {
         let phases = [(Network::Passes, 1), (Network::ChecksSources, 39), (Network::Passes, 20)];
-        assert_eq!(verdicts(&phases), [(0, Verdict::Open), (14, Verdict::Blocked), (44, Verdict::Open)]);
+        assert_eq!(verdicts(&phases), [(0, ProbeVerdict::Open), (14, ProbeVerdict::Blocked), (44, ProbeVerdict::Open)]);
     }
 
     #[test]
     fn neither_a_silent_node_nor_two_lost_probes_are_a_check() {
         assert_eq!(verdicts(&[(Network::Down, 100)]), []);
-        assert_eq!(verdicts(&[(Network::Passes, 1), (Network::Down, 100)]), [(0, Verdict::Open)]);
+        assert_eq!(verdicts(&[(Network::Passes, 1), (Network::Down, 100)]), [(0, ProbeVerdict::Open)]);
         let lossy = [(Network::Passes, 1), (Network::ChecksSources, 11), (Network::Passes, 20)];
-        assert_eq!(verdicts(&lossy), [(0, Verdict::Open)]);
+        assert_eq!(verdicts(&lossy), [(0, ProbeVerdict::Open)]);
     }
 
     #[test]
@@ -169,6 +169,6 @@ mod tests {
         assert!(!prober.on_answer(u64::MAX), "no such probe was sent");
         assert!(prober.on_answer(first[0].1));
         prober.set_paths([path(0), path(200)].into());
-        assert_eq!([0, 200].map(|number| prober.verdict(&path(number))), [Verdict::Open, Verdict::Unknown]);
+        assert_eq!([0, 200].map(|number| prober.verdict(&path(number))), [ProbeVerdict::Open, ProbeVerdict::Unknown]);
     }
 }

@@ -121,7 +121,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Whether the connection is steered, its transport, and why.
+    /// Whether the connection is redirected, its transport, and why.
     fn way(&self) -> (bool, Transport, String) {
         let policy = &self.tables.routing.mesh.policy;
         let old_node = [self.caller_node(), self.node].into_iter().flatten().find(|node| !policy.takes_tunnels(*node));
@@ -187,8 +187,9 @@ impl<'a> Connection<'a> {
     fn decision_for_outside(&self) -> (bool, String) {
         let is_listed = |one: &Instance| one.steering.allow.iter().any(|range| range.contains(&self.query.src.ip()));
         let is_own_port = |one: &Instance| {
-            let dialled = SocketAddr::new(registered(self.tables.routing, self.query.dst.ip()), self.query.dst.port());
-            behind_host_port(self.tables.routing, dialled) == (one.address, one.port).into()
+            let original_dst =
+                SocketAddr::new(registered(self.tables.routing, self.query.dst.ip()), self.query.dst.port());
+            behind_host_port(self.tables.routing, original_dst) == (one.address, one.port).into()
         };
         let is_closed = self.instance.is_some_and(|one| is_own_port(one) && !is_listed(one));
         if self.stage == MtlsStage::Strict && self.is_tcp() && self.node.is_some() && is_closed {
@@ -263,14 +264,15 @@ fn node_of_block(routing: &RoutingSnapshot, address: IpAddr) -> Option<NodeId> {
 }
 
 /// The allocation's own address and port, if `dialled` is a host port.
-fn behind_host_port(routing: &RoutingSnapshot, dialled: SocketAddr) -> SocketAddr {
-    let own_node = routing.nodes.iter().find(|node| node.address == dialled.ip()).map(|node| node.id);
+fn behind_host_port(routing: &RoutingSnapshot, original_dst: SocketAddr) -> SocketAddr {
+    let own_node = routing.nodes.iter().find(|node| node.address == original_dst.ip()).map(|node| node.id);
     let behind = |alloc: &MeshAlloc| {
-        let is_at = |address: Option<IpAddr>| address.map_or(own_node == Some(alloc.node_id), |it| it == dialled.ip());
-        let port = alloc.ports.iter().find(|port| port.host_port == dialled.port() && is_at(port.host_address))?;
+        let is_at =
+            |address: Option<IpAddr>| address.map_or(own_node == Some(alloc.node_id), |it| it == original_dst.ip());
+        let port = alloc.ports.iter().find(|port| port.host_port == original_dst.port() && is_at(port.host_address))?;
         Some(SocketAddr::new(alloc.address?, port.to))
     };
-    routing.mesh.allocs.values().find_map(|alloc| behind(alloc)).unwrap_or(dialled)
+    routing.mesh.allocs.values().find_map(|alloc| behind(alloc)).unwrap_or(original_dst)
 }
 
 /// The IPv4 address that an IPv6 address of the overlay is mapped from.

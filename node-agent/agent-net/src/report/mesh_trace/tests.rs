@@ -56,7 +56,7 @@ fn query(src: &str, dst: &str) -> TraceQuery {
     serde_json::from_value(serde_json::json!({ "src": src, "dst": dst })).unwrap()
 }
 
-/// Steered, transport and allowed; and the text.
+/// Redirected, transport and allowed; and the text.
 fn trace(routing: &RoutingSnapshot, query: &TraceQuery) -> ((bool, Transport, bool), String) {
     let (node_name, packet, steps, verdict, side_effects) = Default::default();
     let mut report = TraceReport { node: node_name, packet, steps, verdict, side_effects, mesh: None };

@@ -20,7 +20,7 @@ struct Container {
     addresses: [SocketAddr; 3],
 }
 
-pub fn containers_are_steered_in_both_directions(cluster: &mut Cluster) -> Result<()> {
+pub fn containers_are_redirected_in_both_directions(cluster: &mut Cluster) -> Result<()> {
     let containers = start(cluster)?;
     let outcome = check(cluster, &containers);
     outcome.and(set_mode(cluster, None, "off").map(drop))
@@ -70,7 +70,7 @@ fn check(cluster: &Cluster, containers: &[Container]) -> Result<()> {
     Ok(())
 }
 
-/// A container in the engine's network is steered only from a moment after its start, and must be refused until then.
+/// A container in the engine's network is redirected only from a moment after its start, and must be refused until then.
 fn new_containers_call_at_once(cluster: &Cluster, to: &Container) -> Result<()> {
     let calls = to.addresses.map(|address| format!("busybox wget -qO- http://{address}/{SECRET}"));
     let repeated = calls.iter().rev().map(|call| format!("until busybox timeout 5 {call}; do sleep 0.1; done"));

@@ -1,4 +1,4 @@
-//! What the kernel does in a strict cluster: it steers every way to an instance, refuses the rest, and ends revoked
+//! What the kernel does in a strict cluster: it redirects every way to an instance, refuses the rest, and ends revoked
 //! connections.
 
 use anyhow::{Context, Result, ensure};
@@ -29,7 +29,7 @@ struct Scene<'a> {
     host_port: SocketAddr,
 }
 
-pub fn a_strict_cluster_steers_or_refuses_every_connection(cluster: &mut Cluster) -> Result<()> {
+pub fn a_strict_cluster_redirects_or_refuses_every_connection(cluster: &mut Cluster) -> Result<()> {
     let scene = Scene::start(cluster)?;
     let checked = scene.check();
     set_mode(cluster, None, "off")?;

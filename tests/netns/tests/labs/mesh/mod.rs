@@ -34,7 +34,7 @@ const SIDE_BY_SIDE: &[Scenario<Cluster>] = &[
 const ALONE: &[(&str, Exclusive)] = &[
     ("rollout", rollout::an_unchanged_job_is_switched_to_strict_under_load),
     ("strict: new work, restarts, upgrade, CA", strict::new_work_upgrades_and_a_new_ca_fail_no_request),
-    ("kernel: every way, forged source, revocation", kernel::a_strict_cluster_steers_or_refuses_every_connection),
+    ("kernel: every way, forged source, revocation", kernel::a_strict_cluster_redirects_or_refuses_every_connection),
 ];
 
 const SLOW_SIDE_BY_SIDE: &[Scenario<Cluster>] = &[
@@ -45,7 +45,7 @@ const SLOW_SIDE_BY_SIDE: &[Scenario<Cluster>] = &[
 ];
 
 const SLOW_ALONE: &[(&str, Exclusive)] = &[
-    ("containers: both networks, strict", containers::containers_are_steered_in_both_directions),
+    ("containers: both networks, strict", containers::containers_are_redirected_in_both_directions),
     ("certificates: expired, of another service", certificates::expired_and_foreign_certificates_are_refused),
 ];
 

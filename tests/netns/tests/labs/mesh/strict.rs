@@ -95,7 +95,7 @@ fn stop_agents(cluster: &mut Cluster) -> Result<()> {
     cluster.nodes.iter_mut().try_for_each(|node| node.agent.take().context("the agent does not run")?.kill())
 }
 
-/// Returns when the new agents have applied the routing, and their mesh processes are ready.
+/// Returns when the new agents have applied the routing, and their mesh proxies are ready.
 fn start_agents(cluster: &mut Cluster) -> Result<()> {
     (0..cluster.nodes.len()).try_for_each(|index| cluster.start_agent(index, None))?;
     // Only running agents confirm a change.

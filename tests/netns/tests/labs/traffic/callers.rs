@@ -38,12 +38,12 @@ pub fn jobs_and_processes_of_the_node_are_counted_exactly(shop: &Shop) -> Result
     shop.meshctl(&["job", "run", "-detach", &file.display().to_string()])?;
 
     let summary = |scope: &str| shop.api(&format!("/v1/mesh/traffic/summary?window=5m&{scope}"));
-    let calls = |figures: &Value| ["Requests", "Connections", "Errors"].map(|name| figures[name].as_u64());
+    let calls = |metrics: &Value| ["Requests", "Connections", "Errors"].map(|name| metrics[name].as_u64());
     wait_for("the calls and the usage to be reported", TIMEOUT, || {
         for (scope, requests) in [("&caller=job:audit", 3), ("&caller=node", 2), ("", 5)] {
-            let figures = &summary(&format!("service=archive{scope}"))?["Traffic"];
-            ensure!(calls(figures) == [requests, 0, 0].map(Some), "service=archive{scope} has {figures}");
-            ensure!(figures["P99Ms"].is_number() && figures["BytesOut"] != 0, "service=archive{scope} has {figures}");
+            let metrics = &summary(&format!("service=archive{scope}"))?["Traffic"];
+            ensure!(calls(metrics) == [requests, 0, 0].map(Some), "service=archive{scope} has {metrics}");
+            ensure!(metrics["P99Ms"].is_number() && metrics["BytesOut"] != 0, "service=archive{scope} has {metrics}");
         }
         Ok(summary("job=audit")?["Usage"]["MemoryBytes"].as_u64().filter(|bytes| *bytes > 0).map(drop))
     })

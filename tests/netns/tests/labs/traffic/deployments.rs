@@ -16,7 +16,7 @@ const UPDATE: &str = r#"update {
   }
 }"#;
 
-/// The observation begins with the next step of ten seconds, and the figures take up to five to arrive.
+/// The observation begins with the next step of ten seconds, and the metrics take up to five to arrive.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(150);
 
 pub fn a_canary_with_errors_is_reverted(shop: &Shop) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Reconciles the counts of connections that were steered to the mesh proxy, which two sources see.
+//! Reconciles the counts of connections that were redirected to the mesh proxy, which two sources see.
 //!
 //! | also seen by | it counts | the mesh proxy contributes |
 //! |---|---|---|
@@ -18,24 +18,24 @@ const MEMORY: Duration = Duration::from_secs(60);
 type Edge = (Caller, Arc<str>, Option<AllocId>);
 
 #[derive(Debug, Default)]
-pub struct Steered {
+pub struct Redirected {
     /// How the mesh proxy last reached each instance.
     transports: BTreeMap<AllocId, (Transport, Instant)>,
     /// When the kernel last counted a request of each edge.
     http: BTreeMap<Edge, Instant>,
 }
 
-impl Steered {
+impl Redirected {
     /// Takes all that the sources have counted during one interval.
     pub fn reconcile(&mut self, observations: &mut Vec<Observation>, now: Instant) {
         self.learn(observations, now);
         observations.retain(|Observation { key, stats, .. }| {
             (key.source, &key.caller) != (Source::Mesh, &Caller::Ingress) || stats.counters.has_only_refusals()
         });
-        for Observation { key, stats, is_steered, .. } in observations {
-            if *is_steered && key.region.is_some() {
+        for Observation { key, stats, is_redirected, .. } in observations {
+            if *is_redirected && key.region.is_some() {
                 key.transport = Transport::Mtls;
-            } else if *is_steered {
+            } else if *is_redirected {
                 let known = key.instance.and_then(|instance| self.transports.get(&instance));
                 key.transport = known.map_or(Transport::Unknown, |(transport, _)| *transport);
             } else if key.source == Source::Mesh && self.http.contains_key(&edge(key)) {
@@ -48,9 +48,9 @@ impl Steered {
         self.transports.retain(|_, (_, at)| now - *at < MEMORY);
         self.http.retain(|_, at| now - *at < MEMORY);
         let mut used = BTreeMap::<AllocId, Transport>::new();
-        for Observation { key, is_steered, .. } in observations {
+        for Observation { key, is_redirected, .. } in observations {
             match (key.source, key.instance) {
-                (Source::Kernel, _) if *is_steered => _ = self.http.insert(edge(key), now),
+                (Source::Kernel, _) if *is_redirected => _ = self.http.insert(edge(key), now),
                 (Source::Mesh, Some(instance)) if key.transport != Transport::Unknown => {
                     // If some connections were plain, so may any request have been.
                     let transport = used.entry(instance).or_insert(key.transport);
@@ -80,7 +80,7 @@ mod tests {
 
     fn requests(source: Source, caller: &Caller) -> Observation {
         let counters = Counters { requests: 10, ..Counters::default() };
-        Observation { is_steered: true, ..Observation::new(key(source, caller), counters) }
+        Observation { is_redirected: true, ..Observation::new(key(source, caller), counters) }
     }
 
     fn connections(caller: &Caller, transport: Transport) -> Observation {
@@ -88,14 +88,14 @@ mod tests {
         Observation::new(FlowKey { transport, ..key(Source::Mesh, caller) }, counters)
     }
 
-    fn reconciled(steered: &mut Steered, mut all: Vec<Observation>, now: Instant) -> Vec<(u64, Transport)> {
-        steered.reconcile(&mut all, now);
+    fn reconciled(redirected: &mut Redirected, mut all: Vec<Observation>, now: Instant) -> Vec<(u64, Transport)> {
+        redirected.reconcile(&mut all, now);
         all.iter().map(|one| (one.stats.counters.calls(), one.key.transport)).collect()
     }
 
     #[test]
-    fn a_steered_request_counts_once_and_has_the_proxys_transport() {
-        let (mut steered, now) = (Steered::default(), Instant::now());
+    fn a_redirected_request_counts_once_and_has_the_proxys_transport() {
+        let (mut redirected, now) = (Redirected::default(), Instant::now());
         let [web, batch] = ["web", "batch"].map(|name| Caller::Service(name.into()));
         let seen = vec![
             requests(Source::Kernel, &web),
@@ -104,17 +104,17 @@ mod tests {
             requests(Source::Ingress, &Caller::Ingress),
             connections(&Caller::Ingress, Transport::Mtls),
         ];
-        assert_eq!(reconciled(&mut steered, seen, now), [10, 1, 3, 10].map(|calls| (calls, Transport::Mtls)));
+        assert_eq!(reconciled(&mut redirected, seen, now), [10, 1, 3, 10].map(|calls| (calls, Transport::Mtls)));
     }
 
     #[test]
     fn no_request_is_marked_as_encrypted_without_the_proxys_word() {
-        let (mut steered, now, ingress) = (Steered::default(), Instant::now(), Caller::Ingress);
+        let (mut redirected, now, ingress) = (Redirected::default(), Instant::now(), Caller::Ingress);
         let of_ingress = || vec![requests(Source::Ingress, &ingress)];
-        assert_eq!(reconciled(&mut steered, of_ingress(), now), [(10, Transport::Unknown)]);
+        assert_eq!(reconciled(&mut redirected, of_ingress(), now), [(10, Transport::Unknown)]);
         let fallback = [Transport::Mtls, Transport::Plain, Transport::Mtls].map(|used| connections(&ingress, used));
-        assert_eq!(reconciled(&mut steered, fallback.into(), now), []);
-        assert_eq!(reconciled(&mut steered, of_ingress(), now), [(10, Transport::Plain)]);
-        assert_eq!(reconciled(&mut steered, of_ingress(), now + MEMORY), [(10, Transport::Unknown)]);
+        assert_eq!(reconciled(&mut redirected, fallback.into(), now), []);
+        assert_eq!(reconciled(&mut redirected, of_ingress(), now), [(10, Transport::Plain)]);
+        assert_eq!(reconciled(&mut redirected, of_ingress(), now + MEMORY), [(10, Transport::Unknown)]);
     }
 }
