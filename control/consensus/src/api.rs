@@ -32,7 +32,8 @@ pub struct Config {
     pub election_ticks: usize,
     /// Ticks between heartbeats.
     pub heartbeat_ticks: usize,
-    /// Take a snapshot after this many applied entries.
+    /// Take a snapshot after this many applied entries. After a large snapshot, the next one is postponed until the
+    /// commands since then are as large.
     pub snapshot_every: u64,
     /// Entries kept in the log behind a snapshot, for followers that lag a little.
     pub trailing: u64,

@@ -114,7 +114,8 @@ pub struct Instance {
     pub address: SocketAddr,
     /// The key in [`Update::nodes`]. Empty for an instance outside the cluster, which is reached without TLS.
     pub node: String,
-    /// For retries. With 0, it only gets connections that are addressed to it.
+    /// Its share when the proxy chooses an instance. With 0, as for critical and draining instances, it only gets
+    /// connections that are addressed to it.
     pub weight: u16,
     /// The identity under which it answers, if that is not the service that lists it.
     pub service: Option<String>,

@@ -35,6 +35,8 @@ impl Core {
         self.effects.push(Effect::TakeSnapshot { at: self.applied });
     }
 
+    /// A snapshot is due when the log is long, and after a membership change. Disk space is not considered here:
+    /// `SnapshotFiles::write_when_space_allows` waits for it.
     fn is_snapshot_due(&self) -> bool {
         let log = self.raw.store();
         let new_entries = self.applied.index.saturating_sub(log.snapshot_index());

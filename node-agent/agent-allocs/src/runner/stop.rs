@@ -1,4 +1,5 @@
-//! Kills tasks, and cleans up after a task's process has ended.
+//! Kills tasks, and cleans up after a task's process has ended. The order of the kills and their `shutdown_delay` are
+//! decided in `state_machine/kill.rs` and `state_machine/termination.rs`.
 
 use super::{Runner, SUPERVISOR_RETRY, task_of};
 use crate::EventMessage;

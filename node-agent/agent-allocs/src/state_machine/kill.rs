@@ -18,7 +18,7 @@ impl AllocStateMachine {
         let reason = self.termination.as_ref().map(|termination| termination.cause.reason()).unwrap_or_default();
         let mut actions = Vec::new();
         for task in targets {
-            actions.extend(self.kill_task(now, &task, &reason));
+            actions.extend(self.begin_kill(now, &task, &reason));
         }
         actions
     }
@@ -35,13 +35,13 @@ impl AllocStateMachine {
             if let Some(run) = self.tasks.get_mut(&task) {
                 run.restart_cause = Some(RestartCause::Requested);
             }
-            actions.extend(self.kill_task(now, &task, "the node is shutting down"));
+            actions.extend(self.begin_kill(now, &task, "the node is shutting down"));
         }
         actions
     }
 
     /// Begins to kill a task: signals it now, or sets a timer for that. Returns `None` if it is being killed already.
-    pub(super) fn kill_task(&mut self, now: Timestamp, task: &str, reason: &str) -> Option<Action> {
+    pub(super) fn begin_kill(&mut self, now: Timestamp, task: &str, reason: &str) -> Option<Action> {
         let will_restart = self.will_restart(task);
         // A task that restarts needs time for the load balancers to remove it first. After a stop the drain has seen to
         // that, and a task that fails its checks has been removed already.

@@ -94,6 +94,6 @@ impl AllocStateMachine {
         }
         run.restart_cause = Some(cause);
         run.record_event(now, "Restart Signaled", reason);
-        self.kill_task(now, task, reason)
+        self.begin_kill(now, task, reason)
     }
 }

@@ -33,7 +33,8 @@ impl AllocStateMachine {
             termination.afterwards = AfterTermination::End;
         }
 
-        // A second stop with `-no-shutdown-delay` cuts the wait of the first one short.
+        // A second stop with `-no-shutdown-delay` begins the drain again without the group's delay. A task's delay that
+        // is already running is not cut short.
         let skips_delay_now = self.alloc.no_shutdown_delay && !previous.no_shutdown_delay;
         match self.stage {
             Stage::SettingUp | Stage::Running => self.begin_drain(now),

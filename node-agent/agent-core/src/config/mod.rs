@@ -90,8 +90,8 @@ pub struct AgentConfig {
     pub consul_https: Option<(SocketAddr, TlsFiles)>,
     /// The HTTP ingress for services with `urlprefix-` tags. `None` disables it.
     pub ingress: Option<ingress::Options>,
-    /// Delay between the decision to stop an allocation and its tasks' kill signal, in which all nodes
-    /// remove it from load balancing.
+    /// The least time between taking a task's services out of load balancing and its kill signal, so that the change
+    /// can reach all nodes.
     pub drain_grace: Duration,
     /// Whether jobs may run processes without isolation, which can do whatever the agent can.
     pub raw_exec: bool,

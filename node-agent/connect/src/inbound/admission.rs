@@ -77,6 +77,7 @@ impl LocalInstance {
     }
 
     /// Finds the instance that a tunnel to the node's listener asks for. A refusal is recorded or logged.
+    /// Intentions are enforced later, by `authorize`.
     pub fn find(shared: &Arc<Shared>, tables: &Tables, request: &Request<'_>) -> Result<Self, Answer> {
         let source = request.source;
         let Some(address) = request.open.target else {

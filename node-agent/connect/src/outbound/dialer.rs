@@ -180,7 +180,9 @@ impl Dialer {
                 self.connect_plain(&tables, attempt).await
             }
             // The first route of a cluster is redirected before the node's certificates are signed.
-            Route::Local(_) if !needs_engine(&tables, attempt) => Box::pin(self.connect_local(&tables, attempt)).await,
+            Route::Local(_) if !would_bypass_policy(&tables, attempt) => {
+                Box::pin(self.connect_local(&tables, attempt)).await
+            }
             _ => Err(error),
         }
     }
@@ -379,7 +381,7 @@ fn is_own_address(tables: &Tables, address: IpAddr) -> bool {
 }
 
 /// Whether a direct connection to this local instance would bypass a terminating gateway or a path intention.
-fn needs_engine(tables: &Tables, attempt: &Attempt<'_>) -> bool {
+fn would_bypass_policy(tables: &Tables, attempt: &Attempt<'_>) -> bool {
     tables.local.targets_at(attempt.address()).any(|local| {
         local.target.external.is_some() || tables.has_path_intention(attempt.source, &local.protection.service)
     })

@@ -139,9 +139,10 @@ pub async fn serve_redirected(worker: &Worker, accepted: Accepted<'_>) {
         None => return call(&Arc::default()).serve(client, connection, []).await,
     };
 
-    // An HTTP service is balanced request by request. Its other ports may speak anything, and stay plain TCP.
-    let is_other_port = kernel_choice.as_ref().is_some_and(|chosen| chosen.has_every_port());
-    if !is_other_port && worker.http.routes(&caller, &entry.name) {
+    // An HTTP service is balanced request by request. A port that the instance does not list, for which the kernel
+    // has chosen its entry for every port, may speak anything and stays plain TCP.
+    let is_unlisted_port = kernel_choice.as_ref().is_some_and(|chosen| chosen.has_every_port());
+    if !is_unlisted_port && worker.http.routes(&caller, &entry.name) {
         let service = Arc::clone(&entry.name);
         let vip_port = Some(original_destination.port());
         return Box::pin(worker.http.serve_outbound(client, Rc::clone(&caller), service, vip_port)).await;
@@ -155,9 +156,9 @@ pub async fn serve_redirected(worker: &Worker, accepted: Accepted<'_>) {
 
     // Try the kernel's choice first, unless a service resolver applies: the kernel knows nothing of its subsets and
     // redirects. The alternatives are put in order lazily, because the first choice nearly always accepts.
-    let first_choice = kernel_choice.filter(|_| is_other_port || !redirect.is_routed);
+    let first_choice = kernel_choice.filter(|_| is_unlisted_port || !redirect.is_routed);
     let alternatives = std::iter::once_with(|| {
-        let at_port = at_vip_port(&entry, original_destination.port(), is_other_port);
+        let at_port = at_vip_port(&entry, original_destination.port(), is_unlisted_port);
         weighted_candidates(worker, at_port.filter(|instance| is_alternative(instance, first_choice.as_ref())))
     });
     let candidates = first_choice.clone().into_iter().chain(alternatives.flatten());
@@ -266,11 +267,12 @@ fn resolve_in(tables: &Tables, redirect: &Redirected) -> Option<Resolved> {
 ///
 /// These are the instances that declare the port. If none does, they are those that take every port, and if there are
 /// none of those either, all instances.
-fn at_vip_port(entry: &ServiceEntry, port: u16, is_other_port: bool) -> impl Iterator<Item = &Arc<Destination>> {
+fn at_vip_port(entry: &ServiceEntry, port: u16, is_unlisted_port: bool) -> impl Iterator<Item = &Arc<Destination>> {
     let mut serving = entry.destinations.iter().filter(|destination| destination.instance.weight > 0);
-    let is_declared = !is_other_port
+    let is_declared = !is_unlisted_port
         && serving.clone().any(|destination| has_vip_port(destination, port) && !destination.has_every_port());
-    let wants_every_port = is_other_port || (!is_declared && serving.any(|destination| destination.has_every_port()));
+    let wants_every_port =
+        is_unlisted_port || (!is_declared && serving.any(|destination| destination.has_every_port()));
     entry.destinations.iter().filter(move |destination| {
         destination.has_every_port() == wants_every_port && (!is_declared || has_vip_port(destination, port))
     })
@@ -334,7 +336,8 @@ impl Call<'_> {
             return socket::reset_on_close(&client);
         };
 
-        // As without the mesh, a redirected connection is ended when its instance leaves the service.
+        // As without the mesh, a redirected connection is ended when its instance leaves the service. The `Local` arm
+        // below is the exception.
         let ends_with_instance = !self.caller.is_explicit && !destination.service.is_empty();
         let activity =
             if ends_with_instance { Activity::Connected { destination, was_missing: false } } else { Activity::Busy };

@@ -7,9 +7,10 @@
 //!                                                 └─> Abort
 //! ```
 //!
-//! A request is always safe to retry if none of it has been sent, or if it is repeatable (an idempotent method without
-//! a body, RFC 9110 section 9.2.2) and no response has arrived. Any other failure is reported to the client, unless the
-//! request's [`Plan`] asks for more retries.
+//! A request is retried if none of it has been sent. It is also retried if it is repeatable (an idempotent method
+//! without a body or an upgrade, RFC 9110 section 9.2.2) and the instance has closed the connection or sent an invalid
+//! response. A timeout is never retried. Only requests of the service mesh have a [`Plan`]: they are also retried if an
+//! HTTP/2 instance has not processed them, and as the plan asks.
 
 use crate::body::StreamError;
 use crate::filters::Context;
@@ -241,6 +242,7 @@ impl<'r> Forwarding<'r> {
         let route = self.route;
 
         // Classify the failure. The first two kinds are not the instance's fault, and no other instance would help.
+        // Outside the mesh, `PermissionDenied` is an ordinary failed connect.
         let (event, status, text) = match &failure {
             Failure::Client(error) => return Err(self.on_client_error(exchange, error)),
             Failure::Unsent(ErrorKind::PermissionDenied) if exchange.plan.is_some() => {
@@ -314,7 +316,8 @@ impl<'r> Forwarding<'r> {
         }
     }
 
-    /// The retry rules of the ingress, which makes only the retries that are always safe.
+    /// The retry rules of the ingress, which makes only the retries that are always safe. Unlike the mesh, it charges
+    /// failed connects to the budget, and has no special case for a stream that an HTTP/2 instance has refused.
     fn decide_by_route(&self, exchange: &Exchange<'_>, target: &Target, failure: &Failure) -> RetryDecision {
         let same_instance = match failure {
             // An instance that has refused one connection would refuse the next one too.
