@@ -80,6 +80,7 @@ job "demo" {
           error_log stderr;
           events {}
           http {
+            keepalive_requests 1000000; # by default nginx closes a connection after 1,000 requests
             client_body_temp_path /local/nginx;
             proxy_temp_path /local/nginx;
             fastcgi_temp_path /local/nginx;
