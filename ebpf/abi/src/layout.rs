@@ -43,6 +43,7 @@ const STORED_NAMES: &[(&str, &str)] = &[
     ("ipv6_prefix", "twins"),
     ("is_new_flow", "opens"),
     ("is_redirected", "is_steered"),
+    ("needs_proxy", "is_routed"),
     ("original_dst", "dialled"),
     ("original_dst_port", "dialled_port"),
     ("original_src_port", "original_port"),

@@ -587,7 +587,8 @@ shared! {
         /// [`mesh::ROLE_NONE`] or one of the constants after it.
         role: u32,
         is_ipv6: u16,
-        is_routed: u16,
+        /// The port has [`mesh::PORT_NEEDS_PROXY`].
+        needs_proxy: u16,
     }
 
     /// A TCP connection that a socket of this node is opening: key of [`maps::MESH_HANDSHAKES`]. IPv4 addresses are in

@@ -15,7 +15,7 @@ pub const PORT_LOCAL: u16 = 2;
 /// No connection between nodes may be plain.
 pub const PORT_STRICT: u16 = 4;
 /// The mesh proxy routes or authorizes every connection, also on one node.
-pub const PORT_ROUTED: u16 = 8;
+pub const PORT_NEEDS_PROXY: u16 = 8;
 /// The address is a service's virtual address, and no instance's.
 pub const PORT_VIRTUAL: u16 = 16;
 /// Clients outside the cluster may connect although the port is strict.

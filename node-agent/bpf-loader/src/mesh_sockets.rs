@@ -30,7 +30,7 @@ pub struct MeshSockets {
 pub struct Redirected {
     /// A virtual address, a node's port, or an instance.
     pub original_dst: SocketAddrV4,
-    /// The instance's own address and port. `None` for a routed service that has none.
+    /// The instance's own address and port. `None` if the service needs the proxy and has no instance.
     pub backend: Option<SocketAddrV4>,
     pub is_ipv6: bool,
     /// The address of the caller's network namespace.
@@ -38,7 +38,7 @@ pub struct Redirected {
     /// The id of the version 2 cgroup of the process that has connected.
     pub cgroup: u64,
     /// The mesh proxy has to route or authorize the service's connections, also on one node.
-    pub is_routed: bool,
+    pub needs_proxy: bool,
 }
 
 /// What [`MeshSockets::open`] needs to find a node's maps.
@@ -91,7 +91,7 @@ impl MeshSockets {
             is_ipv6: state.is_ipv6 != 0,
             source: state.source.into(),
             cgroup: state.cgroup,
-            is_routed: state.is_routed != 0,
+            needs_proxy: state.needs_proxy != 0,
         }))
     }
 

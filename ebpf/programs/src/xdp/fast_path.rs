@@ -123,8 +123,8 @@ impl CachedFlow {
             return None;
         }
         // Every other flag marks a backend that is draining, down, critical or external.
-        let is_healthy = |backend: &&Backend| backend.flags & !(BACKEND_LOCAL | BACKEND_HOST) == 0;
-        let backend = BACKENDS.get(cached.backend()).filter(is_healthy)?;
+        let is_active_instance = |backend: &&Backend| backend.flags & !(BACKEND_LOCAL | BACKEND_HOST) == 0;
+        let backend = BACKENDS.get(cached.backend()).filter(is_active_instance)?;
         Some(Self { hash, cached, backend })
     }
 

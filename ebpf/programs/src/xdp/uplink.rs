@@ -203,7 +203,8 @@ pub fn load_balance(
         return reject(frame, programs::ICMP_ERROR, Reason::TtlExpired.code());
     }
 
-    // A local backend needs the flow table, and an external one a SNAT port.
+    // A local backend needs the flow table. An external one needs a SNAT port, and so does one that
+    // has the client's own address.
     let target = Target { addr: backend.addr, port: backend.port_for(l4.dst_port), proto: l4.proto };
     if backend.node == NODE_SELF {
         return Ok(Next::Deliver(Delivery {

@@ -26,7 +26,7 @@ pub struct MeshPublisher {
 struct Entries(ConfigEntries);
 
 impl ServiceConfig for Entries {
-    fn is_routed(&self, service: &str) -> bool {
+    fn needs_proxy(&self, service: &str) -> bool {
         self.0.needs_proxy(service)
     }
 

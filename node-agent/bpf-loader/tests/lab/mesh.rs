@@ -12,7 +12,7 @@ use std::{
 use abi::{
     Be16, MeshPort, MeshPortKey, MeshRuleKey, Reason, TrafficCounters, VIP_CLUSTER_IP, VIP_NO_SOCKET_LB,
     mesh::{
-        PORT_LOCAL, PORT_PUBLIC, PORT_ROUTED, PORT_STRICT, PORT_TUNNEL, PORT_VIRTUAL, RULE_CALLER, RULE_PUBLISHED,
+        PORT_LOCAL, PORT_NEEDS_PROXY, PORT_PUBLIC, PORT_STRICT, PORT_TUNNEL, PORT_VIRTUAL, RULE_CALLER, RULE_PUBLISHED,
         RULE_RESTRICTED, RULE_SOURCE, VERDICT_ALLOW, VERDICT_AUDIT, VERDICT_DENY,
     },
 };
@@ -158,7 +158,7 @@ fn every_way_to_a_remote_instance_is_redirected_with_its_target() {
                 let is_ipv6 = form.to_canonical().is_ipv6();
                 let (original_dst, backend) = (at(address, port), Some(at(REMOTE, 8080)));
                 let expected =
-                    Redirected { original_dst, backend, is_ipv6, source: ip(source), cgroup, is_routed: false };
+                    Redirected { original_dst, backend, is_ipv6, source: ip(source), cgroup, needs_proxy: false };
                 assert_eq!(proxy.accept().1, Some(expected), "{ns} to {to}");
                 assert_eq!(client.peer_addr().unwrap(), to);
                 assert!(!client.local_addr().unwrap().ip().to_canonical().is_loopback(), "{ns} to {to}");
@@ -192,10 +192,10 @@ fn every_way_to_a_remote_instance_is_redirected_with_its_target() {
     let plain = connect_exempt(&cluster.n1, cluster.lab.ns("a1"), at(REMOTE, 8080).into(), None);
     assert_eq!((greeting(&plain).ip(), bpf_loader::is_redirected(&plain)), (ip(LOCAL).into(), false));
 
-    // A routed service needs no backend, nor even a frontend.
-    set_flags(&mut cluster.n1, (OTHER_VIP, 0), PORT_VIRTUAL | PORT_ROUTED);
+    // A service that needs the proxy is redirected even without a backend or a frontend.
+    set_flags(&mut cluster.n1, (OTHER_VIP, 0), PORT_VIRTUAL | PORT_NEEDS_PROXY);
     let _client = cluster.connect("a1", (OTHER_VIP, 443)).unwrap();
-    assert_eq!(proxy.accept().1.map(|redirected| (redirected.backend, redirected.is_routed)), Some((None, true)));
+    assert_eq!(proxy.accept().1.map(|redirected| (redirected.backend, redirected.needs_proxy)), Some((None, true)));
 }
 
 #[test]

@@ -156,7 +156,7 @@ pub async fn serve_redirected(worker: &Worker, accepted: Accepted<'_>) {
 
     // Try the kernel's choice first, unless a service resolver applies: the kernel knows nothing of its subsets and
     // redirects. The alternatives are put in order lazily, because the first choice nearly always accepts.
-    let first_choice = kernel_choice.filter(|_| is_unlisted_port || !redirect.is_routed);
+    let first_choice = kernel_choice.filter(|_| is_unlisted_port || !redirect.needs_proxy);
     let alternatives = std::iter::once_with(|| {
         let at_port = at_vip_port(&entry, original_destination.port(), is_unlisted_port);
         weighted_candidates(worker, at_port.filter(|instance| is_alternative(instance, first_choice.as_ref())))
@@ -255,7 +255,7 @@ fn resolve_in(tables: &Tables, redirect: &Redirected) -> Option<Resolved> {
 
     // Any other port of an allocation. If the port is a service's after all, its node knows that, and applies the
     // intentions.
-    if redirect.is_routed {
+    if redirect.needs_proxy {
         return None;
     }
     let (key, node) = tables.nodes.owner_of(address.ip())?;

@@ -209,7 +209,7 @@ impl Hooks {
             is_ipv6: false,
             source,
             cgroup: 0,
-            is_routed: false,
+            needs_proxy: false,
         };
         self.redirects.lock().insert(socket.local_addr().expect("bound").port(), redirect);
         // A refusal may arrive at once. It is to fail the first use, and not this call.

@@ -13,8 +13,8 @@ mod rules;
 
 use crate::sites::{Layout, Sites};
 use abi::mesh::{
-    PORT_AUDITED, PORT_BITS, PORT_LOCAL, PORT_ROUTED, PORT_STRICT, PORT_TUNNEL, PORT_WILDCARD, RULE_BITS, RULE_CALLER,
-    VERDICT_ALLOW, VERDICT_AUDIT, VERDICT_DENY,
+    PORT_AUDITED, PORT_BITS, PORT_LOCAL, PORT_NEEDS_PROXY, PORT_STRICT, PORT_TUNNEL, PORT_WILDCARD, RULE_BITS,
+    RULE_CALLER, VERDICT_ALLOW, VERDICT_AUDIT, VERDICT_DENY,
 };
 use abi::{Be16, Be32, MeshPort, MeshPortKey, MeshRuleKey};
 use imbl::ordmap::DiffItem;
@@ -55,7 +55,7 @@ pub struct PortPolicy {
     /// All connections from this node go to the mesh proxy.
     pub is_redirected: bool,
     /// The mesh proxy routes or authorizes them.
-    pub is_routed: bool,
+    pub needs_proxy: bool,
 }
 
 /// What intentions say about a connection on one node. Ordered from the most permissive.
@@ -71,7 +71,7 @@ pub enum IntentionVerdict {
 /// intentions.
 pub trait ServiceConfig {
     /// Whether all its callers have to go through the mesh proxy.
-    fn is_routed(&self, service: &str) -> bool;
+    fn needs_proxy(&self, service: &str) -> bool;
     fn is_http(&self, service: &str) -> bool;
     /// Whether a terminating gateway's entry names it, perhaps by `*`.
     fn has_gateway(&self, service: &str) -> bool;
@@ -236,11 +236,11 @@ impl MeshImage {
     pub fn port(&self, addr: Ipv4Addr, port: u16) -> Option<PortPolicy> {
         let (.., flags) = self.resolve(addr, port);
         let has = |flag: u16| flags & flag != 0;
-        has(PORT_LOCAL | PORT_TUNNEL | PORT_ROUTED).then(|| PortPolicy {
+        has(PORT_LOCAL | PORT_TUNNEL | PORT_NEEDS_PROXY).then(|| PortPolicy {
             is_local: has(PORT_LOCAL),
             is_strict: has(PORT_STRICT),
-            is_redirected: has(PORT_TUNNEL | PORT_ROUTED),
-            is_routed: has(PORT_ROUTED),
+            is_redirected: has(PORT_TUNNEL | PORT_NEEDS_PROXY),
+            needs_proxy: has(PORT_NEEDS_PROXY),
         })
     }
 

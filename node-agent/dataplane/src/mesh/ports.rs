@@ -5,7 +5,7 @@ use crate::compile::be32;
 use crate::connections::policy_of;
 use crate::tags::{self, Proto};
 use abi::mesh::{
-    PORT_AUDITED, PORT_HTTP, PORT_LOCAL, PORT_PUBLIC, PORT_ROUTED, PORT_STRICT, PORT_TUNNEL, PORT_VIRTUAL,
+    PORT_AUDITED, PORT_HTTP, PORT_LOCAL, PORT_NEEDS_PROXY, PORT_PUBLIC, PORT_STRICT, PORT_TUNNEL, PORT_VIRTUAL,
     PORT_WILDCARD,
 };
 use abi::{Be16, Be32, MeshPort};
@@ -150,7 +150,7 @@ impl Planner<'_> {
         instances.for_each(|instance| self.add_instance(&service.name, instance, &mut claims));
         // The hooks look at the virtual address only if the backend that they have chosen is outside the mesh.
         for (_, claim) in claims.iter_mut().filter(|(_, claim)| uses_sites && claim.entry.flags != 0) {
-            claim.entry.flags |= PORT_ROUTED;
+            claim.entry.flags |= PORT_NEEDS_PROXY;
         }
         let is_strict = self.input.routing.mesh.policy.stage(&service.name) == MtlsStage::Strict;
         let has_only_sites = uses_sites && !service.instances.iter().any(|instance| instance.is_active());
@@ -159,8 +159,9 @@ impl Planner<'_> {
         // A service with instances in the cluster is reached directly.
         let is_outside = service.instances.iter().all(|one| one.network == InstanceNetwork::External || one.port == 0);
         let has_gateway = is_outside && self.input.config.has_gateway(&service.name);
-        let redirected = flag(uses_sites || has_gateway || self.input.config.is_routed(&service.name), PORT_ROUTED)
-            | flag(is_strict && service.instances.iter().any(|one| has_whole_node(one)), PORT_TUNNEL);
+        let redirected =
+            flag(uses_sites || has_gateway || self.input.config.needs_proxy(&service.name), PORT_NEEDS_PROXY)
+                | flag(is_strict && service.instances.iter().any(|one| has_whole_node(one)), PORT_TUNNEL);
         if let Some(vip) = be32(service.vip).filter(|_| redirected != 0) {
             let strict = flag(is_strict || has_only_sites, PORT_STRICT);
             claims.push((range_prefix(vip, 32), Claim::with(redirected | PORT_VIRTUAL | strict)));
@@ -249,7 +250,7 @@ impl Planner<'_> {
         let (policy, config) = (&self.input.routing.mesh.policy, self.input.config);
         let is_audited = node == self.input.node_id && policy.audits(service);
         let flags = self.flags_of(policy.stage(service), node)
-            | flag(config.is_routed(service), PORT_ROUTED)
+            | flag(config.needs_proxy(service), PORT_NEEDS_PROXY)
             | flag(is_audited, PORT_AUDITED);
         if flags == 0 {
             return Claim::default();

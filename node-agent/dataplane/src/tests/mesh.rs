@@ -9,12 +9,12 @@ use model::{ConnectRules, MeshAlloc, MeshPort, MeshScope, MtlsStage, RoutedInten
 struct Config;
 
 impl ServiceConfig for Config {
-    fn is_routed(&self, service: &str) -> bool {
+    fn needs_proxy(&self, service: &str) -> bool {
         service == "routed"
     }
 
     fn is_http(&self, service: &str) -> bool {
-        self.is_routed(service)
+        self.needs_proxy(service)
     }
 
     fn has_gateway(&self, service: &str) -> bool {
@@ -102,7 +102,7 @@ impl Cluster {
             let at: std::net::SocketAddrV4 = text.parse().expect("an address");
             match image.port(*at.ip(), at.port()) {
                 None => "plain",
-                Some(PortPolicy { is_routed: true, .. }) => "routed",
+                Some(PortPolicy { needs_proxy: true, .. }) => "routed",
                 Some(PortPolicy { is_local: true, is_strict, .. }) => ["local", "local strict"][usize::from(is_strict)],
                 Some(PortPolicy { is_strict, .. }) => ["tunnel", "tunnel strict"][usize::from(is_strict)],
             }

@@ -12,7 +12,7 @@ const IMPORT_VIP: &str = "10.43.9.9";
 struct NoEntries;
 
 impl ServiceConfig for NoEntries {
-    fn is_routed(&self, _: &str) -> bool {
+    fn needs_proxy(&self, _: &str) -> bool {
         false
     }
 

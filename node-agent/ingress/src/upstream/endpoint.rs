@@ -89,9 +89,9 @@ impl Endpoint {
     }
 
     /// Closes the connections that have been idle for too long, or all of them if no route has this address any more.
-    pub fn prune(&self, is_routed: bool, now: u32) {
+    pub fn prune(&self, has_route: bool, now: u32) {
         self.pools.borrow_mut().retain(|pool| {
-            if !is_routed {
+            if !has_route {
                 return false;
             }
             pool.prune(now);

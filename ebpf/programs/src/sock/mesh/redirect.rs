@@ -21,9 +21,9 @@ use crate::{
 use abi::{
     BACKEND_NONE, Be16, Be32, Ip6, MeshSocket, PROTO_TCP, Reason, TrafficKey, Uplink,
     mesh::{
-        PORT_AUDITED, PORT_HTTP, PORT_LOCAL, PORT_ROUTED, PORT_STRICT, PORT_TUNNEL, PORT_VIRTUAL, REDIRECTED_PRIORITY,
-        ROLE_INSTANCE, ROLE_LISTENER, ROLE_PROXY, ROLE_REDIRECTED, RULE_CALLER, RULE_RESTRICTED, VERDICT_AUDIT,
-        VERDICT_DENY,
+        PORT_AUDITED, PORT_HTTP, PORT_LOCAL, PORT_NEEDS_PROXY, PORT_STRICT, PORT_TUNNEL, PORT_VIRTUAL,
+        REDIRECTED_PRIORITY, ROLE_INSTANCE, ROLE_LISTENER, ROLE_PROXY, ROLE_REDIRECTED, RULE_CALLER, RULE_RESTRICTED,
+        VERDICT_AUDIT, VERDICT_DENY,
     },
 };
 use aya_ebpf::{
@@ -102,13 +102,13 @@ pub fn route(ctx: &SockAddrContext, attempt: &ConnectAttempt) -> Route {
     // Find out how the mesh treats the destination.
     let mut port = Port::behind(attempt.backend, attempt.backend_port);
     if port.flags == 0 && attempt.backend != attempt.original_dst {
-        // A routed service may have no instance, or only external ones.
+        // A service that needs the proxy may have no instance, or only external ones.
         port.flags = Port::at(attempt.original_dst, attempt.original_dst_port).flags;
         if !port.has(PORT_VIRTUAL) {
             return Route::PLAIN;
         }
     }
-    if !port.has(PORT_LOCAL | PORT_TUNNEL | PORT_ROUTED) {
+    if !port.has(PORT_LOCAL | PORT_TUNNEL | PORT_NEEDS_PROXY) {
         return Route::PLAIN;
     }
     let l4 = Transport { src_port: Be16::default(), dst_port: attempt.original_dst_port, proto: PROTO_TCP, flags: 0 };
@@ -116,7 +116,7 @@ pub fn route(ctx: &SockAddrContext, attempt: &ConnectAttempt) -> Route {
 
     // Redirect to the proxy if the port is on another node, or if a local connection needs the
     // proxy.
-    if !port.has(PORT_LOCAL) || needs_proxy(attempt, port, uplink) {
+    if !port.has(PORT_LOCAL) || needs_local_proxy(attempt, port, uplink) {
         if let Some(listener) = listener(ctx, attempt.is_ipv6) {
             // No packet of a redirected connection passes the veth, where egress policies apply.
             if !egress::may_redirect(
@@ -148,7 +148,7 @@ pub fn route(ctx: &SockAddrContext, attempt: &ConnectAttempt) -> Route {
 /// Whether a connection to a port of this node needs the mesh proxy, either for routing or to
 /// identify its caller.
 #[inline(always)]
-fn needs_proxy(attempt: &ConnectAttempt, port: Port, uplink: &Uplink) -> bool {
+fn needs_local_proxy(attempt: &ConnectAttempt, port: Port, uplink: &Uplink) -> bool {
     let is_host = attempt.source == uplink.addr;
     // Health checks, and an allocation's connections to its own ports, are direct unless they go to
     // a VIP.
@@ -160,7 +160,7 @@ fn needs_proxy(attempt: &ConnectAttempt, port: Port, uplink: &Uplink) -> bool {
     let is_container = !is_host && attempt.source == uplink.overlay_addr;
     // The host and containers have no address per caller, so only the proxy can tell whom an
     // intention denies.
-    port.has(PORT_ROUTED)
+    port.has(PORT_NEEDS_PROXY)
         || is_container && port.has(PORT_STRICT)
         || (is_host || is_container) && port.rule(RULE_RESTRICTED, [0; 4]).is_some()
 }
@@ -200,10 +200,10 @@ fn prepare_redirect(
     listener_port: Be16,
 ) -> Option<()> {
     // Record what the proxy needs to know. `handshakes` passes it on to the accepted socket.
-    let is_routed = port.has(PORT_ROUTED);
+    let needs_proxy = port.has(PORT_NEEDS_PROXY);
     let has_backend = !port.has(PORT_VIRTUAL) || attempt.backend_id != BACKEND_NONE;
-    // The mesh proxy chooses the backends of a routed service.
-    let backend_id = if is_routed { BACKEND_NONE } else { attempt.backend_id };
+    // The mesh proxy chooses the backends of a service that needs it.
+    let backend_id = if needs_proxy { BACKEND_NONE } else { attempt.backend_id };
     *create_state(socket(ctx))? = MeshSocket {
         cgroup: cgroup(),
         source: attempt.source,
@@ -216,7 +216,7 @@ fn prepare_redirect(
         listener_port,
         role: ROLE_REDIRECTED,
         is_ipv6: attempt.is_ipv6 as u16,
-        is_routed: is_routed as u16,
+        needs_proxy: needs_proxy as u16,
     };
 
     // Count the connection.
@@ -228,7 +228,7 @@ fn prepare_redirect(
     let is_balanced = attempt.backend_id != BACKEND_NONE;
     // The proxy counts the requests that it parses, and this socket counts the others. As without
     // the mesh, direct connections from the host, such as those of the ingress, are left out.
-    let counts_requests = if is_balanced { !port.has(PORT_HTTP | PORT_ROUTED) } else { !is_host && has_backend };
+    let counts_requests = if is_balanced { !port.has(PORT_HTTP | PORT_NEEDS_PROXY) } else { !is_host && has_backend };
     if counts_requests && edges::is_enabled() {
         let target = TrafficKey { backend: port.addr, is_redirected: 1, ..attempt.target };
         let target = if is_balanced { target } else { TrafficKey { backend_port: port.port, ..target } };

@@ -34,7 +34,7 @@ struct Connection<'a> {
     node: Option<NodeId>,
     stage: MtlsStage,
     /// The mesh proxy has rules for the service, and so gets its connections also within one node.
-    is_routed: bool,
+    needs_proxy: bool,
 }
 
 /// `target` is where the kernel's load balancing sends the packet.
@@ -44,7 +44,7 @@ pub fn add(report: &mut TraceReport, query: &TraceQuery, target: SocketAddr, tab
     let (allowed, decision) = connection.decision(steered, transport);
     report.mesh = Some(MeshTrace { instance: target, steered, transport, allowed });
     let mesh = &tables.routing.mesh;
-    if query.established || !(mesh.policy.is_active() || connection.is_routed || query.path.is_some()) {
+    if query.established || !(mesh.policy.is_active() || connection.needs_proxy || query.path.is_some()) {
         return;
     }
     let steps = [("caller", connection.caller_text()), ("mesh", way), ("decision", decision)];
@@ -85,7 +85,7 @@ impl<'a> Connection<'a> {
             service,
             node,
             stage: if service.is_empty() { stage_without_service(routing, target.ip()) } else { policy.stage(service) },
-            is_routed: !service.is_empty()
+            needs_proxy: !service.is_empty()
                 && (entries.needs_proxy(service) || !entries.gateways_of(service).is_empty()),
         })
     }
@@ -143,15 +143,15 @@ impl<'a> Connection<'a> {
                 (Transport::Mtls, format!("mTLS to {}, which {unsteered} plain connections", self.node_name(node)))
             }
         };
-        let is_routed = self.is_routed && self.is_tcp() && self.caller_node().is_some();
-        let routed = if is_routed {
+        let needs_proxy = self.needs_proxy && self.is_tcp() && self.caller_node().is_some();
+        let routed = if needs_proxy {
             "; the mesh proxy applies the service's config entries, and may choose another instance"
         } else {
             ""
         };
         let mode = if self.stage.encrypts() { self.stage } else { MtlsStage::Off }.as_str();
         let subject = if self.service.is_empty() { "a port without a service" } else { self.service };
-        (is_routed || transport == Transport::Mtls, transport, format!("{subject} is {mode}: {reason}{routed}"))
+        (needs_proxy || transport == Transport::Mtls, transport, format!("{subject} is {mode}: {reason}{routed}"))
     }
 
     /// Whether the connection or request gets through, and why.
