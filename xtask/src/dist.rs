@@ -83,12 +83,8 @@ fn maintainer() -> String {
     std::env::var("MESHCTL_MAINTAINER").unwrap_or_else(|_| MAINTAINER.to_owned())
 }
 
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn sha256(file: &Path) -> Result<String> {
-    Ok(hex(&Sha256::digest(fs::read(file).with_context(|| format!("failed to read {}", file.display()))?)))
+    Ok(hex::encode(Sha256::digest(fs::read(file).with_context(|| format!("failed to read {}", file.display()))?)))
 }
 
 /// What is the same for all architectures: man pages, completions and licences.

@@ -138,7 +138,7 @@ fn sources_digest() -> Result<String> {
             digest.update(fs::read(root().join(&path)).with_context(|| format!("failed to read {}", path.display()))?);
         }
     }
-    Ok(format!("sources {}", crate::dist::hex(&digest.finalize())))
+    Ok(format!("sources {}", hex::encode(digest.finalize())))
 }
 
 /// Leaves out tests, and what editors put beside the sources.

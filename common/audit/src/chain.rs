@@ -47,7 +47,7 @@ impl Key {
 
     /// Tells keys apart without revealing them.
     pub fn id(&self) -> String {
-        hex(&self.mac(&Mac::default(), b"id")).take(8).map(char::from).collect()
+        hex::encode(&self.mac(&Mac::default(), b"id")[..4])
     }
 
     pub(crate) fn mac(&self, previous: &Mac, body: &[u8]) -> Mac {
@@ -83,14 +83,14 @@ impl Chain {
         }
         self.head = Head { seq, mac: self.key.mac(&self.head.mac, &into[start..]) };
         into.extend_from_slice(MAC_PREFIX);
-        into.extend(hex(&self.head.mac));
+        into.extend_from_slice(hex::encode(self.head.mac).as_bytes());
         into.extend_from_slice(MAC_SUFFIX);
         into.push(b'\n');
     }
 
     /// Appends the first line of the file with this number.
     pub fn append_header(&mut self, time: Time, number: u64, oldest: u64, into: &mut Vec<u8>) {
-        let previous = hex(&self.head.mac).map(char::from).collect();
+        let previous = hex::encode(self.head.mac);
         let file = Some(FileHeader { number, oldest, previous, key: self.key.id() });
         let mut entry = Vec::new();
         Entry { kind: Kind::Log, file, ..Entry::default() }.encode(&mut entry);
@@ -126,11 +126,9 @@ fn split_seq(line: &[u8]) -> Option<(u64, &[u8])> {
     Some((str::from_utf8(digits).ok()?.parse().ok()?, rest))
 }
 
-fn hex(mac: &Mac) -> impl Iterator<Item = u8> {
-    mac.iter().flat_map(|byte| [byte >> 4, byte & 0xf]).map(|digit| b"0123456789abcdef"[usize::from(digit)])
-}
-
+/// Only lower case is valid: a line that was changed in any way must not verify.
 fn unhex(text: &[u8]) -> Option<Mac> {
-    let is_hex = text.len() == 32 && text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    u128::from_str_radix(str::from_utf8(text).ok().filter(|_| is_hex)?, 16).ok().map(u128::to_be_bytes)
+    let mut mac = Mac::default();
+    hex::decode_to_slice(text, &mut mac).ok()?;
+    (!text.iter().any(u8::is_ascii_uppercase)).then_some(mac)
 }

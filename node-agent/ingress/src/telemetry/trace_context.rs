@@ -53,10 +53,15 @@ impl TraceParent {
 
     fn encode(&self) -> [u8; TRACEPARENT_BYTES] {
         let mut text = [b'-'; TRACEPARENT_BYTES];
-        hex(&[0], &mut text[..2]);
-        hex(&self.trace_id.0, &mut text[3..35]);
-        hex(&self.span_id.get().to_be_bytes(), &mut text[36..52]);
-        hex(&[self.flags], &mut text[53..]);
+        let span_id = self.span_id.get().to_be_bytes();
+        let fields: [&[u8]; 4] = [&[0], &self.trace_id.0, &span_id, &[self.flags]];
+        let mut start = 0;
+        for field in fields {
+            let end = start + 2 * field.len();
+            // This fails only for a range that is not twice as long as the field.
+            let _ = hex::encode_to_slice(field, &mut text[start..end]);
+            start = end + 1;
+        }
         text
     }
 }
@@ -154,22 +159,9 @@ fn is_member(member: &[u8]) -> bool {
 
 /// Only lower case is valid.
 fn unhex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
-    let digit = |byte: u8| match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
-    };
     let mut bytes = [0; N];
-    for (byte, pair) in bytes.iter_mut().zip(text.chunks_exact(2)) {
-        *byte = (digit(pair[0])? << 4) | digit(pair[1])?;
-    }
-    (text.len() == 2 * N).then_some(bytes)
-}
-
-fn hex(bytes: &[u8], to: &mut [u8]) {
-    for (byte, pair) in bytes.iter().zip(to.chunks_exact_mut(2)) {
-        pair.copy_from_slice(&[byte >> 4, byte & 0xf].map(|digit| b"0123456789abcdef"[usize::from(digit)]));
-    }
+    hex::decode_to_slice(text, &mut bytes).ok()?;
+    (!text.iter().any(u8::is_ascii_uppercase)).then_some(bytes)
 }
 
 #[cfg(test)]
