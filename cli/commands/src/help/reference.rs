@@ -12,7 +12,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cl
 const INTRODUCTION: &str = "\
 # Command reference
 
-<!-- Generated from the definitions in cli/src. To update: cargo xtask docs -->
+<!-- Generated from the definitions in cli/. To update: cargo xtask docs -->
 
 - Flags take one dash or two. A switch also takes a value: `-detach=false`.
 - `-t TEMPLATE` formats the output of a command that has `-json` with a Go template. `-verbose` shows full IDs.
