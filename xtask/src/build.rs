@@ -52,8 +52,6 @@ pub fn release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
     ebpf::update()?;
     let mut cargo = if arch == Arch::HOST { cargo() } else { cross::cargo(arch)? };
     cargo.args(["build", "--locked", "--release", "--timings", "--package", "meshctl", "--target", arch.triple()]);
-    // The binary is linked at a fixed address (cli/build.rs), so its code need not be position-independent.
-    cargo.args(["--config", r#"target.'cfg(target_os = "linux")'.rustflags=["-Crelocation-model=static"]"#]);
     if let DebugInfo::LineTables = debug_info {
         cargo.args(["--config", r#"profile.release.debug="line-tables-only""#]);
     }
