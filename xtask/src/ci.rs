@@ -2,7 +2,7 @@
 
 use crate::build::{self, Build, cargo, run};
 use crate::setup::{self, Package};
-use crate::{differential, ebpf, suite, tidy, ui_lint, workspace};
+use crate::{demo, differential, ebpf, suite, tidy, ui_lint, workspace};
 use anyhow::{Context, Result};
 use netns::stress::StressTest;
 use std::process::Command;
@@ -59,6 +59,13 @@ pub fn test(arguments: &[String]) -> Result<()> {
         tests.arg("--workspace");
     }
     run(tests.args(arguments))
+}
+
+/// Runs the demo and every test. The demo has the machine to itself, except for a compiler that gets only idle time.
+pub fn test_with_demo() -> Result<()> {
+    let packages = workspace::packages()?;
+    prepare_labs()?;
+    suite::run_after(|| demo::show(demo::Ending::CleanUp).context("the demo failed"), &Vec::from_iter(&packages))
 }
 
 /// Runs the tests that the changes since a revision can affect.

@@ -31,8 +31,21 @@ const CLIENT: &str = "10.78.0.2";
 /// A container starts within half a second here; the rest is reserve for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub fn run(keep: bool) -> Result<()> {
+/// What becomes of the lab after the demo.
+#[derive(Clone, Copy)]
+pub enum Ending {
+    CleanUp,
+    Keep,
+}
+
+pub fn run(ending: Ending) -> Result<()> {
     prepare()?;
+    show(ending)
+}
+
+/// Runs the demo with programs that are already built.
+pub fn show(ending: Ending) -> Result<()> {
+    remove_old_labs()?;
     let started = Instant::now();
     let mut demo = Demo::set_up()?;
     let result = demo.show();
@@ -40,7 +53,10 @@ pub fn run(keep: bool) -> Result<()> {
         Ok(()) => demo.cluster.lab.passed(),
         Err(_) => eprintln!("{}", demo.cluster.logs()),
     }
-    let ended = if keep { demo.keep() } else { step("clean up, and nothing is left behind", || demo.end()) };
+    let ended = match ending {
+        Ending::CleanUp => step("clean up, and nothing is left behind", || demo.end()),
+        Ending::Keep => demo.keep(),
+    };
     println!("the demo took {:.1} s after the build", started.elapsed().as_secs_f64());
     result.and(ended)
 }
@@ -49,7 +65,10 @@ fn prepare() -> Result<()> {
     step("prepare the machine", || setup::run().map(|()| String::new()))?;
     ebpf::lab_objects()?;
     build::meshctl(build::Build::Tests)?;
-    build::lab_programs()?;
+    build::lab_programs()
+}
+
+fn remove_old_labs() -> Result<()> {
     step("remove what killed or kept labs left behind", || {
         let reaped = [Lab::reap_dead()?, Lab::reap_kept()?].concat();
         Ok(if reaped.is_empty() { "nothing was left".to_owned() } else { reaped.join(", ") })

@@ -93,6 +93,9 @@ enum Command {
         /// Only the tests that the changes since this revision can affect; by default, the uncommitted changes.
         #[arg(long, value_name = "REVISION", num_args = 0..=1, default_missing_value = "HEAD", conflicts_with = "arguments")]
         changed: Option<String>,
+        /// Run the demo first. It mostly waits, so the test programs are compiled meanwhile.
+        #[arg(long, conflicts_with_all = ["changed", "arguments"])]
+        demo: bool,
         /// Passed on to `cargo test`, e.g. `-p scheduler`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
@@ -200,9 +203,11 @@ fn main() -> Result<ExitCode> {
         Command::Acceptance { checks } => dist::acceptance::run(&checks),
         Command::Aws { stage, binary } => aws::run(stage, binary),
         Command::Demo { regions: true, .. } => demo::regions::run(),
-        Command::Demo { keep, .. } => demo::run(keep),
+        Command::Demo { keep: true, .. } => demo::run(demo::Ending::Keep),
+        Command::Demo { .. } => demo::run(demo::Ending::CleanUp),
         Command::Test { changed: Some(revision), .. } => ci::test_changed(&revision),
-        Command::Test { changed: None, arguments } => ci::test(&arguments),
+        Command::Test { demo: true, .. } => ci::test_with_demo(),
+        Command::Test { arguments, .. } => ci::test(&arguments),
         Command::SlowTests => ci::slow_tests(),
         Command::Vm { kernel, arch: Arch::Amd64 } => vm::run(&kernel),
         Command::Vm { kernel, arch: Arch::Arm64 } => vm::run_arm64(&kernel),

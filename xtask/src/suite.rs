@@ -28,9 +28,22 @@ const BUILT_FIRST: [&str; 4] = [job::LABS, "cluster", "tasks", "volumes"];
 /// Runs every test of these packages, also after a failure. Prints the output of each job when it ends, and the failures
 /// again at the end.
 pub fn run(packages: &[&Package]) -> Result<()> {
+    run_after(|| Ok(()), packages)
+}
+
+/// Like [`run`], but the tests are only built, and not started, while `first` runs. They also run if it fails.
+pub fn run_after(first: impl FnOnce() -> Result<()>, packages: &[&Package]) -> Result<()> {
     let queue = Queue::default();
     let tally = Mutex::new(Tally::default());
     let built = std::thread::scope(|scope| {
+        let builder = scope.spawn(|| {
+            let built = build_into(&queue, packages);
+            queue.close();
+            built
+        });
+        if let Err(error) = first() {
+            tally.lock().failures.push(format!("{error:#}"));
+        }
         for _ in 0..JOBS_AT_ONCE {
             scope.spawn(|| {
                 while let Some(job) = queue.next() {
@@ -39,9 +52,7 @@ pub fn run(packages: &[&Package]) -> Result<()> {
                 }
             });
         }
-        let built = build_into(&queue, packages);
-        queue.close();
-        built
+        builder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });
 
     let tally = tally.into_inner();

@@ -6,6 +6,7 @@ use netns::federation::{Access, Failover, Federation, Quality, RegionOptions};
 
 pub fn run() -> Result<()> {
     super::prepare()?;
+    super::remove_old_labs()?;
     let region = |name, access| RegionOptions { name, access, gateways: &[true] };
     let options = [region("us", Access::Public), region("eu", Access::BehindNat)];
     let mut federation = Federation::start(Quality::DISTANT, &options)?;
