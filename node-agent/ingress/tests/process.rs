@@ -247,7 +247,7 @@ async fn a_successor_gets_the_counts_and_the_collector() {
 }
 
 fn free() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    fixtures::reserved_address()
 }
 
 fn server() -> SocketAddr {

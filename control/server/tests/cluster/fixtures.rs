@@ -97,9 +97,7 @@ pub async fn followers(server: &Server) -> Followers {
     Followers::connect(format!("http://{}", server.http_address().unwrap())).await.unwrap()
 }
 
-/// Ports that were free a moment ago. Servers that form a cluster must know their ports before they
-/// listen.
+/// Servers that form a cluster must know their ports before they listen.
 pub fn free_ports<const N: usize>() -> [u16; N] {
-    let listeners = [(); N].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    listeners.map(|listener| listener.local_addr().unwrap().port())
+    [(); N].map(|()| ::fixtures::reserved_address().port())
 }

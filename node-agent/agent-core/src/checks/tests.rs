@@ -146,7 +146,7 @@ async fn method_headers_and_body_are_sent() {
 async fn tcp_needs_a_listener() {
     let (address, _requests) = serve(b"").await;
     assert_eq!(probe(&plan(CheckKind::Tcp, Some(address)), None).await.health, Health::Passing);
-    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let closed = ::fixtures::reserved_address();
     let result = probe(&plan(CheckKind::Tcp, Some(closed)), None).await;
     assert_eq!(result.health, Health::Critical);
     assert!(result.output.contains("failed to connect"), "{}", result.output);

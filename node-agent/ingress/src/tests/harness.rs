@@ -181,5 +181,5 @@ pub fn dies(_: &str, _: &mut BufReader<TcpStream>) -> Option<String> {
 }
 
 pub fn refusing() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    fixtures::reserved_address()
 }
