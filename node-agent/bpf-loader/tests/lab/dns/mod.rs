@@ -134,7 +134,11 @@ fn datagram(client: [u8; 4], to: ([u8; 4], u16), message: &[u8]) -> Vec<u8> {
     frame[23] = PROTO_UDP;
     frame[38..40].copy_from_slice(&len.to_be_bytes());
     frame[40..42].fill(0);
-    let sum = !udp_sum(&frame);
+    // A checksum of zero is sent as all ones, because zero means that there is none (RFC 768).
+    let sum = match !udp_sum(&frame) {
+        0 => 0xffff,
+        sum => sum,
+    };
     frame[40..42].copy_from_slice(&sum.to_be_bytes());
     finish_header(&mut frame);
     frame
