@@ -61,10 +61,12 @@ pub fn sh(line: &str) -> Result<String> {
 }
 
 /// Calls `check` every 50 ms until it returns a value. The error after `limit` says what was waited for, and has
-/// the last error of `check` as its cause.
+/// the error of the last call, if it failed, as its cause.
 pub fn wait_for<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let mut last_error = None;
     let waited = try_wait_for(what, Limit::of(limit).every_ms(50), || {
+        // An error that has passed would be taken for the cause of a timeout.
+        last_error = None;
         check().unwrap_or_else(|error| {
             last_error = Some(error);
             None

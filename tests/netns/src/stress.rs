@@ -5,7 +5,7 @@
 //! connections would look the same to their backend.
 
 use crate::background::Background;
-use crate::cluster::Node;
+use crate::cluster::{Node, START_TIMEOUT};
 use crate::http::Connection;
 use crate::instances::{self, Instance};
 use crate::lab::Lab;
@@ -111,7 +111,7 @@ impl StressTest {
             age_tables(&pins)?;
         }
         cluster.start_agent(node, None)?;
-        wait_for("the new agent to publish", TIMEOUT, || {
+        wait_for("the new agent to publish", START_TIMEOUT, || {
             let output = cluster.meshctl_on(&cluster.nodes[node].machine, &["route", "--json", SERVICE])?;
             let report: Value = serde_json::from_str(&output)?;
             Ok((report["generation"].as_u64() > Some(0)).then_some(()))
@@ -248,7 +248,7 @@ fn programs(node: &Path) -> Result<BTreeMap<PathBuf, u64>> {
 
 /// Waits until a node has other programs everywhere, and returns their ids.
 fn others(node: &Path, before: &BTreeMap<PathBuf, u64>) -> Result<BTreeMap<PathBuf, u64>> {
-    wait_for("all programs to be replaced", TIMEOUT, || {
+    wait_for("all programs to be replaced", START_TIMEOUT, || {
         let now = programs(node)?;
         let is_replaced = |(link, old): (&PathBuf, &u64)| now.get(link).is_some_and(|new| new != old);
         Ok(before.iter().all(is_replaced).then_some(now))

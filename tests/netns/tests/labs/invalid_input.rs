@@ -6,8 +6,6 @@ use netns::{Cluster, ClusterOptions, Lab, Machine, artifacts, wait_for};
 use std::process::Output;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(15);
-
 /// Runs the binary and expects it to refuse.
 fn refusal(machine: &Machine, words: &[&str]) -> Result<String> {
     let Output { status, stdout, stderr } = machine.command(&[&[&*artifacts::binary()], words].concat()).output()?;
@@ -68,7 +66,9 @@ fn tokens_names_and_authorities_are_checked_at_both_ends() -> Result<()> {
 
     let used = cluster.token("agent")?;
     cluster.start_agent(0, Some(&used))?;
-    wait_for("the first node", TIMEOUT, || Ok(cluster.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
+    wait_for("the first node", netns::cluster::START_TIMEOUT, || {
+        Ok(cluster.meshctl(&["node", "status"])?.contains("ready").then_some(()))
+    })?;
 
     expect(&refusal(&machine, &agent_words(&spare, &pins, "n2", &used))?, &["token", "used"])?;
     let log = cluster.servers[0].process.as_ref().context("the server runs")?.log();

@@ -188,7 +188,7 @@ fn nobody_notices(lab: &mut Services) -> Result<()> {
     lab.cluster.agent_flags.extend(["--ingress-admin", "0.0.0.0:9997"].map(str::to_owned));
     lab.cluster.start_agent(0, None)?;
     let health = ["curl", "-s", "--max-time", "3", "http://127.0.0.1:9997/health"];
-    wait_for("the next ingress", TIMEOUT, || {
+    wait_for("the next ingress", netns::cluster::START_TIMEOUT, || {
         Ok(lab.node(0).run(&health).is_ok_and(|output| output == "OK\n").then_some(()))
     })?;
     load.wait_for(200, TIMEOUT)?;

@@ -208,7 +208,7 @@ fn world_sees_the_nodes_address(lab: &mut Services) -> Result<()> {
         "while the agent is away"
     );
     lab.cluster.start_agent(node, None)?;
-    wait_for("the agent to be back", TIMEOUT, || {
+    wait_for("the agent to be back", netns::cluster::START_TIMEOUT, || {
         Ok(lab.route(node, &[]).is_ok_and(|output| output["generation"].as_u64() > Some(0)).then_some(()))
     })?;
     ensure!(held.request()? == before, "after the agent's restart");

@@ -176,7 +176,7 @@ fn a_node_answers_stale_reads_as_its_server_does_and_without_it() -> Result<()> 
     cluster.nodes[1].agent.take().context("no agent")?.kill()?;
     cluster.resume_server(0)?;
     cluster.start_agent(1, None)?;
-    wait_for("the restarted agent", TIMEOUT, || {
+    wait_for("the restarted agent", netns::cluster::START_TIMEOUT, || {
         let mut client = Client::new(&cluster.nodes[1].machine, 8500, Some(&management))?;
         client.send("PUT", "/v1/agent/service/deregister/web-82", &Value::Null).map(Some)
     })?;
