@@ -38,6 +38,7 @@ use drivers::Launcher;
 use futures::future::LocalBoxFuture;
 use log_shipper::{LogShipper, NodeLabels};
 use model::{Node, NodeId, RoutingSnapshot};
+use std::io;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
@@ -63,7 +64,7 @@ impl Agent {
         preflight::check(&config)?;
         raise_file_limit();
         let local = LocalNode::open(&config)?;
-        let claim = claim_node(local.id);
+        let claim = claim_node(local.id).await;
         let wireguard_key = start_wireguard(&config, &local).await?;
         let (server_names, servers) = watch::channel(config.servers.clone());
         let discovery = ServerDiscovery::following(servers.clone());
@@ -187,8 +188,25 @@ fn rebooted(store: &Store) -> Result<Option<String>, AgentError> {
     Ok(None)
 }
 
-fn claim_node(id: NodeId) -> Option<Arc<UnixDatagram>> {
-    let claim = purge::claim(id).inspect_err(|error| {
+/// Waits for the node's claim, and takes it.
+///
+/// An agent that was stopped in this process holds the claim until its network thread has ended. That thread may still
+/// be creating and pinning maps, and a second one that did the same would fail.
+async fn claim_node(id: NodeId) -> Option<Arc<UnixDatagram>> {
+    const WAIT_MAX: Duration = Duration::from_secs(60);
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+    let is_held = |claim: &io::Result<_>| matches!(claim, Err(error) if error.kind() == io::ErrorKind::AddrInUse);
+    let deadline = tokio::time::Instant::now() + WAIT_MAX;
+    let mut claim = purge::claim(id);
+    if is_held(&claim) {
+        tracing::info!("waiting for the node's previous agent to stop");
+    }
+    while is_held(&claim) && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        claim = purge::claim(id);
+    }
+    let claim = claim.inspect_err(|error| {
         tracing::warn!(%error, "failed to bind the node's claim socket, which protects a running node from `agent purge -node`");
     });
     claim.ok().map(Arc::new)
@@ -521,4 +539,19 @@ fn alloc_context(
         rebooted: local.rebooted.clone(),
     };
     Ok((context, connections))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_agent_waits_for_the_network_thread_of_its_predecessor() {
+        let id = NodeId::from_random(u128::from(std::process::id()));
+        let predecessor = purge::claim(id).unwrap();
+        let mut claiming = std::pin::pin!(claim_node(id));
+        assert!(tokio::time::timeout(Duration::from_millis(50), &mut claiming).await.is_err(), "it did not wait");
+        drop(predecessor);
+        assert!(claiming.await.is_some());
+    }
 }
