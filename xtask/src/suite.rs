@@ -2,7 +2,8 @@
 //!
 //! The labs mostly wait for processes, the kernel or timeouts. So they are built first and run at once, while the compiler
 //! builds the other test programs with the CPU time that they leave. Neither `cargo test` nor `cargo nextest` starts a test
-//! before everything is built.
+//! before everything is built. `cargo nextest` also gives each test a process of its own. The tests of the kernel programs
+//! could then no longer share loaded programs, and take five times as long.
 
 pub mod changed;
 mod job;
