@@ -179,6 +179,7 @@ fn changes_nothing(route: &str) -> bool {
             | "job/{id}/plan"
             | "jobs/parse"
             | "jobs/statuses"
+            | "mesh/snapshot/plan"
             | "search"
             | "search/fuzzy"
             | "validate/job"

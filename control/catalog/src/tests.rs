@@ -18,6 +18,7 @@ mod node_modes;
 mod properties;
 mod regions;
 mod replication;
+mod restores;
 mod stops;
 mod store;
 mod tags;

@@ -42,6 +42,7 @@ fn missing_data(task: &Task, state: &TaskState) -> Option<Cause> {
     let (what, hint) = match step.message.strip_prefix("Missing: ") {
         Some(what) => (what.to_owned(), "the task starts as soon as it exists and the task may read it"),
         None if step.kind == "Volume" => (format!("a volume: {}", step.message), ""),
+        None if step.kind == TaskEvent::BLOCKED => ("another allocation to end".to_owned(), step.message.as_str()),
         None => return None,
     };
     let cause = Cause::new(CauseKind::MissingData, Severity::Waiting, format!("task `{}` waits for {what}", task.name));

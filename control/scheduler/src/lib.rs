@@ -64,6 +64,8 @@ pub struct ClusterView<'a> {
     /// Whether a drain stops allocations that cannot be placed elsewhere before its deadline, as in Nomad.
     pub drains_without_capacity: bool,
     pub regional: RegionalView,
+    /// The cluster's feature level. A plan must not rely on rules of a higher one.
+    pub feature_level: u32,
 }
 
 impl<'a> ClusterView<'a> {
@@ -87,6 +89,7 @@ impl<'a> ClusterView<'a> {
             clock_jump: ClockJump::default(),
             drains_without_capacity: false,
             regional: RegionalView::default(),
+            feature_level: cluster_state::FEATURE_LEVEL,
         }
     }
 }

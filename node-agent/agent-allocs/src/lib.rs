@@ -11,6 +11,7 @@ pub mod cni;
 mod cores;
 pub mod csi;
 mod disk_migration;
+mod exclusion;
 pub mod fs;
 pub mod host_volumes;
 mod log_shipping;

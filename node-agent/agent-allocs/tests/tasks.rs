@@ -82,6 +82,7 @@ const TESTS: &[(&str, Test)] = &[
     ("unlisted_allocations_stop", unlisted_allocations_stop),
     ("output_can_be_read_while_the_task_writes", output_can_be_read_while_the_task_writes),
     ("batch_work_completes_once_and_fails_by_its_policy", lifecycle::batch_work_completes_once_and_fails_by_its_policy),
+    ("a_batch_instance_waits_for_its_predecessor", lifecycle::a_batch_instance_waits_for_its_predecessor),
     ("hooks_run_around_the_main_task", lifecycle::hooks_run_around_the_main_task),
     ("operators_restart_signal_and_measure_tasks", lifecycle::operators_restart_signal_and_measure_tasks),
     ("a_shutdown_stops_tasks_gracefully", lifecycle::a_shutdown_stops_tasks_gracefully),

@@ -4,7 +4,9 @@ use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use cli_base::client::Endpoint;
 use cli_base::output::{api_time, columns, print_json};
-use nomad_api::replies::SnapshotRestoreResponse;
+use cli_base::program::Program;
+use cli_base::prompt;
+use nomad_api::replies::{RestorePlan, SnapshotRestoreResponse, UnplacedGroup};
 use server::SnapshotMeta;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
@@ -25,13 +27,18 @@ pub enum Command {
         /// The snapshot file to read
         file: PathBuf,
     },
-    /// Restore a snapshot, with its jobs, allocations and addresses; servers, nodes and tokens are kept
+    /// Restore a snapshot, with its jobs, keys and addresses; servers, nodes and join tokens are kept
+    ///
+    /// In a terminal, this shows which allocations would stop, start and move, and asks first.
     Restore {
         /// The snapshot file to read
         file: PathBuf,
         /// Restore even if the snapshot's variables are sealed with another cluster's key, and so are lost
         #[arg(long)]
         force: bool,
+        /// Show which allocations would stop, start and move, and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 
@@ -40,14 +47,48 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Save { file } => save(endpoint, &file)?,
         Command::Inspect { json: true, file } => print_json(&serde_json::to_value(inspect(&file)?)?),
         Command::Inspect { json: false, file } => println!("{}", describe(&inspect(&file)?)),
-        Command::Restore { file, force } => {
-            let meta = inspect(&file)?;
-            let reply: SnapshotRestoreResponse =
-                endpoint.put_file(&format!("/v1/operator/snapshot?force={force}"), &file)?;
-            println!("Restored the state of {} at index {}", api_time(Some(&meta.taken_at)), reply.index);
+        Command::Restore { file, force, dry_run: true } => {
+            inspect(&file)?;
+            println!("{}", describe_plan(&plan_restore(endpoint, &file, force)?));
         }
+        Command::Restore { file, force, dry_run: false } => restore(endpoint, &file, force)?,
     }
     Ok(())
+}
+
+fn restore(endpoint: &Endpoint, file: &Path, force: bool) -> Result<()> {
+    let taken_at = api_time(Some(&inspect(file)?.taken_at));
+    // Nomad's command never asks.
+    if prompt::is_interactive() && !prompt::assumes_yes() && Program::current() == Program::Meshctl {
+        match plan_restore(endpoint, file, force) {
+            Ok(plan) => println!("{}\n", describe_plan(&plan)),
+            // Servers of earlier releases have no preview.
+            Err(error) => eprintln!("Warning: failed to preview the restore: {error:#}"),
+        }
+        let question = format!("Replace all jobs, keys, variables and ACLs with those of {taken_at}?");
+        ensure!(prompt::confirm(&question)?, "canceled; nothing was restored");
+    }
+    let reply: SnapshotRestoreResponse = endpoint.put_file(&format!("/v1/operator/snapshot?force={force}"), file)?;
+    println!("Restored the state of {taken_at} at index {}", reply.index);
+    Ok(())
+}
+
+fn plan_restore(endpoint: &Endpoint, file: &Path, force: bool) -> Result<RestorePlan> {
+    endpoint.put_file(&format!("/v1/mesh/snapshot/plan?force={force}"), file)
+}
+
+fn describe_plan(plan: &RestorePlan) -> String {
+    let mut rows = vec![["Action", "Namespace", "Allocation", "From", "To"].map(str::to_owned).to_vec()];
+    for change in &plan.changes {
+        let [from, to] = [&change.from_node, &change.to_node].map(|node| node.as_deref().unwrap_or("-"));
+        rows.push([&change.action, &change.namespace, &change.name, from, to].map(str::to_owned).to_vec());
+    }
+    let mut text =
+        if plan.changes.is_empty() { "No allocation would stop, start or move.".to_owned() } else { columns(&rows) };
+    for UnplacedGroup { namespace, job, group, count } in &plan.unplaced {
+        text += &format!("\nNo node has room at first for {count} of {job}.{group} in namespace {namespace}.");
+    }
+    text
 }
 
 /// Saves a snapshot. An existing file is replaced only after the new snapshot has been checked.

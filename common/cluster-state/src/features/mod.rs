@@ -9,7 +9,7 @@ mod job;
 pub use job::{adapt_job, job_level};
 
 /// The newest level that this build supports.
-pub const FEATURE_LEVEL: u32 = 11;
+pub const FEATURE_LEVEL: u32 = 12;
 
 /// The level of the oldest release. Every server and agent supports it, so nothing up to it needs a gate.
 pub const BASELINE: u32 = 8;
@@ -83,3 +83,7 @@ pub const ATTRIBUTION: u32 = 11;
 pub const ACL_REPLICATION: u32 = 11;
 /// Nodes of different networks may have the same address.
 pub const NETWORKS_LEVEL: u32 = 11;
+/// A batch allocation is placed only after its predecessor has ended, whose end therefore causes an evaluation.
+pub const SEQUENTIAL_BATCH: u32 = 12;
+/// A restore keeps what the cluster knows about the allocations that run, and about those that have ended.
+pub const RESTORE_KEEPS_ALLOCS: u32 = 12;

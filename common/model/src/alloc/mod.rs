@@ -384,6 +384,12 @@ impl CheckState {
     pub const LAST_RESULT: &str = "; last result: ";
 }
 
+impl TaskEvent {
+    /// The type of the event that says which other allocation has to end before the task starts. Agents store it and
+    /// servers read it, so it must not change.
+    pub const BLOCKED: &str = "Blocked";
+}
+
 impl TaskState {
     pub const EVENTS_MAX: usize = 10;
 

@@ -1,6 +1,7 @@
 //! Saves the state to a snapshot file and restores it. Both are streamed, so neither side holds more than a few chunks
-//! in memory.
+//! in memory. Only the preview of a restore needs the whole snapshot.
 
+use crate::request::offload;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, with_index};
 use axum::body::{Body, Bytes};
@@ -12,10 +13,11 @@ use cluster_state::{Applied, Command, RestoreStep};
 use futures::StreamExt;
 use model::EvalId;
 use server::raft::ProposeError;
+use server::scheduling::{RestorePreview, preview_restore};
 use server::snapshot::archive;
 use server::snapshot::file::{self, ChunkWriter, SnapshotError, SnapshotFile, SnapshotMeta};
 use server::{ServerState, clock};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
@@ -87,19 +89,11 @@ async fn restore_chunks(
     body: Body,
     without_secrets: bool,
 ) -> Result<(Applied, SnapshotMeta), HttpError> {
-    let (body_tx, body_rx) = mpsc::channel(QUEUED_CHUNKS);
+    let (receive, reader) = BodyReader::of(body);
     let (chunk_tx, mut chunks) = mpsc::channel(QUEUED_CHUNKS);
-    let mut body = body.into_data_stream();
-    let receive = async move {
-        while let Some(Ok(bytes)) = body.next().await {
-            if body_tx.send(bytes).await.is_err() {
-                break;
-            }
-        }
-    };
     let read = spawn_blocking(move || {
         let on_chunk = |chunk| chunk_tx.blocking_send(chunk).map_err(|_| io::ErrorKind::BrokenPipe.into());
-        file::read_snapshot(BodyReader { chunks: body_rx, current: Bytes::new() }, on_chunk)
+        file::read_snapshot(reader, on_chunk)
     });
     let propose = async move {
         let mut number = 0;
@@ -112,6 +106,39 @@ async fn restore_chunks(
     let (proposed, read, ()) = tokio::join!(propose, read, receive);
     let chunks = proposed?;
     let meta = read.map_err(|error| HttpError::internal(error.to_string()))??;
+    check_restorable(state, &meta, without_secrets)?;
+    tracing::warn!(taken_at = meta.taken_at, index = meta.index, "restoring a snapshot");
+    let first_eval = EvalId::from_random(clock::random_bits());
+    let applied =
+        state.propose(Command::ChunkedRestore(RestoreStep::Commit { restore_id, chunks, first_eval })).await?;
+    Ok((applied, meta))
+}
+
+/// Reads a snapshot in either format, and computes what restoring it would do. Nothing is changed.
+pub async fn preview(state: &ServerState, options: &QueryOptions, body: Body) -> Result<RestorePreview, HttpError> {
+    let (receive, reader) = BodyReader::of(body);
+    let read = spawn_blocking(move || {
+        let mut encoded = Vec::new();
+        let meta = file::read_snapshot(reader, |chunk| encoded.write_all(&chunk))?;
+        Ok::<_, SnapshotError>((meta, encoded))
+    });
+    let (read, ()) = tokio::join!(read, receive);
+    let (meta, encoded) = read.map_err(|error| HttpError::internal(error.to_string()))??;
+    check_restorable(state, &meta, options.is_true("force"))?;
+
+    state.read_barrier().await?;
+    let catalog = state.snapshot();
+    let time = state.time();
+    let compute = move || {
+        let image = wire::snapshot::read(encoded.as_slice())
+            .map_err(|error| HttpError::bad_request(format!("invalid snapshot: {error}")))?;
+        preview_restore(&catalog, image, time, clock::random_seed())
+            .map_err(|refusal| HttpError::from(ProposeError::Refused(refusal)))
+    };
+    offload::DRY_RUNS.run(compute).await?
+}
+
+fn check_restorable(state: &ServerState, meta: &SnapshotMeta, without_secrets: bool) -> Result<(), HttpError> {
     // Every server must understand the snapshot, and this one may be the first with a newer release.
     let cluster = state.snapshot().feature_level();
     if meta.feature_level > cluster {
@@ -128,16 +155,29 @@ async fn restore_chunks(
              from one of its servers), or pass -force to restore everything else",
         ));
     }
-    tracing::warn!(taken_at = meta.taken_at, index = meta.index, "restoring a snapshot");
-    let first_eval = EvalId::from_random(clock::random_bits());
-    let applied =
-        state.propose(Command::ChunkedRestore(RestoreStep::Commit { restore_id, chunks, first_eval })).await?;
-    Ok((applied, meta))
+    Ok(())
 }
 
+/// A request's body, for a thread that may block.
 struct BodyReader {
     chunks: mpsc::Receiver<Bytes>,
     current: Bytes,
+}
+
+impl BodyReader {
+    /// The reader gets its data while the future runs.
+    fn of(body: Body) -> (impl Future<Output = ()>, Self) {
+        let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
+        let mut body = body.into_data_stream();
+        let receive = async move {
+            while let Some(Ok(bytes)) = body.next().await {
+                if sender.send(bytes).await.is_err() {
+                    break;
+                }
+            }
+        };
+        (receive, Self { chunks, current: Bytes::new() })
+    }
 }
 
 impl Read for BodyReader {

@@ -25,3 +25,22 @@ pub(crate) async fn restore(State(state): AppState, options: QueryOptions, body:
     })
     .await
 }
+
+pub(crate) async fn plan_restore(State(state): AppState, options: QueryOptions, body: Body) -> ApiResult {
+    let preview = snapshot::preview(&state, &options, body).await?;
+    let changes = preview.changes.into_iter().map(|change| replies::RestoreChange {
+        action: change.action().to_owned(),
+        namespace: change.namespace,
+        name: change.name,
+        from_node: change.from,
+        to_node: change.to,
+    });
+    let unplaced = preview.unplaced.into_iter().map(|(job, group, count)| replies::UnplacedGroup {
+        namespace: job.namespace().to_owned(),
+        job: job.name().to_owned(),
+        group,
+        count,
+    });
+    let reply = replies::RestorePlan { changes: changes.collect(), unplaced: unplaced.collect() };
+    Ok(json_response(&state, &options, state.snapshot().index(), &reply))
+}

@@ -1,8 +1,8 @@
 //! Tracks which allocations hold the slots of a job while a plan is applied, so that no slot is filled twice.
 
 use crate::Catalog;
-use cluster_state::Plan;
-use model::{Allocation, DesiredStatus, NodeId, TaskGroup, UpdateOrder};
+use cluster_state::{Plan, features};
+use model::{Allocation, DesiredStatus, JobKind, NodeId, TaskGroup, UpdateOrder};
 use std::collections::BTreeMap;
 
 /// The job versions that hold each slot of the plan's job. Slots of system jobs are per node.
@@ -33,8 +33,11 @@ impl SlotHolders {
         let reachable = |id| catalog.nodes.get(id).is_some_and(|node| node.status.is_reachable());
         let live = catalog.allocs.of_job(&plan.job_id).filter(|alloc| alloc.is_live());
         let running = live.filter(|alloc| reachable(alloc.node_id));
-        for alloc in running.filter(|alloc| alloc.desired == DesiredStatus::Run) {
-            holders.add(alloc);
+        let is_sequential = catalog.feature_level >= features::SEQUENTIAL_BATCH;
+        for alloc in running {
+            if alloc.desired == DesiredStatus::Run || (is_sequential && alloc.job.kind == JobKind::Batch) {
+                holders.add(alloc);
+            }
         }
         holders
     }
@@ -49,8 +52,8 @@ impl SlotHolders {
     }
 
     /// Whether the slot is free for `planned`. An allocation that is being stopped has already given up its slot,
-    /// though not its resources. A canary, or the new allocation of a start-first update, may run beside one older
-    /// version that still holds the slot.
+    /// though not its resources, unless it belongs to a batch job. A canary, or the new allocation of a start-first
+    /// update, may run beside one older version that still holds the slot.
     pub(super) fn admits(&self, group: &TaskGroup, planned: &Allocation) -> bool {
         let starts_first = group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst);
         match self.key_of(planned).and_then(|key| self.slots.get(&key)) {

@@ -2,6 +2,7 @@
 
 pub(crate) mod chunked_restore;
 mod restore;
+mod restored_allocs;
 
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{

@@ -6,13 +6,14 @@
 //! other regions, nodes with their epochs and address blocks, and where volumes are attached. Join tokens are kept too,
 //! because older ones would have spent uses again.
 //!
+//! A cluster that returns to an earlier state of its own keeps track of what runs; see [`super::restored_allocs`].
 //! A cluster that replaces a lost one also takes over its nodes. Their allocations keep running, and
 //! belong to the nodes again when these join.
 
 use crate::store::rebase_session;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog, RemovalIndexes};
-use cluster_state::{BootstrapRecord, CatalogImage, Evaluation, JobIndices, Refusal};
+use cluster_state::{BootstrapRecord, CatalogImage, Evaluation, JobIndices, Refusal, features};
 use model::{ClientStatus, Index, Node, NodeId, NodeStatus};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -78,6 +79,10 @@ impl Catalog {
         restored.keep_host_volumes(at, self);
         restored.keep_node_services(at, self);
         restored.invalidate_restored_sessions(at);
+        let is_earlier_state = is_of_cluster(bootstrap, image) && image.index <= self.index;
+        if is_earlier_state && at.feature_level >= features::RESTORE_KEEPS_ALLOCS {
+            restored.keep_running_allocs(at, self);
+        }
 
         restored.upsert_evals(at, evals);
         *self = restored;
@@ -87,9 +92,7 @@ impl Catalog {
     /// If the snapshot is of another cluster, returns its nodes that may still exist and run their
     /// allocations.
     fn nodes_to_await(&self, bootstrap: &BootstrapRecord, image: &CatalogImage) -> BTreeSet<NodeId> {
-        let of_this_cluster =
-            |theirs: &BootstrapRecord| theirs.authority.certificate_der == bootstrap.authority.certificate_der;
-        if image.bootstrap.as_ref().is_none_or(of_this_cluster) {
+        if is_of_cluster(bootstrap, image) {
             return BTreeSet::new();
         }
         let may_rejoin = |node: &&Arc<Node>| {
@@ -116,6 +119,10 @@ impl Catalog {
         nodes.sort_by_key(|node| node.id);
         nodes
     }
+}
+
+fn is_of_cluster(own: &BootstrapRecord, image: &CatalogImage) -> bool {
+    image.bootstrap.as_ref().is_none_or(|theirs| theirs.authority.certificate_der == own.authority.certificate_der)
 }
 
 /// Checks that the snapshot has this cluster's address ranges, which can never change.

@@ -136,7 +136,7 @@ impl<'a> Reconciler<'_, 'a> {
         let job = self.job_to_refill(slot, Some(alloc), update);
         let request = self.request_of(request, &job);
         let leaves_anyway = at_once || (self.drains_without_capacity && self.drain_of(alloc).is_some());
-        if self.place(request, group, &empty, &job, self.membership(update, false)) || leaves_anyway {
+        if self.place_successor(request, group, &empty, &job, self.membership(update, false)) || leaves_anyway {
             let reason = if self.drain_of(alloc).is_some() { DRAINED } else { MOVED };
             self.plan.stops.push(stopped(alloc, reason));
             self.changes(&group.name).migrate += 1;

@@ -4,6 +4,7 @@
 //! An allocation on a suspect node keeps its slot. One on a node that is down is lost, and its slot
 //! is filled at once. After a failure, the slot stays empty for a while. Allocations on draining
 //! nodes are moved in [`migrate`].
+//! A slot of a batch job stays empty until its last allocation has ended.
 
 pub(crate) mod dependencies;
 mod disconnect;
@@ -24,7 +25,7 @@ use crate::random::Random;
 use crate::reconcile::job_diff::{GroupChange, group_change};
 use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
 use crate::{ClockJump, ClusterView, RegionalView};
-use cluster_state::{Deployment, PlacementFailure, Plan, PlannedStop, SchedulerSettings};
+use cluster_state::{Deployment, PlacementFailure, Plan, PlannedStop, SchedulerSettings, features};
 use disconnect::{Connectivity, connectivity};
 use model::{
     AllocDeployment, AllocId, Allocation, ClientStatus, DeploymentId, DeploymentStatus, DesiredStatus, Job, JobKind,
@@ -75,6 +76,7 @@ struct Reconciler<'p, 'a> {
     now: Timestamp,
     clock_jump: ClockJump,
     drains_without_capacity: bool,
+    feature_level: u32,
     seed: u64,
     /// What the ids assigned by this plan have in common; see [`AllocId`].
     plan_bits: u64,
@@ -161,6 +163,7 @@ pub(crate) fn reconcile<'a>(
         now,
         clock_jump: view.clock_jump,
         drains_without_capacity: view.drains_without_capacity,
+        feature_level: view.feature_level,
         seed,
         plan_bits,
     };
@@ -318,6 +321,7 @@ impl<'a> Reconciler<'_, 'a> {
         let last = newest_by(&view.allocs, job, group, |alloc| alloc.slot);
         let established: Vec<&Allocation> = view.allocs.iter().copied().filter(|alloc| !alloc.is_canary()).collect();
         let established = newest_by(&established, job, group, |alloc| alloc.slot);
+        self.hold_slots_of_stopping(group, &mut slots_of, view);
         self.fill_empty(&mut request, group, &mut slots_of, update, &established);
         match update.stage {
             Stage::Canaries(wanted) => self.place_canaries(&mut request, group, &mut slots_of, update, wanted, &last),
@@ -326,6 +330,31 @@ impl<'a> Reconciler<'_, 'a> {
         }
         self.migrate(&mut request, group, &mut slots_of, update);
         request.attach_metrics(&mut self.plan.placements[first..]);
+    }
+
+    /// Whether an allocation's successor has to wait for its end, so that the same work never runs twice at once.
+    fn runs_sequentially(&self) -> bool {
+        self.job.kind.is_batch() && self.feature_level >= features::SEQUENTIAL_BATCH
+    }
+
+    /// Keeps the slots empty in which an allocation is still stopping, unless `disconnect` has given up on its node.
+    fn hold_slots_of_stopping(&self, group: &TaskGroup, slots_of: &mut GroupSlots<'a>, view: &ClusterView<'a>) {
+        if !self.runs_sequentially() {
+            return;
+        }
+        for alloc in &view.allocs {
+            if alloc.group != group.name || !alloc.is_live() || alloc.desired == DesiredStatus::Run {
+                continue;
+            }
+            let is_awaited = match connectivity(alloc, self.proposed.state, (self.now, self.clock_jump)) {
+                Connectivity::Connected => true,
+                Connectivity::Disconnected { replace, .. } => !replace,
+                Connectivity::Lost => false,
+            };
+            if let Some(slot) = slots_of.slots.get_mut(alloc.slot as usize) {
+                slot.busy |= is_awaited && slot.is_empty();
+            }
+        }
     }
 
     /// Records that nothing is placed because the job's dependencies are unmet, and schedules
@@ -527,7 +556,8 @@ impl<'a> Reconciler<'_, 'a> {
         let pinned = self.sticky_node_after(request, Some(old).filter(|_| stop_old));
         let empty = EmptySlot { slot, last: Some(old), reschedules, avoid, pinned_node: pinned };
         let job = self.job.clone();
-        let placed = self.place(request, group, &empty, &job, self.membership(update, canary));
+        let membership = self.membership(update, canary);
+        let placed = self.place_successor(request, group, &empty, &job, membership);
         // If there is no capacity for both at once, stop the old one first; the slot is filled after its end.
         if stop_old && (placed || self.would_fit_without(request, group, old)) {
             self.plan.stops.push(stopped(old, REPLACED));
@@ -571,6 +601,23 @@ impl<'a> Reconciler<'_, 'a> {
         let id = random.alloc_id(self.plan_bits);
         let found = request.find(&self.proposed, empty, &mut random);
         self.commit_placement(group, empty, job, membership, id, found)
+    }
+
+    /// Like [`Self::place`], for a slot whose allocation this plan is about to stop. If the successor has to wait for
+    /// its end, this only finds out whether there is a node, and a later plan fills the slot.
+    fn place_successor(
+        &mut self,
+        request: &mut PlacementRequest<'a>,
+        group: &TaskGroup,
+        empty: &EmptySlot<'_>,
+        job: &Arc<Job>,
+        membership: Option<AllocDeployment>,
+    ) -> bool {
+        let placed = self.place(request, group, empty, job, membership);
+        if placed && self.runs_sequentially() {
+            self.plan.placements.pop();
+        }
+        placed
     }
 
     fn random(&self, group: &TaskGroup, place: u64) -> Random {

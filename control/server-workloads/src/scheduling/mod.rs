@@ -24,11 +24,13 @@ mod plan_chunks;
 mod planner;
 pub mod rebalance;
 pub mod remote_workers;
+mod restore_preview;
 mod view;
 mod worker;
 
 pub use cron::{CronSchedule, ScheduleError, next_launch};
 pub use job_kinds::{JobKinds, UnknownScheduler};
+pub use restore_preview::{RestoreChange, RestorePreview, preview_restore};
 pub use view::{explain, state_of};
 
 use catalog::Catalog;

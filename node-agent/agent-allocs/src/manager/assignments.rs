@@ -72,9 +72,9 @@ impl Manager {
             tracing::info!(alloc = %alloc.id, name = alloc.name(), "starting allocation");
             self.context.log_shipper.follow(|| log_shipping::describe(&alloc));
             let machine = self.new_state_machine(alloc.clone());
-            let report = machine.report();
-            let runner = self.spawn_runner(machine, None);
-            self.entries.insert(alloc.id, Entry::running(alloc, report, runner));
+            let mut entry = Entry::running(&machine);
+            entry.runner = Some(self.spawn_runner(machine, entry.admission, None));
+            self.entries.insert(alloc.id, entry);
         }
         Ok(())
     }

@@ -2,8 +2,10 @@
 
 use super::reconcile::Existing;
 use crate::AllocSnapshot;
+use crate::exclusion;
 use crate::runner::RunnerCommand;
-use model::{AllocUpdate, Allocation};
+use crate::state_machine::AllocStateMachine;
+use model::{AllocId, AllocUpdate, Allocation};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -17,15 +19,41 @@ pub struct Entry {
     pub runner: Option<mpsc::UnboundedSender<RunnerCommand>>,
     /// The servers do not know the allocation, so its end need not be reported.
     pub unlisted: bool,
+    pub admission: Admission,
+}
+
+/// Whether an allocation may begin its setup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// It has yet to be compared with the other allocations.
+    Pending,
+    BlockedBy(AllocId),
+    Admitted,
+}
+
+impl Admission {
+    /// An allocation that was set up before may have running tasks, so others have to wait for it.
+    pub fn initial(machine: &AllocStateMachine) -> Self {
+        if machine.was_set_up() || !exclusion::is_exclusive(machine.alloc()) { Self::Admitted } else { Self::Pending }
+    }
 }
 
 impl Entry {
-    pub fn running(alloc: Allocation, report: AllocUpdate, runner: mpsc::UnboundedSender<RunnerCommand>) -> Self {
-        Self { alloc, ended: false, report: Arc::new(report), runner: Some(runner), unlisted: false }
+    /// The entry of an allocation whose runner is about to be started with this state machine.
+    pub fn running(machine: &AllocStateMachine) -> Self {
+        Self {
+            alloc: machine.alloc().clone(),
+            ended: false,
+            report: Arc::new(machine.report()),
+            runner: None,
+            unlisted: false,
+            admission: Admission::initial(machine),
+        }
     }
 
     pub fn ended(alloc: Allocation, report: AllocUpdate) -> Self {
-        Self { alloc, ended: true, report: Arc::new(report), runner: None, unlisted: false }
+        let report = Arc::new(report);
+        Self { alloc, ended: true, report, runner: None, unlisted: false, admission: Admission::Admitted }
     }
 
     /// Sends a command to the allocation's runner. If there is none, or it has ended, the command is dropped.

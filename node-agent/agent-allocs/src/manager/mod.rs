@@ -7,11 +7,13 @@
 //! | module | handles |
 //! |---|---|
 //! | `assignments` | the servers' pushes, with the decisions of `reconcile` |
+//! | `admission` | when an allocation may start, with the decisions of `crate::exclusion` |
 //! | `runners` | starting runners: for new allocations, after a restart of the agent, and after a panic |
 //! | `reports` | the runners' reports |
 //! | `requests` | requests of the API, and the shutdown of the machine |
 //! | `housekeeping` | garbage collection, leaks and disk limits, at the times that `schedule` sets |
 
+mod admission;
 mod assignments;
 mod entry;
 mod housekeeping;
@@ -181,7 +183,8 @@ impl Manager {
     }
 
     /// Updates what is derived from the table.
-    async fn on_table_changed(&self) {
+    async fn on_table_changed(&mut self) {
+        self.admit_waiting();
         self.update_shared_cores().await;
         self.publish_reports();
     }

@@ -1,6 +1,6 @@
 //! Starts the runners of allocations, also for those that an earlier run of the agent has left and after a panic.
 
-use super::entry::Entry;
+use super::entry::{Admission, Entry};
 use super::{Manager, with_store};
 use crate::log_shipping;
 use crate::runner::{self, RestoreGuard, RunnerCommand, catch_panic};
@@ -57,9 +57,9 @@ impl Manager {
     fn restore_live(&mut self, stored: StoredAlloc, guard: Option<RestoreGuard>) -> Entry {
         self.context.log_shipper.follow(|| log_shipping::describe(&stored.alloc));
         let machine = self.restored_state_machine(&stored);
-        let report = machine.report();
-        let runner = self.spawn_runner(machine, guard);
-        Entry::running(stored.alloc, report, runner)
+        let mut entry = Entry::running(&machine);
+        entry.runner = Some(self.spawn_runner(machine, entry.admission, guard));
+        entry
     }
 
     fn restore_ended(&self, stored: StoredAlloc) -> Entry {
@@ -99,6 +99,7 @@ impl Manager {
     pub(super) fn spawn_runner(
         &mut self,
         machine: AllocStateMachine,
+        admission: Admission,
         restore_guard: Option<RestoreGuard>,
     ) -> mpsc::UnboundedSender<RunnerCommand> {
         // The claim comes before the runner creates anything, so that a cleanup in progress does not take it for a
@@ -115,14 +116,19 @@ impl Manager {
             ask_for_restart(id).await
         };
         self.runners.spawn(supervised.instrument(span));
+        if admission == Admission::Admitted {
+            // This cannot fail, because the runner has not ended yet.
+            let _ = commands.send(RunnerCommand::Admit);
+        }
         commands
     }
 
     /// Replaces a runner that has panicked. The new one continues from the state file, as after a restart of the agent.
     pub(super) async fn restart_runner(&mut self, id: AllocId) {
-        if self.host_shutting_down || self.entries.get(&id).is_none_or(|entry| entry.ended) {
+        let Some(entry) = self.entries.get(&id).filter(|entry| !entry.ended && !self.host_shutting_down) else {
             return;
-        }
+        };
+        let admission = entry.admission;
 
         let mut all_stored = match with_store(&self.store, Store::allocs).await {
             Ok(all_stored) => all_stored,
@@ -142,7 +148,7 @@ impl Manager {
         };
 
         let machine = self.restored_state_machine(&stored);
-        let runner = self.spawn_runner(machine, None);
+        let runner = self.spawn_runner(machine, admission, None);
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.runner = Some(runner);
         }

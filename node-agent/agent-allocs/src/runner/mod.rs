@@ -45,7 +45,7 @@ use agent_core::util::clock::now;
 use agent_core::util::random::Jitter;
 use background::{Message, Outbox};
 use drivers::{Directories, TaskHandle};
-use model::{Allocation, DesiredStatus, Task};
+use model::{Allocation, DesiredStatus, Task, TaskEvent};
 use reports::Reporter;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -70,6 +70,10 @@ pub type ShutdownGuard = mpsc::Sender<Infallible>;
 
 /// What the manager sends to a runner.
 pub enum RunnerCommand {
+    /// The setup may begin, because nothing that excludes the allocation runs on the node.
+    Admit,
+    /// The setup has to wait for the end of another allocation.
+    Blocked { message: String },
     /// The servers have changed the allocation.
     Update(Box<Allocation>),
     /// A client of the API wants something from the allocation.
@@ -216,11 +220,9 @@ impl Runner {
         self.release_restore_guard().await;
 
         if self.machine.only_holds_volumes() {
-            // A setup would mount the volumes that have to be released.
+            // This needs no setup, which would mount the volumes that have to be released.
             let actions = self.machine.resume(now());
             self.perform_all(actions).await;
-        } else {
-            self.start_setup();
         }
 
         // The state machine acts on a stop only when it is told of one, and this one arrived before the runner existed.
@@ -232,6 +234,13 @@ impl Runner {
 
     async fn on_command(&mut self, command: RunnerCommand) {
         match command {
+            RunnerCommand::Admit => self.start_setup(),
+            RunnerCommand::Blocked { message } => {
+                for task in tasks_of(self.machine.alloc()).to_vec() {
+                    let message = message.clone();
+                    self.apply(Event::Notice { task: task.name, kind: TaskEvent::BLOCKED, message }).await;
+                }
+            }
             RunnerCommand::Update(alloc) => {
                 self.apply(Event::Updated(alloc)).await;
                 // During the teardown, a change of the job must not bring the allocation back into the service mesh.

@@ -9,7 +9,7 @@ use super::{NetworkState, Runner};
 use crate::cni::CniError;
 use crate::csi::CsiError;
 use crate::state_machine::Event;
-use crate::{AllocContext, EventMessage, disk_migration};
+use crate::{AllocContext, EventMessage, disk_migration, exclusion};
 use agent_core::datapath::{AllocNetwork, NetError};
 use agent_core::mesh;
 use futures::future::BoxFuture;
@@ -58,8 +58,8 @@ struct Setup {
 
 impl Runner {
     pub(super) fn start_setup(&mut self) {
-        // Adopting the tasks may have been enough to end the allocation.
-        if self.machine.has_ended() {
+        // Adopting the tasks, or a stop, may have been enough to end the allocation.
+        if self.machine.is_past_tasks() {
             return;
         }
 
@@ -107,7 +107,14 @@ impl Runner {
             self.resize_task(task);
         }
 
-        self.apply(Event::SetupDone { address }).await;
+        let is_first = !self.machine.was_set_up();
+        let actions = self.decide(Event::SetupDone { address });
+        if is_first && exclusion::is_exclusive(self.machine.alloc()) {
+            // The next run of the agent learns from the stored report that others have to wait for this allocation.
+            self.publish().await;
+            self.reporter.wait_until_stored().await;
+        }
+        self.perform_all(actions).await;
 
         // The state machine accepts restarts only from now on.
         for (task, handle) in adopted {

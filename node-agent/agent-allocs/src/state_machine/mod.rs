@@ -260,8 +260,9 @@ impl AllocStateMachine {
         &self.alloc
     }
 
-    pub fn has_ended(&self) -> bool {
-        self.stage == Stage::Ended
+    /// Whether all tasks have ended for good. Volumes may still have to be released.
+    pub fn is_past_tasks(&self) -> bool {
+        matches!(self.stage, Stage::Releasing | Stage::Ended)
     }
 
     /// Whether the allocation was set up before, so that the data on its disk is its own.

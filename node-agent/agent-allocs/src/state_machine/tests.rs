@@ -159,7 +159,7 @@ fn stopping_drains_then_signals_then_tears_down() {
     assert_eq!(script.on(Event::DrainFinished), [Action::Kill { task: server() }]);
     assert_eq!(script.ended("server", DONE), [Action::TearDown]);
     assert_eq!(script.status(), ClientStatus::Complete);
-    assert!(script.machine.has_ended());
+    assert!(script.machine.is_past_tasks());
     assert_eq!(script.request_stop(), []);
 }
 

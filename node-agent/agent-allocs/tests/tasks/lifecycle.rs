@@ -266,6 +266,39 @@ pub fn a_port_conflict_is_reported(harness: &Harness) {
     assert!(events.any(|event| event.message.contains(&format!("port {port} (http) is in use"))), "{report:#?}");
 }
 
+pub fn a_batch_instance_waits_for_its_predecessor(harness: &Harness) {
+    let scratch = tempfile::tempdir().unwrap();
+    let (log, release) = (scratch.path().join("log"), scratch.path().join("release"));
+    let script = format!(
+        "trap 'until [ -e {release} ]; do sleep 0.1; done; echo end >>{log}; exit' INT; echo start >>{log}; \
+         while :; do sleep 0.1; done",
+        release = release.display(),
+        log = log.display()
+    );
+    let [old, new] = [41, 42].map(|number| {
+        let mut alloc = harness.alloc(number, &script, 1);
+        change(&mut alloc, |job| {
+            job.kind = model::JobKind::Batch;
+            job.groups[0].tasks[0].kill_timeout = Duration::from_secs(30);
+        });
+        alloc
+    });
+    let lines = || std::fs::read_to_string(&log).unwrap_or_default();
+    let agent = harness.agent();
+    agent.push(1, std::slice::from_ref(&old));
+    wait::wait_for("the first start", Limit::secs(30), || (lines() == "start\n").then_some(()));
+
+    // As after a restore, the servers know only the new allocation. The next agent has to keep it waiting, too.
+    agent.push(2, std::slice::from_ref(&new));
+    agent.wait_one(&new, "the reason", |update| kinds(update, "server").contains(&"Blocked".to_owned()));
+    drop(agent);
+    let agent = harness.agent();
+    agent.push(3, std::slice::from_ref(&new));
+    std::fs::write(&release, "").unwrap();
+    wait::wait_for("the second start", Limit::secs(30), || (lines().lines().count() == 3).then_some(()));
+    assert_eq!(lines(), "start\nend\nstart\n");
+}
+
 pub fn stop_on_client_after_stops_a_disconnected_group(harness: &Harness) {
     let (mut careful, steady) = (harness.alloc(17, "exec sleep 600", 1), harness.alloc(18, "exec sleep 600", 2));
     change(&mut careful, |job| job.groups[0].disconnect.stop_on_client_after = Some(Duration::from_secs(1)));

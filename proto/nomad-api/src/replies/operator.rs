@@ -137,6 +137,36 @@ reply! {
 }
 
 reply! {
+    /// `PUT /v1/mesh/snapshot/plan`.
+    RestorePlan {
+        changes: Vec<RestoreChange>,
+        unplaced: Vec<UnplacedGroup>,
+    }
+}
+
+reply! {
+    /// What a restore does to one instance of a group.
+    RestoreChange {
+        /// `stop`, `start`, `move` or `replace`.
+        action: String,
+        namespace: String,
+        name: String,
+        from_node: Option<String>,
+        to_node: Option<String>,
+    }
+}
+
+reply! {
+    /// Allocations of a group for which no node has room at first.
+    UnplacedGroup {
+        namespace: String,
+        job: String,
+        group: String,
+        count: u32,
+    }
+}
+
+reply! {
     /// `PUT /v1/mesh/tokens`.
     JoinTokenResponse {
         token: String,

@@ -1,21 +1,44 @@
-//! Invariant: on connected nodes, a group never runs more copies than its count and update strategy allow.
+//! Invariant: on connected nodes, a group never runs more copies than its count and update strategy allow, and no
+//! instance of a batch job runs twice at once.
 
 use super::violation;
 use crate::Violation;
 use catalog::Catalog;
 use model::{Allocation, DesiredStatus, Job, TaskGroup, UpdateOrder};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Checks every group of every job that has a count.
 pub(super) fn check(catalog: &Catalog) -> Result<(), Violation> {
     let mut jobs = catalog.jobs().iter().filter(|job| !job.kind.is_system());
-    jobs.try_for_each(|job| job.groups.iter().try_for_each(|group| check_group(catalog, job, group)))
+    jobs.try_for_each(|job| {
+        job.groups.iter().try_for_each(|group| check_group(catalog, job, group))?;
+        if job.kind.is_batch() { check_batch_instances(catalog, job) } else { Ok(()) }
+    })
+}
+
+/// Counts allocations that have been told to stop, too: their tasks run until they have ended.
+fn check_batch_instances(catalog: &Catalog, job: &Job) -> Result<(), Violation> {
+    let mut instances: BTreeMap<(&str, u32), Vec<&Allocation>> = BTreeMap::new();
+    for alloc in catalog.allocs().of_job(&job.id) {
+        if alloc.is_live() && is_connected(catalog, alloc) {
+            instances.entry((&alloc.group, alloc.slot)).or_default().push(alloc);
+        }
+    }
+    match instances.into_values().find(|copies| copies.len() > 1) {
+        Some(copies) => Err(violation("a batch instance runs once", super::oracles::described(&copies))),
+        None => Ok(()),
+    }
+}
+
+fn is_connected(catalog: &Catalog, alloc: &Allocation) -> bool {
+    catalog.nodes().get(alloc.node_id).is_some_and(|node| node.status.is_reachable())
 }
 
 fn check_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Result<(), Violation> {
     let runs = |alloc: &&Allocation| {
-        let is_connected = catalog.nodes().get(alloc.node_id).is_some_and(|node| node.status.is_reachable());
-        alloc.group == group.name && alloc.is_live() && alloc.desired == DesiredStatus::Run && is_connected
+        let is_wanted = alloc.is_live() && alloc.desired == DesiredStatus::Run;
+        alloc.group == group.name && is_wanted && is_connected(catalog, alloc)
     };
     let copies: Vec<&Allocation> = catalog.allocs().of_job(&job.id).map(Arc::as_ref).filter(runs).collect();
     // Until a plan has stopped them, the copies of an older version run by that version's count and strategy.

@@ -6,7 +6,9 @@ use super::{Session, SessionContext, Trusted};
 use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger};
 use liveness::{PROBERS, Report};
-use model::{AllocId, AllocUpdate, Allocation, DesiredStatus, Epoch, Job, JobId, Node, NodeId, NodeStatus, Timestamp};
+use model::{
+    AllocId, AllocUpdate, Allocation, DesiredStatus, Epoch, Job, JobId, JobKind, Node, NodeId, NodeStatus, Timestamp,
+};
 use parking_lot::Mutex;
 use server_core::auth::revocation::{REVOKED, is_revoked};
 use server_core::clock;
@@ -297,12 +299,12 @@ async fn report_part(
     context.replica.propose(Command::UpdateAllocs { node_id, epoch, updates, evals }).await.map(drop)
 }
 
-/// Jobs to evaluate: an allocation that should run has ended, or one became healthy while outdated
+/// Jobs to evaluate: an allocation has ended whose slot may need a successor, or one became healthy while outdated
 /// ones wait to be replaced.
 fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&'a Arc<Job>, EvalTrigger)> {
     let (mut ended, mut turned_healthy) = (BTreeSet::new(), BTreeSet::new());
     for (alloc, update) in updates.iter().filter_map(|update| Some((catalog.allocs().get(update.alloc_id)?, update))) {
-        if ended_early(alloc, update) {
+        if frees_slot(catalog, alloc, update) {
             ended.insert(alloc.job_id());
         } else if !turned_healthy.contains(alloc.job_id()) && turns_healthy(alloc, update) {
             turned_healthy.insert(alloc.job_id());
@@ -315,8 +317,13 @@ fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&
     ended.union(&turned_healthy).filter_map(|job_id| Some((catalog.jobs().get(job_id)?, trigger(job_id)))).collect()
 }
 
-fn ended_early(alloc: &Allocation, update: &AllocUpdate) -> bool {
-    alloc.desired == DesiredStatus::Run && alloc.is_live() && update.client.is_terminal()
+/// A stopped allocation normally gives up its slot at once, but that of a batch job only with its end.
+fn frees_slot(catalog: &Catalog, alloc: &Allocation, update: &AllocUpdate) -> bool {
+    if !alloc.is_live() || !update.client.is_terminal() {
+        return false;
+    }
+    let is_running_batch_job = |job: &Arc<Job>| job.kind == JobKind::Batch && !job.stopped;
+    alloc.desired == DesiredStatus::Run || catalog.jobs().get(alloc.job_id()).is_some_and(is_running_batch_job)
 }
 
 fn turns_healthy(alloc: &Allocation, update: &AllocUpdate) -> bool {

@@ -1,0 +1,113 @@
+//! Which allocations must not run on one node at the same time. These are pure functions.
+//!
+//! The scheduler avoids such pairs, but it knows only the servers' state, which may be older than the node's: after a
+//! restore, for example. So the node decides by what really runs.
+
+use cluster_state::scheduling::claims::{Claims, claims_of};
+use cluster_state::scheduling::inventory::InventoryUsage;
+use model::Allocation;
+use std::fmt;
+
+/// Why two allocations exclude each other.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Conflict {
+    /// They use this volume, whose access mode does not allow both.
+    Volume(String),
+    /// They are the same instance of a batch job.
+    BatchInstance,
+}
+
+/// Whether the allocation can conflict with any other.
+pub fn is_exclusive(alloc: &Allocation) -> bool {
+    alloc.job.kind.is_batch() || alloc.task_group().is_some_and(|group| !group.volumes.is_empty())
+}
+
+/// Why `new` must not start before `running` has ended.
+pub fn conflict(running: &Allocation, new: &Allocation) -> Option<Conflict> {
+    let is_same_instance = running.slot == new.slot && running.group == new.group && running.job.id == new.job.id;
+    if is_same_instance && new.job.kind.is_batch() {
+        return Some(Conflict::BatchInstance);
+    }
+    if !InventoryUsage::applies_to(running) {
+        return None;
+    }
+    host_volume_conflict(running, new).or_else(|| csi_volume_conflict(running, new)).map(Conflict::Volume)
+}
+
+fn host_volume_conflict(running: &Allocation, new: &Allocation) -> Option<String> {
+    let mut usage = InventoryUsage::default();
+    usage.add(running);
+    let volume = new.task_group()?.host_volumes().find(|volume| usage.has_write_conflict(volume, new.slot))?;
+    Some(volume.source_of(new.slot))
+}
+
+fn csi_volume_conflict(running: &Allocation, new: &Allocation) -> Option<String> {
+    for (volume, held) in claims_of(running) {
+        let mut claims = Claims::default();
+        claims.add(running.id, held);
+        if claims_of(new).any(|(wanted, claim)| wanted == volume && !claims.admit(claim)) {
+            return Some(volume);
+        }
+    }
+    None
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Volume(volume) => write!(f, "it still uses volume {volume}"),
+            Self::BatchInstance => f.write_str("it is the same instance of the batch job"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::fixtures::allocation;
+    use model::{JobKind, VolumeAccess, VolumeKind, VolumeRequest};
+    use std::sync::Arc;
+
+    fn with_volume(kind: VolumeKind, source: &str, access: VolumeAccess) -> Allocation {
+        let mut alloc = allocation(1);
+        let volume = VolumeRequest { kind, source: source.to_owned(), access, ..fixtures::volume_request() };
+        Arc::make_mut(&mut alloc.job).groups[0].volumes.push(volume);
+        alloc
+    }
+
+    #[test]
+    fn a_single_writer_excludes_other_writers_of_its_host_volume() {
+        let host = |source, access| with_volume(VolumeKind::Host, source, access);
+        let single = host("data", VolumeAccess::SingleWriter);
+        let shared = host("data", VolumeAccess::Writer);
+        let in_use = Some(Conflict::Volume("data".to_owned()));
+        assert_eq!(conflict(&single, &single), in_use);
+        assert_eq!(conflict(&single, &shared), in_use);
+        assert_eq!(conflict(&shared, &single), in_use);
+        assert_eq!(conflict(&shared, &shared), None);
+        assert_eq!(conflict(&single, &host("other", VolumeAccess::SingleWriter)), None);
+        assert_eq!(conflict(&single, &host("data", VolumeAccess::Reader)), None);
+    }
+
+    #[test]
+    fn a_csi_volume_is_shared_only_as_its_access_mode_allows() {
+        let single = with_volume(VolumeKind::Csi, "data", VolumeAccess::Writer);
+        let shared = with_volume(VolumeKind::Csi, "data", VolumeAccess::SharedWriter);
+        assert_eq!(conflict(&single, &single), Some(Conflict::Volume("data".to_owned())));
+        assert_eq!(conflict(&shared, &shared), None);
+    }
+
+    #[test]
+    fn only_batch_jobs_exclude_their_own_instance() {
+        let of_kind = |kind, slot| {
+            let mut alloc = Allocation { slot, ..allocation(1) };
+            Arc::make_mut(&mut alloc.job).kind = kind;
+            alloc
+        };
+        let conflicts = |kind, slot| conflict(&of_kind(kind, 0), &of_kind(kind, slot));
+        assert_eq!(conflicts(JobKind::Batch, 0), Some(Conflict::BatchInstance));
+        assert_eq!(conflicts(JobKind::Sysbatch, 0), Some(Conflict::BatchInstance));
+        assert_eq!(conflicts(JobKind::Batch, 1), None);
+        assert_eq!(conflicts(JobKind::Service, 0), None);
+    }
+}
