@@ -206,7 +206,7 @@ fn specific<'a>(route: &'a str, path: &str) -> Cow<'a, str> {
     match route {
         ALLOC_PROXY => match &*segment(5) {
             "check" => "/v1/client/allocation/{id}/check/{service}/{check}".into(),
-            verb @ ("exec" | "gc" | "restart" | "signal" | "stats") => {
+            verb @ ("exec" | "gc" | "queue-restart" | "restart" | "signal" | "stats") => {
                 format!("/v1/client/allocation/{{id}}/{verb}").into()
             }
             _ => route.into(),

@@ -13,7 +13,7 @@
 use crate::{ApplyContext, Catalog};
 use cluster_state::features;
 
-/// Each rule is off at the initial level and on above it.
+/// Each rule is off at the initial level and on above it, unless it names a higher one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LevelRules {
     /// Nodes keep the host networks that their agents report.
@@ -46,6 +46,8 @@ pub(crate) struct LevelRules {
     pub records_job_indices: bool,
     /// Progress deadlines restart when a deployment starts, resumes, first places or loses a canary.
     pub resets_progress_deadlines: bool,
+    /// From [`features::DISRUPTION_GATE`] on, tasks keep the restarts that their nodes report as waiting.
+    pub stores_pending_restarts: bool,
 }
 
 impl LevelRules {
@@ -67,6 +69,7 @@ impl LevelRules {
             restores_beside_canary: on,
             records_job_indices: on,
             resets_progress_deadlines: on,
+            stores_pending_restarts: feature_level >= features::DISRUPTION_GATE,
         }
     }
 }

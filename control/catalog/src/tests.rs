@@ -1111,6 +1111,7 @@ fn plan_of(eval: &Evaluation, placements: Vec<Allocation>, stops: Vec<PlannedSto
         stops,
         placements,
         in_place: Vec::new(),
+        restarts: Vec::new(),
         failures: BTreeMap::new(),
         queued: BTreeMap::new(),
         deployment: None,

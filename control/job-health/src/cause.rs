@@ -73,6 +73,8 @@ pub enum CauseKind {
     Deployment,
     Traffic,
     Promotion,
+    /// A restart or a move waits until more allocations are available.
+    Gate,
 }
 
 /// The most important causes, worst first.
@@ -188,6 +190,7 @@ impl CauseKind {
             Self::Deployment => "deployment",
             Self::Traffic => "traffic",
             Self::Promotion => "promotion",
+            Self::Gate => "gate",
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::cause::{Cause, CauseKind, Causes, Severity};
 use crate::deployment;
+use crate::gate::gate_causes;
 use crate::placement::{blocked_eval, placement_causes};
 use crate::slots::{Survey, survey};
 use catalog::Catalog;
@@ -49,6 +50,7 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     let mut survey = survey(catalog, job, catalog.allocs().of_job(&job.id).map(AsRef::as_ref), now);
     let desired = desired(catalog, job, &survey);
     survey.causes.extend(placement_causes(catalog, job));
+    survey.causes.extend(gate_causes(catalog, job, now));
     if job.kind.is_system() && desired == 0 && survey.causes.is_empty() && !is_being_scheduled(catalog, job, now) {
         let cause = Cause::new(CauseKind::Constraint, Severity::Error, "no node is eligible for the job");
         survey.causes.push(cause.with_hint("check its datacenters, node pool and constraints"));

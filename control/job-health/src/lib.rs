@@ -12,6 +12,7 @@ mod alloc;
 mod cause;
 mod check;
 mod deployment;
+mod gate;
 mod job;
 mod placement;
 mod slots;

@@ -13,6 +13,7 @@
 mod cluster;
 mod deployment;
 mod feasibility;
+mod gate;
 mod placement;
 mod random;
 mod rank;
@@ -28,6 +29,7 @@ pub use deployment::clock_jump::{ClockJump, ClockJumpDetector, clock_agrees_with
 pub use deployment::watcher::{UNHEALTHY, roll_back, was_rolled_back, watch_deployment};
 pub use feasibility::constraint::{referenced_jobs, satisfies};
 pub use feasibility::may_run;
+pub use gate::{Availability, Closed, Disruption, Gate, Limit};
 pub use placement::explain::{NodeExplanation, explain_nodes};
 pub use rebalance::{GAIN_MIN, Move, rebalance};
 pub use reconcile::GroupChanges;
@@ -144,6 +146,7 @@ fn empty_plan(view: &ClusterView<'_>, eval: &Evaluation) -> Plan {
         stops: Vec::new(),
         placements: Vec::new(),
         in_place: Vec::new(),
+        restarts: Vec::new(),
         failures: Default::default(),
         queued: Default::default(),
         deployment: None,

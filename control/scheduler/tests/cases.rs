@@ -18,12 +18,13 @@
 //!     group NAME [count= cpu= memory= disk= sticky=yes command= env.KEY= constraint= affinity= spread=
 //!                 port.LABEL=dynamic|static:N|to:N[@NETWORK] network=bridge service=NAME
 //!                 update.max_parallel= update.canary= update.order= update.auto_revert=yes update.auto_promote=yes
-//!                 update.resize=yes
+//!                 update.resize=yes update.explicit=yes
 //!                 reschedule=never|FUNCTION:DELAY[:MAX] attempts=N/INTERVAL lost_after= replace=no reconcile=
 //!                 migrate= migrate.time= scaling=MIN-MAX cores=N device=NAME:N[:LEFT|OP|RIGHT[|WEIGHT]]
 //!                 volume=SOURCE[:ro][:single][:per_alloc][:sticky] csi=SOURCE:MODE[:ro][:per_alloc] vault=yes identity=NAME intentions=enforce]…
 //! stop JOB [purge]       restart JOB
 //! report ALLOC|* pending|running|unhealthy|failed|complete|cut-off      cut-off: stopped by its node, which reached no server
+//! wants ALLOC|* restart|reschedule     its node asks for a permit        restarted ALLOC running|unhealthy
 //! advance 30s       reboot NODE (a new session)
 //! set-back|set-forward 3600s      somebody sets the clock
 //! halt ALLOC      a user stops it
@@ -186,6 +187,8 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
             cluster.must(Command::RestartJob { job_id: id_of(name), eval });
         }
         ["report", name, status] => report(cluster, name, status),
+        ["wants", name, kind] => want_restart(cluster, name, kind),
+        ["restarted", name, status] => restarted(cluster, name, status),
         ["halt", name] => {
             let alloc_ids = vec![newest_named(cluster, name).id];
             cluster.must(Command::StopAllocs { alloc_ids, evals: Vec::new() });
@@ -416,6 +419,7 @@ fn described_group(words: &[&str], kind: JobKind) -> TaskGroup {
 fn set_update(policy: &mut UpdatePolicy, key: &str, value: &str) {
     match key {
         "max_parallel" => policy.max_parallel = value.parse().unwrap(),
+        "explicit" => policy.limit_explicit = Some(true),
         "canary" => policy.canary = value.parse().unwrap(),
         "order" => policy.order = UpdateOrder::parse(value).unwrap(),
         "resize" => policy.resize = value == "yes",
@@ -750,6 +754,37 @@ fn report(cluster: &mut Cluster, name: &str, status: &str) {
     wanted.into_iter().for_each(|id| cluster.report(id, client, health, reason));
 }
 
+fn want_restart(cluster: &mut Cluster, name: &str, kind: &str) {
+    let kind = if kind == "reschedule" { model::RestartKind::Reschedule } else { model::RestartKind::Task };
+    let restart = model::PendingRestart { kind, reason: "a template changed".to_owned(), deadline: Timestamp::NEVER };
+    for alloc in if name == "*" { cluster.live() } else { vec![newest_named(cluster, name)] } {
+        report_tasks(cluster, &alloc, Health::Passing, |task| task.pending_restart = Some(Box::new(restart.clone())));
+    }
+}
+
+fn restarted(cluster: &mut Cluster, name: &str, status: &str) {
+    let health = if status == "running" { Health::Passing } else { Health::Critical };
+    let now = cluster.now;
+    let alloc = newest_named(cluster, name);
+    report_tasks(cluster, &alloc, health, |task| {
+        task.pending_restart = None;
+        task.restarts += 1;
+        task.last_restart = now;
+        task.started_at = now;
+    });
+}
+
+/// Reports a running allocation with a change to each of its tasks.
+fn report_tasks(cluster: &mut Cluster, alloc: &Allocation, health: Health, change: impl Fn(&mut model::TaskState)) {
+    let mut update = common::update(alloc, ClientStatus::Running, health, cluster.now);
+    update.task_states = alloc.task_states.clone();
+    for (_, task) in update.task_states.iter_mut() {
+        change(task);
+    }
+    let epoch = cluster.catalog.nodes().get(alloc.node_id).unwrap().epoch;
+    cluster.must(Command::UpdateAllocs { node_id: alloc.node_id, epoch, updates: vec![update], evals: Vec::new() });
+}
+
 /// The newest allocation with a name such as `web.api[0]`.
 fn newest_named(cluster: &Cluster, name: &str) -> Arc<Allocation> {
     let named = cluster.catalog.allocs().iter().filter(|alloc| alloc.name() == name);
@@ -765,6 +800,9 @@ fn plan(cluster: &mut Cluster, job: &str) -> String {
         let (alloc, how) =
             (name(stop.alloc_id), stop.client.map_or(String::new(), |client| format!(", {}", client.as_str())));
         writeln!(out, "stop {} on {}{how}: {}", alloc.name(), alloc.node_name, stop.reason).unwrap();
+    }
+    for id in &plan.restarts {
+        writeln!(out, "restart {}", name(*id).name()).unwrap();
     }
     for id in &plan.in_place {
         writeln!(out, "in place {} on {}", name(*id).name(), name(*id).node_name).unwrap();

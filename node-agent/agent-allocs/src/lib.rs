@@ -28,7 +28,7 @@ pub use runner::{ActionResult, AllocAction, LaunchLimiter, TaskUsage};
 pub use usage::{CpuPercent, Usage};
 
 use agent_core::checks::CheckPool;
-use agent_core::cluster::{AllocReports, Assignment};
+use agent_core::cluster::{AllocReports, Assignment, SessionStatus};
 use agent_core::config::GcLimits;
 use agent_core::datapath::DataPath;
 use agent_core::mesh::MeshMembership;
@@ -43,7 +43,7 @@ use futures::future::BoxFuture;
 use http_util::HttpError;
 use log_shipper::{LogShipper, SinkStats};
 use manager::{Inbox, Manager};
-use model::{AllocId, AllocUpdate, Allocation, Generation, Node};
+use model::{AllocId, AllocUpdate, Allocation, Generation, Node, RestartKind};
 use runner::{AllocRequest, ShutdownGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -106,11 +106,30 @@ pub struct Allocs {
     pushes: mpsc::Sender<Assignment>,
     alloc_requests: mpsc::Sender<(AllocId, AllocRequest)>,
     node_requests: mpsc::Sender<NodeRequest>,
-    connected: watch::Sender<bool>,
+    contact: watch::Sender<ServerContact>,
     reports: watch::Receiver<AllocReports>,
     log_shipper: LogShipper,
     /// Ends the manager and the runners when the last clone is dropped.
     _work: Arc<JoinSet<()>>,
+}
+
+/// The node's session with the servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServerContact {
+    Lost,
+    /// The cluster's feature level is too low for permits to restart.
+    WithoutGate,
+    WithGate,
+}
+
+impl ServerContact {
+    pub fn of(status: &SessionStatus) -> Self {
+        match status.connected_to {
+            None => Self::Lost,
+            Some(_) if status.feature_level < cluster_state::features::DISRUPTION_GATE => Self::WithoutGate,
+            Some(_) => Self::WithGate,
+        }
+    }
 }
 
 /// An allocation that is on the node, or was until recently.
@@ -137,9 +156,9 @@ impl Allocs {
             let (pushes_tx, pushes) = mpsc::channel(4);
             let (alloc_requests_tx, alloc_requests) = mpsc::channel(64);
             let (node_requests_tx, node_requests) = mpsc::channel(1);
-            let (connected_tx, connected) = watch::channel(false);
+            let (contact_tx, contact) = watch::channel(ServerContact::Lost);
             let (published, reports) = watch::channel(AllocReports::default());
-            let inbox = Inbox { pushes, alloc_requests, node_requests, connected };
+            let inbox = Inbox { pushes, alloc_requests, node_requests, contact };
             let log_shipper = context.log_shipper.clone();
             let manager = Manager::start(context, store, inbox, published).await?;
             let mut work = JoinSet::new();
@@ -148,7 +167,7 @@ impl Allocs {
                 pushes: pushes_tx,
                 alloc_requests: alloc_requests_tx,
                 node_requests: node_requests_tx,
-                connected: connected_tx,
+                contact: contact_tx,
                 reports,
                 log_shipper,
                 _work: Arc::new(work),
@@ -176,9 +195,15 @@ impl Allocs {
         self.log_shipper.stats()
     }
 
-    /// Sets whether the node has a session with a server; `stop_on_client_after` depends on it.
-    pub fn set_connected(&self, connected: bool) {
-        self.connected.send_replace(connected);
+    /// `stop_on_client_after` and restarts that wait for a permit depend on this.
+    pub fn set_contact(&self, contact: ServerContact) {
+        self.contact.send_replace(contact);
+    }
+
+    /// Asks the servers for a permit to restart the named task, or all running ones. Returns `false` and does nothing
+    /// if the restart needs no permit, or the servers cannot give one.
+    pub async fn queue_restart(&self, id: AllocId, task: Option<String>, kind: RestartKind) -> Result<bool, HttpError> {
+        self.request(id, |reply| AllocRequest::QueueRestart { task, kind, reply }).await?
     }
 
     pub async fn perform(&self, alloc_id: AllocId, action: AllocAction) -> ActionResult {

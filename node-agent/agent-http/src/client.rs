@@ -14,7 +14,7 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use futures::future::join_all;
 use http_util::{HttpError, read_body};
-use model::AllocId;
+use model::{AllocId, RestartKind};
 use ordered::CollectMap;
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
@@ -28,6 +28,14 @@ type Shared = State<ApiState>;
 struct RestartBody {
     task_name: String,
     all_tasks: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+struct QueueRestartBody {
+    task_name: String,
+    all_tasks: bool,
+    reschedule: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -49,6 +57,18 @@ pub(super) async fn restart(State(agent): Shared, Path(id): Path<String>, body: 
     let request: RestartBody = if body.is_empty() { RestartBody::default() } else { read_body(&body)? };
     run_action(&agent, &id, AllocAction::Restart { task: non_empty(request.task_name), all_tasks: request.all_tasks })
         .await
+}
+
+pub(super) async fn queue_restart(State(agent): Shared, Path(id): Path<String>, body: Bytes) -> HttpResult {
+    let request: QueueRestartBody = if body.is_empty() { QueueRestartBody::default() } else { read_body(&body)? };
+    let task = non_empty(request.task_name);
+    let kind = match (&task, request.all_tasks, request.reschedule) {
+        (_, false, false) => RestartKind::Task,
+        (None, true, false) => RestartKind::Allocation,
+        (None, false, true) => RestartKind::Reschedule,
+        _ => return Err(HttpError::bad_request("specify only one of TaskName, AllTasks and Reschedule")),
+    };
+    json(&json_value!({ "Queued": agent.allocs.queue_restart(alloc_id(&id)?, task, kind).await? }))
 }
 
 pub(super) async fn signal(State(agent): Shared, Path(id): Path<String>, body: Bytes) -> HttpResult {

@@ -80,6 +80,12 @@ pub(super) fn data_path() -> Vec<Route> {
 pub(super) fn nomad_client() -> Vec<Route> {
     vec![
         route(WRITE, "/v1/client/allocation/{id}/restart", client::restart, "Restarts one or all tasks."),
+        route(
+            WRITE,
+            "/v1/client/allocation/{id}/queue-restart",
+            client::queue_restart,
+            "Restarts tasks when the job's limits allow it.",
+        ),
         route(WRITE, "/v1/client/allocation/{id}/signal", client::signal, "Sends a signal to one or all tasks."),
         route(GET, "/v1/client/allocation/{id}/stats", client::stats, "Resource usage of the tasks."),
         route(

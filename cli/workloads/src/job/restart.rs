@@ -1,11 +1,12 @@
 //! `meshctl job restart`. With any of Nomad's flags, and always under the name `nomad`, it restarts or reschedules the
 //! job's allocations batch by batch. Otherwise the servers replace them in a deployment.
 
+use super::status::read_health;
 use super::{create_eval, job_path, register};
 use crate::placement::failures;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum};
-use cli_base::client::{Endpoint, encode};
+use cli_base::client::{Endpoint, encode, is_not_found};
 use cli_base::output::{short_id, timestamp};
 use cli_base::program::Program;
 use cli_base::prompt;
@@ -13,12 +14,14 @@ use nomad_api::replies::AllocStopResponse;
 use nomad_api::{Allocation, AllocationListStub, Evaluation, Job};
 use ordered::SharedSort;
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a queued restart is explained, which costs the servers more than a poll.
+const POLLS_PER_EXPLANATION: u64 = 10;
 /// Each allocation of a batch has a thread and a connection, so larger batches are worked off in parts of this size.
 const PARALLEL_MAX: usize = 64;
 
@@ -88,7 +91,7 @@ pub fn run(endpoint: &Endpoint, Options { detach, batches, id }: &Options) -> Re
     let job: Job = endpoint.get(&job_path(id, ""))?;
     batches.check(&job)?;
     let all: Vec<AllocationListStub> = endpoint.get(&job_path(id, "/allocations"))?;
-    let restart = Restart { endpoint, options: batches, before: &all };
+    let restart = Restart { endpoint, options: batches, job: &job, before: &all };
     restart.run(&batches.select(&all)).map(|()| ExitCode::SUCCESS)
 }
 
@@ -162,6 +165,7 @@ impl Batches {
 struct Restart<'a> {
     endpoint: &'a Endpoint,
     options: &'a Batches,
+    job: &'a Job,
     /// The job's allocations when the command began.
     before: &'a [AllocationListStub],
 }
@@ -214,12 +218,67 @@ impl Restart<'_> {
         let (id, group) = (short_id(&stub.id), &stub.task_group);
         println!("    {}: Restarting tasks in allocation {id:?} for group {group:?}", timestamp());
         let requests = if named.is_empty() { vec![""] } else { named.iter().map(|name| name.as_str()).collect() };
+        let mut is_queued = false;
         for task in requests {
             let request = json!({ "TaskName": task, "AllTasks": self.options.all_tasks });
-            self.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", stub.id), &request)?;
+            if self.queue(stub, &request)? {
+                is_queued = true;
+            } else {
+                self.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", stub.id), &request)?;
+            }
         }
-        while !has_restarted(&before, &read()?, &named)? {
+        self.wait_until(stub, is_queued, || {
+            let now = read()?;
+            // A start-first group replaces its only allocation, and stops it once the replacement is healthy.
+            let is_replaced = is_queued && now.desired_status == "stop" && !now.next_allocation.is_empty();
+            Ok(is_replaced || has_restarted(&before, &now, &named)?)
+        })
+    }
+
+    /// Asks for a restart that waits for the job's limits. Returns `false` if the caller has to act itself.
+    fn queue(&self, stub: &AllocationListStub, request: &Value) -> Result<bool> {
+        if !self.is_gated(&stub.task_group) {
+            return Ok(false);
+        }
+        match self.endpoint.put::<Value>(&format!("/v1/client/allocation/{}/queue-restart", stub.id), request) {
+            Ok(reply) => Ok(reply["Queued"] == true),
+            // Servers and agents of earlier releases do not have the route.
+            Err(error) if is_not_found(&error) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether the job may limit the group's disruptions. The node has the last word.
+    fn is_gated(&self, group: &str) -> bool {
+        let group = self.job.task_groups.iter().flatten().find(|other| other.name.as_deref() == Some(group));
+        let sets_limit = group.and_then(|group| group.update.as_ref()).is_some_and(|update| {
+            update.mesh_limit_explicit == Some(true)
+                || update.max_parallel > Some(1)
+                || update.order.as_deref() == Some("start-first")
+        });
+        sets_limit || self.job.disruption.is_some()
+    }
+
+    /// Polls until `is_done`. For a queued restart it says what that waits for, and fails if restarts have halted.
+    fn wait_until(&self, stub: &AllocationListStub, is_queued: bool, is_done: impl Fn() -> Result<bool>) -> Result<()> {
+        let mut told = String::new();
+        for polls in 1_u64.. {
+            if is_done()? {
+                break;
+            }
             thread::sleep(POLL_INTERVAL);
+            if !is_queued || polls % POLLS_PER_EXPLANATION != 0 {
+                continue;
+            }
+            let causes = read_health(self.endpoint, &stub.job_id).map(|health| health.causes).unwrap_or_default();
+            let Some(cause) = causes.iter().find(|cause| cause.kind == "gate" && cause.group == stub.task_group) else {
+                continue;
+            };
+            ensure!(cause.severity != "error", "{}; it stays queued", cause.message);
+            if cause.message != told {
+                println!("    {}: {}", timestamp(), cause.message);
+                told.clone_from(&cause.message);
+            }
         }
         Ok(())
     }
@@ -227,7 +286,16 @@ impl Restart<'_> {
     fn reschedule(&self, old: &AllocationListStub) -> Result<()> {
         println!("    {}: Rescheduling allocation {:?} for group {:?}", timestamp(), short_id(&old.id), old.task_group);
         let path = format!("/v1/allocation/{}/stop?no_shutdown_delay={}", old.id, self.options.no_shutdown_delay);
-        self.endpoint.put::<AllocStopResponse>(&path, &json!({}))?;
+        let is_queued = self.queue(old, &json!({ "Reschedule": true }))?;
+        if is_queued {
+            self.wait_until(old, is_queued, || {
+                let now: Allocation = self.endpoint.get(&format!("/v1/allocation/{}", old.id))?;
+                Ok(now.desired_status != "run" || !matches!(now.client_status.as_str(), "pending" | "running"))
+            })?;
+        }
+        if !is_queued || self.options.no_shutdown_delay {
+            self.endpoint.put::<AllocStopResponse>(&path, &json!({}))?;
+        }
         loop {
             let all: Vec<AllocationListStub> = self.endpoint.get(&job_path(&old.job_id, "/allocations"))?;
             match self.replacement(old, &all).map(|new| (short_id(&new.id), new.client_status.as_str())) {
@@ -362,7 +430,8 @@ mod tests {
         let (endpoint, requests) = recording_api_with(&[("200 OK", "{}"), ("500 Internal Server Error", "no path")]);
         let all = [stub("a", "running", "app"), stub("b", "running", "app")];
         let options = Batches { on_error: Some(OnError::Fail), ..Batches::default() };
-        let error = Restart { endpoint: &endpoint, options: &options, before: &all }.run(&options.select(&all));
+        let error = Restart { endpoint: &endpoint, options: &options, job: &Job::default(), before: &all }
+            .run(&options.select(&all));
         assert_eq!(error.unwrap_err().to_string(), "job restart stopped after batch 1 of 2");
         assert!(requests.iter().last().is_some_and(|text| text.starts_with("PUT /v1/client/allocation/a/restart")));
     }

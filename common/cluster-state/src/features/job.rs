@@ -11,7 +11,9 @@ use std::net::IpAddr;
 pub fn job_level(job: &Job) -> u32 {
     let has_policy = |service: &Service| [&service.meta, &service.canary_meta].into_iter().any(ConnectionPolicy::is_in);
     let repeats_dispatches = job.periodic.is_some() && (job.parameterized.is_some() || job.parent.is_some());
-    if job.multiregion.is_some() {
+    if job.groups.iter().any(|group| group.update.is_some_and(|policy| policy.limit_explicit.is_some())) {
+        features::DISRUPTION_GATE
+    } else if job.multiregion.is_some() {
         features::MULTIREGION_JOBS
     } else if services(job).any(|one| [&one.meta, &one.canary_meta].into_iter().any(RegionPolicy::is_in)) {
         features::REGION_SERVICES
@@ -38,6 +40,9 @@ pub fn adapt_job(job: &mut Job, level: u32, default_provider: ServiceProvider) {
     let is_supported = level >= features::NOMAD_JOB_FORMS;
     job.interpolates_fully = is_supported && needs_full_interpolation(job);
     for group in &mut job.groups {
+        if let Some(policy) = group.update.as_mut().filter(|policy| policy.has_default_limit()) {
+            policy.limit_explicit = (level >= features::DISRUPTION_GATE).then_some(policy.sets_limit());
+        }
         for service in group.services.iter_mut().chain(group.tasks.iter_mut().flat_map(|task| &mut task.services)) {
             let provider = service.provider.unwrap_or(default_provider);
             service.provider = (is_supported && provider != ServiceProvider::default()).then_some(provider);

@@ -87,3 +87,6 @@ pub const NETWORKS_LEVEL: u32 = 11;
 pub const SEQUENTIAL_BATCH: u32 = 12;
 /// A restore keeps what the cluster knows about the allocations that run, and about those that have ended.
 pub const RESTORE_KEEPS_ALLOCS: u32 = 12;
+/// Nodes report restarts that wait, and plans permit them. An `update` block records whether it sets a limit. A
+/// start-first group also moves its allocations in that order.
+pub const DISRUPTION_GATE: u32 = 12;

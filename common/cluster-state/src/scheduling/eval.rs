@@ -96,6 +96,8 @@ pub struct Plan {
     /// Allocations that adopt the newest job version without a restart, because only services, checks or policies
     /// changed.
     pub in_place: Vec<AllocId>,
+    /// Allocations that may perform the restart that they have asked for.
+    pub restarts: Vec<AllocId>,
     pub failures: BTreeMap<String, PlacementFailure>,
     pub queued: BTreeMap<String, u32>,
     /// The deployment that this plan starts for the job's newest version.
@@ -141,7 +143,8 @@ impl Evaluation {
 impl Plan {
     /// Whether applying the plan would change nothing but the evaluation.
     pub fn is_noop(&self) -> bool {
-        self.stops.is_empty() && self.placements.is_empty() && self.in_place.is_empty() && self.deployment.is_none()
+        let changes = self.stops.len() + self.placements.len() + self.in_place.len() + self.restarts.len();
+        changes == 0 && self.deployment.is_none()
     }
 }
 

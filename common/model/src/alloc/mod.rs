@@ -3,10 +3,12 @@
 
 pub mod environment;
 pub mod resources;
+pub mod restart;
 pub mod score;
 mod services;
 
 use crate::alloc::resources::HostPort;
+use crate::alloc::restart::PendingRestart;
 use crate::alloc::score::PlacementMetrics;
 use crate::by_name::ByName;
 use crate::ids::{AllocId, DeploymentId, EvalId, Index, JobId, NodeId};
@@ -46,6 +48,8 @@ pub struct Allocation {
     pub desired_description: String,
     /// The node stops the allocation without waiting for any `shutdown_delay`.
     pub no_shutdown_delay: bool,
+    /// The last permission to restart; see [`restart`].
+    pub restart_permit: Option<u32>,
     pub client: ClientStatus,
     pub client_description: String,
     pub task_states: ByName<TaskState>,
@@ -104,6 +108,8 @@ pub struct TaskState {
     pub finished_at: Timestamp,
     /// The task is about to restart. Existing connections go on until then; new ones go elsewhere.
     pub leaving: bool,
+    /// A restart that waits for the servers' permission.
+    pub pending_restart: Option<Box<PendingRestart>>,
     /// The newest events, oldest first; at most [`TaskState::EVENTS_MAX`].
     pub events: Vec<TaskEvent>,
 }
@@ -222,6 +228,7 @@ impl Allocation {
             desired: DesiredStatus::Run,
             desired_description: String::new(),
             no_shutdown_delay: false,
+            restart_permit: None,
             client: ClientStatus::Pending,
             client_description: String::new(),
             task_states: ByName::default(),
@@ -260,6 +267,7 @@ impl Allocation {
     pub fn has_same_desired_state(&self, later: &Allocation) -> bool {
         Arc::ptr_eq(&self.job, &later.job)
             && self.no_shutdown_delay == later.no_shutdown_delay
+            && self.restart_permit == later.restart_permit
             && (self.desired, self.is_canary(), self.previous) == (later.desired, later.is_canary(), later.previous)
             && (&self.ports, &self.grants, &self.desired_description)
                 == (&later.ports, &later.grants, &later.desired_description)

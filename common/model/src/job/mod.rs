@@ -78,8 +78,8 @@ pub struct Job {
     pub depends_on: Vec<Dependency>,
     /// If any part of a plan no longer fits when it is applied, nothing of it is applied.
     pub all_at_once: bool,
-    /// How many allocations may be stopped at once by drains, preemption and rebalancing. `None`: each of those applies
-    /// its own limit.
+    /// How many allocations may be unavailable because of updates, restarts, drains, preemption and rebalancing. `None`:
+    /// each of those applies its own limit.
     pub disruption: Option<DisruptionBudget>,
     /// Whether references are also resolved in `meta` and in the keys of a service's `meta`, and a service's `address`
     /// may use its task's variables and be a host name. See `adapt_job` in `cluster-state`.
@@ -344,6 +344,12 @@ impl Job {
             ..job.clone()
         };
         normal(self) == normal(other)
+    }
+
+    /// Whether voluntary stops and restarts in the group have to pass the scheduler's gate. Without a limit in the job
+    /// they follow Nomad's rules.
+    pub fn gates(&self, group: &TaskGroup) -> bool {
+        !self.kind.is_batch() && (self.disruption.is_some() || group.update.is_some_and(|policy| policy.sets_limit()))
     }
 
     /// Whether new versions of the group are rolled out by a deployment.

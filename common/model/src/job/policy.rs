@@ -86,6 +86,9 @@ pub struct UpdatePolicy {
     pub resize: bool,
     /// Fail and revert the deployment if its canaries serve their traffic worse than the stable version.
     pub analysis: Option<AnalysisPolicy>,
+    /// Whether the job sets `max_parallel` or `order` although both have their default values. `None` if one of them
+    /// has another value, and for jobs registered below feature level 12. See [`UpdatePolicy::sets_limit`].
+    pub limit_explicit: Option<bool>,
 }
 
 /// How allocations leave a draining node, or move to a better one (Nomad's `migrate`).
@@ -160,8 +163,20 @@ impl UpdatePolicy {
         self.max_parallel > 0
     }
 
-    /// Drops the canaries of a policy without deployments, as Nomad does.
-    pub fn normalized(self) -> Self {
+    /// Whether the job's author has limited how many allocations may be unavailable.
+    pub fn sets_limit(&self) -> bool {
+        self.deploys() && (!self.has_default_limit() || self.limit_explicit == Some(true))
+    }
+
+    pub fn has_default_limit(&self) -> bool {
+        self.max_parallel == 1 && self.order == UpdateOrder::StopFirst
+    }
+
+    /// Drops what has no meaning, such as the canaries of a policy without deployments, as Nomad does.
+    pub fn normalized(mut self) -> Self {
+        if !self.has_default_limit() {
+            self.limit_explicit = None;
+        }
         if self.deploys() { self } else { Self { canary: 0, auto_promote: false, ..self } }
     }
 
@@ -186,6 +201,7 @@ impl Default for UpdatePolicy {
             order: UpdateOrder::StopFirst,
             resize: false,
             analysis: None,
+            limit_explicit: None,
         }
     }
 }

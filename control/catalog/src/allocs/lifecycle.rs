@@ -61,6 +61,11 @@ impl Catalog {
     pub(crate) fn insert_alloc(&mut self, alloc: Arc<Allocation>) {
         let id = alloc.id;
         let before = self.allocs.by_id.insert(id, alloc.clone());
+        if alloc.awaits_restart_permit() {
+            self.allocs.awaiting_restart.insert(id);
+        } else if self.allocs.awaiting_restart.contains(&id) {
+            self.allocs.awaiting_restart.remove(&id);
+        }
         let counted = before.as_deref().map(QuotaUsage::of).unwrap_or_default();
         self.namespaces.update_usage(
             alloc.job_id().namespace(),
@@ -112,6 +117,7 @@ impl Catalog {
     pub(crate) fn remove_alloc(&mut self, at: ApplyContext, id: AllocId) {
         let Some(alloc) = self.allocs.by_id.remove(&id) else { return };
         remove_member(&mut self.allocs.by_job, alloc.job_id(), id);
+        self.allocs.awaiting_restart.remove(&id);
         self.release_resources(&alloc);
         self.namespaces.update_usage(
             alloc.job_id().namespace(),

@@ -22,6 +22,8 @@ pub struct Allocs {
     by_node: OrdMap<NodeId, Arc<NodeAllocs>>,
     /// The live allocations with services that want intentions enforced.
     guarded: OrdSet<AllocId>,
+    /// The allocations whose restart waits for a permit.
+    awaiting_restart: OrdSet<AllocId>,
 }
 
 /// The allocations of one node.
@@ -50,6 +52,11 @@ impl Allocs {
     pub fn of_node(&self, id: NodeId) -> impl Iterator<Item = &Arc<Allocation>> {
         let ids = self.by_node.get(&id).into_iter().flat_map(|on_node| &on_node.ids);
         ids.filter_map(|id| self.by_id.get(id))
+    }
+
+    /// The allocations whose restart waits for a permit.
+    pub fn awaiting_restart(&self) -> impl Iterator<Item = &Arc<Allocation>> {
+        self.awaiting_restart.iter().filter_map(|id| self.by_id.get(id))
     }
 
     /// Whether none of the allocations that the evaluation placed is live.

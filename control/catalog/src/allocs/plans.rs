@@ -9,6 +9,7 @@ use cluster_state::scheduling::capacity;
 use cluster_state::scheduling::claims::{self, VolumeClaimant};
 use cluster_state::{Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
 use model::alloc::resources;
+use model::alloc::restart::restart_count;
 use model::{AllocId, Allocation, ClientStatus, DesiredStatus, EvalId, Index, Job, JobId, Node, TaskGroup};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,6 +100,9 @@ impl Catalog {
                 dropped.push(*id);
             }
         }
+        for id in &plan.restarts {
+            self.permit_restart(at, &plan.job_id, *id);
+        }
         dropped.extend(self.place_all(at, plan));
         self.update_deployment_counts(at, &plan.job_id);
 
@@ -147,6 +151,14 @@ impl Catalog {
             },
         );
         self.allocs.get(alloc.id).cloned()
+    }
+
+    /// Does nothing if the allocation has restarted or been stopped since the plan was made.
+    fn permit_restart(&mut self, at: ApplyContext, job_id: &JobId, id: AllocId) {
+        if let Some(alloc) = self.allocs.live_of_job(job_id, id).filter(|alloc| alloc.awaits_restart_permit()) {
+            let restart_permit = Some(restart_count(alloc.task_states.values()));
+            self.put_alloc(at, Allocation { restart_permit, ..Allocation::clone(&alloc) });
+        }
     }
 
     fn update_in_place(&mut self, at: ApplyContext, job_id: &JobId, id: AllocId) -> bool {
@@ -269,5 +281,8 @@ impl Catalog {
 
 fn affected_allocs(plan: &Plan) -> Vec<AllocId> {
     let stops = plan.stops.iter().map(|stop| stop.alloc_id);
-    stops.chain(plan.in_place.iter().copied()).chain(plan.placements.iter().map(|alloc| alloc.id)).collect()
+    stops
+        .chain(plan.in_place.iter().chain(&plan.restarts).copied())
+        .chain(plan.placements.iter().map(|alloc| alloc.id))
+        .collect()
 }

@@ -2,13 +2,15 @@
 
 use crate::Catalog;
 use cluster_state::{Plan, features};
-use model::{Allocation, DesiredStatus, JobKind, NodeId, TaskGroup, UpdateOrder};
+use model::{AllocId, Allocation, DesiredStatus, JobKind, NodeId, TaskGroup, UpdateOrder};
 use std::collections::BTreeMap;
 
 /// The job versions that hold each slot of the plan's job. Slots of system jobs are per node.
 pub(super) struct SlotHolders {
     /// Whether an older version may be placed again beside its canary.
     old_may_return: bool,
+    /// Whether a start-first group may place an allocation beside its predecessor of the same version.
+    moves_start_first: bool,
     /// Group names; keys refer to them by position.
     groups: Vec<String>,
     slots: BTreeMap<SlotKey, SlotHolder>,
@@ -18,6 +20,7 @@ type SlotKey = (usize, u32, Option<NodeId>);
 
 /// The version that holds a slot, and the number of allocations there.
 struct SlotHolder {
+    id: AllocId,
     version: u64,
     /// Whether the holder is a canary.
     is_canary: bool,
@@ -28,7 +31,8 @@ impl SlotHolders {
     /// Collects the holders once for all placements of a plan.
     pub(super) fn of(plan: &Plan, catalog: &Catalog) -> Self {
         let old_may_return = catalog.rules().restores_beside_canary;
-        let mut holders = Self { old_may_return, groups: Vec::new(), slots: BTreeMap::new() };
+        let moves_start_first = catalog.feature_level >= features::DISRUPTION_GATE;
+        let mut holders = Self { old_may_return, moves_start_first, groups: Vec::new(), slots: BTreeMap::new() };
         // Allocations on unreachable nodes do not prevent a replacement elsewhere.
         let reachable = |id| catalog.nodes.get(id).is_some_and(|node| node.status.is_reachable());
         let live = catalog.allocs.of_job(&plan.job_id).filter(|alloc| alloc.is_live());
@@ -47,7 +51,7 @@ impl SlotHolders {
             self.groups.push(alloc.group.clone());
             slot_key(self.groups.len() - 1, alloc)
         });
-        let holder = SlotHolder { version: alloc.job.version, is_canary: alloc.is_canary(), count: 0 };
+        let holder = SlotHolder { id: alloc.id, version: alloc.job.version, is_canary: alloc.is_canary(), count: 0 };
         self.slots.entry(key).or_insert(holder).count += 1;
     }
 
@@ -62,8 +66,12 @@ impl SlotHolders {
                 planned.is_canary() || starts_first
             }
             // The older version beside which a canary was placed may come back.
-            Some(SlotHolder { version, count: 1, is_canary: true }) => {
+            Some(SlotHolder { version, count: 1, is_canary: true, .. }) => {
                 self.old_may_return && *version > planned.job.version
+            }
+            Some(SlotHolder { id, version, count: 1, is_canary: false }) => {
+                let is_successor = planned.previous == Some(*id) && *version == planned.job.version;
+                self.moves_start_first && starts_first && is_successor
             }
             Some(_) => false,
         }

@@ -87,7 +87,11 @@ fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
         event.message = truncated(&event.message);
         event.exit = event.exit.filter(|_| rules.stores_task_exits);
     }
-    TaskState { events, ..state.clone() }
+    let mut pending_restart = state.pending_restart.clone().filter(|_| rules.stores_pending_restarts);
+    if let Some(restart) = &mut pending_restart {
+        restart.reason = truncated(&restart.reason);
+    }
+    TaskState { events, pending_restart, ..state.clone() }
 }
 
 fn declared_checks(group: Option<&TaskGroup>, reported: &ByName<CheckState>) -> ByName<CheckState> {

@@ -87,15 +87,19 @@ pub(super) fn is_unchanged_and_stopped(existing: &JobRecord, requested: &Job) ->
     newest.stopped && is_unchanged(newest, &Job { restarts: newest.restarts, ..requested.clone() })
 }
 
-/// Whether a submitted job has the specification of the stored one. A job registered below feature level 9 does not
-/// record whether its disk sizes are explicit, so that cannot have changed.
+/// Whether a submitted job has the specification of the stored one. A job registered at a lower feature level does not
+/// record whether its disk sizes or its update limits are explicit, so that cannot have changed.
 fn is_unchanged(stored: &Job, requested: &Job) -> bool {
-    if stored.groups.iter().any(|group| group.disk_explicit.is_some()) {
-        return stored.same_specification(requested);
-    }
+    let records_disks = stored.groups.iter().any(|group| group.disk_explicit.is_some());
+    let records_limits = stored.groups.iter().filter_map(|group| group.update?.limit_explicit).next().is_some();
     let mut requested = requested.clone();
     for group in &mut requested.groups {
-        group.disk_explicit = None;
+        if !records_disks {
+            group.disk_explicit = None;
+        }
+        if let Some(policy) = group.update.as_mut().filter(|_| !records_limits) {
+            policy.limit_explicit = None;
+        }
     }
     stored.same_specification(&requested)
 }

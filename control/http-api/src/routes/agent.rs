@@ -10,6 +10,9 @@ use api_core::sections;
 pub(super) static SECTIONS: &[Section] = sections! {
     "Allocations on a node" on [] {
         WRITE "/v1/client/allocation/{id}/restart", Alloc(AllocLifecycle), "Restarts tasks.";
+        WRITE "/v1/client/allocation/{id}/queue-restart", Alloc(AllocLifecycle),
+            "Restarts tasks when the job's limits allow it. The body has one of `TaskName`, `AllTasks` and \
+             `Reschedule`, or none. Returns `Queued`, which is false if nothing was done because the job has no limit.";
         WRITE "/v1/client/allocation/{id}/signal", Alloc(AllocLifecycle), "Sends a signal to tasks.";
         GET "/v1/client/allocation/{id}/stats", Alloc(ReadJob), "Reads resource usage.";
         GET "/v1/client/allocation/{id}/gc", Alloc(CollectAllocation), "Garbage collects a terminal allocation.";

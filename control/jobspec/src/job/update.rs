@@ -62,7 +62,9 @@ impl Reader<'_, '_, '_> {
         let default = inherited.unwrap_or_default();
         let section = self.section(&block.body, &UPDATE);
         let max = u64::from(job_validation::ALLOCS_PER_JOB_MAX);
+        let sets_limit = section.get("max_parallel").is_some() || section.get("order").is_some();
         let policy = UpdatePolicy {
+            limit_explicit: (sets_limit || default.sets_limit()).then_some(true),
             max_parallel: self.number(section.get("max_parallel"), 0, max, default.max_parallel),
             health_check: self.choice(
                 section.get("health_check"),

@@ -5,7 +5,7 @@ use crate::cluster::capacity_index::CapacityIndex;
 use cluster_state::CsiVolume;
 use cluster_state::scheduling::capacity::Usage;
 use cluster_state::scheduling::claims::{self, Claims};
-use model::{AllocId, Allocation, ClientStatus, DesiredStatus, Index, JobId, Node, NodeId};
+use model::{AllocId, Allocation, Index, JobId, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -211,7 +211,7 @@ impl ClusterState {
 }
 
 fn is_healthy(alloc: &Allocation) -> bool {
-    alloc.client == ClientStatus::Running && alloc.desired == DesiredStatus::Run && alloc.is_healthy()
+    alloc.is_healthy() && !alloc.is_restarting()
 }
 
 impl LiveAllocs {

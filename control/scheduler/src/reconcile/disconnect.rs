@@ -95,6 +95,9 @@ impl<'a> Reconciler<'_, 'a> {
         for replacement in present {
             let place = (replacement.slot, replacement.job.version);
             let Some(original) = staying.insert(place, replacement) else { continue };
+            if self.as_handover(group, original, replacement).is_some() && self.has_to_hand_over(original) {
+                continue;
+            }
             let better = |a: &Allocation, b: &Allocation| self.node_score(group, a) > self.node_score(group, b);
             let leaves = alloc_to_stop(group, original, replacement, better);
             if leaves.id == replacement.id {

@@ -1,17 +1,22 @@
 //! Moves running allocations: off draining nodes, and to better nodes when the cluster is
-//! rebalanced. At most as many at once as the group's `migrate` block and the job's disruption
-//! budget allow; only the deadline of a drain overrides them.
+//! rebalanced. At most as many at once as the group's `migrate` block and the gate
+//! allow; only the deadline of a drain overrides them.
 
-use super::{DRAINED, GroupSlots, MOVED, Reconciler, count_slots, stopped};
+use super::{DRAINED, GroupPlan, GroupSlots, MOVED, Reconciler, count_slots, stopped};
 use crate::deployment::max_parallel::ReplaceLimit;
 use crate::deployment::stage::GroupUpdate;
 use crate::deployment::watcher::healthy_since;
-use crate::placement::PlacementRequest;
+use crate::gate::Disruption;
 use crate::reconcile::slots::EmptySlot;
-use model::{Allocation, Drain, JobKind, MigratePolicy, TaskGroup, Timestamp};
+use model::{Allocation, Drain, JobKind, MigratePolicy, Timestamp};
 
 /// When the allocation counts as healthy, so that others may be moved; `None` if it is not running healthily.
-fn healthy_at(alloc: &Allocation, policy: &MigratePolicy, update: &GroupUpdate, now: Timestamp) -> Option<Timestamp> {
+pub(super) fn healthy_at(
+    alloc: &Allocation,
+    policy: &MigratePolicy,
+    update: &GroupUpdate,
+    now: Timestamp,
+) -> Option<Timestamp> {
     match update.deployment.and_then(|id| alloc.health_in(id)) {
         Some(decided) => (decided == Some(true)).then_some(Timestamp::NEVER),
         None => {
@@ -21,26 +26,34 @@ fn healthy_at(alloc: &Allocation, policy: &MigratePolicy, update: &GroupUpdate, 
     }
 }
 
+/// How many of the leaving allocations may move now. Unhealthy ones do not wait, because their node may be the cause.
+fn migration_limit(
+    assigned: &GroupSlots<'_>,
+    unhealthy: &[(u32, &Allocation)],
+    at_once: usize,
+    is_healthy: impl Fn(&Allocation) -> bool + Copy,
+) -> ReplaceLimit {
+    let mut slot_counts = count_slots(assigned, is_healthy);
+    let counts =
+        |(slot, alloc): &&(u32, &Allocation)| assigned.slots[*slot as usize].current.is_some() && !is_healthy(alloc);
+    slot_counts.in_flight -= unhealthy.iter().filter(counts).count();
+    slot_counts.replace_limit(at_once, unhealthy.len())
+}
+
 impl<'a> Reconciler<'_, 'a> {
     /// Moves allocations off draining nodes: immediately after the drain's deadline, before it as
     /// `migrate` allows. Batch allocations may run until the deadline.
-    pub(super) fn migrate(
-        &mut self,
-        request: &mut PlacementRequest<'a>,
-        group: &TaskGroup,
-        assigned: &mut GroupSlots<'a>,
-        update: &GroupUpdate,
-    ) {
+    pub(super) fn migrate(&mut self, plan: &mut GroupPlan<'_, 'a>) {
         let leaving: Vec<(u32, &Allocation)> = (0..)
-            .zip(&assigned.slots)
+            .zip(&plan.slots.slots)
             .flat_map(|(slot, holders)| holders.holders().map(move |alloc| (slot, alloc)))
             .filter(|(_, alloc)| self.should_migrate(alloc))
             .collect();
         let (due, gradual): (Vec<_>, Vec<_>) =
             leaving.into_iter().partition(|(_, alloc)| self.is_past_drain_deadline(alloc));
         for (slot, alloc) in due {
-            match assigned.slots[slot as usize].alone() {
-                Some(_) => self.migrate_alloc(request, group, update, (slot, alloc), true),
+            match plan.slots.slots[slot as usize].alone() {
+                Some(_) => self.stop_and_place(plan, alloc),
                 None if self.plan.stops.iter().any(|stop| stop.alloc_id == alloc.id) => {}
                 // Two allocations share the slot: stop this one. The next evaluation fills the slot
                 // if the other one goes, too.
@@ -49,29 +62,44 @@ impl<'a> Reconciler<'_, 'a> {
                     self.follow_up_at(self.now);
                 }
             }
-            assigned.slots[slot as usize].busy = true;
+            plan.slots.slots[slot as usize].busy = true;
         }
-        if self.job.kind == JobKind::Batch {
-            return;
+        if self.job.kind != JobKind::Batch {
+            self.migrate_gradually(plan, gradual);
         }
-        let is_alone = |(slot, _): &(u32, &Allocation)| assigned.slots[*slot as usize].alone().is_some();
-        let (alone, shared): (Vec<_>, Vec<_>) = gradual.into_iter().partition(is_alone);
+    }
+
+    fn migrate_gradually(&mut self, plan: &mut GroupPlan<'_, 'a>, leaving: Vec<(u32, &'a Allocation)>) {
+        let GroupPlan { group, update, .. } = *plan;
+        let is_alone = |(slot, _): &(u32, &Allocation)| plan.slots.slots[*slot as usize].alone().is_some();
+        let (alone, shared): (Vec<_>, Vec<_>) = leaving.into_iter().partition(is_alone);
         let (healthy, unhealthy): (Vec<_>, Vec<_>) = alone.into_iter().partition(|(_, alloc)| alloc.is_healthy());
+
+        // Find out how many may move now, and when more may.
         let now = self.now;
         let proven_at = |alloc: &Allocation| healthy_at(alloc, &group.migrate, update, now);
         let is_healthy = |alloc: &Allocation| proven_at(alloc).is_some_and(|time| time <= now);
-        let limit = self.migration_limit(assigned, &unhealthy, group.migrate.max_parallel as usize, is_healthy);
+        let limit = migration_limit(plan.slots, &unhealthy, group.migrate.max_parallel as usize, is_healthy);
         if limit.unhealthy + limit.healthy < unhealthy.len() + healthy.len() {
-            let soon =
-                assigned.slots.iter().filter_map(|slot| slot.current.and_then(proven_at)).filter(|time| *time > now);
-            soon.min().into_iter().for_each(|time| self.follow_up_at(time));
+            let proving = plan.slots.slots.iter().filter_map(|slot| slot.current.and_then(proven_at));
+            if let Some(time) = proving.filter(|time| *time > now).min() {
+                self.follow_up_at(time);
+            }
         }
+
         let chosen = unhealthy.into_iter().take(limit.unhealthy).chain(healthy.into_iter().take(limit.healthy));
         let mut chosen: Vec<_> = chosen.collect();
         if chosen.is_empty() {
-            chosen.extend(self.next_beside_canary(assigned, update, &shared, proven_at));
+            chosen.extend(self.next_beside_canary(plan.slots, update, &shared, proven_at));
         }
-        chosen.into_iter().for_each(|leaving| self.migrate_alloc(request, group, update, leaving, false));
+        for (slot, alloc) in chosen {
+            let has_slot_to_itself = plan.slots.slots[slot as usize].alone().is_some();
+            if alloc.is_healthy() && has_slot_to_itself && self.hands_over(plan, alloc) {
+                self.place_beside(plan, alloc);
+            } else if self.passes_gate(alloc, Disruption::Move) {
+                self.stop_and_place(plan, alloc);
+            }
+        }
     }
 
     /// The next allocation to move off a draining node although a canary shares its slot: that waits for promotion,
@@ -98,49 +126,24 @@ impl<'a> Reconciler<'_, 'a> {
             self.follow_up_at(last);
             return None;
         }
-        (self.disruptions_allowed() > 0).then_some(next)
+        Some(next)
     }
 
-    /// How many of the leaving allocations may move now. Unhealthy ones do not wait, because their node may be the
-    /// cause, and moving them takes nothing from the disruption budget.
-    fn migration_limit(
-        &self,
-        assigned: &GroupSlots<'_>,
-        unhealthy: &[(u32, &Allocation)],
-        at_once: usize,
-        is_healthy: impl Fn(&Allocation) -> bool + Copy,
-    ) -> ReplaceLimit {
-        let mut slot_counts = count_slots(assigned, is_healthy);
-        let counts = |(slot, alloc): &&(u32, &Allocation)| {
-            assigned.slots[*slot as usize].current.is_some() && !is_healthy(alloc)
-        };
-        slot_counts.in_flight -= unhealthy.iter().filter(counts).count();
-        let unhealthy = slot_counts.replace_limit(at_once, unhealthy.len()).unhealthy;
-        ReplaceLimit {
-            unhealthy,
-            healthy: slot_counts.replace_limit(at_once.min(self.disruptions_allowed() as usize), unhealthy).healthy,
-        }
-    }
-
-    fn migrate_alloc(
-        &mut self,
-        request: &mut PlacementRequest<'a>,
-        group: &TaskGroup,
-        update: &GroupUpdate,
-        (slot, alloc): (u32, &'a Allocation),
-        at_once: bool,
-    ) {
-        let avoid = self.drain_of(alloc).is_none().then_some(alloc.node_id);
-        let empty = EmptySlot { slot, last: Some(alloc), reschedules: alloc.reschedules, avoid, pinned_node: None };
+    /// Stops the allocation and places its successor. Before the deadline of a drain it stays if no node has room.
+    fn stop_and_place(&mut self, plan: &mut GroupPlan<'_, 'a>, alloc: &'a Allocation) {
+        let GroupPlan { group, update, .. } = *plan;
+        let is_draining = self.drain_of(alloc).is_some();
+        let avoid = (!is_draining).then_some(alloc.node_id);
+        let reschedules = alloc.reschedules;
+        let empty = EmptySlot { slot: alloc.slot, last: Some(alloc), reschedules, avoid, pinned_node: None };
         self.proposed.release_slot(alloc);
-        let job = self.job_to_refill(slot, Some(alloc), update);
-        let request = self.request_of(request, &job);
-        let leaves_anyway = at_once || (self.drains_without_capacity && self.drain_of(alloc).is_some());
+        let job = self.job_to_refill(alloc.slot, Some(alloc), update);
+        let request = self.request_of(plan.request, &job);
+        let leaves_anyway = self.is_past_drain_deadline(alloc) || (self.drains_without_capacity && is_draining);
         if self.place_successor(request, group, &empty, &job, self.membership(update, false)) || leaves_anyway {
-            let reason = if self.drain_of(alloc).is_some() { DRAINED } else { MOVED };
-            self.plan.stops.push(stopped(alloc, reason));
+            self.plan.stops.push(stopped(alloc, if is_draining { DRAINED } else { MOVED }));
             self.changes(&group.name).migrate += 1;
-            self.disrupted += u32::from(alloc.is_healthy());
+            plan.slots.slots[alloc.slot as usize].busy = true;
         } else {
             self.proposed.hold_slot(alloc);
         }
@@ -155,15 +158,7 @@ impl<'a> Reconciler<'_, 'a> {
         self.drain_of(alloc).is_some() || self.rebalance_allocs.contains(&alloc.id)
     }
 
-    /// How many healthy allocations the job's disruption budget allows to stop now.
-    fn disruptions_allowed(&self) -> u32 {
-        let Some(budget) = self.job.disruption else { return u32::MAX };
-        let wanted: u32 = self.job.groups.iter().map(|group| self.regional.slots(group)).sum();
-        let unavailable = wanted.saturating_sub(self.proposed.state.healthy(&self.job.id)) + self.disrupted;
-        budget.max_unavailable.saturating_sub(unavailable)
-    }
-
-    fn is_past_drain_deadline(&mut self, alloc: &Allocation) -> bool {
+    pub(super) fn is_past_drain_deadline(&mut self, alloc: &Allocation) -> bool {
         self.drain_of(alloc).is_some_and(|drain| self.is_due(&drain))
     }
 

@@ -3,15 +3,18 @@
 //!
 //! An allocation on a suspect node keeps its slot. One on a node that is down is lost, and its slot
 //! is filled at once. After a failure, the slot stays empty for a while. Allocations on draining
-//! nodes are moved in [`migrate`].
-//! A slot of a batch job stays empty until its last allocation has ended.
+//! nodes are moved in [`migrate`]. A slot of a batch job stays empty until its last allocation has ended.
+//!
+//! Whatever stops or restarts a working allocation by choice asks [`Reconciler::passes_gate`] first.
 
 pub(crate) mod dependencies;
 mod disconnect;
+mod handover;
 pub(crate) mod job_diff;
 mod migrate;
 mod preempt;
 pub(crate) mod regional;
+mod restarts;
 pub(crate) mod slots;
 mod system;
 
@@ -19,6 +22,7 @@ use crate::cluster::proposed::ProposedState;
 use crate::deployment::max_parallel::SlotCounts;
 use crate::deployment::stage::{GroupUpdate, Scope, Stage, deployment_of};
 use crate::feasibility::Feasibility;
+use crate::gate::{Disruption, Gate};
 use crate::placement::preemption::Victims;
 use crate::placement::{Placement, PlacementRequest, PlacementResult};
 use crate::random::Random;
@@ -71,8 +75,9 @@ struct Reconciler<'p, 'a> {
     /// The cluster as it will be once everything that is stopping has ended. Computed only for preemption.
     expected: Option<AfterStops<'a>>,
     victims: Victims,
-    /// Healthy allocations that this plan stops in order to move them.
-    disrupted: u32,
+    gate: Gate<'a>,
+    /// How many of the plan's stops the gate has been told of.
+    stops_seen_by_gate: usize,
     now: Timestamp,
     clock_jump: ClockJump,
     drains_without_capacity: bool,
@@ -85,6 +90,16 @@ struct Reconciler<'p, 'a> {
 /// A group's slots, from 0 to count - 1.
 struct GroupSlots<'a> {
     slots: Vec<Slot<'a>>,
+}
+
+/// What the steps that move and restart a group's allocations work with.
+struct GroupPlan<'g, 'a> {
+    group: &'a TaskGroup,
+    update: &'g GroupUpdate,
+    slots: &'g mut GroupSlots<'a>,
+    request: &'g mut PlacementRequest<'a>,
+    /// The newest allocation of each slot, whatever its status.
+    last: &'g BTreeMap<u32, &'a Allocation>,
 }
 
 /// A replacement for an outdated allocation, placed beside it or after its end.
@@ -145,6 +160,8 @@ pub(crate) fn reconcile<'a>(
     let has_begun = view.allocs.iter().any(|alloc| alloc.job.restarts == job.restarts);
     let is_blocked =
         !view.unmet_dependencies.is_empty() && !has_begun && !running.iter().any(|alloc| alloc.is_healthy());
+    let slots = |group: &TaskGroup| view.regional.slots(group);
+    let gate = Gate::new(job, &view.allocs, &slots, &|id| view.state.node(id).map(AsRef::as_ref), now);
     let mut reconciler = Reconciler {
         plan,
         changes,
@@ -159,7 +176,8 @@ pub(crate) fn reconcile<'a>(
         regional: &view.regional,
         expected: None,
         victims: Victims::default(),
-        disrupted: 0,
+        gate,
+        stops_seen_by_gate: 0,
         now,
         clock_jump: view.clock_jump,
         drains_without_capacity: view.drains_without_capacity,
@@ -261,6 +279,14 @@ impl<'a> Reconciler<'_, 'a> {
                 continue;
             };
             let place = if change == Some(GroupChange::Destructive) { &mut slot.outdated } else { &mut slot.current };
+            let may_hand_over = slot.predecessor.is_none() && is_reached(alloc);
+            if let Some((old, new)) =
+                place.filter(|_| may_hand_over).and_then(|holder| self.as_handover(group, holder, alloc))
+            {
+                *place = Some(new);
+                slot.predecessor = Some(old);
+                continue;
+            }
             match place {
                 Some(_) if is_reached(alloc) => self.stop(alloc, "another allocation holds its slot"),
                 Some(_) => self.proposed.release_slot(alloc),
@@ -308,6 +334,7 @@ impl<'a> Reconciler<'_, 'a> {
         update: &GroupUpdate,
         view: &ClusterView<'a>,
     ) {
+        self.resolve_handovers(group, &mut slots_of, update);
         self.resolve_pairs(&mut slots_of, update);
         self.count_kept(group, &slots_of);
         self.count_postponed(group, update.stage, 0);
@@ -328,7 +355,9 @@ impl<'a> Reconciler<'_, 'a> {
             Stage::Rolling => self.replace_outdated(&mut request, group, &mut slots_of, update, &last),
             Stage::Paused | Stage::Failed => {}
         }
-        self.migrate(&mut request, group, &mut slots_of, update);
+        let mut plan = GroupPlan { group, update, slots: &mut slots_of, request: &mut request, last: &last };
+        self.migrate(&mut plan);
+        self.restart_in_slots(&mut plan);
         request.attach_metrics(&mut self.plan.placements[first..]);
     }
 
@@ -370,7 +399,7 @@ impl<'a> Reconciler<'_, 'a> {
     }
 
     fn is_settled(&self, slot: &Slot<'_>, alloc: &Allocation) -> bool {
-        slot.outdated.is_none() && !alloc.is_canary() && !self.should_migrate(alloc)
+        slot.outdated.is_none() && !alloc.is_canary() && !self.should_migrate(alloc) && !alloc.awaits_restart_permit()
     }
 
     /// Resolves slots that hold an old and a new allocation: once the new one is healthy, the old one is stopped.
@@ -524,6 +553,9 @@ impl<'a> Reconciler<'_, 'a> {
         let unhealthy = unhealthy.into_iter().take(limit.unhealthy).map(|chosen| (chosen, true));
         let healthy = healthy.into_iter().take(limit.healthy).map(|chosen| (chosen, stop_first));
         for ((slot, old), stop_old) in unhealthy.chain(healthy) {
+            if stop_old && !self.passes_gate(old, Disruption::Update) {
+                break;
+            }
             let replacement = Replacement { slot, old, stop_old, canary: false };
             slots_of.slots[slot as usize].busy = self.replace(request, group, update, &replacement, last);
         }

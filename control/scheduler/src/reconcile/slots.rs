@@ -17,7 +17,9 @@ pub(crate) struct Slot<'a> {
     pub(crate) current: Option<&'a Allocation>,
     /// An allocation to be replaced.
     pub(crate) outdated: Option<&'a Allocation>,
-    /// Whether the current plan has placed something in this slot.
+    /// An allocation that keeps serving until one of the other two, which it hands over to, is healthy.
+    pub(crate) predecessor: Option<&'a Allocation>,
+    /// Whether the slot is in transition, so that the current plan must leave it alone from now on.
     pub(crate) busy: bool,
 }
 

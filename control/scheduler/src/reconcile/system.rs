@@ -10,6 +10,7 @@ use crate::ClusterView;
 use crate::deployment::max_parallel::SlotCounts;
 use crate::deployment::stage::{GroupUpdate, Scope, Stage};
 use crate::feasibility::{ClassCache, Feasibility, may_run, unschedulable_reason};
+use crate::gate::Disruption;
 use crate::placement::PlacementRequest;
 use crate::reconcile::job_diff::GroupChange;
 use crate::reconcile::slots::{EmptySlot, Refill, newest_by};
@@ -80,6 +81,11 @@ impl<'a> Reconciler<'_, 'a> {
             }
             Stage::Paused | Stage::Failed => {}
         }
+        let mut of_group: Vec<&Allocation> =
+            view.allocs.iter().copied().filter(|alloc| alloc.group == group.name).collect();
+        of_group.retain(|alloc| alloc.awaits_restart_permit());
+        of_group.sort_by_key(|alloc| alloc.id);
+        self.permit_restarts(of_group);
         request.attach_metrics(&mut self.plan.placements[first..]);
     }
 
@@ -245,6 +251,9 @@ impl<'a> Reconciler<'_, 'a> {
         canary: bool,
     ) {
         for old in outdated {
+            if !canary && !self.passes_gate(old, Disruption::Update) {
+                break;
+            }
             self.proposed.release_slot(old);
             let empty = EmptySlot { slot: SLOT, last: Some(old), reschedules: 0, avoid: None, pinned_node: None };
             let (job, membership) = (self.job.clone(), self.membership(update, canary));

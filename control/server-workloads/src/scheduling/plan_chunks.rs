@@ -21,18 +21,20 @@ pub(super) fn split(plan: Plan, changes_max: usize) -> Vec<Plan> {
 }
 
 pub(super) fn size(plan: &Plan) -> usize {
-    plan.stops.len() + plan.in_place.len() + plan.placements.len()
+    plan.stops.len() + plan.in_place.len() + plan.restarts.len() + plan.placements.len()
 }
 
 fn take(rest: &mut Plan, mut capacity: usize) -> Plan {
     let stops = front(&mut rest.stops, &mut capacity);
     let in_place = front(&mut rest.in_place, &mut capacity);
+    let restarts = front(&mut rest.restarts, &mut capacity);
     let placements = front(&mut rest.placements, &mut capacity);
     Plan {
         is_partial: true,
         preemption_evals: std::mem::take(&mut rest.preemption_evals),
         stops,
         in_place,
+        restarts,
         placements,
         // The deployment goes into the first chunk, because placements and in-place updates refer to it.
         deployment: rest.deployment.take(),
@@ -86,6 +88,7 @@ mod tests {
             stops: (0..stops).map(|n| PlannedStop { alloc_id: id(n), reason: String::new(), client: None }).collect(),
             placements: Vec::new(),
             in_place: (0..in_place).map(|n| id(1000 + n)).collect(),
+            restarts: Vec::new(),
             failures: Default::default(),
             queued: [("web".to_owned(), 3)].into(),
             deployment: None,

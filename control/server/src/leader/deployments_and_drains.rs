@@ -1,5 +1,5 @@
-//! Advances deployments and drains, and evaluates system jobs for new nodes. These commands become due because time has
-//! passed or a node has reported something; they are derived from a snapshot and the time.
+//! Advances deployments, drains and restarts, and evaluates system jobs for new nodes. These commands become due because
+//! time has passed or a node has reported something; they are derived from a snapshot and the time.
 
 use catalog::Catalog;
 use cluster_state::{Command, Deployment, EvalStatus, EvalTrigger, Evaluation};
@@ -50,7 +50,7 @@ fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
     // Any server may plan, and none plans for an earlier time than this. One whose clock is a little behind would
     // otherwise find that a drain's deadline has not come, and nobody would ask again.
     let evals: Vec<_> =
-        jobs.map(|job| Evaluation { wait_until: time.now, ..evals::for_job(job, trigger(job)) }).collect();
+        jobs.map(|job| Evaluation { wait_until: time.now, ..evals::for_job(job, trigger(catalog, job)) }).collect();
     let upserts = evals.chunks(EVALS_MAX).map(|chunk| Command::UpsertEvals(chunk.to_vec()));
     steps.chain(drained).chain(upserts).collect()
 }
@@ -62,17 +62,19 @@ fn is_current(catalog: &Catalog, command: &Command) -> bool {
     catalog.nodes().get(*node_id).is_some_and(|node| end_of_drain(catalog, node).is_some())
 }
 
-/// Jobs that may be affected by drains, new nodes or other jobs. Checking all jobs at every tick
+/// Jobs that may be affected by drains, restarts, new nodes or other jobs. Checking all jobs at every tick
 /// would be wasteful.
 fn candidate_jobs(catalog: &Catalog) -> BTreeSet<&JobId> {
     let draining = catalog.nodes().iter().filter(|node| node.drain.is_some());
     let leaving = draining.flat_map(|node| catalog.allocs().of_node(node.id)).map(|alloc| alloc.job_id());
     let follows = |job: &&Arc<Job>| job.kind == JobKind::System || !scheduler::referenced_jobs(job).is_empty();
-    leaving.chain(catalog.jobs().iter().filter(follows).map(|job| &job.id)).collect()
+    let restarting = catalog.allocs().awaiting_restart().map(|alloc| alloc.job_id());
+    leaving.chain(restarting).chain(catalog.jobs().iter().filter(follows).map(|job| &job.id)).collect()
 }
 
-fn trigger(job: &Job) -> EvalTrigger {
+fn trigger(catalog: &Catalog, job: &Job) -> EvalTrigger {
     match job.kind {
+        _ if awaits_restart(catalog, job) => EvalTrigger::DeploymentWatcher,
         JobKind::System | JobKind::Sysbatch => EvalTrigger::NodeUpdate,
         JobKind::Service | JobKind::Batch => EvalTrigger::NodeDrain,
     }
@@ -123,6 +125,17 @@ fn needs_eval(catalog: &Catalog, job: &Job, time: ClockReading) -> bool {
     (job.kind == JobKind::System && is_missing_on_a_node(catalog, job, last_eval))
         || companions_changed(catalog, job, last_eval)
         || drain_has_progressed(catalog, job, last_eval, time)
+        || gate_may_have_opened(catalog, job, last_eval)
+}
+
+fn awaits_restart(catalog: &Catalog, job: &Job) -> bool {
+    catalog.allocs().awaiting_restart().any(|alloc| *alloc.job_id() == job.id)
+}
+
+/// Whether a restart waits, and one of the job's allocations has changed since its last evaluation.
+fn gate_may_have_opened(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
+    awaits_restart(catalog, job)
+        && catalog.allocs().of_job(&job.id).any(|alloc| last_eval.is_newer(alloc.modified_at_index))
 }
 
 /// What the last evaluation of a job had seen. Its plan took effect later, so changes by others in between still count

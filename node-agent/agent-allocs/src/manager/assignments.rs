@@ -7,7 +7,7 @@ use super::reconcile::{self, Action};
 use super::reports::unknown_alloc_report;
 use super::{Manager, with_store};
 use crate::runner::RunnerCommand;
-use crate::{disk_migration, log_shipping};
+use crate::{ServerContact, disk_migration, log_shipping};
 use agent_core::cluster::Assignment;
 use model::{AllocId, Allocation, DesiredStatus, STOPPED_AFTER_DISCONNECT};
 use std::time::Duration;
@@ -120,7 +120,7 @@ impl Manager {
 
     /// Stops the allocations whose groups set `stop_on_client_after`, once no server has been reached for that long.
     pub(super) async fn check_server_contact(&mut self) {
-        let is_connected = *self.inbox.connected.borrow_and_update();
+        let is_connected = *self.inbox.contact.borrow() != ServerContact::Lost;
         if is_connected {
             self.last_contact.record();
             // Writing to the disk every second is worth it only if an allocation depends on the time.

@@ -8,6 +8,7 @@ use crate::state_machine::AllocStateMachine;
 use model::{AllocId, AllocUpdate, Allocation};
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 pub struct Entry {
     /// The allocation as the servers last sent it.
@@ -20,6 +21,8 @@ pub struct Entry {
     /// The servers do not know the allocation, so its end need not be reported.
     pub unlisted: bool,
     pub admission: Admission,
+    /// When this run of the agent first saw a restart wait for its permit.
+    pub restart_pending_since: Option<Instant>,
 }
 
 /// Whether an allocation may begin its setup.
@@ -48,12 +51,21 @@ impl Entry {
             runner: None,
             unlisted: false,
             admission: Admission::initial(machine),
+            restart_pending_since: None,
         }
     }
 
     pub fn ended(alloc: Allocation, report: AllocUpdate) -> Self {
         let report = Arc::new(report);
-        Self { alloc, ended: true, report, runner: None, unlisted: false, admission: Admission::Admitted }
+        Self {
+            alloc,
+            ended: true,
+            report,
+            runner: None,
+            unlisted: false,
+            admission: Admission::Admitted,
+            restart_pending_since: None,
+        }
     }
 
     /// Sends a command to the allocation's runner. If there is none, or it has ended, the command is dropped.

@@ -10,6 +10,7 @@
 //! | `admission` | when an allocation may start, with the decisions of `crate::exclusion` |
 //! | `runners` | starting runners: for new allocations, after a restart of the agent, and after a panic |
 //! | `reports` | the runners' reports |
+//! | `overdue_restarts` | restarts that cannot wait for the servers any longer |
 //! | `requests` | requests of the API, and the shutdown of the machine |
 //! | `housekeeping` | garbage collection, leaks and disk limits, at the times that `schedule` sets |
 
@@ -18,6 +19,7 @@ mod assignments;
 mod entry;
 mod housekeeping;
 mod last_contact;
+mod overdue_restarts;
 mod recently_removed;
 mod reconcile;
 mod reports;
@@ -29,7 +31,7 @@ mod tests;
 
 use crate::cleanup::owners::Owners;
 use crate::runner::{AllocRequest, Report};
-use crate::{AllocContext, NodeRequest};
+use crate::{AllocContext, NodeRequest, ServerContact};
 use agent_core::cluster::{AllocReports, Assignment};
 use agent_core::node::store::{Store, StoreError};
 use agent_core::util::clock::every;
@@ -57,8 +59,7 @@ pub struct Inbox {
     pub pushes: mpsc::Receiver<Assignment>,
     pub alloc_requests: mpsc::Receiver<(AllocId, AllocRequest)>,
     pub node_requests: mpsc::Receiver<NodeRequest>,
-    /// Whether the node has a session with a server.
-    pub connected: watch::Receiver<bool>,
+    pub contact: watch::Receiver<ServerContact>,
 }
 
 pub struct Manager {
@@ -177,6 +178,7 @@ impl Manager {
     async fn on_tick(&mut self) {
         self.release_memory_if_idle();
         self.check_server_contact().await;
+        self.release_overdue_restarts();
         if let Some(desired) = self.unstored_push.take() {
             self.reconcile_with(desired).await;
         }

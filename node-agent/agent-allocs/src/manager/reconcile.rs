@@ -57,7 +57,12 @@ fn decide_listed(existing: Option<&Existing<'_>>, alloc: &Allocation) -> Option<
 /// indices) does not matter.
 fn same_desired_state(old: &Allocation, new: &Allocation) -> bool {
     // Comparing the versions first avoids comparing whole jobs at every push.
-    old.desired == new.desired && old.ports == new.ports && (old.job.version == new.job.version || old.job == new.job)
+    let is_same_job = old.job.version == new.job.version || old.job == new.job;
+    is_same_job
+        && old.desired == new.desired
+        && old.ports == new.ports
+        && old.no_shutdown_delay == new.no_shutdown_delay
+        && old.restart_permit == new.restart_permit
 }
 
 #[cfg(test)]

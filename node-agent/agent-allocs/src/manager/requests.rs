@@ -2,9 +2,9 @@
 
 use super::Manager;
 use super::entry::Entry;
-use crate::NodeRequest;
 use crate::cleanup::gc;
 use crate::runner::{ActionResult, AllocAction, AllocRequest, RunnerCommand, ShutdownGuard};
+use crate::{NodeRequest, ServerContact};
 use http_util::HttpError;
 use model::AllocId;
 use std::io::ErrorKind;
@@ -33,6 +33,12 @@ impl Manager {
     }
 
     pub(super) fn on_alloc_request(&mut self, id: AllocId, request: AllocRequest) {
+        let has_gate = *self.inbox.contact.borrow() == ServerContact::WithGate;
+        if !has_gate && let AllocRequest::QueueRestart { reply, .. } = request {
+            // The requester may have gone away.
+            let _ = reply.send(Ok(false));
+            return;
+        }
         if let Some(entry) = self.entries.get(&id)
             && !entry.ended
         {

@@ -78,6 +78,8 @@ pub enum RunnerCommand {
     Update(Box<Allocation>),
     /// A client of the API wants something from the allocation.
     Request(Box<AllocRequest>),
+    /// The restarts that wait for a permit have to begin without one.
+    RestartOverdue { reason: &'static str },
     /// The allocation uses `mb` megabytes, more than its disk limit.
     DiskExceeded { mb: u64 },
     /// The machine is shutting down.
@@ -249,6 +251,7 @@ impl Runner {
                 }
             }
             RunnerCommand::Request(request) => self.on_request(*request).await,
+            RunnerCommand::RestartOverdue { reason } => self.apply(Event::RestartOverdue { reason }).await,
             RunnerCommand::DiskExceeded { mb } => self.apply(Event::DiskExceeded { mb }).await,
             RunnerCommand::ShutDown(guard) => {
                 self.shutdown_guard = Some(guard);

@@ -7,7 +7,7 @@ use crate::state_machine::{Event, RestartScope};
 use agent_core::util::clock::now;
 use drivers::{TaskHandle, parse_signal};
 use http_util::HttpError;
-use model::{CheckKind, Health};
+use model::{CheckKind, Health, RestartKind};
 use tokio::sync::oneshot;
 use usertext::one_line;
 
@@ -36,6 +36,8 @@ pub type ActionResult = Result<Vec<u8>, HttpError>;
 pub enum AllocRequest {
     /// Performs an action of the HTTP API.
     Action { action: AllocAction, reply: oneshot::Sender<ActionResult> },
+    /// See [`crate::Allocs::queue_restart`].
+    QueueRestart { task: Option<String>, kind: RestartKind, reply: oneshot::Sender<Result<bool, HttpError>> },
     /// Measures the resource usage of all running tasks, for the metrics.
     Usage { reply: oneshot::Sender<Vec<TaskUsage>> },
     /// Returns the handle of the named task, or of the only one that runs, to execute a program in it.
@@ -46,6 +48,7 @@ impl Runner {
     pub(super) async fn on_request(&mut self, request: AllocRequest) {
         match request {
             AllocRequest::Action { action, reply } => self.on_api_action(action, reply).await,
+            AllocRequest::QueueRestart { task, kind, reply } => respond(reply, self.queue_restart(task, kind).await),
             AllocRequest::Usage { reply } => respond(reply, self.measure_usage(None).await),
             AllocRequest::Handle { task, reply } => respond(reply, self.single_running_task(task.as_deref())),
         }
@@ -84,6 +87,19 @@ impl Runner {
             self.machine.request_restart(now(), &scope).map_err(|error| HttpError::bad_request(error.to_string()))?;
         self.perform_all(actions).await;
         Ok(Vec::new())
+    }
+
+    async fn queue_restart(&mut self, task: Option<String>, kind: RestartKind) -> Result<bool, HttpError> {
+        // An allocation without a running task serves nothing, so it has nothing to wait for.
+        if !self.machine.alloc().is_gated() || self.running_tasks(task.as_deref()).is_empty() {
+            return Ok(false);
+        }
+        let scope = task.map_or(RestartScope::Running, RestartScope::Task);
+        self.machine.queue_restart(now(), &scope, kind).map_err(|error| HttpError::bad_request(error.to_string()))?;
+        // A permit that another task of the allocation has obtained covers this restart, too.
+        let alloc = Box::new(self.machine.alloc().clone());
+        self.apply(Event::Updated(alloc)).await;
+        Ok(true)
     }
 
     /// Sends a signal and then the reply, both in the background, because a supervisor may be slow to answer.

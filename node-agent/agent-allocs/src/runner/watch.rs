@@ -10,6 +10,7 @@ use agent_core::util::api_socket::TaskSocket;
 use drivers::{ExitStatus, ProcessOutcome, TaskHandle};
 use model::TaskExit;
 use std::sync::Arc;
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 use usertext::one_line;
 
@@ -48,16 +49,20 @@ impl Runner {
         let jitter = self.jitter.fraction();
         let name = task.to_owned();
         let write_history = self.outbox.history_writer(vec![name.clone()]);
-        let work = self.spawn_with_result(async move {
-            // The watch returns only when the task has to restart.
-            let event = match catch_panic(task_files::watch(inputs, sources, handle, jitter, write_history)).await {
-                Ok(reason) => Event::RestartTask { task: name, reason },
-                Err(panic) => {
-                    tracing::error!(error = %panic, "stopped updating the task's templates and tokens");
-                    Event::Notice { task: name, kind: "Template", message: panic.to_string() }
+        let outbox = self.outbox.clone();
+        let work = self.spawn(async move {
+            // The watch goes on while a restart waits for its turn, because tokens and leases still have to be renewed.
+            let (restarts_tx, mut restarts) = mpsc::unbounded_channel();
+            let watch = catch_panic(task_files::watch(inputs, sources, handle, jitter, write_history, restarts_tx));
+            let forward = async {
+                while let Some(restart) = restarts.recv().await {
+                    outbox.send_event(Event::RestartWanted { task: name.clone(), restart }).await;
                 }
             };
-            Message::Event(event)
+            if let (Err(panic), ()) = tokio::join!(watch, forward) {
+                tracing::error!(error = %panic, "stopped updating the task's templates and tokens");
+                outbox.send_event(Event::Notice { task: name, kind: "Template", message: panic.to_string() }).await;
+            }
         });
         self.abort_when_task_ends(task, work);
     }

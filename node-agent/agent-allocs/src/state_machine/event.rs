@@ -1,6 +1,6 @@
 //! Inputs (events) and outputs (actions) of an allocation's state machine.
 
-use model::{Allocation, Health, TaskExit, Timestamp};
+use model::{Allocation, Health, PendingRestart, TaskExit, Timestamp};
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -45,8 +45,12 @@ pub enum Event {
     DiskExceeded { mb: u64 },
     /// A probe of a health check has a result.
     Checked { id: String, health: Health, output: String },
-    /// A running task needs a restart that is not its fault, for example because a template has changed.
+    /// A running task needs a restart at once that is not its fault, for example because its network was replaced.
     RestartTask { task: String, reason: String },
+    /// A running task needs a restart that can wait for its turn, for example because a template has changed.
+    RestartWanted { task: String, restart: PendingRestart },
+    /// The restarts that wait for a permit have to begin without one.
+    RestartOverdue { reason: &'static str },
     /// Something has happened that only needs an entry in the task's history.
     Notice { task: String, kind: &'static str, message: String },
 }
@@ -74,6 +78,8 @@ impl Event {
             Self::DiskExceeded { .. } => "disk exceeded",
             Self::Checked { .. } => "checked",
             Self::RestartTask { .. } => "restart task",
+            Self::RestartWanted { .. } => "restart wanted",
+            Self::RestartOverdue { .. } => "restart overdue",
             Self::Notice { .. } => "notice",
         }
     }

@@ -21,6 +21,7 @@
 //! | `start` | when each task starts, in the order that `lifecycle` defines |
 //! | `exit` | what follows when a task exits or fails to start, with the help of `restart_policy` |
 //! | `restart` | restarts that an operator, a template or a failing check asks for |
+//! | `gated_restart` | when those that need a permit from the servers begin |
 //! | `update` | what follows when the servers change the allocation |
 //! | `limits` | when the allocation has run for too long or uses too much disk |
 //! | `termination` | why and in which steps the whole allocation ends |
@@ -31,6 +32,7 @@
 mod checks;
 mod event;
 mod exit;
+mod gated_restart;
 mod kill;
 mod lifecycle;
 mod limits;
@@ -218,10 +220,13 @@ impl AllocStateMachine {
             Event::RestartTask { task, reason } => {
                 actions.extend(self.restart_task(now, &task, RestartCause::Requested, &reason));
             }
+            Event::RestartWanted { task, restart } => actions.extend(self.on_restart_wanted(now, &task, restart)),
+            Event::RestartOverdue { reason } => actions.extend(self.begin_pending_restarts(now, Some(reason))),
             Event::Notice { task, kind, message } => self.on_notice(now, &task, kind, &message),
         }
 
         // Decide what the new state calls for.
+        actions.extend(self.begin_permitted_restarts(now));
         actions.extend(self.advance(now));
         self.refresh_checks(now);
         actions

@@ -41,35 +41,33 @@ pub enum RestartError {
 impl AllocStateMachine {
     /// Begins a restart that an operator has requested. This is not an event, because it can be refused.
     pub fn request_restart(&mut self, now: Timestamp, scope: &RestartScope) -> Result<Vec<Action>, RestartError> {
+        let tasks = self.restart_targets(scope);
+        let actions = match (scope, tasks) {
+            // A restart of the whole allocation also starts tasks that wait for their next attempt.
+            (RestartScope::All, Ok(_) | Err(RestartError::NoRunningTasks)) => {
+                self.begin_termination(now, TerminationCause::RestartRequested);
+                self.advance(now)
+            }
+            (_, tasks) => self.restart_for_operator(now, &tasks?),
+        };
+        self.refresh_checks(now);
+        Ok(actions)
+    }
+
+    /// The running tasks that a restart of this scope stops.
+    pub(super) fn restart_targets(&self, scope: &RestartScope) -> Result<Vec<String>, RestartError> {
         match self.stage {
             Stage::Running => {}
             Stage::SettingUp => return Err(RestartError::SettingUp),
             Stage::Draining | Stage::Killing | Stage::Releasing => return Err(RestartError::Stopping),
             Stage::Ended => return Err(RestartError::Terminal),
         }
-
-        let actions = match scope {
-            RestartScope::All => {
-                self.begin_termination(now, TerminationCause::RestartRequested);
-                self.advance(now)
-            }
-            RestartScope::Running => {
-                let running = self.task_names(TaskRun::is_up);
-                if running.is_empty() {
-                    return Err(RestartError::NoRunningTasks);
-                }
-                self.restart_for_operator(now, &running)
-            }
-            RestartScope::Task(task) => {
-                let run = self.tasks.get(task).ok_or_else(|| RestartError::TaskNotFound(task.clone()))?;
-                if !run.is_up() {
-                    return Err(RestartError::TaskNotRunning(task.clone()));
-                }
-                self.restart_for_operator(now, std::slice::from_ref(task))
-            }
-        };
-        self.refresh_checks(now);
-        Ok(actions)
+        if let RestartScope::Task(task) = scope {
+            let run = self.tasks.get(task).ok_or_else(|| RestartError::TaskNotFound(task.clone()))?;
+            return if run.is_up() { Ok(vec![task.clone()]) } else { Err(RestartError::TaskNotRunning(task.clone())) };
+        }
+        let running = self.task_names(TaskRun::is_up);
+        if running.is_empty() { Err(RestartError::NoRunningTasks) } else { Ok(running) }
     }
 
     fn restart_for_operator(&mut self, now: Timestamp, tasks: &[String]) -> Vec<Action> {

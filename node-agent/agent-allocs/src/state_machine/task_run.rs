@@ -11,7 +11,7 @@ use super::TaskEnd;
 use super::lifecycle::{Role, StopWave};
 use super::restart_policy::RestartTracker;
 use agent_core::node::store::RestartCount;
-use model::{Task, TaskEvent, TaskGroup, TaskPhase, TaskState, Timestamp};
+use model::{RestartKind, Task, TaskEvent, TaskGroup, TaskPhase, TaskState, Timestamp};
 use std::time::Duration;
 
 /// The type of the task event that announces a restart.
@@ -142,6 +142,8 @@ impl TaskRun {
     pub fn record_exit(&mut self, at: Timestamp, end: &TaskEnd) {
         self.state.finished_at = at;
         self.state.leaving = false;
+        // Whatever has ended the task, its next start is the restart that it was waiting for.
+        self.state.pending_restart.take_if(|restart| restart.kind == RestartKind::Task);
         if end.exit.out_of_memory {
             self.state.oom_kills = self.state.oom_kills.saturating_add(1);
         }
@@ -186,6 +188,7 @@ impl TaskRun {
         self.restart_cause = None;
         self.state.phase = TaskPhase::Dead;
         self.state.leaving = false;
+        self.state.pending_restart = None;
         self.state.failed = outcome == TaskOutcome::Failed;
         self.state.finished_at = now;
     }

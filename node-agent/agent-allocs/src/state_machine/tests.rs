@@ -888,3 +888,43 @@ fn check_paths_are_interpolated() {
     };
     assert_eq!(path, "/health/0?of=n1");
 }
+
+fn restart_wanted() -> Event {
+    let reason = "a template changed".to_owned();
+    let restart = model::PendingRestart { kind: model::RestartKind::Task, reason, deadline: Timestamp::NEVER };
+    Event::RestartWanted { task: server(), restart }
+}
+
+fn gated() -> Allocation {
+    let disruption = Some(model::DisruptionBudget { max_unavailable: 1 });
+    allocation_of(1, Job { disruption, ..job(vec![task("server")], vec![]) })
+}
+
+#[test]
+fn a_job_without_limits_restarts_at_once() {
+    let mut script = Script::running(allocation_of(1, job(vec![task("server")], vec![])));
+    assert_eq!(script.on(restart_wanted()), [kill("server")]);
+}
+
+#[test]
+fn a_permit_allows_exactly_one_restart() {
+    let permit = |count| Event::Updated(Box::new(Allocation { restart_permit: Some(count), ..gated() }));
+    let mut script = Script::running(gated());
+    assert_eq!(script.on(restart_wanted()), []);
+    assert!(script.machine.report().task_states["server"].pending_restart.is_some());
+    assert_eq!(script.on(permit(0)), [kill("server")]);
+    script.ended("server", KILLED);
+    script.on(Event::RestartDue { task: server() });
+    script.started("server");
+
+    assert_eq!(script.on(restart_wanted()), []);
+    assert_eq!(script.on(permit(0)), []);
+    assert_eq!(script.on(permit(1)), [kill("server")]);
+}
+
+#[test]
+fn an_overdue_restart_needs_no_permit() {
+    let mut script = Script::running(gated());
+    script.on(restart_wanted());
+    assert_eq!(script.on(Event::RestartOverdue { reason: "no server answers" }), [kill("server")]);
+}

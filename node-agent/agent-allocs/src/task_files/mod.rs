@@ -27,16 +27,19 @@ pub use layout::{unmount_secrets, unmount_secrets_of_ended};
 pub use template_data::Sources;
 
 use super::EventMessage;
+use agent_core::util::clock;
 use artifact::Request;
 use drivers::TaskHandle;
 use layout::{ConfinedPath, TaskLayout};
-use model::{Allocation, Node, Task};
+use model::{Allocation, Node, PendingRestart, RestartKind, Task, Timestamp};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 use templates::{follow_templates, render_all};
 use tokens::Tokens;
+use tokio::sync::mpsc;
 use usertext::one_line;
 
 /// A task of an allocation, with the locations of its files.
@@ -166,20 +169,38 @@ async fn fetch_artifacts<T: Future<Output = ()>>(
         .map_err(|error| retryable(format!("failed to record fetched artifacts: {}", one_line(&error))))
 }
 
-/// Keeps the task's tokens and templates up to date while it runs. Returns a reason when a change requires a
-/// restart. `fraction` is the part of a template's splay to wait before acting.
+/// Keeps the task's tokens and templates up to date while it runs, and asks for a restart when a change requires one.
+/// `fraction` is the part of a template's splay to wait before acting.
 pub async fn watch<T: Future<Output = ()>>(
     inputs: TaskInputs,
     sources: Sources,
     handle: TaskHandle,
     fraction: f64,
     emit: impl Fn(EventMessage) -> T,
-) -> String {
+    restarts: mpsc::UnboundedSender<PendingRestart>,
+) {
     let mut layout = inputs.layout();
     let tokens = Tokens::load(&inputs, &sources, &layout);
     layout.add_env(tokens.env());
-    tokio::select! {
-        reason = tokens.renew(&handle, fraction, &emit) => reason,
-        reason = follow_templates(&inputs, &sources, layout, tokens.access(), &handle, fraction, &emit) => reason,
+    let task = RunningTask { handle, restarts };
+    tokio::join!(
+        tokens.renew(&task, fraction, &emit),
+        follow_templates(&inputs, &sources, layout, tokens.access(), &task, fraction, &emit),
+    );
+}
+
+/// The task that a `change_mode` acts on.
+struct RunningTask {
+    handle: TaskHandle,
+    restarts: mpsc::UnboundedSender<PendingRestart>,
+}
+
+impl RunningTask {
+    /// `expires_in` is the time for which the secret that the task now holds stays valid, if it expires. The restart
+    /// waits for half of that at most.
+    fn ask_for_restart(&self, reason: String, expires_in: Option<Duration>) {
+        let deadline = expires_in.map_or(Timestamp::NEVER, |time| clock::now().plus(time / 2));
+        // This fails only if the task has ended.
+        let _ = self.restarts.send(PendingRestart { kind: RestartKind::Task, reason, deadline });
     }
 }

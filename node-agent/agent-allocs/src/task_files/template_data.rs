@@ -69,6 +69,8 @@ pub struct TemplateData {
     secret_errors: BTreeMap<Dependency, String>,
     /// When those reads are retried.
     secret_retry_at: Instant,
+    /// When the first of the secrets expires that have been replaced since the last rendering.
+    replaced_expire_at: Option<Instant>,
     /// The routing data and files that the last rendering used. Metadata is listed too, but its values are in
     /// `results`.
     used: BTreeMap<Dependency, Fetched>,
@@ -112,6 +114,7 @@ impl TemplateData {
             secrets: stored.map(|secret| (secret.dependency(), secret)).collect_map(),
             secret_errors: BTreeMap::new(),
             secret_retry_at: Instant::now(),
+            replaced_expire_at: None,
             vault,
             routing: sources.routing.clone(),
             snapshot: None,
@@ -295,6 +298,8 @@ impl TemplateData {
                     () = &mut again => return,
                     () = token_replaced(&mut session) => {
                         // The old token's leases have ended with it.
+                        let has_leases = self.secrets.values().any(|secret| secret.expires_in().is_some());
+                        self.on_secret_replaced(has_leases.then_some(Duration::ZERO));
                         self.secrets.clear();
                         self.secret_errors.clear();
                         self.vault.iter_mut().for_each(|access| access.session.mark_unchanged());
@@ -317,9 +322,25 @@ impl TemplateData {
     fn renew_secret(&mut self, fresh: Secret) -> bool {
         let dependency = fresh.dependency();
         let is_new = self.secrets.get(&dependency).is_none_or(|old| old.fetched() != fresh.fetched());
-        self.secrets.insert(dependency, fresh);
+        if let Some(old) = self.secrets.insert(dependency, fresh).filter(|_| is_new) {
+            self.on_secret_replaced(old.expires_in());
+        }
         vault_secrets::store(&self.layout, self.secrets.values());
         is_new
+    }
+
+    fn on_secret_replaced(&mut self, expires_in: Option<Duration>) {
+        let expires_at = expires_in.map(|time| Instant::now() + time);
+        self.replaced_expire_at = self.replaced_expire_at.into_iter().chain(expires_at).min();
+    }
+
+    /// How long the task can go on with the secrets that have been replaced. `None` if none of them expires.
+    pub fn replaced_secrets_expire_in(&self) -> Option<Duration> {
+        self.replaced_expire_at.map(|time| time.saturating_duration_since(Instant::now()))
+    }
+
+    pub fn forget_replaced_secrets(&mut self) {
+        self.replaced_expire_at = None;
     }
 
     /// Reads the used files again. Returns whether one has changed since the last time.

@@ -4,7 +4,7 @@ use super::checksums::{self, Checksum};
 use super::layout::{ConfinedPath, TaskLayout};
 use super::template_data::{RENDERED_BYTES_MAX, TemplateData};
 use super::tokens::{Tokens, VaultHandle};
-use super::{PrepareFailure, Sources, TaskInputs, fatal, retryable};
+use super::{PrepareFailure, RunningTask, Sources, TaskInputs, fatal, retryable};
 use crate::EventMessage;
 use agent_core::util::clock::human;
 use agent_core::util::task_exec::{self, ExecError, ExecResult};
@@ -13,7 +13,7 @@ use drivers::TaskHandle;
 use model::{ChangeMode, ChangeScript, TemplateSource};
 use ordered::SharedSort;
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::{Future, pending};
+use std::future::Future;
 use std::time::Duration;
 use template::{Delimiters, Dependency, Inputs, RenderOutcome, SOURCE_BYTES_MAX, Template, env_file};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -61,31 +61,39 @@ pub(super) async fn follow_templates<T: Future<Output = ()>>(
     sources: &Sources,
     layout: TaskLayout,
     access: Option<VaultHandle>,
-    handle: &TaskHandle,
+    task: &RunningTask,
     fraction: f64,
     emit: &impl Fn(EventMessage) -> T,
-) -> String {
+) {
     if inputs.task.templates.iter().all(|template| template.once) {
-        return pending().await;
+        return;
     }
     let mut set = match TemplateSet::new(inputs, sources, layout, access) {
         Ok(set) => set,
         Err(PrepareFailure { reason, .. }) => {
             // The templates were valid when the task started, so the task itself has changed its files since.
             emit(("Template", reason)).await;
-            return pending().await;
+            return;
         }
     };
+    let mut has_asked_for_restart = false;
     loop {
         for change in set.rerender(emit).await {
             sleep(change.splay.mul_f64(fraction)).await;
-            if let Some(reason) = apply_change_mode(change.mode, handle, &set, emit).await {
-                return reason;
+            if let Some(reason) = apply_change_mode(change.mode, &task.handle, &set, emit).await {
+                task.ask_for_restart(reason, set.data.replaced_secrets_expire_in());
+                if !inputs.alloc.is_gated() {
+                    return;
+                }
+                has_asked_for_restart = true;
             }
         }
         // Recorded only after the change was acted on: an agent that dies in between leaves that to the next
-        // one.
-        set.store_checksums();
+        // one. After a restart, the task's start records them.
+        if !has_asked_for_restart {
+            set.store_checksums();
+        }
+        set.data.forget_replaced_secrets();
         set.data.changed().await;
         set.wait_for_quiescence().await;
     }

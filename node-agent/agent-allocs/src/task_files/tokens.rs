@@ -10,17 +10,15 @@
 //! continue with the same tokens.
 
 use super::layout::TaskLayout;
-use super::{PrepareFailure, Sources, TaskInputs, fatal, retryable, vault_secrets};
+use super::{PrepareFailure, RunningTask, Sources, TaskInputs, fatal, retryable, vault_secrets};
 use crate::EventMessage;
 use agent_core::util::backoff::Backoff;
 use agent_core::util::random::Jitter;
-use drivers::TaskHandle;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::join_all;
 use model::{OnNewToken, VaultAccess, WorkloadIdentity};
 use ordered::CollectMap;
 use std::collections::BTreeMap;
-use std::future::{Future, pending};
+use std::future::Future;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -217,35 +215,32 @@ impl Tokens {
         Ok(())
     }
 
-    /// Renews the tokens while the task runs. Returns a reason when a new one requires a restart. `fraction` spreads
-    /// the renewals of many tasks.
-    pub async fn renew<T: Future<Output = ()>>(
+    /// Renews the tokens while the task runs. `fraction` spreads the renewals of many tasks.
+    pub(super) async fn renew<T: Future<Output = ()>>(
         &self,
-        handle: &TaskHandle,
+        task: &RunningTask,
         fraction: f64,
         emit: &impl Fn(EventMessage) -> T,
-    ) -> String {
+    ) {
         let identities = self.identities().filter(|identity| identity.ttl.is_some());
-        let mut identities: FuturesUnordered<_> =
-            identities.map(|identity| self.renew_identity(identity, handle, fraction, emit)).collect();
-        tokio::select! {
-            Some(reason) = identities.next() => reason,
-            reason = self.renew_vault_token(handle, fraction, emit) => reason,
-        }
+        let identities = join_all(identities.map(|identity| self.renew_identity(identity, task, fraction, emit)));
+        tokio::join!(identities, self.renew_vault_token(task, fraction, emit));
     }
 
     async fn renew_identity<T: Future<Output = ()>>(
         &self,
         identity: &WorkloadIdentity,
-        handle: &TaskHandle,
+        task: &RunningTask,
         fraction: f64,
         emit: &impl Fn(EventMessage) -> T,
-    ) -> String {
+    ) {
         let what = format!("identity {}", identity.name);
         let mut backoff = self.backoff.scaled(REFUSAL_BACKOFF_FACTOR);
         loop {
             sleep(self.time_to_renewal(identity).unwrap_or_default().mul_f64(spread(fraction))).await;
             let renewed = self.retry(&what, emit, || self.fetch_identity(&identity.name)).await;
+            let age = self.layout.private_file(&identity.name).age().unwrap_or(Duration::MAX);
+            let old_expires_in = identity.ttl.unwrap_or_default().saturating_sub(age);
             let renewed = renewed.and_then(|token| {
                 self.write_copy(&identity.name, &token)?;
                 self.write_identity(identity, &token)
@@ -253,9 +248,7 @@ impl Tokens {
             match renewed {
                 Ok(()) => {
                     backoff.reset();
-                    if let Some(reason) = apply_change_mode(&identity.on_change, &what, handle, emit).await {
-                        return reason;
-                    }
+                    apply_change_mode(&identity.on_change, &what, old_expires_in, task, emit).await;
                 }
                 Err(PrepareFailure { reason, .. }) => report_and_back_off(&what, reason, &mut backoff, emit).await,
             }
@@ -265,15 +258,15 @@ impl Tokens {
     /// Renews the Vault token, and replaces it if it has ended or cannot be renewed for much longer.
     async fn renew_vault_token<T: Future<Output = ()>>(
         &self,
-        handle: &TaskHandle,
+        task: &RunningTask,
         fraction: f64,
         emit: &impl Fn(EventMessage) -> T,
-    ) -> String {
+    ) {
         let (Some(access), Some(vault)) = (&self.inputs.task.vault, &self.sources.vault) else {
-            return pending().await;
+            return;
         };
         if access.may_expire {
-            return pending().await;
+            return;
         }
         let mut longest = Duration::ZERO;
         let (mut backoff, mut refusal_backoff) = (self.backoff.clone(), self.backoff.scaled(REFUSAL_BACKOFF_FACTOR));
@@ -282,9 +275,10 @@ impl Tokens {
             // The first request only looks up the remaining TTL.
             let term =
                 if longest.is_zero() { vault.lookup_token(&session).await } else { vault.renew_token(&session).await };
+            let old_expires_at = Instant::now() + term.as_ref().map_or(Duration::ZERO, |lease| lease.ttl);
             match term {
                 // A root token.
-                Ok(Lease { ttl: Duration::ZERO, .. }) => return pending().await,
+                Ok(Lease { ttl: Duration::ZERO, .. }) => return,
                 // Such as a batch token.
                 Ok(Lease { ttl: left, renewable: false }) => {
                     sleep(left.mul_f64(UNRENEWABLE_FRACTION * spread(fraction))).await
@@ -307,9 +301,8 @@ impl Tokens {
                 Ok(()) => {
                     longest = Duration::ZERO;
                     refusal_backoff.reset();
-                    if let Some(reason) = apply_change_mode(&access.on_change, "Vault token", handle, emit).await {
-                        return reason;
-                    }
+                    let old_expires_in = old_expires_at.saturating_duration_since(Instant::now());
+                    apply_change_mode(&access.on_change, "Vault token", old_expires_in, task, emit).await;
                 }
                 Err(PrepareFailure { reason, .. }) => {
                     report_and_back_off("Vault token", reason, &mut refusal_backoff, emit).await
@@ -400,23 +393,23 @@ async fn report_and_back_off<T: Future<Output = ()>>(
     sleep(backoff.next_delay()).await;
 }
 
-/// Does what the job asks for after a token was replaced. Returns a reason if the task has to be restarted.
+/// Does what the job asks for after a token was replaced.
 async fn apply_change_mode<T: Future<Output = ()>>(
     mode: &OnNewToken,
     what: &str,
-    handle: &TaskHandle,
+    old_expires_in: Duration,
+    task: &RunningTask,
     emit: &impl Fn(EventMessage) -> T,
-) -> Option<String> {
+) {
     match mode {
-        OnNewToken::Noop => None,
-        OnNewToken::Restart => Some(format!("New {what}")),
+        OnNewToken::Noop => {}
+        OnNewToken::Restart => task.ask_for_restart(format!("New {what}"), Some(old_expires_in)),
         OnNewToken::Signal(signal) => {
-            let message = match handle.signal(signal).await {
+            let message = match task.handle.signal(signal).await {
                 Ok(()) => format!("New {what}: the task was sent {signal}"),
                 Err(error) => format!("New {what}, but sending {signal} failed: {}", one_line(&error)),
             };
             emit(("Signaling", message)).await;
-            None
         }
     }
 }

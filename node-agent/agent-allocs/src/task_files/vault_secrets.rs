@@ -45,6 +45,9 @@ pub struct Secret {
     lease: String,
     /// Seconds since 1970.
     due: u64,
+    /// When the secret stops working, in seconds since 1970. `None` if it does not, as far as is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    expires: Option<u64>,
 }
 
 impl Secret {
@@ -61,6 +64,12 @@ impl Secret {
         if self.answer.is_null() { Fetched::Absent } else { Fetched::Found(Content::Secret(self.answer.clone())) }
     }
 
+    pub fn expires_in(&self) -> Option<Duration> {
+        // Agents of earlier releases did not record when a lease ends.
+        let expires = self.expires.or((!self.lease.is_empty()).then_some(0))?;
+        Some(Duration::from_secs(expires.saturating_sub(now())))
+    }
+
     /// Waits until the secret is due, then renews its lease or token, or reads it again. Tries for as long as it takes.
     pub async fn next(mut self, mut access: VaultHandle) -> Self {
         sleep(Duration::from_secs(self.due.saturating_sub(now()))).await;
@@ -71,6 +80,7 @@ impl Secret {
                 match renewed {
                     Ok(Lease { ttl: left, renewable }) if renewable && left >= self.renewal_ttl_min() => {
                         self.due = now() + (left / 2).as_secs().max(1);
+                        self.expires = Some(now() + left.as_secs());
                         return self;
                     }
                     Err(error) if error.is_transient() => {
@@ -130,7 +140,22 @@ pub async fn read(vault: &VaultClient, session: &VaultAuth, dependency: &Depende
     // No template waits for a missing folder: it is an empty list.
     let after = if response.is_null() && !is_list { ABSENT_RETRY } else { refresh_after(&response, now()) };
     let (lease, due) = (lease_of(&response), now() + after.as_secs().max(1));
-    Ok(Secret { path, data: data.clone(), is_list, is_empty_write, answer: response, lease, due })
+    let expires = expiry(&response, now());
+    Ok(Secret { path, data: data.clone(), is_list, is_empty_write, answer: response, lease, due, expires })
+}
+
+/// When a secret stops working. The `lease_duration` of a stored value is only a hint for when to read it again.
+fn expiry(response: &Value, now: u64) -> Option<u64> {
+    let data = &response["data"];
+    if data["certificate"].is_string() {
+        return data["expiration"].as_u64().map(|end| end.min(now + SECONDS_MAX));
+    }
+    if data["rotation_period"].is_number() || data["rotation_schedule"].is_string() {
+        return Some(now + seconds(&data["ttl"]).unwrap_or_default().as_secs());
+    }
+    let has_lease = response["lease_id"].as_str().is_some_and(|id| !id.is_empty());
+    let expires = has_lease || response["auth"].is_object() || data["secret_id"].is_string();
+    lifetime(response).filter(|_| expires).map(|time| now + time.as_secs())
 }
 
 fn lease_of(response: &Value) -> String {
@@ -194,6 +219,15 @@ mod tests {
     use super::*;
     use agent_core::util::backoff::Backoff;
     use serde_json::json;
+
+    #[test]
+    fn only_leases_certificates_and_rotated_passwords_expire() {
+        let expires = |response: Value| expiry(&response, 1000);
+        assert_eq!(expires(json!({ "lease_id": "", "lease_duration": 3600, "data": { "password": "a" } })), None);
+        assert_eq!(expires(json!({ "lease_id": "database/creds/1", "lease_duration": 60 })), Some(1060));
+        assert_eq!(expires(json!({ "data": { "certificate": "PEM", "expiration": 2000 } })), Some(2000));
+        assert_eq!(expires(json!({ "data": { "rotation_period": 600, "ttl": 20 } })), Some(1020));
+    }
 
     #[test]
     fn secrets_are_refreshed_before_they_expire() {

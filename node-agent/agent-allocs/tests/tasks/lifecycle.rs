@@ -303,14 +303,14 @@ pub fn stop_on_client_after_stops_a_disconnected_group(harness: &Harness) {
     let (mut careful, steady) = (harness.alloc(17, "exec sleep 600", 1), harness.alloc(18, "exec sleep 600", 2));
     change(&mut careful, |job| job.groups[0].disconnect.stop_on_client_after = Some(Duration::from_secs(1)));
     let agent = harness.agent();
-    agent.allocs.set_connected(true);
+    agent.allocs.set_contact(agent_allocs::ServerContact::WithGate);
     agent.push(1, &[careful.clone(), steady.clone()]);
     for alloc in [&careful, &steady] {
         agent.wait_one(alloc, "running", |update| update.client == ClientStatus::Running);
     }
     agent.sleep(Duration::from_millis(2500));
     agent.wait_one(&careful, "still running", |update| update.client == ClientStatus::Running);
-    agent.allocs.set_connected(false);
+    agent.allocs.set_contact(agent_allocs::ServerContact::Lost);
     let finished = agent.wait_one(&careful, "the end", |update| update.client.is_terminal());
     assert!(finished.client_description.contains("stop_on_client_after"), "{finished:#?}");
     agent.wait_one(&steady, "still running", |update| update.client == ClientStatus::Running);

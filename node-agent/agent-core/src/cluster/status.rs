@@ -14,6 +14,8 @@ pub struct SessionStatus {
     pub connected_to: Option<SocketAddr>,
     pub servers: Vec<SocketAddr>,
     pub last_error: Option<String>,
+    /// The cluster's feature level. 0 without a session.
+    pub feature_level: u32,
 }
 
 impl SessionStatus {

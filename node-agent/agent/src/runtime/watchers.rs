@@ -1,7 +1,7 @@
 //! Background tasks that keep the node's description, and the allocation manager's view of the session, up to date.
 
-use agent_allocs::Allocs;
 use agent_allocs::csi::Csi;
+use agent_allocs::{Allocs, ServerContact};
 use agent_core::cluster::SessionStatus;
 use agent_core::node::description::NodeDescription;
 use cloud::Cloud;
@@ -49,7 +49,7 @@ pub(super) fn spawn_fingerprinters(
 /// Informs the allocation manager whether there is a session with a server.
 pub(super) async fn follow_session(allocs: Allocs, mut status: watch::Receiver<SessionStatus>) {
     loop {
-        allocs.set_connected(status.borrow_and_update().connected_to.is_some());
+        allocs.set_contact(ServerContact::of(&status.borrow_and_update()));
         if status.changed().await.is_err() {
             return;
         }

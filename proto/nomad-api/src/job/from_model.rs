@@ -119,6 +119,7 @@ impl From<&model::UpdatePolicy> for UpdateStrategy {
             order: Some(policy.order.as_str().to_owned()),
             resize: Some(policy.resize),
             analysis: policy.analysis.as_ref().map(AnalysisStrategy::from),
+            mesh_limit_explicit: policy.limit_explicit.filter(|is_explicit| *is_explicit),
             others: UnknownFields::new(),
         }
     }

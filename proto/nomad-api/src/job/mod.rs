@@ -147,7 +147,24 @@ nomad_struct!(UpdateStrategy {
     /// Not in Nomad.
     #[serde(skip_serializing_if = "Option::is_none")]
     analysis: AnalysisStrategy,
+    /// Not in Nomad: the job's author has set `MaxParallel` or `Order`, although to their default values.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mesh_limit_explicit: bool,
 });
+
+impl UpdateStrategy {
+    /// Whether the job's author has set a limit. Clients that fill in defaults, and `GET /v1/job`, write all of Nomad's
+    /// fields, so a limit among those proves nothing.
+    pub(crate) fn has_explicit_limit(&self) -> bool {
+        let times = [self.stagger, self.min_healthy_time, self.healthy_deadline, self.progress_deadline];
+        let is_filled_in = times.iter().all(Option::is_some)
+            && self.health_check.is_some()
+            && self.canary.is_some()
+            && self.auto_revert.is_some();
+        let has_limit = self.max_parallel.is_some() || self.order.is_some();
+        self.mesh_limit_explicit.unwrap_or(has_limit && !is_filled_in)
+    }
+}
 
 nomad_struct!(
     /// How the traffic of canaries is compared with that of the stable version. The increases are texts such as `5%`.

@@ -46,6 +46,7 @@ pub fn with_unset_fields(mut job: Object) -> Object {
 /// Fills in defaults, and copies to groups and tasks what they inherit.
 pub fn canonicalized(mut job: Object) -> Object {
     let kind = JobKind::parse(text(&job, "Type")).unwrap_or(JobKind::Service);
+    mark_explicit_limit(&mut job);
     if kind == JobKind::Service || job.contains_key("Update") {
         inherit(&mut job, "Update", [Some(json!(UpdateStrategy::from(&model::UpdatePolicy::default())))]);
     }
@@ -56,11 +57,21 @@ pub fn canonicalized(mut job: Object) -> Object {
     job
 }
 
+/// Once the defaults are filled in, nothing else tells that a limit was written.
+fn mark_explicit_limit(parent: &mut Object) {
+    for update in objects(parent.get_mut("Update")) {
+        if update.get("MaxParallel") == Some(&json!(1)) || text(update, "Order") == "stop-first" {
+            update.insert("MeshLimitExplicit".to_owned(), json!(true));
+        }
+    }
+}
+
 fn canonicalize_group(group: &mut Object, job: &Object, kind: JobKind) {
     let of_job = |name: &str| job.get(name).cloned();
     let reschedule = ReschedulePolicy::from(&model::ReschedulePolicy::default_of(kind));
     let migrate = MigrateStrategy::from(&model::MigratePolicy::default());
     let update = UpdateStrategy::from(&model::UpdatePolicy::default());
+    mark_explicit_limit(group);
     let has_update = group.contains_key("Update");
     inherit(group, "ReschedulePolicy", [of_job("Reschedule"), (kind != JobKind::System).then(|| json!(reschedule))]);
     inherit(group, "Update", [of_job("Update"), has_update.then(|| json!(update))]);

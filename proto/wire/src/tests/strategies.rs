@@ -246,6 +246,11 @@ fn task_state() -> impl Strategy<Value = TaskState> {
             started_at,
             finished_at,
             leaving: failed,
+            pending_restart: restarts.is_multiple_of(2).then(|| {
+                let kind = [model::RestartKind::Task, model::RestartKind::Allocation, model::RestartKind::Reschedule]
+                    [restarts as usize % 3];
+                Box::new(model::PendingRestart { kind, reason: "changed".to_owned(), deadline: last_restart })
+            }),
             events,
         },
     )
@@ -275,6 +280,7 @@ fn alloc() -> impl Strategy<Value = Allocation> {
     (ids, update(), valid_job(), vec(port, 0..2), desired, any::<(u32, u32, u64, u64, u64, u64)>(), text()).prop_map(
         |((eval, node, previous), update, job, ports, desired, numbers, description)| Allocation {
             id: update.alloc_id,
+            restart_permit: numbers.0.is_multiple_of(3).then_some(numbers.1),
             eval_id: EvalId(eval),
             node_id: NodeId(node),
             node_name: "n1".to_owned(),
@@ -380,6 +386,7 @@ fn policy(number: u32) -> UpdatePolicy {
     let seconds = |n: u32| Duration::from_secs(u64::from(n % 100) + 1);
     UpdatePolicy {
         max_parallel: number % 5 + 1,
+        limit_explicit: [None, Some(false), Some(true)][(number % 3) as usize],
         health_check: HealthCheck::ALL[(number % 3) as usize],
         min_healthy_time: seconds(number),
         healthy_deadline: seconds(number) * 2,
@@ -445,6 +452,7 @@ fn plan() -> impl Strategy<Value = Plan> {
             preemption_evals: Vec::new(),
             stops,
             placements,
+            restarts: in_place.iter().copied().rev().map(AllocId).collect(),
             in_place: in_place.into_iter().map(AllocId).collect(),
             queued: failures.keys().map(|group| (group.clone(), 7)).collect(),
             failures,
@@ -1758,6 +1766,7 @@ pub(super) fn fixed_alloc(slot: u32, job: Arc<Job>) -> Allocation {
     let check = CheckState { health: Health::Passing, output: "200 OK".to_owned(), changed_at: Timestamp(8) };
     Allocation {
         id: AllocId(id(100 + u128::from(slot))),
+        restart_permit: None,
         eval_id: EvalId(id(2)),
         node_id: NodeId(id(3)),
         node_name: "n1".to_owned(),
@@ -1954,6 +1963,7 @@ pub(super) fn fixed_commands() -> Vec<(&'static str, Envelope)> {
         stops: vec![stop],
         placements: vec![alloc, fixed_alloc(1, job.clone())],
         in_place: vec![AllocId(id(8))],
+        restarts: Vec::new(),
         failures: fixed_eval().failures,
         queued: fixed_eval().queued,
         follow_up_at: Some(Timestamp(77)),

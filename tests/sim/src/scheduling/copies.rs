@@ -52,10 +52,10 @@ fn check_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Result<(), Vi
     Err(violation("a group runs no more copies than it may", what))
 }
 
-/// How many copies may run in addition to the count during an update.
+/// How many copies may run in addition to the count during an update and a drain.
 fn surge(group: &TaskGroup) -> u32 {
     group.update.map_or(0, |policy| match policy.order {
-        UpdateOrder::StartFirst => policy.max_parallel.max(policy.canary),
+        UpdateOrder::StartFirst => policy.max_parallel.max(policy.canary) + group.migrate.max_parallel,
         UpdateOrder::StopFirst => policy.canary,
     })
 }

@@ -128,7 +128,7 @@ impl Step<'_> {
         let canaries = self.after.deployments().latest(id).and_then(|latest| latest.groups.get(&group.name));
         let canaries = canaries.map_or(0, |state| state.desired_canaries);
         let first = group.update.filter(|policy| policy.order == UpdateOrder::StartFirst);
-        let surge = first.map_or(0, |policy| policy.max_parallel).max(canaries) as usize;
+        let surge = first.map_or(0, |policy| policy.max_parallel + group.migrate.max_parallel).max(canaries) as usize;
         let (before, after) = (additional(self.before, id, group), additional(self.after, id, group));
         let disturbed = self.after.table_index(Table::Nodes) > self.view.index();
         if disturbed || after <= surge.max(before) {
@@ -207,7 +207,7 @@ pub(super) fn quota_overrun(before: &Catalog, after: &Catalog) -> Option<Violati
     overrun.then(|| violation("no quota is exceeded", format!("{allowance:?}")))
 }
 
-/// Two allocations may share a slot only if the newer version is a canary or starts first.
+/// Two allocations may share a slot only if the newer version is a canary, or the newer allocation starts first.
 fn may_share(holders: &[&Allocation]) -> bool {
     match holders {
         [_] => true,
@@ -216,7 +216,9 @@ fn may_share(holders: &[&Allocation]) -> bool {
             let policy = newer.task_group().and_then(|group| group.update);
             // A promoted canary runs beside the old allocation until the next plan.
             let surges = |policy: UpdatePolicy| policy.order == UpdateOrder::StartFirst || policy.canary > 0;
-            a.job.version != b.job.version && policy.is_some_and(surges)
+            let hands_over = (a.previous == Some(b.id) || b.previous == Some(a.id))
+                && policy.is_some_and(|policy| policy.order == UpdateOrder::StartFirst);
+            hands_over || (a.job.version != b.job.version && policy.is_some_and(surges))
         }
         _ => false,
     }

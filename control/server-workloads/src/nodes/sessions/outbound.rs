@@ -22,7 +22,8 @@ struct Outgoing {
     changes: Watch,
     /// Whether some of these changes may not have been sent yet.
     has_changes: bool,
-    welcomed: bool,
+    /// The cluster's feature level that the agent has been told. `None` before the welcome.
+    welcomed_at_level: Option<u32>,
     /// The part of the last message about allocations or authorities that is still to be sent.
     assignments_rest: Option<pb::ServerMessage>,
     /// The generation sent last, with its allocations in the order of their ids.
@@ -47,7 +48,7 @@ pub(super) fn messages(context: Arc<SessionContext>, session: Session, channels:
         channels,
         changes,
         has_changes: true,
-        welcomed: false,
+        welcomed_at_level: None,
         assignments_rest: None,
         allocs_sent: None,
         routing,
@@ -65,9 +66,7 @@ pub(super) fn messages(context: Arc<SessionContext>, session: Session, channels:
 impl Outgoing {
     /// The next message, built from the newest state; `None` when the session is over.
     async fn next(&mut self) -> Option<pb::ServerMessage> {
-        if !std::mem::replace(&mut self.welcomed, true) {
-            return Some(self.welcome().into());
-        }
+        let Some(feature_level) = self.welcomed_at_level else { return Some(self.welcome().into()) };
         loop {
             if self.channels.canceled.has_changed().unwrap_or(true) {
                 return None;
@@ -77,6 +76,11 @@ impl Outgoing {
             // Only now, so that assignments never come from a state that this has not seen.
             if self.context.replica.catalog().borrow().restored_at() > self.session.since {
                 tracing::info!(node = %self.session.node_id, "closing the session after a snapshot restore");
+                return None;
+            }
+            // The agent learns of a higher level from the next welcome, and reports again what the lower one has dropped.
+            if changed.as_ref().is_some_and(|catalog| catalog.feature_level() > feature_level) {
+                tracing::info!(node = %self.session.node_id, "closing the session because the feature level has risen");
                 return None;
             }
             if let Some(message) = self.assignments(changed).or_else(|| self.routing()) {
@@ -92,8 +96,9 @@ impl Outgoing {
         }
     }
 
-    fn welcome(&self) -> ServerMessage {
+    fn welcome(&mut self) -> ServerMessage {
         let catalog = self.context.replica.snapshot();
+        self.welcomed_at_level = Some(catalog.feature_level());
         let servers: Vec<SocketAddr> = catalog.cluster().servers().map(|server| server.rpc_address).collect();
         ServerMessage::Welcome {
             feature_level: catalog.feature_level(),

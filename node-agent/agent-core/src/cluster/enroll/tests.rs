@@ -106,7 +106,7 @@ async fn a_node_moves_to_the_cluster_of_its_token_if_the_servers_are_there() {
 #[test]
 fn the_server_of_the_session_is_asked_first() {
     let [a, b, c] = [1, 2, 3].map(|number: u8| SocketAddr::from(([10, 0, 0, number], 4647)));
-    let status = |connected_to| SessionStatus { connected_to, servers: vec![a, b, c], last_error: None };
+    let status = |connected_to| SessionStatus { connected_to, servers: vec![a, b, c], ..SessionStatus::default() };
     assert_eq!(candidates(&status(Some(b))), [b, a, c]);
     assert_eq!(candidates(&status(None)), [a, b, c]);
 }

@@ -156,7 +156,7 @@ impl Session {
         let mut routing = LatestRouting::new(routes);
         loop {
             let Some(server) = dialer.next() else {
-                self.set_status(None, Some("servers: failed to resolve any server address".to_owned()), &dialer);
+                self.set_disconnected("servers: failed to resolve any server address".to_owned(), &dialer);
                 dialer.on_failure();
                 self.pause(&mut dialer).await;
                 continue;
@@ -165,7 +165,7 @@ impl Session {
                 ConnectionEnd::Redirected(leader) => dialer.on_redirected(leader),
                 ConnectionEnd::Refused(reason) => {
                     tracing::error!(%server, reason, "server refused to register this node");
-                    self.set_status(None, Some(format!("{server} refused this node: {reason}")), &dialer);
+                    self.set_disconnected(format!("{server} refused this node: {reason}"), &dialer);
                     dialer.on_failure();
                     if !dialer.was_welcomed
                         && let Some(sender) = first_refusal.take()
@@ -206,12 +206,12 @@ impl Session {
         } else if self.status.borrow().last_error.as_ref() != Some(&last_error) {
             tracing::warn!(%server, error, "failed to open a session; tasks and the data path keep running");
         }
-        self.set_status(None, Some(last_error), dialer);
+        self.set_disconnected(last_error, dialer);
     }
 
-    fn set_status(&self, connected_to: Option<SocketAddr>, last_error: Option<String>, dialer: &Dialer) {
-        let status = SessionStatus { connected_to, servers: dialer.servers.clone(), last_error };
-        self.status.send_replace(status);
+    fn set_disconnected(&self, error: String, dialer: &Dialer) {
+        let servers = dialer.servers.clone();
+        self.status.send_replace(SessionStatus { servers, last_error: Some(error), ..SessionStatus::default() });
     }
 
     /// Dials a server. If it accepts this node, keeps the session for as long as possible.
@@ -230,8 +230,8 @@ impl Session {
             Err(_) => return lost(SessionError::Timeout("the connection")),
         };
         match timeout(HELLO_TIMEOUT, receive(&mut inbound)).await {
-            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, server_level, .. }))) => {
-                self.on_welcome(server, &servers, dialer).await;
+            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, server_level, feature_level }))) => {
+                self.on_welcome(server, &servers, feature_level, dialer).await;
                 // Send the current probe report at once.
                 probes.mark_changed();
                 let services = ServiceReporter::new(self.services.clone(), server_level);
@@ -254,11 +254,17 @@ impl Session {
         }
     }
 
-    async fn on_welcome(&self, server: SocketAddr, servers: &[SocketAddr], dialer: &mut Dialer) {
+    async fn on_welcome(&self, server: SocketAddr, servers: &[SocketAddr], feature_level: u32, dialer: &mut Dialer) {
         self.store_servers(servers).await;
         dialer.on_welcome(server, servers);
         tracing::info!(%server, "session opened");
-        self.set_status(Some(server), None, dialer);
+        let servers = dialer.servers.clone();
+        self.status.send_replace(SessionStatus {
+            connected_to: Some(server),
+            servers,
+            last_error: None,
+            feature_level,
+        });
     }
 
     /// Opens the stream, and sends the Hello with these reports. Others may follow.

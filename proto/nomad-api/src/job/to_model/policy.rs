@@ -67,6 +67,7 @@ impl Reader {
         let max = i64::from(job_validation::ALLOCS_PER_JOB_MAX);
         let at = |field: &str| format!("{path}.{field}");
         UpdatePolicy {
+            limit_explicit: update.has_explicit_limit().then_some(true),
             max_parallel: self.number(update.max_parallel, default.max_parallel, 0, max, &at("MaxParallel")),
             health_check: self.choice(
                 update.health_check,
@@ -261,6 +262,7 @@ impl UpdateStrategy {
             order: self.order.or(other.order),
             resize: self.resize.or(other.resize),
             analysis: self.analysis.or(other.analysis),
+            mesh_limit_explicit: self.mesh_limit_explicit.or(other.mesh_limit_explicit),
             others: self.others,
         }
     }

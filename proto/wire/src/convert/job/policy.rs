@@ -92,6 +92,7 @@ impl ToPb<pb::UpdatePolicy> for UpdatePolicy {
             stagger: Some(to_span(self.stagger)),
             order: self.order.to_pb().into(),
             resize: self.resize,
+            limit_explicit: self.limit_explicit,
             analysis: self.analysis.map(|analysis| analysis.to_pb()),
         }
     }
@@ -111,6 +112,7 @@ impl ToModel<UpdatePolicy> for pb::UpdatePolicy {
             stagger: span(self.stagger, "stagger")?,
             order: enumeration::<pb::UpdateOrder, _>(self.order, "order")?,
             resize: self.resize,
+            limit_explicit: self.limit_explicit,
             analysis: self.analysis.map(ToModel::to_model).transpose()?,
         })
     }

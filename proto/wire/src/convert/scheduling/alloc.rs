@@ -11,7 +11,7 @@ use crate::convert::{
 use crate::pb;
 use model::{
     AllocUpdate, AllocatedPort, Allocation, ByName, CheckState, ClientStatus, DesiredStatus, Index, Job, JobId,
-    PlacementMetrics, TaskEvent, TaskExit, TaskPhase, TaskState,
+    PendingRestart, PlacementMetrics, RestartKind, TaskEvent, TaskExit, TaskPhase, TaskState,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -140,6 +140,7 @@ fn to_allocation(alloc: &Allocation, job: u32) -> pb::Allocation {
         previous: alloc.previous.map(|id| to_uuid(id.0)),
         reschedules: alloc.reschedules,
         no_shutdown_delay: alloc.no_shutdown_delay,
+        restart_permit: alloc.restart_permit,
         desired: alloc.desired.to_pb().into(),
         desired_description: alloc.desired_description.clone(),
         client: alloc.client.to_pb().into(),
@@ -176,6 +177,7 @@ fn from_allocation(alloc: pb::Allocation, read: &ReadTables) -> Result<Allocatio
         previous: alloc.previous.map(|id| uuid(&id, "previous")).transpose()?,
         reschedules: alloc.reschedules,
         no_shutdown_delay: alloc.no_shutdown_delay,
+        restart_permit: alloc.restart_permit,
         desired: enumeration::<pb::DesiredStatus, _>(alloc.desired, "desired")?,
         desired_description: alloc.desired_description,
         client: enumeration::<pb::ClientStatus, _>(alloc.client, "client")?,
@@ -271,6 +273,7 @@ impl ToPb<pb::TaskState> for TaskState {
             started_at: self.started_at.0,
             finished_at: self.finished_at.0,
             events: all(&self.events),
+            pending_restart: self.pending_restart.as_deref().map(ToPb::to_pb),
             leaving: self.leaving,
         }
     }
@@ -287,8 +290,22 @@ impl ToModel<TaskState> for pb::TaskState {
             started_at: time(self.started_at),
             finished_at: time(self.finished_at),
             events: list(self.events, "events")?,
+            pending_restart: optional(self.pending_restart, "pending_restart")?.map(Box::new),
             leaving: self.leaving,
         })
+    }
+}
+
+impl ToPb<pb::PendingRestart> for PendingRestart {
+    fn to_pb(&self) -> pb::PendingRestart {
+        pb::PendingRestart { kind: self.kind.to_pb().into(), reason: self.reason.clone(), deadline: self.deadline.0 }
+    }
+}
+
+impl ToModel<PendingRestart> for pb::PendingRestart {
+    fn to_model(self) -> Result<PendingRestart> {
+        let kind = enumeration::<pb::RestartKind, _>(self.kind, "kind")?;
+        Ok(PendingRestart { kind, reason: self.reason, deadline: time(self.deadline) })
     }
 }
 
@@ -331,3 +348,4 @@ impl ToModel<CheckState> for pb::CheckState {
 enum_pairs!(DesiredStatus, pb::DesiredStatus, Run, Stop);
 enum_pairs!(ClientStatus, pb::ClientStatus, Pending, Running, Complete, Failed, Lost);
 enum_pairs!(TaskPhase, pb::TaskPhase, Pending, Running, Dead);
+enum_pairs!(RestartKind, pb::RestartKind, Task, Allocation, Reschedule);

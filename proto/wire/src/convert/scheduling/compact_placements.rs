@@ -59,6 +59,7 @@ fn is_compactable(alloc: &Allocation, eval: EvalId) -> bool {
         desired,
         desired_description,
         no_shutdown_delay,
+        restart_permit,
         client,
         client_description,
         task_states,
@@ -72,6 +73,7 @@ fn is_compactable(alloc: &Allocation, eval: EvalId) -> bool {
     let has_no_text = [node_name, desired_description, client_description].into_iter().all(String::is_empty);
     has_no_text
         && !no_shutdown_delay
+        && restart_permit.is_none()
         && (*eval_id, *desired, *client) == (eval, DesiredStatus::Run, ClientStatus::Pending)
         && (task_states.is_empty() && checks.is_empty() && address.is_none() && created_at == modified_at)
         && (*created_at_index, *modified_at_index) == (Index(0), Index(0))

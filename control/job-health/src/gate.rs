@@ -1,0 +1,87 @@
+//! What waits at the scheduler's gate, and why.
+
+use crate::cause::{Cause, CauseKind, Severity};
+use catalog::Catalog;
+use model::{Allocation, DesiredStatus, Job, JobKind, TaskGroup, Timestamp};
+use scheduler::{Availability, Closed, Disruption, Gate, Limit};
+
+pub(crate) fn gate_causes(catalog: &Catalog, job: &Job, now: Timestamp) -> Vec<Cause> {
+    if !job.groups.iter().any(|group| job.gates(group)) {
+        return Vec::new();
+    }
+    let allocs: Vec<&Allocation> = catalog.allocs().of_job(&job.id).map(AsRef::as_ref).collect();
+    let node = |id| catalog.nodes().get(id).map(AsRef::as_ref);
+    let gate = Gate::new(job, &allocs, &|group| catalog.jobs().slots(job, group), &node, now);
+
+    let mut causes = Vec::new();
+    for group in job.groups.iter().filter(|group| job.gates(group)) {
+        let mut running = allocs.clone();
+        running.retain(|alloc| alloc.group == group.name && alloc.is_live() && alloc.desired == DesiredStatus::Run);
+        let working = || running.iter().copied().filter(|alloc| alloc.is_healthy());
+        let is_draining = |alloc: &&Allocation| node(alloc.node_id).is_some_and(|node| node.drain.is_some());
+
+        let restarting: Vec<&Allocation> = working().filter(|alloc| alloc.awaits_restart_permit()).collect();
+        if let Some(restart) = restarting.first().and_then(|alloc| alloc.pending_restart()) {
+            let waiting = Waiting { allocs: &restarting, disruption: Disruption::Restart, group };
+            causes.extend(waiting.cause(&gate, &running, &format!("a restart waits ({})", restart.reason), now));
+        }
+        if job.kind == JobKind::Service {
+            let leaving: Vec<&Allocation> = working().filter(is_draining).collect();
+            let waiting = Waiting { allocs: &leaving, disruption: Disruption::Move, group };
+            causes.extend(waiting.cause(&gate, &running, "the move off a draining node waits", now));
+        }
+    }
+    causes
+}
+
+/// Allocations of one group that wait for the same thing.
+struct Waiting<'a> {
+    allocs: &'a [&'a Allocation],
+    disruption: Disruption,
+    group: &'a TaskGroup,
+}
+
+impl Waiting<'_> {
+    /// `None` if nothing holds the allocations back, so that the next plan lets one through.
+    fn cause(&self, gate: &Gate<'_>, running: &[&Allocation], what: &str, now: Timestamp) -> Option<Cause> {
+        let first = self.allocs.first()?;
+        let is_successor = |new: &&&Allocation| self.allocs.iter().any(|old| new.previous == Some(old.id));
+        let cause = match running.iter().find(is_successor) {
+            Some(new) => {
+                let message = format!("{what} until the replacement on node `{}` is healthy", new.node_name);
+                Cause::new(CauseKind::Gate, Severity::Waiting, message)
+            }
+            None => self.explain(&gate.check(first, self.disruption).err()?, what, now),
+        };
+        Some(Cause { count: self.allocs.len() as u32, ..cause.in_alloc(first) })
+    }
+
+    fn explain(&self, closed: &Closed<'_>, what: &str, now: Timestamp) -> Cause {
+        let limit = match closed.limit {
+            Limit::Budget(max) => format!("`disruption` allows {max} unavailable"),
+            Limit::MaxParallel(max) => format!("`max_parallel` allows {max} unavailable"),
+            Limit::EarlierRestart => "restarts go on only while restarted allocations become healthy".to_owned(),
+        };
+        let Some((blocker, state)) = closed.blocker else {
+            let why =
+                if closed.limit == Limit::Budget(0) { "for the drain's deadline" } else { "for a missing allocation" };
+            return Cause::new(CauseKind::Gate, Severity::Waiting, format!("{what} {why}")).with_hint(limit);
+        };
+
+        let state_text = match state {
+            Availability::Unhealthy => "is not healthy",
+            Availability::Stopping => "is being replaced",
+            Availability::Restarting => "is restarting",
+            Availability::Proving(_) | Availability::Available => "has not been healthy for min_healthy_time yet",
+        };
+        let message = format!("{what} because {} {state_text}", blocker.name());
+        let last_start = blocker.task_states.values().map(|task| task.started_at).fold(blocker.created_at, Ord::max);
+        let is_overdue = now.since(last_start) >= self.group.update.unwrap_or_default().healthy_deadline;
+        if state == Availability::Unhealthy && is_overdue {
+            let hint =
+                format!("{limit}; fix that allocation, or override the wait with `meshctl alloc restart` or `stop`");
+            return Cause::new(CauseKind::Gate, Severity::Error, message).with_hint(hint);
+        }
+        Cause::new(CauseKind::Gate, Severity::Waiting, message).with_hint(limit)
+    }
+}

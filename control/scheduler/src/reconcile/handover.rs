@@ -1,0 +1,147 @@
+//! Moves an allocation of a start-first group: its successor is placed beside it in the same slot, and it is stopped
+//! only when the successor has proven healthy.
+
+use super::migrate::healthy_at;
+use super::restarts::RESTARTED;
+use super::slots::{EmptySlot, Refill, Slot};
+use super::{DRAINED, GroupPlan, GroupSlots, MOVED, Reconciler};
+use crate::deployment::stage::{GroupUpdate, Stage};
+use cluster_state::features;
+use model::{Allocation, JobKind, TaskGroup, UpdateOrder};
+use std::time::Duration;
+
+/// How often to look at a successor whose health no other event would report to the scheduler.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The outcome of an attempt to place a successor.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Successor {
+    Placed,
+    /// An earlier successor has failed, and the group's `reschedule` block delays the next.
+    Delayed,
+    /// The group is not start-first, or no node has room.
+    Impossible,
+}
+
+impl<'a> Reconciler<'_, 'a> {
+    pub(super) fn moves_start_first(&self, group: &TaskGroup) -> bool {
+        self.job.kind == JobKind::Service
+            && self.feature_level >= features::DISRUPTION_GATE
+            && group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst)
+    }
+
+    /// Whether the allocation moves in that order. The version that its successor will run has to agree.
+    pub(super) fn hands_over(&self, plan: &GroupPlan<'_, 'a>, alloc: &Allocation) -> bool {
+        let job = self.job_to_refill(alloc.slot, Some(alloc), plan.update);
+        let starts_first = job.group(&alloc.group).is_some_and(|group| self.moves_start_first(group));
+        // When an original returns from a disconnect, `reconcile` chooses between it and its successor. A rebalanced
+        // pair could not be told from such a one.
+        let is_ambiguous = !plan.group.disconnect.lost_after.is_zero() && !self.has_to_hand_over(alloc);
+        starts_first && self.moves_start_first(plan.group) && !alloc.is_canary() && !is_ambiguous
+    }
+
+    /// Whether something that later plans can see, too, calls for a successor.
+    pub(super) fn has_to_hand_over(&self, alloc: &Allocation) -> bool {
+        self.drain_of(alloc).is_some() || alloc.awaits_restart_permit()
+    }
+
+    /// Orders two allocations of one slot as predecessor and successor, if that is what they are.
+    pub(super) fn as_handover(
+        &self,
+        group: &TaskGroup,
+        a: &'a Allocation,
+        b: &'a Allocation,
+    ) -> Option<(&'a Allocation, &'a Allocation)> {
+        let (old, new) = if a.previous == Some(b.id) { (b, a) } else { (a, b) };
+        let is_pair = new.previous == Some(old.id) && !old.is_canary() && !new.is_canary();
+        (is_pair && self.moves_start_first(group)).then_some((old, new))
+    }
+
+    /// Places a successor beside the allocation. A lack of room is recorded as a failure.
+    pub(super) fn place_beside(&mut self, plan: &mut GroupPlan<'_, 'a>, old: &'a Allocation) -> Successor {
+        let job = self.job_to_refill(old.slot, Some(old), plan.update);
+        let tried = plan.last.get(&old.slot).copied().filter(|tried| tried.id != old.id);
+        let (reschedules, failed_on) = match self.history.refill(old.slot, tried, &job) {
+            Refill::Now(empty) => (empty.reschedules, empty.avoid),
+            Refill::NotBefore(time) => {
+                self.follow_up_at(time);
+                return Successor::Delayed;
+            }
+            Refill::Never => return Successor::Delayed,
+        };
+
+        let avoid = failed_on.or(self.rebalance_allocs.contains(&old.id).then_some(old.node_id));
+        let empty = EmptySlot { slot: old.slot, last: Some(old), reschedules, avoid, pinned_node: None };
+        let request = self.request_of(plan.request, &job);
+        if !self.place(request, plan.group, &empty, &job, self.membership(plan.update, false)) {
+            return Successor::Impossible;
+        }
+        plan.slots.slots[old.slot as usize].busy = true;
+        self.changes(&plan.group.name).migrate += 1;
+        if !self.has_to_hand_over(old) {
+            self.follow_up_at(self.now.plus(POLL_INTERVAL));
+        }
+        Successor::Placed
+    }
+
+    /// Like [`Self::place_beside`], for a caller that has another way if there is no room.
+    pub(super) fn try_successor(&mut self, plan: &mut GroupPlan<'_, 'a>, old: &'a Allocation) -> Successor {
+        if !self.hands_over(plan, old) {
+            return Successor::Impossible;
+        }
+        let failures = self.plan.failures.clone();
+        let queued = self.plan.queued.clone();
+        let outcome = self.place_beside(plan, old);
+        self.plan.failures = failures;
+        self.plan.queued = queued;
+        outcome
+    }
+
+    /// Ends the handovers that are decided. The slots of the others are busy, so that nothing else changes them.
+    pub(super) fn resolve_handovers(&mut self, group: &TaskGroup, slots_of: &mut GroupSlots<'a>, update: &GroupUpdate) {
+        for slot in &mut slots_of.slots {
+            let Some(old) = slot.predecessor else { continue };
+            let Some(new) = slot.holders().find(|alloc| alloc.previous == Some(old.id)) else { continue };
+            let proven_at = healthy_at(new, &group.migrate, update, self.now);
+            let is_proven = proven_at.is_some_and(|time| time <= self.now);
+            if is_proven || !old.is_healthy() || self.is_past_drain_deadline(old) {
+                self.stop(old, self.reason_to_leave(old));
+                continue;
+            }
+
+            let gives_up_at = new.created_at.unless_future(self.now).plus(group.migrate.healthy_deadline);
+            let is_overtaken = slot.outdated.is_some_and(|alloc| alloc.id == new.id) && update.stage == Stage::Rolling;
+            if is_overtaken {
+                self.abandon_handover(slot, old, new, "a newer version of the job replaces its predecessor");
+            } else if self.drain_of(new).is_some() {
+                self.abandon_handover(slot, old, new, DRAINED);
+            } else if proven_at.is_none() && gives_up_at <= self.now {
+                self.abandon_handover(slot, old, new, "it did not become healthy within healthy_deadline");
+            } else {
+                let poll_at = if self.has_to_hand_over(old) { gives_up_at } else { self.now.plus(POLL_INTERVAL) };
+                self.follow_up_at(proven_at.unwrap_or(poll_at));
+                slot.busy = true;
+            }
+        }
+    }
+
+    /// Gives the slot back to the predecessor. The next plan decides what becomes of it.
+    fn abandon_handover(&mut self, slot: &mut Slot<'a>, old: &'a Allocation, new: &Allocation, reason: &str) {
+        self.stop(new, reason);
+        for holder in [&mut slot.current, &mut slot.outdated].into_iter().flatten() {
+            if holder.id == new.id {
+                *holder = old;
+            }
+        }
+        slot.busy = true;
+        self.follow_up_at(self.now);
+    }
+
+    fn reason_to_leave(&self, alloc: &Allocation) -> &'static str {
+        match self.drain_of(alloc) {
+            Some(_) => DRAINED,
+            None if alloc.pending_restart().is_some() => RESTARTED,
+            None => MOVED,
+        }
+    }
+}
