@@ -82,6 +82,14 @@ groups:
         annotations:
           summary: Nodes have gone down; see `meshctl node status`.
 
+      - alert: MeshctlNodePressure
+        expr: max by (resource) (meshctl_nodes_under_pressure) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Nodes are short of {{ $labels.resource }}; see `meshctl node status`."
+
       - alert: MeshctlNodeDiskFilling
         expr: nomad_client_host_disk_used_percent > 90
         for: 5m

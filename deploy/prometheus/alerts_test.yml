@@ -168,6 +168,23 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: meshctl_nodes_under_pressure{instance="s1",resource="disk"}
+        values: 0x5 1x15
+      - series: meshctl_nodes_under_pressure{instance="s1",resource="memory"}
+        values: 0x20
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: MeshctlNodePressure
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: MeshctlNodePressure
+        exp_alerts:
+          - exp_labels: {severity: warning, resource: disk}
+            exp_annotations:
+              summary: Nodes are short of disk; see `meshctl node status`.
+
+  - interval: 1m
+    input_series:
       - series: nomad_client_host_disk_used_percent{instance="n1",disk="/dev/sda1"}
         values: 95x20
       - series: nomad_client_host_disk_used_percent{instance="n2",disk="/dev/sda1"}

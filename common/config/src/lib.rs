@@ -22,7 +22,7 @@ pub use blocks::aws::Aws;
 pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPki};
 pub use blocks::client::{
     AgentMode, Client, ClientGateway, CniDirectories, DataPathConfig, DiskLimits, DriverFilter, DynamicVolumes,
-    GcLimits, NetworkRule, NodeConfig, NodeLimits, TaskConfig,
+    GcLimits, NetworkRule, NodeConfig, NodeLimits, PressureLimits, TaskConfig,
 };
 pub use blocks::consul_api::{ConsulApi, Definition};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};

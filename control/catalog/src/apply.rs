@@ -116,6 +116,7 @@ impl Catalog {
                 self.set_node_eligibility(at, *node_id, *eligibility)?;
                 self.upsert_evals(at, evals);
             }
+            Command::SetNodePressure(nodes) => self.set_node_pressure(at, nodes),
             Command::SetNodeDrain { node_id, drain, eligibility, meta, evals } => {
                 self.set_node_drain(at, *node_id, *drain, *eligibility, meta)?;
                 self.upsert_evals(at, evals);

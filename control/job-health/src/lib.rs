@@ -15,6 +15,7 @@ mod deployment;
 mod gate;
 mod job;
 mod placement;
+mod pressure;
 mod slots;
 mod task;
 #[cfg(test)]

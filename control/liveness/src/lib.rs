@@ -1,5 +1,5 @@
 //! Failure detection for nodes (suspect, disconnected, down): which node probes which, and how connections and probes
-//! lead to a status.
+//! lead to a status. Also decides which nodes get no allocations because they are short of a resource.
 //!
 //! ```text
 //!  agents:  Ring::targets ─> Prober ── probe ──> the peer's kernel program, which answers without its agent
@@ -11,9 +11,11 @@
 //! jump, and `tests/sim` can run the same code through partitions, crashes and elections.
 
 mod detector;
+mod pressure;
 mod prober;
 mod ring;
 
 pub use detector::{AgentLink, Config, FailureDetector, LinkState, MassFailure, NodeObservation, is_held};
+pub use pressure::pressure_changes;
 pub use prober::{Probe, Prober, Report};
 pub use ring::{PROBERS, Ring};

@@ -35,6 +35,7 @@ use agent_core::mesh::MeshMembership;
 use agent_core::node::data_dir::DataDir;
 use agent_core::node::store::{Store, StoreError};
 use agent_core::util::api_socket::TaskApi;
+use agent_core::util::pulse::Pulse;
 use agent_core::util::random::Jitter;
 use cni::Cni;
 use csi::Csi;
@@ -109,6 +110,7 @@ pub struct Allocs {
     contact: watch::Sender<ServerContact>,
     reports: watch::Receiver<AllocReports>,
     log_shipper: LogShipper,
+    pulse: Pulse,
     /// Ends the manager and the runners when the last clone is dropped.
     _work: Arc<JoinSet<()>>,
 }
@@ -162,7 +164,8 @@ impl Allocs {
             let log_shipper = context.log_shipper.clone();
             let manager = Manager::start(context, store, inbox, published).await?;
             let mut work = JoinSet::new();
-            work.spawn(manager.run().in_current_span());
+            let pulse = Pulse::new("the allocation manager");
+            work.spawn(manager.run(pulse.clone()).in_current_span());
             Ok(Self {
                 pushes: pushes_tx,
                 alloc_requests: alloc_requests_tx,
@@ -170,6 +173,7 @@ impl Allocs {
                 contact: contact_tx,
                 reports,
                 log_shipper,
+                pulse,
                 _work: Arc::new(work),
             })
         })
@@ -193,6 +197,11 @@ impl Allocs {
     /// What each log sink has shipped and lost, by its name.
     pub fn log_sink_stats(&self) -> BTreeMap<String, SinkStats> {
         self.log_shipper.stats()
+    }
+
+    /// A message while the manager does not get to its requests.
+    pub fn stall(&self) -> Option<String> {
+        self.pulse.stall()
     }
 
     /// `stop_on_client_after` and restarts that wait for a permit depend on this.

@@ -83,7 +83,7 @@ fn is_running(update: &model::AllocUpdate) -> bool {
 }
 
 /// Fails with status 500 while there is no session, like Nomad's clients: tasks and the data path
-/// continue, but the node receives no changes.
+/// continue, but the node receives no changes. Also fails while a part of the agent is stalled.
 pub(super) async fn health(State(agent): State<ApiState>, uri: Uri) -> Response {
     // Without compatibility mode, `?type` selects nothing.
     let query = uri.query().filter(|_| agent.config().compatibility_mode).unwrap_or_default();
@@ -97,8 +97,11 @@ pub(super) async fn health(State(agent): State<ApiState>, uri: Uri) -> Response 
     json_body(status, &described.collect::<Map<_, _>>())
 }
 
-/// Whether the node has a session, and the message for `agent/health`.
+/// Whether the node has a session and acts on what it receives, and the message for `agent/health`.
 pub(super) fn client_health(agent: &ApiState) -> (bool, String) {
+    if let Some(stall) = agent.data_path.stall().or_else(|| agent.allocs.stall()) {
+        return (false, stall);
+    }
     let session = agent.session.borrow().clone();
     match session.connected_to {
         Some(_) => (true, "ok".to_owned()),

@@ -38,6 +38,7 @@ mod uplink;
 
 use agent_core::config::{DataPathConfig, DnsServerConfig};
 use agent_core::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest};
+use agent_core::util::pulse::Pulse;
 use bpf_loader::TrafficTable;
 use daemon::DaemonDir;
 use dataplane::KernelPort;
@@ -114,6 +115,7 @@ type AttachState = Option<Result<(), Arc<NetError>>>;
 pub struct NetStack {
     commands: mpsc::Sender<Command>,
     attached: watch::Receiver<AttachState>,
+    pulse: Pulse,
 }
 
 impl NetStack {
@@ -128,14 +130,16 @@ impl NetStack {
         let (outcome, attached) = watch::channel(None);
         let thread = std::thread::Builder::new().name("net".to_owned());
         let span = tracing::Span::current();
+        let pulse = Pulse::new("the network thread");
+        let thread_pulse = pulse.clone();
         let run = move || {
             let _span = span.enter();
-            stack::run(config, queue, checked, &outcome);
+            stack::run(config, queue, checked, &outcome, &thread_pulse);
             drop(on_exit);
         };
         thread.spawn(run).map_err(NetError::Thread)?;
         check.await.map_err(|_| NetError::Stopped)??;
-        Ok(Self { commands, attached })
+        Ok(Self { commands, attached, pulse })
     }
 
     /// Sends a command to the stack's thread, and waits for its reply.
@@ -170,6 +174,10 @@ impl DataPath for NetStack {
                 _ => Arc::new(NetError::Stopped),
             }
         })
+    }
+
+    fn stall(&self) -> Option<String> {
+        self.pulse.stall()
     }
 
     fn create_network(&self, id: AllocId, request: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, NetError>> {

@@ -436,6 +436,13 @@ impl Datapath {
         trace::simulate(&self.pins, &self.config, query)
     }
 
+    /// [`Self::simulate`] for another thread.
+    pub fn simulator(&self) -> impl FnOnce(&TraceQuery) -> Result<Simulation, KernelError> + Send + use<> {
+        let pins = self.pins.clone();
+        let config = self.config.clone();
+        move |query| trace::simulate(&pins, &config, query)
+    }
+
     /// Runs the veths' program on a frame. Returns its verdict (linux/pkt_cls.h) and the modified frame.
     pub fn trace_reply(&mut self, frame: &[u8]) -> Result<(u32, Vec<u8>), KernelError> {
         let program: &mut SchedClassifier = program(&mut self.object, name::TC_VETH)?;

@@ -52,6 +52,9 @@ api_struct! {
         drivers: BTreeMap<String, DriverInfo>,
         host_volumes: BTreeMap<String, HostVolumeInfo>,
         last_drain: Option<DrainMetadata>,
+        /// Not in Nomad. Absent while the node is short of nothing.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        mesh_pressure: Option<NodePressure>,
         /// Only included on request.
         #[serde(skip_serializing_if = "Option::is_none")]
         node_resources: Option<NodeResources>,
@@ -59,6 +62,14 @@ api_struct! {
         reserved_resources: Option<NodeReservedResources>,
         create_index: u64,
         modify_index: u64,
+    }
+}
+
+api_struct! {
+    NodePressure {
+        /// Some of `disk`, `inodes`, `memory`, `pids` and `cpu`.
+        resources: Vec<String>,
+        blocks_placements: bool,
     }
 }
 
@@ -117,6 +128,9 @@ api_struct! {
         drain: bool,
         drain_strategy: Option<DrainStrategy>,
         last_drain: Option<DrainMetadata>,
+        /// Not in Nomad. Absent while the node is short of nothing.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        mesh_pressure: Option<NodePressure>,
         scheduling_eligibility: String,
         status: String,
         /// Not in Nomad: the exact status, including `suspect`, which Nomad's clients do not know.
@@ -284,6 +298,7 @@ impl From<&ModelNode> for NodeListStub {
             drivers: drivers(node),
             host_volumes: host_volumes(&node.inventory),
             last_drain: node.last_drain.as_deref().map(last_drain),
+            mesh_pressure: pressure(&node.pressure),
             create_index: node.created_at_index.0,
             modify_index: node.modified_at_index.0,
             ..Self::default()
@@ -326,6 +341,7 @@ impl From<&ModelNode> for Node {
             drain: node.drain.is_some(),
             drain_strategy: node.drain.as_ref().map(drain_strategy),
             last_drain: node.last_drain.as_deref().map(last_drain),
+            mesh_pressure: pressure(&node.pressure),
             scheduling_eligibility: node.eligibility.as_str().to_owned(),
             status: node_status(node.status),
             mesh_status: node.status.as_str().to_owned(),
@@ -353,6 +369,11 @@ fn drivers(node: &ModelNode) -> BTreeMap<String, DriverInfo> {
     node.drivers.iter().map(|(name, status)| (name.clone(), info(name, status))).collect_map()
 }
 
+fn pressure(pressure: &model::Pressure) -> Option<NodePressure> {
+    let resources: Vec<String> = pressure.kinds.iter().map(|kind| kind.as_str().to_owned()).collect();
+    (!resources.is_empty()).then_some(NodePressure { resources, blocks_placements: pressure.blocks_placements })
+}
+
 fn links(node: &ModelNode) -> BTreeMap<String, String> {
     let link = |system: &str, place: &str, name: &str| {
         Some((system.to_owned(), format!("{}.{}", node.attributes.get(place)?, node.attributes.get(name)?)))
@@ -365,7 +386,12 @@ fn links(node: &ModelNode) -> BTreeMap<String, String> {
 /// Clients expect at least one event, which a node that registered below feature level 11 may lack.
 fn events(node: &ModelNode) -> Vec<NodeEvent> {
     let (at, index) = (node.status_changed_at, node.created_at_index);
-    let assumed = node.events.is_empty().then_some(model::NodeEvent { kind: NodeEventKind::Registered, at, index });
+    let assumed = node.events.is_empty().then_some(model::NodeEvent {
+        kind: NodeEventKind::Registered,
+        resource: None,
+        at,
+        index,
+    });
     assumed.iter().chain(&node.events).map(NodeEvent::from).collect()
 }
 
@@ -381,9 +407,11 @@ impl From<&model::NodeEvent> for NodeEvent {
             NodeEventKind::DrainUpdated => ("Drain", "Node drain strategy updated"),
             NodeEventKind::DrainCanceled => ("Drain", "Node drain disabled"),
             NodeEventKind::DrainComplete => ("Drain", "Node drain complete"),
+            NodeEventKind::PressureBegan => ("Resources", "Node is low on"),
+            NodeEventKind::PressureEnded => ("Resources", "Node is no longer low on"),
         };
         Self {
-            message: message.to_owned(),
+            message: event.resource.map_or_else(|| message.to_owned(), |kind| format!("{message} {}", kind.resource())),
             subsystem: subsystem.to_owned(),
             details: None,
             timestamp: rfc3339(event.at),

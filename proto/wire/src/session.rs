@@ -11,6 +11,7 @@
 //! Requests that only the node can answer do not use the session: `OpenTunnel` asks the agent to open a
 //! separate connection for one.
 
+use crate::convert::node::pressure;
 use crate::convert::scalar::FromUuid;
 use crate::convert::{
     ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, decoded, digest, from_alloc_set, list,
@@ -37,6 +38,8 @@ pub enum AgentMessage {
         applied_routing: Option<Generation>,
         /// `None` while the node has no part in the service mesh.
         mesh: Option<model::MeshReport>,
+        /// The resources that the machine is short of.
+        pressure: std::collections::BTreeSet<model::PressureKind>,
     },
     Allocs(Vec<AllocUpdate>),
     /// All services and checks that are registered at the agent.
@@ -139,6 +142,8 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
             PbAgent::Heartbeat(heartbeat) => AgentMessage::Heartbeat {
                 applied_routing: heartbeat.applied_routing.map(Generation),
                 mesh: crate::convert::optional(heartbeat.mesh, "heartbeat.mesh")?,
+                // A newer agent may measure more resources.
+                pressure: heartbeat.pressure.into_iter().filter_map(|kind| pressure::kind(kind).ok()).collect(),
             },
             PbAgent::Allocs(report) => AgentMessage::Allocs(list(report.updates, "allocs.updates")?),
             PbAgent::Services(report) => AgentMessage::Services(Registrations {
@@ -164,7 +169,8 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
 fn to_agent_message(message: &AgentMessage) -> PbAgent {
     match message {
         AgentMessage::Hello(hello) => PbAgent::Hello(hello.to_pb()),
-        AgentMessage::Heartbeat { applied_routing, mesh } => PbAgent::Heartbeat(pb::Heartbeat {
+        AgentMessage::Heartbeat { applied_routing, mesh, pressure } => PbAgent::Heartbeat(pb::Heartbeat {
+            pressure: pressure::to_kinds(pressure),
             applied_routing: applied_routing.map(|generation| generation.0),
             mesh: mesh.as_ref().map(ToPb::to_pb),
         }),

@@ -16,8 +16,9 @@ use std::time::Duration;
 pub const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Keeps agents from deleting files of terminated tasks, however full the machine's disk is: tests look at
-/// them.
-const AGENT_SETTINGS: &str = "client {\n  gc_disk_usage_threshold  = 100\n  gc_inode_usage_threshold = 100\n}\n\
+/// them. The load of other tests must not show as CPU pressure either.
+const AGENT_SETTINGS: &str = "client {\n  gc_disk_usage_threshold  = 100\n  gc_inode_usage_threshold = 100\n\
+                              pressure { max_cpu_wait_percent = 0 }\n}\n\
                               ports { ingress_tls = 9443 }\ningress { tcp_ports = \"9444\" }\n";
 
 /// How many machines of each kind.

@@ -87,6 +87,16 @@ fn print_list(endpoint: &Endpoint, options: &Options, reply: &Reply<Vec<NodeList
         return Ok(());
     }
     let mut rows = node_rows(&nodes, options.verbose);
+    if nodes.iter().any(|node| node.mesh_pressure.is_some()) {
+        rows[0].push("Pressure".to_owned());
+        for (row, node) in rows[1..].iter_mut().zip(&nodes) {
+            row.push(
+                node.mesh_pressure
+                    .as_ref()
+                    .map_or_else(|| "<none>".to_owned(), |pressure| pressure.resources.join(",")),
+            );
+        }
+    }
     if options.os {
         let name = |at: usize| or_empty(reply.json()[at]["Attributes"]["os.name"].as_str());
         let column = std::iter::once("OS".to_owned()).chain((0..nodes.len()).map(name));
@@ -138,6 +148,10 @@ fn status_fields(node: &Node) -> Vec<(&'static str, String)> {
     ];
     if !node.status_description.is_empty() {
         fields.push(("Status Reason", node.status_description.clone()));
+    }
+    if let Some(pressure) = &node.mesh_pressure {
+        let effect = if pressure.blocks_placements { "; no new allocations are placed here" } else { "" };
+        fields.push(("Conditions", format!("{} pressure{effect}", pressure.resources.join(", "))));
     }
     fields
 }

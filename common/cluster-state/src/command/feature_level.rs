@@ -53,6 +53,7 @@ impl Command {
             Command::SetAuditCheckpoint(_) => features::AUDIT_CHECKPOINTS,
             Command::DeleteEvals { .. } => features::EVAL_DELETION,
             Command::StopWithoutDelay { .. } => features::STOP_WITHOUT_DELAY,
+            Command::SetNodePressure(_) => features::NODE_PRESSURE,
             Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
             Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,
             Command::ChangeImports(_) => features::REGION_SERVICES,

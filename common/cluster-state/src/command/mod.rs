@@ -144,6 +144,8 @@ pub enum Command {
         eligibility: Eligibility,
         evals: Vec<Evaluation>,
     },
+    /// Nodes that are not known any more are skipped.
+    SetNodePressure(Vec<(NodeId, model::Pressure)>),
     /// Starts or changes a node's drain; `None` ends it. A draining node gets no new allocations.
     SetNodeDrain {
         node_id: NodeId,

@@ -90,3 +90,5 @@ pub const RESTORE_KEEPS_ALLOCS: u32 = 12;
 /// Nodes report restarts that wait, and plans permit them. An `update` block records whether it sets a limit. A
 /// start-first group also moves its allocations in that order.
 pub const DISRUPTION_GATE: u32 = 12;
+/// Nodes record the resources that they are short of, which keeps placements away from them.
+pub const NODE_PRESSURE: u32 = 12;

@@ -30,6 +30,7 @@ pub enum ScorePart {
     Devices,
     AllocationSpread,
     ReschedulePenalty,
+    CpuPressure,
 }
 
 /// A score in ten-thousandths: compact, and equal on every server.
@@ -62,7 +63,7 @@ impl NodeScore {
 }
 
 impl ScorePart {
-    pub const ALL: [ScorePart; 7] = [
+    pub const ALL: [ScorePart; 8] = [
         ScorePart::BinPack,
         ScorePart::Spread,
         ScorePart::JobAntiAffinity,
@@ -70,6 +71,7 @@ impl ScorePart {
         ScorePart::Devices,
         ScorePart::AllocationSpread,
         ScorePart::ReschedulePenalty,
+        ScorePart::CpuPressure,
     ];
 
     /// Nomad's name, if it has this component.
@@ -82,6 +84,7 @@ impl ScorePart {
             ScorePart::Devices => "devices",
             ScorePart::AllocationSpread => "allocation-spread",
             ScorePart::ReschedulePenalty => "node-reschedule-penalty",
+            ScorePart::CpuPressure => "cpu-pressure",
         }
     }
 }

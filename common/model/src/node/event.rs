@@ -1,12 +1,15 @@
-//! A node's history: the changes of its status, eligibility and drain.
+//! A node's history: the changes of its status, eligibility, drain and pressure.
 
 use crate::ids::Index;
+use crate::node::pressure::PressureKind;
 use crate::node::{DrainStatus, Eligibility, Node, NodeStatus};
 use crate::time::Timestamp;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeEvent {
     pub kind: NodeEventKind,
+    /// The resource of an event about pressure.
+    pub resource: Option<PressureKind>,
     pub at: Timestamp,
     pub index: Index,
 }
@@ -23,6 +26,8 @@ pub enum NodeEventKind {
     DrainUpdated,
     DrainCanceled,
     DrainComplete,
+    PressureBegan,
+    PressureEnded,
 }
 
 impl NodeEvent {

@@ -6,6 +6,7 @@ pub mod dynamic_volume;
 pub mod event;
 pub mod inventory;
 mod mode;
+pub mod pressure;
 pub mod topology;
 
 pub use mode::{MODE_ATTRIBUTE, NodeMode};
@@ -15,6 +16,7 @@ use crate::ids::{Epoch, Index, NodeId};
 use crate::interpolation::{Values, has_references, interpolate};
 use crate::node::event::NodeEvent;
 use crate::node::inventory::{HostNetwork, Inventory, NodePorts};
+use crate::node::pressure::Pressure;
 use crate::time::Timestamp;
 use crate::validation::{ValidationError, invalid};
 use ipnet::IpNet;
@@ -42,6 +44,8 @@ pub struct Node {
     pub drivers: BTreeMap<String, DriverStatus>,
     pub status: NodeStatus,
     pub eligibility: Eligibility,
+    /// The resources that the machine is short of. The leader copies them from the agent's heartbeats.
+    pub pressure: Pressure,
     /// The active drain, which moves the node's allocations elsewhere.
     pub drain: Option<Drain>,
     /// The state of the newest drain, whether active or ended.
@@ -151,6 +155,11 @@ pub enum Eligibility {
 impl Node {
     /// Whether new allocations may be placed here.
     pub fn is_schedulable(&self) -> bool {
+        self.is_in_service() && !self.pressure.blocks_placements
+    }
+
+    /// Whether new allocations may be placed here, unless the machine is short of a resource.
+    pub fn is_in_service(&self) -> bool {
         self.status == NodeStatus::Ready && self.eligibility == Eligibility::Eligible && self.runs_tasks()
     }
 

@@ -169,9 +169,15 @@ fn of_cluster(catalog: &Catalog) -> Vec<Family> {
         [EvalStatus::Pending, EvalStatus::Blocked].map(|status| (status.as_str(), count_evals(catalog, status)));
     let allocs = [Pending, Running, Complete, Failed, Lost]
         .map(|status| (status.as_str(), catalog.allocs().iter().filter(|alloc| alloc.client == status).count() as u64));
+    let pressure = model::PressureKind::ALL.map(|kind| {
+        let nodes = catalog.nodes().iter().filter(|node| node.status.is_reachable() && node.pressure.has(kind));
+        (kind.as_str(), nodes.count() as u64)
+    });
     vec![
         single("meshctl_jobs", "Jobs.", catalog.jobs().iter().count() as u64),
         Family::untyped("meshctl_nodes", "Nodes by status.").series(by("status", nodes)),
+        Family::untyped("meshctl_nodes_under_pressure", "Reachable nodes that are short of a resource.")
+            .series(by("resource", pressure)),
         Family::untyped("meshctl_evaluations", "Pending and blocked evaluations.").series(by("status", evals)),
         Family::untyped("meshctl_allocations", "Allocations by client status.").series(by("status", allocs)),
     ]

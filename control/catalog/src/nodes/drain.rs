@@ -4,7 +4,7 @@ use super::Nodes;
 use crate::{ApplyContext, Catalog};
 use cluster_state::Refusal;
 use model::attribution::{Actor, DrainAuthors};
-use model::{Drain, DrainStatus, Eligibility, LastDrain, Node, NodeId};
+use model::{Drain, DrainStatus, Eligibility, LastDrain, Node, NodeId, Pressure};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -21,6 +21,14 @@ impl Catalog {
         }
         self.put_node(at, Node { eligibility, ..Node::clone(&existing) });
         Ok(())
+    }
+
+    pub(crate) fn set_node_pressure(&mut self, at: ApplyContext, nodes: &[(NodeId, Pressure)]) {
+        for (id, pressure) in nodes {
+            if let Some(existing) = self.nodes.get(*id).cloned() {
+                self.put_node(at, Node { pressure: pressure.clone(), ..Node::clone(&existing) });
+            }
+        }
     }
 
     pub(crate) fn set_node_drain(

@@ -20,6 +20,7 @@ impl Catalog {
                 created_at_index: at.index,
                 drain: None,
                 last_drain: None,
+                pressure: Default::default(),
                 ..requested.clone()
             },
         };
@@ -135,6 +136,7 @@ fn reregistered(existing: &Node, requested: &Node) -> Result<Node, Refusal> {
     Ok(Node {
         blocks: existing.blocks.clone(),
         eligibility: existing.eligibility,
+        pressure: existing.pressure.clone(),
         drain: existing.drain,
         last_drain: existing.last_drain.clone(),
         created_at_index: existing.created_at_index,

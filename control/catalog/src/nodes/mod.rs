@@ -151,7 +151,7 @@ impl Nodes {
         }
     }
 
-    /// The stored events of the node, with the one for its change to `node`. Events in a command are ignored.
+    /// The stored events of the node, with those for its change to `node`. Events in a command are ignored.
     fn events_after_change(&self, at: ApplyContext, node: &Node) -> Vec<NodeEvent> {
         if at.feature_level < features::NODE_EVENTS {
             return Vec::new();
@@ -159,9 +159,16 @@ impl Nodes {
         let before = self.by_id.get(&node.id).map(AsRef::as_ref);
         let mut events = before.map(|before| before.events.clone()).unwrap_or_default();
         let kind = NodeEventKind::of_change(before, node);
-        events.extend(kind.map(|kind| NodeEvent { kind, at: at.time, index: at.index }));
+        events.extend(kind.map(|kind| NodeEvent { kind, resource: None, at: at.time, index: at.index }));
+        for &resource in
+            before.iter().flat_map(|before| before.pressure.kinds.symmetric_difference(&node.pressure.kinds))
+        {
+            let kind =
+                if node.pressure.has(resource) { NodeEventKind::PressureBegan } else { NodeEventKind::PressureEnded };
+            events.push(NodeEvent { kind, resource: Some(resource), at: at.time, index: at.index });
+        }
         // As in Nomad, the registration is always kept.
-        if events.len() > NodeEvent::KEPT_MAX {
+        while events.len() > NodeEvent::KEPT_MAX {
             events.remove(usize::from(events[0].kind == NodeEventKind::Registered));
         }
         events

@@ -244,6 +244,9 @@ pub(crate) fn group_constraints(group: &TaskGroup) -> impl Iterator<Item = &Cons
 pub(crate) fn unschedulable_reason(node: &Node) -> Option<String> {
     match node.status {
         NodeStatus::Ready if node.is_schedulable() => None,
+        NodeStatus::Ready if node.is_in_service() => {
+            Some(format!("node is {}", node.pressure.exhaustion().unwrap_or_default()))
+        }
         NodeStatus::Ready => Some("node is ineligible".to_owned()),
         status => Some(format!("node is {}", status.as_str())),
     }

@@ -94,11 +94,13 @@ pub(crate) fn score_parts(
     let devices = request.feasibility.inventory.affinity(candidate.node());
     let collisions = candidate.of_job(request.group_number);
     let affinity = request.affinities.score(candidate.node(), &|job| candidate.of_any_job(job));
+    let lacks_cpu = candidate.node().pressure.has(model::PressureKind::Cpu);
     let all = [
         Some((fit, score::fit(request.algorithm, used, candidate.node().resources))),
         (collisions > 0).then(|| (ScorePart::JobAntiAffinity, score::anti_affinity(collisions, request.group.count))),
         (affinity != 0.0).then_some((ScorePart::NodeAffinity, affinity)),
         (devices != 0.0).then_some((ScorePart::Devices, devices)),
+        lacks_cpu.then_some((ScorePart::CpuPressure, score::CPU_PRESSURE_PENALTY)),
         boost.map(|boost| (ScorePart::AllocationSpread, boost)),
     ];
     all.into_iter().flatten().collect()

@@ -243,6 +243,9 @@ impl<'a> PlacementRequest<'a> {
         if affinity != 0.0 {
             score = score.with(affinity);
         }
+        if candidate.node().pressure.has(model::PressureKind::Cpu) {
+            score = score.with(score::CPU_PRESSURE_PENALTY);
+        }
         match self.feasibility.inventory.affinity(candidate.node()) {
             0.0 => score,
             devices => score.with(devices),

@@ -25,8 +25,8 @@ use model::NodeId;
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, HashMap};
 
-/// Maximum number of a node's own score parts: capacity, anti-affinity, affinity and devices.
-const LANES: usize = 4;
+/// Maximum number of a node's own score parts: capacity, anti-affinity, affinity, devices and CPU pressure.
+const LANES: usize = 5;
 /// Up to this number of nodes all are scored, because that is cheaper than choosing a sample.
 const FULL_SCAN_NODES_MAX: usize = 256;
 /// Nodes sampled in addition to two per allocation.

@@ -45,6 +45,8 @@ pub(crate) fn mean_of(parts: impl Iterator<Item = f64>) -> f64 {
 }
 
 pub(crate) const RESCHEDULE_PENALTY: f64 = -1.0;
+/// For a node whose tasks already wait for a processor.
+pub(crate) const CPU_PRESSURE_PENALTY: f64 = -1.0;
 
 fn power_of_ten(share: f64) -> f64 {
     (share * std::f64::consts::LOG2_10).exp2()

@@ -25,6 +25,7 @@ pub fn node(number: u128) -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        pressure: Default::default(),
         events: Vec::new(),
         epoch: Epoch(1),
         blocks: Vec::new(),

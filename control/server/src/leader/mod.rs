@@ -16,6 +16,7 @@ pub mod gc;
 pub(crate) mod initial_settings;
 mod lock_expiry;
 pub mod mesh_rollout;
+mod node_pressure;
 mod raft_membership;
 
 use crate::cluster::aws::publish::{self, Publisher};
@@ -122,6 +123,7 @@ impl Duties {
         duties.spawn("failure detection", |leader| {
             failure_detector::run(leader.replica.clone(), leader.sessions.clone(), leader.timing)
         });
+        duties.spawn("node pressure", async |leader| node_pressure::run(&leader.replica, &leader.sessions).await);
         duties.spawn("raft membership", async |leader| {
             let (autopilot, scheduler) = (leader.initial_autopilot.as_ref(), leader.scheduler_defaults.as_ref());
             raft_membership::run(&leader.replica, &leader.membership, autopilot, scheduler).await;

@@ -29,7 +29,13 @@ async fn follow(session: &mut FakeAgent, until: MtlsStage) -> Vec<MtlsStage> {
         });
         let policy = policy.await;
         let mesh = Some(MeshReport { ready: policy.index, problem: String::new(), plain_connections: 3 });
-        session.send(AgentMessage::Heartbeat { applied_routing: Some(Generation(policy.index.0)), mesh }).await;
+        session
+            .send(AgentMessage::Heartbeat {
+                applied_routing: Some(Generation(policy.index.0)),
+                mesh,
+                pressure: Default::default(),
+            })
+            .await;
         stages.push(policy.cluster_stage());
     }
     stages.dedup();

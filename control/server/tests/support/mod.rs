@@ -234,7 +234,13 @@ impl FakeAgent {
         let (alive, beats) = (Arc::downgrade(&keepalive), outbox.clone());
         tokio::spawn(async move {
             while alive.upgrade().is_some()
-                && beats.send(AgentMessage::Heartbeat { applied_routing: None, mesh: None }.into()).await.is_ok()
+                && beats
+                    .send(
+                        AgentMessage::Heartbeat { applied_routing: None, mesh: None, pressure: Default::default() }
+                            .into(),
+                    )
+                    .await
+                    .is_ok()
             {
                 tokio::time::sleep(every).await;
             }

@@ -136,11 +136,12 @@ impl Manager {
         Ok(manager)
     }
 
-    pub async fn run(mut self) {
+    pub async fn run(mut self, pulse: agent_core::util::pulse::Pulse) {
         let mut schedule = Schedule::new(&self.context);
         let mut ticks = every(TICK_INTERVAL);
         let mut reports = Vec::new();
         loop {
+            pulse.beat();
             tokio::select! {
                 // These inputs may change the table.
                 Some(push) = self.inbox.pushes.recv() => {

@@ -81,6 +81,8 @@ pub enum NetError {
     InvalidVerdict(String),
     #[error("this node has no data path; run its agent as root, with `client.mode` set to `full` or `auto`")]
     Unsupported,
+    #[error("too many traces are running on this node; try again in a few seconds")]
+    TooManyTraces,
     #[error("the network thread has stopped; restart the agent")]
     Stopped,
 }

@@ -59,6 +59,10 @@ pub trait DataPath: Send + Sync {
     fn failed(&self) -> BoxFuture<'_, Arc<NetError>> {
         Box::pin(std::future::pending())
     }
+    /// A message while the data path does not get to its requests.
+    fn stall(&self) -> Option<String> {
+        None
+    }
     /// Creates the network of an allocation in bridge mode, or adopts the existing one.
     fn create_network(&self, id: AllocId, request: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, NetError>>;
     /// Creates a namespace with only a loopback interface, for an allocation in mode `none`, or adopts the

@@ -51,6 +51,7 @@ pub fn node(
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        pressure: Default::default(),
         events: Vec::new(),
         epoch: Epoch(0),
         blocks: Vec::new(),

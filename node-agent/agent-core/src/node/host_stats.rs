@@ -155,7 +155,7 @@ impl HostStats {
 }
 
 impl Memory {
-    fn parse(meminfo: &str) -> Self {
+    pub(super) fn parse(meminfo: &str) -> Self {
         let sizes = memory(meminfo);
         let bytes = |key: &str| sizes.get(key).copied().unwrap_or(0);
         Self { total: bytes("MemTotal"), available: bytes("MemAvailable"), free: bytes("MemFree") }

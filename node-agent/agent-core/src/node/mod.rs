@@ -11,6 +11,7 @@ pub mod host_networks;
 pub mod host_resources;
 pub mod host_stats;
 pub mod listeners;
+pub mod pressure;
 pub mod store;
 
 pub use host_networks::for_templates as interface_addresses;

@@ -4,6 +4,7 @@ pub mod api_socket;
 pub mod backoff;
 pub mod clock;
 pub mod grpc;
+pub mod pulse;
 pub mod random;
 pub mod system;
 pub mod task_exec;

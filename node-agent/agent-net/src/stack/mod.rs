@@ -2,7 +2,8 @@
 //! and regular maintenance one after the other.
 //!
 //! The submodules handle allocations' networks (`allocs`), the routing and the uplink (`nodes`), the enforcement of
-//! intentions (`intentions`), the service mesh (`mesh`), other networks and regions (`sites`), and reports (`reports`).
+//! intentions (`intentions`), the service mesh (`mesh`), other networks and regions (`sites`), reports (`reports`) and
+//! `route trace` (`traces`).
 
 mod allocs;
 mod egress;
@@ -11,6 +12,7 @@ mod mesh;
 mod nodes;
 mod reports;
 mod sites;
+mod traces;
 
 use super::allocs::containers::ContainerNamespaces;
 use super::allocs::endpoints::LocalAllocs;
@@ -37,6 +39,7 @@ use super::uplink::{self, WatchedUplink, addresses};
 use super::{AttachState, NetConfig, QUEUE_MAX, Reply};
 use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest};
 use agent_core::util::clock::{every, now};
+use agent_core::util::pulse::Pulse;
 use agent_daemons::resolver::{self, Resolver, Settings};
 use allocs::CreateRequest;
 use bpf_loader::{Counting, Datapath, TrafficTable};
@@ -139,6 +142,7 @@ pub fn run(
     queue: mpsc::Receiver<Command>,
     checked: oneshot::Sender<Result<(), NetError>>,
     attached: &watch::Sender<AttachState>,
+    pulse: &Pulse,
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -155,7 +159,7 @@ pub fn run(
         match Stack::attach(prerequisites).await {
             Ok(stack) => {
                 attached.send_replace(Some(Ok(())));
-                if let Err(error) = stack.serve(queue).await {
+                if let Err(error) = stack.serve(queue, pulse).await {
                     attached.send_replace(Some(Err(Arc::new(error))));
                 }
             }
@@ -242,6 +246,7 @@ struct Stack {
     mesh: MeshPublisher,
     orphans: OrphanedSockets,
     subscribers: Subscribers,
+    traces: traces::Traces,
     usage_alerts: usage::UsageAlerts,
     traffic: Arc<Mutex<TrafficTotals>>,
 }
@@ -303,6 +308,7 @@ impl Stack {
             egress_problem: Problem::default(),
             orphans,
             subscribers: Subscribers::default(),
+            traces: traces::Traces::default(),
             usage_alerts: usage::UsageAlerts::default(),
             traffic: Arc::default(),
         };
@@ -320,13 +326,14 @@ impl Stack {
     }
 
     /// Serves until all handles are dropped, or until the node needs a new agent.
-    async fn serve(mut self, mut queue: mpsc::Receiver<Command>) -> Result<(), NetError> {
+    async fn serve(mut self, mut queue: mpsc::Receiver<Command>, pulse: &Pulse) -> Result<(), NetError> {
         let mut watch = self.watch();
         let [mut ticks, mut polls, mut sweeps] = [TICK, POLL, SWEEP].map(every);
         loop {
+            pulse.beat();
             tokio::select! {
                 command = queue.recv() => match command {
-                    Some(command) => self.handle_all(command, &mut queue).await,
+                    Some(command) => self.handle_all(command, &mut queue, pulse).await,
                     None => return Ok(()),
                 },
                 changes = changed(&mut watch) => match changes {
@@ -334,6 +341,7 @@ impl Stack {
                     None => watch = None,
                 },
                 () = self.dns_names.wait() => {}
+                Some(simulated) = self.traces.running.join_next() => self.finish_trace(simulated),
                 _ = polls.tick() => self.poll().await?,
                 _ = sweeps.tick() => self.sweep().await,
                 _ = ticks.tick() => {
@@ -361,9 +369,10 @@ impl Stack {
     /// Handles all waiting commands and publishes their changes together. A change of the routing goes first and is
     /// published at once: namespaces take long to create and remove, and draining instances stop meanwhile. The first
     /// routing waits its turn, behind the requests for what an earlier agent left.
-    async fn handle_all(&mut self, first: Command, queue: &mut mpsc::Receiver<Command>) {
+    async fn handle_all(&mut self, first: Command, queue: &mut mpsc::Receiver<Command>, pulse: &Pulse) {
         let mut waiting = VecDeque::from([first]);
         loop {
+            pulse.beat();
             waiting.extend(from_fn(|| queue.try_recv().ok()).take(QUEUE_MAX - waiting.len()));
             let urgent = waiting.iter().position(|command| matches!(command, Command::SetRouting { .. }));
             if let Some(routing) = urgent.filter(|_| self.routing.is_some()).and_then(|at| waiting.remove(at)) {
@@ -396,10 +405,7 @@ impl Stack {
             }
             Command::Flows { query, reply } => self.on_flows(query, reply),
             Command::Subscribe { query, reply } => send_reply(reply, self.subscribe(query)),
-            Command::Trace { query, reply } => {
-                let report = self.trace(&query);
-                send_reply(reply, report.map(|report| self.trace_egress(&query, report)));
-            }
+            Command::Trace { query, reply } => self.start_trace(query, reply),
             Command::TrafficTable { reply } => send_reply(reply, self.datapath.traffic_table().map_err(Into::into)),
             Command::KernelPorts { reply } => {
                 let ports = self.publisher.compilation().map(dataplane::Compilation::kernel_port_services);

@@ -1,14 +1,14 @@
-//! Serves the stack's read-only commands: the route report, flows, traces and event subscriptions.
+//! Serves the stack's read-only commands: the route report, flows and event subscriptions.
 
 use super::super::Reply;
 use super::super::maps::usage;
 use super::super::report::routes::{self, Counters, describe_uplink_mode, report, unknown_pins};
 use super::super::report::socket_lb::SocketLister;
-use super::super::report::{flows, mesh_trace, socket_lb, trace};
+use super::super::report::{flows, socket_lb};
 use super::{Stack, send_reply};
 use agent_core::datapath::NetError;
 use agent_core::util::clock::now;
-use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
+use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport};
 use std::path::PathBuf;
 use tokio::sync::mpsc;
 use usertext::one_line;
@@ -101,20 +101,6 @@ impl Stack {
         let surrogates = &flows::surrogates(self.publisher.image());
         let names = flows::AddressContext { node_address: self.config.address, clients, surrogates };
         Ok(flows::report(&self.config.node_name, &names, query, &table))
-    }
-
-    pub(super) fn trace(&mut self, query: &TraceQuery) -> Result<TraceReport, NetError> {
-        self.publish_changes();
-        let packet = trace::test_packet(query)?;
-        let run = self.datapath.simulate(&packet)?;
-        let (image, compilation) = (self.publisher.image(), self.publisher.compilation());
-        let mut report = trace::report(&self.config.node_name, query, &packet, &run, image, compilation);
-        if let Some((routing, target)) = self.routing.as_ref().zip(trace::target(query, &packet, &run, image)) {
-            let rules = self.config.intentions.borrow().clone();
-            let tables = mesh_trace::Tables { node: self.config.node_id, routing, rules: rules.as_deref() };
-            mesh_trace::add(&mut report, query, target, &tables);
-        }
-        Ok(report)
     }
 
     pub(super) fn subscribe(&mut self, query: EventQuery) -> Result<mpsc::Receiver<RouteEvent>, NetError> {

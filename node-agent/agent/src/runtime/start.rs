@@ -134,8 +134,16 @@ impl Agent {
         serve_resolver(&config, &api, &mut work);
 
         let (refusal_tx, refusal) = oneshot::channel();
-        let session =
-            SessionStart { api: api.clone(), cluster, store: local.store, jitter: local.jitter, refusal: refusal_tx };
+        let (pressure, measure_pressure) = agent_core::node::pressure::monitor(&config);
+        work.spawn(measure_pressure.in_current_span());
+        let session = SessionStart {
+            api: api.clone(),
+            pressure,
+            cluster,
+            store: local.store,
+            jitter: local.jitter,
+            refusal: refusal_tx,
+        };
         work.spawn(session.run(credentials, enrollment).in_current_span());
         let claims = (claim, data_path_claim);
         Ok(Self { config, requested_mode, description, data_path, allocs, api, refusal, work, _claims: claims })
@@ -401,6 +409,7 @@ fn serve_resolver(config: &AgentConfig, api: &ApiState, work: &mut JoinSet<()>) 
 /// What the session needs besides the node's credentials.
 struct SessionStart {
     api: ApiState,
+    pressure: watch::Receiver<std::collections::BTreeSet<model::PressureKind>>,
     cluster: ClusterHandles,
     store: Store,
     jitter: Jitter,
@@ -411,7 +420,7 @@ impl SessionStart {
     /// Completes the enrollment, and keeps the session with the servers. Other nodes send packets to a node with an
     /// uplink as soon as it registers, so its data path has to be ready before.
     async fn run(self, credentials: Option<NodeCredentials>, enrollment: Enrollment) {
-        let Self { api, mut cluster, store, jitter, refusal } = self;
+        let Self { api, pressure, mut cluster, store, jitter, refusal } = self;
         let credentials = match credentials {
             Some(credentials) => credentials,
             None => {
@@ -442,6 +451,7 @@ impl SessionStart {
             routing: cluster.routing_tx,
             applied_routing,
             mesh: api.service_mesh.progress(),
+            pressure,
         };
         session.run(refusal).await;
     }

@@ -529,7 +529,9 @@ fn node() -> impl Strategy<Value = Node> {
                 deadline: Timestamp(numbers[1]),
                 ignore_system: eligible,
             }),
+            pressure: pressure(numbers[4]),
             events: vec![model::NodeEvent {
+                resource: model::PressureKind::ALL.get(numbers[4] as usize % 6).copied(),
                 kind: model::NodeEventKind::DrainSet,
                 at: Timestamp(numbers[0]),
                 index: Index(numbers[1]),
@@ -711,6 +713,8 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|number| Command::ChangeMesh(mesh::change(number))),
         any::<u64>().prop_map(|number| Command::ChangeImports(Box::new(super::federation::change(number)))),
         any::<u64>().prop_map(|number| Command::SetAuditCheckpoint(audit_checkpoint(number))),
+        any::<u64>()
+            .prop_map(|number| Command::SetNodePressure(vec![(NodeId::from_random(number.into()), pressure(number))])),
         any::<u64>().prop_map(|number| {
             let intention = intention_with_permissions(number);
             Command::ChangeConfig(mesh::config_change(number, IntentionChange::Set(intention)))
@@ -1498,6 +1502,7 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
     });
     let changes = any::<u64>().prop_map(|number| AgentMessage::ServiceChanges(registration_changes(number)));
     let heartbeat = any::<Option<u64>>().prop_map(|it| AgentMessage::Heartbeat {
+        pressure: pressure(it.unwrap_or(0)).kinds,
         applied_routing: it.map(Generation),
         mesh: it.and_then(mesh::report),
     });
@@ -1889,6 +1894,7 @@ pub(super) fn fixed_node() -> Node {
         eligibility: Eligibility::Eligible,
         drain: None,
         last_drain: None,
+        pressure: Default::default(),
         events: Vec::new(),
         epoch: Epoch(2),
         blocks: vec!["10.64.0.0/26".parse().expect("a prefix")],
@@ -2336,6 +2342,11 @@ pub(super) fn fixed_host_volume(number: u128) -> cluster_state::DynamicVolume {
         modified_at_index: Index(7),
         ..cluster_state::DynamicVolume::new(id, "prod".to_owned(), node_id, spec)
     }
+}
+
+fn pressure(number: u64) -> model::Pressure {
+    let kinds = model::PressureKind::ALL.into_iter().take(number as usize % 6).collect();
+    model::Pressure { kinds, blocks_placements: number % 4 == 1 }
 }
 
 fn audit_checkpoint(number: u64) -> cluster_state::cluster::audit::AuditCheckpoint {

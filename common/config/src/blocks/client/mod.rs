@@ -13,7 +13,7 @@ mod tasks;
 pub use data_path::{DataPathConfig, NetworkRule};
 pub use mode::AgentMode;
 pub use node::{NodeConfig, NodeLimits};
-pub use tasks::{CniDirectories, DiskLimits, DriverFilter, DynamicVolumes, GcLimits, TaskConfig};
+pub use tasks::{CniDirectories, DiskLimits, DriverFilter, DynamicVolumes, GcLimits, PressureLimits, TaskConfig};
 
 use super::{drain, log_sinks};
 use crate::{DrainOnShutdown, JoinAddress, LogSink};

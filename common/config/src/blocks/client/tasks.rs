@@ -22,6 +22,7 @@ pub struct TaskConfig {
     /// Where the networks of mode `cni/NAME` and their plugins are.
     pub cni: CniDirectories,
     pub gc: GcLimits,
+    pub pressure: PressureLimits,
 }
 
 impl Default for TaskConfig {
@@ -36,6 +37,7 @@ impl Default for TaskConfig {
             dynamic_volumes: DynamicVolumes::default(),
             cni: CniDirectories::default(),
             gc: GcLimits::default(),
+            pressure: PressureLimits::default(),
         }
     }
 }
@@ -109,6 +111,17 @@ impl Default for GcLimits {
     }
 }
 
+/// When the node reports that it is short of a resource. `None` is a default that suits the machine; 0 means never.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PressureLimits {
+    pub min_free_disk_mb: Option<u64>,
+    pub min_free_inodes: Option<u64>,
+    pub min_free_memory_mb: Option<u64>,
+    pub min_free_pids: Option<u64>,
+    /// The share of the last five minutes in which tasks waited for a processor.
+    pub max_cpu_wait_percent: Option<u64>,
+}
+
 pub(super) fn tasks(client: &mut Section, reader: &mut Reader<'_>) -> TaskConfig {
     let default = TaskConfig::default();
     TaskConfig {
@@ -132,6 +145,7 @@ pub(super) fn tasks(client: &mut Section, reader: &mut Reader<'_>) -> TaskConfig
             networks: reader.path(client, "cni_config_dir").unwrap_or(default.cni.networks),
         },
         gc: gc_limits(client, reader, default.gc),
+        pressure: pressure_limits(client, reader),
     }
 }
 
@@ -144,6 +158,20 @@ fn gc_limits(client: &mut Section, reader: &mut Reader<'_>, default: GcLimits) -
             .unwrap_or(default.inode_usage_max),
         allocs_max: reader.number(client, "gc_max_allocs", 0, 1_000_000).unwrap_or(default.allocs_max),
     }
+}
+
+fn pressure_limits(client: &mut Section, reader: &mut Reader<'_>) -> PressureLimits {
+    const MAX: u64 = 1 << 32;
+    let Some(mut section) = reader.section(client, "pressure") else { return PressureLimits::default() };
+    let limits = PressureLimits {
+        min_free_disk_mb: reader.number(&mut section, "min_free_disk_mb", 0, MAX),
+        min_free_inodes: reader.number(&mut section, "min_free_inodes", 0, MAX),
+        min_free_memory_mb: reader.number(&mut section, "min_free_memory_mb", 0, MAX),
+        min_free_pids: reader.number(&mut section, "min_free_pids", 0, MAX),
+        max_cpu_wait_percent: reader.number(&mut section, "max_cpu_wait_percent", 0, 100),
+    };
+    reader.finish(section, &[]);
+    limits
 }
 
 fn drivers(client: &mut Section, reader: &mut Reader<'_>) -> DriverFilter {

@@ -22,7 +22,7 @@ use parking_lot::{Mutex, MutexGuard};
 use server_core::raft::Replica;
 use server_core::stats::rejections::Rejections;
 use server_core::util::{KeyedLimit, Permit};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -73,6 +73,8 @@ struct Registration {
     trusted: Option<Trusted>,
     routing: RoutingProgress,
     mesh: MeshProgress,
+    /// What the machine is short of. `None` before the first heartbeat.
+    pressure: Option<BTreeSet<model::PressureKind>>,
     control: mpsc::Sender<ServerMessage>,
     /// The session ends when this is set or dropped.
     cancel: watch::Sender<bool>,
@@ -121,6 +123,11 @@ impl Sessions {
 
     pub fn mesh_progress(&self) -> HashMap<NodeId, MeshProgress> {
         self.lock().by_node.iter().map(|(id, registration)| (*id, registration.mesh.clone())).collect()
+    }
+
+    pub fn pressure(&self) -> BTreeMap<NodeId, BTreeSet<model::PressureKind>> {
+        let open = self.lock();
+        open.by_node.iter().filter_map(|(id, registration)| Some((*id, registration.pressure.clone()?))).collect_map()
     }
 
     pub fn count(&self) -> u32 {
@@ -209,6 +216,7 @@ impl Sessions {
             trusted: None,
             routing: RoutingProgress::default(),
             mesh: MeshProgress::default(),
+            pressure: None,
             control: control_sender,
             cancel,
         };

@@ -186,12 +186,13 @@ impl Session {
         });
         match message? {
             AgentMessage::Heartbeat { applied_routing: None, .. } => {}
-            AgentMessage::Heartbeat { applied_routing: Some(applied), mut mesh } => {
+            AgentMessage::Heartbeat { applied_routing: Some(applied), mut mesh, pressure } => {
                 let (current, now) = (context.replica.catalog().borrow().routing_generation(), Instant::now());
                 mesh.iter_mut()
                     .for_each(|report| report.problem = report.problem.chars().take(PROBLEM_CHARS_MAX).collect());
                 context.sessions.with(self.node_id, self.serial, |registration| {
                     registration.routing.on_heartbeat(applied, current, now);
+                    registration.pressure = Some(pressure);
                     registration.mesh = super::MeshProgress { applied: Some(applied), report: mesh };
                 });
             }

@@ -1,7 +1,8 @@
 //! What the session tells the servers about the node's service mesh. The servers wait for every node before each step of
 //! a rollout or a CA rotation, so progress is sent at once, and not with the next periodic message.
 
-use model::{Generation, MeshReport, RoutingSnapshot};
+use model::{Generation, MeshReport, PressureKind, RoutingSnapshot};
+use std::collections::BTreeSet;
 use tokio::sync::watch;
 use wire::session::AgentMessage;
 
@@ -74,9 +75,9 @@ impl ProgressReporter {
         }
     }
 
-    pub fn heartbeat(&mut self) -> AgentMessage {
+    pub fn heartbeat(&mut self, pressure: BTreeSet<PressureKind>) -> AgentMessage {
         self.heartbeat = (*self.applied.borrow(), self.mesh.borrow().report.clone());
-        AgentMessage::Heartbeat { applied_routing: Some(self.heartbeat.0), mesh: self.heartbeat.1.clone() }
+        AgentMessage::Heartbeat { applied_routing: Some(self.heartbeat.0), mesh: self.heartbeat.1.clone(), pressure }
     }
 
     /// The agent's own `Trusted` message, if it holds for the mesh proxy too. `authorities` are the agent's.
@@ -107,7 +108,7 @@ mod tests {
             ProgressReporter::new(mesh.subscribe(), applied.subscribe(), watch::channel(Some(routing)).1);
         let sends = [6, 8, 9].map(|generation| {
             applied.send_replace(Generation(generation));
-            reporter.next().now_or_never().map(|_| reporter.heartbeat()).is_some()
+            reporter.next().now_or_never().map(|_| reporter.heartbeat(BTreeSet::new())).is_some()
         });
         assert_eq!(sends, [false, true, false]);
     }

@@ -27,9 +27,10 @@ use dialer::Dialer;
 use futures::future::BoxFuture;
 use liveness::Report;
 use mesh::{Due, MeshProgress, ProgressReporter};
-use model::{AllocUpdate, Epoch, Generation, Node, RegistrationSet, RoutingSnapshot};
+use model::{AllocUpdate, Epoch, Generation, Node, PressureKind, RegistrationSet, RoutingSnapshot};
 use reports::ReportTracker;
 use services::ServiceReporter;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +46,8 @@ use wire::session::{AgentMessage, Hello, ServerMessage};
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
+/// A server that has not read for this long has given the session up, or is gone.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Minimum time between two reports. A node sends at most five per second, however many of its tasks flap.
 const REPORT_SPACING: Duration = Duration::from_millis(200);
@@ -72,6 +75,8 @@ pub struct Session {
     /// The routing that the data path has applied, which heartbeats report.
     pub applied_routing: watch::Receiver<Generation>,
     pub mesh: watch::Receiver<MeshProgress>,
+    /// What the machine is short of, which heartbeats report.
+    pub pressure: watch::Receiver<BTreeSet<PressureKind>>,
 }
 
 /// A server refused this node and gave a reason.
@@ -99,6 +104,8 @@ enum SessionError {
     Closed,
     #[error("the connection was closed")]
     Disconnected,
+    #[error("the server has accepted no message for {}", human(SEND_TIMEOUT))]
+    SendTimeout,
     #[error("the server is no longer the leader")]
     NotLeader,
     #[error("the server ended the session: {0}")]
@@ -296,9 +303,10 @@ impl Session {
     /// Stores the servers for the agent's next start.
     async fn store_servers(&self, servers: &[SocketAddr]) {
         let (store, servers) = (self.store.clone(), servers.to_vec());
-        let stored = tokio::task::spawn_blocking(move || store.save_servers(&servers)).await;
-        if let Ok(Err(error)) = stored {
-            tracing::warn!(error = one_line(&error), "failed to store the server list");
+        match timeout(HELLO_TIMEOUT, tokio::task::spawn_blocking(move || store.save_servers(&servers))).await {
+            Ok(Ok(Err(error))) => tracing::warn!(error = one_line(&error), "failed to store the server list"),
+            Err(_) => tracing::warn!("the disk is slow to store the server list; not waiting for it"),
+            Ok(_) => {}
         }
     }
 
@@ -320,21 +328,30 @@ impl Session {
         let mut heartbeats = interval_at(Instant::now() + heartbeat, heartbeat);
         let mut may_report = Instant::now();
         let mut assigned = AssignedAllocs::default();
+        // Waiting for the allocation manager would stop the heartbeats, and hide the end of the session.
+        let mut undelivered: Option<Assignment> = None;
+        let assignments = self.assignments.clone();
         let mut trust_changes = self.credentials.trust_changes();
         let mut progress =
             ProgressReporter::new(self.mesh.clone(), self.applied_routing.clone(), self.routing.subscribe());
         loop {
             let step = tokio::select! {
                 message = receive(&mut inbound) => match message {
-                    Ok(Some(message)) => self.on_message(server, message, &mut assigned, routing).await,
+                    Ok(Some(message)) => self.on_message(server, message, &mut assigned, &mut undelivered, routing),
                     Ok(None) => Err(SessionError::Closed),
                     Err(error) => return SessionEnd::Broken(error),
                 },
+                Ok(permit) = assignments.reserve(), if undelivered.is_some() => {
+                    if let Some(assignment) = undelivered.take() {
+                        permit.send(assignment);
+                    }
+                    Ok(())
+                }
                 Ok(()) = self.node.changed() => return SessionEnd::NodeChanged,
-                _ = heartbeats.tick() => outbound.send(progress.heartbeat()).await,
+                _ = heartbeats.tick() => outbound.send(self.heartbeat(&mut progress)).await,
                 Ok(()) = trust_changes.changed() => self.report_trust(&progress, &mut outbound).await,
                 due = progress.next() => match due {
-                    Due::Heartbeat => outbound.send(progress.heartbeat()).await,
+                    Due::Heartbeat => outbound.send(self.heartbeat(&mut progress)).await,
                     Due::Trust => self.report_trust(&progress, &mut outbound).await,
                 },
                 services = outbound.services.next() => match services {
@@ -359,6 +376,10 @@ impl Session {
         }
     }
 
+    fn heartbeat(&self, progress: &mut ProgressReporter) -> AgentMessage {
+        progress.heartbeat(self.pressure.borrow().clone())
+    }
+
     async fn report_trust(&self, progress: &ProgressReporter, outbound: &mut Outbound) -> Result<(), SessionError> {
         match progress.trusted(self.credentials.trust_message(), &self.credentials.ca_pem()) {
             Some(message) => outbound.send(message).await,
@@ -366,21 +387,22 @@ impl Session {
         }
     }
 
-    async fn on_message(
+    fn on_message(
         &mut self,
         server: SocketAddr,
         message: ServerMessage,
         assigned: &mut AssignedAllocs,
+        undelivered: &mut Option<Assignment>,
         routing: &mut LatestRouting,
     ) -> Result<(), SessionError> {
         match message {
             ServerMessage::Allocations { generation, allocs } => {
                 assigned.replace(generation, allocs);
-                self.assign(generation, assigned).await;
+                *undelivered = Some(Assignment { generation, allocs: assigned.to_vec() });
             }
             ServerMessage::AllocationsDelta { base, generation, allocs, removed: gone } => {
                 assigned.apply_delta(base, generation, allocs, &gone)?;
-                self.assign(generation, assigned).await;
+                *undelivered = Some(Assignment { generation, allocs: assigned.to_vec() });
             }
             ServerMessage::Routing(snapshot) => routing.apply_snapshot(snapshot),
             ServerMessage::RoutingDelta(delta) => routing.apply_delta(delta)?,
@@ -395,11 +417,6 @@ impl Session {
             }
         }
         Ok(())
-    }
-
-    async fn assign(&self, generation: Generation, assigned: &AssignedAllocs) {
-        // The receiver is dropped only when the agent exits.
-        let _ = self.assignments.send(Assignment { generation, allocs: assigned.to_vec() }).await;
     }
 }
 
@@ -454,7 +471,8 @@ struct Outbound {
 
 impl Outbound {
     async fn send(&self, message: AgentMessage) -> Result<(), SessionError> {
-        self.messages.send(timestamped(message)).await.map_err(|_| SessionError::Disconnected)
+        let sent = timeout(SEND_TIMEOUT, self.messages.send(timestamped(message))).await;
+        sent.map_err(|_| SessionError::SendTimeout)?.map_err(|_| SessionError::Disconnected)
     }
 }
 

@@ -7,14 +7,16 @@ use model::{Index, NodeEvent, NodeEventKind};
 
 impl ToPb<pb::NodeEvent> for NodeEvent {
     fn to_pb(&self) -> pb::NodeEvent {
-        pb::NodeEvent { kind: self.kind.to_pb().into(), at: self.at.0, index: self.index.0 }
+        let resource = self.resource.map(|resource| resource.to_pb().into());
+        pb::NodeEvent { kind: self.kind.to_pb().into(), resource, at: self.at.0, index: self.index.0 }
     }
 }
 
 impl ToModel<NodeEvent> for pb::NodeEvent {
     fn to_model(self) -> Result<NodeEvent> {
         let kind = enumeration::<pb::NodeEventKind, _>(self.kind, "kind")?;
-        Ok(NodeEvent { kind, at: time(self.at), index: Index(self.index) })
+        let resource = self.resource.map(super::pressure::kind).transpose()?;
+        Ok(NodeEvent { kind, resource, at: time(self.at), index: Index(self.index) })
     }
 }
 
@@ -29,5 +31,7 @@ enum_pairs!(
     DrainSet,
     DrainUpdated,
     DrainCanceled,
-    DrainComplete
+    DrainComplete,
+    PressureBegan,
+    PressureEnded
 );

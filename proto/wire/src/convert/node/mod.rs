@@ -4,6 +4,7 @@ pub(crate) mod csi;
 pub(crate) mod dynamic_volume;
 mod event;
 pub(crate) mod inventory;
+pub(crate) mod pressure;
 
 use super::scalar::{ip, time, to_ip};
 use super::{
@@ -13,6 +14,7 @@ use crate::pb;
 use model::attribution::DrainAuthors;
 use model::{
     Drain, DrainStatus, DriverStatus, Eligibility, Epoch, Index, Inventory, LastDrain, Node, NodeResources, NodeStatus,
+    Pressure,
 };
 
 impl ToPb<pb::Node> for Node {
@@ -39,6 +41,7 @@ impl ToPb<pb::Node> for Node {
             drain: self.drain.as_ref().map(ToPb::to_pb),
             last_drain: self.last_drain.as_deref().map(ToPb::to_pb),
             events: all(&self.events),
+            pressure: (self.pressure != Pressure::default()).then(|| self.pressure.to_pb()),
             inventory: (self.inventory != Inventory::default()).then(|| self.inventory.to_pb()),
         }
     }
@@ -63,6 +66,7 @@ impl ToModel<Node> for pb::Node {
             drain: optional(self.drain, "drain")?,
             last_drain: optional(self.last_drain, "last_drain")?.map(Box::new),
             events: list(self.events, "events")?,
+            pressure: optional(self.pressure, "pressure")?.unwrap_or_default(),
             epoch: Epoch(self.epoch),
             blocks: list(self.blocks, "blocks")?,
             version: self.version,

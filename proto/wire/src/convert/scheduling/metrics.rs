@@ -67,4 +67,5 @@ enum_pairs!(
     Devices,
     AllocationSpread,
     ReschedulePenalty,
+    CpuPressure,
 );
