@@ -128,6 +128,10 @@ fn parse_namespace(reader: &mut Reader<'_>) -> Namespace {
         namespace.keys = allow_deny_list(reader, &mut section, "allowed", "denied");
         reader.finish(section, &[]);
     }
+    if let Some(mut section) = reader.section(&mut top, "hosts") {
+        namespace.hosts = allow_deny_list(reader, &mut section, "allowed", "denied");
+        reader.finish(section, &[]);
+    }
     reader.finish(top, &[("vault", "remove it"), ("consul", "remove it")]);
     namespace
 }
@@ -148,6 +152,7 @@ fn describe(namespace: &nomad_api::Namespace) -> String {
     let capabilities = namespace.capabilities.clone().unwrap_or_default();
     let pools = namespace.node_pool_configuration.clone().unwrap_or_default();
     let keys = namespace.keys.clone().unwrap_or_default();
+    let hosts = namespace.hosts.clone().unwrap_or_default();
     let denied = |names: Option<Vec<String>>| names.unwrap_or_default().join(",");
     let allowed = |names| or_placeholder(denied(names), "*");
     let summary = key_values(&fields![
@@ -163,6 +168,8 @@ fn describe(namespace: &nomad_api::Namespace) -> String {
         "Denied Node Pools" => denied(pools.denied),
         "Allowed Keys" => allowed(keys.allowed),
         "Denied Keys" => denied(keys.denied),
+        "Allowed Hosts" => allowed(hosts.allowed),
+        "Denied Hosts" => denied(hosts.denied),
     ]);
     match namespace.meta.as_ref().filter(|meta| !meta.is_empty()) {
         Some(meta) => format!("{summary}\n\nMetadata\n{}", map_table(meta)),

@@ -86,6 +86,8 @@ pub struct CatalogImage {
     pub imports: ImportState,
     /// The regions that operators have removed.
     pub revoked_regions: Vec<String>,
+    /// The hosts and ports that are held, with each of their holders.
+    pub route_claims: Vec<(String, crate::RouteHolder)>,
     pub queries: Vec<Arc<PreparedQuery>>,
     /// Oldest first.
     pub user_events: Vec<Arc<UserEvent>>,

@@ -31,6 +31,8 @@ pub struct Namespace {
     pub default_pool: String,
     /// Keys that templates of its jobs may read, as patterns.
     pub keys: AllowDenyList,
+    /// Hosts that its services may have routes for, as patterns. The allowed ones are reserved for it.
+    pub hosts: AllowDenyList,
     pub created_at_index: Index,
     pub modified_at_index: Index,
 }
@@ -40,6 +42,15 @@ pub struct Namespace {
 pub struct AllowDenyList {
     pub allowed: BTreeSet<String>,
     pub denied: BTreeSet<String>,
+}
+
+/// A job or a registered service that holds a host or port for its namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RouteHolder {
+    pub namespace: String,
+    /// The job's name, or the service's key.
+    pub name: String,
+    pub is_job: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,10 +87,14 @@ impl Namespace {
             return invalid("description must not exceed 256 bytes or contain control characters");
         }
         let texts = self.meta.iter().flat_map(|(key, value)| [key, value]);
-        let choices = [&self.drivers, &self.network_modes, &self.pools, &self.keys];
+        let choices = [&self.drivers, &self.network_modes, &self.pools, &self.keys, &self.hosts];
         let texts = texts.chain(choices.into_iter().flat_map(|choice| choice.allowed.iter().chain(&choice.denied)));
         if texts.map(String::len).sum::<usize>() > SPEC_BYTES_MAX {
             return invalid("meta and allow and deny lists exceed the limit of 16 KiB");
+        }
+        let mut hosts = self.hosts.allowed.iter().chain(&self.hosts.denied);
+        if let Some(host) = hosts.find(|host| host.contains(['/', ':']) || **host != host.to_lowercase()) {
+            return invalid(format!("invalid host pattern {host:?}: write it in lower case, without a port or path"));
         }
         if self.pools.allowed.is_empty() || self.pools.denied.is_empty() {
             Ok(())
@@ -92,6 +107,16 @@ impl Namespace {
     /// in its log what its templates have read.
     pub fn allows_key(&self, key: &str) -> bool {
         self.keys.allows(key)
+    }
+
+    pub fn allows_host(&self, host: &str) -> bool {
+        self.hosts.allows(host)
+    }
+
+    /// Whether the namespace's list names the host. A lone `*` allows every host, and names none.
+    pub fn reserves_host(&self, host: &str) -> bool {
+        let names_it = |pattern: &String| pattern.contains(char::is_alphanumeric) && matches_glob(pattern, host);
+        self.hosts.allowed.iter().any(names_it) && self.allows_host(host)
     }
 
     /// Why the job is not allowed in this namespace. `None` if it is allowed.

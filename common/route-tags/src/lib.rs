@@ -11,6 +11,7 @@
 //! [access log](log_format), are parsed here too.
 
 mod access;
+pub mod claim;
 mod conditions;
 pub mod edge;
 mod explain;

@@ -1,6 +1,7 @@
 //! The HTTP routes of one service: its tags and the instances behind each. Tags are transferred
 //! unparsed, because agent and proxy may have different versions.
 
+use crate::claim::refused_tag;
 use crate::overrides::Overrides;
 use crate::route::{Route, TagProblem};
 use crate::tag::{Excerpt, Tag};
@@ -103,6 +104,9 @@ impl ServiceTags {
     /// Problems of all tags that are not served as written.
     pub fn problems(&self) -> impl Iterator<Item = (Excerpt, TagProblem)> {
         self.tags.keys().filter_map(|tag| {
+            if let Some(tag) = refused_tag(tag) {
+                return Some((Excerpt::of(tag), TagProblem::Refused));
+            }
             let problem = match Route::parse(tag)? {
                 Ok(route) => route.rules.err()?,
                 Err(problem) => problem,
@@ -118,7 +122,10 @@ fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl It
     let is_foreign_loopback = instance.address.is_loopback() && loopback_node != Some(instance.node_id);
     let has_address = !instance.address.is_unspecified() && !is_foreign_loopback;
     let is_routable = instance.is_active() && instance.port != 0 && has_address;
-    let tags = instance.tags.iter().filter(|tag| Tag::parse(tag).is_some_and(|tag| tag.is_for_ingress()));
+    // Refused tags make no route, and are kept only to be reported.
+    let is_relevant =
+        |tag: &&String| Tag::parse(tag).is_some_and(|tag| tag.is_for_ingress()) || refused_tag(tag).is_some();
+    let tags = instance.tags.iter().filter(is_relevant);
     // A repeated tag does not increase the instance's share.
     let tags: BTreeSet<String> = tags.map(|tag| expand_datacenter(tag.trim(), &instance.datacenter)).collect();
     tags.into_iter().map(move |tag| Entry {
@@ -129,7 +136,7 @@ fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl It
 }
 
 /// Replaces fabio's variables `$DC` and `${DC}` in hosts and paths.
-fn expand_datacenter(tag: &str, datacenter: &str) -> String {
+pub(crate) fn expand_datacenter(tag: &str, datacenter: &str) -> String {
     match tag.split_once(char::is_whitespace) {
         None => tag.replace("${DC}", datacenter).replace("$DC", datacenter),
         Some((target, options)) => format!("{} {options}", expand_datacenter(target, datacenter)),

@@ -72,7 +72,9 @@ pub(crate) async fn set_by_name(
 }
 
 async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::Namespace) -> ApiResult {
-    let (sets_keys, cas) = (request.keys.is_some(), namespace_cas(options)?);
+    let sets_keys = request.keys.is_some();
+    let sets_hosts = request.hosts.is_some();
+    let cas = namespace_cas(options)?;
     let name = request.name.clone().unwrap_or_default();
     let namespace = Namespace::try_from(request)
         .map_err(|error| invalid(options, format!("Invalid namespace {name:?}: {error}")))?;
@@ -86,18 +88,18 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
         }
         None => error,
     };
-    if sets_keys {
+    if sets_keys && sets_hosts {
         return change(state, options, NamespaceChange::Set(Box::new(namespace.clone()))).await.map_err(explain);
     }
-    // Nomad's clients do not know this field and would reset it with every other change.
-    let with_keys = |catalog: &Catalog| {
-        let existing = catalog.namespaces().get(&namespace.name);
-        let (keys, modified_at) =
-            existing.map(|existing| (existing.keys.clone(), existing.modified_at_index)).unwrap_or_default();
-        let change = NamespaceChange::Set(Box::new(Namespace { keys, ..namespace.clone() }));
-        Ok(Command::ChangeNamespace(change).with_cas(cas.or(Some(modified_at))))
+    // Nomad's clients do not know these fields and would reset them with every other change.
+    let with_kept_lists = |catalog: &Catalog| {
+        let existing = catalog.namespaces().get(&namespace.name).unwrap_or_default();
+        let keys = if sets_keys { &namespace.keys } else { &existing.keys }.clone();
+        let hosts = if sets_hosts { &namespace.hosts } else { &existing.hosts }.clone();
+        let change = NamespaceChange::Set(Box::new(Namespace { keys, hosts, ..namespace.clone() }));
+        Ok(Command::ChangeNamespace(change).with_cas(cas.or(Some(existing.modified_at_index))))
     };
-    match update_settings(state, with_keys, cas.is_none()).await.map_err(explain)? {
+    match update_settings(state, with_kept_lists, cas.is_none()).await.map_err(explain)? {
         (true, index) => Ok(empty_response(state, options, index)),
         (false, current) => {
             let (name, expected) = (namespace.name.clone(), cas.unwrap_or_default());

@@ -129,7 +129,7 @@ impl Catalog {
             // Jobs.
             Command::RegisterJob { job, eval, enforce_index } => {
                 self.jobs.check_index(&job.id, *enforce_index)?;
-                self.namespaces.admit_job(job)?;
+                self.admit_job(job)?;
                 self.register_job(at, job, eval)?;
             }
             Command::PlaceJob { job, eval, enforce_index, plan } => {

@@ -31,6 +31,7 @@
 //! | [`Namespaces`] | namespaces, quotas and their usage |
 //! | [`Acl`] | tokens, policies and roles of both APIs, auth methods, binding rules |
 //! | [`Regions`] | links to other regions, imported services |
+//! | `route_owners` | the namespace that has each host and port |
 //!
 //! A subject's tables are private to its folder. A command that writes one subject is a method of that subject, and
 //! takes what else it reads as arguments. An operation that spans subjects, such as stopping a job, is a method of
@@ -57,6 +58,7 @@ mod nodes;
 mod refusals;
 mod regions;
 mod registrations;
+mod route_owners;
 mod routing;
 mod secondary_index;
 mod services;
@@ -78,6 +80,7 @@ pub use namespaces::Namespaces;
 pub use nodes::Nodes;
 pub use regions::Regions;
 pub use registrations::Registrations;
+pub use route_owners::RouteRefusal;
 pub use routing::Routing;
 pub use services::{Declaration, Services};
 pub use store::{LockTimers, Store};
@@ -112,6 +115,7 @@ pub struct Catalog {
     namespaces: Namespaces,
     acl: Acl,
     regions: Regions,
+    route_owners: route_owners::RouteOwners,
 
     indexes: ModifyIndexes,
     removals: RemovalIndexes,
@@ -140,6 +144,7 @@ impl Default for Catalog {
             namespaces: Namespaces::default(),
             acl: Acl::default(),
             regions: Regions::default(),
+            route_owners: Default::default(),
             indexes: ModifyIndexes::default(),
             removals: RemovalIndexes::default(),
             pending_restore: None,

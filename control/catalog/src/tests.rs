@@ -19,6 +19,7 @@ mod properties;
 mod regions;
 mod replication;
 mod restores;
+mod route_owners;
 mod stops;
 mod store;
 mod tags;

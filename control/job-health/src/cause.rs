@@ -75,6 +75,8 @@ pub enum CauseKind {
     Promotion,
     /// A restart or a move waits until more allocations are available.
     Gate,
+    /// A route tag has no effect, because the namespace cannot have its host or port.
+    Route,
 }
 
 /// The most important causes, worst first.
@@ -191,6 +193,7 @@ impl CauseKind {
             Self::Traffic => "traffic",
             Self::Promotion => "promotion",
             Self::Gate => "gate",
+            Self::Route => "route",
         }
     }
 }

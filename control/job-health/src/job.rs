@@ -52,6 +52,12 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     let desired = desired(catalog, job, &survey);
     survey.causes.extend(placement_causes(catalog, job));
     survey.causes.extend(gate_causes(catalog, job, now));
+    for refusal in catalog.route_refusals(job) {
+        let cause = Cause::new(CauseKind::Route, Severity::Error, format!("a route tag has no effect: {refusal}"));
+        survey
+            .causes
+            .push(cause.with_hint("choose another host or port; an operator can give a namespace its `hosts`"));
+    }
     if job.kind.is_system() && desired == 0 && survey.causes.is_empty() && !is_being_scheduled(catalog, job, now) {
         let cause = Cause::new(CauseKind::Constraint, Severity::Error, "no node is eligible for the job");
         survey.causes.push(cause.with_hint("check its datacenters, node pool and constraints"));

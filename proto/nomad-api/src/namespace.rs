@@ -12,7 +12,10 @@ nomad_struct!(Namespace {
     capabilities: NamespaceCapabilities,
     node_pool_configuration: NamespacePools,
     /// Not in Nomad.
-    keys: NamespaceKeys,
+    keys: NamespacePatterns,
+    /// Not in Nomad.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hosts: NamespacePatterns,
     create_index: u64,
     modify_index: u64,
 });
@@ -23,7 +26,7 @@ nomad_struct!(NamespaceCapabilities {
     disabled_network_modes: Vec<String>,
 });
 nomad_struct!(NamespacePools { default: String, allowed: Vec<String>, denied: Vec<String> });
-nomad_struct!(NamespaceKeys { allowed: Vec<String>, denied: Vec<String> });
+nomad_struct!(NamespacePatterns { allowed: Vec<String>, denied: Vec<String> });
 
 /// Validates the namespace.
 impl TryFrom<Namespace> for cluster_state::Namespace {
@@ -35,6 +38,7 @@ impl TryFrom<Namespace> for cluster_state::Namespace {
         let capabilities = namespace.capabilities.unwrap_or_default();
         let pools = namespace.node_pool_configuration.unwrap_or_default();
         let keys = namespace.keys.unwrap_or_default();
+        let hosts = namespace.hosts.unwrap_or_default();
         let parsed = Self {
             name: namespace.name.unwrap_or_default(),
             description: namespace.description.unwrap_or_default(),
@@ -45,6 +49,7 @@ impl TryFrom<Namespace> for cluster_state::Namespace {
             pools: allow_deny_list(pools.allowed, pools.denied),
             default_pool: pools.default.unwrap_or_default(),
             keys: allow_deny_list(keys.allowed, keys.denied),
+            hosts: allow_deny_list(hosts.allowed, hosts.denied),
             ..Self::default()
         };
         reader.rule("Namespace", parsed.check());
@@ -67,6 +72,7 @@ impl Namespace {
             meta: full.meta.filter(|meta| !meta.is_empty()),
             capabilities: full.capabilities.filter(|_| is_set(&stored.drivers) || is_set(&stored.network_modes)),
             node_pool_configuration: full.node_pool_configuration.filter(|_| sets_pools),
+            hosts: full.hosts.filter(|_| is_set(&stored.hosts)),
             // Nomad writes the default namespace at index 1.
             create_index: full.create_index.max(Some(1)),
             modify_index: full.modify_index.max(Some(1)),
@@ -97,9 +103,14 @@ impl From<&cluster_state::Namespace> for Namespace {
                 denied: list(&pools.denied),
                 others: UnknownFields::new(),
             }),
-            keys: Some(NamespaceKeys {
+            keys: Some(NamespacePatterns {
                 allowed: list(&namespace.keys.allowed),
                 denied: list(&namespace.keys.denied),
+                others: UnknownFields::new(),
+            }),
+            hosts: Some(NamespacePatterns {
+                allowed: list(&namespace.hosts.allowed),
+                denied: list(&namespace.hosts.denied),
                 others: UnknownFields::new(),
             }),
             create_index: Some(namespace.created_at_index.0),

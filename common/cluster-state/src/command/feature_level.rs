@@ -5,6 +5,7 @@ use crate::discovery::{ExternalChange, ExternalOp, QueryChange};
 use crate::features;
 use crate::store::TxnOp;
 use crate::store::lock::{LockChange, SessionDetails};
+use crate::{AllowDenyList, NamespaceChange};
 use model::{ConnectionPolicy, NodeService, QueryDetails};
 
 impl Command {
@@ -53,6 +54,11 @@ impl Command {
             Command::SetAuditCheckpoint(_) => features::AUDIT_CHECKPOINTS,
             Command::DeleteEvals { .. } => features::EVAL_DELETION,
             Command::StopWithoutDelay { .. } => features::STOP_WITHOUT_DELAY,
+            Command::ChangeNamespace(NamespaceChange::Set(namespace))
+                if namespace.hosts != AllowDenyList::default() =>
+            {
+                features::ROUTE_OWNERS
+            }
             Command::SetNodePressure(_) => features::NODE_PRESSURE,
             Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
             Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,

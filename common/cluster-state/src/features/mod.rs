@@ -92,3 +92,5 @@ pub const RESTORE_KEEPS_ALLOCS: u32 = 12;
 pub const DISRUPTION_GATE: u32 = 12;
 /// Nodes record the resources that they are short of, which keeps placements away from them.
 pub const NODE_PRESSURE: u32 = 12;
+/// The namespace that holds a host or port keeps it, and namespaces may list the hosts that they may use.
+pub const ROUTE_OWNERS: u32 = 12;

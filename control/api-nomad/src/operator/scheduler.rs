@@ -147,7 +147,10 @@ pub(crate) fn check_accepts_jobs(catalog: &Catalog) -> Result<(), HttpError> {
 /// the job.
 pub(crate) fn apply_cluster_settings(catalog: &Catalog, job: &mut Job) -> String {
     let warnings = [unknown_pool_warning(catalog, job), strip_memory_max(catalog, job)];
-    warnings.into_iter().flatten().collect::<Vec<_>>().join("\n")
+    let routes = catalog.route_refusals(job).into_iter().map(|refusal| {
+        format!("A route tag has no effect: {refusal}. Choose another host or port, or ask an operator")
+    });
+    warnings.into_iter().flatten().chain(routes).collect::<Vec<_>>().join("\n")
 }
 
 /// Warns if no node is in the job's pool. This is no error, because a pool that was scaled down has

@@ -234,7 +234,7 @@ impl Catalog {
     fn put_replicable(&mut self, at: ApplyContext, object: Object) -> Result<(), Refusal> {
         match object {
             Object::Namespace(namespace) => {
-                self.namespaces.set(at, &namespace)?;
+                self.set_namespace(at, &namespace)?;
                 self.indexes.touch(Table::Cluster, at);
             }
             Object::Policy(policy) => self.acl.set_policy(at, &policy)?,
@@ -270,6 +270,7 @@ impl Catalog {
             Key::Namespace(name) => {
                 if name == model::namespace::DEFAULT {
                     self.namespaces.reset_default();
+                    self.review_route_owners(at);
                 } else {
                     self.delete_namespace(at, name)?;
                 }

@@ -26,7 +26,7 @@ impl Catalog {
         plan: &Plan,
     ) -> Result<Vec<AllocId>, Refusal> {
         self.jobs.check_index(&job.id, enforce_index)?;
-        self.namespaces.admit_job(job)?;
+        self.admit_job(job)?;
         let is_outdated = self.is_outdated(plan);
         self.register_job(at, job, eval)?;
         // A plan with a follow-up time needs a follow-up evaluation, and there is none here.

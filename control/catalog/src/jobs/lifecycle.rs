@@ -245,6 +245,7 @@ impl Catalog {
         }
         self.jobs.insert(Arc::new(stored));
         self.indexes.touch(Table::Jobs, at);
+        self.update_claims_of_job(at, &id);
     }
 
     /// Removes a job with its allocations, deployments and evaluations.
@@ -275,6 +276,7 @@ impl Catalog {
             self.removals.record_removal_from_job(at, &self.jobs, &parent);
         }
         self.removals.record_job_removal(at, id);
+        self.update_claims_of_job(at, id);
         self.indexes.touch(Table::Jobs, at);
     }
 }

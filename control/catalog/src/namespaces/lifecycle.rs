@@ -3,7 +3,7 @@
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
 use cluster_state::acl::replication::ReplicatedKey;
-use cluster_state::{NamespaceChange, Refusal, Table};
+use cluster_state::{Namespace, NamespaceChange, Refusal, Table, features};
 use model::namespace::{self, DEFAULT};
 use model::{Job, JobId};
 
@@ -15,10 +15,31 @@ impl Catalog {
         };
         self.acl.check_not_replicated(&ReplicatedKey::Namespace(name.clone()))?;
         match change {
-            NamespaceChange::Set(namespace) => self.namespaces.set(at, namespace)?,
+            NamespaceChange::Set(namespace) => self.set_namespace(at, namespace)?,
             NamespaceChange::Delete { name } => self.delete_namespace(at, name)?,
         }
         self.indexes.touch(Table::Cluster, at);
+        Ok(())
+    }
+
+    /// Checks whether the job's namespace accepts it, and the hosts of its routes.
+    pub(crate) fn admit_job(&self, job: &Job) -> Result<(), Refusal> {
+        self.namespaces.admit_job(job)?;
+        let Some(refusal) = self.forbidden_host(job) else { return Ok(()) };
+        let reason = format!("{refusal}; see `meshctl namespace status {}`", job.id.namespace());
+        Err(Refusal::JobInvalid { id: job.id.clone(), reason })
+    }
+
+    pub(crate) fn set_namespace(&mut self, at: ApplyContext, requested: &Namespace) -> Result<(), Refusal> {
+        let hosts_before = self.namespaces.get(&requested.name).map(|before| before.hosts.clone()).unwrap_or_default();
+        if at.feature_level < features::ROUTE_OWNERS {
+            // A copy from a newer region may have a list that some of this region's servers cannot read.
+            return self.namespaces.set(at, &Namespace { hosts: hosts_before, ..requested.clone() });
+        }
+        self.namespaces.set(at, requested)?;
+        if requested.hosts != hosts_before {
+            self.review_route_owners(at);
+        }
         Ok(())
     }
 
@@ -36,7 +57,9 @@ impl Catalog {
         for id in &dead {
             self.purge_job(at, id);
         }
-        self.namespaces.configured.remove(name);
+        if self.namespaces.configured.remove(name).is_some_and(|removed| !removed.hosts.allowed.is_empty()) {
+            self.review_route_owners(at);
+        }
         self.mesh.remove_settings_of(at, &mut self.indexes, name);
         Ok(())
     }

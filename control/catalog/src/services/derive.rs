@@ -10,7 +10,7 @@ use model::{
     InstanceNetwork, NetworkMode, Node, NodeId, Service, Steering, Task, TaskGroup, TaskPhase, Timestamp, namespace,
 };
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -30,9 +30,20 @@ impl Catalog {
 
     /// Derives the allocation's instances again.
     pub(crate) fn refresh_instances(&mut self, at: ApplyContext, id: AllocId) {
-        let derived = self.derive_instances(id, at.index);
+        let mut derived = self.derive_instances(id, at.index);
         self.assign_vips_of_alloc(id, &derived);
+        self.claim_for_instances(&derived);
+        self.mark_refused_tags(&mut derived);
+        self.route_owners.index_refusals(id, &derived);
+
+        let before = self.services.instances_of_alloc(id);
+        let mut holders = BTreeSet::new();
+        if !before.iter().map(|old| &old.tags).eq(derived.iter().map(|new| &new.tags)) {
+            holders.extend(self.holders_of(before));
+            holders.extend(self.holders_of(&derived));
+        }
         self.services.replace_instances(at, &mut self.indexes, id, derived);
+        self.release_unused_claims(at, holders);
     }
 
     pub(crate) fn derive_instances(&self, id: AllocId, modified: Index) -> Vec<Instance> {

@@ -75,6 +75,8 @@ impl Catalog {
             links: unshared(regions.links()),
             revoked_regions: regions.revoked().cloned().collect(),
             imports: regions.imports().clone(),
+
+            route_claims: self.route_owners.records(),
         }
     }
 
@@ -97,6 +99,7 @@ impl Catalog {
             volumes: Volumes::take_from(&mut image),
             namespaces: Namespaces::take_from(&mut image),
             regions: Regions::take_from(&mut image),
+            route_owners: crate::route_owners::RouteOwners::take_from(&mut image),
             acl: Acl::from_records(image.acl),
             indexes,
             removals: RemovalIndexes::since(image.index),
@@ -129,10 +132,12 @@ impl Catalog {
         // One pass over the checks of each external node is much cheaper than one pass for each of its services.
         let external_health = self.registrations.external_health_by_id();
         for (id, modified) in instances_modified {
-            let derived = match (self.registrations.external_service_by_id(id), external_health.get(&id)) {
+            let mut derived = match (self.registrations.external_service_by_id(id), external_health.get(&id)) {
                 (Some(external), Some(health)) => vec![self.external_instance(external, *health, modified)],
                 _ => self.derive_instances(id, modified),
             };
+            self.mark_refused_tags(&mut derived);
+            self.route_owners.index_refusals(id, &derived);
             self.services.store_instances(id, derived, modified);
         }
     }

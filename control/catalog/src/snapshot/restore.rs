@@ -66,6 +66,10 @@ impl Catalog {
         restored.services.reset_health_indexes(at.index);
         restored.removals = RemovalIndexes::since(at.index);
 
+        if image.feature_level < features::ROUTE_OWNERS && at.feature_level >= features::ROUTE_OWNERS {
+            restored.adopt_route_owners(at);
+        }
+
         // Carry over what describes the running cluster.
         restored.cluster.keep_infrastructure(&self.cluster);
         restored.regions.keep_links(&self.regions);
@@ -84,6 +88,7 @@ impl Catalog {
             restored.keep_running_allocs(at, self);
         }
 
+        restored.review_route_owners(at);
         restored.upsert_evals(at, evals);
         *self = restored;
         Ok(())

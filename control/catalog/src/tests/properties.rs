@@ -186,7 +186,11 @@ fn indices_agree(catalog: &Catalog) {
         catalog.allocs().iter().all(|alloc| catalog.allocs().of_job(alloc.job_id()).any(|other| other.id == alloc.id))
     );
     let modified: BTreeMap<_, _> = catalog.services.instances_modified().collect();
-    let derived = |id| catalog.derive_instances(id, modified.get(&id).copied().unwrap_or_default());
+    let derived = |id| {
+        let mut instances = catalog.derive_instances(id, modified.get(&id).copied().unwrap_or_default());
+        catalog.mark_refused_tags(&mut instances);
+        instances
+    };
     assert!(catalog.allocs().iter().all(|alloc| catalog.services().instances_of_alloc(alloc.id) == derived(alloc.id)));
 }
 

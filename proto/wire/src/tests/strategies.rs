@@ -1074,6 +1074,7 @@ fn namespace(number: u64) -> Namespace {
         description: "fast".to_owned(),
         meta: pair("a", "b"),
         drivers: if number.is_multiple_of(2) { AllowDenyList::default() } else { choice("exec") },
+        hosts: if number.is_multiple_of(3) { AllowDenyList::default() } else { choice("*.example.com") },
         network_modes: AllowDenyList { denied: ["host".to_owned()].into(), ..AllowDenyList::default() },
         pools: choice("gpu-*"),
         default_pool: "gpu-a".to_owned(),
@@ -1398,6 +1399,16 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             imports: super::federation::state(numbers.2),
             links: (0..numbers.2 % 3).map(link).collect(),
             audit_checkpoints: (0..numbers.2 % 3).map(audit_checkpoint).collect(),
+            route_claims: (0..numbers.0 % 3)
+                .map(|number| {
+                    let holder = cluster_state::RouteHolder {
+                        namespace: "prod".to_owned(),
+                        name: "web".to_owned(),
+                        is_job: number == 0,
+                    };
+                    (format!("{number}.example.com"), holder)
+                })
+                .collect(),
             revoked_regions: (0..numbers.0 % 3).map(|number| format!("gone-{number}")).collect(),
             queries: (0..numbers.2 % 3).map(query).map(Arc::new).collect(),
             user_events: (0..numbers.2 % 3).map(user_event).map(Arc::new).collect(),
@@ -2052,6 +2063,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         imports: Default::default(),
         links: Vec::new(),
         revoked_regions: Vec::new(),
+        route_claims: Vec::new(),
         queries: Vec::new(),
         user_events: Vec::new(),
         ca: CaState::default(),

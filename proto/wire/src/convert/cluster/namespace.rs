@@ -20,6 +20,7 @@ impl ToPb<pb::Namespace> for Namespace {
             created_at_index: self.created_at_index.0,
             modified_at_index: self.modified_at_index.0,
             keys: choice(&self.keys),
+            hosts: choice(&self.hosts),
         }
     }
 }
@@ -35,6 +36,7 @@ impl ToModel<Namespace> for pb::Namespace {
             pools: optional(self.pools, "pools")?.unwrap_or_default(),
             default_pool: self.default_pool,
             keys: optional(self.keys, "keys")?.unwrap_or_default(),
+            hosts: optional(self.hosts, "hosts")?.unwrap_or_default(),
             quota: self.quota,
             created_at_index: Index(self.created_at_index),
             modified_at_index: Index(self.modified_at_index),
@@ -140,5 +142,21 @@ impl ToPb<pb::OverQuota> for OverQuota {
 impl ToModel<OverQuota> for pb::OverQuota {
     fn to_model(self) -> Result<OverQuota> {
         Ok(OverQuota { quota: self.quota, limits: self.limits })
+    }
+}
+
+impl ToPb<pb::RouteClaim> for (String, cluster_state::RouteHolder) {
+    fn to_pb(&self) -> pb::RouteClaim {
+        let (claim, holder) = self.clone();
+        pb::RouteClaim { claim, namespace: holder.namespace, holder: holder.name, is_job: holder.is_job }
+    }
+}
+
+impl ToModel<(String, cluster_state::RouteHolder)> for pb::RouteClaim {
+    fn to_model(self) -> Result<(String, cluster_state::RouteHolder)> {
+        Ok((
+            self.claim,
+            cluster_state::RouteHolder { namespace: self.namespace, name: self.holder, is_job: self.is_job },
+        ))
     }
 }

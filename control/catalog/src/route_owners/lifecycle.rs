@@ -1,0 +1,194 @@
+//! When hosts and ports are taken and given up.
+//!
+//! A job holds what its tags ask for from its registration until it is stopped or drops the tag, and its last instance
+//! with the tag is gone. So a crash of all its instances gives nothing away. A registered service holds what its
+//! instances ask for.
+
+use super::{declared_claims, has_dynamic_claims};
+use crate::{ApplyContext, Catalog};
+use cluster_state::RouteHolder;
+use model::{AllocId, Instance, Job, JobId, namespace};
+use route_tags::claim::Claim;
+use std::collections::BTreeSet;
+
+impl Catalog {
+    /// Takes the free claims of new instances, before their tags are marked.
+    pub(crate) fn claim_for_instances(&mut self, instances: &[Instance]) {
+        if !self.tracks_route_owners() {
+            return;
+        }
+        for instance in instances {
+            for claim in claims_of(instance) {
+                self.try_claim(claim, self.holder_of(instance));
+            }
+        }
+    }
+
+    /// The holders that may have to give something up when these instances change.
+    pub(crate) fn holders_of(&self, instances: &[Instance]) -> BTreeSet<RouteHolder> {
+        let with_routes = instances.iter().filter(|instance| claims_of(instance).next().is_some());
+        let mut holders = BTreeSet::new();
+        for instance in with_routes.filter(|_| self.tracks_route_owners()) {
+            // The allocation or registration may be gone already, so it could have been either.
+            holders.extend([job_holder(&instance.job_id), service_holder(instance)]);
+        }
+        holders
+    }
+
+    /// Brings a job's claims up to date after it has changed or been removed.
+    pub(crate) fn update_claims_of_job(&mut self, at: ApplyContext, id: &JobId) {
+        if !self.tracks_route_owners() {
+            return;
+        }
+        self.claim_for_job(id);
+        self.release_unused_claims(at, [job_holder(id)].into());
+    }
+
+    /// Gives up what the holders no longer use, and offers it to the instances that were refused.
+    pub(crate) fn release_unused_claims(&mut self, at: ApplyContext, holders: BTreeSet<RouteHolder>) {
+        let mut is_freed = false;
+        for holder in holders {
+            for claim in self.unused_claims(&holder) {
+                self.route_owners.remove(&claim, &holder);
+                is_freed |= self.route_owners.owner(&claim).is_none();
+            }
+        }
+        if is_freed {
+            for id in self.route_owners.refused.clone() {
+                self.refresh_instances(at, id);
+            }
+        }
+    }
+
+    /// Records who has each host and port in a state from before the owners were stored: `default` has it, or else the
+    /// first namespace (for a host) or service (for a port) by name.
+    pub(crate) fn adopt_route_owners(&mut self, at: ApplyContext) {
+        let mut candidates = BTreeSet::new();
+        for instance in self.services.instances() {
+            let holder = self.holder_of(instance);
+            for claim in claims_of(instance) {
+                let name = if claim.host().is_some() { &holder.namespace } else { &instance.service };
+                candidates.insert((holder.namespace != namespace::DEFAULT, name.clone(), claim, holder.clone()));
+            }
+        }
+        for (_, _, claim, holder) in candidates {
+            if self.route_owners.owner(&claim).is_none_or(|owner| owner == holder.namespace) {
+                self.route_owners.insert(claim, holder);
+            }
+        }
+        self.review_route_owners(at);
+    }
+
+    /// Checks every claim again, after the namespaces' lists or the whole state have changed.
+    pub(crate) fn review_route_owners(&mut self, at: ApplyContext) {
+        if !self.tracks_route_owners() {
+            return;
+        }
+        for (claim, holder) in self.route_owners.by_claim.clone() {
+            if self.check_host_lists(&claim, &holder.namespace).is_err() {
+                self.route_owners.remove(&claim, &holder);
+            }
+        }
+        let mut jobs: Vec<JobId> = self.jobs.iter().map(|job| job.id.clone()).collect();
+        jobs.sort_by_key(|id| id.namespace() != namespace::DEFAULT);
+        for id in &jobs {
+            self.claim_for_job(id);
+        }
+
+        let with_routes = self.services.instances().filter(|instance| claims_of(instance).next().is_some());
+        let mut ids: BTreeSet<AllocId> = with_routes.map(|instance| instance.alloc_id).collect();
+        ids.extend(self.route_owners.refused.iter());
+        for id in ids {
+            self.refresh_instances(at, id);
+        }
+        let holders = self.route_owners.by_holder.iter().map(|(holder, _)| holder.clone()).collect();
+        self.release_unused_claims(at, holders);
+    }
+
+    fn claim_for_job(&mut self, id: &JobId) {
+        let claims = self.job_with_lasting_claims(id).map(declared_claims).unwrap_or_default();
+        for claim in claims {
+            self.try_claim(claim, job_holder(id));
+        }
+    }
+
+    fn try_claim(&mut self, claim: Claim, holder: RouteHolder) {
+        if self.check_claim(&claim, &holder.namespace).is_ok() {
+            self.route_owners.insert(claim, holder);
+        }
+    }
+
+    /// The job, if it holds its claims also while it has no instances.
+    fn job_with_lasting_claims(&self, id: &JobId) -> Option<&Job> {
+        self.jobs.get(id).map(AsRef::as_ref).filter(|job| !job.stopped && !job.kind.is_batch())
+    }
+
+    fn unused_claims(&self, holder: &RouteHolder) -> Vec<Claim> {
+        let mut claims = self.route_owners.claims_of(holder);
+        if claims.is_empty() {
+            return claims;
+        }
+        if !holder.is_job {
+            let registered =
+                self.services.instances_of(&holder.name).filter(|one| self.allocs.get(one.alloc_id).is_none());
+            return without_used(claims, registered);
+        }
+
+        let id = JobId::new(&holder.namespace, &holder.name);
+        if let Some(job) = self.job_with_lasting_claims(&id) {
+            let declared = declared_claims(job);
+            claims.retain(|claim| !declared.contains(claim));
+            // What tags with references resolve to is known only while instances show it.
+            if !claims.is_empty() && has_dynamic_claims(job) && !self.shows_all_claims(job) {
+                return Vec::new();
+            }
+        }
+        without_used(claims, self.allocs.of_job(&id).flat_map(|alloc| self.services.instances_of_alloc(alloc.id)))
+    }
+
+    /// Whether each group has an allocation of the job's newest version with an instance of each of its services.
+    fn shows_all_claims(&self, job: &Job) -> bool {
+        job.groups.iter().all(|group| {
+            let services = group.all_services().count();
+            let mut allocs = self.allocs.of_job(&job.id).filter(|alloc| alloc.group == group.name);
+            services == 0
+                || allocs.any(|alloc| {
+                    alloc.job.version == job.version && self.services.instances_of_alloc(alloc.id).len() == services
+                })
+        })
+    }
+
+    fn holder_of(&self, instance: &Instance) -> RouteHolder {
+        match self.allocs.get(instance.alloc_id) {
+            Some(alloc) => job_holder(alloc.job_id()),
+            None => service_holder(instance),
+        }
+    }
+}
+
+fn job_holder(id: &JobId) -> RouteHolder {
+    RouteHolder { namespace: id.namespace().to_owned(), name: id.name().to_owned(), is_job: true }
+}
+
+fn service_holder(instance: &Instance) -> RouteHolder {
+    let namespace = namespace::split(&instance.service).0.to_owned();
+    RouteHolder { namespace, name: instance.service.clone(), is_job: false }
+}
+
+/// Leaves out refused tags.
+fn claims_of(instance: &Instance) -> impl Iterator<Item = Claim> {
+    instance.tags.iter().filter_map(|tag| Claim::of(tag, &instance.datacenter))
+}
+
+fn without_used<'a>(claims: Vec<Claim>, instances: impl Iterator<Item = &'a Instance>) -> Vec<Claim> {
+    let mut unused: BTreeSet<Claim> = claims.into_iter().collect();
+    for instance in instances {
+        if unused.is_empty() {
+            break;
+        }
+        for claim in claims_of(instance) {
+            unused.remove(&claim);
+        }
+    }
+    unused.into_iter().collect()
+}

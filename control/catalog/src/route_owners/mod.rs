@@ -1,0 +1,204 @@
+//! Which namespace has each host and port of the `urlprefix-` tags. The first one to ask keeps it.
+//!
+//! An instance's tag is a route only while its namespace holds the tag's claim. Otherwise the derived instance has the
+//! tag with a prefix that no node takes for a route, so the rule holds for nodes of every release.
+
+mod lifecycle;
+
+use crate::Catalog;
+use cluster_state::{CatalogImage, RouteHolder, features};
+use imbl::OrdSet;
+use model::{AllocId, Instance, Job, Service, TaskGroup, namespace};
+use route_tags::claim::{Claim, REFUSED_PREFIX, refused_tag};
+use route_tags::tag::Tag;
+use std::collections::BTreeSet;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RouteOwners {
+    /// All holders of one claim are in the same namespace.
+    by_claim: OrdSet<(Claim, RouteHolder)>,
+    // The fields below are derived.
+    by_holder: OrdSet<(RouteHolder, Claim)>,
+    /// The allocations and registrations that have a refused tag.
+    refused: OrdSet<AllocId>,
+}
+
+/// Why a namespace cannot have a host or port.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RouteRefusal {
+    #[error("{claim} is not allowed in namespace `{namespace}`")]
+    NotAllowed { claim: Claim, namespace: String },
+    #[error("{claim} is reserved for namespace `{namespace}`")]
+    Reserved { claim: Claim, namespace: String },
+    /// `held` is the wanted claim, or one that it overlaps.
+    #[error("{held} belongs to namespace `{namespace}`")]
+    Held { held: Claim, namespace: String },
+}
+
+impl RouteOwners {
+    pub(crate) fn take_from(image: &mut CatalogImage) -> Self {
+        let mut owners = Self::default();
+        for (claim, holder) in std::mem::take(&mut image.route_claims) {
+            owners.insert(Claim(claim), holder);
+        }
+        owners
+    }
+
+    pub(crate) fn records(&self) -> Vec<(String, RouteHolder)> {
+        self.by_claim.iter().map(|(claim, holder)| (claim.0.clone(), holder.clone())).collect()
+    }
+
+    /// Records whether the instances of an allocation or registration have a refused tag.
+    pub(crate) fn index_refusals(&mut self, id: AllocId, instances: &[Instance]) {
+        if instances.iter().flat_map(|instance| &instance.tags).any(|tag| refused_tag(tag).is_some()) {
+            self.refused.insert(id);
+        } else if self.refused.contains(&id) {
+            self.refused.remove(&id);
+        }
+    }
+
+    fn owner(&self, claim: &Claim) -> Option<&str> {
+        let (found, holder) = self.by_claim.range((claim.clone(), RouteHolder::default())..).next()?;
+        (found == claim).then_some(&holder.namespace)
+    }
+
+    fn claims_of(&self, holder: &RouteHolder) -> Vec<Claim> {
+        let following = self.by_holder.range((holder.clone(), Claim::default())..);
+        following.take_while(|(other, _)| other == holder).map(|(_, claim)| claim.clone()).collect()
+    }
+
+    /// A claim of another namespace that `claim` would take traffic from.
+    fn overlapped(&self, claim: &Claim, namespace: &str) -> Option<&(Claim, RouteHolder)> {
+        let prefix = claim.overlap_prefix();
+        let following = self.by_claim.range((Claim(prefix.to_owned()), RouteHolder::default())..);
+        let mut candidates = following.take_while(|(held, _)| held.0.starts_with(prefix));
+        candidates.find(|(held, holder)| holder.namespace != namespace && claim.overlaps(held))
+    }
+
+    fn insert(&mut self, claim: Claim, holder: RouteHolder) {
+        let entry = (claim, holder);
+        if !self.by_claim.contains(&entry) {
+            self.by_holder.insert((entry.1.clone(), entry.0.clone()));
+            self.by_claim.insert(entry);
+        }
+    }
+
+    fn remove(&mut self, claim: &Claim, holder: &RouteHolder) {
+        self.by_holder.remove(&(holder.clone(), claim.clone()));
+        self.by_claim.remove(&(claim.clone(), holder.clone()));
+    }
+}
+
+impl Catalog {
+    /// Why some of the job's route tags have no effect, or would have none if it were registered. Tags with references
+    /// count once an instance has resolved them.
+    pub fn route_refusals(&self, job: &Job) -> Vec<RouteRefusal> {
+        if !self.tracks_route_owners() {
+            return Vec::new();
+        }
+        let mut claims = declared_claims(job);
+        if has_dynamic_claims(job) {
+            for instance in self.instances_of_job(job) {
+                let refused = instance.tags.iter().filter_map(|tag| refused_tag(tag));
+                claims.extend(refused.filter_map(|tag| Claim::of(tag, &instance.datacenter)));
+            }
+        }
+        claims.iter().filter_map(|claim| self.check_claim(claim, job.id.namespace()).err()).collect()
+    }
+
+    /// The first host in the job that its own namespace does not allow.
+    pub(crate) fn forbidden_host(&self, job: &Job) -> Option<RouteRefusal> {
+        let namespace = self.namespaces.table().get(job.id.namespace())?;
+        if namespace.hosts == Default::default() {
+            return None;
+        }
+        let claim = declared_claims(job)
+            .into_iter()
+            .find(|claim| claim.host().is_some_and(|host| !namespace.allows_host(host)))?;
+        Some(RouteRefusal::NotAllowed { claim, namespace: namespace.name.clone() })
+    }
+
+    /// Marks the tags whose claims the instances' namespace does not hold.
+    pub(crate) fn mark_refused_tags(&self, instances: &mut [Instance]) {
+        if !self.tracks_route_owners() {
+            return;
+        }
+        for instance in instances {
+            let namespace = namespace::split(&instance.service).0;
+            for tag in &mut instance.tags {
+                let claim = Claim::of(tag, &instance.datacenter);
+                if claim.is_some_and(|claim| self.route_owners.owner(&claim) != Some(namespace)) {
+                    tag.insert_str(0, REFUSED_PREFIX);
+                }
+            }
+        }
+    }
+
+    fn tracks_route_owners(&self) -> bool {
+        self.feature_level >= features::ROUTE_OWNERS
+    }
+
+    /// Whether the namespace holds the claim, or may take it.
+    fn check_claim(&self, claim: &Claim, namespace: &str) -> Result<(), RouteRefusal> {
+        let owner = self.route_owners.owner(claim);
+        if owner == Some(namespace) {
+            return Ok(());
+        }
+        self.check_host_lists(claim, namespace)?;
+        if let Some(owner) = owner {
+            return Err(RouteRefusal::Held { held: claim.clone(), namespace: owner.to_owned() });
+        }
+        match self.route_owners.overlapped(claim, namespace).filter(|_| !self.is_reserved_for(claim, namespace)) {
+            Some((held, holder)) => Err(RouteRefusal::Held { held: held.clone(), namespace: holder.namespace.clone() }),
+            None => Ok(()),
+        }
+    }
+
+    fn check_host_lists(&self, claim: &Claim, namespace: &str) -> Result<(), RouteRefusal> {
+        let Some(host) = claim.host() else { return Ok(()) };
+        let all = self.namespaces.table();
+        if all.get(namespace).is_some_and(|own| !own.allows_host(host)) {
+            return Err(RouteRefusal::NotAllowed { claim: claim.clone(), namespace: namespace.to_owned() });
+        }
+        if self.is_reserved_for(claim, namespace) {
+            return Ok(());
+        }
+        match all.values().find(|other| other.reserves_host(host)) {
+            Some(other) => Err(RouteRefusal::Reserved { claim: claim.clone(), namespace: other.name.clone() }),
+            None => Ok(()),
+        }
+    }
+
+    fn is_reserved_for(&self, claim: &Claim, namespace: &str) -> bool {
+        claim.host().zip(self.namespaces.table().get(namespace)).is_some_and(|(host, own)| own.reserves_host(host))
+    }
+
+    fn instances_of_job<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = &'a Instance> {
+        self.allocs.of_job(&job.id).flat_map(|alloc| self.services.instances_of_alloc(alloc.id))
+    }
+}
+
+fn route_tags_of(job: &Job) -> impl Iterator<Item = &String> {
+    fn all_tags(service: &Service) -> impl Iterator<Item = &String> {
+        service.tags.iter().chain(service.canary_tags.iter().flatten())
+    }
+    job.groups.iter().flat_map(TaskGroup::all_services).flat_map(all_tags)
+}
+
+/// Whether only an instance can tell what the tag claims.
+fn is_dynamic(tag: &str) -> bool {
+    match Tag::parse(tag) {
+        Some(parsed) => parsed.target.split('/').next().is_some_and(|host| host.contains('$')),
+        // A reference may resolve to a whole route tag.
+        None => tag.trim_start().starts_with('$'),
+    }
+}
+
+/// The claims that can be read from the job itself.
+fn declared_claims(job: &Job) -> BTreeSet<Claim> {
+    route_tags_of(job).filter(|tag| !is_dynamic(tag)).filter_map(|tag| Claim::of(tag, "")).collect()
+}
+
+fn has_dynamic_claims(job: &Job) -> bool {
+    route_tags_of(job).any(|tag| is_dynamic(tag))
+}

@@ -1,0 +1,118 @@
+//! Which namespace has a host or port that several ask for.
+
+use super::fixtures::*;
+use super::placement;
+use crate::Catalog;
+use cluster_state::{AllowDenyList, Command, Namespace, NamespaceChange, features};
+use model::{ClientStatus, Job};
+
+const SHOP: &str = "urlprefix-shop.test/";
+
+fn cluster() -> Log {
+    let mut log = Log::ready();
+    log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
+    allow(&mut log, "dev", &[]);
+    allow(&mut log, "prod", &[]);
+    log
+}
+
+fn allow(log: &mut Log, namespace: &str, hosts: &[&str]) {
+    let hosts = AllowDenyList { allowed: hosts.iter().map(|host| (*host).to_owned()).collect(), ..Default::default() };
+    log.must(Command::ChangeNamespace(NamespaceChange::Set(Box::new(Namespace {
+        hosts,
+        ..Namespace::named(namespace)
+    }))));
+}
+
+fn site(id: &str, tag: &str) -> Job {
+    let mut site = Job { id: job_id(id), ..job("site", 1) };
+    site.meta.insert("host".to_owned(), "shop.test".to_owned());
+    site.groups[0].services[0].tags = vec![tag.to_owned()];
+    site
+}
+
+/// Registers the job and runs allocation `number` of it.
+fn run(log: &mut Log, id: &str, tag: &str, number: u128) {
+    log.register(site(id, tag));
+    let port =
+        model::AllocatedPort { label: "http".to_owned(), host_port: 20_000 + number as u16, to: 80, address: None };
+    let alloc = model::Allocation { ports: vec![port], ..placement(log, id, 0, number) };
+    assert_eq!(log.apply_plan(id, vec![alloc], Vec::new()), []);
+    let address = Some([10, 64, 0, 4 + number as u8].into());
+    let update = model::AllocUpdate { address, ..log.update_of(alloc_id(number), ClientStatus::Running) };
+    assert_eq!(log.update(1, vec![update]), []);
+}
+
+/// The services that have a route, which must be the same after a restart from a snapshot.
+fn routed(log: &Log) -> Vec<String> {
+    let of = |catalog: &Catalog| -> Vec<String> {
+        let instances = catalog.services().instances();
+        instances.filter(|one| one.tags[0].starts_with("urlprefix-")).map(|one| one.service.clone()).collect()
+    };
+    assert_eq!(of(&Catalog::from_image(log.state.image())), of(&log.state));
+    of(&log.state)
+}
+
+#[test]
+fn the_first_namespace_keeps_a_host_or_port_until_its_job_has_stopped() {
+    for tag in [SHOP, "urlprefix-${NOMAD_META_host}/", "urlprefix-/", "urlprefix-:5432 proto=tcp"] {
+        let mut log = cluster();
+        run(&mut log, "site@prod", tag, 1);
+        run(&mut log, "site@dev", tag, 2);
+        assert_eq!(routed(&log), ["site@prod"], "{tag}");
+        let refusals = log.state.route_refusals(&site("site@dev", tag));
+        assert!(refusals[0].to_string().ends_with("belongs to namespace `prod`"), "{refusals:?}");
+
+        log.report(1, ClientStatus::Failed);
+        assert_eq!(routed(&log), [""; 0], "a crash gives {tag} away");
+        log.deregister("site@prod", false);
+        assert_eq!(routed(&log), ["site@dev"], "{tag}");
+    }
+}
+
+#[test]
+fn jobs_of_one_namespace_share_a_host() {
+    let mut log = cluster();
+    run(&mut log, "site@prod", SHOP, 1);
+    run(&mut log, "blog@prod", "urlprefix-shop.test/blog", 2);
+    run(&mut log, "site", SHOP, 3);
+    log.deregister("site@prod", false);
+    log.report(1, ClientStatus::Complete);
+    assert_eq!(routed(&log), ["site@prod"]);
+    assert!(!log.state.route_refusals(&site("site", SHOP)).is_empty());
+}
+
+#[test]
+fn a_wildcard_covers_its_hosts_except_those_given_to_another_namespace() {
+    let mut log = cluster();
+    run(&mut log, "site@prod", "urlprefix-*.shop.test/", 1);
+    run(&mut log, "site@dev", "urlprefix-api.shop.test/", 2);
+    assert_eq!(routed(&log), ["site@prod"]);
+    allow(&mut log, "dev", &["api.shop.test"]);
+    assert_eq!(routed(&log), ["site@prod", "site@dev"]);
+}
+
+#[test]
+fn a_list_takes_a_host_back_and_limits_its_namespace() {
+    let mut log = cluster();
+    run(&mut log, "site@dev", SHOP, 1);
+    run(&mut log, "site@prod", SHOP, 2);
+    allow(&mut log, "prod", &["shop.test"]);
+    assert_eq!(routed(&log), ["site@prod"]);
+
+    let job = Box::new(site("blog@prod", "urlprefix-blog.test/"));
+    let eval = log.new_eval("blog@prod");
+    let refusal = log.refused(Command::RegisterJob { job, eval, enforce_index: None }).to_string();
+    assert!(refusal.contains("host `blog.test` is not allowed in namespace `prod`"), "{refusal}");
+}
+
+#[test]
+fn an_upgrade_keeps_the_owners_that_nodes_had_chosen() {
+    let mut log = cluster();
+    log.state.feature_level = features::ROUTE_OWNERS - 1;
+    run(&mut log, "site@prod", SHOP, 1);
+    run(&mut log, "site@dev", SHOP, 2);
+    log.must(Command::SetFeatureLevel { level: features::ROUTE_OWNERS });
+    run(&mut log, "site", SHOP, 3);
+    assert_eq!(routed(&log), ["site@dev"]);
+}
