@@ -42,6 +42,21 @@ pub fn read_text_argument(argument: &str) -> Result<String> {
     usertext::encoding::decode(&read_argument(argument)?).with_context(|| format!("failed to decode {name}"))
 }
 
+/// A secret without the white space around it. An empty one is an error, because it usually comes from a failed export
+/// or an unset variable, and going on would use or generate another secret.
+pub fn non_empty_secret(text: &str, source: &str) -> Result<String> {
+    let secret = text.trim();
+    if secret.is_empty() {
+        bail!("{source} is empty; give the secret, or leave it out");
+    }
+    Ok(secret.to_owned())
+}
+
+/// The parser of a flag that takes a secret.
+pub fn secret_value(text: &str) -> Result<String> {
+    non_empty_secret(text, "the value").map(|_| text.to_owned())
+}
+
 /// Creates a file, and never overwrites one.
 pub fn write_example(file: &Path, text: &[u8]) -> Result<()> {
     let created = std::fs::File::create_new(file);

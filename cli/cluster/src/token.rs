@@ -1,10 +1,13 @@
 //! `meshctl token`: join tokens for servers and nodes.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::{Subcommand, ValueEnum};
+use cli_base::cells;
 use cli_base::client::Endpoint;
-use cli_base::output::Reply;
-use nomad_api::replies::JoinTokenResponse;
+use cli_base::output::{Reply, api_time, table};
+use cluster_state::JoinToken;
+use nomad_api::replies::{JoinTokenResponse, JoinTokenStub};
+use serde::de::IgnoredAny;
 use serde_json::json;
 use std::time::Duration;
 
@@ -25,6 +28,17 @@ pub enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// List the join tokens that can still be used
+    List {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Revoke a join token; machines that have joined with it stay
+    Revoke {
+        /// The token's ID, or the token itself
+        id: String,
+    },
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -34,11 +48,42 @@ pub enum Role {
 }
 
 pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
-    let Command::Create { role, uses, ttl, json } = command;
+    match command {
+        Command::Create { role, uses, ttl, json } => create(endpoint, *role, *uses, *ttl, *json),
+        Command::List { json } => {
+            endpoint.get::<Reply<Vec<JoinTokenStub>>>("/v1/mesh/tokens")?.print(*json, token_table)
+        }
+        Command::Revoke { id } => revoke(endpoint, id),
+    }
+}
+
+fn token_table(tokens: Vec<JoinTokenStub>) -> String {
+    if tokens.is_empty() {
+        return "No join tokens".to_owned();
+    }
+    let rows = tokens.iter().map(|token| cells![token.id, token.role, token.uses, api_time(token.expires_at.as_ref())]);
+    table(["ID", "Role", "Uses Left", "Expires"], rows)
+}
+
+fn revoke(endpoint: &Endpoint, given: &str) -> Result<()> {
+    // A token is never put into a URL, where logs would keep it.
+    let is_id = given.len() == 16 && given.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let id = if is_id {
+        given.to_ascii_lowercase()
+    } else {
+        let token = pki::Token::parse(given).context("expected an ID from `meshctl token list`, or a join token")?;
+        JoinToken::id_of(&token.digest())
+    };
+    endpoint.delete::<IgnoredAny>(&format!("/v1/mesh/tokens/{id}"))?;
+    println!("Revoked join token {id}");
+    Ok(())
+}
+
+fn create(endpoint: &Endpoint, role: Role, uses: u32, ttl: Duration, json: bool) -> Result<()> {
     let role = match role {
         Role::Server => "server",
         Role::Agent => "agent",
     };
     let request = json!({ "Role": role, "Uses": uses, "TTL": u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX) });
-    endpoint.put::<Reply<JoinTokenResponse>>("/v1/mesh/tokens", &request)?.print(*json, |reply| reply.token)
+    endpoint.put::<Reply<JoinTokenResponse>>("/v1/mesh/tokens", &request)?.print(json, |reply| reply.token)
 }

@@ -119,7 +119,7 @@ pub enum Command {
     Login(sso::login::Options),
     /// Delete the token of a login
     Logout,
-    /// Create join tokens
+    /// Create, list and revoke join tokens
     #[command(subcommand)]
     Token(token::Command),
     /// Administer the servers: Raft, autopilot, snapshots, CA and scheduler

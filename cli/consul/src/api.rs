@@ -169,16 +169,15 @@ fn with_scheme(address: &str, uses_tls: bool) -> String {
 
 /// Flags come before variables; of the flags `-token` wins, of the variables the file.
 fn token(arguments: &Arguments, variable: impl Fn(&str) -> Option<String>) -> Result<Option<String>> {
-    if let Some(token) = arguments.text("token") {
-        return Ok(Some(token.to_owned()));
+    if let Some(token) = arguments.secret("token")? {
+        return Ok(Some(token));
     }
-    let file = arguments.text("token-file").map(str::to_owned).or_else(|| variable("CONSUL_HTTP_TOKEN_FILE"));
+    let file = arguments.secret("token-file")?.or_else(|| variable("CONSUL_HTTP_TOKEN_FILE"));
     let read = |file: String| {
         let text = std::fs::File::open(&file).and_then(usertext::encoding::read);
-        text.with_context(|| format!("Error loading token file {file}"))
+        cli_base::input::non_empty_secret(&text.with_context(|| format!("Error loading token file {file}"))?, &file)
     };
-    let from_file = file.map(read).transpose()?.map(|text| text.trim().to_owned());
-    Ok(from_file.filter(|token| !token.is_empty()).or_else(|| variable("CONSUL_HTTP_TOKEN")))
+    Ok(file.map(read).transpose()?.or_else(|| variable("CONSUL_HTTP_TOKEN")))
 }
 
 fn env_switch(name: &str) -> Result<Option<bool>> {
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_variables_and_a_missing_token_file_is_an_error() {
+    fn flags_win_over_variables_and_a_missing_or_empty_token_is_an_error() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "\u{feff}from-file\r\n").unwrap();
         let chosen = |words: &[String]| {
@@ -248,6 +247,8 @@ mod tests {
         assert_eq!(chosen(&[]).unwrap(), "from-variable");
         assert_eq!(chosen(std::slice::from_ref(&flag)).unwrap(), "from-file");
         assert_eq!(chosen(&["-token=from-flag".to_owned(), flag.clone()]).unwrap(), "from-flag");
-        assert_eq!(chosen(&[flag + ".gone"]), None);
+        assert_eq!(chosen(&[flag.clone() + ".gone"]), None);
+        std::fs::write(&file, "\n").unwrap();
+        assert_eq!([chosen(&[flag]), chosen(&["-token=".to_owned()])], [None, None]);
     }
 }

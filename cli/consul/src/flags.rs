@@ -61,6 +61,11 @@ impl Arguments {
         self.given(name).filter(|value| !value.is_empty())
     }
 
+    /// Like [`Self::text`], but an empty value is an error.
+    pub fn secret(&self, name: &str) -> anyhow::Result<Option<String>> {
+        self.given(name).map(|value| cli_base::input::non_empty_secret(value, &format!("-{name}"))).transpose()
+    }
+
     /// A switch, if it is given.
     pub fn switch(&self, name: &str) -> Option<bool> {
         self.given(name).map(|value| value == "true")

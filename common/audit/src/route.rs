@@ -4,6 +4,7 @@
 use crate::{Entry, Kind};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
+use serde_json::Value;
 use std::borrow::Cow;
 
 /// The servers' routes that stand for several of an agent's.
@@ -107,6 +108,9 @@ pub fn has_object_in_body(route: &str) -> bool {
             | "catalog/register"
             | "config"
             | "connect/intentions"
+            | "mesh/mtls/audit"
+            | "mesh/mtls/mode"
+            | "mesh/mtls/revocation"
             | "namespace"
             | "node/pools"
             | "query"
@@ -133,6 +137,11 @@ pub struct BodyNames {
     check_id: String,
     volume: Option<Box<BodyNames>>,
     description: String,
+    // The service mesh's settings. Other bodies have fields of these names with other types.
+    scope: Value,
+    mode: Value,
+    audit: Value,
+    closes_revoked: Value,
 }
 
 impl BodyNames {
@@ -140,11 +149,22 @@ impl BodyNames {
         if let Some(volume) = self.volume {
             return volume.name;
         }
+        let mesh_setting = self.mesh_setting();
         let names = [self.kind, self.node, self.name, self.auth_method, self.source_name, self.destination_name];
         let names: Vec<String> =
             names.into_iter().chain([self.service_id, self.check_id]).filter(|name| !name.is_empty()).collect();
         // Consul's tokens have no other name.
-        if names.is_empty() { self.description } else { names.join("/") }
+        if names.is_empty() { mesh_setting.unwrap_or(self.description) } else { names.join("/") }
+    }
+
+    /// For example `mode=strict` for the cluster, or `prod/db mode=off`.
+    fn mesh_setting(&self) -> Option<String> {
+        let mode = self.mode.as_str().map(|mode| format!("mode={mode}"));
+        let audit = self.audit.as_str().map(|audit| format!("audit={audit}"));
+        let closes = self.closes_revoked.as_bool().map(|closes| format!("closes_revoked={closes}"));
+        let setting = mode.or(audit).or(closes)?;
+        let scope: Vec<&str> = ["Namespace", "Service"].iter().filter_map(|key| self.scope[key].as_str()).collect();
+        Some(if scope.is_empty() { setting } else { format!("{} {setting}", scope.join("/")) })
     }
 }
 
@@ -242,4 +262,18 @@ fn object_in_path(route: &str, path: &str) -> String {
 
 fn decode(text: &str) -> Cow<'_, str> {
     percent_decode_str(text).decode_utf8_lossy()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_of_the_mesh_names_its_scope_and_its_value() {
+        let object = |body| serde_json::from_str::<BodyNames>(body).unwrap().object();
+        assert!(has_object_in_body("/v1/mesh/mtls/mode"));
+        assert_eq!(object(r#"{"Mode": "strict"}"#), "mode=strict");
+        assert_eq!(object(r#"{"Mode": "off", "Scope": {"Namespace": "prod", "Service": "db"}}"#), "prod/db mode=off");
+        assert_eq!(object(r#"{"Kind": "service-defaults", "Name": "db", "Mode": "direct"}"#), "service-defaults/db");
+    }
 }

@@ -121,6 +121,8 @@ pub struct Telemetry {
     pub tasks: bool,
     pub node: bool,
     pub host: HostLabel,
+    /// Whether reading a node's metrics takes a token that may read the node.
+    pub requires_token: bool,
 }
 
 /// Value of the metric label `host`.

@@ -4,7 +4,8 @@ use api_core::request::AppState;
 use api_core::request::body::RequestBody;
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, HttpError, json_response};
-use axum::extract::State;
+use axum::extract::{Path, State};
+use cluster_state::{Command, JoinToken, Table};
 use http_util::{parse_duration, read_body};
 use model::{Index, Role};
 use nomad_api::replies;
@@ -34,6 +35,7 @@ pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: 
     }
     let (text, record) = state.pki().create_join_token(request).await?;
     let response = replies::JoinTokenResponse {
+        id: JoinToken::id_of(&record.digest),
         token: text,
         role: record.role.as_str().to_owned(),
         uses: record.uses_left,
@@ -41,6 +43,28 @@ pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: 
         servers: if record.role == Role::Region { state.regions().advertised_addresses() } else { Vec::new() },
     };
     Ok(json_response(&state, &options, Index::default(), &response))
+}
+
+pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
+    let catalog = options.wait_for_tables(&state, &[Table::Tokens]).await?;
+    let stub = |token: &JoinToken| replies::JoinTokenStub {
+        id: JoinToken::id_of(&token.digest),
+        role: token.role.as_str().to_owned(),
+        uses: token.uses_left,
+        expires_at: nomad_api::rfc3339(token.expires_at),
+    };
+    let tokens: Vec<_> = catalog.cluster().usable_join_tokens(server::clock::now()).map(stub).collect();
+    Ok(json_response(&state, &options, catalog.table_index(Table::Tokens), &tokens))
+}
+
+pub(crate) async fn revoke(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    let catalog = options.wait_for_tables(&state, &[]).await?;
+    let mut digests = catalog.cluster().usable_join_tokens(server::clock::now()).map(|token| token.digest);
+    let digest = digests.find(|digest| JoinToken::id_of(digest) == id).ok_or_else(|| {
+        HttpError::not_found("join token not found: it may be spent or expired; see `meshctl token list`")
+    })?;
+    let index = state.propose(Command::RevokeToken { digest }).await?.index;
+    Ok(json_response(&state, &options, index, &Value::Null))
 }
 
 fn token_request(body: TokenBody) -> Result<TokenRequest, HttpError> {

@@ -81,6 +81,7 @@ impl Catalog {
             }
             Command::SetAuditCheckpoint(checkpoint) => self.cluster.set_audit_checkpoint(*checkpoint)?,
             Command::CreateToken(token) => self.cluster.create_join_token(at, &mut self.indexes, token)?,
+            Command::RevokeToken { digest } => self.cluster.revoke_join_token(at, &mut self.indexes, digest)?,
             Command::UseToken { digest, role, name, user } => self.use_join_token(at, digest, *role, name, *user)?,
             Command::ChangeCa(change) => self.cluster.change_ca(at, &mut self.indexes, change)?,
             Command::ChangeSigningKeys(change) => self.cluster.change_signing_keys(at, &mut self.indexes, change)?,

@@ -107,6 +107,24 @@ fn tokens_are_spent_expire_and_have_a_role() {
 }
 
 #[test]
+fn a_revoked_token_admits_nobody_and_a_revoked_node_stays_revoked() {
+    let mut log = Log::ready();
+    let role = model::Role::Agent;
+    let expires_at = Timestamp::from_secs(99);
+    let token = cluster_state::JoinToken { digest: [1; 32], role, uses_left: 1, expires_at, last_user: None };
+    let marker = cluster_state::JoinToken { digest: [2; 32], expires_at: Timestamp::NEVER, ..token.clone() };
+    log.must(Command::CreateToken(token.clone()));
+    log.must(Command::CreateToken(marker));
+    assert_eq!(log.state.cluster().usable_join_tokens(Timestamp::from_secs(98)).collect::<Vec<_>>(), [&token]);
+    assert_eq!(log.state.cluster().usable_join_tokens(expires_at).count(), 0);
+
+    log.must(Command::RevokeToken { digest: [1; 32] });
+    let join = Command::UseToken { digest: [1; 32], role, name: "n1".to_owned(), user: None };
+    assert_eq!(log.refused(join), Refusal::TokenUnknown);
+    assert_eq!(log.refused(Command::RevokeToken { digest: [2; 32] }), Refusal::TokenUnknown);
+}
+
+#[test]
 fn only_the_last_user_may_reuse_a_spent_token() {
     let mut log = Log::ready();
     let (digest, role) = ([1; 32], Role::Agent);

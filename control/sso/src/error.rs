@@ -45,6 +45,8 @@ pub enum LoginError {
     Response(String),
     #[error("failed to evaluate the selector of binding rule {rule}: {cause}")]
     Selector { rule: String, cause: FilterError },
+    #[error("the provider has left out the claim for {0}, so no rule that needs it applies; have it send fewer groups")]
+    Withheld(String),
     #[error("no binding rule gives {0:?} an existing role or policy; ask an administrator for access")]
     Unbound(String),
 }

@@ -18,6 +18,8 @@ pub struct Identity {
     pub token_name: String,
     /// What selectors see: `value` and `list`.
     fields: Value,
+    /// The fields, such as `list.groups`, whose claims the provider says that it has left out.
+    withheld: BTreeSet<String>,
 }
 
 /// What a rule gives to a login. Its name is well-formed, but need not exist.
@@ -46,6 +48,13 @@ impl Identity {
             let items = items.iter().map(|item| to_text(claim, item).map(Value::String));
             lists.insert(name.clone(), Value::Array(items.collect::<Result<_, _>>()?));
         }
+        let mut withheld = BTreeSet::new();
+        for (group, mappings) in
+            [("value", &method.config.claim_mappings), ("list", &method.config.list_claim_mappings)]
+        {
+            let missing = mappings.iter().filter(|(claim, _)| is_withheld(&claims, claim));
+            withheld.extend(missing.map(|(_, name)| format!("{group}.{name}")));
+        }
         let token_name = interpolate(token_name_format(method), |variable| match variable {
             "auth_method_type" => Some(type_name(method).to_owned()),
             "auth_method_name" => Some(method.name.clone()),
@@ -56,6 +65,7 @@ impl Identity {
             user: printable(user_of(&claims)),
             token_name: printable(&token_name.unwrap_or_default()),
             fields: Value::Object(fields),
+            withheld,
         })
     }
 
@@ -66,12 +76,27 @@ impl Identity {
         rules: impl IntoIterator<Item = &'a BindingRule>,
     ) -> Result<BTreeSet<Binding>, LoginError> {
         let mut bindings = BTreeSet::new();
+        let mut undecided = None;
         for rule in rules.into_iter().filter(|rule| rule.api == method.api && rule.auth_method == method.name) {
-            if self.is_selected(&method.config, rule)? {
+            // With an unknown list, `not in` would match everybody.
+            if let Some(field) = self.withheld_field_of(rule) {
+                undecided = Some(field);
+            } else if self.is_selected(&method.config, rule)? {
                 bindings.extend(self.binding(rule));
             }
         }
-        Ok(bindings)
+        match undecided {
+            Some(field) if bindings.is_empty() => Err(LoginError::Withheld(field)),
+            _ => Ok(bindings),
+        }
+    }
+
+    fn withheld_field_of(&self, rule: &BindingRule) -> Option<String> {
+        if self.withheld.is_empty() {
+            return None;
+        }
+        let filter = Filter::parse(&rule.selector).ok()?;
+        filter.selectors().into_iter().map(|path| path.join(".")).find(|field| self.withheld.contains(field))
     }
 
     /// A rule whose selector needs a mapping that has been removed matches nobody.
@@ -108,6 +133,14 @@ impl Identity {
 fn find<'a>(claims: &'a Value, claim: &str) -> Option<&'a Value> {
     let found = if claim.starts_with('/') { claims.pointer(claim) } else { claims.get(claim) };
     found.filter(|value| !value.is_null())
+}
+
+/// Whether the provider has left the claim out although it has a value: as a distributed claim (OpenID Connect Core
+/// 5.6.2), or with Entra ID's `hasgroups`.
+fn is_withheld(claims: &Value, claim: &str) -> bool {
+    let name = claim.strip_prefix('/').map_or(claim, |pointer| pointer.split('/').next().unwrap_or_default());
+    let has_groups = claims["hasgroups"] == true || claims["hasgroups"] == "true";
+    claims["_claim_names"].get(name).is_some() || (name == "groups" && has_groups && find(claims, claim).is_none())
 }
 
 fn to_text(claim: &str, value: &Value) -> Result<String, LoginError> {

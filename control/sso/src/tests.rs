@@ -194,6 +194,13 @@ fn rules_bind_by_claims_and_among_ten_thousand_groups() {
     let unverified = json!({ "groups": "banned", "email": "a@b", "email_verified": false, "org": { "team": "a/b" } });
     assert_eq!(log_in(&method, unverified).unwrap(), "u1; JWT a@b; ");
     assert_eq!(log_in(&method, json!({ "groups": [{}] })), Err(LoginError::Claim("groups".to_owned())));
+    for left_out in [json!({ "_claim_names": { "groups": "src1" } }), json!({ "hasgroups": true })] {
+        assert_eq!(log_in(&method, left_out.clone()), Err(LoginError::Withheld("list.groups".to_owned())));
+        assert_eq!(
+            log_in(&method, merged(left_out, json!({ "org": { "team": "web" } }))).unwrap(),
+            "u1; JWT ; team-web"
+        );
+    }
     let long = log_in(&method, json!({ "email": format!("a\n{}", "é".repeat(500)) })).unwrap();
     assert!(long.len() < 530 && !long.contains('\n'), "{long}");
     method.config.list_claim_mappings.clear();

@@ -113,6 +113,15 @@ impl Authorizer {
         Caller { secret, is_root: false, consul_node: self.consul_node(Api::Consul) }
     }
 
+    /// The caller of a request, also of one that has not passed this node's authorization.
+    pub fn caller_of(&self, request: &Parts) -> Caller {
+        request.extensions.get::<Caller>().cloned().unwrap_or_else(|| {
+            let secret = http_util::take_token(&mut request.clone());
+            let is_root = secret.as_deref().is_some_and(|secret| self.is_root(secret));
+            Caller { secret, is_root, consul_node: None }
+        })
+    }
+
     pub fn tokens(&self) -> &AgentTokens {
         &self.tokens
     }

@@ -52,7 +52,8 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
         Command::Explain(options) => return explain::run(endpoint, &options),
         Command::Bootstrap { json, file } => {
             let secret = file.map(|file| read_file(&file)).transpose()?;
-            let request = secret.map_or_else(|| json!({}), |(_, secret)| json!({ "BootstrapSecret": secret.trim() }));
+            let secret = secret.map(|(name, secret)| cli_base::input::non_empty_secret(&secret, &name)).transpose()?;
+            let request = secret.map_or_else(|| json!({}), |secret| json!({ "BootstrapSecret": secret }));
             token::print(&endpoint.put("/v1/acl/bootstrap", &request)?, json)
         }
         Command::Policy(command) => policy::run(endpoint, command),

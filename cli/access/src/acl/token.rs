@@ -4,7 +4,7 @@ use super::warn_of_missing_policies;
 use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use cli_base::client::{Endpoint, encode};
-use cli_base::input::read_text_argument;
+use cli_base::input::{non_empty_secret, read_text_argument};
 use cli_base::output::{Reply, api_time, key_values, or_placeholder, table};
 use cli_base::program::Program;
 use nomad_api::replies::AclToken;
@@ -116,7 +116,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     let path_of = |accessor: &str| format!("/v1/acl/token/{}", encode(accessor));
     match command {
         Command::Create { name, kind, grants, ttl, global, secret, accessor, json } => {
-            let secret = secret.map(|secret| read_text_argument(&secret)).transpose()?.unwrap_or_default();
+            let secret = secret.map(|secret| non_empty_secret(&read_text_argument(&secret)?, "-secret")).transpose()?;
             let kind = match kind {
                 TokenType::Client => "client",
                 TokenType::Management => "management",
@@ -128,7 +128,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
                 "Roles": grants.roles(),
                 "ExpirationTTL": ttl,
                 "Global": global,
-                "SecretID": secret.trim(),
+                "SecretID": secret.unwrap_or_default(),
                 "AccessorID": accessor.unwrap_or_default(),
             });
             warn_of_missing_policies(endpoint, &grants.policies);

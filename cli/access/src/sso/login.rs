@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use cli_base::client::saved_login::SavedLogin;
 use cli_base::client::{Endpoint, env_var, is_forbidden};
-use cli_base::input::read_text_argument;
+use cli_base::input::{non_empty_secret, read_text_argument};
 use cli_base::output::Reply;
 use cli_base::program::Program;
 use nomad_api::replies::AclToken;
@@ -38,7 +38,8 @@ pub struct Options {
 }
 
 pub fn log_in(endpoint: &Endpoint, options: &Options) -> Result<()> {
-    let jwt = options.login_token.as_deref().map(read_text_argument).transpose()?.or_else(|| env_var(JWT_VARIABLE));
+    let given = options.login_token.as_deref().map(|jwt| non_empty_secret(&read_text_argument(jwt)?, "-login-token"));
+    let jwt = given.transpose()?.or_else(|| env_var(JWT_VARIABLE));
     let methods: Vec<Value> = endpoint.without_token("GET", "/v1/acl/auth-methods", ())?;
     let method = choose(&methods, options.method.as_deref(), if jwt.is_some() { "JWT" } else { "OIDC" })?;
     let post = |path: &str, mut request: Value| {

@@ -51,7 +51,7 @@ pub struct Endpoint {
     address: Option<String>,
     /// The ACL token [env: MESHCTL_TOKEN, NOMAD_TOKEN, then CONSUL_HTTP_TOKEN] [default: that of `meshctl login`
     /// at this address; then for root and a local address, the machine's root key]
-    #[arg(long, global = true, value_name = "SECRET", help_heading = "Connection")]
+    #[arg(long, global = true, value_name = "SECRET", help_heading = "Connection", value_parser = crate::input::secret_value)]
     token: Option<String>,
     /// The namespace of jobs, allocations, services, variables and volumes; `*` lists those of all namespaces
     /// [env: MESHCTL_NAMESPACE, then NOMAD_NAMESPACE] [default: the job file's, or `default`]

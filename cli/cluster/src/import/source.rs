@@ -21,7 +21,7 @@ pub struct NomadOptions {
     #[arg(long, value_name = "URL", help_heading = "Nomad")]
     nomad_address: Option<String>,
     /// A management token [env: NOMAD_TOKEN]
-    #[arg(long, value_name = "SECRET", help_heading = "Nomad", requires = "nomad_address")]
+    #[arg(long, value_name = "SECRET", help_heading = "Nomad", requires = "nomad_address", value_parser = cli_base::input::secret_value)]
     nomad_token: Option<String>,
     /// A CA certificate file, or a directory of them [env: NOMAD_CACERT, then NOMAD_CAPATH]
     #[arg(long, value_name = "PATH", help_heading = "Nomad", requires = "nomad_address")]
@@ -46,7 +46,7 @@ pub struct ConsulOptions {
     #[arg(long, value_name = "URL", help_heading = "Consul")]
     consul_address: Option<String>,
     /// A token with the policy global-management [env: CONSUL_HTTP_TOKEN]
-    #[arg(long, value_name = "SECRET", help_heading = "Consul", requires = "consul_address")]
+    #[arg(long, value_name = "SECRET", help_heading = "Consul", requires = "consul_address", value_parser = cli_base::input::secret_value)]
     consul_token: Option<String>,
     /// A CA certificate file, or a directory of them [env: CONSUL_CACERT, then CONSUL_CAPATH]
     #[arg(long, value_name = "PATH", help_heading = "Consul", requires = "consul_address")]

@@ -13,7 +13,7 @@ use super::flags::{Arguments, Flag};
 use super::{Command, items, text};
 use anyhow::{Context, Result, bail, ensure};
 use cli_base::client::encode;
-use cli_base::input::read_file;
+use cli_base::input::{non_empty_secret, read_file, read_text_argument};
 use format::{OUTPUT, Output};
 use serde_json::{Value, json};
 
@@ -59,7 +59,7 @@ fn bootstrap(api: &Api, arguments: &Arguments) -> Result<()> {
     let output = Output::of(arguments)?;
     let request = match arguments.optional()? {
         "" => Value::Null,
-        file => json!({ "BootstrapSecret": read_file(file.as_ref())?.1.trim() }),
+        file => json!({ "BootstrapSecret": non_empty_secret(&read_file(file.as_ref())?.1, file)? }),
     };
     output.print(&api.put("/v1/acl/bootstrap", &request).context("Failed ACL bootstrapping")?, format::token)
 }
@@ -72,8 +72,10 @@ fn set_agent_token(api: &Api, arguments: &Arguments) -> Result<()> {
         "recovery" => "agent_recovery",
         _ => bail!("Unknown token type; see `consul acl set-agent-token -help`"),
     };
-    let secret = cli_base::input::read_text_argument(secret)?;
-    let set = api.put(&format!("/v1/agent/token/{route}"), &json!({ "Token": secret.trim() }));
+    // An empty argument removes the token, as in Consul. An empty file is more likely a mistake.
+    let secret =
+        if secret.is_empty() { String::new() } else { non_empty_secret(&read_text_argument(secret)?, secret)? };
+    let set = api.put(&format!("/v1/agent/token/{route}"), &json!({ "Token": secret }));
     set.with_context(|| format!("Failed to set ACL token {kind:?}"))?;
     println!("ACL token {kind:?} set successfully");
     Ok(())

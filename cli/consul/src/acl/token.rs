@@ -74,6 +74,7 @@ fn create(api: &Api, arguments: &Arguments) -> Result<()> {
         "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, \
          or -node-identity at least once"
     );
+    arguments.secret("secret")?;
     let ttl = arguments.duration("expires-ttl")?.filter(|ttl| !ttl.is_zero()).and(arguments.text("expires-ttl"));
     let texts = [("AccessorID", "accessor"), ("SecretID", "secret"), ("Description", "description")];
     let texts = texts.map(|(field, flag)| (field, arguments.text(flag))).into_iter().chain([("ExpirationTTL", ttl)]);

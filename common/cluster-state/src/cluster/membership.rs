@@ -23,6 +23,21 @@ pub struct JoinToken {
     pub last_user: Option<[u8; 32]>,
 }
 
+impl JoinToken {
+    /// The name by which operators list and revoke the token with this digest.
+    pub fn id_of(digest: &[u8; 32]) -> String {
+        digest[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// Whether the record stands for a revoked node, and is no token. Tokens from the API always expire.
+    pub fn marks_revoked_node(&self) -> bool {
+        self.role == Role::Agent
+            && self.uses_left == 1
+            && self.expires_at == Timestamp::NEVER
+            && self.last_user.is_none()
+    }
+}
+
 /// How the leader manages the set of servers. Names and defaults are those of Nomad's autopilot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Autopilot {

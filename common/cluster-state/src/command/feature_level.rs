@@ -59,6 +59,7 @@ impl Command {
             {
                 features::ROUTE_OWNERS
             }
+            Command::RevokeToken { .. } => features::JOIN_TOKEN_REVOCATION,
             Command::SetNodePressure(_) => features::NODE_PRESSURE,
             Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
             Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,

@@ -62,6 +62,9 @@ pub enum Command {
         id: ServerId,
     },
     CreateToken(JoinToken),
+    RevokeToken {
+        digest: [u8; 32],
+    },
     /// Uses a join token once, for the named node or server. Refused if the token is unknown, used up, expired or
     /// for another role.
     UseToken {

@@ -94,3 +94,5 @@ pub const DISRUPTION_GATE: u32 = 12;
 pub const NODE_PRESSURE: u32 = 12;
 /// The namespace that holds a host or port keeps it, and namespaces may list the hosts that they may use.
 pub const ROUTE_OWNERS: u32 = 12;
+/// Join tokens can be revoked.
+pub const JOIN_TOKEN_REVOCATION: u32 = 12;

@@ -5,6 +5,7 @@ use super::tls::{Tls, tls};
 use crate::{Secret, Settings, definitions};
 use document::Reader;
 use document::Section;
+use model::acl::check_secret;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,7 +64,8 @@ fn block(mut section: Section, reader: &mut Reader<'_>) -> ConsulApi {
         response_headers: response_headers(&mut section, reader, "response_headers"),
         enable_local_script_checks: reader.flag(&mut section, "enable_local_script_checks").unwrap_or_default(),
         script_check_user: reader.text(&mut section, "script_check_user"),
-        registration_token: reader.text(&mut section, "registration_token").map(Secret),
+        registration_token: reader
+            .checked(&mut section, "registration_token", |text| check_secret(text).map(|()| Secret(text.to_owned()))),
         services: definitions(&mut section, reader, "service"),
         checks: definitions(&mut section, reader, "check"),
     };

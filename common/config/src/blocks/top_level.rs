@@ -135,6 +135,7 @@ fn telemetry(top: &mut Section, reader: &mut Reader<'_>) -> Telemetry {
     let telemetry = Telemetry {
         tasks: is_set("publish_allocation_metrics"),
         node: is_set("publish_node_metrics"),
+        requires_token: is_set("require_token"),
         host: match (is_set("disable_hostname"), is_set("use_node_name")) {
             (true, _) => HostLabel::None,
             (false, true) => HostLabel::NodeName,

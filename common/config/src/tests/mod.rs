@@ -88,7 +88,7 @@ fn a_nomad_client_configuration_parses() {
     let settings = parse(AGENT).expect("valid");
     assert_eq!((settings.name.as_deref(), settings.log_level.as_deref()), (Some("n1"), Some("debug")));
     assert_eq!(settings.ports.http, Some(5656));
-    let expected = Telemetry { tasks: true, node: false, host: HostLabel::None };
+    let expected = Telemetry { tasks: true, node: false, host: HostLabel::None, requires_token: false };
     assert_eq!(settings.telemetry, expected);
     let client = settings.client.expect("a client");
     let peer = |host: &str, port| JoinAddress::Host(HostPort { host: host.to_owned(), port });

@@ -51,7 +51,11 @@ pub static SECTIONS: &[Section] = sections! {
              `VipPort`, `Tags`, `Weight` (1) and `Datacenter` (`dc1`). Returns `null`.";
         WRITE "/v1/mesh/tokens" => join_tokens::create, ClusterManagement,
             "Creates a join token. The body has `Role` (`server`, `agent` or `region`), and optionally `Uses` (1) and \
-             `TTL` (`1h`). Returns `Token`, `Role`, `Uses` and `ExpiresAt`.";
+             `TTL` (`1h`). Returns `ID`, `Token`, `Role`, `Uses` and `ExpiresAt`.";
+        GET "/v1/mesh/tokens" => join_tokens::list, ClusterManagement,
+            "Lists the join tokens that can still be used: `ID`, `Role`, `Uses` and `ExpiresAt`.";
+        DELETE "/v1/mesh/tokens/{id}" => join_tokens::revoke, ClusterManagement,
+            "Revokes a join token. Machines that have joined with it stay. Returns `null`.";
         GET "/v1/mesh/regions" => regions::list, All(Kind::Operator, Read),
             "Lists linked regions: `Name`, `Servers`, `Status`, `Admission`, `Via`, `Connection`, `RoundTripMs`, `Members`, \
              `Exports`, `Imports`, `Problems`, and for an unreachable one `Since` and `Reason`. With `?all`, also those \

@@ -21,6 +21,24 @@ impl Cluster {
         self.join_tokens.values()
     }
 
+    /// The tokens that somebody could still join with.
+    pub fn usable_join_tokens(&self, now: Timestamp) -> impl Iterator<Item = &JoinToken> {
+        let is_current = move |token: &JoinToken| token.expires_at == Timestamp::NEVER || now < token.expires_at;
+        self.join_tokens().filter(move |token| token.uses_left > 0 && is_current(token) && !token.marks_revoked_node())
+    }
+
+    pub(crate) fn revoke_join_token(
+        &mut self,
+        at: ApplyContext,
+        indexes: &mut ModifyIndexes,
+        digest: &[u8; 32],
+    ) -> Result<(), Refusal> {
+        self.join_tokens.get(digest).filter(|token| !token.marks_revoked_node()).ok_or(Refusal::TokenUnknown)?;
+        self.join_tokens.remove(digest);
+        indexes.touch(Table::Tokens, at);
+        Ok(())
+    }
+
     pub(crate) fn create_join_token(
         &mut self,
         at: ApplyContext,

@@ -6,6 +6,7 @@ mod telemetry;
 mod tests;
 
 use super::ApiState;
+use super::authz::Resource;
 use super::params::{HttpResult, json};
 use agent_core::datapath::NetError;
 use agent_core::util::clock::now;
@@ -13,6 +14,7 @@ use agent_daemons::resolver;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
+use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -38,7 +40,12 @@ impl MetricsQuery {
     }
 }
 
-pub(super) async fn read(State(agent): State<ApiState>, Query(query): Query<MetricsQuery>) -> HttpResult {
+pub(super) async fn read(
+    State(agent): State<ApiState>,
+    Query(query): Query<MetricsQuery>,
+    request: Parts,
+) -> HttpResult {
+    check_token(&agent, &request).await?;
     let families = collect(&agent).await?;
     match query.format.as_str() {
         "prometheus" => Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], query.to_text(&agent, families)?).into_response()),
@@ -47,6 +54,18 @@ pub(super) async fn read(State(agent): State<ApiState>, Query(query): Query<Metr
             Err(HttpError::bad_request(format!("invalid format `{other}`: expected prometheus, or none for JSON")))
         }
     }
+}
+
+/// Enforces `telemetry.require_token`.
+async fn check_token(agent: &ApiState, request: &Parts) -> Result<(), HttpError> {
+    if !agent.telemetry.requires_token {
+        return Ok(());
+    }
+    let caller = agent.authorizer.caller_of(request);
+    if agent.authorizer.can_read(Some(&caller), Resource::Node(agent.description.node().id)).await? {
+        return Ok(());
+    }
+    Err(HttpError::forbidden("Permission denied: this node's metrics require a token with node:read"))
 }
 
 fn gauge(Sample { name, labels, value }: Sample) -> Value {
@@ -75,7 +94,7 @@ pub fn with_metrics(server: Router, agent: ApiState) -> Router {
     server.layer(from_fn_with_state(agent, append_metrics))
 }
 
-async fn append_metrics(State(agent): State<ApiState>, mut request: Request, next: Next) -> HttpResult {
+async fn append_metrics(State(agent): State<ApiState>, request: Request, next: Next) -> HttpResult {
     let query =
         (request.uri().path() == "/v1/metrics").then(|| Query::<MetricsQuery>::try_from_uri(request.uri()).ok());
     let Some(Query(query)) = query.flatten() else { return Ok(next.run(request).await) };
@@ -84,9 +103,11 @@ async fn append_metrics(State(agent): State<ApiState>, mut request: Request, nex
         "" if agent.config().compatibility_mode => false,
         _ => return Ok(next.run(request).await),
     };
+    let (mut head, body) = request.into_parts();
+    check_token(&agent, &head).await?;
     // Nothing can be appended to a compressed response.
-    request.headers_mut().remove(header::ACCEPT_ENCODING);
-    let (mut parts, body) = next.run(request).await.into_parts();
+    head.headers.remove(header::ACCEPT_ENCODING);
+    let (mut parts, body) = next.run(Request::from_parts(head, body)).await.into_parts();
     if parts.status != StatusCode::OK {
         return Ok(Response::from_parts(parts, body));
     }

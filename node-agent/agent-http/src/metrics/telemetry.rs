@@ -23,7 +23,7 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(2);
 type UsageByAlloc = BTreeMap<AllocId, Vec<TaskUsage>>;
 
 pub(super) async fn collect(agent: &ApiState) -> Vec<Family> {
-    let Telemetry { tasks: has_tasks, node: has_node, host } = agent.telemetry;
+    let Telemetry { tasks: has_tasks, node: has_node, host, .. } = agent.telemetry;
     let mut families = Vec::new();
     if !has_tasks && !has_node {
         return families;

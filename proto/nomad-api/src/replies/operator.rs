@@ -167,8 +167,22 @@ reply! {
 }
 
 reply! {
+    /// An entry of `GET /v1/mesh/tokens`.
+    JoinTokenStub {
+        #[serde(rename = "ID")]
+        id: String,
+        role: String,
+        /// How many are left.
+        uses: u32,
+        expires_at: Option<String>,
+    }
+}
+
+reply! {
     /// `PUT /v1/mesh/tokens`.
     JoinTokenResponse {
+        #[serde(rename = "ID")]
+        id: String,
         token: String,
         role: String,
         uses: u32,

@@ -713,6 +713,7 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|number| Command::ChangeMesh(mesh::change(number))),
         any::<u64>().prop_map(|number| Command::ChangeImports(Box::new(super::federation::change(number)))),
         any::<u64>().prop_map(|number| Command::SetAuditCheckpoint(audit_checkpoint(number))),
+        any::<[u8; 32]>().prop_map(|digest| Command::RevokeToken { digest }),
         any::<u64>()
             .prop_map(|number| Command::SetNodePressure(vec![(NodeId::from_random(number.into()), pressure(number))])),
         any::<u64>().prop_map(|number| {

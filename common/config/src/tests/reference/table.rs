@@ -531,6 +531,8 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
             "Add each task's resource usage, restarts and OOM kills, as `nomad_client_allocs_…`."),
         key("telemetry.publish_node_metrics", "bool", "`false`",
             "Add `nomad_client_host_…`, `nomad_client_allocated_…` and `nomad_client_unallocated_…`."),
+        extension("telemetry.require_token", "bool", "`false`",
+            "Agents: serve metrics only to tokens with `node:read`, because they name the hosts and services of all namespaces."),
         key("telemetry.disable_hostname", "bool", "`false`",
             "Remove the label `host` from allocation and node metrics."),
         key("telemetry.use_node_name", "bool", "`false`", "Put the node's name into the label `host`."),
