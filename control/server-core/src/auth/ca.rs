@@ -17,6 +17,8 @@ pub struct Pki {
     pub(super) data_dir: DataDir,
     /// Held while this server's own certificate is renewed.
     pub(super) renewing: tokio::sync::Mutex<()>,
+    /// Notified when it has been renewed.
+    pub(super) renewed: tokio::sync::Notify,
     seal: SealKey,
     certificate_validity: Duration,
     /// The most recently used authority, with its key decrypted.
@@ -44,8 +46,8 @@ impl Pki {
         data_dir: DataDir,
         certificate_validity: Duration,
     ) -> Self {
-        let (renewing, cached) = Default::default();
-        Self { replica, credentials, data_dir, renewing, seal, certificate_validity, cached }
+        let (renewing, renewed, cached) = Default::default();
+        Self { replica, credentials, data_dir, renewing, renewed, seal, certificate_validity, cached }
     }
 
     /// The authority that signs. It is decrypted on first use. A server that has just joined first has to catch up with
@@ -68,6 +70,21 @@ impl Pki {
         let key = self.seal.open(&sealed.sealed_key)?;
         let authority = CertificateAuthority::load(&sealed.certificate_der, &key)?.with_cross_certificate(cross);
         Ok(Arc::clone(cached.insert(Arc::new(authority))))
+    }
+
+    /// The authority for this server's own certificate. After a restart the log may not count a rotation's last step as
+    /// committed yet, although this server has taken it, and the others may have retired the previous CA since.
+    pub(super) async fn own_authority(&self) -> Result<Arc<CertificateAuthority>, CaError> {
+        let catalog = self.replica.snapshot();
+        let own = self.credentials.current();
+        match &catalog.cluster().ca_state().rotation {
+            Some(rotation) if *own.roots[0] == *rotation.next.certificate_der => {
+                let key = self.seal.open(&rotation.next.sealed_key)?;
+                let next = CertificateAuthority::load(&rotation.next.certificate_der, &key)?;
+                Ok(Arc::new(next.with_cross_certificate(Some(&rotation.cross_certificate_der))))
+            }
+            _ => self.authority().await,
+        }
     }
 
     pub fn credentials(&self) -> &LiveCredentials {

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tonic::Status;
 
-/// How long a server with an expired certificate waits for its own log to provide the CA.
+/// A replay of the log that has applied nothing for this long has ended.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -51,7 +51,13 @@ pub enum RenewError {
 pub fn run(pki: Arc<Pki>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {
-            pki::wait_until_due(&pki.credentials.current().leaf, clock::random_fraction()).await;
+            // A rotation replaces the certificate too, perhaps by one that is due sooner.
+            let renewed = pki.renewed.notified();
+            let current = pki.credentials.current();
+            tokio::select! {
+                () = pki::wait_until_due(&current.leaf, clock::random_fraction()) => {}
+                () = renewed => continue,
+            }
             if let Err(error) = renew_own(&pki).await {
                 let leaf = &pki.credentials.current().leaf;
                 tracing::warn!(error = %ErrorChain(&error), "failed to renew the server certificate; will retry");
@@ -68,13 +74,24 @@ pub async fn renew_if_expired(pki: &Pki) -> Result<(), RenewError> {
     if pki::is_valid_at(&leaf, SystemTime::now())? {
         return Ok(());
     }
-    let mut catalog = pki.replica.catalog().clone();
-    let known = catalog.wait_for(|catalog| catalog.cluster().authority().is_some());
-    if !matches!(tokio::time::timeout(REPLAY_TIMEOUT, known).await, Ok(Ok(_))) {
+    wait_for_replay(pki).await;
+    if pki.replica.snapshot().cluster().authority().is_none() {
         return Err(RenewError::Expired);
     }
     tracing::warn!("the server certificate has expired; renewing it with the cluster's CA");
     renew_own(pki).await
+}
+
+/// Waits until the log has been replayed up to the CA that this server knew as the signing one. An earlier state may
+/// have only CAs that are long retired.
+async fn wait_for_replay(pki: &Pki) {
+    let own = pki.credentials.current();
+    let mut catalog = pki.replica.catalog().clone();
+    while !catalog.borrow_and_update().cluster().authorities().any(|known| *known.certificate_der == *own.roots[0]) {
+        if !matches!(tokio::time::timeout(REPLAY_TIMEOUT, catalog.changed()).await, Ok(Ok(()))) {
+            return;
+        }
+    }
 }
 
 /// Issues a new certificate for the node named in the current one. Any server can do this.
@@ -89,8 +106,9 @@ pub async fn renew_agent(pki: &Pki, id: NodeId, request_pem: &str) -> Result<Str
 /// Renews this server's certificate. Only one renewal runs at a time, because a server that starts
 /// with an expired certificate has two reasons to renew it.
 async fn renew_own(pki: &Pki) -> Result<(), RenewError> {
+    wait_for_replay(pki).await;
     let _renewing = pki.renewing.lock().await;
-    let authority = pki.authority().await?;
+    let authority = pki.own_authority().await?;
     let key = KeyAndRequest::generate()?;
     let subject = Subject::Server(pki.replica.id());
     let certificate_pem = authority.sign(&key.request_pem, subject, pki.certificate_validity())?;
@@ -106,6 +124,7 @@ async fn renew_own(pki: &Pki) -> Result<(), RenewError> {
         let _ = pki.credentials.restore(&before);
         return Err(error);
     }
+    pki.renewed.notify_waiters();
     tracing::info!(server = pki.replica.id().0, "renewed the server certificate");
     Ok(())
 }
