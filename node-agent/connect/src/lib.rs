@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The mesh proxy is a daemon ([`daemon`]), `meshctl connect`, which keeps serving its last state while the agent is
-//! down. Private keys are generated here and never leave the process, except to its successor.
+//! down. Private keys are generated here. They go only to its successor and to the agent's memory, never to a disk.
 //!
 //! # The path of one connection
 //!
@@ -65,9 +65,9 @@ pub use http::protocol::{
     ExposedPath, External, GatewayListener, GatewayService, HttpEvents, HttpInstance, HttpService, HttpUpdate,
 };
 pub use protocol::{
-    AllocListeners, Changes, ConnectionStats, Endpoint, Exposed, HOST, HostListeners, Inbound, Instance, Mode, Node,
-    Outbound, ProxyOptions, Service, Settings, Status, TUNNEL_PORT, TakeRefusals, TakeTraffic, Target, TrafficCounts,
-    TrafficEntry, Update,
+    AllocListeners, Backup, Changes, ConnectionStats, Endpoint, Exposed, HOST, HostListeners, Inbound, Instance, Mode,
+    Node, Outbound, ProxyOptions, Service, Settings, Status, TUNNEL_PORT, TakeBackup, TakeRefusals, TakeTraffic,
+    Target, TrafficCounts, TrafficEntry, Update,
 };
 pub use stats::metric_families;
 

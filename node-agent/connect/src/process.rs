@@ -5,8 +5,8 @@ use crate::http::{self, HttpState};
 use crate::listeners::{self, Inherited, Listeners};
 use crate::net::{Host, Netns, OpenRedirectHooks, open_pinned};
 use crate::protocol::{
-    AllocListeners, Endpoint, HOST, HostListeners, STATE, Status, TAKE_REFUSALS, TAKE_TRAFFIC, TrafficEntry, UPDATE,
-    Update,
+    AllocListeners, Backup, Endpoint, HOST, HostListeners, STATE, Status, TAKE_BACKUP, TAKE_REFUSALS, TAKE_TRAFFIC,
+    TakeBackup, TrafficEntry, UPDATE, Update,
 };
 use crate::shared::Shared;
 use crate::tables::{Destination, Identities, Intentions, Local, Tables};
@@ -103,7 +103,7 @@ impl Process {
             host: (HostListeners::default(), Listeners::new(Arc::clone(&shared.host))),
             destinations: BTreeMap::new(),
             rules: Vec::new(),
-            keys: KeyStore::restore(state.update.authorities.clone(), state.keys),
+            keys: KeyStore::default(),
             workers: Workers::start(&shared, &http)?,
             http,
             tables: Tables::default(),
@@ -113,7 +113,7 @@ impl Process {
             inherited,
             departed: Vec::new(),
         };
-        process.apply(state.update);
+        process.apply(Update { restored_keys: state.keys, ..state.update });
         process.inherited.clear();
         Ok(process)
     }
@@ -147,6 +147,10 @@ impl Process {
             UPDATE => json_frame(kind, &self.apply(serde_json::from_slice(body)?)),
             TAKE_TRAFFIC => json_frame(kind, &self.take_traffic()),
             TAKE_REFUSALS => json_frame(kind, &self.shared.refusals.lock().take()),
+            TAKE_BACKUP => {
+                let TakeBackup { keys_only } = serde_json::from_slice(body)?;
+                json_frame(kind, &Backup { keys: self.keys.export(), state: (!keys_only).then(|| self.export()) })
+            }
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
     }
@@ -170,6 +174,7 @@ impl Process {
             rules,
             authorities,
             certificates,
+            restored_keys,
             settings,
             host,
             services,
@@ -201,7 +206,9 @@ impl Process {
             self.set_destinations(destinations);
         }
         let identities = self.identities();
-        self.set_keys(&identities, &authorities, certificates);
+        self.keys.set_authorities(&authorities);
+        self.keys.restore(restored_keys);
+        self.set_keys(&identities, certificates);
         // Before anything listens that needs them.
         self.shared.tables.send_replace(Arc::new(self.tables.clone()));
         self.listen();
@@ -295,8 +302,7 @@ impl Process {
         identities
     }
 
-    fn set_keys(&mut self, identities: &BTreeSet<String>, authorities: &str, certificates: BTreeMap<String, String>) {
-        self.keys.set_authorities(authorities);
+    fn set_keys(&mut self, identities: &BTreeSet<String>, certificates: BTreeMap<String, String>) {
         for (service, certificate) in certificates {
             if let Err(reason) = self.keys.install_certificate(&service, certificate) {
                 daemon::complain!("{service}: failed to install a certificate: {reason}");
@@ -344,26 +350,28 @@ impl Process {
         self.allocs.values_mut().flat_map(|alloc| &mut alloc.listeners).chain([&mut self.host.1])
     }
 
-    fn handover_state(&mut self) -> io::Result<HandoverState> {
-        let (authorities, keys) = self.keys.export();
-        let update = Update {
+    /// The update that brings a new process to this one's state, without the keys.
+    fn export(&self) -> Update {
+        Update {
             allocs: self.allocs.iter().map(|(id, alloc)| (id.clone(), Some(alloc.desired.clone()))).collect(),
             destinations: Some(self.destinations.clone()),
             rules: Some(self.rules.clone()),
-            authorities,
+            authorities: self.keys.authorities().to_owned(),
             certificates: BTreeMap::new(),
+            restored_keys: BTreeMap::new(),
             settings: Some((*self.tables.settings).clone()),
             host: Some(self.host.0.clone()),
             services: self.tables.services.export(),
             nodes: self.tables.nodes.export(),
             http: self.tables.http.export(),
             gateway: self.tables.gateways.export(),
-        };
+        }
+    }
+
+    fn handover_state(&mut self) -> io::Result<HandoverState> {
+        let state = State { update: self.export(), keys: self.keys.export() };
         let sockets = self.all_listeners().flat_map(|listeners| Listeners::sockets_for_successor(listeners));
-        Ok(HandoverState {
-            sockets: sockets.collect::<io::Result<_>>()?,
-            frames: json_frame(STATE, &State { update, keys })?,
-        })
+        Ok(HandoverState { sockets: sockets.collect::<io::Result<_>>()?, frames: json_frame(STATE, &state)? })
     }
 
     /// Serves the open connections until they end, without a timeout.

@@ -2,6 +2,7 @@
 
 use crate::gateway::protocol::{GatewayUpdate, SiteStatus};
 use crate::http::protocol::{ExposedPath, External, GatewayListener, HttpEvents, HttpUpdate};
+use crate::tls::StoredKey;
 use daemon::{Request, json_frame};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -18,6 +19,8 @@ pub const STATE: u8 = 5;
 pub const TAKE_TRAFFIC: u8 = 6;
 /// [`TakeRefusals`]. An older daemon closes the connection instead of answering.
 pub const TAKE_REFUSALS: u8 = 7;
+/// [`TakeBackup`]. An older daemon closes the connection instead of answering.
+pub const TAKE_BACKUP: u8 = 8;
 
 /// The port at a node's overlay address at which it accepts tunnels.
 pub const TUNNEL_PORT: u16 = 15008;
@@ -38,6 +41,9 @@ pub struct Update {
     pub authorities: String,
     /// Signed certificates, in response to [`Status::requests`].
     pub certificates: BTreeMap<String, String>,
+    /// From a [`Backup`] of an earlier process.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub restored_keys: BTreeMap<String, StoredKey>,
     /// `None`: unchanged.
     pub settings: Option<Settings>,
     /// `None`: unchanged.
@@ -362,6 +368,32 @@ impl Request for TakeRefusals {
 
     fn encode(&self) -> io::Result<Vec<u8>> {
         json_frame(TAKE_REFUSALS, &())
+    }
+
+    fn decode(_: u8, body: &[u8]) -> io::Result<Self::Response> {
+        Ok(serde_json::from_slice(body)?)
+    }
+}
+
+/// Asks for what another process would need to take over without a server.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct TakeBackup {
+    /// An agent that has the routing can rebuild everything but the keys.
+    pub keys_only: bool,
+}
+
+/// It has private keys, so the agent keeps it only in memory.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Backup {
+    pub keys: BTreeMap<String, StoredKey>,
+    pub state: Option<Update>,
+}
+
+impl Request for TakeBackup {
+    type Response = Backup;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(TAKE_BACKUP, self)
     }
 
     fn decode(_: u8, body: &[u8]) -> io::Result<Self::Response> {

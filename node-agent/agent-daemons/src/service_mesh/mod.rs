@@ -8,6 +8,7 @@
 //! intentions ───────────────┘                         └── signing requests ──> certificates ──> servers
 //! ```
 
+mod backup;
 mod certificates;
 mod connect_blocks;
 mod feed;
@@ -97,7 +98,9 @@ impl ServiceMesh {
         if was_running {
             progress.send_replace(MeshProgress::adopted());
         }
-        tasks.spawn(Reconciler { daemon, sources, members, status, progress }.run(was_running));
+        tasks.spawn(
+            Reconciler { daemon, sources, members, status, progress, backup: Default::default() }.run(was_running),
+        );
         mesh
     }
 

@@ -1,5 +1,6 @@
 //! Keeps the service mesh daemon in sync with the node and the cluster, and tells tasks and servers how far it is.
 
+use super::backup::ProxyBackup;
 use super::certificates::Signer;
 use super::feed::{self, Feed, Inputs, Takeover, identities_of};
 use super::members::Members;
@@ -53,6 +54,7 @@ pub(super) struct Reconciler {
     pub members: watch::Receiver<Members>,
     pub status: watch::Sender<MeshStatus>,
     pub progress: watch::Sender<MeshProgress>,
+    pub backup: ProxyBackup,
 }
 
 /// The connection to the mesh proxy, with what has passed over it.
@@ -147,7 +149,8 @@ impl Reconciler {
             };
             if is_closed {
                 tracing::warn!("the service mesh daemon has exited; restarting it");
-                (link, adopted_at) = (None, None);
+                link = None;
+                adopted_at = adopted_at.filter(|_| self.backup.has_adopted_state());
             }
         }
     }
@@ -159,9 +162,10 @@ impl Reconciler {
         rules: Option<&IntentionList>,
         takeover: Takeover,
     ) -> Result<ProxySession, DaemonError> {
+        let is_new_link = link.is_none();
         let mut link = match link {
             Some(link) => link,
-            None => ProxySession::new(self.daemon.connect().await?),
+            None => self.connect().await?,
         };
         let (members, view) = (self.members.borrow_and_update().clone(), self.sources.view.borrow_and_update().clone());
         let (routing, sites) = view.map(|view| (Some(view.regional), view.sites)).unwrap_or_default();
@@ -185,7 +189,9 @@ impl Reconciler {
             return Ok(link);
         }
         link.authorities = authorities;
-        let mut response = link.exchange(update, &self.sources.servers, &members).await?;
+        let update = if is_new_link { self.backup.with_keys(update) } else { update };
+        let mut response = link.exchange(update, &self.sources.servers, &members, &mut self.backup).await?;
+        self.backup.refresh(&self.daemon, routing.is_some()).await;
         let is_signed = response.requests.is_empty();
         forget_refused_gateway(&mut response);
         let problem = node_problem(&link.feed, &members, &response);
@@ -197,6 +203,16 @@ impl Reconciler {
         let report = self.report(&mesh.policy, problem, is_due).await;
         self.publish_progress(MeshProgress { report, trust: Some(trust) });
         Ok(link)
+    }
+
+    /// Connects to the process, which is started if there is none.
+    async fn connect(&self) -> Result<ProxySession, DaemonError> {
+        let mut connection = self.daemon.connect().await?;
+        let has_routing = self.sources.view.borrow().is_some();
+        if let Some(state) = self.backup.adopted_state(self.sources.servers.ca_pem()).filter(|_| !has_routing) {
+            connection.call(&state).await?;
+        }
+        Ok(ProxySession::new(connection))
     }
 
     fn has_outcomes(&self, members: &Members) -> bool {
@@ -268,6 +284,7 @@ impl ProxySession {
         update: Update,
         servers: &ServerClient,
         members: &Members,
+        backup: &mut ProxyBackup,
     ) -> Result<Status, DaemonError> {
         let update = Update { authorities: self.authorities.clone(), ..update };
         let response = self.connection.call(&update).await?;
@@ -275,6 +292,7 @@ impl ProxySession {
         if certificates.is_empty() {
             return Ok(response);
         }
+        backup.on_new_certificates();
         let allocs = update.allocs.into_keys().map(|key| (key, None)).collect_map();
         self.connection
             .call(&Update { allocs, authorities: update.authorities, certificates, ..Update::default() })

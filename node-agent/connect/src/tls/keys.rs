@@ -55,25 +55,38 @@ pub struct Identity {
 }
 
 /// A key with its certificate, in PEM.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredKey {
     key: String,
     certificate: String,
 }
 
+impl std::fmt::Debug for StoredKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("StoredKey(..)")
+    }
+}
+
 impl KeyStore {
-    /// Restores the keys that the previous process has handed over.
-    pub fn restore(authorities: String, stored: BTreeMap<String, StoredKey>) -> Self {
-        let leaf =
-            |(service, stored)| (service, ServiceKey { current: Leaf::new(&authorities, stored).ok(), pending: None });
-        let services = stored.into_iter().map(leaf).collect();
-        Self { services, authorities }
+    /// Takes the keys of an earlier process for the services that have none. Like any other, a key is used only while
+    /// its certificate is valid and its CA is trusted.
+    pub fn restore(&mut self, keys: BTreeMap<String, StoredKey>) {
+        for (service, stored) in keys {
+            let key = self.services.entry(service).or_default();
+            if key.current.is_none() {
+                key.current = Leaf::new(&self.authorities, stored).ok();
+            }
+        }
     }
 
-    pub fn export(&self) -> (String, BTreeMap<String, StoredKey>) {
+    pub fn authorities(&self) -> &str {
+        &self.authorities
+    }
+
+    pub fn export(&self) -> BTreeMap<String, StoredKey> {
         let leaf =
             self.services.iter().filter_map(|(name, key)| Some((name.clone(), key.current.as_ref()?.stored.clone())));
-        (self.authorities.clone(), leaf.collect())
+        leaf.collect()
     }
 
     /// Keeps the keys of exactly these services.
