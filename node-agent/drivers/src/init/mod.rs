@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, fchown};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -157,6 +157,7 @@ fn isolate(supervisor: &UnixStream) -> Result<ExitCode, InitError> {
         return Err(InitError::Reported("stage `isolate` requires an isolated task".to_owned()));
     };
     raise_limits(&request.spec)?;
+    give_pipes_to(request.identity.as_ref())?;
     enter_namespaces(&request, root)?;
     let owner = request.identity.clone().unwrap_or(Identity { uid: 0, gid: 0, groups: Vec::new() });
     rootfs::enter(root, &request.spec.dirs, &owner)?;
@@ -198,6 +199,7 @@ fn try_join(file: &Path) -> Result<Never, InitError> {
     }
     request.cgroup.enter()?;
     raise_limits(&request.spec)?;
+    give_pipes_to(request.identity.as_ref())?;
     match (&request.spec.isolation, request.beside) {
         (Isolation::Exec(root), Some(pid)) => {
             enter_namespaces_of(pid)?;
@@ -388,6 +390,7 @@ fn enter(parent: &UnixStream) -> Result<Never, InitError> {
     request.cgroup.enter()?;
     join_netns(request.spec.netns.as_deref())?;
     system("create a session", setsid())?;
+    give_pipes_to(request.identity.as_ref())?;
     let mut program = program(&request.spec, request.identity.as_ref())?;
     check_volumes(&request.spec)?;
     check_files(&request.spec)?;
@@ -395,6 +398,20 @@ fn enter(parent: &UnixStream) -> Result<Never, InitError> {
         restrict_abstract_sockets()?;
     }
     execute(program.stdin(Stdio::null()), &request.spec)
+}
+
+/// Makes the task's user the owner of the pipes among the standard streams. Opening `/dev/stdout` opens the pipe again,
+/// which only its owner may.
+fn give_pipes_to(identity: Option<&Identity>) -> Result<(), InitError> {
+    let Some(Identity { uid, .. }) = identity else { return Ok(()) };
+    for stream in [io::stdin().as_fd(), io::stdout().as_fd(), io::stderr().as_fd()] {
+        let stream = File::from(system_io("duplicate a standard stream", stream.try_clone_to_owned())?);
+        let meta = system_io("examine a standard stream", stream.metadata())?;
+        if meta.file_type().is_fifo() && meta.uid() != *uid {
+            system_io("give the task's user its output pipe", fchown(&stream, Some(*uid), None))?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks as the task's user whether writable volumes can be written. The program's own error message
@@ -466,7 +483,12 @@ fn program(spec: &TaskSpec, identity: Option<&Identity>) -> Result<Command, Init
     let path = spec.env.get("PATH").map_or(DEFAULT_PATH, String::as_str);
     let program = find_program(&spec.argv[0], path, [&local_dir(spec), working_dir(spec)])?;
     let mut command = Command::new(&program);
-    command.arg0(&spec.argv[0]).args(&spec.argv[1..]).env_clear().env("PATH", path).envs(&spec.env);
+    command.arg0(&spec.argv[0]).args(&spec.argv[1..]).env_clear().env("PATH", path);
+    // Many programs fail without a home, and the user's own does not exist in the task's root.
+    if matches!(spec.isolation, Isolation::Exec(_)) {
+        command.env("HOME", "/");
+    }
+    command.envs(&spec.env);
     Ok(command)
 }
 
@@ -507,8 +529,8 @@ fn local_dir(spec: &TaskSpec) -> PathBuf {
     }
 }
 
-/// Sets default limits. Core files are disabled, because a crash loop would fill the disk. The limit of
-/// open files is reset from the agent's high one to the usual one, because some programs close or poll
+/// Sets default limits. Core files are off unless the task raises that limit, because a crash loop would fill the
+/// disk. The limit of open files is reset from the agent's high one to the usual one, because some programs close or poll
 /// every possible file descriptor. If raising a limit is refused, it stays. The agent's protection from
 /// the OOM killer is removed.
 fn limit_resources() {
@@ -516,7 +538,9 @@ fn limit_resources() {
     if fs::read_to_string(OOM_SCORE_ADJ).is_ok_and(|score| score.starts_with('-')) {
         let _ = fs::write(OOM_SCORE_ADJ, "0");
     }
-    let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0);
+    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_CORE) {
+        let _ = setrlimit(Resource::RLIMIT_CORE, 0, hard);
+    }
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard.min(65_536), hard);
     }

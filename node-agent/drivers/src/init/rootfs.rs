@@ -88,8 +88,7 @@ pub fn enter(spec: &RootSpec, dirs: &Directories, owner: &Identity) -> Result<()
     mount_devices(&root, &spec.devices)?;
     pivot(&root)?;
     // From inside the new root, where a link planted by another task cannot lead outside.
-    spec.volumes.iter().zip(volumes).try_for_each(|(volume, tree)| attach_volume(volume, tree))?;
-    remount(Path::new("/run"), DATA | MsFlags::MS_RDONLY)
+    spec.volumes.iter().zip(volumes).try_for_each(|(volume, tree)| attach_volume(volume, tree))
 }
 
 impl RootSpec {
@@ -368,6 +367,12 @@ fn mount_devices(root: &Path, more: &[PathBuf]) -> Result<(), RootError> {
     let terminals = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     mount_fs("devpts", &dev.join("pts"), terminals, "newinstance,ptmxmode=0666,mode=0620,gid=5")?;
     mount_fs("tmpfs", &dev.join("shm"), DATA, "mode=1777,size=64m")?;
+    make_dir(&dev.join("mqueue"))?;
+    match mount_fs("mqueue", &dev.join("mqueue"), DATA, "") {
+        // The kernel was built without POSIX message queues.
+        Err(error) if error.source.raw_os_error() == Some(nix::libc::ENODEV) => {}
+        mounted => mounted?,
+    }
     for (to, name) in DEVICE_LINKS {
         at("create the link", &root.join(name), symlink(to, root.join(name)))?;
     }

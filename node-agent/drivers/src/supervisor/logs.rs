@@ -14,6 +14,8 @@ use std::thread::JoinHandle;
 /// Capacity of the pipe, which buffers output while the disk is slow, and of the read buffer. Memory is
 /// only allocated when needed.
 const PIPE_BYTES: usize = 256 << 10;
+/// A file ends with the first line that ends this close to its limit, so that shorter lines are never split.
+const LINE_BYTES_MAX: u64 = 64 << 10;
 
 pub struct Rotator {
     dir: PathBuf,
@@ -22,6 +24,7 @@ pub struct Rotator {
     limits: LogLimits,
     index: u64,
     file: File,
+    is_within_line: bool,
 }
 
 impl Rotator {
@@ -29,30 +32,30 @@ impl Rotator {
     pub fn open(dir: &Path, name: &str, limits: LogLimits) -> io::Result<Self> {
         let index = indices(dir, name)?.into_iter().max().unwrap_or(0);
         let file = open(dir, name, index)?;
-        Ok(Self { dir: dir.to_owned(), name: name.to_owned(), limits, index, file })
+        Ok(Self { dir: dir.to_owned(), name: name.to_owned(), limits, index, file, is_within_line: false })
     }
 
-    /// Writes data, splitting it where a file is full, even within a line: a file never exceeds its maximum
-    /// size.
+    /// Writes data. Files end between lines, as shippers expect, unless a line would take a file beyond its limit.
     pub fn write(&mut self, mut data: &[u8]) -> io::Result<()> {
+        let limit = self.limits.file_bytes_max;
+        let nearly_full = limit - LINE_BYTES_MAX.min(limit / 16);
         while !data.is_empty() {
-            let (end, remaining) = self.remaining()?;
-            let (now, later) = data.split_at(remaining.min(data.len()));
+            // The file may have been truncated externally.
+            let mut end = self.file.metadata()?.len();
+            if end >= limit || (end >= nearly_full && !self.is_within_line) {
+                self.rotate()?;
+                end = self.file.metadata()?.len();
+            }
+
+            let fitting = &data[..data.len().min(limit.saturating_sub(end).max(1) as usize)];
+            let skipped = fitting.len().min(nearly_full.saturating_sub(end + 1) as usize);
+            let line_end = fitting[skipped..].iter().position(|byte| *byte == b'\n');
+            let (now, later) = data.split_at(line_end.map_or(fitting.len(), |at| skipped + at + 1));
             self.file.write_all_at(now, end)?;
+            self.is_within_line = !now.ends_with(b"\n");
             data = later;
         }
         Ok(())
-    }
-
-    /// The end of the current file, which may have been truncated externally, and the remaining space in it.
-    fn remaining(&mut self) -> io::Result<(u64, usize)> {
-        let mut end = self.file.metadata()?.len();
-        if end >= self.limits.file_bytes_max {
-            self.rotate()?;
-            end = self.file.metadata()?.len();
-        }
-        let remaining = self.limits.file_bytes_max.saturating_sub(end).max(1);
-        Ok((end, usize::try_from(remaining).unwrap_or(usize::MAX)))
     }
 
     fn rotate(&mut self) -> io::Result<()> {
@@ -170,5 +173,18 @@ mod tests {
         let dir = tempfile::tempdir().expect("dir");
         std::os::unix::fs::symlink("/dev/null", dir.path().join("t.stdout.0")).expect("links");
         assert!(Rotator::open(dir.path(), "t.stdout", LIMITS).is_err());
+    }
+
+    #[test]
+    fn files_end_between_lines_however_the_output_arrives() {
+        let text: String = (0..200).map(|number| format!("line {number}\n")).collect();
+        for chunk_bytes in [1, 7, 100, 10_000] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut log = Rotator::open(dir.path(), "t", LogLimits { files_max: 9, file_bytes_max: 320 }).unwrap();
+            text.as_bytes().chunks(chunk_bytes).for_each(|chunk| log.write(chunk).unwrap());
+            let files: Vec<String> = contents(dir.path()).into_iter().map(|(_, text)| text).collect();
+            assert!(files.iter().all(|file| file.ends_with('\n') && file.len() <= 320), "{files:?}");
+            assert_eq!(files.concat(), text);
+        }
     }
 }

@@ -22,6 +22,14 @@ async fn task_runs_as_nobody_without_capabilities() {
 }
 
 #[tokio::test]
+async fn a_task_can_open_its_output_by_path_and_has_a_home() {
+    assert_eq!(
+        shell("echo a >/dev/stdout && : >/dev/stderr && touch ~/.rc && ls -d /dev/mqueue").await.trim(),
+        "a\n/dev/mqueue"
+    );
+}
+
+#[tokio::test]
 async fn root_keeps_only_the_listed_capabilities() {
     let bench = Bench::new();
     let mut spec = bench.script(
