@@ -10,13 +10,15 @@ use std::fs;
 use std::path::Path;
 
 /// The packages of fuzz targets.
-const PACKAGES: [&str; 6] = [
+const PACKAGES: [&str; 8] = [
     "ebpf/packet/fuzz",
     "control/server/fuzz",
     "control/jobspec/fuzz",
     "common/http-codec/fuzz",
     "common/route-tags/fuzz",
     "common/template/fuzz",
+    "node-agent/connect/fuzz",
+    "node-agent/dns/fuzz",
 ];
 /// Files that the tests of the wire format read. They are a start for the decoders' targets.
 const FIXTURES: &str = "proto/wire/tests/fixtures";

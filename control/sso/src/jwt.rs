@@ -34,10 +34,20 @@ pub fn verify(
     now: Timestamp,
 ) -> Result<Claims, LoginError> {
     let claims = verify_signature(&method.config, keys, token)?;
-    check_issuer(method, issuer, &claims)?;
-    check_audience(method, &claims)?;
-    check_times(method, &claims, now)?;
+    check_claims(method, issuer, &claims, now)?;
     Ok(claims)
+}
+
+/// The part of [`verify`] that follows the signature.
+pub fn check_claims(
+    method: &AuthMethod,
+    issuer: Option<&str>,
+    claims: &Claims,
+    now: Timestamp,
+) -> Result<(), LoginError> {
+    check_issuer(method, issuer, claims)?;
+    check_audience(method, claims)?;
+    check_times(method, claims, now)
 }
 
 fn verify_signature(config: &AuthConfig, keys: &KeySet, token: &str) -> Result<Claims, LoginError> {

@@ -4,11 +4,13 @@
 //!
 //! `cargo xtask fuzz command` starts fuzzing; add inputs on which a target failed to `corpus`.
 
+mod documents;
 mod filter;
 mod raft;
 mod stranger;
 
 use catalog::Catalog;
+pub use documents::{acl_policy, config_entry, hcl1_file, jwt_claims};
 pub use filter::filter;
 use model::Index;
 use prost::Message;
@@ -19,13 +21,17 @@ use wire::session::AgentMessage;
 
 type Target = fn(&[u8]);
 
-pub const TARGETS: [(&str, Target); 6] = [
+pub const TARGETS: [(&str, Target); 10] = [
     ("command", command),
     ("snapshot", snapshot),
     ("agent", agent),
     ("raft", raft),
     ("stranger", stranger),
     ("filter", filter),
+    ("hcl1_file", hcl1_file),
+    ("acl_policy", acl_policy),
+    ("config_entry", config_entry),
+    ("jwt_claims", jwt_claims),
 ];
 
 /// A command from another server. Every server applies it, so a panic here would stop the whole cluster.

@@ -83,6 +83,7 @@ pub fn explain(error: &DialError) -> String {
         // A client learns only after the handshake that its certificate was refused.
         DialError::Open { source, .. } => match source.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(RecordError::Alert(AlertDescription::CertificateExpired)) => Some(CLOCKS),
+            Some(RecordError::Alert(AlertDescription::BadRecordMac | AlertDescription::UnexpectedMessage)) => None,
             Some(RecordError::Alert(_)) => Some(AUTHORITIES),
             _ => None,
         },

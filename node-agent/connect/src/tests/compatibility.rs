@@ -108,3 +108,18 @@ async fn bytes_that_are_no_valid_record_reset_the_instances_connection() {
         assert_reset(&mut server).await;
     }
 }
+
+#[tokio::test]
+async fn a_record_that_fails_to_decrypt_is_answered_with_a_fatal_alert() {
+    let authority = isolate();
+    let mut node = TestNode::start(&authority).await;
+    let _db = node.sidecar("db").await;
+    node.allow("web", "db", true);
+    node.sync(&authority).await;
+    let at = node.alloc("db").inbound[0].listen;
+    let mut client = connect(configs(&credentials(&authority, "web")).client, at).await;
+    soon(client.read_u8()).await.expect("a status");
+    client.get_mut().0.write_all(&[&[23, 3, 3, 0, 20][..], &[7; 20]].concat()).await.expect("sends");
+    let error = soon(client.read_u8()).await.expect_err("the connection has failed");
+    assert!(error.to_string().contains("BadRecordMac"), "{error}");
+}

@@ -24,14 +24,17 @@ const KEY_UPDATE: u8 = 24;
 /// A key update that does not ask for one in return.
 const KEY_UPDATE_MESSAGE: [u8; 5] = [KEY_UPDATE, 0, 0, 1, 0];
 pub const CLOSE_NOTIFY: [u8; 2] = [1, 0];
+const FATAL: u8 = 2;
 
 /// AES-GCM is safe for 2^24.5 records with one key (section 5.5).
 const RECORDS_PER_KEY: u64 = if cfg!(test) { 64 } else { 1 << 23 };
 
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     #[error("received an invalid TLS record")]
     Invalid,
+    #[error("received a TLS record that is too long")]
+    Overflow,
     #[error("failed to decrypt a TLS record")]
     Decrypt,
     #[error("failed to derive a TLS key")]
@@ -52,11 +55,27 @@ pub struct Cipher {
     tx: Key,
     rx: Key,
     is_update_requested: bool,
-    /// What is still to come of a session ticket that spans records.
+    messages: HandshakeMessages,
+}
+
+/// Reads the messages that may follow a handshake, however they are split over records (section 5.1). Session tickets
+/// are skipped, as sessions are never resumed.
+#[derive(Debug, PartialEq, Eq)]
+pub struct HandshakeMessages {
+    is_client: bool,
+    /// What has arrived of a key update, or of a ticket's header.
+    partial: Vec<u8>,
     ticket_bytes_left: usize,
 }
 
-struct Key {
+/// The peer's next record has the next key.
+#[derive(Debug, PartialEq, Eq)]
+pub struct KeyUpdate {
+    pub wants_update_in_return: bool,
+}
+
+/// The key of one direction.
+pub struct Key {
     key: LessSafeKey,
     iv: [u8; NONCE_LEN],
     sequence: u64,
@@ -68,44 +87,51 @@ impl From<RecordError> for io::Error {
     }
 }
 
+impl RecordError {
+    /// The content of the fatal alert that tells the peer of this error (section 6.2).
+    pub fn alert(&self) -> Option<[u8; 2]> {
+        let description = match self {
+            Self::Invalid => AlertDescription::UnexpectedMessage,
+            Self::Overflow => AlertDescription::RecordOverflow,
+            Self::Decrypt => AlertDescription::BadRecordMac,
+            Self::Key => AlertDescription::InternalError,
+            Self::Alert(_) => return None,
+        };
+        Some([FATAL, description.into()])
+    }
+}
+
 /// The length of the record that `bytes` begin with, including its header. `None` if the header is incomplete.
 pub fn length_of(bytes: &[u8]) -> Result<Option<usize>, RecordError> {
     let Some([kind, _, _, high, low]) = bytes.first_chunk() else { return Ok(None) };
     let length = HEADER_BYTES + usize::from(u16::from_be_bytes([*high, *low]));
-    let is_valid = (20..=APPLICATION_DATA).contains(kind) && length <= RECORD_BYTES_MAX;
-    if is_valid { Ok(Some(length)) } else { Err(RecordError::Invalid) }
+    if !(20..=APPLICATION_DATA).contains(kind) {
+        return Err(RecordError::Invalid);
+    }
+    if length > RECORD_BYTES_MAX { Err(RecordError::Overflow) } else { Ok(Some(length)) }
 }
 
 impl Cipher {
     pub fn new(secrets: ExtractedSecrets, schedule: KeySchedule) -> Result<Self, RecordError> {
         let tx = Key::new(secrets.tx)?;
         let rx = Key::new(secrets.rx)?;
-        Ok(Self { schedule, tx, rx, is_update_requested: false, ticket_bytes_left: 0 })
+        let messages = HandshakeMessages::new(matches!(schedule, KeySchedule::Client(_)));
+        Ok(Self { schedule, tx, rx, is_update_requested: false, messages })
     }
 
-    /// Makes a record of `length` bytes of content that follow the room for its header. Returns the record's length.
+    /// See [`Key::seal`].
     pub fn seal(&mut self, record: &mut [u8], kind: u8, length: usize) -> usize {
-        let [high, low] = ((length + OVERHEAD_BYTES - HEADER_BYTES) as u16).to_be_bytes();
-        let header = [APPLICATION_DATA, 3, 3, high, low];
-        record[..HEADER_BYTES].copy_from_slice(&header);
-        let (content, rest) = record[HEADER_BYTES..].split_at_mut(length + 1);
-        content[length] = kind;
-        let nonce = self.tx.next_nonce();
-        let tag = self.tx.key.seal_in_place_separate_tag(nonce, Aad::from(header), content);
-        rest[..TAG_BYTES].copy_from_slice(tag.expect("a record is far below the cipher's limit").as_ref());
-        length + OVERHEAD_BYTES
+        self.tx.seal(record, kind, length)
     }
 
-    /// Decrypts the record that takes `bytes[start..]`, and moves its content to the front of `bytes` in the same pass.
-    /// Returns the content's type and length.
+    /// See [`Key::open`].
     pub fn open(&mut self, bytes: &mut [u8], start: usize) -> Result<(u8, usize), RecordError> {
-        let header: [u8; HEADER_BYTES] = *bytes[start..].first_chunk().ok_or(RecordError::Invalid)?;
-        let nonce = self.rx.next_nonce();
-        let opened = self.rx.key.open_within(nonce, Aad::from(header), bytes, start + HEADER_BYTES..);
-        let padded = opened.map_err(|_| RecordError::Decrypt)?;
-        // The content's type is the last byte that is not zero; the zeros after it are padding (section 5.4).
-        let length = padded.iter().rposition(|byte| *byte != 0).filter(|length| *length <= CONTENT_BYTES_MAX);
-        length.map(|length| (padded[length], length)).ok_or(RecordError::Invalid)
+        let (kind, length) = self.rx.open(bytes, start)?;
+        // No other record may come between the parts of a handshake message.
+        if kind != HANDSHAKE && self.messages.is_within_message() {
+            return Err(RecordError::Invalid);
+        }
+        Ok((kind, length))
     }
 
     pub fn is_update_due(&self) -> bool {
@@ -127,26 +153,51 @@ impl Cipher {
         Ok(length)
     }
 
-    /// Handles the content of a handshake record. Session tickets are ignored, as sessions are never resumed.
-    pub fn on_handshake(&mut self, mut messages: &[u8]) -> Result<(), RecordError> {
+    /// Handles the content of a handshake record.
+    pub fn on_handshake(&mut self, content: &[u8]) -> Result<(), RecordError> {
+        let Some(update) = self.messages.read(content)? else { return Ok(()) };
+        let next = match &mut self.schedule {
+            KeySchedule::Client(schedule) => schedule.update_rx_secret(),
+            KeySchedule::Server(schedule) => schedule.update_rx_secret(),
+        };
+        self.rx = Key::new(next.map_err(|_| RecordError::Key)?)?;
+        self.is_update_requested |= update.wants_update_in_return;
+        Ok(())
+    }
+}
+
+impl HandshakeMessages {
+    pub fn new(is_client: bool) -> Self {
+        Self { is_client, partial: Vec::new(), ticket_bytes_left: 0 }
+    }
+
+    pub fn is_within_message(&self) -> bool {
+        !self.partial.is_empty() || self.ticket_bytes_left > 0
+    }
+
+    /// Reads the content of one record.
+    pub fn read(&mut self, mut content: &[u8]) -> Result<Option<KeyUpdate>, RecordError> {
+        if content.is_empty() {
+            return Err(RecordError::Invalid);
+        }
         loop {
-            let skipped = self.ticket_bytes_left.min(messages.len());
+            let skipped = self.ticket_bytes_left.min(content.len());
             self.ticket_bytes_left -= skipped;
-            match (&messages[skipped..], &mut self.schedule) {
-                ([], _) => return Ok(()),
-                ([NEW_SESSION_TICKET, a, b, c, rest @ ..], KeySchedule::Client(_)) => {
-                    self.ticket_bytes_left = u32::from_be_bytes([0, *a, *b, *c]) as usize;
-                    messages = rest;
+            let Some((byte, rest)) = content[skipped..].split_first() else { return Ok(None) };
+            content = rest;
+            self.partial.push(*byte);
+            match self.partial[..] {
+                [NEW_SESSION_TICKET, a, b, c] => {
+                    self.ticket_bytes_left = u32::from_be_bytes([0, a, b, c]) as usize;
+                    self.partial.clear();
                 }
-                ([KEY_UPDATE, 0, 0, 1, request @ (0 | 1)], schedule) => {
-                    let next = match schedule {
-                        KeySchedule::Client(schedule) => schedule.update_rx_secret(),
-                        KeySchedule::Server(schedule) => schedule.update_rx_secret(),
-                    };
-                    self.rx = Key::new(next.map_err(|_| RecordError::Key)?)?;
-                    self.is_update_requested |= *request == 1;
-                    return Ok(());
+                [NEW_SESSION_TICKET, ..] if self.is_client => {}
+                // The key changes with the next record, so this one has to end here.
+                [KEY_UPDATE, 0, 0, 1, request @ (0 | 1)] if content.is_empty() => {
+                    self.partial.clear();
+                    return Ok(Some(KeyUpdate { wants_update_in_return: request == 1 }));
                 }
+                [KEY_UPDATE] | [KEY_UPDATE, 0] | [KEY_UPDATE, 0, 0] | [KEY_UPDATE, 0, 0, 1] => {}
                 _ => return Err(RecordError::Invalid),
             }
         }
@@ -154,7 +205,7 @@ impl Cipher {
 }
 
 impl Key {
-    fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Result<Self, RecordError> {
+    pub fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Result<Self, RecordError> {
         let (algorithm, key, iv) = match secrets {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&aead::AES_128_GCM, key, iv),
             ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&aead::AES_256_GCM, key, iv),
@@ -165,6 +216,31 @@ impl Key {
         Ok(Self { key: LessSafeKey::new(key), iv: iv.as_ref().try_into().map_err(|_| RecordError::Key)?, sequence })
     }
 
+    /// Makes a record of `length` bytes of content that follow the room for its header. Returns the record's length.
+    pub fn seal(&mut self, record: &mut [u8], kind: u8, length: usize) -> usize {
+        let [high, low] = ((length + OVERHEAD_BYTES - HEADER_BYTES) as u16).to_be_bytes();
+        let header = [APPLICATION_DATA, 3, 3, high, low];
+        record[..HEADER_BYTES].copy_from_slice(&header);
+        let (content, rest) = record[HEADER_BYTES..].split_at_mut(length + 1);
+        content[length] = kind;
+        let nonce = self.next_nonce();
+        let tag = self.key.seal_in_place_separate_tag(nonce, Aad::from(header), content);
+        rest[..TAG_BYTES].copy_from_slice(tag.expect("a record is far below the cipher's limit").as_ref());
+        length + OVERHEAD_BYTES
+    }
+
+    /// Decrypts the record that takes `bytes[start..]`, and moves its content to the front of `bytes` in the same pass.
+    /// Returns the content's type and length.
+    pub fn open(&mut self, bytes: &mut [u8], start: usize) -> Result<(u8, usize), RecordError> {
+        let header: [u8; HEADER_BYTES] = *bytes[start..].first_chunk().ok_or(RecordError::Invalid)?;
+        let nonce = self.next_nonce();
+        let opened = self.key.open_within(nonce, Aad::from(header), bytes, start + HEADER_BYTES..);
+        let padded = opened.map_err(|_| RecordError::Decrypt)?;
+        // The content's type is the last byte that is not zero; the zeros after it are padding (section 5.4).
+        let length = padded.iter().rposition(|byte| *byte != 0).ok_or(RecordError::Invalid)?;
+        if length > CONTENT_BYTES_MAX { Err(RecordError::Overflow) } else { Ok((padded[length], length)) }
+    }
+
     /// The IV, with the record's sequence number XORed into its end (section 5.3).
     fn next_nonce(&mut self) -> Nonce {
         let mut nonce = self.iv;
@@ -173,5 +249,22 @@ impl Key {
         }
         self.sequence += 1;
         Nonce::assume_unique_for_key(nonce)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ticket_and_a_key_update_may_be_split_anywhere() {
+        let messages = [NEW_SESSION_TICKET, 0, 0, 2, KEY_UPDATE, 0, KEY_UPDATE, 0, 0, 1, 1];
+        for at in 1..messages.len() {
+            let mut reader = HandshakeMessages::new(true);
+            assert_eq!(reader.read(&messages[..at]), Ok(None), "{at}");
+            assert_eq!(reader.is_within_message(), at != 6, "{at}");
+            assert_eq!(reader.read(&messages[at..]), Ok(Some(KeyUpdate { wants_update_in_return: true })), "{at}");
+        }
+        assert_eq!(HandshakeMessages::new(false).read(&messages), Err(RecordError::Invalid));
     }
 }

@@ -276,11 +276,16 @@ impl Tunnel {
         Poll::Ready(result)
     }
 
-    /// Marks the tunnel as broken, and logs its first error unless the peer has merely closed it.
+    /// Marks the tunnel as broken, and logs its first error unless the peer has merely closed it. A peer that has
+    /// sent something invalid gets an alert.
     #[cold]
     fn on_error(&mut self, error: &io::Error) {
         if !self.is_broken && !socket::is_closed_by_peer(error) {
             log_failure!("a tunnel with `{}` failed: {error}", self.peer.identity);
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<RecordError>());
+            if let Some(alert) = cause.and_then(RecordError::alert) {
+                self.output.send_alert(&self.socket, alert, &mut self.cipher);
+            }
         }
         self.is_broken = true;
     }

@@ -103,6 +103,21 @@ impl Output {
         });
     }
 
+    /// Sends a fatal alert after what is pending, as far as the socket takes it at once: the tunnel is about to close.
+    pub fn send_alert(&mut self, to: &TcpStream, alert: [u8; 2], cipher: &mut Cipher) {
+        self.seal_data(cipher);
+        self.buffer.acquire();
+        if self.sealed.end + OVERHEAD_BYTES + alert.len() > self.buffer.len() {
+            return;
+        }
+        self.push(cipher, record::ALERT, |space| {
+            space[..alert.len()].copy_from_slice(&alert);
+            alert.len()
+        });
+        self.sealed.start += to.try_write(&self.buffer[self.sealed.clone()]).unwrap_or(0);
+        self.release_if_empty();
+    }
+
     pub fn poll_flush(
         &mut self,
         to: &TcpStream,
