@@ -5,6 +5,7 @@
 mod aws;
 mod bench;
 mod build;
+mod chaos;
 mod ci;
 mod demo;
 mod differential;
@@ -151,6 +152,17 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Overlap random operations and faults on a cluster with PostgreSQL, Redis and nginx, and check the guarantees.
+    Chaos {
+        /// Chooses the operations [default: a new one]
+        #[arg(long)]
+        seed: Option<u64>,
+        #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1440))]
+        minutes: u64,
+        /// Test the servers and agents of this git revision, or this binary.
+        #[arg(long)]
+        revision: Option<String>,
+    },
     /// Run servers with deliberate bugs, and show how soon the simulator detects each one.
     Mutations,
     /// Kill, stop, cut off, fill and damage real servers while clients write.
@@ -218,6 +230,7 @@ fn main() -> Result<ExitCode> {
         Command::Docs => ci::docs(),
         Command::Screenshots => screenshots::run(),
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
+        Command::Chaos { seed, minutes, revision } => chaos::run(seed, minutes, revision.as_deref()),
         Command::Mutations => ci::mutations(),
         Command::Torture { kills } => torture::run(kills),
         Command::TortureAgent { kills } => torture::agent::run(kills),

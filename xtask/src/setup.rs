@@ -37,7 +37,7 @@ const LAB: [Package; 8] = [
 ];
 
 /// What the tests, the demo and the benchmarks run besides.
-const WORKLOADS: [Package; 20] = [
+const WORKLOADS: [Package; 22] = [
     Package::new("openssh-client", "ssh", "the test of an artifact's sshkey"),
     Package::new("bzip2", "bzip2", "compresses test artifacts"),
     Package::new("xz-utils", "xz", "compresses test artifacts"),
@@ -58,6 +58,8 @@ const WORKLOADS: [Package; 20] = [
     Package::new("qemu-system-x86", "qemu-system-x86_64", "the emulator of the qemu driver's tests"),
     Package::new("prometheus", "promtool", "runs the rules and the dashboards' queries of deploy/"),
     Package::new("pebble", "pebble", "the ACME server of the certificate tests"),
+    Package::new("postgresql", "/usr/lib/postgresql", "the database of the chaos test"),
+    Package::new("redis-server", "redis-server", "the cache of the chaos test"),
 ];
 
 const BPF_LINKER: &str = "0.13.0";

@@ -1,7 +1,7 @@
 //! Upgrades a running cluster from an earlier revision to this one, process by process, while clients use it.
 //! No request, answer or write may be lost, no task may restart, and everything that was stored must still be there.
 
-mod old_binary;
+pub mod old_binary;
 mod workload;
 
 use crate::progress::step;

@@ -16,10 +16,12 @@ use std::time::Duration;
 pub const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Keeps agents from deleting files of terminated tasks, however full the machine's disk is: tests look at
-/// them. The load of other tests must not show as CPU pressure either.
-const AGENT_SETTINGS: &str = "client {\n  gc_disk_usage_threshold  = 100\n  gc_inode_usage_threshold = 100\n\
-                              pressure { max_cpu_wait_percent = 0 }\n}\n\
+/// them.
+const AGENT_SETTINGS: &str = "client {\n  gc_disk_usage_threshold  = 100\n  gc_inode_usage_threshold = 100\n}\n\
                               ports { ingress_tls = 9443 }\ningress { tcp_ports = \"9444\" }\n";
+
+/// The load of other tests must not show as CPU pressure. Earlier releases do not have the setting.
+const NO_CPU_PRESSURE: &str = "client {\n  pressure { max_cpu_wait_percent = 0 }\n}\n";
 
 /// How many machines of each kind.
 #[derive(Clone, Copy)]
@@ -326,6 +328,11 @@ impl Cluster {
         fs::write(&settings, AGENT_SETTINGS)?;
         let settings = settings.to_string_lossy();
         words.extend(["--config", &settings]);
+        let no_pressure = self.lab.dir().join("no-cpu-pressure.hcl").to_string_lossy().into_owned();
+        if self.binary.is_none() {
+            fs::write(&no_pressure, NO_CPU_PRESSURE)?;
+            words.extend(["--config", &no_pressure]);
+        }
         words.extend(["--advertise", &node.address, "--uplink", "eth0", "--pin-root", &pin_root]);
         let zone = format!("zone={}", Segment::of(&node.address).zone);
         words.extend(["--meta", &zone]);

@@ -84,6 +84,12 @@ impl Lab {
         self.spawn(machine, &format!("tcpdump-{name}"), &words)
     }
 
+    /// Gives a directory in the lab's own a file system that a test can fill.
+    pub fn small_disk(&self, directory: &Path, megabytes: u32) -> Result<()> {
+        fs::create_dir_all(directory)?;
+        sh(&format!("mount -t tmpfs -o size={megabytes}m,mode=755 tmpfs {}", directory.display())).map(drop)
+    }
+
     /// Reports success, so that the logs are not preserved.
     pub fn passed(&mut self) {
         self.passed = true;
@@ -176,6 +182,10 @@ fn remove(name: &str, dir: &Path) {
         report(sh(&format!("ip netns del {namespace}")));
     }
     remove_pins(&pin_root(name));
+    for entry in list(&dir.to_string_lossy()).iter().filter(|_| purged.is_ok()) {
+        // This fails for all but the directories of `Lab::small_disk`.
+        let _ = nix::mount::umount2(&dir.join(entry), nix::mount::MntFlags::MNT_DETACH);
+    }
     match purged {
         Ok(()) => report(fs::remove_dir_all(dir).context("failed to remove the lab's directory")),
         failed => report(failed),

@@ -16,6 +16,7 @@ pub mod app;
 pub mod artifacts;
 pub mod background;
 pub mod browser;
+pub mod chaos;
 pub mod cluster;
 pub mod docker;
 pub mod federation;

@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 pub(super) const LABS: &str = "labs";
 
 /// The programs and lab modules that take longest, in that order. They start first, so that none runs alone at the end.
-const LONGEST: [&str; 18] = [
+const LONGEST: [&str; 19] = [
     "dataplane",
+    "chaos",
     "cluster",
     "alb",
     "traffic",

@@ -13,7 +13,7 @@ const DIRECTORY: &str = "target/upgrade";
 const BINARY: &str = "target/x86_64-unknown-linux-gnu/debug/meshctl";
 
 /// Returns the path of the binary. `earlier` is a git revision, or the path of a binary.
-pub(super) fn binary(earlier: &str) -> Result<String> {
+pub fn binary(earlier: &str) -> Result<String> {
     if Path::new(earlier).is_file() {
         return Ok(fs::canonicalize(earlier)?.to_string_lossy().into_owned());
     }

@@ -3,6 +3,7 @@
 
 mod alb;
 mod aws_groups;
+mod chaos;
 mod connect;
 mod connected_udp;
 mod dataplane;

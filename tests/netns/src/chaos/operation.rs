@@ -1,0 +1,175 @@
+//! What operators do to the cluster, and what breaks in it.
+
+use super::recovery::RECOVERY_TIMEOUT;
+use super::{Chaos, MACHINES, meshctl, workload};
+use crate::{Machine, pids_with_argument, wait_for};
+use anyhow::Result;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use rand::Rng;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Operation {
+    Rollout,
+    ChangeKey,
+    /// It is canceled at the end of the round.
+    Drain,
+    ForcedDrain,
+    RotateCa,
+    Restore,
+    KillServer,
+    KillAllServers,
+    KillAgent,
+    KillMeshProxy,
+    /// The ingress and the DNS resolver.
+    KillDaemons,
+    /// A task or its supervisor.
+    KillTask,
+    Partition,
+    FillDisk,
+}
+
+use Operation::*;
+
+impl Operation {
+    pub const ALL: [Self; 14] = [
+        Rollout,
+        ChangeKey,
+        Drain,
+        ForcedDrain,
+        RotateCa,
+        Restore,
+        KillServer,
+        KillAllServers,
+        KillAgent,
+        KillMeshProxy,
+        KillDaemons,
+        KillTask,
+        Partition,
+        FillDisk,
+    ];
+
+    /// Whether guarantee 2 allows that a service is down because of it.
+    pub fn may_cause_outage(self) -> bool {
+        matches!(self, ForcedDrain | Restore | KillMeshProxy | KillDaemons | KillTask | Partition | FillDisk)
+    }
+
+    pub fn is_command(self) -> bool {
+        matches!(self, Rollout | ChangeKey | Drain | ForcedDrain | RotateCa | Restore)
+    }
+
+    pub fn describe(self, target: usize) -> String {
+        let number = target + 1;
+        match self {
+            Rollout => format!("{self:?} of {}", workload::SERVICES[target]),
+            ChangeKey | RotateCa | Restore | KillAllServers => format!("{self:?}"),
+            KillServer => format!("{self:?} s{number}"),
+            Partition | FillDisk => format!("{self:?} of n{number} and s{number}"),
+            Drain | ForcedDrain | KillAgent | KillMeshProxy | KillDaemons | KillTask => format!("{self:?} n{number}"),
+        }
+    }
+}
+
+impl Chaos {
+    /// `target` is the index of a node, a server or a service.
+    pub(super) fn begin(&mut self, operation: Operation, target: usize) -> Result<()> {
+        self.revision += 1;
+        let node = self.cluster.nodes[target].name.clone();
+        match operation {
+            Rollout => workload::submit(&self.cluster, workload::SERVICES[target], self.revision),
+            ChangeKey => workload::set_key(&self.cluster, self.revision),
+            Drain => self.command(&["node", "drain", "-enable", "-no-deadline", "-detach", "-yes", &node]),
+            ForcedDrain => self.command(&["node", "drain", "-enable", "-force", "-detach", "-yes", &node]),
+            RotateCa => self.command(&["operator", "ca", "rotate"]),
+            Restore => self.command(&["operator", "snapshot", "restore", &self.snapshot_file()]),
+            KillServer => self.kill_server(target),
+            KillAllServers => (0..MACHINES).try_for_each(|index| self.kill_server(index)),
+            KillAgent => self.cluster.nodes[target].agent.take().map_or(Ok(()), crate::Process::kill),
+            KillMeshProxy => self.kill_daemon(target, "connect"),
+            KillDaemons => ["ingress", "resolve"].into_iter().try_for_each(|name| self.kill_daemon(target, name)),
+            KillTask => self.kill_task(target),
+            Partition => self.machines(target).into_iter().try_for_each(|machine| self.cluster.disconnect(machine)),
+            FillDisk => self.fillers(target).iter().try_for_each(fill),
+        }
+    }
+
+    pub(super) fn end(&mut self, operation: Operation, target: usize) -> Result<()> {
+        match operation {
+            Drain | ForcedDrain => {
+                let cancel = ["node", "drain", "-disable", "-detach", "-yes", &self.cluster.nodes[target].name];
+                wait_for("a server to cancel the drain", RECOVERY_TIMEOUT, || self.command(&cancel).map(Some))
+            }
+            KillServer | KillAllServers => self.resume_servers(),
+            KillAgent => self.cluster.start_agent(target, None),
+            Partition => self.machines(target).into_iter().try_for_each(|machine| self.cluster.reconnect(machine)),
+            FillDisk => Ok(self.fillers(target).iter().try_for_each(fs::remove_file)?),
+            Rollout | ChangeKey | RotateCa | Restore | KillMeshProxy | KillDaemons | KillTask => Ok(()),
+        }
+    }
+
+    pub(super) fn command(&self, words: &[&str]) -> Result<()> {
+        meshctl(&self.cluster, words).map(drop)
+    }
+
+    pub(super) fn kill_server(&mut self, index: usize) -> Result<()> {
+        self.cluster.servers[index].process.take().map_or(Ok(()), crate::Process::kill)
+    }
+
+    pub(super) fn resume_servers(&mut self) -> Result<()> {
+        for index in 0..MACHINES {
+            if self.cluster.servers[index].process.is_none() {
+                self.cluster.resume_server(index)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn kill_daemon(&self, node: usize, name: &str) -> Result<()> {
+        let command_line = format!("\0{name}\0{}", self.cluster.agent_dir(node).display());
+        pids_with_argument(&command_line)?.into_iter().for_each(kill_process);
+        Ok(())
+    }
+
+    fn kill_task(&mut self, node: usize) -> Result<()> {
+        // Drawn in any case, so that the seed's later choices do not depend on what runs here.
+        let choice: u32 = self.random.random();
+        let supervisors = pids_with_argument(&format!("\0supervise\0{}", self.cluster.agent_dir(node).display()))?;
+        if supervisors.is_empty() {
+            return Ok(());
+        }
+        let supervisor = supervisors[choice as usize / 2 % supervisors.len()];
+        // The supervisor's child is the task's init, whose child is the task.
+        let task = first_child(supervisor).and_then(first_child);
+        kill_process(task.filter(|_| choice.is_multiple_of(2)).unwrap_or(supervisor));
+        Ok(())
+    }
+
+    fn machines(&self, index: usize) -> [&Machine; 2] {
+        [&self.cluster.nodes[index].machine, &self.cluster.servers[index].machine]
+    }
+
+    fn fillers(&self, index: usize) -> [PathBuf; 2] {
+        [self.cluster.agent_dir(index), self.cluster.server_dir(index)].map(|directory| directory.join("filler"))
+    }
+}
+
+fn fill(path: &PathBuf) -> Result<()> {
+    let mut file = File::create(path)?;
+    let megabyte = vec![0; 1 << 20];
+    while file.write_all(&megabyte).is_ok() {}
+    Ok(())
+}
+
+fn first_child(pid: u32) -> Option<u32> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
+    let mut lists = threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
+    lists.find_map(|children| children.split_whitespace().next()?.parse().ok())
+}
+
+fn kill_process(pid: u32) {
+    // It may have ended by itself.
+    let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
+}
