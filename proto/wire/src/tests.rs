@@ -138,7 +138,12 @@ proptest! {
         let read: nomad_api::Job = serde_json::from_str(&text).expect("parses");
         let mut read = model::Job::try_from(read).expect("converts");
         cluster_state::features::adapt_job(&mut read, cluster_state::features::BASELINE, model::ServiceProvider::Nomad);
-        prop_assert_eq!(read, model::Job { version: 0, stable: false, submitted_at: Timestamp::NEVER, ..job });
+        // The baseline level does not record whether a limit was explicit.
+        let mut expected = model::Job { version: 0, stable: false, submitted_at: Timestamp::NEVER, ..job };
+        for policy in expected.groups.iter_mut().filter_map(|group| group.update.as_mut()) {
+            policy.limit_explicit = None;
+        }
+        prop_assert_eq!(read, expected);
     }
 }
 

@@ -3,7 +3,7 @@
 use super::fixtures::*;
 use super::{placement, restore};
 use cluster_state::Command;
-use model::{ClientStatus, DesiredStatus, Job, JobKind};
+use model::{AllocatedPort, Allocation, ClientStatus, DesiredStatus, Job, JobKind};
 
 fn state(log: &Log, n: u128) -> Option<(DesiredStatus, ClientStatus)> {
     log.state.allocs().get(alloc_id(n)).map(|alloc| (alloc.desired, alloc.client))
@@ -13,7 +13,8 @@ fn state(log: &Log, n: u128) -> Option<(DesiredStatus, ClientStatus)> {
 fn replace(log: &mut Log) {
     log.must(Command::StopAllocs { alloc_ids: vec![alloc_id(1)], evals: Vec::new() });
     log.report(1, ClientStatus::Complete);
-    let next = vec![placement(log, "web", 0, 2)];
+    let ports = vec![AllocatedPort { label: "http".to_owned(), host_port: 20_002, to: 8080, address: None }];
+    let next = vec![Allocation { ports, ..placement(log, "web", 0, 2) }];
     assert_eq!(log.apply_plan("web", next, Vec::new()), []);
     log.report(2, ClientStatus::Running);
 }

@@ -145,7 +145,8 @@ each_driver!(logs_rotate_by_size_and_count, bench, driver, {
     let task = bench.start(&spec).await;
     task.wait().await.expect("waits");
     let sizes: Vec<_> = (0..5).map(|index| bench.log("stdout", index).len()).collect();
-    assert_eq!(sizes, [0, 0, 6_000, 2_000, 0]);
+    // A file ends at a line boundary shortly before its limit.
+    assert_eq!(sizes, [0, 0, 5_640, 3_080, 0]);
 });
 
 each_driver!(output_need_not_be_kept, bench, driver, {

@@ -211,19 +211,22 @@ async fn the_node_is_read_only_and_mostly_absent() {
                   fallocate -l 80M /tmp/larger-than-its-memory || echo no room; \
                   echo hello > /dev/null; head -c 3 /dev/zero | wc -c; test -c /dev/ptmx && echo ptmx; ls /dev | tr '\\n' ' '; \
                   ls /proc/self/fd | wc -l";
-    let expect = "3\nptmx\nfd full null ptmx pts random shm stderr stdin stdout tty urandom zero 4\n";
+    let expect = "3\nptmx\nfd full mqueue null ptmx pts random shm stderr stdin stdout tty urandom zero 4\n";
     assert_eq!(shell(script).await, expect);
 }
 
 #[tokio::test]
 async fn a_root_task_cannot_write_the_nodes_files_either() {
     let bench = Bench::new();
-    let mut spec =
-        bench.script(&Exec, "for f in /usr/x /etc/x /run/x /dev/x /sys/x; do touch $f && echo wrote $f; done; exit 0");
+    // `/run` is the task's own, so that a server can write its pid file.
+    let own = format!("/run/task-{}", bench.digits());
+    let script = format!("for f in /usr/x /etc/x {own} /dev/x /sys/x; do touch $f && echo wrote $f; done; exit 0");
+    let mut spec = bench.script(&Exec, &script);
     spec.user = Some("0".into());
     let task = bench.start(&spec).await;
     assert!(task.wait().await.expect("waits").success());
-    assert_eq!(bench.log("stdout", 0), "");
+    assert_eq!(bench.log("stdout", 0), format!("wrote {own}\n"));
+    assert!(!std::path::Path::new(&own).exists());
 }
 
 #[tokio::test]
