@@ -99,7 +99,7 @@ impl Chaos {
     pub(super) fn end(&mut self, operation: Operation, target: usize) -> Result<()> {
         match operation {
             Drain | ForcedDrain => {
-                let cancel = ["node", "drain", "-disable", "-detach", "-yes", &self.cluster.nodes[target].name];
+                let cancel = ["node", "drain", "-disable", "-yes", &self.cluster.nodes[target].name];
                 wait_for("a server to cancel the drain", RECOVERY_TIMEOUT, || self.command(&cancel).map(Some))
             }
             KillServer | KillAllServers => self.resume_servers(),

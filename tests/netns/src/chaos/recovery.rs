@@ -52,11 +52,19 @@ impl Chaos {
             ensure!(nodes.matches(" ready").count() == MACHINES, "not all nodes are ready:\n{nodes}");
         }
         ensure!(self.cluster.voters()? == MACHINES, "a server does not vote");
-        // Nobody is away, so the old CA can go, and the next rotation can begin.
-        match meshctl(&self.cluster, &["operator", "ca", "retire"]) {
-            Err(error) if !format!("{error:#}").contains("no CA rotation is in progress") => Err(error),
-            _ => Ok(()),
+        self.retire_old_ca()
+    }
+
+    /// Nobody is away, so the old CA can go, and the next rotation can begin. Only the leader takes the command.
+    fn retire_old_ca(&self) -> Result<()> {
+        let mut refusals = Vec::new();
+        for server in &self.cluster.servers {
+            match meshctl_on(&server.machine, &["operator", "ca", "retire"]).map_err(|error| format!("{error:#}")) {
+                Err(refusal) if !refusal.contains("no CA rotation is in progress") => refusals.push(refusal),
+                _ => return Ok(()),
+            }
         }
+        bail!("failed to retire the old CA: {}", refusals.join("; "))
     }
 
     fn check_job(&mut self, job: &str) -> Result<()> {
