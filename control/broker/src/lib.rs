@@ -104,7 +104,7 @@ struct Row {
     priority: u8,
     created: Index,
     deliveries: u32,
-    /// What the evaluation was blocked on before it was woken, in case it blocks on that again.
+    /// What the evaluation was last blocked on, in case its next plan leaves it blocked.
     interest: Option<Interest>,
     stage: Stage,
 }
@@ -347,10 +347,12 @@ impl Broker {
 
     fn observe_blocked(&mut self, eval: &Evaluation, interest: Interest) {
         let seen = eval.snapshot_index;
-        match self.rows.get_mut(&eval.id).map(|row| &mut row.stage) {
-            Some(Stage::Outstanding { update, .. }) => *update = Some(StatusUpdate::Blocked { interest, seen }),
-            // It was woken and has not been delivered since.
-            Some(_) => {}
+        match self.rows.get_mut(&eval.id) {
+            Some(Row { stage: Stage::Outstanding { update, .. }, .. }) => {
+                *update = Some(StatusUpdate::Blocked { interest, seen });
+            }
+            // It is still queued, because it was woken or was planned in place of another evaluation of its job.
+            Some(row) => row.interest = Some(interest),
             None => self.block(eval.id, &Row::of(eval, Stage::Waiting), interest, seen),
         }
     }

@@ -261,6 +261,18 @@ fn a_still_blocked_evaluation_keeps_its_interest() {
     assert_eq!((harness.next(), harness.broker.counts().blocked), (None, 1));
 }
 
+/// A worker plans the job's newest evaluation in place of the one it was given, so that one blocks while it is queued.
+#[test]
+fn an_evaluation_that_blocks_before_its_first_delivery_is_woken_later() {
+    let mut harness = Harness::new();
+    harness.pending(1, "web", 50);
+    harness.blocked(1, 10, Interest::anything());
+    let delivery = harness.next().unwrap();
+    harness.broker.ack(delivery.eval_id, delivery.token, EvalOutcome::StillBlocked(Index(11))).unwrap();
+    harness.broker.capacity_changed(capacity(1, 7), Index(12));
+    assert_eq!(harness.drain(), [1]);
+}
+
 #[test]
 fn blocking_may_be_observed_before_or_after_the_ack() {
     for observed_first in [true, false] {
