@@ -268,7 +268,8 @@ pub fn a_port_conflict_is_reported(harness: &Harness) {
 
 pub fn a_batch_instance_waits_for_its_predecessor(harness: &Harness) {
     let scratch = tempfile::tempdir().unwrap();
-    let (log, release) = (scratch.path().join("log"), scratch.path().join("release"));
+    let log = scratch.path().join("log");
+    let release = scratch.path().join("release");
     let script = format!(
         "trap 'until [ -e {release} ]; do sleep 0.1; done; echo end >>{log}; exit' INT; echo start >>{log}; \
          while :; do sleep 0.1; done",
