@@ -26,6 +26,9 @@ const DEFAULT_WAIT: (Duration, Duration) = (Duration::from_millis(200), Duration
 /// After this delay the task history says what a template is waiting for.
 const MISSING_EVENT_DELAY: Duration = Duration::from_secs(3);
 
+/// How often a file is tried again that could not be written, as on a full disk.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Renders all templates and writes their files, waiting for their data for as long as it takes.
 pub(super) async fn render_all<T: Future<Output = ()>>(
     inputs: &TaskInputs,
@@ -93,9 +96,10 @@ pub(super) async fn follow_templates<T: Future<Output = ()>>(
         if !has_asked_for_restart {
             set.store_checksums();
         }
-        set.data.forget_replaced_secrets();
-        set.data.changed().await;
-        set.wait_for_quiescence().await;
+        if !set.has_unwritten_files() {
+            set.data.forget_replaced_secrets();
+        }
+        set.wait_for_next_rendering().await;
     }
 }
 
@@ -161,6 +165,8 @@ struct ParsedTemplate {
     destination: ConfinedPath,
     /// `None` if it is not known what the file was rendered from.
     checksum: Option<Checksum>,
+    /// Whether the last attempt to update the file failed.
+    is_unwritten: bool,
 }
 
 /// A rendered template, with a checksum of the data that it used.
@@ -210,7 +216,13 @@ impl TemplateSet {
             let delimiters = Delimiters { left: &model.left_delimiter, right: &model.right_delimiter };
             let template = Template::parse(&text, delimiters).map_err(|error| named(error.to_string()))?;
             let checksum = stored.get(model.destination.as_str()).copied();
-            templates.push(ParsedTemplate { template, spec: model.clone(), destination, checksum });
+            templates.push(ParsedTemplate {
+                template,
+                spec: model.clone(),
+                destination,
+                checksum,
+                is_unwritten: false,
+            });
         }
         let env = layout.template_env();
         Ok(Self { templates, data: TemplateData::new(sources, inputs, layout, access), env })
@@ -287,13 +299,18 @@ impl TemplateSet {
         };
         let mut changes: Vec<PendingChange> = Vec::new();
         for (parsed, rendered) in self.templates.iter_mut().zip(rendered) {
-            match parsed.update(rendered) {
+            let updated = parsed.update(rendered);
+            let has_failed_before = std::mem::replace(&mut parsed.is_unwritten, updated.is_err());
+            match updated {
                 Ok(false) => {}
                 Ok(true) => {
                     changes.push(PendingChange { mode: parsed.spec.on_change.clone(), splay: parsed.spec.splay })
                 }
+                Err(_) if has_failed_before => {}
                 Err(error) => {
-                    let message = format!("failed to write `{}`: {}", parsed.spec.destination, one_line(&error));
+                    let destination = &parsed.spec.destination;
+                    let message = format!("failed to write `{destination}`: {}; will retry", one_line(&error));
+                    tracing::warn!("{message}");
                     emit(("Template", message)).await;
                 }
             }
@@ -301,6 +318,19 @@ impl TemplateSet {
         changes.shared_sort_by_key(|change| change.mode != ChangeMode::Restart);
         changes.dedup_by(|a, b| a.mode == b.mode);
         changes
+    }
+
+    fn has_unwritten_files(&self) -> bool {
+        self.templates.iter().any(|parsed| parsed.is_unwritten)
+    }
+
+    /// Waits until the data has changed and settled, or a failed write is due again.
+    pub(super) async fn wait_for_next_rendering(&mut self) {
+        let has_unwritten_files = self.has_unwritten_files();
+        tokio::select! {
+            () = self.data.changed() => self.wait_for_quiescence().await,
+            () = sleep(WRITE_RETRY_INTERVAL), if has_unwritten_files => {}
+        }
     }
 
     /// Waits until the data has been unchanged for the minimum wait, or the maximum wait is over.

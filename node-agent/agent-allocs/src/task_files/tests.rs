@@ -119,6 +119,31 @@ async fn templates_wait_for_their_data_and_follow_it() {
 }
 
 #[tokio::test]
+async fn a_failed_write_is_reported_once_and_retried_without_another_change() {
+    let harness = Harness::new();
+    harness.routing.send_replace(Some(routing_with(1, &[5432])));
+    let template = template_at("local/conf/db", "{{range service \"db\"}}{{.Port}}{{end}}");
+    let inputs = harness.inputs(|task| task.templates = vec![template]);
+    harness.prepare(&inputs).await.unwrap();
+    let obstacle = harness.dir.path().join("alloc-7/server/local/conf");
+    std::fs::remove_dir_all(&obstacle).unwrap();
+    std::fs::write(&obstacle, "not a directory").unwrap();
+
+    harness.routing.send_replace(Some(routing_with(2, &[5433])));
+    let mut set = TemplateSet::new(&inputs, &harness.sources, inputs.layout(), None).unwrap();
+    let events = RefCell::new(Vec::new());
+    let emit = |message: EventMessage| async { events.borrow_mut().push(message) };
+    assert!(set.rerender(&emit).await.is_empty());
+    assert!(set.rerender(&emit).await.is_empty());
+    assert_eq!(events.borrow().len(), 1, "{events:?}");
+
+    std::fs::remove_file(&obstacle).unwrap();
+    tokio::time::timeout(Duration::from_secs(20), set.wait_for_next_rendering()).await.expect("a retry is due");
+    assert_eq!(set.rerender(&emit).await.len(), 1);
+    assert_eq!(harness.read("local/conf/db"), "5433");
+}
+
+#[tokio::test]
 async fn a_script_may_be_the_tasks_command() {
     let harness = Harness::new();
     harness.routing.send_replace(Some(routing_with(1, &[])));
