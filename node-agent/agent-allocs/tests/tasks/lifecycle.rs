@@ -271,7 +271,7 @@ pub fn a_batch_instance_waits_for_its_predecessor(harness: &Harness) {
     let log = scratch.path().join("log");
     let release = scratch.path().join("release");
     let script = format!(
-        "trap 'until [ -e {release} ]; do sleep 0.1; done; echo end >>{log}; exit' INT; echo start >>{log}; \
+        "trap 'until [ -e {release} ]; do sleep 0.1; done; echo end >>{log}; exit' TERM; echo start >>{log}; \
          while :; do sleep 0.1; done",
         release = release.display(),
         log = log.display()
@@ -287,7 +287,7 @@ pub fn a_batch_instance_waits_for_its_predecessor(harness: &Harness) {
     let lines = || std::fs::read_to_string(&log).unwrap_or_default();
     let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&old));
-    wait::wait_for("the first start", Limit::secs(30), || (lines() == "start\n").then_some(()));
+    agent.block_on(wait_for_async("the first start", Limit::secs(30), async || lines() == "start\n"));
 
     // As after a restore, the servers know only the new allocation. The next agent has to keep it waiting, too.
     agent.push(2, std::slice::from_ref(&new));
@@ -296,7 +296,7 @@ pub fn a_batch_instance_waits_for_its_predecessor(harness: &Harness) {
     let agent = harness.agent();
     agent.push(3, std::slice::from_ref(&new));
     std::fs::write(&release, "").unwrap();
-    wait::wait_for("the second start", Limit::secs(30), || (lines().lines().count() == 3).then_some(()));
+    agent.block_on(wait_for_async("the second start", Limit::secs(30), async || lines().lines().count() == 3));
     assert_eq!(lines(), "start\nend\nstart\n");
 }
 
