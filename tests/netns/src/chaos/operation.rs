@@ -129,7 +129,9 @@ impl Chaos {
 
     pub(super) fn kill_daemon(&self, node: usize, name: &str) -> Result<()> {
         let command_line = format!("\0{name}\0{}", self.cluster.agent_dir(node).display());
-        pids_with_argument(&command_line)?.into_iter().for_each(kill_process);
+        for pid in pids_with_argument(&command_line)? {
+            kill_process(pid);
+        }
         Ok(())
     }
 
