@@ -32,3 +32,14 @@ pub fn barrier_var_u64(value: u64) -> u64 {
     };
     value
 }
+
+/// Makes the compiler load from memory again. At the end of a loop's body, no register then tells the verifier which
+/// path was taken, so it checks the next iteration only once.
+#[inline(always)]
+pub fn barrier_memory() {
+    #[cfg(target_arch = "bpf")]
+    // SAFETY: emits no instruction.
+    unsafe {
+        core::arch::asm!("", options(nostack, preserves_flags));
+    }
+}

@@ -29,7 +29,7 @@ pub mod traffic;
 mod vip_table;
 
 pub use backend_cache::CachedBackend;
-pub use barrier_var::{barrier_var, barrier_var_u64};
+pub use barrier_var::{barrier_memory, barrier_var, barrier_var_u64};
 pub use byte_order::{Be16, Be32};
 pub use flow_stamp::Stamp;
 pub use ipv6::{is_entry_node_addr, is_surrogate};

@@ -1,67 +1,85 @@
-//! Follows the requests and responses of an HTTP/1.1 connection segment by segment, and finds the bytes of a response
-//! to overwrite so that the client closes the connection after it.
+//! Follows an HTTP/1.1 connection segment by segment, and turns a response into the last one of its connection.
 //!
-//! A response begins at the sequence number that its request acknowledged. Only a segment that begins exactly there is
-//! read as a response head, so a body is never mistaken for one. Nothing changes its length, so sequence numbers stay
-//! valid. In order of preference:
+//! Three rules keep that safe:
 //!
-//! | the response has | it becomes |
-//! |---|---|
-//! | `Connection: keep-alive` | `Connection: close` and spaces |
-//! | `Date` | `Connection: close` and spaces; a cache adds the date again (RFC 9110, 6.6.1) |
-//! | neither `Connection` nor `Transfer-Encoding` | HTTP/1.0, which is not persistent (RFC 9112, 9.3) |
+//! 1. Both directions are parsed from the handshake on, so a body is never taken for a head.
+//! 2. A response is patched only if the instance has all of its request and no byte of a later one. Later bytes are
+//!    withheld from then on, because the client will send those requests again on a new connection (RFC 9112, 9.6).
+//! 3. If a byte was missed or a message is not understood, the connection is in doubt, and is never changed.
 //!
-//! The scan of the head has no branches but its exits, as older verifiers follow every path through a loop.
+//! The caller holds the connection's lock, so the segments of both directions are handled one after the other.
 
-#[cfg(test)]
-mod tests;
+mod line;
+mod patch;
+mod stream;
 
-use abi::barrier_var_u64;
-use abi::http::{Connection, PHASE_ANSWERED, PHASE_UPGRADED, PHASE_WAITING};
+pub use line::Window;
+pub use patch::{Overwrite, PATCH_LEN_MAX, PATCH_TEXT, patch_in};
 
-/// Bytes that the scan reads at once. A `Date` line fits.
-pub const WINDOW: usize = 40;
-const WORDS: usize = WINDOW / 8;
-/// Each step of the scan reads a line, or [`WINDOW`] bytes of a longer one.
-const STEPS_MAX: usize = 96;
+use abi::http::{Connection, Counters, Listener, Patch, Stream};
+use line::{Line, Pattern};
+use stream::{Found, HAS_NO_BODY, HEADERS, IS_HTTP_10, IS_INTERIM, NEW, NotUnderstood, START_LINE};
 
-/// The source of all bytes that are written into responses.
-pub static PATCH_TEXT: [u8; 64] = *b"Connection: close                       0                       ";
-const MINOR_VERSION_TEXT: u8 = 40;
-const MINOR_VERSION_AT: u32 = 7;
-const KEEP_ALIVE_LEN: u8 = 22;
-/// `Date: Sun, 06 Nov 1994 08:49:37 GMT`
-const DATE_LEN: u8 = 35;
-pub const PATCH_LEN_MAX: u32 = DATE_LEN as u32;
+/// [`Connection::status`]: the instance has not answered the client's SYN yet.
+const OPENING: u8 = 0;
+const FOLLOWED: u8 = 1;
+/// The connection has switched to another protocol.
+const UPGRADED: u8 = 2;
+const IN_DOUBT: u8 = 3;
 
+/// Lines, or windows of longer lines, that one call reads. The verifier checks each of them, so a program calls itself
+/// to read on.
+const STEPS_MAX: usize = 12;
+/// The bits of [`Connection::head_requests`].
+const PENDING_MAX: u8 = 32;
 /// The largest TCP window (RFC 7323, 2.3). Whatever is this far behind a segment was acknowledged.
 const TCP_WINDOW_MAX: u32 = 1 << 30;
 
+/// The header of a TCP segment.
+#[derive(Clone, Copy, Debug)]
+pub struct Segment {
+    pub seq: u32,
+    pub ack: u32,
+    /// Length of the payload.
+    pub len: u32,
+}
+
 /// The payload of a TCP segment.
 pub trait Payload {
-    /// The [`WINDOW`] bytes at `offset` as little-endian words, with zeroes past the end. `None` if there are no bytes.
-    fn window(&self, offset: u32) -> Option<[u64; WORDS]>;
+    /// Returns `window` with the `count` bytes at `offset` put after its first `kept` bytes. They fit, and there is at
+    /// least one.
+    fn append(&self, window: &Window, kept: u32, offset: u32, count: u32) -> Option<Window>;
 }
 
-/// Bytes of [`PATCH_TEXT`], and their place in a segment's payload.
+/// What becomes of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patch {
-    pub offset: u32,
-    pub from: u8,
-    pub len: u8,
+pub enum Verdict {
+    Pass,
+    /// Drop it.
+    Withhold,
+    /// It has more lines: call again with the same segment, or else call [`give_up`].
+    Unfinished,
 }
 
-/// What a response needs in order to be the last of its connection.
+/// Where a connection is in its exchange of requests and responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Closing {
-    By(Patch),
-    /// It closes the connection as it is.
-    Already,
-    Impossible,
+pub enum Phase {
+    /// The instance has sent the whole response to every request.
+    Idle,
+    Busy,
+    /// It has switched to another protocol, such as WebSocket.
+    Upgraded,
+    InDoubt,
 }
 
-/// Whether a client's segment begins like a request. A part of a body may, too, but it acknowledges the same sequence
-/// number as its request did, or one at which no response head begins.
+impl Segment {
+    #[inline(always)]
+    fn end(&self) -> u32 {
+        self.seq.wrapping_add(self.len)
+    }
+}
+
+/// Whether a client's bytes begin like a request.
 #[inline(always)]
 pub fn begins_request(start: [u8; 4]) -> bool {
     let [a, b, c, d] = start;
@@ -69,182 +87,303 @@ pub fn begins_request(start: [u8; 4]) -> bool {
     is_method && (d == b' ' || d.is_ascii_uppercase())
 }
 
-/// The state of a connection after the first request that is seen of it.
+/// The state of a connection after the client's SYN.
 #[inline(always)]
-pub fn first_request(listener: u32, now_s: u32, start: [u8; 4], ack: u32) -> Connection {
-    let phase = phase_after(start);
-    Connection { listener, since_s: now_s, response_seq: ack, phase, ..Connection::default() }
+pub fn open(listener: u32, now_s: u32, syn_seq: u32) -> Connection {
+    let first = syn_seq.wrapping_add(1);
+    let requests = Stream { next: first, end: first, ..Stream::default() };
+    Connection { listener, since_s: now_s, syn_seq, requests, ..Connection::default() }
 }
 
-/// Notes a segment that [`begins_request`]. Returns whether it is a new request, and not a retransmission.
+/// Notes the instance's answer to the SYN.
 #[inline(always)]
-pub fn on_request(connection: &mut Connection, start: [u8; 4], ack: u32) -> bool {
-    let patch_end = connection.patch_seq.wrapping_add(connection.patch_len as u32);
-    let is_patch_unacknowledged = connection.patch_len != 0 && is_before(ack, patch_end);
-    // Not a comparison of order: a response may be longer than half of the sequence space.
-    if connection.phase == PHASE_UPGRADED || ack == connection.response_seq || is_patch_unacknowledged {
-        return false;
+pub fn on_syn_ack(connection: &mut Connection, seq: u32) {
+    let first = seq.wrapping_add(1);
+    if connection.status == OPENING {
+        connection.status = FOLLOWED;
+        connection.responses.next = first;
+        connection.responses.end = first;
+        connection.sent_end = first;
+    } else if connection.responses.state == NEW && connection.responses.next != first {
+        // SYN cookies may answer a repeated SYN with another number, and the client could use either.
+        give_up(connection);
     }
-    connection.response_seq = ack;
-    connection.patch_len = 0;
-    connection.phase = phase_after(start);
-    true
 }
 
-/// `CONNECT` opens a tunnel, and `PRI` begins HTTP/2.
+/// Stops following the connection. A patch that it has stays in force.
 #[inline(always)]
-fn phase_after(start: [u8; 4]) -> u8 {
-    let start = u32::from_le_bytes(start);
-    let switches = start == u32::from_le_bytes(*b"CONN") || start == u32::from_le_bytes(*b"PRI ");
-    if switches { PHASE_UPGRADED } else { PHASE_WAITING }
+pub fn give_up(connection: &mut Connection) {
+    if connection.status != UPGRADED {
+        connection.status = IN_DOUBT;
+    }
 }
 
-/// Notes a segment of the instance with `len` bytes of payload. Returns whether a final response begins with it.
-#[inline(always)]
-pub fn on_response(connection: &mut Connection, seq: u32, len: u32, payload: &impl Payload) -> bool {
-    if connection.patch_len != 0 && is_before(connection.patch_seq.wrapping_add(TCP_WINDOW_MAX), seq) {
-        // Sequence numbers come round again after 4 GiB.
-        connection.patch_len = 0;
+pub fn phase(connection: &Connection) -> Phase {
+    let is_idle = connection.pending == 0
+        && stream::is_between_messages(&connection.requests)
+        && stream::is_between_messages(&connection.responses);
+    match connection.status {
+        FOLLOWED if is_idle => Phase::Idle,
+        FOLLOWED => Phase::Busy,
+        UPGRADED => Phase::Upgraded,
+        _ => Phase::InDoubt,
     }
-    if connection.phase != PHASE_WAITING || !is_before(connection.response_seq, seq.wrapping_add(len)) {
-        return false;
-    }
-    connection.phase = PHASE_ANSWERED;
-    let Some(status_line) = payload.window(0).filter(|_| seq == connection.response_seq) else { return false };
-    if const { Pattern::exact(b"HTTP/1.1 101") }.difference(&status_line) == 0 {
-        connection.phase = PHASE_UPGRADED;
-        return false;
-    }
-    if const { Pattern::exact(b"HTTP/1.1 1") }.difference(&status_line) == 0 {
-        connection.phase = PHASE_WAITING;
-        connection.response_seq = seq.wrapping_add(len);
-        return false;
-    }
-    const { Pattern::exact(b"HTTP/1.? ") }.difference(&status_line) == 0
 }
 
-/// Reads the head of the response that begins with this payload.
+/// Handles a segment with payload that is about to reach the instance.
 #[inline(always)]
-pub fn closing(payload: &impl Payload) -> Closing {
-    // The flags are 0 or 1. The status line is skipped like the rest of a long line.
-    let (mut offset, mut mid_line, mut date_at, mut needs_http_11, mut is_complete) = (0, 1, 0, 0, false);
+pub fn on_client_segment(
+    connection: &mut Connection,
+    segment: &Segment,
+    payload: &impl Payload,
+    counters: &mut Counters,
+) -> Verdict {
+    if connection.is_closing != 0 {
+        if !is_before(connection.requests.next, segment.end()) {
+            return Verdict::Pass;
+        }
+        counters.withheld += 1;
+        return Verdict::Withhold;
+    }
+
+    // Sequence numbers come round again, so a parser that waits for bytes must not fall too far behind.
+    stream::observe(&mut connection.requests, segment);
+    let backlog = connection.requests.end.wrapping_sub(connection.requests.next);
+    if connection.status == OPENING || backlog > TCP_WINDOW_MAX {
+        give_up(connection);
+    }
+    if connection.status != FOLLOWED {
+        // An estimate is good enough for comparing the instances' load.
+        let start = payload.append(&Window::default(), 0, 0, segment.len.min(4)).unwrap_or_default();
+        let is_request = connection.status == IN_DOUBT && begins_request((start[0] as u32).to_le_bytes());
+        counters.requests += u64::from(is_request);
+        return Verdict::Pass;
+    }
+
     for _ in 0..STEPS_MAX {
-        let Some(window) = payload.window(offset as u32) else { break };
-        let differs = |pattern: Pattern| barrier_var_u64(pattern.difference(&window) | mid_line);
-        if differs(const { Pattern::caseless(b"connection: keep-alive\r\n") }) == 0 {
-            return Closing::By(Patch { offset: offset as u32, from: 0, len: KEEP_ALIVE_LEN });
+        let handled = match stream::step(&mut connection.requests, segment, payload) {
+            Ok(Found::Nothing) => return Verdict::Pass,
+            Ok(Found::RestOfLine) => Ok(()),
+            Ok(Found::Line(line)) => on_request_line(connection, &line, segment, counters),
+            Err(error) => Err(error),
+        };
+        if handled.is_err() {
+            give_up(connection);
+            return Verdict::Pass;
         }
-        if differs(const { Pattern::caseless(b"connection: close") }) == 0 {
-            return Closing::Already;
-        }
-        let len = bytes_before_newline(&window);
-        // An empty line, with or without a carriage return.
-        if barrier_var_u64(len >> 1 | mid_line) == 0 {
-            is_complete = true;
-            break;
-        }
-        let date = differs(const { Pattern::caseless(b"date: ????????????????????????? gmt\r\n") });
-        let is_date = is_zero(date | (len ^ (DATE_LEN as u64 + 1)));
-        date_at = barrier_var_u64(date_at * (is_date ^ 1) + offset * is_date);
-        needs_http_11 |= is_zero(differs(const { Pattern::caseless(b"transfer-encoding:") }));
-        needs_http_11 |= is_zero(differs(const { Pattern::caseless(b"connection:") }));
-        mid_line = is_zero(len ^ WINDOW as u64);
-        offset = barrier_var_u64(offset + len + (mid_line ^ 1));
+        abi::barrier_memory();
     }
-    let may_downgrade = is_complete && needs_http_11 == 0;
-    let is_http_10 = payload.window(0).is_some_and(|line| const { Pattern::exact(b"HTTP/1.0") }.difference(&line) == 0);
-    if may_downgrade && is_http_10 {
-        Closing::Already
-    } else if date_at != 0 {
-        Closing::By(Patch { offset: date_at as u32, from: 0, len: DATE_LEN })
-    } else if may_downgrade {
-        Closing::By(Patch { offset: MINOR_VERSION_AT, from: MINOR_VERSION_TEXT, len: 1 })
+    Verdict::Unfinished
+}
+
+/// Handles a segment with payload that the instance sends. Afterwards, [`Connection::patch`] has to be applied to it.
+/// `is_to_close` says whether the connection should leave the instance.
+#[inline(always)]
+pub fn on_instance_segment(
+    connection: &mut Connection,
+    segment: &Segment,
+    payload: &impl Payload,
+    is_to_close: impl Fn(&Listener, &Connection) -> bool,
+    listener: &mut Listener,
+    counters: &mut Counters,
+) -> Verdict {
+    if connection.patch.len != 0 && is_before(connection.patch.seq.wrapping_add(TCP_WINDOW_MAX), segment.seq) {
+        // Sequence numbers come round again after 4 GiB.
+        connection.patch = Patch::default();
+    }
+
+    // Neither end may be ahead of its parser. The client's FIN counts as a byte.
+    let has_missed_response = is_before(connection.responses.end, segment.seq);
+    let has_missed_request = is_before(connection.requests.next.wrapping_add(1), segment.ack);
+    if connection.status == OPENING || has_missed_response || has_missed_request {
+        give_up(connection);
+    }
+    if connection.status != FOLLOWED {
+        if connection.status == IN_DOUBT && connection.is_closing == 0 && is_to_close(listener, connection) {
+            count_left_alone(connection, counters);
+        }
+        return Verdict::Pass;
+    }
+
+    stream::observe(&mut connection.responses, segment);
+    for _ in 0..STEPS_MAX {
+        let handled = match stream::step(&mut connection.responses, segment, payload) {
+            Ok(Found::Nothing) => {
+                connection.sent_end = connection.responses.end;
+                return Verdict::Pass;
+            }
+            Ok(Found::RestOfLine) => Ok(()),
+            Ok(Found::Line(line)) if connection.responses.state == HEADERS && line.is_empty() => {
+                let is_final = connection.responses.flags & IS_INTERIM == 0;
+                if is_final && !patch::closes_anyway(connection.responses.flags) && is_to_close(listener, connection) {
+                    close_after_response(connection, segment, listener, counters);
+                }
+                end_response_head(connection);
+                Ok(())
+            }
+            Ok(Found::Line(line)) => on_response_line(connection, &line),
+            Err(error) => Err(error),
+        };
+        if handled.is_err() {
+            give_up(connection);
+            return Verdict::Pass;
+        }
+        abi::barrier_memory();
+    }
+    Verdict::Unfinished
+}
+
+#[inline(always)]
+fn on_request_line(
+    connection: &mut Connection,
+    line: &Line,
+    segment: &Segment,
+    counters: &mut Counters,
+) -> Result<(), NotUnderstood> {
+    let requests = &mut connection.requests;
+    if requests.state == NEW && skip_proxy_header(requests, line, segment) {
+        return Ok(());
+    }
+    match requests.state {
+        // Some clients send an empty line after a body (RFC 9112, 2.2).
+        NEW | START_LINE if line.is_empty() => Ok(()),
+        NEW | START_LINE => {
+            counters.requests += 1;
+            begin_request(connection, line)
+        }
+        HEADERS if line.is_empty() => {
+            stream::begin_body(requests);
+            Ok(())
+        }
+        HEADERS => stream::on_header(requests, line),
+        _ => stream::on_body_line(requests, line),
+    }
+}
+
+/// Skips the header of the PROXY protocol, with which a load balancer may begin. Returns whether there is one.
+#[inline(always)]
+fn skip_proxy_header(requests: &mut Stream, line: &Line, segment: &Segment) -> bool {
+    const FIXED_PART_V2: u32 = 16;
+    if line.starts_with(const { Pattern::exact(b"PROXY ") }) {
+        requests.state = START_LINE;
+        return true;
+    }
+    // Version 2 is binary, and the last two bytes of its fixed part are the length of the rest.
+    if line.starts_with(const { Pattern::exact(b"\r\n\r\n\0\r\nQUIT\n") })
+        && !is_before(segment.end(), line.seq.wrapping_add(FIXED_PART_V2))
+    {
+        requests.next = line.seq.wrapping_add(FIXED_PART_V2);
+        stream::skip(requests, ((line.window[1] >> 48) as u16).swap_bytes().into());
+        return true;
+    }
+    false
+}
+
+#[inline(always)]
+fn begin_request(connection: &mut Connection, line: &Line) -> Result<(), NotUnderstood> {
+    // `CONNECT` opens a tunnel, and `PRI` begins HTTP/2.
+    if line.starts_with(const { Pattern::exact(b"CONNECT ") }) || line.starts_with(const { Pattern::exact(b"PRI ") }) {
+        connection.status = UPGRADED;
+        return Err(NotUnderstood);
+    }
+    if !begins_request((line.window[0] as u32).to_le_bytes()) || connection.pending >= PENDING_MAX {
+        return Err(NotUnderstood);
+    }
+    let is_head = line.starts_with(const { Pattern::exact(b"HEAD ") });
+    connection.head_requests |= u32::from(is_head) << connection.pending;
+    connection.pending += 1;
+    connection.requests.flags = 0;
+    connection.requests.state = HEADERS;
+    Ok(())
+}
+
+/// Handles any line of a response but the empty one that ends its head.
+#[inline(always)]
+fn on_response_line(connection: &mut Connection, line: &Line) -> Result<(), NotUnderstood> {
+    match connection.responses.state {
+        NEW | START_LINE => begin_response(connection, line),
+        HEADERS => {
+            patch::on_header(connection, line);
+            stream::on_header(&mut connection.responses, line)
+        }
+        _ => stream::on_body_line(&mut connection.responses, line),
+    }
+}
+
+#[inline(always)]
+fn begin_response(connection: &mut Connection, line: &Line) -> Result<(), NotUnderstood> {
+    const UP_TO_STATUS: u64 = "HTTP/1.1 200".len() as u64;
+    if !line.starts_with(const { Pattern::exact(b"HTTP/1.? ") }) || line.len < UP_TO_STATUS || connection.pending == 0 {
+        return Err(NotUnderstood);
+    }
+    if line.starts_with(const { Pattern::exact(b"HTTP/1.? 101") }) {
+        connection.status = UPGRADED;
+        return Err(NotUnderstood);
+    }
+    let mut flags = if line.starts_with(const { Pattern::exact(b"HTTP/1.0") }) { IS_HTTP_10 } else { 0 };
+    if line.starts_with(const { Pattern::exact(b"HTTP/1.? 1") }) {
+        flags |= IS_INTERIM | HAS_NO_BODY;
+    } else if connection.head_requests & 1 != 0
+        || line.starts_with(const { Pattern::exact(b"HTTP/1.? 204") })
+        || line.starts_with(const { Pattern::exact(b"HTTP/1.? 304") })
+    {
+        flags |= HAS_NO_BODY;
+    }
+    connection.responses.flags = flags;
+    connection.responses.state = HEADERS;
+    connection.head_seq = line.seq;
+    connection.candidate = Patch::default();
+    Ok(())
+}
+
+#[inline(always)]
+fn end_response_head(connection: &mut Connection) {
+    let flags = connection.responses.flags;
+    if flags & IS_INTERIM == 0 {
+        connection.pending = connection.pending.wrapping_sub(1);
+        connection.head_requests >>= 1;
+    }
+    if patch::ends_with_connection(flags) {
+        stream::skip(&mut connection.responses, u64::MAX);
     } else {
-        Closing::Impossible
+        stream::begin_body(&mut connection.responses);
     }
 }
 
-/// Records the patch of the response that begins at `seq`.
+/// Patches the response whose head has just been read, if that is safe. Otherwise a later response may do.
 #[inline(always)]
-pub fn keep_patch(connection: &mut Connection, seq: u32, patch: Patch) {
-    connection.patch_seq = seq.wrapping_add(patch.offset);
-    connection.patch_from = patch.from;
-    connection.patch_len = patch.len;
+fn close_after_response(
+    connection: &mut Connection,
+    segment: &Segment,
+    listener: &mut Listener,
+    counters: &mut Counters,
+) {
+    // The acknowledgement shows that no byte of this request is still to be retransmitted, possibly in one segment with
+    // bytes that have to be withheld.
+    let is_last_request = connection.pending == 1
+        && stream::is_between_messages(&connection.requests)
+        && segment.ack == connection.requests.next;
+    if !is_last_request {
+        return count_left_alone(connection, counters);
+    }
+    let Some(patch) = patch::choose(connection) else {
+        counters.unmovable += 1;
+        return;
+    };
+    connection.patch = patch;
+    connection.is_closing = 1;
+    counters.moved += 1;
+    listener.surplus = listener.surplus.saturating_sub(1);
 }
 
-/// The part of the connection's patch that falls into a segment of the instance.
 #[inline(always)]
-pub fn patch_in(connection: &Connection, seq: u32, len: u32) -> Option<Patch> {
-    let start = connection.patch_seq.wrapping_sub(seq) as i32 as i64;
-    let (first, end) = (start.max(0), (start + connection.patch_len as i64).min(len as i64));
-    let from = connection.patch_from.wrapping_add((first - start) as u8);
-    (first < end).then_some(Patch { offset: first as u32, from, len: (end - first) as u8 })
+fn count_left_alone(connection: &mut Connection, counters: &mut Counters) {
+    counters.left_alone += u64::from(connection.is_counted == 0);
+    connection.is_counted = 1;
 }
 
 /// Compares sequence numbers, which wrap around.
 #[inline(always)]
 fn is_before(earlier: u32, later: u32) -> bool {
     (earlier.wrapping_sub(later) as i32) < 0
-}
-
-/// 1 if the value is zero, and 0 otherwise.
-#[inline(always)]
-fn is_zero(value: u64) -> u64 {
-    barrier_var_u64((barrier_var_u64(value.wrapping_neg()) | value) >> 63) ^ 1
-}
-
-/// [`WINDOW`] if there is no newline.
-#[inline(always)]
-fn bytes_before_newline(window: &[u64; WORDS]) -> u64 {
-    const ONES: u64 = 0x0101_0101_0101_0101;
-    let (mut count, mut is_searching) = (0, 1);
-    for word in window {
-        let other = word ^ (ONES * b'\n' as u64);
-        // The lowest set bit is the high bit of the first newline.
-        let newlines = other.wrapping_sub(ONES) & !other & (ONES << 7);
-        let before = barrier_var_u64(newlines.wrapping_sub(1)) & !newlines;
-        let bytes = barrier_var_u64((before >> 7 & ONES).wrapping_mul(ONES) >> 56);
-        count += bytes * is_searching;
-        is_searching = barrier_var_u64(is_searching & bytes >> 3);
-    }
-    count
-}
-
-/// The beginning of a window. `?` stands for any byte.
-#[derive(Clone, Copy)]
-struct Pattern {
-    bits: [u64; WORDS],
-    mask: [u64; WORDS],
-}
-
-impl Pattern {
-    const fn exact(text: &[u8]) -> Self {
-        Self::new(text, 0xff)
-    }
-
-    const fn caseless(text: &[u8]) -> Self {
-        Self::new(text, !0x20)
-    }
-
-    const fn new(text: &[u8], letter_mask: u8) -> Self {
-        let (mut pattern, mut at) = (Self { bits: [0; WORDS], mask: [0; WORDS] }, 0);
-        while at < text.len() {
-            let mask = match text[at] {
-                b'?' => 0,
-                byte if byte.is_ascii_alphabetic() => letter_mask,
-                _ => 0xff,
-            };
-            pattern.bits[at / 8] |= ((text[at] & mask) as u64) << (at % 8 * 8);
-            pattern.mask[at / 8] |= (mask as u64) << (at % 8 * 8);
-            at += 1;
-        }
-        pattern
-    }
-
-    /// Zero if the window matches.
-    #[inline(always)]
-    fn difference(&self, window: &[u64; WORDS]) -> u64 {
-        let word = |at: usize| (window[at] & self.mask[at]) ^ self.bits[at];
-        word(0) | word(1) | word(2) | word(3) | word(4)
-    }
 }

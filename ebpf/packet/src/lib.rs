@@ -12,6 +12,9 @@
 //! ```
 #![no_std]
 
+#[cfg(test)]
+extern crate std;
+
 mod bytes;
 mod checksum;
 mod dns;

@@ -5,8 +5,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-extern crate std;
-
 mod dns;
 
 const CLIENT: Be32 = Be32::from_bytes([10, 78, 0, 2]);

@@ -51,7 +51,7 @@ pub use policy::dns_acl::{DnsAcl, DnsAclWatch, watch_dns_acl};
 pub use policy::intentions::{IntentionsWatch, watch_intentions};
 use stack::Command;
 pub use stack::cgroup2_root;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -224,6 +224,10 @@ impl DataPath for NetStack {
         self.call(move |reply| Command::Connections(connections::Request::Drain { alloc_id, grace, reply }))
     }
 
+    fn set_unresponsive(&self, ids: BTreeSet<AllocId>) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::Connections(connections::Request::SetUnresponsive { ids, reply }))
+    }
+
     fn flows(&self, query: FlowQuery) -> BoxFuture<'_, Result<FlowReport, NetError>> {
         self.call(move |reply| Command::Flows { query, reply })
     }
@@ -255,7 +259,7 @@ impl DataPath for NetStack {
 pub fn purge(node_id: NodeId, pin_root: &Path) -> BoxFuture<'_, Result<(), NetError>> {
     Box::pin(async move {
         bpf_loader::detach_all(pin_root, &node_id.to_string())?;
-        bpf_loader::remove_stale_http_filters(&node_id.to_string(), bpf_loader::Features::probe());
+        bpf_loader::remove_http_filters(&node_id.to_string(), bpf_loader::Features::probe());
         let network = netlink::Network::open(node_id)?;
         for existing in network.list().await?.values() {
             network.remove_existing(existing).await?;

@@ -40,7 +40,7 @@ pub use datapath::wireguard::WireguardInterfaces;
 pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
 pub use egress::{EgressFilters, EgressGrants, FilteredAlloc};
 pub use error::KernelError;
-pub use http_hooks::{HookError, HookedInterface, HttpHooks, HttpPhase, remove_stale_http_filters};
+pub use http_hooks::{HookError, HookedInterface, HttpConnection, HttpHooks, remove_http_filters};
 pub use maps::dns::DnsTable;
 pub use maps::events::EventSelector;
 pub use maps::flows::{FlowPhase, FlowPressure};
@@ -52,11 +52,12 @@ pub use netdev::{
     InterfaceError, enable_tx_offloads, enabled_features, netns_cookie, rss_hashes_udp_ports, set_feature, set_gro,
     set_tx_checksum_offload,
 };
-pub use sock_diag::SocketTerminator;
+pub use packet::http::Phase as HttpPhase;
 pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};
 pub use sock_diag::ipv6_clients::{Ipv6Client, Ipv6Clients};
 pub use sock_diag::socket_lb::{SocketLbConnection, SocketLbConnections};
 pub use sock_diag::udp_reconnect::{Reconnected, StaleUdpPeers, reconnect_udp};
+pub use sock_diag::SocketTerminator;
 pub use trace::query::TraceQuery;
 pub use trace::{Simulation, Tunnel};
 

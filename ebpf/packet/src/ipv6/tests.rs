@@ -8,8 +8,6 @@ use proptest::prelude::*;
 use super::*;
 use crate::{ETHERNET, L3, OUTER, TCP_ACK, TCP_RST, TCP_SYN};
 
-extern crate std;
-
 const CLIENT: Ip6 = Ip6::from_bytes([0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]);
 const PREFIX: Ip6 = Ip6::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
 

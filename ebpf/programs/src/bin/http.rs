@@ -2,24 +2,27 @@
 //! so that the client closes the connection after it. `packet::http` says how.
 //!
 //! The programs are attached to the interfaces of instances that declare HTTP, where packets have
-//! the instance's own address whatever way they take. They never drop or redirect a packet, and
-//! other ports get one lookup.
+//! the instance's own address whatever way they take. Other ports get one lookup.
 #![no_std]
 #![no_main]
+#![feature(core_intrinsics)]
+#![expect(internal_features, reason = "compare-and-exchange is only available as an intrinsic")]
 
 use abi::http::{
-    CONNECTIONS_MAX, Connection, ConnectionKey, Counters, LISTENERS_MAX, Listener, ListenerKey, PHASE_WAITING,
+    CONNECTIONS_PER_CPU, Connection, ConnectionKey, Counters, LISTENERS_MAX, Listener, ListenerKey, REQUEST_INDEX,
+    RESPONSE_INDEX,
 };
 use abi::{Be16, Be32, PROTO_TCP, barrier_var, barrier_var_u64};
 use aya_ebpf::{
-    bindings::{BPF_F_NO_PREALLOC, TC_ACT_UNSPEC},
-    btf_maps::{HashMap, LruHashMap, PerCpuHashMap},
+    bindings::{BPF_ANY, BPF_F_NO_PREALLOC, TC_ACT_SHOT, TC_ACT_UNSPEC},
+    btf_maps::{HashMap, LruHashMap, PerCpuHashMap, ProgramArray},
     helpers::{bpf_ktime_get_coarse_ns, bpf_skb_load_bytes},
     macros::{btf_map, classifier},
     programs::TcContext,
 };
+use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 use core::mem::MaybeUninit;
-use packet::http::{self, Closing, PATCH_LEN_MAX, PATCH_TEXT, Patch, Payload, WINDOW};
+use packet::http::{self, Overwrite, PATCH_LEN_MAX, PATCH_TEXT, Payload, Verdict, Window};
 use packet::{ETHERNET, IPV4, TCP, TCP_FIN, TCP_RST, TCP_SYN};
 
 const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
@@ -29,86 +32,152 @@ static LISTENERS: HashMap<ListenerKey, Listener, LISTENERS_MAX, NO_PREALLOC> = H
 #[btf_map(name = "http_counters")]
 static COUNTERS: PerCpuHashMap<ListenerKey, Counters, LISTENERS_MAX, NO_PREALLOC> = PerCpuHashMap::new();
 #[btf_map(name = "http_connections")]
-static CONNECTIONS: LruHashMap<ConnectionKey, Connection, CONNECTIONS_MAX> = LruHashMap::new();
+static CONNECTIONS: LruHashMap<ConnectionKey, Connection, CONNECTIONS_PER_CPU> = LruHashMap::new();
+#[btf_map(name = "http_programs")]
+static PROGRAMS: ProgramArray<2> = ProgramArray::new();
 
 const ETHER_TYPE_IPV4: u32 = 0x0800_u16.to_be() as u32;
 const ETHER_TYPE_IPV6: u32 = 0x86dd_u16.to_be() as u32;
 const IPV6: usize = 40;
 const TCP_CHECKSUM_AT: usize = 16;
+/// Attempts to take a connection's lock. They last longer than another CPU normally holds it.
+const LOCK_ATTEMPTS: u32 = 400;
 
-/// Watches the segments that an instance receives, and notes where requests begin.
+/// Follows the requests that an instance receives, and withholds those that come after the last one.
 #[classifier]
 pub fn http_request(ctx: TcContext) -> i32 {
-    let _ = try_http_request(&ctx);
-    TC_ACT_UNSPEC
+    try_http_request(&ctx).unwrap_or(TC_ACT_UNSPEC)
 }
 
-/// Watches the segments that an instance sends, and rewrites the response after which its
-/// connection is to close.
+/// Follows the responses that an instance sends, and rewrites the one after which its connection is
+/// to close.
 #[classifier]
 pub fn http_response(ctx: TcContext) -> i32 {
-    let _ = try_http_response(&ctx);
-    TC_ACT_UNSPEC
+    try_http_response(&ctx).unwrap_or(TC_ACT_UNSPEC)
 }
 
+/// `None` lets the packet pass.
 #[inline(always)]
-fn try_http_request(ctx: &TcContext) -> Option<()> {
+fn try_http_request(ctx: &TcContext) -> Option<i32> {
     let segment = Segment::parse(ctx)?;
     // Plain acknowledgements say nothing.
-    if segment.len == 0 && segment.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 {
+    if segment.len == 0 && segment.flags & (TCP_SYN | TCP_RST) == 0 {
         return None;
     }
     let key = key_of(segment.dst, segment.src);
     let listener = listener(&key.listener)?;
+    // An entry of an earlier listener at this port has missed segments.
+    let known = connection(&key).filter(|known| known.listener == listener.id);
 
-    // Forget a connection when it starts anew or ends.
-    if segment.flags & (TCP_SYN | TCP_FIN | TCP_RST) != 0 {
-        // A client that has only closed its own direction may still be sent retransmissions.
-        let is_needed = |known: &mut Connection| known.patch_len != 0 || known.phase == PHASE_WAITING;
-        if segment.flags & TCP_SYN != 0 || !connection(&key).is_some_and(is_needed) {
-            let _ = CONNECTIONS.remove(key);
+    if segment.flags & TCP_SYN != 0 {
+        let is_repeated = known.is_some_and(|known| known.syn_seq == segment.seq);
+        if !is_repeated {
+            let _ = CONNECTIONS.insert(key, http::open(listener.id, now_s(), segment.seq), BPF_ANY.into());
         }
         return None;
     }
-
-    // Record and count a segment that begins a request. An entry of an earlier listener at this
-    // port is replaced.
-    let start = ctx.load::<[u8; 4]>(segment.payload_at as usize).ok().filter(|start| http::begins_request(*start))?;
-    match connection(&key).filter(|known| known.listener == listener.id) {
-        Some(known) => http::on_request(known, start, segment.ack).then_some(())?,
-        None => CONNECTIONS.insert(key, http::first_request(listener.id, now_s(), start, segment.ack), 0).ok()?,
+    if segment.flags & TCP_RST != 0 {
+        forget(&key, known?);
+        return None;
     }
-    counters(&key.listener)?.requests += 1;
-    Some(())
+    let Some(connection) = known else {
+        // The handshake was missed. The entry is for counting the connection once.
+        let mut missed = http::open(listener.id, now_s(), segment.seq);
+        http::give_up(&mut missed);
+        let _ = CONNECTIONS.insert(key, missed, BPF_ANY.into());
+        return None;
+    };
+
+    let counters = counters(&key.listener)?;
+    if !lock(connection) {
+        return Some(TC_ACT_SHOT);
+    }
+    let verdict = http::on_client_segment(connection, &segment.header(), &segment, counters);
+    unlock(connection);
+    match verdict {
+        Verdict::Pass => None,
+        Verdict::Withhold => Some(TC_ACT_SHOT),
+        Verdict::Unfinished => {
+            read_on(ctx, connection, REQUEST_INDEX);
+            None
+        }
+    }
 }
 
+/// `None` lets the packet pass.
 #[inline(always)]
-fn try_http_response(ctx: &TcContext) -> Option<()> {
-    let segment = Segment::parse(ctx).filter(|segment| segment.len != 0)?;
+fn try_http_response(ctx: &TcContext) -> Option<i32> {
+    let segment = Segment::parse(ctx)?;
+    if segment.len == 0 && segment.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 {
+        return None;
+    }
     let key = key_of(segment.src, segment.dst);
     let listener = listener(&key.listener)?;
     let connection = connection(&key).filter(|known| known.listener == listener.id)?;
+    let counters = counters(&key.listener)?;
 
-    // If the segment begins a response and the connection is to move, find the header to overwrite.
-    if http::on_response(connection, segment.seq, segment.len, &segment) && is_to_close(listener, connection) {
-        let closing = http::closing(&segment);
-        let counters = counters(&key.listener)?;
-        match closing {
-            Closing::By(patch) => {
-                http::keep_patch(connection, segment.seq, patch);
-                counters.moved += 1;
-                listener.surplus = listener.surplus.saturating_sub(1);
-            }
-            Closing::Already => {}
-            Closing::Impossible => counters.unmovable += 1,
-        }
+    if !lock(connection) {
+        return Some(TC_ACT_SHOT);
+    }
+    let mut verdict = Verdict::Pass;
+    if segment.flags & TCP_SYN != 0 {
+        http::on_syn_ack(connection, segment.seq);
+    } else if segment.len != 0 {
+        verdict = http::on_instance_segment(connection, &segment.header(), &segment, is_to_close, listener, counters);
+    }
+    unlock(connection);
+    if verdict == Verdict::Unfinished {
+        read_on(ctx, connection, RESPONSE_INDEX);
     }
 
-    // Apply the patch, also to a retransmission. The connection is read back from the map, so that
-    // the verifier knows nothing of how the patch was found and checks the rest only once.
+    // Apply the patch, also to a retransmission. It is read back from the map, so that the verifier
+    // knows nothing of how it was found and checks the rest only once.
     // SAFETY: the pointer comes from a reference.
-    let connection = unsafe { core::ptr::read_volatile(connection) };
-    segment.overwrite(http::patch_in(&connection, segment.seq, segment.len)?)
+    let patch = unsafe { core::ptr::read_volatile(&connection.patch) };
+    if segment.flags & (TCP_FIN | TCP_RST) != 0 {
+        forget(&key, connection);
+    }
+    let overwrite = http::patch_in(patch, segment.seq, segment.len)?;
+    // A segment without the patch would leave the client waiting for withheld requests.
+    segment.overwrite(overwrite).is_none().then_some(TC_ACT_SHOT)
+}
+
+/// Runs this program again on the same packet. That returns only after 32 calls, and then the rest
+/// of the segment stays unread.
+#[inline(always)]
+fn read_on(ctx: &TcContext, connection: &mut Connection, index: u32) {
+    // SAFETY: nothing has to be dropped, and the lock is not held.
+    unsafe { PROGRAMS.tail_call(ctx, index) };
+    // This needs no lock: with an unread rest, no response is patched anyway.
+    http::give_up(connection);
+}
+
+/// Removes a connection that ends. One that was patched stays, for retransmissions.
+#[inline(always)]
+fn forget(key: &ConnectionKey, connection: &Connection) {
+    if connection.is_closing == 0 {
+        let _ = CONNECTIONS.remove(key);
+    }
+}
+
+/// Returns whether the lock was taken. Otherwise the segment has to be dropped, and TCP sends it
+/// again. The kernel's spin locks would not do, because they allow no calls of helpers.
+#[inline(always)]
+fn lock(connection: &mut Connection) -> bool {
+    (0..LOCK_ATTEMPTS).any(|_| exchange(&mut connection.lock, 0, 1))
+}
+
+#[inline(always)]
+fn unlock(connection: &mut Connection) {
+    exchange(&mut connection.lock, 1, 0);
+}
+
+/// Atomically replaces `old` by `new`, ordered with all other accesses. Returns false if the word
+/// was not `old`.
+#[inline(always)]
+fn exchange(word: &mut u64, old: u64, new: u64) -> bool {
+    // SAFETY: the pointer comes from a reference.
+    unsafe { atomic_cxchg::<u64, { AtomicOrdering::SeqCst }, { AtomicOrdering::SeqCst }>(word, old, new).1 }
 }
 
 /// Whether the connection should leave this instance: all must, the instance has more than its
@@ -194,10 +263,15 @@ impl<'a> Segment<'a> {
         })
     }
 
+    #[inline(always)]
+    fn header(&self) -> http::Segment {
+        http::Segment { seq: self.seq, ack: self.ack, len: self.len }
+    }
+
     /// Writes the patch into the payload, byte by byte, and updates the checksum. The kernel first
     /// unshares the bytes from the socket's own copy.
     #[inline(always)]
-    fn overwrite(&self, patch: Patch) -> Option<()> {
+    fn overwrite(&self, patch: Overwrite) -> Option<()> {
         // Once this has succeeded, the writes cannot fail half-way.
         self.ctx.pull_data(self.payload_at + patch.offset + patch.len as u32).ok()?;
         for index in 0..PATCH_LEN_MAX {
@@ -234,22 +308,18 @@ fn words<const N: usize>(ctx: &TcContext, at: u32) -> Option<[Be32; N]> {
 
 impl Payload for Segment<'_> {
     #[inline(always)]
-    fn window(&self, offset: u32) -> Option<[u64; WINDOW / 8]> {
-        if offset >= self.len {
-            return None;
-        }
-        // Compute the smaller of the remaining length and the window, minus one. A branch would
-        // double the verifier's paths for each window.
-        let excess = barrier_var((self.len - offset).wrapping_sub(WINDOW as u32));
-        let last = barrier_var((WINDOW as u32 - 1).wrapping_add(excess & barrier_var((excess as i32 >> 31) as u32)));
-        // The verifier learns the length's range from the mask, so the buffer is as long as that
-        // allows.
-        let mut buffer = [barrier_var_u64(0); 8];
-        let len = (last & 63) + 1;
+    fn append(&self, window: &Window, kept: u32, offset: u32, count: u32) -> Option<Window> {
+        // The verifier learns the ranges of the position and the length from their masks, so the
+        // buffer is as long as those allow.
+        let mut buffer = [barrier_var_u64(0); 16];
+        buffer[..window.len()].copy_from_slice(window);
+        let at = barrier_var(kept) as usize & 63;
+        let len = (barrier_var(count.wrapping_sub(1)) & 63) + 1;
         // SAFETY: the context is the one the program was called with, and the buffer has room for
-        // `len` bytes.
+        // `len` bytes at `at`.
         let result = unsafe {
-            bpf_skb_load_bytes(self.ctx.skb.skb.cast(), self.payload_at + offset, buffer.as_mut_ptr().cast(), len)
+            let to = buffer.as_mut_ptr().cast::<u8>().add(at);
+            bpf_skb_load_bytes(self.ctx.skb.skb.cast(), self.payload_at + offset, to.cast(), len)
         };
         (result == 0).then_some([buffer[0], buffer[1], buffer[2], buffer[3], buffer[4]])
     }
@@ -270,8 +340,7 @@ fn counters(key: &ListenerKey) -> Option<&'static mut Counters> {
 
 #[inline(always)]
 fn connection(key: &ConnectionKey) -> Option<&'static mut Connection> {
-    // SAFETY: as above. Requests and responses alternate: each is written after the other side's
-    // has arrived.
+    // SAFETY: as above, and the entry has a lock.
     CONNECTIONS.get_ptr_mut(key).map(|connection| unsafe { &mut *connection })
 }
 

@@ -15,6 +15,7 @@ mod tests;
 mod tracker;
 
 pub use plan::{CheckPlan, CheckProtocol};
+pub use probe::is_timing_out;
 pub use tracker::{CHECK_OUTPUT_BYTES_MAX, CheckTracker, NO_RESULT_YET};
 
 use crate::util::clock::human;

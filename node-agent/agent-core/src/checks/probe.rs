@@ -15,6 +15,14 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use usertext::one_line;
 
+/// How the output of a probe begins that got no answer in time.
+const TIMED_OUT: &str = "timed out after";
+
+/// Whether a check fails because it gets no answer in time.
+pub fn is_timing_out(health: Health, output: &str) -> bool {
+    health == Health::Critical && output.starts_with(TIMED_OUT)
+}
+
 /// Probes once; returns at the latest after the check's timeout.
 pub async fn probe(plan: &CheckPlan, task: Option<&TaskHandle>) -> ProbeResult {
     let attempt = async {
@@ -53,7 +61,7 @@ pub async fn probe(plan: &CheckPlan, task: Option<&TaskHandle>) -> ProbeResult {
         Err(_) => {
             let address = plan.host.clone().or(plan.target.map(|target| target.to_string()));
             let peer = address.unwrap_or_else(|| "the script".to_owned());
-            ProbeResult::critical(format!("timed out after {} waiting for {peer}", human(plan.check.timeout)))
+            ProbeResult::critical(format!("{TIMED_OUT} {} waiting for {peer}", human(plan.check.timeout)))
         }
     }
 }

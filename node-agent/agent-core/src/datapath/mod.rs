@@ -10,7 +10,7 @@ use dataplane::KernelPort;
 use futures::future::BoxFuture;
 use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -92,6 +92,11 @@ pub trait DataPath: Send + Sync {
     /// Waits until clients' HTTP connections have left the allocation's draining instances, or their `drain_timeout`
     /// and then `grace` have passed. Returns at once if it declares no HTTP.
     fn drain_connections(&self, _id: AllocId, _grace: Duration) -> BoxFuture<'_, Result<(), NetError>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Names the allocations and registered services that have a check which times out. Their critical HTTP instances
+    /// lose their idle connections.
+    fn set_unresponsive(&self, _ids: BTreeSet<AllocId>) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
     /// Like `report`, for the maps as an earlier agent has left them. `names` is a routing that this node had then.

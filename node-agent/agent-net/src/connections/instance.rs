@@ -14,12 +14,15 @@ use tokio::time::Instant;
 pub const ROUND: Duration = Duration::from_secs(2);
 /// How long a count of open connections is reused, so that peers' requests cannot keep the node listing sockets.
 const OPEN_COUNT_TTL: Duration = Duration::from_millis(500);
+/// A connection to a hung instance is reset after this idle time. A younger one is about to get its first request.
+const HUNG_IDLE_MIN: Duration = Duration::from_millis(100);
+/// The time that a client has to read its last response, before a connection with withheld requests is reset.
+const LINGER: Duration = Duration::from_secs(2);
 
 pub struct Instance {
     pub service: String,
     pub spec: ManagedInstance,
     netns: PathBuf,
-    id: u32,
     /// When `spec.state` last changed.
     state_since: Instant,
     /// What was last written for the programs, without a surplus.
@@ -30,17 +33,18 @@ pub struct Instance {
     open: Option<(u64, Instant)>,
     resets: u64,
     is_reset_due: bool,
+    /// The total of withheld segments when no connection was left that has any.
+    withheld_handled: u64,
     /// When each socket was first listed, by its cookie, for a maximum age on a port without HTTP.
     first_seen: BTreeMap<u64, Instant>,
 }
 
 impl Instance {
-    pub fn new(service: String, spec: ManagedInstance, netns: PathBuf, id: u32) -> Self {
+    pub fn new(service: String, spec: ManagedInstance, netns: PathBuf) -> Self {
         Self {
             service,
             spec,
             netns,
-            id,
             state_since: Instant::now(),
             written: None,
             counted: None,
@@ -48,6 +52,7 @@ impl Instance {
             open: None,
             resets: 0,
             is_reset_due: false,
+            withheld_handled: 0,
             first_seen: BTreeMap::new(),
         }
     }
@@ -75,7 +80,8 @@ impl Instance {
 
     fn listener(&self, surplus: u32) -> HttpListener {
         let age_s_max = self.spec.policy.age_max.map_or(0, |age| u32::try_from(age.as_secs()).unwrap_or(u32::MAX));
-        HttpListener { id: self.id, close_all: (self.spec.state != BackendState::Active).into(), surplus, age_s_max }
+        let close_all = (self.spec.state != BackendState::Active).into();
+        HttpListener { close_all, surplus, age_s_max, ..HttpListener::default() }
     }
 
     /// Ends a round, and returns its requests if the instance was to get its full share throughout.
@@ -126,6 +132,47 @@ impl Instance {
         self.reset(&sockets)
     }
 
+    /// Resets the idle HTTP connections of a critical instance that hangs. It sends no response that could close them.
+    pub fn reset_idle(&mut self, hooks: &HttpHooks) -> Result<(), InterfaceError> {
+        if !self.spec.policy.is_http || self.spec.state != BackendState::Critical {
+            return Ok(());
+        }
+        let mut sockets = self.sockets()?;
+        sockets.retain(|socket| {
+            let phase = hooks.connection(self.spec.address, socket.client).phase;
+            phase == HttpPhase::Idle && socket.undelivered == 0 && socket.idle() >= HUNG_IDLE_MIN
+        });
+        self.reset(&sockets)
+    }
+
+    /// Resets connections that have had their last response, if requests were withheld. The client's FIN comes after
+    /// those, so it never reaches the instance.
+    pub fn reset_finished(&mut self, hooks: &HttpHooks) -> Result<(), InterfaceError> {
+        let withheld = hooks.counters(self.spec.address).unwrap_or_default().withheld;
+        if withheld == self.withheld_handled {
+            return Ok(());
+        }
+        let mut finished = Vec::new();
+        let mut are_some_left = false;
+        for socket in self.sockets()? {
+            let connection = hooks.connection(self.spec.address, socket.client);
+            if !connection.is_closing || connection.phase == HttpPhase::InDoubt {
+                continue;
+            }
+            if connection.phase == HttpPhase::Idle && socket.undelivered == 0 && socket.idle() >= LINGER {
+                finished.push(socket);
+            } else {
+                are_some_left = true;
+            }
+        }
+        // These already count as moved.
+        bpf_loader::reset_sockets(&self.netns, &finished)?;
+        if !are_some_left {
+            self.withheld_handled = withheld;
+        }
+        Ok(())
+    }
+
     /// Resets the idle HTTP connections of a draining instance. Returns whether the stop has to wait for others.
     pub fn drain(&mut self, hooks: &HttpHooks, grace: Duration) -> Result<bool, InterfaceError> {
         let timeout = self.spec.policy.drain_timeout;
@@ -133,25 +180,33 @@ impl Instance {
         if !is_draining || self.state_since.elapsed() > timeout + timeout.max(grace) {
             return Ok(false);
         }
-        let (mut idle, mut is_busy) = (Vec::new(), false);
-        for socket in self.sockets()? {
-            let is_answered = match hooks.phase(self.spec.address, socket.client) {
-                Some(HttpPhase::Upgraded) => continue,
-                Some(phase) => phase == HttpPhase::Answered,
-                None => socket.last_sent <= socket.last_received,
+        let mut idle = Vec::new();
+        let mut has_to_wait = false;
+        for socket in bpf_loader::accepted_sockets(&self.netns, self.spec.address)? {
+            let is_answered = match hooks.connection(self.spec.address, socket.client).phase {
+                HttpPhase::Upgraded => continue,
+                HttpPhase::Idle => true,
+                HttpPhase::Busy => false,
+                HttpPhase::InDoubt => socket.last_sent <= socket.last_received,
             };
-            if is_answered && socket.idle() >= timeout {
+            // The kernel still sends what the application has written, also after it has closed the connection.
+            if !is_answered || socket.undelivered > 0 {
+                has_to_wait = true;
+            } else if socket.is_established && socket.idle() >= timeout {
                 idle.push(socket);
             } else {
-                is_busy = true;
+                has_to_wait |= socket.is_established;
             }
         }
         self.reset(&idle)?;
-        Ok(is_busy)
+        Ok(has_to_wait)
     }
 
+    /// The established connections.
     fn sockets(&self) -> Result<Vec<AcceptedSocket>, InterfaceError> {
-        bpf_loader::accepted_sockets(&self.netns, self.spec.address)
+        let mut sockets = bpf_loader::accepted_sockets(&self.netns, self.spec.address)?;
+        sockets.retain(|socket| socket.is_established);
+        Ok(sockets)
     }
 
     fn reset(&mut self, sockets: &[AcceptedSocket]) -> Result<(), InterfaceError> {

@@ -4,6 +4,7 @@
 //! routing: instance is critical or draining ──────────┬─> HTTP hooks: `Connection: close` in the next response
 //! every round: instance has more load than its peers ─┘
 //! a stopping allocation waits ──> idle connections are reset after `drain_timeout`
+//! a critical instance's check times out ──> idle connections are reset
 //! ```
 //!
 //! It has a thread of its own, because attaching programs and listing sockets block.
@@ -17,7 +18,7 @@ use super::Reply;
 use agent_core::datapath::NetError;
 use model::{AllocId, NodeId, RoutingSnapshot};
 use nomad_api::routes::RouteReport;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -42,6 +43,8 @@ pub enum Request {
     Drain { alloc_id: AllocId, grace: Duration, reply: Reply<()> },
     /// Adds the numbers of connections to a report, asking other nodes for those of their instances.
     Count { report: Box<RouteReport>, reply: Reply<RouteReport> },
+    /// Replaces the set of allocations and registered services that have a check which times out.
+    SetUnresponsive { ids: BTreeSet<AllocId>, reply: Reply<()> },
 }
 
 /// Handle to the thread, which ends when this is dropped.
@@ -51,11 +54,11 @@ pub struct Connections {
 }
 
 impl Connections {
-    pub fn start(node_id: NodeId) -> Result<Self, NetError> {
+    pub fn start(node_id: NodeId, pin_root: PathBuf) -> Result<Self, NetError> {
         let (view, views) = watch::channel(NodeView::default());
         let (requests, queue) = mpsc::unbounded_channel();
         let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime.block_on(Worker::new(node_id).run(views, queue)),
+            Ok(runtime) => runtime.block_on(Worker::new(node_id, pin_root).run(views, queue)),
             Err(error) => tracing::error!(%error, "failed to start the connection manager; restart the agent"),
         };
         let span = tracing::Span::current();

@@ -40,11 +40,13 @@ type Comparisons = Vec<(SocketAddrV4, Vec<Peer>)>;
 
 pub struct Worker {
     node_id: NodeId,
+    pin_root: PathBuf,
     features: Features,
     view: NodeView,
     by_service: BTreeMap<String, Vec<ManagedInstance>>,
     instances: BTreeMap<SocketAddrV4, Instance>,
-    last_id: u32,
+    /// See [`Request::SetUnresponsive`].
+    unresponsive: BTreeSet<AllocId>,
     /// Loaded when the first instance declares HTTP.
     hooks: Option<HttpHooks>,
     /// Receives other nodes' stats requests, while there are managed instances.
@@ -57,16 +59,20 @@ pub struct Worker {
 }
 
 impl Worker {
-    pub fn new(node_id: NodeId) -> Self {
+    pub fn new(node_id: NodeId, pin_root: PathBuf) -> Self {
         let features = Features::probe();
-        bpf_loader::remove_stale_http_filters(&node_id.to_string(), features);
+        if !HttpHooks::exist(&pin_root, &node_id.to_string()) {
+            // A killed agent of release 0.2.0 leaves its filters behind.
+            bpf_loader::remove_http_filters(&node_id.to_string(), features);
+        }
         Self {
             node_id,
+            pin_root,
             features,
             view: NodeView::default(),
             by_service: BTreeMap::new(),
             instances: BTreeMap::new(),
-            last_id: 0,
+            unresponsive: BTreeSet::new(),
             hooks: None,
             socket: None,
             drains: Vec::new(),
@@ -120,15 +126,29 @@ impl Worker {
             };
         }
         self.view = view;
-        self.sync_instances();
+        let has_turned_critical = self.sync_instances();
         self.sync().await;
+        if has_turned_critical {
+            self.reset_idle_of_hung_instances();
+        }
         for instance in self.instances.values_mut() {
             let outcome = instance.reset_if_critical();
             warn(outcome, instance, "failed to reset the connections of a critical instance");
         }
     }
 
-    fn sync_instances(&mut self) {
+    fn reset_idle_of_hung_instances(&mut self) {
+        let Some(hooks) = &self.hooks else { return };
+        for instance in self.instances.values_mut() {
+            if self.unresponsive.contains(&instance.spec.alloc_id) {
+                let outcome = instance.reset_idle(hooks);
+                warn(outcome, instance, "failed to reset the idle connections of a hung instance");
+            }
+        }
+    }
+
+    /// Returns whether an instance has turned critical.
+    fn sync_instances(&mut self) -> bool {
         let mut listed: Vec<_> =
             self.by_service.iter().flat_map(|(name, specs)| specs.iter().map(move |spec| (name, spec))).collect();
         // Connections do not say which of a port's services they are for, so the last one in this order decides.
@@ -143,14 +163,16 @@ impl Worker {
         for (address, _) in self.instances.extract_if(.., is_gone) {
             self.hooks.iter_mut().for_each(|hooks| hooks.remove(address));
         }
+        let mut has_turned_critical = false;
         for (address, (name, spec, netns)) in desired {
             if let Some(instance) = self.instances.get_mut(&address) {
+                has_turned_critical |= spec.state == BackendState::Critical && instance.spec.state != spec.state;
                 instance.update(name.clone(), spec.clone());
             } else {
-                self.last_id = self.last_id.wrapping_add(1);
-                self.instances.insert(address, Instance::new(name.clone(), spec.clone(), netns, self.last_id));
+                self.instances.insert(address, Instance::new(name.clone(), spec.clone(), netns));
             }
         }
+        has_turned_critical
     }
 
     fn netns(&self, spec: &ManagedInstance) -> Option<PathBuf> {
@@ -172,8 +194,16 @@ impl Worker {
 
     fn sync_hooks(&mut self) -> Result<(), HookError> {
         let interfaces = self.interfaces();
-        if self.hooks.is_none() && !interfaces.is_empty() {
-            self.hooks = Some(HttpHooks::load(&self.node_id.to_string(), self.features)?);
+        let node_id = self.node_id.to_string();
+        if self.hooks.is_none() && (!interfaces.is_empty() || HttpHooks::exist(&self.pin_root, &node_id)) {
+            let mut hooks = HttpHooks::load(&self.pin_root, &node_id, self.features)?;
+            // Forget what an earlier agent followed, and is gone or no longer declares HTTP.
+            for address in hooks.instances() {
+                if !self.instances.get(&address).is_some_and(|instance| instance.spec.policy.is_http) {
+                    hooks.remove(address);
+                }
+            }
+            self.hooks = Some(hooks);
         }
         let Some(hooks) = &mut self.hooks else { return Ok(()) };
         let mut written = Ok(());
@@ -188,12 +218,12 @@ impl Worker {
         let specs = || self.instances.values().map(|instance| &instance.spec).filter(|spec| spec.policy.is_http);
         let of_allocs = specs().filter_map(|spec| {
             let (netns, veth) = self.view.namespaces.get(&(*spec.address.ip()).into())?;
-            Some(HookedInterface { netns: netns.clone(), name: ALLOC_LINK.to_owned(), incarnation: *veth })
+            Some(HookedInterface { netns: netns.clone(), name: ALLOC_LINK.to_owned(), host_index: *veth })
         });
         let uses_host = specs().any(|spec| spec.is_in_host_network);
         let of_host = self.view.host_interfaces.iter().filter(|_| uses_host).filter_map(|&index| {
             let name = if_indextoname(index).ok()?.into_string().ok()?;
-            Some(HookedInterface { netns: OWN_NETNS.into(), name, incarnation: index })
+            Some(HookedInterface { netns: OWN_NETNS.into(), name, host_index: index })
         });
         of_allocs.chain(of_host).collect()
     }
@@ -214,6 +244,11 @@ impl Worker {
         match request {
             Request::Drain { alloc_id, grace, reply } => self.drain(Drain { alloc_id, grace, reply }),
             Request::Count { report, reply } => self.count(*report, reply),
+            Request::SetUnresponsive { ids, reply } => {
+                self.unresponsive = ids;
+                self.reset_idle_of_hung_instances();
+                drop(reply.send(Ok(())));
+            }
         }
     }
 
@@ -257,14 +292,26 @@ impl Worker {
         });
     }
 
+    /// Reports the connections that should have left an instance, and have not.
     fn add_unmovable(&self, report: &mut RouteReport) {
+        let Some(hooks) = &self.hooks else { return };
         for (address, instance) in &self.instances {
-            let count = self.hooks.as_ref().and_then(|hooks| hooks.counters(*address)).unwrap_or_default().unmovable;
-            let service = report.services.iter_mut().find(|service| count > 0 && service.name == instance.service);
-            if let Some(service) = service {
+            let Some(counters) = hooks.counters(*address) else { continue };
+            let Some(service) = report.services.iter_mut().find(|service| service.name == instance.service) else {
+                continue;
+            };
+            if counters.unmovable > 0 {
                 service.problems.push(format!(
-                    "{count} responses of {address} failed to close their connection: make the application send a \
-                     `Date` or `Connection: keep-alive` header near the start of each response"
+                    "{} responses of {address} failed to close their connection: make the application send a `Date` \
+                     or `Connection: keep-alive` header, and write each response's head at once",
+                    counters.unmovable
+                ));
+            }
+            if counters.left_alone > 0 {
+                service.problems.push(format!(
+                    "{} connections of {address} were left alone when they should have moved: they had pipelined or \
+                     unfinished requests, or could not be followed from their start as HTTP/1.1",
+                    counters.left_alone
                 ));
             }
         }
@@ -286,11 +333,16 @@ impl Worker {
 
     async fn on_round(&mut self) {
         self.sync().await;
+        self.reset_idle_of_hung_instances();
         self.rounds = self.rounds.wrapping_add(1);
         let (routing, mut comparisons) = (&self.view.routing, Comparisons::new());
         for (address, instance) in &mut self.instances {
             let outcome = instance.reset_old();
             warn(outcome, instance, "failed to reset connections that exceed max_connection_age");
+            if let Some(hooks) = &self.hooks {
+                let outcome = instance.reset_finished(hooks);
+                warn(outcome, instance, "failed to reset connections that have had their last response");
+            }
             let requests = self.hooks.as_ref().and_then(|hooks| instance.count_requests(hooks));
             if let Some(service) = routing.services.get(&instance.service).filter(|_| requests > Some(0)) {
                 comparisons

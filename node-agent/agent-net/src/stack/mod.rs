@@ -279,7 +279,7 @@ impl Stack {
         let mut stack = Self {
             seed: seed(&image)?,
             ports: NodePorts::new(config.address, config.dns.bind, &config.binds),
-            connections: Connections::start(config.node_id)?,
+            connections: Connections::start(config.node_id, config.data_path.pin_root.clone())?,
             host_networks: HostNetworkAddresses::new(config.data_path.host_networks.clone(), config.address),
             publisher: Publisher::adopt(image),
             sites: sites::RemoteSites::new(config.node_id),

@@ -11,7 +11,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 fn serve_http(netns: &Path, name: &'static str) {
     let listener = within(netns, || TcpListener::bind("0.0.0.0:8080").expect("listens"));
     let serve = move |mut stream: TcpStream| {
-        let response = format!("HTTP/1.1 200 OK\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\r\n{name}\n");
+        let response =
+            format!("HTTP/1.1 200 OK\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\nContent-Length: 3\r\n\r\n{name}\n");
         while matches!(stream.read(&mut [0; 1024]), Ok(1..)) && stream.write_all(response.as_bytes()).is_ok() {}
     };
     let accept =
@@ -36,9 +37,9 @@ impl Client {
         let mut stream = self.stream.take().map_or_else(|| within(&self.netns, connect), Ok)?;
         stream.get_mut().set_read_timeout(Some(TIMEOUT))?;
         stream.get_mut().write_all(b"GET / HTTP/1.1\r\n\r\n")?;
-        let lines = stream.by_ref().lines().take(4).collect::<Result<Vec<_>, _>>()?;
+        let lines = stream.by_ref().lines().take(5).collect::<Result<Vec<_>, _>>()?;
         self.stream = (lines[1].trim_end() != "Connection: close").then_some(stream);
-        Ok(lines[3].clone())
+        Ok(lines[4].clone())
     }
 
     /// Makes requests until one is answered by this instance. None may fail.
@@ -129,6 +130,63 @@ async fn http_connections_leave_critical_draining_and_overloaded_instances() {
     service.stacks[0].drain_connections(id, TIMEOUT).await.expect("drained");
     assert!(client.is_reset(), "an idle connection is closed before the instance stops");
     assert_eq!(service.counts().await[0].0, Some(0));
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_hung_instance_loses_its_idle_connections_and_no_others() {
+    let mut service = Service::start().await;
+    let mut idle = Client::new(&service.lab);
+    let mut uploading = Client::new(&service.lab);
+    service.set(HTTP, ["active", "critical"]).await;
+    idle.reach("a1");
+    uploading.reach("a1");
+    let stream = uploading.stream.as_mut().expect("a connection").get_mut();
+    stream.write_all(b"POST / HTTP/1.1\r\nContent-Length: 9\r\n\r\n").expect("sent");
+    assert!(stream.read(&mut [0; 1024]).expect("an early response") > 0);
+
+    service.set(HTTP, ["critical", "active"]).await;
+    // Longer than a round, and than a count of open connections is reused.
+    tokio::time::sleep(Duration::from_millis(2500)).await;
+    assert_eq!(service.counts().await[0].0, Some(2), "its check gets answers");
+    service.stacks[0].set_unresponsive([service.instances[0].alloc_id].into()).await.expect("noted");
+    assert!(idle.is_reset());
+    assert!(uploading.stream.expect("a connection").get_ref().take_error().expect("readable").is_none());
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_request_after_the_closing_response_is_withheld_and_its_connection_reset() {
+    let mut service = Service::start().await;
+    let mut client = Client::new(&service.lab);
+    service.set(HTTP, ["active", "critical"]).await;
+    client.reach("a1");
+    let kept = client.stream.as_ref().expect("a connection").get_ref().try_clone().expect("a copy");
+    service.set(HTTP, ["critical", "active"]).await;
+    assert_eq!(client.get().expect("answered"), "a1");
+    client.stream = Some(BufReader::new(kept));
+    assert_eq!(client.get().expect_err("not delivered").kind(), ErrorKind::ConnectionReset);
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_stop_waits_for_a_download_that_the_application_has_closed() {
+    const SIZE: usize = 500_000;
+    let mut service = Service::start().await;
+    service.instances[1].port = 8081;
+    let listener = within(&service.lab.netns("n2"), || TcpListener::bind("0.0.0.0:8081").expect("listens"));
+    let tag = HTTP.replace("=1s", "=60s");
+    service.set(&tag, ["critical", "active"]).await;
+    let mut client = within(&service.lab.netns("c"), || TcpStream::connect("10.77.0.11:80")).expect("connects");
+    client.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("sent");
+    let (mut server, _) = listener.accept().expect("accepts");
+    nix::sys::socket::setsockopt(&server, nix::sys::socket::sockopt::SndBufForce, &(4 * SIZE)).expect("a buffer");
+    assert!(server.read(&mut [0; 1024]).expect("a request") > 0);
+    server.write_all(&[&b"HTTP/1.1 200 OK\r\n\r\n"[..], &vec![0; SIZE]].concat()).expect("buffered");
+    drop(server);
+
+    service.set(&tag, ["active", "draining"]).await;
+    let mut drained = service.stacks[1].drain_connections(service.instances[1].alloc_id, TIMEOUT);
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut drained).await.is_err(), "the client is still reading");
+    assert!(client.read_to_end(&mut Vec::new()).expect("complete") > SIZE);
+    drained.await.expect("drained");
 }
 
 #[tokio::test(flavor = "current_thread")]

@@ -1,12 +1,15 @@
-//! Background tasks that keep the node's description, and the allocation manager's view of the session, up to date.
+//! Background tasks that keep the node's description up to date, and pass state from one subsystem to another.
 
 use agent_allocs::csi::Csi;
 use agent_allocs::{Allocs, ServerContact};
-use agent_core::cluster::SessionStatus;
+use agent_core::checks::is_timing_out;
+use agent_core::cluster::{AllocReports, SessionStatus};
+use agent_core::datapath::DataPath;
 use agent_core::node::description::NodeDescription;
 use cloud::Cloud;
-use model::Node;
+use model::{AllocId, Node, RegistrationSet};
 use ordered::CollectMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -20,6 +23,8 @@ const FINGERPRINT_INTERVAL: Duration = Duration::from_secs(30);
 const CLOUD_RETRY: Duration = Duration::from_secs(10);
 const VAULT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const VAULT_RETRY: Duration = Duration::from_secs(5);
+/// The shortest time between two searches of all checks for timeouts.
+const CHECK_SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// Starts the tasks that update the node's description.
 pub(super) fn spawn_fingerprinters(
@@ -54,6 +59,45 @@ pub(super) async fn follow_session(allocs: Allocs, mut status: watch::Receiver<S
             return;
         }
     }
+}
+
+/// Tells the data path which allocations and registered services hang.
+pub(super) async fn follow_check_timeouts(
+    mut reports: watch::Receiver<AllocReports>,
+    mut registered: watch::Receiver<RegistrationSet>,
+    data_path: Arc<dyn DataPath>,
+) {
+    let mut sent = BTreeSet::new();
+    loop {
+        let ids = unresponsive(&reports.borrow_and_update(), &registered.borrow_and_update());
+        if ids != sent {
+            if let Err(error) = data_path.set_unresponsive(ids.clone()).await {
+                tracing::warn!(error = one_line(&error), "failed to tell the data path which instances hang");
+            }
+            sent = ids;
+        }
+        tokio::time::sleep(CHECK_SEARCH_PAUSE).await;
+        tokio::select! {
+            Ok(()) = reports.changed() => {}
+            Ok(()) = registered.changed() => {}
+            else => return,
+        }
+    }
+}
+
+fn unresponsive(reports: &AllocReports, registered: &RegistrationSet) -> BTreeSet<AllocId> {
+    let mut ids = BTreeSet::new();
+    for report in reports.values() {
+        if report.checks.values().any(|check| is_timing_out(check.health, &check.output)) {
+            ids.insert(report.alloc_id);
+        }
+    }
+    for service in registered.services.values() {
+        if service.checks.iter().any(|check| is_timing_out(check.health, &check.output)) {
+            ids.insert(service.instance_id());
+        }
+    }
+    ids
 }
 
 /// Periodically refreshes a part of the node's description: container engines and hardware may come and go. Each part

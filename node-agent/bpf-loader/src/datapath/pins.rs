@@ -304,7 +304,8 @@ impl Pins {
 
     /// Pins that this version does not know. They may belong to a newer one, which may need them again.
     pub fn unknown(&self) -> Vec<PathBuf> {
-        let known = [crate::egress::DIRECTORY, strict_ingress::DIRECTORY, wireguard::DIRECTORY];
+        let known =
+            [crate::egress::DIRECTORY, crate::http_hooks::DIRECTORY, strict_ingress::DIRECTORY, wireguard::DIRECTORY];
         let known = [&[self.maps(), self.links()][..], &known.map(|name| self.directory(name))].concat();
         let all = |dir: &Path| entries(dir).unwrap_or_default().into_iter();
         let mut unknown: Vec<PathBuf> = all(&self.maps()).filter(|map| !is_map(map)).collect();

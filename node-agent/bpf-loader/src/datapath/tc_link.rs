@@ -14,16 +14,22 @@ use nix::net::if_::if_indextoname;
 use super::{clsact, pins, program};
 use crate::{Config, KernelError, error};
 
+/// Where a program runs at an interface. One with a lower priority than the data path's comes first, and others last.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Position {
+    pub direction: TcAttachType,
+    pub priority: u16,
+}
+
 /// Ahead of the data path's filter, which redirects packets.
-const PRIORITY: u16 = clsact::PRIORITY - 2;
+const FIRST_AT_INGRESS: Position = Position { direction: TcAttachType::Ingress, priority: clsact::PRIORITY - 2 };
 
 /// The handle of the node's clsact filters. `None` on kernels with tcx.
 pub(crate) fn filter_handle(config: &Config) -> Option<TcHandle> {
     (!config.features.tcx).then(|| clsact::handle(&config.node_id))
 }
 
-/// Loads the program and makes it the first at an interface's ingress, or replaces an earlier agent's there without a
-/// gap. A link is pinned in `directory`.
+/// Loads the program and makes it the first at an interface's ingress. A link is pinned in `directory`.
 pub(crate) fn attach_first(
     object: &mut Ebpf,
     name: &'static str,
@@ -33,25 +39,37 @@ pub(crate) fn attach_first(
 ) -> Result<(), KernelError> {
     let program: &mut SchedClassifier = program(object, name)?;
     program.load().map_err(|source| error::load(name, source))?;
+    attach(program, name, ifindex, FIRST_AT_INGRESS, &directory.join(name), filter_handle)
+}
+
+/// Attaches a loaded program, or replaces an earlier agent's without a gap. A link is pinned at `pin`.
+pub(crate) fn attach(
+    program: &mut SchedClassifier,
+    name: &'static str,
+    ifindex: u32,
+    Position { direction, priority }: Position,
+    pin: &Path,
+    filter_handle: Option<TcHandle>,
+) -> Result<(), KernelError> {
     let interface = if_indextoname(ifindex).map_err(|_| KernelError::NoInterface(ifindex))?;
     let interface = &*interface.to_string_lossy();
     let failed = |source| error::attach(name, interface, source);
     let Some(handle) = filter_handle else {
-        let pin = directory.join(name);
-        if pins::replace_at(&pin, ifindex, program.fd().map_err(failed)?)? {
+        if pins::replace_at(pin, ifindex, program.fd().map_err(failed)?)? {
             return Ok(());
         }
-        let first = TcAttachOptions::TcxOrder(LinkOrder::first());
-        let link = program.attach_with_options(interface, TcAttachType::Ingress, first).map_err(failed)?;
+        let order = if priority < clsact::PRIORITY { LinkOrder::first() } else { LinkOrder::last() };
+        let link =
+            program.attach_with_options(interface, direction, TcAttachOptions::TcxOrder(order)).map_err(failed)?;
         let link = program.take_link(link).map_err(failed)?;
-        return pins::pin(link.try_into().map_err(|_| KernelError::NoLink(name))?, &pin);
+        return pins::pin(link.try_into().map_err(|_| KernelError::NoLink(name))?, pin);
     };
     // An existing qdisc is fine; if it cannot be created, attaching the filter reports the error.
     let _ = qdisc_add_clsact(interface);
-    let existing = SchedClassifierLink::attached(interface, TcAttachType::Ingress, PRIORITY, handle, None);
+    let existing = SchedClassifierLink::attached(interface, direction, priority, handle, None);
     let link = program.attach_to_link(existing.map_err(|source| failed(source.into()))?).or_else(|_| {
-        let options = TcAttachOptions::Netlink(NlOptions { priority: PRIORITY, handle, classid: None });
-        program.attach_with_options(interface, TcAttachType::Ingress, options)
+        let options = TcAttachOptions::Netlink(NlOptions { priority, handle, classid: None });
+        program.attach_with_options(interface, direction, options)
     });
     // Dropping the link would remove the filter, which ends with its interface.
     let _ = ManuallyDrop::new(link.and_then(|link| program.take_link(link)).map_err(failed)?);

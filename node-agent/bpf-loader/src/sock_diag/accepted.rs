@@ -18,7 +18,16 @@ use crate::{
 
 /// `INET_DIAG_INFO`: the attribute with `struct tcp_info`.
 const INFO: u16 = 2;
-const ESTABLISHED: u32 = 1 << 1;
+// TCP states (linux/tcp_states.h).
+const ESTABLISHED: u8 = 1;
+const FIN_WAIT1: u8 = 4;
+const CLOSE_WAIT: u8 = 8;
+const LAST_ACK: u8 = 9;
+const CLOSING: u8 = 11;
+/// The states in which a socket may have data to send.
+const SENDING_STATES: u32 = 1 << ESTABLISHED | 1 << FIN_WAIT1 | 1 << CLOSE_WAIT | 1 << LAST_ACK | 1 << CLOSING;
+/// Offset of `idiag_wqueue` in `struct inet_diag_msg`.
+const SEND_QUEUE_AT: usize = 60;
 // Offsets in `struct tcp_info` and in `struct inet_diag_sockid`.
 const LAST_DATA_SENT_AT: usize = 44;
 const LAST_DATA_RECEIVED_AT: usize = 52;
@@ -34,6 +43,10 @@ pub struct AcceptedSocket {
     /// Time since the instance last sent data, and since it last received some.
     pub last_sent: Duration,
     pub last_received: Duration,
+    /// Neither end has closed the connection.
+    pub is_established: bool,
+    /// Bytes that the instance has written, and the client has not acknowledged.
+    pub undelivered: u32,
     family: u8,
     identity: [u8; SOCKID_LEN],
 }
@@ -44,15 +57,16 @@ impl AcceptedSocket {
     }
 }
 
-/// The established connections to an instance, at its IPv4 address or the overlay's IPv6 address that ends with it. The
-/// kernel searches its table of all sockets on the machine, which takes a millisecond or more.
+/// The connections on which an instance may still send, at its IPv4 address or the overlay's IPv6 address that ends
+/// with it. The kernel searches its table of all sockets on the machine, which takes a millisecond or more.
 pub fn accepted_sockets(netns: &Path, instance: SocketAddrV4) -> Result<Vec<AcceptedSocket>, InterfaceError> {
     let list = || -> io::Result<Vec<AcceptedSocket>> {
         let (diag, mut found, mut sockid) = (open_sock_diag()?, Vec::new(), [0; SOCKID_LEN]);
         sockid[..2].copy_from_slice(&instance.port().to_be_bytes());
         for family in [AF_INET, AF_INET6] {
             let kind = [family, PROTO_TCP, 1 << (INFO - 1), 0];
-            let request = message(SOCK_DIAG_BY_FAMILY, REQUEST | DUMP, &[&kind, &ESTABLISHED.to_ne_bytes(), &sockid]);
+            let request =
+                message(SOCK_DIAG_BY_FAMILY, REQUEST | DUMP, &[&kind, &SENDING_STATES.to_ne_bytes(), &sockid]);
             exchange(&diag, &request, |socket| found.extend(read(socket, instance)))?;
         }
         Ok(found)
@@ -85,11 +99,16 @@ fn read(socket: &[u8], instance: SocketAddrV4) -> Option<AcceptedSocket> {
     }
     let info = find(socket.get(DIAG_MSG_LEN..)?, INFO)?;
     let time = |at| chunk(info, at).map(|ms| Duration::from_millis(u32::from_ne_bytes(ms).into()));
+    let state = *socket.get(1)?;
+    // The queue of a socket that the instance has closed includes its FIN.
+    let has_fin = ![ESTABLISHED, CLOSE_WAIT].contains(&state);
     Some(AcceptedSocket {
         client: SocketAddr::new(address(REMOTE_ADDRESS_AT)?, u16::from_be_bytes(chunk(&identity, 2)?)),
         cookie: u64::from_ne_bytes(chunk(&identity, COOKIE_AT)?),
         last_sent: time(LAST_DATA_SENT_AT)?,
         last_received: time(LAST_DATA_RECEIVED_AT)?,
+        is_established: state == ESTABLISHED,
+        undelivered: u32::from_ne_bytes(chunk(socket, SEND_QUEUE_AT)?).saturating_sub(has_fin.into()),
         family,
         identity,
     })

@@ -9,17 +9,17 @@ use std::{
 
 use bpf_loader::{Features, HookedInterface, HttpHooks, HttpListener, HttpPhase};
 
-use crate::common::netns::Netns;
+use crate::common::{Rig, netns::Netns};
 
-const HEAD: &str = "HTTP/1.1 200 OK\r\nX-Odd: 1\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\r\n";
-const CLOSING: &str = "HTTP/1.1 200 OK\r\nX-Odd: 1\r\nConnection: close                  \r\n\r\n";
-const CLOSE_ALL: HttpListener = HttpListener { id: 1, close_all: 1, surplus: 0, age_s_max: 0 };
+const HEAD: &str = "HTTP/1.1 204 OK\r\nX-Odd: 1\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\r\n";
+const CLOSING: &str = "HTTP/1.1 204 OK\r\nX-Odd: 1\r\nConnection: close                  \r\n\r\n";
+const CLOSE_ALL: HttpListener = HttpListener { id: 0, close_all: 1, surplus: 0, age_s_max: 0 };
 const KEEP_ALL: HttpListener = HttpListener { close_all: 0, ..CLOSE_ALL };
 
 /// Attaches the programs to an interface of the namespace.
-fn hook(netns: &Netns, name: &str, features: Features) -> HttpHooks {
-    let mut hooks = HttpHooks::load("node", features).unwrap();
-    let interface = HookedInterface { netns: netns.path(), name: name.to_owned(), incarnation: 0 };
+fn hook(rig: &Rig, netns: &Netns, name: &str, features: Features) -> HttpHooks {
+    let mut hooks = HttpHooks::load(&rig.config.pin_root, &rig.config.node_id, features).unwrap();
+    let interface = HookedInterface { netns: netns.path(), name: name.to_owned(), host_index: 1 };
     hooks.attach_to(&[interface].into()).unwrap();
     hooks
 }
@@ -65,34 +65,43 @@ impl Connection {
 #[test]
 fn only_responses_of_declared_ports_are_rewritten() {
     for features in [Features::probe(), Features { tcx: false, ..Features::probe() }] {
+        let rig = Rig::new(None);
         let netns = Netns::new();
-        let mut hooks = hook(&netns, "lo", features);
+        let mut hooks = hook(&rig, &netns, "lo", features);
         for (address, known_as) in [("127.0.0.1:80", [127, 0, 0, 1]), ("[::1]:80", [0, 0, 0, 1])] {
             let instance = SocketAddrV4::new(known_as.into(), 80);
             let listener = netns.within(|| TcpListener::bind(address)).unwrap();
-            let mut connection = Connection::open(&netns, &listener);
-            assert_eq!(connection.exchange(HEAD), HEAD, "not declared");
+            let mut older = Connection::open(&netns, &listener);
+            assert_eq!(older.exchange(HEAD), HEAD, "not declared");
             hooks.set(instance, KEEP_ALL).unwrap();
+            let mut connection = Connection::open(&netns, &listener);
             assert_eq!(connection.exchange(HEAD), HEAD, "healthy");
 
+            // The connection is followed while no agent runs, and by the next one.
+            drop(hooks);
+            assert_eq!(connection.exchange(HEAD), HEAD);
+            hooks = hook(&rig, &netns, "lo", features);
+
             connection.request();
-            assert_eq!(hooks.phase(instance, connection.client_address()), Some(HttpPhase::Waiting));
+            assert_eq!(hooks.connection(instance, connection.client_address()).phase, HttpPhase::Busy);
             hooks.set(instance, CLOSE_ALL).unwrap();
             assert_eq!(connection.respond(HEAD), CLOSING, "a request that was under way");
-            assert_eq!(connection.respond(HEAD), HEAD, "a body");
-            assert_eq!(hooks.phase(instance, connection.client_address()), Some(HttpPhase::Answered));
+            assert_eq!(hooks.connection(instance, connection.client_address()).phase, HttpPhase::Idle);
+            assert_eq!(older.exchange(HEAD), HEAD, "its start was not seen");
 
             hooks.set(instance, HttpListener { surplus: 1, ..KEEP_ALL }).unwrap();
             let responses = [(); 2].map(|()| Connection::open(&netns, &listener).exchange(HEAD));
             assert_eq!(responses, [CLOSING, HEAD]);
             let counters = hooks.counters(instance).unwrap();
-            assert_eq!((counters.requests, counters.moved, counters.unmovable), (4, 2, 0));
+            assert_eq!((counters.requests, counters.moved, counters.unmovable, counters.left_alone), (5, 2, 0, 1));
         }
-        let (instance, listener) = (SocketAddrV4::new(Ipv4Addr::LOCALHOST, 81), "127.0.0.1:81");
-        hooks.set(instance, CLOSE_ALL).unwrap();
-        drop(hooks);
-        let listener = netns.within(|| TcpListener::bind(listener)).unwrap();
-        assert_eq!(Connection::open(&netns, &listener).exchange(HEAD), HEAD, "detached");
+        let listener = netns.within(|| TcpListener::bind("127.0.0.1:81")).unwrap();
+        hooks.set(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 81), CLOSE_ALL).unwrap();
+        netns.within(|| hooks.attach_to(&[].into())).unwrap();
+        // The kernel detaches a link some time after its pin is removed.
+        wait::wait_for("the programs to be detached", wait::Limit::secs(20), || {
+            Connection::open(&netns, &listener).exchange(HEAD) == HEAD
+        });
     }
 }
 
@@ -108,11 +117,13 @@ fn checksums_and_retransmissions_follow_the_rewrite() {
             "ip address add {address} dev eth0; ip link set eth0 up; ethtool -K eth0 tx off rx off >/dev/null 2>&1"
         ));
     }
-    let mut hooks = hook(&bridge, "client", Features::probe());
+    let rig = Rig::new(None);
+    let mut hooks = hook(&rig, &bridge, "client", Features::probe());
     hooks.set("10.0.0.1:80".parse().unwrap(), CLOSE_ALL).unwrap();
     let listener = server.within(|| TcpListener::bind("10.0.0.1:80")).unwrap();
     let body = "x".repeat(100_000);
-    for head in [HEAD.to_owned(), HEAD.replace("Odd", "Even")] {
+    let with_body = |head: &str| head.replace("204 OK", "200 OK\r\nContent-Length: 100000");
+    for head in [with_body(HEAD), with_body(HEAD).replace("Odd", "Even")] {
         let mut connection = Connection::open(&client, &listener);
         connection.request();
         // The first transmission is lost behind the programs.
@@ -120,6 +131,6 @@ fn checksums_and_retransmissions_follow_the_rewrite() {
             add rule t in ip length > 1000 numgen inc mod 1000000 0 drop'");
         let received = connection.respond(&format!("{head}{body}"));
         client.sh("nft delete table t");
-        assert_eq!(received.strip_suffix(&body).map(|head| head.replace("Even", "Odd")).as_deref(), Some(CLOSING));
+        assert_eq!(received.strip_suffix(&body).map(|head| head.replace("Even", "Odd")), Some(with_body(CLOSING)));
     }
 }
