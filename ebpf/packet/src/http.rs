@@ -12,6 +12,8 @@
 mod line;
 mod patch;
 mod stream;
+#[cfg(test)]
+mod tests;
 
 pub use line::Window;
 pub use patch::{Overwrite, PATCH_LEN_MAX, PATCH_TEXT, patch_in};

@@ -6,6 +6,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod forwarding_loops;
+mod http;
 mod ipv4;
 mod ipv6;
 mod machine;
