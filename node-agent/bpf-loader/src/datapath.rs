@@ -4,6 +4,7 @@ mod attach;
 pub(crate) mod clsact;
 pub(crate) mod config;
 pub(crate) mod features;
+pub(crate) mod growth;
 pub(crate) mod migrate;
 pub(crate) mod pins;
 pub(crate) mod strict_ingress;
@@ -36,6 +37,7 @@ use crate::{
     Config, FlowPressure, KernelError, PreflightError,
     datapath::{
         clsact::Hook,
+        growth::Demand,
         pins::{Found, Pins, Tables},
     },
     error,
@@ -106,15 +108,15 @@ impl Datapath {
 
     /// Loads the programs with the node's pinned maps, or new ones, and attaches them.
     pub fn attach(config: &Config) -> Result<Self, KernelError> {
-        let mut datapath = Self::attach_variant(config, false)?;
+        let mut datapath = Self::attach_variant(config, false, Demand::default())?;
         datapath.retry_native_mode()?;
         Ok(datapath)
     }
 
-    fn attach_variant(config: &Config, events_enabled: bool) -> Result<Self, KernelError> {
+    fn attach_variant(config: &Config, events_enabled: bool, demand: Demand) -> Result<Self, KernelError> {
         config::preflight(config)?;
         let mut pins = Pins::of(&config.pin_root, &config.node_id);
-        let tables = pins.size_tables(config.sizes);
+        let tables = pins.size_tables(config.sizes, demand);
         let found = pins.prepare()?;
         let mut object = load(&pins, tables, config, events_enabled)?;
         pins.pin_load_state(&object)?;
@@ -208,7 +210,35 @@ impl Datapath {
 
     /// Performs the writes in order; stops at the first error.
     pub fn publish(&mut self, delta: &MapDelta) -> Result<(), KernelError> {
+        let demand = Demand::of(delta);
+        if !self.pins.suffice_for(demand) {
+            self.grow(demand)?;
+        }
         self.maps.publish(delta)?;
+        self.finish_migration()
+    }
+
+    /// Loads the programs again with larger maps, which get the content of the current ones.
+    fn grow(&mut self, demand: Demand) -> Result<(), KernelError> {
+        tracing::info!("loading the data path again with larger maps");
+        if self.is_migrating {
+            // The older programs go on until the new maps are filled.
+            self.pins.remove_replacements()?;
+            *self = Self::attach_variant(&self.config, self.events_enabled, demand)?;
+            return Ok(());
+        }
+        let mut grown = Self::attach_variant(&self.config, self.events_enabled, demand)?;
+        if grown.pins.old_pin(maps::BACKEND_COUNTERS).is_some() {
+            grown.maps.copy_backend_counters(&self.maps)?;
+        }
+        grown.adopted = self.adopted;
+        *self = grown;
+        // Before any write, because the current programs would follow a ring's head into slots that they do not have.
+        self.finish_migration()
+    }
+
+    /// Replaces the programs that use older maps, if any.
+    fn finish_migration(&mut self) -> Result<(), KernelError> {
         if !std::mem::take(&mut self.is_migrating) {
             return Ok(());
         }
@@ -358,7 +388,12 @@ impl Datapath {
 
     /// Fill level of the affinity table: clients whose next connection will go to their last backend.
     pub fn affinity_pressure(&self) -> Result<FlowPressure, KernelError> {
-        self.maps.affinities()
+        let pressure = self.maps.affinities()?;
+        // The table gets its size when a service needs it.
+        Ok(FlowPressure {
+            capacity: pressure.capacity.max(self.config.sizes.affinities().next_power_of_two().into()),
+            ..pressure
+        })
     }
 
     /// Fill level of the backend cache.
@@ -411,7 +446,7 @@ impl Datapath {
         self.maps.event_filter(to.map(EventFilter::from).unwrap_or_default())?;
         if self.events_enabled != to.is_some() {
             let mode = self.mode.clone();
-            *self = Self::attach_variant(&self.config, to.is_some())?;
+            *self = Self::attach_variant(&self.config, to.is_some(), Demand::default())?;
             self.mode = mode;
         }
         Ok(())
@@ -474,6 +509,10 @@ fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> R
     let mut loader = EbpfLoader::new();
     loader.map_max_entries(maps::ENTRY_FLOWS, cache).map_max_entries(maps::FLOWS, flows);
     loader.map_max_entries(maps::AFFINITIES, 1 << tables.affinities);
+    loader.map_max_entries(maps::MORE_PEERS, config::more_peers());
+    for (map, entries) in tables.halvings.sizes() {
+        loader.map_max_entries(map, entries);
+    }
     let [entry_mask, flow_mask] = [cache - 1, flows - 1];
     loader.override_global("ENTRY_MASK", &entry_mask, true).override_global("FLOW_MASK", &flow_mask, true);
     let unit_bits = abi::Stamp::bits(sys::jiffy());

@@ -38,7 +38,7 @@ pub static AFFINITIES: LruHashMap<AffinityKey, Affinity, { size::AFFINITIES_MAX 
 #[btf_map(name = "fragments")]
 pub static FRAGMENTS: LruHashMap<FragmentKey, Fragment, { size::FRAGMENTS_MAX as usize }> = LruHashMap::new();
 
-// Rings and backends.
+// Rings and backends. The loader starts slots and backends smaller, and lets them grow.
 #[btf_map(name = "ring_heads")]
 pub static RING_HEADS: Array<u64, { size::RING_HEADS_MAX as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "ring_slots")]
@@ -52,7 +52,7 @@ pub static NODES: Array<Node, { size::NODES_MAX as usize }, MMAPABLE> = Array::n
 #[btf_map(name = "tunnels")]
 pub static TUNNELS: Array<Tunnel, { size::TUNNELS_MAX as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "node_by_addr")]
-pub static NODE_BY_ADDR: HashMap<Be32, u32, { size::NODE_BY_ADDR_MAX as usize }> = HashMap::new();
+pub static NODE_BY_ADDR: HashMap<Be32, u32, { size::NODE_BY_ADDR_MAX as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "near_nodes")]
 pub static NODE_CACHE: Array<CachedNode, { size::NODE_CACHE_MAX as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "next_hops")]
@@ -62,7 +62,7 @@ pub static VLANS: HashMap<u32, Vlan, { size::VLANS_MAX as usize }> = HashMap::ne
 #[btf_map(name = "tag")]
 pub static TAG: PerCpuArray<u32, { size::TAG_MAX as usize }> = PerCpuArray::new();
 #[btf_map(name = "blocks")]
-pub static BLOCKS: HashMap<Be32, u32, { size::BLOCKS_MAX as usize }> = HashMap::new();
+pub static BLOCKS: HashMap<Be32, u32, { size::BLOCKS_MAX as usize }, NO_PREALLOC> = HashMap::new();
 
 // IPv6 addresses that are represented by IPv4 keys.
 #[btf_map(name = "edges")]

@@ -59,8 +59,8 @@ impl Sizes {
         Self { flows: connections.saturating_mul(2), backend_cache: connections.saturating_mul(4) }
     }
 
-    /// Capacity of the affinity table: half the number of connections. Each entry takes 88 bytes, which the kernel
-    /// allocates even if no service has affinity.
+    /// Capacity of the affinity table: half the number of connections. Each entry takes 88 bytes, from the
+    /// first service with affinity on.
     pub(crate) fn affinities(self) -> u32 {
         (self.flows / 4).clamp(abi::maps::AFFINITIES_MAX, 1 << 20)
     }
@@ -68,10 +68,21 @@ impl Sizes {
 
 impl Default for Sizes {
     fn default() -> Self {
-        // Machines with more CPUs are expected to handle more flows.
-        let share = aya::util::nr_cpus().unwrap_or(1).clamp(1, 16) as u32;
-        Self { flows: 4 * abi::maps::FLOW_BUCKETS, backend_cache: 4 * abi::maps::ENTRY_BUCKETS * share }
+        Self { flows: 4 * abi::maps::FLOW_BUCKETS, backend_cache: BACKEND_CACHE_PER_CPU * cpus().min(32) }
     }
+}
+
+/// Machines with more CPUs are expected to handle more flows.
+const BACKEND_CACHE_PER_CPU: u32 = 131_072;
+const MORE_PEERS_PER_CPU: u32 = 8_192;
+
+/// Entries of a new table for the peers of sockets that send to many services.
+pub(crate) fn more_peers() -> u32 {
+    MORE_PEERS_PER_CPU.saturating_mul(cpus()).min(abi::maps::MORE_PEERS_MAX)
+}
+
+fn cpus() -> u32 {
+    aya::util::nr_cpus().map_or(1, |cpus| cpus.max(1) as u32)
 }
 
 /// Why the data path cannot run on this machine. Nothing was changed.

@@ -23,6 +23,7 @@ use crate::{
     KernelError, Sizes,
     datapath::{
         clsact::{self, Hook},
+        growth::{Demand, Halvings},
         migrate::{FLOW_TABLES, INDEX_TABLES, Layout, migrate},
         strict_ingress, wireguard,
     },
@@ -91,10 +92,13 @@ pub(crate) struct Tables {
     pub backend_cache: u32,
     pub flows: u32,
     pub affinities: u32,
+    pub halvings: Halvings,
 }
 
 /// 64 million flows.
 const BITS_MAX: u32 = 24;
+/// Entries of the affinity table while no service has affinity.
+const AFFINITIES_UNUSED: u32 = 1_024;
 
 impl Pins {
     pub fn of(pin_root: &Path, node_id: &str) -> Self {
@@ -107,19 +111,32 @@ impl Pins {
 
     /// Determines the sizes of the tables: the configured ones, or those of existing tables if they are
     /// larger, so that no flows are lost.
-    pub fn size_tables(&mut self, sizes: Sizes) -> Tables {
-        let bits = |name, wanted: u32| {
-            let wanted = wanted.clamp(1, 1 << BITS_MAX).next_power_of_two();
+    pub fn size_tables(&mut self, sizes: Sizes, demand: Demand) -> Tables {
+        let existing = |name: &str| {
             let pinned = self.all(name).into_iter().filter_map(|pin| MapData::from_pin(pin).ok()?.info().ok());
-            pinned.map(|info| info.max_entries()).fold(wanted, u32::max).ilog2()
+            pinned.map(|info| info.max_entries()).max().unwrap_or(0)
         };
+        let bits = |name, wanted: u32| wanted.clamp(1, 1 << BITS_MAX).next_power_of_two().max(existing(name)).ilog2();
+        let has_affinity = demand.has_affinity || existing(maps::AFFINITIES) > AFFINITIES_UNUSED;
         let buckets = |entries: u32| entries / packet::flows::WAYS as u32;
         self.tables = Tables {
             backend_cache: bits(maps::ENTRY_FLOWS, buckets(sizes.backend_cache)),
             flows: bits(maps::FLOWS, buckets(sizes.flows)),
-            affinities: bits(maps::AFFINITIES, sizes.affinities()),
+            affinities: bits(maps::AFFINITIES, if has_affinity { sizes.affinities() } else { AFFINITIES_UNUSED }),
+            halvings: Halvings::fit(demand, existing),
         };
         self.tables
+    }
+
+    /// Whether no map has to grow for this demand.
+    pub fn suffice_for(&self, demand: Demand) -> bool {
+        let lacks_affinities = demand.has_affinity && 1 << self.tables.affinities <= AFFINITIES_UNUSED;
+        self.tables.halvings.suffice_for(demand) && !lacks_affinities
+    }
+
+    /// Removes the maps that were made to replace older ones, which no attached program uses yet.
+    pub fn remove_replacements(&self) -> Result<(), KernelError> {
+        persistent_maps().filter(|name| self.old_pin(name).is_some()).try_for_each(|name| remove(&self.map(name)))
     }
 
     /// Creates the directories and returns what already exists.
@@ -177,7 +194,7 @@ impl Pins {
     /// copied.
     fn migrate_affinities(&self) -> Result<(), KernelError> {
         let new = self.map(maps::AFFINITIES);
-        let mut sizes = (0..=BITS_MAX).map(|bits| self.sized(maps::AFFINITIES, bits));
+        let mut sizes = (0..=BITS_MAX).map(|bits| self.sized(maps::AFFINITIES, bits.into()));
         match sizes.find(|old| *old != new && old.exists()) {
             Some(old) => affinities::migrate(&old, &new),
             None => Ok(()),
@@ -203,18 +220,18 @@ impl Pins {
     /// Path of a map's pin. It includes the layout and size, so that a different map is never mistaken for
     /// this one. That is removed when no program uses it any more.
     pub fn map(&self, name: &str) -> PathBuf {
-        let bits = match name {
-            maps::ENTRY_FLOWS => self.tables.backend_cache,
-            maps::FLOWS => self.tables.flows,
-            // A table of the smallest size has the plain layout hash, as older releases expect.
-            maps::AFFINITIES => self.tables.affinities.saturating_sub(maps::AFFINITIES_MAX.ilog2()),
-            _ => 0,
+        // A table of the only size that older releases had has the plain layout hash, as they expect.
+        let size_code = match name {
+            maps::ENTRY_FLOWS => self.tables.backend_cache.into(),
+            maps::FLOWS => self.tables.flows.into(),
+            maps::AFFINITIES => i64::from(self.tables.affinities) - i64::from(maps::AFFINITIES_MAX.ilog2()),
+            _ => -i64::from(self.tables.halvings.of_map(name)),
         };
-        self.sized(name, bits)
+        self.sized(name, size_code)
     }
 
-    fn sized(&self, name: &str, bits: u32) -> PathBuf {
-        let layout = abi::layout_hash(name).unwrap_or_default().wrapping_add(u64::from(bits));
+    fn sized(&self, name: &str, size_code: i64) -> PathBuf {
+        let layout = abi::layout_hash(name).unwrap_or_default().wrapping_add_signed(size_code);
         self.maps().join(format!("{name}-{layout:016x}"))
     }
 

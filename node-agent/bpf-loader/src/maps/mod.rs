@@ -393,6 +393,11 @@ impl Maps {
         Ok(false)
     }
 
+    /// Takes over the counters of the backends in smaller maps.
+    pub fn copy_backend_counters(&mut self, from: &Self) -> Result<(), KernelError> {
+        non_zero(&from.backends).into_keys().try_for_each(|id| self.set_counters(id, from.counters_of(id)?.to_vec()))
+    }
+
     /// Marks all backends as used, because their counters are in a map of another layout.
     pub fn mark_all_used(&mut self) -> Result<(), KernelError> {
         non_zero(&self.backends).into_keys().try_for_each(|id| self.mark_used(id))

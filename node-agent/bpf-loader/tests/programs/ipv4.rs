@@ -1246,6 +1246,36 @@ fn connections_and_rings_survive_a_resized_slot_table() {
 }
 
 #[test]
+fn maps_grow_with_the_cluster_and_keep_connections_and_counters() {
+    let before = services();
+    let (rig, mut datapath) = freshly_published(&before);
+    datapath.trace(&segment(80, SYN).frame()).unwrap();
+    let counters = datapath.backend_counters().unwrap();
+    let bytes = || {
+        let pins = std::fs::read_dir(rig.config.pin_root.join(&rig.config.node_id).join("maps")).unwrap();
+        let maps = pins.filter_map(|pin| aya::maps::MapData::from_pin(pin.unwrap().path()).ok()?.info().ok());
+        maps.filter(|map| map.name_as_str() == Some("ring_slots")).map(|map| map.max_entries() * 8).collect::<Vec<_>>()
+    };
+    assert_eq!(bytes(), [1_310_720]);
+
+    let mut image = before.clone();
+    image.backends.insert(50_000, image.backends[&1]);
+    image.rings.insert(1, ring_of(1_000_000, 2, &[50_000]));
+    datapath.publish(&diff(&before, &image)).unwrap();
+    assert_eq!(bytes(), [10_485_760], "the smaller map is gone");
+    assert_eq!(datapath.load_image().unwrap(), image);
+    assert_eq!(datapath.backend_counters().unwrap()[&1], counters[&1]);
+    assert_eq!(datapath.trace(&segment(80, ACK).frame()).unwrap().action, TraceAction::Redirected);
+    assert_eq!(count(&datapath, Reason::EntryMiss), 0, "flows are remembered");
+    let new = Segment { src: (CLIENT, 40_001), ..segment(80, SYN) };
+    assert_eq!(datapath.trace(&new.frame()).unwrap().action, TraceAction::Redirected);
+
+    drop(datapath);
+    let datapath = rig.attach();
+    assert!(!datapath.is_migrating() && datapath.load_image().unwrap() == image, "the next agent keeps the sizes");
+}
+
+#[test]
 fn unknown_pins_are_kept_and_reported() {
     let (rig, datapath) = freshly_published(&services());
     let node = rig.config.pin_root.join(&rig.config.node_id);
