@@ -392,6 +392,36 @@ fn egress_is_masqueraded_and_unsolicited_ingress_is_dropped() {
 }
 
 #[test]
+fn connections_are_tracked_only_while_an_allocation_needs_it() {
+    in_fresh_namespace(|network| async move {
+        prepared(&network).await;
+        let _world = world(&network);
+        let tracked = || {
+            let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count").unwrap_or_default();
+            count.trim().parse().unwrap_or(0_u32)
+        };
+        let is_tracking = || {
+            let before = tracked();
+            let listener = TcpListener::bind("192.0.2.1:0").expect("listens");
+            let _client = TcpStream::connect(listener.local_addr().expect("an address")).expect("connects");
+            tracked() > before
+        };
+        network.apply_firewall(Some("up0")).expect("guards");
+        assert!(network.has_firewall().expect("lists") && !is_tracking());
+
+        let alloc = attachment("10.64.9.10");
+        network.attach(&alloc).await.expect("attaches");
+        assert!(!network.has_firewall().expect("lists"));
+        network.sync_masquerade().expect("adds the rules");
+        assert!(network.has_firewall().expect("lists") && is_tracking());
+
+        network.detach(alloc.alloc_id).await.expect("detaches");
+        network.sync_masquerade().expect("removes the rules");
+        assert!(network.has_firewall().expect("lists") && !is_tracking());
+    });
+}
+
+#[test]
 fn a_port_at_another_interface_is_forwarded_to_its_allocation() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;

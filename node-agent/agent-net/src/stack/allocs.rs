@@ -61,6 +61,7 @@ impl Stack {
         let address = self.address_for(id).await?;
         let attachment = self.overlay.attachment(id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
         let attached = self.network.attach(&attachment).await?;
+        self.firewall.ensure_masquerade(&self.network);
         self.limit_egress(id, address, &attached, spec.egress.clone()).await?;
         // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO.
         bpf_loader::set_gro(&attached.netns, ALLOC_LINK, true)?;

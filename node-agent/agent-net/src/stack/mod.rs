@@ -390,6 +390,7 @@ impl Stack {
             Command::Create { id, request: needs, reply } => self.on_create(CreateRequest::new(id, needs, reply)).await,
             Command::CreateNetns { id, reply } => send_reply(reply, self.create_netns(id).await),
             Command::AddContainer { netns, reply } => {
+                self.firewall.ensure_masquerade(&self.network);
                 send_reply(reply, self.containers.add(&mut self.datapath, netns, self.overlay.address()));
             }
             Command::WaitForIntentions { id, enforces_intentions, reply } => {
@@ -420,6 +421,7 @@ impl Stack {
     /// address that moves to this node brings connections that the kernel's stack would reset.
     async fn on_netlink_event(&mut self, changes: Changes) -> Result<(), NetError> {
         if changes.addresses {
+            self.firewall.ensure_masquerade(&self.network);
             self.check_uplink().await?;
         }
         if changes.neighbours {
@@ -455,6 +457,7 @@ impl Stack {
                 "failed to restore the overlay address; allocations may not reach the DNS resolver"
             );
         }
+        self.firewall.ensure_masquerade(&self.network);
         self.firewall.check_sysctls(&self.network);
         self.sync_offloads().await;
         if let Err(error) = self.datapath.refresh_vlans() {

@@ -12,6 +12,9 @@
 //! Packets that the eBPF programs forward (services, tunnels, replies) bypass these hooks. The programs
 //! also handle declared ports, so an unsolicited packet for an allocation that arrives here is for a
 //! port that was not declared.
+//!
+//! A single rule that needs connection tracking makes the kernel run its hooks for every packet of the
+//! machine. So such rules exist only while an allocation or an engine's bridge may need them.
 
 mod dnat;
 mod iptables;
@@ -222,6 +225,25 @@ impl Network {
         Ok(())
     }
 
+    /// Whether anything on the node may send packets that have to be masqueraded.
+    pub fn needs_masquerade(&self) -> bool {
+        let has_engine = || ENGINES.iter().any(|engine| Path::new(&forwarding_path(engine)).exists());
+        self.alloc_links(&self.own_links()).next().is_some() || has_engine()
+    }
+
+    /// Adds or removes the rules that need connection tracking, as [`Self::needs_masquerade`] says.
+    pub fn sync_masquerade(&self) -> Result<(), Error> {
+        let is_needed = self.needs_masquerade();
+        for family in [&IPV4, &IPV6] {
+            let own = self.own_chains(family)?;
+            let has = |name: &str| own.iter().any(|chain| chain.name == name);
+            if has(FORWARD_CHAIN) && has(POSTROUTING_CHAIN) != is_needed {
+                self.write_rules(family, &forwarding_marks(&own), &self.reserved_ports()?)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Enables forwarding from the uplink without any rules, for kernels that do not support them; services
     /// need it in any case.
     pub fn forward_without_firewall(&self, uplink: &str) -> Result<(), Error> {
@@ -230,8 +252,9 @@ impl Network {
 
     /// Whether the rules exist; they may have been flushed.
     pub fn has_firewall(&self) -> Result<bool, Error> {
-        let own: Vec<Chain> = self.own_chains(&IPV4)?;
-        Ok([POSTROUTING_CHAIN, FORWARD_CHAIN].iter().all(|name| own.iter().any(|chain| chain.name == *name)))
+        let own = self.own_chains(&IPV4)?;
+        let has = |name: &str| own.iter().any(|chain| chain.name == name);
+        Ok(has(FORWARD_CHAIN) && (has(POSTROUTING_CHAIN) || !self.needs_masquerade()))
     }
 
     /// Removes the rules, and disables forwarding where it was enabled for them.
@@ -295,7 +318,6 @@ impl Network {
         batch.remove_table(&table);
         batch.add_table(&table);
         let hook = |number, priority, kind| Some(Hook { number, priority, kind });
-        batch.add_chain(&table, POSTROUTING_CHAIN, hook(POSTROUTING, SOURCE_NAT_PRIORITY, "nat"));
         batch.add_chain(&table, FORWARD_CHAIN, hook(FORWARD, FILTER_PRIORITY, "filter"));
         marks_by_link.iter().for_each(|(link, mark)| batch.add_chain(&table, &format!("{mark}{link}"), None));
         if family.number == NFPROTO_IPV4 {
@@ -303,10 +325,16 @@ impl Network {
         }
         let others = offloads::chains(&before).chain(reverse_path::chains(&before));
         others.for_each(|name| batch.add_chain(&table, name, None));
-        for rule in masquerade_rules(&prefix, &ports::free(&(&ports::reserved() | kept))) {
-            batch.add_rule(&table, POSTROUTING_CHAIN, rule.expressions());
+        let mut rules = forward_rules(&prefix, marks_by_link);
+        if self.needs_masquerade() {
+            batch.add_chain(&table, POSTROUTING_CHAIN, hook(POSTROUTING, SOURCE_NAT_PRIORITY, "nat"));
+            for rule in masquerade_rules(&prefix, &ports::free(&(&ports::reserved() | kept))) {
+                batch.add_rule(&table, POSTROUTING_CHAIN, rule.expressions());
+            }
+        } else {
+            rules.retain(|rule| !rule.matches.iter().any(|condition| matches!(condition, Match::State(_))));
         }
-        for rule in forward_rules(&prefix, marks_by_link) {
+        for rule in rules {
             batch.add_rule(&table, FORWARD_CHAIN, rule.expressions());
         }
         batch.commit().map_err(Error::firewall("write the node's firewall rules"))
