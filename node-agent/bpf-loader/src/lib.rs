@@ -57,7 +57,7 @@ pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};
 pub use sock_diag::ipv6_clients::{Ipv6Client, Ipv6Clients};
 pub use sock_diag::socket_lb::{SocketLbConnection, SocketLbConnections};
 pub use sock_diag::udp_reconnect::{Reconnected, StaleUdpPeers, reconnect_udp};
-pub use sock_diag::SocketTerminator;
+pub use sock_diag::{SocketTerminator, tcp_listeners};
 pub use trace::query::TraceQuery;
 pub use trace::{Simulation, Tunnel};
 

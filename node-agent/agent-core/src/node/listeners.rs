@@ -1,4 +1,4 @@
-//! Reads the node's listening sockets from `/proc/net`, to detect port conflicts with other programs. The servers know
+//! Reads the node's listening sockets, to detect port conflicts with other programs. The servers know
 //! only the ports that they assigned, and tasks report a conflict only in their own logs, if at all.
 
 use dataplane::{KernelPort, Proto};
@@ -41,9 +41,13 @@ pub struct Listeners(BTreeSet<(IpAddr, KernelPort)>);
 impl Listeners {
     /// Reads the sockets of the calling thread's network namespace, the kernel's own tunnels included.
     pub fn read() -> Self {
-        let tcp = ["tcp", "tcp6"].map(|name| sockets_in_state(Proto::Tcp, &listening(name), TCP_LISTEN));
+        let tcp = match bpf_loader::tcp_listeners() {
+            Ok(found) => found.iter().map(|at| (at.ip(), KernelPort { port: at.port(), proto: Proto::Tcp })).collect(),
+            // The kernel lacks sock_diag(7).
+            Err(_) => ["tcp", "tcp6"].map(|name| sockets_in_state(Proto::Tcp, &listening(name), TCP_LISTEN)).concat(),
+        };
         let udp = ["udp", "udp6"].map(|name| sockets_in_state(Proto::Udp, &read_table(name), UDP_UNCONNECTED));
-        tcp.into_iter().chain(udp).flatten().collect()
+        tcp.into_iter().chain(udp.into_iter().flatten()).collect()
     }
 
     /// Ports that are taken at an address of the node.
@@ -147,5 +151,15 @@ mod tests {
         assert!(named.starts_with(&format!("UDP port {port} (dns)")) && named.contains("ss -lunp"), "{named}");
         drop(held);
         assert_eq!(port_conflict(&alloc, node), None);
+    }
+
+    #[test]
+    fn tcp_listeners_of_both_families_are_read() {
+        for address in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
+            let address: IpAddr = address.parse().expect("an address");
+            let listener = std::net::TcpListener::bind((address, 0)).expect("binds");
+            let port = KernelPort { port: listener.local_addr().expect("is bound").port(), proto: Proto::Tcp };
+            assert!(Listeners::read().0.contains(&(address.to_canonical(), port)), "{address}");
+        }
     }
 }

@@ -65,6 +65,8 @@ use usertext::one_line;
 const TICK: Duration = Duration::from_millis(250);
 /// Interval for checking the uplink, and what other programs may have changed.
 const POLL: Duration = Duration::from_secs(2);
+/// Interval for checking how full the maps are, which reads thousands of their entries.
+const USAGE_CHECK: Duration = Duration::from_secs(20);
 /// Interval for freeing the ids of removed backends, and for other slow maintenance.
 const SWEEP: Duration = Duration::from_secs(60);
 pub(super) const DNS_PORT: u16 = 53;
@@ -328,7 +330,7 @@ impl Stack {
     /// Serves until all handles are dropped, or until the node needs a new agent.
     async fn serve(mut self, mut queue: mpsc::Receiver<Command>, pulse: &Pulse) -> Result<(), NetError> {
         let mut watch = self.watch();
-        let [mut ticks, mut polls, mut sweeps] = [TICK, POLL, SWEEP].map(every);
+        let [mut ticks, mut polls, mut usage_checks, mut sweeps] = [TICK, POLL, USAGE_CHECK, SWEEP].map(every);
         loop {
             pulse.beat();
             tokio::select! {
@@ -343,6 +345,7 @@ impl Stack {
                 () = self.dns_names.wait() => {}
                 Some(simulated) = self.traces.running.join_next() => self.finish_trace(simulated),
                 _ = polls.tick() => self.poll().await?,
+                _ = usage_checks.tick() => self.check_map_usage(),
                 _ = sweeps.tick() => self.sweep().await,
                 _ = ticks.tick() => {
                     if watch.is_none() {
@@ -472,7 +475,6 @@ impl Stack {
                 "failed to restore the egress program; services in the host network cannot reply to clients"
             );
         }
-        self.check_map_usage();
         self.check_ports_in_use();
         Ok(())
     }

@@ -13,7 +13,7 @@ pub(crate) mod udp_reconnect;
 use std::{
     collections::BTreeSet,
     io,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4},
     os::fd::{AsFd, AsRawFd, OwnedFd},
     path::Path,
 };
@@ -88,6 +88,29 @@ fn terminate_in_current_netns(peers: &OwnedFd, gone: &BTreeSet<SocketAddrV4>) ->
     Ok(closed)
 }
 
+/// The addresses at which TCP sockets listen in the calling thread's network namespace. Unlike `/proc/net/tcp`, this does
+/// not make the kernel search its table of all connections.
+pub fn tcp_listeners() -> io::Result<Vec<SocketAddr>> {
+    const LISTEN: u32 = 1 << 10;
+    let diag = open_sock_diag()?;
+    let mut found = Vec::new();
+    for family in [AF_INET, AF_INET6] {
+        let request = request(SOCK_DIAG_BY_FAMILY, REQUEST | DUMP, [family, PROTO_TCP], LISTEN, &[0; SOCKID_LEN], &[]);
+        exchange(&diag, &request, |socket| found.extend(local_address(socket)))?;
+    }
+    Ok(found)
+}
+
+/// Reads the local address of an `inet_diag_msg`.
+fn local_address(socket: &[u8]) -> Option<SocketAddr> {
+    let port = u16::from_be_bytes(*socket.get(4..)?.first_chunk()?);
+    let address = match *socket.first()? {
+        AF_INET => IpAddr::from(*socket.get(8..)?.first_chunk::<4>()?),
+        _ => IpAddr::from(*socket.get(8..)?.first_chunk::<16>()?).to_canonical(),
+    };
+    Some(SocketAddr::new(address, port))
+}
+
 /// Returns `false` if the socket has ended meanwhile.
 pub(crate) fn destroy(diag: &OwnedFd, kind: [u8; 2], identity: &[u8; SOCKID_LEN]) -> io::Result<bool> {
     match exchange(diag, &request(DESTROY, REQUEST | ACK, kind, u32::MAX, identity, &[]), |_| {}) {
@@ -153,8 +176,7 @@ pub(crate) fn exchange(diag: &OwnedFd, request: &[u8], mut each: impl FnMut(&[u8
             let length = u32::from_ne_bytes([a, b, c, d]) as usize;
             let payload = rest.get(HEADER..length).ok_or(io::ErrorKind::UnexpectedEof)?;
             match u16::from_ne_bytes([e, f]) {
-                DONE => return Ok(()),
-                ERROR => return outcome(payload),
+                DONE | ERROR => return outcome(payload),
                 _ => each(payload),
             }
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -162,7 +184,7 @@ pub(crate) fn exchange(diag: &OwnedFd, request: &[u8], mut each: impl FnMut(&[u8
     }
 }
 
-/// Converts an error response; error 0 is an acknowledgement.
+/// Converts an error response, or the end of a dump; error 0 means success.
 fn outcome(payload: &[u8]) -> io::Result<()> {
     match payload.first_chunk().map(|bytes| i32::from_ne_bytes(*bytes)) {
         Some(0) => Ok(()),
