@@ -425,7 +425,7 @@ impl Demo {
             .collect();
         drop(self);
         let namespaces = netns::sh("ip netns list")?;
-        let cgroups = netns::sh("find /sys/fs/cgroup -type d -path */meshctl/*")?;
+        let cgroups = netns::sh("find /sys/fs/cgroup -type d -path */meshctl[/-]*")?;
         let processes = netns::sh("ps -eo args")?;
         for mark in nodes.iter().chain([&name]) {
             ensure!(!namespaces.contains(mark.as_str()), "a namespace of {mark} is left:\n{namespaces}");

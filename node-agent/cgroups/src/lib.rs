@@ -4,10 +4,12 @@
 //! limit it, the one used for killing it (`cgroup.kill` of version 2, else the version 1 freezer), and
 //! those by which systemd would count it as part of the agent's unit.
 
+mod daemons;
 mod device_program;
 mod devices;
 mod limits;
 
+pub use daemons::{avoid_oom_killer, daemon_dirs, join_daemon, kill_daemon};
 pub use limits::{CpuQuota, Limits};
 
 use device_program::DeviceRule;
@@ -25,8 +27,8 @@ use std::time::{Duration, Instant};
 
 const TOP: &str = "meshctl";
 
-/// Cgroup of all supervisors of a node. Each daemon has one with the name of its command.
-pub const SUPERVISORS: &str = "supervisors";
+/// Cgroup of all supervisors of a node.
+const SUPERVISORS: &str = "supervisors";
 
 /// Podman's cgroup for its monitor processes. The one that reports how a command in a container ended
 /// keeps running for five minutes, in any case.
@@ -148,6 +150,12 @@ impl Hierarchies {
         Cgroup { v2: self.v2.as_ref().map(|mount| mount.join(path)), v1 }
     }
 
+    /// Kills all processes of the cgroup at this path, if it exists.
+    fn kill(&self, path: &Path) -> Result<(), CgroupError> {
+        let cgroup = self.at(path);
+        if cgroup.is_gone() { Ok(()) } else { cgroup.kill_all() }
+    }
+
     /// Enables controllers level by level down to a version 2 cgroup, which otherwise lacks their files.
     fn delegate(&self, path: &Path) -> Result<(), CgroupError> {
         let Some(top) = &self.v2 else { return Ok(()) };
@@ -207,10 +215,9 @@ impl Cgroup {
         self.limit(hierarchies, limits)
     }
 
-    /// Moves the calling process out of the agent's cgroups, into one that is shared by all processes of
-    /// its kind on the node.
-    pub fn join_group(hierarchies: &Hierarchies, node: &str, group: &str) -> Result<(), CgroupError> {
-        let path: PathBuf = [TOP, node, group].iter().collect();
+    /// Moves the calling process out of the agent's cgroups, into the one of the node's supervisors.
+    pub fn join_supervisors(hierarchies: &Hierarchies, node: &str) -> Result<(), CgroupError> {
+        let path: PathBuf = [TOP, node, SUPERVISORS].iter().collect();
         hierarchies.delegate(&path)?;
         let cgroup = hierarchies.at(&path);
         cgroup.dirs().into_iter().try_for_each(create_dir)?;
@@ -414,7 +421,10 @@ fn groups(node: &str) -> Result<BTreeSet<String>, CgroupError> {
 
 /// Kills everything that runs for a node: tasks, their supervisors and the node's daemons.
 pub fn kill_node(node: &str) -> Result<(), CgroupError> {
-    groups(node)?.iter().try_for_each(|group| kill_group(node, group))
+    let hierarchies = Hierarchies::detect()?;
+    let mut paths: BTreeSet<PathBuf> = groups(node)?.iter().map(|group| [TOP, node, group].iter().collect()).collect();
+    paths.extend(mounts(&mountinfo()?).flat_map(|(mount, ..)| daemons::of_node(&mount, node)));
+    paths.iter().try_for_each(|path| hierarchies.kill(path))
 }
 
 /// Kills and removes what is left of a container that its engine does not know. An engine that dies
@@ -424,19 +434,6 @@ pub fn clear_container(node: &str, name: &str) -> Result<(), CgroupError> {
     Hierarchies::detect()?.at(&path).kill_all()?;
     // Engines use hierarchies that we do not.
     mounts(&mountinfo()?).try_for_each(|(mount, ..)| remove_dir(&mount.join(&path)))
-}
-
-/// The version 2 directory of one of the node's own groups, whether or not it exists yet.
-pub fn group_dir(node: &str, group: &str) -> Option<PathBuf> {
-    Some(Hierarchies::detect().ok()?.v2?.join(TOP).join(node).join(group))
-}
-
-/// Kills all processes of one of the node's own groups.
-pub fn kill_group(node: &str, group: &str) -> Result<(), CgroupError> {
-    let hierarchies = Hierarchies::detect()?;
-    let path: PathBuf = [TOP, node, group].iter().collect();
-    let cgroup = hierarchies.at(&path);
-    if cgroup.is_gone() { Ok(()) } else { cgroup.kill_all() }
 }
 
 /// Removes a node's remaining cgroups once none of its tasks is running. Checks all hierarchies,
@@ -454,6 +451,7 @@ pub fn remove_node(node: &str) -> Result<(), CgroupError> {
             remove_dir(&group)?;
         }
         remove_dir(&dir)?;
+        daemons::of_node(&mount, node).iter().try_for_each(|daemon| remove_dir(&mount.join(daemon)))?;
         // Fails if other nodes on this machine still use it.
         let _ = fs::remove_dir(top);
     }

@@ -1,7 +1,6 @@
 //! Detaches a process from the agent that started it, so that it can outlive the agent. Closes
 //! inherited files and leaves the agent's cgroups, which end with its systemd unit.
 
-use cgroups::{Cgroup, Hierarchies};
 use nix::unistd::setsid;
 use std::fs;
 use std::io;
@@ -29,10 +28,9 @@ fn close_inherited() {
     }
 }
 
-/// Moves this process from the agent's cgroups to one of the node's own. On failure it logs that and
-/// stays.
-pub fn leave_agent_cgroups(node: &str, group: &str) {
-    if let Err(error) = Hierarchies::detect().and_then(|on| Cgroup::join_group(&on, node, group)) {
+/// Moves a daemon from the agent's cgroups to its own, and protects it from tasks. On failure it logs that and stays.
+pub(crate) fn leave_agent_cgroups(node: &str, command: &str) {
+    if let Err(error) = cgroups::join_daemon(node, command) {
         complain!("failed to leave the agent's cgroup: {}", one_line(&error));
     }
 }

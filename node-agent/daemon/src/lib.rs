@@ -111,7 +111,7 @@ impl DaemonKind {
             }
         }
         if let Some(node) = node {
-            cgroups::kill_group(node, self.command).map_err(io::Error::other)?;
+            cgroups::kill_daemon(node, self.command).map_err(io::Error::other)?;
         }
         // A daemon that is still starting has no socket yet and is not in its cgroup.
         for process in processes_of(self.command, directory) {

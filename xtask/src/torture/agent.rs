@@ -178,7 +178,7 @@ impl Torture {
         let is_container = |path: &&str| path.rsplit('/').any(|name| name.len() == CONTAINER_ID);
         // Containers are counted through the engine instead.
         let groups = groups.lines().filter(of_node).filter(|path| !is_container(path));
-        let groups = groups.filter(|path| !OWN_GROUPS.iter().any(|own| path.ends_with(own)));
+        let groups = groups.filter(|path| !path.ends_with(SUPERVISORS));
         let data = self.data_dir().display().to_string();
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let mounts = mounts.lines().filter(|line| line.contains(&data));
@@ -223,8 +223,8 @@ impl Torture {
     }
 }
 
-/// Cgroups that a node has even if nothing runs.
-const OWN_GROUPS: [&str; 3] = ["/supervisors", "/resolve", "/ingress"];
+/// The cgroup that a node has even if nothing runs.
+const SUPERVISORS: &str = "/supervisors";
 
 /// Length of the name of a container's cgroup.
 const CONTAINER_ID: usize = 64;

@@ -30,7 +30,7 @@ pub(super) struct Inputs<'a> {
     pub rules: Option<&'a IntentionList>,
     pub allocs_dir: &'a Path,
     pub pin_dir: &'a Path,
-    pub ingress_cgroup: Option<u64>,
+    pub ingress_cgroups: &'a [u64],
     pub takeover: Takeover,
 }
 
@@ -253,7 +253,7 @@ impl Feed {
         mut callers: BTreeMap<u64, Vec<String>>,
         unnamed_ports: &[SocketAddr],
     ) -> HostListeners {
-        callers.extend(inputs.ingress_cgroup.map(|cgroup| (cgroup, vec![INGRESS_IDENTITY.to_owned()])));
+        callers.extend(inputs.ingress_cgroups.iter().map(|cgroup| (*cgroup, vec![INGRESS_IDENTITY.to_owned()])));
         let unnamed = unnamed_ports.iter().map(|address| host_target(*address, ""));
         let mut targets = self.registered.values().flatten().cloned().chain(unnamed).collect();
         add_far_targets(&mut targets, inputs);

@@ -44,8 +44,8 @@ pub struct Sources {
     pub allocs_dir: PathBuf,
     /// See [`bpf_loader::mesh_pins`].
     pub pin_dir: PathBuf,
-    /// The ingress's version 2 cgroup, if the node has an ingress.
-    pub ingress_cgroup: Option<PathBuf>,
+    /// The ingress's version 2 cgroups, if the node has an ingress.
+    pub ingress_cgroups: Vec<PathBuf>,
 }
 
 pub(super) struct Reconciler {
@@ -171,7 +171,8 @@ impl Reconciler {
         let (routing, sites) = view.map(|view| (Some(view.regional), view.sites)).unwrap_or_default();
         let (node, authorities) = (Arc::clone(&self.sources.node.borrow()), self.sources.servers.ca_pem());
         let mesh = routing.as_ref().map(|routing| routing.mesh.clone()).unwrap_or_default();
-        let ingress = self.sources.ingress_cgroup.as_ref().filter(|_| mesh.is_used() || sites.layout.has_gateways());
+        let ingress = self.sources.ingress_cgroups.iter().filter(|_| mesh.is_used() || sites.layout.has_gateways());
+        let ingress_cgroups: Vec<u64> = ingress.filter_map(|dir| Some(dir.metadata().ok()?.ino())).collect();
         let (update, is_change) = link.feed.next(&Inputs {
             node: &node,
             members: &members,
@@ -181,7 +182,7 @@ impl Reconciler {
             rules,
             allocs_dir: &self.sources.allocs_dir,
             pin_dir: &self.sources.pin_dir,
-            ingress_cgroup: ingress.and_then(|dir| dir.metadata().ok()).map(|dir| dir.ino()),
+            ingress_cgroups: &ingress_cgroups,
             takeover,
         });
         let is_due = link.due <= Instant::now();

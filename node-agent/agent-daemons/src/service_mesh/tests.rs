@@ -100,7 +100,7 @@ impl World {
             rules: Some(&vec![("*".to_owned(), "*".to_owned(), false)]),
             allocs_dir: Path::new("/allocs"),
             pin_dir: Path::new("/pins"),
-            ingress_cgroup: None,
+            ingress_cgroups: &[],
             takeover: self.takeover,
         })
     }

@@ -63,6 +63,10 @@ impl Agent {
         let (config, data_path_claim) = mode::resolve(lifecycle::with_join_token(config).await?);
         preflight::check(&config)?;
         raise_file_limit();
+        // The daemons and supervisors inherit this.
+        if let Err(error) = cgroups::avoid_oom_killer() {
+            tracing::debug!(%error, "failed to lower the agent's OOM score");
+        }
         let local = LocalNode::open(&config)?;
         let claim = claim_node(local.id).await;
         let wireguard_key = start_wireguard(&config, &local).await?;
@@ -356,7 +360,7 @@ fn start_service_mesh(
         return ServiceMesh::default();
     }
     let dir = daemon_dir(config, local.id, service_mesh::directory(&config.data_dir));
-    let ingress_cgroup = config.ingress.as_ref().and_then(|_| cgroups::group_dir(&dir.node, ingress::DAEMON.command));
+    let ingress_cgroups = config.ingress.as_ref().map(|_| cgroups::daemon_dirs(&dir.node, ingress::DAEMON.command));
     let sources = service_mesh::Sources {
         node: description.watch(),
         view: cluster.views.whole.clone(),
@@ -364,7 +368,7 @@ fn start_service_mesh(
         data_path: Arc::clone(data_path),
         allocs_dir: local.data_dir.allocs(),
         pin_dir: bpf_loader::mesh_pins(&config.data_path.pin_root, &local.id.to_string()),
-        ingress_cgroup,
+        ingress_cgroups: ingress_cgroups.unwrap_or_default(),
     };
     ServiceMesh::start(dir, sources, work)
 }

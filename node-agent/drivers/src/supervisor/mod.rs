@@ -26,7 +26,7 @@ use crate::task::session::Session;
 use crate::task::spec::{Isolation, SpecError, TaskSpec};
 use crate::task::state::{ExitStatus, Phase, ProcessOutcome, State, now_ns};
 use crate::users::{self, Identity, UserError};
-use cgroups::{Cgroup, CgroupError, Hierarchies, SUPERVISORS};
+use cgroups::{Cgroup, CgroupError, Hierarchies};
 use daemon::complain;
 use daemon::detach;
 use nix::sched::{CloneFlags, unshare};
@@ -148,7 +148,11 @@ fn is_pending(status: &str, signal: Signal) -> bool {
 /// task is not affected, because its first process enters its own cgroup in any case.
 fn leave_agent_cgroups(node: &str) {
     let node = node.to_owned();
-    let leave = move || detach::leave_agent_cgroups(&node, SUPERVISORS);
+    let leave = move || {
+        if let Err(error) = Hierarchies::detect().and_then(|found| Cgroup::join_supervisors(&found, &node)) {
+            daemon::complain!("failed to leave the agent's cgroup: {}", usertext::one_line(&error));
+        }
+    };
     if let Err(error) = thread::Builder::new().stack_size(STACK).spawn(leave) {
         complain!("failed to leave the agent's cgroup: {error}");
     }

@@ -9,8 +9,10 @@ use std::iter::successors;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The cgroup below which agents put tasks, their supervisors and the proxies.
+/// The cgroup below which agents put tasks and their supervisors.
 const TASKS_CGROUP: &str = "meshctl";
+/// How the cgroups of the proxies begin. They connect on behalf of others, so they count as tasks.
+const DAEMON_CGROUP_PREFIX: &str = "meshctl-daemon-";
 /// Container engines name a cgroup after the container's id, which has this many hexadecimal digits.
 const CONTAINER_ID_DIGITS: usize = 64;
 /// Where version 2 is mounted on hybrid systems, and on others.
@@ -98,7 +100,10 @@ impl Lineage {
         let shared = names(path).zip(names(own)).take_while(|(theirs, ours)| theirs == ours).count();
         // Where this process is a task itself, the cgroups of the node's other tasks are beside its own.
         let is_other_task = shared < names(own).count() && names(path).any(|name| name == TASKS_CGROUP);
-        is_other_task || names(path).skip(shared).any(|name| name == TASKS_CGROUP || has_container_id(name))
+        let is_daemon = names(path).any(|name| name.starts_with(DAEMON_CGROUP_PREFIX));
+        is_other_task
+            || is_daemon
+            || names(path).skip(shared).any(|name| name == TASKS_CGROUP || has_container_id(name))
     }
 
     pub fn is_daemon(&self, process: &Process) -> bool {
@@ -169,6 +174,7 @@ mod tests {
             (unit, "/", false),
             (unit, task, true),
             (unit, "/meshctl/0a0b0c0d/ingress", true),
+            (unit, "/meshctl-daemon-0a0b0c0d.ingress", true),
             (unit, &container, true),
             ("/", "/../meshctl/0a0b0c0d/1111.web", true),
             (&container, &container, false),
