@@ -1,6 +1,7 @@
 //! Streams a body from one side to the other, in any combination of HTTP/1 and HTTP/2. No body is held back.
 
 mod copy;
+mod departure;
 mod replay;
 mod sink;
 mod source;

@@ -1,6 +1,7 @@
 //! The receiving end of a body.
 
 use crate::body::StreamError;
+use crate::body::departure::Departure;
 use crate::http::convert;
 use crate::transport::{Pipe, Reader, StallTimer};
 use bytes::Bytes;
@@ -16,6 +17,7 @@ const HELD_WINDOW_BYTES_MAX: usize = 1024;
 
 pub struct Source<'a> {
     protocol: Protocol<'a>,
+    departure: Departure,
     pub timer: StallTimer,
     /// How many more bytes are accepted; `u64::MAX` for any number.
     pub limit: u64,
@@ -72,7 +74,7 @@ impl<'a> Source<'a> {
 
     #[inline]
     fn of(protocol: Protocol<'a>) -> Self {
-        Self { protocol, timer: StallTimer::default(), limit: u64::MAX }
+        Self { protocol, departure: Departure::default(), timer: StallTimer::default(), limit: u64::MAX }
     }
 
     /// The connection, if the body has one to itself.
@@ -168,12 +170,13 @@ impl<'a> Source<'a> {
         Poll::Ready(Ok(filled.filter(|(_, length)| *length > 0)))
     }
 
-    /// Waits, after the body, until the peer closes an HTTP/1 connection. A peer that has sent further data, such as a
-    /// pipelined request, counts as still present.
+    /// Waits, after the body, until the client of an HTTP/1 connection has left.
     #[inline]
     pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(reader) = self.reader().filter(|reader| reader.buffered().is_empty()) else { return Poll::Pending };
-        if matches!(ready!(reader.poll_fill(cx)), Ok(1..)) { Poll::Pending } else { Poll::Ready(()) }
+        match &mut self.protocol {
+            Protocol::Http1 { reader, .. } => self.departure.poll(cx, reader),
+            Protocol::Http2(_) => Poll::Pending,
+        }
     }
 
     /// Reads the rest and throws it away.

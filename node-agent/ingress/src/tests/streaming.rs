@@ -8,6 +8,7 @@ use std::io::{BufReader, Read, Write, copy};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 /// Bytes in which a lost, repeated or moved part shows.
 pub fn pattern(length: usize) -> Vec<u8> {
@@ -175,6 +176,8 @@ fn a_client_that_leaves_frees_its_instance_and_counts_as_499() {
         head(&mut instance).unwrap();
         send(&mut instance, response);
         assert!(response.is_empty() || head(&mut client).is_some());
+        // Later than a client that only half-closes.
+        thread::sleep(Duration::from_secs(1));
         drop(client);
         assert_eq!(instance.read(&mut [0]).unwrap(), 0);
     }
@@ -182,6 +185,37 @@ fn a_client_that_leaves_frees_its_instance_and_counts_as_499() {
     let mut counts = StatsByRoute::new();
     proxy.stats.add_to(&mut counts);
     assert_eq!(counts["/a"].requests, [(200, 1), (499, 1)].into());
+}
+
+#[test]
+fn a_client_that_half_closes_after_its_request_gets_the_whole_answer() {
+    let proxy = Proxy::start(Options::default());
+    let slow = instance(|head, stream| {
+        stream.read_exact(&mut vec![0; length(head)]).ok()?;
+        thread::sleep(Duration::from_millis(1200));
+        ok(&"x".repeat(3_000_000))
+    });
+    proxy.route("/", &[slow]);
+    for request in ["GET / HTTP/1.1\r\nHost: h\r\n\r\n", "POST / HTTP/1.0\r\nContent-Length: 2\r\n\r\nhi"] {
+        let mut client = proxy.open();
+        send(&mut client, request);
+        client.get_ref().shutdown(Shutdown::Write).unwrap();
+        assert_eq!(answer(&mut client).0, 200);
+        assert_eq!(client.read(&mut [0]).unwrap(), 0);
+    }
+}
+
+#[test]
+fn a_client_that_leaves_at_once_frees_its_instance_when_the_response_begins() {
+    let proxy = Proxy::start(Options::default());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    proxy.route("/", &[listener.local_addr().unwrap()]);
+    send(&mut proxy.open(), "GET / HTTP/1.1\r\nHost: h\r\n\r\n");
+    let mut instance = BufReader::new(listener.accept().unwrap().0);
+    head(&mut instance).unwrap();
+    send(&mut instance, "HTTP/1.1 200 OK\r\n\r\nevent");
+    instance.get_ref().set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    assert_eq!(instance.read(&mut [0]).unwrap(), 0);
 }
 
 #[test]

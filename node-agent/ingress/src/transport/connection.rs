@@ -132,6 +132,11 @@ impl Reader<'_> {
         }
     }
 
+    /// Whether the peer has reset the connection. That is not known through TLS.
+    pub fn is_reset(&self) -> bool {
+        matches!(&*self.stream.borrow(), Stream::Tcp(socket) if socket.stream().peer_addr().is_err())
+    }
+
     pub fn can_splice(&self) -> bool {
         self.buffered().is_empty() && matches!(*self.stream.borrow(), Stream::Tcp(_))
     }
