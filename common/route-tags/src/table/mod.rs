@@ -210,6 +210,11 @@ impl Table {
         self.find_host(&name, &name, Some)?.passthrough().cloned()
     }
 
+    /// Whether a TLS connection for the name in this `Host` header would be passed through.
+    pub fn is_passthrough_host(&self, host: &str) -> bool {
+        self.find_passthrough(split_port(host).0).is_some()
+    }
+
     /// The namespace that owns the most specific host for a TLS server name in lower case. `None` if only routes
     /// without a host match it.
     pub fn host_owner(&self, name: &str) -> Option<&str> {

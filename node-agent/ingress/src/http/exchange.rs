@@ -225,7 +225,14 @@ impl<'a> Exchange<'a> {
             return Err(Box::new(LocalAnswer::Reply(reply)));
         }
         let request = RouteRequest { host, path, query, is_secure: self.is_secure, headers };
-        match self.worker.table.borrow().find(&request) {
+        let table = self.worker.table.borrow();
+        // A browser sends requests for all names of a certificate over one connection. After this status it opens
+        // another, whose server name leads to the host's own instances (RFC 9110, section 15.5.20).
+        if self.peer.has_tls && table.is_passthrough_host(host) {
+            let reply = Reply::text(421, "this host needs a TLS connection of its own\n").because(Cause::NoRoute);
+            return Err(Box::new(LocalAnswer::Reply(reply)));
+        }
+        match table.find(&request) {
             RouteMatch::Forward(route) => Ok(route),
             RouteMatch::NotFound => Err(Box::new(LocalAnswer::NotFound)),
             RouteMatch::Redirect { status, location, route, rules } => {

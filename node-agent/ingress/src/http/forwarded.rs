@@ -44,7 +44,8 @@ pub struct Peer {
     /// Set if the service mesh has accepted the connection, and `None` in the ingress itself.
     pub session: Option<Box<Session>>,
     trust: Trust,
-    has_tls: bool,
+    /// Whether this proxy terminates TLS for the connection.
+    pub has_tls: bool,
     /// The IP address as text, followed by the peer's element of `Forwarded` for HTTPS. Both are formatted once for all
     /// requests of the connection.
     text: Vec<u8>,

@@ -14,10 +14,14 @@ use std::time::Duration;
 
 /// Sends a request over TLS; returns the certificate presented to the client, and what the instance received.
 fn ask_securely(proxy: &Proxy, name: &str) -> (Vec<u8>, String) {
+    ask_for_host(proxy, name, name)
+}
+
+fn ask_for_host(proxy: &Proxy, name: &str, host: &str) -> (Vec<u8>, String) {
     let config = Arc::new(pki::external::insecure_client_config());
     let client = rustls::ClientConnection::new(config, name.to_owned().try_into().unwrap()).unwrap();
     let mut stream = rustls::StreamOwned::new(client, TcpStream::connect(proxy.address).unwrap());
-    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n").as_bytes()).unwrap();
+    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes()).unwrap();
     let mut response = String::new();
     let _ = stream.read_to_string(&mut response);
     (stream.conn.peer_certificates().unwrap()[0].to_vec(), response)
@@ -56,6 +60,20 @@ fn clients_get_the_certificate_of_the_name_they_ask_for_and_a_new_one_when_it_is
     let wide = put("b.pem", "*.b.example");
     certificates.reload().unwrap();
     assert!(ask_securely(&proxy, "x.b.example").0 == wide);
+}
+
+#[test]
+fn a_request_for_a_passthrough_host_on_another_connection_gets_421() {
+    let dir = tempfile::tempdir().unwrap();
+    let made = rcgen::generate_simple_self_signed(["*.example".to_owned()]).unwrap();
+    std::fs::write(dir.path().join("a.pem"), made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+    let tls = Certificates::read(dir.path()).unwrap().server(&["http/1.1"]);
+    let proxy = Proxy::with(Options::default(), Protocol::Tls(Some(Arc::new(tls))));
+    proxy.route("*.example/", &[instance(echo)]);
+    proxy.route("vault.example/ proto=tcp", &[mirror()]);
+    for (host, status) in [("vault.example", "421"), ("Vault.example:9443", "421"), ("other.example", "200")] {
+        assert_eq!(&ask_for_host(&proxy, "app.example", host).1[9..12], status, "{host}");
+    }
 }
 
 /// The first message of a TLS client that asks for this name.
