@@ -199,6 +199,11 @@ impl DaemonClient {
 }
 
 impl DaemonConnection {
+    /// The id of the daemon's process.
+    pub fn pid(&self) -> Option<i32> {
+        self.stream.peer_cred().ok()?.pid()
+    }
+
     /// Sends a request and waits for its response.
     pub async fn call<R: Request>(&mut self, request: &R) -> Result<R::Response, DaemonError> {
         let exchange = async {

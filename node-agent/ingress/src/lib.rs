@@ -54,11 +54,12 @@ mod worker;
 
 pub use auth::Scheme;
 pub use daemon::certificates::{CertificateReport, CertificateStatus, CertificateUpdate, ClusterCertificate};
-pub use daemon::health::ServiceHealth;
+pub use daemon::health::{ServiceHealth, Unhealthy};
 pub use daemon::pages::Pages;
 pub use daemon::protocol::{
     AllocationRanges, CloseTap, GetReport, NodeState, OverrideList, ReadTap, Report, RouteEntry, TakeTraffic, Update,
 };
+pub use daemon::standby::{AdminSocket, answer_health_check};
 pub use options::{ExternalAuth, LogFormat, Options, Secure, Strategy, Tracing};
 pub use route_tags::{Matcher, Sts};
 pub use telemetry::spans::SpanReport;

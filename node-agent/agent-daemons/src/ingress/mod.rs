@@ -13,6 +13,7 @@ mod assets;
 mod backoff;
 mod inputs;
 mod routing_cache;
+mod standby;
 mod state;
 mod supervisor;
 mod tap;
@@ -36,6 +37,7 @@ use nomad_api::routes::{HttpRoute, RouteCertificate, RouteReport, RouteService};
 use route_tags::tag::Excerpt;
 use route_tags::{ServiceTags, Table, TagProblem, host_conflicts};
 pub use routing_cache::path as saved_routing;
+use standby::Standby;
 use state::IngressState;
 pub use state::OwnNode;
 use std::collections::BTreeMap;
@@ -129,6 +131,8 @@ pub fn start(dir: DaemonDir, options: Option<&Options>, sources: RouteSources<'_
     tasks.spawn(routing_cache::save_on_change(routing_cache::path(data_dir), state.clone()));
     if let Some(daemon) = &daemon {
         tasks.spawn(Supervisor::new(daemon.clone(), problem_tx, delivered_tx).run(state.clone(), assets.clone()));
+        let standby = Standby { daemon: daemon.clone(), state: state.clone(), data_path: Arc::clone(&data_path) };
+        tasks.spawn(Arc::new(standby).run());
     }
     Ingress { daemon, state, problem, assets, data_path }
 }

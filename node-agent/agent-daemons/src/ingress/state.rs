@@ -127,7 +127,7 @@ impl IngressState {
     }
 
     /// `None` if there is no such service.
-    fn health(&self, name: &str) -> Option<ServiceHealth> {
+    pub fn health(&self, name: &str) -> Option<ServiceHealth> {
         let Some(service) = self.routing.services.get(name) else {
             // The service exists only in overrides, whose targets have no health checks.
             let has_healthy_instance = self.routes_of(name)?.tags.values().any(|targets| !targets.is_empty());

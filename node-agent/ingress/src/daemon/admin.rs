@@ -77,9 +77,8 @@ async fn serve_connection(
 
 async fn handle(coordinator: &Coordinator, peer: SocketAddr, uri: &Uri) -> Response<Full<Bytes>> {
     let path = uri.path();
-    if let Some(service) = path.strip_prefix("/health/") {
-        // The separator of namespaces is the only character of a name that clients may escape.
-        let checked = async { coordinator.service_health(&service.replace("%40", "@"))?.check().await };
+    if let Some(service) = service_in(path) {
+        let checked = async { coordinator.service_health(&service)?.check().await };
         return health(checked.await);
     }
     let is_local = peer.ip().to_canonical().is_loopback();
@@ -118,6 +117,12 @@ async fn handle(coordinator: &Coordinator, peer: SocketAddr, uri: &Uri) -> Respo
     }
 }
 
+/// The service in a path of the form `/health/SERVICE`.
+pub(super) fn service_in(path: &str) -> Option<String> {
+    // The separator of namespaces is the only character of a name that clients may escape.
+    Some(path.strip_prefix("/health/")?.replace("%40", "@"))
+}
+
 fn all_metrics(coordinator: &Coordinator) -> Vec<metrics::Family> {
     let spans = coordinator.spans.report().map(|spans| spans.metric_families()).unwrap_or_default();
     [metric_families(&coordinator.counts()), coordinator.certificates.report().metric_families(), spans].concat()
@@ -138,14 +143,18 @@ fn routes_page(coordinator: &Coordinator, query: &str) -> Response<Full<Bytes>> 
     response
 }
 
-fn health(outcome: Result<(), Unhealthy>) -> Response<Full<Bytes>> {
+pub(super) fn health(outcome: Result<(), Unhealthy>) -> Response<Full<Bytes>> {
     let Err(reason) = outcome else { return text_response(StatusCode::OK, "text/plain", "OK\n") };
     let is_unknown = reason == Unhealthy::UnknownService;
     let status = if is_unknown { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
     text_response(status, "text/plain", format!("{reason}\n"))
 }
 
-fn text_response(status: StatusCode, content_type: &'static str, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
+pub(super) fn text_response(
+    status: StatusCode,
+    content_type: &'static str,
+    text: impl Into<Bytes>,
+) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));

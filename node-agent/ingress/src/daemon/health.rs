@@ -39,11 +39,13 @@ pub enum Unhealthy {
     NoHealthyInstance,
     #[error("the service has healthy instances, but this node cannot reach them; check the network between the nodes")]
     Unreachable,
+    #[error("the ingress process is not responding; check whether it is stopped or gets no CPU time")]
+    Stalled,
 }
 
 impl ServiceHealth {
     /// Succeeds as soon as one of the probes is answered.
-    pub(crate) async fn check(self) -> Result<(), Unhealthy> {
+    pub async fn check(self) -> Result<(), Unhealthy> {
         if !self.has_healthy_instance {
             return Err(Unhealthy::NoHealthyInstance);
         }

@@ -10,3 +10,4 @@ pub(crate) mod pages;
 pub(crate) mod process;
 pub(crate) mod protocol;
 pub(crate) mod routes_page;
+pub mod standby;

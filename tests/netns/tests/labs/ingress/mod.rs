@@ -78,6 +78,8 @@ fn the_ingress_outlasts_its_process_other_nodes_and_the_servers() -> Result<()> 
         answers(&cluster, node, path, text)?;
     }
     let supplied = certificates::variables_reach_all_nodes(&cluster).context("certificates")?;
+    the_ingress_is_protected_from_tasks(&cluster).context("cgroups")?;
+    a_kernel_port_stays_healthy_while_the_ingress_is_stopped(&cluster).context("a stopped ingress")?;
     kill_ingress(&cluster)?;
     answers(&cluster, 0, "9999/n2/", "web")?;
     a_response_from_a_lost_node_ends(&cluster).context("a lost node")?;
@@ -125,14 +127,45 @@ fn a_node_restarts_without_a_server(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
+fn the_ingress_is_protected_from_tasks(cluster: &Cluster) -> Result<()> {
+    let pid = ingress_pid(cluster)?;
+    let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+    let name = cgroups.lines().find_map(|line| line.strip_prefix("0::/")).context("no cgroup of version 2")?;
+    let weight = |path: String| std::fs::read_to_string(path).unwrap_or_default();
+    let v1 = weight(format!("/sys/fs/cgroup/cpu/{name}/cpu.shares"));
+    let v2 = weight(format!("/sys/fs/cgroup/{name}/cpu.weight"));
+    ensure!(!name.contains('/') && (v1.trim() == "10240" || v2.trim() == "1000"), "{name}: {v1} {v2}");
+    Ok(())
+}
+
+fn a_kernel_port_stays_healthy_while_the_ingress_is_stopped(cluster: &Cluster) -> Result<()> {
+    let pid = ingress_pid(cluster)?;
+    netns::sh(&format!("kill -STOP {pid}"))?;
+    let port = answers(cluster, 0, "9998/health/port-only", "OK");
+    let node =
+        cluster.client.run(&["curl", "-sS", "-m", "30", &format!("http://{}:9998/health", cluster.nodes[0].address)]);
+    netns::sh(&format!("kill -CONT {pid}"))?;
+    port?;
+    let node = node?;
+    ensure!(node.contains("the ingress process is not responding"), "{node}");
+    answers(cluster, 0, "9998/health", "OK")
+}
+
+/// The first node's ingress process.
+fn ingress_pid(cluster: &Cluster) -> Result<u32> {
+    // One that has been replaced may still be exiting.
+    Ok(wait_for("a single ingress", TIMEOUT, || Ok(<[u32; 1]>::try_from(ingress_pids(cluster)?).ok()))?[0])
+}
+
+fn ingress_pids(cluster: &Cluster) -> Result<Vec<u32>> {
+    pids_with_argument(&cluster.agent_dir(0).join("ingress").to_string_lossy())
+}
+
 /// Kills the first node's ingress, and waits until it is gone.
 fn kill_ingress(cluster: &Cluster) -> Result<()> {
-    let directory = cluster.agent_dir(0).join("ingress");
-    let running = || pids_with_argument(&directory.to_string_lossy());
-    // One that has been replaced may still be exiting.
-    let pid = wait_for("a single ingress", TIMEOUT, || Ok(<[u32; 1]>::try_from(running()?).ok()))?[0];
+    let pid = ingress_pid(cluster)?;
     netns::sh(&format!("kill -KILL {pid}"))?;
-    wait_for("the ingress to exit", TIMEOUT, || Ok((!running()?.contains(&pid)).then_some(())))
+    wait_for("the ingress to exit", TIMEOUT, || Ok((!ingress_pids(cluster)?.contains(&pid)).then_some(())))
 }
 
 fn get(cluster: &Cluster, node: usize, port_and_path: &str) -> Result<String> {
