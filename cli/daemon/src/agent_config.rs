@@ -172,7 +172,6 @@ fn ingress(settings: &Settings, node_name: &str) -> Option<IngressOptions> {
         trusted: file.trusted_proxies.unwrap_or(defaults.trusted),
         derives_forwarded: file.forwarded_headers.as_deref() == Some("derive"),
         is_health_only: false,
-        counts_traffic: true,
         auth: file.auth.into_iter().map(auth_scheme).collect(),
         external_auth: file.external_auth.into_iter().map(external_auth).collect(),
         gzip_content_type: file.gzip_content_type,

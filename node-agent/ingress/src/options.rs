@@ -62,9 +62,6 @@ pub struct Options {
     pub access_log: Option<PathBuf>,
     #[serde(default)]
     pub access_log_format: LogFormat,
-    /// Whether requests are counted by instance and caller. Only the benchmark turns it off, for its baseline.
-    #[serde(default = "enabled")]
-    pub counts_traffic: bool,
     /// `None` passes trace headers on as they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tracing: Option<Tracing>,
@@ -161,7 +158,6 @@ impl Default for Options {
             connections_max: 10_000,
             access_log: None,
             access_log_format: LogFormat::Json,
-            counts_traffic: true,
             tracing: None,
             shutdown_delay: Duration::from_secs(20),
         }
@@ -259,10 +255,6 @@ impl Options {
     }
 }
 
-fn enabled() -> bool {
-    true
-}
-
 fn not_found() -> u16 {
     404
 }
@@ -308,9 +300,7 @@ mod tests {
     #[test]
     fn settings_without_the_newer_fields_get_their_defaults() {
         let mut json = serde_json::to_value(Options::default()).unwrap();
-        for field in
-            ["external_auth", "gzip_content_type", "sts", "noroute_status", "access_log_format", "counts_traffic"]
-        {
+        for field in ["external_auth", "gzip_content_type", "sts", "noroute_status", "access_log_format"] {
             json.as_object_mut().unwrap().remove(field).unwrap();
         }
         assert_eq!(serde_json::from_value::<Options>(json).unwrap(), Options::default());

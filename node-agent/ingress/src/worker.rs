@@ -323,7 +323,7 @@ impl Worker {
         let mut counts = self.stats.lock();
         counts.record_status(record.edge.route, record.status, record.took);
         // The traffic of tunnels and passthrough connections is counted while they last.
-        if record.request.is_some() && record.status != 101 && self.options.counts_traffic {
+        if record.request.is_some() && record.status != 101 {
             counts.traffic.record(record);
         }
         counts.taps.offer(record);

@@ -1,4 +1,4 @@
-//! `cargo xtask bench dns`: compares the resolver's process with Knot, which serves the same records.
+//! `cargo xtask bench dns`: compares the DNS process of a node, started from the shipped binary, with Knot, which serves the same records.
 //!
 //! ```text
 //!   dnsperf on core 1 ──loopback──> the server under test, alone on core 0
@@ -8,25 +8,25 @@
 //! from the resolver's answers, and both must give the same answers before anything is measured.
 
 use anyhow::{Context, Result, ensure};
+use bench_report::node::{AGENT_CORE, Node, SERVER_CORE, enter_network, shipped_binary};
 use bench_report::{Parts, ROUNDS, Report, Row, Sample, Series, alternate, cpu_time, on_core, pin_thread};
-use daemon::{DaemonClient, DaemonDir};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
-use model::{ExternalService, Health, Index, Instance, InstanceNetwork, RoutedService, RoutingSnapshot};
-use resolver::{DAEMON, Recursion, Settings, snapshot_frame};
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
-use std::process::{Child, ExitCode, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 /// `kernel` is measured by xtask, which runs this program with the same arguments.
 const PARTS: [&str; 5] = ["a", "srv", "sockets", "latency", "kernel"];
 const SERVICES: u8 = 200;
 const INSTANCES: u8 = 3;
-const SERVER_CORE: usize = 0;
-const LOAD_CORE: usize = 1;
+const LOAD_CORE: usize = SERVER_CORE;
+const DNS_PORT: u16 = 8600;
+const KNOT_PORT: u16 = 8653;
 /// Arguments of dnsperf: seconds, sockets, and queries in flight.
 const THROUGHPUT: [&str; 6] = ["-l", "2", "-c", "20", "-q", "200"];
 /// With a socket for each query in flight, no two responses can be sent as one packet.
@@ -39,18 +39,15 @@ type Figure = (&'static str, f64);
 const RATE: Figure = ("Queries per second:", 1.0);
 const LATENCY_US: Figure = ("Average Latency (s):", 1e6);
 
-fn main() -> Result<ExitCode> {
-    // The resolver is this program, which starts itself.
-    if let Some(code) = DAEMON.hidden_main(std::env::args_os()) {
-        return Ok(code);
-    }
-    let (parts, dir) = (Parts::from_args(&PARTS)?, tempfile::tempdir()?);
-    // Both servers inherit the core.
-    pin_thread(SERVER_CORE)?;
-    let daemon = Daemon::new(dir.path());
-    let ours = daemon.start()?;
-    let (_knot, knots) = Knot::start(dir.path(), &ours)?;
+fn main() -> Result<()> {
+    let parts = Parts::from_args(&PARTS)?;
+    let dir = tempfile::tempdir()?;
+    enter_network().context("failed to create a network namespace; run this as root")?;
     pin_thread(LOAD_CORE)?;
+    let node = start_node(dir.path())?;
+    let ours =
+        Server { address: (Ipv4Addr::LOCALHOST, DNS_PORT).into(), pid: node.daemon_pid(resolver::DAEMON.command)? };
+    let (_knot, knots) = Knot::start(dir.path(), &ours)?;
     let servers = [ours, knots];
     let rounds = |kind: RecordType, load: &[&str], figure: Figure| -> Result<[Series; 2]> {
         let file = dir.path().join("queries");
@@ -76,31 +73,26 @@ fn main() -> Result<ExitCode> {
         report.add(Row::cost("A, latency of one query at a time", "us", ours).baseline(knots));
     }
     report.finish()?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn names() -> impl Iterator<Item = String> {
     (0..SERVICES).map(|number| format!("web{number}.service.cluster."))
 }
 
-fn routing() -> RoutingSnapshot {
-    let instance = |service: u8, number: u8| {
-        let registered = ExternalService {
-            service: format!("web{service}"),
-            address: [10, 64, service, 2 + number].into(),
-            port: 8080,
-            ..fixtures::external_service()
-        };
-        Instance { network: InstanceNetwork::Bridge, ..registered.instance(Health::Passing, Index(1)) }
-    };
-    let service = |number: u8| {
-        RoutedService::new(format!("web{number}"), [10, 43, 0, number], (0..INSTANCES).map(|one| instance(number, one)))
-    };
-    RoutingSnapshot { services: RoutedService::by_name((0..SERVICES).map(service)), ..RoutingSnapshot::default() }
-}
-
-fn free_address() -> Result<SocketAddr> {
-    Ok(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?)
+fn start_node(dir: &Path) -> Result<Node> {
+    let mut node = Node::start(&shipped_binary(), &dir.join("node"), "")?;
+    for service in 0..SERVICES {
+        for number in 0..INSTANCES {
+            node.register(&json!({
+                "ID": format!("web{service}-{number}"),
+                "Name": format!("web{service}"),
+                "Address": Ipv4Addr::new(10, 98, service, 2 + number),
+                "Port": 8080,
+            }))?;
+        }
+    }
+    Ok(node)
 }
 
 struct Server {
@@ -148,52 +140,14 @@ impl Server {
     }
 }
 
-/// Dropping this ends the resolver.
-struct Daemon(DaemonDir);
-
-impl Daemon {
-    fn new(dir: &Path) -> Self {
-        let node = format!("bench{}", std::process::id());
-        Self(DaemonDir { directory: dir.join("resolver"), node, program: Some("/proc/self/exe".into()) })
-    }
-
-    fn start(&self) -> Result<Server> {
-        let address = free_address()?;
-        let settings = Settings {
-            domain: "cluster".to_owned(),
-            datacenter: "dc1".to_owned(),
-            server: address.ip(),
-            addresses: [address].into(),
-            allocs: BTreeSet::new(),
-            consul: Vec::new(),
-            recursion: Recursion::default(),
-            has_ingress: true,
-        };
-        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-            let mut connection = DaemonClient::new(DAEMON, self.0.clone()).connect().await?;
-            ensure!(connection.call(&settings).await?.is_empty(), "the resolver failed to listen on {address}");
-            connection.send(&snapshot_frame(&routing())).await?;
-            let control = tokio::net::UnixStream::connect(self.0.directory.join("socket")).await?;
-            let pid = control.peer_cred()?.pid().context("the resolver has no process id")?;
-            Ok(Server { address, pid: pid.try_into()? })
-        })
-    }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        if let Err(error) = DAEMON.remove(&self.0.directory, Some(&self.0.node)) {
-            eprintln!("failed to stop the resolver: {error}");
-        }
-    }
-}
-
 /// Dropping this ends Knot.
 struct Knot(Child);
 
 impl Knot {
     fn start(dir: &Path, like: &Server) -> Result<(Self, Server)> {
-        let (address, records, shown) = (free_address()?, like.records()?, dir.display());
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, KNOT_PORT));
+        let records = like.records()?;
+        let shown = dir.display();
         let apex = "@ 0 SOA ns hostmaster 1 3600 600 86400 0\n@ 0 NS ns\nns 0 A 127.0.0.1\n";
         fs::write(dir.join("zone"), apex.to_owned() + &String::from_iter(records.iter().cloned()))?;
         let config = format!(
@@ -203,7 +157,7 @@ impl Knot {
             address.port()
         );
         fs::write(dir.join("knot.conf"), config)?;
-        let mut command = on_core(SERVER_CORE, "knotd");
+        let mut command = on_core(AGENT_CORE, "knotd");
         let child = command.arg("-c").arg(dir.join("knot.conf")).stdout(Stdio::null()).spawn();
         let knot = Self(child.context("failed to start knotd")?);
         let server = Server { address, pid: knot.0.id() };

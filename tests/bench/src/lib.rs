@@ -1,4 +1,4 @@
-//! What all benchmarks share: how they measure, how a result is judged, and how it is printed and stored.
+//! What all benchmarks share: how they start a node and measure, how a result is judged, and how it is printed and stored.
 //!
 //! ```text
 //!   alternate ──> Sample ──> Series (one contender) ──> Row (ours, baselines, target) ──> Report
@@ -7,6 +7,7 @@
 //! CONTRIBUTING.md describes the method and the JSON file.
 
 mod measure;
+pub mod node;
 mod parts;
 mod report;
 mod row;

@@ -25,9 +25,10 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 
 type Part = fn(&mut Bench) -> Result<()>;
 
-const PARTS: [(&str, Part); 7] = [
+const PARTS: [(&str, Part); 8] = [
     ("dev", Bench::first_task_of_dev),
     ("idle", Bench::idle),
+    ("maps", Bench::maps),
     ("start", Bench::starts),
     ("submit", Bench::submitted),
     ("logs", Bench::logs),
@@ -75,8 +76,27 @@ impl Bench {
         let before = cpu_time(pid)?;
         std::thread::sleep(IDLE_TIME);
         let percent = 100.0 * cpu_time(pid)?.saturating_sub(before).div_duration_f64(IDLE_TIME);
-        self.report.add(Row::cost("idle agent, CPU time", "% of a core", Series::one("meshctl", percent)));
+        self.report.add(Row::cost("idle agent, CPU time", "% of a core", Series::one("meshctl", percent)).target(0.4));
         Ok(())
+    }
+
+    /// The kernel memory of the BPF maps that the agent has open, with ten allocations of a service.
+    fn maps(&mut self) -> Result<()> {
+        let text = job("ten", 10, "raw_exec", "bridge", "/bin/sleep", "\"3600\"");
+        self.register(&text.replace("    task ", "    service {\n name = \"ten\"\n port = \"80\"\n }\n    task "))?;
+        self.wait_running("ten", 10)?;
+        let pid = self.cluster.nodes[0].agent.as_ref().context("the agent is not running")?.pid();
+        let mut bytes_by_id = BTreeMap::new();
+        for file in fs::read_dir(format!("/proc/{pid}/fdinfo"))? {
+            let file = file?.path();
+            if let Some(id) = field(&file, "map_id:") {
+                bytes_by_id.insert(id as u64, field(&file, "memlock:").context("a map has no size")?);
+            }
+        }
+        ensure!(!bytes_by_id.is_empty(), "the agent has no map open");
+        let megabytes = Series::one("meshctl", bytes_by_id.values().sum::<f64>() / 1e6);
+        self.report.add(Row::cost("BPF maps of a node with ten allocations", "MB", megabytes).target(30.0));
+        self.cluster.meshctl(&["job", "stop", "-detach", "-purge", "ten"]).map(drop)
     }
 
     fn starts(&mut self) -> Result<()> {

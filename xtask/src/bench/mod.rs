@@ -84,15 +84,16 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
             with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| federation::run(parts))
         }
         Benchmark::Mesh => with_optimised_binary().and_then(|()| mesh::run(parts)),
+        Benchmark::Lab => with_optimised_binary().and_then(|()| lab::run(parts)),
         // These measure code in the kernel, so their own processes need not be optimised.
-        Benchmark::Lab => with_binary(Build::Tests).and_then(|()| lab::run(parts)),
         Benchmark::Datapath => {
             with_programs().and_then(|()| ebpf::bench_object()).and_then(|()| programs("dev", &["bpf-loader"]))
         }
         Benchmark::Counters => with_programs().and_then(|()| programs("dev", &["bpf-loader"])),
         Benchmark::Control => programs("release", &["server"]),
         Benchmark::Ingress => {
-            setup::ensure_installed(&INGRESS_PACKAGES).and_then(|()| programs("release", &["ingress"]))
+            setup::ensure_installed(&INGRESS_PACKAGES)?;
+            with_optimised_binary().and_then(|()| programs("release", &["ingress"]))
         }
         Benchmark::Limits => programs("release", &["http-util", "template", "jobspec"]),
         // The second program measures the whole way, from a server's message to the kernel.

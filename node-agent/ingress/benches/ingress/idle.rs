@@ -48,7 +48,7 @@ fn measure<S: Read + Write>(
 ) -> Result<Row> {
     let series = |contender: Contender| -> Result<Series> {
         let proxy = contender.start(testbed, settings, SMALL)?;
-        let pid = proxy.pid().context("the contender has no process")?;
+        let pid = proxy.pid.context("the contender has no process")?;
         let open_used = || open(proxy.ports).and_then(|mut stream| request(&mut stream).map(|()| stream));
         // The first request allocates what all connections share.
         let _first = open_used()?;

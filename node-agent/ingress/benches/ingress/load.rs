@@ -65,6 +65,7 @@ impl Load {
     }
 
     pub fn sample(&self, testbed: &Testbed, proxy: &Proxy, seconds: u32) -> Result<Sample> {
+        testbed.switch_to()?;
         let mut command = match self.protocol {
             Protocol::Http1 => self.wrk(testbed, proxy.ports, seconds)?,
             _ => self.h2load(testbed, proxy.ports, seconds)?,
@@ -72,7 +73,7 @@ impl Load {
         if self.reconnects {
             command.args(["-H", "Connection: close"]);
         }
-        let cpu = || proxy.pid().map(cpu_time).transpose();
+        let cpu = || proxy.pid.map(cpu_time).transpose();
         let before = cpu()?;
         let text = output(&mut command);
         let after = cpu()?;

@@ -1,4 +1,5 @@
-//! `cargo xtask bench ingress [PART]... [OPTION]...` compares the ingress with nginx and HAProxy.
+//! `cargo xtask bench ingress [PART]... [OPTION]...` compares the ingress of the shipped binary, with its agent,
+//! data path and cgroups, with nginx and HAProxy.
 //!
 //! ```text
 //!   wrk or h2load ──> proxy, one worker ──> origin         in a network namespace of their own
@@ -13,10 +14,11 @@
 //! | `--only meshctl,nginx` | runs only these of `meshctl`, `nginx`, `haproxy` and `direct` |
 //! | `--turns N` | takes this many samples of each, instead of five |
 //! | `--seconds N` | sets the length of a sample |
-//! | `--binary PATH` | measures the ingress of this `meshctl`, instead of the code in this crate |
+//! | `--binary PATH` | measures this `meshctl` instead of the one built from this tree |
 
 mod idle;
 mod load;
+mod neighbours;
 mod origin;
 mod peers;
 mod proxy;
@@ -29,17 +31,12 @@ mod throughput;
 use anyhow::Result;
 use bench_report::Report;
 use settings::Settings;
-use std::process::ExitCode;
 use testbed::Testbed;
 use throughput::WORKLOADS;
 
-fn main() -> Result<ExitCode> {
-    // The ingress is this program, which starts itself.
-    if let Some(code) = ingress::DAEMON.hidden_main(std::env::args_os()) {
-        return Ok(code);
-    }
-    let parts: Vec<&str> =
-        WORKLOADS.iter().map(|workload| workload.part).chain(["idle", "routes", "telemetry"]).collect();
+fn main() -> Result<()> {
+    let others = ["idle", "routes", "telemetry", "bystander", "pressure"];
+    let parts: Vec<&str> = WORKLOADS.iter().map(|workload| workload.part).chain(others).collect();
     let settings = Settings::parse(std::env::args().skip(1), &parts)?;
     let testbed = Testbed::enter()?;
     let _origin = origin::start(&testbed)?;
@@ -51,14 +48,21 @@ fn main() -> Result<ExitCode> {
         report.add(idle::plain(&testbed, &settings)?);
         report.add(idle::tls(&testbed, &settings)?);
     }
+    if settings.parts.has("bystander") {
+        for row in neighbours::bystander(&testbed, &settings)? {
+            report.add(row);
+        }
+    }
+    if settings.parts.has("pressure") {
+        report.add(neighbours::pressure(&testbed, &settings)?);
+    }
+    // These leave the thread in other testbeds.
     if settings.parts.has("routes") {
         report.add(routes::measure(&testbed, &settings)?);
     }
     if settings.parts.has("telemetry") {
-        for row in telemetry::measure(&testbed, &settings)? {
-            report.add(row);
-        }
+        report.add(telemetry::measure(&settings)?);
     }
     report.finish()?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

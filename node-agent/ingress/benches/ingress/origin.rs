@@ -25,7 +25,7 @@ pub const LARGE: Body = Body { path: "/large", bytes: 1 << 20 };
 pub const ECHO: Body = Body { path: "/bench.Echo/Unary", bytes: 1 << 10 };
 
 pub fn start(testbed: &Testbed) -> Result<Process> {
-    let listener = testbed.runtime.block_on(TcpListener::bind(("127.0.0.1", GRPC_PORT)))?;
+    let listener = testbed.runtime.block_on(TcpListener::bind(("0.0.0.0", GRPC_PORT)))?;
     testbed.runtime.spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve_grpc(stream));
@@ -36,8 +36,8 @@ pub fn start(testbed: &Testbed) -> Result<Process> {
     let http = format!(
         "sendfile on; tcp_nopush on; open_file_cache max=8;
         server {{
-            listen 127.0.0.1:{HTTP_PORT} backlog=4096;
-            listen 127.0.0.1:{TLS_PORT} backlog=4096 ssl;
+            listen {HTTP_PORT} backlog=4096;
+            listen {TLS_PORT} backlog=4096 ssl;
             location = {} {{ return 200 {small}; }}
             location = {} {{ alias {}; }}
             location = /v1/traces {{ return 200; }}

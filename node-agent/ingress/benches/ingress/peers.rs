@@ -8,6 +8,7 @@ use crate::origin::{self, Body};
 use crate::proxy::Ports;
 use crate::testbed::{PASSTHROUGH_HOST, PROXY_CORE, Process, Testbed, WEB_HOST};
 use anyhow::Result;
+use bench_report::node::NODE_ADDRESS;
 
 pub const NGINX: Ports = Ports { http: 8200, grpc: 8201, tls: 8202, passthrough: 8203 };
 pub const HAPROXY: Ports = Ports { http: 8300, grpc: 8301, tls: 8302, passthrough: 8303 };
@@ -42,8 +43,8 @@ pub fn nginx(testbed: &Testbed, body: Body) -> Result<Process> {
     let tls_origin = origin::TLS_PORT;
     let http_block = format!(
         r#"{buffers}
-        upstream web {{ server 127.0.0.1:{http_origin}; {pool} }}
-        upstream grpc {{ server 127.0.0.1:{grpc_origin}; {pool} }}
+        upstream web {{ server {NODE_ADDRESS}:{http_origin}; {pool} }}
+        upstream grpc {{ server {NODE_ADDRESS}:{grpc_origin}; {pool} }}
         server {{
             listen 127.0.0.1:{http} backlog=4096;
             listen 127.0.0.1:{tls} backlog=4096 ssl http2;
@@ -56,7 +57,7 @@ pub fn nginx(testbed: &Testbed, body: Body) -> Result<Process> {
         }}"#
     );
     let stream_block = format!(
-        "upstream origin {{ server 127.0.0.1:{tls_origin}; }}
+        "upstream origin {{ server {NODE_ADDRESS}:{tls_origin}; }}
         map $ssl_preread_server_name $target {{ {PASSTHROUGH_HOST} origin; }}
         server {{
             listen 127.0.0.1:{passthrough} backlog=4096;
@@ -133,11 +134,11 @@ pub fn haproxy(testbed: &Testbed, body: Body) -> Result<Process> {
             {tls_headers}
             default_backend web
         backend web
-            server origin 127.0.0.1:{http_origin}
+            server origin {NODE_ADDRESS}:{http_origin}
         listen grpc
             bind 127.0.0.1:{grpc} proto h2
             {grpc_headers}
-            server origin 127.0.0.1:{grpc_origin} proto h2
+            server origin {NODE_ADDRESS}:{grpc_origin} proto h2
         frontend passthrough
             mode tcp
             bind 127.0.0.1:{passthrough}
@@ -147,7 +148,7 @@ pub fn haproxy(testbed: &Testbed, body: Body) -> Result<Process> {
         backend origin
             mode tcp
             http-reuse never
-            server origin 127.0.0.1:{tls_origin}
+            server origin {NODE_ADDRESS}:{tls_origin}
 ",
         pem = testbed.pem().display(),
     );

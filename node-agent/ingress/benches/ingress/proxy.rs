@@ -1,20 +1,18 @@
-//! The contenders, and how the ingress is started and given its routes.
+//! The contenders, and how a node is started and given its routes.
 
 use crate::origin::{self, Body};
 use crate::peers;
 use crate::settings::Settings;
-use crate::testbed::{GRPC_HOST, LOAD_CORE, PASSTHROUGH_HOST, PROXY_CORE, Process, Testbed, WEB_HOST};
-use anyhow::{Context, Result};
-use bench_report::pin_thread;
-use daemon::{DaemonConnection, DaemonDir};
-use ingress::{Options, Secure, Update};
-use route_tags::{Instance, ServiceTags};
-use std::fs;
-use std::net::SocketAddr;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use crate::testbed::{GRPC_HOST, PASSTHROUGH_HOST, Process, Testbed, WEB_HOST};
+use anyhow::Result;
+use bench_report::node::{Node, require, retry};
+use serde_json::{Value, json};
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
 
-pub const INGRESS_PORT: u16 = 8100;
+/// The ingress's default ports, and the one that it is given for TLS.
+const INGRESS: Ports = Ports { http: 9999, grpc: 9999, tls: 9443, passthrough: 9443 };
+pub const ADMIN_PORT: u16 = 9998;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Contender {
@@ -38,21 +36,10 @@ pub struct Ports {
 pub struct Proxy {
     pub contender: Contender,
     pub ports: Ports,
-    server: Server,
-}
-
-enum Server {
-    Ingress(Daemon),
-    Peer(Process),
-    None,
-}
-
-/// The ingress's process.
-struct Daemon {
-    directory: PathBuf,
-    /// Names its cgroup.
-    node: String,
-    pid: Option<u32>,
+    /// The process that serves the requests.
+    pub pid: Option<u32>,
+    pub node: Option<Node>,
+    _peer: Option<Process>,
 }
 
 impl Contender {
@@ -69,103 +56,58 @@ impl Contender {
 
     /// Starts a new process, so that no row depends on the rows before it.
     pub fn start(self, testbed: &Testbed, settings: &Settings, body: Body) -> Result<Proxy> {
-        let (ports, server) = match self {
+        let (ports, peer) = match self {
             Self::Meshctl => {
-                let services = vec![
-                    web_service(),
-                    service("grpc", &format!("{GRPC_HOST}/ proto=grpc"), origin::GRPC_PORT),
-                    service("passthrough", &format!("{PASSTHROUGH_HOST}/ proto=tcp"), origin::TLS_PORT),
+                let services = [
+                    service("grpc", &[format!("{GRPC_HOST}/ proto=grpc")], origin::GRPC_PORT),
+                    service("passthrough", &[format!("{PASSTHROUGH_HOST}/ proto=tcp")], origin::TLS_PORT),
                 ];
-                return Proxy::ingress(testbed, settings, INGRESS_PORT, services).map(|(proxy, _)| proxy);
+                return Proxy::ingress(testbed, settings, "", &services);
             }
-            Self::Nginx => (peers::NGINX, Server::Peer(peers::nginx(testbed, body)?)),
-            Self::Haproxy => (peers::HAPROXY, Server::Peer(peers::haproxy(testbed, body)?)),
+            Self::Nginx => (peers::NGINX, Some(peers::nginx(testbed, body)?)),
+            Self::Haproxy => (peers::HAPROXY, Some(peers::haproxy(testbed, body)?)),
             Self::Direct => {
-                let http = origin::HTTP_PORT;
-                let grpc = origin::GRPC_PORT;
                 let tls = origin::TLS_PORT;
-                (Ports { http, grpc, tls, passthrough: tls }, Server::None)
+                (Ports { http: origin::HTTP_PORT, grpc: origin::GRPC_PORT, tls, passthrough: tls }, None)
             }
         };
-        Ok(Proxy { contender: self, ports, server })
+        Ok(Proxy { contender: self, ports, pid: peer.as_ref().map(Process::pid), node: None, _peer: peer })
     }
 }
 
 impl Proxy {
-    /// Starts an ingress on three ports from `port`, and returns it with the connection for further updates.
-    pub fn ingress(
-        testbed: &Testbed,
-        settings: &Settings,
-        port: u16,
-        services: Vec<ServiceTags>,
-    ) -> Result<(Self, DaemonConnection)> {
-        Self::ingress_with(testbed, settings, port, Options::default(), Update { services, ..Update::default() })
-    }
-
-    /// The same with these options, except for their addresses, and this first update.
-    pub fn ingress_with(
-        testbed: &Testbed,
-        settings: &Settings,
-        port: u16,
-        options: Options,
-        update: Update,
-    ) -> Result<(Self, DaemonConnection)> {
-        let ports = Ports { http: port, grpc: port, tls: port + 1, passthrough: port + 1 };
-        let secure = Secure { listen: local(ports.tls), certificates: testbed.pem().parent().map(Path::to_owned) };
-        let options = Options { listen: local(port), secure: Some(secure), admin: local(port + 2), ..options };
-        let directory = testbed.path(&format!("ingress-{port}"));
-        let node = format!("bench{}p{port}", std::process::id());
-        let mut daemon = Daemon { directory: directory.clone(), node: node.clone(), pid: None };
-        let client = ingress::client(DaemonDir { directory, node, program: Some(settings.binary.clone()) }, &options);
-        // The ingress inherits this thread's cores, and starts one worker for each.
-        pin_thread(PROXY_CORE)?;
-        let connection = testbed.runtime.block_on(client.connect());
-        pin_thread(LOAD_CORE)?;
-        let mut connection = connection?;
-        testbed.runtime.block_on(connection.call(&Update { generation: 1, is_full: true, ..update }))?;
-        daemon.pid = Some(find_process(&daemon.directory)?);
-        Ok((Self { contender: Contender::Meshctl, ports, server: Server::Ingress(daemon) }, connection))
-    }
-
-    pub fn pid(&self) -> Option<u32> {
-        match &self.server {
-            Server::Ingress(daemon) => daemon.pid,
-            Server::Peer(process) => Some(process.pid()),
-            Server::None => None,
+    /// Starts a node with these services and the web service, and waits until its ingress serves them. `options` go into
+    /// the block `ingress` of the agent's file.
+    pub fn ingress(testbed: &Testbed, settings: &Settings, options: &str, services: &[Value]) -> Result<Self> {
+        testbed.switch_to()?;
+        let file = format!(
+            "ports {{\n ingress_tls = {}\n}}\ningress {{\n certificates = \"{}\"\n{options}\n}}\n",
+            INGRESS.tls,
+            testbed.path("certificates").display()
+        );
+        let mut node = Node::start(&settings.binary, &testbed.path("node"), &file)?;
+        for service in services {
+            node.register(service)?;
         }
+        // Changes take effect in order, so the others are served when this one is.
+        node.register(&service("web", &[format!("{WEB_HOST}/")], origin::HTTP_PORT))?;
+        retry("the route", || require(get(INGRESS.http, origin::SMALL.path)?.starts_with("HTTP/1.1 200")))?;
+        let pid = retry("a single ingress process", || node.daemon_pid("ingress"))?;
+        Ok(Self { contender: Contender::Meshctl, ports: INGRESS, pid: Some(pid), node: Some(node), _peer: None })
     }
 }
 
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        let removed = ingress::DAEMON.remove(&self.directory, Some(&self.node)).map_err(anyhow::Error::from);
-        if let Err(error) = removed.and_then(|()| Ok(cgroups::remove_node(&self.node)?)) {
-            eprintln!("failed to remove the ingress in {}: {error}", self.directory.display());
-        }
-    }
+/// The registration of a service at the node's address, with a `urlprefix-` tag for each route.
+pub fn service(name: &str, routes: &[String], port: u16) -> Value {
+    let tags: Vec<String> = routes.iter().map(|route| format!("urlprefix-{route}")).collect();
+    json!({ "Name": name, "Port": port, "Tags": tags })
 }
 
-pub fn web_service() -> ServiceTags {
-    service("web", &format!("{WEB_HOST}/"), origin::HTTP_PORT)
-}
-
-/// A service with one `urlprefix-` tag and one instance.
-pub fn service(name: &str, route: &str, port: u16) -> ServiceTags {
-    let instances = vec![Instance { address: local(port), weight: 1 }];
-    let tags = [(format!("urlprefix-{route}"), instances)].into();
-    ServiceTags { service: name.to_owned(), tags, ..ServiceTags::default() }
-}
-
-fn local(port: u16) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], port))
-}
-
-/// The daemon is not this process's child. Its command line names its directory.
-fn find_process(directory: &Path) -> Result<u32> {
-    let has_argument = |pid: &u32| {
-        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split(|byte| *byte == 0).any(|word| word == directory.as_os_str().as_bytes())
-    };
-    let mut pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    pids.find(has_argument).with_context(|| format!("no ingress runs in {}", directory.display()))
+/// The whole response to a request for the web service's host.
+pub fn get(port: u16, path: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {WEB_HOST}\r\nConnection: close\r\n\r\n").as_bytes())?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }

@@ -5,19 +5,20 @@
 
 use crate::load::Load;
 use crate::origin;
-use crate::proxy::{INGRESS_PORT, Proxy, service, web_service};
+use crate::proxy::{Proxy, service};
 use crate::settings::Settings;
 use crate::testbed::Testbed;
 use crate::throughput::{KEEP_ALIVE, SECONDS};
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use bench_report::node::Node;
 use bench_report::{Row, Sample, Series, alternate};
-use daemon::DaemonConnection;
-use ingress::Update;
-use route_tags::ServiceTags;
+use serde_json::{Value, json};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const ROUTES: u64 = 10_000;
+/// A node can register 1,000 services, so each has several routes.
+const SERVICES: u64 = 500;
+const ROUTES_EACH: u64 = 20;
 const CHANGES_PER_SECOND: u32 = 100;
 const TARGET: f64 = 0.95;
 
@@ -35,15 +36,19 @@ end
 "#;
 
 pub fn measure(testbed: &Testbed, settings: &Settings) -> Result<Row> {
-    let services = (1..ROUTES).map(|number| app(number, 1)).chain([web_service()]).collect();
-    let (large, connection) = Proxy::ingress(testbed, settings, INGRESS_PORT, services)?;
-    let (small, _) = Proxy::ingress(testbed, settings, INGRESS_PORT + 10, vec![web_service()])?;
-    let mut churn = Churn { connection, changes: 0 };
+    let services: Vec<Value> = (0..SERVICES).map(|number| app(number, 1)).collect();
+    let mut large = Proxy::ingress(testbed, settings, "", &services)?;
+    let mut churn = Churn { node: large.node.take().context("the ingress has no node")?, changes: 0 };
+    let other = Testbed::enter()?;
+    let _origin = origin::start(&other)?;
+    let small = Proxy::ingress(&other, settings, "", &[])?;
+
     let seconds = settings.seconds.unwrap_or(SECONDS);
-    let cases = [(&large, KEEP_ALIVE), (&small, KEEP_ALIVE), (&large, Load { script: SPREAD_SCRIPT, ..KEEP_ALIVE })];
-    let samples = alternate(settings.rounds, &cases, |(proxy, load)| {
+    let spread = Load { script: SPREAD_SCRIPT, ..KEEP_ALIVE };
+    let cases = [(testbed, &large, KEEP_ALIVE), (&other, &small, KEEP_ALIVE), (testbed, &large, spread)];
+    let samples = alternate(settings.rounds, &cases, |(testbed, proxy, load)| {
         let sample = || load.sample(testbed, proxy, seconds);
-        if proxy.pid() == large.pid() { churn.during(testbed, sample) } else { sample() }
+        if proxy.pid == large.pid { churn.during(sample) } else { sample() }
     })?;
     let row = Row::rate("10,000 routes, 100 changes a second", "requests/s", Series::new("10,000 routes", &samples[0]));
     let row = row.baseline(Series::new("one route", &samples[1]));
@@ -51,42 +56,35 @@ pub fn measure(testbed: &Testbed, settings: &Settings) -> Result<Row> {
 }
 
 struct Churn {
-    connection: DaemonConnection,
+    node: Node,
     changes: u64,
 }
 
 impl Churn {
-    /// Changes routes at a fixed rate while the sample is taken. Each call returns once the change is in effect.
-    fn during(&mut self, testbed: &Testbed, sample: impl FnOnce() -> Result<Sample> + Send) -> Result<Sample> {
+    /// Gives one service after the other a new weight while the sample is taken. That rebuilds its routes, as a new
+    /// instance would.
+    fn during(&mut self, sample: impl FnOnce() -> Result<Sample> + Send) -> Result<Sample> {
         thread::scope(|scope| {
             let load = scope.spawn(sample);
             let start = Instant::now();
             let mut due = start;
             while !load.is_finished() {
-                let update = self.next_update();
-                testbed.runtime.block_on(self.connection.call(&update))?;
+                self.node.register(&app(self.changes % SERVICES, 2 + self.changes / SERVICES))?;
+                self.changes += 1;
                 due += Duration::from_secs(1) / CHANGES_PER_SECOND;
                 thread::sleep(due.saturating_duration_since(Instant::now()));
             }
             let backlog = due.elapsed();
-            ensure!(backlog < start.elapsed() / 20, "the ingress fell {backlog:?} behind the changes of its routes");
+            ensure!(backlog < start.elapsed() / 20, "the agent fell {backlog:?} behind the changes of its services");
             load.join().map_err(|_| anyhow!("the load's thread panicked"))?
         })
     }
-
-    /// Gives one service after the other a new weight, which rebuilds its route as a new instance would.
-    fn next_update(&mut self) -> Update {
-        let round = self.changes / (ROUTES - 1);
-        let number = self.changes % (ROUTES - 1) + 1;
-        self.changes += 1;
-        Update { generation: self.changes + 1, services: vec![app(number, 2 + round as u16)], ..Update::default() }
-    }
 }
 
-fn app(number: u64, weight: u16) -> ServiceTags {
-    let mut app = service(&format!("app-{number}"), &format!("app-{number}.example.test/"), origin::HTTP_PORT);
-    for instance in app.tags.values_mut().flatten() {
-        instance.weight = weight;
-    }
+fn app(number: u64, weight: u64) -> Value {
+    let hosts = number * ROUTES_EACH..(number + 1) * ROUTES_EACH;
+    let routes: Vec<String> = hosts.map(|host| format!("app-{host}.example.test/")).collect();
+    let mut app = service(&format!("app-{number}"), &routes, origin::HTTP_PORT);
+    app["Weights"] = json!({ "Passing": weight, "Warning": 1 });
     app
 }

@@ -21,7 +21,7 @@ impl Settings {
         let mut contenders = Contender::ALL.to_vec();
         let mut rounds = ROUNDS;
         let mut seconds = None;
-        let mut binary = PathBuf::from("/proc/self/exe");
+        let mut binary = bench_report::node::shipped_binary();
         while let Some(word) = words.next() {
             let mut value = || words.next().with_context(|| format!("{word} needs a value"));
             match word.as_str() {

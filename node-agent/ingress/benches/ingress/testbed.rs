@@ -1,11 +1,12 @@
 //! The surroundings of a run: network namespace, cores, files, certificate and child processes.
 
 use anyhow::{Context, Result, ensure};
+use bench_report::node::{AGENT_CORE, SERVER_CORE, enter_network};
 use bench_report::{on_core, pin_thread};
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use rustls::pki_types::CertificateDer;
-use std::fs;
+use std::fs::{self, File};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -15,9 +16,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 use wait::{Limit, try_wait_for};
 
-pub const PROXY_CORE: usize = 0;
+pub const PROXY_CORE: usize = AGENT_CORE;
 /// The core of the load generator, the origin and this program.
-pub const LOAD_CORE: usize = 1;
+pub const LOAD_CORE: usize = SERVER_CORE;
 
 /// Server names: proxied as HTTP/1.1, proxied as gRPC, and passed through.
 pub const WEB_HOST: &str = "web.test";
@@ -34,6 +35,7 @@ const SYSCTLS: [(&str, &str); 3] = [
 
 pub struct Testbed {
     directory: TempDir,
+    netns: File,
     pub certificate: CertificateDer<'static>,
     /// Has one worker thread, on the load's core.
     pub runtime: Runtime,
@@ -46,8 +48,8 @@ pub struct Process(Child);
 impl Testbed {
     /// Moves this thread, and all that it starts, into a new network namespace and onto the load's core.
     pub fn enter() -> Result<Self> {
-        unshare(CloneFlags::CLONE_NEWNET).context("failed to create a network namespace; run this as root")?;
-        output(Command::new("ip").args(["link", "set", "lo", "up"]))?;
+        enter_network().context("failed to create a network namespace; run this as root")?;
+        let netns = File::open("/proc/thread-self/ns/net")?;
         for (key, value) in SYSCTLS {
             fs::write(format!("/proc/sys/net/{key}"), value).with_context(|| format!("failed to set net/{key}"))?;
         }
@@ -58,10 +60,16 @@ impl Testbed {
         let interrupt = watch_signals(&runtime)?;
         // ECDSA with P-256.
         let key = rcgen::generate_simple_self_signed([WEB_HOST, PASSTHROUGH_HOST].map(str::to_owned))?;
-        let testbed = Self { directory: tempfile::tempdir()?, certificate: key.cert.der().clone(), runtime, interrupt };
+        let certificate = key.cert.der().clone();
+        let testbed = Self { directory: tempfile::tempdir()?, netns, certificate, runtime, interrupt };
         fs::create_dir(testbed.path("certificates"))?;
         fs::write(testbed.pem(), key.cert.pem() + &key.signing_key.serialize_pem())?;
         Ok(testbed)
+    }
+
+    /// Moves this thread back into this testbed's network namespace. Each node needs a testbed of its own.
+    pub fn switch_to(&self) -> Result<()> {
+        setns(&self.netns, CloneFlags::CLONE_NEWNET).context("failed to enter a network namespace")
     }
 
     pub fn directory(&self) -> &Path {

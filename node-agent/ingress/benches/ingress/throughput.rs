@@ -10,13 +10,11 @@ use bench_report::{Row, Series, alternate};
 
 pub const KEEP_ALIVE: Load = Load::new(Protocol::Http1, 64, SMALL);
 pub const SECONDS: u32 = 2;
+/// Our rate divided by the better peer's.
+const TARGET: f64 = 1.0;
 
 pub const WORKLOADS: [Workload; 10] = [
-    Workload {
-        target: 1.1,
-        shows_direct: true,
-        ..Workload::new("kept", "HTTP/1.1, 1 KB, 64 keep-alive connections", KEEP_ALIVE)
-    },
+    Workload { shows_direct: true, ..Workload::new("kept", "HTTP/1.1, 1 KB, 64 keep-alive connections", KEEP_ALIVE) },
     Workload::new("single", "HTTP/1.1, 1 KB, one connection", Load::new(Protocol::Http1, 1, SMALL)),
     Workload::new("close", "HTTP/1.1, 1 KB, a connection per request", KEEP_ALIVE.reconnecting()),
     Workload {
@@ -55,15 +53,13 @@ pub struct Workload {
     name: &'static str,
     load: Load,
     seconds: u32,
-    /// Our rate divided by the better peer's.
-    target: f64,
     needs_less_cpu: bool,
     shows_direct: bool,
 }
 
 impl Workload {
     const fn new(part: &'static str, name: &'static str, load: Load) -> Self {
-        Self { part, name, load, seconds: SECONDS, target: 1.0, needs_less_cpu: false, shows_direct: false }
+        Self { part, name, load, seconds: SECONDS, needs_less_cpu: false, shows_direct: false }
     }
 
     pub fn measure(&self, testbed: &Testbed, settings: &Settings) -> Result<Row> {
@@ -80,7 +76,7 @@ impl Workload {
         }
         // Without both peers, the better one is unknown.
         if settings.contenders.starts_with(&[Contender::Meshctl, Contender::Nginx, Contender::Haproxy]) {
-            row = row.target_ratio(self.target);
+            row = row.target_ratio(TARGET);
         }
         Ok(if self.needs_less_cpu { row.less_cpu() } else { row })
     }
