@@ -2,11 +2,13 @@
 
 mod copy;
 mod departure;
+mod first_bytes;
 mod replay;
 mod sink;
 mod source;
 
 pub use copy::{CopyError, Progress, copy, copy_compressed, copy_recorded, tunnel};
+pub use first_bytes::wait_for_first_bytes;
 pub use replay::Replay;
 pub use sink::Sink;
 pub use source::{Data, Source};

@@ -10,6 +10,7 @@
 
 use crate::body::{
     CopyError, Progress, Replay, Sink, Source, StreamError, copy, copy_compressed, copy_recorded, tunnel,
+    wait_for_first_bytes,
 };
 use crate::filters::Context;
 use crate::http::client::{Client, Disposition, Responder};
@@ -242,6 +243,11 @@ async fn stream_bodies(
         return Ok(Completion::SwitchingProtocols);
     }
 
+    // A body of known length normally follows at once. Streams, and clients that are still sending, get the head now.
+    let mut body = receiver.into_body(instance_framing);
+    let is_body_due = matches!(instance_framing, Framing::Length(1..)) && upload_state.get() == Upload::Complete;
+    let first_bytes = if is_body_due { wait_for_first_bytes(&mut body).await } else { Ok(()) };
+
     // Send the head to the client. Its connection can stay open only if the rest of the request's body gets read,
     // either by the proxy, or by an instance that has accepted the request and keeps its own connection open.
     let instance_wants_body = response.status < 300 && instance_keeps_alive;
@@ -257,10 +263,10 @@ async fn stream_bodies(
     *status = response.status;
 
     // Copy the response's body. From here on the client has a status, so no failure can be retried or reported.
-    let mut body = receiver.into_body(instance_framing);
-    let copied = match &mut compressor {
-        None => download_during(upload.as_mut(), pin!(copy(&mut body, &mut to_client, downloaded))).await,
-        Some(compressor) => {
+    let copied = match (first_bytes, &mut compressor) {
+        (Err(error), _) => Err(CopyError::Read(error)),
+        (Ok(()), None) => download_during(upload.as_mut(), pin!(copy(&mut body, &mut to_client, downloaded))).await,
+        (Ok(()), Some(compressor)) => {
             let mut download = Box::pin(copy_compressed(&mut body, &mut to_client, compressor, downloaded));
             download_during(upload.as_mut(), download.as_mut()).await
         }

@@ -188,6 +188,24 @@ fn a_client_that_leaves_frees_its_instance_and_counts_as_499() {
 }
 
 #[test]
+fn a_head_does_not_wait_for_a_body_that_is_late() {
+    let proxy = Proxy::start(Options::default());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    proxy.route("/", &[listener.local_addr().unwrap()]);
+    let mut client = proxy.open();
+    send(&mut client, "GET / HTTP/1.1\r\nHost: h\r\n\r\n");
+    let mut instance = BufReader::new(listener.accept().unwrap().0);
+    for _ in 0..2 {
+        head(&mut instance).unwrap();
+        send(&mut instance, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n");
+        assert_eq!(length(&head(&mut client).unwrap()), 2);
+        send(&mut instance, "hi");
+        client.read_exact(&mut [0; 2]).unwrap();
+        send(&mut client, "GET / HTTP/1.1\r\nHost: h\r\n\r\n");
+    }
+}
+
+#[test]
 fn a_client_that_half_closes_after_its_request_gets_the_whole_answer() {
     let proxy = Proxy::start(Options::default());
     let slow = instance(|head, stream| {
