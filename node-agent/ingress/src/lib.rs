@@ -44,6 +44,7 @@ mod http;
 #[doc(hidden)]
 pub mod log;
 mod options;
+mod pacing;
 mod random;
 mod telemetry;
 #[cfg(test)]

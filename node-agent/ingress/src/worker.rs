@@ -7,6 +7,7 @@ use crate::downstream::accept::accept;
 use crate::filters::{Filters, SharedFilters};
 use crate::http::exchange::Messages;
 use crate::options::Options;
+use crate::pacing;
 use crate::random::Random;
 use crate::telemetry::access_log::AccessLog;
 use crate::telemetry::record::{Edge, Record};
@@ -97,7 +98,9 @@ pub enum Protocol {
 
 /// Runs the worker. Returns after shutdown, when the last connection has closed.
 pub fn run(config: WorkerConfig) -> io::Result<()> {
-    Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?.block_on(serve(config))
+    let mut builder = Builder::new_current_thread();
+    builder.enable_all().on_thread_park(pacing::before_wait).on_thread_unpark(pacing::after_wait);
+    builder.build_local(LocalOptions::default())?.block_on(serve(config))
 }
 
 /// Like [`run`], on the caller's local runtime.

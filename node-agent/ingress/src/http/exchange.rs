@@ -14,6 +14,7 @@ use crate::http::plan::Plan;
 use crate::http::reply::Reply;
 use crate::http::session::{Decision, Session};
 use crate::log_failure;
+use crate::pacing::InFlight;
 use crate::telemetry::record::{Cause, Edge, Record};
 use crate::telemetry::stats::Event;
 use crate::telemetry::trace_context::SpanContext;
@@ -114,6 +115,7 @@ impl<'a> Exchange<'a> {
 
     /// Answers the request and records it. Returns what becomes of the client's connection.
     pub async fn run(&mut self, client: &mut Client<'_>) -> Disposition {
+        let _in_flight = InFlight::begin();
         let routed = match &self.peer.session {
             None => self.route_by_table(),
             Some(session) => self.route_by_session(session, client),
