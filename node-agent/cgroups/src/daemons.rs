@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 
 /// `http_util::local_peer` recognizes daemons by this.
 const PREFIX: &str = "meshctl-daemon-";
-/// A daemon's CPU weight, in multiples of the default, which all tasks have together. They keep a tenth of a core that a
+/// A daemon's CPU weight, in multiples of the default, which all tasks have together. They keep a twentieth of a core that a
 /// daemon saturates.
-const CPU_WEIGHT_FACTOR: u64 = 10;
+const CPU_WEIGHT_FACTOR: u64 = 20;
 const DEFAULT_SHARES_V1: u64 = 1024;
 const DEFAULT_WEIGHT_V2: u64 = 100;
 /// The kernel reclaims no memory from a daemon that uses less than this.
@@ -90,8 +90,8 @@ mod tests {
     #[test]
     fn weight_and_memory_are_set_in_whichever_version_has_the_controller() {
         for (files, expected) in [
-            (["cpu.weight", "memory.min"], ["1000", "268435456"]),
-            (["cpu.shares", "memory.swappiness"], ["10240", "0"]),
+            (["cpu.weight", "memory.min"], ["2000", "268435456"]),
+            (["cpu.shares", "memory.swappiness"], ["20480", "0"]),
         ] {
             let dir = tempfile::tempdir().expect("a directory");
             for file in files {

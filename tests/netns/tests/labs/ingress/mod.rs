@@ -134,7 +134,7 @@ fn the_ingress_is_protected_from_tasks(cluster: &Cluster) -> Result<()> {
     let weight = |path: String| std::fs::read_to_string(path).unwrap_or_default();
     let v1 = weight(format!("/sys/fs/cgroup/cpu/{name}/cpu.shares"));
     let v2 = weight(format!("/sys/fs/cgroup/{name}/cpu.weight"));
-    ensure!(!name.contains('/') && (v1.trim() == "10240" || v2.trim() == "1000"), "{name}: {v1} {v2}");
+    ensure!(!name.contains('/') && (v1.trim() == "20480" || v2.trim() == "2000"), "{name}: {v1} {v2}");
     Ok(())
 }
 
