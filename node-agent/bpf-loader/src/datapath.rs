@@ -17,7 +17,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, SocketAddr},
-    os::{fd::OwnedFd, unix::fs::MetadataExt},
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::fs::MetadataExt,
+    },
     panic::resume_unwind,
     path::{Path, PathBuf},
     thread,
@@ -42,6 +45,7 @@ use crate::{
     },
     error,
     maps::{Maps, dns::DnsTable, events::EventSelector, flows, traffic::TrafficTable},
+    netdev::{self, InterfaceError},
     sock_diag::{
         SocketTerminator,
         ipv6_clients::{self, Ipv6Clients},
@@ -98,6 +102,8 @@ pub struct Datapath {
     events_enabled: bool,
     /// The uplink's egress filter was removed externally and has not been restored yet.
     egress_missing: bool,
+    /// The network namespace of the interfaces. Their names mean other interfaces in any other one.
+    netns: fs::File,
 }
 
 impl Datapath {
@@ -147,6 +153,7 @@ impl Datapath {
             is_migrating: waiting,
             events_enabled,
             egress_missing: false,
+            netns: current_netns()?,
         };
         if !waiting {
             datapath.attach_all()?;
@@ -170,6 +177,7 @@ impl Datapath {
 
     /// Attaches to a new interface that has replaced the uplink under the same name.
     pub fn reattach_uplink(&mut self, interface: &str) -> Result<(), KernelError> {
+        self.netns = current_netns()?;
         self.attach_egress(interface)?;
         self.mode = self.attach_uplink(interface)?;
         self.sync_strict_ingress(interface)
@@ -212,10 +220,22 @@ impl Datapath {
     pub fn publish(&mut self, delta: &MapDelta) -> Result<(), KernelError> {
         let demand = Demand::of(delta);
         if !self.pins.suffice_for(demand) {
-            self.grow(demand)?;
+            self.in_own_netns(|datapath| datapath.grow(demand))?;
         }
         self.maps.publish(delta)?;
-        self.finish_migration()
+        if self.is_migrating {
+            self.in_own_netns(Self::finish_migration)?;
+        }
+        Ok(())
+    }
+
+    /// Runs work that attaches programs in the namespace of the interfaces, whichever one the caller is in.
+    fn in_own_netns(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<(), KernelError> + Send,
+    ) -> Result<(), KernelError> {
+        let netns = PathBuf::from(format!("/proc/self/fd/{}", self.netns.as_raw_fd()));
+        netdev::in_netns(&netns, || work(self))?
     }
 
     /// Loads the programs again with larger maps, which get the content of the current ones.
@@ -499,6 +519,11 @@ impl Datapath {
         };
         program_names().map(verified).collect()
     }
+}
+
+fn current_netns() -> Result<fs::File, KernelError> {
+    let path = PathBuf::from("/proc/thread-self/ns/net");
+    fs::File::open(&path).map_err(|source| InterfaceError::Netns { path, source }.into())
 }
 
 fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> Result<Ebpf, KernelError> {

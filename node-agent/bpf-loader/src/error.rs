@@ -10,6 +10,8 @@ use crate::datapath::config::PreflightError;
 pub enum KernelError {
     #[error(transparent)]
     Preflight(#[from] PreflightError),
+    #[error(transparent)]
+    Interface(#[from] crate::netdev::InterfaceError),
     #[error("failed to load the eBPF object (if its sources have changed, rebuild it with `cargo xtask ebpf`)")]
     Object(#[source] Box<EbpfError>),
     #[error("{what} `{name}` not found in the eBPF object: rebuild it with `cargo xtask ebpf`")]

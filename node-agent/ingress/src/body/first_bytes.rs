@@ -46,7 +46,7 @@ impl Drop for Period {
 
 /// Returns when the body has data or has failed, or after at most [`WAIT_MAX`].
 #[inline]
-pub fn wait_for_first_bytes<'a>(body: &'a mut Source<'_>) -> impl Future<Output = Result<(), StreamError>> {
+pub fn wait_for_first_bytes(body: &mut Source<'_>) -> impl Future<Output = Result<(), StreamError>> {
     let mut joined = None;
     poll_fn(move |cx| {
         if let Poll::Ready(outcome) = body.poll_ready(cx) {
