@@ -13,7 +13,7 @@ const NAME_BYTES_MAX: usize = 256;
 
 #[derive(Debug)]
 pub struct Identity {
-    /// The email address, unless the provider calls it unverified, and otherwise the subject.
+    /// The email address if the provider calls it verified, and otherwise the subject.
     pub user: String,
     pub token_name: String,
     /// What selectors see: `value` and `list`.
@@ -152,8 +152,10 @@ fn to_text(claim: &str, value: &Value) -> Result<String, LoginError> {
 }
 
 fn user_of(claims: &Value) -> &str {
-    let is_unverified = claims["email_verified"] == false || claims["email_verified"] == "false";
-    let email = claims["email"].as_str().filter(|email| !is_unverified && !email.is_empty());
+    // Entra ID never sends `email_verified`. It has an optional claim instead.
+    let verified = find(claims, "email_verified").or(find(claims, "xms_edov"));
+    let is_verified = verified.is_some_and(|verified| verified == true || verified == "true" || verified == "1");
+    let email = claims["email"].as_str().filter(|email| is_verified && !email.is_empty());
     email.or(claims["sub"].as_str()).unwrap_or("unknown")
 }
 

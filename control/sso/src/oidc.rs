@@ -237,9 +237,14 @@ impl Tokens {
 pub fn add_user_info(claims: &mut Claims, body: &[u8]) -> Result<(), LoginError> {
     let invalid =
         |text: &str| LoginError::Response(format!("{text}; set OIDCDisableUserInfo to use only the ID token"));
-    let user_info: Claims = serde_json::from_slice(body).map_err(|_| invalid("its user info is not a JSON object"))?;
+    let mut user_info: Claims =
+        serde_json::from_slice(body).map_err(|_| invalid("its user info is not a JSON object"))?;
     if user_info.get("sub") != claims.get("sub") {
         return Err(invalid("its user info is of another subject"));
+    }
+    if claims.get("email").is_some_and(|email| user_info.get("email") != Some(email)) {
+        // The ID token's address is kept, and this is about another one.
+        user_info.remove("email_verified");
     }
     for (name, value) in user_info {
         claims.entry(name).or_insert(value);

@@ -190,6 +190,7 @@ fn rules_bind_by_claims_and_among_ten_thousand_groups() {
     };
     let groups: Vec<String> = (0..10_000).map(|number| format!("group-number-{number}")).collect();
     let ada = json!({ "groups": groups, "org": { "team": "Web" }, "email": "ada@example.com" });
+    let ada = merged(ada, json!({ "email_verified": true }));
     assert_eq!(log_in(&method, ada).unwrap(), "ada@example.com; JWT ada@example.com; last staff team-web");
     let unverified = json!({ "groups": "banned", "email": "a@b", "email_verified": false, "org": { "team": "a/b" } });
     assert_eq!(log_in(&method, unverified).unwrap(), "u1; JWT a@b; ");
@@ -201,7 +202,18 @@ fn rules_bind_by_claims_and_among_ten_thousand_groups() {
             "u1; JWT ; team-web"
         );
     }
-    let long = log_in(&method, json!({ "email": format!("a\n{}", "é".repeat(500)) })).unwrap();
+    for (verification, user) in [
+        (json!({}), "u1"),
+        (json!({ "email_verified": "true" }), "a@b"),
+        (json!({ "xms_edov": true }), "a@b"),
+        (json!({ "xms_edov": false }), "u1"),
+        (json!({ "xms_edov": true, "email_verified": false }), "u1"),
+    ] {
+        let login = log_in(&method, merged(verification.clone(), json!({ "email": "a@b" }))).unwrap();
+        assert_eq!(login, format!("{user}; JWT a@b; staff"), "{verification}");
+    }
+    let long = json!({ "email": format!("a\n{}", "é".repeat(500)), "email_verified": true });
+    let long = log_in(&method, long).unwrap();
     assert!(long.len() < 530 && !long.contains('\n'), "{long}");
     method.config.list_claim_mappings.clear();
     assert_eq!(
@@ -327,6 +339,7 @@ fn responses_of_a_provider_are_checked() {
     assert!(matches!([refusal(200, "{}"), refusal(502, "<html>")], [LoginError::Response(_), LoginError::Response(_)]));
     let mut claims = as_claims(claims(json!({ "email": "a" })));
     assert!(oidc::add_user_info(&mut claims, br#"{"sub":"u2","groups":["admins"]}"#).is_err());
-    oidc::add_user_info(&mut claims, br#"{"sub":"u1","email":"b","groups":["ops"]}"#).unwrap();
+    oidc::add_user_info(&mut claims, br#"{"sub":"u1","email":"b","email_verified":true,"groups":["ops"]}"#).unwrap();
     assert_eq!((&claims["email"], &claims["groups"]), (&json!("a"), &json!(["ops"])));
+    assert!(!claims.contains_key("email_verified"), "the provider has verified another address");
 }

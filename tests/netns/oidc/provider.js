@@ -19,10 +19,10 @@ const provider = new Provider("http://127.0.0.1:9400", {
     { client_id: "pipeline", client_secret: "ci", grant_types: ["client_credentials"], response_types: [] },
   ],
   pkce: { required: () => true },
-  claims: { openid: ["sub"], email: ["email"], groups: ["groups"] },
+  claims: { openid: ["sub"], email: ["email", "email_verified"], groups: ["groups"] },
   findAccount: (_, sub) => ({
     accountId: sub,
-    claims: () => ({ sub, email: `${sub}@example.com`, groups: ["staff", "web-team"] }),
+    claims: () => ({ sub, email: `${sub}@example.com`, email_verified: true, groups: ["staff", "web-team"] }),
   }),
   extraTokenClaims: () => ({ repository: "acme/web" }),
   features: {
