@@ -17,7 +17,7 @@ use crate::task::spec::{ContainerTask, Directories, Limits, TaskSpec, is_real_ti
 use crate::task::state::{ContainerRef, ExitStatus, Phase, ProcessOutcome, now_ns};
 use crate::users::{self, Identity};
 use cgroups::{Cgroup, Hierarchies, PODMAN_PREFIX};
-use containers::{ContainerSpec, Engine, EngineError, Frames, Mount, MountKind, Network, Output, Status};
+use containers::{ContainerSpec, Engine, EngineError, Frames, ListedVolume, Mount, MountKind, Network, Output, Status};
 use daemon::complain;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
@@ -242,7 +242,30 @@ async fn prepare(engine: &Engine, spec: &TaskSpec, task: &ContainerTask) -> Resu
         ..task.container.clone()
     };
     container.mounts.extend(files);
+    request_selinux_labels(&mut container, &spec.dirs);
     Ok(container)
+}
+
+/// Has the engine label the allocation's files, without which SELinux denies them to a container. Only the notation of
+/// `volumes` can ask for that, and engines ignore it where SELinux is off. The label is `z`, as tasks share these files.
+fn request_selinux_labels(container: &mut ContainerSpec, dirs: &Directories) {
+    let Some(root) = dirs.alloc.parent() else { return };
+    container.mounts.retain(|mount| {
+        let MountKind::Bind { source, propagation: None } = &mount.kind else { return true };
+        // The engine would create a missing source instead of reporting it.
+        if !source.starts_with(root) || !source.exists() {
+            return true;
+        }
+        let source = source.display().to_string();
+        let target = mount.target.clone();
+        if source.contains(':') || target.contains(':') {
+            complain!("{target} gets no SELinux label, because the engine cannot label a path with a colon");
+            return true;
+        }
+        let options = if mount.read_only { "ro,z" } else { "rw,z" }.to_owned();
+        container.volumes.push(ListedVolume { source, target, options, former: None });
+        false
+    });
 }
 
 /// Refuses to mount a new directory where older releases mounted a named volume of the engine, because the task would

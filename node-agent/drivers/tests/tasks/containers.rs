@@ -287,6 +287,31 @@ async fn networks_volumes_and_logs_of_the_engines_own_are_used_as_asked() {
 }
 
 #[tokio::test]
+async fn the_engine_is_asked_to_label_the_tasks_directories_for_selinux_and_no_others() {
+    let bench = Bench::new();
+    let socket = engines::docker_socket();
+    let mut options = engines::options(Plugin::Docker, &socket);
+    options.volumes = true;
+    let host_mount = map(&[("type", text("bind")), ("source", text("/usr/share")), ("target", text("/host"))]);
+    let pairs =
+        [shell("until [ -e /local/done ]; do sleep 0.1; done"), vec![("mount", ConfigValue::List(vec![host_mount]))]]
+            .concat();
+    let spec = bench.prepare(&Docker::new(Plugin::Docker, options), docker_config(pairs)).expect("prepares");
+    let Isolation::Container(task) = &spec.isolation else { panic!("not a container") };
+    let handle = bench.start(&spec).await;
+
+    let mut inspect = Command::new("docker");
+    inspect.args(["-H", &format!("unix://{}", socket.display()), "inspect", &task.container.name]);
+    inspect.args(["--format", "{{range .Mounts}}{{.Destination}}={{.Mode}} {{end}}"]);
+    let mounts = String::from_utf8(inspect.output().expect("runs").stdout).expect("is text");
+    std::fs::write(bench.dirs().local.join("done"), "").expect("writes");
+    handle.wait().await.expect("waits");
+    for expected in ["/alloc=rw,z ", "/alloc/logs=ro,z ", "/local=rw,z ", "/secrets=rw,z ", "/host= "] {
+        assert!(mounts.contains(expected), "{expected} is not in {mounts}");
+    }
+}
+
+#[tokio::test]
 async fn a_volume_of_earlier_releases_is_not_replaced_by_an_empty_directory() {
     let bench = Bench::new();
     let socket = engines::docker_socket();

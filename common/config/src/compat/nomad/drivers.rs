@@ -79,7 +79,8 @@ fn selinux_label(context: &mut Context<'_>, document: &mut Document) {
         let path = format!("plugin.{driver}.config.volumes.selinuxlabel");
         let Some(label) = document.take(&path) else { continue };
         if context.host.enforces_selinux {
-            let hint = "volumes are not relabelled: add `:z` to them in the jobs, and remove the key";
+            let hint =
+                "/alloc, /local and /secrets are always labelled; add `:z` to the jobs' `volumes`, and remove the key";
             context.reader.problem(label.at, format!("`{path}` is not supported"), Some(hint.to_owned()));
         } else {
             context.reader.warn(label.at, format!("`{path}` has no effect: this machine does not enforce SELinux"));
