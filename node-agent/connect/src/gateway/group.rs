@@ -18,7 +18,8 @@ pub const TICK: Duration = Duration::from_millis(250);
 pub const SILENT: u32 = 5;
 /// After this much silence, no call waits for the gateway any more.
 pub const LOST: u32 = 12;
-/// After this much silence, a program's open connections are ended, if another gateway is alive.
+/// After this much silence, a program's open connections are ended, if another gateway has been up for as long.
+/// One that has only just come back shows no more than that the link has healed.
 const REPLACED: u32 = 40;
 /// After this much silence, all open connections are ended.
 const GONE: u32 = 240;
@@ -60,6 +61,8 @@ struct State {
     /// On a direct path, this is empty until the gateway has answered.
     identity: Arc<str>,
     silence: u32,
+    /// The ticks for which the path has been up without a break.
+    uptime: u32,
     /// Whether there is a heartbeat connection. A local gateway is assumed to have one until one has failed.
     is_connected: bool,
     /// Whether this is a reverse path to a gateway whose direct path is up, so that no reverse tunnels are needed.
@@ -157,7 +160,7 @@ impl Group {
 
     /// Completes when a connection that is still being opened on this path should try another path.
     pub async fn abandoned(&self, path: &Path, silence_ticks_max: u32) {
-        self.wait_until(|| path.is_silent_for(silence_ticks_max) || (!path.is_up() && self.has_other(path))).await;
+        self.wait_until(|| path.is_silent_for(silence_ticks_max) || (!path.is_up() && self.has_other(path, 0))).await;
     }
 
     /// Completes when an open connection on this path has to be ended, because a dead gateway sends no reset.
@@ -165,9 +168,11 @@ impl Group {
         // A proxy's keep-alive connection is cheap to replace, and holds up many clients while it hangs. A program's
         // own connection may be precious, so it gets time to survive an outage.
         let limit_with_alternative = if is_pooled { SILENT } else { REPLACED };
+        let uptime_min = if is_pooled { 0 } else { REPLACED };
         let limit = if is_pooled { LOST } else { GONE };
         self.wait_until(|| {
-            path.is_silent_for(limit) || (path.is_silent_for(limit_with_alternative) && self.has_other(&path))
+            path.is_silent_for(limit)
+                || (path.is_silent_for(limit_with_alternative) && self.has_other(&path, uptime_min))
         })
         .await;
     }
@@ -204,6 +209,8 @@ impl Group {
             let mut state = path.state.lock();
             state.silence = state.silence.saturating_add(1);
             must_wake_waiters |= is_silence_limit(state.silence);
+            state.uptime = if state.is_up() { state.uptime.saturating_add(1) } else { 0 };
+            must_wake_waiters |= state.uptime == REPLACED;
 
             let is_redundant = path.kind == Kind::Reverse && reached_directly.contains(&state.identity);
             must_wake_waiters |= state.is_redundant != is_redundant;
@@ -260,9 +267,10 @@ impl Group {
         self.changed.send_replace(());
     }
 
-    /// Whether a path other than this one is usable.
-    fn has_other(&self, path: &Path) -> bool {
-        self.paths.lock().iter().any(|other| !std::ptr::eq(&**other, path) && other.is_usable())
+    /// Whether a path other than this one is usable, and has been up for this many ticks.
+    fn has_other(&self, path: &Path, uptime_min: u32) -> bool {
+        let is_proven = |other: &Path| other.is_usable() && other.state.lock().uptime >= uptime_min;
+        self.paths.lock().iter().any(|other| !std::ptr::eq(&**other, path) && is_proven(other))
     }
 
     async fn wait_until(&self, is_over: impl Fn() -> bool) {
@@ -288,6 +296,7 @@ impl Path {
             address,
             identity,
             silence: 0,
+            uptime: 0,
             is_connected: kind == Kind::Local,
             is_redundant: false,
             is_closed: false,
@@ -448,6 +457,21 @@ mod tests {
         group.on_tick();
         assert!(matches!(now(group.choose(&[], LOST, 0)), Poll::Ready(None)));
         assert!(now(Arc::clone(&group).lost(Arc::clone(&paths[0]), false)).is_pending());
+    }
+
+    #[test]
+    fn a_gateway_that_answers_first_after_an_outage_does_not_end_the_connections_of_the_other() {
+        let (group, paths) = pair();
+        let is_lost = || now(Arc::clone(&group).lost(Arc::clone(&paths[0]), false)).is_ready();
+        for _ in 0..2 * REPLACED {
+            group.on_tick();
+        }
+        for _ in 0..REPLACED {
+            group.on_heard(&paths[1], 80_000);
+            assert!(!is_lost());
+            group.on_tick();
+        }
+        assert!(is_lost(), "it has stayed silent while the other was up");
     }
 
     #[test]
