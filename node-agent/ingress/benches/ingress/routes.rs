@@ -9,7 +9,7 @@ use crate::proxy::{Proxy, service};
 use crate::settings::Settings;
 use crate::testbed::Testbed;
 use crate::throughput::{KEEP_ALIVE, SECONDS};
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use bench_report::node::Node;
 use bench_report::{Row, Sample, Series, alternate};
 use serde_json::{Value, json};
@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 /// A node can register 1,000 services, so each has several routes.
 const SERVICES: u64 = 500;
 const ROUTES_EACH: u64 = 20;
+/// Each change waits for the last one, so an agent that shares its core with the load may get fewer.
 const CHANGES_PER_SECOND: u32 = 100;
 const TARGET: f64 = 0.95;
 
@@ -38,7 +39,8 @@ end
 pub fn measure(testbed: &Testbed, settings: &Settings) -> Result<Row> {
     let services: Vec<Value> = (0..SERVICES).map(|number| app(number, 1)).collect();
     let mut large = Proxy::ingress(testbed, settings, "", &services)?;
-    let mut churn = Churn { node: large.node.take().context("the ingress has no node")?, changes: 0 };
+    let mut churn =
+        Churn { node: large.node.take().context("the ingress has no node")?, changes: 0, lasted: Duration::ZERO };
     let other = Testbed::enter()?;
     let _origin = origin::start(&other)?;
     let small = Proxy::ingress(&other, settings, "", &[])?;
@@ -50,7 +52,8 @@ pub fn measure(testbed: &Testbed, settings: &Settings) -> Result<Row> {
         let sample = || load.sample(testbed, proxy, seconds);
         if proxy.pid == large.pid { churn.during(sample) } else { sample() }
     })?;
-    let row = Row::rate("10,000 routes, 100 changes a second", "requests/s", Series::new("10,000 routes", &samples[0]));
+    let name = format!("10,000 routes, {:.0} changes a second", churn.changes as f64 / churn.lasted.as_secs_f64());
+    let row = Row::rate(&name, "requests/s", Series::new("10,000 routes", &samples[0]));
     let row = row.baseline(Series::new("one route", &samples[1]));
     Ok(row.reference(Series::new("10,000 routes, requests to all of them", &samples[2])).target_ratio(TARGET))
 }
@@ -58,6 +61,7 @@ pub fn measure(testbed: &Testbed, settings: &Settings) -> Result<Row> {
 struct Churn {
     node: Node,
     changes: u64,
+    lasted: Duration,
 }
 
 impl Churn {
@@ -74,8 +78,7 @@ impl Churn {
                 due += Duration::from_secs(1) / CHANGES_PER_SECOND;
                 thread::sleep(due.saturating_duration_since(Instant::now()));
             }
-            let backlog = due.elapsed();
-            ensure!(backlog < start.elapsed() / 20, "the agent fell {backlog:?} behind the changes of its services");
+            self.lasted += start.elapsed();
             load.join().map_err(|_| anyhow!("the load's thread panicked"))?
         })
     }
