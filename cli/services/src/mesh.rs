@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 const STATUS_PATH: &str = "/v1/mesh/mtls";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// After this, a command that waits says what for. Nodes name a path that fails after ten seconds.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(15);
 /// Further nodes are only counted.
 const NODES_SHOWN_MAX: usize = 20;
 
@@ -95,6 +97,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
 /// Waits for the change at `index`. It survives an election, as the rollout does.
 fn wait_until_settled(endpoint: &Endpoint, index: u64, scope: &Scope, timeout: Duration) -> Result<MeshStatus> {
     let began = Instant::now();
+    let mut has_explained = false;
     loop {
         let is_late = began.elapsed() >= timeout;
         match endpoint.get::<MeshStatus>(STATUS_PATH) {
@@ -114,6 +117,10 @@ fn wait_until_settled(endpoint: &Endpoint, index: u64, scope: &Scope, timeout: D
                         label(scope),
                         node_table(&status.waiting)
                     );
+                }
+                if !has_explained && began.elapsed() >= EXPLAIN_AFTER && !status.waiting.is_empty() {
+                    eprintln!("Still waiting for\n{}", node_table(&status.waiting));
+                    has_explained = true;
                 }
             }
             Ok(_) if is_late => bail!("timed out waiting for the leader; see `meshctl mesh status`"),

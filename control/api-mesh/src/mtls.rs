@@ -124,6 +124,7 @@ fn problem(node: &Node, status: &NodeStatus, stage_max: MtlsStage) -> Option<Nod
         None => return None,
         Some(_) if !status.has_session => "its agent is not connected".to_owned(),
         Some(Hold::NotApplied) => "it has not applied the last step yet".to_owned(),
+        Some(Hold::Unproven) => "it is checking that it reaches the other nodes".to_owned(),
         Some(Hold::NotReady | Hold::NoTunnels) => "it is setting up listeners and certificates".to_owned(),
     };
     Some(NodeProblem { node: node.name.clone(), reason, needs_operator })

@@ -23,7 +23,7 @@ pub const TAKE_REFUSALS: u8 = 7;
 pub const TAKE_BACKUP: u8 = 8;
 
 /// The port at a node's overlay address at which it accepts tunnels.
-pub const TUNNEL_PORT: u16 = 15008;
+pub const TUNNEL_PORT: u16 = model::mesh::mtls::TUNNEL_LISTENER_PORT;
 /// The key in [`Status::problems`] of the listeners in the node's own network namespace.
 pub const HOST: &str = "host";
 

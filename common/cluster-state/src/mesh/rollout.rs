@@ -40,6 +40,8 @@ pub enum Hold {
     NotApplied,
     /// The node lacks listeners or certificates. This delays the steps towards `strict`.
     NotReady,
+    /// The node has not reached the listeners of all other nodes. This delays the steps towards `strict`.
+    Unproven,
     /// The node cannot encrypt. This delays only the step to `strict`.
     NoTunnels,
 }
@@ -53,8 +55,10 @@ pub fn next_step(current: MtlsStage, target: MtlsStage) -> (MtlsStage, &'static 
         Off => (Accepting, &[]),
         Strict => (Permissive, &[]),
         Accepting if target == Off => (Off, &[Hold::NotApplied]),
-        Accepting => (Permissive, &[Hold::NotApplied, Hold::NotReady]),
-        Permissive if target == Strict => (Strict, &[Hold::NotApplied, Hold::NotReady, Hold::NoTunnels]),
+        Accepting => (Permissive, &[Hold::NotApplied, Hold::NotReady, Hold::Unproven]),
+        Permissive if target == Strict => {
+            (Strict, &[Hold::NotApplied, Hold::NotReady, Hold::Unproven, Hold::NoTunnels])
+        }
         Permissive => (Accepting, &[Hold::NotApplied]),
     }
 }
@@ -95,8 +99,10 @@ impl Rollout {
             Some(Hold::NoTunnels)
         } else if node.applied.is_none_or(|applied| applied.0 < self.index.0) {
             Some(Hold::NotApplied)
+        } else if !self.is_ready(node) {
+            Some(Hold::NotReady)
         } else {
-            (!self.is_ready(node)).then_some(Hold::NotReady)
+            node.report.is_some_and(|report| report.has_unproven_paths).then_some(Hold::Unproven)
         }
     }
 
@@ -138,7 +144,8 @@ mod tests {
     use super::*;
     use model::MtlsStage::{Accepting, Off, Permissive, Strict};
 
-    const READY: &MeshReport = &MeshReport { ready: Index(u64::MAX), problem: String::new(), plain_connections: 0 };
+    const READY: &MeshReport =
+        &MeshReport { ready: Index(u64::MAX), problem: String::new(), plain_connections: 0, has_unproven_paths: false };
 
     fn node(number: u128) -> NodeProgress<'static> {
         let id = NodeId::from_random(number);
@@ -222,5 +229,18 @@ mod tests {
         assert_eq!(rollout.stages.of_service("web"), Some(Strict));
         assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &nodes), [Accepting, Permissive, Strict]);
         assert_eq!(rollout.stages.iter().collect::<Vec<_>>(), [(MeshScope::Cluster, Strict)]);
+    }
+
+    #[test]
+    fn nodes_that_do_not_reach_each_other_hold_switching_on_and_not_switching_off() {
+        let mut rollout = Rollout::default();
+        let unproven = MeshReport { has_unproven_paths: true, ..READY.clone() };
+        let cut_off = [node(1), NodeProgress { report: Some(&unproven), ..node(2) }];
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Permissive), &cut_off), [Accepting]);
+        run(&mut rollout, &cluster(MtlsMode::Permissive), &[node(1)]);
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &cut_off), []);
+        run(&mut rollout, &cluster(MtlsMode::Strict), &[node(1)]);
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Strict), &cut_off), [], "strict does not fall back");
+        assert_eq!(run(&mut rollout, &cluster(MtlsMode::Off), &cut_off), [Permissive, Accepting, Off]);
     }
 }

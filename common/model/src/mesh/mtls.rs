@@ -6,6 +6,9 @@ use crate::node::Node;
 /// The attribute of nodes whose agent can send and take connections through tunnels.
 pub const TUNNELS_ATTRIBUTE: &str = "mesh.mtls";
 
+/// The port of a node's overlay address at which it takes tunnels.
+pub const TUNNEL_LISTENER_PORT: u16 = 15008;
+
 /// What nodes do about connections to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum MtlsStage {
@@ -23,8 +26,10 @@ pub struct MeshReport {
     /// The `Rollout::index` for which the node last had all its listeners and certificates, and redirected connections
     /// to those listeners.
     pub ready: Index,
-    /// Why the node is not ready now; empty if it is ready.
+    /// Why the node is not ready now, or which nodes it cannot reach; empty if all is well.
     pub problem: String,
+    /// Whether it has yet to reach the listener of some other node that is up.
+    pub has_unproven_paths: bool,
     /// Open connections from other nodes that are plain, although new ones would be encrypted.
     pub plain_connections: u64,
 }

@@ -28,7 +28,7 @@ async fn follow(session: &mut FakeAgent, until: MtlsStage) -> Vec<MtlsStage> {
             _ => None,
         });
         let policy = policy.await;
-        let mesh = Some(MeshReport { ready: policy.index, problem: String::new(), plain_connections: 3 });
+        let mesh = Some(MeshReport { ready: policy.index, plain_connections: 3, ..MeshReport::default() });
         session
             .send(AgentMessage::Heartbeat {
                 applied_routing: Some(Generation(policy.index.0)),

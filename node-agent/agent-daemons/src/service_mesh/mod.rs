@@ -15,6 +15,7 @@ mod feed;
 mod gateways;
 mod http;
 mod members;
+mod paths;
 mod reconciler;
 mod services;
 #[cfg(test)]
@@ -35,6 +36,7 @@ use drivers::{Isolation, TaskSpec};
 use futures::future::BoxFuture;
 use members::{Member, Members};
 use model::{AllocId, Allocation, MtlsStage, RoutingSnapshot, TaskGroup, namespace};
+use paths::Paths;
 use reconciler::Reconciler;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -62,6 +64,7 @@ pub struct ServiceMesh {
     members: watch::Sender<Members>,
     status: watch::Sender<MeshStatus>,
     progress: watch::Sender<MeshProgress>,
+    paths: watch::Sender<Paths>,
     /// `None` on a node without a data path.
     link: Option<Arc<MeshHandles>>,
 }
@@ -98,9 +101,15 @@ impl ServiceMesh {
         if was_running {
             progress.send_replace(MeshProgress::adopted());
         }
-        tasks.spawn(
-            Reconciler { daemon, sources, members, status, progress, backup: Default::default() }.run(was_running),
-        );
+        tasks.spawn(paths::run(
+            sources.node.clone(),
+            sources.view.clone(),
+            sources.pin_dir.clone(),
+            mesh.paths.clone(),
+        ));
+        let paths = mesh.paths.subscribe();
+        let reconciler = Reconciler { daemon, sources, members, status, progress, paths, backup: Default::default() };
+        tasks.spawn(reconciler.run(was_running));
         mesh
     }
 
@@ -135,6 +144,11 @@ impl ServiceMesh {
 
     pub fn http_events(&self) -> connect::HttpEvents {
         self.status.borrow().http_events.clone()
+    }
+
+    /// To which other nodes this one cannot open tunnels, and why.
+    pub fn path_problem(&self) -> Option<String> {
+        self.paths.borrow().problem.clone()
     }
 
     /// On a gateway: why it cannot reach other sites.

@@ -4,6 +4,7 @@ use super::backup::ProxyBackup;
 use super::certificates::Signer;
 use super::feed::{self, Feed, Inputs, Takeover, identities_of};
 use super::members::Members;
+use super::paths::Paths;
 use super::{IntentionList, MeshStatus, parse_intentions};
 use agent_core::cluster::client::{Entries, Lookup, ServerClient};
 use agent_core::cluster::{MeshProgress, MeshTrust};
@@ -54,6 +55,7 @@ pub(super) struct Reconciler {
     pub members: watch::Receiver<Members>,
     pub status: watch::Sender<MeshStatus>,
     pub progress: watch::Sender<MeshProgress>,
+    pub paths: watch::Receiver<Paths>,
     pub backup: ProxyBackup,
 }
 
@@ -143,6 +145,11 @@ impl Reconciler {
                 changed = self.members.changed() => changed.map(|()| false)?,
                 changed = self.sources.view.changed() => changed.map(|()| false)?,
                 changed = rules.changed() => changed.map(|()| false)?,
+                changed = self.paths.changed() => {
+                    changed?;
+                    synced.due = Instant::now();
+                    false
+                }
                 Some(()) = async { trust.as_mut()?.changed().await.ok() } => false,
                 () = sleep_until(synced.due) => false,
                 () = synced.connection.closed() => true,
@@ -252,7 +259,9 @@ impl Reconciler {
             let counted = timeout(COUNT_TIMEOUT, self.sources.data_path.plain_connections()).await;
             plain_connections = counted.ok().and_then(Result::ok).unwrap_or(plain_connections);
         }
-        Some(MeshReport { ready, problem: problem.unwrap_or_default(), plain_connections })
+        let paths = self.paths.borrow().clone();
+        let problem = problem.or(paths.problem).unwrap_or_default();
+        Some(MeshReport { ready, problem, plain_connections, has_unproven_paths: paths.proven != Some(policy.index) })
     }
 
     fn on_failure(&self, error: &DaemonError) {

@@ -67,6 +67,7 @@ pub(super) async fn routes(
     };
     agent.ingress.add_to_report(&mut report).await;
     report.notices.extend(agent.service_mesh.gateway_problems());
+    report.notices.extend(agent.service_mesh.path_problem());
     report.has_server = server.is_some();
     if query.reasons {
         reasons::add(&agent, &mut report).await;

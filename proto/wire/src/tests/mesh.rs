@@ -87,6 +87,11 @@ pub(super) fn delta(number: u64) -> MeshDelta {
 }
 
 pub(super) fn report(number: u64) -> Option<MeshReport> {
-    let report = MeshReport { ready: Index(number), problem: "no listener".to_owned(), plain_connections: number / 2 };
+    let report = MeshReport {
+        ready: Index(number),
+        problem: "no listener".to_owned(),
+        plain_connections: number / 2,
+        has_unproven_paths: true,
+    };
     number.is_multiple_of(2).then_some(report)
 }

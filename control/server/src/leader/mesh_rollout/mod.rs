@@ -115,12 +115,21 @@ fn next_change(
         return None;
     }
     if let Some(mode) = default_mode.filter(|mode| catalog.mesh().settings().default_mode != Some(*mode)) {
-        return Some(MeshChange::SetDefaultMode(mode));
+        return Some(initial_stage(catalog, mode).map_or(MeshChange::SetDefaultMode(mode), MeshChange::Advance));
     }
     if !rollout.is_active() && modes.values().all(|mode| mode == MtlsMode::Off) {
         return None;
     }
     rollout.advanced(modes, &nodes(catalog, &sessions.mesh_progress())).map(MeshChange::Advance)
+}
+
+/// A cluster that is created with a mode starts in it, whichever nodes have joined already: it has no traffic to protect.
+fn initial_stage(catalog: &Catalog, mode: MtlsMode) -> Option<Rollout> {
+    let mesh = catalog.mesh();
+    let is_new = mesh.settings().default_mode.is_none() && **mesh.rollout() == Rollout::default();
+    let stages = Scoped::from_iter([(MeshScope::Cluster, MtlsStage::from(mode))]);
+    (is_new && catalog.jobs().iter().next().is_none() && mode != MtlsMode::Off)
+        .then(|| Rollout { stages, ..Rollout::default() })
 }
 
 fn only_modes(requested: &Scoped<(MtlsMode, ModeSource)>) -> Scoped<MtlsMode> {

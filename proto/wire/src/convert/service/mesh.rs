@@ -355,12 +355,22 @@ impl ToModel<RoutedMesh> for pb::MeshDelta {
 
 impl ToPb<pb::MeshReport> for MeshReport {
     fn to_pb(&self) -> pb::MeshReport {
-        pb::MeshReport { ready: self.ready.0, problem: self.problem.clone(), plain_connections: self.plain_connections }
+        pb::MeshReport {
+            ready: self.ready.0,
+            problem: self.problem.clone(),
+            plain_connections: self.plain_connections,
+            has_unproven_paths: self.has_unproven_paths,
+        }
     }
 }
 
 impl ToModel<MeshReport> for pb::MeshReport {
     fn to_model(self) -> Result<MeshReport> {
-        Ok(MeshReport { ready: Index(self.ready), problem: self.problem, plain_connections: self.plain_connections })
+        Ok(MeshReport {
+            ready: Index(self.ready),
+            problem: self.problem,
+            plain_connections: self.plain_connections,
+            has_unproven_paths: self.has_unproven_paths,
+        })
     }
 }
