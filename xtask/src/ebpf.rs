@@ -152,7 +152,7 @@ fn is_source(path: &Path) -> bool {
 fn fresh_objects() -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let path = |name: &str| root().join(OBJECTS).join(format!("{name}.bpf.o"));
     let mut objects = Vec::new();
-    for name in ["egress", "http"] {
+    for name in ["egress", "http", "syn"] {
         objects.push((path(name), compile(name, "")?));
     }
     for &arch in Arch::value_variants() {

@@ -958,11 +958,14 @@ pub mod programs {
     pub const RECVMSG4: &str = "recvmsg4";
     /// cgroup `getpeername4`.
     pub const GETPEERNAME4: &str = "getpeername4";
-    /// cgroup `connect6`. It and the next three are the hooks for IPv6 sockets.
+    /// cgroup `getsockname4`.
+    pub const GETSOCKNAME4: &str = "getsockname4";
+    /// cgroup `connect6`. It and the next four are the hooks for IPv6 sockets.
     pub const CONNECT6: &str = "connect6";
     pub const SENDMSG6: &str = "sendmsg6";
     pub const RECVMSG6: &str = "recvmsg6";
     pub const GETPEERNAME6: &str = "getpeername6";
+    pub const GETSOCKNAME6: &str = "getsockname6";
     /// `sk_lookup` in the network namespaces of allocations whose ports are strict or protected by intentions.
     pub const INTENTIONS_HOOK: &str = "intention_check";
     /// cgroup `sock_ops`: counts connections that [`CONNECT4`] or [`CONNECT6`] has translated.
@@ -973,8 +976,18 @@ pub mod programs {
     pub const TRAFFIC_EGRESS: &str = "traffic_egress";
     pub const TRAFFIC_HOOKS: [&str; 2] = [TRAFFIC_INGRESS, TRAFFIC_EGRESS];
     /// The other programs attached to the root of the cgroup hierarchy.
-    pub const SOCKET_HOOKS: [&str; 8] =
-        [CONNECT4, SENDMSG4, RECVMSG4, GETPEERNAME4, CONNECT6, SENDMSG6, RECVMSG6, GETPEERNAME6];
+    pub const SOCKET_HOOKS: [&str; 10] = [
+        CONNECT4,
+        SENDMSG4,
+        RECVMSG4,
+        GETPEERNAME4,
+        GETSOCKNAME4,
+        CONNECT6,
+        SENDMSG6,
+        RECVMSG6,
+        GETPEERNAME6,
+        GETSOCKNAME6,
+    ];
 
     /// Inserts the flow of a packet for a local backend into the flow table.
     pub const ADMIT: u32 = 0;

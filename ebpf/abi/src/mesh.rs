@@ -5,8 +5,26 @@ use core::ops::RangeInclusive;
 
 /// The ports at which the mesh proxy listens on loopback. IANA assigns them to nobody, and they are privileged.
 pub const LISTENER_PORTS: RangeInclusive<u16> = 225..=241;
-/// The `SO_PRIORITY` of redirected sockets, by which a program can tell. Loopback has no queues that it could affect.
-pub const REDIRECTED_PRIORITY: u32 = 0x6d65_0000;
+/// The socket filter of those listeners, which is an object of its own.
+pub const SYN_FILTER: &str = "hold_syn";
+/// Its ring buffer of [`HeldSyn`].
+pub const HELD_SYNS: &str = "held_syns";
+/// Room for about 4,000 records.
+pub const HELD_SYNS_BYTES: usize = 512 << 10;
+/// The priority of a SYN that the mesh proxy sends again, and that the filter therefore lets pass.
+pub const RELEASED_PRIORITY: u32 = 0x6d65_0000;
+
+/// A SYN that the filter has kept from a listener.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct HeldSyn {
+    /// The listener's socket cookie.
+    pub listener: [u8; 8],
+    /// The packet's first bytes: an IPv6 header, or an IPv4 header and whatever follows it.
+    pub ip: [u8; 40],
+    /// The TCP header with its options, and zeroes after it.
+    pub tcp: [u8; 64],
+}
 
 /// [`MeshPort::flags`](crate::MeshPort::flags): the port is on another node, and connections to it take a tunnel.
 pub const PORT_TUNNEL: u16 = 1;

@@ -25,6 +25,7 @@ mod mesh_sockets;
 pub mod netdev;
 mod netlink;
 mod sock_diag;
+mod syn_filter;
 mod trace;
 
 pub use abi::http::Listener as HttpListener;
@@ -45,7 +46,7 @@ pub use maps::dns::DnsTable;
 pub use maps::events::EventSelector;
 pub use maps::flows::{FlowPhase, FlowPressure};
 pub use maps::traffic::{KernelCaller, OriginalDst, TrafficEnds, TrafficEntry, TrafficTable};
-pub use mesh_sockets::{MeshSockets, Redirected, is_redirected, mesh_pins};
+pub use mesh_sockets::{MeshSockets, Redirected, mesh_pins};
 pub use netdev::iptables_legacy::legacy_chain_needing_rule;
 pub use netdev::mtu::interface_mtu;
 pub use netdev::{
@@ -57,7 +58,8 @@ pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};
 pub use sock_diag::ipv6_clients::{Ipv6Client, Ipv6Clients};
 pub use sock_diag::socket_lb::{SocketLbConnection, SocketLbConnections};
 pub use sock_diag::udp_reconnect::{Reconnected, StaleUdpPeers, reconnect_udp};
-pub use sock_diag::{SocketTerminator, tcp_listeners};
+pub use sock_diag::{SocketTerminator, close_outgoing, tcp_listeners};
+pub use syn_filter::{Syn, SynFilter, SynQueue, SynResponder};
 pub use trace::query::TraceQuery;
 pub use trace::{Simulation, Tunnel};
 

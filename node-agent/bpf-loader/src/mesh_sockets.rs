@@ -11,18 +11,19 @@ use std::{
 };
 
 use abi::{
-    Be16, Ip6, MeshSocket, maps,
-    mesh::{LISTENER_PORTS, REDIRECTED_PRIORITY, ROLE_ACCEPTED, ROLE_LISTENER, ROLE_PROXY},
+    Be16, Handshake, Ip6, MeshSocket, maps,
+    mesh::{LISTENER_PORTS, ROLE_ACCEPTED, ROLE_LISTENER, ROLE_PROXY, ROLE_REDIRECTED},
 };
-use nix::sys::socket::{Backlog, getsockopt, listen, sockopt::Priority};
+use nix::sys::socket::{Backlog, listen};
 
-use crate::{datapath::pins::Pins, sys};
+use crate::{Syn, datapath::pins::Pins, sys};
 
 /// The mesh proxy's access to the socket hooks of one node.
 #[derive(Debug)]
 pub struct MeshSockets {
     sockets: OwnedFd,
     listeners: OwnedFd,
+    handshakes: OwnedFd,
 }
 
 /// What a program wanted whose connection was redirected. IPv6 addresses are given by the IPv4 addresses in them.
@@ -46,17 +47,15 @@ pub fn mesh_pins(pin_root: &Path, node_id: &str) -> PathBuf {
     pin_root.join(node_id)
 }
 
-/// Whether a connected socket was redirected to the mesh proxy.
-pub fn is_redirected(socket: impl AsFd) -> bool {
-    getsockopt(&socket, Priority).is_ok_and(|priority| priority.cast_unsigned() == REDIRECTED_PRIORITY)
-}
-
 impl MeshSockets {
     /// Fails with [`io::ErrorKind::NotFound`] until an agent has loaded the data path.
     pub fn open(pins: &Path) -> io::Result<Self> {
         let pins = Pins::at(pins.to_path_buf());
-        let [sockets, listeners] = [maps::MESH_SOCKETS, maps::MESH_LISTENERS].map(|name| sys::pinned(&pins.map(name)));
-        Ok(Self { sockets: sockets?, listeners: listeners? })
+        Ok(Self {
+            sockets: sys::pinned(&pins.map(maps::MESH_SOCKETS))?,
+            listeners: sys::pinned(&pins.map(maps::MESH_LISTENERS))?,
+            handshakes: sys::pinned(&pins.map(maps::MESH_HANDSHAKES))?,
+        })
     }
 
     /// Listens on loopback in the calling thread's network namespace, without blocking. From now on, the namespace's
@@ -84,15 +83,22 @@ impl MeshSockets {
     /// `None` if the connection was not redirected: its client has connected to the listener itself.
     pub fn redirected(&self, accepted: impl AsFd) -> io::Result<Option<Redirected>> {
         let state = sys::map_lookup::<_, MeshSocket>(&self.sockets, &accepted.as_fd().as_raw_fd())?;
-        Ok(state.filter(|state| state.role == ROLE_ACCEPTED).map(|state| Redirected {
-            original_dst: SocketAddrV4::new(state.original_dst.into(), state.original_dst_port.get()),
-            backend: (!state.backend.is_zero())
-                .then(|| SocketAddrV4::new(state.backend.into(), state.backend_port.get())),
-            is_ipv6: state.is_ipv6 != 0,
-            source: state.source.into(),
-            cgroup: state.cgroup,
-            needs_proxy: state.needs_proxy != 0,
-        }))
+        Ok(state.filter(|state| state.role == ROLE_ACCEPTED).map(Redirected::from))
+    }
+
+    /// The same for a connection that is still being opened, in the network namespace with this cookie. Also `None` if
+    /// its client has given up.
+    pub fn redirected_syn(&self, netns: u64, syn: &Syn) -> io::Result<Option<Redirected>> {
+        let key = Handshake {
+            netns,
+            client: syn.client.ip().into(),
+            server: syn.server.ip().into(),
+            client_port: Be16::new(syn.client.port()),
+            server_port: Be16::new(syn.server.port()),
+            pad: 0,
+        };
+        let state = sys::map_lookup::<_, MeshSocket>(&self.handshakes, &key)?;
+        Ok(state.filter(|state| state.role == ROLE_REDIRECTED).map(Redirected::from))
     }
 
     /// Makes a socket that has yet to connect go exactly to its destination: the hooks do not balance, redirect, check
@@ -105,6 +111,20 @@ impl MeshSockets {
 
     fn set(&self, socket: impl AsFd, state: &MeshSocket) -> io::Result<()> {
         sys::map_update(&self.sockets, &socket.as_fd().as_raw_fd(), state)
+    }
+}
+
+impl From<MeshSocket> for Redirected {
+    fn from(state: MeshSocket) -> Self {
+        Self {
+            original_dst: SocketAddrV4::new(state.original_dst.into(), state.original_dst_port.get()),
+            backend: (!state.backend.is_zero())
+                .then(|| SocketAddrV4::new(state.backend.into(), state.backend_port.get())),
+            is_ipv6: state.is_ipv6 != 0,
+            source: state.source.into(),
+            cgroup: state.cgroup,
+            needs_proxy: state.needs_proxy != 0,
+        }
     }
 }
 

@@ -48,6 +48,7 @@ mod net;
 mod outbound;
 mod process;
 mod protocol;
+mod revocation;
 mod shared;
 mod stats;
 mod tables;

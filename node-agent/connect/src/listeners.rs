@@ -1,7 +1,7 @@
 //! Opens and closes the listeners of one network namespace.
 
 use crate::http;
-use crate::net::{Netns, socket};
+use crate::net::{HeldConnections, Netns, socket};
 use crate::protocol::{AllocListeners, HostListeners};
 use crate::worker::{Callers, Listener, Purpose, Workers};
 use rustix::net::{bind, listen, sockopt};
@@ -97,7 +97,17 @@ impl Listeners {
             }
             (None, None) => self.listen_for_redirected()?,
         };
-        let listener = Arc::new(Listener::new(purpose, Arc::clone(&self.netns)));
+        let filter = self.netns.syn_filter().filter(|_| address.is_none());
+        let held = match self.open.get(&address) {
+            Some(open) => open.listener.held.clone(),
+            None if filter.is_some() => Some(Arc::new(self.netns.enter(|| HeldConnections::open(&sockets))?)),
+            None => None,
+        };
+        let listener = Arc::new(Listener::new(purpose, Arc::clone(&self.netns), held));
+        workers.direct_syns_to(&listener);
+        if let Some(filter) = filter {
+            sockets.iter().try_for_each(|socket| filter.attach(socket))?;
+        }
         for socket in copy(&sockets)? {
             workers.listen(Arc::clone(&listener), socket);
         }

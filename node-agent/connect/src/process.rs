@@ -8,10 +8,12 @@ use crate::protocol::{
     AllocListeners, Backup, Endpoint, HOST, HostListeners, STATE, Status, TAKE_BACKUP, TAKE_REFUSALS, TAKE_TRAFFIC,
     TakeBackup, TrafficEntry, UPDATE, Update,
 };
+use crate::revocation::Revocations;
 use crate::shared::Shared;
 use crate::tables::{Destination, Identities, Intentions, Local, Tables};
 use crate::tls::{KeyStore, StoredKey};
 use crate::worker::Workers;
+use bpf_loader::SynFilter;
 use daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, json_frame};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,6 +86,7 @@ struct Process {
     inherited: Inherited,
     /// The namespaces of former allocations, while connections use them.
     departed: Vec<Weak<Netns>>,
+    revocations: Revocations,
 }
 
 struct Alloc {
@@ -112,6 +115,7 @@ impl Process {
             open_redirect_hooks,
             inherited,
             departed: Vec::new(),
+            revocations: Revocations::default(),
         };
         process.apply(Update { restored_keys: state.keys, ..state.update });
         process.inherited.clear();
@@ -212,6 +216,7 @@ impl Process {
         // Before anything listens that needs them.
         self.shared.tables.send_replace(Arc::new(self.tables.clone()));
         self.listen();
+        self.revocations.update(&self.shared, &self.tables, &self.host.0.callers);
         let status = self.status();
         self.shared.stats.retain(&identities, Instant::now());
         status
@@ -315,11 +320,8 @@ impl Process {
 
     /// Opens the listeners that have changed or failed.
     fn listen(&mut self) {
+        self.open_data_path();
         let settings = &self.tables.settings;
-        if let (None, Some(pins)) = (self.host_netns.redirect_hooks.get(), &settings.pin_dir) {
-            // Until it succeeds, the listeners for redirected connections report that.
-            drop((self.open_redirect_hooks)(pins).map(|hooks| self.host_netns.redirect_hooks.set(hooks)));
-        }
         let (host, listeners) = &mut self.host;
         let purposes = listeners::of_host(host, &settings.node_identity, self.tables.gateways.listener());
         listeners.update(purposes, &self.workers, &mut self.inherited);
@@ -327,6 +329,24 @@ impl Process {
             let Ok(listeners) = listeners else { continue };
             listeners.update(listeners::of_alloc(desired), &self.workers, &mut self.inherited);
             *is_applied = listeners.problem.is_none();
+        }
+    }
+
+    /// Until this succeeds, the listeners for redirected connections report that the data path is not attached.
+    fn open_data_path(&self) {
+        let Host { redirect_hooks, syn_filter, .. } = &*self.host_netns;
+        let (None, Some(pins)) = (redirect_hooks.get(), &self.tables.settings.pin_dir) else { return };
+        let Ok(hooks) = (self.open_redirect_hooks)(pins) else { return };
+        redirect_hooks.get_or_init(|| hooks);
+        match SynFilter::load() {
+            Ok((filter, queue)) => {
+                syn_filter.get_or_init(|| filter);
+                self.workers.watch_syns(queue);
+            }
+            Err(error) => daemon::complain!(
+                "failed to load the SYN filter, so a connect to a closed port succeeds and is then reset: {}",
+                usertext::one_line(&error)
+            ),
         }
     }
 

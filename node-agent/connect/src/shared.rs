@@ -3,9 +3,11 @@
 use crate::net::Netns;
 use crate::stats::Stats;
 use crate::tables::Tables;
+use crate::worker::Listener;
+use foldhash::HashMap;
 use parking_lot::Mutex;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 use traffic::RefusalLog;
 
@@ -16,6 +18,8 @@ pub struct Shared {
     pub host: Arc<Netns>,
     pub stats: Stats,
     pub refusals: Mutex<RefusalLog>,
+    /// The listeners that hold SYNs, by the cookies of their sockets.
+    pub holding_listeners: Mutex<HashMap<u64, Weak<Listener>>>,
     is_replaced: AtomicBool,
 }
 
@@ -27,6 +31,7 @@ impl Shared {
             host: Arc::new(host),
             stats: Stats::default(),
             refusals: Mutex::default(),
+            holding_listeners: Mutex::default(),
             is_replaced: false.into(),
         }
     }

@@ -310,13 +310,20 @@ pub fn effective_capabilities() -> u64 {
 
 /// Cookie of the network namespace that `socket` is in.
 pub fn socket_netns_cookie(socket: impl AsFd) -> io::Result<u64> {
+    cookie(socket, libc::SO_NETNS_COOKIE)
+}
+
+/// The number by which eBPF programs know `socket`.
+pub fn socket_cookie(socket: impl AsFd) -> io::Result<u64> {
+    cookie(socket, libc::SO_COOKIE)
+}
+
+fn cookie(socket: impl AsFd, option: libc::c_int) -> io::Result<u64> {
     let mut cookie = 0_u64;
     let mut len = size_of::<u64>() as libc::socklen_t;
     let fd = socket.as_fd().as_raw_fd();
     // SAFETY: the buffer is as long as `len` says.
-    let result = unsafe {
-        libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_NETNS_COOKIE, (&raw mut cookie).cast(), &raw mut len)
-    };
+    let result = unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, option, (&raw mut cookie).cast(), &raw mut len) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(cookie) }
 }
 

@@ -171,6 +171,13 @@ pub fn getpeername4(ctx: SockAddrContext) -> i32 {
     ALLOW
 }
 
+/// Runs when an IPv4 socket asks for its own address.
+#[cgroup_sock_addr(getsockname4)]
+pub fn getsockname4(ctx: SockAddrContext) -> i32 {
+    redirect::on_getsockname::<Inet>(&ctx);
+    ALLOW
+}
+
 /// Handles a `connect` that the mesh has no part in. Each connection gets a random slot of the
 /// service's ring.
 #[inline(always)]

@@ -149,3 +149,10 @@ pub fn getpeername6(ctx: SockAddrContext) -> i32 {
     on_getpeername::<Inet6>(&ctx);
     ALLOW
 }
+
+/// Runs when an IPv6 socket asks for its own address.
+#[cgroup_sock_addr(getsockname6)]
+pub fn getsockname6(ctx: SockAddrContext) -> i32 {
+    mesh::redirect::on_getsockname::<Inet6>(&ctx);
+    ALLOW
+}

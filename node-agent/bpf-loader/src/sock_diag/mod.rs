@@ -35,6 +35,7 @@ const DESTROY: u16 = 21;
 pub(crate) const REQ_SK_BPF_STORAGES: u16 = 2;
 pub(crate) const REQ_STORAGE_MAP_FD: u16 = 1;
 pub(crate) const STORAGES: u16 = 20;
+const CGROUP_ID: u16 = 21;
 pub(crate) const STORAGE: u16 = 1;
 pub(crate) const STORAGE_VALUE: u16 = 3;
 
@@ -99,6 +100,33 @@ pub fn tcp_listeners() -> io::Result<Vec<SocketAddr>> {
         exchange(&diag, &request, |socket| found.extend(local_address(socket)))?;
     }
     Ok(found)
+}
+
+/// Closes the TCP connections that processes have opened in the calling thread's network namespace, and that `is_chosen`
+/// picks by the id of the process's cgroup and by their peer. An IPv6 peer is given by its last 32 bits, which in the
+/// overlay are its IPv4 address. Returns the number of closed sockets.
+pub fn close_outgoing(mut is_chosen: impl FnMut(u64, SocketAddrV4) -> bool) -> io::Result<u32> {
+    let listening: BTreeSet<u16> = tcp_listeners()?.iter().map(SocketAddr::port).collect();
+    let mut chosen = |socket: &[u8]| {
+        let identity: [u8; SOCKID_LEN] = *socket.get(4..)?.first_chunk()?;
+        let cgroup = u64::from_ne_bytes(*find(socket.get(DIAG_MSG_LEN..)?, CGROUP_ID)?.first_chunk()?);
+        let [ip, _] = ipv4_keys(socket[0], identity.get(20..)?.first_chunk()?);
+        let peer = SocketAddrV4::new(ip, u16::from_be_bytes([identity[2], identity[3]]));
+        let is_outgoing = !listening.contains(&local_address(socket)?.port());
+        (is_outgoing && is_chosen(cgroup, peer)).then_some(identity)
+    };
+    let diag = open_sock_diag()?;
+    let mut closed = 0;
+    for family in [AF_INET, AF_INET6] {
+        let kind = [family, PROTO_TCP];
+        let mut found = Vec::new();
+        let request = request(SOCK_DIAG_BY_FAMILY, REQUEST | DUMP, kind, TCP_STATES, &[0; SOCKID_LEN], &[]);
+        exchange(&diag, &request, |socket| found.extend(chosen(socket)))?;
+        for identity in found {
+            closed += u32::from(destroy(&diag, kind, &identity)?);
+        }
+    }
+    Ok(closed)
 }
 
 /// Reads the local address of an `inet_diag_msg`.

@@ -162,7 +162,6 @@ fn every_way_to_a_remote_instance_is_redirected_with_its_target() {
                 assert_eq!(proxy.accept().1, Some(expected), "{ns} to {to}");
                 assert_eq!(client.peer_addr().unwrap(), to);
                 assert!(!client.local_addr().unwrap().ip().to_canonical().is_loopback(), "{ns} to {to}");
-                assert!(bpf_loader::is_redirected(&client));
             }
         }
         let _intruder = cluster.connect(ns, proxy.listeners[0].local_addr().unwrap()).unwrap();
@@ -190,7 +189,7 @@ fn every_way_to_a_remote_instance_is_redirected_with_its_target() {
 
     // The mesh proxy's own sockets keep their destination.
     let plain = connect_exempt(&cluster.n1, cluster.lab.ns("a1"), at(REMOTE, 8080).into(), None);
-    assert_eq!((greeting(&plain).ip(), bpf_loader::is_redirected(&plain)), (ip(LOCAL).into(), false));
+    assert_eq!(greeting(&plain).ip(), ip(LOCAL));
 
     // A service that needs the proxy is redirected even without a backend or a frontend.
     set_flags(&mut cluster.n1, (OTHER_VIP, 0), PORT_VIRTUAL | PORT_NEEDS_PROXY);

@@ -1,12 +1,14 @@
 //! Plain TCP: sockets in the allocations' network namespaces, and the buffers that bytes pass through.
 
 mod buffer;
+mod held;
 mod netns;
 mod redirect;
 mod relay;
 pub mod socket;
 
 pub use buffer::Buffer;
+pub use held::{HeldConnection, HeldConnections};
 pub use netns::{Host, Netns, NetnsId};
 pub use redirect::{OpenRedirectHooks, RedirectHooks, open_pinned};
 pub use relay::relay;

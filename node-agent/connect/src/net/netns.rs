@@ -2,6 +2,7 @@
 //! just for that call.
 
 use crate::net::{RedirectHooks, socket};
+use bpf_loader::SynFilter;
 use nix::sched::{CloneFlags, setns};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with, sockopt};
@@ -21,6 +22,8 @@ pub struct Host {
     id: NetnsId,
     /// Set once the mesh redirects connections.
     pub redirect_hooks: OnceLock<Box<dyn RedirectHooks>>,
+    /// Set with the hooks, unless it fails to load.
+    pub syn_filter: OnceLock<SynFilter>,
 }
 
 pub struct Netns {
@@ -37,7 +40,12 @@ pub type NetnsId = (u64, u64);
 impl Host {
     pub fn open() -> io::Result<Arc<Self>> {
         let file = File::open("/proc/thread-self/ns/net")?;
-        Ok(Arc::new(Self { id: id_of(&file.metadata()?), file, redirect_hooks: OnceLock::new() }))
+        Ok(Arc::new(Self {
+            id: id_of(&file.metadata()?),
+            file,
+            redirect_hooks: OnceLock::new(),
+            syn_filter: OnceLock::new(),
+        }))
     }
 }
 
@@ -86,6 +94,10 @@ impl Netns {
 
     pub fn redirect_hooks(&self) -> Option<&dyn RedirectHooks> {
         self.host.redirect_hooks.get().map(Box::as_ref)
+    }
+
+    pub fn syn_filter(&self) -> Option<&SynFilter> {
+        self.host.syn_filter.get()
     }
 
     /// Runs `open` with the calling thread in this namespace.

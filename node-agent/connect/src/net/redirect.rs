@@ -1,6 +1,6 @@
 //! What the process needs from the socket hooks that redirect connections to it.
 
-use bpf_loader::{MeshSockets, Redirected};
+use bpf_loader::{MeshSockets, Redirected, Syn};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::BorrowedFd;
@@ -13,6 +13,10 @@ pub trait RedirectHooks: Send + Sync {
 
     /// The original destination and the caller of an accepted connection, or `None` if it was not redirected.
     fn redirect_of(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Redirected>>;
+
+    /// The same for a connection that is being opened in the network namespace with this cookie. Also `None` if its
+    /// client has given up.
+    fn redirect_of_syn(&self, netns: u64, syn: &Syn) -> io::Result<Option<Redirected>>;
 
     /// Keeps one of the proxy's own sockets from being redirected. A local program that accepts the socket's connection
     /// sees `caller` as its peer.
@@ -33,6 +37,10 @@ impl RedirectHooks for MeshSockets {
 
     fn redirect_of(&self, accepted: BorrowedFd<'_>) -> io::Result<Option<Redirected>> {
         Self::redirected(self, accepted)
+    }
+
+    fn redirect_of_syn(&self, netns: u64, syn: &Syn) -> io::Result<Option<Redirected>> {
+        Self::redirected_syn(self, netns, syn)
     }
 
     fn exempt(&self, socket: BorrowedFd<'_>, caller: Option<SocketAddr>) -> io::Result<()> {

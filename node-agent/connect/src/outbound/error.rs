@@ -37,6 +37,16 @@ impl DialError {
         self.answer() == Answer::Denied
     }
 
+    /// Whether the instance's node has not answered at all.
+    pub fn is_timeout(&self) -> bool {
+        match self {
+            Self::Connect { source, .. }
+            | Self::Open { source, .. }
+            | Self::Handshake { source: HandshakeError::Io(source), .. } => source.kind() == io::ErrorKind::TimedOut,
+            _ => false,
+        }
+    }
+
     /// The answer with which a gateway passes this error back to the previous hop.
     pub fn answer(&self) -> Answer {
         match self {

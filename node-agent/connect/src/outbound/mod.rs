@@ -7,12 +7,14 @@
 //! ```
 
 mod balancer;
+mod client;
 mod dialer;
 mod error;
 mod pool;
 mod route;
 
 pub use balancer::weighted_order;
+pub use client::Client;
 pub use dialer::{Dialer, OutboundConnection, Upstream};
 pub use error::DialError;
 pub use pool::{Lease, PoolKey, ReturnTo};
@@ -25,21 +27,19 @@ use crate::protocol::{Mode, ProxyOptions};
 use crate::stats::{ConnectionOutcome, Side};
 use crate::tables::{Destination, ServiceEntry, Tables};
 use crate::tunnel;
-use crate::worker::{Accepted, Activity, Connection, Worker};
+use crate::worker::{Accepted, Activity, Connection, Listener, Worker};
 use bpf_loader::Redirected;
 use dialer::{Attempt, Origin};
 use ingress::embed::Io;
 use ingress::log_failure;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use traffic::Transport;
 
-/// How many instances are tried before the client's connection is reset.
+/// How many instances are tried before the client's connection fails.
 pub const ATTEMPTS_MAX: usize = 3;
 /// How long a connection waits for its destination to become known. The kernel may learn of an instance a moment before
 /// this process does.
@@ -81,6 +81,8 @@ struct Call<'a> {
     caller: &'a Caller,
     service: Arc<str>,
     origin: Origin,
+    /// `None` if the client has connected to a listener that its job declares.
+    redirect: Option<&'a Redirected>,
 }
 
 /// The result of a call that an instance has accepted.
@@ -100,15 +102,15 @@ pub async fn serve_upstream(worker: &Worker, accepted: Accepted<'_>, service: &s
         return Box::pin(worker.http.serve_outbound(client, caller, service.into(), None)).await;
     }
     let candidates = upstream_candidates(worker, &caller, service);
-    let call = Call { worker, caller: &caller, service: service.into(), origin: Origin::default() };
-    call.serve(client, connection, candidates).await;
+    let call = Call { worker, caller: &caller, service: service.into(), origin: Origin::default(), redirect: None };
+    call.serve(Client::Connected(client), connection, candidates).await;
 }
 
 /// Like [`serve_upstream`], for a client whose TLS an ingress gateway has terminated.
 pub async fn serve_layered(worker: &Worker, caller: &Caller, service: &str, client: impl Io) {
-    let call = Call { worker, caller, service: service.into(), origin: Origin::default() };
+    let call = Call { worker, caller, service: service.into(), origin: Origin::default(), redirect: None };
     let candidates = upstream_candidates(worker, caller, service);
-    let Some(Connected { upstream, counter, .. }) = call.dial(candidates).await else { return };
+    let Ok(Connected { upstream, counter, .. }) = call.dial(candidates).await else { return };
     match worker.dialer.stream(upstream) {
         Upstream::Plain(server) => http::relay(client, server, Some(&counter)).await,
         Upstream::Tunnel(server) => http::relay(client, server, Some(&counter)).await,
@@ -116,18 +118,26 @@ pub async fn serve_layered(worker: &Worker, caller: &Caller, service: &str, clie
 }
 
 /// Connects a client that the kernel has redirected here to its original destination.
-pub async fn serve_redirected(worker: &Worker, accepted: Accepted<'_>) {
-    let Accepted { socket: client, peer, listener, connection } = accepted;
-
+pub async fn serve_redirected(
+    worker: &Worker,
+    client: Client,
+    peer: SocketAddr,
+    listener: &Arc<Listener>,
+    connection: &Connection,
+) {
     // Ask the kernel where the client wanted to go, and who it is.
-    let Some(redirect) = look_up_redirect(&listener.netns, &client) else {
-        return socket::reset_on_close(&client);
-    };
+    let Some(redirect) = client.redirect(&listener.netns) else { return client.refuse() };
     let caller: Rc<Caller> = worker.caller(listener, Some(&redirect));
     let original_destination = redirect.original_dst;
     let backend_port = redirect.backend.unwrap_or(original_destination).port();
     let origin = Origin { port: peer.port(), backend_port, is_ipv6: redirect.is_ipv6, ..Origin::default() };
-    let call = |service: &Arc<str>| Call { worker, caller: &caller, service: Arc::clone(service), origin };
+    let call = |service: &Arc<str>| Call {
+        worker,
+        caller: &caller,
+        service: Arc::clone(service),
+        origin,
+        redirect: Some(&redirect),
+    };
 
     // Only a service's VIP leaves a choice of instances.
     let (entry, kernel_choice) = match resolve(worker, &redirect).await {
@@ -135,7 +145,7 @@ pub async fn serve_redirected(worker: &Worker, accepted: Accepted<'_>) {
         Some(Resolved::Instance(instance)) => {
             return call(&instance.service).serve(client, connection, [instance]).await;
         }
-        // A call without candidates counts the failure, and resets the client.
+        // A call without candidates counts the failure, and refuses the client.
         None => return call(&Arc::default()).serve(client, connection, []).await,
     };
 
@@ -145,6 +155,7 @@ pub async fn serve_redirected(worker: &Worker, accepted: Accepted<'_>) {
     if !is_unlisted_port && worker.http.routes(&caller, &entry.name) {
         let service = Arc::clone(&entry.name);
         let vip_port = Some(original_destination.port());
+        let Some(client) = client.accept(&listener.netns, Some(&redirect)).await else { return };
         return Box::pin(worker.http.serve_outbound(client, Rc::clone(&caller), service, vip_port)).await;
     }
 
@@ -192,25 +203,6 @@ pub async fn connect_on_behalf(
         is_pooled: call.is_pooled,
     };
     worker.dialer.connect(&Attempt { caller: &caller, source, destination, origin, as_gateway: Some(&gateway) }).await
-}
-
-/// Reads what the socket hooks noted when they redirected this connection. A failure is logged.
-fn look_up_redirect(netns: &Netns, client: &TcpStream) -> Option<Redirected> {
-    let Some(hooks) = netns.redirect_hooks() else {
-        log_failure!("failed to get a connection's original destination: the data path is not attached yet");
-        return None;
-    };
-    match hooks.redirect_of(client.as_fd()) {
-        Ok(Some(redirect)) => Some(redirect),
-        Ok(None) => {
-            log_failure!("reset a connection that has no original destination: the kernel has not redirected it");
-            None
-        }
-        Err(error) => {
-            log_failure!("failed to get a connection's original destination: {error}");
-            None
-        }
-    }
 }
 
 /// Finds out what the original destination stands for, and waits a moment for new tables if it is unknown.
@@ -327,13 +319,16 @@ impl Call<'_> {
     /// Connects the client to the first candidate that accepts, and relays until the connection ends.
     async fn serve(
         self,
-        client: TcpStream,
+        client: Client,
         connection: &Connection,
         candidates: impl IntoIterator<Item = Arc<Destination>>,
     ) {
-        // The client's `connect` has already succeeded, so a reset is the only way left to tell it of a failure.
-        let Some(Connected { upstream, counter, source, destination }) = self.dial(candidates).await else {
-            return socket::reset_on_close(&client);
+        let Connected { upstream, counter, source, destination } = match self.dial(candidates).await {
+            Ok(connected) => connected,
+            Err(error) => return client.fail(&error),
+        };
+        let Some(client) = client.accept(&self.caller.netns, self.redirect).await else {
+            return self.abandon(upstream).await;
         };
 
         // As without the mesh, a redirected connection is ended when its instance leaves the service. The `Local` arm
@@ -361,10 +356,22 @@ impl Call<'_> {
         }
     }
 
+    /// Resets the instance's connection, whose client has gone away.
+    async fn abandon(&self, upstream: OutboundConnection) {
+        match upstream {
+            OutboundConnection::Plain(server) | OutboundConnection::Local(server, _) => socket::reset_on_close(&server),
+            // Ending the tunnel's connection without a FIN resets it.
+            OutboundConnection::Tunnel(mut lease) => {
+                lease.tunnel.settle().await;
+                self.worker.dialer.pool.put(lease);
+            }
+        }
+    }
+
     /// Tries the candidates in order. Each attempt is counted for its instance, and the outcome for the pair of
     /// services.
-    async fn dial(&self, candidates: impl IntoIterator<Item = Arc<Destination>>) -> Option<Connected> {
-        let Self { worker, caller, service, origin } = self;
+    async fn dial(&self, candidates: impl IntoIterator<Item = Arc<Destination>>) -> Result<Connected, DialError> {
+        let Self { worker, caller, service, origin, .. } = self;
         let mut last_source = None;
         let mut last_error = DialError::NoInstance;
         for destination in candidates.into_iter().take(ATTEMPTS_MAX) {
@@ -384,13 +391,13 @@ impl Call<'_> {
                     counter.on_established(began);
                     self.record(source, ConnectionOutcome::Connected);
                     let source = Arc::clone(source);
-                    return Some(Connected { upstream, counter, source, destination: Arc::clone(&destination) });
+                    return Ok(Connected { upstream, counter, source, destination: Arc::clone(&destination) });
                 }
                 // Every other instance would apply the same intentions.
                 Err(error) if error.is_denied() => {
                     self.counter(source, instance, Transport::Unknown).on_denied();
                     self.record(source, ConnectionOutcome::Denied);
-                    return None;
+                    return Err(error);
                 }
                 Err(error) => last_error = error,
             }
@@ -406,7 +413,7 @@ impl Call<'_> {
 
         let source = last_source.unwrap_or_else(|| self.on_no_candidate());
         self.record(&source, ConnectionOutcome::Failed(last_error.to_string()));
-        None
+        Err(last_error)
     }
 
     /// Counts and logs a call for which there was no instance to try. Returns the identity that it is counted under.

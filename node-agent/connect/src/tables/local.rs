@@ -42,6 +42,10 @@ impl Local {
         places.filter_map(|place| self.targets.get(&place)).flatten()
     }
 
+    pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.targets.keys().copied()
+    }
+
     pub fn alloc_at(&self, address: IpAddr) -> Option<&Arc<Netns>> {
         self.allocs.get(&address)
     }

@@ -235,6 +235,10 @@ impl RedirectHooks for Arc<Hooks> {
         Ok(self.redirects.lock().remove(&peer.port()))
     }
 
+    fn redirect_of_syn(&self, _: u64, syn: &bpf_loader::Syn) -> io::Result<Option<Redirected>> {
+        Ok(self.redirects.lock().get(&syn.client.port()).copied())
+    }
+
     fn exempt(&self, _: BorrowedFd<'_>, caller: Option<SocketAddr>) -> io::Result<()> {
         self.callers.lock().extend(caller);
         Ok(())

@@ -1,10 +1,11 @@
 //! A listener: what it is for, its limits, and the loop that accepts its connections.
 
 use crate::http;
-use crate::net::Netns;
+use crate::net::{HeldConnection, HeldConnections, Netns, socket};
 use crate::outbound::Caller;
 use crate::protocol::{Exposed, Inbound, Outbound, ProxyOptions};
 use crate::tls::HandshakeLimit;
+use bpf_loader::{Syn, SynFilter};
 use ingress::log_failure;
 use rustix::io::Errno;
 use rustix::net::{SocketFlags, acceptfrom_with};
@@ -31,6 +32,8 @@ const NODE_CONNECTIONS_MAX: usize = 256 << 10;
 const HANDSHAKES_MAX: usize = 512;
 /// The limit for handshakes from known nodes. While their pools are empty, each connection of a burst needs one.
 const NODE_HANDSHAKES_MAX: usize = 8192;
+/// How often a closed listener looks whether its held connections have been answered.
+const HELD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, PartialEq)]
 pub enum Purpose {
@@ -60,6 +63,8 @@ pub struct Callers {
 pub struct Listener {
     pub purpose: Purpose,
     pub netns: Arc<Netns>,
+    /// Only for redirected connections, and only if the filter has loaded.
+    pub held: Option<Arc<HeldConnections>>,
     permits: Arc<Semaphore>,
     /// Handshakes from known nodes have their own limit, so that a flood from elsewhere evicts none of them.
     pub node_handshakes: HandshakeLimit,
@@ -70,10 +75,15 @@ pub struct Listener {
 
 /// A connection that no worker has yet.
 pub struct Incoming {
-    pub socket: OwnedFd,
+    pub socket: IncomingSocket,
     pub peer: SocketAddr,
     pub listener: Arc<Listener>,
     pub permit: Option<OwnedSemaphorePermit>,
+}
+
+pub enum IncomingSocket {
+    Accepted(OwnedFd),
+    Held(HeldConnection),
 }
 
 impl Purpose {
@@ -105,11 +115,12 @@ impl Purpose {
 }
 
 impl Listener {
-    pub fn new(purpose: Purpose, netns: Arc<Netns>) -> Self {
+    pub fn new(purpose: Purpose, netns: Arc<Netns>, held: Option<Arc<HeldConnections>>) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(purpose.connections_max(&netns))),
             purpose,
             netns,
+            held,
             node_handshakes: HandshakeLimit::new(NODE_HANDSHAKES_MAX),
             other_handshakes: HandshakeLimit::new(HANDSHAKES_MAX),
             closed: watch::Sender::new(false),
@@ -163,17 +174,30 @@ impl Listener {
         *self.closed.borrow()
     }
 
+    /// Takes on the connection of a held SYN. At the connection limit the SYN is dropped, as by a full backlog.
+    pub fn hold(self: Arc<Self>, syn: Syn) -> Option<Incoming> {
+        let permit = self.try_permit()?;
+        let socket = IncomingSocket::Held(self.held.as_ref()?.hold(syn)?);
+        Some(Incoming { socket, peer: syn.client, listener: self, permit: Some(permit) })
+    }
+
     /// Accepts the connections of one of its sockets until it is closed.
     #[expect(deprecated, reason = "its successor is unsafe; the socket is owned, so its descriptor stays the same")]
     pub async fn accept(self: Arc<Self>, socket: TcpListener, serve: impl Fn(Incoming)) -> io::Result<()> {
         let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
-        let mut closed = self.closed.subscribe();
-        let serve = |(socket, peer), permit| serve(Incoming { socket, peer, listener: Arc::clone(&self), permit });
+        let serve = |accepted, permit| {
+            if let Some(incoming) = self.incoming(accepted, permit) {
+                serve(incoming);
+            }
+        };
         let accepting = async {
             // Take a permit only once a connection is waiting, because another socket of this listener may need it
-            // first.
+            // first. A held connection has its permit already.
             while let Ok(mut readable) = socket.readable().await {
-                let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
+                let permit = match self.held {
+                    Some(_) => None,
+                    None => Arc::clone(&self.permits).acquire_owned().await.ok(),
+                };
                 if self.is_replaced.load(Relaxed) {
                     return;
                 }
@@ -192,7 +216,7 @@ impl Listener {
         };
         tokio::select! {
             () = accepting => {}
-            _ = closed.wait_for(|closed| *closed) => {}
+            () = self.wait_until_closed(socket.get_ref()) => {}
         }
         if self.is_replaced.load(Relaxed) {
             return Ok(());
@@ -201,9 +225,46 @@ impl Listener {
         // Serve the backlog, which closing the socket would reset. This is bounded, because the socket may stay open
         // for a successor, and clients could then keep the loop going.
         for accepted in std::iter::from_fn(|| accept_one(socket.get_ref()).ok()).take(CONNECTIONS_MAX) {
-            serve(accepted, Arc::clone(&self.permits).try_acquire_owned().ok());
+            serve(accepted, self.try_permit());
         }
         Ok(())
+    }
+
+    /// Returns when the listener is closed, and no held connection needs the socket any more.
+    async fn wait_until_closed(&self, socket: &TcpListener) {
+        drop(self.closed.subscribe().wait_for(|closed| *closed).await);
+        let Some(held) = self.held.as_ref().filter(|_| !self.is_replaced.load(Relaxed)) else { return };
+        // Without the filter, no further connection is held.
+        if let Err(error) = SynFilter::detach(socket) {
+            return log_failure!("failed to detach the filter of a closed listener: {error}");
+        }
+        // The first pause is for the SYNs that are still in the filter's queue.
+        sleep(HELD_POLL_INTERVAL).await;
+        while !held.is_empty() {
+            sleep(HELD_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns `None` if the accepted connection needs no task of its own: it was held, or it exceeds the limit.
+    fn incoming(
+        self: &Arc<Self>,
+        (mut socket, peer): (OwnedFd, SocketAddr),
+        mut permit: Option<OwnedSemaphorePermit>,
+    ) -> Option<Incoming> {
+        if let Some(held) = &self.held {
+            socket = held.deliver(peer, socket)?;
+            permit = permit.or_else(|| self.try_permit());
+            if permit.is_none() {
+                log_failure!("reset the connection from {peer}: its network namespace has too many connections");
+                socket::reset_on_close(socket);
+                return None;
+            }
+        }
+        Some(Incoming { socket: IncomingSocket::Accepted(socket), peer, listener: Arc::clone(self), permit })
+    }
+
+    fn try_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.permits).try_acquire_owned().ok()
     }
 }
 

@@ -15,25 +15,28 @@ use crate::counters::Counters;
 use crate::gateway::{self, PeerTunnel};
 use crate::http::{HttpEngine, HttpState, serve_listener};
 use crate::inbound::{serve_exposed, serve_tunnel};
-use crate::outbound::{Caller, Dialer, serve_redirected, serve_upstream};
+use crate::outbound::{Caller, Client, Dialer, serve_redirected, serve_upstream};
 use crate::protocol::ProxyOptions;
 use crate::shared::Shared;
 use crate::tables::Destination;
-use bpf_loader::Redirected;
+use bpf_loader::{Redirected, SynQueue};
 use connections::Connections;
 use foldhash::HashMap;
 use ingress::log_failure;
-use listener::Incoming;
+use listener::{Incoming, IncomingSocket};
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::mpsc;
@@ -44,6 +47,7 @@ const WORKERS_MAX: usize = 16;
 
 /// The control thread's handle. Dropping it ends the workers and their connections.
 pub struct Workers {
+    shared: Arc<Shared>,
     mailboxes: Arc<[Mailbox]>,
     next: Cell<usize>,
 }
@@ -59,6 +63,7 @@ struct Mailbox {
 
 enum Command {
     Listen(Arc<Listener>, TcpListener),
+    WatchSyns(Box<SynQueue>),
     Serve(Incoming),
     ServePeer(PeerTunnel),
     Drain,
@@ -96,7 +101,11 @@ impl Workers {
         // The inclusive range adds the worker for the links to gateways.
         let count = thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX);
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..=count).map(|_| mpsc::unbounded_channel()).unzip();
-        let workers = Self { mailboxes: senders.into_iter().map(Mailbox::new).collect(), next: Cell::new(0) };
+        let workers = Self {
+            shared: Arc::clone(shared),
+            mailboxes: senders.into_iter().map(Mailbox::new).collect(),
+            next: Cell::new(0),
+        };
 
         for (index, commands) in receivers.into_iter().enumerate() {
             let shared = Arc::clone(shared);
@@ -131,6 +140,19 @@ impl Workers {
         let mailbox = &self.mailboxes[index];
         mailbox.listeners.fetch_add(1, Relaxed);
         mailbox.send(Command::Listen(listener, socket));
+    }
+
+    /// Has the first worker take on the connections whose SYNs the filter holds.
+    pub fn watch_syns(&self, queue: SynQueue) {
+        self.mailboxes[0].send(Command::WatchSyns(Box::new(queue)));
+    }
+
+    /// Gives the listener the SYNs that are held at its sockets from now on.
+    pub fn direct_syns_to(&self, listener: &Arc<Listener>) {
+        let Some(held) = &listener.held else { return };
+        let mut listeners = self.shared.holding_listeners.lock();
+        listeners.retain(|_, listener| listener.strong_count() > 0);
+        listeners.extend(held.listeners().map(|cookie| (cookie, Arc::downgrade(listener))));
     }
 
     /// Ends the connections that are between two requests or two uses.
@@ -250,6 +272,7 @@ impl Worker {
         while let Some(command) = commands.recv().await {
             match command {
                 Command::Listen(listener, socket) => drop(spawn_local(Rc::clone(&self).listen(listener, socket))),
+                Command::WatchSyns(queue) => drop(spawn_local(Rc::clone(&self).watch_syns(*queue))),
                 Command::Serve(incoming) => self.serve(incoming),
                 Command::ServePeer(tunnel) => self.serve_peer(tunnel),
                 Command::Drain => {
@@ -281,6 +304,29 @@ impl Worker {
         self.mailboxes[self.index].listeners.fetch_sub(1, Release);
     }
 
+    #[expect(deprecated, reason = "its successor is unsafe; the queue is owned, so its descriptor stays the same")]
+    async fn watch_syns(self: Rc<Self>, queue: SynQueue) {
+        let watching = async {
+            let mut queue = AsyncFd::with_interest(queue, Interest::READABLE)?;
+            loop {
+                let mut readable = queue.readable_mut().await?;
+                let Some(syn) = readable.get_inner_mut().next() else {
+                    readable.clear_ready();
+                    continue;
+                };
+                let listener = self.shared.holding_listeners.lock().get(&syn.listener).and_then(Weak::upgrade);
+                if let Some(incoming) = listener.and_then(|listener| listener.hold(syn)) {
+                    self.dispatch(incoming);
+                }
+                tokio::task::coop::consume_budget().await;
+            }
+        };
+        let Err(error): io::Result<Infallible> = watching.await;
+        // No redirected connection would be answered any more. The agent starts another process.
+        daemon::complain!("failed to watch the queue of held SYNs; exiting: {error}");
+        std::process::abort();
+    }
+
     /// Serves a new connection on this worker, or passes it to one that has clearly fewer connections.
     fn dispatch(self: &Rc<Self>, incoming: Incoming) {
         let own = &self.mailboxes[self.index];
@@ -303,6 +349,13 @@ impl Worker {
             // Move both guards into the task, so that they are released when it ends or is aborted.
             let worker = worker;
             let _permit = permit;
+            let socket = match socket {
+                IncomingSocket::Accepted(socket) => socket,
+                IncomingSocket::Held(held) => {
+                    let client = Client::Held(held);
+                    return Box::pin(serve_redirected(&worker.0, client, peer, &listener, &connection)).await;
+                }
+            };
             let socket = match TcpStream::from_std(socket.into()) {
                 Ok(socket) => socket,
                 Err(error) => return log_failure!("failed to register the connection from {peer}: {error}"),
@@ -327,7 +380,10 @@ impl Worker {
             Purpose::Tunnels(_) => Box::pin(serve_tunnel(self, accepted, None)).await,
             Purpose::Gateway(_) => Box::pin(gateway::accept(self, accepted)).await,
             Purpose::Inbound(sidecar) => Box::pin(serve_tunnel(self, accepted, Some(sidecar))).await,
-            Purpose::Redirected(_) => Box::pin(serve_redirected(self, accepted)).await,
+            Purpose::Redirected(_) => {
+                let Accepted { socket, peer, connection, .. } = accepted;
+                Box::pin(serve_redirected(self, Client::Connected(socket), peer, listener, connection)).await;
+            }
             Purpose::Outbound(upstream) => Box::pin(serve_upstream(self, accepted, &upstream.destination)).await,
             Purpose::Exposed(exposed) => Box::pin(serve_exposed(accepted, exposed)).await,
             Purpose::Http(http) => Box::pin(serve_listener(self, accepted, http)).await,

@@ -1,6 +1,6 @@
 //! Decides at `connect` whether a TCP connection is redirected to the mesh proxy, and applies
-//! intentions to connections that stay on this node. Also restores the addresses that programs see
-//! as their peers.
+//! intentions to connections that stay on this node. Also restores the addresses that programs
+//! see.
 
 use super::{Port, create_state, is_loopback, state};
 use crate::{
@@ -14,16 +14,15 @@ use crate::{
     },
     sock::{
         egress,
-        socket_lb::{LOCALHOST, LOCALHOST_V6},
+        socket_lb::{LOCALHOST, LOCALHOST_V6, SockAddr},
         traffic,
     },
 };
 use abi::{
     BACKEND_NONE, Be16, Be32, Ip6, MeshSocket, PROTO_TCP, Reason, TrafficKey, Uplink,
     mesh::{
-        PORT_AUDITED, PORT_HTTP, PORT_LOCAL, PORT_NEEDS_PROXY, PORT_STRICT, PORT_TUNNEL, PORT_VIRTUAL,
-        REDIRECTED_PRIORITY, ROLE_INSTANCE, ROLE_LISTENER, ROLE_PROXY, ROLE_REDIRECTED, RULE_CALLER, RULE_RESTRICTED,
-        VERDICT_AUDIT, VERDICT_DENY,
+        PORT_AUDITED, PORT_HTTP, PORT_LOCAL, PORT_NEEDS_PROXY, PORT_STRICT, PORT_TUNNEL, PORT_VIRTUAL, ROLE_INSTANCE,
+        ROLE_LISTENER, ROLE_PROXY, ROLE_REDIRECTED, RULE_CALLER, RULE_RESTRICTED, VERDICT_AUDIT, VERDICT_DENY,
     },
 };
 use aya_ebpf::{
@@ -37,7 +36,7 @@ use aya_ebpf::{
 use packet::Transport;
 
 const SOL_SOCKET: i32 = 1;
-const SO_PRIORITY: i32 = 12;
+const SO_BINDTOIFINDEX: i32 = 62;
 
 /// The id of the agent's cgroup. The loader sets it.
 #[unsafe(no_mangle)]
@@ -126,7 +125,10 @@ pub fn route(ctx: &SockAddrContext, attempt: &ConnectAttempt) -> Route {
             ) {
                 return Route::DENIED;
             }
-            if prepare_redirect(ctx, attempt, port, uplink, listener).is_some() {
+            if !release_device(ctx) {
+                // A direct connection on this node would get around the proxy's intentions.
+                port.flags |= if port.has(PORT_LOCAL) { PORT_STRICT } else { 0 };
+            } else if prepare_redirect(ctx, attempt, port, uplink, listener).is_some() {
                 return Route(listener.get() as u32);
             }
         }
@@ -189,6 +191,19 @@ fn check_intentions(ctx: &SockAddrContext, attempt: &ConnectAttempt, port: Port,
     if port.has(PORT_AUDITED) { Route::AUDITED } else { Route::LOCAL }
 }
 
+/// Undoes `SO_BINDTODEVICE`, with which a socket cannot reach loopback. Returns false if the socket
+/// stays bound: the kernel allows this only to a process with `CAP_NET_RAW`.
+#[inline(always)]
+fn release_device(ctx: &SockAddrContext) -> bool {
+    let mut no_device = 0_u32;
+    // SAFETY: the field is readable for this program type, and the socket lives as long as the
+    // call. The helper takes this program type's context, and reads the four bytes.
+    unsafe {
+        (*socket(ctx)).bound_dev_if == 0
+            || bpf_setsockopt(ctx.as_ptr(), SOL_SOCKET, SO_BINDTOIFINDEX, (&raw mut no_device).cast(), 4) == 0
+    }
+}
+
 /// Prepares the socket for a connection to the proxy's listener in its network namespace. Returns
 /// `None` if the kernel has no memory for the socket's storage.
 #[inline(always)]
@@ -240,10 +255,6 @@ fn prepare_redirect(
     if is_host || attempt.source != uplink.overlay_addr {
         bind(ctx, attempt, uplink);
     }
-    // The priority marks the socket as redirected, for `bpf_loader::is_redirected`.
-    let mut priority = REDIRECTED_PRIORITY;
-    // SAFETY: the helper takes this program type's context, and reads the four bytes.
-    unsafe { bpf_setsockopt(ctx.as_ptr(), SOL_SOCKET, SO_PRIORITY, (&raw mut priority).cast(), 4) };
     Some(())
 }
 
@@ -314,6 +325,18 @@ pub fn apparent_peer(ctx: &SockAddrContext, addr: Be32, port: Be16) -> Option<(B
         }
         ROLE_INSTANCE => Some((state.source, state.source_port)),
         _ => None,
+    }
+}
+
+/// Reports the address of its namespace to a redirected socket that [`bind`] could not give it,
+/// because the program had bound a port.
+#[inline(always)]
+pub fn on_getsockname<N: SockAddr>(ctx: &SockAddrContext) {
+    if let Some(state) = state(socket(ctx)).filter(|state| state.role == ROLE_REDIRECTED)
+        && let Some((addr, port)) = N::destination(ctx)
+        && is_loopback(addr)
+    {
+        N::set(ctx, state.source, port);
     }
 }
 
