@@ -25,6 +25,8 @@ pub struct App<'a> {
     pub meta: &'a [(&'a str, &'a str)],
     /// Further HCL for the service.
     pub service_hcl: &'a str,
+    /// The port of the node at which it listens, in network mode `host`. `None`: port 8080 in mode `bridge`.
+    pub host_port: Option<u16>,
     /// The name of the node that runs all instances. `None`: they are spread.
     pub node: Option<&'a str>,
 }
@@ -138,6 +140,7 @@ impl<'a> App<'a> {
             service: None,
             meta: &[],
             service_hcl: "",
+            host_port: None,
             node: None,
         }
     }
@@ -163,6 +166,9 @@ impl<'a> App<'a> {
         let meta: String = self.meta.iter().map(|(key, value)| format!("\n        {key:?} = {value:?}")).collect();
         let on_node = |node| format!("constraint {{\n attribute = \"${{node.unique.name}}\"\n value = {node:?}\n}}");
         let constraint = self.node.map(on_node).unwrap_or_default();
+        let (mode, port) =
+            self.host_port.map_or(("bridge", "to = 8080".to_owned()), |port| ("host", format!("static = {port}")));
+        let listen_port = self.host_port.unwrap_or(8080);
         let calls = self.calls.join(" ");
         let env: String = self.env.iter().map(|(name, value)| format!("\n        {name} = {value:?}")).collect();
         format!(
@@ -178,8 +184,8 @@ impl<'a> App<'a> {
       delay    = "3s"
     }}
     network {{
-      mode = "bridge"
-      port "http" {{ to = 8080 }}
+      mode = "{mode}"
+      port "http" {{ {port} }}
     }}
     volume "lab" {{
       type      = "host"
@@ -209,6 +215,7 @@ impl<'a> App<'a> {
         args    = ["graceful"]
       }}
       env {{
+        LAB_PORT  = "{listen_port}"
         LAB_CALLS = "{calls}"{env}
       }}
       volume_mount {{

@@ -1,4 +1,4 @@
-//! The HTTP/1.1 server that labs run as a task, on port 8080.
+//! The HTTP/1.1 server that labs run as a task, on port 8080 or `LAB_PORT`.
 //!
 //! | request | answer |
 //! |---|---|
@@ -78,8 +78,9 @@ fn main() -> Result<()> {
         is_stopping: AtomicBool::new(false),
         connections: Mutex::default(),
     };
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080))?;
-    println!("listening on port 8080");
+    let port = std::env::var("LAB_PORT").map_or(Ok(8080), |port| port.parse()).context("invalid LAB_PORT")?;
+    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?;
+    println!("listening on port {port}");
     std::thread::scope(|scope| {
         let (server, listener) = (&server, &listener);
         let acceptor = scope.spawn(move || {

@@ -146,14 +146,19 @@ impl<'a> Scene<'a> {
 }
 
 fn host_group(node: &str, service: &str) -> String {
+    group(node, node, "port \"http\" { static = 8080 }", service, "command = \"/lab/lab-app\"\nargs = [\"abrupt\"]")
+}
+
+/// A group with one task, and without a check. `network` and `config` are the contents of those blocks.
+pub fn group(name: &str, node: &str, network: &str, service: &str, config: &str) -> String {
     format!(
-        r#"group {node:?} {{
+        r#"group {name:?} {{
   constraint {{
     attribute = "${{node.unique.name}}"
     value     = {node:?}
   }}
   network {{
-    port "http" {{ static = 8080 }}
+    {network}
   }}
   {service}
   volume "lab" {{
@@ -164,8 +169,7 @@ fn host_group(node: &str, service: &str) -> String {
   task "app" {{
     driver = "exec"
     config {{
-      command = "/lab/lab-app"
-      args    = ["abrupt"]
+      {config}
     }}
     volume_mount {{
       volume      = "lab"

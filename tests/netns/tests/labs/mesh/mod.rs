@@ -9,9 +9,11 @@ mod gateway_tls;
 mod gateways;
 mod http;
 mod kernel;
+mod policies;
 mod proxy_config;
 mod rollout;
 mod strict;
+mod transparency;
 mod visible;
 
 use anyhow::{Result, ensure};
@@ -28,6 +30,7 @@ const SIDE_BY_SIDE: &[Scenario<Cluster>] = &[
     ),
     ("visible: marks, suggestions, audit, default deny", visible::a_service_moves_to_default_deny_without_a_failure),
     ("egress: listed services", egress::a_service_reaches_only_what_it_lists),
+    ("transparency: a program sees the same", transparency::a_program_sees_the_same_with_and_without_the_mesh),
 ];
 
 /// These follow one by one, because they change the whole cluster. Each leaves its mode off and its processes running.
@@ -35,6 +38,7 @@ const ALONE: &[(&str, Exclusive)] = &[
     ("rollout", rollout::an_unchanged_job_is_switched_to_strict_under_load),
     ("strict: new work, restarts, upgrade, CA", strict::new_work_upgrades_and_a_new_ca_fail_no_request),
     ("kernel: every way, forged source, revocation", kernel::a_strict_cluster_redirects_or_refuses_every_connection),
+    ("policies: every caller and callee", policies::every_policy_holds_for_every_kind_of_caller_and_callee),
 ];
 
 const SLOW_SIDE_BY_SIDE: &[Scenario<Cluster>] = &[
