@@ -138,6 +138,9 @@ impl Release {
         let tree = self.stage.join(&name);
         copy_directory(&self.stage.join("root/usr"), &tree)?;
         copy_directory(&self.stage.join("etc"), &tree.join("share/doc/meshctl/examples"))?;
+        for firewall in ["ufw", "firewalld"] {
+            copy_directory(&self.stage.join(firewall), &tree.join("share/doc/meshctl/examples").join(firewall))?;
+        }
         for unit in fs::read_dir(tree.join("lib/systemd/system"))? {
             let unit = unit?.path();
             fs::write(&unit, fs::read_to_string(&unit)?.replace("/usr/bin/meshctl", "/usr/local/bin/meshctl"))?;

@@ -663,37 +663,125 @@ fn frontend_ports_are_never_used_as_source_ports() {
 }
 
 #[test]
-fn foreign_rules_are_reported_but_not_changed() {
+fn forwarding_that_was_on_before_stays_on() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
         let _world = world(&network);
-        sh("nft add table inet own; nft add chain inet own forward '{ type filter hook forward priority 0; policy \
-             drop; }'");
         sh("sysctl -qw net.ipv4.conf.up0.forwarding=1");
         network.apply_firewall(Some("up0")).expect("guards");
-        network.add_iptables_rules().expect("finds none to open");
-        let refused_by = || {
-            let refusals = network.blocking_chains().expect("lists").into_iter();
-            refusals.map(|one| (one.is_firewalld(), one.chain, one.is_input)).collect::<Vec<_>>()
-        };
-        assert_eq!(refused_by(), [(false, "forward".to_owned(), false)]);
         sh(&format!("nft delete table ip meshctl-{}", network.node));
         assert!(!network.has_firewall().expect("lists"));
         network.apply_firewall(Some("up0")).expect("guards again");
         network.remove_firewall().expect("removes the rules");
-        assert!(forwards("up0"), "it was on before");
-        sh("nft add chain inet own input '{ type filter hook input priority 0; policy drop; }'
-            nft add table inet firewalld
-            nft add chain inet firewalld filter_FORWARD '{ type filter hook forward priority 10; policy accept; }'
-            nft add rule inet firewalld filter_FORWARD reject");
-        let [forward, input, zones] = [("forward", false), ("input", true), ("filter_FORWARD", false)];
-        let reported = |(chain, by_node): (&str, bool)| (chain == "filter_FORWARD", chain.to_owned(), by_node);
-        assert_eq!(refused_by(), [forward, input, zones].map(reported));
-        sh("nft add rule inet own input iifname 'mc*' accept");
-        assert_eq!(refused_by(), [zones].map(reported), "a firewall with a rule for allocations is not reported");
-        sh("iptables -P INPUT DROP; iptables -P FORWARD DROP");
-        network.add_iptables_rules().expect("opens what is forwarded alone");
-        assert_eq!(refused_by(), [zones, ("INPUT", true)].map(reported), "our own rule there says nothing of it");
+        assert!(forwards("up0"));
+    });
+}
+
+fn open_firewalls(network: &Network) -> Vec<BlockingChain> {
+    network.open_other_firewalls(Some("10.64.9.1:15008".parse().expect("an address"))).expect("lists")
+}
+
+/// The rules of a chain of the table `inet own`. Ours are `D` for DNS, `T` for tunnels and `A` for allocations, and
+/// the others are `-`.
+fn outline(chain: &str) -> String {
+    let listed = std::process::Command::new("nft").args(["list chain inet own", chain]).output().expect("nft");
+    let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
+    let rules = listed.lines().filter(|line| line.starts_with("\t\t") && !line.contains(" hook "));
+    let letter = |rule: &str| {
+        let letters = [("dport 53 ", 'D'), ("ip daddr 10.64.9.1 tcp dport 15008 ", 'T'), ("", 'A')];
+        let own = letters.into_iter().find(|(part, _)| rule.contains(part) && rule.contains("meshctl-"));
+        own.map_or('-', |(_, letter)| letter)
+    };
+    rules.map(letter).collect()
+}
+
+#[test]
+fn our_rules_follow_what_another_firewall_denies_on_purpose_and_precede_its_default() {
+    in_fresh_namespace(|network| async move {
+        let polite = "meta pkttype host limit rate 5/second reject";
+        for (hook, policy, rules, expected) in [
+            ("input", "accept", "tcp dport 23 drop", "-"),
+            ("input", "drop", "tcp dport 22 accept", "DDT-"),
+            ("input", "drop", "ip saddr 192.0.2.1 drop; tcp dport 22 accept", "-DDT-"),
+            ("input", "accept", "ip saddr 192.0.2.1 jump deny; log; reject; tcp dport 23 drop", "-DDT---"),
+            ("input", "drop", &format!("ct state vmap {{ invalid : drop }}; {polite}"), "-DDT-"),
+            ("input", "drop", "limit rate over 900/second drop; meta l4proto tcp reject", "-DDT-"),
+            ("input", "accept", "jump blocklist; jump deny", "-DDT-"),
+            ("input", "drop", "jump allowlist; tcp dport 22 accept", "-DDT-"),
+            ("input", "drop", "iifname \"mc*\" udp dport 53 accept", "T-"),
+            ("input", "drop", "ip saddr 10.64.0.0/11 tcp dport 15008 accept", "DD-"),
+            ("forward", "drop", "ip daddr 192.0.2.0/24 drop", "-AA"),
+            ("forward", "drop", "iifname \"mc*\" ip daddr 192.0.2.1 accept", "-"),
+            ("output", "drop", "tcp dport 443 accept", "A-"),
+        ] {
+            sh(&format!(
+                "nft 'flush ruleset; table inet own {{
+                    chain deny {{ counter reject; }}
+                    chain blocklist {{ ip saddr 192.0.2.1 drop; }}
+                    chain allowlist {{ fib daddr type local return; drop; }}
+                    chain base {{ type filter hook {hook} priority 0; policy {policy}; {rules}; }}
+                }}'"
+            ));
+            for _ in 0..2 {
+                assert_eq!(open_firewalls(&network), []);
+                assert_eq!(outline("base"), expected, "{hook} {policy} {rules}");
+            }
+        }
+        sh("nft add rule inet own base ip daddr 192.0.2.1 drop");
+        open_firewalls(&network);
+        assert_eq!(outline("base"), "--A", "a later rule of the owner counts, too");
+        network.remove_firewall().expect("removes the rules");
+        assert_eq!(outline("base"), "--");
+    });
+}
+
+#[test]
+fn a_firewall_that_cannot_take_our_rules_is_reported() {
+    in_fresh_namespace(|network| async move {
+        sh("nft 'table inet own {
+                chain all { ip saddr 192.0.2.1 drop; reject; }
+                chain base { type filter hook input priority 0; jump all; }
+            }'");
+        // As firewalld does since 2.2, this keeps a table that only its own socket may change.
+        let mut command = std::process::Command::new("nft");
+        let mut owner = command.arg("-i").stdin(std::process::Stdio::piped()).spawn().expect("nft");
+        let table = "table inet firewalld { flags owner; chain f { type filter hook forward priority 0; reject; }; }\n";
+        std::io::Write::write_all(owner.stdin.as_mut().expect("a pipe"), table.as_bytes()).expect("writes");
+        let blocking = wait_for("both chains", Limit::secs(20).every_ms(20), || {
+            let blocking = open_firewalls(&network);
+            if blocking.len() == 2 { Ok(blocking) } else { Err(format!("{blocking:?}")) }
+        });
+        let found: Vec<_> = blocking.iter().map(|one| (&*one.chain, one.direction, one.is_firewalld())).collect();
+        assert_eq!(found, [("base", Direction::Input, false), ("f", Direction::Forward, true)]);
+        assert_eq!(outline("base"), "-");
+        drop(owner.stdin.take());
+        owner.wait().expect("exits");
+    });
+}
+
+#[test]
+fn iptables_understands_our_rules_and_we_recognize_them_after_a_restore() {
+    in_fresh_namespace(|network| async move {
+        sh("iptables -A INPUT -s 192.0.2.1 -j DROP; iptables -A INPUT -m comment --comment default -j REJECT");
+        let comment = format!("meshctl-{}", network.node);
+        let prefix = network.link_prefix();
+        let dns = |protocol| {
+            format!(
+                "-A INPUT -i {prefix}+ -p {protocol} -m {protocol} --dport 53 -m comment --comment \"{comment} DNS for \
+                 allocations\" -j ACCEPT"
+            )
+        };
+        let tunnels = format!(
+            "-A INPUT -d 10.64.9.1/32 -p tcp -m tcp --dport 15008 -m comment --comment \"{comment} tunnels to \
+             10.64.9.1:15008\" -j ACCEPT"
+        );
+        for _ in 0..2 {
+            assert_eq!(open_firewalls(&network), []);
+            let listed = iptables("INPUT");
+            assert_eq!(listed.lines().count(), 6, "{listed}");
+            assert_eq!(listed.lines().skip(2).take(3).collect::<Vec<_>>(), [dns("udp"), dns("tcp"), tunnels.clone()]);
+            sh("iptables-save | iptables-restore");
+        }
     });
 }
 
@@ -763,13 +851,12 @@ fn allocations_reach_the_world_beside_a_docker_that_drops_what_is_forwarded() {
         let comment = format!("meshctl-{}", network.node);
         let rules = || iptables("DOCKER-USER").matches(&comment).count();
         for _ in 0..2 {
-            network.add_iptables_rules().expect("opens");
+            assert_eq!(open_firewalls(&network), []);
             assert_eq!(rules(), 2, "once, and as iptables understands it");
         }
         assert!(reaches(3_000).await);
-        assert!(network.blocking_chains().expect("lists").is_empty());
         sh("iptables -F DOCKER-USER");
-        network.add_iptables_rules().expect("opens again");
+        open_firewalls(&network);
         assert!(reaches(3_000).await);
         let intrude =
             |_: &_| TcpStream::connect_timeout(&"10.64.9.30:8080".parse().expect("one"), Duration::from_millis(400));

@@ -95,6 +95,8 @@ fn rpm(arch: Arch, root: &Path) -> Result<()> {
         "usr/share/man/man1/meshctl.1.gz",
         "usr/share/bash-completion/completions/meshctl",
         "etc/meshctl/agent.hcl.example",
+        "etc/ufw/applications.d/meshctl",
+        "usr/lib/firewalld/zones/meshctl.xml",
     ] {
         ensure!(root.join(file).is_file(), "the .rpm for {} lacks /{file}", arch.debian());
     }

@@ -2,13 +2,22 @@
 //! needs.
 //!
 //! They are written at the start, and again when the uplink changes, when another program changes a parameter,
-//! and when the rules are flushed. Remaining obstacles appear in every report.
+//! and when the rules are flushed. Other firewalls get rules for our traffic whenever they change. Remaining obstacles
+//! appear in every report.
 
 use crate::problem::Problem;
-use netlink::{BlockingChain, ForwardedPort, Network, RequiredSysctls, SavedState};
+use model::mesh::mtls::TUNNEL_LISTENER_PORT;
+use netlink::{BlockingChain, Direction, ForwardedPort, Network, RequiredSysctls, RulesetWatch, SavedState};
 use std::collections::BTreeSet;
-use std::net::SocketAddrV4;
+use std::net::{IpAddr, SocketAddrV4};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
 use usertext::one_line;
+
+/// A firewall reloads in many steps, which are awaited for this long.
+const SETTLE_TIME: Duration = Duration::from_millis(200);
+/// After a check of the rules, the next one waits this many times as long as it took. A ruleset may be huge and busy.
+const PAUSE_FACTOR: u32 = 20;
 
 /// The node's firewall rules and sysctls, and known problems with them.
 #[derive(Debug, Default)]
@@ -43,10 +52,17 @@ pub struct Firewall {
     loopback: Option<BTreeSet<SocketAddrV4>>,
     /// Why they are not, if so.
     loopback_problem: Problem,
-    /// Why iptables' filter does not let traffic of the overlay pass, if so.
-    iptables_problem: Problem,
+    /// Why other firewalls cannot be read, if so.
+    listing_problem: Problem,
     /// The chain of iptables-legacy that lacks a rule for the overlay.
     legacy_chain: Option<&'static str>,
+    /// Where the node takes the mesh's tunnels, once it has an overlay address.
+    tunnels: Option<SocketAddrV4>,
+    /// Without it, changes of the ruleset are noticed only by the periodic check.
+    watch: Option<RulesetWatch>,
+    /// When a change of the ruleset is to be checked.
+    check_due: Option<Instant>,
+    last_check_took: Duration,
 }
 
 impl Firewall {
@@ -56,7 +72,8 @@ impl Firewall {
             Some(uplink) => Some(uplink.to_owned()),
             None => network.egress_link(crate::overlay::next_hops::DEFAULT_ROUTE_PROBE).await.ok(),
         };
-        let mut firewall = Self { egress_link, is_uplink: uplink.is_some(), ..Self::default() };
+        let watch = RulesetWatch::open().inspect_err(|error| on_watch_failure(error)).ok();
+        let mut firewall = Self { egress_link, is_uplink: uplink.is_some(), watch, ..Self::default() };
         firewall.apply(network);
         firewall
     }
@@ -204,6 +221,8 @@ impl Firewall {
 
     /// Restores the rules if they were removed, and removes those for masquerading if nothing needs them.
     pub fn check(&mut self, network: &Network) {
+        let began = Instant::now();
+        self.check_due = None;
         if self.has_masquerade != network.needs_masquerade() {
             self.sync_masquerade(network);
         }
@@ -215,24 +234,53 @@ impl Firewall {
             }
             Err(_) => self.apply(network),
         }
+        self.last_check_took = began.elapsed();
+    }
+
+    /// Returns when the ruleset has changed, so that [`Self::check`] is due. Can be canceled.
+    pub async fn wait_for_change(&mut self) {
+        loop {
+            match (self.check_due, &mut self.watch) {
+                (Some(due), _) => return sleep_until(due).await,
+                // Writing the rules changes the ruleset, so a failure would be repeated without end.
+                (None, Some(watch)) if self.ipv4_problem.is_clear() => match watch.changed().await {
+                    Ok(()) => {
+                        self.check_due = Some(Instant::now() + SETTLE_TIME.max(self.last_check_took * PAUSE_FACTOR))
+                    }
+                    Err(error) => {
+                        on_watch_failure(&error);
+                        self.watch = None;
+                    }
+                },
+                (None, _) => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Lets the mesh's tunnels to the node's overlay address pass other firewalls.
+    pub fn accept_tunnels(&mut self, network: &Network, overlay_address: IpAddr) {
+        if let IpAddr::V4(address) = overlay_address {
+            self.tunnels = Some(SocketAddrV4::new(address, TUNNEL_LISTENER_PORT));
+            self.check_other_firewalls(network);
+        }
     }
 
     /// Messages for the operator.
     pub fn notices(&self) -> Vec<String> {
         let ports = [&self.reservation_problem, &self.forwarding_problem, &self.loopback_problem];
-        let own = [&self.ipv4_problem, &self.strict_reverse_path, &self.iptables_problem].into_iter().chain(ports);
+        let own = [&self.ipv4_problem, &self.strict_reverse_path, &self.listing_problem].into_iter().chain(ports);
         let own = own.chain(&self.ipv6_problem).filter_map(Problem::notice);
         own.chain(self.blocking_chains.iter().map(explain)).chain(self.legacy_chain.map(explain_legacy)).collect()
     }
 
     /// Checks other firewalls again: Docker may have been started or have rewritten its rules.
     fn check_other_firewalls(&mut self, network: &Network) {
-        self.iptables_problem.record(
-            network.add_iptables_rules(),
-            "failed to add rules to the iptables filter table, which may drop traffic from allocations",
+        let mut blocking_chains = Vec::new();
+        self.listing_problem.record(
+            network.open_other_firewalls(self.tunnels).map(|blocking| blocking_chains = blocking),
+            "failed to read the rules of other firewalls, which may drop traffic from allocations",
         );
-        let (blocking_chains, legacy) =
-            (network.blocking_chains().unwrap_or_default(), bpf_loader::legacy_chain_needing_rule("mc"));
+        let legacy = bpf_loader::legacy_chain_needing_rule("mc");
         if (&blocking_chains, legacy) != (&self.blocking_chains, self.legacy_chain) {
             (self.blocking_chains, self.legacy_chain) = (blocking_chains, legacy);
             self.notices().iter().for_each(|notice| tracing::warn!("{notice}"));
@@ -249,19 +297,32 @@ fn explain_legacy(chain: &str) -> String {
     )
 }
 
-/// Explains what does not work for allocations because of a foreign firewall rule, and how to allow it.
+/// Explains what does not work because of another firewall, and how to allow it.
 fn explain(blocking: &BlockingChain) -> String {
-    let (what, effect) = if blocking.is_input {
-        ("packets to the node", "cannot reach the node's DNS resolver")
-    } else {
-        ("forwarded packets", "have no external connectivity")
+    let BlockingChain { chain, table, direction, reason } = blocking;
+    let (effect, rules) = match direction {
+        Direction::Input => (
+            "allocations cannot reach the node's DNS resolver, or the mesh's tunnels fail",
+            format!("port 53 from the interfaces `mc+`, and TCP port {TUNNEL_LISTENER_PORT}"),
+        ),
+        Direction::Forward => {
+            ("allocations have no external connectivity", "traffic from and to the interfaces `mc+`".to_owned())
+        }
+        Direction::Output => ("the node cannot reach allocations", "traffic to the interfaces `mc+`".to_owned()),
     };
     let remedy = if blocking.is_firewalld() {
-        "add the interfaces `mc+` to its trusted zone: `firewall-cmd --permanent --zone=trusted \
-         --add-interface=mc+`, then `firewall-cmd --reload`"
+        "run `firewall-cmd --permanent --zone=meshctl --add-interface=mc+`, `firewall-cmd --permanent \
+         --add-service=meshctl-node` and `firewall-cmd --reload`"
+            .to_owned()
     } else {
-        "add rules there that accept traffic from and to the interfaces `mc+`"
+        format!("add rules there that accept {rules}")
     };
-    let BlockingChain { chain, table, .. } = blocking;
-    format!("chain {chain} of table {table} drops {what} by default, so allocations {effect}; {remedy}")
+    format!(
+        "chain {chain} of table {table} denies packets by default, and adding rules to it failed ({reason}), so \
+         {effect}; {remedy}"
+    )
+}
+
+fn on_watch_failure(error: &dyn std::error::Error) {
+    tracing::warn!(error = one_line(error), "failed to watch the firewall rules; will check them once a minute");
 }

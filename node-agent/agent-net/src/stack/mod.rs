@@ -343,6 +343,7 @@ impl Stack {
                     None => watch = None,
                 },
                 () = self.dns_names.wait() => {}
+                () = self.firewall.wait_for_change() => self.firewall.check(&self.network),
                 Some(simulated) = self.traces.running.join_next() => self.finish_trace(simulated),
                 _ = polls.tick() => self.poll().await?,
                 _ = usage_checks.tick() => self.check_map_usage(),

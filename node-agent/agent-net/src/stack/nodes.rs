@@ -171,6 +171,7 @@ impl Stack {
         if let Some(address) = self.overlay.assign_address(&self.network).await? {
             let own = SocketAddr::new(address, DNS_PORT);
             self.resolver.listen(self.config.dns.addresses().chain([own]));
+            self.firewall.accept_tunnels(&self.network, address);
             // The overlay address is part of the node's entry in the kernel's maps.
             self.publisher.changed.nodes = true;
             if self.is_loopback_only() {

@@ -1,6 +1,6 @@
 //! Firewall rules for the allocations' packets. Those that leave the overlay are masqueraded with the
 //! node's address, and from outside only replies are accepted. The rules are in nf_tables tables of the
-//! node's own; only `iptables` modifies another one.
+//! node's own; only `foreign` modifies others.
 //!
 //! ```text
 //! allocation ─ veth mc… ─ forward: invalid? drop ─ postrouting: leaves by no mc… ─> masquerade ─> uplink
@@ -16,20 +16,25 @@
 //! A single rule that needs connection tracking makes the kernel run its hooks for every packet of the
 //! machine. So such rules exist only while an allocation or an engine's bridge may need them.
 
+mod changes;
 mod dnat;
-mod iptables;
+mod foreign;
+mod listing;
 mod loopback;
 mod nftables;
 mod offloads;
+mod placement;
 mod ports;
 mod reverse_path;
 mod rules;
 
 use crate::error::Error;
 use crate::node::{forward_from, forwarding_path, is_forwarding, is_router, sysctl};
-use crate::{LINK_PREFIX, Network, ipv6, node};
+use crate::{Network, ipv6, node};
+pub use changes::RulesetWatch;
 pub use dnat::ForwardedPort;
-use nftables::{Batch, Chain, FORWARD, Hook, INPUT, POSTROUTING, chains, mentions_interfaces};
+pub use foreign::{BlockingChain, Direction};
+use nftables::{Batch, Chain, FORWARD, Hook, POSTROUTING, chains};
 pub use offloads::Offload;
 use ordered::CollectMap;
 use rules::{Action, Match, Rule, State};
@@ -53,9 +58,6 @@ const ENGINES: [&str; 3] = ["docker0", "podman0", "cni-podman0"];
 /// Prefix of our own tables, and of the comments on our rules in foreign ones.
 const TABLE_PREFIX: &str = "meshctl-";
 
-/// The table of firewalld.
-const FIREWALLD: &str = "firewalld";
-
 const FILTER_PRIORITY: i32 = 0;
 const SOURCE_NAT_PRIORITY: i32 = 100;
 
@@ -67,22 +69,6 @@ const LOCAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 const NFPROTO_INET: u8 = 1;
 const NFPROTO_IPV4: u8 = 2;
 const NFPROTO_IPV6: u8 = 10;
-
-/// A chain that drops packets from allocations.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BlockingChain {
-    pub chain: String,
-    pub table: String,
-    /// Whether it drops packets to the node itself, as opposed to forwarded ones.
-    pub is_input: bool,
-}
-
-impl BlockingChain {
-    /// Whether the chain belongs to firewalld, which is configured by zones instead of rules.
-    pub fn is_firewalld(&self) -> bool {
-        self.table == FIREWALLD
-    }
-}
 
 /// The machine's original settings, as recorded in the firewall table. If the ruleset is flushed,
 /// this record is lost, and the settings could not be restored.
@@ -259,7 +245,7 @@ impl Network {
 
     /// Removes the rules, and disables forwarding where it was enabled for them.
     pub fn remove_firewall(&self) -> Result<(), Error> {
-        self.remove_iptables_rules()?;
+        self.remove_foreign_rules()?;
         self.remove_loopback_rules()?;
         self.forward_ports(&BTreeSet::new())?;
         [&IPV4, &IPV6].into_iter().try_for_each(|family| self.remove_family(family))
@@ -282,30 +268,6 @@ impl Network {
         batch.add_table(&table);
         batch.remove_table(&table);
         batch.commit().map_err(Error::firewall("remove the node's firewall rules"))
-    }
-
-    /// Foreign chains that drop packets from allocations by default. Only their owners can change that.
-    pub fn blocking_chains(&self) -> Result<Vec<BlockingChain>, Error> {
-        let all = list()?;
-        let is_blocking = |chain: &&Chain| {
-            [NFPROTO_INET, NFPROTO_IPV4].contains(&chain.family)
-                && self.drops_by_default(chain)
-                && iptables::accept_chain(chain, &all).is_none()
-                && !mentions_interfaces(LINK_PREFIX, chain, TABLE_PREFIX).unwrap_or(false)
-        };
-        let describe = |chain: &Chain| BlockingChain {
-            chain: chain.name.clone(),
-            table: chain.table.clone(),
-            is_input: chain.hook == Some(INPUT),
-        };
-        Ok(all.iter().filter(is_blocking).map(describe).collect())
-    }
-
-    /// Whether a chain drops packets by default, which our own table cannot prevent. firewalld's chains do
-    /// so by their last rule.
-    fn drops_by_default(&self, chain: &Chain) -> bool {
-        let is_relevant = [Some(FORWARD), Some(INPUT)].contains(&chain.hook);
-        is_relevant && (chain.drops || chain.table == FIREWALLD) && chain.table != self.table()
     }
 
     fn write_rules(&self, family: &Family, marks_by_link: &ForwardingMarks, kept: &BTreeSet<u16>) -> Result<(), Error> {

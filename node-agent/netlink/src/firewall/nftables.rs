@@ -36,7 +36,11 @@ const RULE_TABLE: u16 = 1;
 const RULE_CHAIN: u16 = 2;
 const RULE_HANDLE: u16 = 3;
 const RULE_EXPRESSIONS: u16 = 4;
+const RULE_COMPAT: u16 = 5;
+const RULE_POSITION: u16 = 6;
 const RULE_USER_DATA: u16 = 7;
+const COMPAT_PROTOCOL: u16 = 1;
+const COMPAT_FLAGS: u16 = 2;
 const LIST_ELEMENT: u16 = 1;
 const EXPRESSION_NAME: u16 = 1;
 const EXPRESSION_DATA: u16 = 2;
@@ -107,10 +111,27 @@ impl Batch {
         self.push(NEW_RULE, REQUEST | CREATE | APPEND, self.family, 0, rule);
     }
 
-    /// Inserts a rule at the beginning of a chain, with a comment that identifies it.
-    pub fn insert_rule(&mut self, table: &str, chain: &str, expressions: Vec<Expression>, comment: &str) {
-        let rule = rule(table, chain).nested(RULE_EXPRESSIONS, elements(expressions));
-        self.change(NEW_RULE, CREATE, rule.bytes(RULE_USER_DATA, &user_data(comment)));
+    /// Inserts a rule after the one with this handle, or else at the beginning, with a comment that identifies it.
+    /// `protocol` is the one that its iptables extensions need.
+    pub fn insert_rule(
+        &mut self,
+        chain: &Chain,
+        after: Option<u64>,
+        expressions: Vec<Expression>,
+        protocol: Option<u8>,
+        comment: &str,
+    ) {
+        let mut rule = rule(&chain.table, &chain.name)
+            .nested(RULE_EXPRESSIONS, elements(expressions))
+            .bytes(RULE_USER_DATA, &user_data(comment));
+        if let Some(protocol) = protocol {
+            let compat = Attributes::default().number(COMPAT_PROTOCOL, protocol.into()).number(COMPAT_FLAGS, 0);
+            rule = rule.nested(RULE_COMPAT, compat);
+        }
+        match after {
+            Some(handle) => self.change(NEW_RULE, CREATE | APPEND, rule.bytes(RULE_POSITION, &handle.to_be_bytes())),
+            None => self.change(NEW_RULE, CREATE, rule),
+        }
     }
 
     pub fn remove_rule(&mut self, table: &str, chain: &str, handle: u64) {
@@ -185,35 +206,10 @@ pub fn chains() -> io::Result<Vec<Chain>> {
     dump(NETLINK_NETFILTER, &message(GET_CHAIN, REQUEST | DUMP, 1, 0, 0, &Attributes::default()), NEW_CHAIN, chain)
 }
 
-/// Handles of the rules in a chain that have this comment.
-pub fn rules_with(comment: &str, of: &Chain) -> io::Result<Vec<u64>> {
-    let wanted = user_data(comment);
-    let handle = |payload: &[u8]| {
-        let (_, attributes) = payload.split_at_checked(FAMILY_HEADER)?;
-        let value = |kind| {
-            let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
-            attributes.find(|attribute| attribute.kind() == kind).map(|attribute| attribute.value().to_vec())
-        };
-        let is_wanted = value(RULE_USER_DATA).is_some_and(|data| data == wanted);
-        value(RULE_HANDLE)?.first_chunk().filter(|_| is_wanted).map(|bytes| u64::from_be_bytes(*bytes))
-    };
-    dump(
-        NETLINK_NETFILTER,
-        &message(GET_RULE, REQUEST | DUMP, 1, of.family, 0, &rule(&of.table, &of.name)),
-        NEW_RULE,
-        handle,
-    )
-}
-
-/// Whether any rule in the chain's table mentions interfaces with this prefix. Rules whose comment
-/// begins with `own` are ignored.
-pub fn mentions_interfaces(start: &str, of: &Chain, own: &str) -> io::Result<bool> {
-    let compared = [&DATA_VALUE.to_ne_bytes(), start.as_bytes()].concat();
-    let holds = |payload: &[u8], part: &[u8]| payload.windows(part.len()).any(|window| window == part);
-    let is_about = |payload: &[u8]| (holds(payload, &compared) && !holds(payload, own.as_bytes())).then_some(());
-    let all = Attributes::default().text(RULE_TABLE, &of.table);
-    Ok(!dump(NETLINK_NETFILTER, &message(GET_RULE, REQUEST | DUMP, 1, of.family, 0, &all), NEW_RULE, is_about)?
-        .is_empty())
+/// Lists the rules of a chain in their order. `parse` gets the attributes of each.
+pub fn rules<T>(of: &Chain, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    let request = message(GET_RULE, REQUEST | DUMP, 1, of.family, 0, &rule(&of.table, &of.name));
+    dump(NETLINK_NETFILTER, &request, NEW_RULE, |payload| parse(payload.get(FAMILY_HEADER..)?))
 }
 
 fn chain(payload: &[u8]) -> Option<Chain> {

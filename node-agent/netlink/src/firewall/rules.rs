@@ -20,6 +20,10 @@ pub enum Match {
     State(State),
     /// The packet is for this address and port, by UDP or by TCP.
     Destination { at: SocketAddrV4, is_udp: bool },
+    /// The packet is for this port of any address.
+    Port { port: u16, is_udp: bool },
+    /// The packet is one of IPv4. A table for both families needs this before it compares addresses.
+    Ipv4,
     /// The packet comes from this range of addresses.
     Source(Ipv4Net),
     /// The packet is for this range of addresses.
@@ -61,6 +65,7 @@ const META_DESTINATION: u16 = 1;
 const META_KEY: u16 = 2;
 const IIFNAME: u32 = 6;
 const OIFNAME: u32 = 7;
+const NFPROTO: u32 = 15;
 const L4PROTO: u32 = 16;
 const PAYLOAD_DESTINATION: u16 = 1;
 const PAYLOAD_BASE: u16 = 2;
@@ -97,6 +102,11 @@ const MASQUERADE_PORT_MIN: u16 = 2;
 const MASQUERADE_PORT_MAX: u16 = 3;
 /// `NF_NAT_RANGE_PROTO_SPECIFIED`
 const WITH_PORTS: u32 = 2;
+const EXTENSION_NAME: u16 = 1;
+const EXTENSION_REVISION: u16 = 2;
+const EXTENSION_INFO: u16 = 3;
+/// The size of `struct xt_tcp` and of `struct xt_udp`, with their padding.
+const PORTS_INFO_LEN: usize = 16;
 const NF_DROP: u32 = 0;
 const NF_ACCEPT: u32 = 1;
 
@@ -124,6 +134,26 @@ impl Rule {
         expressions.extend(self.action.expressions());
         expressions
     }
+
+    /// The same for a table of iptables, whose older releases would misread a native comparison of ports. Also returns
+    /// the protocol of such a comparison.
+    pub fn iptables_expressions(&self) -> (Vec<Expression>, Option<u8>) {
+        let Some((&Match::Port { port, is_udp }, others)) = self.matches.split_last() else {
+            return (self.expressions(), None);
+        };
+        // The ranges of source and destination ports.
+        let mut info = [0, u16::MAX, port, port].map(u16::to_ne_bytes).concat();
+        info.resize(PORTS_INFO_LEN, 0);
+        let extension = Attributes::default()
+            .text(EXTENSION_NAME, if is_udp { "udp" } else { "tcp" })
+            .number(EXTENSION_REVISION, 0)
+            .bytes(EXTENSION_INFO, &info);
+        let mut expressions: Vec<Expression> = others.iter().flat_map(Match::expressions).collect();
+        expressions.extend(meta_equals(L4PROTO, protocol(is_udp)));
+        expressions.extend([("match", extension), ("counter", Attributes::default())]);
+        expressions.extend(self.action.expressions());
+        (expressions, Some(protocol(is_udp)))
+    }
 }
 
 impl Match {
@@ -140,16 +170,14 @@ impl Match {
             Self::State(State::Invalid) => connection(CT_STATE, INVALID),
             Self::State(State::Translated) => connection(CT_STATUS, DESTINATION_TRANSLATED),
             Self::Destination { at, is_udp } => {
-                let load = Attributes::default().number(META_KEY, L4PROTO).number(META_DESTINATION, REGISTER);
-                vec![
-                    header(NETWORK_HEADER, DESTINATION),
-                    compare(EQUAL, &at.ip().octets()),
-                    ("meta", load),
-                    compare(EQUAL, &[if *is_udp { UDP } else { TCP }]),
-                    header(TRANSPORT_HEADER, DESTINATION_PORT),
-                    compare(EQUAL, &at.port().to_be_bytes()),
-                ]
+                let address = vec![header(NETWORK_HEADER, DESTINATION), compare(EQUAL, &at.ip().octets())];
+                [address, Self::Port { port: at.port(), is_udp: *is_udp }.expressions()].concat()
             }
+            Self::Port { port, is_udp } => {
+                let port = vec![header(TRANSPORT_HEADER, DESTINATION_PORT), compare(EQUAL, &port.to_be_bytes())];
+                [meta_equals(L4PROTO, protocol(*is_udp)), port].concat()
+            }
+            Self::Ipv4 => meta_equals(NFPROTO, NFPROTO_IPV4),
             Self::Source(range) => address_in(SOURCE, range),
             Self::DestinationRange(range) => address_in(DESTINATION, range),
         }
@@ -178,6 +206,16 @@ impl Action {
 /// Whether an address field of the IP header is in the range.
 fn address_in(field: (u32, u32), range: &Ipv4Net) -> Vec<Expression> {
     vec![header(NETWORK_HEADER, field), masked(&range.netmask().octets()), compare(EQUAL, &range.network().octets())]
+}
+
+fn protocol(is_udp: bool) -> u8 {
+    if is_udp { UDP } else { TCP }
+}
+
+/// Compares one byte of the packet's metadata.
+fn meta_equals(key: u32, value: u8) -> Vec<Expression> {
+    let load = Attributes::default().number(META_KEY, key).number(META_DESTINATION, REGISTER);
+    vec![("meta", load), compare(EQUAL, &[value])]
 }
 
 /// Compares the beginning of an interface name.

@@ -1,0 +1,7 @@
+<?xml version="1.0" encoding="utf-8"?>
+<service>
+  <short>meshctl node</short>
+  <description>The overlay, without and with WireGuard, and the mesh's tunnels inside it.</description>
+  <port port="6081-6082" protocol="udp"/>
+  <port port="15008" protocol="tcp"/>
+</service>
