@@ -32,7 +32,7 @@ pub fn check() -> Result<()> {
 fn lint_shell_scripts() -> Result<()> {
     setup::ensure_installed(&[Package::new("shellcheck", "shellcheck", "lints the installer and package scripts")])?;
     let scripts = "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/dist/acceptance/*.sh \
-                   xtask/src/aws/stand-ins/*";
+                   xtask/src/aws/stand-ins/* tests/netns/tests/labs/firewalls/*.sh";
     run(Command::new("sh").args(["-c", &format!("shellcheck {scripts}")]))
 }
 
@@ -149,6 +149,7 @@ pub fn docs() -> Result<()> {
 
 /// Runs the tests marked `#[ignore]`, and the differential test.
 pub fn slow_tests() -> Result<()> {
+    setup::firewalls()?;
     test(&["--tests", "--", "--ignored"].map(str::to_owned))?;
     differential::run(&[])
 }

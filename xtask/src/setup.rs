@@ -195,6 +195,25 @@ pub fn prometheus() -> Result<()> {
     if has_micromamba() { conda_tool("prometheus", PROMETHEUS).map(drop) } else { Ok(()) }
 }
 
+/// Unpacks ufw and firewalld for the labs. They are not installed, which would give this machine a firewall.
+pub fn firewalls() -> Result<()> {
+    ensure_installed(&[
+        Package::new("dbus-daemon", "dbus-daemon", "firewalld's bus"),
+        Package::new("python3-dbus", "/usr/lib/python3/dist-packages/dbus", "firewalld needs it"),
+        Package::new("python3-gi", "/usr/lib/python3/dist-packages/gi", "firewalld needs it"),
+        Package::new("python3-nftables", "/usr/lib/python3/dist-packages/nftables", "firewalld needs it"),
+    ])?;
+    if netns::artifacts::firewalls().is_some() {
+        return Ok(());
+    }
+    println!("unpacking ufw and firewalld into target/tools");
+    let work = crate::build::empty_directory(crate::build::root().join("target/tools/firewalls-download"))?;
+    let script = "apt-get download -qq ufw firewalld python3-firewall; for deb in *.deb; do dpkg -x $deb root; done; \
+                  mv root ../firewalls";
+    call(Command::new("sh").args(["-ec", script]).current_dir(&work))?;
+    Ok(std::fs::remove_dir_all(work)?)
+}
+
 fn has_micromamba() -> bool {
     Command::new("micromamba").arg("--version").stdout(Stdio::null()).status().is_ok_and(|status| status.success())
 }

@@ -26,7 +26,7 @@ mod tests;
 
 pub use alloc::veth::{Attached, Attachment, ExistingNetwork};
 pub use error::Error;
-pub use firewall::{BlockingChain, Direction, ForwardedPort, Offload, RulesetWatch, SavedState};
+pub use firewall::{BlockingChain, Direction, ForwardedPort, Offload, OverlayAddresses, RulesetWatch, SavedState};
 pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
 pub use neighbours::{Changes, Neighbour, NextHop, Watch};
 pub use node::Uplink;

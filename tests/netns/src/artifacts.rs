@@ -63,6 +63,11 @@ pub fn oidc_provider() -> Option<String> {
     Some(built("tools/oidc-provider")).filter(|home| Path::new(home).join("node_modules/oidc-provider").is_dir())
 }
 
+/// The directory into which `cargo xtask slow-tests` unpacks the packages of ufw and firewalld.
+pub fn firewalls() -> Option<String> {
+    Some(built("tools/firewalls")).filter(|home| Path::new(home).is_dir())
+}
+
 /// A file of the repository.
 pub fn repository_file(path: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path).to_string_lossy().into_owned()

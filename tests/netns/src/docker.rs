@@ -35,11 +35,11 @@ impl Engine {
 
     /// As [`Engine::start`], inside a machine, where it sets up its default network and its firewall rules.
     pub fn start_on(machine: &Machine) -> Result<Engine> {
-        Self::spawn(machine.name(), &["nsenter", &format!("--net={}", machine.path().display()), "dockerd"])
+        Self::spawn(machine.namespace(), &["nsenter", &format!("--net={}", machine.path().display()), "dockerd"])
     }
 
     fn spawn(name: &str, dockerd: &[&str]) -> Result<Engine> {
-        let dir = std::env::temp_dir().join(format!("meshctl-engine-{}{name}", std::process::id()));
+        let dir = std::env::temp_dir().join(format!("meshctl-engine-{}-{name}", std::process::id()));
         fs::create_dir_all(&dir)?;
         let at = |name: &str| dir.join(name).display().to_string();
         let socket = format!("unix://{}", at("sock"));

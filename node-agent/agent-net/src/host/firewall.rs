@@ -6,8 +6,11 @@
 //! appear in every report.
 
 use crate::problem::Problem;
+use ipnet::Ipv6Net;
 use model::mesh::mtls::TUNNEL_LISTENER_PORT;
-use netlink::{BlockingChain, Direction, ForwardedPort, Network, RequiredSysctls, RulesetWatch, SavedState};
+use netlink::{
+    BlockingChain, Direction, ForwardedPort, Network, OverlayAddresses, RequiredSysctls, RulesetWatch, SavedState,
+};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddrV4};
 use std::time::Duration;
@@ -56,8 +59,7 @@ pub struct Firewall {
     listing_problem: Problem,
     /// The chain of iptables-legacy that lacks a rule for the overlay.
     legacy_chain: Option<&'static str>,
-    /// Where the node takes the mesh's tunnels, once it has an overlay address.
-    tunnels: Option<SocketAddrV4>,
+    overlay: OverlayAddresses,
     /// Without it, changes of the ruleset are noticed only by the periodic check.
     watch: Option<RulesetWatch>,
     /// When a change of the ruleset is to be checked.
@@ -260,9 +262,15 @@ impl Firewall {
     /// Lets the mesh's tunnels to the node's overlay address pass other firewalls.
     pub fn accept_tunnels(&mut self, network: &Network, overlay_address: IpAddr) {
         if let IpAddr::V4(address) = overlay_address {
-            self.tunnels = Some(SocketAddrV4::new(address, TUNNEL_LISTENER_PORT));
+            self.overlay.tunnels = Some(SocketAddrV4::new(address, TUNNEL_LISTENER_PORT));
             self.check_other_firewalls(network);
         }
+    }
+
+    /// Lets the overlay's IPv6 packets pass other firewalls.
+    pub fn accept_ipv6_from(&mut self, network: &Network, prefix: Option<Ipv6Net>) {
+        self.overlay.ipv6_prefix = prefix;
+        self.check_other_firewalls(network);
     }
 
     /// Messages for the operator.
@@ -277,7 +285,7 @@ impl Firewall {
     fn check_other_firewalls(&mut self, network: &Network) {
         let mut blocking_chains = Vec::new();
         self.listing_problem.record(
-            network.open_other_firewalls(self.tunnels).map(|blocking| blocking_chains = blocking),
+            network.open_other_firewalls(self.overlay).map(|blocking| blocking_chains = blocking),
             "failed to read the rules of other firewalls, which may drop traffic from allocations",
         );
         let legacy = bpf_loader::legacy_chain_needing_rule("mc");
@@ -301,6 +309,12 @@ fn explain_legacy(chain: &str) -> String {
 fn explain(blocking: &BlockingChain) -> String {
     let BlockingChain { chain, table, direction, reason } = blocking;
     let (effect, rules) = match direction {
+        Direction::Prerouting => {
+            return format!(
+                "firewalld checks the reverse path of IPv6 packets, and adding an exception failed ({reason}), so this node's \
+                 programs cannot reach other nodes' allocations over IPv6; set `IPv6_rpfilter=loose` in firewalld.conf"
+            );
+        }
         Direction::Input => (
             "allocations cannot reach the node's DNS resolver, or the mesh's tunnels fail",
             format!("port 53 from the interfaces `mc+`, and TCP port {TUNNEL_LISTENER_PORT}"),

@@ -186,6 +186,7 @@ impl Stack {
     async fn assign_ipv6(&mut self) -> Result<(), NetError> {
         if self.overlay.assign_ipv6(&self.network, self.config.address).await? {
             self.firewall.enable_ipv6(&self.network);
+            self.firewall.accept_ipv6_from(&self.network, self.overlay.ipv6_prefix.map(|prefix| prefix.network()));
         }
         Ok(())
     }

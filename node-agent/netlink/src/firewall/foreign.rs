@@ -6,21 +6,23 @@
 //! | input | DNS queries of allocations and containers, and the mesh's tunnels to the node's overlay address |
 //! | forward | everything from and to allocations; our own table decides what may come in from outside |
 //! | output | everything to allocations |
+//! | firewalld's prerouting | IPv6 from the overlay, which arrives by the uplink and is answered through another link |
 //!
 //! The node's other ports stay closed. A firewall that has rules of its own for our interfaces, or for the tunnels' port,
 //! gets none of ours for them.
 
 use super::listing::{self, ListedRule, Rules};
-use super::nftables::{Batch, Chain, FORWARD, INPUT, OUTPUT};
+use super::nftables::{Batch, Chain, FORWARD, INPUT, OUTPUT, PREROUTING};
 use super::placement::{self, Placement};
 use super::rules::{Action, Match, Rule};
 use super::{ENGINES, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, TABLE_PREFIX, from, from_link, list, to};
 use crate::error::Error;
 use crate::node::forwarding_path;
 use crate::{LINK_PREFIX, Network};
-use ipnet::Ipv4Net;
+use ipnet::{Ipv4Net, Ipv6Net};
 use std::io;
 use std::net::SocketAddrV4;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 const IPTABLES: &str = "filter";
@@ -44,6 +46,15 @@ pub enum Direction {
     Input,
     Forward,
     Output,
+    Prerouting,
+}
+
+/// The node's addresses that other firewalls need rules for, as far as it has them yet.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct OverlayAddresses {
+    /// The mesh's listener.
+    pub tunnels: Option<SocketAddrV4>,
+    pub ipv6_prefix: Option<Ipv6Net>,
 }
 
 impl BlockingChain {
@@ -60,13 +71,12 @@ struct Wanted {
 }
 
 impl Network {
-    /// Adds missing rules, also after another program has removed them. `tunnels` is the address of the mesh's
-    /// listener, once the node has one. Returns the chains that cannot be changed.
-    pub fn open_other_firewalls(&self, tunnels: Option<SocketAddrV4>) -> Result<Vec<BlockingChain>, Error> {
+    /// Adds missing rules, also after another program has removed them. Returns the chains that cannot be changed.
+    pub fn open_other_firewalls(&self, overlay: OverlayAddresses) -> Result<Vec<BlockingChain>, Error> {
         let all = list()?;
         let mut blocking = Vec::new();
         for (chain, direction) in filtering_chains(&all) {
-            if let Err(error) = self.open_chain(chain, direction, &all, tunnels) {
+            if let Err(error) = self.open_chain(chain, direction, &all, overlay) {
                 let reason = error.to_string();
                 blocking.push(BlockingChain {
                     chain: chain.name.clone(),
@@ -95,8 +105,15 @@ impl Network {
         chain: &Chain,
         direction: Direction,
         all: &[Chain],
-        tunnels: Option<SocketAddrV4>,
+        overlay: OverlayAddresses,
     ) -> io::Result<()> {
+        if direction == Direction::Prerouting {
+            let listed = listing::rules_of(chain)?;
+            let prefix = overlay.ipv6_prefix.filter(|_| listed.iter().any(|rule| rule.checks_reverse_path));
+            let wanted = prefix.map(|prefix| self.accept(&format!(" from {prefix}"), vec![Match::Ipv6Source(prefix)]));
+            return self.replace_rules(chain, &listed, wanted.as_slice(), 0..=0);
+        }
+
         // Docker sets this policy, and has rules that isolate its networks from all others, so ours come first.
         if is_of_iptables(chain) && direction == Direction::Forward && chain.drops {
             let is_docker_user =
@@ -124,7 +141,8 @@ impl Network {
         if !mentions(&rules, |value| value.starts_with(LINK_PREFIX.as_bytes())) {
             wanted = self.interface_rules(direction);
         }
-        if let Some(listener) = tunnels.filter(|_| direction == Direction::Input && chain.family != NFPROTO_IPV6)
+        if let Some(listener) =
+            overlay.tunnels.filter(|_| direction == Direction::Input && chain.family != NFPROTO_IPV6)
             && !mentions(&rules, |value| value == listener.port().to_be_bytes())
         {
             wanted.push(self.tunnel_rule(listener, chain));
@@ -143,6 +161,7 @@ impl Network {
                 vec![self.accept("", vec![from(&prefix, true)]), self.accept("", vec![to(&prefix, true)])]
             }
             Direction::Output => vec![self.accept("", vec![to(&prefix, true)])],
+            Direction::Prerouting => Vec::new(),
             Direction::Input => {
                 let engines = ENGINES.into_iter().filter(|engine| Path::new(&forwarding_path(engine)).exists());
                 let sources = engines.map(|engine| (engine, from_link(engine)));
@@ -180,7 +199,7 @@ impl Network {
         chain: &Chain,
         listed: &[ListedRule],
         wanted: &[Wanted],
-        places: std::ops::RangeInclusive<usize>,
+        places: RangeInclusive<usize>,
     ) -> io::Result<()> {
         let mut own = Vec::new();
         let mut others = Vec::new();
@@ -220,6 +239,7 @@ fn filtering_chains(all: &[Chain]) -> impl Iterator<Item = (&Chain, Direction)> 
             INPUT => Direction::Input,
             FORWARD => Direction::Forward,
             OUTPUT => Direction::Output,
+            PREROUTING if chain.table == FIREWALLD => Direction::Prerouting,
             _ => return None,
         };
         Some((chain, direction))

@@ -19,12 +19,14 @@ const COMPARE_DATA: u16 = 3;
 const META_KEY: u16 = 2;
 const LOOKUP_DESTINATION: u16 = 3;
 const LIMIT_FLAGS: u16 = 5;
+const FIB_FLAGS: u16 = 3;
 const EXTENSION_NAME: u16 = 1;
 const EXTENSION_INFO: u16 = 3;
 const NF_DROP: u32 = 0;
 const NFT_RETURN: u32 = (-5_i32).cast_unsigned();
 const VERDICT_REGISTER: u32 = 0;
 const LIMIT_EXCEEDED: u32 = 1;
+const FIB_BY_INPUT_INTERFACE: u32 = 1 << 3;
 /// The keys of `meta` for the Ethernet type, the address family, the transport protocol and the packet type.
 const PROTOCOL_KEYS: [u32; 4] = [1, 15, 16, 19];
 
@@ -36,6 +38,8 @@ pub struct ListedRule {
     pub effect: Effect,
     /// The constants that it compares with, such as interface names and ports.
     pub values: Vec<Vec<u8>>,
+    /// Whether it asks for a route back through the interface by which the packet has come.
+    pub checks_reverse_path: bool,
 }
 
 /// Which packets a rule applies to.
@@ -128,6 +132,11 @@ impl ListedRule {
             "reject" | "REJECT" => self.effect = Effect::Deny,
             "lookup" if number(data, LOOKUP_DESTINATION) == Some(VERDICT_REGISTER) => {
                 self.effect = Effect::Deny;
+                return Reach::Narrow;
+            }
+            "fib" => {
+                self.checks_reverse_path =
+                    number(data, FIB_FLAGS).is_some_and(|flags| flags & FIB_BY_INPUT_INTERFACE != 0);
                 return Reach::Narrow;
             }
             "comment" => self.comment = text(find(data, &[EXTENSION_INFO]).unwrap_or_default()),

@@ -33,7 +33,7 @@ use crate::node::{forward_from, forwarding_path, is_forwarding, is_router, sysct
 use crate::{Network, ipv6, node};
 pub use changes::RulesetWatch;
 pub use dnat::ForwardedPort;
-pub use foreign::{BlockingChain, Direction};
+pub use foreign::{BlockingChain, Direction, OverlayAddresses};
 use nftables::{Batch, Chain, FORWARD, Hook, POSTROUTING, chains};
 pub use offloads::Offload;
 use ordered::CollectMap;

@@ -1,9 +1,9 @@
 //! The firewall rules as values, and their translation to nf_tables expressions.
 
-use super::NFPROTO_IPV4;
 use super::nftables::{DATA_VALUE, Expression};
+use super::{NFPROTO_IPV4, NFPROTO_IPV6};
 use crate::message::Attributes;
-use ipnet::Ipv4Net;
+use ipnet::{Ipv4Net, Ipv6Net};
 use std::net::SocketAddrV4;
 use std::ops::RangeInclusive;
 
@@ -26,6 +26,8 @@ pub enum Match {
     Ipv4,
     /// The packet comes from this range of addresses.
     Source(Ipv4Net),
+    /// The packet is one of IPv6, and comes from this prefix of whole bytes.
+    Ipv6Source(Ipv6Net),
     /// The packet is for this range of addresses.
     DestinationRange(Ipv4Net),
 }
@@ -121,6 +123,7 @@ const DESTINATION_TRANSLATED: u32 = 1 << 5;
 const SOURCE: (u32, u32) = (12, 4);
 const DESTINATION: (u32, u32) = (16, 4);
 const DESTINATION_PORT: (u32, u32) = (2, 2);
+const IPV6_SOURCE_AT: u32 = 8;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
@@ -179,6 +182,12 @@ impl Match {
             }
             Self::Ipv4 => meta_equals(NFPROTO, NFPROTO_IPV4),
             Self::Source(range) => address_in(SOURCE, range),
+            Self::Ipv6Source(range) => {
+                let prefix = &range.network().octets()[..usize::from(range.prefix_len() / 8)];
+                let source =
+                    vec![header(NETWORK_HEADER, (IPV6_SOURCE_AT, prefix.len() as u32)), compare(EQUAL, prefix)];
+                [meta_equals(NFPROTO, NFPROTO_IPV6), source].concat()
+            }
             Self::DestinationRange(range) => address_in(DESTINATION, range),
         }
     }

@@ -9,6 +9,7 @@ mod connected_udp;
 mod dataplane;
 mod dev;
 mod federation;
+mod firewalls;
 mod host_networks;
 mod https;
 mod ingress;
