@@ -19,7 +19,7 @@ use std::{
 };
 
 use abi::{Backend, Endpoint, Node, Reason, UPLINK_READY, Uplink};
-use bpf_loader::{Datapath, UplinkMode};
+use bpf_loader::{Datapath, Features, UplinkMode};
 use dataplane::{MapImage, diff};
 use nix::{
     ifaddrs::getifaddrs,
@@ -92,9 +92,20 @@ impl DatapathLab {
                 block + 1
             ));
             bpf_loader::set_gro(&self.ns("r"), node, true).unwrap();
+            self.pass_everything("r", node);
             self.forward(node);
             self.allocation(node, alloc, block);
         }
+    }
+
+    /// In most kernels, a veth wakes its peer for frames that XDP transmits only if the peer has a program, too.
+    fn pass_everything(&self, ns: &str, interface: &'static str) {
+        let pin = self.pins.join(format!("pass-{interface}"));
+        within(self.ns(ns), move || {
+            let program = syscalls::nic::load_xdp_pass(true).unwrap();
+            let link = syscalls::nic::link_native_xdp(if_nametoindex(interface).unwrap(), program).unwrap();
+            syscalls::pin_link(link, &pin).unwrap();
+        });
     }
 
     pub fn forward(&self, ns: &str) {
@@ -174,7 +185,8 @@ impl DatapathLab {
         let veth = image.endpoints.values().next().unwrap().ifindex;
         let mut datapath = self.attach_link(node, within(self.ns(node), || Pooled::take(Some("eth0"))), veth);
         datapath.publish(&diff(&MapImage::default(), image)).unwrap();
-        assert_eq!(*datapath.uplink_mode(), UplinkMode::Native);
+        let fits_driver = image.uplink.mtu < JUMBO || Features::probe().multi_buffer;
+        assert_eq!(*datapath.uplink_mode() == UplinkMode::Native, fits_driver, "{:?}", datapath.uplink_mode());
         datapath
     }
 
