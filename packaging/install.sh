@@ -50,8 +50,8 @@ check_machine() {
 	[ "$(id -u)" -eq 0 ] || fail "installing needs root: run this with sudo -E"
 	[ "$(uname -s)" = Linux ] || fail "$(uname -s) is not supported: meshctl runs on Linux"
 	case $(uname -m) in
-	x86_64) arch=amd64 kernel_min=5.15 ;;
-	aarch64 | arm64) arch=arm64 kernel_min=6.1 ;;
+	x86_64) arch=amd64 ;;
+	aarch64 | arm64) arch=arm64 ;;
 	*) fail "architecture $(uname -m) is not supported: use an amd64 or arm64 machine" ;;
 	esac
 	[ -d /run/systemd/system ] ||
@@ -61,10 +61,10 @@ check_machine() {
 	done
 }
 
+# The program probes the kernel's features. The version number would not show a distribution's backports.
 check_kernel() {
-	oldest=$(printf '%s\n%s\n' "$kernel_min" "$(uname -r)" | sort -t. -k1,1n -k2,2n -s | head -n 1)
-	[ "$oldest" = "$kernel_min" ] ||
-		fail "kernel $(uname -r) is too old for an agent: boot $kernel_min or newer, or set MESHCTL_ROLE=server"
+	problem=$("$meshctl" doctor -uplink "$interface" | sed -n 's/^kernel  *problem  *//p')
+	[ -z "$problem" ] || fail "$problem, which an agent needs: boot a newer kernel, or set MESHCTL_ROLE=server"
 }
 
 read_settings() {
@@ -297,13 +297,13 @@ upgrade() {
 
 install_and_start() {
 	read_settings
-	if runs_agent; then check_kernel; fi
 	if is_on MESHCTL_SKIP_DOWNLOAD "${MESHCTL_SKIP_DOWNLOAD:-}"; then
 		meshctl=$(command -v meshctl) || fail "MESHCTL_SKIP_DOWNLOAD is set, but meshctl is not installed: install the package"
 	else
 		download
 		check_existing_program
 	fi
+	if runs_agent; then check_kernel; fi
 	draft_configuration
 	check_existing_configuration
 	check_ports

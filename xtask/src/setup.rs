@@ -92,11 +92,6 @@ pub fn ebpf_compiler() -> Result<()> {
 /// Fails before a long build instead of after it.
 pub fn check_machine() -> Result<()> {
     ensure!(is_root(), "tests make network namespaces and load eBPF programs: run this as root");
-    let release =
-        std::fs::read_to_string("/proc/sys/kernel/osrelease").context("failed to read the kernel's version")?;
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse::<u32>().ok());
-    let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    ensure!(version >= (5, 15), "kernel {} is too old: boot 5.15 or newer", release.trim());
     Ok(())
 }
 

@@ -3,20 +3,14 @@
 
 use agent_core::config::AgentConfig;
 use agent_core::node::data_dir::{DataDir, DataDirError};
-use agent_core::util::system::parse_kernel_version;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
-
-/// Oldest supported kernel. Features of newer ones are used if available (`bpf_loader::Features`).
-pub(crate) const KERNEL_MIN: (u32, u32) = bpf_loader::OLDEST_KERNEL;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
     #[error("permission denied: the agent must run as root (it needs CAP_BPF, CAP_NET_ADMIN and cgroups)")]
     NotRoot,
-    #[error("kernel {found} is too old: the data path needs {}.{} or newer", KERNEL_MIN.0, KERNEL_MIN.1)]
-    KernelTooOld { found: String },
     #[error(
         "name: invalid node name `{0}`: expected a DNS label of 1 to 63 letters, digits, `-` or `_`; set one with --name"
     )]
@@ -164,7 +158,6 @@ pub(crate) fn check_data_path_support(config: &AgentConfig) -> Result<(), Prefli
     if config.address.is_ipv6() {
         return Err(PreflightError::NotIpv4(config.address));
     }
-    check_kernel()?;
     check_bpffs(&config.data_path.pin_root)?;
     config.uplink.as_deref().map_or(Ok(()), |uplink| check_uplink(uplink, config.address))?;
     check_datapath(config)
@@ -203,14 +196,6 @@ fn check_datapath(config: &AgentConfig) -> Result<(), PreflightError> {
         dns: None,
         features: bpf_loader::Features::default(),
     })?)
-}
-
-fn check_kernel() -> Result<(), PreflightError> {
-    let found = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    match parse_kernel_version(&found) {
-        Some(version) if version < KERNEL_MIN => Err(PreflightError::KernelTooOld { found: found.trim().to_owned() }),
-        _ => Ok(()),
-    }
 }
 
 fn check_bpffs(pin_root: &Path) -> Result<(), PreflightError> {

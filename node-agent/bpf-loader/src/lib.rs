@@ -33,8 +33,8 @@ pub use abi::traffic::Counting;
 pub use abi::{
     BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, Latency, Reason, TrafficCounters, TrafficKey,
 };
-pub use datapath::config::{Config, DnsListener, OLDEST_KERNEL, PreflightError, Sizes};
-pub use datapath::features::Features;
+pub use datapath::config::{Config, DnsListener, PreflightError, Sizes};
+pub use datapath::features::{Features, missing_requirements};
 pub use datapath::pins::{detach_all, process_using_maps, program_of, uses_generic_xdp};
 pub use datapath::strict_ingress::HOST_NETNS;
 pub use datapath::wireguard::WireguardInterfaces;
@@ -71,8 +71,8 @@ pub fn object() -> &'static [u8] {
     &OBJECT.0
 }
 
-/// The object file for a kernel with these features. A kernel without multi-buffer XDP rejects programs whose section
-/// name requests it, so the sections are renamed.
+/// The object file for a kernel with these features. Without multi-buffer XDP, the sections whose name requests it
+/// are renamed, so that drivers refuse native mode with a large MTU.
 fn object_for(features: Features) -> Cow<'static, [u8]> {
     const FRAGS_SECTION: &[u8] = b"xdp.frags\0";
     let mut object = Cow::Borrowed(object());

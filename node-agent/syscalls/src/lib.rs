@@ -2,6 +2,7 @@
 #![expect(unsafe_code, reason = "system calls")]
 
 pub mod nic;
+pub mod probes;
 
 use std::{
     ffi::CString,

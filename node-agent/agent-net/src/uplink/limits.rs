@@ -1,15 +1,13 @@
 //! What common drivers require for native XDP, and the changes that make a card meet it. Pure.
 //!
 //! Each entry of the table names the function in the driver's source that checks it. Kernel versions are those of
-//! mainline Linux.
+//! mainline Linux. A kernel with a lower number may have a backport, which only an attempt shows.
 
 use agent_core::util::system::parse_kernel_version;
 use bpf_loader::netdev::nic::{Nic, Queues};
 
 /// What a page that holds a frame loses to XDP's headroom and to `struct skb_shared_info`.
 const PAGE_OVERHEAD: u32 = 256 + 320;
-/// The first kernel in which programs can accept multi-buffer frames.
-const MULTI_BUFFER: (u32, u32) = (5, 18);
 /// Offloads that merge segments in the card.
 const MERGING: &[&str] = &["rx-lro", "rx-gro-hw"];
 
@@ -52,13 +50,17 @@ pub fn support(card: &Nic) -> Support {
     // A driver that comes with the kernel has the kernel's version.
     let own_version = parse_kernel_version(&card.driver_version).filter(|version| *version != kernel);
     let one_page = |headers: u32| card.page_size.saturating_sub(PAGE_OVERHEAD + headers);
-    let before = |multi_buffer, mtu| if kernel < multi_buffer { MtuLimit::Fixed(mtu) } else { MtuLimit::None };
+    let before = |multi_buffer_driver, mtu| match (card.multi_buffer, kernel < multi_buffer_driver) {
+        (false, _) => MtuLimit::Fixed(mtu),
+        (true, true) => MtuLimit::IfRefused(mtu),
+        (true, false) => MtuLimit::None,
+    };
     // Buffers of 3 KiB, or of 2 KiB with larger pages, less Ethernet's header, two VLAN tags and the checksum.
     let intel = if card.page_size < 8192 { 3046 } else { 2022 };
     let (mtu, half_of_queues, features_off): (_, _, &[&str]) = match (card.driver.as_str(), own_version) {
         // Amazon's driver, `ena_xdp_set`. Multi-buffer XDP is left out of some builds that advertise it, such as 2.17.2
         // for Linux 6.18.
-        ("ena", Some(version)) if version >= (2, 14) && kernel >= MULTI_BUFFER => {
+        ("ena", Some(version)) if version >= (2, 14) && card.multi_buffer => {
             (MtuLimit::IfRefused(one_page(22)), version < (2, 17), &[])
         }
         // `ena_xdp_allowed`
@@ -66,7 +68,7 @@ pub fn support(card: &Nic) -> Support {
         // `virtnet_xdp_set`. Older kernels accept a larger MTU, but drop frames that do not fit.
         ("virtio_net", _) => (before((6, 3), one_page(14)), false, &[]),
         // The kernel's own gve calls itself 1.0.
-        ("gve", version) if kernel < (6, 4) && version.is_none_or(|version| version == (1, 0)) => {
+        ("gve", version) if !card.multi_buffer && version.is_none_or(|version| version == (1, 0)) => {
             return Support::Impossible("it supports XDP from Linux 6.4 on");
         }
         // `verify_xdp_configuration`
@@ -159,6 +161,7 @@ pub fn jumbo_card(driver: &str, kernel: &str) -> Nic {
         driver: driver.to_owned(),
         driver_version: kernel.to_owned(),
         kernel_release: kernel.to_owned(),
+        multi_buffer: parse_kernel_version(kernel) >= Some((6, 3)),
         page_size: 4096,
         mtu: 9001,
         queues,
@@ -205,7 +208,8 @@ mod tests {
         let card = |version: &str, kernel| Nic { driver_version: version.to_owned(), ..jumbo_card("ena", kernel) };
         let if_refused = format!("or {MTU_3498}");
         check(card("2.13.3g", "6.1.131-143.221.amzn2023.x86_64"), &[MTU_3498, HALF]);
-        check(card("2.14.0g", "6.1.140"), &[HALF, &if_refused]);
+        check(card("2.14.0g", "6.1.140"), &[MTU_3498, HALF]);
+        check(card("2.14.0g", "6.12.0"), &[HALF, &if_refused]);
         check(card("2.17.2g", "6.18.38"), &[&if_refused]);
         check(card("2.17.2g", "5.15.0"), &[MTU_3498]);
         check(Nic { mtu: 1500, ..card("2.17.0g", "6.12.0") }, &[]);
@@ -244,10 +248,16 @@ mod tests {
         let lower = "ip link set dev eth0 mtu 3046";
         check(with("rx-lro", jumbo_card("ixgbe", "6.12.0")), &[lower, "ethtool -K eth0 rx-lro off"]);
         check(Nic { page_size: 65_536, ..jumbo_card("ixgbe", "6.12.0") }, &["ip link set dev eth0 mtu 2022"]);
-        check(jumbo_card("i40e", "6.3.0"), &[lower]);
+        check(jumbo_card("i40e", "6.1.0"), &[lower]);
         check(jumbo_card("i40e", "6.4.0"), &[]);
         check(jumbo_card("ice", "6.2.0"), &[lower]);
         check(jumbo_card("ice", "6.3.0"), &[]);
+    }
+
+    #[test]
+    fn a_kernel_with_backports_is_asked_whatever_its_number() {
+        let card = Nic { multi_buffer: true, ..jumbo_card("mlx5_core", "5.14.0-570.el9.x86_64") };
+        check(card, &[&format!("or {MTU_3498}")]);
     }
 
     #[test]

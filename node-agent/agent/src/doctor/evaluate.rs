@@ -2,8 +2,6 @@
 
 use super::facts::{Disk, Facts, Port, Uplink};
 use super::xdp;
-use crate::preflight::KERNEL_MIN;
-use agent_core::util::system::parse_kernel_version;
 use agent_net::limits::{self, Adjustment, Support};
 use bpf_loader::netdev::nic::Nic;
 use model::DriverStatus;
@@ -76,16 +74,16 @@ fn privileges(facts: &Facts) -> Finding {
     }
 }
 
+/// `packaging/install.sh` stops if this is a problem.
 fn kernel(facts: &Facts) -> Finding {
-    let (major, minor) = KERNEL_MIN;
-    let found = format!("kernel {}", facts.kernel);
-    match parse_kernel_version(&facts.kernel) {
-        Some(version) if version < KERNEL_MIN => Finding::problem(
-            "kernel",
-            found,
-            format!("the data path needs {major}.{minor} or newer; install a newer kernel and boot it"),
-        ),
-        _ => Finding::good("kernel", found),
+    let release = &facts.kernel;
+    if !facts.kernel_lacks.is_empty() {
+        let found = format!("kernel {release} lacks {}", facts.kernel_lacks.join(", "));
+        Finding::problem("kernel", found, "the data path needs these features; install a newer kernel and boot it")
+    } else if facts.is_root {
+        Finding::good("kernel", format!("kernel {release}"))
+    } else {
+        Finding::good("kernel", format!("kernel {release}; only root can probe all its features"))
     }
 }
 
@@ -317,6 +315,7 @@ mod tests {
         Facts {
             is_root: true,
             kernel: "6.12.1-amd64".to_owned(),
+            kernel_lacks: Vec::new(),
             has_jit: Some(true),
             pin_root: "/sys/fs/bpf/meshctl".into(),
             has_bpffs: true,
@@ -375,6 +374,7 @@ mod tests {
     #[test]
     fn a_healthy_machine_has_no_findings() {
         check(|_| {}, &[]);
+        check(|facts| facts.kernel = "5.14.0-570.el9.x86_64".to_owned(), &[]);
     }
 
     #[test]
@@ -390,7 +390,7 @@ mod tests {
     fn fatal_conditions_are_problems_with_advice() {
         use Level::Problem;
         check(|facts| facts.is_root = false, &[("rights", Problem, "as root")]);
-        check(|facts| facts.kernel = "5.10.0-13-amd64".to_owned(), &[("kernel", Problem, "5.15 or newer")]);
+        check(|facts| facts.kernel_lacks = vec!["SO_NETNS_COOKIE"], &[("kernel", Problem, "newer kernel")]);
         check(|facts| facts.has_bpffs = false, &[("bpffs", Problem, "mount -t bpf")]);
         check(|facts| facts.cgroup_problem = Some("no pids".to_owned()), &[("cgroups", Problem, "cgroup2")]);
         check(uplink(|uplink| uplink.exists = false), &[("uplink", Problem, "ip link")]);

@@ -22,6 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Facts {
     pub is_root: bool,
     pub kernel: String,
+    /// Features that the data path needs and the kernel lacks.
+    pub kernel_lacks: Vec<&'static str>,
     /// `None` if the kernel does not report it.
     pub has_jit: Option<bool>,
     pub pin_root: PathBuf,
@@ -92,6 +94,7 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
     Facts {
         is_root: nix::unistd::geteuid().is_root(),
         kernel: read("/proc/sys/kernel/osrelease").unwrap_or_default(),
+        kernel_lacks: bpf_loader::missing_requirements(),
         has_jit: read("/proc/sys/net/core/bpf_jit_enable").map(|value| value != "0"),
         pin_root: config.data_path.pin_root.clone(),
         has_bpffs: preflight::is_on_bpffs(&config.data_path.pin_root),

@@ -202,7 +202,7 @@ impl Datapath {
         let program: &mut Xdp = program(&mut self.object, name::XDP_UPLINK)?;
         for mode in [UplinkMode::Native, UplinkMode::Generic { reason: String::new() }] {
             let fd = program.fd().map_err(|e| error::load(name::XDP_UPLINK, e))?;
-            if pins::replace_at(&self.pins.link(mode.pin()), ifindex, fd)? {
+            if pins::replace_xdp_at(&self.pins.link(mode.pin()), ifindex, fd, self.config.features)? {
                 return Ok(mode);
             }
         }
@@ -254,12 +254,8 @@ impl Datapath {
     /// native mode beside it.
     fn detach_and_attach(&mut self, interface: &str) -> Result<UplinkMode, KernelError> {
         let ifindex = if_nametoindex(interface).map_err(|_| PreflightError::NoInterface(interface.to_owned()))?;
-        let path = self.pins.link(pins::XDP_GENERIC);
         let _dropping = self.drop_ingress(interface)?;
-        if let Some(link) = pins::existing(&path)? {
-            sys::detach_link(link).map_err(|source| KernelError::Path { path: path.clone(), source })?;
-            pins::remove(&path)?;
-        }
+        pins::detach(&self.pins.link(pins::XDP_GENERIC))?;
         self.attach_best_mode(interface, ifindex)
     }
 

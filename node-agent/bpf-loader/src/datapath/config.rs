@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use nix::sys::{statfs::statfs, utsname::uname};
+use nix::sys::statfs::statfs;
 
 use crate::{Counting, Features, WireguardInterfaces, sys};
 
@@ -90,8 +90,8 @@ fn cpus() -> u32 {
 pub enum PreflightError {
     #[error("missing capability {0}: run the agent as root, or with CAP_BPF, CAP_NET_ADMIN and CAP_PERFMON")]
     Capability(&'static str),
-    #[error("kernel {found} is not supported: the eBPF programs need {}.{} or newer", OLDEST_KERNEL.0, OLDEST_KERNEL.1)]
-    KernelTooOld { found: String },
+    #[error("this kernel lacks {}, which the data path needs: boot a newer kernel", .0.join(", "))]
+    KernelFeatures(Vec<&'static str>),
     #[error("`pin_root` {0} is not on a bpffs: run `mount -t bpf bpf /sys/fs/bpf`")]
     NoBpffs(PathBuf),
     #[error("`cgroup_root` {0} is not on a cgroup2 mount: choose one that `findmnt -t cgroup2` lists")]
@@ -104,9 +104,6 @@ pub enum PreflightError {
 
 const BPFFS_MAGIC: i64 = 0xcafe_4a11;
 const CGROUP2_MAGIC: i64 = 0x6367_7270;
-
-/// The arm64 JIT has compare-and-exchange since 5.18, and tail calls beside function calls since 6.0.
-pub const OLDEST_KERNEL: (u32, u32) = if cfg!(target_arch = "aarch64") { (6, 1) } else { (5, 15) };
 
 pub(crate) fn preflight(config: &Config) -> Result<(), PreflightError> {
     check_node_id(&config.node_id)?;
@@ -137,10 +134,8 @@ fn check_capabilities() -> Result<(), PreflightError> {
 }
 
 fn check_kernel() -> Result<(), PreflightError> {
-    let release = uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
-    let mut numbers = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
-    let found = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    if found < OLDEST_KERNEL { Err(PreflightError::KernelTooOld { found: release }) } else { Ok(()) }
+    let missing = crate::missing_requirements();
+    if missing.is_empty() { Ok(()) } else { Err(PreflightError::KernelFeatures(missing)) }
 }
 
 fn check_interface(name: &str) -> Result<(), PreflightError> {

@@ -433,6 +433,30 @@ pub(crate) fn replace_at(path: &Path, ifindex: u32, program: &ProgramFd) -> Resu
     replace(path, link, program).map(|()| true)
 }
 
+/// As [`replace_at`], for XDP. If the MTU is too large for the new program because only its predecessor took multi-buffer
+/// frames, the driver refuses it. That link is detached.
+pub(crate) fn replace_xdp_at(
+    path: &Path,
+    ifindex: u32,
+    program: &ProgramFd,
+    features: crate::Features,
+) -> Result<bool, KernelError> {
+    match replace_at(path, ifindex, program) {
+        Err(KernelError::Replace { source, .. }) if !features.multi_buffer => {
+            tracing::warn!(ifindex, error = %source, "the driver refused to replace its XDP program; attaching it again");
+            detach(path).map(|()| false)
+        }
+        replaced => replaced,
+    }
+}
+
+/// Detaches a link at once. Removing only its pin would do that some time later.
+pub(crate) fn detach(path: &Path) -> Result<(), KernelError> {
+    let Some(link) = existing(path)? else { return Ok(()) };
+    sys::detach_link(link).map_err(|source| KernelError::Path { path: path.to_path_buf(), source })?;
+    remove(path)
+}
+
 pub(crate) fn replace(path: &Path, link: OwnedFd, program: &ProgramFd) -> Result<(), KernelError> {
     sys::update_link(link, program.as_fd()).map_err(|source| KernelError::Replace { path: path.to_path_buf(), source })
 }

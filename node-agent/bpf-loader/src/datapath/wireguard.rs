@@ -64,7 +64,8 @@ impl Datapath {
     /// multi-buffer XDP do not, and refuse native mode with jumbo frames.
     fn attach_xdp_end(&mut self, ifindex: u32, pin: &Path) -> Result<(), KernelError> {
         let program: &mut Xdp = program(&mut self.object, name::XDP_UPLINK)?;
-        if pins::replace_at(pin, ifindex, program.fd().map_err(|source| error::load(name::XDP_UPLINK, source))?)? {
+        let fd = program.fd().map_err(|source| error::load(name::XDP_UPLINK, source))?;
+        if pins::replace_xdp_at(pin, ifindex, fd, self.config.features)? {
             return Ok(());
         }
         let link = match attach_xdp(program, ifindex, INTERFACE, XdpMode::Driver) {

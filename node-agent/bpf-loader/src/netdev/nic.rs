@@ -9,7 +9,9 @@ use nix::{
 };
 
 use crate::{
-    Features, InterfaceError, enabled_features,
+    InterfaceError,
+    datapath::features::has_multi_buffer,
+    enabled_features,
     netdev::{rtnetlink, setting_error, socket},
     sys::{
         self,
@@ -25,6 +27,8 @@ pub struct Nic {
     /// Drivers that come with the kernel report the kernel's release.
     pub driver_version: String,
     pub kernel_release: String,
+    /// As in [`crate::Features`].
+    pub multi_buffer: bool,
     pub page_size: u32,
     pub mtu: u32,
     /// All zero if the driver does not report them.
@@ -70,6 +74,7 @@ pub fn read(interface: &str) -> Result<Nic, InterfaceError> {
             driver: info.driver(),
             driver_version: info.version(),
             kernel_release: uname()?.release().to_string_lossy().into_owned(),
+            multi_buffer: has_multi_buffer(),
             page_size: sysconf(SysconfVar::PAGE_SIZE)?.and_then(|size| size.try_into().ok()).unwrap_or(4096),
             mtu: sys::interface_mtu(&socket, interface)?.cast_unsigned(),
             queues: queues(channels.used),
@@ -114,7 +119,7 @@ pub fn try_native_xdp(interface: &str) -> Result<NativeXdpTrial, InterfaceError>
         return Ok(NativeXdpTrial::Occupied(mode));
     }
     let attach = || {
-        let (ifindex, program) = (ifindex(interface)?, sys::nic::load_xdp_pass(Features::probe().multi_buffer)?);
+        let (ifindex, program) = (ifindex(interface)?, sys::nic::load_xdp_pass(has_multi_buffer())?);
         Ok(match sys::nic::link_native_xdp(ifindex, &program) {
             Ok(_link) => NativeXdpTrial::Accepted,
             Err(error) => NativeXdpTrial::Refused(

@@ -679,7 +679,7 @@ fn a_client_in_a_vlan_is_answered_in_it_by_way_of_another_node() {
 }
 
 #[test]
-fn jumbo_frames_work_in_native_mode() {
+fn jumbo_frames_reach_allocations() {
     let lab = DatapathLab::new();
     lab.widen();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -752,6 +752,7 @@ fn next_agent_retries_native_xdp() {
     assert_eq!(attach(true), UplinkMode::Native, "as if the MTU had been lowered");
     assert!(!bpf_loader::uses_generic_xdp(&rig.config.pin_root));
     assert_eq!(attach(true), UplinkMode::Native);
+    assert_eq!(attach(false), mode, "earlier releases used multi-buffer XDP on more kernels");
 }
 
 /// Writes and checks that the connection is reset, either by this or by an earlier acknowledgement.

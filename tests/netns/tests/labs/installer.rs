@@ -113,7 +113,6 @@ fn bad_input_stops_the_installer_before_it_changes_anything() -> Result<()> {
     let mut host = Host::set_up()?;
     host.refuses_if(["id", "-u", "1000"], "needs root")?;
     host.refuses_if(["uname", "-m", "riscv64"], "architecture riscv64 is not supported")?;
-    host.refuses_if(["uname", "-r", "5.4.0-200-generic"], "kernel 5.4.0-200-generic is too old")?;
     host.refuses(&[("MESHCTL_ROLE", "master")], "invalid MESHCTL_ROLE")?;
     host.refuses(&[("MESHCTL_UPGRADE", "maybe")], "invalid MESHCTL_UPGRADE")?;
     host.refuses(&[("MESHCTL_UPGRADE", "1")], "to upgrade")?;
@@ -134,6 +133,28 @@ fn bad_input_stops_the_installer_before_it_changes_anything() -> Result<()> {
         fs::write(host.path(&format!("release/meshctl-1.0.0-linux-{arch}.tar.gz")), "damaged")?;
     }
     host.refuses(&[], "checksum mismatch")?;
+    host.lab.passed();
+    Ok(())
+}
+
+#[test]
+fn the_kernel_is_judged_by_its_features_and_not_by_its_number() -> Result<()> {
+    let mut host = Host::set_up()?;
+    let token = format!("mesh1.{}", "A".repeat(66));
+    let settings = [("MESHCTL_SERVERS", "10.9.0.1"), ("MESHCTL_JOIN_TOKEN", &token)];
+    // `cargo xtask vm` checks that the real program prints such a line.
+    program(
+        &host.path("bin/meshctl"),
+        "#!/bin/sh\necho 'kernel   problem  kernel 6.1 lacks sk_lookup programs'; exit 1",
+    )?;
+    host.refuses(
+        &[settings[0], settings[1], ("MESHCTL_SKIP_DOWNLOAD", "1")],
+        "lacks sk_lookup programs, which an agent",
+    )?;
+    fs::remove_file(host.path("bin/meshctl"))?;
+
+    program(&host.path("bin/uname"), "#!/bin/sh\n[ \"$1\" = -r ] && echo 5.14.0-570.el9 || /usr/bin/uname \"$@\"")?;
+    host.install(&settings)?;
     host.lab.passed();
     Ok(())
 }
