@@ -116,8 +116,8 @@ enum Command {
     /// Run the tests that `test` leaves out because they take minutes: podman's containers, 10 GB of output, an agent
     /// killed 200 times, and `differential`.
     SlowTests,
-    /// Run tests of the kernel programs, and a job, on the kernels of Debian 12 and 13, in a virtual machine: some minutes
-    /// for each.
+    /// Run tests of the kernel programs, and a job, on the kernels of Debian 11, 12 and 13, in a virtual machine: some
+    /// minutes for each.
     Vm {
         /// Only on this kernel; may be repeated.
         #[arg(long, value_enum)]

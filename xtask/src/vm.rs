@@ -1,5 +1,6 @@
 //! Runs tests of the kernel programs, and then `meshctl dev` and two nodes with a job, on the kernels of Debian. The
-//! nodes' uplinks are a VLAN and a bond, and they switch to WireGuard: not every kernel has these.
+//! nodes' uplinks are a VLAN and a bond, and they switch to WireGuard: not every kernel has these. On a kernel that is too
+//! old, the agent and `meshctl doctor` must name what it lacks.
 //!
 //! Each kernel boots in a virtual machine without disk or network, from an archive that holds busybox, the kernel's
 //! modules, the test programs and `meshctl`, which are all static. The machine is emulated, because KVM fails in many
@@ -25,6 +26,9 @@ use std::process::{Command, Stdio};
 /// Whose kernel it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Kernel {
+    /// Debian 11, which cannot run the data path
+    #[value(name = "5.10")]
+    Bullseye,
     /// Debian 12
     #[value(name = "6.1")]
     Bookworm,
@@ -35,10 +39,26 @@ pub enum Kernel {
 
 const XZ: Package = Package::new("xz-utils", "xz", "unpacks kernel modules");
 
-/// Tests of the crate `bpf-loader` that need nothing but a kernel. Few, as each loads all programs, which takes a minute here.
+/// Tests of the crate `bpf-loader` that need nothing but a kernel and `ip`. Few, as each loads all programs, which takes a minute here.
 const TESTS: [(&str, &[&str]); 2] = [
-    ("lab", &["http::only_responses_of_declared_ports", "dns::the_kernel_answers"]),
-    ("programs", &["ipv4::a_remote_backend_is_reached", "packets_of_a_cached_flow", "ipv6::replies_come_from"]),
+    (
+        "lab",
+        &[
+            "http::only_responses_of_declared_ports",
+            "dns::the_kernel_answers",
+            "egress::a_policy_lets_only",
+            "forwarding::jumbo_frames_reach",
+        ],
+    ),
+    (
+        "programs",
+        &[
+            "ipv4::a_remote_backend_is_reached",
+            "packets_of_a_cached_flow",
+            "ipv6::replies_come_from",
+            "ipv4::maps_grow",
+        ],
+    ),
 ];
 
 /// Modules that the tests may ask for, as files or directories.
@@ -54,8 +74,8 @@ const MODULES: [&str; 9] = [
     "drivers/net/wireguard",
 ];
 
-/// This machine's programs that set up and watch the nodes' networks.
-const PROGRAMS: [&str; 3] = ["/usr/sbin/ip", "/usr/sbin/ethtool", "/usr/bin/tcpdump"];
+/// This machine's programs that set up and watch the nodes' networks. Busybox's shell would prefer its own `ip`.
+const PROGRAMS: [&str; 4] = ["/usr/bin/sh", "/usr/sbin/ip", "/usr/sbin/ethtool", "/usr/bin/tcpdump"];
 
 /// Runs the tests on these kernels, or on all.
 pub fn run(kernels: &[Kernel]) -> Result<()> {
@@ -120,6 +140,7 @@ fn check_names(test: &suite::Program) -> Result<()> {
 impl Kernel {
     fn version(self) -> &'static str {
         match self {
+            Self::Bullseye => "5.10",
             Self::Bookworm => "6.1",
             Self::Trixie => "6.12",
         }
@@ -127,6 +148,7 @@ impl Kernel {
 
     fn suite(self) -> &'static str {
         match self {
+            Self::Bullseye => "bullseye",
             Self::Bookworm => "bookworm",
             Self::Trixie => "trixie",
         }
@@ -211,14 +233,17 @@ fn archive_tree(tree: &Path, archive: &Path) -> Result<()> {
     call(Command::new("sh").args(["-c", list]).current_dir(tree).stdout(archive).stderr(Stdio::null()))
 }
 
-/// The example with a port at the edge, a page that takes many packets, and a check that outlasts the emulator's stalls.
+/// The example with a port at the edge, and a page that takes many packets. Its check and its allocations outlast the
+/// emulator's stalls.
 fn job() -> Result<String> {
     const SERVER: &str = "exec /bin/busybox httpd";
     const TIMEOUT: &str = "timeout  = \"1s\"";
+    const COUNT: &str = "count = 2";
     let job = fs::read_to_string(root().join("examples/web.nomad.hcl"))?;
-    let is_as_expected = ["\"demo\"", SERVER, TIMEOUT].iter().all(|text| job.contains(text));
-    ensure!(is_as_expected, "the example has no tag, server or timeout as expected");
+    let is_as_expected = ["\"demo\"", SERVER, TIMEOUT, COUNT].iter().all(|text| job.contains(text));
+    ensure!(is_as_expected, "the example has no tag, server, timeout or count as expected");
     let job = job.replace(TIMEOUT, "timeout = \"30s\"");
+    let job = job.replace(COUNT, &format!("{COUNT}\ndisconnect {{\nlost_after = \"1h\"\nreplace = false\n}}"));
     let page = format!("head -c 1000000 /dev/zero >/local/www/large\n{SERVER}");
     Ok(job.replace("\"demo\"", "\"urlprefix-:8081 proto=tcp\"").replace(SERVER, &page))
 }

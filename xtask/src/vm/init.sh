@@ -19,12 +19,11 @@ hostname vm
 ip link set lo up
 kernel=$(uname -r)
 
-for test in /tests/*; do
-  echo "Running $(basename $test) on kernel $kernel"
-  $test --test-threads 2 $(cat /chosen/$(basename $test)) 2>&1 || failed=1
-done
+finish() {
+  echo ended ${failed:-0}
+  poweroff -f
+}
 
-echo "Running meshctl dev on kernel $kernel"
 ip link add name up0 type veth
 ip address add 10.5.0.1/24 dev up0
 ip link set up0 up
@@ -34,6 +33,29 @@ echo nameserver 127.0.0.1 >/etc/resolv.conf
 echo nobody:x:65534:65534:nobody:/:/bin/sh >/etc/passwd
 echo root:x:0:0:root:/:/bin/sh >>/etc/passwd
 echo nogroup:x:65534: >/etc/group
+
+meshctl doctor -uplink up0 >/tmp/doctor
+grep '^ *kernel' /tmp/doctor
+case $kernel in
+5.10.*)
+  # The installer looks for this line.
+  grep -q '^kernel  *problem' /tmp/doctor || failed=1
+  timeout 300 meshctl dev --uplink up0 >/tmp/log 2>&1 && failed=1
+  tail -n 3 /tmp/log
+  for file in /tmp/doctor /tmp/log; do
+    grep -q 'lacks atomic compare-and-exchange, bpf_ktime_get_coarse_ns, bpf_get_netns_cookie in sock_ops programs, SO_NETNS_COOKIE' $file || failed=1
+  done
+  finish
+  ;;
+*) grep -q '^kernel  *ok' /tmp/doctor || failed=1 ;;
+esac
+
+for test in /tests/*; do
+  echo "Running $(basename $test) on kernel $kernel"
+  PATH=/usr/bin:/usr/sbin:/bin $test --test-threads 2 $(cat /chosen/$(basename $test)) 2>&1 || failed=1
+done
+
+echo "Running meshctl dev on kernel $kernel"
 meshctl dev --uplink up0 --dns 127.0.0.1:53 >/tmp/log 2>&1 &
 dev=$!
 while kill -0 $dev && ! meshctl node status 2>/dev/null | grep -q ready; do sleep 1; done
@@ -48,5 +70,4 @@ wait $dev
 
 echo "Running nodes whose uplinks are a VLAN and a bond, also with WireGuard, on kernel $kernel"
 sh /uplinks.sh || { tail -n 30 /tmp/*.log; failed=1; }
-echo ended ${failed:-0}
-poweroff -f
+finish

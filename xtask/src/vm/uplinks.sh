@@ -1,5 +1,5 @@
 #!/bin/busybox sh
-# Two nodes whose uplinks are a VLAN and a bond. Each leads clients to instances on both.
+# Two nodes whose uplinks are a VLAN and a bond. Each leads clients to instances on both. The first has jumbo frames.
 #
 #   client 10.78.0.2 ── r ─┬─ VLAN 100 ── n1 eth0.100 10.77.0.11
 #                          ├─ eth0, eth1 ── n2 bond0 10.77.0.12 ── VLAN 5 ── guest 10.79.0.2
@@ -54,6 +54,8 @@ wire s eth0 s
 address s eth0 10.77.0.21 10.77.0.1
 
 wire n1 eth0 n1
+ip -n n1 link set eth0 mtu 9001
+ip -n r link set n1 mtu 9001
 ip -n n1 link add link eth0 name eth0.100 type vlan id 100
 ip -n r link add link n1 name n1.100 type vlan id 100
 ip -n r link set n1.100 up
