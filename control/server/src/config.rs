@@ -1,7 +1,7 @@
 //! Configuration of a server, and the checks that need only its values.
 
 use crate::joiner::Joiner;
-use cloud::{AwsClient, Instance, Secret};
+use cloud::{AwsClient, Bucket, Instance, Secret};
 use cluster_state::{Autopilot, Retention};
 use ipnet::IpNet;
 use server_core::auth::workload_identity::IdentityConfig;
@@ -358,6 +358,8 @@ pub struct AwsConfig {
     pub seal_key: Option<Secret>,
     pub join_token: Option<Secret>,
     pub management_token: Option<Secret>,
+    /// Gets the public keys of workload identities.
+    pub jwks_bucket: Option<Bucket>,
     pub instance: Option<Instance>,
 }
 
@@ -371,6 +373,7 @@ impl AwsConfig {
             seal_key: secret(&settings.seal_key_secret),
             join_token: secret(&settings.join_token_secret),
             management_token: secret(&settings.management_token_secret),
+            jwks_bucket: settings.jwks_bucket.as_deref().map(|name| Bucket::new(client, name, "")),
             instance: settings.autoscaling_group.as_ref().map(|_| Instance::new(client, &hooks)),
         }
     }

@@ -166,6 +166,7 @@ impl ServerState {
         let secrets = Publisher {
             replica: self.replica.clone(),
             pki: self.pki.clone(),
+            workload_keys: self.workload_keys.clone(),
             stats: self.duty_stats.clone(),
             config: self.config.aws.clone(),
         };

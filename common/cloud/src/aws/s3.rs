@@ -46,6 +46,15 @@ impl Bucket {
         request.send(upload, TRANSFER_TIMEOUT).await.map(drop).map_err(|error| error.with_permission_hint(PERMISSION))
     }
 
+    pub async fn put_json(&self, name: &str, document: String) -> Result<(), CloudError> {
+        const PERMISSION: &str = "s3:PutObject";
+        let credentials = self.client.credentials(PERMISSION).await?;
+        let url = self.object_url(&credentials, name);
+        let request = ApiRequest { method: "PUT", body: document, ..ApiRequest::get(url) };
+        let request = request.header("content-type", "application/json");
+        Service::S3.call(&credentials, request).await.map(drop).map_err(|error| error.with_permission_hint(PERMISSION))
+    }
+
     pub async fn get(&self, name: &str) -> Result<Bytes, CloudError> {
         const PERMISSION: &str = "s3:GetObject";
         let credentials = self.client.credentials(PERMISSION).await?;

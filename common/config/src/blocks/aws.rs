@@ -14,6 +14,8 @@ pub struct Aws {
     pub seal_key_secret: Option<String>,
     pub join_token_secret: Option<String>,
     pub management_token_secret: Option<String>,
+    /// The S3 bucket to which the leader writes the public keys of workload identities.
+    pub jwks_bucket: Option<String>,
     pub autoscaling_group: Option<String>,
     pub launch_hook: Option<String>,
     pub termination_hook: Option<String>,
@@ -37,12 +39,20 @@ pub(crate) fn aws(top: &mut Section, reader: &mut Reader<'_>, settings: &Setting
         autoscaling_group: name("autoscaling_group"),
         launch_hook: name("launch_hook"),
         termination_hook: name("termination_hook"),
+        jwks_bucket: reader.parsed(&mut section, "jwks_bucket", "the name of a bucket", None, |text| {
+            is_bucket_name(text).then(|| text.to_owned())
+        }),
         spot_notices: reader.flag(&mut section, "spot_notices"),
         drain_deadline: reader.duration(&mut section, "drain_deadline"),
     };
     check(&aws, settings, section.at, reader);
     reader.finish(section, &[]);
     Some(aws)
+}
+
+pub(super) fn is_bucket_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
+    (3..=63).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 fn check(aws: &Aws, settings: &Settings, at: Position, reader: &mut Reader<'_>) {
@@ -56,6 +66,7 @@ fn check(aws: &Aws, settings: &Settings, at: Position, reader: &mut Reader<'_>) 
         ("cluster_secret", aws.cluster_secret.is_some(), seal),
         ("seal_key_secret", aws.seal_key_secret.is_some(), server),
         ("management_token_secret", aws.management_token_secret.is_some(), server),
+        ("jwks_bucket", aws.jwks_bucket.is_some(), server),
         ("autoscaling_group", aws.autoscaling_group.is_some(), any_hook),
         ("launch_hook", aws.launch_hook.is_some(), group),
         ("termination_hook", aws.termination_hook.is_some(), group),
@@ -89,6 +100,8 @@ mod tests {
         for (role, keys, expected) in [
             ("server", "cluster_secret = \"a\"", "`cluster_secret` requires `seal_key_secret`"),
             ("client", "seal_key_secret = \"a\"", "`seal_key_secret` requires a `server` block"),
+            ("client", "jwks_bucket = \"keys\"", "`jwks_bucket` requires a `server` block"),
+            ("server", "jwks_bucket = \"s3://keys\"", "expected the name of a bucket"),
             ("server", "spot_notices = true", "`spot_notices` requires a `client` block"),
             ("client", "termination_hook = \"h\"", "`termination_hook` requires `autoscaling_group`"),
             ("client", "drain_deadline = \"1m\"", "`drain_deadline` requires `termination_hook`"),

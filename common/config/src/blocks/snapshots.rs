@@ -1,5 +1,6 @@
 //! `server { snapshots {} }`: where and how often the leader saves snapshots.
 
+use super::aws::is_bucket_name;
 use document::Reader;
 use document::Section;
 use std::path::PathBuf;
@@ -32,10 +33,8 @@ impl SnapshotDestination {
             return text.starts_with('/').then(|| Self::Directory(text.into()));
         };
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
-        let is_bucket = (3..=63).contains(&bucket.len()) && bucket.bytes().all(is_allowed);
         let prefix = prefix.split('/').filter(|part| !part.is_empty()).flat_map(|part| [part, "/"]).collect();
-        is_bucket.then(|| Self::S3 { bucket: bucket.to_owned(), prefix })
+        is_bucket_name(bucket).then(|| Self::S3 { bucket: bucket.to_owned(), prefix })
     }
 }
 

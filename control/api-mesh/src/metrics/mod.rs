@@ -230,6 +230,7 @@ fn of_duties(stats: &DutyStats) -> Vec<Family> {
         ),
         ("meshctl_snapshot_failures_total", "Scheduled snapshots that failed.", &stats.snapshot_failures),
         ("meshctl_aws_secrets_failures_total", "Failed updates of AWS Secrets Manager.", &stats.secrets_failures),
+        ("meshctl_aws_jwks_failures_total", "Failed uploads of the public keys to S3.", &stats.jwks_failures),
     ];
     let singles = all.map(|(name, help, value)| single(name, help, value.load(Ordering::Relaxed)));
     singles.into_iter().chain(of_certificates(stats)).collect()

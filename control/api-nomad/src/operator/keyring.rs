@@ -5,29 +5,17 @@ use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, HttpError, json_response};
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cluster_state::{Command, SigningKey, SigningKeyChange, Table};
 use model::Index;
 use nomad_api::replies;
-use serde_json::{Value, json};
+use serde_json::json;
+use server::auth::workload_identity::key_set;
 use server::raft::api_index;
 
 /// The public keys as a JSON Web Key Set (RFC 7517).
 pub(crate) async fn jwks(State(state): AppState) -> Result<Response, HttpError> {
     let catalog = state.workload_keys().published().await?;
-    let jwk = |key: &SigningKey| {
-        json!({
-            "use": "sig",
-            "kty": "RSA",
-            "alg": "RS256",
-            "kid": key.id,
-            "n": URL_SAFE_NO_PAD.encode(&key.modulus),
-            "e": "AQAB",
-        })
-    };
-    let keys: Vec<Value> = catalog.cluster().signing_keys().iter().map(jwk).collect();
-    Ok(axum::Json(json!({ "keys": keys })).into_response())
+    Ok(axum::Json(key_set(&catalog)).into_response())
 }
 
 /// The OpenID Connect discovery document.

@@ -7,6 +7,8 @@ use super::node_scope::{job_of, live_alloc};
 use crate::clock;
 use crate::raft::{ProposeError, ReadUnavailable, Replica};
 use crate::util::ErrorChain;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use catalog::Catalog;
 use cluster_state::{Command, SigningKey, SigningKeyChange};
 use futures::future::BoxFuture;
@@ -281,6 +283,22 @@ impl Bearer<'_> {
         let values = values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect_map();
         model::interpolation::interpolate(text, &values, &BTreeMap::new())
     }
+}
+
+/// The public keys as a JSON Web Key Set (RFC 7517).
+pub fn key_set(catalog: &Catalog) -> Value {
+    let jwk = |key: &SigningKey| {
+        json!({
+            "use": "sig",
+            "kty": "RSA",
+            "alg": "RS256",
+            "kid": key.id,
+            "n": URL_SAFE_NO_PAD.encode(&key.modulus),
+            "e": "AQAB",
+        })
+    };
+    let keys: Vec<Value> = catalog.cluster().signing_keys().iter().map(jwk).collect();
+    json!({ "keys": keys })
 }
 
 /// Removes replaced keys that are no longer needed. Runs while this server leads.

@@ -8,6 +8,7 @@ pub struct DutyStats {
     pub snapshot_saved_at: AtomicU64,
     pub snapshot_failures: AtomicU64,
     pub secrets_failures: AtomicU64,
+    pub jwks_failures: AtomicU64,
     pub acme: CertificateStats,
     pub vault_kv: CertificateStats,
     pub vault_pki: CertificateStats,

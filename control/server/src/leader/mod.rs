@@ -19,6 +19,7 @@ pub mod mesh_rollout;
 mod node_pressure;
 mod raft_membership;
 
+use crate::cluster::aws::jwks;
 use crate::cluster::aws::publish::{self, Publisher};
 use crate::cluster::membership::Membership;
 use crate::config::Timing;
@@ -137,6 +138,7 @@ impl Duties {
         duties.spawn("ACL replication", async |leader| leader.acl_replication.run().await);
         duties.spawn("CA rotation", async |leader| leader.ca_rotation.run().await);
         duties.spawn("secrets", |leader| publish::run(leader.secrets.clone()));
+        duties.spawn("public keys", |leader| jwks::run(leader.secrets.clone()));
         duties.spawn("ingress certificates", |leader| leader.certificates.clone().run());
         if let Some(saver) = snapshots {
             duties.spawn("snapshots", move |_| saver.clone().run());

@@ -412,6 +412,8 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         extension("aws.management_token_secret", "secret", "", "Servers: where the leader stores a management token."),
         extension("aws.join_token_secret", "secret", "",
             "Where the leader stores a join token, and where agents without one read it."),
+        extension("aws.jwks_bucket", "string", "",
+            "Servers: the S3 bucket in which the leader keeps a copy of `/.well-known/jwks.json`."),
         extension("aws.autoscaling_group", "string", "",
             "The instance's Auto Scaling group. Required for lifecycle hooks."),
         extension("aws.launch_hook", "string", "",

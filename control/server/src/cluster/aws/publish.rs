@@ -8,6 +8,7 @@ use cluster_state::acl::{AclChange, AclToken};
 use cluster_state::{Command, JoinToken};
 use model::{AccessorId, Role, Timestamp};
 use pki::Token;
+use server_core::auth::workload_identity::WorkloadKeys;
 use server_core::auth::{CreateTokenError, Pki, TokenRequest, acl, ca};
 use server_core::clock;
 use server_core::raft::{ProposeError, ReadUnavailable, Replica};
@@ -24,6 +25,7 @@ const JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(crate) struct Publisher {
     pub replica: Arc<Replica>,
     pub pki: Arc<Pki>,
+    pub workload_keys: Arc<WorkloadKeys>,
     pub stats: Arc<DutyStats>,
     pub config: AwsConfig,
 }
@@ -174,13 +176,7 @@ mod tests {
         let config = ServerConfig::new(dir.path(), "s1", Mode::init());
         let config = ServerConfig { rpc_bind: ([127, 0, 0, 1], 0).into(), http_bind: None, ..config };
         let server = Server::start_without_http(config).await.unwrap();
-        let state = server.state();
-        let publisher = &Publisher {
-            replica: Arc::clone(state.replica()),
-            pki: Arc::clone(state.pki()),
-            stats: Arc::default(),
-            config: AwsConfig::default(),
-        };
+        let publisher = &server.state().leader_context().secrets;
         let before = publisher.replica.snapshot();
         let (join, management) =
             (Kind::Join.create(publisher).await.unwrap(), Kind::Management.create(publisher).await.unwrap());
