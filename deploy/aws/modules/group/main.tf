@@ -133,7 +133,12 @@ resource "aws_autoscaling_group" "this" {
   # Time for load balancers to find a new machine healthy before an old one leaves.
   default_instance_warmup = 30
 
-  wait_for_capacity_timeout = "15m"
+  # A wait that fails or is interrupted taints the group, and the next `apply` replaces it. That would destroy a cluster
+  # that the servers have formed meanwhile, so only nodes are waited for. They cannot join before the servers are up.
+  wait_for_capacity_timeout = var.role == "server" ? "0" : "15m"
+
+  # Auto Scaling tries again after a failed launch, for example in another zone.
+  ignore_failed_scaling_activities = true
 
   mixed_instances_policy {
     instances_distribution {
