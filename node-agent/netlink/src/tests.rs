@@ -740,8 +740,8 @@ fn our_rules_follow_what_another_firewall_denies_on_purpose_and_precede_its_defa
 fn a_firewall_that_cannot_take_our_rules_is_reported() {
     in_fresh_namespace(|network| async move {
         sh("nft 'table inet own {
-                chain all { ip saddr 192.0.2.1 drop; reject; }
-                chain base { type filter hook input priority 0; jump all; }
+                chain both { ip saddr 192.0.2.1 drop; reject; }
+                chain base { type filter hook input priority 0; jump both; }
             }'");
         // As firewalld does since 2.2, this keeps a table that only its own socket may change.
         let mut command = std::process::Command::new("nft");

@@ -258,7 +258,8 @@ async fn a_terminating_gateway_applies_intentions_and_verifies_the_external_serv
     };
     link(&mut cluster, "other.example");
     cluster.sync().await;
-    assert_reset(&mut dial(&cluster, vip()).await).await;
+    let refused = exchange(dial(&cluster, vip()).await, b"x").await;
+    assert_eq!(refused.map_err(|error| error.kind()), Err(std::io::ErrorKind::ConnectionRefused));
     link(&mut cluster, "billing.example");
     cluster.sync().await;
     assert_eq!(get(dial(&cluster, vip()).await, "db", "/admin").await.0, 200, "as TCP");

@@ -38,7 +38,6 @@ const ALONE: &[(&str, Exclusive)] = &[
     ("rollout", rollout::an_unchanged_job_is_switched_to_strict_under_load),
     ("strict: new work, restarts, upgrade, CA", strict::new_work_upgrades_and_a_new_ca_fail_no_request),
     ("kernel: every way, forged source, revocation", kernel::a_strict_cluster_redirects_or_refuses_every_connection),
-    ("policies: every caller and callee", policies::every_policy_holds_for_every_kind_of_caller_and_callee),
 ];
 
 const SLOW_SIDE_BY_SIDE: &[Scenario<Cluster>] = &[
@@ -50,6 +49,7 @@ const SLOW_SIDE_BY_SIDE: &[Scenario<Cluster>] = &[
 
 const SLOW_ALONE: &[(&str, Exclusive)] = &[
     ("containers: both networks, strict", containers::containers_are_redirected_in_both_directions),
+    ("policies: every caller and callee", policies::every_policy_holds_for_every_kind_of_caller_and_callee),
     ("certificates: expired, of another service", certificates::expired_and_foreign_certificates_are_refused),
 ];
 
