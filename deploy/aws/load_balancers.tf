@@ -31,6 +31,9 @@ module "load_balancers" {
   default_target            = local.default_target
   target_security_group_ids = { for dc in each.value.datacenters : dc => aws_security_group.datacenter[dc].id }
   tags                      = local.tags
+
+  preserve_client_ip          = each.value.preserve_client_ip
+  unhealthy_draining_interval = each.value.unhealthy_draining_interval
 }
 
 module "web_interface" {

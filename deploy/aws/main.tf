@@ -24,6 +24,8 @@ locals {
   server_tag   = "meshctl-servers"
   server_query = "provider=aws region=${data.aws_region.current.region} tag_key=${local.server_tag} tag_value=${var.name}"
 
+  serves_metrics = length(var.metrics_security_group_ids) > 0
+
   ports = {
     api       = 4646
     rpc       = 4647

@@ -34,7 +34,8 @@ data "aws_iam_policy_document" "nodes" {
     effect  = "Deny"
     actions = ["s3:*", "secretsmanager:*"]
     resources = concat(
-      [aws_s3_bucket.this["snapshots"].arn, "${aws_s3_bucket.this["snapshots"].arn}/*"],
+      local.snapshot_arns,
+      local.issuer_arns,
       [for name, arn in local.secret_arns : arn if name != "join-token"],
     )
   }
@@ -60,6 +61,7 @@ module "nodes" {
   release_dir        = var.release_dir
   release_bucket     = aws_s3_bucket.this["artifacts"].id
   docker             = each.value.docker
+  api_certificate    = local.serves_metrics
   extra_config       = each.value.config
   setup_script       = each.value.setup_script
   tags               = local.tags
@@ -83,6 +85,7 @@ module "nodes" {
     datacenter   = each.key
     server_query = local.server_query
     docker       = each.value.docker
+    telemetry    = local.serves_metrics
 
     # An NLB passes on whatever headers the client sends, so only ALBs are trusted.
     trusted_proxies = distinct(flatten([

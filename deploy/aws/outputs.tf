@@ -33,6 +33,11 @@ output "nodes_security_group_id" {
   value       = aws_security_group.cluster["nodes"].id
 }
 
+output "job_roles" {
+  description = "The arn and name of each job's IAM role."
+  value       = { for name, role in aws_iam_role.job : name => { arn = role.arn, name = role.name } }
+}
+
 output "artifact_bucket" {
   description = "The bucket from which jobs can fetch artifacts."
   value       = aws_s3_bucket.this["artifacts"].id

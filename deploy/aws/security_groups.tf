@@ -37,6 +37,22 @@ resource "aws_vpc_security_group_ingress_rule" "cluster" {
   tags                         = local.tags
 }
 
+resource "aws_vpc_security_group_ingress_rule" "metrics" {
+  # By position, because the IDs may be unknown at plan time.
+  for_each = {
+    for pair in setproduct(["servers", "nodes"], range(length(var.metrics_security_group_ids))) :
+    "${pair[0]} ${pair[1]}" => { to = pair[0], from = var.metrics_security_group_ids[pair[1]] }
+  }
+
+  description                  = "Metrics"
+  security_group_id            = aws_security_group.cluster[each.value.to].id
+  referenced_security_group_id = each.value.from
+  ip_protocol                  = "tcp"
+  from_port                    = local.ports.api
+  to_port                      = local.ports.api
+  tags                         = local.tags
+}
+
 resource "aws_vpc_security_group_egress_rule" "cluster" {
   for_each = aws_security_group.cluster
 

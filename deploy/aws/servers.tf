@@ -23,6 +23,16 @@ data "aws_iam_policy_document" "servers" {
     resources = [aws_s3_bucket.this["snapshots"].arn]
   }
 
+  dynamic "statement" {
+    for_each = aws_s3_bucket.issuer
+
+    content {
+      sid       = "PublicKeys"
+      actions   = ["s3:PutObject"]
+      resources = ["${statement.value.arn}/${local.jwks_key}"]
+    }
+  }
+
   lifecycle {
     precondition {
       condition     = length(distinct(data.aws_subnet.servers[*].availability_zone)) >= 3
@@ -48,7 +58,7 @@ module "servers" {
   policy_json        = data.aws_iam_policy_document.servers.json
   release_dir        = coalesce(var.servers.release_dir, var.release_dir)
   release_bucket     = aws_s3_bucket.this["artifacts"].id
-  api_certificate    = var.web_interface != null
+  api_certificate    = var.web_interface != null || local.serves_metrics
   extra_config       = var.servers.config
   setup_script       = var.servers.setup_script
   tags               = local.tags
@@ -57,12 +67,15 @@ module "servers" {
   # After the loss of all servers, the new ones wait for an operator to restore a snapshot.
   launch_timeout = 3600
 
-  aws_config = {
-    cluster_secret          = local.secret_arns["cluster-secret"]
-    seal_key_secret         = local.secret_arns["seal-key"]
-    join_token_secret       = local.secret_arns["join-token"]
-    management_token_secret = local.secret_arns["management-token"]
-  }
+  aws_config = merge(
+    {
+      cluster_secret          = local.secret_arns["cluster-secret"]
+      seal_key_secret         = local.secret_arns["seal-key"]
+      join_token_secret       = local.secret_arns["join-token"]
+      management_token_secret = local.secret_arns["management-token"]
+    },
+    { for bucket in aws_s3_bucket.issuer : "jwks_bucket" => bucket.id },
+  )
 
   config = templatefile("${path.module}/templates/server.hcl.tftpl", {
     count        = var.servers.count
@@ -70,6 +83,7 @@ module "servers" {
     alloc_range  = var.alloc_range
     vip_range    = var.vip_range
     mesh_mtls    = var.mesh_mtls
+    issuer_host  = local.issuer_host
     snapshots    = var.snapshots
     snapshot_url = "s3://${aws_s3_bucket.this["snapshots"].id}/${local.snapshot_prefix}"
   })

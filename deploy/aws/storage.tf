@@ -9,6 +9,7 @@ locals {
   }
   secret_arns     = { for name, secret in aws_secretsmanager_secret.this : name => secret.arn }
   snapshot_prefix = "snapshots"
+  snapshot_arns   = [aws_s3_bucket.this["snapshots"].arn, "${aws_s3_bucket.this["snapshots"].arn}/*"]
 }
 
 resource "aws_secretsmanager_secret" "this" {

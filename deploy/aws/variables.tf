@@ -56,7 +56,7 @@ variable "datacenters" {
     subnet_ids     = optional(list(string))     # default: the cluster's
     drain_deadline = optional(string, "10m")    # how long scale-in and instance refresh wait for allocations to move
     docker         = optional(bool, true)       # installs Docker and the ECR credential helper
-    policy_arns    = optional(list(string), []) # more IAM policies; every job in the datacenter can use them
+    policy_arns    = optional(list(string), []) # more IAM policies for the nodes' role; for tasks, see job_roles
     config         = optional(string, "")       # meshctl configuration that overrides the module's
     setup_script   = optional(string, "")       # runs as root with sh before meshctl starts
   }))
@@ -86,6 +86,12 @@ variable "load_balancers" {
     internal      = optional(bool, false)
     allowed_cidrs = optional(list(string), ["0.0.0.0/0"])
     idle_timeout  = optional(number, 60) # seconds: an ALB's idle timeout, and the deregistration delay
+
+    # NLB: seconds for which open TCP connections continue after a node has failed its health check, as it does to drain.
+    unhealthy_draining_interval = optional(number, 300)
+
+    # NLB: whether TCP services see the client's address. If so, a node cannot reach itself through an internal NLB.
+    preserve_client_ip = optional(bool, true)
 
     # Adds port 443, with a certificate from ACM. An ALB then redirects port 80 to it.
     https = optional(object({ certificate_arn = string }))
@@ -122,6 +128,13 @@ variable "load_balancers" {
   validation {
     condition     = alltrue([for lb in var.load_balancers : lb.idle_timeout >= 1 && lb.idle_timeout <= 600])
     error_message = "idle_timeout must be between 1 and 600 seconds."
+  }
+
+  validation {
+    condition = alltrue([
+      for lb in var.load_balancers : lb.unhealthy_draining_interval >= 0 && lb.unhealthy_draining_interval <= 360000
+    ])
+    error_message = "unhealthy_draining_interval must be between 0 and 360000 seconds."
   }
 
   validation {
@@ -169,6 +182,36 @@ variable "web_interface" {
     internal        = optional(bool, false)
   })
   default = null
+}
+
+variable "job_roles" {
+  description = "IAM roles that only the tasks of one job can assume, by name. The first adds a bucket with two public documents."
+  type = map(object({
+    job         = optional(string) # default: the role's name
+    namespace   = optional(string, "default")
+    policy_arns = optional(list(string), [])
+    policy_json = optional(string)
+  }))
+  default = {}
+
+  validation {
+    condition     = alltrue([for name, _ in var.job_roles : can(regex("^[A-Za-z0-9_.-]{1,30}$", name))])
+    error_message = "Name job roles with at most 30 letters, digits, hyphens, underscores and dots. Set `job` for other job IDs."
+  }
+
+  # In a trust policy, these characters would also match other jobs.
+  validation {
+    condition = alltrue([
+      for name, role in var.job_roles : can(regex("^[A-Za-z0-9-]+:[^:*?$ ]+$", "${role.namespace}:${coalesce(role.job, name)}"))
+    ])
+    error_message = "A job role needs the name of one namespace, and the ID of one job without spaces, `:`, `*`, `?` and `$`."
+  }
+}
+
+variable "metrics_security_group_ids" {
+  description = "Security groups that may scrape metrics. With any, all machines serve the HTTP API by HTTPS on port 4646."
+  type        = list(string)
+  default     = []
 }
 
 variable "ecr_repository_arns" {

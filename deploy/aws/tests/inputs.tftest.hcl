@@ -42,6 +42,16 @@ run "invalid_values" {
   expect_failures = [var.name, var.servers, var.snapshots, var.mesh_mtls, var.load_balancers]
 }
 
+run "a_job_role_for_many_jobs" {
+  command = plan
+
+  variables {
+    job_roles = { all = { job = "web-*" } }
+  }
+
+  expect_failures = [var.job_roles]
+}
+
 run "overlapping_range_and_a_single_zone" {
   command = plan
 

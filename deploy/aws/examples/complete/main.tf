@@ -48,10 +48,22 @@ module "meshctl" {
     allowed_cidrs   = var.web_interface.allowed_cidrs
   }
 
+  # The role of report.nomad.hcl.
+  job_roles = {
+    report = { policy_json = data.aws_iam_policy_document.report.json }
+  }
+
   ecr_repository_arns = [aws_ecr_repository.app.arn]
 
   # Remove this for a cluster whose snapshots and seal key must survive a `destroy`.
   force_destroy = true
+}
+
+data "aws_iam_policy_document" "report" {
+  statement {
+    actions   = ["ecr:ListImages"]
+    resources = [aws_ecr_repository.app.arn]
+  }
 }
 
 resource "aws_ecr_repository" "app" {

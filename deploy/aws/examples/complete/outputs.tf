@@ -18,6 +18,11 @@ output "management_token_secret" {
   value       = module.meshctl.secret_arns["management-token"]
 }
 
+output "report_role_arn" {
+  description = "The IAM role of the job report."
+  value       = module.meshctl.job_roles["report"].arn
+}
+
 output "artifact_bucket" {
   description = "The bucket from which jobs can fetch artifacts."
   value       = module.meshctl.artifact_bucket

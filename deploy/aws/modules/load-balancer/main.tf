@@ -54,6 +54,7 @@ resource "aws_lb_target_group" "this" {
   port                 = each.value.port
   protocol             = local.is_alb ? (each.value.https ? "HTTPS" : "HTTP") : (each.value.udp ? "UDP" : "TCP")
   deregistration_delay = var.idle_timeout
+  preserve_client_ip   = local.is_alb || each.value.udp ? null : var.preserve_client_ip
   tags                 = merge(var.tags, { Name = "${var.name}-${trimprefix(each.key, "_")}" })
 
   # The fastest check that AWS allows: a draining node leaves the rotation within 10 s.
@@ -66,6 +67,16 @@ resource "aws_lb_target_group" "this" {
     timeout             = 3
     healthy_threshold   = 2
     unhealthy_threshold = 2
+  }
+
+  # A node leaves the rotation by failing its health check. By default, an NLB then resets its open connections.
+  dynamic "target_health_state" {
+    for_each = local.is_alb || each.value.udp ? [] : [var.unhealthy_draining_interval]
+
+    content {
+      enable_unhealthy_connection_termination = false
+      unhealthy_draining_interval             = target_health_state.value
+    }
   }
 
   lifecycle {

@@ -38,6 +38,18 @@ variable "idle_timeout" {
   type        = number
 }
 
+variable "preserve_client_ip" {
+  description = "Whether an NLB's TCP targets see the client's address."
+  type        = bool
+  default     = true
+}
+
+variable "unhealthy_draining_interval" {
+  description = "Seconds for which an NLB keeps the TCP connections of an unhealthy target."
+  type        = number
+  default     = 0
+}
+
 variable "targets" {
   description = "Target groups. An ALB selects them by hosts and paths, an NLB by port."
   type = map(object({
