@@ -9,6 +9,7 @@ mod balancer;
 mod fleet;
 mod guide;
 mod host;
+mod job_roles;
 mod metadata;
 mod state;
 mod tools;
@@ -52,6 +53,9 @@ pub fn run(stage: Stage, binary: Option<PathBuf>) -> Result<()> {
         step("guide: create the cluster", || account.create())?;
         let state = account.state()?;
         step("the roles' permissions", || audit::check_roles(&state))?;
+        step("a failed wait cannot taint the servers", || audit::check_capacity_waits(&state))?;
+        step("NLBs keep the connections of a draining node", || audit::check_target_groups(&state))?;
+        step("only the issuer's two documents are public", || audit::check_public_objects(&state))?;
         step("shellcheck on the user data", || audit::check_user_data(&state))?;
         if stage == Stage::Lab {
             run_fleet(&lab, &account, &state)?;
@@ -71,6 +75,11 @@ fn run_fleet(lab: &Lab, account: &Account<'_>, state: &State) -> Result<()> {
     step("guide: connect", || account.follow_guide("Connect"))?;
     step("guide: run a job", || fleet.run_job())?;
     step("the web interface answers through its ALB", || fleet.check_web_interface())?;
+    step("Prometheus finds and scrapes every machine", || fleet.check_metrics())?;
+    step("install the AWS CLI for tasks", || fleet.install_aws_cli())?;
+    step("guide: give a job an IAM role", || job_roles::follow_guide(account))?;
+    step("no other job gets that role", || job_roles::check_other_jobs(account))?;
+    step("the issuer follows a key rotation", || job_roles::check_rotation(account))?;
     step("scale-in drains a node while requests go on", || fleet.scale_in())?;
     step("guide: all servers are lost", || fleet.lose_and_restore_servers())?;
     step("no secret is in the state or the user data", || audit::check_secrets(account))

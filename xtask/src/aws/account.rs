@@ -94,13 +94,14 @@ impl<'a> Account<'a> {
 
     pub fn start_moto(&self) -> Result<Process> {
         let (host, port) = MOTO.split_once(':').context("an address without a port")?;
-        let server = text(&tools::python().join("bin/moto_server"));
+        let python = text(&tools::python().join("bin/python"));
+        let server = text(&fixture("mock_aws.py"));
         let mark = format!("MESHCTL_LAB={}", self.lab.name());
-        let words = ["env", "-i", &mark, "AWS_EC2_METADATA_DISABLED=true", &server, "--host", host, "--port", port];
+        let words = ["env", "-i", &mark, "AWS_EC2_METADATA_DISABLED=true", &python, "-I", &server, MOTO];
         let moto = self.lab.spawn(&self.moto, "moto", &words)?;
         let probe = format!("curl -fsS --noproxy * http://{MOTO}/moto-api/");
         wait_for("moto to listen", TIME_LIMIT, || self.moto.sh(&probe).map(Some))?;
-        self.operator.relay_to(&self.moto)?;
+        self.operator.relay_to(&self.moto, MOTO)?;
         // The provider puts the account's ID in front of the host name of S3 Control.
         let endpoint = format!("export AWS_ENDPOINT_URL_S3_CONTROL=http://localhost:{port}");
         self.shell(&format!(

@@ -10,6 +10,8 @@ use std::process::Command;
 
 const READ_SECRET: &str = "secretsmanager:GetSecretValue";
 const WRITE_SECRET: &str = "secretsmanager:PutSecretValue";
+const DISCOVERY: &str = ".well-known/openid-configuration";
+const JWKS: &str = ".well-known/jwks.json";
 
 /// An action on a resource, and whether a role must be allowed or refused it.
 type Expectation = (&'static str, String, bool);
@@ -18,19 +20,68 @@ pub fn check_roles(state: &State) -> Result<String> {
     let (mut roles, mut decisions) = (0, 0);
     for role in state.all("", "aws_iam_role") {
         let statements = statements(state, role)?;
-        for (action, resource, expected) in expectations(state, role)? {
+        let is_of_job = role.module == role.cluster();
+        let mut expected = if is_of_job { job_expectations(state, role)? } else { machine_expectations(state, role)? };
+        expected.extend(issuer_expectations(state, role)?);
+        for (action, resource, expected) in expected {
             let verb = if expected { "may not" } else { "may" };
             ensure!(
                 allows(&statements, action, &resource) == expected,
                 "{} {verb} {action} on {resource}",
-                role.module
+                role.text("name")
             );
             decisions += 1;
         }
         roles += 1;
     }
     ensure!(roles > 0, "the state has no roles");
-    Ok(format!("{decisions} decisions for {roles} roles: nodes cannot read snapshots, seal key or servers' secrets"))
+    Ok(format!("{decisions} decisions for {roles} roles: only servers reach snapshots, seal key and issuer"))
+}
+
+/// mock_aws.py shows that a failed launch does not fail `apply`. A timeout would taint a group just the same.
+pub fn check_capacity_waits(state: &State) -> Result<String> {
+    for group in state.all("", "aws_autoscaling_group") {
+        let waits = group.text("wait_for_capacity_timeout") != "0";
+        ensure!(waits != group.is_of_servers(), "{}: `apply` must wait for nodes, and not for servers", group.module);
+    }
+    Ok(String::new())
+}
+
+/// The state has the attributes that the provider has read back from moto.
+pub fn check_target_groups(state: &State) -> Result<String> {
+    let mut checked = 0;
+    for group in state.all("", "aws_lb_target_group").filter(|group| group.text("protocol") == "TCP") {
+        let unhealthy = &group.attributes["target_health_state"][0];
+        let drains = unhealthy["enable_unhealthy_connection_termination"] == false
+            && unhealthy["unhealthy_draining_interval"] == 300;
+        ensure!(drains, "{} resets the connections of an unhealthy node: {unhealthy}", group.module);
+        // variants.tf turns it off for the internal NLB only.
+        let is_internal = state.one(&group.module, "aws_lb")?.attributes["internal"] == true;
+        let preserves = group.text("preserve_client_ip") != "false";
+        ensure!(preserves != is_internal, "{} has the wrong preserve_client_ip", group.module);
+        checked += 1;
+    }
+    ensure!(checked > 0, "the state has no TCP target groups");
+    Ok(format!("{checked} target groups"))
+}
+
+pub fn check_public_objects(state: &State) -> Result<String> {
+    for block in state.all("", "aws_s3_bucket_public_access_block") {
+        let is_issuer = block.text("bucket") == bucket(state, block.cluster(), "issuer")?.text("id");
+        ensure!(block.attributes["restrict_public_buckets"] == !is_issuer, "{} may be public", block.text("bucket"));
+    }
+    for policy in state.all("", "aws_s3_bucket_policy") {
+        let issuer = bucket(state, policy.cluster(), "issuer")?.text("arn");
+        let document: Value = serde_json::from_str(policy.text("policy"))?;
+        let statements = array(&document["Statement"]);
+        for key in [DISCOVERY, JWKS, ".well-known/other", "other"] {
+            let object = format!("{issuer}/{key}");
+            ensure!(allows(statements, "s3:GetObject", &object) == [DISCOVERY, JWKS].contains(&key), "{document}");
+            ensure!(!allows(statements, "s3:PutObject", &object), "everyone may write {object}");
+        }
+        ensure!(!allows(statements, "s3:ListBucket", issuer), "everyone may list {issuer}");
+    }
+    Ok(String::new())
 }
 
 pub fn check_user_data(state: &State) -> Result<String> {
@@ -60,13 +111,43 @@ pub fn check_secrets(account: &Account<'_>) -> Result<String> {
     Ok(format!("searched for the values of {}", names.join(", ")))
 }
 
-fn expectations(state: &State, role: &Resource) -> Result<Vec<Expectation>> {
-    let cluster = role.module.split_once(".module.").map_or("", |(cluster, _)| cluster);
-    let bucket = |key: &str| {
-        let found = state.all(cluster, "aws_s3_bucket").find(|bucket| bucket.key == key);
-        found.map(|bucket| bucket.text("arn").to_owned()).with_context(|| format!("{cluster} has no bucket {key}"))
-    };
-    let (snapshots, artifacts, is_server) = (bucket("snapshots")?, bucket("artifacts")?, role.is_of_servers());
+fn bucket<'a>(state: &'a State, cluster: &'a str, purpose: &str) -> Result<&'a Resource> {
+    let suffix = format!("-{purpose}-");
+    let found = state.all(cluster, "aws_s3_bucket").find(|bucket| bucket.text("bucket_prefix").ends_with(&suffix));
+    found.with_context(|| format!("{cluster} has no bucket for {purpose}"))
+}
+
+/// Whoever can change the issuer's documents can assume the role of every job.
+fn issuer_expectations(state: &State, role: &Resource) -> Result<Vec<Expectation>> {
+    let issuer = bucket(state, role.cluster(), "issuer")?.text("arn");
+    Ok(vec![
+        ("s3:PutObject", format!("{issuer}/{JWKS}"), role.is_of_servers()),
+        ("s3:PutObject", format!("{issuer}/{DISCOVERY}"), false),
+        ("s3:PutBucketPolicy", issuer.to_owned(), false),
+    ])
+}
+
+/// The example and variants.tf have the roles `report` (ECR), `app` (artifacts) and `admin` (everything).
+fn job_expectations(state: &State, role: &Resource) -> Result<Vec<Expectation>> {
+    let snapshots = bucket(state, role.cluster(), "snapshots")?.text("arn");
+    let artifacts = bucket(state, role.cluster(), "artifacts")?.text("arn");
+    let repository = state.one("", "aws_ecr_repository")?.text("arn");
+    let mut expected = vec![
+        ("s3:GetObject", format!("{snapshots}/snapshots/meshctl-1.snap"), false),
+        ("s3:PutObject", format!("{artifacts}/app.tar.gz"), role.key != "report"),
+        ("ecr:ListImages", repository.to_owned(), role.key != "app"),
+    ];
+    for secret in state.all(role.cluster(), "aws_secretsmanager_secret") {
+        expected.push((READ_SECRET, secret.text("arn").to_owned(), false));
+    }
+    Ok(expected)
+}
+
+fn machine_expectations(state: &State, role: &Resource) -> Result<Vec<Expectation>> {
+    let cluster = role.cluster();
+    let snapshots = bucket(state, cluster, "snapshots")?.text("arn").to_owned();
+    let artifacts = bucket(state, cluster, "artifacts")?.text("arn");
+    let is_server = role.is_of_servers();
     let release = format!("{artifacts}/{}", state.one(&role.module, "aws_s3_object")?.text("key"));
     let mut expected = vec![
         ("ec2:DescribeInstances", "*".to_owned(), true),
@@ -103,8 +184,9 @@ fn expectations(state: &State, role: &Resource) -> Result<Vec<Expectation>> {
 
 /// The statements of a role's inline and attached policies.
 fn statements(state: &State, role: &Resource) -> Result<Vec<Value>> {
-    let mut policies: Vec<&Resource> = state.all(&role.module, "aws_iam_role_policy").collect();
-    for attachment in state.all(&role.module, "aws_iam_role_policy_attachment") {
+    let is_of_role = |resource: &&Resource| resource.text("role") == role.text("name");
+    let mut policies: Vec<&Resource> = state.all(&role.module, "aws_iam_role_policy").filter(is_of_role).collect();
+    for attachment in state.all(&role.module, "aws_iam_role_policy_attachment").filter(is_of_role) {
         policies.push(state.find("aws_iam_policy", "arn", attachment.text("policy_arn"))?);
     }
     let mut statements = Vec::new();

@@ -1,4 +1,4 @@
-# Turns on the example's web interface, uses both ways to customize a machine, and saves snapshots often.
+# Turns on the example's web interface and metrics, uses both ways to customize a machine, and saves snapshots often.
 
 module "meshctl" {
   servers = {
@@ -8,6 +8,8 @@ module "meshctl" {
   }
 
   snapshots = { interval = "5s" }
+
+  metrics_security_group_ids = [aws_security_group.prometheus.id]
 
   web_interface = {
     subnet_ids      = local.public_subnet_ids

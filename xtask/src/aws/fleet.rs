@@ -3,11 +3,15 @@
 use super::account::{Account, instances_dir, line_with};
 use super::balancer::haproxy_config;
 use super::guide;
-use super::host::{Host, METADATA, TIME_LIMIT, finish, text, work_dir};
+use super::host::{Host, METADATA, MOTO, TIME_LIMIT, finish, text, work_dir};
 use super::metadata::Metadata;
 use super::state::{EXAMPLE_MODULE, Resource, State, array, string};
+use super::tools;
 use super::vpc::{EXTERNAL, Vpc, address_in};
+use crate::build::{copy, root};
+use crate::setup;
 use anyhow::{Context, Result, ensure};
+use netns::prometheus::Prometheus;
 use netns::{Lab, Process, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -17,6 +21,8 @@ use std::time::{Duration, Instant};
 const LAUNCH: &str = "autoscaling:EC2_INSTANCE_LAUNCHING";
 const TERMINATION: &str = "autoscaling:EC2_INSTANCE_TERMINATING";
 const HOOK_LIMIT: Duration = Duration::from_secs(240);
+/// Where tasks reach moto: on the operator's machine, outside the VPC.
+const PUBLIC_ENDPOINT: &str = "198.51.100.2:5000";
 
 pub struct Fleet<'a> {
     lab: &'a Lab,
@@ -68,7 +74,7 @@ impl<'a> Fleet<'a> {
         let role = if group.is_of_servers() { "server" } else { "agent" };
         let mut host = Host::new(self.lab, &format!("{role}{}", self.instances.len()), Some(role))?;
         host.set("AWS_ENDPOINT_URL_AUTO_SCALING", &format!("http://{METADATA}"));
-        host.relay_to(&self.account.moto)?;
+        host.relay_to(&self.account.moto, MOTO)?;
         let subnet = self.state.find("aws_subnet", "id", string(&description["SubnetId"]))?;
         let template = self.state.one(&group.module, "aws_launch_template")?;
         self.vpc.attach(
@@ -140,6 +146,58 @@ impl<'a> Fleet<'a> {
         // The region comes from `config` in example_override.tf.
         line_with(&get("/v1/regions", "")?, "\"lab\"")?;
         line_with(&get("/v1/jobs", "-H \"X-Nomad-Token: $MESHCTL_TOKEN\"")?, "\"shop\"")?;
+        Ok(String::new())
+    }
+
+    /// Runs deploy/prometheus/aws.yml on a machine in the security group that example_override.tf admits.
+    pub fn check_metrics(&mut self) -> Result<String> {
+        setup::prometheus()?;
+        let host = Host::new(self.lab, "monitor", None)?;
+        host.relay_to(&self.account.moto, MOTO)?;
+        let group = self.state.find("aws_security_group", "name", "prometheus")?.text("id").to_owned();
+        let subnet = self.state.one("", "aws_subnet")?.text("cidr_block");
+        self.vpc.attach(&host.machine, &address_in(subnet, 9)?, subnet, vec![group])?;
+        self.vpc.enforce_security_groups(self.state)?;
+
+        let port = "        port: 4646\n";
+        let mock = format!("{port}        endpoint: http://{MOTO}\n        access_key: a\n        secret_key: b\n");
+        let config = fs::read_to_string(root().join("deploy/prometheus/aws.yml"))?;
+        let file = work_dir().join("prometheus.yml");
+        fs::write(&file, config.replace(port, &mock).replace(": 15s", ": 5s"))?;
+        copy(&root().join("deploy/prometheus/alerts.yml"), &work_dir().join("alerts.yml"))?;
+        let prometheus = Prometheus::start(self.lab, &host.machine, &file)?;
+
+        for instance in &self.instances {
+            let (job, metric) = if instance.group.is_of_servers() {
+                ("meshctl-server", "meshctl_raft_is_leader")
+            } else {
+                ("meshctl-agent", "nomad_client_host_memory_total")
+            };
+            prometheus.require_data(&format!("{metric}{{job=\"{job}\",instance=\"{}\"}}", instance.id))?;
+        }
+        prometheus.require_data("meshctl_snapshot_last_success_timestamp_seconds > 0")?;
+        let targets = prometheus.query("up")?.len();
+        ensure!(targets == self.instances.len(), "Prometheus has {targets} targets, some of another cluster");
+        Ok(format!("{targets} targets"))
+    }
+
+    /// Amazon Linux has the AWS CLI. Here it is a copy below /usr, where tasks see it, that calls only moto.
+    pub fn install_aws_cli(&self) -> Result<String> {
+        self.account.operator.relay_to(&self.account.moto, PUBLIC_ENDPOINT)?;
+        let script = format!(
+            "#!/bin/sh\nexport AWS_ENDPOINT_URL=http://{PUBLIC_ENDPOINT} AWS_EC2_METADATA_DISABLED=true\n\
+             PYTHONPATH=/usr/local/lib/aws exec /usr/bin/python3 -S -m awscli \"$@\""
+        );
+        for node in self.instances.iter().filter(|instance| !instance.group.is_of_servers()) {
+            let local = work_dir().join("hosts").join(node.host.machine.name()).join("local");
+            node.run(&format!(
+                "cp -al '{}'/lib/python3*/site-packages '{}'
+                echo '{script}' >/usr/local/bin/aws
+                chmod +x /usr/local/bin/aws",
+                text(&tools::python()),
+                text(&local.join("lib/aws"))
+            ))?;
+        }
         Ok(String::new())
     }
 

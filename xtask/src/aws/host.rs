@@ -98,9 +98,9 @@ impl<'a> Host<'a> {
         bound.context("a thread panicked")?.with_context(|| format!("failed to bind {address}"))
     }
 
-    /// Relays connections from this host's loopback interface to moto's, until the program ends.
-    pub fn relay_to(&self, moto: &Machine) -> Result<()> {
-        let listener = self.listen(MOTO)?;
+    /// Relays connections from an address of this host to moto, until the program ends.
+    pub fn relay_to(&self, moto: &Machine, address: &'static str) -> Result<()> {
+        let listener = self.listen(address)?;
         moto.enter(move || {
             for client in listener.incoming().flatten() {
                 if let Err(error) = relay(client) {

@@ -63,6 +63,11 @@ impl Resource {
         self.module.ends_with("module.servers")
     }
 
+    /// The call of deploy/aws that this resource belongs to.
+    pub fn cluster(&self) -> &str {
+        self.module.split_once(".module.").map_or(&self.module, |(cluster, _)| cluster)
+    }
+
     /// The decoded user data of a launch template.
     pub fn user_data(&self) -> Result<String> {
         filter(Command::new("base64").arg("--decode"), self.text("user_data"))

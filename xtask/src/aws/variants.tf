@@ -5,6 +5,17 @@ resource "aws_acm_certificate" "test" {
   validation_method = "DNS"
 }
 
+resource "aws_security_group" "prometheus" {
+  name   = "prometheus"
+  vpc_id = aws_vpc.this.id
+}
+
+resource "aws_vpc_security_group_egress_rule" "prometheus" {
+  security_group_id = aws_security_group.prometheus.id
+  cidr_ipv4         = "0.0.0.0/0"
+  ip_protocol       = "-1"
+}
+
 module "variants" {
   source = "../.."
 
@@ -37,7 +48,19 @@ module "variants" {
       subnet_ids   = local.private_subnet_ids
       https        = { certificate_arn = aws_acm_certificate.test.arn }
       kernel_ports = { db = { port = 5432 }, statsd = { port = 8125, udp = true } }
+
+      preserve_client_ip = false
     }
+    public = {
+      type        = "network"
+      datacenters = ["dc1"]
+      subnet_ids  = local.public_subnet_ids
+    }
+  }
+
+  job_roles = {
+    admin = { namespace = "ops", job = "tools/admin", policy_arns = [aws_iam_policy.everything.arn] }
+    app   = { policy_json = jsonencode({ Statement = [{ Effect = "Allow", Action = "s3:*", Resource = "arn:aws:s3:::${module.variants.artifact_bucket}/*" }] }) }
   }
 }
 

@@ -15,6 +15,11 @@ if [ $# -gt 3 ]; then
 	mkdir -p "$4" "$5"
 	mount --bind "$4" "$5"
 fi
+if [ "${5-}" = /var/lib/meshctl/agent ]; then
+	# On a disk that is 80 % full, the agent would delete the logs of a finished job at once.
+	mkdir /etc/meshctl
+	printf 'client {\n gc_disk_usage_threshold = 100\n gc_inode_usage_threshold = 100\n}\n' >/etc/meshctl/lab.hcl
+fi
 mount -t bpf bpf /sys/fs/bpf
 mount -t tmpfs -o mode=755 run /run
 echo ready
