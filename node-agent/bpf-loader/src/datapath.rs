@@ -637,8 +637,17 @@ pub(crate) fn run<P>(program: &P, frame: &[u8]) -> Result<(u32, Vec<u8>), Kernel
 where
     P: for<'a> TestRun<Opts<'a> = TestRunOptions<'a>, Result = aya::TestRunResult>,
 {
+    run_with(program, frame, None)
+}
+
+/// Like [`run`], with the first bytes of the program's context.
+pub(crate) fn run_with<P>(program: &P, frame: &[u8], context: Option<&[u8]>) -> Result<(u32, Vec<u8>), KernelError>
+where
+    P: for<'a> TestRun<Opts<'a> = TestRunOptions<'a>, Result = aya::TestRunResult>,
+{
     let mut out = vec![0; frame.len() + 512];
-    let options = TestRunOptions { data_in: Some(frame), data_out: Some(&mut out), ..TestRunOptions::new() };
+    let options =
+        TestRunOptions { data_in: Some(frame), data_out: Some(&mut out), ctx_in: context, ..TestRunOptions::new() };
     let result = program.test_run(options).map_err(|e| KernelError::Trace(Box::new(e)))?;
     out.truncate(result.data_size_out as usize);
     Ok((result.return_value, out))

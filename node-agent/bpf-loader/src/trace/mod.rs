@@ -17,11 +17,12 @@ use aya::{
     maps::{Array, HashMap, MapData, PerCpuArray, ProgramArray},
     programs::{Program, ProgramError, ProgramFd, SchedClassifier, Xdp},
 };
+use nix::net::if_::if_indextoname;
 use packet::{FlowHash, Ipv4, L3, OUTER, Skip, Transport, ether_type, ipv6::Ipv6};
 
 use crate::{
     Config, KernelError, TraceAction,
-    datapath::{action_of, pins::Pins, run},
+    datapath::{action_of, pins::Pins, run, run_with},
     error::{self, on_map},
     maps::{flows, mmap::Mapped, vips_of},
     trace::query::{FlowKeys, TraceQuery},
@@ -91,7 +92,10 @@ pub(crate) fn simulate(pins: &Pins, config: &Config, query: &TraceQuery) -> Resu
     live.copy_into(&mut object, query)?;
     let before = reason_counts(&object)?;
     let frame = query.frame();
-    let (action, frame) = if live.from_alloc { at_veth(&mut object, &frame)? } else { at_uplink(&mut object, &frame)? };
+    let (action, frame) = match live.alloc_veth {
+        Some(veth) => at_veth(&mut object, veth, &frame)?,
+        None => at_uplink(&mut object, &frame)?,
+    };
     let reasons = reason_counts(&object)?.into_iter().filter(|(reason, n)| before.get(reason) != Some(n));
     let reasons = reasons.map(|(reason, _)| reason).collect();
     Ok(describe(&live, action, &frame, query, reasons))
@@ -106,13 +110,19 @@ fn at_uplink(object: &mut Ebpf, frame: &[u8]) -> Result<(TraceAction, Vec<u8>), 
     Ok((action_of(value), frame))
 }
 
-fn at_veth(object: &mut Ebpf, frame: &[u8]) -> Result<(TraceAction, Vec<u8>), KernelError> {
+fn at_veth(object: &mut Ebpf, veth: u32, frame: &[u8]) -> Result<(TraceAction, Vec<u8>), KernelError> {
     for (index, name) in name::TC_TAIL_CALLS {
         let fd = load_tc(object, name)?;
         set_program(object, maps::TC_PROGRAMS, index, &fd)?;
     }
     load_tc(object, name::TC_VETH)?;
-    let (verdict, frame) = run(program::<SchedClassifier>(object, name::TC_VETH)?, frame)?;
+    // The program accepts an allocation's address only from that allocation's veth. The kernel refuses to run it for an
+    // interface that does not exist.
+    let mut context = [0; SKB_IFINDEX_AT + size_of::<u32>()];
+    if if_indextoname(veth).is_ok_and(|name| !name.is_empty()) {
+        context[SKB_IFINDEX_AT..].copy_from_slice(&veth.to_ne_bytes());
+    }
+    let (verdict, frame) = run_with(program::<SchedClassifier>(object, name::TC_VETH)?, frame, Some(&context))?;
     let action = match verdict {
         TC_SHOT => TraceAction::Dropped,
         TC_REDIRECT if packet::parse_tunnel(&frame[..]).is_ok() => TraceAction::Transmitted,
@@ -125,6 +135,8 @@ fn at_veth(object: &mut Ebpf, frame: &[u8]) -> Result<(TraceAction, Vec<u8>), Ke
 // linux/pkt_cls.h
 const TC_SHOT: u32 = 2;
 const TC_REDIRECT: u32 = 7;
+/// The offset of `ifindex` in `struct __sk_buff`.
+const SKB_IFINDEX_AT: usize = 40;
 
 fn program<'a, P>(object: &'a mut Ebpf, name: &'static str) -> Result<&'a mut P, KernelError>
 where
@@ -172,8 +184,8 @@ fn load(pins: &Pins, config: &Config) -> Result<Ebpf, KernelError> {
 
 /// What the node's tables contain about the flow.
 struct LiveState {
-    /// Whether the client is an allocation on this node.
-    from_alloc: bool,
+    /// The index of the client's veth, if that is an allocation on this node.
+    alloc_veth: Option<u32>,
     hash: FlowHash,
     /// The hash that selects the flow's buckets in the backend cache.
     cache_hash: FlowHash,
@@ -190,7 +202,7 @@ impl LiveState {
         let external_addrs: HashMap<_, Be32, Ip6> = pinned(pins, maps::EXTERNAL_ADDRS)?;
         let keys = FlowKeys::of(query, &uplink, |surrogate| external_addrs.get(&surrogate, 0).ok());
         let endpoints: HashMap<_, Be32, Endpoint> = pinned(pins, maps::ENDPOINTS)?;
-        let from_alloc = keys.alloc(&uplink).is_some_and(|alloc| endpoints.get(&alloc, 0).is_ok());
+        let alloc_veth = keys.alloc(&uplink).and_then(|alloc| endpoints.get(&alloc, 0).ok()).map(|alloc| alloc.ifindex);
         let frontend = keys.frontend(pins, keys.original_dst)?;
         let own = match frontend {
             Some(vip) if keys.is_ipv6() && vip.flags & VIP_ONLY_IPV4 != 0 => {
@@ -203,7 +215,7 @@ impl LiveState {
         let flow = entry.as_ref().map(|entry| keys.tracked(pins, entry)).transpose()?.flatten();
         let cache_hash = entry.map_or(keys.hash(), |entry| keys.cache_hash(entry.key));
         let client_hash = FlowHash::of_client(keys.affinity_client());
-        Ok(Self { from_alloc, hash: keys.hash(), cache_hash, client_hash, cache_entry: entry, flow, affinity })
+        Ok(Self { alloc_veth, hash: keys.hash(), cache_hash, client_hash, cache_entry: entry, flow, affinity })
     }
 
     fn copy_into(&self, object: &mut Ebpf, query: &TraceQuery) -> Result<(), KernelError> {
@@ -280,7 +292,7 @@ fn describe(
     let inner = if tunnel.is_some() { frame.get(OUTER..).unwrap_or_default() } else { frame };
     let ends = ends(inner);
     Simulation {
-        from_alloc: live.from_alloc,
+        from_alloc: live.alloc_veth.is_some(),
         hash: live.hash.slot(),
         client_hash: live.client_hash.slot(),
         affinity_backend: live.affinity.map(|(_, last)| last.backend),

@@ -163,12 +163,7 @@ impl Upstreams {
 
     async fn dial_tcp(&self, address: SocketAddr, upstream: Upstream, endpoint: &Endpoint) -> io::Result<Socket> {
         let socket = self.lost.connect(address).await?;
-
-        // The kernel redirects a connection into the mesh by leading it to the mesh proxy on the loopback interface. So
-        // a loopback source for a destination elsewhere shows that it has.
-        let is_local = socket.stream().local_addr()?.ip().to_canonical().is_loopback();
-        endpoint.is_via_mesh.set(is_local && !address.ip().to_canonical().is_loopback());
-
+        endpoint.is_via_mesh.set(is_redirected(socket.stream(), address)?);
         socket.stream().set_nodelay(true)?;
         keep_alive(socket.stream())?;
         // On a passthrough connection, the instance may legitimately stop reading for any length of time.
@@ -194,4 +189,16 @@ impl Upstreams {
             endpoint.is_in_use(now())
         });
     }
+}
+
+/// Whether the kernel has redirected a connection to the mesh proxy. The socket reports the addresses that it would have
+/// without that, so only its MTU shows that it leads to loopback. That says nothing for an address of this node.
+fn is_redirected(socket: &tokio::net::TcpStream, address: SocketAddr) -> io::Result<bool> {
+    /// Above the MTU of jumbo frames, and below that of loopback.
+    const LOOPBACK_MTU_MIN: u32 = 16_384;
+    let ip = address.ip().to_canonical();
+    let mtu = if ip.is_ipv4() { rustix::net::sockopt::ip_mtu(socket) } else { rustix::net::sockopt::ipv6_mtu(socket) };
+    // A connection that has been reset has no MTU. Its first use reports that.
+    let is_on_loopback = mtu.is_ok_and(|mtu| mtu >= LOOPBACK_MTU_MIN);
+    Ok(is_on_loopback && !ip.is_loopback() && socket.local_addr()?.ip().to_canonical() != ip)
 }

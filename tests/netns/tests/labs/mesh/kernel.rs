@@ -42,7 +42,7 @@ impl<'a> Scene<'a> {
     fn start(cluster: &'a Cluster) -> Result<Self> {
         let tag = format!("urlprefix-:{PUBLISHED_PORT} proto=tcp");
         let apps = [
-            App { node: Some("n2"), tags: &[&tag], ..App::named(DB) },
+            App { node: Some("n2"), tags: &[&tag, "urlprefix-/for-nobody-else"], ..App::named(DB) },
             App { node: Some("n2"), ..App::named(NEAR) },
             App { node: Some("n1"), group: r#"meta = { "mesh.sockets" = "off" }"#, ..App::named(FAR) },
         ];
@@ -66,6 +66,8 @@ impl<'a> Scene<'a> {
         for node in [0, 1] {
             wait_for_status(&self.near.network, self.on_node(node, 8080)?, "/", 200)?;
         }
+        let trace = self.cluster.meshctl(&["route", "trace", "-node", "n1", "-from", FAR, DB])?;
+        ensure!(trace.contains("sent through the tunnel"), "a call that works is traced as: {trace}");
         let mut before = self.open(&self.far.network)?;
         set_mode(self.cluster, None, "strict")?;
         ensure!(before.get("/")?.status == 200, "a connection from before the switch has failed");
@@ -75,7 +77,17 @@ impl<'a> Scene<'a> {
         drop(before);
         self.every_way_is_encrypted()?;
         self.plain_connections_are_refused()?;
-        self.a_withdrawn_intention_ends_a_connection_on_one_node()
+        self.a_withdrawn_intention_ends_a_connection_on_one_node()?;
+        self.the_ingress_is_not_listed_as_plain()
+    }
+
+    fn the_ingress_is_not_listed_as_plain(&self) -> Result<()> {
+        wait_for("the ingress's request to be counted", TIMEOUT, || {
+            Ok(self.cluster.meshctl(&["route", DB])?.contains("<ingress>").then_some(()))
+        })?;
+        let plain = self.cluster.meshctl(&["route", "plain"])?;
+        ensure!(!plain.lines().any(|line| line.contains("<ingress>") && line.contains(DB)), "{plain}");
+        Ok(())
     }
 
     fn every_way_is_encrypted(&self) -> Result<()> {
@@ -86,6 +98,7 @@ impl<'a> Scene<'a> {
             [&self.far.network, &self.cluster.nodes[0].machine, &self.near.network, &self.cluster.nodes[1].machine];
         let mut calls: Vec<_> = callers.into_iter().flat_map(|from| ways.map(|to| (from, to))).collect();
         calls.push((&self.near.network, self.on_node(0, 8080)?));
+        calls.push((&self.cluster.client, self.on_node(0, 9999)?));
         for (from, to) in calls {
             let status = get(from, to, PATH).with_context(|| format!("from {} to {to}", from.name()))?.status;
             ensure!(status == 200, "status {status} from {} to {to}", from.name());
