@@ -3,7 +3,12 @@
 use super::Runner;
 use crate::state_machine::Event;
 use agent_core::checks::{CheckPlan, CheckResult};
-use std::collections::BTreeMap;
+use model::Health;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+/// Further listeners are left out of a check's output.
+const LISTENERS_SHOWN_MAX: usize = 4;
 
 impl Runner {
     /// Starts and stops checks until exactly the desired ones run. A check whose plan has changed is replaced.
@@ -48,7 +53,58 @@ impl Runner {
         if !is_current {
             return;
         }
-        let CheckResult { id, outcome, .. } = result;
+        let CheckResult { id, mut outcome, .. } = result;
+        if outcome.health == Health::Critical
+            && outcome.output.contains("Connection refused")
+            && let Some(target) = self.checks.get(&id).and_then(|running| running.plan.target)
+            && let Some(hint) = listener_hint(target, &self.listeners(target))
+        {
+            outcome.output += &hint;
+        }
         self.apply(Event::Checked { id, health: outcome.health, output: outcome.output }).await;
+    }
+
+    /// Where the allocation listens. In the node's network, only the target's port is known to be the allocation's.
+    fn listeners(&self, target: SocketAddr) -> Vec<SocketAddr> {
+        // The hint is optional, and the namespace may be gone.
+        let Some(netns) = &self.network.netns else {
+            let mut listeners = bpf_loader::tcp_listeners().unwrap_or_default();
+            listeners.retain(|listener| listener.port() == target.port());
+            return listeners;
+        };
+        bpf_loader::tcp_listeners_in(netns).unwrap_or_default()
+    }
+}
+
+/// What to add to the output of a check that `target` has refused. `None` if the task listens nowhere, or there by now.
+fn listener_hint(target: SocketAddr, listeners: &[SocketAddr]) -> Option<String> {
+    let accepts = |listener: &SocketAddr| {
+        let is_wildcard = listener.ip().is_unspecified() && listener.is_ipv4() == target.is_ipv4();
+        listener.port() == target.port() && (is_wildcard || listener.ip() == target.ip())
+    };
+    if listeners.is_empty() || listeners.iter().any(accepts) {
+        return None;
+    }
+    let sorted: BTreeSet<_> = listeners.iter().map(|listener| (listener.port() != target.port(), listener)).collect();
+    let shown: Vec<String> =
+        sorted.iter().take(LISTENERS_SHOWN_MAX).map(|(_, listener)| listener.to_string()).collect();
+    Some(format!("; the task listens on {}", shown.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_check_names_the_listeners_that_it_has_missed() {
+        let hint = |listeners: &[&str]| {
+            let listeners: Vec<_> = listeners.iter().map(|listener| listener.parse().unwrap()).collect();
+            listener_hint("10.64.0.5:8080".parse().unwrap(), &listeners)
+        };
+        assert_eq!(
+            hint(&["0.0.0.0:80", "127.0.0.1:8080"]).unwrap(),
+            "; the task listens on 127.0.0.1:8080, 0.0.0.0:80"
+        );
+        assert_eq!([hint(&[]), hint(&["0.0.0.0:8080"]), hint(&["10.64.0.5:8080"])], [None, None, None]);
     }
 }

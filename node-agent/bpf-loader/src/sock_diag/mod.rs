@@ -102,6 +102,13 @@ pub fn tcp_listeners() -> io::Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
+/// The same in another network namespace, without the listeners to which the mesh redirects connections.
+pub fn tcp_listeners_in(netns: &Path) -> Result<Vec<SocketAddr>, InterfaceError> {
+    let mut found = in_netns(netns, tcp_listeners)?.map_err(InterfaceError::Sockets)?;
+    found.retain(|listener| !(listener.ip().is_loopback() && abi::mesh::LISTENER_PORTS.contains(&listener.port())));
+    Ok(found)
+}
+
 /// Closes the TCP connections that processes have opened in the calling thread's network namespace, and that `is_chosen`
 /// picks by the id of the process's cgroup and by their peer. An IPv6 peer is given by its last 32 bits, which in the
 /// overlay are its IPv4 address. Returns the number of closed sockets.
