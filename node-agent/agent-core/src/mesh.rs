@@ -53,6 +53,6 @@ pub enum JoinError {
     NoIntentions,
     #[error("service mesh: no server has signed a certificate for `{0}` yet")]
     NoCertificate(String),
-    #[error("service mesh: timed out waiting for the daemon; see connect/log in the data directory")]
+    #[error("service mesh: timed out waiting for the daemon; see the agent's log")]
     TimedOut,
 }

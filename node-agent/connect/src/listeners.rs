@@ -126,7 +126,7 @@ impl Listeners {
             // listener's last accept and its close; with this parameter, the kernel moves it to the other listener.
             sockopt::set_socket_reuseport(&socket, true)?;
             if let Err(error) = self.netns.enter(|| fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1")) {
-                daemon::complain!("failed to set tcp_migrate_req; a handover may reset a new connection: {error}");
+                daemon::log_warning!("failed to set tcp_migrate_req; a handover may reset a new connection: {error}");
             }
         }
         bind(&socket, &address)?;

@@ -41,7 +41,7 @@ pub fn run_with(directory: &Path, open_redirect_hooks: OpenRedirectHooks) -> Res
         let frame = handover.frames.iter().find(|(kind, _)| *kind == STATE);
         let state =
             frame.map_or_else(|| Ok(State::default()), |(_, state)| State::parse(state)).unwrap_or_else(|error| {
-                daemon::complain!("failed to read the previous process's state; starting without it: {error}");
+                daemon::log_warning!("failed to read the previous process's state; starting without it: {error}");
                 State::default()
             });
         let sockets = handover.sockets.drain(..).map(TcpListener::from);
@@ -310,7 +310,7 @@ impl Process {
     fn set_keys(&mut self, identities: &BTreeSet<String>, certificates: BTreeMap<String, String>) {
         for (service, certificate) in certificates {
             if let Err(reason) = self.keys.install_certificate(&service, certificate) {
-                daemon::complain!("{service}: failed to install a certificate: {reason}");
+                daemon::log_warning!("{service}: failed to install a certificate: {reason}");
             }
         }
         self.keys.retain(identities);
@@ -343,7 +343,7 @@ impl Process {
                 syn_filter.get_or_init(|| filter);
                 self.workers.watch_syns(queue);
             }
-            Err(error) => daemon::complain!(
+            Err(error) => daemon::log_warning!(
                 "failed to load the SYN filter, so a connect to a closed port succeeds and is then reset: {}",
                 usertext::one_line(&error)
             ),

@@ -46,7 +46,7 @@ impl Revocations {
             true
         });
         if let Err(error) = closed {
-            daemon::complain!("failed to close connections that no intention allows: {error}");
+            daemon::log_warning!("failed to close connections that no intention allows: {error}");
         }
     }
 }

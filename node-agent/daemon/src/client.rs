@@ -1,9 +1,9 @@
 //! The agent's side of a daemon: starts it if necessary, connects to its control socket, and sends requests.
 
 use super::frame::receive;
-use super::{DaemonKind, connect, socket_path};
+use super::{DaemonKind, connect, log, socket_path};
 use std::ffi::OsString;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -14,11 +14,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
+use tracing::Instrument;
 
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-const LOG: &str = "log";
 
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
@@ -99,6 +99,7 @@ impl DaemonClient {
         if let Some(connection) = self.find().await {
             return Ok(connection);
         }
+        let log_length = fs::metadata(log::path(&self.dir.directory)).map_or(0, |file| file.len());
         let mut child = self.launch().map_err(self.io("start the daemon"))?;
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
@@ -108,14 +109,15 @@ impl DaemonClient {
             };
             match self.find().await {
                 Some(connection) => {
-                    // The process has to be waited for, or it remains a zombie when it ends.
-                    if let Some(mut child) = child {
-                        tokio::spawn(async move { child.wait().await });
+                    if let Some(child) = child {
+                        tokio::spawn(report_exit(self.kind.command, child).in_current_span());
                     }
                     return Ok(connection);
                 }
                 None if has_exited => {
-                    return Err(DaemonError::Exited { command: self.kind.command, reason: self.last_log_line() });
+                    let reason = log::last_message(&self.dir.directory, log_length);
+                    let reason = reason.unwrap_or_else(|| "it has logged nothing".to_owned());
+                    return Err(DaemonError::Exited { command: self.kind.command, reason });
                 }
                 None if Instant::now() > deadline => {
                     if let Some(mut child) = child {
@@ -123,7 +125,7 @@ impl DaemonClient {
                     }
                     return Err(DaemonError::StartTimeout {
                         command: self.kind.command,
-                        log: self.dir.directory.join(LOG),
+                        log: log::path(&self.dir.directory),
                     });
                 }
                 None => sleep(POLL_INTERVAL).await,
@@ -182,19 +184,23 @@ impl DaemonClient {
             .env_clear()
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(File::create(self.dir.directory.join(LOG))?)
+            .stderr(log::open(&self.dir.directory)?)
             .spawn();
         child.map(Some)
-    }
-
-    fn last_log_line(&self) -> String {
-        let log = fs::read_to_string(self.dir.directory.join(LOG)).unwrap_or_default();
-        log.lines().last().unwrap_or("its log is empty").to_owned()
     }
 
     fn io(&self, action: &'static str) -> impl Fn(io::Error) -> DaemonError {
         let directory = self.dir.directory.clone();
         move |source| DaemonError::Io { directory: directory.clone(), action, source }
+    }
+}
+
+/// Waits for the process, which would otherwise remain a zombie, and logs how it has ended unless that was regularly.
+async fn report_exit(command: &'static str, mut child: Child) {
+    match child.wait().await {
+        Ok(status) if status.success() => {}
+        Ok(status) => tracing::error!("`meshctl {command}` has ended with {status}"),
+        Err(error) => tracing::warn!(%error, "failed to wait for `meshctl {command}`"),
     }
 }
 

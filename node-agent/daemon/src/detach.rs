@@ -31,6 +31,6 @@ fn close_inherited() {
 /// Moves a daemon from the agent's cgroups to its own, and protects it from tasks. On failure it logs that and stays.
 pub(crate) fn leave_agent_cgroups(node: &str, command: &str) {
     if let Err(error) = cgroups::join_daemon(node, command) {
-        complain!("failed to leave the agent's cgroup: {}", one_line(&error));
+        log_warning!("failed to leave the agent's cgroup: {}", one_line(&error));
     }
 }

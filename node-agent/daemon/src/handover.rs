@@ -33,7 +33,7 @@ impl Handover {
     pub fn request(directory: &Path) -> Self {
         let Ok(stream) = connect(directory) else { return Self::default() };
         Self::receive(stream).unwrap_or_else(|error| {
-            complain!("failed to take over from the previous daemon; starting without its state: {error}");
+            log_warning!("failed to take over from the previous daemon; starting without its state: {error}");
             Self::default()
         })
     }

@@ -14,7 +14,7 @@
 
 #![deny(clippy::print_stderr, reason = "eprintln! panics when the disk is full; use complain!")]
 
-/// Like `eprintln!`, but does not panic if writing fails: a process that outlives the agent must
+/// Like `eprintln!`, but does not panic if writing fails: a task's supervisor, which has no log of its own, must
 /// survive a full disk.
 #[macro_export]
 macro_rules! complain {
@@ -24,19 +24,29 @@ macro_rules! complain {
     }};
 }
 
+/// Logs a daemon's warning on one line, whatever text it quotes.
+#[macro_export]
+macro_rules! log_warning {
+    ($($args:tt)*) => {
+        $crate::tracing::warn!("{}", $crate::single_line(&format!($($args)*)))
+    };
+}
+
 #[doc(hidden)]
-pub use usertext::escape::single_line;
+pub use {tracing, usertext::escape::single_line};
 
 mod client;
 mod control;
 pub mod detach;
 mod frame;
 mod handover;
+mod log;
 
 pub use client::{DaemonClient, DaemonConnection, DaemonDir, DaemonError, Request};
 pub use control::{ControlEvent, ControlSocket, HandoverState};
 pub use frame::{frame, json_frame};
 pub use handover::Handover;
+pub use log::LogFollower;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -82,11 +92,17 @@ impl DaemonKind {
 
     fn main(&self, directory: &Path, node: &str, settings: &str) -> ExitCode {
         let detached = detach::detach().map_err(DaemonFailure::from);
+        log::init();
+        // The process was started from /proc/self/exe, so `ps` and `ss` would call it `exe`. A name with `meshctl` in it
+        // would make `pkill meshctl` stop it together with the agent.
+        if let Err(error) = fs::write("/proc/self/comm", format!("mesh-{}", self.command)) {
+            log_warning!("failed to set the name of the process: {error}");
+        }
         detach::leave_agent_cgroups(node, self.command);
         match detached.and_then(|()| (self.run)(directory, settings)) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                complain!("{}", one_line(&*error));
+                tracing::error!("{}", single_line(&one_line(&*error)));
                 ExitCode::FAILURE
             }
         }

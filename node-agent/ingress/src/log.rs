@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
-/// Like `daemon::complain!`, but rate-limited for each call site. A suppressed line is counted, and is not formatted.
+/// Like `daemon::log_warning!`, but rate-limited for each call site. A suppressed line is counted, and is not formatted.
 #[macro_export]
 macro_rules! log_failure {
     ($($args:tt)*) => {{
@@ -40,8 +40,8 @@ impl LogLimit {
     pub fn log(&self, message: fmt::Arguments<'_>) {
         match self.admit(Instant::now()) {
             None => {}
-            Some(0) => ::daemon::complain!("{message}"),
-            Some(suppressed) => ::daemon::complain!("{message} (similar lines suppressed: {suppressed})"),
+            Some(0) => ::daemon::log_warning!("{message}"),
+            Some(suppressed) => ::daemon::log_warning!("{message} (similar lines suppressed: {suppressed})"),
         }
     }
 

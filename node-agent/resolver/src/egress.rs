@@ -35,7 +35,7 @@ impl Granter {
     pub fn on_response(&self, response: &[u8]) {
         let Some(resolved) = Resolved::of(response, &self.zone) else { return };
         if let Err(error) = self.write(&self.listed.grants_for(&resolved)) {
-            daemon::complain!("dns: failed to allow resolved addresses for {}: {}", self.client, one_line(&error));
+            daemon::log_warning!("dns: failed to allow resolved addresses for {}: {}", self.client, one_line(&error));
         }
     }
 

@@ -154,7 +154,7 @@ impl Process {
         for own in
             settings.consul.iter().chain(&settings.recursion.servers).filter(|own| settings.addresses.contains(*own))
         {
-            daemon::complain!(
+            daemon::log_warning!(
                 "dns: ignoring the upstream server {own}, which is this resolver's own address; configure another one"
             );
         }
@@ -208,7 +208,7 @@ impl Process {
                 self.state.send_replace(Some(Arc::new(state)));
                 self.zone = Some(zone);
             }
-            Err(error) => daemon::complain!("{error}"),
+            Err(error) => daemon::log_warning!("{error}"),
         }
     }
 

@@ -178,13 +178,18 @@ async fn serve(options: &Options, mut config: AgentConfig, listener: Listener) -
     config.token = Some(server.create_token(token).await?);
     let address = config.address;
     let mut agent = Agent::start(config, None).await?;
-    agent.listen().await?;
+    agent.serve_apis();
     let router = server.router().merge(agent::router(agent.handle()));
     let router = agent::with_metrics(router, agent.handle());
-    print_status(&format!("HTTP on {}, DNS on {}, Consul's API on {}", options.http, options.dns, options.consul));
-    print_status(&format!("web interface at http://{}/ui/", options.http));
+    let answering = agent.answering();
+    let announce = async {
+        answering.await;
+        print_status(&format!("HTTP on {}, DNS on {}, Consul's API on {}", options.http, options.dns, options.consul));
+        print_status(&format!("web interface at http://{}/ui/", options.http));
+        run_example_or_hint(options, address).await
+    };
     tokio::select! {
-        never = run_example_or_hint(options, address) => match never {},
+        never = announce => match never {},
         () = listener.serve(router, Arc::default()) => Ok(()),
         reason = agent.failed() => Err(reason.into()),
     }

@@ -89,7 +89,7 @@ impl Run {
             let mut agent = Agent::start(self.config.clone(), Some(self.reloader.clone())).await?;
             // After the timeout, the ports answer that no server is reachable.
             let _ = tokio::time::timeout(self.registration_timeout, agent.handle().registered()).await;
-            agent.listen().await?;
+            agent.serve_apis();
             anyhow::Ok(agent)
         };
         let agent = tokio::select! {

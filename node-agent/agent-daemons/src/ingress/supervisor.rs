@@ -202,7 +202,7 @@ impl Supervisor {
         let Some(daemon) = self.running.take() else { return };
         let delay = self.exits.on_exit(daemon.started_at.elapsed());
         tracing::warn!(reason, delay_ms = delay.as_millis(), "lost the ingress process; restarting it");
-        self.problem.send_replace(Some("the ingress is restarting; see ingress/log in the data directory".to_owned()));
+        self.problem.send_replace(Some("the ingress is restarting; see the agent's log".to_owned()));
         self.retry_at = Instant::now() + delay;
     }
 }

@@ -25,7 +25,7 @@ pub enum TapError {
     Unsupported,
     #[error("this node's ingress has {TAPS_MAX} taps already; close one and try again")]
     TooMany,
-    #[error("this node's ingress is not running; see ingress/log in the data directory")]
+    #[error("this node's ingress is not running; see the agent's log")]
     Unavailable,
 }
 

@@ -2,7 +2,6 @@
 
 use super::{Agent, AgentError};
 use axum::Router;
-use futures::future::LocalBoxFuture;
 use http_util::{ConnectionLimiter, ListenError, Listener, ListenerOptions, Tls, TlsFiles};
 use model::acl::Api;
 use std::net::SocketAddr;
@@ -10,13 +9,18 @@ use std::sync::Arc;
 use tracing::Instrument;
 
 impl Agent {
-    /// Serves Nomad's and Consul's API at the addresses that the configuration has for them.
-    pub fn listen(&mut self) -> LocalBoxFuture<'_, Result<(), AgentError>> {
-        Box::pin(async move {
-            self.listen_for_nomad().await?;
-            self.listen_for_consul().await?;
-            self.listen_for_consul_https().await
-        })
+    /// Opens the ports of Nomad's and Consul's API. Connections wait there until [`Self::serve_apis`] is called.
+    pub(super) async fn listen(&mut self) -> Result<(), AgentError> {
+        self.listen_for_nomad().await?;
+        self.listen_for_consul().await?;
+        self.listen_for_consul_https().await
+    }
+
+    /// Begins to answer at the ports of both APIs.
+    pub fn serve_apis(&mut self) {
+        for (listener, router) in std::mem::take(&mut self.unserved) {
+            self.work.spawn(listener.serve(router, self.connection_limiter()).in_current_span());
+        }
     }
 
     async fn listen_for_nomad(&mut self) -> Result<(), AgentError> {
@@ -30,7 +34,7 @@ impl Agent {
         if let Some(address) = listener.tcp_address().filter(|_| nix::unistd::geteuid().is_root()) {
             self.api.authorizer.publish_key(address);
         }
-        self.spawn_listener(listener, Api::Nomad, agent_http::standalone(self.handle()));
+        self.add_listener(listener, Api::Nomad, agent_http::standalone(self.handle()));
         Ok(())
     }
 
@@ -42,7 +46,7 @@ impl Agent {
         let tls = read(self.config.consul_tls())?;
         let may_wait = !self.config.compatibility_mode && !has_addresses(None, options);
         match (Listener::open(address, tls.clone(), options).await, address) {
-            (Ok(listener), _) => self.spawn_listener(listener, Api::Consul, agent_http::consul(self.handle())),
+            (Ok(listener), _) => self.add_listener(listener, Api::Consul, agent_http::consul(self.handle())),
             // Consul itself may still be running, with clients of its own.
             (Err(ListenError { source: error, .. }), Some(address)) if may_wait => {
                 tracing::warn!(%address, %error, "failed to listen for Consul's API; will retry once the port has been free for a minute, or choose another address with `--consul`");
@@ -66,13 +70,13 @@ impl Agent {
         let more_addresses = plain.more_addresses.iter().map(at_same_port).collect();
         let options = ListenerOptions { more_addresses, unix_sockets: Vec::new(), require_tls: true, ..plain.clone() };
         let listener = Listener::open(Some(*address), read(Some(files))?, &options).await;
-        self.spawn_listener(listener.map_err(failed("consul_https"))?, Api::Consul, agent_http::consul(self.handle()));
+        self.add_listener(listener.map_err(failed("consul_https"))?, Api::Consul, agent_http::consul(self.handle()));
         Ok(())
     }
 
-    fn spawn_listener(&mut self, listener: Listener, api: Api, router: Router) {
+    fn add_listener(&mut self, listener: Listener, api: Api, router: Router) {
         let router = agent_http::with_remote_authorization(router, api, self.handle());
-        self.work.spawn(listener.serve(router, self.connection_limiter()).in_current_span());
+        self.unserved.push((listener, router));
     }
 
     /// Each listener counts its connections separately.

@@ -5,6 +5,7 @@ mod error;
 mod listen;
 mod mode;
 mod mode_check;
+mod readiness;
 mod start;
 mod watchers;
 
@@ -13,7 +14,6 @@ pub use error::AgentError;
 use crate::lifecycle::{self, Lifecycle};
 use crate::purge;
 use agent_allocs::Allocs;
-use agent_core::cluster::SessionStatus;
 use agent_core::cluster::session::RegistrationRefused;
 use agent_core::config::{AgentConfig, AgentMode};
 use agent_core::datapath::DataPath;
@@ -27,11 +27,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tracing::{Instrument, Span};
 
-/// How long an agent waits for a server to accept it before it reports readiness anyway.
+/// How long an agent waits for a server to accept it, and for its DNS, before it reports readiness anyway.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the answer to a request to leave to reach its client.
 const LEAVE_GRACE: Duration = Duration::from_millis(100);
@@ -65,7 +65,7 @@ pub fn hidden_main(args: impl IntoIterator<Item = OsString> + Clone) -> Option<E
 /// Configurations received from `reloads` are applied as far as that is possible without a restart. `reloader` receives
 /// the API's requests to read the files again.
 ///
-/// Calls `ready` when a server has accepted this node, or after a timeout: the node then runs on its stored state.
+/// Calls `ready` when a server has accepted this node and its DNS answers, or after a timeout: the node then runs on its stored state.
 pub async fn run(
     config: AgentConfig,
     reloads: mpsc::Receiver<AgentConfig>,
@@ -94,7 +94,7 @@ async fn run_until_signal(
         agent = Agent::start(config, Some(reloader)) => agent?,
         _ = next_signal() => return Ok(()),
     };
-    agent.listen().await?;
+    agent.serve_apis();
     let (stop_tx, stop) = oneshot::channel();
     let second_signal = async {
         let _ = stop_tx.send(next_signal().await);
@@ -123,6 +123,8 @@ pub struct Agent {
     api: ApiState,
     refusal: oneshot::Receiver<RegistrationRefused>,
     work: JoinSet<()>,
+    /// The listeners that are open, and not served yet.
+    unserved: Vec<(http_util::Listener, axum::Router)>,
     /// The first makes [`purge::purge_node`] refuse this node; the second keeps other agents in mode `auto` from
     /// attaching a data path. `None` if another process holds the claim.
     _claims: (Option<Arc<UnixDatagram>>, Option<UnixDatagram>),
@@ -132,6 +134,15 @@ impl Agent {
     /// The state for the routes of [`crate::router`].
     pub fn handle(&self) -> ApiState {
         self.api.clone()
+    }
+
+    /// Resolves when a server has accepted this node, and its DNS answers for the cluster's names.
+    pub fn answering(&self) -> impl Future<Output = ()> + use<> {
+        readiness::answering(
+            self.api.session.clone(),
+            self.config.dns.addresses().next(),
+            &self.config.dns.options.domain,
+        )
     }
 
     /// Never [`AgentMode::Auto`].
@@ -168,10 +179,11 @@ impl Agent {
         ready: impl FnOnce(),
     ) -> Result<Ended, AgentError> {
         let api = self.handle();
+        let answering = self.answering();
         let mut report_ready = std::pin::pin!(async {
             let has_no_servers = api.server_names.borrow().is_empty() && api.session.borrow().servers.is_empty();
             if !has_no_servers {
-                accepted(api.session.clone()).await;
+                let _ = tokio::time::timeout(READY_TIMEOUT, answering).await;
             }
             ready();
             std::future::pending::<()>().await
@@ -250,11 +262,6 @@ impl Agent {
     }
 }
 
-/// Waits for a server to accept this node, for at most [`READY_TIMEOUT`].
-async fn accepted(mut session: watch::Receiver<SessionStatus>) {
-    let _ = tokio::time::timeout(READY_TIMEOUT, session.wait_for(|session| session.connected_to.is_some())).await;
-}
-
 /// Waits until one of the tasks has panicked, and returns the message.
 async fn panic_in(work: &mut JoinSet<()>) -> String {
     while let Some(ended) = work.join_next().await {
@@ -265,23 +272,4 @@ async fn panic_in(work: &mut JoinSet<()>) -> String {
         }
     }
     std::future::pending().await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn rejection_by_a_server_does_not_make_the_agent_ready() {
-        let refused = SessionStatus { last_error: Some("refused".to_owned()), ..SessionStatus::default() };
-        let (status, session) = watch::channel(refused);
-        let accepted = tokio::spawn(accepted(session));
-        tokio::time::sleep(READY_TIMEOUT / 2).await;
-        assert!(!accepted.is_finished());
-        status.send_replace(SessionStatus {
-            connected_to: Some(([10, 0, 0, 1], 4647).into()),
-            ..SessionStatus::default()
-        });
-        tokio::time::timeout(READY_TIMEOUT / 4, accepted).await.expect("ready at once").expect("no panic");
-    }
 }

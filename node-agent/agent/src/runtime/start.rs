@@ -84,6 +84,7 @@ impl Agent {
 
         let vault = config.vault.clone().map(VaultClient::new).transpose().map_err(AgentError::VaultTls)?;
         let mut work = JoinSet::new();
+        work.spawn(watchers::forward_daemon_logs(config.data_dir.clone()).in_current_span());
         let cluster = ClusterHandles::new(&config, &local, discovery, credentials.clone(), &mut work).await?;
         let tokens = agent_http::AgentTokens::load(&config.acl, &local.store)?;
         let dns_token = tokens.watch_dns_token();
@@ -149,9 +150,24 @@ impl Agent {
             jitter: local.jitter,
             refusal: refusal_tx,
         };
-        work.spawn(session.run(credentials, enrollment).in_current_span());
         let claims = (claim, data_path_claim);
-        Ok(Self { config, requested_mode, description, data_path, allocs, api, refusal, work, _claims: claims })
+        let unserved = Vec::new();
+        let mut agent = Self {
+            config,
+            requested_mode,
+            description,
+            data_path,
+            allocs,
+            api,
+            refusal,
+            work,
+            unserved,
+            _claims: claims,
+        };
+        // Scripts that wait for the node to be ready use its ports at once.
+        agent.listen().await?;
+        agent.work.spawn(session.run(credentials, enrollment).in_current_span());
+        Ok(agent)
     }
 }
 

@@ -6,10 +6,13 @@ use agent_core::checks::is_timing_out;
 use agent_core::cluster::{AllocReports, SessionStatus};
 use agent_core::datapath::DataPath;
 use agent_core::node::description::NodeDescription;
+use agent_daemons::{ingress, resolver, service_mesh};
 use cloud::Cloud;
+use daemon::LogFollower;
 use model::{AllocId, Node, RegistrationSet};
 use ordered::CollectMap;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -23,6 +26,7 @@ const FINGERPRINT_INTERVAL: Duration = Duration::from_secs(30);
 const CLOUD_RETRY: Duration = Duration::from_secs(10);
 const VAULT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const VAULT_RETRY: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two searches of all checks for timeouts.
 const CHECK_SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
@@ -164,5 +168,20 @@ pub(super) fn limit_tasks(node: &Node) {
             error = one_line(&error),
             "failed to limit the total memory of tasks; they may use reserved memory"
         );
+    }
+}
+
+/// Passes what the node's daemons log on to the agent's log.
+pub(super) async fn forward_daemon_logs(data_dir: PathBuf) {
+    let mut followers = [
+        LogFollower::new("dns", resolver::directory(&data_dir)),
+        LogFollower::new("ingress", ingress::directory(&data_dir)),
+        LogFollower::new("mesh", service_mesh::directory(&data_dir)),
+    ];
+    loop {
+        for follower in &mut followers {
+            follower.forward();
+        }
+        tokio::time::sleep(LOG_INTERVAL).await;
     }
 }

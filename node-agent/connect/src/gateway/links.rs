@@ -79,7 +79,7 @@ fn tick(worker: &Rc<Worker>, group: &Arc<Group>, peer: Option<&Arc<Peer>>) {
     for status in group.on_tick().iter().filter_map(|path| path.status()) {
         let site = peer.map_or_else(|| "this network".to_owned(), |peer| peer.site.to_string());
         let state = if status.is_up { "up".to_owned() } else { format!("down: {}", status.problem) };
-        daemon::complain!("gateway {} of {site} is {state}", status.address);
+        daemon::log_warning!("gateway {} of {site} is {state}", status.address);
     }
 
     let current_identity = peer.and_then(|peer| peer.tls());

@@ -188,7 +188,7 @@ impl Table {
                     drop(self.remote_endpoints.insert(address, RemoteEndpoint::new(address, remote)))
                 }
                 (Ok(address), None) => drop(self.remote_endpoints.remove::<SocketAddr>(&address)),
-                (Err(error), _) => daemon::complain!("ignoring the remote endpoint `{address}`: {error}"),
+                (Err(error), _) => daemon::log_warning!("ignoring the remote endpoint `{address}`: {error}"),
             }
         }
     }

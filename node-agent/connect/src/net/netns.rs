@@ -107,7 +107,7 @@ impl Netns {
         let opened = open();
         if let Err(errno) = setns(&self.host.file, CloneFlags::CLONE_NEWNET) {
             // Other allocations' connections would be opened in this one.
-            daemon::complain!("failed to return to the node's network namespace; exiting: {errno}");
+            daemon::log_warning!("failed to return to the node's network namespace; exiting: {errno}");
             std::process::abort();
         }
         opened

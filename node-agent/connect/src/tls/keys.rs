@@ -141,7 +141,7 @@ impl KeyStore {
             if key.pending.is_none() {
                 match KeyAndRequest::generate() {
                     Ok(pending) => key.pending = Some(pending),
-                    Err(error) => daemon::complain!("{name}: failed to generate a key: {error}"),
+                    Err(error) => daemon::log_warning!("{name}: failed to generate a key: {error}"),
                 }
             }
             status.requests.extend(key.pending.as_ref().map(|pending| (name.clone(), pending.request_pem.clone())));

@@ -299,7 +299,7 @@ impl Worker {
 
     async fn listen(self: Rc<Self>, listener: Arc<Listener>, socket: TcpListener) {
         if let Err(error) = listener.accept(socket, |incoming| self.dispatch(incoming)).await {
-            daemon::complain!("failed to watch a listening socket: {error}");
+            daemon::log_warning!("failed to watch a listening socket: {error}");
         }
         self.mailboxes[self.index].listeners.fetch_sub(1, Release);
     }
@@ -323,7 +323,7 @@ impl Worker {
         };
         let Err(error): io::Result<Infallible> = watching.await;
         // No redirected connection would be answered any more. The agent starts another process.
-        daemon::complain!("failed to watch the queue of held SYNs; exiting: {error}");
+        daemon::log_warning!("failed to watch the queue of held SYNs; exiting: {error}");
         std::process::abort();
     }
 

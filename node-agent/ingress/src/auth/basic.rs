@@ -94,7 +94,7 @@ impl BasicAuth {
     pub fn reload(&self) {
         for (name, authenticator) in &self.0 {
             if let Some(problem) = authenticator.reload() {
-                daemon::complain!("auth \"{name}\": {}: {problem}", authenticator.file.display());
+                daemon::log_warning!("auth \"{name}\": {}: {problem}", authenticator.file.display());
             }
         }
     }

@@ -139,7 +139,9 @@ impl AuthService {
             *last = Some(now);
             let name = &self.name;
             let endpoint = &self.settings.endpoint;
-            daemon::complain!("auth \"{name}\": {endpoint}: {error}; requests are refused until the service answers");
+            daemon::log_warning!(
+                "auth \"{name}\": {endpoint}: {error}; requests are refused until the service answers"
+            );
         }
     }
 }

@@ -174,14 +174,14 @@ async fn serve_control(
             _ = poll.tick() => {
                 if let Some(directory) = certificates {
                     if let Some(problem) = new_problem(directory, &mut last_problem) {
-                        daemon::complain!("{problem}");
+                        daemon::log_warning!("{problem}");
                     }
                     coordinator.certificates.set_directory(directory.leaves(), last_problem.clone());
                 }
                 coordinator.filters.reload();
                 if workers.iter().any(Worker::is_finished) {
                     // The agent starts another process.
-                    return daemon::complain!("a worker thread exited unexpectedly");
+                    return daemon::log_warning!("a worker thread exited unexpectedly");
                 }
             }
         }

@@ -66,7 +66,7 @@ impl Workers {
             match joined.and_then(|socket| workers.spawn(&socket, responder, &defer).map(|()| socket)) {
                 Ok(socket) => workers.own_sockets.push(socket),
                 Err(error) => {
-                    daemon::complain!("dns: failed to serve {} on a further core: {error}", first.local_addr()?);
+                    daemon::log_warning!("dns: failed to serve {} on a further core: {error}", first.local_addr()?);
                     break;
                 }
             }
