@@ -7,12 +7,15 @@ use anyhow::{Context, Result};
 use netns::stress::StressTest;
 use std::process::Command;
 
+const RUFF: &str = "0.17.8";
+
 /// What needs no build: format and rules.
 pub fn tidy() -> Result<()> {
     run(cargo().args(["fmt", "--all", "--check"]))?;
     run(cargo().args(["fmt", "--check"]).current_dir(build::root().join("ebpf/programs")))?;
     lint_shell_scripts()?;
-    differential::check_sources()?;
+    lint_python()?;
+    differential::check_docs()?;
     ebpf::check_sources()?;
     tidy::run()
 }
@@ -34,6 +37,13 @@ fn lint_shell_scripts() -> Result<()> {
     let scripts = "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/dist/acceptance/*.sh \
                    xtask/src/aws/stand-ins/* tests/netns/tests/labs/firewalls/*.sh";
     run(Command::new("sh").args(["-c", &format!("shellcheck {scripts}")]))
+}
+
+/// Runs Ruff on the Python files that ruff.toml includes.
+fn lint_python() -> Result<()> {
+    let ruff = setup::python_tool("ruff", RUFF)?;
+    run(Command::new(&ruff).args(["check", "--quiet", "--no-cache"]))?;
+    run(Command::new(&ruff).args(["format", "--check", "--quiet", "--no-cache"]))
 }
 
 /// Checks licences, sources and bans of deny.toml if cargo-deny is installed: building it would take longer

@@ -10,7 +10,6 @@ const PYTHON: &str = "/usr/bin/python3";
 /// The last releases on conda-forge that are under the MPL.
 const NOMAD: &str = "1.6.3";
 const CONSUL: &str = "1.7.3";
-const RUFF: &str = "0.17.8";
 
 pub fn run(arguments: &[String]) -> Result<()> {
     setup::run()?;
@@ -22,11 +21,8 @@ pub fn run(arguments: &[String]) -> Result<()> {
     call(test.args(arguments))
 }
 
-/// Lints the test, and checks that the manual's list of differences is current.
-pub fn check_sources() -> Result<()> {
-    let ruff = setup::python_tool("ruff", RUFF)?;
-    call(Command::new(&ruff).args(["check", "--quiet", "--no-cache", DIRECTORY]))?;
-    call(Command::new(&ruff).args(["format", "--check", "--quiet", "--no-cache", DIRECTORY]))?;
+/// Checks that the manual's list of differences is current.
+pub fn check_docs() -> Result<()> {
     call(with_script(&mut Command::new(PYTHON)).args(["--docs", "check"]))
 }
 
