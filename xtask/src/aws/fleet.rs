@@ -112,7 +112,7 @@ impl<'a> Fleet<'a> {
         for (number, balancer) in (10..).zip(self.state.all(EXAMPLE_MODULE, "aws_lb")) {
             let (name, subnets) = (format!("alb{number}"), balancer.texts("subnets"));
             let subnet = self.state.find("aws_subnet", "id", subnets.first().context("an ALB without subnets")?)?;
-            let (machine, address) = (self.lab.machine(&name)?, address_in(subnet.text("cidr_block"), number)?);
+            let (machine, address) = (self.lab.machine(&name)?, self.vpc.unused_address(subnet.text("cidr_block"))?);
             self.vpc.attach(&machine, &address, subnet.text("cidr_block"), balancer.texts("security_groups"))?;
             self.account.shell(&format!("echo {address} {} >>/etc/hosts", balancer.text("dns_name")))?;
             let file = work_dir().join(format!("{name}.cfg"));
@@ -156,7 +156,8 @@ impl<'a> Fleet<'a> {
         host.relay_to(&self.account.moto, MOTO)?;
         let group = self.state.find("aws_security_group", "name", "prometheus")?.text("id").to_owned();
         let subnet = self.state.one("", "aws_subnet")?.text("cidr_block");
-        self.vpc.attach(&host.machine, &address_in(subnet, 9)?, subnet, vec![group])?;
+        let address = self.vpc.unused_address(subnet)?;
+        self.vpc.attach(&host.machine, &address, subnet, vec![group])?;
         self.vpc.enforce_security_groups(self.state)?;
 
         let port = "        port: 4646\n";

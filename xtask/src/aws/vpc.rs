@@ -35,6 +35,11 @@ impl Vpc {
         Ok(())
     }
 
+    /// An address for a machine that moto does not know. It is far from those that moto gives to instances.
+    pub fn unused_address(&self, subnet: &str) -> Result<String> {
+        address_in(subnet, 200 + self.members.len() as u32)
+    }
+
     /// Drops every connection that the sender's or the receiver's security groups do not allow.
     pub fn enforce_security_groups(&self, state: &State) -> Result<()> {
         let chain = |direction: &str, own: &str, peer: &str| {
