@@ -4,6 +4,7 @@ use crate::http;
 use crate::net::{HeldConnections, Netns, socket};
 use crate::protocol::{AllocListeners, HostListeners};
 use crate::worker::{Callers, Listener, Purpose, Workers};
+use ingress::log_failure;
 use rustix::net::{bind, listen, sockopt};
 use std::collections::BTreeMap;
 use std::fs;
@@ -100,9 +101,10 @@ impl Listeners {
         let filter = self.netns.syn_filter().filter(|_| address.is_none());
         let held = match self.open.get(&address) {
             Some(open) => open.listener.held.clone(),
-            None if filter.is_some() => Some(Arc::new(self.netns.enter(|| HeldConnections::open(&sockets))?)),
+            None if filter.is_some() => self.hold_connections(&sockets),
             None => None,
         };
+        let filter = filter.filter(|_| held.is_some());
         let listener = Arc::new(Listener::new(purpose, Arc::clone(&self.netns), held));
         workers.direct_syns_to(&listener);
         if let Some(filter) = filter {
@@ -115,6 +117,18 @@ impl Listeners {
             previous.listener.hand_over();
         }
         Ok(())
+    }
+
+    fn hold_connections(&self, sockets: &[TcpListener]) -> Option<Arc<HeldConnections>> {
+        match self.netns.enter(|| HeldConnections::open(sockets)) {
+            Ok(held) => Some(Arc::new(held)),
+            Err(error) => {
+                log_failure!(
+                    "failed to open a raw socket, so a connect to a closed port succeeds and is then reset: {error}"
+                );
+                None
+            }
+        }
     }
 
     fn bind(&self, address: SocketAddr) -> io::Result<TcpListener> {

@@ -176,7 +176,10 @@ impl Listener {
 
     /// Takes on the connection of a held SYN. At the connection limit the SYN is dropped, as by a full backlog.
     pub fn hold(self: Arc<Self>, syn: Syn) -> Option<Incoming> {
-        let permit = self.try_permit()?;
+        let Some(permit) = self.try_permit() else {
+            log_failure!("dropped a SYN from {}: its network namespace has too many connections", syn.client);
+            return None;
+        };
         let socket = IncomingSocket::Held(self.held.as_ref()?.hold(syn)?);
         Some(Incoming { socket, peer: syn.client, listener: self, permit: Some(permit) })
     }
