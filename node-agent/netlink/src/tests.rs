@@ -728,6 +728,10 @@ fn our_rules_follow_what_another_firewall_denies_on_purpose_and_precede_its_defa
                 assert_eq!(outline("base"), expected, "{hook} {policy} {rules}");
             }
         }
+        sh("nft 'add chain inet own incoming { type filter hook input priority 0; policy drop; }'");
+        open_firewalls(&network);
+        network.open_other_firewalls(OverlayAddresses::default()).expect("lists");
+        assert_eq!(outline("incoming"), "DDT", "a new agent keeps the rules until it knows its address");
         sh("nft add rule inet own base ip daddr 192.0.2.1 drop");
         open_firewalls(&network);
         assert_eq!(outline("base"), "--A", "a later rule of the owner counts, too");

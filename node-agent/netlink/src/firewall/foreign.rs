@@ -76,14 +76,23 @@ impl Network {
         let all = list()?;
         let mut blocking = Vec::new();
         for (chain, direction) in filtering_chains(&all) {
-            if let Err(error) = self.open_chain(chain, direction, &all, overlay) {
-                let reason = error.to_string();
-                blocking.push(BlockingChain {
-                    chain: chain.name.clone(),
-                    table: chain.table.clone(),
-                    direction,
-                    reason,
-                });
+            // An agent that has just started must not remove the rules for addresses that it does not know yet.
+            let is_known = match direction {
+                Direction::Input => overlay.tunnels.is_some(),
+                Direction::Prerouting => overlay.ipv6_prefix.is_some(),
+                Direction::Forward | Direction::Output => true,
+            };
+            if !is_known {
+                continue;
+            }
+            match self.open_chain(chain, direction, &all, overlay) {
+                Ok(()) => {}
+                // The firewall is reloading, which leads to another call.
+                Err(error) if error.kind() == io::ErrorKind::NotFound && list()? != all => {}
+                Err(error) => {
+                    let Chain { name, table, .. } = chain.clone();
+                    blocking.push(BlockingChain { chain: name, table, direction, reason: error.to_string() });
+                }
             }
         }
         Ok(blocking)
