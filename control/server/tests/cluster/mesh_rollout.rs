@@ -83,9 +83,10 @@ async fn only_operators_override_the_configured_mode() {
     let server = Server::start(config, http_api::new).await.unwrap();
     let root = root_of(&server);
     let status = || async { with_token(&server, &root, "GET", STATUS, &Value::Null).await.json() };
-    let strict =
-        eventually("strict", || async { Some(status().await).filter(|it| it["Modes"][0]["Stage"] == "strict") });
-    assert_eq!(strict.await["Modes"][0]["Source"], "configuration");
+    let configured = eventually("the configured mode", || async {
+        Some(status().await).filter(|it| it["Modes"][0]["Source"] == "configuration")
+    });
+    assert_eq!(configured.await["Modes"][0]["Stage"], "strict", "a new cluster skips the earlier stages");
 
     let policy =
         json!({ "Name": "reader", "Rules": "operator { policy = \"read\" }\nnamespace \"*\" { policy = \"write\" }" });
