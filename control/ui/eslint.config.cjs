@@ -8,7 +8,7 @@ module.exports = [
   { ignores: ["assets/*.js", "assets/vendor/"] },
   js.configs.recommended,
   { files: ["assets/**"], languageOptions: { globals: globals.browser } },
-  { files: ["tests/**", "*.cjs"], languageOptions: { globals: globals.node } },
+  { files: ["tests/**", "**/*.cjs"], languageOptions: { globals: globals.node } },
   {
     linterOptions: { reportUnusedDisableDirectives: "error" },
     rules: {

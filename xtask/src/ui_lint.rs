@@ -1,4 +1,5 @@
-//! `cargo xtask ui-lint`: type-checks, lints and unit-tests the JavaScript of the web interface.
+//! `cargo xtask ui-lint`: type-checks, lints and unit-tests the JavaScript of the web interface, and checks that
+//! the vendored editor is what its package gives.
 //!
 //! The tools are pinned in control/ui/package-lock.json and installed into target/tools. Building meshctl needs none
 //! of them.
@@ -19,6 +20,7 @@ pub fn run() -> Result<()> {
     build::run(tool("tsc").args(["--project", ".", "--checkJs", "--typeRoots"]).arg(modules.join("@types")))?;
     build::run(tool("eslint").args(["--max-warnings", "0", "."]))?;
     build::run(Command::new("node").args(["--test", "--test-reporter=dot"]).current_dir(&ui))?;
+    build::run(Command::new("node").arg("bundle/editor.cjs").current_dir(&ui).env("NODE_PATH", &modules))?;
     println!("ui-lint: ok");
     Ok(())
 }

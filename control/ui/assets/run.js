@@ -9,6 +9,7 @@ import { PageHeader } from "./components/page.js";
 import { Unplaced } from "./components/placement.js";
 import { Loaded } from "./components/states.js";
 import { Difference } from "./diff.js";
+import { JobEditor } from "./editor/job-editor.js";
 
 export const Run = () => html`
   <${PageHeader} title="Run a job" parents=${[["Jobs", "/ui/jobs"]]} />
@@ -55,20 +56,12 @@ function Editor(given) {
   const [source, write] = useState(given.source);
   const [variables, set] = useState(given.variables);
   const [last, show] = useState();
-  const text = useRef();
   // A plan holds only for the text that it was made from.
   const planned = last?.source === source && last.variables === variables && last;
-  const look = async () => {
-    try {
-      show(await plan(source, variables, given.namespace));
-    } catch (problem) {
-      select(text.current, problem.message);
-      throw problem;
-    }
-  };
+  const look = async () => show(await plan(source, variables, given.namespace));
   return html`
-    <textarea ref=${text} aria-label="Job file" spellcheck=${false} value=${source}
-      placeholder="A job file, in HCL or JSON" onInput=${(event) => write(event.target.value)}></textarea>
+    <${JobEditor} initial=${given.source} onInput=${write} checkKey=${variables}
+      check=${(text) => parse(text, variables, given.namespace)} />
     <details open=${Boolean(given.variables)}>
       <summary>Variable values</summary>
       <textarea class="short" aria-label="Variable values" spellcheck=${false} value=${variables}
@@ -79,17 +72,6 @@ function Editor(given) {
       ${planned && html`<${Act} isMain act=${() => run(planned)}>Run<//>`}
     </div>
     ${planned && html`<${Changes} of=${planned.plan} />`}`;
-}
-
-/** Leads to the place of a mistake in the file, if the refusal begins with it. */
-function select(text, refusal) {
-  const [, line, column] = /^job:(\d+):(\d+):/m.exec(refusal) ?? [];
-  if (!line) return;
-  const before = text.value.split("\n").slice(0, line - 1).reduce((sum, one) => sum + one.length + 1, 0);
-  const start = before + Number(column) - 1;
-  text.focus();
-  text.setSelectionRange(start, Math.max(start, text.value.indexOf("\n", start)));
-  text.scrollTop = (line - 5) * text.scrollHeight / text.value.split("\n").length;
 }
 
 const isJson = (source) => source.trimStart().startsWith("{");
