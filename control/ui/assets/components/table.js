@@ -14,6 +14,7 @@ import { useKept } from "../look.js";
  * @property {string} [sort] For lists that the server sorts: the column's name there.
  * @property {boolean} [numeric] Aligned to the right, and sorted from the largest at first.
  * @property {boolean} [secondary] Hidden on narrow screens.
+ * @property {"medium" | "wide"} [shownFrom] Hidden in tables that are narrower, which would push others out of view.
  * @property {boolean} [wrap] For long text.
  */
 
@@ -50,8 +51,9 @@ export const lastPage = (total) => Math.max(0, Math.ceil(total / PAGE_ROWS) - 1)
  */
 export function TablePage({ label, rows, total, columns, rowKey, view, setView, empty = "None." }) {
   if (!total) return typeof empty === "string" ? html`<p class="empty">${empty}</p>` : empty;
-  const classes = columns.map(({ numeric, secondary, wrap }) =>
-    [numeric && "number", secondary && "secondary", wrap && "wrap"].filter(Boolean).join(" "));
+  const classes = columns.map(({ numeric, secondary, shownFrom, wrap }) =>
+    [numeric && "number", secondary && "secondary", shownFrom && `from-${shownFrom}`, wrap && "wrap"]
+      .filter(Boolean).join(" "));
   return html`
     <div class="table">
       <div class="scroller">

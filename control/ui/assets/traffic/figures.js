@@ -46,9 +46,10 @@ export const encryptionColumn = (figuresOf) => ({
 /**
  * @template Row
  * @param {(row: Row) => Figures | null | undefined} figuresOf
+ * @param {"medium" | "wide"} [medianFrom] for tables with many other columns
  * @returns {import("../components/table.js").Column<Row>[]}
  */
-export function figureColumns(figuresOf) {
+export function figureColumns(figuresOf, medianFrom) {
   /** @param {string} title @param {"P50Ms" | "P99Ms"} name */
   const percentile = (title, name) => ({
     title, numeric: true, secondary: true,
@@ -61,7 +62,7 @@ export function figureColumns(figuresOf) {
       title: "Errors", numeric: true, value: (row) => figuresOf(row)?.ErrorRatio,
       cell: (row) => html`<${ErrorRatio} of=${figuresOf(row)} />`,
     },
-    percentile("p50", "P50Ms"),
+    { ...percentile("p50", "P50Ms"), shownFrom: medianFrom },
     percentile("p99", "P99Ms"),
   ];
 }

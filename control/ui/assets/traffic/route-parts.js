@@ -53,13 +53,13 @@ const COLUMNS = [
   {
     title: "Route", wrap: true, value: (route) => route.Name,
     cell: (route) => html`
-      <a class="id" href=${routePath(route)}>${route.Name}</a>
+      <a class="id route-name" href=${routePath(route)}>${route.Name}</a>
       ${route.Overrides.length > 0 && html` <${Badge} tone="info">overridden<//>`}
       ${route.Cause && html`<div class="route-cause"><${Prose} text=${route.Cause} /></div>`}`,
   },
-  { title: "Kind", secondary: true, value: (route) => KINDS[route.Kind] },
+  { title: "Kind", shownFrom: "medium", value: (route) => KINDS[route.Kind] },
   {
-    title: "Service", secondary: true, value: (route) => route.Services.join(),
+    title: "Service", secondary: true, wrap: true, value: (route) => route.Services.join(),
     cell: (route) => html`
       <${RouteServices} route=${route} />
       ${route.Namespace !== "default" && html` <${Badge}>${route.Namespace}<//>`}`,
@@ -68,9 +68,11 @@ const COLUMNS = [
     title: "Instances", numeric: true, secondary: true, value: (route) => route.Active,
     cell: (route) => html`<${Instances} route=${route} />`,
   },
-  { title: "Weights", secondary: true, cell: (route) => html`<${Weights} targets=${route.Targets ?? []} />` },
-  { ...encryptionColumn((/** @type {Route} */ route) => route.Traffic), secondary: true },
-  ...figureColumns((/** @type {Route} */ route) => route.Traffic),
+  {
+    title: "Weights", shownFrom: "medium", cell: (route) => html`<${Weights} targets=${route.Targets ?? []} />`,
+  },
+  { ...encryptionColumn((/** @type {Route} */ route) => route.Traffic), shownFrom: "medium" },
+  ...figureColumns((/** @type {Route} */ route) => route.Traffic, "wide"),
 ];
 
 /** @param {{ routes: Route[], empty: import("../preact.js").Child }} props */

@@ -3,13 +3,15 @@
 import { html, useEffect, useLayoutEffect, useRef, useState } from "../../preact.js";
 import uPlot from "../../vendor/uplot.js";
 import { NONE } from "../format.js";
+import { describeMarksAt, groupMarks } from "./marks.js";
 import { isolated, newest } from "./panels.js";
 
 /** @typedef {import("./panels.js").Panel} Panel */
-/** @typedef {{ time: number, label: string, isFailed: boolean }} Mark */
+/** @typedef {import("./marks.js").Mark} Mark */
 
 const HEIGHT = 150;
 const FONT_SIZE = 11;
+const MARK_SIZE = 7;
 
 const TIME_STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720].map((minutes) => 60 * minutes);
 
@@ -31,13 +33,19 @@ export function Plot({ panel, times, marks }) {
   const currentMarks = useRef(marks);
   currentMarks.current = marks;
   const [pointed, point] = useState(/** @type {number | null} */ (null));
+  const [deployed, nameDeployed] = useState("");
   const theme = useTheme();
   /** @type {uPlot.AlignedData} */
   const data = [times, ...panel.lines.map(({ values }) => values)];
   useLayoutEffect(() => {
     const element = /** @type {HTMLElement} */ (place.current);
+    /** @param {uPlot} chart */
+    const onCursor = (chart) => {
+      point(chart.cursor.idx ?? null);
+      nameDeployed(describeMarksAt(groupsIn(chart, currentMarks.current), chart.cursor.left ?? -Infinity));
+    };
     const hooks = {
-      setCursor: [(/** @type {uPlot} */ { cursor }) => point(cursor.idx ?? null)],
+      setCursor: [onCursor],
       draw: [(/** @type {uPlot} */ chart) => drawMarks(chart, currentMarks.current)],
     };
     const chart = new uPlot({ ...optionsOf(panel), width: element.clientWidth, hooks }, data, element);
@@ -56,6 +64,7 @@ export function Plot({ panel, times, marks }) {
     <figure class="card plot" data-chart=${panel.title}>
       <figcaption>
         <h3>${panel.title}</h3>
+        ${pointedTime && deployed && html`<span class="deployed" title=${deployed}>▾ ${deployed}</span>`}
         ${pointedTime && html`<span class="quiet">${clock(pointedTime, true)}</span>`}
       </figcaption>
       <div ref=${place} class="plot-canvas" role="img" aria-label=${describe(panel)}></div>
@@ -123,31 +132,34 @@ function optionsOf({ lines, format, isBinary }) {
 }
 
 /**
- * Draws a line for each deployment, newest first, and its label where no other one is.
+ * A deployment of the open step is later than the chart's last point, and is marked at that point.
+ * @param {uPlot} chart
+ * @param {Mark[]} marks
+ */
+const groupsIn = (chart, marks) =>
+  groupMarks(marks, (time) => Math.min(chart.valToPos(time, "x"), chart.bbox.width / uPlot.pxRatio));
+
+/**
+ * Draws a triangle above the chart for each group of deployments, with a faint line below it.
  * @param {uPlot} chart
  * @param {Mark[]} marks
  */
 function drawMarks(chart, marks) {
   const { ctx, bbox } = chart;
   const ratio = uPlot.pxRatio;
-  let free = ctx.canvas.width;
+  const size = MARK_SIZE * ratio;
   ctx.save();
-  Object.assign(ctx, { font: `${FONT_SIZE * ratio}px ${token("--font")}`, textAlign: "left", textBaseline: "bottom" });
-  ctx.lineWidth = ratio;
-  ctx.setLineDash([2 * ratio, 3 * ratio]);
-  for (const { time, label, isFailed } of marks) {
-    // A deployment of the open step is later than the chart's last point.
-    const x = Math.round(Math.min(chart.valToPos(time, "x", true), bbox.left + bbox.width));
-    ctx.strokeStyle = ctx.fillStyle = token(isFailed ? "--bad" : "--quiet");
+  for (const group of groupsIn(chart, marks)) {
+    const x = Math.round(bbox.left + group.x * ratio);
+    ctx.fillStyle = token(group.marks.some(({ isFailed }) => isFailed) ? "--bad" : "--quiet");
+    ctx.globalAlpha = 0.3;
+    ctx.fillRect(x, bbox.top, ratio, bbox.height);
+    ctx.globalAlpha = 1;
     ctx.beginPath();
-    ctx.moveTo(x, bbox.top);
-    ctx.lineTo(x, bbox.top + bbox.height);
-    ctx.stroke();
-    const { width } = ctx.measureText(label);
-    const left = Math.max(0, Math.min(x - width / 2, ctx.canvas.width - width));
-    if (left + width > free) continue;
-    ctx.fillText(label, left, bbox.top - 2 * ratio);
-    free = left - 6 * ratio;
+    ctx.moveTo(x + ratio / 2, bbox.top);
+    ctx.lineTo(x + ratio / 2 - size / 2, bbox.top - size);
+    ctx.lineTo(x + ratio / 2 + size / 2, bbox.top - size);
+    ctx.fill();
   }
   ctx.restore();
 }

@@ -22,7 +22,7 @@ export function Plots({ times, panels, series, scope }) {
     </div>
     ${marks.length > 0 && html`
       <p class="marks quiet">
-        <span>Dotted lines are deployments:</span>
+        <span>▾ Deployments:</span>
         ${marks.slice(0, LISTED_MAX).map(({ id, label, time }) => html`
           <span><a href="/ui/deployments/${id}">${label}</a> at ${clock(time, false)}</span>`)}
         ${marks.length > LISTED_MAX && html`<span>and ${marks.length - LISTED_MAX} more</span>`}
