@@ -7,8 +7,9 @@
  * @type {[pattern: RegExp, module: string, component: string][]}
  */
 export const PAGES = [
-  [/^\/ui(?:\/?$|\/servers)/, "cluster.js", "Cluster"],
+  [/^\/ui\/?$/, "cluster.js", "Cluster"],
   [/^\/ui\/map\/?$/, "traffic/pages/map.js", "ServiceMap"],
+  [/^\/ui\/live\/?$/, "traffic/pages/live.js", "LiveTraffic"],
   [/^\/ui\/routes\/?$/, "traffic/pages/routes.js", "Routes"],
   [/^\/ui\/routes\/(.+)/, "traffic/pages/route.js", "Route"],
   [/^\/ui\/services\/?$/, "services.js", "Services"],
@@ -66,6 +67,7 @@ export const MENU = [
     items: [
       { title: "Overview", path: "/ui/", icon: "overview" },
       { title: "Service map", path: "/ui/map", icon: "map" },
+      { title: "Live traffic", path: "/ui/live", icon: "live" },
       { title: "Routes", path: "/ui/routes", icon: "route" },
       { title: "Services", path: "/ui/services", icon: "service" },
     ],

@@ -100,6 +100,8 @@ export function Canvas({ picture, room, selected = "", select }) {
           ${drawn.map(({ id, path, traffic }) => html`
             <path key=${id} class="map-edge ${classesOf(id, traffic)}" d=${path}
               stroke-width=${thickness(traffic)} marker-end="url(#arrow-${conditionOf(traffic)})" />`)}
+          ${drawn.map(({ id, path }) => html`
+            <path key="target ${id}" class="map-edge-target" d=${path} onClick=${() => select(id)} />`)}
         </svg>
         ${items.map(({ element }) => element)}
       </div>

@@ -7,6 +7,7 @@ import { Prose } from "../../components/prose.js";
 import { modeOf, refusalsOf } from "../encryption.js";
 import { Encryption, ErrorRatio } from "../figures.js";
 import { amount, errorClasses, latency, rate, throughput } from "../format.js";
+import { livePath } from "../live/link.js";
 import { useClusterRoutes } from "../queries.js";
 import { byImportance } from "./graph.js";
 import { explanationOf, isService, titleOf } from "./peers.js";
@@ -42,11 +43,14 @@ export function Details({ edges, selected, select }) {
 }
 
 /** @param {{ edge: Edge }} props */
-const OfEdge = ({ edge: { from, to, sources, traffic } }) => html`
-  <h3><${PeerLink} peer=${from} /> → <${PeerLink} peer=${to} /></h3>
-  <p class="quiet">Observed by the ${sources.join(" and the ")}.</p>
-  ${isService(to) && html`<${Instances} service=${to} caller=${from.ID} />`}
-  <${Numbers} of=${traffic} />`;
+function OfEdge({ edge }) {
+  const { from, to, sources, traffic } = edge;
+  return html`
+    <h3><${PeerLink} peer=${from} /> → <${PeerLink} peer=${to} /></h3>
+    <p class="quiet">Observed by the ${sources.join(" and the ")}. <a href=${livePath(edge)}>Watch live</a></p>
+    ${isService(to) && html`<${Instances} service=${to} caller=${from.ID} />`}
+    <${Numbers} of=${traffic} />`;
+}
 
 /** @param {{ node: MapNode, edges: Edge[], select: Select }} props */
 function OfNode({ node, edges, select }) {

@@ -1,6 +1,6 @@
 // The live service map as a part of a page: as a picture with details, or as a table.
 
-import { html, useMemo, useRef } from "../../preact.js";
+import { html, useEffect, useMemo, useRef } from "../../preact.js";
 import { counted, useKept } from "../../look.js";
 import { lazy } from "../../components/lazy.js";
 import { Section, Segmented } from "../../components/page.js";
@@ -18,6 +18,7 @@ import { EdgeTable } from "./table.js";
 /** @typedef {import("./graph.js").Edge} Edge */
 
 const Canvas = lazy(async () => (await import("./canvas.js")).Canvas);
+const EdgeTraffic = lazy(async () => (await import("../live/edge.js")).EdgeTraffic);
 
 const VIEWS = [["map", "Map"], ["table", "Table"]];
 
@@ -87,6 +88,10 @@ function Graph({ map, view, wanted, onlyPlain, isPage }) {
     shown.current = new Set(picture.edges.map(({ id }) => id));
     return { all, edges, picture };
   }, [map, wanted, onlyPlain]);
+  useEffect(() => {
+    // On a narrow screen the details are below the picture, and so out of sight.
+    if (isNarrow()) document.querySelector(".map-details")?.scrollIntoView({ block: "nearest" });
+  }, [selected]);
   const total = edges.length + map.Omitted;
   /** @param {number} count @param {string} advice */
   const note = (count, advice) => count < total && html`
@@ -99,15 +104,17 @@ function Graph({ map, view, wanted, onlyPlain, isPage }) {
     return html`<${EdgeTable} edges=${edges} />${note(edges.length, "Choose a namespace or a service to see others.")}`;
   }
   const onKeyDown = (/** @type {KeyboardEvent} */ event) => event.key === "Escape" && select(undefined);
+  const followed = isPage && all.find(({ id }) => id === selected);
   return html`
-    <div class=${isPage ? "map page" : "map"} onKeyDown=${onKeyDown}>
+    <div class="map ${isPage ? "page" : ""} ${followed ? "above-live" : ""}" onKeyDown=${onKeyDown}>
       <div class="map-main">
         <${Failures} edges=${edges} origins=${picture.origins} select=${select} />
         <${Canvas} picture=${picture} room=${roomFor(isPage)} selected=${selected} select=${select} />
       </div>
       <${Details} edges=${all} selected=${selected} select=${select} />
     </div>
-    ${note(picture.edges.length, "Select a service and choose Focus to see its own, or switch to the table.")}`;
+    ${note(picture.edges.length, "Select a service and choose Focus to see its own, or switch to the table.")}
+    ${followed && html`<${EdgeTraffic} key=${followed.id} edge=${followed} />`}`;
 }
 
 /** @param {{ edges: Edge[], origins: Set<string>, select: (id: string) => void }} props */

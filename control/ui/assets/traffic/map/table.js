@@ -5,6 +5,7 @@ import { JobLink, ServiceLink } from "../../look.js";
 import { Table } from "../../components/table.js";
 import { encryptionColumn, figureColumns } from "../figures.js";
 import { throughput } from "../format.js";
+import { livePath } from "../live/link.js";
 import { byImportance } from "./graph.js";
 import { isNamed, titleOf } from "./peers.js";
 
@@ -24,12 +25,19 @@ const bytesOf = ({ traffic }) => traffic.BytesInRate + traffic.BytesOutRate;
 
 /** @type {import("../../components/table.js").Column<Edge>[]} */
 const COLUMNS = [
-  { title: "Caller", value: ({ from }) => titleOf(from), cell: ({ from }) => html`<${PeerLink} peer=${from} />` },
-  { title: "Calls", value: ({ to }) => titleOf(to), cell: ({ to }) => html`<${PeerLink} peer=${to} />` },
-  encryptionColumn((/** @type {Edge} */ edge) => edge.traffic),
-  ...figureColumns((/** @type {Edge} */ edge) => edge.traffic),
-  { title: "Throughput", numeric: true, secondary: true, value: bytesOf, cell: (edge) => throughput(bytesOf(edge)) },
-  { title: "Observed by", secondary: true, value: ({ sources }) => sources.join(", ") },
+  {
+    title: "Caller", wrap: true, value: ({ from }) => titleOf(from),
+    cell: ({ from }) => html`<${PeerLink} peer=${from} />`,
+  },
+  { title: "Calls", wrap: true, value: ({ to }) => titleOf(to), cell: ({ to }) => html`<${PeerLink} peer=${to} />` },
+  { ...encryptionColumn((/** @type {Edge} */ edge) => edge.traffic), secondary: true },
+  ...figureColumns((/** @type {Edge} */ edge) => edge.traffic, "medium"),
+  {
+    title: "Throughput", numeric: true, shownFrom: "medium", value: bytesOf,
+    cell: (edge) => throughput(bytesOf(edge)),
+  },
+  { title: "Observed by", shownFrom: "wide", value: ({ sources }) => sources.join(", ") },
+  { title: "", secondary: true, cell: (edge) => html`<a href=${livePath(edge)}>Live</a>` },
 ];
 
 /** @param {{ edges: Edge[] }} props */
