@@ -21,6 +21,7 @@ export const PAGES = [
   [/^\/ui\/jobs\/([^/]+)\/dispatch/, "dispatch.js", "Dispatch"],
   [/^\/ui\/jobs\/([^/]+)\/versions/, "versions.js", "Versions"],
   [/^\/ui\/jobs\/([^/]+)\/deployments/, "job/deployments.js", "JobDeployments"],
+  [/^\/ui\/jobs\/([^/]+)\/logs/, "job/logs/page.js", "JobLogs"],
   [/^\/ui\/jobs\/([^/]+)\/evaluations/, "pages/workloads/evaluations.js", "JobEvaluations"],
   [/^\/ui\/jobs\/([^/]+)/, "job.js", "Job"],
   [/^\/ui\/deployments\/([\w-]+)/, "job/deployment.js", "Deployment"],

@@ -9,8 +9,8 @@ import { Badge, PageHeader } from "./page.js";
 /** @import { Child } from "../preact.js" */
 
 const TABS = [
-  ["Overview", ""], ["Deployments", "deployments"], ["Evaluations", "evaluations"], ["Versions", "versions"],
-  ["Definition", "definition"],
+  ["Overview", ""], ["Logs", "logs"], ["Deployments", "deployments"], ["Evaluations", "evaluations"],
+  ["Versions", "versions"], ["Definition", "definition"],
 ];
 
 /**
