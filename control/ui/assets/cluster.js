@@ -2,13 +2,15 @@
 
 import { html } from "./preact.js";
 import { useLive } from "./api.js";
-import { JobLink, NodeLink, Status } from "./look.js";
+import { JobLink } from "./look.js";
 import { currentNamespace } from "./app/scope.js";
 import { PageHeader, Section, Stats } from "./components/page.js";
 import { Loaded } from "./components/states.js";
 import { Table } from "./components/table.js";
 import { DeploymentStatus } from "./job/deployment-status.js";
 import { TroubledJobs, healthyJobs, useJobStates } from "./job/troubled.js";
+import { NodeTotals, TroubledNodes } from "./pages/cluster/node-conditions.js";
+import { ServerHealthTable } from "./pages/cluster/server-health.js";
 import { Charts } from "./traffic/charts/charts.js";
 import { TrafficStats } from "./traffic/figures.js";
 import { MapSection } from "./traffic/map/map.js";
@@ -43,6 +45,7 @@ export function Cluster() {
   return html`
     ${header}
     <${TrafficStats} scope=${{ namespace }} first=${[healthyJobs(jobs)]} />
+    ${state.data?.nodes && html`<${NodeTotals} nodes=${state.data.nodes} />`}
     ${jobs && html`<${TroubledJobs} list=${jobs} />`}
     ${state.data && html`<${Attention} ...${state.data} />`}
     <${MapSection} title="Service map" query=${{ namespace }} link="/ui/map" />
@@ -50,22 +53,9 @@ export function Cluster() {
     <${Loaded} state=${state} what="the cluster">${(data) => html`<${Glance} ...${data} />`}<//>`;
 }
 
-const isTroubled = (node) => node.MeshStatus !== "ready" || node.Drain;
-
 function Attention({ nodes, deployments }) {
-  const troubled = (nodes ?? []).filter(isTroubled);
   return html`
-    ${troubled.length > 0 && html`
-      <${Section} title="Nodes that are not ready">
-        <${Table} label="Nodes that are not ready" rows=${troubled} columns=${[
-          {
-            title: "Node", value: (node) => node.Name,
-            cell: (node) => html`<${NodeLink} id=${node.ID} name=${node.Name} />`,
-          },
-          { title: "Status", cell: (node) => html`<${Status} of=${node.Drain ? "draining" : node.MeshStatus} />` },
-          { title: "Description", wrap: true, value: (node) => node.StatusDescription },
-        ]} />
-      <//>`}
+    <${TroubledNodes} nodes=${nodes ?? []} />
     ${deployments.length > 0 && html`
       <${Section} title="Deployments in progress" hint=${deployments.length === SHOWN_MAX && `the first ${SHOWN_MAX}`}>
         <${Table} label="Deployments in progress" rows=${deployments} columns=${[
@@ -83,12 +73,10 @@ function Attention({ nodes, deployments }) {
       <//>`}`;
 }
 
-function Glance({ nodes, metrics, health }) {
-  const ready = nodes?.filter((node) => !isTroubled(node)).length;
+function Glance({ metrics, health }) {
   return html`
     <${Section} title="Cluster">
       <${Stats} items=${[
-        { label: "Nodes ready", value: nodes ? `${ready} of ${nodes.length}` : undefined, href: "/ui/clients" },
         {
           label: "Allocations running", value: count(metrics, "meshctl_allocations", "running"),
           href: "/ui/allocations",
@@ -97,17 +85,9 @@ function Glance({ nodes, metrics, health }) {
           label: "Blocked evaluations", value: count(metrics, "meshctl_evaluations", "blocked"),
           href: "/ui/evaluations",
         },
-        { label: "Failure tolerance", value: health?.FailureTolerance },
+        { label: "Failure tolerance", value: health?.FailureTolerance, href: "/ui/servers" },
       ]} />
-      ${health && html`
-        <${Table} label="Servers" rows=${health.Servers} columns=${[
-          { title: "Server", value: (server) => server.Name },
-          { title: "Address", secondary: true, value: (server) => server.Address },
-          { title: "Role", value: (server) => server.Leader ? "leader" : server.Voter ? "voter" : "learner" },
-          { title: "Status", cell: (server) => html`<${Status} of=${server.Healthy ? "healthy" : "unhealthy"} />` },
-          { title: "Entries behind", numeric: true, value: (server) => server.Behind },
-          { title: "Version", secondary: true, value: (server) => server.Version },
-        ]} />`}
+      ${health && html`<${ServerHealthTable} servers=${health.Servers} />`}
     <//>`;
 }
 

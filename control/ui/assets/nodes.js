@@ -8,6 +8,7 @@ import { Allocations } from "./components/allocations.js";
 import { PageHeader, Section } from "./components/page.js";
 import { Empty, Loaded } from "./components/states.js";
 import { Table } from "./components/table.js";
+import { Conditions } from "./pages/cluster/node-conditions.js";
 import { Charts } from "./traffic/charts/charts.js";
 
 /** Nanoseconds that allocations have to move before a drain stops them. */
@@ -60,6 +61,7 @@ function Details({ node }) {
     <//>
     <${Facts} of=${[
       ["Datacenter", node.Datacenter], ["Node pool", node.NodePool], ["Class", node.NodeClass],
+      ["Conditions", node.MeshPressure && html`<${Conditions} of=${node} />`],
       ["Last drain", node.LastDrain?.Status], ["Drain started by", node.LastDrain?.StartedBy?.Label],
       ["Drain changed by", node.LastDrain?.UpdatedBy?.Label],
       ["CPU", usage && `${Math.round(busy(usage))} % of ${node.NodeResources.Cpu.CpuShares} MHz`],

@@ -34,6 +34,9 @@ export const PAGES = [
 
   [/^\/ui\/clients\/?$/, "nodes.js", "Nodes"],
   [/^\/ui\/clients\/([\w-]+)/, "nodes.js", "Node"],
+  [/^\/ui\/servers\/?$/, "pages/cluster/servers.js", "Servers"],
+  [/^\/ui\/servers\/([^/]+)/, "pages/cluster/server.js", "Server"],
+  [/^\/ui\/certificates\/?$/, "pages/cluster/certificates.js", "Certificates"],
   [/^\/ui\/regions/, "pages/regions.js", "Regions"],
   [/^\/ui\/topology/, "topology.js", "Topology"],
   [/^\/ui\/(?:storage\/)?volumes\/csi\/(.+)/, "pages/storage/volume.js", "CsiVolume"],
@@ -87,6 +90,7 @@ export const MENU = [
     group: "Infrastructure",
     items: [
       { title: "Nodes", path: "/ui/clients", icon: "node" },
+      { title: "Servers", path: "/ui/servers", icon: "server" },
       { title: "Topology", path: "/ui/topology", icon: "topology" },
       { title: "Regions", path: "/ui/regions", icon: "service" },
       { title: "Volumes", path: "/ui/volumes", icon: "volume" },
@@ -99,6 +103,7 @@ export const MENU = [
       { title: "Intentions", path: "/ui/intentions", icon: "intention" },
       { title: "Tokens", path: "/ui/tokens", icon: "token" },
       { title: "Policies", path: "/ui/policies", icon: "policy" },
+      { title: "Certificates", path: "/ui/certificates", icon: "lock" },
       { title: "Audit log", path: "/ui/audit", icon: "evaluation" },
     ],
   },
