@@ -7,6 +7,8 @@ pub mod encoding;
 mod error;
 pub mod escape;
 pub mod json;
+mod shorten;
 
 pub use error::one_line;
 pub use scalar;
+pub use shorten::shorten;

@@ -51,7 +51,11 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         print_json(&endpoint.get("/v1/allocations")?);
         return Ok(());
     };
-    let reply = resolve(endpoint, id)?;
+    let mut reply = resolve(endpoint, id)?;
+    // If the list of allocations cannot be read, a full ID resolves to nothing but itself.
+    if reply.json().get("JobID").is_none() {
+        reply = endpoint.get(&format!("/v1/allocation/{id}"))?;
+    }
     if options.json {
         print_json(reply.json());
         return Ok(());
@@ -92,9 +96,15 @@ pub fn alloc_table(allocs: &[AllocationListStub]) -> String {
             alloc.client_status,
             ago(alloc.create_time, now()),
             ago(alloc.modify_time, now()),
+            alloc.node_name,
         ]
+        .to_vec()
     });
-    table(["ID", "Node ID", "Task Group", "Version", "Desired", "Status", "Created", "Modified"], rows)
+    let heading = ["ID", "Node ID", "Task Group", "Version", "Desired", "Status", "Created", "Modified", "Node"];
+    let mut rows: Vec<Vec<String>> = [cli_base::output::row(heading)].into_iter().chain(rows).collect();
+    // Under the name `nomad`, the table has Nomad's columns.
+    rows.iter_mut().for_each(|row| row.truncate(heading.len() - cli_base::wording::pick(0, 1)));
+    cli_base::output::columns(&rows)
 }
 
 /// The fields of a full allocation that [`alloc_table`] shows.

@@ -70,11 +70,10 @@ fn last_lines(tail: &[u8]) -> Vec<String> {
     }
     // A crash loop prints the same over and over.
     lines.dedup();
-    let shorten = |line: &&str| match line.char_indices().nth(LINE_CHARS_MAX) {
-        Some((end, _)) => format!("{}…", &line[..end]),
-        None => (*line).to_owned(),
-    };
-    lines[lines.len().saturating_sub(LINES_MAX)..].iter().map(|line| shorten(line).replace('\t', "    ")).collect()
+    let repeats = |length: &usize| lines[..lines.len() - length].ends_with(&lines[lines.len() - length..]);
+    let shown = (2..LINES_MAX).take_while(|length| *length <= lines.len()).find(repeats).unwrap_or(LINES_MAX);
+    let shown = lines[lines.len().saturating_sub(shown)..].iter();
+    shown.map(|line| usertext::shorten(line, LINE_CHARS_MAX).replace('\t', "    ")).collect()
 }
 
 #[cfg(test)]
@@ -87,7 +86,9 @@ mod tests {
         assert_eq!(last_lines(b"1\n2\n3\n3\n\n4\r\n5\n\xff6"), ["2", "3", "4", "5", "\u{fffd}6"]);
         let full = format!("{}\nlast\n", "x".repeat(TAIL_BYTES - 6));
         assert_eq!(last_lines(full.as_bytes()), ["last"]);
-        assert_eq!(last_lines("ü".repeat(300).as_bytes()), ["ü".repeat(LINE_CHARS_MAX) + "…"]);
+        assert_eq!(last_lines("ü".repeat(300).as_bytes()), ["ü".repeat(66) + "…" + &"ü".repeat(134)]);
+        let traceback = "Traceback:\n  File a.py\nKeyError: 1\n";
+        assert_eq!(last_lines(traceback.repeat(3).as_bytes()), traceback.lines().collect::<Vec<_>>());
     }
 
     #[test]

@@ -27,12 +27,27 @@ pub fn read<T: DeserializeOwned>(endpoint: &Endpoint, path: &str) -> Option<T> {
 
 /// The sections for causes and analyses, each followed by an empty line. Empty if there are none.
 pub fn sections(endpoint: &Endpoint, causes: &[Cause], omitted: usize, analyses: &[CanaryAnalysis]) -> Vec<String> {
+    sections_after(&mut BTreeSet::new(), endpoint, causes, omitted, analyses)
+}
+
+/// As [`sections`], without the log lines that have been printed already.
+fn sections_after(
+    printed_logs: &mut BTreeSet<Vec<String>>,
+    endpoint: &Endpoint,
+    causes: &[Cause],
+    omitted: usize,
+    analyses: &[CanaryAnalysis],
+) -> Vec<String> {
     let mut lines = Vec::new();
     if !causes.is_empty() {
         lines.push("Causes".to_owned());
         for (cause, log) in causes.iter().zip(log_tail::read_all(endpoint, causes)) {
             lines.extend(cause_lines(cause, now()));
-            lines.extend(log.iter().map(|line| format!("  {line}")));
+            if log.len() > 1 && !printed_logs.insert(log.clone()) {
+                lines.push("  (the same log lines as above)".to_owned());
+            } else {
+                lines.extend(log.iter().map(|line| format!("  {line}")));
+            }
         }
         lines.extend((omitted > 0).then(|| format!("* and {omitted} more")));
         lines.push(String::new());
@@ -65,6 +80,7 @@ pub fn print_last(mut lines: Vec<String>) {
 pub struct Progress {
     causes: BTreeSet<(String, String)>,
     verdicts: Vec<(String, String)>,
+    logs: BTreeSet<Vec<String>>,
     /// Reading has failed. One warning is enough.
     is_unavailable: bool,
 }
@@ -80,7 +96,7 @@ impl Progress {
         self.is_unavailable = health.is_none();
         let health = health.unwrap_or_default();
         let news = if has_ended { health } else { self.news(health) };
-        let lines = sections(endpoint, &news.causes, news.omitted_causes, &news.analyses);
+        let lines = sections_after(&mut self.logs, endpoint, &news.causes, news.omitted_causes, &news.analyses);
         let indented = |line: String| if line.is_empty() { line } else { format!("    {line}") };
         print(&lines.into_iter().map(indented).collect::<Vec<_>>());
     }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The longest cause in a table. `job status ID` prints all of it.
-const CAUSE_CHARS_MAX: usize = 80;
+const CAUSE_CHARS_MAX: usize = 200;
 
 /// The states of jobs, by namespace and id.
 type States = BTreeMap<(String, String), JobHealthStub>;
@@ -116,8 +116,7 @@ fn add_states<'a>(rows: &mut [Vec<String>], jobs: impl Iterator<Item = &'a JobLi
         let Some(JobHealthStub { state, cause, .. }) = states.get(&(job.namespace.clone(), job.id.clone())) else {
             continue;
         };
-        let end = cause.char_indices().nth(CAUSE_CHARS_MAX).map(|(end, _)| end);
-        row.extend([state.clone(), end.map_or_else(|| cause.clone(), |end| format!("{}…", &cause[..end]))]);
+        row.extend([state.clone(), usertext::shorten(cause, CAUSE_CHARS_MAX).into_owned()]);
     }
 }
 
