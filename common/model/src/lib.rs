@@ -95,7 +95,7 @@ pub use node::csi::{CsiController, CsiNode, CsiPlugin, Topology};
 pub use node::dynamic_volume::OfferedVolume;
 pub use node::event::{NodeEvent, NodeEventKind};
 pub use node::inventory::{Device, DeviceName, GrantedDevice, Grants, HostNetwork, HostVolume, Inventory, NodePorts};
-pub use node::pressure::{Pressure, PressureKind};
+pub use node::pressure::{Pressure, PressureKind, ResourceUser};
 pub use node::{
     AWAITING_REJOIN, Drain, DrainStatus, DriverStatus, Eligibility, LastDrain, Node, NodeResources, NodeStatus,
     NodeStatusChange,

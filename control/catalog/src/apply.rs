@@ -118,6 +118,7 @@ impl Catalog {
                 self.upsert_evals(at, evals);
             }
             Command::SetNodePressure(nodes) => self.set_node_pressure(at, nodes),
+            Command::RecordDaemonCrash { node_id, message } => self.record_daemon_crash(at, *node_id, message),
             Command::SetNodeDrain { node_id, drain, eligibility, meta, evals } => {
                 self.set_node_drain(at, *node_id, *drain, *eligibility, meta)?;
                 self.upsert_evals(at, evals);

@@ -7,23 +7,22 @@ use std::collections::{BTreeMap, BTreeSet};
 ///
 /// If every usable node of a datacenter and pool is exhausted, none is blocked: a shared cause, such as a threshold
 /// that is set too high, must not stop all scheduling.
-pub fn pressure_changes(
-    nodes: &[&Node],
-    reports: &BTreeMap<NodeId, BTreeSet<PressureKind>>,
-) -> Vec<(NodeId, Pressure)> {
+pub fn pressure_changes(nodes: &[&Node], reports: &BTreeMap<NodeId, Pressure>) -> Vec<(NodeId, Pressure)> {
     let mut has_alternative = BTreeSet::new();
     for node in nodes.iter().filter(|node| node.is_in_service()) {
-        if !is_exhausted(reports.get(&node.id).unwrap_or(&node.pressure.kinds)) {
+        if !is_exhausted(&reports.get(&node.id).unwrap_or(&node.pressure).kinds) {
             has_alternative.insert((&node.datacenter, &node.pool));
         }
     }
 
     let mut changes = Vec::new();
     for node in nodes {
-        let kinds = reports.get(&node.id).unwrap_or(&node.pressure.kinds);
-        let blocks_placements = is_exhausted(kinds) && has_alternative.contains(&(&node.datacenter, &node.pool));
-        if *kinds != node.pressure.kinds || blocks_placements != node.pressure.blocks_placements {
-            changes.push((node.id, Pressure { kinds: kinds.clone(), blocks_placements }));
+        let reported = reports.get(&node.id).unwrap_or(&node.pressure);
+        let blocks_placements =
+            is_exhausted(&reported.kinds) && has_alternative.contains(&(&node.datacenter, &node.pool));
+        let pressure = Pressure { blocks_placements, ..reported.clone() };
+        if pressure != node.pressure {
+            changes.push((node.id, pressure));
         }
     }
     changes
@@ -48,7 +47,9 @@ mod tests {
 
     /// Applies one report for each node, and returns which nodes get allocations.
     fn report(nodes: &mut [Node], kinds: &[&[PressureKind]]) -> Vec<bool> {
-        let reports = nodes.iter().zip(kinds).map(|(node, kinds)| (node.id, kinds.iter().copied().collect())).collect();
+        let pressure =
+            |kinds: &[PressureKind]| Pressure { kinds: kinds.iter().copied().collect(), ..Pressure::default() };
+        let reports = nodes.iter().zip(kinds).map(|(node, kinds)| (node.id, pressure(kinds))).collect();
         for (id, pressure) in pressure_changes(&nodes.iter().collect::<Vec<_>>(), &reports) {
             nodes.iter_mut().find(|node| node.id == id).unwrap().pressure = pressure;
         }

@@ -150,6 +150,7 @@ async fn start() -> Result<NetStack> {
             directory: std::env::temp_dir().join(format!("meshctl-bench-{}", std::process::id())),
             node: node_id(0).short(),
             program: None,
+            crashes: Default::default(),
         },
         binds: Vec::new(),
         withheld_ports: Vec::new(),

@@ -1,5 +1,6 @@
 //! The agent's side of a daemon: starts it if necessary, connects to its control socket, and sends requests.
 
+use super::crash::{CrashReporter, Watched};
 use super::frame::receive;
 use super::{DaemonKind, connect, log, socket_path};
 use std::ffi::OsString;
@@ -14,7 +15,6 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::Instrument;
 
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,6 +51,7 @@ pub struct DaemonDir {
     pub node: String,
     /// Binary with the hidden command. `None` runs the daemon on a thread of this process.
     pub program: Option<PathBuf>,
+    pub crashes: CrashReporter,
 }
 
 /// A request in the protocol of one kind of daemon.
@@ -97,7 +98,13 @@ impl DaemonClient {
     /// Connects to a daemon that runs this program with these settings, starting one or replacing any other.
     pub async fn connect(&self) -> Result<DaemonConnection, DaemonError> {
         if let Some(connection) = self.find().await {
+            if let Some(pid) = connection.pid().filter(|_| self.dir.program.is_some()) {
+                self.dir.crashes.watch_adopted(self.watched(pid, 0));
+            }
             return Ok(connection);
+        }
+        if let Some(outdated) = self.attach().and_then(|connection| connection.pid()) {
+            self.dir.crashes.expect_exit(outdated);
         }
         let log_length = fs::metadata(log::path(&self.dir.directory)).map_or(0, |file| file.len());
         let mut child = self.launch().map_err(self.io("start the daemon"))?;
@@ -109,8 +116,10 @@ impl DaemonClient {
             };
             match self.find().await {
                 Some(connection) => {
-                    if let Some(child) = child {
-                        tokio::spawn(report_exit(self.kind.command, child).in_current_span());
+                    if let Some(child) = child
+                        && let Some(pid) = child.id()
+                    {
+                        self.dir.crashes.watch_child(self.watched(pid.cast_signed(), log_length), child);
                     }
                     return Ok(connection);
                 }
@@ -162,6 +171,10 @@ impl DaemonClient {
             && cmdline.ends_with(&expected.collect::<Vec<u8>>())
     }
 
+    fn watched(&self, pid: i32, log_position: u64) -> Watched {
+        Watched { command: self.kind.command, directory: self.dir.directory.clone(), pid, log_position }
+    }
+
     fn args(&self) -> [OsString; 4] {
         [
             self.kind.command.into(),
@@ -192,15 +205,6 @@ impl DaemonClient {
     fn io(&self, action: &'static str) -> impl Fn(io::Error) -> DaemonError {
         let directory = self.dir.directory.clone();
         move |source| DaemonError::Io { directory: directory.clone(), action, source }
-    }
-}
-
-/// Waits for the process, which would otherwise remain a zombie, and logs how it has ended unless that was regularly.
-async fn report_exit(command: &'static str, mut child: Child) {
-    match child.wait().await {
-        Ok(status) if status.success() => {}
-        Ok(status) => tracing::error!("`meshctl {command}` has ended with {status}"),
-        Err(error) => tracing::warn!(%error, "failed to wait for `meshctl {command}`"),
     }
 }
 

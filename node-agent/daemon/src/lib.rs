@@ -37,6 +37,7 @@ pub use {tracing, usertext::escape::single_line};
 
 mod client;
 mod control;
+mod crash;
 pub mod detach;
 mod frame;
 mod handover;
@@ -44,6 +45,7 @@ mod log;
 
 pub use client::{DaemonClient, DaemonConnection, DaemonDir, DaemonError, Request};
 pub use control::{ControlEvent, ControlSocket, HandoverState};
+pub use crash::CrashReporter;
 pub use frame::{frame, json_frame};
 pub use handover::Handover;
 pub use log::LogFollower;

@@ -13,6 +13,10 @@ const POSITION: &str = "log.position";
 const LOG_BYTES_MAX: u64 = 1 << 20;
 /// The most that is passed on in one call.
 const READ_BYTES_MAX: u64 = 64 << 10;
+/// How much of a log's end describes a crash.
+const TAIL_BYTES: u64 = 8 << 10;
+const TAIL_LINES: usize = 4;
+const TAIL_LINE_CHARS_MAX: usize = 300;
 
 /// Makes this process log to its standard error.
 pub(crate) fn init() {
@@ -34,6 +38,16 @@ pub(crate) fn open(directory: &Path) -> io::Result<File> {
 pub(crate) fn last_message(directory: &Path, after: u64) -> Option<String> {
     let text = read_from(directory, after).ok()?;
     String::from_utf8_lossy(&text).lines().last().map(|line| Line::parse(line).message.to_owned())
+}
+
+/// The last few lines after this many bytes, or of the whole log if it has been emptied since.
+pub(crate) fn last_lines(directory: &Path, after: u64) -> Vec<String> {
+    let length = fs::metadata(path(directory)).map_or(0, |file| file.len());
+    let start = length.saturating_sub(TAIL_BYTES).max(if after <= length { after } else { 0 });
+    let text = String::from_utf8_lossy(&read_from(directory, start).unwrap_or_default()).replace('\0', "");
+    let lines: Vec<&str> = text.lines().filter(|line| !line.is_empty() && !line.contains("RUST_BACKTRACE")).collect();
+    let last = lines[lines.len().saturating_sub(TAIL_LINES)..].iter();
+    last.map(|line| usertext::shorten(line, TAIL_LINE_CHARS_MAX).into_owned()).collect()
 }
 
 fn read_from(directory: &Path, position: u64) -> io::Result<Vec<u8>> {

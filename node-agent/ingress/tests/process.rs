@@ -69,7 +69,12 @@ async fn health_is_served_before_any_route_and_says_why_it_fails() {
     let options = Options { listen: fabio.local_addr().unwrap(), admin: free(), ..Options::default() };
     let own = dir.path().join("ingress");
     let node = format!("health{}", std::process::id());
-    let daemon_dir = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
+    let daemon_dir = DaemonDir {
+        directory: own.clone(),
+        node: node.clone(),
+        program: Some("/proc/self/exe".into()),
+        crashes: Default::default(),
+    };
     let daemon = ingress::client(daemon_dir.clone(), &options);
     let check = |path: &str, status: &str, text: &str| {
         let response = get(options.admin, path).unwrap();
@@ -119,8 +124,12 @@ async fn health_checks_fail_before_shutdown() {
     let options =
         Options { listen: free(), admin: free(), shutdown_delay: Duration::from_secs(1), ..Options::default() };
     let node = format!("ends{}", std::process::id());
-    let daemon_dir =
-        DaemonDir { directory: dir.path().join("ingress"), node: node.clone(), program: Some("/proc/self/exe".into()) };
+    let daemon_dir = DaemonDir {
+        directory: dir.path().join("ingress"),
+        node: node.clone(),
+        program: Some("/proc/self/exe".into()),
+        crashes: Default::default(),
+    };
     let daemon = ingress::client(daemon_dir, &options);
     let mut control = daemon.connect().await.unwrap();
     let says = || (ask(options.admin, "/health").unwrap(), ask(options.listen, "/").unwrap());
@@ -154,8 +163,12 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
     let options = Options { listen: free(), admin: free(), secure, ..Options::default() };
     let node = format!("test{}", std::process::id());
     let daemon = |options: &Options| {
-        let daemon_dir =
-            DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
+        let daemon_dir = DaemonDir {
+            directory: own.clone(),
+            node: node.clone(),
+            program: Some("/proc/self/exe".into()),
+            crashes: Default::default(),
+        };
         ingress::client(daemon_dir, options)
     };
     let first = daemon(&options);
@@ -201,7 +214,12 @@ async fn a_successor_gets_the_counts_and_the_collector() {
     let node = format!("counts{}", std::process::id());
     let options = Options { listen: free(), admin: free(), tracing: Some(Tracing::default()), ..Options::default() };
     let daemon = |strategy| {
-        let dir = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
+        let dir = DaemonDir {
+            directory: own.clone(),
+            node: node.clone(),
+            program: Some("/proc/self/exe".into()),
+            crashes: Default::default(),
+        };
         ingress::client(dir, &Options { strategy, ..options.clone() })
     };
     let first = Update { collector: Some(otlp::Collector::new(collector.url())), ..update(false) };

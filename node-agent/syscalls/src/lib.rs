@@ -91,6 +91,26 @@ pub fn clock_error() -> Option<Duration> {
     is_kept.then(|| Duration::from_micros(u64::try_from(timex.maxerror).unwrap_or(u64::MAX)))
 }
 
+/// How the process of a pidfd has ended. `None` until its parent has waited for it, and before Linux 6.15.
+pub fn exit_status(pidfd: impl AsFd) -> Option<std::process::ExitStatus> {
+    const PIDFD_GET_INFO: u32 = 0xc040_ff0b;
+    const PIDFD_INFO_EXIT: u64 = 1 << 3;
+    /// The first version of `struct pidfd_info`.
+    #[repr(C)]
+    #[derive(Default)]
+    struct Info {
+        mask: u64,
+        cgroup: u64,
+        ids: [u32; 11],
+        status: i32,
+    }
+    let mut info = Info { mask: PIDFD_INFO_EXIT, ..Info::default() };
+    // SAFETY: the request names the size of the struct, and the kernel writes no more than that.
+    let result = unsafe { libc::ioctl(pidfd.as_fd().as_raw_fd(), PIDFD_GET_INFO as libc::Ioctl, &raw mut info) };
+    (result == 0 && info.mask & PIDFD_INFO_EXIT != 0)
+        .then(|| std::os::unix::process::ExitStatusExt::from_raw(info.status))
+}
+
 /// Reads an IPv4 socket option. `value` contains the request and is overwritten by the result.
 pub fn get_ip_sockopt(socket: impl AsFd, option: libc::c_int, value: &mut [u8]) -> io::Result<()> {
     let mut length = libc::socklen_t::try_from(value.len()).map_err(|_| io::ErrorKind::InvalidInput)?;

@@ -69,6 +69,8 @@ api_struct! {
     NodePressure {
         /// Some of `disk`, `inodes`, `memory`, `pids` and `cpu`.
         resources: Vec<String>,
+        /// Who uses most of each of those, where that is known.
+        users: BTreeMap<String, String>,
         blocks_placements: bool,
     }
 }
@@ -371,7 +373,8 @@ fn drivers(node: &ModelNode) -> BTreeMap<String, DriverInfo> {
 
 fn pressure(pressure: &model::Pressure) -> Option<NodePressure> {
     let resources: Vec<String> = pressure.kinds.iter().map(|kind| kind.as_str().to_owned()).collect();
-    (!resources.is_empty()).then_some(NodePressure { resources, blocks_placements: pressure.blocks_placements })
+    let users = pressure.users.iter().map(|(kind, user)| (kind.as_str().to_owned(), user.to_string())).collect();
+    (!resources.is_empty()).then_some(NodePressure { resources, users, blocks_placements: pressure.blocks_placements })
 }
 
 fn links(node: &ModelNode) -> BTreeMap<String, String> {
@@ -386,12 +389,7 @@ fn links(node: &ModelNode) -> BTreeMap<String, String> {
 /// Clients expect at least one event, which a node that registered below feature level 11 may lack.
 fn events(node: &ModelNode) -> Vec<NodeEvent> {
     let (at, index) = (node.status_changed_at, node.created_at_index);
-    let assumed = node.events.is_empty().then_some(model::NodeEvent {
-        kind: NodeEventKind::Registered,
-        resource: None,
-        at,
-        index,
-    });
+    let assumed = node.events.is_empty().then_some(model::NodeEvent::new(NodeEventKind::Registered, at, index));
     assumed.iter().chain(&node.events).map(NodeEvent::from).collect()
 }
 
@@ -409,6 +407,7 @@ impl From<&model::NodeEvent> for NodeEvent {
             NodeEventKind::DrainComplete => ("Drain", "Node drain complete"),
             NodeEventKind::PressureBegan => ("Resources", "Node is low on"),
             NodeEventKind::PressureEnded => ("Resources", "Node is no longer low on"),
+            NodeEventKind::DaemonCrashed => ("Daemon", event.message.as_str()),
         };
         Self {
             message: event.resource.map_or_else(|| message.to_owned(), |kind| format!("{message} {}", kind.resource())),

@@ -38,9 +38,12 @@ pub enum AgentMessage {
         applied_routing: Option<Generation>,
         /// `None` while the node has no part in the service mesh.
         mesh: Option<model::MeshReport>,
-        /// The resources that the machine is short of.
-        pressure: std::collections::BTreeSet<model::PressureKind>,
+        /// The resources that the machine is short of. Whether that blocks placements is not the agent's to say.
+        pressure: model::Pressure,
     },
+    /// How a daemon has ended, and its last lines. Only for clusters of the level
+    /// [`cluster_state::features::DAEMON_CRASHES`] or higher.
+    DaemonCrash(String),
     Allocs(Vec<AllocUpdate>),
     /// All services and checks that are registered at the agent.
     Services(Registrations),
@@ -143,8 +146,13 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
                 applied_routing: heartbeat.applied_routing.map(Generation),
                 mesh: crate::convert::optional(heartbeat.mesh, "heartbeat.mesh")?,
                 // A newer agent may measure more resources.
-                pressure: heartbeat.pressure.into_iter().filter_map(|kind| pressure::kind(kind).ok()).collect(),
+                pressure: model::Pressure {
+                    kinds: heartbeat.pressure.into_iter().filter_map(|kind| pressure::kind(kind).ok()).collect(),
+                    users: heartbeat.resource_users.into_iter().filter_map(|user| pressure::user(user).ok()).collect(),
+                    blocks_placements: false,
+                },
             },
+            PbAgent::DaemonCrash(message) => AgentMessage::DaemonCrash(message),
             PbAgent::Allocs(report) => AgentMessage::Allocs(list(report.updates, "allocs.updates")?),
             PbAgent::Services(report) => AgentMessage::Services(Registrations {
                 services: list(report.services, "services")?,
@@ -170,10 +178,12 @@ fn to_agent_message(message: &AgentMessage) -> PbAgent {
     match message {
         AgentMessage::Hello(hello) => PbAgent::Hello(hello.to_pb()),
         AgentMessage::Heartbeat { applied_routing, mesh, pressure } => PbAgent::Heartbeat(pb::Heartbeat {
-            pressure: pressure::to_kinds(pressure),
+            pressure: pressure::to_kinds(&pressure.kinds),
+            resource_users: pressure::to_users(&pressure.users),
             applied_routing: applied_routing.map(|generation| generation.0),
             mesh: mesh.as_ref().map(ToPb::to_pb),
         }),
+        AgentMessage::DaemonCrash(message) => PbAgent::DaemonCrash(message.clone()),
         AgentMessage::Probes { answering, unreachable } => PbAgent::Probes(pb::ProbeReport {
             unreachable: unreachable.iter().map(|id| to_uuid(id.0)).collect(),
             answering: answering.iter().map(|id| to_uuid(id.0)).collect(),

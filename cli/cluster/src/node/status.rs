@@ -152,6 +152,8 @@ fn status_fields(node: &Node) -> Vec<(&'static str, String)> {
     if let Some(pressure) = &node.mesh_pressure {
         let effect = if pressure.blocks_placements { "; no new allocations are placed here" } else { "" };
         fields.push(("Conditions", format!("{} pressure{effect}", pressure.resources.join(", "))));
+        let users: Vec<String> = pressure.users.iter().map(|(resource, user)| format!("{resource}: {user}")).collect();
+        fields.extend((!users.is_empty()).then(|| ("Largest Users", users.join("; "))));
     }
     fields
 }

@@ -61,6 +61,7 @@ impl Command {
             }
             Command::RevokeToken { .. } => features::JOIN_TOKEN_REVOCATION,
             Command::SetNodePressure(_) => features::NODE_PRESSURE,
+            Command::RecordDaemonCrash { .. } => features::DAEMON_CRASHES,
             Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
             Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,
             Command::ChangeImports(_) => features::REGION_SERVICES,

@@ -149,6 +149,11 @@ pub enum Command {
     },
     /// Nodes that are not known any more are skipped.
     SetNodePressure(Vec<(NodeId, model::Pressure)>),
+    /// Adds an event to a node. A node that is not known any more is skipped.
+    RecordDaemonCrash {
+        node_id: NodeId,
+        message: String,
+    },
     /// Starts or changes a node's drain; `None` ends it. A draining node gets no new allocations.
     SetNodeDrain {
         node_id: NodeId,

@@ -96,3 +96,7 @@ pub const NODE_PRESSURE: u32 = 12;
 pub const ROUTE_OWNERS: u32 = 12;
 /// Join tokens can be revoked.
 pub const JOIN_TOKEN_REVOCATION: u32 = 12;
+/// Tasks keep what their nodes observe about them, and instances have the address families that they listen on.
+pub const TASK_FINDINGS: u32 = 12;
+/// Nodes report the crashes of their daemons as events.
+pub const DAEMON_CRASHES: u32 = 12;

@@ -1,15 +1,17 @@
-//! A node's history: the changes of its status, eligibility, drain and pressure.
+//! A node's history: the changes of its status, eligibility, drain and pressure, and the crashes of its daemons.
 
 use crate::ids::Index;
 use crate::node::pressure::PressureKind;
 use crate::node::{DrainStatus, Eligibility, Node, NodeStatus};
 use crate::time::Timestamp;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeEvent {
     pub kind: NodeEventKind,
     /// The resource of an event about pressure.
     pub resource: Option<PressureKind>,
+    /// What the agent has said about a crash. Empty for other events.
+    pub message: String,
     pub at: Timestamp,
     pub index: Index,
 }
@@ -28,11 +30,18 @@ pub enum NodeEventKind {
     DrainComplete,
     PressureBegan,
     PressureEnded,
+    /// The ingress, the mesh proxy or DNS has ended unexpectedly.
+    DaemonCrashed,
 }
 
 impl NodeEvent {
     /// How many events a node keeps.
     pub const KEPT_MAX: usize = 10;
+    pub const MESSAGE_BYTES_MAX: usize = 2048;
+
+    pub fn new(kind: NodeEventKind, at: Timestamp, index: Index) -> Self {
+        Self { kind, resource: None, message: String::new(), at, index }
+    }
 }
 
 impl NodeEventKind {

@@ -1,6 +1,8 @@
 //! The resources that a node's machine is short of, as its agent measures them.
 
-use std::collections::BTreeSet;
+use crate::ids::AllocId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PressureKind {
@@ -15,8 +17,29 @@ pub enum PressureKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pressure {
     pub kinds: BTreeSet<PressureKind>,
+    /// Who uses most of each of those, once the agent has found out.
+    pub users: BTreeMap<PressureKind, ResourceUser>,
     /// Whether the node gets no new allocations. The leader decides this, because it depends on the other nodes.
     pub blocks_placements: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ResourceUser {
+    Alloc(AllocId),
+    /// The processes with this name that belong to no allocation.
+    Process(String),
+    /// Files outside of the allocations' directories.
+    OtherFiles,
+}
+
+impl fmt::Display for ResourceUser {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Alloc(id) => write!(out, "allocation {}", id.short()),
+            Self::Process(name) => write!(out, "process `{name}`"),
+            Self::OtherFiles => out.write_str("files outside of the allocations' directories"),
+        }
+    }
 }
 
 impl PressureKind {

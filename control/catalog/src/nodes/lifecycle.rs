@@ -4,7 +4,7 @@ use crate::refusals::check_name;
 use crate::routing::routed_node;
 use crate::{ApplyContext, Catalog};
 use cluster_state::{Refusal, Table, features};
-use model::{Allocation, ClientStatus, DesiredStatus, Epoch, Node, NodeId, NodeStatus};
+use model::{Allocation, ClientStatus, DesiredStatus, Epoch, Node, NodeEvent, NodeEventKind, NodeId, NodeStatus};
 use std::sync::Arc;
 
 impl Catalog {
@@ -106,9 +106,20 @@ impl Catalog {
     }
 
     /// Stores a new or changed node and updates everything derived from it.
-    pub(crate) fn put_node(&mut self, at: ApplyContext, mut node: Node) {
+    pub(crate) fn put_node(&mut self, at: ApplyContext, node: Node) {
+        self.put_node_with_event(at, node, None);
+    }
+
+    pub(crate) fn record_daemon_crash(&mut self, at: ApplyContext, id: NodeId, message: &str) {
+        let Some(node) = self.nodes.get(id).cloned() else { return };
+        let message = message[..message.floor_char_boundary(NodeEvent::MESSAGE_BYTES_MAX)].to_owned();
+        let event = NodeEvent { message, ..NodeEvent::new(NodeEventKind::DaemonCrashed, at.time, at.index) };
+        self.put_node_with_event(at, Node::clone(&node), Some(event));
+    }
+
+    fn put_node_with_event(&mut self, at: ApplyContext, mut node: Node, event: Option<NodeEvent>) {
         node.modified_at_index = at.index;
-        node.events = self.nodes.events_after_change(at, &node);
+        node.events = self.nodes.events_after_change(at, &node, event);
         self.volumes.sync_host_volumes(at, &mut self.indexes, &mut node);
 
         // Most changes of a node, such as a drain, do not concern other agents.

@@ -151,21 +151,22 @@ impl Nodes {
         }
     }
 
-    /// The stored events of the node, with those for its change to `node`. Events in a command are ignored.
-    fn events_after_change(&self, at: ApplyContext, node: &Node) -> Vec<NodeEvent> {
+    /// The stored events of the node, with those for its change to `node`, and `reported`. Events in a command are ignored.
+    fn events_after_change(&self, at: ApplyContext, node: &Node, reported: Option<NodeEvent>) -> Vec<NodeEvent> {
         if at.feature_level < features::NODE_EVENTS {
             return Vec::new();
         }
         let before = self.by_id.get(&node.id).map(AsRef::as_ref);
         let mut events = before.map(|before| before.events.clone()).unwrap_or_default();
         let kind = NodeEventKind::of_change(before, node);
-        events.extend(kind.map(|kind| NodeEvent { kind, resource: None, at: at.time, index: at.index }));
+        events.extend(kind.map(|kind| NodeEvent::new(kind, at.time, at.index)));
+        events.extend(reported);
         for &resource in
             before.iter().flat_map(|before| before.pressure.kinds.symmetric_difference(&node.pressure.kinds))
         {
             let kind =
                 if node.pressure.has(resource) { NodeEventKind::PressureBegan } else { NodeEventKind::PressureEnded };
-            events.push(NodeEvent { kind, resource: Some(resource), at: at.time, index: at.index });
+            events.push(NodeEvent { resource: Some(resource), ..NodeEvent::new(kind, at.time, at.index) });
         }
         // As in Nomad, the registration is always kept.
         while events.len() > NodeEvent::KEPT_MAX {

@@ -72,25 +72,36 @@ pub fn used_by_live_allocs_mb(data_dir: &Path, stored: &BTreeMap<AllocId, Stored
     taken.sum::<u64>() >> 20
 }
 
-/// Bytes used below `top`. Other file systems mounted there do not count, nor do files that vanish
-/// during the scan.
+/// The bytes in an allocation's directory that count towards its limit.
 fn used_bytes(top: &Path, deadline: Option<Instant>) -> u64 {
-    let Ok(device) = fs::symlink_metadata(top).map(|meta| meta.dev()) else { return 0 };
-    let logs = Directories::under(top, "").logs;
-    let (mut pending_dirs, mut linked, mut bytes) = (vec![top.to_owned()], BTreeSet::new(), 0_u64);
+    measure(top, Some(&Directories::under(top, "").logs), deadline).bytes
+}
+
+#[derive(Default)]
+pub(super) struct Used {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+/// What is used below `top`, without `skipped`. Other file systems mounted there do not count, nor do files that
+/// vanish during the scan.
+pub(super) fn measure(top: &Path, skipped: Option<&Path>, deadline: Option<Instant>) -> Used {
+    let Ok(device) = fs::symlink_metadata(top).map(|meta| meta.dev()) else { return Used::default() };
+    let (mut pending_dirs, mut linked, mut used) = (vec![top.to_owned()], BTreeSet::new(), Used::default());
     while let Some(dir) = pending_dirs.pop().filter(|_| deadline.is_none_or(|deadline| Instant::now() < deadline)) {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let Ok(meta) = entry.metadata() else { continue };
-            if meta.dev() != device || !is_first_link(&meta, &mut linked) || entry.path() == logs {
+            if meta.dev() != device || !is_first_link(&meta, &mut linked) || Some(&*entry.path()) == skipped {
                 continue;
             }
-            bytes = bytes.saturating_add(meta.blocks().saturating_mul(512));
+            used.bytes = used.bytes.saturating_add(meta.blocks().saturating_mul(512));
+            used.inodes += 1;
             if meta.is_dir() {
                 pending_dirs.push(entry.path());
             }
         }
     }
-    bytes
+    used
 }
 
 /// Whether this is the first hard link to a file, or the first mount of a directory: its space counts once.

@@ -12,6 +12,7 @@ pub mod host_resources;
 pub mod host_stats;
 pub mod listeners;
 pub mod pressure;
+mod resource_users;
 pub mod store;
 
 pub use host_networks::for_templates as interface_addresses;

@@ -4,9 +4,10 @@
 //! so that a node near its limit does not flap.
 
 use super::host_stats::Memory;
+use super::resource_users;
 use crate::config::AgentConfig;
 use config::PressureLimits;
-use model::PressureKind;
+use model::{Pressure, PressureKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,6 +16,8 @@ use tokio::sync::watch;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const SAMPLES_TO_BEGIN: u32 = 2;
 const SAMPLES_TO_END: u32 = 6;
+/// How often the largest user of a scarce resource is searched.
+const SAMPLES_PER_SEARCH: u64 = 6;
 const CPU_WAIT_PERCENT_DEFAULT: u64 = 90;
 
 /// What is left of one resource, in the unit of its setting.
@@ -33,25 +36,48 @@ struct Conditions {
 }
 
 /// Returns the current conditions, and the work that keeps them up to date.
-pub fn monitor(config: &AgentConfig) -> (watch::Receiver<BTreeSet<PressureKind>>, impl Future<Output = ()> + use<>) {
+pub fn monitor(
+    config: &AgentConfig,
+    allocs_dir: PathBuf,
+) -> (watch::Receiver<Pressure>, impl Future<Output = ()> + use<>) {
     let limits = config.tasks.pressure;
     let directories = [config.data_dir.clone(), config.storage_dir().to_owned()];
-    let (sender, receiver) = watch::channel(BTreeSet::new());
+    let (sender, receiver) = watch::channel(Pressure::default());
     let work = async move {
         let mut conditions = Conditions::default();
-        let mut is_first = true;
-        loop {
+        for number in 0_u64.. {
             let directories = directories.clone();
             // A file system that hangs must not stop the agent.
             let Ok(sample) = tokio::task::spawn_blocking(move || measure(&directories, limits)).await else { return };
             // The first sample counts at once, so that restarting the agent does not clear a condition.
-            conditions.update(&sample, if is_first { 1 } else { SAMPLES_TO_BEGIN });
-            is_first = false;
-            sender.send_replace(conditions.active.clone());
+            conditions.update(&sample, if number == 0 { 1 } else { SAMPLES_TO_BEGIN });
+            let has_changed = sender.borrow().kinds != conditions.active;
+            sender.send_modify(|pressure| {
+                pressure.kinds.clone_from(&conditions.active);
+                pressure.users.retain(|kind, _| conditions.active.contains(kind));
+            });
+            if has_changed || number.is_multiple_of(SAMPLES_PER_SEARCH) {
+                for kind in &conditions.active {
+                    update_user(&sender, *kind, allocs_dir.clone()).await;
+                }
+            }
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     };
     (receiver, work)
+}
+
+async fn update_user(pressure: &watch::Sender<Pressure>, kind: PressureKind, allocs_dir: PathBuf) {
+    let previous = pressure.borrow().users.get(&kind).cloned();
+    let search = tokio::task::spawn_blocking(move || resource_users::largest(kind, &allocs_dir, previous.as_ref()));
+    let user = search.await.ok().flatten();
+    if let Some(user) = user.as_ref().filter(|user| pressure.borrow().users.get(&kind) != Some(user)) {
+        tracing::warn!("the largest user of {} is {user}", kind.resource());
+    }
+    pressure.send_modify(|pressure| {
+        pressure.users.remove(&kind);
+        pressure.users.extend(user.map(|user| (kind, user)));
+    });
 }
 
 impl Conditions {

@@ -172,7 +172,12 @@ mod tests {
     #[tokio::test]
     async fn the_connection_stays_open_until_the_resolver_exits() {
         let dir = tempfile::tempdir().expect("dir");
-        let daemon_dir = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+        let daemon_dir = DaemonDir {
+            directory: dir.path().to_owned(),
+            node: "0a0b0c0d".to_owned(),
+            program: None,
+            crashes: Default::default(),
+        };
         let server = IpAddr::from([127, 0, 0, 1]);
         let (domain, datacenter) = ("cluster".to_owned(), "dc1".to_owned());
         let mut sync = DaemonSync::open(&DaemonClient::new(DAEMON, daemon_dir.clone())).await.expect("opens");

@@ -27,6 +27,6 @@ pub fn directory(data: &Path) -> PathBuf {
 /// The counters of the resolver that runs for this data directory. `None` if none answers.
 pub async fn stats(data: &Path) -> Option<Stats> {
     // Asking starts no process, so neither node nor program matter.
-    let dir = DaemonDir { directory: directory(data), node: String::new(), program: None };
+    let dir = DaemonDir { directory: directory(data), node: String::new(), program: None, crashes: Default::default() };
     DaemonClient::new(DAEMON, dir).query(&GetStats).await
 }

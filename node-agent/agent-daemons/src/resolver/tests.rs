@@ -60,7 +60,12 @@ async fn until(server: SocketAddr, name: &str, known: bool) {
 #[tokio::test]
 async fn names_resolve_while_the_agent_is_down_and_update_when_it_is_back() {
     let dir = tempfile::tempdir().expect("dir");
-    let daemon_dir = DaemonDir { directory: dir.path().join("resolver"), node: "0a0b0c0d".to_owned(), program: None };
+    let daemon_dir = DaemonDir {
+        directory: dir.path().join("resolver"),
+        node: "0a0b0c0d".to_owned(),
+        program: None,
+        crashes: Default::default(),
+    };
     let (settings, local) = (settings(), IpAddr::from(Ipv4Addr::LOCALHOST));
     let server = *settings.addresses.first().expect("one");
     let (agent, refused) = Resolver::start(daemon_dir.clone(), settings.clone()).await.expect("starts");
@@ -89,7 +94,12 @@ async fn names_resolve_while_the_agent_is_down_and_update_when_it_is_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_loses_no_query() {
     let dir = tempfile::tempdir().expect("dir");
-    let daemon_dir = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+    let daemon_dir = DaemonDir {
+        directory: dir.path().to_owned(),
+        node: "0a0b0c0d".to_owned(),
+        program: None,
+        crashes: Default::default(),
+    };
     let settings = settings();
     let server = *settings.addresses.first().expect("one");
     let (agent, _) = Resolver::start(daemon_dir.clone(), settings).await.expect("starts");
@@ -109,7 +119,12 @@ async fn a_handover_loses_no_query() {
 #[tokio::test]
 async fn an_address_in_use_is_reported_and_bound_once_free() {
     let dir = tempfile::tempdir().expect("dir");
-    let daemon_dir = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+    let daemon_dir = DaemonDir {
+        directory: dir.path().to_owned(),
+        node: "0a0b0c0d".to_owned(),
+        program: None,
+        crashes: Default::default(),
+    };
     let settings = settings();
     let server = *settings.addresses.first().expect("one");
     let other = UdpSocket::bind(server).expect("binds");

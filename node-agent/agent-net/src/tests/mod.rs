@@ -85,7 +85,12 @@ impl NetStackLab {
 
     fn resolver(&self, number: u8) -> DaemonDir {
         let directory = std::env::temp_dir().join(format!("{}-{number}", self.prefix));
-        DaemonDir { directory, node: self.nodes[usize::from(number) - 1].short(), program: None }
+        DaemonDir {
+            directory,
+            node: self.nodes[usize::from(number) - 1].short(),
+            program: None,
+            crashes: Default::default(),
+        }
     }
 
     /// Starts the stack of node 1 or 2.
@@ -754,7 +759,12 @@ async fn an_uplink_without_the_nodes_address_is_refused() {
         data_path: DataPathConfig { pin_root: "/sys/fs/bpf/none".into(), ..DataPathConfig::default() },
         dns: DnsServerConfig::default(),
         has_ingress: true,
-        resolver: DaemonDir { directory: "/nowhere".into(), node: "9".to_owned(), program: None },
+        resolver: DaemonDir {
+            directory: "/nowhere".into(),
+            node: "9".to_owned(),
+            program: None,
+            crashes: Default::default(),
+        },
         binds: Vec::new(),
         withheld_ports: Vec::new(),
         dns_acl: tokio::sync::watch::channel(None).1,

@@ -67,7 +67,8 @@ impl Agent {
         if let Err(error) = cgroups::avoid_oom_killer() {
             tracing::debug!(%error, "failed to lower the agent's OOM score");
         }
-        let local = LocalNode::open(&config)?;
+        let (crash_reporter, crashes) = daemon::CrashReporter::new();
+        let local = LocalNode::open(&config, crash_reporter)?;
         let claim = claim_node(local.id).await;
         let wireguard_key = start_wireguard(&config, &local).await?;
         let (server_names, servers) = watch::channel(config.servers.clone());
@@ -88,7 +89,7 @@ impl Agent {
         let cluster = ClusterHandles::new(&config, &local, discovery, credentials.clone(), &mut work).await?;
         let tokens = agent_http::AgentTokens::load(&config.acl, &local.store)?;
         let dns_token = tokens.watch_dns_token();
-        let data_path = start_data_path(&config, local.id, claim.clone(), &cluster, dns_token, &mut work).await?;
+        let data_path = start_data_path(&config, &local, claim.clone(), &cluster, dns_token, &mut work).await?;
         let host_volumes = HostVolumes::start(&config, Arc::clone(&description), &mut work).await;
         let csi = Csi::new(local.data_dir.root(), Some(cluster.client.clone()));
         let service_mesh = start_service_mesh(&config, &local, &description, &cluster, &data_path, &mut work);
@@ -97,7 +98,7 @@ impl Agent {
             alloc_context(&config, &local, node, &data_path, sources, csi.clone(), service_mesh.clone())?;
         let allocs = Allocs::start(context, local.store.clone()).await?;
         let registry = start_registry(&config, &local).await?;
-        let ingress = start_ingress(&config, local.id, &cluster, &data_path, allocs.reports(), &mut work);
+        let ingress = start_ingress(&config, &local, &cluster, &data_path, allocs.reports(), &mut work);
 
         work.spawn(watchers::follow_session(allocs.clone(), cluster.status.clone()));
         work.spawn(watchers::follow_check_timeouts(allocs.reports(), registry.watch(), Arc::clone(&data_path)));
@@ -140,11 +141,12 @@ impl Agent {
         serve_resolver(&config, &api, &mut work);
 
         let (refusal_tx, refusal) = oneshot::channel();
-        let (pressure, measure_pressure) = agent_core::node::pressure::monitor(&config);
+        let (pressure, measure_pressure) = agent_core::node::pressure::monitor(&config, api.data_dir.allocs());
         work.spawn(measure_pressure.in_current_span());
         let session = SessionStart {
             api: api.clone(),
             pressure,
+            crashes,
             cluster,
             store: local.store,
             jitter: local.jitter,
@@ -189,10 +191,11 @@ struct LocalNode {
     jitter: Jitter,
     /// The boot id if the machine was rebooted since the last agent ran.
     rebooted: Option<String>,
+    crashes: daemon::CrashReporter,
 }
 
 impl LocalNode {
-    fn open(config: &AgentConfig) -> Result<Self, AgentError> {
+    fn open(config: &AgentConfig, crashes: daemon::CrashReporter) -> Result<Self, AgentError> {
         let data_dir = DataDir::open(&config.data_dir)?;
         let store = Store::open(&data_dir.state_file())?;
         let random = random_bits().map_err(AgentError::Random)?;
@@ -202,7 +205,7 @@ impl LocalNode {
         }
         let (data_dir, rebooted) = (data_dir.with_alloc_dir(config.alloc_dir.as_deref(), id)?, rebooted(&store)?);
         mode_check::check(config.mode, &store, &data_dir)?;
-        Ok(Self { data_dir, store, id, jitter: Jitter::seeded((random >> 64) as u64), rebooted })
+        Ok(Self { data_dir, store, id, jitter: Jitter::seeded((random >> 64) as u64), rebooted, crashes })
     }
 }
 
@@ -316,7 +319,7 @@ async fn start_wireguard(config: &AgentConfig, local: &LocalNode) -> Result<Opti
 
 async fn start_data_path(
     config: &AgentConfig,
-    id: NodeId,
+    local: &LocalNode,
     claim: Option<Arc<UnixDatagram>>,
     cluster: &ClusterHandles,
     dns_token: watch::Receiver<Option<String>>,
@@ -333,7 +336,7 @@ async fn start_data_path(
         return Ok(Arc::new(HostOnly::start(dns_settings(config), &directory, dns_acl, work)?));
     }
     let (intentions_tx, intentions) = watch::channel(None);
-    let stack = NetStack::start(net_config(config, id, dns_acl, intentions), claim).await?;
+    let stack = NetStack::start(net_config(config, local, dns_acl, intentions), claim).await?;
     work.spawn(
         agent_net::watch_intentions(cluster.client.clone(), cluster.routing.clone(), intentions_tx).in_current_span(),
     );
@@ -375,7 +378,7 @@ fn start_service_mesh(
     if !config.mode.has_data_path() {
         return ServiceMesh::default();
     }
-    let dir = daemon_dir(config, local.id, service_mesh::directory(&config.data_dir));
+    let dir = daemon_dir(config, local, service_mesh::directory(&config.data_dir));
     let ingress_cgroups = config.ingress.as_ref().map(|_| cgroups::daemon_dirs(&dir.node, ingress::DAEMON.command));
     let sources = service_mesh::Sources {
         node: description.watch(),
@@ -391,14 +394,14 @@ fn start_service_mesh(
 
 fn start_ingress(
     config: &AgentConfig,
-    id: NodeId,
+    local: &LocalNode,
     cluster: &ClusterHandles,
     data_path: &Arc<dyn DataPath>,
     allocs: watch::Receiver<AllocReports>,
     work: &mut JoinSet<()>,
 ) -> Ingress {
     let sources = ingress::RouteSources {
-        own: ingress::OwnNode { id, is_loopback_only: config.address.is_loopback() },
+        own: ingress::OwnNode { id: local.id, is_loopback_only: config.address.is_loopback() },
         data_dir: &config.data_dir,
         routing: cluster.views.balanced.clone(),
         cluster: &cluster.client,
@@ -406,7 +409,12 @@ fn start_ingress(
         data_path: Arc::clone(data_path),
         allocs,
     };
-    ingress::start(daemon_dir(config, id, ingress::directory(&config.data_dir)), config.ingress.as_ref(), sources, work)
+    ingress::start(
+        daemon_dir(config, local, ingress::directory(&config.data_dir)),
+        config.ingress.as_ref(),
+        sources,
+        work,
+    )
 }
 
 /// Serves the prepared queries that the resolver forwards to other regions. All other DNS queries work without this.
@@ -430,7 +438,8 @@ fn serve_resolver(config: &AgentConfig, api: &ApiState, work: &mut JoinSet<()>) 
 /// What the session needs besides the node's credentials.
 struct SessionStart {
     api: ApiState,
-    pressure: watch::Receiver<std::collections::BTreeSet<model::PressureKind>>,
+    pressure: watch::Receiver<model::Pressure>,
+    crashes: tokio::sync::mpsc::Receiver<String>,
     cluster: ClusterHandles,
     store: Store,
     jitter: Jitter,
@@ -441,7 +450,7 @@ impl SessionStart {
     /// Completes the enrollment, and keeps the session with the servers. Other nodes send packets to a node with an
     /// uplink as soon as it registers, so its data path has to be ready before.
     async fn run(self, credentials: Option<NodeCredentials>, enrollment: Enrollment) {
-        let Self { api, pressure, mut cluster, store, jitter, refusal } = self;
+        let Self { api, pressure, crashes, mut cluster, store, jitter, refusal } = self;
         let credentials = match credentials {
             Some(credentials) => credentials,
             None => {
@@ -473,6 +482,7 @@ impl SessionStart {
             applied_routing,
             mesh: api.service_mesh.progress(),
             pressure,
+            crashes,
         };
         session.run(refusal).await;
     }
@@ -494,13 +504,18 @@ fn collector(api: &ApiState, views: &Views) -> Collector {
 }
 
 /// Location and owner of one of the node's daemons.
-fn daemon_dir(config: &AgentConfig, node_id: NodeId, directory: PathBuf) -> DaemonDir {
-    DaemonDir { directory, node: node_id.short(), program: Some(config.supervisor.clone()) }
+fn daemon_dir(config: &AgentConfig, local: &LocalNode, directory: PathBuf) -> DaemonDir {
+    DaemonDir {
+        directory,
+        node: local.id.short(),
+        program: Some(config.supervisor.clone()),
+        crashes: local.crashes.clone(),
+    }
 }
 
 fn net_config(
     config: &AgentConfig,
-    node_id: NodeId,
+    local: &LocalNode,
     dns_acl: agent_net::DnsAclWatch,
     intentions: agent_net::IntentionsWatch,
 ) -> NetConfig {
@@ -508,7 +523,7 @@ fn net_config(
     // A node without an uplink has no tunnels, and so no WireGuard device.
     data_path.wireguard &= config.uplink.is_some();
     NetConfig {
-        node_id,
+        node_id: local.id,
         node_name: config.name.clone(),
         datacenter: config.consul_datacenter().to_owned(),
         address: config.address,
@@ -517,7 +532,7 @@ fn net_config(
         data_path,
         dns: config.dns.clone(),
         has_ingress: config.ingress.is_some(),
-        resolver: daemon_dir(config, node_id, resolver::directory(&config.data_dir)),
+        resolver: daemon_dir(config, local, resolver::directory(&config.data_dir)),
         binds: config
             .nomad_api()
             .into_iter()

@@ -179,7 +179,12 @@ impl Drop for TestNode {
 }
 
 async fn launch(directory: &Path, hooks: &Arc<Hooks>, predecessor_left: impl Future<Output = ()>) -> DaemonConnection {
-    let dir = DaemonDir { directory: directory.to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+    let dir = DaemonDir {
+        directory: directory.to_owned(),
+        node: "0a0b0c0d".to_owned(),
+        program: None,
+        crashes: Default::default(),
+    };
     let directory = directory.to_owned();
     let hooks = Arc::clone(hooks);
     thread::spawn(move || process::run_with(&directory, Box::new(move |_| Ok(Box::new(Arc::clone(&hooks))))));

@@ -205,7 +205,8 @@ async fn serve_control(
 /// Gives the counts of this replaced process to the one from which the agent takes them now. They are never sent twice.
 async fn pass_on_traffic(coordinator: &Coordinator, directory: &Path) {
     coordinator.maintain();
-    let dir = DaemonDir { directory: directory.to_owned(), node: String::new(), program: None };
+    let dir =
+        DaemonDir { directory: directory.to_owned(), node: String::new(), program: None, crashes: Default::default() };
     let Some(mut successor) = DaemonClient::new(crate::DAEMON, dir).attach() else { return };
     let entries = coordinator.ledger().take(Instant::now().into_std());
     if !entries.is_empty() {

@@ -182,6 +182,9 @@ impl ToPb<Pb> for Command {
             Command::FireEvent(event) => Pb::FireEvent(event.to_pb()),
             Command::RevokeToken { digest } => Pb::RevokeToken(pb::RevokeToken { digest: digest.to_vec() }),
             Command::SetNodePressure(nodes) => Pb::SetNodePressure(pb::SetNodePressure { nodes: all(nodes) }),
+            Command::RecordDaemonCrash { node_id, message } => {
+                Pb::RecordDaemonCrash(pb::RecordDaemonCrash { node_id: to_uuid(node_id.0), message: message.clone() })
+            }
             Command::SetAuditCheckpoint(checkpoint) => Pb::SetAuditCheckpoint(checkpoint.to_pb()),
             Command::ChangeQuery(change) => Pb::ChangeQuery(change.to_pb()),
             Command::Transaction(steps) => Pb::Transaction(pb::Transaction { steps: all(steps) }),
@@ -379,6 +382,9 @@ impl ToModel<Command> for Pb {
             Pb::FireEvent(event) => Command::FireEvent(event.to_model()?),
             Pb::RevokeToken(command) => Command::RevokeToken { digest: digest(&command.digest, "digest")? },
             Pb::SetNodePressure(command) => Command::SetNodePressure(list(command.nodes, "nodes")?),
+            Pb::RecordDaemonCrash(command) => {
+                Command::RecordDaemonCrash { node_id: uuid(&command.node_id, "node_id")?, message: command.message }
+            }
             Pb::SetAuditCheckpoint(checkpoint) => Command::SetAuditCheckpoint(checkpoint.to_model()?),
             Pb::ChangeQuery(change) => Command::ChangeQuery(change.to_model()?),
             Pb::Transaction(pb::Transaction { steps }) => Command::Transaction(list(steps, "steps")?),

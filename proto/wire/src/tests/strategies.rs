@@ -533,6 +533,7 @@ fn node() -> impl Strategy<Value = Node> {
             events: vec![model::NodeEvent {
                 resource: model::PressureKind::ALL.get(numbers[4] as usize % 6).copied(),
                 kind: model::NodeEventKind::DrainSet,
+                message: "x".repeat(numbers[4] as usize % 3),
                 at: Timestamp(numbers[0]),
                 index: Index(numbers[1]),
             }],
@@ -713,6 +714,7 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|number| Command::ChangeMesh(mesh::change(number))),
         any::<u64>().prop_map(|number| Command::ChangeImports(Box::new(super::federation::change(number)))),
         any::<u64>().prop_map(|number| Command::SetAuditCheckpoint(audit_checkpoint(number))),
+        text().prop_map(|message| Command::RecordDaemonCrash { node_id: NodeId::from_random(1), message }),
         any::<[u8; 32]>().prop_map(|digest| Command::RevokeToken { digest }),
         any::<u64>()
             .prop_map(|number| Command::SetNodePressure(vec![(NodeId::from_random(number.into()), pressure(number))])),
@@ -1514,11 +1516,20 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
     });
     let changes = any::<u64>().prop_map(|number| AgentMessage::ServiceChanges(registration_changes(number)));
     let heartbeat = any::<Option<u64>>().prop_map(|it| AgentMessage::Heartbeat {
-        pressure: pressure(it.unwrap_or(0)).kinds,
+        pressure: model::Pressure { blocks_placements: false, ..pressure(it.unwrap_or(0)) },
         applied_routing: it.map(Generation),
         mesh: it.and_then(mesh::report),
     });
-    prop_oneof![hello, heartbeat, allocs, probes, trusted, services, changes]
+    prop_oneof![
+        hello,
+        heartbeat,
+        allocs,
+        probes,
+        trusted,
+        services,
+        changes,
+        text().prop_map(AgentMessage::DaemonCrash)
+    ]
 }
 
 fn registration_changes(number: u64) -> RegistrationChanges {
@@ -2359,7 +2370,13 @@ pub(super) fn fixed_host_volume(number: u128) -> cluster_state::DynamicVolume {
 
 fn pressure(number: u64) -> model::Pressure {
     let kinds = model::PressureKind::ALL.into_iter().take(number as usize % 6).collect();
-    model::Pressure { kinds, blocks_placements: number % 4 == 1 }
+    let users = [
+        model::ResourceUser::OtherFiles,
+        model::ResourceUser::Alloc(AllocId::from_random(number.into())),
+        model::ResourceUser::Process("java".to_owned()),
+    ];
+    let users = model::PressureKind::ALL.into_iter().zip(users).take(number as usize % 6).collect();
+    model::Pressure { kinds, users, blocks_placements: number % 4 == 1 }
 }
 
 fn audit_checkpoint(number: u64) -> cluster_state::cluster::audit::AuditCheckpoint {

@@ -22,7 +22,7 @@ use parking_lot::{Mutex, MutexGuard};
 use server_core::raft::Replica;
 use server_core::stats::rejections::Rejections;
 use server_core::util::{KeyedLimit, Permit};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -74,7 +74,7 @@ struct Registration {
     routing: RoutingProgress,
     mesh: MeshProgress,
     /// What the machine is short of. `None` before the first heartbeat.
-    pressure: Option<BTreeSet<model::PressureKind>>,
+    pressure: Option<model::Pressure>,
     control: mpsc::Sender<ServerMessage>,
     /// The session ends when this is set or dropped.
     cancel: watch::Sender<bool>,
@@ -125,7 +125,7 @@ impl Sessions {
         self.lock().by_node.iter().map(|(id, registration)| (*id, registration.mesh.clone())).collect()
     }
 
-    pub fn pressure(&self) -> BTreeMap<NodeId, BTreeSet<model::PressureKind>> {
+    pub fn pressure(&self) -> BTreeMap<NodeId, model::Pressure> {
         let open = self.lock();
         open.by_node.iter().filter_map(|(id, registration)| Some((*id, registration.pressure.clone()?))).collect_map()
     }

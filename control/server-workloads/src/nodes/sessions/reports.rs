@@ -79,10 +79,14 @@ struct Inbox {
     changed: Notify,
 }
 
+/// A node has three daemons.
+const PENDING_CRASHES_MAX: usize = 3;
+
 #[derive(Default)]
 struct PendingReports {
     allocs: BTreeMap<AllocId, AllocUpdate>,
     services: PendingServices,
+    crashes: Vec<String>,
     /// The session has ended, so nothing follows.
     is_last: bool,
 }
@@ -206,6 +210,13 @@ impl Session {
                 let trusted = Some(Trusted { authorities, is_renewed });
                 context.sessions.with(self.node_id, self.serial, |registration| registration.trusted = trusted);
             }
+            AgentMessage::DaemonCrash(mut message) => {
+                message.truncate(message.floor_char_boundary(model::NodeEvent::MESSAGE_BYTES_MAX));
+                inbox.change(|pending| {
+                    pending.crashes.truncate(PENDING_CRASHES_MAX - 1);
+                    pending.crashes.push(message);
+                });
+            }
             AgentMessage::Hello(_) => return Err(SessionEnd::SecondHello),
             AgentMessage::Allocs(updates) => {
                 let catalog = context.replica.snapshot();
@@ -232,7 +243,7 @@ impl Session {
     async fn commit(&self, context: &SessionContext, inbox: &Inbox) -> SessionEnd {
         let mut committer = ServiceCommitter::new(context, self.node_id, self.epoch);
         loop {
-            let PendingReports { allocs, services, is_last } = inbox.next().await;
+            let PendingReports { allocs, services, crashes, is_last } = inbox.next().await;
             let updates: Vec<AllocUpdate> = allocs.into_values().collect();
             while let Err(error) = report(context, self.node_id, self.epoch, &updates).await {
                 if !is_transient(&error) {
@@ -242,6 +253,12 @@ impl Session {
             }
             if !services.is_empty() {
                 committer.commit(services).await;
+            }
+            for message in crashes {
+                let command = Command::RecordDaemonCrash { node_id: self.node_id, message };
+                if let Err(error) = context.replica.propose(command).await {
+                    tracing::warn!(node = %self.node_id, %error, "failed to record the crash of a daemon");
+                }
             }
             if is_last {
                 return SessionEnd::Closed;

@@ -1,8 +1,7 @@
 //! What the session tells the servers about the node's service mesh. The servers wait for every node before each step of
 //! a rollout or a CA rotation, so progress is sent at once, and not with the next periodic message.
 
-use model::{Generation, MeshReport, PressureKind, RoutingSnapshot};
-use std::collections::BTreeSet;
+use model::{Generation, MeshReport, Pressure, RoutingSnapshot};
 use tokio::sync::watch;
 use wire::session::AgentMessage;
 
@@ -75,7 +74,7 @@ impl ProgressReporter {
         }
     }
 
-    pub fn heartbeat(&mut self, pressure: BTreeSet<PressureKind>) -> AgentMessage {
+    pub fn heartbeat(&mut self, pressure: Pressure) -> AgentMessage {
         self.heartbeat = (*self.applied.borrow(), self.mesh.borrow().report.clone());
         AgentMessage::Heartbeat { applied_routing: Some(self.heartbeat.0), mesh: self.heartbeat.1.clone(), pressure }
     }
@@ -108,7 +107,7 @@ mod tests {
             ProgressReporter::new(mesh.subscribe(), applied.subscribe(), watch::channel(Some(routing)).1);
         let sends = [6, 8, 9].map(|generation| {
             applied.send_replace(Generation(generation));
-            reporter.next().now_or_never().map(|_| reporter.heartbeat(BTreeSet::new())).is_some()
+            reporter.next().now_or_never().map(|_| reporter.heartbeat(Pressure::default())).is_some()
         });
         assert_eq!(sends, [false, true, false]);
     }

@@ -27,10 +27,9 @@ use dialer::Dialer;
 use futures::future::BoxFuture;
 use liveness::Report;
 use mesh::{Due, MeshProgress, ProgressReporter};
-use model::{AllocUpdate, Epoch, Generation, Node, PressureKind, RegistrationSet, RoutingSnapshot};
+use model::{AllocUpdate, Epoch, Generation, Node, Pressure, RegistrationSet, RoutingSnapshot};
 use reports::ReportTracker;
 use services::ServiceReporter;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +75,9 @@ pub struct Session {
     pub applied_routing: watch::Receiver<Generation>,
     pub mesh: watch::Receiver<MeshProgress>,
     /// What the machine is short of, which heartbeats report.
-    pub pressure: watch::Receiver<BTreeSet<PressureKind>>,
+    pub pressure: watch::Receiver<Pressure>,
+    /// Descriptions of the crashes of daemons. They wait here while there is no session.
+    pub crashes: mpsc::Receiver<String>,
 }
 
 /// A server refused this node and gave a reason.
@@ -331,6 +332,7 @@ impl Session {
         // Waiting for the allocation manager would stop the heartbeats, and hide the end of the session.
         let mut undelivered: Option<Assignment> = None;
         let assignments = self.assignments.clone();
+        let records_crashes = self.status.borrow().feature_level >= cluster_state::features::DAEMON_CRASHES;
         let mut trust_changes = self.credentials.trust_changes();
         let mut progress =
             ProgressReporter::new(self.mesh.clone(), self.applied_routing.clone(), self.routing.subscribe());
@@ -361,6 +363,9 @@ impl Session {
                         Ok(())
                     }
                 },
+                Some(crash) = self.crashes.recv(), if records_crashes => {
+                    outbound.send(AgentMessage::DaemonCrash(crash)).await
+                }
                 report = probe_report(&mut outbound.probes) => outbound.send(probe_message(report)).await,
                 updates = outbound.reports.next_updates(may_report) => {
                     may_report = Instant::now() + REPORT_SPACING;

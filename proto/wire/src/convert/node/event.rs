@@ -8,7 +8,13 @@ use model::{Index, NodeEvent, NodeEventKind};
 impl ToPb<pb::NodeEvent> for NodeEvent {
     fn to_pb(&self) -> pb::NodeEvent {
         let resource = self.resource.map(|resource| resource.to_pb().into());
-        pb::NodeEvent { kind: self.kind.to_pb().into(), resource, at: self.at.0, index: self.index.0 }
+        pb::NodeEvent {
+            kind: self.kind.to_pb().into(),
+            resource,
+            message: self.message.clone(),
+            at: self.at.0,
+            index: self.index.0,
+        }
     }
 }
 
@@ -16,7 +22,7 @@ impl ToModel<NodeEvent> for pb::NodeEvent {
     fn to_model(self) -> Result<NodeEvent> {
         let kind = enumeration::<pb::NodeEventKind, _>(self.kind, "kind")?;
         let resource = self.resource.map(super::pressure::kind).transpose()?;
-        Ok(NodeEvent { kind, resource, at: time(self.at), index: Index(self.index) })
+        Ok(NodeEvent { kind, resource, message: self.message, at: time(self.at), index: Index(self.index) })
     }
 }
 
@@ -33,5 +39,6 @@ enum_pairs!(
     DrainCanceled,
     DrainComplete,
     PressureBegan,
-    PressureEnded
+    PressureEnded,
+    DaemonCrashed
 );
