@@ -41,6 +41,7 @@ pub mod service;
 pub mod time;
 pub mod validation;
 
+pub use alloc::findings::Findings;
 pub use alloc::restart::{PendingRestart, RestartKind};
 pub use alloc::score::{NodeCounts, NodeScore, PlacementMetrics, SCORES_MAX, ScorePart, ScoreValue};
 pub use alloc::{

@@ -77,6 +77,15 @@ pub struct Rendering {
     pub outcome: RenderOutcome,
     /// All requested data, whether or not it exists.
     pub dependencies: BTreeSet<Dependency>,
+    /// The first few places where the output has `<no value>`, or nothing, for a key that does not exist.
+    pub missing_keys: Vec<MissingKey>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingKey {
+    pub line: u32,
+    /// `None` if the value is nil for another reason.
+    pub key: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]

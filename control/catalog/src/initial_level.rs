@@ -48,6 +48,8 @@ pub(crate) struct LevelRules {
     pub resets_progress_deadlines: bool,
     /// From [`features::DISRUPTION_GATE`] on, tasks keep the restarts that their nodes report as waiting.
     pub stores_pending_restarts: bool,
+    /// From [`features::TASK_FINDINGS`] on, tasks keep what their nodes observe about them.
+    pub stores_findings: bool,
 }
 
 impl LevelRules {
@@ -70,6 +72,7 @@ impl LevelRules {
             records_job_indices: on,
             resets_progress_deadlines: on,
             stores_pending_restarts: feature_level >= features::DISRUPTION_GATE,
+            stores_findings: feature_level >= features::TASK_FINDINGS,
         }
     }
 }

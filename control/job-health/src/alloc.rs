@@ -1,7 +1,8 @@
-//! Whether one allocation works, and why not: its node, else its tasks, else its checks.
+//! Whether one allocation works, and why not: its node, else its tasks, else its checks; and what is behind those.
 
 use crate::cause::{Cause, CauseKind, Causes, Severity};
 use crate::check::{FailingCheck, failing_checks};
+use crate::findings::finding_causes;
 use crate::task::{slow_start, task_cause, unfinished_prestart};
 use catalog::Catalog;
 use model::{Allocation, ClientStatus, DesiredStatus, Health, NodeStatus, OnUpdate, Task, TaskState, Timestamp};
@@ -30,8 +31,12 @@ pub fn why_unhealthy(catalog: &Catalog, alloc: &Allocation, service: &str, now: 
     let is_meant = |check: &&FailingCheck<'_>| check.service.name == service || check.service.name.contains("${");
     let check = failing.iter().filter(is_meant).max_by_key(|check| check.state.health);
     let task = || tasks(alloc).filter_map(|(task, state)| task_cause(task, state, now)).find(is_current);
-    let cause = node_cause(catalog, alloc).or_else(task);
-    cause.map(|cause| cause.message).or_else(|| check.map(|check| check.message(alloc)))
+    if let Some(cause) = node_cause(catalog, alloc) {
+        return Some(cause.message);
+    }
+    let failure = task().or_else(|| check.map(|check| check.cause(alloc, Severity::Error)))?;
+    let root = finding_causes(catalog, alloc, std::slice::from_ref(&failure)).into_iter().find(|cause| cause.is_root);
+    Some(root.map_or_else(|| failure.message.clone(), |root| format!("{}, so {}", root.message, failure.message)))
 }
 
 pub(crate) fn diagnose(catalog: &Catalog, alloc: &Allocation, now: Timestamp) -> Diagnosis {
@@ -59,6 +64,7 @@ pub(crate) fn diagnose(catalog: &Catalog, alloc: &Allocation, now: Timestamp) ->
             causes.extend(last_resort(alloc));
         }
     }
+    causes.extend(finding_causes(catalog, alloc, &causes));
     Diagnosis { works, causes: causes.into_iter().map(|cause| cause.in_alloc(alloc)).collect() }
 }
 
@@ -87,7 +93,7 @@ fn node_cause(catalog: &Catalog, alloc: &Allocation) -> Option<Cause> {
         Some(NodeStatus::Initializing | NodeStatus::Ready | NodeStatus::Suspect) => return None,
     };
     let cause = Cause::new(CauseKind::Node, Severity::Error, format!("node `{}` {what}", alloc.node_name));
-    Some(cause.with_hint(format!("see `meshctl node status {:.8}`", alloc.node_id.to_string())))
+    Some(cause.with_hint(format!("see `meshctl node status {}`", alloc.node_name)))
 }
 
 /// For an allocation that should work by now, and whose tasks and checks report no failure.

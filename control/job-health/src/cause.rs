@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 
 const CAUSES_MAX: usize = 8;
 /// Messages and hints quote what tasks and checks printed.
-const TEXT_BYTES_MAX: usize = 400;
+const TEXT_CHARS_MAX: usize = 400;
 
 /// A reason why something does not work, for all allocations that share it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cause {
     pub kind: CauseKind,
     pub severity: Severity,
+    /// It explains other causes of the same severity, and so precedes them.
+    pub is_root: bool,
     /// One line, without what differs between allocations, such as addresses.
     pub message: String,
     /// A detail or the next step. May be empty.
@@ -42,7 +44,7 @@ pub struct Origin {
 pub enum Severity {
     /// Something is broken now.
     Error,
-    /// Something holds up a start, and may pass without anybody's help.
+    /// Something holds up a start and may pass without anybody's help, or is worth a warning.
     Waiting,
     /// Something failed, and was restarted, replaced or rolled back.
     Past,
@@ -77,6 +79,8 @@ pub enum CauseKind {
     Gate,
     /// A route tag has no effect, because the namespace cannot have its host or port.
     Route,
+    /// The group's egress policy has denied a connection.
+    Egress,
 }
 
 /// The most important causes, worst first.
@@ -91,6 +95,7 @@ impl Cause {
         Self {
             kind,
             severity,
+            is_root: false,
             message: one_line(message.as_ref()),
             hint: String::new(),
             group: String::new(),
@@ -128,7 +133,7 @@ impl Cause {
     /// the others are listed.
     fn rank(&self) -> impl Ord + use<> {
         let is_outcome = matches!(self.kind, CauseKind::Deployment | CauseKind::Traffic);
-        (self.severity, is_outcome != (self.severity == Severity::Past), Reverse(self.count))
+        (self.severity, !self.is_root, is_outcome != (self.severity == Severity::Past), Reverse(self.count))
     }
 }
 
@@ -146,7 +151,8 @@ impl FromIterator<Cause> for Causes {
             let known = merged.entry((cause.group.clone(), cause.message.clone()));
             let known = known.or_insert_with(|| Cause { count: 0, ..cause.clone() });
             let count = known.count.saturating_add(cause.count);
-            if (cause.severity, Reverse(cause.at)) < (known.severity, Reverse(known.at)) {
+            if (cause.severity, !cause.is_root, Reverse(cause.at)) < (known.severity, !known.is_root, Reverse(known.at))
+            {
                 *known = cause;
             }
             known.count = count;
@@ -194,14 +200,13 @@ impl CauseKind {
             Self::Promotion => "promotion",
             Self::Gate => "gate",
             Self::Route => "route",
+            Self::Egress => "egress",
         }
     }
 }
 
 pub(crate) fn one_line(text: &str) -> String {
-    let start = &text[..text.floor_char_boundary(TEXT_BYTES_MAX)];
-    let line = start.split_whitespace().collect::<Vec<_>>().join(" ");
-    if start.len() < text.len() { line + "…" } else { line }
+    usertext::shorten(text, TEXT_CHARS_MAX).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// "1 node", "2 nodes".

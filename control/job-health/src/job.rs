@@ -4,7 +4,6 @@ use crate::cause::{Cause, CauseKind, Causes, Severity};
 use crate::deployment;
 use crate::gate::gate_causes;
 use crate::placement::{blocked_eval, placement_causes};
-use crate::pressure::pressure_causes;
 use crate::slots::{Survey, survey};
 use catalog::Catalog;
 use cluster_state::{Deployment, EvalStatus};
@@ -70,7 +69,6 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
         survey.causes.extend(causes);
         service_state(latest.map(AsRef::as_ref), &survey, desired)
     };
-    survey.causes.extend(pressure_causes(catalog, job));
     let healthy = if state == JobState::Complete { desired } else { survey.healthy };
     JobHealth { state, desired, healthy, causes: survey.causes.into_iter().collect() }
 }

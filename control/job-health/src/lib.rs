@@ -4,7 +4,8 @@
 //! ```text
 //!  task events ──task──┐
 //!  check output ─check─┼─alloc──► slots ──┬─job─────────► JobHealth
-//!  node status ────────┘                  │
+//!  node status ────────┤                  │
+//!  findings, pressure ─┘                  │
 //!  blocked evaluation ──placement─────────┴─deployment──► Causes
 //! ```
 
@@ -12,10 +13,10 @@ mod alloc;
 mod cause;
 mod check;
 mod deployment;
+mod findings;
 mod gate;
 mod job;
 mod placement;
-mod pressure;
 mod slots;
 mod task;
 #[cfg(test)]
@@ -25,4 +26,5 @@ pub use alloc::{alloc_causes, why_unhealthy};
 pub use cause::{Cause, CauseKind, Causes, Origin, Severity};
 pub use check::describe_check;
 pub use deployment::deployment_causes;
+pub use findings::{missing_listener, why_failing, why_slow};
 pub use job::{JobHealth, JobState, job_health};

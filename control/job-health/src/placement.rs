@@ -3,7 +3,8 @@
 use crate::cause::{Cause, CauseKind, Severity, counted};
 use catalog::Catalog;
 use cluster_state::{EvalStatus, Evaluation, PlacementFailure};
-use model::{DesiredStatus, Job};
+use model::{DesiredStatus, Job, Node, NodeStatus, VolumeRequest};
+use std::collections::BTreeSet;
 
 /// The evaluation that waits to place the rest of the job.
 pub(crate) fn blocked_eval<'a>(catalog: &'a Catalog, job: &Job) -> Option<&'a Evaluation> {
@@ -20,10 +21,46 @@ pub(crate) fn placement_causes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
     let mut causes = Vec::new();
     for (group, failure) in &eval.failures {
         let (count, at) = (failure.coalesced.saturating_add(1), eval.modified_at);
-        let reasons = reasons(failure, shortage).into_iter();
+        let volumes = job.group(group).into_iter().flat_map(|group| group.host_volumes());
+        let volumes = volumes.flat_map(|volume| volume_names(catalog, job, group, volume));
+        let stranded = volumes.filter_map(|name| stranded_volume(catalog, &name));
+        let reasons = stranded.chain(reasons(failure, shortage));
         causes.extend(reasons.map(|cause| Cause { group: group.clone(), count, at, ..with_demand(cause, job, group) }));
     }
     causes
+}
+
+/// The volumes that a group's request stands for. With `per_alloc`, those of the first few slots that have no
+/// allocation.
+fn volume_names(catalog: &Catalog, job: &Job, group: &str, volume: &VolumeRequest) -> Vec<String> {
+    const SLOTS_MAX: usize = 8;
+    if !volume.per_alloc {
+        return vec![volume.source.clone()];
+    }
+    let placed = catalog.allocs().of_job(&job.id).filter(|alloc| alloc.group == group && alloc.is_live());
+    let placed: BTreeSet<u32> = placed.filter(|one| one.desired == DesiredStatus::Run).map(|one| one.slot).collect();
+    let slots = 0..job.group(group).map_or(0, |group| catalog.jobs().slots(job, group));
+    slots.filter(|slot| !placed.contains(slot)).take(SLOTS_MAX).map(|slot| volume.source_of(slot)).collect()
+}
+
+/// A host volume that exists, but only on nodes that take no allocations.
+fn stranded_volume(catalog: &Catalog, volume: &str) -> Option<Cause> {
+    let has_volume = |node: &&Node| node.inventory.volume_names().any(|name| name == volume);
+    let holders: Vec<&Node> = catalog.nodes().iter().map(AsRef::as_ref).filter(has_volume).collect();
+    let node = holders.first().filter(|_| !holders.iter().any(|node| node.is_schedulable()))?;
+    let state = match node.status {
+        NodeStatus::Ready if node.drain.is_some() => "draining".to_owned(),
+        NodeStatus::Ready if node.is_in_service() => node.pressure.exhaustion().unwrap_or_default(),
+        NodeStatus::Ready => "ineligible".to_owned(),
+        status => status.as_str().to_owned(),
+    };
+    let others = match holders.len() - 1 {
+        0 => String::new(),
+        count => format!(", and on {} that cannot be used either", counted(count as u32, "other node")),
+    };
+    let message = format!("volume `{volume}` is on node `{}`, which is {state}{others}", node.name);
+    let hint = format!("see `meshctl node status {}`", node.name);
+    Some(Cause { is_root: true, ..Cause::new(CauseKind::Node, Severity::Error, message).with_hint(hint) })
 }
 
 fn failed_eval(catalog: &Catalog, job: &Job) -> Option<Cause> {
@@ -74,6 +111,9 @@ fn exclusion(reason: &str, nodes: u32, evaluated: u32, severity: Severity) -> Ca
         Some(("driver", name)) => cause(format!("driver `{name}` is unavailable on {share}"))
             .with_hint("`meshctl node status NODE` shows why"),
         Some(("missing" | "node", _)) => cause(format!("{share} cannot be used: {reason}")),
+        _ if reason.trim_start_matches("writable ").starts_with("host volume ") => {
+            cause(format!("{reason} is missing on {share}"))
+        }
         _ => cause(format!("constraint `{reason}` excludes {share}")),
     }
 }

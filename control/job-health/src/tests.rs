@@ -494,5 +494,51 @@ fn causes_are_bounded_in_number_and_length() {
     }
     let Causes { listed, omitted } = world.health().causes;
     assert_eq!((listed.len(), omitted, listed[0].count), (8, 13, 80));
-    assert!(listed.iter().all(|cause| cause.message.len() <= 403 && !cause.message.contains('\r')));
+    assert!(listed.iter().all(|cause| cause.message.chars().count() <= 401 && !cause.message.contains('\r')));
+}
+
+fn observe(alloc: &mut Allocation, change: impl FnOnce(&mut model::Findings)) {
+    let mut state = alloc.task_states["app"].clone();
+    state.change_findings(change);
+    alloc.task_states = [("app".to_owned(), state)].into();
+}
+
+#[test]
+fn a_finding_is_a_warning_and_comes_first_only_before_the_failures_that_it_explains() {
+    const THROTTLED: &str = "task `app` is throttled at its CPU limit of 100 MHz";
+    let mut world = deployed(1);
+    observe(&mut world.allocs[0], |findings| findings.is_throttled = true);
+    world.expect(JobState::Healthy, &[THROTTLED]);
+    check(&mut world.allocs[0], Health::Critical, NOT_FOUND);
+    world.expect(JobState::Failed, &["check `alive` got 404 from /nope", THROTTLED]);
+    check(&mut world.allocs[0], Health::Critical, "timed out after 1s");
+    world.expect(JobState::Failed, &[THROTTLED, "check `alive` timed out after 1s"]);
+
+    fail(&mut world.allocs[0]);
+    observe(&mut world.allocs[0], |findings| findings.denied_egress = "192.0.2.1:443".parse().ok());
+    let denied = "the egress policy denies connections to 192.0.2.1:443";
+    world.expect(JobState::Failed, &[denied, "task `app` exited with code 3"]);
+}
+
+#[test]
+fn a_refused_check_keeps_the_addresses_that_it_dialled_and_missed() {
+    let mut world = deployed(1);
+    let output = "failed to connect to 10.64.0.5:8080: Connection refused; the task listens on 127.0.0.1:8080";
+    check(&mut world.allocs[0], Health::Critical, output);
+    let Cause { message, hint, .. } = world.cause();
+    assert!(message.ends_with("on port `http`: Connection refused; the task listens on 127.0.0.1:8080"), "{message}");
+    assert_eq!(hint, "the check dialled 10.64.0.5:8080");
+}
+
+#[test]
+fn a_port_has_the_families_of_its_reachable_listeners() {
+    let mut world = deployed(1);
+    let mut families = |listeners: &[&str]| {
+        let listeners = listeners.iter().map(|listener| listener.parse().unwrap()).collect();
+        observe(&mut world.allocs[0], |findings| findings.listeners = listeners);
+        world.allocs[0].families_of_port(8080)
+    };
+    assert_eq!(families(&["0.0.0.0:8080", "[::1]:8080", "[::]:9090"]), Some(model::Families::Ipv4));
+    assert_eq!(families(&["0.0.0.0:8080", "[::]:8080"]), Some(model::Families::Both));
+    assert_eq!(families(&["127.0.0.1:8080"]), None);
 }

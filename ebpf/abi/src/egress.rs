@@ -1,7 +1,7 @@
 //! Names and sizes of the programs and maps that enforce egress policies.
 //!
 //! Those programs are an object of their own, which is loaded once for each allocation with a policy. So no allocation
-//! can evict another's entries. Only [`crate::maps::EGRESS_RULES`] and the counters are shared with the data path.
+//! can evict another's entries. Only the rules, the last denials and the counters are shared with the data path.
 
 use crate::{Be16, Be32, EgressKey};
 

@@ -141,13 +141,14 @@ mod tests {
     /// The hashes are part of the pins' names. Change one only together with the layout of its map.
     #[test]
     fn layout_hashes_are_stable() {
-        let expected: [(&str, u64); 55] = [
+        let expected: [(&str, u64); 56] = [
             ("vips", 0x1835_fc57_5235_a468),
             ("policies", 0x8f6c_4737_1d1a_6bf6),
             ("sources", 0x994a_7c3e_b8be_4c96),
             ("workloads", 0x12ef_8b48_9ca5_8b09),
             ("intentions", 0xf5c3_cea2_1db0_355f),
             ("egress_rules", 0x3813_4ecb_7f99_f6eb),
+            ("egress_denials", 0xb370_89a5_b98d_be6a),
             ("affinities", 0x1f0a_dad7_8dbe_1662),
             ("fragments", 0xdb91_ada3_cd57_7e9b),
             ("ring_heads", 0x365a_f8b1_7c81_cf9c),

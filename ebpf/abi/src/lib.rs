@@ -233,6 +233,11 @@ shared! {
     /// protocols. An IPv4 address is in the first word.
     EgressKey { source: Be32, port: Be16, family: u16, addr: [Be32; 4] }
 
+    /// A destination that an egress policy has denied, and when, in seconds of uptime. The zeroes after an IPv4
+    /// address begin at a multiple of eight, because the compiler writes them in one store that must be aligned.
+    #[repr(align(8))]
+    EgressDenial { at_s: u32, to: EgressKey, pad: u32 }
+
     /// A client and its original destination ([`Policy::original_dst`]): key of [`maps::AFFINITIES`].
     #[repr(align(8))]
     AffinityKey { client: Be32, original_dst: u32 }
@@ -819,6 +824,8 @@ pub mod maps {
         /// `prefix, EgressKey -> 1` for what an egress policy lists. An allocation with a policy also has a 0 for its
         /// address alone. Not preallocated.
         EGRESS_RULES "egress_rules" LpmTrie<EgressKey, u32> EGRESS_RULES_MAX = 262_144;
+        /// `address -> EgressDenial`: the last denial of each allocation.
+        EGRESS_DENIALS "egress_denials" LruHash<Be32, EgressDenial> EGRESS_DENIALS_MAX = 1_024;
         /// `AffinityKey -> Affinity`.
         AFFINITIES "affinities" LruHash<AffinityKey, Affinity> AFFINITIES_MAX = 65_536;
         /// `FragmentKey -> Fragment`.

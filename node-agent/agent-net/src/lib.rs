@@ -248,6 +248,13 @@ impl DataPath for NetStack {
         self.call(|reply| Command::PlainConnections { reply })
     }
 
+    fn denied_egress(
+        &self,
+        address: std::net::IpAddr,
+    ) -> BoxFuture<'_, Result<Option<std::net::SocketAddr>, NetError>> {
+        self.call(move |reply| Command::DeniedEgress { address, reply })
+    }
+
     fn trace(&self, query: TraceQuery) -> BoxFuture<'_, Result<TraceReport, NetError>> {
         self.call(move |reply| Command::Trace { query, reply })
     }

@@ -56,9 +56,10 @@ pub use netdev::{
 pub use packet::http::Phase as HttpPhase;
 pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};
 pub use sock_diag::ipv6_clients::{Ipv6Client, Ipv6Clients};
+pub use sock_diag::listeners::{alloc_listeners, tcp_listeners};
 pub use sock_diag::socket_lb::{SocketLbConnection, SocketLbConnections};
 pub use sock_diag::udp_reconnect::{Reconnected, StaleUdpPeers, reconnect_udp};
-pub use sock_diag::{SocketTerminator, close_outgoing, tcp_listeners, tcp_listeners_in};
+pub use sock_diag::{SocketTerminator, close_outgoing};
 pub use syn_filter::{Syn, SynFilter, SynQueue, SynResponder};
 pub use trace::query::TraceQuery;
 pub use trace::{Simulation, Tunnel};

@@ -115,6 +115,16 @@ pub fn key(source: Ipv4Addr, to: SocketAddr) -> EgressKey {
     }
 }
 
+/// The inverse of [`key`].
+pub fn destination(key: &EgressKey) -> SocketAddr {
+    let bits = key.addr.iter().fold(0, |bits, word| bits << 32 | u128::from(word.get()));
+    let address: IpAddr = match key.family {
+        FAMILY_IPV6 => std::net::Ipv6Addr::from_bits(bits).into(),
+        _ => Ipv4Addr::from(key.addr[0]).into(),
+    };
+    SocketAddr::new(address, key.port.get())
+}
+
 impl Decision {
     pub fn is_allowed(&self) -> bool {
         !matches!(self, Self::Denied { .. })

@@ -210,7 +210,10 @@ impl AnswerBuilder<'_> {
             );
             return Existence::Exists;
         }
-        let families = service.instances.iter().map(|instance| self.served_families(instance.steering.families));
+        // An instance that is still starting may not listen yet, so it counts as having both families.
+        let has_listed = service.instances.iter().any(|one| is_listed(one));
+        let instances = service.instances.iter().filter(|one| !has_listed || is_listed(one));
+        let families = instances.map(|instance| self.served_families(instance.steering.families));
         let families = families.reduce(Families::merge).unwrap_or(self.served_families(Families::Both));
         self.push_address(service.vip, families, VIP_TTL);
         Existence::Exists

@@ -2,11 +2,13 @@
 //! reports.
 
 pub mod environment;
+pub mod findings;
 pub mod resources;
 pub mod restart;
 pub mod score;
 mod services;
 
+use crate::alloc::findings::Findings;
 use crate::alloc::resources::HostPort;
 use crate::alloc::restart::PendingRestart;
 use crate::alloc::score::PlacementMetrics;
@@ -110,6 +112,7 @@ pub struct TaskState {
     pub leaving: bool,
     /// A restart that waits for the servers' permission.
     pub pending_restart: Option<Box<PendingRestart>>,
+    pub findings: Option<Box<Findings>>,
     /// The newest events, oldest first; at most [`TaskState::EVENTS_MAX`].
     pub events: Vec<TaskEvent>,
 }
@@ -386,6 +389,8 @@ impl TaskPhase {
 
 /// Outputs that are not the result of a probe. Agents store them and servers read them, so they must not change.
 impl CheckState {
+    /// In the output of a check that was refused, this precedes the addresses at which the task listens instead.
+    pub const LISTENERS: &str = "; the task listens on ";
     pub const NO_RESULT_YET: &str = "no result yet";
     pub const NOT_RUNNING: &str = "not all tasks of the service are running";
     /// Follows [`CheckState::NOT_RUNNING`], and precedes the output of a check that was failing when its task ended.
@@ -396,6 +401,8 @@ impl TaskEvent {
     /// The type of the event that says which other allocation has to end before the task starts. Agents store it and
     /// servers read it, so it must not change.
     pub const BLOCKED: &str = "Blocked";
+    /// The type of the event about keys that templates print and that do not exist.
+    pub const MISSING_KEYS: &str = "Template Warning";
 }
 
 impl TaskState {

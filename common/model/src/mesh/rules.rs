@@ -24,6 +24,16 @@ impl ConnectRules {
         self.0.iter().map(|((source, destination), allow)| (source.as_str(), destination.as_str(), *allow))
     }
 
+    /// The source and destination of the rule that keeps one service from connecting to another. `None` if it may.
+    pub fn denying(&self, source: &str, destination: &str) -> Option<(&str, &str)> {
+        let find = |from: &str, to: &str| self.0.get_key_value(&(from.to_owned(), to.to_owned()));
+        match deciding(source, destination, find, |(_, allow)| **allow) {
+            Some((_, true)) => None,
+            Some(((from, to), false)) => Some((from, to)),
+            None => Some((ANY, ANY)),
+        }
+    }
+
     /// Whether one service may connect to another; see [`deciding`].
     pub fn allow(&self, source: &str, destination: &str) -> bool {
         let find = |from: &str, to: &str| self.0.get(&(from.to_owned(), to.to_owned())).copied();

@@ -38,6 +38,8 @@ pub struct Context<'a> {
     pub budget: Budget,
     pub dependencies: BTreeSet<Dependency>,
     pub pending: BTreeSet<Dependency>,
+    /// The last key that a map did not have.
+    pub absent_key: Option<String>,
     /// The scratch map, shared by the whole rendering.
     pub scratch: Value,
     /// Results of the functions that request data.
@@ -66,12 +68,18 @@ impl Drop for UndoLog {
 }
 
 impl<'a> Context<'a> {
+    pub fn note_absent_key(&mut self, key: &str) {
+        const KEY_CHARS_MAX: usize = 64;
+        self.absent_key = Some(key.chars().take(KEY_CHARS_MAX).collect());
+    }
+
     pub fn new(inputs: &'a Inputs<'a>) -> Self {
         Self {
             inputs,
             budget: Budget::default(),
             dependencies: BTreeSet::new(),
             pending: BTreeSet::new(),
+            absent_key: None,
             scratch: Value::Scratch(Arc::default()),
             query_results: BTreeMap::new(),
             datacenters: None,

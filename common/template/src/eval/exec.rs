@@ -5,7 +5,7 @@ use crate::eval::context::{Context, EvalError};
 use crate::eval::value::Value;
 use crate::functions::{self, Function};
 use crate::syntax::parse::{Branch, Command, Node, Nodes, Operand, Pipe};
-use crate::{Inputs, OUTPUT_BYTES_MAX, RenderError, RenderOutcome, Rendering, Template};
+use crate::{Inputs, MissingKey, OUTPUT_BYTES_MAX, RenderError, RenderOutcome, Rendering, Template};
 use ordered::SharedSort;
 use std::sync::Arc;
 
@@ -14,6 +14,8 @@ const DEPTH_MAX: u32 = 200;
 
 /// Errors may quote arguments of any size.
 const REASON_CHARS_MAX: usize = 1000;
+
+const MISSING_KEYS_MAX: usize = 4;
 
 /// How the execution of a list of nodes ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,11 +32,13 @@ struct Walker<'a> {
     variables: Vec<(&'a str, Value)>,
     depth: u32,
     line: u32,
+    missing_keys: Vec<MissingKey>,
 }
 
 pub fn render(template: &Template, inputs: &Inputs<'_>, dot: Value) -> Rendering {
     let (context, variables) = (Context::new(inputs), vec![("$", dot.clone())]);
-    let mut walker = Walker { template, context, out: Vec::new(), variables, depth: 0, line: 1 };
+    let mut walker =
+        Walker { template, context, out: Vec::new(), variables, depth: 0, line: 1, missing_keys: Vec::new() };
     let walked = walker.nodes(&template.root, &dot);
     let Context { dependencies, pending, .. } = walker.context;
     // An error may be a consequence of missing data, so missing data takes precedence.
@@ -46,7 +50,7 @@ pub fn render(template: &Template, inputs: &Inputs<'_>, dot: Value) -> Rendering
             reason: reason.chars().take(REASON_CHARS_MAX).collect(),
         }),
     };
-    Rendering { outcome, dependencies }
+    Rendering { outcome, dependencies, missing_keys: walker.missing_keys }
 }
 
 impl<'a> Walker<'a> {
@@ -77,6 +81,26 @@ impl<'a> Walker<'a> {
         self.write(&value.show())
     }
 
+    /// Notes an action that prints a value which does not exist. A map of strings gives an empty one instead of nil,
+    /// which counts only if the action has nothing but the lookup, because `or .key ""` is meant that way.
+    fn note_missing_key(&mut self, pipe: &Pipe, value: &Value, earlier_key: Option<String>) {
+        let key = self.context.absent_key.take();
+        let lone_operand = match &pipe.commands[..] {
+            [Command { first, args }] if args.is_empty() => Some(first),
+            _ => None,
+        };
+        let key = match (value, lone_operand) {
+            (Value::Nil, Some(Operand::Variable(..))) => key.or(earlier_key),
+            (Value::Nil, _) => key,
+            (_, Some(Operand::Field(_) | Operand::Variable(..))) if key.is_some() => key,
+            _ => return,
+        };
+        let missing = MissingKey { line: pipe.line, key };
+        if self.missing_keys.len() < MISSING_KEYS_MAX && !self.missing_keys.contains(&missing) {
+            self.missing_keys.push(missing);
+        }
+    }
+
     fn nodes(&mut self, nodes: &'a Nodes, dot: &Value) -> Result<Flow, EvalError> {
         for node in nodes.iter() {
             self.context.budget.step(1)?;
@@ -92,9 +116,12 @@ impl<'a> Walker<'a> {
         match node {
             Node::Plain(text) => self.write(text).map(|()| Flow::Next),
             Node::Action(pipe) => {
+                // It may be the reason why a variable is nil.
+                let earlier_key = self.context.absent_key.take();
                 let value = self.pipe(pipe, dot)?;
                 // An assignment produces no output.
                 if pipe.names.is_empty() {
+                    self.note_missing_key(pipe, &value, earlier_key);
                     self.print(&value)?;
                 }
                 Ok(Flow::Next)
@@ -372,7 +399,10 @@ impl<'a> Walker<'a> {
                 (None, None) if self.context.inputs.error_on_missing_key => {
                     Err(EvalError::new(format!("map has no entry for key {name:?}")))
                 }
-                (None, None) => Ok(map.absent()),
+                (None, None) => {
+                    self.context.note_absent_key(name);
+                    Ok(map.absent())
+                }
             },
             Value::Record(record) if let Some(field) = record.field(name) => Ok(field.clone()),
             _ if let Some(field) = functions::lazy_field(&mut self.context, value, name)? => Ok(field),

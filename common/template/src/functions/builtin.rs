@@ -111,6 +111,11 @@ fn index(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let mut value = args[0].clone();
     for key in &args[1..] {
         context.budget.step(2)?;
+        if let (Value::Map(map), Ok(name)) = (value.plain(), string(key))
+            && map.get(name).is_none()
+        {
+            context.note_absent_key(name);
+        }
         value = element(&value, key)?;
     }
     Ok(value)

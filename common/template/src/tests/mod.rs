@@ -447,6 +447,24 @@ fn other_delimiters_open_actions() {
 }
 
 #[test]
+fn printed_keys_that_do_not_exist_are_named() {
+    let (env, store) = (env(), Store::default());
+    let missing = |actions: &str| {
+        let inputs = Inputs { env: &env, now: model::Timestamp(0), data: &store, error_on_missing_key: false };
+        let text = format!("{{{{with parseJSON `{{\"a\": null}}`}}}}\n{actions}{{{{end}}}}");
+        let rendering = Template::parse(&text, Delimiters::default()).unwrap().render(&inputs);
+        rendering.missing_keys.into_iter().map(|one| (one.line, one.key.unwrap_or_default())).collect::<Vec<_>>()
+    };
+    for printed in ["{{.x}}", "{{.x.y}}", "{{index . `x`}}", "{{$v := .x}}{{$v}}", "{{.x}}{{.x}}"] {
+        assert_eq!(missing(printed), [(2, "x".to_owned())], "{printed}");
+    }
+    assert_eq!(missing("{{.a}}"), [(2, String::new())]);
+    for handled in ["{{if .x}}a{{end}}", "{{or .x `b`}}", "{{or .x ``}}", "{{with .x}}{{.}}{{end}}{{len .}}"] {
+        assert_eq!(missing(handled), [], "{handled}");
+    }
+}
+
+#[test]
 fn error_on_missing_key_fails_the_rendering() {
     let (env, store) = (env(), Store::default());
     let render = |error_on_missing_key| {

@@ -7,6 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::IntoResponse;
 use catalog::Catalog;
+use model::service::connect::ANY;
 use model::{Health, Instance, Timestamp};
 use nomad_api::routes::FailingChecks;
 use nomad_api::routes::cluster::InstanceState;
@@ -23,8 +24,14 @@ pub(super) struct Destination<'a> {
     pub cause: &'a str,
     /// Why some of its instances are out; empty if none is.
     pub degradation: &'a str,
-    /// Whether intentions keep the edge's caller out.
-    pub denies_caller: bool,
+    /// Why connections to one of its active instances fail, if that is known.
+    pub unreachable: Option<&'a str>,
+    /// What a node has observed about one of its failing instances.
+    pub suspicion: Option<&'a str>,
+    /// The instance that has all the errors, if there are others.
+    pub only_failing: Option<&'a str>,
+    /// The source and destination of the intention that keeps the edge's caller out; two `*` for the default.
+    pub denying_rule: Option<(&'a str, &'a str)>,
     /// The services to which its own calls fail.
     pub failing_dependencies: &'a [&'a str],
 }
@@ -78,13 +85,19 @@ pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -
         return destination.cause.to_owned();
     }
     let counters = &traffic.counters;
-    if destination.denies_caller || (counters.denied > 0 && counters.connections_failed > 0) {
+    if let Some((source, target)) = destination.denying_rule.filter(|rule| *rule != (ANY, ANY)) {
+        return format!("intention `{source} => {target}` denies these connections");
+    }
+    if destination.denying_rule.is_some() || (counters.denied > 0 && counters.connections_failed > 0) {
         return "no intention allows these connections; see `meshctl intention check`".to_owned();
     }
     let refusals =
         traffic.refusals().filter(|(reason, _)| !matches!(reason, MeshRefusal::Denied | MeshRefusal::WouldDeny));
     if let Some((reason, _)) = refusals.max_by_key(|(_, count)| *count) {
         return reason.explanation().to_owned();
+    }
+    if let Some(reason) = destination.unreachable.filter(|_| counters.connections_failed + counters.unavailable > 0) {
+        return reason.to_owned();
     }
     let symptoms = [
         (counters.timeouts, "requests time out"),
@@ -94,6 +107,8 @@ pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -
     ];
     let symptom = symptoms.iter().max_by_key(|(count, _)| *count).map_or("", |(_, text)| text);
     match destination {
+        Destination { suspicion: Some(suspicion), .. } if counters.status_5xx > 0 => format!("{symptom}; {suspicion}"),
+        Destination { only_failing: Some(instance), .. } => format!("{symptom}; only {instance} fails"),
         Destination { failing_dependencies: names @ [_, ..], .. } if counters.status_5xx + counters.timeouts > 0 => {
             format!("{symptom}; their own calls to `{}` fail", names.join("`, `"))
         }

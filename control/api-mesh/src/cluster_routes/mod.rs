@@ -13,6 +13,7 @@ mod encryption;
 pub(crate) mod lag;
 mod layout;
 mod metrics;
+mod outliers;
 mod remote;
 mod report;
 pub(crate) mod tap;

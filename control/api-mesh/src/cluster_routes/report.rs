@@ -5,6 +5,7 @@ use super::causes::{self, Destination};
 use super::encryption::why_plain;
 use super::layout::{Member, RouteLayout, Topology};
 use super::metrics::Measured;
+use super::outliers::{self, Sample};
 use crate::traffic::access::{job_permission, service_permission};
 use acl::{Kind, Permission, Verb};
 use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
@@ -165,7 +166,7 @@ impl<'a> Reporter<'a> {
         jobs.iter().find_map(of_job).map_or_else(|| absent.clone(), |cause| format!("{absent}: {cause}"))
     }
 
-    fn service(&self, key: &'a str, problems: Vec<String>) -> Service {
+    fn service(&self, key: &'a str, mut problems: Vec<String>) -> Service {
         let instances: Vec<&Instance> = self.topology.instances_of(key).collect();
         let states = instances.iter().map(|instance| (self.state_and_reason(instance), instance.weight));
         let out = states.filter(|((state, _), weight)| !state.is_serving() || *weight == 0).map(|(state, _)| state);
@@ -179,11 +180,18 @@ impl<'a> Reporter<'a> {
             0 => why_out.clone(),
             _ => String::new(),
         };
+        let samples: Vec<Sample<'_>> = instances.iter().filter_map(|instance| self.sample(key, instance)).collect();
+        problems.extend(outliers::slow_instances(&samples, |alloc| job_health::why_slow(self.sources.catalog, alloc)));
+        let (unreachable, only_failing) = (outliers::why_unreachable(&samples), outliers::only_failing(&samples));
+        let suspicion = outliers::suspicion(&samples, |alloc| job_health::why_failing(self.sources.catalog, alloc));
         let destination = Destination {
             cause: &cause,
+            unreachable: unreachable.as_deref(),
+            suspicion: suspicion.as_deref(),
+            only_failing: only_failing.as_deref(),
             degradation: if out.is_empty() { "" } else { &why_out },
             failing_dependencies: self.failing_dependencies.get(key).map_or(&[], Vec::as_slice),
-            denies_caller: false,
+            denying_rule: None,
         };
         let callers = self.callers(key, &instances, &destination);
         let (namespace, name) = namespace::split(key);
@@ -204,6 +212,13 @@ impl<'a> Reporter<'a> {
         }
     }
 
+    /// `None` for an instance that gets no traffic.
+    fn sample<'b>(&'b self, key: &str, instance: &'b Instance) -> Option<Sample<'b>> {
+        let traffic = self.sources.measured.of_instance(key, instance.alloc_id).filter(|_| instance.is_active())?;
+        let alloc = self.sources.catalog.allocs().get(instance.alloc_id).map(AsRef::as_ref);
+        Some(Sample { instance, alloc: alloc.filter(|_| self.may_read_jobs(instance.namespace())), traffic })
+    }
+
     fn callers(&self, key: &str, instances: &[&Instance], destination: &Destination<'_>) -> Vec<Edge> {
         let mut by_peer: BTreeMap<Option<&traffic::Caller>, Total> = BTreeMap::new();
         for (caller, total) in self.sources.measured.callers_of(key) {
@@ -213,11 +228,14 @@ impl<'a> Reporter<'a> {
         let edge = |(caller, total): (Option<&traffic::Caller>, Total)| {
             let traffic = total.metrics();
             // Nodes of release 161ecebe refuse without reporting it.
-            let denies_caller = matches!(caller, Some(traffic::Caller::Service(source))
-                if is_guarded && traffic.counters.connections_failed > 0 && !self.sources.intentions.allow(source, key));
+            let is_refused = traffic.counters.connections_failed > 0 && (is_guarded || traffic.counters.denied > 0);
+            let denying_rule = match caller {
+                Some(traffic::Caller::Service(source)) if is_refused => self.sources.intentions.denying(source, key),
+                _ => None,
+            };
             let plain_cause = why_plain(&traffic, caller, key, instances, &self.policy);
             let failing = causes::is_failing(&traffic);
-            let cause = failing.then(|| causes::of_edge(&traffic, &Destination { denies_caller, ..*destination }));
+            let cause = failing.then(|| causes::of_edge(&traffic, &Destination { denying_rule, ..*destination }));
             let caller = caller.map_or_else(Peer::hidden, Peer::of_caller);
             Edge { caller, failing, cause: cause.unwrap_or_default(), plain_cause, traffic }
         };

@@ -5,7 +5,8 @@ use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog};
 use cluster_state::Refusal;
 use model::{
-    AllocId, AllocUpdate, Allocation, ByName, CheckState, Epoch, NetworkMode, Node, NodeId, TaskGroup, TaskState,
+    AllocId, AllocUpdate, Allocation, ByName, CheckState, Epoch, Findings, NetworkMode, Node, NodeId, TaskGroup,
+    TaskState,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -91,7 +92,12 @@ fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
     if let Some(restart) = &mut pending_restart {
         restart.reason = truncated(&restart.reason);
     }
-    TaskState { events, pending_restart, ..state.clone() }
+    let mut findings = state.findings.clone().filter(|_| rules.stores_findings);
+    if let Some(findings) = &mut findings {
+        findings.listeners.truncate(Findings::LISTENERS_MAX);
+        findings.missing_keys = truncated(&findings.missing_keys);
+    }
+    TaskState { events, pending_restart, findings, ..state.clone() }
 }
 
 fn declared_checks(group: Option<&TaskGroup>, reported: &ByName<CheckState>) -> ByName<CheckState> {

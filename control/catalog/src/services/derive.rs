@@ -126,6 +126,11 @@ fn instance(
     };
     let health = alloc.service_health(service).max(node_health);
     let (tags, meta) = tags_and_meta(alloc, node, service);
+    let port = alloc.backend_port(service, address)?;
+    let mut steering = steering(&meta, address, network);
+    if steering.families == Families::Both {
+        steering.families = alloc.families_of_port(port).unwrap_or_default();
+    }
     Some(Instance {
         service: namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned(),
         job_id: alloc.job_id().clone(),
@@ -134,7 +139,7 @@ fn instance(
         node_name: node.name.clone(),
         datacenter: node.datacenter.clone(),
         address,
-        port: alloc.backend_port(service, address)?,
+        port,
         vip_port: vip_port(group, service, &meta),
         tags: tags.into_owned(),
         weight: service.weights.of(health),
@@ -142,7 +147,7 @@ fn instance(
         health,
         draining: alloc.desired == DesiredStatus::Stop || is_leaving(alloc, group, service),
         modified_at_index: modified,
-        steering: service.with_connect(steering(&meta, address, network)),
+        steering: service.with_connect(steering),
         meta: meta.into_owned(),
         advertised_addr: advertised_addr(alloc, node, service, network),
         connect_port: alloc.inbound_port(service),

@@ -13,7 +13,7 @@
 #![no_main]
 
 use abi::egress::{ALLOW, CONNECTIONS_MAX, FAMILY_IPV4, FAMILY_IPV6, FLOW_IDLE_S_MAX, FLOWS_MAX, GRANTS_MAX};
-use abi::{Be16, Be32, EgressKey, PROTO_ICMP, PROTO_TCP, PROTO_UDP, Reason, maps as size};
+use abi::{Be16, Be32, EgressDenial, EgressKey, PROTO_ICMP, PROTO_TCP, PROTO_UDP, Reason, maps as size};
 use aya_ebpf::{
     bindings::{BPF_F_NO_PREALLOC, TC_ACT_SHOT, TC_ACT_UNSPEC},
     btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, lpm_trie::Key},
@@ -25,9 +25,11 @@ use core::mem::MaybeUninit;
 use packet::ipv6::{self, IPV6, Ipv6};
 use packet::{Bytes, IPV4, Ipv4, L3, TCP, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Transport};
 
-// These two are the data path's own maps.
+// These three are the data path's own maps.
 #[btf_map(name = "egress_rules")]
 static RULES: LpmTrie<EgressKey, u32, { size::EGRESS_RULES_MAX as usize }> = LpmTrie::new();
+#[btf_map(name = "egress_denials")]
+static DENIALS: LruHashMap<Be32, EgressDenial, { size::EGRESS_DENIALS_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "reasons")]
 static REASONS: PerCpuArray<u64, { size::REASONS_MAX as usize }> = PerCpuArray::new();
 
@@ -152,7 +154,15 @@ fn admit(packet: &Packet, source: Be32) -> Option<()> {
     // The flow is new, so the policy decides.
     let port = Be16::new(packet.ports as u16);
     let rule = EgressKey { source, port, family: packet.family as u16, addr: packet.dst };
-    (is_listed(rule) || is_listed(rule.any_port())).then(|| record(&key, if is_ending { CLOSING } else { SENT }))
+    if is_listed(rule) || is_listed(rule.any_port()) {
+        record(&key, if is_ending { CLOSING } else { SENT });
+        return Some(());
+    }
+    // A late segment of a connection that has expired is nothing that the task wants to reach.
+    if packet.is_opening() || packet.is(PROTO_UDP) {
+        let _ = DENIALS.insert(source, EgressDenial { to: rule, at_s: now_s(), pad: 0 }, 0);
+    }
+    None
 }
 
 /// Whether a rule or an unexpired DNS grant allows the destination.

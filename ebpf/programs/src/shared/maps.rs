@@ -5,10 +5,10 @@
 
 use abi::{
     Affinity, AffinityKey, Alias, AliasKey, Backend, BackendCounters, Be32, CacheBucket, CachedEndpoint, CachedNode,
-    DnsAnswer, DnsName, DnsZone, EgressKey, Endpoint, EventFilter, FlowBucket, FlowKey, Fragment, FragmentKey,
-    Handshake, IntentionKey, Ip6, MeshPort, MeshPortKey, MeshRuleKey, MeshSocket, NextHop, Node, PacketInfo, Peer,
-    PeerKey, Peers, Policy, Slots, SocketTraffic, Source, TailCallState, TrafficCounters, TrafficKey, Tunnel, Uplink,
-    VipBucket, VipKey, Vlan, maps as size,
+    DnsAnswer, DnsName, DnsZone, EgressDenial, EgressKey, Endpoint, EventFilter, FlowBucket, FlowKey, Fragment,
+    FragmentKey, Handshake, IntentionKey, Ip6, MeshPort, MeshPortKey, MeshRuleKey, MeshSocket, NextHop, Node,
+    PacketInfo, Peer, PeerKey, Peers, Policy, Slots, SocketTraffic, Source, TailCallState, TrafficCounters, TrafficKey,
+    Tunnel, Uplink, VipBucket, VipKey, Vlan, maps as size,
 };
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
@@ -33,6 +33,8 @@ pub static WORKLOADS: LpmTrie<Be32, u32, { 2 * size::WORKLOADS_MAX as usize }> =
 pub static INTENTIONS: LpmTrie<IntentionKey, u32, { 2 * size::INTENTIONS_MAX as usize }> = LpmTrie::new();
 #[btf_map(name = "egress_rules")]
 pub static EGRESS_RULES: LpmTrie<EgressKey, u32, { size::EGRESS_RULES_MAX as usize }> = LpmTrie::new();
+#[btf_map(name = "egress_denials")]
+pub static EGRESS_DENIALS: LruHashMap<Be32, EgressDenial, { size::EGRESS_DENIALS_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "affinities")]
 pub static AFFINITIES: LruHashMap<AffinityKey, Affinity, { size::AFFINITIES_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "fragments")]

@@ -3,7 +3,7 @@
 use super::Runner;
 use crate::state_machine::Event;
 use agent_core::checks::{CheckPlan, CheckResult};
-use model::Health;
+use model::{CheckState, Health};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -61,18 +61,16 @@ impl Runner {
         {
             outcome.output += &hint;
         }
+        if outcome.health != Health::Critical && self.machine.is_check_critical(&id) {
+            // The task has probably just begun to listen.
+            self.observe_now();
+        }
         self.apply(Event::Checked { id, health: outcome.health, output: outcome.output }).await;
     }
 
-    /// Where the allocation listens. In the node's network, only the target's port is known to be the allocation's.
     fn listeners(&self, target: SocketAddr) -> Vec<SocketAddr> {
         // The hint is optional, and the namespace may be gone.
-        let Some(netns) = &self.network.netns else {
-            let mut listeners = bpf_loader::tcp_listeners().unwrap_or_default();
-            listeners.retain(|listener| listener.port() == target.port());
-            return listeners;
-        };
-        bpf_loader::tcp_listeners_in(netns).unwrap_or_default()
+        bpf_loader::alloc_listeners(self.network.netns.as_deref(), &BTreeSet::from([target.port()])).unwrap_or_default()
     }
 }
 
@@ -88,7 +86,7 @@ fn listener_hint(target: SocketAddr, listeners: &[SocketAddr]) -> Option<String>
     let sorted: BTreeSet<_> = listeners.iter().map(|listener| (listener.port() != target.port(), listener)).collect();
     let shown: Vec<String> =
         sorted.iter().take(LISTENERS_SHOWN_MAX).map(|(_, listener)| listener.to_string()).collect();
-    Some(format!("; the task listens on {}", shown.join(", ")))
+    Some(format!("{}{}", CheckState::LISTENERS, shown.join(", ")))
 }
 
 #[cfg(test)]

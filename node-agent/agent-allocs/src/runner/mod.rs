@@ -13,7 +13,7 @@
 //! the next run of the agent adopts them.
 //!
 //! In the order of an allocation's life, the modules are `adopt`, `setup` (with `network`), `start` (with `launch`),
-//! `watch`, `stop` and `teardown`. `requests` and `stats` answer the API.
+//! `watch` (with `observe`), `stop` and `teardown`. `requests` and `stats` answer the API.
 
 mod adopt;
 mod background;
@@ -21,6 +21,7 @@ mod checks;
 mod launch;
 mod launch_limiter;
 mod network;
+mod observe;
 mod reports;
 mod requests;
 mod setup;
@@ -126,6 +127,7 @@ pub fn new(
         resize_pending: BTreeSet::new(),
         task_work: BTreeMap::new(),
         cpu_meters: BTreeMap::new(),
+        service_ports: tokio::sync::watch::Sender::default(),
         checks: BTreeMap::new(),
         check_results,
         check_results_tx,
@@ -174,6 +176,8 @@ struct Runner {
     /// a CSI plugin, and delivering its kill request.
     task_work: BTreeMap<String, Vec<AbortHandle>>,
     cpu_meters: BTreeMap<String, CpuMeter>,
+    /// The ports at which the observers look for listeners.
+    service_ports: tokio::sync::watch::Sender<BTreeSet<u16>>,
 
     // The health checks, by ID.
     checks: BTreeMap<String, RunningCheck>,
@@ -248,6 +252,7 @@ impl Runner {
                 // During the teardown, a change of the job must not bring the allocation back into the service mesh.
                 if self.network_state == NetworkState::Ready {
                     self.context.service_mesh.update(self.machine.alloc(), &self.network);
+                    self.observe_now();
                 }
             }
             RunnerCommand::Request(request) => self.on_request(*request).await,

@@ -102,6 +102,7 @@ impl Runner {
         for (task, handle) in &adopted {
             let _span = self.task_span(task).entered();
             self.watch_files(task, handle.clone());
+            self.observe_task(task, handle.clone());
         }
         for task in std::mem::take(&mut self.resize_pending) {
             self.resize_task(task);

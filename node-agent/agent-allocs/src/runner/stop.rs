@@ -78,6 +78,9 @@ impl Runner {
 
         // An exit code rarely explains a failure that the node has caused, so add a hint to the task's history.
         let has_failed = !end.success && self.machine.alloc().desired == DesiredStatus::Run;
+        if has_failed {
+            self.observe_failed_task(&task).await;
+        }
         if has_failed && let Some((kind, message)) = self.likely_cause_of_failure().await {
             self.apply(Event::Notice { task: task.clone(), kind, message }).await;
         }

@@ -27,6 +27,7 @@ impl Runner {
         let _span = self.task_span(task).entered();
         self.handles.insert(task.to_owned(), handle.clone());
         self.watch_files(task, handle.clone());
+        self.observe_task(task, handle.clone());
         self.serve_api_socket(task, origin);
         self.monitor_csi_plugin(task);
         self.connect_host_network_task(task, handle.clone());

@@ -38,6 +38,10 @@ impl DeclaredCheck<'_> {
 }
 
 impl AllocStateMachine {
+    pub fn is_check_critical(&self, id: &str) -> bool {
+        self.checks.get(id).is_some_and(|tracker| tracker.state.health == Health::Critical)
+    }
+
     /// The checks that should run now: those whose tasks run, and none once the allocation is stopping.
     pub fn desired_checks(&self) -> Vec<CheckPlan> {
         if self.stage != Stage::Running {

@@ -2,7 +2,7 @@
 
 use model::{Allocation, Health, PendingRestart, TaskExit, Timestamp};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// Something that has happened to the allocation or to one of its tasks.
@@ -53,6 +53,18 @@ pub enum Event {
     RestartOverdue { reason: &'static str },
     /// Something has happened that only needs an entry in the task's history.
     Notice { task: String, kind: &'static str, message: String },
+    /// What the node sees of a running task has changed.
+    Observed { task: String, observation: Observation },
+    /// The egress policy denied a connection shortly before the task failed.
+    EgressDenied { task: String, to: SocketAddr },
+}
+
+/// The part of [`model::Findings`] that the runner measures.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Observation {
+    pub listeners: Vec<SocketAddr>,
+    pub is_throttled: bool,
+    pub denied_egress: Option<SocketAddr>,
 }
 
 impl Event {
@@ -81,6 +93,8 @@ impl Event {
             Self::RestartWanted { .. } => "restart wanted",
             Self::RestartOverdue { .. } => "restart overdue",
             Self::Notice { .. } => "notice",
+            Self::Observed { .. } => "observed",
+            Self::EgressDenied { .. } => "egress denied",
         }
     }
 

@@ -32,6 +32,7 @@
 mod checks;
 mod event;
 mod exit;
+mod findings;
 mod gated_restart;
 mod kill;
 mod lifecycle;
@@ -46,7 +47,7 @@ mod termination;
 mod tests;
 mod update;
 
-pub use event::{Action, Event, Severity, TaskEnd};
+pub use event::{Action, Event, Observation, Severity, TaskEnd};
 pub use restart::RestartScope;
 
 use agent_core::checks::CheckTracker;
@@ -222,6 +223,11 @@ impl AllocStateMachine {
             }
             Event::RestartWanted { task, restart } => actions.extend(self.on_restart_wanted(now, &task, restart)),
             Event::RestartOverdue { reason } => actions.extend(self.begin_pending_restarts(now, Some(reason))),
+            Event::Observed { task, observation } => self.on_observed(&task, observation),
+            Event::EgressDenied { task, to } => self.on_egress_denied(&task, to),
+            Event::Notice { task, kind: model::TaskEvent::MISSING_KEYS, message } => {
+                self.on_missing_keys(now, &task, message);
+            }
             Event::Notice { task, kind, message } => self.on_notice(now, &task, kind, &message),
         }
 

@@ -155,6 +155,7 @@ impl TaskRun {
     pub fn begin_start(&mut self, now: Timestamp) {
         self.stage = TaskStage::Starting;
         self.run_number = self.run_number.wrapping_add(1);
+        self.state.findings = None;
         self.is_being_killed = false;
         self.restart_cause = None;
         self.restarts.clear_pending();

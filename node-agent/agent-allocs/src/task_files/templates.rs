@@ -10,12 +10,12 @@ use agent_core::util::clock::human;
 use agent_core::util::task_exec::{self, ExecError, ExecResult};
 use artifact::BeneathError;
 use drivers::TaskHandle;
-use model::{ChangeMode, ChangeScript, TemplateSource};
+use model::{ChangeMode, ChangeScript, TaskEvent, TemplateSource};
 use ordered::SharedSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::time::Duration;
-use template::{Delimiters, Dependency, Inputs, RenderOutcome, SOURCE_BYTES_MAX, Template, env_file};
+use template::{Delimiters, Dependency, Inputs, MissingKey, RenderOutcome, SOURCE_BYTES_MAX, Template, env_file};
 use tokio::time::{Instant, sleep, sleep_until};
 use usertext::one_line;
 
@@ -45,6 +45,11 @@ pub(super) async fn render_all<T: Future<Output = ()>>(
         let missing: BTreeSet<Dependency> =
             rendered.iter().flat_map(|rendered| rendered.text.as_ref().err()).flatten().cloned().collect();
         if missing.is_empty() {
+            let warning = set.describe_missing_keys(&rendered);
+            if !warning.is_empty() {
+                tracing::warn!("{warning}");
+                emit((TaskEvent::MISSING_KEYS, warning)).await;
+            }
             return set.write_all(rendered);
         }
         let report_at = started + MISSING_EVENT_DELAY;
@@ -173,6 +178,7 @@ struct ParsedTemplate {
 pub(super) struct Rendered {
     pub(super) text: Text,
     data: u32,
+    missing_keys: Vec<MissingKey>,
 }
 
 /// A changed file of a running task, and the action that its template asks for.
@@ -249,7 +255,7 @@ impl TemplateSet {
                         return Err(retryable(format!("template `{}`: {error}", parsed.spec.destination)));
                     }
                 };
-                all.push(Rendered { text, data });
+                all.push(Rendered { text, data, missing_keys: rendering.missing_keys });
             }
             if !self.data.look_up(&dependencies).await {
                 return Ok(all);
@@ -257,9 +263,23 @@ impl TemplateSet {
         }
     }
 
+    /// Empty if no key is missing.
+    fn describe_missing_keys(&self, rendered: &[Rendered]) -> String {
+        let place = |MissingKey { line, key }: &MissingKey| match key {
+            Some(key) => format!("`{key}` in line {line}"),
+            None => format!("line {line}"),
+        };
+        let incomplete = self.templates.iter().zip(rendered).filter(|(_, one)| !one.missing_keys.is_empty());
+        let sentences = incomplete.map(|(parsed, one)| {
+            let places: Vec<String> = one.missing_keys.iter().map(place).collect();
+            format!("template `{}` has no value for {}", parsed.spec.destination, places.join(", "))
+        });
+        sentences.collect::<Vec<_>>().join("; ")
+    }
+
     fn write_all(&mut self, rendered: Vec<Rendered>) -> Result<BTreeMap<String, String>, PrepareFailure> {
         let mut env = BTreeMap::new();
-        for (parsed, Rendered { text, data }) in self.templates.iter_mut().zip(rendered) {
+        for (parsed, Rendered { text, data, .. }) in self.templates.iter_mut().zip(rendered) {
             let (destination, text) = (parsed.spec.destination.clone(), text.unwrap_or_default());
             let named = |reason: String| format!("template `{destination}`: {reason}");
             if parsed.spec.env {
@@ -297,6 +317,9 @@ impl TemplateSet {
                 return Vec::new();
             }
         };
+        if rendered.iter().all(|one| one.text.is_ok()) {
+            emit((TaskEvent::MISSING_KEYS, self.describe_missing_keys(&rendered))).await;
+        }
         let mut changes: Vec<PendingChange> = Vec::new();
         for (parsed, rendered) in self.templates.iter_mut().zip(rendered) {
             let updated = parsed.update(rendered);
@@ -350,7 +373,7 @@ impl TemplateSet {
 
 impl ParsedTemplate {
     /// Writes the file if its data has changed and led to a different text. Returns whether it did.
-    fn update(&mut self, Rendered { text, data }: Rendered) -> Result<bool, BeneathError> {
+    fn update(&mut self, Rendered { text, data, .. }: Rendered) -> Result<bool, BeneathError> {
         let Ok(text) = text else { return Ok(false) };
         if self.spec.once || self.checksum.is_some_and(|checksum| checksum.data == data) {
             return Ok(false);

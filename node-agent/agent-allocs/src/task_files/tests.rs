@@ -135,7 +135,7 @@ async fn a_failed_write_is_reported_once_and_retried_without_another_change() {
     let emit = |message: EventMessage| async { events.borrow_mut().push(message) };
     assert!(set.rerender(&emit).await.is_empty());
     assert!(set.rerender(&emit).await.is_empty());
-    assert_eq!(events.borrow().len(), 1, "{events:?}");
+    assert_eq!(events.borrow().iter().filter(|(kind, _)| *kind == "Template").count(), 1, "{events:?}");
 
     std::fs::remove_file(&obstacle).unwrap();
     tokio::time::timeout(Duration::from_secs(20), set.wait_for_next_rendering()).await.expect("a retry is due");

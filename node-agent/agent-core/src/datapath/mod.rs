@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,6 +123,10 @@ pub trait DataPath: Send + Sync {
     /// millisecond or more for each port.
     fn plain_connections(&self) -> BoxFuture<'_, Result<u64, NetError>> {
         Box::pin(async { Ok(0) })
+    }
+    /// The destination that an egress policy last denied to the allocation at this address, if that was recently.
+    fn denied_egress(&self, _address: IpAddr) -> BoxFuture<'_, Result<Option<SocketAddr>, NetError>> {
+        Box::pin(async { Ok(None) })
     }
     /// The counters of a DNS resolver in this process.
     fn dns_stats(&self) -> Option<resolver::Stats> {

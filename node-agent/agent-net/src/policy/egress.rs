@@ -14,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+const DENIAL_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(120);
+
 pub struct EgressPolicies {
     filters: EgressFilters,
     allocs: BTreeMap<Ipv4Addr, Limited>,
@@ -119,6 +121,12 @@ impl EgressPolicies {
         EgressNames(
             self.allocs.iter().filter_map(|(address, limited)| Some((*address, of_alloc(limited)?))).collect_map(),
         )
+    }
+
+    /// The destination that the allocation at this address was last denied, if that was recently.
+    pub fn recent_denial(&self, address: IpAddr) -> Option<SocketAddr> {
+        let IpAddr::V4(address) = address else { return None };
+        self.filters.last_denial(address, DENIAL_AGE_MAX)
     }
 
     /// What becomes of a new flow. `None` if its source is no local allocation with a known policy.

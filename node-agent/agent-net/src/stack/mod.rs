@@ -135,6 +135,10 @@ pub enum Command {
     PlainConnections {
         reply: Reply<u64>,
     },
+    DeniedEgress {
+        address: IpAddr,
+        reply: Reply<Option<std::net::SocketAddr>>,
+    },
     Connections(connections::Request),
 }
 
@@ -417,6 +421,7 @@ impl Stack {
                 send_reply(reply, Ok(ports.unwrap_or_default()));
             }
             Command::PlainConnections { reply } => self.count_plain_connections(reply),
+            Command::DeniedEgress { address, reply } => drop(reply.send(Ok(self.egress.recent_denial(address)))),
             Command::Connections(request) => self.connections.send(request),
         }
     }

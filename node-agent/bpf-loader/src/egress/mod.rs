@@ -17,16 +17,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use abi::{EgressKey, egress, maps};
+use abi::{Be32, EgressDenial, EgressKey, egress, maps};
 use aya::{
     Ebpf, EbpfLoader,
     maps::{
-        Array, Map, MapData, MapError,
+        Array, HashMap, Map, MapData, MapError,
         lpm_trie::{Key, LpmTrie},
     },
     programs::tc::TcHandle,
 };
-use dataplane::egress::{Entry, key};
+use dataplane::egress::{Entry, destination, key};
 use nix::net::if_::if_nametoindex;
 
 use crate::{
@@ -37,6 +37,7 @@ use crate::{
     },
     error::on_map,
     netdev::in_netns,
+    sys,
 };
 
 static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../../objects/egress.bpf.o"));
@@ -56,6 +57,7 @@ pub struct EgressFilters {
     directory: PathBuf,
     pins: Pins,
     rules: LpmTrie<MapData, EgressKey, u32>,
+    denials: HashMap<MapData, Be32, EgressDenial>,
     /// The handle of our clsact filters. `None` on kernels with tcx.
     filter_handle: Option<TcHandle>,
 }
@@ -65,7 +67,9 @@ impl EgressFilters {
     pub fn open(config: &Config) -> Result<Self, KernelError> {
         let pins = Pins::of(&config.pin_root, &config.node_id);
         let rules = MapData::from_pin(pins.map(maps::EGRESS_RULES)).and_then(|map| Map::LpmTrie(map).try_into());
+        let denials = MapData::from_pin(pins.map(maps::EGRESS_DENIALS)).and_then(|map| Map::LruHashMap(map).try_into());
         Ok(Self {
+            denials: denials.map_err(on_map(maps::EGRESS_DENIALS))?,
             directory: config.pin_root.join(&config.node_id).join(DIRECTORY),
             pins,
             rules: rules.map_err(on_map(maps::EGRESS_RULES))?,
@@ -121,12 +125,20 @@ impl EgressFilters {
     }
 
     /// Removes a filter whose veth is gone.
-    pub fn remove(&self, alloc: &FilteredAlloc) -> Result<(), KernelError> {
+    pub fn remove(&mut self, alloc: &FilteredAlloc) -> Result<(), KernelError> {
+        // The address's next owner must not inherit it. Most allocations have none.
+        let _ = self.denials.remove(&alloc.address.into());
         let path = self.directory_of(alloc);
         match fs::remove_dir_all(&path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(KernelError::Path { path, source }),
             _ => Ok(()),
         }
+    }
+
+    /// The last destination that the allocation at this address was denied, unless that was too long ago.
+    pub fn last_denial(&self, address: Ipv4Addr, age_max: std::time::Duration) -> Option<SocketAddr> {
+        let denial = self.denials.get(&address.into(), 0).ok()?;
+        (u64::from(sys::seconds().saturating_sub(denial.at_s)) <= age_max.as_secs()).then(|| destination(&denial.to))
     }
 
     /// The pin to pass to [`EgressGrants::open`].
@@ -139,7 +151,7 @@ impl EgressFilters {
         for map in OWN_MAPS {
             loader.map_pin_path(map, directory.join(map));
         }
-        for map in [maps::EGRESS_RULES, maps::REASONS] {
+        for map in [maps::EGRESS_RULES, maps::EGRESS_DENIALS, maps::REASONS] {
             loader.map_pin_path(map, self.pins.map(map));
         }
         Ok(loader.load(&OBJECT.0)?)

@@ -7,6 +7,7 @@
 
 pub(crate) mod accepted;
 pub(crate) mod ipv6_clients;
+pub(crate) mod listeners;
 pub(crate) mod socket_lb;
 pub(crate) mod udp_reconnect;
 
@@ -89,31 +90,11 @@ fn terminate_in_current_netns(peers: &OwnedFd, gone: &BTreeSet<SocketAddrV4>) ->
     Ok(closed)
 }
 
-/// The addresses at which TCP sockets listen in the calling thread's network namespace. Unlike `/proc/net/tcp`, this does
-/// not make the kernel search its table of all connections.
-pub fn tcp_listeners() -> io::Result<Vec<SocketAddr>> {
-    const LISTEN: u32 = 1 << 10;
-    let diag = open_sock_diag()?;
-    let mut found = Vec::new();
-    for family in [AF_INET, AF_INET6] {
-        let request = request(SOCK_DIAG_BY_FAMILY, REQUEST | DUMP, [family, PROTO_TCP], LISTEN, &[0; SOCKID_LEN], &[]);
-        exchange(&diag, &request, |socket| found.extend(local_address(socket)))?;
-    }
-    Ok(found)
-}
-
-/// The same in another network namespace, without the listeners to which the mesh redirects connections.
-pub fn tcp_listeners_in(netns: &Path) -> Result<Vec<SocketAddr>, InterfaceError> {
-    let mut found = in_netns(netns, tcp_listeners)?.map_err(InterfaceError::Sockets)?;
-    found.retain(|listener| !(listener.ip().is_loopback() && abi::mesh::LISTENER_PORTS.contains(&listener.port())));
-    Ok(found)
-}
-
 /// Closes the TCP connections that processes have opened in the calling thread's network namespace, and that `is_chosen`
 /// picks by the id of the process's cgroup and by their peer. An IPv6 peer is given by its last 32 bits, which in the
 /// overlay are its IPv4 address. Returns the number of closed sockets.
 pub fn close_outgoing(mut is_chosen: impl FnMut(u64, SocketAddrV4) -> bool) -> io::Result<u32> {
-    let listening: BTreeSet<u16> = tcp_listeners()?.iter().map(SocketAddr::port).collect();
+    let listening: BTreeSet<u16> = listeners::tcp_listeners()?.iter().map(SocketAddr::port).collect();
     let mut chosen = |socket: &[u8]| {
         let identity: [u8; SOCKID_LEN] = *socket.get(4..)?.first_chunk()?;
         let cgroup = u64::from_ne_bytes(*find(socket.get(DIAG_MSG_LEN..)?, CGROUP_ID)?.first_chunk()?);

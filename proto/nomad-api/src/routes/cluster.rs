@@ -122,7 +122,7 @@ pub struct Service {
     pub instances: usize,
     /// Why it has no active instance, if so.
     pub cause: String,
-    /// Tags that are not served as written.
+    /// Tags that are not served as written, and instances that are much slower than the others.
     pub problems: Vec<String>,
     pub traffic: Option<TrafficMetrics>,
     /// What nodes do now about connections to it: `off`, `permissive` or `strict`.

@@ -246,6 +246,14 @@ fn task_state() -> impl Strategy<Value = TaskState> {
             started_at,
             finished_at,
             leaving: failed,
+            findings: restarts.is_multiple_of(3).then(|| {
+                Box::new(model::Findings {
+                    listeners: vec!["0.0.0.0:80".parse().unwrap(), "[::]:80".parse().unwrap()],
+                    is_throttled: failed,
+                    denied_egress: failed.then(|| "192.0.2.1:443".parse().unwrap()),
+                    missing_keys: "no key".to_owned(),
+                })
+            }),
             pending_restart: restarts.is_multiple_of(2).then(|| {
                 let kind = [model::RestartKind::Task, model::RestartKind::Allocation, model::RestartKind::Reschedule]
                     [restarts as usize % 3];

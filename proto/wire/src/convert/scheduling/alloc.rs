@@ -3,15 +3,15 @@
 //! Allocations refer to their jobs and metrics by `Arc`, and many share one. An `AllocationSet` contains each
 //! only once; decoding restores the sharing.
 
-use crate::convert::scalar::{ip, time, to_ip};
+use crate::convert::scalar::{ip, socket_addr, time, to_endpoint, to_ip};
 use crate::convert::{
     ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional,
     port, shared_list, to_uuid, uuid,
 };
 use crate::pb;
 use model::{
-    AllocUpdate, AllocatedPort, Allocation, ByName, CheckState, ClientStatus, DesiredStatus, Index, Job, JobId,
-    PendingRestart, PlacementMetrics, RestartKind, TaskEvent, TaskExit, TaskPhase, TaskState,
+    AllocUpdate, AllocatedPort, Allocation, ByName, CheckState, ClientStatus, DesiredStatus, Findings, Index, Job,
+    JobId, PendingRestart, PlacementMetrics, RestartKind, TaskEvent, TaskExit, TaskPhase, TaskState,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -274,6 +274,7 @@ impl ToPb<pb::TaskState> for TaskState {
             finished_at: self.finished_at.0,
             events: all(&self.events),
             pending_restart: self.pending_restart.as_deref().map(ToPb::to_pb),
+            findings: self.findings.as_deref().map(ToPb::to_pb),
             leaving: self.leaving,
         }
     }
@@ -291,7 +292,31 @@ impl ToModel<TaskState> for pb::TaskState {
             finished_at: time(self.finished_at),
             events: list(self.events, "events")?,
             pending_restart: optional(self.pending_restart, "pending_restart")?.map(Box::new),
+            findings: optional(self.findings, "findings")?.map(Box::new),
             leaving: self.leaving,
+        })
+    }
+}
+
+impl ToPb<pb::Findings> for Findings {
+    fn to_pb(&self) -> pb::Findings {
+        pb::Findings {
+            listeners: self.listeners.iter().map(to_endpoint).collect(),
+            is_throttled: self.is_throttled,
+            denied_egress: self.denied_egress.as_ref().map(to_endpoint),
+            missing_keys: self.missing_keys.clone(),
+        }
+    }
+}
+
+impl ToModel<Findings> for pb::Findings {
+    fn to_model(self) -> Result<Findings> {
+        let listeners = self.listeners.into_iter().map(|listener| socket_addr(Some(listener), "listeners"));
+        Ok(Findings {
+            listeners: listeners.collect::<Result<_>>()?,
+            is_throttled: self.is_throttled,
+            denied_egress: self.denied_egress.map(|to| socket_addr(Some(to), "denied_egress")).transpose()?,
+            missing_keys: self.missing_keys,
         })
     }
 }

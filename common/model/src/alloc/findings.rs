@@ -1,0 +1,48 @@
+//! What a node observes about a task besides its events and checks. It explains failures, and tells which address
+//! families a service has.
+
+use crate::alloc::{Allocation, TaskPhase, TaskState};
+use crate::service::steering::Families;
+use std::net::SocketAddr;
+
+/// It describes the task's current process, or its last one until the next start.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Findings {
+    /// The sockets at the ports of the allocation's services; if one of those has none, also its other TCP listeners. A
+    /// dual-stack socket appears once for each family. Only the group's first main task has them.
+    pub listeners: Vec<SocketAddr>,
+    /// The task spends a considerable part of its time waiting because of its hard CPU limit.
+    pub is_throttled: bool,
+    /// The last destination that the allocation's egress policy has denied, if that was recently.
+    pub denied_egress: Option<SocketAddr>,
+    /// A sentence about the keys that the task's templates print and that do not exist; empty if there are none.
+    pub missing_keys: String,
+}
+
+impl Findings {
+    /// An allocation with more listeners reports none, because a part of them could hide an address family.
+    pub const LISTENERS_MAX: usize = 32;
+}
+
+impl TaskState {
+    /// Most tasks have no findings, and then take no memory for them.
+    pub fn change_findings(&mut self, change: impl FnOnce(&mut Findings)) {
+        let mut findings = self.findings.take().unwrap_or_default();
+        change(&mut findings);
+        self.findings = (*findings != Findings::default()).then_some(findings);
+    }
+}
+
+impl Allocation {
+    /// Where the allocation listens, as far as its node has reported that.
+    pub fn listeners(&self) -> impl Iterator<Item = SocketAddr> {
+        let running = self.task_states.values().filter(|state| state.phase == TaskPhase::Running);
+        running.filter_map(|state| state.findings.as_deref()).flat_map(|findings| findings.listeners.iter().copied())
+    }
+
+    /// The address families in which others can reach a port. `None` if no such listener is known.
+    pub fn families_of_port(&self, port: u16) -> Option<Families> {
+        let reachable = self.listeners().filter(|listener| listener.port() == port && !listener.ip().is_loopback());
+        reachable.map(|listener| Families::of_address(listener.ip())).reduce(Families::merge)
+    }
+}

@@ -1,0 +1,155 @@
+//! Collects a running task's [`Findings`](model::Findings): where the allocation listens, whether the task is
+//! throttled, and what the egress policy has denied.
+//!
+//! Most of that shows soon after a start, so the pause between two looks begins short and doubles.
+
+use super::{NetworkState, Runner, task_of, tasks_of};
+use crate::state_machine::{Event, Observation};
+use crate::usage::Usage;
+use agent_core::datapath::{DataPath, NetError};
+use drivers::TaskHandle;
+use model::Findings;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use usertext::one_line;
+
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// A task may have been seen between binding one address family and the other.
+const PAUSE_AFTER_CHANGE: Duration = Duration::from_secs(2);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Shorter bursts, as at a start, are what a limit is for.
+const THROTTLING_WINDOW_MIN: Duration = Duration::from_secs(5);
+/// A task counts as throttled from the first share of its time on, and until it falls below the second.
+const THROTTLED_SHARES: (f64, f64) = (0.2, 0.05);
+
+#[derive(Default)]
+struct ThrottlingMeter {
+    /// The start of the window, and for how long the task had been throttled by then.
+    window: Option<(Instant, Duration)>,
+    is_throttled: bool,
+}
+
+impl Runner {
+    pub(super) fn observe_task(&mut self, task: &str, handle: TaskHandle) {
+        // For an adopted task this is called again after the setup.
+        if self.network_state != NetworkState::Ready {
+            return;
+        }
+        let alloc = self.machine.alloc();
+        let main_task = tasks_of(alloc).iter().find(|one| one.lifecycle.is_none());
+        let is_main = main_task.is_some_and(|main| main.name == task);
+        let limited = task_of(alloc, task).filter(|task| task.driver.limits_cpu()).map(|_| handle);
+        let egress = self.egress_source().filter(|_| is_main);
+        if !is_main && limited.is_none() {
+            return;
+        }
+
+        self.observe_now();
+        let mut service_ports = self.service_ports.subscribe();
+        let (netns, data_path) = (self.network.netns.clone(), Arc::clone(&self.context.data_path));
+        let (name, outbox) = (task.to_owned(), self.outbox.clone());
+        let work = self.spawn(async move {
+            let (mut pause, mut meter, mut reported) = (PAUSE_MIN, ThrottlingMeter::default(), None::<Observation>);
+            loop {
+                tokio::select! {
+                    () = sleep(pause) => pause = (pause * 2).min(PAUSE_MAX),
+                    Ok(()) = service_ports.changed() => pause = PAUSE_MIN,
+                }
+                let ports = if is_main { service_ports.borrow_and_update().clone() } else { BTreeSet::new() };
+                if let Some(handle) = &limited
+                    && let Ok(state) = handle.status().await
+                {
+                    meter.sample(Instant::now(), Usage::of_task(&state).throttled);
+                }
+                let observation = Observation {
+                    listeners: listeners(netns.clone(), ports).await,
+                    is_throttled: meter.is_throttled,
+                    denied_egress: denied_egress(&*data_path, egress).await,
+                };
+                if reported.as_ref().is_some_and(|reported| reported.listeners != observation.listeners) {
+                    pause = pause.min(PAUSE_AFTER_CHANGE);
+                }
+                if reported.as_ref() != Some(&observation) {
+                    reported = Some(observation.clone());
+                    outbox.send_event(Event::Observed { task: name.clone(), observation }).await;
+                }
+            }
+        });
+        self.abort_when_task_ends(task, work);
+    }
+
+    /// Makes the observers look again, at the ports that the allocation's services have now.
+    pub(super) fn observe_now(&self) {
+        let alloc = self.machine.alloc();
+        let services = alloc.task_group().into_iter().flat_map(|group| group.all_services());
+        let ports = services.filter_map(|service| alloc.service_port(service.port_label.as_ref()?));
+        let has_own_network = self.network.netns.is_some();
+        self.service_ports
+            .send_replace(ports.map(|port| if has_own_network { port.to } else { port.host_port }).collect());
+    }
+
+    /// A task that is denied a connection often exits before its observer looks.
+    pub(super) async fn observe_failed_task(&mut self, task: &str) {
+        if let Some(to) = denied_egress(&*self.context.data_path, self.egress_source()).await {
+            self.apply(Event::EgressDenied { task: task.to_owned(), to }).await;
+        }
+    }
+
+    /// The allocation's address, if it has an egress policy.
+    fn egress_source(&self) -> Option<IpAddr> {
+        self.network
+            .address
+            .filter(|_| self.machine.alloc().task_group().is_some_and(|group| group.has_egress_policy()))
+    }
+}
+
+/// Empty if they cannot be read, which leaves the services with both address families.
+async fn listeners(netns: Option<PathBuf>, ports: BTreeSet<u16>) -> Vec<SocketAddr> {
+    if ports.is_empty() {
+        return Vec::new();
+    }
+    match tokio::task::spawn_blocking(move || bpf_loader::alloc_listeners(netns.as_deref(), &ports)).await {
+        Ok(Ok(listeners)) if listeners.len() <= Findings::LISTENERS_MAX => return listeners,
+        Ok(Ok(_)) => tracing::debug!("the allocation has too many listeners to report them"),
+        Ok(Err(error)) => tracing::debug!(error = one_line(&error), "failed to list the allocation's listeners"),
+        Err(error) => tracing::debug!(%error, "failed to list the allocation's listeners"),
+    }
+    Vec::new()
+}
+
+async fn denied_egress(data_path: &dyn DataPath, source: Option<IpAddr>) -> Option<SocketAddr> {
+    let log = |error: &NetError| tracing::debug!(error = one_line(error), "failed to read the last egress denial");
+    data_path.denied_egress(source?).await.inspect_err(log).ok()?
+}
+
+impl ThrottlingMeter {
+    /// `throttled` is the total since the task's start.
+    fn sample(&mut self, now: Instant, throttled: Duration) {
+        let (since, before) = *self.window.get_or_insert((now, throttled));
+        if now - since >= THROTTLING_WINDOW_MIN {
+            let share = throttled.saturating_sub(before).div_duration_f64(now - since);
+            self.is_throttled = share >= if self.is_throttled { THROTTLED_SHARES.1 } else { THROTTLED_SHARES.0 };
+            self.window = Some((now, throttled));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn throttling_counts_after_a_whole_window_and_ends_well_below_its_threshold() {
+        let (start, mut meter) = (Instant::now(), ThrottlingMeter::default());
+        let samples = [(0, 9_000), (1, 9_900), (10, 10_000), (20, 13_000), (30, 14_000), (40, 14_100)];
+        let verdicts = samples.map(|(seconds, throttled_ms)| {
+            meter.sample(start + Duration::from_secs(seconds), Duration::from_millis(throttled_ms));
+            meter.is_throttled
+        });
+        assert_eq!(verdicts, [false, false, false, true, true, false]);
+    }
+}

@@ -1,0 +1,33 @@
+//! Keeps what the node observes about tasks in their states.
+
+use super::{AllocStateMachine, Observation};
+use model::{TaskEvent, Timestamp};
+use std::net::SocketAddr;
+
+impl AllocStateMachine {
+    pub(super) fn on_observed(&mut self, task: &str, observation: Observation) {
+        // The observation may have crossed the task's end.
+        let Some(run) = self.tasks.get_mut(task).filter(|run| run.is_up()) else { return };
+        run.state.change_findings(|findings| {
+            findings.listeners = observation.listeners;
+            findings.is_throttled = observation.is_throttled;
+            findings.denied_egress = observation.denied_egress;
+        });
+    }
+
+    pub(super) fn on_egress_denied(&mut self, task: &str, to: SocketAddr) {
+        if let Some(run) = self.tasks.get_mut(task) {
+            run.state.change_findings(|findings| findings.denied_egress = Some(to));
+        }
+    }
+
+    /// Templates say this at each rendering, with an empty message if they miss nothing. Only news is an event.
+    pub(super) fn on_missing_keys(&mut self, now: Timestamp, task: &str, message: String) {
+        let Some(run) = self.tasks.get_mut(task) else { return };
+        let is_known = run.state.findings.as_ref().is_some_and(|findings| findings.missing_keys == message);
+        if !is_known && !message.is_empty() {
+            run.record_event(now, TaskEvent::MISSING_KEYS, &message);
+        }
+        run.state.change_findings(|findings| findings.missing_keys = message);
+    }
+}
