@@ -4,12 +4,14 @@ import { html } from "../../preact.js";
 import { useLive } from "../../api.js";
 import { NodeLink, Status, counted, nodeStatus } from "../../look.js";
 import { Badge, Section, Stats } from "../../components/page.js";
+import { Prose } from "../../components/prose.js";
 import { Table } from "../../components/table.js";
 import { frequency, percent, size } from "../../traffic/format.js";
 
 /**
  * @typedef {{ ID: string, Name: string, MeshStatus: string, Drain: boolean, SchedulingEligibility: string,
- *   StatusDescription: string, MeshPressure?: { Resources: string[], BlocksPlacements: boolean } | null }} Node
+ *   StatusDescription: string, MeshPressure?: Pressure | null }} Node
+ * @typedef {{ Resources: string[], Users?: Record<string, string>, BlocksPlacements: boolean }} Pressure
  * @typedef {{ MeshStatus: string, CpuShares: number, CpuSharesUsed: number, MemoryMB: number,
  *   MemoryMBUsed: number }} Capacity
  */
@@ -23,7 +25,11 @@ const NEARLY_FULL = 0.9;
 /** @param {{ of: Node }} props */
 export const Conditions = ({ of: { MeshPressure: pressure } }) => pressure && html`
   <span class="list">
-    ${pressure.Resources.map((name) => html`<${Badge} tone="warn">low on ${RESOURCES[name] ?? name}<//>`)}
+    ${pressure.Resources.map((name) => html`
+      <span>
+        <${Badge} tone="warn">low on ${RESOURCES[name] ?? name}<//>${" "}
+        ${pressure.Users?.[name] && html`<${Prose} text="Largest user: ${pressure.Users[name]}." />`}
+      </span>`)}
     ${pressure.BlocksPlacements && html`<span class="quiet">gets no new allocations</span>`}
   </span>`;
 
