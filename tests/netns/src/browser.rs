@@ -97,6 +97,11 @@ impl Browser {
         self.command("actions", &json!({ "actions": [{ "type": "key", "id": "keys", "actions": actions }] })).map(drop)
     }
 
+    /// Moves the mouse to a point of the viewport, in CSS pixels.
+    pub fn point_at(&self, x: f64, y: f64) -> Result<()> {
+        self.devtools("Input.dispatchMouseEvent", &json!({ "type": "mouseMoved", "x": x, "y": y })).map(drop)
+    }
+
     /// Sets the size of the viewport, in CSS pixels.
     pub fn resize(&self, width: u32, height: u32) -> Result<()> {
         let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });

@@ -46,7 +46,11 @@ function RequestResult({ of: { Status, GrpcStatus, Retries, Cause } }) {
 
 /** @type {import("../../components/table.js").Column<TapEvent>[]} */
 const COLUMNS = [
-  { title: "Time", secondary: true, cell: ({ TimeMs }) => html`<span class="id quiet">${TIME.format(TimeMs)}</span>` },
+  {
+    title: "Time", secondary: true,
+    cell: ({ TimeMs }) => html`
+      <time class="id" datetime=${new Date(TimeMs).toISOString()}>${TIME.format(TimeMs)}</time>`,
+  },
   {
     title: "From", secondary: true,
     // A flow that was balanced at its socket had no port yet.

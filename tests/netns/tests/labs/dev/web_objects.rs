@@ -11,6 +11,25 @@ const HOSTILE: &str = "<img src=x onerror=alert(1)>\"'&amp;";
 /// Two more than a page of a table has rows.
 const KEYS: u32 = 52;
 
+/// Its two logs alternate by the times that they state.
+const DUET: &str = r#"job "duet" {
+      group "g" {
+        count = 2
+        task "t" {
+          driver = "raw_exec"
+          config {
+            command = "/bin/sh"
+            args = ["-c", <<-EOF
+              for tens in 1 2; do echo 2026-01-01T00:00:"$tens"${NOMAD_ALLOC_INDEX}Z; done
+              while sleep 1; do echo '<img src=x>' $((round += 1)) >&2; done
+            EOF
+            ]
+          }
+          resources { cpu = 20 }
+        }
+      }
+    }"#;
+
 const JOBS: [&str; 2] = [
     r#"job "talker" {
       namespace = "blue"
@@ -44,9 +63,12 @@ pub fn check(dev: &Dev, browser: &Browser) -> Result<()> {
     page.sort_and_filter_jobs()?;
     page.explain_an_evaluation()?;
     page.search_for_a_log()?;
+    page.merge_the_logs_of_a_job()?;
+    page.look_at_servers_and_certificates()?;
     page.turn_pages()?;
     page.delete_a_volume()?;
     browser.has_no_errors()?;
+    page.correct_a_job_file()?;
     page.edit_an_intention()?;
     let _us = dev.link_another_region()?;
     page.sign_in_to_the_other_region()?;
@@ -122,6 +144,52 @@ impl Page<'_> {
         let marked = self.browser.evaluate("[...document.querySelectorAll('mark')].map((one) => one.textContent)")?;
         ensure!(marked == json!(["x>", " al"]), "the match across two colours is marked as {marked}");
         self.browser.wait_until("!document.querySelector('.log').innerText.includes('calm')")
+    }
+
+    fn merge_the_logs_of_a_job(&self) -> Result<()> {
+        self.dev.meshctl(&["job", "run", "-detach", &self.file("job.nomad.hcl", DUET)?])?;
+        self.visit("jobs/duet@default/logs")?;
+        // These lines are written while the page is open.
+        self.see_as_text("g[0] t stderr | <img src=x> 2")?;
+        self.see_as_text("g[1] t stderr | <img src=x> 2")?;
+        self.browser.enter("input[aria-label='Search the output']", "x> 1")?;
+        self.browser.wait_until("!document.querySelector('.log').innerText.includes('stdout')")?;
+        self.browser.enter("input[aria-label='Search the output']", "")?;
+        self.browser.enter("select[aria-label=Output]", "stdout")?;
+        let lines = "[...document.querySelectorAll('.log .line')].map((line) => line.textContent)";
+        let slots_and_seconds = format!("{lines}.map((line) => line.slice(9, 13) + line.slice(-4)).join(' ')");
+        self.browser.wait_until(&format!("{slots_and_seconds} === 'g[0]:10Z g[1]:11Z g[0]:20Z g[1]:21Z'"))?;
+        self.browser.click("Servers")?;
+        self.dev.meshctl(&["job", "stop", "-purge", "-detach", "duet"]).map(drop)
+    }
+
+    fn look_at_servers_and_certificates(&self) -> Result<()> {
+        self.browser.see("leader\thealthy")?;
+        self.browser.evaluate("document.querySelector('tbody a').click()")?;
+        self.browser.see("Linux version")?;
+        self.browser.click("Certificates")?;
+        self.browser.see("in 9 years")?;
+        self.browser.see("The server that sent this page")?;
+        self.browser.see("No node has reported a certificate")?;
+        self.browser.click("Overview")?;
+        self.browser.see("Memory allocated")
+    }
+
+    fn correct_a_job_file(&self) -> Result<()> {
+        self.visit("jobs/run")?;
+        let file = format!("# {HOSTILE}\n{}", JOBS[1]);
+        self.browser.enter("textarea", &file.replace("driver =", "drivre = 1\ndriver ="))?;
+        self.see_as_text(HOSTILE)?;
+        self.browser.click("Line 5")?;
+        let line = "document.querySelectorAll('.pce-line')[4]";
+        self.browser.wait_until(&format!("{line}.dataset.problem.includes('unknown key `drivre`')"))?;
+        self.browser.wait_until("getSelection().toString() === 'drivre = 1'")?;
+        // The style sheets, which number the lines and colour them, pass the content security policy.
+        self.browser.wait_until(&format!("getComputedStyle({line}, '::before').content === 'counter(line)'"))?;
+        let colour = "getComputedStyle(document.querySelector('.token.string')).color";
+        self.browser.wait_until(&format!("{colour} === 'rgb(18, 117, 63)'"))?;
+        self.browser.enter("textarea", &file)?;
+        self.browser.wait_until("!document.querySelector('[data-problem], .editor-problems li')")
     }
 
     fn turn_pages(&self) -> Result<()> {

@@ -13,6 +13,7 @@ mod session;
 mod shop;
 mod task_logs;
 mod web;
+mod web_live;
 
 use anyhow::{Result, ensure};
 use netns::scenarios::run;

@@ -41,7 +41,7 @@ const RATES: [u32; 9] = [14, 18, 27, 34, 31, 24, 26, 35, 40];
 const PHASE: Duration = Duration::from_secs(20);
 
 /// Names, addresses, and an element that shows that the page has loaded.
-const PAGES: [(&str, &str, &str); 8] = [
+const PAGES: [(&str, &str, &str); 13] = [
     ("job-failure", "jobs/payments@default", "main:has(canvas) .causes pre"),
     ("service-map", "map", ".map-node, tbody"),
     ("job-canary", "jobs/catalog@default", ".analysis"),
@@ -50,6 +50,11 @@ const PAGES: [(&str, &str, &str); 8] = [
     ("route", "routes/http?name=/", "canvas"),
     ("services", "services", "tbody"),
     ("service", "services/storefront@default", "canvas"),
+    ("live", "live?only=requests", ".live tbody"),
+    ("job-logs", "jobs/payments@default/logs", ".log .line > span"),
+    ("job-editor", "jobs/catalog@default/definition", ".token"),
+    ("servers", "servers", "tbody"),
+    ("certificates", "certificates", "tbody"),
 ];
 
 #[test]
@@ -69,6 +74,7 @@ fn screenshots() -> Result<()> {
             if (name, size) == ("service-map", "wide") {
                 session.select(&format!("{}.failing", edge("service:orders", "service:payments")))?;
                 session.text_of(".map-cause")?;
+                session.text_of(".live tbody")?;
             }
             for (theme, is_dark) in [("light", false), ("dark", true)] {
                 session.browser.prefer_dark(is_dark)?;

@@ -1,7 +1,7 @@
 //! A browser that is signed in to the web interface of a cluster's first server.
 
 use super::shop::TIMEOUT;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use netns::browser::Browser;
 use netns::{Cluster, wait_for};
 use serde_json::json;
@@ -48,6 +48,20 @@ impl Session {
     pub fn select(&self, selector: &str) -> Result<()> {
         let element = format!("document.querySelector({})", json!(selector));
         self.browser.wait_until(&format!("((one) => (one?.focus(), one?.click(), Boolean(one)))({element})"))
+    }
+
+    /// Pauses the live views of this tab. A click on an edge would otherwise tap its flows, which holds up the nodes.
+    pub fn pause_taps(&self) -> Result<()> {
+        self.browser.click("Pause")?;
+        self.find(".live [role=status]", "Paused").map(drop)
+    }
+
+    /// Fails if the table with this label shows only a part of its columns without scrolling.
+    pub fn expect_whole_table(&self, label: &str) -> Result<()> {
+        let frame = format!("document.querySelector('table[aria-label={label:?}]').parentElement");
+        let clipped = self.browser.evaluate(&format!("{frame}.scrollWidth - {frame}.clientWidth"))?;
+        ensure!(clipped == 0, "{clipped} pixels of the table {label:?} are out of view");
+        Ok(())
     }
 }
 

@@ -24,6 +24,7 @@ const LEDGER: App<'static> = App {
 pub fn shows_who_calls_whom(shop: &Shop) -> Result<()> {
     LEDGER.submit(&shop.cluster)?;
     let session = Session::open(&shop.cluster)?;
+    follow_requests(shop, &session)?;
     look_at_the_map(&session)?;
     wait_for("the first deployment", TIMEOUT, || {
         Ok((shop.api("/v1/job/ledger/deployment")?["Status"] == "successful").then_some(()))
@@ -31,7 +32,26 @@ pub fn shows_who_calls_whom(shop: &Shop) -> Result<()> {
     App { env: &[("RELEASE", "2")], ..LEDGER }.submit(&shop.cluster)?;
     look_at_services_and_routes(shop, &session)?;
     promote_a_canary(&session)?;
+    session.visit("certificates")?;
+    let certificate = session.find("table[aria-label='Certificates of the ingress'] tbody tr", "shop.test")?;
+    ensure!(certificate.contains(" years"), "the certificate has no expiry: {certificate:?}");
     session.browser.has_no_errors()
+}
+
+/// Leaves the live views paused.
+fn follow_requests(shop: &Shop, session: &Session) -> Result<()> {
+    session.visit("map")?;
+    session.select(&edge("ingress", "service:storefront"))?;
+    session.find(".live tbody tr", "200")?;
+    session.browser.enter("input[name=path]", "/cart")?;
+    let curl = format!("curl -s --max-time 5 http://{}/cart/<img/src=x>", shop.ingress(1));
+    let rows = wait_for("the request in the live view", TIMEOUT, || {
+        shop.cluster.client.sh(&curl)?;
+        let rows = session.texts(".live tbody tr")?;
+        Ok(rows.iter().any(|row| row.contains("/cart/<img/src=x>")).then_some(rows))
+    })?;
+    ensure!(rows.iter().all(|row| row.contains("/cart")), "the filter lets others pass: {rows:?}");
+    session.pause_taps()
 }
 
 fn look_at_the_map(session: &Session) -> Result<()> {
@@ -60,7 +80,8 @@ fn look_at_the_map(session: &Session) -> Result<()> {
     session.browser.resize(390, 844)?;
     session.visit("map")?;
     session.find("tbody tr", "orders\tpayments\t")?;
-    session.browser.resize(1440, 900)
+    session.expect_whole_table("Calls between services")?;
+    session.browser.resize(1360, 900)
 }
 
 fn look_at_services_and_routes(shop: &Shop, session: &Session) -> Result<()> {
@@ -69,6 +90,7 @@ fn look_at_services_and_routes(shop: &Shop, session: &Session) -> Result<()> {
     session.browser.click("storefront")?;
     session.find("[data-chart=Latency] .legend", " ms")?;
     session.find(".marks", "storefront v0")?;
+    point_at_a_deployment(session)?;
     session.find("table[aria-label=Instances] tbody", "req/s")?;
 
     let command = "route weight ledger ledger.test/<i> weight 0.5";
@@ -76,6 +98,7 @@ fn look_at_services_and_routes(shop: &Shop, session: &Session) -> Result<()> {
     session.visit("routes")?;
     session.find("table[aria-label=Overrides]", command)?;
     session.find("table[aria-label=Routes] td", "overridden")?;
+    session.expect_whole_table("Routes")?;
     session.browser.click("/")?;
     session.find("table[aria-label=Instances] tbody tr", "50%")?;
     session.find("[data-chart=Rate] .legend", "Requests")?;
@@ -83,6 +106,18 @@ fn look_at_services_and_routes(shop: &Shop, session: &Session) -> Result<()> {
     session.visit("jobs/orders@default")?;
     session.find(".page-header", "Healthy")?;
     session.find("[data-chart=Memory] .legend", "iB").map(drop)
+}
+
+/// Sweeps the first chart until its caption names the deployment.
+fn point_at_a_deployment(session: &Session) -> Result<()> {
+    let area = session.browser.evaluate("document.querySelector('.u-over').getBoundingClientRect().toJSON()")?;
+    let [left, right, top] = ["left", "right", "top"].map(|side| area[side].as_f64().unwrap_or_default());
+    let mut x = right;
+    wait_for("the deployment under the pointer", TIMEOUT, || {
+        x = if x - 10.0 > left { x - 10.0 } else { right - 1.0 };
+        session.browser.point_at(x, top + 10.0)?;
+        Ok(session.texts(".plot .deployed")?.concat().contains("storefront v0").then_some(()))
+    })
 }
 
 fn promote_a_canary(session: &Session) -> Result<()> {
@@ -99,6 +134,9 @@ fn promote_a_canary(session: &Session) -> Result<()> {
 /// Follows the links that an operator would, from the map to the cause.
 pub fn finds_the_failing_edge_and_its_cause(shop: &Shop) -> Result<()> {
     let session = Session::open(&shop.cluster)?;
+    session.visit("live?only=requests&failed=true")?;
+    session.find(".live tbody tr", "502")?;
+    session.pause_taps()?;
     session.visit("map")?;
     let failing = format!("{}.failing.origin", edge("service:orders", "service:payments"));
     session.find(&failing, "✕")?;
