@@ -133,10 +133,11 @@ fn render_service(service: &Service, routes: &[&Route], limit: usize) -> String 
         table(with_metrics(["Caller", "Encryption"], ""), service.callers.iter().map(caller_row).collect(), limit),
     ];
     let mut notes: Vec<String> = routes.iter().take(limit).flat_map(|it| route_notes(it, &instances, limit)).collect();
-    let unserved = routes.iter().filter(|route| !route.cause.is_empty() && service.cause.is_empty());
-    notes.extend(unserved.map(|route| format!("problem: {} has no instance: {}", route.name, route.cause)));
     let problems = [&service.cause].into_iter().filter(|cause| !cause.is_empty()).chain(&service.problems);
     notes.extend(problems.map(|problem| format!("problem: {problem}")));
+    // An invalid tag comes before the route that it leaves without instances.
+    let unserved = routes.iter().filter(|route| !route.cause.is_empty() && service.cause.is_empty());
+    notes.extend(unserved.map(|route| format!("problem: {} has no instance: {}", route.name, route.cause)));
     let body = tables.into_iter().flatten().chain((!notes.is_empty()).then(|| lines(&notes)));
     let body: Vec<String> = body.map(|part| format!("  {}", part.replace('\n', "\n  "))).collect();
     format!("{}\n{}", lines(&[title]), body.join("\n\n")).trim_end().to_owned()
