@@ -8,8 +8,9 @@ import { Prose } from "../components/prose.js";
 import { Table } from "../components/table.js";
 import { encryptionColumn, figureColumns } from "./figures.js";
 import { duration, split } from "./format.js";
+import { titleOf } from "./map/peers.js";
 
-/** @import { ClusterRoutes, Route, Target } from "./types.js" */
+/** @import { ClusterRoutes, Route, RoutedService, Target } from "./types.js" */
 
 export const KINDS = { http: "HTTP", passthrough: "Passthrough", port: "Port", vip: "Virtual address" };
 
@@ -88,10 +89,19 @@ const list = (items) => html`
     ${items.length > LISTED_MAX && html`<li>and ${items.length - LISTED_MAX} more</li>`}
   </ul>`;
 
+/** @param {{ of: RoutedService }} props */
+export function FailingCalls({ of: { Callers } }) {
+  const failing = Callers.filter(({ Cause }) => Cause);
+  return failing.length > 0 && html`
+    <${Notice} tone="bad" title="Calls fail">
+      ${list(failing.map((caller) => html`From ${titleOf(caller)}: <${Prose} text=${caller.Cause} />`))}
+    <//>`;
+}
+
 /** @param {{ of: ClusterRoutes }} props */
 export function RouteWarnings({ of: { LaggingNodes: nodes, Problems, Services } }) {
-  const ofTags = Services.flatMap((service) => service.Problems.map((text) => `${service.Name}: ${text}`));
-  const problems = [...Problems, ...ofTags];
+  const ofServices = Services.flatMap((service) => service.Problems.map((text) => `${service.Name}: ${text}`));
+  const problems = [...Problems, ...ofServices];
   return html`
     ${nodes.length > 0 && html`
       <${Notice} tone="warn" title="${counted(nodes.length, "node")} with outdated routes">
@@ -100,7 +110,7 @@ export function RouteWarnings({ of: { LaggingNodes: nodes, Problems, Services } 
           <${Prose} text=${Reason} />`))}
       <//>`}
     ${problems.length > 0 && html`
-      <${Notice} tone="warn" title="${counted(problems.length, "problem")} with tags or overrides">
+      <${Notice} tone="warn" title="${counted(problems.length, "problem")} with routes or instances">
         ${list(problems.map((text) => html`<${Prose} text=${text} />`))}
       <//>`}`;
 }

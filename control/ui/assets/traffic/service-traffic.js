@@ -11,7 +11,7 @@ import { TrafficStats } from "./figures.js";
 import { focusPath } from "./map/details.js";
 import { MapSection } from "./map/map.js";
 import { useClusterRoutes } from "./queries.js";
-import { RouteTable, RouteWarnings } from "./route-parts.js";
+import { FailingCalls, RouteTable, RouteWarnings } from "./route-parts.js";
 
 /** @import { ClusterRoutes } from "./types.js" */
 
@@ -35,13 +35,14 @@ export function ServiceTraffic({ name, namespace, children }) {
     <//>
     ${service?.Cause && html`
       <${Notice} tone="bad" title="No instance gets traffic"><${Prose} text=${service.Cause} /><//>`}
+    ${service && !service.Cause && html`<${FailingCalls} of=${service} />`}
+    ${routes.data && html`<${RouteWarnings} of=${routes.data} />`}
     <${TrafficStats} scope=${scope} first=${instances ? [instances] : []} />
     <${Charts} scope=${scope} />
     <${MapSection} title="Callers and dependencies" query=${scope} link=${focusPath(name, namespace)} />
     ${children}
     <${Section} title="Routes">
       <${Loaded} state=${routes} what="routes">${(/** @type {ClusterRoutes} */ all) => html`
-        <${RouteWarnings} of=${all} />
         <${RouteTable} routes=${all.Routes} empty="No routes." />`}
       <//>
     <//>`;

@@ -152,5 +152,5 @@ export interface RoutedService {
   MeshMode: "off" | "permissive" | "strict";
   MeshAudit: boolean;
   Traffic: Figures | null;
-  Callers: (Peer & { PlainCause: string })[];
+  Callers: (Peer & { Cause: string; PlainCause: string })[];
 }

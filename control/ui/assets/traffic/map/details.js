@@ -70,9 +70,10 @@ function OfNode({ node, edges, select }) {
 function Instances({ service: { Name, Namespace }, caller }) {
   const { data } = useClusterRoutes({ service: Name, namespace: Namespace, targets: false });
   const service = data?.Services.find((one) => one.Name === Name && one.Namespace === Namespace);
-  const plainCause = service?.Callers.find(({ ID }) => ID === caller)?.PlainCause;
+  const edge = service?.Callers.find(({ ID }) => ID === caller);
+  const [cause, plainCause] = [service?.Cause || edge?.Cause, edge?.PlainCause];
   return html`
-    ${service?.Cause && html`<p class="map-cause"><${Prose} text=${service.Cause} /></p>`}
+    ${cause && html`<p class="map-cause"><${Prose} text=${cause} /></p>`}
     ${service && !service.Cause && html`<p>${service.Active} of ${service.Instances} instances get traffic.</p>`}
     ${service && html`<p>Mode: ${modeOf(service)}.</p>`}
     ${plainCause && html`<p><${Prose} text=${`Not encrypted: ${plainCause}.`} /></p>`}
