@@ -8,6 +8,7 @@ mod connect;
 mod connected_udp;
 mod dataplane;
 mod dev;
+mod diagnoses;
 mod federation;
 mod firewalls;
 mod host_networks;
