@@ -146,5 +146,9 @@ patiently is_unreachable
 echo "packets for a node that is down do not take the default route"
 restart_agent n2
 ! has_device n2 || fail "the WireGuard device is left without its setting"
-! is_unreachable || fail "an unreachable route is left without its setting"
+# The agent removes the route when it has the routing, which comes after the data path is attached.
+is_routed() {
+  ! is_unreachable
+}
+patiently is_routed
 echo "a purge removes the WireGuard device, and so does turning it off"
