@@ -76,9 +76,9 @@ impl CrashReporter {
             Ok(Some(status)) if !status.success() => status.to_string(),
             Ok(None) if is_unexpected => "a status that this kernel tells only to its parent".to_owned(),
             Ok(_) => return,
-            Err(error) => return tracing::warn!(%error, "failed to wait for `meshctl {command}`"),
+            Err(error) => return tracing::warn!(%error, "failed to wait for `mesh-{command}`"),
         };
-        let mut description = format!("`meshctl {command}` has ended with {status}");
+        let mut description = format!("`mesh-{command}` has ended with {status}");
         tracing::error!("{description}");
         let lines = log::last_lines(&process.directory, process.log_position);
         if !lines.is_empty() {
@@ -120,7 +120,7 @@ mod tests {
                 .watch_child(Watched { command: "ingress", directory: dir.path().into(), pid, log_position: 8 }, child);
         }
         drop(reporter);
-        let expected = "`meshctl ingress` has ended with exit status: 101; its last lines: panicked at a.rs | oops";
+        let expected = "`mesh-ingress` has ended with exit status: 101; its last lines: panicked at a.rs | oops";
         assert_eq!([descriptions.recv().await, descriptions.recv().await], [Some(expected.to_owned()), None]);
     }
 }

@@ -50,10 +50,14 @@ impl Runner {
 
         self.observe_now();
         let mut service_ports = self.service_ports.subscribe();
-        let (netns, data_path) = (self.network.netns.clone(), Arc::clone(&self.context.data_path));
-        let (name, outbox) = (task.to_owned(), self.outbox.clone());
+        let netns = self.network.netns.clone();
+        let data_path = Arc::clone(&self.context.data_path);
+        let name = task.to_owned();
+        let outbox = self.outbox.clone();
         let work = self.spawn(async move {
-            let (mut pause, mut meter, mut reported) = (PAUSE_MIN, ThrottlingMeter::default(), None::<Observation>);
+            let mut pause = PAUSE_MIN;
+            let mut meter = ThrottlingMeter::default();
+            let mut reported: Option<Observation> = None;
             loop {
                 tokio::select! {
                     () = sleep(pause) => pause = (pause * 2).min(PAUSE_MAX),

@@ -24,7 +24,7 @@ pub fn a_crash_is_an_event_of_its_node(cluster: &mut Cluster) -> Result<()> {
         kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL)?;
         // Older kernels tell the status only to the parent.
         let status = if killed.is_some() { "has ended with signal: 9 (SIGKILL)" } else { "has ended with" };
-        let event = expect_parts("the node's last event", &["`meshctl ingress`", status, line], || {
+        let event = expect_parts("the node's last event", &["`mesh-ingress`", status, line], || {
             let node = cluster.meshctl(&["node", "status", "n1"])?;
             Ok(node.lines().find(|event| event.contains(line)).with_context(|| node.clone())?.to_owned())
         })?;
