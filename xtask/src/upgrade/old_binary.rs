@@ -72,6 +72,8 @@ fn is_of_this_build(name: &str) -> bool {
     name == "RUSTUP_TOOLCHAIN"
         || name == "CARGO"
         || name == "OUT_DIR"
+        // With incremental compilation, the kernel programs of 161ecebe fail the verifier.
+        || name == "CARGO_INCREMENTAL"
         || name.starts_with("CARGO_PKG_")
         || name.starts_with("CARGO_MANIFEST_")
 }
