@@ -38,7 +38,8 @@ pub(super) fn why_unreachable(samples: &[Sample<'_>]) -> Option<String> {
     let failures =
         |sample: &&Sample<'_>| sample.traffic.counters.connections_failed + sample.traffic.counters.unavailable;
     let worst = samples.iter().filter(|sample| super::causes::is_failing(&sample.traffic)).max_by_key(failures)?;
-    let (instance, alloc) = (worst.instance, worst.alloc.filter(|_| failures(&worst) > 0)?);
+    let instance = worst.instance;
+    let alloc = worst.alloc.filter(|_| failures(&worst) > 0)?;
     if let Some(problem) = job_health::missing_listener(alloc, instance.port) {
         return Some(format!("{}: {problem}", worst.name()));
     }

@@ -182,7 +182,8 @@ impl<'a> Reporter<'a> {
         };
         let samples: Vec<Sample<'_>> = instances.iter().filter_map(|instance| self.sample(key, instance)).collect();
         problems.extend(outliers::slow_instances(&samples, |alloc| job_health::why_slow(self.sources.catalog, alloc)));
-        let (unreachable, only_failing) = (outliers::why_unreachable(&samples), outliers::only_failing(&samples));
+        let unreachable = outliers::why_unreachable(&samples);
+        let only_failing = outliers::only_failing(&samples);
         let suspicion = outliers::suspicion(&samples, |alloc| job_health::why_failing(self.sources.catalog, alloc));
         let destination = Destination {
             cause: &cause,

@@ -13,7 +13,8 @@ use serde_json::json;
 #[ignore = "slow: waits for a node to count as down, and for the servers' steps of ten seconds"]
 fn the_first_cause_of_each_break_is_the_true_one() -> Result<()> {
     let mut cluster = app::start_without_agents("breaks", 3)?;
-    let (disk, data) = (cluster.lab.dir().join("small-disk"), cluster.lab.dir().join("data"));
+    let disk = cluster.lab.dir().join("small-disk");
+    let data = cluster.lab.dir().join("data");
     cluster.lab.small_disk(&disk, 64)?;
     std::fs::create_dir(&data)?;
     let own_settings = [
