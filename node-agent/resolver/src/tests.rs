@@ -264,7 +264,7 @@ async fn a_batch_for_several_addresses_is_answered_from_each() {
     }
 }
 
-/// A listener with one thread uses its socket as release 161ecebe does.
+/// A listener with one thread uses its socket as release 0.1.0 does.
 #[tokio::test]
 async fn no_query_is_lost_between_listeners_with_one_socket_and_with_several() {
     let (sockets, mut tasks) = (bind(), JoinSet::new());

@@ -228,7 +228,7 @@ impl<'a> Reporter<'a> {
         let is_guarded = instances.iter().any(|one| one.connect_port.is_some() || enforces_intentions(&one.meta));
         let edge = |(caller, total): (Option<&traffic::Caller>, Total)| {
             let traffic = total.metrics();
-            // Nodes of release 161ecebe refuse without reporting it.
+            // Nodes of release 0.1.0 refuse without reporting it.
             let is_refused = traffic.counters.connections_failed > 0 && (is_guarded || traffic.counters.denied > 0);
             let denying_rule = match caller {
                 Some(traffic::Caller::Service(source)) if is_refused => self.sources.intentions.denying(source, key),

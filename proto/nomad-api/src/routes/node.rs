@@ -295,7 +295,7 @@ pub struct TraceReport {
     pub verdict: String,
     /// Changes that the trace itself caused.
     pub side_effects: String,
-    /// `None` unless the connection is for an instance or an allocation, and from agents of release 161ecebe.
+    /// `None` unless the connection is for an instance or an allocation, and from agents of release 0.1.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh: Option<MeshTrace>,
 }
