@@ -36,6 +36,12 @@ pub fn explain(
     let explainer = Explainer { observed, image, compilation };
     let key = explainer.key();
     let mut steps = vec![("frontend", explainer.frontend(&key))];
+    if is_of_other_family(observed, image) {
+        let family = if observed.dst.is_ipv6() { "IPv6" } else { "IPv4" };
+        steps
+            .push(("family", format!("no instance listens on {family}, so this address does not lead to the service")));
+        return steps;
+    }
     if let Some(vip) = image.vips.get(&key) {
         if vip.flags & abi::VIP_CLUSTER_IP != 0 {
             steps.push(("clients", explainer.clients_of_vips()));
@@ -54,6 +60,12 @@ pub fn explain(
     }
     steps.extend(explainer.intention(&key).map(|(text, _)| ("intentions", text)));
     steps
+}
+
+/// Whether the packet is for a frontend whose instances listen only on the other address family.
+pub fn is_of_other_family(observed: &Observed, image: &MapImage) -> bool {
+    let key = Explainer { observed, image, compilation: None }.key();
+    image.vips.contains_key(&key) && image.frontend_for(&key, observed.dst.is_ipv6()).is_none()
 }
 
 /// Whether intentions deny the connection.
@@ -86,8 +98,7 @@ impl Explainer<'_> {
 
     /// The frontend whose ring decides about the client's new flows.
     fn balancer(&self, key: &VipKey) -> Option<&VipValue> {
-        let own = self.image.frontend_for(key, self.observed.dst.is_ipv6());
-        own.or_else(|| self.image.vips.get(key))
+        self.image.frontend_for(key, self.observed.dst.is_ipv6())
     }
 
     fn map_key(&self, address: IpAddr) -> Be32 {

@@ -1,7 +1,7 @@
 //! Which routes a routing has, and which instances are behind each, with the rules of the ingress and of the data
 //! path. What depends on the node, such as ports that other programs hold, zones and slow starts, is left out.
 
-use model::{EVERY_PORT, Health, Instance, NodeId, RoutedService, RoutingSnapshot, namespace};
+use model::{EVERY_PORT, Health, Instance, MappedIpv6Prefix, NodeId, RoutedService, RoutingSnapshot, namespace};
 use nomad_api::routes::cluster::{Redirect, RouteKind};
 use ordered::SharedSort;
 use route_tags::edge::{self, KernelPort, KernelPortRoute, Proto};
@@ -97,7 +97,9 @@ impl<'a> Topology<'a> {
             }
         }
         self.add_ports(&mut layout);
-        layout.routes.extend(self.routing.services.values().flat_map(|service| vips(service)));
+        layout
+            .routes
+            .extend(self.routing.services.values().flat_map(|service| vips(service, self.routing.ipv6_prefix)));
         layout
     }
 
@@ -207,7 +209,7 @@ fn port<'a>(service: &RoutedService, route: KernelPortRoute, instances: &[&'a In
     }
 }
 
-fn vips(service: &RoutedService) -> Vec<RouteLayout<'_>> {
+fn vips<'a>(service: &'a RoutedService, ipv6_prefix: Option<MappedIpv6Prefix>) -> Vec<RouteLayout<'a>> {
     let mut ports: BTreeMap<KernelPort, Vec<&Instance>> = BTreeMap::new();
     for declared in &service.ports {
         ports.extend(with_protos(declared.port, declared.accepts_udp).map(|port| (port, Vec::new())));
@@ -218,11 +220,17 @@ fn vips(service: &RoutedService) -> Vec<RouteLayout<'_>> {
             ports.entry(port).or_default().push(instance);
         }
     }
-    let route = |(KernelPort { port, proto }, instances): (KernelPort, Vec<_>)| {
+    let route = |(KernelPort { port, proto }, instances): (KernelPort, Vec<&'a Instance>)| {
         let port = if port == EVERY_PORT { "any".to_owned() } else { port.to_string() };
+        // The IPv4 address does not lead to instances that listen on IPv6 only.
+        let is_ipv6_only = !instances.is_empty() && instances.iter().all(|one| !one.steering.families.has_ipv4());
+        let address = match (service.vip, ipv6_prefix) {
+            (IpAddr::V4(vip), Some(prefix)) if is_ipv6_only => prefix.map(vip).into(),
+            _ => service.vip,
+        };
         RouteLayout {
             kind: RouteKind::Vip,
-            name: format!("{}:{port}/{}", host(service.vip), proto.as_str()),
+            name: format!("{}:{port}/{}", host(address), proto.as_str()),
             services: vec![service.name.clone()],
             members: balanced(&instances),
             ..RouteLayout::default()

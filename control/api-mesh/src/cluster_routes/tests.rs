@@ -262,3 +262,24 @@ fn a_selection_keeps_one_namespace_service_or_route() {
     assert_eq!(counts(Selection { namespace: text("team"), targets_max: Some(0), ..Selection::default() }), (1, 2, 0));
     assert_eq!(counts(Selection { route: text("a.test/"), ..Selection::default() }), (1, 1, 1));
 }
+
+#[test]
+fn a_service_that_listens_on_ipv6_only_is_listed_at_its_ipv6_address() {
+    let mut world = world();
+    world.run("web", &[], &[Health::Passing]);
+    let catalog = &Catalog::from_image(CatalogImage { nodes: vec![Arc::new(node(1))], ..world.image.clone() });
+    let mut routing = catalog.routing();
+    routing.ipv6_prefix = Some(model::MappedIpv6Prefix::from_bytes([0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]));
+    let web = Arc::make_mut(routing.services.get_mut("web").unwrap());
+    Arc::make_mut(&mut web.instances[0]).steering.families = model::Families::Ipv6;
+
+    let sources = Sources {
+        catalog,
+        measured: &world.measured,
+        intentions: &world.intentions,
+        may: &|_| true,
+        now: Timestamp::from_secs(1000),
+    };
+    let report = report::build(&sources, &routing, &super::overrides(catalog, |_| true), &Selection::default());
+    assert_eq!(report.routes.iter().map(|route| route.name.as_str()).collect::<Vec<_>>(), ["[fd00::a2b:1]:80/tcp"]);
+}

@@ -51,11 +51,15 @@ pub fn report(
     }
 }
 
-/// The address that the packet is for after load balancing. `None` if its source may not reach the frontend.
+/// The address that the packet is for after load balancing. `None` if its source may not reach the frontend,
+/// or no instance listens on its address family.
 pub fn target(query: &TraceQuery, packet: &TestPacket, run: &Simulation, image: &MapImage) -> Option<SocketAddr> {
     let tracer = Tracer { packet, proto: proto(query).ok()?, run, image, compilation: None };
-    let backend = || dataplane::trace::backend(&tracer.observed(), image).unwrap_or(packet.dst);
-    (!run.reasons.contains(&Reason::SourceDenied)).then(backend)
+    let observed = tracer.observed();
+    if run.reasons.contains(&Reason::SourceDenied) || dataplane::trace::is_of_other_family(&observed, image) {
+        return None;
+    }
+    Some(dataplane::trace::backend(&observed, image).unwrap_or(packet.dst))
 }
 
 struct Tracer<'a> {

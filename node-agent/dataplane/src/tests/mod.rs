@@ -1460,6 +1460,19 @@ fn frontends_are_reached_by_either_family_unless_the_service_takes_one() {
         let compilation = fresh(&snapshot);
         assert_eq!(served(&compilation), addresses, "{families:?}");
         assert!(compilation.image().vips.values().all(|vip| vip.flags & flag != 0));
+
+        let observed = crate::Observed {
+            src: ip("10.64.1.9"),
+            dst: (ip("10.77.0.11"), 80).into(),
+            proto: Proto::Tcp,
+            is_syn: true,
+            hash: 0,
+            client_hash: 0,
+            affinity_backend: None,
+            flow_backend: None,
+        };
+        let traced = crate::trace::backend(&observed, compilation.image());
+        assert_eq!(traced.is_some(), families.has_ipv4(), "a trace finds only a backend that the kernel would choose");
     }
 }
 
