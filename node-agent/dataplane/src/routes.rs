@@ -74,7 +74,7 @@ impl FrontendSource {
     pub fn as_str(self) -> &'static str {
         match self {
             FrontendSource::Vip => "vip",
-            FrontendSource::KernelPort => "edge",
+            FrontendSource::KernelPort => "kernel port",
             FrontendSource::HostPort => "port",
         }
     }

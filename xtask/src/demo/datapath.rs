@@ -116,7 +116,7 @@ impl Demo {
         let (node, edge) = (&self.cluster.nodes[0].machine, self.edge(0)?);
         let dst = edge.to_string();
         let trace = self.cluster.meshctl_on(node, &["route", "trace", "-src", "10.78.0.2:40000", "-dst", &dst])?;
-        ensure!(trace.contains("belongs to web (edge)") && trace.contains("verdict:"), "{trace}");
+        ensure!(trace.contains("belongs to web (kernel port)") && trace.contains("verdict:"), "{trace}");
         let stray = SocketAddr::new(edge.ip(), TUNNEL_PORT);
         let sent = self.cluster.client.enter(move || UdpSocket::bind("0.0.0.0:0")?.send_to(TUNNEL_HEADERS, stray))?;
         sent.join().ok().flatten().context("the client's thread panicked")??;

@@ -158,7 +158,8 @@ fn render_mesh(RouteService { mesh_mode, encryption, .. }: &RouteService) -> Str
 
 fn render_frontend(frontend: &RouteFrontend) -> String {
     let port = if frontend.port == 0 { "any".to_owned() } else { frontend.port.to_string() };
-    format!("{}/{} ({})", host_port(frontend.address, port), frontend.proto, frontend.source.as_str())
+    let kind = if frontend.source == FrontendSource::Edge { "kernel port" } else { frontend.source.as_str() };
+    format!("{}/{} ({kind})", host_port(frontend.address, port), frontend.proto)
 }
 
 /// Why one of the service's HTTP routes has no instance.

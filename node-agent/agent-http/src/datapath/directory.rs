@@ -126,6 +126,6 @@ mod tests {
         let mapped = |text| IpAddr::V6(prefix.map_ip(ip(text)).unwrap());
         assert_eq!(directory.client_of_vip(ip("10.43.0.3")), Some(ip("10.64.0.1")));
         assert_eq!(directory.client_of_vip(mapped("10.43.0.3")), Some(mapped("10.64.0.1")));
-        assert_eq!(directory.client_of_vip(ip("10.0.0.11")), None, "an edge port is open to the outside");
+        assert_eq!(directory.client_of_vip(ip("10.0.0.11")), None, "a kernel port is open to the outside");
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PORT: u16 = 8125;
-const EDGE_PORT: u16 = 8126;
+const KERNEL_PORT: u16 = 8126;
 
 #[test]
 fn sockets_of_a_node_and_its_allocations_reach_the_new_instance() -> Result<()> {
@@ -30,7 +30,7 @@ fn sockets_of_a_node_and_its_allocations_reach_the_new_instance() -> Result<()> 
     });
     addresses.extend(mapped);
     let mut senders = connect(&allocation, &addresses)?;
-    addresses.extend([SocketAddr::from((Ipv4Addr::LOCALHOST, EDGE_PORT)), (Ipv6Addr::LOCALHOST, EDGE_PORT).into()]);
+    addresses.extend([SocketAddr::from((Ipv4Addr::LOCALHOST, KERNEL_PORT)), (Ipv6Addr::LOCALHOST, KERNEL_PORT).into()]);
     senders.extend(connect(&site.node.path(), &addresses)?);
 
     all_arrive(&senders, &first).context("at first")?;
@@ -58,7 +58,7 @@ fn sockets_reach_the_new_instance_on_a_machine_without_an_uplink() -> Result<()>
     let mut addresses = site.frontends()?;
     addresses.retain(SocketAddr::is_ipv4);
     let mut senders = connect(&allocation, &addresses)?;
-    addresses.push((Ipv4Addr::LOCALHOST, EDGE_PORT).into());
+    addresses.push((Ipv4Addr::LOCALHOST, KERNEL_PORT).into());
     senders.extend(connect(&machine.path(), &addresses)?);
 
     all_arrive(&senders, &first).context("at first")?;
@@ -80,8 +80,9 @@ impl Site<'_> {
     /// Runs a version of a job on a node whose name matches, and returns the network namespace of its only allocation,
     /// whose task does nothing. The job `stats` is a service.
     fn run(&self, name: &str, node: &str, version: u32) -> Result<PathBuf> {
-        let service =
-            format!("service {{\nname = \"stats\"\nport = \"udp\"\ntags = [\"urlprefix-:{EDGE_PORT} proto=udp\"]\n}}");
+        let service = format!(
+            "service {{\nname = \"stats\"\nport = \"udp\"\ntags = [\"urlprefix-:{KERNEL_PORT} proto=udp\"]\n}}"
+        );
         let service = if name == "stats" { service.as_str() } else { "" };
         let text = format!(
             r#"
@@ -138,11 +139,11 @@ job "{name}" {{
         let address = |frontend: &Value| {
             let address: IpAddr = frontend["address"].as_str()?.parse().ok()?;
             let port = frontend["port"].as_u64()?.try_into().ok()?;
-            (frontend["source"] == "vip" || port == EDGE_PORT && address.is_ipv4())
+            (frontend["source"] == "vip" || port == KERNEL_PORT && address.is_ipv4())
                 .then_some(SocketAddr::new(address, port))
         };
         let found: Vec<SocketAddr> = udp.filter_map(address).collect();
-        ensure!([PORT, EDGE_PORT].iter().all(|port| found.iter().any(|one| one.port() == *port)), "only {found:?}");
+        ensure!([PORT, KERNEL_PORT].iter().all(|port| found.iter().any(|one| one.port() == *port)), "only {found:?}");
         Ok(found)
     }
 

@@ -52,7 +52,7 @@ pub fn add(report: &mut TraceReport, query: &TraceQuery, target: SocketAddr, tab
     if steered {
         let how = if transport == Transport::Mtls { "with mTLS" } else { "without TLS" };
         let outcome = if allowed { "allowed" } else { "denied" };
-        report.verdict = format!("steered to the caller's mesh proxy, which connects to {target} {how}; {outcome}");
+        report.verdict = format!("redirected to the caller's mesh proxy, which connects to {target} {how}; {outcome}");
     } else if !allowed {
         report.verdict = "refused; see the decision above".to_owned();
     } else if transport == Transport::SameNode && target != query.dst {
