@@ -96,7 +96,7 @@ mod tests {
         check("proxy.transparent_proxy", &Support::Supported);
         check("proxy.transparent_proxy.exclude_uids", &Support::Ignored);
         check("gateway.ingress.listener.service.hosts", &Support::Supported);
-        let direct = "remove the gateway: nodes of all datacenters reach each other directly".to_owned();
+        let direct = "remove the gateway: nodes with `client.gateway` carry traffic between networks".to_owned();
         check("gateway.mesh", &Support::Unsupported(direct));
     }
 

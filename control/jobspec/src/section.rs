@@ -131,8 +131,8 @@ const ALTERNATIVES: [(&str, &str); 7] = [
     ("disk", "write `ephemeral_disk { size = … }` in the group"),
     ("config", "remove it: it configures Envoy, which is not used"),
     ("driver", "remove it: the node's service mesh proxy replaces this task"),
-    ("mesh", "remove the gateway: nodes of all datacenters reach each other directly"),
-    ("mode", "remove it: nodes of all datacenters reach each other directly"),
+    ("mesh", "remove the gateway: nodes with `client.gateway` carry traffic between networks"),
+    ("mode", "remove it: meshctl uses gateways wherever nodes cannot reach each other directly"),
     ("identity", "remove it: services are registered without a token"),
     ("vault_token", "remove it: tasks log in to Vault with their own identity"),
 ];
