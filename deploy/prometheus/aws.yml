@@ -1,4 +1,4 @@
-# Scrapes a cluster of the AWS module, in place of prometheus.yml. See docs/aws.md.
+# Scrapes a cluster of the AWS module, in place of prometheus.yml. See docs/install/aws.md.
 # Set the region and the cluster's name, here `meshctl`, in both jobs. Prometheus needs ec2:DescribeInstances.
 
 global:

@@ -1,4 +1,4 @@
-# Scrapes a meshctl cluster. See docs/monitoring.md.
+# Scrapes a meshctl cluster. See docs/operate/monitoring.md.
 # Paths are relative to this file. Set the servers' addresses, and add ca.pem and consul.token.
 
 global:

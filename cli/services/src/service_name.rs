@@ -31,7 +31,7 @@ impl ServiceName {
         Self::readings(text).swap_remove(0)
     }
 
-    /// The service of a DNS name in any domain, in the forms of docs/dns.md.
+    /// The service of a DNS name in any domain, in the forms of docs/reference/dns.md.
     pub fn in_dns(text: &str) -> Option<Self> {
         let text = text.trim_end_matches('.').to_lowercase();
         let labels: Vec<&str> = text.split('.').collect();

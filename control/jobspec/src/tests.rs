@@ -754,8 +754,10 @@ fn snippets(page: &str) -> Vec<String> {
 
 #[test]
 fn snippets_in_the_docs_parse() {
-    let pages = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs")).expect("docs");
-    let pages = pages.map(|entry| entry.expect("an entry").path()).filter(|path| path.is_file());
+    let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let groups = ["start", "install", "jobs", "traffic", "operate", "reference"];
+    let pages = groups.into_iter().flat_map(|group| std::fs::read_dir(docs.join(group)).expect("a directory"));
+    let pages = pages.map(|entry| entry.expect("an entry").path());
     let pages = pages.map(|page| std::fs::read_to_string(page).expect("text"));
     let all: Vec<String> = pages.flat_map(|page| snippets(&page)).collect();
     assert!(all.len() > 20, "{all:#?}");

@@ -8,8 +8,8 @@
 //!
 //! Queries for names outside the zone are refused, or forwarded ([`ForwardedQuery`]) and cached ([`ResponseCache`]).
 //!
-//! The names are the same as Consul's; docs/dns.md lists them. In addition, `<service>` alone resolves to the service's
-//! virtual address.
+//! The names are the same as Consul's; docs/reference/dns.md lists them. In addition, `<service>` alone resolves to
+//! the service's virtual address.
 
 mod alias;
 mod answer;

@@ -13,7 +13,7 @@ INTRODUCTION = """\
 
 <!-- Generated from tests/conformance/differential/differences.toml. To update: cargo xtask docs -->
 
-A test sends the same requests to meshctl in [compatibility mode](../drop-in.md#compatibility-mode), to Nomad 1.6.3 and
+A test sends the same requests to meshctl in [compatibility mode](drop-in.md#compatibility-mode), to Nomad 1.6.3 and
 to Consul 1.7.3, and runs the commands of both against meshctl. This page lists every difference that it finds. Fields
 and headers that only meshctl sends do not count. Where later versions differ from these two, meshctl follows the later
 ones.

@@ -1,11 +1,11 @@
-//! Reads the commands of docs/aws.md, so that the test runs what the reader types.
+//! Reads the commands of docs/install/aws.md, so that the test runs what the reader types.
 
 use crate::build::root;
 use anyhow::{Result, ensure};
 
 /// The `sh` blocks between a heading and the next one.
 pub fn section(heading: &str) -> Result<String> {
-    commands(&std::fs::read_to_string(root().join("docs/aws.md"))?, heading)
+    commands(&std::fs::read_to_string(root().join("docs/install/aws.md"))?, heading)
 }
 
 fn commands(guide: &str, heading: &str) -> Result<String> {
@@ -19,7 +19,7 @@ fn commands(guide: &str, heading: &str) -> Result<String> {
             _ => {}
         }
     }
-    ensure!(!script.is_empty(), "docs/aws.md has no commands under the heading \"{heading}\"");
+    ensure!(!script.is_empty(), "docs/install/aws.md has no commands under the heading \"{heading}\"");
     Ok(script)
 }
 

@@ -13,7 +13,7 @@ pub(super) struct Area {
 pub(super) const AREAS: &[Area] = &[
     Area {
         title: "Replacing Nomad, Consul and fabio",
-        pages: "[drop-in](drop-in.md), [migration](migration.md)",
+        pages: "[drop-in](../reference/drop-in.md), [migration](../install/migration.md)",
         works: &[
             "the names `nomad` and `consul`, with their `agent` and their other commands",
             "their configuration files and `fabio.properties` as they are; `meshctl migrate config` translates them",
@@ -23,7 +23,7 @@ pub(super) const AREAS: &[Area] = &[
     },
     Area {
         title: "Jobs",
-        pages: "[job files](job-files.md), [scheduler](scheduler.md)",
+        pages: "[job files](../jobs/job-files.md), [scheduler](../reference/scheduler.md)",
         works: &[
             "job types `service`, `batch`, `system` and `sysbatch`; periodic and parameterized jobs",
             "constraints, affinities, spreads, node pools",
@@ -31,8 +31,9 @@ pub(super) const AREAS: &[Area] = &[
             "`depends_on`, disruption budgets, rebalancing",
             "`update` with canaries, also for system jobs, and with start-first",
             "plan, scale, revert and restart; `scaling` for autoscalers",
-            "[`multiregion`](multiregion-jobs.md), also with a takeover of lost regions",
-            "[tags of versions](scheduler.md#keep-a-version-of-a-job); job files in [HCL1](job-files.md#files-in-hcl1)",
+            "[`multiregion`](../reference/regions.md#multiregion-jobs), also with a takeover of lost regions",
+            "[tags of versions](../reference/scheduler.md#keep-a-version-of-a-job); job files in \
+             [HCL1](../reference/job-specification.md#files-in-hcl1)",
         ],
         not_yet: &[
             "`schedule`, and `consul` with a namespace or another cluster",
@@ -41,18 +42,19 @@ pub(super) const AREAS: &[Area] = &[
     },
     Area {
         title: "Tasks",
-        pages: "[looking inside](inside-tasks.md), [security](security.md)",
+        pages: "[looking inside](../jobs/debugging.md), [security](../reference/security.md)",
         works: &[
             "drivers `exec`, `raw_exec`, `docker`, `podman`, `java` and `qemu`",
-            "host volumes, [dynamic host volumes and CSI volumes](volumes.md), devices, reserved CPU cores",
+            "host volumes, [dynamic host volumes and CSI volumes](../jobs/volumes.md), devices, reserved CPU cores",
             "disks that stay on their node or migrate",
             "lifecycle hooks, sidecars, leaders",
-            "[templates](job-files.md#templates) with the functions of consul-template and sprig; \
-             [artifacts](artifacts.md)",
-            "tokens and secrets from [Vault](vault.md), and identities that other services can verify",
-            "[`secret` blocks](vault.md#refer-to-secrets-in-the-job-file), for secrets in Vault and in variables",
+            "[templates](../reference/job-specification.md#templates) with the functions of consul-template and sprig; \
+             [artifacts](../reference/artifacts.md)",
+            "tokens and secrets from [Vault](../reference/vault.md), and identities that other services can verify",
+            "[`secret` blocks](../jobs/secrets.md#refer-to-secrets-in-the-job-file), for secrets in Vault and in \
+             variables",
             "the cluster's API for tasks, with their own identity and \
-             [socket](inside-tasks.md#use-the-api-from-inside-a-task)",
+             [socket](../jobs/secrets.md#use-the-api-from-inside-a-task)",
             "HTTP, TCP, gRPC, script and TTL checks",
             "restart, signal, stop and stats; running programs and reading files inside tasks",
             "`action` blocks: commands for operators",
@@ -65,7 +67,7 @@ pub(super) const AREAS: &[Area] = &[
         works: &[
             "IPv4 and IPv6, TCP and UDP",
             "ports at other addresses of a node (`host_network`)",
-            "[networks of CNI plugins](job-files.md#networks-of-cni-plugins) (`cni/…`)",
+            "[networks of CNI plugins](../reference/job-specification.md#networks-of-cni-plugins) (`cni/…`)",
             "virtual addresses for services, and ports on every node (`urlprefix-:80 proto=tcp`)",
             "Maglev hashing with weights, zone preference, slow start, session affinity, allow lists",
             "replies through the node that took the connection (`via-entry` tunnel), or straight to the client \
@@ -74,24 +76,26 @@ pub(super) const AREAS: &[Area] = &[
             "load balancing at the socket, for programs inside the cluster",
             "resets for connections whose instance is gone, ICMP in both directions, fragmented packets",
             "instances on machines without an agent, with IPv4 or IPv6 addresses",
-            "[kernel ports that carry HTTP](ingress.md#kernel-ports-that-carry-http), whose kept connections leave \
+            "[kernel ports that carry HTTP](../reference/ingress.md#kernel-ports-that-carry-http), whose kept \
+             connections leave \
              failing instances",
             "VLANs, bridges, bonds and teams as uplinks; nodes with different MTUs; [tuning of network \
-             cards](network-cards.md)",
-            "[rates, errors and latency](traffic.md) of the whole cluster: `meshctl route list`, `show`, `watch`, `top`, \
+             cards](../reference/host-network.md#network-cards)",
+            "[rates, errors and latency](../reference/traffic.md) of the whole cluster: `meshctl route list`, `show`, \
+             `watch`, `top`, \
              `tap`, `trace`, `flows` and `drops`; Prometheus metrics",
         ],
         not_yet: &["IPv6 between nodes that have no IPv4"],
     },
     Area {
         title: "Service mesh",
-        pages: "[service mesh](mesh.md), [gateways and native services](mesh-gateways.md)",
+        pages: "[service mesh](../traffic/mesh.md), [gateways and native services](../reference/mesh.md)",
         works: &[
             "`connect` with `sidecar_service` and upstreams, without Envoy and sidecars",
             "TLS 1.3 between services, both of which prove who they are",
             "transparent mTLS for a cluster, a namespace or a service; `transparent_proxy`",
             "intentions between services, with or without TLS, also by path and method",
-            "[routers, splitters and resolvers](mesh-config.md) for HTTP between services",
+            "[routers, splitters and resolvers](../reference/mesh-config.md) for HTTP between services",
             "ingress and terminating `gateway`, `expose`, `native`, and the common keys of `config`",
         ],
         not_yet: &[
@@ -101,14 +105,16 @@ pub(super) const AREAS: &[Area] = &[
     },
     Area {
         title: "HTTP routes",
-        pages: "[HTTP routes](ingress.md)",
+        pages: "[HTTP routes](../reference/ingress.md)",
         works: &[
             "fabio's tags, on port 9999 of every node: hosts, paths, weights, redirects, access lists",
             "websockets, and gRPC with `dsthost`",
-            "HTTPS with [certificates](certificates.md) from variables, Vault, ACME or a directory; TLS passthrough \
+            "HTTPS with [certificates](../reference/certificates.md) from variables, Vault, ACME or a directory; TLS \
+             passthrough \
              by server name",
             "the PROXY protocol in both directions",
-            "[options of routes](route-options.md): gzip, HSTS, headers, CORS, rate limits, passwords, forward \
+            "[options of routes](../reference/route-options.md): gzip, HSTS, headers, CORS, rate limits, passwords, \
+             forward \
              authentication, sticky cookies, routing by header or cookie, timeouts, retry budgets, ejection",
             "retries; instances that refuse connections are skipped",
             "a page for requests without a route; access logs in JSON and in fabio's formats",
@@ -124,7 +130,7 @@ pub(super) const AREAS: &[Area] = &[
     },
     Area {
         title: "Web interface",
-        pages: "[web interface](web-interface.md)",
+        pages: "[web interface](../reference/web-interface.md)",
         works: &[
             "servers, nodes, jobs, allocations, logs, services, all of them live",
             "running, changing, dispatching, scaling, restarting and stopping jobs; deployments; drains",
@@ -135,32 +141,37 @@ pub(super) const AREAS: &[Area] = &[
     },
     Area {
         title: "Servers",
-        pages: "[servers](servers.md)",
+        pages: "[servers](../reference/servers.md)",
         works: &[
             "Raft on disk, autopilot; snapshots, also on a schedule to S3 or a directory",
             "clusters that form by themselves; joining with a token, with `encrypt` or with a certificate",
             "mTLS from the cluster's own certificate authority, with renewal",
             "peers that probe each other's kernels to find lost nodes",
             "keys and variables, sessions and locks",
-            "tokens and policies ([access](access.md)), [namespaces and quotas](namespaces.md)",
-            "[single sign-on](sso.md) with OIDC and JWT; the [audit log](audit.md)",
+            "tokens and policies ([access](../operate/access.md)), [namespaces and \
+             quotas](../reference/access.md#namespaces)",
+            "[single sign-on](../reference/access.md#single-sign-on) with OIDC and JWT; the [audit \
+             log](../reference/audit.md)",
             "blocking queries, event stream, also as gRPC",
             "the files that jobs were submitted as",
-            "[regions](regions.md) that find each other by gossip, also behind NAT, with replicated policies and tokens",
-            "[services across regions](region-services.md) and [far datacenters](far-datacenters.md), through gateways",
+            "[regions](../traffic/regions.md) that find each other by gossip, also behind NAT, with replicated \
+             policies and tokens",
+            "[services across regions](../reference/regions.md#exported-services) and [far \
+             datacenters](../reference/regions.md#far-datacenters), through gateways",
         ],
         not_yet: &["UDP between regions", "Consul's auth method types `kubernetes` and `aws-iam`"],
     },
     Area {
         title: "Nodes",
-        pages: "[configuration](configuration.md)",
+        pages: "[configuration](../reference/configuration-files.md)",
         works: &[
             "configuration files that can be reloaded, and metadata that can change at runtime",
-            "agents [without root or eBPF](node-modes.md)",
+            "agents [without root or eBPF](../reference/host-network.md#nodes-without-root-or-ebpf)",
             "`meshctl doctor`, and `meshctl top` for what nodes and allocations use",
             "metrics of tasks and of the machine, with Nomad's names (`telemetry`)",
             "finding servers through AWS, Google Cloud and Azure",
-            "draining at shutdown, at scale-in and at spot interruptions; a [Terraform module for AWS](aws.md)",
+            "draining at shutdown, at scale-in and at spot interruptions; a [Terraform module for \
+             AWS](../install/aws.md)",
         ],
         not_yet: &["finding servers through other cloud providers"],
     },
@@ -168,10 +179,13 @@ pub(super) const AREAS: &[Area] = &[
         title: "DNS",
         pages: "",
         works: &[
-            "[Consul's names](dns.md#names) of services, mesh proxies, nodes and prepared queries, with SRV \
-             records, in `.cluster` and `.consul`; others there are asked of a [Consul that still runs](migration.md)",
+            "[Consul's names](../reference/dns.md#names) of services, mesh proxies, nodes and prepared queries, with \
+             SRV \
+             records, in `.cluster` and `.consul`; others there are asked of a [Consul that still \
+             runs](../install/migration.md)",
             "PTR records for nodes, virtual addresses and instances",
-            "[all other names](dns.md#all-other-names), with a cache, for allocations; for programs on the node and \
+            "[all other names](../reference/dns.md#all-other-names), with a cache, for allocations; for programs on \
+             the node and \
              listed clients, with `dns.recursors`",
             "metadata of nodes in TXT records",
             "answers from the kernel to allocations that ask for addresses of services and nodes",
@@ -180,21 +194,22 @@ pub(super) const AREAS: &[Area] = &[
     },
     Area {
         title: "Consul's API",
-        pages: "[ports and TLS](configuration.md#http-api-for-other-machines)",
+        pages: "[ports and TLS](../reference/configuration-files.md#http-api-for-other-machines)",
         works: &[
-            "`/v1/catalog` and `/v1/health`, also for datacenters of [other regions](regions.md)",
-            "`?stale` and `?cached` reads of a service [from the node](servers.md#reads-that-a-node-answers), for \
+            "`/v1/catalog` and `/v1/health`, also for datacenters of [other regions](../traffic/regions.md)",
+            "`?stale` and `?cached` reads of a service [from the \
+             node](../reference/servers.md#reads-that-a-node-answers), for \
              an hour also without servers",
             "`/v1/kv`, `/v1/session` and `/v1/txn`, also over what is registered through the catalog",
             "`/v1/query`: prepared queries and templates, with failover to other datacenters and regions",
             "`/v1/event/fire` and `/v1/event/list`",
-            "`/v1/connect/intentions` and [`/v1/config`](mesh-config.md), if the servers have \
-             `node_api = \"everything\"` ([servers](servers.md)); `/v1/discovery-chain`",
-            "`/v1/connect/ca` and `/v1/agent/connect`, for [native services](mesh-gateways.md#native-services)",
+            "`/v1/connect/intentions` and [`/v1/config`](../reference/mesh-config.md), if the servers have \
+             `node_api = \"everything\"` ([servers](../reference/servers.md)); `/v1/discovery-chain`",
+            "`/v1/connect/ca` and `/v1/agent/connect`, for [native services](../reference/mesh.md#native-services)",
             "programs that register themselves as services, with HTTP, TCP, UDP, gRPC, HTTP/2, TTL and alias checks",
             "checks and maintenance of whole nodes",
-            "[services and checks in configuration files](consul-catalog.md), there also with scripts",
-            "`/v1/acl`: [tokens, policies and roles](access.md), with service and node identities",
+            "[services and checks in configuration files](../reference/consul-catalog.md), there also with scripts",
+            "`/v1/acl`: [tokens, policies and roles](../operate/access.md), with service and node identities",
             "`/v1/operator`, `/v1/snapshot` and `/v1/coordinate`; joining, leaving and `monitor`",
             "`TaggedAddresses` of services, and of machines without an agent",
             "`/v1/catalog/register` and `/v1/catalog/deregister`, for machines without an agent, with checks that \

@@ -423,7 +423,7 @@ mod tests {
              `/v1/metrics?format=prometheus` serves these in Prometheus's text format, and `/v1/metrics` in Nomad's JSON\n\
              format, in which names that begin with `nomad` have dots. Those that end with `_total` are counters. Agents\n\
              have [other metrics](metrics-agent.md). Outside compatibility mode, the text format has all names\n\
-             [in snake case](../monitoring.md#names-and-promtool).\n\n\
+             [in snake case](traffic.md#names-and-promtool).\n\n\
              ## Every server\n\n{}\n\
              ## The leader\n\n\
              With `?jobs=true`, every server reports the metrics of jobs. Only dispatched and periodic jobs have\n\

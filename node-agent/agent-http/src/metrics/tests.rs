@@ -62,7 +62,7 @@ fn the_reference_is_up_to_date() {
          format, in which names that begin with `nomad` have dots. The `telemetry` block of the configuration enables\n\
          the metrics of tasks and of the node, and sets their label `host`. Only tasks of dispatched and periodic jobs\n\
          have `parent_id`, and `dispatch_id` or `periodic_id`. Servers have [other metrics](metrics-server.md). A type that\n\
-         contradicts its name is [written as `untyped`](../monitoring.md#names-and-promtool).\n\n\
+         contradicts its name is [written as `untyped`](traffic.md#names-and-promtool).\n\n\
          {}## Packet reasons\n\n\
          The labels of `meshctl_route_reasons_total`.\n\n\
          | kind | description |\n|---|---|\n{kinds}\n\

@@ -1,5 +1,5 @@
 //! Attempts to escape from exec's isolation, as `nobody` and as root inside the task. Each must fail;
-//! docs/security.md lists them.
+//! docs/reference/security.md lists them.
 
 use crate::common::{Bench, runs};
 use drivers::{Exec, LogLimits, ProcessOutcome, TaskSpec};

@@ -1,5 +1,5 @@
-//! Hunts for violations of the guarantees in docs/guarantees.md: overlaps random operations on a cluster in strict mesh
-//! mode that runs PostgreSQL, Redis, nginx and a batch job.
+//! Hunts for violations of the guarantees in docs/reference/guarantees.md: overlaps random operations on a cluster
+//! in strict mesh mode that runs PostgreSQL, Redis, nginx and a batch job.
 //!
 //! ```text
 //! set-up ─> round ─> round ─> … ─> the servers stay away ─> every acknowledged write is read

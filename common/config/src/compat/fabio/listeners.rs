@@ -38,7 +38,7 @@ enum ListenerError {
          NAME-key.pem, in one directory"
     )]
     FileNames(String),
-    #[error("certificate source `{name}`: `type={kind}` is not supported here; see docs/certificates.md")]
+    #[error("certificate source `{name}`: `type={kind}` is not supported here; see docs/reference/certificates.md")]
     SourceType { name: String, kind: String },
 }
 

@@ -10,7 +10,7 @@ const ENTERPRISE: &str = "it configures Nomad Enterprise";
 const FIXED: &str = "meshctl does not need this tuning";
 const PULL_METRICS: &str = "metrics are not pushed; scrape /v1/metrics?format=prometheus";
 const ISOLATION: &str =
-    "tasks have a fixed isolation, see docs/security.md: check that it suffices, and remove the key";
+    "tasks have a fixed isolation, see docs/reference/security.md: check that it suffices, and remove the key";
 
 #[rustfmt::skip]
 pub(in crate::compat) const RULES: &[Rule] = &[
@@ -126,7 +126,7 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     refused("client.artifact", "decompression_file_count_limit", "artifacts have fixed limits: remove the key")
         .unless(&["4096"]),
     refused("client.artifact", "set_environment_variables",
-        "see docs/artifacts.md for credentials, and remove the key"),
+        "see docs/reference/artifacts.md for credentials, and remove the key"),
 
     read("client.template", "function_denylist function_blacklist"),
     refused("client.template", "disable_file_sandbox",

@@ -13,7 +13,7 @@ const INTRODUCTION: &str = "\
 
 <!-- Generated from common/config/src/tests/reference/table.rs. To update: cargo xtask docs -->
 
-Every key of the configuration files of servers and agents. [Configuration files](../configuration.md) has examples and
+Every key of the configuration files of servers and agents. [Configuration files](configuration-files.md) has examples and
 explanations.
 
 - Dots separate blocks: `client.reserved.cpu` is `client { reserved { cpu = … } }`.
@@ -22,7 +22,7 @@ explanations.
 - `data_dir` and the paths of keys marked with † must be absolute. A secret is a name or ARN in AWS Secrets Manager.
 - Keys marked with † do not exist in Nomad.
 - The last three tables list the other keys of
-  [Nomad's, Consul's and fabio's files](../configuration.md#files-of-nomad-consul-and-fabio).
+  [Nomad's, Consul's and fabio's files](configuration-files.md#files-of-nomad-consul-and-fabio).
   A value that asks for what meshctl does anyway, such as `non_voting_server = false`, causes no error.
 ";
 

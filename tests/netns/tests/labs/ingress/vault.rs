@@ -71,7 +71,7 @@ fn certificates_follow_vault_and_outlast_it() -> Result<()> {
     Ok(())
 }
 
-/// Sets Vault up as docs/certificates.md says. Returns the file with the root of its CA.
+/// Sets Vault up as docs/reference/certificates.md says. Returns the file with the root of its CA.
 fn set_up(cluster: &Cluster, vault: &Vault) -> Result<String> {
     vault.write("sys/auth/jwt-nomad", json!({ "type": "jwt" }))?;
     let keys = "http://127.0.0.1:4646/.well-known/jwks.json";

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::process::Command;
 
-/// The cases of `observe.py` that differ, in general or on one way. docs/mesh.md has the reasons.
+/// The cases of `observe.py` that differ, in general or on one way. docs/reference/mesh.md has the reasons.
 const DIFFERENCES: [&str; 9] = [
     "IP_MTU",
     "urgent data",

@@ -126,7 +126,7 @@ fn lint(shop: &Shop, machine: &Machine, url: &str) -> Result<(String, String)> {
     Ok((text, complaints))
 }
 
-/// Sets Prometheus up as docs/monitoring.md says, but with shorter intervals.
+/// Sets Prometheus up as docs/operate/monitoring.md says, but with shorter intervals.
 fn write_config(shop: &Shop) -> Result<PathBuf> {
     let dir = shop.cluster.lab.dir().join("prometheus");
     fs::create_dir(&dir)?;
