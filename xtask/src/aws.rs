@@ -1,5 +1,6 @@
 //! Tests the Terraform module in deploy/aws without AWS: lints it, applies its example to moto with the commands of
-//! docs/aws.md, and boots the rendered user data in a lab, up to a job that answers through a stand-in for the ALB.
+//! docs/install/aws.md, and boots the rendered user data in a lab, up to a job that answers through a stand-in for the
+//! ALB.
 //!
 //! moto has a network namespace with only a loopback interface, and no machine of the lab has a route out of it.
 
@@ -15,7 +16,7 @@ mod state;
 mod tools;
 mod vpc;
 
-use crate::build::{self, Build};
+use crate::build;
 use crate::progress::step;
 use crate::setup;
 use account::Account;
@@ -47,7 +48,7 @@ pub fn run(stage: Stage, binary: Option<PathBuf>) -> Result<()> {
     step("invalid inputs are refused", || account.test_inputs())?;
     if stage != Stage::Lint {
         step("install moto and the AWS CLI", || tools::install_moto().map(|()| String::new()))?;
-        let binary = binary.map_or_else(|| build::meshctl(Build::Tests), Ok)?;
+        let binary = binary.map_or_else(build::meshctl, Ok)?;
         step("pack the binary as a release", || account.pack(&binary))?;
         let _moto = account.start_moto()?;
         step("guide: create the cluster", || account.create())?;

@@ -14,24 +14,12 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("/")).to_owned()
 }
 
-/// The purpose of a build of the binary.
-#[derive(Clone, Copy)]
-pub enum Build {
-    Tests,
-    Benches,
-}
-
 /// Builds the binary for this machine, with the features that the tests ask of libraries, so that these are compiled only
 /// once for both. Returns its path.
-pub fn meshctl(build: Build) -> Result<PathBuf> {
+pub fn meshctl() -> Result<PathBuf> {
     ebpf::update()?;
-    let (profile, directory) = match build {
-        Build::Tests => ("dev", "debug"),
-        Build::Benches => ("release", "release"),
-    };
-    let packages = ["--package", "meshctl", "--package", "features"];
-    run(cargo().args(["build", "--locked", "--profile", profile]).args(packages))?;
-    Ok(binary(Arch::HOST, directory))
+    run(cargo().args(["build", "--locked", "--package", "meshctl", "--package", "features"]))?;
+    Ok(binary(Arch::HOST, "debug"))
 }
 
 /// Builds the programs that tests start, with the same features of libraries as the tests have: the application of
@@ -40,7 +28,7 @@ pub fn lab_programs() -> Result<()> {
     run(cargo().args(["build", "--locked", "--workspace", "--bin", "lab-app", "--bin", "storage"]))
 }
 
-/// Line tables make a build slower, so only releases for others get them.
+/// Line tables make a build slower, so only the binary that is shipped and measured gets them.
 #[derive(Clone, Copy)]
 pub enum DebugInfo {
     SymbolsOnly,
@@ -49,6 +37,15 @@ pub enum DebugInfo {
 
 /// Builds a release, and returns the path of the stripped binary. Its debug information is beside it, in `.debug`.
 pub fn release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
+    let linked = unstripped_release(arch, debug_info)?;
+    let stripped = stripped_binary(arch);
+    split_debug_information(arch, &linked, &stripped)?;
+    weight::record_compile_times()?;
+    Ok(stripped)
+}
+
+/// Builds a release, and returns the path of the binary as the linker wrote it.
+pub fn unstripped_release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
     ebpf::update()?;
     let mut cargo = if arch == Arch::HOST { cargo() } else { cross::cargo(arch)? };
     cargo.args(["build", "--locked", "--release", "--timings", "--package", "meshctl", "--target", arch.triple()]);
@@ -56,10 +53,7 @@ pub fn release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
         cargo.args(["--config", r#"profile.release.debug="line-tables-only""#]);
     }
     run(&mut cargo)?;
-    let stripped = stripped_binary(arch);
-    split_debug_information(arch, &binary(arch, "release"), &stripped)?;
-    weight::record_compile_times()?;
-    Ok(stripped)
+    Ok(binary(arch, "release"))
 }
 
 /// Where [`release`] puts its result.

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// `revision` is a git revision or the path of a binary, to test instead of this tree.
 pub fn run(seed: Option<u64>, minutes: u64, revision: Option<&str>) -> Result<()> {
     setup::run()?;
-    build::meshctl(build::Build::Tests)?;
+    build::meshctl()?;
     let binary = revision.map(upgrade::old_binary::binary).transpose()?;
     Lab::reap_dead()?;
     let fresh_seed = SystemTime::now().duration_since(UNIX_EPOCH)?.subsec_nanos().into();

@@ -1,6 +1,6 @@
 //! Checks and tests.
 
-use crate::build::{self, Build, cargo, run};
+use crate::build::{self, cargo, run};
 use crate::setup::{self, Package};
 use crate::{demo, differential, ebpf, suite, tidy, ui_lint, workspace};
 use anyhow::{Context, Result};
@@ -134,7 +134,7 @@ fn prepare_labs() -> Result<()> {
     // Installing mostly waits for downloads, and building the binary needs none of them.
     std::thread::scope(|scope| {
         let installed = scope.spawn(install_test_tools);
-        build::meshctl(Build::Tests)?;
+        build::meshctl()?;
         build::lab_programs()?;
         installed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
@@ -157,11 +157,10 @@ pub fn docs() -> Result<()> {
     differential::write_docs()
 }
 
-/// Runs the tests marked `#[ignore]`, and the differential test.
+/// Runs the tests marked `#[ignore]`.
 pub fn slow_tests() -> Result<()> {
     setup::firewalls()?;
-    test(&["--tests", "--", "--ignored"].map(str::to_owned))?;
-    differential::run(&[])
+    test(&["--tests", "--", "--ignored"].map(str::to_owned))
 }
 
 const SIM: [&str; 6] = ["run", "--quiet", "--locked", "--package", "sim", "--"];
@@ -176,7 +175,9 @@ pub fn mutations() -> Result<()> {
 }
 
 pub fn torture_path(kills: u32, packets: u32) -> Result<()> {
-    with_binary(Build::Tests)?;
+    setup::run()?;
+    ebpf::lab_objects()?;
+    build::meshctl()?;
     println!("{}", StressTest { packets, connections: 200, kills, migrate_each: 1, changes: 10 * kills }.run()?);
     Ok(())
 }
@@ -185,11 +186,4 @@ pub fn fix() -> Result<()> {
     run(cargo().args(["fmt", "--all"]))?;
     run(cargo().args(["fmt"]).current_dir(build::root().join("ebpf/programs")))?;
     run(cargo().args(["clippy", "--workspace", "--all-targets", "--fix", "--allow-dirty", "--allow-staged"]))
-}
-
-/// Builds the binary and what a lab needs besides.
-pub fn with_binary(build: Build) -> Result<()> {
-    setup::run()?;
-    ebpf::lab_objects()?;
-    build::meshctl(build).map(drop)
 }

@@ -64,7 +64,7 @@ pub fn show(ending: Ending) -> Result<()> {
 fn prepare() -> Result<()> {
     step("prepare the machine", || setup::run().map(|()| String::new()))?;
     ebpf::lab_objects()?;
-    build::meshctl(build::Build::Tests)?;
+    build::meshctl()?;
     build::lab_programs()
 }
 

@@ -1,6 +1,6 @@
 //! Runs tests/conformance/differential, which compares meshctl with the real Nomad and Consul.
 
-use crate::build::{self, Build, run as call};
+use crate::build::{self, run as call};
 use crate::setup;
 use anyhow::Result;
 use std::process::Command;
@@ -14,7 +14,7 @@ const CONSUL: &str = "1.7.3";
 pub fn run(arguments: &[String]) -> Result<()> {
     setup::run()?;
     let (nomad, consul) = (setup::conda_tool("nomad", NOMAD)?, setup::conda_tool("consul", CONSUL)?);
-    let meshctl = build::meshctl(Build::Tests)?;
+    let meshctl = build::meshctl()?;
     build::lab_programs()?;
     let mut test = setup::as_root(PYTHON);
     with_script(&mut test).arg("--meshctl").arg(meshctl).arg("--nomad").arg(nomad).arg("--consul").arg(consul);

@@ -1,6 +1,6 @@
 //! The project's own commands. `dev` shows a first request, `test` runs the tests, `dist` makes a release. Each installs
-//! what it needs. Only `fix`, `docs` and `screenshots` change the tree, and whatever rebuilds the checked-in eBPF objects
-//! after their sources changed.
+//! what it needs. Only `fix`, `docs`, `figures` and `screenshots` change the tree, and whatever rebuilds the checked-in
+//! eBPF objects after their sources changed.
 
 mod aws;
 mod bench;
@@ -71,7 +71,7 @@ enum Command {
         #[arg(value_enum)]
         checks: Vec<dist::acceptance::Check>,
     },
-    /// Test the Terraform module in deploy/aws against moto, and run its user data and docs/aws.md's commands in a lab.
+    /// Test the Terraform module in deploy/aws against moto, and run its user data and the AWS guide in a lab.
     Aws {
         /// Stop after this stage.
         #[arg(value_enum, default_value = "lab")]
@@ -109,12 +109,12 @@ enum Command {
     },
     /// Check the web interface's JavaScript: types, lints and unit tests.
     UiLint,
-    /// Generate docs/reference/ from the code.
+    /// Generate the reference pages from the code, and the tables of docs/figures.md from the stored results.
     Docs,
     /// Take the screenshots in docs/images/ again, of a lab with real traffic: about five minutes.
     Screenshots,
     /// Run the tests that `test` leaves out because they take minutes: podman's containers, 10 GB of output, an agent
-    /// killed 200 times, and `differential`.
+    /// killed 200 times, diagnoses of broken clusters.
     SlowTests,
     /// Run tests of the kernel programs, and a job, on the kernels of Debian 11, 12 and 13, in a virtual machine: some
     /// minutes for each.
@@ -159,7 +159,7 @@ enum Command {
         seed: Option<u64>,
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1440))]
         minutes: u64,
-        /// Test the servers and agents of this git revision, or this binary.
+        /// Test the servers and agents of this version, git revision or binary.
         #[arg(long)]
         revision: Option<String>,
     },
@@ -184,8 +184,9 @@ enum Command {
         packets: u32,
     },
     /// Upgrade a running cluster of an earlier revision to this one while clients use it: nothing may restart or fail.
+    /// Then roll it back.
     Upgrade {
-        /// A git revision, or the path of a binary.
+        /// A version such as 0.2.0, a git revision, or the path of a binary.
         revision: String,
         /// What is upgraded first.
         #[arg(long, value_enum, default_value = "servers")]
@@ -210,7 +211,7 @@ fn main() -> Result<ExitCode> {
         Command::Ebpf { check: true } => ebpf::check(),
         Command::Ebpf { check: false } => ebpf::rebuild(),
         Command::Build { release: true } => build::release(Arch::HOST, build::DebugInfo::SymbolsOnly).map(print_path),
-        Command::Build { release: false } => build::meshctl(build::Build::Tests).map(print_path),
+        Command::Build { release: false } => build::meshctl().map(print_path),
         Command::Dist { arch } => dist::run(&arch),
         Command::Acceptance { checks } => dist::acceptance::run(&checks),
         Command::Aws { stage, binary } => aws::run(stage, binary),
@@ -250,7 +251,7 @@ fn print_path(binary: std::path::PathBuf) {
 
 /// Becomes `meshctl dev`, so that Ctrl-C reaches it alone and the shell waits until it has cleaned up.
 fn dev(arguments: &[String]) -> Result<()> {
-    let binary = build::meshctl(build::Build::Tests)?;
+    let binary = build::meshctl()?;
     let error = setup::as_root(binary).args(["dev", "-example"]).args(arguments).exec();
     Err(anyhow::Error::new(error).context("failed to start `meshctl dev` as root: install sudo, or run this as root"))
 }

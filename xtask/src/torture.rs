@@ -29,7 +29,7 @@ const FREEZABLE: &str = "mkdir -p $0 && truncate -s 256m $0.disk && mkfs.ext4 -q
 pub fn run(kills: usize) -> Result<()> {
     setup::run()?;
     crate::ebpf::lab_objects()?;
-    build::meshctl(build::Build::Tests)?;
+    build::meshctl()?;
     Lab::reap_dead()?;
     let mut torture = Torture::of(3)?;
     step(&format!("kill -9 the leader, {kills} times"), || torture.kill_leaders(kills))?;

@@ -31,7 +31,7 @@ pub enum First {
 pub fn run(revision: &str, first: First) -> Result<()> {
     setup::run()?;
     crate::ebpf::lab_objects()?;
-    build::meshctl(build::Build::Tests)?;
+    build::meshctl()?;
     let mut earlier = String::new();
     step(&format!("the binary of {revision}"), || {
         earlier = old_binary::binary(revision)?;

@@ -82,7 +82,7 @@ pub fn run(kernels: &[Kernel]) -> Result<()> {
     setup::run()?;
     setup::ensure_installed(&[XZ])?;
     ebpf::lab_objects()?;
-    build::meshctl(build::Build::Tests)?;
+    build::meshctl()?;
     let tests: Vec<_> = suite::build(&["--package", "bpf-loader", "--package", "features"])?
         .into_iter()
         .filter(|test| TESTS.iter().any(|(name, _)| test.is(name)))

@@ -12,11 +12,11 @@ mod lab;
 mod mesh;
 mod web;
 
-use crate::build::{self, Build, cargo};
-use crate::ci::with_binary;
-use crate::ebpf;
+use crate::build::arch::Arch;
+use crate::build::{self, DebugInfo, cargo};
 use crate::setup::{self, Package};
-use anyhow::{Context, Result};
+use crate::ebpf;
+use anyhow::Result;
 use bench_report::{CONTINUE_ENV, Report};
 use clap::ValueEnum;
 use std::process::ExitCode;
@@ -59,6 +59,13 @@ pub enum Benchmark {
     Ui,
 }
 
+impl Benchmark {
+    /// The name on the command line, and of its file in target/bench.
+    pub fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+}
+
 const INGRESS_PACKAGES: [Package; 6] = [
     Package::new("iproute2", "ip", "the benchmark's network"),
     Package::new("wrk", "wrk", "HTTP/1.1 load"),
@@ -70,8 +77,7 @@ const INGRESS_PACKAGES: [Package; 6] = [
 
 /// Runs these parts of a benchmark, or all of them. The exit code is 1 if a target was missed.
 pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
-    let value = benchmark.to_possible_value().context("the benchmark has no name")?;
-    let name = value.get_name();
+    let name = &benchmark.name();
     let programs = |profile: &str, packages: &[&str]| run_programs(name, profile, packages, parts);
     Report::remove(name)?;
     match benchmark {
@@ -110,9 +116,11 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
     Ok(if Report::load(name)?.missed() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// For benchmarks that measure the real binary in a lab.
+/// For benchmarks that measure the real binary in a lab. It is the one that `cargo xtask dist` ships.
 fn with_optimised_binary() -> Result<()> {
-    with_binary(Build::Benches)?;
+    setup::run()?;
+    ebpf::lab_objects()?;
+    build::unstripped_release(Arch::HOST, DebugInfo::LineTables)?;
     netns::artifacts::measure_optimised();
     Ok(())
 }
@@ -128,7 +136,7 @@ fn run_programs(name: &str, profile: &str, packages: &[&str], parts: &[String]) 
     packages.iter().try_for_each(|package| {
         let mut command = cargo();
         command.args(["bench", "--quiet", "--locked", "--profile", profile, "--package", package, "--bench", name]);
-        // As the binary is built, so that libraries are compiled once.
+        // With the same features of libraries for every benchmark, so that they are compiled once.
         command.args(["--package", "meshctl", "--package", "features"]);
         build::run(command.arg("--").args(parts).env(CONTINUE_ENV, "1"))
     })

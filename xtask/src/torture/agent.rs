@@ -23,7 +23,7 @@ const COUNT: usize = 5;
 pub fn run(kills: u32) -> Result<()> {
     setup::run()?;
     crate::ebpf::lab_objects()?;
-    build::meshctl(build::Build::Tests)?;
+    build::meshctl()?;
     Lab::reap_dead()?;
     let engine = Engine::start()?;
     // The second node runs nothing. It tells the servers that the first one is alive, although that one's agent
