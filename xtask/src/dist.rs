@@ -1,10 +1,12 @@
-//! Makes a release's files in target/dist/: tarballs, packages, container images, debug symbols, the installer and
-//! their checksums.
+//! Makes a release's files in target/dist/: tarballs, packages, container images, debug symbols, the installer, the
+//! SBOM and their checksums.
 
 pub(crate) mod acceptance;
 mod drop_in;
 mod image;
 mod notices;
+mod sbom;
+mod third_party;
 
 use crate::build::arch::Arch;
 use crate::build::{self, DebugInfo, copy, empty_directory, root, run as call};
@@ -17,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const SBOM: &str = "sbom.cdx.json";
 const CARGO_DEB: &str = "3.8.0";
 const CARGO_GENERATE_RPM: &str = "0.21.1";
 /// Packages must name a maintainer. Whoever publishes them sets MESHCTL_MAINTAINER.
@@ -76,6 +79,7 @@ pub fn run(architectures: &[Arch]) -> Result<()> {
     }
     drop_in::write(&work.join("drop-in"), &directory(), &commit_time()?)?;
     copy(&root().join("packaging/install.sh"), &directory().join("install.sh"))?;
+    copy(&share.join("doc/meshctl").join(SBOM), &directory().join(format!("meshctl-{VERSION}.cdx.json")))?;
     write_checksums()
 }
 
@@ -87,7 +91,7 @@ fn sha256(file: &Path) -> Result<String> {
     Ok(hex::encode(Sha256::digest(fs::read(file).with_context(|| format!("failed to read {}", file.display()))?)))
 }
 
-/// What is the same for all architectures: man pages, completions and licences.
+/// What is the same for all architectures: man pages, completions, licences and the SBOM.
 fn write_shared_files(meshctl: &Path, share: &Path) -> Result<()> {
     let pages = empty_directory(share.join("man/man1"))?;
     call(Command::new(meshctl).arg("man").arg(&pages).stdout(Stdio::null()))?;
@@ -98,7 +102,10 @@ fn write_shared_files(meshctl: &Path, share: &Path) -> Result<()> {
     }
     let doc = share.join("doc/meshctl");
     ["LICENSE", "CHANGELOG.md"].iter().try_for_each(|file| copy(&root().join(file), &doc.join(file)))?;
-    fs::write(doc.join("THIRD-PARTY-NOTICES"), notices::collect()?)?;
+    let crates = third_party::crates()?;
+    fs::write(doc.join("THIRD-PARTY-NOTICES"), notices::collect(&crates)?)?;
+    let sbom = sbom::document(&crates, &sbom::Toolchain::of_this_machine()?);
+    fs::write(doc.join(SBOM), serde_json::to_string_pretty(&sbom)?)?;
     call(Command::new("gzip").args(["-9nr"]).arg(pages))
 }
 

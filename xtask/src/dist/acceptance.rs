@@ -94,6 +94,8 @@ fn rpm(arch: Arch, root: &Path) -> Result<()> {
         "usr/lib/systemd/system/meshctl.service",
         "usr/share/man/man1/meshctl.1.gz",
         "usr/share/bash-completion/completions/meshctl",
+        "usr/share/doc/meshctl/THIRD-PARTY-NOTICES",
+        "usr/share/doc/meshctl/sbom.cdx.json",
         "etc/meshctl/agent.hcl.example",
         "etc/ufw/applications.d/meshctl",
         "usr/lib/firewalld/zones/meshctl.xml",

@@ -1,8 +1,8 @@
 //! The licence notices of everything that is linked into the binary or embedded in it.
 
-use crate::build::{cargo, root};
+use super::third_party::Crate;
+use crate::build::root;
 use anyhow::{Context, Result};
-use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
@@ -15,16 +15,14 @@ The binary is statically linked with the GNU C Library (LGPL-2.1-or-later; https
 the Rust standard library (MIT OR Apache-2.0). To link with another version of either, build meshctl from its source.
 ";
 
-pub(super) fn collect() -> Result<String> {
+pub(super) fn collect(linked: &[Crate]) -> Result<String> {
     let mut crates = BTreeSet::new();
     // Many crates ship the same text, which is printed once.
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for package in [linked("cli")?, linked("ebpf/programs")?].concat() {
-        let field = |name: &str| package[name].as_str().with_context(|| format!("{} has no {name}", package["id"]));
-        let name = format!("{} {}", field("name")?, field("version")?);
-        crates.insert(format!("{name}: {}\n", field("license")?));
-        for text in licence_files(Path::new(field("manifest_path")?).parent().context("a crate without a directory")?)?
-        {
+    for package in linked {
+        let name = format!("{} {}", package.name, package.version);
+        crates.insert(format!("{name}: {}\n", package.license));
+        for text in licence_files(package.manifest_path.parent().context("a crate without a directory")?)? {
             texts.entry(text).or_default().insert(name.clone());
         }
     }
@@ -34,21 +32,6 @@ pub(super) fn collect() -> Result<String> {
     }
     let web = fs::read_to_string(root().join("control/ui/assets/licences.txt"))?;
     Ok(format!("{notices}\n=== The web interface\n\n{web}"))
-}
-
-/// The metadata of others' crates that the package in this directory links, on any architecture.
-fn linked(directory: &str) -> Result<Vec<Value>> {
-    let ask = |arguments: &[&str]| netns::run(cargo().current_dir(root().join(directory)).args(arguments));
-    let targets = ["--target", "x86_64-unknown-linux-gnu", "--target", "aarch64-unknown-linux-gnu"];
-    let tree =
-        ask(&[&["tree", "--locked", "--edges", "normal,no-proc-macro", "--prefix", "none"][..], &targets].concat())?;
-    let names: BTreeSet<Vec<&str>> = tree.lines().map(|line| line.split(' ').take(2).collect()).collect();
-    let metadata: Value = serde_json::from_str(&ask(&["metadata", "--locked", "--format-version", "1"])?)?;
-    let is_linked = |package: &&Value| {
-        let text = |name: &str| package[name].as_str().unwrap_or_default();
-        !package["source"].is_null() && names.contains(&vec![text("name"), &format!("v{}", text("version"))])
-    };
-    Ok(metadata["packages"].as_array().context("cargo listed no packages")?.iter().filter(is_linked).cloned().collect())
 }
 
 fn licence_files(directory: &Path) -> Result<Vec<String>> {
