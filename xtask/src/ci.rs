@@ -35,7 +35,7 @@ pub fn check() -> Result<()> {
 fn lint_shell_scripts() -> Result<()> {
     setup::ensure_installed(&[Package::new("shellcheck", "shellcheck", "lints the installer and package scripts")])?;
     let scripts = "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/dist/acceptance/*.sh \
-                   xtask/src/aws/stand-ins/* tests/netns/tests/labs/firewalls/*.sh";
+                   xtask/src/aws/stand-ins/* tests/netns/stand-ins/* tests/netns/tests/labs/firewalls/*.sh";
     run(Command::new("sh").args(["-c", &format!("shellcheck {scripts}")]))
 }
 

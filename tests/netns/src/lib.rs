@@ -20,6 +20,7 @@ pub mod chaos;
 pub mod cluster;
 pub mod docker;
 pub mod federation;
+pub mod host;
 pub mod http;
 pub mod instances;
 mod lab;

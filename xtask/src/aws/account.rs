@@ -1,11 +1,12 @@
 //! moto as an empty AWS account, and the operator's machine, which has a copy of deploy/aws and follows the guide.
 
 use super::guide;
-use super::host::{Host, MOTO, TIME_LIMIT, finish, text, work_dir};
+use super::host::{self, MOTO, TIME_LIMIT, finish, text, work_dir};
 use super::state::State;
 use super::tools::{self, fixture};
 use crate::build::{copy, empty_directory, root};
 use anyhow::{Context, Result, ensure};
+use netns::host::Host;
 use netns::{Lab, Machine, Process, wait_for};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -38,7 +39,7 @@ impl<'a> Account<'a> {
         let sources =
             "git ls-files -z --cached --others --exclude-standard deploy/aws | xargs -0 cp --parents -t \"$0\"";
         netns::run(Command::new("sh").args(["-c", sources]).arg(work_dir()).current_dir(root()))?;
-        let mut operator = Host::new(lab, "operator", None)?;
+        let mut operator = host::new(lab, "operator", None)?;
         for (name, value) in [
             ("AWS_ACCESS_KEY_ID", "testing"),
             ("AWS_SECRET_ACCESS_KEY", "testing"),
@@ -101,7 +102,7 @@ impl<'a> Account<'a> {
         let moto = self.lab.spawn(&self.moto, "moto", &words)?;
         let probe = format!("curl -fsS --noproxy * http://{MOTO}/moto-api/");
         wait_for("moto to listen", TIME_LIMIT, || self.moto.sh(&probe).map(Some))?;
-        self.operator.relay_to(&self.moto, MOTO)?;
+        host::relay_to(&self.operator, &self.moto, MOTO)?;
         // The provider puts the account's ID in front of the host name of S3 Control.
         let endpoint = format!("export AWS_ENDPOINT_URL_S3_CONTROL=http://localhost:{port}");
         self.shell(&format!(

@@ -3,7 +3,7 @@
 use super::account::{Account, instances_dir, line_with};
 use super::balancer::haproxy_config;
 use super::guide;
-use super::host::{Host, METADATA, MOTO, TIME_LIMIT, finish, text, work_dir};
+use super::host::{self, METADATA, MOTO, TIME_LIMIT, finish, text, work_dir};
 use super::metadata::Metadata;
 use super::state::{EXAMPLE_MODULE, Resource, State, array, string};
 use super::tools;
@@ -11,6 +11,7 @@ use super::vpc::{EXTERNAL, Vpc, address_in};
 use crate::build::{copy, root};
 use crate::setup;
 use anyhow::{Context, Result, ensure};
+use netns::host::Host;
 use netns::prometheus::Prometheus;
 use netns::{Lab, Process, wait_for};
 use serde_json::Value;
@@ -72,9 +73,9 @@ impl<'a> Fleet<'a> {
     fn add_instance(&mut self, group: &'a Resource, description: &Value) -> Result<()> {
         let [id, address] = ["InstanceId", "PrivateIpAddress"].map(|field| string(&description[field]).to_owned());
         let role = if group.is_of_servers() { "server" } else { "agent" };
-        let mut host = Host::new(self.lab, &format!("{role}{}", self.instances.len()), Some(role))?;
+        let mut host = host::new(self.lab, &format!("{role}{}", self.instances.len()), Some(role))?;
         host.set("AWS_ENDPOINT_URL_AUTO_SCALING", &format!("http://{METADATA}"));
-        host.relay_to(&self.account.moto, MOTO)?;
+        host::relay_to(&host, &self.account.moto, MOTO)?;
         let subnet = self.state.find("aws_subnet", "id", string(&description["SubnetId"]))?;
         let template = self.state.one(&group.module, "aws_launch_template")?;
         self.vpc.attach(
@@ -90,7 +91,7 @@ impl<'a> Fleet<'a> {
             ("placement/region", subnet.text("region").to_owned()),
             ("placement/availability-zone", subnet.text("availability_zone").to_owned()),
         ]);
-        let metadata = Metadata::serve(host.listen(METADATA)?, values);
+        let metadata = Metadata::serve(host::listen(&host, METADATA)?, values);
         fs::write(instances_dir().join(&id), host.pid().to_string())?;
         self.instances.push(Instance { id, address, group, host, metadata });
         Ok(())
@@ -152,8 +153,8 @@ impl<'a> Fleet<'a> {
     /// Runs deploy/prometheus/aws.yml on a machine in the security group that example_override.tf admits.
     pub fn check_metrics(&mut self) -> Result<String> {
         setup::prometheus()?;
-        let host = Host::new(self.lab, "monitor", None)?;
-        host.relay_to(&self.account.moto, MOTO)?;
+        let host = host::new(self.lab, "monitor", None)?;
+        host::relay_to(&host, &self.account.moto, MOTO)?;
         let group = self.state.find("aws_security_group", "name", "prometheus")?.text("id").to_owned();
         let subnet = self.state.one("", "aws_subnet")?.text("cidr_block");
         let address = self.vpc.unused_address(subnet)?;
@@ -184,7 +185,7 @@ impl<'a> Fleet<'a> {
 
     /// Amazon Linux has the AWS CLI. Here it is a copy below /usr, where tasks see it, that calls only moto.
     pub fn install_aws_cli(&self) -> Result<String> {
-        self.account.operator.relay_to(&self.account.moto, PUBLIC_ENDPOINT)?;
+        host::relay_to(&self.account.operator, &self.account.moto, PUBLIC_ENDPOINT)?;
         let script = format!(
             "#!/bin/sh\nexport AWS_ENDPOINT_URL=http://{PUBLIC_ENDPOINT} AWS_EC2_METADATA_DISABLED=true\n\
              PYTHONPATH=/usr/local/lib/aws exec /usr/bin/python3 -S -m awscli \"$@\""

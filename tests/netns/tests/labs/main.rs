@@ -17,6 +17,7 @@ mod ingress;
 mod installer;
 mod invalid_input;
 mod lab_cleanup;
+mod manual;
 mod mesh;
 mod mtu;
 mod servers;

@@ -1,0 +1,132 @@
+//! Runs the commands of the quick start and of the cluster guide as they are written.
+
+mod page;
+
+use anyhow::{Context, Result, bail, ensure};
+use netns::cluster::START_TIMEOUT;
+use netns::host::Host;
+use netns::{Lab, Machine, artifacts, wait_for, wire};
+use nix::sys::signal::Signal;
+use page::Step;
+use std::fs;
+use std::time::Duration;
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The guide's table of machines.
+const MACHINES: [(&str, &str, &str); 5] = [
+    ("s1", "10.0.0.1", "server"),
+    ("s2", "10.0.0.2", "server"),
+    ("s3", "10.0.0.3", "server"),
+    ("n1", "10.0.0.11", "agent"),
+    ("n2", "10.0.0.12", "agent"),
+];
+
+/// The guide's placeholders, and the commands whose output the reader copies into them.
+const COPIED: [(&str, &str); 2] = [("SECRET", "meshctl server secret"), ("TOKEN", "meshctl token create")];
+
+/// A machine on which meshctl is installed, with its units.
+fn installed<'a>(lab: &'a Lab, name: &str, role: &str) -> Result<Host<'a>> {
+    let files = lab.dir().join(format!("{name}-files"));
+    let host = Host::new(lab, name, Some(role), &files)?;
+    let units = files.join("local/lib/systemd/system");
+    fs::create_dir_all(&units)?;
+    for unit in ["meshctl.service", "meshctl-server.service"] {
+        let text = fs::read_to_string(artifacts::repository_file(&format!("packaging/systemd/{unit}")))?;
+        fs::write(units.join(unit), text.replace("/usr/bin/meshctl", "/usr/local/bin/meshctl"))?;
+    }
+    host.run(&format!("mkdir -p /etc/meshctl /usr/local/bin; ln -s '{}' /usr/local/bin/meshctl", artifacts::binary()))?;
+    Ok(host)
+}
+
+/// Runs a script to its end in the home directory, and returns its output. Units that it starts write to the same log.
+fn run(host: &Host<'_>, log: &str, script: &str) -> Result<String> {
+    let mut process = host.spawn(log, &format!("cd\n{script}"))?;
+    let status = wait_for(script, COMMAND_TIMEOUT, || process.ended());
+    let output = process.log();
+    ensure!(status.is_ok_and(|status| status.success()), "this failed:\n{script}\nIts output:\n{output}");
+    Ok(output)
+}
+
+/// A step that shows output only reads. It is repeated, because a reader is slower than this test.
+fn follow(host: &Host<'_>, number: usize, step: &Step, script: &str) -> Result<String> {
+    let name = host.machine.name();
+    if step.shown.is_empty() {
+        return run(host, &format!("{name}-step{number}"), script);
+    }
+    let mut attempt = 0;
+    wait_for(script, START_TIMEOUT, || {
+        attempt += 1;
+        let output = run(host, &format!("{name}-step{number}-{attempt}"), script)?;
+        step.check(&output)?;
+        Ok(Some(output))
+    })
+}
+
+#[test]
+fn the_quick_start_works_as_written() -> Result<()> {
+    let steps = page::read("docs/start/quick-start.md")?;
+    let (first_shell, second_shell) = steps.split_first().context("the page has no commands")?;
+    let mut lab = Lab::new("quick")?;
+    {
+        let host = installed(&lab, "m", "dev")?;
+        let mut dev = host.spawn("dev", &format!("exec {}", first_shell.script))?;
+        wait_for("the node", START_TIMEOUT, || Ok(host.run("meshctl node status")?.contains("ready").then_some(())))?;
+        for (number, step) in second_shell.iter().enumerate() {
+            follow(&host, number, step, &step.script)?;
+        }
+        dev.signal(Signal::SIGINT)?;
+        let status = wait_for("`meshctl dev` to end", COMMAND_TIMEOUT, || dev.ended())?;
+        ensure!(status.success(), "`meshctl dev` ended with {status}");
+        let left = host.run("find /var/lib/meshctl/dev /sys/fs/bpf/meshctl -mindepth 1 2>/dev/null || true")?;
+        ensure!(left.is_empty(), "`meshctl dev` left:\n{left}");
+    }
+    lab.passed();
+    Ok(())
+}
+
+#[test]
+fn the_cluster_guide_works_as_written() -> Result<()> {
+    let mut lab = Lab::new("guide")?;
+    follow_cluster_guide(&lab)?;
+    lab.passed();
+    Ok(())
+}
+
+fn follow_cluster_guide(lab: &Lab) -> Result<()> {
+    let switch = lab.machine("switch")?;
+    switch.sh("ip link add br0 up type bridge")?;
+    let mut hosts = Vec::new();
+    for (name, address, role) in MACHINES {
+        let host = installed(lab, name, role)?;
+        connect(&host.machine, address, &switch)?;
+        hosts.push((host, address, role));
+    }
+
+    let mut copied: Vec<(&str, String)> = Vec::new();
+    for (number, step) in page::read("docs/install/cluster.md")?.iter().enumerate() {
+        let (role, count) = match step.script.lines().next().unwrap_or_default() {
+            "# On s1" => ("server", 1),
+            "# On each server" => ("server", usize::MAX),
+            "# On each node" => ("agent", usize::MAX),
+            _ => bail!("this block does not say where it runs:\n{}", step.script),
+        };
+        for (host, address, _) in hosts.iter().filter(|(_, _, its_role)| *its_role == role).take(count) {
+            let mut script = step.script.replace("ADDRESS", address);
+            for (placeholder, value) in &copied {
+                script = script.replace(placeholder, value);
+            }
+            let output = follow(host, number, step, &script)?;
+            if let Some((placeholder, _)) = COPIED.iter().find(|(_, command)| script.contains(command)) {
+                copied.push((placeholder, output.lines().next().context("nothing to copy")?.to_owned()));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn connect(machine: &Machine, address: &str, switch: &Machine) -> Result<()> {
+    wire(machine, "eth0", switch, machine.name())?;
+    switch.sh(&format!("ip link set {} master br0", machine.name()))?;
+    machine.sh(&format!("ip address add {address}/24 dev eth0")).map(drop)
+}
