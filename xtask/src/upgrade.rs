@@ -1,7 +1,10 @@
 //! Upgrades a running cluster from an earlier revision to this one, process by process, while clients use it.
 //! No request, answer or write may be lost, no task may restart, and everything that was stored must still be there.
+//! Then it rolls the cluster back.
 
 pub mod old_binary;
+pub mod releases;
+mod rollback;
 mod workload;
 
 use crate::progress::step;
@@ -88,6 +91,7 @@ impl Upgrade {
             workload::store(&self.cluster)
         })?;
         let facts = workload::facts(&self.cluster)?;
+        let feature_level = self.feature_level()?;
         let snapshot = self.cluster.lab.dir().join("earlier.snap").to_string_lossy().into_owned();
         self.cluster.meshctl(&["operator", "snapshot", "save", &snapshot])?;
         let clients = self.clients()?;
@@ -102,15 +106,16 @@ impl Upgrade {
         })?;
         step("all servers have the same state", || self.agree())?;
         step("the tasks of before have logs, run commands, restart and stop", || workload::handle(&self.cluster))?;
-        step("a new cluster takes the snapshot of the earlier revision", || self.restore(&snapshot))
+        step("a new cluster takes the snapshot of the earlier revision", || self.restore(&snapshot))?;
+        self.roll_back(&rollback::Before { snapshot, feature_level, facts })
     }
 
     fn clients(&self) -> Result<Clients> {
         let node = &self.cluster.nodes[0];
-        let edge = |port| -> Result<SocketAddr> { Ok(SocketAddr::new(node.address.parse()?, port)) };
+        let address = |port| -> Result<SocketAddr> { Ok(SocketAddr::new(node.address.parse()?, port)) };
         Ok(Clients {
-            packets: Load::start(&self.cluster.client, edge(80)?, 200)?,
-            ingress: Load::start(&self.cluster.client, edge(9999)?, 100)?,
+            packets: Load::start(&self.cluster.client, address(80)?, 200)?,
+            ingress: Load::start(&self.cluster.client, address(9999)?, 100)?,
             names: DnsLoad::start(&node.machine, "web.cluster")?,
             writes: Writes::start(&self.cluster.servers, "upgrade")?,
         })
@@ -155,6 +160,10 @@ impl Upgrade {
             workload::come_and_go(&self.cluster)?;
         }
         Ok(String::new())
+    }
+
+    fn feature_level(&self) -> Result<u64> {
+        workload::api(&self.cluster, "/v1/agent/members")?["MeshFeatureLevel"].as_u64().context("no feature level")
     }
 
     /// Waits until the cluster uses everything that this revision knows.
@@ -254,16 +263,21 @@ impl Upgrade {
 }
 
 impl Clients {
-    /// Checks that every request since the last call was answered. Only the HTTP ingress may close connections between
-    /// requests, when its process is replaced.
     fn check_no_failures(&self) -> Result<String> {
-        let (packets, ingress) = (self.packets.take(), self.ingress.take());
-        ensure!(packets.connections_lost == 0, "{}", describe(&packets));
-        for counts in [&packets, &ingress] {
-            ensure!(counts.failures == 0, "{}; the first: {:?}", describe(counts), counts.first_error);
-        }
-        Ok(format!("through the kernel: {}\nthrough the ingress: {}", describe(&packets), describe(&ingress)))
+        check_loads(&self.packets, &self.ingress)
     }
+}
+
+/// Checks that every request since the last call was answered. Only the HTTP ingress may close connections between
+/// requests, when its process is replaced.
+fn check_loads(packets: &Load, ingress: &Load) -> Result<String> {
+    let packets = packets.take();
+    let ingress = ingress.take();
+    ensure!(packets.connections_lost == 0, "{}", describe(&packets));
+    for counts in [&packets, &ingress] {
+        ensure!(counts.failures == 0, "{}; the first: {:?}", describe(counts), counts.first_error);
+    }
+    Ok(format!("through the kernel: {}\nthrough the ingress: {}", describe(&packets), describe(&ingress)))
 }
 
 fn describe(counts: &Counts) -> String {

@@ -1,5 +1,6 @@
 //! Builds the binary of an earlier revision.
 
+use super::releases;
 use crate::build::{self, run};
 use anyhow::{Context, Result, ensure};
 use std::fs;
@@ -12,14 +13,17 @@ use std::process::Command;
 const DIRECTORY: &str = "target/upgrade";
 const BINARY: &str = "target/x86_64-unknown-linux-gnu/debug/meshctl";
 
-/// Returns the path of the binary. `earlier` is a git revision, or the path of a binary.
+/// Returns the path of the binary. `earlier` is a version, a git revision, or the path of a binary.
 pub fn binary(earlier: &str) -> Result<String> {
     if Path::new(earlier).is_file() {
         return Ok(fs::canonicalize(earlier)?.to_string_lossy().into_owned());
     }
+    let revision = format!("{}^{{commit}}", releases::resolve(earlier));
     let commit =
-        netns::run(git().args(["rev-parse", "--verify", "--end-of-options", &format!("{earlier}^{{commit}}")]))
-            .with_context(|| format!("{earlier} is neither a git revision nor a binary"))?;
+        netns::run(git().args(["rev-parse", "--verify", "--end-of-options", &revision])).with_context(|| {
+            let versions: Vec<&str> = releases::earlier().into_iter().map(|(version, _)| version).collect();
+            format!("{earlier} is not a git revision, a binary or an earlier version ({})", versions.join(", "))
+        })?;
     let kept = build::root().join(DIRECTORY).join(commit.trim());
     if !kept.exists() {
         let worktree = Worktree::of(commit.trim())?;

@@ -185,7 +185,7 @@ fn put(cluster: &Cluster, path: &str, body: &str) -> Result<String> {
     request.join().ok().flatten().context("the request's thread panicked")?
 }
 
-fn api(cluster: &Cluster, path: &str) -> Result<Value> {
+pub(super) fn api(cluster: &Cluster, path: &str) -> Result<Value> {
     serde_json::from_str(&cluster.meshctl(&["operator", "api", path])?).with_context(|| format!("{path} is not JSON"))
 }
 
