@@ -4,6 +4,7 @@
 
 mod aws;
 mod bench;
+mod book;
 mod build;
 mod chaos;
 mod ci;
@@ -111,6 +112,8 @@ enum Command {
     UiLint,
     /// Generate the reference pages from the code, and the tables of docs/figures.md from the stored results.
     Docs,
+    /// Build the manual in target/book/ with mdBook, and check every link of the docs. Needs micromamba.
+    Book,
     /// Take the screenshots in docs/images/ again, of a lab with real traffic: about five minutes.
     Screenshots,
     /// Run the tests that `test` leaves out because they take minutes: podman's containers, 10 GB of output, an agent
@@ -229,6 +232,7 @@ fn main() -> Result<ExitCode> {
         Command::Differential { arguments } => differential::run(&arguments),
         Command::UiLint => ui_lint::run(),
         Command::Docs => ci::docs(),
+        Command::Book => book::run(),
         Command::Screenshots => screenshots::run(),
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
         Command::Chaos { seed, minutes, revision } => chaos::run(seed, minutes, revision.as_deref()),
