@@ -215,7 +215,8 @@ fn agents(dir: &Path) -> Vec<(String, PathBuf)> {
         let found = |(suffix, below)| Some((entry.strip_suffix(suffix)?.to_owned(), dir.join(entry).join(below)));
         kinds.into_iter().find_map(found)
     };
-    list(&dir.to_string_lossy()).iter().filter_map(agent).filter(|(_, data_dir)| data_dir.exists()).collect()
+    let has_files = |data_dir: &Path| !list(&data_dir.to_string_lossy()).is_empty();
+    list(&dir.to_string_lossy()).iter().filter_map(agent).filter(|(_, data_dir)| has_files(data_dir)).collect()
 }
 
 /// Kills every process with the lab's mark in its environment, until there is none.

@@ -13,6 +13,9 @@ use std::time::Duration;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
+/// Separates the attempts at one step in its log.
+const ATTEMPT: &str = "--- attempt ---";
+
 /// The guide's table of machines.
 const MACHINES: [(&str, &str, &str); 5] = [
     ("s1", "10.0.0.1", "server"),
@@ -39,9 +42,9 @@ fn installed<'a>(lab: &'a Lab, name: &str, role: &str) -> Result<Host<'a>> {
     Ok(host)
 }
 
-/// Runs a script to its end in the home directory, and returns its output. Units that it starts write to the same log.
+/// Runs a script to its end in a directory of the host, and returns its output. Units that it starts write to the same log.
 fn run(host: &Host<'_>, log: &str, script: &str) -> Result<String> {
-    let mut process = host.spawn(log, &format!("cd\n{script}"))?;
+    let mut process = host.spawn(log, &format!("cd /run\n{script}"))?;
     let status = wait_for(script, COMMAND_TIMEOUT, || process.ended());
     let output = process.log();
     ensure!(status.is_ok_and(|status| status.success()), "this failed:\n{script}\nIts output:\n{output}");
@@ -50,16 +53,15 @@ fn run(host: &Host<'_>, log: &str, script: &str) -> Result<String> {
 
 /// A step that shows output only reads. It is repeated, because a reader is slower than this test.
 fn follow(host: &Host<'_>, number: usize, step: &Step, script: &str) -> Result<String> {
-    let name = host.machine.name();
+    let log = format!("{}-step{number}", host.machine.name());
     if step.shown.is_empty() {
-        return run(host, &format!("{name}-step{number}"), script);
+        return run(host, &log, script);
     }
-    let mut attempt = 0;
     wait_for(script, START_TIMEOUT, || {
-        attempt += 1;
-        let output = run(host, &format!("{name}-step{number}-{attempt}"), script)?;
-        step.check(&output)?;
-        Ok(Some(output))
+        let output = run(host, &log, &format!("echo '{ATTEMPT}'\n{script}"))?;
+        let last = output.rsplit(ATTEMPT).next().unwrap_or_default();
+        step.check(last)?;
+        Ok(Some(last.to_owned()))
     })
 }
 
@@ -78,7 +80,8 @@ fn the_quick_start_works_as_written() -> Result<()> {
         dev.signal(Signal::SIGINT)?;
         let status = wait_for("`meshctl dev` to end", COMMAND_TIMEOUT, || dev.ended())?;
         ensure!(status.success(), "`meshctl dev` ended with {status}");
-        let left = host.run("find /var/lib/meshctl/dev /sys/fs/bpf/meshctl -mindepth 1 2>/dev/null || true")?;
+        // Only the file stays by which the next start knows that it may empty the directory.
+        let left = host.run("find /var/lib/meshctl/dev /sys/fs/bpf/meshctl -mindepth 1 ! -name emptied-by-meshctl-dev 2>/dev/null || true")?;
         ensure!(left.is_empty(), "`meshctl dev` left:\n{left}");
     }
     lab.passed();

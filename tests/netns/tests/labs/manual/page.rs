@@ -1,6 +1,6 @@
 //! Reads the commands of a page of the manual, with the output that it shows for them.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 
 /// A `sh` block, and the `text` block after it if there is one.
 #[derive(Debug, PartialEq)]
@@ -19,18 +19,19 @@ fn parse(page: &str) -> Result<Vec<Step>> {
         match block.split_once('\n') {
             Some(("sh", script)) => steps.push(Step { script: script.to_owned(), shown: String::new() }),
             Some(("text", shown)) => steps.last_mut().context("output before any command")?.shown.push_str(shown),
-            _ => anyhow::bail!("the test cannot run this block:\n{block}"),
+            _ => bail!("the test cannot run this block:\n{block}"),
         }
     }
     Ok(steps)
 }
 
 impl Step {
-    /// Each line that the page shows must match a line of the output, in the same order. `…` stands for any text.
+    /// Each line that the page shows must match a line of the output, and no two the same. `…` stands for any text.
     pub fn check(&self, output: &str) -> Result<()> {
-        let mut lines = output.lines();
+        let mut lines: Vec<&str> = output.lines().collect();
         for shown in self.shown.lines() {
-            ensure!(lines.any(|line| matches(shown, line)), "`{shown}` is not in the output:\n{output}");
+            let found = lines.iter().position(|line| matches(shown, line));
+            lines.remove(found.with_context(|| format!("`{shown}` is not in the output:\n{output}"))?);
         }
         Ok(())
     }
