@@ -10,6 +10,7 @@ mod workload;
 use crate::progress::step;
 use crate::{build, setup};
 use anyhow::{Context, Result, ensure};
+use netns::cluster::START_TIMEOUT;
 use netns::docker::Engine;
 use netns::traffic::dns::DnsLoad;
 use netns::traffic::http_load::{Counts, Load};
@@ -234,7 +235,7 @@ impl Upgrade {
     /// Waits until the new agent has published its routes and replaced the daemons of the one before.
     fn await_agent(&self, node: usize) -> Result<()> {
         let machine = &self.cluster.nodes[node].machine;
-        wait_for("the new agent to publish", TIMEOUT, || {
+        wait_for("the new agent to publish", START_TIMEOUT, || {
             let report: Value = serde_json::from_str(&self.cluster.meshctl_on(machine, &["route", "-json", "web"])?)?;
             Ok((report["generation"].as_u64() > Some(0)).then_some(()))
         })?;
