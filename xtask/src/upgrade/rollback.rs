@@ -105,7 +105,9 @@ impl Upgrade {
             Ok(running.keys().all(|(allocation, _)| known.contains(allocation)).then_some(()))
         })?;
         ensure!(self.web_tasks()? == web, "the web servers were restarted");
-        workload::compare(&before.facts, &workload::facts(&self.cluster)?)?;
+        let mut facts = before.facts.clone();
+        facts.iter_mut().for_each(remove_indexes);
+        workload::compare(&facts, &workload::facts(&self.cluster)?)?;
         ensure!(self.cluster.meshctl(&["kv", "get", LATE_KEY]).is_err(), "a key of after the snapshot is there");
         ensure!(self.feature_level()? == before.feature_level, "the feature level differs from that of before");
         Ok(format!("{} web servers run on; what was written after the snapshot is gone", web.len()))
@@ -120,5 +122,17 @@ impl Upgrade {
         tasks.retain(|(allocation, _), _| web.contains(allocation));
         ensure!(tasks.len() == workload::INSTANCES, "the web servers are {tasks:?}");
         Ok(tasks)
+    }
+}
+
+/// A restore gives everything indexes of the new cluster's log.
+fn remove_indexes(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|name, _| !["CreateIndex", "ModifyIndex"].contains(&name.as_str()));
+            fields.values_mut().for_each(remove_indexes);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_indexes),
+        _ => {}
     }
 }
