@@ -359,8 +359,9 @@ fn manifest_violations() -> Result<Vec<String>> {
         if enables_user && file != "node-agent/bpf-loader/Cargo.toml" {
             violations.push(format!("{file}: only bpf-loader may enable abi's feature `user`"));
         }
-        // The shim has the version of the crate that it replaces.
-        if text.contains("version = \"") && file != "proto/prost-build-shim/Cargo.toml" {
+        // A crate may have a version of its own, and says why.
+        let after_package = text.split_once("[package]").and_then(|(_, rest)| rest.split_once("\n["));
+        if after_package.is_some_and(|(_, tables)| tables.contains("version = \"")) {
             violations.push(format!("{file}: versions belong in the root's [workspace.dependencies]"));
         }
     }
