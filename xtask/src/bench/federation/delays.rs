@@ -9,6 +9,7 @@ use netns::mesh::{TIMEOUT, connect, get, requests};
 use netns::traffic::dns;
 use netns::{Machine, wait_for};
 use serde_json::json;
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -63,7 +64,7 @@ impl Distant {
         const NAME: &str = "probe.service.eu1.cluster";
         let (us, eu) = self.regions();
         let mut api = api(eu)?;
-        register(&mut api, 0, "probe", true)?;
+        register_probe(&mut api)?;
         eu.meshctl("region export probe")?;
         us.wait_for_name(NAME)?;
         // The kernel knows of another region's health where a local service fails over to it.
@@ -77,10 +78,9 @@ impl Distant {
         let mut times = [Vec::new(), Vec::new()];
         for is_healthy in [false, true].into_iter().cycle().take(CHANGES) {
             let in_dns = when(us.node(0), move || dns::has_address(NAME).is_ok_and(|found| found == is_healthy))?;
-            // The socket hooks refuse a connection to a virtual address that has no backend.
-            let in_maps = when(us.node(0), move || TcpStream::connect(vip).is_ok() == is_healthy)?;
+            let in_maps = when(us.node(0), move || has_remote_backend(vip) == is_healthy)?;
             let began = Instant::now();
-            register(&mut api, 0, "probe", is_healthy)?;
+            set_probe_health(&mut api, is_healthy)?;
             for (times, (place, thread)) in times.iter_mut().zip([("DNS", in_dns), ("the maps", in_maps)]) {
                 let seen = thread.join().ok().flatten().flatten();
                 let seen = seen.with_context(|| format!("change {} did not reach {place}", times.len() + 1))?;
@@ -152,7 +152,7 @@ impl Distant {
         };
         let few = rate("4 nodes")?;
         let mut api = api(eu)?;
-        (1..=ADDED_NODES).try_for_each(|node| register(&mut api, node, "probe", true))?;
+        (1..=ADDED_NODES).try_for_each(|node| register(&mut api, node, "probe"))?;
         eu.meshctl("region export probe")?;
         let row = Row::cost("traffic between idle regions", "bytes/s", rate("1,000 more")?).baseline(few);
         Ok(row.target_ratio(IDLE_TARGET).note("the added nodes have an exported instance each, and no agent"))
@@ -175,6 +175,22 @@ fn round_trip_ms(from: &Region, to: &Region) -> Result<f64> {
     mean.with_context(|| format!("unexpected output of ping: {output}"))
 }
 
+/// Registers the probe at a node's agent, because instances on nodes without one are not behind virtual addresses.
+fn register_probe(api: &mut Connection) -> Result<()> {
+    let check = json!({ "CheckID": "probe", "TTL": "1h", "Status": "passing" });
+    let body = json!({ "Name": "probe", "Port": 8081, "Meta": { "vip_port": "80" }, "Check": check });
+    let response = api.request("PUT", "/v1/agent/service/register", &body.to_string())?;
+    ensure!(response.status == 200, "failed to register the probe: {}", response.body);
+    Ok(())
+}
+
+fn set_probe_health(api: &mut Connection, is_healthy: bool) -> Result<()> {
+    let verb = if is_healthy { "pass" } else { "fail" };
+    let response = api.request("PUT", &format!("/v1/agent/check/{verb}/probe"), "")?;
+    ensure!(response.status == 200, "failed to update the probe's check: {}", response.body);
+    Ok(())
+}
+
 /// Consul's API at a node.
 fn api(region: &Region) -> Result<Connection> {
     let mut api = connect(region.node(0), (Ipv4Addr::LOCALHOST, 8500).into())?;
@@ -183,12 +199,12 @@ fn api(region: &Region) -> Result<Connection> {
 }
 
 /// Registers an instance on a node without an agent.
-fn register(api: &mut Connection, node: usize, service: &str, is_healthy: bool) -> Result<()> {
+fn register(api: &mut Connection, node: usize, service: &str) -> Result<()> {
     let body = json!({
         "Node": format!("external-{node}"),
         "Address": format!("10.79.{}.{}", node / 250, 1 + node % 250),
         "Service": { "Service": service, "Port": 80 },
-        "Check": { "CheckID": "alive", "ServiceID": service, "Status": if is_healthy { "passing" } else { "critical" } },
+        "Check": { "CheckID": "alive", "ServiceID": service, "Status": "passing" },
     });
     let response = api.request("PUT", "/v1/catalog/register", &body.to_string())?;
     ensure!(response.status == 200, "failed to register an instance: {}", response.body);
@@ -223,4 +239,11 @@ fn disturbed_for(from: &Machine, to: SocketAddr, round_trip_ms: f64) -> Duration
         }
         attempts.into_iter().filter_map(|thread| thread.join().unwrap_or(Some(TIMEOUT))).max().unwrap_or_default()
     })
+}
+
+/// The socket hooks refuse at once a connection to a virtual address that has no backend. With one in the other region,
+/// `connect` waits for its answer, which takes a round trip.
+fn has_remote_backend(vip: SocketAddr) -> bool {
+    let connected = TcpStream::connect_timeout(&vip, Duration::from_millis(10));
+    connected.is_ok() || connected.is_err_and(|error| error.kind() == ErrorKind::TimedOut)
 }
