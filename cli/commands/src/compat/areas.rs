@@ -76,7 +76,7 @@ pub(super) const AREAS: &[Area] = &[
             "load balancing at the socket, for programs inside the cluster",
             "resets for connections whose instance is gone, ICMP in both directions, fragmented packets",
             "instances on machines without an agent, with IPv4 or IPv6 addresses",
-            "[kernel ports that carry HTTP](../reference/ingress.md#kernel-ports-that-carry-http), whose kept \
+            "[kernel ports that carry HTTP](../reference/ingress.md#kernel-ports-that-carry-http), whose keep-alive \
              connections leave \
              failing instances",
             "VLANs, bridges, bonds and teams as uplinks; nodes with different MTUs; [tuning of network \
@@ -213,7 +213,7 @@ pub(super) const AREAS: &[Area] = &[
             "`/v1/operator`, `/v1/snapshot` and `/v1/coordinate`; joining, leaving and `monitor`",
             "`TaggedAddresses` of services, and of machines without an agent",
             "`/v1/catalog/register` and `/v1/catalog/deregister`, for machines without an agent, with checks that \
-             [consul-esm](getting-started.md#add-instances-that-run-without-an-agent) runs",
+             [consul-esm](../reference/consul-catalog.md#instances-without-an-agent) runs",
             "`/v1/agent/version`, `host`, `reload` and `metrics`, and what user interfaces read from \
              `/v1/internal/ui`",
         ],
