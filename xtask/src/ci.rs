@@ -2,7 +2,7 @@
 
 use crate::build::{self, cargo, run};
 use crate::setup::{self, Package};
-use crate::{demo, differential, ebpf, suite, tidy, ui_lint, workspace};
+use crate::{demo, differential, ebpf, figures, suite, tidy, ui_lint, workspace};
 use anyhow::{Context, Result};
 use netns::stress::StressTest;
 use std::process::Command;
@@ -16,6 +16,7 @@ pub fn tidy() -> Result<()> {
     lint_shell_scripts()?;
     lint_python()?;
     differential::check_docs()?;
+    figures::check_pages()?;
     ebpf::check_sources()?;
     tidy::run()
 }
@@ -154,6 +155,7 @@ fn install_test_tools() -> Result<()> {
 pub fn docs() -> Result<()> {
     let tests = ["test", "--locked", "--workspace", "--lib", "--bins", "reference"];
     run(cargo().args(tests).env("MESHCTL_WRITE_DOCS", "1"))?;
+    figures::write_pages()?;
     differential::write_docs()
 }
 

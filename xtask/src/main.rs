@@ -12,6 +12,7 @@ mod demo;
 mod differential;
 mod dist;
 mod ebpf;
+mod figures;
 mod fuzz;
 mod progress;
 mod screenshots;
@@ -114,6 +115,8 @@ enum Command {
     Docs,
     /// Build the manual in target/book/ with mdBook, and check every link of the docs. Needs micromamba.
     Book,
+    /// Take the results of the last run of each benchmark into docs/figures.md and the README.
+    Figures,
     /// Take the screenshots in docs/images/ again, of a lab with real traffic: about five minutes.
     Screenshots,
     /// Run the tests that `test` leaves out because they take minutes: podman's containers, 10 GB of output, an agent
@@ -233,6 +236,7 @@ fn main() -> Result<ExitCode> {
         Command::UiLint => ui_lint::run(),
         Command::Docs => ci::docs(),
         Command::Book => book::run(),
+        Command::Figures => figures::update(),
         Command::Screenshots => screenshots::run(),
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
         Command::Chaos { seed, minutes, revision } => chaos::run(seed, minutes, revision.as_deref()),

@@ -15,7 +15,7 @@ mod web;
 use crate::build::arch::Arch;
 use crate::build::{self, DebugInfo, cargo};
 use crate::setup::{self, Package};
-use crate::ebpf;
+use crate::{ebpf, figures};
 use anyhow::Result;
 use bench_report::{CONTINUE_ENV, Report};
 use clap::ValueEnum;
@@ -113,6 +113,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         // The second program adds broker, workers, Raft and HTTP.
         Benchmark::Scheduler => programs("release", &["scheduler", "server"]),
     }?;
+    figures::record_run(name, parts)?;
     Ok(if Report::load(name)?.missed() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

@@ -1,0 +1,163 @@
+//! The results of all benchmarks, and where they come from. CONTRIBUTING.md describes the fields of a row.
+
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs;
+use std::process::Command;
+
+/// Git's pathspec for the files that the binary is built from. Changes of other files do not outdate a result.
+const PRODUCT: [&str; 7] =
+    [".", ":!docs", ":!*.md", ":!xtask", ":!.ci", ":(exclude,glob)**/tests/**", ":(exclude,glob)**/benches/**"];
+
+/// The code and the machine of a run.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Origin {
+    pub version: String,
+    /// The last commit that changed the product.
+    pub commit: String,
+    /// The product had changes that were not committed.
+    pub is_modified: bool,
+    pub processor: String,
+    pub cores: usize,
+    pub memory_gb: u64,
+    pub kernel: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Run {
+    pub origin: Origin,
+    /// The parts and options after the benchmark's name.
+    pub arguments: Vec<String>,
+}
+
+/// A file in target/bench.
+#[derive(Deserialize)]
+pub struct Measured {
+    pub benchmark: String,
+    pub run: Run,
+    pub rows: Vec<Row>,
+}
+
+/// One whole run of each benchmark, all of the same commit and on the same machine.
+#[derive(Deserialize)]
+pub struct Results {
+    pub origin: Origin,
+    pub benchmarks: BTreeMap<String, Vec<Row>>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Row {
+    pub name: String,
+    pub unit: String,
+    pub better: Better,
+    pub subject: Series,
+    pub baselines: Vec<Series>,
+    pub references: Vec<Series>,
+    pub ratio: Option<f64>,
+    pub cpu_ratio: Option<f64>,
+    pub target: Option<Target>,
+    pub verdict: Option<Verdict>,
+    pub tie: bool,
+    pub note: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Better {
+    Higher,
+    Lower,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Series {
+    pub name: String,
+    /// `None` if nothing could be measured.
+    pub value: Option<f64>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Target {
+    pub of: TargetKind,
+    pub bound: f64,
+    pub less_cpu: bool,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TargetKind {
+    Value,
+    Ratio,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    Met,
+    Missed,
+}
+
+impl Origin {
+    pub fn here() -> Result<Self> {
+        let commit =
+            netns::run(Command::new("git").args(["log", "-1", "--abbrev=8", "--format=%h", "--"]).args(PRODUCT))?;
+        let changes = netns::run(Command::new("git").args(["status", "--porcelain", "--"]).args(PRODUCT))?;
+        let memory_kb: u64 = proc_field("meminfo", "MemTotal")?.trim_end_matches(" kB").parse()?;
+        let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
+        Ok(Self {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            commit: commit.trim().to_owned(),
+            is_modified: !changes.is_empty(),
+            // arm64 has no such line.
+            processor: proc_field("cpuinfo", "model name").unwrap_or_else(|_| std::env::consts::ARCH.to_owned()),
+            cores: std::thread::available_parallelism()?.get(),
+            memory_gb: memory_kb.div_ceil(1 << 20),
+            kernel: kernel.trim().split(['-', '+']).next().unwrap_or_default().to_owned(),
+        })
+    }
+}
+
+impl Results {
+    /// Refuses runs that cannot stand on one page.
+    pub fn of(runs: Vec<Measured>) -> Result<Self> {
+        let origin = runs.first().context("there are no benchmarks")?.run.origin.clone();
+        let mut benchmarks = BTreeMap::new();
+        for Measured { benchmark, run, rows } in runs {
+            let advice = format!("run `cargo xtask bench {benchmark}` again");
+            ensure!(run.arguments.is_empty(), "{benchmark} ran only with `{}`; {advice}", run.arguments.join(" "));
+            ensure!(!run.origin.is_modified, "{benchmark} measured uncommitted changes; commit them, and {advice}");
+            ensure!(
+                run.origin == origin,
+                "the runs differ in commit or machine; run `cargo xtask release-check bench`\n{benchmark}: {:?}\nothers: {origin:?}",
+                run.origin
+            );
+            benchmarks.insert(benchmark, rows);
+        }
+        Ok(Self { origin, benchmarks })
+    }
+
+    /// A line for each row, so that a diff shows which results have changed.
+    pub fn to_json(&self) -> Result<String> {
+        let mut benchmarks = Vec::new();
+        for (name, rows) in &self.benchmarks {
+            let rows = rows.iter().map(serde_json::to_string).collect::<Result<Vec<_>, _>>()?;
+            benchmarks.push(format!("\"{name}\": [\n{}\n]", rows.join(",\n")));
+        }
+        let origin = serde_json::to_string(&self.origin)?;
+        Ok(format!("{{\"origin\": {origin}, \"benchmarks\": {{\n{}\n}}}}\n", benchmarks.join(",\n")))
+    }
+}
+
+impl Row {
+    /// Whether the best baseline of the same run did better, by enough to show in a ratio with two decimals.
+    pub fn is_behind(&self) -> bool {
+        self.ratio.is_some_and(|ratio| if self.better == Better::Higher { ratio < 0.995 } else { ratio > 1.005 })
+    }
+}
+
+/// The value of a line `name: value` of a file in /proc.
+fn proc_field(file: &str, name: &str) -> Result<String> {
+    let text = fs::read_to_string(format!("/proc/{file}"))?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix(':'));
+    value.map(|value| value.trim().to_owned()).with_context(|| format!("/proc/{file} has no {name}"))
+}

@@ -1,0 +1,133 @@
+//! Renders results as Markdown.
+
+use super::results::{Better, Origin, Results, Row, Series, TargetKind, Verdict};
+use anyhow::{Context, Result};
+
+/// The README's figures: the benchmark, the name of its row, and the words for a reader without the method at hand.
+const HEADLINES: [(&str, &str, &str); 5] = [
+    (
+        "lab",
+        "requests over keep-alive connections, against nftables, equal path",
+        "small HTTP requests through a kernel port",
+    ),
+    ("ingress", "HTTP/1.1, 1 KB, 64 keep-alive connections", "small HTTP/1.1 requests through the ingress, one core"),
+    ("ingress", "HTTP/2 over TLS, 1 KB, 8 connections of 8 streams", "the same with HTTP/2 and TLS"),
+    ("mesh", "1 KB requests, keep-alive connections", "small requests between two nodes with mutual TLS"),
+    ("dns", "A from an allocation", "DNS queries of a task, answered by the kernel"),
+];
+
+/// The content of a generated block: `origin`, `headlines`, or the name of a benchmark.
+pub fn block(name: &str, results: &Results) -> Result<String> {
+    match name {
+        "origin" => Ok(summary(results)),
+        "headlines" => headlines(results),
+        _ => {
+            let rows = results.benchmarks.get(name).with_context(|| format!("there are no results of {name}"))?;
+            Ok(format!("Command: `cargo xtask bench {name}`\n\n{}", table(rows)))
+        }
+    }
+}
+
+fn summary(results: &Results) -> String {
+    let rows = || results.benchmarks.values().flatten();
+    let targets = rows().filter(|row| row.verdict.is_some()).count();
+    let missed = rows().filter(|row| row.verdict == Some(Verdict::Missed)).count();
+    let Origin { version, commit, .. } = &results.origin;
+    format!(
+        "All figures are of meshctl {version} at commit `{commit}`, from one run of each benchmark on\n{}.\n\
+         meshctl misses {missed} of the project's {targets} targets.\n",
+        machine(&results.origin)
+    )
+}
+
+fn machine(origin: &Origin) -> String {
+    let Origin { processor, cores, memory_gb, kernel, .. } = origin;
+    format!("{cores} cores ({processor}) with {memory_gb} GB of memory and Linux {kernel}")
+}
+
+fn headlines(results: &Results) -> Result<String> {
+    let mut table = format!("Measured on {}:\n\n", machine(&results.origin));
+    table += "| what | meshctl | in the same run |\n|---|---|---|\n";
+    for (benchmark, name, label) in HEADLINES {
+        let row = results.benchmarks.get(benchmark).into_iter().flatten().find(|row| row.name == name);
+        let row = row.with_context(|| format!("the benchmark {benchmark} has no row `{name}` for the README"))?;
+        let baselines: Vec<String> = row.baselines.iter().map(named_value).collect();
+        let behind = if row.is_behind() { " (**behind**)" } else { "" };
+        table += &format!("| {label} | {}{behind} | {} |\n", measured(row), baselines.join("; "));
+    }
+    Ok(table)
+}
+
+/// Leaves out the columns that no row uses.
+fn table(rows: &[Row]) -> String {
+    const HEADINGS: [&str; 6] = ["what", "meshctl", "in the same run", "ratio", "CPU ratio", "target"];
+    let cells: Vec<[String; 6]> = rows.iter().map(cells).collect();
+    let used: Vec<usize> = (0..HEADINGS.len()).filter(|&at| cells.iter().any(|row| !row[at].is_empty())).collect();
+    let line = |row: &[String; 6]| {
+        let texts: Vec<String> = used.iter().map(|&at| escape(&row[at])).collect();
+        format!("| {} |\n", texts.join(" | "))
+    };
+    let rule = format!("|{}\n", "---|".repeat(used.len()));
+    line(&HEADINGS.map(str::to_owned)) + &rule + &cells.iter().map(line).collect::<String>()
+}
+
+fn cells(row: &Row) -> [String; 6] {
+    let name = match &row.note {
+        Some(note) => format!("{} ({note})", row.name),
+        None => row.name.clone(),
+    };
+    let references = row.references.iter().map(|series| format!("({})", named_value(series)));
+    let others: Vec<String> = row.baselines.iter().map(named_value).chain(references).collect();
+    let behind = if row.is_behind() { " **behind**" } else { "" };
+    let ratio = row.ratio.map(|value| format!("{}{behind}", ratio(value)));
+    let cpu_ratio = row.cpu_ratio.map(self::ratio);
+    [name, measured(row), others.join("; "), ratio.unwrap_or_default(), cpu_ratio.unwrap_or_default(), target(row)]
+}
+
+fn target(row: &Row) -> String {
+    let Some((target, verdict)) = row.target.as_ref().zip(row.verdict) else { return String::new() };
+    let sign = if row.better == Better::Higher { "≥" } else { "≤" };
+    let bound = match target.of {
+        TargetKind::Value => format!("{sign} {}", number(target.bound)),
+        TargetKind::Ratio if row.tie => format!("CPU ratio {sign} {}", ratio(target.bound)),
+        TargetKind::Ratio => format!("ratio {sign} {}", ratio(target.bound)),
+    };
+    let cpu = if target.less_cpu { " with less CPU time" } else { "" };
+    format!("{bound}{cpu}: {}", if verdict == Verdict::Met { "met" } else { "**missed**" })
+}
+
+fn measured(row: &Row) -> String {
+    format!("{} {}", value(&row.subject), row.unit).trim_end().to_owned()
+}
+
+fn named_value(series: &Series) -> String {
+    format!("{}: {}", series.name, value(series))
+}
+
+fn value(series: &Series) -> String {
+    series.value.map_or("no result".to_owned(), number)
+}
+
+fn ratio(value: f64) -> String {
+    if (0.1..10.0).contains(&value) { format!("{value:.2}") } else { number(value) }
+}
+
+/// Three significant digits, because runs differ by more than that.
+pub(super) fn number(value: f64) -> String {
+    if value == 0.0 {
+        return "0".to_owned();
+    }
+    let magnitude = value.abs().log10().floor() as i32;
+    if magnitude < 2 {
+        let decimals = (2 - magnitude).min(6) as usize;
+        return format!("{value:.decimals$}").trim_end_matches('0').trim_end_matches('.').to_owned();
+    }
+    let step = 10f64.powi(magnitude - 2);
+    let text = format!("{:.0}", (value.abs() / step).round() * step);
+    let groups: Vec<_> = text.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy).collect();
+    format!("{}{}", if value < 0.0 { "-" } else { "" }, groups.join(","))
+}
+
+fn escape(cell: &str) -> String {
+    cell.replace('|', "\\|").replace('<', "&lt;")
+}
