@@ -15,6 +15,7 @@ mod ebpf;
 mod figures;
 mod fuzz;
 mod progress;
+mod release_check;
 mod screenshots;
 mod setup;
 mod suite;
@@ -29,6 +30,7 @@ mod workspace;
 use anyhow::Result;
 use build::arch::Arch;
 use clap::{Parser, Subcommand};
+use release_check::Passed;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
@@ -72,6 +74,18 @@ enum Command {
         /// Only these checks.
         #[arg(value_enum)]
         checks: Vec<dist::acceptance::Check>,
+    },
+    /// Run everything that CI has no time for, and print a verdict for each part. It takes hours. A second run for the
+    /// same sources skips the parts that have passed.
+    ReleaseCheck {
+        /// Only these parts, or those that begin with one of these words, such as `bench`.
+        parts: Vec<String>,
+        /// Also run the parts that have passed.
+        #[arg(long)]
+        again: bool,
+        /// Run nothing; print the verdicts so far.
+        #[arg(long, conflicts_with_all = ["parts", "again"])]
+        status: bool,
     },
     /// Test the Terraform module in deploy/aws against moto, and run its user data and the AWS guide in a lab.
     Aws {
@@ -220,6 +234,9 @@ fn main() -> Result<ExitCode> {
         Command::Build { release: false } => build::meshctl().map(print_path),
         Command::Dist { arch } => dist::run(&arch),
         Command::Acceptance { checks } => dist::acceptance::run(&checks),
+        Command::ReleaseCheck { status: true, .. } => return release_check::status(),
+        Command::ReleaseCheck { parts, again: true, .. } => return release_check::run(&parts, Passed::RunAgain),
+        Command::ReleaseCheck { parts, .. } => return release_check::run(&parts, Passed::Skip),
         Command::Aws { stage, binary } => aws::run(stage, binary),
         Command::Demo { regions: true, .. } => demo::regions::run(),
         Command::Demo { keep: true, .. } => demo::run(demo::Ending::Keep),
