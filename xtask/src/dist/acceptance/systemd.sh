@@ -34,7 +34,7 @@ install_package() {
 	dpkg -i first.deb >/dev/null
 	MESHCTL_SKIP_DOWNLOAD=1 sh dist/install.sh
 	patiently "the node" node_is_ready
-	# Under emulation, a restarted agent can need a minute to load its eBPF programs. No peer vouches for this node
+	# Under emulation, a restarted agent can need a minute to load its eBPF programs. No other node probes this one
 	# meanwhile, so the server would take it for lost after 30 s, and replace its tasks.
 	sed -i 's/^ *count = .*/&\ndisconnect {\nlost_after = "20m"\nreplace = false\n}/' hello.nomad.hcl
 	meshctl job run -detach hello.nomad.hcl >/dev/null
