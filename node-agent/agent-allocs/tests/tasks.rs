@@ -63,15 +63,20 @@ fn main() -> ExitCode {
     assert!(nix::unistd::geteuid().is_root(), "this test starts tasks in cgroups: run it as root");
     let soak = arguments.iter().any(|argument| argument == "--ignored");
     let filter = arguments.iter().find(|argument| !argument.starts_with('-'));
+    let mut code = ExitCode::SUCCESS;
     for (name, test) in if soak { SOAK } else { TESTS } {
         if filter.is_some_and(|filter| !name.contains(filter.as_str())) {
             continue;
         }
         let began = Instant::now();
-        test(&Harness::new());
+        if std::panic::catch_unwind(|| test(&Harness::new())).is_err() {
+            println!("test {name} ... FAILED");
+            code = ExitCode::FAILURE;
+            continue;
+        }
         println!("test {name} ... ok ({:.1} s)", began.elapsed().as_secs_f64());
     }
-    ExitCode::SUCCESS
+    code
 }
 
 const TESTS: &[(&str, Test)] = &[
@@ -350,7 +355,10 @@ fn tasks_outlive_the_agent_and_are_adopted(harness: &Harness) {
     let alloc = harness.alloc(2, "exec sleep 600", port);
     let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
-    let before = agent.wait_one(&alloc, "a passing check", healthy);
+    // The task's state is complete only when its listeners have been observed, a moment after the start.
+    let is_observed = |update: &AllocUpdate| update.task_states["server"].findings.is_some();
+    let before =
+        agent.wait_one(&alloc, "a passing check and findings", |update| healthy(update) && is_observed(update));
     let pid = agent.pid(&harness.control(&alloc));
     drop(agent);
 
