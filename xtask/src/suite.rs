@@ -57,7 +57,7 @@ pub fn run_after(first: impl FnOnce() -> Result<()>, packages: &[&Package]) -> R
     });
 
     let tally = tally.into_inner();
-    println!("{tally}");
+    println!("{}{tally}", tally.failure_output);
     built?;
     ensure!(tally.failures.is_empty(), "tests failed:\n  {}", tally.failures.join("\n  "));
     Ok(())

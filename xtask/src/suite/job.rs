@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 pub(super) const LABS: &str = "labs";
 
 /// The programs and lab modules that take longest, in that order. They start first, so that none runs alone at the end.
-const LONGEST: [&str; 19] = [
+const LONGEST: [&str; 20] = [
     "dataplane",
     "chaos",
     "cluster",
@@ -21,6 +21,7 @@ const LONGEST: [&str; 19] = [
     "mesh",
     "federation",
     "tasks",
+    "containers",
     "dev",
     "stress",
     "aws_groups",
@@ -37,6 +38,10 @@ const LONGEST: [&str; 19] = [
 /// A job that takes longer has a test that hangs. The longest needs a quarter of this.
 const TIME_LIMIT: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How much of a failed job's output is repeated after all jobs. Some CI services keep only the end of a long log.
+const EXCERPT_LINES_MAX: usize = 60;
+const EXCERPT_LINE_BYTES_MAX: usize = 400;
 
 /// Property tests get a fixed seed, so that a result can be repeated. Under `cargo test` they draw a new one.
 const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
@@ -61,6 +66,8 @@ pub(super) struct Tally {
     skipped: usize,
     /// A line for each failed test, and for each job that failed without naming a test.
     pub failures: Vec<String>,
+    /// The output of the failed jobs, without the lines of tests that passed.
+    pub failure_output: String,
 }
 
 impl Job {
@@ -128,6 +135,7 @@ impl Tally {
         self.passed += other.passed;
         self.skipped += other.skipped;
         self.failures.extend(other.failures);
+        self.failure_output.push_str(&other.failure_output);
     }
 
     /// Reads the output of Rust's test harness. Only the exit status decides whether the job has failed.
@@ -142,7 +150,9 @@ impl Tally {
             Some(status) if failures.is_empty() => failures.push(format!("{job}: {status}")),
             Some(_) => {}
         }
-        Tally { passed: number_before(" passed;", summary), skipped: number_before(" ignored;", summary), failures }
+        let failure_output = if failures.is_empty() { String::new() } else { excerpt(job, output) };
+        let passed = number_before(" passed;", summary);
+        Tally { passed, skipped: number_before(" ignored;", summary), failures, failure_output }
     }
 }
 
@@ -150,6 +160,15 @@ impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} passed, {} failed, {} skipped", self.passed, self.failures.len(), self.skipped)
     }
+}
+
+/// The end of a job's output, shortened.
+fn excerpt(job: &str, output: &str) -> String {
+    let lines: Vec<&str> = output.lines().filter(|line| !line.is_empty() && !line.contains(" ... ok")).collect();
+    let last = lines[lines.len().saturating_sub(EXCERPT_LINES_MAX)..].iter();
+    let last: String =
+        last.map(|line| format!("{}\n", &line[..line.floor_char_boundary(EXCERPT_LINE_BYTES_MAX)])).collect();
+    format!("     Output of {job}\n{last}")
 }
 
 fn number_before(word: &str, summary: &str) -> usize {
@@ -206,6 +225,8 @@ mod tests {
             "test result: ok. 5 passed; 0 failed; 0 ignored;",
         ));
         assert_eq!(tally.failures, ["first: b::c"]);
+        assert!(tally.failure_output.starts_with("     Output of first\ntest b::c ... FAILED\n"), "{tally:?}");
+        assert!(!tally.failure_output.contains("second"));
         assert_eq!(tally.to_string(), "17 passed, 1 failed, 3 skipped");
     }
 
