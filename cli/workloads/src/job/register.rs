@@ -143,7 +143,17 @@ pub fn monitor_eval_and_deployment(endpoint: &Endpoint, eval_id: &str, detach: b
         }
         return Ok(code);
     };
-    Ok(if deployment::monitor(endpoint, &latest.id)? { code } else { ExitCode::FAILURE })
+    if !deployment::monitor(endpoint, &latest.id)? {
+        return Ok(ExitCode::FAILURE);
+    }
+    // Allocations that had to wait, as for the port of their predecessor, may have been placed by now.
+    if code != ExitCode::SUCCESS {
+        let summary: JobSummary = endpoint.get(&job_path(&eval.job_id, "/summary"))?;
+        if summary.summary.values().all(|group| group.queued == 0) {
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+    Ok(code)
 }
 
 /// Older servers ignore fields that they do not know, and would promote the canaries without a look at their traffic.
