@@ -1,5 +1,6 @@
 //! Task drivers and their `config`.
 
+pub mod builtin;
 mod podman;
 pub mod validation;
 

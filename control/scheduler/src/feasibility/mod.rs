@@ -9,8 +9,11 @@ pub(crate) mod inventory;
 use crate::cluster::state::{ClassId, NodeState};
 use crate::feasibility::constraint::{Checker, JobCounts, NO_JOBS};
 use crate::feasibility::inventory::InventoryDemand;
+use model::job::driver::builtin;
 use model::node::cni_attribute;
-use model::{Constraint, Job, NetworkMode, Node, NodeStatus, Operator, PortRequest, TaskGroup};
+use model::{
+    Constraint, Job, NetworkMode, Node, NodeStatus, Operator, Plugin, PortRequest, Task, TaskDriver, TaskGroup,
+};
 use scalar::matches_glob;
 use std::collections::BTreeSet;
 
@@ -24,6 +27,8 @@ pub(crate) struct Feasibility<'a> {
     /// allocations that already run.
     job_constraints: Vec<Checker<'a>>,
     drivers: BTreeSet<&'static str>,
+    /// Options of containers that the built-in runtime does not support, with the tasks' drivers.
+    engine_options: Vec<(Plugin, String)>,
     /// Ports of host networks, with the networks' names.
     networks: Vec<(&'a PortRequest, &'a str)>,
     needs_vault: bool,
@@ -81,6 +86,7 @@ impl<'a> Feasibility<'a> {
             node_constraints: of_node,
             job_constraints: of_company,
             drivers,
+            engine_options: group.tasks.iter().filter_map(engine_option).collect(),
             networks,
             needs_vault,
             needs_identities,
@@ -151,6 +157,7 @@ impl<'a> Feasibility<'a> {
         let vault = self.lacks_vault(node).then(|| "missing Vault: see `vault` in the node's configuration".to_owned());
         let identities = self.lacks_identities(node).then(|| "missing identities: update the node's agent".to_owned());
         let missing = missing
+            .chain(self.missing_engines(node))
             .chain(vault)
             .chain(identities)
             .chain(self.lacks_data_path(node).then(|| "missing network: the node has only mode \"host\"".to_owned()))
@@ -164,6 +171,7 @@ impl<'a> Feasibility<'a> {
         self.is_in_datacenter(node)
             && self.is_in_pool(node)
             && self.drivers.iter().all(|driver| has_driver(node, driver))
+            && self.missing_engines(node).next().is_none()
             && !self.lacks_vault(node)
             && !self.lacks_identities(node)
             && !self.lacks_data_path(node)
@@ -171,6 +179,14 @@ impl<'a> Feasibility<'a> {
             && self.missing_host_networks(node).next().is_none()
             && (self.inventory.is_empty() || self.inventory.missing(node).is_empty())
             && self.class_constraints.iter().all(|constraint| constraint.holds(node, NO_JOBS))
+    }
+
+    /// The options that need a container engine, if the node has only the built-in runtime.
+    fn missing_engines(&self, node: &Node) -> impl Iterator<Item = String> {
+        let unmet = self.engine_options.iter().filter(|(driver, _)| has_builtin_runtime(node, *driver));
+        unmet.map(|(driver, option)| {
+            format!("missing {} engine: the built-in runtime does not support {option}", driver.as_str())
+        })
     }
 
     fn lacks_data_path(&self, node: &Node) -> bool {
@@ -257,6 +273,15 @@ pub(crate) fn distinct_hosts<'a>(mut constraints: impl Iterator<Item = &'a Const
     constraints.any(|constraint| {
         constraint.operator == Operator::DistinctHosts && !matches!(constraint.value.as_str(), "false" | "0")
     })
+}
+
+fn engine_option(task: &Task) -> Option<(Plugin, String)> {
+    let TaskDriver::Plugin(config) = &task.driver else { return None };
+    Some((config.driver, builtin::unsupported_option(config)?))
+}
+
+fn has_builtin_runtime(node: &Node, driver: Plugin) -> bool {
+    node.attributes.get(&builtin::runtime_attribute(driver)).is_some_and(|runtime| runtime == builtin::NAME)
 }
 
 fn has_driver(node: &Node, name: &str) -> bool {
