@@ -16,7 +16,8 @@ pub(crate) fn task_cause(task: &Task, state: &TaskState, now: Timestamp) -> Opti
     if runs_for.is_some_and(|time| state.restarts == 0 || time > RECENT) {
         return None;
     }
-    let cause = missing_data(task, state).or_else(|| last_failure(task, state, runs_for))?;
+    let cause = missing_data(task, state).or_else(|| last_failure(task, state, runs_for));
+    let cause = cause.or_else(|| download_progress(task, state))?;
     Some(Cause { task: task.name.clone(), ..cause })
 }
 
@@ -47,6 +48,14 @@ fn missing_data(task: &Task, state: &TaskState) -> Option<Cause> {
     };
     let cause = Cause::new(CauseKind::MissingData, Severity::Waiting, format!("task `{}` waits for {what}", task.name));
     Some(Cause { at: step.at, ..cause.with_hint(hint) })
+}
+
+/// How far the built-in runtime is with the task's image. Engines report no progress.
+fn download_progress(task: &Task, state: &TaskState) -> Option<Cause> {
+    let step = state.events.last().filter(|event| event.kind == "Driver")?;
+    let progress = step.message.strip_prefix("Downloading image ")?;
+    let message = format!("task `{}` is downloading image {progress}", task.name);
+    Some(Cause { at: step.at, ..Cause::new(CauseKind::Image, Severity::Waiting, message) })
 }
 
 /// The last event, apart from those of stopping the task.

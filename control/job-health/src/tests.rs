@@ -323,6 +323,17 @@ fn waiting_for_a_variable_becomes_an_error_at_the_healthy_deadline() {
 }
 
 #[test]
+fn a_download_is_shown_with_its_progress() {
+    let mut world = world(JobKind::Service, 1);
+    report(
+        world.place(0),
+        TaskPhase::Pending,
+        &[event("Driver", "Downloading image app:1: 2.0 of 9.0 MB, 1 of 3 layers")],
+    );
+    world.expect(JobState::Deploying, &["task `app` is downloading image app:1: 2.0 of 9.0 MB, 1 of 3 layers"]);
+}
+
+#[test]
 fn a_prestart_task_is_named_once_the_deployment_has_given_up_on_it() {
     let mut world = world(JobKind::Service, 1);
     let prestart = model::Lifecycle { hook: model::LifecycleHook::Prestart, sidecar: false };
