@@ -1,4 +1,4 @@
-# Two nginx containers behind one virtual address. The node needs Docker or Podman.
+# Two nginx containers behind one virtual address.
 #
 #   meshctl job run example.nomad.hcl
 #   curl http://$(dig +short @127.0.0.1 -p 8600 web.cluster)/

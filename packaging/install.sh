@@ -175,6 +175,10 @@ draft_configuration() {
 			  servers           = [$(server_list)]
 			  network_interface = "$interface"
 			  token_file        = "$CONFIG/token"
+
+			  containers {
+			    runtime = "auto"
+			  }
 			}
 		END
 	fi

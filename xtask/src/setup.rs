@@ -37,7 +37,7 @@ const LAB: [Package; 8] = [
 ];
 
 /// What the tests, the demo and the benchmarks run besides.
-const WORKLOADS: [Package; 22] = [
+const WORKLOADS: [Package; 24] = [
     Package::new("openssh-client", "ssh", "the test of an artifact's sshkey"),
     Package::new("bzip2", "bzip2", "compresses test artifacts"),
     Package::new("xz-utils", "xz", "compresses test artifacts"),
@@ -52,6 +52,8 @@ const WORKLOADS: [Package; 22] = [
     Package::new("iputils-ping", "ping", "echoes through the data path"),
     Package::new("docker.io", "dockerd", "the engine that the docker driver's tests start"),
     Package::new("podman", "podman", "the engine that the podman driver's tests start"),
+    Package::new("docker-registry", "docker-registry", "serves images to the built-in runtime"),
+    Package::new("libcap2-bin", "getcap", "shows file capabilities inside containers"),
     Package::new("catatonit", "catatonit", "the init of podman's containers"),
     Package::new("openjdk-17-jdk-headless", "javac", "the compiler and runtime of the java driver's tests"),
     Package::new("containernetworking-plugins", "/usr/lib/cni/bridge", "the network of a test's allocation"),

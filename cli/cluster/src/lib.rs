@@ -5,6 +5,7 @@
 extern crate cli_base;
 
 pub mod agent_info;
+pub mod image;
 pub mod import;
 pub mod monitor;
 pub mod node;

@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand};
 use cli_access::{acl, audit_log, namespace, quota, sso};
 use cli_base::client::Endpoint;
 use cli_base::{output, prompt, success};
-use cli_cluster::{agent_info, monitor, node, status, system, token, top, ui};
+use cli_cluster::{agent_info, image, monitor, node, status, system, token, top, ui};
 use cli_daemon::dev;
 use cli_daemon::tools::doctor;
 use cli_services::store::{event, kv, lock, var, watch};
@@ -127,6 +127,9 @@ pub enum Command {
     Operator(operator::Command),
     /// Stream the log of a server or agent
     Monitor(monitor::Options),
+    /// List, pull and prune the container images of a node
+    #[command(subcommand)]
+    Image(image::Command),
     /// Run garbage collection
     #[command(subcommand)]
     System(system::Command),
@@ -231,6 +234,7 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Token(command) => success(token::run(&endpoint, &command)),
         Command::Operator(command) => success(operator::run(&endpoint, command)),
         Command::Monitor(options) => success(monitor::run(&endpoint, &options)),
+        Command::Image(command) => success(image::run(&endpoint, &command)),
         Command::System(command) => success(system::run(&endpoint, &command)),
         Command::Server(command) => success(server::run(&endpoint, command)),
         Command::Agent(command) => success(cli_daemon::agent(command)),

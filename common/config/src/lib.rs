@@ -21,8 +21,8 @@ pub use blocks::audit::{Audit, AuditFile, AuditFilter};
 pub use blocks::aws::Aws;
 pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPki};
 pub use blocks::client::{
-    AgentMode, Client, ClientGateway, CniDirectories, DataPathConfig, DiskLimits, DriverFilter, DynamicVolumes,
-    GcLimits, NetworkRule, NodeConfig, NodeLimits, PressureLimits, TaskConfig,
+    AgentMode, Client, ClientGateway, CniDirectories, ContainerConfig, ContainerRuntime, DataPathConfig, DiskLimits,
+    DriverFilter, DynamicVolumes, GcLimits, NetworkRule, NodeConfig, NodeLimits, PressureLimits, Registry, TaskConfig,
 };
 pub use blocks::consul_api::{ConsulApi, Definition};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};

@@ -22,7 +22,7 @@ pub use error::Error;
 pub use hyper::body::Incoming;
 pub use hyper::{Method, Request, Response, StatusCode, Uri, header};
 pub use proxy::{Proxies, basic_authorization};
-pub use request::{RESPONSE_TIMEOUT, exchange, read_body, send, send_with_timeout};
+pub use request::{RESPONSE_TIMEOUT, exchange, read_body, send, send_with_timeout, send_with_tls};
 pub use rustls::pki_types::ServerName;
 pub use transport::{Io, Tls, connect, handshake, open};
 

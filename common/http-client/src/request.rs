@@ -40,6 +40,23 @@ pub async fn send_with_timeout<B>(
     uri: &Uri,
     is_insecure: bool,
     proxies: &Proxies,
+    request: Request<B>,
+) -> Result<Response<Incoming>, Error>
+where
+    B: Body + Send + 'static,
+    B::Data: Send,
+    B::Error: Into<BoxError>,
+{
+    let tls = || if is_insecure { Ok(Tls::insecure()) } else { Tls::system() };
+    send_with_tls(limit, uri, tls, proxies, request).await
+}
+
+/// Like [`send_with_timeout`]. `tls` says how to verify the server, and is only called for `https://`.
+pub async fn send_with_tls<B>(
+    limit: Duration,
+    uri: &Uri,
+    tls: impl FnOnce() -> Result<Tls, Error>,
+    proxies: &Proxies,
     mut request: Request<B>,
 ) -> Result<Response<Incoming>, Error>
 where
@@ -61,8 +78,7 @@ where
         if !is_tls {
             return exchange(stream, request, None).await;
         }
-        let tls = if is_insecure { Tls::insecure() } else { Tls::system()? };
-        exchange(handshake(stream, &tls, &host).await?, request, None).await
+        exchange(handshake(stream, &tls()?, &host).await?, request, None).await
     };
     within(limit, "waiting for a response", response).await
 }

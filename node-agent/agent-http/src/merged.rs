@@ -15,7 +15,15 @@ use model::NodeId;
 use serde_json::{Value, json};
 
 /// Routes that mean this process's own node unless `?node_id` names another.
-const OWN_NODE_ROUTES: [&str; 4] = ["/v1/client/stats", "/v1/client/gc", "/v1/client/metadata", "/v1/client/routes"];
+const OWN_NODE_ROUTES: [&str; 7] = [
+    "/v1/client/stats",
+    "/v1/client/gc",
+    "/v1/client/images",
+    "/v1/client/images/pull",
+    "/v1/client/images/prune",
+    "/v1/client/metadata",
+    "/v1/client/routes",
+];
 const SELF_BYTES_MAX: usize = 1 << 20;
 
 pub fn merge_with_server(server: Router, agent: ApiState) -> Router {

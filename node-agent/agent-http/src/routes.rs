@@ -1,7 +1,9 @@
 //! All routes that the agent handles itself. `docs/reference/agent-api.md` is generated from these tables, and the
 //! servers' table has the permission that each of them needs.
 
-use super::{ApiState, acl_tokens, client, consul, datapath, diagnostics, exec, fs, host_volumes, metrics, status};
+use super::{
+    ApiState, acl_tokens, client, consul, datapath, diagnostics, exec, fs, host_volumes, image_store, metrics, status,
+};
 use axum::Router;
 use axum::extract::Request;
 use axum::handler::Handler;
@@ -105,6 +107,9 @@ pub(super) fn nomad_client() -> Vec<Route> {
         route(GET, "/v1/agent/host", diagnostics::host, "Kernel, addresses, disks and environment."),
         route(GET, "/v1/agent/pprof/{profile}", diagnostics::profile, "CPU time or number of the agent's threads."),
         route(GET_OR_WRITE, "/v1/client/gc", client::collect_all, "Deletes the files of all terminal allocations."),
+        route(GET, "/v1/client/images", image_store::list, "The images of the built-in container runtime."),
+        route(WRITE, "/v1/client/images/pull", image_store::pull, "Pulls `Image` with the node's credentials."),
+        route(WRITE, "/v1/client/images/prune", image_store::prune, "Removes the images that no task uses."),
         route(GET, "/v1/client/metadata", client::metadata, "The node's static and dynamic metadata."),
         route(WRITE, "/v1/client/metadata", client::change_metadata, "Sets dynamic metadata; `null` removes a key."),
         route(GET, "/v1/client/fs/ls/{id}", fs::list, "Lists the allocation's directory `?path`."),

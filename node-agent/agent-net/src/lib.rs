@@ -37,7 +37,7 @@ mod tests;
 mod uplink;
 
 use agent_core::config::{DataPathConfig, DnsServerConfig};
-use agent_core::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest};
+use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, DataPath, NetError, NetworkRequest};
 use agent_core::util::pulse::Pulse;
 use bpf_loader::TrafficTable;
 use daemon::DaemonDir;
@@ -190,6 +190,10 @@ impl DataPath for NetStack {
 
     fn add_container_netns(&self, netns: PathBuf) -> BoxFuture<'_, Result<(), NetError>> {
         self.call(move |reply| Command::AddContainer { netns, reply })
+    }
+
+    fn create_container_network(&self, request: ContainerRequest) -> BoxFuture<'_, Result<ContainerNetwork, NetError>> {
+        self.call(move |reply| Command::CreateContainer { request, reply })
     }
 
     fn wait_for_intentions(&self, id: AllocId, enforces_intentions: bool) -> BoxFuture<'_, Result<(), NetError>> {

@@ -18,7 +18,8 @@ mod getter;
 mod subdirectory;
 mod url;
 
-pub use artifact_source::{PathProblem, SourceError, SourceProblem, redacted};
+pub use archive::compression::decoder;
+pub use artifact_source::{Compression, PathProblem, SourceError, SourceProblem, redacted};
 pub use beneath::{Beneath, BeneathError};
 
 use artifact_source::{Checksum, ChecksumSource, Getter, Plan};

@@ -12,6 +12,8 @@
 //!                    `meshctl task-init`  exec: pid 1 of the task's namespaces; raw_exec: becomes the task
 //! ```
 //!
+//! A container of the built-in runtime is an isolated task like those of `exec`, with an image as its root.
+//!
 //! A restarted agent finds its tasks with [`TaskHandle::adopt`]. If a supervisor has died, the owner of
 //! the handle kills what is left in the task's cgroup and reports the task as lost.
 
@@ -25,15 +27,19 @@ mod task;
 mod users;
 
 pub use containers::{CredentialsError, EngineError, RegistryCredentials};
+pub use driver::builtin::{BuiltIn, BuiltInOptions, NAMED_VOLUMES_DIR};
 pub use driver::docker::{Docker, DockerOptions, clear_engine};
 pub use driver::env::{EnvInputs, task_env};
 pub use driver::java::Java;
 pub use driver::qemu::Qemu;
 pub use driver::resources::core_list;
-pub use driver::{Driver, Exec, FetchError, IsLive, Launch, PrepareError, RawExec, RawExecWithoutCgroup, may_mount};
+pub use driver::{
+    Driver, Exec, FetchError, Fetched, IsLive, Launch, PrepareError, RawExec, RawExecWithoutCgroup, may_mount,
+};
 pub use init::landlock_version;
 pub use task::exec::{ExecInput, ExecOutput, ExecReceiver, ExecRequest, ExecSender, ExecStreams};
 pub use task::handle::{HandleError, Launcher, StartError, TaskHandle};
+pub use task::image::{ContainerNetwork, ImageRoot, NetworkKind, SCRATCH_DIR};
 pub use task::session::{Process, Session};
 pub use task::spec::{
     ContainerTask, CpuQuota, Directories, Isolation, Limits, LogLimits, RootSpec, Sharing, SpecError, TaskSpec,

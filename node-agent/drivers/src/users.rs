@@ -77,6 +77,44 @@ fn set_thread_identity(user: &Identity) -> io::Result<()> {
     Ok(set_thread_res_uid(uid, uid, uid)?)
 }
 
+/// A user of a container, with its home directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Account {
+    pub identity: Identity,
+    pub home: String,
+}
+
+/// Resolves `user[:group]` as Docker does, each a name or a number. The default is root. A number without an entry has
+/// the group 0. Stating a group replaces the supplementary ones.
+pub(crate) fn find_in_image(text: &str, passwd: &str, groups: &str) -> Result<Account, String> {
+    let (user, group) = text.split_once(':').unwrap_or((text, ""));
+    let number = if user.is_empty() { Some(0) } else { user.parse::<u32>().ok().filter(|uid| *uid != u32::MAX) };
+    let mut entries = passwd.lines().filter_map(parse_entry);
+    let entry = entries.find(|entry| number.map_or(entry.name == user, |number| entry.uid == number));
+    let uid = entry.as_ref().map(|entry| entry.uid).or(number).or((user == "root").then_some(0));
+    let uid = uid.ok_or_else(|| format!("user `{user}` not found in the image's /etc/passwd; use a numeric id"))?;
+
+    let (gid, supplementary) = match &entry {
+        _ if !group.is_empty() => {
+            let gid = group.parse().ok().or_else(|| group_id(group, groups));
+            (
+                gid.ok_or_else(|| format!("group `{group}` not found in the image's /etc/group; use a numeric id"))?,
+                Vec::new(),
+            )
+        }
+        Some(entry) => (entry.gid, groups_of(entry.name, groups)),
+        None => (0, Vec::new()),
+    };
+    // The primary group is among them, so that a set-group-id program cannot shed it (CVE-2022-36109).
+    let groups = [gid].into_iter().chain(supplementary.into_iter().filter(|other| *other != gid)).collect();
+    let home = entry.map(|entry| entry.home).filter(|home| !home.is_empty()).unwrap_or("/").to_owned();
+    Ok(Account { identity: Identity { uid, gid, groups }, home })
+}
+
+fn group_id(name: &str, groups: &str) -> Option<u32> {
+    groups.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok())
+}
+
 pub(crate) fn find(user: &str, passwd: &str, group: &str) -> Option<Identity> {
     if let Some((uid, gid)) = user.split_once(':') {
         return Some(Identity { uid: uid.parse().ok()?, gid: gid.parse().ok()?, groups: Vec::new() });
@@ -87,7 +125,7 @@ pub(crate) fn find(user: &str, passwd: &str, group: &str) -> Option<Identity> {
         None => entry.name == user,
     });
     match (entry, number) {
-        (Some(Entry { name, uid, gid }), _) => Some(Identity { uid, gid, groups: groups_of(name, group) }),
+        (Some(Entry { name, uid, gid, .. }), _) => Some(Identity { uid, gid, groups: groups_of(name, group) }),
         (None, Some(uid)) => Some(Identity { uid, gid: NOGROUP, groups: Vec::new() }),
         (None, None) => None,
     }
@@ -97,13 +135,15 @@ struct Entry<'a> {
     name: &'a str,
     uid: u32,
     gid: u32,
+    home: &'a str,
 }
 
 fn parse_entry(line: &str) -> Option<Entry<'_>> {
     let mut fields = line.split(':');
     let name = fields.next()?;
-    let mut numbers = fields.skip(1).map(|field| field.parse().ok());
-    Some(Entry { name, uid: numbers.next()??, gid: numbers.next()?? })
+    let uid = fields.nth(1)?.parse().ok()?;
+    let gid = fields.next()?.parse().ok()?;
+    Some(Entry { name, uid, gid, home: fields.nth(1).unwrap_or_default() })
 }
 
 fn groups_of(name: &str, group: &str) -> Vec<u32> {
@@ -140,5 +180,19 @@ mod tests {
         for user in ["nobody-here", "broken", "bad", "", "a:b", "-1", "99999999999"] {
             check(user, None);
         }
+    }
+
+    #[test]
+    fn users_of_images_follow_dockers_rules() {
+        let found = |text| {
+            let Account { identity, home } = find_in_image(text, PASSWD, GROUP)?;
+            Ok::<_, String>((identity.uid, identity.groups, home))
+        };
+        assert_eq!(found(""), Ok((0, vec![0], "/root".to_owned())));
+        assert_eq!(found("web"), Ok((33, vec![34, 29, 110], "/srv".to_owned())));
+        assert_eq!(found("web:ssl"), Ok((33, vec![110], "/srv".to_owned())));
+        assert_eq!(found("7001"), Ok((7001, vec![0], "/".to_owned())));
+        assert!(found("nobody").is_err_and(|error| error.contains("/etc/passwd")));
+        assert!(found("web:ss").is_err_and(|error| error.contains("/etc/group")));
     }
 }

@@ -24,9 +24,12 @@ mod sysctl_drift;
 #[cfg(test)]
 mod tests;
 
+pub use alloc::container::container_key;
 pub use alloc::veth::{Attached, Attachment, ExistingNetwork};
 pub use error::Error;
-pub use firewall::{BlockingChain, Direction, ForwardedPort, Offload, OverlayAddresses, RulesetWatch, SavedState};
+pub use firewall::{
+    BlockingChain, Direction, ForwardedPort, Offload, OverlayAddresses, PublishedPort, RulesetWatch, SavedState,
+};
 pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
 pub use neighbours::{Changes, Neighbour, NextHop, Watch};
 pub use node::Uplink;
@@ -48,6 +51,9 @@ pub const NETNS_DIR: &str = "/run/netns";
 
 /// Prefix of all our interfaces, independent of the node.
 pub(crate) const LINK_PREFIX: &str = "mc";
+
+/// Follows the node's part in the names of single containers' interfaces. No allocation's id begins with it.
+pub(crate) const CONTAINER_MARK: char = 't';
 
 /// Name of the veth's side inside the allocation.
 pub(crate) const INNER_LINK: &str = "eth0";

@@ -4,7 +4,7 @@
 
 use crate::firewall::{ForwardedPort, missing_reservation};
 use crate::node::{forwarding_path, links};
-use crate::{Network, ipv6, overlay::link};
+use crate::{CONTAINER_MARK, Network, ipv6, overlay::link};
 use std::collections::BTreeSet;
 use std::fs;
 
@@ -30,7 +30,7 @@ impl Network {
         let others = required.forwarded.into_iter().flatten().filter_map(ForwardedPort::extra_link);
         let forwarding = own.iter().map(String::as_str).chain(required.egress_link).chain(others).map(forwarding_path);
         let ipv6 = required.egress_link.map(ipv6::forwarding_paths).into_iter().flatten();
-        let ipv6 = ipv6.chain(self.alloc_links(&own).map(ipv6::force_forwarding_path)).filter(|_| required.ipv6);
+        let ipv6 = ipv6.chain(self.ipv6_links(&own).map(ipv6::force_forwarding_path)).filter(|_| required.ipv6);
         let strict = required.egress_link.filter(|uplink| required.is_uplink && link::is_strict(uplink));
         let is_off = |path: &String| fs::read_to_string(path).is_ok_and(|value| value.trim() == "0");
         let mut drifted: BTreeSet<String> = forwarding.chain(ipv6).filter(is_off).collect();
@@ -49,5 +49,11 @@ impl Network {
         let (overlay, wireguard) = (self.overlay_link_names(), self.wireguard_names());
         let is_alloc = move |link: &&String| **link != overlay.0 && **link != overlay.1 && !wireguard.contains(link);
         own.iter().filter(is_alloc).map(String::as_str)
+    }
+
+    /// The same without the veths of single containers, which have no IPv6.
+    pub(crate) fn ipv6_links<'a>(&self, own: &'a [String]) -> impl Iterator<Item = &'a str> {
+        let of_container = format!("{}{CONTAINER_MARK}", self.link_prefix());
+        self.alloc_links(own).filter(move |link| !link.starts_with(&of_container))
     }
 }

@@ -1,6 +1,7 @@
 //! System calls that the libraries in use do not provide.
 #![expect(unsafe_code, reason = "system calls")]
 
+pub mod isolation;
 pub mod nic;
 pub mod probes;
 

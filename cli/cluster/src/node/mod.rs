@@ -103,7 +103,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     }
 }
 
-fn resolve_or_local(endpoint: &Endpoint, name_or_id: Option<&str>) -> Result<String> {
+pub(crate) fn resolve_or_local(endpoint: &Endpoint, name_or_id: Option<&str>) -> Result<String> {
     name_or_id.map_or_else(|| local_node_id(endpoint), |name_or_id| resolve_id(endpoint, name_or_id))
 }
 

@@ -29,7 +29,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Jobs", &["job", "alloc", "deployment", "eval", "scaling", "volume", "plugin"]),
     ("Services and traffic", &["service", "catalog", "route", "dns", "mesh", "intention", "config", "maint"]),
     ("Keys, variables and events", &["kv", "var", "lock", "watch", "event"]),
-    ("Cluster", &["server", "agent", "node", "token", "region", "operator", "system", "top", "monitor", "agent-info"]),
+    (
+        "Cluster",
+        &["server", "agent", "node", "image", "token", "region", "operator", "system", "top", "monitor", "agent-info"],
+    ),
     ("Access control", &["acl", "login", "logout", "audit", "namespace", "quota"]),
     ("Tools", &["migrate", "fmt", "completion", "version"]),
 ];

@@ -11,6 +11,7 @@ use agent::{Agent, AgentConfig, DnsServerConfig};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use cli_base::host::runtime;
+use config::ContainerRuntime;
 use config::DataPathConfig;
 use http_util::Listener;
 use server::{Mode, NodeApi, Server, ServerConfig, TokenRequest};
@@ -69,6 +70,9 @@ pub struct Options {
     /// The Docker engine's socket
     #[arg(long, value_name = "SOCKET", default_value = "/var/run/docker.sock")]
     docker_socket: PathBuf,
+    /// What runs containers; `auto` uses the built-in runtime unless the driver's engine is installed
+    #[arg(long, value_name = "RUNTIME", default_value = "auto", value_parser = ContainerRuntime::NAMES)]
+    container_runtime: String,
 }
 
 pub fn run(options: &Options) -> Result<()> {
@@ -135,7 +139,9 @@ async fn serve_until_signal(options: &Options, config: &AgentConfig, listener: L
 
 fn agent_config(options: &Options) -> Result<AgentConfig> {
     let address = options.uplink.as_deref().map_or(Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)), interface_address)?;
-    let defaults = AgentConfig::for_address(address);
+    let mut defaults = AgentConfig::for_address(address);
+    defaults.tasks.containers.runtime =
+        ContainerRuntime::parse(&options.container_runtime).context("unknown runtime")?;
     Ok(AgentConfig {
         data_dir: options.data_dir.join("agent"),
         name: node_name(&defaults.name),

@@ -128,6 +128,26 @@ fn empty_blocks_have_the_defaults() {
 }
 
 #[test]
+fn the_built_in_runtime_is_off_unless_it_is_configured() {
+    let containers = |text: &str| {
+        parse(&format!("client {{\n{text}\n}}")).expect("valid").client.expect("a client").tasks.containers
+    };
+    assert_eq!(containers("").runtime, ContainerRuntime::Engine);
+    let set = containers("containers {\nruntime = \"auto\"\nregistry \"docker.io\" {\nmirrors = [\"https://m\"]\n}\n}");
+    assert_eq!(set.runtime, ContainerRuntime::Auto);
+    assert_eq!(set.registries["docker.io"].mirrors, ["https://m"]);
+    for (text, reason) in [
+        ("containers {\nruntime = \"runc\"\n}", "runtime"),
+        ("containers {\nregistry \"https://a\" {}\n}", "is not a host"),
+        ("containers {\nregistry \"a\" {\nmirrors = [\"m\"]\n}\n}", "expected a URL"),
+        ("container_subnet = \"10.0.0.0/8\"", "from /16 to /28"),
+    ] {
+        let found = problems(&format!("client {{\n{text}\n}}")).join("\n");
+        assert!(found.contains(reason), "{found}");
+    }
+}
+
+#[test]
 fn autopilot_is_set_with_nomads_keys() {
     let text = "autopilot {\ncleanup_dead_servers = false\nlast_contact_threshold = \"500ms\"\nmin_quorum = 3\n}";
     let autopilot = parse(text).expect("valid").autopilot.expect("settings");

@@ -137,6 +137,9 @@ pub static SECTIONS: &[Section] = sections! {
         GET "/v1/client/trace" => client::node, All(Kind::Node, Read), "A node's `/v1/mesh/trace`.";
         GET "/v1/client/gc" => client::node, All(Kind::Node, Write), "Garbage collects a node's terminal allocations.";
         WRITE "/v1/client/gc" => client::node, All(Kind::Node, Write), "The same.";
+        GET "/v1/client/images" => client::node, All(Kind::Node, Read), "Lists the images of a node's built-in runtime.";
+        WRITE "/v1/client/images/pull" => client::node, All(Kind::Node, Write), "Pulls `Image` to a node.";
+        WRITE "/v1/client/images/prune" => client::node, All(Kind::Node, Write), "Removes a node's unused images.";
         GET "/v1/client/metadata" => client::node, All(Kind::Node, Read), "Reads a node's metadata.";
         WRITE "/v1/client/metadata" => client::node, All(Kind::Node, Write), "Updates a node's dynamic metadata.";
     }

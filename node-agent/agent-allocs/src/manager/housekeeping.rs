@@ -125,7 +125,9 @@ impl Manager {
             let layer_usage = driver_set::disk_usage(&context.drivers, &engines, &context.node().id.short()).await;
             let engine_time = started.elapsed();
             drop(spawn_blocking(move || {
-                let scan = disk_usage::scan(&allocs_dir, &limits, &layer_usage).including_engine_time(engine_time);
+                let scan =
+                    disk_usage::scan(&allocs_dir, &limits, context.container_disk_limits.then_some(&layer_usage))
+                        .including_engine_time(engine_time);
                 // This fails only if the manager has ended.
                 let _ = results.blocking_send(scan);
             }));

@@ -68,10 +68,14 @@ impl Driver for HangingDriver {
         RawExec { enabled: true }.prepare(launch)
     }
 
-    fn fetch<'a>(&'a self, spec: &'a TaskSpec) -> BoxFuture<'a, Result<Option<String>, drivers::FetchError>> {
+    fn fetch<'a>(
+        &'a self,
+        spec: &'a TaskSpec,
+        _: Arc<images::Progress>,
+    ) -> BoxFuture<'a, Result<drivers::Fetched, drivers::FetchError>> {
         Box::pin(async {
             assert!(!spec.env.contains_key("BROKEN"), "out of bounds");
-            if spec.env.contains_key("SLOW") { pending().await } else { Ok(None) }
+            if spec.env.contains_key("SLOW") { pending().await } else { Ok(drivers::Fetched::default()) }
         })
     }
 

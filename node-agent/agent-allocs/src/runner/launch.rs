@@ -1,19 +1,23 @@
 //! One attempt to start a task, which runs in the background.
 //!
 //! ```text
-//!  files -> API socket -> image -> service mesh -> intentions -> permit | specification -> supervisor
-//!  `--------------------------- can be canceled -----------------------'
+//!  files -> API socket -> image -> container's network -> service mesh -> intentions -> permit | specification -> supervisor
+//!  `--------------------------------------- can be canceled -----------------------------------'
 //! ```
 
 use super::background::{Outbox, catch_panic};
+use super::network::create_container_network;
 use super::task_of;
 use crate::AllocContext;
 use crate::state_machine::{Event, Severity};
 use crate::task_files::{self, PrepareFailure, Prepared, TaskInputs};
 use agent_core::datapath::AllocNetwork;
 use agent_core::util::api_socket::TaskSocket;
-use drivers::{Directories, Driver, HandleError, Launch, PrepareError, StartError, TaskHandle, TaskSpec};
+use drivers::{
+    ContainerNetwork, Directories, Driver, Fetched, HandleError, Launch, PrepareError, StartError, TaskHandle, TaskSpec,
+};
 use model::{Allocation, NetworkMode, Node, Task};
+use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +28,10 @@ use usertext::one_line;
 
 /// If fetching an image takes longer than this, the task's history says that it is being downloaded.
 const DOWNLOAD_EVENT_DELAY: Duration = Duration::from_secs(3);
+
+/// The pause between events about a download's progress doubles from the first to the second. A task keeps only its last
+/// events, and each is a write for the servers.
+const PROGRESS_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
 /// How long a start waits for the allocation to appear in the routing, which intentions need.
 const INTENTIONS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,6 +74,8 @@ pub enum ResizeOutcome {
 /// The result of the preparation, after which only the supervisor has to be started.
 struct ReadyToStart {
     files: Prepared,
+    fetched: Fetched,
+    container_network: Option<ContainerNetwork>,
     api_socket: TaskSocket,
     permit: OwnedSemaphorePermit,
 }
@@ -86,8 +96,8 @@ impl TaskLaunch {
         };
 
         // The specification is built again, because the node may have changed during the download.
-        let mut spec = self.task_spec(ready.files)?;
-        spec.mark_fetched();
+        let mut spec = self.task_spec(ready.files, ready.container_network.as_ref())?;
+        ready.fetched.apply_to(&mut spec).map_err(StartError::Spec)?;
         let started = self.start_supervisor(&spec).await;
         drop(ready.permit);
 
@@ -108,7 +118,10 @@ impl TaskLaunch {
         let secrets = Directories::under(&inputs.root, &task.name).secrets;
         let api_socket = TaskSocket::open(&secrets).map_err(LaunchFailure::recoverable)?;
 
-        self.fetch_image(files.clone()).await?;
+        let spec = self.task_spec(files.clone(), None)?;
+        let fetched = self.fetch_image(&spec).await?;
+        let container_network = create_container_network(&self.context, self.alloc.id, &spec).await;
+        let container_network = container_network.map_err(LaunchFailure::recoverable)?;
 
         // Wait until the task's first connections would be treated correctly.
         self.context.service_mesh.wait_until_ready(&self.alloc).await.map_err(LaunchFailure::recoverable)?;
@@ -116,24 +129,44 @@ impl TaskLaunch {
 
         // The permit comes last, so that a slow download holds up no other task.
         let permit = self.context.launches.acquire(task.driver.name()).await.map_err(|_| LaunchFailure::Canceled)?;
-        Ok(ReadyToStart { files, api_socket, permit })
+        Ok(ReadyToStart { files, fetched, container_network, api_socket, permit })
     }
 
     /// Lets the driver fetch what it needs, which for a container is its image.
-    async fn fetch_image(&self, files: Prepared) -> Result<(), LaunchFailure> {
-        let spec = self.task_spec(files)?;
-        let mut fetching = self.driver()?.fetch(&spec);
+    async fn fetch_image(&self, spec: &TaskSpec) -> Result<Fetched, LaunchFailure> {
+        let progress = Arc::default();
         let fetched = tokio::select! {
-            fetched = &mut fetching => fetched,
-            () = sleep(DOWNLOAD_EVENT_DELAY) => {
-                self.record_driver_event("Downloading image".to_owned()).await;
-                fetching.await
-            }
+            fetched = self.driver()?.fetch(spec, Arc::clone(&progress)) => fetched,
+            never = self.report_download(spec, &progress) => match never {},
         };
-        if let Some(message) = fetched.map_err(LaunchFailure::recoverable)? {
+        let mut fetched = fetched.map_err(LaunchFailure::recoverable)?;
+        for message in std::mem::take(&mut fetched.events) {
             self.record_driver_event(message).await;
         }
-        Ok(())
+        Ok(fetched)
+    }
+
+    /// Records events about a download until it is dropped. Only the built-in runtime knows its progress.
+    async fn report_download(&self, spec: &TaskSpec, progress: &images::Progress) -> Infallible {
+        let Some(image) = spec.image() else {
+            sleep(DOWNLOAD_EVENT_DELAY).await;
+            self.record_driver_event("Downloading image".to_owned()).await;
+            return std::future::pending().await;
+        };
+        let [mut pause, pause_max] = PROGRESS_PAUSES;
+        let mut reported = String::new();
+        loop {
+            sleep(pause).await;
+            pause = pause_max.min(pause * 2);
+            let message = match progress.has_begun() {
+                true => format!("Downloading image {}: {progress}", image.name),
+                false => format!("Downloading image {}", image.name),
+            };
+            if message != reported {
+                reported.clone_from(&message);
+                self.record_driver_event(message).await;
+            }
+        }
     }
 
     async fn record_driver_event(&self, message: String) {
@@ -208,7 +241,7 @@ impl TaskLaunch {
     /// Applies the task's current resource limits while it runs.
     pub async fn resize(&self, running: &TaskHandle) -> ResizeOutcome {
         // The limits do not depend on the task's files.
-        let spec = match self.task_spec(Prepared::default()) {
+        let spec = match self.task_spec(Prepared::default(), None) {
             Ok(spec) => spec,
             Err(failure) => {
                 tracing::warn!(error = failure.reason(), "failed to determine the task's new resource limits");
@@ -227,7 +260,11 @@ impl TaskLaunch {
     }
 
     /// Lets the driver turn the job's task into the specification that a supervisor runs.
-    fn task_spec(&self, files: Prepared) -> Result<TaskSpec, LaunchFailure> {
+    fn task_spec(
+        &self,
+        files: Prepared,
+        container_network: Option<&ContainerNetwork>,
+    ) -> Result<TaskSpec, LaunchFailure> {
         let Self { context, alloc, network, .. } = self;
         let task = self.job_task()?;
         if let Some(path) = missing_device(alloc, &task.name) {
@@ -252,6 +289,7 @@ impl TaskLaunch {
             netns: network.netns.clone(),
             address: network.address,
             resolver: network.resolver,
+            container_network,
             dns: network.dns.as_ref(),
             shared_cores: shared_cores.as_deref(),
             binds: &binds,

@@ -4,11 +4,12 @@ use super::setup::SetupError;
 use super::{Runner, task_of};
 use crate::AllocContext;
 use crate::state_machine::Event;
-use agent_core::datapath::{AllocNetwork, NetworkRequest};
+use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, NetError, NetworkRequest};
 use agent_core::mesh::{MeshMembership, TaskCaller};
-use drivers::{Phase, State, TaskHandle};
+use drivers::{Phase, State, TaskHandle, TaskSpec};
 use model::{AllocId, Allocation, NetworkMode, Task, TaskDriver, TaskGroup};
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,6 +39,8 @@ enum TaskNetwork {
 struct TaskProcess {
     pid: i32,
     state: State,
+    /// `None` if it cannot be read.
+    spec: Option<TaskSpec>,
 }
 
 /// Creates the network that the allocation's group asks for, and retries until `timeout` has passed.
@@ -83,6 +86,23 @@ async fn create_cni_network(context: &AllocContext, alloc: &Allocation) -> Resul
     Ok(AllocNetwork { address: Some(attachment.address), dns: attachment.dns, ..network })
 }
 
+/// Creates the network of a container of the built-in runtime that needs one of its own, or finds it again.
+pub async fn create_container_network(
+    context: &AllocContext,
+    alloc_id: AllocId,
+    spec: &TaskSpec,
+) -> Result<Option<ContainerNetwork>, NetError> {
+    let Some(ports) = spec.published_ports() else { return Ok(None) };
+    let request = ContainerRequest { alloc_id, task: spec.task.clone(), ports };
+    let started = Instant::now();
+    loop {
+        match context.data_path.create_container_network(request.clone()).await {
+            Err(NetError::NoAddressBlock) if started.elapsed() < ATTACH_CONTAINER_TIMEOUT => sleep(RETRY).await,
+            created => return created.map(Some),
+        }
+    }
+}
+
 fn network_request(alloc: &Allocation) -> NetworkRequest {
     let group = alloc.task_group();
     NetworkRequest {
@@ -122,12 +142,23 @@ impl Runner {
     /// Restarts an adopted task that still lives in a network namespace that has been replaced since. The task's
     /// process is examined, because the agent that replaced the namespace may have died before it could record that.
     pub(super) fn restart_if_netns_replaced(&mut self, task: &str, handle: TaskHandle) {
-        let Some(netns) = self.network.netns.clone() else { return };
+        let of_alloc = self.network.netns.clone();
+        let alloc_id = self.machine.alloc().id;
+        let context = Arc::clone(&self.context);
         let _span = self.task_span(task).entered();
         let task = task.to_owned();
         let outbox = self.outbox.clone();
         self.spawn(async move {
             let Some(process) = wait_for_process(&handle).await else { return };
+            let expected = match &process.spec {
+                Some(spec) if spec.published_ports().is_some() => {
+                    adopt_container_network(&context, alloc_id, spec).await
+                }
+                // A container may have chosen another network than its group's.
+                Some(spec) if spec.netns.is_none() => None,
+                _ => of_alloc,
+            };
+            let Some(netns) = expected else { return };
             match is_same_netns(&process.netns(), &netns) {
                 Ok(true) => {}
                 Ok(false) => {
@@ -141,6 +172,31 @@ impl Runner {
     }
 }
 
+/// Tells the data path of a running container's network, and returns its namespace.
+async fn adopt_container_network(context: &AllocContext, alloc_id: AllocId, spec: &TaskSpec) -> Option<PathBuf> {
+    match create_container_network(context, alloc_id, spec).await {
+        Ok(network) => network.map(|network| network.netns),
+        Err(error) => {
+            tracing::warn!(
+                error = one_line(&error),
+                "failed to adopt the container's network; restart the task if it is unreachable"
+            );
+            None
+        }
+    }
+}
+
+/// Where the node publishes ports of the allocation's containers, if its group is in the node's network.
+pub fn published_ports(alloc: &Allocation, node: IpAddr) -> Vec<SocketAddr> {
+    let Some(group) = alloc.task_group().filter(|group| group.network_mode() == NetworkMode::Host) else {
+        return Vec::new();
+    };
+    let containers = group.tasks.iter().filter(|task| TaskNetwork::of(task) == TaskNetwork::EngineDefault);
+    let labels = containers.flat_map(|task| task.driver.published_ports());
+    let ports = labels.filter_map(|label| alloc.ports.iter().find(|port| port.label == label));
+    ports.map(|port| port.socket_addr(node)).collect()
+}
+
 impl TaskNetwork {
     fn of(task: &Task) -> Self {
         let TaskDriver::Plugin(config) = &task.driver else { return Self::Other };
@@ -152,6 +208,7 @@ impl TaskNetwork {
 }
 
 impl TaskProcess {
+    /// Whether it is a container of an engine.
     fn is_container(&self) -> bool {
         self.state.container.is_some()
     }
@@ -205,7 +262,10 @@ async fn identify_to_mesh(
     network: TaskNetwork,
 ) {
     let Some(process) = wait_for_process(&handle).await else { return };
-    let caller = if network == TaskNetwork::EngineDefault && process.is_container() {
+    let of_builtin = process.spec.as_ref().and_then(|spec| spec.published_ports().and(spec.netns.clone()));
+    let caller = if let Some(netns) = of_builtin {
+        TaskCaller::Netns(netns)
+    } else if network == TaskNetwork::EngineDefault && process.is_container() {
         TaskCaller::Netns(process.netns())
     } else {
         TaskCaller::Cgroup(process.cgroup_id())
@@ -219,7 +279,9 @@ async fn wait_for_process(handle: &TaskHandle) -> Option<TaskProcess> {
     while handle.control().exists() {
         match handle.status().await {
             Ok(state) => match state.phase {
-                Phase::Running { pid, .. } => return Some(TaskProcess { pid, state }),
+                Phase::Running { pid, .. } => {
+                    return Some(TaskProcess { pid, state, spec: handle.spec().ok().flatten() });
+                }
                 Phase::Exited(_) => return None,
                 Phase::Starting => {}
             },

@@ -3,6 +3,7 @@
 //!
 //! Most of that shows soon after a start, so the pause between two looks begins short and doubles.
 
+use super::network::published_ports;
 use super::{NetworkState, Runner, task_of, tasks_of};
 use crate::state_machine::{Event, Observation};
 use crate::usage::Usage;
@@ -51,6 +52,7 @@ impl Runner {
         self.observe_now();
         let mut service_ports = self.service_ports.subscribe();
         let netns = self.network.netns.clone();
+        let published = published_ports(self.machine.alloc(), self.context.node().address);
         let data_path = Arc::clone(&self.context.data_path);
         let name = task.to_owned();
         let outbox = self.outbox.clone();
@@ -70,7 +72,7 @@ impl Runner {
                     meter.sample(Instant::now(), Usage::of_task(&state).throttled);
                 }
                 let observation = Observation {
-                    listeners: listeners(netns.clone(), ports).await,
+                    listeners: listeners(netns.clone(), ports, &published).await,
                     is_throttled: meter.is_throttled,
                     denied_egress: denied_egress(&*data_path, egress).await,
                 };
@@ -111,12 +113,20 @@ impl Runner {
     }
 }
 
-/// Empty if they cannot be read, which leaves the services with both address families.
-async fn listeners(netns: Option<PathBuf>, ports: BTreeSet<u16>) -> Vec<SocketAddr> {
+/// Empty if they cannot be read, which leaves the services with both address families. A `published` port counts as a
+/// listener, because it may be forwarded without any socket.
+async fn listeners(netns: Option<PathBuf>, ports: BTreeSet<u16>, published: &[SocketAddr]) -> Vec<SocketAddr> {
     if ports.is_empty() {
         return Vec::new();
     }
-    match tokio::task::spawn_blocking(move || bpf_loader::alloc_listeners(netns.as_deref(), &ports)).await {
+    let mut published: Vec<_> = published.iter().copied().filter(|at| ports.contains(&at.port())).collect();
+    let list = move || {
+        bpf_loader::alloc_listeners(netns.as_deref(), &ports).map(|sockets| {
+            published.retain(|at| !sockets.contains(at));
+            [sockets, published].concat()
+        })
+    };
+    match tokio::task::spawn_blocking(list).await {
         Ok(Ok(listeners)) if listeners.len() <= Findings::LISTENERS_MAX => return listeners,
         Ok(Ok(_)) => tracing::debug!("the allocation has too many listeners to report them"),
         Ok(Err(error)) => tracing::debug!(error = one_line(&error), "failed to list the allocation's listeners"),

@@ -3,6 +3,7 @@
 
 mod error;
 
+pub use drivers::ContainerNetwork;
 pub use error::NetError;
 
 use bpf_loader::TrafficTable;
@@ -48,6 +49,15 @@ pub struct NetworkRequest {
     pub egress: Option<model::EgressPolicy>,
 }
 
+/// What a container of the built-in runtime needs if it is not in its allocation's network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContainerRequest {
+    pub alloc_id: AllocId,
+    pub task: String,
+    /// The ports to publish.
+    pub ports: Vec<AllocatedPort>,
+}
+
 /// Operations of the data path. Errors appear in task events or in the log.
 pub trait DataPath: Send + Sync {
     /// Resolves when the data path is ready, or with the reason why it never will be. Requests made before
@@ -72,6 +82,13 @@ pub trait DataPath: Send + Sync {
     /// their engine's own network.
     fn add_container_netns(&self, _netns: PathBuf) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
+    }
+    /// Creates the network of a single container, or adopts the existing one. It is removed with the allocation's.
+    fn create_container_network(
+        &self,
+        _request: ContainerRequest,
+    ) -> BoxFuture<'_, Result<ContainerNetwork, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
     }
     /// Waits until intentions are enforced for the allocation, as a client and for its own services. Returns at once if
     /// no service of the cluster wants that. `enforces_intentions`: one of its own does.

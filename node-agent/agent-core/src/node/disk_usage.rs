@@ -3,6 +3,7 @@
 //! Directories are scanned periodically, because few file systems support directory quotas, and only if
 //! they were set up for it. Task logs do not count: they have limits of their own.
 
+use crate::node::data_dir::task_dirs;
 use crate::node::store::StoredAlloc;
 use config::DiskLimits;
 use drivers::Directories;
@@ -11,7 +12,7 @@ use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Pause between two scans: short enough that a runaway task does not fill the disk.
@@ -48,12 +49,16 @@ pub fn limit_bytes(group: &TaskGroup, limits: DiskLimits) -> Option<u64> {
     is_enforced.then(|| group.disk_mb.saturating_mul(1 << 20))
 }
 
-/// Scans the allocations in `limits` (bytes each). `root` holds their directories; `outside_dirs` is what
-/// they use outside of them, such as containers' writable layers.
-pub fn scan(root: &Path, limits: &BTreeMap<AllocId, u64>, outside_dirs: &BTreeMap<AllocId, u64>) -> DiskScan {
+/// Scans the allocations in `limits` (bytes each). `root` holds their directories. If containers' writable layers count,
+/// `in_engines` has the sizes of those that are not in these directories.
+pub fn scan(root: &Path, limits: &BTreeMap<AllocId, u64>, in_engines: Option<&BTreeMap<AllocId, u64>>) -> DiskScan {
     let started = Instant::now();
     let of = |id: &AllocId| {
-        used_bytes(&root.join(id.to_string()), None).saturating_add(outside_dirs.get(id).copied().unwrap_or(0))
+        let dir = root.join(id.to_string());
+        match in_engines {
+            Some(sizes) => used_bytes(&dir, None).saturating_add(sizes.get(id).copied().unwrap_or(0)),
+            None => used_bytes_without_containers(&dir),
+        }
     };
     let used = limits.iter().map(|(id, limit)| (*id, of(id), limit));
     let over_limit = used.filter(|(_, used, limit)| used > *limit).map(|(id, used, _)| (id, used)).collect_map();
@@ -74,7 +79,13 @@ pub fn used_by_live_allocs_mb(data_dir: &Path, stored: &BTreeMap<AllocId, Stored
 
 /// The bytes in an allocation's directory that count towards its limit.
 fn used_bytes(top: &Path, deadline: Option<Instant>) -> u64 {
-    measure(top, Some(&Directories::under(top, "").logs), deadline).bytes
+    measure(top, &[Directories::under(top, "").logs], deadline).bytes
+}
+
+/// The same without what containers of the built-in runtime have written to their roots.
+fn used_bytes_without_containers(top: &Path) -> u64 {
+    let layers = task_dirs(top).into_iter().map(|task| task.join("control").join(drivers::SCRATCH_DIR));
+    measure(top, &layers.chain([Directories::under(top, "").logs]).collect::<Vec<_>>(), None).bytes
 }
 
 #[derive(Default)]
@@ -85,13 +96,13 @@ pub(super) struct Used {
 
 /// What is used below `top`, without `skipped`. Other file systems mounted there do not count, nor do files that
 /// vanish during the scan.
-pub(super) fn measure(top: &Path, skipped: Option<&Path>, deadline: Option<Instant>) -> Used {
+pub(super) fn measure(top: &Path, skipped: &[PathBuf], deadline: Option<Instant>) -> Used {
     let Ok(device) = fs::symlink_metadata(top).map(|meta| meta.dev()) else { return Used::default() };
     let (mut pending_dirs, mut linked, mut used) = (vec![top.to_owned()], BTreeSet::new(), Used::default());
     while let Some(dir) = pending_dirs.pop().filter(|_| deadline.is_none_or(|deadline| Instant::now() < deadline)) {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let Ok(meta) = entry.metadata() else { continue };
-            if meta.dev() != device || !is_first_link(&meta, &mut linked) || Some(&*entry.path()) == skipped {
+            if meta.dev() != device || !is_first_link(&meta, &mut linked) || skipped.contains(&entry.path()) {
                 continue;
             }
             used.bytes = used.bytes.saturating_add(meta.blocks().saturating_mul(512));
@@ -127,13 +138,18 @@ mod tests {
         fs::File::create(alloc_dir.join("alloc/data/sparse")).unwrap().set_len(1 << 30).unwrap();
         std::os::unix::fs::symlink("/usr", alloc_dir.join("alloc/data/link")).unwrap();
         let limits = |limit: u64| BTreeMap::from([(id, limit), (other, limit)]);
-        let over_limit = |limit: u64| scan(dir.path(), &limits(limit), &BTreeMap::new()).over_limit;
+        let over_limit = |limit: u64| scan(dir.path(), &limits(limit), None).over_limit;
         assert_eq!(over_limit(2 << 20), BTreeMap::new());
         let used = over_limit(1 << 19);
         assert_eq!(used.keys().collect::<Vec<_>>(), [&id]);
         assert!((1 << 20..1 << 21).contains(&used[&id]), "{used:?}");
+        fs::create_dir_all(alloc_dir.join("web/control/container/upper")).unwrap();
+        fs::write(alloc_dir.join("web/control/container/upper/a"), vec![1; 2 << 20]).unwrap();
+        assert_eq!(over_limit(2 << 20), BTreeMap::new(), "a container's root counts only on request");
+        assert_eq!(scan(dir.path(), &limits(2 << 20), Some(&BTreeMap::new())).over_limit.len(), 1);
+        fs::remove_dir_all(alloc_dir.join("web")).unwrap();
         let in_containers = BTreeMap::from([(id, 1 << 20), (other, 1 << 20)]);
-        let used = scan(dir.path(), &limits(2 << 20), &in_containers).over_limit;
+        let used = scan(dir.path(), &limits(2 << 20), Some(&in_containers)).over_limit;
         assert_eq!(used.keys().collect::<Vec<_>>(), [&id], "the sum exceeds the limit");
     }
 

@@ -1,9 +1,15 @@
 //! The node's drivers according to its configuration, and operations on all of them.
 
 use crate::config::AgentConfig;
-use drivers::{Docker, DockerOptions, Driver, Exec, IsLive, Java, Qemu, RawExec, RawExecWithoutCgroup};
+use config::{ContainerConfig, ContainerRuntime, GcLimits};
+use drivers::{
+    BuiltIn, BuiltInOptions, Docker, DockerOptions, Driver, Exec, IsLive, Java, NAMED_VOLUMES_DIR, Qemu, RawExec,
+    RawExecWithoutCgroup,
+};
 use model::{AllocId, Allocation, DriverStatus, Plugin};
+use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use usertext::one_line;
 
 pub type Drivers = Vec<Box<dyn Driver>>;
@@ -13,20 +19,82 @@ pub fn from_config(config: &AgentConfig) -> Drivers {
     if !config.mode.runs_tasks() {
         return Drivers::new();
     }
-    let images = config.data_dir.join("images");
-    let engine = |options: &DockerOptions| DockerOptions { images: images.clone(), ..options.clone() };
     let raw_exec = RawExec { enabled: config.raw_exec };
     let has_cgroups = config.mode.has_data_path() || cgroups::unusable_reason().is_none();
     let mut all: Drivers = vec![
         Box::new(Exec),
         if has_cgroups { Box::new(raw_exec) } else { Box::new(RawExecWithoutCgroup(raw_exec)) },
-        Box::new(Docker::new(Plugin::Docker, engine(&config.docker))),
-        Box::new(Docker::new(Plugin::Podman, engine(&config.podman))),
+        container_driver(config, Plugin::Docker),
+        container_driver(config, Plugin::Podman),
         Box::new(Java),
         Box::new(Qemu),
     ];
     all.retain(|driver| config.tasks.drivers.allows(driver.name()));
     all
+}
+
+fn container_driver(config: &AgentConfig, plugin: Plugin) -> Box<dyn Driver> {
+    match builtin(config, plugin) {
+        Some(builtin) => Box::new(builtin),
+        None => Box::new(Docker::new(plugin, engine_options(config, plugin))),
+    }
+}
+
+fn engine_options(config: &AgentConfig, plugin: Plugin) -> DockerOptions {
+    let options = if plugin == Plugin::Podman { &config.podman } else { &config.docker };
+    DockerOptions { images: config.data_dir.join("images"), ..options.clone() }
+}
+
+/// The driver with the built-in runtime, unless the configuration turns that off.
+pub fn builtin(config: &AgentConfig, plugin: Plugin) -> Option<BuiltIn> {
+    let runtime = config.tasks.containers.runtime;
+    let options = BuiltInOptions {
+        store: image_store(config),
+        volumes: config.data_dir.join(NAMED_VOLUMES_DIR).join(plugin.as_str()),
+        prefers_engine: runtime == ContainerRuntime::Auto,
+        has_data_path: config.mode.has_data_path(),
+    };
+    (runtime != ContainerRuntime::Engine).then(|| BuiltIn::new(plugin, engine_options(config, plugin), options))
+}
+
+/// The images of the built-in runtime.
+pub fn image_store(config: &AgentConfig) -> images::Store {
+    let ContainerConfig { image_size_mb_max, registries, .. } = &config.tasks.containers;
+    let settings = |(host, registry): (&String, &config::Registry)| {
+        let config::Registry { mirrors, ca_file, insecure } = registry.clone();
+        (host.clone(), images::RegistrySettings { mirrors, ca_file, insecure })
+    };
+    images::Store::new(images::Settings {
+        root: config.data_dir.join("image_store"),
+        image_bytes_max: image_size_mb_max << 20,
+        registries: registries.iter().map(settings).collect_map(),
+    })
+}
+
+/// Maintains the images of the built-in runtime, and removes unused ones while the disk is above the thresholds for
+/// garbage collection. Never returns.
+pub async fn collect_images(config: AgentConfig) {
+    let GcLimits { interval, disk_usage_max, inode_usage_max, .. } = config.tasks.gc;
+    let thresholds = images::Thresholds { disk_usage_max, inode_usage_max };
+    // Both drivers share the images, so the longer delay applies, and either can turn removal off.
+    let unused_for =
+        config.docker.image_unused.zip(config.podman.image_unused).map(|(docker, podman)| docker.max(podman));
+    loop {
+        let store = image_store(&config);
+        match tokio::task::spawn_blocking(move || store.collect_garbage(thresholds, unused_for)).await {
+            Ok(Ok(removed)) => {
+                for listed in removed.images {
+                    tracing::info!(
+                        image = listed.image.name,
+                        "removed an unused image, because the disk is filling up"
+                    );
+                }
+            }
+            Ok(Err(error)) => tracing::warn!(error = one_line(&error), "failed to remove unused images; will retry"),
+            Err(error) => tracing::error!(%error, "failed to remove unused images; will retry"),
+        }
+        tokio::time::sleep(interval.max(Duration::from_secs(1))).await;
+    }
 }
 
 /// The state of each driver, and the node attributes that the available ones add.

@@ -89,7 +89,7 @@ fn by_directory(kind: PressureKind, allocs_dir: &Path) -> Option<Amounts> {
     let mut amounts = Amounts::new();
     for entry in fs::read_dir(allocs_dir).ok()?.flatten() {
         let Some(id) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-        let used = disk_usage::measure(&entry.path(), None, Some(deadline));
+        let used = disk_usage::measure(&entry.path(), &[], Some(deadline));
         amounts.insert(ResourceUser::Alloc(id), if kind == PressureKind::Inodes { used.inodes } else { used.bytes });
     }
     if amounts.values().sum::<u64>() >= in_use / DISK_SHARE_DIVISOR {

@@ -126,6 +126,11 @@ impl Feed {
         self.allocs.get(key)?.as_ref()
     }
 
+    /// The keys of the listeners that are for single containers.
+    pub fn containers(&self) -> impl Iterator<Item = &String> {
+        self.allocs.iter().filter(|(key, listeners)| key.contains('/') && listeners.is_some()).map(|(key, _)| key)
+    }
+
     /// Whether the process has been told to listen for redirected connections.
     pub fn is_redirecting(&self) -> bool {
         self.previous

@@ -54,6 +54,11 @@ pub(super) struct LocalListeners {
     pub unnamed_ports: Vec<SocketAddr>,
 }
 
+/// The key of a container's listeners.
+pub(super) fn task_key(id: AllocId, task: &str) -> String {
+    format!("{id}/{task}")
+}
+
 impl Members {
     pub fn adopt<'a>(&mut self, allocs: impl IntoIterator<Item = &'a Allocation>) {
         for (id, group) in allocs.into_iter().filter_map(|alloc| Some((alloc.id, alloc.task_group()?))) {
@@ -143,7 +148,7 @@ impl Members {
         for ((id, task), caller) in &self.tasks {
             let member = self.get(*id).filter(|_| !unchanged.contains(id));
             match member.map(|member| member.alloc.identities(environment.node)).zip(caller.as_ref()) {
-                None => drop(local.by_key.insert(format!("{id}/{task}"), None)),
+                None => drop(local.by_key.insert(task_key(*id, task), None)),
                 Some(_) if !environment.is_redirecting => {}
                 Some((identities, TaskCaller::Cgroup(cgroup))) => {
                     local.callers.extend(cgroup.map(|id| (id, identities)))
@@ -155,7 +160,7 @@ impl Members {
                         redirected: true,
                         ..AllocListeners::default()
                     };
-                    local.by_key.insert(format!("{id}/{task}"), Some(own));
+                    local.by_key.insert(task_key(*id, task), Some(own));
                 }
             }
         }

@@ -84,6 +84,8 @@ struct MeshStatus {
     is_redirecting: bool,
     /// The cgroups whose identities the process knows.
     callers: BTreeSet<u64>,
+    /// The containers in a network of their own that the process has listeners for, by [`members::task_key`].
+    containers: BTreeSet<String>,
     /// `None` before the first status, because the process may be older than the agent.
     counts: Option<Vec<ConnectionStats>>,
     http_events: connect::HttpEvents,
@@ -218,6 +220,17 @@ impl MeshMembership for ServiceMesh {
             // A container's cgroup is its engine's.
             let is_container = matches!(spec.isolation, Isolation::Container(_));
             if is_container || !self.status.borrow().is_redirecting || !self.members.borrow().is_in_host_network(id) {
+                return None;
+            }
+            if let Some(netns) = spec.published_ports().and(spec.netns.clone()) {
+                self.on_task_started(id, spec.task.clone(), TaskCaller::Netns(netns));
+                let key = members::task_key(id, &spec.task);
+                let is_known = |status: &MeshStatus| !status.is_redirecting || status.containers.contains(&key);
+                if timeout(JOIN_TIMEOUT, self.status.subscribe().wait_for(is_known)).await.is_err() {
+                    tracing::warn!(
+                        "timed out adding the container to the service mesh; its first connections may fail"
+                    );
+                }
                 return None;
             }
             let dir = Hierarchies::detect().ok()?.v2?.join(spec.cgroup_path());

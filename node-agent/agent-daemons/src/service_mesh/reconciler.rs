@@ -240,6 +240,7 @@ impl Reconciler {
             outcomes,
             is_redirecting: feed.is_redirecting(),
             callers: feed.callers(),
+            containers: feed.containers().filter(|key| readiness(key, feed, &response).is_ok()).cloned().collect(),
             counts: Some(response.counts),
             http_events: response.http_events,
             sites: response.sites,

@@ -2,7 +2,7 @@
 
 use agent_core::config::NetworkRule;
 use agent_core::node::host_networks;
-use dataplane::{Compilation, Proto};
+use dataplane::Proto;
 use ipnet::IpNet;
 use netlink::{ForwardedPort, Uplink};
 use ordered::CollectMap;
@@ -37,8 +37,11 @@ impl HostNetworkAddresses {
 
     /// The host ports for clients that come by other interfaces than the uplink, such as containers that the agent does
     /// not run.
-    pub fn forwarded_ports(&self, compilation: &Compilation, uplink: &Uplink) -> BTreeSet<ForwardedPort> {
-        let ports = compilation.forwarded_ports().into_iter();
+    pub fn forwarded_ports(
+        &self,
+        ports: impl Iterator<Item = dataplane::ForwardedPort>,
+        uplink: &Uplink,
+    ) -> BTreeSet<ForwardedPort> {
         ports.filter_map(|port| self.forwarded_port(&port, uplink)).collect()
     }
 

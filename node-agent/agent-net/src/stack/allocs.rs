@@ -6,7 +6,7 @@ use crate::allocs::endpoints::LocalAlloc;
 use crate::connections::orphans;
 use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest};
 use model::AllocId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -119,6 +119,7 @@ impl Stack {
         }
         let short_id = &id.short();
         let found = self.network.list().await?;
+        self.remove_containers(&found, |container| container.owner == Some(id)).await?;
         let known = self.allocs.get(short_id).and_then(|alloc| alloc.id);
         let owner = known.or_else(|| found.get(short_id).and_then(|existing| existing.owner));
         if owner.is_some_and(|owner| owner != id) {
@@ -141,12 +142,18 @@ impl Stack {
             done = done.and(self.unregister(&short_id));
         }
         self.publish_changes();
-        for (_, existing) in self.network.list().await?.iter().filter(|(short_id, _)| !ids.contains(*short_id)) {
+        let found = self.network.list().await?;
+        let is_orphan =
+            |container: &netlink::ExistingNetwork| container.owner.is_none_or(|id| !ids.contains(&id.short()));
+        done = done.and(self.remove_containers(&found, is_orphan).await);
+        for existing in
+            found.values().filter(|existing| !existing.is_of_container() && !ids.contains(&existing.short_id))
+        {
             tracing::info!(alloc = existing.short_id, "removing the network of a deleted allocation");
             done = done.and(self.delete_network(existing).await);
         }
         let done = done.and_then(|()| self.remove_egress(|short_id| !ids.contains(short_id)));
-        done.and(self.revoke_stale_namespaces())
+        done.and(self.revoke_stale_namespaces(&found))
     }
 
     fn unregister(&mut self, short_id: &str) -> Result<(), NetError> {
@@ -165,8 +172,12 @@ impl Stack {
     }
 
     /// Revokes the access of namespaces that no longer belong to this node's allocations or containers.
-    fn revoke_stale_namespaces(&mut self) -> Result<(), NetError> {
-        let ours: BTreeSet<u64> = self.namespaces().filter_map(|netns| bpf_loader::netns_cookie(netns).ok()).collect();
+    fn revoke_stale_namespaces(&mut self, found: &BTreeMap<String, netlink::ExistingNetwork>) -> Result<(), NetError> {
+        // Containers of an earlier agent may not have been adopted yet.
+        let containers =
+            found.values().filter(|existing| existing.is_of_container()).filter_map(|it| it.netns.as_deref());
+        let ours: BTreeSet<u64> =
+            self.namespaces().chain(containers).filter_map(|netns| bpf_loader::netns_cookie(netns).ok()).collect();
         for cookie in self.datapath.allowed_netns()?.difference(&ours) {
             self.datapath.forbid_netns(*cookie)?;
         }

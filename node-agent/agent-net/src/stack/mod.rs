@@ -1,11 +1,13 @@
 //! The actor behind [`super::NetStack`]: owns the parts of the node's network, and serves commands, changes
 //! and regular maintenance one after the other.
 //!
-//! The submodules handle allocations' networks (`allocs`), the routing and the uplink (`nodes`), the enforcement of
+//! The submodules handle allocations' networks (`allocs`), those of single containers (`containers`),
+//! the routing and the uplink (`nodes`), the enforcement of
 //! intentions (`intentions`), the service mesh (`mesh`), other networks and regions (`sites`), reports (`reports`) and
 //! `route trace` (`traces`).
 
 mod allocs;
+mod containers;
 mod egress;
 mod intentions;
 mod mesh;
@@ -37,7 +39,7 @@ use super::report::routes::{describe_uplink_mode, unknown_pins};
 use super::report::socket_lb::TrafficTotals;
 use super::uplink::{self, WatchedUplink, addresses};
 use super::{AttachState, NetConfig, QUEUE_MAX, Reply};
-use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest};
+use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, NetError, NetworkRequest};
 use agent_core::util::clock::{every, now};
 use agent_core::util::pulse::Pulse;
 use agent_daemons::resolver::{self, Resolver, Settings};
@@ -88,6 +90,10 @@ pub enum Command {
     AddContainer {
         netns: PathBuf,
         reply: Reply<()>,
+    },
+    CreateContainer {
+        request: ContainerRequest,
+        reply: Reply<ContainerNetwork>,
     },
     WaitForIntentions {
         id: AllocId,
@@ -244,6 +250,7 @@ struct Stack {
     /// Requests that came before the node had its address block.
     pending_creates: Vec<CreateRequest>,
     containers: ContainerNamespaces,
+    published: containers::PublishedPorts,
     connections: Connections,
     enforcement: Enforcement,
     egress: EgressPolicies,
@@ -309,6 +316,7 @@ impl Stack {
             allocs,
             pending_creates: Vec::new(),
             containers: ContainerNamespaces::default(),
+            published: containers::PublishedPorts::default(),
             enforcement: Enforcement::default(),
             egress: EgressPolicies::adopt(&kernel)?,
             egress_problem: Problem::default(),
@@ -347,7 +355,7 @@ impl Stack {
                     None => watch = None,
                 },
                 () = self.dns_names.wait() => {}
-                () = self.firewall.wait_for_change() => self.firewall.check(&self.network),
+                () = self.firewall.wait_for_change() => self.check_firewall(),
                 Some(simulated) = self.traces.running.join_next() => self.finish_trace(simulated),
                 _ = polls.tick() => self.poll().await?,
                 _ = usage_checks.tick() => self.check_map_usage(),
@@ -401,6 +409,7 @@ impl Stack {
                 self.firewall.ensure_masquerade(&self.network);
                 send_reply(reply, self.containers.add(&mut self.datapath, netns, self.overlay.address()));
             }
+            Command::CreateContainer { request, reply } => send_reply(reply, self.create_container(request).await),
             Command::WaitForIntentions { id, enforces_intentions, reply } => {
                 self.enforcement.wait(id, enforces_intentions, reply)
             }
@@ -499,12 +508,17 @@ impl Stack {
             );
         }
         self.dns_names.retry_skipped();
-        self.firewall.check(&self.network);
+        self.check_firewall();
         self.next_hops.release_clients(&self.network).await;
         self.next_hops.resolve_default_routers(&self.network).await;
         self.resolve_peers_again().await;
         self.restore_unreachable_routes().await;
         self.next_hops.mark_stale();
+    }
+
+    fn check_firewall(&mut self) {
+        self.firewall.check(&self.network);
+        self.restore_published_ports();
     }
 
     /// Writes pending changes to the kernel's maps, and sends the replies that wait for that. Before the first
@@ -524,7 +538,9 @@ impl Stack {
         let delta = self.publisher.compile(&snapshot);
         if let Some(compilation) = self.publisher.compilation() {
             self.firewall.reserve_ports(&self.network, compilation.node_ports(self.config.data_path.snat_port_min));
-            let forwarded = self.uplink.get().map(|uplink| self.host_networks.forwarded_ports(compilation, uplink));
+            let ports =
+                compilation.forwarded_ports().into_iter().chain(self.published.in_host_networks(&self.host_networks));
+            let forwarded = self.uplink.get().map(|uplink| self.host_networks.forwarded_ports(ports, uplink));
             self.firewall.forward_ports(&self.network, forwarded.unwrap_or_default());
         }
         if self.is_loopback_only() {

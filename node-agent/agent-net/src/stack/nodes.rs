@@ -90,7 +90,8 @@ impl Stack {
         let own = routing.nodes.iter().find(|node| node.id == self.config.node_id);
         let blocks = own.map(|node| node.blocks.clone()).unwrap_or_default();
         if !blocks.is_empty() {
-            self.resolver.set_alloc_ranges(blocks.iter().copied());
+            let containers = self.config.data_path.container_subnet.into();
+            self.resolver.set_alloc_ranges(blocks.iter().copied().chain([containers]));
             self.overlay.blocks = blocks;
         }
         self.assign_addresses().await;

@@ -103,6 +103,7 @@ impl Agent {
         work.spawn(watchers::follow_session(allocs.clone(), cluster.status.clone()));
         work.spawn(watchers::follow_check_timeouts(allocs.reports(), registry.watch(), Arc::clone(&data_path)));
         watchers::spawn_fingerprinters(&description, csi.clone(), vault, config.cloud, &mut work);
+        work.spawn(driver_set::collect_images(config.clone()).in_current_span());
         work.spawn(registry.clone().run().in_current_span());
         work.spawn(registry.clone().refresh_hostnames(cluster.client.clone()).in_current_span());
 

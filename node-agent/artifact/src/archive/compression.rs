@@ -12,7 +12,8 @@ use std::io::{self, BufRead, Read};
 /// The largest xz dictionary or zstd window. `xz -9` needs half of it, and `zstd --long` all.
 const WINDOW_MIB_MAX: u32 = 128;
 
-pub(super) fn decoder<'a>(compression: Compression, from: impl BufRead + 'a) -> Box<dyn Read + 'a> {
+/// A reader of the decompressed data.
+pub fn decoder<'a>(compression: Compression, from: impl BufRead + 'a) -> Box<dyn Read + 'a> {
     match compression {
         Compression::Gzip => Box::new(MultiGzDecoder::new(from)),
         Compression::Bzip2 => Box::new(MultiBzDecoder::new(from)),

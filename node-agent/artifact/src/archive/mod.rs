@@ -1,6 +1,6 @@
 //! Unpacks archives into an empty directory, refusing entries that could lead out of it.
 
-mod compression;
+pub(crate) mod compression;
 pub(crate) mod header_limit;
 
 use crate::archive::header_limit::HeaderLimit;

@@ -1,6 +1,7 @@
 //! The `Driver` trait, the drivers `exec` and `raw_exec`, and what all drivers share to translate a task into a
 //! [`TaskSpec`].
 
+pub(crate) mod builtin;
 pub(crate) mod docker;
 pub(crate) mod env;
 pub(crate) mod etc_files;
@@ -11,6 +12,7 @@ pub(crate) mod resources;
 use crate::driver::env::{EnvInputs, full_task_env};
 use crate::driver::etc_files::EtcFiles;
 use crate::init::DEFAULT_CAPABILITIES;
+use crate::task::image::ContainerNetwork;
 use crate::task::spec::{
     self, CpuQuota, Directories, Isolation, Limits, LogLimits, RootSpec, SpecError, TaskSpec, VolumeBind,
 };
@@ -23,6 +25,7 @@ use model::{AllocId, Allocation, DnsConfig, DriverStatus, ExecConfig, Node, Task
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Maximum number of processes and threads in a task; more indicates a fork bomb.
 const PIDS_MAX: u64 = 4096;
@@ -48,9 +51,13 @@ pub trait Driver: Send + Sync {
     fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError>;
 
     /// Fetches what the task needs from elsewhere, such as its image, before it is started. May take long;
-    /// dropping the future aborts it. May return a message for the task history.
-    fn fetch<'a>(&'a self, _spec: &'a TaskSpec) -> BoxFuture<'a, Result<Option<String>, FetchError>> {
-        Box::pin(async { Ok(None) })
+    /// dropping the future aborts it.
+    fn fetch<'a>(
+        &'a self,
+        _spec: &'a TaskSpec,
+        _progress: Arc<images::Progress>,
+    ) -> BoxFuture<'a, Result<Fetched, FetchError>> {
+        Box::pin(async { Ok(Fetched::default()) })
     }
 
     /// Disk space that allocations use outside of their directories, in bytes, as far as known.
@@ -67,6 +74,25 @@ pub trait Driver: Send + Sync {
     /// periodically; returns log lines.
     fn collect_garbage<'a>(&'a self, _node: &'a str, _is_live: IsLive<'a>) -> BoxFuture<'a, Vec<String>> {
         Box::pin(async { Vec::new() })
+    }
+}
+
+/// The result of [`Driver::fetch`]. It has to be kept until the task has started.
+#[derive(Debug, Default)]
+pub struct Fetched {
+    /// Messages for the task's history.
+    pub events: Vec<String>,
+    /// The image of a container of the built-in runtime.
+    pub image: Option<images::Lease>,
+}
+
+impl Fetched {
+    /// Completes a task's description with what was fetched.
+    pub fn apply_to(&self, spec: &mut TaskSpec) -> Result<(), SpecError> {
+        if let Isolation::Container(task) = &mut spec.isolation {
+            task.container.pull.done = task.container.pull.load.is_none();
+        }
+        self.image.as_ref().map_or(Ok(()), |lease| builtin::apply_image(spec, lease))
     }
 }
 
@@ -88,6 +114,8 @@ pub struct Launch<'a> {
     pub address: Option<IpAddr>,
     /// The only name server for the task; `None` uses the node's `resolv.conf`.
     pub resolver: Option<IpAddr>,
+    /// The network of a container that has asked for one by [`TaskSpec::published_ports`], once it exists.
+    pub container_network: Option<&'a ContainerNetwork>,
     /// The DNS settings of the allocation's network. The job may override them.
     pub dns: Option<&'a DnsConfig>,
     /// Cores for tasks without reserved ones; `None` for all cores.
@@ -116,6 +144,11 @@ pub enum PrepareError {
     RawExecDisabled,
     #[error("task `{task}`: {driver} option {key}: {problem}")]
     Config { task: String, driver: &'static str, key: &'static str, problem: String },
+    #[error(
+        "task `{task}`: the built-in runtime does not support {option}; remove that option, or run the task on a node \
+         with a {driver} engine"
+    )]
+    NeedsEngine { task: String, driver: &'static str, option: String },
     #[error("task `{task}`: volume `{volume}` {problem}")]
     Volume { task: String, volume: String, problem: String },
     #[error(transparent)]
@@ -134,6 +167,14 @@ pub enum FetchError {
     },
     #[error(transparent)]
     Engine(#[from] EngineError),
+    #[error(transparent)]
+    Image(#[from] images::FetchError),
+    #[error("image {image}: failed to open the archive in `load`")]
+    Archive {
+        image: String,
+        #[source]
+        source: crate::task::mount_source::MountSourceError,
+    },
 }
 
 /// The `exec` driver: isolated tasks.
@@ -407,7 +448,7 @@ pub(crate) fn status(missing: Option<String>, description: &str) -> DriverStatus
     DriverStatus { detected: ready, healthy: ready, description: missing.unwrap_or_else(|| description.to_owned()) }
 }
 
-fn missing_for_exec() -> Option<String> {
+pub(crate) fn missing_for_exec() -> Option<String> {
     let namespaces = ["pid", "mnt", "ipc", "uts", "net", "cgroup"];
     let absent = namespaces.into_iter().find(|name| !Path::new("/proc/self/ns").join(name).exists());
     if let Some(name) = absent {

@@ -3,6 +3,7 @@
 //! - `isolate` is pid 1 in the pid namespace of an exec task. It enters the cgroup and the namespaces,
 //!   builds the root file system, drops privileges and starts `enter`. Then it only forwards signals and
 //!   reaps processes until the task has ended.
+//!   For a container of the built-in runtime, `container` does the rest.
 //! - `enter` switches to the task's user and executes the task's program.
 //! - `join` becomes an additional command in a running task. Its standard streams are those of the
 //!   command, and errors are written to them.
@@ -10,6 +11,8 @@
 //!
 //! Standard input is a socket for orders and reports; the task's own standard input is `/dev/null`.
 
+mod container;
+mod image_root;
 pub(crate) mod rootfs;
 pub(crate) mod seccomp;
 
@@ -107,6 +110,8 @@ enum InitError {
     Cgroup(#[from] CgroupError),
     #[error(transparent)]
     Root(#[from] RootError),
+    #[error(transparent)]
+    MountSource(#[from] crate::task::mount_source::MountSourceError),
     #[error("failed to enter network namespace {path}")]
     Netns {
         path: PathBuf,
@@ -159,16 +164,12 @@ fn isolate(supervisor: &UnixStream) -> Result<ExitCode, InitError> {
     raise_limits(&request.spec)?;
     give_pipes_to(request.identity.as_ref())?;
     enter_namespaces(&request, root)?;
+    if let Some(image) = &root.image {
+        return container::run(supervisor, &request, root, image);
+    }
     let owner = request.identity.clone().unwrap_or(Identity { uid: 0, gid: 0, groups: Vec::new() });
     rootfs::enter(root, &request.spec.dirs, &owner)?;
-    // Not for root in the node's network, who would lose access to low ports there, nor if the job added
-    // capabilities that are ineffective in a user namespace.
-    if (owner.uid != 0 || request.spec.netns.is_some()) && !needs_host_capabilities(root, request.spec.netns.is_some())
-    {
-        enter_user_namespace(supervisor)?;
-    }
-    drop_privileges(root)?;
-    system("set the parent-death signal", prctl::set_pdeathsig(Signal::SIGKILL))?;
+    confine(supervisor, &request.spec, root, &owner)?;
     let signals = SigSet::all();
     system("block signals", signals.thread_block())?;
     let task = start_task(&request)?;
@@ -176,6 +177,18 @@ fn isolate(supervisor: &UnixStream) -> Result<ExitCode, InitError> {
     let end = reap_until(task, &signals);
     let _ = write_frame(supervisor, &end);
     Ok(exit_code(&end))
+}
+
+/// Gives up the privileges that only building the task's environment has needed.
+fn confine(supervisor: &UnixStream, spec: &TaskSpec, root: &RootSpec, user: &Identity) -> Result<(), InitError> {
+    // No user namespace for root in the node's network, who would lose access to low ports there, nor if the job added
+    // capabilities that are ineffective in one.
+    let has_network = !spec.is_in_nodes_network();
+    if (user.uid != 0 || has_network) && !needs_host_capabilities(root, has_network) {
+        enter_user_namespace(supervisor)?;
+    }
+    drop_privileges(root)?;
+    system("set the parent-death signal", prctl::set_pdeathsig(Signal::SIGKILL))
 }
 
 fn join(request: &Path) -> ExitCode {
@@ -203,6 +216,9 @@ fn try_join(file: &Path) -> Result<Never, InitError> {
     match (&request.spec.isolation, request.beside) {
         (Isolation::Exec(root), Some(pid)) => {
             enter_namespaces_of(pid)?;
+            if root.image.is_some() {
+                return container::join(&request.spec, root, request.tty);
+            }
             drop_privileges(root)?;
         }
         _ => join_netns(request.spec.netns.as_deref())?,
@@ -581,6 +597,7 @@ fn resource(name: &str) -> Result<Resource, InitError> {
         "nofile" => Resource::RLIMIT_NOFILE,
         "nproc" => Resource::RLIMIT_NPROC,
         "rss" => Resource::RLIMIT_RSS,
+        "rtprio" => Resource::RLIMIT_RTPRIO,
         "rttime" => Resource::RLIMIT_RTTIME,
         "sigpending" => Resource::RLIMIT_SIGPENDING,
         "stack" => Resource::RLIMIT_STACK,

@@ -24,7 +24,10 @@ pub struct RootError {
     source: io::Error,
 }
 
-const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+pub(super) const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+
+/// Size of `/dev/shm`, as in Docker.
+pub(super) const SHM_BYTES: u64 = 64 << 20;
 
 const DEVICE_LINKS: [(&str, &str); 5] = [
     ("/proc/self/fd", "dev/fd"),
@@ -64,8 +67,8 @@ const AGENT_CONFIG_DIR: &str = "/etc/meshctl";
 /// Read-only, because a task that runs as root could change the node through these.
 const READ_ONLY_PATHS: [&str; 5] = ["proc/bus", "proc/fs", "proc/irq", "proc/sys", "proc/sysrq-trigger"];
 
-const SAFE: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
-const DATA: MsFlags = SAFE.union(MsFlags::MS_NOEXEC);
+pub(super) const SAFE: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
+pub(super) const DATA: MsFlags = SAFE.union(MsFlags::MS_NOEXEC);
 
 /// Builds the root and switches to it. The caller must be alone in new mount and pid namespaces.
 pub fn enter(spec: &RootSpec, dirs: &Directories, owner: &Identity) -> Result<(), RootError> {
@@ -129,7 +132,7 @@ fn remove_link_in_path(base: &Path, target: &Path) -> Result<(), RootError> {
 }
 
 /// Removes a file, a link or a directory with its content, if there is one.
-fn remove(path: &Path) -> io::Result<()> {
+pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
@@ -159,7 +162,7 @@ fn attach_volume(volume: &VolumeBind, tree: OwnedFd) -> Result<(), RootError> {
 }
 
 /// Makes all mounts private; otherwise every mount below would appear on the node.
-fn make_mounts_private() -> Result<(), RootError> {
+pub(super) fn make_mounts_private() -> Result<(), RootError> {
     let flags = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
     at(
         "set the propagation of",
@@ -168,7 +171,7 @@ fn make_mounts_private() -> Result<(), RootError> {
     )
 }
 
-fn pivot(root: &Path) -> Result<(), RootError> {
+pub(super) fn pivot(root: &Path) -> Result<(), RootError> {
     let swap = || {
         chdir(root)?;
         // The old root is stacked on the new one and unmounted there, which needs no extra directory.
@@ -330,13 +333,26 @@ fn holds_prepared_secrets(dir: &Path) -> bool {
 }
 
 fn mount_kernel(root: &Path) -> Result<(), RootError> {
-    mount_fs("proc", &root.join("proc"), DATA, "")?;
+    mount_sys(root)?;
+    mount_proc(root)
+}
+
+pub(super) fn mount_sys(root: &Path) -> Result<(), RootError> {
     mount_fs("sysfs", &root.join("sys"), DATA | MsFlags::MS_RDONLY, "")?;
+    mask_below(root, "sys/")
+}
+
+pub(super) fn mount_proc(root: &Path) -> Result<(), RootError> {
+    mount_fs("proc", &root.join("proc"), DATA, "")?;
     READ_ONLY_PATHS.iter().map(|name| root.join(name)).filter(|path| path.exists()).try_for_each(|path| {
         bind(&path, &path, MsFlags::MS_REC)?;
         remount(&path, DATA | MsFlags::MS_RDONLY)
     })?;
-    MASKED_PATHS.iter().map(|name| root.join(name)).try_for_each(|path| mask(&path))
+    mask_below(root, "proc/")
+}
+
+fn mask_below(root: &Path, prefix: &str) -> Result<(), RootError> {
+    MASKED_PATHS.iter().filter(|name| name.starts_with(prefix)).try_for_each(|name| mask(&root.join(name)))
 }
 
 fn mask(path: &Path) -> Result<(), RootError> {
@@ -362,11 +378,18 @@ fn mount_devices(root: &Path, more: &[PathBuf]) -> Result<(), RootError> {
         at("create", &target, File::create(&target))?;
         bind(&device, &target, MsFlags::empty())?;
     }
+    mount_below_dev(root, SHM_BYTES)?;
+    remount(&dev, DATA | MsFlags::MS_RDONLY)
+}
+
+/// Adds terminals, shared memory, message queues and the usual links to a new `/dev`.
+pub(super) fn mount_below_dev(root: &Path, shm_bytes: u64) -> Result<(), RootError> {
+    let dev = root.join("dev");
     make_dir(&dev.join("pts"))?;
     make_dir(&dev.join("shm"))?;
     let terminals = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     mount_fs("devpts", &dev.join("pts"), terminals, "newinstance,ptmxmode=0666,mode=0620,gid=5")?;
-    mount_fs("tmpfs", &dev.join("shm"), DATA, "mode=1777,size=64m")?;
+    mount_fs("tmpfs", &dev.join("shm"), DATA, &format!("mode=1777,size={shm_bytes}"))?;
     make_dir(&dev.join("mqueue"))?;
     match mount_fs("mqueue", &dev.join("mqueue"), DATA, "") {
         // The kernel was built without POSIX message queues.
@@ -376,7 +399,7 @@ fn mount_devices(root: &Path, more: &[PathBuf]) -> Result<(), RootError> {
     for (to, name) in DEVICE_LINKS {
         at("create the link", &root.join(name), symlink(to, root.join(name)))?;
     }
-    remount(&dev, DATA | MsFlags::MS_RDONLY)
+    Ok(())
 }
 
 /// Resolves links within the new root; `mount(2)` would follow them on the node.
@@ -404,11 +427,11 @@ fn inside(root: &Path, path: &Path) -> PathBuf {
     })
 }
 
-fn make_dir(path: &Path) -> Result<(), RootError> {
+pub(super) fn make_dir(path: &Path) -> Result<(), RootError> {
     at("create", path, fs::create_dir_all(path))
 }
 
-fn mount_fs(kind: &str, target: &Path, flags: MsFlags, options: &str) -> Result<(), RootError> {
+pub(super) fn mount_fs(kind: &str, target: &Path, flags: MsFlags, options: &str) -> Result<(), RootError> {
     at("mount", target, mount(Some(kind), target, Some(kind), flags, Some(options)).map_err(io::Error::from))
 }
 
@@ -417,12 +440,12 @@ fn bind(source: &Path, target: &Path, more: MsFlags) -> Result<(), RootError> {
     at("bind-mount", target, bound.map_err(io::Error::from))
 }
 
-fn remount(target: &Path, flags: MsFlags) -> Result<(), RootError> {
+pub(super) fn remount(target: &Path, flags: MsFlags) -> Result<(), RootError> {
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | flags;
     at("set the flags of", target, mount(None::<&str>, target, None::<&str>, flags, None::<&str>).map_err(Into::into))
 }
 
-fn at<T>(action: &'static str, path: &Path, done: io::Result<T>) -> Result<T, RootError> {
+pub(super) fn at<T>(action: &'static str, path: &Path, done: io::Result<T>) -> Result<T, RootError> {
     done.map_err(|source| RootError { action, path: path.to_owned(), source })
 }
 

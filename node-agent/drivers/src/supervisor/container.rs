@@ -9,11 +9,11 @@
 //! lost. Signals reach the container even without the engine.
 
 use crate::supervisor::logs::Rotator;
-use crate::supervisor::mount_check::check_mount_sources;
 use crate::supervisor::pinned_mounts::PinnedMounts;
 use crate::supervisor::shared_state::{SharedState, SignalError, Target};
 use crate::supervisor::{LaunchError, exit_status, step};
-use crate::task::spec::{ContainerTask, Directories, Limits, TaskSpec, is_real_time, parse_signal};
+use crate::task::mount_source::check_mount_sources;
+use crate::task::spec::{ContainerTask, Directories, Limits, TaskSpec, named_signal, parse_signal};
 use crate::task::state::{ContainerRef, ExitStatus, Phase, ProcessOutcome, now_ns};
 use crate::users::{self, Identity};
 use cgroups::{Cgroup, Hierarchies, PODMAN_PREFIX};
@@ -500,13 +500,6 @@ fn outcome(code: i64) -> ProcessOutcome {
         Ok(signal) => ProcessOutcome::Signaled(signal as i32),
         Err(_) => ProcessOutcome::Exited(code),
     }
-}
-
-/// The name of a signal that an engine gives by name or number. A real-time signal keeps what the engine calls it.
-fn named_signal(text: &str) -> Option<String> {
-    let signal = text.parse::<i32>().map_or_else(|_| parse_signal(text), |number| Signal::try_from(number).ok());
-    let name = signal.map(Signal::as_str).or(Some(text).filter(|text| is_real_time(text)));
-    name.map(str::to_owned)
 }
 
 struct Logs {

@@ -3,8 +3,8 @@
 
 use crate::init::JOIN;
 use crate::supervisor::container::{self, Running};
-use crate::supervisor::identity;
 use crate::supervisor::shared_state::{STACK, SharedState, Target};
+use crate::supervisor::{identity, init_program};
 use crate::task::exec::{ExecInput, ExecOutput, ExecRequest, read_input, receive_input, send_output, write_output};
 use crate::task::spec::{Isolation, SpecError, TaskSpec, parse_signal};
 use crate::task::state::ContainerRef;
@@ -121,7 +121,7 @@ fn start_process(shared: &SharedState, spec: TaskSpec, main: Pid, request: &Exec
         tty: request.tty,
     };
     let file = write_request(shared, &join)?;
-    let mut command = Command::new("/proc/self/exe");
+    let mut command = Command::new(init_program(&join.spec));
     command.arg0("meshctl").args(["task-init", JOIN]).arg(&file).env_clear();
     match &pty {
         Some(pty) => {

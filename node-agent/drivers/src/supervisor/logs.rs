@@ -1,6 +1,7 @@
 //! Writes a task's output to files `<task>.stdout.0`, `.1`, … with Nomad's names. When a file is full,
 //! the next number follows, and the lowest ones are deleted.
 
+use crate::supervisor::log_forward::LineSplitter;
 use crate::task::spec::LogLimits;
 use daemon::complain;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -70,17 +71,25 @@ impl Rotator {
     }
 }
 
-/// Copies from the pipe to the files until all writers have closed it. If the disk is full, output is
+/// Copies from the pipe to the files, and to `forward`, until all writers have closed it. If the disk is full, output is
 /// lost, but the task is not blocked.
 ///
 /// Uses read and write: `splice` moves single pages to a file and takes 50 % longer.
-pub fn spawn_copier(mut from: PipeReader, mut to: Rotator) -> io::Result<JoinHandle<()>> {
+pub fn spawn_copier(
+    mut from: PipeReader,
+    mut files: Option<Rotator>,
+    mut forward: Option<LineSplitter>,
+) -> io::Result<JoinHandle<()>> {
     // Fails for users who already have many large pipes.
     let _ = fcntl(&from, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES as i32));
     std::thread::Builder::new().stack_size(128 << 10).spawn(move || {
         let mut buffer = vec![0; PIPE_BYTES];
         let mut is_dropping = false;
         while let Ok(count @ 1..) = from.read(&mut buffer) {
+            if let Some(forward) = &mut forward {
+                forward.write(&buffer[..count]);
+            }
+            let Some(to) = &mut files else { continue };
             let failed = to.write(&buffer[..count]).err();
             if let Some(error) = failed.as_ref().filter(|_| !is_dropping) {
                 complain!("{}: failed to write task logs, dropping output: {error}; free some disk space", to.name);
@@ -161,7 +170,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("dir");
         let log = Rotator::open(dir.path(), "t.stdout", LIMITS).expect("opens");
         let (reader, mut writer) = io::pipe().expect("a pipe");
-        let pump = spawn_copier(reader, log).expect("a thread");
+        let pump = spawn_copier(reader, Some(log), None).expect("a thread");
         writer.write_all(b"abcdef").expect("writes");
         drop(writer);
         pump.join().expect("ends");

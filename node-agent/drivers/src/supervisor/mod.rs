@@ -11,14 +11,15 @@
 
 pub(crate) mod container;
 pub(crate) mod exec;
+pub(crate) mod log_forward;
 pub(crate) mod logs;
-pub(crate) mod mount_check;
 pub(crate) mod oom;
 pub(crate) mod pinned_mounts;
 pub(crate) mod shared_state;
 
 use crate::init::{ENTER, ISOLATE, InitRequest, Report};
 use crate::protocol::{self, Reply, Request, read_frame, write_frame};
+use crate::supervisor::log_forward::LineSplitter;
 use crate::supervisor::logs::{Rotator, spawn_copier};
 use crate::supervisor::shared_state::{Inner, LONG_POLL_TIMEOUT, STACK, SharedState, SignalError, Target};
 use crate::task::lock::Lock;
@@ -33,16 +34,18 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
+use rustix::mount::{OpenTreeFlags, open_tree};
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
+use syscalls::isolation::{MOUNT_READ_ONLY, set_mount_attributes};
 use usertext::one_line;
 
 const CLIENTS_MAX: usize = 64;
@@ -83,7 +86,7 @@ pub(crate) enum LaunchError {
     #[error(transparent)]
     Engine(#[from] containers::EngineError),
     #[error(transparent)]
-    MountSource(#[from] crate::supervisor::mount_check::MountSourceError),
+    MountSource(#[from] crate::task::mount_source::MountSourceError),
     #[error("{0}")]
     Reported(String),
 }
@@ -189,10 +192,13 @@ struct Prepared {
     stdout: Stdio,
     stderr: Stdio,
     pumps: Vec<JoinHandle<()>>,
+    /// Keeps a container's image in the store.
+    image: Option<fs::File>,
 }
 
 fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchError> {
     let identity = identity(spec)?;
+    let image = hold_image(spec)?;
     let cgroup = if spec.without_cgroup { Cgroup::default() } else { create_cgroup(spec, shared)? };
     step(
         "change the owner of the task's directories",
@@ -202,10 +208,31 @@ fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchErro
         cgroup.restrict_devices(&root.devices)?;
         step("set the permissions of the task's directories", spec.dirs.make_writable_for_task())?;
     }
-    let (stdout, first) = step("open the task's stdout log", log(spec, "stdout"))?;
-    let (stderr, second) = step("open the task's stderr log", log(spec, "stderr"))?;
+    let mut pumps = Vec::new();
+    let [forward_stdout, forward_stderr] = match spec.image().and_then(|image| image.log_forward.clone()) {
+        Some(target) => {
+            let (splitters, sender) = step("start forwarding the task's output", log_forward::start(target))?;
+            pumps.push(sender);
+            splitters.map(Some)
+        }
+        None => [None, None],
+    };
+    let (stdout, first) = step("open the task's stdout log", log(spec, "stdout", forward_stdout))?;
+    let (stderr, second) = step("open the task's stderr log", log(spec, "stderr", forward_stderr))?;
+    pumps.extend(first.into_iter().chain(second));
     let request = InitRequest { spec: spec.clone(), identity, cgroup, in_nodes_network: false };
-    Ok(Prepared { request, stdout, stderr, pumps: first.into_iter().chain(second).collect() })
+    Ok(Prepared { request, stdout, stderr, pumps, image })
+}
+
+fn hold_image(spec: &TaskSpec) -> Result<Option<fs::File>, LaunchError> {
+    let Some(image) = spec.image() else { return Ok(None) };
+    let has_network = spec.netns.is_some() || spec.published_ports().is_none();
+    match image.fetched.as_ref().filter(|_| has_network) {
+        Some(fetched) => step("open the task's image", images::hold(&fetched.dir)).map(Some),
+        None => {
+            Err(LaunchError::Reported("the node changed its container runtime while the task was starting".to_owned()))
+        }
+    }
 }
 
 fn create_cgroup(spec: &TaskSpec, shared: &SharedState) -> Result<Cgroup, LaunchError> {
@@ -217,7 +244,11 @@ fn create_cgroup(spec: &TaskSpec, shared: &SharedState) -> Result<Cgroup, Launch
     Ok(cgroup)
 }
 
+/// The task's user. That of a container is looked up by `task-init`, inside the image.
 pub(crate) fn identity(spec: &TaskSpec) -> Result<Option<Identity>, UserError> {
+    if spec.image().is_some() {
+        return Ok(None);
+    }
     let default = match spec.isolation {
         Isolation::Exec(_) => Some("nobody"),
         Isolation::Raw | Isolation::Container(_) => None,
@@ -227,17 +258,18 @@ pub(crate) fn identity(spec: &TaskSpec) -> Result<Option<Identity>, UserError> {
 }
 
 /// An output stream for the task, and the thread that copies it to the log files.
-fn log(spec: &TaskSpec, stream: &str) -> io::Result<(Stdio, Option<JoinHandle<()>>)> {
-    if spec.logs.files_max == 0 {
+fn log(spec: &TaskSpec, stream: &str, forward: Option<LineSplitter>) -> io::Result<(Stdio, Option<JoinHandle<()>>)> {
+    let has_files = spec.logs.files_max > 0;
+    if !has_files && forward.is_none() {
         return Ok((Stdio::null(), None));
     }
-    let to = Rotator::open(&spec.dirs.logs, &format!("{}.{stream}", spec.task), spec.logs)?;
+    let files = has_files.then(|| Rotator::open(&spec.dirs.logs, &format!("{}.{stream}", spec.task), spec.logs));
     let (reader, writer) = io::pipe()?;
-    Ok((writer.into(), Some(spawn_copier(reader, to)?)))
+    Ok((writer.into(), Some(spawn_copier(reader, files.transpose()?, forward)?)))
 }
 
 fn supervise(prepared: Prepared, shared: &Arc<SharedState>) -> Result<ProcessOutcome, LaunchError> {
-    let Prepared { request, stdout, stderr, pumps } = prepared;
+    let Prepared { request, stdout, stderr, pumps, image: _image } = prepared;
     let parent = {
         let shared = Arc::clone(shared);
         thread::Builder::new().stack_size(STACK).spawn(move || run_init(&request, stdout, stderr, &shared))
@@ -275,10 +307,12 @@ fn run_init(
         // From now on, this thread's children are created in a new pid namespace, the first one as its pid 1.
         step("create a pid namespace", unshare(CloneFlags::CLONE_NEWPID).map_err(Into::into))?;
     }
+    // Otherwise the first process becomes the task's program, and reports only failures.
+    let has_init = isolated && request.spec.image().is_none_or(|image| image.has_init);
     let (reports, theirs) = step("create a socket pair", UnixStream::pair())?;
     let stage = if isolated { ISOLATE } else { ENTER };
-    let mut child = step("start task-init", spawn_init(stage, theirs, stdout, stderr))?;
-    if let Err(error) = await_task(request, &reports, child.id(), isolated) {
+    let mut child = step("start task-init", spawn_init(&request.spec, stage, theirs, stdout, stderr))?;
+    if let Err(error) = await_task(request, &reports, child.id(), has_init) {
         // It has failed by itself, or has not received its request.
         let _ = child.kill();
         let _ = child.wait();
@@ -300,12 +334,28 @@ fn run_init(
         return step("write the state", Err(error));
     }
     shared.apply_pending_kill();
-    let reported = if isolated { read_frame(&reports).ok() } else { None };
+    let reported = if has_init { read_frame(&reports).ok() } else { None };
     step("wait for the task", collect(&mut child, reported, shared))
 }
 
-fn spawn_init(stage: &str, orders: UnixStream, stdout: Stdio, stderr: Stdio) -> io::Result<Child> {
-    Command::new("/proc/self/exe")
+/// The program to run as `task-init`. A task can execute `/proc/self/exe`, and as root it could then change that file
+/// of the node through `/proc` (CVE-2019-5736). So isolated tasks get it through a read-only mount.
+pub(crate) fn init_program(spec: &TaskSpec) -> PathBuf {
+    const OWN: &str = "/proc/self/exe";
+    static READ_ONLY: LazyLock<Option<OwnedFd>> = LazyLock::new(|| {
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        let mount = open_tree(rustix::fs::CWD, OWN, flags).map_err(io::Error::from);
+        let mount = mount.and_then(|mount| set_mount_attributes(&mount, MOUNT_READ_ONLY, 0).map(|()| mount));
+        mount.inspect_err(|error| complain!("failed to mount this program read-only for the task: {error}")).ok()
+    });
+    match &spec.isolation {
+        Isolation::Exec(_) if let Some(mount) = &*READ_ONLY => format!("/proc/self/fd/{}", mount.as_raw_fd()).into(),
+        _ => OWN.into(),
+    }
+}
+
+fn spawn_init(spec: &TaskSpec, stage: &str, orders: UnixStream, stdout: Stdio, stderr: Stdio) -> io::Result<Child> {
+    Command::new(init_program(spec))
         .arg0("meshctl")
         .args(["task-init", stage])
         .env_clear()
@@ -315,7 +365,7 @@ fn spawn_init(stage: &str, orders: UnixStream, stdout: Stdio, stderr: Stdio) -> 
         .spawn()
 }
 
-fn await_task(request: &InitRequest, reports: &UnixStream, init: u32, isolated: bool) -> Result<(), LaunchError> {
+fn await_task(request: &InitRequest, reports: &UnixStream, init: u32, has_init: bool) -> Result<(), LaunchError> {
     step("send the start request to task-init", write_frame(reports, request))?;
     let mut report = read_frame(reports);
     if matches!(report, Ok(Report::WithoutUsers)) {
@@ -327,8 +377,8 @@ fn await_task(request: &InitRequest, reports: &UnixStream, init: u32, isolated: 
     }
     match report {
         Ok(Report::Failed(reason)) => Err(LaunchError::Reported(reason)),
-        Ok(Report::Started) if isolated => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !isolated => Ok(()),
+        Ok(Report::Started) if has_init => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !has_init => Ok(()),
         _ => Err(LaunchError::Reported(
             "task-init exited before the task started; if it was out of memory, raise the task's memory limit"
                 .to_owned(),

@@ -2,7 +2,7 @@
 //! and the target of signals.
 
 use crate::supervisor::container::{self, Running};
-use crate::task::spec::{is_real_time, parse_signal};
+use crate::task::spec::{is_real_time, parse_signal, real_time_number};
 use crate::task::state::{ExitStatus, Phase, ProcessOutcome, State};
 use cgroups::Cgroup;
 use daemon::complain;
@@ -211,7 +211,7 @@ impl SharedState {
         }
         if let Some(Target::Process(pid)) = target {
             // The process id cannot be reused while the lock is held.
-            let _ = kill(pid, known);
+            let _ = syscalls::isolation::send_signal(pid.as_raw(), real_time_number(signal).unwrap_or(known as i32));
         }
         drop(inner);
         self.changed.notify_all();

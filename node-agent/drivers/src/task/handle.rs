@@ -189,7 +189,10 @@ impl TaskHandle {
 
     /// The signal by which the task's image wants to be stopped, if it is a container whose image names one.
     pub async fn stop_signal(&self) -> Option<String> {
-        self.status().await.ok()?.container?.stop_signal
+        match self.status().await.ok()?.container {
+            Some(container) => container.stop_signal,
+            None => self.spec().ok()??.image()?.fetched.as_ref()?.stop_signal.clone(),
+        }
     }
 
     /// Returns when the task has ended and its exit status is on disk. Can be called repeatedly.

@@ -3,7 +3,9 @@
 
 pub(crate) mod exec;
 pub(crate) mod handle;
+pub(crate) mod image;
 pub(crate) mod lock;
+pub(crate) mod mount_source;
 pub(crate) mod session;
 pub(crate) mod spec;
 pub(crate) mod state;

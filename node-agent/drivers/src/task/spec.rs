@@ -1,5 +1,6 @@
 //! Describes a task for its supervisor. Written once to the task's control directory.
 
+use crate::task::image::{ImageRoot, NetworkKind};
 use crate::users::Identity;
 pub use cgroups::{CpuQuota, Limits};
 use nix::fcntl::OFlag;
@@ -92,6 +93,9 @@ pub struct RootSpec {
     /// Additional device files below `/dev`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<PathBuf>,
+    /// Set for a container of the built-in runtime. Its image replaces `read_only`, and has the mounts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<Box<ImageRoot>>,
 }
 
 /// A directory of the node that is mounted for the task.
@@ -176,6 +180,7 @@ impl RootSpec {
             added_capabilities: BTreeSet::new(),
             volumes: Vec::new(),
             devices: Vec::new(),
+            image: None,
         }
     }
 }
@@ -267,11 +272,29 @@ impl TaskSpec {
         Ok(())
     }
 
-    /// Records that the driver has fetched everything.
-    pub fn mark_fetched(&mut self) {
-        if let Isolation::Container(task) = &mut self.isolation {
-            task.container.pull.done = task.container.pull.load.is_none();
+    /// The image, if the task is a container of the built-in runtime.
+    pub fn image(&self) -> Option<&ImageRoot> {
+        match &self.isolation {
+            Isolation::Exec(root) => root.image.as_deref(),
+            Isolation::Raw | Isolation::Container(_) => None,
         }
+    }
+
+    /// The ports of a container that needs a network namespace of its own from the agent. `None` for all other tasks.
+    pub fn published_ports(&self) -> Option<Vec<model::AllocatedPort>> {
+        let NetworkKind::Own(ports) = &self.image()?.network else { return None };
+        let port = |port: &containers::Published| model::AllocatedPort {
+            label: String::new(),
+            host_port: port.host_port,
+            to: port.to,
+            address: port.address.parse().ok(),
+        };
+        Some(ports.iter().map(port).collect())
+    }
+
+    /// Whether the task is in the node's own network namespace.
+    pub(crate) fn is_in_nodes_network(&self) -> bool {
+        self.netns.is_none() && self.image().is_none_or(|image| image.network == NetworkKind::Shared)
     }
 
     pub fn kill_timeout(&self) -> Duration {
@@ -298,7 +321,8 @@ impl TaskSpec {
         }
         // A container can use its image's command.
         let is_container = matches!(self.isolation, Isolation::Container(_));
-        if !is_container && self.argv.first().is_none_or(String::is_empty) {
+        let lacks_image = self.image().is_some_and(|image| image.fetched.is_none());
+        if !is_container && !lacks_image && self.argv.first().is_none_or(String::is_empty) {
             return refuse("no command is specified; set `command` in its config block");
         }
         let words = self.argv.iter().chain(self.env.keys()).chain(self.env.values());
@@ -353,13 +377,29 @@ pub fn parse_signal(text: &str) -> Option<Signal> {
     name.parse().ok()
 }
 
-/// Whether it is a real-time signal, by name or number. Engines can send those to containers.
+/// Whether it is a real-time signal, by name or number. Images may name one to stop their containers.
 pub(crate) fn is_real_time(text: &str) -> bool {
+    real_time_number(text).is_some()
+}
+
+/// The number of a real-time signal. Like engines, this counts from glibc's `SIGRTMIN`.
+pub(crate) fn real_time_number(text: &str) -> Option<i32> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    name.starts_with("RTMIN")
-        || name.starts_with("RTMAX")
-        || name.parse::<u8>().is_ok_and(|number| (34..=64).contains(&number))
+    let offset = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<i8>().ok().map(i32::from) };
+    let number = match name.split_at_checked(5) {
+        Some(("RTMIN", rest)) => 34 + offset(rest)?,
+        Some(("RTMAX", rest)) => 64 + offset(rest)?,
+        _ => name.parse().ok()?,
+    };
+    (34..=64).contains(&number).then_some(number)
+}
+
+/// The name of a signal that an image gives by name or number. A real-time signal keeps what the image calls it.
+pub(crate) fn named_signal(text: &str) -> Option<String> {
+    let signal = text.parse::<i32>().map_or_else(|_| parse_signal(text), |number| Signal::try_from(number).ok());
+    let name = signal.map(Signal::as_str).or(Some(text).filter(|text| is_real_time(text)));
+    name.map(str::to_owned)
 }
 
 fn is_file_name(name: &str) -> bool {

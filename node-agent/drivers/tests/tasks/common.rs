@@ -1,12 +1,14 @@
 //! A node with an allocation for starting real tasks, which is always cleaned up.
 
 use crate::engines::IMAGE;
-use drivers::{Directories, Driver, Exec, Launch, Launcher, PrepareError, RawExec, State, TaskHandle, TaskSpec};
+use drivers::{
+    ContainerNetwork, Directories, Driver, Exec, Launch, Launcher, PrepareError, RawExec, State, TaskHandle, TaskSpec,
+};
 use model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use wait::{Limit, try_wait_for, wait_for_async};
 
 pub const NODE_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 77, 0, 11));
@@ -34,6 +36,13 @@ macro_rules! each_driver {
             #[tokio::test]
             async fn java() {
                 check(Bench::new(), &drivers::Java).await;
+            }
+
+            #[tokio::test]
+            async fn builtin() {
+                let bench = Bench::new();
+                let driver = $crate::builtin::driver(&bench, |_| {});
+                check(bench, &driver).await;
             }
 
             #[tokio::test]
@@ -67,6 +76,9 @@ pub struct Bench {
     pub env: BTreeMap<String, String>,
     /// Values of `secret` blocks.
     pub secrets: BTreeMap<String, String>,
+    /// What the built-in runtime gets as [`IMAGE`]; `None` for busybox.
+    pub image: Option<test_images::Image>,
+    container_network: OnceLock<ContainerNetwork>,
 }
 
 impl Bench {
@@ -88,6 +100,8 @@ impl Bench {
             allow_caps: None,
             env: BTreeMap::new(),
             secrets: BTreeMap::new(),
+            image: None,
+            container_network: OnceLock::new(),
         }
     }
 
@@ -151,12 +165,23 @@ impl Bench {
             netns: self.network.as_ref().map(|(netns, _)| netns.clone()),
             address: self.network.as_ref().map(|(_, address)| *address),
             resolver: Some(IpAddr::from([10, 64, 0, 1])),
+            container_network: self.container_network.get(),
             dns: None,
             shared_cores: None,
             binds: &[],
             allow_caps: self.allow_caps.as_ref(),
         };
-        driver.prepare(&launch)
+        let spec = driver.prepare(&launch)?;
+        if spec.image().is_none() {
+            return Ok(spec);
+        }
+
+        // Do what the agent does for a container of the built-in runtime.
+        if spec.published_ports().is_some() {
+            let container_network = Some(self.container_network.get_or_init(crate::builtin::unconnected_network));
+            return crate::builtin::fetch(self, driver, driver.prepare(&Launch { container_network, ..launch })?);
+        }
+        crate::builtin::fetch(self, driver, spec)
     }
 
     pub async fn start(&self, spec: &TaskSpec) -> TaskHandle {

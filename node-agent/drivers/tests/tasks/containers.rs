@@ -12,21 +12,21 @@ use std::process::Command;
 use std::time::Duration;
 use wait::{Limit, wait_for};
 
-type Pairs<'a> = Vec<(&'a str, ConfigValue)>;
+pub type Pairs<'a> = Vec<(&'a str, ConfigValue)>;
 
-fn text(text: &str) -> ConfigValue {
+pub fn text(text: &str) -> ConfigValue {
     ConfigValue::Text(text.to_owned())
 }
 
-fn texts(items: &[&str]) -> ConfigValue {
+pub fn texts(items: &[&str]) -> ConfigValue {
     ConfigValue::List(items.iter().map(|item| text(item)).collect())
 }
 
-fn map(pairs: &[(&str, ConfigValue)]) -> ConfigValue {
+pub fn map(pairs: &[(&str, ConfigValue)]) -> ConfigValue {
     ConfigValue::Map(pairs.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect())
 }
 
-fn shell<'a>(script: &str) -> Pairs<'a> {
+pub fn shell<'a>(script: &str) -> Pairs<'a> {
     vec![("image", text(IMAGE)), ("command", text("/bin/sh")), ("args", texts(&["-c", script]))]
 }
 
@@ -34,7 +34,7 @@ fn docker_config(pairs: Pairs<'_>) -> model::Task {
     task(plugin(Plugin::Docker, &pairs))
 }
 
-async fn output(bench: &Bench, driver: &Docker, pairs: Pairs<'_>) -> String {
+pub async fn output(bench: &Bench, driver: &dyn Driver, pairs: Pairs<'_>) -> String {
     let engine = Plugin::parse(driver.name()).expect("a plugin");
     let spec = bench.prepare(driver, task(plugin(engine, &pairs))).expect("prepares");
     let handle = bench.start(&spec).await;

@@ -138,18 +138,18 @@ async fn node_credentials_are_sent_and_superseded_images_are_removed() {
 
     registry.publish("one");
     let wanted = spec(&bench, &driver, &registry.image());
-    let refusal = stranger.fetch(&wanted).await.expect_err("it has no credentials").to_string();
+    let refusal = stranger.fetch(&wanted, Arc::default()).await.expect_err("it has no credentials").to_string();
     assert!(refusal.contains(&registry.image()), "{refusal}");
-    driver.fetch(&wanted).await.expect("fetches");
+    driver.fetch(&wanted, Arc::default()).await.expect("fetches");
     let (first, _) = ids();
     assert!(first.starts_with("sha256:"), "{first}");
     registry.publish("two");
-    driver.fetch(&wanted).await.expect("fetches again");
+    driver.fetch(&wanted, Arc::default()).await.expect("fetches again");
     let (second, left) = ids();
     assert!(second != first && left.contains(&first), "{second} after {first}; {left}");
     // An unreachable registry does not prevent existing images from being started.
     registry.content.lock().clear();
-    let doubt = driver.fetch(&wanted).await.expect("has one").expect("has a warning");
+    let doubt = driver.fetch(&wanted, Arc::default()).await.expect("has one").events.remove(1);
     assert!(doubt.contains("may be outdated") && doubt.contains(&registry.image()), "{doubt}");
     driver.collect_garbage(&bench.node.id.short(), &|_| true).await;
     // An image that still had a name during the first pass is removed by the next one.
@@ -177,6 +177,7 @@ async fn a_registry_token_in_the_nodes_file_is_sent_as_a_bearer_token() {
     options.credentials = RegistryCredentials { config: Some(config), helper: None };
     let driver = Docker::new(Plugin::Docker, options);
     registry.publish("for the bearer");
-    assert_eq!(driver.fetch(&spec(&bench, &driver, &registry.image())).await.expect("fetches"), None);
+    let events = driver.fetch(&spec(&bench, &driver, &registry.image()), Arc::default()).await.expect("fetches").events;
+    assert!(matches!(&events[..], [runtime] if runtime.starts_with("Runtime: Docker")), "{events:?}");
     driver.collect_garbage(&bench.node.id.short(), &|_| true).await;
 }

@@ -3,7 +3,7 @@
 
 use crate::error::{Error, is_errno, unless_exists};
 use crate::ipv6::{self, AllocIpv6};
-use crate::{INNER_LINK, Mac, Network, alloc::netns, link_alias, link_mac, link_name, open_handle};
+use crate::{CONTAINER_MARK, INNER_LINK, Mac, Network, alloc::netns, link_alias, link_mac, link_name, open_handle};
 use futures::TryStreamExt;
 use model::AllocId;
 use nix::errno::Errno;
@@ -46,7 +46,7 @@ pub struct Attached {
 /// Network objects of this node with an allocation's short id in their names.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ExistingNetwork {
-    /// The first eight digits of the allocation's id.
+    /// The first eight digits of the allocation's id, or a [`crate::container_key`].
     pub short_id: String,
     /// The complete id, which is stored as the link's alias.
     pub owner: Option<AllocId>,
@@ -57,13 +57,25 @@ pub struct ExistingNetwork {
     pub address: Option<IpAddr>,
 }
 
+impl ExistingNetwork {
+    /// Whether it belongs to a single container, and not to a whole allocation.
+    pub fn is_of_container(&self) -> bool {
+        self.short_id.starts_with(CONTAINER_MARK)
+    }
+}
+
 impl Network {
     /// Creates an allocation's network, or completes an existing one.
     pub async fn attach(&self, attachment: &Attachment) -> Result<Attached, Error> {
+        self.attach_as(&attachment.alloc_id.short(), attachment).await
+    }
+
+    /// `key` is the part of the names that distinguishes this network from the node's others.
+    pub(super) async fn attach_as(&self, key: &str, attachment: &Attachment) -> Result<Attached, Error> {
         let (address, gateway) = (v4(attachment.address)?, v4(attachment.gateway)?);
-        let netns = self.netns_path(attachment.alloc_id);
+        let netns = self.netns_dir.join(format!("{}{key}", self.netns_prefix()));
         netns::create(&netns)?;
-        let name = self.link_name(attachment.alloc_id);
+        let name = format!("{}{key}", self.link_prefix());
         let link = self.create_veth(&name, &netns, attachment).await?;
         self.claim(&name, &link, attachment.alloc_id).await?;
         let host_mac = link_mac(&link).unwrap_or_default();
@@ -82,6 +94,9 @@ impl Network {
 
     /// Removes what `list` has found.
     pub async fn remove_existing(&self, existing: &ExistingNetwork) -> Result<(), Error> {
+        if existing.is_of_container() {
+            self.publish_ports(&existing.short_id, &[])?;
+        }
         if let Some((name, _)) = &existing.link {
             self.remove_link(name).await?;
         }
@@ -203,7 +218,8 @@ impl Network {
             self.handle.link().get().execute().try_collect().await.map_err(Error::netlink("list the interfaces"))?;
         let ours = links.iter().filter_map(|link| {
             let name = link_name(link)?;
-            let alloc = name.strip_prefix(&prefix).filter(|alloc| alloc.len() == 8)?;
+            let alloc =
+                name.strip_prefix(&prefix).filter(|key| key.strip_prefix(CONTAINER_MARK).unwrap_or(key).len() == 8)?;
             let owner = link_alias(link).and_then(|alias| alias.parse().ok());
             Some((alloc.to_owned(), owner, name.to_owned(), link.header.index))
         });

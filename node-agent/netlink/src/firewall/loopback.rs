@@ -21,7 +21,7 @@ const SHIELD: &str = "shield";
 const INCOMING: &str = "incoming";
 const LOCAL: &str = "local";
 
-const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
+pub(super) const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
 
 impl Network {
     /// Forwards exactly these addresses, by TCP and UDP, to the same ports of 127.0.0.1. Call

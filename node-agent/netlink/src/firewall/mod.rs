@@ -17,6 +17,7 @@
 //! machine. So such rules exist only while an allocation or an engine's bridge may need them.
 
 mod changes;
+mod conntrack;
 mod dnat;
 mod foreign;
 mod listing;
@@ -25,18 +26,20 @@ mod nftables;
 mod offloads;
 mod placement;
 mod ports;
+mod published;
 mod reverse_path;
 mod rules;
 
 use crate::error::Error;
 use crate::node::{forward_from, forwarding_path, is_forwarding, is_router, sysctl};
-use crate::{Network, ipv6, node};
+use crate::{CONTAINER_MARK, Network, ipv6, node};
 pub use changes::RulesetWatch;
 pub use dnat::ForwardedPort;
 pub use foreign::{BlockingChain, Direction, OverlayAddresses};
 use nftables::{Batch, Chain, FORWARD, Hook, POSTROUTING, chains};
 pub use offloads::Offload;
 use ordered::CollectMap;
+pub use published::PublishedPort;
 use rules::{Action, Match, Rule, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -137,7 +140,7 @@ impl Network {
     /// Like [`Self::apply_firewall`], for IPv6.
     pub fn apply_firewall_ipv6(&self, uplink: Option<&str>) -> Result<(), Error> {
         self.apply_family(&IPV6, uplink)?;
-        self.alloc_links(&self.own_links()).try_for_each(ipv6::forward_ipv6_from)
+        self.ipv6_links(&self.own_links()).try_for_each(ipv6::forward_ipv6_from)
     }
 
     fn apply_family(&self, family: &Family, uplink: Option<&str>) -> Result<(), Error> {
@@ -352,7 +355,8 @@ fn masquerade_rules(prefix: &str, ports: &RangeInclusive<u16>) -> Vec<Rule> {
     let masquerade = |matches| Rule { matches, action: Action::Masquerade(ports.clone()) };
     let leaving = masquerade(vec![from(prefix, true), to(prefix, false)]);
     let entering = ENGINES.map(|engine| masquerade(vec![from_link(engine), to(prefix, true)]));
-    [leaving].into_iter().chain(entering).collect()
+    let of_builtin = masquerade(vec![from(&format!("{prefix}{CONTAINER_MARK}"), true), to(prefix, true)]);
+    [leaving, of_builtin].into_iter().chain(entering).collect()
 }
 
 fn forward_rules(prefix: &str, marks_by_link: &ForwardingMarks) -> Vec<Rule> {
@@ -362,6 +366,10 @@ fn forward_rules(prefix: &str, marks_by_link: &ForwardingMarks) -> Vec<Rule> {
     let mut rules = wanted.map(|state| rule([inwards(), vec![Match::State(state)]].concat(), Action::Accept)).to_vec();
     rules.extend(ENGINES.map(|engine| rule(vec![from_link(engine), to(prefix, true)], Action::Accept)));
     rules.push(rule(inwards(), Action::Drop));
+    // Allocations, too, reach a container of the built-in runtime only by its published ports.
+    let to_container = to(&format!("{prefix}{CONTAINER_MARK}"), true);
+    rules.extend(wanted.map(|state| rule(vec![to_container.clone(), Match::State(state)], Action::Accept)));
+    rules.push(rule(vec![to_container], Action::Drop));
     // Such a packet would leave with a source address that is unknown outside.
     rules.push(rule(vec![from(prefix, true), to(prefix, false), Match::State(State::Invalid)], Action::Drop));
     rules.extend(marks_by_link.keys().map(|link| drop_transit(prefix, link)));

@@ -157,6 +157,29 @@ reply! {
 }
 
 reply! {
+    /// An element of `GET /v1/client/images`, which Nomad does not have.
+    NodeImage {
+        name: String,
+        digest: String,
+        /// The only namespace that may use it. Empty for all.
+        namespace: String,
+        /// Of its files in bytes, including layers that other images share.
+        size: u64,
+        in_use: bool,
+        /// In nanoseconds since 1970.
+        last_used: u64,
+    }
+}
+
+reply! {
+    /// `POST /v1/client/images/prune`.
+    PrunedImages {
+        images: Vec<NodeImage>,
+        freed_bytes: u64,
+    }
+}
+
+reply! {
     /// `GET /v1/client/metadata`.
     NodeMetaResponse {
         meta: BTreeMap<String, String>,

@@ -6,6 +6,7 @@ mod aws_groups;
 mod chaos;
 mod connect;
 mod connected_udp;
+mod containers;
 mod dataplane;
 mod dev;
 mod diagnoses;

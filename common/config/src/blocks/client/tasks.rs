@@ -1,5 +1,6 @@
 //! The keys of `client {}` that say how the node runs tasks, and what it keeps of them.
 
+use super::containers::{ContainerConfig, containers};
 use document::{Reader, Section};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,6 +9,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq)]
 pub struct TaskConfig {
     pub drivers: DriverFilter,
+    pub containers: ContainerConfig,
     /// Refuses `alloc exec` and actions.
     pub disable_remote_exec: bool,
     /// Upper limit for the time between a task's kill signal and SIGKILL (Nomad's `max_kill_timeout`).
@@ -29,6 +31,7 @@ impl Default for TaskConfig {
     fn default() -> Self {
         Self {
             drivers: DriverFilter::default(),
+            containers: ContainerConfig::default(),
             disable_remote_exec: false,
             kill_timeout_max: Duration::from_secs(30),
             disk_limits: DiskLimits::Explicit,
@@ -126,6 +129,7 @@ pub(super) fn tasks(client: &mut Section, reader: &mut Reader<'_>) -> TaskConfig
     let default = TaskConfig::default();
     TaskConfig {
         drivers: drivers(client, reader),
+        containers: containers(client, reader),
         disable_remote_exec: reader.flag(client, "disable_remote_exec").unwrap_or(default.disable_remote_exec),
         kill_timeout_max: reader.duration(client, "max_kill_timeout").unwrap_or(default.kill_timeout_max),
         disk_limits: match reader.flag(client, "disk_limits") {

@@ -148,6 +148,20 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         key("client.drain_on_shutdown.force", "bool", "`false`", "Stop all allocations at once."),
         key("client.drain_on_shutdown.ignore_system_jobs", "bool", "`false`", "Leave system jobs running."),
     ]),
+    ("Agent: built-in container runtime", &[
+        extension("client.containers.runtime", "string", "`engine`",
+            "What runs `docker` and `podman` tasks: `engine`, `built-in`, or `auto` for the built-in runtime unless \
+             the driver's engine is installed. New installations set `auto`."),
+        extension("client.containers.max_image_size_mb", "number", "`65536`", "MiB that one image may expand to."),
+        extension("client.containers.registry.NAME.mirrors", "list of strings", "",
+            "URLs that are tried before the registry NAME, such as `docker.io`."),
+        extension("client.containers.registry.NAME.ca_file", "path", "the system's CAs",
+            "The CAs of that host's certificate."),
+        extension("client.containers.registry.NAME.insecure", "bool", "`false`",
+            "Accept any certificate of that host, and plain HTTP."),
+        extension("client.container_subnet", "CIDR", "`172.17.240.0/20`",
+            "Addresses for its containers in groups with network mode `host`. They never leave the node."),
+    ]),
     ("Agent: resources and disk", &[
         key("client.cpu_total_compute", "number", "detected", "The node's CPU in MHz."),
         key("client.memory_total_mb", "number", "detected", "The node's memory in MiB."),

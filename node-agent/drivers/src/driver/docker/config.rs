@@ -31,10 +31,12 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(300);
 const DEFAULT_LOG_OPTIONS: [(&str, &str); 2] = [("max-file", "2"), ("max-size", "2m")];
 
 /// Reads a task's `config` with variables replaced.
-pub(super) struct ConfigReader<'a> {
+pub(in crate::driver) struct ConfigReader<'a> {
     pub launch: &'a Launch<'a>,
     pub options: &'a DockerOptions,
     pub plugin: Plugin,
+    /// Whether the runtime can enter an allocation's network namespace without a sandbox container.
+    pub joins_namespaces: bool,
     pub config: &'a PluginConfig,
     pub env: &'a BTreeMap<String, String>,
     pub values: &'a BTreeMap<String, String>,
@@ -43,7 +45,7 @@ pub(super) struct ConfigReader<'a> {
 type Read<T> = Result<T, PrepareError>;
 
 impl ConfigReader<'_> {
-    pub(super) fn task(&self) -> Read<ContainerTask> {
+    pub fn task(&self) -> Read<ContainerTask> {
         let network = self.network()?;
         let files = self.files(&network)?;
         let own_names = matches!(network, Network::Sandbox(_) | Network::Namespace(_));
@@ -135,7 +137,7 @@ impl ConfigReader<'_> {
         match (group, &self.launch.netns) {
             // As in Nomad, the task's setting takes precedence over its group's.
             (group, _) if requested.is_some() || group == NetworkMode::Host => self.own_network(requested.as_deref()),
-            (_, Some(netns)) if self.plugin == Plugin::Podman => Ok(Network::Namespace(netns.clone())),
+            (_, Some(netns)) if self.joins_namespaces => Ok(Network::Namespace(netns.clone())),
             (_, Some(netns)) => Ok(Network::Sandbox(self.sandbox(netns))),
             (_, None) => Err(self.invalid("network", "the allocation has no network namespace")),
         }
@@ -236,7 +238,7 @@ impl ConfigReader<'_> {
     }
 
     /// DNS settings; those of the task take precedence over those of its group.
-    fn dns(&self) -> DnsConfig {
+    pub fn dns(&self) -> DnsConfig {
         let group = group_dns(self.launch, &|text| self.resolve(text));
         let or = |own: Vec<String>, groups: Vec<String>| if own.is_empty() { groups } else { own };
         DnsConfig {
@@ -252,21 +254,27 @@ impl ConfigReader<'_> {
         if !matches!(network, Network::Sandbox(_) | Network::Namespace(_)) {
             return Ok(BTreeMap::new());
         }
-        let mut hosts = hosts_file(LOCAL_HOSTS, &self.alloc_hostname(), self.launch.address);
+        let hosts = hosts_file(LOCAL_HOSTS, &self.alloc_hostname(), self.launch.address);
+        let hosts = hosts + &self.extra_hosts(self.launch.resolver)?;
+        let resolver = resolv_conf(&self.dns(), self.launch.resolver);
+        let resolver = resolver.map(|text| ("/etc/resolv.conf".to_owned(), text));
+        Ok([("/etc/hosts".to_owned(), hosts)].into_iter().chain(resolver).collect_map())
+    }
+
+    /// The lines that `extra_hosts` adds to the hosts file. `gateway` is the node's address in the container's network.
+    pub fn extra_hosts(&self, gateway: Option<IpAddr>) -> Read<String> {
+        let mut hosts = String::new();
         for line in self.texts("extra_hosts") {
             let invalid = || self.invalid("extra_hosts", &format!("invalid entry `{line}`: expected name:IP-address"));
             let (name, address) = line.split_once(['=', ':']).ok_or_else(invalid)?;
             let address: Option<IpAddr> = match address.trim_matches([' ', '[', ']']) {
-                // The node's address in the allocation's network, which is also its nameserver.
-                "host-gateway" => self.launch.resolver,
+                "host-gateway" => gateway,
                 address => address.parse().ok(),
             };
             let address = address.ok_or_else(invalid)?;
             hosts.push_str(&format!("{address} {name}\n"));
         }
-        let resolver = resolv_conf(&self.dns(), self.launch.resolver);
-        let resolver = resolver.map(|text| ("/etc/resolv.conf".to_owned(), text));
-        Ok([("/etc/hosts".to_owned(), hosts)].into_iter().chain(resolver).collect_map())
+        Ok(hosts)
     }
 
     /// The container's labels. Ours are added last, so that a task cannot imitate another one's.
@@ -568,7 +576,7 @@ impl ConfigReader<'_> {
         }
     }
 
-    pub(super) fn limits(&self) -> Read<Limits> {
+    pub fn limits(&self) -> Read<Limits> {
         let task = limits(self.launch);
         let hard = self.count("memory_hard_limit")?.map(|mb| mb << 20).filter(|bytes| *bytes > task.memory_bytes);
         let period = self.count("cpu_cfs_period")?.unwrap_or(CPU_PERIOD_US);
@@ -592,7 +600,7 @@ impl ConfigReader<'_> {
         }
     }
 
-    fn invalid(&self, key: &'static str, problem: &str) -> PrepareError {
+    pub fn invalid(&self, key: &'static str, problem: &str) -> PrepareError {
         let (task, driver) = (self.launch.task.name.clone(), self.plugin.as_str());
         PrepareError::Config { task, driver, key, problem: problem.to_owned() }
     }
@@ -605,7 +613,7 @@ impl ConfigReader<'_> {
         self.config.text(key).map(|text| self.resolve(text)).filter(|text| !text.is_empty())
     }
 
-    fn texts(&self, key: &str) -> Vec<String> {
+    pub fn texts(&self, key: &str) -> Vec<String> {
         self.config.texts(key).into_iter().map(|text| self.resolve(text)).collect()
     }
 

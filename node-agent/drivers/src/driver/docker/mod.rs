@@ -1,10 +1,10 @@
 //! The drivers `docker` and `podman`, which differ mainly in the socket: fingerprinting, image pulls and garbage
 //! collection. `config` translates a task's `config` block to a container.
 
-mod config;
+pub(super) mod config;
 
 use crate::driver::{
-    Driver, FetchError, IsLive, Launch, PrepareError, TaskPaths, status, task_env_of, task_spec, wrong_driver,
+    Driver, FetchError, Fetched, IsLive, Launch, PrepareError, TaskPaths, status, task_env_of, task_spec, wrong_driver,
 };
 use crate::supervisor::container::blocking;
 use crate::task::spec::{Isolation, TaskSpec};
@@ -70,6 +70,13 @@ impl DockerOptions {
             allow_runtimes: None,
             extra_labels: Vec::new(),
         }
+    }
+
+    /// Node attributes for what the node allows.
+    pub(super) fn attributes(&self, plugin: Plugin) -> impl Iterator<Item = (String, String)> {
+        let flags = [("privileged.enabled", self.allow_privileged), ("volumes.enabled", self.volumes)];
+        let allowed = flags.into_iter().filter(|(_, is_allowed)| *is_allowed);
+        allowed.map(move |(key, _)| (format!("driver.{}.{key}", plugin.as_str()), "true".to_owned()))
     }
 
     fn allows_device(&self, path: &str) -> bool {
@@ -170,6 +177,12 @@ impl Docker {
     }
 }
 
+/// The environment of a container, without what its image adds.
+pub(super) fn container_env(launch: &Launch<'_>) -> BTreeMap<String, String> {
+    let [alloc, local, secrets] = MOUNT_POINTS.map(PathBuf::from);
+    task_env_of(launch, &TaskPaths { alloc, local, secrets })
+}
+
 /// Describes the result of a removal. A failed removal must not stop the others; only an unavailable engine is an
 /// error.
 fn outcome(what: &str, removed: Result<(), EngineError>) -> Result<String, EngineError> {
@@ -212,14 +225,12 @@ impl Driver for Docker {
 
     fn attributes(&self) -> BTreeMap<String, String> {
         let name = self.name();
-        let flag = |key: &str, on: bool| on.then(|| (format!("driver.{name}.{key}"), "true".to_owned()));
         let version = self.version().ok().map(|found| (format!("driver.{name}.version"), found.version));
-        let flags =
-            [flag("privileged.enabled", self.options.allow_privileged), flag("volumes.enabled", self.options.volumes)];
         // Permissions are reported only if the engine is available.
         let Some(version) = version else { return BTreeMap::new() };
         let properties = self.properties().into_iter().map(|(key, value)| (format!("driver.{name}.{key}"), value));
-        flags.into_iter().flatten().chain([version]).chain(properties).collect_map()
+        let runtime = (model::job::driver::builtin::runtime_attribute(self.plugin), "engine".to_owned());
+        self.options.attributes(self.plugin).chain([version, runtime]).chain(properties).collect_map()
     }
 
     fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError> {
@@ -227,14 +238,13 @@ impl Driver for Docker {
         if config.driver != self.plugin {
             return Err(wrong_driver(self, launch));
         }
-        let [alloc, local, secrets] = MOUNT_POINTS.map(PathBuf::from);
-        let paths = TaskPaths { alloc, local, secrets };
-        let env = task_env_of(launch, &paths);
+        let env = container_env(launch);
         let values = launch.values();
         let reader = ConfigReader {
             launch,
             options: &self.options,
             plugin: self.plugin,
+            joins_namespaces: self.plugin == Plugin::Podman,
             config,
             env: &env.clone(),
             values: &values,
@@ -248,18 +258,21 @@ impl Driver for Docker {
         Ok(spec)
     }
 
-    fn fetch<'a>(&'a self, spec: &'a TaskSpec) -> BoxFuture<'a, Result<Option<String>, FetchError>> {
+    fn fetch<'a>(&'a self, spec: &'a TaskSpec, _: Arc<images::Progress>) -> BoxFuture<'a, Result<Fetched, FetchError>> {
         Box::pin(async move {
-            let Isolation::Container(task) = &spec.isolation else { return Ok(None) };
+            let Isolation::Container(task) = &spec.isolation else { return Ok(Fetched::default()) };
+            let engine = Engine::open(&task.container.socket).await?;
+            let mut events = vec![format!("Runtime: {} {}", engine.version.name, engine.version.version)];
             // An image loaded from a file needs no registry.
             if task.container.pull.load.is_some() {
-                return Ok(None);
+                return Ok(Fetched { events, image: None });
             }
             let mut container = task.container.clone();
             if container.pull.auth.is_none() {
                 container.pull.auth = self.credentials(&container).await?;
             }
-            Ok(Engine::open(&container.socket).await?.ensure_image(&container).await?.warning)
+            events.extend(engine.ensure_image(&container).await?.warning);
+            Ok(Fetched { events, image: None })
         })
     }
 

@@ -1,22 +1,23 @@
-//! Protects mounts of the allocation's own directories into containers. The engine resolves these paths
-//! on the node and follows links, so that a planted link could expose any directory of the node.
+//! Opens the sources of containers' mounts. Tasks can write to the allocation's directories, so a link that one has
+//! planted there could expose any directory of the node.
 
 use crate::task::spec::Directories;
 use containers::{ContainerSpec, MountKind};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::{Mode, mkdirat};
+use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum MountSourceError {
+pub enum MountSourceError {
     #[error(
         "mount source {0} is or contains a symbolic link, which is not allowed; use the real path, or remove the link"
     )]
     Link(PathBuf),
-    #[error("failed to open mount source {path}")]
+    #[error("failed to open {path}")]
     Io {
         path: PathBuf,
         #[source]
@@ -28,21 +29,46 @@ pub(crate) enum MountSourceError {
 ///
 /// The result is valid only while nobody can write there: call this when the task's last container is
 /// gone and the next one is not running yet. Paths that other tasks of the group can write to need
-/// [`crate::supervisor::pinned_mounts`] as well.
+/// the supervisor's `pinned_mounts` as well.
 pub(crate) fn check_mount_sources(container: &ContainerSpec, dirs: &Directories) -> Result<(), MountSourceError> {
     let Some(root) = dirs.alloc.parent() else { return Ok(()) };
-    let io = |source: Errno| MountSourceError::Io { path: root.to_owned(), source: source.into() };
-    let opened = open(root, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty()).map_err(io)?;
-    for (path, create) in sources(container) {
-        let Ok(inner) = path.strip_prefix(root) else { continue };
-        match open_beneath(&opened, inner, create) {
+    for (path, create) in sources(container).filter(|(path, _)| path.starts_with(root)) {
+        match open_source(path, create, dirs) {
             // The engine reports a missing path itself.
-            Ok(()) | Err(Errno::ENOENT) => {}
-            Err(Errno::ELOOP) => return Err(MountSourceError::Link(path.to_owned())),
-            Err(errno) => return Err(MountSourceError::Io { path: path.to_owned(), source: errno.into() }),
+            Err(MountSourceError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
+            opened => drop(opened?),
         }
     }
     Ok(())
+}
+
+/// Opens a path with `O_PATH`. Inside the allocation's directory it must not have links. `create` makes a missing
+/// directory.
+pub(crate) fn open_source(path: &Path, create: bool, dirs: &Directories) -> Result<OwnedFd, MountSourceError> {
+    let failed = |source: io::Error| MountSourceError::Io { path: path.to_owned(), source };
+    let by_name = |path: &Path| open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty());
+    let root = dirs.alloc.parent().unwrap_or(&dirs.alloc);
+    let Ok(inner) = path.strip_prefix(root) else {
+        if create && !path.exists() {
+            std::fs::create_dir_all(path).map_err(failed)?;
+        }
+        return by_name(path).map_err(|errno| failed(errno.into()));
+    };
+    by_name(root).and_then(|root| open_beneath(&root, inner, create)).map_err(|errno| match errno {
+        Errno::ELOOP => MountSourceError::Link(path.to_owned()),
+        errno => failed(errno.into()),
+    })
+}
+
+/// Opens a regular file of the allocation for reading.
+pub(crate) fn open_file(path: &Path, dirs: &Directories) -> Result<File, MountSourceError> {
+    let failed = |source: io::Error| MountSourceError::Io { path: path.to_owned(), source };
+    let found = File::from(open_source(path, false, dirs)?);
+    // Opening a named pipe would block.
+    if !found.metadata().map_err(failed)?.is_file() {
+        return Err(failed(io::Error::other("it is not a regular file")));
+    }
+    File::open(format!("/proc/self/fd/{}", found.as_raw_fd())).map_err(failed)
 }
 
 /// All paths that are resolved by name, and whether a missing one is created.
@@ -55,7 +81,7 @@ fn sources(container: &ContainerSpec) -> impl Iterator<Item = (&Path, bool)> {
     mounts.chain(listed).chain(container.pull.load.iter().map(|file| (file.as_path(), false)))
 }
 
-fn open_beneath(root: &OwnedFd, path: &Path, create: bool) -> Result<(), Errno> {
+fn open_beneath(root: &OwnedFd, path: &Path, create: bool) -> Result<OwnedFd, Errno> {
     let mut at = step(root, Path::new("."))?;
     for part in path.components().map(|part| Path::new(part.as_os_str())) {
         at = match step(&at, part) {
@@ -66,7 +92,7 @@ fn open_beneath(root: &OwnedFd, path: &Path, create: bool) -> Result<(), Errno> 
             found => found?,
         };
     }
-    Ok(())
+    Ok(at)
 }
 
 fn step(dir: &OwnedFd, name: &Path) -> Result<OwnedFd, Errno> {

@@ -1,0 +1,85 @@
+//! Fills in what a task leaves to its image, by Docker's rules.
+
+use super::translate::mount_point;
+use crate::task::image::{FetchedImage, ImageMount, MountSource};
+use crate::task::spec::{Isolation, SpecError, TaskSpec, is_real_time, named_signal};
+use images::{Lease, RunConfig};
+use std::collections::BTreeSet;
+
+pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Result<(), SpecError> {
+    let Isolation::Exec(root) = &mut spec.isolation else { return Ok(()) };
+    let Some(image) = &mut root.image else { return Ok(()) };
+    let config = &lease.image.config;
+    let invalid =
+        |problem| SpecError::Invalid { task: spec.task.clone(), problem: format!("image {}: {problem}", image.name) };
+
+    // The process.
+    spec.argv = argv(&image.entrypoint, &image.command, config);
+    if spec.argv.is_empty() {
+        return Err(invalid("it has no command; set `command` in the task's config block".to_owned()));
+    }
+    for (name, value) in config.env.iter().rev().filter_map(|pair| pair.split_once('=')) {
+        spec.env.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+    }
+    spec.env.entry("HOSTNAME".to_owned()).or_insert_with(|| root.hostname.clone());
+    spec.user = spec.user.take().or_else(|| non_empty(&config.user));
+    spec.work_dir = spec.work_dir.take().or_else(|| non_empty(&config.work_dir));
+    let stop_signal = match non_empty(&config.stop_signal) {
+        Some(text) => Some(named_signal(&text).ok_or_else(|| invalid(format!("invalid stop signal `{text}`")))?),
+        None => None,
+    };
+
+    // Its volumes are writable even if the root is not.
+    let mut targets: BTreeSet<_> = image.mounts.iter().map(|mount| mount.target.clone()).collect();
+    for volume in &config.volumes {
+        let target = mount_point(volume).ok_or_else(|| invalid(format!("invalid volume `{volume}`")))?;
+        if targets.insert(target.clone()) {
+            image.mounts.push(ImageMount {
+                source: MountSource::Volume { path: None, copies_image: true },
+                target,
+                read_only: false,
+            });
+        }
+    }
+
+    // An init process can forward only the standard signals.
+    let stop_signal = stop_signal.filter(|signal| !(image.has_init && is_real_time(signal)));
+    image.fetched = Some(FetchedImage { dir: lease.dir.clone(), layers: lease.layers.clone(), stop_signal });
+    // The supervisor has no use for credentials.
+    image.pull.auth = None;
+    spec.check()
+}
+
+/// An entry point of the task also discards the image's command. `[""]` removes the image's entry point.
+fn argv(entrypoint: &[String], command: &[String], image: &RunConfig) -> Vec<String> {
+    let (entrypoint, command) = match (entrypoint, command) {
+        ([], []) => (&image.entrypoint[..], &image.command[..]),
+        ([], command) => (&image.entrypoint[..], command),
+        own => own,
+    };
+    let entrypoint = if entrypoint == [""] { &[] } else { entrypoint };
+    [entrypoint, command].concat()
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_task_overrides_entry_point_and_command_as_in_docker() {
+        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        let image = RunConfig { entrypoint: words(&["entry"]), command: words(&["serve"]), ..RunConfig::default() };
+        let check = |entrypoint, command, expected| {
+            assert_eq!(argv(&words(entrypoint), &words(command), &image), words(expected))
+        };
+        check(&[], &[], &["entry", "serve"]);
+        check(&[], &["check"], &["entry", "check"]);
+        check(&["sh"], &[], &["sh"]);
+        check(&["sh"], &["-c", "id"], &["sh", "-c", "id"]);
+        check(&[""], &["id"], &["id"]);
+    }
+}

@@ -1,0 +1,112 @@
+//! The part of a task's description that only containers of the built-in runtime have.
+
+use containers::{Published, Pull};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+/// Directory below a task's control directory for what the container writes outside of mounts. Like an engine's
+/// container, it is discarded when the task ends.
+pub const SCRATCH_DIR: &str = "container";
+
+/// A root file system that is made of an image.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageRoot {
+    pub name: String,
+    /// The namespace of the task's job, which decides about access to images.
+    pub namespace: String,
+    pub pull: Pull,
+    /// Replace those of the image, unless empty.
+    pub entrypoint: Vec<String>,
+    pub command: Vec<String>,
+    /// `None` until the image has been fetched.
+    pub fetched: Option<FetchedImage>,
+    pub mounts: Vec<ImageMount>,
+    pub devices: Vec<DeviceFile>,
+    pub is_read_only: bool,
+    /// Whether `task-init` stays as pid 1. Otherwise the program is pid 1, which some images require.
+    pub has_init: bool,
+    pub shm_bytes: Option<u64>,
+    pub sysctls: BTreeMap<String, String>,
+    pub network: NetworkKind,
+    /// Gets the output in addition to the task's log files.
+    pub log_forward: Option<LogForward>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchedImage {
+    /// Its directory in the store, which the supervisor holds so that the image is not removed.
+    pub dir: PathBuf,
+    /// Lowest first.
+    pub layers: Vec<PathBuf>,
+    pub stop_signal: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NetworkKind {
+    /// The allocation's namespace, or the node's, as the task's `netns` says.
+    #[default]
+    Shared,
+    /// A namespace with only a loopback interface.
+    None,
+    /// A namespace of the task's own that the agent connects to the node, like an engine's default network.
+    Own(Vec<Published>),
+}
+
+/// The namespace that the agent has created for a container of [`NetworkKind::Own`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContainerNetwork {
+    pub netns: PathBuf,
+    pub address: IpAddr,
+    /// The node's address there, which is also the name server.
+    pub gateway: IpAddr,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageMount {
+    pub source: MountSource,
+    pub target: PathBuf,
+    pub read_only: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MountSource {
+    /// A path of the node. `propagation` has the names of `mount(8)`; empty for private.
+    Bind {
+        path: PathBuf,
+        creates_missing: bool,
+        propagation: String,
+    },
+    /// A directory that the runtime manages. If it is empty, it gets what the image has at the target.
+    /// Without a path it is discarded with the container.
+    Volume {
+        path: Option<PathBuf>,
+        copies_image: bool,
+    },
+    Tmpfs {
+        bytes: Option<u64>,
+        mode: Option<u32>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceFile {
+    pub source: PathBuf,
+    pub target: PathBuf,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LogForward {
+    /// With the fields of every entry.
+    Journald(BTreeMap<String, String>),
+    /// To `/dev/log`, unless there is a receiver.
+    Syslog { tag: String, facility: u8, receiver: Option<SyslogReceiver> },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyslogReceiver {
+    pub host: String,
+    pub port: u16,
+    pub is_tcp: bool,
+}

@@ -1,0 +1,96 @@
+//! What the store records about an image.
+
+use crate::error::Error;
+use oci_spec::image::{Arch, ImageConfiguration, Os};
+use serde::{Deserialize, Serialize};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Docker's limit. The names of all layers have to fit into the options of one mount.
+const LAYERS_MAX: usize = 127;
+
+/// Limit for a manifest or a configuration, which are held in memory. Registries accept manifests of up to 4 MiB.
+pub(crate) const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Image {
+    /// The complete name, such as `docker.io/library/nginx:latest`.
+    pub name: String,
+    /// The only namespace that may use the image, because one of its tasks has supplied the credentials or the archive.
+    pub namespace: Option<String>,
+    /// Of the manifest or index that the name referred to. For an archive, of the configuration.
+    pub digest: String,
+    /// The SHA-256 of each layer as it was transferred, in hexadecimal. The lowest layer comes first.
+    pub layers: Vec<String>,
+    pub config: RunConfig,
+    /// When the name was last known to refer to this image, in nanoseconds since 1970.
+    pub fetched_at_ns: u64,
+}
+
+/// How the image wants to be run. Empty values are unset.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunConfig {
+    pub user: String,
+    /// `NAME=value`
+    pub env: Vec<String>,
+    pub entrypoint: Vec<String>,
+    pub command: Vec<String>,
+    pub work_dir: String,
+    pub volumes: Vec<String>,
+    pub stop_signal: String,
+}
+
+impl Image {
+    pub(crate) fn is_available_to(&self, namespace: Option<&str>) -> bool {
+        self.namespace.is_none() || self.namespace.as_deref() == namespace
+    }
+}
+
+impl RunConfig {
+    pub(crate) fn of(image: &ImageConfiguration) -> Self {
+        let config = image.config().clone().unwrap_or_default();
+        let mut volumes = config.volumes().clone().unwrap_or_default();
+        volumes.sort();
+        Self {
+            user: config.user().clone().unwrap_or_default(),
+            env: config.env().clone().unwrap_or_default(),
+            entrypoint: config.entrypoint().clone().unwrap_or_default(),
+            command: config.cmd().clone().unwrap_or_default(),
+            work_dir: config.working_dir().clone().unwrap_or_default(),
+            volumes,
+            stop_signal: config.stop_signal().clone().unwrap_or_default(),
+        }
+    }
+}
+
+/// Parses an image's configuration, and checks that this node can run an image with it and so many layers.
+pub(crate) fn parse_config(json: &[u8], layers: usize) -> Result<ImageConfiguration, Error> {
+    let config: ImageConfiguration =
+        serde_json::from_slice(json).map_err(|error| Error::invalid("image configuration", error))?;
+    if !is_own_platform(config.os(), config.architecture()) {
+        return Err(missing_platform(format!("{}/{}", config.os(), config.architecture())));
+    }
+    if layers > LAYERS_MAX {
+        return Err(Error::invalid("image", format!("it has {layers} layers, and the limit is {LAYERS_MAX}")));
+    }
+    let described = config.rootfs().diff_ids().len();
+    if layers != described {
+        return Err(Error::invalid(
+            "image",
+            format!("it has {layers} layers, but its configuration lists {described}"),
+        ));
+    }
+    Ok(config)
+}
+
+pub(crate) fn is_own_platform(os: &Os, arch: &Arch) -> bool {
+    *os == Os::Linux && *arch == Arch::default()
+}
+
+pub(crate) fn missing_platform(available: String) -> Error {
+    Error::MissingPlatform { wanted: format!("linux/{}", Arch::default()), available }
+}
+
+pub(crate) fn now_ns() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}

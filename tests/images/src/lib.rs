@@ -1,0 +1,11 @@
+//! Builds container images for tests and benchmarks, from programs of this machine. No public registry is needed.
+
+#![expect(clippy::unwrap_used, reason = "only tests use this, and a panic names the line")]
+
+mod image;
+mod layer;
+pub mod programs;
+pub mod registry;
+
+pub use image::{Blob, Image, MediaTypes, own_architecture};
+pub use layer::Layer;
