@@ -4,6 +4,7 @@
 mod agent;
 mod alb;
 mod consul;
+mod containers;
 mod dns;
 mod federation;
 mod haproxy;
@@ -29,6 +30,8 @@ pub enum Benchmark {
     Alb,
     /// Registrations and health queries through the Consul API.
     Consul,
+    /// The built-in container runtime, beside Docker and Podman.
+    Containers,
     /// Writes, watches and restarts of three servers.
     Control,
     /// What the kernel's traffic counters cost a request.
@@ -85,6 +88,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         Benchmark::Alb => with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| alb::run(parts)),
         Benchmark::Consul if consul::given_binary().is_some() => consul::run(parts),
         Benchmark::Consul => with_optimised_binary().and_then(|()| consul::run(parts)),
+        Benchmark::Containers => with_optimised_binary().and_then(|()| containers::run(parts)),
         Benchmark::Dns => with_optimised_binary().and_then(|()| dns::run(parts)),
         Benchmark::Federation => {
             with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| federation::run(parts))
