@@ -29,7 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 type Part = fn(&mut Bench) -> Result<()>;
 
-const PARTS: [(&str, Part); 3] = [("start", Bench::start), ("pull", Bench::pull), ("memory", Bench::memory)];
+/// The large pull is last, because memory that the runtimes free after it would hide their growth.
+const PARTS: [(&str, Part); 3] = [("start", Bench::start), ("memory", Bench::memory), ("pull", Bench::pull)];
 
 #[derive(Clone, Copy)]
 enum Runtime {
@@ -93,10 +94,6 @@ impl Bench {
         let job = self.job_file(&name, 1, &network, "ports = [\"http\"]")?;
 
         let began = Instant::now();
-        let polling = self.node.enter({
-            let address = address.clone();
-            move || first_answer(&address)
-        })?;
         match runtime {
             Runtime::BuiltIn => self.cluster.meshctl(&["job", "run", "-detach", &job])?,
             _ => self.engine.docker(&[
@@ -109,6 +106,11 @@ impl Bench {
                 NGINX,
             ])?,
         };
+        // Earlier requests would begin an ARP lookup that nobody answers yet, and delay Docker by its retry of a second.
+        let polling = self.node.enter({
+            let address = address.clone();
+            move || first_answer(&address)
+        })?;
         let answered = polling.join().ok().flatten().flatten().with_context(|| format!("no answer at {address}"))?;
 
         match runtime {
