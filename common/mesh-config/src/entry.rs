@@ -8,14 +8,18 @@ use crate::spec::{Reference, Spec};
 use model::ConfigEntry;
 use model::namespace::{self, DEFAULT};
 use model::service::connect::ANY;
+use ordered::SharedSort;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 /// Consul's limits on `Meta`.
 const META_PAIRS_MAX: usize = 64;
 const META_KEY_BYTES_MAX: usize = 128;
 const META_VALUE_BYTES_MAX: usize = 512;
+/// The key under which the header of `service-intentions` has its sources' names, in the order in which they were
+/// written. The catalog sorts them by name, and Terraform would see that as a change.
+const SOURCE_ORDER: &str = "SourceOrder";
 
 /// An entry that is valid by itself. [`crate::ConfigEntries::with`] checks it against the others.
 #[derive(Clone, Debug)]
@@ -64,10 +68,14 @@ impl Entry {
     pub fn from_intentions(
         destination: &str,
         header: Option<&str>,
-        intentions: Vec<SourceIntention>,
+        mut intentions: Vec<SourceIntention>,
     ) -> Result<Self, EntryError> {
         let (namespace, name) = namespace::split(destination);
-        let meta = header.map(read_json).transpose()?.and_then(|mut header| header.get_mut("Meta").map(Value::take));
+        let mut header = header.map(read_json).transpose()?.unwrap_or_default();
+        let meta = header.get_mut("Meta").map(Value::take);
+        let order = header[SOURCE_ORDER].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let positions: HashMap<&str, usize> = order.zip(0..).collect();
+        intentions.shared_sort_by_key(|one| positions.get(one.source.as_str()).copied().unwrap_or(usize::MAX));
         let sources = to_sources(destination, intentions)?;
         let mut canonical = json!({ "Kind": Kind::ServiceIntentions.as_str(), "Name": name, "Sources": sources });
         if namespace != DEFAULT {
@@ -95,7 +103,15 @@ impl Entry {
         namespace::split(&self.key).0
     }
 
-    /// Canonical JSON, as Consul returns it but for the indexes.
+    /// What Consul returns for a stored entry, but for the indexes.
+    pub fn reply_for(stored: &str) -> Result<Value, EntryError> {
+        let mut value = read_json(stored)?;
+        let kind = kind_of(&value)?;
+        schema::reply::convert(&mut value, tables::of(kind));
+        Ok(value)
+    }
+
+    /// Canonical JSON.
     pub fn stored(&self) -> &str {
         &self.stored
     }
@@ -116,6 +132,10 @@ impl Entry {
     pub fn without_sources(&self) -> String {
         let mut canonical = self.to_value();
         canonical.as_object_mut().and_then(|object| object.remove("Sources"));
+        let order: Vec<String> = self.intentions().into_iter().map(|one| one.source).collect();
+        if !order.is_sorted() {
+            canonical[SOURCE_ORDER] = order.into();
+        }
         canonical.to_string()
     }
 
@@ -242,7 +262,7 @@ fn fill_in_defaults(kind: Kind, canonical: &mut Value) {
     }
     match kind {
         Kind::ServiceRouter => {
-            let namespace = canonical.get("Namespace").cloned().unwrap_or_else(|| DEFAULT.into());
+            let Some(namespace) = canonical.get("Namespace").cloned() else { return };
             for route in items(canonical, "Routes").filter(|route| route["Match"].get("HTTP").is_some()) {
                 fill(route.get_mut("Destination"), "Namespace", namespace.clone());
             }

@@ -25,7 +25,7 @@ mod subset;
 #[cfg(test)]
 mod tests;
 
-pub use chain::{Chain, ChainOptions, ChainReply, ChainRequest, Retry, Route, Split, Target, WEIGHT_TOTAL};
+pub use chain::{Chain, ChainIds, ChainOptions, ChainReply, ChainRequest, Retry, Route, Split, Target, WEIGHT_TOTAL};
 pub use entry::Entry;
 pub use error::{ChainError, EntryError, GraphError};
 pub use kind::Kind;

@@ -12,7 +12,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderValue, header};
 use catalog::Catalog;
 use cluster_state::Table;
-use mesh_config::{ChainRequest, Entry, EntryError, Kind};
+use mesh_config::{ChainIds, ChainRequest, Entry, EntryError, Kind};
 use model::namespace::split;
 use serde_json::Map;
 use server::ServerState;
@@ -90,7 +90,8 @@ pub(crate) async fn chain(
     let datacenter = options.get("compile-dc").or(options.get("dc")).unwrap_or(state.datacenter());
     let catalog = options.wait_for_index(&state, topics(), &|catalog| catalog.mesh().config_index()).await?;
     let index = catalog.mesh().config_index();
-    let reply = config_entries::chain_reply(catalog, service, request.options(datacenter)).await;
+    let ids = if state.compatibility_mode() { ChainIds::WithPartition } else { ChainIds::WithoutPartition };
+    let reply = config_entries::chain_reply(catalog, service, request.options(datacenter), ids).await;
     respond(&state, &options, index, reply.map_err(|error| as_consul(&options, error)))
 }
 

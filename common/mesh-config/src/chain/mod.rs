@@ -15,7 +15,7 @@ use crate::spec::router::RouteSpec;
 use crate::subset::{self, Subset};
 use compile::{Compiled, Next};
 use model::{Health, Instance, NodeId};
-pub use reply::{ChainReply, ChainRequest};
+pub use reply::{ChainIds, ChainReply, ChainRequest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;

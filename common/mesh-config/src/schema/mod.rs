@@ -1,6 +1,7 @@
 //! The fields of each kind, and the canonical form of an entry: Consul's spelling of names, lists and objects where
 //! they belong, durations as Go writes them, and no zero values.
 
+pub(crate) mod reply;
 mod scalars;
 pub(crate) mod tables;
 
@@ -19,6 +20,7 @@ pub(crate) struct Field {
     /// Stored and read back, and named in a warning.
     is_inert: bool,
     zero: Zero,
+    reply: InReply,
 }
 
 #[derive(Clone, Copy)]
@@ -54,8 +56,18 @@ enum Zero {
     Shown,
 }
 
+/// How a field of a reply differs from the stored one.
+#[derive(Clone, Copy, PartialEq)]
+enum InReply {
+    AsStored,
+    /// An empty object if it is not set, because clients read its members without a check.
+    AlwaysPresent,
+    /// A duration that Go's client decodes only from a number.
+    Nanoseconds,
+}
+
 const fn field(name: &'static str, value: Type) -> Field {
-    Field { name, value, is_inert: false, zero: Zero::Omitted }
+    Field { name, value, is_inert: false, zero: Zero::Omitted, reply: InReply::AsStored }
 }
 
 const fn inert(name: &'static str, value: Type) -> Field {
@@ -69,6 +81,14 @@ impl Field {
 
     const fn shown(self) -> Self {
         Self { zero: Zero::Shown, ..self }
+    }
+
+    const fn always_in_reply(self) -> Self {
+        Self { reply: InReply::AlwaysPresent, ..self }
+    }
+
+    const fn in_nanoseconds(self) -> Self {
+        Self { reply: InReply::Nanoseconds, ..self }
     }
 }
 

@@ -90,16 +90,16 @@ const FAILOVER_POLICY: Type = Object(&[field("Mode", TEXT), field("Regions", Lis
 const PRIORITIZE_BY_LOCALITY: Field = inert("PrioritizeByLocality", Object(&[field("Mode", TEXT)]));
 
 const PASSIVE_HEALTH_CHECK: Type = Object(&[
-    inert("Interval", Duration),
+    inert("Interval", Duration).in_nanoseconds(),
     field("MaxFailures", COUNT),
     field("EnforcingConsecutive5xx", PERCENT).keep_zero(),
     inert("MaxEjectionPercent", PERCENT).keep_zero(),
-    field("BaseEjectionTime", Duration),
+    field("BaseEjectionTime", Duration).in_nanoseconds(),
 ]);
 const LIMITS: Type = Object(&[
-    field("MaxConnections", COUNT),
-    field("MaxPendingRequests", COUNT),
-    field("MaxConcurrentRequests", COUNT),
+    field("MaxConnections", COUNT).keep_zero(),
+    field("MaxPendingRequests", COUNT).keep_zero(),
+    field("MaxConcurrentRequests", COUNT).keep_zero(),
 ]);
 const UPSTREAM: Type = Object(&[
     field("Name", NAME),
@@ -110,7 +110,7 @@ const UPSTREAM: Type = Object(&[
     field("ConnectTimeoutMs", COUNT),
     field("PassiveHealthCheck", PASSIVE_HEALTH_CHECK),
     inert("Limits", LIMITS),
-    MESH_GATEWAY,
+    MESH_GATEWAY.always_in_reply(),
     inert("BalanceOutboundConnections", BALANCE),
     inert("EnvoyListenerJSON", TEXT),
     inert("EnvoyClusterJSON", TEXT),
@@ -143,7 +143,7 @@ const SERVICE_DEFAULTS: Type = entry![
     field("LocalRequestTimeoutMs", COUNT),
     MESH_GATEWAY.shown(),
     EXPOSE.shown(),
-    TRANSPARENT_PROXY,
+    TRANSPARENT_PROXY.always_in_reply(),
     ENVOY_EXTENSIONS,
     inert("ExternalSNI", TEXT),
     inert("Destination", Object(&[field("Addresses", List(&TEXT)), field("Port", PORT)])),
@@ -168,7 +168,7 @@ const PROXY_DEFAULTS: Type = entry![
     MUTUAL_TLS_MODE,
     MESH_GATEWAY.shown(),
     EXPOSE.shown(),
-    TRANSPARENT_PROXY,
+    TRANSPARENT_PROXY.always_in_reply(),
     ENVOY_EXTENSIONS,
     PRIORITIZE_BY_LOCALITY,
     inert("FailoverPolicy", FAILOVER_POLICY),
@@ -182,7 +182,8 @@ const PROXY_DEFAULTS: Type = entry![
             field("JSONFormat", TEXT),
             field("TextFormat", TEXT),
         ]),
-    ),
+    )
+    .always_in_reply(),
 ];
 
 const HEADERS: Type = Map(Text::ModifiedHeader, &Type::Text(Text::HeaderValue));
@@ -275,9 +276,12 @@ const HASH_POLICY: Type = Object(&[
     field("FieldValue", TEXT),
     field("SourceIP", Bool),
     field("Terminal", Bool),
-    inert("CookieConfig", Object(&[field("Session", Bool), field("TTL", Duration), field("Path", TEXT)])),
+    inert(
+        "CookieConfig",
+        Object(&[field("Session", Bool), field("TTL", Duration).in_nanoseconds(), field("Path", TEXT)]),
+    ),
 ]);
-const LOAD_BALANCER: Type = Object(&[
+pub(crate) const LOAD_BALANCER: Type = Object(&[
     field("Policy", one_of(&["random", "round_robin", "least_request", "ring_hash", "maglev"])),
     field("HashPolicies", List(&HASH_POLICY)),
     inert("RingHashConfig", Object(&[field("MinimumRingSize", COUNT), field("MaximumRingSize", COUNT)])),

@@ -145,8 +145,14 @@ fn a_subset_selects_instances_by_their_filter() {
 
 #[test]
 fn the_reply_has_consuls_graph() {
-    let reply =
-        |body| json!(shop().chain_reply("web", &ChainRequest::parse(body).unwrap().options("dc1"), "x.mesh").unwrap());
+    let reply_of = |service, body, ids| {
+        json!(shop().chain_reply(service, &ChainRequest::parse(body).unwrap().options("dc1"), "x.mesh", ids).unwrap())
+    };
+    let plain = &reply_of("other", "", crate::ChainIds::WithPartition)["Chain"];
+    assert_eq!((&plain["StartNode"], &plain["Default"]), (&json!("resolver:other.default.default.dc1"), &json!(true)));
+    assert_eq!(plain["Targets"]["other.default.default.dc1"]["SNI"], "other.default.dc1.internal.x.mesh");
+
+    let reply = |body| reply_of("web", body, crate::ChainIds::WithoutPartition);
     let chain = &reply("")["Chain"];
     let nodes: Vec<&String> =
         chain["Nodes"].as_object().unwrap().keys().filter(|key| !key.starts_with("resolver")).collect();

@@ -11,7 +11,7 @@ fn all_spellings_give_the_same_entry() {
         "Name": "web",
         "Routes": [{
             "Match": { "HTTP": { "PathPrefix": "/api", "Methods": ["GET"] } },
-            "Destination": { "Service": "api", "Namespace": "default", "RequestTimeout": "1m30s", "NumRetries": 2 },
+            "Destination": { "Service": "api", "RequestTimeout": "1m30s", "NumRetries": 2 },
         }],
     });
     for text in [
@@ -215,4 +215,32 @@ fn an_entry_that_could_not_be_read_back_is_refused() {
     };
     assert!(Entry::from_stored(&nested(124).unwrap().without_sources()).is_ok());
     assert_contains(nested(125).unwrap_err(), "failed to read config entry: recursion limit");
+}
+
+#[test]
+fn replies_have_the_objects_and_types_that_consuls_client_decodes() {
+    let reply = |kind, name, body| Entry::reply_for(entry(&hcl(kind, name, body)).stored()).unwrap();
+    let upstream = r#"UpstreamConfig { Defaults {
+        Limits { MaxConnections = 0 }
+        PassiveHealthCheck { Interval = "5s" BaseEjectionTime = "1m" } } }"#;
+    let defaults = reply("service-defaults", "web", upstream);
+    assert_eq!([&defaults["TransparentProxy"], &defaults["MeshGateway"], &defaults["Expose"]], [&json!({}); 3]);
+    let expected = json!({
+        "Limits": { "MaxConnections": 0 },
+        "MeshGateway": {},
+        "PassiveHealthCheck": { "Interval": 5_000_000_000_u64, "BaseEjectionTime": 60_000_000_000_u64 },
+    });
+    assert_eq!(defaults["UpstreamConfig"]["Defaults"], expected);
+    assert_eq!(reply("proxy-defaults", "global", "")["AccessLogs"], json!({}));
+    assert_eq!(reply("service-resolver", "web", "ConnectTimeout = \"5s\"")["ConnectTimeout"], "5s");
+}
+
+#[test]
+fn sources_keep_the_order_in_which_they_were_written() {
+    let sources = r#"Sources { Name = "z" Action = "allow" } Sources { Name = "a" Action = "deny" }"#;
+    let written = entry(&hcl("service-intentions", "db", sources));
+    let by_name = written.intentions().into_iter().rev().collect();
+    let header = written.without_sources();
+    assert!(Entry::from_stored(&header).is_ok());
+    assert_eq!(Entry::from_intentions("db", Some(&header), by_name).unwrap().intentions(), written.intentions());
 }

@@ -4,7 +4,7 @@ use super::COMPILING;
 use crate::response::HttpError;
 use catalog::Catalog;
 use cluster_state::Intention;
-use mesh_config::{ChainOptions, ChainReply, ConfigEntries, Entry, Kind, SourceIntention};
+use mesh_config::{ChainIds, ChainOptions, ChainReply, ConfigEntries, Entry, Kind, SourceIntention};
 use model::{ConfigEntry, Index};
 use serde::Serialize;
 use serde_json::Value;
@@ -34,8 +34,13 @@ pub fn load(catalog: &Catalog) -> ConfigEntries {
     entries
 }
 
-pub async fn chain_reply(catalog: Catalog, service: String, options: ChainOptions) -> Result<ChainReply, HttpError> {
-    let compile = move || load(&catalog).chain_reply(&service, &options, &trust_domain(&catalog));
+pub async fn chain_reply(
+    catalog: Catalog,
+    service: String,
+    options: ChainOptions,
+    ids: ChainIds,
+) -> Result<ChainReply, HttpError> {
+    let compile = move || load(&catalog).chain_reply(&service, &options, &trust_domain(&catalog), ids);
     COMPILING.run(compile).await?.map_err(|error| HttpError::bad_request(error.to_string()))
 }
 
@@ -78,7 +83,7 @@ pub(super) fn to_source(intention: &Intention) -> SourceIntention {
 }
 
 fn of_stored(entry: &ConfigEntry) -> Result<EntryView, HttpError> {
-    let body = serde_json::from_str(&entry.body).map_err(|error| HttpError::internal(error.to_string()))?;
+    let body = Entry::reply_for(&entry.body).map_err(|error| HttpError::internal(error.to_string()))?;
     Ok(EntryView { body, create_index: entry.created_at_index.0, modify_index: entry.modified_at_index.0 })
 }
 

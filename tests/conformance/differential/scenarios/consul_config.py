@@ -1,11 +1,16 @@
 """Config entries and discovery chains, for the kinds that Consul 1.7 has."""
 
+import json
+
 from client import Client, scenario
 from scenarios.consul_acl import WITH_ROOT, start_as_root, token_with
 
 CONFIG = "/v1/config"
-#: Names in the trust domain, and a hash whose algorithm is Consul's own.
-CHAIN = {"varying": ("Chain.Targets.*.SNI", "Chain.Targets.*.Name", "Chain.CustomizationHash")}
+#: Names in the trust domain, and a hash whose algorithm is Consul's own. In Consul 1.7, IDs have no partition yet.
+CHAIN = {
+    "varying": ("Chain.Targets.*.SNI", "Chain.Targets.*.Name", "Chain.CustomizationHash"),
+    "view": lambda reply: json.loads(json.dumps(reply).replace(".default.default", ".default")),
+}
 
 ROUTER = """
 kind = "service-router"
