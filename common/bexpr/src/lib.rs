@@ -98,6 +98,30 @@ impl Filter {
         selectors
     }
 
+    /// Turns each `KEY in FIELD`, for these top-level fields, into `PREFIX.FIELD.KEY == true`. A caller can then see
+    /// in [`Self::selectors`] which keys are asked for, and decide itself which of them count as present.
+    #[must_use]
+    pub fn with_key_tests_below(mut self, prefix: &str, fields: &[&str]) -> Self {
+        let mut pending = vec![&mut self.expression];
+        while let Some(expression) = pending.pop() {
+            match expression {
+                Expression::Or(left, right) | Expression::And(left, right) => {
+                    pending.extend([&mut **left, &mut **right]);
+                }
+                Expression::Not(inner) => pending.push(inner),
+                Expression::Match { selector, test, .. } => {
+                    if let ([field], Test::Contains(key)) = (selector.as_slice(), &*test)
+                        && fields.contains(&field.as_str())
+                    {
+                        *selector = vec![prefix.to_owned(), field.clone(), key.clone()];
+                        *test = Test::Equals("true".to_owned());
+                    }
+                }
+            }
+        }
+        self
+    }
+
     /// Whether one row matches the filter. All calls share one budget.
     pub fn matches(&self, row: &Value) -> Result<bool, FilterError> {
         let mut budget = self.budget.lock();

@@ -4,19 +4,21 @@ use crate::Claims;
 use crate::error::{InvalidInput, LoginError, excerpt};
 use crate::fields::is_name;
 use crate::method::{token_name_format, type_name};
-use bexpr::Filter;
+use bexpr::{Filter, FilterError};
 use cluster_state::acl::sso::{AuthConfig, AuthMethod, BindType, BindingRule};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 
 const NAME_BYTES_MAX: usize = 256;
+/// The field that says which mapped claims a login has. `"team" in value` reads `present.value.team`.
+const PRESENT: &str = "present";
 
 #[derive(Debug)]
 pub struct Identity {
     /// The email address if the provider calls it verified, and otherwise the subject.
     pub user: String,
     pub token_name: String,
-    /// What selectors see: `value` and `list`.
+    /// What selectors see: `value`, `list` and [`PRESENT`].
     fields: Value,
     /// The fields, such as `list.groups`, whose claims the provider says that it has left out.
     withheld: BTreeSet<String>,
@@ -49,9 +51,13 @@ impl Identity {
             lists.insert(name.clone(), Value::Array(items.collect::<Result<_, _>>()?));
         }
         let mut withheld = BTreeSet::new();
+        let mut present = json!({});
         for (group, mappings) in
             [("value", &method.config.claim_mappings), ("list", &method.config.list_claim_mappings)]
         {
+            for (claim, name) in mappings {
+                present[group][name] = find(&claims, claim).is_some().into();
+            }
             let missing = mappings.iter().filter(|(claim, _)| is_withheld(&claims, claim));
             withheld.extend(missing.map(|(_, name)| format!("{group}.{name}")));
         }
@@ -60,7 +66,11 @@ impl Identity {
             "auth_method_name" => Some(method.name.clone()),
             other => Some(values.get(other.strip_prefix("value.")?)?.as_str()?.to_owned()),
         });
-        let fields = Map::from_iter([("value".to_owned(), values.into()), ("list".to_owned(), lists.into())]);
+        let fields = Map::from_iter([
+            ("value".to_owned(), values.into()),
+            ("list".to_owned(), lists.into()),
+            (PRESENT.to_owned(), present),
+        ]);
         Ok(Self {
             user: printable(user_of(&claims)),
             token_name: printable(&token_name.unwrap_or_default()),
@@ -95,8 +105,8 @@ impl Identity {
         if self.withheld.is_empty() {
             return None;
         }
-        let filter = Filter::parse(&rule.selector).ok()?;
-        filter.selectors().into_iter().map(|path| path.join(".")).find(|field| self.withheld.contains(field))
+        let filter = parse_selector(&rule.selector).ok()?;
+        filter.selectors().into_iter().map(|path| claim_of(path).join(".")).find(|field| self.withheld.contains(field))
     }
 
     /// A rule whose selector needs a mapping that has been removed matches nobody.
@@ -105,7 +115,7 @@ impl Identity {
             return Ok(true);
         }
         let failed = |cause| LoginError::Selector { rule: rule.id.to_string(), cause };
-        let filter = Filter::parse(&rule.selector).map_err(failed)?;
+        let filter = parse_selector(&rule.selector).map_err(failed)?;
         Ok(unmapped_selector(&filter, config).is_none() && filter.matches(&self.fields).map_err(failed)?)
     }
 
@@ -165,6 +175,18 @@ fn printable(text: &str) -> String {
     line[..line.floor_char_boundary(NAME_BYTES_MAX)].to_owned()
 }
 
+pub(crate) fn parse_selector(text: &str) -> Result<Filter, FilterError> {
+    Ok(Filter::parse(text)?.with_key_tests_below(PRESENT, &["value", "list"]))
+}
+
+/// The mapped claim that a field of a selector is about, such as `value.team`.
+fn claim_of(path: &[String]) -> &[String] {
+    match path {
+        [first, claim @ ..] if first == PRESENT => claim,
+        _ => path,
+    }
+}
+
 /// The first field of a selector that the mappings do not provide.
 pub(crate) fn unmapped_selector(filter: &Filter, config: &AuthConfig) -> Option<String> {
     let is_mapped = |path: &[String]| match path {
@@ -172,7 +194,7 @@ pub(crate) fn unmapped_selector(filter: &Filter, config: &AuthConfig) -> Option<
         [group, name] if group == "list" => config.list_claim_mappings.values().any(|mapped| mapped == name),
         _ => false,
     };
-    filter.selectors().into_iter().find(|path| !is_mapped(path)).map(|path| path.join("."))
+    filter.selectors().into_iter().map(claim_of).find(|path| !is_mapped(path)).map(|path| path.join("."))
 }
 
 /// Replaces each `${NAME}`. `None` if one is not closed or has no value.

@@ -46,6 +46,7 @@ pub fn read(api: Api, body: Value, existing: Option<&AuthMethod>) -> Result<Meth
     let display_name = text("DisplayName", |method| &method.display_name)?;
     let description = text("Description", |method| &method.description)?;
     let token_name_format = text("TokenNameFormat", |method| &method.token_name_format)?;
+    let locality: Option<String> = body.optional("TokenLocality")?;
     let method = AuthMethod {
         api,
         name,
@@ -53,7 +54,8 @@ pub fn read(api: Api, body: Value, existing: Option<&AuthMethod>) -> Result<Meth
         display_name,
         description,
         is_default: body.take("Default")?,
-        is_global: read_locality(body.optional("TokenLocality")?, kept)?,
+        is_explicitly_local: api == Api::Consul && locality.as_deref() == Some("local"),
+        is_global: read_locality(locality, kept)?,
         token_ttl: body.duration("MaxTokenTTL")?.or(kept.map(|method| method.token_ttl)).unwrap_or_default(),
         token_name_format,
         config: kept.map(|method| method.config.clone()).unwrap_or_default(),
@@ -287,7 +289,7 @@ fn add_details(view: &mut Value, method: &AuthMethod) {
     if !method.token_ttl.is_zero() {
         view["MaxTokenTTL"] = json!(go_duration(method.token_ttl));
     }
-    if method.api == Api::Nomad || method.is_global {
+    if method.api == Api::Nomad || method.is_global || method.is_explicitly_local {
         view["TokenLocality"] = json!(if method.is_global { "global" } else { "local" });
     }
 }

@@ -2,9 +2,8 @@
 
 use crate::error::{InvalidInput, excerpt, require};
 use crate::fields::{Body, check_text, is_name, with_revision};
-use crate::identity::{check_template, interpolate, unmapped_selector, value_variables};
+use crate::identity::{check_template, interpolate, parse_selector, unmapped_selector, value_variables};
 use acl::PolicyTemplate;
-use bexpr::Filter;
 use cluster_state::acl::sso::{AuthMethod, BindType, BindingRule, Revision};
 use model::acl::Api;
 use model::ids::BindingRuleId;
@@ -70,19 +69,22 @@ fn type_name(kind: BindType) -> &'static str {
     }
 }
 
-/// Checks a rule against its auth method. A mistyped name is an error, because `not in` would match everybody.
+/// Why the rule matches nobody, if its selector needs a claim that the auth method does not map. It cannot be evaluated
+/// without the claim, because `not in` would match everybody.
+pub fn unmapped_claim(rule: &BindingRule, method: &AuthMethod) -> Option<InvalidInput> {
+    let unmapped = unmapped_selector(&parse_selector(&rule.selector).ok()?, &method.config)?;
+    Some(InvalidInput(format!(
+        "invalid Selector: unknown field {:?}; use value.NAME or list.NAME with a name from the auth method's \
+         ClaimMappings or ListClaimMappings",
+        excerpt(&unmapped)
+    )))
+}
+
+/// Checks a rule against its auth method, except for what [`unmapped_claim`] finds.
 pub fn check(rule: &BindingRule, method: &AuthMethod) -> Result<(), InvalidInput> {
     check_text("Description", &rule.description)?;
     if !rule.selector.is_empty() {
-        let filter =
-            Filter::parse(&rule.selector).map_err(|error| InvalidInput(format!("invalid Selector: {error}")))?;
-        if let Some(unmapped) = unmapped_selector(&filter, &method.config) {
-            return Err(InvalidInput(format!(
-                "invalid Selector: unknown field {:?}; use value.NAME or list.NAME with a name from the auth method's \
-                 ClaimMappings or ListClaimMappings",
-                excerpt(&unmapped)
-            )));
-        }
+        parse_selector(&rule.selector).map_err(|error| InvalidInput(format!("invalid Selector: {error}")))?;
     }
     let template = PolicyTemplate::named(&rule.bind_name).filter(|_| rule.bind_type == BindType::TemplatedPolicy);
     if template.is_some_and(|template| template.takes_name()) {

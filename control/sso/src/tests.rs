@@ -95,7 +95,8 @@ fn verify(method: &AuthMethod, keys: &KeySet, token: &str) -> Result<Claims, Log
 fn binding_rule(method: &AuthMethod, fields: Value) -> Result<BindingRule, String> {
     let body = merged(json!({ "AuthMethod": "corp", "BindType": "role" }), fields);
     let rule = rule::read(method.api, BindingRuleId::from_random(1), body, None).map_err(|error| error.to_string())?;
-    rule::check(&rule, method).map(|()| rule).map_err(|error| error.to_string())
+    rule::check(&rule, method).map_err(|error| error.to_string())?;
+    rule::unmapped_claim(&rule, method).map_or(Ok(rule), |error| Err(error.to_string()))
 }
 
 fn metadata(changes: Value) -> Result<Metadata, LoginError> {
@@ -247,6 +248,7 @@ fn invalid_methods_and_rules_are_refused_with_a_reason() {
     let method = auth_method("JWT", json!({}));
     for (fields, reason) in [
         (json!({ "BindName": "a", "Selector": "x not in list.grups" }), "unknown field \"list.grups\""),
+        (json!({ "BindName": "a", "Selector": "teem not in value" }), "unknown field \"value.teem\""),
         (json!({ "BindName": "a", "Selector": "x in" }), "invalid Selector"),
         (json!({ "BindName": "${list.groups}" }), "takes one of [value.team, value.email]"),
         (json!({ "BindName": "a b" }), "invalid BindName"),
@@ -342,4 +344,22 @@ fn responses_of_a_provider_are_checked() {
     oidc::add_user_info(&mut claims, br#"{"sub":"u1","email":"b","email_verified":true,"groups":["ops"]}"#).unwrap();
     assert_eq!((&claims["email"], &claims["groups"]), (&json!("a"), &json!(["ops"])));
     assert!(!claims.contains_key("email_verified"), "the provider has verified another address");
+}
+
+#[test]
+fn a_selector_can_ask_whether_a_claim_is_present() {
+    let method = auth_method("JWT", json!({}));
+    let rules = [
+        json!({ "Selector": "\"team\" in value", "BindName": "team-${value.team}" }),
+        json!({ "Selector": "\"team\" not in value", "BindName": "guest" }),
+        json!({ "Selector": "groups not in list and value.email == \"\"", "BindName": "alone" }),
+    ]
+    .map(|fields| binding_rule(&method, fields).unwrap());
+    let bound = |claims: Value| {
+        let identity = Identity::new(&method, claims.as_object().unwrap().clone()).unwrap();
+        identity.bindings(&method, &rules).unwrap().into_iter().map(|binding| binding.name).collect::<Vec<_>>()
+    };
+    assert_eq!(bound(json!({ "org": { "team": "web" }, "groups": [] })), ["team-web"]);
+    assert_eq!(bound(json!({})), ["alone", "guest"]);
+    assert_eq!(bound(json!({ "hasgroups": true })), ["guest"], "a withheld claim is not absent");
 }

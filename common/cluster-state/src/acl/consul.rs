@@ -89,6 +89,21 @@ pub enum ConsulAclChange {
     DeleteRole(RoleId),
 }
 
+impl ConsulAclChange {
+    /// Whether it involves the built-in read-only policy, which older servers do not have.
+    pub fn needs_read_only_policy(&self) -> bool {
+        let grants = match self {
+            Self::Bootstrap(token) | Self::AddToken(token) | Self::UpdateToken(token) => &token.grants,
+            Self::SetRole(role) => &role.grants,
+            Self::SetPolicy(ConsulPolicy { id, .. }) | Self::DeletePolicy(id) => {
+                return *id == ConsulPolicy::GLOBAL_READ_ONLY;
+            }
+            Self::DeleteTokens(_) | Self::DeleteRole(_) => return false,
+        };
+        grants.policies.contains(&ConsulPolicy::GLOBAL_READ_ONLY)
+    }
+}
+
 /// All of Consul's records, for snapshots, in the order of their ids. Built-in ones are included once they are changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConsulAclRecords {
@@ -133,18 +148,35 @@ impl ConsulToken {
 
 impl ConsulPolicy {
     pub const GLOBAL_MANAGEMENT: PolicyId = PolicyId(Uuid::from_u128(1));
+    pub const GLOBAL_READ_ONLY: PolicyId = PolicyId(Uuid::from_u128(2));
 
-    /// The policy `global-management` of a new cluster. Only its name and description can be changed.
+    /// Whether every cluster has this policy. Only the name and the description of such a policy can be changed.
+    pub fn is_built_in(id: PolicyId) -> bool {
+        id == Self::GLOBAL_MANAGEMENT || id == Self::GLOBAL_READ_ONLY
+    }
+
+    /// The built-in policies of a new cluster.
+    pub fn all_built_in() -> [Self; 2] {
+        let description = "Builtin Policy that grants unlimited read-only access to all components";
+        let read_only = Self::built_in(Self::GLOBAL_READ_ONLY, "builtin/global-read-only", description, "read");
+        [Self::global_management(), read_only]
+    }
+
     pub fn global_management() -> Self {
-        let unnamed = ["acl", "keyring", "mesh", "operator", "peering"].map(|rule| format!("{rule} = \"write\"\n"));
+        let description = "Builtin Policy that grants unlimited access";
+        Self::built_in(Self::GLOBAL_MANAGEMENT, "global-management", description, "write")
+    }
+
+    fn built_in(id: PolicyId, name: &str, description: &str, verb: &str) -> Self {
+        let unnamed = ["acl", "keyring", "mesh", "operator", "peering"].map(|rule| format!("{rule} = \"{verb}\"\n"));
         let named = ["agent", "event", "key", "node", "query", "session"]
-            .map(|rule| format!("{rule}_prefix \"\" {{\n  policy = \"write\"\n}}\n"));
-        let services = "service_prefix \"\" {\n  policy     = \"write\"\n  intentions = \"write\"\n}\n";
+            .map(|rule| format!("{rule}_prefix \"\" {{\n  policy = \"{verb}\"\n}}\n"));
+        let services = format!("service_prefix \"\" {{\n  policy     = \"{verb}\"\n  intentions = \"{verb}\"\n}}\n");
         Self {
-            id: Self::GLOBAL_MANAGEMENT,
-            name: "global-management".to_owned(),
-            description: "Builtin Policy that grants unlimited access".to_owned(),
-            rules: unnamed.concat() + &named.concat() + services,
+            id,
+            name: name.to_owned(),
+            description: description.to_owned(),
+            rules: unnamed.concat() + &named.concat() + &services,
             datacenters: Vec::new(),
             created_at_index: BUILT_IN_INDEX,
             modified_at_index: BUILT_IN_INDEX,

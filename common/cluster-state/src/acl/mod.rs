@@ -131,6 +131,7 @@ pub struct AclRecords {
 impl AclChange {
     pub fn feature_level(&self) -> u32 {
         match self {
+            Self::Consul(change) if change.needs_read_only_policy() => features::CONSUL_ACL_DEFAULTS,
             Self::Consul(_) | Self::PublishSettings { .. } | Self::Sso(_) | Self::Login { .. } => features::CONSUL_ACLS,
             Self::Replicate(_) => features::ACL_REPLICATION,
             Self::RetypeToken(_) => features::ACL_TOKEN_DETAILS,

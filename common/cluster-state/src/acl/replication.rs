@@ -87,7 +87,7 @@ impl ReplicatedObject {
         match self {
             Self::Token(token) => token.is_global,
             Self::ConsulToken(token) => !token.is_local,
-            Self::ConsulPolicy(policy) => policy.id != ConsulPolicy::GLOBAL_MANAGEMENT,
+            Self::ConsulPolicy(policy) => !ConsulPolicy::is_built_in(policy.id),
             Self::Namespace(_) | Self::Policy(_) | Self::Role(_) | Self::ConsulRole(_) => true,
         }
     }

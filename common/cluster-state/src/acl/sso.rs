@@ -21,6 +21,8 @@ pub struct AuthMethod {
     pub is_default: bool,
     /// Whether it issues global tokens.
     pub is_global: bool,
+    /// Whether Consul's API was given `local`, which it then returns, although it is the default.
+    pub is_explicitly_local: bool,
     /// Zero, which only Consul's API allows: tokens are valid until their logout.
     pub token_ttl: Duration,
     pub token_name_format: String,

@@ -100,3 +100,11 @@ pub const JOIN_TOKEN_REVOCATION: u32 = 12;
 pub const TASK_FINDINGS: u32 = 12;
 /// Nodes report the crashes of their daemons as events.
 pub const DAEMON_CRASHES: u32 = 12;
+/// Consul's built-in read-only policy exists, and an auth method records that it was explicitly made local.
+pub const CONSUL_ACL_DEFAULTS: u32 = 12;
+/// A task may have a `pre_stop` command.
+pub const PRE_STOP: u32 = 12;
+/// The lists of a namespace keep their order.
+pub const NAMESPACE_LIST_ORDER: u32 = 12;
+/// A session on a node with an agent may use checks that were registered through the catalog.
+pub const SESSION_CATALOG_CHECKS: u32 = 12;

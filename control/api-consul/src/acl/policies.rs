@@ -80,8 +80,8 @@ pub(crate) async fn update(
     let catalog = state.snapshot();
     let existing = catalog.acl().consul_policy(parse_id(&options, &id)?);
     let existing = existing.ok_or_else(|| invalid(&options, &format!("cannot find policy {id}")))?;
-    if existing.id == ConsulPolicy::GLOBAL_MANAGEMENT && body.rules.as_ref() != Some(&existing.rules) {
-        return Err(invalid(&options, "Changing the Rules for the builtin global-management policy is not permitted"));
+    if let Some(name) = built_in_name(existing.id).filter(|_| body.rules.as_ref() != Some(&existing.rules)) {
+        return Err(invalid(&options, &format!("Changing the Rules for the builtin {name} policy is not permitted")));
     }
     set(&state, &options, existing.id, existing.modified_at_index, body).await
 }
@@ -89,7 +89,9 @@ pub(crate) async fn update(
 /// `seen` keeps an update from bringing back a policy that has just been deleted.
 async fn set(state: &ServerState, options: &QueryOptions, id: PolicyId, seen: Index, body: Policy) -> ApiResult {
     let Policy { name, description, rules, datacenters, .. } = body;
-    check_name(options, "Policy", &name, NAME_BYTES_MAX)?;
+    if built_in_name(id).as_ref() != Some(&name) {
+        check_name(options, "Policy", &name, NAME_BYTES_MAX)?;
+    }
     if state.snapshot().acl().consul_policy_named(&name).is_some_and(|other| other.id != id) {
         return Err(invalid(options, &format!("Invalid Policy: A Policy with Name {name:?} already exists")));
     }
@@ -110,11 +112,16 @@ pub(crate) async fn delete(
     ConsulParams { options, .. }: ConsulParams,
 ) -> ApiResult {
     let id = parse_id(&options, &id)?;
-    if id == ConsulPolicy::GLOBAL_MANAGEMENT {
-        return Err(invalid(&options, "Delete operation not permitted on the builtin global-management policy"));
+    if let Some(name) = built_in_name(id) {
+        return Err(invalid(&options, &format!("Delete operation not permitted on the builtin {name} policy")));
     }
     let index = propose(&state, &options, ConsulAclChange::DeletePolicy(id), None).await?;
     Ok(json_response(&state, &options, index, &true))
+}
+
+/// The original name of a built-in policy.
+fn built_in_name(id: PolicyId) -> Option<String> {
+    ConsulPolicy::all_built_in().into_iter().find(|policy| policy.id == id).map(|policy| policy.name)
 }
 
 pub(super) fn to_policy(policy: &ConsulPolicy) -> Policy {

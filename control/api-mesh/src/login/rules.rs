@@ -70,6 +70,13 @@ async fn set(state: &ServerState, options: &QueryOptions, rule: BindingRule) -> 
     let missing = || HttpError::bad_request(format!("ACL auth method {name:.128?} not found; create it first"));
     let method = state.snapshot().acl().auth_method(api, name).cloned().ok_or_else(missing)?;
     sso::rule::check(&rule, &method).map_err(invalid)?;
+    if let Some(problem) = sso::rule::unmapped_claim(&rule, &method) {
+        // Nomad and Consul accept such a rule, and scripts rely on that when they add the mapping afterwards.
+        if !options.compatibility_mode {
+            return Err(invalid(problem));
+        }
+        tracing::warn!(rule = %id, %problem, "the binding rule matches nobody until its claim is mapped");
+    }
     let index = propose(state, SsoChange::SetRule(Box::new(rule))).await?;
     let stored = state.snapshot().acl().binding_rule(api, id).cloned();
     let stored = stored.ok_or_else(|| HttpError::internal("the binding rule was deleted concurrently"))?;

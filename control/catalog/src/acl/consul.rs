@@ -1,4 +1,4 @@
-//! Consul's tokens, policies and roles. The anonymous token and the policy `global-management` always exist.
+//! Consul's tokens, policies and roles. The anonymous token and the built-in policies always exist.
 
 use super::{Acl, POLICIES_MAX, RULES_BYTES_MAX, TOKENS_MAX};
 use crate::ApplyContext;
@@ -91,6 +91,9 @@ impl Acl {
             ConsulAclChange::DeletePolicy(ConsulPolicy::GLOBAL_MANAGEMENT) => {
                 return Err(invalid("global-management", "the built-in policy cannot be deleted"));
             }
+            ConsulAclChange::DeletePolicy(ConsulPolicy::GLOBAL_READ_ONLY) => {
+                return Err(invalid("builtin/global-read-only", "the built-in policy cannot be deleted"));
+            }
             ConsulAclChange::DeletePolicy(id) => {
                 self.consul.policies.remove(id);
             }
@@ -142,10 +145,11 @@ impl Acl {
             return Err(invalid(name, "another policy has this name"));
         }
         let existing = self.consul_policy(policy.id);
-        if existing.is_none() && self.consul.policies.len() >= POLICIES_MAX {
+        // The read-only policy does not count, because servers without it must refuse the same commands.
+        if existing.is_none() && self.consul.policies.len() > POLICIES_MAX {
             return Err(invalid(name, "reached the limit of 4096 ACL policies; delete some first"));
         }
-        let built_in = existing.filter(|existing| existing.id == ConsulPolicy::GLOBAL_MANAGEMENT);
+        let built_in = existing.filter(|existing| ConsulPolicy::is_built_in(existing.id));
         if built_in.is_some_and(|built_in| built_in.rules != policy.rules || !policy.datacenters.is_empty()) {
             return Err(invalid(name, "only the name and the description of the built-in policy can be changed"));
         }
@@ -197,17 +201,23 @@ impl ConsulAclTables {
     /// Leaves out unchanged built-in records, so that a cluster below their feature level writes nothing new.
     pub(super) fn records(&self) -> ConsulAclRecords {
         let anonymous = ConsulToken::anonymous();
-        let management = ConsulPolicy::global_management();
+        let built_in = ConsulPolicy::all_built_in();
         ConsulAclRecords {
             tokens: self.tokens.values().map(AsRef::as_ref).filter(|token| **token != anonymous).cloned().collect(),
-            policies: self.policies.values().map(AsRef::as_ref).filter(|one| **one != management).cloned().collect(),
+            policies: self
+                .policies
+                .values()
+                .map(AsRef::as_ref)
+                .filter(|one| !built_in.contains(one))
+                .cloned()
+                .collect(),
             roles: self.roles.values().map(AsRef::as_ref).cloned().collect(),
             bootstrapped_at: self.bootstrapped_at,
         }
     }
 
     pub(super) fn from_records(records: ConsulAclRecords) -> Self {
-        let policies = [ConsulPolicy::global_management()].into_iter().chain(records.policies);
+        let policies = ConsulPolicy::all_built_in().into_iter().chain(records.policies);
         let mut tables = Self {
             tokens: OrdMap::new(),
             policies: policies.map(|policy| (policy.id, Arc::new(policy))).collect(),

@@ -123,7 +123,8 @@ impl Acl {
         let (count, max) = match object {
             Object::Namespace(_) => (namespaces.table().len(), NAMESPACES_MAX),
             Object::Policy(_) => (self.policies.len(), POLICIES_MAX),
-            Object::ConsulPolicy(_) => (self.consul.policies.len(), POLICIES_MAX),
+            // Without the built-in read-only policy, which older servers do not have.
+            Object::ConsulPolicy(_) => (self.consul.policies.len() - 1, POLICIES_MAX),
             Object::Role(_) => (self.roles.len(), POLICIES_MAX),
             Object::ConsulRole(_) => (self.consul.roles.len(), POLICIES_MAX),
             Object::Token(_) => (self.tokens.len(), TOKENS_MAX),

@@ -99,7 +99,8 @@ def policies(api: Client) -> dict:
     api.get(path, id="x", name="invalid", text="UUID must be 36 characters")
     api.get("/v1/acl/policy/name/keys", **HASH)
     api.get("/v1/acl/policy/name/missing", text="ACL not found")
-    api.get("/v1/acl/policies", view=by("Name"), **HASH)
+    # Consul 1.7 has no read-only policy yet.
+    api.get("/v1/acl/policies", view=lambda found: by("Name")(one for one in found if "/" not in one["Name"]), **HASH)
     api.put(path, other | {"Name": "renamed", "Datacenters": []}, id=other["ID"], **HASH)
     api.put(path, other | {"ID": UNKNOWN}, id=other["ID"], name="other id")
     api.put(path, {"Name": "x"}, id=UNKNOWN, name="unknown")
