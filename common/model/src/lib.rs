@@ -81,7 +81,7 @@ pub use job::source::JobSource;
 pub use job::workload::{OnNewToken, SecretProvider, TaskSecret, VaultAccess, WorkloadIdentity};
 pub use job::{
     Action, CniNetwork, DnsConfig, Job, JobKind, Lifecycle, LifecycleHook, LogConfig, Network, NetworkMode,
-    PortRequest, REGION_DEFAULT, Resources, Task, TaskGroup,
+    PortRequest, PreStop, REGION_DEFAULT, Resources, Task, TaskGroup,
 };
 pub use mesh::entry::{ConfigEntry, StoredEntries};
 pub use mesh::guard::{GuardedPort, PortGuard, RoutedAlloc};

@@ -451,6 +451,12 @@ fn an_action_has_a_plain_name_and_a_command() {
 }
 
 #[test]
+fn a_pre_stop_block_needs_its_command() {
+    let found = problems(&around("", "pre_stop {\nargs = [\"-s\"]\n}"));
+    assert!(found[0].starts_with("5:1: ") && found[0].contains("command"), "{found:?}");
+}
+
+#[test]
 fn every_block_that_nomad_knows_is_known_here() {
     check(&around("", "schedule {}"), &["5:1: block `schedule` is not supported yet"]);
 }

@@ -85,6 +85,7 @@ const TESTS: &[(&str, Test)] = &[
     ("tasks_restart_when_their_network_is_recreated", tasks_restart_when_their_network_is_recreated),
     ("an_exit_is_persisted_before_its_supervisor_is_removed", an_exit_is_persisted_before_its_supervisor_is_removed),
     ("unlisted_allocations_stop", unlisted_allocations_stop),
+    ("pre_stop_runs_before_the_kill_signal", pre_stop_runs_before_the_kill_signal),
     ("output_can_be_read_while_the_task_writes", output_can_be_read_while_the_task_writes),
     ("batch_work_completes_once_and_fails_by_its_policy", lifecycle::batch_work_completes_once_and_fails_by_its_policy),
     ("a_batch_instance_waits_for_its_predecessor", lifecycle::a_batch_instance_waits_for_its_predecessor),
@@ -451,6 +452,32 @@ fn unlisted_allocations_stop(harness: &Harness) {
     agent.wait("one allocation only", |reports| reports.len() == 1);
     assert!(began.elapsed() >= Duration::from_secs(2), "it ignores SIGTERM and has 2 s until SIGKILL");
     agent.wait_one(&kept, "still running", |update| update.client == ClientStatus::Running && restarts(update) == 0);
+}
+
+fn pre_stop_runs_before_the_kill_signal(harness: &Harness) {
+    let agent = harness.agent();
+    for (number, rest, failure) in
+        [(21, "true", None), (22, "exit 3", Some("exit code 3")), (23, "sleep 600", Some("timed out"))]
+    {
+        let log = harness.dir.path().join(format!("order-{number}"));
+        let append = |word: &str| format!("echo {word} >> {}", log.display());
+        let script = format!("trap '{}; exit' TERM; {}; sleep 600 & wait", append("signal"), append("ready"));
+        let mut alloc = harness.alloc(number, &script, 1);
+        let task = &mut Arc::make_mut(&mut alloc.job).groups[0].tasks[0];
+        let args = vec!["-c".to_owned(), format!("{}; {rest}", append("pre_stop"))];
+        task.pre_stop = Some(Box::new(model::PreStop { command: "/bin/sh".to_owned(), args }));
+        task.kill_timeout = Duration::from_secs(8);
+        agent.push(2 * number as u64, std::slice::from_ref(&alloc));
+        agent.block_on(wait_for_async("the task's trap", Limit::secs(20), async || log.exists()));
+
+        alloc.desired = DesiredStatus::Stop;
+        agent.push(2 * number as u64 + 1, std::slice::from_ref(&alloc));
+        let report = agent.wait_one(&alloc, "the end", |update| update.client.is_terminal());
+        assert_eq!(std::fs::read_to_string(&log).unwrap(), "ready\npre_stop\nsignal\n");
+        let history = format!("{:?}", report.task_states["server"]);
+        assert_eq!(history.contains("Pre-Stop Failed"), failure.is_some(), "{history}");
+        assert!(history.contains(failure.unwrap_or("Pre-Stop")), "{history}");
+    }
 }
 
 fn output_can_be_read_while_the_task_writes(harness: &Harness) {

@@ -13,6 +13,8 @@ pub fn job_level(job: &Job) -> u32 {
     let repeats_dispatches = job.periodic.is_some() && (job.parameterized.is_some() || job.parent.is_some());
     if job.groups.iter().any(|group| group.update.is_some_and(|policy| policy.limit_explicit.is_some())) {
         features::DISRUPTION_GATE
+    } else if job.groups.iter().flat_map(|group| &group.tasks).any(|task| task.pre_stop.is_some()) {
+        features::PRE_STOP
     } else if job.multiregion.is_some() {
         features::MULTIREGION_JOBS
     } else if services(job).any(|one| [&one.meta, &one.canary_meta].into_iter().any(RegionPolicy::is_in)) {

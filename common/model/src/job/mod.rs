@@ -174,7 +174,8 @@ pub struct Task {
     pub csi: Option<CsiService>,
     /// The file below `local/` that the payload of a dispatch is written to.
     pub payload_file: Option<String>,
-    /// Time between the kill signal and SIGKILL.
+    pub pre_stop: Option<Box<PreStop>>,
+    /// Time for `pre_stop` and the kill signal together, after which the task gets SIGKILL.
     pub kill_timeout: Duration,
     /// A signal name such as `SIGTERM`. `None`: SIGINT, as in Nomad's exec drivers.
     pub kill_signal: Option<String>,
@@ -186,6 +187,13 @@ pub struct Task {
     /// Names are unique.
     pub secrets: Vec<TaskSecret>,
     pub scaling: Vec<TaskScaling>,
+}
+
+/// A command that runs in a task before its kill signal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PreStop {
+    pub command: String,
+    pub args: Vec<String>,
 }
 
 /// A command that operators may run in a task by its name.
@@ -541,6 +549,7 @@ impl Task {
             volume_mounts: Vec::new(),
             csi: None,
             payload_file: None,
+            pre_stop: None,
             kill_timeout: DEFAULT_KILL_TIMEOUT,
             kill_signal: None,
             services: Vec::new(),

@@ -6,7 +6,7 @@ use super::{
 use crate::section::BlockSchema;
 use crate::{dynamic, variables};
 
-pub(crate) const SCHEMAS: [&BlockSchema; 64] = [
+pub(crate) const SCHEMAS: [&BlockSchema; 65] = [
     &FILE,
     &JOB,
     &group::GROUP,
@@ -19,6 +19,7 @@ pub(crate) const SCHEMAS: [&BlockSchema; 64] = [
     &task::DISPATCH_PAYLOAD,
     &task::CSI_PLUGIN,
     &task::ACTION,
+    &task::PRE_STOP,
     &group::NETWORK,
     &group::PORT,
     &group::DNS,

@@ -9,7 +9,7 @@ use model::job::DEFAULT_KILL_TIMEOUT;
 use model::job::driver::validation;
 use model::{
     Action, CsiRole, CsiService, DeviceRequest, ExecConfig, Lifecycle, LifecycleHook, LogConfig, Plugin, PluginConfig,
-    Resources, Task, TaskDriver, TaskSecret, VaultAccess,
+    PreStop, Resources, Task, TaskDriver, TaskSecret, VaultAccess,
 };
 use std::time::Duration;
 
@@ -36,6 +36,7 @@ pub(crate) const TASK: BlockSchema = BlockSchema {
         "csi_plugin",
         "consul",
         "action",
+        "pre_stop",
         "secret",
         "scaling",
     ],
@@ -53,6 +54,8 @@ pub(crate) const CSI_PLUGIN: BlockSchema = BlockSchema {
 };
 pub(crate) const ACTION: BlockSchema =
     BlockSchema { name: "action", keys: &["command", "args"], blocks: &[], unsupported: &[], default_only: &[] };
+pub(crate) const PRE_STOP: BlockSchema =
+    BlockSchema { name: "pre_stop", keys: &["command", "args"], blocks: &[], unsupported: &[], default_only: &[] };
 pub(crate) const DISPATCH_PAYLOAD: BlockSchema =
     BlockSchema { name: "dispatch_payload", keys: &["file"], blocks: &[], unsupported: &[], default_only: &[] };
 pub(crate) const CONFIG: BlockSchema = BlockSchema {
@@ -121,6 +124,7 @@ impl Reader<'_, '_, '_> {
             payload_file: self.payload_file(&section),
             kill_timeout: self.duration(section.get("kill_timeout"), DEFAULT_KILL_TIMEOUT),
             kill_signal: self.signal(section.get("kill_signal")),
+            pre_stop: self.pre_stop(&section),
             services: self.services(&section, &context),
             logs: self.logs(&section),
             meta,
@@ -175,6 +179,13 @@ impl Reader<'_, '_, '_> {
         let name = self.label(block);
         self.check_rule(&block.ident, "an action", job_validation::action_name(&name));
         Action { name, command: self.required_text(block, &section, "command"), args: self.texts(section.get("args")) }
+    }
+
+    fn pre_stop(&mut self, section: &Section<'_>) -> Option<Box<PreStop>> {
+        let block = section.one("pre_stop", self.source)?;
+        let section = self.section(&block.body, &PRE_STOP);
+        let command = self.required_text(block, &section, "command");
+        Some(Box::new(PreStop { command, args: self.texts(section.get("args")) }))
     }
 
     fn payload_file(&mut self, section: &Section<'_>) -> Option<String> {

@@ -65,10 +65,12 @@ impl<'a> Feasibility<'a> {
         let egress = group.has_egress_policy().then(|| Checker::new("${attr.mesh.egress}", Operator::Equal, "true"));
         let has_secrets = group.tasks.iter().any(|task| !task.secrets.is_empty());
         let secrets = has_secrets.then(|| Checker::new("${attr.meshctl.secrets}", Operator::Equal, "true"));
+        let has_pre_stop = group.tasks.iter().any(|task| task.pre_stop.is_some());
+        let pre_stop = has_pre_stop.then(|| Checker::new("${attr.meshctl.pre_stop}", Operator::Equal, "true"));
         // An older one would ignore gateways, exposed paths and the proxy's settings.
         let proxies =
             group.has_proxy_features().then(|| Checker::new("${attr.meshctl.proxy_features}", Operator::Equal, "true"));
-        let of_agents = in_mesh.into_iter().chain(proxies).chain(guards).chain(egress).chain(secrets);
+        let of_agents = in_mesh.into_iter().chain(proxies).chain(guards).chain(egress).chain(secrets).chain(pre_stop);
         let (of_company, of_nodes): (Vec<_>, Vec<_>) =
             constraints(job, group).map(Checker::of).chain(of_agents).partition(Checker::refers_to_jobs);
         let (of_node, of_class) = of_nodes.into_iter().partition(Checker::is_node_specific);

@@ -22,6 +22,7 @@ mod launch;
 mod launch_limiter;
 mod network;
 mod observe;
+mod pre_stop;
 mod reports;
 mod requests;
 mod setup;

@@ -1,7 +1,7 @@
 //! Kills tasks, and cleans up after a task's process has ended. The order of the kills and their `shutdown_delay` are
 //! decided in `state_machine/kill.rs` and `state_machine/termination.rs`.
 
-use super::{Runner, SUPERVISOR_RETRY, task_of};
+use super::{Runner, SUPERVISOR_RETRY, pre_stop, task_of};
 use crate::EventMessage;
 use crate::cleanup::gc;
 use crate::state_machine::{Event, TaskEnd};
@@ -49,8 +49,17 @@ impl Runner {
             None => DEFAULT_KILL_TIMEOUT,
         };
 
+        let command = job_task.and_then(|job_task| job_task.pre_stop.clone());
+        let record = self.outbox.history_writer(vec![task.to_owned()]);
+
         let _span = self.task_span(task).entered();
-        let work = self.spawn(request_kill(handle, signal, timeout));
+        let work = self.spawn(async move {
+            let time_left = match command {
+                Some(command) => pre_stop::run(&handle, &command, timeout, record).await,
+                None => timeout,
+            };
+            request_kill(handle, signal, time_left).await;
+        });
         self.abort_when_task_ends(task, work);
         KillProgress::Requested
     }

@@ -226,6 +226,7 @@ impl From<&model::Task> for Task {
             kill_signal: Some(task.kill_signal.clone().unwrap_or_default()),
             log_config: Some((&task.logs).into()),
             actions: each(&task.actions),
+            pre_stop: task.pre_stop.as_deref().map(PreStop::from),
             secrets: each(&task.secrets),
             scaling_policies: each(&task.scaling).filter(|policies| !policies.is_empty()),
             others: UnknownFields::new(),
@@ -243,6 +244,13 @@ impl From<&model::TaskSecret> for Secret {
             config: None,
             others: UnknownFields::new(),
         }
+    }
+}
+
+impl From<&model::PreStop> for PreStop {
+    fn from(pre_stop: &model::PreStop) -> Self {
+        let model::PreStop { command, args } = pre_stop.clone();
+        Self { command: Some(command), args: Some(args), others: UnknownFields::new() }
     }
 }
 

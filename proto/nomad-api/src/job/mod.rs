@@ -211,6 +211,9 @@ nomad_struct!(Task {
     meta: BTreeMap<String, String>,
     kill_timeout: i64,
     kill_signal: String,
+    /// Not in Nomad.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pre_stop: PreStop,
     log_config: LogConfig,
     actions: Vec<Action>,
     scaling_policies: Vec<ScalingPolicy>,
@@ -218,6 +221,8 @@ nomad_struct!(Task {
 });
 
 nomad_struct!(Secret { name: String, provider: String, path: String, config: Map<String, Value> });
+
+nomad_struct!(PreStop { command: String, args: Vec<String> });
 
 nomad_struct!(Action { name: String, command: String, args: Vec<String> });
 

@@ -124,6 +124,7 @@ fn task() -> impl Strategy<Value = Task> {
             },
             kill_timeout: Duration::from_millis(kill),
             kill_signal: signal.then(|| "SIGTERM".to_owned()),
+            pre_stop: user.clone().map(|command| Box::new(model::PreStop { args: vec![command.clone()], command })),
             actions: user
                 .iter()
                 .map(|name| Action { name: name.clone(), command: name.clone(), args: vec![name.clone()] })

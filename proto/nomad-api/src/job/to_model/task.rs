@@ -68,6 +68,7 @@ impl Reader {
             payload_file: self.payload_file(task.dispatch_payload, path),
             kill_timeout: self.duration(kill_timeout, DEFAULT_KILL_TIMEOUT, &format!("{path}.KillTimeout")),
             kill_signal,
+            pre_stop: task.pre_stop.map(|pre_stop| self.pre_stop(pre_stop, &format!("{path}.PreStop"))),
             services: self.services(task.services, &task_scope, Some(&name), path),
             logs: self.logs(task.log_config, path),
             meta,
@@ -119,6 +120,14 @@ impl Reader {
             model::Action { name, command, args: action.args.unwrap_or_default() }
         };
         actions.into_iter().flatten().enumerate().map(convert).collect()
+    }
+
+    fn pre_stop(&mut self, pre_stop: PreStop, path: &str) -> Box<model::PreStop> {
+        for key in pre_stop.others.keys() {
+            self.unsupported(format!("{path}.{key}"));
+        }
+        let command = self.text(pre_stop.command, &format!("{path}.Command"));
+        Box::new(model::PreStop { command, args: pre_stop.args.unwrap_or_default() })
     }
 
     fn payload_file(&mut self, payload: Option<DispatchPayload>, path: &str) -> Option<String> {

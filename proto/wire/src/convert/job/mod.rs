@@ -17,7 +17,7 @@ use crate::pb;
 use model::{
     Action, CniNetwork, DisconnectPolicy, DisruptionBudget, DnsConfig, Job, JobId, JobKind, JobSource, Lifecycle,
     LifecycleHook, LogConfig, MigratePolicy, Network, NetworkMode, Parameterized, PayloadRule, Periodic, PortRequest,
-    ReschedulePolicy, Resources, SecretProvider, Task, TaskGroup, TaskSecret, Timestamp,
+    PreStop, ReschedulePolicy, Resources, SecretProvider, Task, TaskGroup, TaskSecret, Timestamp,
 };
 use std::sync::Arc;
 
@@ -249,6 +249,7 @@ impl ToPb<pb::Task> for Task {
             identities: all(&self.identities),
             vault: self.vault.as_ref().map(ToPb::to_pb),
             actions: all(&self.actions),
+            pre_stop: self.pre_stop.as_deref().cloned().map(|PreStop { command, args }| pb::PreStop { command, args }),
             secrets: all(&self.secrets),
             scaling: all(&self.scaling),
         }
@@ -283,6 +284,7 @@ impl ToModel<Task> for pb::Task {
             identities: list(self.identities, "identities")?,
             vault: optional(self.vault, "vault")?,
             actions: list(self.actions, "actions")?,
+            pre_stop: self.pre_stop.map(|pb::PreStop { command, args }| Box::new(PreStop { command, args })),
             secrets: list(self.secrets, "secrets")?,
             scaling: list(self.scaling, "scaling")?,
         })
