@@ -76,7 +76,17 @@ pub(crate) async fn introduce(
     let channel = pki::channel(address, SERVER_NAME, pki::pinned_client_config(&leaf))?;
     let Proofs { mac, proofs } = Transcript::new("asks", &nonce, &digest, own).prove(trust)?;
     let Introduction { name, rpc_address, expect, met, met_at, .. } = own.clone();
-    let request = pb::IntroduceRequest { nonce: nonce.to_vec(), name, rpc_address, expect, met, mac, met_at, proofs };
+    let request = pb::IntroduceRequest {
+        nonce: nonce.to_vec(),
+        name,
+        rpc_address,
+        expect,
+        met,
+        mac,
+        met_at,
+        proofs,
+        region: trust.region.clone(),
+    };
     let reply = tokio::time::timeout(CALL_TIMEOUT, JoinClient::new(channel).introduce(request)).await;
     let reply = reply
         .map_err(|_| IntroduceError::TimedOut)?
@@ -137,7 +147,7 @@ pub(crate) async fn verify_request(
     leaf: &[u8; 32],
     request: pb::IntroduceRequest,
 ) -> Result<(Vec<u8>, Introduction), Status> {
-    let pb::IntroduceRequest { nonce, name, rpc_address, expect, met, mac, met_at, proofs } = request;
+    let pb::IntroduceRequest { nonce, name, rpc_address, expect, met, mac, met_at, proofs, region } = request;
     let is_valid = nonce.len() == 32 && is_valid_name(&name) && rpc_address.parse::<SocketAddr>().is_ok();
     if !is_valid || met.len().max(met_at.len()) > PEERS_MAX {
         return Err(Status::invalid_argument("invalid introduction"));
@@ -145,6 +155,14 @@ pub(crate) async fn verify_request(
     let introduction = Introduction { name, rpc_address, expect, met, met_at, token: String::new() };
     let transcript = Transcript::new("asks", &nonce, leaf, &introduction);
     trust.check_caller(Role::Server, caller, &transcript.parts(), &Proofs { mac, proofs }).await?;
+    if !region.is_empty() && region != trust.region {
+        tracing::warn!(name = introduction.name, "refused to form a cluster with a server of another region");
+        return Err(Status::failed_precondition(format!(
+            "that server is in the region `{}`, and this one in `{region:.63}`; link regions with `meshctl region \
+             invite`, or give all servers of a cluster the same `region`",
+            trust.region
+        )));
+    }
     Ok((nonce, introduction))
 }
 

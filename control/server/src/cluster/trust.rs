@@ -20,6 +20,8 @@ use tonic::Status;
 pub(crate) struct JoinTrust {
     pub cluster_secret: Option<ClusterSecret>,
     pub secrets: JoinSecrets,
+    /// Servers of other regions are refused, even if they have the secret.
+    pub region: String,
 }
 
 /// What a message carries to authenticate its sender.
@@ -32,7 +34,11 @@ pub(crate) struct Proofs {
 
 impl JoinTrust {
     pub fn new(config: &ServerConfig) -> Self {
-        Self { cluster_secret: config.cluster_secret.clone(), secrets: config.join_secrets.clone() }
+        Self {
+            cluster_secret: config.cluster_secret.clone(),
+            secrets: config.join_secrets.clone(),
+            region: config.region.clone(),
+        }
     }
 
     pub fn has_secret(&self) -> bool {
@@ -107,7 +113,7 @@ mod tests {
 
     fn with_key() -> JoinTrust {
         let keys = vec![JoinKey::parse(&ClusterSecret::generate().unwrap().reveal()).unwrap()];
-        JoinTrust { cluster_secret: None, secrets: JoinSecrets { keys, ..JoinSecrets::default() } }
+        JoinTrust { secrets: JoinSecrets { keys, ..JoinSecrets::default() }, ..JoinTrust::default() }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Json, Router};
 use http_util::{Endpoints, HttpError};
+use metrics::{Family, Sample};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ pub fn waiting_router(config: &ServerConfig) -> Router {
         .route("/v1/agent/join", put(join).post(join))
         .route_layer(from_fn_with_state(Arc::clone(&config), require_loopback))
         .route("/v1/agent/health", get(health))
+        .route("/v1/metrics", get(waiting_metrics))
         .route("/v1/regions", get(async |State(config): Config| Json(json!([config.region]))))
         .route("/v1/status/leader", get(async |uri: Uri| if_stale(&uri, json!(""))))
         .route("/v1/status/peers", get(async |uri: Uri| if_stale(&uri, json!([]))))
@@ -80,6 +82,20 @@ async fn join(State(config): Config, uri: Uri) -> Result<Response, HttpError> {
 
 async fn health() -> (StatusCode, Json<Value>) {
     (StatusCode::INTERNAL_SERVER_ERROR, Json(json!({ "server": { "ok": false, "message": "No cluster leader" } })))
+}
+
+/// The metrics that alerts about a missing leader are based on.
+async fn waiting_metrics(uri: Uri) -> Response {
+    let families = vec![
+        Family::untyped("meshctl_raft_is_leader", "1 on the leader, else 0.").value(0.0),
+        Family::untyped("meshctl_raft_term", "The current Raft term.").value(0.0),
+    ];
+    if uri.query().unwrap_or_default().split('&').any(|pair| pair == "format=prometheus") {
+        return ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], metrics::encode(families)).into_response();
+    }
+    let gauge = |Sample { name, value, .. }| json!({ "Name": name, "Value": value as u64, "Labels": {} });
+    let gauges = families.into_iter().flat_map(Family::samples).map(gauge).collect();
+    Json(nomad_api::metrics(server_core::clock::now(), gauges)).into_response()
 }
 
 fn if_stale(uri: &Uri, answer: Value) -> Result<Json<Value>, HttpError> {

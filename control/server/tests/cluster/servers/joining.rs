@@ -83,6 +83,8 @@ async fn waiting_servers_serve_their_api_and_form_a_cluster_when_joined_at_an_al
             let (status, text) = send(server, "GET", "/v1/status/leader").await;
             assert!(status == 500 && text.starts_with("No cluster leader"), "{text}");
         }
+        let (status, text) = send(&s2, "GET", "/v1/metrics?format=prometheus").await;
+        assert!(status == 200 && text.contains("meshctl_raft_is_leader 0"), "{text}");
         assert!(send(&s2, "GET", "/v1/agent/members").await.1.contains("\"s2.global\""));
         let joined = send(&s2, "PUT", &format!("/v1/agent/join?address={alias}")).await;
         assert_eq!(joined, (200, r#"{"num_joined":1,"error":""}"#.to_owned()));
@@ -137,6 +139,19 @@ async fn forming_a_cluster_with_other_machines_needs_a_secret() {
         let error = start(&config).await.err().unwrap().to_string();
         assert!(error.contains("`encrypt`") && error.contains("`join.keys`"), "{peer}: {error}");
     }
+}
+
+#[tokio::test]
+async fn joining_a_server_of_another_region_fails_and_says_how_to_link_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let local = || JoinSecrets { local: true, ..JoinSecrets::default() };
+    let far = ServerConfig { region: "eu".to_owned(), ..expecting(dir.path(), "s2", 1, local()) };
+    let near = start(&expecting(dir.path(), "s1", 1, local())).await.unwrap();
+    let other = start(&far).await.unwrap();
+    let reply = put(&near, &format!("/v1/agent/join?address={}", far.rpc_bind), &json!({})).await.json();
+    assert!(reply["num_joined"] == 0 && reply["error"].as_str().unwrap().contains("region invite"), "{reply}");
+    near.shutdown().await;
+    other.shutdown().await;
 }
 
 #[tokio::test]
