@@ -76,7 +76,7 @@ fn options(settings: &Settings, listener: &Listener, port: u16, headers: &BTreeM
     };
     ListenerOptions {
         more_addresses: more_addresses(listener, port),
-        unix_sockets: listener.unix_sockets.iter().filter(|_| !listener.is_disabled).map(socket).collect(),
+        unix_sockets: listener.unix_sockets.iter().map(socket).collect(),
         response_headers: headers.clone().into_iter().collect(),
         ..ListenerOptions::default()
     }

@@ -40,6 +40,10 @@ impl<'a> Reader<'a> {
     /// The top level of one file, which is empty after a syntax error. HCL is tried as `preferred` first.
     pub fn parse(&mut self, file: usize, preferred: Grammar) -> Vec<Entry> {
         let (name, text) = &self.files[file];
+        // Tools that render configuration leave empty files behind, which are not valid JSON.
+        if text.trim().is_empty() {
+            return Vec::new();
+        }
         let is_json = has_extension(name, &["json"]) || usertext::json::is_object(text);
         let parsed = if is_json { syntax::parse_json(file, text) } else { syntax::parse_hcl(file, text, preferred) };
         parsed.unwrap_or_else(|SyntaxError { at, message }| {

@@ -109,9 +109,12 @@ impl Sections {
         let expected = if allows_sockets { "IP addresses or unix:// paths" } else { "IP addresses" };
         let parse = |text: &str| address_list(text).filter(|(_, sockets)| allows_sockets || sockets.is_empty());
         let parsed = self.addresses.as_mut().and_then(|section| reader.parsed(section, key, expected, None, parse));
-        let (ips, unix_sockets) = parsed.unwrap_or_default();
+        let (ips, mut unix_sockets) = parsed.unwrap_or_default();
         let port = self.ports.as_mut().and_then(|section| reader.number(section, key, -1, i32::from(u16::MAX)));
         let is_disabled = port == Some(-1) || (ips.is_empty() && !unix_sockets.is_empty());
+        if port == Some(-1) {
+            unix_sockets.clear();
+        }
         let mut ips = ips.into_iter();
         let first = ips.next().filter(|_| !is_disabled);
         let more_addresses = ips.filter(|_| !is_disabled).collect();
