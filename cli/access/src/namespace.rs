@@ -9,7 +9,6 @@ use cli_base::{lookup, spec_file};
 use cluster_state::{AllowDenyList, Namespace};
 use document::{Reader, Section};
 use serde::de::IgnoredAny;
-use std::collections::BTreeSet;
 use std::path::Path;
 
 #[derive(Subcommand)]
@@ -142,10 +141,8 @@ fn allow_deny_list(
     allowed: &'static str,
     denied: &'static str,
 ) -> AllowDenyList {
-    let mut set = |key| -> BTreeSet<String> {
-        reader.texts(section, key).unwrap_or_default().into_iter().map(|(_, name)| name).collect()
-    };
-    AllowDenyList { allowed: set(allowed), denied: set(denied) }
+    let mut list = |key| reader.strings(section, key).unwrap_or_default();
+    AllowDenyList { allowed: list(allowed), denied: list(denied) }
 }
 
 fn describe(namespace: &nomad_api::Namespace) -> String {
@@ -244,7 +241,7 @@ mod tests {
         assert_eq!(problems, Vec::<String>::new());
         assert_eq!((namespace.name.as_str(), namespace.default_pool()), ("dev", "dev"));
         assert_eq!(namespace.drivers.allowed.len() + namespace.network_modes.denied.len(), 3);
-        assert!(namespace.pools.denied.contains("prod-*") && namespace.meta["team"] == "a");
+        assert!(namespace.pools.denied.contains(&"prod-*".to_owned()) && namespace.meta["team"] == "a");
         assert!(namespace.allows_key("dev/a") && !namespace.allows_key("prod/a"));
         assert_eq!(read("name = \"a\"\nquotas = \"x\"").1.len(), 1);
     }

@@ -6,7 +6,7 @@ use model::namespace::{DEFAULT, check_name};
 use model::validation::invalid;
 use model::{Index, Job, Network, Task, TaskDriver, TaskGroup, ValidationError};
 use scalar::matches_glob;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 const DESCRIPTION_BYTES_MAX: usize = 256;
 /// Maximum size of a namespace's other data.
@@ -40,8 +40,9 @@ pub struct Namespace {
 /// A filter: the listed values are allowed, or all if none are listed, except for those that are denied.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct AllowDenyList {
-    pub allowed: BTreeSet<String>,
-    pub denied: BTreeSet<String>,
+    /// Both keep the order in which they were written, because Terraform would see another order as a change.
+    pub allowed: Vec<String>,
+    pub denied: Vec<String>,
 }
 
 /// A job or a registered service that holds a host or port for its namespace.
@@ -63,6 +64,14 @@ pub enum NamespaceChange {
 }
 
 impl AllowDenyList {
+    /// Brings the lists into the form in which servers below [`crate::features::NAMESPACE_LIST_ORDER`] store them.
+    pub fn sort(&mut self) {
+        for list in [&mut self.allowed, &mut self.denied] {
+            list.sort();
+            list.dedup();
+        }
+    }
+
     fn allows(&self, name: &str) -> bool {
         let matches = |pattern: &String| matches_glob(pattern, name);
         (self.allowed.is_empty() || self.allowed.iter().any(matches)) && !self.denied.iter().any(matches)

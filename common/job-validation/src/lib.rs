@@ -29,7 +29,9 @@ pub use limits::{
     PRIORITY_MAX, SCALING_POLICY_BYTES_MAX, WEIGHT_MAX,
 };
 pub use multiregion::region_names;
-pub use names::{action_name, duplicate, host_network, job_id, port_label, service_name_pattern, signal, task_name};
+pub use names::{
+    action_name, duplicate, host_network, job_id, named_port, port_label, service_name_pattern, signal, task_name,
+};
 pub use paths::{mount_point, perms, task_or_alloc_path, task_path, without_parent_steps};
 pub use service::{service_address, service_tags_and_meta};
 pub use shared_values::SharedValues;

@@ -85,6 +85,12 @@ pub fn duplicate<'a>(names: impl IntoIterator<Item = &'a str>) -> Option<&'a str
     names.into_iter().find(|name| !seen.insert(*name))
 }
 
+/// The port that a service or check names. `${NOMAD_PORT_api}` means the same as `api`.
+pub fn named_port(text: &str) -> &str {
+    let label = text.strip_prefix("${NOMAD_PORT_").and_then(|rest| rest.strip_suffix('}'));
+    label.filter(|label| port_label(label).is_ok()).unwrap_or(text)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -116,5 +122,11 @@ mod tests {
         assert!(valid.into_iter().all(|name| service_name_pattern(name).is_ok()));
         let invalid = ["db_${NOMAD_ALLOC_INDEX}", "${FROM_A_TEMPLATE}", "db-${meta.rack", "-${meta.rack}"];
         assert!(invalid.into_iter().all(|name| service_name_pattern(name).is_err()));
+    }
+
+    #[test]
+    fn a_port_may_be_named_by_its_variable() {
+        let named = ["${NOMAD_PORT_api}", "api", "${NOMAD_PORT_a}${B}"].map(named_port);
+        assert_eq!(named, ["api", "api", "${NOMAD_PORT_a}${B}"]);
     }
 }

@@ -85,6 +85,7 @@ fn parse_session(
     // A session created without this check does not end with its node, because its client may still be working there
     // while the node counts as down. On an external node, it is a check like any other.
     let is_tied = external_node.is_none() && checks.remove(NODE_CHECK_ID);
+    let external_node = external_node.or_else(|| catalog_record_with_checks(catalog, node_id?, &checks));
     let text = body.ttl.clone().unwrap_or_default();
     let ttl = parse_ttl(&text)?;
     let details = SessionDetails {
@@ -118,11 +119,20 @@ fn node(catalog: &Catalog, name: &str) -> Result<(Option<NodeId>, Option<String>
     }
 }
 
+/// The name of the record beside an agent's node, if one of these checks was registered there through the catalog.
+fn catalog_record_with_checks(catalog: &Catalog, node: NodeId, checks: &BTreeSet<String>) -> Option<String> {
+    let name = &catalog.nodes().get(node)?.name;
+    let is_used = checks.iter().any(|id| catalog.registrations().external_check(name, id).is_some());
+    (is_used && catalog.feature_level() >= cluster_state::features::SESSION_CATALOG_CHECKS).then(|| name.clone())
+}
+
 /// Says in Consul's words what the catalog would refuse.
 fn check_checks(catalog: &Catalog, session: &LockSession) -> Result<(), HttpError> {
     let find = |id: &str| -> Option<&NodeCheck> {
-        if let Some(node) = &session.details.external_node {
-            return catalog.registrations().external_check(node, id).map(|external| &external.check);
+        if let Some(node) = &session.details.external_node
+            && let Some(external) = catalog.registrations().external_check(node, id)
+        {
+            return Some(&external.check);
         }
         let of_services = catalog.registrations().node_services(session.node_id?).flat_map(|service| &service.checks);
         catalog.registrations().node_checks(session.node_id?).iter().chain(of_services).find(|check| check.id == id)

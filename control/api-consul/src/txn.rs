@@ -20,8 +20,8 @@ use cluster_state::store::lock::LockedWrite;
 use cluster_state::{Command, ExternalChange, ExternalId, ExternalOp, KvChange, Refusal, TxnOp, TxnResult};
 use consul_api::{CatalogNodeRequest, Style, TxnCheckOp, TxnError, TxnKvOp, TxnNodeOp, TxnResponse, TxnServiceOp};
 use http_util::read_body;
-use model::Index;
 use model::discovery::external::external_instance_id;
+use model::{Index, LockSessionId};
 use server::ServerState;
 use server::raft::ProposeError;
 use std::collections::BTreeSet;
@@ -40,14 +40,19 @@ pub(crate) async fn run(State(state): State<Arc<ServerState>>, options: QueryOpt
         return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     let parser = StepParser::new(&state, &operations).await?;
+    let without_session = positions_without_session(&operations);
     let steps = match parser.authorized_steps(&options, operations) {
         Ok(steps) => steps,
-        Err((op_index, error)) => {
-            let Some(what) = as_failed_operation(&error).filter(|_| parser.style == Style::Consul) else {
-                return Err(error);
-            };
-            let (errors, meta) = (Some(vec![TxnError { op_index, what }]), Some(query_meta(&state, &options)));
-            return Ok((StatusCode::CONFLICT, axum::Json(TxnResponse { results: None, errors, meta })).into_response());
+        Err(failures) => {
+            let errors = failures.into_iter().map(|(op_index, error)| {
+                match as_failed_operation(&error).filter(|_| parser.style == Style::Consul) {
+                    Some(what) => Ok(TxnError { op_index, what }),
+                    None => Err(error),
+                }
+            });
+            let errors = Some(errors.collect::<Result<_, _>>()?);
+            let response = TxnResponse { results: None, errors, meta: Some(query_meta(&state, &options)) };
+            return Ok((StatusCode::CONFLICT, axum::Json(response)).into_response());
         }
     };
     parser.add_records_beside_agents(&steps).await?;
@@ -70,10 +75,20 @@ pub(crate) async fn run(State(state): State<Arc<ServerState>>, options: QueryOpt
         }
         TxnResult::External(record) => Some(external_nodes::txn_result(&catalog, record, style)),
     })?;
+    for error in body.errors.iter_mut().flatten().filter(|error| without_session.contains(&error.op_index)) {
+        "missing session".clone_into(&mut error.what);
+    }
     body.meta = (!has_writes).then(|| query_meta(&state, &options));
     let mut response = json_response(&state, &options, index, &body);
     *response.status_mut() = status;
     Ok(response)
+}
+
+/// The locks and unlocks that name no session. They fail along with the other operations, not before them.
+fn positions_without_session(operations: &[consul_api::TxnOp]) -> BTreeSet<u32> {
+    let lacks_session = |kv: &TxnKvOp| kv.session.is_empty() && matches!(kv.verb.as_str(), "lock" | "unlock");
+    let positioned = (0..).zip(operations);
+    positioned.filter(|(_, one)| one.kv.as_ref().is_some_and(lacks_session)).map(|(position, _)| position).collect()
 }
 
 /// The text, if Consul reports the error as that of an operation and not of the request.
@@ -118,18 +133,21 @@ impl<'a> StepParser<'a> {
         Ok(Self { state, catalog: state.snapshot(), style: Style::of(state.compatibility_mode()) })
     }
 
-    /// The error has the position of its operation.
+    /// Fails with the error and the position of every operation that is invalid or not allowed.
     fn authorized_steps(
         &self,
         options: &QueryOptions,
         operations: Vec<consul_api::TxnOp>,
-    ) -> Result<Vec<TxnOp>, (u32, HttpError)> {
-        let parsed = (0..).zip(operations).map(|(position, one)| self.step(one).map_err(|error| (position, error)));
-        let steps = parsed.collect::<Result<Vec<_>, _>>()?;
-        (0..)
-            .zip(&steps)
-            .try_for_each(|(position, step)| self.require(options, step).map_err(|error| (position, error)))?;
-        Ok(steps)
+    ) -> Result<Vec<TxnOp>, Vec<(u32, HttpError)>> {
+        let mut steps = Vec::new();
+        let mut failures = Vec::new();
+        for (position, operation) in (0..).zip(operations) {
+            match self.step(operation).and_then(|step| self.require(options, &step).map(|()| step)) {
+                Ok(step) => steps.push(step),
+                Err(error) => failures.push((position, error)),
+            }
+        }
+        if failures.is_empty() { Ok(steps) } else { Err(failures) }
     }
 
     fn step(&self, operation: consul_api::TxnOp) -> Result<TxnOp, HttpError> {
@@ -272,6 +290,10 @@ fn key_step(kv: TxnKvOp, style: Style) -> Result<TxnOp, HttpError> {
         return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     let cas = Some(Index(index));
+    let holder = || match style {
+        Style::Consul if session.is_empty() => Ok(LockSessionId(Default::default())),
+        _ => session_id(&session, style),
+    };
     Ok(match verb.as_str() {
         "get-or-empty" if key.is_empty() => return Err(HttpError::bad_request("Must provide key")),
         "set" | "cas" if key.is_empty() && style == Style::Consul => {
@@ -282,8 +304,8 @@ fn key_step(kv: TxnKvOp, style: Style) -> Result<TxnOp, HttpError> {
         "delete" => TxnOp::Change(KvChange::Delete { key, cas: None }),
         "delete-cas" => TxnOp::Change(KvChange::Delete { key, cas }),
         "delete-tree" => TxnOp::Change(KvChange::DeletePrefix { prefix: key }),
-        "lock" => TxnOp::Acquire(LockedWrite { key, value, flags, session: session_id(&session, style)? }),
-        "unlock" => TxnOp::Release(LockedWrite { key, value, flags, session: session_id(&session, style)? }),
+        "lock" => TxnOp::Acquire(LockedWrite { key, value, flags, session: holder()? }),
+        "unlock" => TxnOp::Release(LockedWrite { key, value, flags, session: holder()? }),
         "get" => TxnOp::Read { key, must_exist: true },
         "get-or-empty" => TxnOp::Read { key, must_exist: false },
         "get-tree" => TxnOp::ReadPrefix { prefix: key },

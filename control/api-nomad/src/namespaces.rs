@@ -76,8 +76,18 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
     let sets_hosts = request.hosts.is_some();
     let cas = namespace_cas(options)?;
     let name = request.name.clone().unwrap_or_default();
-    let namespace = Namespace::try_from(request)
+    if let Err(reason) = model::namespace::check_name(&name) {
+        // Clients look for Nomad's words.
+        return Err(invalid(options, format!("Invalid namespace {name:?}: invalid name {name:?}. It {reason}")));
+    }
+    let mut namespace = Namespace::try_from(request)
         .map_err(|error| invalid(options, format!("Invalid namespace {name:?}: {error}")))?;
+    if state.snapshot().feature_level() < cluster_state::features::NAMESPACE_LIST_ORDER {
+        let Namespace { drivers, network_modes, pools, keys, hosts, .. } = &mut namespace;
+        for list in [drivers, network_modes, pools, keys, hosts] {
+            list.sort();
+        }
+    }
     let missing_quota = namespace
         .quota
         .as_ref()

@@ -65,7 +65,11 @@ pub async fn read_at(State(agent): Shared, Path(id): Path<String>, params: Query
 
 pub async fn stream(State(agent): Shared, Path(id): Path<String>, params: QueryParams) -> HttpResult {
     let extent = Extent { bytes_max: params.limit()?, follow: params.flag("follow", true)? };
-    let file = open(&agent, &id, path_of(&params)?, params.origin()?).await?;
+    let file = open(&agent, &id, path_of(&params)?, params.origin()?).await.map_err(|error| {
+        // Nomad keeps 404 for a missing allocation.
+        let is_missing_file = error.status() == axum::http::StatusCode::NOT_FOUND && agent.has_alloc(&id);
+        if is_missing_file && agent.config().compatibility_mode { HttpError::bad_request(error.text()) } else { error }
+    })?;
     Ok(respond(file, extent, Format::of(&params, "")?, agent.acquire_reader_permit()?))
 }
 

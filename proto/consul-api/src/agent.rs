@@ -74,6 +74,9 @@ pub struct AgentSelf {
     pub member: AgentMember,
     /// Sections of names and texts.
     pub stats: Value,
+    /// The proxies that can connect to Envoy's API, and its ports.
+    #[serde(rename = "xDS")]
+    pub xds: Value,
     #[serde(deserialize_with = "crate::or_default")]
     pub meta: BTreeMap<String, String>,
 }

@@ -2,7 +2,7 @@
 
 use crate::job::UnknownFields;
 use crate::reader::{Reader, ValidationErrors};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 nomad_struct!(Namespace {
     name: String,
@@ -58,8 +58,7 @@ impl TryFrom<Namespace> for cluster_state::Namespace {
 }
 
 fn allow_deny_list(allowed: Option<Vec<String>>, denied: Option<Vec<String>>) -> cluster_state::AllowDenyList {
-    let set = |names: Option<Vec<String>>| -> BTreeSet<String> { names.unwrap_or_default().into_iter().collect() };
-    cluster_state::AllowDenyList { allowed: set(allowed), denied: set(denied) }
+    cluster_state::AllowDenyList { allowed: allowed.unwrap_or_default(), denied: denied.unwrap_or_default() }
 }
 
 impl Namespace {
@@ -83,7 +82,7 @@ impl Namespace {
 
 impl From<&cluster_state::Namespace> for Namespace {
     fn from(namespace: &cluster_state::Namespace) -> Self {
-        let list = |names: &BTreeSet<String>| Some(names.iter().cloned().collect());
+        let list = |names: &[String]| Some(names.to_vec());
         let (drivers, modes, pools) = (&namespace.drivers, &namespace.network_modes, &namespace.pools);
         Self {
             name: Some(namespace.name.clone()),

@@ -1,7 +1,7 @@
 //! Autopilot under Consul's routes.
 
 use super::{OperatorRequest, consul_version, require_trusted_nodes};
-use api_core::operator::autopilot;
+use api_core::operator::{autopilot, raft};
 use api_core::request::AppState;
 use api_core::request::body::RequestBody;
 use api_core::response::{ApiResult, HttpError, blocking_query, json_response};
@@ -50,6 +50,13 @@ pub(crate) async fn state(State(state): AppState, request: OperatorRequest) -> A
 async fn assess(state: &ServerState) -> Result<AutopilotHealth, HttpError> {
     let mut health = autopilot::health(state).await?;
     health.servers.iter_mut().for_each(|server| server.version = consul_version(state, &server.version).to_owned());
+    if state.compatibility_mode() {
+        let catalog = state.snapshot();
+        let of_servers = health.servers.iter_mut().map(|server| &mut server.id);
+        for id in of_servers.chain(&mut health.voters).chain(&mut health.leader) {
+            *id = raft::consul_id(&catalog, id);
+        }
+    }
     Ok(health)
 }
 

@@ -34,8 +34,9 @@ pub(crate) async fn configuration(State(state): AppState, request: OperatorReque
         let describe = |server: nomad_api::RaftServer| {
             let last_index =
                 health.iter().find(|known| known.id.to_string() == server.id).map(|known| known.last_index);
+            let id = if state.compatibility_mode() { raft::consul_id(catalog, &server.id) } else { server.id };
             json!({
-                "ID": server.id,
+                "ID": id,
                 "Node": server.node,
                 "Address": server.address,
                 "Leader": server.leader,

@@ -16,15 +16,17 @@ pub(crate) async fn read(State(state): AppState, request: OperatorRequest) -> Ap
     blocking_query(&state, &request.options, &[Table::Nodes, Table::Services], |catalog| {
         let names: BTreeSet<_> = catalog.services().instances().map(|instance| &instance.service).collect();
         let instances = catalog.services().instances().count();
+        // The servers are the instances of the service `consul`, which is not billable.
+        let servers = if state.compatibility_mode() { catalog.cluster().servers().count() } else { 0 };
         let proxies: serde_json::Map<_, _> = PROXY_KINDS.iter().map(|kind| ((*kind).to_owned(), 0.into())).collect();
         let usage = json!({
             "Nodes": catalog.nodes().iter_named().count() + catalog.registrations().external_nodes().count(),
-            "Services": names.len(),
-            "ServiceInstances": instances,
+            "Services": names.len() + usize::from(servers > 0),
+            "ServiceInstances": instances + servers,
             "BillableServiceInstances": instances,
             "ConnectServiceInstances": proxies,
         });
-        Ok(json!({ "Usage": { &request.datacenter: usage } }))
+        Ok(json!({ "Usage": { &request.datacenter: usage }, "KnownLeader": state.leader().is_some() }))
     })
     .await
 }

@@ -52,7 +52,12 @@ pub async fn set(state: &ServerState, options: &QueryOptions, body: &[u8]) -> Ap
     let cas =
         cas(options).map_err(|error| HttpError::bad_request(format!("Error parsing cas value: {}", error.text())))?;
     // Reads report an index of at least 1, also for settings that were never written.
-    let cas = cas.map(|index| if index == Index(1) { Index(0) } else { index });
+    let cas = cas.map(|index| match index {
+        Index(1) => Index(0),
+        // So 0 is outdated there, as is the index 1, at which the cluster was created.
+        Index(0) if state.compatibility_mode() => Index(1),
+        other => other,
+    });
     let command = |catalog: &Catalog| {
         let current = catalog.cluster().autopilot();
         Ok(Command::SetAutopilot { autopilot: merge(current, &body)?, cas: cas.or(Some(current.modified_at_index)) })

@@ -45,8 +45,10 @@ pub async fn requested_server(state: &ServerState, options: &QueryOptions) -> Re
         (None, None) => return Ok(None),
     };
     state.read_barrier().await?;
-    let is_wanted = |server: &&ServerRecord| {
-        if key == "id" { value.parse() == Ok(server.id.0) } else { server.rpc_address.to_string() == value }
+    let catalog = state.snapshot();
+    let is_wanted = |server: &&ServerRecord| match key {
+        "id" => value.parse() == Ok(server.id.0) || value == consul_id(&catalog, &server.id.to_string()),
+        _ => server.rpc_address.to_string() == value,
     };
     let missing = || {
         let status = if state.compatibility_mode() { StatusCode::INTERNAL_SERVER_ERROR } else { status };
@@ -54,7 +56,16 @@ pub async fn requested_server(state: &ServerState, options: &QueryOptions) -> Re
             format!("{key} {value:?} was not found in the Raft configuration; see `meshctl operator raft list-peers`");
         HttpError::new(status, text)
     };
-    state.snapshot().cluster().servers().find(is_wanted).map(|server| Some(server.id)).ok_or_else(missing)
+    let found = catalog.cluster().servers().find(is_wanted).map(|server| Some(server.id));
+    found.ok_or_else(missing)
+}
+
+/// The ID of the node that has the server's name, by which Consul's clients match the two. Without such a node, it is
+/// the server's own ID.
+pub fn consul_id(catalog: &Catalog, server_id: &str) -> String {
+    let server = server_id.parse().ok().and_then(|id| catalog.cluster().server(ServerId(id)));
+    let node = server.and_then(|server| catalog.nodes().named(&server.name));
+    node.map_or_else(|| server_id.to_owned(), |node| node.consul_id())
 }
 
 /// The listed servers, and removed ones that still vote. Without the latter, clients could not

@@ -96,6 +96,10 @@ pub(crate) async fn bootstrap(
         }
         request.check_local().await?;
     }
+    let is_uuid = bootstrap_secret.len() == 36 && bootstrap_secret.parse::<model::AccessorId>().is_ok();
+    if options.compatibility_mode && !bootstrap_secret.is_empty() && !is_uuid {
+        return Err(HttpError::bad_request("invalid acl token: BootstrapSecret must be a UUID"));
+    }
     let secret = NewSecret::new(&state, "BootstrapSecret", bootstrap_secret)?;
     let token = AclToken { is_global: true, ..new_token(&secret, "Bootstrap Token") };
     let accessor = token.accessor;

@@ -47,7 +47,14 @@ struct ConfigRequest {
 
 /// Changes how many evaluations this server plans at once, and of which jobs, until it is restarted.
 pub(crate) async fn set_config(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
-    let invalid = |reason: &dyn std::fmt::Display| HttpError::bad_request(format!("Invalid request: {reason}"));
+    let invalid = |reason: &dyn std::fmt::Display| {
+        if !state.compatibility_mode() {
+            return HttpError::bad_request(format!("Invalid request: {reason}"));
+        }
+        // Nomad's clients compare the whole text.
+        tracing::warn!(%reason, "refused to change the scheduler workers");
+        HttpError::bad_request("Invalid request")
+    };
     let request: ConfigRequest = read_body(&body).map_err(|error: HttpError| invalid(&error.text()))?;
     if request.num_schedulers > SCHEDULERS_MAX {
         return Err(invalid(&format!("invalid num_schedulers: at most {SCHEDULERS_MAX} are allowed")));

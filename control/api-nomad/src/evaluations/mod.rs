@@ -99,12 +99,16 @@ fn chain_of<'a>(catalog: &'a Catalog, eval: &'a Arc<Evaluation>) -> Vec<&'a Arc<
 }
 
 pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    blocking_query(&state, &options, &[Table::Allocs, Table::Evals], |catalog| {
+    let mut rows = 0;
+    let response = blocking_query(&state, &options, &[Table::Allocs, Table::Evals], |catalog| {
         let Some(eval) = or_none(&options, find_eval(catalog, &id))? else { return Ok(Vec::new()) };
         let allocs = catalog.allocs().of_job(&eval.job_id).filter(|alloc| alloc.eval_id == eval.id);
-        Ok(to_alloc_stubs(catalog, &options, allocs))
+        let stubs = to_alloc_stubs(catalog, &options, allocs);
+        rows = stubs.len();
+        Ok(stubs)
     })
-    .await
+    .await?;
+    Ok(crate::jobs::with_index_of_rows(&options, response, rows))
 }
 
 /// The one or two API evaluations that represent a stored one, with meshctl's descriptions.

@@ -33,6 +33,7 @@ use api_core::response::{
 };
 use api_core::views::jobs::{JOB_TABLES, job_summary, status};
 use axum::extract::{Path, State};
+use axum::response::Response;
 use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger, Evaluation, NodePool, Refusal, StopTarget, Table, features};
 use http_util::Filter;
@@ -143,20 +144,37 @@ fn job_index(catalog: &Catalog, id: &JobId, tables: &[Table]) -> Index {
 }
 
 pub(crate) async fn allocations(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
-    blocking_query_job(&state, &options, &id, &[Table::Allocs], |catalog| {
+    let mut rows = 0;
+    let response = blocking_query_job(&state, &options, &id, &[Table::Allocs], |catalog| {
         let id = options.job_id(&id);
-        Ok(to_alloc_stubs(catalog, &options, catalog.allocs().of_job(&id)))
+        let stubs = to_alloc_stubs(catalog, &options, catalog.allocs().of_job(&id));
+        rows = stubs.len();
+        Ok(stubs)
     })
-    .await
+    .await?;
+    Ok(with_index_of_rows(&options, response, rows))
 }
 
 pub(crate) async fn evaluations(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
-    blocking_query_job(&state, &options, &id, &[Table::Evals], |catalog| {
+    let mut rows = 0;
+    let response = blocking_query_job(&state, &options, &id, &[Table::Evals], |catalog| {
         let id = options.job_id(&id);
         let evals = catalog.evals().of_job(&id);
-        Ok(evals.flat_map(|eval| to_evaluations_as(catalog, eval, options.compatibility_mode)).collect::<Vec<_>>())
+        let evals: Vec<_> =
+            evals.flat_map(|eval| to_evaluations_as(catalog, eval, options.compatibility_mode)).collect();
+        rows = evals.len();
+        Ok(evals)
     })
-    .await
+    .await?;
+    Ok(with_index_of_rows(&options, response, rows))
+}
+
+/// Gives an empty list the index 0, as a new Nomad cluster does, if the request may get that index at all.
+pub(crate) fn with_index_of_rows(options: &QueryOptions, mut response: Response, rows: usize) -> Response {
+    if rows == 0 && response.status().is_success() && options.header_index(Index(0)) == 0 {
+        response.headers_mut().insert("x-nomad-index", 0_u64.into());
+    }
+    response
 }
 
 pub(crate) async fn register(

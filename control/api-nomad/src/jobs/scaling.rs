@@ -22,6 +22,7 @@ use server::state::evals;
 
 /// Maximum size of an event's message and metadata.
 const EVENT_BYTES_MAX: usize = 16 << 10;
+const MISSING_GROUP: &str = "missing task group name for scaling action; set Target.Group";
 
 pub(crate) async fn scale(
     State(state): AppState,
@@ -34,8 +35,15 @@ pub(crate) async fn scale(
     let catalog = state.snapshot();
     let target = request.target.get("Job").map_or("", String::as_str);
     check_same_id(&options, &id, target, "job ID in payload did not match URL")?;
-    let job =
-        find_job(&catalog, &options, &id).map_err(|error| if_not_found(&format!("job {:?} not found", &*id), error))?;
+    let has_group = request.target.get("Group").is_some_and(|name| !name.is_empty());
+    let job = find_job(&catalog, &options, &id).map_err(|error| {
+        // Nomad checks the request before it looks for the job.
+        if options.compatibility_mode && !has_group {
+            HttpError::bad_request(MISSING_GROUP)
+        } else {
+            if_not_found(&format!("job {:?} not found", &*id), error)
+        }
+    })?;
     let expected = Index(request.job_modify_index);
     let current = catalog.jobs().indices(&job.id).map_or(Index(0), |indices| indices.job_modified);
     if expected != Index(0) && expected != current {
@@ -43,11 +51,12 @@ pub(crate) async fn scale(
         return Err(refused(&options, ProposeError::Refused(conflict)));
     }
     let event = to_scaling_event(job, request)?;
-    if event.count.is_some() {
+    let has_count = event.count.is_some();
+    if has_count {
         crate::operator::scheduler::check_accepts_jobs(&catalog)?;
     }
     let eval = evals::for_job(job, EvalTrigger::JobRegister);
-    let eval_id = if event.count.is_some() { eval.id.to_string() } else { String::new() };
+    let eval_id = if has_count { eval.id.to_string() } else { String::new() };
     let applied = state.propose(Command::ScaleJob { job_id: job.id.clone(), event, eval }).await;
     // Nomad's texts for these do not begin with the job's name.
     let index = applied
@@ -59,7 +68,7 @@ pub(crate) async fn scale(
     let response = nomad_api::JobRegisterResponse {
         eval_create_index: if eval_id.is_empty() { 0 } else { index.0 },
         eval_id,
-        job_modify_index: index.0,
+        job_modify_index: if has_count { index.0 } else { current.0 },
         index: index.0,
         known_leader: true,
         ..Default::default()
@@ -71,7 +80,7 @@ fn to_scaling_event(job: &Job, request: nomad_api::JobScaleRequest) -> Result<Sc
     let group = match (request.target.get("Group"), job.groups.as_slice()) {
         (Some(name), _) if !name.is_empty() => name.clone(),
         (_, [only]) => only.name.clone(),
-        _ => return Err(HttpError::bad_request("missing task group name for scaling action; set Target.Group")),
+        _ => return Err(HttpError::bad_request(MISSING_GROUP)),
     };
     if job.group(&group).is_none() {
         return Err(HttpError::bad_request(format!(

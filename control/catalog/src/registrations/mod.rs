@@ -37,13 +37,12 @@ pub struct Registrations {
 impl Registrations {
     /// A check of the session that is critical or that its node does not have.
     pub(crate) fn failed_check_of<'a>(&self, session: &'a LockSession) -> Option<&'a String> {
-        if let Some(node) = &session.details.external_node {
-            let is_passing =
-                |id: &str| self.external_check(node, id).is_some_and(|one| one.check.health != Health::Critical);
-            return session.checks.iter().find(|id| !is_passing(id));
-        }
-        let working = session.node_id.map(|id| self.non_critical_checks(id)).unwrap_or_default();
-        session.checks.iter().find(|id| !working.contains(id.as_str()))
+        let at_agent = session.node_id.map(|id| self.non_critical_checks(id)).unwrap_or_default();
+        let works_in_catalog = |id: &str| {
+            let check = session.details.external_node.as_ref().and_then(|node| self.external_check(node, id));
+            check.is_some_and(|one| one.check.health != Health::Critical)
+        };
+        session.checks.iter().find(|id| !at_agent.contains(id.as_str()) && !works_in_catalog(id))
     }
 
     /// The ids of the non-critical checks that are registered at the node's agent.

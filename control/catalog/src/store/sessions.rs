@@ -83,7 +83,10 @@ impl Store {
             return Vec::new();
         }
         let working = registrations.non_critical_checks(id);
-        let has_failed = |session: &&Arc<LockSession>| session.checks.iter().any(|id| !working.contains(id.as_str()));
+        let has_failed = |session: &&Arc<LockSession>| match session.details.external_node {
+            None => session.checks.iter().any(|id| !working.contains(id.as_str())),
+            Some(_) => registrations.failed_check_of(session).is_some(),
+        };
         sessions.into_iter().filter(has_failed).map(|session| session.id).collect()
     }
 }

@@ -235,7 +235,7 @@ impl Reader<'_, '_, '_> {
     }
 
     pub(super) fn port_label(&mut self, at: Option<&Expression>) -> Option<String> {
-        let label = self.shared_text(at)?;
+        let label = job_validation::named_port(&self.shared_text(at)?).to_owned();
         self.named_ports.push(NamedPort { label: label.clone(), at: at.and_then(Span::span) });
         Some(label)
     }

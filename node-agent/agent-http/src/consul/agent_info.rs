@@ -111,6 +111,7 @@ fn describe(config: &AgentConfig, node: &Node, member: AgentMember) -> AgentSelf
         coord: Some(json!({ "Vec": vec![0; 8], "Error": 1.5, "Adjustment": 0, "Height": 1e-5 })),
         member,
         stats: Value::Null,
+        xds: json!({ "SupportedProxies": { "envoy": [] }, "Port": -1, "Ports": { "Plaintext": -1, "TLS": -1 } }),
         meta,
     }
 }

@@ -65,8 +65,12 @@ async fn each_api_is_bootstrapped_once_and_has_its_own_records() {
     }
     let consul = secret(&forwarded("/local/consul/v1/acl/bootstrap").await);
     expect(&forwarded("/local/consul/v1/acl/bootstrap").await, 403, "ACL bootstrap no longer allowed");
-    let nomad = secret(&site.nomad("", "PUT", "/v1/acl/bootstrap", json!({ "BootstrapSecret": "not-a-uuid" })).await);
-    assert_eq!(nomad, "not-a-uuid");
+    let bootstrap =
+        async |text: &str| site.nomad("", "PUT", "/v1/acl/bootstrap", json!({ "BootstrapSecret": text })).await;
+    expect(&bootstrap("not-a-uuid").await, 400, "must be a UUID");
+    let chosen = "2b778dd9-f5f1-6f29-b4b4-9a5fa948757a";
+    let nomad = secret(&bootstrap(chosen).await);
+    assert_eq!(nomad, chosen);
     expect(&site.nomad("", "PUT", "/v1/acl/bootstrap", json!({})).await, 400, "ACL bootstrap already done");
 
     let of_nomad = json!({ "Name": "team", "Rules": "namespace \"default\" { policy = \"write\" }" });

@@ -35,6 +35,7 @@ async fn nodes_forward_only_what_node_api_allows() {
     assert_eq!(ask("DELETE", "/v1/job/web").await, 403);
     assert_eq!(ask("GET", "/consul/v1/connect/intentions").await, 403);
     consuls_clients_write(&open, &credentials).await;
+    a_session_follows_a_catalog_check_of_an_agents_node(&open, &credentials).await;
     let (waited, ()) = tokio::join!(ask("GET", "/v1/deployments?index=1&wait=20s"), async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(put_empty(&open, format!("/v1/mesh/node/{id}/bar")).await.status, 200);
@@ -119,4 +120,20 @@ async fn consuls_clients_write(server: &Server, credentials: &pki::Credentials) 
     assert_eq!(read("event/list?name=deploy").await, json!([fired]));
     assert_eq!(put("catalog/deregister", json!({ "Node": "legacy" })).await.body, "true");
     assert_eq!((read("catalog/node/legacy").await, read("catalog/service/pg").await), (Value::Null, json!([])));
+}
+
+async fn a_session_follows_a_catalog_check_of_an_agents_node(server: &Server, credentials: &pki::Credentials) {
+    let put = async |path: &str, body: Value| {
+        let reply =
+            send_through_node(server, credentials, "PUT", &format!("/consul/v1/{path}"), body.to_string()).await;
+        assert_eq!(reply.status, 200, "{path}: {}", reply.body);
+        reply.json()
+    };
+    let check = |status: &str| json!({ "Node": "n1", "SkipNodeUpdate": true, "Check": { "CheckID": "disk", "Status": status } });
+    put("catalog/register", check("passing")).await;
+    let created = put("session/create", json!({ "Node": "n1", "Checks": ["disk"] })).await;
+    let info = format!("/consul/v1/session/info/{}", created["ID"].as_str().unwrap());
+    assert_eq!(through_node(server, credentials, "GET", &info).await.json()[0]["Node"], "n1");
+    put("catalog/register", check("critical")).await;
+    assert!(through_node(server, credentials, "GET", &info).await.json()[0].is_null());
 }

@@ -86,7 +86,7 @@ impl Reader {
     }
 
     pub(in crate::job) fn label(&mut self, label: Option<String>, path: String) -> Option<String> {
-        let label = label.filter(|label| !label.is_empty())?;
+        let label = job_validation::named_port(&label.filter(|label| !label.is_empty())?).to_owned();
         self.named_ports.push((path, label.clone()));
         Some(label)
     }

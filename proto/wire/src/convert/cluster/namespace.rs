@@ -46,16 +46,13 @@ impl ToModel<Namespace> for pb::Namespace {
 
 impl ToPb<pb::AllowDenyList> for AllowDenyList {
     fn to_pb(&self) -> pb::AllowDenyList {
-        pb::AllowDenyList {
-            allowed: self.allowed.iter().cloned().collect(),
-            denied: self.denied.iter().cloned().collect(),
-        }
+        pb::AllowDenyList { allowed: self.allowed.clone(), denied: self.denied.clone() }
     }
 }
 
 impl ToModel<AllowDenyList> for pb::AllowDenyList {
     fn to_model(self) -> Result<AllowDenyList> {
-        Ok(AllowDenyList { allowed: self.allowed.into_iter().collect(), denied: self.denied.into_iter().collect() })
+        Ok(AllowDenyList { allowed: self.allowed, denied: self.denied })
     }
 }
 
